@@ -389,7 +389,7 @@ impl Cluster {
         })
     }
 
-    /// Forgets an image whose objects are gone.
+    /// Forgets an image; primaries erase the objects that are left.
     pub fn forget_image(&mut self, image: &Image) -> Result<(), CliError> {
         match self.meta("change metadata", admin::finish_remove_image(image))? {
             // A failed comparison says that somebody else has finished the same removal.
@@ -409,23 +409,43 @@ impl Cluster {
         self.change("the image", &reads, plan)
     }
 
+    /// The keys below these prefixes, read in their order.
+    pub fn keys(&mut self, prefixes: &[String]) -> Result<Keys, CliError> {
+        let mut keys = Keys::default();
+        for prefix in prefixes {
+            let items = self.range(prefix)?;
+            keys.add(MetaReply::Range { revision: Revision(0), items, more: false })?;
+        }
+        Ok(keys)
+    }
+
+    /// Makes a request that may come to nothing; whether it was applied.
+    pub fn attempt(&mut self, request: MetaRequest) -> Result<bool, CliError> {
+        Ok(matches!(self.ask("change metadata", request)?, MetaReply::Applied { .. }))
+    }
+
+    /// Lets the client work for so long.
+    pub fn pause(&mut self, time: Duration) -> Result<(), CliError> {
+        let deadline = Deadline::after(time);
+        while !deadline.passed() {
+            self.turn(deadline.left())?;
+        }
+        Ok(())
+    }
+
     /// Reads, plans a transaction from what was read, and commits it; again when somebody else was faster.
-    fn change<T>(
+    pub fn change<T>(
         &mut self,
         what: &str,
         reads: &[String],
         plan: impl Fn(&Keys) -> Result<(T, MetaRequest), admin::AdminError>,
     ) -> Result<T, CliError> {
-        for _ in 0..SWAP_TRIES {
-            let mut keys = Keys::default();
-            for prefix in reads {
-                let items = self.range(prefix)?;
-                keys.add(MetaReply::Range { revision: Revision(0), items, more: false })?;
-            }
-            let (value, request) = plan(&keys)?;
+        for tried in 0..SWAP_TRIES {
+            let (value, request) = plan(&self.keys(reads)?)?;
             match self.meta("change metadata", request)? {
                 MetaReply::Applied { .. } => return Ok(value),
-                MetaReply::CompareFailed { .. } => continue,
+                MetaReply::CompareFailed { .. } if tried < SWAP_TRIES / 2 => {}
+                MetaReply::CompareFailed { .. } => self.pause(TURN)?,
                 _ => return Err(malformed("change metadata", what)),
             }
         }
@@ -448,6 +468,16 @@ impl Cluster {
                 _ => continue,
             }
         }
+    }
+
+    /// Closes an image.
+    pub fn close(&mut self, image: OpenImage) {
+        self.client.close(image.handle);
+    }
+
+    /// The number of an open image: its name may be another one's by now.
+    pub fn id_of(&self, image: OpenImage) -> Option<ImageId> {
+        self.client.info(image.handle).map(|info| info.id)
     }
 
     /// Whether operations are under way.

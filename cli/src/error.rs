@@ -326,6 +326,9 @@ pub enum VotersProblem {
     /// Its lease has ended.
     #[error("node {0} is down")]
     NodeDown(wire::NodeId),
+    /// It would give the vote away again.
+    #[error("node {0} is drained of everything")]
+    NodeDrained(wire::NodeId),
     /// Somebody has cancelled it.
     #[error("somebody has given the change up meanwhile")]
     GivenUp,
@@ -353,6 +356,7 @@ fn learner_text(learner: &Option<(wire::NodeId, u64, bool)>) -> String {
 impl VotersProblem {
     fn hint(&self) -> Option<&'static str> {
         Some(match self {
+            Self::NodeDrained(_) => "choose another node, or `drystone node undrain` it first",
             Self::UnderWay => "`drystone meta voters ls` shows how far it is, `cancel` gives it up",
             Self::TooLate | Self::NothingToCancel | Self::AlreadyVoter | Self::NoVoter | Self::GivenUp => {
                 "`drystone meta voters ls` shows who votes"
@@ -419,6 +423,12 @@ impl CliError {
             Self::Io { source, .. } => io_hint(source.kind())?.into(),
             Self::Plan(control::admin::AdminError::NotFound { kind, .. }) => {
                 format!("`drystone {kind} ls` shows what there is")
+            }
+            Self::Plan(control::admin::AdminError::NoRoom { .. } | control::admin::AdminError::TooFull { .. }) => {
+                "nothing was changed. Undrain another node or add one; --primaries-only is enough for maintenance".into()
+            }
+            Self::Plan(control::admin::AdminError::LastCopy { .. }) => {
+                "nothing was changed. `drystone explain pg` says where the copies are".into()
             }
             Self::NotFound { kind: "key", .. } => "`drystone meta get / --keys` shows what there is".into(),
             Self::Voters { problem, .. } => problem.hint()?.into(),

@@ -4,16 +4,20 @@
 mod clocks;
 
 use crate::backup::{Awaited, awaited};
-use crate::cluster::{Cluster, decode};
-use crate::disk_status::{self, DiskStatus};
+use crate::cluster::Cluster;
+use crate::deadline::Deadline;
+use crate::disk_status::DiskStatus;
 use crate::error::CliError;
-use placement::{DiskRecord, Drain, DrainScope, Image, Live, Node, NodeStats, PgRecord, Pool, Settings, key};
+use crate::survey::Survey;
+use crate::units::Seconds;
+use control::admin::votes;
+use control::director::fits;
+use placement::{DiskRecord, DrainScope, Node, PgRecord, Pool, Settings};
 use serde::Serialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
-use wire::control::KeyValue;
-use wire::{ClusterId, NodeId, PoolId, SliceId};
+use wire::{ClusterId, NodeId, PgId, PoolId, SliceId};
 
 /// Problems shown by name; the rest is counted.
 const PROBLEMS_MAX: usize = 20;
@@ -41,6 +45,8 @@ pub struct NodeStatus {
     pub control: SocketAddr,
     /// Whether it is live.
     pub up: bool,
+    /// Whether placement does without it, because it has been down for long.
+    pub out: bool,
     /// What it is drained of.
     pub drain: Option<DrainScope>,
     /// Its software.
@@ -58,7 +64,7 @@ pub struct NodeStatus {
 }
 
 /// A pool.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub struct PoolStatus {
     /// Its number.
     pub id: PoolId,
@@ -72,6 +78,10 @@ pub struct PoolStatus {
     pub active: u32,
     /// Those that have every copy.
     pub clean: u32,
+    /// Those that served a moment ago, and are between two epochs.
+    pub changing: u32,
+    /// Those with fewer complete copies up than the pool wants.
+    pub degraded: u32,
     /// Those whose recovery waits for space.
     pub too_full: u32,
     /// PGs with bad or different copies that are not mended yet.
@@ -112,6 +122,8 @@ pub struct ClusterStatus {
     pub problems: Vec<String>,
     /// Its nodes.
     pub nodes: Vec<NodeStatus>,
+    /// The nodes that keep its metadata.
+    pub voters: Vec<NodeId>,
     /// Its disks.
     pub disks: Vec<DiskStatus>,
     /// Its pools.
@@ -122,136 +134,84 @@ pub struct ClusterStatus {
     pub images: usize,
 }
 
-/// The metadata that a status is made of.
-struct Raw {
-    nodes: Vec<Node>,
-    live: BTreeMap<NodeId, Live>,
-    drains: BTreeMap<NodeId, Drain>,
-    settings: Settings,
-    stats: BTreeMap<NodeId, NodeStats>,
-    pools: Vec<Pool>,
-    images: Vec<Image>,
-    pgs: Vec<(wire::PgId, PgRecord)>,
-    /// What the cluster remembers of disks.
-    disks: Vec<DiskRecord>,
-    restored: Option<Awaited>,
+/// A node as `status` shows it.
+pub(crate) fn node_status(survey: &Survey, node: &Node) -> NodeStatus {
+    let stats = || survey.reports.0.get(&node.id).into_iter().flat_map(|stats| stats.slices.values());
+    NodeStatus {
+        id: node.id,
+        host: node.host.clone(),
+        control: node.control,
+        up: survey.is_up(node.id),
+        out: survey.view.out().contains(&node.id),
+        drain: survey.view.drains().get(&node.id).map(|drain| drain.scope),
+        version: node.version.clone(),
+        cores: node.cores.len(),
+        slices: node.slices().count(),
+        slices_open: stats().filter(|stat| stat.is_open()).count(),
+        size_bytes: node.disks.iter().flat_map(|disk| &disk.slices).map(|slice| slice.size_bytes).sum(),
+        used_bytes: stats().map(|stat| stat.used_bytes).sum(),
+    }
 }
 
-/// Values of keys that end with a node's number.
-pub(crate) fn by_node<T: serde::de::DeserializeOwned>(
-    items: &[KeyValue],
-) -> Result<BTreeMap<NodeId, T>, CliError> {
-    let pairs = items.iter().filter_map(|item| key::parse_node(&item.key).map(|node| (node, item)));
-    pairs.map(|(node, item)| Ok((node, decode(item)?))).collect()
-}
-
-/// What nodes say of themselves. One that is primary of very many PGs says it in several pieces.
-fn whole_stats(items: &[KeyValue]) -> Result<BTreeMap<NodeId, NodeStats>, CliError> {
-    let mut whole: BTreeMap<NodeId, NodeStats> = by_node(items)?;
-    for item in items {
-        let node = item.key.split_once('+').and_then(|(first, _)| key::parse_node(first));
-        if let Some(stats) = node.and_then(|node| whole.get_mut(&node)) {
-            stats.pgs.extend(decode::<NodeStats>(item)?.pgs);
-        }
-    }
-    Ok(whole)
-}
-
-impl Raw {
-    fn read(cluster: &mut Cluster) -> Result<Self, CliError> {
-        Ok(Self {
-            nodes: cluster.list(key::NODES)?,
-            live: by_node(&cluster.range(key::LIVE)?)?,
-            drains: by_node(&cluster.range(key::DRAINS)?)?,
-            settings: cluster.settings()?,
-            stats: whole_stats(&cluster.range(key::STATS)?)?,
-            pools: cluster.pools()?,
-            images: cluster.images()?,
-            disks: cluster.list(key::DISKS)?,
-            pgs: cluster
-                .range(key::PGS)?
-                .iter()
-                .filter_map(|item| key::parse_pg(&item.key).map(|pg| (pg, item)))
-                .map(|(pg, item)| Ok((pg, decode(item)?)))
-                .collect::<Result<_, CliError>>()?,
-            restored: awaited(cluster)?,
-        })
-    }
-
-    fn node(&self, node: &Node) -> NodeStatus {
-        let stats = self.stats.get(&node.id);
-        let slices = stats.map(|stats| &stats.slices);
-        let sum = |part: fn(&placement::SliceStat) -> u64| {
-            slices.map_or(0, |slices| slices.values().map(part).sum())
-        };
-        NodeStatus {
-            id: node.id,
-            host: node.host.clone(),
-            control: node.control,
-            up: self.live.contains_key(&node.id),
-            drain: self.drains.get(&node.id).map(|drain| drain.scope),
-            version: node.version.clone(),
-            cores: node.cores.len(),
-            slices: node.disks.iter().map(|disk| disk.slices.len()).sum(),
-            slices_open: slices.map_or(0, |s| s.values().filter(|stat| stat.is_open()).count()),
-            size_bytes: node.disks.iter().flat_map(|disk| &disk.slices).map(|slice| slice.size_bytes).sum(),
-            used_bytes: sum(|stat| stat.used_bytes),
-        }
-    }
-
-    /// The PG's state as its primary reports it, if that report is about the present epoch.
-    fn pg_stat(&self, pg: wire::PgId, record: &PgRecord) -> Option<&placement::PgStat> {
-        let name = pg.to_string();
-        self.stats
-            .values()
-            .filter_map(|stats| stats.pgs.get(&name))
-            .find(|stat| stat.epoch == record.epoch && record.primary.is_some())
-    }
+/// The placement groups that serve.
+fn active(survey: &Survey) -> BTreeSet<PgId> {
+    survey.records().filter(|(pg, record)| survey.is(*pg, record, "active")).map(|(pg, _)| pg).collect()
 }
 
 impl ClusterStatus {
     /// Reads it.
     pub fn read(cluster: &mut Cluster) -> Result<Self, CliError> {
-        let id = cluster
-            .get::<placement::Cluster>(key::CLUSTER)?
-            .map(|(found, _)| found.id)
-            .ok_or(CliError::NotFound { kind: "key", name: key::CLUSTER.into() })?;
-        Ok(Self::of(id, &Raw::read(cluster)?))
+        Self::watched(cluster, Duration::ZERO)
     }
 
-    fn of(cluster: ClusterId, raw: &Raw) -> Self {
+    /// Reads it for a person. A placement group pauses for milliseconds with each new epoch, and is reported up to a second
+    /// later: it counts as not serving only if it is not seen to serve within `patience`.
+    pub fn watched(cluster: &mut Cluster, patience: Duration) -> Result<Self, CliError> {
+        let id = crate::cmd::disk_add::cluster_id(cluster)?;
+        let deadline = Deadline::after(patience);
+        let mut served = BTreeSet::new();
+        loop {
+            let survey = Survey::read(cluster)?;
+            served.extend(active(&survey));
+            let has_served = |pool: &Pool| {
+                pool.removing
+                    || (0..pool.pg_count).all(|index| served.contains(&PgId { pool: pool.id, index }))
+            };
+            if deadline.passed() || survey.view.pools().values().all(has_served) {
+                return Ok(Self::of(id, &survey, awaited(cluster)?.as_ref(), &served));
+            }
+            cluster.wait_for_change()?;
+        }
+    }
+
+    fn of(cluster: ClusterId, survey: &Survey, restored: Option<&Awaited>, served: &BTreeSet<PgId>) -> Self {
         let mut pgs = PgSummary::default();
         let mut pools: Vec<PoolStatus> = Vec::new();
-        for pool in &raw.pools {
+        for pool in survey.view.pools().values() {
             let mut status = PoolStatus {
                 id: pool.id,
                 name: pool.name.clone(),
                 copies: pool.copies,
                 pgs: pool.pg_count,
-                active: 0,
-                clean: 0,
-                too_full: 0,
-                inconsistent: 0,
-                unfound: 0,
-                missing: 0,
-                images: raw.images.iter().filter(|image| image.pool == pool.id).count(),
+                images: survey.view.images_in(pool.id),
+                ..PoolStatus::default()
             };
-            for (pg, record) in raw.pgs.iter().filter(|(pg, _)| pg.pool == pool.id) {
-                let stat = raw.pg_stat(*pg, record);
-                let state = match (stat, record.primary) {
-                    (Some(stat), _) => stat.state.clone(),
-                    (None, Some(_)) => "starting".to_string(),
-                    (None, None) => "inactive".to_string(),
-                };
-                let has = |flag: &str| state.split('+').any(|part| part == flag);
+            for (pg, record) in survey.records().filter(|(pg, _)| pg.pool == pool.id) {
+                let has = |flag: &str| survey.is(pg, record, flag);
+                let (objects, missing) =
+                    survey.reports.pg(pg, record).map_or((0, 0), |stat| (stat.objects, stat.missing));
                 status.active += u32::from(has("active"));
-                status.clean += u32::from(has("active") && has("clean"));
+                status.changing += u32::from(!has("active") && served.contains(&pg));
+                status.clean += u32::from(survey.is_clean(pg, record));
+                status.degraded += u32::from(survey.lacks(pg, record) > 0);
                 status.too_full += u32::from(has("toofull"));
                 status.inconsistent += u32::from(has("inconsistent"));
                 status.unfound += u32::from(has("unfound"));
-                status.missing += stat.map_or(0, |stat| stat.missing);
-                pgs.objects += stat.map_or(0, |stat| stat.objects);
-                *pgs.by_state.entry(state).or_default() += 1;
+                // A primary counts only what its members lack, not the members that it lacks.
+                status.missing +=
+                    missing + objects * u64::from(pool.copies).saturating_sub(record.acting.len() as u64);
+                pgs.objects += objects;
+                *pgs.by_state.entry(survey.state(pg, record).to_owned()).or_default() += 1;
             }
             pgs.total += status.pgs;
             pgs.active += status.active;
@@ -259,10 +219,12 @@ impl ClusterStatus {
             pgs.missing += status.missing;
             pools.push(status);
         }
-        let nodes: Vec<NodeStatus> = raw.nodes.iter().map(|node| raw.node(node)).collect();
-        let disks = disk_status::disks(&raw.nodes, &raw.live, &raw.stats);
-        let (health, problems) = judge(&nodes, &disks, &pools, raw);
-        Self { cluster, health, problems, nodes, disks, pools, pgs, images: raw.images.len() }
+        let nodes: Vec<NodeStatus> =
+            survey.view.nodes().values().map(|node| node_status(survey, node)).collect();
+        let disks = survey.disks();
+        let (health, problems) = judge(&nodes, &disks, &pools, survey, restored);
+        let voters = survey.roster.voters.clone();
+        Self { cluster, health, problems, nodes, voters, disks, pools, pgs, images: survey.images.len() }
     }
 
     /// Whether every placement group of every pool serves.
@@ -287,7 +249,7 @@ impl ClusterStatus {
         limit: Duration,
         good: impl Fn(&Self) -> bool,
     ) -> Result<Self, CliError> {
-        let deadline = crate::deadline::Deadline::after(limit);
+        let deadline = Deadline::after(limit);
         loop {
             let status = Self::read(cluster)?;
             if good(&status) {
@@ -322,7 +284,8 @@ fn judge(
     nodes: &[NodeStatus],
     disks: &[DiskStatus],
     pools: &[PoolStatus],
-    raw: &Raw,
+    survey: &Survey,
+    restored: Option<&Awaited>,
 ) -> (Health, Vec<String>) {
     let mut problems = Vec::new();
     let mut health = Health::Ok;
@@ -334,43 +297,60 @@ fn judge(
         };
         problems.push(problem);
     };
-    for node in nodes {
-        if !node.up {
-            found(Health::Warning, format!("node {} ({}) is down", node.id, node.host));
-        }
-    }
-    for node in nodes {
-        if let Some(scope) = node.drain {
-            let what = match scope {
-                DrainScope::Primaries => "its primaries",
-                DrainScope::Everything => "its primaries and copies",
+    for voter in survey.roster.voters.iter().copied() {
+        let (name, spare) = (survey.node_name(voter), survey.spare_voters());
+        if !survey.is_up(voter) {
+            let risk = if spare == 0 {
+                "the next voter that fails stops the cluster".to_owned()
+            } else {
+                format!("{spare} more may fail")
             };
-            found(Health::Warning, format!("node {} ({}) is drained of {what}", node.id, node.host));
+            found(
+                Health::Warning,
+                format!("a metadata voter is missing, {name}: {risk}; {}", survey.vote_fate(voter)),
+            );
+        } else if votes::is_dismissed(&survey.view, voter) {
+            found(Health::Warning, format!("{name} is still a metadata voter; {}", survey.vote_fate(voter)));
         }
     }
-    for problem in clocks::wrong(&raw.nodes, &raw.stats) {
+    for node in nodes.iter().filter(|node| !node.up) {
+        found(Health::Warning, format!("{} is down; {}", survey.node_name(node.id), survey.fate(node.id)));
+    }
+    for (node, drain) in survey.view.drains() {
+        let what = match drain.scope {
+            DrainScope::Primaries => "its primaries",
+            DrainScope::Everything => "its primaries and copies",
+        };
+        let planned = drain
+            .downtime_s
+            .map(|seconds| format!(", for maintenance of up to {}", Seconds(seconds)))
+            .unwrap_or_default();
+        found(Health::Warning, format!("{} is drained of {what}{planned}", survey.node_name(*node)));
+    }
+    for problem in clocks::wrong(&survey.nodes(), &survey.reports.0) {
         found(Health::Warning, problem);
     }
-    if let Some(restored) = &raw.restored {
+    if let Some(restored) = restored {
         found(Health::Warning, restored.sentence());
     }
-    for flag in flags(&raw.settings) {
+    for (flag, _) in survey.view.settings().flags().into_iter().filter(|(_, set)| *set) {
         found(Health::Warning, format!("{flag} is set"));
     }
-    for (health, problem) in fullness(raw) {
+    for (health, problem) in fullness(survey) {
         found(health, problem);
     }
     for problem in disks.iter().filter_map(DiskStatus::problem) {
         found(Health::Warning, problem);
     }
-    for problem in gone_back(raw) {
+    for problem in gone_back(survey) {
         found(Health::Warning, problem);
     }
-    for node in &raw.nodes {
+    for node in survey.view.nodes().values() {
         for problem in &node.problems {
             found(Health::Warning, format!("node {} ({}) has a problem: {problem}", node.id, node.host));
         }
     }
+    let room = survey.view.room();
     for pool in pools {
         if pool.too_full > 0 {
             let problem = format!(
@@ -393,16 +373,35 @@ fn judge(
             );
             found(Health::Warning, problem);
         }
-        if pool.active < pool.pgs {
-            let missing = pool.pgs - pool.active;
-            found(Health::Error, format!("pool {}: {missing} PG(s) do not serve", pool.name));
-        } else if pool.clean < pool.pgs {
-            let left = pool.pgs - pool.clean;
-            let problem = format!(
-                "pool {}: {left} PG(s) lack copies, {} object copies to recover",
-                pool.name, pool.missing
+        let Some(record) = survey.view.pools().get(&pool.id).filter(|record| !record.removing) else {
+            continue;
+        };
+        let PoolStatus { name, missing, .. } = pool;
+        match (
+            pool.pgs.saturating_sub(pool.active + pool.changing),
+            pool.degraded,
+            pool.pgs.saturating_sub(pool.clean),
+        ) {
+            (0, 0, 0) => {}
+            (0, 0, left) => found(
+                Health::Warning,
+                format!(
+                    "pool {name}: {left} PG(s) are being moved or compared, {missing} object copies to go"
+                ),
+            ),
+            (0, left, _) => found(
+                Health::Warning,
+                format!("pool {name}: {left} PG(s) lack copies, {missing} object copies to recover"),
+            ),
+            (stopped, ..) => found(Health::Error, format!("pool {name}: {stopped} PG(s) do not serve")),
+        }
+        if let Err(why) = fits(&room, record) {
+            found(
+                Health::Warning,
+                format!(
+                    "pool {name} cannot be placed without the nodes and disks that are drained, out or failed: {why}"
+                ),
             );
-            found(Health::Warning, problem);
         }
     }
     let total = problems.len();
@@ -414,15 +413,15 @@ fn judge(
 }
 
 /// Disks that have gone back in time, until others have brought them what they lack.
-fn gone_back(raw: &Raw) -> Vec<String> {
-    let old = raw.disks.iter().filter(|disk| disk.gone_back && disk.retired.is_none());
+fn gone_back(survey: &Survey) -> Vec<String> {
+    let old = survey.view.disks().filter(|disk| disk.gone_back && disk.retired.is_none());
     let of = |disk: &DiskRecord| {
         let on_disk = |slice: &SliceId| disk.slices.iter().any(|mark| mark.slice == *slice);
-        let lacks = |(_, record): &&(wire::PgId, PgRecord)| {
+        let lacks = |(_, record): &(PgId, &PgRecord)| {
             record.target.iter().any(|slice| on_disk(slice) && !record.in_sync.contains(slice))
         };
-        let left = raw.pgs.iter().filter(lacks).count();
-        let disks = raw.nodes.iter().filter(|node| node.id == disk.node).flat_map(|node| &node.disks);
+        let left = survey.records().filter(lacks).count();
+        let disks = survey.view.nodes().get(&disk.node).into_iter().flat_map(|node| &node.disks);
         let path = disks.filter(|own| own.slices.iter().any(|slice| on_disk(&slice.id))).map(|own| &own.path);
         let path = path.into_iter().next().map_or("a disk", String::as_str);
         (left > 0).then(|| {
@@ -436,26 +435,16 @@ fn gone_back(raw: &Raw) -> Vec<String> {
     old.filter_map(of).collect()
 }
 
-/// The names of the flags that are set.
-fn flags(settings: &Settings) -> impl Iterator<Item = &'static str> {
-    let all = [
-        (settings.norecover, "norecover"),
-        (settings.norebalance, "norebalance"),
-        (settings.noscrub, "noscrub"),
-    ];
-    all.into_iter().filter_map(|(set, name)| set.then_some(name))
-}
-
 /// What is to be said of slices above a threshold: a line for each threshold, and an error only for the last.
-fn fullness(raw: &Raw) -> Vec<(Health, String)> {
-    let Settings { nearfull_percent, backfillfull_percent, full_percent, .. } = raw.settings;
+fn fullness(survey: &Survey) -> Vec<(Health, String)> {
+    let Settings { nearfull_percent, backfillfull_percent, full_percent, .. } = *survey.view.settings();
     let levels = [
         (full_percent, Health::Error, "full: writes that need more space fail"),
         (backfillfull_percent, Health::Warning, "too full for recovery in the background"),
         (nearfull_percent, Health::Warning, "nearly full"),
     ];
     let mut found: Vec<Vec<String>> = vec![Vec::new(); levels.len()];
-    for (node, stats) in &raw.stats {
+    for (node, stats) in &survey.reports.0 {
         for (slice, stat) in &stats.slices {
             let reached =
                 levels.iter().position(|level| Settings::reaches(stat.used_bytes, stat.size_bytes, level.0));
@@ -477,77 +466,77 @@ fn fullness(raw: &Raw) -> Vec<(Health, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use placement::PgStat;
-    use wire::{Epoch, PgId, SessionId, SliceId};
+    use control::admin::Keys;
+    use placement::key;
+    use serde_json::{Value, json};
+    use wire::control::{MetaRequest, Write};
 
-    fn raw(state: &str, stat_epoch: u64) -> Raw {
-        let pg = PgId { pool: PoolId(1), index: 0 };
-        let stat = PgStat { state: state.into(), epoch: Epoch(stat_epoch), objects: 5, missing: 2 };
-        let record = PgRecord { epoch: Epoch(3), primary: Some(SliceId(1)), ..PgRecord::default() };
-        Raw {
-            nodes: Vec::new(),
-            live: BTreeMap::from([(
-                NodeId(1),
-                Live {
-                    session: SessionId(1),
-                    failed: Vec::new(),
-                    failing: Vec::new(),
-                    full: Vec::new(),
-                    leaving: false,
-                },
-            )]),
-            drains: BTreeMap::new(),
-            settings: Settings::default(),
-            stats: BTreeMap::from([(
-                NodeId(1),
-                NodeStats { pgs: BTreeMap::from([("1.0".into(), stat)]), ..NodeStats::default() },
-            )]),
-            pools: vec![Pool {
-                id: PoolId(1),
-                name: "p".into(),
-                copies: 3,
-                min_copies: 2,
-                pg_count: 1,
-                failure_domain: Default::default(),
-                removing: false,
-                scrub: Default::default(),
-            }],
-            images: Vec::new(),
-            disks: Vec::new(),
-            pgs: vec![(pg, record)],
-            restored: None,
-        }
+    const PG: PgId = PgId { pool: PoolId(1), index: 0 };
+
+    fn with(keys: &Keys, key: impl Into<String>, value: &Value) -> Keys {
+        let writes = vec![Write::Put { key: key.into(), value: value.to_string(), lease: None }];
+        keys.after(&MetaRequest::Txn { compares: Vec::new(), writes })
+    }
+
+    /// Three nodes, and a pool of three copies whose one placement group has no record.
+    fn pool() -> Keys {
+        let pool = json!({"id": 1, "name": "p", "copies": 3, "min_copies": 2, "pg_count": 1});
+        (1..=3).fold(with(&Keys::default(), key::pool(PG.pool), &pool), |keys, n| {
+            let disk = json!({"uuid": wire::DiskUuid(n.into()), "slices": [{"id": SliceId(n), "core": 0, "size_bytes": 100}]});
+            let node = json!({"id": n, "host": format!("h{n}"), "control": "127.0.0.1:1", "cores": [], "disks": [disk]});
+            with(&with(&keys, key::node(NodeId(n)), &node), key::live(NodeId(n)), &json!({"session": wire::SessionId(n)}))
+        })
+    }
+
+    /// With so many members acting and in sync under epoch 3. The report is a further piece of node 1's.
+    fn keys(state: &str, epoch: u64, acting: u64, in_sync: u64) -> Keys {
+        let first = |count| (1..=count).map(SliceId).collect::<Vec<_>>();
+        let record = json!({"epoch": 3, "target": first(3), "acting": first(acting), "primary": SliceId(1), "in_sync": first(in_sync)});
+        let stats = json!({"slices": {}, "pgs": {"1.0": {"state": state, "epoch": epoch, "objects": 5, "missing": 2 * (acting - in_sync)}}});
+        let keys = with(&pool(), key::stats(NodeId(1)), &json!({"slices": {}, "pgs": {}}));
+        with(&with(&keys, key::pg(PG), &record), key::stats_part(NodeId(1), 1), &stats)
+    }
+
+    fn status(keys: Keys, served: &[PgId]) -> ClusterStatus {
+        let survey = Survey::of(keys, Default::default()).unwrap();
+        ClusterStatus::of(ClusterId(1), &survey, None, &served.iter().copied().collect())
     }
 
     #[test]
     fn only_a_report_of_the_present_epoch_counts() {
-        let status = ClusterStatus::of(ClusterId(1), &raw("active+clean", 3));
-        assert!(status.is_clean() && status.health == Health::Ok, "{status:?}");
-        let status = ClusterStatus::of(ClusterId(1), &raw("active+clean", 2));
-        assert!(!status.is_active() && status.health == Health::Error, "{status:?}");
-        assert_eq!(status.pgs.by_state.get("starting"), Some(&1));
+        let now = status(keys("active+clean", 3, 3, 3), &[]);
+        assert!(now.is_clean() && now.health == Health::Ok, "{now:?}");
+        let old = status(keys("active+clean", 2, 3, 3), &[]);
+        assert!(!old.is_active() && old.health == Health::Error, "{old:?}");
+        assert_eq!(old.pgs.by_state.get("starting"), Some(&1));
     }
 
     #[test]
-    fn degraded_is_active_and_not_clean() {
-        let status = ClusterStatus::of(ClusterId(1), &raw("active+degraded", 3));
-        assert!(status.is_active() && !status.is_clean());
-        assert_eq!((status.health, status.pgs.missing), (Health::Warning, 2));
+    fn a_placement_group_between_two_epochs_is_no_error() {
+        assert_eq!(status(keys("active+clean", 2, 3, 3), &[PG]).health, Health::Warning);
     }
 
     #[test]
-    fn drains_flags_and_full_slices_are_told() {
-        let mut raw = raw("active+recovering+toofull", 3);
-        raw.settings.norecover = true;
-        let slices = &mut raw.stats.get_mut(&NodeId(1)).unwrap().slices;
-        for (slice, used_bytes) in [("1", 84), ("2", 86), ("3", 87), ("4", 92)] {
-            let stat = placement::SliceStat { size_bytes: 100, used_bytes, ..Default::default() };
-            slices.insert(slice.into(), stat);
+    fn degraded_is_active_and_not_clean_and_an_absent_copy_is_to_be_recovered() {
+        for (state, acting, missing) in
+            [("active+degraded", 3, 2), ("active+degraded", 2, 5), ("active+clean", 2, 5)]
+        {
+            let status = status(keys(state, 3, acting, 2), &[]);
+            assert!(status.is_active() && !status.is_clean());
+            assert_eq!((status.health, status.pgs.missing), (Health::Warning, missing));
         }
-        let status = ClusterStatus::of(ClusterId(1), &raw);
-        assert_eq!(status.health, Health::Warning);
+    }
+
+    #[test]
+    fn flags_and_full_slices_are_told() {
+        let slice = |used: u64| json!({"size_bytes": 100, "used_bytes": used, "objects": 0, "state": "open"});
+        let stats =
+            json!({"pgs": {}, "slices": {"1": slice(84), "2": slice(86), "3": slice(87), "4": slice(92)}});
+        let keys = with(&keys("active+recovering+toofull", 3, 3, 2), key::stats(NodeId(1)), &stats);
+        let warned = status(with(&keys, key::SETTINGS, &json!({"norecover": true})), &[]);
+        assert_eq!(warned.health, Health::Warning);
         assert_eq!(
-            status.problems,
+            warned.problems,
             [
                 "norecover is set",
                 "slice 4 of node 1 (92%) reached 90%, too full for recovery in the background",
@@ -556,34 +545,14 @@ mod tests {
                 "pool p: 1 PG(s) lack copies, 2 object copies to recover",
             ]
         );
-        raw.settings.full_percent = 92;
-        let status = ClusterStatus::of(ClusterId(1), &raw);
-        assert_eq!(status.health, Health::Error, "{:?}", status.problems);
-    }
-
-    #[test]
-    fn further_pieces_of_a_node_s_report_count() {
-        let (node, other) = (NodeId(3), NodeId(4));
-        let item = |key: String, pg: &str| {
-            let pgs = BTreeMap::from([(pg.to_owned(), PgStat::default())]);
-            let value = serde_json::to_string(&NodeStats { pgs, ..NodeStats::default() }).unwrap();
-            KeyValue { key, value, mod_revision: wire::Revision(1), lease: None }
-        };
-        let items = [
-            item(key::stats(node), "1.0"),
-            item(key::stats_part(node, 1), "1.1"),
-            item(key::stats_part(node, 2), "1.2"),
-            item(key::stats(other), "1.3"),
-        ];
-        let stats = whole_stats(&items).unwrap();
-        let pgs = |node: NodeId| stats[&node].pgs.keys().map(String::as_str).collect::<Vec<_>>();
-        assert_eq!((pgs(node), pgs(other)), (vec!["1.0", "1.1", "1.2"], vec!["1.3"]));
+        assert_eq!(
+            status(with(&keys, key::SETTINGS, &json!({"full_percent": 92})), &[]).health,
+            Health::Error
+        );
     }
 
     #[test]
     fn a_pool_without_records_is_not_clean() {
-        let mut raw = raw("active+clean", 3);
-        raw.pgs.clear();
-        assert!(!ClusterStatus::of(ClusterId(1), &raw).is_clean());
+        assert!(!status(pool(), &[]).is_clean());
     }
 }

@@ -7,6 +7,14 @@ use std::time::Duration;
 /// every architecture that this runs on.
 const TICKS_PER_SECOND: u64 = 100;
 
+/// Whether this process may read its terminal: one in the background would be stopped by that.
+pub fn is_in_foreground() -> bool {
+    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    let field = |at: usize| stat.rsplit(')').next()?.split_whitespace().nth(at);
+    // Its process group, and the terminal's.
+    field(2) == field(5)
+}
+
 /// CPU time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CpuTime {

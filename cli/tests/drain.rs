@@ -97,6 +97,7 @@ fn a_drained_node_ends_up_with_nothing_and_can_be_switched_off_and_forgotten() {
     cluster.ok(&["node", "drain", "3", "--wait", &LIMIT.as_secs().to_string()]);
     println!("drained: the longest operation took {:?}, before {quiet:?}", clients.slowest());
     let drained = node(&cluster, 3);
+    assert_eq!(drained["voter"], false);
     assert_eq!((&drained["primaries"], &drained["copies"]), (&0.into(), &0.into()), "{drained}");
     // What its slices held is erased: the space is there for others.
     let held = |metrics: &str| -> f64 {
@@ -127,13 +128,14 @@ fn a_drained_node_ends_up_with_nothing_and_can_be_switched_off_and_forgotten() {
 }
 
 #[test]
-fn a_drain_that_has_no_room_says_so_and_gives_the_primaries_all_the_same() {
+fn a_drain_that_has_no_room_is_refused_and_leaves_no_mark() {
     let cluster = TestCluster::with_image(3, IMAGE_BYTES);
     let limit = LIMIT.as_secs().to_string();
     let said = cluster.fails(&["node", "drain", "1", "--wait", &limit]);
     assert!(said.contains("pool p keeps its copies there: 3 copies need 3 different hosts"), "{said}");
-    let drained = node(&cluster, 1);
-    assert_eq!((&drained["primaries"], &drained["copies"]), (&0.into(), &8.into()), "{drained}");
+    assert_eq!(node(&cluster, 1)["drain"], Value::Null);
+    cluster.ok(&["node", "drain", "1"]);
+    assert_eq!(node(&cluster, 1)["drain"]["scope"], "primaries");
     cluster.wait_clean();
     let said = cluster.fails(&["node", "drain", "77"]);
     assert!(said.contains("there is no node \"77\"; there is 1, 2, 3"), "{said}");

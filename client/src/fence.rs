@@ -5,6 +5,7 @@ use crate::hold::Held;
 use crate::io::Io;
 use crate::map::ClusterMap;
 use crate::op::ImageHandle;
+use crate::options::OpenMode;
 use crate::part::{IoKind, OpState, Part, Piece};
 use reactor::{Env, Mono};
 use wire::{BLOCK_BYTES, HoldNumber, ImageId, PoolId};
@@ -79,7 +80,7 @@ impl Io {
         for (index, image) in self.images.iter_mut() {
             let Some((hold, _)) = map.hold(image.id) else { continue };
             image.fenced = match image.held.number {
-                HoldNumber(0) => !hold.free && image.succession.is_none(),
+                HoldNumber(0) => !hold.free && image.succession.is_none() && image.mode != OpenMode::Removal,
                 number => hold.number > number,
             };
             if image.fenced {

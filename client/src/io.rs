@@ -27,6 +27,9 @@ pub(crate) struct ImageState {
     pub pool: PoolId,
     pub pg_count: u32,
     pub size_bytes: u64,
+    /// Its size when it was opened for removal, and the revision that said so. What is erased behind that end is a truncation,
+    /// which primaries refuse once the image has grown again.
+    pub end: Option<(u64, wire::Revision)>,
     pub mode: OpenMode,
     pub throttle: Throttle,
     /// How this client holds it.
@@ -37,7 +40,7 @@ pub(crate) struct ImageState {
     pub succession: Option<Succession>,
     /// What was done with it.
     pub usage: Usage,
-    /// Gone from the cluster, or going and not opened for that.
+    /// Gone from the cluster or going, and not opened for that.
     pub removed: bool,
     /// The caller closed it; it goes with its last operation.
     closing: bool,
@@ -167,6 +170,10 @@ impl Io {
             pool: image.pool,
             pg_count: map.pool(image.pool).map_or(0, |pool| pool.pg_count),
             size_bytes: image.size_bytes,
+            end: map
+                .image_revision(id)
+                .filter(|_| mode == OpenMode::Removal)
+                .map(|at| (image.size_bytes, at)),
             mode,
             throttle,
             held: Held::default(),
@@ -239,7 +246,10 @@ impl Io {
                 return Err(SubmitError::TooLong);
             }
             // Objects behind the end are what a shrunk image leaves behind: removal may name them.
-            let limit = if kind == IoKind::Delete { u64::MAX } else { image.size_bytes };
+            let truncates = kind == IoKind::Zero
+                && image.end.is_some_and(|(end, _)| offset >= end)
+                && (offset | len).is_multiple_of(BLOCK_BYTES as u64);
+            let limit = if kind == IoKind::Delete || truncates { u64::MAX } else { image.size_bytes };
             // The last block of an image may be less than one.
             let limit =
                 if kind == IoKind::Written { limit.next_multiple_of(BLOCK_BYTES as u64) } else { limit };
@@ -450,17 +460,23 @@ impl Io {
 
     /// Compares open images with the map: sizes change, images vanish.
     pub(crate) fn images_changed(&mut self, env: &mut dyn Env, map: &ClusterMap) {
-        let mut eased = Vec::new();
+        let (mut eased, mut cut_off) = (Vec::new(), Vec::new());
         for (index, image) in self.images.iter_mut() {
             match map.image(image.id) {
                 Some(now) => {
                     if image.throttle.set(now.limits) {
                         eased.push(index);
                     }
+                    if now.size_bytes < image.size_bytes && image.mode != OpenMode::Removal {
+                        let is_cut = |op: &OpState| {
+                            op.image == index && op.kind.changes() && op.offset + op.len > now.size_bytes
+                        };
+                        cut_off.extend(self.ops.iter().filter(|(_, op)| is_cut(op)).map(|(op, _)| op));
+                    }
                     image.size_bytes = now.size_bytes;
                     image.removed |= image.mode.admits(now).is_err();
                 }
-                None => image.removed = true,
+                None => image.removed |= image.mode != OpenMode::Removal || map.pool(image.pool).is_none(),
             }
             if let Some(pool) = map.pool(image.pool) {
                 image.pg_count = pool.pg_count;
@@ -468,6 +484,9 @@ impl Io {
         }
         if !eased.is_empty() {
             self.release(&eased);
+        }
+        if !cut_off.is_empty() {
+            self.doom(env, &cut_off, IoError::Invalid, false);
         }
         let removed: Vec<u32> =
             self.images.iter().filter(|(_, image)| image.removed).map(|(index, _)| index).collect();

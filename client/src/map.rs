@@ -40,7 +40,7 @@ pub(crate) struct ClusterMap {
     nodes: BTreeMap<NodeId, Node>,
     live: BTreeMap<NodeId, SessionId>,
     pools: BTreeMap<PoolId, Pool>,
-    images: BTreeMap<ImageId, Image>,
+    images: BTreeMap<ImageId, (Image, Revision)>,
     /// Who holds images, as far as they are open, and whether that client lives.
     holds: BTreeMap<ImageId, (Hold, Revision)>,
     alive: BTreeSet<ImageId>,
@@ -57,7 +57,12 @@ fn parse_tail<T: std::str::FromStr>(key: &str) -> Option<T> {
 
 impl ClusterMap {
     pub(crate) fn image(&self, id: ImageId) -> Option<&Image> {
-        self.images.get(&id)
+        self.images.get(&id).map(|(image, _)| image)
+    }
+
+    /// When an image's record was last written.
+    pub(crate) fn image_revision(&self, id: ImageId) -> Option<Revision> {
+        self.images.get(&id).map(|(_, revision)| *revision)
     }
 
     /// Who holds an image, or did so last, and since which revision.
@@ -160,7 +165,7 @@ impl ClusterMap {
         } else if key.starts_with(key::IMAGES)
             && let Ok(image) = serde_json::from_str::<Image>(value)
         {
-            self.images.insert(image.id, image);
+            self.images.insert(image.id, (image, item.mod_revision));
         }
     }
 

@@ -82,6 +82,12 @@ impl Io {
         if part.kind.changes() {
             header.origin = part.origin;
             header.flags = if part.maybe_done { FLAG_RESENT } else { 0 };
+            if kind != FrameKind::Write
+                && let Some((end, revision)) = image.and_then(|image| image.end)
+                && part.image_offset() >= end
+            {
+                header = header.with_truncation(revision);
+            }
         }
         let at = (part.image_offset() - op.offset.min(part.image_offset())) as usize;
         let data = match part.kind {

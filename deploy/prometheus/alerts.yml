@@ -8,7 +8,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Drystone node {{ $labels.instance }} is down"
-          description: "Its copies are missing until it returns. `drystone status` shows what is affected."
+          description: "Its copies are missing until it returns or is marked out. `drystone status` shows what is affected."
       # Scrapes come at different times: what each clock differs by from Prometheus' own is compared with the nodes' median.
       - alert: DrystoneClockWrong
         expr: |
@@ -28,6 +28,13 @@ groups:
         annotations:
           summary: "The Drystone metadata group has no leader"
           description: "No failover can happen and I/O stops when the leases end. More than half of the voters must run."
+      - alert: DrystoneVoterDown
+        expr: max by (voter) (drystone_voter_up) == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Drystone metadata voter {{ $labels.voter }} is down"
+          description: "Without a majority of the voters nothing serves. `drystone status` says whether another node can take its vote."
       - alert: DrystoneMetadataNearlyFull
         expr: max(drystone_meta_used_ratio) > 0.75
         for: 5m

@@ -3,6 +3,24 @@ rule_files:
   - alerts.yml
 evaluation_interval: 15s
 tests:
+  # A dead voter is told by the others, until its vote has moved.
+  - interval: 15s
+    input_series:
+      - series: 'drystone_voter_up{instance="a", voter="1"}'
+        values: '1x60'
+      - series: 'drystone_voter_up{instance="a", voter="3"}'
+        values: '1x3 0x40 stale'
+    alert_rule_test:
+      - alertname: DrystoneVoterDown
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, voter: "3"}
+            exp_annotations:
+              summary: "Drystone metadata voter 3 is down"
+              description: "Without a majority of the voters nothing serves. `drystone status` says whether another node can take its vote."
+      - alertname: DrystoneVoterDown
+        eval_time: 13m
+        exp_alerts: []
   # A loop that stalls twice a second is told after five minutes, one that does now and then is not.
   - interval: 15s
     input_series:

@@ -431,7 +431,9 @@ impl DataCore {
     pub(crate) fn start_change(&mut self, env: &mut dyn Env, key: Key, obj_key: Key) {
         let (Some(op), Some(obj)) = (self.ops.get(key), self.objs.get(obj_key)) else { return };
         let (kind, pg, object, presence) = (op.kind, op.pg, op.object(), obj.presence);
-        if let Some(status) = self.fenced(kind, &op.header) {
+        if let Some(status) =
+            self.fenced(kind, &op.header).or_else(|| self.decreed.images.refusal(kind, &op.header))
+        {
             return self.fail(env, key, status);
         }
         let Some(primary) = self.primary(pg) else { return };

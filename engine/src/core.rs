@@ -330,6 +330,8 @@ impl DataCore {
             CoreMsg::Settings(settings) => self.decreed.settings = settings,
             CoreMsg::Full { slices } => self.decreed.full = slices,
             CoreMsg::Hold { image, hold } => self.told_hold(image, hold),
+            CoreMsg::Image { image, end } => self.told_image(env, image, end),
+            CoreMsg::AllImages { below } => self.told_all_images(env, below),
             CoreMsg::Scrub { pg, depth } => self.scrub(pg, depth),
             CoreMsg::Leavings { slice, pool, leavings } => self.leavings(slice, pool, leavings),
             CoreMsg::TakeStock { slice, pools } => self.take_stock(env, slice, pools),

@@ -59,6 +59,7 @@ impl DataCore {
     pub(crate) fn fenced(&self, kind: OpKind, header: &Header) -> Option<Status> {
         if self.decreed.holds.is_empty()
             || !matches!(kind, OpKind::Write | OpKind::Zero)
+            || header.truncation().is_some()
             || self.bug(Bug::IgnoreHolds)
         {
             return None;

@@ -27,6 +27,7 @@ mod flaws;
 pub mod fuzz;
 mod hash;
 mod holds;
+mod images;
 mod listing;
 mod member;
 mod merge;

@@ -5,6 +5,7 @@
 
 use crate::config::SliceConfig;
 pub use crate::disk_health::Fault;
+pub use crate::images::ImageEnd;
 pub use crate::stock::Stock;
 pub use crate::strays::Leavings;
 use placement::{Disk, PgRecord, Pool, ScrubDepth, Settings};
@@ -129,6 +130,18 @@ pub enum CoreMsg {
         image: ImageId,
         /// The holder's number, and whether others may, too; `None` when the image is gone.
         hold: Option<(HoldNumber, bool)>,
+    },
+    /// An image was created, changed or removed.
+    Image {
+        /// The image.
+        image: ImageId,
+        /// Where it ends; `None` when it is gone.
+        end: Option<ImageEnd>,
+    },
+    /// `Image` has been sent for every image with a lower number. Objects of other such numbers are orphans.
+    AllImages {
+        /// The number.
+        below: ImageId,
     },
     /// Compare the copies of a PG whose primary is here; `Scrubbed` follows unless its record changes.
     Scrub {
@@ -309,6 +322,11 @@ pub enum CoreMsg {
     Stopped,
 
     // Whoever assembled the node to the control core.
+    /// The file of a disk has been deleted: it serves until the process ends, and is lost then.
+    DiskDeleted {
+        /// The disk.
+        disk: wire::DiskUuid,
+    },
     /// What became of a disk that `StatusInner::wanted_disks` named.
     DiskOpened {
         /// The number of the wish.

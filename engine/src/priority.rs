@@ -6,6 +6,7 @@
 
 use crate::core::DataCore;
 use crate::holds::Holds;
+use crate::images::Images;
 use crate::op::OpKind;
 use crate::pg::{Phase, Primary};
 use crate::slab::Key;
@@ -48,6 +49,7 @@ pub(crate) struct Decreed {
     /// Slices of any node that are to get no new data from clients.
     pub(crate) full: BTreeSet<SliceId>,
     pub(crate) holds: Holds,
+    pub(crate) images: Images,
 }
 
 impl DataCore {

@@ -42,6 +42,8 @@ pub(crate) struct SliceState {
     pub(crate) has_unflushed: bool,
     /// Its copies are to be made elsewhere.
     pub(crate) failing: bool,
+    /// The latest pass over it has met orphans.
+    pub(crate) erasing: bool,
     /// For how many ticks it has been able to read its object pages.
     pub(crate) readable_ticks: u32,
     /// What its device has shown.
@@ -65,6 +67,7 @@ impl SliceState {
             parked: VecDeque::new(),
             has_unflushed: false,
             failing: false,
+            erasing: false,
             readable_ticks: 0,
             watch: Watch::default(),
             kept_despite: None,
@@ -136,6 +139,7 @@ impl SliceState {
             objects: stats.objects - stats.tombstones.min(stats.objects),
             service_us: self.watch.service_us(),
             read_errors: self.watch.errors(),
+            erasing: self.erasing,
             state: match (&self.life, &self.kept_despite) {
                 (SliceLife::Opening, _) => "opening".to_owned(),
                 (SliceLife::Open, _) if self.failing => format!("failing: {NO_CHECKPOINTS}"),

@@ -7,6 +7,8 @@
 //! something on it since). Between that word and the erasing a PG may come back: then this core has its record, and
 //! leaves it alone. A pass goes over one slice after the other in bounded steps, beside everything else; it is made at
 //! start, after PGs have left, and again as long as something could not be erased yet.
+//!
+//! The same pass finds *orphans*: objects of removed images. Their PG is in use, so its primary deletes them on all copies.
 
 use crate::config::{
     ERASE_BUSY_MS, ERASE_COST_BYTES, ERASE_PARALLEL, SCAN_SLOTS_PER_STEP, STRAYS_FIRST_MS,
@@ -14,6 +16,7 @@ use crate::config::{
 };
 use crate::core::{DataCore, Life, ticket};
 use crate::msg::CoreMsg;
+use crate::op::{Op, OpKind};
 use crate::planted::Bug;
 use crate::share::Turn;
 use crate::slab::Key;
@@ -22,7 +25,7 @@ use placement::pg_of;
 use reactor::{Env, Mono};
 use std::collections::{BTreeMap, BTreeSet};
 use store::{ListCursor, ListEntry, Presence, StoreError};
-use wire::{ObjectId, PgId, PoolId, SliceId};
+use wire::{FrameKind, Header, ObjectId, PgId, PoolId, SliceId};
 
 /// What may go of a pool on a slice.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -49,6 +52,8 @@ pub(crate) struct Strays {
     pass: Option<Pass>,
     /// Objects whose erasing is not durable yet.
     erasing: usize,
+    /// Deletions of orphans under way.
+    deleting: Vec<Key>,
 }
 
 struct Pass {
@@ -64,6 +69,8 @@ struct Pass {
     erased: u64,
     /// Something was met that may not go yet.
     left: bool,
+    /// Orphans were met on this slice.
+    orphans: bool,
 }
 
 /// What a pass does with an object.
@@ -71,6 +78,8 @@ enum Verdict {
     /// It belongs here.
     Keep,
     Erase,
+    /// It is an orphan in this PG.
+    Delete(PgId),
     /// It is a stray that may not go yet.
     Later,
     /// The control core has to be asked about its pool first.
@@ -79,7 +88,11 @@ enum Verdict {
 
 impl Strays {
     pub(crate) fn new() -> Self {
-        Self { due: None, retry_ms: STRAYS_RETRY_MS, pass: None, erasing: 0 }
+        Self { due: None, retry_ms: STRAYS_RETRY_MS, pass: None, erasing: 0, deleting: Vec::new() }
+    }
+
+    fn is_busy(&self) -> bool {
+        self.erasing + self.deleting.len() >= ERASE_PARALLEL
     }
 }
 
@@ -112,7 +125,8 @@ impl DataCore {
             self.strays.due = None;
             self.strays.pass = Some(Pass::over(0));
         }
-        if self.strays.erasing >= ERASE_PARALLEL || matches!(self.background_turn(env), Turn::Wait(_)) {
+        self.strays.deleting.retain(|op| self.ops.get(*op).is_some());
+        if self.strays.is_busy() || matches!(self.background_turn(env), Turn::Wait(_)) {
             return;
         }
         let Some(mut pass) = self.strays.pass.take() else { return };
@@ -129,7 +143,7 @@ impl DataCore {
         }
         if pass.at < self.slices.len() {
             self.pass_step(env, &mut pass);
-            let goes_on = pass.asked.is_none() && self.strays.erasing < ERASE_PARALLEL;
+            let goes_on = pass.asked.is_none() && !self.strays.is_busy();
             self.strays.pass = Some(pass);
             if goes_on {
                 self.wake_in(env, 0);
@@ -162,6 +176,10 @@ impl DataCore {
         };
         let done = self.deal_with(env, pass, &found);
         self.list_scratch = found;
+        if let Some(slice) = self.slices.get_mut(at) {
+            let is_over = done && next.is_none();
+            slice.erasing = pass.orphans || slice.erasing && !is_over;
+        }
         match (done, next) {
             // The same slots once more, when there is an answer or room: what is erased already is not met again.
             (false, _) => {}
@@ -177,7 +195,7 @@ impl DataCore {
     fn deal_with(&mut self, env: &mut dyn Env, pass: &mut Pass, found: &[ListEntry]) -> bool {
         let Some(slice) = self.slices.get(pass.at).map(|slice| slice.id) else { return true };
         for entry in found {
-            match self.stray(slice, &pass.heard, entry.object) {
+            match self.stray(slice, &pass.heard, entry) {
                 Verdict::Keep => {}
                 Verdict::Later => pass.left = true,
                 Verdict::Ask => {
@@ -185,7 +203,12 @@ impl DataCore {
                     pass.asked = Some(env.now());
                     return false;
                 }
-                Verdict::Erase if self.strays.erasing >= ERASE_PARALLEL => return false,
+                Verdict::Erase | Verdict::Delete(_) if self.strays.is_busy() => return false,
+                Verdict::Delete(pg) => {
+                    // The next pass sees whether it is gone.
+                    (pass.left, pass.orphans) = (true, true);
+                    self.delete_orphan(env, slice, pg, entry.object);
+                }
                 Verdict::Erase => {
                     match self.erase(env, pass.at, entry) {
                         Ok(()) => pass.erased += 1,
@@ -204,7 +227,8 @@ impl DataCore {
         true
     }
 
-    fn stray(&self, slice: SliceId, heard: &BTreeMap<PoolId, Leavings>, object: ObjectId) -> Verdict {
+    fn stray(&self, slice: SliceId, heard: &BTreeMap<PoolId, Leavings>, entry: &ListEntry) -> Verdict {
+        let object = entry.object;
         let Some(leavings) = heard.get(&object.pool) else { return Verdict::Ask };
         let (pg, may_go) = match leavings {
             Leavings::Unknown => return Verdict::Later,
@@ -216,6 +240,9 @@ impl DataCore {
         };
         match self.takes_part(pg, slice) {
             Part::Member if may_go && self.bug(Bug::EraseReturned) => Verdict::Erase,
+            Part::Member if !entry.tombstone && self.decreed.images.was_removed(object.image) => {
+                Verdict::Delete(pg)
+            }
             Part::Member => Verdict::Keep,
             Part::Leaving => Verdict::Later,
             Part::None if may_go => Verdict::Erase,
@@ -234,6 +261,29 @@ impl DataCore {
         } else {
             Part::None
         }
+    }
+
+    /// Starts the deletion of an orphan, if this slice is its primary and nothing else is under way on it.
+    fn delete_orphan(&mut self, env: &mut dyn Env, slice: SliceId, id: PgId, object: ObjectId) {
+        let leads = |pg: &Key| self.primary(*pg).is_some_and(|primary| primary.slice == slice);
+        let Some(pg) = self.pg_key(id).filter(leads) else { return };
+        if self.obj_index.contains_key(&object) || !self.lease_holds(env) {
+            return;
+        }
+        let Some(obj) = self.obj_entry(pg, object) else { return };
+        let mut header = Header::new(FrameKind::Delete, 0);
+        (header.pg, header.object) = (id, object);
+        let op = self.ops.insert(Op::own(OpKind::Delete, pg, obj, header, env.now()));
+        if self.may_start(op, obj, true) {
+            self.launch(env, op, obj);
+        } else {
+            self.ops.remove(op);
+        }
+        if self.ops.get(op).is_some() {
+            self.strays.deleting.push(op);
+            self.share.spend(env.now(), ERASE_COST_BYTES);
+        }
+        self.drop_idle(obj);
     }
 
     fn erase(&mut self, env: &mut dyn Env, at: usize, entry: &ListEntry) -> Result<(), StoreError> {
@@ -277,6 +327,7 @@ impl Pass {
             paused: Mono(0),
             erased: 0,
             left: false,
+            orphans: false,
         }
     }
 }

@@ -18,6 +18,9 @@
 //! | `/pg/POOL/INDEX` | [`PgRecord`] | the director; the primary for `in_sync` |
 //! | `/scrub/POOL/INDEX` | [`ScrubRecord`] | the primary's node after a scrub; whoever wants one |
 //! | `/drain/ID` | [`Drain`] | `node drain`; gone with `node undrain` |
+//! | `/out/ID` | `true` | the steward, when a node has been down for too long; `node rm` |
+//! | `/voters-wanted` | a number | the steward, before it reduces the voters for lack of nodes |
+//! | `/guard` | `true` | every transaction that takes redundancy away or needs room for it |
 //! | `/settings` | [`Settings`] | `set` / `unset` |
 //! | `/image-users/IMAGE/SESSION` | [`ImageUser`](crate::ImageUser) | nobody: see `users` |
 //!
@@ -61,6 +64,12 @@ pub mod key {
     pub const SCRUBS: &str = "/scrub/";
     /// Prefix of [`Drain`] keys.
     pub const DRAINS: &str = "/drain/";
+    /// Prefix of the nodes that are out: placement does without them.
+    pub const OUT: &str = "/out/";
+    /// How many voters there are to be again, once there are nodes for them.
+    pub const VOTERS_WANTED: &str = "/voters-wanted";
+    /// Only its revision counts: it serialises changes of redundancy, which depend on too many keys to compare them all.
+    pub const GUARD: &str = "/guard";
     /// [`Settings`].
     pub const SETTINGS: &str = "/settings";
 
@@ -132,6 +141,10 @@ pub mod key {
     pub fn drain(id: NodeId) -> String {
         format!("{DRAINS}{:010}", id.0)
     }
+    /// Key that marks a node out.
+    pub fn out(id: NodeId) -> String {
+        format!("{OUT}{:010}", id.0)
+    }
     /// Prefix of a pool's PG keys.
     pub fn pgs_of(pool: PoolId) -> String {
         format!("{PGS}{:010}/", pool.0)
@@ -161,7 +174,7 @@ pub mod key {
         let (pool, index) = key.strip_prefix(prefix)?.split_once('/')?;
         Some(PgId { pool: pool.parse().ok()?, index: index.parse().ok()? })
     }
-    /// The number at the end of a node, live, stats or drain key.
+    /// The number at the end of a node, live, stats, drain or out key.
     pub fn parse_node(key: &str) -> Option<NodeId> {
         key.rsplit_once('/')?.1.parse().ok()
     }
@@ -224,6 +237,13 @@ pub struct Pool {
     /// How often its PGs are scrubbed.
     #[serde(default)]
     pub scrub: ScrubPlan,
+}
+
+impl Pool {
+    /// The minimum of a pool with so many copies, unless another one is asked for.
+    pub fn majority(copies: u8) -> u8 {
+        copies / 2 + 1
+    }
 }
 
 /// How often each PG of a pool is scrubbed.
@@ -295,6 +315,9 @@ pub struct Image {
     /// How much each client may do with it.
     #[serde(default, skip_serializing_if = "Limits::is_none")]
     pub limits: Limits,
+    /// Its former size, until the data between the two ends is erased. It cannot grow before that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shrinking_from: Option<u64>,
 }
 
 /// How much each client may do with an image. 0 is no limit.
@@ -450,6 +473,13 @@ pub struct Node {
     pub problems: Vec<String>,
 }
 
+impl Node {
+    /// The slices of all its disks.
+    pub fn slices(&self) -> impl Iterator<Item = SliceId> + '_ {
+        self.disks.iter().flat_map(|disk| &disk.slices).map(|slice| slice.id)
+    }
+}
+
 /// A node is up: the key exists while its lease does.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Live {
@@ -487,6 +517,9 @@ pub struct Drain {
     /// Since when, milliseconds since 1970; for people.
     #[serde(default)]
     pub since_ms: u64,
+    /// Planned maintenance: the node may be down for so many seconds before it is marked out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub downtime_s: Option<u64>,
 }
 
 /// What an administrator has decided for the whole cluster. A missing key means the defaults.
@@ -499,6 +532,10 @@ pub struct Settings {
     pub norebalance: bool,
     /// No scrubs by schedule; those asked for are made.
     pub noscrub: bool,
+    /// Nodes that are down keep their copies and votes, however long it takes.
+    pub noout: bool,
+    /// Seconds for which a node may be down before others take its copies and its vote.
+    pub out_after_s: u64,
     /// A slice that is so full is warned of.
     pub nearfull_percent: u8,
     /// A slice that is so full takes no objects from recovery in the background.
@@ -513,6 +550,8 @@ impl Default for Settings {
             norecover: false,
             norebalance: false,
             noscrub: false,
+            noout: false,
+            out_after_s: 600,
             nearfull_percent: 85,
             backfillfull_percent: 90,
             full_percent: 95,
@@ -521,6 +560,16 @@ impl Default for Settings {
 }
 
 impl Settings {
+    /// Every flag by name, and whether it is set.
+    pub fn flags(&self) -> [(&'static str, bool); 4] {
+        [
+            ("norecover", self.norecover),
+            ("norebalance", self.norebalance),
+            ("noscrub", self.noscrub),
+            ("noout", self.noout),
+        ]
+    }
+
     /// Whether so many used bytes of so many are at least `percent`. A slice of no size is not full.
     pub fn reaches(used_bytes: u64, size_bytes: u64, percent: u8) -> bool {
         size_bytes > 0 && u128::from(used_bytes) * 100 >= u128::from(size_bytes) * u128::from(percent)
@@ -628,6 +677,9 @@ pub struct SliceStat {
     /// Reads that failed lately, as far as not forgotten.
     #[serde(default)]
     pub read_errors: u64,
+    /// It is erasing orphans: objects of removed images.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub erasing: bool,
     /// `open`, `failing: …`, `failed: …`.
     pub state: String,
 }

@@ -83,7 +83,12 @@ impl Topology {
 
     /// The same without these nodes: they get no copies, and the ones that they have go elsewhere.
     pub fn without(&self, nodes: &BTreeSet<NodeId>) -> Self {
-        Self { spots: self.spots.iter().filter(|spot| !nodes.contains(&spot.node)).copied().collect() }
+        self.only(|spot| !nodes.contains(&spot.node))
+    }
+
+    /// The same with some of its slices.
+    pub fn only(&self, keep: impl Fn(&Spot) -> bool) -> Self {
+        Self { spots: self.spots.iter().copied().filter(keep).collect() }
     }
 
     /// The same with these nodes leading nothing.

@@ -2,6 +2,7 @@
 //! the watch tells the truth.
 
 use client::{AdminDone, AdminTicket, ClientCore};
+use control::admin::votes::Roster;
 use placement::{NodeStats, PgRecord, Pool, ScrubRecord, key};
 use reactor::{Env, Event, Service, Token};
 use std::cell::RefCell;
@@ -139,6 +140,22 @@ impl Board {
     pub fn image_sizes(&self) -> Vec<(String, u64)> {
         let images = self.decode::<placement::Image>(key::IMAGES);
         images.into_iter().map(|(_, image)| (image.name, image.size_bytes)).collect()
+    }
+
+    /// Who keeps the metadata. A first node that is the only voter has not written it down.
+    pub fn roster(&self) -> Roster {
+        let value = self.decode::<serde_json::Value>(consensus::VOTERS_KEY).pop();
+        let Some((_, value)) = value else { return Roster { voters: vec![NodeId(1)], ..Roster::default() } };
+        let nodes = |part: &str| {
+            value[part]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter_map(|one| one["node"].as_u64())
+                .map(NodeId)
+                .collect()
+        };
+        Roster { voters: nodes("voters"), joining: nodes("joining"), leaving: nodes("leaving") }
     }
 
     /// Nodes that are live.

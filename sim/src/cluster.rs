@@ -55,6 +55,8 @@ pub enum NodeState {
     Dead,
     /// It has no power.
     Off,
+    /// It is not installed yet, or gone for good.
+    Absent,
 }
 
 /// A node.
@@ -70,6 +72,10 @@ pub struct Node {
     /// What is on them.
     pub layouts: Vec<DiskSuper>,
     meta_disk: DiskId,
+    /// The voters that its configuration names.
+    pub(crate) voters: Vec<NodeId>,
+    /// What its disks remember of the metadata group.
+    belongings: Vec<control::Belonging>,
     /// Its processes so far.
     starts: u64,
     /// What the last one says of itself.
@@ -107,7 +113,7 @@ pub struct Cluster {
     pub primaries: Rc<RefCell<Primaries>>,
     /// From now on, clients that are started give up on operations after this long.
     pub patience_ms: Option<u64>,
-    planted: Option<Planted>,
+    pub(crate) planted: Option<Planted>,
     rng: Stream,
     counted: Vec<Counted>,
     /// Disks exchanged so far.
@@ -177,7 +183,7 @@ impl Cluster {
             counted: Vec::new(),
             exchanged: 0,
         };
-        for index in 0..cluster.nodes.len() {
+        for index in 0..cluster.options.year.unwrap_or(cluster.nodes.len()) {
             cluster.start_node(index);
         }
         let admin = Admin::new(cluster.control_addrs(), board);
@@ -207,6 +213,11 @@ impl Cluster {
         let Some(node) = self.nodes.get_mut(index) else { return };
         node.state = NodeState::Running;
         node.starts += 1;
+        if let Some((group, revision, voters)) =
+            node.status.get().belonging.filter(|_| self.options.year.is_some())
+        {
+            node.belongings = vec![control::Belonging { disk: DiskUuid(0), group, revision, voters }];
+        }
         let status: Arc<ControlStatus> = Arc::default();
         (node.status, node.ended_at) = (status.clone(), None);
         let first = node.starts == 1;
@@ -228,12 +239,11 @@ impl Cluster {
             }
             disks.push(Disk { uuid: layout.disk, path: String::new(), slices });
         }
-        let voters: Vec<Voter> = (0..self.options.voters.min(self.nodes.len()))
-            .map(|index| Voter {
-                node: NodeId(index as u64 + 1),
-                addr: SocketAddr::from((node_ip(index), CONTROL_PORT)),
-            })
-            .collect();
+        let voter = |node: &NodeId| Voter {
+            node: *node,
+            addr: SocketAddr::from((node_ip(node.0 as usize - 1), CONTROL_PORT)),
+        };
+        let voters = node.voters.iter().map(voter).collect();
         let control = ControlConfig {
             node: id,
             host: format!("host-{}", id.0),
@@ -246,7 +256,7 @@ impl Cluster {
             meta: Some(MetaRegion { disk: DiskIndex(0), offset: 0, len: META_BYTES }),
             data_cores: cores,
             disks,
-            belongings: Vec::new(),
+            belongings: node.belongings.clone(),
             problems: Vec::new(),
             session: None,
             lease_ttl_ms: LEASE_TTL_MS,
@@ -397,7 +407,7 @@ impl Cluster {
         let Some(node) = self.nodes.get_mut(index) else { return };
         let host = node.host;
         match node.state {
-            NodeState::Running => {}
+            NodeState::Running | NodeState::Absent => {}
             NodeState::Paused => {
                 node.state = NodeState::Running;
                 self.universe.resume(host);
@@ -548,10 +558,12 @@ fn prepare(universe: &mut Universe, options: &Options, rng: &mut Stream, index: 
     Node {
         id: NodeId(index as u64 + 1),
         host,
-        state: NodeState::Dead,
+        state: NodeState::Absent,
         disks,
         layouts,
         meta_disk,
+        voters: (1..=options.voters.min(options.nodes) as u64).map(NodeId).collect(),
+        belongings: Vec::new(),
         starts: 0,
         status: Arc::default(),
         ended_at: None,

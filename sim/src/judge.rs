@@ -3,7 +3,7 @@
 use crate::check::history::show;
 use crate::check::linear::{Verdict, judge};
 use crate::check::{replicas, space};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, NodeState};
 use crate::world::{ENOUGH, META_LIMIT_NS, Over, RANGE_LIMIT, World};
 use placement::PgRecord;
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,7 +80,9 @@ impl World {
     /// block that a store never gives back is missing only as long as its process lives.
     pub(crate) fn judge_space(&self) -> Vec<String> {
         let mut wrong = Vec::new();
-        for (at, node) in self.cluster.nodes.iter().enumerate() {
+        for (at, node) in
+            self.cluster.nodes.iter().enumerate().filter(|(_, node)| node.state != NodeState::Absent)
+        {
             for disk in node.disks.iter().filter_map(|disk| self.cluster.universe.disks.get(*disk)) {
                 let slices = match space::look(disk) {
                     Ok(slices) => slices,

@@ -25,3 +25,4 @@ pub mod solo;
 mod survivors;
 pub mod workload;
 pub mod world;
+mod year;

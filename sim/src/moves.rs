@@ -57,7 +57,11 @@ impl Moves {
         let may_shrink = options.faults.damage == 0;
         if may_shrink && self.rng.chance(400_000) {
             let copies = 2 + self.rng.below(2) as u8;
-            let change = PoolChange { copies: Some(copies), ..PoolChange::default() };
+            let change = PoolChange {
+                copies: Some(copies),
+                min_copies: Some(options.min_copies),
+                ..PoolChange::default()
+            };
             return change_pool(keys, pool, &change).ok().map(|(_, request)| request);
         }
         if let Some(node) = self.drained.take() {

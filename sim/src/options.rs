@@ -148,6 +148,8 @@ pub struct Options {
     pub apps: Option<Mix>,
     /// Clients use the metadata store and nothing else.
     pub meta: Option<meta::Mix>,
+    /// Administrators live through a year that begins with so many of the nodes; they may add the others.
+    pub year: Option<usize>,
 }
 
 impl Options {
@@ -205,6 +207,26 @@ impl Options {
         // A program has several operations.
         options.think_ns = options.think_ns.clamp(12 * MS, 100 * MS);
         options.apps = Some(mix);
+        options
+    }
+
+    /// What a seed decides for a year of administration: a light load, and processes that die in between.
+    pub fn draw_year(seed: u64) -> Self {
+        let mut options = Self::draw(seed);
+        let (first, voters, copies) = Stream::new(seed, "year")
+            .weighted((2, (1, 1, 1)), &[(2, (3, 3, 2)), (2, (4, 3, 3)), (1, (5, 5, 2))]);
+        (options.year, options.nodes, options.voters) = (Some(first), 12, voters);
+        (options.copies, options.min_copies, options.pg_count) = (copies, copies / 2 + 1, 8);
+        (options.cores, options.disks, options.slices, options.slice_bytes) =
+            (1, 1, options.slices.min(2), 96 << 20);
+        (options.images, options.clients, options.image_bytes) = (2, 2, 4096 * 2560);
+        (options.depth, options.think_ns, options.op_blocks_max) =
+            (2, 150 * MS, options.op_blocks_max.min(4));
+        (options.fault_every_ns, options.fault_for_ns, options.gentle) = (8 * SEC, SEC, false);
+        options.faults =
+            FaultWeights { kill: 6, power: 3, pause: 2, stop: 2, reset: 2, ..FaultWeights::default() };
+        (options.move_every_ns, options.scrub) = (0, ScrubPlan { light_secs: 0, deep_secs: 0 });
+        options.net = draw_rdma(seed, NetOptions::default());
         options
     }
 
@@ -318,6 +340,7 @@ impl Options {
             beyond: None,
             apps: None,
             meta: None,
+            year: None,
         }
     }
 }

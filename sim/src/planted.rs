@@ -82,6 +82,7 @@ fn focus_of(bug: Planted) -> Focus {
         Planted::Control(Control::PickStalePrimary) => Focus::Churn,
         Planted::Control(Control::KeepSessionAfterLostLease) => Focus::Pauses,
         Planted::Control(Control::LeaseWithoutMargin) => Focus::Late,
+        Planted::Control(Control::CheckThenAct | Control::VoteForgotten) => Focus::None,
         Planted::Control(_) => Focus::Isolation,
         Planted::Consensus(Meta::VoteNotPersisted) => Focus::Votes,
         Planted::Consensus(Meta::MembersNotJoint) => Focus::Voters,
@@ -151,6 +152,7 @@ pub fn cases() -> Vec<Case> {
         bug,
         scenario: match bug {
             Planted::Consensus(_) => Scenario::Meta,
+            Planted::Control(Control::CheckThenAct | Control::VoteForgotten) => Scenario::Year,
             Planted::Engine(engine::planted::Bug::StoppedStoreUnnoticed) => Scenario::Beyond,
             _ => Scenario::Cluster,
         },
@@ -166,6 +168,8 @@ pub fn cases() -> Vec<Case> {
         (Control::PickStalePrimary, "control-pick-stale-primary"),
         (Control::LeaseWithoutMargin, "control-lease-without-margin"),
         (Control::KeepSessionAfterLostLease, "control-keep-session-after-lost-lease"),
+        (Control::CheckThenAct, "control-check-then-act"),
+        (Control::VoteForgotten, "control-vote-forgotten"),
     ] {
         cases.push(cluster(name, Planted::Control(bug)));
     }
@@ -256,7 +260,7 @@ pub fn control_runs(first_seed: u64, seeds: u64) -> Vec<(u64, How)> {
         Focus::Late,
     ];
     let corners = cluster.map(|focus| (Scenario::Cluster, focus));
-    let others = [Scenario::Store, Scenario::Beyond, Scenario::Apps, Scenario::Meta];
+    let others = [Scenario::Store, Scenario::Beyond, Scenario::Apps, Scenario::Meta, Scenario::Year];
     let meta = [Focus::Votes, Focus::Voters].map(|focus| (Scenario::Meta, focus));
     let others = others.map(|scenario| (scenario, Focus::None));
     let places = corners.into_iter().chain(others).chain(meta);

@@ -21,11 +21,13 @@ pub enum Scenario {
     Apps,
     /// The metadata store alone, under clients of its own.
     Meta,
+    /// A cluster that two administrators grow, shrink and mend for a year.
+    Year,
 }
 
 impl Scenario {
     /// Every one.
-    pub const ALL: [Self; 5] = [Self::Cluster, Self::Store, Self::Beyond, Self::Apps, Self::Meta];
+    pub const ALL: [Self; 6] = [Self::Cluster, Self::Store, Self::Beyond, Self::Apps, Self::Meta, Self::Year];
 
     fn of_word(word: &str) -> Option<Self> {
         use clap::ValueEnum;
@@ -126,6 +128,7 @@ pub fn scenario_of(seed: u64) -> Scenario {
 fn options_of(seed: u64, scenario: Scenario, how: How) -> Options {
     let options = match scenario {
         Scenario::Beyond => Options::draw_beyond(seed),
+        Scenario::Year => return Options::draw_year(seed).with(how.flavour),
         Scenario::Apps => Options::draw_apps(seed),
         Scenario::Meta => Options::draw_meta_for(seed, how.focus),
         _ => Options::draw_for(seed, how.focus),
@@ -157,7 +160,7 @@ pub fn run(seed: u64, how: How) -> Outcome {
         faults: Faults::new(),
     };
     let result = catch_unwind(AssertUnwindSafe(|| match scenario {
-        Scenario::Cluster | Scenario::Beyond | Scenario::Apps | Scenario::Meta => {
+        Scenario::Cluster | Scenario::Beyond | Scenario::Apps | Scenario::Meta | Scenario::Year => {
             let options = options_of(seed, scenario, how);
             let world = if scenario == Scenario::Meta { meta::run } else { world::run };
             let seen = world(options, how.planted, how.trace);

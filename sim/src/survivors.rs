@@ -110,8 +110,10 @@ impl World {
         let mut all: Vec<usize> = (0..options.nodes).collect();
         Stream::new(options.seed, "who stays away").shuffle(&mut all);
         all.retain(|at| {
-            let may = *at >= options.voters || voters > 0;
-            voters -= usize::from(may && *at < options.voters);
+            // Drains move votes, also just now.
+            let may_vote = *at < options.voters || options.move_every_ns > 0;
+            let may = !may_vote || voters > 0;
+            voters -= usize::from(may && may_vote);
             may
         });
         all.truncate(self.spare());

@@ -44,7 +44,7 @@ const CHANGE_TRIES: u32 = 100;
 /// Times that the space in use is compared with what processes count, before a difference is one.
 const SPACE_LOOKS: usize = 3;
 /// The pool's name.
-const POOL: &str = "pool";
+pub(crate) const POOL: &str = "pool";
 /// Keys a cluster of this size may have.
 pub(crate) const RANGE_LIMIT: u32 = 10_000;
 /// Violations after which a run ends.
@@ -75,7 +75,7 @@ pub(crate) struct World {
     pub(crate) nemesis: Nemesis,
     pub(crate) violations: Vec<String>,
     next_request: u64,
-    striking: bool,
+    pub(crate) striking: bool,
     /// The request that makes an image grow, while it is under way.
     growing: Option<u64>,
     pub(crate) moves: Moves,
@@ -190,6 +190,9 @@ impl World {
         self.cluster.universe.call_at(first, STRIKE);
         self.prepare_blow();
         let end = self.cluster.universe.now + self.cluster.options.safety_ns;
+        if self.cluster.options.year.is_some() {
+            self.live_a_year()?;
+        }
         while self.cluster.universe.now < end {
             self.step()?;
         }
@@ -367,6 +370,7 @@ impl World {
     pub(crate) fn keys(&self) -> Keys {
         let board = self.cluster.board.borrow();
         let mut keys = Keys::default();
+        keys.planted = self.cluster.planted.map(Planted::control).unwrap_or_default();
         let items = board.keys.values().cloned().collect();
         let _ = keys.add(MetaReply::Range { revision: board.revision, items, more: false });
         keys
@@ -395,7 +399,7 @@ impl World {
     }
 
     fn set_up(&mut self) -> Result<(), Over> {
-        let nodes = self.cluster.nodes.len();
+        let nodes = self.cluster.options.year.unwrap_or(self.cluster.nodes.len());
         self.until(START_LIMIT_NS, "all nodes live", |cluster| {
             let live = cluster.board.borrow().live().len();
             (live < nodes).then(|| format!("{live} of {nodes} are"))

@@ -259,6 +259,19 @@ impl Header {
         HoldNumber(self.version.epoch.0)
     }
 
+    /// A client's `Zero` or `Delete` that is valid only behind the image's end, by this revision of its record or a later one.
+    /// The revision travels as the counter of a version.
+    pub fn with_truncation(mut self, revision: crate::Revision) -> Self {
+        self.version.counter = revision.0;
+        self
+    }
+
+    /// That revision, if the request is such a one.
+    pub fn truncation(&self) -> Option<crate::Revision> {
+        let erases = matches!(self.kind, FrameKind::Zero | FrameKind::Delete);
+        (erases && self.version.counter != 0).then_some(crate::Revision(self.version.counter))
+    }
+
     /// Encodes header and checksums into `out`, replacing its contents. `out` keeps its capacity, so a
     /// recycled one makes this allocation-free.
     pub fn encode_into(&self, crcs: &BlockCrcs, out: &mut Vec<u8>) {

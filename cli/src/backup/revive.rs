@@ -187,6 +187,7 @@ mod tests {
                 importing: false,
                 created_ms: 1,
                 limits: Default::default(),
+                shrinking_from: None,
             };
             backup.keys.insert(key::image(id), text(&image));
         }

@@ -24,7 +24,7 @@ use wire::{ClusterId, DiskUuid, NodeId, SliceId};
 /// Where `disk prepare` finds the cluster's identity when no flag says it.
 pub(super) const DEFAULT_CONFIG: &str = "/etc/drystone/node.toml";
 /// Slices of a disk: for most hosts the disk's share of all cores they may ever have.
-pub(super) const DEFAULT_SLICES: u32 = 8;
+pub(crate) const DEFAULT_SLICES: u32 = 8;
 
 /// What to do with disks.
 #[derive(Subcommand, Debug)]

@@ -4,18 +4,20 @@ use super::Global;
 use super::disk::{DEFAULT_CONFIG, DEFAULT_SLICES, FileArgs};
 use crate::cluster::Cluster;
 use crate::config::ConfigFile;
+use crate::consent::{Consent, Plan};
 use crate::deadline::Deadline;
 use crate::disks::{self, Existing, Prepared};
 use crate::error::{CliError, DiskProblem};
 use crate::output;
+use crate::survey::Survey;
 use clap::Args;
 use consensus::{GROUP_KEY, Group};
-use placement::{Disk, Live, NewDisk, Node, key};
+use placement::{Disk, Live, NewDisk, Node, Slice, key};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use store::DiskSuper;
-use wire::control::Write;
-use wire::{ClusterId, DiskUuid, NodeId, Revision};
+use wire::control::{MetaRequest, Write};
+use wire::{ClusterId, DiskUuid, NodeId, Revision, SliceId};
 
 /// How long a node may take to open an empty disk: some reads and writes of each slice, and two transactions. One that
 /// has data needs longer, and is taken all the same when this is over.
@@ -41,6 +43,9 @@ pub struct AddArgs {
     /// The node's configuration file
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
+    /// Whether to ask
+    #[command(flatten)]
+    pub consent: Consent,
 }
 
 /// `disk add`.
@@ -52,6 +57,13 @@ pub fn add(global: &Global, args: &AddArgs) -> Result<(), CliError> {
     if !is_up(&mut cluster, node)? {
         let why = format!("node {node} is not up: put the disk into its node.disks and start it");
         return Err(CliError::Refused { what: what(), why });
+    }
+    let survey = Survey::read(&mut cluster)?;
+    let (mut plan, _) =
+        Plan::of(what(), &survey, &pretend(&survey, node, &path, &args.file, args.slices as usize)?)?;
+    plan.effects.extend(args.overwrite.then(|| "whatever is on the disk is destroyed".to_owned()));
+    if !args.consent.given(global, &plan)? {
+        return Ok(());
     }
     let id = cluster_id(&mut cluster)?;
     let superblock = ready_disk(&mut cluster, &path, args, id, node)?;
@@ -67,8 +79,34 @@ pub fn add(global: &Global, args: &AddArgs) -> Result<(), CliError> {
     )
 }
 
+/// For a forecast only: the transaction that gives a node a disk like this one. Whether the disk can be used shows when it is prepared.
+pub(super) fn pretend(
+    survey: &Survey,
+    node: NodeId,
+    path: &Path,
+    file: &FileArgs,
+    slices: usize,
+) -> Result<MetaRequest, CliError> {
+    const SLICES_MAX: usize = 256;
+    let record = survey.view.nodes().get(&node).cloned();
+    let mut record = record.ok_or_else(|| CliError::NotFound { kind: "node", name: node.to_string() })?;
+    let found = rustix::fs::open(path, rustix::fs::OFlags::NONBLOCK, rustix::fs::Mode::empty());
+    let found = found.and_then(|file| rustix::fs::seek(file, rustix::fs::SeekFrom::End(0)));
+    let (bytes, slices) =
+        (found.ok().or(file.create.map(|size| size.0)).unwrap_or(0), slices.min(SLICES_MAX) as u64);
+    let slices = (0..slices)
+        .map(|at| Slice { id: SliceId(u64::MAX - at), core: 0, size_bytes: bytes / slices })
+        .collect();
+    record.disks.push(Disk { uuid: DiskUuid(0), path: String::new(), slices });
+    let value = serde_json::to_string(&record).map_err(|error| CliError::Json(error.to_string()))?;
+    Ok(MetaRequest::Txn {
+        compares: Vec::new(),
+        writes: vec![Write::Put { key: key::node(node), value, lease: None }],
+    })
+}
+
 /// The cluster's identity.
-pub(super) fn cluster_id(cluster: &mut Cluster) -> Result<ClusterId, CliError> {
+pub(crate) fn cluster_id(cluster: &mut Cluster) -> Result<ClusterId, CliError> {
     let found = cluster.get::<placement::Cluster>(key::CLUSTER)?.map(|(found, _)| found.id);
     found.ok_or(CliError::NotFound { kind: "key", name: key::CLUSTER.into() })
 }

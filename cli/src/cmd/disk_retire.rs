@@ -2,26 +2,24 @@
 
 use super::disk::FileArgs;
 use super::{Global, disk_add};
-use crate::cluster::{Cluster, decode, wall_ms};
+use crate::cluster::{Cluster, wall_ms};
+use crate::consent::{Consent, Plan};
 use crate::deadline::Deadline;
 use crate::disk_status::{DiskStatus, millis};
 use crate::disks::{self, Existing, Prepared};
 use crate::error::CliError;
 use crate::health::ClusterStatus;
 use crate::output::{self, Table};
+use crate::survey::Survey;
 use crate::units::ByteSize;
 use clap::Args;
-use control::claims;
-use control::director::gone::Gone;
-use placement::{
-    Disk, DiskRecord, Image, Live, Node, PG_STRIPE_OBJECTS, PgRecord, Pool, Retired, Slice, SliceMark, key,
-    pg_of,
-};
-use std::collections::{BTreeMap, BTreeSet};
+use control::admin::disks::{is_retired, retire_disk, unlist_retired};
+use control::admin::{reads_map, some_of};
+use placement::{Disk, Retired, Slice};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use wire::control::{Compare, MetaReply, Write};
-use wire::{DiskUuid, NodeId, OBJECT_BYTES, ObjectId, PgId, Revision, SessionId, SliceId};
+use wire::{DiskUuid, NodeId, PgId, Revision};
 
 /// How long placement groups may take to go on without a disk: a lease, and a transaction for each.
 const LEAVE_LIMIT: Duration = Duration::from_secs(60);
@@ -45,6 +43,9 @@ pub struct RetireArgs {
     /// Although it holds the only copy of something, which is lost then
     #[arg(long)]
     pub accept_data_loss: bool,
+    /// Whether to ask
+    #[command(flatten)]
+    pub consent: Consent,
 }
 
 /// The same, and what takes its place.
@@ -97,8 +98,11 @@ pub fn list(global: &Global) -> Result<(), CliError> {
 /// `disk retire`.
 pub fn retire(global: &Global, args: &RetireArgs) -> Result<(), CliError> {
     let mut cluster = Cluster::connect(global)?;
-    let old = find(&mut cluster, args)?;
-    may_go(&mut cluster, &old, args)?;
+    let survey = Survey::read(&mut cluster)?;
+    let old = find(&survey, &args.disk, args.node)?;
+    if !args.consent.given(global, &plan(&survey, &old, args)?)? {
+        return Ok(());
+    }
     let lost = take_out(&mut cluster, &old, args, None)?;
     let loss = loss_of(&mut cluster, &lost)?;
     output::done(
@@ -110,17 +114,25 @@ pub fn retire(global: &Global, args: &RetireArgs) -> Result<(), CliError> {
 /// `disk replace`.
 pub fn replace(global: &Global, args: &ReplaceArgs) -> Result<(), CliError> {
     let mut cluster = Cluster::connect(global)?;
-    let old = find(&mut cluster, &args.old)?;
-    may_go(&mut cluster, &old, &args.old)?;
+    let survey = Survey::read(&mut cluster)?;
+    let old = find(&survey, &args.old.disk, args.old.node)?;
+    let slices = args.slices.map_or(old.disk.slices.len(), |slices| slices as usize);
+    let with_new = disk_add::pretend(&survey, old.node, &args.new, &args.file, slices)?;
+    let mut plan = plan(&Survey::of(survey.keys.after(&with_new), survey.roster.clone())?, &old, &args.old)?;
+    plan.what = format!("replace {} by {}", old.name(), args.new.display());
+    plan.effects
+        .extend(args.overwrite.then(|| format!("whatever is on {} is destroyed", args.new.display())));
     let id = disk_add::cluster_id(&mut cluster)?;
     let new_path = disk_add::absolute(&args.new)?;
     if let Some(config) = &args.config {
         // Found out before anything is changed.
         edited(config, &old.disk.path, &args.new)?;
     }
+    if !args.old.consent.given(global, &plan)? {
+        return Ok(());
+    }
     args.file.make(&args.new)?;
     let existing = if args.overwrite { Existing::Overwrite } else { Existing::Keep };
-    let slices = args.slices.map_or(old.disk.slices.len(), |slices| slices as usize);
     let (Prepared::Fresh(new) | Prepared::Already(new)) =
         disks::prepare(&args.new, id, Some(old.node), slices, existing)?;
     if new.disk == old.disk.uuid {
@@ -136,6 +148,7 @@ pub fn replace(global: &Global, args: &ReplaceArgs) -> Result<(), CliError> {
             crate::node::write_whole(config, &text)?;
             format!("{} names it now.", config.display())
         }
+        None if old.disk.path.is_empty() => disk_add::lasting(None, &new_path, node),
         None if Path::new(&old.disk.path) == args.new => "The configuration need not change.".to_owned(),
         None => format!("Put {path} in the place of {} in node.disks of node {node}.", old.disk.path),
     };
@@ -184,232 +197,119 @@ pub(super) struct Found {
     pub(super) node: NodeId,
     /// Nothing is wrong with it.
     pub(super) good: bool,
-    slices: BTreeSet<SliceId>,
 }
 
 impl Found {
-    fn new(disk: Disk, node: NodeId, good: bool) -> Self {
-        let slices = disk.slices.iter().map(|slice| slice.id).collect();
-        Self { disk, node, good, slices }
-    }
-
     pub(super) fn name(&self) -> String {
-        let path = if self.disk.path.is_empty() { "retired before" } else { &self.disk.path };
+        let path = if self.disk.path.is_empty() { "off the map" } else { &self.disk.path };
         format!("disk {} ({path}) of node {}", self.disk.uuid, self.node)
     }
 }
 
-pub(super) fn find(cluster: &mut Cluster, args: &RetireArgs) -> Result<Found, CliError> {
-    let status = ClusterStatus::read(cluster)?;
-    let wanted = |disk: &&DiskStatus| {
-        let named = disk.disk.to_string() == args.disk.to_lowercase() || disk.path == args.disk;
-        named && args.node.is_none_or(|node| node == disk.node)
+/// By identity or path. One that is off the map, retired or with a forgotten node, is found by its identity.
+pub(super) fn find(survey: &Survey, name: &str, node: Option<NodeId>) -> Result<Found, CliError> {
+    let uuid: Option<DiskUuid> = name.to_lowercase().parse().ok();
+    let wanted = |disk: &DiskStatus| {
+        (Some(disk.disk) == uuid || disk.path == name) && node.is_none_or(|node| node == disk.node)
     };
-    let mut found = status.disks.iter().filter(wanted);
-    let (Some(one), None) = (found.next(), found.next()) else {
-        let several = status.disks.iter().any(|disk| wanted(&disk));
-        if let Some(before) = retired_before(cluster, args)?.filter(|_| !several) {
-            return Ok(before);
-        }
-        return Err(if several {
-            refused("choose a disk", format!("several nodes have a disk {}: name one with --node", args.disk))
-        } else {
-            CliError::NotFound { kind: "disk", name: args.disk.clone() }
-        });
+    let mut listed = survey.disks().into_iter().filter(wanted);
+    let (status, None) = (listed.next(), listed.next()) else {
+        return Err(refused(
+            "choose a disk",
+            format!("several nodes have a disk {name}: name one with --node"),
+        ));
     };
-    let node: Option<(Node, Revision)> = cluster.get(&key::node(one.node))?;
-    let disk = node.and_then(|(node, _)| node.disks.into_iter().find(|disk| disk.uuid == one.disk));
-    let disk = disk.ok_or(CliError::NotFound { kind: "disk", name: args.disk.clone() })?;
-    Ok(Found::new(disk, one.node, one.up && one.slices_failed == 0))
+    let uuid = status.as_ref().map(|status| status.disk).or(uuid);
+    let known = uuid.and_then(|uuid| Some((uuid, survey.view.disk(uuid)?.0)));
+    let known = known.filter(|(_, record)| node.is_none_or(|node| node == record.node));
+    let (uuid, record) = known.ok_or_else(|| CliError::NotFound { kind: "disk", name: name.to_owned() })?;
+    let serves = status
+        .as_ref()
+        .is_some_and(|status| status.up && status.slices_failed == 0 && status.failing.is_none());
+    let slices = record.slices.iter().map(|mark| Slice { id: mark.slice, core: 0, size_bytes: 0 }).collect();
+    let disk = Disk { uuid, path: status.map(|status| status.path).unwrap_or_default(), slices };
+    Ok(Found { disk, node: record.node, good: serves && !is_retired(&survey.view, uuid) })
 }
 
-/// A disk that is off the map already: the loss of what it held can still be accepted.
-fn retired_before(cluster: &mut Cluster, args: &RetireArgs) -> Result<Option<Found>, CliError> {
-    let Some(uuid) = args.disk.to_lowercase().parse().ok().filter(|_| args.accept_data_loss) else {
-        return Ok(None);
-    };
-    let known: Option<(DiskRecord, Revision)> = cluster.get(&key::disk(uuid))?;
-    Ok(known.filter(|(record, _)| record.retired.is_some()).map(|(record, _)| {
-        let slices = record.slices.iter().map(|mark| Slice { id: mark.slice, core: 0, size_bytes: 0 });
-        Found::new(Disk { uuid, path: String::new(), slices: slices.collect() }, record.node, false)
-    }))
+fn retirement(args: &RetireArgs, replaced_by: Option<DiskUuid>) -> Retired {
+    Retired { at_ms: wall_ms(), replaced_by, loss_accepted: args.accept_data_loss }
 }
 
 /// Refuses what would cost more than was said.
-fn may_go(cluster: &mut Cluster, old: &Found, args: &RetireArgs) -> Result<(), CliError> {
+fn plan(survey: &Survey, old: &Found, args: &RetireArgs) -> Result<Plan, CliError> {
     let what = format!("retire {}", old.name());
     if old.good && !args.force {
-        let why = "it serves; --force gives up its copies although they are good".into();
-        return Err(CliError::Refused { what, why });
+        return Err(refused(&what, "it serves; --force gives up its copies although they are good".into()));
     }
-    if args.accept_data_loss {
-        return Ok(());
-    }
-    let nodes: Vec<Node> = cluster.list(key::NODES)?;
-    let mut up = BTreeSet::new();
-    for node in &nodes {
-        let Some((live, _)) = cluster.get::<Live>(&key::live(node.id))? else { continue };
-        let slices = node.disks.iter().flat_map(|disk| &disk.slices).map(|slice| slice.id);
-        up.extend(slices.filter(|slice| !live.failed.contains(slice)));
-    }
-    let items = cluster.range(key::PGS)?;
-    for item in &items {
-        let record: PgRecord = decode(item)?;
-        let good = |slice: &&SliceId| up.contains(slice) && !old.slices.contains(slice);
-        let held = record.in_sync.iter().any(|slice| old.slices.contains(slice));
-        if held && record.in_sync.iter().find(good).is_none() {
-            let pg = key::parse_pg(&item.key).map_or(item.key.clone(), |pg| pg.to_string());
-            let why = format!(
-                "placement group {pg} has no other complete copy that is up; --accept-data-loss gives it up"
-            );
-            return Err(CliError::Refused { what, why });
-        }
-    }
-    Ok(())
+    let (lost, request) = retire_disk(&survey.keys, old.disk.uuid, &retirement(args, None))?;
+    let (mut plan, _) = Plan::of(what, survey, &request)?;
+    plan.effects.extend(loss(survey, &lost)?);
+    Ok(plan)
 }
 
-/// Retires the disk, waits until no placement group counts on it, and takes it off the map. Returns the placement groups
-/// of which nobody else has everything: their loss has been accepted.
+/// Retires the disk, and waits until it is off the map. Returns the placement groups of which nobody else has everything: their
+/// loss has been accepted.
 fn take_out(
     cluster: &mut Cluster,
     old: &Found,
     args: &RetireArgs,
     replaced_by: Option<DiskUuid>,
 ) -> Result<Vec<PgId>, CliError> {
-    mark_retired(cluster, old, replaced_by, false)?;
-    wait_until_left(cluster, old)?;
-    // From now on the disk never serves again: what is lost now stays so, and nothing else is given up.
-    let lost = lost_with(cluster, old)?;
-    if !lost.is_empty() {
-        if !args.accept_data_loss {
-            let why = format!(
-                "it is retired, but nobody else has everything of {}; --accept-data-loss gives that up",
-                named(&lost)
-            );
-            return Err(CliError::Refused { what: format!("take {} off the map", old.name()), why });
+    let (disk, how) = (old.disk.uuid, retirement(args, replaced_by));
+    let lost = cluster.change("the disk", &reads_map(), |keys| retire_disk(keys, disk, &how))?;
+    let deadline = Deadline::after(LEAVE_LIMIT);
+    loop {
+        let view = cluster.keys(&reads_map())?.view()?;
+        if !view.nodes().values().flat_map(|node| &node.disks).any(|listed| listed.uuid == disk) {
+            return Ok(lost);
         }
-        mark_retired(cluster, old, replaced_by, true)?;
+        if deadline.passed() {
+            let what = format!("placement groups to go on without {}", old.name());
+            return Err(CliError::TimedOut { what, seconds: LEAVE_LIMIT.as_secs() });
+        }
+        match unlist_retired(&view) {
+            Some(request) => drop(cluster.attempt(request)?),
+            None => cluster.wait_for_change()?,
+        }
     }
-    update(cluster, &key::node(old.node), |found: Option<Node>| {
-        let mut node = found?;
-        node.disks.retain(|disk| disk.uuid != old.disk.uuid);
-        let value = serde_json::to_string(&node).ok()?;
-        Some(Write::Put { key: key::node(old.node), value, lease: None })
-    })?;
-    Ok(lost)
 }
 
-fn mark_retired(
-    cluster: &mut Cluster,
-    old: &Found,
-    replaced_by: Option<DiskUuid>,
-    loss_accepted: bool,
-) -> Result<(), CliError> {
-    update(cluster, &key::disk(old.disk.uuid), |found: Option<DiskRecord>| {
-        let marks = old.slices.iter().map(|slice| SliceMark { slice: *slice, generation: 0 });
-        let mut record = found.unwrap_or_else(|| DiskRecord {
-            node: old.node,
-            process: SessionId(0),
-            slices: marks.collect(),
-            retired: None,
-            gone_back: false,
-            may_be_old: false,
-        });
-        let accepted = record.retired.is_some_and(|before| before.loss_accepted);
-        let loss_accepted = loss_accepted || accepted;
-        record.retired = Some(Retired { at_ms: wall_ms(), replaced_by, loss_accepted });
-        claims::put(old.disk.uuid, &record)
-    })
-}
-
-fn pg_records(cluster: &mut Cluster) -> Result<BTreeMap<PgId, PgRecord>, CliError> {
-    let items = cluster.range(key::PGS)?;
-    let named = items.iter().filter_map(|item| Some((key::parse_pg(&item.key)?, item)));
-    named.map(|(pg, item)| Ok((pg, decode(item)?))).collect()
-}
-
-fn gone(cluster: &mut Cluster) -> Result<Gone, CliError> {
-    let mut gone = Gone::default();
-    cluster.list::<DiskRecord>(key::DISKS)?.iter().for_each(|disk| gone.hear(disk));
-    Ok(gone)
-}
-
-/// The placement groups whose complete copies were all on retired disks, one of them on this.
-fn lost_with(cluster: &mut Cluster, old: &Found) -> Result<Vec<PgId>, CliError> {
-    let gone = gone(cluster)?;
-    let mut records = pg_records(cluster)?;
-    let held = |record: &PgRecord| record.in_sync.iter().any(|slice| old.slices.contains(slice));
-    records.retain(|_, record| gone.has_all_of(record) && held(record));
-    Ok(records.into_keys().collect())
-}
-
-fn named(pgs: &[PgId]) -> String {
-    let names: Vec<String> = pgs.iter().map(PgId::to_string).collect();
-    format!("placement group(s) {}", names.join(", "))
+/// What the loss of these placement groups means, if there are any.
+pub(super) fn loss(survey: &Survey, lost: &[PgId]) -> Result<Option<String>, CliError> {
+    if lost.is_empty() {
+        return Ok(None);
+    }
+    let images = survey.keys.images_in(&survey.view, lost)?;
+    let images = if images.is_empty() { "no image".to_owned() } else { images.join(", ") };
+    let pgs: Vec<String> = lost.iter().map(PgId::to_string).collect();
+    Ok(Some(format!(
+        "LOST with it: what it alone held of placement group(s) {}. Images with parts there: {images}. They read as an older \
+         copy has them, or as zeroes.",
+        pgs.join(", ")
+    )))
 }
 
 /// Waits until placement groups that have lost everything go on, and says what that means; nothing when none has.
-fn loss_of(cluster: &mut Cluster, lost: &[PgId]) -> Result<String, CliError> {
-    if lost.is_empty() {
-        return Ok(String::new());
-    }
+pub(super) fn loss_of(cluster: &mut Cluster, lost: &[PgId]) -> Result<String, CliError> {
     let deadline = Deadline::after(GO_ON_LIMIT);
-    let waiting = loop {
-        let records = pg_records(cluster)?;
-        let waits = |pg: &&PgId| records.get(pg).is_some_and(|record| record.primary.is_none());
-        let waiting: Vec<PgId> = lost.iter().filter(waits).copied().collect();
-        if waiting.is_empty() || deadline.passed() {
-            break waiting;
-        }
-        cluster.wait_for_change()?;
-    };
-    let pools = cluster.pools()?;
-    let concerned = |image: &Image| {
-        let pool = pools.iter().find(|pool| pool.id == image.pool);
-        pool.is_some_and(|pool| lies_in(image, pool, lost))
-    };
-    let images: Vec<String> =
-        cluster.images()?.into_iter().filter(concerned).map(|image| image.name).collect();
-    let images = if images.is_empty() { "no image".to_owned() } else { images.join(", ") };
-    let mut text = format!(
-        "\nLOST with it: what it alone held of {}. Images with parts there: {images}. They read as an older copy has \
-         them, or as zeroes.",
-        named(lost)
-    );
-    if !waiting.is_empty() {
-        text += &format!(
-            "\nNot to be used yet: {}. The disk with the best older copy is not up (start it, or retire it, too), or no \
-             disk is left.",
-            named(&waiting)
-        );
-    }
-    Ok(text)
-}
-
-/// Whether an image has a place in one of these placement groups.
-fn lies_in(image: &Image, pool: &Pool, pgs: &[PgId]) -> bool {
-    let objects = image.size_bytes.div_ceil(OBJECT_BYTES as u64);
-    let stripes = (0..objects).step_by(PG_STRIPE_OBJECTS as usize);
-    let object = |index| ObjectId { pool: image.pool, image: image.id, index };
-    stripes.map(|index| pg_of(object(index), pool.pg_count)).any(|pg| pgs.binary_search(&pg).is_ok())
-}
-
-/// A running node gives its slices up; the director gives their placement groups other members.
-fn wait_until_left(cluster: &mut Cluster, old: &Found) -> Result<(), CliError> {
-    let deadline = Deadline::after(LEAVE_LIMIT);
-    loop {
-        let records: Vec<PgRecord> = cluster.list(key::PGS)?;
-        let acts = |record: &PgRecord| record.acting.iter().any(|slice| old.slices.contains(slice));
-        let left = records.iter().filter(|record| acts(record)).count();
-        if left == 0 || cluster.get::<Live>(&key::live(old.node))?.is_none() {
-            return Ok(());
+    while !lost.is_empty() {
+        let survey = Survey::read(cluster)?;
+        let waiting = survey.records().filter(|(pg, record)| lost.contains(pg) && record.primary.is_none());
+        let waiting: Vec<PgId> = waiting.map(|(pg, _)| pg).collect();
+        let text = loss(&survey, lost)?.unwrap_or_default();
+        if waiting.is_empty() {
+            return Ok(format!("\n{text}"));
         }
         if deadline.passed() {
-            let what = format!("{left} placement group(s) to go on without {}", old.name());
-            return Err(CliError::TimedOut { what, seconds: LEAVE_LIMIT.as_secs() });
+            return Ok(format!(
+                "\n{text}\nNot to be used yet: placement group(s) {}. The disk with the best older copy is not up (start it, or \
+                 retire it, too), or no disk is left.",
+                some_of(&waiting)
+            ));
         }
         cluster.wait_for_change()?;
     }
+    Ok(String::new())
 }
 
 /// Reads a key, changes it, and writes it if it is still what was read. `None` leaves it as it is.

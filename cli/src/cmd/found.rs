@@ -85,6 +85,9 @@ pub struct FoundArgs {
     /// Do it; without this flag the command only says what it would do
     #[arg(long)]
     yes: bool,
+    /// The same as leaving --yes out
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
 }
 
 /// A new, random identity of a metadata group.

@@ -2,22 +2,24 @@
 
 mod export;
 mod import;
+mod remove;
 
 use super::Global;
 use crate::cluster::Cluster;
+use crate::consent::Consent;
 use crate::error::CliError;
 use crate::formats::quoted;
 use crate::output::{self, Table};
 use crate::stop::Stop;
-use crate::transfer::{self, Moved, Pace};
+use crate::transfer::{Moved, Pace};
 use crate::units::ByteSize;
 use crate::users::{self, Asked, Described, Silent, Users};
 use clap::Subcommand;
-use client::OpenMode;
 use export::ExportArgs;
 use import::ImportArgs;
 use indicatif::{ProgressBar, ProgressStyle};
 use placement::{Image, ImageState, ImageUser, Limits};
+use remove::{Shrink, erase, remove, resize};
 use serde::Serialize;
 
 /// Requests of 1 MiB that a transfer keeps under way.
@@ -65,6 +67,9 @@ pub enum ImageCommand {
         /// Make it smaller even while somebody has it open
         #[arg(long, requires = "shrink")]
         force: bool,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Limit how much each client may do with an image, also while it is in use
     #[command(after_help = "Examples:
@@ -90,13 +95,17 @@ A read or write counts as one operation, however long it is.")]
     #[command(after_help = "Example:
   drystone image rm vm1
 
-Refused while somebody has the image open. An interrupted removal is finished by the same command.")]
+Refused while somebody has the image open. The image is gone at once; what the command has not erased when it
+ends, the cluster erases in the background.")]
     Rm {
         /// Its name
         name: String,
         /// Remove it even while somebody has it open: whoever uses it gets errors
         #[arg(long)]
         force: bool,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Create an image from a file, a block device or a pipe
     #[command(after_help = "Examples:
@@ -124,8 +133,8 @@ pub fn run(global: &Global, command: ImageCommand) -> Result<(), CliError> {
         ImageCommand::Create { name, pool, size } => create(global, cluster, &name, &pool, size),
         ImageCommand::Ls => list(global, cluster),
         ImageCommand::Info { name } => info(global, cluster, &name),
-        ImageCommand::Resize { name, size, shrink, force } => {
-            resize(global, cluster, &name, size.in_blocks(), Shrink { allowed: shrink, force })
+        ImageCommand::Resize { name, size, shrink, force, consent } => {
+            resize(global, cluster, &name, size.in_blocks(), Shrink { allowed: shrink, force }, consent)
         }
         ImageCommand::Set { name, iops, bandwidth, burst } => {
             let was = cluster.image(&name)?.limits;
@@ -137,14 +146,14 @@ pub fn run(global: &Global, command: ImageCommand) -> Result<(), CliError> {
             let image = cluster.limit_image(&name, limits)?;
             output::done(global, &format!("image {name}: {}", in_words(&image.limits)))
         }
-        ImageCommand::Rm { name, force } => remove(global, cluster, &name, force),
+        ImageCommand::Rm { name, force, consent } => remove(global, cluster, &name, force, consent),
         ImageCommand::Import(args) => import::run(global, cluster, &args),
         ImageCommand::Export(args) => export::run(global, cluster, &args),
     }
 }
 
 /// What limits say, for a person.
-fn in_words(limits: &Limits) -> String {
+pub(super) fn in_words(limits: &Limits) -> String {
     let mut words = Vec::new();
     if limits.iops > 0 {
         words.push(format!("{} operations/s", limits.iops));
@@ -221,7 +230,7 @@ impl<'a> Shown<'a> {
 }
 
 /// A name as the last word of a command that a person can paste.
-fn last_word(name: &str) -> String {
+pub(super) fn last_word(name: &str) -> String {
     let dash = if name.starts_with('-') { "-- " } else { "" };
     format!("{dash}{}", quoted(name))
 }
@@ -283,60 +292,6 @@ fn info(global: &Global, cluster: &mut Cluster, name: &str) -> Result<(), CliErr
     users.silent.iter().filter(|silent| silent.may_hide_users()).for_each(|s| output::aside(&s.to_string()));
     shown.advice().iter().for_each(|advice| output::aside(advice));
     Ok(())
-}
-
-/// Whether an image may become smaller.
-#[derive(Clone, Copy)]
-struct Shrink {
-    allowed: bool,
-    /// Also while somebody has it open.
-    force: bool,
-}
-
-fn resize(
-    global: &Global,
-    cluster: &mut Cluster,
-    name: &str,
-    size: ByteSize,
-    shrink: Shrink,
-) -> Result<(), CliError> {
-    let image = cluster.image(name)?;
-    // Whether it can be resized at all is for `set_image_size` to say, which comes before any harm is done.
-    let smaller = size.0 > 0 && size.0 < image.size_bytes && shrink.allowed;
-    if smaller && image.state() == ImageState::Ready {
-        if !shrink.force {
-            users::check_unused(global, cluster, &image, &format!("make image {name} smaller"))?;
-        }
-        // Data first, size second: cut short in between, the image has its old size and the command can
-        // be repeated; the other order would leave data that a later growth brings back.
-        let open = cluster.open(name, OpenMode::Removal)?;
-        let bar = progress(global, image.size_bytes - size.0, "wiping");
-        transfer::wipe(cluster, open, size.0, image.size_bytes, pace(&bar, &stop()?))?;
-        bar.finish_and_clear();
-    }
-    cluster.set_image_size(name, size.0, shrink.allowed)?;
-    output::done(global, &format!("image {name} now has {}", size.exact()))
-}
-
-fn remove(global: &Global, cluster: &mut Cluster, name: &str, force: bool) -> Result<(), CliError> {
-    let stop = stop()?;
-    let image = cluster.image(name)?;
-    // Of an image whose removal has begun its users know already.
-    if !force && image.state() != ImageState::Removing {
-        users::check_unused(global, cluster, &image, &format!("remove image {name}"))?;
-    }
-    let bar = progress(global, image.size_bytes, "removing");
-    erase(cluster, &image, pace(&bar, &stop))?;
-    bar.finish_and_clear();
-    output::done(global, &format!("image {name} removed"))
-}
-
-/// Removes an image, its data first. Cut short, it is finished by doing the same again.
-fn erase(cluster: &mut Cluster, image: &Image, pace: Pace<'_>) -> Result<(), CliError> {
-    cluster.mark_image_removed(image)?;
-    let open = cluster.open(&image.name, OpenMode::Removal)?;
-    transfer::wipe(cluster, open, 0, open.size_bytes, pace)?;
-    cluster.forget_image(image)
 }
 
 fn pace<'a>(bar: &'a ProgressBar, stop: &'a Stop) -> Pace<'a> {

@@ -7,6 +7,7 @@ use super::meta_confirm::{self, ConfirmArgs};
 use super::meta_revive::{self, Here, RestoreArgs};
 use super::voters::{self, VotersCommand};
 use crate::cluster::Cluster;
+use crate::consent::{Consent, Plan};
 use crate::error::CliError;
 use crate::output;
 use clap::Subcommand;
@@ -59,6 +60,9 @@ pub enum MetaCommand {
         /// Remove every key that begins with this
         #[arg(long)]
         prefix: bool,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Print current values and then every change, until interrupted
     #[command(after_help = "Examples:
@@ -155,9 +159,19 @@ pub fn run(global: &Global, command: MetaCommand) -> Result<(), CliError> {
                 .collect();
             change(global, &mut connect()?, compares, Write::Put { key, value, lease: None })
         }
-        MetaCommand::Del { key, prefix } => {
+        MetaCommand::Del { key, prefix, consent } => {
+            let mut cluster = connect()?;
+            let found = cluster.range(&key)?.into_iter().map(|item| item.key);
+            let found: Vec<String> = found.filter(|name| prefix || *name == key).collect();
+            let plan = Plan::new(
+                format!("delete {} key(s), without any check", found.len()),
+                control::admin::some_of(&found),
+            );
+            if !consent.given(global, &plan)? {
+                return Ok(());
+            }
             let write = if prefix { Write::DeletePrefix { prefix: key } } else { Write::Delete { key } };
-            change(global, &mut connect()?, Vec::new(), write)
+            change(global, &mut cluster, Vec::new(), write)
         }
         MetaCommand::Watch { prefix, events } => watch(global, &mut connect()?, &prefix, events),
     }

@@ -3,6 +3,7 @@
 use super::Global;
 use crate::backup::awaited;
 use crate::cluster::Cluster;
+use crate::consent::{Consent, Plan};
 use crate::error::CliError;
 use crate::output;
 use placement::restored::{HELD, RESTORED, Restored};
@@ -14,6 +15,9 @@ pub struct ConfirmArgs {
     /// Go on without the disks that have not said what they hold: what only they have is lost
     #[arg(long)]
     pub without_missing: bool,
+    /// Whether to ask
+    #[command(flatten)]
+    pub consent: Consent,
 }
 
 /// Runs the command.
@@ -53,6 +57,10 @@ pub fn run(global: &Global, args: &ConfirmArgs) -> Result<(), CliError> {
         let writes = vec![Write::Delete { key: RESTORED.into() }, Write::DeletePrefix { prefix }];
         (writes, "confirmed: what no record claims may be erased from now on")
     };
+    let effect = done.trim_start_matches("confirmed: ").to_owned();
+    if !args.consent.given(global, &Plan::new("confirm the restored metadata".into(), effect))? {
+        return Ok(());
+    }
     match cluster.txn(unchanged, writes)? {
         MetaReply::Applied { .. } => output::done(global, done),
         _ => Err(CliError::Changed { what: "the restored metadata".into() }),

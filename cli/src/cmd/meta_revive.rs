@@ -39,6 +39,9 @@ pub struct Here {
     /// Do it; without this flag the command only says what it would do
     #[arg(long)]
     yes: bool,
+    /// The same as leaving --yes out
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
 }
 
 /// What the disks of this node say of themselves.

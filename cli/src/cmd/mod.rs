@@ -8,6 +8,7 @@ pub(crate) mod disk_add;
 pub mod disk_note;
 pub mod disk_retire;
 pub mod doctor;
+pub mod explain;
 pub mod found;
 pub mod image;
 pub mod map;
@@ -21,6 +22,7 @@ pub mod pg;
 pub mod pool;
 pub mod settings;
 pub mod status;
+pub mod tasks;
 pub mod voters;
 
 use crate::error::CliError;
@@ -78,6 +80,11 @@ pub enum Command {
     Doctor(doctor::DoctorArgs),
     /// Show the cluster's health, or its connections
     Status(status::StatusArgs),
+    /// Say in plain words why something is not clean, where an image lives, what is slow or full, and what to do
+    #[command(subcommand)]
+    Explain(explain::Subject),
+    /// List what goes on in the background, and what was cut off
+    Tasks,
     /// Show what is set for the whole cluster, or set it: flags and thresholds
     Set(settings::SetArgs),
     /// Clear a flag, or put a threshold back to its default
@@ -113,6 +120,8 @@ pub fn run(cli: Cli) -> Result<(), CliError> {
         Command::Demo(args) => demo::run(&global, &args),
         Command::Doctor(args) => doctor::run(&global, &args),
         Command::Status(args) => status::run(&global, &args),
+        Command::Explain(subject) => explain::run(&global, &subject),
+        Command::Tasks => tasks::run(&global),
         Command::Set(args) => settings::set(&global, &args),
         Command::Unset(args) => settings::unset(&global, &args),
         Command::Pool(command) => pool::run(&global, command),

@@ -1,19 +1,19 @@
 //! `drystone node ls|drain|undrain|rm`: the nodes of a cluster, and taking one out of service gently.
 
-use super::Global;
-use crate::cluster::{Cluster, decode};
+use super::{Global, disk_retire, voters};
+use crate::cluster::{Cluster, wall_ms};
+use crate::consent::{Consent, Plan};
 use crate::deadline::Deadline;
 use crate::error::CliError;
 use crate::output::{self, Table};
-use crate::units::ByteSize;
+use crate::survey::{Holds, Survey};
+use crate::units::{ByteSize, Seconds};
 use clap::{Args, Subcommand};
-use control::director::rule_of;
-use placement::{Assigner, Drain, DrainScope, Live, Node, NodeStats, PgRecord, Pool, Topology, key};
+use control::admin::{AdminError, nodes, reads_map};
+use placement::{Drain, DrainScope, Node, Retired};
 use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
-use wire::{NodeId, PoolId, SliceId};
+use wire::NodeId;
 
 /// How long `--wait` waits when nothing is said: a week, more than any disk takes.
 const WAIT_SECS: &str = "604800";
@@ -25,21 +25,32 @@ pub enum NodeCommand {
     Ls,
     /// Have a node give away its primaries and copies, while it goes on working
     #[command(after_help = "Examples:
-  drystone node drain 3 --primaries-only --wait    before a restart or an upgrade
-  drystone node drain 3 --wait                     before it is taken away for good
+  drystone node drain 3 --primaries-only --wait      before a restart or an upgrade
+  drystone node drain 3 --primaries-only --for 4h    before a repair that takes longer than out_after
+  drystone node drain 3 --wait                       before it is taken away for good
 
-Clients notice nothing. Copies move only where the other nodes have room for them in failure domains of their
-own; the command says where they have not. `drystone node undrain` ends it.")]
+Clients notice nothing. A drain of everything also moves the node's vote. Where the other nodes have no room
+it is refused with --wait, and moves only primaries without. A drain goes on without this command: `drystone tasks`
+shows it, `drystone node undrain` ends it.")]
     Drain(DrainArgs),
     /// End a drain: the node gets its share of primaries and copies again
     Undrain {
         /// Its number
         node: NodeId,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
     },
-    /// Forget a node that is down and will not come back; its copies are made anew elsewhere
+    /// Forget a node that is down and will not come back; others take its copies and its vote
     Rm {
         /// Its number
         node: NodeId,
+        /// Although it holds the only copy of something, which is lost then
+        #[arg(long)]
+        accept_data_loss: bool,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -54,6 +65,12 @@ pub struct DrainArgs {
     /// Return when the node has given everything away, or fail after this many seconds
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = WAIT_SECS)]
     pub wait: Option<u64>,
+    /// How long the node may be down before others take its copies and its vote, like 4h
+    #[arg(long = "for", value_name = "TIME")]
+    pub downtime: Option<Seconds>,
+    /// Whether to ask
+    #[command(flatten)]
+    pub consent: Consent,
 }
 
 /// A node, for people and programs.
@@ -62,6 +79,8 @@ struct NodeLine {
     #[serde(flatten)]
     node: Node,
     up: bool,
+    out: bool,
+    voter: bool,
     drain: Option<Drain>,
     #[serde(flatten)]
     holds: Holds,
@@ -69,118 +88,109 @@ struct NodeLine {
     used_bytes: u64,
 }
 
-/// What the records say that a node has.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize)]
-struct Holds {
-    /// Placement groups it is primary of, or is about to hand over.
-    primaries: usize,
-    /// Placement groups that it has, or is to have, a copy of.
-    copies: usize,
-}
-
-/// Everything about the nodes, as of now.
-struct Map {
-    nodes: Vec<Node>,
-    live: BTreeMap<NodeId, Live>,
-    drains: BTreeMap<NodeId, Drain>,
-    pools: Vec<Pool>,
-    records: Vec<(PoolId, PgRecord)>,
-}
-
-impl Map {
-    fn read(cluster: &mut Cluster) -> Result<Self, CliError> {
-        Ok(Self {
-            nodes: cluster.list(key::NODES)?,
-            live: crate::health::by_node(&cluster.range(key::LIVE)?)?,
-            drains: crate::health::by_node(&cluster.range(key::DRAINS)?)?,
-            pools: cluster.pools()?,
-            records: cluster
-                .range(key::PGS)?
-                .iter()
-                .filter_map(|item| Some((key::parse_pg(&item.key)?.pool, item)))
-                .map(|(pool, item)| Ok((pool, decode(item)?)))
-                .collect::<Result<_, CliError>>()?,
-        })
-    }
-
-    fn slices(&self, node: NodeId) -> BTreeSet<SliceId> {
-        let found = self.nodes.iter().filter(|one| one.id == node).flat_map(|one| &one.disks);
-        found.flat_map(|disk| disk.slices.iter().map(|slice| slice.id)).collect()
-    }
-
-    /// What a node has, in pools of which `counts` says so.
-    fn holds(&self, node: NodeId, counts: impl Fn(PoolId) -> bool) -> Holds {
-        let own = self.slices(node);
-        let mut holds = Holds::default();
-        for (_, record) in self.records.iter().filter(|(pool, _)| counts(*pool)) {
-            let leads = record.primary.or_else(|| record.primary_session.and(record.acting.first().copied()));
-            holds.primaries += usize::from(leads.is_some_and(|slice| own.contains(&slice)));
-            holds.copies += usize::from(record.slices().iter().any(|slice| own.contains(slice)));
-        }
-        holds
-    }
-
-    /// Pools whose copies cannot leave the drained nodes, and why.
-    fn stuck(&self) -> BTreeMap<PoolId, String> {
-        let whole =
-            |(node, drain): (&NodeId, &Drain)| (drain.scope == DrainScope::Everything).then_some(*node);
-        let emptied = self.drains.iter().filter_map(whole).collect();
-        let rest = Arc::new(Topology::new(&self.nodes).without(&emptied));
-        let why = |pool: &Pool| {
-            let error = Assigner::new(rest.clone(), rule_of(pool), Vec::new()).err()?;
-            Some((pool.id, format!("pool {} keeps its copies there: {error}", pool.name)))
-        };
-        self.pools.iter().filter(|pool| !pool.removing).filter_map(why).collect()
-    }
-}
-
 /// Runs the command.
 pub fn run(global: &Global, command: NodeCommand) -> Result<(), CliError> {
     let mut cluster = Cluster::connect(global)?;
+    let survey = Survey::read(&mut cluster)?;
     match command {
-        NodeCommand::Ls => list(global, &mut cluster),
-        NodeCommand::Drain(args) => drain(global, &mut cluster, &args),
-        NodeCommand::Undrain { node } => {
+        NodeCommand::Ls => list(global, &survey),
+        NodeCommand::Drain(args) => drain(global, &mut cluster, &survey, &args),
+        NodeCommand::Undrain { node, consent } => {
+            let request = nodes::undrain_node(&survey.keys, node)?;
+            let (plan, _) = Plan::of(format!("undrain {}", survey.node_name(node)), &survey, &request)?;
+            if !consent.given(global, &plan)? {
+                return Ok(());
+            }
             cluster.undrain_node(node)?;
             output::done(global, &format!("node {node} is in service"))
         }
-        NodeCommand::Rm { node } => {
-            cluster.remove_node(node)?;
-            output::done(global, &format!("node {node} is forgotten"))
+        NodeCommand::Rm { node, accept_data_loss, consent } => {
+            let how = Retired { at_ms: wall_ms(), replaced_by: None, loss_accepted: accept_data_loss };
+            let (lost, request) = nodes::forget_node(&survey.keys, node, &how)?;
+            let (mut plan, after) =
+                Plan::of(format!("forget {}", survey.node_name(node)), &survey, &request)?;
+            plan.effects.extend(disk_retire::loss(&survey, &lost)?);
+            plan.effects.extend(after.roster.has(node).then(|| after.vote_fate(node)));
+            if !consent.given(global, &plan)? {
+                return Ok(());
+            }
+            let lost =
+                cluster.change("the node", &reads_map(), |keys| nodes::forget_node(keys, node, &how))?;
+            let vote = voters::relieve(&mut cluster, node, survey.roster.has(node))?;
+            let loss = disk_retire::loss_of(&mut cluster, &lost)?;
+            output::done(global, &format!("node {node} is forgotten{vote}{loss}"))
         }
     }
 }
 
-fn drain(global: &Global, cluster: &mut Cluster, args: &DrainArgs) -> Result<(), CliError> {
+fn drain(global: &Global, cluster: &mut Cluster, survey: &Survey, args: &DrainArgs) -> Result<(), CliError> {
     let node = args.node;
-    let scope = if args.primaries_only { DrainScope::Primaries } else { DrainScope::Everything };
-    cluster.drain_node(node, scope)?;
-    let Some(seconds) = args.wait else {
-        let stuck = if args.primaries_only { BTreeMap::new() } else { Map::read(cluster)?.stuck() };
-        let what = if args.primaries_only { "its primaries" } else { "its primaries and copies" };
-        let notes: String = stuck.values().map(|why| format!("\n{why}")).collect();
-        return output::done(global, &format!("node {node} is giving away {what}{notes}"));
+    let (scope, what) = match args.primaries_only {
+        true => (DrainScope::Primaries, "its primaries"),
+        false => (DrainScope::Everything, "its primaries and copies"),
     };
+    let drain = Drain { scope, since_ms: wall_ms(), downtime_s: args.downtime.map(|time| time.0) };
+    let request = match nodes::drain(&survey.keys, node, &drain) {
+        // Scripts drain before a restart, also where the copies have nowhere to go.
+        Err(why @ (AdminError::NoRoom { .. } | AdminError::TooFull { .. })) if args.wait.is_none() => {
+            output::aside(&format!(
+                "WARNING: {why}\nWARNING: it keeps its copies and its vote, and must not be taken away"
+            ));
+            return self::drain(global, cluster, survey, &DrainArgs { primaries_only: true, ..*args });
+        }
+        planned => planned?,
+    };
+    let (mut plan, after) =
+        Plan::of(format!("drain {} of {what}", survey.node_name(node)), survey, &request)?;
+    let voted = survey.roster.has(node);
+    if !args.primaries_only {
+        plan.effects.extend(voted.then(|| after.vote_fate(node)));
+    } else if after.view.emptied().contains(&node) {
+        plan.effects.push("it stays drained of its copies, too, until `drystone node undrain`".into());
+    } else {
+        plan.effects.extend(
+            after
+                .view
+                .grace_s(node)
+                .map(|grace| format!("it may be down for {} before it is marked out", Seconds(grace))),
+        );
+        plan.effects.extend(after.needed_for(node));
+    }
+    if !args.consent.given(global, &plan)? {
+        return Ok(());
+    }
+    cluster.change("the node", &reads_map(), |keys| Ok(((), nodes::drain(keys, node, &drain)?)))?;
+    if let Some(seconds) = args.wait {
+        wait_until_drained(cluster, node, scope, seconds)?;
+    }
+    let vote = if args.primaries_only { String::new() } else { voters::relieve(cluster, node, voted)? };
+    let state = match (args.wait, scope) {
+        (None, _) => &format!("is giving away {what}"),
+        (_, DrainScope::Primaries) => "is primary of nothing",
+        (_, DrainScope::Everything) => "holds nothing any more",
+    };
+    output::done(global, &format!("node {node} {state}{vote}"))
+}
+
+fn wait_until_drained(
+    cluster: &mut Cluster,
+    node: NodeId,
+    scope: DrainScope,
+    seconds: u64,
+) -> Result<(), CliError> {
     let deadline = Deadline::after(Duration::from_secs(seconds));
+    let keeps_copies = scope == DrainScope::Primaries;
     loop {
-        let map = Map::read(cluster)?;
-        let stuck = if args.primaries_only { BTreeMap::new() } else { map.stuck() };
-        let left = map.holds(node, |_| true);
-        let movable = map.holds(node, |pool| !stuck.contains_key(&pool)).copies;
-        if left.primaries == 0 && (args.primaries_only || movable == 0) {
-            return match stuck.values().next() {
-                Some(why) if left.copies > 0 => {
-                    let what = format!("move {} placement groups off node {node}", left.copies);
-                    Err(CliError::Refused { what, why: why.clone() })
-                }
-                _ if args.primaries_only => {
-                    output::done(global, &format!("node {node} is primary of nothing"))
-                }
-                _ => output::done(global, &format!("node {node} holds nothing any more")),
-            };
+        let survey = Survey::read(cluster)?;
+        if !survey.view.drains().get(&node).is_some_and(|drain| keeps_copies || drain.scope == scope) {
+            let why = "somebody has undrained or forgotten it meanwhile".into();
+            return Err(CliError::Refused { what: format!("finish the drain of node {node}"), why });
+        }
+        let Holds { primaries, copies } = survey.holds(node);
+        if primaries == 0 && (keeps_copies || copies == 0) {
+            return Ok(());
         }
         if deadline.passed() {
-            let Holds { primaries, copies } = left;
             let what = format!("node {node} to be drained: it has {primaries} primaries, {copies} copies");
             return Err(CliError::TimedOut { what, seconds });
         }
@@ -188,23 +198,21 @@ fn drain(global: &Global, cluster: &mut Cluster, args: &DrainArgs) -> Result<(),
     }
 }
 
-fn list(global: &Global, cluster: &mut Cluster) -> Result<(), CliError> {
-    let map = Map::read(cluster)?;
-    let stats: BTreeMap<NodeId, NodeStats> = crate::health::by_node(&cluster.range(key::STATS)?)?;
-    let lines: Vec<NodeLine> = map
-        .nodes
-        .iter()
-        .map(|node| NodeLine {
+fn list(global: &Global, survey: &Survey) -> Result<(), CliError> {
+    let line = |node: &Node| {
+        let status = crate::health::node_status(survey, node);
+        NodeLine {
             node: node.clone(),
-            up: map.live.contains_key(&node.id),
-            drain: map.drains.get(&node.id).cloned(),
-            holds: map.holds(node.id, |_| true),
-            size_bytes: node.disks.iter().flat_map(|disk| &disk.slices).map(|slice| slice.size_bytes).sum(),
-            used_bytes: stats
-                .get(&node.id)
-                .map_or(0, |stats| stats.slices.values().map(|stat| stat.used_bytes).sum()),
-        })
-        .collect();
+            up: status.up,
+            out: status.out,
+            voter: survey.roster.voters.contains(&node.id),
+            drain: survey.view.drains().get(&node.id).cloned(),
+            holds: survey.holds(node.id),
+            size_bytes: status.size_bytes,
+            used_bytes: status.used_bytes,
+        }
+    };
+    let lines: Vec<NodeLine> = survey.view.nodes().values().map(line).collect();
     if global.json {
         return output::json(&lines);
     }

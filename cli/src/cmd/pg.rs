@@ -5,6 +5,7 @@ use crate::cluster::{Cluster, decode};
 use crate::deadline::Deadline;
 use crate::error::CliError;
 use crate::output::{self, Table};
+use crate::survey::Survey;
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
 use placement::{NodeStats, PgRecord, PgStat, ScrubDepth, ScrubRecord, key};
@@ -66,7 +67,7 @@ pub struct Which {
 
 /// A placement group on the command line.
 #[derive(Clone, Copy, Debug)]
-pub struct PgArg(PgId);
+pub struct PgArg(pub PgId);
 
 impl FromStr for PgArg {
     type Err = String;
@@ -98,7 +99,11 @@ pub fn run(global: &Global, command: PgCommand) -> Result<(), CliError> {
         PgCommand::Scrub { which, deep } => {
             let pgs = resolve(&mut cluster, &which)?;
             let depth = if deep { ScrubDepth::Deep } else { ScrubDepth::Light };
-            report(global, &scrub(global, &mut cluster, &pgs, depth)?)
+            let before = lacking(&mut cluster, &pgs)?;
+            let found = scrub(global, &mut cluster, &pgs, depth)?;
+            // A copy that has come or gone meanwhile was not compared in full.
+            let missing = before.into_iter().chain(lacking(&mut cluster, &pgs)?).collect();
+            report(global, &found, &missing, depth)
         }
         PgCommand::Repair { which } => {
             let pgs = resolve(&mut cluster, &which)?;
@@ -252,10 +257,43 @@ fn progress(global: &Global, pgs: usize) -> ProgressBar {
     }
 }
 
-fn report(global: &Global, found: &BTreeMap<PgId, ScrubRecord>) -> Result<(), CliError> {
+/// Those of these placement groups that lack complete copies, and how many.
+fn lacking(cluster: &mut Cluster, pgs: &[PgId]) -> Result<BTreeMap<PgId, usize>, CliError> {
+    let survey = Survey::read(cluster)?;
+    let lacks = |pg: &PgId| Some((*pg, survey.lacks(*pg, &survey.view.pgs().get(pg)?.record)));
+    Ok(pgs.iter().filter_map(lacks).filter(|(_, copies)| *copies > 0).collect())
+}
+
+/// What a scrub could not look at.
+fn not_compared(missing: &BTreeMap<PgId, usize>) -> String {
+    let (copies, pgs) =
+        (missing.values().sum::<usize>(), control::admin::some_of(&missing.keys().collect::<Vec<_>>()));
+    format!(
+        "{copies} copies are missing and were not compared, of placement group(s) {pgs}: see `drystone explain pg`"
+    )
+}
+
+/// A scrub's result.
+#[derive(Serialize)]
+struct Scrubbed<'a> {
+    #[serde(flatten)]
+    record: &'a ScrubRecord,
+    copies_missing: usize,
+}
+
+fn report(
+    global: &Global,
+    found: &BTreeMap<PgId, ScrubRecord>,
+    missing: &BTreeMap<PgId, usize>,
+    depth: ScrubDepth,
+) -> Result<(), CliError> {
     if global.json {
-        let by_name: BTreeMap<String, &ScrubRecord> =
-            found.iter().map(|(pg, record)| (pg.to_string(), record)).collect();
+        let by_name: BTreeMap<String, Scrubbed> = found
+            .iter()
+            .map(|(pg, record)| {
+                (pg.to_string(), Scrubbed { record, copies_missing: missing.get(pg).copied().unwrap_or(0) })
+            })
+            .collect();
         return output::json(&by_name);
     }
     let mut table = Table::new(&["PG", ">OBJECTS", ">BAD"]);
@@ -266,11 +304,16 @@ fn report(global: &Global, found: &BTreeMap<PgId, ScrubRecord>) -> Result<(), Cl
     let (objects, bad) =
         found.values().fold((0, 0), |(objects, bad), record| (objects + record.objects, bad + record.errors));
     output::line(&match bad {
-        0 => format!("{objects} objects compared: all copies are there and equal"),
+        0 if missing.is_empty() => format!("{objects} objects compared: all copies are there and equal"),
+        0 if depth == ScrubDepth::Deep => {
+            format!("{objects} objects compared block by block: the copies that are up are equal")
+        }
+        0 => format!("{objects} objects compared by version: the copies that are up are equal"),
         bad => {
             format!("{objects} objects compared, {bad} with a bad or different copy: they are being mended")
         }
-    })
+    })?;
+    if missing.is_empty() { Ok(()) } else { output::line(&not_compared(missing)) }
 }
 
 fn repair(global: &Global, cluster: &mut Cluster, pgs: &[PgId]) -> Result<(), CliError> {
@@ -279,9 +322,13 @@ fn repair(global: &Global, cluster: &mut Cluster, pgs: &[PgId]) -> Result<(), Cl
         let found = scrub(global, cluster, pgs, ScrubDepth::Deep)?;
         let now: u64 = found.values().map(|record| record.errors).sum();
         if now == 0 {
+            let missing = lacking(cluster, pgs)?;
             return output::done(
                 global,
                 &match (round, bad) {
+                    _ if !missing.is_empty() => {
+                        format!("{bad} objects were repaired; {}", not_compared(&missing))
+                    }
                     (0, _) => "nothing to repair: all copies are there and equal".to_string(),
                     (_, bad) => {
                         format!("{bad} objects had a bad or different copy; all copies are equal now")

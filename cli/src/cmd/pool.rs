@@ -2,11 +2,13 @@
 
 use super::Global;
 use crate::cluster::Cluster;
+use crate::consent::{Consent, Plan};
 use crate::error::CliError;
 use crate::output::{self, Table};
+use crate::survey::Survey;
 use clap::{Args, Subcommand, ValueEnum};
-use control::admin::PoolSpec;
-use control::admin::change::PoolChange;
+use control::admin::change::{PoolChange, change_pool};
+use control::admin::{self, PoolSpec};
 use placement::{FailureDomain, ScrubPlan};
 
 /// Most copies of an object: beyond this, more copies add cost and no safety.
@@ -39,6 +41,9 @@ Copies are added and removed in the background while the pool is in use; `drysto
     Rm {
         /// Its name
         name: String,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -77,7 +82,7 @@ pub struct Changes {
     /// Copies of each object
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=COPIES_MAX))]
     pub copies: Option<u8>,
-    /// Live copies below which a placement group stops serving
+    /// Live copies below which a placement group stops serving [default with --copies: more than half of them]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=COPIES_MAX))]
     pub min_copies: Option<u8>,
     /// What two copies may not share
@@ -99,6 +104,9 @@ pub struct SetArgs {
     /// What is to be different
     #[command(flatten)]
     pub changes: Changes,
+    /// Whether to ask
+    #[command(flatten)]
+    pub consent: Consent,
 }
 
 /// `placement::FailureDomain` on the command line.
@@ -126,7 +134,14 @@ pub fn run(global: &Global, command: PoolCommand) -> Result<(), CliError> {
         PoolCommand::Create(args) => create(global, &mut cluster, &args),
         PoolCommand::Set(args) => set(global, &mut cluster, &args),
         PoolCommand::Ls => list(global, &mut cluster),
-        PoolCommand::Rm { name } => {
+        PoolCommand::Rm { name, consent } => {
+            admin::remove_pool(&cluster.keys(&admin::reads_remove_pool())?, &name)?;
+            if !consent.given(
+                global,
+                &Plan::new(format!("remove pool {name}"), "it has no images: no data is lost".into()),
+            )? {
+                return Ok(());
+            }
             cluster.remove_pool(&name)?;
             output::done(global, &format!("pool {name} is being removed"))
         }
@@ -154,17 +169,33 @@ fn create(global: &Global, cluster: &mut Cluster, args: &CreateArgs) -> Result<(
 fn set(global: &Global, cluster: &mut Cluster, args: &SetArgs) -> Result<(), CliError> {
     let changes = &args.changes;
     let secs = |hours: u64| hours * 3600;
-    let pool = cluster.change_pool(
-        &args.pool,
-        &PoolChange {
-            name: changes.name.clone(),
-            copies: changes.copies,
-            min_copies: changes.min_copies,
-            failure_domain: changes.failure_domain.map(FailureDomain::from),
-            light_scrub_secs: changes.light_scrub.map(secs),
-            deep_scrub_secs: changes.deep_scrub.map(secs),
-        },
-    )?;
+    let change = PoolChange {
+        name: changes.name.clone(),
+        copies: changes.copies,
+        min_copies: changes.min_copies,
+        failure_domain: changes.failure_domain.map(FailureDomain::from),
+        light_scrub_secs: changes.light_scrub.map(secs),
+        deep_scrub_secs: changes.deep_scrub.map(secs),
+    };
+    let survey = Survey::read(cluster)?;
+    let (pool, request) = change_pool(&survey.keys, &args.pool, &change)?;
+    let what = format!(
+        "keep {} copies in pool {}, and serve with at least {}",
+        pool.copies, pool.name, pool.min_copies
+    );
+    let (mut plan, _) = Plan::of(what, &survey, &request)?;
+    let before = survey.view.pools().get(&pool.id).map_or(0, |before| before.copies);
+    if pool.copies < before {
+        plan.effects.push(format!("{} of {before} copies of everything are erased", before - pool.copies));
+    }
+    if pool.min_copies == 1 {
+        plan.effects.push("WARNING: a write may be acknowledged by a single disk, and lost with it".into());
+    }
+    let matters = change.copies.is_some() || change.min_copies.is_some() || change.failure_domain.is_some();
+    if (matters || args.consent.dry_run) && !args.consent.given(global, &plan)? {
+        return Ok(());
+    }
+    let pool = cluster.change_pool(&args.pool, &change)?;
     if global.json {
         return output::json(&pool);
     }

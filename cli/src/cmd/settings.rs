@@ -4,6 +4,7 @@ use super::Global;
 use crate::cluster::Cluster;
 use crate::error::CliError;
 use crate::output::{self, Table};
+use crate::units::Seconds;
 use clap::{Args, ValueEnum};
 use placement::Settings;
 
@@ -16,6 +17,11 @@ pub enum Name {
     Norebalance,
     /// No scrubs by schedule; those asked for are made
     Noscrub,
+    /// Nodes that are down keep their copies and votes, however long it takes
+    Noout,
+    /// How long a node may be down before others take its copies and its vote
+    #[value(name = "out_after", alias = "out-after")]
+    OutAfter,
     /// How full a slice may be until `status` warns
     Nearfull,
     /// How full a slice may be until recovery in the background puts no more on it
@@ -25,13 +31,22 @@ pub enum Name {
 }
 
 /// All of them, as `set` without arguments shows them.
-const NAMES: [Name; 6] =
-    [Name::Norecover, Name::Norebalance, Name::Noscrub, Name::Nearfull, Name::Backfillfull, Name::Full];
+const NAMES: [Name; 8] = [
+    Name::Norecover,
+    Name::Norebalance,
+    Name::Noscrub,
+    Name::Nearfull,
+    Name::Backfillfull,
+    Name::Full,
+    Name::Noout,
+    Name::OutAfter,
+];
 
 /// Where in the settings something is.
 enum Place<'a> {
     Flag(&'a mut bool),
     Percent(&'a mut u8),
+    Time(&'a mut u64),
 }
 
 impl Name {
@@ -40,6 +55,8 @@ impl Name {
             Self::Norecover => Place::Flag(&mut settings.norecover),
             Self::Norebalance => Place::Flag(&mut settings.norebalance),
             Self::Noscrub => Place::Flag(&mut settings.noscrub),
+            Self::Noout => Place::Flag(&mut settings.noout),
+            Self::OutAfter => Place::Time(&mut settings.out_after_s),
             Self::Nearfull => Place::Percent(&mut settings.nearfull_percent),
             Self::Backfillfull => Place::Percent(&mut settings.backfillfull_percent),
             Self::Full => Place::Percent(&mut settings.full_percent),
@@ -54,6 +71,7 @@ impl Name {
         match self.place(&mut settings.clone()) {
             Place::Flag(on) => if *on { "on" } else { "off" }.to_owned(),
             Place::Percent(percent) => format!("{percent}%"),
+            Place::Time(seconds) => Seconds(*seconds).to_string(),
         }
     }
 }
@@ -64,15 +82,15 @@ impl Name {
   drystone set                        what is set now
   drystone set norebalance            before several nodes are added
   drystone set nearfull 80%
+  drystone set out_after 30m
 
 `drystone status` warns of flags that are set.")]
 pub struct SetArgs {
     /// Which
     #[arg(value_enum)]
     pub name: Option<Name>,
-    /// For a threshold: 85% or 0.85
-    #[arg(value_parser = percent)]
-    pub value: Option<u8>,
+    /// For a threshold: 85% or 0.85. For a time: 90s, 10m or 2h
+    pub value: Option<String>,
 }
 
 /// What to unset.
@@ -103,33 +121,42 @@ fn percent(text: &str) -> Result<u8, String> {
 
 /// Runs `set`.
 pub fn set(global: &Global, args: &SetArgs) -> Result<(), CliError> {
-    let mut cluster = Cluster::connect(global)?;
     let Some(name) = args.name else {
-        let settings = cluster.settings()?;
+        let settings = Cluster::connect(global)?.settings()?;
         return if global.json { output::json(&settings) } else { show(&settings) };
     };
     let refused =
         |why: &str| Err(CliError::Refused { what: format!("set {}", name.text()), why: why.to_owned() });
-    match (name.place(&mut Settings::default()), args.value) {
+    let mut wanted = Settings::default();
+    match (name.place(&mut wanted), args.value.as_deref()) {
+        (Place::Flag(on), None) => *on = true,
+        (Place::Percent(value), Some(text)) => *value = usable(percent(text)),
+        (Place::Time(value), Some(text)) => *value = usable(text.parse::<Seconds>()).0,
         (Place::Flag(_), Some(_)) => return refused("a flag has no value; `drystone unset` clears it"),
         (Place::Percent(_), None) => return refused("a threshold needs a value, like 85%"),
-        _ => {}
+        (Place::Time(_), None) => return refused("it needs a time, like 10m"),
     }
-    let settings = cluster.change_settings(|settings| match name.place(settings) {
-        Place::Flag(on) => *on = true,
-        Place::Percent(percent) => *percent = args.value.unwrap_or(*percent),
-    })?;
-    output::done(global, &format!("{} is {}", name.text(), name.value(&settings)))
+    take_from(global, name, wanted)
+}
+
+/// A value that cannot be read is wrong usage, as with any other argument.
+fn usable<T>(parsed: Result<T, String>) -> T {
+    parsed.unwrap_or_else(|why| clap::Error::raw(clap::error::ErrorKind::ValueValidation, why + "\n").exit())
 }
 
 /// Runs `unset`.
 pub fn unset(global: &Global, args: &UnsetArgs) -> Result<(), CliError> {
-    let name = args.name;
+    take_from(global, args.name, Settings::default())
+}
+
+/// Gives one setting the value that it has in `wanted`.
+fn take_from(global: &Global, name: Name, wanted: Settings) -> Result<(), CliError> {
     let settings = Cluster::connect(global)?.change_settings(|settings| {
-        match (name.place(settings), name.place(&mut Settings::default())) {
-            (Place::Flag(on), _) => *on = false,
-            (Place::Percent(percent), Place::Percent(usual)) => *percent = *usual,
-            (Place::Percent(_), Place::Flag(_)) => {}
+        match (name.place(settings), name.place(&mut wanted.clone())) {
+            (Place::Flag(on), Place::Flag(new)) => *on = *new,
+            (Place::Percent(percent), Place::Percent(new)) => *percent = *new,
+            (Place::Time(seconds), Place::Time(new)) => *seconds = *new,
+            _ => {}
         }
     })?;
     output::done(global, &format!("{} is {}", name.text(), name.value(&settings)))
@@ -165,6 +192,7 @@ mod tests {
             match name.place(&mut settings) {
                 Place::Flag(on) => *on = true,
                 Place::Percent(percent) => *percent += 1,
+                Place::Time(seconds) => *seconds += 1,
             }
             let changed = |other: &Name| other.value(&settings) != other.value(&Settings::default());
             assert_eq!(NAMES.into_iter().filter(changed).collect::<Vec<_>>(), [name]);

@@ -11,6 +11,9 @@ use clap::Args;
 use std::time::Duration;
 use wire::NodeId;
 
+/// How long a placement group is watched before it is said not to serve: a change of primary, and two reports.
+const SERVE_PATIENCE: Duration = Duration::from_secs(3);
+
 /// How to show the status.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
@@ -45,7 +48,7 @@ pub fn run(global: &Global, args: &StatusArgs) -> Result<(), CliError> {
             Duration::from_secs(seconds),
             ClusterStatus::is_clean,
         )?,
-        None => ClusterStatus::read(&mut cluster)?,
+        None => ClusterStatus::watched(&mut cluster, SERVE_PATIENCE)?,
     };
     if global.json { output::json(&status) } else { print(&status) }
 }

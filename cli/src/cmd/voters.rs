@@ -2,18 +2,27 @@
 
 use super::Global;
 use crate::cluster::{Cluster, Members};
+use crate::consent::{Consent, Plan};
 use crate::deadline::Deadline;
 use crate::error::{CliError, VotersProblem};
 use crate::output::{self, Table};
+use crate::survey::Survey;
 use clap::Subcommand;
-use placement::{Live, Node, key};
+use control::admin::votes::{self, Roster};
+use placement::{Node, key};
 use serde::Serialize;
+use std::collections::BTreeSet;
 use std::time::Duration;
-use wire::control::{MetaRequest, VoterAddress, VoterInfo, VoterRole};
+use wire::control::{MetaRequest, VoterAddress, VoterInfo, VoterRole, Write};
 use wire::{NodeId, Status};
 
 /// How long a change may take when nothing is said: most of it is filling the new voters.
 const WAIT_SECS: u64 = 120;
+
+/// How long a refusal for voters that were not heard is tried again: the leader forgets whom it has heard twice a second.
+const HEARD_LIMIT: Duration = Duration::from_secs(2);
+/// Pause between two looks at a change.
+const LOOK_PAUSE: Duration = Duration::from_millis(50);
 
 /// What to do with the voters.
 #[derive(Subcommand, Debug)]
@@ -34,6 +43,9 @@ gives the change up. Clients notice nothing. A removed voter that comes back goe
         /// Fail when it takes longer than this; the change goes on all the same
         #[arg(long, value_name = "SECONDS", default_value_t = WAIT_SECS)]
         wait: u64,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Have more nodes vote: two at a time, so that 1 voter becomes 3, or 3 become 5
     #[command(after_help = "Example:
@@ -45,6 +57,9 @@ gives the change up. Clients notice nothing. A removed voter that comes back goe
         /// Fail when it takes longer than this; the change goes on all the same
         #[arg(long, value_name = "SECONDS", default_value_t = WAIT_SECS)]
         wait: u64,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Have fewer nodes vote: two at a time, so that 5 voters become 3, or 3 become 1
     Rm {
@@ -54,6 +69,9 @@ gives the change up. Clients notice nothing. A removed voter that comes back goe
         /// Fail when it takes longer than this; the change goes on all the same
         #[arg(long, value_name = "SECONDS", default_value_t = WAIT_SECS)]
         wait: u64,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Give up a change whose new voters do not vote yet
     Cancel,
@@ -94,9 +112,15 @@ pub fn run(global: &Global, command: VotersCommand) -> Result<(), CliError> {
     let mut cluster = Cluster::connect(global)?;
     match command {
         VotersCommand::Ls => ls(global, &mut cluster),
-        VotersCommand::Replace { old, new, wait } => change(global, &mut cluster, &[new], &[old], wait),
-        VotersCommand::Add { nodes, wait } => change(global, &mut cluster, &nodes, &[], wait),
-        VotersCommand::Rm { nodes, wait } => change(global, &mut cluster, &[], &nodes, wait),
+        VotersCommand::Replace { old, new, wait, consent } => {
+            change(global, &mut cluster, &[new], &[old], wait, consent)
+        }
+        VotersCommand::Add { nodes, wait, consent } => {
+            change(global, &mut cluster, &nodes, &[], wait, consent)
+        }
+        VotersCommand::Rm { nodes, wait, consent } => {
+            change(global, &mut cluster, &[], &nodes, wait, consent)
+        }
         VotersCommand::Cancel => {
             let done = cluster.change_voters("give up the change", MetaRequest::CancelVoters)?;
             done.map_err(|status| refusal("give up the change", status, true))?;
@@ -151,15 +175,64 @@ fn refusal(what: &str, status: Status, cancels: bool) -> CliError {
     CliError::Voters { what: what.to_owned(), problem }
 }
 
-/// Where a node that is to vote is reached; it must be up.
-fn address(cluster: &mut Cluster, what: &str, node: NodeId) -> Result<VoterAddress, CliError> {
-    let failed = |problem| CliError::Voters { what: what.to_owned(), problem };
-    let (record, _) =
-        cluster.get::<Node>(&key::node(node))?.ok_or_else(|| failed(VotersProblem::UnknownNode(node)))?;
-    if cluster.get::<Live>(&key::live(node))?.is_none() {
-        return Err(failed(VotersProblem::NodeDown(node)));
+/// Where a node that is to vote is reached; it must be up, and stay.
+fn address(survey: &Survey, node: NodeId) -> Result<VoterAddress, VotersProblem> {
+    match survey.view.nodes().get(&node) {
+        None => Err(VotersProblem::UnknownNode(node)),
+        Some(_) if !survey.is_up(node) => Err(VotersProblem::NodeDown(node)),
+        Some(_) if votes::is_dismissed(&survey.view, node) => Err(VotersProblem::NodeDrained(node)),
+        Some(record) => Ok(VoterAddress { node, address: record.control.to_string() }),
     }
-    Ok(VoterAddress { node, address: record.control.to_string() })
+}
+
+/// Asks again while there is no answer: a change of the voters may change the leader, and the node that is asked.
+fn patiently<T>(
+    cluster: &mut Cluster,
+    deadline: Deadline,
+    ask: impl Fn(&mut Cluster) -> Result<T, CliError>,
+) -> Result<T, CliError> {
+    loop {
+        match ask(cluster) {
+            Err(CliError::Admin { .. }) if !deadline.passed() => cluster.pause(LOOK_PAUSE)?,
+            result => return result,
+        }
+    }
+}
+
+/// Waits until a node that was emptied or forgotten has given its vote away, or cannot; what is to be said of that. It takes the
+/// steward's steps itself, for a leader of an older version has none.
+pub(super) fn relieve(cluster: &mut Cluster, node: NodeId, voted: bool) -> Result<String, CliError> {
+    let deadline = Deadline::after(Duration::from_secs(WAIT_SECS));
+    loop {
+        let keys = patiently(cluster, deadline, |cluster| cluster.keys(&control::admin::reads_map()))?;
+        let now = patiently(cluster, deadline, Cluster::voters)?;
+        let survey = Survey::of(keys, Roster::of(&now.members))?;
+        match (survey.roster.has(node), votes::next_step(&survey.view, &survey.roster, &BTreeSet::new())) {
+            (false, _) if !voted => return Ok(String::new()),
+            _ if !now.settled => {}
+            (false, _) => {
+                return Ok(format!(
+                    "\nit has given its vote away: nodes {} keep the metadata",
+                    list(&survey.roster.voters)
+                ));
+            }
+            (true, Some(step)) => drop(cluster.attempt(step)),
+            (true, None) => {
+                let risks: String = survey.needed_for(node).iter().map(|risk| format!("\n{risk}")).collect();
+                return Ok(format!(
+                    "\nWARNING: it still counts as a metadata voter; {}{risks}",
+                    survey.vote_fate(node)
+                ));
+            }
+        }
+        if deadline.passed() {
+            return Err(CliError::TimedOut {
+                what: format!("the vote of node {node} to move"),
+                seconds: WAIT_SECS,
+            });
+        }
+        cluster.pause(LOOK_PAUSE)?;
+    }
 }
 
 fn change(
@@ -168,6 +241,7 @@ fn change(
     add: &[NodeId],
     remove: &[NodeId],
     wait: u64,
+    consent: Consent,
 ) -> Result<(), CliError> {
     let what = match (add, remove) {
         ([new], [old]) => format!("replace voter {old} by node {new}"),
@@ -183,16 +257,58 @@ fn change(
     if now.settled && is_done(&now) {
         return output::done(global, "nothing to do: these are the voters already");
     }
-    if now.target.is_empty() && !is_done(&now) {
-        let add = add.iter().map(|node| address(cluster, &what, *node)).collect::<Result<_, _>>()?;
-        let request = MetaRequest::ChangeVoters { add, remove: remove.to_vec() };
-        cluster.change_voters(&what, request)?.map_err(|status| refusal(&what, status, false))?;
-    } else if !same_change(&now, add, remove) {
+    let has_begun = |now: &Members| is_done(now) || !now.target.is_empty() && same_change(now, add, remove);
+    if !now.target.is_empty() && !has_begun(&now) {
         return Err(refusal(&what, Status::ChangeUnderWay, false));
     }
-    let deadline = Deadline::after(Duration::from_secs(wait));
+    let failed = |problem| CliError::Voters { what: what.clone(), problem };
+    let mut survey = Survey::read(cluster)?;
+    let new = add.iter().filter(|_| !has_begun(&now)).map(|node| address(&survey, *node));
+    let request = MetaRequest::ChangeVoters {
+        add: new.collect::<Result<_, _>>().map_err(failed)?,
+        remove: remove.to_vec(),
+    };
+    let voters = &mut survey.roster.voters;
+    if !has_begun(&now) && add.iter().any(|node| voters.contains(node)) {
+        return Err(failed(VotersProblem::AlreadyVoter));
+    }
+    if !has_begun(&now) && remove.iter().any(|node| !voters.contains(node)) {
+        return Err(failed(VotersProblem::NoVoter));
+    }
+    voters.retain(|node| !remove.contains(node) && !add.contains(node));
+    voters.extend(add);
+    voters.sort_unstable();
+    if voters.len().is_multiple_of(2) {
+        return Err(failed(VotersProblem::Count));
+    }
+    let effect = format!(
+        "within seconds nodes {} keep the metadata; {} of them may fail then",
+        list(voters),
+        survey.spare_voters()
+    );
+    if !consent.given(global, &Plan::new(what.clone(), effect))? {
+        return Ok(());
+    }
+    if add.len() != remove.len() && survey.view.voters_wanted().is_some() {
+        // The number is the administrator's from now on.
+        cluster.txn(Vec::new(), vec![Write::Delete { key: key::VOTERS_WANTED.to_owned() }])?;
+    }
+    let (deadline, heard) = (Deadline::after(Duration::from_secs(wait)), Deadline::after(HEARD_LIMIT));
+    while !has_begun(&now) {
+        let answer = cluster.change_voters(&what, request.clone());
+        // The request may have been carried out and its answer lost: the members tell.
+        if matches!(answer, Ok(Ok(()))) || has_begun(&patiently(cluster, deadline, Cluster::voters)?) {
+            break;
+        }
+        match answer? {
+            Err(status) if status != Status::QuorumAtRisk || heard.passed() => {
+                return Err(refusal(&what, status, false));
+            }
+            _ => cluster.pause(LOOK_PAUSE)?,
+        }
+    }
     loop {
-        let now = cluster.voters()?;
+        let now = patiently(cluster, deadline, Cluster::voters)?;
         if now.settled && is_done(&now) {
             let voters: Vec<NodeId> = now.members.iter().map(|member| member.node).collect();
             return output::done(global, &format!("nodes {} keep the metadata now", list(&voters)));
@@ -215,5 +331,5 @@ fn change(
 /// Whether the change under way is this very one: the command may be repeated.
 fn same_change(now: &Members, add: &[NodeId], remove: &[NodeId]) -> bool {
     let joins = |node: &NodeId| now.target.contains(node);
-    (now.target.is_empty() || add.iter().all(joins)) && !remove.iter().any(joins)
+    add.iter().all(joins) && !remove.iter().any(joins)
 }

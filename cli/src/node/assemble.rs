@@ -2,9 +2,11 @@
 
 use super::late::LatePlan;
 use super::layout;
+use super::memo::Memo;
 use super::metrics::{DataCollector, LoopCollector};
 use super::notify;
 use super::region;
+use crate::cmd::disk::DEFAULT_SLICES;
 use crate::config::{NodeConfig, Poll, host_allows_locking};
 use crate::disks::{self, OwnDisk};
 use crate::error::{CliError, DiskProblem};
@@ -47,6 +49,8 @@ pub struct Assembled {
     pub status: Arc<ControlStatus>,
     /// How it takes further disks.
     pub late: LatePlan,
+    /// The disks that it starts with.
+    pub disks: Vec<OwnDisk>,
     /// Disks of the configuration that are not there.
     pub missing: Vec<PathBuf>,
 }
@@ -55,13 +59,15 @@ pub struct Assembled {
 pub fn assemble(config: &NodeConfig) -> Result<Assembled, CliError> {
     let failed = |why: String| CliError::Node { node: config.id, why };
     network(config).check().map_err(|error| failed(error.to_string()))?;
-    let Found { disks, problems, missing } = open_disks(config)?;
+    let memo = Memo::of(config).read();
+    let Found { disks, problems, missing } = open_disks(config, memo.is_some())?;
     let meta = meta_file(config)?;
 
     let allowed = allowed_cpus();
     let slices: usize = disks.iter().map(|disk| disk.superblock.slices.len()).sum();
     // Disks that may still come count as much as the others.
-    let expected = slices * (disks.len() + missing.len()) / disks.len().max(1);
+    let expected =
+        slices + missing.len() * slices.checked_div(disks.len()).unwrap_or(DEFAULT_SLICES as usize);
     let cores = layout::core_count(config.cores, allowed.len(), expected);
     let hands = layout::deal(&disks, cores);
     let cpus = layout::cpus(config.cpus.as_deref(), &allowed, cores);
@@ -121,11 +127,13 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, CliError> {
     registry.register(Box::new(collector)).map_err(|error| failed(error.to_string()))?;
 
     let mut control = control_config(config, &disks, &hands, &meta, registry, status.clone());
+    // Disks that were prepared anew may be meant for a new cluster: the directory has no say then.
+    control.belongings.extend(memo.filter(|_| disks.is_empty()));
     control.problems = problems;
     control.problems.extend(region::reserve(&meta).map(|what| Problem { disk: None, what }));
     control.links = Some(LinksPage::new(move || links::page(&linked)));
     plans.push(control_core(control, meta, stats, config.spin_us));
-    Ok(Assembled { plans, status, late, missing })
+    Ok(Assembled { plans, status, late, disks, missing })
 }
 
 /// The disks of the configuration, as a start finds them.
@@ -138,8 +146,9 @@ struct Found {
     missing: Vec<PathBuf>,
 }
 
-/// Opens the node's disks. A node starts as long as one of them can be used: a broken one must not take the others with it.
-fn open_disks(config: &NodeConfig) -> Result<Found, CliError> {
+/// Opens the node's disks. A broken one must take neither the others nor the node's vote with it. Only a node that has never been a
+/// member fails when it can use none, and one whose disks another process has.
+fn open_disks(config: &NodeConfig, is_member: bool) -> Result<Found, CliError> {
     let Found { mut disks, mut problems, mut missing } = Found::default();
     let mut first = None;
     for (at, path) in config.disks.iter().enumerate() {
@@ -164,7 +173,12 @@ fn open_disks(config: &NodeConfig) -> Result<Found, CliError> {
         }
     }
     match first {
-        Some(error) if disks.is_empty() => Err(error),
+        Some(error)
+            if disks.is_empty()
+                && (!is_member || matches!(error, CliError::DiskOpen(DiskOpenError::InUse(_)))) =>
+        {
+            Err(error)
+        }
         _ => Ok(Found { disks, problems, missing }),
     }
 }

@@ -33,13 +33,14 @@ pub struct LatePlan {
 
 impl LatePlan {
     /// Locks a disk, claims it if it is nobody's, and says which core gets which slice.
-    fn open(&self, path: &Path) -> Result<OpenedDisk, CliError> {
+    fn open(&self, path: &Path, control: Poster) -> Result<OpenedDisk, CliError> {
         let disk = disks::open_for_node(path, self.cluster, self.node)?;
         let refused = |error: reactor::backend::TooManyDisks| CliError::Refused {
             what: format!("take {}", path.display()),
             why: error.to_string(),
         };
         let index = self.disks.add(disk.file.clone()).map_err(refused)?;
+        super::deleted::watch(disk.superblock.disk, &disk.file, control);
         let entries = &disk.superblock.slices;
         let first = self.dealt.fetch_add(entries.len(), Ordering::Relaxed);
         let mut slices: BTreeMap<CoreId, Vec<SliceConfig>> = BTreeMap::new();
@@ -88,7 +89,7 @@ impl Opener {
             let (plan, control, ticket, path) =
                 (self.plan.clone(), self.control.clone(), *ticket, PathBuf::from(path));
             let thread = std::thread::Builder::new().name("open-disk".into()).spawn(move || {
-                let result = plan.open(&path).map_err(|error| error.to_string());
+                let result = plan.open(&path, control.clone()).map_err(|error| error.to_string());
                 if control.post(CoreMsg::DiskOpened { ticket, result }.into_mesh()).is_err() {
                     tracing::error!(path = %path.display(), "the control core does not hear of a new disk");
                 }

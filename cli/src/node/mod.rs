@@ -5,8 +5,10 @@
 //! told to stop.
 
 mod assemble;
+mod deleted;
 mod late;
 mod layout;
+mod memo;
 pub(crate) mod metrics;
 mod missing;
 pub(crate) mod notify;
@@ -73,11 +75,14 @@ pub fn run(config: &NodeConfig, port_file: Option<&Path>) -> Result<(), CliError
     // Before any thread is started: signals that arrive early must not kill half a node.
     let mut signals = Signals::new([SIGHUP, SIGINT, SIGTERM])
         .map_err(|source| CliError::Io { what: "catch signals".into(), source })?;
-    let Assembled { plans, status, late, mut missing } = assemble::assemble(config)?;
+    let Assembled { plans, status, late, disks, mut missing } = assemble::assemble(config)?;
     let running = reactor::backend::launch(plans).map_err(|error| failed(error.to_string()))?;
     let poster = running.poster(CONTROL_CORE).ok_or_else(|| failed("it has no control core".into()))?;
+    for disk in disks {
+        deleted::watch(disk.superblock.disk, &disk.file, poster.clone());
+    }
     let mut opener = Opener::new(late, poster.clone());
-    let mut stamper = Stamper::new(config.disks.clone());
+    let mut stamper = Stamper::new(config.disks.clone(), memo::Memo::of(config));
     let mut keeper = Keeper::new(config.id, &config.data_dir);
     let mut notifier = Notifier::default();
     let ended = watch_cores(running).map_err(|error| failed(format!("cannot watch its cores: {error}")))?;

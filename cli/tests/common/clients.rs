@@ -17,6 +17,8 @@ struct Shared {
     done: AtomicU64,
     /// Microseconds.
     slowest: AtomicU64,
+    /// Milliseconds between two writes of a client.
+    pause: AtomicU64,
 }
 
 /// Running clients. Any error of theirs is a panic, which `finish` passes on.
@@ -36,6 +38,11 @@ impl Clients {
         };
         let threads = (0..count).map(start).collect();
         Self { shared, threads }
+    }
+
+    /// Has them pause after each write.
+    pub fn slow_down(&self, ms: u64) {
+        self.shared.pause.store(ms, Ordering::Relaxed);
     }
 
     /// Waits for so many further operations.
@@ -81,6 +88,13 @@ fn run(
     while !shared.stop.load(Ordering::Relaxed) {
         state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
         let block = (state >> 33) % (blocks / clients) * clients + seed;
+        if let Some(before) = written.get(&block) {
+            image.read_at(block * BLOCK, &mut read).unwrap();
+            assert!(
+                read == pattern(*before, BLOCK as usize),
+                "block {block} lost its last acknowledged write"
+            );
+        }
         let data = pattern(state, BLOCK as usize);
         for write in [true, false] {
             let watch = Stopwatch::start();
@@ -95,6 +109,9 @@ fn run(
         }
         written.insert(block, state);
         shared.done.fetch_add(1, Ordering::Relaxed);
+        if let ms @ 1.. = shared.pause.load(Ordering::Relaxed) {
+            std::thread::park_timeout(Duration::from_millis(ms));
+        }
     }
     written
 }

@@ -93,6 +93,26 @@ impl TestCluster {
         cluster
     }
 
+    /// Starts a node and waits until it serves.
+    pub fn start_node(&mut self, index: usize) {
+        self.fleet.spawn(index).unwrap();
+        self.fleet.wait_ready(index).unwrap();
+    }
+
+    /// Imports bytes as an image of pool `p`.
+    pub fn import(&self, name: &str, bytes: &[u8]) {
+        let file = self.dir.path().join("import");
+        std::fs::write(&file, bytes).unwrap();
+        self.ok(&["image", "import", file.to_str().unwrap(), name, "--pool", "p"]);
+    }
+
+    /// All bytes of an image.
+    pub fn export(&self, name: &str) -> Vec<u8> {
+        let output = self.command(&["image", "export", name, "-"]).output().unwrap();
+        assert!(output.status.success(), "{}", said(&output));
+        output.stdout
+    }
+
     /// A cluster with a pool `p` of as many copies as nodes, all of it clean, and an image `i`.
     pub fn with_image(nodes: u64, image_bytes: u64) -> Self {
         let cluster = Self::start(nodes);

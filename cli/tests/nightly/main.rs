@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
+mod admin;
 mod attach;
 #[path = "../common/mod.rs"]
 mod common;
@@ -15,3 +16,4 @@ mod old_copies;
 mod put_back;
 mod restore;
 mod stalls;
+mod year;

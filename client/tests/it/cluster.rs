@@ -113,6 +113,7 @@ impl FakeCluster {
             importing: false,
             created_ms: 0,
             limits: Default::default(),
+            shrinking_from: None,
         };
         let pool = Pool {
             id: POOL,

@@ -1,4 +1,5 @@
-//! Transactions of administrators: pools and images here, `nodes`, and what exists already in `change`. Pure functions from what was read to what is to be
+//! Transactions of administrators: pools and images here; `nodes`, `disks`, `votes`; what exists already in `change`.
+//! Pure functions from what was read to what is to be
 //! written. Every write compares what it was computed from, so two administrators at once do no harm: one
 //! of them gets `CompareFailed`, reads again and tries again.
 //!
@@ -6,8 +7,14 @@
 //! `Keys`, call the function, submit its transaction.
 
 pub mod change;
+pub mod disks;
+pub mod forecast;
 pub mod import;
+mod keys;
 pub mod nodes;
+pub mod votes;
+
+pub use keys::{Keys, pgs_of_image, reads_map};
 
 use crate::director::rule_of;
 use placement::{
@@ -15,10 +22,8 @@ use placement::{
     ScrubPlan, ScrubRecord, assign, key,
 };
 use serde::Serialize;
-use serde::de::DeserializeOwned;
-use std::collections::BTreeMap;
 use thiserror::Error;
-use wire::control::{Compare, KeyValue, MetaReply, MetaRequest, Write};
+use wire::control::{Compare, MetaRequest, Write};
 use wire::{BLOCK_BYTES, ImageId, NodeId, PgId, PoolId, Revision, Status};
 
 /// Longest name of a pool or image, in bytes: with its prefix it is a key of the metadata store.
@@ -94,6 +99,45 @@ pub enum AdminError {
     /// It may be forgotten only when it is gone.
     #[error("node {0} is up: stop it first (`drystone node drain` moves its copies while it works)")]
     StillUp(NodeId),
+    /// The other nodes lack the failure domains for a drain.
+    #[error("cannot drain node {node}: pool {pool} keeps its copies there: {why}")]
+    NoRoom {
+        /// The node.
+        node: NodeId,
+        /// A pool that needs it.
+        pool: String,
+        /// What that would lack.
+        why: PlacementError,
+    },
+    /// The other nodes lack the space for a drain.
+    #[error(
+        "cannot drain node {node}: a slice of node {other} would be about {percent} % full, past backfillfull"
+    )]
+    TooFull {
+        /// The node.
+        node: NodeId,
+        /// The one that would be fullest.
+        other: NodeId,
+        /// How full.
+        percent: u64,
+    },
+    /// Data would be lost.
+    #[error(
+        "placement group(s) {} have no other complete copy that is up. Images with parts there: {}. --accept-data-loss gives that up",
+        some_of(.pgs), some_of(.images)
+    )]
+    LastCopy {
+        /// Where.
+        pgs: Vec<PgId>,
+        /// Whose.
+        images: Vec<String>,
+    },
+    /// Old data still lies behind its end.
+    #[error("image {name:?} cannot grow before the data behind its end is erased: repeat the command")]
+    Shrinking {
+        /// The image.
+        name: String,
+    },
     /// Thresholds that are in no order.
     #[error(
         "the thresholds must be 0 % < nearfull <= backfillfull <= full <= 100 %, not {nearfull_percent} %, \
@@ -132,39 +176,14 @@ fn hint(known: &[String]) -> String {
     if known.is_empty() { String::new() } else { format!("; there is {}", known.join(", ")) }
 }
 
-/// What was read, by key.
-#[derive(Clone, Debug, Default)]
-pub struct Keys(BTreeMap<String, KeyValue>);
-
-impl Keys {
-    /// Adds the answer to a `Range`.
-    pub fn add(&mut self, reply: MetaReply) -> Result<(), AdminError> {
-        match reply {
-            MetaReply::Range { items, .. } => {
-                self.0.extend(items.into_iter().map(|item| (item.key.clone(), item)));
-                Ok(())
-            }
-            MetaReply::Failed { status } => Err(AdminError::Store(Status::from_u8(status))),
-            _ => Err(AdminError::Store(Status::Unknown)),
-        }
-    }
-
-    fn get<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, AdminError> {
-        let parse = |item: &KeyValue| {
-            serde_json::from_str(&item.value).map_err(|_| AdminError::Damaged(item.key.clone()))
-        };
-        self.0.get(key).map(parse).transpose()
-    }
-
-    fn all<T: DeserializeOwned>(&self, prefix: &str) -> Result<Vec<T>, AdminError> {
-        let keys = self.0.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix));
-        keys.filter_map(|(key, _)| self.get(key).transpose()).collect()
-    }
-
-    /// The comparison that holds while nobody else writes the key.
-    fn unchanged(&self, key: String) -> Compare {
-        let revision = self.0.get(&key).map_or(Revision(0), |item| item.mod_revision);
-        Compare::ModRevision { key, revision }
+/// The first few of some names, and how many more there are.
+pub fn some_of<T: ToString>(all: &[T]) -> String {
+    const NAMED_MAX: usize = 8;
+    let names: Vec<String> = all.iter().take(NAMED_MAX).map(T::to_string).collect();
+    match all.len() - names.len() {
+        _ if all.is_empty() => "none".to_owned(),
+        0 => names.join(", "),
+        more => format!("{} and {more} more", names.join(", ")),
     }
 }
 
@@ -205,7 +224,7 @@ pub struct PoolSpec {
 
 /// What `create_pool` needs to know.
 pub fn reads_create_pool() -> Vec<String> {
-    [key::NEXT_ID, key::POOLS, key::NODES, key::DRAINS].map(str::to_owned).to_vec()
+    [key::GUARD, key::NEXT_ID, key::POOLS, key::NODES, key::DRAINS].map(str::to_owned).to_vec()
 }
 
 /// Creates a pool. Refused when it could not be placed on the registered nodes.
@@ -216,7 +235,7 @@ pub fn create_pool(keys: &Keys, spec: &PoolSpec) -> Result<(Pool, MetaRequest), 
         return Err(AdminError::Exists { kind: "pool", name: spec.name.clone() });
     }
     let topology = keys.topology()?;
-    let min_copies = spec.min_copies.unwrap_or(spec.copies / 2 + 1);
+    let min_copies = spec.min_copies.unwrap_or(Pool::majority(spec.copies));
     if min_copies == 0 || min_copies > spec.copies {
         return Err(AdminError::MinCopies { copies: spec.copies, min_copies });
     }
@@ -242,12 +261,12 @@ pub fn create_pool(keys: &Keys, spec: &PoolSpec) -> Result<(Pool, MetaRequest), 
     let next = NextId { pool: PoolId(next.pool.0.saturating_add(1)), ..next };
     let writes =
         vec![put(key::NEXT_ID.to_owned(), &next)?, put(key::pool(pool.id), &pool)?, put(name_key, &pool.id)?];
-    Ok((pool, MetaRequest::Txn { compares, writes }))
+    Ok((pool, keys.guarded(compares, writes)))
 }
 
 /// What `remove_pool` needs to know.
 pub fn reads_remove_pool() -> Vec<String> {
-    vec![key::POOLS.to_owned(), key::IMAGES.to_owned()]
+    [key::NEXT_ID, key::POOLS, key::IMAGES].map(str::to_owned).to_vec()
 }
 
 fn find_pool(keys: &Keys, name: &str) -> Result<Pool, AdminError> {
@@ -266,8 +285,8 @@ pub fn remove_pool(keys: &Keys, name: &str) -> Result<MetaRequest, AdminError> {
         let (name, first, count) = (name.to_owned(), first.name.clone(), 1 + inside.count());
         return Err(AdminError::NotEmpty { name, count, first });
     }
-    // Creating an image compares the pool's revision, so none can slip in.
-    let compares = vec![keys.unchanged(key::pool(pool.id))];
+    // Creating an image compares the pool's revision and takes the next number, so none can slip in.
+    let compares = vec![keys.unchanged(key::pool(pool.id)), keys.unchanged(key::NEXT_ID.to_owned())];
     let writes = vec![put(key::pool(pool.id), &Pool { removing: true, ..pool })?];
     Ok(MetaRequest::Txn { compares, writes })
 }
@@ -309,7 +328,7 @@ fn new_image(
         return Err(AdminError::Removing { kind: "pool", name: pool.name });
     }
     let name_key = key::image_name(name);
-    if keys.0.contains_key(&name_key) {
+    if keys.items.contains_key(&name_key) {
         return Err(AdminError::Exists { kind: "image", name: name.to_owned() });
     }
     let next: NextId = keys.get(key::NEXT_ID)?.unwrap_or_default();
@@ -322,6 +341,7 @@ fn new_image(
         importing,
         created_ms: now_ms,
         limits: Limits::default(),
+        shrinking_from: None,
     };
     let compares = vec![
         keys.unchanged(key::NEXT_ID.to_owned()),
@@ -354,7 +374,8 @@ fn find_image(keys: &Keys, name: &str) -> Result<Image, AdminError> {
     keys.get(&key::image(id))?.ok_or_else(missing)
 }
 
-/// Changes an image's size. Making it smaller must be asked for.
+/// Changes an image's size. Making it smaller must be asked for; then the data behind the new end is to be erased, and
+/// `finish_shrink` called.
 pub fn resize_image(
     keys: &Keys,
     name: &str,
@@ -375,9 +396,22 @@ pub fn resize_image(
         return Err(AdminError::Shrinks { name, now, wanted: size_bytes });
     }
     let compares = vec![keys.unchanged(key::image(image.id))];
-    let image = Image { size_bytes, ..image };
+    if size_bytes > image.size_bytes && image.shrinking_from.is_some() {
+        return Err(AdminError::Shrinking { name: image.name });
+    }
+    let shrinking_from = image.shrinking_from.or((size_bytes < image.size_bytes).then_some(image.size_bytes));
+    let image = Image { size_bytes, shrinking_from, ..image };
     let writes = vec![put(key::image(image.id), &image)?];
     Ok((image, MetaRequest::Txn { compares, writes }))
+}
+
+/// Says that nothing lies behind the image's end. `image` and `revision` are its record as it was before the erasing began.
+pub fn finish_shrink(image: &Image, revision: Revision) -> Result<MetaRequest, AdminError> {
+    let writes = vec![put(key::image(image.id), &Image { shrinking_from: None, ..image.clone() })?];
+    Ok(MetaRequest::Txn {
+        compares: vec![Compare::ModRevision { key: key::image(image.id), revision }],
+        writes,
+    })
 }
 
 /// Sets how much each client may do with an image.
@@ -398,7 +432,7 @@ pub fn begin_remove_image(keys: &Keys, name: &str) -> Result<(Image, MetaRequest
     Ok((image, MetaRequest::Txn { compares, writes }))
 }
 
-/// Second half, after the objects are gone.
+/// Second half, and enough by itself: primaries erase the objects that are left.
 pub fn finish_remove_image(image: &Image) -> MetaRequest {
     let compares = vec![Compare::Exists { key: key::image(image.id) }];
     let writes = vec![

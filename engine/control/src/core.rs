@@ -19,6 +19,7 @@ use crate::scrubs::Scrubs;
 use crate::server::{Asked, Me, Server};
 use crate::slow_disks::SlowDisks;
 use crate::stats::Stats;
+use crate::steward::Steward;
 use crate::stop::Stop;
 use crate::strays;
 use crate::view::View;
@@ -59,6 +60,7 @@ pub struct ControlCore {
     pub(crate) view: View,
     pub(crate) incoming: VecDeque<Incoming>,
     pub(crate) director: Director,
+    pub(crate) steward: Steward,
     pub(crate) feed: Feed,
     pub(crate) wishes: Wishes,
     pub(crate) stats: Stats,
@@ -93,6 +95,7 @@ impl ControlCore {
         Self {
             feed: Feed::new(config.node, config.data_cores),
             director: Director::new(config.planted),
+            steward: Steward::new(config.planted),
             registrar: Registrar::new(session),
             marks: Marks::default(),
             new_disks: NewDisks::default(),
@@ -321,6 +324,11 @@ impl ControlCore {
                 self.fail(ControlError::Listen { at: addr, why: error });
             }
             CoreMsg::DiskOpened { ticket, result } => self.disk_opened(ticket, result),
+            CoreMsg::DiskDeleted { disk } => {
+                let own = self.config.disks.iter().filter(|own| own.uuid == disk);
+                own.flat_map(|own| &own.slices).for_each(|slice| self.stats.file_deleted(slice.id));
+                self.registrar.set_failing(self.stats.failing());
+            }
             CoreMsg::SliceOpened { slice, result } => {
                 if self.new_disks.heard(slice, result.clone()) {
                     return;
@@ -391,6 +399,8 @@ impl ControlCore {
             | CoreMsg::Settings(_)
             | CoreMsg::Full { .. }
             | CoreMsg::Hold { .. }
+            | CoreMsg::Image { .. }
+            | CoreMsg::AllImages { .. }
             | CoreMsg::Scrub { .. }
             | CoreMsg::Leavings { .. }
             | CoreMsg::TakeStock { .. }

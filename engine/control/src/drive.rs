@@ -45,6 +45,8 @@ pub enum Asker {
     Registrar(Ask),
     /// The director's transaction.
     Director(u64),
+    /// The steward's request.
+    Steward,
     /// A transaction of primaries' wishes.
     Wishes(u64),
     /// The statistics of this session.
@@ -204,11 +206,15 @@ impl ControlCore {
         self.mirror.apply(part);
         for change in part {
             let touched = self.view.apply(change);
+            if let Some((image, end)) = self.view.changed_image() {
+                self.feed.image(image, end);
+            }
             self.touched(env, touched);
         }
         if to == changes.len() {
             self.incoming.pop_front();
             self.mirror.finish(revision);
+            self.feed.all_images(self.view.all_images_below());
             self.server.changes(env, revision, &changes);
             if self.incoming.is_empty() {
                 self.server.ready(&self.mirror);
@@ -257,8 +263,9 @@ impl ControlCore {
             }
             Touched::Disk(disk) => self.disk_touched(disk),
             Touched::Hold(image) => self.feed.hold(image, self.view.hold(image)),
-            Touched::Restored | Touched::Drain(_) | Touched::Cluster | Touched::Image(_) | Touched::Other => {
-            }
+            // They may have been refused for the guard, which the same transaction writes.
+            Touched::Drain(_) => self.wishes.retry(),
+            Touched::Restored | Touched::Cluster | Touched::Image(_) | Touched::Other => {}
         }
     }
 
@@ -296,6 +303,12 @@ impl ControlCore {
         let plans = if direct { self.director.plan(&self.view, now) } else { Vec::new() };
         for plan in plans {
             self.ask(env, Asker::Director(plan.batch), plan.request);
+        }
+        if self.steward.is_due(now) && self.mirror.is_ready() {
+            let (roster, leads) = (self.roster(), self.director.is_leading());
+            for request in self.steward.plan(&self.view, &roster, leads, now) {
+                self.ask(env, Asker::Steward, request);
+            }
         }
         if self.registrar.is_registered() {
             let session = self.registrar.session();
@@ -381,6 +394,7 @@ impl ControlCore {
             Asker::Director(batch) => self.director.on_reply(batch, &reply, now),
             Asker::Wishes(batch) => self.wishes.on_reply(&self.view, batch, &reply),
             Asker::Scrubs => self.scrubs.on_reply(&reply, now),
+            Asker::Steward => self.steward.on_reply(),
             Asker::Marks => self.marks.on_reply(),
             Asker::NewDisk(disk) => self.new_disks.on_reply(disk, &reply, now),
             Asker::Stock => self.stocks.on_reply(now),

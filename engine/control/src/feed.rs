@@ -3,7 +3,7 @@
 use crate::config::{FEED_BACKLOG, FEEDS_PER_STEP};
 use crate::view::{PgEntry, View};
 use engine::CoreMsg;
-use engine::msg::PgUpdate;
+use engine::msg::{ImageEnd, PgUpdate};
 use placement::Settings;
 use reactor::{Env, Mono};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -28,13 +28,22 @@ pub struct Feed {
     open: bool,
     /// What the cores were told last.
     full: BTreeSet<SliceId>,
+    /// Likewise.
+    images_below: ImageId,
 }
 
 impl Feed {
     /// For this many cores.
     pub fn new(node: NodeId, cores: u16) -> Self {
         let cores = (0..cores).map(|_| Core::default()).collect();
-        Self { node, cores, dirty: BTreeSet::new(), open: false, full: BTreeSet::new() }
+        Self {
+            node,
+            cores,
+            dirty: BTreeSet::new(),
+            open: false,
+            full: BTreeSet::new(),
+            images_below: ImageId(0),
+        }
     }
 
     /// The node is registered: cores learn their session and then everything.
@@ -86,6 +95,18 @@ impl Feed {
     /// Who may change an image. It has to be there before later records make a core primary, so it waits for nothing.
     pub fn hold(&mut self, image: ImageId, hold: Option<(HoldNumber, bool)>) {
         self.broadcast(|| CoreMsg::Hold { image, hold });
+    }
+
+    /// Where an image ends. Like a hold, it waits for nothing.
+    pub fn image(&mut self, image: ImageId, end: Option<ImageEnd>) {
+        self.broadcast(|| CoreMsg::Image { image, end });
+    }
+
+    /// `image` has been called for all images below this number.
+    pub fn all_images(&mut self, below: ImageId) {
+        if std::mem::replace(&mut self.images_below, below) != below {
+            self.broadcast(|| CoreMsg::AllImages { below });
+        }
     }
 
     /// A message to one core, behind what waits for it.

@@ -8,7 +8,8 @@
 //! authority; `director::decide` is what a PG's next configuration is: everything that keeps data safe
 //! across failures is in these two, and in `claims`, which keeps out disks that are not what they were.
 //! `server` and `http` face strangers, `pages` is what `http` shows. `admin` builds the transactions
-//! of administrators and is used by the command line as well. `voters` follows changes of who keeps the metadata,
+//! of administrators and is used by the command line as well. `steward` makes up for nodes that are gone.
+//! `voters` follows changes of who keeps the metadata,
 //! `belonging` says whose the node is and what happens while it has no metadata, `awaited` what a start waits for.
 //!
 //! The package knows the environment's traits only; the simulator runs this very code.
@@ -41,6 +42,7 @@ mod scrubs;
 mod server;
 mod slow_disks;
 mod stats;
+pub mod steward;
 mod stop;
 mod strays;
 pub mod view;

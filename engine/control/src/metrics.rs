@@ -25,6 +25,8 @@ pub struct ControlMetrics {
     pub(crate) director_conflicts: IntGauge,
     pub(crate) unplaced_pools: IntGauge,
     pub(crate) drained: IntGauge,
+    pub(crate) out: IntGauge,
+    pub(crate) voter_up: IntGaugeVec,
     pub(crate) full_slices: IntGauge,
     pub(crate) flags: IntGaugeVec,
     pub(crate) thresholds: GaugeVec,
@@ -97,6 +99,11 @@ impl ControlMetrics {
                 "Pools that cannot be placed on the present nodes; known on the leader only.",
             )?,
             drained: int("drystone_drained_nodes", "Nodes that are drained, of primaries or of everything.")?,
+            out: int(
+                "drystone_out_nodes",
+                "Nodes that have been down for so long that placement does without them.",
+            )?,
+            voter_up: labelled("drystone_voter_up", "Whether this metadata voter is up.", "voter")?,
             full_slices: int(
                 "drystone_full_slices",
                 "Slices of the cluster that are so full that writes which need more space fail.",
@@ -125,11 +132,7 @@ impl ControlMetrics {
 
     /// What is set for the cluster.
     pub(crate) fn settings(&self, settings: &Settings) {
-        for (flag, on) in [
-            ("norecover", settings.norecover),
-            ("norebalance", settings.norebalance),
-            ("noscrub", settings.noscrub),
-        ] {
+        for (flag, on) in settings.flags() {
             self.flags.with_label_values(&[flag]).set(i64::from(on));
         }
         for (threshold, percent) in [

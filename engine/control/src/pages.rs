@@ -75,6 +75,12 @@ impl ControlCore {
         metrics.director_records.set(int(self.director.counters().records));
         metrics.director_conflicts.set(int(self.director.counters().conflicts));
         metrics.drained.set(int(self.view.drains().len() as u64));
+        metrics.out.set(int(self.view.out().len() as u64));
+        metrics.voter_up.reset();
+        for voter in self.roster().voters {
+            let up = self.view.live().contains_key(&voter);
+            metrics.voter_up.with_label_values(&[voter.to_string()]).set(i64::from(up));
+        }
         metrics.full_slices.set(int(self.view.full().len() as u64));
         metrics.settings(self.view.settings());
         metrics.failed_slices.reset();

@@ -14,6 +14,10 @@ pub enum Bug {
     KeepSessionAfterLostLease,
     /// A disk that has gone back in time joins, and the records go on calling it in sync.
     OldCopyStaysInSync,
+    /// An administrator's command checks, and then acts whatever has happened in between.
+    CheckThenAct,
+    /// A voter that is gone keeps its vote.
+    VoteForgotten,
 }
 
 /// Which one is planted, if any.

@@ -16,6 +16,8 @@ use wire::{NodeId, PgId, PoolId, SessionId, SliceId};
 pub struct Stats {
     pgs: BTreeMap<PgId, PgStat>,
     slices: BTreeMap<SliceId, SliceStat>,
+    /// Slices in files that have been deleted.
+    deleted: BTreeSet<SliceId>,
     dirty: BTreeSet<u32>,
     written: BTreeSet<u32>,
     in_flight: Option<u32>,
@@ -65,8 +67,19 @@ impl Stats {
         gone.into_iter().for_each(|pg| self.forget(pg));
     }
 
+    /// A slice will be gone when the process ends: it is failing, whatever its core says.
+    pub fn file_deleted(&mut self, slice: SliceId) {
+        self.deleted.insert(slice);
+        if let Some(stat) = self.slices.get(&slice) {
+            self.slice(slice, stat.clone());
+        }
+    }
+
     /// A slice's counters.
-    pub fn slice(&mut self, slice: SliceId, stat: SliceStat) {
+    pub fn slice(&mut self, slice: SliceId, mut stat: SliceStat) {
+        if stat.is_open() && self.deleted.contains(&slice) {
+            stat.state = "failing: its file was deleted".to_owned();
+        }
         if self.slices.get(&slice) != Some(&stat) {
             self.slices.insert(slice, stat);
             self.dirty.insert(0);

@@ -1,14 +1,15 @@
 //! The cluster map, parsed. Every change is parsed once; nothing is ever read again from text.
 
+use crate::director::gone::Gone;
 use crate::restored::Holdings;
-use engine::msg::Member;
+use engine::msg::{ImageEnd, Member};
 use placement::{
     Cluster, DiskRecord, Drain, DrainScope, Hold, Image, Live, NextId, Node, PgRecord, Pool, ScrubRecord,
     Settings, Topology, key, restored,
 };
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
-use wire::control::{Change, KeyValue};
+use wire::control::{Change, Compare, KeyValue};
 use wire::{DiskUuid, HoldNumber, ImageId, NodeId, PgId, PoolId, Revision, SessionId, SliceId};
 
 /// A PG's record with the revision to compare against.
@@ -66,7 +67,7 @@ pub enum Touched {
     Pg(PgId),
     /// What is known of a PG's scrubs.
     Scrub(PgId),
-    /// A node is to be drained, or no longer.
+    /// A node is drained or out, or no longer.
     Drain(NodeId),
     /// `/settings`.
     Settings,
@@ -81,15 +82,23 @@ pub enum Touched {
 pub struct View {
     cluster: Option<Cluster>,
     nodes: BTreeMap<NodeId, Node>,
+    node_revisions: BTreeMap<NodeId, Revision>,
     live: BTreeMap<NodeId, Live>,
     disks: BTreeMap<DiskUuid, (DiskRecord, Revision)>,
     pools: BTreeMap<PoolId, Pool>,
-    images: BTreeMap<ImageId, (PoolId, u64)>,
+    images: BTreeMap<ImageId, (PoolId, ImageEnd)>,
+    image_names: BTreeMap<String, ImageId>,
+    named_images: BTreeSet<ImageId>,
+    changed_image: Option<ImageId>,
     images_in: BTreeMap<PoolId, usize>,
     holds: BTreeMap<ImageId, (HoldNumber, bool)>,
     pgs: BTreeMap<PgId, PgEntry>,
     scrubs: BTreeMap<PgId, (ScrubRecord, Revision)>,
     drains: BTreeMap<NodeId, Drain>,
+    out: BTreeSet<NodeId>,
+    gone: Gone,
+    voters_wanted: Option<usize>,
+    guard: Revision,
     settings: Settings,
     next_id: NextId,
     holdings: Holdings,
@@ -116,6 +125,7 @@ impl View {
             Change::Put(item) => (item.key.as_str(), Some(item)),
             Change::Delete { key } => (key.as_str(), None),
         };
+        self.changed_image = None;
         if name.starts_with(key::PGS) {
             self.apply_pg(name, item)
         } else if name.starts_with(key::SCRUBS) {
@@ -130,6 +140,8 @@ impl View {
             self.apply_pool(name, item)
         } else if name.starts_with(key::IMAGES) {
             self.apply_image(name, item)
+        } else if name.starts_with(key::IMAGE_NAMES) {
+            self.apply_image_name(name, item)
         } else if let Some(image) = key::parse_hold(name) {
             self.holds.remove(&image);
             if let Some(hold) = item.and_then(parse::<Hold>) {
@@ -138,6 +150,16 @@ impl View {
             Touched::Hold(image)
         } else if name.starts_with(key::DRAINS) {
             self.apply_drain(name, item)
+        } else if let Some(node) = key::parse_node(name).filter(|_| name.starts_with(key::OUT)) {
+            self.out.remove(&node);
+            self.out.extend(item.map(|_| node));
+            Touched::Drain(node)
+        } else if name == key::VOTERS_WANTED {
+            self.voters_wanted = item.and_then(parse);
+            Touched::Other
+        } else if name == key::GUARD {
+            self.guard = item.map_or(Revision(0), |item| item.mod_revision);
+            Touched::Other
         } else if name == key::SETTINGS {
             self.settings = item.and_then(parse).unwrap_or_default();
             Touched::Settings
@@ -219,6 +241,7 @@ impl View {
         let Some(disk) = key::parse_disk(name) else { return Touched::Other };
         self.disks.remove(&disk);
         if let Some((item, record)) = item.and_then(|item| Some((item, parse::<DiskRecord>(item)?))) {
+            self.gone.hear(&record);
             self.disks.insert(disk, (record, item.mod_revision));
         }
         Touched::Disk(disk)
@@ -227,6 +250,8 @@ impl View {
     fn apply_node(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
         let Some(id) = key::parse_node(name) else { return Touched::Other };
         self.nodes.remove(&id);
+        self.node_revisions.remove(&id);
+        self.node_revisions.extend(item.map(|item| (id, item.mod_revision)));
         if let Some(node) = item.and_then(parse::<Node>) {
             self.nodes.insert(id, node);
         }
@@ -257,14 +282,72 @@ impl View {
         if let Some(count) = old.and_then(|(pool, _)| self.images_in.get_mut(&pool)) {
             *count = count.saturating_sub(1);
         }
-        let new = item.and_then(parse::<Image>).map(|image| (image.pool, image.size_bytes));
-        if let Some((pool, bytes)) = new {
-            self.images.insert(id, (pool, bytes));
+        self.changed_image = Some(id);
+        let new = item.and_then(|item| {
+            let Image { pool, size_bytes, .. } = parse(item)?;
+            Some((pool, ImageEnd { size_bytes, revision: item.mod_revision }))
+        });
+        if let Some((pool, end)) = new {
+            self.images.insert(id, (pool, end));
             *self.images_in.entry(pool).or_default() += 1;
         }
         old.or(new).map_or(Touched::Other, |(pool, _)| Touched::Image(pool))
     }
 
+    fn apply_image_name(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
+        let (old, new) = (self.image_names.remove(name), item.and_then(parse::<ImageId>));
+        if let Some(old) = old {
+            self.named_images.remove(&old);
+        }
+        if let Some(new) = new {
+            self.image_names.insert(name.to_owned(), new);
+            self.named_images.insert(new);
+        }
+        self.changed_image = old.or(new);
+        Touched::Other
+    }
+
+    /// The image that the last change was about, and its end unless it was removed. One that still has its name was not: a
+    /// record that somebody damages or deletes by hand must not cost the data.
+    pub fn changed_image(&self) -> Option<(ImageId, Option<ImageEnd>)> {
+        let image = self.changed_image?;
+        let endless = self
+            .named_images
+            .contains(&image)
+            .then_some(ImageEnd { size_bytes: u64::MAX, revision: Revision(0) });
+        Some((image, self.images.get(&image).map(|(_, end)| *end).or(endless)))
+    }
+
+    /// Images below this number are known, or were removed. Restored records vouch for none until a person confirms them.
+    pub fn all_images_below(&self) -> ImageId {
+        if self.holdings.are_hints() { ImageId(0) } else { self.next_id.image }
+    }
+
+    /// Holds until somebody changes redundancy: see `key::GUARD`.
+    pub fn guard(&self) -> Compare {
+        Compare::ModRevision { key: key::GUARD.to_owned(), revision: self.guard }
+    }
+
+    /// Holds until somebody writes the node's record.
+    pub fn node_unchanged(&self, node: NodeId) -> Compare {
+        Compare::ModRevision {
+            key: key::node(node),
+            revision: self.node_revisions.get(&node).copied().unwrap_or_default(),
+        }
+    }
+
+    /// The nodes that are marked out.
+    pub fn out(&self) -> &BTreeSet<NodeId> {
+        &self.out
+    }
+    /// The slices of retired disks.
+    pub fn gone(&self) -> &Gone {
+        &self.gone
+    }
+    /// See `key::VOTERS_WANTED`.
+    pub fn voters_wanted(&self) -> Option<usize> {
+        self.voters_wanted
+    }
     /// The cluster, once created.
     pub fn cluster(&self) -> Option<&Cluster> {
         self.cluster.as_ref()
@@ -285,6 +368,10 @@ impl View {
     pub fn disks(&self) -> impl Iterator<Item = &DiskRecord> {
         self.disks.values().map(|(record, _)| record)
     }
+    /// The disks that a node has or had, also after it was forgotten.
+    pub fn disks_of(&self, node: NodeId) -> impl Iterator<Item = DiskUuid> + '_ {
+        self.disks.iter().filter(move |(_, (record, _))| record.node == node).map(|(disk, _)| *disk)
+    }
     /// The pools.
     pub fn pools(&self) -> &BTreeMap<PoolId, Pool> {
         &self.pools
@@ -299,7 +386,7 @@ impl View {
     }
     /// An image's size, if there is such an image.
     pub fn image_bytes(&self, image: ImageId) -> Option<u64> {
-        self.images.get(&image).map(|(_, bytes)| *bytes)
+        self.images.get(&image).map(|(_, end)| end.size_bytes)
     }
     /// Who may change an image: the holder's number, and whether others may, too.
     pub fn hold(&self, image: ImageId) -> Option<(HoldNumber, bool)> {
@@ -348,8 +435,8 @@ impl View {
 
     /// PGs in whose record a slice of this node is named.
     pub fn pgs_of_node(&self, node: NodeId) -> BTreeSet<PgId> {
-        let slices = self.nodes.get(&node).into_iter().flat_map(|n| &n.disks).flat_map(|d| &d.slices);
-        slices.flat_map(|slice| self.pgs_of_slice(slice.id)).collect()
+        let slices = self.nodes.get(&node).into_iter().flat_map(Node::slices);
+        slices.flat_map(|slice| self.pgs_of_slice(slice)).collect()
     }
 
     /// The process that serves a slice now: its node is up and stays, and has not given the slice up.
@@ -383,6 +470,28 @@ impl View {
     /// What placement places on: all registered nodes, drained ones leading nothing.
     pub fn topology(&self) -> Topology {
         Topology::new(self.nodes.values()).following(&self.drained())
+    }
+
+    /// Where new copies can go: not to nodes that are emptied or out, nor to slices that fail or are retired.
+    pub fn room(&self) -> Topology {
+        let has_failed = |node, slice| {
+            self.live
+                .get(&node)
+                .is_some_and(|live| live.failed.contains(&slice) || live.failing.contains(&slice))
+        };
+        let nodes = self.topology().without(&self.emptied()).without(&self.out);
+        nodes.only(|spot| !has_failed(spot.node, spot.slice) && !self.gone.has(spot.slice))
+    }
+
+    /// Whether a slice is up and not retired.
+    pub fn serves(&self, slice: SliceId) -> bool {
+        self.up(slice).is_some() && !self.gone.has(slice)
+    }
+
+    /// Seconds for which a node may be down before others take its copies and its vote; `None` under `noout`.
+    pub fn grace_s(&self, node: NodeId) -> Option<u64> {
+        let planned = self.drains.get(&node).and_then(|drain| drain.downtime_s);
+        (!self.settings.noout).then_some(self.settings.out_after_s.max(planned.unwrap_or(0)))
     }
 
     /// The nodes that are to lead nothing.

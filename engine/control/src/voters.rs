@@ -5,6 +5,7 @@
 //! with a blank region or is being filled, and the node lives from a voter as any other; when it votes and is
 //! as far as what this node has seen, it becomes the way to the store. A voter that was removed goes the other way.
 
+use crate::admin::votes::Roster;
 use crate::config::{ControlConfig, ControlError, Voter};
 use crate::core::{ControlCore, META_TOKENS};
 use crate::drive::Meta;
@@ -25,6 +26,10 @@ const LINKS_MAX: usize = 2 * VOTERS_MAX;
 pub(crate) struct Known {
     #[serde(default)]
     pub voters: Vec<KnownVoter>,
+    #[serde(default)]
+    pub joining: Vec<KnownVoter>,
+    #[serde(default)]
+    pub leaving: Vec<KnownVoter>,
 }
 
 #[derive(Deserialize)]
@@ -91,6 +96,17 @@ impl ControlCore {
     pub(crate) fn known_voters(&self) -> Known {
         let item = self.mirror.get(VOTERS_KEY);
         item.and_then(|item| serde_json::from_str(&item.value).ok()).unwrap_or_default()
+    }
+
+    /// Who votes. A group that an early version founded has no key for that until its voters change.
+    pub(crate) fn roster(&self) -> Roster {
+        let known = self.known_voters();
+        let nodes = |list: &[KnownVoter]| list.iter().map(|voter| voter.node).collect();
+        let voters = match known.voters.is_empty() {
+            true => self.part().map(MetaNode::members).unwrap_or_default(),
+            false => nodes(&known.voters),
+        };
+        Roster { voters, joining: nodes(&known.joining), leaving: nodes(&known.leaving) }
     }
 
     /// Where a node's control core is reached. What the configuration says comes first: it may have been changed

@@ -113,6 +113,7 @@ impl Wishes {
             if pgs.is_empty() {
                 break;
             }
+            compares.push(view.guard());
             self.next_batch += 1;
             self.in_flight.insert(self.next_batch, pgs);
             txns.push(WishTxn { batch: self.next_batch, request: MetaRequest::Txn { compares, writes } });
@@ -141,7 +142,8 @@ impl Wishes {
         let wishes: Vec<(SliceId, Member)> = self.wishes_of(pg).collect();
         let mut found = None;
         for (slice, member) in wishes {
-            let next = fulfil(entry, pool, own, member.epoch, slice, member.wish);
+            let next = fulfil(entry, pool, own, member.epoch, slice, member.wish)
+                .filter(|next| !view.gone().strands(&entry.record, next));
             match next {
                 Some(record) if found.is_none() => found = Some((record, entry.revision)),
                 Some(_) => {}

@@ -8,6 +8,7 @@ mod disks;
 mod failover;
 mod full;
 mod holds;
+mod images;
 mod late;
 mod merge;
 mod newest;

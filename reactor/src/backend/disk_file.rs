@@ -152,6 +152,13 @@ impl DiskFile {
         self.direct
     }
 
+    /// Whether it is a file that has lost its last name: its contents end with this process. May wait for the file system.
+    pub fn is_deleted(&self) -> bool {
+        self.file
+            .metadata()
+            .is_ok_and(|meta| meta.is_file() && std::os::unix::fs::MetadataExt::nlink(&meta) == 0)
+    }
+
     /// What operations are submitted for.
     pub(crate) fn fd(&self) -> RawFd {
         self.file.as_raw_fd()

@@ -20,14 +20,11 @@ use std::io::{Cursor, ErrorKind, Read, Seek, SeekFrom};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 use wire::BLOCK_BYTES;
 
 /// Size of an image that is imported from a pipe without `--size`, until it has to grow. It ends with the
 /// size of what came.
 const PIPE_SIZE_FIRST_BYTES: u64 = 64 << 20;
-/// How long a failed import waits for a cluster that does not serve, before it leaves the removal to a person.
-const REMOVAL_PATIENCE: Duration = Duration::from_secs(10);
 
 /// How often a wait for a pipe's bytes looks whether it is to stop.
 const STOP_LOOK: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
@@ -168,25 +165,22 @@ fn remove_leftover(global: &Global, cluster: &mut Cluster, name: &str, stop: &St
         users::check_unused(global, cluster, &image, &format!("import image {name} again"))?;
     }
     let bar = progress(global, image.size_bytes, "removing what was left");
-    erase(cluster, &image, super::pace(&bar, stop))?;
+    // By a client of its own: deletions that are left under way must not be taken for the import's operations.
+    erase(&mut Cluster::connect(global)?, &image, super::pace(&bar, stop))?;
     bar.finish_and_clear();
     Ok(())
 }
 
 fn remove_failed(cluster: &mut Cluster, image: &Image) -> Result<(), CliError> {
     if cluster.is_busy() {
-        // What was to be written may still be: behind the removal it would stay for ever.
-        let what = "the cluster to serve the image".to_owned();
-        return Err(CliError::TimedOut { what, seconds: REMOVAL_PATIENCE.as_secs() });
+        // The cluster does not serve now, and erases the data when it does.
+        return cluster.forget_image(image);
     }
     let (bar, keep_going) = (ProgressBar::hidden(), Stop::never());
-    let pace = Pace { patience: Some(REMOVAL_PATIENCE), ..super::pace(&bar, &keep_going) };
-    match erase(cluster, image, pace) {
+    match erase(cluster, image, super::pace(&bar, &keep_going)) {
         // Somebody was faster.
-        Err(CliError::NotFound { .. } | CliError::Plan(control::admin::AdminError::NotFound { .. })) => {
-            Ok(())
-        }
-        result => result,
+        Ok(_) | Err(CliError::NotFound { .. }) => Ok(()),
+        Err(error) => Err(error),
     }
 }
 

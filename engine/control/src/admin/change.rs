@@ -14,7 +14,7 @@ pub struct PoolChange {
     /// Copies of each object. The director adds or removes them PG by PG; no acknowledged write is ever on fewer
     /// copies than before until all of the new ones hold it.
     pub copies: Option<u8>,
-    /// Below so many live copies nothing is served.
+    /// Below so many live copies nothing is served. A majority when only the number of copies changes.
     pub min_copies: Option<u8>,
     /// What copies may not share.
     pub failure_domain: Option<FailureDomain>,
@@ -26,7 +26,7 @@ pub struct PoolChange {
 
 /// What `change_pool` needs to know.
 pub fn reads_change_pool() -> Vec<String> {
-    [key::POOLS, key::NODES, key::DRAINS].map(str::to_owned).to_vec()
+    [key::GUARD, key::POOLS, key::NODES, key::DRAINS].map(str::to_owned).to_vec()
 }
 
 /// Changes a pool. Refused when it could not be placed afterwards.
@@ -37,8 +37,8 @@ pub fn change_pool(keys: &Keys, name: &str, change: &PoolChange) -> Result<(Pool
     }
     let mut pool = before.clone();
     pool.copies = change.copies.unwrap_or(pool.copies);
-    // A minimum that was not asked for follows the number of copies where it has to.
-    pool.min_copies = change.min_copies.unwrap_or(pool.min_copies.min(pool.copies));
+    let usual = if pool.copies == before.copies { before.min_copies } else { Pool::majority(pool.copies) };
+    pool.min_copies = change.min_copies.unwrap_or(usual);
     pool.failure_domain = change.failure_domain.unwrap_or(pool.failure_domain);
     pool.scrub.light_secs = change.light_scrub_secs.unwrap_or(pool.scrub.light_secs);
     pool.scrub.deep_secs = change.deep_scrub_secs.unwrap_or(pool.scrub.deep_secs);
@@ -62,7 +62,7 @@ pub fn change_pool(keys: &Keys, name: &str, change: &PoolChange) -> Result<(Pool
         writes.push(put(key::pool_name(name), &pool.id)?);
     }
     writes.push(put(key::pool(pool.id), &pool)?);
-    Ok((pool, MetaRequest::Txn { compares, writes }))
+    Ok((pool, keys.guarded(compares, writes)))
 }
 
 /// What `change_settings` needs to know.

@@ -127,7 +127,10 @@ impl Situation<'_> {
     /// The record to write, or `None` when the present one is as good as it can be now.
     pub fn next(&self, entry: &PgEntry) -> Option<PgRecord> {
         let old = &entry.record;
-        self.after_loss(old).or_else(|| self.with_members(old)).map(|new| new.after(old))
+        self.after_loss(old)
+            .or_else(|| self.with_members(old))
+            .filter(|new| !self.view.gone().strands(old, new))
+            .map(|new| new.after(old))
     }
 
     fn with_members(&self, old: &PgRecord) -> Option<PgRecord> {

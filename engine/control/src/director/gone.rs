@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use wire::SliceId;
 
 /// The slices of all disks that were retired. They stay that for good, so an old map errs on the safe side.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Gone {
     retired: BTreeSet<SliceId>,
     /// Those whose disk was given up with everything that it held alone.
@@ -20,9 +20,7 @@ pub struct Gone {
 impl Gone {
     /// All that the map knows of.
     pub fn of(view: &View) -> Self {
-        let mut gone = Self::default();
-        view.disks().for_each(|disk| gone.hear(disk));
-        gone
+        view.gone().clone()
     }
 
     /// What is known of a disk.
@@ -45,7 +43,13 @@ impl Gone {
         !record.in_sync.is_empty() && record.in_sync.iter().all(|slice| self.has(*slice))
     }
 
-    /// The same, and an administrator has said that the PG is to go on without them.
+    /// Whether a new record would leave a PG with retired copies only. It must not be written: the disk was retired because
+    /// another one had everything, and serves only until its node hears of that.
+    pub fn strands(&self, old: &PgRecord, new: &PgRecord) -> bool {
+        self.has_all_of(new) && !self.has_all_of(old)
+    }
+
+    /// No complete copy can come back, and an administrator has said that the PG is to go on without them.
     pub fn may_go_on_without(&self, record: &PgRecord) -> bool {
         self.has_all_of(record) && record.in_sync.iter().any(|slice| self.given_up.contains(slice))
     }

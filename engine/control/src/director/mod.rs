@@ -16,11 +16,10 @@ mod placing;
 use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, Touched, View};
 pub use bundle::put_record;
-pub use placing::rule_of;
+pub use placing::{fits, rule_of, targets_of};
 
 use bundle::Bundle;
 use decide::{Situation, begin_hand_over};
-use gone::Gone;
 use handover::{Halfway, HandOvers, Why};
 use hold::Holds;
 use placement::{Assigner, PgRecord, PlacementError, Topology, key};
@@ -96,10 +95,11 @@ struct Leading {
     topology: Arc<Topology>,
     /// Nodes that are to keep no copies.
     emptied: BTreeSet<NodeId>,
+    /// Nodes that are marked out.
+    out: BTreeSet<NodeId>,
     /// Slices that failed in the processes of their nodes seen last, or may have (`doubt_the_absent`). A node that is
     /// down has not mended them.
     failed: BTreeMap<NodeId, Vec<SliceId>>,
-    gone: Gone,
     /// The pool that is being placed.
     placing: Option<(PoolId, Assigner)>,
     retarget: BTreeSet<PoolId>,
@@ -159,8 +159,8 @@ impl Director {
             dirty_pools: view.pools().keys().copied().collect(),
             topology: Arc::new(Topology::default()),
             emptied: view.emptied(),
+            out: view.out().clone(),
             failed: BTreeMap::new(),
-            gone: Gone::of(view),
             placing: None,
             retarget: view.pools().keys().copied().collect(),
             targets: BTreeMap::new(),
@@ -228,7 +228,6 @@ impl Director {
             }
             Touched::Disk(disk) => {
                 if let Some((record, _)) = view.disk(disk).filter(|(record, _)| record.retired.is_some()) {
-                    leading.gone.hear(record);
                     leading.dirty.extend(record.slices.iter().flat_map(|mark| view.pgs_of_slice(mark.slice)));
                 }
             }
@@ -301,6 +300,7 @@ impl Director {
             self.next_batch += 1;
             leading.busy.extend(&bundle.pgs);
             leading.in_flight.insert(self.next_batch, Batch::Pgs(bundle.pgs));
+            bundle.compares.push(view.guard());
             let request = MetaRequest::Txn { compares: bundle.compares, writes: bundle.writes };
             plans.push(Plan { batch: self.next_batch, request });
         }
@@ -407,6 +407,10 @@ impl Leading {
     ) -> Option<(PgRecord, Revision)> {
         let pool = view.pools().get(&pg.pool).filter(|pool| !pool.removing)?;
         let placed = self.targets.get(&pg.pool).and_then(|t| t.get(pg.index as usize));
+        // Targets may have been computed before a drain.
+        let is_emptied =
+            |slice: &SliceId| view.home(*slice).is_some_and(|home| self.emptied.contains(&home.node));
+        let placed = placed.filter(|target| !target.iter().any(is_emptied));
         let entry = view.pgs().get(&pg);
         let target = placed.cloned().or_else(|| Some(entry?.record.target.clone()))?;
         let mut held = self.holds.of(pg, entry.map(|entry| &entry.record), now);
@@ -417,7 +421,7 @@ impl Leading {
             held.insert(primary);
             consent = true;
         }
-        let (lost, gone) = (std::mem::take(&mut self.lost), std::mem::take(&mut self.gone));
+        let lost = std::mem::take(&mut self.lost);
         let situation = Situation {
             view,
             pool,
@@ -425,7 +429,7 @@ impl Leading {
             settling: !self.settled || self.starting_until.is_some(),
             lost: &lost,
             held: &held,
-            gone: &gone,
+            gone: view.gone(),
             restarted: self.restarted.contains(&pg),
             consent,
             any_primary,
@@ -434,7 +438,7 @@ impl Leading {
             Some(entry) => self.next_or_hand_over(&situation, pg, entry, now),
             None => view.holdings().first(&situation, pg),
         };
-        (self.lost, self.gone) = (lost, gone);
+        self.lost = lost;
         if record.is_none() && self.settled {
             self.restarted.remove(&pg);
         }

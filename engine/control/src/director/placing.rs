@@ -2,7 +2,7 @@
 
 use super::Leading;
 use crate::view::View;
-use placement::{Assigner, LOOKS_PER_STEP, Node, Pool, Rule, Topology};
+use placement::{Assigner, LOOKS_PER_STEP, Node, PlacementError, Pool, Rule, Topology};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::{NodeId, PgId, PoolId, SliceId};
@@ -65,8 +65,8 @@ impl Leading {
     /// A node that registers again as it was moves nothing.
     pub(super) fn follow_topology(&mut self, view: &View) {
         let (topology, emptied) = (self.placeable(view), view.emptied());
-        if topology != self.topology || emptied != self.emptied {
-            (self.topology, self.emptied) = (topology, emptied);
+        if topology != self.topology || emptied != self.emptied || *view.out() != self.out {
+            (self.topology, self.emptied, self.out) = (topology, emptied, view.out().clone());
             self.retarget.extend(view.pools().keys());
         }
     }
@@ -102,13 +102,7 @@ impl Leading {
         if pool.removing {
             return;
         }
-        let mut previous: Vec<Vec<SliceId>> = vec![Vec::new(); pool.pg_count as usize];
-        for (pg, entry) in view.pgs_of_pool(id) {
-            if let Some(slot) = previous.get_mut(pg.index as usize) {
-                slot.clone_from(&entry.record.target);
-            }
-        }
-        match Assigner::new(self.room_for(view, pool), rule_of(pool), previous) {
+        match Assigner::new(self.room_for(view, pool), rule_of(pool), targets_of(view, pool)) {
             Ok(assigner) => {
                 self.problems.remove(&id);
                 self.placing = Some((id, assigner));
@@ -122,20 +116,27 @@ impl Leading {
         }
     }
 
-    /// The slices for a pool: without those of drained nodes and those in doubt, where the others are enough.
+    /// The slices for a pool: never those of emptied nodes, which somebody may take away at any time; those of nodes that are out,
+    /// and those in doubt, only where the others are too few.
     fn room_for(&self, view: &View, pool: &Pool) -> Arc<Topology> {
-        let fits = |all: &Topology| all.domains(pool.failure_domain) >= usize::from(pool.copies);
-        let all = if fits(&self.topology) { self.topology.clone() } else { self.hoped_for(view) };
-        if self.emptied.is_empty() {
-            return all;
-        }
-        let rest = all.without(&self.emptied);
-        if fits(&rest) {
-            return Arc::new(rest);
-        }
-        tracing::warn!(pool = pool.name, "copies stay on drained nodes: the others are too few");
-        all
+        let is_enough = |room: &Topology| room.domains(pool.failure_domain) >= usize::from(pool.copies);
+        let all = self.topology.without(&self.emptied);
+        let enough = [all.without(&self.out), all].into_iter().find(is_enough);
+        Arc::new(enough.unwrap_or_else(|| self.hoped_for(view).without(&self.emptied)))
     }
+}
+
+/// Where the records want a pool's copies, by PG.
+pub fn targets_of(view: &View, pool: &Pool) -> Vec<Vec<SliceId>> {
+    let entry = |index| view.pgs().get(&PgId { pool: pool.id, index });
+    (0..pool.pg_count)
+        .map(|index| entry(index).map(|entry| entry.record.target.clone()).unwrap_or_default())
+        .collect()
+}
+
+/// Whether these slices have enough failure domains for a pool.
+pub fn fits(room: &Topology, pool: &Pool) -> Result<(), PlacementError> {
+    Assigner::new(Arc::new(room.clone()), Rule { pg_count: 1, ..rule_of(pool) }, Vec::new()).map(drop)
 }
 
 /// A pool's rule, for those who want to know beforehand whether it can be placed.

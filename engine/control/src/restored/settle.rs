@@ -113,7 +113,7 @@ impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Plan<'_, F> {
             id,
             name: name.clone(),
             copies,
-            min_copies: copies / 2 + 1,
+            min_copies: Pool::majority(copies),
             pg_count: RECOVERED_PGS,
             failure_domain: FailureDomain::Host,
             removing: false,
@@ -134,7 +134,8 @@ impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Plan<'_, F> {
                 bytes = shown.bytes,
                 "an image holds data beyond its recorded end"
             );
-            return self.change(key::image(id), &Image { size_bytes: shown.bytes, ..known });
+            return self
+                .change(key::image(id), &Image { size_bytes: shown.bytes, shrinking_from: None, ..known });
         }
         let name = self.free_name(id.0, key::image_name)?;
         tracing::warn!(image = name, bytes = shown.bytes, "an image of which no record is left");
@@ -147,6 +148,7 @@ impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Plan<'_, F> {
             importing: false,
             created_ms: self.restored.at_ms,
             limits: Default::default(),
+            shrinking_from: None,
         };
         self.change(key::image(id), &image)?;
         self.change(key::image_name(&name), &id)

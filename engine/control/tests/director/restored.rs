@@ -119,6 +119,7 @@ fn what_only_objects_know_gets_a_record() {
             importing: false,
             created_ms: 1,
             limits: Default::default(),
+            shrinking_from: None,
         };
         world.put(&key::image(id), &image);
     }

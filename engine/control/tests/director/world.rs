@@ -265,7 +265,7 @@ impl World {
     pub fn drain(&mut self, id: u64, scope: Option<DrainScope>) {
         let key = key::drain(NodeId(id));
         match scope {
-            Some(scope) => self.put(&key, &Drain { scope, since_ms: 0 }),
+            Some(scope) => self.put(&key, &Drain { scope, since_ms: 0, downtime_s: None }),
             None => self.write(vec![Write::Delete { key }]),
         }
     }

@@ -1,0 +1,419 @@
+//! `drystone explain`: the map and the nodes' reports in plain words, and what to do.
+
+use super::Global;
+use super::pg::PgArg;
+use crate::cluster::Cluster;
+use crate::disk_status::{DiskStatus, millis};
+use crate::error::CliError;
+use crate::survey::{Holds, Survey, moves};
+use crate::units::ByteSize;
+use crate::{links, output};
+use clap::Subcommand;
+use control::admin::{pgs_of_image, some_of, votes};
+use control::director::fits;
+use placement::{PgRecord, Pool, Settings, Topology};
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use wire::{NodeId, PgId, SliceId};
+
+/// Slices and connections that are named; the worst come first.
+const NAMED_MAX: usize = 5;
+/// A round trip between two hosts that is worth a word, in microseconds: ten times that of an ordinary network.
+const SLOW_LINK_US: u64 = 2_000;
+
+/// What to explain.
+#[derive(Subcommand, Debug)]
+pub enum Subject {
+    /// Why placement groups are not clean; or where one of them has its copies
+    Pg {
+        /// As POOL.INDEX, like 1.7
+        pg: Option<PgArg>,
+    },
+    /// Where an image lives, and whether all of it serves
+    Image {
+        /// Its name
+        name: String,
+    },
+    /// What a node holds, whether it can be stopped, or what happens while it is down
+    Node {
+        /// Its number, or its host's name
+        node: String,
+    },
+    /// What may keep clients waiting: disks, connections, recovery, limits
+    Slow,
+    /// Which slices are fullest, and what takes the space
+    Full,
+}
+
+#[derive(Default, Serialize)]
+struct Explanation {
+    findings: Vec<String>,
+    advice: Vec<String>,
+}
+
+/// Runs the command.
+pub fn run(global: &Global, subject: &Subject) -> Result<(), CliError> {
+    let mut cluster = Cluster::connect(global)?;
+    let survey = &Survey::read(&mut cluster)?;
+    let mut said = Explanation::default();
+    match subject {
+        Subject::Pg { pg: None } => said.pgs(survey, &survey.view.pgs().keys().copied().collect()),
+        Subject::Pg { pg: Some(pg) } => said.pg(survey, pg.0)?,
+        Subject::Image { name } => said.image(survey, name)?,
+        Subject::Node { node: name } => {
+            let nodes = survey.view.nodes().values();
+            nodes
+                .filter(|node| node.id.to_string() == *name || node.host == *name)
+                .for_each(|node| said.node(survey, node.id));
+            if said.findings.is_empty() {
+                return Err(CliError::NotFound { kind: "node", name: name.clone() });
+            }
+        }
+        Subject::Slow => said.slow(survey, &links::read(&mut cluster, None)?),
+        Subject::Full => said.full(survey),
+    }
+    if global.json {
+        return output::json(&said);
+    }
+    let advice: String = said.advice.iter().map(|step| format!("\n  - {step}")).collect();
+    let advice =
+        if advice.is_empty() { "Nothing has to be done.".to_owned() } else { format!("What to do:{advice}") };
+    output::line(&format!("{}\n\n{advice}", said.findings.join("\n")))
+}
+
+impl Explanation {
+    fn say(&mut self, finding: impl Into<String>) {
+        self.findings.push(finding.into());
+    }
+
+    fn advise(&mut self, step: impl Into<String>) {
+        let step = step.into();
+        if !self.advice.contains(&step) {
+            self.advice.push(step);
+        }
+    }
+
+    /// Why a copy does not serve.
+    fn absence(&mut self, survey: &Survey, slice: SliceId, is_last: bool) -> String {
+        let view = &survey.view;
+        let owner = view
+            .disks()
+            .find(|disk| disk.slices.iter().any(|mark| mark.slice == slice))
+            .map(|disk| disk.node);
+        let Some(node) = view.home(slice).map(|home| home.node).or(owner) else {
+            return format!("slice {slice} is unknown");
+        };
+        let flag = if is_last { " --accept-data-loss" } else { "" };
+        let disk = view
+            .disks_of(node)
+            .find(|disk| control::admin::disks::slices_of(view, *disk).any(|own| own == slice));
+        let disk = disk.map(|disk| disk.to_string()).unwrap_or_default();
+        if view.gone().has(slice) {
+            if is_last {
+                self.advise(format!("if no other copy comes back: `drystone disk retire {disk}{flag}`"));
+            }
+            format!("a disk of {} was retired", survey.node_name(node))
+        } else if survey.is_up(node) {
+            self.advise(format!(
+                "put disk {disk} of node {node} back, or there: `drystone disk replace {disk} NEW{flag}`"
+            ));
+            format!("a disk of {} does not serve", survey.node_name(node))
+        } else {
+            if is_last || view.nodes().contains_key(&node) {
+                self.advise(format!(
+                    "start node {node}; if it is lost for good: `drystone node rm {node}{flag}`"
+                ));
+            }
+            format!("{} is down", survey.node_name(node))
+        }
+    }
+
+    /// Why a placement group is not clean.
+    fn causes(
+        &mut self,
+        survey: &Survey,
+        room: &Topology,
+        pool: &Pool,
+        pg: PgId,
+        record: &PgRecord,
+    ) -> BTreeSet<String> {
+        let (view, is) = (&survey.view, |flag| survey.is(pg, record, flag));
+        let has_source = record.in_sync.iter().any(|slice| view.serves(*slice));
+        let (up, away): (Vec<SliceId>, Vec<SliceId>) =
+            record.slices().into_iter().partition(|slice| view.serves(*slice));
+        let mut causes: BTreeSet<String> = away
+            .iter()
+            .map(|slice| self.absence(survey, *slice, !has_source && record.in_sync.contains(slice)))
+            .collect();
+        let fills = is("active") && record.acting.iter().any(|slice| !record.in_sync.contains(slice));
+        let (lacks, Settings { norecover, norebalance, .. }) =
+            (survey.lacks(pg, record) > 0, *view.settings());
+        let too_few = has_source && up.len() < usize::from(pool.min_copies);
+        let unreached = is("active")
+            && record.target.iter().any(|slice| up.contains(slice) && !record.acting.contains(slice));
+        let table = [
+            (!has_source, "NOT SERVING: no complete copy is up", ""),
+            (
+                too_few,
+                "NOT SERVING: fewer copies are up than the pool's minimum",
+                "to serve with fewer, at the risk of new writes: `drystone pool set POOL --min-copies 1`",
+            ),
+            (has_source && !too_few && !is("active"), "a primary is taking over, which takes a moment", ""),
+            (
+                unreached,
+                "the primary has not reached a copy that is up",
+                "look at the network: `drystone status --links`",
+            ),
+            (
+                fits(room, pool).is_err(),
+                "the pool has too few hosts or disks for its copies",
+                "add or undrain a node, or lower `drystone pool set POOL --copies`",
+            ),
+            (fills && lacks && norecover, "recovery is paused", "`drystone unset norecover`"),
+            (fills && !lacks && norebalance, "rebalancing is paused", "`drystone unset norebalance`"),
+            (fills && lacks && !norecover, "a missing copy is being made", ""),
+            (fills && !lacks && !norebalance, "all copies are there, and one is being moved", ""),
+            (
+                is("toofull"),
+                "the slice for a new copy has reached backfillfull",
+                "make room: `drystone explain full`",
+            ),
+            (is("inconsistent"), "a scrub has found bad copies, which are being mended", ""),
+            (
+                is("unfound"),
+                "some blocks have no good copy, and reading them fails",
+                "write the lost blocks anew from a backup; the nodes' logs name the objects",
+            ),
+        ];
+        for (_, cause, step) in table.into_iter().filter(|(holds, ..)| *holds) {
+            causes.insert(cause.to_owned());
+            if !step.is_empty() {
+                self.advise(step.replace("POOL", &crate::formats::quoted(&pool.name)));
+            }
+        }
+        if causes.is_empty() {
+            causes.insert("copies are being compared and made equal".to_owned());
+        }
+        causes
+    }
+
+    /// Placement groups, by the causes that they share.
+    fn pgs(&mut self, survey: &Survey, which: &BTreeSet<PgId>) {
+        let room = survey.view.room();
+        let mut by_cause: BTreeMap<String, Vec<PgId>> = BTreeMap::new();
+        let (mut clean, mut down) = (0, BTreeSet::new());
+        for (pg, record) in survey.records().filter(|(pg, _)| which.contains(pg)) {
+            let Some(pool) = survey.view.pools().get(&pg.pool) else { continue };
+            if survey.is_clean(pg, record)
+                && survey.state(pg, record) == "active+clean"
+                && record.is_whole(pool.copies)
+            {
+                clean += 1;
+                continue;
+            }
+            for cause in self.causes(survey, &room, pool, pg, record) {
+                by_cause.entry(cause).or_default().push(pg);
+            }
+            let nodes = record.slices().into_iter().filter_map(|slice| Some(survey.view.home(slice)?.node));
+            down.extend(nodes.filter(|node| !survey.is_up(*node)));
+        }
+        self.say(format!(
+            "{clean} of {} PG(s) are clean: they serve, with all copies in their places",
+            which.len()
+        ));
+        by_cause.iter().for_each(|(cause, pgs)| self.say(format!("{cause}: PG {}", some_of(pgs))));
+        down.into_iter()
+            .for_each(|node| self.say(format!("{}: {}", survey.node_name(node), survey.fate(node))));
+    }
+
+    fn pg(&mut self, survey: &Survey, pg: PgId) -> Result<(), CliError> {
+        let found = survey.view.pgs().get(&pg).zip(survey.view.pools().get(&pg.pool));
+        let (entry, pool) =
+            found.ok_or_else(|| CliError::NotFound { kind: "placement group", name: pg.to_string() })?;
+        let (record, Pool { name, copies, min_copies, .. }) = (&entry.record, pool);
+        self.say(format!(
+            "PG {pg} of pool {name} is {}. It wants {copies} copies, and serves with {min_copies}:",
+            survey.state(pg, record)
+        ));
+        for slice in record.slices() {
+            let words = [
+                (record.primary == Some(slice), "primary"),
+                (true, if record.in_sync.contains(&slice) { "complete" } else { "incomplete" }),
+                (!survey.view.serves(slice), "not up"),
+                (!record.target.contains(&slice), "to be replaced"),
+            ];
+            let words: Vec<&str> =
+                words.into_iter().filter_map(|(holds, word)| holds.then_some(word)).collect();
+            self.say(format!("  {}: {}", survey.slice_name(slice), words.join(", ")));
+        }
+        self.say(format!(
+            "images with parts there: {}",
+            some_of(&survey.keys.images_in(&survey.view, &[pg])?)
+        ));
+        self.pgs(survey, &[pg].into());
+        Ok(())
+    }
+
+    fn image(&mut self, survey: &Survey, name: &str) -> Result<(), CliError> {
+        let image = survey.images.iter().find(|image| image.name == name);
+        let found = image.and_then(|image| Some((image, survey.view.pools().get(&image.pool)?)));
+        let (image, pool) =
+            found.ok_or_else(|| CliError::NotFound { kind: "image", name: name.to_owned() })?;
+        let (pgs, size, state) =
+            (pgs_of_image(&survey.view, image), ByteSize(image.size_bytes), image.state());
+        self.say(format!(
+            "image {name} ({size}, {state}) has {} copies, in {} PG(s) of pool {}:",
+            pool.copies,
+            pgs.len(),
+            pool.name
+        ));
+        for node in survey.view.nodes().keys() {
+            let has = |(pg, record): &(PgId, &PgRecord)| {
+                pgs.contains(pg) && record.in_sync.iter().any(|slice| survey.is_on(*slice, *node))
+            };
+            if let count @ 1.. = survey.records().filter(has).count() {
+                self.say(format!("  {} has a complete copy of {count}", survey.node_name(*node)));
+            }
+        }
+        self.pgs(survey, &pgs);
+        Ok(())
+    }
+
+    fn node(&mut self, survey: &Survey, node: NodeId) {
+        let (Holds { primaries, copies }, up) = (survey.holds(node), survey.is_up(node));
+        let state = if up { "up".to_owned() } else { format!("down; {}", survey.fate(node)) };
+        self.say(format!("{} is {state}", survey.node_name(node)));
+        self.say(format!("it has a place in {copies} PG(s), and is primary of {primaries}"));
+        for disk in survey.disks().iter().filter(|disk| disk.node == node) {
+            self.say(format!("  {}, {}: {}", disk.path, ByteSize(disk.size_bytes), disk.state()));
+            self.mend(disk);
+        }
+        self.say(match survey.roster.has(node) {
+            false => "it is no metadata voter".to_owned(),
+            true if up && !votes::is_dismissed(&survey.view, node) => "it is a metadata voter".to_owned(),
+            true => format!("it is a metadata voter; {}", survey.vote_fate(node)),
+        });
+        if survey.view.drains().contains_key(&node) {
+            self.advise(format!("it is drained: `drystone node undrain {node}` puts it back into service"));
+        }
+        match survey.needed_for(node) {
+            _ if !up => self.advise(format!("start it; if it is lost for good: `drystone node rm {node}`")),
+            risks if risks.is_empty() => self.say("it can be stopped now without stopping any client"),
+            risks => {
+                self.findings.extend(risks);
+                self.advise("leave it running, or drain it before it is stopped");
+            }
+        }
+    }
+
+    fn mend(&mut self, disk: &DiskStatus) {
+        if let Some(problem) = disk.problem() {
+            self.say(problem);
+            self.advise(format!(
+                "check {} on {}; `drystone disk replace {} NEW` replaces it",
+                disk.path, disk.host, disk.disk
+            ));
+        }
+    }
+
+    fn slow(&mut self, survey: &Survey, nodes: &[links::NodeLinks]) {
+        let stopped: BTreeSet<PgId> = survey
+            .records()
+            .filter(|(pg, record)| !survey.is(*pg, record, "active"))
+            .map(|(pg, _)| pg)
+            .collect();
+        if !stopped.is_empty() {
+            self.say(format!("clients wait for {} PG(s) that do not serve", stopped.len()));
+            self.pgs(survey, &stopped);
+        }
+        let disks = survey.disks();
+        disks.iter().for_each(|disk| self.mend(disk));
+        let forecast = survey.forecast();
+        if forecast.copies > 0 {
+            self.say(format!("recovery takes its share beside clients: {}", moves(&forecast)));
+            self.advise("wait for it; `drystone set norebalance` pauses moves that add no redundancy");
+        }
+        let all = nodes.iter().flat_map(|node| node.links.iter().map(|link| (node.node, &link.row)));
+        let mut poor: Vec<_> = all
+            .filter(|(_, row)| row.failures > 0 || row.round_trip_us.is_some_and(|us| us >= SLOW_LINK_US))
+            .collect();
+        poor.sort_by_key(|(_, row)| std::cmp::Reverse(row.round_trip_us));
+        for (node, row) in poor.into_iter().take(NAMED_MAX) {
+            let time = row.round_trip_us.map_or_else(|| "unknown".to_owned(), millis);
+            self.say(format!(
+                "node {node} reaches {} over {}: round trip {time}, {} RDMA failures",
+                row.peer, row.transport, row.failures
+            ));
+            self.advise("look at the network and at the hosts' load: `drystone status --links`");
+        }
+        for image in survey.images.iter().filter(|image| !image.limits.is_none()) {
+            self.say(format!("image {} is limited to {}", image.name, super::image::in_words(&image.limits)));
+            self.advise("`drystone image set` changes limits");
+        }
+        if self.findings.is_empty() {
+            self.say("all PGs serve, nothing is recovered or limited, and no disk or connection stands out");
+        }
+        if let Some(disk) = disks.iter().filter(|disk| disk.service_us > 0).max_by_key(|disk| disk.service_us)
+        {
+            self.say(format!(
+                "a write waits for its slowest copy; the slowest disk is {} of node {}, {} per operation",
+                disk.path,
+                disk.node,
+                millis(disk.service_us)
+            ));
+        }
+        self.say("`drystone attach top` on a client's host shows the latency of each image");
+    }
+
+    fn full(&mut self, survey: &Survey) {
+        let Settings { nearfull_percent, backfillfull_percent, full_percent, .. } = *survey.view.settings();
+        self.say(format!(
+            "the fullest slice decides: status warns at {nearfull_percent}%, recovery stops at {backfillfull_percent}%, writes that need \
+             space fail at {full_percent}%"
+        ));
+        let topology = survey.view.topology();
+        let stats = topology
+            .spots()
+            .iter()
+            .filter_map(|spot| Some((spot.slice, survey.reports.slice(spot.node, spot.slice)?)));
+        let mut slices: Vec<_> = stats
+            .map(|(slice, stat)| (stat.used_bytes.saturating_mul(100) / stat.size_bytes.max(1), slice, stat))
+            .collect();
+        slices.sort_by_key(|(percent, ..)| std::cmp::Reverse(*percent));
+        for (percent, slice, stat) in slices.iter().take(NAMED_MAX) {
+            self.say(format!("  {}: {percent}% of {}", survey.slice_name(*slice), ByteSize(stat.size_bytes)));
+        }
+        for pool in survey.view.pools().values() {
+            let objects: u64 = survey
+                .view
+                .pgs_of_pool(pool.id)
+                .filter_map(|(pg, _)| Some(survey.reports.latest(*pg)?.objects))
+                .sum();
+            let mut images: Vec<_> = survey.images.iter().filter(|image| image.pool == pool.id).collect();
+            images.sort_by_key(|image| std::cmp::Reverse(image.size_bytes));
+            let images: Vec<String> = images
+                .iter()
+                .map(|image| format!("{} ({})", image.name, ByteSize(image.size_bytes)))
+                .collect();
+            let used = ByteSize(objects * survey.reports.object_bytes());
+            self.say(format!(
+                "pool {} holds about {used}, {} times; its largest images: {}",
+                pool.name,
+                pool.copies,
+                some_of(&images)
+            ));
+        }
+        if slices.iter().any(|(.., stat)| stat.erasing) {
+            self.say("removed images are still being erased");
+        }
+        if slices.first().is_some_and(|(percent, ..)| *percent >= nearfull_percent.into()) {
+            self.advise("add disks (`drystone disk add`), remove images, or run fstrim in the guests");
+            for node in survey.view.emptied().union(survey.view.out()) {
+                self.advise(format!(
+                    "put {} back into service: its space is not used",
+                    survey.node_name(*node)
+                ));
+            }
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! `drystone image rm` and `resize`: the record changes first, so that primaries refuse late writes; then the data is erased.
+
+use super::{pace, progress, stop};
+use crate::cluster::{Cluster, OpenImage};
+use crate::cmd::Global;
+use crate::consent::{Consent, Plan};
+use crate::deadline::Deadline;
+use crate::error::CliError;
+use crate::survey::Survey;
+use crate::transfer::{self, Pace};
+use crate::units::ByteSize;
+use crate::{output, users};
+use client::OpenMode;
+use control::admin;
+use placement::{Image, ImageState, key};
+use std::time::Duration;
+
+/// How long `rm` erases by itself, so that the space of an ordinary image is free when it returns. The cluster does the rest.
+const ERASE_LIMIT: Duration = Duration::from_secs(5);
+/// What it erases between two looks at the clock.
+const ERASE_STEP_BYTES: u64 = 1 << 30;
+
+/// Whether an image may become smaller.
+#[derive(Clone, Copy)]
+pub(super) struct Shrink {
+    pub allowed: bool,
+    /// Also while somebody has it open.
+    pub force: bool,
+}
+
+pub(super) fn resize(
+    global: &Global,
+    cluster: &mut Cluster,
+    name: &str,
+    size: ByteSize,
+    shrink: Shrink,
+    consent: Consent,
+) -> Result<(), CliError> {
+    let image = cluster.image(name)?;
+    let reads = [key::image_name(name), key::image(image.id)];
+    let change = |keys: &admin::Keys| admin::resize_image(keys, name, size.0, shrink.allowed);
+    match change(&cluster.keys(&reads)?) {
+        Ok(_) | Err(admin::AdminError::Shrinking { .. }) => {}
+        Err(error) => return Err(error.into()),
+    }
+    let cut = ByteSize(image.size_bytes.saturating_sub(size.0));
+    if cut.0 > 0 || consent.dry_run {
+        let effect =
+            if cut.0 > 0 { format!("its last {cut} are destroyed") } else { "no data is lost".to_owned() };
+        let plan =
+            Plan::new(format!("resize image {name} from {} to {size}", ByteSize(image.size_bytes)), effect);
+        let given = consent.given(global, &plan)?;
+        // After the question, which may take long; in a dry run, too.
+        if cut.0 > 0 && !shrink.force {
+            users::check_unused(global, cluster, &image, &format!("make image {name} smaller"))?;
+        }
+        if !given {
+            return Ok(());
+        }
+    }
+    finish_shrink(global, cluster, &image)?;
+    cluster.change("the image", &reads, change)?;
+    finish_shrink(global, cluster, &image)?;
+    output::done(global, &format!("image {name} now has {}", size.exact()))
+}
+
+/// Erases what lies behind the end of an image that was made smaller, by this command or by one that was cut off.
+fn finish_shrink(global: &Global, cluster: &mut Cluster, image: &Image) -> Result<(), CliError> {
+    while let Some((image, revision)) = cluster.get::<Image>(&key::image(image.id))?
+        && let Some(former) = image.shrinking_from
+    {
+        let open = open(cluster, &image)?;
+        // The client's map may lag behind, or somebody else has resized the image again.
+        if open.size_bytes != image.size_bytes {
+            cluster.close(open);
+            cluster.wait_for_change()?;
+            continue;
+        }
+        let bar = progress(global, former.saturating_sub(image.size_bytes), "wiping");
+        transfer::wipe(cluster, open, image.size_bytes, former, pace(&bar, &stop()?))?;
+        bar.finish_and_clear();
+        cluster.attempt(admin::finish_shrink(&image, revision)?)?;
+    }
+    Ok(())
+}
+
+/// Opens this very image: another one may have its name by now.
+fn open(cluster: &mut Cluster, image: &Image) -> Result<OpenImage, CliError> {
+    let open = cluster.open(&image.name, OpenMode::Removal)?;
+    match cluster.id_of(open) == Some(image.id) {
+        true => Ok(open),
+        false => Err(CliError::NotFound {
+            kind: "image",
+            name: format!("{} with number {}", image.name, image.id),
+        }),
+    }
+}
+
+pub(super) fn remove(
+    global: &Global,
+    cluster: &mut Cluster,
+    name: &str,
+    force: bool,
+    consent: Consent,
+) -> Result<(), CliError> {
+    let image = cluster.image(name)?;
+    let effect =
+        format!("all of its {} are destroyed at once; that cannot be undone", ByteSize(image.size_bytes));
+    let plan = Plan::new(format!("remove image {name}"), effect);
+    let given = consent.given(global, &plan)?;
+    // Of an image whose removal has begun its users know already.
+    if !force && image.state() != ImageState::Removing {
+        users::check_unused(global, cluster, &image, &plan.what)?;
+    }
+    if !given {
+        return Ok(());
+    }
+    let bar = progress(global, image.size_bytes, "removing");
+    let is_erased = erase(cluster, &image, pace(&bar, &stop()?))?;
+    bar.finish_and_clear();
+    if !is_erased && !global.json {
+        output::aside("its space is freed in the background: see `drystone tasks`");
+    }
+    output::done(global, &format!("image {name} removed"))
+}
+
+/// Removes an image; whether all of its data is erased already.
+pub(super) fn erase(cluster: &mut Cluster, image: &Image, pace: Pace<'_>) -> Result<bool, CliError> {
+    let open = open(cluster, image)?;
+    let survey = Survey::read(cluster)?;
+    cluster.forget_image(image)?;
+    if survey.records().any(|(pg, record)| pg.pool == image.pool && record.primary_session.is_none()) {
+        return Ok(false);
+    }
+    let (deadline, bar) = (Deadline::after(ERASE_LIMIT), indicatif::ProgressBar::hidden());
+    let step = Pace { patience: Some(ERASE_LIMIT), bar: &bar, ..pace };
+    Ok((0..open.size_bytes).step_by(ERASE_STEP_BYTES as usize).all(|from| {
+        pace.bar.set_position(from);
+        !deadline.passed()
+            && transfer::wipe(cluster, open, from, open.size_bytes.min(from + ERASE_STEP_BYTES), step).is_ok()
+    }))
+}

@@ -1,0 +1,115 @@
+//! `drystone tasks`: what goes on in the background. There is no list of tasks to keep true: each follows from the map.
+
+use super::Global;
+use super::image::last_word;
+use crate::cluster::{Cluster, decode};
+use crate::error::CliError;
+use crate::output::{self, Table};
+use crate::survey::{Holds, Survey, moves};
+use crate::units::ByteSize;
+use control::admin::disks::is_retired;
+use control::admin::some_of;
+use placement::{DrainScope, ImageState, NewDisk, ScrubRecord, key};
+use serde::Serialize;
+
+#[derive(Serialize)]
+struct Task {
+    kind: &'static str,
+    subject: String,
+    state: String,
+}
+
+/// Runs the command.
+pub fn run(global: &Global) -> Result<(), CliError> {
+    let mut cluster = Cluster::connect(global)?;
+    let survey = Survey::read(&mut cluster)?;
+    let (view, roster) = (&survey.view, &survey.roster);
+    let mut tasks = Vec::new();
+    let mut add = |kind, subject: String, state: String| tasks.push(Task { kind, subject, state });
+    for (node, drain) in view.drains() {
+        let Holds { primaries, copies } = survey.holds(*node);
+        let state = match (primaries, if drain.scope == DrainScope::Everything { copies } else { 0 }) {
+            (0, 0) if drain.scope == DrainScope::Everything && roster.has(*node) => survey.vote_fate(*node),
+            (0, 0) => "done".to_owned(),
+            (primaries, copies) => format!("{primaries} primaries and {copies} copies to go"),
+        };
+        add("drain", survey.node_name(*node), format!("{state}; `drystone node undrain {node}` ends it"));
+    }
+    for node in view.nodes().values() {
+        if !survey.is_up(node.id) {
+            add("down", survey.node_name(node.id), survey.fate(node.id));
+        }
+        for disk in node.disks.iter().filter(|disk| is_retired(view, disk.uuid)) {
+            add("retire", format!("{} of node {}", disk.path, node.id), "its PGs are leaving it".into());
+        }
+        if node.slices().any(|slice| survey.reports.slice(node.id, slice).is_some_and(|stat| stat.erasing)) {
+            add("erase", survey.node_name(node.id), "objects of removed images are being erased".into());
+        }
+    }
+    let forecast = survey.forecast();
+    if forecast.copies > 0 {
+        add("recovery", "all pools".into(), format!("{}; see `drystone explain pg`", moves(&forecast)));
+    }
+    if roster.is_changing() {
+        add(
+            "voters",
+            "metadata".into(),
+            format!("joining: {}; leaving: {}", some_of(&roster.joining), some_of(&roster.leaving)),
+        );
+    } else if let Some(wanted) = view.voters_wanted() {
+        add(
+            "voters",
+            "metadata".into(),
+            format!("{} voters become {wanted} again when there are nodes for that", roster.voters.len()),
+        );
+    }
+    for pool in view.pools().values().filter(|pool| pool.removing) {
+        add(
+            "remove",
+            format!("pool {}", pool.name),
+            format!("{} PGs to go", view.pgs_of_pool(pool.id).count()),
+        );
+    }
+    for image in &survey.images {
+        let (subject, name) = (format!("image {}", image.name), last_word(&image.name));
+        match (image.state(), image.shrinking_from) {
+            (ImageState::Ready, None) => {}
+            (ImageState::Ready, Some(former)) => {
+                let again = format!("`drystone image resize --size {} {name}`", image.size_bytes);
+                add(
+                    "shrink",
+                    subject,
+                    format!("from {}; if that was cut off, {again} finishes it", ByteSize(former)),
+                );
+            }
+            (ImageState::Importing, _) => {
+                add("import", subject, "if it was cut off, repeat it with --again".into())
+            }
+            (ImageState::Removing, _) => {
+                add("remove", subject, format!("if it was cut off, `drystone image rm {name}` finishes it"))
+            }
+        }
+    }
+    for item in cluster.range(key::NEW_DISKS)? {
+        let NewDisk { path, refused } = decode(&item)?;
+        add(
+            "add",
+            path,
+            refused.map_or_else(|| "its node is to open it".into(), |why| format!("refused: {why}")),
+        );
+    }
+    if let wanted @ 1.. =
+        cluster.list::<ScrubRecord>(key::SCRUBS)?.iter().filter(|scrub| scrub.wanted.is_some()).count()
+    {
+        add("scrub", "asked for".into(), format!("{wanted} PGs to go; `drystone pg ls` shows the results"));
+    }
+    if global.json {
+        return output::json(&tasks);
+    }
+    if tasks.is_empty() {
+        return output::line("nothing is under way");
+    }
+    let mut table = Table::new(&["TASK", "OF", "STATE"]);
+    tasks.into_iter().for_each(|task| table.row([task.kind.to_owned(), task.subject, task.state]));
+    table.print()
+}

@@ -1,0 +1,52 @@
+//! What a node remembers in its directory, for a start without any of its disks: that it is a member, and who votes.
+
+use crate::backup::write_private;
+use crate::config::NodeConfig;
+use control::{Belonging, Voter};
+use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use wire::{ClusterId, DiskUuid, GroupId, NodeId, Revision};
+
+#[derive(Serialize, Deserialize)]
+struct Contents {
+    cluster: ClusterId,
+    node: NodeId,
+    group: GroupId,
+    revision: Revision,
+    voters: Vec<(NodeId, SocketAddr)>,
+}
+
+/// The file.
+#[derive(Clone)]
+pub struct Memo {
+    path: PathBuf,
+    cluster: ClusterId,
+    node: NodeId,
+}
+
+impl Memo {
+    pub fn of(config: &NodeConfig) -> Self {
+        Self { path: config.data_dir.join("voters.json"), cluster: config.cluster, node: config.id }
+    }
+
+    pub fn write(&self, store::Belonging { group, revision, voters }: store::Belonging) {
+        let contents = Contents { cluster: self.cluster, node: self.node, group, revision, voters };
+        if let Err(error) = write_private(&self.path, &serde_json::to_string(&contents).unwrap_or_default()) {
+            tracing::warn!(%error, "the node's directory does not remember the voters");
+        }
+    }
+
+    /// What it says, as a disk would; nothing if it is another node's.
+    pub fn read(&self) -> Option<Belonging> {
+        let Contents { cluster, node, group, revision, voters } =
+            serde_json::from_str(&std::fs::read_to_string(&self.path).ok()?).ok()?;
+        let voters = voters.into_iter().map(|(node, addr)| Voter { node, addr }).collect();
+        ((cluster, node) == (self.cluster, self.node)).then_some(Belonging {
+            disk: DiskUuid(0),
+            group,
+            revision,
+            voters,
+        })
+    }
+}

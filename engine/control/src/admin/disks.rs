@@ -1,0 +1,123 @@
+//! Transactions that give disks up.
+
+use super::{AdminError, Keys, put};
+use crate::view::View;
+use placement::{Disk, DiskRecord, Retired, key};
+use std::collections::BTreeSet;
+use wire::control::{Compare, MetaRequest, Write};
+use wire::{DiskUuid, PgId, SliceId};
+
+/// PG records that one transaction compares, those with the fewest other copies first: what the metadata store takes, with room
+/// for a node's disks.
+const PGS_COMPARED_MAX: usize = 900;
+
+/// What it costs to do without some slices.
+pub(super) struct Risk {
+    /// PGs that have no other complete copy that is up.
+    pub endangered: Vec<PgId>,
+    /// Hold as long as that is so.
+    pub compares: Vec<Compare>,
+}
+
+impl Risk {
+    /// Refuses a loss that was not accepted.
+    pub fn of(
+        keys: &Keys,
+        view: &View,
+        slices: &BTreeSet<SliceId>,
+        accepted: bool,
+    ) -> Result<Self, AdminError> {
+        let is_other = |slice: &&SliceId| view.serves(**slice) && !slices.contains(slice);
+        let held = view
+            .pgs()
+            .iter()
+            .filter(|(_, entry)| entry.record.in_sync.iter().any(|slice| slices.contains(slice)));
+        let mut held: Vec<(usize, PgId)> =
+            held.map(|(pg, entry)| (entry.record.in_sync.iter().filter(is_other).count(), *pg)).collect();
+        held.sort_unstable();
+        let endangered: Vec<PgId> =
+            held.iter().filter(|(others, _)| *others == 0).map(|(_, pg)| *pg).collect();
+        if !endangered.is_empty() && !accepted {
+            return Err(AdminError::LastCopy { images: keys.images_in(view, &endangered)?, pgs: endangered });
+        }
+        let compares =
+            held.iter().take(PGS_COMPARED_MAX).map(|(_, pg)| keys.unchanged(key::pg(*pg))).collect();
+        Ok(Self { endangered, compares })
+    }
+}
+
+/// Retires a disk: it never serves again. Fine to repeat. `how.loss_accepted` allows it although the disk has the last copy of
+/// something. Reads `reads_map`; returns the PGs of which no complete copy is left.
+pub fn retire_disk(
+    keys: &Keys,
+    disk: DiskUuid,
+    how: &Retired,
+) -> Result<(Vec<PgId>, MetaRequest), AdminError> {
+    let view = keys.view()?;
+    if view.disk(disk).is_none() {
+        return Err(AdminError::NotFound { kind: "disk", name: disk.to_string(), known: Vec::new() });
+    }
+    let mut risk = Risk::of(keys, &view, &slices_of(&view, disk).collect(), how.loss_accepted)?;
+    let (lost, writes) = retire(keys, &view, vec![disk], how, &mut risk)?;
+    Ok((lost, keys.guarded(risk.compares, writes)))
+}
+
+/// The slices of a disk, on the map or not.
+pub fn slices_of(view: &View, disk: DiskUuid) -> impl Iterator<Item = SliceId> + '_ {
+    view.disk(disk).into_iter().flat_map(|(record, _)| &record.slices).map(|mark| mark.slice)
+}
+
+/// The writes that retire disks, and the PGs that are lost with them. Those would still wait for copies on forgotten nodes, so
+/// such disks are retired, too.
+pub(super) fn retire(
+    keys: &Keys,
+    view: &View,
+    mut disks: Vec<DiskUuid>,
+    how: &Retired,
+    risk: &mut Risk,
+) -> Result<(Vec<PgId>, Vec<Write>), AdminError> {
+    let in_sync = |pg: PgId| view.pgs().get(&pg).into_iter().flat_map(|entry| &entry.record.in_sync).copied();
+    let own: BTreeSet<SliceId> = disks.iter().flat_map(|disk| slices_of(view, *disk)).collect();
+    let goes = |slice: SliceId| own.contains(&slice) || view.gone().has(slice) || view.home(slice).is_none();
+    let lost: Vec<PgId> = risk.endangered.iter().copied().filter(|pg| in_sync(*pg).all(goes)).collect();
+    let awaited: BTreeSet<SliceId> =
+        lost.iter().flat_map(|pg| in_sync(*pg)).filter(|slice| !view.gone().has(*slice)).collect();
+    let known = keys.items.keys().filter_map(|name| key::parse_disk(name));
+    disks.extend(known.filter(|disk| {
+        slices_of(view, *disk).any(|slice| awaited.contains(&slice) && !own.contains(&slice))
+    }));
+    let mut writes = Vec::new();
+    for disk in disks {
+        let Some((record, _)) = view.disk(disk) else { continue };
+        let before = record.retired.clone().unwrap_or_default();
+        let retired = Some(Retired {
+            at_ms: how.at_ms,
+            replaced_by: how.replaced_by.or(before.replaced_by),
+            // What is lost now is accepted, and nothing that is lost later.
+            loss_accepted: !lost.is_empty() || before.loss_accepted,
+        });
+        risk.compares.push(keys.unchanged(key::disk(disk)));
+        writes.push(put(key::disk(disk), &DiskRecord { retired, ..record.clone() })?);
+    }
+    Ok((lost, writes))
+}
+
+/// Whether a disk has been retired.
+pub fn is_retired(view: &View, disk: DiskUuid) -> bool {
+    view.disk(disk).is_some_and(|(record, _)| record.retired.is_some())
+}
+
+/// Takes retired disks of one node off the map, once no primary works with them.
+pub fn unlist_retired(view: &View) -> Option<MetaRequest> {
+    let acts = |slice: SliceId| {
+        let mut records = view.pgs_of_slice(slice).filter_map(|pg| Some(&view.pgs().get(&pg)?.record));
+        records.any(|record| record.primary_session.is_some() && record.acting.contains(&slice))
+    };
+    let may_go = |disk: &Disk| is_retired(view, disk.uuid) && !disk.slices.iter().any(|slice| acts(slice.id));
+    let mut node = view.nodes().values().find(|node| node.disks.iter().any(may_go))?.clone();
+    node.disks.retain(|disk| !may_go(disk));
+    Some(MetaRequest::Txn {
+        compares: vec![view.node_unchanged(node.id)],
+        writes: vec![put(key::node(node.id), &node).ok()?],
+    })
+}

@@ -1,0 +1,117 @@
+//! What a transaction would set in motion: placement, run on the map as it would be.
+
+use super::{AdminError, Keys};
+use crate::director::{rule_of, targets_of};
+use crate::view::View;
+use placement::{NodeStats, PgRecord, PgStat, SliceStat, assign, key};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use wire::control::MetaRequest;
+use wire::{DiskUuid, NodeId, OBJECT_BYTES, PgId, SliceId};
+
+/// How fast a disk is assumed to be filled beside clients. Drives and networks differ tenfold: durations are rough.
+pub const FILL_BYTES_PER_SECOND: u64 = 100 << 20;
+
+/// What the nodes report of themselves.
+#[derive(Clone, Debug, Default)]
+pub struct Reports(pub BTreeMap<NodeId, NodeStats>);
+
+impl Reports {
+    /// From `key::STATS`. A node that is primary of very many PGs reports in several pieces.
+    pub fn of(keys: &Keys) -> Result<Self, AdminError> {
+        let mut whole: BTreeMap<NodeId, NodeStats> = BTreeMap::new();
+        for name in keys.items.keys().filter(|name| name.starts_with(key::STATS)) {
+            let node = name.split('+').next().and_then(key::parse_node);
+            if let Some((node, mut piece)) = node.zip(keys.get::<NodeStats>(name)?) {
+                whole.entry(node).and_modify(|stats| stats.pgs.append(&mut piece.pgs)).or_insert(piece);
+            }
+        }
+        Ok(Self(whole))
+    }
+
+    /// The latest report of a PG, of whichever epoch.
+    pub fn latest(&self, pg: PgId) -> Option<&PgStat> {
+        let name = pg.to_string();
+        self.0.values().filter_map(|stats| stats.pgs.get(&name)).max_by_key(|stat| stat.epoch)
+    }
+
+    /// What the primary of this very record reports.
+    pub fn pg(&self, pg: PgId, record: &PgRecord) -> Option<&PgStat> {
+        self.latest(pg).filter(|stat| stat.epoch == record.epoch && record.primary.is_some())
+    }
+
+    /// What a slice's node reports.
+    pub fn slice(&self, node: NodeId, slice: SliceId) -> Option<&SliceStat> {
+        self.0.get(&node)?.slices.get(&slice.to_string())
+    }
+
+    /// Bytes of the average object: few are written in full.
+    pub fn object_bytes(&self) -> u64 {
+        let sum = |part: fn(&SliceStat) -> u64| {
+            self.0.values().flat_map(|stats| stats.slices.values()).map(part).sum::<u64>()
+        };
+        (sum(|stat| stat.used_bytes) / sum(|stat| stat.objects).max(1)).min(OBJECT_BYTES as u64)
+    }
+}
+
+/// What is to be done until all copies are where placement wants them, moves that are under way included.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct Forecast {
+    /// Copies of PGs that are to be made.
+    pub copies: usize,
+    /// Their size, roughly.
+    pub bytes: u64,
+    /// How long the busiest disk needs for its part, at `FILL_BYTES_PER_SECOND`.
+    pub seconds: u64,
+    /// PGs that have fewer complete copies up than their pool's minimum until then.
+    pub below_minimum: usize,
+    /// Pools that lack failure domains, and why: their missing copies cannot be made.
+    pub unplaced: Vec<(String, String)>,
+    /// The node whose slice would be filled furthest past `backfillfull`, and to how many percent.
+    pub too_full: Option<(NodeId, u64)>,
+}
+
+impl Forecast {
+    /// After a transaction. Reads `reads_map`.
+    pub fn of(keys: &Keys, request: &MetaRequest) -> Result<Self, AdminError> {
+        Ok(Self::now(&keys.after(request).view()?, &Reports::of(keys)?))
+    }
+
+    /// For a map as it is.
+    pub fn now(view: &View, reports: &Reports) -> Self {
+        let (room, object_bytes) = (view.room(), reports.object_bytes());
+        let mut forecast = Self::default();
+        let mut gains: BTreeMap<SliceId, u64> = BTreeMap::new();
+        for pool in view.pools().values().filter(|pool| !pool.removing) {
+            let targets = assign(&room, &rule_of(pool), &targets_of(view, pool)).unwrap_or_else(|error| {
+                forecast.unplaced.push((pool.name.clone(), error.to_string()));
+                Vec::new()
+            });
+            for (pg, entry) in view.pgs_of_pool(pool.id) {
+                let in_sync = &entry.record.in_sync;
+                let complete = in_sync.iter().filter(|slice| view.serves(**slice)).count();
+                forecast.below_minimum += usize::from(complete < usize::from(pool.min_copies));
+                let bytes = reports.latest(*pg).map_or(0, |stat| stat.objects * object_bytes);
+                let target = targets.get(pg.index as usize).into_iter().flatten();
+                for slice in target.filter(|slice| !in_sync.contains(slice)) {
+                    forecast.copies += 1;
+                    forecast.bytes += bytes;
+                    *gains.entry(*slice).or_default() += bytes;
+                }
+            }
+        }
+        let mut by_disk: BTreeMap<DiskUuid, u64> = BTreeMap::new();
+        for (spot, bytes) in gains.iter().filter_map(|(slice, bytes)| Some((room.spot(*slice)?, *bytes))) {
+            *by_disk.entry(spot.disk).or_default() += bytes;
+            let used = reports.slice(spot.node, spot.slice).map_or(0, |stat| stat.used_bytes);
+            let percent = (used + bytes).saturating_mul(100) / spot.size_bytes.max(1);
+            let limit =
+                forecast.too_full.map_or(view.settings().backfillfull_percent.into(), |(_, most)| most);
+            if bytes > 0 && percent >= limit {
+                forecast.too_full = Some((spot.node, percent));
+            }
+        }
+        forecast.seconds = by_disk.into_values().max().unwrap_or(0).div_ceil(FILL_BYTES_PER_SECOND);
+        forecast
+    }
+}

@@ -1,0 +1,126 @@
+//! What an administrator has read, and the comparisons that keep it true until a transaction is applied.
+
+use super::AdminError;
+use crate::planted::{Bug, Planted};
+use crate::view::View;
+use placement::{DiskRecord, Drain, Image, Node, PG_STRIPE_OBJECTS, PgRecord, Pool, Settings, key, pg_of};
+use serde::de::DeserializeOwned;
+use std::collections::{BTreeMap, BTreeSet};
+use wire::control::{Change, Compare, KeyValue, MetaReply, MetaRequest, Write};
+use wire::{OBJECT_BYTES, ObjectId, PgId, Revision, Status};
+
+/// Everything that redundancy depends on. The guard comes first: it vouches only for what is read after it.
+pub fn reads_map() -> Vec<String> {
+    use key::*;
+    [GUARD, NEXT_ID, SETTINGS, VOTERS_WANTED, NODES, DRAINS, OUT, DISKS, POOLS, IMAGES, LIVE, STATS, PGS]
+        .map(str::to_owned)
+        .to_vec()
+}
+
+/// What was read, by key.
+#[derive(Clone, Debug, Default)]
+pub struct Keys {
+    pub(super) items: BTreeMap<String, KeyValue>,
+    /// A deliberate bug of the transactions that are made from it.
+    pub planted: Planted,
+}
+
+impl Keys {
+    /// Adds the answer to a `Range`.
+    pub fn add(&mut self, reply: MetaReply) -> Result<(), AdminError> {
+        match reply {
+            MetaReply::Range { items, .. } => {
+                self.items.extend(items.into_iter().map(|item| (item.key.clone(), item)));
+                Ok(())
+            }
+            MetaReply::Failed { status } => Err(AdminError::Store(Status::from_u8(status))),
+            _ => Err(AdminError::Store(Status::Unknown)),
+        }
+    }
+
+    pub(super) fn get<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, AdminError> {
+        let parse = |item: &KeyValue| {
+            serde_json::from_str(&item.value).map_err(|_| AdminError::Damaged(item.key.clone()))
+        };
+        self.items.get(key).map(parse).transpose()
+    }
+
+    /// The values below a prefix.
+    pub fn all<T: DeserializeOwned>(&self, prefix: &str) -> Result<Vec<T>, AdminError> {
+        let keys = self.items.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix));
+        keys.filter_map(|(key, _)| self.get(key).transpose()).collect()
+    }
+
+    /// The parsed map. A node passes over a damaged value; an administrator must not decide without it.
+    pub fn view(&self) -> Result<View, AdminError> {
+        self.all::<Node>(key::NODES)?;
+        self.all::<Drain>(key::DRAINS)?;
+        self.all::<DiskRecord>(key::DISKS)?;
+        self.all::<Pool>(key::POOLS)?;
+        self.all::<PgRecord>(key::PGS)?;
+        self.get::<Settings>(key::SETTINGS)?;
+        let mut view = View::default();
+        for item in self.items.values() {
+            view.apply(&Change::Put(item.clone()));
+        }
+        Ok(view)
+    }
+
+    /// The keys as a transaction would leave them.
+    pub fn after(&self, request: &MetaRequest) -> Self {
+        let mut keys = self.clone();
+        let MetaRequest::Txn { writes, .. } = request else { return keys };
+        let mod_revision =
+            Revision(self.items.values().map(|item| item.mod_revision.0).max().unwrap_or(0) + 1);
+        for write in writes.iter().cloned() {
+            match write {
+                Write::Put { key, value, lease } => {
+                    drop(keys.items.insert(key.clone(), KeyValue { key, value, mod_revision, lease }))
+                }
+                Write::Delete { key } => drop(keys.items.remove(&key)),
+                Write::DeletePrefix { prefix } => keys.items.retain(|key, _| !key.starts_with(&prefix)),
+            }
+        }
+        keys
+    }
+
+    /// The names of the images that have a place in one of these PGs.
+    pub fn images_in(&self, view: &View, pgs: &[PgId]) -> Result<Vec<String>, AdminError> {
+        let mut images: Vec<Image> = self.all(key::IMAGES)?;
+        images.retain(|image| {
+            let own = pgs_of_image(view, image);
+            pgs.iter().any(|pg| own.contains(pg))
+        });
+        Ok(images.into_iter().map(|image| image.name).collect())
+    }
+
+    /// The comparison that holds while nobody else writes the key.
+    pub(super) fn unchanged(&self, key: String) -> Compare {
+        let revision = self.items.get(&key).map_or(Revision(0), |item| item.mod_revision);
+        Compare::ModRevision { key, revision }
+    }
+
+    /// A transaction that takes redundancy away or needs room for it. Of two that are planned at once, one fails and is planned
+    /// again.
+    pub(super) fn guarded(&self, mut compares: Vec<Compare>, mut writes: Vec<Write>) -> MetaRequest {
+        compares.push(self.unchanged(key::GUARD.to_owned()));
+        writes.push(Write::Put { key: key::GUARD.to_owned(), value: true.to_string(), lease: None });
+        if self.planted.has(Bug::CheckThenAct) {
+            compares.clear();
+        }
+        MetaRequest::Txn { compares, writes }
+    }
+}
+
+/// The PGs in which an image has a place, written or not.
+pub fn pgs_of_image(view: &View, image: &Image) -> BTreeSet<PgId> {
+    let pg_count = view.pools().get(&image.pool).map_or(0, |pool| pool.pg_count);
+    let mut pgs = BTreeSet::new();
+    for index in (0..image.size_bytes.div_ceil(OBJECT_BYTES as u64)).step_by(PG_STRIPE_OBJECTS as usize) {
+        if pgs.len() == pg_count as usize {
+            break;
+        }
+        pgs.insert(pg_of(ObjectId { pool: image.pool, image: image.id, index }, pg_count));
+    }
+    pgs
+}

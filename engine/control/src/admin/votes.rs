@@ -1,0 +1,109 @@
+//! Which nodes should vote: none that is emptied, forgotten or dead, as long as another one can.
+
+use crate::view::View;
+use placement::{Node, key};
+use std::collections::BTreeSet;
+use wire::NodeId;
+use wire::control::{MetaRequest, VoterAddress, VoterInfo, VoterRole, Write};
+
+/// The members of the metadata group.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Roster {
+    /// Those that vote.
+    pub voters: Vec<NodeId>,
+    /// Those that are being filled.
+    pub joining: Vec<NodeId>,
+    /// Those that vote until the change under way is complete.
+    pub leaving: Vec<NodeId>,
+}
+
+impl Roster {
+    /// From the leader's answer.
+    pub fn of(members: &[VoterInfo]) -> Self {
+        let with = |roles: &[VoterRole]| {
+            members.iter().filter(|one| roles.contains(&one.role)).map(|one| one.node).collect()
+        };
+        Self {
+            voters: with(&[VoterRole::Leader, VoterRole::Voter]),
+            joining: with(&[VoterRole::Learner]),
+            leaving: with(&[VoterRole::Leaving]),
+        }
+    }
+
+    /// All of them.
+    pub fn members(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.voters.iter().chain(&self.joining).chain(&self.leaving).copied()
+    }
+
+    /// Whether a node is one of them.
+    pub fn has(&self, node: NodeId) -> bool {
+        self.members().any(|member| member == node)
+    }
+
+    /// Whether somebody joins or leaves.
+    pub fn is_changing(&self) -> bool {
+        !self.joining.is_empty() || !self.leaving.is_empty()
+    }
+}
+
+/// Whether an administrator has emptied or forgotten a node.
+pub fn is_dismissed(view: &View, node: NodeId) -> bool {
+    view.emptied().contains(&node) || view.out().contains(&node) && !view.nodes().contains_key(&node)
+}
+
+/// The nodes that could take a vote, the best first: on a host where no voter stays, and without problems.
+pub fn candidates(view: &View, roster: &Roster) -> Vec<VoterAddress> {
+    let is_up = |node: &NodeId| view.live().get(node).is_some_and(|live| !live.leaving);
+    let staying = roster.voters.iter().filter(|node| is_up(node) && !is_dismissed(view, **node));
+    let hosts: Vec<&str> = staying.filter_map(|node| Some(view.nodes().get(node)?.host.as_str())).collect();
+    let is_free =
+        |node: &&Node| is_up(&node.id) && !roster.has(node.id) && !view.drains().contains_key(&node.id);
+    let mut nodes: Vec<&Node> = view.nodes().values().filter(is_free).collect();
+    nodes.sort_by_key(|node| (hosts.contains(&node.host.as_str()), !node.problems.is_empty()));
+    nodes.iter().map(|node| VoterAddress { node: node.id, address: node.control.to_string() }).collect()
+}
+
+/// Who is to join and who is to leave next.
+///
+/// Votes move one at a time. Without a node to take one, a dismissed voter leaves together with a second, as their number is
+/// odd; but three become one only when two are dismissed, so that the metadata is on two hosts while there are two.
+pub fn next_change(
+    view: &View,
+    roster: &Roster,
+    dead: &BTreeSet<NodeId>,
+) -> Option<(Vec<VoterAddress>, Vec<NodeId>)> {
+    let mut voters = roster.voters.clone();
+    voters.sort_by_key(|node| (view.live().contains_key(node), !view.drains().contains_key(node)));
+    let candidates = candidates(view, roster);
+    let unfit = voters.iter().find(|node| dead.contains(node) || is_dismissed(view, **node));
+    if let (Some(old), Some(new)) = (unfit, candidates.first()) {
+        return Some((vec![new.clone()], vec![*old]));
+    }
+    if view.voters_wanted().is_some_and(|wanted| voters.len() < wanted)
+        && let Some(two) = candidates.get(..2)
+    {
+        return Some((two.to_vec(), Vec::new()));
+    }
+    let (dismissed, others): (Vec<NodeId>, Vec<NodeId>) =
+        voters.iter().partition(|node| is_dismissed(view, **node));
+    let shrinks = dismissed.len() >= if voters.len() > 3 { 1 } else { 2 };
+    let remove: Vec<NodeId> = dismissed.into_iter().chain(others).take(2).collect();
+    let left_up =
+        voters.iter().filter(|node| !remove.contains(node) && view.live().contains_key(node)).count();
+    (shrinks && 2 * left_up + 2 > voters.len()).then_some((Vec::new(), remove))
+}
+
+/// The request that brings the group nearer to the voters it should have, if there is one.
+pub fn next_step(view: &View, roster: &Roster, dead: &BTreeSet<NodeId>) -> Option<MetaRequest> {
+    if roster.is_changing() {
+        return None;
+    }
+    let (key, count) = (key::VOTERS_WANTED.to_owned(), roster.voters.len());
+    let write = match (next_change(view, roster, dead), view.voters_wanted()) {
+        (Some((add, _)), None) if add.is_empty() => Write::Put { key, value: count.to_string(), lease: None },
+        (Some((add, remove)), _) => return Some(MetaRequest::ChangeVoters { add, remove }),
+        (None, Some(wanted)) if count >= wanted => Write::Delete { key },
+        (None, _) => return None,
+    };
+    Some(MetaRequest::Txn { compares: Vec::new(), writes: vec![write] })
+}

@@ -1,0 +1,82 @@
+//! The steward makes up for what is gone, and finishes what a command has begun: it marks dead nodes out and returning ones in,
+//! moves votes (`admin::votes`), and takes retired disks off the map.
+//!
+//! Every node counts by its own clock for how long the others have been down, so a change of leader loses no time. Only the leader
+//! acts.
+
+use crate::admin::votes::{self, Roster};
+use crate::admin::{disks, nodes};
+use crate::planted::{Bug, Planted};
+use crate::view::View;
+use reactor::Mono;
+use std::collections::{BTreeMap, BTreeSet};
+use wire::NodeId;
+use wire::control::MetaRequest;
+
+/// Pause between two looks, in milliseconds.
+const LOOK_MS: u64 = 500;
+/// How long a new leader waits before it takes anybody for dead, unless `out_after` is shorter: without a leader nobody could
+/// register. Also how long a change of the voters waits for a new one that is down.
+const PATIENCE_S: u64 = 30;
+
+/// See the module.
+#[derive(Default)]
+pub struct Steward {
+    planted: Planted,
+    next: Mono,
+    down_since: BTreeMap<NodeId, Mono>,
+    leads_since: Option<Mono>,
+    in_flight: usize,
+}
+
+impl Steward {
+    /// One that has seen nobody down yet.
+    pub fn new(planted: Planted) -> Self {
+        Self { planted, ..Self::default() }
+    }
+
+    /// Whether it is time for `plan`.
+    pub fn is_due(&self, now: Mono) -> bool {
+        now >= self.next && self.in_flight == 0
+    }
+
+    /// Whatever the answer, the next look starts from the map.
+    pub fn on_reply(&mut self) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+    }
+
+    /// The requests that are due; each is to be followed by `on_reply`.
+    pub fn plan(&mut self, view: &View, roster: &Roster, leads: bool, now: Mono) -> Vec<MetaRequest> {
+        self.next = now.plus_ms(LOOK_MS);
+        let known = view.nodes().keys().copied().chain(roster.members());
+        let down = known.filter(|node| !view.live().contains_key(node));
+        self.down_since =
+            down.map(|node| (node, self.down_since.get(&node).copied().unwrap_or(now))).collect();
+        self.leads_since = leads.then(|| self.leads_since.unwrap_or(now));
+        let Some(leads_since) = self.leads_since.filter(|_| !view.holdings().are_hints()) else {
+            return Vec::new();
+        };
+
+        let lasts = |since: Mono, seconds: u64| now.since(since) / 1_000_000_000 >= seconds;
+        let patience_s = PATIENCE_S.min(view.settings().out_after_s);
+        let is_down_for = |node: &NodeId, seconds: u64| {
+            lasts(leads_since, patience_s)
+                && self.down_since.get(node).is_some_and(|since| lasts(*since, seconds))
+        };
+        let is_dead = |node: &NodeId| view.grace_s(*node).is_some_and(|grace_s| is_down_for(node, grace_s));
+        let dead: BTreeSet<NodeId> = self.down_since.keys().copied().filter(is_dead).collect();
+
+        let vote = match roster.joining.iter().any(|node| is_down_for(node, patience_s)) {
+            true => Some(MetaRequest::CancelVoters),
+            false => votes::next_step(view, roster, &dead).filter(|_| !self.planted.has(Bug::VoteForgotten)),
+        };
+        let mark = nodes::mark_in(view, roster).or_else(|| nodes::mark_out(view, &dead));
+        let requests: Vec<MetaRequest> =
+            [vote, mark, disks::unlist_retired(view)].into_iter().flatten().collect();
+        for request in &requests {
+            tracing::info!(?dead, ?request, "the steward asks for a change");
+        }
+        self.in_flight = requests.len();
+        requests
+    }
+}

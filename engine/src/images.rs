@@ -1,0 +1,77 @@
+//! Which images exist and where they end. A client may not have heard of a removal or of a smaller size, so the primary checks
+//! each change when it starts.
+//!
+//! The control core passes sizes on ahead of later records of placement groups. So once a primary has carried out a
+//! *truncation* (`Header::truncation`), neither it nor any successor takes a write behind that end.
+
+use crate::core::DataCore;
+use crate::hash::Table;
+use crate::op::OpKind;
+use reactor::Env;
+use wire::{BLOCK_BYTES, Header, ImageId, OBJECT_BYTES, Revision, Status};
+
+/// Where an image ends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ImageEnd {
+    /// Its size.
+    pub size_bytes: u64,
+    /// The revision of its record.
+    pub revision: Revision,
+}
+
+/// All images of the cluster: bounded by the metadata store.
+#[derive(Debug, Default)]
+pub(crate) struct Images {
+    ends: Table<ImageId, ImageEnd>,
+    /// Numbers are never reused: a lower one that is not listed has been removed.
+    complete_below: ImageId,
+}
+
+impl Images {
+    pub(crate) fn was_removed(&self, image: ImageId) -> bool {
+        image < self.complete_below && !self.ends.contains_key(&image)
+    }
+
+    /// Why a client's change must not be made, if so. `NotActive` has the client try again: either side may lag behind.
+    pub(crate) fn refusal(&self, kind: OpKind, header: &Header) -> Option<Status> {
+        let (image, truncation) = (header.object.image, header.truncation());
+        if kind != OpKind::Write && truncation.is_none() {
+            return None;
+        }
+        let at = |block: u32| {
+            let first = header.object.index.saturating_mul(OBJECT_BYTES as u64);
+            first.saturating_add(u64::from(block) * BLOCK_BYTES as u64)
+        };
+        match (self.ends.get(&image), truncation) {
+            (Some(end), None) => {
+                (at(header.block + u32::from(header.blocks)) > end.size_bytes).then_some(Status::NotActive)
+            }
+            (Some(end), Some(revision)) if end.revision < revision => Some(Status::NotActive),
+            (Some(end), Some(_)) => (at(header.block) < end.size_bytes).then_some(Status::Invalid),
+            (None, None) => self.was_removed(image).then_some(Status::NotFound),
+            (None, Some(_)) => (!self.was_removed(image)).then_some(Status::NotActive),
+        }
+    }
+}
+
+impl DataCore {
+    /// The metadata store's word. `None`: the image is gone, and may have left orphans.
+    pub(crate) fn told_image(&mut self, env: &mut dyn Env, image: ImageId, end: Option<ImageEnd>) {
+        if let Some(end) = end {
+            self.decreed.images.ends.insert(image, end);
+        } else {
+            self.decreed.images.ends.remove(&image);
+            self.look_for_strays(env);
+        }
+    }
+
+    /// The core has been told of all images below this number.
+    pub(crate) fn told_all_images(&mut self, env: &mut dyn Env, below: ImageId) {
+        let images = &mut self.decreed.images;
+        let before = std::mem::replace(&mut images.complete_below, below);
+        // Images may have come and gone unseen.
+        if (before.0.max(1)..below.0).any(|image| images.was_removed(ImageId(image))) {
+            self.look_for_strays(env);
+        }
+    }
+}

@@ -1,0 +1,343 @@
+//! A year of administration. Every other week two administrators give a command at the same moment, neither knowing of the other;
+//! hosts are added, given back when the cluster says they may go, and die for good. Nobody ever accepts a loss, so there must be
+//! none, and in the end everything that is gone must have been made up for.
+
+use crate::cluster::NodeState;
+use crate::workload::image_name;
+use crate::world::{Over, POOL, World};
+use control::admin::change::{PoolChange, change_pool, change_settings};
+use control::admin::votes::{Roster, candidates};
+use control::admin::{self, AdminError, Keys, disks, nodes};
+use control::director::fits;
+use control::view::View;
+use placement::{DrainScope, Retired};
+use simenv::clock::{MS, SEC};
+use simenv::rng::Stream;
+use std::collections::BTreeSet;
+use wire::control::{MetaReply, MetaRequest};
+use wire::{DiskUuid, NodeId, SliceId};
+
+const FORTNIGHTS: usize = 26;
+/// Hosts at one time, at most.
+const HOSTS_MAX: usize = 7;
+/// Short enough that nodes which come back are marked out, too.
+const OUT_AFTER_S: u64 = 2;
+/// How often a command is planned again after a conflict.
+const TRIES: usize = 3;
+/// In which the cluster must have made up for everything.
+const MADE_UP_LIMIT_NS: u64 = 120 * SEC;
+/// For a request's answer, or its failure.
+const ANSWER_LIMIT_NS: u64 = 30 * SEC;
+/// Between two looks at the map.
+const LOOK_NS: u64 = 250 * MS;
+
+#[derive(Clone, Debug)]
+enum Command {
+    Drain(NodeId, DrainScope),
+    Undrain(NodeId),
+    Forget(NodeId),
+    Retire(DiskUuid),
+    Copies(u8),
+    Grow(u64),
+    Voters(MetaRequest),
+}
+
+impl Command {
+    fn plan(&self, keys: &Keys) -> Result<(&'static str, MetaRequest), AdminError> {
+        Ok(match self.clone() {
+            Self::Drain(node, scope) => ("node drain", nodes::drain_node(keys, node, scope, 0)?),
+            Self::Undrain(node) => ("node undrain", nodes::undrain_node(keys, node)?),
+            Self::Forget(node) => ("node rm", nodes::remove_node(keys, node)?),
+            Self::Retire(disk) => ("disk retire", disks::retire_disk(keys, disk, &Retired::default())?.1),
+            Self::Copies(copies) => (
+                "pool set",
+                change_pool(keys, POOL, &PoolChange { copies: Some(copies), ..PoolChange::default() })?.1,
+            ),
+            Self::Grow(bytes) => ("image resize", admin::resize_image(keys, &image_name(0), bytes, false)?.1),
+            Self::Voters(request) => ("meta voters", request),
+        })
+    }
+}
+
+struct Year<'a> {
+    world: &'a mut World,
+    rng: Stream,
+    /// Hosts installed so far.
+    installed: usize,
+    /// Drained nodes that were seen to hold nothing.
+    empty: BTreeSet<NodeId>,
+}
+
+impl World {
+    /// See the module.
+    pub(crate) fn live_a_year(&mut self) -> Result<(), Over> {
+        self.change("settings", |keys| {
+            Ok(change_settings(keys, |settings| settings.out_after_s = OUT_AFTER_S)?.1)
+        })?;
+        let options = self.cluster.options.clone();
+        let rng = Stream::new(options.seed, "administrators");
+        let mut year =
+            Year { world: self, rng, installed: options.year.unwrap_or(0), empty: BTreeSet::new() };
+        for _ in 0..FORTNIGHTS {
+            year.give_two_commands()?;
+            for _ in 0..year.rng.between(1, 8) {
+                year.world.pass(LOOK_NS)?;
+                year.check()?;
+            }
+            year.tend_hosts()?;
+        }
+        year.world.striking = false;
+        year.make_whole()
+    }
+}
+
+impl Year<'_> {
+    fn map(&self) -> (View, Roster) {
+        (self.world.keys().view().unwrap_or_default(), self.world.cluster.board.borrow().roster())
+    }
+
+    /// The hosts that exist, up or not.
+    fn hosts(&self) -> Vec<NodeId> {
+        self.world
+            .cluster
+            .nodes
+            .iter()
+            .filter(|node| node.state != NodeState::Absent)
+            .map(|node| node.id)
+            .collect()
+    }
+
+    fn note(&mut self, what: &'static str, detail: impl std::fmt::Debug) {
+        self.world.nemesis.say(&self.world.cluster, &format!("{what}: {detail:?}"));
+        *self.world.nemesis.counts.entry(what).or_default() += 1;
+    }
+
+    fn fail(&mut self, why: String) -> Result<(), Over> {
+        self.world.violations.push(format!("year: {why}"));
+        Err(Over)
+    }
+
+    fn draw(&mut self, kind: u64, view: &View, roster: &Roster) -> Option<Command> {
+        let mut any = |nodes: Vec<NodeId>| self.rng.pick(&nodes).copied();
+        let node = any(view.nodes().keys().copied().collect())?;
+        Some(match kind {
+            0 | 1 => Command::Drain(node, DrainScope::Everything),
+            2 => Command::Drain(node, DrainScope::Primaries),
+            3 | 4 => Command::Undrain(any(view.drained().into_iter().collect())?),
+            5 => Command::Forget(any(view
+                .nodes()
+                .keys()
+                .filter(|node| !view.live().contains_key(node))
+                .copied()
+                .collect())?),
+            6 | 7 => Command::Retire(view.nodes().get(&node)?.disks.first()?.uuid),
+            8 | 9 => Command::Copies(self.rng.weighted((1, 1), &[(3, 2), (3, 3)])),
+            10 => Command::Grow(self.world.cluster.options.image_bytes + 4096 * self.rng.below(100)),
+            _ => {
+                let old = any(roster.voters.clone())?;
+                let (count, remove) =
+                    if roster.voters.len() < 5 && self.rng.coin() { (2, vec![]) } else { (1, vec![old]) };
+                Command::Voters(MetaRequest::ChangeVoters {
+                    add: candidates(view, roster).get(..count)?.to_vec(),
+                    remove,
+                })
+            }
+        })
+    }
+
+    fn give_two_commands(&mut self) -> Result<(), Over> {
+        let (view, roster) = self.map();
+        let first = self.rng.below(13);
+        // Two of a kind are most likely to get in each other's way.
+        let kinds = [first, if self.rng.coin() { first } else { self.rng.below(13) }];
+        let commands = kinds.into_iter().filter_map(|kind| self.draw(kind, &view, &roster)).collect();
+        self.give(commands)
+    }
+
+    /// Plans all from the same keys, and sends them at once.
+    fn give(&mut self, mut commands: Vec<Command>) -> Result<(), Over> {
+        for _ in 0..TRIES {
+            let keys = self.world.keys();
+            let mut sent = Vec::new();
+            for command in std::mem::take(&mut commands) {
+                match command.plan(&keys) {
+                    Ok((name, request)) => sent.push((self.world.post(request), name, command)),
+                    Err(error) => self.note("refused command", error),
+                }
+            }
+            for (number, name, command) in sent {
+                if let Command::Undrain(node) | Command::Forget(node) = command {
+                    self.empty.remove(&node);
+                }
+                let mut answer = None;
+                self.world.until(ANSWER_LIMIT_NS, "answer to a command", |cluster| {
+                    answer = cluster.board.borrow_mut().answers.remove(&number);
+                    answer.is_none().then(|| name.to_owned())
+                })?;
+                match answer {
+                    Some(Ok(MetaReply::Applied { .. })) => self.note(name, command),
+                    Some(Ok(MetaReply::CompareFailed { .. })) => commands.push(command),
+                    _ => {}
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// What must hold at all times.
+    fn check(&mut self) -> Result<(), Over> {
+        let (view, _) = self.map();
+        let is_given_up = |slice: &SliceId| view.gone().has(*slice) || view.home(*slice).is_none();
+        if let Some((pg, entry)) =
+            view.pgs().iter().find(|(_, entry)| entry.record.in_sync.iter().all(is_given_up))
+        {
+            return self.fail(format!(
+                "all complete copies of PG {pg} were given up, and no loss accepted: {:?}",
+                entry.record
+            ));
+        }
+        let (empty, holding): (BTreeSet<NodeId>, _) =
+            view.emptied().into_iter().partition(|node| view.pgs_of_node(*node).is_empty());
+        if let Some(node) = holding.intersection(&self.empty).next() {
+            return self.fail(format!("drained node {node} held nothing, and has copies again"));
+        }
+        self.empty = empty;
+        Ok(())
+    }
+
+    /// The work in the server room.
+    fn tend_hosts(&mut self) -> Result<(), Over> {
+        // A command reads the store itself; the watch must have come as far before a host is taken away on its word.
+        let is_settled =
+            matches!(self.world.ask(MetaRequest::Voters)?, Ok(MetaReply::Voters { settled: true, .. }));
+        if !is_settled {
+            return Ok(());
+        }
+        self.world.judge_metadata()?;
+        self.check()?;
+        let (view, roster) = self.map();
+        self.exchange_retired(&view);
+        let hosts = self.hosts();
+        // Who is away while all voters that it knows are taken away cannot find the cluster again.
+        let all_up = hosts.iter().all(|node| view.live().contains_key(node));
+        let free = self.empty.iter().copied().find(|node| !roster.has(*node) && hosts.contains(node));
+        if let Some(node) = free.filter(|_| all_up && hosts.len() > 1 && self.rng.coin()) {
+            self.take_away("host given back", node);
+        } else if self.rng.chance(250_000) {
+            self.install(&roster)?;
+        } else if self.rng.chance(80_000) {
+            self.lose_a_host()?;
+        }
+        Ok(())
+    }
+
+    fn exchange_retired(&mut self, view: &View) {
+        for at in 0..self.installed {
+            let node = &self.world.cluster.nodes[at];
+            if node.state == NodeState::Running && disks::is_retired(view, node.layouts[0].disk) {
+                self.world.cluster.kill_node(at);
+                self.world.cluster.exchange_disk(at, 0);
+                self.world.cluster.revive(at);
+            }
+        }
+    }
+
+    fn take_away(&mut self, how: &'static str, node: NodeId) {
+        let at = node.0 as usize - 1;
+        self.note(how, node);
+        self.world.cluster.revive(at);
+        self.world.cluster.kill_node(at);
+        self.world.cluster.nodes[at].state = NodeState::Absent;
+    }
+
+    fn install(&mut self, roster: &Roster) -> Result<(), Over> {
+        if self.hosts().len() == HOSTS_MAX {
+            return Ok(());
+        }
+        let Some(node) = self.world.cluster.nodes.get_mut(self.installed) else { return Ok(()) };
+        node.voters.clone_from(&roster.voters);
+        let id = node.id;
+        self.world.cluster.start_node(self.installed);
+        self.installed += 1;
+        self.note("host added", id);
+        self.world.until(MADE_UP_LIMIT_NS, "a new node", |cluster| {
+            (!cluster.board.borrow().live().contains(&id)).then(|| format!("node {id} is not up"))
+        })
+    }
+
+    /// A host dies for good, if the cluster can survive that, and nobody does anything about it.
+    fn lose_a_host(&mut self) -> Result<(), Over> {
+        self.make_whole()?;
+        let ((view, roster), hosts) = (self.map(), self.hosts());
+        let Some(&node) = self.rng.pick(&hosts) else { return Ok(()) };
+        let all_run = self
+            .world
+            .cluster
+            .nodes
+            .iter()
+            .all(|node| matches!(node.state, NodeState::Running | NodeState::Absent));
+        let has_copies =
+            view.pools().values().all(|pool| pool.min_copies > 1 && hosts.len() > usize::from(pool.copies));
+        let voters_left =
+            roster.voters.iter().filter(|voter| **voter != node && hosts.contains(voter)).count();
+        if all_run && has_copies && 2 * voters_left > roster.voters.len() {
+            self.take_away("host lost", node);
+            self.make_whole()?;
+        }
+        Ok(())
+    }
+
+    /// Gives the pool the room that it needs, and waits until the cluster has done the rest by itself.
+    fn make_whole(&mut self) -> Result<(), Over> {
+        let end = self.world.cluster.universe.now + MADE_UP_LIMIT_NS;
+        let mut calm = 0;
+        // A second without a finding: the watch may lag behind.
+        while calm < SEC {
+            self.world.pass(LOOK_NS)?;
+            self.check()?;
+            let ((view, roster), hosts) = (self.map(), self.hosts());
+            self.exchange_retired(&view);
+            let room = view.room().only(|spot| hosts.contains(&spot.node));
+            if let Some(pool) = view.pools().values().find(|pool| fits(&room, pool).is_err()) {
+                let undrain =
+                    view.emptied().into_iter().find(|node| hosts.contains(node)).map(Command::Undrain);
+                let fewer =
+                    (hosts.len() < usize::from(pool.copies)).then_some(Command::Copies(hosts.len() as u8));
+                self.give(undrain.or(fewer).into_iter().collect())?;
+            }
+            match self.lack(&view, &roster, &hosts) {
+                Some(why) if self.world.cluster.universe.now > end => {
+                    return self.fail(format!("not made up for: {why}"));
+                }
+                Some(_) => calm = 0,
+                None => calm += LOOK_NS,
+            }
+        }
+        Ok(())
+    }
+
+    /// What the cluster still lacks, by the hosts that really exist.
+    fn lack(&self, view: &View, roster: &Roster, hosts: &[NodeId]) -> Option<String> {
+        if !view.live().keys().eq(hosts) {
+            return Some(format!("of nodes {hosts:?}, {:?} are up", view.live().keys()));
+        }
+        let is_unfit = |node: &NodeId| !hosts.contains(node) || view.emptied().contains(node);
+        let could_vote = |node: &NodeId| !roster.has(*node) && !view.drains().contains_key(node);
+        if roster.is_changing() || roster.voters.iter().any(is_unfit) && hosts.iter().any(could_vote) {
+            return Some(format!(
+                "a vote stays with a node that is gone or drained: {roster:?} on {hosts:?}"
+            ));
+        }
+        let copies = view.pools().values().next()?.copies;
+        let is_good = |slice: &SliceId| {
+            view.serves(*slice) && view.home(*slice).is_some_and(|home| !is_unfit(&home.node))
+        };
+        let short = view
+            .pgs()
+            .iter()
+            .find(|(_, entry)| !entry.record.is_whole(copies) || !entry.record.acting.iter().all(is_good));
+        short
+            .map(|(pg, entry)| format!("PG {pg} wants {copies} copies: {:?}", entry.record))
+            .or_else(|| self.world.unclean())
+    }
+}
