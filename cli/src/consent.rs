@@ -57,6 +57,12 @@ impl Plan {
         effects.extend(forecast.too_full.map(|(node, percent)| {
             format!("WARNING: a slice of node {node} would be {percent}% full: copying stops at backfillfull")
         }));
+        if forecast.waiting > 0 {
+            effects.push(format!(
+                "WARNING: {} copies of PGs cannot be made now: their place or their source is down",
+                forecast.waiting
+            ));
+        }
         let settings = after.view.settings();
         if forecast.copies > 0 && (settings.norecover || settings.norebalance) {
             effects.push(

@@ -392,7 +392,10 @@ fn a_disk_in_use_is_left_alone(cluster: &mut TestCluster) {
 fn another_nodes_disk_is_refused(cluster: &mut TestCluster) {
     let first = cluster.fleet.nodes[0].disk.clone();
     cluster.fleet.nodes[1].disk = first;
-    assert!(refused(cluster, 1).contains("belongs to node 1, this is node 2"));
+    // The two are a majority only with the vote of the node that has no disk.
+    cluster.fleet.spawn(2).unwrap();
+    cluster.start_node(1);
+    crate::common::disk_rig::wait_for_problem(cluster, &["belongs to node 1, this is node 2"]);
 }
 
 fn a_node_that_joins_twice_is_refused_and_the_first_goes_on(cluster: &TestCluster) {

@@ -83,9 +83,9 @@ fn a_pool_gets_more_copies_and_fewer_while_clients_work() {
         cluster.wait_clean();
     }
     verify(&cluster, &clients.finish());
-    // The minimum followed the copies down and stays where it is on the way up.
+    // The minimum follows the copies, down and up.
     let pool = json(&cluster.ok(&["pool", "ls", "--json"]))[0].clone();
-    assert_eq!((&pool["copies"], &pool["min_copies"]), (&2.into(), &1.into()));
+    assert_eq!((&pool["copies"], &pool["min_copies"]), (&2.into(), &2.into()));
 
     assert!(
         cluster.fails(&["pool", "set", "p", "--copies", "4"]).contains("4 copies need 4 different hosts")

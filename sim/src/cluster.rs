@@ -74,8 +74,8 @@ pub struct Node {
     meta_disk: DiskId,
     /// The voters that its configuration names.
     pub(crate) voters: Vec<NodeId>,
-    /// What its disks remember of the metadata group.
-    belongings: Vec<control::Belonging>,
+    /// Those that it heard of last.
+    last_voters: Vec<Voter>,
     /// Its processes so far.
     starts: u64,
     /// What the last one says of itself.
@@ -213,10 +213,8 @@ impl Cluster {
         let Some(node) = self.nodes.get_mut(index) else { return };
         node.state = NodeState::Running;
         node.starts += 1;
-        if let Some((group, revision, voters)) =
-            node.status.get().belonging.filter(|_| self.options.year.is_some())
-        {
-            node.belongings = vec![control::Belonging { disk: DiskUuid(0), group, revision, voters }];
+        if let Some((.., voters)) = node.status.get().belonging {
+            node.last_voters = voters;
         }
         let status: Arc<ControlStatus> = Arc::default();
         (node.status, node.ended_at) = (status.clone(), None);
@@ -256,7 +254,8 @@ impl Cluster {
             meta: Some(MetaRegion { disk: DiskIndex(0), offset: 0, len: META_BYTES }),
             data_cores: cores,
             disks,
-            belongings: node.belongings.clone(),
+            belongings: Vec::new(),
+            last_voters: node.last_voters.clone(),
             problems: Vec::new(),
             session: None,
             lease_ttl_ms: LEASE_TTL_MS,
@@ -563,7 +562,7 @@ fn prepare(universe: &mut Universe, options: &Options, rng: &mut Stream, index: 
         layouts,
         meta_disk,
         voters: (1..=options.voters.min(options.nodes) as u64).map(NodeId).collect(),
-        belongings: Vec::new(),
+        last_voters: Vec::new(),
         starts: 0,
         status: Arc::default(),
         ended_at: None,

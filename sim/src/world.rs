@@ -225,6 +225,9 @@ impl World {
             .extend(unreadable.into_iter().map(|(_, text)| format!("replicas: {text}")).take(ENOUGH));
         self.look_at_space()?;
         self.judge_history();
+        if self.cluster.options.year.is_some() {
+            self.leave_orphans()?;
+        }
         if self.violations.is_empty() { Ok(()) } else { Err(Over) }
     }
 
@@ -492,7 +495,7 @@ impl World {
 
     /// Waits until all PGs are clean in a view that is known to be up to date: the node that the harness
     /// watches may itself hear late of a change that makes a PG unclean.
-    fn settle(&mut self) -> Result<(), Over> {
+    pub(crate) fn settle(&mut self) -> Result<(), Over> {
         for _ in 0..SETTLE_ROUNDS {
             self.until(CONVERGE_LIMIT_NS, "PGs clean after the read-back", |cluster| {
                 cluster.board.borrow().unclean(cluster.options.pg_count as usize)

@@ -6,11 +6,12 @@ use crate::cluster::NodeState;
 use crate::workload::image_name;
 use crate::world::{Over, POOL, World};
 use control::admin::change::{PoolChange, change_pool, change_settings};
+use control::admin::forecast::Reports;
 use control::admin::votes::{Roster, candidates};
 use control::admin::{self, AdminError, Keys, disks, nodes};
 use control::director::fits;
 use control::view::View;
-use placement::{DrainScope, Retired};
+use placement::{DrainScope, Image, Retired, key};
 use simenv::clock::{MS, SEC};
 use simenv::rng::Stream;
 use std::collections::BTreeSet;
@@ -88,6 +89,33 @@ impl World {
         }
         year.world.striking = false;
         year.make_whole()
+    }
+
+    /// All images are removed, and no client erases them. The cluster must, although a fault strikes about when it begins.
+    pub(crate) fn leave_orphans(&mut self) -> Result<(), Over> {
+        while let Some(image) = self.keys().all::<Image>(key::IMAGES).unwrap_or_default().first() {
+            let _ = self.ask(admin::finish_remove_image(image))?;
+        }
+        let delay = self.nemesis.rng.between(950 * MS, 1_050 * MS);
+        self.pass(delay)?;
+        self.nemesis.strike(&mut self.cluster);
+        self.pass(SEC)?;
+        self.nemesis.heal(&mut self.cluster);
+        let end = self.cluster.universe.now + MADE_UP_LIMIT_NS;
+        loop {
+            self.pass(2 * SEC)?;
+            self.settle()?;
+            let reports = Reports::of(&self.keys()).unwrap_or_default();
+            let left: u64 =
+                reports.0.values().flat_map(|node| node.slices.values()).map(|slice| slice.objects).sum();
+            if left == 0 {
+                return Ok(());
+            }
+            if self.cluster.universe.now > end {
+                self.violations.push(format!("year: {left} copies of objects are left of removed images"));
+                return Err(Over);
+            }
+        }
     }
 }
 

@@ -9,8 +9,8 @@ use clap::Args;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use store::Belonging;
-use wire::{DiskUuid, GroupId, Revision};
+use store::{Belonging, DiskSuper};
+use wire::{ClusterId, DiskUuid, GroupId, NodeId, Revision};
 
 /// This program, also when a newer one has taken its place since it was started.
 const THIS_PROGRAM: &str = "/proc/self/exe";
@@ -18,10 +18,35 @@ const THIS_PROGRAM: &str = "/proc/self/exe";
 /// What is to be written.
 #[derive(Clone, Copy)]
 pub enum Note<'a> {
-    /// Whose the disk is.
-    Belonging(&'a Belonging),
+    /// Whose the disk is, unless it is somebody else's.
+    Belonging(&'a Belonging, &'a Owner),
     /// A packed copy of the metadata, if the path still leads to this disk.
     Backup(DiskUuid, &'a [u8]),
+}
+
+/// Who writes a belonging. A path of a node's configuration may lead to a disk that the node has refused.
+#[derive(Args, Clone, Debug)]
+pub struct Owner {
+    /// Its cluster
+    #[arg(long)]
+    pub of_cluster: Option<ClusterId>,
+    /// Its number
+    #[arg(long)]
+    pub of_node: Option<NodeId>,
+    /// The groups whose disks its group has inherited
+    #[arg(long)]
+    pub succeeds: Vec<GroupId>,
+}
+
+impl Owner {
+    fn owns(&self, group: GroupId, disk: &DiskSuper) -> bool {
+        self.of_cluster.is_none_or(|cluster| cluster == disk.cluster)
+            && self.of_node.zip(disk.node).is_none_or(|(own, theirs)| own == theirs)
+            && disk
+                .belongs
+                .as_ref()
+                .is_none_or(|theirs| theirs.group == group || self.succeeds.contains(&theirs.group))
+    }
 }
 
 /// The same as arguments. A backup comes on standard input.
@@ -36,6 +61,8 @@ pub struct NoteArgs {
     revision: Option<Revision>,
     #[arg(long)]
     voter: Vec<Voter>,
+    #[command(flatten)]
+    owner: Owner,
 }
 
 /// Has a process write it, and waits for its end.
@@ -43,7 +70,10 @@ pub fn write(disk: &Path, note: Note<'_>) -> Result<(), CliError> {
     let mut command = Command::new(THIS_PROGRAM);
     command.args(["disk", "note"]);
     let input = match note {
-        Note::Belonging(belongs) => {
+        Note::Belonging(belongs, owner) => {
+            command.args(owner.of_cluster.map(|cluster| format!("--of-cluster={cluster}")));
+            command.args(owner.of_node.map(|node| format!("--of-node={node}")));
+            command.args(owner.succeeds.iter().map(|group| format!("--succeeds={group}")));
             command.args([
                 "--group",
                 &belongs.group.to_string(),
@@ -65,7 +95,9 @@ pub fn write(disk: &Path, note: Note<'_>) -> Result<(), CliError> {
 
 /// Runs the command.
 pub fn run(args: &NoteArgs) -> Result<(), CliError> {
-    if let (Some(group), Some(revision)) = (args.group, args.revision) {
+    if let (Some(group), Some(revision)) = (args.group, args.revision)
+        && args.owner.owns(group, &disks::peek(&args.disk)?)
+    {
         let voters = args.voter.iter().map(|voter| (voter.node, voter.address)).collect();
         disks::stamp(&args.disk, &Belonging { group, revision, voters })?;
     }

@@ -216,7 +216,7 @@ pub(super) fn find(survey: &Survey, name: &str, node: Option<NodeId>) -> Result<
     let (status, None) = (listed.next(), listed.next()) else {
         return Err(refused(
             "choose a disk",
-            format!("several nodes have a disk {name}: name one with --node"),
+            format!("several disks have the path {name}: name one with --node, or by its identity"),
         ));
     };
     let uuid = status.as_ref().map(|status| status.disk).or(uuid);

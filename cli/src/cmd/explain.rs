@@ -16,7 +16,7 @@ use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{NodeId, PgId, SliceId};
 
-/// Slices and connections that are named; the worst come first.
+/// Slices and connections that are named.
 const NAMED_MAX: usize = 5;
 /// A round trip between two hosts that is worth a word, in microseconds: ten times that of an ordinary network.
 const SLOW_LINK_US: u64 = 2_000;
@@ -259,8 +259,11 @@ impl Explanation {
         let found = image.and_then(|image| Some((image, survey.view.pools().get(&image.pool)?)));
         let (image, pool) =
             found.ok_or_else(|| CliError::NotFound { kind: "image", name: name.to_owned() })?;
-        let (pgs, size, state) =
-            (pgs_of_image(&survey.view, image), ByteSize(image.size_bytes), image.state());
+        let (pgs, size, state) = (
+            BTreeSet::from_iter(pgs_of_image(&survey.view, image)),
+            ByteSize(image.size_bytes),
+            image.state(),
+        );
         self.say(format!(
             "image {name} ({size}, {state}) has {} copies, in {} PG(s) of pool {}:",
             pool.copies,
@@ -272,7 +275,7 @@ impl Explanation {
                 pgs.contains(pg) && record.in_sync.iter().any(|slice| survey.is_on(*slice, *node))
             };
             if let count @ 1.. = survey.records().filter(has).count() {
-                self.say(format!("  {} has a complete copy of {count}", survey.node_name(*node)));
+                self.say(format!("  {} has a complete copy of {count} of them", survey.node_name(*node)));
             }
         }
         self.pgs(survey, &pgs);
@@ -285,7 +288,12 @@ impl Explanation {
         self.say(format!("{} is {state}", survey.node_name(node)));
         self.say(format!("it has a place in {copies} PG(s), and is primary of {primaries}"));
         for disk in survey.disks().iter().filter(|disk| disk.node == node) {
-            self.say(format!("  {}, {}: {}", disk.path, ByteSize(disk.size_bytes), disk.state()));
+            self.say(format!(
+                "  {}, {}: {}",
+                disk.path,
+                ByteSize(disk.size_bytes),
+                disk.state().split(':').next().unwrap_or_default()
+            ));
             self.mend(disk);
         }
         self.say(match survey.roster.has(node) {
@@ -333,16 +341,20 @@ impl Explanation {
             self.say(format!("recovery takes its share beside clients: {}", moves(&forecast)));
             self.advise("wait for it; `drystone set norebalance` pauses moves that add no redundancy");
         }
-        let all = nodes.iter().flat_map(|node| node.links.iter().map(|link| (node.node, &link.row)));
-        let mut poor: Vec<_> = all
-            .filter(|(_, row)| row.failures > 0 || row.round_trip_us.is_some_and(|us| us >= SLOW_LINK_US))
-            .collect();
-        poor.sort_by_key(|(_, row)| std::cmp::Reverse(row.round_trip_us));
-        for (node, row) in poor.into_iter().take(NAMED_MAX) {
-            let time = row.round_trip_us.map_or_else(|| "unknown".to_owned(), millis);
+        // The best connection between two nodes tells: delayed acknowledgements make an idle one look slow.
+        let mut pairs: BTreeMap<(NodeId, NodeId), (Option<u64>, u32)> = BTreeMap::new();
+        for (node, link) in nodes.iter().flat_map(|node| node.links.iter().map(|link| (node.node, link))) {
+            let Some(peer) = link.peer_node else { continue };
+            let (best, failures) = pairs.entry((node.min(peer), node.max(peer))).or_default();
+            *best = best.iter().copied().chain(link.row.round_trip_us).min();
+            *failures += link.row.failures;
+        }
+        let poor =
+            pairs.into_iter().filter(|(_, (best, failures))| *best >= Some(SLOW_LINK_US) || *failures > 0);
+        for ((node, peer), (best, failures)) in poor.take(NAMED_MAX) {
+            let time = best.map_or_else(|| "unknown".to_owned(), millis);
             self.say(format!(
-                "node {node} reaches {} over {}: round trip {time}, {} RDMA failures",
-                row.peer, row.transport, row.failures
+                "between nodes {node} and {peer}: best round trip {time}, {failures} RDMA failures"
             ));
             self.advise("look at the network and at the hosts' load: `drystone status --links`");
         }

@@ -127,7 +127,8 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, CliError> {
     registry.register(Box::new(collector)).map_err(|error| failed(error.to_string()))?;
 
     let mut control = control_config(config, &disks, &hands, &meta, registry, status.clone());
-    // Disks that were prepared anew may be meant for a new cluster: the directory has no say then.
+    control.last_voters.extend(memo.iter().flat_map(|memo| &memo.voters));
+    // Disks that were prepared anew may be meant for a new cluster: the directory does not bind them to the old one.
     control.belongings.extend(memo.filter(|_| disks.is_empty()));
     control.problems = problems;
     control.problems.extend(region::reserve(&meta).map(|what| Problem { disk: None, what }));
@@ -270,6 +271,7 @@ fn control_config(
         meta: Some(MetaRegion { disk: DiskIndex(0), offset: 0, len: meta.info().size_bytes }),
         data_cores: hands.len() as u16,
         disks: disks.iter().map(published).collect(),
+        last_voters: Vec::new(),
         belongings: disks.iter().filter_map(belonging).collect(),
         problems: Vec::new(),
         session: None,

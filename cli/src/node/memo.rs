@@ -1,4 +1,4 @@
-//! What a node remembers in its directory, for a start without any of its disks: that it is a member, and who votes.
+//! What a node remembers in its directory, for a start without the disks that it had: that it is a member, and who votes.
 
 use crate::backup::write_private;
 use crate::config::NodeConfig;

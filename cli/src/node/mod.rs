@@ -82,7 +82,7 @@ pub fn run(config: &NodeConfig, port_file: Option<&Path>) -> Result<(), CliError
         deleted::watch(disk.superblock.disk, &disk.file, poster.clone());
     }
     let mut opener = Opener::new(late, poster.clone());
-    let mut stamper = Stamper::new(config.disks.clone(), memo::Memo::of(config));
+    let mut stamper = Stamper::new(config);
     let mut keeper = Keeper::new(config.id, &config.data_dir);
     let mut notifier = Notifier::default();
     let ended = watch_cores(running).map_err(|error| failed(format!("cannot watch its cores: {error}")))?;
@@ -92,7 +92,7 @@ pub fn run(config: &NodeConfig, port_file: Option<&Path>) -> Result<(), CliError
     loop {
         let now = status.get();
         opener.look(&now.wanted_disks);
-        stamper.look(now.belonging.as_ref());
+        stamper.look(&now);
         keeper.look(&status);
         match (&now.phase, end.take()) {
             (Phase::Failed(error), _) => return Err(failed(error.to_string())),

@@ -2,12 +2,13 @@
 //! of its own.
 
 use super::memo::Memo;
-use crate::cmd::disk_note::{self, Note};
-use control::Voter;
+use crate::cmd::disk_note::{self, Note, Owner};
+use crate::config::NodeConfig;
+use control::{StatusInner, Voter};
 use std::path::PathBuf;
 use std::thread::JoinHandle;
 use store::Belonging;
-use wire::{GroupId, Revision};
+use wire::{ClusterId, GroupId, NodeId, Revision};
 
 /// What the control core says of the node's metadata.
 type Said = (GroupId, Revision, Vec<Voter>);
@@ -26,19 +27,30 @@ struct Stamp {
 }
 
 /// Writes it on disks.
-pub struct Stamper(Vec<Stamp>);
+pub struct Stamper {
+    stamps: Vec<Stamp>,
+    cluster: ClusterId,
+    node: NodeId,
+}
 
 impl Stamper {
-    /// For a node with these disks.
-    pub fn new(disks: Vec<PathBuf>, memo: Memo) -> Self {
-        let places = disks.into_iter().map(Place::Disk).chain([Place::Directory(memo)]);
-        Self(places.map(|place| Stamp { place, written: None, writing: None }).collect())
+    /// For the disks and the directory of this configuration.
+    pub fn new(config: &NodeConfig) -> Self {
+        let places =
+            config.disks.iter().cloned().map(Place::Disk).chain([Place::Directory(Memo::of(config))]);
+        let stamps = places.map(|place| Stamp { place, written: None, writing: None }).collect();
+        Self { stamps, cluster: config.cluster, node: config.id }
     }
 
     /// Looks at what is said now.
-    pub fn look(&mut self, now: Option<&Said>) {
-        let Some(now) = now else { return };
-        for stamp in &mut self.0 {
+    pub fn look(&mut self, status: &StatusInner) {
+        let Some(now) = &status.belonging else { return };
+        let owner = || Owner {
+            of_cluster: Some(self.cluster),
+            of_node: Some(self.node),
+            succeeds: status.succeeds.clone(),
+        };
+        for stamp in &mut self.stamps {
             let busy = stamp.writing.as_ref().is_some_and(|thread| !thread.is_finished());
             // One that comes late is written on then.
             if !busy
@@ -46,20 +58,20 @@ impl Stamper {
                 && !matches!(&stamp.place, Place::Disk(path) if !path.exists())
             {
                 stamp.written = Some(now.clone());
-                stamp.writing = write(stamp.place.clone(), now.clone());
+                stamp.writing = write(stamp.place.clone(), owner(), now.clone());
             }
         }
     }
 }
 
 #[allow(clippy::disallowed_methods, reason = "the process around the cores, outside the seam")]
-fn write(place: Place, (group, revision, voters): Said) -> Option<JoinHandle<()>> {
+fn write(place: Place, owner: Owner, (group, revision, voters): Said) -> Option<JoinHandle<()>> {
     let voters = voters.into_iter().map(|voter| (voter.node, voter.addr)).collect();
     let belongs = Belonging { group, revision, voters };
     let thread = std::thread::Builder::new().name("stamp".into()).spawn(move || match place {
         Place::Directory(memo) => memo.write(belongs),
         Place::Disk(path) => {
-            if let Err(error) = disk_note::write(&path, Note::Belonging(&belongs)) {
+            if let Err(error) = disk_note::write(&path, Note::Belonging(&belongs, &owner)) {
                 tracing::warn!(%error, "a disk does not remember where its metadata is");
             }
         }

@@ -124,6 +124,23 @@ fn a_node_remembers_the_last_voters_also_without_its_disk() {
     std::fs::remove_file(&cluster.fleet.nodes[2].disk).unwrap();
     cluster.start_node(2);
     wait_for_problem(&cluster, &["node 3", "is not there"]);
+    cluster.fleet.stop(2).unwrap();
+    cluster.fleet.prepare_disk(2).unwrap();
+    cluster.start_node(2);
+}
+
+#[test]
+fn a_refused_disk_of_another_cluster_is_not_written_on() {
+    let (mut own, mut other) = (cluster(1, 1, 1), cluster(1, 1, 1));
+    own.fleet.stop_all().unwrap();
+    other.fleet.stop_all().unwrap();
+    own.fleet.nodes[0].more_disks.push(other.fleet.nodes[0].disk.clone());
+    let belongs = || cli::disks::peek(&other.fleet.nodes[0].disk).unwrap().belongs;
+    let before = belongs();
+    own.start_node(0);
+    own.wait_clean();
+    assert!(is_whole(&own));
+    assert_eq!(belongs(), before);
 }
 
 #[test]

@@ -59,6 +59,7 @@ impl ControlCore {
         };
         self.belongs.told = now;
         let (identity, revision) = (group.identity, now.0.max(now.1));
+        self.config.status.set(|status| status.succeeds.clone_from(&group.succeeds));
         self.belongs.group = Some(Rc::new(group));
         self.links.iter_mut().for_each(|link| link.greet_as(env, identity));
         let voters = self.voters_to_remember();

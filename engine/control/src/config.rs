@@ -171,6 +171,8 @@ pub struct ControlConfig {
     pub disks: Vec<Disk>,
     /// What those of them remember that have belonged to a metadata group.
     pub belongings: Vec<Belonging>,
+    /// The voters that it heard of last, also if all its disks are new: addresses to try, and no more.
+    pub last_voters: Vec<Voter>,
     /// What is wrong with the node since its start, for people; published with its record.
     pub problems: Vec<Problem>,
     /// The first session; drawn from the environment when absent.
@@ -277,6 +279,8 @@ pub struct StatusInner {
     pub session: Option<SessionId>,
     /// The metadata group, a revision of its metadata and its voters: whoever assembled the node writes them on its disks.
     pub belonging: Option<(GroupId, Revision, Vec<Voter>)>,
+    /// The groups whose disks that group has inherited.
+    pub succeeds: Vec<GroupId>,
     /// Slices that failed, with the reason.
     pub failed_slices: Vec<(SliceId, String)>,
     /// Disks that the node is to take while it runs, by number of the wish: whoever assembled it opens each number once

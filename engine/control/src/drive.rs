@@ -263,9 +263,8 @@ impl ControlCore {
             }
             Touched::Disk(disk) => self.disk_touched(disk),
             Touched::Hold(image) => self.feed.hold(image, self.view.hold(image)),
-            // They may have been refused for the guard, which the same transaction writes.
-            Touched::Drain(_) => self.wishes.retry(),
-            Touched::Restored | Touched::Cluster | Touched::Image(_) | Touched::Other => {}
+            Touched::Restored | Touched::Drain(_) | Touched::Cluster | Touched::Image(_) | Touched::Other => {
+            }
         }
     }
 

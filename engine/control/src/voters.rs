@@ -192,7 +192,7 @@ impl ControlCore {
         let own = self.part();
         let members = own.map(|own| own.members()).unwrap_or_default();
         all.extend(members.into_iter().filter_map(|node| Some(Voter { node, addr: self.address_of(node)? })));
-        all.extend(&self.config.voters);
+        all.extend(self.config.voters.iter().chain(&self.config.last_voters));
         all.extend(self.config.belongings.iter().flat_map(|belonging| &belonging.voters));
         all.retain(|voter| voter.node != self.config.node);
         if all.is_empty() {

@@ -169,15 +169,12 @@ impl Wishes {
     /// now, else when it changes or at the next `retry`.
     pub fn on_reply(&mut self, view: &View, batch: u64, reply: &MetaReply) {
         let Some(pgs) = self.in_flight.remove(&batch) else { return };
-        let conflict = match reply {
-            MetaReply::CompareFailed { index } => pgs.get(*index as usize).copied(),
-            _ => None,
-        };
-        let failed = matches!(reply, MetaReply::Failed { .. });
-        for pg in pgs {
+        for (at, pg) in (0..).zip(pgs) {
+            // Another record, or the guard.
+            let other_conflict = matches!(reply, MetaReply::CompareFailed { index } if *index != at);
             let used = self.busy.remove(&pg);
             let changed = view.pgs().get(&pg).map(|entry| entry.revision) != used;
-            if changed || conflict.is_some() && conflict != Some(pg) && !failed {
+            if changed || other_conflict {
                 self.due.insert(pg);
             }
         }

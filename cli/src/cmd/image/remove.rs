@@ -76,6 +76,9 @@ fn finish_shrink(global: &Global, cluster: &mut Cluster, image: &Image) -> Resul
             cluster.wait_for_change()?;
             continue;
         }
+        // It goes on when its terminal is closed.
+        signal_hook::flag::register(signal_hook::consts::SIGHUP, Default::default())
+            .map_err(|source| CliError::Io { what: "catch signals".into(), source })?;
         let bar = progress(global, former.saturating_sub(image.size_bytes), "wiping");
         transfer::wipe(cluster, open, image.size_bytes, former, pace(&bar, &stop()?))?;
         bar.finish_and_clear();

@@ -59,7 +59,9 @@ impl Reports {
 pub struct Forecast {
     /// Copies of PGs that are to be made.
     pub copies: usize,
-    /// Their size, roughly.
+    /// Further ones that wait for a node that is down: their place, or their only source.
+    pub waiting: usize,
+    /// The size of those that do not wait, roughly.
     pub bytes: u64,
     /// How long the busiest disk needs for its part, at `FILL_BYTES_PER_SECOND`.
     pub seconds: u64,
@@ -94,6 +96,10 @@ impl Forecast {
                 let bytes = reports.latest(*pg).map_or(0, |stat| stat.objects * object_bytes);
                 let target = targets.get(pg.index as usize).into_iter().flatten();
                 for slice in target.filter(|slice| !in_sync.contains(slice)) {
+                    if complete == 0 || !view.serves(*slice) {
+                        forecast.waiting += 1;
+                        continue;
+                    }
                     forecast.copies += 1;
                     forecast.bytes += bytes;
                     *gains.entry(*slice).or_default() += bytes;

@@ -87,9 +87,10 @@ impl Keys {
     /// The names of the images that have a place in one of these PGs.
     pub fn images_in(&self, view: &View, pgs: &[PgId]) -> Result<Vec<String>, AdminError> {
         let mut images: Vec<Image> = self.all(key::IMAGES)?;
+        let pools: BTreeSet<_> = pgs.iter().map(|pg| pg.pool).collect();
+        let pgs: BTreeSet<&PgId> = pgs.iter().collect();
         images.retain(|image| {
-            let own = pgs_of_image(view, image);
-            pgs.iter().any(|pg| own.contains(pg))
+            pools.contains(&image.pool) && pgs_of_image(view, image).any(|pg| pgs.contains(&pg))
         });
         Ok(images.into_iter().map(|image| image.name).collect())
     }
@@ -113,14 +114,11 @@ impl Keys {
 }
 
 /// The PGs in which an image has a place, written or not.
-pub fn pgs_of_image(view: &View, image: &Image) -> BTreeSet<PgId> {
+pub fn pgs_of_image(view: &View, image: &Image) -> impl Iterator<Item = PgId> {
     let pg_count = view.pools().get(&image.pool).map_or(0, |pool| pool.pg_count);
-    let mut pgs = BTreeSet::new();
-    for index in (0..image.size_bytes.div_ceil(OBJECT_BYTES as u64)).step_by(PG_STRIPE_OBJECTS as usize) {
-        if pgs.len() == pg_count as usize {
-            break;
-        }
-        pgs.insert(pg_of(ObjectId { pool: image.pool, image: image.id, index }, pg_count));
-    }
-    pgs
+    let stripes = (0..image.size_bytes.div_ceil(OBJECT_BYTES as u64)).step_by(PG_STRIPE_OBJECTS as usize);
+    let pgs =
+        stripes.map(move |index| pg_of(ObjectId { pool: image.pool, image: image.id, index }, pg_count));
+    let mut seen = BTreeSet::new();
+    pgs.filter(move |pg| seen.insert(*pg)).take(pg_count as usize)
 }

@@ -152,6 +152,7 @@ pub fn out_waits(view: &View) -> Option<OutWaits> {
 pub fn mark_out(view: &View, dead: &BTreeSet<NodeId>) -> Option<MetaRequest> {
     let nodes = || dead.difference(view.out()).filter_map(|node| view.nodes().get(node));
     let host = &nodes().next().filter(|_| out_waits(view).is_none())?.host;
+    tracing::warn!(host, "a host has been down for too long: its copies are made anew elsewhere");
     let marks = nodes()
         .filter(|node| node.host == *host)
         .filter_map(|node| Some((is_down(node.id), put(key::out(node.id), &true).ok()?)));

@@ -103,13 +103,16 @@ proptest! {
                 world.register(id);
             }
         }
+        // An emptied node gets nothing, however much it is needed.
+        let copies = usize::from(world.view.pools()[&POOL].copies);
+        for node in world.view.emptied().into_iter().skip(nodes as usize - copies) {
+            world.drain(node.0, None);
+        }
         // Hand-overs that failed make a leader wait for long before it tries again.
         run(&mut world, nodes, Step::Leader);
         world.live_on(24_000);
         world.advance(1000);
         let emptied = world.view.emptied();
-        let copies = usize::from(world.view.pools()[&POOL].copies);
-        let room = world.view.nodes().len() - emptied.len() >= copies;
         prop_assert_eq!(world.view.pgs().len(), PGS as usize);
         for (pg, entry) in world.view.pgs() {
             let record = &entry.record;
@@ -124,9 +127,7 @@ proptest! {
             } else if record.target.iter().any(|slice| !drained(slice)) {
                 prop_assert!(!drained(&record.primary.unwrap()), "{} {:?}", pg, record);
             }
-            if room {
-                prop_assert!(!record.target.iter().any(|s| emptied.contains(&home(s))), "{} {:?}", pg, record);
-            }
+            prop_assert!(!record.target.iter().any(|s| emptied.contains(&home(s))), "{} {:?}", pg, record);
         }
     }
 }

@@ -260,6 +260,7 @@ impl Rig {
             meta: Some(MetaRegion { disk: DiskIndex(0), offset: 0, len: 8 << 20 }),
             data_cores: 2,
             disks: vec![Disk { uuid: DiskUuid(u128::from(id)), path: String::new(), slices }],
+            last_voters: Vec::new(),
             belongings: Vec::new(),
             problems: Vec::new(),
             session: None,
