@@ -391,11 +391,11 @@ impl Cluster {
 
     /// Forgets an image; primaries erase the objects that are left.
     pub fn forget_image(&mut self, image: &Image) -> Result<(), CliError> {
-        match self.meta("change metadata", admin::finish_remove_image(image))? {
-            // A failed comparison says that somebody else has finished the same removal.
-            MetaReply::Applied { .. } | MetaReply::CompareFailed { .. } => Ok(()),
-            _ => Err(malformed("change metadata", &key::image(image.id))),
-        }
+        // Somebody else may have finished the same removal.
+        while !self.commit(admin::finish_remove_image(image))?
+            && !self.range(&key::image(image.id))?.is_empty()
+        {}
+        Ok(())
     }
 
     /// A change of one image's record.
@@ -419,9 +419,36 @@ impl Cluster {
         Ok(keys)
     }
 
-    /// Makes a request that may come to nothing; whether it was applied.
-    pub fn attempt(&mut self, request: MetaRequest) -> Result<bool, CliError> {
-        Ok(matches!(self.ask("change metadata", request)?, MetaReply::Applied { .. }))
+    /// Whether a transaction was applied. An answer is lost when the node that was asked gives its vote away: then the keys tell.
+    fn commit(&mut self, request: MetaRequest) -> Result<bool, CliError> {
+        let MetaRequest::Txn { compares, writes } = request else {
+            return Err(malformed("change metadata", ""));
+        };
+        match self.txn(compares, writes.clone()) {
+            Err(CliError::Admin { source: AdminError::OutcomeUnknown, .. }) => {}
+            reply => return Ok(matches!(reply?, MetaReply::Applied { .. })),
+        }
+        for write in writes {
+            let is_made = match write {
+                Write::Put { key, value, .. } => {
+                    self.range(&key)?.iter().any(|item| item.key == key && item.value == value)
+                }
+                Write::Delete { key } => self.range(&key)?.iter().all(|item| item.key != key),
+                Write::DeletePrefix { prefix } => self.range(&prefix)?.is_empty(),
+            };
+            if !is_made {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Makes a request that may come to nothing: the caller reads what has become of it.
+    pub fn attempt(&mut self, request: MetaRequest) -> Result<(), CliError> {
+        match self.ask("change metadata", request) {
+            Err(CliError::Admin { source: AdminError::OutcomeUnknown, .. }) => Ok(()),
+            reply => reply.map(drop),
+        }
     }
 
     /// Lets the client work for so long.
@@ -442,11 +469,11 @@ impl Cluster {
     ) -> Result<T, CliError> {
         for tried in 0..SWAP_TRIES {
             let (value, request) = plan(&self.keys(reads)?)?;
-            match self.meta("change metadata", request)? {
-                MetaReply::Applied { .. } => return Ok(value),
-                MetaReply::CompareFailed { .. } if tried < SWAP_TRIES / 2 => {}
-                MetaReply::CompareFailed { .. } => self.pause(TURN)?,
-                _ => return Err(malformed("change metadata", what)),
+            if self.commit(request)? {
+                return Ok(value);
+            }
+            if tried >= SWAP_TRIES / 2 {
+                self.pause(TURN)?;
             }
         }
         Err(CliError::Changed { what: what.to_string() })

@@ -13,7 +13,7 @@ pub const CONTROL_SEEDS: (u64, u64) = (2, 10);
 
 /// Bugs that fewer than one seed in fifteen meets (`sim --planted --catches 10` counts). Any change of the code gives all
 /// seeds another history, so a quick hunt would miss one of these now and then.
-const RARE: [&str; 24] = [
+const RARE: [&str; 25] = [
     "store-checkpoint-too-early",
     "store-leak-superseded",
     "store-reuse-when-durable",
@@ -23,6 +23,7 @@ const RARE: [&str; 24] = [
     "engine-forget-resend",
     "engine-leave-origins-behind",
     "engine-old-incarnation-accepted",
+    "engine-out-of-sync-competes",
     "engine-purge-at-once",
     "engine-read-from-stale-primary",
     "engine-read-overlapping-inflight",

@@ -195,7 +195,11 @@ pub(crate) fn take_up(
     let name = key::new_disk(node, disk);
     let wish = NewDisk { path: path.display().to_string(), refused: None };
     let value = serde_json::to_string(&wish).map_err(|error| CliError::Json(error.to_string()))?;
-    cluster.txn(vec![], vec![Write::Put { key: name.clone(), value, lease: None }])?;
+    let request = MetaRequest::Txn {
+        compares: Vec::new(),
+        writes: vec![Write::Put { key: name.clone(), value, lease: None }],
+    };
+    cluster.change("the new disk", &[], |_| Ok(((), request.clone())))?;
     let forget = |cluster: &mut Cluster| cluster.txn(vec![], vec![Write::Delete { key: name.clone() }]);
     let deadline = Deadline::after(TAKE_LIMIT);
     let what = format!("have node {node} take {}", path.display());

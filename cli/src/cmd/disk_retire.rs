@@ -268,7 +268,7 @@ fn take_out(
             return Err(CliError::TimedOut { what, seconds: LEAVE_LIMIT.as_secs() });
         }
         match unlist_retired(&view) {
-            Some(request) => drop(cluster.attempt(request)?),
+            Some(request) => cluster.attempt(request)?,
             None => cluster.wait_for_change()?,
         }
     }

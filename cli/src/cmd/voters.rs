@@ -278,6 +278,7 @@ fn change(
     voters.retain(|node| !remove.contains(node) && !add.contains(node));
     voters.extend(add);
     voters.sort_unstable();
+    voters.dedup();
     if voters.len().is_multiple_of(2) {
         return Err(failed(VotersProblem::Count));
     }
@@ -291,7 +292,10 @@ fn change(
     }
     if add.len() != remove.len() && survey.view.voters_wanted().is_some() {
         // The number is the administrator's from now on.
-        cluster.txn(Vec::new(), vec![Write::Delete { key: key::VOTERS_WANTED.to_owned() }])?;
+        let forget = Write::Delete { key: key::VOTERS_WANTED.to_owned() };
+        patiently(cluster, Deadline::after(Duration::from_secs(wait)), |cluster| {
+            cluster.txn(Vec::new(), vec![forget.clone()])
+        })?;
     }
     let (deadline, heard) = (Deadline::after(Duration::from_secs(wait)), Deadline::after(HEARD_LIMIT));
     while !has_begun(&now) {
@@ -300,8 +304,9 @@ fn change(
         if matches!(answer, Ok(Ok(()))) || has_begun(&patiently(cluster, deadline, Cluster::voters)?) {
             break;
         }
-        match answer? {
-            Err(status) if status != Status::QuorumAtRisk || heard.passed() => {
+        match answer {
+            Err(error) if deadline.passed() => return Err(error),
+            Ok(Err(status)) if status != Status::QuorumAtRisk || heard.passed() => {
                 return Err(refusal(&what, status, false));
             }
             _ => cluster.pause(LOOK_PAUSE)?,

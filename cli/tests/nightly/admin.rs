@@ -270,3 +270,16 @@ fn votes_and_primaries_move_without_a_false_alarm() {
         }
     }
 }
+
+#[test]
+fn disks_that_are_added_at_the_same_moment_are_all_taken() {
+    let cluster = cluster(1, 1, 1);
+    let add = |n| {
+        let line =
+            format!("disk add {}/new{n} --create 1G --slices 2 --node 1", cluster.dir.path().display());
+        cluster.command(&words(&line)).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap()
+    };
+    for output in [1, 2, 3, 4, 5, 6].map(add).map(|command| command.wait_with_output().unwrap()) {
+        assert!(output.status.success(), "{}", said(&output));
+    }
+}

@@ -79,7 +79,11 @@ impl Year {
             6 => format!("disk replace {disk} {} --force", self.new_disk()),
             7 | 8 => format!("pool set p --copies {}", self.any(&[1, 2, 2, 3, 3, 3])),
             9 => format!("meta voters replace {} {}", self.any(&voters), self.any(&others)),
-            10 | 11 => format!("meta voters add {} {}", self.any(&others), self.any(&others)),
+            10 | 11 => format!(
+                "meta voters add {} {}",
+                others.first().unwrap_or(&node),
+                others.last().unwrap_or(&node)
+            ),
             12 => {
                 format!("image resize kept --shrink --force --size {}", KEPT_BYTES + 4096 * self.below(256))
             }
@@ -90,7 +94,7 @@ impl Year {
         }
     }
 
-    /// Any of them may be refused or killed; none may crash or hang.
+    /// Any of them may be refused or killed; none may crash, hang, or leave its outcome open.
     fn give_two_commands(&mut self) {
         let (survey, first) = (self.survey(), self.below(15));
         let kinds = [first, if self.below(3) == 0 { first } else { self.below(15) }];
@@ -115,6 +119,7 @@ impl Year {
                 "killed"
             });
             println!("  {line}: {outcome}");
+            assert!(!said.contains("outcome unknown"), "{said}");
             assert!(end.map_or(patience < LIMIT, |end| matches!(end.code(), Some(0 | 1))), "{said}");
         }
     }

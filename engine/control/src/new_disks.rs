@@ -328,6 +328,8 @@ impl ControlCore {
                 wanted.push((wish.ticket, new.path));
             }
         }
+        // It remembers only the last ticket that it has seen.
+        wanted.sort_unstable();
         self.config.status.set(|status| status.wanted_disks = wanted);
     }
 }
