@@ -425,7 +425,7 @@ impl CliError {
                 format!("`drystone {kind} ls` shows what there is")
             }
             Self::Plan(control::admin::AdminError::NoRoom { .. } | control::admin::AdminError::TooFull { .. }) => {
-                "nothing was changed. Undrain another node or add one; --primaries-only is enough for maintenance".into()
+                "undrain another node or add one; --primaries-only is enough for maintenance".into()
             }
             Self::Plan(control::admin::AdminError::LastCopy { .. }) => {
                 "nothing was changed. `drystone explain pg` says where the copies are".into()

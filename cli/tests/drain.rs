@@ -136,6 +136,12 @@ fn a_drain_that_has_no_room_is_refused_and_leaves_no_mark() {
     assert_eq!(node(&cluster, 1)["drain"], Value::Null);
     cluster.ok(&["node", "drain", "1"]);
     assert_eq!(node(&cluster, 1)["drain"]["scope"], "primaries");
+    // Beside a pool that can leave the node, whoever waits is told of the one that cannot.
+    cluster.ok(&["pool", "create", "q", "--copies", "1", "--pgs", "8"]);
+    cluster.ok(&["node", "drain", "1"]);
+    assert!(
+        cluster.fails(&["node", "drain", "1", "--wait", &limit]).contains("pool p keeps its copies there")
+    );
     cluster.wait_clean();
     let said = cluster.fails(&["node", "drain", "77"]);
     assert!(said.contains("there is no node \"77\"; there is 1, 2, 3"), "{said}");

@@ -30,7 +30,7 @@ pub enum NodeCommand {
   drystone node drain 3 --wait                       before it is taken away for good
 
 Clients notice nothing. A drain of everything also moves the node's vote. Where the other nodes have no room
-it is refused with --wait, and moves only primaries without. A drain goes on without this command: `drystone tasks`
+it is refused with --wait, and moves what fits without. A drain goes on without this command: `drystone tasks`
 shows it, `drystone node undrain` ends it.")]
     Drain(DrainArgs),
     /// End a drain: the node gets its share of primaries and copies again
@@ -130,16 +130,21 @@ fn drain(global: &Global, cluster: &mut Cluster, survey: &Survey, args: &DrainAr
         false => (DrainScope::Everything, "its primaries and copies"),
     };
     let drain = Drain { scope, since_ms: wall_ms(), downtime_s: args.downtime.map(|time| time.0) };
-    let request = match nodes::drain(&survey.keys, node, &drain) {
-        // Scripts drain before a restart, also where the copies have nowhere to go.
-        Err(why @ (AdminError::NoRoom { .. } | AdminError::TooFull { .. })) if args.wait.is_none() => {
-            output::aside(&format!(
-                "WARNING: {why}\nWARNING: it keeps its copies and its vote, and must not be taken away"
-            ));
+    // Scripts drain before a restart, also where copies have nowhere to go. Only `--wait` asks for an empty node.
+    let lack = nodes::drain(&survey.keys, node, &drain).err();
+    let lack = lack.filter(|why| {
+        args.wait.is_none() && matches!(why, AdminError::NoRoom { .. } | AdminError::TooFull { .. })
+    });
+    if let Some(why) = &lack {
+        output::aside(&format!(
+            "WARNING: {why}\nWARNING: node {node} will not become empty, and must not be taken away"
+        ));
+        if nodes::pools_that_need(&survey.view, node).len() == survey.view.pools().len() {
             return self::drain(global, cluster, survey, &DrainArgs { primaries_only: true, ..*args });
         }
-        planned => planned?,
-    };
+    }
+    let transaction = if lack.is_some() { nodes::drain_what_fits } else { nodes::drain };
+    let request = transaction(&survey.keys, node, &drain)?;
     let (mut plan, after) =
         Plan::of(format!("drain {} of {what}", survey.node_name(node)), survey, &request)?;
     let voted = survey.roster.has(node);
@@ -159,7 +164,7 @@ fn drain(global: &Global, cluster: &mut Cluster, survey: &Survey, args: &DrainAr
     if !args.consent.given(global, &plan)? {
         return Ok(());
     }
-    cluster.change("the node", &reads_map(), |keys| Ok(((), nodes::drain(keys, node, &drain)?)))?;
+    cluster.change("the node", &reads_map(), |keys| Ok(((), transaction(keys, node, &drain)?)))?;
     if let Some(seconds) = args.wait {
         wait_until_drained(cluster, node, scope, seconds)?;
     }
@@ -189,6 +194,15 @@ fn wait_until_drained(
         let Holds { primaries, copies } = survey.holds(node);
         if primaries == 0 && (keeps_copies || copies == 0) {
             return Ok(());
+        }
+        let stays = |pool| {
+            survey.records().any(|(pg, record)| {
+                pg.pool == pool && record.target.iter().any(|slice| survey.is_on(*slice, node))
+            })
+        };
+        let mut stuck = nodes::pools_that_need(&survey.view, node).into_iter();
+        if let Some((_, why)) = stuck.find(|(pool, _)| !keeps_copies && stays(*pool)) {
+            return Err(why.into());
         }
         if deadline.passed() {
             let what = format!("node {node} to be drained: it has {primaries} primaries, {copies} copies");

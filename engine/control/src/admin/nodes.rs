@@ -9,7 +9,7 @@ use crate::view::View;
 use placement::{Drain, DrainScope, Node, Retired, Topology, key};
 use std::collections::BTreeSet;
 use wire::control::{Compare, MetaRequest, Write};
-use wire::{DiskUuid, NodeId, PgId, Revision, SliceId};
+use wire::{DiskUuid, NodeId, PgId, PoolId, Revision, SliceId};
 
 impl Keys {
     /// Where a new copy may go, now or when absent nodes are back.
@@ -48,9 +48,38 @@ pub fn drain_node(
     drain(keys, node, &Drain { scope, since_ms: now_ms, downtime_s: None })
 }
 
-/// Has a node give its primaries, or everything, to others. Refused where they lack the failure domains or the space. A drain under
-/// way keeps its date, and only an undrain lets copies back to an emptied node.
+/// Has a node give its primaries, or everything, to others. Refused where they lack the failure domains or the space.
 pub fn drain(keys: &Keys, node: NodeId, wanted: &Drain) -> Result<MetaRequest, AdminError> {
+    let (view, request) = (keys.view()?, drain_what_fits(keys, node, wanted)?);
+    let has_slices = view.nodes().get(&node).is_some_and(|node| node.slices().next().is_some());
+    if wanted.scope == DrainScope::Everything && !view.emptied().contains(&node) && has_slices {
+        if let Some((_, refusal)) = pools_that_need(&view, node).into_iter().next() {
+            return Err(refusal);
+        }
+        if let Some((other, percent)) = Forecast::of(keys, &request)?.too_full {
+            return Err(AdminError::TooFull { node, other, percent });
+        }
+    }
+    Ok(request)
+}
+
+/// The pools that cannot be placed without a node, and why.
+pub fn pools_that_need(view: &View, node: NodeId) -> Vec<(PoolId, AdminError)> {
+    let rest = view.room().without(&[node].into());
+    let pools = view.pools().values().filter(|pool| !pool.removing);
+    pools
+        .filter_map(|pool| {
+            Some((
+                pool.id,
+                AdminError::NoRoom { node, pool: pool.name.clone(), why: fits(&rest, pool).err()? },
+            ))
+        })
+        .collect()
+}
+
+/// `drain` without the refusal: pools that need the node keep their copies there. A drain under way keeps its date, and only an
+/// undrain lets copies back to an emptied node.
+pub fn drain_what_fits(keys: &Keys, node: NodeId, wanted: &Drain) -> Result<MetaRequest, AdminError> {
     let view = keys.view()?;
     let before = view.drains().get(&node).unwrap_or(wanted);
     let was_emptied = view.emptied().contains(&node);
@@ -60,18 +89,7 @@ pub fn drain(keys: &Keys, node: NodeId, wanted: &Drain) -> Result<MetaRequest, A
         downtime_s: wanted.downtime_s.or(before.downtime_s),
     };
     let compares = vec![keys.known(node)?, keys.unchanged(key::drain(node))];
-    let request = keys.guarded(compares, vec![put(key::drain(node), &drain)?]);
-    let has_slices = view.nodes().get(&node).is_some_and(|node| node.slices().next().is_some());
-    if drain.scope == DrainScope::Everything && !was_emptied && has_slices {
-        let rest = view.room().without(&[node].into());
-        for pool in view.pools().values().filter(|pool| !pool.removing) {
-            fits(&rest, pool).map_err(|why| AdminError::NoRoom { node, pool: pool.name.clone(), why })?;
-        }
-        if let Some((other, percent)) = Forecast::of(keys, &request)?.too_full {
-            return Err(AdminError::TooFull { node, other, percent });
-        }
-    }
-    Ok(request)
+    Ok(keys.guarded(compares, vec![put(key::drain(node), &drain)?]))
 }
 
 /// Ends a drain. Fine when there is none.
