@@ -42,6 +42,27 @@ fn refusals_that_pass_are_not_noticed() {
 }
 
 #[test]
+fn a_change_that_may_have_been_made_is_marked_as_sent_again() {
+    let (mut world, image) = World::opened(1, Options::default(), MIB);
+    for (status, flags) in [(Status::Busy, 0), (Status::Unknown, wire::frame::FLAG_RESENT)] {
+        world.cluster.misdeeds = vec![Misdeed::Refuse(status)];
+        assert_eq!(write(&mut world, image, 1), Ok(()));
+        assert_eq!(world.cluster.performed.last().unwrap().flags, flags, "after: {status}");
+    }
+}
+
+#[test]
+fn a_write_that_waits_behind_a_new_end_fails() {
+    let (mut world, image) = World::opened(1, Options::default(), 2 * MIB);
+    world.cluster.misdeeds = vec![Misdeed::Refuse(Status::NotActive); 50];
+    world.cluster.resize(MIB);
+    assert_eq!(
+        world.perform(image, Op::Write { offset: MIB, buf: filled(1, 1) }).result,
+        Err(IoError::Invalid)
+    );
+}
+
+#[test]
 fn refusals_that_stay_are_reported() {
     let (mut world, image) = World::opened(2, Options::default(), MIB);
     for (status, error) in [
