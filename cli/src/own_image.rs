@@ -2,8 +2,10 @@
 
 use crate::error::CliError;
 use drystone::{AdminDone, Client, Hosting, ImageHandle, OpenMode, Options};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -19,7 +21,15 @@ pub fn host_name() -> String {
 /// Tells whether a holder was a process of this host that has ended: nobody has to wait until it is taken for dead.
 pub fn has_ended() -> impl Fn(&str, u32) -> bool {
     let own = host_name();
-    move |host, pid| host == own && !Path::new(&format!("/proc/{pid}")).exists()
+    move |host, pid| host == own && Pid::from_raw(pid.try_into().unwrap_or(0)).is_some_and(is_over)
+}
+
+/// Whether a process has ended. `/proc` cannot tell: it hides other users' processes from a confined service.
+pub fn is_over(pid: Pid) -> bool {
+    match pidfd_open(pid, PidfdFlags::empty()) {
+        Ok(process) => poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&Timespec::default())) == Ok(1),
+        Err(error) => error == Errno::SRCH,
+    }
 }
 
 /// Opens an image for this host only. Ends early when `stop` is set.
