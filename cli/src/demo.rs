@@ -401,7 +401,7 @@ impl<'a> Demo<'a> {
         let cluster = self.fleet.cluster_flag();
         let engine = match &self.target {
             Target::Image { engine, .. } => engine.display().to_string(),
-            Target::File(_) => String::new(),
+            Target::File(_) | Target::Nbd(_) => String::new(),
         };
         let program = self.binary.parent().unwrap_or(Path::new(".")).display();
         let mut text = format!(

@@ -28,6 +28,8 @@ pub enum Target {
     },
     /// A file, through fio's own io_uring engine and without the page cache.
     File(PathBuf),
+    /// The URI of an NBD export, through fio's own nbd engine.
+    Nbd(String),
 }
 
 /// A run.
@@ -112,6 +114,7 @@ impl FioJob {
             Target::Image { engine, cluster, image } => command
                 .arg(format!("--ioengine=external:{}", engine.display()))
                 .args([format!("--cluster={cluster}"), format!("--image={image}")]),
+            Target::Nbd(uri) => command.arg("--ioengine=nbd").arg(format!("--uri={uri}")),
             Target::File(path) => {
                 command.arg("--ioengine=io_uring").arg(format!("--filename={}", path.display()))
             }
