@@ -123,6 +123,9 @@ pub struct ImageUsage {
     pub under_way: u32,
     /// For how long the oldest of them has been, in nanoseconds.
     pub oldest_ns: u64,
+    /// When this was so, by the client's clock, in nanoseconds: for rates.
+    #[serde(default)]
+    pub at_ns: u64,
 }
 
 impl Io {
@@ -138,6 +141,7 @@ impl Io {
                 usage: Usage::default(),
                 under_way: 0,
                 oldest_ns: 0,
+                at_ns: self.now.0,
             });
             one.handles += 1;
             one.usage.add(&image.usage);

@@ -2,14 +2,20 @@
 //!
 //! `ublk` serves block devices of the kernel's ublk driver. `vhost` serves virtual machines over vhost-user-blk. Both give requests to
 //! the client library without copying where they can, each device in a thread of its own; `memory` is what is shared.
+//! `usage` is what those threads have counted.
 //!
 //! This room may know `drystone`. Start reading at `ublk`, or at `vhost`.
 
 mod memory;
 pub mod ublk;
+mod usage;
 pub mod vhost;
 
+pub use usage::usages;
+
 use drystone::{Client, CoreError, ImageHandle, IoDone, IoError};
+use std::os::fd::AsRawFd;
+use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 /// How long it is waited at a time for the last operations of a device.
@@ -43,6 +49,23 @@ fn end(
         }
     }
     Ok(())
+}
+
+/// The process at the other end of a socket; 0 when this PID namespace does not show it, which `rustix` cannot express.
+pub fn peer_pid(stream: &UnixStream) -> i32 {
+    let (mut peer, mut len) =
+        (libc::ucred { pid: 0, uid: 0, gid: 0 }, size_of::<libc::ucred>() as libc::socklen_t);
+    // SAFETY: a live structure of this length, which a failure leaves as it is.
+    unsafe {
+        libc::getsockopt(
+            stream.as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_PEERCRED,
+            (&raw mut peer).cast(),
+            &mut len,
+        )
+    };
+    peer.pid
 }
 
 /// An operation's error as the block layer knows it: negative.

@@ -127,10 +127,8 @@ pub fn control(device: u32, payload: (u64, u16), data: u64) -> [u8; 80] {
 /// The structure of a command on a device's file: queue 0.
 pub fn io(tag: u16, result: i32, buffer: u64) -> [u8; IO_BYTES] {
     let mut bytes = [0; IO_BYTES];
-    let parts: [&[u8]; 4] =
-        [&0u16.to_ne_bytes(), &tag.to_ne_bytes(), &result.to_ne_bytes(), &buffer.to_ne_bytes()];
-    for (into, from) in bytes.iter_mut().zip(parts.concat()) {
-        *into = from;
-    }
+    bytes[2..4].copy_from_slice(&tag.to_ne_bytes());
+    bytes[4..8].copy_from_slice(&result.to_ne_bytes());
+    bytes[8..].copy_from_slice(&buffer.to_ne_bytes());
     bytes
 }

@@ -3,6 +3,7 @@
 use super::queue::{Queue, Request, Wanted};
 use super::{IO_BYTES, UblkError};
 use crate::errno_of;
+use crate::usage::Meter;
 use drystone::{Client, ImageHandle, IoBuf, Op, SubmitError};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,9 +30,11 @@ pub fn serve(
     ready: impl FnOnce(),
 ) -> Result<(), UblkError> {
     let mut server = Server { queue: Queue::open(device)?, client, image, waiting: VecDeque::new() };
+    let mut meter = Meter::new();
     ready();
     while !server.queue.has_ended() && !served.stop.load(Ordering::Relaxed) {
         server.turn()?;
+        meter.publish(&mut server.client);
         if let Some(info) = server.client.info(image) {
             served.size_bytes.store(info.size_bytes, Ordering::Relaxed);
         }

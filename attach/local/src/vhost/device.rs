@@ -5,11 +5,13 @@ use super::guest::Guest;
 use super::pending::Pending;
 use super::ring::{Addresses, Ring, SEGMENTS_MAX, Segment};
 use crate::TURN;
+use crate::usage::Meter;
 use drystone::{Client, ImageHandle, IoBuf, IoDone, MAX_IO_BYTES, Op, SubmitError};
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::rc::Rc;
+use std::time::Duration;
 use vhost::vhost_user::message::*;
 use vhost::vhost_user::{Error, Result, VhostUserBackendReqHandlerMut};
 
@@ -28,13 +30,13 @@ const FEATURES: u64 =
     1 << 2 | 1 << 6 | 1 << 10 | 1 << 12 | 1 << 13 | 1 << 14 | 1 << 26 | 1 << 28 | 1 << 30 | 1 << 32;
 
 /// Kinds of requests, and their results.
-const READ: u32 = 0;
-const WRITE: u32 = 1;
+pub const READ: u32 = 0;
+pub const WRITE: u32 = 1;
 const FLUSH: u32 = 4;
 const IDENTITY: u32 = 8;
 const DISCARD: u32 = 11;
 const WRITE_ZEROES: u32 = 13;
-const DONE: u8 = 0;
+pub const DONE: u8 = 0;
 const FAILED: u8 = 1;
 const UNSUPPORTED: u8 = 2;
 /// Bytes of a request's header, of a range to be discarded, and of a disk's name.
@@ -52,6 +54,8 @@ struct Queue {
     ring: Option<Ring>,
     /// Requests without an answer.
     under_way: usize,
+    /// There are answers for which the machine has had no interrupt.
+    answered: bool,
 }
 
 /// A request that the client library carries out.
@@ -81,6 +85,9 @@ pub struct Device {
     bytes: u64,
     /// Requests for which the client library had no room, by queue and first buffer.
     waiting: VecDeque<(u16, u16)>,
+    /// The size that QEMU was told of since the first queue began to work.
+    told_bytes: Option<u64>,
+    meter: Meter,
 }
 
 fn protocol(why: &'static str) -> Error {
@@ -105,6 +112,8 @@ impl Device {
             free: Vec::new(),
             bytes: 0,
             waiting: VecDeque::new(),
+            told_bytes: None,
+            meter: Meter::new(),
         }
     }
 
@@ -118,9 +127,18 @@ impl Device {
         self.queues.iter().filter(|queue| queue.ring.is_some()).filter_map(|queue| queue.kick.as_ref())
     }
 
-    /// Takes what has come. False when that was nothing, and the machine will kick for more.
-    pub fn turn(&mut self) -> std::result::Result<bool, VhostError> {
-        let mut busy = self.client.poll(None)? > 0;
+    /// Whether QEMU has to be told of the size, which counts as done then. It listens only while the disk works, and the size may
+    /// have changed while the disk did not, or while there was no service.
+    pub fn has_new_size(&mut self) -> bool {
+        let works = self.ring(0).is_some();
+        let size_bytes =
+            self.client.info(self.image).filter(|info| works && !info.removed).map(|info| info.size_bytes);
+        std::mem::replace(&mut self.told_bytes, size_bytes) != size_bytes && size_bytes.is_some()
+    }
+
+    /// Answers what the client library has completed, and begins what has waited for room. False when nothing has happened.
+    fn collect(&mut self, wait: Option<Duration>) -> std::result::Result<bool, VhostError> {
+        let mut busy = self.client.poll(wait)? > 0;
         while let Some(done) = self.client.next_io() {
             busy = true;
             self.done(done);
@@ -129,6 +147,26 @@ impl Device {
             let Some((queue, head)) = self.waiting.pop_front() else { break };
             self.begin(queue, head);
         }
+        self.interrupt();
+        self.meter.publish(&mut self.client);
+        Ok(busy)
+    }
+
+    /// One interrupt for each queue that has new answers.
+    fn interrupt(&mut self) {
+        for queue in &mut self.queues {
+            if std::mem::take(&mut queue.answered)
+                && queue.ring.as_ref().is_some_and(Ring::wants_interrupt)
+                && let Some(mut call) = queue.call.as_ref()
+            {
+                let _ = call.write(&1u64.to_ne_bytes());
+            }
+        }
+    }
+
+    /// Takes what has come. False when that was nothing, and the machine will kick for more.
+    pub fn turn(&mut self) -> std::result::Result<bool, VhostError> {
+        let mut busy = self.collect(None)?;
         for queue in 0..QUEUES {
             while let Some(head) = self.ring(queue).and_then(Ring::take) {
                 busy = true;
@@ -138,6 +176,7 @@ impl Device {
                 self.taken(queue, head);
             }
         }
+        self.interrupt();
         // Only then it is known that there will be a kick.
         Ok(busy || (0..QUEUES).any(|queue| self.ring(queue).is_some_and(|ring| ring.want_kicks(true))))
     }
@@ -256,11 +295,7 @@ impl Device {
         } else {
             ring.publish(&guest);
         }
-        if ring.wants_interrupt()
-            && let Some(mut call) = queue.call.as_ref()
-        {
-            let _ = call.write(&1u64.to_ne_bytes());
-        }
+        queue.answered = true;
     }
 
     /// Begins a queue's work, with what the last connection has left.
@@ -277,6 +312,8 @@ impl Device {
             self.pending.as_mut().map(|pending| pending.resume(number as u16, &ring)).unwrap_or_default();
         ring.next_available = ring.next_used.wrapping_add(open.len() as u16);
         queue.ring = Some(ring);
+        // The last service may have died between an answer and its interrupt.
+        queue.answered = true;
         open.into_iter().for_each(|head| self.taken(number as u16, head));
         Ok(())
     }
@@ -285,14 +322,7 @@ impl Device {
     fn settle(&mut self, number: Option<u32>) -> Result<()> {
         let is_meant = |at: usize| number.is_none_or(|number| number as usize == at);
         while self.queues.iter().enumerate().any(|(at, queue)| is_meant(at) && queue.under_way > 0) {
-            self.client.poll(Some(TURN)).map_err(|error| carried(error.into()))?;
-            while let Some(done) = self.client.next_io() {
-                self.done(done);
-            }
-            for _ in 0..self.waiting.len() {
-                let Some((queue, head)) = self.waiting.pop_front() else { break };
-                self.begin(queue, head);
-            }
+            self.collect(Some(TURN)).map_err(carried)?;
         }
         Ok(())
     }
@@ -302,6 +332,7 @@ impl Device {
         let mut last = Vec::new();
         crate::end(&mut self.client, self.image, gone, |done| last.push(done))?;
         last.into_iter().for_each(|done| self.done(done));
+        self.interrupt();
         Ok(())
     }
 
@@ -511,6 +542,7 @@ impl VhostUserBackendReqHandlerMut for Device {
     fn get_protocol_features(&mut self) -> Result<VhostUserProtocolFeatures> {
         Ok(VhostUserProtocolFeatures::MQ
             | VhostUserProtocolFeatures::CONFIG
+            | VhostUserProtocolFeatures::BACKEND_REQ
             | VhostUserProtocolFeatures::INFLIGHT_SHMFD
             | VhostUserProtocolFeatures::LOG_SHMFD)
     }

@@ -3,9 +3,12 @@
 //!
 //! `server` is a connection: it waits for QEMU's messages, the machine's kicks and the client library. `device` answers the
 //! messages and carries out requests. `ring` is a queue of the machine's, `guest` its memory and the log of what is written to it
-//! during a migration, and `pending` what outlives this process: which requests have no answer yet.
+//! during a migration, and `pending` what outlives this process: which requests have no answer yet. `channel` tells QEMU of a
+//! new size. `front` is the other side, for benchmarks and tests.
 
+mod channel;
 mod device;
+pub mod front;
 mod guest;
 mod pending;
 mod ring;

@@ -5,12 +5,12 @@ use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU16, Ordering, fence};
 
 /// Flags of an entry of the table.
-const NEXT: u16 = 1;
-const WRITABLE: u16 = 2;
+pub const NEXT: u16 = 1;
+pub const WRITABLE: u16 = 2;
 const INDIRECT: u16 = 4;
 /// A flag of the available ring: the machine wants no interrupts. One of the used ring: we want no kicks.
 const NO_INTERRUPT: u16 = 1;
-const NO_KICK: u16 = 1;
+pub const NO_KICK: u16 = 1;
 /// Bytes of an entry of the table, and of the used ring.
 const ENTRY_BYTES: u64 = 16;
 const USED_BYTES: u64 = 8;

@@ -1,5 +1,6 @@
 //! A connection of QEMU's, served by the thread that has it.
 
+use super::channel::Channel;
 use super::device::{Device, clear};
 use super::{VhostError, failed};
 use drystone::{Client, ImageHandle};
@@ -24,12 +25,12 @@ pub fn serve(
     name: &str,
     stop: &AtomicBool,
 ) -> Result<(), VhostError> {
-    let socket = stream.as_raw_fd();
+    let socket = stream.try_clone().map_err(failed("keep the connection"))?;
     #[allow(clippy::arc_with_non_send_sync, reason = "the library wants one; both ends are in this thread")]
     let device = Arc::new(Mutex::new(Device::new(client, image, name)));
     let mut messages = BackendReqHandler::from_stream(stream, device.clone());
     let lock = || device.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut turns = 0;
+    let (mut turns, mut channel) = (0, None::<Channel>);
     while !stop.load(Ordering::Relaxed) {
         let busy = lock().turn()?;
         turns = if busy { turns + 1 } else { TURNS_MAX };
@@ -37,9 +38,13 @@ pub fn serve(
             continue;
         }
         turns = 0;
-        if !wait(&mut lock(), socket, busy)? {
+        if let Some(channel) = channel.as_ref().filter(|_| lock().has_new_size()) {
+            channel.config_changed();
+        }
+        if !wait(&mut lock(), socket.as_raw_fd(), busy)? {
             continue;
         }
+        channel = Channel::peek(&socket).or(channel);
         match messages.handle_request() {
             Ok(()) => {}
             Err(Error::Disconnected | Error::SocketBroken(_) | Error::PartialMessage) => {

@@ -1,5 +1,6 @@
 //! The service with its pages: metrics for Prometheus, and the images in use for `drystone attach top`.
 
+use crate::cmd::map::record::Store;
 use attach::Attach;
 use client::{ImageUsage, Usage, Work, class_end_ns};
 use control::{Http, Wanted};
@@ -24,14 +25,19 @@ impl Front {
         Self { attach, http: Http::default() }
     }
 
+    /// The images in use on this host: by NBD, by vhost-user, and by ublk.
+    fn usages(&self) -> Vec<ImageUsage> {
+        merged([self.attach.usages(), local::usages(), Store::of_host().usages()].concat())
+    }
+
     fn answer(&mut self, env: &mut dyn Env, conn: ConnId, wanted: Wanted) {
         let (kind, page) = match wanted {
             Wanted::Metrics => {
-                let text = TextEncoder::new().encode_to_string(&families(&self.attach.usages()));
+                let text = TextEncoder::new().encode_to_string(&families(&self.usages()));
                 ("text/plain; version=0.0.4; charset=utf-8", text.map_err(|error| error.to_string()))
             }
             Wanted::Images => {
-                let text = serde_json::to_string(&self.attach.usages());
+                let text = serde_json::to_string(&self.usages());
                 ("application/json", text.map_err(|error| error.to_string()))
             }
             Wanted::Health => ("text/plain; charset=utf-8", Ok("ok\n".to_owned())),
@@ -72,6 +78,21 @@ impl Service for Front {
     fn finished(&self) -> bool {
         self.attach.finished()
     }
+}
+
+/// One entry for each name: Prometheus refuses a page that has a series twice.
+fn merged(mut images: Vec<ImageUsage>) -> Vec<ImageUsage> {
+    images.sort_by(|one, other| one.name.cmp(&other.name));
+    images.dedup_by(|next, kept| {
+        if next.name == kept.name {
+            kept.usage.add(&next.usage);
+            kept.handles += next.handles;
+            kept.under_way += next.under_way;
+            kept.oldest_ns = kept.oldest_ns.max(next.oldest_ns);
+        }
+        next.name == kept.name
+    });
+    images
 }
 
 /// Reads one number of the operations of a kind.
@@ -143,8 +164,17 @@ mod tests {
         (usage.reads.operations, usage.reads.total_ns) = (3, 2_500_000_000);
         (usage.reads.classes[0], usage.reads.classes[19]) = (2, 1);
         let name = "a \"b\"\n".to_owned();
-        let image =
-            ImageUsage { id: ImageId(1), name, handles: 2, usage, under_way: 1, oldest_ns: 1_500_000_000 };
+        let image = ImageUsage {
+            id: ImageId(1),
+            name,
+            handles: 2,
+            usage,
+            under_way: 1,
+            oldest_ns: 1_500_000_000,
+            at_ns: 0,
+        };
+        let twice = merged(vec![image.clone(), image.clone()]);
+        assert!(matches!(&twice[..], [one] if one.handles == 4 && one.usage.reads.operations == 6));
         let text = TextEncoder::new().encode_to_string(&families(&[image])).unwrap();
         for line in [
             "drystone_attached_operations_total{image=\"a \\\"b\\\"\\n\",op=\"read\"} 3",

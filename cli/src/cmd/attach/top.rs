@@ -69,9 +69,13 @@ fn rate(now: &Work, before: Option<&Work>, seconds: f64) -> Rate {
 }
 
 fn lines(now: &[ImageUsage], before: &[ImageUsage], seconds: f64) -> Vec<Line> {
-    let former = |id: ImageId| before.iter().find(|image| image.id == id).map(|image| &image.usage);
+    let former = |id: ImageId| before.iter().find(|image| image.id == id);
     let line = |image: &ImageUsage| {
-        let (usage, former) = (&image.usage, former(image.id));
+        let former = former(image.id);
+        // Numbers of vhost-user and ublk are a little older than the look.
+        let between_ns = former.map_or(0, |former| image.at_ns.saturating_sub(former.at_ns));
+        let seconds = if between_ns > 0 { between_ns as f64 / 1e9 } else { seconds };
+        let (usage, former) = (&image.usage, former.map(|former| &former.usage));
         let failures = |usage: &client::Usage| usage.reads.failed + usage.writes.failed + usage.zeroes.failed;
         Line {
             image: image.name.clone(),
@@ -155,11 +159,21 @@ mod tests {
         let mut usage = client::Usage::default();
         (usage.reads.operations, usage.reads.bytes, usage.reads.classes[5]) =
             (operations, operations * 4096, operations);
-        ImageUsage { id: ImageId(id), name: format!("vm{id}"), handles: 1, usage, under_way: 0, oldest_ns: 0 }
+        ImageUsage {
+            id: ImageId(id),
+            name: format!("vm{id}"),
+            handles: 1,
+            usage,
+            under_way: 0,
+            oldest_ns: 0,
+            at_ns: 0,
+        }
     }
 
     #[test]
     fn rates_are_of_the_time_between_two_looks() {
+        let timed = ImageUsage { at_ns: 4_000_000_000, ..image(1, 300) };
+        assert_eq!(lines(&[timed], &[image(1, 100)], 2.0)[0].reads.operations, 50.0);
         let lines = lines(&[image(1, 300), image(2, 10)], &[image(1, 100)], 2.0);
         let rates: Vec<f64> = lines.iter().map(|line| line.reads.operations).collect();
         assert_eq!(rates, [100.0, 5.0]);

@@ -7,8 +7,11 @@
 use super::device::{Backend, Device, Driver};
 use super::problem::MapError;
 use crate::error::CliError;
+use crate::own_image::is_over;
+use client::ImageUsage;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock, open};
 use rustix::io::Errno;
+use rustix::process::Pid;
 use std::fmt::Write as _;
 use std::io::{self, ErrorKind, Write as _};
 use std::os::fd::OwnedFd;
@@ -28,6 +31,8 @@ const LINKS: &str = "drystone";
 const SERVICE: &str = "etc/drystone/attach.env";
 /// Locked by `drystone map watch`.
 const WATCHED: &str = ".watched";
+/// That program's process number, and what it has counted.
+const USAGE: &str = ".usage";
 /// Longest name of a file.
 const FILE_NAME_BYTES_MAX: usize = 255;
 /// Longest record that is read.
@@ -230,6 +235,34 @@ impl Store {
         matches!(self.watcher(FlockOperation::NonBlockingLockShared), Ok(None))
     }
 
+    /// The process that watches, by the kernel's list of locks.
+    pub fn watching(&self) -> Option<Pid> {
+        let file = rustix::fs::stat(self.root.join(RUNNING).join(WATCHED)).ok()?;
+        let (major, minor) = (rustix::fs::major(file.st_dev), rustix::fs::minor(file.st_dev));
+        let file = format!("{major:02x}:{minor:02x}:{}", file.st_ino);
+        std::fs::read_to_string("/proc/locks").ok()?.lines().find_map(|line| {
+            match line.split_whitespace().collect::<Vec<_>>()[..] {
+                [_, "FLOCK", _, "WRITE", pid, locked, ..] if locked == file => {
+                    Pid::from_raw(pid.parse().ok()?)
+                }
+                _ => None,
+            }
+        })
+    }
+
+    /// Publishes what is done with the images that this process serves.
+    pub fn keep_usages(&self, usages: &[ImageUsage]) -> Result<(), CliError> {
+        let text = serde_json::json!([std::process::id(), usages]).to_string();
+        self.write(&self.root.join(RUNNING).join(USAGE), &text)
+    }
+
+    /// What was published, as long as its process lives.
+    pub fn usages(&self) -> Vec<ImageUsage> {
+        let text = std::fs::read(self.root.join(RUNNING).join(USAGE)).unwrap_or_default();
+        let (pid, usages): (i32, _) = serde_json::from_slice(&text).unwrap_or_default();
+        if Pid::from_raw(pid.max(0)).is_none_or(is_over) { Vec::new() } else { usages }
+    }
+
     /// Writes a file whole or not at all.
     fn write(&self, path: &Path, text: &str) -> Result<(), CliError> {
         let dir = path.parent().unwrap_or(Path::new("."));
@@ -305,6 +338,9 @@ impl Store {
         let Ok(entries) = std::fs::read_dir(self.root.join(dir)) else { return Vec::new() };
         let read = |entry: std::fs::DirEntry| {
             let name = entry.file_name().into_string().ok().filter(|name| !name.starts_with('.'))?;
+            if dir == RUNNING && name.ends_with(WHY) {
+                return None;
+            }
             if entry.metadata().ok()?.len() > RECORD_BYTES_MAX {
                 return None;
             }

@@ -1,0 +1,45 @@
+//! What the devices of this process have counted. Each device's thread publishes its client's numbers here, for metrics.
+
+use drystone::{Client, ImageUsage};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+/// How often a busy device publishes, in nanoseconds.
+const EVERY_NS: u64 = 100_000_000;
+
+type Published = Mutex<Vec<ImageUsage>>;
+
+/// One entry for each device.
+static DEVICES: Mutex<Vec<Weak<Published>>> = Mutex::new(Vec::new());
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// What is done with the images that this process serves by ublk or vhost-user.
+pub fn usages() -> Vec<ImageUsage> {
+    lock(&DEVICES).iter().filter_map(Weak::upgrade).flat_map(|device| lock(&device).clone()).collect()
+}
+
+/// A device's entry, until it is dropped.
+pub(crate) struct Meter {
+    published: Arc<Published>,
+    due_ns: u64,
+}
+
+impl Meter {
+    pub(crate) fn new() -> Self {
+        let (published, mut devices) = (Arc::default(), lock(&DEVICES));
+        devices.retain(|device| device.strong_count() > 0);
+        devices.push(Arc::downgrade(&published));
+        Self { published, due_ns: 0 }
+    }
+
+    /// Publishes the client's numbers if that is due.
+    pub(crate) fn publish(&mut self, client: &mut Client) {
+        let now_ns = client.now().0;
+        if now_ns >= self.due_ns {
+            self.due_ns = now_ns + EVERY_NS;
+            *lock(&self.published) = client.usages();
+        }
+    }
+}

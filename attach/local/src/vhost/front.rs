@@ -1,0 +1,221 @@
+//! A vhost-user-blk front end without a virtual machine: what QEMU and the guest's driver do, for benchmarks and tests.
+//!
+//! It has one queue of `DEPTH` slots. A slot is a request: a header, one block of data, and a status.
+
+use super::channel::{HEADER_BYTES, header, receive};
+use super::device::{DONE, READ, WRITE, clear};
+use super::ring::{NEXT, NO_KICK, WRITABLE};
+use crate::memory::Mapping;
+use drystone::BLOCK_BYTES;
+use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::net::{RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+use std::fs::File;
+use std::io::{self, ErrorKind, IoSlice, Read, Write};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::sync::atomic::{Ordering, fence};
+use std::time::Duration;
+use vhost::vhost_user::message::{FrontendReq as Req, VhostUserProtocolFeatures as Protocol};
+
+/// Requests under way at most.
+pub const DEPTH: u16 = 128;
+/// Entries of the queue: each slot has four and uses three.
+const ENTRIES: u16 = 4 * DEPTH;
+/// Where things are in the shared memory.
+const TABLE: usize = 0x1000;
+const AVAILABLE: usize = 0x3000;
+const USED: usize = 0x4000;
+const HEADERS: usize = 0x6000;
+const STATUS: usize = 0x7000;
+const DATA: usize = 0x8000;
+const MEMORY_BYTES: usize = DATA + DEPTH as usize * BLOCK_BYTES;
+/// Protocol features, and virtio 1.0.
+const FEATURES: u64 = 1 << 30 | 1 << 32;
+/// Longest wait for the back end.
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// What the back end has done.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Signal {
+    /// There may be answers.
+    Interrupt,
+    /// It has announced a change of the disk, which has so many bytes now.
+    Size(u64),
+    /// It has gone. Requests without an answer wait for the next connection.
+    Closed,
+}
+
+/// The machine's side of a disk. It outlives connections.
+pub struct Front {
+    file: File,
+    memory: Mapping,
+    kick: File,
+    call: File,
+    /// The back end's record of requests without an answer: its description, and its file.
+    pending: Option<(Vec<u8>, OwnedFd)>,
+    next_available: u16,
+    next_used: u16,
+}
+
+/// A connection to a back end.
+pub struct Connection {
+    stream: UnixStream,
+    channel: UnixStream,
+}
+
+fn words<const N: usize>(words: [usize; N]) -> Vec<u8> {
+    words.map(|word| (word as u64).to_le_bytes()).concat()
+}
+
+impl Connection {
+    fn tell(&self, request: Req, body: &[u8], files: &[BorrowedFd<'_>]) -> io::Result<()> {
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut beside = SendAncillaryBuffer::new(&mut space);
+        beside.push(SendAncillaryMessage::ScmRights(files));
+        let header = header(request.into(), body.len());
+        sendmsg(
+            &self.stream,
+            &[IoSlice::new(&header), IoSlice::new(body)],
+            &mut beside,
+            SendFlags::NOSIGNAL,
+        )?;
+        Ok(())
+    }
+
+    /// The answer to a question: as long as that, or one number.
+    fn ask(&self, request: Req, body: &[u8]) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
+        self.tell(request, body, &[])?;
+        let (_, file) = receive(&self.stream, RecvFlags::WAITALL)?;
+        let mut answer = vec![0; body.len().max(8)];
+        (&self.stream).read_exact(&mut answer)?;
+        Ok((answer, file))
+    }
+
+    /// The disk's size.
+    pub fn size_bytes(&self) -> io::Result<u64> {
+        // Eight bytes from the beginning of the configuration, and room for them.
+        let (config, _) = self.ask(Req::GET_CONFIG, &[0, 8, 0, 0, 0].map(u32::to_le_bytes).concat())?;
+        Ok(u64::from_le_bytes(*config.last_chunk().ok_or(ErrorKind::InvalidData)?) << 9)
+    }
+}
+
+impl Front {
+    /// An empty queue.
+    pub fn new() -> io::Result<Self> {
+        let file = File::from(memfd_create("machine", MemfdFlags::CLOEXEC)?);
+        file.set_len(MEMORY_BYTES as u64)?;
+        let memory = Mapping::writable(&file, MEMORY_BYTES)?;
+        let event = || eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK).map(File::from);
+        Ok(Self {
+            file,
+            memory,
+            kick: event()?,
+            call: event()?,
+            pending: None,
+            next_available: 0,
+            next_used: 0,
+        })
+    }
+
+    /// Gives the queue to the back end at a socket.
+    pub fn connect(&mut self, socket: &Path) -> io::Result<Connection> {
+        let (channel, theirs) = UnixStream::pair()?;
+        let to = Connection { stream: UnixStream::connect(socket)?, channel };
+        to.stream.set_read_timeout(Some(LIMIT))?;
+        to.ask(Req::GET_FEATURES, &[])?;
+        to.tell(Req::SET_FEATURES, &FEATURES.to_le_bytes(), &[])?;
+        let protocol = Protocol::CONFIG | Protocol::INFLIGHT_SHMFD | Protocol::BACKEND_REQ;
+        to.tell(Req::SET_PROTOCOL_FEATURES, &protocol.bits().to_le_bytes(), &[])?;
+        to.tell(Req::SET_BACKEND_REQ_FD, &[], &[theirs.as_fd()])?;
+        let entries = usize::from(ENTRIES);
+        if self.pending.is_none() {
+            let (description, file) = to.ask(Req::GET_INFLIGHT_FD, &words([0, 0, 1 | entries << 16]))?;
+            self.pending = file.map(|file| (description, file));
+        }
+        let (description, file) = self.pending.as_ref().ok_or(ErrorKind::InvalidData)?;
+        to.tell(Req::SET_INFLIGHT_FD, description, &[file.as_fd()])?;
+        // One region, whose addresses are places in its file.
+        to.tell(Req::SET_MEM_TABLE, &words([1, 0, MEMORY_BYTES, 0, 0]), &[self.file.as_fd()])?;
+        to.tell(Req::SET_VRING_NUM, &words([entries << 32]), &[])?;
+        to.tell(Req::SET_VRING_ADDR, &words([0, TABLE, USED, AVAILABLE, 0]), &[])?;
+        to.tell(Req::SET_VRING_CALL, &words([0]), &[self.call.as_fd()])?;
+        to.tell(Req::SET_VRING_KICK, &words([0]), &[self.kick.as_fd()])?;
+        to.tell(Req::SET_VRING_ENABLE, &words([1 << 32]), &[])?;
+        Ok(to)
+    }
+
+    fn put<T>(&self, place: usize, number: T) {
+        if let Some(at) = self.memory.at(place, size_of::<T>()) {
+            // SAFETY: within the mapping; this file puts numbers only at multiples of their size.
+            unsafe { at.cast().write_volatile(number) };
+        }
+    }
+
+    fn get<T: Default>(&self, place: usize) -> T {
+        // SAFETY: as in `put`; numbers have no forbidden values.
+        self.memory
+            .at(place, size_of::<T>())
+            .map_or_else(T::default, |at| unsafe { at.cast().read_volatile() })
+    }
+
+    /// Queues a request in a free slot: a write of a block that begins with `stamp`, or without one a read.
+    pub fn submit(&mut self, slot: u16, offset: u64, stamp: Option<u64>) {
+        let (first, slot) = (4 * slot, usize::from(slot));
+        let (header, data) = (HEADERS + 16 * slot, DATA + BLOCK_BYTES * slot);
+        let (kind, way) = if stamp.is_some() { (WRITE, 0) } else { (READ, WRITABLE) };
+        self.put(header, [u64::from(kind), offset >> 9]);
+        self.put(data, stamp.unwrap_or(0));
+        self.put(STATUS + slot, u8::MAX);
+        let buffers = [(header, 16, NEXT), (data, BLOCK_BYTES, NEXT | way), (STATUS + slot, 1, WRITABLE)];
+        for (entry, (address, len, flags)) in (usize::from(first)..).zip(buffers) {
+            self.put(TABLE + 16 * entry, [address, len | usize::from(flags) << 32 | (entry + 1) << 48]);
+        }
+        self.put(AVAILABLE + 4 + 2 * usize::from(self.next_available % ENTRIES), first);
+        self.next_available = self.next_available.wrapping_add(1);
+    }
+
+    /// Shows the back end what was queued.
+    pub fn kick(&self) -> io::Result<()> {
+        if self.get::<u16>(AVAILABLE + 2) == self.next_available {
+            return Ok(());
+        }
+        fence(Ordering::Release);
+        self.put(AVAILABLE + 2, self.next_available);
+        fence(Ordering::SeqCst);
+        if self.get::<u16>(USED) & NO_KICK == 0 {
+            (&self.kick).write_all(&1u64.to_ne_bytes())
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The next answer: its slot, and how its block begins unless the request has failed.
+    pub fn answer(&mut self) -> Option<(u16, Option<u64>)> {
+        if self.get::<u16>(USED + 2) == self.next_used {
+            return None;
+        }
+        fence(Ordering::Acquire);
+        let slot = self.get::<u16>(USED + 4 + 8 * usize::from(self.next_used % ENTRIES)) / 4;
+        self.next_used = self.next_used.wrapping_add(1);
+        let done = self.get::<u8>(STATUS + usize::from(slot)) == DONE;
+        Some((slot, done.then(|| self.get(DATA + BLOCK_BYTES * usize::from(slot)))))
+    }
+
+    /// Kicks, and waits for the back end.
+    pub fn wait(&self, to: &Connection) -> io::Result<Signal> {
+        self.kick()?;
+        let mut files = [PollFd::new(&self.call, PollFlags::IN), PollFd::new(&to.channel, PollFlags::IN)];
+        if poll(&mut files, LIMIT.try_into().ok().as_ref())? == 0 {
+            return Err(ErrorKind::TimedOut.into());
+        }
+        if files[1].revents().is_empty() {
+            clear(&self.call);
+            return Ok(Signal::Interrupt);
+        }
+        let size = (&to.channel).read_exact(&mut [0; HEADER_BYTES]).and_then(|()| to.size_bytes());
+        Ok(size.map_or(Signal::Closed, Signal::Size))
+    }
+}
