@@ -1,7 +1,8 @@
 //! Images through `drystone attach`, with the programs that people use.
 
-use crate::common::{TestCluster, failure, pattern, said};
-use crate::nbd::{Attached, Raw, run};
+use crate::common::{TestCluster, failure, pattern, said, wait_until};
+use crate::nbd::{Attached, Raw, answer, run};
+use local::vhost::front::{Front, Signal};
 
 /// All of it on one node and one service.
 #[test]
@@ -18,6 +19,28 @@ fn programs_that_speak_nbd_use_an_image() {
     again.arg(&served.socket);
     assert!(failure(again).contains("another service listens there"));
     served.end();
+}
+
+#[test]
+fn a_machine_by_vhost_user_is_counted_and_hears_of_a_new_size() {
+    const WRITTEN: &str = r#"bytes_total{image="i",op="write"}"#;
+    let cluster = TestCluster::with_image(1, 8 << 20);
+    let served = Attached::for_machines(&cluster);
+    let mut front = Front::new().unwrap();
+    let connection = served.plug(&mut front);
+    front.submit(0, 8 << 20, Some(7));
+    assert_eq!(answer(&mut front, &connection), (0, None), "beyond the end");
+    cluster.ok(&["image", "resize", "i", "--size", "16MiB"]);
+    while front.wait(&connection).unwrap() != Signal::Size(16 << 20) {
+        connection.size_bytes().expect("the service is still there");
+    }
+    for (slot, stamp) in [(0, Some(7)), (1, None)] {
+        front.submit(slot, 8 << 20, stamp);
+        assert_eq!(answer(&mut front, &connection), (slot, Some(7)));
+    }
+    wait_until("the write to be counted", || served.metric(WRITTEN) == Some(4096.0));
+    drop(connection);
+    wait_until("the image to be forgotten", || served.metric(WRITTEN).is_none());
 }
 
 fn a_disk_goes_in_and_comes_back(served: &Attached, name: &str) {
@@ -75,10 +98,7 @@ fn what_is_done_can_be_seen(cluster: &TestCluster, served: &Attached, name: &str
     client.write(0, &pattern(1, 8192)).unwrap();
     let top = cluster.ok(&top);
     assert!(top.contains("\"connections\":1") && top.contains("Büro & 'Co' 1"), "{top}");
-    let pages = std::os::unix::net::UnixStream::connect(format!("{socket}.http")).unwrap();
-    let page = cli::scrape::ask(pages, "x", "/metrics").unwrap();
-    let line = format!("drystone_attached_bytes_total{{image=\"{name}\",op=\"write\"}} 8192");
-    assert!(page.lines().any(|found| found == line), "{page}");
+    assert_eq!(served.metric(&format!("bytes_total{{image=\"{name}\",op=\"write\"}}")), Some(8192.0));
 }
 
 fn what_cannot_be_had_is_refused_in_words(cluster: &TestCluster, served: &Attached) {

@@ -1,11 +1,14 @@
 //! `drystone attach`: images for programs that speak NBD, until told to stop. `show` says how those are told of an image, `top`
-//! what they do with it, and `admit` prepares a live migration. `pages` is what the service says of itself.
+//! what they do with it, and `admit` prepares a live migration. `pages` is what the service says of itself. `process`, `socket` and
+//! `stored` are how one service follows another.
 
 mod admit;
 mod machines;
 mod pages;
+pub(super) mod process;
 mod show;
 mod socket;
+mod stored;
 mod top;
 
 use super::Global;
@@ -75,6 +78,9 @@ pub struct AttachArgs {
     /// Let other hosts change an image at the same time: for cluster file systems
     #[arg(long, conflicts_with = "read_only")]
     pub shared: bool,
+    /// Take the place of the service that runs at this socket: an upgrade without systemd. Clients see a pause
+    #[arg(long)]
+    pub replace: bool,
 }
 
 /// What else there is to do.
@@ -115,6 +121,9 @@ fn pages_socket(socket: &Path) -> PathBuf {
 }
 
 fn serve(global: &Global, args: &AttachArgs) -> Result<(), CliError> {
+    let inherited = stored::take();
+    // Only mapped images need it, and anybody may serve virtual machines.
+    process::become_io_flusher().unwrap_or_else(|why| tracing::info!("{why}"));
     let cluster = addresses(global.cluster.as_deref().ok_or(CliError::NoCluster)?)?;
     let stop = Stop::on_signals().map_err(|source| CliError::Io { what: "catch signals".into(), source })?;
     let mode = match (args.read_only, args.shared) {
@@ -133,7 +142,13 @@ fn serve(global: &Global, args: &AttachArgs) -> Result<(), CliError> {
     let mut core =
         ForeignCore::new(options, transport, Front::new(service)).map_err(|error| failed(&error))?;
 
-    let (listener, socket) = Claimed::new(&args.socket)?;
+    // Found by its pages, which no other program's socket has beside it.
+    if let Some(former) = args.replace.then(|| socket::owner(&pages_socket(&args.socket))).flatten() {
+        process::replace(former)?;
+    }
+    let inherited = inherited.and_then(|listener| Claimed::inherit(&args.socket, listener));
+    let (listener, socket) = inherited.map_or_else(|| Claimed::new(&args.socket), Ok)?;
+    stored::keep(&listener);
     // Images are served without it, too.
     let pages =
         Claimed::new(&pages_socket(&args.socket)).inspect_err(|error| tracing::warn!("no pages: {error}"));

@@ -3,12 +3,13 @@
 //!
 //! `export` asks the service for an image, `kernel` makes a device of the connection, over `netlink`. `served` serves devices of
 //! the ublk driver. `device` knows what the kernel shows of devices: a device bears its image's identity, so that is never
-//! guessed. `record` has names and links, `watch` is the program that connects devices again and serves, and `unmap` gives them
-//! back.
+//! guessed. `record` has names and links, `watch` is the program that connects devices again and serves, with its `monitor`, and
+//! `unmap` gives them back.
 
 mod device;
 mod export;
 mod kernel;
+mod monitor;
 mod netlink;
 pub mod problem;
 pub mod record;
@@ -51,7 +52,7 @@ const LOOK: Duration = Duration::from_millis(20);
   drystone map ls
   drystone unmap vm1
 
-Mapping an image again gives the same device, and tells it when the image has grown.")]
+Mapping an image again gives the same device.")]
 pub struct MapArgs {
     /// Something else than mapping
     #[command(subcommand)]
@@ -85,7 +86,11 @@ pub enum MapCommand {
     Ls,
     /// Map what is to be mapped, and connect devices again when the service has been restarted: the program of
     /// drystone-map.service
-    Watch,
+    Watch {
+        /// Take the place of the one that runs: an upgrade without systemd. Devices see a pause
+        #[arg(long)]
+        replace: bool,
+    },
 }
 
 /// Runs the command.
@@ -93,7 +98,7 @@ pub fn run(global: &Global, args: &MapArgs) -> Result<(), CliError> {
     let store = Store::of_host();
     match (&args.command, &args.image) {
         (Some(MapCommand::Ls), _) => ls(global, &store),
-        (Some(MapCommand::Watch), _) => watch::run(global, &store),
+        (Some(MapCommand::Watch { replace }), _) => watch::run(global, &store, *replace),
         (None, Some(image)) => map(global, &store, image, args),
         (None, None) => Err(CliError::Refused {
             what: "map".into(),
@@ -195,9 +200,6 @@ impl Directory {
         let device = match device::find(&backend) {
             Some(device) => {
                 kernel.reconnect(device, &export, &backend)?;
-                if device::size_bytes(device) != export.size_bytes {
-                    kernel.resize(device, export.size_bytes, &backend)?;
-                }
                 device
             }
             None => match kernel.connect(&export, &backend) {

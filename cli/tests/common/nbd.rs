@@ -2,15 +2,16 @@
 
 #![allow(dead_code, reason = "each test program uses its own part")]
 
-use crate::common::{LIMIT, TestCluster, binary, said, temp_dir};
+use crate::common::{LIMIT, TestCluster, binary, said, temp_dir, wait_until};
 use attach::proto;
 use cli::children::wait_for_end;
 use cli::deadline::Deadline;
+use local::vhost::front::{Connection, Front, Signal as Told};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 
 /// The service as a process; killed when dropped.
 pub struct Attached {
@@ -45,6 +46,39 @@ impl Attached {
         Self { dir, socket, child }
     }
 
+    /// With vhost-user, too.
+    pub fn for_machines(cluster: &TestCluster) -> Self {
+        let dir = temp_dir();
+        let socket = dir.path().join("nbd.sock");
+        let child = spawn(cluster, &socket, &[&format!("--vhost-user={}", dir.path().display())]);
+        Self { dir, socket, child }
+    }
+
+    /// Starts another service in its place, and says how this one has ended.
+    pub fn replace(&mut self, cluster: &TestCluster) -> ExitStatus {
+        let machines = format!("--vhost-user={}", self.dir.path().display());
+        let next = spawn(cluster, &self.socket, &["--replace", &machines]);
+        std::mem::replace(&mut self.child, next).wait().unwrap()
+    }
+
+    /// Connects a machine's disk to the image `i`.
+    pub fn plug(&self, front: &mut Front) -> Connection {
+        let mut connection = None;
+        wait_until("the image's socket", || {
+            connection = front.connect(&self.dir.path().join("i.sock")).ok();
+            connection.is_some()
+        });
+        connection.unwrap()
+    }
+
+    /// The value of `drystone_attached_{series}`.
+    pub fn metric(&self, series: &str) -> Option<f64> {
+        let pages = UnixStream::connect(self.socket.with_extension("sock.http")).unwrap();
+        let (page, series) =
+            (cli::scrape::ask(pages, "x", "/metrics").unwrap(), format!("drystone_attached_{series} "));
+        page.lines().find_map(|line| line.strip_prefix(&series)?.parse().ok())
+    }
+
     /// The address of an image, as the command shows it.
     pub fn uri(&self, name: &str) -> String {
         let mut show = Command::new(binary());
@@ -67,6 +101,16 @@ impl Drop for Attached {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
+    }
+}
+
+/// Waits for the next answer to a machine.
+pub fn answer(front: &mut Front, connection: &Connection) -> (u16, Option<u64>) {
+    loop {
+        if let Some(answer) = front.answer() {
+            return answer;
+        }
+        assert_ne!(front.wait(connection).unwrap(), Told::Closed);
     }
 }
 

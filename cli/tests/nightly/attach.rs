@@ -1,8 +1,9 @@
 //! Images through `drystone attach`: what happens to those who use them when something else happens.
 
 use crate::common::{LIMIT, TestCluster, pattern, said, wait_until};
-use crate::nbd::{Attached, Raw, run, spawn};
-use cli::deadline::Deadline;
+use crate::nbd::{Attached, Raw, answer, run, spawn};
+use cli::deadline::{Deadline, Stopwatch};
+use local::vhost::front::{DEPTH, Front};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
@@ -281,4 +282,174 @@ fn an_image_that_is_being_imported_is_not_given_away() {
     drop(import.stdin.take());
     assert!(import.wait().unwrap().success());
     run("nbdinfo", &[&served.uri("half")]);
+}
+
+#[test]
+fn a_machines_requests_are_answered_once_through_kills_and_upgrades() {
+    let cluster = TestCluster::with_image(1, 8 << 20);
+    let mut served = Attached::for_machines(&cluster);
+    let mut front = Front::new().unwrap();
+    let mut connection = served.plug(&mut front);
+    for round in 1..=20 {
+        let stamp = |slot: u16| Some(round << 16 | u64::from(slot));
+        for writes in [true, false] {
+            (0..DEPTH)
+                .for_each(|slot| front.submit(slot, u64::from(slot) << 16, stamp(slot).filter(|_| writes)));
+            let mut answers = vec![answer(&mut front, &connection)];
+            let killed = round % 4 != 0;
+            if killed {
+                served.child.kill().unwrap();
+            }
+            assert_eq!(served.replace(&cluster).success(), !killed);
+            connection = served.plug(&mut front);
+            answers.extend((1..DEPTH).map(|_| answer(&mut front, &connection)));
+            answers.sort();
+            assert_eq!(answers, (0..DEPTH).map(|slot| (slot, stamp(slot))).collect::<Vec<_>>());
+        }
+    }
+    served.end();
+    assert_eq!(front.answer(), None);
+}
+
+#[test]
+fn a_machines_pause_is_seen_while_it_lasts_and_afterwards() {
+    let cluster = TestCluster::with_image(1, 8 << 20);
+    let served = Attached::for_machines(&cluster);
+    let mut front = Front::new().unwrap();
+    let connection = served.plug(&mut front);
+    cluster.fleet.signal(0, Signal::STOP).unwrap();
+    front.submit(0, 0, Some(1));
+    front.kick().unwrap();
+    wait_until("the pause to show", || served.metric(r#"oldest_operation_seconds{image="i"}"#) > Some(1.0));
+    let top = cluster.ok(&[
+        "--json",
+        "attach",
+        "top",
+        "--rounds",
+        "1",
+        "--socket",
+        served.socket.to_str().unwrap(),
+    ]);
+    assert!(top.contains(r#""under_way":1"#), "{top}");
+    cluster.fleet.signal(0, Signal::CONT).unwrap();
+    assert_eq!(answer(&mut front, &connection), (0, Some(1)));
+    let took = r#"operation_duration_seconds_sum{image="i",op="write"}"#;
+    wait_until("the pause to be counted", || served.metric(took) > Some(1.0));
+}
+
+#[test]
+fn a_dead_hosts_image_is_usable_within_two_seconds_of_its_lease() {
+    const LEASE_S: f64 = 6.0;
+    let cluster = TestCluster::with_image(1, 8 << 20);
+    let (one, other) = (Attached::start(&cluster), Attached::start(&cluster));
+    let mut holder = Raw::connect(&one.socket, "i");
+    // As with a host that has died: the process is not seen to end, and its connections stay.
+    kill_process(Pid::from_child(&one.child), Signal::STOP).unwrap();
+    let since = Stopwatch::start();
+    let mut write = Command::new("qemu-io");
+    write.args(["-f", "raw", "-c", "write 0 512", &other.uri("i")]);
+    wait_until("the image to be free", || write.output().unwrap().status.success());
+    let took_s = since.elapsed().as_secs_f64();
+    println!("usable after {took_s:.2} s");
+    assert!((LEASE_S - 2.0..LEASE_S + 2.0).contains(&took_s), "{took_s} s");
+    kill_process(Pid::from_child(&one.child), Signal::CONT).unwrap();
+    assert_eq!(holder.write(0, &[1; 512]), Err(EIO));
+}
+
+#[test]
+fn nbdsh_gets_extents_and_an_error_for_each_bad_request() {
+    const SCRIPT: &str = "
+h.set_strict_mode(0)
+h.pwrite(b'x' * 512, 4096 + 512, nbd.CMD_FLAG_FUA)
+h.block_status(16384, 0, lambda context, offset, extents, error: print(extents))
+end = h.get_size()
+for bad in [lambda: h.pread(512, end), lambda: h.pwrite(bytes(512), end), lambda: h.trim(1024, 2**64 - 512),
+            lambda: h.pread(100, 0), lambda: h.pread(33 << 20, 0), lambda: h.pwrite(bytes(33 << 20), 0)]:
+    try:
+        bad()
+    except nbd.Error as error:
+        print(error.errno)
+print(h.pread(1024, 4096) == bytes(512) + b'x' * 512)
+";
+    let cluster = TestCluster::with_image(1, 64 << 20);
+    let served = Attached::start(&cluster);
+    let uri = served.uri("i");
+    // Its module belongs to the distribution's Python, whichever comes first in the path.
+    let said = run("env", &["PATH=/usr/bin", "nbdsh", "--base-allocation", "-u", &uri, "-c", SCRIPT]);
+    let errors = "EINVAL\nENOSPC\nEINVAL\nEINVAL\nEOVERFLOW\nEINVAL";
+    assert_eq!(said, format!("[4096, 3, 4096, 0, 8192, 3]\n{errors}\nTrue\n"));
+    let map = run("qemu-img", &["map", "-f", "raw", "--output=json", &uri]);
+    let data: Vec<&str> = map.lines().filter(|line| line.contains(r#""data": true"#)).collect();
+    assert!(matches!(data[..], [one] if one.contains(r#""start": 4096, "length": 4096"#)), "{map}");
+}
+
+#[test]
+fn clients_that_vanish_or_flood_leave_nothing_behind() {
+    let cluster = TestCluster::with_image(1, 8 << 20);
+    cluster.ok(&["image", "create", "other", "--pool", "p", "--size", "8MiB"]);
+    let served = Attached::for_machines(&cluster);
+    let mut fair = Raw::connect(&served.socket, "other");
+    fair.write(0, &pattern(1, MIB)).unwrap();
+    wait_until("all sockets", || {
+        ["i.sock", "other.sock"].iter().all(|name| served.dir.path().join(name).exists())
+    });
+    let files = || std::fs::read_dir(format!("/proc/{}/fd", served.child.id())).unwrap().count();
+    let before = files();
+    let unknown = [&attach::proto::OPTION_MAGIC.to_be_bytes()[..], &[0, 0, 0, 99, 0, 0, 0, 0]].concat();
+    for _ in 0..10 {
+        let mut flood = std::os::unix::net::UnixStream::connect(&served.socket).unwrap();
+        flood.write_all(&[0, 0, 0, 3]).unwrap();
+        assert!(flood.write_all(&unknown.repeat(MIB)).is_err(), "options are read without end");
+        // With a read under way, and in the middle of a write.
+        let mut client = Raw::connect(&served.socket, "i");
+        client.send(0, 0, 4 << 20).unwrap();
+        client.send(1, 0, 8192).unwrap();
+        client.stream.write_all(&[1; 5000]).unwrap();
+    }
+    for _ in 0..10 {
+        let mut front = Front::new().unwrap();
+        let connection = served.plug(&mut front);
+        (0..DEPTH).for_each(|slot| front.submit(slot, 0, None));
+        assert_eq!(answer(&mut front, &connection).1, Some(0), "half a write has landed");
+    }
+    assert!(fair.read(0, MIB as u32).unwrap() == pattern(1, MIB));
+    wait_until("their descriptors to be closed", || files() <= before);
+    wait_until("the image to be free", || cluster.command(&["image", "rm", "i"]).status().unwrap().success());
+}
+
+#[test]
+fn a_limit_changes_under_a_client() {
+    let cluster = TestCluster::with_image(1, 8 << 20);
+    let served = Attached::start(&cluster);
+    let mut client = Raw::connect(&served.socket, "i");
+    for (iops, seconds) in [("20", 1.8..2.5), ("0", 0.0..0.5)] {
+        cluster.ok(&["image", "set", "i", "--iops", iops]);
+        wait_until("40 reads to take their time", || {
+            let since = Stopwatch::start();
+            (0..40).for_each(|_| assert!(client.read(0, 512).is_ok()));
+            seconds.contains(&since.elapsed().as_secs_f64())
+        });
+    }
+}
+
+#[test]
+fn two_hosts_that_share_a_block_keep_each_others_sectors() {
+    let cluster = TestCluster::with_image(1, 8 << 20);
+    let hosts = [(); 2].map(|()| {
+        let mut host = Attached::start(&cluster);
+        host.end();
+        host.child = spawn(&cluster, &host.socket, &["--shared"]);
+        host
+    });
+    std::thread::scope(|scope| {
+        for (host, offset) in hosts.iter().zip([0, 512]) {
+            let mut client = Raw::connect(&host.socket, "i");
+            scope.spawn(move || {
+                for round in 0..1000 {
+                    client.write(offset, &pattern(round, 512)).unwrap();
+                    assert_eq!(client.read(offset, 512).unwrap(), pattern(round, 512));
+                }
+            });
+        }
+    });
 }

@@ -1,6 +1,7 @@
 //! Sockets at which virtual machines reach images by vhost-user-blk: one for each image, in a folder. QEMU names no image there, so
 //! the socket's name does.
 
+use super::process::thread;
 use super::socket::Claimed;
 use crate::cmd::map::record::escaped;
 use crate::deadline::Deadline;
@@ -53,11 +54,6 @@ struct Way {
     addresses: Vec<SocketAddr>,
     hosting: Hosting,
     stop: Arc<AtomicBool>,
-}
-
-fn thread(name: &str, run: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>, CliError> {
-    let thread = std::thread::Builder::new().name(name.into()).spawn(run);
-    thread.map_err(|source| CliError::Io { what: "start a thread".into(), source })
 }
 
 impl Machines {

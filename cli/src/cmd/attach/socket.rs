@@ -2,13 +2,14 @@
 
 use crate::deadline::Deadline;
 use crate::error::CliError;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, FlockOperation, Mode, OFlags, flock, lstat, open};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
-use rustix::process::umask;
+use rustix::process::{Pid, umask};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixListener;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ const MASK: Mode = Mode::from_raw_mode(0o117);
 
 /// How long the kernel may take to close the sockets of a service that was killed: on a busy machine that is after its end.
 const CLOSING_LIMIT: Duration = Duration::from_secs(3);
-const LOOK: Duration = Duration::from_millis(50);
+const LOOK: Duration = Duration::from_millis(10);
 
 /// The name of a socket that is ours. Dropping it removes the file, unless another has taken its place.
 pub struct Claimed {
@@ -74,7 +75,22 @@ fn lock_folder(path: &Path) -> io::Result<OwnedFd> {
     Ok(folder)
 }
 
+/// The process that listens at a path, if one does and this one can see it.
+pub fn owner(path: &Path) -> Option<Pid> {
+    Pid::from_raw(local::peer_pid(&UnixStream::connect(path).ok()?))
+}
+
 impl Claimed {
+    /// Goes on with a former service's socket, if that is still the one at the path.
+    pub fn inherit(path: &Path, listener: UnixListener) -> Option<(UnixListener, Self)> {
+        // Looking connects, and that connection has to arrive here.
+        let is_there = listener.local_addr().ok()?.as_pathname() == Some(path)
+            && look(path).ok()? == Found::Living
+            && poll(&mut [PollFd::new(&listener, PollFlags::IN)], Some(&Timespec::default())) == Ok(1);
+        let file = identity(path).ok().filter(|_| is_there)?;
+        Some((listener, Self { path: path.to_owned(), file }))
+    }
+
     /// Listens at a path.
     pub fn new(path: &Path) -> Result<(UnixListener, Self), CliError> {
         let what = || format!("listen at {}", path.display());
@@ -91,7 +107,9 @@ impl Claimed {
             Found::Nothing => {}
             Found::Stale => std::fs::remove_file(path).map_err(failed)?,
             Found::Living => {
-                return Err(refused("another service listens there; stop it, or choose another --socket"));
+                return Err(refused(
+                    "another service listens there; stop it, take its place with --replace, or choose another --socket",
+                ));
             }
             Found::Other => return Err(refused("there is a file that is no socket; remove it yourself")),
         }
@@ -116,6 +134,17 @@ impl Drop for Claimed {
 mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
+
+    #[test]
+    fn a_socket_is_inherited_only_while_it_is_the_one_at_its_path() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("nbd.sock");
+        let replaced = UnixListener::bind(&path).unwrap();
+        std::fs::remove_file(&path).unwrap();
+        let present = UnixListener::bind(&path).unwrap();
+        assert!(Claimed::inherit(&path, replaced).is_none() && path.exists());
+        assert!(Claimed::inherit(&path, present).is_some());
+    }
 
     #[test]
     fn a_living_socket_and_a_file_are_left_alone_and_a_stale_one_is_replaced() {

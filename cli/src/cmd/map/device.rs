@@ -112,6 +112,10 @@ impl Backend {
         let plain = |c: char| c.is_ascii_alphanumeric() || c == ':';
         (text.starts_with(OURS) && text.chars().all(plain)).then(|| Self(text.to_owned()))
     }
+    /// Whether it is the image with this number.
+    pub fn is_of(&self, image: ImageId) -> bool {
+        self.0.ends_with(&format!(":{image}"))
+    }
     /// The text.
     pub fn as_str(&self) -> &str {
         &self.0
@@ -167,6 +171,11 @@ fn parse_progress(stat: &str) -> Option<Progress> {
     // Reads, writes, discards and flushes; older kernels do not count the last two.
     let done = [0, 4, 11, 15].iter().filter_map(|at| numbers.get(*at)).sum();
     Some(Progress { under_way: *numbers.get(8)?, done })
+}
+
+/// Sets the time after which the block layer asks the driver about a request without an answer.
+pub fn set_timeout(device: Device, ms: u64) -> std::io::Result<()> {
+    std::fs::write(device.dir().join("queue/io_timeout"), ms.to_string())
 }
 
 /// Has udev look at a device again, now that all is known about it.

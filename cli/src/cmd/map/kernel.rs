@@ -34,9 +34,12 @@ const BACKEND_IDENTIFIER: u16 = 10;
 const SOCKET_ITEM: u16 = 1;
 const SOCKET_FD: u16 = 1;
 
-/// How long a request may take before the kernel gives its connection up and sends the request again, in seconds. Also how
-/// long requests wait that a killed service has left, however soon another one is there. Being sent again does no harm, as the
-/// service performs overlapping requests in order: so this is short.
+/// When the kernel first looks at a request without an answer, in milliseconds. As the driver has no time limit of its own, it
+/// sends the request again if there is a new connection, and else logs it and looks again later. So this is the pause after a
+/// crash, if the service is back by then.
+const LOOK_MS: u64 = 750;
+/// The driver's own time limit in seconds, where `/sys` cannot be written: after it, the kernel gives the connection up and sends
+/// the request again.
 const REQUEST_LIMIT_S: u64 = 5;
 /// How long requests wait for a new connection, in seconds; then they fail. The same as QEMU's, see `attach show`.
 const SERVICE_LIMIT_S: u64 = 300;
@@ -64,7 +67,7 @@ fn order(export: &Export, backend: &Backend) -> Attributes {
         .u64(SIZE_BYTES, export.size_bytes)
         .u64(BLOCK_BYTES, u64::from(attach::limits::SECTOR_BYTES))
         .u64(SERVER_FLAGS, u64::from(export.flags))
-        .u64(TIMEOUT, REQUEST_LIMIT_S)
+        .u64(TIMEOUT, 0)
         .u64(DEAD_CONN_TIMEOUT, SERVICE_LIMIT_S)
         .text(BACKEND_IDENTIFIER, backend.as_str())
         .nested(SOCKETS, &sockets(export))
@@ -93,42 +96,52 @@ impl Kernel {
         let none = || failed("name the device it made")(io::ErrorKind::InvalidData.into());
         let device = Device::nbd(index.ok_or_else(none)?);
         if device::backend_of(device).as_ref() == Some(backend) {
+            if device::set_timeout(device, LOOK_MS).is_err() {
+                self.change(device, backend, "time limit", |to| to.u64(TIMEOUT, REQUEST_LIMIT_S))?;
+            }
             return Ok(device);
         }
         self.disconnect(device)?;
         Err(MapError::OldKernel)
     }
 
-    /// Another connection for a device, in place of one that has ended; if none has, nothing changes. The kernel refuses it
-    /// for a device that belongs to another image.
-    pub fn reconnect(&mut self, device: Device, export: &Export, backend: &Backend) -> Result<(), MapError> {
-        let attributes = Attributes::default()
-            .u32(INDEX, device.number)
-            .text(BACKEND_IDENTIFIER, backend.as_str())
-            .nested(SOCKETS, &sockets(export));
-        let done = self.socket.ask(self.family, RECONFIGURE, &attributes);
-        done.map(|_| ()).map_err(failed(format!("give {device} a new connection")))
+    /// Changes a device. The kernel refuses that for one that belongs to another image.
+    fn change(
+        &mut self,
+        device: Device,
+        backend: &Backend,
+        what: &str,
+        how: impl FnOnce(Attributes) -> Attributes,
+    ) -> Result<(), MapError> {
+        let which =
+            Attributes::default().u32(INDEX, device.number).text(BACKEND_IDENTIFIER, backend.as_str());
+        let done = self.socket.ask(self.family, RECONFIGURE, &how(which));
+        done.map(|_| ()).map_err(failed(format!("give {device} a new {what}")))
     }
 
-    /// Tells a device's new size. It takes effect when no request is under way, so there should be a service.
-    pub fn resize(&mut self, device: Device, size_bytes: u64, backend: &Backend) -> Result<(), MapError> {
-        let attributes = Attributes::default()
-            .u32(INDEX, device.number)
-            .text(BACKEND_IDENTIFIER, backend.as_str())
-            .u64(SIZE_BYTES, size_bytes);
-        let done = self.socket.ask(self.family, RECONFIGURE, &attributes);
-        done.map(|_| ()).map_err(failed(format!("change the size of {device}")))
+    /// Gives a device another connection if its own has ended, and then the image's size. In this order: a new size waits for the
+    /// requests under way.
+    pub fn reconnect(&mut self, device: Device, export: &Export, backend: &Backend) -> Result<(), MapError> {
+        self.change(device, backend, "connection", |to| to.nested(SOCKETS, &sockets(export)))?;
+        if device::size_bytes(device) != export.size_bytes {
+            self.change(device, backend, "size", |to| to.u64(SIZE_BYTES, export.size_bytes))?;
+        }
+        Ok(())
     }
 
     /// Gives a device back. Requests that wait for a service fail.
     pub fn disconnect(&mut self, device: Device) -> Result<(), MapError> {
+        if let Some(backend) = device::backend_of(device) {
+            // This restores the block layer's usual timeout for the device's next user.
+            let _ = self.change(device, &backend, "time limit", |to| to.u64(TIMEOUT, 0));
+        }
         let done = self.socket.ask(self.family, DISCONNECT, &Attributes::default().u32(INDEX, device.number));
         done.map(|_| ()).map_err(failed(format!("disconnect {device}")))
     }
 
-    /// Hears of connections that have ended, waiting at most so long for each word.
-    pub fn dead_links(&self, wait: Duration) -> Result<DeadLinks, MapError> {
-        Listener::join(self.group, wait).map(DeadLinks).map_err(failed("tell of dead connections"))
+    /// Hears of connections that have ended.
+    pub fn dead_links(&self) -> Result<DeadLinks, MapError> {
+        Listener::join(self.group).map(DeadLinks).map_err(failed("tell of dead connections"))
     }
 }
 
@@ -154,10 +167,10 @@ pub enum Dead {
 }
 
 impl DeadLinks {
-    /// The next ones; none after the longest wait.
-    pub fn next(&self) -> Result<Dead, MapError> {
+    /// The next ones; none after this wait.
+    pub fn next(&self, wait: Duration) -> Result<Dead, MapError> {
         let index = |attributes: &[u8]| u32_at(Reader(attributes).get(INDEX)?, 0).map(Device::nbd);
-        Ok(match self.0.next().map_err(failed("tell of dead connections"))? {
+        Ok(match self.0.next(wait).map_err(failed("tell of dead connections"))? {
             Heard::Nothing => Dead::Some(Vec::new()),
             Heard::TooMuch => Dead::Any,
             Heard::Messages(all) => {

@@ -239,15 +239,15 @@ pub enum Heard {
 pub struct Listener(OwnedFd);
 
 impl Listener {
-    /// Joins a group and waits at most so long for each message. Without a group, or with one whose number is too high to be
-    /// joined this way, it hears nothing.
-    pub fn join(group: Option<u32>, wait: Duration) -> io::Result<Self> {
+    /// Joins a group. Without a group, or with one whose number is too high to be joined this way, it hears nothing.
+    pub fn join(group: Option<u32>) -> io::Result<Self> {
         let bit = group.filter(|group| (1..=GROUPS_MAX).contains(group)).map_or(0, |group| 1 << (group - 1));
-        Ok(Self(bound(bit, wait)?))
+        Ok(Self(bound(bit, ANSWER_LIMIT)?))
     }
 
-    /// Waits for messages.
-    pub fn next(&self) -> io::Result<Heard> {
+    /// Waits for messages, at most so long.
+    pub fn next(&self, wait: Duration) -> io::Result<Heard> {
+        set_socket_timeout(&self.0, Timeout::Recv, Some(wait))?;
         let mut buffer = vec![0; ANSWER_BYTES_MAX];
         match recv(&self.0, &mut buffer[..], RecvFlags::empty()) {
             Ok((len, _)) => {

@@ -151,7 +151,9 @@ impl MapError {
             Self::Served(_) => {
                 "`journalctl -u drystone-map` may say more; --driver nbd does without it".into()
             }
-            Self::Watched => "one is enough: `systemctl status drystone-map`".into(),
+            Self::Watched => {
+                "one is enough: `systemctl status drystone-map`; --replace takes its place".into()
+            }
         })
     }
 }

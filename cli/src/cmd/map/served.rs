@@ -21,8 +21,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use wire::ClusterId;
 
-/// The longest sleep while an image is being opened.
-const TURN: Duration = Duration::from_millis(100);
+/// How often the driver is asked whether it has noticed the end of a device's former server.
+const TURN: Duration = Duration::from_millis(10);
 /// How long the driver may take to notice that a device's former server has ended.
 const ORPHAN_LIMIT: Duration = Duration::from_secs(10);
 
@@ -54,6 +54,21 @@ fn mark(backend: &Backend) -> u64 {
     // FNV-1a.
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     backend.as_str().as_bytes().iter().fold(0xcbf2_9ce4_8422_2325, step)
+}
+
+/// Removes what a server that has died has left of an image that is unmapped: the names of its devices, whose numbers others will
+/// get, and a device that was made and never started.
+pub fn clear(store: &Store, backend: &Backend) -> Result<(), CliError> {
+    for device in store.named(backend) {
+        if let Ok(mut driver) = Control::open()
+            && let Ok(Some(found)) = driver.find(device.number)
+            && found.mark == mark(backend)
+        {
+            driver.remove(device.number).map_err(MapError::Ublk)?;
+        }
+        store.unname(device)?;
+    }
+    Ok(())
 }
 
 /// An image to be served, and where.

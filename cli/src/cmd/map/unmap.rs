@@ -70,6 +70,7 @@ pub fn run(global: &Global, args: &UnmapArgs) -> Result<(), CliError> {
                 done.push_str(&format!("; {device} is free when its users have closed it"));
             }
         }
+        super::served::clear(&store, &backend)?;
     }
     if store.forget_lasting(&image)? {
         done.push_str("; it will not be mapped after a restart");

@@ -1,18 +1,19 @@
 //! `drystone map watch`: maps what is to be mapped after a restart of the host, serves the devices of the ublk driver, and gives
-//! those of the NBD client new connections when theirs have ended, because the service was restarted or because a request took
-//! too long.
+//! those of the NBD client new connections when theirs have ended, and new sizes when their images change.
 //!
 //! The kernel tells of connections that have ended. Messages can be lost; a device whose requests stand still gets another
 //! connection, too. That does no harm: the kernel takes one only in place of one that has ended.
 
 use super::device::{self, Backend, Device, Driver, Progress};
 use super::kernel::{Dead, Kernel};
+use super::monitor::Monitor;
 use super::problem::MapError;
 use super::record::{Record, Store};
 use super::served::Servers;
 use super::{Directory, DriverName, choose, export, only_root};
 use crate::cluster::addresses;
 use crate::cmd::Global;
+use crate::cmd::attach::process;
 use crate::deadline::{Deadline, Stopwatch};
 use crate::error::CliError;
 use crate::node::notify::{self, Notifier};
@@ -24,13 +25,14 @@ use std::time::Duration;
 
 /// How long the kernel's messages are waited for: how long a signal, or a new record, may go unseen.
 const TURN: Duration = Duration::from_millis(250);
-/// How long a device's requests may stand still before it gets another connection unasked: longer than the kernel waits for one.
+/// The same while a device waits for the service to come back.
+const HURRY: Duration = Duration::from_millis(25);
+/// How long a device's requests may stand still before it gets another connection unasked.
 const STILL: Duration = Duration::from_secs(8);
-/// Between two tries for one device: at first, and at most. A device whose connections keep ending waits longer each time, as
-/// each new one brings the service all requests again.
+/// Between two tries for one device: at first, and at most.
 const PAUSE: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(8);
-/// A connection that lasted so long was a good one.
+/// A server that lasted so long was a good one.
 const GOOD: Duration = Duration::from_secs(60);
 /// How long programs that need the devices wait at the host's start for images that cannot be had yet.
 const START_LIMIT: Duration = Duration::from_secs(60);
@@ -71,7 +73,7 @@ impl Task {
 
 /// A device and what is known of its connection.
 struct Care {
-    /// It needs another connection.
+    /// It needs another connection, or another size.
     wanted: bool,
     task: Task,
     progress: Option<Progress>,
@@ -85,10 +87,11 @@ impl Care {
         Self { wanted: true, task: Task::new(), progress: None, still: Stopwatch::start() }
     }
 
-    /// Looks whether requests stand still.
-    fn look(&mut self, device: Device) {
+    /// Looks whether requests stand still. While they do not, the device is to have its image's size.
+    fn look(&mut self, device: Device, size_bytes: Option<u64>) {
         let progress = device::progress(device);
         if progress != self.progress || progress.is_none_or(|progress| progress.under_way == 0) {
+            self.wanted |= size_bytes.is_some_and(|size_bytes| size_bytes != device::size_bytes(device));
             self.progress = progress;
             self.still = Stopwatch::start();
         } else if self.still.elapsed() >= STILL {
@@ -104,36 +107,38 @@ struct Watch<'a> {
     kernel: Kernel,
     devices: BTreeMap<Backend, Care>,
     servers: Servers,
+    monitor: Monitor,
     /// Images that are to be mapped and are not yet, by name.
     missing: BTreeMap<String, (Record, Task)>,
 }
 
 /// Runs the command.
-pub fn run(global: &Global, store: &Store) -> Result<(), CliError> {
+pub fn run(global: &Global, store: &Store, replace: bool) -> Result<(), CliError> {
     only_root("connect devices")?;
-    let _watching = store.watch(has_ublk())?;
-    let stop = Stop::on_signals().map_err(|source| CliError::Io { what: "catch signals".into(), source })?;
-    // Memory that this program asks for must not depend on the devices it connects.
-    if let Err(error) = rustix::process::configure_io_flusher_behavior(true) {
-        tracing::warn!("cannot be kept from waiting for the devices: {error}");
+    let (serves, kernel) = (has_ublk(), Kernel::open()?);
+    if let Some(former) = replace.then(|| store.watching()).flatten() {
+        process::replace(former)?;
     }
-    let kernel = Kernel::open()?;
-    let dead_links = kernel.dead_links(TURN)?;
+    let _watching = store.watch(serves)?;
+    let stop = Stop::on_signals().map_err(|source| CliError::Io { what: "catch signals".into(), source })?;
+    process::become_io_flusher().unwrap_or_else(|why| tracing::warn!("{why}"));
+    let dead_links = kernel.dead_links()?;
+    let monitor = Monitor::start(global.cluster.clone(), store.clone(), stop.clone())?;
     let missing = store.all_lasting().into_iter().map(|record| (record.image.clone(), (record, Task::new())));
     let missing = missing.collect();
     let (devices, servers) = (BTreeMap::new(), Servers::default());
-    let mut watch = Watch { global, store, kernel, devices, servers, missing };
+    let mut watch = Watch { global, store, kernel, devices, servers, monitor, missing };
     let starting = Deadline::after(START_LIMIT);
     let mut notifier = Notifier::default();
     while !stop.asked() {
         watch.look();
         watch.map_missing(&stop);
         watch.serve(&stop);
-        watch.connect(&stop);
+        let wait = watch.connect(&stop);
         if watch.missing.is_empty() || starting.passed() {
             notifier.look(&Phase::Registered);
         }
-        match dead_links.next()? {
+        match dead_links.next(wait)? {
             Dead::Any => watch.devices.values_mut().for_each(|care| care.wanted = true),
             Dead::Some(dead) => dead.into_iter().for_each(|device| watch.died(device)),
         }
@@ -145,9 +150,8 @@ pub fn run(global: &Global, store: &Store) -> Result<(), CliError> {
 
 /// Whether the kernel's ublk driver can be used.
 fn has_ublk() -> bool {
-    // Where the module is missing, or built in, the next question tells.
-    let _ = std::process::Command::new("modprobe").args(["-q", "ublk_drv"]).status();
-    local::ublk::Control::open().is_ok()
+    let opens = || local::ublk::Control::open().is_ok();
+    opens() || (std::process::Command::new("modprobe").args(["-q", "ublk_drv"]).status().is_ok() && opens())
 }
 
 impl Watch<'_> {
@@ -158,7 +162,8 @@ impl Watch<'_> {
         for (device, backend) in device::ours() {
             let is_nbd = device.driver == Driver::Nbd;
             if is_nbd && running.iter().any(|(found, _)| *found == backend) {
-                self.devices.entry(backend).or_insert_with(Care::new).look(device);
+                let size_bytes = self.monitor.size_bytes(&backend);
+                self.devices.entry(backend).or_insert_with(Care::new).look(device, size_bytes);
             }
         }
     }
@@ -248,20 +253,17 @@ impl Watch<'_> {
         }
     }
 
-    /// Gives new connections to devices that need them.
-    fn connect(&mut self, stop: &Stop) {
+    /// Gives new connections to devices that need them. Returns how long the next turn may wait.
+    fn connect(&mut self, stop: &Stop) -> Duration {
         let (global, store, kernel) = (self.global, self.store, &mut self.kernel);
         let wanted = self.devices.iter_mut().filter(|(_, care)| care.wanted && care.task.due.passed());
         let records: BTreeMap<Backend, Record> = store.all_running().into_iter().collect();
-        let mut directory = None;
+        let (mut directory, mut wait) = (None, TURN);
         for (backend, Care { wanted, task, .. }) in wanted {
             let is_nbd = |record: &&Record| record.driver == Driver::Nbd;
             let Some(record) = records.get(backend).filter(is_nbd).filter(|_| !stop.asked()) else {
                 continue;
             };
-            if task.since.elapsed() >= GOOD {
-                task.pause = PAUSE;
-            }
             match connect_one(global, store, kernel, &mut directory, backend, record) {
                 Ok(device) => {
                     tracing::info!(image = record.image, %device, "connected");
@@ -270,16 +272,18 @@ impl Watch<'_> {
                     }
                     task.told.clear();
                     *wanted = false;
-                    task.tried();
+                    task.due = Deadline::after(PAUSE);
                 }
                 Err(error) => {
                     task.failed(&record.image, &error);
-                    // Whoever waits for the service is not to wait longer than that takes.
-                    task.due = Deadline::after(PAUSE);
+                    match error {
+                        CliError::Map(MapError::NoService { .. } | MapError::NoAnswer { .. }) => wait = HURRY,
+                        _ => task.due = Deadline::after(PAUSE),
+                    }
                 }
             }
-            task.since = Stopwatch::start();
         }
+        wait
     }
 }
 
