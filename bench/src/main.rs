@@ -5,10 +5,11 @@
 //! figures are software cost and nothing else; plain fio on a tmpfs file on the same core, in the same
 //! minute, is the yardstick R; what the machine's sockets cost is measured beside it (`echo`). `rows` says what
 //! is measured and what is to be reached, `setting` makes the cluster and pins everything, `report` prints and
-//! writes.
+//! writes. `attached` measures the ways through `drystone attach`.
 //!
 //! This room may know the client, and the parts of `cli` that start nodes and fio. Start reading at `run`.
 
+mod attached;
 mod echo;
 mod report;
 mod rows;
@@ -19,7 +20,7 @@ use cli::error::CliError;
 use cli::fio::{FioResult, Target};
 use cli::scrape::Counters;
 use report::{Measured, Report};
-use rows::{ROWS, Row};
+use rows::{PAUSES, ROWS, Row, Way};
 use setting::Setting;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -82,7 +83,8 @@ fn run(args: &Args) -> Result<(), CliError> {
     }
 
     let rows: Vec<&Row> = ROWS.iter().filter(|row| wanted(row.name)).collect();
-    if !rows.is_empty() {
+    let pauses: Vec<_> = PAUSES.into_iter().filter(|(name, _)| wanted(name)).collect();
+    if !rows.is_empty() || !pauses.is_empty() {
         let mut setting = Setting::new(&args.dir)?;
         progress("filling the image and the plain file");
         setting.fill()?;
@@ -95,24 +97,39 @@ fn run(args: &Args) -> Result<(), CliError> {
                 measure(&mut setting, &mut report, row, seconds)?;
             }
         }
+        for (name, way) in pauses {
+            progress(name);
+            let longest = attached::longest_pause(&mut setting, way, runs)?;
+            report.add_single(name, "s", vec![longest.as_secs_f64()], rows::PAUSE_REACH);
+        }
         setting.end()?;
     }
     report.print()?;
     report.write()
 }
 
-/// One run of a row: plain fio first, then fio on the cluster, on the same core.
+/// One run of a row: its yardstick first, then itself, on the same core.
 fn measure(setting: &mut Setting, report: &mut Report, row: &Row, seconds: u32) -> Result<(), CliError> {
-    let plain = setting.fio(row, &Target::File(setting.plain_file.clone()), seconds)?;
-    let plain = Measured::of(row, &plain, plain.cpu, None);
+    let plain = if row.way == Way::Engine {
+        let plain = setting.fio(row, &Target::File(setting.plain_file.clone()), seconds)?;
+        Measured::of(row, &plain, plain.cpu, None)
+    } else {
+        on_cluster(setting, &Row { way: Way::Engine, ..*row }, seconds)?
+    };
+    report.add(row, plain, on_cluster(setting, row, seconds)?);
+    Ok(())
+}
 
+fn on_cluster(setting: &mut Setting, row: &Row, seconds: u32) -> Result<Measured, CliError> {
     let counters = setting.counters()?;
     let cpu = setting.nodes_cpu()?;
-    let result: FioResult = setting.fio(row, &setting.image_target(), seconds)?;
-    let cpu: Duration = setting.nodes_cpu()?.saturating_sub(cpu) + result.cpu;
+    let (result, service_cpu): (FioResult, Duration) = match row.way {
+        Way::Engine => (setting.fio(row, &setting.image_target(), seconds)?, Duration::ZERO),
+        Way::Nbd | Way::VhostUser => attached::run(setting, row, seconds)?,
+    };
+    let cpu = setting.nodes_cpu()?.saturating_sub(cpu) + service_cpu + result.cpu;
     let counted: Counters = setting.counters()?.since(&counters);
-    report.add(row, plain, Measured::of(row, &result, cpu, Some(counted)));
-    Ok(())
+    Ok(Measured::of(row, &result, cpu, Some(counted)))
 }
 
 fn progress(text: &str) {

@@ -21,6 +21,8 @@ pub struct Measured {
     p50_us: f64,
     p99_us: f64,
     cpu_us_per_op: f64,
+    /// The part of it that the program has taken which makes the load.
+    load_us_per_op: f64,
     enters_per_op: f64,
     allocations_per_op: f64,
 }
@@ -41,6 +43,7 @@ impl Measured {
             p50_us: result.p50_us,
             p99_us: result.p99_us,
             cpu_us_per_op: cpu.as_secs_f64() * 1e6 / ops,
+            load_us_per_op: result.cpu.as_secs_f64() * 1e6 / ops,
             enters_per_op: counted.enters / NODES / ops,
             allocations_per_op: counted.allocations / ops,
         }
@@ -167,6 +170,7 @@ impl Report {
             ">p50 us",
             ">p99 us",
             ">CPU us/op",
+            ">OF THAT LOAD",
             ">ENTERS/OP/NODE",
             ">ALLOCS/OP",
         ];
@@ -193,6 +197,7 @@ impl Report {
                 of(|run| run.p50_us, 1),
                 of(|run| run.p99_us, 1),
                 of(|run| run.cpu_us_per_op, 2),
+                of(|run| run.load_us_per_op, 2),
                 of(|run| run.enters_per_op, 3),
                 of(|run| run.allocations_per_op, 4),
             ]);
@@ -202,6 +207,9 @@ impl Report {
             let us = median(runs, |us| *us);
             output::line(&format!("yardstick: {} takes {us:.2} us here", yardstick.what))?;
         }
+        output::line(
+            "R: plain fio; for attach-… fio with our engine. LOAD: fio, or the vhost-user front end",
+        )?;
         output::line("parts: round trips, drive and checksums that the figure cannot do without here")?;
         Ok(())
     }
@@ -223,6 +231,7 @@ impl Report {
                 object.insert("p50_us".into(), of(|run| run.p50_us));
                 object.insert("p99_us".into(), of(|run| run.p99_us));
                 object.insert("cpu_us_per_op".into(), of(|run| run.cpu_us_per_op));
+                object.insert("load_cpu_us_per_op".into(), of(|run| run.load_us_per_op));
                 object.insert("io_uring_enters_per_op_and_node".into(), of(|run| run.enters_per_op));
                 object.insert("heap_allocations_per_op".into(), of(|run| run.allocations_per_op));
             }

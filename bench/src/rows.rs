@@ -16,7 +16,7 @@ pub enum Value {
 /// What is to be reached.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Reach {
-    /// At most so many times what plain fio needs.
+    /// At most so many times what the yardstick needs.
     TimesPlain(f64),
     /// At most this value.
     AtMost(f64),
@@ -46,11 +46,24 @@ impl Parts {
     }
 }
 
+/// How a workload reaches the image.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Way {
+    /// fio with our engine. The yardstick is plain fio; for the other ways it is this one.
+    Engine,
+    /// An NBD client, and `drystone attach`.
+    Nbd,
+    /// Our vhost-user front end, and `drystone attach`.
+    VhostUser,
+}
+
 /// One fio workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
     /// As in `results.json`.
     pub name: &'static str,
+    /// How it reaches the image.
+    pub way: Way,
     /// fio's `--rw`.
     pub rw: &'static str,
     /// Bytes of one operation.
@@ -95,8 +108,22 @@ pub const START_REACH: Reach = Reach::AtMost(1.0);
 pub const RSS_REACH: Reach = Reach::AtMost(48.0);
 
 const fn row(name: &'static str, rw: &'static str, value: Value, reach: Reach) -> Row {
-    Row { name, rw, bs: "4k", depth: 128, value, reach, parts: None }
+    Row { name, way: Way::Engine, rw, bs: "4k", depth: 128, value, reach, parts: None }
 }
+
+const fn nbd(name: &'static str, rw: &'static str) -> Row {
+    Row { way: Way::Nbd, depth: 16, ..row(name, rw, Value::CpuPerOp, Reach::TimesPlain(1.5)) }
+}
+
+const fn vhost(name: &'static str, rw: &'static str) -> Row {
+    Row { way: Way::VhostUser, ..row(name, rw, Value::CpuPerOp, Reach::TimesPlain(1.2)) }
+}
+
+/// The longest write while the service is killed and started again.
+pub const PAUSES: [(&str, Way); 2] =
+    [("attach-nbd-kill-pause", Way::Nbd), ("attach-vhost-kill-pause", Way::VhostUser)];
+/// Seconds.
+pub const PAUSE_REACH: Reach = Reach::AtMost(1.0);
 
 const READ_4K: Parts = Parts::read(ROUND_TRIP_4K, CHECKSUMS_4K);
 const WRITE_4K: Parts = Parts::write(ROUND_TRIP_4K, CHECKSUMS_4K);
@@ -104,7 +131,7 @@ const READ_1M: Parts = Parts::read(ROUND_TRIP_1M, CHECKSUMS_1M);
 const WRITE_1M: Parts = Parts::write(ROUND_TRIP_1M, CHECKSUMS_1M);
 
 /// The workloads.
-pub const ROWS: [Row; 6] = [
+pub const ROWS: [Row; 10] = [
     row("write-4k-d128", "randwrite", Value::CpuPerOp, Reach::TimesPlain(7.5)),
     row("read-4k-d128", "randread", Value::CpuPerOp, Reach::TimesPlain(3.1)),
     Row {
@@ -125,4 +152,8 @@ pub const ROWS: [Row; 6] = [
         parts: Some(READ_1M),
         ..row("read-1m-d16", "read", Value::CpuPerMib, Reach::AtMost(0.85))
     },
+    nbd("attach-nbd-write-4k-d16", "randwrite"),
+    nbd("attach-nbd-read-4k-d16", "randread"),
+    vhost("attach-vhost-write-4k-d128", "randwrite"),
+    vhost("attach-vhost-read-4k-d128", "randread"),
 ];

@@ -18,18 +18,18 @@ use std::time::Duration;
 const NODES: u64 = 3;
 const SLICES: u32 = 4;
 const POOL: &str = "bench";
-const IMAGE: &str = "bench";
+pub const IMAGE: &str = "bench";
 /// Bytes of the image and of the plain file: more than any cache inside the nodes holds.
-const IMAGE_BYTES: u64 = 1 << 30;
+pub const IMAGE_BYTES: u64 = 1 << 30;
 /// Bytes of each node's disk while measuring. A store that overwrites nothing touches all of it in time,
 /// and three of these must fit the machine's memory.
 const DISK_BYTES: u64 = 3 << 30;
 /// Bytes of each node's disk for the idle figures.
 const IDLE_DISK_BYTES: u64 = 10 << 30;
 /// Longest wait for anything.
-const LIMIT: Duration = Duration::from_secs(120);
+pub const LIMIT: Duration = Duration::from_secs(120);
 
-fn io(what: &str) -> impl FnOnce(std::io::Error) -> CliError {
+pub fn io(what: &str) -> impl FnOnce(std::io::Error) -> CliError {
     let what = what.to_string();
     move |source| CliError::Io { what, source }
 }
@@ -46,7 +46,7 @@ pub fn pin(wanted: Option<usize>) -> Result<usize, CliError> {
     Ok(cpu)
 }
 
-fn beside_this_program(name: &str) -> Result<PathBuf, CliError> {
+pub fn beside_this_program(name: &str) -> Result<PathBuf, CliError> {
     let path = std::env::current_exe().map_err(io("find this program"))?.with_file_name(name);
     path.canonicalize().map_err(io(&format!("find {} (make bench builds it)", path.display())))
 }
@@ -147,6 +147,22 @@ impl Setting {
     pub fn image_target(&self) -> Target {
         let cluster = self.fleet.cluster_flag();
         Target::Image { engine: self.engine.clone(), cluster, image: IMAGE.into() }
+    }
+
+    /// Control addresses, as `--cluster` wants them.
+    pub fn cluster_flag(&self) -> String {
+        self.fleet.cluster_flag()
+    }
+
+    /// Where a file of this run goes.
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    /// Whether a service holds the image.
+    pub fn is_held(&mut self) -> Result<bool, CliError> {
+        let image = self.cluster.image(IMAGE)?.id;
+        Ok(!self.cluster.range(&placement::key::holder_alive(image))?.is_empty())
     }
 
     /// Writes the image and the plain file from front to end: reads must find data. The image as often as
