@@ -57,12 +57,14 @@ licences:
 	sha256sum Cargo.lock deny.toml >deny.checked
 
 ## make bench: the one-core figures; writes target/bench/results.json. Before them the longest steps of a core that compares a
-## million objects, and what `make counts` counts.
+## million objects, and what `make counts` counts; after them the figures of block devices, from the guest.
 .PHONY: bench
 bench: tools-demo counts
 	$(CARGO) test --release -q -p engine --lib -- --ignored --nocapture a_million
 	$(CARGO) build --release -p cli -p drystone_fio -p bench
 	$(CARGO) run --release -q -p bench
+	$(MAKE) everything
+	$(BUILT)/guest run --filter figures --programs $(BUILT)/../release
 
 ## make counts: instructions of a write and a read, allocations and system calls of nodes; fails when they have grown.
 .PHONY: counts
@@ -114,7 +116,7 @@ guest: everything
 	$(BUILT)/guest shell
 
 ## make nightly [PART=guest]: what takes too long for every change, or depends on the machine; each part at most an hour.
-NIGHTLY := seeds planted fuzz faults chaos failover counts guest
+NIGHTLY := seeds planted fuzz faults chaos failover counts guest attach
 .PHONY: nightly $(NIGHTLY:%=nightly-%)
 nightly:
 	$(if $(filter-out $(NIGHTLY),$(PART)),$(error there is no part '$(PART)', only: $(NIGHTLY)))
@@ -126,7 +128,7 @@ nightly-planted: everything
 	$(BUILT)/sim --planted
 nightly-fuzz: tools-nightly
 	FUZZ_OPT_LEVEL=3 sim/fuzz/run 300
-nightly-faults: everything
+nightly-faults: tools-nightly everything
 	$(CARGO) test --workspace --all-features --test nightly
 nightly-chaos: chaos
 	$(BUILT)/chaos prove
@@ -135,6 +137,9 @@ nightly-counts: counts
 nightly-guest: guest-test
 	$(BUILT)/guest migrate
 	$(BUILT)/guest migrate --vhost-user
+nightly-attach: everything
+	$(BUILT)/guest run --filter postgres
+	$(BUILT)/guest debian
 
 ## make header: write client/native/include/drystone.h anew; a test checks that it is up to date.
 .PHONY: header

@@ -20,7 +20,7 @@ pub struct Apt {
 impl Apt {
     /// Its files lie in `dir`; the lists are fetched.
     pub fn with(dir: &Path, suites: &[&str]) -> Result<Self, GuestError> {
-        let mirror = mirror(Path::new(ETC_APT), &codename()?)?;
+        let mirror = own_mirror()?;
         for part in ["lists/partial", "cache/archives/partial", "parts"] {
             let path = dir.join(part);
             std::fs::create_dir_all(&path).map_err(GuestError::io(format!("make {}", path.display())))?;
@@ -68,6 +68,11 @@ impl Apt {
         self.options(&mut command).args(["download", "-qq", package]).current_dir(into);
         program::run(&mut command).map(|_| ())
     }
+}
+
+/// The mirror of the machine's own release.
+pub fn own_mirror() -> Result<String, GuestError> {
+    mirror(Path::new(ETC_APT), &codename()?)
 }
 
 /// The name of the machine's Debian release.

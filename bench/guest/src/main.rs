@@ -3,17 +3,19 @@
 //! Two programs in one. On the host, `prepare` fetches kernel and tools (`apt` without touching the machine's
 //! sources), `programs` builds what the guest runs, `run` boots (`boot`, `drives`) and follows what the guest writes
 //! into the directory that both share (`manifest`, `follow`). In the guest the same program runs as `guest inside`:
-//! `inside/` has the tests, by subject. docs/guest.md explains how to add one. `migrate` needs no guest of that kind: it moves a
-//! small one to and fro.
+//! `inside/` has the tests, by subject. docs/guest.md explains how to add one. Two commands need no guest of that kind, but a
+//! `machine` with an image as its disk: `migrate` moves one to and fro, and `debian` boots a whole system.
 //!
 //! This room may know the parts of `cli` that start nodes, and the client. Start reading at `run`.
 
 mod apt;
 mod boot;
+mod debian;
 mod drives;
 mod error;
 mod follow;
 mod inside;
+mod machine;
 mod manifest;
 mod migrate;
 mod prepare;
@@ -36,6 +38,9 @@ struct Cli {
     /// What to do.
     #[command(subcommand)]
     command: Command,
+    /// Build nothing, and take `drystone` and fio's engine from this directory, such as target/release
+    #[arg(long, global = true, value_name = "DIR")]
+    programs: Option<PathBuf>,
 }
 
 #[derive(Subcommand, Debug)]
@@ -60,6 +65,8 @@ enum Command {
         #[arg(long)]
         vhost_user: bool,
     },
+    /// Boot Debian from an image, by NBD and by vhost-user, and try the units of deploy/ under its systemd
+    Debian,
     /// A shell in the guest
     Shell,
     /// List the tests
@@ -73,7 +80,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    match carry_out(Cli::parse().command) {
+    match carry_out(Cli::parse()) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -83,18 +90,19 @@ fn main() -> ExitCode {
     }
 }
 
-fn carry_out(command: Command) -> Result<bool, GuestError> {
+fn carry_out(Cli { command, programs }: Cli) -> Result<bool, GuestError> {
     match command {
-        Command::Prepare => with_tools(|_, _| Ok(true)),
+        Command::Prepare => with_tools(programs, |_, _| Ok(true)),
         Command::Run { filter, short } => {
             let named = filter.as_deref().map_or(Wanted::All, Wanted::Named);
             let wanted = if short { Wanted::Short } else { named };
-            with_tools(|tools, cache| Run::new(tools, cache, wanted)?.all())
+            with_tools(programs, |tools, cache| Run::new(tools, cache, wanted)?.all())
         }
         Command::Migrate { times, vhost_user } => {
-            with_tools(|tools, cache| migrate::run(tools, cache, times, vhost_user))
+            with_tools(programs, |tools, cache| migrate::run(tools, cache, times, vhost_user))
         }
-        Command::Shell => with_tools(|tools, cache| run::shell(tools, cache).map(|()| true)),
+        Command::Debian => with_tools(programs, debian::run),
+        Command::Shell => with_tools(programs, |tools, cache| run::shell(tools, cache).map(|()| true)),
         Command::Ls => {
             for test in inside::TESTS {
                 output::line(&format!("{:<44} {}", test.name, test.about))?;
@@ -106,8 +114,11 @@ fn carry_out(command: Command) -> Result<bool, GuestError> {
 }
 
 /// Fetches what is missing and does something with it, alone in the cache's directory.
-fn with_tools(work: impl FnOnce(&Tools, &Path) -> Result<bool, GuestError>) -> Result<bool, GuestError> {
+fn with_tools(
+    programs: Option<PathBuf>,
+    work: impl FnOnce(&Tools, &Path) -> Result<bool, GuestError>,
+) -> Result<bool, GuestError> {
     let cache = prepare::cache()?;
     let _lock = prepare::lock(&cache)?;
-    work(&prepare::prepare(&cache)?, &cache)
+    work(&prepare::prepare(&cache, programs)?, &cache)
 }

@@ -23,6 +23,10 @@ pub enum Phase {
     Tests,
     /// The same with processor time that others on the host have no part in (`Processors::Counted`).
     Counted,
+    /// As `Tests`, for those that take many minutes each. They run only when a filter names them.
+    Long,
+    /// As `Counted`, for figures of an optimised build. They run only when a filter names them.
+    Figures,
     /// A cluster is made, and writes until the power is cut.
     FirstCut,
     /// Looking for what had been acknowledged, and writing until the power is cut again.

@@ -40,6 +40,10 @@ pub struct Tools {
     pub kernel: PathBuf,
     /// virtme-ng's directory.
     pub virtme: PathBuf,
+    /// The kernel's version.
+    pub version: String,
+    /// Where `drystone` and fio's engine are, if they are not to be built.
+    pub programs: Option<PathBuf>,
 }
 
 /// The directory of what is kept between runs.
@@ -71,18 +75,18 @@ pub fn lock(cache: &Path) -> Result<CacheLock, GuestError> {
 }
 
 /// Fetches what is missing.
-pub fn prepare(cache: &Path) -> Result<Tools, GuestError> {
-    programs(cache)?;
+pub fn prepare(cache: &Path, programs: Option<PathBuf>) -> Result<Tools, GuestError> {
+    install(cache, &PROGRAMS)?;
     let (kernel, version) = kernel(&cache.join("kernel"))?;
     link_modules(&cache.join("kernel/root/usr/lib/modules").join(&version), &version)?;
     let virtme = virtme(&cache.join("virtme"))?;
-    Ok(Tools { kernel, virtme })
+    Ok(Tools { kernel, virtme, version, programs })
 }
 
 /// Installs the programs that are missing, all in one call and from the release's backports where they are there:
 /// QEMU's packages must be of one version, and one of them may be installed already, from there.
-fn programs(cache: &Path) -> Result<(), GuestError> {
-    let missing: Vec<&str> = PROGRAMS
+pub fn install(cache: &Path, programs: &[(&str, &str)]) -> Result<(), GuestError> {
+    let missing: Vec<&str> = programs
         .iter()
         .filter(|(name, _)| program::find(name).is_none())
         .map(|(_, package)| *package)
@@ -102,7 +106,7 @@ fn programs(cache: &Path) -> Result<(), GuestError> {
     let (suite, backports) = (codename()?, format!("{}-backports", codename()?));
     let apt = Apt::with(&cache.join("apt-programs"), &[&suite, &backports])?;
     apt.install(&backports, &wanted)?;
-    let still = PROGRAMS.iter().find(|(name, _)| program::find(name).is_none());
+    let still = programs.iter().find(|(name, _)| program::find(name).is_none());
     still.map_or(Ok(()), |(name, _)| Err(GuestError::Missing(format!("program {name}"))))
 }
 
@@ -171,11 +175,13 @@ fn virtme(dir: &Path) -> Result<PathBuf, GuestError> {
     Ok(dir.to_path_buf())
 }
 
-fn stamp(dir: &Path) -> Option<String> {
+/// Which version of a part is complete.
+pub fn stamp(dir: &Path) -> Option<String> {
     std::fs::read_to_string(dir.join(STAMP)).ok()
 }
 
-fn complete(dir: &Path, what: &str) -> Result<(), GuestError> {
+/// Marks a part as complete.
+pub fn complete(dir: &Path, what: &str) -> Result<(), GuestError> {
     std::fs::write(dir.join(STAMP), what).map_err(GuestError::io(format!("write to {}", dir.display())))
 }
 

@@ -5,6 +5,7 @@
 
 use crate::error::GuestError;
 use crate::manifest::TestProgram;
+use crate::prepare::Tools;
 use crate::program;
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
@@ -61,19 +62,29 @@ pub fn keep(program: &Path, dir: &Path) -> Result<PathBuf, GuestError> {
 }
 
 /// What cargo says of everything that it has built.
-pub struct Built(Vec<Message>);
+pub struct Built {
+    messages: Vec<Message>,
+    /// A `drystone` that was built before.
+    given: Option<PathBuf>,
+}
 
 impl Built {
-    /// Asks cargo.
-    pub fn all() -> Result<Self, GuestError> {
+    /// Asks cargo, unless the programs are given.
+    pub fn all(tools: &Tools) -> Result<Self, GuestError> {
+        if let Some(dir) = &tools.programs {
+            return Ok(Self { messages: Vec::new(), given: Some(dir.join("drystone")) });
+        }
         let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
         let text = program::run(command.args(EVERYTHING))?;
-        Ok(Self(text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()))
+        Ok(Self {
+            messages: text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect(),
+            given: None,
+        })
     }
 
     /// Programs, or those that test them: each with its name and the manifest of its package.
     fn programs(&self, tests: bool) -> impl Iterator<Item = (&str, &Path, &Path)> {
-        self.0.iter().filter_map(move |message| {
+        self.messages.iter().filter_map(move |message| {
             let wanted = message.profile.as_ref().is_some_and(|profile| profile.test == tests);
             let name = message.target.as_ref()?.name.as_str();
             wanted.then_some((name, message.manifest_path.as_deref()?, message.executable.as_deref()?))
@@ -83,7 +94,8 @@ impl Built {
     /// Copies of `drystone` and fio's engine.
     pub fn drystone(&self, dir: &Path) -> Result<(PathBuf, PathBuf), GuestError> {
         let found = self.programs(false).find(|(name, ..)| *name == "drystone");
-        let (.., drystone) = found.ok_or_else(|| GuestError::Missing("the built program drystone".into()))?;
+        let found = found.map(|(.., path)| path).or(self.given.as_deref());
+        let drystone = found.ok_or_else(|| GuestError::Missing("the built program drystone".into()))?;
         Ok((keep(drystone, dir)?, keep(&drystone.with_file_name("libdrystone_fio.so"), dir)?))
     }
 

@@ -8,7 +8,7 @@ use crate::error::GuestError;
 use crate::follow::Lines;
 use crate::inside;
 use crate::manifest::{ACKED, Ack, EXIT, LOG, Manifest, Phase, TestProgram};
-use crate::prepare::{Tools, anew};
+use crate::prepare::{Tools, anew, install};
 use crate::programs::{self, Built};
 use cli::deadline::{Deadline, Stopwatch};
 use cli::output;
@@ -83,7 +83,7 @@ const CUT_SERIALS: [&str; 5] = ["cut1", "cut2", "cut3", "files", "lossy"];
 /// Which tests run.
 #[derive(Clone, Copy, Debug)]
 pub enum Wanted<'a> {
-    /// All.
+    /// All but those that have to be named.
     All,
     /// Those with this in their names.
     Named(&'a str),
@@ -130,7 +130,10 @@ impl<'a> Run<'a> {
         anew(&dir)?;
         let bin = dir.join("bin");
         anew(&bin)?;
-        let built = Built::all()?;
+        let built = Built::all(tools)?;
+        if !tests_of(Some(Phase::Long), wanted).is_empty() {
+            install(cache, &[("pg_ctlcluster", "postgresql")])?;
+        }
         let (drystone, engine) = built.drystone(&bin)?;
         let own = std::env::current_exe().map_err(GuestError::io("find this program"))?;
         Ok(Self {
@@ -171,12 +174,11 @@ impl<'a> Run<'a> {
 
     /// A boot for each kind of test that is wanted.
     fn chosen(&mut self) -> Result<(), GuestError> {
-        let [ordinary, counted] =
-            [Phase::Tests, Phase::Counted].map(|phase| tests_of(Some(phase), self.wanted));
+        let ordinary = tests_of(Some(Phase::Tests), self.wanted);
         let cuts = [Phase::FirstCut, Phase::Cut, Phase::AfterCut];
         // Power cuts are one story: its parts make no sense apart.
         let with_cuts = cuts.iter().any(|phase| !tests_of(Some(*phase), self.wanted).is_empty());
-        if ordinary.is_empty() && counted.is_empty() && !with_cuts {
+        if tests_of(None, self.wanted).is_empty() {
             return Err(GuestError::Demand("no test has such a name; `guest ls` lists them".into()));
         }
         if !ordinary.is_empty() {
@@ -190,9 +192,22 @@ impl<'a> Run<'a> {
                 tests: ordinary,
             })?;
         }
-        if !counted.is_empty() {
-            let (name, processors) = ("counted".into(), Processors::Counted);
-            self.orderly(&Boot { name, processors, drives: &[], cuts: 0, flags: &[], tests: counted })?;
+        for (name, phase, processors) in [
+            ("counted", Phase::Counted, Processors::Counted),
+            ("long", Phase::Long, Processors::Two),
+            ("figures", Phase::Figures, Processors::Counted),
+        ] {
+            let tests = tests_of(Some(phase), self.wanted);
+            if !tests.is_empty() {
+                self.orderly(&Boot {
+                    name: name.into(),
+                    processors,
+                    drives: &[],
+                    cuts: 0,
+                    flags: &[],
+                    tests,
+                })?;
+            }
         }
         for plan in CUT_PLANS.iter().filter(|_| with_cuts) {
             self.power_cuts(plan, &[])?;
@@ -341,7 +356,7 @@ impl<'a> Run<'a> {
 /// The tests that are wanted, in one kind of boot or in all.
 fn tests_of(phase: Option<Phase>, wanted: Wanted<'_>) -> Vec<String> {
     let fits = |test: &&inside::Test| match wanted {
-        Wanted::All => true,
+        Wanted::All => !matches!(test.phases, [Phase::Long | Phase::Figures]),
         Wanted::Named(part) => test.name.contains(part),
         Wanted::Short => SHORT.contains(&test.name),
     };

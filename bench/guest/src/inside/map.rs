@@ -1,76 +1,21 @@
 //! Images as block devices of the kernel: mapped, mounted, written while the service is killed, and given back.
 
 use super::Context;
-use super::cluster::{IMAGE, Nodes, POOL};
+use super::cluster::{IMAGE, POOL};
+use super::mapping::{Device, Host, IMAGE_BYTES, NBD, Service, UBLK, fio_verifies, under};
 use super::system::{LIMIT, Mount, text, tool, utf8, wait_until};
 use crate::error::{GuestError, demand};
 use crate::program;
 use cli::deadline::Deadline;
 use std::fs::File;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
-/// Bytes of each node's disk, a sparse file in memory, and of the image.
-const DISK_BYTES: u64 = 384 << 20;
-const IMAGE_BYTES: u64 = 96 << 20;
-/// The image's size after it has grown.
-const GROWN_BYTES: u64 = 112 << 20;
-/// How often the service is killed, and how many writes come to their end before each time.
+/// How often the service is killed.
 const KILLS: u32 = 4;
-const WRITES: u64 = 150;
-/// What fio writes and verifies each time.
-const FIO_BYTES: &str = "4M";
-/// Where the service listens.
-const SOCKET: &str = "/run/drystone/nbd.sock";
-
-/// A program that runs beside the test. Dropping it kills it.
-struct Beside {
-    child: Child,
-    log: PathBuf,
-}
-
-impl Beside {
-    fn start(context: &Context, nodes: &Nodes, args: &[&str], log: PathBuf) -> Result<Self, GuestError> {
-        let out = File::options().create(true).append(true).open(&log);
-        let out = out.map_err(GuestError::io(format!("open {}", log.display())))?;
-        let mut command = Command::new(&context.manifest.drystone);
-        command.args(args).arg("-v").env("DRYSTONE_CLUSTER", nodes.cluster_flag());
-        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(out).spawn();
-        Ok(Self { child: child.map_err(GuestError::io("start drystone"))?, log })
-    }
-
-    /// SIGKILL, and its end.
-    fn kill(&mut self) -> Result<(), GuestError> {
-        self.child
-            .kill()
-            .and_then(|()| self.child.wait())
-            .map(|_| ())
-            .map_err(GuestError::io("kill drystone"))
-    }
-}
-
-impl Drop for Beside {
-    fn drop(&mut self) {
-        let _ = self.kill();
-    }
-}
-
-/// The service, once it listens.
-fn service(context: &Context, nodes: &Nodes, dir: &Path) -> Result<Beside, GuestError> {
-    let service = Beside::start(context, nodes, &["attach"], dir.join("attach"))?;
-    let listens = || Ok(std::os::unix::net::UnixStream::connect(SOCKET).is_ok());
-    wait_until("the service to listen", listens)?;
-    Ok(service)
-}
-
-/// Writes to a device that have ended.
-fn written(device: &str) -> Result<u64, GuestError> {
-    let stat = text(format!("/sys/block/{device}/stat"))?;
-    let malformed =
-        || GuestError::Malformed { what: format!("the statistics of {device}"), why: stat.clone() };
-    stat.split_whitespace().nth(4).and_then(|writes| writes.parse().ok()).ok_or_else(malformed)
-}
+const EARLY_KILLS: u32 = 20;
+const EARLY_STEP: Duration = Duration::from_millis(50);
 
 /// What a command says that must be refused.
 fn refused(outcome: Result<String, GuestError>) -> Result<String, GuestError> {
@@ -85,147 +30,158 @@ fn has(text: &str, parts: &[&str]) -> Result<(), GuestError> {
     demand(parts.iter().all(|part| text.contains(part)), || format!("not all of {parts:?} in: {text}"))
 }
 
-/// What the kernel has logged of requests that failed.
-fn io_errors() -> Result<Vec<String>, GuestError> {
-    let signs = ["I/O error", "EXT4-fs error", "lost async page write", "blocked for more than"];
-    let log = tool("dmesg", &[])?;
-    Ok(log.lines().filter(|line| signs.iter().any(|sign| line.contains(sign))).map(str::to_owned).collect())
-}
-
 pub fn a_mounted_image_outlives_its_service(context: &Context) -> Result<(), GuestError> {
-    let files = tempfile::tempdir_in("/dev/shm").map_err(GuestError::io("make a directory"))?;
-    let disks: Vec<Vec<PathBuf>> =
-        (1..=3).map(|number| vec![files.path().join(format!("disk{number}"))]).collect();
-    let nodes = Nodes::start_with(context, files.path(), &disks, DISK_BYTES, &[])?;
-    nodes.make_image(IMAGE_BYTES)?;
-
-    has(&refused(nodes.command(&["map", IMAGE]))?, &["drystone attach", "systemctl start drystone-attach"])?;
-    has(&refused(nodes.command(&["unmap", IMAGE]))?, &["is not mapped"])?;
-    let mut attach = service(context, &nodes, files.path())?;
-    has(&refused(nodes.command(&["map", "nobody"]))?, &["nobody"])?;
-    let watch = Beside::start(context, &nodes, &["map", "watch"], files.path().join("watch"))?;
-
-    let path = nodes.command(&["map", IMAGE])?.trim().to_owned();
-    demand(path == format!("/dev/drystone/{POOL}/{IMAGE}"), || path.clone())?;
-    let real = Path::new(&path).canonicalize().map_err(GuestError::io(format!("follow {path}")))?;
-    let device = real.file_name().and_then(|name| name.to_str()).unwrap_or_default().to_owned();
-    nodes.command(&["map", IMAGE])?;
-    has(&nodes.command(&["map", "ls"])?, &[&path, &device, "96MiB"])?;
-
-    let before = io_errors()?.len();
-    let mount = Mount::fresh(Path::new(&path), Path::new("/run/mapped"))?;
-    has(&refused(nodes.command(&["unmap", IMAGE]))?, &["mounted at /run/mapped", "umount /run/mapped"])?;
-    let written = written_through(&device, mount.path(), || {
-        attach.kill()?;
-        attach = service(context, &nodes, files.path())?;
-        Ok(())
-    });
-    let logs = || [&attach.log, &watch.log].map(|log| cli::children::last_lines(log)).join("\n");
-    written.map_err(|error| GuestError::Demand(format!("{error}\n{}", logs())))?;
-    tool("umount", &[utf8(mount.path())?])?;
-
-    tool("e2fsck", &["-f", "-n", &path])?;
-    nodes.command(&["image", "resize", IMAGE, "--size", &GROWN_BYTES.to_string()])?;
-    nodes.command(&["map", IMAGE])?;
-    has(&nodes.command(&["map", "ls"])?, &["112MiB"])?;
-    let errors = io_errors()?;
-    demand(errors.len() == before, || errors.join("\n"))?;
-    nodes.command(&["unmap", IMAGE])?;
-    demand(!Path::new(&path).exists() && !Path::new(&format!("/sys/block/{device}/pid")).exists(), || {
-        format!("{device} is still there")
-    })?;
-    abandoned(&nodes, &["map", IMAGE], &mut attach)?;
-    drop((watch, attach));
-    nodes.end(&[])
+    outlives(context, NBD, &["drystone attach", "systemctl start drystone-attach"])
 }
 
 pub fn a_mounted_image_outlives_who_serves_it_by_ublk(context: &Context) -> Result<(), GuestError> {
-    let files = tempfile::tempdir_in("/dev/shm").map_err(GuestError::io("make a directory"))?;
-    let disks: Vec<Vec<PathBuf>> =
-        (1..=3).map(|number| vec![files.path().join(format!("disk{number}"))]).collect();
-    let nodes = Nodes::start_with(context, files.path(), &disks, DISK_BYTES, &[])?;
-    nodes.make_image(IMAGE_BYTES)?;
-    let map = ["map", IMAGE, "--driver", "ublk"];
-    has(&refused(nodes.command(&map))?, &["drystone map watch", "systemctl start drystone-map"])?;
-    let start = || Beside::start(context, &nodes, &["map", "watch"], files.path().join("watch"));
-    let mut watch = start()?;
-    wait_until("somebody to serve", || Ok(nodes.command(&map).is_ok()))?;
-    let path = nodes.command(&map)?.trim().to_owned();
-    let real = Path::new(&path).canonicalize().map_err(GuestError::io(format!("follow {path}")))?;
-    let device = real.file_name().and_then(|name| name.to_str()).unwrap_or_default().to_owned();
-    has(&device, &["ublkb"])?;
-    has(&nodes.command(&["map", "ls"])?, &[&path, &device, "96MiB"])?;
-
-    let before = io_errors()?.len();
-    let mount = Mount::fresh(Path::new(&path), Path::new("/run/mapped"))?;
-    has(&refused(nodes.command(&["unmap", IMAGE]))?, &["mounted at /run/mapped", "umount /run/mapped"])?;
-    let written = written_through(&device, mount.path(), || {
-        watch.kill()?;
-        watch = start()?;
-        Ok(())
-    });
-    let log = cli::children::last_lines(&watch.log);
-    written.map_err(|error| GuestError::Demand(format!("{error}\n{log}")))?;
-    tool("umount", &[utf8(mount.path())?])?;
-    tool("e2fsck", &["-f", "-n", &path])?;
-    let errors = io_errors()?;
-    demand(errors.len() == before, || errors.join("\n"))?;
-    nodes.command(&["unmap", IMAGE])?;
-    let gone = || !Path::new(&path).exists() && !Path::new(&format!("/sys/block/{device}")).exists();
-    demand(gone(), || format!("{device} is still there"))?;
-    abandoned(&nodes, &map, &mut watch)?;
-    nodes.end(&[])
+    outlives(context, UBLK, &["drystone map watch", "systemctl start drystone-map"])
 }
 
-/// fio writes and verifies files while whoever stands behind the device is killed and started, again and again.
-fn written_through(
-    device: &str,
-    at: &Path,
-    mut killed_and_started: impl FnMut() -> Result<(), GuestError>,
-) -> Result<(), GuestError> {
-    let (at, over) = (format!("--directory={}", utf8(at)?), AtomicBool::new(false));
-    let size = format!("--size={FIO_BYTES}");
-    let load = || -> Result<u32, GuestError> {
-        let mut runs = 0;
-        while !over.load(Ordering::Relaxed) {
-            let how = ["--name=verify", "--ioengine=io_uring", "--direct=1", "--rw=randwrite", "--bs=4k"];
-            let more =
-                ["--iodepth=8", "--verify=crc32c", "--verify_fatal=1", "--verify_state_save=0", &size, &at];
-            tool("fio", &[&how[..], &more[..]].concat())?;
-            runs += 1;
+fn outlives(context: &Context, driver: &str, without_service: &[&str]) -> Result<(), GuestError> {
+    let host = Host::new(context)?;
+    let nodes = &host.nodes;
+    has(&refused(nodes.command(&["map", IMAGE, "--driver", driver]))?, without_service)?;
+    has(&refused(nodes.command(&["unmap", IMAGE]))?, &["is not mapped"])?;
+    let [mut server, _other] = host.services(driver)?;
+    let device = host.map(driver)?;
+    has(&refused(nodes.command(&["map", "nobody"]))?, &["nobody"])?;
+    demand(device.path == format!("/dev/drystone/{POOL}/{IMAGE}"), || device.path.clone())?;
+    has(&nodes.command(&["map", "ls"])?, &[&device.path, &device.name, "160MiB"])?;
+
+    let mount = Mount::fresh(Path::new(&device.path), Path::new("/run/mapped"))?;
+    has(&refused(nodes.command(&["unmap", IMAGE]))?, &["mounted at /run/mapped", "umount /run/mapped"])?;
+    let disturb = || {
+        (0..KILLS).try_for_each(|_| device.goes_on().and_then(|()| server.crash()))?;
+        // And at ever later moments of its own start.
+        for step in 1..=EARLY_KILLS {
+            server.crash()?;
+            std::thread::park_timeout(EARLY_STEP * step);
         }
-        Ok(runs)
+        device.goes_on()?;
+        top_shows(&host, "/0/writes/bytes", 1.0)?;
+        resize(&host, &device, IMAGE_BYTES + (8 << 20))
     };
-    std::thread::scope(|scope| {
-        let load = scope.spawn(load);
-        let mut kills = || -> Result<(), GuestError> {
-            for _ in 0..KILLS {
-                let enough = written(device)? + WRITES;
-                wait_until("writes to go on", || Ok(load.is_finished() || written(device)? >= enough))?;
-                killed_and_started()?;
-            }
-            let enough = written(device)? + WRITES;
-            wait_until("writes to go on at last", || Ok(load.is_finished() || written(device)? >= enough))
-        };
-        let killed = kills();
-        over.store(true, Ordering::Relaxed);
-        let runs = load.join().map_err(|_| GuestError::Demand("the load has panicked".into()))?;
-        killed?;
-        demand(runs? > 0, || "fio has done nothing".into())
+    under(|run| fio_verifies(mount.path(), run), disturb).map_err(|error| host.explained(error))?;
+    tool("umount", &[utf8(mount.path())?])?;
+    tool("e2fsck", &["-f", "-n", &device.path])?;
+    resize(&host, &device, IMAGE_BYTES + (16 << 20))?;
+    under(
+        |_| read(&device, 0).map(drop),
+        || {
+            (0..3).try_for_each(|node| nodes.pause(node))?;
+            let seen = top_shows(&host, "/0/oldest_ms", 2000.0);
+            (0..3).try_for_each(|node| nodes.resume(node)).and(seen)
+        },
+    )?;
+    host.unmap(device)?;
+    abandoned(&host, driver, &mut server)?;
+    host.nodes.end(&[])
+}
+
+/// Waits until `drystone attach top` shows at least so much.
+fn top_shows(host: &Host, what: &str, least: f64) -> Result<(), GuestError> {
+    wait_until(&format!("attach top to show {what}"), || {
+        let top = host.nodes.command(&["--json", "attach", "top", "--rounds", "1"])?;
+        let top: serde_json::Value = serde_json::from_str(&top).unwrap_or_default();
+        Ok(top.pointer(what).and_then(serde_json::Value::as_f64) >= Some(least))
     })
+}
+
+/// Changes the image's size. A device of the NBD client follows by itself; this kernel's ublk driver cannot.
+fn resize(host: &Host, device: &Device, bytes: u64) -> Result<(), GuestError> {
+    host.nodes.command(&["image", "resize", IMAGE, "--size", &bytes.to_string(), "--shrink", "--force"])?;
+    let sectors = format!("/sys/block/{}/size", device.name);
+    wait_until("the new size", || {
+        Ok(device.name.starts_with(UBLK) || text(&sectors)? == (bytes / 512).to_string())
+    })
+}
+
+/// Reads a block, past the page cache.
+fn read(device: &Device, offset: u64) -> Result<String, GuestError> {
+    tool(
+        "dd",
+        &[
+            &format!("if={}", device.path),
+            &format!("skip={}", offset / 4096),
+            "bs=4k",
+            "count=1",
+            "iflag=direct",
+        ],
+    )
+}
+
+pub fn a_mapped_image_is_shrunk_and_removed(context: &Context) -> Result<(), GuestError> {
+    let host = Host::new(context)?;
+    let (nodes, _services) = (&host.nodes, host.services(NBD)?);
+    for driver in [NBD, UBLK] {
+        let device = host.map(driver)?;
+        resize(&host, &device, 8 << 20)?;
+        wait_until("the old end to be gone", || Ok(read(&device, 9 << 20).unwrap_or_default().is_empty()))?;
+        demand(read(&device, 0)?.len() == 4096, || "the rest is gone, too".into())?;
+        has(&refused(nodes.command(&["image", "rm", IMAGE]))?, &["it is open", "drystone"])?;
+        nodes.command(&["image", "rm", IMAGE, "--force"])?;
+        // Another image of the same name is nothing to the device.
+        nodes.command(&["image", "create", IMAGE, "--pool", POOL, "--size", "16MiB"])?;
+        wait_until("reads to fail", || Ok(read(&device, 0).is_err()))?;
+        nodes.command(&["unmap", IMAGE])?;
+        has(&nodes.command(&["--json", "map", "ls"])?, &["[]"])?;
+    }
+    host.nodes.end(&[])
+}
+
+pub fn nothing_is_mapped_without_the_module_and_stale_records_do_no_harm(
+    context: &Context,
+) -> Result<(), GuestError> {
+    const RECORDS: &str = "/run/drystone/maps";
+    const BAN: &str = "/etc/modprobe.d/no-nbd.conf";
+    let host = Host::new(context)?;
+    let shell = |line: &str| tool("sh", &["-ec", line]);
+    shell(&format!("modprobe -r nbd; mkdir -p /etc/modprobe.d; echo install nbd false > {BAN}"))?;
+    let said = refused(host.nodes.command(&["map", IMAGE]));
+    tool("rm", &[BAN])?;
+    has(&said?, &["this kernel has no NBD client", "modprobe nbd"])?;
+    for driver in [NBD, UBLK] {
+        let services = host.services(driver)?;
+        let device = host.map(driver)?;
+        let saved = host.files.path().join("saved.tar");
+        shell(&format!("tar -cPf {} {RECORDS}/* /dev/drystone", saved.display()))?;
+        host.unmap(device)?;
+        drop(services);
+        // Records and links of a device that is gone: they can be unmapped, or mapped over.
+        let restore = || tool("tar", &["-xPf", utf8(&saved)?]);
+        restore()?;
+        has(&host.nodes.command(&["--json", "map", "ls"])?, &["[]"])?;
+        has(&host.nodes.command(&["unmap", IMAGE])?, &["it was not mapped"])?;
+        let left = tool("ls", &[RECORDS])?;
+        demand(left.is_empty(), || format!("{driver} has left: {left}"))?;
+        restore()?;
+        let _services = host.services(driver)?;
+        let device = host.map(driver)?;
+        read(&device, 0)?;
+        host.unmap(device)?;
+    }
+    host.nodes.end(&[])
 }
 
 /// Who stands behind the device is gone for good, and a program waits for it: it can be unmapped all the same, and the program
 /// ends.
-fn abandoned(nodes: &Nodes, map: &[&str], behind: &mut Beside) -> Result<(), GuestError> {
-    let path = nodes.command(map)?.trim().to_owned();
-    behind.kill()?;
-    let (mut reader, read) = (Command::new("dd"), behind.log.with_file_name("read"));
-    reader.args([&format!("if={path}"), &format!("of={}", utf8(&read)?), "bs=4k", "count=1", "iflag=direct"]);
-    let mut reader = reader.stderr(Stdio::null()).spawn().map_err(GuestError::io("start dd"))?;
+fn abandoned(host: &Host, driver: &str, behind: &mut Service) -> Result<(), GuestError> {
+    let (nodes, path) = (&host.nodes, host.map(driver)?.path);
+    // Opened before: after the kill, udev's look at the new device may hold up every `open`.
+    let device = File::options().read(true).open(&path).map_err(GuestError::io(format!("open {path}")))?;
+    behind.process.kill();
+    let read = host.files.path().join("read");
+    let flags = [&format!("of={}", utf8(&read)?), "bs=4k", "count=1", "iflag=direct"];
+    let mut reader = Command::new("dd")
+        .args(flags)
+        .stdin(device)
+        .stderr(Stdio::null())
+        .spawn()
+        .map_err(GuestError::io("start dd"))?;
     let stat = format!("/proc/{}/stat", reader.id());
-    wait_until("dd to wait for the device", || Ok(text(&stat)?.contains(") D ")))?;
-    has(&refused(nodes.command(&["unmap", IMAGE]))?, &["is open in", "--force"])?;
+    wait_until("dd to wait for the device", || Ok(read.exists() && text(&stat)?.contains(") D ")))?;
+    has(&refused(nodes.command(&["unmap", IMAGE]))?, &["open in dd", "--force"])?;
     nodes.command(&["unmap", "--force", IMAGE])?;
     let ended = cli::children::wait_for_end(&mut reader, Deadline::after(LIMIT))
         .map_err(GuestError::io("wait for dd"))?;

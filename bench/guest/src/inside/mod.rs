@@ -3,25 +3,28 @@
 //! `system` has what every test needs of the machine, `drive` finds drives, `rdma` makes an RDMA device, `cluster`
 //! is nodes on drives, `load` a client that writes while something happens to them, `pattern` blocks that say who wrote
 //! them. The tests themselves: `environment`, `disk`, `serving`, `commands`, `doctor`, `fabric`, `compare` (with `plain`),
-//! `hostile` (with `keys` and `offers`), `map`, `power_cut`.
+//! `hostile` (with `keys` and `offers`), `map`, `database` and `figures` (all three with `mapping`), `power_cut`.
 
 mod cluster;
 mod compare;
+mod database;
 mod disk;
 mod doctor;
 mod drive;
 mod environment;
 mod fabric;
+mod figures;
 #[cfg(feature = "rdma")]
 mod hostile;
 #[cfg(feature = "rdma")]
 mod keys;
 mod load;
 mod map;
+mod mapping;
 // Built without RDMA, fewer tests talk to a node by themselves.
 #[cfg_attr(not(feature = "rdma"), allow(dead_code))]
 mod offers;
-mod pattern;
+pub mod pattern;
 #[cfg(feature = "rdma")]
 mod plain;
 mod polling;
@@ -136,6 +139,36 @@ pub const TESTS: &[Test] = &[
         about: "drystone map --driver ublk: a file system under load while the server is killed",
         phases: ORDINARY,
         run: map::a_mounted_image_outlives_who_serves_it_by_ublk,
+    },
+    Test {
+        name: "a_mapped_image_is_shrunk_and_removed",
+        about: "both drivers: errors for what is gone, and the device can be given back",
+        phases: ORDINARY,
+        run: map::a_mapped_image_is_shrunk_and_removed,
+    },
+    Test {
+        name: "nothing_is_mapped_without_the_module_and_stale_records_do_no_harm",
+        about: "a kernel without nbd; records and links of a device that is gone",
+        phases: ORDINARY,
+        run: map::nothing_is_mapped_without_the_module_and_stale_records_do_no_harm,
+    },
+    Test {
+        name: "postgres_endures_by_nbd",
+        about: "only by name: PostgreSQL and fio through 50 kills, 10 upgrades and 5 dead nodes",
+        phases: &[Phase::Long],
+        run: |context| database::endures(context, mapping::NBD),
+    },
+    Test {
+        name: "postgres_endures_by_ublk",
+        about: "only by name: the same with the ublk driver",
+        phases: &[Phase::Long],
+        run: |context| database::endures(context, mapping::UBLK),
+    },
+    Test {
+        name: "figures_of_block_devices",
+        about: "only by name: CPU and rate of ublk, nbd and fio's engine, and the pause after a crash",
+        phases: &[Phase::Figures],
+        run: figures::figures_of_block_devices,
     },
     Test {
         name: "fio_verifies_a_partition",

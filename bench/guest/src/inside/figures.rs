@@ -1,0 +1,90 @@
+//! What 4 KiB at depth 128 cost through the kernel's drivers, beside fio's engine, and how long a crash of the service holds them up.
+//!
+//! Time is counted in instructions, and CPU time is that of the whole guest: the NBD client works in threads of the kernel.
+
+use super::cluster::IMAGE;
+use super::mapping::{Host, IMAGE_BYTES, NBD, UBLK};
+use super::system::LIMIT;
+use super::{Context, say};
+use crate::error::GuestError;
+use cli::deadline::Deadline;
+use cli::fio::{FioJob, FioResult, FioRun, Target};
+use std::time::Duration;
+
+const OPERATIONS: [&str; 2] = ["randwrite", "randread"];
+/// Operations of a run, and of the one that says what it costs fio to start.
+const MANY: u32 = 30_000;
+const FEW: u32 = 1_000;
+/// How often the service is killed.
+const KILLS: u32 = 5;
+
+fn start(
+    host: &Host,
+    target: &Target,
+    rw: &'static str,
+    bs: &'static str,
+    flags: &str,
+) -> Result<FioRun, GuestError> {
+    let extra = flags.split(' ').map(str::to_owned).chain([format!("--size={IMAGE_BYTES}")]).collect();
+    Ok(FioJob { name: "figures".into(), rw, bs, depth: 128, extra }.spawn(target, host.files.path())?)
+}
+
+fn end(mut run: FioRun) -> Result<FioResult, GuestError> {
+    let late = || GuestError::TimedOut { what: "fio to end".into(), seconds: LIMIT.as_secs() };
+    run.wait_until(Deadline::after(LIMIT))?.ok_or_else(late)
+}
+
+/// CPU microseconds per operation and operations per second, of writes and of reads.
+fn costs(host: &Host, target: &Target) -> Result<Vec<(f64, f64)>, GuestError> {
+    let busy = || cli::procfs::busy_time().map_err(GuestError::io("read the machine's CPU time"));
+    let run = |rw, count: u32| -> Result<(Duration, FioResult), GuestError> {
+        let before = busy()?;
+        let result = end(start(host, target, rw, "4k", &format!("--norandommap --number_ios={count}"))?)?;
+        Ok((busy()? - before, result))
+    };
+    let cost = |rw| {
+        let ((all, many), (starting, few)) = (run(rw, MANY)?, run(rw, FEW)?);
+        Ok((all.saturating_sub(starting).as_secs_f64() * 1e6 / (many.ios - few.ios) as f64, many.iops))
+    };
+    OPERATIONS.into_iter().map(cost).collect()
+}
+
+pub fn figures_of_block_devices(context: &Context) -> Result<(), GuestError> {
+    let host = Host::new(context)?;
+    let tell = |name: String, value: f64, target: &str, reached: bool| {
+        say(
+            &context.share,
+            &format!("  {name:<34} {value:>6.2}  {target:<7} {}", if reached { "reached" } else { "MISSED" }),
+        )
+    };
+    let (engine, cluster) = (context.manifest.engine.clone(), host.nodes.cluster_flag());
+    let engine = Target::Image { engine, cluster, image: IMAGE.into() };
+    // Until every page of the nodes' files has been touched, and the data lies as random writes leave it.
+    end(start(&host, &engine, "write", "128k", "--loops=3")?)?;
+    costs(&host, &engine)?;
+    let engine = costs(&host, &engine)?;
+    let by = |driver| -> Result<_, GuestError> {
+        let [mut server, _other] = host.services(driver)?;
+        let device = host.map(driver)?;
+        let target = Target::File(device.path.clone().into());
+        let (costs, mut pause_s) = (costs(&host, &target)?, 0.0f64);
+        for _ in 0..KILLS {
+            let load = start(&host, &target, "randwrite", "4k", "--time_based --runtime=4")?;
+            (0..20).try_for_each(|_| device.goes_on())?;
+            server.crash()?;
+            pause_s = pause_s.max(end(load)?.longest.as_secs_f64());
+        }
+        tell(format!("{driver}: longest pause, s"), pause_s, "<= 1", pause_s <= 1.0)?;
+        host.unmap(device).map(|()| costs)
+    };
+    let (ublk, nbd) = (by(UBLK)?, by(NBD)?);
+    for (at, rw) in OPERATIONS.into_iter().enumerate() {
+        for (way, (cpu_us, iops)) in [("engine", engine[at]), (UBLK, ublk[at]), (NBD, nbd[at])] {
+            say(&context.share, &format!("  {rw} by {way}: {cpu_us:.0} us CPU/op, {iops:.0} IOPS"))?;
+        }
+        let (cpu, rate) = (ublk[at].0 / engine[at].0, ublk[at].1 / nbd[at].1);
+        tell(format!("{rw}: CPU, ublk / engine"), cpu, "<= 1.3", cpu <= 1.3)?;
+        tell(format!("{rw}: rate, ublk / nbd"), rate, ">= 1.2", rate >= 1.2)?;
+    }
+    host.nodes.end(&[])
+}

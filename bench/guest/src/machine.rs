@@ -1,0 +1,213 @@
+//! A stock QEMU whose disk is an image, with the node and the `drystone attach` behind it.
+
+use crate::error::{GuestError, demand};
+use crate::prepare::{Tools, anew};
+use crate::program;
+use crate::programs::Built;
+use cli::children::{Fleet, FleetPlan};
+use cli::deadline::Deadline;
+use serde_json::{Value, json};
+use std::fs::File;
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+/// Longest wait for anything, on a slow machine.
+const LIMIT: Duration = Duration::from_secs(300);
+/// How often it is looked.
+const LOOK: Duration = Duration::from_millis(50);
+/// The image, in the pool `p`.
+pub const IMAGE: &str = "vm";
+
+/// A program that is killed when it is dropped.
+pub struct Running(pub Child);
+
+impl Running {
+    pub fn kill(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+/// A host: its service, and where its virtual machine's files are.
+pub struct Host {
+    pub dir: PathBuf,
+    pub service: Running,
+}
+
+/// A virtual machine, as its host sees it.
+pub struct Machine {
+    pub qemu: Running,
+    monitor: BufReader<UnixStream>,
+    console: PathBuf,
+}
+
+/// Everything that stays the same.
+pub struct Setting {
+    pub drystone: PathBuf,
+    fleet: Fleet,
+    /// By vhost-user instead of NBD.
+    pub vhost_user: bool,
+}
+
+fn machine_socket(dir: &Path) -> PathBuf {
+    dir.join(format!("{IMAGE}.sock"))
+}
+
+fn start(command: &mut Command) -> Result<Running, GuestError> {
+    let name = Path::new(command.get_program()).display().to_string();
+    command.stdin(Stdio::null()).spawn().map(Running).map_err(GuestError::io(format!("start {name}")))
+}
+
+/// Waits until something can be had.
+pub fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> Result<T, GuestError> {
+    let deadline = Deadline::after(LIMIT);
+    loop {
+        if let Some(found) = look() {
+            return Ok(found);
+        }
+        if deadline.passed() {
+            return Err(GuestError::TimedOut { what: what.into(), seconds: LIMIT.as_secs() });
+        }
+        std::thread::park_timeout(LOOK);
+    }
+}
+
+/// An initial RAM disk with busybox and `init`. `/modules` there has these modules and what they need, named in the order of loading.
+pub fn make_initrd(tools: &Tools, dir: &Path, modules: &[&str], init: &str) -> Result<PathBuf, GuestError> {
+    const PACK: &str = r#"
+        PATH=$PATH:/usr/sbin:/sbin number=10
+        mkdir bin dev proc sys modules
+        cp "$(command -v busybox)" bin/
+        for file in $(modprobe --show-depends -a -S "$0" "$@" | awk '$1 == "insmod" && !seen[$2]++ { print $2 }'); do
+            number=$((number + 1))
+            xz -dc "$file" > modules/$number.ko
+        done
+        find . | busybox cpio -o -H newc > ../initrd"#;
+    let root = dir.join("initrd-files");
+    anew(&root)?;
+    let failed = || GuestError::io("make the guest's files");
+    std::fs::write(root.join("init"), init).map_err(failed())?;
+    std::fs::set_permissions(root.join("init"), PermissionsExt::from_mode(0o755)).map_err(failed())?;
+    program::run(Command::new("sh").args(["-ec", PACK, &tools.version]).args(modules).current_dir(root))?;
+    Ok(dir.join("initrd"))
+}
+
+impl Setting {
+    /// One node with an empty image of this size, in a directory that is made anew.
+    pub fn new(tools: &Tools, dir: &Path, size: &str, vhost_user: bool) -> Result<Self, GuestError> {
+        anew(dir)?;
+        let (drystone, _) = Built::all(tools)?.drystone(dir)?;
+        let mut fleet = Fleet::prepare(FleetPlan {
+            binary: drystone.clone(),
+            dir: dir.into(),
+            nodes: 1,
+            disk_bytes: 2 << 30,
+            slices: 1,
+            flags: ["--cores", "1", "--cpus", "none"].map(str::to_owned).into(),
+            log: "info".into(),
+        })?;
+        fleet.start_all()?;
+        let setting = Self { drystone, fleet, vhost_user };
+        setting.command(&["pool", "create", "p", "--copies", "1"])?;
+        setting.command(&["image", "create", IMAGE, "--pool", "p", "--size", size])?;
+        Ok(setting)
+    }
+
+    /// What `drystone attach show` prints for a program on this host.
+    pub fn shown(&self, host: &Host, program: &str) -> Result<String, GuestError> {
+        let dir = host.dir.display();
+        let (nbd, vhost_user) = (format!("--socket={dir}/nbd.sock"), format!("--vhost-user={dir}"));
+        Ok(self.command(&["attach", "show", IMAGE, "--for", program, &nbd, &vhost_user])?.trim().to_owned())
+    }
+
+    pub fn command(&self, args: &[&str]) -> Result<String, GuestError> {
+        program::run(
+            Command::new(&self.drystone).args(args).env("DRYSTONE_CLUSTER", self.fleet.cluster_flag()),
+        )
+    }
+
+    /// A service, as each host has one.
+    pub fn host(&self, dir: &Path) -> Result<Host, GuestError> {
+        anew(dir)?;
+        Ok(Host { dir: dir.to_owned(), service: self.service(dir)? })
+    }
+
+    pub fn service(&self, dir: &Path) -> Result<Running, GuestError> {
+        let log = File::options().create(true).append(true).open(dir.join("attach.log"));
+        let log = log.map_err(GuestError::io("open a log"))?;
+        let mut command = Command::new(&self.drystone);
+        command.args(["attach", "-v", "--socket"]).arg(dir.join("nbd.sock"));
+        if self.vhost_user {
+            command.arg(format!("--vhost-user={}", dir.display()));
+        }
+        command.env("DRYSTONE_CLUSTER", self.fleet.cluster_flag()).stdout(Stdio::null()).stderr(log);
+        let service = start(&mut command)?;
+        wait_for("a service", || UnixStream::connect(dir.join("nbd.sock")).ok())?;
+        if self.vhost_user {
+            wait_for("the image's socket", || machine_socket(dir).exists().then_some(()))?;
+        }
+        Ok(service)
+    }
+
+    /// A virtual machine with the image, so much memory, and further flags.
+    pub fn boot(&self, host: &Host, time: u32, memory: &str, flags: &[&str]) -> Result<Machine, GuestError> {
+        let [console, monitor, log] =
+            ["console", "monitor", "log"].map(|file| host.dir.join(format!("{file}{time}")));
+        // The disk's flags are pasted into a shell, as a person does it.
+        let disk = self.shown(host, if self.vhost_user { "vhost-user" } else { "qemu" })?;
+        let mut command = Command::new("sh");
+        command.args(["-c", &format!("exec \"$0\" \"$@\" {disk}"), "qemu-system-x86_64"]).args(flags);
+        command.args(["-accel", "tcg", "-m", memory, "-nodefaults", "-display", "none", "-no-reboot"]);
+        if self.vhost_user {
+            let memory = format!("memory-backend-memfd,id=memory,size={memory},share=on");
+            command.args(["-object", &memory, "-machine", "memory-backend=memory"]);
+        }
+        command.arg("-serial").arg(format!("file:{}", console.display()));
+        command.arg("-qmp").arg(format!("unix:{},server=on,wait=off", monitor.display()));
+        let log = File::create_new(log).map_err(GuestError::io("make a log"))?;
+        let qemu = start(command.stdout(Stdio::null()).stderr(log))?;
+        let stream = wait_for("QEMU's monitor", || UnixStream::connect(&monitor).ok())?;
+        let mut machine = Machine { qemu, monitor: BufReader::new(stream), console };
+        machine.heard()?;
+        machine.ask(json!({ "execute": "qmp_capabilities" }))?;
+        Ok(machine)
+    }
+}
+
+impl Machine {
+    /// The next message of the monitor.
+    fn heard(&mut self) -> Result<Value, GuestError> {
+        let mut line = String::new();
+        self.monitor.read_line(&mut line).map_err(GuestError::io("hear QEMU"))?;
+        serde_json::from_str(&line).map_err(|error| GuestError::Malformed {
+            what: "QEMU's message".into(),
+            why: format!("{error}: '{line}', process {}", self.qemu.0.id()),
+        })
+    }
+
+    pub fn ask(&mut self, question: Value) -> Result<Value, GuestError> {
+        writeln!(self.monitor.get_mut(), "{question}").map_err(GuestError::io("ask QEMU"))?;
+        loop {
+            let mut heard = self.heard()?;
+            if let Some(answer) = heard.get_mut("return") {
+                return Ok(answer.take());
+            }
+            demand(heard.get("error").is_none(), || format!("{question}: {heard}"))?;
+        }
+    }
+
+    pub fn said(&self) -> Result<String, GuestError> {
+        let said = std::fs::read(&self.console).map_err(GuestError::io("read the console"))?;
+        Ok(String::from_utf8_lossy(&said).into_owned())
+    }
+}
