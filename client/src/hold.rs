@@ -214,6 +214,10 @@ impl ClientCore {
                 let result = if admitted { Ok(()) } else { Err(held(&hold)) };
                 return self.end_taking(env, ticket, result);
             }
+            #[cfg(feature = "planted")]
+            Some((Ok(hold), revision)) if self.options.bug == Some(crate::planted::Bug::RestartKeepsHold) => {
+                (revision, hold.number)
+            }
             Some((Ok(hold), revision)) => (revision, HoldNumber(hold.number.0 + 1)),
         };
         if let Some(taking) = self.taking(ticket) {

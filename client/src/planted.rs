@@ -13,15 +13,18 @@ pub enum Bug {
     FlushedTakenForFailed,
     /// Read replies are delivered without comparing them with their checksums.
     ReadCrcIgnored,
+    /// A restarted service goes on under the hold number of its former self, whose writes therefore still land.
+    RestartKeepsHold,
 }
 
 impl Bug {
     /// Every bug of this room, with its name.
-    pub const ALL: [(Bug, &'static str); 4] = [
+    pub const ALL: [(Bug, &'static str); 5] = [
         (Bug::WriteNotRetriedReportedOk, "write-not-retried-reported-ok"),
         (Bug::OverlapOrderIgnored, "overlap-order-ignored"),
         (Bug::FlushedTakenForFailed, "flushed-taken-for-failed"),
         (Bug::ReadCrcIgnored, "stale-read-crc-ignored"),
+        (Bug::RestartKeepsHold, "restart-keeps-hold"),
     ];
 }
 

@@ -86,6 +86,7 @@ fn focus_of(bug: Planted) -> Focus {
         Planted::Consensus(Meta::VoteNotPersisted) => Focus::Votes,
         Planted::Consensus(Meta::MembersNotJoint) => Focus::Voters,
         Planted::Consensus(_) => Focus::None,
+        Planted::Client(client::planted::Bug::RestartKeepsHold) => Focus::Holders,
         Planted::Client(_) => Focus::Breaks,
         Planted::Store(_) => Focus::None,
     }
