@@ -59,7 +59,7 @@ licences:
 ## make bench: the one-core figures; writes target/bench/results.json. Before them the longest steps of a core that compares a
 ## million objects, and what `make counts` counts; after them the figures of block devices, from the guest.
 .PHONY: bench
-bench: tools-demo counts
+bench: tools-test counts
 	$(CARGO) test --release -q -p engine --lib -- --ignored --nocapture a_million
 	$(CARGO) build --release -p cli -p drystone_fio -p bench
 	$(CARGO) run --release -q -p bench
@@ -138,7 +138,8 @@ nightly-guest: guest-test
 	$(BUILT)/guest migrate
 	$(BUILT)/guest migrate --vhost-user
 nightly-attach: everything
-	$(BUILT)/guest run --filter postgres
+	$(BUILT)/guest run --filter postgres_endures_by_nbd
+	$(BUILT)/guest run --filter postgres_endures_by_ublk
 	$(BUILT)/guest debian
 
 ## make header: write client/native/include/drystone.h anew; a test checks that it is up to date.

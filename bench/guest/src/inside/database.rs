@@ -69,11 +69,13 @@ pub fn endures(context: &Context, driver: &str) -> Result<(), GuestError> {
     let pgbench = |_| database.run("pgbench", &["--no-vacuum", "-c", &clients, "-t", &each]).map(drop);
     let mut verified = 0;
     let runs = under(pgbench, || {
-        verified =
-            under(|run| fio_verifies(at, run), || disturb(context, &mut host, &device, &mut services))?;
+        verified = under(
+            |run| fio_verifies(at, run),
+            || disturb(context, &mut host, &device, &mut services).map_err(|error| host.explained(error)),
+        )?;
         Ok(())
     });
-    let committed = runs.map_err(|error| host.explained(error))? * CLIENTS * TRANSACTIONS;
+    let committed = runs? * CLIENTS * TRANSACTIONS;
 
     // Without a checkpoint, and then without the page cache: the write-ahead log and the tables are read from the image.
     database.run("pg_ctl", &["stop", "--mode=immediate"])?;

@@ -3,7 +3,7 @@
 //! Time is counted in instructions, and CPU time is that of the whole guest: the NBD client works in threads of the kernel.
 
 use super::cluster::IMAGE;
-use super::mapping::{Host, IMAGE_BYTES, NBD, UBLK};
+use super::mapping::{Host, NBD, UBLK};
 use super::system::LIMIT;
 use super::{Context, say};
 use crate::error::GuestError;
@@ -13,10 +13,14 @@ use std::time::Duration;
 
 const OPERATIONS: [&str; 2] = ["randwrite", "randread"];
 /// Operations of a run, and of the one that says what it costs fio to start.
-const MANY: u32 = 30_000;
-const FEW: u32 = 1_000;
+const MANY: u32 = 8_500;
+const FEW: u32 = 500;
+/// The part of the image that is used.
+const USED_BYTES: u64 = 32 << 20;
 /// How often the service is killed.
-const KILLS: u32 = 5;
+const KILLS: u32 = 3;
+/// How long the load has run by then. Earlier, the block layer's timer is up to a second late.
+const STEADY: Duration = Duration::from_secs(2);
 
 fn start(
     host: &Host,
@@ -25,7 +29,7 @@ fn start(
     bs: &'static str,
     flags: &str,
 ) -> Result<FioRun, GuestError> {
-    let extra = flags.split(' ').map(str::to_owned).chain([format!("--size={IMAGE_BYTES}")]).collect();
+    let extra = flags.split(' ').map(str::to_owned).chain([format!("--size={USED_BYTES}")]).collect();
     Ok(FioJob { name: "figures".into(), rw, bs, depth: 128, extra }.spawn(target, host.files.path())?)
 }
 
@@ -39,10 +43,12 @@ fn costs(host: &Host, target: &Target) -> Result<Vec<(f64, f64)>, GuestError> {
     let busy = || cli::procfs::busy_time().map_err(GuestError::io("read the machine's CPU time"));
     let run = |rw, count: u32| -> Result<(Duration, FioResult), GuestError> {
         let before = busy()?;
-        let result = end(start(host, target, rw, "4k", &format!("--norandommap --number_ios={count}"))?)?;
+        let result = end(start(host, target, rw, "4k", &format!("--norandommap --io_size={}k", 4 * count))?)?;
         Ok((busy()? - before, result))
     };
     let cost = |rw| {
+        // Until no code has to be fetched from the host any more.
+        run(rw, FEW)?;
         let ((all, many), (starting, few)) = (run(rw, MANY)?, run(rw, FEW)?);
         Ok((all.saturating_sub(starting).as_secs_f64() * 1e6 / (many.ios - few.ios) as f64, many.iops))
     };
@@ -59,18 +65,24 @@ pub fn figures_of_block_devices(context: &Context) -> Result<(), GuestError> {
     };
     let (engine, cluster) = (context.manifest.engine.clone(), host.nodes.cluster_flag());
     let engine = Target::Image { engine, cluster, image: IMAGE.into() };
-    // Until every page of the nodes' files has been touched, and the data lies as random writes leave it.
-    end(start(&host, &engine, "write", "128k", "--loops=3")?)?;
-    costs(&host, &engine)?;
-    let engine = costs(&host, &engine)?;
+    end(start(&host, &engine, "write", "128k", "--loops=1")?)?;
+    let costs = |way, target: &Target| -> Result<_, GuestError> {
+        let costs = costs(&host, target)?;
+        for (rw, (cpu_us, iops)) in OPERATIONS.iter().zip(&costs) {
+            say(&context.share, &format!("  {rw} by {way}: {cpu_us:.0} us CPU/op, {iops:.0} IOPS"))?;
+        }
+        Ok(costs)
+    };
+    let engine = costs("engine", &engine)?;
     let by = |driver| -> Result<_, GuestError> {
         let [mut server, _other] = host.services(driver)?;
         let device = host.map(driver)?;
         let target = Target::File(device.path.clone().into());
-        let (costs, mut pause_s) = (costs(&host, &target)?, 0.0f64);
+        let (costs, mut pause_s) = (costs(driver, &target)?, 0.0f64);
         for _ in 0..KILLS {
-            let load = start(&host, &target, "randwrite", "4k", "--time_based --runtime=4")?;
-            (0..20).try_for_each(|_| device.goes_on())?;
+            let load = start(&host, &target, "randwrite", "4k", "--time_based --runtime=3")?;
+            device.goes_on()?;
+            std::thread::park_timeout(STEADY);
             server.crash()?;
             pause_s = pause_s.max(end(load)?.longest.as_secs_f64());
         }
@@ -79,9 +91,6 @@ pub fn figures_of_block_devices(context: &Context) -> Result<(), GuestError> {
     };
     let (ublk, nbd) = (by(UBLK)?, by(NBD)?);
     for (at, rw) in OPERATIONS.into_iter().enumerate() {
-        for (way, (cpu_us, iops)) in [("engine", engine[at]), (UBLK, ublk[at]), (NBD, nbd[at])] {
-            say(&context.share, &format!("  {rw} by {way}: {cpu_us:.0} us CPU/op, {iops:.0} IOPS"))?;
-        }
         let (cpu, rate) = (ublk[at].0 / engine[at].0, ublk[at].1 / nbd[at].1);
         tell(format!("{rw}: CPU, ublk / engine"), cpu, "<= 1.3", cpu <= 1.3)?;
         tell(format!("{rw}: rate, ublk / nbd"), rate, ">= 1.2", rate >= 1.2)?;

@@ -173,9 +173,9 @@ fn parse_progress(stat: &str) -> Option<Progress> {
     Some(Progress { under_way: *numbers.get(8)?, done })
 }
 
-/// Sets the time after which the block layer asks the driver about a request without an answer.
-pub fn set_timeout(device: Device, ms: u64) -> std::io::Result<()> {
-    std::fs::write(device.dir().join("queue/io_timeout"), ms.to_string())
+/// Changes a setting of the device's queue in the block layer. That may wait for requests under way.
+pub fn tune(device: Device, setting: &str, value: impl fmt::Display) -> std::io::Result<()> {
+    std::fs::write(device.dir().join("queue").join(setting), value.to_string())
 }
 
 /// Has udev look at a device again, now that all is known about it.

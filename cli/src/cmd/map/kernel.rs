@@ -96,7 +96,7 @@ impl Kernel {
         let none = || failed("name the device it made")(io::ErrorKind::InvalidData.into());
         let device = Device::nbd(index.ok_or_else(none)?);
         if device::backend_of(device).as_ref() == Some(backend) {
-            if device::set_timeout(device, LOOK_MS).is_err() {
+            if device::tune(device, "io_timeout", LOOK_MS).is_err() {
                 self.change(device, backend, "time limit", |to| to.u64(TIMEOUT, REQUEST_LIMIT_S))?;
             }
             return Ok(device);

@@ -11,7 +11,7 @@ use crate::deadline::Deadline;
 use crate::error::CliError;
 use crate::own_image;
 use drystone::{Client, Hosting, ImageHandle};
-use local::ublk::{Control, Served, State, UblkError};
+use local::ublk::{Control, DEPTH, Served, State, UblkError};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -54,6 +54,16 @@ fn mark(backend: &Backend) -> u64 {
     // FNV-1a.
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     backend.as_str().as_bytes().iter().fold(0xcbf2_9ce4_8422_2325, step)
+}
+
+/// A new device gets no I/O scheduler, and one tag stays free. Linux 6.12 notices a server's death by the commands that wait on
+/// free tags; with a full queue only when a request times out, after 30 seconds.
+fn tune(device: Device) {
+    let tuned = device::tune(device, "scheduler", "none")
+        .and_then(|()| device::tune(device, "nr_requests", DEPTH - 1));
+    if let Err(error) = tuned {
+        tracing::warn!(%device, "its queue cannot be set up, so a crash may pause it for 30 s: {error}");
+    }
 }
 
 /// Removes what a server that has died has left of an image that is unmapped: the names of its devices, whose numbers others will
@@ -201,7 +211,7 @@ impl Order {
         let device = Device::ublk(ready.number);
         let started = match ready.orphaned {
             true => driver.end_recovery(ready.number),
-            false => driver.start(ready.number),
+            false => driver.start(ready.number).map(|()| tune(device)),
         };
         started.map_err(MapError::Ublk)?;
         self.store.link(&self.record, device)?;
