@@ -116,7 +116,7 @@ guest: everything
 	$(BUILT)/guest shell
 
 ## make nightly [PART=guest]: what takes too long for every change, or depends on the machine; each part at most an hour.
-NIGHTLY := seeds planted fuzz faults chaos failover counts guest attach
+NIGHTLY := seeds planted fuzz faults year chaos failover counts guest attach
 .PHONY: nightly $(NIGHTLY:%=nightly-%)
 nightly:
 	$(if $(filter-out $(NIGHTLY),$(PART)),$(error there is no part '$(PART)', only: $(NIGHTLY)))
@@ -130,6 +130,9 @@ nightly-fuzz: tools-nightly
 	FUZZ_OPT_LEVEL=3 sim/fuzz/run 300
 nightly-faults: tools-nightly everything
 	$(CARGO) test --workspace --all-features --test nightly
+nightly-year: everything
+	$(BUILT)/sim --scenario year --seeds 200
+	DRYSTONE_YEAR_SECONDS=3000 DRYSTONE_YEAR_SEED=$$(date +%s) $(CARGO) test --workspace --all-features --test nightly year::
 nightly-chaos: chaos
 	$(BUILT)/chaos prove
 nightly-failover: failover background

@@ -492,7 +492,8 @@ mod tests {
     fn keys(state: &str, epoch: u64, acting: u64, in_sync: u64) -> Keys {
         let first = |count| (1..=count).map(SliceId).collect::<Vec<_>>();
         let record = json!({"epoch": 3, "target": first(3), "acting": first(acting), "primary": SliceId(1), "in_sync": first(in_sync)});
-        let stats = json!({"slices": {}, "pgs": {"1.0": {"state": state, "epoch": epoch, "objects": 5, "missing": 2 * (acting - in_sync)}}});
+        let stat = json!({"state": state, "epoch": epoch, "objects": 5, "missing": 2 * (acting - in_sync)});
+        let stats = json!({"slices": {}, "pgs": {"1.0": stat}});
         let keys = with(&pool(), key::stats(NodeId(1)), &json!({"slices": {}, "pgs": {}}));
         with(&with(&keys, key::pg(PG), &record), key::stats_part(NodeId(1), 1), &stats)
     }
