@@ -254,8 +254,9 @@ fn every_read_sees_exactly_what_was_submitted_before_it() {
 #[test]
 fn planted_bugs_are_seen() {
     use client::planted::Bug;
-    // A change that takes effect twice shows only beside other clients: that one is the simulator's to see.
-    for (bug, name) in Bug::ALL.into_iter().filter(|(bug, _)| *bug != Bug::FlushedTakenForFailed) {
+    // A change that takes effect twice, or after a restart, shows only beside other clients: those are the simulator's to see.
+    let elsewhere = [Bug::FlushedTakenForFailed, Bug::RestartKeepsHold];
+    for (bug, name) in Bug::ALL.into_iter().filter(|(bug, _)| !elsewhere.contains(bug)) {
         let options = Options { bug: Some(bug), ..Options::default() };
         let seen = (0..150).find(|seed| Run::new(*seed, options).run().is_err());
         assert!(seen.is_some(), "{name} stays unseen");
