@@ -3,18 +3,18 @@
 //! Addresses are tried in turn, starting at a random one. A subscription is replaced only after the
 //! snapshot of the last one is complete, so that parts of two snapshots never mix.
 
+mod quorum_probe;
 mod strangers;
-mod way;
 
 use crate::error::AdminError;
 use crate::frames::{self, Identity};
 use crate::wait::Wait;
 use placement::{Introduction, Program, key};
+use quorum_probe::QuorumProbe;
 use reactor::{CloseReason, ConnId, Env, Frame, Framing, Mono};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use strangers::Strangers;
-use way::Way;
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
 use wire::{ClusterId, FrameKind, HeaderError, ImageId, Revision, Status};
 
@@ -121,7 +121,7 @@ pub(crate) struct Control {
     newest: Revision,
     calls: BTreeMap<u64, Call>,
     next_ticket: u64,
-    way: Way,
+    quorum_probe: QuorumProbe,
     strangers: Strangers,
     /// The address that refused us last, and how: said instead of what others come to that are merely not there.
     refusal: Option<(SocketAddr, AdminError)>,
@@ -150,7 +150,7 @@ impl Control {
             newest: Revision(0),
             calls: BTreeMap::new(),
             next_ticket: 1,
-            way: Way::default(),
+            quorum_probe: QuorumProbe::default(),
             strangers: Strangers::default(),
             refusal: None,
             wake_at: None,
@@ -496,7 +496,7 @@ impl Control {
                 return None;
             }
         }
-        self.way.found();
+        self.quorum_probe.found();
         self.end_call(ticket, Ok(reply))
     }
 
@@ -545,7 +545,7 @@ impl Control {
             news.extend(self.expire_call(ticket));
         }
         self.send_calls(env);
-        self.check_way(env, waiting, late);
+        self.probe_quorum(env, waiting, late);
         let due = |call: &Call| if call.sent { call.deadline } else { call.retry_at.max(now.plus_ms(1)) };
         // What waits for a connection is sent when it comes: only its deadline counts until then.
         let up = self.is_up();

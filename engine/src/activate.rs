@@ -131,7 +131,7 @@ impl DataCore {
     /// A member's process is another one and its record the same: it came back before anybody missed it. What it has
     /// confirmed is on its disk, if the disk tells the truth; comparing costs little and does not rely on that.
     fn compare_restarted(&mut self, key: Key, index: usize) {
-        self.abandon_heals(key);
+        self.abandon_repairs(key);
         self.abandon_scrubs(key);
         let Some(primary) = self.primary_mut(key) else { return };
         let epoch = primary.epoch;
@@ -201,9 +201,9 @@ impl DataCore {
             }
         }
         for obj in lacked {
-            self.heal_for_inflight(env, obj);
+            self.repair_for_inflight(env, obj);
         }
-        self.resend_heals(env, key, index);
+        self.resend_repairs(env, key, index);
         self.resend_fetches(env, key, index);
         self.resend_checks(env, key, index);
     }
@@ -243,7 +243,7 @@ impl DataCore {
         // Objects in flight that an in-sync member lacks hold up their clients: first.
         let objs: Vec<Key> = self.objs.iter().filter(|(_, obj)| obj.pg == key).map(|(at, _)| at).collect();
         for at in objs {
-            self.heal_for_inflight(env, at);
+            self.repair_for_inflight(env, at);
             self.progress(env, at);
         }
         self.teach_members(env, key);

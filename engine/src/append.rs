@@ -265,7 +265,7 @@ impl DataCore {
             self.launch(env, key, obj);
         } else {
             self.wait(key, obj, false);
-            self.heal_for_waiting(env, obj);
+            self.repair_for_waiting(env, obj);
             if self.bug(Bug::PushWithoutBlockingWrites) {
                 self.progress(env, obj);
             }
@@ -352,7 +352,7 @@ impl DataCore {
                 // What is in flight over its block belongs into it.
                 let merges = op.is_piece() && obj.inflight_mask & op.mask != 0;
                 let mut blocked = obj.exclusive != Exclusive::Free || hindered || merges;
-                if self.bug(Bug::PushWithoutBlockingWrites) && matches!(obj.exclusive, Exclusive::Heal(_)) {
+                if self.bug(Bug::PushWithoutBlockingWrites) && matches!(obj.exclusive, Exclusive::Repair(_)) {
                     blocked = false;
                 }
                 if self.bug(Bug::ScrubWithoutHold) && matches!(obj.exclusive, Exclusive::Scrub(_)) {
@@ -432,7 +432,7 @@ impl DataCore {
         let (Some(op), Some(obj)) = (self.ops.get(key), self.objs.get(obj_key)) else { return };
         let (kind, pg, object, presence) = (op.kind, op.pg, op.object(), obj.presence);
         if let Some(status) =
-            self.fenced(kind, &op.header).or_else(|| self.decreed.images.refusal(kind, &op.header))
+            self.fenced(kind, &op.header).or_else(|| self.cluster_settings.images.refusal(kind, &op.header))
         {
             return self.fail(env, key, status);
         }
@@ -495,8 +495,8 @@ impl DataCore {
         if kind.is_own() {
             obj.exclusive = Exclusive::Own;
         }
-        if let Some(origins) = self.origins_mut(pg, at) {
-            origins.record(object, origin, version);
+        if let Some(dedup) = self.dedup_mut(pg, at) {
+            dedup.record(object, origin, version);
         }
         self.count_inflight(env, pg, at, true);
         for index in (0..MEMBERS_MAX).filter(|index| members >> index & 1 == 1) {

@@ -112,6 +112,6 @@ impl DataCore {
         }
         self.forget_lost_origins(at);
         // Placement groups may have left it meanwhile.
-        self.look_for_strays(env);
+        self.look_for_orphans(env);
     }
 }

@@ -27,7 +27,7 @@ impl DataCore {
             Ok(()) => {
                 self.bits_done(env, key, LOCAL);
                 self.count_inflight(env, pg, at, false);
-                self.heal_after_local(env, obj);
+                self.repair_after_local(env, obj);
             }
             // The store stops with its first failed write; the slice is being given up (`slice_failed`),
             // and what became of this change is for the next primary to say.
@@ -131,7 +131,7 @@ impl DataCore {
         let status = if self.lease_holds(env) { Status::Ok } else { Status::Unknown };
         self.answer(env, key, status, None);
         let Some(op) = self.take_out(key) else { return };
-        self.mend_flaw(op.pg, op.object(), op.mask);
+        self.mend_damage(op.pg, op.object(), op.mask);
         match op.kind {
             OpKind::Delete => self.want_purge(op.pg),
             OpKind::Purge => self.metrics.purged.add(1),
@@ -149,7 +149,7 @@ impl DataCore {
         {
             obj.exclusive = crate::op::Exclusive::Free;
         }
-        self.heal_after_local(env, obj_key);
+        self.repair_after_local(env, obj_key);
         self.check_after_change(env, obj_key);
         self.progress(env, obj_key);
     }
@@ -191,7 +191,7 @@ impl DataCore {
             let Some(op) = self.ops.get(head) else { break };
             let abandoned = op.client.is_none() && op.kind != OpKind::Purge;
             if !abandoned && !self.may_start(head, obj_key, true) {
-                self.heal_for_waiting(env, obj_key);
+                self.repair_for_waiting(env, obj_key);
                 break;
             }
             if let Some(obj) = self.objs.get_mut(obj_key) {

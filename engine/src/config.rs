@@ -170,12 +170,12 @@ pub const ERASE_COST_BYTES: u64 = 8 << 10;
 pub const ERASE_BUSY_MS: u64 = 10;
 /// How long after a start, or after PGs have left, what they left behind is looked for, in milliseconds: they leave
 /// by the dozen.
-pub const STRAYS_FIRST_MS: u64 = 1_000;
+pub const ORPHANS_FIRST_MS: u64 = 1_000;
 /// How long after a pass that had to leave something there the next one is made, in milliseconds; twice as long each
-/// time, up to `STRAYS_RETRY_MAX_MS`. A pass takes a core some 15 ns a slot.
-pub const STRAYS_RETRY_MS: u64 = 10_000;
-/// See `STRAYS_RETRY_MS`: with ten million slots a quarter of a percent of a core.
-pub const STRAYS_RETRY_MAX_MS: u64 = 60_000;
+/// time, up to `ORPHANS_RETRY_MAX_MS`. A pass takes a core some 15 ns a slot.
+pub const ORPHANS_RETRY_MS: u64 = 10_000;
+/// See `ORPHANS_RETRY_MS`: with ten million slots a quarter of a percent of a core.
+pub const ORPHANS_RETRY_MAX_MS: u64 = 60_000;
 /// Shortest time between two reports of a PG whose counts change, in milliseconds.
 pub const REPORT_INTERVAL_MS: u64 = 200;
 /// Housekeeping: statistics, forgotten peers, repeated reports, in milliseconds.

@@ -63,7 +63,7 @@ impl DataCore {
         let left = before.map(|member| member.slice).any(|slice| pg.local(slice).is_some() && !stays(slice));
         pg.update = Some(update);
         if left {
-            self.look_for_strays(env);
+            self.look_for_orphans(env);
         }
         self.answer_parked_activates(env, key);
         self.reconsider(env, key);
@@ -78,7 +78,7 @@ impl DataCore {
         }
         self.refuse_queue(env, key, Status::NotPrimary);
         self.forget_pgs();
-        self.look_for_strays(env);
+        self.look_for_orphans(env);
     }
 
     /// Turns away who waits for a record that may never come: the primary of an epoch that was over before this
@@ -256,7 +256,7 @@ impl DataCore {
     }
 
     fn contiguous(&mut self, env: &mut dyn Env, key: Key, at: usize, update: &PgUpdate) {
-        self.abandon_heals(key);
+        self.abandon_repairs(key);
         self.abandon_scrubs(key);
         let Some(slice) = self.primary(key).map(|p| p.slice) else { return };
         let mut members = self.new_members(env, slice, update);
@@ -326,7 +326,7 @@ impl DataCore {
         if self.primary(key).is_none() {
             return;
         }
-        self.abandon_heals(key);
+        self.abandon_repairs(key);
         self.abandon_scrubs(key);
         let ops: Vec<Key> = self.ops.iter().filter(|(_, op)| op.pg == key).map(|(at, _)| at).collect();
         for at in ops {
@@ -363,7 +363,7 @@ impl DataCore {
             self.objs.remove(at);
             self.obj_index.remove(&id);
         }
-        self.forget_flaws(key);
+        self.forget_pg_damage(key);
         let primary = self.pgs.get_mut(key).and_then(|pg| pg.primary.take());
         for member in primary.into_iter().flat_map(|primary| primary.members) {
             self.discarded.add(member.missing);

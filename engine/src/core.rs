@@ -1,26 +1,26 @@
 //! The data core itself: its tables, and where each event goes.
 
 use crate::config::*;
+use crate::damage::DamageList;
 use crate::fetch::Fetch;
-use crate::flaws::Flaws;
 use crate::hash::Table;
 use crate::metrics::CoreMetrics;
 use crate::msg::CoreMsg;
 use crate::op::{Obj, Op};
+use crate::orphans::OrphanSweep;
 use crate::own_list::Discarded;
 use crate::peer::Peer;
-use crate::pg::{Held, Pg, Primary};
+use crate::pg::{Pg, Primary, StateHash};
 use crate::planted::Bug;
-use crate::priority::{Decreed, Round};
-use crate::readers::Readers;
-use crate::recovery::Heal;
+use crate::priority::{ClusterSettings, Round};
+use crate::read_quota::ReadQuota;
+use crate::recovery::Repair;
 use crate::scrub::Scrubs;
 use crate::session::{Conn, Sessions};
 use crate::share::{Share, Turn};
 use crate::slab::{Key, Slab};
 use crate::slices::SliceState;
 use crate::stock::Stocktaking;
-use crate::strays::Strays;
 use reactor::{Env, Event, Framing, Mono, Service, Token};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -45,7 +45,7 @@ pub(crate) mod ticket {
     /// A sub-operation as a member (`SubOp`).
     pub(crate) const SUB: u8 = 2;
     /// A recovery reads its object.
-    pub(crate) const HEAL_READ: u8 = 3;
+    pub(crate) const REPAIR_READ: u8 = 3;
     /// A scrub reads an object.
     pub(crate) const SCRUB: u8 = 4;
     /// Something left behind is being erased.
@@ -80,7 +80,7 @@ pub struct DataCore {
     pub(crate) slices: Vec<SliceState>,
     pub(crate) conns: Table<reactor::ConnId, Conn>,
     pub(crate) sessions: Sessions,
-    pub(crate) readers: Readers,
+    pub(crate) read_quota: ReadQuota,
     pub(crate) peers: Vec<Peer>,
     pub(crate) peer_index: BTreeMap<SocketAddr, usize>,
     pub(crate) pgs: Slab<Pg>,
@@ -88,10 +88,10 @@ pub struct DataCore {
     pub(crate) ops: Slab<Op>,
     pub(crate) objs: Slab<Obj>,
     pub(crate) obj_index: Table<ObjectId, Key>,
-    pub(crate) heals: Slab<Heal>,
+    pub(crate) repairs: Slab<Repair>,
     /// Recoveries that a full store made wait.
-    pub(crate) heals_parked: Vec<Key>,
-    pub(crate) heals_background: usize,
+    pub(crate) repairs_parked: Vec<Key>,
+    pub(crate) repairs_background: usize,
     /// Newest states of objects on their way here.
     pub(crate) fetches: Slab<Fetch>,
     /// Changes in flight that make such a state everybody's.
@@ -101,7 +101,7 @@ pub struct DataCore {
     pub(crate) purges: usize,
     pub(crate) subs: Slab<crate::member::SubOp>,
     pub(crate) scrubs: Scrubs,
-    pub(crate) strays: Strays,
+    pub(crate) orphans: OrphanSweep,
     pub(crate) stocktaking: Stocktaking,
     pub(crate) share: Share,
     /// Slices with a pass over what they hold to be made (`track_groups`), in turn.
@@ -109,11 +109,11 @@ pub struct DataCore {
     /// PGs whose own list is being read or swept, in turn.
     pub(crate) scans: VecDeque<Key>,
     /// Objects known to be bad and not mended yet.
-    pub(crate) flaws: Flaws,
+    pub(crate) damage: DamageList,
     /// What was missing on members that nobody compares any more.
-    pub(crate) discarded: Discarded<Held>,
+    pub(crate) discarded: Discarded<StateHash>,
     pub(crate) recovering: Round,
-    pub(crate) decreed: Decreed,
+    pub(crate) cluster_settings: ClusterSettings,
     /// PGs with tombstones to purge, in turn.
     pub(crate) purging: VecDeque<Key>,
     pub(crate) seq: u64,
@@ -151,7 +151,7 @@ impl DataCore {
                 .collect(),
             conns: Table::default(),
             sessions: Sessions::default(),
-            readers: Readers::default(),
+            read_quota: ReadQuota::default(),
             peers: Vec::new(),
             peer_index: BTreeMap::new(),
             pgs: Slab::with_capacity(64),
@@ -159,24 +159,24 @@ impl DataCore {
             ops: Slab::with_capacity(CLIENT_OPS_MAX + PURGE_PARALLEL),
             objs: Slab::with_capacity(CLIENT_OPS_MAX),
             obj_index: Table::with_capacity_and_hasher(CLIENT_OPS_MAX * 2, Default::default()),
-            heals: Slab::with_capacity(RECOVERY_PARALLEL),
-            heals_parked: Vec::new(),
-            heals_background: 0,
+            repairs: Slab::with_capacity(RECOVERY_PARALLEL),
+            repairs_parked: Vec::new(),
+            repairs_background: 0,
             fetches: Slab::with_capacity(DECISIONS_PARALLEL),
             deciding: 0,
             contested: VecDeque::new(),
             purges: 0,
             subs: Slab::with_capacity(1024),
             scrubs: Scrubs::new(),
-            strays: Strays::new(),
+            orphans: OrphanSweep::new(),
             stocktaking: Stocktaking::default(),
             share: Share::new(),
             tracking: VecDeque::new(),
             scans: VecDeque::new(),
-            flaws: Flaws::default(),
+            damage: DamageList::default(),
             discarded: Discarded::new(),
             recovering: Round::default(),
-            decreed: Decreed::default(),
+            cluster_settings: ClusterSettings::default(),
             purging: VecDeque::new(),
             seq: 0,
             outbox: VecDeque::new(),
@@ -325,15 +325,15 @@ impl DataCore {
             CoreMsg::Identity { session } => {
                 self.process = Some(session);
                 self.reconsider_all(env);
-                self.look_for_strays(env);
+                self.look_for_orphans(env);
             }
-            CoreMsg::Settings(settings) => self.decreed.settings = settings,
-            CoreMsg::Full { slices } => self.decreed.full = slices,
+            CoreMsg::Settings(settings) => self.cluster_settings.settings = settings,
+            CoreMsg::Full { slices } => self.cluster_settings.full = slices,
             CoreMsg::Hold { image, hold } => self.told_hold(image, hold),
             CoreMsg::Image { image, end } => self.told_image(env, image, end),
             CoreMsg::AllImages { below } => self.told_all_images(env, below),
             CoreMsg::Scrub { pg, depth } => self.scrub(pg, depth),
-            CoreMsg::Leavings { slice, pool, leavings } => self.leavings(slice, pool, leavings),
+            CoreMsg::Leavings { slice, pool, leavings } => self.orphan_scope(slice, pool, leavings),
             CoreMsg::TakeStock { slice, pools } => self.take_stock(env, slice, pools),
             CoreMsg::OpenSlices { slices } => self.take_slices(env, slices),
             CoreMsg::SlowFrom { slice, us } => self.told_slow_from(slice, us),
@@ -423,7 +423,7 @@ impl Service for DataCore {
         self.pump_recovery(env);
         self.pump_purges(env);
         self.pump_scrubs(env);
-        self.pump_strays(env);
+        self.pump_orphans(env);
         self.pump_stocktaking(env);
         for _ in 0..FLUSH_ROUNDS {
             self.retry_parked(env);

@@ -15,7 +15,7 @@
 
 use crate::config::{DECISION_RETRY_MS, LOST_AFTER_MS, LOST_LOOK_MS, RECOVERY_RETRY_MS};
 use crate::core::{DataCore, ticket};
-use crate::flaws::Flaw;
+use crate::damage::Damage;
 use crate::newest::Contest;
 use crate::op::{Exclusive, Op, OpKind};
 use crate::peer::request;
@@ -367,7 +367,7 @@ impl DataCore {
         let whole = passes_on || !mends && is_settled;
         if !whole && pieces.mended == 0 {
             if lost == 0 {
-                self.forget_flaw(pg, object);
+                self.forget_damage(pg, object);
             }
             return self.end_fetch(env, key, LOST_LOOK_MS);
         }
@@ -453,7 +453,7 @@ impl DataCore {
         let retry_at = env.now().plus_ms(retry_ms);
         let awaited = self.primary_mut(fetch.pg).is_some_and(|p| p.put_off(fetch.object, retry_at));
         if awaited && fetch.away {
-            self.note_flaw(fetch.pg, fetch.object, Flaw::Unfound);
+            self.note_damage(fetch.pg, fetch.object, Damage::Unfound);
             self.pause_contests(env, fetch.pg, retry_ms);
         }
         let lacking = self.primary(fetch.pg).map_or(0, |primary| primary.lacking(fetch.object));

@@ -29,10 +29,10 @@ impl DataCore {
     /// The metadata store's word. `None`: the image is gone.
     pub(crate) fn told_hold(&mut self, image: ImageId, hold: Option<(HoldNumber, bool)>) {
         let Some((number, free)) = hold else {
-            self.decreed.holds.remove(&image);
+            self.cluster_settings.holds.remove(&image);
             return;
         };
-        let held = self.decreed.holds.entry(image).or_default();
+        let held = self.cluster_settings.holds.entry(image).or_default();
         if number >= held.number {
             *held = Held { number, free };
         }
@@ -44,7 +44,7 @@ impl DataCore {
         if number == HoldNumber(0) {
             return;
         }
-        let holds = &mut self.decreed.holds;
+        let holds = &mut self.cluster_settings.holds;
         if holds.len() >= TOLD_BY_CLIENTS_MAX && !holds.contains_key(&image) {
             return;
         }
@@ -57,14 +57,14 @@ impl DataCore {
     /// Why a client's change must not be made, if so. Who holds nothing may not know the reason: programs of older versions
     /// would try again for ever.
     pub(crate) fn fenced(&self, kind: OpKind, header: &Header) -> Option<Status> {
-        if self.decreed.holds.is_empty()
+        if self.cluster_settings.holds.is_empty()
             || !matches!(kind, OpKind::Write | OpKind::Zero)
             || header.truncation().is_some()
             || self.bug(Bug::IgnoreHolds)
         {
             return None;
         }
-        let held = self.decreed.holds.get(&header.object.image)?;
+        let held = self.cluster_settings.holds.get(&header.object.image)?;
         match header.hold() {
             HoldNumber(0) => (!held.free).then_some(Status::Invalid),
             number => (number < held.number).then_some(Status::Fenced),

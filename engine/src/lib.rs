@@ -7,7 +7,7 @@
 //! have been compared with it.
 //!
 //! It may know `wire`, `placement`, `store` and `reactor`'s traits. Start reading at `core` (tables, routing),
-//! then `append`, `commit` and `read` (the data path), `member` (the other side), `origins` (changes sent
+//! then `append`, `commit` and `read` (the data path), `member` (the other side), `dedup` (changes sent
 //! again), `config_change`, `activate`, `peering` and `listing` (from record to serving), `newest` (who wins where
 //! copies differ), `recovery`, `push`, `priority`, `purge` and `scrub` (the background), which `share` keeps from getting in clients' way, `slices`
 //! and `disk_health` (what a disk does, and when it goes).
@@ -15,14 +15,14 @@
 mod activate;
 mod append;
 mod comeback;
-mod coming;
 mod commit;
 mod config;
 mod config_change;
 mod core;
+mod damage;
+mod dedup;
 mod disk_health;
 mod fetch;
-mod flaws;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz;
 mod hash;
@@ -35,19 +35,20 @@ pub mod metrics;
 pub mod msg;
 mod newest;
 mod op;
-mod origins;
+mod orphans;
 mod own_list;
 mod payload;
 mod peer;
 mod peering;
 mod pg;
 pub mod planted;
+mod prefetch;
 mod priority;
 mod purge;
 mod push;
 mod reach;
 mod read;
-mod readers;
+mod read_quota;
 mod recovery;
 mod report;
 mod scrub;
@@ -56,7 +57,6 @@ mod share;
 mod slab;
 mod slices;
 mod stock;
-mod strays;
 #[cfg(test)]
 mod tests;
 mod unknown_epochs;
@@ -65,8 +65,8 @@ pub use crate::core::DataCore;
 pub use config::{
     DISK_PROBE_S, DISK_TIMEOUT_S, DataCoreConfig, SCRUB_BYTES_PER_SECOND, SliceConfig, TOMBSTONES_S,
 };
-pub use flaws::PgFlags;
+pub use damage::PgFlags;
+pub use dedup::ORIGINS_PER_PG_MAX;
 pub use msg::CoreMsg;
-pub use origins::ORIGINS_PER_PG_MAX;
 pub use planted::Planted;
 pub use report::PgState;

@@ -6,9 +6,9 @@
 
 use crate::config::*;
 use crate::core::{DataCore, Life, ticket};
+use crate::dedup::ORIGINS_PER_PG_MAX;
 use crate::metrics::OpClass;
 use crate::op::range_mask;
-use crate::origins::ORIGINS_PER_PG_MAX;
 use crate::peering::is_in;
 use crate::pg::LocalMember;
 use crate::planted::Bug;
@@ -497,7 +497,7 @@ impl DataCore {
         let mut displaced = None;
         if let Some(local) = pg.local_mut(header.slice) {
             displaced = local.activating.replace((conn, header));
-            local.origins.forget_expected();
+            local.dedup.forget_expected();
         }
         // Whoever asked under another epoch asks again, if it is still primary.
         if let Some((conn, other)) = displaced.filter(|(_, other)| other.epoch != header.epoch) {

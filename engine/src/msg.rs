@@ -6,8 +6,10 @@
 use crate::config::SliceConfig;
 pub use crate::disk_health::Fault;
 pub use crate::images::ImageEnd;
+pub use crate::orphans::OrphanScope;
 pub use crate::stock::Stock;
-pub use crate::strays::Leavings;
+/// The former name of [`OrphanScope`].
+pub type Leavings = OrphanScope;
 use placement::{Disk, PgRecord, Pool, ScrubDepth, Settings};
 use reactor::{MeshMsg, Mono};
 use std::collections::{BTreeMap, BTreeSet};
@@ -184,7 +186,7 @@ pub enum CoreMsg {
         /// The pool.
         pool: PoolId,
         /// What may go.
-        leavings: Leavings,
+        leavings: OrphanScope,
     },
     /// Metadata was restored: say what a slice holds. Answered with `Stock`, unless the slice does not serve.
     TakeStock {
@@ -329,7 +331,7 @@ pub enum CoreMsg {
     },
     /// What became of a disk that `StatusInner::wanted_disks` named.
     DiskOpened {
-        /// The number of the wish.
+        /// The number of the request.
         ticket: u64,
         /// The disk and which core owns which of its slices, or why there is none.
         result: Result<OpenedDisk, String>,

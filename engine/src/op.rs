@@ -139,8 +139,8 @@ impl Op {
 pub(crate) enum Exclusive {
     /// Nothing: operations may start.
     Free,
-    /// A recovery (`recovery::Heal`) of this object.
-    Heal(Key),
+    /// A recovery (`recovery::Repair`) of this object.
+    Repair(Key),
     /// A change of the primary's own.
     Own,
     /// A block is being read that a write will be merged into.

@@ -22,9 +22,9 @@ pub(crate) mod request {
     pub(crate) const ACTIVATE: u8 = 2;
     /// `SubDigests`, `SubLookup` and `List` of a PG.
     pub(crate) const LIST: u8 = 3;
-    /// A recovery's push, delete or purge (`Heal`).
+    /// A recovery's push, delete or purge (`Repair`).
     pub(crate) const PUSH: u8 = 4;
-    /// What a member is to know of a PG's changes (`origins`).
+    /// What a member is to know of a PG's changes (`dedup`).
     pub(crate) const ORIGINS: u8 = 5;
     /// A scrub's `List` of a PG.
     pub(crate) const SCRUB_LIST: u8 = 6;

@@ -15,7 +15,7 @@ use crate::op::{OpKind, Stage, UnderWay};
 use crate::own_list::OwnList;
 use crate::payload::{attach, bytes_of};
 use crate::peer::request;
-use crate::pg::{Held, Link, Listing, MemberState, Phase};
+use crate::pg::{Link, Listing, MemberState, Phase, StateHash};
 use crate::planted::Bug;
 use crate::slab::Key;
 use reactor::{ConnId, Env, Frame};
@@ -63,7 +63,7 @@ impl MemberState {
             self.lost = true;
         }
         if own != theirs
-            && self.missing.insert(object, Held(held)).is_none()
+            && self.missing.insert(object, StateHash(held)).is_none()
             && let Some(digest) = self.diff.get_mut(bucket_of(object))
         {
             *digest ^= digest_of(object, own) ^ held;

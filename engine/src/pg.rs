@@ -5,9 +5,9 @@
 //! newer epoch. How records move a PG from one state to the next is in `config_change`; how a primary
 //! gets from a record to serving in `activate` and `peering`.
 
+use crate::dedup::DedupLog;
 use crate::msg::{Member, PgUpdate};
 use crate::newest::Contest;
-use crate::origins::Origins;
 use crate::own_list::OwnList;
 use crate::priority::Urgency;
 use crate::report::Reported;
@@ -31,13 +31,13 @@ pub(crate) struct LocalMember {
     /// Ticks for which it has waited for the record of its epoch.
     pub(crate) unheard_ticks: u32,
     /// Which clients' changes it has seen.
-    pub(crate) origins: Origins,
+    pub(crate) dedup: DedupLog,
 }
 
 impl LocalMember {
     pub(crate) fn new(at: usize, slice: SliceId) -> Self {
-        let origins = Origins::default();
-        Self { at, slice, activated: Epoch(0), inflight: 0, activating: None, unheard_ticks: 0, origins }
+        let dedup = DedupLog::default();
+        Self { at, slice, activated: Epoch(0), inflight: 0, activating: None, unheard_ticks: 0, dedup }
     }
 
     /// Nothing of the PG is under way on the slice, and nobody waits for its answer.
@@ -119,7 +119,7 @@ pub(crate) enum Listing {
     Done,
 }
 
-/// Whether a member knows which clients' changes have been made (`origins`).
+/// Whether a member knows which clients' changes have been made (`dedup`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Taught {
     /// Its process is younger than some of them.
@@ -131,9 +131,9 @@ pub(crate) enum Taught {
 
 /// The state in which a member has an object (`store::digest_of`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Held(pub(crate) u64);
+pub(crate) struct StateHash(pub(crate) u64);
 
-impl Held {
+impl StateHash {
     /// It has nothing of it, or nobody knows what: it needs the whole object.
     pub(crate) const NOTHING: Self = Self(0);
 }
@@ -155,7 +155,7 @@ pub(crate) struct MemberState {
     /// Digest buckets that are being listed.
     pub(crate) mask: u64,
     /// Objects in which it differs from the primary, and what it has of each.
-    pub(crate) missing: BTreeMap<ObjectId, Held>,
+    pub(crate) missing: BTreeMap<ObjectId, StateHash>,
     /// It lacks changes that are not under way: it had confirmed them.
     pub(crate) lost: bool,
     /// Some object is older there than on the primary.

@@ -44,7 +44,7 @@ impl Round {
 
 /// What the control core says of the cluster.
 #[derive(Debug, Default)]
-pub(crate) struct Decreed {
+pub(crate) struct ClusterSettings {
     pub(crate) settings: Settings,
     /// Slices of any node that are to get no new data from clients.
     pub(crate) full: BTreeSet<SliceId>,
@@ -80,14 +80,14 @@ impl DataCore {
 
     /// Whether a PG waits for the background that is not paused.
     pub(crate) fn has_round(&self) -> bool {
-        let Settings { norecover, norebalance, .. } = self.decreed.settings;
+        let Settings { norecover, norebalance, .. } = self.cluster_settings.settings;
         !norecover && !self.recovering.degraded.is_empty()
             || !norebalance && !self.recovering.misplaced.is_empty()
     }
 
     /// Takes the next PG out of the background's round.
     pub(crate) fn next_in_round(&mut self) -> Option<Key> {
-        let Settings { norecover, norebalance, .. } = self.decreed.settings;
+        let Settings { norecover, norebalance, .. } = self.cluster_settings.settings;
         for (urgency, paused) in [(Urgency::Degraded, norecover), (Urgency::Misplaced, norebalance)] {
             if paused {
                 continue;
@@ -122,13 +122,13 @@ impl DataCore {
             && Settings::reaches(
                 used_bytes,
                 used_bytes + free_bytes,
-                self.decreed.settings.backfillfull_percent,
+                self.cluster_settings.settings.backfillfull_percent,
             )
     }
 
     /// As a primary: whether a client's write would take more space while one of the copies lies on a full slice.
     pub(crate) fn is_full_for(&self, primary: &Primary, kind: OpKind, header: &Header, mask: u32) -> bool {
-        let full = &self.decreed.full;
+        let full = &self.cluster_settings.full;
         if full.is_empty() || kind != OpKind::Write {
             return false;
         }

@@ -5,7 +5,7 @@
 
 use crate::core::DataCore;
 use crate::peer::request;
-use crate::pg::{Held, Link};
+use crate::pg::{Link, StateHash};
 use crate::planted::Bug;
 use crate::recovery::Step;
 use crate::slab::Key;
@@ -43,7 +43,7 @@ impl DataCore {
             if targets >> index & 1 == 0 {
                 continue;
             }
-            let held = member.missing.get(&object).copied().unwrap_or(Held::NOTHING);
+            let held = member.missing.get(&object).copied().unwrap_or(StateHash::NOTHING);
             match store.changed_since(object, held.0) {
                 Some(changed) => blocks |= changed,
                 None => return Push::Whole,
@@ -61,42 +61,43 @@ impl DataCore {
     }
 
     pub(crate) fn send_to_all(&mut self, env: &mut dyn Env, key: Key) {
-        let count = self.heals.get(key).and_then(|heal| self.primary(heal.pg)).map_or(0, |p| p.members.len());
+        let count =
+            self.repairs.get(key).and_then(|repair| self.primary(repair.pg)).map_or(0, |p| p.members.len());
         for index in 0..count {
             self.send_push(env, key, index);
         }
     }
 
     pub(crate) fn send_push(&mut self, env: &mut dyn Env, key: Key, index: usize) {
-        let Some(heal) = self.heals.get(key) else { return };
-        let Some(pg) = self.pgs.get(heal.pg) else { return };
+        let Some(repair) = self.repairs.get(key) else { return };
+        let Some(pg) = self.pgs.get(repair.pg) else { return };
         let Some(primary) = pg.primary.as_deref() else { return };
         let Some(member) = primary.members.get(index) else { return };
-        if heal.step != Step::Sending || heal.targets >> index & 1 == 0 || member.link != Link::Up {
+        if repair.step != Step::Sending || repair.targets >> index & 1 == 0 || member.link != Link::Up {
             return;
         }
-        let kind = match heal.presence {
+        let kind = match repair.presence {
             Presence::Live(_) => FrameKind::SubPush,
             Presence::Tombstone(_) => FrameKind::SubDelete,
             Presence::Absent => FrameKind::SubPurge,
         };
         let mut header = Header::new(kind, key.tagged(request::PUSH));
         header.flags = FLAG_RECOVERY;
-        if heal.background && !member.in_sync {
+        if repair.background && !member.in_sync {
             header.flags |= FLAG_BACKGROUND;
         }
         header.pg = pg.id;
         header.epoch = primary.epoch;
-        header.object = heal.object;
-        header.version = heal.presence.version().unwrap_or_default();
+        header.object = repair.object;
+        header.version = repair.presence.version().unwrap_or_default();
         header.slice = member.slice;
         header.primary = primary.slice;
-        if heal.push != Push::Whole && kind == FrameKind::SubPush {
+        if repair.push != Push::Whole && kind == FrameKind::SubPush {
             header.flags |= FLAG_PART;
-            header.origin = member.missing.get(&heal.object).copied().unwrap_or(Held::NOTHING).0;
+            header.origin = member.missing.get(&repair.object).copied().unwrap_or(StateHash::NOTHING).0;
         }
         let (mut crcs, mut payload) = (BlockCrcs::default(), None);
-        if let Some(data) = &heal.data {
+        if let Some(data) = &repair.data {
             header.block = data.mask;
             header.blocks = data.mask.count_ones() as u16;
             crcs = data.crcs.clone();
@@ -104,7 +105,7 @@ impl DataCore {
         }
         header.payload_len = payload.as_ref().map_or(0, IoBuf::len) as u32;
         self.metrics.recovered_bytes.add(u64::from(header.payload_len));
-        let (peer, pg) = (member.peer, heal.pg);
+        let (peer, pg) = (member.peer, repair.pg);
         self.send_object_origins(env, pg, index, header.object, header.version);
         self.send_peer(env, peer, Frame { header, crcs, payload });
     }

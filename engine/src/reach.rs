@@ -7,7 +7,7 @@
 //! not blame its peers. A member that answers pings and not its requests has a disk that hangs, which it finds out
 //! itself (`disk_health`).
 //!
-//! Where enough members for the pool's minimum remain, the primary wishes an epoch without the others. Where not,
+//! Where enough members for the pool's minimum remain, the primary requests an epoch without the others. Where not,
 //! but enough of the others are up and could serve without it, it is itself the one cut off: it stops and gives the PG
 //! away. It does not while somebody is about to join it: its own copy is as good as theirs, and who gives away is not
 //! counted on for a while.

@@ -1,13 +1,13 @@
 //! Recovery of single objects: making members equal to the primary.
 //!
-//! A `Heal` holds its object while it runs: changes that arrive wait, so that what is read here is what the
+//! A `Repair` holds its object while it runs: changes that arrive wait, so that what is read here is what the
 //! members then have. A client's operation that cannot go on without a member that lacks its object starts one
 //! at once, ahead of the background's round. Where the own copy turns out to be bad, that is mended first (`fetch`).
 
 use crate::config::*;
 use crate::core::{DataCore, ticket};
 use crate::op::{Exclusive, LOCAL};
-use crate::pg::{Held, Link, Phase};
+use crate::pg::{Link, Phase, StateHash};
 use crate::push::Push;
 use crate::share::Turn;
 use crate::slab::Key;
@@ -17,7 +17,7 @@ use store::{ObjectData, Presence, StoreError};
 use wire::crc::LOST_BLOCK_CRC;
 use wire::{Header, ObjectId, Status};
 
-/// How far a heal is.
+/// How far a repair is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Step {
     /// Changes in flight must become durable here first.
@@ -29,7 +29,7 @@ pub(crate) enum Step {
 }
 
 /// The recovery of one object.
-pub(crate) struct Heal {
+pub(crate) struct Repair {
     pub(crate) pg: Key,
     pub(crate) obj: Key,
     pub(crate) object: ObjectId,
@@ -46,8 +46,8 @@ pub(crate) struct Heal {
 }
 
 impl DataCore {
-    /// Begins a heal of an object that nothing holds. False when there is nothing to do.
-    fn start_heal(&mut self, env: &mut dyn Env, obj_key: Key, background: bool) -> bool {
+    /// Begins a repair of an object that nothing holds. False when there is nothing to do.
+    fn start_repair(&mut self, env: &mut dyn Env, obj_key: Key, background: bool) -> bool {
         let Some(obj) = self.objs.get(obj_key) else { return false };
         let (pg, object, free) = (obj.pg, obj.id, obj.exclusive == Exclusive::Free);
         let Some(primary) = self.primary(pg) else { return false };
@@ -64,15 +64,15 @@ impl DataCore {
             return false;
         }
         let Some(key) = self.hold(obj_key, background) else { return false };
-        self.step_heal(env, key);
+        self.step_repair(env, key);
         true
     }
 
-    /// The heal of an object for the members that lack it.
+    /// The repair of an object for the members that lack it.
     fn hold(&mut self, obj_key: Key, background: bool) -> Option<Key> {
         let obj = self.objs.get_mut(obj_key)?;
         let primary = self.pgs.get(obj.pg)?.primary.as_deref()?;
-        let key = self.heals.insert(Heal {
+        let key = self.repairs.insert(Repair {
             pg: obj.pg,
             obj: obj_key,
             object: obj.id,
@@ -84,101 +84,105 @@ impl DataCore {
             data: None,
             at: primary.at,
         });
-        obj.exclusive = Exclusive::Heal(key);
-        self.heals_background += usize::from(background);
+        obj.exclusive = Exclusive::Repair(key);
+        self.repairs_background += usize::from(background);
         Some(key)
     }
 
     /// Members get an object that the own store cannot read as a whole, with marks in the place of lost blocks.
     pub(crate) fn pass_on(&mut self, env: &mut dyn Env, obj_key: Key, found: ObjectData) {
         let Some(key) = self.hold(obj_key, false) else { return };
-        if let Some(heal) = self.heals.get_mut(key) {
-            (heal.step, heal.presence, heal.data) = (Step::Sending, found.presence, Some(found));
+        if let Some(repair) = self.repairs.get_mut(key) {
+            (repair.step, repair.presence, repair.data) = (Step::Sending, found.presence, Some(found));
         }
         self.send_to_all(env, key);
     }
 
     /// The head of an object's waiting list may need members to have the object first.
-    pub(crate) fn heal_for_waiting(&mut self, env: &mut dyn Env, obj: Key) {
-        self.start_heal(env, obj, false);
+    pub(crate) fn repair_for_waiting(&mut self, env: &mut dyn Env, obj: Key) {
+        self.start_repair(env, obj, false);
     }
 
     /// Changes in flight that a possible primary lacks wait for recovery to bring them.
-    pub(crate) fn heal_for_inflight(&mut self, env: &mut dyn Env, obj_key: Key) {
+    pub(crate) fn repair_for_inflight(&mut self, env: &mut dyn Env, obj_key: Key) {
         let Some(obj) = self.objs.get(obj_key) else { return };
         let lacking = self.primary(obj.pg).map_or(0, |p| p.lacking(obj.id));
         if obj.inflight.iter(&self.ops).any(|(_, op)| op.pending & lacking != 0) {
-            self.start_heal(env, obj_key, false);
+            self.start_repair(env, obj_key, false);
         }
     }
 
-    /// A change of the object became durable here, or ended: a heal or a repair may have waited for that.
-    pub(crate) fn heal_after_local(&mut self, env: &mut dyn Env, obj: Key) {
+    /// A change of the object became durable here, or ended: a repair may have waited for that.
+    pub(crate) fn repair_after_local(&mut self, env: &mut dyn Env, obj: Key) {
         match self.objs.get(obj).map(|obj| obj.exclusive) {
-            Some(Exclusive::Heal(key)) => self.step_heal(env, key),
+            Some(Exclusive::Repair(key)) => self.step_repair(env, key),
             Some(Exclusive::Fetch(_)) => self.begin_repair(env, obj),
             _ => {}
         }
     }
 
-    fn step_heal(&mut self, env: &mut dyn Env, key: Key) {
-        let Some(heal) = self.heals.get(key).filter(|heal| heal.step == Step::Draining) else { return };
-        let Some(obj) = self.objs.get(heal.obj) else { return };
-        let (at, object, presence) = (heal.at, heal.object, obj.presence);
+    fn step_repair(&mut self, env: &mut dyn Env, key: Key) {
+        let Some(repair) = self.repairs.get(key).filter(|repair| repair.step == Step::Draining) else {
+            return;
+        };
+        let Some(obj) = self.objs.get(repair.obj) else { return };
+        let (at, object, presence) = (repair.at, repair.object, obj.presence);
         if obj.inflight.iter(&self.ops).any(|(_, op)| op.pending & LOCAL != 0) {
             return;
         }
-        let push = self.plan_push(heal.pg, object, heal.targets);
+        let push = self.plan_push(repair.pg, object, repair.targets);
         let mut step = Step::Sending;
         if matches!(presence, Presence::Live(_)) {
             let read = match self.store(at) {
-                Ok(store) => store.read_blocks(key.tagged(ticket::HEAL_READ), object, push.blocks()),
+                Ok(store) => store.read_blocks(key.tagged(ticket::REPAIR_READ), object, push.blocks()),
                 Err(error) => Err(error),
             };
             match read {
                 Ok(()) => step = Step::Reading,
-                Err(StoreError::Busy) => return self.heals_parked.push(key),
-                Err(error) => return self.end_heal(env, key, error.status()),
+                Err(StoreError::Busy) => return self.repairs_parked.push(key),
+                Err(error) => return self.end_repair(env, key, error.status()),
             }
         }
-        if let Some(heal) = self.heals.get_mut(key) {
-            heal.step = step;
-            heal.presence = presence;
-            heal.push = push;
+        if let Some(repair) = self.repairs.get_mut(key) {
+            repair.step = step;
+            repair.presence = presence;
+            repair.push = push;
         }
         if step == Step::Sending {
             self.send_to_all(env, key);
         }
     }
 
-    pub(crate) fn heal_read_done(
+    pub(crate) fn repair_read_done(
         &mut self,
         env: &mut dyn Env,
         key: Key,
         result: Result<ObjectData, StoreError>,
     ) {
-        let Some(heal) = self.heals.get_mut(key).filter(|heal| heal.step == Step::Reading) else { return };
+        let Some(repair) = self.repairs.get_mut(key).filter(|repair| repair.step == Step::Reading) else {
+            return;
+        };
         match result {
             Ok(data) => {
-                heal.presence = data.presence;
-                heal.data = Some(data);
-                heal.step = Step::Sending;
+                repair.presence = data.presence;
+                repair.data = Some(data);
+                repair.step = Step::Sending;
                 self.send_to_all(env, key);
             }
             // As many at once as contests.
-            Err(error) if error.is_bad_block() && (!heal.background || self.may_decide()) => {
-                if let Some(heal) = self.release(key) {
-                    self.repair(env, heal.obj);
+            Err(error) if error.is_bad_block() && (!repair.background || self.may_decide()) => {
+                if let Some(repair) = self.release(key) {
+                    self.repair(env, repair.obj);
                 }
             }
-            Err(error) => self.end_heal(env, key, error.status()),
+            Err(error) => self.end_repair(env, key, error.status()),
         }
     }
 
-    /// A member is reachable again: what heals want of it goes out again.
-    pub(crate) fn resend_heals(&mut self, env: &mut dyn Env, pg: Key, index: usize) {
+    /// A member is reachable again: what repairs want of it goes out again.
+    pub(crate) fn resend_repairs(&mut self, env: &mut dyn Env, pg: Key, index: usize) {
         let keys: Vec<Key> =
-            self.heals.iter().filter(|(_, heal)| heal.pg == pg).map(|(key, _)| key).collect();
+            self.repairs.iter().filter(|(_, repair)| repair.pg == pg).map(|(key, _)| key).collect();
         for key in keys {
             self.send_push(env, key, index);
         }
@@ -187,20 +191,20 @@ impl DataCore {
 
     pub(crate) fn push_reply(&mut self, env: &mut dyn Env, key: Key, header: &Header) {
         let now = env.now();
-        let Some(heal) = self.heals.get_mut(key) else { return };
-        let (pg, obj, object) = (heal.pg, heal.obj, heal.object);
+        let Some(repair) = self.repairs.get_mut(key) else { return };
+        let (pg, obj, object) = (repair.pg, repair.obj, repair.object);
         let Some(primary) = self.pgs.get_mut(pg).and_then(|pg| pg.primary.as_deref_mut()) else { return };
         let epoch = primary.epoch;
         let Some(index) = primary.member_index(header.slice) else { return };
         let Some(member) = primary.members.get_mut(index) else { return };
         let bit = 1u32 << index;
-        if heal.step != Step::Sending || heal.targets & bit == 0 {
+        if repair.step != Step::Sending || repair.targets & bit == 0 {
             return;
         }
         match header.status {
             Status::Ok => {
-                heal.targets &= !bit;
-                let last = heal.targets == 0;
+                repair.targets &= !bit;
+                let last = repair.targets == 0;
                 member.missing.remove(&object);
                 self.metrics.recovered_objects.add(1);
                 let covered: Vec<Key> = match self.objs.get(obj) {
@@ -214,7 +218,7 @@ impl DataCore {
                 self.teach_members(env, pg);
                 self.check_in_sync(pg);
                 if last {
-                    self.end_heal(env, key, Status::Ok);
+                    self.end_repair(env, key, Status::Ok);
                 }
             }
             Status::StaleEpoch => {
@@ -229,21 +233,21 @@ impl DataCore {
                 }
             }
             Status::ShuttingDown => {}
-            Status::OutOfSync if heal.push != Push::Whole => {
+            Status::OutOfSync if repair.push != Push::Whole => {
                 // It has another state of the object than it had when it was compared.
-                member.missing.insert(object, Held::NOTHING);
-                heal.step = Step::Draining;
-                heal.data = None;
-                self.step_heal(env, key);
+                member.missing.insert(object, StateHash::NOTHING);
+                repair.step = Step::Draining;
+                repair.data = None;
+                self.step_repair(env, key);
             }
             status => {
                 if status != Status::NoSpace || !member.too_full {
                     tracing::warn!(%object, slice = %header.slice, %status, "member cannot take an object");
                 }
-                heal.targets &= !bit;
-                let last = heal.targets == 0;
+                repair.targets &= !bit;
+                let last = repair.targets == 0;
                 member.retry_at = now.plus_ms(RECOVERY_RETRY_MS);
-                let background = heal.background;
+                let background = repair.background;
                 let possible = primary.in_sync_of(bit) != 0;
                 match status {
                     Status::Io => self.desync(pg, index, true),
@@ -253,42 +257,42 @@ impl DataCore {
                 }
                 self.note_room(pg, index, status);
                 if last {
-                    self.end_heal(env, key, status);
+                    self.end_repair(env, key, status);
                 }
             }
         }
     }
 
     /// Lets the object go.
-    fn release(&mut self, key: Key) -> Option<Heal> {
-        let heal = self.heals.remove(key)?;
-        self.heals_background -= usize::from(heal.background).min(self.heals_background);
-        if let Some(obj) = self.objs.get_mut(heal.obj) {
+    fn release(&mut self, key: Key) -> Option<Repair> {
+        let repair = self.repairs.remove(key)?;
+        self.repairs_background -= usize::from(repair.background).min(self.repairs_background);
+        if let Some(obj) = self.objs.get_mut(repair.obj) {
             obj.exclusive = Exclusive::Free;
         }
-        Some(heal)
+        Some(repair)
     }
 
     /// Lets the object go. After a failure, whoever still cannot start hears the reason.
-    pub(crate) fn end_heal(&mut self, env: &mut dyn Env, key: Key, status: Status) {
-        let Some(heal) = self.release(key) else { return };
-        let has_marks = heal.data.is_some_and(|data| data.crcs.as_slice().contains(&LOST_BLOCK_CRC));
+    pub(crate) fn end_repair(&mut self, env: &mut dyn Env, key: Key, status: Status) {
+        let Some(repair) = self.release(key) else { return };
+        let has_marks = repair.data.is_some_and(|data| data.crcs.as_slice().contains(&LOST_BLOCK_CRC));
         if status == Status::Ok && !has_marks {
-            self.forget_flaw(heal.pg, heal.object);
-        } else if heal.background {
-            self.pause_targets(env, heal.pg, heal.targets);
+            self.forget_damage(repair.pg, repair.object);
+        } else if repair.background {
+            self.pause_targets(env, repair.pg, repair.targets);
         }
-        if heal.background && matches!(status, Status::Ok | Status::NoSpace) {
+        if repair.background && matches!(status, Status::Ok | Status::NoSpace) {
             // A nearly full member refuses what comes in the background only: for whoever waits it is tried once more.
-            self.heal_for_inflight(env, heal.obj);
+            self.repair_for_inflight(env, repair.obj);
         } else if status != Status::Ok {
             let reason = if status == Status::NoSpace { status } else { Status::NotActive };
-            self.turn_away(env, heal.obj, reason);
+            self.turn_away(env, repair.obj, reason);
         }
-        self.progress(env, heal.obj);
-        self.want_recovery(heal.pg);
-        self.want_purge(heal.pg);
-        self.report_counts(heal.pg);
+        self.progress(env, repair.obj);
+        self.want_recovery(repair.pg);
+        self.want_purge(repair.pg);
+        self.report_counts(repair.pg);
     }
 
     /// For a while the background leaves members alone that could not get an object. What failed once may fail at once and
@@ -304,23 +308,23 @@ impl DataCore {
         }
     }
 
-    /// The PG's configuration changes: heals start over under the next one, if at all.
-    pub(crate) fn abandon_heals(&mut self, pg: Key) {
+    /// The PG's configuration changes: repairs start over under the next one, if at all.
+    pub(crate) fn abandon_repairs(&mut self, pg: Key) {
         self.abandon_fetches(pg);
         let keys: Vec<Key> =
-            self.heals.iter().filter(|(_, heal)| heal.pg == pg).map(|(key, _)| key).collect();
+            self.repairs.iter().filter(|(_, repair)| repair.pg == pg).map(|(key, _)| key).collect();
         for key in keys {
             self.release(key);
         }
     }
 
     /// Tries again what a full store made wait.
-    pub(crate) fn retry_heals(&mut self, env: &mut dyn Env) {
-        if self.heals_parked.is_empty() {
+    pub(crate) fn retry_repairs(&mut self, env: &mut dyn Env) {
+        if self.repairs_parked.is_empty() {
             return;
         }
-        for key in std::mem::take(&mut self.heals_parked) {
-            self.step_heal(env, key);
+        for key in std::mem::take(&mut self.repairs_parked) {
+            self.step_repair(env, key);
         }
     }
 
@@ -334,34 +338,34 @@ impl DataCore {
             self.count_whole(key);
             self.want_purge(key);
         }
-        // What a heal that failed was to bring is still waited for, and a repair may wait for less than it did.
+        // What a repair that failed was to bring is still waited for, and a repair may wait for less than it did.
         let waiting = self.objs.iter().filter(|(_, obj)| !obj.inflight.is_empty());
         let waiting: Vec<Key> = waiting.map(|(key, _)| key).collect();
         for obj in waiting {
-            self.heal_after_local(env, obj);
-            self.heal_for_inflight(env, obj);
+            self.repair_after_local(env, obj);
+            self.repair_for_inflight(env, obj);
         }
     }
 
-    /// Starts background heals up to the bound: few while clients are served, one PG after the other.
+    /// Starts background repairs up to the bound: few while clients are served, one PG after the other.
     pub(crate) fn pump_recovery(&mut self, env: &mut dyn Env) {
-        self.retry_heals(env);
+        self.retry_repairs(env);
         while self.has_round() {
             let bound = match self.background_turn(env) {
                 Turn::Alone => RECOVERY_PARALLEL,
                 Turn::Beside => RECOVERY_PARALLEL_BUSY,
                 Turn::Wait(_) => return,
             };
-            if self.heals_background >= bound {
+            if self.repairs_background >= bound {
                 return;
             }
             let Some(key) = self.next_in_round() else { return };
             let started = match self.next_missing(env.now(), key) {
                 Some(object) => match self.obj_entry(key, object) {
                     Some(obj) => {
-                        let started = self.start_heal(env, obj, true);
+                        let started = self.start_repair(env, obj, true);
                         if started {
-                            self.charge_heal(env, key, object);
+                            self.charge_repair(env, key, object);
                         }
                         self.drop_idle(obj);
                         started
@@ -377,7 +381,7 @@ impl DataCore {
     }
 
     /// A recovery in the background costs its share: what is read here, and what is sent to one member.
-    fn charge_heal(&mut self, env: &mut dyn Env, key: Key, object: ObjectId) {
+    fn charge_repair(&mut self, env: &mut dyn Env, key: Key, object: ObjectId) {
         let Some((at, targets)) = self.primary(key).map(|primary| (primary.at, primary.lacking(object)))
         else {
             return;
@@ -390,10 +394,10 @@ impl DataCore {
 
     /// The next object to recover on some reachable member of a PG, going round.
     fn next_missing(&mut self, now: Mono, key: Key) -> Option<ObjectId> {
-        let Self { pgs, flaws, .. } = self;
+        let Self { pgs, damage, .. } = self;
         let pg = pgs.get_mut(key)?;
         let (id, primary) = (pg.id, pg.primary.as_deref_mut()?);
-        let due = |(object, _): &(&ObjectId, &Held)| !flaws.is_postponed(id, **object, now);
+        let due = |(object, _): &(&ObjectId, &StateHash)| !damage.is_postponed(id, **object, now);
         for member in &mut primary.members {
             if member.link != Link::Up || member.missing.is_empty() || now < member.retry_at {
                 continue;

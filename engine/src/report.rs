@@ -2,7 +2,7 @@
 
 use crate::config::*;
 use crate::core::DataCore;
-use crate::flaws::{PG_FLAGS, PgFlags};
+use crate::damage::{PG_FLAGS, PgFlags};
 use crate::msg::{CoreMsg, PgReport};
 use crate::op::Stage;
 use crate::pg::{Link, Phase};

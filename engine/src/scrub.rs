@@ -11,12 +11,12 @@
 
 use crate::config::*;
 use crate::core::{DataCore, Life, ticket};
-use crate::flaws::Flaw;
+use crate::damage::Damage;
 use crate::msg::{CoreMsg, ScrubReport};
 use crate::op::{Exclusive, LOCAL};
 use crate::payload::bytes_of;
 use crate::peer::request;
-use crate::pg::{Held, Link, Listing, MemberState, Phase};
+use crate::pg::{Link, Listing, MemberState, Phase, StateHash};
 use crate::planted::Bug;
 use crate::share::Turn;
 use crate::slab::{Key, Slab};
@@ -202,7 +202,7 @@ impl DataCore {
         self.metrics.scrubs.add(1);
         let (depth, objects, errors) = (run.depth, run.objects, run.errors);
         if depth == ScrubDepth::Deep && errors == 0 {
-            self.forget_flaws(run.pg);
+            self.forget_pg_damage(run.pg);
             self.report_later(run.pg);
         }
         self.tell(CoreMsg::Scrubbed(ScrubReport { pg, depth, objects, errors }));
@@ -277,7 +277,7 @@ impl DataCore {
         let lacked = self.primary(pg).is_some_and(|primary| primary.lacking(object) != 0);
         let Some(obj_key) = self.obj_entry(pg, object) else { return true };
         let Some(obj) = self.objs.get_mut(obj_key) else { return true };
-        // A change in flight that a member lacks ends with a heal, which needs the object for itself.
+        // A change in flight that a member lacks ends with a repair, which needs the object for itself.
         if obj.exclusive != Exclusive::Free || lacked && !obj.inflight.is_empty() {
             return false;
         }
@@ -468,7 +468,7 @@ impl DataCore {
         }
         self.metrics.scrub_errors.add(wrong);
         if wrong > 0 {
-            self.note_flaw(pg, object, Flaw::Inconsistent);
+            self.note_damage(pg, object, Damage::Inconsistent);
         }
         if let Some(run) = self.scrubs.runs.front_mut()
             && wrong > 0
@@ -526,7 +526,7 @@ impl DataCore {
         if let Some(member) = self.primary_mut(pg).and_then(|primary| primary.members.get_mut(index))
             && member.listing == Listing::Done
         {
-            member.missing.insert(object, Held::NOTHING);
+            member.missing.insert(object, StateHash::NOTHING);
         }
     }
 

@@ -11,7 +11,7 @@ use crate::metrics::OpClass;
 use crate::op::{OpKind, Stage};
 use crate::payload::{attach, bytes_of};
 use crate::planted::Bug;
-use crate::readers::Reads;
+use crate::read_quota::Reads;
 use crate::slab::Key;
 use reactor::{CloseReason, ConnId, Env, Frame, IoBuf, Mono};
 use std::collections::VecDeque;
@@ -184,7 +184,7 @@ impl DataCore {
     fn forget_inbound(&mut self, conn: ConnId) {
         let Some(Conn::Inbound(inbound)) = self.conns.remove(&conn) else { return };
         self.metrics.connections.sub(1);
-        self.readers.forget(&inbound.reads);
+        self.read_quota.forget(&inbound.reads);
         self.forget_parked(conn);
         if let Some(entry) = self.sessions.entries.get_mut(&inbound.session)
             && entry.conn == Some(conn)

@@ -78,7 +78,7 @@ impl<T> Slab<T> {
 
     /// The `nth` value from here on will be inserted soon, if none is removed: its place is asked of memory.
     #[inline]
-    pub(crate) fn coming(&self, nth: usize) {
+    pub(crate) fn prefetch(&self, nth: usize) {
         let Some(free) = self.free.len().checked_sub(nth + 1).and_then(|at| self.free.get(at)) else {
             return;
         };

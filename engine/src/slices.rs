@@ -289,7 +289,7 @@ impl DataCore {
                     self.read_failure(env, at, *error, self.reads(class, key));
                 }
                 match class {
-                    ticket::HEAL_READ => self.heal_read_done(env, key, result),
+                    ticket::REPAIR_READ => self.repair_read_done(env, key, result),
                     ticket::SCRUB => self.check_read_done(env, key, result),
                     ticket::FETCH => self.fetch_read_done(env, key, result),
                     ticket::SUB => self.sub_read_done(env, key, result),
@@ -356,7 +356,7 @@ impl DataCore {
     fn reads(&self, class: u8, key: Key) -> Option<(Key, ObjectId)> {
         match class {
             ticket::OP => self.ops.get(key).map(|op| (op.pg, op.object())),
-            ticket::HEAL_READ => self.heals.get(key).map(|heal| (heal.pg, heal.object)),
+            ticket::REPAIR_READ => self.repairs.get(key).map(|repair| (repair.pg, repair.object)),
             ticket::FETCH => self.fetches.get(key).map(|fetch| (fetch.pg, fetch.object)),
             ticket::SCRUB => self.scrubs.reads(key),
             ticket::SUB => self.subs.get(key).map(|sub| (sub.pg, sub.header.object)),

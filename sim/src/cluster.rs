@@ -329,7 +329,7 @@ impl Cluster {
     }
 
     /// Objects erased that PGs had left behind.
-    pub fn strays_erased(&self) -> u64 {
+    pub fn orphans_erased(&self) -> u64 {
         self.counted.iter().map(|counted| counted.metrics.erased.get()).sum()
     }
 

@@ -70,7 +70,7 @@ impl World {
         let pg_count = |id| pools.iter().find(|pool| pool.id == id).map_or(1, |pool| pool.pg_count);
         let mut wrong = replicas::compare(&slices, &pgs, |pg| pg_count(pg.pool));
         if swept {
-            wrong.extend(replicas::strays(&slices, &pgs, pg_count));
+            wrong.extend(replicas::orphans(&slices, &pgs, pg_count));
         }
         self.violations.extend(wrong.into_iter().map(|text| format!("replicas: {text}")).take(ENOUGH));
         replicas::unreadable(&slices, &pgs, |pg| pg_count(pg.pool))

@@ -164,7 +164,7 @@ impl World {
             scrubbed,
             bad,
             self.moves.made,
-            self.cluster.strays_erased(),
+            self.cluster.orphans_erased(),
             self.moves.forbidden,
             self.survivors,
         );

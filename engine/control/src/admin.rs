@@ -35,7 +35,7 @@ pub const PGS_PER_SLICE: u64 = 16;
 /// PGs of a new pool when nothing is said, at least and at most.
 pub const DEFAULT_PGS: std::ops::RangeInclusive<u64> = 16..=1024;
 
-/// Why an administrator's wish cannot be fulfilled.
+/// Why an administrator's request cannot be fulfilled.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum AdminError {
     /// Not a name.

@@ -70,12 +70,12 @@ pub const STATS_PGS_PER_KEY: usize = 1_000;
 pub const FEEDS_PER_STEP: usize = 128;
 /// Messages to one data core that may wait for room in its ring before no more are made.
 pub const FEED_BACKLOG: usize = 512;
-/// Primaries' wishes that may wait; data cores repeat theirs.
-pub const WISHES_MAX: usize = 65_536;
-/// Wishes in one transaction.
-pub const WISHES_PER_TXN: usize = 64;
-/// Transactions of wishes on their way at once.
-pub const WISH_TXNS_MAX: usize = 16;
+/// Primaries' requests that may wait; data cores repeat theirs.
+pub const PG_REQUESTS_MAX: usize = 65_536;
+/// Requests in one transaction.
+pub const PG_REQUESTS_PER_TXN: usize = 64;
+/// Transactions of requests on their way at once.
+pub const PG_REQUEST_TXNS_MAX: usize = 16;
 /// How long a clean stop waits for others to take its PGs over, in milliseconds: some metadata transactions. Without a
 /// director there is nobody to wait for.
 pub const STOP_HAND_OVER_MS: u64 = 1_000;
@@ -283,7 +283,7 @@ pub struct StatusInner {
     pub succeeds: Vec<GroupId>,
     /// Slices that failed, with the reason.
     pub failed_slices: Vec<(SliceId, String)>,
-    /// Disks that the node is to take while it runs, by number of the wish: whoever assembled it opens each number once
+    /// Disks that the node is to take while it runs, by number of the request: whoever assembled it opens each number once
     /// and answers with `CoreMsg::DiskOpened`.
     pub wanted_disks: Vec<(u64, String)>,
     /// The metadata, to be kept outside: whoever assembled the node takes it (`ControlStatus::take_copy`).

@@ -5,7 +5,7 @@ use crate::claims::Marks;
 use crate::config::*;
 use crate::copies::Copies;
 use crate::director::Director;
-use crate::director::decide::Wish;
+use crate::director::decide::PgRequest;
 use crate::drive::{Asker, Incoming, Meta};
 use crate::feed::Feed;
 use crate::http::Http;
@@ -14,6 +14,8 @@ use crate::links::{Link, Linked};
 use crate::metrics::ControlMetrics;
 use crate::mirror::Mirror;
 use crate::new_disks::NewDisks;
+use crate::orphans;
+use crate::pg_requests::PgRequests;
 use crate::restored::Stocks;
 use crate::scrubs::Scrubs;
 use crate::server::{Asked, Me, Server};
@@ -21,9 +23,7 @@ use crate::slow_disks::SlowDisks;
 use crate::stats::Stats;
 use crate::steward::Steward;
 use crate::stop::Stop;
-use crate::strays;
 use crate::view::View;
-use crate::wishes::Wishes;
 use consensus::MetaNode;
 use engine::CoreMsg;
 use engine::msg::{Fault, Opened};
@@ -62,7 +62,7 @@ pub struct ControlCore {
     pub(crate) director: Director,
     pub(crate) steward: Steward,
     pub(crate) feed: Feed,
-    pub(crate) wishes: Wishes,
+    pub(crate) pg_requests: PgRequests,
     pub(crate) stats: Stats,
     pub(crate) scrubs: Scrubs,
     pub(crate) slow_disks: SlowDisks,
@@ -112,7 +112,7 @@ impl ControlCore {
             mirror: Mirror::default(),
             view: View::default(),
             incoming: VecDeque::new(),
-            wishes: Wishes::default(),
+            pg_requests: PgRequests::default(),
             stats: Stats::default(),
             scrubs: Scrubs::default(),
             slow_disks: SlowDisks::default(),
@@ -212,7 +212,7 @@ impl ControlCore {
         self.http.on_tick(env);
         self.tell_free(env);
         if self.ticks.is_multiple_of(20) {
-            self.wishes.retry();
+            self.pg_requests.retry();
             self.voters_due = true;
             self.say_waiting(now);
         }
@@ -352,26 +352,28 @@ impl ControlCore {
             }
             CoreMsg::PgReport(report) => {
                 let session = self.registrar.session();
-                self.wishes.reported(&self.view, session, from, &report);
+                self.pg_requests.reported(&self.view, session, from, &report);
                 let entry = self.view.pgs().get(&report.pg);
                 let home = entry.and_then(|e| e.record.primary).and_then(|slice| self.view.home(slice));
                 if home.is_some_and(|home| home.node == self.config.node) {
                     self.stats.report(report);
                 }
             }
-            CoreMsg::InSync { pg, epoch, slice } => self.wishes.add(pg, epoch, slice, Wish::InSync),
+            CoreMsg::InSync { pg, epoch, slice } => self.pg_requests.add(pg, epoch, slice, PgRequest::InSync),
             CoreMsg::OutOfSync { pg, epoch, slice, failed } => {
-                let wish = if failed { Wish::Failed } else { Wish::OutOfSync };
-                self.wishes.add(pg, epoch, slice, wish);
+                let request = if failed { PgRequest::Failed } else { PgRequest::OutOfSync };
+                self.pg_requests.add(pg, epoch, slice, request);
             }
             CoreMsg::Unreachable { pg, epoch, slice } => {
-                self.wishes.add(pg, epoch, slice, Wish::Unreachable);
+                self.pg_requests.add(pg, epoch, slice, PgRequest::Unreachable);
             }
-            CoreMsg::Behind { pg, epoch, slice } => self.wishes.add(pg, epoch, slice, Wish::Behind),
+            CoreMsg::Behind { pg, epoch, slice } => self.pg_requests.add(pg, epoch, slice, PgRequest::Behind),
             CoreMsg::Renew { pg, epoch, slice, above } => {
-                self.wishes.add(pg, epoch, slice, Wish::Renew { above });
+                self.pg_requests.add(pg, epoch, slice, PgRequest::Renew { above });
             }
-            CoreMsg::GivesAway { pg, epoch, slice } => self.wishes.add(pg, epoch, slice, Wish::GivesAway),
+            CoreMsg::GivesAway { pg, epoch, slice } => {
+                self.pg_requests.add(pg, epoch, slice, PgRequest::GivesAway)
+            }
             CoreMsg::PeerRefused { node } => self.refused(env, node, true),
             CoreMsg::SliceStat { slice, .. } if self.new_disks.is_strange(slice) => {}
             CoreMsg::SliceStat { slice, stat, generation } => {
@@ -386,7 +388,7 @@ impl ControlCore {
             CoreMsg::Scrubbed(report) => self.scrubs.reported(from, report),
             CoreMsg::AskLeavings { slice, pool } => {
                 let (node, session) = (self.config.node, self.registrar.session());
-                let leavings = strays::leavings(&self.view, node, session, slice, pool);
+                let leavings = orphans::orphan_scope(&self.view, node, session, slice, pool);
                 self.feed.order(from, CoreMsg::Leavings { slice, pool, leavings });
             }
             CoreMsg::Stock { slice, stock } => self.stocks.counted(slice, stock),

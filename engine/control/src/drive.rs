@@ -47,8 +47,8 @@ pub enum Asker {
     Director(u64),
     /// The steward's request.
     Steward,
-    /// A transaction of primaries' wishes.
-    Wishes(u64),
+    /// A transaction of primaries' requests.
+    PgRequests(u64),
     /// The statistics of this session.
     Stats(SessionId),
     /// What a scrub found.
@@ -116,7 +116,7 @@ impl ControlCore {
             || self.feed.has_work()
             || self.server.has_work()
             || self.director.has_work(env.now())
-            || self.wishes.has_work()
+            || self.pg_requests.has_work()
     }
 
     /// Takes what the metadata store has to say; whether there was anything.
@@ -230,7 +230,7 @@ impl ControlCore {
         match touched {
             Touched::Pg(pg) => {
                 self.feed.touch_one(pg);
-                self.wishes.touched(pg);
+                self.pg_requests.touched(pg);
                 self.scrubs.pg_touched(pg);
                 let primary = self.view.pgs().get(&pg).and_then(|entry| entry.record.primary);
                 let home = primary.and_then(|slice| self.view.home(slice));
@@ -311,8 +311,8 @@ impl ControlCore {
         }
         if self.registrar.is_registered() {
             let session = self.registrar.session();
-            for txn in self.wishes.plan(&self.view, session) {
-                self.ask(env, Asker::Wishes(txn.batch), txn.request);
+            for txn in self.pg_requests.plan(&self.view, session) {
+                self.ask(env, Asker::PgRequests(txn.batch), txn.request);
             }
             if let Some(request) = self.stats.plan(node, session, now, env.wall()) {
                 self.ask(env, Asker::Stats(session), request);
@@ -357,7 +357,7 @@ impl ControlCore {
                 }
                 Do::Lost(session) => {
                     self.feed.shut(session);
-                    self.wishes.clear();
+                    self.pg_requests.clear();
                     self.scrubs.clear();
                     self.fresh = SessionId(env.random().max(1));
                     self.config.status.set(|status| {
@@ -391,7 +391,7 @@ impl ControlCore {
                 self.registrar_does(env, todo);
             }
             Asker::Director(batch) => self.director.on_reply(batch, &reply, now),
-            Asker::Wishes(batch) => self.wishes.on_reply(&self.view, batch, &reply),
+            Asker::PgRequests(batch) => self.pg_requests.on_reply(&self.view, batch, &reply),
             Asker::Scrubs => self.scrubs.on_reply(&reply, now),
             Asker::Steward => self.steward.on_reply(),
             Asker::Marks => self.marks.on_reply(),

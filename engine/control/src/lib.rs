@@ -33,8 +33,10 @@ mod links;
 mod metrics;
 mod mirror;
 mod new_disks;
+mod orphans;
 mod own_slices;
 mod pages;
+mod pg_requests;
 pub mod planted;
 mod registration;
 pub mod restored;
@@ -44,10 +46,8 @@ mod slow_disks;
 mod stats;
 pub mod steward;
 mod stop;
-mod strays;
 pub mod view;
 mod voters;
-mod wishes;
 
 pub use awaited::Awaited;
 pub use config::{

@@ -4,8 +4,8 @@
 //! (`StatusInner::wanted_disks`), who opens the disk outside all loops, since that may wait for the drive, and answers
 //! `DiskOpened`. The data cores open the slices, in steps, beside everything else. Only then is the disk judged as those
 //! of a start are (`claims`), since a slice shows by opening how far it has come; and one transaction makes it the node's:
-//! its place in `/nodes/N`, its record in `/disks/UUID`, and the end of the wish. Until then nothing counts on it. What is
-//! refused is said in the wish, for whoever waits.
+//! its place in `/nodes/N`, its record in `/disks/UUID`, and the end of the request. Until then nothing counts on it. What is
+//! refused is said in the request, for whoever waits.
 
 use crate::claims::{self, Generations, Refusal};
 use crate::core::ControlCore;
@@ -21,7 +21,7 @@ use thiserror::Error;
 use wire::control::{Compare, MetaReply, MetaRequest, Write};
 use wire::{CoreId, DiskUuid, NodeId, SliceId};
 
-/// Wishes looked at, of one node: an administrator has a hand full of new disks at a time.
+/// Requests looked at, of one node: an administrator has a hand full of new disks at a time.
 pub const NEW_DISKS_MAX: usize = 16;
 
 /// Why a running node does not take a disk.
@@ -61,11 +61,11 @@ enum Stage {
     Wanted,
     /// Its slices are being opened; what they have said, and whose they are.
     Opening { disk: Disk, opened: BTreeMap<SliceId, Result<Opened, String>> },
-    /// The wish is to be told.
+    /// The request is to be told.
     Refused(String),
 }
 
-struct Wish {
+struct DiskRequest {
     ticket: u64,
     stage: Stage,
     in_flight: bool,
@@ -75,7 +75,7 @@ struct Wish {
 /// See the module.
 #[derive(Default)]
 pub(crate) struct NewDisks {
-    wishes: BTreeMap<DiskUuid, Wish>,
+    requests: BTreeMap<DiskUuid, DiskRequest>,
     /// Slices of the data cores that are not the node's: opened for nothing, or of a disk that was retired since.
     turned_away: BTreeSet<SliceId>,
     tickets: u64,
@@ -84,8 +84,8 @@ pub(crate) struct NewDisks {
 impl NewDisks {
     /// A slice has opened or failed; whether it is one of a disk that is not the node's yet.
     pub(crate) fn heard(&mut self, slice: SliceId, result: Result<Opened, String>) -> bool {
-        for wish in self.wishes.values_mut() {
-            if let Stage::Opening { disk, opened } = &mut wish.stage
+        for pending in self.requests.values_mut() {
+            if let Stage::Opening { disk, opened } = &mut pending.stage
                 && disk.slices.iter().any(|own| own.id == slice)
             {
                 opened.insert(slice, result);
@@ -102,19 +102,19 @@ impl NewDisks {
 
     /// Whether a slice of this process is nobody's.
     pub(crate) fn is_strange(&self, slice: SliceId) -> bool {
-        let of = |wish: &Wish| match &wish.stage {
+        let of = |pending: &DiskRequest| match &pending.stage {
             Stage::Opening { disk, .. } => disk.slices.iter().any(|own| own.id == slice),
             _ => false,
         };
-        self.turned_away.contains(&slice) || self.wishes.values().any(of)
+        self.turned_away.contains(&slice) || self.requests.values().any(of)
     }
 
     /// A transaction about it has been answered.
     pub(crate) fn on_reply(&mut self, disk: DiskUuid, reply: &MetaReply, now: Mono) {
-        if let Some(wish) = self.wishes.get_mut(&disk) {
-            wish.in_flight = false;
+        if let Some(pending) = self.requests.get_mut(&disk) {
+            pending.in_flight = false;
             if !matches!(reply, MetaReply::Applied { .. }) {
-                wish.not_before = now.plus_ms(RETRY_MS);
+                pending.not_before = now.plus_ms(RETRY_MS);
             }
         }
     }
@@ -123,23 +123,24 @@ impl NewDisks {
 impl ControlCore {
     /// What became of a disk that was wanted.
     pub(crate) fn disk_opened(&mut self, ticket: u64, result: Result<OpenedDisk, String>) {
-        let Some((uuid, wish)) = self.new_disks.wishes.iter_mut().find(|(_, wish)| wish.ticket == ticket)
+        let Some((uuid, pending)) =
+            self.new_disks.requests.iter_mut().find(|(_, pending)| pending.ticket == ticket)
         else {
             return;
         };
         let opened = match result {
             Ok(opened) if opened.disk.uuid == *uuid => opened,
             Ok(opened) => {
-                wish.stage = Stage::Refused(format!("there is disk {} now", opened.disk.uuid));
+                pending.stage = Stage::Refused(format!("there is disk {} now", opened.disk.uuid));
                 return;
             }
             Err(why) => {
-                wish.stage = Stage::Refused(NewDiskError::Unopened(why).to_string());
+                pending.stage = Stage::Refused(NewDiskError::Unopened(why).to_string());
                 return;
             }
         };
         tracing::info!(disk = %uuid, path = opened.disk.path, "opening the slices of a new disk");
-        wish.stage = Stage::Opening { disk: opened.disk, opened: BTreeMap::new() };
+        pending.stage = Stage::Opening { disk: opened.disk, opened: BTreeMap::new() };
         for (core, slices) in opened.slices {
             self.feed.order(core, CoreMsg::OpenSlices { slices });
         }
@@ -151,31 +152,31 @@ impl ControlCore {
             return;
         }
         let prefix = key::new_disks_of(self.config.node);
-        let wish = |uuid: &str, value: &str| Some((uuid.parse().ok()?, serde_json::from_str(value).ok()?));
+        let pending = |uuid: &str, value: &str| Some((uuid.parse().ok()?, serde_json::from_str(value).ok()?));
         let asked: BTreeMap<DiskUuid, NewDisk> = self
             .mirror
             .range(&prefix)
-            .filter_map(|item| wish(item.key.strip_prefix(&prefix)?, &item.value))
+            .filter_map(|item| pending(item.key.strip_prefix(&prefix)?, &item.value))
             .take(NEW_DISKS_MAX)
             .collect();
-        if asked.is_empty() && self.new_disks.wishes.is_empty() {
+        if asked.is_empty() && self.new_disks.requests.is_empty() {
             return;
         }
-        let over = |(uuid, wish): (&DiskUuid, &Wish)| {
-            (!wish.in_flight && asked.get(uuid).is_none_or(|new| new.refused.is_some())).then_some(*uuid)
+        let over = |(uuid, pending): (&DiskUuid, &DiskRequest)| {
+            (!pending.in_flight && asked.get(uuid).is_none_or(|new| new.refused.is_some())).then_some(*uuid)
         };
-        let over: Vec<DiskUuid> = self.new_disks.wishes.iter().filter_map(over).collect();
-        over.into_iter().for_each(|uuid| self.end_wish(uuid));
+        let over: Vec<DiskUuid> = self.new_disks.requests.iter().filter_map(over).collect();
+        over.into_iter().for_each(|uuid| self.end_request(uuid));
         for (uuid, new) in asked.into_iter().filter(|(_, new)| new.refused.is_none()) {
-            if !self.new_disks.wishes.contains_key(&uuid) {
-                self.begin_wish(uuid, &new);
+            if !self.new_disks.requests.contains_key(&uuid) {
+                self.begin_request(uuid, &new);
             }
-            self.further_wish(env, uuid, new);
+            self.further_request(env, uuid, new);
         }
         self.tell_wanted();
     }
 
-    fn begin_wish(&mut self, disk: DiskUuid, new: &NewDisk) {
+    fn begin_request(&mut self, disk: DiskUuid, new: &NewDisk) {
         self.new_disks.tickets += 1;
         let stage = match self.may_come(disk) {
             Ok(()) => Stage::Wanted,
@@ -183,7 +184,9 @@ impl ControlCore {
         };
         tracing::info!(%disk, path = new.path, "a new disk");
         let ticket = self.new_disks.tickets;
-        self.new_disks.wishes.insert(disk, Wish { ticket, stage, in_flight: false, not_before: Mono(0) });
+        self.new_disks
+            .requests
+            .insert(disk, DiskRequest { ticket, stage, in_flight: false, not_before: Mono(0) });
     }
 
     /// What is known of a disk before it is opened.
@@ -198,14 +201,14 @@ impl ControlCore {
         }
     }
 
-    /// The next step of a wish that stands.
-    fn further_wish(&mut self, env: &mut dyn Env, uuid: DiskUuid, new: NewDisk) {
+    /// The next step of a request that stands.
+    fn further_request(&mut self, env: &mut dyn Env, uuid: DiskUuid, new: NewDisk) {
         let registered = self.registrar.is_registered();
-        let Some(wish) = self.new_disks.wishes.get_mut(&uuid) else { return };
-        if wish.in_flight || env.now() < wish.not_before || !registered {
+        let Some(pending) = self.new_disks.requests.get_mut(&uuid) else { return };
+        if pending.in_flight || env.now() < pending.not_before || !registered {
             return;
         }
-        if let Stage::Opening { disk, opened } = &wish.stage {
+        if let Stage::Opening { disk, opened } = &pending.stage {
             if disk.slices.iter().any(|slice| !opened.contains_key(&slice.id)) {
                 return;
             }
@@ -215,7 +218,9 @@ impl ControlCore {
                 Err(error) => self.turn_away(uuid, &error),
             }
         }
-        let Some(Wish { stage: Stage::Refused(why), .. }) = self.new_disks.wishes.get(&uuid) else { return };
+        let Some(DiskRequest { stage: Stage::Refused(why), .. }) = self.new_disks.requests.get(&uuid) else {
+            return;
+        };
         tracing::error!(disk = %uuid, path = new.path, why, "a new disk is refused");
         let (key, refused) = (key::new_disk(self.config.node, uuid), Some(why.clone()));
         let Ok(value) = serde_json::to_string(&NewDisk { refused, ..new }) else { return };
@@ -225,8 +230,8 @@ impl ControlCore {
     }
 
     fn ask_for(&mut self, env: &mut dyn Env, uuid: DiskUuid, request: MetaRequest) {
-        if let Some(wish) = self.new_disks.wishes.get_mut(&uuid) {
-            wish.in_flight = true;
+        if let Some(pending) = self.new_disks.requests.get_mut(&uuid) {
+            pending.in_flight = true;
             self.ask(env, Asker::NewDisk(uuid), request);
         }
     }
@@ -234,7 +239,8 @@ impl ControlCore {
     /// The transaction that makes a disk the node's. It compares what the judgement was made from, and that this very
     /// process still has its lease.
     fn registration_of(&self, uuid: DiskUuid) -> Result<Option<MetaRequest>, NewDiskError> {
-        let Some(Wish { stage: Stage::Opening { disk, opened }, .. }) = self.new_disks.wishes.get(&uuid)
+        let Some(DiskRequest { stage: Stage::Opening { disk, opened }, .. }) =
+            self.new_disks.requests.get(&uuid)
         else {
             return Ok(None);
         };
@@ -253,7 +259,7 @@ impl ControlCore {
                 None => return Ok(None),
             }
         }
-        let (disk_key, node_key, wish_key) = (key::disk(uuid), key::node(node), key::new_disk(node, uuid));
+        let (disk_key, node_key, request_key) = (key::disk(uuid), key::node(node), key::new_disk(node, uuid));
         let revision = |key: &str| self.mirror.get(key).map_or(wire::Revision(0), |item| item.mod_revision);
         let known = self.view.disk(uuid).map(|(record, _)| record);
         claims::judge(node, process, &disk, &generations, known)?;
@@ -267,18 +273,18 @@ impl ControlCore {
             return Ok(None);
         };
         let compares = vec![
-            Compare::Exists { key: wish_key.clone() },
+            Compare::Exists { key: request_key.clone() },
             Compare::Bound { key: key::live(node), lease: self.registrar.session().0 },
             Compare::ModRevision { revision: revision(&node_key), key: node_key.clone() },
             Compare::ModRevision { revision: revision(&disk_key), key: disk_key },
         ];
         let writes =
-            vec![Write::Put { key: node_key, value, lease: None }, claim, Write::Delete { key: wish_key }];
+            vec![Write::Put { key: node_key, value, lease: None }, claim, Write::Delete { key: request_key }];
         Ok(Some(MetaRequest::Txn { compares, writes }))
     }
 
-    /// A wish that is not there any more: fulfilled, or given up.
-    fn end_wish(&mut self, uuid: DiskUuid) {
+    /// A request that is not there any more: fulfilled, or given up.
+    fn end_request(&mut self, uuid: DiskUuid) {
         let (node, process) = (self.config.node, self.registrar.process());
         let claimed = self.view.disk(uuid).is_some_and(|(record, _)| {
             record.node == node && record.process == process && record.retired.is_none()
@@ -288,8 +294,8 @@ impl ControlCore {
         if !registered {
             self.turn_away(uuid, &NewDiskError::Unopened("nobody wants it any more".into()));
         }
-        let Some(wish) = self.new_disks.wishes.remove(&uuid) else { return };
-        let Stage::Opening { disk, opened } = wish.stage else { return };
+        let Some(pending) = self.new_disks.requests.remove(&uuid) else { return };
+        let Stage::Opening { disk, opened } = pending.stage else { return };
         tracing::info!(disk = %uuid, path = disk.path, "a new disk serves");
         self.config.problems.retain(|problem| problem.disk.as_ref() != Some(&disk.path));
         self.config.disks.push(disk);
@@ -305,9 +311,11 @@ impl ControlCore {
 
     /// Gives back what has been opened for nothing.
     fn turn_away(&mut self, uuid: DiskUuid, error: &NewDiskError) {
-        let Some(wish) = self.new_disks.wishes.get_mut(&uuid) else { return };
+        let Some(pending) = self.new_disks.requests.get_mut(&uuid) else { return };
         let why = error.to_string();
-        if let Stage::Opening { disk, .. } = std::mem::replace(&mut wish.stage, Stage::Refused(why.clone())) {
+        if let Stage::Opening { disk, .. } =
+            std::mem::replace(&mut pending.stage, Stage::Refused(why.clone()))
+        {
             for slice in disk.slices {
                 self.new_disks.turned_away.insert(slice.id);
                 let msg = CoreMsg::GiveUp { slice: slice.id, why: why.clone(), fault: Fault::Refused };
@@ -320,12 +328,12 @@ impl ControlCore {
     fn tell_wanted(&mut self) {
         let prefix = key::new_disks_of(self.config.node);
         let mut wanted = Vec::new();
-        for (uuid, wish) in
-            self.new_disks.wishes.iter().filter(|(_, wish)| matches!(wish.stage, Stage::Wanted))
+        for (uuid, pending) in
+            self.new_disks.requests.iter().filter(|(_, pending)| matches!(pending.stage, Stage::Wanted))
         {
             let item = self.mirror.get(&format!("{prefix}{uuid}"));
             if let Some(new) = item.and_then(|item| serde_json::from_str::<NewDisk>(&item.value).ok()) {
-                wanted.push((wish.ticket, new.path));
+                wanted.push((pending.ticket, new.path));
             }
         }
         // It remembers only the last ticket that it has seen.

@@ -65,8 +65,8 @@ fn disk_record(rig: &mut Rig, client: &mut Client, disk: DiskUuid) -> (DiskRecor
 const NEW: DiskUuid = DiskUuid(77);
 const NEW_SLICES: [SliceId; 2] = [SliceId(771), SliceId(772)];
 
-/// Somebody wishes that node 2 takes a disk; how often, by now.
-fn wish(rig: &mut Rig, client: &mut Client, nodes: &[usize], ticket: u64) {
+/// Somebody requests that node 2 takes a disk; how often, by now.
+fn request(rig: &mut Rig, client: &mut Client, nodes: &[usize], ticket: u64) {
     let new = NewDisk { path: "/dev/new".into(), refused: None };
     let (key, value) = (key::new_disk(wire::NodeId(2), NEW), serde_json::to_string(&new).unwrap());
     let writes = vec![Write::Put { key, value, lease: None }];
@@ -96,7 +96,7 @@ fn open(rig: &mut Rig, nodes: &[usize], ticket: u64, generations: [u64; 2]) {
     }
 }
 
-/// Why the wish was refused.
+/// Why the request was refused.
 fn refusal(rig: &mut Rig, client: &mut Client) -> Option<String> {
     let request = MetaRequest::Range { prefix: key::NEW_DISKS.into(), limit: 1 };
     let MetaReply::Range { items, .. } = client.ask(rig, request) else { panic!("no range") };
@@ -107,7 +107,7 @@ fn refusal(rig: &mut Rig, client: &mut Client) -> Option<String> {
 fn a_running_node_takes_a_disk_claims_it_and_is_given_placement_groups_for_it() {
     let (mut rig, nodes, mut client) = cluster(&[]);
     let session = rig.status(nodes[1]).session;
-    wish(&mut rig, &mut client, &nodes, 1);
+    request(&mut rig, &mut client, &nodes, 1);
     open(&mut rig, &nodes, 1, [3, 4]);
     rig.until(5000, "placement groups on it", |rig| {
         let records = records(rig, nodes[0]);
@@ -141,7 +141,7 @@ fn an_older_copy_of_a_disk_gets_nothing_from_a_running_node() {
     };
     let writes = vec![claims::put(NEW, &known).unwrap()];
     client.ask(&mut rig, MetaRequest::Txn { compares: vec![], writes });
-    wish(&mut rig, &mut client, &nodes, 1);
+    request(&mut rig, &mut client, &nodes, 1);
     open(&mut rig, &nodes, 1, [10, 9]);
     rig.run(500);
     let why = refusal(&mut rig, &mut client).expect("it is refused");
@@ -157,18 +157,18 @@ fn an_older_copy_of_a_disk_gets_nothing_from_a_running_node() {
 }
 
 #[test]
-fn a_wish_that_is_withdrawn_leaves_nothing_behind() {
+fn a_request_that_is_withdrawn_leaves_nothing_behind() {
     let (mut rig, nodes, mut client) = cluster(&[]);
-    wish(&mut rig, &mut client, &nodes, 1);
+    request(&mut rig, &mut client, &nodes, 1);
     let key = key::new_disk(wire::NodeId(2), NEW);
     let writes = vec![Write::Delete { key }];
     client.ask(&mut rig, MetaRequest::Txn { compares: vec![], writes });
     rig.until(1000, "it to be forgotten", |rig| rig.status(nodes[1]).wanted_disks.is_empty());
-    // The disk comes after all: nobody waits for it. The next wish is another one.
+    // The disk comes after all: nobody waits for it. The next request is another one.
     open(&mut rig, &nodes, 1, [3, 4]);
     rig.run(500);
     assert!(!records(&rig, nodes[0]).values().any(|record| record.names(NEW_SLICES[0])));
-    wish(&mut rig, &mut client, &nodes, 2);
+    request(&mut rig, &mut client, &nodes, 2);
     // The same when it is half open.
     let slice = |core: u16| Slice { id: NEW_SLICES[usize::from(core)], core, size_bytes: 1 << 30 };
     let disk = Disk { uuid: NEW, path: "/dev/new".into(), slices: vec![slice(0), slice(1)] };

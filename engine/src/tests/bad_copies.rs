@@ -4,8 +4,8 @@ use super::cluster::*;
 use super::data::damage;
 use crate::config::LOST_LOOK_MS;
 use crate::core::ticket;
+use crate::damage::DAMAGED_OBJECTS_MAX;
 use crate::disk_health::READ_ERRORS_MAX;
-use crate::flaws::FLAWED_OBJECTS_MAX;
 use crate::slab::Key;
 use crate::{CoreMsg, PgState};
 use placement::ScrubDepth;
@@ -179,7 +179,7 @@ fn a_lost_block_does_not_keep_the_rest_from_having_copies_however_many_were_lost
     let now = Mono(c.world.borrow().now);
     let core = &mut c.nodes.get_mut(&0).unwrap().core;
     let pg = core.pg_key(PG).unwrap();
-    (0..FLAWED_OBJECTS_MAX as u64).for_each(|n| core.note_lost(now, pg, object(100 + n), 1));
+    (0..DAMAGED_OBJECTS_MAX as u64).for_each(|n| core.note_lost(now, pg, object(100 + n), 1));
     c.decide(0, &[0, 1, 2], &[0]);
     c.pass(125_000);
     c.wait("in sync", |c| {

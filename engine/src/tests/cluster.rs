@@ -582,7 +582,7 @@ impl Cluster {
     /// Nothing of the data path is left under way on a node.
     pub(super) fn assert_idle(&self, node: usize) {
         let core = &self.nodes[&node].core;
-        assert_eq!((core.ops.len(), core.subs.len(), core.objs.len(), core.heals.len()), (0, 0, 0, 0));
+        assert_eq!((core.ops.len(), core.subs.len(), core.objs.len(), core.repairs.len()), (0, 0, 0, 0));
         assert_eq!(core.obj_index.len(), 0);
         assert!(core.pgs.iter().all(|(_, pg)| pg.locals.iter().all(|local| local.inflight == 0)));
     }

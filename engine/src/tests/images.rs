@@ -2,7 +2,7 @@
 
 use super::cluster::*;
 use crate::CoreMsg;
-use crate::msg::{ImageEnd, Leavings};
+use crate::msg::{ImageEnd, OrphanScope};
 use reactor::ConnId;
 use store::Presence;
 use wire::{BLOCK_BYTES, FrameKind, Header, ImageId, OBJECT_BYTES, Revision, Status};
@@ -76,7 +76,7 @@ fn a_removed_image_takes_no_writes_and_its_orphans_go_on_all_copies() {
                 CoreMsg::Leavings {
                     slice: slice(0),
                     pool: PG.pool,
-                    leavings: Leavings::Of { pg_count: 1, settled: [].into() },
+                    leavings: OrphanScope::Of { pg_count: 1, settled: [].into() },
                 },
             );
         }

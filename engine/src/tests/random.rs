@@ -379,9 +379,9 @@ fn planted_bugs_are_noticed() {
         let planted = Planted::with(*bug);
         let late = std::panic::catch_unwind(|| super::failover::late_sub_write(planted)).is_err()
             || std::panic::catch_unwind(|| super::failover::lost_sub_write(planted)).is_err()
-            || std::panic::catch_unwind(|| super::origins::second_try_at_the_next_primary(planted)).is_err()
+            || std::panic::catch_unwind(|| super::dedup::second_try_at_the_next_primary(planted)).is_err()
             || std::panic::catch_unwind(|| super::scrub::damage_is_mended(planted)).is_err()
-            || std::panic::catch_unwind(|| super::strays::returned(planted)).is_err()
+            || std::panic::catch_unwind(|| super::orphans::returned(planted)).is_err()
             || std::panic::catch_unwind(|| super::returning::restarted_at_once(planted)).is_err()
             || std::panic::catch_unwind(|| super::stalls::back_under_the_same_record(planted)).is_err()
             || std::panic::catch_unwind(|| super::stalls::back_with_old_operations_under_way(planted))

@@ -5,13 +5,13 @@ use crate::{CoreMsg, PgState};
 use wire::{Epoch, SliceId, Status};
 
 /// What the primary wants because of members out of reach: (epoch, slice, whether it gives the PG away).
-fn wishes(c: &Cluster, from: usize) -> Vec<(Epoch, SliceId, bool)> {
-    let wish = |(node, msg): &(usize, CoreMsg)| match msg {
+fn pg_requests(c: &Cluster, from: usize) -> Vec<(Epoch, SliceId, bool)> {
+    let request = |(node, msg): &(usize, CoreMsg)| match msg {
         CoreMsg::Unreachable { epoch, slice, .. } if *node == from => Some((*epoch, *slice, false)),
         CoreMsg::GivesAway { epoch, slice, .. } if *node == from => Some((*epoch, *slice, true)),
         _ => None,
     };
-    c.told().iter().filter_map(wish).collect()
+    c.told().iter().filter_map(request).collect()
 }
 
 /// Frames of these directions are lost in silence from now on.
@@ -30,7 +30,7 @@ fn now_ms(c: &Cluster) -> u64 {
     c.world.borrow().now / 1_000_000
 }
 
-/// The director follows a wish to go on without a member.
+/// The director follows a request to go on without a member.
 fn go_on_with(c: &mut Cluster, primary: usize, acting: &[usize]) {
     c.decide(primary, acting, acting);
 }
@@ -43,12 +43,12 @@ fn an_active_pg_goes_on_without_a_member_behind_a_cut_link() {
         let conn = c.dial(0, 1);
         c.put(conn, 1, 0, 1);
         c.pass(5_000); // an idle connection is no silent one
-        assert!(wishes(&c, 0).is_empty());
+        assert!(pg_requests(&c, 0).is_empty());
         cut(&c, directions);
         let (write, since) = (c.write(conn, 1, 0, 2), now_ms(&c));
-        c.wait("a wish", |c| !wishes(c, 0).is_empty());
+        c.wait("a wish", |c| !pg_requests(c, 0).is_empty());
         assert!(now_ms(&c) - since <= 1_700, "{} ms", now_ms(&c) - since);
-        assert_eq!(wishes(&c, 0), [(Epoch(1), slice(2), false)]);
+        assert_eq!(pg_requests(&c, 0), [(Epoch(1), slice(2), false)]);
         assert!(!c.replies.contains_key(&write), "confirmed without a member that acts");
         go_on_with(&mut c, 0, &[0, 1]);
         assert_eq!(c.status(write), Status::Ok);
@@ -56,11 +56,11 @@ fn an_active_pg_goes_on_without_a_member_behind_a_cut_link() {
         // The member comes back as soon as it can be reached.
         mend(&c, 0, 2);
         c.pass(3_000);
-        let before = wishes(&c, 0).len();
+        let before = pg_requests(&c, 0).len();
         c.decide(0, &[0, 1, 2], &[0, 1]);
         c.recover(0);
         assert!(c.equal(&[0, 1, 2]));
-        assert_eq!(wishes(&c, 0).len(), before);
+        assert_eq!(pg_requests(&c, 0).len(), before);
     }
 }
 
@@ -69,8 +69,8 @@ fn a_pg_that_is_being_activated_goes_on_without_a_member_behind_a_cut_link() {
     let mut c = Cluster::new(41);
     cut(&c, &[(0, 2)]);
     c.decide(0, &[0, 1, 2], &[0, 1, 2]);
-    c.wait("a wish", |c| !wishes(c, 0).is_empty());
-    assert_eq!(wishes(&c, 0), [(Epoch(1), slice(2), false)]);
+    c.wait("a wish", |c| !pg_requests(c, 0).is_empty());
+    assert_eq!(pg_requests(&c, 0), [(Epoch(1), slice(2), false)]);
     go_on_with(&mut c, 0, &[0, 1]);
     let conn = c.dial(0, 1);
     c.put(conn, 1, 0, 1);
@@ -84,7 +84,7 @@ fn a_member_that_was_added_and_cannot_be_reached_is_left_out_again_soon() {
     let conn = c.dial(0, 1);
     c.put(conn, 1, 0, 1);
     c.decide(0, &[0, 1, 2], &[0, 1]);
-    c.wait("a wish", |c| !wishes(c, 0).is_empty());
+    c.wait("a wish", |c| !pg_requests(c, 0).is_empty());
     go_on_with(&mut c, 0, &[0, 1]);
     c.put(conn, 1, 0, 2);
     c.pass(5_000);
@@ -92,18 +92,18 @@ fn a_member_that_was_added_and_cannot_be_reached_is_left_out_again_soon() {
     c.decide(0, &[0, 1, 2], &[0, 1]);
     let since = now_ms(&c);
     let last = c.record.epoch;
-    c.wait("another wish", |c| wishes(c, 0).iter().any(|(epoch, ..)| *epoch == last));
+    c.wait("another wish", |c| pg_requests(c, 0).iter().any(|(epoch, ..)| *epoch == last));
     assert!(now_ms(&c) - since <= 700, "{} ms", now_ms(&c) - since);
 }
 
 #[test]
-fn a_wish_that_finds_no_ear_is_repeated() {
+fn a_request_that_finds_no_ear_is_repeated() {
     let mut c = Cluster::new(43);
     c.decide(0, &[0, 1, 2], &[0, 1, 2]);
     c.wait_state(0, PgState::Clean);
     cut(&c, &[(0, 2)]);
-    c.wait("repeated", |c| wishes(c, 0).len() >= 3);
-    assert!(wishes(&c, 0).iter().all(|wish| *wish == (Epoch(1), slice(2), false)));
+    c.wait("repeated", |c| pg_requests(c, 0).len() >= 3);
+    assert!(pg_requests(&c, 0).iter().all(|request| *request == (Epoch(1), slice(2), false)));
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn a_primary_that_was_paused_does_not_blame_its_members() {
         c.pass(200);
     }
     c.put(conn, 1, 0, 2);
-    assert!(wishes(&c, 0).is_empty(), "{:?}", wishes(&c, 0));
+    assert!(pg_requests(&c, 0).is_empty(), "{:?}", pg_requests(&c, 0));
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn without_a_lease_nobody_is_blamed() {
     c.wait_state(0, PgState::Clean);
     cut(&c, &[(0, 1), (0, 2)]);
     c.pass(5_000);
-    assert!(wishes(&c, 0).is_empty(), "{:?}", wishes(&c, 0));
+    assert!(pg_requests(&c, 0).is_empty(), "{:?}", pg_requests(&c, 0));
     assert!(c.reported(0, PgState::Down));
 }
 
@@ -143,8 +143,8 @@ fn a_primary_cut_off_from_all_others_stops_and_gives_the_pg_away() {
     c.put(conn, 1, 0, 1);
     cut(&c, &[(0, 1), (0, 2)]);
     let write = c.write(conn, 1, 0, 2);
-    c.wait("given away", |c| wishes(c, 0).iter().any(|(.., away)| *away));
-    let given = *wishes(&c, 0).last().unwrap();
+    c.wait("given away", |c| pg_requests(c, 0).iter().any(|(.., away)| *away));
+    let given = *pg_requests(&c, 0).last().unwrap();
     assert_eq!(given, (c.record.epoch, slice(0), true));
     c.wait_state(0, PgState::Stopping);
     assert_ne!(c.status(write), Status::Ok);
@@ -154,8 +154,8 @@ fn a_primary_cut_off_from_all_others_stops_and_gives_the_pg_away() {
     mend(&c, 0, 2);
     c.announce();
     c.pass(3_000);
-    let again = wishes(&c, 0).len();
-    c.wait("said again", |c| wishes(c, 0).len() > again);
+    let again = pg_requests(&c, 0).len();
+    c.wait("said again", |c| pg_requests(c, 0).len() > again);
     assert!(c.replies.get(&read).is_none_or(|reply| reply.header.status != Status::Ok));
     c.decide(1, &[1, 2], &[1, 2]);
     let second = c.dial(1, 1);
@@ -177,13 +177,13 @@ fn a_primary_counts_on_nobody_who_is_down_and_on_who_comes_back() {
     c.put(conn, 1, 0, 2);
     cut(&c, &[(0, 1), (1, 0)]);
     c.pass(5_000);
-    assert!(wishes(&c, 0).is_empty(), "the last complete copy was left to who is out of reach");
+    assert!(pg_requests(&c, 0).is_empty(), "the last complete copy was left to who is out of reach");
     c.sessions.insert(2, session);
     c.announce();
     c.pass(300);
     c.decide(0, &[0, 1, 2], &[0, 1]);
-    c.wait("a wish", |c| !wishes(c, 0).is_empty());
-    assert_eq!(wishes(&c, 0), [(c.record.epoch, slice(1), false)]);
+    c.wait("a wish", |c| !pg_requests(c, 0).is_empty());
+    assert_eq!(pg_requests(&c, 0), [(c.record.epoch, slice(1), false)]);
     go_on_with(&mut c, 0, &[0, 2]);
     assert_eq!(c.get(conn, 1, 0), 2);
 }
@@ -196,8 +196,8 @@ fn a_primary_gives_away_soon_when_who_is_up_does_not_join_it() {
     c.wait_state(0, PgState::Degraded);
     cut(&c, &[(0, 1), (1, 0)]);
     let since = now_ms(&c);
-    c.wait("given away", |c| !wishes(c, 0).is_empty());
-    assert_eq!(wishes(&c, 0), [(c.record.epoch, slice(0), true)]);
+    c.wait("given away", |c| !pg_requests(c, 0).is_empty());
+    assert_eq!(pg_requests(&c, 0), [(c.record.epoch, slice(0), true)]);
     assert!(now_ms(&c) - since <= 2_700, "{} ms", now_ms(&c) - since);
 }
 
@@ -214,7 +214,7 @@ fn a_primary_does_not_add_up_the_times_in_which_it_waited_for_others() {
         mend(&c, 0, 1);
         c.put(conn, 1, 0, fill);
     }
-    assert!(wishes(&c, 0).is_empty());
+    assert!(pg_requests(&c, 0).is_empty());
 }
 
 #[test]
@@ -227,7 +227,7 @@ fn a_primary_waits_where_nobody_could_serve_without_it() {
     cut(&c, &[(0, 2), (2, 0)]);
     let write = c.write(conn, 1, 0, 2);
     c.pass(5_000);
-    assert!(wishes(&c, 0).is_empty() && !c.replies.contains_key(&write));
+    assert!(pg_requests(&c, 0).is_empty() && !c.replies.contains_key(&write));
     mend(&c, 0, 2);
     assert_eq!(c.status(write), Status::Ok);
     assert!(c.equal(&[0, 1, 2]));

@@ -1,7 +1,7 @@
 //! Members that were away.
 
 use super::cluster::*;
-use crate::pg::Held;
+use crate::pg::StateHash;
 use crate::planted::Planted;
 use crate::{CoreMsg, PgState};
 use placement::Settings;
@@ -233,7 +233,7 @@ fn a_part_that_does_not_fit_what_a_member_has_is_followed_by_the_whole_object() 
     // The primary takes the member for newer than it is.
     for (_, pg) in c.nodes.get_mut(&0).unwrap().core.pgs.iter_mut() {
         for member in &mut pg.primary.as_mut().unwrap().members {
-            member.missing.values_mut().for_each(|held| *held = Held(state));
+            member.missing.values_mut().for_each(|held| *held = StateHash(state));
         }
     }
     c.tell(0, CoreMsg::Settings(Settings::default()));

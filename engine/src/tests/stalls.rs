@@ -1,7 +1,7 @@
 //! Disks that answer nothing for a while, and come back.
 
 use super::cluster::*;
-use super::origins;
+use super::dedup;
 use crate::planted::Planted;
 use crate::{CoreMsg, DISK_TIMEOUT_S, PgState};
 use reactor::{ConnId, DiskError};
@@ -142,10 +142,10 @@ fn the_only_copy_is_waited_for_and_said_to_be() {
 fn all_disks_at_once_may_hang_and_no_change_is_lost_or_made_twice() {
     const HUNG: u64 = 0x1111;
     let (mut cluster, conn) = serving(5, &[0, 1, 2], Planted::none());
-    let forgotten = |cluster: &Cluster| [0, 1, 2].map(|node| origins::memory_lost(cluster, node));
+    let forgotten = |cluster: &Cluster| [0, 1, 2].map(|node| dedup::memory_lost(cluster, node));
     let (before, knew) = ([0, 1, 2].map(|node| times_open(&cluster, node)), forgotten(&cluster));
     (0..3).for_each(|node| hang(&mut cluster, node));
-    let first = origins::write(&mut cluster, conn, 9, HUNG, 0);
+    let first = dedup::write(&mut cluster, conn, 9, HUNG, 0);
     cluster.pass(2 * TIMEOUT_MS);
     assert_ne!(cluster.status(first), Status::Ok);
     (0..3).for_each(|node| answer_again(&mut cluster, node));
@@ -157,7 +157,7 @@ fn all_disks_at_once_may_hang_and_no_change_is_lost_or_made_twice() {
     let conn = cluster.dial(1, 2);
     assert_eq!([0, 1, 2, 3].map(|index| cluster.get(conn, index, 0)), [0, 9, 2, 3], "it ended late");
     cluster.put(conn, 1, 0, 5);
-    let again = origins::write(&mut cluster, conn, 9, HUNG, FLAG_RESENT);
+    let again = dedup::write(&mut cluster, conn, 9, HUNG, FLAG_RESENT);
     assert_eq!(cluster.status(again), Status::Ok);
     assert_eq!(cluster.get(conn, 1, 0), 5, "another client's write was undone");
     cluster.recover(1);

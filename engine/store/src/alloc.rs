@@ -3,7 +3,7 @@
 //! Two levels of counts over the bits let a search skip what is full: per 4096 blocks and per 4 Mi
 //! blocks. Searches go round from a cursor (next fit), so that consecutive writes lie side by side.
 
-use crate::told::Told;
+use crate::trimmed::Trimmed;
 
 /// Consecutive blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -29,7 +29,7 @@ pub(crate) struct Bitmap {
     free: u64,
     cursor: u64,
     /// What the drive knows of free space.
-    told: Told,
+    trimmed: Trimmed,
 }
 
 impl Bitmap {
@@ -43,7 +43,7 @@ impl Bitmap {
             blocks,
             free: blocks,
             cursor: taken,
-            told: Told::default(),
+            trimmed: Trimmed::default(),
         };
         if let Some(last) = map.groups.last_mut() {
             *last = ((blocks - 1) % GROUP_BLOCKS + 1) as u16;
@@ -64,7 +64,7 @@ impl Bitmap {
         self.words.capacity() * 8
             + self.groups.capacity() * 2
             + self.supers.capacity() * 4
-            + self.told.bytes()
+            + self.trimmed.bytes()
     }
 
     /// Marks a run used. `false`, changing nothing more, at the first block used already or outside.
@@ -144,36 +144,36 @@ impl Bitmap {
             return None;
         }
         self.cursor = best.start + best.len;
-        self.told.forget(best);
+        self.trimmed.forget(best);
         Some(best)
     }
 
-    /// From now on it is known which free space the drive has been told of; see `Told`.
+    /// From now on it is known which free space the drive has been told of; see `Trimmed`.
     pub(crate) fn begin_telling(&mut self, first: u64, unit: u64) {
-        self.told = Told::new(self.blocks, first, unit);
+        self.trimmed = Trimmed::new(self.blocks, first, unit);
     }
 
     /// The drive is told of nothing any more.
     pub(crate) fn end_telling(&mut self) {
-        self.told = Told::default();
+        self.trimmed = Trimmed::default();
     }
 
-    /// The drive has been told of a run that `next_untold` has found.
-    pub(crate) fn tell(&mut self, run: Run) {
-        self.told.tell(run);
+    /// The drive has been told of a run that `next_untrimmed` has found.
+    pub(crate) fn mark_trimmed(&mut self, run: Run) {
+        self.trimmed.mark(run);
     }
 
     /// The next free run from `from` on that the drive has not been told of: whole units, and at most `max` blocks.
     /// Empty when none was found in `steps` looks. Also where to go on; 0 when that was the end.
-    pub(crate) fn next_untold(&self, from: u64, max: u64, steps: u32) -> (Run, u64) {
-        let unit = self.told.unit();
+    pub(crate) fn next_untrimmed(&self, from: u64, max: u64, steps: u32) -> (Run, u64) {
+        let unit = self.trimmed.unit();
         let mut run = Run::default();
-        let mut at = self.told.align(from);
+        let mut at = self.trimmed.align(from);
         for _ in 0..steps {
             if at + unit > self.blocks {
                 return (run, 0);
             }
-            let known = self.told.known(at);
+            let known = self.trimmed.known(at);
             let free = known == 0 && self.is_free(Run { start: at, len: unit });
             if run.len > 0 && (!free || run.len + unit > max) {
                 break;
@@ -185,7 +185,7 @@ impl Bitmap {
             }
             let full = self.groups.get((at / GROUP_BLOCKS) as usize) == Some(&0);
             let skipped = if full { (at / GROUP_BLOCKS + 1) * GROUP_BLOCKS } else { 0 };
-            at = self.told.align(skipped).max(at + known.max(1) * unit);
+            at = self.trimmed.align(skipped).max(at + known.max(1) * unit);
         }
         (run, at)
     }
@@ -307,10 +307,10 @@ mod tests {
     }
 
     /// Everything that the drive has yet to be told of.
-    fn untold(map: &Bitmap, max: u64) -> Vec<(u64, u64)> {
+    fn untrimmed(map: &Bitmap, max: u64) -> Vec<(u64, u64)> {
         let (mut found, mut at) = (Vec::new(), 0);
         loop {
-            let (run, next) = map.next_untold(at, max, 10_000);
+            let (run, next) = map.next_untrimmed(at, max, 10_000);
             found.extend((run.len > 0).then_some((run.start, run.len)));
             if next == 0 {
                 return found;
@@ -324,21 +324,21 @@ mod tests {
         let mut map = Bitmap::new(100_000, 2);
         assert!(map.mark(Run { start: 2, len: 99_998 }));
         map.begin_telling(8, 16);
-        assert_eq!(untold(&map, 64), []);
+        assert_eq!(untrimmed(&map, 64), []);
         // 16 free blocks that are no unit, a unit, and five units beside each other.
         for run in [(40_016, 16), (50_008, 16), (70_000, 100)] {
             assert!(map.release_run(Run { start: run.0, len: run.1 }));
         }
-        assert_eq!(untold(&map, 64), [(50_008, 16), (70_008, 64), (70_072, 16)]);
-        assert_eq!(untold(&map, 15), []);
-        map.tell(Run { start: 50_008, len: 16 });
-        map.tell(Run { start: 70_008, len: 64 });
-        assert_eq!(untold(&map, 64), [(70_072, 16)]);
+        assert_eq!(untrimmed(&map, 64), [(50_008, 16), (70_008, 64), (70_072, 16)]);
+        assert_eq!(untrimmed(&map, 15), []);
+        map.mark_trimmed(Run { start: 50_008, len: 16 });
+        map.mark_trimmed(Run { start: 70_008, len: 64 });
+        assert_eq!(untrimmed(&map, 64), [(70_072, 16)]);
         map.set_cursor(70_030);
         let taken = map.take(3).unwrap();
-        assert_eq!(untold(&map, 64), [(70_072, 16)]);
+        assert_eq!(untrimmed(&map, 64), [(70_072, 16)]);
         assert!(map.release_run(taken));
-        assert_eq!(untold(&map, 64), [(70_024, 16), (70_072, 16)]);
+        assert_eq!(untrimmed(&map, 64), [(70_024, 16), (70_072, 16)]);
     }
 
     #[test]

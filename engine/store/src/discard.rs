@@ -140,7 +140,7 @@ impl SliceStore {
     /// Takes a run that the drive is to be told of.
     fn choose_discard(&mut self) -> Option<Run> {
         let max = RUN_BLOCKS_MAX.min(self.space.free_blocks() / 32);
-        let (run, next) = self.space.next_untold(self.discards.cursor, max, LOOKS);
+        let (run, next) = self.space.next_untrimmed(self.discards.cursor, max, LOOKS);
         self.discards.cursor = next;
         (run.len > 0 && self.space.mark(run)).then_some(run)
     }
@@ -151,7 +151,7 @@ impl SliceStore {
         self.space.release_run(run);
         match result {
             Ok(()) => {
-                self.space.tell(run);
+                self.space.mark_trimmed(run);
                 self.counters.discarded_bytes += run.len * BLOCK_BYTES as u64;
                 self.next_discard(env);
             }

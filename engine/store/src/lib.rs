@@ -35,7 +35,7 @@ mod seg;
 mod since;
 mod store;
 pub mod superblock;
-mod told;
+mod trimmed;
 mod types;
 mod unread;
 mod write;

@@ -163,7 +163,7 @@ impl Overlay {
 
     /// The head of a slot that will be wanted soon.
     #[inline]
-    pub(crate) fn coming(&self, slot: u32) {
+    pub(crate) fn prefetch(&self, slot: u32) {
         if let Some(head) = self.head(slot) {
             prefetch(head);
         }
@@ -171,7 +171,7 @@ impl Overlay {
 
     /// A change of a block that will be wanted soon; false when there is none.
     #[inline]
-    pub(crate) fn coming_block(&self, head: &Head, block: u32) -> bool {
+    pub(crate) fn prefetch_block(&self, head: &Head, block: u32) -> bool {
         if 1u32.checked_shl(block).unwrap_or(0) & head.mask == 0 {
             return false;
         }

@@ -255,13 +255,14 @@ impl SliceStore {
             *slot = table.get(*id as usize).and_then(|read| index.find_next(&mut last, read.object));
         }
         for slot in new.iter().filter_map(|(_, slot)| *slot) {
-            active.coming(slot);
+            active.prefetch(slot);
         }
         for (id, slot) in new.iter() {
             let first = table.get(*id as usize).map_or(0, |read| read.mask.trailing_zeros());
             let Some(slot) = *slot else { continue };
-            let changed =
-                |overlay: &Overlay| overlay.head(slot).is_some_and(|head| overlay.coming_block(head, first));
+            let changed = |overlay: &Overlay| {
+                overlay.head(slot).is_some_and(|head| overlay.prefetch_block(head, first))
+            };
             if !changed(active)
                 && !changed(frozen)
                 && let Some(page) = cache.peek(slot / SLOTS_PER_PAGE as u32)

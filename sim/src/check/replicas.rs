@@ -176,13 +176,13 @@ pub fn contents_of(disk: &SimDisk, geometry: SliceGeometry, as_it_is: bool) -> C
 }
 
 /// What lies on slices that its PG does not name.
-pub fn strays(
+pub fn orphans(
     slices: &BTreeMap<SliceId, Contents>,
     pgs: &[(PgId, PgRecord)],
     pg_count: impl Fn(PoolId) -> u32,
 ) -> Vec<String> {
     let records: BTreeMap<PgId, &PgRecord> = pgs.iter().map(|(pg, record)| (*pg, record)).collect();
-    let is_stray = |slice: &SliceId, object: &ObjectId| {
+    let is_orphan = |slice: &SliceId, object: &ObjectId| {
         let record = records.get(&pg_of(*object, pg_count(object.pool)));
         record.is_some_and(|record| !record.target.contains(slice) && !record.acting.contains(slice))
     };
@@ -191,8 +191,8 @@ pub fn strays(
         .flat_map(|(slice, contents)| {
             let objects =
                 contents.objects.keys().chain(contents.unreadable.keys()).chain(&contents.tombstones);
-            let strays = objects.filter(|object| is_stray(slice, object));
-            strays.map(move |object| format!("{object} was left behind on slice {slice}"))
+            let orphans = objects.filter(|object| is_orphan(slice, object));
+            orphans.map(move |object| format!("{object} was left behind on slice {slice}"))
         })
         .collect()
 }

@@ -291,9 +291,9 @@ pub fn finish_hand_over(view: &View, entry: &PgEntry, pool: &Pool, own: SessionI
     situation.next(entry).filter(|next| next.primary.map_or(has_failed, |primary| primary != *former))
 }
 
-/// A primary's wish about a member.
+/// A primary's request about a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Wish {
+pub enum PgRequest {
     /// It holds everything.
     InSync,
     /// It missed something.
@@ -313,33 +313,36 @@ pub enum Wish {
     },
 }
 
-/// The record after a primary's wish; `None` when it does not apply (any more). `own` is the process
-/// that wishes: only the primary of this very epoch may.
+/// The former name of [`PgRequest`].
+pub type Wish = PgRequest;
+
+/// The record after a primary's request; `None` when it does not apply (any more). `own` is the process
+/// that requests: only the primary of this very epoch may.
 pub fn fulfil(
     entry: &PgEntry,
     pool: &Pool,
     own: SessionId,
     epoch: Epoch,
     slice: SliceId,
-    wish: Wish,
+    request: PgRequest,
 ) -> Option<PgRecord> {
-    wished(&entry.record, pool, own, epoch, slice, wish).map(|new| new.after(&entry.record))
+    requested(&entry.record, pool, own, epoch, slice, request).map(|new| new.after(&entry.record))
 }
 
-fn wished(
+fn requested(
     record: &PgRecord,
     pool: &Pool,
     own: SessionId,
     epoch: Epoch,
     slice: SliceId,
-    wish: Wish,
+    request: PgRequest,
 ) -> Option<PgRecord> {
     let primary = record.primary?;
     if record.epoch != epoch || record.primary_session != Some(own) || !record.acting.contains(&slice) {
         return None;
     }
     let mut new = record.clone();
-    if wish == Wish::InSync {
+    if request == PgRequest::InSync {
         if new.in_sync.contains(&slice) {
             return None;
         }
@@ -347,31 +350,33 @@ fn wished(
         return Some(new); // no new epoch: nobody has to act differently
     }
     if slice == primary {
-        match wish {
-            Wish::Failed | Wish::GivesAway => {}
-            Wish::Behind if new.in_sync.iter().any(|s| *s != slice) => new.in_sync.retain(|s| *s != slice),
-            Wish::Renew { above } => {
+        match request {
+            PgRequest::Failed | PgRequest::GivesAway => {}
+            PgRequest::Behind if new.in_sync.iter().any(|s| *s != slice) => {
+                new.in_sync.retain(|s| *s != slice)
+            }
+            PgRequest::Renew { above } => {
                 new.epoch = Epoch(epoch.0.max(above.0) + 1);
                 return Some(new);
             }
             _ => return None, // everybody is measured by the primary
         }
-        // The wish is the consent: its core has stopped serving. Unless it is behind, it holds every acknowledged write.
+        // The request is the consent: its core has stopped serving. Unless it is behind, it holds every acknowledged write.
         new.epoch = Epoch(epoch.0 + 1);
         new.primary = None;
         new.primary_session = None;
         new.acting.retain(|s| *s != slice);
         return Some(new);
     }
-    if matches!(wish, Wish::GivesAway | Wish::Behind | Wish::Renew { .. }) {
+    if matches!(request, PgRequest::GivesAway | PgRequest::Behind | PgRequest::Renew { .. }) {
         return None;
     }
     new.epoch = Epoch(epoch.0 + 1);
     new.in_sync.retain(|s| *s != slice);
-    if matches!(wish, Wish::Failed | Wish::Unreachable) {
+    if matches!(request, PgRequest::Failed | PgRequest::Unreachable) {
         new.acting.retain(|s| *s != slice);
     }
-    if wish == Wish::Unreachable && new.acting.len() < usize::from(pool.min_copies.max(1)) {
+    if request == PgRequest::Unreachable && new.acting.len() < usize::from(pool.min_copies.max(1)) {
         return None; // it may well be the primary that is cut off: not for it to end the PG's service
     }
     if new.acting.len() < usize::from(pool.min_copies.max(1)) {

@@ -1,14 +1,14 @@
 //! Metadata that was restored from a backup or from disks: its records are hints until a person confirms them.
 //!
 //! Yesterday's record may name two slices that the placement group has left since. Both are empty, compare as clean, and
-//! the copies that count would be erased as strays. So nothing of such records is believed:
+//! the copies that count would be erased as orphans. So nothing of such records is believed:
 //!
 //! 1. Every node says what its slices hold (`stock`, `/held/SLICE`). No placement group is active meanwhile.
 //! 2. When every slice has been heard, the leader's node makes records for pools and images that only their objects
 //!    know, and says above which epoch everything begins (`settle`, `/restored`).
 //! 3. The director makes the placement groups: members in sync are all slices that hold something of them (`Holdings`).
 //!    The newest state of each object wins among these when the group comes up, as always.
-//! 4. None of them is let go, and nothing is erased as a stray, until `/restored` is gone.
+//! 4. None of them is let go, and nothing is erased as an orphan, until `/restored` is gone.
 
 mod settle;
 mod stock;

@@ -9,7 +9,7 @@ mod world;
 use control::Planted;
 use control::director::Director;
 #[cfg(feature = "planted")]
-use control::director::decide::Wish;
+use control::director::decide::PgRequest;
 use placement::{DrainScope, PgRecord, Pool, key};
 #[cfg(feature = "planted")]
 use wire::PgId;
@@ -363,8 +363,8 @@ fn the_planted_bugs_of_the_director_break_the_invariants() {
             world.director.lead(&world.view, world.now);
             world.advance(1500);
             for index in (0..PGS).filter(|_| bug == Bug::PickStalePrimary) {
-                world.wish(PgId { pool: POOL, index }, 1, Wish::OutOfSync);
-                world.wish(PgId { pool: POOL, index }, 2, Wish::OutOfSync);
+                world.request(PgId { pool: POOL, index }, 1, PgRequest::OutOfSync);
+                world.request(PgId { pool: POOL, index }, 2, PgRequest::OutOfSync);
             }
             for id in 1..=3 {
                 world.director.refused(&world.view, NodeId(id));

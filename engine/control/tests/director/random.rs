@@ -4,7 +4,7 @@
 use super::world::*;
 use control::Planted;
 use control::director::Director;
-use control::director::decide::Wish;
+use control::director::decide::PgRequest;
 use placement::DrainScope;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ enum Step {
     Die(u64),
     Expire(u64),
     Register(u64),
-    Wish(u32, usize, u8),
+    PgRequest(u32, usize, u8),
     Leader,
     Advance(u64),
     Late,
@@ -28,7 +28,13 @@ enum Step {
     Copies(u8),
 }
 
-const WISHES: [Wish; 5] = [Wish::InSync, Wish::OutOfSync, Wish::Failed, Wish::Unreachable, Wish::GivesAway];
+const PG_REQUESTS: [PgRequest; 5] = [
+    PgRequest::InSync,
+    PgRequest::OutOfSync,
+    PgRequest::Failed,
+    PgRequest::Unreachable,
+    PgRequest::GivesAway,
+];
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let node = 1u64..6;
@@ -42,7 +48,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         2 => node.clone().prop_map(Step::Leave),
         2 => node.prop_map(Step::Failing),
         1 => (1u8..4).prop_map(Step::Copies),
-        5 => (0..PGS, 0usize..5, 0u8..5).prop_map(|(pg, member, wish)| Step::Wish(pg, member, wish)),
+        5 => (0..PGS, 0usize..5, 0u8..5).prop_map(|(pg, member, request)| Step::PgRequest(pg, member, request)),
         1 => Just(Step::Leader),
         4 => (50u64..3000).prop_map(Step::Advance),
         2 => Just(Step::Late),
@@ -60,9 +66,9 @@ fn run(world: &mut World, nodes: u64, step: Step) {
         }
         Step::Expire(id) if id <= nodes => world.expire(id),
         Step::Register(id) if id <= nodes => world.register(id),
-        Step::Wish(index, member, wish) => {
-            let wish = WISHES[usize::from(wish) % WISHES.len()];
-            world.wish(PgId { pool: POOL, index }, member, wish);
+        Step::PgRequest(index, member, request) => {
+            let request = PG_REQUESTS[usize::from(request) % PG_REQUESTS.len()];
+            world.request(PgId { pool: POOL, index }, member, request);
         }
         Step::Leader => {
             // The old leader's transactions may still arrive after the new one has begun.

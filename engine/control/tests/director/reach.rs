@@ -1,7 +1,7 @@
 //! Members that are alive and that a primary cannot reach.
 
 use super::world::*;
-use control::director::decide::{Wish, fulfil};
+use control::director::decide::{PgRequest, fulfil};
 use control::director::hold::{CALM_MS, HOLD_MS};
 use placement::PgRecord;
 use std::collections::BTreeSet;
@@ -31,13 +31,13 @@ fn suffer(world: &mut World, cuts: &Cuts) {
     let minimum = usize::from(world.view.pools()[&POOL].min_copies);
     let lost = |slice: &&SliceId| is_cut(cuts, primary, **slice);
     let count = now.acting.iter().filter(lost).count();
-    let (slice, wish) = match now.acting.iter().find(lost) {
+    let (slice, request) = match now.acting.iter().find(lost) {
         None => return,
-        Some(lost) if now.acting.len() - count >= minimum => (*lost, Wish::Unreachable),
-        Some(_) => (primary, Wish::GivesAway),
+        Some(lost) if now.acting.len() - count >= minimum => (*lost, PgRequest::Unreachable),
+        Some(_) => (primary, PgRequest::GivesAway),
     };
     let member = now.acting.iter().position(|s| *s == slice).unwrap();
-    world.wish(PG, member, wish);
+    world.request(PG, member, request);
     world.direct(false);
 }
 
@@ -131,17 +131,17 @@ fn a_primary_that_reaches_nobody_is_replaced_by_a_member_that_reaches_the_others
 }
 
 #[test]
-fn wishes_about_reach_do_not_end_the_service_and_only_the_primary_gives_away() {
+fn pg_requests_about_reach_do_not_end_the_service_and_only_the_primary_gives_away() {
     let mut world = World::new(3, 3, 3);
     world.live_on(1500);
     let entry = world.view.pgs()[&PG].clone();
     let (old, pool) = (entry.record.clone(), world.view.pools()[&POOL].clone());
     let own = old.primary_session.unwrap();
-    let wish = |slice, wish| fulfil(&entry, &pool, own, old.epoch, slice, wish);
-    assert_eq!(wish(old.acting[1], Wish::Unreachable), None, "below the minimum");
-    assert_eq!(wish(old.acting[1], Wish::GivesAway), None);
-    assert_eq!(wish(old.acting[0], Wish::Unreachable), None);
-    let given = wish(old.acting[0], Wish::GivesAway).unwrap();
+    let request = |slice, request| fulfil(&entry, &pool, own, old.epoch, slice, request);
+    assert_eq!(request(old.acting[1], PgRequest::Unreachable), None, "below the minimum");
+    assert_eq!(request(old.acting[1], PgRequest::GivesAway), None);
+    assert_eq!(request(old.acting[0], PgRequest::Unreachable), None);
+    let given = request(old.acting[0], PgRequest::GivesAway).unwrap();
     assert_eq!((given.primary, given.primary_session), (None, None));
     assert_eq!((given.acting.as_slice(), &given.in_sync), (&old.acting[1..], &old.in_sync));
 }

@@ -2,7 +2,7 @@
 //! written is checked.
 
 use control::Planted;
-use control::director::decide::{Wish, finish_hand_over, fulfil};
+use control::director::decide::{PgRequest, finish_hand_over, fulfil};
 use control::director::gone::Gone;
 use control::director::{Director, Plan, put_record};
 use control::view::{PgEntry, View};
@@ -300,8 +300,8 @@ impl World {
         self.write(vec![Write::Delete { key: key::live(NodeId(id)) }]);
     }
 
-    /// The primary of a PG, if its process is alive, wishes something.
-    pub fn wish(&mut self, pg: PgId, member: usize, wish: Wish) {
+    /// The primary of a PG, if its process is alive, requests something.
+    pub fn request(&mut self, pg: PgId, member: usize, request: PgRequest) {
         let Some(entry) = self.view.pgs().get(&pg).cloned() else { return };
         let Some(session) = entry.record.primary_session else { return };
         let alive = self.view.node_of_session(session).is_some_and(|node| !self.dead.contains(&node.0));
@@ -311,7 +311,7 @@ impl World {
         }
         let slice = acting[member % acting.len()];
         let pool = self.view.pools()[&POOL].clone();
-        let Some(record) = fulfil(&entry, &pool, session, entry.record.epoch, slice, wish) else { return };
+        let Some(record) = fulfil(&entry, &pool, session, entry.record.epoch, slice, request) else { return };
         if Some(slice) == entry.record.primary {
             self.holders.remove(&pg); // its core has stopped
         }
@@ -346,7 +346,7 @@ impl World {
         for index in 0..PGS {
             let pg = PgId { pool: POOL, index };
             for member in 0..8 {
-                self.wish(pg, member, Wish::InSync);
+                self.request(pg, member, PgRequest::InSync);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Strays: objects of PGs that have left a slice. Nothing writes, reads or compares them any more; they only take
+//! Orphans: objects of PGs that have left a slice. Nothing writes, reads or compares them any more; they only take
 //! space until they are erased here.
 //!
 //! What may go is the control core's to say, because a data core knows nothing of PGs that are not its own: only
@@ -11,8 +11,8 @@
 //! The same pass finds *orphans*: objects of removed images. Their PG is in use, so its primary deletes them on all copies.
 
 use crate::config::{
-    ERASE_BUSY_MS, ERASE_COST_BYTES, ERASE_PARALLEL, SCAN_SLOTS_PER_STEP, STRAYS_FIRST_MS,
-    STRAYS_RETRY_MAX_MS, STRAYS_RETRY_MS,
+    ERASE_BUSY_MS, ERASE_COST_BYTES, ERASE_PARALLEL, ORPHANS_FIRST_MS, ORPHANS_RETRY_MAX_MS,
+    ORPHANS_RETRY_MS, SCAN_SLOTS_PER_STEP,
 };
 use crate::core::{DataCore, Life, ticket};
 use crate::msg::CoreMsg;
@@ -29,7 +29,7 @@ use wire::{FrameKind, Header, ObjectId, PgId, PoolId, SliceId};
 
 /// What may go of a pool on a slice.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Leavings {
+pub enum OrphanScope {
     /// Nothing: it cannot be told yet.
     Unknown,
     /// All of it: there was such a pool, and it has been removed.
@@ -44,7 +44,7 @@ pub enum Leavings {
 }
 
 /// Where the passes over the core's slices stand.
-pub(crate) struct Strays {
+pub(crate) struct OrphanSweep {
     /// When the next one begins, if one has to be made.
     due: Option<Mono>,
     /// How long after a pass that had to leave something the next one is made.
@@ -61,7 +61,7 @@ struct Pass {
     at: usize,
     cursor: ListCursor,
     /// What was heard about the pools met on this slice.
-    heard: BTreeMap<PoolId, Leavings>,
+    heard: BTreeMap<PoolId, OrphanScope>,
     /// When the control core was asked, if it has not answered: the pass waits.
     asked: Option<Mono>,
     /// Until when it leaves a store alone that has too much to do.
@@ -80,15 +80,15 @@ enum Verdict {
     Erase,
     /// It is an orphan in this PG.
     Delete(PgId),
-    /// It is a stray that may not go yet.
+    /// It is an orphan that may not go yet.
     Later,
     /// The control core has to be asked about its pool first.
     Ask,
 }
 
-impl Strays {
+impl OrphanSweep {
     pub(crate) fn new() -> Self {
-        Self { due: None, retry_ms: STRAYS_RETRY_MS, pass: None, erasing: 0, deleting: Vec::new() }
+        Self { due: None, retry_ms: ORPHANS_RETRY_MS, pass: None, erasing: 0, deleting: Vec::new() }
     }
 
     fn is_busy(&self) -> bool {
@@ -98,53 +98,53 @@ impl Strays {
 
 impl DataCore {
     /// Something may have left: a pass is made soon, or once more after the present one.
-    pub(crate) fn look_for_strays(&mut self, env: &mut dyn Env) {
-        self.strays.retry_ms = STRAYS_RETRY_MS;
-        self.next_pass_in(env, STRAYS_FIRST_MS);
+    pub(crate) fn look_for_orphans(&mut self, env: &mut dyn Env) {
+        self.orphans.retry_ms = ORPHANS_RETRY_MS;
+        self.next_pass_in(env, ORPHANS_FIRST_MS);
     }
 
     fn next_pass_in(&mut self, env: &mut dyn Env, ms: u64) {
         let at = env.now().plus_ms(ms);
-        if self.strays.due.is_none_or(|due| at < due) {
-            self.strays.due = Some(at);
+        if self.orphans.due.is_none_or(|due| at < due) {
+            self.orphans.due = Some(at);
             self.metrics.strays_pending.set(1);
             self.wake_at(env, at);
         }
     }
 
     /// Goes on with the pass under way, a bounded step at a time.
-    pub(crate) fn pump_strays(&mut self, env: &mut dyn Env) {
+    pub(crate) fn pump_orphans(&mut self, env: &mut dyn Env) {
         if self.life != Life::Running {
             return;
         }
-        if self.strays.pass.is_none() {
-            let Some(due) = self.strays.due else { return };
+        if self.orphans.pass.is_none() {
+            let Some(due) = self.orphans.due else { return };
             if env.now() < due {
                 return self.wake_at(env, due);
             }
-            self.strays.due = None;
-            self.strays.pass = Some(Pass::over(0));
+            self.orphans.due = None;
+            self.orphans.pass = Some(Pass::over(0));
         }
-        self.strays.deleting.retain(|op| self.ops.get(*op).is_some());
-        if self.strays.is_busy() || matches!(self.background_turn(env), Turn::Wait(_)) {
+        self.orphans.deleting.retain(|op| self.ops.get(*op).is_some());
+        if self.orphans.is_busy() || matches!(self.background_turn(env), Turn::Wait(_)) {
             return;
         }
-        let Some(mut pass) = self.strays.pass.take() else { return };
+        let Some(mut pass) = self.orphans.pass.take() else { return };
         // A question is lost where a core has more to tell than it may keep; housekeeping comes by here.
-        pass.asked = pass.asked.filter(|asked| env.now() < asked.plus_ms(STRAYS_RETRY_MS));
+        pass.asked = pass.asked.filter(|asked| env.now() < asked.plus_ms(ORPHANS_RETRY_MS));
         if pass.asked.is_some() {
-            self.strays.pass = Some(pass);
+            self.orphans.pass = Some(pass);
             return;
         }
         if env.now() < pass.paused {
             self.wake_at(env, pass.paused);
-            self.strays.pass = Some(pass);
+            self.orphans.pass = Some(pass);
             return;
         }
         if pass.at < self.slices.len() {
             self.pass_step(env, &mut pass);
-            let goes_on = pass.asked.is_none() && !self.strays.is_busy();
-            self.strays.pass = Some(pass);
+            let goes_on = pass.asked.is_none() && !self.orphans.is_busy();
+            self.orphans.pass = Some(pass);
             if goes_on {
                 self.wake_in(env, 0);
             }
@@ -154,10 +154,10 @@ impl DataCore {
             tracing::info!(objects = pass.erased, "erased what placement groups that have left had here");
         }
         if pass.left {
-            let ms = self.strays.retry_ms;
-            self.strays.retry_ms = (ms * 2).min(STRAYS_RETRY_MAX_MS);
+            let ms = self.orphans.retry_ms;
+            self.orphans.retry_ms = (ms * 2).min(ORPHANS_RETRY_MAX_MS);
             self.next_pass_in(env, ms);
-        } else if self.strays.due.is_none() {
+        } else if self.orphans.due.is_none() {
             self.metrics.strays_pending.set(0);
         }
     }
@@ -195,7 +195,7 @@ impl DataCore {
     fn deal_with(&mut self, env: &mut dyn Env, pass: &mut Pass, found: &[ListEntry]) -> bool {
         let Some(slice) = self.slices.get(pass.at).map(|slice| slice.id) else { return true };
         for entry in found {
-            match self.stray(slice, &pass.heard, entry) {
+            match self.orphan(slice, &pass.heard, entry) {
                 Verdict::Keep => {}
                 Verdict::Later => pass.left = true,
                 Verdict::Ask => {
@@ -203,7 +203,7 @@ impl DataCore {
                     pass.asked = Some(env.now());
                     return false;
                 }
-                Verdict::Erase | Verdict::Delete(_) if self.strays.is_busy() => return false,
+                Verdict::Erase | Verdict::Delete(_) if self.orphans.is_busy() => return false,
                 Verdict::Delete(pg) => {
                     // The next pass sees whether it is gone.
                     (pass.left, pass.orphans) = (true, true);
@@ -227,20 +227,20 @@ impl DataCore {
         true
     }
 
-    fn stray(&self, slice: SliceId, heard: &BTreeMap<PoolId, Leavings>, entry: &ListEntry) -> Verdict {
+    fn orphan(&self, slice: SliceId, heard: &BTreeMap<PoolId, OrphanScope>, entry: &ListEntry) -> Verdict {
         let object = entry.object;
         let Some(leavings) = heard.get(&object.pool) else { return Verdict::Ask };
         let (pg, may_go) = match leavings {
-            Leavings::Unknown => return Verdict::Later,
-            Leavings::PoolRemoved => return Verdict::Erase,
-            Leavings::Of { pg_count, settled } => {
+            OrphanScope::Unknown => return Verdict::Later,
+            OrphanScope::PoolRemoved => return Verdict::Erase,
+            OrphanScope::Of { pg_count, settled } => {
                 let pg = pg_of(object, *pg_count);
                 (pg, settled.contains(&pg.index))
             }
         };
         match self.takes_part(pg, slice) {
             Part::Member if may_go && self.bug(Bug::EraseReturned) => Verdict::Erase,
-            Part::Member if !entry.tombstone && self.decreed.images.was_removed(object.image) => {
+            Part::Member if !entry.tombstone && self.cluster_settings.images.was_removed(object.image) => {
                 Verdict::Delete(pg)
             }
             Part::Member => Verdict::Keep,
@@ -280,7 +280,7 @@ impl DataCore {
             self.ops.remove(op);
         }
         if self.ops.get(op).is_some() {
-            self.strays.deleting.push(op);
+            self.orphans.deleting.push(op);
             self.share.spend(env.now(), ERASE_COST_BYTES);
         }
         self.drop_idle(obj);
@@ -293,27 +293,27 @@ impl DataCore {
             store.delete(env, Key::NONE.tagged(ticket::NONE), object, version)?;
         }
         store.purge(env, Key::NONE.tagged(ticket::ERASE), object, version)?;
-        self.strays.erasing += 1;
+        self.orphans.erasing += 1;
         Ok(())
     }
 
     /// One more is gone for good, or its store has failed: both make room for the next.
     pub(crate) fn erased(&mut self, result: Result<(), StoreError>) {
-        self.strays.erasing = self.strays.erasing.saturating_sub(1);
+        self.orphans.erasing = self.orphans.erasing.saturating_sub(1);
         if result.is_ok() {
             self.metrics.erased.add(1);
         }
     }
 
     /// The control core's answer.
-    pub(crate) fn leavings(&mut self, slice: SliceId, pool: PoolId, leavings: Leavings) {
+    pub(crate) fn orphan_scope(&mut self, slice: SliceId, pool: PoolId, leavings: OrphanScope) {
         let at = self.slice_at(slice);
         let in_use = || self.pgs.iter().any(|(_, pg)| pg.id.pool == pool);
         // The pool's PGs are still being taken down here.
-        let too_early = leavings == Leavings::PoolRemoved && in_use();
-        let Some(pass) = self.strays.pass.as_mut().filter(|pass| Some(pass.at) == at) else { return };
+        let too_early = leavings == OrphanScope::PoolRemoved && in_use();
+        let Some(pass) = self.orphans.pass.as_mut().filter(|pass| Some(pass.at) == at) else { return };
         pass.asked = None;
-        pass.heard.insert(pool, if too_early { Leavings::Unknown } else { leavings });
+        pass.heard.insert(pool, if too_early { OrphanScope::Unknown } else { leavings });
     }
 }
 

@@ -388,7 +388,7 @@ fn memory_is_bounded_and_drops_the_oldest() {
     assert_eq!(c.status(last), Status::Ok);
     for node in 0..3 {
         let pgs = &c.nodes[&node].core.pgs;
-        let known: usize = pgs.iter().flat_map(|(_, pg)| &pg.locals).map(|local| local.origins.len()).sum();
+        let known: usize = pgs.iter().flat_map(|(_, pg)| &pg.locals).map(|local| local.dedup.len()).sum();
         assert_eq!(known, crate::ORIGINS_PER_PG_MAX);
     }
     c.put(conn, 1, 0, 7);

@@ -21,13 +21,13 @@ const PROBE_MS: u64 = 2 * *UNANSWERED_MS.end();
 
 /// What is known of it.
 #[derive(Default)]
-pub(super) struct Way {
+pub(super) struct QuorumProbe {
     next_probe: Mono,
     /// Nodes left since the store has answered last.
     left: u32,
 }
 
-impl Way {
+impl QuorumProbe {
     /// The store has answered.
     pub(super) fn found(&mut self) {
         self.left = 0;
@@ -40,24 +40,24 @@ impl Way {
 
 impl Control {
     /// Asks when somebody is `waiting` and nothing is asked already; leaves a node that does not answer.
-    pub(super) fn check_way(&mut self, env: &mut dyn Env, waiting: bool, late: bool) {
+    pub(super) fn probe_quorum(&mut self, env: &mut dyn Env, waiting: bool, late: bool) {
         if !self.is_up() {
             return;
         }
         let now = env.now();
-        if waiting && self.calls.is_empty() && now >= self.way.next_probe {
-            self.way.next_probe = now.plus_ms(PROBE_PAUSE_MS);
+        if waiting && self.calls.is_empty() && now >= self.quorum_probe.next_probe {
+            self.quorum_probe.next_probe = now.plus_ms(PROBE_PAUSE_MS);
             let request = MetaRequest::Range { prefix: key::CLUSTER.to_owned(), limit: 1 };
             // Nobody waits for its answer: that there is one is enough.
             let _ = self.call(env, request, PROBE_MS);
         }
-        let patience_ms = self.way.patience_ms();
+        let patience_ms = self.quorum_probe.patience_ms();
         let waits = self.calls.values_mut().filter_map(|call| call.asked.as_mut());
         // Each has to be looked at, as each counts for itself whether it was spared.
         let unanswered = waits.fold(false, |any, wait| wait.is_over(now, patience_ms, late) | any);
         // What becomes of a transaction on its way would not be known.
         if unanswered && !self.calls.values().any(|call| call.sent && call.is_change()) {
-            self.way.left += 1;
+            self.quorum_probe.left += 1;
             self.drop_link(env);
         }
     }

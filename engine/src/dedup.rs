@@ -26,7 +26,7 @@ pub const ORIGINS_PER_PG_MAX: usize = crate::config::CLIENT_OPS_MAX;
 
 /// What one copy of a PG has seen.
 #[derive(Default)]
-pub(crate) struct Origins {
+pub(crate) struct DedupLog {
     /// Oldest first. Grows to its bound and then allocates no more.
     ring: VecDeque<OriginEntry>,
     /// What a push that is on its way will put in place of an object's entries, with the push's version.
@@ -37,7 +37,7 @@ pub(crate) struct Origins {
     ahead: bool,
 }
 
-impl std::fmt::Debug for Origins {
+impl std::fmt::Debug for DedupLog {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Origins({}, complete: {})", self.ring.len(), self.complete)
     }
@@ -51,7 +51,7 @@ fn order(entry: &OriginEntry) -> (u64, u64, u64) {
     (entry.origin, entry.image.0, entry.index)
 }
 
-impl Origins {
+impl DedupLog {
     /// A change was applied.
     pub(crate) fn record(&mut self, object: ObjectId, origin: u64, version: Version) {
         if origin == 0 {
@@ -145,12 +145,12 @@ fn entries_of(frame: &Frame) -> Option<Vec<OriginEntry>> {
 }
 
 impl DataCore {
-    fn origins(&self, pg: Key, at: usize) -> Option<&Origins> {
-        Some(&self.pgs.get(pg)?.locals.iter().find(|local| local.at == at)?.origins)
+    fn dedup(&self, pg: Key, at: usize) -> Option<&DedupLog> {
+        Some(&self.pgs.get(pg)?.locals.iter().find(|local| local.at == at)?.dedup)
     }
 
-    pub(crate) fn origins_mut(&mut self, pg: Key, at: usize) -> Option<&mut Origins> {
-        Some(&mut self.pgs.get_mut(pg)?.locals.iter_mut().find(|local| local.at == at)?.origins)
+    pub(crate) fn dedup_mut(&mut self, pg: Key, at: usize) -> Option<&mut DedupLog> {
+        Some(&mut self.pgs.get_mut(pg)?.locals.iter_mut().find(|local| local.at == at)?.dedup)
     }
 
     /// The own copy of an object is about to become what the changes of `memory` have made, or those known here, without
@@ -166,37 +166,37 @@ impl DataCore {
         if memory.is_none() && back_to.is_none() {
             return None;
         }
-        let origins = self.origins_mut(pg, at)?;
-        let before: Vec<OriginEntry> = origins.of(object).copied().collect();
+        let dedup = self.dedup_mut(pg, at)?;
+        let before: Vec<OriginEntry> = dedup.of(object).copied().collect();
         let mut entries = memory.unwrap_or_else(|| before.clone());
         entries.retain(|entry| back_to.is_none_or(|version| entry.version <= version));
-        origins.take_over(object, &entries);
+        dedup.take_over(object, &entries);
         Some(before)
     }
 
     /// Whether the own copy has seen this change.
     pub(crate) fn was_done(&self, pg: Key, object: ObjectId, origin: u64) -> bool {
         let Some(primary) = self.primary(pg) else { return false };
-        let known = self.origins(pg, primary.at).is_some_and(|origins| origins.knows(object, origin));
+        let known = self.dedup(pg, primary.at).is_some_and(|dedup| dedup.knows(object, origin));
         known && !self.bug(Bug::ForgetOrigins)
     }
 
     /// Drops what is known of changes that have not reached the own copy. Nothing of it is in flight.
     pub(crate) fn prune_origins(&mut self, pg: Key, at: usize) {
         let Some(pool) = self.pgs.get(pg).map(|pg| pg.id.pool) else { return };
-        let Some(origins) = self.origins_mut(pg, at) else { return };
-        if !origins.ahead {
+        let Some(dedup) = self.dedup_mut(pg, at) else { return };
+        if !dedup.ahead {
             return;
         }
-        origins.ahead = false;
-        let mut ring = std::mem::take(&mut origins.ring);
+        dedup.ahead = false;
+        let mut ring = std::mem::take(&mut dedup.ring);
         ring.retain(|entry| {
             let object = ObjectId { pool, image: entry.image, index: entry.index };
             let have = self.store_ref(at).and_then(|store| store.lookup(object).version());
             have.is_some_and(|have| entry.version <= have)
         });
-        if let Some(origins) = self.origins_mut(pg, at) {
-            origins.ring = ring;
+        if let Some(dedup) = self.dedup_mut(pg, at) {
+            dedup.ring = ring;
         }
     }
 
@@ -204,9 +204,9 @@ impl DataCore {
     pub(crate) fn forget_lost_origins(&mut self, at: usize) {
         let keys: Vec<Key> = self.pgs.iter().map(|(key, _)| key).collect();
         for key in keys {
-            if let Some(origins) = self.origins_mut(key, at) {
-                origins.forget_expected();
-                origins.ahead = true;
+            if let Some(dedup) = self.dedup_mut(key, at) {
+                dedup.forget_expected();
+                dedup.ahead = true;
                 self.prune_origins(key, at);
             }
         }
@@ -215,7 +215,7 @@ impl DataCore {
     /// Whether this primary has to ask its members: it has restarted since it knew.
     pub(crate) fn wants_origins(&self, pg: Key) -> bool {
         let at = self.primary(pg).map(|primary| primary.at);
-        !at.and_then(|at| self.origins(pg, at)).is_some_and(|origins| origins.complete)
+        !at.and_then(|at| self.dedup(pg, at)).is_some_and(|dedup| dedup.complete)
     }
 
     /// An object's own copy is in another state: changes sent again that wait may have been undone by that, or made.
@@ -246,10 +246,10 @@ impl DataCore {
         reply.origin =
             self.process.zip(slice).map_or(0, |(process, slice)| slice.comeback.process(process.0));
         let mut bytes = Vec::new();
-        if let Some(origins) = self.origins(pg, at) {
-            reply.blocks = u16::from(origins.complete);
+        if let Some(dedup) = self.dedup(pg, at) {
+            reply.blocks = u16::from(dedup.complete);
             if header.blocks == 1 {
-                bytes = Origins::encode(origins.ring.iter());
+                bytes = DedupLog::encode(dedup.ring.iter());
             }
         }
         let silent = Header { blocks: 0, ..reply };
@@ -274,13 +274,13 @@ impl DataCore {
             return;
         }
         // Both are in sync: up to the own version of an object, their histories are one.
-        let Some(mut origins) = self.origins_mut(pg, at).map(std::mem::take) else { return };
-        origins.learn(&entries, |entry| {
+        let Some(mut dedup) = self.dedup_mut(pg, at).map(std::mem::take) else { return };
+        dedup.learn(&entries, |entry| {
             let object = ObjectId { pool: id.pool, image: entry.image, index: entry.index };
             self.store_ref(at)?.lookup(object).version()
         });
-        if let Some(own) = self.origins_mut(pg, at) {
-            *own = origins;
+        if let Some(own) = self.dedup_mut(pg, at) {
+            *own = dedup;
         }
     }
 
@@ -304,8 +304,8 @@ impl DataCore {
                 tracing::warn!(pg = %pg.id, "changes made before now are not recognised if they are sent again");
             }
         }
-        if let Some(origins) = self.origins_mut(pg, at) {
-            origins.complete = true;
+        if let Some(dedup) = self.dedup_mut(pg, at) {
+            dedup.complete = true;
         }
     }
 
@@ -335,8 +335,8 @@ impl DataCore {
         header.object.pool = pg.id.pool;
         (header.epoch, header.primary) = (primary.epoch, primary.slice);
         let at = primary.at;
-        let Some(origins) = self.origins(key, at) else { return };
-        let bytes = Origins::encode(origins.ring.iter());
+        let Some(dedup) = self.dedup(key, at) else { return };
+        let bytes = DedupLog::encode(dedup.ring.iter());
         for (peer, slice) in due {
             header.slice = slice;
             match attach(header, &bytes) {
@@ -384,8 +384,8 @@ impl DataCore {
         let Some(pg) = self.pgs.get(key) else { return };
         let Some(primary) = pg.primary.as_deref() else { return };
         let Some(member) = primary.members.get(index) else { return };
-        let Some(origins) = self.origins(key, primary.at) else { return };
-        let bytes = Origins::encode(origins.of(object));
+        let Some(dedup) = self.dedup(key, primary.at) else { return };
+        let bytes = DedupLog::encode(dedup.of(object));
         if bytes.is_empty() {
             return;
         }
@@ -408,21 +408,21 @@ impl DataCore {
             tracing::warn!("connection of a peer closed: damaged list of changes");
             return self.drop_inbound(env, conn, false);
         };
-        let Some(origins) = self.origins_mut(pg, at) else { return };
+        let Some(dedup) = self.dedup_mut(pg, at) else { return };
         if header.flags & FLAG_RECOVERY != 0 {
-            return origins.expect(header.object, header.version, entries.into_iter());
+            return dedup.expect(header.object, header.version, entries.into_iter());
         }
-        origins.replace(entries.into_iter());
+        dedup.replace(entries.into_iter());
         self.answer_status(env, conn, header, Status::Ok);
     }
 
     /// A sub-operation was taken: what it means for the memory.
     pub(crate) fn note_origin(&mut self, pg: Key, at: usize, header: &Header) {
-        let Some(origins) = self.origins_mut(pg, at) else { return };
+        let Some(dedup) = self.dedup_mut(pg, at) else { return };
         if header.flags & FLAG_RECOVERY != 0 {
-            origins.adopt(header.object, header.version);
+            dedup.adopt(header.object, header.version);
         } else {
-            origins.record(header.object, header.origin, header.version);
+            dedup.record(header.object, header.origin, header.version);
         }
     }
 }

@@ -11,11 +11,11 @@ use std::collections::BTreeMap;
 use wire::{ObjectId, PgId};
 
 /// Objects remembered by one core. Beyond them a PG may look sound that is not, until some are mended.
-pub(crate) const FLAWED_OBJECTS_MAX: usize = 4096;
+pub(crate) const DAMAGED_OBJECTS_MAX: usize = 4096;
 
 /// What is wrong with an object.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Flaw {
+pub(crate) enum Damage {
     /// A scrub found a copy that is bad or differs; it has yet to be mended.
     Inconsistent,
     /// No copy of some of its blocks is good.
@@ -34,14 +34,14 @@ struct Lost {
 
 /// All that a core's primaries know of.
 #[derive(Debug, Default)]
-pub(crate) struct Flaws {
+pub(crate) struct DamageList {
     /// What PGs' states say.
-    known: BTreeMap<(PgId, ObjectId), Flaw>,
+    known: BTreeMap<(PgId, ObjectId), Damage>,
     /// What recovery goes by; apart, so that it finds room when the other is full.
     lost: BTreeMap<(PgId, ObjectId), Lost>,
 }
 
-impl Flaws {
+impl DamageList {
     fn is_empty(&self) -> bool {
         self.known.is_empty() && self.lost.is_empty()
     }
@@ -75,37 +75,37 @@ impl PgFlags {
 }
 
 impl DataCore {
-    /// The primary has met a flaw. The worse one counts.
-    pub(crate) fn note_flaw(&mut self, pg: Key, object: ObjectId, flaw: Flaw) {
+    /// The primary has met damage. The worse one counts.
+    pub(crate) fn note_damage(&mut self, pg: Key, object: ObjectId, entry: Damage) {
         let Some(id) = self.pgs.get(pg).map(|pg| pg.id) else { return };
-        if self.flaws.known.len() < FLAWED_OBJECTS_MAX || self.flaws.known.contains_key(&(id, object)) {
-            let known = self.flaws.known.entry((id, object)).or_insert(flaw);
-            *known = flaw.max(*known);
+        if self.damage.known.len() < DAMAGED_OBJECTS_MAX || self.damage.known.contains_key(&(id, object)) {
+            let known = self.damage.known.entry((id, object)).or_insert(entry);
+            *known = entry.max(*known);
             self.report_later(pg);
         }
     }
 
     /// The object was mended: the next read or scrub of it tells whether all is well.
-    pub(crate) fn forget_flaw(&mut self, pg: Key, object: ObjectId) {
-        if self.flaws.is_empty() {
+    pub(crate) fn forget_damage(&mut self, pg: Key, object: ObjectId) {
+        if self.damage.is_empty() {
             return;
         }
         let Some(id) = self.pgs.get(pg).map(|pg| pg.id) else { return };
-        self.flaws.lost.remove(&(id, object));
-        if self.flaws.known.remove(&(id, object)).is_some() {
+        self.damage.lost.remove(&(id, object));
+        if self.damage.known.remove(&(id, object)).is_some() {
             self.report_later(pg);
         }
     }
 
     /// Blocks of an object are good on no copy.
     pub(crate) fn note_lost(&mut self, now: Mono, pg: Key, object: ObjectId, blocks: u32) {
-        self.note_flaw(pg, object, Flaw::Unfound);
+        self.note_damage(pg, object, Damage::Unfound);
         let Some(id) = self.pgs.get(pg).map(|pg| pg.id) else { return };
-        if self.flaws.lost.len() >= FLAWED_OBJECTS_MAX && !self.flaws.lost.contains_key(&(id, object)) {
+        if self.damage.lost.len() >= DAMAGED_OBJECTS_MAX && !self.damage.lost.contains_key(&(id, object)) {
             let Some(settled) = self.settled_loss(now) else { return };
-            self.flaws.lost.remove(&settled);
+            self.damage.lost.remove(&settled);
         }
-        let lost = self.flaws.lost.entry((id, object)).or_insert(Lost { blocks, since: now, looked: now });
+        let lost = self.damage.lost.entry((id, object)).or_insert(Lost { blocks, since: now, looked: now });
         (lost.blocks, lost.looked) = (blocks, now);
     }
 
@@ -117,14 +117,14 @@ impl DataCore {
             now.since(lost.since) >= LOST_AFTER_MS * 1_000_000
                 && primary().is_none_or(|primary| primary.lacking(*object) == 0)
         };
-        self.flaws.lost.iter().find(|(at, lost)| is_settled(at, lost)).map(|(at, _)| *at)
+        self.damage.lost.iter().find(|(at, lost)| is_settled(at, lost)).map(|(at, _)| *at)
     }
 
     fn lost(&self, pg: Key, object: ObjectId) -> Option<&Lost> {
-        if self.flaws.lost.is_empty() {
+        if self.damage.lost.is_empty() {
             return None;
         }
-        self.flaws.lost.get(&(self.pgs.get(pg)?.id, object))
+        self.damage.lost.get(&(self.pgs.get(pg)?.id, object))
     }
 
     /// Since when it is known that blocks of an object are lost.
@@ -142,25 +142,25 @@ impl DataCore {
     }
 
     /// An object was changed: lost blocks that were written anew are whole.
-    pub(crate) fn mend_flaw(&mut self, pg: Key, object: ObjectId, blocks: u32) {
-        if self.flaws.is_empty() {
+    pub(crate) fn mend_damage(&mut self, pg: Key, object: ObjectId, blocks: u32) {
+        if self.damage.is_empty() {
             return;
         }
         let Some(id) = self.pgs.get(pg).map(|pg| pg.id) else { return };
-        if let Some(lost) = self.flaws.lost.get_mut(&(id, object)) {
+        if let Some(lost) = self.damage.lost.get_mut(&(id, object)) {
             lost.blocks &= !blocks;
             if lost.blocks != 0 {
                 return;
             }
         }
-        self.forget_flaw(pg, object);
+        self.forget_damage(pg, object);
     }
 
     /// The PG was scrubbed without a finding, or has another primary.
-    pub(crate) fn forget_flaws(&mut self, pg: Key) {
+    pub(crate) fn forget_pg_damage(&mut self, pg: Key) {
         let Some(id) = self.pgs.get(pg).map(|pg| pg.id) else { return };
-        self.flaws.known.retain(|(of, _), _| *of != id);
-        self.flaws.lost.retain(|(of, _), _| *of != id);
+        self.damage.known.retain(|(of, _), _| *of != id);
+        self.damage.lost.retain(|(of, _), _| *of != id);
     }
 
     /// The flags of a PG whose primary is here.
@@ -168,11 +168,11 @@ impl DataCore {
         let mut flags =
             PgFlags { misplaced: self.urgency(pg) == Some(Urgency::Misplaced), ..PgFlags::default() };
         let Some(id) = self.pgs.get(pg).map(|pg| pg.id) else { return flags };
-        let known = self.flaws.known.range((id, ObjectId::default())..);
-        for (_, flaw) in known.take_while(|((of, _), _)| *of == id) {
-            match flaw {
-                Flaw::Inconsistent => flags.inconsistent = true,
-                Flaw::Unfound => flags.unfound = true,
+        let known = self.damage.known.range((id, ObjectId::default())..);
+        for (_, entry) in known.take_while(|((of, _), _)| *of == id) {
+            match entry {
+                Damage::Inconsistent => flags.inconsistent = true,
+                Damage::Unfound => flags.unfound = true,
             }
         }
         flags

@@ -2,8 +2,8 @@
 
 use super::cluster::*;
 use crate::CoreMsg;
-use crate::config::STRAYS_RETRY_MS;
-use crate::msg::Leavings;
+use crate::config::ORPHANS_RETRY_MS;
+use crate::msg::OrphanScope;
 use crate::planted::Planted;
 use std::collections::BTreeSet;
 use store::Presence;
@@ -27,8 +27,8 @@ fn left(seed: u64, planted: Planted) -> Cluster {
     c
 }
 
-fn settled() -> Leavings {
-    Leavings::Of { pg_count: 1, settled: BTreeSet::from([0]) }
+fn settled() -> OrphanScope {
+    OrphanScope::Of { pg_count: 1, settled: BTreeSet::from([0]) }
 }
 
 /// Questions that node 2 has asked so far.
@@ -36,7 +36,7 @@ fn asked(c: &Cluster) -> usize {
     c.told().iter().filter(|(node, msg)| *node == 2 && matches!(msg, CoreMsg::AskLeavings { .. })).count()
 }
 
-fn answer(c: &mut Cluster, leavings: Leavings) {
+fn answer(c: &mut Cluster, leavings: OrphanScope) {
     c.tell(2, CoreMsg::Leavings { slice: slice(2), pool: PG.pool, leavings });
 }
 
@@ -53,11 +53,11 @@ fn next_question(c: &mut Cluster) {
 fn what_was_left_behind_goes_when_it_may_and_not_before() {
     let mut c = left(1, Planted::none());
     next_question(&mut c);
-    answer(&mut c, Leavings::Unknown);
+    answer(&mut c, OrphanScope::Unknown);
     c.pass(3_000);
     assert_eq!(here(&c), OBJECTS as usize, "erased although nothing was known");
     next_question(&mut c);
-    answer(&mut c, Leavings::Of { pg_count: 1, settled: BTreeSet::new() });
+    answer(&mut c, OrphanScope::Of { pg_count: 1, settled: BTreeSet::new() });
     c.pass(3_000);
     assert_eq!(here(&c), OBJECTS as usize, "erased although its other copies are not in sync");
     next_question(&mut c);
@@ -122,8 +122,8 @@ fn a_removed_pool_goes_whole_once_none_of_its_pgs_is_here() {
     let mut c = left(3, Planted::none());
     next_question(&mut c);
     // Another node's core still has the PG: there it stays.
-    c.tell(0, CoreMsg::Leavings { slice: slice(0), pool: PG.pool, leavings: Leavings::PoolRemoved });
-    answer(&mut c, Leavings::PoolRemoved);
+    c.tell(0, CoreMsg::Leavings { slice: slice(0), pool: PG.pool, leavings: OrphanScope::PoolRemoved });
+    answer(&mut c, OrphanScope::PoolRemoved);
     c.wait("erased", |c| here(c) == 0);
     assert!(matches!(c.presence(0, 5), Presence::Live(_)));
 }
@@ -151,7 +151,7 @@ fn a_busy_store_delays_erasing_by_moments_only() {
     // Checkpoints take a while on this disk, and nothing is accepted that would make the next one too large.
     c.world.borrow_mut().disks.get_mut(&2).unwrap().slow_ns = 5_000_000;
     answer(&mut c, settled());
-    c.pass(STRAYS_RETRY_MS - 1_000);
+    c.pass(ORPHANS_RETRY_MS - 1_000);
     assert_eq!(c.nodes[&2].core.metrics.erased.get(), MANY, "before a second pass was due");
     assert_eq!(c.nodes[&2].core.store_ref(0).unwrap().stats().objects, 0);
 }

@@ -1,25 +1,31 @@
-//! What slices may erase of PGs that have left them (`engine::strays` does it).
+//! What slices may erase of PGs that have left them (`engine::orphans` does it).
 
 use crate::view::{PgEntry, View};
-use engine::msg::Leavings;
+use engine::msg::OrphanScope;
 use wire::{NodeId, PoolId, SessionId, SliceId};
 
 /// What of a pool may go on a slice of this node.
 ///
 /// Nothing before the map shows this very process as registered: an older one could be of a time before the slice
 /// joined PGs, of which it holds the last copy now. From then on the slice joins none without its core being told.
-pub fn leavings(view: &View, node: NodeId, process: SessionId, slice: SliceId, pool: PoolId) -> Leavings {
+pub fn orphan_scope(
+    view: &View,
+    node: NodeId,
+    process: SessionId,
+    slice: SliceId,
+    pool: PoolId,
+) -> OrphanScope {
     let registered = view.live().get(&node).is_some_and(|live| live.session == process);
     let own = view.home(slice).is_some_and(|home| home.node == node);
-    // Restored records may know less than the disks: nothing is a stray until a person has confirmed them.
+    // Restored records may know less than the disks: nothing is an orphan until a person has confirmed them.
     if !registered || !own || view.holdings().are_hints() {
-        return Leavings::Unknown;
+        return OrphanScope::Unknown;
     }
     let Some(known) = view.pools().get(&pool) else {
-        return if view.was_removed(pool) { Leavings::PoolRemoved } else { Leavings::Unknown };
+        return if view.was_removed(pool) { OrphanScope::PoolRemoved } else { OrphanScope::Unknown };
     };
     let settled = view.pgs_of_pool(pool).filter(|(_, entry)| is_settled(entry, known.copies, slice));
-    Leavings::Of { pg_count: known.pg_count, settled: settled.map(|(pg, _)| pg.index).collect() }
+    OrphanScope::Of { pg_count: known.pg_count, settled: settled.map(|(pg, _)| pg.index).collect() }
 }
 
 /// Whether a PG has as many copies as it should, all where placement wants them and in sync, and none on this slice.
@@ -120,16 +126,16 @@ mod tests {
     #[test]
     fn only_what_is_whole_elsewhere_may_go() {
         let view = view(Some(PROCESS));
-        let expected = Leavings::Of { pg_count: 8, settled: [0].into() };
-        assert_eq!(leavings(&view, NODE, PROCESS, OWN, POOL), expected);
+        let expected = OrphanScope::Of { pg_count: 8, settled: [0].into() };
+        assert_eq!(orphan_scope(&view, NODE, PROCESS, OWN, POOL), expected);
     }
 
     #[test]
     fn a_map_that_may_be_older_than_the_process_says_nothing() {
         for live in [None, Some(SessionId(12))] {
-            assert_eq!(leavings(&view(live), NODE, PROCESS, OWN, POOL), Leavings::Unknown);
+            assert_eq!(orphan_scope(&view(live), NODE, PROCESS, OWN, POOL), OrphanScope::Unknown);
         }
-        assert_eq!(leavings(&view(Some(PROCESS)), NODE, PROCESS, SliceId(5), POOL), Leavings::Unknown);
+        assert_eq!(orphan_scope(&view(Some(PROCESS)), NODE, PROCESS, SliceId(5), POOL), OrphanScope::Unknown);
     }
 
     #[test]
@@ -146,14 +152,14 @@ mod tests {
         };
         put(&mut view, placement::restored::RESTORED, &restored);
         for pool in [POOL, PoolId(2)] {
-            assert_eq!(leavings(&view, NODE, PROCESS, OWN, pool), Leavings::Unknown);
+            assert_eq!(orphan_scope(&view, NODE, PROCESS, OWN, pool), OrphanScope::Unknown);
         }
     }
 
     #[test]
     fn a_pool_that_was_removed_is_told_from_one_not_heard_of_yet() {
         let view = view(Some(PROCESS));
-        assert_eq!(leavings(&view, NODE, PROCESS, OWN, PoolId(2)), Leavings::PoolRemoved);
-        assert_eq!(leavings(&view, NODE, PROCESS, OWN, PoolId(3)), Leavings::Unknown);
+        assert_eq!(orphan_scope(&view, NODE, PROCESS, OWN, PoolId(2)), OrphanScope::PoolRemoved);
+        assert_eq!(orphan_scope(&view, NODE, PROCESS, OWN, PoolId(3)), OrphanScope::Unknown);
     }
 }

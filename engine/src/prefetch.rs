@@ -21,13 +21,13 @@ impl DataCore {
                     if let Some(byte) = buf.as_slice().first() {
                         prefetch(byte);
                     }
-                    self.read_coming(*token);
+                    self.prefetch_read(*token);
                 }
                 Event::Frame { frame, .. } => {
                     if let Some(primary) = self.pg_key(frame.header.pg).and_then(|pg| self.primary(pg)) {
                         prefetch(primary);
                     }
-                    self.ops.coming(news);
+                    self.ops.prefetch(news);
                     news += 1;
                 }
                 _ => {}
@@ -36,7 +36,7 @@ impl DataCore {
     }
 
     /// A device read of a client's read has ended.
-    fn read_coming(&self, token: Token) {
+    fn prefetch_read(&self, token: Token) {
         let at = ((token.0 >> KEY_BITS) as u8).checked_sub(TOKEN_SLICES);
         let store = at.and_then(|at| self.store_ref(usize::from(at)));
         let Some(ticket) = store.and_then(|store| store.coming(token)) else { return };

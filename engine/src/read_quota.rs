@@ -51,7 +51,7 @@ impl Reads {
 
 /// The same for all connections of a core.
 #[derive(Default)]
-pub(crate) struct Readers {
+pub(crate) struct ReadQuota {
     /// The sum of what each holds.
     held: usize,
     /// When all of them were looked at.
@@ -71,7 +71,7 @@ fn memory_of(header: &Header) -> usize {
     usize::from(header.blocks).next_power_of_two() * BLOCK_BYTES
 }
 
-impl Readers {
+impl ReadQuota {
     fn look(&mut self, reads: &mut Reads, unsent: usize) {
         let held = reads.under_way + unsent;
         self.held = self.held + held - reads.held;
@@ -98,51 +98,51 @@ impl DataCore {
     pub(crate) fn take_on(&mut self, env: &mut dyn Env, conn: ConnId, kind: OpKind, header: &Header) -> bool {
         let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn) else { return true };
         if kind == OpKind::Read {
-            let (reads, readers) = (&mut inbound.reads, &mut self.readers);
+            let (reads, read_quota) = (&mut inbound.reads, &mut self.read_quota);
             let bytes = memory_of(header);
-            readers.look(reads, env.unsent(conn));
-            let first = readers.resuming || reads.waiting.is_empty();
-            if !first || !readers.fits(reads.held, bytes, env.arena().usage().1) {
+            read_quota.look(reads, env.unsent(conn));
+            let first = read_quota.resuming || reads.waiting.is_empty();
+            if !first || !read_quota.fits(reads.held, bytes, env.arena().usage().1) {
                 return self.read_later(env, conn, header);
             }
             reads.under_way += bytes;
             reads.held += bytes;
-            readers.held += bytes;
+            read_quota.held += bytes;
         }
         inbound.ops += 1;
         true
     }
 
     fn read_later(&mut self, env: &mut dyn Env, conn: ConnId, header: &Header) -> bool {
-        if self.look_at_readers(env) {
+        if self.check_read_quota(env) {
             // Others may hold less by now.
             return self.take_on(env, conn, OpKind::Read, header);
         }
-        if self.readers.count >= WAITING_MAX {
+        if self.read_quota.count >= WAITING_MAX {
             let now = env.now();
             self.metrics.op(OpClass::Read).done(Status::Busy, 0, now, now);
             self.answer_status(env, conn, header, Status::Busy);
             return false;
         }
         let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn) else { return false };
-        if inbound.reads.waiting.is_empty() && !self.readers.resuming {
-            self.readers.waiting.push_back(conn);
+        if inbound.reads.waiting.is_empty() && !self.read_quota.resuming {
+            self.read_quota.waiting.push_back(conn);
         }
         inbound.reads.waiting.push_back(*header);
-        self.readers.count += 1;
+        self.read_quota.count += 1;
         false
     }
 
     /// Sees what answers have left meanwhile. False when that was done just now.
-    fn look_at_readers(&mut self, env: &dyn Env) -> bool {
+    fn check_read_quota(&mut self, env: &dyn Env) -> bool {
         let now = env.now();
-        if now < self.readers.looked.plus_ms(LOOK_MS) {
+        if now < self.read_quota.looked.plus_ms(LOOK_MS) {
             return false;
         }
-        self.readers.looked = now;
+        self.read_quota.looked = now;
         for (id, conn) in &mut self.conns {
             if let Conn::Inbound(inbound) = conn {
-                self.readers.look(&mut inbound.reads, env.unsent(*id));
+                self.read_quota.look(&mut inbound.reads, env.unsent(*id));
             }
         }
         true
@@ -150,15 +150,15 @@ impl DataCore {
 
     /// Goes on with reads that wait, as far as there is room for them.
     pub(crate) fn resume_reads(&mut self, env: &mut dyn Env) {
-        if self.readers.waiting.is_empty() {
+        if self.read_quota.waiting.is_empty() {
             return;
         }
-        if env.now() >= self.readers.retry_at {
-            self.readers.retry_at = env.now().plus_ms(LOOK_MS);
-            self.look_at_readers(env);
-            self.readers.resuming = true;
-            for _ in 0..self.readers.waiting.len() {
-                let Some(conn) = self.readers.waiting.pop_front() else { break };
+        if env.now() >= self.read_quota.retry_at {
+            self.read_quota.retry_at = env.now().plus_ms(LOOK_MS);
+            self.check_read_quota(env);
+            self.read_quota.resuming = true;
+            for _ in 0..self.read_quota.waiting.len() {
+                let Some(conn) = self.read_quota.waiting.pop_front() else { break };
                 while let Some(header) = self.next_read(env, conn) {
                     let frame = Frame { header, crcs: BlockCrcs::default(), payload: None };
                     self.client_frame(env, conn, frame);
@@ -168,27 +168,28 @@ impl DataCore {
                     // Most connections never need its memory again.
                     inbound.reads.waiting = VecDeque::new();
                 } else {
-                    self.readers.waiting.push_back(conn);
+                    self.read_quota.waiting.push_back(conn);
                 }
             }
-            self.readers.resuming = false;
+            self.read_quota.resuming = false;
         }
-        if !self.readers.waiting.is_empty() {
-            self.wake_at(env, self.readers.retry_at);
+        if !self.read_quota.waiting.is_empty() {
+            self.wake_at(env, self.read_quota.retry_at);
         }
     }
 
     /// A connection's next read, if it may begin. All may when the core stops: they get to know it.
     fn next_read(&mut self, env: &dyn Env, conn: ConnId) -> Option<Header> {
         let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn) else { return None };
-        let (reads, readers) = (&mut inbound.reads, &mut self.readers);
+        let (reads, read_quota) = (&mut inbound.reads, &mut self.read_quota);
         let bytes = memory_of(reads.waiting.front()?);
-        readers.look(reads, env.unsent(conn));
-        let fits = self.ops.len() < CLIENT_OPS_MAX && readers.fits(reads.held, bytes, env.arena().usage().1);
+        read_quota.look(reads, env.unsent(conn));
+        let fits =
+            self.ops.len() < CLIENT_OPS_MAX && read_quota.fits(reads.held, bytes, env.arena().usage().1);
         if !fits && self.life == Life::Running {
             return None;
         }
-        readers.count -= 1;
+        read_quota.count -= 1;
         reads.waiting.pop_front()
     }
 }

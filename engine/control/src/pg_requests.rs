@@ -1,9 +1,9 @@
 //! What primaries on this node want in their PGs' records: members that are in sync again or no longer,
 //! and consent to a hand-over. Each becomes a transaction that compares the record's revision; when the
-//! record has changed meanwhile the wish is looked at again, and forgotten when it no longer applies.
+//! record has changed meanwhile the request is looked at again, and forgotten when it no longer applies.
 
-use crate::config::{WISH_TXNS_MAX, WISHES_MAX, WISHES_PER_TXN};
-use crate::director::decide::{Wish, finish_hand_over, fulfil};
+use crate::config::{PG_REQUEST_TXNS_MAX, PG_REQUESTS_MAX, PG_REQUESTS_PER_TXN};
+use crate::director::decide::{PgRequest, finish_hand_over, fulfil};
 use crate::director::put_record;
 use crate::view::{PgEntry, View};
 use engine::msg::PgReport;
@@ -15,12 +15,12 @@ use wire::{CoreId, Epoch, PgId, Revision, SessionId, SliceId};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Member {
     epoch: Epoch,
-    wish: Wish,
+    request: PgRequest,
 }
 
 /// A transaction to submit.
 #[derive(Clone, PartialEq, Debug)]
-pub struct WishTxn {
+pub struct PgRequestTxn {
     /// For `on_reply`.
     pub batch: u64,
     /// The request.
@@ -29,25 +29,26 @@ pub struct WishTxn {
 
 /// See the module.
 #[derive(Default)]
-pub struct Wishes {
+pub struct PgRequests {
     members: BTreeMap<(PgId, SliceId), Member>,
     /// Epochs under which our core has said that it is not (or no longer) primary.
     consents: BTreeMap<PgId, Epoch>,
     due: BTreeSet<PgId>,
-    /// PGs whose wish is on its way, with the revision it was computed from.
+    /// PGs whose request is on its way, with the revision it was computed from.
     busy: BTreeMap<PgId, Revision>,
     in_flight: BTreeMap<u64, Vec<PgId>>,
     next_batch: u64,
 }
 
-impl Wishes {
-    /// A primary's core wishes something about a member.
-    pub fn add(&mut self, pg: PgId, epoch: Epoch, slice: SliceId, wish: Wish) {
-        if self.members.len() < WISHES_MAX {
-            let member = Member { epoch, wish };
-            // A bad wish of the same epoch outweighs a good one.
+impl PgRequests {
+    /// A primary's core requests something about a member.
+    pub fn add(&mut self, pg: PgId, epoch: Epoch, slice: SliceId, request: PgRequest) {
+        if self.members.len() < PG_REQUESTS_MAX {
+            let member = Member { epoch, request };
+            // A bad request of the same epoch outweighs a good one.
             let keep = self.members.get(&(pg, slice)).is_some_and(|old| {
-                old.epoch > epoch || old.epoch == epoch && old.wish != Wish::InSync && wish == Wish::InSync
+                old.epoch > epoch
+                    || old.epoch == epoch && old.request != PgRequest::InSync && request == PgRequest::InSync
             });
             if !keep {
                 self.members.insert((pg, slice), member);
@@ -72,7 +73,7 @@ impl Wishes {
 
     /// The PG's record has changed.
     pub fn touched(&mut self, pg: PgId) {
-        if self.consents.contains_key(&pg) || self.wishes_of(pg).next().is_some() {
+        if self.consents.contains_key(&pg) || self.pg_requests_of(pg).next().is_some() {
             self.due.insert(pg);
         }
     }
@@ -82,22 +83,22 @@ impl Wishes {
         *self = Self { next_batch: self.next_batch, ..Self::default() };
     }
 
-    fn wishes_of(&self, pg: PgId) -> impl Iterator<Item = (SliceId, Member)> + '_ {
+    fn pg_requests_of(&self, pg: PgId) -> impl Iterator<Item = (SliceId, Member)> + '_ {
         let range = (pg, SliceId(0))..=(pg, SliceId(u64::MAX));
         self.members.range(range).map(|((_, slice), member)| (*slice, *member))
     }
 
     /// Whether `plan` would find something now.
     pub fn has_work(&self) -> bool {
-        !self.due.is_empty() && self.in_flight.len() < WISH_TXNS_MAX
+        !self.due.is_empty() && self.in_flight.len() < PG_REQUEST_TXNS_MAX
     }
 
     /// The transactions that are due.
-    pub fn plan(&mut self, view: &View, own: SessionId) -> Vec<WishTxn> {
+    pub fn plan(&mut self, view: &View, own: SessionId) -> Vec<PgRequestTxn> {
         let mut txns = Vec::new();
-        while self.in_flight.len() < WISH_TXNS_MAX {
+        while self.in_flight.len() < PG_REQUEST_TXNS_MAX {
             let (mut pgs, mut compares, mut writes) = (Vec::new(), Vec::new(), Vec::new());
-            while pgs.len() < WISHES_PER_TXN {
+            while pgs.len() < PG_REQUESTS_PER_TXN {
                 let Some(pg) = self.due.pop_first() else { break };
                 if self.busy.contains_key(&pg) {
                     continue; // due again when it is answered
@@ -116,12 +117,15 @@ impl Wishes {
             compares.push(view.guard());
             self.next_batch += 1;
             self.in_flight.insert(self.next_batch, pgs);
-            txns.push(WishTxn { batch: self.next_batch, request: MetaRequest::Txn { compares, writes } });
+            txns.push(PgRequestTxn {
+                batch: self.next_batch,
+                request: MetaRequest::Txn { compares, writes },
+            });
         }
         txns
     }
 
-    /// The record that fulfils the PG's first wish that still applies; others are forgotten.
+    /// The record that fulfils the PG's first request that still applies; others are forgotten.
     fn look_at(&mut self, view: &View, own: SessionId, pg: PgId) -> Option<(PgRecord, Revision)> {
         let Some((entry, pool)) = view.pgs().get(&pg).zip(view.pools().get(&pg.pool)) else {
             self.forget(pg);
@@ -139,15 +143,15 @@ impl Wishes {
                 }
             }
         }
-        let wishes: Vec<(SliceId, Member)> = self.wishes_of(pg).collect();
+        let pg_requests: Vec<(SliceId, Member)> = self.pg_requests_of(pg).collect();
         let mut found = None;
-        for (slice, member) in wishes {
-            let next = fulfil(entry, pool, own, member.epoch, slice, member.wish)
+        for (slice, member) in pg_requests {
+            let next = fulfil(entry, pool, own, member.epoch, slice, member.request)
                 .filter(|next| !view.gone().strands(&entry.record, next));
             match next {
                 Some(record) if found.is_none() => found = Some((record, entry.revision)),
                 Some(_) => {}
-                // A wish of an epoch that the view has not reached yet stays.
+                // A request of an epoch that the view has not reached yet stays.
                 None if member.epoch > entry.record.epoch => {}
                 None => {
                     self.members.remove(&(pg, slice));
@@ -158,7 +162,7 @@ impl Wishes {
     }
 
     fn forget(&mut self, pg: PgId) {
-        let slices: Vec<SliceId> = self.wishes_of(pg).map(|(slice, _)| slice).collect();
+        let slices: Vec<SliceId> = self.pg_requests_of(pg).map(|(slice, _)| slice).collect();
         for slice in slices {
             self.members.remove(&(pg, slice));
         }

@@ -6,7 +6,7 @@
 use crate::alloc::{Run, ones};
 
 #[derive(Default)]
-pub(crate) struct Told {
+pub(crate) struct Trimmed {
     /// 1 = told. Empty: this drive is told of nothing.
     bits: Vec<u64>,
     /// Where the first unit begins: as the drive counts, not the slice.
@@ -15,7 +15,7 @@ pub(crate) struct Told {
     unit: u64,
 }
 
-impl Told {
+impl Trimmed {
     /// For `blocks` blocks, in units of `unit` of which one begins at `first`.
     pub(crate) fn new(blocks: u64, first: u64, unit: u64) -> Self {
         let units = blocks.saturating_sub(first) / unit.max(1);
@@ -49,7 +49,7 @@ impl Told {
     }
 
     /// The drive has been told of whole units.
-    pub(crate) fn tell(&mut self, run: Run) {
+    pub(crate) fn mark(&mut self, run: Run) {
         self.each_word(run, |word, mask| *word |= mask);
     }
 
