@@ -75,7 +75,7 @@ struct Attached<'a> {
 impl Storage for Attached<'_> {
     fn size(&self) -> Result<u64, Problem> {
         match self.client.info(self.image) {
-            Some(info) if !info.removed => Ok(info.size_bytes),
+            Some(info) if !info.removed => Ok(info.disk_bytes),
             _ => Err(Problem::Removed),
         }
     }
@@ -261,7 +261,7 @@ impl Attach {
             && let Phase::Choosing(handshake) = &mut peer.phase
         {
             let export = match (&result, info) {
-                (Ok(_), Some(info)) => Ok(Export { size_bytes: info.size_bytes, read_only }),
+                (Ok(_), Some(info)) => Ok(Export { size_bytes: info.disk_bytes, read_only }),
                 (Err(why), _) if *why != AdminError::NotFound => Err(Refused::Denied(why.to_string())),
                 _ => Err(Refused::Unknown(AdminError::NotFound.to_string())),
             };

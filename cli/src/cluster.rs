@@ -4,6 +4,7 @@
 //! The client lives in this thread; waiting means letting it work until the answer is there.
 
 use crate::cmd::Global;
+use crate::config::{self, DEFAULT_CONTROL_PORT};
 use crate::deadline::Deadline;
 use crate::error::CliError;
 use client::{AdminDone, AdminError, ImageHandle, IoDone, Op, OpenMode, Options, SubmitError};
@@ -36,13 +37,17 @@ pub struct Cluster {
     watching: bool,
 }
 
-/// Resolves `HOST:PORT[,HOST:PORT…]`.
+/// Resolves `HOST[:PORT][,…]`.
 pub fn addresses(text: &str) -> Result<Vec<SocketAddr>, CliError> {
     let mut all = Vec::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-        let found = part
-            .to_socket_addrs()
-            .map_err(|error| CliError::Address { text: part.to_string(), why: error.to_string() })?;
+        let found = match config::ip_address(part) {
+            Ok(ip) => Ok(vec![SocketAddr::new(ip, DEFAULT_CONTROL_PORT)].into_iter()),
+            Err(_) if part.contains(':') => part.to_socket_addrs(),
+            Err(_) => (part, DEFAULT_CONTROL_PORT).to_socket_addrs(),
+        };
+        let found =
+            found.map_err(|error| CliError::Address { text: part.to_string(), why: error.to_string() })?;
         all.extend(found);
     }
     if all.is_empty() { Err(CliError::NoCluster) } else { Ok(all) }
@@ -507,6 +512,12 @@ impl Cluster {
         self.client.info(image.handle).map(|info| info.id)
     }
 
+    /// The length of an open image as a disk.
+    pub fn disk_bytes(&self, image: OpenImage) -> u64 {
+        let info = self.client.info(image.handle).filter(|info| info.size_bytes == image.size_bytes);
+        info.map_or(image.size_bytes, |info| info.disk_bytes)
+    }
+
     /// Whether operations are under way.
     pub fn is_busy(&self) -> bool {
         self.client.is_busy()
@@ -565,8 +576,12 @@ mod tests {
     fn addresses_are_resolved_or_named_in_the_error() {
         let two = addresses("127.0.0.1:7700, localhost:7701").unwrap();
         assert!(two.contains(&"127.0.0.1:7700".parse().unwrap()) && two.len() >= 2);
+        assert_eq!(
+            addresses("10.0.0.1,fd00::1").unwrap(),
+            addresses("10.0.0.1:7700,[fd00::1]:7700").unwrap()
+        );
         assert!(matches!(addresses(""), Err(CliError::NoCluster)));
-        let error = addresses("127.0.0.1:7700,nonsense").unwrap_err();
+        let error = addresses("127.0.0.1:7700,nonsense:x").unwrap_err();
         assert!(error.to_string().contains("nonsense"), "{error}");
     }
 }

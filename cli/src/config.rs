@@ -5,6 +5,8 @@
 //! `section!` macro keeps that text, and `docs/config.md` is printed from it (`reference`). Unknown keys
 //! are refused: a misspelt key that is silently ignored is the worst kind of setting.
 
+pub mod edit;
+
 use crate::units::ByteSize;
 use net_rdma::{Choice, ChoiceError};
 use serde::{Deserialize, Serialize};
@@ -16,6 +18,8 @@ use wire::{ClusterId, NodeId};
 
 /// Port of the control core when the configuration names none.
 pub const DEFAULT_CONTROL_PORT: u16 = 7700;
+/// Port of the first data core when the configuration names none.
+pub const DEFAULT_DATA_PORT: u16 = 7710;
 /// Port of the metrics page when the configuration names none.
 pub const DEFAULT_HTTP_PORT: u16 = 7780;
 /// Registered buffers of one data core: a client connection at full depth needs about 16 MiB, recovery
@@ -40,6 +44,56 @@ pub const DISK_TIMEOUT_RANGE: std::ops::RangeInclusive<u64> = 2..=600;
 pub const DISK_PROBE_RANGE: std::ops::RangeInclusive<u64> = 0..=86_400;
 /// Data cores of one node: core numbers are 16 bits, and no machine here has more CPUs than this.
 pub const CORES_MAX: u16 = 1024;
+
+/// The configuration of this host's node: `DRYSTONE_CONFIG`, or `/etc/drystone/node.toml`.
+pub fn default_path() -> PathBuf {
+    std::env::var_os("DRYSTONE_CONFIG").map_or_else(|| "/etc/drystone/node.toml".into(), PathBuf::from)
+}
+
+/// The file that a flag names, or else the default one if it exists.
+pub fn find(given: Option<&Path>) -> Option<PathBuf> {
+    given.map(Path::to_path_buf).or_else(|| Some(default_path()).filter(|path| path.exists()))
+}
+
+/// Parses `IP:PORT`. Nodes take no host names: the name server may be a guest on this very cluster.
+pub fn socket_address(text: &str) -> Result<SocketAddr, String> {
+    text.parse().map_err(|_| match text.parse::<IpAddr>() {
+        Ok(ip) => {
+            format!("'{text}' lacks a port: write it like {}", SocketAddr::new(ip, DEFAULT_CONTROL_PORT))
+        }
+        Err(_) => match ip_address(text.rsplit_once(':').map_or(text, |(host, _)| host)) {
+            Err(why) => why,
+            Ok(_) => format!("'{text}' is not an IP:PORT address, like 10.0.0.1:7700 or [fd00::1]:7700"),
+        },
+    })
+}
+
+/// Parses an IP address.
+pub fn ip_address(text: &str) -> Result<IpAddr, String> {
+    let is_name = text.contains(|c: char| c.is_ascii_alphabetic())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c));
+    text.trim_matches(['[', ']']).parse().map_err(|_| match is_name {
+        true => {
+            format!("'{text}' is a host name, and nodes need IP addresses: `getent hosts {text}` shows it")
+        }
+        false => format!("'{text}' is not an IP address"),
+    })
+}
+
+/// Whether two paths lead to one file.
+pub fn is_same_path(one: &Path, other: &Path) -> bool {
+    one == other || one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
+}
+
+/// Refuses a `~` that no shell has expanded. A directory of that name that exists may hold data, and is used.
+pub fn check_tilde(key: &'static str, path: &Path) -> Result<(), ConfigError> {
+    match path.to_string_lossy().starts_with('~') && !path.exists() {
+        true => {
+            Err(bad(key, format!("names {}: only a shell expands ~, write the full path", path.display())))
+        }
+        false => Ok(()),
+    }
+}
 
 /// One documented key.
 pub struct KeyDoc {
@@ -101,7 +155,8 @@ section! {
         id: ClusterId,
         /// The nodes that keep the metadata when the cluster is new (1, 3, 5 or 7 of them) and where their control
         /// cores are reached. Later changes (`drystone meta voters`) are kept with the metadata and win; a node that
-        /// is not named here asks these. Never name a new node here before it votes.
+        /// is not named here asks these. Never name a new node here before it votes. In a file that `drystone cluster`
+        /// has written, the running node keeps the list up to date.
         #[example = "[{ node = 1, address = \"10.0.0.1:7700\" }, { node = 2, address = \"10.0.0.2:7700\" }, { node = 3, address = \"10.0.0.3:7700\" }]"]
         #[default = "none: it must be given"]
         voters: Vec<Voter>,
@@ -127,7 +182,7 @@ section! {
         /// Where the data cores listen, for clients and other nodes: the first at this address, the next
         /// at the next port, and so on. Port 0 lets the kernel choose for each.
         #[example = "\"10.0.0.1:7710\""]
-        #[default = "the control address's IP, ports chosen by the kernel"]
+        #[default = "the control address's IP, from port 7710 on; ports chosen by the kernel if the control port is not 7700 or those are taken"]
         data: SocketAddr,
         /// Where `/metrics` and `/links` are served over HTTP. Port 0 lets the kernel choose.
         #[example = "\"10.0.0.1:7780\""]
@@ -139,7 +194,7 @@ section! {
         #[default = "none: it must be given"]
         data_dir: PathBuf,
         /// Disks prepared with `drystone disk prepare`: block devices or files. May be empty on a node
-        /// that only votes. One of several that is not there when the node starts is taken when it comes. Names in
+        /// that only votes. One of several that is not there when the node starts is taken when it comes, also under another name in `/dev`. Names in
         /// `/dev/disk/by-id` mean the same disk after each boot, `/dev/sdb` may mean another one.
         #[example = "[\"/dev/disk/by-id/nvme-SERIAL1\", \"/dev/disk/by-id/nvme-SERIAL2\"]"]
         #[default = "no disks"]
@@ -257,7 +312,7 @@ impl std::str::FromStr for Voter {
         let (node, address) = text.split_once('@').ok_or("write NODE@IP:PORT, like 1@10.0.0.1:7700")?;
         Ok(Self {
             node: node.parse().map_err(|_| format!("'{node}' is not a node number"))?,
-            address: address.parse().map_err(|_| format!("'{address}' is not an IP:PORT address"))?,
+            address: socket_address(address)?,
         })
     }
 }
@@ -275,7 +330,7 @@ pub struct ConfigFile {
 }
 
 /// A complete, checked configuration.
-#[derive(Clone, Debug)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct NodeConfig {
     /// The cluster.
     pub cluster: ClusterId,
@@ -289,6 +344,10 @@ pub struct NodeConfig {
     pub control: SocketAddr,
     /// Data cores' listeners: port 0, or the first of consecutive ports.
     pub data: SocketAddr,
+    /// Nobody has chosen `data`: the node takes the default ports if it can.
+    pub data_by_default: bool,
+    /// The file that this came from.
+    pub file: Option<PathBuf>,
     /// Metrics listener.
     pub http: SocketAddr,
     /// The node's own files.
@@ -368,7 +427,24 @@ impl ConfigFile {
 
     /// Parses the text; the error is for a person.
     pub fn parse(text: &str) -> Result<Self, String> {
-        toml::from_str(text).map_err(|error| error.to_string().trim_end().to_string())
+        toml::from_str(text).map_err(|error| {
+            let value = error
+                .span()
+                .and_then(|span| text.get(span))
+                .filter(|_| error.message().contains("socket address"));
+            let why = value.and_then(|value| socket_address(value.trim_matches(['"', '\''])).err());
+            format!("{error}{}", why.unwrap_or_default()).trim_end().to_string()
+        })
+    }
+
+    /// The control addresses that it names, as `--cluster` takes them.
+    pub fn contacts(&self) -> Option<String> {
+        let voters = self.cluster.voters.iter().flatten().map(|voter| voter.address);
+        let all =
+            self.node.control.into_iter().chain(voters.filter(|address| Some(*address) != self.node.control));
+        let all: Vec<String> =
+            all.filter(|address| address.port() != 0).map(|address| address.to_string()).collect();
+        (!all.is_empty()).then(|| all.join(","))
     }
 
     /// Checks that it is complete and makes sense.
@@ -399,6 +475,8 @@ impl ConfigFile {
             },
             control,
             data: node.data.unwrap_or_else(|| SocketAddr::new(control.ip(), 0)),
+            data_by_default: node.data.is_none(),
+            file: None,
             http: node.http.unwrap_or_else(|| SocketAddr::new(control.ip(), DEFAULT_HTTP_PORT)),
             data_dir: node.data_dir.ok_or_else(|| missing("node.data_dir", NodeSection::KEYS))?,
             disks: node.disks.unwrap_or_default(),
@@ -469,6 +547,7 @@ impl NodeConfig {
         if !self.meta_bytes.is_multiple_of(wire::BLOCK_BYTES as u64) {
             return Err(bad("node.meta_bytes", "must be a multiple of 4096"));
         }
+        check_tilde("node.data_dir", &self.data_dir)?;
         for (index, disk) in self.disks.iter().enumerate() {
             if self.disks.iter().take(index).any(|earlier| earlier == disk) {
                 return Err(bad("node.disks", format!("names {} twice", disk.display())));
@@ -506,7 +585,7 @@ fn in_range(key: &'static str, value: u64, range: std::ops::RangeInclusive<u64>)
     Err(bad(key, format!("is {}: it must be between {low} and {high}", ByteSize(value))))
 }
 
-fn bad(key: &'static str, problem: impl Into<String>) -> ConfigError {
+pub(crate) fn bad(key: &'static str, problem: impl Into<String>) -> ConfigError {
     ConfigError::Bad { key, problem: problem.into() }
 }
 
@@ -521,7 +600,7 @@ pub fn host_allows_locking() -> Option<u64> {
     rustix::process::getrlimit(rustix::process::Resource::Memlock).current
 }
 
-fn host_name() -> Result<String, ConfigError> {
+pub(crate) fn host_name() -> Result<String, ConfigError> {
     std::fs::read_to_string("/proc/sys/kernel/hostname").map(|name| name.trim().to_string()).map_err(
         |error| bad("node.host", format!("is not set and the machine has no readable name: {error}")),
     )
@@ -541,7 +620,8 @@ pub fn reference() -> String {
          `drystone node --config FILE` reads one TOML file. Every key can also be given as a flag of\n\
          `drystone node` (`drystone node --help`), and a flag wins over the file. Unknown keys, wrong types\n\
          and missing keys are errors that name the key. Sizes are numbers of bytes or text such as `\"64MiB\"`.\n\
-         `drystone node --new-config` prints a file to start from.\n",
+         `drystone node --new-config` prints a file to start from, and `drystone node --config FILE --check` tries one.\n\n\
+         Other commands find the cluster in `/etc/drystone/node.toml`, or in the file that `DRYSTONE_CONFIG` names.\n",
     );
     for (table, about, keys) in [
         ("cluster", ClusterSection::ABOUT, ClusterSection::KEYS),
@@ -632,7 +712,9 @@ mod tests {
                 "voters = []",
                 "cluster.voters names 0",
             ),
-            ("127.0.0.1:7700", "127.0.0.1", "address"),
+            ("127.0.0.1:7700", "127.0.0.1", "lacks a port"),
+            ("127.0.0.1:7700", "host1:7700", "`getent hosts host1`"),
+            ("/tmp/x", "~/x", "node.data_dir names ~/x"),
             ("127.0.0.1:7700", "0.0.0.0:7700", "node.control is 0.0.0.0"),
             ("\"16MiB\"", "\"16Mx\"", "buffer_bytes"),
             ("\"16MiB\"", "1", "node.buffer_bytes is 1B"),

@@ -121,6 +121,7 @@ pub fn run(global: &Global, args: &DemoArgs) -> Result<(), CliError> {
 
 struct Demo<'a> {
     // Dropped in this order: nodes before the directory that their files are in.
+    service: Option<served::Service>,
     fleet: Fleet,
     cluster: Cluster,
     dir: tempfile::TempDir,
@@ -140,15 +141,19 @@ fn io(what: &str) -> impl FnOnce(std::io::Error) -> CliError {
     move |source| CliError::Io { what, source }
 }
 
-/// The engine beside this program, as cargo and packages put it.
-fn find_engine(args: &DemoArgs, binary: &Path) -> Result<PathBuf, CliError> {
-    let beside = binary.with_file_name("libdrystone_fio.so");
-    let path = args.engine.clone().unwrap_or(beside);
-    // fio resolves the path from its own directory.
-    path.canonicalize().map_err(|source| CliError::Io {
-        what: format!("find the fio engine {} (cargo build --release -p drystone_fio)", path.display()),
-        source,
-    })
+/// The engine, where cargo or the package has put it. `cargo install` brings none, and fio may be of another version.
+fn find_engine(args: &DemoArgs, binary: &Path) -> Result<Option<PathBuf>, CliError> {
+    // fio resolves a relative path from its own directory.
+    if let Some(path) = &args.engine {
+        fio::check()?;
+        return path.canonicalize().map(Some).map_err(io(&format!("find the fio engine {}", path.display())));
+    }
+    fio::version()?;
+    let places = ["libdrystone_fio.so", "../lib/drystone/libdrystone_fio.so"];
+    Ok(places
+        .iter()
+        .find_map(|place| binary.with_file_name(place).canonicalize().ok())
+        .filter(|_| fio::check().is_ok()))
 }
 
 impl<'a> Demo<'a> {
@@ -161,7 +166,6 @@ impl<'a> Demo<'a> {
                 why: format!("--image-size must be at least {}", ByteSize(small.0 + CRASH_REGION.0)),
             });
         }
-        fio::check()?;
         let binary = std::env::current_exe().map_err(io("find this program"))?;
         let engine = find_engine(args, &binary)?;
         let base = args.dir.clone().unwrap_or_else(std::env::temp_dir);
@@ -176,11 +180,16 @@ impl<'a> Demo<'a> {
             flags: ["--cores", "1", "--cpus", "none", "--meta-bytes", "64MiB"].map(String::from).to_vec(),
             log: "info".into(),
         })?;
-        let target = Target::Image { engine, cluster: fleet.cluster_flag(), image: IMAGE.into() };
+        let target = match engine {
+            Some(engine) => Target::Image { engine, cluster: fleet.cluster_flag(), image: IMAGE.into() },
+            // fio runs in the directory.
+            None => Target::Nbd(format!("nbd+unix:///{IMAGE}?socket={}", served::SOCKET)),
+        };
         let style = ProgressStyle::with_template("{spinner} {msg} {elapsed}")
             .unwrap_or_else(|_| ProgressStyle::default_spinner());
         Ok(Self {
             cluster: Cluster::at(&fleet.controls())?,
+            service: None,
             fleet,
             dir,
             args,
@@ -203,6 +212,12 @@ impl<'a> Demo<'a> {
 
     fn tell(&mut self, report: &mut Report) -> Result<(), CliError> {
         self.start()?;
+        if matches!(self.target, Target::Nbd(_)) {
+            self.say(
+                "no engine for this fio is installed, so it goes through NBD; the package's engine is faster",
+            )?;
+            self.socket()?;
+        }
         self.verified_writes()?;
         self.serve()?;
         if self.args.seconds > 0 {
@@ -247,10 +262,12 @@ impl<'a> Demo<'a> {
         .and_then(|status| self.stop.check().map(|()| status))
     }
 
-    /// CPU time of all nodes so far.
+    /// CPU time of all nodes and the attach service so far.
     fn nodes_cpu(&self) -> Duration {
         (0..self.fleet.nodes.len())
-            .filter_map(|index| procfs::cpu_time(self.fleet.pid(index)?).ok())
+            .filter_map(|index| self.fleet.pid(index))
+            .chain(self.service.as_ref().map(|service| service.child.id()))
+            .filter_map(|pid| procfs::cpu_time(pid).ok())
             .map(|time| time.own)
             .sum()
     }
@@ -400,8 +417,13 @@ impl<'a> Demo<'a> {
     fn instructions(&self) -> String {
         let cluster = self.fleet.cluster_flag();
         let engine = match &self.target {
-            Target::Image { engine, .. } => engine.display().to_string(),
-            Target::File(_) | Target::Nbd(_) => String::new(),
+            Target::Image { engine, .. } => {
+                format!("external:{} --cluster=$DRYSTONE_CLUSTER --image={IMAGE}", engine.display())
+            }
+            Target::File(_) | Target::Nbd(_) => format!(
+                "nbd --uri='nbd+unix:///{IMAGE}?socket={}'",
+                self.dir.path().join(served::SOCKET).display()
+            ),
         };
         let program = self.binary.parent().unwrap_or(Path::new(".")).display();
         let mut text = format!(
@@ -410,7 +432,7 @@ impl<'a> Demo<'a> {
              drystone status\n  \
              drystone image ls\n  \
              drystone meta get /\n  \
-             fio --name=t --ioengine=external:{engine} --cluster=$DRYSTONE_CLUSTER --image={IMAGE} \\\n      \
+             fio --name=t --ioengine={engine} \\\n      \
              --rw=randrw --bs=4k --iodepth=32 --thread --time_based --runtime={KEPT_SECONDS}\n\n"
         );
         for (index, node) in self.fleet.nodes.iter().enumerate() {

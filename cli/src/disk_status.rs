@@ -123,9 +123,9 @@ fn status(node: &Node, disk: &Disk, live: Option<&Live>, stats: Option<&NodeStat
                 || stat(*slice).is_some_and(|stat| stat.state.starts_with("failed"))
         })
         .collect();
-    let reason = failed.first().map(|slice| {
+    let reason = failed.first().map(|_| {
         let why = failed.iter().find_map(|slice| stat(*slice)?.state.strip_prefix("failed: "));
-        why.map_or_else(|| format!("slice {slice} does not serve"), str::to_owned)
+        why.unwrap_or("the node has not said why yet").to_owned()
     });
     let failing = known.iter().find(|stat| stat.is_failing());
     DiskStatus {
@@ -219,7 +219,7 @@ mod tests {
         assert_eq!(
             all[1].problem().unwrap(),
             format!(
-                "disk /dev/d2 ({}) of node 2 (h2): 1 of 2 slices have failed: slice 21 does not serve",
+                "disk /dev/d2 ({}) of node 2 (h2): 1 of 2 slices have failed: the node has not said why yet",
                 DiskUuid(2)
             )
         );

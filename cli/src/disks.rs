@@ -15,6 +15,11 @@ use store::superblock::FIRST_SLICE_BYTES;
 use store::{Belonging, DiskPlan, DiskSuper, SliceSuper, SuperError};
 use wire::{BLOCK_BYTES, ClusterId, DiskUuid, NodeId, SliceId};
 
+/// Slices of a disk: for most hosts the disk's share of all cores they may ever have.
+pub const DEFAULT_SLICES: usize = 8;
+/// Smaller slices lose too much to their reserve, and fill too unevenly.
+const DEFAULT_SLICE_BYTES_MIN: u64 = 256 << 20;
+
 /// An open, locked disk with its superblock.
 pub struct OwnDisk {
     /// The lock, and what the loops do I/O through.
@@ -137,18 +142,36 @@ pub fn peek(path: &Path) -> Result<DiskSuper, CliError> {
 pub fn open_for_node(path: &Path, cluster: ClusterId, node: NodeId) -> Result<OwnDisk, CliError> {
     let mut disk = open_disk(path)?;
     let found = &mut disk.superblock;
-    if found.cluster != cluster {
-        return Err(problem(path, DiskProblem::OtherCluster { found: found.cluster, ours: cluster }));
-    }
-    match found.node {
-        Some(owner) if owner == node => {}
-        Some(owner) => return Err(problem(path, DiskProblem::OtherNode { found: owner, ours: node })),
-        None => {
-            found.node = Some(node);
-            write_super(path, found)?;
-        }
+    check_owner(path, found, cluster, node)?;
+    if found.node.replace(node).is_none() {
+        write_super(path, found)?;
     }
     Ok(disk)
+}
+
+/// Refuses a disk of another cluster or node.
+pub fn check_owner(path: &Path, found: &DiskSuper, cluster: ClusterId, node: NodeId) -> Result<(), CliError> {
+    match found.node {
+        _ if found.cluster != cluster => {
+            Err(problem(path, DiskProblem::OtherCluster { found: found.cluster, ours: cluster }))
+        }
+        Some(owner) if owner != node => {
+            Err(problem(path, DiskProblem::OtherNode { found: owner, ours: node }))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The size of a file or block device.
+pub fn size_of(path: &Path) -> Option<u64> {
+    let file = rustix::fs::open(path, rustix::fs::OFlags::NONBLOCK, rustix::fs::Mode::empty());
+    file.and_then(|file| rustix::fs::seek(file, rustix::fs::SeekFrom::End(0))).ok()
+}
+
+/// How many slices a disk gets: those asked for, or `DEFAULT_SLICES` if it is large enough.
+pub fn slices_for(asked: Option<u32>, disk_bytes: u64) -> usize {
+    let fit = 1 << (disk_bytes / DEFAULT_SLICE_BYTES_MIN).clamp(1, DEFAULT_SLICES as u64).ilog2();
+    asked.map_or(fit, |asked| asked as usize)
 }
 
 /// Why a disk belongs to some metadata already; `None` when it is new.
@@ -247,21 +270,13 @@ pub fn prepare(
             Err(error) => return Err(error),
         }
     }
-    let plan = DiskPlan {
-        cluster,
-        disk: DiskUuid(random_u128()?),
-        node,
-        disk_bytes: file.info().size_bytes,
-        slices: (0..slices).map(|_| random_slice()).collect::<Result<_, _>>()?,
-    };
-    let layout = |error: store::PrepareError| problem(path, DiskProblem::Layout(error.to_string()));
-    let superblock = plan.layout().map_err(layout)?;
+    let (plan, superblock) = plan(&file, cluster, node, slices)?;
     let handle = open(path, true)?;
     let io = |error| problem(path, DiskProblem::Io(error));
     // Others know their disks by what would be left here. And while slices are laid out the disk must read as blank, so
     // that a run cut short is repeated.
     Disk::new(&handle).and_then(|disk| disk.erase()).map_err(io)?;
-    let writes = plan.writes().map_err(layout)?;
+    let writes = plan.writes().map_err(|error| problem(path, DiskProblem::Layout(error.to_string())))?;
     let last_two = writes.len().saturating_sub(2);
     for (index, (at, bytes)) in writes.iter().enumerate() {
         if index >= last_two {
@@ -271,6 +286,25 @@ pub fn prepare(
     }
     handle.sync_all().map_err(io)?;
     Ok(Prepared::Fresh(superblock))
+}
+
+/// Lays a disk out, without writing to it.
+pub(crate) fn plan(
+    file: &DiskFile,
+    cluster: ClusterId,
+    node: Option<NodeId>,
+    slices: usize,
+) -> Result<(DiskPlan, DiskSuper), CliError> {
+    let plan = DiskPlan {
+        cluster,
+        disk: DiskUuid(random_u128()?),
+        node,
+        disk_bytes: file.info().size_bytes,
+        slices: (0..slices).map(|_| random_slice()).collect::<Result<_, _>>()?,
+    };
+    let superblock =
+        plan.layout().map_err(|error| problem(file.path(), DiskProblem::Layout(error.to_string())))?;
+    Ok((plan, superblock))
 }
 
 fn random_bytes<const N: usize>() -> Result<[u8; N], CliError> {

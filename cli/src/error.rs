@@ -378,11 +378,12 @@ impl CliError {
     pub fn hint(&self) -> Option<String> {
         Some(match self {
             Self::NoCluster => {
-                "name any node's control address: --cluster HOST:PORT, or DRYSTONE_CLUSTER in the environment".into()
+                "name any node's control address: --cluster HOST:PORT, or DRYSTONE_CLUSTER in the environment. A host with a \
+                 readable /etc/drystone/node.toml needs neither".into()
             }
             Self::Address { .. } => "write HOST:PORT, like 10.0.0.1:7700 or node1:7700".into(),
             Self::Admin { source: client::AdminError::Unreachable { .. }, .. } => {
-                "is a node running there (`drystone node`), and is this its control address?".into()
+                "is a node running there (`drystone node`), is this its control address, and does a firewall let the port through?".into()
             }
             Self::Admin { source: client::AdminError::NoAnswer { .. }, .. } => {
                 "more than half of the voters must be running: start the missing nodes".into()
@@ -448,7 +449,7 @@ impl CliError {
                     .into()
             }
             Self::Program { program, .. } if program.contains("fio") => {
-                "apt-get install fio (Debian 12 has the version the engine is built for)".into()
+                "apt-get install fio (the engine fits the versions of Debian 12 and 13)".into()
             }
             _ => return None,
         })

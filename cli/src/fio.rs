@@ -11,8 +11,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// The only fio that the engine fits.
+/// The fio of Debian 12.
 pub const FIO_VERSION: &str = "fio-3.33";
+/// Those that the engine fits: of Debian 12 and 13.
+const FIO_VERSIONS: [&str; 2] = [FIO_VERSION, "fio-3.39"];
 
 /// What fio works on.
 #[derive(Clone, Debug)]
@@ -80,15 +82,20 @@ fn failed(why: impl Into<String>) -> CliError {
     CliError::Program { program: "fio".into(), why: why.into() }
 }
 
-/// Checks that fio is there and is the version that the engine fits.
-pub fn check() -> Result<(), CliError> {
+/// The version of the installed fio.
+pub fn version() -> Result<String, CliError> {
     let output = Command::new("fio").arg("--version").output();
     let output = output.map_err(|error| failed(format!("cannot be started: {error}")))?;
-    let version = String::from_utf8_lossy(&output.stdout).trim().to_string();
-    if version.starts_with(FIO_VERSION) {
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_string())
+}
+
+/// Checks that fio is there and is a version that the engine fits.
+pub fn check() -> Result<(), CliError> {
+    let version = version()?;
+    if FIO_VERSIONS.iter().any(|fits| version.starts_with(fits)) {
         return Ok(());
     }
-    Err(failed(format!("is version {version}; the engine is built for {FIO_VERSION}")))
+    Err(failed(format!("is version {version}; the engine is built for {}", FIO_VERSIONS.join(" and "))))
 }
 
 impl FioJob {

@@ -1,7 +1,8 @@
 //! The cluster's condition, put together from the metadata: what `status` shows, and what the
 //! demonstration and tests wait for.
 
-mod clocks;
+pub(crate) mod clocks;
+pub mod probes;
 
 use crate::backup::{Awaited, awaited};
 use crate::cluster::Cluster;
@@ -9,9 +10,10 @@ use crate::deadline::Deadline;
 use crate::disk_status::DiskStatus;
 use crate::error::CliError;
 use crate::survey::Survey;
-use crate::units::Seconds;
-use control::admin::votes;
+use crate::units::{ByteSize, Seconds};
+use control::admin::{some_of, votes};
 use control::director::fits;
+use control::space::PoolSpace;
 use placement::{DiskRecord, DrainScope, Node, PgRecord, Pool, Settings};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -92,6 +94,9 @@ pub struct PoolStatus {
     pub missing: u64,
     /// Images in it.
     pub images: usize,
+    /// What fits, is used, is promised.
+    #[serde(flatten)]
+    pub space: PoolSpace,
 }
 
 /// Placement groups of all pools.
@@ -120,6 +125,8 @@ pub struct ClusterStatus {
     pub health: Health,
     /// Why it is not `ok`.
     pub problems: Vec<String>,
+    /// What is worth knowing, and no fault.
+    pub notes: Vec<String>,
     /// Its nodes.
     pub nodes: Vec<NodeStatus>,
     /// The nodes that keep its metadata.
@@ -187,6 +194,7 @@ impl ClusterStatus {
     fn of(cluster: ClusterId, survey: &Survey, restored: Option<&Awaited>, served: &BTreeSet<PgId>) -> Self {
         let mut pgs = PgSummary::default();
         let mut pools: Vec<PoolStatus> = Vec::new();
+        let spaces = PoolSpace::of_all(&survey.view, &survey.reports);
         for pool in survey.view.pools().values() {
             let mut status = PoolStatus {
                 id: pool.id,
@@ -194,6 +202,7 @@ impl ClusterStatus {
                 copies: pool.copies,
                 pgs: pool.pg_count,
                 images: survey.view.images_in(pool.id),
+                space: spaces.get(&pool.id).copied().unwrap_or_default(),
                 ..PoolStatus::default()
             };
             for (pg, record) in survey.records().filter(|(pg, _)| pg.pool == pool.id) {
@@ -224,7 +233,19 @@ impl ClusterStatus {
         let disks = survey.disks();
         let (health, problems) = judge(&nodes, &disks, &pools, survey, restored);
         let voters = survey.roster.voters.clone();
-        Self { cluster, health, problems, nodes, voters, disks, pools, pgs, images: survey.images.len() }
+        let notes = notes(survey, &pools);
+        Self {
+            cluster,
+            health,
+            problems,
+            notes,
+            nodes,
+            voters,
+            disks,
+            pools,
+            pgs,
+            images: survey.images.len(),
+        }
     }
 
     /// Whether every placement group of every pool serves.
@@ -280,6 +301,39 @@ impl ClusterStatus {
     }
 }
 
+fn notes(survey: &Survey, pools: &[PoolStatus]) -> Vec<String> {
+    let mut notes = Vec::new();
+    let mut versions: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    survey.view.nodes().values().for_each(|node| versions.entry(&node.version).or_default().push(&node.host));
+    if versions.len() > 1 {
+        let each: Vec<String> =
+            versions.iter().map(|(version, hosts)| format!("{version} on {}", some_of(hosts))).collect();
+        notes.push(format!(
+            "versions are mixed ({}): some features wait until every node is upgraded and restarted",
+            each.join("; ")
+        ));
+    }
+    if let ([only], 2..) = (survey.roster.voters.as_slice(), survey.view.nodes().len()) {
+        let way = match survey.view.voters_wanted() {
+            Some(_) => "with a third host, which needs no disk, three do",
+            None => "see `drystone meta voters add`",
+        };
+        notes.push(format!(
+            "only {} keeps the metadata, and nothing serves without it: {way}",
+            survey.node_name(*only)
+        ));
+    }
+    for PoolStatus { name, space, .. } in pools.iter().filter(|pool| pool.active == pool.pgs) {
+        let (promised, fit) = (ByteSize(space.provisioned_bytes), ByteSize(space.capacity_bytes));
+        if promised > fit {
+            notes.push(format!(
+                "pool {name} is overcommitted: its images may grow to {promised}, and {fit} fit"
+            ));
+        }
+    }
+    notes
+}
+
 fn judge(
     nodes: &[NodeStatus],
     disks: &[DiskStatus],
@@ -312,6 +366,12 @@ fn judge(
         } else if votes::is_dismissed(&survey.view, voter) {
             found(Health::Warning, format!("{name} is still a metadata voter; {}", survey.vote_fate(voter)));
         }
+    }
+    for node in &survey.roster.joining {
+        found(
+            Health::Warning,
+            format!("{} is to vote, and has not received the metadata yet", survey.node_name(*node)),
+        );
     }
     for node in nodes.iter().filter(|node| !node.up) {
         found(Health::Warning, format!("{} is down; {}", survey.node_name(node.id), survey.fate(node.id)));
@@ -402,6 +462,7 @@ fn judge(
                     "pool {name} cannot be placed without the nodes and disks that are drained, out or failed: {why}"
                 ),
             );
+            survey.shared_host().into_iter().for_each(|shared| found(Health::Warning, shared));
         }
     }
     let total = problems.len();
@@ -444,13 +505,14 @@ fn fullness(survey: &Survey) -> Vec<(Health, String)> {
         (nearfull_percent, Health::Warning, "nearly full"),
     ];
     let mut found: Vec<Vec<String>> = vec![Vec::new(); levels.len()];
-    for (node, stats) in &survey.reports.0 {
+    for stats in survey.reports.0.values() {
         for (slice, stat) in &stats.slices {
             let reached =
                 levels.iter().position(|level| Settings::reaches(stat.used_bytes, stat.size_bytes, level.0));
             if let Some(names) = reached.and_then(|level| found.get_mut(level)) {
                 let percent = u128::from(stat.used_bytes) * 100 / u128::from(stat.size_bytes.max(1));
-                names.push(format!("{slice} of node {node} ({percent}%)"));
+                let name = slice.parse().map_or_else(|_| slice.clone(), |slice| survey.slice_name(slice));
+                names.push(format!("{name} ({percent}%)"));
             }
         }
     }
@@ -482,7 +544,7 @@ mod tests {
     fn pool() -> Keys {
         let pool = json!({"id": 1, "name": "p", "copies": 3, "min_copies": 2, "pg_count": 1});
         (1..=3).fold(with(&Keys::default(), key::pool(PG.pool), &pool), |keys, n| {
-            let disk = json!({"uuid": wire::DiskUuid(n.into()), "slices": [{"id": SliceId(n), "core": 0, "size_bytes": 100}]});
+            let disk = json!({"uuid": wire::DiskUuid(n.into()), "path": "/dev/sdb", "slices": [{"id": SliceId(n), "core": 0, "size_bytes": 100}]});
             let node = json!({"id": n, "host": format!("h{n}"), "control": "127.0.0.1:1", "cores": [], "disks": [disk]});
             with(&with(&keys, key::node(NodeId(n)), &node), key::live(NodeId(n)), &json!({"session": wire::SessionId(n)}))
         })
@@ -532,7 +594,7 @@ mod tests {
     fn flags_and_full_slices_are_told() {
         let slice = |used: u64| json!({"size_bytes": 100, "used_bytes": used, "objects": 0, "state": "open"});
         let stats =
-            json!({"pgs": {}, "slices": {"1": slice(84), "2": slice(86), "3": slice(87), "4": slice(92)}});
+            json!({"pgs": {}, "slices": {"1": slice(92), "2": slice(86), "3": slice(87), "4": slice(84)}});
         let keys = with(&keys("active+recovering+toofull", 3, 3, 2), key::stats(NodeId(1)), &stats);
         let warned = status(with(&keys, key::SETTINGS, &json!({"norecover": true})), &[]);
         assert_eq!(warned.health, Health::Warning);
@@ -540,8 +602,8 @@ mod tests {
             warned.problems,
             [
                 "norecover is set",
-                "slice 4 of node 1 (92%) reached 90%, too full for recovery in the background",
-                "slice 2 of node 1 (86%) and 1 more reached 85%, nearly full",
+                "slice h1:sdb/0 (92%) reached 90%, too full for recovery in the background",
+                "slice h2:sdb/0 (86%) and 1 more reached 85%, nearly full",
                 "pool p: recovery of 1 PG(s) waits for space on slices that are too full for it",
                 "pool p: 1 PG(s) lack copies, 2 object copies to recover",
             ]

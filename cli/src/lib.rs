@@ -34,6 +34,7 @@ pub mod scrape;
 pub mod signatures;
 pub mod stop;
 pub mod survey;
+mod systemd;
 pub mod transfer;
 pub mod units;
 pub mod users;

@@ -17,13 +17,14 @@ pub fn json_line<T: Serialize>(value: &T) -> Result<(), CliError> {
     line(&text)
 }
 
-/// Prints a line on standard output. A reader that has gone (`drystone … | head`) is an error like any
-/// other, not a panic.
+/// Prints a line on standard output. A reader that has gone (`drystone … | head`) ends the command,
+/// without a message.
 pub fn line(text: &str) -> Result<(), CliError> {
     let mut out = std::io::stdout().lock();
-    writeln!(out, "{text}")
-        .and_then(|()| out.flush())
-        .map_err(|source| CliError::Io { what: "print to standard output".into(), source })
+    writeln!(out, "{text}").and_then(|()| out.flush()).map_err(|source| match source.kind() {
+        std::io::ErrorKind::BrokenPipe => CliError::Reported,
+        _ => CliError::Io { what: "print to standard output".into(), source },
+    })
 }
 
 /// Says something on standard error that is no error: what a command does while its data is awaited elsewhere.

@@ -56,23 +56,32 @@ pub fn scrape(http: SocketAddr) -> Result<String, CliError> {
 }
 
 /// Reads one of a node's pages.
-#[allow(clippy::disallowed_methods, reason = "a scraper lives outside the seam")]
 pub fn page(http: SocketAddr, path: &str) -> Result<String, CliError> {
-    let read = || -> std::io::Result<String> {
-        let stream = TcpStream::connect_timeout(&http, LIMIT)?;
-        stream.set_read_timeout(Some(LIMIT))?;
-        ask(stream, &http.to_string(), path)
-    };
-    read().map_err(|source| CliError::Io { what: format!("read http://{http}{path}"), source })
+    let page = connect(http, LIMIT).and_then(|stream| ask(stream, &http.to_string(), path));
+    page.map_err(|source| CliError::Io { what: format!("read http://{http}{path}"), source })
+}
+
+/// The text of a node's answer, whatever its status code.
+pub fn any_answer(http: SocketAddr, path: &str, limit: Duration) -> Option<String> {
+    let answer = exchange(connect(http, limit).ok()?, &http.to_string(), path).ok()?;
+    Some(answer.split_once("\r\n\r\n")?.1.to_owned())
+}
+
+fn connect(http: SocketAddr, limit: Duration) -> std::io::Result<TcpStream> {
+    let stream = TcpStream::connect_timeout(&http, limit)?;
+    stream.set_read_timeout(Some(limit)).map(|()| stream)
 }
 
 /// Asks for a page over a connection.
-pub fn ask(mut stream: impl Read + Write, host: &str, path: &str) -> std::io::Result<String> {
+pub fn ask(stream: impl Read + Write, host: &str, path: &str) -> std::io::Result<String> {
+    body(&exchange(stream, host, path)?).map(str::to_owned).map_err(std::io::Error::other)
+}
+
+fn exchange(mut stream: impl Read + Write, host: &str, path: &str) -> std::io::Result<String> {
     stream
         .write_all(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").as_bytes())?;
     let mut answer = String::new();
-    stream.take(PAGE_BYTES_MAX).read_to_string(&mut answer)?;
-    body(&answer).map(str::to_owned).map_err(std::io::Error::other)
+    stream.take(PAGE_BYTES_MAX).read_to_string(&mut answer).map(|_| answer)
 }
 
 /// What comes behind the head of an answer, if the answer is a page.

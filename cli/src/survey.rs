@@ -128,13 +128,18 @@ impl Survey {
         )
     }
 
-    /// `node 2 (host2), /dev/sdb, slice 3`.
+    /// `host2:nvme0n1/3`.
     pub fn slice_name(&self, slice: SliceId) -> String {
-        let mut disks =
-            self.view.nodes().values().flat_map(|node| node.disks.iter().map(|disk| (node.id, disk)));
-        let listed = disks.find_map(|(node, disk)| {
-            let at = disk.slices.iter().position(|one| one.id == slice)?;
-            Some(format!("{}, {}, slice {at}", self.node_name(node), disk.path))
+        let node = self.view.home(slice).and_then(|home| self.view.nodes().get(&home.node));
+        let listed = node.and_then(|node| {
+            node.disks.iter().find_map(|disk| {
+                let at = disk.slices.iter().position(|one| one.id == slice)?;
+                let short = disk.path.rsplit('/').next()?;
+                let is_unique =
+                    node.disks.iter().filter(|other| other.path.rsplit('/').next() == Some(short)).count()
+                        == 1;
+                Some(format!("{}:{}/{at}", node.host, if is_unique { short } else { &disk.path }))
+            })
         });
         let former = || {
             let disk = self.view.disks().find(|disk| disk.slices.iter().any(|mark| mark.slice == slice))?;
@@ -226,6 +231,21 @@ impl Survey {
             }
         }
         reasons
+    }
+
+    /// Names the nodes with disks that count as one host.
+    pub fn shared_host(&self) -> Option<String> {
+        let nodes = || self.view.nodes().values().filter(|node| !node.disks.is_empty());
+        nodes().find_map(|Node { host, .. }| {
+            let same: Vec<NodeId> = nodes().filter(|node| node.host == *host).map(|node| node.id).collect();
+            (same.len() > 1).then(|| {
+                format!(
+                    "nodes {} have the same host name, {host}, and count as one host: if they are different machines, set \
+                     node.host on each and restart it",
+                    some_of(&same)
+                )
+            })
+        })
     }
 
     /// What is to be moved.

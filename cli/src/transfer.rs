@@ -305,6 +305,7 @@ fn export_through(pipeline: &mut Pipeline<'_>, mut sink: Sink) -> Result<Moved, 
     let write_failed = |error| CliError::Io { what: "write the output".into(), source: error };
     let image = pipeline.image;
     let mut moved = Moved { total_bytes: image.size_bytes, data_bytes: 0 };
+    let disk_bytes = pipeline.cluster.disk_bytes(image);
     // Reads complete in any order; a stream wants them in theirs. The window bounds how many wait here.
     let Pace { depth, bar, .. } = pipeline.pace;
     let window = depth as u64 * CHUNK_BYTES;
@@ -315,7 +316,14 @@ fn export_through(pipeline: &mut Pipeline<'_>, mut sink: Sink) -> Result<Moved, 
         waiting.insert(offset, buf);
         let mut free = None;
         while let Some(buf) = waiting.remove(&next.get()) {
-            moved.data_bytes += write_chunk(&mut sink, next.get(), buf.as_slice()).map_err(write_failed)?;
+            // The library and older clients can write to the rest of the last block: it is left out only if nobody has.
+            let bytes = match buf.as_slice().split_at_checked(disk_bytes.saturating_sub(next.get()) as usize)
+            {
+                Some((disk, padding)) if is_zero(padding) => disk,
+                _ => buf.as_slice(),
+            };
+            moved.total_bytes = next.get() + bytes.len() as u64;
+            moved.data_bytes += write_chunk(&mut sink, next.get(), bytes).map_err(write_failed)?;
             next.set(next.get() + buf.len() as u64);
             bar.set_position(next.get());
             free = Some(buf);
@@ -336,7 +344,7 @@ fn export_through(pipeline: &mut Pipeline<'_>, mut sink: Sink) -> Result<Moved, 
     }
     pipeline.drain(&mut place)?;
     match &mut sink {
-        Sink::Sparse(file) => file.set_len(image.size_bytes).and_then(|()| file.sync_all()),
+        Sink::Sparse(file) => file.set_len(moved.total_bytes).and_then(|()| file.sync_all()),
         Sink::Stream(stream) => stream.flush(),
     }
     .map_err(write_failed)?;

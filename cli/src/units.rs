@@ -68,7 +68,12 @@ impl ByteSize {
         if self.0 < 1024 { format!("{} bytes", self.0) } else { format!("{self} ({} bytes)", self.0) }
     }
 
-    /// As the size of an image, which consists of blocks: rounded up.
+    /// As the length of an image: whole sectors stay as they are, anything else is rounded up to whole blocks.
+    pub fn for_image(self) -> Self {
+        if self.0.is_multiple_of(wire::SECTOR_BYTES as u64) { self } else { self.in_blocks() }
+    }
+
+    /// Rounded up to whole blocks.
     pub fn in_blocks(self) -> Self {
         Self(self.0.checked_next_multiple_of(wire::BLOCK_BYTES as u64).unwrap_or(self.0))
     }

@@ -27,6 +27,7 @@ pub(crate) struct ImageState {
     pub pool: PoolId,
     pub pg_count: u32,
     pub size_bytes: u64,
+    pub disk_bytes: u64,
     /// Its size when it was opened for removal, and the revision that said so. What is erased behind that end is a truncation,
     /// which primaries refuse once the image has grown again.
     pub end: Option<(u64, wire::Revision)>,
@@ -170,6 +171,7 @@ impl Io {
             pool: image.pool,
             pg_count: map.pool(image.pool).map_or(0, |pool| pool.pg_count),
             size_bytes: image.size_bytes,
+            disk_bytes: image.disk_bytes(),
             end: map
                 .image_revision(id)
                 .filter(|_| mode == OpenMode::Removal)
@@ -204,7 +206,7 @@ impl Io {
     pub(crate) fn info(&self, handle: ImageHandle) -> Option<ImageInfo> {
         let image = self.images.get(self.images.index_of(handle.0)?)?;
         let (id, pool, size_bytes, removed) = (image.id, image.pool, image.size_bytes, image.removed);
-        (!image.closing).then_some(ImageInfo { id, pool, size_bytes, removed })
+        (!image.closing).then_some(ImageInfo { id, pool, size_bytes, disk_bytes: image.disk_bytes, removed })
     }
 
     fn plan(&self, handle: ImageHandle, op: &Op) -> Result<Plan, SubmitError> {
@@ -473,7 +475,7 @@ impl Io {
                         };
                         cut_off.extend(self.ops.iter().filter(|(_, op)| is_cut(op)).map(|(op, _)| op));
                     }
-                    image.size_bytes = now.size_bytes;
+                    (image.size_bytes, image.disk_bytes) = (now.size_bytes, now.disk_bytes());
                     image.removed |= image.mode.admits(now).is_err();
                 }
                 None => image.removed |= image.mode != OpenMode::Removal || map.pool(image.pool).is_none(),

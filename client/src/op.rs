@@ -102,6 +102,8 @@ pub struct ImageInfo {
     pub pool: PoolId,
     /// Its size in bytes; changes when it is resized.
     pub size_bytes: u64,
+    /// Its length as a disk: up to seven sectors less.
+    pub disk_bytes: u64,
     /// It was removed; operations fail.
     pub removed: bool,
 }

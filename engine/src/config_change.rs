@@ -155,7 +155,14 @@ impl DataCore {
                 {
                     let (pg, epoch) = (update.pg, record.epoch);
                     let state = "handed-over".into();
-                    self.tell(CoreMsg::PgReport(PgReport { pg, epoch, state, objects: 0, missing: 0 }));
+                    self.tell(CoreMsg::PgReport(PgReport {
+                        pg,
+                        epoch,
+                        state,
+                        objects: 0,
+                        bytes: 0,
+                        missing: 0,
+                    }));
                 }
             }
             (Some((_, slice)), Some((was, epoch, ..))) if was == slice && epoch == record.epoch => {

@@ -301,7 +301,7 @@ impl DataCore {
             if objects > 0
                 && let Some(pg) = self.pgs.get(pg)
             {
-                tracing::warn!(pg = %pg.id, "changes made before now are not recognised if they are sent again");
+                tracing::info!(pg = %pg.id, "changes made before now are not recognised if they are sent again");
             }
         }
         if let Some(dedup) = self.dedup_mut(pg, at) {

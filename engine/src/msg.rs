@@ -63,6 +63,8 @@ pub struct PgReport {
     pub state: String,
     /// Objects on the primary.
     pub objects: u64,
+    /// Bytes written in them.
+    pub bytes: u64,
     /// Object copies still to be recovered.
     pub missing: u64,
 }

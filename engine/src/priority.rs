@@ -117,11 +117,11 @@ impl DataCore {
             _ => header.block & !written != 0,
         };
         let grows = more || store.lookup(header.object) == Presence::Absent;
-        let (used_bytes, free_bytes) = store.space();
+        let (used_bytes, _) = store.space();
         grows
             && Settings::reaches(
                 used_bytes,
-                used_bytes + free_bytes,
+                store.usable_bytes(),
                 self.cluster_settings.settings.backfillfull_percent,
             )
     }

@@ -65,6 +65,7 @@ pub(crate) struct Reported {
     flags: PgFlags,
     epoch: Epoch,
     objects: u64,
+    bytes: u64,
     missing: u64,
 }
 
@@ -128,12 +129,14 @@ impl DataCore {
         due.retain(|&key| {
             let state = self.state_of(env, key);
             let held = self.pgs.get(key).and_then(|pg| self.group(pg.primary.as_ref()?.at, pg.id));
-            let objects = held.map_or(0, |group| group.objects);
+            let (objects, bytes) =
+                held.map_or((0, 0), |group| (group.objects, group.blocks * wire::BLOCK_BYTES as u64));
             let flags = self.flags_of(key);
             let (Some(pg), Some(state)) = (self.pgs.get_mut(key), state) else { return false };
             let id = pg.id;
             let Some(primary) = pg.primary.as_deref_mut() else { return false };
-            let report = Reported { state, flags, epoch: primary.epoch, objects, missing: primary.missing() };
+            let report =
+                Reported { state, flags, epoch: primary.epoch, objects, bytes, missing: primary.missing() };
             let before = primary.reported;
             let condition = |report: Reported| (report.state, report.flags, report.epoch);
             let urgent = before.is_none_or(|was| condition(was) != condition(report));
@@ -149,7 +152,14 @@ impl DataCore {
             primary.reported = Some(report);
             primary.reported_at = now;
             let Reported { epoch, objects, missing, .. } = report;
-            self.tell(CoreMsg::PgReport(PgReport { pg: id, epoch, state: report.name(), objects, missing }));
+            self.tell(CoreMsg::PgReport(PgReport {
+                pg: id,
+                epoch,
+                state: report.name(),
+                objects,
+                bytes,
+                missing,
+            }));
             false
         });
         due.append(&mut self.reports);
@@ -163,9 +173,10 @@ impl DataCore {
         let Some(pg) = self.pgs.get(key) else { return };
         let Some(primary) = pg.primary.as_deref() else { return };
         let (id, epoch) = (pg.id, primary.epoch);
-        let (objects, missing) = primary.reported.map_or((0, 0), |last| (last.objects, last.missing));
+        let (objects, bytes, missing) =
+            primary.reported.map_or((0, 0, 0), |last| (last.objects, last.bytes, last.missing));
         let state = PgState::Stopping.name().to_owned();
-        self.tell(CoreMsg::PgReport(PgReport { pg: id, epoch, state, objects, missing }));
+        self.tell(CoreMsg::PgReport(PgReport { pg: id, epoch, state, objects, bytes, missing }));
     }
 
     /// Tells the control core of members that have caught up.

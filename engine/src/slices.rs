@@ -134,7 +134,7 @@ impl SliceState {
 
     fn stat(&self, stats: &StoreStats) -> SliceStat {
         SliceStat {
-            size_bytes: stats.used_bytes + stats.free_bytes,
+            size_bytes: self.store.as_ref().map_or(0, SliceStore::usable_bytes),
             used_bytes: stats.used_bytes.saturating_sub(stats.superseded_bytes),
             objects: stats.objects - stats.tombstones.min(stats.objects),
             service_us: self.watch.service_us(),

@@ -19,7 +19,10 @@
 //! | `/scrub/POOL/INDEX` | [`ScrubRecord`] | the primary's node after a scrub; whoever wants one |
 //! | `/drain/ID` | [`Drain`] | `node drain`; gone with `node undrain` |
 //! | `/out/ID` | `true` | the steward, when a node has been down for too long; `node rm` |
-//! | `/voters-wanted` | a number | the steward, before it reduces the voters for lack of nodes |
+//! | `/voters-wanted` | a number | `cluster create`; the steward, before it reduces the voters for lack of nodes |
+//! | `/join-tokens/SECRET` | expiry and uses left | `cluster create` / `token` / `join` |
+//! | `/joined/ID` | host and address | `cluster join`; gone with `node rm` |
+//! | `/last-node` | the highest number given out | `cluster join`, `node rm` |
 //! | `/guard` | `true` | every transaction that takes redundancy away or needs room for it |
 //! | `/settings` | [`Settings`] | `set` / `unset` |
 //! | `/image-users/IMAGE/SESSION` | [`ImageUser`](crate::ImageUser) | nobody: see `users` |
@@ -70,6 +73,12 @@ pub mod key {
     pub const VOTERS_WANTED: &str = "/voters-wanted";
     /// Only its revision counts: it serialises changes of redundancy, which depend on too many keys to compare them all.
     pub const GUARD: &str = "/guard";
+    /// Tokens that admit hosts.
+    pub const JOIN_TOKENS: &str = "/join-tokens/";
+    /// Hosts that were admitted.
+    pub const JOINED: &str = "/joined/";
+    /// The highest node number given out.
+    pub const LAST_NODE: &str = "/last-node";
     /// [`Settings`].
     pub const SETTINGS: &str = "/settings";
 
@@ -144,6 +153,10 @@ pub mod key {
     /// Key that marks a node out.
     pub fn out(id: NodeId) -> String {
         format!("{OUT}{:010}", id.0)
+    }
+    /// A host that was admitted under this number.
+    pub fn joined(id: NodeId) -> String {
+        format!("{JOINED}{:010}", id.0)
     }
     /// Prefix of a pool's PG keys.
     pub fn pgs_of(pool: PoolId) -> String {
@@ -318,6 +331,9 @@ pub struct Image {
     /// Its former size, until the data between the two ends is erased. It cannot grow before that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shrinking_from: Option<u64>,
+    /// Its length as a disk, where that is a multiple of 512 only. `size_bytes` is this, rounded up to whole blocks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exact_bytes: Option<u64>,
 }
 
 /// How much each client may do with an image. 0 is no limit.
@@ -354,6 +370,13 @@ pub enum ImageState {
 }
 
 impl Image {
+    /// Its length as a disk: what a guest sees, and what is exported.
+    pub fn disk_bytes(&self) -> u64 {
+        let is_current =
+            |exact: &u64| exact.checked_next_multiple_of(wire::BLOCK_BYTES as u64) == Some(self.size_bytes);
+        self.exact_bytes.filter(is_current).unwrap_or(self.size_bytes)
+    }
+
     /// What may be done with it.
     pub fn state(&self) -> ImageState {
         match (self.removing, self.importing) {
@@ -657,6 +680,9 @@ pub struct PgStat {
     pub epoch: Epoch,
     /// Objects.
     pub objects: u64,
+    /// Bytes written in them, counted once. Nodes of version 0.1.0 do not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bytes: Option<u64>,
     /// Object copies still to be recovered.
     pub missing: u64,
 }

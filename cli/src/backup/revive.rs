@@ -188,6 +188,7 @@ mod tests {
                 created_ms: 1,
                 limits: Default::default(),
                 shrinking_from: None,
+                exact_bytes: None,
             };
             backup.keys.insert(key::image(id), text(&image));
         }

@@ -23,7 +23,6 @@ use attach::limits::ARENA_BYTES;
 use attach::{Attach, LISTENER};
 use clap::{Args, Subcommand};
 use client::{OpenMode, Options, Program};
-use control::Phase;
 use drystone::Hosting;
 use machines::Machines;
 use net_rdma::Plan;
@@ -174,7 +173,7 @@ fn serve(global: &Global, args: &AttachArgs) -> Result<(), CliError> {
     }
     let hosting = Hosting { transport: choice, ..Hosting::default() };
     let machines = args.vhost_user.clone().map(|dir| Machines::start(dir, cluster, hosting)).transpose()?;
-    Notifier::default().look(&Phase::Registered);
+    Notifier::default().serves(&[]);
     output::line(&format!("serving images at {}", places.join(" and ")))?;
 
     while !stop.asked() {

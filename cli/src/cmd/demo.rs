@@ -13,7 +13,7 @@ use std::path::PathBuf;
   drystone demo --keep          leaves the cluster running and says how to use it; Ctrl-C ends it
   drystone demo --json          what it measured as JSON; what happens meanwhile is told on standard error
 
-Needs fio (Debian 12's, version 3.33) and about 8 GiB in the directory for temporary files.")]
+Needs fio and about 8 GiB in the directory for temporary files.")]
 pub struct DemoArgs {
     /// Leave the cluster running afterwards, until Ctrl-C
     #[arg(long)]
@@ -27,7 +27,7 @@ pub struct DemoArgs {
     /// Seconds of each fio run; 0 measures nothing
     #[arg(long, default_value_t = 4)]
     pub seconds: u32,
-    /// The fio engine [default: libdrystone_fio.so beside this program]
+    /// The fio engine [default: libdrystone_fio.so as built or installed with this program; without one fio uses NBD]
     #[arg(long, value_name = "FILE")]
     pub engine: Option<PathBuf>,
 }

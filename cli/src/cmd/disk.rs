@@ -21,11 +21,6 @@ use std::path::{Path, PathBuf};
 use store::DiskSuper;
 use wire::{ClusterId, DiskUuid, NodeId, SliceId};
 
-/// Where `disk prepare` finds the cluster's identity when no flag says it.
-pub(super) const DEFAULT_CONFIG: &str = "/etc/drystone/node.toml";
-/// Slices of a disk: for most hosts the disk's share of all cores they may ever have.
-pub(crate) const DEFAULT_SLICES: u32 = 8;
-
 /// What to do with disks.
 #[derive(Subcommand, Debug)]
 pub enum DiskCommand {
@@ -99,9 +94,9 @@ pub struct PrepareArgs {
     /// Block devices or files
     #[arg(required = true)]
     pub disks: Vec<PathBuf>,
-    /// Slices per disk: a power of two, at least the cores that the host may ever give the disk
-    #[arg(long, default_value_t = DEFAULT_SLICES)]
-    pub slices: u32,
+    /// Slices per disk: a power of two, at least the cores that the host may ever give the disk [default: 8, fewer below 2GiB]
+    #[arg(long)]
+    pub slices: Option<u32>,
     /// The cluster's identity
     #[arg(long, value_name = "HEX")]
     pub cluster_id: Option<ClusterId>,
@@ -129,6 +124,11 @@ pub struct FileArgs {
 }
 
 impl FileArgs {
+    /// The size that the disk has, or will have.
+    pub(super) fn bytes(&self, path: &Path) -> u64 {
+        disks::size_of(path).or(self.create.map(|size| size.0)).unwrap_or(0)
+    }
+
     /// Makes the file if that was asked and it is not there.
     pub(super) fn make(&self, path: &Path) -> Result<(), CliError> {
         let Some(ByteSize(bytes)) = self.create.filter(|_| !path.exists()) else { return Ok(()) };
@@ -266,12 +266,12 @@ fn cluster_of(args: &PrepareArgs) -> Result<ClusterId, CliError> {
     if let Some(id) = args.cluster_id {
         return Ok(id);
     }
-    let default = PathBuf::from(DEFAULT_CONFIG);
-    let path = args.config.clone().or_else(|| default.exists().then_some(default)).ok_or_else(|| {
-        CliError::Refused {
-            what: "prepare a disk".into(),
-            why: format!("for which cluster? Give --cluster-id or --config, or write {DEFAULT_CONFIG}"),
-        }
+    let path = config::find(args.config.as_deref()).ok_or_else(|| CliError::Refused {
+        what: "prepare a disk".into(),
+        why: format!(
+            "for which cluster? Give --cluster-id or --config, or write {}",
+            config::default_path().display()
+        ),
     })?;
     ConfigFile::read(&path)?.cluster.id.ok_or_else(|| {
         config::ConfigError::Missing { key: "cluster.id", meaning: format!("look into {}", path.display()) }
@@ -285,7 +285,16 @@ fn prepare(global: &Global, args: &PrepareArgs) -> Result<(), CliError> {
     let mut done = Vec::new();
     for path in &args.disks {
         args.file.make(path)?;
-        let (superblock, fresh) = match disks::prepare(path, cluster, None, args.slices as usize, existing)? {
+        // Without the flag a prepared disk is right with the slices that it has.
+        let bytes = disks::size_of(path);
+        let has = || {
+            bytes
+                .filter(|_| !args.force)
+                .and_then(|_| disks::peek(path).ok())
+                .map(|found| found.slices.len() as u32)
+        };
+        let slices = disks::slices_for(args.slices.or_else(has), bytes.unwrap_or(0));
+        let (superblock, fresh) = match disks::prepare(path, cluster, None, slices, existing)? {
             Prepared::Fresh(superblock) => (superblock, true),
             Prepared::Already(superblock) => (superblock, false),
         };

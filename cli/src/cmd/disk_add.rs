@@ -1,9 +1,9 @@
 //! `drystone disk add`: a further disk for a node that runs.
 
 use super::Global;
-use super::disk::{DEFAULT_CONFIG, DEFAULT_SLICES, FileArgs};
+use super::disk::FileArgs;
 use crate::cluster::Cluster;
-use crate::config::ConfigFile;
+use crate::config::{self, ConfigFile, edit};
 use crate::consent::{Consent, Plan};
 use crate::deadline::Deadline;
 use crate::disks::{self, Existing, Prepared};
@@ -31,9 +31,9 @@ pub struct AddArgs {
     /// The node that is to take it; the one of the configuration when not given
     #[arg(long, value_name = "ID")]
     pub node: Option<NodeId>,
-    /// Slices of a disk that is not prepared yet
-    #[arg(long, default_value_t = DEFAULT_SLICES)]
-    pub slices: u32,
+    /// Slices of a disk that is not prepared yet [default: 8, fewer below 2GiB]
+    #[arg(long)]
+    pub slices: Option<u32>,
     /// The file, if it is one and not there yet
     #[command(flatten)]
     pub file: FileArgs,
@@ -48,6 +48,12 @@ pub struct AddArgs {
     pub consent: Consent,
 }
 
+impl AddArgs {
+    fn slices(&self) -> usize {
+        disks::slices_for(self.slices, self.file.bytes(&self.disk))
+    }
+}
+
 /// `disk add`.
 pub fn add(global: &Global, args: &AddArgs) -> Result<(), CliError> {
     let mut cluster = Cluster::connect(global)?;
@@ -60,7 +66,7 @@ pub fn add(global: &Global, args: &AddArgs) -> Result<(), CliError> {
     }
     let survey = Survey::read(&mut cluster)?;
     let (mut plan, _) =
-        Plan::of(what(), &survey, &pretend(&survey, node, &path, &args.file, args.slices as usize)?)?;
+        Plan::of(what(), &survey, &pretend(&survey, node, &path, &args.file, args.slices())?)?;
     plan.effects.extend(args.overwrite.then(|| "whatever is on the disk is destroyed".to_owned()));
     if !args.consent.given(global, &plan)? {
         return Ok(());
@@ -74,7 +80,7 @@ pub fn add(global: &Global, args: &AddArgs) -> Result<(), CliError> {
             "disk {} on {} serves on node {node} and is being filled. {}",
             superblock.disk,
             path.display(),
-            lasting(args.config.as_deref(), &path, node)
+            record(args.config.as_deref(), id, node, None, Some(&path))
         ),
     )
 }
@@ -90,10 +96,7 @@ pub(super) fn pretend(
     const SLICES_MAX: usize = 256;
     let record = survey.view.nodes().get(&node).cloned();
     let mut record = record.ok_or_else(|| CliError::NotFound { kind: "node", name: node.to_string() })?;
-    let found = rustix::fs::open(path, rustix::fs::OFlags::NONBLOCK, rustix::fs::Mode::empty());
-    let found = found.and_then(|file| rustix::fs::seek(file, rustix::fs::SeekFrom::End(0)));
-    let (bytes, slices) =
-        (found.ok().or(file.create.map(|size| size.0)).unwrap_or(0), slices.min(SLICES_MAX) as u64);
+    let (bytes, slices) = (file.bytes(path), slices.min(SLICES_MAX) as u64);
     let slices = (0..slices)
         .map(|at| Slice { id: SliceId(u64::MAX - at), core: 0, size_bytes: bytes / slices })
         .collect();
@@ -118,16 +121,11 @@ pub(super) fn absolute(path: &Path) -> Result<PathBuf, CliError> {
 }
 
 fn node_of(args: &AddArgs) -> Result<NodeId, CliError> {
-    let configured = || ConfigFile::read(&config_file(args.config.as_deref())?).ok()?.node.id;
+    let configured = || ConfigFile::read(&config::find(args.config.as_deref())?).ok()?.node.id;
     args.node.or_else(configured).ok_or_else(|| CliError::Refused {
         what: format!("add {}", args.disk.display()),
         why: "to which node? Give --node or --config".into(),
     })
-}
-
-fn config_file(given: Option<&Path>) -> Option<PathBuf> {
-    let default = || Some(PathBuf::from(DEFAULT_CONFIG)).filter(|path| path.exists());
-    given.map(Path::to_path_buf).or_else(default)
 }
 
 /// Whether the node's process is there to be told.
@@ -149,17 +147,12 @@ fn ready_disk(
     if existing == Existing::Keep
         && let Ok(found) = disks::peek(path)
     {
-        if found.cluster != id {
-            return Err(problem(DiskProblem::OtherCluster { found: found.cluster, ours: id }));
-        }
+        disks::check_owner(path, &found, id, node)?;
         let group: Option<(Group, Revision)> = cluster.get(GROUP_KEY)?;
         if let (Some((group, _)), Some(belongs)) = (group, &found.belongs)
             && !group.owns(belongs.group)
         {
             return Err(problem(DiskProblem::OtherGroup { found: belongs.group, ours: group.identity }));
-        }
-        if let Some(owner) = found.node.filter(|owner| *owner != node) {
-            return Err(problem(DiskProblem::OtherNode { found: owner, ours: node }));
         }
         let nodes: Vec<Node> = cluster.list(key::NODES)?;
         let all = nodes.iter().flat_map(|node| node.disks.iter().map(move |disk| (node.id, disk)));
@@ -181,7 +174,7 @@ fn ready_disk(
         };
     }
     let (Prepared::Fresh(made) | Prepared::Already(made)) =
-        disks::prepare(path, id, Some(node), args.slices as usize, existing)?;
+        disks::prepare(path, id, Some(node), args.slices(), existing)?;
     Ok(made)
 }
 
@@ -193,8 +186,8 @@ pub(crate) fn take_up(
     path: &Path,
 ) -> Result<(), CliError> {
     let name = key::new_disk(node, disk);
-    let wish = NewDisk { path: path.display().to_string(), refused: None };
-    let value = serde_json::to_string(&wish).map_err(|error| CliError::Json(error.to_string()))?;
+    let new = NewDisk { path: path.display().to_string(), refused: None };
+    let value = serde_json::to_string(&new).map_err(|error| CliError::Json(error.to_string()))?;
     let request = MetaRequest::Txn {
         compares: Vec::new(),
         writes: vec![Write::Put { key: name.clone(), value, lease: None }],
@@ -214,9 +207,10 @@ pub(crate) fn take_up(
                 let has = |(record, _): (Node, Revision)| record.disks.iter().any(|one| one.uuid == disk);
                 return match cluster.get(&key::node(node))?.is_some_and(has) {
                     true => Ok(()),
-                    false => {
-                        Err(CliError::Refused { what, why: "somebody withdrew the wish: repeat it".into() })
-                    }
+                    false => Err(CliError::Refused {
+                        what,
+                        why: "somebody withdrew the request: repeat it".into(),
+                    }),
                 };
             }
         }
@@ -231,18 +225,39 @@ pub(crate) fn take_up(
     }
 }
 
-/// What is to be done for the disk to be there after the next start of its node.
-pub(super) fn lasting(config: Option<&Path>, path: &Path, node: NodeId) -> String {
-    let path = path.display();
-    let Some(file) = config_file(config) else {
-        return format!("Add \"{path}\" to node.disks of node {node}, or it starts without it next time.");
-    };
-    let named = ConfigFile::read(&file).ok().and_then(|found| found.node.disks).unwrap_or_default();
-    let file = file.display();
-    match named.iter().any(|disk| disk.display().to_string() == path.to_string()) {
-        true => format!("{file} names it."),
-        false => {
-            format!("Add \"{path}\" to node.disks in {file}, or node {node} starts without it next time.")
+/// Enters a change of disks into the node's configuration, if that is on this host. Returns what was done, or is left to do.
+pub(super) fn record(
+    config: Option<&Path>,
+    cluster: ClusterId,
+    node: NodeId,
+    old: Option<&Path>,
+    new: Option<&Path>,
+) -> String {
+    let by_hand = match (old.map(Path::display), new.map(Path::display)) {
+        (Some(from), Some(to)) if old != new => {
+            format!("Put {to} in the place of {from} in node.disks of node {node}.")
         }
+        (None, Some(new)) => {
+            format!("Add \"{new}\" to node.disks of node {node}, or it starts without it next time.")
+        }
+        (Some(old), None) => format!("Take {old} out of node.disks of node {node}."),
+        _ => return "The configuration need not change.".to_owned(),
+    };
+    // A file that a flag names may leave the identities to the node's flags.
+    let is_own = |file: &PathBuf| {
+        ConfigFile::read(file).is_ok_and(|found| {
+            found.node.id.map_or(config.is_some(), |id| id == node)
+                && found.cluster.id.map_or(config.is_some(), |id| id == cluster)
+        })
+    };
+    let Some(file) = config::find(config).filter(is_own) else { return by_hand };
+    let changed = edit::change(&file, |document| {
+        document.swap_disk(old, new);
+        Ok(())
+    });
+    match (changed, new) {
+        (Ok(()), Some(_)) => format!("{} names it now.", file.display()),
+        (Ok(()), None) => format!("{} no longer names it.", file.display()),
+        (Err(error), _) => format!("WARNING: {error}. {by_hand}"),
     }
 }

@@ -3,6 +3,7 @@
 use super::disk::FileArgs;
 use super::{Global, disk_add};
 use crate::cluster::{Cluster, wall_ms};
+use crate::config::{ConfigFile, is_same_path};
 use crate::consent::{Consent, Plan};
 use crate::deadline::Deadline;
 use crate::disk_status::{DiskStatus, millis};
@@ -65,7 +66,7 @@ pub struct ReplaceArgs {
     /// Destroy whatever is on the new disk
     #[arg(long)]
     pub overwrite: bool,
-    /// Put the new path in the old one's place in this configuration file
+    /// Put the new path in the old one's place in this configuration file [default: that of this host's node]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
 }
@@ -105,10 +106,9 @@ pub fn retire(global: &Global, args: &RetireArgs) -> Result<(), CliError> {
     }
     let lost = take_out(&mut cluster, &old, args, None)?;
     let loss = loss_of(&mut cluster, &lost)?;
-    output::done(
-        global,
-        &format!("{} is retired: take it out of node.disks of node {}{loss}", old.name(), old.node),
-    )
+    let edit =
+        disk_add::record(None, disk_add::cluster_id(&mut cluster)?, old.node, old.own_path(&survey), None);
+    output::done(global, &format!("{} is retired. {edit}{loss}", old.name()))
 }
 
 /// `disk replace`.
@@ -126,7 +126,14 @@ pub fn replace(global: &Global, args: &ReplaceArgs) -> Result<(), CliError> {
     let new_path = disk_add::absolute(&args.new)?;
     if let Some(config) = &args.config {
         // Found out before anything is changed.
-        edited(config, &old.disk.path, &args.new)?;
+        let (named, old) = (ConfigFile::read(config)?.node.disks.unwrap_or_default(), &old.disk.path);
+        if !named.iter().any(|disk| is_same_path(disk, old.as_ref())) {
+            let why = format!(
+                "{} does not name {old}: leave --config out, and change it by hand",
+                config.display()
+            );
+            return Err(refused("change the configuration", why));
+        }
     }
     if !args.old.consent.given(global, &plan)? {
         return Ok(());
@@ -142,16 +149,7 @@ pub fn replace(global: &Global, args: &ReplaceArgs) -> Result<(), CliError> {
     let (node, path) = (old.node, args.new.display());
     let up = disk_add::is_up(&mut cluster, node)?;
     let taken = if up { disk_add::take_up(&mut cluster, node, new.disk, &new_path) } else { Ok(()) };
-    let edit = match &args.config {
-        Some(config) => {
-            let text = edited(config, &old.disk.path, &args.new)?;
-            crate::node::write_whole(config, &text)?;
-            format!("{} names it now.", config.display())
-        }
-        None if old.disk.path.is_empty() => disk_add::lasting(None, &new_path, node),
-        None if Path::new(&old.disk.path) == args.new => "The configuration need not change.".to_owned(),
-        None => format!("Put {path} in the place of {} in node.disks of node {node}.", old.disk.path),
-    };
+    let edit = disk_add::record(args.config.as_deref(), id, node, old.own_path(&survey), Some(&new_path));
     let (name, disk, loss) = (old.name(), new.disk, loss_of(&mut cluster, &lost)?);
     if let Err(error) = taken {
         let why =
@@ -175,22 +173,6 @@ fn refused(what: &str, why: String) -> CliError {
     CliError::Refused { what: what.into(), why }
 }
 
-/// The configuration with one path instead of the other.
-fn edited(config: &Path, old: &str, new: &Path) -> Result<String, CliError> {
-    let text = std::fs::read_to_string(config)
-        .map_err(|source| CliError::Io { what: format!("read {}", config.display()), source })?;
-    let quoted = format!("\"{old}\"");
-    let what = "change the configuration";
-    match text.matches(&quoted).count() {
-        1 => Ok(text.replace(&quoted, &format!("\"{}\"", new.display()))),
-        0 => Err(refused(
-            what,
-            format!("{} does not name {old}: leave --config out, and change it by hand", config.display()),
-        )),
-        _ => Err(refused(what, format!("{} names {old} more than once: correct it first", config.display()))),
-    }
-}
-
 /// A disk of the cluster.
 pub(super) struct Found {
     pub(super) disk: Disk,
@@ -200,6 +182,15 @@ pub(super) struct Found {
 }
 
 impl Found {
+    /// Its path, unless another disk of its node has that by now.
+    fn own_path(&self, survey: &Survey) -> Option<&Path> {
+        let path = Path::new(&self.disk.path);
+        let shares = |other: &DiskStatus| {
+            other.node == self.node && other.disk != self.disk.uuid && is_same_path(other.path.as_ref(), path)
+        };
+        (!self.disk.path.is_empty() && !survey.disks().iter().any(shares)).then_some(path)
+    }
+
     pub(super) fn name(&self) -> String {
         let path = if self.disk.path.is_empty() { "off the map" } else { &self.disk.path };
         format!("disk {} ({path}) of node {}", self.disk.uuid, self.node)
@@ -214,9 +205,11 @@ pub(super) fn find(survey: &Survey, name: &str, node: Option<NodeId>) -> Result<
     };
     let mut listed = survey.disks().into_iter().filter(wanted);
     let (status, None) = (listed.next(), listed.next()) else {
+        let line = |disk: DiskStatus| format!("\n  {} on node {}: {}", disk.disk, disk.node, disk.state());
+        let all: String = survey.disks().into_iter().filter(wanted).map(line).collect();
         return Err(refused(
             "choose a disk",
-            format!("several disks have the path {name}: name one with --node, or by its identity"),
+            format!("several disks have the path {name}: name one by its identity, or with --node{all}"),
         ));
     };
     let uuid = status.as_ref().map(|status| status.disk).or(uuid);

@@ -1,11 +1,11 @@
 //! `drystone doctor`: is this host set up for Drystone and RDMA?
 
 use super::Global;
-use super::disk::DEFAULT_CONFIG;
-use crate::config::{ConfigFile, DEFAULT_BUFFER_BYTES, host_allows_locking};
+use crate::config::{self, ConfigFile, DEFAULT_BUFFER_BYTES, host_allows_locking};
 use crate::doctor::{self, Finding, Host, Verdict};
 use crate::error::CliError;
 use crate::output::{self, Table};
+use crate::systemd;
 use crate::units::ByteSize;
 use clap::Args;
 use clap::builder::RangedU64ValueParser;
@@ -41,19 +41,26 @@ struct Report<'a> {
     findings: &'a [Finding],
 }
 
-/// Runs the command.
-pub fn run(global: &Global, args: &DoctorArgs) -> Result<(), CliError> {
+/// This host, for a node like that.
+pub(super) fn host(cores: Option<u16>, buffer_bytes: u64, disks: Vec<PathBuf>) -> Host {
     let cpus = u16::try_from(allowed_cpus().len().max(1)).unwrap_or(u16::MAX);
-    let host = Host {
+    Host {
         root: "/".into(),
-        memlock: host_allows_locking(),
-        cores: args.cores.unwrap_or(cpus),
-        buffer_bytes: args.buffer_bytes.0,
-        disks: disks(args.config.as_deref())?,
+        memlock: systemd::property("LimitMEMLOCK")
+            .map_or_else(host_allows_locking, |limit| limit.parse().ok()),
+        cores: cores.unwrap_or(cpus),
+        buffer_bytes,
+        disks,
         rdma_built: cfg!(feature = "rdma"),
         may_use,
-    };
-    let findings = doctor::examine(&host);
+    }
+}
+
+/// Runs the command.
+pub fn run(global: &Global, args: &DoctorArgs) -> Result<(), CliError> {
+    let mut findings =
+        doctor::examine(&host(args.cores, args.buffer_bytes.0, disks(args.config.as_deref())?));
+    findings.extend(config::find(args.config.as_deref()).iter().flat_map(|path| doctor::configuration(path)));
     let problems = doctor::problems(&findings);
     match global.json {
         true => output::json(&Report { problems, findings: &findings })?,
@@ -67,7 +74,7 @@ fn disks(config: Option<&Path>) -> Result<Vec<PathBuf>, CliError> {
     let file = match config {
         Some(path) => ConfigFile::read(path)?,
         // Whoever asks may not be allowed to read it, and much can be said without.
-        None => ConfigFile::read(Path::new(DEFAULT_CONFIG)).unwrap_or_default(),
+        None => ConfigFile::read(&config::default_path()).unwrap_or_default(),
     };
     Ok(file.node.disks.unwrap_or_default())
 }

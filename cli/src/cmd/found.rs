@@ -68,7 +68,7 @@ impl LocalNode {
         };
         file.cluster.merge(flags.cluster);
         file.node.merge(flags.node);
-        Ok(file.resolve()?)
+        Ok(NodeConfig { file: self.config.clone(), ..file.resolve()? })
     }
 
     /// The same with these flags alone.

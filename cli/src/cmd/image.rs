@@ -40,7 +40,7 @@ pub enum ImageCommand {
         /// The pool it lives in
         #[arg(long)]
         pool: String,
-        /// Its size, like 100GiB or 1.5T; units are binary (1G = 1GB = 1GiB), and parts of 4096 bytes are rounded up
+        /// Its size, like 100GiB or 1.5T; units are binary (1G = 1GB = 1GiB). Rounded up to 4096 bytes unless it is a multiple of 512
         #[arg(long)]
         size: ByteSize,
     },
@@ -61,7 +61,7 @@ pub enum ImageCommand {
         /// Its new size
         #[arg(long)]
         size: ByteSize,
-        /// Allow a smaller size: what lies behind it is destroyed
+        /// Allow a smaller size: it is rounded up to 4096 bytes, and what lies behind it is destroyed
         #[arg(long)]
         shrink: bool,
         /// Make it smaller even while somebody has it open
@@ -134,7 +134,7 @@ pub fn run(global: &Global, command: ImageCommand) -> Result<(), CliError> {
         ImageCommand::Ls => list(global, cluster),
         ImageCommand::Info { name } => info(global, cluster, &name),
         ImageCommand::Resize { name, size, shrink, force, consent } => {
-            resize(global, cluster, &name, size.in_blocks(), Shrink { allowed: shrink, force }, consent)
+            resize(global, cluster, &name, size.for_image(), Shrink { allowed: shrink, force }, consent)
         }
         ImageCommand::Set { name, iops, bandwidth, burst } => {
             let was = cluster.image(&name)?.limits;
@@ -176,7 +176,7 @@ fn create(
     pool: &str,
     size: ByteSize,
 ) -> Result<(), CliError> {
-    let size = size.in_blocks();
+    let size = size.for_image();
     let image = cluster.create_image(name, pool, size.0)?;
     if global.json {
         return output::json(&image);
@@ -251,7 +251,7 @@ fn list(global: &Global, cluster: &mut Cluster) -> Result<(), CliError> {
             image.name.clone(),
             image.id.to_string(),
             pool.map_or_else(|| image.pool.to_string(), |pool| pool.name.clone()),
-            ByteSize(image.size_bytes).to_string(),
+            ByteSize(image.disk_bytes()).to_string(),
             line.users_in_short(),
             line.state.to_string(),
         ]);
@@ -278,8 +278,8 @@ fn info(global: &Global, cluster: &mut Cluster, name: &str) -> Result<(), CliErr
         image.id,
         pool_name,
         image.pool,
-        ByteSize(image.size_bytes),
-        image.size_bytes,
+        ByteSize(image.disk_bytes()),
+        image.disk_bytes(),
         image.size_bytes.div_ceil(wire::OBJECT_BYTES as u64),
         shown.state,
     ))?;

@@ -1,6 +1,7 @@
 //! The command line: global flags, the list of commands, and who runs each.
 
 pub mod attach;
+pub mod cluster;
 pub mod demo;
 pub mod disk;
 mod disk_accept;
@@ -25,6 +26,7 @@ pub mod status;
 pub mod tasks;
 pub mod voters;
 
+use crate::config::{self, ConfigFile};
 use crate::error::CliError;
 use clap::{Args, Parser, Subcommand};
 
@@ -40,7 +42,7 @@ const VERSION: &str = if reactor::BUGS_CAN_BE_PLANTED {
 #[command(name = "drystone", version = VERSION, max_term_width = 100, arg_required_else_help = true)]
 #[command(after_help = "Examples:
   drystone demo                                      a cluster on this machine, tested and measured
-  drystone node --config /etc/drystone/node.toml     be a node
+  drystone cluster create --disk /dev/nvme1n1        begin a cluster with this host
   drystone --cluster 10.0.0.1:7700 status            look at a cluster
   drystone image create vm1 --pool ssd --size 100G   make a virtual disk")]
 pub struct Cli {
@@ -55,7 +57,7 @@ pub struct Cli {
 /// Flags of every command.
 #[derive(Args, Debug, Clone)]
 pub struct Global {
-    /// Control address of any node, or several separated by commas
+    /// Control address of any node, or several separated by commas [default: those in /etc/drystone/node.toml]
     #[arg(long, env = "DRYSTONE_CLUSTER", value_name = "HOST:PORT[,…]", global = true)]
     pub cluster: Option<String>,
     /// How nodes are reached: auto, rdma or tcp. For `drystone node`: how it is reached [node.transport]
@@ -72,6 +74,9 @@ pub struct Global {
 /// The commands.
 #[derive(Subcommand, Debug)]
 pub enum Command {
+    /// Make this host the first of a new cluster, or have it join one
+    #[command(subcommand)]
+    Cluster(cluster::ClusterCommand),
     /// Run a node of the cluster; list nodes, drain them, forget them
     Node(Box<node::NodeArgs>),
     /// Start a cluster on this machine, run fio through the death of a node, print what it measured
@@ -112,10 +117,30 @@ pub enum Command {
     Meta(meta::MetaCommand),
 }
 
+/// The cluster of this host's node.
+fn local_cluster(command: &Command) -> Option<String> {
+    let config = match command {
+        // The attach service may be a client of another cluster.
+        Command::Attach(attach::AttachArgs { command: Some(_), .. })
+        | Command::Map(_)
+        | Command::Unmap(_)
+            if map::record::Store::of_host().service_cluster().is_some() =>
+        {
+            return None;
+        }
+        Command::Disk(disk::DiskCommand::Add(args)) => args.config.as_deref(),
+        Command::Disk(disk::DiskCommand::Replace(args)) => args.config.as_deref(),
+        _ => None,
+    };
+    ConfigFile::read(&config::find(config)?).ok()?.contacts()
+}
+
 /// Runs the command.
 pub fn run(cli: Cli) -> Result<(), CliError> {
-    let Cli { global, command } = cli;
+    let Cli { mut global, command } = cli;
+    global.cluster = global.cluster.or_else(|| local_cluster(&command));
     match command {
+        Command::Cluster(command) => cluster::run(&global, command),
         Command::Node(args) => node::run(&global, *args),
         Command::Demo(args) => demo::run(&global, &args),
         Command::Doctor(args) => doctor::run(&global, &args),

@@ -3,7 +3,7 @@
 use super::Global;
 use super::found::LocalNode;
 use super::nodes::{self, NodeCommand};
-use crate::config::{ConfigFile, NodeSection, Nvme, Poll, reference, starter};
+use crate::config::{ConfigFile, NodeSection, Nvme, Poll, reference, socket_address, starter};
 use crate::error::CliError;
 use crate::units::ByteSize;
 use crate::{disks, node, output};
@@ -35,13 +35,13 @@ pub struct NodeArgs {
     #[arg(long)]
     pub host: Option<String>,
     /// Where the control core listens [node.control]
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_name = "IP:PORT", value_parser = socket_address)]
     pub control: Option<SocketAddr>,
     /// Where the data cores listen [node.data]
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_name = "IP:PORT", value_parser = socket_address)]
     pub data: Option<SocketAddr>,
     /// Where /metrics is served [node.http]
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_name = "IP:PORT", value_parser = socket_address)]
     pub http: Option<SocketAddr>,
     /// Data cores [node.cores]
     #[arg(long)]
@@ -79,6 +79,9 @@ pub struct NodeArgs {
     /// Also write the addresses, as JSON, to this file once the node serves
     #[arg(long, value_name = "FILE")]
     pub port_file: Option<PathBuf>,
+    /// Check the configuration against this host and its disks, and exit; the node may be running
+    #[arg(long)]
+    pub check: bool,
     /// Print docs/config.md and exit
     #[arg(long)]
     pub print_config_reference: bool,
@@ -132,7 +135,7 @@ impl NodeArgs {
 }
 
 /// Runs the command.
-pub fn run(global: &Global, args: NodeArgs) -> Result<(), CliError> {
+pub fn run(global: &Global, mut args: NodeArgs) -> Result<(), CliError> {
     if let Some(command) = args.command {
         return nodes::run(global, command);
     }
@@ -146,7 +149,21 @@ pub fn run(global: &Global, args: NodeArgs) -> Result<(), CliError> {
     if args.die_with_parent {
         node::die_with_parent()?;
     }
+    if args.check && args.local.id.is_none() {
+        args.local.config.get_or_insert_with(crate::config::default_path);
+    }
     let config = args.local.resolve_with(args.as_file(global.transport))?;
+    if args.check {
+        let problems = node::check::all(&config);
+        problems.iter().for_each(output::report);
+        return match problems.is_empty() {
+            true => output::done(
+                global,
+                &format!("node {} can run on this host with {} disk(s)", config.id, config.disks.len()),
+            ),
+            false => Err(CliError::Reported),
+        };
+    }
     node::run(&config, args.port_file.as_deref())
 }
 

@@ -8,7 +8,7 @@ use crate::output::{self, Table};
 use crate::survey::Survey;
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
-use placement::{NodeStats, PgRecord, PgStat, ScrubDepth, ScrubRecord, key};
+use placement::{PgRecord, PgStat, ScrubDepth, ScrubRecord, key};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -147,23 +147,15 @@ fn resolve(cluster: &mut Cluster, which: &Which) -> Result<Vec<PgId>, CliError> 
 
 fn list(global: &Global, cluster: &mut Cluster, pool: Option<&str>) -> Result<(), CliError> {
     let pool = pool.map(|name| pool_id(cluster, name)).transpose()?;
-    let mut stats: BTreeMap<String, PgStat> = BTreeMap::new();
-    for node in cluster.list::<NodeStats>(key::STATS)? {
-        for (pg, stat) in node.pgs {
-            // After a change of primary the older one's word may stand beside the newer's for a moment.
-            if stats.get(&pg).is_none_or(|known| known.epoch <= stat.epoch) {
-                stats.insert(pg, stat);
-            }
-        }
-    }
+    let survey = crate::survey::Survey::read(cluster)?;
     let mut scrubs = scrubs(cluster)?;
-    let lines: Vec<PgLine> = records(cluster)?
-        .into_iter()
+    let lines: Vec<PgLine> = survey
+        .records()
         .filter(|(pg, _)| pool.is_none_or(|pool| pg.pool == pool))
         .map(|(pg, record)| PgLine {
             pg,
-            record,
-            stat: stats.remove(&pg.to_string()),
+            record: record.clone(),
+            stat: survey.reports.latest(pg).cloned(),
             scrub: scrubs.remove(&pg).unwrap_or_default(),
         })
         .collect();
@@ -174,7 +166,7 @@ fn list(global: &Global, cluster: &mut Cluster, pool: Option<&str>) -> Result<()
     let mut table = Table::new(&headings);
     for line in &lines {
         let stat = line.stat.clone().unwrap_or_default();
-        let acting: Vec<String> = line.record.acting.iter().map(ToString::to_string).collect();
+        let acting: Vec<String> = line.record.acting.iter().map(|slice| survey.slice_name(*slice)).collect();
         table.row([
             line.pg.to_string(),
             if stat.state.is_empty() { "unknown".into() } else { stat.state },

@@ -6,10 +6,12 @@ use crate::consent::{Consent, Plan};
 use crate::error::CliError;
 use crate::output::{self, Table};
 use crate::survey::Survey;
+use crate::units::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
 use control::admin::change::{PoolChange, change_pool};
 use control::admin::{self, PoolSpec};
-use placement::{FailureDomain, ScrubPlan};
+use control::space::PoolSpace;
+use placement::{FailureDomain, PlacementError, Pool, ScrubPlan};
 
 /// Most copies of an object: beyond this, more copies add cost and no safety.
 const COPIES_MAX: i64 = 7;
@@ -156,14 +158,68 @@ fn create(global: &Global, cluster: &mut Cluster, args: &CreateArgs) -> Result<(
         pg_count: args.pgs,
         failure_domain: args.failure_domain.into(),
         scrub: ScrubPlan { light_secs: args.light_scrub * 3600, deep_secs: args.deep_scrub * 3600 },
-    })?;
+    });
+    let survey = Survey::read(cluster).unwrap_or_default();
+    if let (
+        Err(CliError::Plan(admin::AdminError::Placement(
+            why @ PlacementError::NotEnoughDomains { kind: "host", .. },
+        ))),
+        Some(shared),
+    ) = (&pool, survey.shared_host())
+    {
+        return Err(CliError::Refused {
+            what: format!("create pool {}", args.name),
+            why: format!("{why}\n  {shared}"),
+        });
+    }
+    let pool = pool?;
     if global.json {
         return output::json(&pool);
     }
     output::line(&format!(
         "pool {} created: number {}, {} copies, {} placement groups",
         pool.name, pool.id, pool.copies, pool.pg_count
-    ))
+    ))?;
+    output::aside(&tolerance(&pool));
+    if let ([only], FailureDomain::Host, 2..) =
+        (survey.roster.voters.as_slice(), pool.failure_domain, pool.copies)
+    {
+        output::aside(&format!(
+            "Nothing serves while {}, the only metadata voter, is down.",
+            survey.node_name(*only)
+        ));
+    }
+    Ok(())
+}
+
+/// What may fail while writes go on, and how to change that.
+fn tolerance(pool: &Pool) -> String {
+    let (kind, name) =
+        (format!("{:?}", pool.failure_domain).to_lowercase(), super::image::last_word(&pool.name));
+    let Pool { copies, min_copies, .. } = *pool;
+    match copies.saturating_sub(min_copies) {
+        _ if copies == 1 => format!(
+            "Data is lost when any disk fails. With three {kind}s: drystone pool set --copies 3 {name}"
+        ),
+        0 => format!(
+            "I/O stops while one {kind} is down, as the minimum is all {copies} copies. To go on then, with fewer copies of new \
+             writes: drystone pool set --min-copies {} {name}",
+            copies - 1
+        ),
+        spare => format!(
+            "I/O goes on while {spare} {kind}(s) are down: the minimum is {min_copies} of {copies} copies. `drystone pool set` \
+             changes both."
+        ),
+    }
+}
+
+/// A pool as `ls` shows it.
+#[derive(serde::Serialize)]
+struct Listed<'a> {
+    #[serde(flatten)]
+    pool: &'a Pool,
+    #[serde(flatten)]
+    space: PoolSpace,
 }
 
 fn set(global: &Global, cluster: &mut Cluster, args: &SetArgs) -> Result<(), CliError> {
@@ -218,7 +274,10 @@ fn interval(secs: u64) -> String {
 }
 
 fn list(global: &Global, cluster: &mut Cluster) -> Result<(), CliError> {
-    let pools = cluster.pools()?;
+    let survey = Survey::read(cluster)?;
+    let spaces = PoolSpace::of_all(&survey.view, &survey.reports).into_values();
+    let pools: Vec<Listed> =
+        survey.view.pools().values().zip(spaces).map(|(pool, space)| Listed { pool, space }).collect();
     if global.json {
         return output::json(&pools);
     }
@@ -231,9 +290,12 @@ fn list(global: &Global, cluster: &mut Cluster) -> Result<(), CliError> {
         "DOMAIN",
         "LIGHT SCRUB",
         "DEEP SCRUB",
+        ">USED",
+        ">FITS",
+        ">PROMISED",
         "STATE",
     ]);
-    for pool in &pools {
+    for Listed { pool, space } in &pools {
         table.row([
             pool.name.clone(),
             pool.id.to_string(),
@@ -243,6 +305,9 @@ fn list(global: &Global, cluster: &mut Cluster) -> Result<(), CliError> {
             format!("{:?}", pool.failure_domain).to_lowercase(),
             interval(pool.scrub.light_secs),
             interval(pool.scrub.deep_secs),
+            ByteSize(space.used_bytes).to_string(),
+            ByteSize(space.capacity_bytes).to_string(),
+            ByteSize(space.provisioned_bytes).to_string(),
             if pool.removing { "removing" } else { "ready" }.to_string(),
         ]);
     }

@@ -1,9 +1,9 @@
 //! `drystone status`: is the cluster well, and if not, what is wrong; over what its nodes are connected.
 
 use super::Global;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, addresses};
 use crate::error::CliError;
-use crate::health::{ClusterStatus, Health};
+use crate::health::{ClusterStatus, Health, probes};
 use crate::links::{self, NodeLinks};
 use crate::output::{self, Table};
 use crate::units::ByteSize;
@@ -36,6 +36,14 @@ pub struct StatusArgs {
 
 /// Runs the command.
 pub fn run(global: &Global, args: &StatusArgs) -> Result<(), CliError> {
+    match show(global, args) {
+        // The reader has seen enough: `drystone status | head`.
+        Err(CliError::Reported) => Ok(()),
+        result => result,
+    }
+}
+
+fn show(global: &Global, args: &StatusArgs) -> Result<(), CliError> {
     let mut cluster = Cluster::connect(global)?;
     if args.links {
         let nodes = links::read(&mut cluster, args.node)?;
@@ -46,10 +54,22 @@ pub fn run(global: &Global, args: &StatusArgs) -> Result<(), CliError> {
             &mut cluster,
             "every placement group to be clean",
             Duration::from_secs(seconds),
-            ClusterStatus::is_clean,
-        )?,
-        None => ClusterStatus::watched(&mut cluster, SERVE_PATIENCE)?,
+            |status| status.pools.is_empty() || status.is_clean(),
+        ),
+        None => ClusterStatus::watched(&mut cluster, SERVE_PATIENCE),
     };
+    let mut status = match status {
+        Err(error @ CliError::Admin { .. }) => {
+            let contacts = addresses(global.cluster.as_deref().unwrap_or_default())?;
+            probes::of_silent(&contacts).iter().for_each(|why| output::aside(why));
+            return Err(error);
+        }
+        status => status?,
+    };
+    if status.health != Health::Ok {
+        let more = probes::of_cluster(&status, &cluster.list(placement::key::NODES)?);
+        status.problems.extend(more);
+    }
     if global.json { output::json(&status) } else { print(&status) }
 }
 
@@ -62,6 +82,9 @@ fn print(status: &ClusterStatus) -> Result<(), CliError> {
     output::line(&format!("cluster {}  health {health}", status.cluster))?;
     for problem in &status.problems {
         output::line(&format!("  - {problem}"))?;
+    }
+    for note in &status.notes {
+        output::line(&format!("  note: {note}"))?;
     }
     output::line("")?;
     let mut nodes = Table::new(&["NODE", "HOST", "ADDRESS", "STATE", ">CORES", ">SLICES", ">USED", ">SIZE"]);
@@ -84,7 +107,18 @@ fn print(status: &ClusterStatus) -> Result<(), CliError> {
     }
     nodes.print()?;
     output::line("")?;
-    let mut pools = Table::new(&["POOL", ">COPIES", ">PGS", ">ACTIVE", ">CLEAN", ">TO RECOVER", ">IMAGES"]);
+    let mut pools = Table::new(&[
+        "POOL",
+        ">COPIES",
+        ">PGS",
+        ">ACTIVE",
+        ">CLEAN",
+        ">TO RECOVER",
+        ">IMAGES",
+        ">USED",
+        ">FITS",
+        ">PROMISED",
+    ]);
     for pool in &status.pools {
         pools.row([
             pool.name.clone(),
@@ -94,6 +128,9 @@ fn print(status: &ClusterStatus) -> Result<(), CliError> {
             pool.clean.to_string(),
             pool.missing.to_string(),
             pool.images.to_string(),
+            ByteSize(pool.space.used_bytes).to_string(),
+            ByteSize(pool.space.capacity_bytes).to_string(),
+            ByteSize(pool.space.provisioned_bytes).to_string(),
         ]);
     }
     pools.print()?;

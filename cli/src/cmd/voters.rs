@@ -90,7 +90,7 @@ struct Line {
 impl Line {
     fn of(member: &VoterInfo, nodes: &[Node]) -> Self {
         let registered =
-            || nodes.iter().find(|node| node.id == member.node).map(|node| node.control.to_string());
+            nodes.iter().find(|node| node.id == member.node).map(|node| node.control.to_string());
         let told = Some(member.address.clone()).filter(|address| !address.is_empty());
         Self {
             node: member.node,
@@ -100,7 +100,7 @@ impl Line {
                 VoterRole::Learner => "learner",
                 VoterRole::Leaving => "leaving",
             },
-            address: told.or_else(registered),
+            address: registered.or(told),
             behind: member.behind,
             heard: member.heard,
         }

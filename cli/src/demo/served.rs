@@ -9,12 +9,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 const IMAGE: &str = "disk2";
+pub(super) const SOCKET: &str = "nbd.sock";
 /// How much of this program is copied.
 const SAMPLE_BYTES: usize = 8 << 20;
 
 /// `drystone attach`, until this is dropped.
-struct Service {
-    child: Child,
+pub(super) struct Service {
+    pub child: Child,
     socket: PathBuf,
 }
 
@@ -49,9 +50,9 @@ impl Demo<'_> {
         sample.resize(sample.len().next_multiple_of(4096), 0);
         std::fs::write(&file, &sample).map_err(io("make a file"))?;
         self.cluster.create_image(IMAGE, POOL, sample.len() as u64)?;
-        let service = self.start_service()?;
+        let (stays, socket) = (self.service.is_some(), self.socket()?);
         let mut show = Command::new(&self.binary);
-        show.args(["attach", "show", IMAGE, "--for", "nbd", "--socket"]).arg(&service.socket);
+        show.args(["attach", "show", IMAGE, "--for", "nbd", "--socket"]).arg(socket);
         let address = said(&mut show)?;
         let raw = ["-f", "raw"];
         said(
@@ -59,11 +60,18 @@ impl Demo<'_> {
         )?;
         let verdict =
             said(Command::new("qemu-img").args(["compare", "-F", "raw"]).args(raw).arg(&file).arg(&address))?;
+        self.service.take_if(|_| !stays);
         self.say(&format!("      qemu-img compare: {verdict}"))
     }
 
+    /// The socket of the service, which is started unless it runs.
+    pub(super) fn socket(&mut self) -> Result<PathBuf, CliError> {
+        let service = self.service.take().map_or_else(|| self.start_service(), Ok)?;
+        Ok(self.service.insert(service).socket.clone())
+    }
+
     fn start_service(&self) -> Result<Service, CliError> {
-        let (socket, log) = (self.dir.path().join("nbd.sock"), self.dir.path().join("attach.log"));
+        let (socket, log) = (self.dir.path().join(SOCKET), self.dir.path().join("attach.log"));
         let errors = std::fs::OpenOptions::new().create(true).append(true).open(&log);
         let errors = errors.map_err(io("make a log"))?;
         // setpriv (util-linux) makes the kernel end it with this process, whatever happens to that.

@@ -71,8 +71,14 @@ pub(super) fn io_uring(host: &Host) -> Finding {
     const WHY: &str = "a node does all its I/O with io_uring and does not start without it";
     const FIX: &str =
         "sysctl -w kernel.io_uring_disabled=0, and the same in /etc/sysctl.d/ for the next boot";
-    match host.text("proc/sys/kernel/io_uring_disabled").as_deref() {
-        Some("0") => Finding::ok(CHECK, "allowed (a container's seccomp profile may still forbid it)"),
+    let switch = host.text("proc/sys/kernel/io_uring_disabled");
+    if let (None | Some("0"), Err(error)) = (switch.as_deref(), reactor::backend::Ring::probe()) {
+        let fix =
+            "allow io_uring_setup, io_uring_enter and io_uring_register in the container's seccomp profile";
+        return Finding::problem(CHECK, error.to_string(), WHY, fix);
+    }
+    match switch.as_deref() {
+        Some("0") => Finding::ok(CHECK, "allowed"),
         Some("1") => {
             let group = host.text("proc/sys/kernel/io_uring_group").unwrap_or_else(|| "-1".to_owned());
             let found = format!("allowed to group {group} only (kernel.io_uring_disabled is 1)");
@@ -100,7 +106,7 @@ pub(super) fn memlock(host: &Host, rdma: bool, polls: bool) -> Finding {
     };
     let found = format!("the limit here is {limit}; {cores} core(s) want {wanted}");
     let fix = "LimitMEMLOCK=infinity in the node's unit (the unit in deploy/ has it), or `ulimit -l unlimited` in \
-               the shell that starts it; this is the limit of the shell that asked";
+               the shell that starts it";
     match (limit >= wanted, rdma) {
         (true, _) => Finding::ok(CHECK, found),
         (false, true) => Finding::problem(
@@ -138,6 +144,23 @@ pub(super) fn governor(host: &Host) -> Finding {
             format!("{first} on {} of {} CPUs", slow.len(), governors.len()),
             "a core that sleeps between operations is given a low frequency, and each operation takes longer",
             "cpupower frequency-set -g performance",
+        ),
+    }
+}
+
+/// Whether a program sets the wall clock.
+pub(super) fn time_service(host: &Host) -> Finding {
+    const CHECK: &str = "time service";
+    const SERVICES: [&str; 6] = ["chronyd", "ntpd", "ntp-daemon", "openntpd", "phc2sys", "systemd-timesyn"];
+    let mut running =
+        host.names("proc").into_iter().filter_map(|process| host.text(&format!("proc/{process}/comm")));
+    match running.find(|name| SERVICES.contains(&name.as_str())) {
+        Some(name) => Finding::ok(CHECK, name),
+        None => Finding::note(
+            CHECK,
+            "no time service runs",
+            "data does not depend on the wall clock; logs, scrub dates and the expiry of tokens do",
+            "apt install chrony",
         ),
     }
 }

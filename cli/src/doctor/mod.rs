@@ -1,5 +1,5 @@
 //! Is this host set up for Drystone and for RDMA? Each check reads what the kernel shows in `/proc` and `/sys` and
-//! says what it found; nothing is changed, nothing is tried out.
+//! says what it found; nothing is changed.
 //!
 //! A check is a function of a `Host`: a directory that is `/` but in tests, and what cannot be read from files.
 //! `kernel` and `drives` are about every node, `attach` about hosts that use images, `rdma` about hosts with a device for it,
@@ -12,6 +12,7 @@ mod rdma;
 #[cfg(test)]
 mod tree;
 
+use crate::config::ConfigFile;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 
@@ -127,6 +128,7 @@ pub fn examine(host: &Host) -> Vec<Finding> {
         kernel::memlock(host, !devices.is_empty(), drives::any_polls(host)),
         kernel::governor(host),
         kernel::clock(host),
+        kernel::time_service(host),
         drives::poll_queues(host),
         drives::discards(host, kernel::release(host)),
         drives::leftovers(host),
@@ -134,6 +136,30 @@ pub fn examine(host: &Host) -> Vec<Finding> {
     findings.extend(attach::examine(host));
     findings.extend(rdma::examine(host, &devices));
     findings
+}
+
+/// Whether the node's configuration fits this host.
+pub fn configuration(path: &Path) -> Vec<Finding> {
+    const CHECK: &str = "configuration";
+    let errors = match ConfigFile::read(path).and_then(ConfigFile::resolve) {
+        Ok(config) => crate::node::check::all(&config),
+        Err(error) => vec![error.into()],
+    };
+    // Notes, as the node's flags may complete the file, and this user may not be the node's.
+    let note = |error: &crate::error::CliError| {
+        let fix = error.hint().unwrap_or_else(|| format!("see {}", path.display()));
+        Finding::note(
+            CHECK,
+            error.to_string().replace('\n', " "),
+            "the node does not serve with all its disks",
+            fix,
+        )
+    };
+    if errors.is_empty() {
+        vec![Finding::ok(CHECK, path.display().to_string())]
+    } else {
+        errors.iter().map(note).collect()
+    }
 }
 
 /// The stable release from which the running kernel was made.

@@ -21,7 +21,7 @@ pub(super) fn wrong(nodes: &[Node], stats: &BTreeMap<NodeId, NodeStats>) -> Vec<
         let off = own.abs_diff(right);
         let host = nodes.iter().find(|known| known.id == *node).map_or("?", |known| known.host.as_str());
         let way = if *own > right { "ahead of" } else { "behind" };
-        let far = duration(off);
+        let far = crate::units::Seconds(off / 60_000 * 60);
         (off > CLOCK_OFF_MAX_MS).then(|| {
             format!(
                 "node {node} ({host}) has a wrong wall clock: {far} {way} the other nodes' (harmless to data)"
@@ -39,15 +39,10 @@ fn median(of: &mut [u64], own: u64) -> Option<u64> {
     Some(own.clamp(*low, *high))
 }
 
-/// For people: the two largest units.
-fn duration(ms: u64) -> String {
-    let minutes = ms / 60_000;
-    let (days, hours, minutes) = (minutes / 1440, minutes / 60 % 24, minutes % 60);
-    match (days, hours) {
-        (0, 0) => format!("{minutes} min"),
-        (0, _) => format!("{hours} h {minutes} min"),
-        _ => format!("{days} d {hours} h"),
-    }
+/// The nodes' time, if this clock is far from it.
+pub(crate) fn corrected(own_ms: u64, stats: &BTreeMap<NodeId, NodeStats>) -> Option<u64> {
+    let mut clocks: Vec<u64> = stats.values().filter_map(|stats| stats.wall_ms).collect();
+    median(&mut clocks, own_ms).filter(|right| right.abs_diff(own_ms) > CLOCK_OFF_MAX_MS)
 }
 
 #[cfg(test)]
@@ -75,7 +70,7 @@ mod tests {
         };
         assert_eq!(said(&[0, 1, 185]), one(3, "3 h 4 min ahead of"));
         assert_eq!(said(&[-185, 1, 0]), one(1, "3 h 5 min behind"));
-        assert_eq!(said(&[0, 0, 60 * 24 * 366, 0, 1]), one(3, "366 d 0 h ahead of"));
+        assert_eq!(said(&[0, 0, 60 * 24 * 366, 0, 1]), one(3, "366 d ahead of"));
         // Of two nobody knows which.
         assert_eq!(said(&[0, 60]).len(), 2);
     }

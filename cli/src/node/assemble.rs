@@ -1,13 +1,14 @@
 //! From a configuration to the plans of a node's cores.
 
+use super::check;
 use super::late::LatePlan;
 use super::layout;
 use super::memo::Memo;
 use super::metrics::{DataCollector, LoopCollector};
 use super::notify;
 use super::region;
-use crate::cmd::disk::DEFAULT_SLICES;
-use crate::config::{NodeConfig, Poll, host_allows_locking};
+use crate::config::{NodeConfig, Poll, check_tilde, host_allows_locking};
+use crate::disks::DEFAULT_SLICES;
 use crate::disks::{self, OwnDisk};
 use crate::error::{CliError, DiskProblem};
 use crate::links;
@@ -58,7 +59,7 @@ pub struct Assembled {
 /// Opens and checks everything that a node needs and plans its cores.
 pub fn assemble(config: &NodeConfig) -> Result<Assembled, CliError> {
     let failed = |why: String| CliError::Node { node: config.id, why };
-    network(config).check().map_err(|error| failed(error.to_string()))?;
+    check::kernel(config)?;
     let memo = Memo::of(config).read();
     let Found { disks, problems, missing } = open_disks(config, memo.is_some())?;
     let meta = meta_file(config)?;
@@ -66,9 +67,10 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, CliError> {
     let allowed = allowed_cpus();
     let slices: usize = disks.iter().map(|disk| disk.superblock.slices.len()).sum();
     // Disks that may still come count as much as the others.
-    let expected =
-        slices + missing.len() * slices.checked_div(disks.len()).unwrap_or(DEFAULT_SLICES as usize);
+    let expected = slices + missing.len() * slices.checked_div(disks.len()).unwrap_or(DEFAULT_SLICES);
     let cores = layout::core_count(config.cores, allowed.len(), expected);
+    check::cpus(config.cpus.iter().flatten().copied().take(cores.into()))?;
+    let config = &NodeConfig { data: check::data_address(config, cores), ..config.clone() };
     let hands = layout::deal(&disks, cores);
     let cpus = layout::cpus(config.cpus.as_deref(), &allowed, cores);
     let polling = match config.poll {
@@ -154,7 +156,11 @@ fn open_disks(config: &NodeConfig, is_member: bool) -> Result<Found, CliError> {
     let mut first = None;
     for (at, path) in config.disks.iter().enumerate() {
         notify::opening(at, config.disks.len());
-        match disks::open_for_node(path, config.cluster, config.id) {
+        let names: Vec<PathBuf> =
+            disks.iter().map(|disk| disk.file.path().into()).chain([path.clone()]).collect();
+        let named =
+            check_tilde("node.disks", path).and_then(|()| check::distinct(&names)).map_err(CliError::from);
+        match named.and_then(|()| disks::open_for_node(path, config.cluster, config.id)) {
             Ok(disk) => {
                 let same = disks.iter().find(|other| other.superblock.disk == disk.superblock.disk);
                 if let Some(other) = same {
@@ -166,7 +172,10 @@ fn open_disks(config: &NodeConfig, is_member: bool) -> Result<Found, CliError> {
             Err(error) => {
                 tracing::error!(path = %path.display(), %error, "the node starts without a disk");
                 problems.push(Problem { disk: Some(path.display().to_string()), what: error.to_string() });
-                if matches!(error, CliError::DiskOpen(DiskOpenError::Missing(_))) {
+                // A name in /dev may have gone to another drive.
+                if matches!(error, CliError::DiskOpen(DiskOpenError::Missing(_)))
+                    || super::missing::is_drive_name(path)
+                {
                     missing.push(path.clone());
                 }
                 first = first.or(Some(error));
@@ -225,7 +234,7 @@ fn data_core(
 }
 
 /// How this node's data travels.
-fn network(config: &NodeConfig) -> Plan {
+pub(super) fn network(config: &NodeConfig) -> Plan {
     Plan { choice: config.transport, device: config.rdma_device.clone(), address: Some(config.data.ip()) }
 }
 

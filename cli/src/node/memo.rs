@@ -37,6 +37,11 @@ impl Memo {
         }
     }
 
+    /// Whether any node has been a member with this directory.
+    pub fn exists(&self) -> bool {
+        self.path.exists()
+    }
+
     /// What it says, as a disk would; nothing if it is another node's.
     pub fn read(&self) -> Option<Belonging> {
         let Contents { cluster, node, group, revision, voters } =

@@ -5,10 +5,11 @@
 //! told to stop.
 
 mod assemble;
+pub mod check;
 mod deleted;
 mod late;
 mod layout;
-mod memo;
+pub(crate) mod memo;
 pub(crate) mod metrics;
 mod missing;
 pub(crate) mod notify;
@@ -87,6 +88,7 @@ pub fn run(config: &NodeConfig, port_file: Option<&Path>) -> Result<(), CliError
     let mut notifier = Notifier::default();
     let ended = watch_cores(running).map_err(|error| failed(format!("cannot watch its cores: {error}")))?;
     let mut ready = false;
+    let mut lacking = check::lacking_address(config);
     let mut stopping: Option<Deadline> = None;
     let mut end: Option<Ended> = None;
     loop {
@@ -108,7 +110,14 @@ pub fn run(config: &NodeConfig, port_file: Option<&Path>) -> Result<(), CliError
             }
             _ => {}
         }
-        notifier.look(&now.phase);
+        lacking = lacking.and_then(|_| check::lacking_address(config));
+        match (&lacking, &now.awaited) {
+            _ if stopping.is_some() => {}
+            (Some(lacking), _) => notifier.waits(lacking.clone()),
+            (None, Some(awaited)) => notifier.waits(awaited.to_string()),
+            (None, None) if ready => notifier.serves(&now.missing_disks),
+            (None, None) => {}
+        }
         let told: Vec<i32> = signals.pending().collect();
         if told.contains(&SIGHUP) {
             // Programs that rotate logs send it, and terminals that are closed.

@@ -2,38 +2,63 @@
 
 #![allow(clippy::disallowed_methods, reason = "process start-up lies outside the seam")]
 
-use control::{Awaited, Phase};
+use crate::deadline::Deadline;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::time::Duration;
 
-/// How long opening one more disk may take, in microseconds: longer than a drive spins up and the kernel tries to read it.
-const DISK_LIMIT_US: u64 = 120_000_000;
+/// More time that a start asks for, in microseconds: longer than a drive spins up and the kernel tries to read it.
+const EXTENSION_US: u64 = 120_000_000;
+/// A shorter wait is usual, and not logged.
+const LOG_AFTER: Duration = Duration::from_secs(5);
+/// Pause before a wait is logged again.
+const LOG_AGAIN: Duration = Duration::from_secs(60);
 
 /// Says how many disks are open, and that the start goes on.
 pub fn opening(open: usize, all: usize) {
-    say(&format!("EXTEND_TIMEOUT_USEC={DISK_LIMIT_US}\nSTATUS=opening disks: {open} of {all} are open"));
+    extend(&format!("opening disks: {open} of {all} are open"));
 }
 
-/// Tells systemd each phase of a node. A node is ready when it listens: whoever starts one host after the other would
-/// otherwise wait for voters that are yet to be started. What it waits for from then on stands in the unit's status.
+fn extend(status: &str) {
+    say(&format!("EXTEND_TIMEOUT_USEC={EXTENSION_US}\nSTATUS={status}"));
+}
+
+/// Tells systemd and the log what a node waits for. It is ready when it serves, however long that takes.
 #[derive(Default)]
 pub struct Notifier {
-    said: Phase,
+    said: String,
+    log_at: Option<Deadline>,
+    logged: bool,
 }
 
 impl Notifier {
-    /// Says what is new.
-    pub fn look(&mut self, now: &Phase) {
-        if self.said == *now {
-            return;
+    /// The node does not serve, for this reason.
+    pub fn waits(&mut self, status: String) {
+        let is_due = self.log_at.get_or_insert_with(|| Deadline::after(LOG_AFTER)).passed();
+        if is_due {
+            tracing::warn!("this node does not serve: {status}");
+            (self.log_at, self.logged) = (Some(Deadline::after(LOG_AGAIN)), true);
         }
-        self.said = now.clone();
-        match now {
-            Phase::Starting(Awaited::Cores) | Phase::Stopping | Phase::Stopped | Phase::Failed(_) => {}
-            Phase::Starting(awaited) => say(&format!("READY=1\nSTATUS={awaited}")),
-            Phase::Registered => say("READY=1\nSTATUS=serving"),
+        if is_due || self.said != status {
+            extend(&status);
         }
+        self.said = status;
+    }
+
+    /// The node serves, without these disks.
+    pub fn serves(&mut self, missing: &[String]) {
+        let status = match missing {
+            [] => "serving".to_owned(),
+            _ => format!("serving; waiting for disks {}", missing.join(", ").replace('\n', " ")),
+        };
+        if self.logged {
+            tracing::warn!("the wait is over: {status}");
+        }
+        if self.said != status {
+            say(&format!("READY=1\nSTATUS={status}"));
+        }
+        *self = Self { said: status, ..Self::default() };
     }
 }
 

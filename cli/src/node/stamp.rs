@@ -1,10 +1,12 @@
-//! Has the node's disks and its directory remember whose they are, whenever that changes. A drive may hang, so each has a thread
+//! Has the node's disks, directory and configuration remember whose they are, whenever that changes. A drive may hang, so each has a thread
 //! of its own.
 
 use super::memo::Memo;
 use crate::cmd::disk_note::{self, Note, Owner};
-use crate::config::NodeConfig;
-use control::{StatusInner, Voter};
+use crate::config::edit::{self, Document};
+use crate::config::{self, NodeConfig};
+use crate::error::CliError;
+use control::{Phase, StatusInner, Voter};
 use std::path::PathBuf;
 use std::thread::JoinHandle;
 use store::Belonging;
@@ -17,6 +19,7 @@ type Said = (GroupId, Revision, Vec<Voter>);
 enum Place {
     Disk(PathBuf),
     Directory(Memo),
+    Config(PathBuf),
 }
 
 struct Stamp {
@@ -38,6 +41,7 @@ impl Stamper {
     pub fn new(config: &NodeConfig) -> Self {
         let places =
             config.disks.iter().cloned().map(Place::Disk).chain([Place::Directory(Memo::of(config))]);
+        let places = places.chain(config.file.clone().map(Place::Config));
         let stamps = places.map(|place| Stamp { place, written: None, writing: None }).collect();
         Self { stamps, cluster: config.cluster, node: config.id }
     }
@@ -56,6 +60,7 @@ impl Stamper {
             if !busy
                 && stamp.written.as_ref() != Some(now)
                 && !matches!(&stamp.place, Place::Disk(path) if !path.exists())
+                && (status.phase == Phase::Registered || !matches!(stamp.place, Place::Config(_)))
             {
                 stamp.written = Some(now.clone());
                 stamp.writing = write(stamp.place.clone(), owner(), now.clone());
@@ -70,6 +75,13 @@ fn write(place: Place, owner: Owner, (group, revision, voters): Said) -> Option<
     let belongs = Belonging { group, revision, voters };
     let thread = std::thread::Builder::new().name("stamp".into()).spawn(move || match place {
         Place::Directory(memo) => memo.write(belongs),
+        Place::Config(path) => {
+            if Document::read(&path).is_ok_and(|document| document.follows_voters())
+                && let Err(error) = edit::change(&path, |document| name_voters(document, &belongs))
+            {
+                tracing::warn!(%error, "the configuration does not name the present voters");
+            }
+        }
         Place::Disk(path) => {
             if let Err(error) = disk_note::write(&path, Note::Belonging(&belongs, &owner)) {
                 tracing::warn!(%error, "a disk does not remember where its metadata is");
@@ -77,4 +89,21 @@ fn write(place: Place, owner: Owner, (group, revision, voters): Said) -> Option<
         }
     });
     thread.inspect_err(|error| tracing::error!(%error, "no thread to write on a disk whose it is")).ok()
+}
+
+/// Addresses in the file stay: after a move they are newer than the metadata's. A list of several never becomes one of a single
+/// voter, who would found a cluster alone if it lost its state.
+fn name_voters(document: &mut Document, now: &Belonging) -> Result<(), CliError> {
+    let named = document.values()?.cluster.voters.unwrap_or_default();
+    let voter = |&(node, address)| {
+        named.iter().find(|voter| voter.node == node).cloned().unwrap_or(config::Voter { node, address })
+    };
+    let voters: Vec<config::Voter> = now.voters.iter().map(voter).collect();
+    let mut changed = document.clone();
+    changed.set_voters(&voters);
+    // Midway through a change their number may be even.
+    if voters != named && (voters.len() > 1 || named.len() == 1) && changed.values()?.resolve().is_ok() {
+        *document = changed;
+    }
+    Ok(())
 }

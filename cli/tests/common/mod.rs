@@ -6,6 +6,7 @@
 
 pub mod clients;
 pub mod disk_rig;
+pub mod hosts;
 pub mod restoring;
 
 use cli::children::{Fleet, FleetPlan, wait_for_end};

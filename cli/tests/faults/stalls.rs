@@ -21,7 +21,7 @@ fn a_hang_up_does_not_end_a_node() {
 }
 
 #[test]
-fn systemd_hears_that_a_node_listens_and_for_whom_it_waits() {
+fn systemd_hears_for_whom_a_node_waits_and_that_it_is_ready_when_it_serves() {
     let mut cluster = TestCluster::prepared(3);
     let socket = cluster.dir.path().join("notify");
     let systemd = UnixDatagram::bind(&socket).unwrap();
@@ -31,16 +31,22 @@ fn systemd_hears_that_a_node_listens_and_for_whom_it_waits() {
         let length = systemd.recv(&mut bytes).expect("the node says how far it is");
         String::from_utf8_lossy(&bytes[..length]).into_owned()
     };
-    let wait_for = |news: &str| while hear() != news {};
+    let wait_for = |news: &str| {
+        for said in std::iter::repeat_with(hear).take_while(|said| said != news) {
+            assert!(!said.contains("READY") || said.ends_with("serving"), "{said}");
+        }
+    };
 
     let mut command = cluster.fleet.command(&cluster.fleet.nodes[0]);
     command.env("NOTIFY_SOCKET", &socket).stdout(Stdio::null()).stderr(Stdio::null());
     let mut first = command.spawn().unwrap();
     let said = hear();
     assert!(said.starts_with("EXTEND_TIMEOUT_USEC=") && said.ends_with("disks: 0 of 1 are open"), "{said}");
-    // Alone it is no majority, and whoever starts one host after the other must not wait for that.
+    // Alone it is no majority.
     let [second, third] = [1, 2].map(|index| cluster.fleet.nodes[index].control);
-    wait_for(&format!("READY=1\nSTATUS=waiting for voters 2 at {second}, 3 at {third}"));
+    wait_for(&format!(
+        "EXTEND_TIMEOUT_USEC=120000000\nSTATUS=waiting for voters 2 at {second}, 3 at {third}"
+    ));
     for index in [1, 2] {
         cluster.fleet.spawn(index).unwrap();
     }

@@ -6,6 +6,7 @@ mod admin;
 mod attach;
 #[path = "../common/mod.rs"]
 mod common;
+mod demo;
 mod foreign_disks;
 mod founding;
 mod images;
@@ -14,6 +15,7 @@ mod nbd;
 mod old_copies;
 #[path = "../common/put_back.rs"]
 mod put_back;
+mod renamed_disks;
 mod restore;
 mod stalls;
 mod year;

@@ -114,6 +114,7 @@ impl FakeCluster {
             created_ms: 0,
             limits: Default::default(),
             shrinking_from: None,
+            exact_bytes: None,
         };
         let pool = Pool {
             id: POOL,

@@ -10,6 +10,7 @@ pub mod change;
 pub mod disks;
 pub mod forecast;
 pub mod import;
+pub mod join;
 mod keys;
 pub mod nodes;
 pub mod votes;
@@ -24,7 +25,7 @@ use placement::{
 use serde::Serialize;
 use thiserror::Error;
 use wire::control::{Compare, MetaRequest, Write};
-use wire::{BLOCK_BYTES, ImageId, NodeId, PgId, PoolId, Revision, Status};
+use wire::{BLOCK_BYTES, ImageId, NodeId, PgId, PoolId, Revision, SECTOR_BYTES, Status};
 
 /// Longest name of a pool or image, in bytes: with its prefix it is a key of the metadata store.
 pub const NAME_BYTES_MAX: usize = 480;
@@ -152,7 +153,9 @@ pub enum AdminError {
         full_percent: u8,
     },
     /// Not a size.
-    #[error("an image's size must be a multiple of {BLOCK_BYTES} from {BLOCK_BYTES} to 2^62 bytes, not {0}")]
+    #[error(
+        "an image's size must be a multiple of {SECTOR_BYTES} from {SECTOR_BYTES} to 2^62 bytes, not {0}"
+    )]
     Size(u64),
     /// Data would be cut off.
     #[error("image {name:?} has {now} bytes; making it {wanted} bytes long cuts data off: say so explicitly")]
@@ -170,6 +173,9 @@ pub enum AdminError {
     /// The store did not answer.
     #[error("metadata store: {0}")]
     Store(Status),
+    /// A host is not admitted.
+    #[error(transparent)]
+    Join(#[from] join::JoinError),
 }
 
 fn hint(known: &[String]) -> String {
@@ -291,10 +297,13 @@ pub fn remove_pool(keys: &Keys, name: &str) -> Result<MetaRequest, AdminError> {
     Ok(MetaRequest::Txn { compares, writes })
 }
 
-fn check_size(size_bytes: u64) -> Result<(), AdminError> {
-    let fine =
-        size_bytes > 0 && size_bytes <= IMAGE_BYTES_MAX && size_bytes.is_multiple_of(BLOCK_BYTES as u64);
-    if fine { Ok(()) } else { Err(AdminError::Size(size_bytes)) }
+/// An image's `size_bytes` and `exact_bytes` for a length in whole sectors.
+fn sizes(bytes: u64) -> Result<(u64, Option<u64>), AdminError> {
+    if bytes == 0 || bytes > IMAGE_BYTES_MAX || !bytes.is_multiple_of(SECTOR_BYTES as u64) {
+        return Err(AdminError::Size(bytes));
+    }
+    let whole = bytes.next_multiple_of(BLOCK_BYTES as u64);
+    Ok((whole, (whole != bytes).then_some(bytes)))
 }
 
 /// What `create_image` needs to know.
@@ -322,7 +331,7 @@ fn new_image(
     importing: bool,
 ) -> Result<(Image, MetaRequest), AdminError> {
     check_name(name)?;
-    check_size(size_bytes)?;
+    let (size_bytes, exact_bytes) = sizes(size_bytes)?;
     let pool = find_pool(keys, pool)?;
     if pool.removing {
         return Err(AdminError::Removing { kind: "pool", name: pool.name });
@@ -342,6 +351,7 @@ fn new_image(
         created_ms: now_ms,
         limits: Limits::default(),
         shrinking_from: None,
+        exact_bytes,
     };
     let compares = vec![
         keys.unchanged(key::NEXT_ID.to_owned()),
@@ -382,7 +392,7 @@ pub fn resize_image(
     size_bytes: u64,
     may_shrink: bool,
 ) -> Result<(Image, MetaRequest), AdminError> {
-    check_size(size_bytes)?;
+    let (wanted, (size_bytes, exact_bytes)) = (size_bytes, sizes(size_bytes)?);
     let image = find_image(keys, name)?;
     match image.state() {
         ImageState::Ready => {}
@@ -400,7 +410,10 @@ pub fn resize_image(
         return Err(AdminError::Shrinking { name: image.name });
     }
     let shrinking_from = image.shrinking_from.or((size_bytes < image.size_bytes).then_some(image.size_bytes));
-    let image = Image { size_bytes, shrinking_from, ..image };
+    // Data is cut off in whole blocks only.
+    let kept = image.exact_bytes.filter(|_| size_bytes == image.size_bytes);
+    let exact_bytes = if wanted > image.disk_bytes() { exact_bytes } else { kept };
+    let image = Image { size_bytes, exact_bytes, shrinking_from, ..image };
     let writes = vec![put(key::image(image.id), &image)?];
     Ok((image, MetaRequest::Txn { compares, writes }))
 }

@@ -3,6 +3,7 @@
 use crate::config::{Phase, Voter};
 use crate::core::ControlCore;
 use crate::drive::Meta;
+use reactor::Mono;
 use std::fmt::{self, Display, Formatter};
 
 /// See the module.
@@ -40,19 +41,25 @@ impl Display for Awaited {
 }
 
 impl ControlCore {
-    /// Says what is awaited, as long as the node is not registered.
-    pub(crate) fn tell_awaited(&self) {
-        if !self.registrar.is_registered() {
-            let now = self.awaited();
-            self.config.status.set(|status| {
-                if let Phase::Starting(awaited) = &mut status.phase {
-                    *awaited = now;
-                }
-            });
-        }
+    /// Publishes what is awaited.
+    pub(crate) fn tell_awaited(&self, now: Mono) {
+        let awaited = self.awaited(now);
+        self.config.status.set(|status| {
+            if let (Phase::Starting(before), Some(awaited)) = (&mut status.phase, &awaited) {
+                before.clone_from(awaited);
+            }
+            status.awaited = awaited;
+            status.missing_disks =
+                self.config.problems.iter().filter_map(|problem| problem.disk.clone()).collect();
+        });
     }
 
-    fn awaited(&self) -> Awaited {
+    /// `None` while the node is registered and its lease holds.
+    pub(crate) fn awaited(&self, now: Mono) -> Option<Awaited> {
+        (!self.registrar.is_registered() || self.authority <= now).then(|| self.obstacle())
+    }
+
+    fn obstacle(&self) -> Awaited {
         if self.listening.len() < usize::from(self.config.data_cores) {
             return Awaited::Cores;
         }

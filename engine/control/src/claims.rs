@@ -73,7 +73,7 @@ pub enum Refusal {
         known: u64,
     },
     /// It was there, and the node was started without it.
-    #[error("disk {disk} ({path}) is not there: it was when the node last started")]
+    #[error("disk {disk} ({path}) is not there, or not in node.disks: it was when the node last ran")]
     Missing {
         /// The disk.
         disk: DiskUuid,

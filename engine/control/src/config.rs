@@ -64,8 +64,8 @@ pub const STATS_INTERVAL_MS: u64 = 200;
 /// compares it with others' does not know when it was written. A larger one would hide larger errors, a smaller one would
 /// only cost.
 pub const CLOCK_INTERVAL_MS: u64 = 60_000;
-/// PGs in one statistics key: some 90 bytes each, below a value's bound.
-pub const STATS_PGS_PER_KEY: usize = 1_000;
+/// PGs in one statistics key: some 110 bytes each, below a value's bound.
+pub const STATS_PGS_PER_KEY: usize = 800;
 /// PG maps resolved in one step: some microseconds each.
 pub const FEEDS_PER_STEP: usize = 128;
 /// Messages to one data core that may wait for room in its ring before no more are made.
@@ -269,6 +269,10 @@ pub struct ControlStatus(Mutex<StatusInner>);
 pub struct StatusInner {
     /// How far it is.
     pub phase: Phase,
+    /// What keeps it from serving, at its start or later.
+    pub awaited: Option<Awaited>,
+    /// Paths of the configuration whose disks do not serve.
+    pub missing_disks: Vec<String>,
     /// Where clients connect.
     pub control: Option<SocketAddr>,
     /// Where `/metrics` is.

@@ -206,7 +206,7 @@ impl ControlCore {
             node.on_tick(env);
         }
         self.prune_links(env);
-        self.tell_awaited();
+        self.tell_awaited(now);
         self.director.on_tick(&self.view, now);
         self.server.on_tick(env);
         self.http.on_tick(env);

@@ -43,6 +43,7 @@ pub mod restored;
 mod scrubs;
 mod server;
 mod slow_disks;
+pub mod space;
 mod stats;
 pub mod steward;
 mod stop;

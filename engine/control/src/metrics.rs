@@ -31,6 +31,7 @@ pub struct ControlMetrics {
     pub(crate) flags: IntGaugeVec,
     pub(crate) thresholds: GaugeVec,
     pub(crate) failed_slices: IntGaugeVec,
+    pub(crate) space: crate::space::SpaceMetrics,
     registry: Registry,
 }
 
@@ -122,6 +123,7 @@ impl ControlMetrics {
                 registry.register(Box::new(gauge.clone()))?;
                 gauge
             },
+            space: crate::space::SpaceMetrics::new(registry)?,
             registry: registry.clone(),
         };
         labelled("drystone_build_info", "Software version; always 1.", "version")?

@@ -266,7 +266,7 @@ impl ControlCore {
         let Some(item) = self.mirror.get(&node_key) else { return Ok(None) };
         let Ok(mut record) = serde_json::from_str::<Node>(&item.value) else { return Ok(None) };
         let claim = claims::record(node, process, &disk, &generations, known);
-        record.problems = self.problems_without(Some(&disk.path));
+        record.problems = self.problems_without(Some(self.configured_path(uuid, &disk.path)));
         record.disks.retain(|other| other.uuid != uuid);
         record.disks.push(disk);
         let (Ok(value), Some(claim)) = (serde_json::to_string(&record), claims::put(uuid, &claim)) else {
@@ -283,6 +283,18 @@ impl ControlCore {
         Ok(Some(MetaRequest::Txn { compares, writes }))
     }
 
+    /// Under which path the node has missed a disk that it takes now. One that it has had before may come under another name.
+    fn configured_path<'a>(&'a self, disk: DiskUuid, path: &'a str) -> &'a str {
+        let missed = || self.config.problems.iter().filter_map(|problem| problem.disk.as_deref());
+        let record = self.view.nodes().get(&self.config.node);
+        match record.and_then(|record| record.disks.iter().find(|known| known.uuid == disk)) {
+            Some(known) => {
+                missed().min_by_key(|missed| (*missed != path, *missed != known.path)).unwrap_or(path)
+            }
+            None => path,
+        }
+    }
+
     /// A request that is not there any more: fulfilled, or given up.
     fn end_request(&mut self, uuid: DiskUuid) {
         let (node, process) = (self.config.node, self.registrar.process());
@@ -292,12 +304,16 @@ impl ControlCore {
         let has = |record: &Node| record.disks.iter().any(|disk| disk.uuid == uuid);
         let registered = claimed && self.view.nodes().get(&node).is_some_and(has);
         if !registered {
-            self.turn_away(uuid, &NewDiskError::Unopened("nobody wants it any more".into()));
+            self.turn_away(uuid, &NewDiskError::Unopened("the request was withdrawn".into()));
         }
         let Some(pending) = self.new_disks.requests.remove(&uuid) else { return };
         let Stage::Opening { disk, opened } = pending.stage else { return };
         tracing::info!(disk = %uuid, path = disk.path, "a new disk serves");
-        self.config.problems.retain(|problem| problem.disk.as_ref() != Some(&disk.path));
+        let registered =
+            self.view.nodes().get(&node).map(|record| record.problems.as_slice()).unwrap_or_default();
+        self.config.problems.retain(|problem| {
+            problem.disk.as_ref() != Some(&disk.path) && registered.contains(&problem.what)
+        });
         self.config.disks.push(disk);
         for (slice, result) in opened {
             if let Ok(opened) = &result {

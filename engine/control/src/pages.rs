@@ -31,7 +31,9 @@ impl ControlCore {
             Some(Wanted::Health) => {
                 let registered = self.registrar.is_registered();
                 let (code, text) = if registered { (200, "ok\n") } else { (503, "not registered\n") };
-                self.http.answer(env, conn, code, TEXT, text);
+                let awaited =
+                    self.awaited(env.now()).map(|awaited| format!("{awaited}\n")).unwrap_or_default();
+                self.http.answer(env, conn, code, TEXT, &format!("{text}{awaited}"));
             }
             None => {}
         }
@@ -83,6 +85,7 @@ impl ControlCore {
         }
         metrics.full_slices.set(int(self.view.full().len() as u64));
         metrics.settings(self.view.settings());
+        metrics.space.set(&self.view, &self.stats);
         metrics.failed_slices.reset();
         for labels in self.failed_slices() {
             metrics.failed_slices.with_label_values(&labels).set(1);

@@ -38,8 +38,8 @@ impl Stats {
 
     /// A primary's report.
     pub fn report(&mut self, report: PgReport) {
-        let PgReport { pg, epoch, state, objects, missing } = report;
-        let stat = PgStat { state, epoch, objects, missing };
+        let PgReport { pg, epoch, state, objects, bytes, missing } = report;
+        let stat = PgStat { state, epoch, objects, bytes: Some(bytes), missing };
         if self.pgs.get(&pg) == Some(&stat) {
             return;
         }
@@ -91,6 +91,19 @@ impl Stats {
         if self.slices.remove(&slice).is_some() {
             self.dirty.insert(0);
         }
+    }
+
+    /// Bytes written in the PGs of a pool that this node leads.
+    pub fn pool_bytes(&self, pool: PoolId) -> u64 {
+        self.pgs
+            .range(PgId { pool, index: 0 }..=PgId { pool, index: u32::MAX })
+            .filter_map(|(_, stat)| stat.bytes)
+            .sum()
+    }
+
+    /// This node's slices.
+    pub fn slices(&self) -> impl Iterator<Item = (SliceId, &SliceStat)> {
+        self.slices.iter().map(|(slice, stat)| (*slice, stat))
     }
 
     /// The slices that will soon be of no use.

@@ -384,6 +384,15 @@ impl View {
     pub fn images_in(&self, pool: PoolId) -> usize {
         self.images_in.get(&pool).copied().unwrap_or_default()
     }
+    /// The sum of the sizes of each pool's images.
+    pub fn provisioned(&self) -> BTreeMap<PoolId, u64> {
+        let mut sums: BTreeMap<PoolId, u64> = BTreeMap::new();
+        for (pool, end) in self.images.values() {
+            let sum = sums.entry(*pool).or_default();
+            *sum = sum.saturating_add(end.size_bytes);
+        }
+        sums
+    }
     /// An image's size, if there is such an image.
     pub fn image_bytes(&self, image: ImageId) -> Option<u64> {
         self.images.get(&image).map(|(_, end)| end.size_bytes)

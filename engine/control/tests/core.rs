@@ -136,7 +136,8 @@ fn statistics_are_written_and_leave_with_their_pool() {
     rig.until(500, "PGs", |rig| fed(rig, nodes[0]).len() == 16);
     let pg = PgId { pool, index: 3 };
     let core = fed(&rig, nodes[0]).keys().find(|(_, p)| *p == pg).unwrap().0;
-    let report = PgReport { pg, epoch: Epoch(1), state: "active+clean".into(), objects: 7, missing: 0 };
+    let report =
+        PgReport { pg, epoch: Epoch(1), state: "active+clean".into(), objects: 7, bytes: 0, missing: 0 };
     rig.tell(nodes[0], core.0, CoreMsg::PgReport(report));
     let stat = SliceStat {
         size_bytes: 1 << 30,
@@ -360,7 +361,8 @@ fn a_killed_node_returns_recovers_and_gets_its_primaries_back() {
                     continue;
                 }
                 let epoch = record.epoch;
-                let report = PgReport { pg, epoch, state: "peering".into(), objects: 0, missing: 0 };
+                let report =
+                    PgReport { pg, epoch, state: "peering".into(), objects: 0, bytes: 0, missing: 0 };
                 rig.tell(*node, core.0, CoreMsg::PgReport(report));
                 for slice in record.acting.iter().filter(|s| !record.in_sync.contains(s)) {
                     rig.tell(*node, core.0, CoreMsg::InSync { pg, epoch, slice: *slice });

@@ -40,6 +40,8 @@ pub struct Group {
     pub digests: Digests,
     /// Objects that exist.
     pub objects: u64,
+    /// Their written blocks.
+    pub blocks: u64,
     /// Objects that were deleted and not purged yet.
     pub tombstones: BTreeSet<ObjectId>,
     /// The highest epoch in any version counted here.
@@ -53,13 +55,17 @@ impl Group {
         Self {
             digests: [0; DIGEST_BUCKETS],
             objects: 0,
+            blocks: 0,
             tombstones: BTreeSet::new(),
             stamped: Epoch(0),
             notes: Notes::new(),
         }
     }
 
-    fn change(&mut self, object: ObjectId, before: Presence, after: Presence) {
+    fn change(&mut self, object: ObjectId, before: Presence, after: Presence, [had, has]: [u32; 2]) {
+        if had != has {
+            self.blocks = (self.blocks + u64::from(has.count_ones())).saturating_sub(had.count_ones().into());
+        }
         if let Some(digest) = self.digests.get_mut(bucket_of(object)) {
             *digest ^= digest_of(object, before) ^ digest_of(object, after);
         }
@@ -123,9 +129,9 @@ struct TrackedPool {
 }
 
 impl TrackedPool {
-    fn change(&mut self, group: u32, object: ObjectId, before: Presence, after: Presence) {
+    fn change(&mut self, group: u32, object: ObjectId, before: Presence, after: Presence, masks: [u32; 2]) {
         if let Some(entry) = self.entry(group) {
-            entry.change(object, before, after);
+            entry.change(object, before, after, masks);
         }
     }
 
@@ -173,7 +179,7 @@ impl Groups {
         self.history.push_back((slot, group));
     }
 
-    /// An object in `slot` has changed.
+    /// An object in `slot` has changed. `masks` are its written blocks before and after.
     #[inline]
     pub(crate) fn changed(
         &mut self,
@@ -181,6 +187,7 @@ impl Groups {
         object: ObjectId,
         before: Presence,
         after: Presence,
+        masks: [u32; 2],
         touched: Touched,
     ) {
         let Some(pool) = self.pools.iter_mut().find(|tracked| tracked.pool == object.pool) else { return };
@@ -188,7 +195,7 @@ impl Groups {
         let counted = slot < pool.cursor;
         if let Some(entry) = pool.entry(group) {
             if counted {
-                entry.change(object, before, after);
+                entry.change(object, before, after, masks);
             }
             entry.notes.note(&mut self.noted, object, before, after, touched);
         }
@@ -259,7 +266,13 @@ impl SliceStore {
             if presence != Presence::Absent
                 && let Some(object) = self.index.object(slot).filter(|object| object.pool == pool.pool)
             {
-                pool.change((pool.of)(object, pool.count), object, Presence::Absent, presence);
+                pool.change(
+                    (pool.of)(object, pool.count),
+                    object,
+                    Presence::Absent,
+                    presence,
+                    [0, self.index.mask(slot)],
+                );
             }
         }
         pool.cursor = if end < self.index.slots() { end } else { u32::MAX };

@@ -347,6 +347,11 @@ impl SliceStore {
         (self.blocks.saturating_sub(free) * block, free * block)
     }
 
+    /// Bytes that may be in use before new data is refused: all but the reserve.
+    pub fn usable_bytes(&self) -> u64 {
+        self.blocks.saturating_sub(self.reserve()) * BLOCK_BYTES as u64
+    }
+
     /// Blocks that only a checkpoint frees.
     fn superseded(&self) -> u64 {
         self.active.unsettled + self.frozen.unsettled

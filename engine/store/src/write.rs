@@ -307,7 +307,14 @@ impl SliceStore {
                 RecordKind::Write | RecordKind::Zero => Touched::Blocks(m.mask),
                 RecordKind::Replace | RecordKind::Delete | RecordKind::Purge => Touched::Everything,
             };
-            self.groups.changed(slot, m.object, before, self.index.presence(slot), touched);
+            self.groups.changed(
+                slot,
+                m.object,
+                before,
+                self.index.presence(slot),
+                [had, self.index.mask(slot)],
+                touched,
+            );
         }
         self.runs = Some(runs);
         placed

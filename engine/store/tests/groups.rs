@@ -40,6 +40,17 @@ fn assert_counted(store: &SliceStore) {
     for (group, (digests, objects, tombstones)) in counted(store) {
         let said = store.group(POOL, group).unwrap();
         assert_eq!((said.digests, said.objects, &said.tombstones), (digests, objects, &tombstones));
+        let mut found = Vec::new();
+        store.list(
+            ListCursor::default(),
+            u32::MAX,
+            |object| object.pool == POOL && group_of(*object, GROUPS) == group,
+            &mut found,
+        );
+        assert_eq!(
+            said.blocks,
+            found.iter().map(|entry| u64::from(store.written_mask(entry.object).count_ones())).sum::<u64>()
+        );
     }
 }
 

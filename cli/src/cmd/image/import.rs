@@ -20,7 +20,6 @@ use std::io::{Cursor, ErrorKind, Read, Seek, SeekFrom};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
-use wire::BLOCK_BYTES;
 
 /// Size of an image that is imported from a pipe without `--size`, until it has to grow. It ends with the
 /// size of what came.
@@ -39,7 +38,7 @@ pub struct ImportArgs {
     /// The pool it lives in
     #[arg(long)]
     pub pool: String,
-    /// Size of the image [default: the size of what is imported, rounded up to 4096]
+    /// Size of the image [default: the size of what is imported]
     #[arg(long)]
     pub size: Option<ByteSize>,
     /// Bytes that must come: a pipe that ends earlier, or goes on, fails
@@ -76,7 +75,7 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ImportArgs) -> 
                 why: format!("it has {length} bytes, more than --size {size}: give more, or leave it out"),
             });
         }
-        (size, length) => size.or(length.map(ByteSize)).map(|size| size.in_blocks().0),
+        (size, length) => size.or(length.map(ByteSize)).map(|size| size.for_image().0),
     };
     if args.again {
         remove_leftover(global, cluster, &args.name, &stop)?;
@@ -95,12 +94,12 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ImportArgs) -> 
     match imported {
         Ok(moved) => {
             moved_line(global, &format!("image {} imported", args.name), moved)?;
-            let odd = expect.unwrap_or(moved.total_bytes) % BLOCK_BYTES as u64;
-            if odd > 0 && args.size.is_none() && !global.json {
+            let length = ByteSize(expect.unwrap_or(moved.total_bytes));
+            let added = length.for_image().0 - length.0;
+            if added > 0 && args.size.is_none() && !global.json {
                 // Who looks for something at the very end, as for a second partition table, should know.
-                let added = BLOCK_BYTES as u64 - odd;
                 output::aside(&format!(
-                    "the image is padded with {added} zero bytes: it consists of whole blocks"
+                    "the image is padded with {added} zero bytes: the source ends within a sector"
                 ));
             }
             Ok(())
@@ -149,7 +148,7 @@ fn fill(
     let open = cluster.open(&image.name, OpenMode::Import)?;
     let moved = transfer::import(cluster, open, import, pace)?;
     // Nothing was written behind the end of a pipe: the record alone becomes smaller.
-    let size = size.unwrap_or(ByteSize(moved.total_bytes.max(1)).in_blocks().0);
+    let size = ByteSize(moved.total_bytes.max(size.unwrap_or(1))).for_image().0;
     cluster.finish_import(image, size)?;
     Ok(moved)
 }

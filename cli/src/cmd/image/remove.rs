@@ -43,7 +43,7 @@ pub(super) fn resize(
         Ok(_) | Err(admin::AdminError::Shrinking { .. }) => {}
         Err(error) => return Err(error.into()),
     }
-    let cut = ByteSize(image.size_bytes.saturating_sub(size.0));
+    let cut = ByteSize(image.size_bytes.saturating_sub(size.in_blocks().0));
     if cut.0 > 0 || consent.dry_run {
         let effect =
             if cut.0 > 0 { format!("its last {cut} are destroyed") } else { "no data is lost".to_owned() };
@@ -59,7 +59,7 @@ pub(super) fn resize(
         }
     }
     finish_shrink(global, cluster, &image)?;
-    cluster.change("the image", &reads, change)?;
+    let size = ByteSize(cluster.change("the image", &reads, change)?.disk_bytes());
     finish_shrink(global, cluster, &image)?;
     output::done(global, &format!("image {name} now has {}", size.exact()))
 }

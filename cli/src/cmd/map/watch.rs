@@ -19,7 +19,6 @@ use crate::error::CliError;
 use crate::node::notify::{self, Notifier};
 use crate::output;
 use crate::stop::Stop;
-use control::Phase;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -136,7 +135,7 @@ pub fn run(global: &Global, store: &Store, replace: bool) -> Result<(), CliError
         watch.serve(&stop);
         let wait = watch.connect(&stop);
         if watch.missing.is_empty() || starting.passed() {
-            notifier.look(&Phase::Registered);
+            notifier.serves(&[]);
         }
         match dead_links.next(wait)? {
             Dead::Any => watch.devices.values_mut().for_each(|care| care.wanted = true),

@@ -93,7 +93,8 @@ impl Forecast {
                 let in_sync = &entry.record.in_sync;
                 let complete = in_sync.iter().filter(|slice| view.serves(**slice)).count();
                 forecast.below_minimum += usize::from(complete < usize::from(pool.min_copies));
-                let bytes = reports.latest(*pg).map_or(0, |stat| stat.objects * object_bytes);
+                let bytes =
+                    reports.latest(*pg).map_or(0, |stat| stat.bytes.unwrap_or(stat.objects * object_bytes));
                 let target = targets.get(pg.index as usize).into_iter().flatten();
                 for slice in target.filter(|slice| !in_sync.contains(slice)) {
                     if complete == 0 || !view.serves(*slice) {

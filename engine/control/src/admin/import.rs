@@ -52,7 +52,7 @@ fn change(
         return Err(AdminError::Removing { kind, name: image.name });
     }
     how(&mut image);
-    super::check_size(image.size_bytes)?;
+    (image.size_bytes, image.exact_bytes) = super::sizes(image.size_bytes)?;
     let compares = vec![keys.unchanged(key.clone())];
     Ok((image.clone(), MetaRequest::Txn { compares, writes: vec![put(key, &image)?] }))
 }

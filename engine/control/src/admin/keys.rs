@@ -12,9 +12,25 @@ use wire::{OBJECT_BYTES, ObjectId, PgId, Revision, Status};
 /// Everything that redundancy depends on. The guard comes first: it vouches only for what is read after it.
 pub fn reads_map() -> Vec<String> {
     use key::*;
-    [GUARD, NEXT_ID, SETTINGS, VOTERS_WANTED, NODES, DRAINS, OUT, DISKS, POOLS, IMAGES, LIVE, STATS, PGS]
-        .map(str::to_owned)
-        .to_vec()
+    [
+        GUARD,
+        NEXT_ID,
+        SETTINGS,
+        VOTERS_WANTED,
+        LAST_NODE,
+        JOINED,
+        NODES,
+        DRAINS,
+        OUT,
+        DISKS,
+        POOLS,
+        IMAGES,
+        LIVE,
+        STATS,
+        PGS,
+    ]
+    .map(str::to_owned)
+    .to_vec()
 }
 
 /// What was read, by key.

@@ -113,8 +113,8 @@ pub fn remove_node(keys: &Keys, node: NodeId) -> Result<MetaRequest, AdminError>
 pub fn forget_node(keys: &Keys, node: NodeId, how: &Retired) -> Result<(Vec<PgId>, MetaRequest), AdminError> {
     let view = keys.view()?;
     let own: Vec<DiskUuid> = view.disks_of(node).collect();
-    // One that was forgotten before may have left a vote or a loss behind.
-    if own.is_empty() && !view.out().contains(&node) {
+    // One that was forgotten before may have left a vote or a loss behind; one that has joined may never have run.
+    if own.is_empty() && !view.out().contains(&node) && !keys.items.contains_key(&key::joined(node)) {
         keys.known(node)?;
     }
     if view.live().contains_key(&node) {
@@ -125,7 +125,8 @@ pub fn forget_node(keys: &Keys, node: NodeId, how: &Retired) -> Result<(Vec<PgId
     let retired = if risk.endangered.is_empty() { Vec::new() } else { own };
     let (lost, mut writes) = disks::retire(keys, &view, retired, how, &mut risk)?;
     risk.compares.extend([keys.unchanged(key::node(node)), is_down(node)]);
-    writes.extend([key::node(node), key::drain(node)].map(|key| Write::Delete { key }));
+    writes.extend([key::node(node), key::drain(node), key::joined(node)].map(|key| Write::Delete { key }));
+    writes.push(super::join::spend_number(keys, node)?);
     writes.extend([Write::DeletePrefix { prefix: key::new_disks_of(node) }, put(key::out(node), &true)?]);
     Ok((lost, keys.guarded(risk.compares, writes)))
 }

@@ -149,6 +149,7 @@ impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Plan<'_, F> {
             created_ms: self.restored.at_ms,
             limits: Default::default(),
             shrinking_from: None,
+            exact_bytes: None,
         };
         self.change(key::image(id), &image)?;
         self.change(key::image_name(&name), &id)

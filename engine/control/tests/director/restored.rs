@@ -120,6 +120,7 @@ fn what_only_objects_know_gets_a_record() {
             created_ms: 1,
             limits: Default::default(),
             shrinking_from: None,
+            exact_bytes: None,
         };
         world.put(&key::image(id), &image);
     }

@@ -1,0 +1,405 @@
+//! Checks a drafted configuration against the host, shows the plan, and carries it out.
+
+use super::{HostArgs, TOKEN_TTL, join_line, refused};
+use crate::cluster::Cluster;
+use crate::cmd::{Global, disk_add, found};
+use crate::config::edit::{self, Document, directory_of};
+use crate::config::{self, NodeConfig};
+use crate::consent::Plan;
+use crate::deadline::Deadline;
+use crate::disks::{self, Existing};
+use crate::doctor::{self, Verdict};
+use crate::error::{CliError, DiskProblem, shell_word};
+use crate::node::check;
+use crate::node::memo::Memo;
+use crate::units::ByteSize;
+use crate::{output, systemd};
+use consensus::{GROUP_KEY, Group};
+use control::admin::join::Token;
+use placement::{Node, key};
+use reactor::backend::DiskFile;
+use rustix::fs::{Access, access, statvfs};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use wire::{ClusterId, Revision};
+
+/// How long the node may take to serve.
+const SERVE_LIMIT: Duration = Duration::from_secs(120);
+/// Pause between two looks at the unit.
+const LOOK_PAUSE: Duration = Duration::from_millis(200);
+/// How long a running node may take to answer, in milliseconds.
+const ANSWER_MS: u64 = 3_000;
+/// Free space that small files need.
+const SLACK_BYTES: u64 = 1 << 20;
+
+/// A disk that a flag names.
+struct Disk {
+    path: PathBuf,
+    /// With how many slices it is prepared; `None` if it stays as it is.
+    prepare: Option<usize>,
+    /// What is on it and what becomes of it.
+    sentence: String,
+}
+
+/// See the module.
+pub struct Setup<'a> {
+    args: &'a HostArgs,
+    document: Document,
+    config: NodeConfig,
+    /// The file of a host that is a node already.
+    before: Option<Document>,
+    disks: Vec<Disk>,
+    changed: bool,
+    restart_needed: bool,
+    pub warnings: Vec<String>,
+    pub token: Option<Token>,
+}
+
+fn failed(what: &str, path: &Path) -> impl FnOnce(io::Error) -> CliError {
+    let what = format!("{what} {}", path.display());
+    |source| CliError::Io { what, source }
+}
+
+/// Whether so much can be written into a directory, which need not exist yet.
+fn check_room(dir: &Path, bytes: u64) -> Result<(), CliError> {
+    let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
+    let room = access(existing, Access::WRITE_OK).and_then(|()| statvfs(existing));
+    let room = room.map_err(|error| failed("write to", dir)(error.into()))?;
+    let (free, needed) = (ByteSize(room.f_bavail.saturating_mul(room.f_frsize)), ByteSize(bytes));
+    match free < needed {
+        true => Err(refused(format!(
+            "the file system of {} is full: {needed} are needed, {free} are free",
+            dir.display()
+        ))),
+        false => Ok(()),
+    }
+}
+
+impl Disk {
+    fn inspect(path: &Path, args: &HostArgs, config: &NodeConfig, founds: bool) -> Result<Self, CliError> {
+        let bytes = disks::size_of(path)
+            .map_or_else(|| DiskFile::open(path).map(|file| file.info().size_bytes), Ok)?;
+        let disk = |prepare, what| Self {
+            path: path.into(),
+            prepare,
+            sentence: format!("{} ({}): {what}", path.display(), ByteSize(bytes)),
+        };
+        let contents = match disks::peek(path)
+            .and_then(|found| disks::check_owner(path, &found, config.cluster, config.id))
+        {
+            Ok(()) => match founds.then(|| disks::in_use(path)).transpose()?.flatten() {
+                None => return Ok(disk(None, "prepared for this node already, and kept".to_owned())),
+                Some(why) => Some(format!("the disk {why}")),
+            },
+            Err(CliError::Disk { problem: DiskProblem::Blank, .. }) => None,
+            Err(CliError::Disk { problem, .. }) if !matches!(problem, DiskProblem::Io(_)) => {
+                Some(problem.to_string())
+            }
+            Err(error) => return Err(error),
+        };
+        let slices = disks::slices_for(args.slices, bytes);
+        disks::plan(&*DiskFile::open(path)?, config.cluster, None, slices)?;
+        match contents {
+            None => Ok(disk(Some(slices), format!("blank, gets {slices} slices"))),
+            Some(contents) if args.force => {
+                Ok(disk(Some(slices), format!("WARNING: {contents}. That is DESTROYED")))
+            }
+            Some(contents) => {
+                let rescue = match founds && disks::peek(path).is_ok() {
+                    true => {
+                        " To keep its data, use `drystone cluster join` if its cluster runs, and `drystone meta rebuild` if not."
+                    }
+                    false => "",
+                };
+                Err(refused(format!(
+                    "{}: {contents}.{rescue} Nothing was changed; --force destroys what is on it",
+                    path.display()
+                )))
+            }
+        }
+    }
+}
+
+impl<'a> Setup<'a> {
+    /// For a host that is no node yet.
+    pub fn first(args: &'a HostArgs, document: Document, founds: bool) -> Result<Self, CliError> {
+        let config = document.values()?.resolve()?;
+        let dir = &config.data_dir;
+        let is_own = if founds {
+            args.pending_file().exists() && !Memo::of(&config).exists()
+        } else {
+            Memo::of(&config).read().is_some()
+        };
+        if dir.join("meta").exists() && !is_own {
+            let (dir, file) = (dir.display(), args.file());
+            return Err(refused(format!(
+                "{dir} holds the metadata of an earlier node: put its {} back, or move the directory away",
+                file.display()
+            )));
+        }
+        check_room(directory_of(&args.file()), SLACK_BYTES)?;
+        check_room(dir, config.meta_bytes + SLACK_BYTES)?;
+        for address in [config.control, config.data, config.http] {
+            check::port(address)
+                .map_err(|source| CliError::Io { what: format!("listen on {address}"), source })?;
+        }
+        let mut setup = Self::new(args, document, None, founds)?;
+        let findings =
+            doctor::examine(&crate::cmd::doctor::host(config.cores, config.buffer_bytes, Vec::new()))
+                .into_iter();
+        let urgent =
+            findings.filter(|finding| finding.verdict == Verdict::Problem || finding.check == "time service");
+        setup.warnings.extend(
+            urgent.filter_map(|finding| {
+                Some(format!("{} ({}): {}", finding.found, finding.why?, finding.fix?))
+            }),
+        );
+        Ok(setup)
+    }
+
+    /// For a host that has a configuration; `is_meant` says whether the command is about its cluster.
+    pub fn again(args: &'a HostArgs, is_meant: impl Fn(ClusterId) -> bool) -> Result<Self, CliError> {
+        let before = Document::read(&args.file())?;
+        let old = before.values()?.resolve()?;
+        if !is_meant(old.cluster) {
+            return Err(refused(format!(
+                "it is node {} of another cluster, {}. To give that up: `systemctl stop drystone`, remove {} and {}, and repeat \
+                 this with --force",
+                old.id,
+                old.cluster,
+                shell_word(&args.file()),
+                shell_word(&old.data_dir)
+            )));
+        }
+        let mut document = before.clone();
+        args.apply(&mut document)?;
+        if document.text() != before.text() {
+            check_room(directory_of(&args.file()), SLACK_BYTES)?;
+        }
+        let mut setup = Self::new(args, document, Some(before), false)?;
+        if setup.config.control != old.control && old.voters.iter().any(|voter| voter.node == old.id) {
+            setup.warnings.push(
+                "a voter's address changes: correct cluster.voters on every other host, and restart them"
+                    .into(),
+            );
+        }
+        setup.restart_needed = setup.config != NodeConfig { disks: setup.config.disks.clone(), ..old };
+        Ok(setup)
+    }
+
+    fn new(
+        args: &'a HostArgs,
+        document: Document,
+        before: Option<Document>,
+        founds: bool,
+    ) -> Result<Self, CliError> {
+        let config = document.values()?.resolve()?;
+        check::host(&config)?;
+        let file = disk_add::absolute(&args.file())?.display().to_string();
+        if !args.no_start
+            && !args.consent.dry_run
+            && !systemd::property("ExecStart").is_some_and(|line| line.contains(&file))
+        {
+            return Err(refused(format!(
+                "it has no unit drystone.service that reads {file}: install the package, or give --no-start and run the node yourself"
+            )));
+        }
+        let is_named = |path: &&PathBuf| {
+            args.disks
+                .iter()
+                .any(|named| disk_add::absolute(named).is_ok_and(|named| config::is_same_path(&named, path)))
+        };
+        let disks =
+            config.disks.iter().filter(is_named).map(|path| Disk::inspect(path, args, &config, founds));
+        let disks: Vec<Disk> = disks.collect::<Result<_, _>>()?;
+        let changed = before.as_ref().is_none_or(|before| before.text() != document.text())
+            || disks.iter().any(|disk| disk.prepare.is_some())
+            || !args.no_start && !systemd::runs();
+        Ok(Self {
+            args,
+            document,
+            config,
+            before,
+            disks,
+            changed,
+            restart_needed: false,
+            warnings: Vec::new(),
+            token: None,
+        })
+    }
+
+    fn name(&self) -> String {
+        let NodeConfig { id, host, cluster, control, .. } = &self.config;
+        format!("node {id} ({host}) of cluster {cluster} at {control}")
+    }
+
+    /// Shows the plan; whether it is to be carried out.
+    pub fn is_agreed(&self, global: &Global) -> Result<bool, CliError> {
+        let consent = self.args.consent;
+        if consent.dry_run && global.json {
+            return self.report(global).map(|()| false);
+        }
+        let mut effects: Vec<String> = self.disks.iter().map(|disk| disk.sentence.clone()).collect();
+        effects.extend(
+            self.config.disks.is_empty().then(|| "no --disk: it stores no data, and can vote".to_owned()),
+        );
+        effects.push(match (self.changed, self.args.no_start) {
+            (false, _) if !consent.dry_run => return Ok(true),
+            (false, _) => "it is that already".to_owned(),
+            (true, true) => format!("{} is written", self.args.file().display()),
+            (true, false) => format!(
+                "{} is written, and drystone.service runs now and at boot",
+                self.args.file().display()
+            ),
+        });
+        effects.extend(self.warnings.iter().map(|warning| format!("WARNING: {warning}")));
+        consent
+            .given(global, &Plan { what: format!("make this host {}", self.name()), effects, forecast: None })
+    }
+
+    /// `founding` has the first keys of a new cluster.
+    pub fn carry_out(&self, founding: Option<Vec<(String, String)>>) -> Result<(), CliError> {
+        let (file, config) = (self.args.file(), &self.config);
+        std::fs::create_dir_all(directory_of(&file)).map_err(failed("make the directory of", &file))?;
+        let lock = edit::lock(&file)?;
+        // The node may have written the voters meanwhile, or another command the whole file.
+        let mut document = self.document.clone();
+        match (&self.before, file.exists()) {
+            (None, false) => {}
+            (Some(_), true) => {
+                document = Document::read(&file)?;
+                self.args.apply(&mut document)?;
+            }
+            _ => return Err(CliError::Changed { what: file.display().to_string() }),
+        }
+        if founding.is_some() {
+            document.write(&self.args.pending_file())?;
+        }
+        let existing = if self.args.force { Existing::Overwrite } else { Existing::Keep };
+        for (path, slices) in self.disks.iter().filter_map(|disk| Some((&disk.path, disk.prepare?))) {
+            disks::prepare(path, config.cluster, None, slices, existing)?;
+        }
+        if let Some(mut keys) = founding {
+            keys.push((GROUP_KEY.to_owned(), Group::new(found::new_group()?).json()));
+            keys.sort();
+            found::write_region(config, &found::beginning(config, Revision(1), keys), true)?;
+        }
+        if self.before.as_ref().is_none_or(|before| before.text() != document.text()) {
+            document.write(&file)?;
+        }
+        let _ = std::fs::remove_file(self.args.pending_file());
+        self.give_to_the_unit()?;
+        drop(lock);
+
+        let ran = self.before.is_some() && check::port(config.control).is_err();
+        if !self.args.no_start {
+            systemd::start()?;
+        }
+        if self.args.waits() {
+            self.wait_until_it_serves()?;
+        }
+        if ran { self.hand_over_disks() } else { Ok(()) }
+    }
+
+    /// The node writes to its directory and its configuration. Only directories that bear its name become its own.
+    fn give_to_the_unit(&self) -> Result<(), CliError> {
+        let Some((user, group)) = systemd::owner().filter(|_| rustix::process::geteuid().is_root()) else {
+            return Ok(());
+        };
+        let disk_files = self.disks.iter().map(|disk| disk.path.clone());
+        for file in [self.args.file(), self.config.data_dir.join("meta")].into_iter().chain(disk_files) {
+            let dir = directory_of(&file);
+            for path in [dir, &file].into_iter().filter(|_| dir.ends_with("drystone") && file.is_file()) {
+                std::os::unix::fs::lchown(path, Some(user), Some(group))
+                    .map_err(failed("give user drystone", path))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn wait_until_it_serves(&self) -> Result<(), CliError> {
+        let (deadline, restarts) =
+            (Deadline::after(SERVE_LIMIT), || systemd::property("NRestarts")?.parse::<u64>().ok());
+        let at_first = restarts();
+        loop {
+            let status = systemd::property("StatusText").unwrap_or_default();
+            // Nodes of version 0.1.0 have no status.
+            if systemd::property("ActiveState").as_deref() == Some("active")
+                && (status.is_empty() || status.starts_with("serving"))
+            {
+                return Ok(());
+            }
+            if deadline.passed() || restarts() > at_first.map(|count| count + 1) {
+                let why = format!(
+                    "the host is set up, and systemd goes on trying ({status}). Its log:\n{}",
+                    systemd::last_words()
+                );
+                return Err(CliError::Node { node: self.config.id, why });
+            }
+            std::thread::park_timeout(LOOK_PAUSE);
+        }
+    }
+
+    /// A client of this host's node.
+    pub fn own_node(&self) -> Result<Cluster, CliError> {
+        Cluster::with_options(
+            &[self.config.control],
+            client::Options { admin_timeout_ms: ANSWER_MS, ..Default::default() },
+        )
+    }
+
+    /// Has the running node take the disks that no process has open.
+    fn hand_over_disks(&self) -> Result<(), CliError> {
+        for disk in self.disks.iter().filter(|disk| DiskFile::open(&disk.path).is_ok()) {
+            let (mut cluster, uuid) = (self.own_node()?, disks::peek(&disk.path)?.disk);
+            let record = cluster.get::<Node>(&key::node(self.config.id))?;
+            // The node looks by itself for a disk that it has had under this path.
+            let is_known = record.is_some_and(|(node, _)| node.disks.iter().any(|known| known.uuid == uuid))
+                && !self.changed;
+            if !is_known {
+                disk_add::take_up(&mut cluster, self.config.id, uuid, &disk.path)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Prints the result.
+    pub fn report(&self, global: &Global) -> Result<(), CliError> {
+        let config = &self.config;
+        if global.json {
+            let prepares = self
+                .disks
+                .iter()
+                .filter(|disk| disk.prepare.is_some())
+                .map(|disk| disk.path.display().to_string());
+            return output::json(&serde_json::json!({
+                "cluster": config.cluster,
+                "node": config.id,
+                "control": config.control,
+                "changed": self.changed,
+                "restart_needed": self.restart_needed,
+                "prepares": prepares.collect::<Vec<_>>(),
+                "warnings": self.warnings,
+                "token": self.token.map(|token| token.to_string()),
+            }));
+        }
+        let state = match &self.before {
+            Some(_) if self.restart_needed => {
+                "has new settings, which apply after: systemctl restart drystone".to_owned()
+            }
+            Some(_) if !self.changed => "is set up already".to_owned(),
+            None if self.args.no_start => {
+                format!("is set up. To run it: drystone node --config {}", shell_word(&self.args.file()))
+            }
+            _ if self.args.waits() => "serves".to_owned(),
+            _ => "is set up".to_owned(),
+        };
+        output::line(&format!("{} {state}", self.name()))?;
+        let Some(token) = self.token else { return Ok(()) };
+        output::line(&format!(
+            "\nOn each further host, within {TOKEN_TTL}:\n\n    {}",
+            join_line(config.control, token)
+        ))
+    }
+}

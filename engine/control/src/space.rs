@@ -1,0 +1,103 @@
+//! How much a pool holds, has promised, and can still take.
+//!
+//! Writes spread evenly over a pool's PGs, and fail once one slice is full. So what fits is bounded by the slice that fills first,
+//! not by the sum of all.
+
+use crate::admin::forecast::Reports;
+use crate::stats::Stats;
+use crate::view::View;
+use placement::{Pool, SliceStat};
+use prometheus::{GaugeVec, Opts, Registry};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use wire::{PgId, PoolId, SliceId};
+
+/// In bytes of images: copies are not counted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct PoolSpace {
+    /// What fits in all: the next two together.
+    pub capacity_bytes: u64,
+    /// What is written.
+    pub used_bytes: u64,
+    /// What can be written besides, if no other pool takes the space first.
+    pub available_bytes: u64,
+    /// The sum of its images' sizes.
+    pub provisioned_bytes: u64,
+}
+
+impl PoolSpace {
+    /// Of every pool, by the reports of the nodes that are up.
+    pub fn of_all(view: &View, reports: &Reports) -> BTreeMap<PoolId, Self> {
+        let (provisioned, object_bytes) = (view.provisioned(), reports.object_bytes());
+        let of = |pool: &Pool| {
+            let stats = view.pgs_of_pool(pool.id).filter_map(|(pg, _)| reports.latest(*pg));
+            let used_bytes = stats.map(|stat| stat.bytes.unwrap_or(stat.objects * object_bytes)).sum();
+            let slices = reports.0.values().flat_map(|stats| &stats.slices);
+            let slices = slices.filter_map(|(slice, stat)| Some((slice.parse().ok()?, stat)));
+            let available_bytes = available(view, pool, slices).unwrap_or(0);
+            let provisioned_bytes = provisioned.get(&pool.id).copied().unwrap_or(0);
+            Self {
+                capacity_bytes: used_bytes + available_bytes,
+                used_bytes,
+                available_bytes,
+                provisioned_bytes,
+            }
+        };
+        view.pools().values().map(|pool| (pool.id, of(pool))).collect()
+    }
+}
+
+/// What a pool can take until the first of these slices is full; `None` if it lies on none of them.
+fn available<'a>(
+    view: &View,
+    pool: &Pool,
+    slices: impl Iterator<Item = (SliceId, &'a SliceStat)>,
+) -> Option<u64> {
+    let until_full = |(slice, stat): (SliceId, &SliceStat)| {
+        let stays = |pg: &PgId| {
+            pg.pool == pool.id && view.pgs().get(pg).is_some_and(|entry| entry.record.target.contains(&slice))
+        };
+        let limit = stat.size_bytes / 100 * u64::from(view.settings().full_percent);
+        let per_pg = limit
+            .saturating_sub(stat.used_bytes)
+            .checked_div(view.pgs_of_slice(slice).filter(stays).count() as u64)?;
+        Some(per_pg.saturating_mul(pool.pg_count.into()))
+    };
+    slices.filter(|(_, stat)| stat.is_open()).filter_map(until_full).min()
+}
+
+/// A node's part of the same figures. It does not parse the others' reports for a scrape: Prometheus adds the parts up.
+pub(crate) struct SpaceMetrics([GaugeVec; 3]);
+
+impl SpaceMetrics {
+    pub(crate) fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
+        let gauge = |name: &str, help: &str| {
+            let gauge = GaugeVec::new(Opts::new(name, help), &["pool"])?;
+            registry.register(Box::new(gauge.clone())).map(|()| gauge)
+        };
+        Ok(Self([
+            gauge(
+                "drystone_pool_used_bytes",
+                "Bytes written in the PGs that this node leads. Take the sum of all nodes.",
+            )?,
+            gauge(
+                "drystone_pool_available_bytes",
+                "Bytes that fit until a slice of this node is full. Take the minimum of all nodes.",
+            )?,
+            gauge("drystone_pool_provisioned_bytes", "Sum of the images' sizes. The same on all nodes.")?,
+        ]))
+    }
+
+    pub(crate) fn set(&self, view: &View, own: &Stats) {
+        self.0.iter().for_each(GaugeVec::reset);
+        let provisioned = view.provisioned();
+        for pool in view.pools().values() {
+            let promised = provisioned.get(&pool.id).copied().unwrap_or(0);
+            let values = [Some(own.pool_bytes(pool.id)), available(view, pool, own.slices()), Some(promised)];
+            for (gauge, bytes) in self.0.iter().zip(values).filter_map(|(gauge, bytes)| Some((gauge, bytes?)))
+            {
+                gauge.with_label_values(&[&pool.name]).set(bytes as f64);
+            }
+        }
+    }
+}
