@@ -11,6 +11,7 @@ use drystone::OnNoSpace;
 use libc::{c_char, c_int, c_uint, c_void, timespec};
 use std::ffi::{CStr, CString};
 use std::mem::offset_of;
+use std::sync::Once;
 use std::time::Duration;
 
 /// A job's options as fio fills them in. `parent` must come first: fio keeps its own pointer there.
@@ -62,13 +63,38 @@ static OPTIONS: OptionTable = OptionTable([
     OptionEntry::END,
 ]);
 
-/// What fio looks up in the library: the engine.
-#[allow(non_upper_case_globals, reason = "fio looks this name up")]
+/// What fio looks up in the library: it gets the engine in the layout of its own version.
+///
+/// # Safety
+/// `engine` is valid to write to.
 #[unsafe(no_mangle)]
-pub static mut ioengine: EngineOps = EngineOps {
+pub unsafe extern "C" fn get_ioengine(engine: *mut *mut EngineOps) {
+    static FITTED: Once = Once::new();
+    FITTED.call_once(|| {
+        let running = *layout::RUNNING;
+        if !layout::LAYOUTS.contains(&running) {
+            complain(&format!(
+                "this engine serves {} on x86-64 and cannot run inside {}: fio's internal layout differs \
+                 between versions. Install the fio of Debian 12 or 13.",
+                layout::LAYOUTS.map(|known| known.version).join(" and "),
+                layout::running_version().unwrap_or("an unknown program"),
+            ));
+        }
+        // SAFETY: written once, before anybody has been given its address.
+        unsafe {
+            ENGINE.version = running.interface;
+            ENGINE.tail = running.tail(size_of::<Options>(), OPTIONS.0.as_ptr());
+        }
+    });
+    // SAFETY: by the caller's promise.
+    unsafe { engine.write(&raw mut ENGINE) }
+}
+
+/// `get_ioengine` fills in `version` and `tail`.
+static mut ENGINE: EngineOps = EngineOps {
     list: [std::ptr::null_mut(); 2],
     name: c"drystone".as_ptr(),
-    version: layout::ENGINE_VERSION,
+    version: 0,
     flags: layout::FLAG_DISKLESS
         | layout::FLAG_NO_EXTEND
         | layout::FLAG_NO_DISK_UTIL
@@ -93,9 +119,7 @@ pub static mut ioengine: EngineOps = EngineOps {
     unused_a: [std::ptr::null(); 2],
     iomem_alloc: Some(iomem_alloc),
     iomem_free: Some(iomem_free),
-    unused_b: [std::ptr::null(); 6],
-    option_struct_size: size_of::<Options>() as c_int,
-    options: (&raw const OPTIONS).cast::<OptionEntry>().cast_mut(),
+    tail: [0; layout::TAIL_WORDS],
 };
 
 /// Prints a line where fio prints its own errors.
@@ -113,20 +137,6 @@ fn complain(message: &str) {
             log_err(c"%s".as_ptr(), line.as_ptr());
         }
     }
-}
-
-/// Refuses every fio whose structures are not the ones written down in `layout`. Called before any of
-/// them is looked at.
-fn refuse_other_fio() -> Result<(), String> {
-    let version = layout::running_version().unwrap_or("an unknown program");
-    if cfg!(target_arch = "x86_64") && layout::version_fits(version) {
-        return Ok(());
-    }
-    Err(format!(
-        "this engine is built for {} on x86-64 and cannot run inside {version}: fio's internal layout \
-         differs between versions. Install Debian 12's fio.",
-        layout::FIO_VERSION
-    ))
 }
 
 /// An option's text.
@@ -171,9 +181,8 @@ unsafe fn start_of<'a>(td: *mut ThreadData) -> Result<Start<'a>, String> {
 /// Asks the cluster for the image's size, so that `--size` defaults to all of it. Runs in fio's main
 /// process before it forks: the client made here is gone when this returns.
 unsafe extern "C" fn setup(td: *mut ThreadData) -> c_int {
-    let outcome = refuse_other_fio().and_then(|()| {
-        // SAFETY: the version was checked, and `td` comes from fio.
-        let start = unsafe { start_of(td) }?;
+    // SAFETY: `td` comes from a fio whose layout is known, or it would not have loaded the engine.
+    let outcome = unsafe { start_of(td) }.and_then(|start| {
         let size = crate::job::image_size(&start).map_err(|error| error.to_string())?;
         // SAFETY: as above; the name is only compared, to notice a layout that is not the expected one.
         unsafe {
@@ -190,9 +199,8 @@ unsafe extern "C" fn setup(td: *mut ThreadData) -> c_int {
 
 /// Opens the image for this job, in the thread or process that runs it.
 unsafe extern "C" fn init(td: *mut ThreadData) -> c_int {
-    let outcome = refuse_other_fio().and_then(|()| {
-        // SAFETY: the version was checked, and `td` comes from fio.
-        let start = unsafe { start_of(td) }?;
+    // SAFETY: `td` comes from a fio whose layout is known, or it would not have loaded the engine.
+    let outcome = unsafe { start_of(td) }.and_then(|start| {
         let job = Job::start(&start).map_err(|error| error.to_string())?;
         // SAFETY: the block is this job's own, and only its thread is running its hooks.
         unsafe { (*layout::options::<Options>(td)).job = Box::into_raw(Box::new(job)) };
@@ -214,7 +222,7 @@ fn status(outcome: Result<(), String>) -> c_int {
 /// The job that `init` made, if it is still there.
 ///
 /// # Safety
-/// `td` is fio's live `thread_data`, `setup` accepted this fio, and no other reference to the job lives.
+/// `td` is fio's live `thread_data`, this fio's layout is known, and no other reference to the job lives.
 unsafe fn job_of<'a>(td: *mut ThreadData) -> Option<&'a mut Job> {
     // SAFETY: `job` is null or came from `Box::into_raw` in `init`; hooks of one job never overlap.
     unsafe { (*layout::options::<Options>(td)).job.as_mut() }
@@ -309,7 +317,7 @@ unsafe extern "C" fn iomem_alloc(td: *mut ThreadData, bytes: usize) -> c_int {
     if memory == libc::MAP_FAILED {
         return 1;
     }
-    // SAFETY: `setup` accepted this fio, and only this job's thread runs its hooks. The mapping lives until `iomem_free`,
+    // SAFETY: this fio's layout is known, and only this job's thread runs its hooks. The mapping lives until `iomem_free`,
     // which ends the job's use of it first.
     unsafe {
         let options = layout::options::<Options>(td);
@@ -341,9 +349,6 @@ unsafe extern "C" fn iomem_free(td: *mut ThreadData) {
 }
 
 unsafe extern "C" fn cleanup(td: *mut ThreadData) {
-    if refuse_other_fio().is_err() {
-        return;
-    }
     // SAFETY: as `job_of`.
     unsafe { end_job(td) }
 }

@@ -1,28 +1,81 @@
-//! The parts of fio 3.33's memory that an engine touches, as facts about its binary interface
-//! (`FIO_IOOPS_VERSION` 31, x86-64, Debian's build).
+//! The parts of fio's memory that an engine touches, as facts about its binary interface on x86-64.
 //!
 //! fio hands an engine pointers into its own structures. Only the few fields named here are ever read
 //! or written, each at an offset that was looked up in a running fio; everything between them stays
-//! opaque. Another fio has other offsets, so `check_version` must pass before anything is touched:
-//! fio itself compares `ENGINE_VERSION` when it loads the engine, and the version string is compared
-//! once more because fio 3.34 and 3.35 moved fields without changing that number.
+//! opaque. What differs between versions is in `LAYOUTS`. A layout is chosen by fio's version string, because
+//! releases with the same interface number have moved fields. Any other fio is made to refuse the engine.
 //!
 //! | structure | size | fields used, with offsets |
 //! |---|---|---|
-//! | `ioengine_ops` | 264 | name 16, version 24, flags 28, hooks 40..248, option size 248, options 256 |
+//! | `ioengine_ops` | by version | name 16, version 24, flags 28, hooks from 40, then option size and options |
 //! | `fio_option` | 1512 | name 0, lname 8, type 24, off1 28, help 112, def 120, category 1464, group 1472 |
-//! | `thread_data` | opaque | eo 4216, files 188832, orig_buffer 189056 |
+//! | `thread_data` | opaque | eo, files, orig_buffer: by version |
 //! | `io_u` | opaque | file 32, ddir 44, offset 72, xfer_buf 104, xfer_buflen 112, error 144 |
 //! | `fio_file` | opaque | file_name 40, real_file_size 48 |
 
 use libc::{c_char, c_int, c_uint, c_void, timespec};
 use std::ffi::CStr;
 use std::ptr::NonNull;
+use std::sync::LazyLock;
 
-/// The interface version that fio compares when it loads an engine.
-pub const ENGINE_VERSION: c_int = 31;
-/// The only fio whose layout is written down here. Distributions append their own suffix.
-pub const FIO_VERSION: &str = "fio-3.33";
+/// What differs between versions of fio.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Layout {
+    /// The version string. Distributions may append a suffix.
+    pub version: &'static str,
+    /// The number that fio compares when it loads an engine.
+    pub interface: c_int,
+    /// Hooks between `iomem_free` and the options.
+    late_hooks: usize,
+    /// Offsets in `thread_data`.
+    eo: usize,
+    files: usize,
+    orig_buffer: usize,
+}
+
+/// The versions of Debian 12 and 13.
+pub const LAYOUTS: [Layout; 2] = [
+    Layout {
+        version: "fio-3.33",
+        interface: 31,
+        late_hooks: 6,
+        eo: 4216,
+        files: 188_832,
+        orig_buffer: 189_056,
+    },
+    Layout {
+        version: "fio-3.39",
+        interface: 36,
+        late_hooks: 9,
+        eo: 3520,
+        files: 188_144,
+        orig_buffer: 188_368,
+    },
+];
+/// Words of the longest `ioengine_ops` after `iomem_free`.
+pub const TAIL_WORDS: usize = 11;
+
+/// The layout of the fio in this process. An unknown one gets interface number 0, so it never calls a hook.
+pub static RUNNING: LazyLock<Layout> = LazyLock::new(|| {
+    running_version().and_then(Layout::of).filter(|_| cfg!(target_arch = "x86_64")).unwrap_or_default()
+});
+
+impl Layout {
+    fn of(version: &str) -> Option<Self> {
+        // "fio-3.33" or "fio-3.33-dirty", but neither "fio-3.330" nor "fio-3.33.1".
+        let is_suffix = |rest: &str| !rest.starts_with(|c: char| c.is_ascii_digit() || c == '.');
+        LAYOUTS.into_iter().find(|layout| version.strip_prefix(layout.version).is_some_and(is_suffix))
+    }
+
+    /// `EngineOps::tail` of an engine with these options. The size is an `int` in the lower half of its word.
+    pub fn tail(&self, block_bytes: usize, options: *const OptionEntry) -> [usize; TAIL_WORDS] {
+        std::array::from_fn(|word| match word.checked_sub(self.late_hooks) {
+            Some(0) => block_bytes,
+            Some(1) => options.expose_provenance(),
+            _ => 0,
+        })
+    }
+}
 
 /// `ioengine_ops.flags`: the engine has no file behind it.
 pub const FLAG_DISKLESS: c_int = 1 << 2;
@@ -37,8 +90,8 @@ pub const FLAG_MEM_ALIGN: c_int = 1 << 9;
 pub const OPTION_STRING: c_int = 6;
 /// `fio_option.category`: options of engines.
 pub const CATEGORY_ENGINE: u64 = 1 << 6;
-/// `fio_option.group`: a group must be named; this is the one of network block devices.
-pub const GROUP_NETWORK_BLOCK: u64 = 1 << 37;
+/// `fio_option.group`: any group of an engine will do, but one must be named.
+pub const GROUP_ENGINE: u64 = 1 << 37;
 
 /// What fio asks of a queued `io_u`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -90,9 +143,8 @@ pub struct EngineOps {
     pub unused_a: [*const c_void; 2],
     pub iomem_alloc: Option<unsafe extern "C" fn(*mut ThreadData, usize) -> c_int>,
     pub iomem_free: Option<unsafe extern "C" fn(*mut ThreadData)>,
-    pub unused_b: [*const c_void; 6],
-    pub option_struct_size: c_int,
-    pub options: *mut OptionEntry,
+    /// Unused hooks, the size of the options block, and the option table.
+    pub tail: [usize; TAIL_WORDS],
 }
 
 // SAFETY: fio alone writes to the structure (its list links), under its own locking, and everything
@@ -100,7 +152,7 @@ pub struct EngineOps {
 unsafe impl Sync for EngineOps {}
 
 const _: () = {
-    assert!(size_of::<EngineOps>() == 264);
+    assert!(size_of::<EngineOps>() == 288);
     assert!(std::mem::offset_of!(EngineOps, name) == 16);
     assert!(std::mem::offset_of!(EngineOps, setup) == 40);
     assert!(std::mem::offset_of!(EngineOps, queue) == 72);
@@ -108,7 +160,7 @@ const _: () = {
     assert!(std::mem::offset_of!(EngineOps, get_file_size) == 160);
     assert!(std::mem::offset_of!(EngineOps, iomem_alloc) == 184);
     assert!(std::mem::offset_of!(EngineOps, iomem_free) == 192);
-    assert!(std::mem::offset_of!(EngineOps, option_struct_size) == 248);
+    assert!(std::mem::offset_of!(EngineOps, tail) == 200);
 };
 
 /// `fio_option`: one entry of the engine's option table, ended by an entry without a name.
@@ -172,7 +224,7 @@ impl OptionEntry {
             offset: offset as c_uint,
             help: help.as_ptr(),
             category: CATEGORY_ENGINE,
-            group: GROUP_NETWORK_BLOCK,
+            group: GROUP_ENGINE,
             ..Self::END
         }
     }
@@ -196,9 +248,6 @@ pub struct IoU {
     opaque: [u8; 0],
 }
 
-const TD_EO: usize = 4216;
-const TD_FILES: usize = 188_832;
-const TD_ORIG_BUFFER: usize = 189_056;
 const FILE_NAME: usize = 40;
 const FILE_REAL_SIZE: usize = 48;
 const IO_U_DDIR: usize = 44;
@@ -210,8 +259,7 @@ const IO_U_ERROR: usize = 144;
 /// Reads the field of type `T` at `offset` bytes behind `base`.
 ///
 /// # Safety
-/// `base` must point to the fio structure that the offset belongs to, in a fio that `check_version`
-/// accepted.
+/// `base` must point to the fio structure that the offset belongs to, in a fio of `LAYOUTS`.
 unsafe fn get<T: Copy, B>(base: *const B, offset: usize) -> T {
     // SAFETY: by the caller's promise the field lies there with this type; read unaligned because the
     // opaque type promises no alignment.
@@ -233,7 +281,7 @@ unsafe fn set<T, B>(base: *mut B, offset: usize, value: T) {
 /// `td` is fio's live `thread_data`.
 pub unsafe fn options<T>(td: *mut ThreadData) -> *mut T {
     // SAFETY: `eo` is a pointer at this offset in the accepted version.
-    unsafe { get::<*mut T, _>(td, TD_EO) }
+    unsafe { get::<*mut T, _>(td, RUNNING.eo) }
 }
 
 /// Gives the job the memory for all its buffers.
@@ -242,7 +290,7 @@ pub unsafe fn options<T>(td: *mut ThreadData) -> *mut T {
 /// `td` is fio's live `thread_data`; called from `iomem_alloc`.
 pub unsafe fn set_buffers(td: *mut ThreadData, memory: *mut u8) {
     // SAFETY: `orig_buffer` is a pointer at this offset in the accepted version.
-    unsafe { set(td, TD_ORIG_BUFFER, memory) }
+    unsafe { set(td, RUNNING.orig_buffer, memory) }
 }
 
 /// The job's first file, if it has any.
@@ -252,7 +300,7 @@ pub unsafe fn set_buffers(td: *mut ThreadData, memory: *mut u8) {
 pub unsafe fn first_file(td: *mut ThreadData) -> Option<NonNull<File>> {
     // SAFETY: `files` is an array of pointers, null while the job has no file.
     unsafe {
-        let files = NonNull::new(get::<*mut *mut File, _>(td, TD_FILES))?;
+        let files = NonNull::new(get::<*mut *mut File, _>(td, RUNNING.files))?;
         NonNull::new(files.as_ptr().read())
     }
 }
@@ -327,24 +375,17 @@ pub fn running_version() -> Option<&'static str> {
     }
 }
 
-/// Whether the layouts above are those of the fio that says it is `version`.
-pub fn version_fits(version: &str) -> bool {
-    // "fio-3.33" or "fio-3.33-dirty", but neither "fio-3.330" nor "fio-3.33.1".
-    version
-        .strip_prefix(FIO_VERSION)
-        .is_some_and(|rest| !rest.starts_with(|c: char| c.is_ascii_digit() || c == '.'))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn only_the_known_version_fits() {
-        assert!(version_fits("fio-3.33"));
-        assert!(version_fits("fio-3.33-dirty"));
+    fn only_known_versions_have_a_layout() {
+        for (version, interface) in [("fio-3.33", 31), ("fio-3.33-dirty", 31), ("fio-3.39", 36)] {
+            assert_eq!(Layout::of(version).map(|layout| layout.interface), Some(interface));
+        }
         for other in ["fio-3.3", "fio-3.330", "fio-3.34", "fio-3.33.1", "3.33", ""] {
-            assert!(!version_fits(other), "{other}");
+            assert_eq!(Layout::of(other), None, "{other}");
         }
     }
 }

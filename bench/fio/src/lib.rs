@@ -12,4 +12,4 @@ mod hooks;
 mod job;
 mod layout;
 
-pub use hooks::ioengine;
+pub use hooks::get_ioengine;
