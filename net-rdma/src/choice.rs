@@ -83,7 +83,11 @@ impl Plan {
         }
         match self.rdma(beneath) {
             Err(error) if self.choice == Choice::Auto => {
-                tracing::debug!(%error, "connections use TCP");
+                if matches!(error, RdmaError::NotBuilt | RdmaError::NoDevice) {
+                    tracing::debug!(%error, "connections use TCP");
+                } else {
+                    tracing::info!(%error, "connections use TCP");
+                }
                 Ok(tcp())
             }
             made => made,

@@ -194,6 +194,7 @@ impl Device {
             domain,
             lent: RefCell::default(),
         };
+        try_window(domain, &device.name)?;
         crate::events::unblock(&device)?;
         Ok(device)
     }
@@ -351,6 +352,7 @@ impl Drop for Region {
 /// What the port is like now.
 fn look(context: NonNull<sys::ibv_context>, name: &str, options: &DeviceOptions) -> Result<Port, RdmaError> {
     let attr = port_attr(context, name, options.port)?;
+    demand_roce(&attr, name, options.port)?;
     let entries = u32::try_from(attr.gid_tbl_len).unwrap_or(0);
     let gid = match options.gid_index {
         Some(index) => read_gid(context, options.port, index).map(|gid| (index, gid)),
@@ -358,6 +360,27 @@ fn look(context: NonNull<sys::ibv_context>, name: &str, options: &DeviceOptions)
     };
     let active = is_active(&attr);
     Ok(Port { active, mtu: u8::try_from(attr.active_mtu).unwrap_or(1), gid })
+}
+
+/// A port's link layer, as the verbs number it. All others mean InfiniBand.
+const LINK_LAYER_ETHERNET: u8 = 2;
+
+fn demand_roce(attr: &sys::ibv_port_attr, name: &str, port: u8) -> Result<(), RdmaError> {
+    match attr.link_layer {
+        LINK_LAYER_ETHERNET => Ok(()),
+        _ => Err(RdmaError::InfiniBand { device: name.to_owned(), port }),
+    }
+}
+
+/// Allocates one memory window: some drivers have the capability flag and not the call.
+fn try_window(domain: NonNull<sys::ibv_pd>, name: &str) -> Result<(), RdmaError> {
+    // SAFETY: a live domain.
+    let window = unsafe { sys::ibv_alloc_mw(domain.as_ptr(), sys::ibv_mw_type::IBV_MW_TYPE_2) };
+    let refused = || RdmaError::WindowRefused { error: io::Error::last_os_error(), device: name.to_owned() };
+    let window = window.and_then(NonNull::new).ok_or_else(refused)?;
+    // SAFETY: ours, never bound, and released once.
+    has_let_go("memory window", unsafe { sys::ibv_dealloc_mw(window.as_ptr()) });
+    Ok(())
 }
 
 fn is_active(port: &sys::ibv_port_attr) -> bool {
@@ -462,5 +485,30 @@ mod tests {
         let options = DeviceOptions { name: Some("no-such-device".to_owned()), ..Default::default() };
         let error = Device::open(&options).unwrap_err();
         assert!(matches!(error, RdmaError::NoDevice | RdmaError::NoSuchDevice(_)), "{error}");
+    }
+
+    #[test]
+    fn a_driver_that_gives_no_window_is_refused_with_its_reason() {
+        extern "C" fn unsupported(_: *mut sys::ibv_pd, _: sys::ibv_mw_type::Type) -> *mut sys::ibv_mw {
+            // SAFETY: this thread's own errno.
+            unsafe { *libc::__errno_location() = libc::EOPNOTSUPP };
+            std::ptr::null_mut()
+        }
+        // SAFETY: both are plain data, for which zero bytes are a valid value.
+        let (mut context, mut domain): (sys::ibv_context, sys::ibv_pd) = unsafe { std::mem::zeroed() };
+        context.ops.alloc_mw = Some(unsupported);
+        domain.context = &raw mut context;
+        let said = try_window(NonNull::from(&mut domain), "bnxt_re0").unwrap_err().to_string();
+        assert!(said.contains("bnxt_re0") && said.contains("not supported"), "{said}");
+    }
+
+    #[test]
+    fn an_infiniband_port_is_refused() {
+        let refused = [0, 1, 2].map(|link_layer| {
+            // SAFETY: plain data, for which zero bytes are a valid value.
+            let attr = sys::ibv_port_attr { link_layer, ..unsafe { std::mem::zeroed() } };
+            matches!(demand_roce(&attr, "mlx5_0", 1), Err(RdmaError::InfiniBand { .. }))
+        });
+        assert_eq!(refused, [true, true, false]);
     }
 }

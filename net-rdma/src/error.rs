@@ -42,6 +42,26 @@ pub enum RdmaError {
     /// Without memory windows a peer could reach all of the registered memory.
     #[error("RDMA device {0} has no memory windows of type 2, without which a peer could read all buffers")]
     NoWindows(String),
+    /// The device claims memory windows, and its driver gives none.
+    #[error(
+        "RDMA device {device} cannot allocate a memory window of type 2: {error}; docs/rdma.md names cards that work"
+    )]
+    WindowRefused {
+        /// Its name.
+        device: String,
+        /// What the driver said.
+        error: io::Error,
+    },
+    /// InfiniBand routes by LID, which offers do not carry.
+    #[error(
+        "port {port} of RDMA device {device} is InfiniBand; only RoCE is supported: use TCP over IPoIB, or switch the port to Ethernet"
+    )]
+    InfiniBand {
+        /// The device's name.
+        device: String,
+        /// The port, from 1.
+        port: u8,
+    },
     /// Something that connections need cannot be made.
     #[error("RDMA {what}: {error}")]
     Make {

@@ -31,6 +31,8 @@ pub(crate) enum DeviceEvent {
     PortChanged,
     /// Nothing works any more.
     Fatal,
+    /// This core's completion queue gives no completions any more.
+    QueueBroken,
     /// Of no consequence here: queue pairs tell their own errors by completions.
     Other,
 }
@@ -41,6 +43,8 @@ impl DeviceEvent {
         let is = |event: sys::ibv_event_type| kind == event as u32;
         if is(sys::ibv_event_type::IBV_EVENT_DEVICE_FATAL) {
             Self::Fatal
+        } else if is(sys::ibv_event_type::IBV_EVENT_CQ_ERR) {
+            Self::QueueBroken
         } else if port == Some(ours) && is(sys::ibv_event_type::IBV_EVENT_PORT_ERR) {
             Self::PortDown
         } else if port == Some(ours)
@@ -116,6 +120,7 @@ impl RdmaTransport {
                 DeviceEvent::PortDown => self.port_down(io),
                 DeviceEvent::PortChanged => self.look_at_port(io.now),
                 DeviceEvent::Fatal => self.lose_device(io, "the RDMA device has failed"),
+                DeviceEvent::QueueBroken => self.lose_device(io, "the RDMA completion queue has failed"),
                 DeviceEvent::Other => {}
             }
         }
@@ -196,5 +201,10 @@ mod tests {
         assert_eq!((of(18, 2), of(18, 1)), (DeviceEvent::PortChanged, DeviceEvent::Other));
         assert_eq!((of(8, 0), of(3, 2)), (DeviceEvent::Fatal, DeviceEvent::Other));
         assert_eq!(of(77, 2), DeviceEvent::Other);
+    }
+
+    #[test]
+    fn a_broken_completion_queue_counts_although_it_names_no_port() {
+        assert_eq!(DeviceEvent::of(0, None, 1), DeviceEvent::QueueBroken);
     }
 }

@@ -24,7 +24,7 @@ impl Gid {
             (true, IpAddr::V4(_)) => 4,
             (true, IpAddr::V6(v6)) if !v6.is_unicast_link_local() => 3,
             (true, IpAddr::V6(_)) => 2,
-            // InfiniBand and RoCE v1.
+            // RoCE v1.
             (false, _) => 1,
         })
     }

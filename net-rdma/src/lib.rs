@@ -1,4 +1,4 @@
-//! `net-rdma`: the reactor's `Transport` over RDMA (RoCE v2, InfiniBand), for one core.
+//! `net-rdma`: the reactor's `Transport` over RDMA (RoCE v2), for one core.
 //!
 //! A connection begins on TCP, over a transport beneath, and goes on over a queue pair when both sides can
 //! (`negotiate`). `link` is what a connection does once it has one, as a state machine without verbs:

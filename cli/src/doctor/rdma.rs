@@ -1,9 +1,9 @@
 //! What RDMA needs of the host: drivers, a port that is up, an address and an MTU, and libibverbs.
 //!
-//! On a host without a device none of it is a problem: connections use TCP. What the network does (PFC, ECN) cannot be
+//! A host without a usable device gets one line: connections use TCP. What the network does (PFC, ECN) cannot be
 //! read here; the checks say where to look.
 
-use super::{Finding, Host, Verdict};
+use super::{Finding, Host};
 
 const CLASS: &str = "sys/class/infiniband";
 /// The port that Drystone uses.
@@ -16,6 +16,10 @@ const PAYLOAD_MIN: u32 = 1024;
 const PAYLOAD_MAX: u32 = 4096;
 /// A GID that is not set.
 const NO_GID: &str = "0000:0000:0000:0000:0000:0000:0000:0000";
+/// PCI drivers of cards without memory windows of type 2: Broadcom, Intel E810 and X722, Amazon EFA.
+const WITHOUT_WINDOWS: [&str; 4] = ["bnxt_en", "ice", "i40e", "efa"];
+const CARDS: &str =
+    "RDMA needs a RoCE card with memory windows, such as ConnectX-4 or later (mlx5_ib): see docs/rdma.md";
 
 /// An address of a RoCE v2 port.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -37,8 +41,8 @@ pub(super) struct Device {
     name: String,
     /// `4: ACTIVE`.
     state: String,
-    /// RoCE, not InfiniBand.
-    ethernet: bool,
+    /// Why it cannot be used, however the host is set up.
+    unfit: Option<&'static str>,
     /// Those of RoCE v2, routable ones first.
     gids: Vec<Gid>,
 }
@@ -47,7 +51,13 @@ impl Device {
     fn read(host: &Host, name: String) -> Self {
         let port = format!("{CLASS}/{name}/ports/{PORT}");
         let state = host.text(&format!("{port}/state")).unwrap_or_else(|| "no port 1".to_owned());
-        let ethernet = host.text(&format!("{port}/link_layer")).as_deref() == Some("Ethernet");
+        let card = host.text(&format!("{CLASS}/{name}/device/uevent")).unwrap_or_default();
+        let driver = card.lines().find_map(|line| line.strip_prefix("DRIVER="));
+        let unfit = if host.text(&format!("{port}/link_layer")).as_deref() == Some("InfiniBand") {
+            Some("is InfiniBand, not RoCE")
+        } else {
+            driver.filter(|driver| WITHOUT_WINDOWS.contains(driver)).map(|_| "has no memory windows")
+        };
         let indexes = host.names(&format!("{port}/gids"));
         let read = |index: &String| {
             let text = host.text(&format!("{port}/gids/{index}")).filter(|gid| gid != NO_GID)?;
@@ -57,7 +67,7 @@ impl Device {
         };
         let mut gids: Vec<Gid> = indexes.iter().filter_map(read).collect();
         gids.sort_by_key(|gid| (gid.is_link_local(), gid.index));
-        Self { name, state, ethernet, gids }
+        Self { name, state, unfit, gids }
     }
 
     fn is_active(&self) -> bool {
@@ -77,38 +87,32 @@ pub(super) fn devices(host: &Host) -> Vec<Device> {
 
 /// Everything about RDMA.
 pub(super) fn examine(host: &Host, devices: &[Device]) -> Vec<Finding> {
-    let mut findings = vec![
-        present(host, devices),
-        ports(devices),
-        modules(host, devices),
-        verbs_files(host, devices),
-        provider(host),
-    ];
-    for device in devices.iter().filter(|device| device.is_active() && device.ethernet) {
+    let mut findings = vec![present(host, devices)];
+    let devices: Vec<Device> = devices.iter().filter(|device| device.unfit.is_none()).cloned().collect();
+    if devices.is_empty() || !host.rdma_built {
+        return findings;
+    }
+    findings.extend([ports(&devices), modules(host), verbs_files(host), provider(host)]);
+    for device in devices.iter().filter(|device| device.is_active()) {
         findings.push(gid(device));
         findings.extend(device.net().map(|net| mtu(host, device, net)));
         findings.push(congestion(host, device));
-    }
-    // Where there is nothing to use RDMA with, nothing of it can be missing.
-    for finding in findings.iter_mut().filter(|finding| finding.verdict == Verdict::Problem) {
-        if devices.is_empty() {
-            finding.verdict = Verdict::Note;
-        }
     }
     findings
 }
 
 fn present(host: &Host, devices: &[Device]) -> Finding {
     const CHECK: &str = "RDMA device";
-    let names: Vec<&str> = devices.iter().map(|device| device.name.as_str()).collect();
-    if names.is_empty() {
-        return Finding::note(
-            CHECK,
-            "none",
-            "connections use TCP; RDMA would save CPU time and a part of the round trip",
-            "with a card that can do it, load its driver (mlx5_ib, irdma, bnxt_re); without one, for trying things \
-             out: `rdma link add rxe0 type rxe netdev INTERFACE`",
-        );
+    if devices.is_empty() {
+        return Finding::ok(CHECK, "none: connections use TCP");
+    }
+    let name = |device: &Device| match device.unfit {
+        Some(why) => format!("{} {why}", device.name),
+        None => device.name.clone(),
+    };
+    let names: Vec<String> = devices.iter().map(name).collect();
+    if devices.iter().all(|device| device.unfit.is_some()) {
+        return Finding::note(CHECK, names.join(", "), "connections use TCP", CARDS);
     }
     if host.rdma_built {
         return Finding::ok(CHECK, names.join(", "));
@@ -129,14 +133,13 @@ fn ports(devices: &[Device]) -> Finding {
     const FIX: &str = "`rdma link` and `ip link` show the port: is the cable in, is the interface up?";
     let active = devices.iter().filter(|device| device.is_active()).count();
     match active {
-        0 if devices.is_empty() => Finding::note(CHECK, "none", WHY, "see RDMA device"),
         0 => Finding::problem(CHECK, said, WHY, FIX),
         some if some < devices.len() => Finding::note(CHECK, said, WHY, FIX),
         _ => Finding::ok(CHECK, said),
     }
 }
 
-fn modules(host: &Host, devices: &[Device]) -> Finding {
+fn modules(host: &Host) -> Finding {
     const CHECK: &str = "RDMA modules";
     let has = |module: &str| host.exists(&format!("sys/module/{module}"));
     // Built into the kernel it may have no directory of its own, but its class is there.
@@ -148,7 +151,7 @@ fn modules(host: &Host, devices: &[Device]) -> Finding {
             "modprobe ib_uverbs, and its name in /etc/modules-load.d/rdma.conf",
         );
     }
-    if !devices.is_empty() && !has("rdma_ucm") {
+    if !has("rdma_ucm") {
         return Finding::note(
             CHECK,
             "ib_uverbs, without rdma_ucm",
@@ -160,7 +163,7 @@ fn modules(host: &Host, devices: &[Device]) -> Finding {
     Finding::ok(CHECK, if has("rdma_ucm") { "ib_uverbs, rdma_ucm" } else { "ib_uverbs" })
 }
 
-fn verbs_files(host: &Host, devices: &[Device]) -> Finding {
+fn verbs_files(host: &Host) -> Finding {
     const CHECK: &str = "/dev/infiniband";
     const DIR: &str = "dev/infiniband";
     const WHY: &str = "a node opens the device through its uverbs file, for reading and writing";
@@ -179,7 +182,7 @@ fn verbs_files(host: &Host, devices: &[Device]) -> Finding {
     let fix = "install rdma-core, whose udev rules open it to all users, or add the node's user to the file's group; \
                ask again as that user";
     // Another user's device may be closed on purpose; one that can be used is enough.
-    let all = refused.len() == files.len() && !devices.is_empty();
+    let all = refused.len() == files.len();
     if all { Finding::problem(CHECK, found, WHY, fix) } else { Finding::note(CHECK, found, WHY, fix) }
 }
 
@@ -293,6 +296,7 @@ fn congestion(host: &Host, device: &Device) -> Finding {
 
 #[cfg(test)]
 mod tests {
+    use super::super::Verdict;
     use super::super::tree::Tree;
     use super::*;
     use std::path::Path;
@@ -345,17 +349,15 @@ mod tests {
     }
 
     #[test]
-    fn without_a_device_nothing_is_a_problem() {
-        let verdicts = verdicts(&Tree::new().host());
-        assert_eq!(verdicts.len(), 5);
-        assert!(verdicts.iter().all(|(_, verdict)| *verdict == Verdict::Note), "{verdicts:?}");
+    fn without_a_device_there_is_one_line() {
+        assert_eq!(verdicts(&Tree::new().host()), [("RDMA device", Verdict::Ok)]);
     }
 
     #[test]
     fn a_program_without_rdma_cannot_use_the_device() {
         let tree = roce();
         let host = Host { rdma_built: false, ..tree.host() };
-        assert_eq!(verdict(&host, "RDMA device"), Verdict::Problem);
+        assert_eq!(verdicts(&host), [("RDMA device", Verdict::Problem)]);
     }
 
     #[test]
@@ -433,9 +435,16 @@ mod tests {
     }
 
     #[test]
-    fn infiniband_needs_no_roce_address() {
-        let tree = roce();
-        tree.put(&format!("{PORT_DIR}/link_layer"), "InfiniBand\n");
-        assert!(verdicts(&tree.host()).iter().all(|(_, verdict)| *verdict == Verdict::Ok));
+    fn cards_that_cannot_work_are_named_with_the_reason() {
+        for (file, text, why) in [
+            ("ports/1/link_layer", "InfiniBand\n", "is InfiniBand"),
+            ("device/uevent", "DRIVER=bnxt_en\nPCI_CLASS=20000\n", "no memory windows"),
+        ] {
+            let tree = roce();
+            tree.put(&format!("{CLASS}/mlx5_0/{file}"), text);
+            let host = tree.host();
+            assert_eq!(verdicts(&host), [("RDMA device", Verdict::Note)]);
+            assert!(present(&host, &devices(&host)).found.contains(why));
+        }
     }
 }
