@@ -127,7 +127,7 @@ impl Options {
             Focus::Pauses => {
                 // Long enough for a lease to end, short enough that the node is back before others act on that.
                 options.fault_for_ns = 2 * SEC;
-                options.drift_ppm = 40_000;
+                options.drift_ppm = simenv::clock::NodeClock::SLEW_PPM;
                 FaultWeights { pause: 20, client_kill: 10, ..FaultWeights::default() }
             }
             Focus::Late => {
@@ -142,7 +142,7 @@ impl Options {
             Focus::Isolation => {
                 options.fault_for_ns = 4 * SEC;
                 options.fault_every_ns = SEC;
-                options.drift_ppm = 40_000;
+                options.drift_ppm = simenv::clock::NodeClock::SLEW_PPM;
                 FaultWeights {
                     pause: 10,
                     partition: 20,

@@ -322,7 +322,7 @@ impl Options {
             net: draw_rdma(seed, draw_net(rng)),
             sched: draw_sched(rng),
             // Leases allow for 10 % between two clocks.
-            drift_ppm: rng.weighted((1, 0), &[(2, 200), (1, 40_000)]),
+            drift_ppm: rng.weighted((1, 0), &[(2, 200), (1, simenv::clock::NodeClock::SLEW_PPM)]),
             safety_ns: rng.between(8, 30) * SEC,
             fault_every_ns: rng.weighted((2, 2 * SEC), &[(1, 500 * MS), (1, 6 * SEC)]),
             fault_for_ns: rng.weighted((2, 2 * SEC), &[(1, 300 * MS), (1, 5 * SEC)]),

@@ -15,11 +15,11 @@ use wire::{ClusterId, DiskUuid, GroupId, NodeId, Revision, SessionId, SliceId};
 /// led the metadata, and one transaction, and clients have to go on within a second. A shorter one would put out nodes
 /// that are only late: a virtual machine that is moved stands still for a few hundred milliseconds.
 pub const LEASE_TTL_MS: u64 = 800;
-/// Time between two renewals, in milliseconds: three may be lost.
+/// Time between two renewals, in milliseconds: two in a row may be lost without a gap in authority.
 pub const LEASE_RENEW_MS: u64 = 200;
 /// Part of a lease that authority leaves out, in percent: clocks of two nodes may differ in rate by so
-/// much. Real ones differ by 0.01 %, a virtual machine's under load by more.
-pub const DRIFT_MARGIN_PERCENT: u64 = 10;
+/// much. chrony slews a clock by up to a twelfth, so a slowed one may run at 11/13 of the rate of a hastened one.
+pub const DRIFT_MARGIN_PERCENT: u64 = 16;
 /// Connections of clients and nodes: bounds the memory of strangers.
 pub const CONNS_MAX: usize = 4_096;
 /// HTTP connections: a few scrapers.

@@ -334,7 +334,7 @@ impl Registrar {
         if config.planted.has(Bug::LeaseWithoutMargin) {
             return now.plus_ms(config.lease_ttl_ms);
         }
-        sent.plus_ms(config.lease_ttl_ms * (100 - DRIFT_MARGIN_PERCENT) / 100)
+        sent.plus_ms(authority_ms(config.lease_ttl_ms))
     }
 
     /// An answer. `wall` dates a new cluster, `fresh` is a session that was never used.
@@ -494,5 +494,27 @@ impl Registrar {
         } else {
             Do::Revoked
         }
+    }
+}
+
+/// How much of a lease its owner uses.
+fn authority_ms(ttl_ms: u64) -> u64 {
+    ttl_ms * (100 - DRIFT_MARGIN_PERCENT) / 100
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{LEASE_RENEW_MS, LEASE_TTL_MS, TICK_MS};
+
+    #[test]
+    fn authority_ends_first_on_slewed_clocks_and_outlasts_two_lost_renewals() {
+        let authority = authority_ms(LEASE_TTL_MS);
+        let (slowed_owner, hastened_leader) = (authority * 12 / 11, LEASE_TTL_MS * 12 / 13);
+        assert!(
+            slowed_owner < hastened_leader,
+            "serves for {slowed_owner} ms, replaced after {hastened_leader}"
+        );
+        assert!(authority > 3 * LEASE_RENEW_MS + TICK_MS);
     }
 }

@@ -443,11 +443,11 @@ const CUT_STEP_MS: u64 = 20;
 /// How long the answer to a renewal may take: the metadata store's leader proves once per tick that it leads.
 const ANSWER_MS: u64 = 50;
 
-/// The last renewal that was granted had been sent before the cut, and a tenth of the lease is left to clocks that go
+/// The last renewal that was granted had been sent before the cut, and 16 % of the lease is left to clocks that go
 /// at another rate.
 #[test]
 fn a_lost_lease_means_a_new_session_and_no_authority_under_the_old_one() {
-    let allowed = control::LEASE_TTL_MS * 9 / 10;
+    let allowed = control::LEASE_TTL_MS * 84 / 100;
     let longest = longest_authority(Planted::none());
     assert!(longest <= allowed, "authority for {longest} ms without the others");
     assert!(longest + ANSWER_MS + CUT_STEP_MS > allowed, "no cut came right behind a renewal: {longest} ms");
@@ -458,7 +458,7 @@ fn a_lost_lease_means_a_new_session_and_no_authority_under_the_old_one() {
 #[test]
 fn a_lease_without_margin_is_seen() {
     let longest = longest_authority(Planted::with(control::planted::Bug::LeaseWithoutMargin));
-    assert!(longest > control::LEASE_TTL_MS * 9 / 10, "authority for {longest} ms only");
+    assert!(longest > control::LEASE_TTL_MS * 84 / 100, "authority for {longest} ms only");
 }
 
 #[test]

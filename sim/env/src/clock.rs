@@ -26,6 +26,9 @@ pub struct NodeClock {
 const WALL_EPOCH_MS: i64 = 1_767_225_600_000;
 
 impl NodeClock {
+    /// The greatest drift that leases allow for: a twelfth, at which chrony slews by default.
+    pub const SLEW_PPM: u32 = 83_333;
+
     /// The node's monotonic clock at virtual time `t`.
     pub fn local(&self, t: Nanos) -> Mono {
         let drift = i128::from(t) * i128::from(self.drift_ppm) / 1_000_000;
