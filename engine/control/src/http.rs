@@ -1,4 +1,4 @@
-//! HTTP for people and Prometheus: `GET /metrics`, `/links`, `/images` and `/healthz`, one request per connection.
+//! HTTP for people and Prometheus: `GET` or `HEAD` of `/metrics`, `/links`, `/images` and `/healthz`, one request per connection.
 
 use crate::config::{HELLO_TIMEOUT_MS, HTTP_CONNS_MAX, HTTP_HEADERS_MAX, HTTP_REQUEST_BYTES_MAX};
 use reactor::{ConnId, Env, IoBuf, Mono};
@@ -79,7 +79,9 @@ impl Http {
 
     /// Answers and ends the connection.
     pub fn answer(&mut self, env: &mut dyn Env, conn: ConnId, code: u16, kind: &str, body: &str) {
+        let mut head_only = false;
         if let Some(session) = self.sessions.get_mut(&conn) {
+            head_only = session.bytes.trim_ascii_start().starts_with(b"HEAD ");
             session.answered = true;
             session.bytes = Vec::new();
         }
@@ -96,15 +98,17 @@ impl Http {
             body.len()
         );
         let mut text = head.into_bytes();
-        text.extend_from_slice(body.as_bytes());
+        if !head_only {
+            text.extend_from_slice(body.as_bytes());
+        }
         let sent = IoBuf::copy_of(&text).is_ok_and(|bytes| env.send_bytes(conn, bytes).is_ok());
         env.close(conn, sent);
     }
 
-    /// Ends connections whose request has not come in time.
+    /// Ends connections whose request has not come in time. How long an answer may take is up to the transport.
     pub fn on_tick(&mut self, env: &mut dyn Env) {
         let now = env.now();
-        let late = |s: &Session| now > s.since.plus_ms(HELLO_TIMEOUT_MS);
+        let late = |s: &Session| !s.answered && now > s.since.plus_ms(HELLO_TIMEOUT_MS);
         let conns: Vec<ConnId> = self.sessions.iter().filter(|(_, s)| late(s)).map(|(c, _)| *c).collect();
         for conn in conns {
             // Once is enough: only `Closed` is awaited after this.
@@ -123,14 +127,14 @@ pub(crate) fn parse(bytes: &[u8]) -> Parsed {
         Ok(httparse::Status::Partial) => Parsed::More,
         Err(_) => Parsed::Error(400, "bad request\n"),
         Ok(httparse::Status::Complete(_)) => match (request.method, request.path) {
-            (Some("GET"), Some(path)) => match path.split('?').next() {
+            (Some("GET" | "HEAD"), Some(path)) => match path.split('?').next() {
                 Some("/metrics") => Parsed::Get(Wanted::Metrics),
                 Some("/links") => Parsed::Get(Wanted::Links),
                 Some("/images") => Parsed::Get(Wanted::Images),
                 Some("/healthz") => Parsed::Get(Wanted::Health),
                 _ => Parsed::Error(404, "there is /metrics, /links and /healthz\n"),
             },
-            _ => Parsed::Error(405, "GET only\n"),
+            _ => Parsed::Error(405, "GET and HEAD only\n"),
         },
     }
 }

@@ -1,7 +1,25 @@
 //! Metrics of the control core, in the node's registry.
 
 use placement::Settings;
+use prometheus::proto::{Counter, Metric, MetricFamily, MetricType};
 use prometheus::{Gauge, GaugeVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
+
+/// Gauges that only rise. Each is also shown as a counter with `_total`; the gauge stays for dashboards that use it.
+const TOTALS: [&str; 3] =
+    ["drystone_control_closed_connections", "drystone_director_records", "drystone_director_conflicts"];
+
+fn as_counters(gauges: &MetricFamily) -> MetricFamily {
+    let mut family = gauges.clone();
+    family.set_name(format!("{}_total", gauges.name()));
+    family.set_field_type(MetricType::COUNTER);
+    for metric in family.mut_metric() {
+        let mut counter = Counter::default();
+        counter.set_value(metric.get_gauge().get_value());
+        *metric = Metric::from_label(metric.take_label());
+        metric.set_counter(counter);
+    }
+    family
+}
 
 /// The gauges. They are set from the core's state when `/metrics` is asked for.
 pub struct ControlMetrics {
@@ -146,7 +164,10 @@ impl ControlMetrics {
 
     /// Everything in the registry as Prometheus text. Fails when a collector's families cannot be written.
     pub fn text(&self) -> Result<String, prometheus::Error> {
-        TextEncoder::new().encode_to_string(&self.registry.gather())
+        let mut families = self.registry.gather();
+        let totals = families.iter().filter(|family| TOTALS.contains(&family.name()));
+        families.extend(totals.map(as_counters).collect::<Vec<_>>());
+        TextEncoder::new().encode_to_string(&families)
     }
 }
 
@@ -154,7 +175,6 @@ impl ControlMetrics {
 mod tests {
     use super::*;
     use prometheus::core::{Collector, Desc};
-    use prometheus::proto::MetricFamily;
 
     struct Nameless(Gauge);
 
@@ -176,5 +196,17 @@ mod tests {
         assert!(metrics.text().unwrap().contains("drystone_raft_term 0"));
         registry.register(Box::new(Nameless(Gauge::new("x", "y").unwrap()))).unwrap();
         assert!(metrics.text().is_err());
+    }
+
+    #[test]
+    fn totals_are_counters_and_keep_their_names_as_gauges() {
+        let metrics = ControlMetrics::new(&Registry::new(), "test").unwrap();
+        metrics.closed.with_label_values(&["slow"]).set(3);
+        metrics.director_records.set(7);
+        let text = metrics.text().unwrap();
+        for (name, sample) in TOTALS.into_iter().zip(["{reason=\"slow\"} 3", " 7", " 0"]) {
+            assert!(text.contains(&format!("# TYPE {name} gauge\n{name}{sample}\n")), "{text}");
+            assert!(text.contains(&format!("# TYPE {name}_total counter\n{name}_total{sample}\n")), "{text}");
+        }
     }
 }
