@@ -8,7 +8,7 @@ use placement::{Node, key};
 use reactor::backend::{CoreStats, Link};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use wire::{CoreId, NodeId};
 
@@ -47,10 +47,15 @@ pub struct LinkRow {
     /// Why it did so last.
     #[serde(default)]
     pub last_failure: Option<String>,
+    /// This side's MTU, if the path to the peer's host drops large packets.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub black_hole_mtu: Option<u32>,
 }
 
 impl LinkRow {
     fn of(core: CoreId, link: &Link) -> Self {
+        let black_hole =
+            link.black_hole_mtu.map(|mtu| format!("large packets are lost: path MTU below {mtu}"));
         Self {
             core: core_label(core),
             peer: link.peer,
@@ -60,7 +65,8 @@ impl LinkRow {
             state: link.state.name().to_owned(),
             round_trip_us: link.round_trip_us(),
             lost: link.lost,
-            last_loss: link.last_loss.as_deref().map(str::to_owned),
+            last_loss: black_hole.or_else(|| link.last_loss.as_deref().map(str::to_owned)),
+            black_hole_mtu: link.black_hole_mtu,
             failures: link.failures,
             last_failure: link.last_failure.as_deref().map(str::to_owned),
         }
@@ -116,6 +122,34 @@ pub fn read(cluster: &mut Cluster, only: Option<NodeId>) -> Result<Vec<NodeLinks
     name_callers(&mut answers);
     answers.retain(|node| only.is_none_or(|id| id == node.node));
     Ok(answers)
+}
+
+/// What is wrong with the network: a sentence for each node and each host to which its large packets are lost.
+pub fn findings(nodes: &[NodeLinks]) -> Vec<String> {
+    let mut found = Vec::new();
+    for node in nodes {
+        let holes = node.links.iter().filter_map(|link| Some((link.row.peer.ip(), link.row.black_hole_mtu?)));
+        for (host, mtu) in holes.collect::<BTreeMap<IpAddr, u32>>() {
+            let peer =
+                node.links.iter().filter(|link| link.row.peer.ip() == host).find_map(|link| link.peer_node);
+            let peer = peer.map_or(host.to_string(), |peer| format!("node {peer} ({host})"));
+            found.push(format!(
+                "large packets from node {} ({}) to {peer} are lost while small ones arrive: a switch or router \
+                 between them has an MTU below {mtu}; check with `{}`",
+                node.node,
+                node.host,
+                full_size_ping(mtu, Some(host))
+            ));
+        }
+    }
+    found
+}
+
+/// The command that tries whether packets of this size reach a host.
+pub(crate) fn full_size_ping(mtu: u32, to: Option<IpAddr>) -> String {
+    let ip_and_icmp_headers = if to.is_some_and(|ip| ip.is_ipv6()) { 48 } else { 28 };
+    let to = to.map_or("HOST".to_owned(), |ip| ip.to_string());
+    format!("ping -M do -s {} {to}", mtu.saturating_sub(ip_and_icmp_headers))
 }
 
 /// Both ends of a connection show the same two addresses: so who accepted it learns whose it is, and the round trip over
@@ -270,6 +304,7 @@ mod tests {
             last_loss: None,
             failures: 0,
             last_failure: None,
+            black_hole_mtu: None,
         };
         let nodes = [node(1, vec![at(7710)]), node(2, vec![at(7720)])];
         let listening = listening(&nodes);
@@ -282,5 +317,21 @@ mod tests {
         let known = answers.iter().flat_map(|node| &node.links);
         let known: Vec<_> = known.map(|link| (link.peer_node, link.row.round_trip_us)).collect();
         assert_eq!(known, [(Some(NodeId(2)), Some(9)), (Some(NodeId(1)), Some(9)), (None, None)]);
+    }
+
+    #[test]
+    fn a_black_hole_is_one_sentence_however_many_cores_meet_it() {
+        let stats = CoreStats::default();
+        open(&stats, 1, at(7720), true);
+        let said = |mtu: Option<u32>| {
+            let mut link = stats.links.list().remove(0);
+            link.black_hole_mtu = mtu;
+            let rows = [0, 1].map(|core| LinkRow::of(CoreId(core), &link)).to_vec();
+            findings(&[seen(&node(1, vec![]), Ok(rows), &listening(&[node(2, vec![at(7720)])]))])
+        };
+        assert!(said(None).is_empty());
+        let [sentence]: [String; 1] = said(Some(9000)).try_into().unwrap();
+        assert!(sentence.contains("from node 1 (h) to node 2 (10.0.0.2)"), "{sentence}");
+        assert!(sentence.contains("ping -M do -s 8972 10.0.0.2"), "{sentence}");
     }
 }

@@ -60,6 +60,8 @@ pub(crate) struct Peer {
     pub(crate) quiet_ticks: u32,
     /// Looks since the last attempt to connect.
     pub(crate) state_ticks: u32,
+    /// Pings sent on this connection.
+    pub(crate) pings: u32,
 }
 
 impl DataCore {
@@ -94,6 +96,7 @@ impl DataCore {
             pause_ms: RECONNECT_MIN_MS,
             quiet_ticks: 0,
             state_ticks: 0,
+            pings: 0,
         });
         self.peer_index.insert(member.addr, at);
         self.connect_peer(env, at);
@@ -106,6 +109,7 @@ impl DataCore {
         let conn = env.connect(peer.addr, Framing::Frames);
         peer.state = PeerState::Opening(conn);
         peer.state_ticks = 0;
+        peer.pings = 0;
         self.conns.insert(conn, Conn::Peer(at));
         self.wake_in(env, REACH_TICK_MS);
     }

@@ -18,8 +18,13 @@ use crate::msg::{CoreMsg, Member};
 use crate::peer::{Peer, PeerState};
 use crate::pg::Pg;
 use crate::slab::Key;
-use reactor::{Env, Frame};
-use wire::{BlockCrcs, FrameKind, Header, Status};
+use reactor::{Env, Frame, IoBuf};
+use wire::{BLOCK_BYTES, BlockCrcs, FrameKind, Header, Status, block_crc};
+
+/// Payload of a large ping: more than a jumbo frame, so that a path which drops those is found before a write needs it.
+static PADDING: [u8; 3 * BLOCK_BYTES] = [0; 3 * BLOCK_BYTES];
+/// The first ping of a connection is large, and then one in so many: once a minute, which doubles its idle traffic.
+const LARGE_PING_EVERY: u32 = 120;
 
 /// Why a primary gives its placement group away.
 const CUT_OFF: &str = "it is cut off from the other members";
@@ -36,6 +41,17 @@ enum Remedy {
     GiveAwaySoon,
     /// Nobody could serve: wait for the link.
     Wait,
+}
+
+/// A connection's ping after so many others.
+fn ping(before: u32) -> Frame {
+    let payload = before.is_multiple_of(LARGE_PING_EVERY).then(|| IoBuf::copy_of(&PADDING).ok()).flatten();
+    let (mut header, mut crcs) = (Header::new(FrameKind::Ping, 0), BlockCrcs::default());
+    for block in payload.iter().flat_map(|bytes| bytes.as_slice().chunks(BLOCK_BYTES)) {
+        header.payload_len += block.len() as u32;
+        crcs.push(block_crc(block));
+    }
+    Frame { header, crcs, payload }
 }
 
 impl Peer {
@@ -60,14 +76,16 @@ impl DataCore {
                     tracing::warn!(node = %peer.node, addr = %peer.addr, "connection given up: the peer is silent");
                     env.close(conn, false);
                 }
-                PeerState::Up(_) if peer.quiet_ticks.is_multiple_of(PING_TICKS) => idle.push(at),
+                PeerState::Up(_) if peer.quiet_ticks.is_multiple_of(PING_TICKS) => {
+                    idle.push((at, ping(peer.pings)));
+                    peer.pings = peer.pings.wrapping_add(1);
+                }
                 PeerState::Opening(conn) if peer.state_ticks >= OPENING_TICKS => env.close(conn, false),
                 _ => {}
             }
         }
-        for at in idle {
-            let header = Header::new(FrameKind::Ping, 0);
-            self.send_peer(env, at, Frame { header, crcs: BlockCrcs::default(), payload: None });
+        for (at, frame) in idle {
+            self.send_peer(env, at, frame);
         }
         // Without a lease somebody else decides, and what is said now must not be believed later.
         if self.life == Life::Running && self.lease_holds(env) && self.peers.iter().any(Peer::out_of_reach) {

@@ -1,5 +1,6 @@
 //! One connection's life, from `connect` or `accept` to the one `Closed`.
 
+use crate::info::Info;
 use crate::recv::Receiver;
 use crate::send::{Heads, Sender};
 use crate::socket::{self, RawAddr, Stream};
@@ -64,6 +65,10 @@ pub(crate) struct Conn {
     pub(crate) deadline: Option<Mono>,
     /// When bytes last came, while we wait for the rest of a frame.
     pub(crate) amid_frame: Option<Mono>,
+    /// The kernel may still hold bytes for the peer.
+    backlog: bool,
+    /// The peer's window was closed at the last look.
+    patient: bool,
 }
 
 impl Conn {
@@ -92,6 +97,8 @@ impl Conn {
             starved: false,
             deadline: None,
             amid_frame: None,
+            backlog: false,
+            patient: false,
         }
     }
 
@@ -167,7 +174,7 @@ impl Conn {
         }
         match self.send.next(self.raw()) {
             Some((entry, short)) => {
-                self.sending = true;
+                (self.sending, self.backlog) = (true, true);
                 let data = user_data(Op::Send, self.slot);
                 // SAFETY: the entry points into this boxed connection's sender and the buffers that it
                 // holds; both stay until the operation ended.
@@ -177,12 +184,28 @@ impl Conn {
             }
             None => {
                 if let Phase::Draining(reason) = self.phase {
+                    // The kernel delivers the last answers when nobody watches the window any more.
+                    socket::set_patient(&self.stream.0, self.accepted);
                     socket::shut(&self.stream.0, libc::SHUT_WR);
                     self.phase = Phase::Lingering(reason);
                     self.deadline = Some(io.now.plus_ms(LINGER_MS));
                 }
             }
         }
+    }
+
+    /// Keeps the kernel from taking a peer that does not read for dead. True while there is reason to look again.
+    pub(crate) fn watch_window(&mut self) -> bool {
+        if !self.backlog || !matches!(self.phase, Phase::Open | Phase::Draining(_)) {
+            return false;
+        }
+        let Some(info) = Info::of(&self.stream.0) else { return false };
+        if self.patient != info.waits_for_window() {
+            self.patient = !self.patient;
+            socket::set_patient(&self.stream.0, self.patient);
+        }
+        self.backlog = self.sending || info.has_backlog();
+        self.backlog
     }
 
     /// Starts the end. The first reason counts.

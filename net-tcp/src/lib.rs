@@ -11,6 +11,7 @@
 //! This room may know `wire` and `reactor`. Start reading at `transport`.
 
 mod conn;
+mod info;
 mod recv;
 mod send;
 mod socket;

@@ -14,7 +14,7 @@ const SHORT_BYTES: usize = 32 * 1024;
 /// How long a peer may take, in milliseconds, until all has left that waited for it at one time. One that takes a little
 /// now and then keeps our memory, and acknowledges enough for the kernel to bear with it. As long as over RDMA
 /// (`net-rdma`, link/stall.rs); it does not get shorter where much waits, as there are honest networks that slow.
-const SLOW_MS: u64 = 30_000;
+pub(crate) const SLOW_MS: u64 = 30_000;
 /// Encoded headers kept for reuse by one core: as many as frames are under way at full depth.
 const HEADS_KEPT: usize = 4096;
 

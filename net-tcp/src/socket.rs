@@ -1,7 +1,9 @@
 //! Sockets and their options.
 
+use crate::info::Info;
+use crate::send::SLOW_MS;
 use reactor::NetError;
-use reactor::backend::LinkSocket;
+use reactor::backend::{Delivery, LinkSocket};
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -12,9 +14,10 @@ const BACKLOG: i32 = 1024;
 const KEEPALIVE_IDLE_S: i32 = 3;
 const KEEPALIVE_INTERVAL_S: i32 = 1;
 const KEEPALIVE_PROBES: i32 = 3;
-/// Congestion control: one that sends at once, the first that the kernel grants. Hosts with BBR as their default pace
-/// every burst by a timer, which costs more than the burst.
+/// What replaces BBR, which paces every burst by a timer that costs more than the burst: the first that the kernel grants.
 const CONGESTION: [&[u8]; 2] = [b"cubic", b"reno"];
+/// Longest name of a congestion control.
+const CONGESTION_NAME_BYTES: usize = 16;
 /// How long sent bytes may stay unacknowledged before the connection is broken, in milliseconds.
 const USER_TIMEOUT_MS: i32 = 5_000;
 
@@ -106,18 +109,24 @@ pub(crate) fn stream(addr: SocketAddr) -> Result<OwnedFd, i32> {
     if fd < 0 { Err(last_errno()) } else { Ok(unsafe { OwnedFd::from_raw_fd(fd) }) }
 }
 
-fn set(fd: &OwnedFd, level: i32, option: i32, value: i32) -> Result<(), i32> {
-    // SAFETY: passes a live i32 and its size.
-    let done = unsafe {
-        libc::setsockopt(
-            fd.as_raw_fd(),
-            level,
-            option,
-            (&raw const value).cast(),
-            size_of::<i32>() as libc::socklen_t,
-        )
-    };
+fn set_bytes(fd: &OwnedFd, level: i32, option: i32, value: &[u8]) -> Result<(), i32> {
+    let len = value.len() as libc::socklen_t;
+    // SAFETY: passes live bytes and their length.
+    let done = unsafe { libc::setsockopt(fd.as_raw_fd(), level, option, value.as_ptr().cast(), len) };
     if done == 0 { Ok(()) } else { Err(last_errno()) }
+}
+
+fn set(fd: &OwnedFd, level: i32, option: i32, value: i32) -> Result<(), i32> {
+    set_bytes(fd, level, option, &value.to_ne_bytes())
+}
+
+/// An option's value, padded with zeroes.
+pub(crate) fn get<const N: usize>(fd: &OwnedFd, level: i32, option: i32) -> Result<[u8; N], i32> {
+    let (mut value, mut len) = ([0u8; N], N as libc::socklen_t);
+    // SAFETY: value and length are valid to write to, and the length says how much room there is.
+    let got =
+        unsafe { libc::getsockopt(fd.as_raw_fd(), level, option, value.as_mut_ptr().cast(), &raw mut len) };
+    if got == 0 { Ok(value) } else { Err(last_errno()) }
 }
 
 /// Options of every connection: no delay, and an end within seconds when the peer is gone.
@@ -131,23 +140,28 @@ pub(crate) fn tune(fd: &OwnedFd) -> Result<(), i32> {
     set(fd, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, USER_TIMEOUT_MS)
 }
 
-/// Chooses the congestion control. To be called before there is a connection: a socket that has begun with pacing goes
-/// on with it whatever is chosen later. A kernel that grants none of ours keeps its own.
+/// Gives a peer the time of a slow reader, or again that of a dead host: the kernel has one timeout for both.
+pub(crate) fn set_patient(fd: &OwnedFd, patient: bool) {
+    let ms = if patient { SLOW_MS as i32 } else { USER_TIMEOUT_MS };
+    // Only a unix socket refuses, which has no timeout.
+    let _ = set(fd, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, ms);
+}
+
+fn has_congestion(fd: &OwnedFd, name: &[u8]) -> bool {
+    get::<CONGESTION_NAME_BYTES>(fd, libc::IPPROTO_TCP, libc::TCP_CONGESTION)
+        .is_ok_and(|has| has.starts_with(name))
+}
+
+fn set_congestion(fd: &OwnedFd, name: &[u8]) -> bool {
+    set_bytes(fd, libc::IPPROTO_TCP, libc::TCP_CONGESTION, name).is_ok()
+}
+
+/// Replaces BBR and leaves any other default, such as DCTCP, which all flows of a network have to share. To be called
+/// before there is a connection: a socket that has begun with pacing goes on with it whatever is chosen later.
 fn choose_congestion(fd: &OwnedFd) {
-    for name in CONGESTION {
-        // SAFETY: passes a live byte string and its length.
-        let done = unsafe {
-            libc::setsockopt(
-                fd.as_raw_fd(),
-                libc::IPPROTO_TCP,
-                libc::TCP_CONGESTION,
-                name.as_ptr().cast(),
-                name.len() as libc::socklen_t,
-            )
-        };
-        if done == 0 {
-            return;
-        }
+    if has_congestion(fd, b"bbr") {
+        // A kernel that grants none of ours keeps its own.
+        let _ = CONGESTION.iter().any(|name| set_congestion(fd, name));
     }
 }
 
@@ -184,18 +198,7 @@ pub(crate) fn listen(at: SocketAddr) -> Result<(OwnedFd, SocketAddr), NetError> 
 
 /// Whether a socket speaks TCP; a unix socket knows none of its options.
 pub(crate) fn is_tcp(fd: &OwnedFd) -> Result<bool, i32> {
-    let (mut protocol, mut len) = (0i32, size_of::<i32>() as libc::socklen_t);
-    // SAFETY: value and length are valid to write to, and the length says how much room there is.
-    let got = unsafe {
-        libc::getsockopt(
-            fd.as_raw_fd(),
-            libc::SOL_SOCKET,
-            libc::SO_PROTOCOL,
-            (&raw mut protocol).cast(),
-            &raw mut len,
-        )
-    };
-    if got == 0 { Ok(protocol == libc::IPPROTO_TCP) } else { Err(last_errno()) }
+    Ok(i32::from_ne_bytes(get(fd, libc::SOL_SOCKET, libc::SO_PROTOCOL)?) == libc::IPPROTO_TCP)
 }
 
 /// The address of this end.
@@ -212,22 +215,11 @@ pub(crate) struct Stream(pub(crate) OwnedFd);
 
 impl LinkSocket for Stream {
     fn round_trip_us(&self) -> Option<u64> {
-        // SAFETY: tcp_info is plain data, for which zero bytes are a valid value.
-        let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
-        let mut len = size_of::<libc::tcp_info>() as libc::socklen_t;
-        // SAFETY: info and length are valid to write to, and the length says how much room there is; a kernel that knows
-        // fewer fields leaves the others zero.
-        let got = unsafe {
-            libc::getsockopt(
-                self.0.as_raw_fd(),
-                libc::IPPROTO_TCP,
-                libc::TCP_INFO,
-                (&raw mut info).cast(),
-                &raw mut len,
-            )
-        };
-        // Zero: nothing has been acknowledged yet.
-        (got == 0 && info.tcpi_rtt > 0).then_some(u64::from(info.tcpi_rtt))
+        Info::of(&self.0)?.round_trip_us()
+    }
+
+    fn delivery(&self) -> Option<Delivery> {
+        Some(Info::of(&self.0)?.delivery())
     }
 
     fn local(&self) -> Option<SocketAddr> {
@@ -253,22 +245,6 @@ mod tests {
         }
     }
 
-    fn congestion_of(fd: &OwnedFd) -> Vec<u8> {
-        let (mut name, mut len) = ([0u8; 16], 16);
-        // SAFETY: name and length are valid to write to, and the length says how much room there is.
-        let got = unsafe {
-            libc::getsockopt(
-                fd.as_raw_fd(),
-                libc::IPPROTO_TCP,
-                libc::TCP_CONGESTION,
-                name.as_mut_ptr().cast(),
-                &raw mut len,
-            )
-        };
-        assert_eq!(got, 0);
-        name.into_iter().take_while(|byte| *byte != 0).collect()
-    }
-
     /// A connection: the side that made it, and the one that accepted it.
     #[allow(clippy::disallowed_methods, reason = "the peer of an accepted socket, outside any loop")]
     fn connection() -> (std::net::TcpStream, OwnedFd) {
@@ -282,9 +258,17 @@ mod tests {
     }
 
     #[test]
-    fn accepted_connections_never_had_another_congestion_control() {
-        let accepted = congestion_of(&connection().1);
-        assert!(CONGESTION.contains(&accepted.as_slice()), "{:?}", String::from_utf8_lossy(&accepted));
+    fn accepted_connections_never_had_bbr() {
+        assert!(!has_congestion(&connection().1, b"bbr"));
+    }
+
+    #[test]
+    fn any_other_congestion_control_is_left_alone() {
+        let fd = stream("127.0.0.1:0".parse().unwrap()).unwrap();
+        // The one that every kernel grants.
+        assert!(set_congestion(&fd, b"reno"));
+        tune(&fd).unwrap();
+        assert!(has_congestion(&fd, b"reno"));
     }
 
     #[test]

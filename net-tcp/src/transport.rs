@@ -23,8 +23,9 @@ pub const MAX_CONNECTIONS: usize = 4096;
 const SLOT_BITS: u32 = 20;
 /// How long accepting pauses after an error such as too many open files, in milliseconds.
 const ACCEPT_PAUSE_MS: u64 = 100;
-/// How often it is looked for peers that take their answers too slowly, in milliseconds.
-const SLOW_CHECK_MS: u64 = 5_000;
+/// How often it is looked for peers that take their answers too slowly, in milliseconds: twice before the kernel would
+/// give up on one.
+const SLOW_CHECK_MS: u64 = 2_000;
 /// How often connections that wait for buffers look again when nothing else turns the loop.
 const STARVED_RETRY_MS: u64 = 1;
 
@@ -357,7 +358,7 @@ impl TcpTransport {
             if conn.send.is_too_slow(io.now) {
                 conn.begin_close(io, CloseReason::TimedOut);
                 self.settle(io, slot);
-            } else if !conn.send.is_empty() {
+            } else if conn.watch_window() || !conn.send.is_empty() {
                 self.slow_check = Some(io.now.plus_ms(SLOW_CHECK_MS));
             }
         }

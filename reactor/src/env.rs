@@ -249,8 +249,8 @@ pub trait Net {
     }
 }
 
-/// How long a transport waits for a connection to be established.
-pub const CONNECT_TIMEOUT_MS: u64 = 1000;
+/// How long a transport waits for a connection to be established: the kernel repeats a lost SYN after one second.
+pub const CONNECT_TIMEOUT_MS: u64 = 1500;
 /// How long the next byte of a frame that has begun to arrive may take, in milliseconds: as long as a
 /// sender's kernel waits for acknowledgements. Then the connection ends with `CloseReason::TimedOut`; until
 /// then the sender holds memory of ours. Time in which we do not read, for want of buffers, does not count.

@@ -8,6 +8,7 @@
 mod attach;
 mod drives;
 mod kernel;
+mod network;
 mod rdma;
 #[cfg(test)]
 mod tree;
@@ -132,6 +133,7 @@ pub fn examine(host: &Host) -> Vec<Finding> {
         drives::leftovers(host),
     ];
     findings.extend(attach::examine(host));
+    findings.extend(network::mtu(host));
     findings.extend(rdma::examine(host, &devices));
     findings
 }

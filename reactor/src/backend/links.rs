@@ -3,6 +3,7 @@
 //! The transports change a row when a connection opens, changes over or ends, never for an operation: so a lock does
 //! no harm, and the table is as bounded as the transports' connections are.
 
+use super::black_holes::{BlackHoles, Delivery};
 use super::clock;
 use super::stats::Counter;
 use crate::env::{CloseReason, ConnId, Mono};
@@ -52,6 +53,8 @@ pub trait LinkSocket: Send + Sync {
     fn round_trip_us(&self) -> Option<u64>;
     /// This side's address.
     fn local(&self) -> Option<SocketAddr>;
+    /// What has become of the bytes sent.
+    fn delivery(&self) -> Option<Delivery>;
 }
 
 /// A connection's socket for as long as it is open: looking at it does not keep it so.
@@ -99,12 +102,31 @@ pub struct Link {
     pub last_loss: Option<Arc<str>>,
     /// Its TCP connection.
     pub socket: SocketRef,
+    /// This side's MTU, if the path to the peer's host drops large packets.
+    pub black_hole_mtu: Option<u32>,
+    since: Mono,
 }
 
 impl Link {
     fn new(peer: SocketAddr, outgoing: bool, state: LinkState, history: History, socket: SocketRef) -> Self {
         let History { failures, last_failure, lost, last_loss, .. } = history;
-        Self { peer, outgoing, state, probe_us: None, failures, last_failure, lost, last_loss, socket }
+        Self {
+            peer,
+            outgoing,
+            state,
+            probe_us: None,
+            failures,
+            last_failure,
+            lost,
+            last_loss,
+            socket,
+            black_hole_mtu: None,
+            since: clock::mono(),
+        }
+    }
+
+    fn delivery(&self) -> Option<Delivery> {
+        self.socket.get()?.delivery()
     }
 
     /// Time there and back over what carries its frames, in microseconds: the kernel's figure for TCP, which counts what
@@ -147,6 +169,7 @@ struct Rows {
     broken: BTreeMap<ConnId, Arc<str>>,
     /// Of addresses that we connect to.
     history: BTreeMap<SocketAddr, History>,
+    holes: BlackHoles,
 }
 
 impl Rows {
@@ -169,14 +192,29 @@ impl Rows {
         }
     }
 
-    fn list(&self, now: Mono) -> Vec<Link> {
+    fn list(&mut self, now: Mono) -> Vec<Link> {
+        for link in self.links.values() {
+            self.holes.observe(link.peer.ip(), link.since, now, || link.delivery());
+        }
         let shown = |(at, _): &(Mono, Arc<str>)| now < at.plus_ms(DOWN_SHOWN_MS);
         let down = self.history.iter().filter_map(|(peer, history)| {
             let (_, why) = history.down.as_ref().filter(|down| shown(down))?;
             let history = History { last_loss: Some(why.clone()), ..history.clone() };
             Some(Link::new(*peer, true, LinkState::Down, history, SocketRef::default()))
         });
-        self.links.values().cloned().chain(down).collect()
+        let mut links: Vec<Link> = self.links.values().cloned().chain(down).collect();
+        for stall in self.holes.confirmed(now) {
+            let black_hole_mtu = Some(stall.mtu);
+            if let Some(link) = links.iter_mut().find(|link| link.peer == stall.peer) {
+                link.black_hole_mtu = black_hole_mtu;
+            } else {
+                let history = self.history.get(&stall.peer).cloned().unwrap_or_default();
+                let gone =
+                    Link::new(stall.peer, stall.outgoing, LinkState::Down, history, SocketRef::default());
+                links.push(Link { black_hole_mtu, ..gone });
+            }
+        }
+        links
     }
 }
 
@@ -243,8 +281,17 @@ impl LinkTable {
     /// The connection is no more, or has not come to be; `to` is where we connected to, if we did.
     pub fn closed(&self, conn: ConnId, to: Option<SocketAddr>, reason: CloseReason) {
         let mut rows = self.rows();
-        let (was_open, broken) = (rows.links.remove(&conn).is_some(), rows.broken.remove(&conn));
+        let (link, broken) = (rows.links.remove(&conn), rows.broken.remove(&conn));
+        let was_open = link.is_some();
+        if let Some(link) = link
+            && let Some(sent) = link.delivery()
+        {
+            rows.holes.ended(link.peer, link.outgoing, link.since, clock::mono(), sent);
+        }
         let Some(to) = to else { return };
+        if !was_open && matches!(reason, CloseReason::TimedOut | CloseReason::Broken(_)) {
+            rows.holes.clear(to.ip());
+        }
         // Services do not wait for ever: what they give up they close themselves.
         let why = broken.unwrap_or_else(|| match (reason, was_open) {
             (CloseReason::Local, true) => "given up by this side".into(),
@@ -300,6 +347,9 @@ mod tests {
         }
         fn local(&self) -> Option<SocketAddr> {
             Some(at(9))
+        }
+        fn delivery(&self) -> Option<Delivery> {
+            Some(Delivery { acked: 0, in_flight: 8948, timeouts: 3, mtu: 9000 })
         }
     }
 
@@ -387,5 +437,18 @@ mod tests {
         table.closed(ConnId(1), None, CloseReason::Local);
         assert_eq!(shown(table.list()), []);
         assert!(table.rows().broken.is_empty());
+    }
+
+    #[test]
+    fn a_black_hole_is_shown_without_a_connection_until_small_packets_are_lost_too() {
+        let (table, kernel) = (LinkTable::default(), Arc::new(Kernel));
+        for conn in [ConnId(1), ConnId(2)] {
+            table.opened(conn, at(1), false, SocketRef::new(Arc::<Kernel>::downgrade(&kernel)));
+            table.closed(conn, None, CloseReason::TimedOut);
+        }
+        let mtus = || table.list().iter().map(|link| link.black_hole_mtu).collect::<Vec<_>>();
+        assert_eq!(mtus(), [Some(9000)]);
+        table.closed(ConnId(3), Some(at(1)), CloseReason::TimedOut);
+        assert_eq!(mtus(), [None]);
     }
 }

@@ -9,6 +9,7 @@
 //! Nothing outside this module and the transports names io_uring, glommio, sockets or threads. Start
 //! reading at `core`.
 
+mod black_holes;
 mod clock;
 mod core;
 mod device;
@@ -30,6 +31,7 @@ mod stats;
 mod timers;
 mod transport;
 
+pub use self::black_holes::Delivery;
 pub use self::core::{CoreError, CoreOptions};
 pub use self::device::{Device, DeviceError};
 pub use self::disk::DISK_OPS_MAX;

@@ -64,7 +64,7 @@ fn dead_processes_refuse_and_unreachable_hosts_time_out() {
     u.kill(1);
     u.set_blocked(1, 0, true);
     let client = probe(&mut u, 1, Some(address(0)), 1000, 0);
-    run(&mut u, 900 * MS);
+    run(&mut u, (reactor::CONNECT_TIMEOUT_MS - 100) * MS);
     assert_eq!(closings(&client), vec![]);
     run(&mut u, 300 * MS);
     assert_eq!(closings(&client), vec![CloseReason::TimedOut]);
