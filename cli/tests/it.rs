@@ -31,5 +31,6 @@ mod released;
 mod scrub;
 mod settings;
 mod single_node;
+mod slow_peers;
 mod three_nodes;
 mod voters;

@@ -4,8 +4,10 @@
 
 mod admin;
 mod attach;
+mod black_hole;
 #[path = "../common/mod.rs"]
 mod common;
+mod fio_versions;
 mod foreign_disks;
 mod founding;
 mod images;
