@@ -1,4 +1,4 @@
-//! Whether TCP here would survive a path that drops jumbo frames.
+//! Whether this host sends jumbo frames, which every switch between the nodes then has to carry.
 
 use super::{Finding, Host};
 
@@ -30,19 +30,13 @@ pub(super) fn mtu(host: &Host) -> Option<Finding> {
     if largest <= STANDARD_MTU {
         return Some(Finding::ok(CHECK, found));
     }
-    // With 1 the kernel tries smaller packets only after three seconds, when nodes have given the connection up.
-    Some(match probing.as_str() {
-        "2" => Finding::ok(CHECK, found),
-        _ => Finding::note(
-            CHECK,
-            found,
-            "one switch port without jumbo frames drops large packets silently: nodes look alive and writes stall",
-            format!(
-                "try `{}` to each other node; with `sysctl net.ipv4.tcp_mtu_probing=2` on all hosts TCP finds the size that passes",
-                crate::links::full_size_ping(largest, None)
-            ),
-        ),
-    })
+    let why = "one switch port without jumbo frames drops large packets silently: nodes look alive and writes stall";
+    let ping = crate::links::full_size_ping(largest, None);
+    let fix = format!(
+        "try `{ping}` to each other node; `drystone status --links` names such paths. \
+         tcp_mtu_probing is no substitute for the same MTU everywhere"
+    );
+    Some(Finding::note(CHECK, found, why, fix))
 }
 
 #[cfg(test)]
@@ -51,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn jumbo_frames_without_probing_get_a_note() {
+    fn jumbo_frames_get_a_note() {
         let tree = Tree::with(&[("proc/sys/net/ipv4/tcp_mtu_probing", "0\n")]);
         for (name, state, mtu) in
             [("lo", "unknown", "65536"), ("eth0", "up", "1500"), ("eth1", "down", "9000")]
@@ -64,7 +58,5 @@ mod tests {
         tree.put("sys/class/net/eth1/operstate", "up");
         assert_eq!(finding().found, "1500 on eth0; 9000 on eth1; net.ipv4.tcp_mtu_probing is 0");
         assert!(finding().fix.unwrap().contains("ping -M do -s 8972 HOST"));
-        tree.put("proc/sys/net/ipv4/tcp_mtu_probing", "2");
-        assert_eq!(finding().verdict, Verdict::Ok);
     }
 }
