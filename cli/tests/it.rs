@@ -34,5 +34,6 @@ mod released;
 mod scrub;
 mod settings;
 mod single_node;
+mod slow_peers;
 mod three_nodes;
 mod voters;

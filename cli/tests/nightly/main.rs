@@ -4,9 +4,11 @@
 
 mod admin;
 mod attach;
+mod black_hole;
 #[path = "../common/mod.rs"]
 mod common;
 mod demo;
+mod fio_versions;
 mod foreign_disks;
 mod founding;
 mod images;
