@@ -43,6 +43,15 @@ impl Default for Hosting {
     }
 }
 
+impl Hosting {
+    /// The same for a client whose thread sleeps on `Client::event_fd`. A client that is not movable has an io_uring with
+    /// `DEFER_TASKRUN`. When data arrives for such a ring, newer kernels (6.12.114 is one) signal its eventfd only after an RCU
+    /// grace period, if at all.
+    pub fn for_event_fd(self) -> Self {
+        Self { movable: true, ..self }
+    }
+}
+
 /// Images of one cluster, served by the thread that calls.
 ///
 /// Nothing happens between calls: `submit` accepts operations, `poll` sends them, receives and completes.
@@ -97,7 +106,7 @@ impl Client {
     }
 
     /// Becomes readable when `poll` has something to do. Wait for it, at most `next_due` long, after
-    /// `poll` has returned 0.
+    /// `poll` has returned 0. Make the client with `Hosting::for_event_fd`, or replies can be seen milliseconds late.
     pub fn event_fd(&mut self) -> io::Result<BorrowedFd<'_>> {
         self.core.event_fd()
     }

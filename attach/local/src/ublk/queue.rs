@@ -62,7 +62,9 @@ impl Queue {
         let descriptions =
             Mapping::shared(&file, described.next_multiple_of(page_bytes())).map_err(no_memory())?;
         let buffers = Mapping::private(usize::from(DEPTH) * IO_BYTES as usize).map_err(no_memory())?;
-        let ring = Ring::builder().build(u32::from(DEPTH) + 2).map_err(failed("be reached by io_uring"))?;
+        // A new request does not interrupt this thread, which takes it with its next system call.
+        let ring = Ring::builder().setup_coop_taskrun().build(u32::from(DEPTH) + 2);
+        let ring = ring.map_err(failed("be reached by io_uring"))?;
         let mut queue = Self { file, ring, descriptions, buffers, ended: 0, watching: false };
         for tag in 0..DEPTH {
             queue.command(abi::FETCH, tag, 0)?;

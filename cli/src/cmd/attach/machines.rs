@@ -60,7 +60,7 @@ impl Machines {
     /// Begins to listen.
     pub fn start(dir: PathBuf, addresses: Vec<SocketAddr>, hosting: Hosting) -> Result<Self, CliError> {
         let stop = Arc::new(AtomicBool::new(false));
-        let way = Way { addresses, hosting, stop: stop.clone() };
+        let way = Way { addresses, hosting: hosting.for_event_fd(), stop: stop.clone() };
         let thread = thread("machines", move || {
             if let Err(error) = way.listen(&dir) {
                 tracing::error!("virtual machines cannot use vhost-user any more: {error}");

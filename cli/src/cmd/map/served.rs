@@ -288,7 +288,7 @@ impl Order {
         let former = move |holder: &str, pid| ended(holder, pid) || (holder == host && pid == own);
         let name = &self.record.image;
         let (client, image) =
-            own_image::open(&self.addresses, Hosting::default(), name, former, &served.stop)?;
+            own_image::open(&self.addresses, Hosting::default().for_event_fd(), name, former, &served.stop)?;
         let is_same = |info: drystone::ImageInfo| Backend::of(self.cluster, info.id) == self.backend;
         // The name may be another image's by now.
         if client.info(image).is_some_and(is_same) {
