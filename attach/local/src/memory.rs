@@ -15,10 +15,14 @@ pub struct Mapping {
 unsafe impl Send for Mapping {}
 
 impl Mapping {
-    /// Memory of this process, taken when it is first touched.
+    /// Memory of this process, taken when it is first touched. In small pages: with huge ones, 4 KiB at the start of each buffer
+    /// would have the kernel clear and keep all of it.
     pub fn private(len: usize) -> io::Result<Self> {
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
-        Self::new(len, libc::PROT_READ | libc::PROT_WRITE, flags, -1)
+        let mapping = Self::new(len, libc::PROT_READ | libc::PROT_WRITE, flags, -1)?;
+        // SAFETY: advice on this very mapping. It fails only where there are no huge pages.
+        unsafe { libc::madvise(mapping.start.as_ptr().cast(), len, libc::MADV_NOHUGEPAGE) };
+        Ok(mapping)
     }
 
     /// The beginning of a file, to be read.
