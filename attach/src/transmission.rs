@@ -475,6 +475,10 @@ impl Transmission {
             return;
         };
         self.free.push(request);
+        if done.problem.is_some() {
+            // It may have had parts left, which the next request in this place must not inherit.
+            self.zeroing.retain(|other| *other != request);
+        }
         self.bytes -= done.bytes;
         if done.mute {
             return;

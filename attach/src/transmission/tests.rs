@@ -297,3 +297,55 @@ fn a_client_that_sends_without_end_is_not_read_on() {
     assert_eq!(transmission.step(&mut inbox, &mut memory, &mut Outbox::default()), Progress::Stalled);
     assert!(memory.done.len() == REQUESTS_MAX && !inbox.is_empty());
 }
+
+/// A large image that takes so many operations, and remembers where it was to be zeroed.
+#[derive(Default)]
+struct Crowded {
+    room: u32,
+    zeroed: Vec<u64>,
+}
+
+impl Storage for Crowded {
+    fn size(&self) -> Result<u64, Problem> {
+        Ok(1 << 40)
+    }
+    fn is_read_only(&self) -> bool {
+        false
+    }
+    fn has_room(&self, _: usize, _: usize) -> bool {
+        true
+    }
+    fn buffer(&mut self, len: usize) -> Option<IoBuf> {
+        IoBuf::heap(len).ok()
+    }
+    fn submit(&mut self, op: Op, _: Piece) -> Result<(), Declined> {
+        let Some(room) = self.room.checked_sub(1) else { return Err(Declined::Busy(op)) };
+        self.room = room;
+        if let Op::WriteZeroes { offset, .. } = op {
+            self.zeroed.push(offset);
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn a_read_in_the_place_of_a_failed_trim_zeroes_nothing() {
+    let (mut transmission, mut storage) = (Transmission::new(Agreed::default()), Crowded::default());
+    let mut step = |transmission: &mut Transmission, room, bytes: &[u8]| {
+        let mut inbox = Inbox::default();
+        inbox.push(IoBuf::copy_of(bytes).unwrap());
+        storage.room = room;
+        transmission.step(&mut inbox, &mut storage, &mut Outbox::default())
+    };
+    let trims = [0, 1].map(|at| request(4, 0, at, at << 30, 1 << 30)).concat();
+    step(&mut transmission, 2 * ZERO_PIECES_MAX, &trims);
+    // The first trim waits for room for its next part, and the second fails.
+    let out = &mut Outbox::default();
+    transmission.done(Piece { request: 0, part: 0 }, Ok(()), None, out);
+    for _ in 0..ZERO_PIECES_MAX {
+        transmission.done(Piece { request: 1, part: 0 }, Err(Problem::Removed), None, out);
+    }
+    assert_eq!(step(&mut transmission, 0, &request(0, 0, 2, 5 << 30, 4096)), Progress::Stalled);
+    assert_eq!(step(&mut transmission, 2, &[]), Progress::Taken);
+    assert_eq!((storage.room, storage.zeroed), (0, vec![]));
+}
