@@ -322,7 +322,8 @@ impl Store {
         }
         // Relative, as udev makes it: from the pool's folder in `LINKS` to `/dev`.
         let target = Path::new("../..").join(device.name());
-        let (new, made) = (dir.join(".new"), std::fs::create_dir_all(dir));
+        // Each device's thread makes its own link, without the lock.
+        let (new, made) = (dir.join(format!(".new-{}", device.name())), std::fs::create_dir_all(dir));
         let link = || -> io::Result<()> {
             made?;
             let _ = std::fs::remove_file(&new);
@@ -402,6 +403,23 @@ mod tests {
     fn record(image: &str) -> Record {
         let socket = "/run/drystone/nbd.sock".into();
         Record { image: image.into(), pool: "ssd".into(), socket, driver: Driver::Nbd }
+    }
+
+    #[test]
+    fn links_that_are_made_at_once_lead_to_their_own_devices() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store { root: dir.path().into() };
+        let link = |device: Device| {
+            for _ in 0..500 {
+                let path = store.link(&record(&device.name()), device).unwrap();
+                assert!(std::fs::read_link(path).unwrap().ends_with(device.name()));
+            }
+        };
+        std::thread::scope(|scope| {
+            for number in 0..4 {
+                scope.spawn(move || link(Device::ublk(number)));
+            }
+        });
     }
 
     #[test]
