@@ -2,7 +2,8 @@
 
 use crate::common::{TestCluster, failure, pattern, said, wait_until};
 use crate::nbd::{Attached, Raw, answer, run};
-use local::vhost::front::{Front, Signal};
+use local::vhost::front::{ENTRIES, Front, Signal};
+use rustix::process;
 
 /// All of it on one node and one service.
 #[test]
@@ -41,6 +42,23 @@ fn a_machine_by_vhost_user_is_counted_and_hears_of_a_new_size() {
     wait_until("the write to be counted", || served.metric(WRITTEN) == Some(4096.0));
     drop(connection);
     wait_until("the image to be forgotten", || served.metric(WRITTEN).is_none());
+}
+
+#[test]
+fn a_machine_that_offers_more_than_its_queue_holds_has_to_wait() {
+    let cluster = TestCluster::with_image(1, 8 << 20);
+    let served = Attached::for_machines(&cluster);
+    let mut front = Front::new().unwrap();
+    let connection = served.plug(&mut front);
+    cluster.fleet.signal(0, process::Signal::STOP).unwrap();
+    (0..3 * ENTRIES).for_each(|_| front.submit(0, 0, None));
+    front.kick().unwrap();
+    wait_until("a pause", || served.metric(r#"oldest_operation_seconds{image="i"}"#) > Some(0.2));
+    let socket = served.socket.to_str().unwrap();
+    let top = cluster.ok(&["--json", "attach", "top", "--rounds", "1", "--socket", socket]);
+    cluster.fleet.signal(0, process::Signal::CONT).unwrap();
+    assert!(top.contains(&format!(r#""under_way":{ENTRIES}"#)), "{top}");
+    (0..3 * ENTRIES).for_each(|_| assert_eq!(answer(&mut front, &connection), (0, Some(0))));
 }
 
 fn a_disk_goes_in_and_comes_back(served: &Attached, name: &str) {

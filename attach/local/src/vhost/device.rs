@@ -18,6 +18,8 @@ use vhost::vhost_user::{Error, Result, VhostUserBackendReqHandlerMut};
 /// Queues of a disk, and how many buffers each has at most.
 pub const QUEUES: u16 = 8;
 const RING_MAX: u32 = 1024;
+/// Requests that wait for room: `Ring::take` gives no more than a ring has entries.
+const WAITING_MAX: usize = QUEUES as usize * RING_MAX as usize;
 /// Buffers of a request that the machine is told of: one more each for its header and its status.
 const SEGMENTS: u32 = SEGMENTS_MAX as u32 - 2;
 /// Bytes of requests under way: the machine's buffers need not lie together, and then they are copied.
@@ -83,7 +85,7 @@ pub struct Device {
     free: Vec<usize>,
     /// Bytes of these requests.
     bytes: u64,
-    /// Requests for which the client library had no room, by queue and first buffer.
+    /// Requests that were taken and have not begun, by queue and first buffer: at most `WAITING_MAX`.
     waiting: VecDeque<(u16, u16)>,
     /// The size that QEMU was told of since the first queue began to work.
     told_bytes: Option<u64>,
@@ -143,13 +145,23 @@ impl Device {
             busy = true;
             self.done(done);
         }
-        for _ in 0..self.waiting.len() {
-            let Some((queue, head)) = self.waiting.pop_front() else { break };
-            self.begin(queue, head);
-        }
+        busy |= self.begin_waiting();
         self.interrupt();
         self.meter.publish(&mut self.client);
         Ok(busy)
+    }
+
+    /// Begins requests in their order until one finds no room, so that short ones cannot starve a long one. True when any began.
+    fn begin_waiting(&mut self) -> bool {
+        let before = self.waiting.len();
+        while let Some((queue, head)) = self.waiting.pop_front() {
+            let others = self.waiting.len();
+            self.begin(queue, head);
+            if self.waiting.len() > others {
+                break;
+            }
+        }
+        self.waiting.len() < before
     }
 
     /// One interrupt for each queue that has new answers.
@@ -168,7 +180,9 @@ impl Device {
     pub fn turn(&mut self) -> std::result::Result<bool, VhostError> {
         let mut busy = self.collect(None)?;
         for queue in 0..QUEUES {
-            while let Some(head) = self.ring(queue).and_then(Ring::take) {
+            while self.waiting.len() < WAITING_MAX
+                && let Some(head) = self.ring(queue).and_then(Ring::take)
+            {
                 busy = true;
                 if let Some(pending) = &mut self.pending {
                     pending.begin(queue, head);
@@ -176,6 +190,7 @@ impl Device {
                 self.taken(queue, head);
             }
         }
+        busy |= self.begin_waiting();
         self.interrupt();
         // Only then it is known that there will be a kick.
         Ok(busy || (0..QUEUES).any(|queue| self.ring(queue).is_some_and(|ring| ring.want_kicks(true))))
@@ -192,10 +207,10 @@ impl Device {
         if let Some(queue) = self.queues.get_mut(usize::from(queue)) {
             queue.under_way += 1;
         }
-        self.begin(queue, head);
+        self.waiting.push_back((queue, head));
     }
 
-    /// Begins a request, or answers it at once.
+    /// Begins a request, answers it at once, or puts it back as the first that waits.
     fn begin(&mut self, queue: u16, head: u16) {
         let guest = self.guest.clone();
         let segments = self.ring(queue).and_then(|ring| ring.segments(&guest, head)).unwrap_or_default();
@@ -219,7 +234,7 @@ impl Device {
             return self.answer(queue, head, Some((status, FAILED)), 0);
         }
         if self.bytes > 0 && self.bytes + bytes > BYTES_MAX {
-            return self.waiting.push_back((queue, head));
+            return self.waiting.push_front((queue, head));
         }
         let (op, into) = match kind {
             READ => (read_op(&guest, offset, &writable), writable),
@@ -250,7 +265,7 @@ impl Device {
             Err((error, _)) => {
                 self.free.push(place);
                 if error == SubmitError::Busy {
-                    return self.waiting.push_back((queue, head));
+                    return self.waiting.push_front((queue, head));
                 }
                 tracing::warn!(%error, image = self.name, "a request of the machine is refused");
                 self.answer(queue, head, Some((status, FAILED)), 0);
@@ -265,16 +280,17 @@ impl Device {
         let Request { queue, head, status, into, bytes, guest } = request;
         self.bytes -= bytes;
         let len: u32 = into.iter().map(|segment| segment.len).sum();
+        let mut good = done.result.is_ok();
         if let (Ok(()), Some(buf)) = (&done.result, &done.buf)
             && len > 0
         {
             if buf.is_foreign() {
                 into.iter().for_each(|segment| guest.mark(segment.address, u64::from(segment.len)));
             } else {
-                scatter(&guest, &into, buf.as_slice());
+                good = scatter(&guest, &into, buf.as_slice());
             }
         }
-        let result = if done.result.is_ok() { DONE } else { FAILED };
+        let result = if good { DONE } else { FAILED };
         self.answer(queue, head, Some((status, result)), len);
     }
 
@@ -428,13 +444,13 @@ fn zero_op(guest: &Guest, kind: u32, from: &[Segment]) -> Option<Op> {
     Some(if kind == DISCARD { Op::Discard { offset, len } } else { Op::WriteZeroes { offset, len } })
 }
 
-/// Copies to the machine's buffers, one after the other.
-fn scatter(guest: &Guest, into: &[Segment], mut from: &[u8]) {
-    for segment in into {
+/// Copies to the machine's buffers, one after the other. False when one is not in its memory.
+fn scatter(guest: &Guest, into: &[Segment], mut from: &[u8]) -> bool {
+    into.iter().all(|segment| {
         let (part, rest) = from.split_at(from.len().min(segment.len as usize));
-        guest.write(segment.address, part);
         from = rest;
-    }
+        guest.write(segment.address, part)
+    })
 }
 
 impl VhostUserBackendReqHandlerMut for Device {

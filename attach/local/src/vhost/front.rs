@@ -23,7 +23,7 @@ use vhost::vhost_user::message::{FrontendReq as Req, VhostUserProtocolFeatures a
 /// Requests under way at most.
 pub const DEPTH: u16 = 128;
 /// Entries of the queue: each slot has four and uses three.
-const ENTRIES: u16 = 4 * DEPTH;
+pub const ENTRIES: u16 = 4 * DEPTH;
 /// Where things are in the shared memory.
 const TABLE: usize = 0x1000;
 const AVAILABLE: usize = 0x3000;

@@ -46,7 +46,7 @@ impl Guest {
         self.regions.iter().find_map(|region| {
             let within = at.checked_sub(begin(region))?;
             let fits = within.checked_add(len).is_some_and(|end| end <= region.len);
-            let offset = usize::try_from(region.offset + within).ok()?;
+            let offset = usize::try_from(region.offset.checked_add(within)?).ok()?;
             if fits { region.mapping.at(offset, len as usize) } else { None }
         })
     }
@@ -61,21 +61,38 @@ impl Guest {
         self.find(address, len, |region| region.user)
     }
 
+    /// Visits a range region by region: each part's memory, place in the range, and length. False where there is no such memory.
+    fn parts(&self, address: u64, len: usize, mut visit: impl FnMut(*mut u8, usize, usize)) -> bool {
+        let mut done = 0;
+        while done < len {
+            let part = self.regions.iter().find_map(|region| {
+                let at = address.checked_add(done as u64)?;
+                let left = region.len.checked_sub(at.checked_sub(region.guest)?).filter(|left| *left > 0)?;
+                let bytes = left.min((len - done) as u64);
+                Some((self.at(at, bytes)?, bytes as usize))
+            });
+            let Some((memory, bytes)) = part else { return false };
+            visit(memory.as_ptr(), done, bytes);
+            done += bytes;
+        }
+        true
+    }
+
     /// Copies from the machine. False where there is no such memory.
     pub fn read(&self, address: u64, into: &mut [u8]) -> bool {
-        let Some(from) = self.at(address, into.len() as u64) else { return false };
-        // SAFETY: mapped for this length; what the machine changes meanwhile is its own affair, as bytes have no forbidden values.
-        unsafe { std::ptr::copy_nonoverlapping(from.as_ptr(), into.as_mut_ptr(), into.len()) };
-        true
+        // SAFETY: both have this length; what the machine changes meanwhile is its own affair, as bytes have no forbidden values.
+        self.parts(address, into.len(), |from, at, len| unsafe {
+            from.copy_to(into.as_mut_ptr().add(at), len)
+        })
     }
 
     /// Copies to the machine. False where there is no such memory.
     pub fn write(&self, address: u64, from: &[u8]) -> bool {
-        let Some(to) = self.at(address, from.len() as u64) else { return false };
-        // SAFETY: as in `read`.
-        unsafe { std::ptr::copy_nonoverlapping(from.as_ptr(), to.as_ptr(), from.len()) };
-        self.mark(address, from.len() as u64);
-        true
+        self.parts(address, from.len(), |to, at, len| {
+            // SAFETY: as in `read`.
+            unsafe { to.copy_from(from.as_ptr().add(at), len) };
+            self.mark(address + at as u64, len as u64);
+        })
     }
 
     /// Logs written pages from now on.
@@ -98,5 +115,23 @@ impl Guest {
                 unsafe { AtomicU8::from_ptr(byte.as_ptr()) }.fetch_or(1 << (page % 8), Ordering::SeqCst);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::fs::{MemfdFlags, memfd_create};
+
+    #[test]
+    fn a_buffer_may_span_two_regions_but_not_leave_the_memory() {
+        let file = File::from(memfd_create("machine", MemfdFlags::CLOEXEC).unwrap());
+        file.set_len(8192).unwrap();
+        let regions = [0, 4096].map(|at| VhostUserMemoryRegion::new(at, 4096, at, 4096 - at));
+        let guest = Guest::new(&regions, &[file.try_clone().unwrap(), file]).unwrap();
+        let mut read = [0; 4];
+        assert!(guest.write(4093, b"abcdef") && guest.read(4095, &mut read));
+        assert_eq!(&read, b"cdef");
+        assert!(!guest.write(8190, b"abc") && !guest.read(u64::MAX, &mut read));
     }
 }

@@ -82,9 +82,15 @@ impl Ring {
         Self::number(self.used, 2).load(Ordering::Acquire)
     }
 
+    /// Whether a request can be taken. No more are without an answer than the ring has entries, whatever the machine offers.
+    fn has_more(&self) -> bool {
+        self.next_available.wrapping_sub(self.next_used) < self.size
+            && Self::number(self.available, 2).load(Ordering::Acquire) != self.next_available
+    }
+
     /// The first buffer of the next request, by its place in the table.
     pub fn take(&mut self) -> Option<u16> {
-        if Self::number(self.available, 2).load(Ordering::Acquire) == self.next_available {
+        if !self.has_more() {
             return None;
         }
         let place = 4 + 2 * usize::from(self.next_available % self.size);
@@ -96,7 +102,7 @@ impl Ring {
     pub fn want_kicks(&self, wanted: bool) -> bool {
         Self::number(self.used, 0).store(if wanted { 0 } else { NO_KICK }, Ordering::Relaxed);
         fence(Ordering::SeqCst);
-        wanted && Self::number(self.available, 2).load(Ordering::Acquire) != self.next_available
+        wanted && self.has_more()
     }
 
     /// Whether the machine wants an interrupt.
@@ -152,6 +158,7 @@ impl Ring {
                 (entries, table, at) = (len / ENTRY_BYTES, Some(address), 0);
                 continue;
             }
+            address.checked_add(len.into())?;
             segments.push(Segment { address, len, writable: flags & WRITABLE != 0 });
             if flags & NEXT == 0 {
                 return Some(segments);
