@@ -19,6 +19,8 @@ pub struct Served {
     pub size_bytes: AtomicU64,
     /// Set by others: the server ends, and the device waits for the next one.
     pub stop: AtomicBool,
+    /// Set before `stop`: the device is about to be removed, so that no next server needs the image.
+    pub unmapped: AtomicBool,
 }
 
 /// Serves a device in this thread until it is removed, or `stop` is set. Calls `ready` when the device can be started.
@@ -32,15 +34,16 @@ pub fn serve(
     let mut server = Server { queue: Queue::open(device)?, client, image, waiting: VecDeque::new() };
     let mut meter = Meter::new();
     ready();
-    while !server.queue.has_ended() && !served.stop.load(Ordering::Relaxed) {
+    while !server.queue.has_ended() && !served.stop.load(Ordering::Acquire) {
         server.turn()?;
         meter.publish(&mut server.client);
         if let Some(info) = server.client.info(image) {
             served.size_bytes.store(info.size_bytes, Ordering::Relaxed);
         }
     }
-    // A device that waits for its next server has users still.
-    let gone = server.queue.has_ended();
+    // A device that waits for its next server has users still. Unmapping does not wait for a cluster that does not answer.
+    let unmapped = served.unmapped.load(Ordering::Relaxed) && !server.client.is_busy();
+    let gone = server.queue.has_ended() || unmapped;
     crate::end(&mut server.client, image, gone, drop)?;
     Ok(())
 }
@@ -50,7 +53,7 @@ struct Server {
     client: Client,
     queue: Queue,
     image: ImageHandle,
-    /// Requests for which the client library had no room.
+    /// Requests for which the client library had no room: at most one for each tag.
     waiting: VecDeque<Request>,
 }
 

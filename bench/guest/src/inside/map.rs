@@ -16,6 +16,9 @@ use std::time::Duration;
 const KILLS: u32 = 4;
 const EARLY_KILLS: u32 = 20;
 const EARLY_STEP: Duration = Duration::from_millis(50);
+const RECORDS: &str = "/run/drystone/maps";
+/// What the server of one ublk device may keep in memory under small requests: half of its buffers.
+const RESIDENT_BYTES_MAX: u64 = 64 << 20;
 
 /// What a command says that must be refused.
 fn refused(outcome: Result<String, GuestError>) -> Result<String, GuestError> {
@@ -130,10 +133,30 @@ pub fn a_mapped_image_is_shrunk_and_removed(context: &Context) -> Result<(), Gue
     host.nodes.end(&[])
 }
 
+pub fn an_image_mapped_by_ublk_takes_little_memory_and_is_given_back(
+    context: &Context,
+) -> Result<(), GuestError> {
+    let host = Host::new(context)?;
+    let [server, _other] = host.services(UBLK)?;
+    let (device, pid) = (host.map(UBLK)?, server.process.0.id());
+    let shell = |line: String| tool("sh", &["-ec", &line]);
+    let load = "--name=full --ioengine=io_uring --direct=1 --rw=randread --iodepth=128 --io_size=4M";
+    shell(format!("fio {load} --filename={}", device.path))?;
+    let bytes = cli::procfs::resident_bytes(pid).map_err(GuestError::io("see the server's memory"))?;
+    demand(bytes <= RESIDENT_BYTES_MAX, || format!("the server keeps {bytes} bytes"))?;
+    // The first step of `unmap`, which the server may see before the device goes.
+    shell(format!("udevadm settle || true; rm {RECORDS}/drystone:*"))?;
+    let threads = || shell(format!("cat /proc/{pid}/task/*/comm"));
+    wait_until("the server to end", || Ok(threads().is_ok_and(|names| !names.contains("image"))))?;
+    host.nodes.command(&["unmap", "--force", &device.path])?;
+    host.nodes.command(&["map", IMAGE, "--driver", NBD])?;
+    host.unmap(host.map(NBD)?)?;
+    host.nodes.end(&[])
+}
+
 pub fn nothing_is_mapped_without_the_module_and_stale_records_do_no_harm(
     context: &Context,
 ) -> Result<(), GuestError> {
-    const RECORDS: &str = "/run/drystone/maps";
     const BAN: &str = "/etc/modprobe.d/no-nbd.conf";
     let host = Host::new(context)?;
     let shell = |line: &str| tool("sh", &["-ec", line]);

@@ -147,6 +147,12 @@ pub const TESTS: &[Test] = &[
         run: map::a_mapped_image_is_shrunk_and_removed,
     },
     Test {
+        name: "an_image_mapped_by_ublk_takes_little_memory_and_is_given_back",
+        about: "the server's memory under small requests; another program has the image right after unmap",
+        phases: ORDINARY,
+        run: map::an_image_mapped_by_ublk_takes_little_memory_and_is_given_back,
+    },
+    Test {
         name: "nothing_is_mapped_without_the_module_and_stale_records_do_no_harm",
         about: "a kernel without nbd; records and links of a device that is gone",
         phases: ORDINARY,

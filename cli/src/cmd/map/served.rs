@@ -102,8 +102,8 @@ struct Ready {
 struct Server {
     served: Arc<Served>,
     thread: JoinHandle<Result<(), CliError>>,
-    /// The driver has refused this size.
-    refused_bytes: u64,
+    /// The device has this size, or the driver has refused it.
+    told_bytes: u64,
 }
 
 /// All devices that this program serves.
@@ -137,7 +137,7 @@ impl Servers {
         let shared = served.clone();
         let thread = std::thread::Builder::new().name("image".into()).spawn(move || order.carry_out(&shared));
         let thread = thread.map_err(|source| CliError::Io { what: "start a thread".into(), source })?;
-        self.running.insert(backend.clone(), Server { served, thread, refused_bytes: 0 });
+        self.running.insert(backend.clone(), Server { served, thread, told_bytes: 0 });
         Ok(())
     }
 
@@ -146,7 +146,8 @@ impl Servers {
     pub fn look(&mut self, wanted: impl Fn(&Backend) -> bool) -> Vec<(Backend, Option<CliError>)> {
         for (backend, server) in &mut self.running {
             if !wanted(backend) {
-                server.served.stop.store(true, Ordering::Relaxed);
+                server.served.unmapped.store(true, Ordering::Relaxed);
+                server.served.stop.store(true, Ordering::Release);
             }
             server.tell_size(backend);
         }
@@ -175,17 +176,16 @@ impl Server {
     /// The device gets the image's size where that has changed.
     fn tell_size(&mut self, backend: &Backend) {
         let size_bytes = self.served.size_bytes.load(Ordering::Relaxed);
-        let Some(device) =
-            device::find(backend).filter(|_| size_bytes > 0 && size_bytes != self.refused_bytes)
-        else {
+        if size_bytes == self.told_bytes {
             return;
-        };
+        }
+        let Some(device) = device::find(backend) else { return };
+        self.told_bytes = size_bytes;
         if device::size_bytes(device) == size_bytes {
             return;
         }
         if let Err(error) = Control::open().and_then(|mut driver| driver.resize(device.number, size_bytes)) {
             tracing::warn!(%device, "the new size is seen when the image is mapped anew: {error}");
-            self.refused_bytes = size_bytes;
         }
     }
 }

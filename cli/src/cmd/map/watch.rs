@@ -159,6 +159,9 @@ impl Watch<'_> {
     fn look(&mut self) {
         let running = self.store.all_running();
         self.devices.retain(|backend, _| running.iter().any(|(found, _)| found == backend));
+        if running.iter().all(|(_, record)| record.driver != Driver::Nbd) {
+            return;
+        }
         for (device, backend) in device::ours() {
             let is_nbd = device.driver == Driver::Nbd;
             if is_nbd && running.iter().any(|(found, _)| *found == backend) {
