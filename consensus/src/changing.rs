@@ -1,5 +1,9 @@
 //! Running: changes of the membership. The leader decides whether a change may begin and when its next step is due;
 //! everybody applies the steps; who has been removed is told so and keeps quiet.
+//!
+//! The members are replicated state, in every log entry that changes them and in every snapshot; the configuration only
+//! founds a group. Each entry holds *all* members, because a node that joins knows nobody, and the whole plan, because its
+//! leader may die. Every node keeps a region for the metadata, unwritten until it is wanted.
 
 use crate::bounds::{ADDRESS_BYTES_MAX, CAUGHT_UP_ENTRIES, SEEK_TICKS, TRANSFER_RETRY_TICKS, VOTERS_MAX};
 use crate::codec::{Body, Command, Op, RaftMsg, RequestId, Verdict};

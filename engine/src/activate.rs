@@ -1,4 +1,9 @@
 //! How a primary gets from a record to serving: settled, activated, compared, active.
+//!
+//! A member whose process is replaced so quickly that its record stays is compared as well: what it had confirmed is on its
+//! disk only if the disk told the truth. One that lacks more than what is in flight leaves the in-sync set until it is
+//! recovered. For the same reason a primary that restarts is followed by a member that lived on, and leads again when all is
+//! clean.
 
 use crate::core::DataCore;
 use crate::op::{HOLD, Op, OpKind, Stage};

@@ -6,6 +6,12 @@
 //! - Nothing is opened before the device has ended everything it was given: a late write could land on newer data.
 //! - The slice leads no placement group under an epoch in which it has failed: others may have taken over by then.
 //! - Its peers take it for another process and compare it, as changes under way may have been lost.
+//!
+//! Each failure doubles the pause before the next try, up to some four minutes.
+//!
+//! *Limits:* where there is room elsewhere, copies begin to move during a hang, and move back; a disk that hangs while its
+//! superblock is read holds up the start of its node; a slice that others could replace, and that was given up for anything
+//! but a hang, stays out until its process starts again.
 
 use crate::core::{DataCore, Life};
 use crate::disk_health::{Fault, Watch};

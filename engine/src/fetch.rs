@@ -12,6 +12,16 @@
 //! That is final for those members, and a device that reads nothing for a moment has lost nothing. So clients' changes go
 //! on without them for `LOST_AFTER_MS`, and then the blocks are looked for once more. Members without which clients cannot
 //! go on get the object at once, where the blocks fail their checksums and every disk could read them.
+//!
+//! The checksum of a bad block is still known, so a copy in another state of the object will do where the block is the same.
+//! Writes that only wait for a member to be brought the object end there, with an unknown outcome, and their clients send
+//! them again. A block that is good nowhere is lost: the placement group is `unfound`, reading the block fails, writing it
+//! mends it.
+//!
+//! *Limits:* like any change, a repair waits for a member that has just died until the record goes on without it. Slices that
+//! are not in the record are not asked; what a returning one still has is found when the block is read next, unless the
+//! object has changed meanwhile: then it gets the mark like the others. If the only good copy holds an unacknowledged write,
+//! that write wins; sent again, it may take effect a second time.
 
 use crate::config::{DECISION_RETRY_MS, LOST_AFTER_MS, LOST_LOOK_MS, RECOVERY_RETRY_MS};
 use crate::core::{DataCore, ticket};

@@ -3,6 +3,9 @@
 //! The control core passes on what the metadata store says, ahead of later records of placement groups: a new primary knows
 //! it. A client that names a higher number is believed at once, so that a new holder can end the time of the one before by
 //! speaking to all primaries.
+//!
+//! *Limits:* a change that was in flight when its primary heard the number is still made, before anything of the new holder;
+//! the store has no say in it after it was restored from a copy.
 
 use crate::core::DataCore;
 use crate::op::OpKind;

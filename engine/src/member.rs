@@ -3,6 +3,9 @@
 //! A member obeys one primary: that of the highest epoch it has seen, once that primary has activated it.
 //! It applies a change only to exactly the state the change was made for (the counter before it); what it
 //! has applied already it confirms again. Every confirmation means durable.
+//!
+//! Members promise an epoch when their own record says it, not because a frame does. A restarted process has lost what was in
+//! flight, so a record names the session that may act, and a new session needs a new epoch.
 
 use crate::config::*;
 use crate::core::{DataCore, Life, ticket};

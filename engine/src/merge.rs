@@ -3,6 +3,8 @@
 //! The object is held from the reading of the block to the start of the change, so that two writers of one block never
 //! lose each other's bytes. What starts then is an ordinary write of a whole block. Its checksum is made of those that the
 //! store and the client have given, not of the bytes in memory: damage done here shows when the store compares them.
+//!
+//! *Limit:* such writes to one object go one after the other.
 
 use crate::core::{DataCore, ticket};
 use crate::op::{Exclusive, Op, OpKind, Stage};

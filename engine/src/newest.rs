@@ -9,6 +9,14 @@
 //!
 //! Members out of sync do not compete: clients may have seen that what they hold was not made. To decide against them is
 //! a change all the same, made when recovery comes to the object.
+//!
+//! What the winner's copy knows of changes sent again comes with it. *Epochs never repeat*, also when the metadata went back:
+//! a primary that meets a version with its own epoch, or a later one, asks for an epoch above it before it serves. A copy
+//! that lacks more than what can have been under way does not lead, or leaves the in-sync set, until it is recovered. After a
+//! start of everything a placement group waits ten seconds for copies in sync that are late. *Limits:* if all copies went
+//! back, the newest of what is left wins, or, where the cluster remembers that the disks had come further, the last one waits
+//! for a person (`drystone disk accept`); a good copy that starts later than that finds the group gone on without it, and is
+//! made equal to the others.
 
 use crate::config::{BEHIND_OBJECTS_MAX, DECISIONS_PARALLEL, EPOCHS_SKIPPED};
 use crate::core::DataCore;

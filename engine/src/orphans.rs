@@ -8,7 +8,10 @@
 //! leaves it alone. A pass goes over one slice after the other in bounded steps, beside everything else; it is made at
 //! start, after PGs have left, and again as long as something could not be erased yet.
 //!
-//! The same pass finds *orphans*: objects of removed images. Their PG is in use, so its primary deletes them on all copies.
+//! The same pass finds the objects of removed images. Their PG is in use, so its primary deletes them on all copies.
+//!
+//! Erasing goes through the log like any change, a few at a time within the background's share. *Limits:* a pass looks at
+//! every slot of the slice; what cannot go yet is looked for again after 10 to 60 s.
 
 use crate::config::{
     ERASE_BUSY_MS, ERASE_COST_BYTES, ERASE_PARALLEL, ORPHANS_FIRST_MS, ORPHANS_RETRY_MAX_MS,

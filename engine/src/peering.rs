@@ -8,6 +8,14 @@
 //! 2. The primary's history: objects that changed last, the latest first, are looked up on the member. Each
 //!    difference found is taken out of the digests; when nothing is left in them, everything is found.
 //! 3. Lists of the buckets that still differ (`listing`).
+//!
+//! The history is a hint and the digests are the proof: no bound, lost memory or bug of the history can hide a difference,
+//! and a disk that went back in time shows as soon as it is compared.
+//!
+//! *Limits:* equal sums of different contents have one chance in 2^64; lists read a slice's whole index per PG; digests and
+//! history are kept in memory: 0.5 KiB per copy of a PG and at most 0.5 MiB per slice. The primary's own list is kept in
+//! parts of some 1000 objects, so that with a million objects no step of comparing them takes longer than 3 ms
+//! (`a_million_objects_are_compared_in_short_steps`).
 
 use crate::config::{LOOKUP_OBJECTS, SCAN_SLOTS_PER_STEP, SCAN_STEPS_PER_EVENT};
 use crate::core::DataCore;

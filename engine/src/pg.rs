@@ -4,6 +4,18 @@
 //! latest record names one of the core's slices as primary in this very process, and nobody has shown a
 //! newer epoch. How records move a PG from one state to the next is in `config_change`; how a primary
 //! gets from a record to serving in `activate` and `peering`.
+//!
+//! The phases of a PG on its primary:
+//!
+//! ```text
+//!  record names      own changes durable,   all members      every member
+//!  this process      own slice counted      promised         compared
+//!  ─────────────► settling ───────────► activating ─► comparing ─────────► active
+//!                     ▲                                 │    ▲
+//!                     │ fresh epoch                     ▼    │ a member differs beyond digests and history
+//!                  (stepped down) ◄── any state      scanning
+//!                     a newer epoch, a lost lease, a record without this primary
+//! ```
 
 use crate::dedup::DedupLog;
 use crate::msg::{Member, PgUpdate};

@@ -3,6 +3,15 @@
 //! A PG that has fewer copies in sync than its pool asks for comes before one whose copies are all there and only
 //! move to another place. An administrator can pause either. A slice above a threshold takes no further objects in
 //! the background; changes of clients still recover the objects that they touch.
+//!
+//! A member refuses pushes of the background above `backfillfull` by itself, as it knows best what it has, and the primary
+//! reports `toofull` and tries again every second. Above `full` a slice's node says so in `/live/N`; every core knows all
+//! full slices, and a primary refuses writes that would take more space while one of its copies lies on one, before any copy
+//! has taken them: otherwise a full member would have to leave the in-sync set. *Limit:* the news takes a second or two. A
+//! member that fills up meanwhile does leave that set, and lacks objects that it has no room for. A write that needs it there
+//! fails, also one that is under way; reads go on. Deletions go to such a member as to any other. Zeroing leaves it out,
+//! whatever the pool's minimum: recovery then brings it an object that needs no more room than what it has of it, and so a
+//! full pool empties. *Limit:* until then what was zeroed is on as few copies as the rest of its object.
 
 use crate::core::DataCore;
 use crate::holds::Holds;

@@ -4,6 +4,8 @@
 //!
 //! An object made again begins to count at one. So tombstones are purged only under a later epoch than their own: what comes
 //! behind them has the higher version, and wins over one that a disk brings back.
+//!
+//! *Limit:* a slice that has written no checkpoint since the delete is not known for an older copy.
 
 use crate::config::PURGE_PARALLEL;
 use crate::core::{DataCore, Life};

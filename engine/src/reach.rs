@@ -11,6 +11,10 @@
 //! but enough of the others are up and could serve without it, it is itself the one cut off: it stops and gives the PG
 //! away. It does not while somebody is about to join it: its own copy is as good as theirs, and who gives away is not
 //! counted on for a while.
+//!
+//! The director takes such a member back after 5 s, then twice as long each time up to a minute; what one primary held
+//! against a member does not bind the next one. *Limits:* each trial that is in vain stops the PG for half a second, and a
+//! member may stay out for up to a minute after its link is mended; which of two nodes goes is the primary's view alone.
 
 use crate::config::*;
 use crate::core::{DataCore, Life};

@@ -3,6 +3,11 @@
 //! A `Repair` holds its object while it runs: changes that arrive wait, so that what is read here is what the
 //! members then have. A client's operation that cannot go on without a member that lacks its object starts one
 //! at once, ahead of the background's round. Where the own copy turns out to be bad, that is mended first (`fetch`).
+//!
+//! A write to an object that a recovering member lacks does not wait for it: it goes to the others, if they are as many as
+//! the pool's minimum and two at least, and recovery brings the member the object with the write in it; until then that
+//! member cannot become primary. *Limits:* changes of an object wait while it is recovered; with fewer copies beside the
+//! member, a write brings the object first.
 
 use crate::config::*;
 use crate::core::{DataCore, ticket};

@@ -1,4 +1,9 @@
 //! What the core tells the control core about its PGs and members, and the gauges.
+//!
+//! The states that people see: `starting` (a primary is named and has said nothing yet), `peering`, `active`, `incomplete`
+//! (fewer copies than the pool's minimum), `down` (the node's lease is over), `stopping` (its primary has given it away). An
+//! active one is `clean` or `degraded`, and may be `recovering`, `toofull`, `misplaced` (all copies are there, some move),
+//! `inconsistent` (a scrub's finding is not mended yet) or `unfound` (no copy of some block is good).
 
 use crate::config::*;
 use crate::core::DataCore;

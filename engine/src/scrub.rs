@@ -8,6 +8,9 @@
 //!
 //! The control core says which PG is due (`CoreMsg::Scrub`) and hears how it went. A run ends with its epoch,
 //! unreported: the control core asks the next primary.
+//!
+//! *Limits:* a deep check of an object holds up its writers for as long as the slowest copy takes to read 32 KiB; a run that
+//! an epoch's end interrupts begins anew; checkpoints and logs at rest are read when a slice opens, not by scrub.
 
 use crate::config::*;
 use crate::core::{DataCore, Life, ticket};

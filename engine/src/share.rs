@@ -3,6 +3,8 @@
 //! Every client operation that ends earns the background some credit; recovery and scrub spend it. A core
 //! without clients gives the background everything. So the background takes a fixed part of a busy core's
 //! work, however fast the machine is, and its pieces lie between client operations, a few apart.
+//!
+//! Pieces are small, since a piece is what an operation may have to wait for: a scrub reads 32 KiB of an object at once.
 
 use crate::config::{BACKGROUND_CREDIT_MAX_BYTES, BACKGROUND_SHARE, CLIENT_IDLE_MS, CLIENT_OP_COST_BYTES};
 use reactor::Mono;

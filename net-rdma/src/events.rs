@@ -3,6 +3,14 @@
 //! A driver says so through a descriptor, which the ring watches: nothing is asked on the way of an operation. Some
 //! drivers, soft RoCE among them, have no word for their device's removal: the kernel takes its node away and then
 //! waits, for ever, until nobody has it open. So the node is looked for now and then.
+//!
+//! When the port goes down, connections over it end at once and begin anew on TCP; when it comes back, RDMA is offered again,
+//! also if it was down when the process started. A dead link that the port does not see (behind a switch) shows by retries,
+//! after about half a second. The end that notices tells the one that connected, which then keeps to TCP for a while instead
+//! of trying the same path at once (`net-rdma/src/endings.rs`). Some drivers (soft RoCE) do not announce that their device is
+//! removed: the kernel takes its node away and waits until nobody has it open. So each core looks for the node once a second
+//! and gives the device up when it is gone. *Limit:* a device that comes back is used after a restart of the process; a
+//! client that does not turn its loop keeps a removal waiting.
 
 use crate::transport::{CHANNEL, RdmaTransport};
 use crate::{Device, RdmaError};

@@ -9,6 +9,27 @@
 //! so that payloads go wire, arena, drive without a copy.
 //!
 //! This room may know `wire` and `reactor`. Start reading at `negotiate`, then `link`.
+//!
+//! Each core has its own device context, completion queue and one memory region over its whole arena; the loop polls the
+//! queue while it spins and arms its channel before it sleeps. The protocol over the queue pair (`net-rdma/src/link/`) is a
+//! state machine without verbs, tested over a model of two queue pairs that break anywhere.
+//!
+//! *Safety:* a peer can only *read*, and only through a memory window bound to its queue pair and to the bytes of one
+//! payload, closed before the memory is used again. Large payloads are therefore always fetched by who needs them. Credits
+//! make "receiver not ready" impossible; a peer that stops giving them back is cut off after five seconds, one that sends
+//! without having any at once. The answers that wait for one peer hold at most half of a core's buffers; one that takes them
+//! in drips is cut off after thirty seconds, and after five if it holds much. Offers that nobody follows up take few places,
+//! and fewer of one address. What a broken queue pair had under way is unknown: the connection ends, and clients send again
+//! as after any lost connection.
+//!
+//! *Waking:* a core that sleeps is woken by the last message of what a peer sends in one turn, and not by the end of what it
+//! has sent itself, unless something waits for that. Some drivers do not wake it for errors either: it looks twice a second.
+//!
+//! *Limit:* a large read costs one round trip more than a write into the client's memory would. A connection takes some 300
+//! KiB of buffers on both sides, and at most half of a core's buffers go to connections: a core with 64 MiB has RDMA for 107
+//! of them, further ones stay on TCP. Payloads outside the arena (a client's own memory) are copied into it once, unless the
+//! client has registered their memory: then large ones are fetched from there and land there, and an answer is held back
+//! until the window over its request's memory is closed. The control core speaks TCP only.
 
 mod choice;
 #[cfg(feature = "rdma")]

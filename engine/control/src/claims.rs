@@ -8,6 +8,9 @@
 //! lack is recovered like that of a disk which was away. Only where nobody else is in sync is such a disk refused, for a
 //! person to decide. How far a slice has come is recorded about once a minute and at a clean stop (`Marks`). An older copy
 //! stays one, however often it is opened (`engine::msg::generation`).
+//!
+//! Retired disks stay known for good. *Limit:* generations are recorded once a minute and at a clean stop; a younger copy of
+//! a disk whose process was killed in between is found by comparing it.
 
 use crate::config::ControlConfig;
 use crate::director::put_record;

@@ -6,6 +6,11 @@
 //! of a start are (`claims`), since a slice shows by opening how far it has come; and one transaction makes it the node's:
 //! its place in `/nodes/N`, its record in `/disks/UUID`, and the end of the request. Until then nothing counts on it. What is
 //! refused is said in the request, for whoever waits.
+//!
+//! A slice that the process had before is refused: what it was given up for is known for as long as the process. Once a
+//! retired disk is off the map its node reports nothing more of it: no failure, no used space, no metrics. *Limits:* 64 disks
+//! per process; 128 operations under way on each; a late drive is not polled; a disk that was refused after it had been
+//! opened stays locked until its node starts again.
 
 use crate::claims::{self, Generations, Refusal};
 use crate::core::ControlCore;

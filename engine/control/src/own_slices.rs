@@ -1,4 +1,15 @@
 //! The node's own slices: open, failed, or not allowed to serve.
+//!
+//! The failed slice stands in `/live/N`, so the director chooses other primaries without waiting for a lease, but not without
+//! the word of the slice's core that it serves no longer. Placement leaves the slice out: copies are made anew on what is
+//! left, of the same host where it has room. A node starts without the disks that it cannot use; at its first start it needs
+//! one.
+//!
+//! A PG whose complete copies were all on retired disks waits until their loss is accepted; then the copy that was complete
+//! last takes their place. An object page that cannot be read stops checkpoints: the slice takes changes until its log is
+//! full, and will not open again. `/live/N` calls it failing until the page has been readable for minutes: placement leaves
+//! it out, and it leaves each PG as soon as enough others have everything. With the last PG it goes, or when its log is full,
+//! as writes would wait for it.
 
 use crate::claims::Refusal;
 use crate::config::Problem;

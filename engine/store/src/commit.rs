@@ -40,6 +40,11 @@
 //! | 44 | 4 | mask: the blocks written, zeroed, or present |
 //! | 48 | 4 each | checksums of the data, one per bit of the mask (write, replace) |
 //! | | 6 each | runs: first block (5), blocks (1); together one block per bit of the mask |
+//!
+//! While two small commits are in flight the next one fills instead of following them. Replay verifies the data of every
+//! commit not yet known durable when a later one was issued, so no order among device writes is assumed, and no atomicity
+//! beyond the checksum's. A slice with nothing under way says within a second, in an empty commit, that its last one is
+//! durable: a block that decays at rest is then found by its checksum, and not taken for a torn commit.
 
 use crate::bytes::*;
 use wire::{BLOCK_BYTES, Epoch, ImageId, OBJECT_BLOCKS, ObjectId, PoolId, SliceId, Version, block_crc};

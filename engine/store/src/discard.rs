@@ -6,6 +6,17 @@
 //!
 //! It is done a little at a time, when the owner says so, about once a second: one range after the other, and fewer while
 //! clients keep the device busy. Whatever goes wrong with it costs nothing but the space.
+//!
+//! One range at a time, whole units of 64 KiB or what the drive forgets, if more, 16 MiB at most; sixteen a second, two while
+//! clients keep the slice busy; none where space is short, as it is used again at once. What the drive knows is remembered in
+//! memory: each start tells it everything once more, which is also what makes preparing a used SSD need no pass of its own. A
+//! slice at rest makes a checkpoint when that frees eight times what it writes, or deleted objects would hold their space
+//! until the next change.
+//!
+//! *Limits:* drives need Linux 6.12, older kernels can only write zeroes; a drive that refuses one discard is told nothing
+//! more by that slice until its node starts again; a part of what deleted objects held comes free only when their tombstones
+//! are purged, minutes later. It is off by default because the kernel punches holes in files in a worker that nothing
+//! interrupts: on a disk that hangs, the node's process could not end before the disk answers.
 
 use reactor::{DiskError, DiskOp, Env};
 use wire::BLOCK_BYTES;

@@ -4,6 +4,10 @@
 //! before (`digest_of`), and the blocks changed since. A copy that still has the object as it was then needs those
 //! blocks and no others. An object that is replaced or deleted is forgotten: whatever is noted is right, and what is
 //! not noted is recovered whole.
+//!
+//! Nothing is noted while all copies are there, so it costs nothing then. *Limits:* notes are in memory, for 65,536 objects
+//! of a slice (5 MiB). Whole, without the blocks never written, come: objects beyond that, those changed before their primary
+//! restarted, those in flight when the copy was lost, and those of which something was discarded.
 
 use std::collections::BTreeMap;
 

@@ -3,6 +3,13 @@
 //! `CoreEnv` is everything but the service and implements the environment's traits; `Core` joins the two
 //! and turns. One turn costs at most one system call: the one that submits is the one that waits. Polled drives
 //! cost one more while operations are under way there (`polled`).
+//!
+//! The loop spins for a short window before it sleeps, and learns when spinning is useless because whoever it waits for needs
+//! the same CPU. Messages are small values: checksums of up to four blocks lie in them, longer lists are shared and their
+//! memory is reused, so that queues and tables move little. Buffers come from one arena per core that asks for large pages.
+//! Queues that run empty begin anew at their start, where the cache has them.
+//!
+//! Scattering small payloads from the socket into their buffers, and large pages for the heap, give no measurable gain.
 
 use super::clock;
 use super::disk::Disks;

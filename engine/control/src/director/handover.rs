@@ -3,6 +3,12 @@
 //!
 //! A hand-over has two halves. The director writes a record without a primary; the node of the former one, once its
 //! core serves no longer, writes the record with the next (`decide::finish_hand_over`).
+//!
+//! A drain is a key (`/drain/N`), not a command under way: placement gives a drained node no place at the head of a list, or
+//! none at all, and the director hands its primaries over at once, each by the same consent as any hand-over, also while the
+//! PG is degraded. A clean stop is the same in a hurry: `/live/N` says `leaving`, the director replaces the node in every
+//! record while its cores still work, and only then do stores close and the lease end. *Limit:* whether a drain fits is
+//! estimated from the size of the average object.
 
 use placement::PgRecord;
 use reactor::Mono;
