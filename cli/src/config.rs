@@ -261,7 +261,7 @@ section! {
         #[example = "\"block\""]
         #[default = "block"]
         nvme: Nvme,
-        /// Whether disks are told which space is free, so that SSDs stay fast and disks that are files give it back to
+        /// Send discards (TRIM) for freed space, so that SSDs stay fast and disks that are files give it back to
         /// their host. It is done in the background, in pieces of 64 KiB to 16 MiB, and begins anew with each start. Drives
         /// need Linux 6.12 or later for it. Off by default: a disk that hangs while it is told keeps the node's process
         /// from ending until it answers, some drives stall on discards (TRIM), and writing into the holes of a file costs

@@ -230,7 +230,9 @@ impl ClusterStatus {
         }
         let nodes: Vec<NodeStatus> =
             survey.view.nodes().values().map(|node| node_status(survey, node)).collect();
-        let disks = survey.disks();
+        let mut disks = survey.disks();
+        // The few operations of an empty cluster say nothing of a disk's speed.
+        disks.iter_mut().filter(|_| pgs.objects == 0).for_each(|disk| disk.slow_beside_us = None);
         let (health, problems) = judge(&nodes, &disks, &pools, survey, restored);
         let voters = survey.roster.voters.clone();
         let notes = notes(survey, &pools);

@@ -170,7 +170,7 @@ fn name_callers(nodes: &mut [NodeLinks]) {
 }
 
 /// Who listens where.
-fn listening(nodes: &[Node]) -> BTreeMap<SocketAddr, NodeId> {
+pub(crate) fn listening(nodes: &[Node]) -> BTreeMap<SocketAddr, NodeId> {
     nodes
         .iter()
         .flat_map(|node| node.cores.iter().chain([&node.control]).map(|address| (*address, node.id)))
@@ -201,7 +201,7 @@ fn fetch(http: Option<SocketAddr>) -> Result<Vec<LinkRow>, String> {
     serde_json::from_str(&text).map_err(|error| format!("http://{http}/links makes no sense: {error}"))
 }
 
-fn seen(
+pub(crate) fn seen(
     node: &Node,
     answer: Result<Vec<LinkRow>, String>,
     listening: &BTreeMap<SocketAddr, NodeId>,

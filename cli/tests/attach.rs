@@ -31,8 +31,8 @@ fn a_machine_by_vhost_user_is_counted_and_hears_of_a_new_size() {
     let connection = served.plug(&mut front);
     front.submit(0, 8 << 20, Some(7));
     assert_eq!(answer(&mut front, &connection), (0, None), "beyond the end");
-    cluster.ok(&["image", "resize", "i", "--size", "16MiB"]);
-    while front.wait(&connection).unwrap() != Signal::Size(16 << 20) {
+    cluster.ok(&["image", "resize", "i", "--size", "16385KiB"]);
+    while front.wait(&connection).unwrap() != Signal::Size(16385 << 10) {
         connection.size_bytes().expect("the service is still there");
     }
     for (slot, stamp) in [(0, Some(7)), (1, None)] {

@@ -2,6 +2,7 @@
 
 use crate::common::hosts::{Host, assert_says, isolated};
 use crate::common::{TestCluster, pattern, wait_until};
+use crate::nbd::{Attached, run};
 use drystone::{OpenMode, Options, blocking};
 
 const MIB: u64 = 1 << 20;
@@ -74,6 +75,21 @@ fn a_length_in_sectors_is_kept_and_nothing_behind_it_is_lost() {
     let data = pattern(1, (1 << 20) + 512);
     cluster.import("odd", &data);
     assert!(cluster.export("odd") == data);
+    let mut served = Attached::start(&cluster);
+    assert_eq!(run("nbdinfo", &["--size", &served.uri("odd")]).trim(), data.len().to_string());
+    run(
+        "qemu-img",
+        &[
+            "compare",
+            "-f",
+            "raw",
+            "-F",
+            "raw",
+            &served.uri("odd"),
+            cluster.dir.path().join("import").to_str().unwrap(),
+        ],
+    );
+    served.end();
     assert_says(&cluster.ok(&["image", "info", "odd", "--json"]), "\"size_bytes\": 1052672");
     for (asked, has) in [(1_049_600, 1_049_600), (1_049_088, 1_049_600), (9_216, 12_288), (13_312, 13_312)] {
         let said =

@@ -247,7 +247,7 @@ impl DataCore {
         self.hear_hold(&header);
         let Some(op) = self.ops.get(key) else { return };
         if op.header.flags & FLAG_RESENT != 0 && kind != OpKind::Read {
-            // Known now or never: the earlier try is through here, or fenced.
+            // The answer is final: the earlier attempt has committed here, or is fenced off.
             let done_before = self.was_done(pg, object, op.header.origin);
             self.metrics.recognised.add(u64::from(done_before));
             if let Some(op) = self.ops.get_mut(key) {

@@ -73,7 +73,7 @@ pub struct DataCore {
     pub(crate) session: SessionId,
     /// The process, from the control core.
     pub(crate) process: Option<SessionId>,
-    /// Ticks since it was named: soon after that all PGs are known.
+    /// Ticks since `process` was set; the list of PGs is complete shortly after.
     pub(crate) ticks_known: u32,
     pub(crate) lease_until: Mono,
     pub(crate) life: Life,
@@ -110,7 +110,7 @@ pub struct DataCore {
     pub(crate) scans: VecDeque<Key>,
     /// Objects known to be bad and not mended yet.
     pub(crate) damage: DamageList,
-    /// What was missing on members that nobody compares any more.
+    /// Stale maps of missing objects, freed in small steps.
     pub(crate) discarded: Discarded<StateHash>,
     pub(crate) recovering: Round,
     pub(crate) cluster_settings: ClusterSettings,

@@ -1,14 +1,6 @@
 //! Objects that are known to be bad somewhere and not mended yet: what `inconsistent` and `unfound` in a PG's state say.
 //!
 //! Kept by the primary, in memory: after a failover the next scrub or read finds them again.
-//!
-//! Recovery goes on without a block that is bad on every copy: members get the rest of the object and a mark in place of the
-//! block that fails everybody's checksum. Otherwise one bad sector on the last copy would keep a whole placement group
-//! without redundancy until somebody wrote that very block. As a mark cannot be taken back, and a controller that resets
-//! itself reads nothing for a moment, a block has to be lost for a minute first; changes of its object go to the copies that
-//! have it meanwhile, as long as these are the pool's minimum. Where they are fewer, a change brings members the object at
-//! once, unless a disk did not read the block at all: clients of the object wait for that minute then, as they do where an
-//! in-sync member needs the object. A copy that is only away is waited for, as in any failover.
 
 use crate::config::{LOST_AFTER_MS, LOST_LOOK_MS};
 use crate::core::DataCore;

@@ -15,8 +15,7 @@
 //!
 //! The checksum of a bad block is still known, so a copy in another state of the object will do where the block is the same.
 //! Writes that only wait for a member to be brought the object end there, with an unknown outcome, and their clients send
-//! them again. A block that is good nowhere is lost: the placement group is `unfound`, reading the block fails, writing it
-//! mends it.
+//! them again. A copy that is only away is waited for, as in any failover.
 //!
 //! *Limits:* like any change, a repair waits for a member that has just died until the record goes on without it. Slices that
 //! are not in the record are not asked; what a returning one still has is found when the block is read next, unless the

@@ -9,8 +9,7 @@
 //!
 //! Where enough members for the pool's minimum remain, the primary requests an epoch without the others. Where not,
 //! but enough of the others are up and could serve without it, it is itself the one cut off: it stops and gives the PG
-//! away. It does not while somebody is about to join it: its own copy is as good as theirs, and who gives away is not
-//! counted on for a while.
+//! away. It keeps the PG while a member is joining: handing over would gain nothing and exclude this node for a while.
 //!
 //! The director takes such a member back after 5 s, then twice as long each time up to a minute; what one primary held
 //! against a member does not bind the next one. *Limits:* each trial that is in vain stops the PG for half a second, and a

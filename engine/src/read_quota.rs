@@ -14,7 +14,7 @@ use reactor::{ConnId, Env, Frame, Mono};
 use std::collections::VecDeque;
 use wire::{BLOCK_BYTES, BlockCrcs, Header, Status};
 
-/// Of so many parts of a core's buffers reads may hold so many. Well below what keeps writes out (`CLIENT_BUFFER_PARTS`),
+/// The fraction of a core's buffers that reads may hold. Well below what keeps writes out (`CLIENT_BUFFER_PARTS`),
 /// and enough for a client with sixteen operations of 1 MiB under way on one core with 64 MiB.
 const PARTS: usize = 16;
 const SHARED_PARTS: usize = 5;
@@ -24,7 +24,7 @@ const RESERVED_PARTS: usize = 1;
 const SHARE_OF_REST: usize = 8;
 /// Reads of one core that may wait, 2 MiB of headers: sixteen clients with all they can send. Further ones are refused.
 const WAITING_MAX: usize = 16_384;
-/// How often it is looked whether answers have left, in milliseconds. In this time no network takes what one
+/// Interval for checking sent replies, in milliseconds. In this time no network takes what one
 /// connection may hold, so it never waits for us.
 const LOOK_MS: u64 = 1;
 

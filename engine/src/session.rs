@@ -3,8 +3,6 @@
 //! A session (a client instance, or a peer's core) numbers its connections. When a newer one says hello,
 //! the older one is closed and what still waits from it is dropped *before* the newer one is welcomed:
 //! a request delayed in the network must not be carried out after its sender gave it up and sent it again.
-//!
-//! A client's older connection is fenced when its newer one says hello, so that a delayed write cannot land after its retry.
 
 use crate::config::*;
 use crate::core::{DataCore, Life};

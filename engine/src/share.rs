@@ -55,7 +55,7 @@ impl Share {
     /// A piece of background work of so many bytes begins.
     pub(crate) fn spend(&mut self, now: Mono, bytes: u64) {
         if now >= self.idle_at {
-            // Nobody is owed what nobody wanted.
+            // Idle time earns no credit.
             self.credit = 0;
         } else {
             self.credit = self.credit.saturating_sub_unsigned(bytes);

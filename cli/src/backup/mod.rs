@@ -5,9 +5,7 @@
 //! `keeper` makes the last two while a node runs. `revive` turns any of them into the first state of a new metadata group.
 //!
 //! The copy on a disk lies between its superblocks: it is readable when no slice opens, older versions never look there, and
-//! no format changes; objects of a reserved pool would have no bound, but need a slice that opens. One format serves that
-//! copy, the daily files and `meta backup`, and one function turns any of them into the first state of a new group that
-//! succeeds the old one.
+//! no format changes; objects of a reserved pool would have no bound, but need a slice that opens.
 
 mod awaited;
 mod disks;

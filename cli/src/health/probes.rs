@@ -2,7 +2,7 @@
 
 use super::ClusterStatus;
 use crate::config::{self, ConfigFile, DEFAULT_CONTROL_PORT, DEFAULT_HTTP_PORT};
-use crate::links::LinkRow;
+use crate::links::{self, LinkRow};
 use crate::node::check;
 use crate::scrape;
 use placement::Node;
@@ -78,6 +78,7 @@ pub fn unreachable(nodes: &[Node]) -> Vec<String> {
 /// Further problems of a cluster that is not well.
 pub fn of_cluster(status: &ClusterStatus, nodes: &[Node]) -> Vec<String> {
     let is_up = |node: &Node| status.nodes.iter().any(|known| known.id == node.id && known.up);
+    let listening = links::listening(nodes);
     ask_all(nodes, |node| {
         let name = format!("node {} ({})", node.id, node.host);
         if !is_up(node) {
@@ -92,6 +93,10 @@ pub fn of_cluster(status: &ClusterStatus, nodes: &[Node]) -> Vec<String> {
         let Some(rows) = page.and_then(|page| serde_json::from_str::<Vec<LinkRow>>(&page).ok()) else {
             return from_here(node);
         };
+        let black_holes = links::findings(&[links::seen(node, Ok(rows.clone()), &listening)]);
+        if !black_holes.is_empty() {
+            return black_holes;
+        }
         let cut_off = |peer: &Node| {
             // Neither a connection that is no longer needed, nor one to a peer that has just restarted, is blocked.
             let is_eaten = |why: &str| BLOCKED.iter().any(|sign| why.contains(sign));

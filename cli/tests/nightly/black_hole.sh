@@ -57,6 +57,8 @@ if [ "$when" = writing ]; then
     importing=$!
 fi
 await named
+in_status() { "$drystone" status | grep -q "large packets from node"; }
+await in_status
 if grep "^[12] .* node [12] .*large packets" links >&2; then exit 1; fi
 trunk 9000
 if [ "$when" = writing ]; then wait "$importing"; else "$drystone" image import data i --pool p; fi

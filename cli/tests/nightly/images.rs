@@ -226,3 +226,29 @@ fn an_export_has_its_name_when_it_is_whole() {
     assert!(piped.wait().unwrap().success());
     assert!(bytes == std::fs::read(&target).unwrap());
 }
+
+#[test]
+fn a_huge_image_that_holds_little_is_removed_without_a_walk_over_all_of_it() {
+    let cluster = TestCluster::with_image(1, 64 << 40);
+    cluster.client().open("i", OpenMode::ReadWrite).unwrap().write_at(63 << 40, &pattern(1, MIB)).unwrap();
+    wait_until("its objects to be counted", || cluster.wait_clean().pgs.objects == 8);
+    let mut removal = cluster.command(&["image", "rm", "i", "--force"]).spawn().unwrap();
+    wait_until("the command to end", || removal.try_wait().unwrap().is_some());
+    assert!(removal.wait().unwrap().success());
+    wait_until("its objects to be erased", || cluster.wait_clean().pgs.objects == 0);
+}
+
+#[test]
+fn an_export_can_be_interrupted_while_nothing_serves() {
+    let mut cluster = TestCluster::with_image(3, 32 << 20);
+    cluster.ok(&["pool", "set", "p", "--min-copies", "3"]);
+    cluster.fleet.stop(2).unwrap();
+    let dir = temp_dir();
+    let mut export =
+        cluster.command(&["image", "export", "i", "out"]).current_dir(dir.path()).spawn().unwrap();
+    wait_until("the export to begin", || dir.path().read_dir().unwrap().count() == 1);
+    assert!(cluster.ok(&["status"]).contains("do not serve"));
+    signal(&export, Signal::TERM);
+    wait_until("the export to end", || export.try_wait().unwrap().is_some());
+    assert_eq!(export.wait().unwrap().code(), Some(1));
+}

@@ -9,8 +9,7 @@
 //! person to decide. How far a slice has come is recorded about once a minute and at a clean stop (`Marks`). An older copy
 //! stays one, however often it is opened (`engine::msg::generation`).
 //!
-//! Retired disks stay known for good. *Limit:* generations are recorded once a minute and at a clean stop; a younger copy of
-//! a disk whose process was killed in between is found by comparing it.
+//! Retired disks stay known for good. A copy that is younger than the last record is found when its PGs are compared.
 
 use crate::config::ControlConfig;
 use crate::director::put_record;

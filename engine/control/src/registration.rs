@@ -71,9 +71,8 @@ impl Registrar {
         own.filter(is_old).flat_map(|disk| &disk.slices).map(|slice| slice.id).collect()
     }
 
-    /// Another process that is alive under this number is this one's predecessor, whose lease has not ended yet, when it
-    /// had one of these disks and the same address: nobody else can have both. Otherwise it may be that, moved or with
-    /// its disks exchanged, or a second node; then its lease does not end.
+    /// A live process with our node number is our predecessor if it had our address and one of our disks. Otherwise we wait: a
+    /// predecessor's lease ends, a second node's does not.
     pub(crate) fn wait_for_twin(&mut self, config: &ControlConfig, now: Mono) -> Option<Vec<Do>> {
         let (record, (live, _), (item, _)) =
             (self.record.as_ref()?, self.live.as_ref()?, self.node.as_ref()?);

@@ -3,9 +3,7 @@
 //! `/scrub/POOL/INDEX` says when a PG was scrubbed last, and whether somebody wants it scrubbed now; so the schedule
 //! survives restarts and follows the primary. Each data core scrubs one PG at a time, the most overdue first.
 //! Due dates are spread over half an interval, lest everything that was created together come due together.
-//!
-//! When, and what was found, stands in the metadata (`/scrub/POOL/INDEX`), so the schedule outlives processes and follows the
-//! primary; dates are spread over half an interval, and a new PG, being empty, counts as scrubbed.
+//! A new PG is empty, and counts as scrubbed.
 
 use crate::view::View;
 use engine::CoreMsg;

@@ -12,7 +12,7 @@ const TRIES_AT_ONCE: u8 = 4;
 /// Tries after which the owner is told: a drive that was reset answers again within some seconds.
 const TRIES_MAX: u8 = 8;
 
-/// The page, of all that cannot be read the first one, and how often it was tried.
+/// The first unreadable page and its retry count.
 #[derive(Default)]
 pub(crate) struct Unread {
     page: u32,
@@ -70,7 +70,7 @@ impl SliceStore {
         self.checkpoint.unread.rests
     }
 
-    /// Whether an object page cannot be read that has to be changed: the slice takes changes only as long as its log has
+    /// Whether an object page that must be updated is unreadable: the slice takes changes only as long as its log has
     /// room, and will not open again.
     pub fn is_stuck(&self) -> bool {
         self.checkpoint.unread.tries >= TRIES_MAX

@@ -38,7 +38,7 @@ pub fn serve(
         server.turn()?;
         meter.publish(&mut server.client);
         if let Some(info) = server.client.info(image) {
-            served.size_bytes.store(info.size_bytes, Ordering::Relaxed);
+            served.size_bytes.store(info.disk_bytes, Ordering::Relaxed);
         }
     }
     // A device that waits for its next server has users still. Unmapping does not wait for a cluster that does not answer.

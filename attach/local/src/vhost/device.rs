@@ -134,7 +134,7 @@ impl Device {
     pub fn has_new_size(&mut self) -> bool {
         let works = self.ring(0).is_some();
         let size_bytes =
-            self.client.info(self.image).filter(|info| works && !info.removed).map(|info| info.size_bytes);
+            self.client.info(self.image).filter(|info| works && !info.removed).map(|info| info.disk_bytes);
         std::mem::replace(&mut self.told_bytes, size_bytes) != size_bytes && size_bytes.is_some()
     }
 
@@ -354,7 +354,7 @@ impl Device {
 
     /// What a machine reads about its disk.
     fn config(&self) -> Vec<u8> {
-        let sectors = self.client.info(self.image).map_or(0, |info| info.size_bytes) / SECTOR_BYTES;
+        let sectors = self.client.info(self.image).map_or(0, |info| info.disk_bytes) / SECTOR_BYTES;
         let zeroes = (MAX_IO_BYTES / SECTOR_BYTES) as u32;
         let parts: [&[u8]; 15] = [
             &sectors.to_le_bytes(),

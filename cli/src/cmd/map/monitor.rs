@@ -48,7 +48,7 @@ impl Monitor {
         let images = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let image =
             images.values().find(|image| backend.is_of(image.id) && image.state() == ImageState::Ready);
-        image.map(|image| image.size_bytes)
+        image.map(|image| image.disk_bytes())
     }
 
     /// Takes changes for one turn, and returns the client unless it has failed.

@@ -222,7 +222,7 @@ impl Order {
 
     fn serve(&self, served: &Served, ready: Sender<Ready>) -> Result<(), CliError> {
         let (client, image) = self.open(served)?;
-        let size_bytes = client.info(image).map_or(0, |info| info.size_bytes);
+        let size_bytes = client.info(image).map_or(0, |info| info.disk_bytes);
         served.size_bytes.store(size_bytes, Ordering::Relaxed);
         let mut driver = Control::open().map_err(MapError::Ublk)?;
         let (number, orphaned) = match self.orphan(&mut driver)? {

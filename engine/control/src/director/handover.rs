@@ -7,8 +7,7 @@
 //! A drain is a key (`/drain/N`), not a command under way: placement gives a drained node no place at the head of a list, or
 //! none at all, and the director hands its primaries over at once, each by the same consent as any hand-over, also while the
 //! PG is degraded. A clean stop is the same in a hurry: `/live/N` says `leaving`, the director replaces the node in every
-//! record while its cores still work, and only then do stores close and the lease end. *Limit:* whether a drain fits is
-//! estimated from the size of the average object.
+//! record while its cores still work, and only then do stores close and the lease end.
 
 use placement::PgRecord;
 use reactor::Mono;
