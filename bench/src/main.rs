@@ -29,7 +29,7 @@ use std::time::Duration;
 
 /// Measures Drystone's figures on one core of this machine.
 #[derive(Parser, Debug)]
-#[command(name = "bench", after_help = "Needs fio 3.33 and about 14 GiB free in /dev/shm.")]
+#[command(name = "bench", after_help = "Needs fio 3.33 or 3.39 and about 14 GiB free in /dev/shm.")]
 struct Args {
     /// One short run of each row instead of five: to see that it works, not to quote
     #[arg(long)]

@@ -267,7 +267,7 @@ impl Report {
             "cpus": read("/proc/cpuinfo").lines().filter(|line| line.starts_with("processor")).count(),
             "memory": field(&read("/proc/meminfo"), "MemTotal"),
             "kernel": read("/proc/sys/kernel/osrelease").trim(),
-            "fio": cli::fio::FIO_VERSION,
+            "fio": cli::fio::version().ok(),
             "pinned_to_cpu": self.cpu,
             "runs": self.runs,
             "seconds_per_run": self.seconds,

@@ -180,7 +180,7 @@ section! {
         #[default = "the address given for this node under `voters`"]
         control: SocketAddr,
         /// Where the data cores listen, for clients and other nodes: the first at this address, the next
-        /// at the next port, and so on. Port 0 lets the kernel choose for each.
+        /// at the next port, and so on, leaving out the node's other two ports. Port 0 lets the kernel choose for each.
         #[example = "\"10.0.0.1:7710\""]
         #[default = "the control address's IP, from port 7710 on; ports chosen by the kernel if the control port is not 7700 or those are taken"]
         data: SocketAddr,
@@ -510,6 +510,14 @@ impl ConfigFile {
 }
 
 impl NodeConfig {
+    /// Where each data core listens, from this port on. A host with many cores reaches the HTTP port.
+    pub fn data_addresses(&self, first: u16) -> impl Iterator<Item = SocketAddr> {
+        let ports = (0..=u16::MAX).map(move |core| if first == 0 { 0 } else { first.saturating_add(core) });
+        ports
+            .map(|port| SocketAddr::new(self.data.ip(), port))
+            .filter(|data| !collide(*data, self.control) && !collide(*data, self.http))
+    }
+
     fn check(&self) -> Result<(), ConfigError> {
         if self.id == NodeId(0) {
             return Err(bad("node.id", "is 0: node numbers start at 1"));
@@ -528,6 +536,9 @@ impl NodeConfig {
                 );
                 return Err(bad(key, problem));
             }
+        }
+        if collide(self.control, self.http) {
+            return Err(bad("node.http", "has the same port as node.control"));
         }
         if self.cores.is_some_and(|cores| cores == 0 || cores > CORES_MAX) {
             return Err(bad("node.cores", format!("must be between 1 and {CORES_MAX}")));
@@ -555,6 +566,10 @@ impl NodeConfig {
         }
         Ok(())
     }
+}
+
+fn collide(own: SocketAddr, other: SocketAddr) -> bool {
+    own.port() != 0 && own.port() == other.port() && (own.ip() == other.ip() || other.ip().is_unspecified())
 }
 
 fn check_voters(voters: &[Voter]) -> Result<(), ConfigError> {

@@ -40,6 +40,7 @@ fn a_refused_join_names_the_cause_and_leaves_nothing() {
         let (second, mut third) = (Host::new(2), Host::new(3));
         let foreign = stranger.create("--disk a");
         stranger.refuses(&stranger.join(&token, "--disk a --force"), "node 1 of another cluster");
+        stranger.refuses(&stranger.setup("join 127.0.0.1"), "node 1 of another cluster");
         // Cut off before its file was written: the same host gets the same number, and needs no second token.
         for _ in 0..2 {
             assert_eq!(second.json(&second.join(&once, "--disk a"))["node"], 2);
@@ -63,6 +64,7 @@ fn a_refused_join_names_the_cause_and_leaves_nothing() {
             (&token, "--disk a absent", "does not exist"),
             (&token, "--disk a link", "one disk twice"),
             (&token, "--disk a --id 1", "has this number"),
+            (&token, "--disk a --http-port 7700", "same port"),
             (&token, "--disk a --set colour=3", "colour"),
         ] {
             third.refuses(&third.join(token, flags), why);
@@ -148,5 +150,16 @@ fn a_host_that_was_installed_anew_founds_nothing_and_comes_back_with_its_data() 
         first.start();
         first.ok("image export i out");
         assert!(std::fs::read(first.path("out")).unwrap() == data);
+    });
+}
+
+#[test]
+fn data_ports_step_over_the_http_port() {
+    isolated(|| {
+        let mut host = Host::new(1);
+        host.create("--disk a --data-port 7779");
+        host.edit("cores = 1", "cores = 2");
+        host.start();
+        assert_says(&host.ok("meta get /nodes/"), "127.0.0.1:7781");
     });
 }

@@ -29,6 +29,8 @@ use wire::{ClusterId, NodeId};
 
 /// How long a token lasts unless a flag says it.
 const TOKEN_TTL: Seconds = Seconds(24 * 3600);
+/// How long a running node may take to answer, in milliseconds.
+const ANSWER_MS: u64 = 3_000;
 /// How long `join` waits for the voters to change.
 const VOTERS_LIMIT: Duration = Duration::from_secs(20);
 
@@ -105,6 +107,11 @@ fn refused(why: impl Into<String>) -> CliError {
     CliError::Refused { what: "set this host up".into(), why: why.into() }
 }
 
+/// A client of nodes that may well be down.
+fn impatient(nodes: &[SocketAddr]) -> Result<Cluster, CliError> {
+    Cluster::with_options(nodes, client::Options { admin_timeout_ms: ANSWER_MS, ..Default::default() })
+}
+
 fn live_nodes(survey: &Survey) -> Vec<Node> {
     survey.nodes().into_iter().filter(|node| survey.is_up(node.id)).collect()
 }
@@ -161,7 +168,11 @@ fn create(global: &Global, args: &CreateArgs) -> Result<(), CliError> {
 fn join(global: &Global, args: &JoinArgs) -> Result<(), CliError> {
     let host = &args.host;
     if host.file().exists() {
-        let setup = Setup::again(host, |cluster| args.token.is_none_or(|token| token.is_of(cluster)))?;
+        let theirs = || cluster_id(&mut impatient(&addresses(&args.contact)?)?);
+        let setup = Setup::again(host, |own| match args.token {
+            Some(token) => token.is_of(own),
+            None => theirs().ok().is_none_or(|theirs| theirs == own),
+        })?;
         return match setup.is_agreed(global)? {
             true => setup.carry_out(None).and_then(|()| setup.report(global)),
             false => Ok(()),

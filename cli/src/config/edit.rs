@@ -58,7 +58,7 @@ impl Document {
                 value.decor_mut().clone_from(old.decor());
                 *old = value;
             }
-            None => drop(table.insert(key, Item::Value(value))),
+            None => drop(table.insert(key, Item::Value(value.decorated(" ", "")))),
         }
     }
 

@@ -27,7 +27,6 @@ use reactor::backend::{
     allowed_cpus,
 };
 use std::fs::OpenOptions;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -202,14 +201,10 @@ fn data_core(
     metrics: Arc<CoreMetrics>,
     scrub_bytes_per_second: u64,
 ) -> CorePlan {
-    let port = match config.data.port() {
-        0 => 0,
-        first => first.saturating_add(core.0),
-    };
     let service = DataCoreConfig {
         cluster: config.cluster,
         node: config.id,
-        listen: SocketAddr::new(config.data.ip(), port),
+        listen: config.data_addresses(config.data.port()).nth(core.0.into()).unwrap_or(config.data),
         slices,
         metrics,
         store: StoreOptions {

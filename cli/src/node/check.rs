@@ -101,14 +101,11 @@ pub(super) fn data_address(config: &NodeConfig, cores: u16) -> SocketAddr {
     if !config.data_by_default || config.control.port() != DEFAULT_CONTROL_PORT {
         return config.data;
     }
-    let at = |port| SocketAddr::new(config.data.ip(), port);
     let is_taken = |address: &SocketAddr| {
-        address.port() == config.http.port()
-            || config.voters.iter().any(|voter| voter.address == *address)
-            || port(*address).is_err()
+        config.voters.iter().any(|voter| voter.address == *address) || port(*address).is_err()
     };
-    let Some(taken) = (DEFAULT_DATA_PORT..).take(cores.into()).map(at).find(is_taken) else {
-        return at(DEFAULT_DATA_PORT);
+    let Some(taken) = config.data_addresses(DEFAULT_DATA_PORT).take(cores.into()).find(is_taken) else {
+        return SocketAddr::new(config.data.ip(), DEFAULT_DATA_PORT);
     };
     tracing::warn!(
         "{taken} is taken, so the kernel chooses the data ports: behind a firewall, set node.data"

@@ -28,8 +28,6 @@ use wire::{ClusterId, Revision};
 const SERVE_LIMIT: Duration = Duration::from_secs(120);
 /// Pause between two looks at the unit.
 const LOOK_PAUSE: Duration = Duration::from_millis(200);
-/// How long a running node may take to answer, in milliseconds.
-const ANSWER_MS: u64 = 3_000;
 /// Free space that small files need.
 const SLACK_BYTES: u64 = 1 << 20;
 
@@ -343,10 +341,7 @@ impl<'a> Setup<'a> {
 
     /// A client of this host's node.
     pub fn own_node(&self) -> Result<Cluster, CliError> {
-        Cluster::with_options(
-            &[self.config.control],
-            client::Options { admin_timeout_ms: ANSWER_MS, ..Default::default() },
-        )
+        super::impatient(&[self.config.control])
     }
 
     /// Has the running node take the disks that no process has open.
@@ -398,7 +393,8 @@ impl<'a> Setup<'a> {
         output::line(&format!("{} {state}", self.name()))?;
         let Some(token) = self.token else { return Ok(()) };
         output::line(&format!(
-            "\nOn each further host, within {TOKEN_TTL}:\n\n    {}",
+            "\nOn each further host, within {} hours:\n\n    {}",
+            TOKEN_TTL.0 / 3600,
             join_line(config.control, token)
         ))
     }
