@@ -131,8 +131,11 @@ impl Control {
 
     /// Readies an orphaned device for another server. Refused for a moment after the end of the former one.
     pub fn begin_recovery(&mut self, device: u32) -> Result<(), UblkError> {
-        let done = self.call(abi::START_RECOVERY, device, (0, 0), 0);
-        done.map(|_| ()).map_err(failed("ready a device for another server"))
+        match self.call(abi::START_RECOVERY, device, (0, 0), 0) {
+            // It is ready already: the former server died right after this step.
+            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(()),
+            done => done.map(|_| ()).map_err(failed("ready a device for another server")),
+        }
     }
 
     /// Gives a device the requests that have waited. Returns when a thread of this process serves its queue.

@@ -42,7 +42,7 @@ pub struct Request {
 pub struct Queue {
     file: File,
     ring: Ring,
-    descriptions: Mapping,
+    descriptions: Option<Mapping>,
     buffers: Mapping,
     /// Tags for which the driver will give no more requests.
     ended: u16,
@@ -59,17 +59,16 @@ impl Queue {
         let file = File::options().read(true).write(true).open(&path).map_err(no_driver)?;
         let described = usize::from(DEPTH) * size_of::<Description>();
         let no_memory = || failed("share memory");
-        let descriptions =
-            Mapping::shared(&file, described.next_multiple_of(page_bytes())).map_err(no_memory())?;
         let buffers = Mapping::private(usize::from(DEPTH) * IO_BYTES as usize).map_err(no_memory())?;
-        // A new request does not interrupt this thread, which takes it with its next system call.
-        let ring = Ring::builder().setup_coop_taskrun().build(u32::from(DEPTH) + 2);
-        let ring = ring.map_err(failed("be reached by io_uring"))?;
-        let mut queue = Self { file, ring, descriptions, buffers, ended: 0, watching: false };
+        let ring = Ring::builder().build(u32::from(DEPTH) + 2).map_err(failed("be reached by io_uring"))?;
+        let mut queue = Self { file, ring, descriptions: None, buffers, ended: 0, watching: false };
         for tag in 0..DEPTH {
             queue.command(abi::FETCH, tag, 0)?;
         }
         queue.ring.submit().map_err(failed("take a server"))?;
+        // Last: Linux 6.12 ties the device to the process that maps this, and can only undo that for one that has fetched.
+        let descriptions = Mapping::shared(&queue.file, described.next_multiple_of(page_bytes()));
+        queue.descriptions = Some(descriptions.map_err(no_memory())?);
         Ok(queue)
     }
 
@@ -112,7 +111,9 @@ impl Queue {
                 continue;
             }
             let place = usize::from(tag) * size_of::<Description>();
-            let Some(place) = self.descriptions.at(place, size_of::<Description>()) else { continue };
+            let Some(place) = self.descriptions.as_ref()?.at(place, size_of::<Description>()) else {
+                continue;
+            };
             // SAFETY: within the shared memory and aligned; the driver has written it before it said so.
             let Description { operation, sectors, first_sector, .. } =
                 unsafe { place.cast::<Description>().read_volatile() };

@@ -7,6 +7,7 @@ use super::system::{LIMIT, Mount, text, tool, utf8, wait_until};
 use crate::error::{GuestError, demand};
 use crate::program;
 use cli::deadline::Deadline;
+use local::ublk::{Control, State};
 use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -151,6 +152,27 @@ pub fn an_image_mapped_by_ublk_takes_little_memory_and_is_given_back(
     host.nodes.command(&["unmap", "--force", &device.path])?;
     host.nodes.command(&["map", IMAGE, "--driver", NBD])?;
     host.unmap(host.map(NBD)?)?;
+    host.nodes.end(&[])
+}
+
+pub fn a_device_by_ublk_outlives_a_crash_during_recovery(context: &Context) -> Result<(), GuestError> {
+    let host = Host::new(context)?;
+    let [mut server, _other] = host.services(UBLK)?;
+    let device = host.map(UBLK)?;
+    let number = device.name.trim_start_matches("ublkb").parse();
+    let number = number.map_err(|_| GuestError::Missing("the device's number".into()))?;
+    let mut driver = Control::open().map_err(|error| GuestError::Demand(error.to_string()))?;
+    server.process.kill();
+    // The first step of a server that gets no further.
+    wait_until("recovery to begin", || Ok(driver.begin_recovery(number).is_ok()))?;
+    server.crash()?;
+    wait_until("the device to be served", || {
+        let why = tool("sh", &["-c", &format!("cat {RECORDS}/*.why")]).unwrap_or_default();
+        demand(why.is_empty(), || why.clone())?;
+        Ok(matches!(driver.find(number), Ok(Some(found)) if found.state == State::Live))
+    })?;
+    read(&device, 0)?;
+    host.unmap(device)?;
     host.nodes.end(&[])
 }
 

@@ -135,6 +135,12 @@ pub const TESTS: &[Test] = &[
         run: map::a_mounted_image_outlives_its_service,
     },
     Test {
+        name: "a_device_by_ublk_outlives_a_crash_during_recovery",
+        about: "a server dies between the driver's two steps of recovery, and the next one serves the device",
+        phases: ORDINARY,
+        run: map::a_device_by_ublk_outlives_a_crash_during_recovery,
+    },
+    Test {
         name: "a_mounted_image_outlives_who_serves_it_by_ublk",
         about: "drystone map --driver ublk: a file system under load while the server is killed",
         phases: ORDINARY,
