@@ -81,7 +81,7 @@ fn slices_show_how_long_operations_take_and_loops_how_full_their_queues_were() {
 
 #[test]
 fn alerts_fire_and_end_as_their_tests_say() {
-    for args in [["check", "rules", "alerts.yml"], ["test", "rules", "alerts_test.yml"]] {
+    for args in [["check", "config", "scrape.yml"], ["test", "rules", "alerts_test.yml"]] {
         let run = Command::new("promtool").args(args).current_dir(rules()).output();
         let run = run.expect("promtool must be installed: deploy/install-tools");
         let said = String::from_utf8_lossy(&run.stdout).into_owned() + &crate::common::said(&run);

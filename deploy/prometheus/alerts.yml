@@ -2,8 +2,22 @@
 groups:
   - name: drystone
     rules:
+      - alert: DrystoneNotScraped
+        expr: absent(drystone_registered)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus reaches no Drystone node"
+          description: "All nodes are down, or the scrape targets are wrong. Most other Drystone alerts cannot fire."
+      # A target is a node if it has answered as one, whatever its job is called; the alert then keeps itself alive. A node that
+      # has never answered is known by the label that the Ansible role gives it, or by the job of scrape.yml.
       - alert: DrystoneNodeDown
-        expr: up{job="drystone"} == 0 or drystone_registered == 0
+        expr: |
+          up == 0 and on (job, instance) (
+            last_over_time(drystone_registered[1h]) or last_over_time(ALERTS{alertname="DrystoneNodeDown"}[1h])
+            or up{service="drystone"} or up{job="drystone"}
+          )
+          or drystone_registered == 0
         for: 30s
         labels: {severity: warning}
         annotations:

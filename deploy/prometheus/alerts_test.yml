@@ -3,6 +3,42 @@ rule_files:
   - alerts.yml
 evaluation_interval: 15s
 tests:
+  # In a job of any name: a node that has been dead for two hours, one that never answered, and a target that is no node.
+  - interval: 5m
+    input_series:
+      - series: 'up{job="storage", instance="a"}'
+        values: '1 0x23 1x3'
+      - series: 'drystone_registered{job="storage", instance="a"}'
+        values: '1 stale _x23 1x3'
+      - series: 'up{job="storage", instance="b", service="drystone"}'
+        values: '0x24 stale'
+      - series: 'up{job="storage", instance="switch"}'
+        values: '0x28'
+    alert_rule_test:
+      - alertname: DrystoneNodeDown
+        eval_time: 2h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: storage, instance: a}
+            exp_annotations:
+              summary: "Drystone node a is down"
+              description: "Its copies are missing until it returns or is marked out. `drystone status` shows what is affected."
+          - exp_labels: {severity: warning, job: storage, instance: b, service: drystone}
+            exp_annotations:
+              summary: "Drystone node b is down"
+              description: "Its copies are missing until it returns or is marked out. `drystone status` shows what is affected."
+      - alertname: DrystoneNotScraped
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: "Prometheus reaches no Drystone node"
+              description: "All nodes are down, or the scrape targets are wrong. Most other Drystone alerts cannot fire."
+      - alertname: DrystoneNodeDown
+        eval_time: 2h10m
+        exp_alerts: []
+      - alertname: DrystoneNotScraped
+        eval_time: 2h10m
+        exp_alerts: []
   # A dead voter is told by the others, until its vote has moved.
   - interval: 15s
     input_series:

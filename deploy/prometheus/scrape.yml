@@ -1,5 +1,9 @@
-# For prometheus.yml, under `scrape_configs`: one target per node, its `node.http` address.
-- job_name: drystone
-  scrape_interval: 5s
-  static_configs:
-    - targets: ["10.0.0.1:7780", "10.0.0.2:7780", "10.0.0.3:7780"]
+# For prometheus.yml. The job may have any name. The file lists each node's `node.http` address; the Ansible role writes it
+# (drystone_prometheus_targets). By hand: [{"targets": ["10.0.0.1:7780", "10.0.0.2:7780"], "labels": {"service": "drystone"}}]
+rule_files:
+  - alerts.yml
+scrape_configs:
+  - job_name: drystone
+    scrape_interval: 5s
+    file_sd_configs:
+      - files: [drystone-targets.json]
