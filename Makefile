@@ -4,7 +4,8 @@ CARGO ?= cargo
 export CARGO_BUILD_JOBS ?= 2
 # One build of everything with all features: the tests, and the programs that `.ci/run` harms and simulates with.
 EVERYTHING := --workspace --all-targets --all-features
-BUILT := $(or $(CARGO_TARGET_DIR),target)/debug
+TARGET := $(or $(CARGO_TARGET_DIR),target)
+BUILT := $(TARGET)/debug
 # The same tests. Without `--all-targets`, which would run examples, too.
 TESTS := --workspace --all-features --lib --bins --tests
 
@@ -17,6 +18,17 @@ LINTED := RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings
 demo: tools-demo
 	$(CARGO) build --release -p cli -p drystone_fio
 	$(CARGO) run --release -q -p cli -- demo $(if $(KEEP),--keep)
+
+## make package: target/drystone_VERSION_ARCH.deb, with RDMA. Built on Debian 12, it installs on 12 and 13.
+.PHONY: package
+package: tools-package
+	$(CARGO) build --release --locked -p cli -p drystone_fio --features cli/rdma,drystone_fio/rdma
+	deploy/package/build $(TARGET)/release $(TARGET)
+
+## make install-test [PARTS="package role"] [PROGRAMS=DIR] [OLD_PROGRAMS=DIR]: the task pages, on hosts with systemd. Needs root.
+.PHONY: install-test
+install-test: tools-package tools-hosts $(if $(PROGRAMS),,package)
+	PROGRAMS=$(or $(PROGRAMS),$(TARGET)/release) deploy/test/run $(PARTS)
 
 # Libraries that only a process under test loads are not built by running tests, and building them apart would build most
 # crates twice, with other features: so everything is built first.
@@ -42,9 +54,11 @@ check: tools-test
 	$(if $(ROOM),,$(error which? ROOM=engine/store, or another folder with a crate))
 	$(LINTED) $(CARGO) test --manifest-path $(ROOM)/Cargo.toml
 
-## make lint: format, and clippy with warnings denied.
-.PHONY: lint
-lint:
+## make lint: shellcheck, format, and clippy with warnings denied.
+.PHONY: lint lint-scripts
+lint-scripts: tools-lint
+	grep -rlE '^#!.*[/ ](ba)?sh$$' .ci deploy | xargs shellcheck --external-sources --source-path=SCRIPTDIR
+lint: lint-scripts
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy $(EVERYTHING) -- -D warnings
 	$(CARGO) clippy --workspace --all-features --test nightly -- -D warnings
@@ -116,7 +130,7 @@ guest: everything
 	$(BUILT)/guest shell
 
 ## make nightly [PART=guest]: what takes too long for every change, or depends on the machine; each part at most an hour.
-NIGHTLY := seeds planted fuzz faults year chaos failover counts guest attach
+NIGHTLY := seeds planted fuzz faults year chaos failover counts guest attach install
 .PHONY: nightly $(NIGHTLY:%=nightly-%)
 nightly:
 	$(if $(filter-out $(NIGHTLY),$(PART)),$(error there is no part '$(PART)', only: $(NIGHTLY)))
@@ -144,12 +158,14 @@ nightly-attach: everything
 	$(BUILT)/guest run --filter postgres_endures_by_nbd
 	$(BUILT)/guest run --filter postgres_endures_by_ublk
 	$(BUILT)/guest debian
+nightly-install: install-test
 
 ## make header: write client/native/include/drystone.h anew; a test checks that it is up to date.
 .PHONY: header
 header:
 	DRYSTONE_WRITE_HEADER=1 $(CARGO) test -p drystone --test header
 
-.PHONY: tools-demo tools-test tools-chaos tools-nightly tools-rdma
-tools-demo tools-test tools-chaos tools-nightly tools-rdma: tools-%:
+TOOLS := $(addprefix tools-,demo test chaos nightly rdma lint package hosts)
+.PHONY: $(TOOLS)
+$(TOOLS): tools-%:
 	@deploy/install-tools $*
