@@ -1,22 +1,36 @@
-# The program on the controlling machine, copied to every host.
+# Disks to use; blank ones are prepared. Taking one off the list does not take it from its node.
+drystone_disks: []
+# The package on the controlling machine (`make package`). Without one, drystone_binary and the unit are copied.
+drystone_package: ""
 drystone_binary: ../../target/release/drystone
-# The cluster's identity: 32 hexadecimal digits, the same for all hosts.
+
+# Left empty, these are chosen by `drystone cluster create` and `join`, and stay as they are on a node that exists.
+# The cluster's identity: 32 hexadecimal digits.
 drystone_cluster_id: ""
-# This host's number, unique and never used again.
+# This host's number, unique in the cluster.
 drystone_node_id: 0
-# This host's own address, the one that others are told.
-drystone_address: "{{ ansible_default_ipv4.address }}"
-# Whether this host keeps metadata: 1, 3, 5 or 7 hosts do.
+# The address at which others reach this host.
+drystone_address: ""
+# Slices of a new disk: a power of two, at least the cores that the host may ever give it.
+drystone_slices: ""
+
+# Set on 1, 3, 5 or 7 hosts, it names those that keep the metadata. Set on none, the cluster chooses three.
 drystone_voter: false
 # Name of the host as a failure domain.
 drystone_host: "{{ inventory_hostname }}"
 drystone_control_port: 7700
 drystone_data_port: 7710
 drystone_http_port: 7780
-# Disks to prepare (only blank ones are touched) and to use. Names in /dev/disk/by-id mean the same disk after each boot;
-# /dev/sdb may be another one.
-drystone_disks: []
-# Slices per disk: a power of two, at least the cores that the host may ever give a disk.
-drystone_slices: 8
-# Further lines for the [node] table of node.toml, such as `cores = 4`.
+# All further lines of the [node] table of node.toml, such as `cores = 4`.
 drystone_node_extra: ""
+
+# Whether a host that is no node yet erases what is on its disks. For -e and --limit, not for the inventory.
+drystone_wipe_disks: false
+# Whether all copies and voters must be there before and after a serving node is restarted.
+drystone_wait_clean: true
+# How long to wait for that, and for a node to serve.
+drystone_wait_seconds: 600
+
+# Where to write the nodes' addresses for Prometheus' file_sd_configs, and on which host.
+drystone_prometheus_targets: ""
+drystone_prometheus_host: localhost

@@ -1,8 +1,10 @@
 - name: Wait until the node serves
   ansible.builtin.command: systemctl show --property ActiveState,StatusText drystone
+  delegate_to: "{{ item }}"
+  loop: "{{ drystone_awaited | default([inventory_hostname]) }}"
   register: drystone_now
   until: drystone_now.stdout_lines | sort == drystone_serving
-  retries: 600
+  retries: "{{ drystone_wait_seconds }}"
   delay: 1
   changed_when: false
   when: not ansible_check_mode

@@ -1,8 +1,0 @@
-- name: Reload systemd
-  ansible.builtin.systemd:
-    daemon_reload: true
-
-- name: Restart drystone
-  ansible.builtin.systemd:
-    name: drystone
-    state: restarted

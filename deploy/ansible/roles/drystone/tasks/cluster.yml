@@ -1,0 +1,23 @@
+- name: Wait for all nodes
+  ansible.builtin.import_tasks: serves.yml
+  vars:
+    drystone_awaited: "{{ ansible_play_hosts }}"
+
+- name: List the nodes
+  ansible.builtin.command: "{{ drystone_cli }} node ls"
+  register: drystone_nodes
+  changed_when: false
+
+- name: Seat the inventory's voters
+  ansible.builtin.include_tasks: voters.yml
+  when: drystone_voter_hosts | length > 0
+
+# From the cluster's own list, so that a node that was forgotten stops alerting.
+- name: Write the targets for Prometheus
+  ansible.builtin.template:
+    src: targets.json.j2
+    dest: "{{ drystone_prometheus_targets }}"
+    mode: "0644"
+  delegate_to: "{{ drystone_prometheus_host }}"
+  become: "{{ drystone_prometheus_host != 'localhost' }}"
+  when: drystone_prometheus_targets | length > 0

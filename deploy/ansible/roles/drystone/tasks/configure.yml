@@ -1,0 +1,26 @@
+# On a node, `cluster create` founds nothing: it changes what its flags name.
+- name: Configure
+  block:
+    - name: Compare the node with the inventory
+      ansible.builtin.command: "{{ drystone_create }} --dry-run"
+      register: drystone_plan
+      changed_when: false
+      check_mode: false
+    - name: Say what changes
+      ansible.builtin.debug:
+        msg: "{{ drystone_plan.stdout | from_json | dict2items | rejectattr('key', 'eq', 'token') | items2dict }}"
+      changed_when: true
+      when: (drystone_plan.stdout | from_json).changed
+    - name: Note that a restart is due
+      ansible.builtin.file:
+        path: /run/drystone-restart
+        state: touch
+        mode: "0644"
+      when: (drystone_plan.stdout | from_json).restart_needed
+    - name: Change settings and add disks
+      ansible.builtin.command: "{{ drystone_create }}"
+      changed_when: true
+      when: (drystone_plan.stdout | from_json).changed
+  rescue:
+    - name: Fail
+      ansible.builtin.import_tasks: refused.yml

@@ -1,0 +1,43 @@
+- name: Look before
+  ansible.builtin.import_tasks: look.yml
+
+- name: Make the host a node
+  ansible.builtin.include_tasks: "{{ 'preview.yml' if ansible_check_mode else 'enter.yml' }}"
+  when: not drystone_state.member
+
+- name: Bring the node in line with the inventory
+  ansible.builtin.include_tasks: configure.yml
+  when: drystone_state.member and drystone_state.configures
+
+- name: Say that an older program changes no configuration
+  ansible.builtin.debug:
+    msg: The installed program has no `cluster` command, so node.toml and the disks are not compared with the inventory.
+  when: drystone_state.member and not drystone_state.configures
+
+- name: Look after
+  ansible.builtin.import_tasks: look.yml
+
+- name: Wait for the cluster before a restart
+  ansible.builtin.include_tasks: clean.yml
+  when: drystone_state.stale and drystone_state.serves
+
+# Not blocking: the node may need hosts that come after it.
+- name: Restart a node whose program, unit or settings have changed
+  ansible.builtin.shell: systemctl stop drystone; systemctl start --no-block drystone
+  changed_when: true
+  when: drystone_state.stale
+
+- name: Start the node, now and at boot
+  ansible.builtin.systemd:
+    name: drystone
+    enabled: true
+    state: started
+    no_block: true
+  when: drystone_state.member
+
+- name: Wait for a node that served before
+  ansible.builtin.include_tasks: "{{ drystone_wait }}"
+  loop: [serves.yml, clean.yml]
+  loop_control:
+    loop_var: drystone_wait
+  when: drystone_state.stale and drystone_state.serves
