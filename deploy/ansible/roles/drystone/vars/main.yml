@@ -1,5 +1,3 @@
-# What systemd says of a node that serves, in this order.
-drystone_serving: [ActiveState=active, StatusText=serving]
 drystone_look_script: "{{ lookup('file', 'look') }}"
 drystone_state: "{{ drystone_looked.stdout | from_json }}"
 # Older programs, to which one may go back, do not find the cluster by themselves.
