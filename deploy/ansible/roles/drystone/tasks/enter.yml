@@ -24,9 +24,13 @@
           No answer from {{ drystone_silent | join(', ') }}, where the cluster may exist already.
           A new one is founded only when every host of the inventory answers.
       when: drystone_silent | length > 0
-    # Voters that the inventory names get their seats after the last host.
+    # Voters that the inventory names get their seats after the last host. Inventories that number their hosts may count on
+    # the address of the default route.
     - name: Create the cluster
-      ansible.builtin.command: "{{ drystone_create }} {{ '--voters 1' if drystone_voter_hosts else '' }}"
+      ansible.builtin.command: >-
+        {{ drystone_create }} {{ '--voters 1' if drystone_voter_hosts else '' }}
+        {% if drystone_node_id | int > 0 and not drystone_address and ansible_facts.default_ipv4.address is defined %}
+        --address {{ ansible_facts.default_ipv4.address }}{% endif %}
       changed_when: true
     - name: Wait for the first node
       ansible.builtin.import_tasks: serves.yml
