@@ -3,6 +3,14 @@
 //! A driver says so through a descriptor, which the ring watches: nothing is asked on the way of an operation. Some
 //! drivers, soft RoCE among them, have no word for their device's removal: the kernel takes its node away and then
 //! waits, for ever, until nobody has it open. So the node is looked for now and then.
+//!
+//! When the port goes down, connections over it end at once and begin anew on TCP; when it comes back, RDMA is offered again,
+//! also if it was down when the process started. A dead link that the port does not see (behind a switch) shows by retries,
+//! after about half a second. The end that notices tells the one that connected, which then keeps to TCP for a while instead
+//! of trying the same path at once (`net-rdma/src/endings.rs`). Some drivers (soft RoCE) do not announce that their device is
+//! removed: the kernel takes its node away and waits until nobody has it open. So each core looks for the node once a second
+//! and gives the device up when it is gone. *Limit:* a device that comes back is used after a restart of the process; a
+//! client that does not turn its loop keeps a removal waiting.
 
 use crate::transport::{CHANNEL, RdmaTransport};
 use crate::{Device, RdmaError};
@@ -31,6 +39,8 @@ pub(crate) enum DeviceEvent {
     PortChanged,
     /// Nothing works any more.
     Fatal,
+    /// This core's completion queue gives no completions any more.
+    QueueBroken,
     /// Of no consequence here: queue pairs tell their own errors by completions.
     Other,
 }
@@ -41,6 +51,8 @@ impl DeviceEvent {
         let is = |event: sys::ibv_event_type| kind == event as u32;
         if is(sys::ibv_event_type::IBV_EVENT_DEVICE_FATAL) {
             Self::Fatal
+        } else if is(sys::ibv_event_type::IBV_EVENT_CQ_ERR) {
+            Self::QueueBroken
         } else if port == Some(ours) && is(sys::ibv_event_type::IBV_EVENT_PORT_ERR) {
             Self::PortDown
         } else if port == Some(ours)
@@ -116,6 +128,7 @@ impl RdmaTransport {
                 DeviceEvent::PortDown => self.port_down(io),
                 DeviceEvent::PortChanged => self.look_at_port(io.now),
                 DeviceEvent::Fatal => self.lose_device(io, "the RDMA device has failed"),
+                DeviceEvent::QueueBroken => self.lose_device(io, "the RDMA completion queue has failed"),
                 DeviceEvent::Other => {}
             }
         }
@@ -196,5 +209,10 @@ mod tests {
         assert_eq!((of(18, 2), of(18, 1)), (DeviceEvent::PortChanged, DeviceEvent::Other));
         assert_eq!((of(8, 0), of(3, 2)), (DeviceEvent::Fatal, DeviceEvent::Other));
         assert_eq!(of(77, 2), DeviceEvent::Other);
+    }
+
+    #[test]
+    fn a_broken_completion_queue_counts_although_it_names_no_port() {
+        assert_eq!(DeviceEvent::of(0, None, 1), DeviceEvent::QueueBroken);
     }
 }

@@ -4,8 +4,11 @@
 
 mod admin;
 mod attach;
+mod black_hole;
 #[path = "../common/mod.rs"]
 mod common;
+mod demo;
+mod fio_versions;
 mod foreign_disks;
 mod founding;
 mod images;
@@ -14,6 +17,7 @@ mod nbd;
 mod old_copies;
 #[path = "../common/put_back.rs"]
 mod put_back;
+mod renamed_disks;
 mod restore;
 mod stalls;
 mod year;

@@ -8,6 +8,8 @@
 //! lack is recovered like that of a disk which was away. Only where nobody else is in sync is such a disk refused, for a
 //! person to decide. How far a slice has come is recorded about once a minute and at a clean stop (`Marks`). An older copy
 //! stays one, however often it is opened (`engine::msg::generation`).
+//!
+//! Retired disks stay known for good. A copy that is younger than the last record is found when its PGs are compared.
 
 use crate::config::ControlConfig;
 use crate::director::put_record;
@@ -73,7 +75,7 @@ pub enum Refusal {
         known: u64,
     },
     /// It was there, and the node was started without it.
-    #[error("disk {disk} ({path}) is not there: it was when the node last started")]
+    #[error("disk {disk} ({path}) is not there, or not in node.disks: it was when the node last ran")]
     Missing {
         /// The disk.
         disk: DiskUuid,

@@ -15,11 +15,11 @@ use wire::{ClusterId, DiskUuid, GroupId, NodeId, Revision, SessionId, SliceId};
 /// led the metadata, and one transaction, and clients have to go on within a second. A shorter one would put out nodes
 /// that are only late: a virtual machine that is moved stands still for a few hundred milliseconds.
 pub const LEASE_TTL_MS: u64 = 800;
-/// Time between two renewals, in milliseconds: three may be lost.
+/// Time between two renewals, in milliseconds: two in a row may be lost without a gap in authority.
 pub const LEASE_RENEW_MS: u64 = 200;
 /// Part of a lease that authority leaves out, in percent: clocks of two nodes may differ in rate by so
-/// much. Real ones differ by 0.01 %, a virtual machine's under load by more.
-pub const DRIFT_MARGIN_PERCENT: u64 = 10;
+/// much. chrony slews a clock by up to a twelfth, so a slowed one may run at 11/13 of the rate of a hastened one.
+pub const DRIFT_MARGIN_PERCENT: u64 = 16;
 /// Connections of clients and nodes: bounds the memory of strangers.
 pub const CONNS_MAX: usize = 4_096;
 /// HTTP connections: a few scrapers.
@@ -64,8 +64,8 @@ pub const STATS_INTERVAL_MS: u64 = 200;
 /// compares it with others' does not know when it was written. A larger one would hide larger errors, a smaller one would
 /// only cost.
 pub const CLOCK_INTERVAL_MS: u64 = 60_000;
-/// PGs in one statistics key: some 90 bytes each, below a value's bound.
-pub const STATS_PGS_PER_KEY: usize = 1_000;
+/// PGs in one statistics key: some 110 bytes each, below a value's bound.
+pub const STATS_PGS_PER_KEY: usize = 800;
 /// PG maps resolved in one step: some microseconds each.
 pub const FEEDS_PER_STEP: usize = 128;
 /// Messages to one data core that may wait for room in its ring before no more are made.
@@ -269,6 +269,10 @@ pub struct ControlStatus(Mutex<StatusInner>);
 pub struct StatusInner {
     /// How far it is.
     pub phase: Phase,
+    /// What keeps it from serving, at its start or later.
+    pub awaited: Option<Awaited>,
+    /// Paths of the configuration whose disks do not serve.
+    pub missing_disks: Vec<String>,
     /// Where clients connect.
     pub control: Option<SocketAddr>,
     /// Where `/metrics` is.

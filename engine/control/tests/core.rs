@@ -136,7 +136,8 @@ fn statistics_are_written_and_leave_with_their_pool() {
     rig.until(500, "PGs", |rig| fed(rig, nodes[0]).len() == 16);
     let pg = PgId { pool, index: 3 };
     let core = fed(&rig, nodes[0]).keys().find(|(_, p)| *p == pg).unwrap().0;
-    let report = PgReport { pg, epoch: Epoch(1), state: "active+clean".into(), objects: 7, missing: 0 };
+    let report =
+        PgReport { pg, epoch: Epoch(1), state: "active+clean".into(), objects: 7, bytes: 0, missing: 0 };
     rig.tell(nodes[0], core.0, CoreMsg::PgReport(report));
     let stat = SliceStat {
         size_bytes: 1 << 30,
@@ -360,7 +361,8 @@ fn a_killed_node_returns_recovers_and_gets_its_primaries_back() {
                     continue;
                 }
                 let epoch = record.epoch;
-                let report = PgReport { pg, epoch, state: "peering".into(), objects: 0, missing: 0 };
+                let report =
+                    PgReport { pg, epoch, state: "peering".into(), objects: 0, bytes: 0, missing: 0 };
                 rig.tell(*node, core.0, CoreMsg::PgReport(report));
                 for slice in record.acting.iter().filter(|s| !record.in_sync.contains(s)) {
                     rig.tell(*node, core.0, CoreMsg::InSync { pg, epoch, slice: *slice });
@@ -443,11 +445,11 @@ const CUT_STEP_MS: u64 = 20;
 /// How long the answer to a renewal may take: the metadata store's leader proves once per tick that it leads.
 const ANSWER_MS: u64 = 50;
 
-/// The last renewal that was granted had been sent before the cut, and a tenth of the lease is left to clocks that go
+/// The last renewal that was granted had been sent before the cut, and 16 % of the lease is left to clocks that go
 /// at another rate.
 #[test]
 fn a_lost_lease_means_a_new_session_and_no_authority_under_the_old_one() {
-    let allowed = control::LEASE_TTL_MS * 9 / 10;
+    let allowed = control::LEASE_TTL_MS * 84 / 100;
     let longest = longest_authority(Planted::none());
     assert!(longest <= allowed, "authority for {longest} ms without the others");
     assert!(longest + ANSWER_MS + CUT_STEP_MS > allowed, "no cut came right behind a renewal: {longest} ms");
@@ -458,7 +460,7 @@ fn a_lost_lease_means_a_new_session_and_no_authority_under_the_old_one() {
 #[test]
 fn a_lease_without_margin_is_seen() {
     let longest = longest_authority(Planted::with(control::planted::Bug::LeaseWithoutMargin));
-    assert!(longest > control::LEASE_TTL_MS * 9 / 10, "authority for {longest} ms only");
+    assert!(longest > control::LEASE_TTL_MS * 84 / 100, "authority for {longest} ms only");
 }
 
 #[test]

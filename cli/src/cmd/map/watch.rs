@@ -19,7 +19,6 @@ use crate::error::CliError;
 use crate::node::notify::{self, Notifier};
 use crate::output;
 use crate::stop::Stop;
-use control::Phase;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -136,7 +135,7 @@ pub fn run(global: &Global, store: &Store, replace: bool) -> Result<(), CliError
         watch.serve(&stop);
         let wait = watch.connect(&stop);
         if watch.missing.is_empty() || starting.passed() {
-            notifier.look(&Phase::Registered);
+            notifier.serves(&[]);
         }
         match dead_links.next(wait)? {
             Dead::Any => watch.devices.values_mut().for_each(|care| care.wanted = true),
@@ -159,6 +158,9 @@ impl Watch<'_> {
     fn look(&mut self) {
         let running = self.store.all_running();
         self.devices.retain(|backend, _| running.iter().any(|(found, _)| found == backend));
+        if running.iter().all(|(_, record)| record.driver != Driver::Nbd) {
+            return;
+        }
         for (device, backend) in device::ours() {
             let is_nbd = device.driver == Driver::Nbd;
             if is_nbd && running.iter().any(|(found, _)| *found == backend) {

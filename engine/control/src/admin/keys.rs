@@ -1,4 +1,8 @@
 //! What an administrator has read, and the comparisons that keep it true until a transaction is applied.
+//!
+//! The director and the primaries compare `/guard` with every PG record they write, and write none that leaves only retired
+//! copies in sync or gives an emptied node a new one. Against failures during the check, a retirement also compares its PGs'
+//! records. *Limits:* only the 900 with the fewest other copies; programs of older versions know no guard.
 
 use super::AdminError;
 use crate::planted::{Bug, Planted};
@@ -12,9 +16,25 @@ use wire::{OBJECT_BYTES, ObjectId, PgId, Revision, Status};
 /// Everything that redundancy depends on. The guard comes first: it vouches only for what is read after it.
 pub fn reads_map() -> Vec<String> {
     use key::*;
-    [GUARD, NEXT_ID, SETTINGS, VOTERS_WANTED, NODES, DRAINS, OUT, DISKS, POOLS, IMAGES, LIVE, STATS, PGS]
-        .map(str::to_owned)
-        .to_vec()
+    [
+        GUARD,
+        NEXT_ID,
+        SETTINGS,
+        VOTERS_WANTED,
+        LAST_NODE,
+        JOINED,
+        NODES,
+        DRAINS,
+        OUT,
+        DISKS,
+        POOLS,
+        IMAGES,
+        LIVE,
+        STATS,
+        PGS,
+    ]
+    .map(str::to_owned)
+    .to_vec()
 }
 
 /// What was read, by key.
