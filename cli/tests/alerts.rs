@@ -101,7 +101,11 @@ fn every_metric_that_alerts_and_the_dashboard_ask_for_is_on_a_node_s_page() {
         .collect();
     // There only where a disk has failed.
     assert!(wanted.remove("drystone_slice_failed") && wanted.len() > 10, "{wanted:?}");
-    let page = TestCluster::with_image(1, IMAGE_BYTES).metrics(0);
+    let cluster = TestCluster::with_image(1, IMAGE_BYTES);
+    wait_until("the first report of open slices", || {
+        cluster.metrics(0).contains("drystone_pool_available_bytes")
+    });
+    let page = cluster.metrics(0);
     let missing: Vec<&&str> =
         wanted.iter().filter(|name| !page.contains(&format!("# TYPE {name} "))).collect();
     assert!(missing.is_empty(), "{missing:?}");
