@@ -81,7 +81,7 @@ fn slices_show_how_long_operations_take_and_loops_how_full_their_queues_were() {
 
 #[test]
 fn alerts_fire_and_end_as_their_tests_say() {
-    for args in [["check", "rules", "alerts.yml"], ["test", "rules", "alerts_test.yml"]] {
+    for args in [["check", "config", "scrape.yml"], ["test", "rules", "alerts_test.yml"]] {
         let run = Command::new("promtool").args(args).current_dir(rules()).output();
         let run = run.expect("promtool must be installed: deploy/install-tools");
         let said = String::from_utf8_lossy(&run.stdout).into_owned() + &crate::common::said(&run);
@@ -101,7 +101,11 @@ fn every_metric_that_alerts_and_the_dashboard_ask_for_is_on_a_node_s_page() {
         .collect();
     // There only where a disk has failed.
     assert!(wanted.remove("drystone_slice_failed") && wanted.len() > 10, "{wanted:?}");
-    let page = TestCluster::with_image(1, IMAGE_BYTES).metrics(0);
+    let cluster = TestCluster::with_image(1, IMAGE_BYTES);
+    wait_until("the first report of open slices", || {
+        cluster.metrics(0).contains("drystone_pool_available_bytes")
+    });
+    let page = cluster.metrics(0);
     let missing: Vec<&&str> =
         wanted.iter().filter(|name| !page.contains(&format!("# TYPE {name} "))).collect();
     assert!(missing.is_empty(), "{missing:?}");
