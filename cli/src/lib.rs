@@ -29,6 +29,7 @@ pub mod links;
 pub mod node;
 pub mod output;
 mod own_image;
+mod paths;
 pub mod procfs;
 pub mod scrape;
 pub mod signatures;

@@ -2,9 +2,10 @@
 
 use super::{ConfigError, ConfigFile, Voter, is_same_path};
 use crate::error::CliError;
+use crate::paths::{directory_of, open_directory_of};
 use rustix::fs::{FlockOperation, flock};
-use std::fs::{File, OpenOptions, Permissions};
-use std::io::{self, Write};
+use std::fs::{File, Permissions};
+use std::io::Write;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use toml_edit::{Array, DocumentMut, InlineTable, Item, TableLike, Value};
@@ -127,15 +128,6 @@ impl Document {
         };
         write().map_err(|source| CliError::Io { what: format!("write {}", path.display()), source })
     }
-}
-
-/// The directory that holds a file.
-pub fn directory_of(path: &Path) -> &Path {
-    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
-fn open_directory_of(path: &Path) -> io::Result<File> {
-    OpenOptions::new().read(true).open(directory_of(path))
 }
 
 /// Keeps other commands and the node from changing the file until the result is dropped.

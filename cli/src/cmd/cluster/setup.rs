@@ -3,7 +3,7 @@
 use super::{HostArgs, TOKEN_TTL, join_line, refused};
 use crate::cluster::Cluster;
 use crate::cmd::{Global, disk_add, found};
-use crate::config::edit::{self, Document, directory_of};
+use crate::config::edit::{self, Document};
 use crate::config::{self, NodeConfig};
 use crate::consent::Plan;
 use crate::deadline::Deadline;
@@ -12,6 +12,7 @@ use crate::doctor::{self, Verdict};
 use crate::error::{CliError, DiskProblem, shell_word};
 use crate::node::check;
 use crate::node::memo::Memo;
+use crate::paths::directory_of;
 use crate::units::ByteSize;
 use crate::{output, systemd};
 use consensus::{GROUP_KEY, Group};

@@ -4,10 +4,11 @@ use super::{DEFAULT_DEPTH, DEPTH_MAX, moved_line, progress, stop};
 use crate::cluster::Cluster;
 use crate::cmd::Global;
 use crate::error::CliError;
+use crate::paths::{directory_of, open_directory_of};
 use crate::transfer::{self, Pace, Sink};
 use clap::Args;
 use client::OpenMode;
-use std::fs::{File, OpenOptions, Permissions};
+use std::fs::{OpenOptions, Permissions};
 use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -61,10 +62,6 @@ struct Beside {
 impl Beside {
     /// In the target's directory, under a name that says what it is if nobody is left to remove it.
     fn create(target: PathBuf, force: bool) -> std::io::Result<Self> {
-        let directory = match target.parent() {
-            Some(parent) if !parent.as_os_str().is_empty() => parent,
-            _ => Path::new("."),
-        };
         let mut prefix = target.file_name().unwrap_or_default().to_os_string();
         prefix.push(".");
         // What it replaces was for certain people; a new file is for those that the umask leaves.
@@ -73,7 +70,7 @@ impl Beside {
             .prefix(&prefix)
             .suffix(".partial")
             .permissions(Permissions::from_mode(mode))
-            .tempfile_in(directory)?;
+            .tempfile_in(directory_of(&target))?;
         Ok(Self { file, target, force })
     }
 
@@ -83,15 +80,9 @@ impl Beside {
         let persisted = if force { file.persist(&target) } else { file.persist_noclobber(&target) };
         persisted.map_err(|error| failure(&target, error.error))?;
         // The name itself is to survive a power cut, too. Not every file system can do it.
-        let directory = target.parent().filter(|parent| !parent.as_os_str().is_empty());
-        let _ =
-            open_directory(directory.unwrap_or(Path::new("."))).and_then(|directory| directory.sync_all());
+        let _ = open_directory_of(&target).and_then(|directory| directory.sync_all());
         Ok(())
     }
-}
-
-fn open_directory(path: &Path) -> std::io::Result<File> {
-    OpenOptions::new().read(true).open(path)
 }
 
 fn failure(target: &Path, source: std::io::Error) -> CliError {
