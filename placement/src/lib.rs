@@ -7,6 +7,7 @@
 //! - `assign`: the rule: an ordered list of slices for every PG of a pool, balanced, moving little; at once or in
 //!   bounded steps.
 //! - `fair`: how many PGs each slice should hold.
+//! - `layers`: the records of snapshots and clones; `tree`: who reads which of their blocks.
 //! - `hold`: who has an image for itself.
 //! - `users`: who has an image open, as the nodes say.
 //! - `primary`: which member of each PG comes first, so that slices and cores serve alike.
@@ -14,10 +15,12 @@
 mod assign;
 mod fair;
 mod hold;
+pub mod layers;
 pub mod map;
 mod primary;
 pub mod restored;
 mod topology;
+pub mod tree;
 mod users;
 
 pub use assign::{Assigner, COPIES_MAX, LOOKS_PER_STEP, PG_COUNT_MAX, PlacementError, Rule, assign};

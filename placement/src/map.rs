@@ -27,6 +27,7 @@
 //! | `/settings` | [`Settings`] | `set` / `unset` |
 //! | `/image-users/IMAGE/SESSION` | [`ImageUser`](crate::ImageUser) | nobody: see `users` |
 //!
+//! `layers` has the keys of snapshots and clones.
 //! Numbers in keys are written with fixed width (`key::*`), so that key order is number order.
 
 use serde::{Deserialize, Serialize};
@@ -367,6 +368,8 @@ pub enum ImageState {
     Importing,
     /// Its removal has begun and is to be finished.
     Removing,
+    /// It is in the trash, and can be restored.
+    Trashed,
 }
 
 impl Image {
@@ -382,6 +385,7 @@ impl Image {
         match (self.removing, self.importing) {
             (false, _) => ImageState::Ready,
             (true, true) => ImageState::Importing,
+            (true, false) if self.name.starts_with(crate::layers::TRASH) => ImageState::Trashed,
             (true, false) => ImageState::Removing,
         }
     }
@@ -393,6 +397,7 @@ impl std::fmt::Display for ImageState {
             Self::Ready => "ready",
             Self::Importing => "importing",
             Self::Removing => "removing",
+            Self::Trashed => "trashed",
         })
     }
 }
@@ -497,6 +502,11 @@ pub struct Node {
 }
 
 impl Node {
+    /// Whether its version knows snapshots and clones.
+    pub fn knows_layers(&self) -> bool {
+        !["0.1.", "0.2."].iter().any(|old| self.version.starts_with(old))
+    }
+
     /// The slices of all its disks.
     pub fn slices(&self) -> impl Iterator<Item = SliceId> + '_ {
         self.disks.iter().flat_map(|disk| &disk.slices).map(|slice| slice.id)
@@ -726,9 +736,9 @@ impl SliceStat {
 /// keeps few connections busy at a time and still spreads over all PGs.
 pub const PG_STRIPE_OBJECTS: u64 = 32;
 
-/// The PG of an object.
+/// The PG of an object: the same for all of its stack.
 pub fn pg_of(object: ObjectId, pg_count: u32) -> PgId {
-    let mut hash = object.image.0 ^ 0x9e37_79b9_7f4a_7c15;
+    let mut hash = object.image.base().0 ^ 0x9e37_79b9_7f4a_7c15;
     for word in [object.index / PG_STRIPE_OBJECTS, u64::from(object.pool.0)] {
         // splitmix64's finalizer: published by Vigna as a good 64-bit mixer.
         hash = hash.wrapping_add(word).wrapping_add(0x9e37_79b9_7f4a_7c15);

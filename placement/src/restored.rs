@@ -86,7 +86,7 @@ impl Held {
 pub struct HeldImage {
     /// Its pool.
     pub pool: PoolId,
-    /// Its number.
+    /// Its number, with its highest layer.
     pub image: ImageId,
     /// Where its last object ends.
     pub bytes: u64,

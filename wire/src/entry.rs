@@ -160,6 +160,16 @@ impl VerifyEntry {
     }
 }
 
+/// The payload of an answer to a `layers::Question`.
+pub fn encode_pairs(pairs: impl IntoIterator<Item = (u64, u64)>) -> Vec<u8> {
+    pairs.into_iter().flat_map(<[u64; 2]>::from).flat_map(u64::to_le_bytes).collect()
+}
+
+/// Its pairs; `None` when its length is not a whole number of them.
+pub fn decode_pairs(bytes: &[u8]) -> Option<impl Iterator<Item = (u64, u64)> + '_> {
+    entries(bytes, |pair: &[u8; 16]| (u64_at(pair, 0), u64_at(pair, 8)))
+}
+
 fn entries<'a, const BYTES: usize, T: 'a>(
     bytes: &'a [u8],
     decode: fn(&[u8; BYTES]) -> T,

@@ -97,7 +97,7 @@ kinds! {
     /// `blocks` is then 1 if that is all there is to know.
     ActivateReply = 29,
     /// Primary to member: list a part of the PG's objects from the cursor in `block` on (0: from the start);
-    /// only those in the digest buckets whose bits are set in `origin`, if any are.
+    /// only those in the digest buckets whose bits are set in `origin`, if any are. From a client: a `layers::Question`.
     List = 30,
     /// Its answer: `ListEntry`s in the payload; `blocks` = 1 when more follow, from the cursor in `block` on;
     /// the version's counter repeats the cursor asked for.
@@ -140,6 +140,8 @@ kinds! {
     Link = 46,
     /// Answer to an offer: `Ok` with the other side's part in the payload, or any other status: no.
     LinkReply = 47,
+    /// Primary to member, without an answer: you have all of every snapshot up to the revision in `origin`.
+    SubSeal = 48,
 }
 
 impl FrameKind {
@@ -203,10 +205,15 @@ pub const FLAG_RECOVERY: u8 = 2;
 /// `Write`, `Zero`, `Delete`: an earlier try of this change may have reached a primary.
 pub const FLAG_RESENT: u8 = 4;
 /// `SubPush` in the background to a member that is not in sync: nobody waits for it, and a nearly full slice refuses
-/// it with `NoSpace`.
+/// it with `NoSpace`. A client's request that belongs to flattening.
 pub const FLAG_BACKGROUND: u8 = 8;
-/// `SubPush` with those blocks only in which the member's copy differs.
+/// `SubPush` with those blocks only in which the member's copy differs. `SubZero`: the blocks of the mask in `block` leave
+/// their layer.
 pub const FLAG_PART: u8 = 16;
+/// A client's request or a node's `Hello`: the sender knows snapshots and clones.
+pub const FLAG_LAYERS: u8 = 32;
+/// `Write`, `Zero`: the client has followed a referral. A write is made only while its block is still inherited.
+pub const FLAG_OVER_PARENT: u8 = 64;
 
 impl Header {
     /// A header of `kind` with everything else zero.

@@ -72,6 +72,41 @@ id!(
     SessionId(u64)
 );
 
+id!(
+/// A layer of an image: what was written between two snapshots. A snapshot has the number of its top layer.
+Layer(u32)
+);
+
+/// Low bits of an object's `image` that are the image's number. The others are its layer.
+const IMAGE_BITS: u32 = 40;
+
+impl Layer {
+    /// The only layer of an image that never had a snapshot. In a clone, what flattening copies from its parent.
+    pub const BASE: Self = Self(0);
+    /// The highest one: a snapshot a minute for 31 years.
+    pub const MAX: Self = Self((1 << (64 - IMAGE_BITS)) - 1);
+}
+
+impl ImageId {
+    /// The image that an object's `image` names.
+    #[inline]
+    pub fn base(self) -> Self {
+        Self(self.0 & ((1 << IMAGE_BITS) - 1))
+    }
+
+    /// The layer that it names.
+    #[inline]
+    pub fn layer(self) -> Layer {
+        Layer((self.0 >> IMAGE_BITS) as u32)
+    }
+
+    /// What objects of this layer have as their `image`.
+    #[inline]
+    pub fn in_layer(self, layer: Layer) -> Self {
+        Self(self.base().0 | u64::from(layer.0) << IMAGE_BITS)
+    }
+}
+
 /// The control core's number on every node.
 pub const CONTROL_CORE: CoreId = CoreId(u16::MAX);
 
@@ -156,33 +191,59 @@ impl fmt::Display for PgId {
     }
 }
 
-/// An object: `OBJECT_BYTES` of an image at `index * OBJECT_BYTES`.
+/// An object: `OBJECT_BYTES` of an image at `index * OBJECT_BYTES`, in one layer. The objects of all layers at one index are a
+/// *stack*.
 #[derive(
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Debug,
-    Default,
-    rkyv::Archive,
-    rkyv::Serialize,
-    rkyv::Deserialize,
+    Clone, Copy, PartialEq, Eq, Hash, Debug, Default, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize,
 )]
 pub struct ObjectId {
     /// The pool the image lives in; part of the key so that a slice can serve many pools.
     pub pool: PoolId,
-    /// The image.
+    /// The image and the layer: see `ImageId::in_layer`.
     pub image: ImageId,
     /// Position in the image, in objects.
     pub index: u64,
 }
 
+impl ObjectId {
+    /// Its layer.
+    #[inline]
+    pub fn layer(self) -> Layer {
+        self.image.layer()
+    }
+
+    /// The object of its stack in another layer.
+    #[inline]
+    pub fn in_layer(self, layer: Layer) -> Self {
+        Self { image: self.image.in_layer(layer), ..self }
+    }
+
+    /// Its stack.
+    pub fn stack(self) -> std::ops::RangeInclusive<Self> {
+        self.in_layer(Layer::BASE)..=self.in_layer(Layer::MAX)
+    }
+}
+
+/// The objects of a stack are neighbours, the lowest layer first.
+impl Ord for ObjectId {
+    #[inline]
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        let key = |object: &Self| (object.pool, object.image.base(), object.index, object.image);
+        key(self).cmp(&key(other))
+    }
+}
+
+impl PartialOrd for ObjectId {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
 impl fmt::Display for ObjectId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}/{}", self.pool, self.image, self.index)
+        write!(f, "{}/{}/{}", self.pool, self.image.base(), self.index)?;
+        if self.layer() == Layer::BASE { Ok(()) } else { write!(f, "@{}", self.layer()) }
     }
 }
 

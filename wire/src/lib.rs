@@ -12,6 +12,7 @@ pub mod crc;
 pub mod entry;
 pub mod frame;
 pub mod id;
+pub mod layers;
 pub mod prelude;
 pub mod status;
 

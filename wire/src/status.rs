@@ -72,6 +72,9 @@ pub enum Status {
     /// Somebody else has taken the image: what this client wants to change is refused.
     #[error("another client has taken the image")]
     Fenced = 21,
+    /// The clone has not written some of the blocks: see `layers::Referral`. No change was made.
+    #[error("the blocks are inherited from the parent")]
+    Inherited = 22,
 }
 
 impl Status {
@@ -99,6 +102,7 @@ impl Status {
             19 => Self::OtherGroup,
             20 => Self::NoMetadata,
             21 => Self::Fenced,
+            22 => Self::Inherited,
             _ => Self::Unknown,
         }
     }

@@ -1,0 +1,207 @@
+//! The records of snapshots and clones. They have keys of their own, as older programs drop unknown fields of an image's record.
+//!
+//! | key | value |
+//! |---|---|
+//! | `/layers/IMAGE` | [`Layers`], from an image's first snapshot on, and of every clone |
+//! | `/snapshots/IMAGE/LAYER` | [`Snapshot`] |
+//! | `/snapshot-names/IMAGE/NAME` | `LAYER`, unless the snapshot is hidden |
+//! | `/image-options/IMAGE` | [`ImageOptions`] |
+//! | `/flattening/IMAGE` | bytes done, while a clone is being flattened |
+//! | `/seen/NODE` | [`Seen`], bound to the node's lease |
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use wire::{ImageId, Layer, NodeId, PoolId, Revision};
+
+/// Prefix of [`Layers`] keys.
+pub const LAYERS: &str = "/layers/";
+/// Prefix of [`Snapshot`] keys.
+pub const SNAPSHOTS: &str = "/snapshots/";
+/// Prefix of their names.
+pub const SNAPSHOT_NAMES: &str = "/snapshot-names/";
+/// Prefix of [`ImageOptions`] keys.
+pub const OPTIONS: &str = "/image-options/";
+/// Prefix of the clones that are being flattened.
+pub const FLATTENING: &str = "/flattening/";
+/// Prefix of [`Seen`] keys.
+pub const SEEN: &str = "/seen/";
+/// An image in the trash has this and its number as its name. No other name has a slash.
+pub const TRASH: &str = "trash/";
+
+/// Snapshots of one image: hourly ones for five years.
+pub const SNAPSHOTS_MAX: u32 = 50_000;
+/// Gaps of one lineage. A rollback adds one to those of its snapshot.
+pub const GAPS_MAX: usize = 1_000;
+/// Ancestors of a clone. Each may cost a read a round trip.
+pub const ANCESTORS_MAX: usize = 64;
+
+/// An image's key below one of the prefixes, or the prefix of its keys there.
+pub fn key_of(prefix: &str, image: ImageId) -> String {
+    format!("{prefix}{:020}", image.0)
+}
+
+/// Key of a snapshot.
+pub fn snapshot_key(image: ImageId, layer: Layer) -> String {
+    format!("{}/{:08}", key_of(SNAPSHOTS, image), layer.0)
+}
+
+/// The snapshot that such a key names.
+pub fn parse_snapshot_key(key: &str) -> Option<(ImageId, Layer)> {
+    let (image, layer) = key.strip_prefix(SNAPSHOTS)?.split_once('/')?;
+    Some((image.parse().ok()?, layer.parse().ok()?))
+}
+
+/// Key of a snapshot's name.
+pub fn snapshot_name_key(image: ImageId, name: &str) -> String {
+    format!("{}/{name}", key_of(SNAPSHOT_NAMES, image))
+}
+
+/// Key of what a node has seen.
+pub fn seen_key(node: NodeId) -> String {
+    format!("{SEEN}{:010}", node.0)
+}
+
+/// The layers that a snapshot consists of, or the *head*: the image as it is now.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Lineage {
+    /// The top one. All lower ones belong to it, but for the gaps.
+    pub layer: Layer,
+    /// Left by rollbacks, lowest first: the layers strictly between these two do not belong to it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gaps: Vec<(Layer, Layer)>,
+}
+
+impl Lineage {
+    /// Its highest layer that is not above this one.
+    #[inline]
+    pub fn at_most(&self, layer: Layer) -> Layer {
+        let gap = self.gaps.get(self.gaps.partition_point(|(_, above)| *above <= layer));
+        gap.map_or(self.layer, |(below, _)| *below).min(layer)
+    }
+
+    /// Whether a layer belongs to it.
+    #[inline]
+    pub fn has(&self, layer: Layer) -> bool {
+        self.at_most(layer) == layer
+    }
+
+    /// The highest layer that belongs to both.
+    pub fn fork_with(&self, other: &Self) -> Layer {
+        let mut layer = self.layer;
+        while !other.has(layer) {
+            layer = self.at_most(other.at_most(layer));
+        }
+        layer
+    }
+}
+
+/// The snapshot that a clone was made from.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Parent {
+    /// Its pool.
+    pub pool: PoolId,
+    /// Its image.
+    pub image: ImageId,
+    /// Its top layer.
+    pub layer: Layer,
+    /// Its size.
+    pub size_bytes: u64,
+}
+
+/// An image that has layers. The record outlives the image while clones need its snapshots.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Layers {
+    /// The image.
+    pub image: ImageId,
+    /// Its pool.
+    pub pool: PoolId,
+    /// What it consists of now.
+    pub head: Lineage,
+    /// How many snapshots it has.
+    pub snapshots: u32,
+    /// Where the blocks are that no layer has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<Parent>,
+    /// Its name when it was removed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former_name: Option<String>,
+}
+
+/// An image as it was.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Snapshot {
+    /// The image.
+    pub image: ImageId,
+    /// What it consists of.
+    #[serde(flatten)]
+    pub lineage: Lineage,
+    /// Its name.
+    pub name: String,
+    /// The image's length as a disk.
+    pub disk_bytes: u64,
+    /// When it was taken, milliseconds since 1970.
+    pub created_ms: u64,
+    /// Neither it nor its image can be removed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub protected: bool,
+    /// It was removed. The record goes once no clone needs it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub hidden: bool,
+    /// The schedule took it, for this period in seconds, and will remove it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub period_s: Option<u64>,
+}
+
+impl Snapshot {
+    /// Its size in whole blocks.
+    pub fn size_bytes(&self) -> u64 {
+        self.disk_bytes.checked_next_multiple_of(wire::BLOCK_BYTES as u64).unwrap_or(0)
+    }
+
+    /// Its key.
+    pub fn key(&self) -> String {
+        snapshot_key(self.image, self.lineage.layer)
+    }
+
+    /// Whether this image is a clone of it.
+    pub fn is_parent_of(&self, clone: &Layers) -> bool {
+        clone.parent.is_some_and(|parent| (parent.image, parent.layer) == (self.image, self.lineage.layer))
+    }
+}
+
+/// What administrators have set for an image.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ImageOptions {
+    /// The image.
+    pub image: ImageId,
+    /// For people and platforms.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// Periods in seconds, and how many snapshots of each are kept.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub schedule: BTreeMap<u64, u32>,
+    /// It is in the trash.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trashed: Option<Trashed>,
+}
+
+/// An image in the trash. Times are milliseconds since 1970.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Trashed {
+    /// Its former name.
+    pub name: String,
+    /// Since when.
+    pub since_ms: u64,
+    /// When the cluster removes it; `None`: never.
+    pub expires_ms: Option<u64>,
+}
+
+/// How far a node is with layers.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Seen {
+    /// All its data cores act on the records up to this revision. One that all live nodes have seen is *settled*.
+    pub revision: Revision,
+    /// Some of the images whose layers it is compacting, and the byte that it has reached in each.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub compacting: BTreeMap<ImageId, u64>,
+}

@@ -1,0 +1,106 @@
+//! The tree of layers against a model in which every view has a full copy of its blocks.
+
+use placement::layers::Lineage;
+use placement::tree::{Compaction, Tree, difference};
+use proptest::prelude::*;
+use std::collections::{BTreeMap, BTreeSet};
+use wire::Layer;
+use wire::layers::{Level, blocks};
+
+/// Which write each block is from; 0 is zeroes.
+type Blocks = BTreeMap<usize, usize>;
+
+fn levels(stored: &BTreeMap<Layer, Blocks>) -> Vec<Level> {
+    let mask = |blocks: &Blocks, least| {
+        blocks.iter().filter(|(_, write)| **write >= least).map(|(block, _)| 1 << block).sum()
+    };
+    stored
+        .iter()
+        .rev()
+        .map(|(layer, blocks)| Level { layer: *layer, present: mask(blocks, 0), data: mask(blocks, 1) })
+        .collect()
+}
+
+proptest! {
+    #[test]
+    fn compaction_keeps_every_view_and_nothing_else(steps in prop::collection::vec((0..8u8, 1..64u32), 0..80)) {
+        run(&steps);
+    }
+}
+
+fn run(steps: &[(u8, u32)]) {
+    let (mut tree, mut stored) = (Tree::default(), BTreeMap::<Layer, Blocks>::new());
+    // The head comes first.
+    let mut views = vec![(Lineage::default(), Blocks::new())];
+    tree.insert(Lineage::default());
+    for (number, (what, draw)) in steps.iter().enumerate() {
+        let (head, chosen) = (views[0].0.layer, *draw as usize % views.len());
+        match what {
+            0..4 => {
+                for block in blocks(*draw) {
+                    let write = if *what == 0 { 0 } else { number + 1 };
+                    stored.entry(head).or_default().insert(block, write);
+                    views[0].1.insert(block, write);
+                    views[0].1.retain(|_, write| *write != 0);
+                }
+            }
+            6 if chosen > 0 => assert!(tree.remove(views.remove(chosen).0.layer)),
+            _ => {
+                if *what == 7 && chosen > 0 {
+                    tree.remove(head);
+                    views[0] = views[chosen].clone();
+                    let gap = (views[0].0.layer, Layer(head.0 + 1));
+                    views[0].0.gaps.push(gap);
+                } else {
+                    views.push(views[0].clone());
+                }
+                views[0].0.layer = Layer(head.0 + 1);
+                tree.insert(views[0].0.clone());
+            }
+        }
+        while let Some(step) = tree.compaction(&levels(&stored), false) {
+            match step {
+                Compaction::Delete(layer) => drop(stored.remove(&layer)),
+                Compaction::Trim(layer, mask) => {
+                    stored.entry(layer).or_default().retain(|block, _| mask >> block & 1 == 0)
+                }
+                Compaction::Move { from, to } => {
+                    let moved = stored.remove(&from).unwrap_or_default();
+                    stored.entry(to).or_default().extend(moved);
+                }
+            }
+        }
+        check(&tree, &stored, &views);
+    }
+}
+
+fn check(tree: &Tree, stored: &BTreeMap<Layer, Blocks>, views: &[(Lineage, Blocks)]) {
+    let (stack, (head, now)) = (levels(stored), &views[0]);
+    for (view, expected) in views {
+        let mut read: Blocks = stored
+            .iter()
+            .filter(|(layer, _)| view.has(**layer))
+            .flat_map(|(_, blocks)| blocks.clone())
+            .collect();
+        read.retain(|_, write| *write != 0);
+        assert_eq!(read, *expected);
+        let differs: u32 =
+            (0..32).filter(|block| now.get(block) != expected.get(block)).map(|block| 1 << block).sum();
+        assert_eq!(difference(head, view, &stack, false), differs);
+    }
+    tree.walk(&stack, |level, readers| {
+        for block in blocks(level.data) {
+            let mut reading =
+                views.iter().filter(|(_, has)| has.get(&block) == stored[&level.layer].get(&block));
+            match readers.shared >> block & 1 {
+                0 => assert!(reading.map(|(view, _)| view.layer).eq([readers.sole[block]])),
+                _ => assert!(reading.nth(1).is_some()),
+            }
+        }
+    });
+    let classes: BTreeSet<Vec<bool>> =
+        stored.keys().map(|layer| views.iter().map(|(view, _)| view.has(*layer)).collect()).collect();
+    assert_eq!(classes.len(), stored.len(), "objects with the same views are merged");
+    let is_frozen = |layer: &Layer| head.has(*layer) && views[1..].iter().any(|(view, _)| view.has(*layer));
+    assert_eq!(tree.frozen_top(head), (0..head.layer.0).map(Layer).rfind(is_frozen));
+}

@@ -1,0 +1,138 @@
+//! What clients and nodes say about snapshots and clones, in fields of the header that clients' frames had left at zero.
+
+use crate::{Header, ImageId, Layer, ObjectId, PoolId, SliceId};
+
+/// The answer `Status::Inherited`. The other blocks of a read are in its payload; without one they are zeroes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Referral {
+    /// The inherited blocks.
+    pub blocks: u32,
+    /// Where to ask for them; its layer is the snapshot.
+    pub parent: ObjectId,
+}
+
+/// What a client asks about all objects of an image in a PG. The answer is pairs of numbers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Question {
+    /// Pairs of a `SpaceKey` and a number of blocks.
+    Space,
+    /// Pairs of an object's index and two masks: in the upper half the blocks that the image itself has written or zeroed, in the
+    /// lower half those of them that hold data.
+    Blocks {
+        /// As of this snapshot; `None`: now.
+        snapshot: Option<Layer>,
+        /// Only those that differ from this snapshot.
+        since: Option<Layer>,
+    },
+}
+
+/// What blocks are counted as. Each stored block has exactly one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SpaceKey {
+    /// Only this snapshot reads them.
+    Snapshot(Layer),
+    /// Only the image as it is now does.
+    Head,
+    /// Several of those do.
+    Shared,
+    /// Nobody does: they are being freed.
+    Garbage,
+}
+
+impl SpaceKey {
+    /// As a number.
+    pub fn encode(self) -> u64 {
+        match self {
+            Self::Head => 0,
+            Self::Shared => 1,
+            Self::Garbage => 2,
+            Self::Snapshot(layer) => 3 + u64::from(layer.0),
+        }
+    }
+
+    /// From that number.
+    pub fn decode(key: u64) -> Self {
+        match key {
+            0 => Self::Head,
+            1 => Self::Shared,
+            2 => Self::Garbage,
+            _ => Self::Snapshot(Layer((key - 3) as u32)),
+        }
+    }
+}
+
+impl Header {
+    /// A request for a snapshot, and one for what differs from another. Each travels in a half of `primary`, plus one.
+    pub fn with_snapshots(mut self, snapshot: Option<Layer>, since: Option<Layer>) -> Self {
+        let half = |layer: Option<Layer>| layer.map_or(0, |layer| u64::from(layer.0.saturating_add(1)));
+        self.primary = SliceId(half(snapshot) | half(since) << 32);
+        self
+    }
+
+    /// The snapshot that a client's request is for.
+    pub fn snapshot(&self) -> Option<Layer> {
+        (self.primary.0 as u32).checked_sub(1).map(Layer)
+    }
+
+    /// The one that it is to be compared with.
+    pub fn since(&self) -> Option<Layer> {
+        ((self.primary.0 >> 32) as u32).checked_sub(1).map(Layer)
+    }
+
+    /// A client's `List`.
+    pub fn with_question(self, question: Question) -> Self {
+        match question {
+            Question::Space => Self { blocks: 0, ..self },
+            Question::Blocks { snapshot, since } => {
+                Self { blocks: 1, ..self.with_snapshots(snapshot, since) }
+            }
+        }
+    }
+
+    /// What it asks.
+    pub fn question(&self) -> Question {
+        match self.blocks {
+            0 => Question::Space,
+            _ => Question::Blocks { snapshot: self.snapshot(), since: self.since() },
+        }
+    }
+
+    /// An answer that refers to the parent. The lower half of `origin` stays.
+    pub fn with_referral(mut self, Referral { blocks, parent }: Referral) -> Self {
+        self.origin = u64::from(blocks) << 32 | u64::from(self.origin as u32);
+        (self.slice, self.primary) = (SliceId(parent.image.0), SliceId(parent.pool.0.into()));
+        self
+    }
+
+    /// Where it refers to.
+    pub fn referral(&self) -> Referral {
+        let parent =
+            ObjectId { pool: PoolId(self.primary.0 as u32), image: ImageId(self.slice.0), ..self.object };
+        Referral { blocks: (self.origin >> 32) as u32, parent }
+    }
+}
+
+/// The runs of neighbouring blocks in a mask: the first block of each, and its mask.
+pub fn runs(mut mask: u32) -> impl Iterator<Item = (u32, u32)> {
+    std::iter::from_fn(move || {
+        let run = mask & !mask.wrapping_add(mask & mask.wrapping_neg());
+        mask &= !run;
+        (run != 0).then(|| (run.trailing_zeros(), run))
+    })
+}
+
+/// The blocks of a mask.
+pub fn blocks(mask: u32) -> impl Iterator<Item = usize> {
+    runs(mask).flat_map(|(first, run)| first as usize..(first + run.count_ones()) as usize)
+}
+
+/// One object of a stack.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Level {
+    /// Its layer.
+    pub layer: Layer,
+    /// Blocks that hide those of lower layers.
+    pub present: u32,
+    /// Those of them that take space. The others are *whiteouts*, which read as zeroes.
+    pub data: u32,
+}
