@@ -397,7 +397,9 @@ impl Walk<'_> {
             let mut ok = true;
             for record in records {
                 record.as_ref().each_block(|_, addr, crc| {
-                    ok = ok && is_as_written(block_crc(&walk.read(addr, 1)), crc);
+                    ok = ok
+                        && (addr == crate::page::WHITEOUT
+                            || is_as_written(block_crc(&walk.read(addr, 1)), crc));
                 });
             }
             ok
@@ -520,7 +522,7 @@ impl Walk<'_> {
         self.objects.push(object);
         self.report.objects += 1;
         self.report.tombstones += u64::from(tombstone);
-        for (index, at) in blocks.iter().enumerate().filter(|(_, at)| at.addr != 0) {
+        for (index, at) in blocks.iter().enumerate().filter(|(_, at)| at.addr > crate::page::WHITEOUT) {
             self.report.data_blocks += 1;
             self.use_block(at.addr);
             if !self.options.verify_data || at.addr >= self.found.blocks {

@@ -20,7 +20,7 @@ use crate::page::{
 };
 use crate::planted::Bug;
 use crate::store::{Life, OpKind, SliceStore};
-use crate::superblock::SliceSuper;
+use crate::superblock::{FEATURES_REQUIRED, SliceSuper};
 use crate::types::StoreError;
 use crate::unread::Unread;
 
@@ -430,6 +430,21 @@ impl SliceStore {
         });
         self.checkpoint.phase = Phase::SuperFirst;
         self.write_super(env, 0);
+    }
+
+    /// Whether the slice may hold layers. If not, it begins to say so in both superblocks: older programs must not open it then.
+    pub fn enable_layers(&mut self, env: &mut dyn Env) -> bool {
+        let enabled = self.superblock.features == FEATURES_REQUIRED;
+        if !enabled && self.life == Life::Running && self.checkpoint.is_idle() {
+            self.set_next_super(SliceSuper {
+                number: self.superblock.number + 1,
+                features: FEATURES_REQUIRED,
+                ..self.superblock
+            });
+            self.checkpoint.phase = Phase::SuperFirst;
+            self.write_super(env, 0);
+        }
+        enabled
     }
 
     /// Writes one copy of the coming superblock; `second` = 1 for the copy written last.

@@ -39,7 +39,7 @@
 //! | 28 | 16 | version: epoch, counter |
 //! | 44 | 4 | mask: the blocks written, zeroed, or present |
 //! | 48 | 4 each | checksums of the data, one per bit of the mask (write, replace) |
-//! | | 6 each | runs: first block (5), blocks (1); together one block per bit of the mask |
+//! | | 6 each | runs: first block (5; 1 for a run of whiteouts), blocks (1); together one block per bit of the mask |
 //!
 //! While two small commits are in flight the next one fills instead of following them. Replay verifies the data of every
 //! commit not yet known durable when a later one was issued, so no order among device writes is assumed, and no atomicity
@@ -47,6 +47,7 @@
 //! durable: a block that decays at rest is then found by its checksum, and not taken for a torn commit.
 
 use crate::bytes::*;
+use crate::page::WHITEOUT;
 use wire::{BLOCK_BYTES, Epoch, ImageId, OBJECT_BLOCKS, ObjectId, PoolId, SliceId, Version, block_crc};
 
 const MAGIC: u32 = u32::from_le_bytes(*b"DRYC");
@@ -195,6 +196,11 @@ impl Default for Runs {
     }
 }
 
+#[inline]
+fn nth_of_run(start: u64, nth: u8) -> u64 {
+    if start == WHITEOUT { WHITEOUT } else { start + u64::from(nth) }
+}
+
 impl Runs {
     /// Forgets them.
     pub fn clear(&mut self) {
@@ -204,7 +210,7 @@ impl Runs {
     /// Appends a run, or lengthens the last one when it continues it.
     pub fn push(&mut self, start: u64, blocks: u8) {
         if let Some(last) = (self.len as usize).checked_sub(1).and_then(|i| self.runs.get_mut(i))
-            && last.0 + u64::from(last.1) == start
+            && nth_of_run(last.0, last.1) == start
             && usize::from(last.1) + usize::from(blocks) <= OBJECT_BLOCKS
         {
             last.1 += blocks;
@@ -304,7 +310,7 @@ impl RecordRef<'_> {
         let mut mask = self.mask;
         let mut crcs = self.crcs.iter();
         for (start, n) in self.runs.as_slice() {
-            for addr in *start..*start + u64::from(*n) {
+            for addr in (0..*n).map(|nth| nth_of_run(*start, nth)) {
                 if mask == 0 {
                     return;
                 }
@@ -358,7 +364,7 @@ impl Record {
         }
         for _ in 0..runs {
             let (start, n) = (get_addr(bytes, at), get_u8(bytes, at + 5));
-            if start < 2 || n == 0 || usize::from(n) > OBJECT_BLOCKS || start + u64::from(n) > blocks {
+            if start == 0 || n == 0 || usize::from(n) > OBJECT_BLOCKS || start + u64::from(n) > blocks {
                 return None;
             }
             record.runs.push(start, n);

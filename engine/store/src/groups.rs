@@ -40,7 +40,7 @@ pub struct Group {
     pub digests: Digests,
     /// Objects that exist.
     pub objects: u64,
-    /// Their written blocks.
+    /// Their blocks of data.
     pub blocks: u64,
     /// Objects that were deleted and not purged yet.
     pub tombstones: BTreeSet<ObjectId>,
@@ -179,7 +179,7 @@ impl Groups {
         self.history.push_back((slot, group));
     }
 
-    /// An object in `slot` has changed. `masks` are its written blocks before and after.
+    /// An object in `slot` has changed. `masks` are its blocks of data before and after.
     #[inline]
     pub(crate) fn changed(
         &mut self,
@@ -271,7 +271,7 @@ impl SliceStore {
                     object,
                     Presence::Absent,
                     presence,
-                    [0, self.index.mask(slot)],
+                    [0, self.index.mask(slot) & !self.stacks.whiteouts_of(object)],
                 );
             }
         }

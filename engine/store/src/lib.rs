@@ -33,6 +33,7 @@ mod read;
 mod replay;
 mod seg;
 mod since;
+mod stacks;
 mod store;
 pub mod superblock;
 mod trimmed;

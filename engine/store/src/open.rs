@@ -402,7 +402,7 @@ impl SliceStore {
                     *to = change.to;
                 }
             }
-            let mask = self.use_blocks(&blocks)?;
+            let (mask, whiteouts) = self.use_blocks(&blocks)?;
             let (state, version) = match (&head, &record) {
                 (Some(head), _) => (head.state(), head.version()),
                 (None, Some(record)) => (state, record.version()),
@@ -410,17 +410,26 @@ impl SliceStore {
             };
             if state != SlotState::Free {
                 self.index.set(slot, state, version, mask);
+                if let Some(object) =
+                    self.index.object(slot).filter(|object| object.layer() != wire::Layer::BASE)
+                {
+                    self.restack(object, slot, whiteouts);
+                }
             }
         }
         Ok(())
     }
 
-    /// Marks an object's blocks, runs at a time; returns which are written.
-    fn use_blocks(&mut self, blocks: &[BlockRef; OBJECT_BLOCKS]) -> Result<u32, OpenError> {
-        let mut mask = 0;
+    /// Marks an object's blocks, runs at a time; returns which are written, and the whiteouts among them.
+    fn use_blocks(&mut self, blocks: &[BlockRef; OBJECT_BLOCKS]) -> Result<(u32, u32), OpenError> {
+        let (mut mask, mut whiteouts) = (0, 0);
         let mut run = Run::default();
         for (i, block) in blocks.iter().enumerate().filter(|(_, b)| b.addr != 0) {
             mask |= 1 << i;
+            if block.addr == crate::page::WHITEOUT {
+                whiteouts |= 1 << i;
+                continue;
+            }
             if run.start + run.len == block.addr {
                 run.len += 1;
                 continue;
@@ -433,7 +442,7 @@ impl SliceStore {
         if run.len > 0 && !self.space.mark(run) {
             return Err(OpenError::DoubleUse { block: run.start });
         }
-        Ok(mask)
+        Ok((mask, whiteouts))
     }
 
     /// Everything is known: the log's blocks, its end, and a place for what follows.

@@ -22,13 +22,13 @@
 //! | at | bytes | field |
 //! |---|---|---|
 //! | 0 | 4 | pool |
-//! | 4 | 8 | image |
+//! | 4 | 8 | image (low 40 bits) and layer |
 //! | 12 | 8 | index |
 //! | 20 | 8 | version: epoch |
 //! | 28 | 8 | version: counter |
 //! | 36 | 1 | state: 0 free, 1 live, 2 tombstone |
 //! | 37 | 11 | zero |
-//! | 48 | 160 | 32 block addresses of 40 bits, 0 = unwritten |
+//! | 48 | 160 | 32 block addresses of 40 bits, 0 = unwritten, 1 = whiteout |
 //! | 208 | 128 | 32 checksums |
 //!
 //! Node entry, 12 bytes, 336 of them: block address (8), checksum (4); address 0 = nothing there.
@@ -39,6 +39,8 @@ use crate::bytes::*;
 use reactor::prefetch;
 use wire::{BLOCK_BYTES, Epoch, ImageId, OBJECT_BLOCKS, ObjectId, PoolId, SliceId, Version, block_crc};
 
+/// The address of a block that is written, reads as zeroes and takes no space. Block 1 is a superblock, so no data has it.
+pub const WHITEOUT: u64 = 1;
 /// Records in a page.
 pub const SLOTS_PER_PAGE: usize = 12;
 /// Entries in a node.

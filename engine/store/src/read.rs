@@ -10,7 +10,7 @@ use wire::crc::{LOST_BLOCK_CRC, ZERO_BLOCK_CRC};
 use wire::{BLOCK_BYTES, BlockCrcs, OBJECT_BLOCKS, ObjectId, block_crc};
 
 use crate::overlay::Overlay;
-use crate::page::{BlockRef, SLOTS_PER_PAGE, Slot};
+use crate::page::{BlockRef, SLOTS_PER_PAGE, Slot, WHITEOUT};
 use crate::parked::{Awaited, Parked};
 use crate::planted::Bug;
 use crate::store::{OpKind, SliceStore};
@@ -117,7 +117,7 @@ impl Found {
     fn put(&mut self, wanted: u32, block: usize, to: BlockRef) {
         let before = wanted & ((1u32 << block) - 1);
         if let Some(place) = self.blocks.get_mut(before.count_ones() as usize) {
-            *place = to;
+            *place = if to.addr == WHITEOUT { BlockRef::default() } else { to };
         }
     }
 

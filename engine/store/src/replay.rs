@@ -10,7 +10,7 @@ use wire::{BLOCK_BYTES, OBJECT_BLOCKS, block_crc};
 
 use crate::commit::{CommitHeader, Record, RecordKind, Records};
 use crate::open::{LOG, Opening, TAIL, WALK};
-use crate::page::{BlockRef, SLOTS_PER_PAGE, SlotState};
+use crate::page::{BlockRef, SLOTS_PER_PAGE, SlotState, WHITEOUT};
 use crate::planted::Bug;
 use crate::store::SliceStore;
 use crate::types::*;
@@ -163,7 +163,9 @@ impl SliceStore {
             if !self.bug(Bug::AcceptTornCommit) {
                 let records = Records::new(pending.block.as_slice(), &pending.header, self.blocks);
                 for record in records.flatten() {
-                    record.as_ref().each_block(|_, addr, crc| o.verify.push_back((addr, crc)));
+                    record.as_ref().each_block(|_, addr, crc| {
+                        o.verify.extend((addr != WHITEOUT).then_some((addr, crc)))
+                    });
                 }
             }
             if !o.verify.is_empty() {

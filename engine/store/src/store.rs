@@ -15,6 +15,7 @@ use crate::open::Opening;
 use crate::overlay::Overlay;
 use crate::planted::Bug;
 use crate::read::Reads;
+use crate::stacks::Stacks;
 use crate::superblock::SliceSuper;
 use crate::types::*;
 use crate::write::Log;
@@ -103,6 +104,7 @@ pub struct SliceStore {
     pub(crate) space: Bitmap,
     pub(crate) index: Index,
     pub(crate) groups: Groups,
+    pub(crate) stacks: Stacks,
     pub(crate) active: Overlay,
     pub(crate) frozen: Overlay,
     pub(crate) table: PageTable,
@@ -158,11 +160,13 @@ impl SliceStore {
                 root_crc: 0,
                 pages: 0,
                 generation: 0,
+                features: 0,
             },
             blocks,
             space: Bitmap::new(blocks, 2),
             index: Index::new(blocks),
             groups: Groups::new(options.history_changes),
+            stacks: Stacks::default(),
             active: Overlay::new(),
             frozen: Overlay::new(),
             table: PageTable::new(),
@@ -364,7 +368,7 @@ impl SliceStore {
         StoreStats {
             objects: self.index.objects(),
             tombstones: self.index.tombstones(),
-            data_blocks: self.index.data_blocks(),
+            data_blocks: self.index.data_blocks() - self.stacks.whiteouts,
             used_bytes: (self.blocks * block).saturating_sub(free_bytes),
             superseded_bytes: self.superseded() * block,
             free_bytes,
@@ -386,8 +390,11 @@ impl SliceStore {
             reads: self.reads.in_progress() as u64,
             corrupt: self.counters.corrupt,
             discarded_bytes: self.counters.discarded_bytes,
-            index_bytes: (self.index.bytes() + self.groups.bytes() + self.space.bytes() + self.table.bytes())
-                as u64,
+            index_bytes: (self.index.bytes()
+                + self.groups.bytes()
+                + self.stacks.bytes()
+                + self.space.bytes()
+                + self.table.bytes()) as u64,
             overlay_bytes: (self.active.bytes() + self.frozen.bytes()) as u64,
             cache_bytes: self.cache.bytes() as u64,
             log_blocks: (self.active.log_blocks.len() + self.frozen.log_blocks.len()) as u64,

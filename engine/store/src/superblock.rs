@@ -61,8 +61,12 @@ pub const DISK_MAGIC: u64 = u64::from_le_bytes(*b"DRYSDISK");
 pub const SLICE_MAGIC: u64 = u64::from_le_bytes(*b"DRYSLICE");
 /// The format this code writes.
 pub const FORMAT_VERSION: u32 = 1;
-/// Feature bits this code knows and that a reader must know. None yet.
-pub const FEATURES_REQUIRED: u64 = 0;
+/// Of a slice: the upper 24 bits of an object's image are its layer, and do not count for its placement group.
+pub const FEATURE_LAYERS: u64 = 1;
+/// Of a slice: block address 1 is a whiteout.
+pub const FEATURE_WHITEOUTS: u64 = 2;
+/// Feature bits this code knows and that a reader must know. A slice gets them with the cluster's first snapshot.
+pub const FEATURES_REQUIRED: u64 = FEATURE_LAYERS | FEATURE_WHITEOUTS;
 /// Where the second copy of the disk superblock lies: past what a stray partition table overwrites.
 pub const DISK_SUPER_B_BYTES: u64 = 512 << 10;
 /// Where the first slice begins: 1 MiB, a multiple of every erase block and stripe in use.
@@ -221,7 +225,6 @@ fn check_common(bytes: &[u8], magic: u64) -> Result<(), SuperError> {
 fn seal_common(block: &mut [u8], magic: u64) {
     put_u64(block, 0, magic);
     put_u32(block, 12, FORMAT_VERSION);
-    put_u64(block, 24, FEATURES_REQUIRED);
     let crc = block_crc(part(block, 12, BLOCK_BYTES - 12));
     put_u32(block, 8, crc);
 }
@@ -358,6 +361,8 @@ pub struct SliceSuper {
     pub pages: u32,
     /// How far the slice has come, for who has to tell it from an older copy (`generation`).
     pub generation: u64,
+    /// Feature bits that a reader must know.
+    pub features: u64,
 }
 
 impl SliceSuper {
@@ -377,6 +382,7 @@ impl SliceSuper {
         put_u32(block, 128, self.root_crc);
         put_u32(block, 132, self.pages);
         put_u64(block, 136, self.generation);
+        put_u64(block, 24, self.features);
         seal_common(block, SLICE_MAGIC);
     }
 
@@ -397,6 +403,7 @@ impl SliceSuper {
             root_crc: get_u32(block, 128),
             pages: get_u32(block, 132),
             generation: get_u64(block, 136),
+            features: get_u64(block, 24),
         };
         let inside = |at: u64| at >= 2 && at < found.blocks;
         if found.blocks > SLICE_BLOCKS_MAX
@@ -503,6 +510,7 @@ impl DiskPlan {
         for entry in &disk.slices {
             let mut block = vec![0; BLOCK_BYTES];
             let fresh = SliceSuper {
+                features: 0,
                 cluster: self.cluster,
                 disk: self.disk,
                 slice: entry.slice,

@@ -12,12 +12,12 @@
 use std::collections::VecDeque;
 
 use reactor::{DiskError, DiskOp, Env, IOV_MAX, IoBuf};
-use wire::crc::is_as_written;
-use wire::{BLOCK_BYTES, BlockCrcs, OBJECT_BLOCKS, ObjectId, Version, block_crc};
+use wire::crc::{ZERO_BLOCK_CRC, is_as_written};
+use wire::{BLOCK_BYTES, BlockCrcs, Layer, OBJECT_BLOCKS, ObjectId, Version, block_crc};
 
 use crate::alloc::Run;
 use crate::commit::{CommitHeader, HEADER, RECORD_BYTES_MAX, RecordKind, RecordRef, Runs};
-use crate::page::{BlockRef, SLOTS_PER_PAGE, Slot, SlotState};
+use crate::page::{BlockRef, SLOTS_PER_PAGE, Slot, SlotState, WHITEOUT};
 use crate::planted::Bug;
 use crate::since::Touched;
 use crate::store::{Life, OpKind, SliceStore};
@@ -146,7 +146,7 @@ struct Target {
     /// Its entry in the active overlay.
     head: u32,
     slot: u32,
-    /// Blocks written before.
+    /// Blocks that had data before.
     had: u32,
 }
 
@@ -219,7 +219,7 @@ impl SliceStore {
         self.mutate(env, Mutation { kind: RecordKind::Replace, ticket, object, version, mask, data, crcs })
     }
 
-    /// Makes blocks unwritten: they read as zeroes and their space is free.
+    /// Makes blocks read as zeroes, and frees their space. They become unwritten in the base layer, and whiteouts in others.
     pub fn zero(
         &mut self,
         env: &mut dyn Env,
@@ -230,6 +230,26 @@ impl SliceStore {
         blocks: u32,
     ) -> Result<(), StoreError> {
         let mask = range_mask(first_block, blocks).ok_or(StoreError::Invalid)?;
+        if object.layer() == Layer::BASE {
+            return self.trim(env, ticket, object, version, mask);
+        }
+        let mut crcs = BlockCrcs::default();
+        (0..blocks).for_each(|_| crcs.push(ZERO_BLOCK_CRC));
+        self.mutate(
+            env,
+            Mutation { kind: RecordKind::Write, ticket, object, version, mask, data: &[], crcs: &crcs },
+        )
+    }
+
+    /// Makes the blocks of `mask` unwritten.
+    pub fn trim(
+        &mut self,
+        env: &mut dyn Env,
+        ticket: u64,
+        object: ObjectId,
+        version: Version,
+        mask: u32,
+    ) -> Result<(), StoreError> {
         self.mutate_bare(env, RecordKind::Zero, ticket, object, version, mask)
     }
 
@@ -275,17 +295,27 @@ impl SliceStore {
 
     fn mutate(&mut self, env: &mut dyn Env, m: Mutation<'_>) -> Result<(), StoreError> {
         self.state()?;
-        check_data(&m)?;
+        let layered = m.object.layer() != Layer::BASE;
+        let whiteouts = if layered { whiteouts_in(&m) } else { 0 };
+        if whiteouts != m.mask || !m.data.is_empty() {
+            check_data(&m)?;
+        }
+        if layered && !self.enable_layers(env) {
+            return Err(StoreError::Busy);
+        }
         self.start_fresh(env);
         let slot = self.index.find(m.object);
-        let had = slot.map_or(0, |slot| self.index.mask(slot));
-        let data_blocks = m.data.iter().map(|b| b.len() / BLOCK_BYTES).sum::<usize>();
+        let written = slot.map_or(0, |slot| self.index.mask(slot));
+        // Blocks of data: those that are there, and those that come.
+        let had = written & !self.stacks.whiteouts_of(m.object);
+        let brings = if m.kind.has_data() { m.mask & !whiteouts } else { 0 };
+        let data_blocks = brings.count_ones() as usize;
         let need = match m.kind {
             RecordKind::Write | RecordKind::Replace if slot.is_none() => Need::Grow,
-            RecordKind::Write if m.mask & !had != 0 => Need::Grow,
+            RecordKind::Write if brings & !had != 0 => Need::Grow,
             // What was there goes, wherever in the object it lay.
-            RecordKind::Replace if m.mask.count_ones() > had.count_ones() => Need::Grow,
-            RecordKind::Replace if m.mask == 0 => Need::Shrink,
+            RecordKind::Replace if brings.count_ones() > had.count_ones() => Need::Grow,
+            RecordKind::Write | RecordKind::Replace if brings == 0 => Need::Shrink,
             RecordKind::Write | RecordKind::Replace => Need::Same,
             RecordKind::Zero if slot.is_none() => Need::Grow,
             RecordKind::Zero | RecordKind::Delete | RecordKind::Purge => Need::Shrink,
@@ -300,28 +330,30 @@ impl SliceStore {
         self.table.grow(slot / SLOTS_PER_PAGE as u32 + 1);
         // Taken out while the store changes itself by it, boxed: no copy of half a kilobyte for one block.
         let mut runs = self.runs.take().unwrap_or_default();
-        let placed = self.place_data(m.data, &mut runs);
+        runs.clear();
+        let placed = match whiteouts {
+            0 => self.place_data(m.data, &mut runs),
+            _ => self.place_sparse(&m, whiteouts, &mut runs),
+        };
         if placed.is_ok() {
-            self.note(&m, slot, had, &runs);
+            self.note(&m, slot, [written, had], &runs);
+            self.counters.written_data_bytes += (data_blocks * BLOCK_BYTES) as u64;
+            let has = self.index.mask(slot) & (had & !m.mask | brings);
+            if layered {
+                self.restack(m.object, slot, self.index.mask(slot) & !has);
+            }
             let touched = match m.kind {
                 RecordKind::Write | RecordKind::Zero => Touched::Blocks(m.mask),
                 RecordKind::Replace | RecordKind::Delete | RecordKind::Purge => Touched::Everything,
             };
-            self.groups.changed(
-                slot,
-                m.object,
-                before,
-                self.index.presence(slot),
-                [had, self.index.mask(slot)],
-                touched,
-            );
+            self.groups.changed(slot, m.object, before, self.index.presence(slot), [had, has], touched);
         }
         self.runs = Some(runs);
         placed
     }
 
     /// Writes a mutation's record, and changes index and overlay.
-    fn note(&mut self, m: &Mutation<'_>, slot: u32, had: u32, runs: &Runs) {
+    fn note(&mut self, m: &Mutation<'_>, slot: u32, had: [u32; 2], runs: &Runs) {
         let Mutation { kind, object, version, mask, .. } = *m;
         let record = RecordRef { kind, slot, object, version, mask, crcs: m.crcs.as_slice(), runs };
         if let Some(commit) = self.log.building.as_mut()
@@ -332,12 +364,11 @@ impl SliceStore {
             commit.records += 1;
             commit.tickets.push(m.ticket);
         }
-        self.counters.written_data_bytes += m.data.iter().map(|buf| buf.len() as u64).sum::<u64>();
         self.apply(&record, had);
     }
 
-    /// Changes index and overlay as a record says. `had` are the blocks written before.
-    fn apply(&mut self, record: &RecordRef<'_>, had: u32) {
+    /// Changes index and overlay as a record says. `had` are the blocks written before, `data` those without whiteouts.
+    fn apply(&mut self, record: &RecordRef<'_>, [had, data]: [u32; 2]) {
         let commit = self.log.next_number - 1;
         let (state, mask) = match record.kind {
             RecordKind::Write => (SlotState::Live, had | record.mask),
@@ -351,7 +382,7 @@ impl SliceStore {
         let slot = record.slot;
         let durable = self.log.durable;
         let head = self.active.touch(slot, state, record.version, commit, durable, changed);
-        let target = Target { head, slot, had };
+        let target = Target { head, slot, had: data };
         record.each_block(|block, addr, crc| self.change_block(target, block, BlockRef { addr, crc }));
         let mut bits = gone;
         while bits != 0 {
@@ -387,7 +418,7 @@ impl SliceStore {
                 before
             }
         };
-        if before == 0 {
+        if before <= WHITEOUT {
             return;
         }
         if self.bug(Bug::ReuseTooEarly) {
@@ -499,7 +530,6 @@ impl SliceStore {
 
     /// Gives blocks to the data, listed in `runs`, and adds it to the commit being built.
     fn place_data(&mut self, data: &[IoBuf], runs: &mut Runs) -> Result<(), StoreError> {
-        runs.clear();
         let total = data.iter().map(|b| b.len() / BLOCK_BYTES).sum::<usize>() as u64;
         if total == 0 {
             return Ok(());
@@ -543,6 +573,21 @@ impl SliceStore {
             }
             runs.push(addr, n as u8);
             left -= n;
+        }
+        Ok(())
+    }
+
+    /// The same for data of which some blocks become whiteouts.
+    fn place_sparse(&mut self, m: &Mutation<'_>, whiteouts: u32, runs: &mut Runs) -> Result<(), StoreError> {
+        let mut data = m
+            .data
+            .iter()
+            .flat_map(|buf| (0..buf.len()).step_by(BLOCK_BYTES).map(|at| buf.slice(at, BLOCK_BYTES)));
+        for block in wire::layers::blocks(m.mask) {
+            match data.next().filter(|_| whiteouts >> block & 1 == 0) {
+                Some(bytes) => self.place_data(&[bytes], runs)?,
+                None => runs.push(WHITEOUT, 1),
+            }
         }
         Ok(())
     }
@@ -715,6 +760,16 @@ impl SliceStore {
     pub(crate) fn is_running(&self) -> bool {
         matches!(self.life, Life::Running | Life::Closing)
     }
+}
+
+/// The blocks of zeroes that a mutation brings, with their bytes or by their checksums alone.
+fn whiteouts_in(m: &Mutation<'_>) -> u32 {
+    static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+    let mut data = m.data.iter().flat_map(|buf| buf.as_slice().chunks(BLOCK_BYTES));
+    wire::layers::blocks(m.mask).zip(m.crcs.as_slice()).fold(0, |found, (block, crc)| {
+        let bytes = data.next();
+        found | u32::from(*crc == ZERO_BLOCK_CRC && bytes.is_none_or(|bytes| bytes == ZEROES)) << block
+    })
 }
 
 /// Lengths, alignment and checksums of what a mutation brings. A wrong checksum on disk would make replay

@@ -33,6 +33,7 @@ fn a_disk_remembers_whose_it_is_and_one_that_does_not_has_zeroes_there() {
 fn slice_super() -> Vec<u8> {
     let mut block = vec![0; B];
     SliceSuper {
+        features: 0,
         cluster: CLUSTER,
         disk: DiskUuid(5),
         slice: SliceId(6),
@@ -115,10 +116,10 @@ fn superblock_errors_are_told_apart() {
     newer[8..12].copy_from_slice(&crc.to_le_bytes());
     assert_eq!(decode(&newer), SuperError::BadVersion(2));
     let mut feature = good.clone();
-    feature[24] = 1;
+    feature[24] = 4;
     let crc = block_crc(&feature[12..]);
     feature[8..12].copy_from_slice(&crc.to_le_bytes());
-    assert_eq!(decode(&feature), SuperError::BadFeatures(1));
+    assert_eq!(decode(&feature), SuperError::BadFeatures(4));
     assert_eq!(DiskSuper::decode(&good, size, Some(ClusterId(1))), Err(SuperError::WrongCluster(CLUSTER)));
     assert_eq!(DiskSuper::decode(&good, size / 2, None), Err(SuperError::Truncated));
     // A blank copy beside a good one is survived, in either order.

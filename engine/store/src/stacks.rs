@@ -1,0 +1,82 @@
+//! The objects above the base layer, in order, so that a stack is found with one look-up. In memory only: some 60 bytes each.
+//!
+//! There a block of zeroes is kept as a *whiteout*: it counts as written, hides what lower layers have, and takes no space.
+//! Recovery and scrub need not know that: they read zeroes, and the store that gets those makes whiteouts of them again.
+
+use crate::store::SliceStore;
+use crate::types::Presence;
+use std::collections::BTreeMap;
+use wire::layers::Level;
+use wire::{Layer, ObjectId};
+
+/// What an entry takes, with its share of the map.
+const ENTRY_BYTES: usize = 60;
+
+#[derive(Default)]
+pub(crate) struct Stacks {
+    /// Of each live object the written blocks, and the whiteouts among them.
+    objects: BTreeMap<ObjectId, (u32, u32)>,
+    /// Whiteouts in all.
+    pub(crate) whiteouts: u64,
+}
+
+impl Stacks {
+    #[inline]
+    pub(crate) fn whiteouts_of(&self, object: ObjectId) -> u32 {
+        if object.layer() == Layer::BASE {
+            return 0;
+        }
+        self.objects.get(&object).map_or(0, |(_, whiteouts)| *whiteouts)
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.objects.len() * ENTRY_BYTES
+    }
+}
+
+impl SliceStore {
+    /// Follows the index, after a change of an object above the base layer.
+    pub(crate) fn restack(&mut self, object: ObjectId, slot: u32, whiteouts: u32) {
+        let before = match self.index.presence(slot) {
+            Presence::Live(_) => self.stacks.objects.insert(object, (self.index.mask(slot), whiteouts)),
+            _ => self.stacks.objects.remove(&object),
+        };
+        self.stacks.whiteouts += u64::from(whiteouts.count_ones());
+        self.stacks.whiteouts -= u64::from(before.map_or(0, |(_, whiteouts)| whiteouts.count_ones()));
+    }
+
+    /// The live objects of a stack, from this one's layer downwards; mutations not yet durable included.
+    #[inline]
+    pub fn stack(&self, top: ObjectId) -> impl Iterator<Item = Level> + '_ {
+        let base = top.in_layer(Layer::BASE);
+        let upper = self
+            .stacks
+            .objects
+            .range(..=top)
+            .rev()
+            .take_while(move |(object, _)| object.in_layer(Layer::BASE) == base);
+        let upper = upper.map(|(object, (present, whiteouts))| Level {
+            layer: object.layer(),
+            present: *present,
+            data: present & !whiteouts,
+        });
+        upper.chain(std::iter::once(base).filter_map(|base| {
+            let slot = self
+                .index
+                .find(base)
+                .filter(|slot| matches!(self.index.presence(*slot), Presence::Live(_)))?;
+            Some(Level { layer: Layer::BASE, present: self.index.mask(slot), data: self.index.mask(slot) })
+        }))
+    }
+
+    /// The first index of an image, from this object's on, at which it has an object above the base layer.
+    pub fn next_stack(&self, from: ObjectId) -> Option<u64> {
+        let last = ObjectId { index: u64::MAX, ..from.in_layer(Layer::MAX) };
+        self.stacks.objects.range(from..=last).next().map(|(object, _)| object.index)
+    }
+
+    /// Which blocks of an object take space.
+    pub fn data_mask(&self, object: ObjectId) -> u32 {
+        self.written_mask(object) & !self.stacks.whiteouts_of(object)
+    }
+}
