@@ -357,7 +357,8 @@ impl Control {
         self.wanted = shortest(prefixes);
         if self.wanted.len() > PREFIXES_MAX {
             // Many single images or pools: all of them are one prefix.
-            let all = [key::IMAGES, key::HOLDS, key::POOLS, key::PGS].map(str::to_owned);
+            let all = [key::IMAGES, key::HOLDS, key::POOLS, key::PGS, placement::layers::SNAPSHOTS]
+                .map(str::to_owned);
             self.wanted = shortest(self.wanted.drain(..).chain(all).collect());
         }
         self.subscribe(env);

@@ -9,6 +9,7 @@ use crate::map::ClusterMap;
 use crate::op::{AdminDone, AdminTicket, ImageHandle, ImageInfo, IoDone, Op, Ticket};
 use crate::open::Opening;
 use crate::options::{OpenMode, Options};
+use crate::survey::{Findings, Survey};
 use crate::usage::ImageUsage;
 use crate::watch::Watch;
 use placement::Program;
@@ -16,7 +17,7 @@ use reactor::{CloseReason, ConnId, Env, Event, Frame, Mono, Service, Token};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use wire::control::MetaRequest;
-use wire::{ClusterId, FrameKind, HoldNumber, ImageId, SessionId, Status};
+use wire::{ClusterId, FrameKind, HoldNumber, ImageId, Layer, SessionId, Status};
 
 /// The only timer: the client shares its core with nobody.
 const TICK: Token = Token(0xc1 << 56);
@@ -62,8 +63,8 @@ pub struct ClientCore {
     pub(crate) is_former: IsFormer,
     /// When the lease of whoever holds images is renewed.
     pub(crate) lease_due: Mono,
-    /// Subscriptions of open images.
-    pub(crate) open_keys: BTreeMap<ImageHandle, (ImageId, Vec<String>)>,
+    /// Subscriptions of open images, each with the image that this client counts as a user of.
+    pub(crate) open_keys: BTreeMap<ImageHandle, (Option<ImageId>, Vec<String>)>,
     pub(crate) watch: Option<Watch>,
     pub(crate) askers: BTreeMap<u64, Asker>,
     pub(crate) admin_done: VecDeque<AdminDone>,
@@ -104,7 +105,7 @@ impl ClientCore {
         self.is_former = Box::new(is_former);
     }
 
-    /// Starts opening an image by name; `AdminDone::Opened` follows.
+    /// Starts opening an image by name, or a snapshot as `image@snapshot`; `AdminDone::Opened` follows.
     pub fn open(&mut self, env: &mut dyn Env, name: &str, mode: OpenMode) -> AdminTicket {
         let ticket = self.start_opening(env, name, mode);
         self.settle(env);
@@ -124,7 +125,7 @@ impl ClientCore {
 
     /// Images that are closed are followed until their last operation has ended.
     fn drop_keys(&mut self, env: &mut dyn Env) {
-        if std::mem::take(&mut self.io.forgotten) {
+        if std::mem::take(&mut self.io.keys_changed) {
             self.open_keys.retain(|image, _| self.io.is_there(*image));
             self.want_keys(env);
         }
@@ -151,6 +152,30 @@ impl ClientCore {
         let ticket = self.io.submit(env.now(), image, op, user)?;
         self.settle(env);
         Ok(ticket)
+    }
+
+    /// Starts a survey, by way of any open image. An `IoDone` follows; whatever it says, `findings` is to be called then.
+    pub fn survey(
+        &mut self,
+        env: &mut dyn Env,
+        image: ImageHandle,
+        survey: Survey,
+        user: u64,
+    ) -> Result<Ticket, SubmitError> {
+        let ticket = self.io.survey(env.now(), image, survey, user)?;
+        self.settle(env);
+        Ok(ticket)
+    }
+
+    /// Takes the answer of a survey that has ended.
+    pub fn findings(&mut self, done: &IoDone) -> Result<Findings, crate::IoError> {
+        let survey = self.io.surveys.remove(&done.ticket);
+        done.result.and(survey.map(|survey| survey.findings).ok_or(crate::IoError::Invalid))
+    }
+
+    /// Which snapshot of its image a handle is for, if any.
+    pub fn snapshot_of(&self, image: ImageHandle) -> Option<Layer> {
+        self.io.images.get(self.io.images.index_of(image.0)?)?.snapshot
     }
 
     /// The next completed operation.
@@ -238,8 +263,8 @@ impl ClientCore {
     fn settle(&mut self, env: &mut dyn Env) {
         self.told(env);
         self.give_back(env);
-        self.drop_keys(env);
         self.io.pump(env, &self.map);
+        self.drop_keys(env);
         self.start_successions(env);
         let busy = self.io.is_busy() || !self.openings.is_empty();
         let by = env.now().plus_ms(if busy { TICK_BUSY_MS } else { TICK_IDLE_MS });
@@ -318,7 +343,11 @@ impl ClientCore {
 
     fn frame(&mut self, env: &mut dyn Env, conn: ConnId, frame: &Frame) {
         match frame.header.kind {
-            FrameKind::ReadReply | FrameKind::WriteReply | FrameKind::ZeroReply | FrameKind::DeleteReply => {
+            FrameKind::ReadReply
+            | FrameKind::WriteReply
+            | FrameKind::ZeroReply
+            | FrameKind::DeleteReply
+            | FrameKind::ListReply => {
                 self.io.reply(env, &self.map, conn, frame);
             }
             FrameKind::Control if self.control.conn() == Some(conn) => {
@@ -374,6 +403,7 @@ impl Service for ClientCore {
     fn start(&mut self, env: &mut dyn Env) {
         self.me.session = SessionId(env.random());
         self.io.last_origin = self.me.session.0;
+        self.io.session = self.me.session;
         self.control.start(env);
         self.settle(env);
     }

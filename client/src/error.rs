@@ -71,6 +71,8 @@ pub enum IoError {
 }
 
 impl IoError {
+    /// A survey has found more objects than it has room for: 4 TiB of an image.
+    pub const TOO_MANY_FINDINGS: Self = Self::Refused(Status::NoSpace);
     /// Another client has taken the image: this one can only read it.
     pub const FENCED: Self = Self::Refused(Status::Fenced);
 }
@@ -119,9 +121,12 @@ pub enum AdminError {
         /// Its version.
         theirs: u8,
     },
-    /// No image of that name.
+    /// No image or snapshot of that name.
     #[error("no such image")]
     NotFound,
+    /// A snapshot was to be opened for writing.
+    #[error("a snapshot can only be read: open it read-only, or clone it")]
+    ReadOnly,
     /// The image is being removed.
     #[error("image is being removed")]
     Removing,

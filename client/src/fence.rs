@@ -33,7 +33,7 @@ impl Io {
         let Some(op) = self.ops.insert(OpState::new(IoKind::Tell, image, now)) else { return false };
         let Some(state) = self.images.get_mut(image) else { return false };
         state.outstanding += 1;
-        let whose = (state.pool, state.id, state.pg_count);
+        let whose = (state.pool, state.id, state.pg_count, None);
         let piece = |index| Piece { index, block: 0, blocks: 1, skip: 0, bytes: BLOCK_BYTES as u32 };
         let parts = objects.iter().filter(|index| self.add(op, IoKind::Tell, whose, piece(**index))).count();
         if let Some(op) = self.ops.get_mut(op) {
@@ -63,7 +63,7 @@ impl Io {
     /// An image goes with its last operation.
     pub(crate) fn forget(&mut self, index: u32) {
         let Some(image) = self.images.remove(index) else { return };
-        self.forgotten = true;
+        self.keys_changed = true;
         // What was done stays known as long as somebody has the image open: sums never fall.
         if let Some((_, other)) = self.images.iter_mut().find(|(_, other)| other.id == image.id) {
             other.usage.add(&image.usage);

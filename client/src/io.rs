@@ -1,6 +1,7 @@
 //! Operations under way: acceptance, splitting, order, completion. `send` moves their parts to the peers,
 //! `reply` takes the answers.
 
+use crate::detour::Detour;
 use crate::error::{IoError, SubmitError};
 use crate::hold::Held;
 use crate::map::ClusterMap;
@@ -11,12 +12,13 @@ use crate::part::{IoKind, OpState, Part, PartState, Piece, object, pieces, split
 use crate::peer::Peers;
 use crate::slab::{NIL, Slab};
 use crate::successor::Succession;
+use crate::survey::Surveying;
 use crate::throttle::Throttle;
 use crate::usage::Usage;
 use placement::pg_of;
 use reactor::{Env, IoBuf, Mono};
-use std::collections::VecDeque;
-use wire::{BLOCK_BYTES, ImageId, OBJECT_BYTES, PoolId, SECTOR_BYTES};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use wire::{BLOCK_BYTES, ImageId, Layer, OBJECT_BYTES, PoolId, SECTOR_BYTES, SessionId};
 
 /// How long an operation takes at most where nothing is wrong, in milliseconds.
 const LONG_MS: u64 = 500;
@@ -24,6 +26,8 @@ const LONG_MS: u64 = 500;
 /// An open image.
 pub(crate) struct ImageState {
     pub id: ImageId,
+    /// What is open is this snapshot of it.
+    pub snapshot: Option<Layer>,
     pub pool: PoolId,
     pub pg_count: u32,
     pub size_bytes: u64,
@@ -94,8 +98,13 @@ pub(crate) struct Io {
     pub(crate) successions: VecDeque<ImageHandle>,
     /// The time of this turn.
     pub(crate) now: Mono,
-    /// An image has gone.
-    pub(crate) forgotten: bool,
+    /// An image has gone, or another pool is wanted.
+    pub(crate) keys_changed: bool,
+    /// Pools in which ancestors of open images were met.
+    pub(crate) other_pools: BTreeSet<PoolId>,
+    /// Until their findings are taken.
+    pub(crate) surveys: BTreeMap<Ticket, Surveying>,
+    pub(crate) session: SessionId,
     done: VecDeque<IoDone>,
     released: Vec<u32>,
     pub(crate) counters: Counters,
@@ -128,7 +137,10 @@ impl Io {
             given_back: VecDeque::new(),
             successions: VecDeque::new(),
             now: Mono(0),
-            forgotten: false,
+            keys_changed: false,
+            other_pools: BTreeSet::new(),
+            surveys: BTreeMap::new(),
+            session: SessionId(0),
             zeroes: IoBuf::heap(BLOCK_BYTES).ok(),
             done: VecDeque::with_capacity(IN_FLIGHT_MAX),
             released: Vec::with_capacity(IN_FLIGHT_MAX),
@@ -162,16 +174,24 @@ impl Io {
     }
 
     /// Makes an image of the map usable.
-    pub(crate) fn open(&mut self, map: &ClusterMap, id: ImageId, mode: OpenMode) -> Option<ImageHandle> {
+    pub(crate) fn open(
+        &mut self,
+        map: &ClusterMap,
+        id: ImageId,
+        snapshot: Option<Layer>,
+        mode: OpenMode,
+    ) -> Option<ImageHandle> {
+        let frozen = snapshot.and_then(|layer| map.snapshot(id, layer));
         let image = map.image(id)?;
         let mut throttle = Throttle::default();
         throttle.set(image.limits);
         let index = self.images.insert(ImageState {
             id,
             pool: image.pool,
+            snapshot,
             pg_count: map.pool(image.pool).map_or(0, |pool| pool.pg_count),
-            size_bytes: image.size_bytes,
-            disk_bytes: image.disk_bytes(),
+            size_bytes: frozen.map_or(image.size_bytes, |frozen| frozen.size_bytes()),
+            disk_bytes: frozen.map_or(image.disk_bytes(), |frozen| frozen.disk_bytes),
             end: map
                 .image_revision(id)
                 .filter(|_| mode == OpenMode::Removal)
@@ -220,17 +240,19 @@ impl Io {
             Op::Read { offset, buf } => (IoKind::Read, *offset, buf.len() as u64),
             Op::Write { offset, buf } => (IoKind::Write, *offset, buf.len() as u64),
             Op::Discard { offset, len } | Op::WriteZeroes { offset, len } => (IoKind::Zero, *offset, *len),
-            Op::Written { offset, buf } => {
+            Op::Written { offset, buf } | Op::Changed { offset, buf, .. } => {
                 (IoKind::Written, *offset, (buf.len() as u64).saturating_mul(BLOCK_BYTES as u64))
             }
             Op::Flush => (IoKind::Flush, 0, 0),
-            Op::DeleteObjects { first, count } => {
-                (IoKind::Delete, first.saturating_mul(object_bytes), count.saturating_mul(object_bytes))
+            Op::DeleteObjects { first, count } | Op::Flatten { first, count } => {
+                let kind = if matches!(op, Op::Flatten { .. }) { IoKind::Flatten } else { IoKind::Delete };
+                (kind, first.saturating_mul(object_bytes), count.saturating_mul(object_bytes))
             }
         };
         let allowed = match kind {
-            IoKind::Read | IoKind::Written | IoKind::Tell | IoKind::Flush => true,
-            IoKind::Write | IoKind::Zero => image.mode != OpenMode::ReadOnly,
+            IoKind::Read | IoKind::Written | IoKind::Survey | IoKind::Tell | IoKind::Flush => true,
+            IoKind::Flatten => image.mode == OpenMode::Maintenance && image.snapshot.is_none(),
+            IoKind::Write | IoKind::Zero => image.mode.writes(),
             IoKind::Delete => image.mode == OpenMode::Removal,
         };
         if !allowed {
@@ -251,7 +273,11 @@ impl Io {
             let truncates = kind == IoKind::Zero
                 && image.end.is_some_and(|(end, _)| offset >= end)
                 && (offset | len).is_multiple_of(BLOCK_BYTES as u64);
-            let limit = if kind == IoKind::Delete || truncates { u64::MAX } else { image.size_bytes };
+            let limit = if matches!(kind, IoKind::Delete | IoKind::Flatten) || truncates {
+                u64::MAX
+            } else {
+                image.size_bytes
+            };
             // The last block of an image may be less than one.
             let limit =
                 if kind == IoKind::Written { limit.next_multiple_of(BLOCK_BYTES as u64) } else { limit };
@@ -259,7 +285,8 @@ impl Io {
                 return Err(SubmitError::OutOfRange { size_bytes: image.size_bytes });
             }
         }
-        if matches!(op, Op::Read { buf, .. } | Op::Written { buf, .. } if !buf.is_unique()) {
+        if matches!(op, Op::Read { buf, .. } | Op::Written { buf, .. } | Op::Changed { buf, .. } if !buf.is_unique())
+        {
             return Err(SubmitError::BufferShared);
         }
         if self.ops.room() <= self.done.len() || self.parts.room() < pieces(offset, len) {
@@ -280,14 +307,26 @@ impl Io {
             Ok(plan) => plan,
             Err(error) => return Err((error, op)),
         };
-        let buf = match op {
-            Op::Read { buf, .. } | Op::Write { buf, .. } | Op::Written { buf, .. } => Some(buf),
-            Op::Discard { .. } | Op::WriteZeroes { .. } | Op::Flush | Op::DeleteObjects { .. } => None,
+        let (buf, since) = match op {
+            Op::Read { buf, .. } | Op::Write { buf, .. } | Op::Written { buf, .. } => (Some(buf), None),
+            Op::Changed { buf, since, .. } => (Some(buf), Some(since)),
+            Op::Discard { .. }
+            | Op::WriteZeroes { .. }
+            | Op::Flush
+            | Op::DeleteObjects { .. }
+            | Op::Flatten { .. } => (None, None),
         };
-        Ok(self.accept(now, &plan, buf, user))
+        Ok(self.accept(now, &plan, buf, since, user))
     }
 
-    fn accept(&mut self, now: Mono, plan: &Plan, buf: Option<IoBuf>, user: u64) -> Ticket {
+    fn accept(
+        &mut self,
+        now: Mono,
+        plan: &Plan,
+        buf: Option<IoBuf>,
+        since: Option<Layer>,
+        user: u64,
+    ) -> Ticket {
         let not_before = match (plan.kind, self.images.get_mut(plan.image)) {
             (IoKind::Read | IoKind::Write | IoKind::Zero, Some(image)) => image.throttle.admit(now, plan.len),
             _ => now,
@@ -297,6 +336,7 @@ impl Io {
             offset: plan.offset,
             len: plan.len,
             buf,
+            since,
             user,
             deadline,
             not_before,
@@ -310,10 +350,10 @@ impl Io {
         }
         let Some(image) = self.images.get_mut(plan.image) else { return ticket };
         image.outstanding += 1;
-        let (id, pool, pg_count) = (image.id, image.pool, image.pg_count);
+        let whose = (image.pool, image.id, image.pg_count, image.snapshot);
         let mut count = 0;
         for piece in split(plan.offset, plan.len) {
-            count += u32::from(self.add(index, plan.kind, (pool, id, pg_count), piece));
+            count += u32::from(self.add(index, plan.kind, whose, piece));
         }
         if let Some(op) = self.ops.get_mut(index) {
             op.parts_left = count;
@@ -329,13 +369,21 @@ impl Io {
         &mut self,
         op: u32,
         kind: IoKind,
-        (pool, image, pg_count): (PoolId, ImageId, u32),
+        (pool, image, pg_count, snapshot): (PoolId, ImageId, u32, Option<Layer>),
         piece: Piece,
     ) -> bool {
         let object = object(pool, image, piece);
         // 0 is the origin of no change.
         self.last_origin = self.last_origin.wrapping_add(1).max(1);
-        let part = Part::new(op, kind, object, pg_of(object, pg_count), piece, self.last_origin);
+        let mut part = Part::new(op, kind, object, pg_of(object, pg_count), piece, self.last_origin);
+        if snapshot.is_some() || kind == IoKind::Flatten {
+            part.detour = Some(Detour::new(&part, snapshot));
+        }
+        self.add_part(part)
+    }
+
+    #[inline]
+    pub(crate) fn add_part(&mut self, part: Part) -> bool {
         let Some(part) = self.parts.insert(part) else { return false };
         self.order.insert(&mut self.parts, part);
         self.start(part);
@@ -468,6 +516,11 @@ impl Io {
                 Some(now) => {
                     if image.throttle.set(now.limits) {
                         eased.push(index);
+                    }
+                    if let Some(layer) = image.snapshot {
+                        image.removed |=
+                            map.snapshot(image.id, layer).is_none() || image.mode.admits(now).is_err();
+                        continue;
                     }
                     if now.size_bytes < image.size_bytes && image.mode != OpenMode::Removal {
                         let is_cut = |op: &OpState| {

@@ -13,6 +13,7 @@
 
 mod control;
 mod core;
+mod detour;
 mod error;
 mod fence;
 mod frames;
@@ -31,6 +32,7 @@ mod reply;
 mod send;
 mod slab;
 mod successor;
+mod survey;
 mod throttle;
 mod usage;
 mod wait;
@@ -45,4 +47,6 @@ pub use options::{
     PARTS_MAX,
 };
 pub use placement::Program;
+pub use survey::{Findings, Space, Survey};
 pub use usage::{CLASSES, ImageUsage, Usage, Work, class_end_ns};
+pub use wire::layers::Question;

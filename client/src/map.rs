@@ -3,11 +3,12 @@
 
 use crate::peer::Peers;
 use crate::slab::NIL;
+use placement::layers::{self, Snapshot};
 use placement::{Hold, Image, Live, Node, PgRecord, Pool, key};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::control::{Change, KeyValue};
-use wire::{Epoch, ImageId, NodeId, PgId, PoolId, Revision, SessionId, SliceId};
+use wire::{Epoch, ImageId, Layer, NodeId, PgId, PoolId, Revision, SessionId, SliceId};
 
 /// Most PGs of a pool that a client keeps a table for. Ten times what a thousand hosts need; a key beyond
 /// it is ignored instead of making us allocate by somebody's number.
@@ -44,6 +45,9 @@ pub(crate) struct ClusterMap {
     /// Who holds images, as far as they are open, and whether that client lives.
     holds: BTreeMap<ImageId, (Hold, Revision)>,
     alive: BTreeSet<ImageId>,
+    snapshots: BTreeMap<(ImageId, Layer), Snapshot>,
+    /// Each PG's members that act and are in sync.
+    copies: BTreeMap<PgId, Vec<SliceId>>,
     /// Slices of live nodes: their core's address and their node.
     slices: BTreeMap<SliceId, (SocketAddr, NodeId)>,
     pgs: BTreeMap<PoolId, Vec<PgEntry>>,
@@ -75,6 +79,19 @@ impl ClusterMap {
         self.alive.contains(&id)
     }
 
+    /// A snapshot that is open, unless it was removed.
+    pub(crate) fn snapshot(&self, image: ImageId, layer: Layer) -> Option<&Snapshot> {
+        self.snapshots.get(&(image, layer)).filter(|snapshot| !snapshot.hidden)
+    }
+
+    /// The copy of a PG that `choice` falls on, unless that is its primary or down.
+    pub(crate) fn other_copy(&self, pg: PgId, choice: u64) -> Option<(SliceId, SocketAddr, NodeId)> {
+        let copies = self.copies.get(&pg)?;
+        let slice = *copies.get(choice.checked_rem(copies.len() as u64)? as usize)?;
+        let (addr, node) = self.slices.get(&slice).filter(|_| self.pg(pg).primary != Some(slice))?;
+        Some((slice, *addr, *node))
+    }
+
     pub(crate) fn pool(&self, id: PoolId) -> Option<&Pool> {
         self.pools.get(&id)
     }
@@ -102,6 +119,8 @@ impl ClusterMap {
         self.images.clear();
         self.holds.clear();
         self.alive.clear();
+        self.snapshots.clear();
+        self.copies.clear();
         for pgs in self.pgs.values_mut() {
             pgs.iter_mut().for_each(|entry| entry.seen = false);
         }
@@ -130,8 +149,9 @@ impl ClusterMap {
                 }
             };
             touched.nodes |= key.starts_with(key::NODES) || key.starts_with(key::LIVE);
-            touched.images |=
-                [key::IMAGES, key::POOLS, key::HOLDS].iter().any(|prefix| key.starts_with(prefix));
+            touched.images |= [key::IMAGES, key::POOLS, key::HOLDS, layers::SNAPSHOTS]
+                .iter()
+                .any(|prefix| key.starts_with(prefix));
         }
         touched
     }
@@ -141,7 +161,11 @@ impl ClusterMap {
         if key.starts_with(key::PGS) {
             let Some(pg) = key::parse_pg(key) else { return };
             match serde_json::from_str::<PgRecord>(value) {
-                Ok(record) => self.set_pg(pg, record.epoch, record.primary),
+                Ok(mut record) => {
+                    self.set_pg(pg, record.epoch, record.primary);
+                    record.acting.retain(|slice| record.in_sync.contains(slice));
+                    self.copies.insert(pg, record.acting);
+                }
                 Err(_) => self.set_pg(pg, Epoch(0), None),
             }
         } else if key.starts_with(key::LIVE) {
@@ -158,6 +182,8 @@ impl ClusterMap {
             }
         } else if let Some(image) = key::parse_alive(key) {
             self.alive.insert(image);
+        } else if let Some(id) = layers::parse_snapshot_key(key) {
+            self.snapshots.extend(serde_json::from_str(value).map(|snapshot| (id, snapshot)));
         } else if let Some(image) = key::parse_hold(key) {
             if let Ok(hold) = serde_json::from_str::<Hold>(value) {
                 self.holds.insert(image, (hold, item.mod_revision));
@@ -188,6 +214,8 @@ impl ClusterMap {
             }
         } else if let Some(image) = key::parse_alive(key) {
             self.alive.remove(&image);
+        } else if let Some(id) = layers::parse_snapshot_key(key) {
+            self.snapshots.remove(&id);
         } else if let Some(image) = key::parse_hold(key) {
             self.holds.remove(&image);
         } else if key.starts_with(key::IMAGES)
@@ -208,6 +236,7 @@ impl ClusterMap {
         if let Some(entry) = pgs.get_mut(pg.index as usize) {
             *entry = PgEntry { epoch, primary, peer: NIL, seen: true };
         }
+        self.copies.remove(&pg);
         self.dirty.push(pg);
     }
 

@@ -3,7 +3,7 @@
 use crate::error::{AdminError, IoError};
 use reactor::IoBuf;
 use wire::control::{Change, MetaReply};
-use wire::{ImageId, PoolId, Revision};
+use wire::{ImageId, Layer, PoolId, Revision};
 
 /// An open image of one client. Not reused after `close`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, PartialOrd, Ord)]
@@ -67,6 +67,23 @@ pub enum Op {
         offset: u64,
         /// A byte for each block: 1 if it is written, else 0. The only handle to its memory.
         buf: IoBuf,
+    },
+    /// Asks which blocks of 4096 bytes may differ from a snapshot of the same image.
+    Changed {
+        /// Bytes from the start of the image, a multiple of 4096.
+        offset: u64,
+        /// A byte for each block: 1 if it was written or discarded in between, else 0. The only handle to its memory.
+        buf: IoBuf,
+        /// The snapshot.
+        since: Layer,
+    },
+    /// Copies what a clone or its snapshots inherit into the clone, within the nodes' share for background work. No reader can tell.
+    /// Needs `OpenMode::Maintenance`.
+    Flatten {
+        /// First object.
+        first: u64,
+        /// How many.
+        count: u64,
     },
     /// Completes once every write, discard and write-zeroes of the image that was submitted before it has
     /// completed. Every completion already means durable.

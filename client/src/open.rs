@@ -5,25 +5,29 @@ use crate::error::AdminError;
 use crate::hold::Aim;
 use crate::op::{AdminDone, AdminTicket, ImageHandle};
 use crate::options::OpenMode;
-use placement::{Image, key};
+use placement::{Image, key, layers};
 use reactor::{Env, Mono};
-use wire::ImageId;
 use wire::control::{KeyValue, MetaReply, MetaRequest};
+use wire::{ImageId, Layer};
 
 /// How far an opening has come.
 enum Stage {
     /// Asked for the name's key.
     Name,
+    /// Asked for the name of this image's snapshot.
+    SnapshotName(ImageId),
     /// Asked for the image's key.
     Image,
-    /// Subscribed to these keys; the snapshot is to come.
-    Snapshot { id: ImageId, keys: Vec<String> },
+    /// Subscribed to these keys; their values are to come.
+    Subscribed { id: ImageId, keys: Vec<String> },
 }
 
 /// An image being opened.
 pub(crate) struct Opening {
     ticket: AdminTicket,
     name: String,
+    snapshot_name: Option<String>,
+    snapshot: Option<Layer>,
     mode: OpenMode,
     deadline: Mono,
     stage: Stage,
@@ -37,13 +41,28 @@ fn exact<'a>(reply: &'a MetaReply, key: &str) -> Option<&'a KeyValue> {
     }
 }
 
+/// The image, if opening it so makes this client one of its users.
+fn used(id: ImageId, mode: OpenMode) -> Option<ImageId> {
+    (mode != OpenMode::Maintenance).then_some(id)
+}
+
 impl ClientCore {
     pub(crate) fn start_opening(&mut self, env: &mut dyn Env, name: &str, mode: OpenMode) -> AdminTicket {
         let ticket = self.admin_ticket();
         let deadline = env.now().plus_ms(self.options.admin_timeout_ms);
+        let (name, snapshot_name) =
+            name.split_once('@').map_or((name, None), |(image, snapshot)| (image, Some(snapshot.to_owned())));
         let name = name.to_owned();
         let key = key::image_name(&name);
-        self.openings.push(Opening { ticket, name, mode, deadline, stage: Stage::Name });
+        self.openings.push(Opening {
+            ticket,
+            name,
+            mode,
+            snapshot_name,
+            snapshot: None,
+            deadline,
+            stage: Stage::Name,
+        });
         self.ask(env, ticket, key);
         ticket
     }
@@ -99,6 +118,20 @@ impl ClientCore {
                 let item = exact(reply, &name_key).ok_or(AdminError::NotFound)?;
                 let id = serde_json::from_str::<ImageId>(&item.value)
                     .map_err(|_| AdminError::Malformed { key: name_key })?;
+                let key;
+                (opening.stage, key) = match &opening.snapshot_name {
+                    Some(name) => (Stage::SnapshotName(id), layers::snapshot_name_key(id, name)),
+                    None => (Stage::Image, key::image(id)),
+                };
+                self.ask(env, ticket, key);
+            }
+            Stage::SnapshotName(id) => {
+                let key = layers::snapshot_name_key(id, opening.snapshot_name.as_deref().unwrap_or_default());
+                let item = exact(reply, &key).ok_or(AdminError::NotFound)?;
+                opening.snapshot = Some(item.value.parse().map_err(|_| AdminError::Malformed { key })?);
+                if opening.mode.writes() {
+                    return Err(AdminError::ReadOnly);
+                }
                 opening.stage = Stage::Image;
                 self.ask(env, ticket, key::image(id));
             }
@@ -112,7 +145,7 @@ impl ClientCore {
                 let image = serde_json::from_str::<Image>(&item.value)
                     .map_err(|_| AdminError::Malformed { key: item.key.clone() })?;
                 opening.mode.admits(&image)?;
-                let keys = vec![
+                let mut keys = vec![
                     key::image(image.id),
                     key::hold(image.id),
                     key::pool(image.pool),
@@ -120,10 +153,11 @@ impl ClientCore {
                     key::NODES.to_owned(),
                     key::LIVE.to_owned(),
                 ];
-                opening.stage = Stage::Snapshot { id: image.id, keys };
+                keys.extend(opening.snapshot.map(|layer| layers::snapshot_key(image.id, layer)));
+                opening.stage = Stage::Subscribed { id: image.id, keys };
                 self.want_keys(env);
             }
-            Stage::Snapshot { .. } => {}
+            Stage::Subscribed { .. } => {}
         }
         Ok(())
     }
@@ -131,15 +165,19 @@ impl ClientCore {
     /// Subscribes to what open images, images being opened and the watch need.
     pub(crate) fn want_keys(&mut self, env: &mut dyn Env) {
         let opening = self.openings.iter().filter_map(|opening| match &opening.stage {
-            Stage::Snapshot { id, keys } => Some((id, keys)),
+            Stage::Subscribed { id, keys } => Some((used(*id, opening.mode), keys)),
             _ => None,
         });
-        let open = self.open_keys.values().map(|(id, keys)| (id, keys)).chain(opening);
+        let open = self.open_keys.values().map(|(id, keys)| (*id, keys)).chain(opening);
         let (mut images, mut keys) = (Vec::new(), Vec::new());
         for (id, more) in open {
-            images.push(*id);
+            images.extend(id);
             keys.extend(more.iter().cloned());
         }
+        if keys.is_empty() {
+            self.io.other_pools.clear();
+        }
+        keys.extend(self.io.other_pools.iter().flat_map(|pool| [key::pool(*pool), key::pgs_of(*pool)]));
         images.sort_unstable();
         images.dedup();
         self.control.set_images(images);
@@ -153,7 +191,7 @@ impl ClientCore {
     pub(crate) fn finish_openings(&mut self, env: &mut dyn Env) {
         let mut at = 0;
         while let Some(opening) = self.openings.get(at) {
-            let Stage::Snapshot { id, keys } = &opening.stage else {
+            let Stage::Subscribed { id, keys } = &opening.stage else {
                 at += 1;
                 continue;
             };
@@ -162,11 +200,11 @@ impl ClientCore {
                 continue;
             }
             let (id, keys) = (*id, keys.clone());
-            let Opening { ticket, mode, deadline, .. } = self.openings.swap_remove(at);
-            let result = self.usable(id, mode);
+            let Opening { ticket, mode, deadline, snapshot, .. } = self.openings.swap_remove(at);
+            let result = self.usable(id, snapshot, mode);
             let opened = result.as_ref().ok().map(|(handle, aim)| (*handle, *aim));
             if let Some((handle, aim)) = opened {
-                self.open_keys.insert(handle, (id, keys));
+                self.open_keys.insert(handle, (used(id, mode), keys));
                 if let Some(aim) = aim {
                     self.start_taking(env, ticket, (id, handle), aim, deadline);
                     continue;
@@ -180,9 +218,17 @@ impl ClientCore {
     }
 
     /// Opens an image that the map follows; what it has to be taken for before it can be used, if anything.
-    fn usable(&mut self, id: ImageId, mode: OpenMode) -> Result<(ImageHandle, Option<Aim>), AdminError> {
+    fn usable(
+        &mut self,
+        id: ImageId,
+        snapshot: Option<Layer>,
+        mode: OpenMode,
+    ) -> Result<(ImageHandle, Option<Aim>), AdminError> {
         let image = self.map.image(id).ok_or(AdminError::NotFound)?;
         mode.admits(image)?;
+        if snapshot.is_some_and(|layer| self.map.snapshot(id, layer).is_none()) {
+            return Err(AdminError::NotFound);
+        }
         if self.map.pool(image.pool).is_none() {
             return Err(AdminError::Malformed { key: key::pool(image.pool) });
         }
@@ -190,9 +236,9 @@ impl ClientCore {
             OpenMode::Exclusive => Some(Aim::Take),
             OpenMode::TakeOver => Some(Aim::TakeOver),
             OpenMode::ReadWrite | OpenMode::Import => self.aim_of_sharing(id)?,
-            OpenMode::ReadOnly | OpenMode::Removal | OpenMode::Successor => None,
+            OpenMode::ReadOnly | OpenMode::Maintenance | OpenMode::Removal | OpenMode::Successor => None,
         };
-        let handle = self.io.open(&self.map, id, mode).ok_or(AdminError::TooManyImages)?;
+        let handle = self.io.open(&self.map, id, snapshot, mode).ok_or(AdminError::TooManyImages)?;
         if mode == OpenMode::Successor {
             self.io.succeed(handle, self.map.hold(id).map(|(hold, _)| hold));
         }

@@ -49,15 +49,23 @@ pub enum OpenMode {
     Removal,
     /// As `ReadWrite`, also while the image is being imported: for the import itself.
     Import,
+    /// As `ReadOnly`, in any state and without counting as a user: for surveys and flattening.
+    Maintenance,
 }
 
 impl OpenMode {
+    pub(crate) fn writes(self) -> bool {
+        !matches!(self, Self::ReadOnly | Self::Maintenance)
+    }
+
     /// Whether an image can be used in this mode.
     pub(crate) fn admits(self, image: &Image) -> Result<(), AdminError> {
         match (image.state(), self) {
-            (ImageState::Ready, _) | (_, Self::Removal) | (ImageState::Importing, Self::Import) => Ok(()),
+            (ImageState::Ready, _)
+            | (_, Self::Removal | Self::Maintenance)
+            | (ImageState::Importing, Self::Import) => Ok(()),
             (ImageState::Importing, _) => Err(AdminError::Importing),
-            (ImageState::Removing, _) => Err(AdminError::Removing),
+            (ImageState::Removing | ImageState::Trashed, _) => Err(AdminError::Removing),
         }
     }
 }

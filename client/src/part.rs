@@ -1,9 +1,10 @@
 //! Operations under way and the parts they are split into: one part per object touched.
 
+use crate::detour::Detour;
 use crate::error::IoError;
 use crate::slab::NIL;
 use reactor::{IoBuf, Mono};
-use wire::{BLOCK_BYTES, Epoch, FrameKind, ImageId, OBJECT_BLOCKS, OBJECT_BYTES, ObjectId, PgId};
+use wire::{BLOCK_BYTES, Epoch, FrameKind, ImageId, Layer, OBJECT_BLOCKS, OBJECT_BYTES, ObjectId, PgId};
 
 /// What an operation does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -12,10 +13,12 @@ pub(crate) enum IoKind {
     Write,
     Zero,
     Delete,
-    /// Asks which blocks are written.
+    /// Asks which blocks are written, or changed.
     Written,
     /// Tells primaries who holds the image.
     Tell,
+    Flatten,
+    Survey,
     Flush,
 }
 
@@ -27,7 +30,7 @@ impl IoKind {
 
     /// Whether it names blocks; if not, the primary answers what it knows of the object.
     pub(crate) fn has_data(self) -> bool {
-        !matches!(self, Self::Written | Self::Tell)
+        !matches!(self, Self::Written | Self::Tell | Self::Flatten)
     }
 
     /// Whether flushes wait for it, those included that wait for others.
@@ -38,7 +41,10 @@ impl IoKind {
     /// The frames that ask for it and answer it; a flush sends nothing.
     pub(crate) fn frames(self) -> Option<(FrameKind, FrameKind)> {
         match self {
-            Self::Read | Self::Written | Self::Tell => Some((FrameKind::Read, FrameKind::ReadReply)),
+            Self::Survey => Some((FrameKind::List, FrameKind::ListReply)),
+            Self::Read | Self::Written | Self::Tell | Self::Flatten => {
+                Some((FrameKind::Read, FrameKind::ReadReply))
+            }
             Self::Write => Some((FrameKind::Write, FrameKind::WriteReply)),
             Self::Zero => Some((FrameKind::Zero, FrameKind::ZeroReply)),
             Self::Delete => Some((FrameKind::Delete, FrameKind::DeleteReply)),
@@ -56,6 +62,8 @@ pub(crate) struct OpState {
     pub len: u64,
     pub buf: Option<IoBuf>,
     pub user: u64,
+    /// The snapshot that it compares with.
+    pub since: Option<Layer>,
     /// Parts not finished.
     pub parts_left: u32,
     pub error: Option<IoError>,
@@ -80,6 +88,7 @@ impl OpState {
             len: 0,
             buf: None,
             user: 0,
+            since: None,
             parts_left: 0,
             error: None,
             doomed: false,
@@ -140,6 +149,7 @@ pub(crate) struct Part {
     pub origin: u64,
     /// An earlier try may have reached a primary: later ones say so.
     pub maybe_done: bool,
+    pub detour: Option<Detour>,
 }
 
 impl Part {
@@ -174,6 +184,7 @@ impl Part {
             faults: 0,
             origin,
             maybe_done: false,
+            detour: None,
         }
     }
 

@@ -8,14 +8,16 @@ use crate::part::{IoKind, PartState};
 use crate::peer::is_sent_as;
 use crate::send::backoff_ms;
 use reactor::{CloseReason, ConnId, Env, Frame, IoBuf};
-use wire::{BLOCK_BYTES, Status};
+use wire::{BLOCK_BYTES, FrameKind, Status};
 
 /// Pause before trying again where there was no space: an operator or a discard has to make some.
 const NO_SPACE_PAUSE_MS: u64 = 100;
 
 /// What becomes of a part after an answer.
-enum Verdict {
+pub(crate) enum Verdict {
     Done,
+    /// It goes on with another request.
+    Next,
     Failed(IoError),
     /// Not now, or not there.
     Again,
@@ -36,6 +38,7 @@ fn is_surely_not_done(status: Status) -> bool {
             | Status::Busy
             | Status::Corrupt
             | Status::ShuttingDown
+            | Status::Inherited
     )
 }
 
@@ -60,11 +63,13 @@ impl Io {
             self.reconsider_waiting(peer_index);
         }
         if !is_surely_not_done(frame.header.status)
+            && frame.header.kind != FrameKind::ReadReply
             && let Some(part) = self.parts.get_mut(index)
         {
             part.maybe_done = true;
         }
-        match self.judge(index, frame) {
+        match self.judge(map, index, frame) {
+            Verdict::Next => self.send_after(env, index, 0),
             Verdict::Done => self.finish(index, Ok(())),
             Verdict::Failed(error) => self.finish(index, Err(error)),
             Verdict::Again => self.again(env, map, index),
@@ -83,19 +88,30 @@ impl Io {
         }
     }
 
-    fn judge(&mut self, index: u32, frame: &Frame) -> Verdict {
+    fn judge(&mut self, map: &ClusterMap, index: u32, frame: &Frame) -> Verdict {
         let Some(part) = self.parts.get(index) else { return Verdict::Done };
         let header = &frame.header;
-        let ours = part.frames().is_some_and(|(_, reply)| reply == header.kind)
-            && header.object == part.object
-            && header.block == u32::from(part.block);
+        let ours = part.detour.is_some()
+            || part.frames().is_some_and(|(_, reply)| reply == header.kind)
+                && header.object == part.object
+                && header.block == u32::from(part.block);
         if !ours {
             self.counters.corrupt += 1;
             return Verdict::Fault(IoError::Corrupt);
         }
+        let kind = part.kind;
+        if part.detour.is_some() || header.status == Status::Inherited {
+            let verdict = match kind {
+                IoKind::Survey => self.judge_page(map, index, frame),
+                _ => self.judge_detour(index, frame),
+            };
+            if let Some(verdict) = verdict {
+                return verdict;
+            }
+        }
         match header.status {
-            Status::Ok if part.kind == IoKind::Read => self.deliver(index, frame),
-            Status::Ok if part.kind == IoKind::Written => self.note_written(index, header.origin),
+            Status::Ok if kind == IoKind::Read => self.deliver(index, frame),
+            Status::Ok if kind == IoKind::Written => self.note_written(index, header.origin),
             Status::Ok => Verdict::Done,
             Status::NoSpace => match self.options.on_no_space {
                 OnNoSpace::Fail => Verdict::Failed(IoError::NoSpace),
@@ -107,7 +123,9 @@ impl Io {
                 Verdict::Fault(IoError::Corrupt)
             }
             // What clients are told that hold nothing.
-            Status::Invalid if self.is_fenced(part) => Verdict::Failed(IoError::FENCED),
+            Status::Invalid if self.parts.get(index).is_some_and(|part| self.is_fenced(part)) => {
+                Verdict::Failed(IoError::FENCED)
+            }
             Status::Invalid => Verdict::Failed(IoError::Invalid),
             Status::NotFound => Verdict::Failed(IoError::NotFound),
             Status::OutOfSync => Verdict::Again,
@@ -134,22 +152,12 @@ impl Io {
         let skip = usize::from(part.skip);
         let payload = payload.get(skip..skip + part.len_bytes()).unwrap_or(&[]);
         let Some(buf) = op.buf.as_mut() else { return Verdict::Done };
-        if buf.is_foreign() {
-            let mut target = buf.slice(at, payload.len());
-            let in_place = std::ptr::eq(target.as_ptr(), payload.as_ptr());
-            if !in_place && let Some(target) = target.as_mut_slice() {
-                target.copy_from_slice(payload);
-                self.counters.copied += 1;
-            }
-        } else if let Some(target) = buf.as_mut_slice().and_then(|all| all.get_mut(at..at + payload.len())) {
-            target.copy_from_slice(payload);
-            self.counters.copied += 1;
-        }
+        self.counters.copied += u64::from(crate::detour::put(buf, at, payload));
         Verdict::Done
     }
 
     /// Notes which blocks of a part are written, one bit each.
-    fn note_written(&mut self, index: u32, mask: u64) -> Verdict {
+    pub(crate) fn note_written(&mut self, index: u32, mask: u64) -> Verdict {
         let Some(part) = self.parts.get(index) else { return Verdict::Done };
         let Some(op) = self.ops.get_mut(part.op) else { return Verdict::Done };
         let first =
@@ -176,6 +184,10 @@ impl Io {
 
     fn again_after(&mut self, env: &mut dyn Env, index: u32, pause_ms: u64) {
         self.counters.retried += 1;
+        self.send_after(env, index, pause_ms);
+    }
+
+    fn send_after(&mut self, env: &mut dyn Env, index: u32, pause_ms: u64) {
         let Some(op) = self.parts.get(index).and_then(|part| self.ops.get(part.op)) else { return };
         if op.doomed {
             let error = op.error.unwrap_or(IoError::TimedOut);

@@ -3,12 +3,13 @@
 use crate::frames::Identity;
 use crate::io::Io;
 use crate::map::ClusterMap;
+use crate::op::Ticket;
 use crate::options::IN_FLIGHT_MAX;
 use crate::part::{IoKind, PartState};
 use crate::peer::Link;
 use crate::slab::NIL;
 use reactor::{ConnId, Env, Frame, Mono};
-use wire::frame::FLAG_RESENT;
+use wire::frame::{FLAG_LAYERS, FLAG_RESENT};
 use wire::{BlockCrcs, FrameKind, Header, HoldNumber};
 
 /// First pause of a part that was refused; doubles with each refusal.
@@ -38,7 +39,10 @@ impl Io {
         if env.now() < not_before {
             return self.park(index, not_before);
         }
-        let entry = map.pg(part.pg);
+        let steered = if part.detour.is_some() { self.steer(env, map, index) } else { None };
+        let Some(part) = self.parts.get_mut(index) else { return };
+        let mut entry = map.pg(part.pg);
+        entry.peer = steered.unwrap_or(entry.peer);
         (part.epoch, part.peer) = (entry.epoch, entry.peer);
         let Some(peer) = self.peers.get_mut(entry.peer) else {
             return self.park(index, env.now().plus_ms(BACKOFF_MAX_MS));
@@ -72,7 +76,8 @@ impl Io {
         }
         self.tries = self.tries.wrapping_add(1);
         let request = u64::from(self.tries) << 32 | u64::from(index);
-        let mut header = Header::new(kind, request);
+        let mut header = Header::new(kind, request).with_snapshots(None, op.since);
+        header.flags = FLAG_LAYERS;
         header.pg = part.pg;
         header.epoch = part.epoch;
         header.object = part.object;
@@ -81,7 +86,7 @@ impl Io {
         header = header.with_hold(image.map_or_else(HoldNumber::default, |image| image.held.number));
         if part.kind.changes() {
             header.origin = part.origin;
-            header.flags = if part.maybe_done { FLAG_RESENT } else { 0 };
+            header.flags |= if part.maybe_done { FLAG_RESENT } else { 0 };
             if kind != FrameKind::Write
                 && let Some((end, revision)) = image.and_then(|image| image.end)
                 && part.image_offset() >= end
@@ -93,7 +98,12 @@ impl Io {
         let data = match part.kind {
             IoKind::Read | IoKind::Write => op.buf.as_ref().map(|buf| buf.slice(at, part.len_bytes())),
             IoKind::Zero => self.zeroes.as_ref().map(|zeroes| zeroes.slice(0, part.len_bytes())),
-            IoKind::Written | IoKind::Tell | IoKind::Delete | IoKind::Flush => None,
+            IoKind::Written
+            | IoKind::Tell
+            | IoKind::Flatten
+            | IoKind::Survey
+            | IoKind::Delete
+            | IoKind::Flush => None,
         };
         let mut frame = Frame { header, crcs: BlockCrcs::default(), payload: None };
         if kind == FrameKind::Write
@@ -108,12 +118,19 @@ impl Io {
             frame.header.payload_len = data.len() as u32;
             frame.payload = Some(data.clone());
         }
+        if let Some(detour) = &part.detour {
+            match self.surveys.get_mut(&Ticket(self.ops.key(part.op))) {
+                Some(survey) => frame.header = survey.ask(frame.header),
+                None => detour.reframe(part, &mut frame),
+            }
+        }
         if env.send(conn, frame).is_err() {
             // The connection's queue is full: the next answer from it makes room.
             return self.wait(index);
         }
         if part.kind == IoKind::Read
             && !part.is_fraction()
+            && part.detour.as_ref().is_none_or(|detour| detour.wants_all_of(part))
             && let Some(into) = data.filter(reactor::IoBuf::is_foreign)
         {
             env.expect(conn, request, into);

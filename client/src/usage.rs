@@ -95,7 +95,12 @@ impl Usage {
             IoKind::Read => &mut self.reads,
             IoKind::Write => &mut self.writes,
             IoKind::Zero => &mut self.zeroes,
-            IoKind::Delete | IoKind::Written | IoKind::Tell | IoKind::Flush => return,
+            IoKind::Delete
+            | IoKind::Written
+            | IoKind::Tell
+            | IoKind::Flatten
+            | IoKind::Survey
+            | IoKind::Flush => return,
         };
         work.count(bytes, took_ns, done);
     }

@@ -39,6 +39,7 @@ pub(crate) fn of_admin(error: &AdminError) -> i32 {
         AdminError::Refused { .. } => libc::ECONNREFUSED,
         AdminError::TwoClusters { .. } => libc::ENOTUNIQ,
         AdminError::NotFound => libc::ENOENT,
+        AdminError::ReadOnly => libc::EROFS,
         AdminError::Removing => libc::ESTALE,
         AdminError::Importing | AdminError::Held { .. } => libc::EBUSY,
         AdminError::CannotHold => libc::EPROTONOSUPPORT,

@@ -13,12 +13,13 @@ mod errno;
 mod nonblocking;
 
 pub use client::{
-    AdminDone, AdminError, AdminTicket, Counters, IMAGES_MAX, ImageHandle, ImageInfo, ImageUsage, IoDone,
-    IoError, MAX_IO_BYTES, OPS_MAX, OnNoSpace, Op, OpenMode, Options, SubmitError, Ticket, Usage, Work,
+    AdminDone, AdminError, AdminTicket, Counters, Findings, IMAGES_MAX, ImageHandle, ImageInfo, ImageUsage,
+    IoDone, IoError, MAX_IO_BYTES, OPS_MAX, OnNoSpace, Op, OpenMode, Options, Question, Space, SubmitError,
+    Survey, Ticket, Usage, Work,
 };
 pub use net_rdma::{Choice as TransportChoice, ChoiceError as TransportChoiceError};
 pub use nonblocking::{Client, Hosting};
 pub use reactor::IoBuf;
 pub use reactor::backend::CoreError;
-pub use wire::BLOCK_BYTES;
 pub use wire::control::{Change, Compare, KeyValue, MetaReply, MetaRequest, Write};
+pub use wire::{BLOCK_BYTES, Layer};

@@ -1,8 +1,8 @@
 //! The client in the caller's thread.
 
 use client::{
-    AdminDone, AdminTicket, ClientCore, Counters, ImageHandle, ImageInfo, ImageUsage, IoDone, Op, OpenMode,
-    Options, Program, SubmitError, Ticket,
+    AdminDone, AdminTicket, ClientCore, Counters, Findings, ImageHandle, ImageInfo, ImageUsage, IoDone,
+    IoError, Op, OpenMode, Options, Program, SubmitError, Survey, Ticket,
 };
 use net_rdma::{Choice, Plan};
 use net_tcp::TcpTransport;
@@ -156,6 +156,16 @@ impl Client {
     /// `poll`. On refusal nothing has happened and the operation comes back.
     pub fn submit(&mut self, image: ImageHandle, op: Op, user: u64) -> Result<Ticket, (SubmitError, Op)> {
         self.core.with(|client, env| client.submit(env, image, op, user))
+    }
+
+    /// See `ClientCore::survey`.
+    pub fn survey(&mut self, image: ImageHandle, survey: Survey, user: u64) -> Result<Ticket, SubmitError> {
+        self.core.with(|client, env| client.survey(env, image, survey, user))
+    }
+
+    /// See `ClientCore::findings`.
+    pub fn findings(&mut self, done: &IoDone) -> Result<Findings, IoError> {
+        self.core.with(|client, _| client.findings(done))
     }
 
     /// The next completed operation, if `poll` has brought one.

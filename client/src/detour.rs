@@ -1,0 +1,248 @@
+//! Parts that have to ask a snapshot: reads of one, and whatever touches blocks that a clone inherits.
+//!
+//! The client keeps no chain of parents. A clone's primary answers with a referral, and the part follows it from ancestor to
+//! ancestor. Reads end there. A discard returns to the clone if an ancestor has data, a write of less than a block with the whole
+//! block, flattening with all that it has found. An ancestor that is gone means that a clone was flattened: the part starts over.
+//!
+//! Snapshots are read from any copy in sync, chosen by the session. The primary is asked when that copy cannot answer.
+
+use crate::error::IoError;
+use crate::io::Io;
+use crate::map::ClusterMap;
+use crate::part::{IoKind, Part};
+use crate::peer::Link;
+use crate::reply::Verdict;
+use crate::slab::NIL;
+use placement::layers::ANCESTORS_MAX;
+use placement::pg_of;
+use reactor::{Env, Frame, IoBuf};
+use wire::frame::{FLAG_BACKGROUND, FLAG_LAYERS, FLAG_OVER_PARENT, FLAG_RESENT};
+use wire::layers::{Referral, blocks, runs};
+use wire::{BLOCK_BYTES, BlockCrcs, FrameKind, Header, HoldNumber, Layer, ObjectId, SliceId, Status};
+
+static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+
+/// Where a part is being sent.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Leg {
+    /// To its own image, as it is now.
+    Start,
+    /// To a snapshot, which is this object's layer.
+    Snapshot(ObjectId),
+    /// To its own image again, as a change.
+    Return,
+}
+
+/// How far such a part has come.
+pub(crate) struct Detour {
+    leg: Leg,
+    /// Blocks yet to be found; on the return, to be written.
+    left: u32,
+    /// Blocks found with data.
+    found: u32,
+    hops: u8,
+    /// The copy that is being asked, unless it is the primary.
+    copy: Option<SliceId>,
+    /// Whether the next try may go to any copy.
+    any_copy: bool,
+    /// The part's blocks, where they are not the caller's.
+    buf: Option<IoBuf>,
+}
+
+impl Detour {
+    /// Of a part at its start, for a snapshot or for the image as it is now.
+    pub(crate) fn new(part: &Part, snapshot: Option<Layer>) -> Self {
+        let leg = snapshot.map_or(Leg::Start, |layer| Leg::Snapshot(part.object.in_layer(layer)));
+        Self { leg, left: part.mask, found: 0, hops: 0, copy: None, any_copy: true, buf: None }
+    }
+
+    /// Whether the answer is the blocks themselves, not their mask.
+    fn brings_data(&self, part: &Part) -> bool {
+        part.kind == IoKind::Read
+            || matches!(self.leg, Leg::Snapshot(_)) && (part.kind == IoKind::Flatten || part.is_fraction())
+    }
+
+    /// Whether the transport may deliver the answer to the caller's buffer: nothing is in it yet.
+    pub(crate) fn wants_all_of(&self, part: &Part) -> bool {
+        self.left == part.mask
+    }
+
+    /// Makes the frame of this leg from the one that the part would send by itself.
+    pub(crate) fn reframe(&self, part: &Part, frame: &mut Frame) {
+        let header = &mut frame.header;
+        match (self.leg, &self.buf) {
+            (Leg::Start, _) => {}
+            (Leg::Snapshot(object), _) => {
+                let read = Header {
+                    kind: FrameKind::Read,
+                    flags: header.flags & !FLAG_RESENT,
+                    object: object.in_layer(Layer::BASE),
+                    blocks: if self.brings_data(part) { part.blocks.into() } else { 0 },
+                    slice: self.copy.unwrap_or_default(),
+                    origin: self.left.into(),
+                    ..header.with_hold(HoldNumber(0))
+                };
+                *header = read.with_snapshots(Some(object.layer()), read.since());
+                frame.payload = None;
+            }
+            (Leg::Return, None) => header.flags |= FLAG_OVER_PARENT,
+            (Leg::Return, Some(buf)) => {
+                let (first, run) = runs(self.left).next().unwrap_or_default();
+                (header.kind, header.block, header.blocks) =
+                    (FrameKind::Write, first, run.count_ones() as u16);
+                header.flags |= FLAG_OVER_PARENT;
+                let at = (first as usize - usize::from(part.block)) * BLOCK_BYTES;
+                frame.payload = Some(buf.slice(at, usize::from(header.blocks) * BLOCK_BYTES));
+            }
+        }
+        let bytes = frame.payload.as_ref().map_or(&[][..], IoBuf::as_slice);
+        (frame.header.payload_len, frame.crcs) = (bytes.len() as u32, BlockCrcs::of(bytes));
+        if part.kind == IoKind::Flatten {
+            frame.header.flags = FLAG_LAYERS | FLAG_BACKGROUND;
+        }
+    }
+}
+
+impl Io {
+    /// Finds the PG of a part's present leg. Returns whom to ask, if not its primary: `NIL` while its pool is not known.
+    pub(crate) fn steer(&mut self, env: &mut dyn Env, map: &ClusterMap, index: u32) -> Option<u32> {
+        let part = self.parts.get_mut(index)?;
+        let detour = part.detour.as_mut()?;
+        let object = match detour.leg {
+            Leg::Snapshot(object) => object,
+            Leg::Start | Leg::Return => part.object,
+        };
+        let Some(pool) = map.pool(object.pool) else {
+            self.keys_changed |= self.other_pools.insert(object.pool);
+            // Either it is not followed yet, or it has gone with the last ancestor in it.
+            self.start_over(index);
+            return Some(NIL);
+        };
+        if part.kind == IoKind::Survey {
+            return None;
+        }
+        (part.pg, detour.copy) = (pg_of(object, pool.pg_count), None);
+        if !matches!(detour.leg, Leg::Snapshot(_)) || !std::mem::take(&mut detour.any_copy) {
+            return None;
+        }
+        let (slice, addr, node) =
+            map.other_copy(part.pg, self.session.0.wrapping_add(part.pg.index.into()))?;
+        let peer = self.peers.index_of(addr, node);
+        match self.peers.get_mut(peer)?.link {
+            Link::Up(_) => detour.copy = Some(slice),
+            Link::Down { retry_at } if env.now() >= retry_at => {
+                self.peers.connect(env, peer, map.session_of(node))
+            }
+            _ => {}
+        }
+        detour.copy.map(|_| peer)
+    }
+
+    fn start_over(&mut self, index: u32) {
+        let Some(part) = self.parts.get_mut(index) else { return };
+        let image = self.ops.get(part.op).and_then(|op| self.images.get(op.image));
+        let snapshot = image.and_then(|image| image.snapshot).filter(|_| part.kind != IoKind::Survey);
+        part.detour = Some(Detour::new(part, snapshot));
+    }
+
+    /// Takes a referral, or an answer on a detour. `None`: it means what it does for any part.
+    pub(crate) fn judge_detour(&mut self, index: u32, frame: &Frame) -> Option<Verdict> {
+        let part = self.parts.get_mut(index)?;
+        let mut detour = part.detour.take().unwrap_or_else(|| Detour::new(part, None));
+        let status = frame.header.status;
+        let verdict = match (status, detour.leg) {
+            (Status::Inherited, _) if part.kind == IoKind::Tell => Some(Verdict::Done),
+            (Status::Ok, Leg::Return) if part.kind == IoKind::Flatten => {
+                detour.left &= !runs(detour.left).next().unwrap_or_default().1;
+                Some(if detour.left == 0 { Verdict::Done } else { Verdict::Next })
+            }
+            (Status::Inherited, _) | (Status::Ok, Leg::Snapshot(_)) => self.follow(index, &mut detour, frame),
+            _ if detour.copy.is_some() => Some(Verdict::Next),
+            (Status::Exists, Leg::Return) | (Status::NotFound, Leg::Snapshot(_)) => {
+                self.start_over(index);
+                return Some(if status == Status::Exists {
+                    Verdict::Next
+                } else {
+                    Verdict::Fault(IoError::NotFound)
+                });
+            }
+            _ => None,
+        };
+        self.parts.get_mut(index)?.detour = Some(detour);
+        verdict
+    }
+
+    /// Keeps what an answer brings, and chooses the next leg.
+    fn follow(&mut self, index: u32, detour: &mut Detour, frame: &Frame) -> Option<Verdict> {
+        let part = self.parts.get(index)?;
+        let referral = match frame.header.status {
+            Status::Inherited => frame.header.referral(),
+            _ => Referral::default(),
+        };
+        let answered = detour.left & !referral.blocks;
+        let op = self.ops.get_mut(part.op)?;
+        let at = (part.image_offset() - op.offset) as usize;
+        let (skip, len) = (usize::from(part.skip), part.len_bytes().min(BLOCK_BYTES));
+        if detour.brings_data(part) {
+            let whole = usize::from(part.blocks) * BLOCK_BYTES;
+            let payload = frame.payload.as_ref().map_or(&[][..], IoBuf::as_slice);
+            let is_hole = payload.is_empty() && frame.header.status == Status::Inherited;
+            let is_whole = payload.len() == whole && frame.crcs.matches(payload);
+            if !is_hole && !is_whole {
+                self.counters.corrupt += 1;
+                return Some(Verdict::Fault(IoError::Corrupt));
+            }
+            for block in blocks(answered) {
+                let from = (block - usize::from(part.block)) * BLOCK_BYTES;
+                let bytes = payload.get(from..from + BLOCK_BYTES).unwrap_or(&ZEROES);
+                if part.kind == IoKind::Read {
+                    put(op.buf.as_mut()?, at + from, bytes.get(skip..skip + len)?);
+                } else if part.is_fraction() || bytes != ZEROES {
+                    detour.buf = detour.buf.take().or_else(|| IoBuf::heap(whole).ok());
+                    let Some(buf) = &mut detour.buf else { return Some(Verdict::Again) };
+                    put(buf, from, bytes);
+                    detour.found |= 1 << block;
+                }
+            }
+        } else if detour.leg != Leg::Start || part.kind == IoKind::Written {
+            detour.found |= frame.header.origin as u32 & answered;
+        }
+        detour.left &= referral.blocks;
+        if detour.left != 0 {
+            (detour.leg, detour.any_copy, detour.hops) =
+                (Leg::Snapshot(referral.parent), true, detour.hops + 1);
+            return Some(if usize::from(detour.hops) > ANCESTORS_MAX {
+                Verdict::Failed(IoError::Invalid)
+            } else {
+                Verdict::Next
+            });
+        }
+        if part.kind == IoKind::Written {
+            return Some(self.note_written(index, detour.found.into()));
+        }
+        if let Some(block) = detour.buf.as_mut().filter(|_| part.is_fraction()) {
+            put(
+                block,
+                skip,
+                op.buf.as_ref().map_or(ZEROES.get(..len), |own| own.as_slice().get(at..at + len))?,
+            );
+        }
+        (detour.leg, detour.left) = (Leg::Return, detour.found);
+        Some(if detour.found == 0 { Verdict::Done } else { Verdict::Next })
+    }
+}
+
+/// Brings bytes to their place in a buffer. False when the transport has done that already.
+#[inline]
+pub(crate) fn put(buf: &mut IoBuf, at: usize, bytes: &[u8]) -> bool {
+    if std::ptr::eq(buf.as_ptr().wrapping_add(at), bytes.as_ptr()) {
+        return false;
+    }
+    // Others may be filling the rest of foreign memory.
+    let mut own = buf.is_foreign().then(|| buf.slice(at, bytes.len()));
+    let target = match &mut own {
+        Some(own) => own.as_mut_slice(),
+        None => buf.as_mut_slice().and_then(|all| all.get_mut(at..at + bytes.len())),
+    };
+    target.map(|target| target.copy_from_slice(bytes)).is_some()
+}

@@ -1,0 +1,182 @@
+//! Questions about a whole image: its space, and which blocks differ between two snapshots. Every primary of the pool goes over
+//! its index, so the cost follows what is stored, not the image's size.
+
+use crate::detour::Detour;
+use crate::error::{IoError, SubmitError};
+use crate::io::Io;
+use crate::map::ClusterMap;
+use crate::op::{ImageHandle, Ticket};
+use crate::part::{IoKind, OpState, Part, Piece};
+use crate::reply::Verdict;
+use reactor::{Frame, IoBuf, Mono};
+use std::collections::BTreeMap;
+use wire::layers::{Question, SpaceKey};
+use wire::{BLOCK_BYTES, Epoch, Header, ImageId, Layer, ObjectId, PgId, PoolId, Status};
+
+/// Placement groups that one survey asks at once.
+const LANES: u32 = 16;
+/// Objects in the findings of one: 4 TiB of an image, and about a GiB of memory.
+const FINDINGS_MAX: usize = 1 << 25;
+
+/// What to ask, and about which image: any, also one that only its clones keep.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Survey {
+    /// Its pool.
+    pub pool: PoolId,
+    /// The image.
+    pub image: ImageId,
+    /// The question.
+    pub question: Question,
+}
+
+/// The answer.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Findings(BTreeMap<u64, u64>);
+
+/// The bytes that an image stores, copies not counted. Each is in exactly one field.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Space {
+    /// Written since its last snapshot.
+    pub head_bytes: u64,
+    /// What only one snapshot has, and its removal would free.
+    pub snapshot_bytes: BTreeMap<Layer, u64>,
+    /// What several of those have.
+    pub shared_bytes: u64,
+    /// What is being freed.
+    pub garbage_bytes: u64,
+}
+
+impl Space {
+    /// All of them.
+    pub fn used_bytes(&self) -> u64 {
+        self.head_bytes + self.snapshot_bytes.values().sum::<u64>() + self.shared_bytes + self.garbage_bytes
+    }
+}
+
+impl Findings {
+    /// Of `Question::Space`.
+    pub fn space(&self) -> Space {
+        let mut space = Space::default();
+        for (key, blocks) in &self.0 {
+            *match SpaceKey::decode(*key) {
+                SpaceKey::Head => &mut space.head_bytes,
+                SpaceKey::Shared => &mut space.shared_bytes,
+                SpaceKey::Garbage => &mut space.garbage_bytes,
+                SpaceKey::Snapshot(layer) => space.snapshot_bytes.entry(layer).or_default(),
+            } = blocks.saturating_mul(BLOCK_BYTES as u64);
+        }
+        space
+    }
+
+    /// Of `Question::Blocks`, in order: an object's index, the mask of its blocks, and of those among them that hold data.
+    pub fn blocks(&self) -> impl Iterator<Item = (u64, u32, u32)> + '_ {
+        self.0.iter().map(|(index, masks)| (*index, (masks >> 32) as u32, *masks as u32))
+    }
+
+    fn add(&mut self, question: Question, pairs: impl IntoIterator<Item = (u64, u64)>) {
+        for (key, value) in pairs {
+            let known = self.0.entry(key).or_default();
+            *known = if question == Question::Space { known.saturating_add(value) } else { *known | value };
+        }
+    }
+}
+
+/// A survey under way.
+pub(crate) struct Surveying {
+    question: Question,
+    pub(crate) findings: Findings,
+    /// The PGs that are being asked, by index.
+    lanes: BTreeMap<u32, Lane>,
+    next_pg: u32,
+}
+
+#[derive(Default)]
+struct Lane {
+    /// The cursor is a place on the primary of this epoch.
+    epoch: Epoch,
+    cursor: u32,
+    findings: Findings,
+}
+
+impl Surveying {
+    /// A part's next question.
+    pub(crate) fn ask(&mut self, header: Header) -> Header {
+        let lane = self.lanes.entry(header.pg.index).or_default();
+        if lane.epoch != header.epoch {
+            *lane = Lane { epoch: header.epoch, ..Lane::default() };
+        }
+        Header { block: lane.cursor, ..header.with_question(self.question) }
+    }
+}
+
+impl Io {
+    pub(crate) fn survey(
+        &mut self,
+        now: Mono,
+        handle: ImageHandle,
+        survey: Survey,
+        user: u64,
+    ) -> Result<Ticket, SubmitError> {
+        let image = self.images.index_of(handle.0).ok_or(SubmitError::NotOpen)?;
+        let state =
+            self.images.get_mut(image).filter(|image| !image.removed).ok_or(SubmitError::ImageRemoved)?;
+        if self.parts.room() == 0 || self.surveys.len() >= crate::OPS_MAX {
+            return Err(SubmitError::Busy);
+        }
+        let deadline = self.options.io_timeout_ms.map(|ms| now.plus_ms(ms));
+        let op = self
+            .ops
+            .insert(OpState { user, deadline, ..OpState::new(IoKind::Survey, image, now) })
+            .ok_or(SubmitError::Busy)?;
+        state.outstanding += 1;
+        let (ticket, Survey { pool, image, question }) = (Ticket(self.ops.key(op)), survey);
+        self.surveys.insert(
+            ticket,
+            Surveying { question, findings: Findings::default(), lanes: BTreeMap::new(), next_pg: 1 },
+        );
+        self.add_lane(op, ObjectId { pool, image, index: 0 }, 0);
+        Ok(ticket)
+    }
+
+    fn add_lane(&mut self, op: u32, object: ObjectId, pg: u32) {
+        let piece = Piece { index: 0, block: 0, blocks: 0, skip: 0, bytes: 0 };
+        let mut part = Part::new(op, IoKind::Survey, object, PgId { pool: object.pool, index: pg }, piece, 0);
+        part.detour = Some(Detour::new(&part, None));
+        if self.add_part(part)
+            && let Some(op) = self.ops.get_mut(op)
+        {
+            op.parts_left += 1;
+        }
+    }
+
+    /// Takes a page. `None`: the answer means what it does for any part.
+    pub(crate) fn judge_page(&mut self, map: &ClusterMap, index: u32, frame: &Frame) -> Option<Verdict> {
+        let part = self.parts.get_mut(index).filter(|_| frame.header.status == Status::Ok)?;
+        let bytes = frame.payload.as_ref().map_or(&[][..], IoBuf::as_slice);
+        let pairs = wire::entry::decode_pairs(bytes)
+            .filter(|_| bytes.is_empty() || crate::frames::checked(frame).is_some());
+        let Some(pairs) = pairs else { return Some(Verdict::Fault(IoError::Corrupt)) };
+        let Some(pool) = map.pool(part.pg.pool) else { return Some(Verdict::Again) };
+        let survey = self.surveys.get_mut(&Ticket(self.ops.key(part.op)))?;
+        let lane = survey.lanes.get_mut(&part.pg.index)?;
+        lane.findings.add(survey.question, pairs);
+        if lane.findings.0.len() + survey.findings.0.len() > FINDINGS_MAX {
+            return Some(Verdict::Failed(IoError::TOO_MANY_FINDINGS));
+        }
+        if frame.header.blocks == 1 {
+            lane.cursor = frame.header.block;
+            return Some(Verdict::Next);
+        }
+        survey.findings.add(survey.question, survey.lanes.remove(&part.pg.index)?.findings.0);
+        let (first, op, object) = (survey.next_pg, part.op, part.object);
+        if first >= pool.pg_count {
+            return Some(Verdict::Done);
+        }
+        part.pg.index = first;
+        // With the first PG the pool is known, and the other lanes begin.
+        let lanes = if first == 1 { LANES.min(self.parts.room() as u32 + 1) } else { 1 };
+        survey.next_pg = pool.pg_count.min(first + lanes);
+        (first + 1..survey.next_pg).for_each(|pg| self.add_lane(op, object, pg));
+        Some(Verdict::Next)
+    }
+}
