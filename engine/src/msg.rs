@@ -10,12 +10,13 @@ pub use crate::orphans::OrphanScope;
 pub use crate::stock::Stock;
 /// The former name of [`OrphanScope`].
 pub type Leavings = OrphanScope;
+use placement::layers::{Layers, Lineage, Seen};
 use placement::{Disk, PgRecord, Pool, ScrubDepth, Settings};
 use reactor::{MeshMsg, Mono};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 pub use store::generation;
-use wire::{CoreId, Epoch, HoldNumber, ImageId, NodeId, PgId, PoolId, Revision, SessionId, SliceId};
+use wire::{CoreId, Epoch, HoldNumber, ImageId, Layer, NodeId, PgId, PoolId, Revision, SessionId, SliceId};
 
 /// Where a member of a PG is reached.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -100,6 +101,26 @@ pub struct Opened {
     pub generation: u64,
 }
 
+/// What has become of a record.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Record<T> {
+    /// It says this now.
+    Is(T),
+    /// It cannot be read. Its image is left alone until somebody mends it.
+    Damaged,
+    /// It was deleted.
+    Gone,
+}
+
+/// A change of an image's layers.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum LayerChange {
+    /// Of its own record, written at this revision.
+    Head(Record<(Layers, Revision)>),
+    /// Of a snapshot's.
+    Snapshot(Layer, Record<Lineage>),
+}
+
 /// Mesh messages of a node.
 #[derive(Debug)]
 pub enum CoreMsg {
@@ -147,6 +168,15 @@ pub enum CoreMsg {
         /// The number.
         below: ImageId,
     },
+    /// All changes of layers up to a revision, ahead of that revision's `Image` and `Pg`. Answered with `Seen`.
+    Layers {
+        /// The revision.
+        revision: Revision,
+        /// In order.
+        changes: std::sync::Arc<[(ImageId, LayerChange)]>,
+    },
+    /// Every core of every live node has seen the layers of this revision.
+    Settled(Revision),
     /// Compare the copies of a PG whose primary is here; `Scrubbed` follows unless its record changes.
     Scrub {
         /// Which.
@@ -322,6 +352,8 @@ pub enum CoreMsg {
         /// What it holds.
         stock: Stock,
     },
+    /// How far this core is with layers; repeated now and then.
+    Seen(Seen),
     /// Everything is closed.
     Stopped,
 

@@ -219,7 +219,7 @@ impl<'a> Shown<'a> {
         }
         let rm = format!("`drystone image rm {}`", last_word(name));
         match self.state {
-            ImageState::Ready => None,
+            ImageState::Ready | ImageState::Trashed => None,
             ImageState::Importing => Some(format!(
                 "the import of {name} was cut off: {rm} removes what it left, `drystone image import --again` does \
                  that and imports it anew"

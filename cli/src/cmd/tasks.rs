@@ -73,7 +73,7 @@ pub fn run(global: &Global) -> Result<(), CliError> {
     for image in &survey.images {
         let (subject, name) = (format!("image {}", image.name), last_word(&image.name));
         match (image.state(), image.shrinking_from) {
-            (ImageState::Ready, None) => {}
+            (ImageState::Ready, None) | (ImageState::Trashed, _) => {}
             (ImageState::Ready, Some(former)) => {
                 let again = format!("`drystone image resize --size {} {name}`", image.size_bytes);
                 add(

@@ -7,17 +7,21 @@
 //! `Keys`, call the function, submit its transaction.
 
 pub mod change;
+pub mod clones;
 pub mod disks;
 pub mod forecast;
+pub mod images;
 pub mod import;
 pub mod join;
 mod keys;
 pub mod nodes;
+pub mod snapshots;
 pub mod votes;
 
 pub use keys::{Keys, pgs_of_image, reads_map};
 
 use crate::director::rule_of;
+use placement::layers::{self, Layers};
 use placement::{
     FailureDomain, Image, ImageState, Limits, NextId, PG_COUNT_MAX, PlacementError, Pool, ScrubDepth,
     ScrubPlan, ScrubRecord, assign, key,
@@ -173,6 +177,9 @@ pub enum AdminError {
     /// The store did not answer.
     #[error("metadata store: {0}")]
     Store(Status),
+    /// A snapshot or clone stands in the way, or cannot be made.
+    #[error(transparent)]
+    Layers(#[from] snapshots::LayerError),
     /// A host is not admitted.
     #[error(transparent)]
     Join(#[from] join::JoinError),
@@ -193,7 +200,7 @@ pub fn some_of<T: ToString>(all: &[T]) -> String {
     }
 }
 
-fn put<T: Serialize>(key: String, value: &T) -> Result<Write, AdminError> {
+pub(crate) fn put<T: Serialize>(key: String, value: &T) -> Result<Write, AdminError> {
     let value = serde_json::to_string(value).map_err(|_| AdminError::Damaged(key.clone()))?;
     Ok(Write::Put { key, value, lease: None })
 }
@@ -272,7 +279,7 @@ pub fn create_pool(keys: &Keys, spec: &PoolSpec) -> Result<(Pool, MetaRequest), 
 
 /// What `remove_pool` needs to know.
 pub fn reads_remove_pool() -> Vec<String> {
-    [key::NEXT_ID, key::POOLS, key::IMAGES].map(str::to_owned).to_vec()
+    [key::NEXT_ID, key::POOLS, key::IMAGES, layers::LAYERS].map(str::to_owned).to_vec()
 }
 
 fn find_pool(keys: &Keys, name: &str) -> Result<Pool, AdminError> {
@@ -290,6 +297,13 @@ pub fn remove_pool(keys: &Keys, name: &str) -> Result<MetaRequest, AdminError> {
     if let Some(first) = inside.next() {
         let (name, first, count) = (name.to_owned(), first.name.clone(), 1 + inside.count());
         return Err(AdminError::NotEmpty { name, count, first });
+    }
+    for image in &images {
+        if clones::ancestors(keys, image.id)?.iter().any(|parent| parent.pool == pool.id) {
+            return Err(
+                snapshots::LayerError::PoolOfParent { pool: pool.name, clone: image.name.clone() }.into()
+            );
+        }
     }
     // Creating an image compares the pool's revision and takes the next number, so none can slip in.
     let compares = vec![keys.unchanged(key::pool(pool.id)), keys.unchanged(key::NEXT_ID.to_owned())];
@@ -384,6 +398,72 @@ fn find_image(keys: &Keys, name: &str) -> Result<Image, AdminError> {
     keys.get(&key::image(id))?.ok_or_else(missing)
 }
 
+/// An image by its number, in any state.
+fn image_of(keys: &Keys, id: ImageId) -> Result<Image, AdminError> {
+    keys.get(&key::image(id))?.ok_or_else(|| AdminError::NotFound {
+        kind: "image",
+        name: format!("number {id}"),
+        known: Vec::new(),
+    })
+}
+
+/// The image, if it can be opened.
+fn ready(image: Image) -> Result<Image, AdminError> {
+    match image.state() {
+        ImageState::Ready => Ok(image),
+        ImageState::Importing => Err(AdminError::Importing { name: image.name }),
+        ImageState::Removing => Err(AdminError::Removing { kind: "image", name: image.name }),
+        ImageState::Trashed => Err(snapshots::LayerError::Trashed(image.name).into()),
+    }
+}
+
+fn layers_of(keys: &Keys, image: ImageId) -> Result<Option<Layers>, AdminError> {
+    keys.get(&layers::key_of(layers::LAYERS, image))
+}
+
+/// A transaction in the making. Whatever it writes must still be as it was read.
+struct Draft<'a> {
+    keys: &'a Keys,
+    compares: Vec<Compare>,
+    writes: Vec<Write>,
+}
+
+impl<'a> Draft<'a> {
+    fn new(keys: &'a Keys) -> Self {
+        Self { keys, compares: Vec::new(), writes: Vec::new() }
+    }
+
+    /// Makes another transaction a part of this one.
+    fn include(&mut self, other: MetaRequest) {
+        if let MetaRequest::Txn { compares, writes } = other {
+            self.compares.extend(compares);
+            self.writes.extend(writes);
+        }
+    }
+
+    fn rely_on(&mut self, key: String) {
+        self.compares.push(self.keys.unchanged(key));
+    }
+
+    fn put<T: Serialize>(&mut self, key: String, value: &T) -> Result<(), AdminError> {
+        self.rely_on(key.clone());
+        put(key, value).map(|write| self.writes.push(write))
+    }
+
+    fn put_layers(&mut self, record: &Layers) -> Result<(), AdminError> {
+        self.put(layers::key_of(layers::LAYERS, record.image), record)
+    }
+
+    /// Of a key that changes only together with one that is compared.
+    fn delete(&mut self, key: String) {
+        self.writes.push(Write::Delete { key });
+    }
+
+    fn finish(self) -> MetaRequest {
+        MetaRequest::Txn { compares: self.compares, writes: self.writes }
+    }
+}
+
 /// Changes an image's size. Making it smaller must be asked for; then the data behind the new end is to be erased, and
 /// `finish_shrink` called.
 pub fn resize_image(
@@ -393,14 +473,7 @@ pub fn resize_image(
     may_shrink: bool,
 ) -> Result<(Image, MetaRequest), AdminError> {
     let (wanted, (size_bytes, exact_bytes)) = (size_bytes, sizes(size_bytes)?);
-    let image = find_image(keys, name)?;
-    match image.state() {
-        ImageState::Ready => {}
-        ImageState::Importing => return Err(AdminError::Importing { name: name.to_owned() }),
-        ImageState::Removing => {
-            return Err(AdminError::Removing { kind: "image", name: name.to_owned() });
-        }
-    }
+    let image = ready(find_image(keys, name)?)?;
     if size_bytes < image.size_bytes && !may_shrink {
         let (name, now) = (name.to_owned(), image.size_bytes);
         return Err(AdminError::Shrinks { name, now, wanted: size_bytes });

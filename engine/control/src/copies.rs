@@ -47,6 +47,7 @@ impl Copies {
     pub fn touched(&mut self, view: &View, touched: Touched, now: Mono) {
         let counts = match touched {
             Touched::Pool(_)
+            | Touched::Layers
             | Touched::Image(_)
             | Touched::Node(_)
             | Touched::Drain(_)

@@ -1,5 +1,6 @@
 //! The control core: what it is made of, and which event goes where.
 
+use crate::barrier::Barrier;
 use crate::belonging::Belongs;
 use crate::claims::Marks;
 use crate::config::*;
@@ -62,6 +63,7 @@ pub struct ControlCore {
     pub(crate) director: Director,
     pub(crate) steward: Steward,
     pub(crate) feed: Feed,
+    pub(crate) barrier: Barrier,
     pub(crate) pg_requests: PgRequests,
     pub(crate) stats: Stats,
     pub(crate) scrubs: Scrubs,
@@ -94,6 +96,7 @@ impl ControlCore {
         let session = config.session.unwrap_or_default();
         Self {
             feed: Feed::new(config.node, config.data_cores),
+            barrier: Barrier::new(config.data_cores),
             director: Director::new(config.planted),
             steward: Steward::new(config.planted),
             registrar: Registrar::new(session),
@@ -392,6 +395,7 @@ impl ControlCore {
                 self.feed.order(from, CoreMsg::Leavings { slice, pool, leavings });
             }
             CoreMsg::Stock { slice, stock } => self.stocks.counted(slice, stock),
+            CoreMsg::Seen(seen) => self.barrier.heard(from, seen),
             CoreMsg::Stopped => self.core_stopped(env, from),
             CoreMsg::Stop => self.begin_stop(env),
             CoreMsg::Pg(_)
@@ -403,6 +407,8 @@ impl ControlCore {
             | CoreMsg::Hold { .. }
             | CoreMsg::Image { .. }
             | CoreMsg::AllImages { .. }
+            | CoreMsg::Layers { .. }
+            | CoreMsg::Settled(_)
             | CoreMsg::Scrub { .. }
             | CoreMsg::Leavings { .. }
             | CoreMsg::TakeStock { .. }

@@ -51,6 +51,8 @@ pub enum Asker {
     PgRequests(u64),
     /// The statistics of this session.
     Stats(SessionId),
+    /// What this node has seen of layers.
+    Barrier,
     /// What a scrub found.
     Scrubs,
     /// Generations of the node's slices.
@@ -214,7 +216,7 @@ impl ControlCore {
         if to == changes.len() {
             self.incoming.pop_front();
             self.mirror.finish(revision);
-            self.feed.all_images(self.view.all_images_below());
+            self.barrier.pass_on(&mut self.view, &mut self.feed, revision);
             self.server.changes(env, revision, &changes);
             if self.incoming.is_empty() {
                 self.server.ready(&self.mirror);
@@ -263,8 +265,12 @@ impl ControlCore {
             }
             Touched::Disk(disk) => self.disk_touched(disk),
             Touched::Hold(image) => self.feed.hold(image, self.view.hold(image)),
-            Touched::Restored | Touched::Drain(_) | Touched::Cluster | Touched::Image(_) | Touched::Other => {
-            }
+            Touched::Restored
+            | Touched::Layers
+            | Touched::Drain(_)
+            | Touched::Cluster
+            | Touched::Image(_)
+            | Touched::Other => {}
         }
     }
 
@@ -305,7 +311,9 @@ impl ControlCore {
         }
         if self.steward.is_due(now) && self.mirror.is_ready() {
             let (roster, leads) = (self.roster(), self.director.is_leading());
-            for request in self.steward.plan(&self.view, &roster, leads, now) {
+            let mut requests = self.steward.plan(&self.view, &roster, leads, now);
+            requests.extend(self.steward.plan_retention(&self.view, &self.mirror, env.wall().0));
+            for request in requests {
                 self.ask(env, Asker::Steward, request);
             }
         }
@@ -313,6 +321,9 @@ impl ControlCore {
             let session = self.registrar.session();
             for txn in self.pg_requests.plan(&self.view, session) {
                 self.ask(env, Asker::PgRequests(txn.batch), txn.request);
+            }
+            if let Some(request) = self.barrier.plan(&self.view, node, session, now) {
+                self.ask(env, Asker::Barrier, request);
             }
             if let Some(request) = self.stats.plan(node, session, now, env.wall()) {
                 self.ask(env, Asker::Stats(session), request);
@@ -394,6 +405,7 @@ impl ControlCore {
             Asker::PgRequests(batch) => self.pg_requests.on_reply(&self.view, batch, &reply),
             Asker::Scrubs => self.scrubs.on_reply(&reply, now),
             Asker::Steward => self.steward.on_reply(),
+            Asker::Barrier => self.barrier.in_flight = false,
             Asker::Marks => self.marks.on_reply(),
             Asker::NewDisk(disk) => self.new_disks.on_reply(disk, &reply, now),
             Asker::Stock => self.stocks.on_reply(now),

@@ -30,6 +30,8 @@ pub struct Feed {
     full: BTreeSet<SliceId>,
     /// Likewise.
     images_below: ImageId,
+    /// Changes of images in a revision that is still being parsed.
+    images: BTreeMap<ImageId, Option<ImageEnd>>,
 }
 
 impl Feed {
@@ -43,6 +45,7 @@ impl Feed {
             open: false,
             full: BTreeSet::new(),
             images_below: ImageId(0),
+            images: BTreeMap::new(),
         }
     }
 
@@ -97,13 +100,16 @@ impl Feed {
         self.broadcast(|| CoreMsg::Hold { image, hold });
     }
 
-    /// Where an image ends. Like a hold, it waits for nothing.
+    /// Where an image ends. Told by `all_images`, behind the layers of its revision and ahead of its PGs.
     pub fn image(&mut self, image: ImageId, end: Option<ImageEnd>) {
-        self.broadcast(|| CoreMsg::Image { image, end });
+        self.images.insert(image, end);
     }
 
     /// `image` has been called for all images below this number.
     pub fn all_images(&mut self, below: ImageId) {
+        for (image, end) in std::mem::take(&mut self.images) {
+            self.broadcast(|| CoreMsg::Image { image, end });
+        }
         if std::mem::replace(&mut self.images_below, below) != below {
             self.broadcast(|| CoreMsg::AllImages { below });
         }
@@ -132,7 +138,7 @@ impl Feed {
         self.broadcast(|| CoreMsg::Stop);
     }
 
-    fn broadcast(&mut self, msg: impl Fn() -> CoreMsg) {
+    pub(crate) fn broadcast(&mut self, msg: impl Fn() -> CoreMsg) {
         for core in &mut self.cores {
             core.backlog.push_back(msg());
         }
@@ -161,7 +167,11 @@ impl Feed {
     /// Resolves and sends what is due. Bounded work.
     pub fn pump(&mut self, env: &mut dyn Env, view: &View) {
         let mut resolved = 0;
-        while resolved < FEEDS_PER_STEP && self.cores.iter().all(|core| core.backlog.len() < FEED_BACKLOG) {
+        let is_told = self.images.is_empty() && view.layers.changes.is_empty();
+        while is_told
+            && resolved < FEEDS_PER_STEP
+            && self.cores.iter().all(|core| core.backlog.len() < FEED_BACKLOG)
+        {
             let Some(pg) = self.dirty.pop_first() else { break };
             resolved += 1;
             self.resolve(view, pg);

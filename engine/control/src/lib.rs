@@ -16,11 +16,13 @@
 
 pub mod admin;
 mod awaited;
+mod barrier;
 mod belonging;
 pub mod claims;
 mod config;
 mod copies;
 mod core;
+pub mod date;
 pub mod director;
 mod drive;
 mod feed;
@@ -28,6 +30,7 @@ mod frames;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz;
 mod http;
+pub mod layer_map;
 mod lease;
 mod links;
 mod metrics;
@@ -40,6 +43,7 @@ mod pg_requests;
 pub mod planted;
 mod registration;
 pub mod restored;
+mod retention;
 mod scrubs;
 mod server;
 mod slow_disks;

@@ -18,6 +18,10 @@ pub enum Bug {
     CheckThenAct,
     /// A voter that is gone keeps its vote.
     VoteForgotten,
+    /// A removed snapshot goes although clones need it.
+    ParentCollected,
+    /// A rollback forgets the rollbacks that its snapshot was taken after.
+    RollbackForgetsGaps,
 }
 
 /// Which one is planted, if any.

@@ -196,7 +196,10 @@ impl Server {
         let role = session.role;
         match (frames::decode(frame), role) {
             (Ok(Received::Hello(hello, group)), None) => {
-                self.on_hello(env, me, conn, hello, group);
+                // Such a node would serve the base layer as if it were the image.
+                let is_old = frame.header.flags & wire::frame::FLAG_LAYERS == 0
+                    && mirror.range(placement::layers::LAYERS).next().is_some();
+                self.on_hello(env, me, conn, hello, group, is_old);
                 None
             }
             (Ok(Received::Control(msg)), Some(role)) => {
@@ -222,12 +225,21 @@ impl Server {
         }
     }
 
-    fn on_hello(&mut self, env: &mut dyn Env, me: &Me, conn: ConnId, hello: Hello, group: Option<GroupId>) {
+    fn on_hello(
+        &mut self,
+        env: &mut dyn Env,
+        me: &Me,
+        conn: ConnId,
+        hello: Hello,
+        group: Option<GroupId>,
+        is_old: bool,
+    ) {
         let refused = match (hello.cluster, hello.role) {
             (Some(cluster), _) if cluster != me.cluster => Status::WrongCluster,
             (None, Role::Node(_)) => Status::WrongCluster,
             (_, Role::Node(node)) if node == me.node => Status::Invalid,
             _ if me.is_stranger(group) => Status::OtherGroup,
+            (_, Role::Node(_)) if is_old => Status::WrongVersion,
             (_, Role::Client) if me.waits => Status::NoMetadata,
             _ => Status::Ok,
         };

@@ -1,11 +1,12 @@
 //! The steward makes up for what is gone, and finishes what a command has begun: it marks dead nodes out and returning ones in,
-//! moves votes (`admin::votes`), and takes retired disks off the map.
+//! moves votes (`admin::votes`), and takes retired disks off the map. `retention` is its part for snapshots.
 //!
 //! Every node counts by its own clock for how long the others have been down, so a change of leader loses no time. Only the leader
 //! acts.
 
 use crate::admin::votes::{self, Roster};
 use crate::admin::{disks, nodes};
+use crate::mirror::Mirror;
 use crate::planted::{Bug, Planted};
 use crate::view::View;
 use reactor::Mono;
@@ -43,6 +44,16 @@ impl Steward {
     /// Whatever the answer, the next look starts from the map.
     pub fn on_reply(&mut self) {
         self.in_flight = self.in_flight.saturating_sub(1);
+    }
+
+    /// After `plan`: those that are due for snapshots and the trash.
+    pub(crate) fn plan_retention(&mut self, view: &View, mirror: &Mirror, wall_ms: u64) -> Vec<MetaRequest> {
+        if self.leads_since.is_none() || view.holdings().are_hints() {
+            return Vec::new();
+        }
+        let requests = crate::retention::plan(view, mirror, wall_ms, self.planted);
+        self.in_flight += requests.len();
+        requests
     }
 
     /// The requests that are due; each is to be followed by `on_reply`.

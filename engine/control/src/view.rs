@@ -1,6 +1,7 @@
 //! The cluster map, parsed. Every change is parsed once; nothing is ever read again from text.
 
 use crate::director::gone::Gone;
+use crate::layer_map::LayerMap;
 use crate::restored::Holdings;
 use engine::msg::{ImageEnd, Member};
 use placement::{
@@ -50,6 +51,8 @@ pub enum Touched {
     Pool(PoolId),
     /// An image of this pool was created, changed or removed.
     Image(PoolId),
+    /// Layers, snapshots or options of an image.
+    Layers,
     /// Somebody has taken an image or given it back.
     Hold(ImageId),
     /// A node registered with other data, or was removed.
@@ -102,13 +105,14 @@ pub struct View {
     settings: Settings,
     next_id: NextId,
     holdings: Holdings,
+    pub(crate) layers: LayerMap,
     homes: BTreeMap<SliceId, Home>,
     pgs_of_slice: BTreeMap<SliceId, BTreeSet<PgId>>,
     dropped: Vec<SliceId>,
     former_primary: Option<SliceId>,
 }
 
-fn parse<T: DeserializeOwned>(item: &KeyValue) -> Option<T> {
+pub(crate) fn parse<T: DeserializeOwned>(item: &KeyValue) -> Option<T> {
     serde_json::from_str(&item.value)
         .inspect_err(|error| tracing::error!(key = item.key, %error, "metadata value cannot be read"))
         .ok()
@@ -176,7 +180,7 @@ impl View {
             self.cluster = item.and_then(parse);
             Touched::Cluster
         } else {
-            Touched::Other
+            self.layers.apply(name, item)
         }
     }
 
@@ -380,9 +384,26 @@ impl View {
     pub fn was_removed(&self, pool: PoolId) -> bool {
         pool < self.next_id.pool && !self.pools.contains_key(&pool)
     }
-    /// Number of images in a pool.
+    /// Snapshots and clones.
+    pub fn layers(&self) -> &LayerMap {
+        &self.layers
+    }
+
+    /// Up to which revision every live node has seen them.
+    pub fn settled(&self) -> Revision {
+        let seen = |node| self.layers.seen.get(node).map_or(Revision(0), |seen| seen.revision);
+        self.live.keys().map(seen).min().unwrap_or_default()
+    }
+
+    /// Whether an image has lost both its record and its name.
+    pub fn is_gone(&self, image: ImageId) -> bool {
+        !self.images.contains_key(&image) && !self.named_images.contains(&image)
+    }
+
+    /// Number of images in a pool, with removed ones that still have layers.
     pub fn images_in(&self, pool: PoolId) -> usize {
-        self.images_in.get(&pool).copied().unwrap_or_default()
+        let removed = self.layers.all().filter(|layers| layers.pool == pool && self.is_gone(layers.image));
+        self.images_in.get(&pool).copied().unwrap_or_default() + removed.count()
     }
     /// The sum of the sizes of each pool's images.
     pub fn provisioned(&self) -> BTreeMap<PoolId, u64> {

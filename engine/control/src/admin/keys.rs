@@ -29,6 +29,7 @@ pub fn reads_map() -> Vec<String> {
         DISKS,
         POOLS,
         IMAGES,
+        placement::layers::LAYERS,
         LIVE,
         STATS,
         PGS,
@@ -46,6 +47,15 @@ pub struct Keys {
 }
 
 impl Keys {
+    /// What a node's own copy has below these prefixes.
+    pub(crate) fn of(mirror: &crate::mirror::Mirror, prefixes: &[String]) -> Self {
+        let items = prefixes
+            .iter()
+            .flat_map(|prefix| mirror.range(prefix))
+            .map(|item| (item.key.clone(), KeyValue::clone(item)));
+        Self { items: items.collect(), planted: Planted::default() }
+    }
+
     /// Adds the answer to a `Range`.
     pub fn add(&mut self, reply: MetaReply) -> Result<(), AdminError> {
         match reply {
@@ -58,7 +68,8 @@ impl Keys {
         }
     }
 
-    pub(super) fn get<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, AdminError> {
+    /// The value of one key.
+    pub fn get<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, AdminError> {
         let parse = |item: &KeyValue| {
             serde_json::from_str(&item.value).map_err(|_| AdminError::Damaged(item.key.clone()))
         };
@@ -104,19 +115,32 @@ impl Keys {
         keys
     }
 
-    /// The names of the images that have a place in one of these PGs.
+    /// The names of the images that have a place in one of these PGs, or whose ancestors have.
     pub fn images_in(&self, view: &View, pgs: &[PgId]) -> Result<Vec<String>, AdminError> {
         let mut images: Vec<Image> = self.all(key::IMAGES)?;
         let pools: BTreeSet<_> = pgs.iter().map(|pg| pg.pool).collect();
         let pgs: BTreeSet<&PgId> = pgs.iter().collect();
         images.retain(|image| {
-            pools.contains(&image.pool) && pgs_of_image(view, image).any(|pg| pgs.contains(&pg))
+            let parent_of = |image: &Image| {
+                let parent = view.layers().of(image.id)?.parent?;
+                Some(Image {
+                    id: parent.image,
+                    pool: parent.pool,
+                    size_bytes: parent.size_bytes,
+                    ..image.clone()
+                })
+            };
+            std::iter::successors(Some(image.clone()), parent_of)
+                .take(1 + placement::layers::ANCESTORS_MAX)
+                .any(|image| {
+                    pools.contains(&image.pool) && pgs_of_image(view, &image).any(|pg| pgs.contains(&pg))
+                })
         });
         Ok(images.into_iter().map(|image| image.name).collect())
     }
 
     /// The comparison that holds while nobody else writes the key.
-    pub(super) fn unchanged(&self, key: String) -> Compare {
+    pub(crate) fn unchanged(&self, key: String) -> Compare {
         let revision = self.items.get(&key).map_or(Revision(0), |item| item.mod_revision);
         Compare::ModRevision { key, revision }
     }

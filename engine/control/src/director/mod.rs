@@ -235,7 +235,12 @@ impl Director {
                 leading.dirty_pools.extend(view.pools().keys());
                 leading.dirty.extend(view.pgs().keys());
             }
-            Touched::Cluster | Touched::Scrub(_) | Touched::Settings | Touched::Hold(_) | Touched::Other => {}
+            Touched::Cluster
+            | Touched::Scrub(_)
+            | Touched::Settings
+            | Touched::Hold(_)
+            | Touched::Layers
+            | Touched::Other => {}
         }
     }
 

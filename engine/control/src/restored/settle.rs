@@ -1,7 +1,9 @@
 //! The leader's part: what no record knows and slices hold gets one, and then everything may begin.
 
+use super::stock::recorded;
 use super::unheard;
 use crate::view::View;
+use placement::layers::{LAYERS, Layers, key_of};
 use placement::restored::{Held, HeldImage, RESTORED, Restored};
 use placement::{FailureDomain, Image, NextId, Pool, key};
 use serde::Serialize;
@@ -40,12 +42,22 @@ pub fn settle<'m>(view: &View, read: impl Fn(&str) -> Option<&'m KeyValue>) -> O
         }
         let mut images: BTreeMap<ImageId, HeldImage> = BTreeMap::new();
         for image in view.holdings().all().flat_map(|(_, held)| &held.images) {
-            let known = images.entry(image.image).or_insert(*image);
+            let known = images.entry(image.image.base()).or_insert(*image);
             known.bytes = known.bytes.max(image.bytes);
+            known.image = known.image.max(image.image);
         }
-        let unexplained = |image: &&HeldImage| view.image_bytes(image.image).is_none_or(|b| b < image.bytes);
+        let unexplained = |image: &&HeldImage| {
+            recorded(view, image.image.base())
+                .is_none_or(|(end, top)| end < image.bytes || top < image.image.layer())
+        };
         for image in images.values().filter(unexplained).take(IMAGES_PER_TXN) {
-            plan.image(image)?;
+            let (end, top) = recorded(view, image.image.base()).unwrap_or_default();
+            if end < image.bytes {
+                plan.image(image)?;
+            }
+            if top < image.image.layer() {
+                plan.layers(view, image)?;
+            }
         }
         plan.next_id(images.keys().next_back().copied())?;
     }
@@ -124,9 +136,22 @@ impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Plan<'_, F> {
         self.change(key::pool_name(&name), &id)
     }
 
+    /// An image that has got layers since its records were written: it is taken to consist of all of them.
+    fn layers(&mut self, view: &View, shown: &HeldImage) -> Option<()> {
+        let image = shown.image.base();
+        tracing::warn!(%image, "an image has layers of which no record is left");
+        let mut record = view.layers().of(image).cloned().unwrap_or(Layers {
+            image,
+            pool: shown.pool,
+            ..Layers::default()
+        });
+        record.head.layer = shown.image.layer();
+        self.change(key_of(LAYERS, image), &record)
+    }
+
     /// An image of which only objects are left, or that has grown since its record was written.
     fn image(&mut self, shown: &HeldImage) -> Option<()> {
-        let id = shown.image;
+        let id = shown.image.base();
         if let Some(item) = (self.read)(&key::image(id)) {
             let known: Image = serde_json::from_str(&item.value).ok()?;
             tracing::warn!(

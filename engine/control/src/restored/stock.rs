@@ -44,6 +44,19 @@ impl Stocks {
     }
 }
 
+/// Up to which byte and layer the records allow for objects of an image.
+pub(super) fn recorded(view: &View, image: wire::ImageId) -> Option<(u64, wire::Layer)> {
+    let layers = view.layers().of(image);
+    let former = view.layers().snapshots_of(image).map(|snapshot| snapshot.disk_bytes);
+    let end = former
+        .chain(layers.and_then(|layers| Some(layers.parent?.size_bytes)))
+        .fold(view.image_bytes(image)?, u64::max);
+    Some((
+        end.next_multiple_of(OBJECT_BYTES as u64),
+        layers.map(|layers| layers.head.layer).unwrap_or_default(),
+    ))
+}
+
 /// What others have to know of a slice's stock.
 fn held(node: NodeId, view: &View, restored: &Restored, stock: &Stock) -> Held {
     let is_new = |pool: PoolId| pool >= restored.known_below.pool && pool < restored.new_pools;
@@ -52,9 +65,9 @@ fn held(node: NodeId, view: &View, restored: &Restored, stock: &Stock) -> Held {
         stock.images.keys().map(|(pool, _)| *pool).filter(|pool| is_new(*pool) && !has_record(*pool));
     let images = stock.images.iter().filter_map(|((pool, image), objects)| {
         let bytes = objects * OBJECT_BYTES as u64;
-        let explained = match view.image_bytes(*image) {
-            Some(known) => known.next_multiple_of(OBJECT_BYTES as u64) >= bytes,
-            None => *image < restored.known_below.image,
+        let explained = match recorded(view, image.base()) {
+            Some((end, top)) => end >= bytes && top >= image.layer(),
+            None => image.base() < restored.known_below.image,
         };
         let waits = *pool < restored.new_pools && has_record(*pool) && !explained;
         waits.then_some(HeldImage { pool: *pool, image: *image, bytes })

@@ -1,0 +1,92 @@
+//! Making and flattening clones. A parent is always older than its clone, so there are no cycles.
+
+use super::snapshots::{self, LayerError};
+use super::{AdminError, Draft, Keys, create_image, image_of, layers_of, reads_create_image, ready};
+use placement::layers::{self, ANCESTORS_MAX, Layers, Lineage, Parent, key_of};
+use placement::{Image, key};
+use wire::control::MetaRequest;
+use wire::{ImageId, Layer};
+
+/// A clone to be made.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NewClone {
+    /// The parent's image.
+    pub image: ImageId,
+    /// Its snapshot.
+    pub layer: Layer,
+    /// The clone's name.
+    pub name: String,
+    /// Its pool.
+    pub pool: String,
+    /// Its size, if it is to be larger.
+    pub size_bytes: Option<u64>,
+}
+
+/// An image's parent, that one's parent, and so on. Needs all of `layers::LAYERS`.
+pub fn ancestors(keys: &Keys, mut image: ImageId) -> Result<Vec<Parent>, AdminError> {
+    let mut found = Vec::new();
+    while let Some(parent) = layers_of(keys, image)?.and_then(|record| record.parent) {
+        if parent.image >= image {
+            return Err(AdminError::Damaged(key_of(layers::LAYERS, image)));
+        }
+        found.push(parent);
+        image = parent.image;
+    }
+    Ok(found)
+}
+
+/// What `create` needs to know.
+pub fn reads_create(new: &NewClone) -> Vec<String> {
+    let parent =
+        [layers::LAYERS.to_owned(), key::image(new.image), layers::snapshot_key(new.image, new.layer)];
+    parent.into_iter().chain(reads_create_image(&new.name)).collect()
+}
+
+/// Makes a clone.
+pub fn create(keys: &Keys, new: &NewClone, now_ms: u64) -> Result<(Image, MetaRequest), AdminError> {
+    let (source, snapshot) =
+        (ready(image_of(keys, new.image)?)?, snapshots::find(keys, new.image, new.layer)?);
+    if ancestors(keys, new.image)?.len() >= ANCESTORS_MAX {
+        return Err(LayerError::TooDeep(source.name).into());
+    }
+    let size_bytes = new.size_bytes.unwrap_or(snapshot.disk_bytes);
+    if size_bytes < snapshot.disk_bytes {
+        return Err(LayerError::SmallClone(snapshot.disk_bytes).into());
+    }
+    let (image, creation) = create_image(keys, &new.pool, &new.name, size_bytes, now_ms)?;
+    let parent = Some(Parent {
+        pool: source.pool,
+        image: source.id,
+        layer: new.layer,
+        size_bytes: snapshot.size_bytes(),
+    });
+    let head = Lineage { layer: Layer(1), gaps: Vec::new() };
+    let mut draft = Draft::new(keys);
+    draft.include(creation);
+    draft.rely_on(key::image(source.id));
+    draft.rely_on(snapshot.key());
+    draft.put_layers(&Layers { image: image.id, pool: image.pool, head, parent, ..Layers::default() })?;
+    Ok((image, draft.finish()))
+}
+
+/// What `flatten` needs to know.
+pub fn reads_flatten(image: ImageId) -> Vec<String> {
+    vec![key_of(layers::LAYERS, image), key_of(layers::FLATTENING, image)]
+}
+
+/// Records that `Op::Flatten` has been through the first `done_bytes` of a clone; 0 asks the cluster to begin. With all of its
+/// parent's size the image is a clone no more. Returns whether that is so.
+pub fn flatten(keys: &Keys, image: ImageId, done_bytes: u64) -> Result<(bool, MetaRequest), AdminError> {
+    let (mut draft, progress) = (Draft::new(keys), key_of(layers::FLATTENING, image));
+    let record = layers_of(keys, image)?.filter(|record| record.parent.is_some());
+    if record.as_ref().and_then(|record| record.parent).is_some_and(|parent| done_bytes < parent.size_bytes) {
+        draft.rely_on(key_of(layers::LAYERS, image));
+        draft.put(progress.clone(), &keys.get(&progress)?.unwrap_or(0).max(done_bytes))?;
+        return Ok((false, draft.finish()));
+    }
+    if let Some(record) = record {
+        draft.put_layers(&Layers { parent: None, ..record })?;
+    }
+    draft.delete(progress);
+    Ok((true, draft.finish()))
+}

@@ -1,0 +1,130 @@
+//! An image's name, labels and schedule, the trash, and its removal with all its snapshots.
+
+use super::snapshots::{LayerError, check_nodes, check_unprotected};
+use super::{AdminError, Draft, Keys, check_name, finish_remove_image, image_of, layers_of, ready};
+use placement::layers::{self, ImageOptions, Layers, SNAPSHOTS_MAX, Snapshot, Trashed, key_of};
+use placement::{Image, key};
+use wire::ImageId;
+use wire::control::MetaRequest;
+
+/// Bytes in the names and values of one image's labels.
+pub const LABEL_BYTES_MAX: usize = 8 << 10;
+/// Periods of one schedule.
+pub const PERIODS_MAX: usize = 8;
+
+/// An image's options.
+pub fn options_of(keys: &Keys, image: ImageId) -> Result<ImageOptions, AdminError> {
+    Ok(keys
+        .get(&key_of(layers::OPTIONS, image))?
+        .unwrap_or(ImageOptions { image, ..ImageOptions::default() }))
+}
+
+/// What `change_options` needs to know.
+pub fn reads_options(image: ImageId) -> Vec<String> {
+    vec![key::image(image), key_of(layers::OPTIONS, image), key::NODES.to_owned()]
+}
+
+/// Changes labels or the schedule. Snapshots of a period that leaves the schedule stay.
+pub fn change_options(
+    keys: &Keys,
+    image: ImageId,
+    change: impl Fn(&mut ImageOptions),
+) -> Result<(ImageOptions, MetaRequest), AdminError> {
+    let mut options = options_of(keys, image_of(keys, image)?.id)?;
+    change(&mut options);
+    options.schedule.retain(|_, keep| *keep > 0);
+    let ImageOptions { labels, schedule, .. } = &options;
+    let text: String = labels.iter().flat_map(|(name, value)| [name.as_str(), value]).collect();
+    if text.len() > LABEL_BYTES_MAX
+        || text.contains(char::is_control)
+        || labels.keys().any(|name| name.is_empty() || name.contains('='))
+    {
+        return Err(LayerError::Labels.into());
+    }
+    let kept = schedule.values().copied().fold(0, u32::saturating_add);
+    if schedule.len() > PERIODS_MAX || schedule.contains_key(&0) || kept >= SNAPSHOTS_MAX {
+        return Err(LayerError::Schedule.into());
+    }
+    if kept > 0 {
+        check_nodes(keys)?;
+    }
+    let mut draft = Draft::new(keys);
+    draft.put(key_of(layers::OPTIONS, image), &options)?;
+    Ok((options, draft.finish()))
+}
+
+/// What `rename` and `restore` need to know.
+pub fn reads_rename(image: ImageId, name: &str) -> Vec<String> {
+    vec![key::image(image), key_of(layers::OPTIONS, image), key::image_name(name)]
+}
+
+fn renamed(keys: &Keys, image: Image, name: String) -> Result<Draft<'_>, AdminError> {
+    if keys.items.contains_key(&key::image_name(&name)) {
+        return Err(AdminError::Exists { kind: "image", name });
+    }
+    let mut draft = Draft::new(keys);
+    draft.delete(key::image_name(&image.name));
+    draft.put(key::image_name(&name), &image.id)?;
+    draft.put(key::image(image.id), &Image { name, ..image })?;
+    Ok(draft)
+}
+
+/// Gives an image another name. Whoever has it open goes on.
+pub fn rename(keys: &Keys, image: ImageId, name: &str) -> Result<MetaRequest, AdminError> {
+    check_name(name)?;
+    Ok(renamed(keys, ready(image_of(keys, image)?)?, name.to_owned())?.finish())
+}
+
+/// Takes an image out of the trash, under this name.
+pub fn restore(keys: &Keys, id: ImageId, name: &str) -> Result<MetaRequest, AdminError> {
+    check_name(name)?;
+    let image = image_of(keys, id)?;
+    if image.state() != placement::ImageState::Trashed {
+        return Err(LayerError::NotTrashed(image.name).into());
+    }
+    let mut draft = renamed(keys, Image { removing: false, ..image }, name.to_owned())?;
+    draft.put(key_of(layers::OPTIONS, id), &ImageOptions { trashed: None, ..options_of(keys, id)? })?;
+    Ok(draft.finish())
+}
+
+/// What `trash` and `remove` need to know. The image comes first: its revision vouches for which snapshots are protected.
+pub fn reads_remove(image: ImageId) -> Vec<String> {
+    [key::IMAGES, layers::OPTIONS, layers::LAYERS, layers::SNAPSHOTS]
+        .map(|prefix| key_of(prefix, image))
+        .to_vec()
+}
+
+fn removable(keys: &Keys, id: ImageId) -> Result<Image, AdminError> {
+    let image = image_of(keys, id)?;
+    keys.all::<Snapshot>(&key_of(layers::SNAPSHOTS, id))?
+        .iter()
+        .try_for_each(|snapshot| check_unprotected(&image, snapshot))?;
+    Ok(image)
+}
+
+/// Moves an image to the trash with its snapshots, and frees its name.
+pub fn trash(
+    keys: &Keys,
+    id: ImageId,
+    now_ms: u64,
+    expires_ms: Option<u64>,
+) -> Result<MetaRequest, AdminError> {
+    let image = ready(removable(keys, id)?)?;
+    let trashed = Some(Trashed { name: image.name.clone(), since_ms: now_ms, expires_ms });
+    let mut draft = renamed(keys, Image { removing: true, ..image }, format!("{}{id}", layers::TRASH))?;
+    draft.put(key_of(layers::OPTIONS, id), &ImageOptions { trashed, ..options_of(keys, id)? })?;
+    Ok(draft.finish())
+}
+
+/// Removes an image with its snapshots. The cluster frees what no clone needs.
+pub fn remove(keys: &Keys, id: ImageId) -> Result<MetaRequest, AdminError> {
+    let (mut draft, image) = (Draft::new(keys), removable(keys, id)?);
+    draft.rely_on(key::image(id));
+    draft.include(finish_remove_image(&image));
+    [layers::OPTIONS, layers::FLATTENING].into_iter().for_each(|prefix| draft.delete(key_of(prefix, id)));
+    if let Some(record) = layers_of(keys, id)? {
+        let name = options_of(keys, id)?.trashed.map_or(image.name, |trashed| trashed.name);
+        draft.put_layers(&Layers { former_name: Some(name), ..record })?;
+    }
+    Ok(draft.finish())
+}
