@@ -87,9 +87,9 @@ impl Comeback {
 impl DataCore {
     /// Opens a slice anew that has failed, when it is time.
     pub(crate) fn open_again(&mut self, env: &mut dyn Env, at: usize) {
-        let (is_spared, is_hasty) = (self.can_spare(at), self.bug(Bug::ReopenTooSoon));
-        let runs = self.life == Life::Running;
-        let Some(slice) = self.slices.get_mut(at) else { return };
+        let (is_spared, is_hasty) = (self.can_spare(at), self.shared.bug(Bug::ReopenTooSoon));
+        let runs = self.shared.life == Life::Running;
+        let Some(slice) = self.shared.slices.get_mut(at) else { return };
         let is_quiet = slice.store.as_ref().is_none_or(SliceStore::is_quiet);
         if !slice.comeback.is_due(is_spared) || !runs || !is_quiet && !is_hasty {
             return;
@@ -97,7 +97,7 @@ impl DataCore {
         tracing::info!(slice = %slice.id, disk = slice.disk().0, "a slice that had failed is opened again");
         slice.comeback.is_opening = true;
         slice.comeback.lives += 1;
-        slice.open(env, &self.config);
+        slice.open(env, &self.shared.config);
         let mut waiting = Vec::new();
         for (_, pg) in self.pgs.iter_mut() {
             for local in pg.locals.iter_mut().filter(|local| local.at == at) {
@@ -107,13 +107,13 @@ impl DataCore {
             }
         }
         for (conn, header) in waiting {
-            self.answer_status(env, conn, &header, Status::NotActive);
+            self.shared.answer_status(env, conn, &header, Status::NotActive);
         }
     }
 
     /// A slice that had failed is open again.
     pub(crate) fn slice_is_back(&mut self, env: &mut dyn Env, at: usize) {
-        if let Some(slice) = self.slices.get_mut(at) {
+        if let Some(slice) = self.shared.slices.get_mut(at) {
             (slice.watch, slice.kept_despite, slice.failing) = (Watch::default(), None, false);
         }
         self.forget_lost_origins(at);

@@ -215,9 +215,9 @@ impl Watch {
 impl DataCore {
     /// Looks at every slice's device; once per tick.
     pub(crate) fn watch_disks(&mut self, env: &mut dyn Env) {
-        for at in 0..self.slices.len() {
-            let (timeout, probe) = (self.config.disk_timeout_s, self.config.disk_probe_s);
-            let Some(slice) = self.slices.get_mut(at) else { continue };
+        for at in 0..self.shared.slices.len() {
+            let (timeout, probe) = (self.shared.config.disk_timeout_s, self.shared.config.disk_probe_s);
+            let Some(slice) = self.shared.slices.get_mut(at) else { continue };
             if matches!(slice.life, SliceLife::Failed(_)) {
                 self.open_again(env, at);
                 continue;
@@ -255,7 +255,7 @@ impl DataCore {
 
     /// A slice stays, whatever is `wrong` with its disk: it holds the only copy of something.
     fn keep_slice(&mut self, at: usize, wrong: Option<(Fault, String)>) {
-        let Some(slice) = self.slices.get_mut(at) else { return };
+        let Some(slice) = self.shared.slices.get_mut(at) else { return };
         let fault = |wrong: &Option<(Fault, String)>| wrong.as_ref().map(|(fault, _)| *fault);
         // Said once, in the words of that moment.
         if fault(&wrong) == fault(&slice.kept_despite) {
@@ -275,12 +275,12 @@ impl DataCore {
     /// member, the state that it is reported with has its copies made elsewhere; unless it takes changes no more: then
     /// its PGs would wait for it.
     fn leave_slice(&mut self, env: &mut dyn Env, at: usize, stuck: bool) {
-        let store = self.slices.get(at).and_then(|slice| slice.store.as_ref());
+        let store = self.shared.slices.get(at).and_then(|slice| slice.store.as_ref());
         let takes_changes = store.is_some_and(|store| !store.overlay_is_full());
         if stuck && self.can_spare(at) && !(takes_changes && self.is_member(at)) {
             return self.give_up(env, at, NO_CHECKPOINTS.to_owned(), Fault::Slice);
         }
-        let Some(slice) = self.slices.get_mut(at) else { return };
+        let Some(slice) = self.shared.slices.get_mut(at) else { return };
         slice.readable_ticks = if stuck { 0 } else { slice.readable_ticks.saturating_add(1) };
         let failing = stuck || slice.failing && slice.readable_ticks < READABLE_TICKS;
         if std::mem::replace(&mut slice.failing, failing) == failing {
@@ -296,7 +296,7 @@ impl DataCore {
     /// Whether every PG has another member that is here and holds everything. A process that has just started may not
     /// know of its PGs yet.
     pub(crate) fn can_spare(&self, at: usize) -> bool {
-        let Some(slice) = self.slices.get(at) else { return false };
+        let Some(slice) = self.shared.slices.get(at) else { return false };
         let (id, opening) = (slice.id, slice.life == SliceLife::Opening);
         let other = |record: &PgRecord| {
             record.in_sync.iter().any(|slice| *slice != id && record.acting.contains(slice))
@@ -307,7 +307,7 @@ impl DataCore {
 
     /// Whether a PG is still served with it. The director takes out one after the other of several that fail.
     fn is_member(&self, at: usize) -> bool {
-        let Some(slice) = self.slices.get(at).map(|slice| slice.id) else { return false };
+        let Some(slice) = self.shared.slices.get(at).map(|slice| slice.id) else { return false };
         self.records().any(|record| record.acting.contains(&slice))
     }
 
@@ -317,14 +317,14 @@ impl DataCore {
 
     /// The control core knows how fast other disks are.
     pub(crate) fn told_slow_from(&mut self, slice: SliceId, us: u64) {
-        if let Some(slice) = self.slice_at(slice).and_then(|at| self.slices.get_mut(at)) {
+        if let Some(slice) = self.shared.slice_at(slice).and_then(|at| self.shared.slices.get_mut(at)) {
             slice.watch.outlier_from(us.saturating_mul(1000));
         }
     }
 
     /// The control core wants a slice out.
     pub(crate) fn told_to_give_up(&mut self, env: &mut dyn Env, slice: SliceId, why: String, fault: Fault) {
-        let Some(at) = self.slice_at(slice) else { return };
+        let Some(at) = self.shared.slice_at(slice) else { return };
         if fault == Fault::Refused {
             self.give_up(env, at, why, fault);
         } else {
@@ -338,7 +338,7 @@ impl DataCore {
         if self.can_spare(at) {
             self.give_up(env, at, why, fault);
         } else if fault == Fault::Disk
-            && let Some(slice) = self.slices.get_mut(at)
+            && let Some(slice) = self.shared.slices.get_mut(at)
         {
             slice.watch.condemned = Some(why);
         }
@@ -346,8 +346,8 @@ impl DataCore {
 
     /// A stop does not wait for disks that do not end what they were given.
     pub(crate) fn give_up_unclosed(&mut self, env: &mut dyn Env) {
-        for at in 0..self.slices.len() {
-            if self.slices.get(at).is_some_and(|slice| !slice.is_closed()) {
+        for at in 0..self.shared.slices.len() {
+            if self.shared.slices.get(at).is_some_and(|slice| !slice.is_closed()) {
                 self.give_up(env, at, "disk hangs: the slice could not be closed".to_owned(), Fault::Slice);
             }
         }
@@ -355,7 +355,7 @@ impl DataCore {
 
     /// Goes on without a slice: whoever waits for its store gets an answer now, its PGs get other members.
     pub(crate) fn give_up(&mut self, env: &mut dyn Env, at: usize, why: String, fault: Fault) {
-        let Some(slice) = self.slices.get_mut(at) else { return };
+        let Some(slice) = self.shared.slices.get_mut(at) else { return };
         let goes = match &slice.life {
             SliceLife::Open | SliceLife::Opening => true,
             // It might come back.
@@ -373,12 +373,12 @@ impl DataCore {
             store.abandon();
         }
         slice.has_unflushed = true;
-        self.tell(CoreMsg::SliceFailed { slice: id, why: why.clone(), fault });
-        self.slice_stats();
+        self.shared.tell(CoreMsg::SliceFailed { slice: id, why: why.clone(), fault });
+        self.shared.slice_stats();
         self.slice_failed(env, at);
         if matches!(fault, Fault::Disk | Fault::Hang) {
-            for other in 0..self.slices.len() {
-                let same = self.slices.get(other).is_some_and(|slice| slice.disk() == disk);
+            for other in 0..self.shared.slices.len() {
+                let same = self.shared.slices.get(other).is_some_and(|slice| slice.disk() == disk);
                 if same && other != at {
                     self.share_fate(env, other, why.clone(), fault);
                 }

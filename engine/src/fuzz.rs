@@ -1,6 +1,6 @@
 //! What this room itself decodes of other nodes' bytes, for the fuzzer.
 
-use crate::peering::{decode, encode};
+use crate::primary::peering::{decode, encode};
 
 /// The payload of `SubDigestsReply`.
 pub fn digests(bytes: &[u8]) {

@@ -7,9 +7,9 @@
 //! *Limits:* a change that was in flight when its primary heard the number is still made, before anything of the new holder;
 //! the store has no say in it after it was restored from a copy.
 
-use crate::core::DataCore;
 use crate::op::OpKind;
 use crate::planted::Bug;
+use crate::shared::Shared;
 use std::collections::BTreeMap;
 use wire::{Header, HoldNumber, ImageId, Status};
 
@@ -28,7 +28,19 @@ pub(crate) struct Held {
 /// Of all images that were ever held.
 pub(crate) type Holds = BTreeMap<ImageId, Held>;
 
-impl DataCore {
+/// A client's word, in a request for the image.
+pub(crate) fn hear_hold(holds: &mut Holds, header: &Header) {
+    let (image, number) = (header.object.image, header.hold());
+    if number == HoldNumber(0) || holds.len() >= TOLD_BY_CLIENTS_MAX && !holds.contains_key(&image) {
+        return;
+    }
+    let held = holds.entry(image).or_default();
+    if number > held.number {
+        *held = Held { number, free: false };
+    }
+}
+
+impl Shared {
     /// The metadata store's word. `None`: the image is gone.
     pub(crate) fn told_hold(&mut self, image: ImageId, hold: Option<(HoldNumber, bool)>) {
         let Some((number, free)) = hold else {
@@ -38,22 +50,6 @@ impl DataCore {
         let held = self.cluster_settings.holds.entry(image).or_default();
         if number >= held.number {
             *held = Held { number, free };
-        }
-    }
-
-    /// A client's word, in a request for the image.
-    pub(crate) fn hear_hold(&mut self, header: &Header) {
-        let (image, number) = (header.object.image, header.hold());
-        if number == HoldNumber(0) {
-            return;
-        }
-        let holds = &mut self.cluster_settings.holds;
-        if holds.len() >= TOLD_BY_CLIENTS_MAX && !holds.contains_key(&image) {
-            return;
-        }
-        let held = holds.entry(image).or_default();
-        if number > held.number {
-            *held = Held { number, free: false };
         }
     }
 

@@ -65,16 +65,16 @@ impl DataCore {
     /// The metadata store's word. `None`: the image is gone, and may have left orphans.
     pub(crate) fn told_image(&mut self, env: &mut dyn Env, image: ImageId, end: Option<ImageEnd>) {
         if let Some(end) = end {
-            self.cluster_settings.images.ends.insert(image, end);
+            self.shared.cluster_settings.images.ends.insert(image, end);
         } else {
-            self.cluster_settings.images.ends.remove(&image);
+            self.shared.cluster_settings.images.ends.remove(&image);
             self.look_for_orphans(env);
         }
     }
 
     /// The core has been told of all images below this number.
     pub(crate) fn told_all_images(&mut self, env: &mut dyn Env, below: ImageId) {
-        let images = &mut self.cluster_settings.images;
+        let images = &mut self.shared.cluster_settings.images;
         let before = std::mem::replace(&mut images.complete_below, below);
         // Images may have come and gone unseen.
         if (before.0.max(1)..below.0).any(|image| images.was_removed(ImageId(image))) {

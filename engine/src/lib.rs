@@ -6,54 +6,43 @@
 //! serves only while its node's lease lasts, and only after all acting members have promised its epoch and
 //! have been compared with it.
 //!
-//! It may know `wire`, `placement`, `store` and `reactor`'s traits. Start reading at `core` (tables, routing),
-//! then `append`, `commit` and `read` (the data path), `member` (the other side), `dedup` (changes sent
-//! again), `config_change`, `activate`, `peering` and `listing` (from record to serving), `newest` (who wins where
-//! copies differ), `recovery`, `push`, `priority`, `purge` and `scrub` (the background), which `share` keeps from getting in clients' way, `slices`
-//! and `disk_health` (what a disk does, and when it goes).
+//! It may know `wire`, `placement`, `store` and `reactor`'s traits. Start reading at `core` (the loop) and `shared` (what
+//! all PGs use), then `admission` and `route` (the ways to a primary), `primary` (the data path, peering, recovery and
+//! scrub of one PG), `member` (the other side), `dedup` (changes sent again), `config_change` (from record to record),
+//! `rounds` (the background), which `share` keeps from getting in clients' way, `slices` and `disk_health` (what a disk
+//! does, and when it goes).
 
-mod activate;
-mod append;
+mod admission;
 mod comeback;
-mod commit;
 mod config;
 mod config_change;
 mod core;
-mod damage;
 mod dedup;
 mod disk_health;
-mod fetch;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz;
 mod hash;
 mod holds;
 mod images;
-mod listing;
 mod member;
-mod merge;
 pub mod metrics;
 pub mod msg;
-mod newest;
 mod op;
 mod orphans;
-mod own_list;
 mod payload;
 mod peer;
-mod peering;
 mod pg;
 pub mod planted;
 mod prefetch;
-mod priority;
-mod purge;
-mod push;
+mod primary;
 mod reach;
-mod read;
 mod read_quota;
-mod recovery;
 mod report;
-mod scrub;
+mod rounds;
+mod route;
 mod session;
 mod share;
+mod shared;
 mod slab;
 mod slices;
 mod stock;
@@ -65,8 +54,8 @@ pub use crate::core::DataCore;
 pub use config::{
     DISK_PROBE_S, DISK_TIMEOUT_S, DataCoreConfig, SCRUB_BYTES_PER_SECOND, SliceConfig, TOMBSTONES_S,
 };
-pub use damage::PgFlags;
 pub use dedup::ORIGINS_PER_PG_MAX;
 pub use msg::CoreMsg;
 pub use planted::Planted;
+pub use primary::damage::PgFlags;
 pub use report::PgState;

@@ -12,16 +12,20 @@ use crate::core::{DataCore, Life, ticket};
 use crate::dedup::ORIGINS_PER_PG_MAX;
 use crate::metrics::OpClass;
 use crate::op::range_mask;
-use crate::peering::is_in;
+use crate::payload::bytes_of;
 use crate::pg::LocalMember;
 use crate::planted::Bug;
-use crate::scrub::verified;
+use crate::primary::peering::{encode, is_in};
+use crate::primary::scrub::{known, verified};
 use crate::slab::Key;
+use placement::Settings;
 use reactor::{ConnId, Env, Frame, IoBuf, Mono};
 use store::{ListCursor, ObjectData, Presence, StoreError, digest_of};
-use wire::frame::{FLAG_PART, FLAG_RECOVERY};
-use wire::{BLOCK_BYTES, BlockCrcs, Epoch, FrameKind, Header, OBJECT_BLOCKS, Status, Version};
-use wire::{ListEntry, LookupEntry, OriginEntry};
+use wire::frame::{FLAG_BACKGROUND, FLAG_PART, FLAG_RECOVERY};
+use wire::{
+    BLOCK_BYTES, BlockCrcs, Epoch, FrameKind, Header, ListEntry, LookupEntry, OBJECT_BLOCKS, ObjectId,
+    OriginEntry, Status, VerifyEntry, Version,
+};
 
 /// A sub-operation that this core's store is working on.
 pub(crate) struct SubOp {
@@ -85,7 +89,7 @@ fn is_sound(frame: &Frame) -> bool {
 impl DataCore {
     pub(crate) fn sub_frame(&mut self, env: &mut dyn Env, conn: ConnId, frame: Frame) {
         match frame.header.kind {
-            FrameKind::Ping => return self.answer_status(env, conn, &frame.header, Status::Ok),
+            FrameKind::Ping => return self.shared.answer_status(env, conn, &frame.header, Status::Ok),
             FrameKind::Activate
             | FrameKind::List
             | FrameKind::SubWrite
@@ -99,30 +103,30 @@ impl DataCore {
             | FrameKind::SubDigests
             | FrameKind::SubLookup => {}
             FrameKind::Read | FrameKind::Write | FrameKind::Zero | FrameKind::Delete => {
-                return self.answer_status(env, conn, &frame.header, Status::Invalid);
+                return self.shared.answer_status(env, conn, &frame.header, Status::Invalid);
             }
-            _ => return self.drop_inbound(env, conn, false),
+            _ => return self.shared.drop_inbound(env, conn, false),
         }
-        if !matches!(self.life, Life::Running | Life::Draining(_)) {
-            return self.answer_status(env, conn, &frame.header, Status::ShuttingDown);
+        if !matches!(self.shared.life, Life::Running | Life::Draining(_)) {
+            return self.shared.answer_status(env, conn, &frame.header, Status::ShuttingDown);
         }
         if self.subs.len() >= SUB_OPS_MAX || !is_sound(&frame) {
             // Damaged on the way, or a peer beyond its bounds: it connects again and repeats.
             tracing::warn!(kind = ?frame.header.kind, "connection of a peer closed: unsound frame, or too many");
-            return self.drop_inbound(env, conn, false);
+            return self.shared.drop_inbound(env, conn, false);
         }
-        let Some(at) = self.slice_at(frame.header.slice) else {
-            return self.answer_status(env, conn, &frame.header, Status::NotFound);
+        let Some(at) = self.shared.slice_at(frame.header.slice) else {
+            return self.shared.answer_status(env, conn, &frame.header, Status::NotFound);
         };
         if frame.header.kind == FrameKind::Activate {
             return self.activate(env, conn, at, frame.header);
         }
-        if let Some(slice) = self.slices.get_mut(at)
+        if let Some(slice) = self.shared.slices.get_mut(at)
             && !slice.parked.is_empty()
         {
             if slice.parked.len() >= SUB_OPS_MAX {
                 tracing::warn!("connection of a peer closed: too many changes wait for a store");
-                return self.drop_inbound(env, conn, false);
+                return self.shared.drop_inbound(env, conn, false);
             }
             slice.parked.push_back((conn, frame));
             return;
@@ -146,17 +150,20 @@ impl DataCore {
             FrameKind::SubLookup => return self.tell_objects(env, conn, at, &frame),
             _ => {}
         }
-        let presence = self.store_ref(at).map_or(Presence::Absent, |store| store.lookup(header.object));
+        let presence =
+            self.shared.store_ref(at).map_or(Presence::Absent, |store| store.lookup(header.object));
         match self.verdict(&header, presence) {
-            Verdict::Refuse(status) => self.answer_status(env, conn, &header, status),
+            Verdict::Refuse(status) => self.shared.answer_status(env, conn, &header, status),
             Verdict::Repeated => {
-                if header.flags & FLAG_RECOVERY != 0 {
-                    self.note_origin(pg, at, &header);
+                if header.flags & FLAG_RECOVERY != 0
+                    && let Some(dedup) = self.dedup_mut(pg, at)
+                {
+                    dedup.note(&header);
                 }
                 self.confirm_again(env, conn, at, &header);
             }
             Verdict::Apply if self.is_backfill_refused(at, &header) => {
-                self.answer_status(env, conn, &header, Status::NoSpace);
+                self.shared.answer_status(env, conn, &header, Status::NoSpace);
             }
             Verdict::Apply => self.apply(env, conn, at, pg, presence, frame),
         }
@@ -167,7 +174,7 @@ impl DataCore {
         let Some((key, pg)) = self.pg_key(header.pg).and_then(|key| Some((key, self.pgs.get(key)?))) else {
             return Err((Status::NotActive, Epoch(0)));
         };
-        if self.bug(Bug::SkipEpochCheck) {
+        if self.shared.bug(Bug::SkipEpochCheck) {
             return Ok(key);
         }
         if header.epoch < pg.promised {
@@ -193,14 +200,14 @@ impl DataCore {
         promised: Epoch,
     ) {
         if status == Status::StaleEpoch {
-            self.metrics.stale_epochs.add(1);
+            self.shared.metrics.stale_epochs.add(1);
         }
         // A member that knows nothing of the PG yet has no say in which epochs there are.
         if header.epoch > promised && promised != Epoch(0) {
             self.report_unknown_epoch(env, header, promised);
         }
         let request = Header { epoch: promised, ..*header };
-        self.answer_status(env, conn, &request, status);
+        self.shared.answer_status(env, conn, &request, status);
     }
 
     fn verdict(&self, header: &Header, presence: Presence) -> Verdict {
@@ -227,7 +234,7 @@ impl DataCore {
                 _ => Verdict::Refuse(Status::OutOfSync),
             },
             _ => {
-                if self.bug(Bug::AcceptOutOfOrderSubwrite) {
+                if self.shared.bug(Bug::AcceptOutOfOrderSubwrite) {
                     return Verdict::Apply;
                 }
                 let have = presence.version().unwrap_or(Version { epoch: Epoch(0), counter: 0 });
@@ -258,16 +265,18 @@ impl DataCore {
         let key = self.subs.insert(sub);
         match self.store_sub(env, key, at, presence, &frame) {
             Ok(()) => {
-                if let Some(slice) = self.slices.get(at) {
+                if let Some(slice) = self.shared.slices.get(at) {
                     slice.metrics.writes.add(1);
                 }
-                self.note_origin(pg, at, &header);
-                self.count_inflight(env, pg, at, true);
+                if let Some(local) = self.local_at(pg, at) {
+                    local.dedup.note(&header);
+                    local.inflight += 1;
+                }
             }
             Err(error) => {
                 self.subs.remove(key);
                 if error == StoreError::Busy
-                    && let Some(slice) = self.slices.get_mut(at)
+                    && let Some(slice) = self.shared.slices.get_mut(at)
                 {
                     slice.parked.push_back((conn, frame));
                     return;
@@ -275,11 +284,11 @@ impl DataCore {
                 if error == StoreError::Corrupt {
                     // Damaged on the way: the primary connects again and repeats.
                     tracing::warn!(kind = ?header.kind, "connection of a peer closed: damaged payload");
-                    return self.drop_inbound(env, conn, false);
+                    return self.shared.drop_inbound(env, conn, false);
                 }
                 let status = error.status();
-                self.metrics.op(class_of(header.kind)).done(status, 0, env.now(), env.now());
-                self.answer_status(env, conn, &header, status);
+                self.shared.metrics.op(class_of(header.kind)).done(status, 0, env.now(), env.now());
+                self.shared.answer_status(env, conn, &header, status);
             }
         }
     }
@@ -296,7 +305,7 @@ impl DataCore {
         let ticket = key.tagged(ticket::SUB);
         let (object, version) = (header.object, header.version);
         let data = frame.payload.as_slice();
-        let store = self.store(at)?;
+        let store = self.shared.store(at)?;
         match header.kind {
             FrameKind::SubWrite => store.write(env, ticket, object, version, header.block, data, &frame.crcs),
             FrameKind::SubZero => {
@@ -332,9 +341,9 @@ impl DataCore {
             .filter(|(_, sub)| !matches!(sub.header.kind, FrameKind::SubRead | FrameKind::SubVerify))
             .max_by_key(|(_, sub)| (sub.arrived, sub.header.version));
         match last {
-            Some((_, sub)) if sub.echoes.len() >= ECHOES_MAX => self.drop_inbound(env, conn, false),
+            Some((_, sub)) if sub.echoes.len() >= ECHOES_MAX => self.shared.drop_inbound(env, conn, false),
             Some((_, sub)) => sub.echoes.push((conn, *header)),
-            None => self.answer_status(env, conn, header, Status::Ok),
+            None => self.shared.answer_status(env, conn, header, Status::Ok),
         }
     }
 
@@ -344,37 +353,29 @@ impl DataCore {
         let status = result.map_or_else(StoreError::status, |()| Status::Ok);
         let bytes = u64::from(sub.header.payload_len);
         let now = env.now();
-        self.metrics.op(class_of(sub.header.kind)).done(status, bytes, sub.arrived, now);
-        if let Some(slice) = self.slices.get(sub.at) {
+        self.shared.metrics.op(class_of(sub.header.kind)).done(status, bytes, sub.arrived, now);
+        if let Some(slice) = self.shared.slices.get(sub.at) {
             slice.metrics.change_latency.record(now.since(sub.arrived));
         }
-        self.answer_status(env, sub.conn, &sub.header, status);
+        self.shared.answer_status(env, sub.conn, &sub.header, status);
         for (conn, header) in sub.echoes {
-            self.answer_status(env, conn, &header, status);
+            self.shared.answer_status(env, conn, &header, status);
         }
-        self.count_inflight(env, sub.pg, sub.at, false);
-    }
-
-    /// A peer's connection is gone: what it left waiting for room must not be carried out after what it
-    /// repeats on the next one.
-    pub(crate) fn forget_parked(&mut self, conn: ConnId) {
-        for slice in &mut self.slices {
-            slice.parked.retain(|(from, _)| *from != conn);
-        }
+        self.change_ended(env, sub.pg, sub.at);
     }
 
     /// Tries again, in order, what waited for room in a store.
     pub(crate) fn retry_parked(&mut self, env: &mut dyn Env) {
-        for at in 0..self.slices.len() {
-            let count = self.slices.get(at).map_or(0, |slice| slice.parked.len());
+        for at in 0..self.shared.slices.len() {
+            let count = self.shared.slices.get(at).map_or(0, |slice| slice.parked.len());
             if count == 0 {
                 continue;
             }
-            let Some(slice) = self.slices.get_mut(at) else { continue };
+            let Some(slice) = self.shared.slices.get_mut(at) else { continue };
             let mut waiting = std::mem::take(&mut slice.parked);
             while let Some((conn, frame)) = waiting.pop_front() {
                 self.sub_op(env, conn, at, frame);
-                let Some(slice) = self.slices.get_mut(at) else { break };
+                let Some(slice) = self.shared.slices.get_mut(at) else { break };
                 if !slice.parked.is_empty() {
                     // No room yet: this one is in front again, the others stay behind it.
                     slice.parked.append(&mut waiting);
@@ -387,7 +388,7 @@ impl DataCore {
     fn sub_read(&mut self, env: &mut dyn Env, conn: ConnId, at: usize, pg: Key, frame: Frame) {
         let header = frame.header;
         let key = self.subs.insert(SubOp::new(conn, header, pg, at, env.now()));
-        let read = match self.store(at) {
+        let read = match self.shared.store(at) {
             Ok(store) => {
                 let blocks = if header.blocks == 0 { u32::MAX } else { header.block };
                 store.read_blocks(key.tagged(ticket::SUB), header.object, blocks)
@@ -396,7 +397,7 @@ impl DataCore {
         };
         if let Err(error) = read {
             self.subs.remove(key);
-            self.answer_status(env, conn, &header, error.status());
+            self.shared.answer_status(env, conn, &header, error.status());
         }
     }
 
@@ -409,14 +410,14 @@ impl DataCore {
         let Some(sub) = self.subs.remove(key) else { return };
         if sub.header.kind == FrameKind::SubVerify {
             let status = result.as_ref().map_or_else(|error| error.status(), |_| Status::Ok);
-            self.metrics.op(OpClass::SubRead).done(status, 0, sub.arrived, env.now());
+            self.shared.metrics.op(OpClass::SubRead).done(status, 0, sub.arrived, env.now());
             return match result {
                 Ok(data) => {
-                    let store = self.store_ref(sub.at);
+                    let store = self.shared.store_ref(sub.at);
                     let written = store.map_or(0, |store| store.written_mask(sub.header.object));
                     self.answer_verify(env, sub.conn, &sub.header, verified(&data, written))
                 }
-                Err(_) => self.answer_status(env, sub.conn, &sub.header, status),
+                Err(_) => self.shared.answer_status(env, sub.conn, &sub.header, status),
             };
         }
         let (status, data) = match result {
@@ -435,22 +436,22 @@ impl DataCore {
         }
         header.payload_len = payload.as_ref().map_or(0, IoBuf::len) as u32;
         let bytes = u64::from(header.payload_len);
-        self.metrics.op(OpClass::SubRead).done(status, bytes, sub.arrived, env.now());
-        self.send(env, sub.conn, Frame { header, crcs, payload });
+        self.shared.metrics.op(OpClass::SubRead).done(status, bytes, sub.arrived, env.now());
+        self.shared.send(env, sub.conn, Frame { header, crcs, payload });
     }
 
     /// Answers one page of a listing: `block` is the cursor, the reply's `block` the next one, and its
     /// version's counter repeats which page it is.
     fn list(&mut self, env: &mut dyn Env, conn: ConnId, at: usize, request: &Header) {
         let started = env.now();
-        let mut found = std::mem::take(&mut self.list_scratch);
+        let mut found = std::mem::take(&mut self.shared.list_scratch);
         found.clear();
         let pg_count = self
             .pg_key(request.pg)
             .and_then(|key| self.pgs.get(key)?.update.as_ref())
             .map(|u| u.pool.pg_count);
-        let (Some(pg_count), Some(store)) = (pg_count, self.store_ref(at)) else {
-            return self.answer_status(env, conn, request, Status::NotActive);
+        let (Some(pg_count), Some(store)) = (pg_count, self.shared.store_ref(at)) else {
+            return self.shared.answer_status(env, conn, request, Status::NotActive);
         };
         let buckets = if request.origin == 0 { u64::MAX } else { request.origin };
         let filter = |object: &wire::ObjectId| {
@@ -464,13 +465,13 @@ impl DataCore {
             ListEntry { object: entry.object, version: entry.version, tombstone: entry.tombstone }
                 .encode(&mut bytes);
         }
-        self.list_scratch = found;
+        self.shared.list_scratch = found;
         let mut header = request.reply(FrameKind::ListReply, Status::Ok);
         header.version = Version { epoch: Epoch(0), counter: u64::from(request.block) };
         header.block = next.map_or(0, |cursor| cursor.0);
         header.blocks = u16::from(next.is_some());
-        self.metrics.op(OpClass::List).done(Status::Ok, bytes.len() as u64, started, env.now());
-        self.answer_entries(env, conn, header, &bytes);
+        self.shared.metrics.op(OpClass::List).done(Status::Ok, bytes.len() as u64, started, env.now());
+        self.shared.answer_entries(env, conn, header, &bytes);
     }
 
     /// A primary asks for a promise. Only a record can tell that there is such an epoch and who its primary is:
@@ -478,20 +479,21 @@ impl DataCore {
     /// out for as long as its epoch is ahead.
     fn activate(&mut self, env: &mut dyn Env, conn: ConnId, at: usize, header: Header) {
         let Some(key) = self.pg_entry(header.pg) else {
-            return self.answer_status(env, conn, &header, Status::Busy);
+            return self.shared.answer_status(env, conn, &header, Status::Busy);
         };
-        let open = self.slices.get(at).is_some_and(|slice| slice.life == crate::slices::SliceLife::Open);
+        let open =
+            self.shared.slices.get(at).is_some_and(|slice| slice.life == crate::slices::SliceLife::Open);
         let Some(pg) = self.pgs.get_mut(key) else { return };
-        if header.epoch < pg.promised && !self.config.planted.has(Bug::SkipEpochCheck) {
+        if header.epoch < pg.promised && !self.shared.config.planted.has(Bug::SkipEpochCheck) {
             let promised = pg.promised;
             return self.refuse_sub(env, conn, &header, Status::StaleEpoch, promised);
         }
         if header.epoch == pg.promised && pg.promised_primary.is_some_and(|primary| primary != header.primary)
         {
-            return self.answer_status(env, conn, &header, Status::NotPrimary);
+            return self.shared.answer_status(env, conn, &header, Status::NotPrimary);
         }
         if !open {
-            return self.answer_status(env, conn, &header, Status::NotActive);
+            return self.shared.answer_status(env, conn, &header, Status::NotActive);
         }
         if pg.local(header.slice).is_none() {
             let slice = header.slice;
@@ -504,7 +506,7 @@ impl DataCore {
         }
         // Whoever asked under another epoch asks again, if it is still primary.
         if let Some((conn, other)) = displaced.filter(|(_, other)| other.epoch != header.epoch) {
-            self.answer_status(env, conn, &other, Status::NotActive);
+            self.shared.answer_status(env, conn, &other, Status::NotActive);
         }
         self.answer_activate(env, key, at);
     }
@@ -527,20 +529,20 @@ impl DataCore {
         let Some(pg) = self.pgs.get(key) else { return };
         let (promised, primary, id) = (pg.promised, pg.promised_primary, pg.id);
         // The primary will want to know what the slice holds of the PG.
-        if self.group(at, id).is_none() {
+        if self.shared.group(at, id).is_none() {
             return;
         }
         let local = self.pgs.get_mut(key).and_then(|pg| pg.locals.iter_mut().find(|local| local.at == at));
         let Some(local) = local.filter(|local| local.inflight == 0) else { return };
         local.activating = None;
-        if header.epoch < promised && !self.config.planted.has(Bug::SkipEpochCheck) {
+        if header.epoch < promised && !self.shared.config.planted.has(Bug::SkipEpochCheck) {
             return self.refuse_sub(env, conn, &header, Status::StaleEpoch, promised);
         }
         if header.epoch == promised && primary != Some(header.primary) {
-            return self.answer_status(env, conn, &header, Status::NotPrimary);
+            return self.shared.answer_status(env, conn, &header, Status::NotPrimary);
         }
         local.activated = header.epoch;
-        self.prune_origins(key, at);
+        local.dedup.prune(id.pool, self.shared.store_ref(at));
         self.answer_activated(env, conn, key, at, &header);
     }
 
@@ -555,5 +557,90 @@ impl DataCore {
         for at in slices {
             self.answer_activate(env, key, at);
         }
+    }
+
+    pub(crate) fn local_at(&mut self, pg: Key, at: usize) -> Option<&mut LocalMember> {
+        self.pgs.get_mut(pg)?.locals.iter_mut().find(|local| local.at == at)
+    }
+
+    /// The member's side: its digests of a PG.
+    fn tell_digests(&mut self, env: &mut dyn Env, conn: ConnId, at: usize, request: &Header) {
+        let Some(group) = self.shared.group(at, request.pg) else {
+            return self.shared.answer_status(env, conn, request, Status::NotActive);
+        };
+        let bytes = encode(&group.digests);
+        let mut reply = request.reply(FrameKind::SubDigestsReply, Status::Ok);
+        reply.version.epoch = group.stamped;
+        self.shared.answer_entries(env, conn, reply, &bytes);
+    }
+
+    /// The member's side: what it holds of some objects.
+    fn tell_objects(&mut self, env: &mut dyn Env, conn: ConnId, at: usize, frame: &Frame) {
+        let request = &frame.header;
+        let bytes = bytes_of(frame).filter(|bytes| !bytes.is_empty());
+        let asked = bytes.and_then(LookupEntry::decode_all);
+        let (Some(asked), Some(store)) = (asked, self.shared.store_ref(at)) else {
+            tracing::warn!("connection of a peer closed: damaged list of objects");
+            return self.shared.drop_inbound(env, conn, false);
+        };
+        let mut held = Vec::new();
+        for entry in asked.take(LOOKUP_OBJECTS) {
+            let object = ObjectId { pool: request.pg.pool, image: entry.image, index: entry.index };
+            let (version, tombstone) = match store.lookup(object) {
+                Presence::Absent => continue,
+                Presence::Live(version) => (version, false),
+                Presence::Tombstone(version) => (version, true),
+            };
+            ListEntry { object, version, tombstone }.encode(&mut held);
+        }
+        let mut reply = request.reply(FrameKind::SubLookupReply, Status::Ok);
+        reply.version.counter = u64::from(request.block);
+        self.shared.answer_entries(env, conn, reply, &held);
+    }
+
+    /// A member's side: says what it holds, after reading it when asked to.
+    fn sub_verify(&mut self, env: &mut dyn Env, conn: ConnId, at: usize, pg: Key, header: &Header) {
+        let store = self.shared.store_ref(at);
+        let presence = store.map_or(Presence::Absent, |store| store.lookup(header.object));
+        if header.blocks == 0 || !matches!(presence, Presence::Live(_)) {
+            let written = store.map_or(0, |store| store.written_mask(header.object));
+            return self.answer_verify(env, conn, header, known(presence, written));
+        }
+        let key = self.subs.insert(SubOp::new(conn, *header, pg, at, env.now()));
+        let ticket = key.tagged(ticket::SUB);
+        let read =
+            self.shared.store(at).and_then(|store| store.read_blocks(ticket, header.object, header.block));
+        if let Err(error) = read {
+            self.subs.remove(key);
+            self.shared.answer_status(env, conn, header, error.status());
+        }
+    }
+
+    fn answer_verify(&mut self, env: &mut dyn Env, conn: ConnId, request: &Header, entry: VerifyEntry) {
+        let mut bytes = Vec::with_capacity(VerifyEntry::BYTES);
+        entry.encode(&mut bytes);
+        self.shared.answer_entries(env, conn, request.reply(FrameKind::SubVerifyReply, Status::Ok), &bytes);
+    }
+
+    /// As a member: whether this push is one that a nearly full slice leaves out.
+    fn is_backfill_refused(&self, at: usize, header: &Header) -> bool {
+        if header.flags & FLAG_BACKGROUND == 0 || header.kind != FrameKind::SubPush {
+            return false;
+        }
+        let Some(store) = self.shared.store_ref(at) else { return false };
+        let written = store.written_mask(header.object);
+        // A whole object takes the place of what is there, a part is added to it.
+        let more = match header.flags & FLAG_PART {
+            0 => header.block.count_ones() > written.count_ones(),
+            _ => header.block & !written != 0,
+        };
+        let grows = more || store.lookup(header.object) == Presence::Absent;
+        let (used_bytes, _) = store.space();
+        grows
+            && Settings::reaches(
+                used_bytes,
+                store.usable_bytes(),
+                self.shared.cluster_settings.settings.backfillfull_percent,
+            )
     }
 }

@@ -5,7 +5,6 @@
 //! the object, or whatever waits before them). An object without either has no entry at all, so that a
 //! read of a quiet object touches one hash slot.
 
-use crate::hash::Table;
 use crate::slab::{Key, Slab};
 use reactor::{ConnId, IoBuf, Mono};
 use store::Presence;
@@ -96,6 +95,11 @@ pub(crate) struct Op {
 }
 
 impl Op {
+    /// A change that has a version and is not yet everywhere.
+    pub(crate) fn is_in_flight(&self) -> bool {
+        self.stage == Stage::Started && self.kind != OpKind::Read
+    }
+
     /// A change of the primary's own, of the whole object that the header names.
     pub(crate) fn own(kind: OpKind, pg: Key, obj: Key, header: Header, now: Mono) -> Self {
         Self {
@@ -152,16 +156,10 @@ pub(crate) enum Exclusive {
 }
 
 /// A queue of operations: head and tail of a list through the table.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Queue {
     pub(crate) head: Key,
     tail: Key,
-}
-
-impl Default for Queue {
-    fn default() -> Self {
-        Self { head: Key::NONE, tail: Key::NONE }
-    }
 }
 
 impl Queue {
@@ -252,21 +250,6 @@ impl Obj {
     /// Nothing is under way: the entry can go.
     pub(crate) fn is_idle(&self) -> bool {
         self.inflight.is_empty() && self.waiting.is_empty() && self.exclusive == Exclusive::Free
-    }
-}
-
-/// The tables of what is under way, apart from the rest of the core.
-pub(crate) struct UnderWay<'a> {
-    pub(crate) ops: &'a Slab<Op>,
-    pub(crate) objs: &'a Slab<Obj>,
-    pub(crate) index: &'a Table<ObjectId, Key>,
-}
-
-impl UnderWay<'_> {
-    /// Changes of an object that have a version and are not yet everywhere.
-    pub(crate) fn changes(&self, object: ObjectId) -> u64 {
-        let obj = self.index.get(&object).and_then(|at| self.objs.get(*at));
-        obj.map_or(0, |obj| obj.inflight.iter(self.ops).count() as u64)
     }
 }
 

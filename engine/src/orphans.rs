@@ -19,8 +19,9 @@ use crate::config::{
 };
 use crate::core::{DataCore, Life, ticket};
 use crate::msg::CoreMsg;
-use crate::op::{Op, OpKind};
 use crate::planted::Bug;
+use crate::primary::event::PgEvent;
+use crate::rounds::Rounds;
 use crate::share::Turn;
 use crate::slab::Key;
 use crate::slices::SliceLife;
@@ -28,7 +29,7 @@ use placement::pg_of;
 use reactor::{Env, Mono};
 use std::collections::{BTreeMap, BTreeSet};
 use store::{ListCursor, ListEntry, Presence, StoreError};
-use wire::{FrameKind, Header, ObjectId, PgId, PoolId, SliceId};
+use wire::{PgId, PoolId, SliceId};
 
 /// What may go of a pool on a slice.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -55,8 +56,6 @@ pub(crate) struct OrphanSweep {
     pass: Option<Pass>,
     /// Objects whose erasing is not durable yet.
     erasing: usize,
-    /// Deletions of orphans under way.
-    deleting: Vec<Key>,
 }
 
 struct Pass {
@@ -91,11 +90,11 @@ enum Verdict {
 
 impl OrphanSweep {
     pub(crate) fn new() -> Self {
-        Self { due: None, retry_ms: ORPHANS_RETRY_MS, pass: None, erasing: 0, deleting: Vec::new() }
+        Self { due: None, retry_ms: ORPHANS_RETRY_MS, pass: None, erasing: 0 }
     }
 
-    fn is_busy(&self) -> bool {
-        self.erasing + self.deleting.len() >= ERASE_PARALLEL
+    fn is_busy(&self, rounds: &Rounds) -> bool {
+        self.erasing + rounds.deleting.len() >= ERASE_PARALLEL
     }
 }
 
@@ -110,26 +109,28 @@ impl DataCore {
         let at = env.now().plus_ms(ms);
         if self.orphans.due.is_none_or(|due| at < due) {
             self.orphans.due = Some(at);
-            self.metrics.strays_pending.set(1);
-            self.wake_at(env, at);
+            self.shared.metrics.strays_pending.set(1);
+            self.shared.wake_at(env, at);
         }
     }
 
     /// Goes on with the pass under way, a bounded step at a time.
     pub(crate) fn pump_orphans(&mut self, env: &mut dyn Env) {
-        if self.life != Life::Running {
+        if self.shared.life != Life::Running {
             return;
         }
         if self.orphans.pass.is_none() {
             let Some(due) = self.orphans.due else { return };
             if env.now() < due {
-                return self.wake_at(env, due);
+                return self.shared.wake_at(env, due);
             }
             self.orphans.due = None;
             self.orphans.pass = Some(Pass::over(0));
         }
-        self.orphans.deleting.retain(|op| self.ops.get(*op).is_some());
-        if self.orphans.is_busy() || matches!(self.background_turn(env), Turn::Wait(_)) {
+        self.shared.rounds.deleting.retain(|op| self.shared.ops.get(*op).is_some());
+        if self.orphans.is_busy(&self.shared.rounds)
+            || matches!(self.shared.background_turn(env), Turn::Wait(_))
+        {
             return;
         }
         let Some(mut pass) = self.orphans.pass.take() else { return };
@@ -140,16 +141,16 @@ impl DataCore {
             return;
         }
         if env.now() < pass.paused {
-            self.wake_at(env, pass.paused);
+            self.shared.wake_at(env, pass.paused);
             self.orphans.pass = Some(pass);
             return;
         }
-        if pass.at < self.slices.len() {
+        if pass.at < self.shared.slices.len() {
             self.pass_step(env, &mut pass);
-            let goes_on = pass.asked.is_none() && !self.orphans.is_busy();
+            let goes_on = pass.asked.is_none() && !self.orphans.is_busy(&self.shared.rounds);
             self.orphans.pass = Some(pass);
             if goes_on {
-                self.wake_in(env, 0);
+                self.shared.wake_in(env, 0);
             }
             return;
         }
@@ -161,16 +162,16 @@ impl DataCore {
             self.orphans.retry_ms = (ms * 2).min(ORPHANS_RETRY_MAX_MS);
             self.next_pass_in(env, ms);
         } else if self.orphans.due.is_none() {
-            self.metrics.strays_pending.set(0);
+            self.shared.metrics.strays_pending.set(0);
         }
     }
 
     /// Looks at some slots of the pass's slice, up to the first object that it cannot deal with now.
     fn pass_step(&mut self, env: &mut dyn Env, pass: &mut Pass) {
-        let mut found = std::mem::take(&mut self.list_scratch);
+        let mut found = std::mem::take(&mut self.shared.list_scratch);
         found.clear();
         let (at, from) = (pass.at, pass.cursor);
-        let next = match self.slices.get(at) {
+        let next = match self.shared.slices.get(at) {
             Some(slice) if slice.life == SliceLife::Open => {
                 let store = slice.store.as_ref();
                 store.and_then(|store| store.list(from, SCAN_SLOTS_PER_STEP as u32, |_| true, &mut found))
@@ -178,8 +179,8 @@ impl DataCore {
             _ => None,
         };
         let done = self.deal_with(env, pass, &found);
-        self.list_scratch = found;
-        if let Some(slice) = self.slices.get_mut(at) {
+        self.shared.list_scratch = found;
+        if let Some(slice) = self.shared.slices.get_mut(at) {
             let is_over = done && next.is_none();
             slice.erasing = pass.orphans || slice.erasing && !is_over;
         }
@@ -196,21 +197,25 @@ impl DataCore {
 
     /// False when one of the objects has to wait.
     fn deal_with(&mut self, env: &mut dyn Env, pass: &mut Pass, found: &[ListEntry]) -> bool {
-        let Some(slice) = self.slices.get(pass.at).map(|slice| slice.id) else { return true };
+        let Some(slice) = self.shared.slices.get(pass.at).map(|slice| slice.id) else { return true };
         for entry in found {
             match self.orphan(slice, &pass.heard, entry) {
                 Verdict::Keep => {}
                 Verdict::Later => pass.left = true,
                 Verdict::Ask => {
-                    self.tell(CoreMsg::AskLeavings { slice, pool: entry.object.pool });
+                    self.shared.tell(CoreMsg::AskLeavings { slice, pool: entry.object.pool });
                     pass.asked = Some(env.now());
                     return false;
                 }
-                Verdict::Erase | Verdict::Delete(_) if self.orphans.is_busy() => return false,
+                Verdict::Erase | Verdict::Delete(_) if self.orphans.is_busy(&self.shared.rounds) => {
+                    return false;
+                }
                 Verdict::Delete(pg) => {
                     // The next pass sees whether it is gone.
                     (pass.left, pass.orphans) = (true, true);
-                    self.delete_orphan(env, slice, pg, entry.object);
+                    if let Some(key) = self.pg_key(pg) {
+                        self.step(env, key, PgEvent::Orphan(slice, entry.object));
+                    }
                 }
                 Verdict::Erase => {
                     match self.erase(env, pass.at, entry) {
@@ -223,7 +228,7 @@ impl DataCore {
                         // It is met again by a pass of its own, not by this one in a circle.
                         Err(_) => pass.left = true,
                     }
-                    self.share.spend(env.now(), ERASE_COST_BYTES);
+                    self.shared.share.spend(env.now(), ERASE_COST_BYTES);
                 }
             }
         }
@@ -242,8 +247,10 @@ impl DataCore {
             }
         };
         match self.takes_part(pg, slice) {
-            Part::Member if may_go && self.bug(Bug::EraseReturned) => Verdict::Erase,
-            Part::Member if !entry.tombstone && self.cluster_settings.images.was_removed(object.image) => {
+            Part::Member if may_go && self.shared.bug(Bug::EraseReturned) => Verdict::Erase,
+            Part::Member
+                if !entry.tombstone && self.shared.cluster_settings.images.was_removed(object.image) =>
+            {
                 Verdict::Delete(pg)
             }
             Part::Member => Verdict::Keep,
@@ -266,31 +273,8 @@ impl DataCore {
         }
     }
 
-    /// Starts the deletion of an orphan, if this slice is its primary and nothing else is under way on it.
-    fn delete_orphan(&mut self, env: &mut dyn Env, slice: SliceId, id: PgId, object: ObjectId) {
-        let leads = |pg: &Key| self.primary(*pg).is_some_and(|primary| primary.slice == slice);
-        let Some(pg) = self.pg_key(id).filter(leads) else { return };
-        if self.obj_index.contains_key(&object) || !self.lease_holds(env) {
-            return;
-        }
-        let Some(obj) = self.obj_entry(pg, object) else { return };
-        let mut header = Header::new(FrameKind::Delete, 0);
-        (header.pg, header.object) = (id, object);
-        let op = self.ops.insert(Op::own(OpKind::Delete, pg, obj, header, env.now()));
-        if self.may_start(op, obj, true) {
-            self.launch(env, op, obj);
-        } else {
-            self.ops.remove(op);
-        }
-        if self.ops.get(op).is_some() {
-            self.orphans.deleting.push(op);
-            self.share.spend(env.now(), ERASE_COST_BYTES);
-        }
-        self.drop_idle(obj);
-    }
-
     fn erase(&mut self, env: &mut dyn Env, at: usize, entry: &ListEntry) -> Result<(), StoreError> {
-        let store = self.store(at)?;
+        let store = self.shared.store(at)?;
         let (object, version) = (entry.object, entry.version);
         if matches!(store.lookup(object), Presence::Live(_)) {
             store.delete(env, Key::NONE.tagged(ticket::NONE), object, version)?;
@@ -304,13 +288,13 @@ impl DataCore {
     pub(crate) fn erased(&mut self, result: Result<(), StoreError>) {
         self.orphans.erasing = self.orphans.erasing.saturating_sub(1);
         if result.is_ok() {
-            self.metrics.erased.add(1);
+            self.shared.metrics.erased.add(1);
         }
     }
 
     /// The control core's answer.
     pub(crate) fn orphan_scope(&mut self, slice: SliceId, pool: PoolId, leavings: OrphanScope) {
-        let at = self.slice_at(slice);
+        let at = self.shared.slice_at(slice);
         let in_use = || self.pgs.iter().any(|(_, pg)| pg.id.pool == pool);
         // The pool's PGs are still being taken down here.
         let too_early = leavings == OrphanScope::PoolRemoved && in_use();

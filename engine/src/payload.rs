@@ -1,6 +1,6 @@
 //! Frames whose payload is encoded entries: one checksum covers the whole payload, and there is none without one.
 
-use crate::core::DataCore;
+use crate::shared::Shared;
 use reactor::{ConnId, Env, Frame, IoBuf};
 use wire::{BlockCrcs, Header, Status, block_crc};
 
@@ -21,7 +21,7 @@ pub(crate) fn bytes_of(frame: &Frame) -> Option<&[u8]> {
     (bytes.is_empty() || frame.crcs.as_slice() == [block_crc(bytes)]).then_some(bytes)
 }
 
-impl DataCore {
+impl Shared {
     /// Sends a reply with `bytes`, or says `Busy` when there is no memory for them.
     pub(crate) fn answer_entries(&mut self, env: &mut dyn Env, conn: ConnId, reply: Header, bytes: &[u8]) {
         let busy = Header { status: Status::Busy, ..reply };

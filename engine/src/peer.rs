@@ -6,13 +6,13 @@
 use crate::config::*;
 use crate::core::DataCore;
 use crate::msg::{CoreMsg, Member};
-use crate::pg::Link;
+use crate::primary::event::PgEvent;
 use crate::session::{Conn, hello_frame, parse_hello};
-use crate::slab::Key;
+use crate::shared::Shared;
 use reactor::{CloseReason, ConnId, Env, Frame, Framing, Mono};
 use std::net::SocketAddr;
 use wire::control::{Hello, Role};
-use wire::{BlockCrcs, FrameKind, Header, NodeId, SessionId};
+use wire::{FrameKind, Header, NodeId, SessionId, Status};
 
 /// Classes of request numbers (top byte).
 pub(crate) mod request {
@@ -64,7 +64,7 @@ pub(crate) struct Peer {
     pub(crate) pings: u32,
 }
 
-impl DataCore {
+impl Shared {
     /// The peer at an address, made and connected when new.
     pub(crate) fn peer_at(&mut self, env: &mut dyn Env, member: &Member) -> usize {
         if let Some(&at) = self.peer_index.get(&member.addr) {
@@ -132,126 +132,6 @@ impl DataCore {
         }
     }
 
-    pub(crate) fn peer_frame(&mut self, env: &mut dyn Env, at: usize, from: ConnId, frame: Frame) {
-        let Some(peer) = self.peers.get_mut(at) else { return };
-        if peer.state == PeerState::Up(from) {
-            peer.quiet_ticks = 0;
-        }
-        match (peer.state, frame.header.kind) {
-            (PeerState::Opening(conn), FrameKind::Hello) if conn == from => {
-                self.peer_hello(env, at, conn, &frame)
-            }
-            (PeerState::Up(conn), _) if conn == from => self.peer_reply(env, at, frame),
-            (PeerState::Opening(conn), _) if conn == from => env.close(conn, false),
-            // An older connection that we gave up: what it still says no longer counts.
-            _ => {}
-        }
-    }
-
-    fn peer_hello(&mut self, env: &mut dyn Env, at: usize, conn: ConnId, frame: &Frame) {
-        let Some(peer) = self.peers.get_mut(at) else { return };
-        let welcome = parse_hello(frame).is_some_and(|hello| {
-            let known = hello.cluster == Some(self.config.cluster) && hello.role == Role::Node(peer.node);
-            if !known || hello.refused != 0 {
-                tracing::warn!(addr = %peer.addr, node = %peer.node, refused = hello.refused, "peer does not welcome us");
-            }
-            known && hello.refused == 0
-        });
-        if !welcome {
-            return env.close(conn, false);
-        }
-        peer.state = PeerState::Up(conn);
-        peer.quiet_ticks = 0;
-        peer.pause_ms = RECONNECT_MIN_MS;
-        self.metrics.peers_up.add(1);
-        for (pg, member) in self.members_on(at) {
-            if let Some(primary) = self.primary_mut(pg) {
-                primary.joiner_ticks = 0;
-            }
-            self.send_activate(env, pg, member);
-        }
-    }
-
-    fn peer_reply(&mut self, env: &mut dyn Env, at: usize, frame: Frame) {
-        let (class, key) = Key::untag(frame.header.request);
-        match (frame.header.kind, class) {
-            (
-                FrameKind::SubWriteReply
-                | FrameKind::SubZeroReply
-                | FrameKind::SubDeleteReply
-                | FrameKind::SubPushReply
-                | FrameKind::SubPurgeReply,
-                request::OP,
-            ) => self.sub_reply(env, key, &frame.header),
-            (FrameKind::ActivateReply, request::ACTIVATE) => self.activate_reply(env, key, &frame),
-            (FrameKind::SubOriginsReply, request::ORIGINS) => self.origins_reply(key, &frame.header),
-            (FrameKind::SubDigestsReply, request::LIST) => self.digests_reply(env, key, &frame),
-            (FrameKind::SubLookupReply, request::LIST) => self.lookup_reply(env, key, &frame),
-            (FrameKind::ListReply, request::LIST) => self.list_reply(env, key, &frame),
-            (FrameKind::ListReply, request::SCRUB_LIST) => self.scrub_listed(key, &frame),
-            (FrameKind::SubVerifyReply, request::VERIFY) => self.verify_reply(env, key, &frame),
-            (
-                FrameKind::SubPushReply | FrameKind::SubDeleteReply | FrameKind::SubPurgeReply,
-                request::PUSH,
-            ) => {
-                self.push_reply(env, key, &frame.header);
-            }
-            (FrameKind::SubReadReply, request::FETCH) => self.fetch_reply(env, key, frame),
-            (FrameKind::Pong | FrameKind::Hello, _) => {}
-            (FrameKind::Ping, _) => {
-                if let Some(PeerState::Up(conn)) = self.peers.get(at).map(|peer| peer.state) {
-                    self.answer_status(env, conn, &frame.header, wire::Status::Ok);
-                }
-            }
-            (kind, _) => {
-                let Some(peer) = self.peers.get(at) else { return };
-                tracing::error!(node = %peer.node, addr = %peer.addr, ?kind, "a peer answers what was not asked: cut off");
-                if let PeerState::Up(conn) = peer.state {
-                    env.close(conn, false);
-                }
-            }
-        }
-    }
-
-    pub(crate) fn peer_closed(&mut self, env: &mut dyn Env, at: usize, conn: ConnId, reason: CloseReason) {
-        let jitter = env.random() % RECONNECT_MIN_MS;
-        let now = env.now();
-        let Some(peer) = self.peers.get_mut(at) else { return };
-        match peer.state {
-            PeerState::Up(current) if current == conn => self.metrics.peers_up.sub(1),
-            PeerState::Opening(current) if current == conn => {}
-            _ => return,
-        }
-        let node = peer.node;
-        let retry = now.plus_ms(peer.pause_ms + jitter);
-        peer.pause_ms = (peer.pause_ms * 2).min(RECONNECT_MAX_MS);
-        peer.state = PeerState::Down(retry);
-        self.wake_at(env, retry);
-        for (pg, member) in self.members_on(at) {
-            if let Some(member) = self.primary_mut(pg).and_then(|p| p.members.get_mut(member)) {
-                member.link = Link::Down;
-            }
-        }
-        if reason == CloseReason::Refused {
-            self.tell(CoreMsg::PeerRefused { node });
-        }
-    }
-
-    /// Every (PG, member number) that is reached through a peer.
-    pub(crate) fn members_on(&self, peer: usize) -> Vec<(Key, usize)> {
-        let mut found = Vec::new();
-        for (key, pg) in self.pgs.iter() {
-            if let Some(primary) = &pg.primary {
-                for (at, member) in primary.members.iter().enumerate() {
-                    if member.peer == peer {
-                        found.push((key, at));
-                    }
-                }
-            }
-        }
-        found
-    }
-
     /// Connects what is due; returns when the next attempt is.
     pub(crate) fn retry_peers(&mut self, env: &mut dyn Env) -> Mono {
         let now = env.now();
@@ -268,9 +148,83 @@ impl DataCore {
         next
     }
 
+    /// Sends a frame to a member's core if it is connected.
+    pub(crate) fn send_peer(&mut self, env: &mut dyn Env, peer: usize, frame: Frame) {
+        if let Some(PeerState::Up(conn)) = self.peers.get(peer).map(|peer| peer.state) {
+            self.send(env, conn, frame);
+        }
+    }
+
+    /// A peer's frame that answers nothing.
+    pub(crate) fn unasked(&mut self, env: &mut dyn Env, at: usize, header: &Header) {
+        let Some(&Peer { state: PeerState::Up(conn), node, addr, .. }) = self.peers.get(at) else { return };
+        if header.kind == FrameKind::Ping {
+            return self.answer_status(env, conn, header, Status::Ok);
+        }
+        tracing::error!(%node, %addr, kind = ?header.kind, "a peer answers what was not asked: cut off");
+        env.close(conn, false);
+    }
+}
+
+impl DataCore {
+    pub(crate) fn peer_frame(&mut self, env: &mut dyn Env, at: usize, from: ConnId, frame: Frame) {
+        let Some(peer) = self.shared.peers.get_mut(at) else { return };
+        if peer.state == PeerState::Up(from) {
+            peer.quiet_ticks = 0;
+        }
+        match (peer.state, frame.header.kind) {
+            (PeerState::Opening(conn), FrameKind::Hello) if conn == from => {
+                self.peer_hello(env, at, conn, &frame)
+            }
+            (PeerState::Up(conn), _) if conn == from => self.peer_reply(env, at, frame),
+            (PeerState::Opening(conn), _) if conn == from => env.close(conn, false),
+            // An older connection that we gave up: what it still says no longer counts.
+            _ => {}
+        }
+    }
+
+    fn peer_hello(&mut self, env: &mut dyn Env, at: usize, conn: ConnId, frame: &Frame) {
+        let Some(peer) = self.shared.peers.get_mut(at) else { return };
+        let welcome = parse_hello(frame).is_some_and(|hello| {
+            let known = hello.cluster == Some(self.shared.config.cluster) && hello.role == Role::Node(peer.node);
+            if !known || hello.refused != 0 {
+                tracing::warn!(addr = %peer.addr, node = %peer.node, refused = hello.refused, "peer does not welcome us");
+            }
+            known && hello.refused == 0
+        });
+        if !welcome {
+            return env.close(conn, false);
+        }
+        peer.state = PeerState::Up(conn);
+        peer.quiet_ticks = 0;
+        peer.pause_ms = RECONNECT_MIN_MS;
+        self.shared.metrics.peers_up.add(1);
+        self.step_all(env, |primary| primary.uses_peer(at), || PgEvent::PeerUp(at));
+    }
+
+    pub(crate) fn peer_closed(&mut self, env: &mut dyn Env, at: usize, conn: ConnId, reason: CloseReason) {
+        let jitter = env.random() % RECONNECT_MIN_MS;
+        let now = env.now();
+        let Some(peer) = self.shared.peers.get_mut(at) else { return };
+        match peer.state {
+            PeerState::Up(current) if current == conn => self.shared.metrics.peers_up.sub(1),
+            PeerState::Opening(current) if current == conn => {}
+            _ => return,
+        }
+        let node = peer.node;
+        let retry = now.plus_ms(peer.pause_ms + jitter);
+        peer.pause_ms = (peer.pause_ms * 2).min(RECONNECT_MAX_MS);
+        peer.state = PeerState::Down(retry);
+        self.shared.wake_at(env, retry);
+        self.step_all(env, |primary| primary.uses_peer(at), || PgEvent::PeerDown(at));
+        if reason == CloseReason::Refused {
+            self.shared.tell(CoreMsg::PeerRefused { node });
+        }
+    }
+
     /// Lets go of peers that no PG needs.
     pub(crate) fn forget_peers(&mut self, env: &mut dyn Env) {
-        let mut needed = vec![false; self.peers.len()];
+        let mut needed = vec![false; self.shared.peers.len()];
         for (_, pg) in self.pgs.iter() {
             for member in pg.primary.iter().flat_map(|primary| &primary.members) {
                 if let Some(slot) = needed.get_mut(member.peer) {
@@ -278,13 +232,13 @@ impl DataCore {
                 }
             }
         }
-        for (peer, needed) in self.peers.iter_mut().zip(needed) {
+        for (peer, needed) in self.shared.peers.iter_mut().zip(needed) {
             if needed {
                 continue;
             }
             match peer.state {
                 PeerState::Up(conn) => {
-                    self.metrics.peers_up.sub(1);
+                    self.shared.metrics.peers_up.sub(1);
                     peer.state = PeerState::Forgotten;
                     env.close(conn, true);
                 }
@@ -296,37 +250,5 @@ impl DataCore {
                 PeerState::Forgotten => {}
             }
         }
-    }
-
-    /// Where a member of a PG is reached, and a header that asks it something as the PG's primary.
-    pub(crate) fn question(
-        &self,
-        key: Key,
-        index: usize,
-        kind: FrameKind,
-        request: u64,
-    ) -> Option<(usize, Header)> {
-        let pg = self.pgs.get(key)?;
-        let primary = pg.primary.as_deref()?;
-        let member = primary.members.get(index)?;
-        let mut header = Header::new(kind, request);
-        header.pg = pg.id;
-        header.object.pool = pg.id.pool;
-        header.epoch = primary.epoch;
-        header.slice = member.slice;
-        header.primary = primary.slice;
-        Some((member.peer, header))
-    }
-
-    /// Sends a frame to a member's core if it is connected.
-    pub(crate) fn send_peer(&mut self, env: &mut dyn Env, peer: usize, frame: Frame) {
-        if let Some(PeerState::Up(conn)) = self.peers.get(peer).map(|peer| peer.state) {
-            self.send(env, conn, frame);
-        }
-    }
-
-    /// The same for a frame without payload.
-    pub(crate) fn send_peer_header(&mut self, env: &mut dyn Env, peer: usize, header: Header) {
-        self.send_peer(env, peer, Frame { header, crcs: BlockCrcs::default(), payload: None });
     }
 }

@@ -27,7 +27,7 @@ impl DataCore {
                     if let Some(primary) = self.pg_key(frame.header.pg).and_then(|pg| self.primary(pg)) {
                         prefetch(primary);
                     }
-                    self.ops.prefetch(news);
+                    self.shared.ops.prefetch(news);
                     news += 1;
                 }
                 _ => {}
@@ -38,9 +38,9 @@ impl DataCore {
     /// A device read of a client's read has ended.
     fn prefetch_read(&self, token: Token) {
         let at = ((token.0 >> KEY_BITS) as u8).checked_sub(TOKEN_SLICES);
-        let store = at.and_then(|at| self.store_ref(usize::from(at)));
+        let store = at.and_then(|at| self.shared.store_ref(usize::from(at)));
         let Some(ticket) = store.and_then(|store| store.coming(token)) else { return };
-        let Some(op) = self.ops.get(Key::untag(ticket).1) else { return };
+        let Some(op) = self.shared.ops.get(Key::untag(ticket).1) else { return };
         prefetch(&op.header);
         prefetch(&op.crcs);
         prefetch(&op.arrived);

@@ -17,9 +17,10 @@
 
 use crate::config::*;
 use crate::core::{DataCore, Life};
-use crate::msg::{CoreMsg, Member};
+use crate::msg::CoreMsg;
 use crate::peer::{Peer, PeerState};
-use crate::pg::Pg;
+use crate::primary::event::PgEvent;
+use crate::shared::Shared;
 use crate::slab::Key;
 use reactor::{Env, Frame, IoBuf};
 use wire::{BLOCK_BYTES, BlockCrcs, FrameKind, Header, Status, block_crc};
@@ -30,21 +31,8 @@ static PADDING: [u8; 3 * BLOCK_BYTES] = [0; 3 * BLOCK_BYTES];
 const LARGE_PING_EVERY: u32 = 120;
 
 /// Why a primary gives its placement group away.
-const CUT_OFF: &str = "it is cut off from the other members";
+pub(crate) const CUT_OFF: &str = "it is cut off from the other members";
 pub(crate) const SLICE_FAILED: &str = "its slice has failed";
-
-/// What a primary does about members out of reach.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Remedy {
-    /// Go on without them.
-    LeaveOut,
-    /// Let others go on without this primary.
-    GiveAway,
-    /// The same, unless one that is up joins this primary first.
-    GiveAwaySoon,
-    /// Nobody could serve: wait for the link.
-    Wait,
-}
 
 /// A connection's ping after so many others.
 fn ping(before: u32) -> Frame {
@@ -63,11 +51,22 @@ impl Peer {
     }
 }
 
+impl Shared {
+    /// Whether there is a peer to look after.
+    pub(crate) fn watches_peers(&self) -> bool {
+        self.peers.iter().any(|peer| peer.state != PeerState::Forgotten)
+    }
+
+    pub(crate) fn reaches(&self, peer: usize) -> bool {
+        !self.peers.get(peer).is_some_and(Peer::out_of_reach)
+    }
+}
+
 impl DataCore {
     /// Looks after the connections to peers; once per `REACH_TICK_MS`.
     pub(crate) fn watch_peers(&mut self, env: &mut dyn Env) {
         let mut idle = Vec::new();
-        for (at, peer) in self.peers.iter_mut().enumerate() {
+        for (at, peer) in self.shared.peers.iter_mut().enumerate() {
             if peer.state == PeerState::Forgotten {
                 continue;
             }
@@ -88,88 +87,14 @@ impl DataCore {
             }
         }
         for (at, frame) in idle {
-            self.send_peer(env, at, frame);
+            self.shared.send_peer(env, at, frame);
         }
         // Without a lease somebody else decides, and what is said now must not be believed later.
-        if self.life == Life::Running && self.lease_holds(env) && self.peers.iter().any(Peer::out_of_reach) {
-            self.go_on_without(env);
-        }
-    }
-
-    /// Whether there is a peer to look after.
-    pub(crate) fn watches_peers(&self) -> bool {
-        self.peers.iter().any(|peer| peer.state != PeerState::Forgotten)
-    }
-
-    fn reaches(&self, peer: usize) -> bool {
-        !self.peers.get(peer).is_some_and(Peer::out_of_reach)
-    }
-
-    fn remedy(&self, pg: &Pg) -> Option<Remedy> {
-        let (primary, update) = (pg.primary.as_deref()?, pg.update.as_ref()?);
-        let lost = primary.members.iter().filter(|member| !self.reaches(member.peer)).count();
-        if lost == 0 {
-            return None;
-        }
-        let minimum = usize::from(update.pool.min_copies.max(1));
-        if primary.members.len() + 1 - lost >= minimum {
-            return Some(Remedy::LeaveOut);
-        }
-        let record = &update.record;
-        let wanted = |member: &&Member| {
-            let slice = member.slice;
-            slice != primary.slice && (record.acting.contains(&slice) || record.target.contains(&slice))
-        };
-        let up = update.members.iter().filter(|member| member.session.is_some());
-        let others: Vec<&Member> = up.filter(wanted).collect();
-        let acts = |member: &&&Member| record.acting.contains(&member.slice);
-        if others.len() < minimum || !others.iter().filter(acts).any(|m| record.in_sync.contains(&m.slice)) {
-            return Some(Remedy::Wait);
-        }
-        let may_join =
-            |m: &&Member| !acts(&m) && self.peer_index.get(&m.addr).is_none_or(|at| self.reaches(*at));
-        Some(if others.iter().any(may_join) { Remedy::GiveAwaySoon } else { Remedy::GiveAway })
-    }
-
-    fn go_on_without(&mut self, env: &mut dyn Env) {
-        let found: Vec<(Key, Remedy)> =
-            self.pgs.iter().filter_map(|(key, pg)| Some((key, self.remedy(pg)?))).collect();
-        for (key, remedy) in found {
-            match remedy {
-                Remedy::LeaveOut => self.leave_out(key),
-                Remedy::GiveAway => self.give_away(env, key, CUT_OFF),
-                Remedy::GiveAwaySoon => {
-                    let Some(primary) = self.primary_mut(key) else { continue };
-                    primary.joiner_ticks += 1;
-                    if primary.joiner_ticks > JOINER_TICKS {
-                        self.give_away(env, key, CUT_OFF);
-                    }
-                }
-                Remedy::Wait => {}
-            }
-        }
-    }
-
-    /// The control core is asked for an epoch without the members out of reach.
-    fn leave_out(&mut self, key: Key) {
-        let lost: Vec<usize> = match self.primary(key) {
-            Some(primary) => {
-                let lost = |(_, m): &(usize, &crate::pg::MemberState)| !m.left_out && !self.reaches(m.peer);
-                primary.members.iter().enumerate().filter(lost).map(|(index, _)| index).collect()
-            }
-            None => return,
-        };
-        for index in lost {
-            let Some(pg) = self.pgs.get_mut(key) else { return };
-            let id = pg.id;
-            let Some(primary) = pg.primary.as_deref_mut() else { return };
-            let epoch = primary.epoch;
-            let Some(member) = primary.members.get_mut(index) else { continue };
-            member.left_out = true;
-            let slice = member.slice;
-            tracing::warn!(pg = %id, %slice, node = %member.node, "member is out of reach");
-            self.metrics.out_of_sync.add(1);
-            self.tell(CoreMsg::Unreachable { pg: id, epoch, slice });
+        if self.shared.life == Life::Running
+            && self.shared.lease_holds(env)
+            && self.shared.peers.iter().any(Peer::out_of_reach)
+        {
+            self.step_all(env, |_| true, || PgEvent::PeerSilent);
         }
     }
 
@@ -183,8 +108,8 @@ impl DataCore {
         pg.gave_away = epoch;
         let id = pg.id;
         tracing::warn!(pg = %id, %slice, why, "the primary gives its placement group away");
-        self.report_stopping(key);
+        self.step(env, key, PgEvent::GiveAway);
         self.step_down(env, key, Status::NotActive);
-        self.tell(CoreMsg::GivesAway { pg: id, epoch, slice });
+        self.shared.tell(CoreMsg::GivesAway { pg: id, epoch, slice });
     }
 }

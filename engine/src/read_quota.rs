@@ -10,6 +10,7 @@ use crate::core::{DataCore, Life};
 use crate::metrics::OpClass;
 use crate::op::OpKind;
 use crate::session::Conn;
+use crate::shared::Shared;
 use reactor::{ConnId, Env, Frame, Mono};
 use std::collections::VecDeque;
 use wire::{BLOCK_BYTES, BlockCrcs, Header, Status};
@@ -93,7 +94,7 @@ impl ReadQuota {
     }
 }
 
-impl DataCore {
+impl Shared {
     /// Counts an operation to its connection. False for a read that is not to begin now: it waits, or is refused.
     pub(crate) fn take_on(&mut self, env: &mut dyn Env, conn: ConnId, kind: OpKind, header: &Header) -> bool {
         let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn) else { return true };
@@ -148,36 +149,6 @@ impl DataCore {
         true
     }
 
-    /// Goes on with reads that wait, as far as there is room for them.
-    pub(crate) fn resume_reads(&mut self, env: &mut dyn Env) {
-        if self.read_quota.waiting.is_empty() {
-            return;
-        }
-        if env.now() >= self.read_quota.retry_at {
-            self.read_quota.retry_at = env.now().plus_ms(LOOK_MS);
-            self.check_read_quota(env);
-            self.read_quota.resuming = true;
-            for _ in 0..self.read_quota.waiting.len() {
-                let Some(conn) = self.read_quota.waiting.pop_front() else { break };
-                while let Some(header) = self.next_read(env, conn) {
-                    let frame = Frame { header, crcs: BlockCrcs::default(), payload: None };
-                    self.client_frame(env, conn, frame);
-                }
-                let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn) else { continue };
-                if inbound.reads.waiting.is_empty() {
-                    // Most connections never need its memory again.
-                    inbound.reads.waiting = VecDeque::new();
-                } else {
-                    self.read_quota.waiting.push_back(conn);
-                }
-            }
-            self.read_quota.resuming = false;
-        }
-        if !self.read_quota.waiting.is_empty() {
-            self.wake_at(env, self.read_quota.retry_at);
-        }
-    }
-
     /// A connection's next read, if it may begin. All may when the core stops: they get to know it.
     fn next_read(&mut self, env: &dyn Env, conn: ConnId) -> Option<Header> {
         let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn) else { return None };
@@ -191,5 +162,37 @@ impl DataCore {
         }
         read_quota.count -= 1;
         reads.waiting.pop_front()
+    }
+}
+
+impl DataCore {
+    /// Goes on with reads that wait, as far as there is room for them.
+    pub(crate) fn resume_reads(&mut self, env: &mut dyn Env) {
+        if self.shared.read_quota.waiting.is_empty() {
+            return;
+        }
+        if env.now() >= self.shared.read_quota.retry_at {
+            self.shared.read_quota.retry_at = env.now().plus_ms(LOOK_MS);
+            self.shared.check_read_quota(env);
+            self.shared.read_quota.resuming = true;
+            for _ in 0..self.shared.read_quota.waiting.len() {
+                let Some(conn) = self.shared.read_quota.waiting.pop_front() else { break };
+                while let Some(header) = self.shared.next_read(env, conn) {
+                    let frame = Frame { header, crcs: BlockCrcs::default(), payload: None };
+                    self.client_frame(env, conn, frame);
+                }
+                let Some(Conn::Inbound(inbound)) = self.shared.conns.get_mut(&conn) else { continue };
+                if inbound.reads.waiting.is_empty() {
+                    // Most connections never need its memory again.
+                    inbound.reads.waiting = VecDeque::new();
+                } else {
+                    self.shared.read_quota.waiting.push_back(conn);
+                }
+            }
+            self.shared.read_quota.resuming = false;
+        }
+        if !self.shared.read_quota.waiting.is_empty() {
+            self.shared.wake_at(env, self.shared.read_quota.retry_at);
+        }
     }
 }

@@ -4,6 +4,7 @@
 //! the older one is closed and what still waits from it is dropped *before* the newer one is welcomed:
 //! a request delayed in the network must not be carried out after its sender gave it up and sent it again.
 
+use crate::admission::class_of;
 use crate::config::*;
 use crate::core::{DataCore, Life};
 use crate::hash::Table;
@@ -12,6 +13,7 @@ use crate::op::{OpKind, Stage};
 use crate::payload::{attach, bytes_of};
 use crate::planted::Bug;
 use crate::read_quota::Reads;
+use crate::shared::Shared;
 use crate::slab::Key;
 use reactor::{CloseReason, ConnId, Env, Frame, IoBuf, Mono};
 use std::collections::VecDeque;
@@ -77,7 +79,7 @@ pub(crate) fn parse_hello(frame: &Frame) -> Option<Hello> {
     Hello::decode(bytes_of(frame)?).ok()
 }
 
-impl DataCore {
+impl Shared {
     pub(crate) fn accepted(&mut self, env: &mut dyn Env, conn: ConnId, from: SocketAddr) {
         if self.conns.len() >= CONNS_MAX || !matches!(self.life, Life::Running | Life::Draining(_)) {
             tracing::debug!(%from, "connection refused: too many, or stopping");
@@ -88,18 +90,6 @@ impl DataCore {
         let inbound = Inbound { role: None, session: SessionId(0), since: env.now(), ops: 0, reads };
         self.conns.insert(conn, Conn::Inbound(inbound));
         self.metrics.connections.add(1);
-    }
-
-    pub(crate) fn frame(&mut self, env: &mut dyn Env, conn: ConnId, frame: Frame) {
-        match self.conns.get(&conn) {
-            None => {} // fenced or closed: whatever still arrives is refused by silence
-            Some(Conn::Peer(peer)) => self.peer_frame(env, *peer, conn, frame),
-            Some(Conn::Inbound(inbound)) => match inbound.role {
-                Some(Role::Client) => self.client_frame(env, conn, frame),
-                Some(Role::Node(_)) => self.sub_frame(env, conn, frame),
-                None => self.hello(env, conn, frame),
-            },
-        }
     }
 
     fn hello(&mut self, env: &mut dyn Env, conn: ConnId, frame: Frame) {
@@ -203,28 +193,10 @@ impl DataCore {
         }
     }
 
-    pub(crate) fn closed(&mut self, env: &mut dyn Env, conn: ConnId, reason: CloseReason) {
-        match self.conns.get(&conn) {
-            Some(Conn::Peer(peer)) => {
-                let peer = *peer;
-                self.conns.remove(&conn);
-                self.peer_closed(env, peer, conn, reason);
-            }
-            Some(Conn::Inbound(_)) => {
-                if let CloseReason::Protocol(error) = reason {
-                    tracing::warn!(%error, "connection closed: the peer does not speak our protocol");
-                }
-                self.forget_inbound(conn);
-            }
-            None => {}
-        }
-    }
-
     pub(crate) fn expire_hellos(&mut self, env: &mut dyn Env) {
         let limit = HELLO_TIMEOUT_MS * 1_000_000;
         let now = env.now();
-        let mut silent: Vec<ConnId> = self
-            .conns
+        let mut silent: Vec<ConnId> = self.conns
             .iter()
             .filter(|(_, conn)| {
                 matches!(conn, Conn::Inbound(inbound) if inbound.role.is_none() && now.since(inbound.since) > limit)
@@ -284,7 +256,7 @@ impl DataCore {
         header.payload_len = payload.as_ref().map_or(0, IoBuf::len) as u32;
         let bytes = u64::from(op.header.blocks) * wire::BLOCK_BYTES as u64;
         self.share.earn(now, bytes);
-        if let Some(class) = crate::append::class_of(op.kind) {
+        if let Some(class) = class_of(op.kind) {
             self.metrics.op(class).done(status, bytes, op.arrived, now);
             if class == OpClass::Read
                 && status == Status::Ok
@@ -302,6 +274,37 @@ impl DataCore {
                 inbound.reads.answered(&op.header);
             }
             self.send(env, client.conn, Frame { header, crcs, payload });
+        }
+    }
+}
+
+impl DataCore {
+    pub(crate) fn frame(&mut self, env: &mut dyn Env, conn: ConnId, frame: Frame) {
+        match self.shared.conns.get(&conn) {
+            None => {} // fenced or closed: whatever still arrives is refused by silence
+            Some(Conn::Peer(peer)) => self.peer_frame(env, *peer, conn, frame),
+            Some(Conn::Inbound(inbound)) => match inbound.role {
+                Some(Role::Client) => self.client_frame(env, conn, frame),
+                Some(Role::Node(_)) => self.sub_frame(env, conn, frame),
+                None => self.shared.hello(env, conn, frame),
+            },
+        }
+    }
+
+    pub(crate) fn closed(&mut self, env: &mut dyn Env, conn: ConnId, reason: CloseReason) {
+        match self.shared.conns.get(&conn) {
+            Some(Conn::Peer(peer)) => {
+                let peer = *peer;
+                self.shared.conns.remove(&conn);
+                self.peer_closed(env, peer, conn, reason);
+            }
+            Some(Conn::Inbound(_)) => {
+                if let CloseReason::Protocol(error) = reason {
+                    tracing::warn!(%error, "connection closed: the peer does not speak our protocol");
+                }
+                self.shared.forget_inbound(conn);
+            }
+            None => {}
         }
     }
 }

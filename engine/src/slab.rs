@@ -4,6 +4,7 @@
 //! free for whoever hands keys out, so that one 64-bit number says whose it is.
 
 use reactor::prefetch_all;
+use std::marker::PhantomData;
 
 /// A slot and its turn. `Key::NONE` never names a value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -12,6 +13,12 @@ pub(crate) struct Key(u64);
 /// Bits of a key.
 pub(crate) const KEY_BITS: u32 = 56;
 const TURN_MASK: u32 = (1 << 24) - 1;
+
+impl Default for Key {
+    fn default() -> Self {
+        Self::NONE
+    }
+}
 
 impl Key {
     pub(crate) const NONE: Key = Key((1 << KEY_BITS) - 1);
@@ -43,8 +50,14 @@ impl Key {
     }
 }
 
+/// The end of an owner's list.
+const NO_SLOT: u32 = u32::MAX;
+
 struct Slot<T> {
     turn: u32,
+    /// Neighbours in the list of its owner, if it has one.
+    before: u32,
+    after: u32,
     value: Option<T>,
 }
 
@@ -72,7 +85,7 @@ impl<T> Slab<T> {
             return Key::new(at, slot.turn);
         }
         let at = self.slots.len() as u32;
-        self.slots.push(Slot { turn: 0, value: Some(value) });
+        self.slots.push(Slot { turn: 0, before: NO_SLOT, after: NO_SLOT, value: Some(value) });
         Key::new(at, 0)
     }
 
@@ -125,6 +138,88 @@ impl<T> Slab<T> {
     }
 }
 
+/// One owner's entries in a table that many share: a list through the table's slots. Only its owner may remove an entry.
+pub(crate) struct Owned<T> {
+    first: u32,
+    of: PhantomData<T>,
+}
+
+impl<T> Default for Owned<T> {
+    fn default() -> Self {
+        Self { first: NO_SLOT, of: PhantomData }
+    }
+}
+
+impl<T> Owned<T> {
+    #[inline]
+    pub(crate) fn insert(&mut self, slab: &mut Slab<T>, value: T) -> Key {
+        let key = slab.insert(value);
+        self.adopt(slab, key);
+        key
+    }
+
+    /// Takes over an entry that has no owner.
+    #[inline]
+    pub(crate) fn adopt<'a>(&mut self, slab: &'a mut Slab<T>, key: Key) -> Option<&'a mut T> {
+        slab.get(key)?;
+        let after = std::mem::replace(&mut self.first, key.slot() as u32);
+        if let Some(slot) = slab.slots.get_mut(after as usize) {
+            slot.before = self.first;
+        }
+        let slot = slab.slots.get_mut(key.slot())?;
+        (slot.before, slot.after) = (NO_SLOT, after);
+        slot.value.as_mut()
+    }
+
+    /// Frees an entry's slot; the caller empties it.
+    #[inline]
+    fn vacate<'a>(&mut self, slab: &'a mut Slab<T>, key: Key) -> Option<&'a mut Option<T>> {
+        let slot =
+            slab.slots.get_mut(key.slot()).filter(|slot| slot.turn == key.turn() && slot.value.is_some())?;
+        slot.turn = (slot.turn + 1) & TURN_MASK;
+        let (before, after) = (slot.before, slot.after);
+        debug_assert!(before != NO_SLOT || self.first as usize == key.slot());
+        match slab.slots.get_mut(before as usize) {
+            Some(slot) => slot.after = after,
+            None => self.first = after,
+        }
+        if let Some(slot) = slab.slots.get_mut(after as usize) {
+            slot.before = before;
+        }
+        slab.free.push(key.slot() as u32);
+        Some(&mut slab.slots.get_mut(key.slot())?.value)
+    }
+
+    pub(crate) fn remove(&mut self, slab: &mut Slab<T>, key: Key) -> Option<T> {
+        self.vacate(slab, key)?.take()
+    }
+
+    /// Removes an entry without copying it out.
+    #[inline]
+    pub(crate) fn discard(&mut self, slab: &mut Slab<T>, key: Key) {
+        if let Some(value) = self.vacate(slab, key) {
+            *value = None;
+        }
+    }
+
+    /// The keys of the wanted entries, in the table's order.
+    pub(crate) fn select(&self, slab: &Slab<T>, wanted: impl Fn(&T) -> bool) -> Vec<Key> {
+        let (mut keys, mut at) = (Vec::new(), self.first);
+        while let Some(slot) = slab.slots.get(at as usize) {
+            if slot.value.as_ref().is_some_and(&wanted) {
+                keys.push(Key::new(at, slot.turn));
+            }
+            at = slot.after;
+        }
+        keys.sort_unstable_by_key(|key| key.slot());
+        keys
+    }
+
+    pub(crate) fn keys(&self, slab: &Slab<T>) -> Vec<Key> {
+        self.select(slab, |_| true)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -149,5 +244,22 @@ mod tests {
         slab.remove(key);
         let key = slab.insert(());
         assert_eq!(Key::untag(key.tagged(0xa5)), (0xa5, key));
+    }
+
+    #[test]
+    fn owners_keep_their_own_entries_through_removals_and_reuse() {
+        for removed in 0..3 {
+            let mut slab = Slab::with_capacity(6);
+            let (mut one, mut other) = (Owned::default(), Owned::default());
+            let (mut ones, mut others): (Vec<Key>, Vec<Key>) =
+                (0..3).map(|n| (one.insert(&mut slab, n), other.insert(&mut slab, n))).unzip();
+            let gone = ones.remove(removed);
+            assert_eq!(one.remove(&mut slab, gone), Some(removed));
+            others.insert(removed, other.insert(&mut slab, 9));
+            assert_eq!(one.remove(&mut slab, gone), None);
+            assert_eq!(one.keys(&slab), ones);
+            ones.iter().for_each(|key| one.discard(&mut slab, *key));
+            assert_eq!((one.keys(&slab), other.keys(&slab), slab.len()), (Vec::new(), others, 4));
+        }
     }
 }

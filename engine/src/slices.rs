@@ -2,18 +2,19 @@
 
 use crate::comeback::Comeback;
 use crate::config::{DataCoreConfig, SLICES_MAX, SliceConfig};
-use crate::core::{DataCore, Life, TOKEN_SLICES, ticket};
+use crate::core::{DataCore, Life, TOKEN_SLICES};
 use crate::disk_health::{Fault, NO_CHECKPOINTS, Watch};
 use crate::metrics::{CoreMetrics, SliceMetrics};
 use crate::msg::{CoreMsg, Opened};
 use crate::planted::Bug;
+use crate::shared::Shared;
 use crate::slab::{KEY_BITS, Key};
 use placement::SliceStat;
 use reactor::{ConnId, DiskError, DiskIndex, DiskOp, Env, Frame, Token};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use store::{SliceStore, StoreError, StoreEvent, StoreOptions, StoreStats, TokenRange};
-use wire::{ObjectId, SliceId};
+use store::{Group, SliceStore, StoreError, StoreOptions, StoreStats, TokenRange};
+use wire::{ObjectId, PgId, SliceId};
 
 /// Disk operations one store may have in flight: twice its reads, so that reads of several parts and the
 /// commits beside them find tokens.
@@ -154,7 +155,7 @@ impl SliceState {
     }
 }
 
-impl DataCore {
+impl Shared {
     pub(crate) fn open_slices(&mut self, env: &mut dyn Env) {
         for slice in &mut self.slices {
             slice.open(env, &self.config);
@@ -191,189 +192,6 @@ impl DataCore {
     /// The same for looking things up only.
     pub(crate) fn store_ref(&self, at: usize) -> Option<&SliceStore> {
         self.slices.get(at)?.store.as_ref()
-    }
-
-    pub(crate) fn disk_done(
-        &mut self,
-        env: &mut dyn Env,
-        token: Token,
-        result: Result<(), DiskError>,
-        op: DiskOp,
-    ) {
-        let Some(at) = ((token.0 >> KEY_BITS) as u8).checked_sub(TOKEN_SLICES) else { return };
-        let at = usize::from(at);
-        // No later operation can succeed, whatever this one was.
-        if let Err(error @ (DiskError::Gone | DiskError::Truncated)) = result {
-            self.give_up(env, at, error.to_string(), Fault::Disk);
-        }
-        let Some(slice) = self.slices.get_mut(at) else { return };
-        let Some(store) = slice.store.as_mut() else { return };
-        store.on_event(env, token, result, op);
-        slice.has_unflushed = true;
-        self.drain_store(env, at);
-    }
-
-    /// Flushes every store that was given something, or that waits for room in the core's disk queue, which
-    /// any other store's completion may have made; true when that brought events.
-    pub(crate) fn flush_stores(&mut self, env: &mut dyn Env) -> bool {
-        let mut any = false;
-        // All of the core's at once: see there.
-        for store in self.slices.iter_mut().filter_map(|slice| slice.store.as_mut()) {
-            store.locate_fresh();
-        }
-        for at in 0..self.slices.len() {
-            let Some(slice) = self.slices.get_mut(at) else { continue };
-            if !slice.wants_flush() {
-                continue;
-            }
-            slice.has_unflushed = false;
-            if let Some(store) = slice.store.as_mut() {
-                store.flush(env);
-            }
-            any |= self.drain_store(env, at);
-        }
-        any
-    }
-
-    fn drain_store(&mut self, env: &mut dyn Env, at: usize) -> bool {
-        let mut any = false;
-        while let Some(event) =
-            self.slices.get_mut(at).and_then(|s| s.store.as_mut()).and_then(SliceStore::poll)
-        {
-            any = true;
-            self.store_event(env, at, event);
-        }
-        self.check_store(env, at);
-        any
-    }
-
-    /// A store may stop with nobody waiting for it: while it writes a checkpoint, say.
-    fn check_store(&mut self, env: &mut dyn Env, at: usize) {
-        if self.bug(Bug::StoppedStoreUnnoticed) {
-            return;
-        }
-        let Some(slice) = self.slices.get(at).filter(|slice| slice.life == SliceLife::Open) else { return };
-        let Some(store) = slice.store.as_ref() else { return };
-        if let Some(error) = store.failure() {
-            // Nobody knows what a failed write has done to the disk. What cannot be read is one bad block.
-            let device = matches!(error, StoreError::Failed(_));
-            let fault = if device { Fault::Disk } else { Fault::Slice };
-            self.give_up(env, at, error.to_string(), fault);
-        }
-    }
-
-    fn store_event(&mut self, env: &mut dyn Env, at: usize, event: StoreEvent) {
-        match event {
-            StoreEvent::Done { ticket, result } => {
-                let (class, key) = Key::untag(ticket);
-                if let Err(error) = result {
-                    self.store_failure(env, at, error);
-                }
-                match class {
-                    ticket::OP => self.local_done(env, key, result),
-                    ticket::SUB => self.sub_done(env, key, result),
-                    ticket::ERASE => self.erased(result),
-                    _ => {}
-                }
-            }
-            StoreEvent::Read { ticket, result } => {
-                let (class, key) = Key::untag(ticket);
-                if let Err(error) = &result {
-                    self.read_failure(env, at, *error, self.reads(class, key));
-                }
-                self.read_done(env, key, result);
-            }
-            StoreEvent::Object { ticket, result } => {
-                let (class, key) = Key::untag(ticket);
-                if let Err(error) = &result {
-                    self.read_failure(env, at, *error, self.reads(class, key));
-                }
-                match class {
-                    ticket::REPAIR_READ => self.repair_read_done(env, key, result),
-                    ticket::SCRUB => self.check_read_done(env, key, result),
-                    ticket::FETCH => self.fetch_read_done(env, key, result),
-                    ticket::SUB => self.sub_read_done(env, key, result),
-                    _ => {}
-                }
-            }
-            StoreEvent::Opened(result) => self.slice_opened(env, at, result),
-            StoreEvent::Closed(_) => {
-                if let Some(slice) = self.slices.get_mut(at) {
-                    slice.life = SliceLife::Closed;
-                }
-            }
-        }
-    }
-
-    fn slice_opened(
-        &mut self,
-        env: &mut dyn Env,
-        at: usize,
-        result: Result<store::OpenReport, store::OpenError>,
-    ) {
-        let runs = self.life == Life::Running;
-        let Some(slice) = self.slices.get_mut(at) else { return };
-        let is_back = slice.comeback.ends() && runs;
-        if slice.life != SliceLife::Opening && !is_back {
-            return;
-        }
-        let id = slice.id;
-        let result = match result {
-            Ok(report) => {
-                tracing::info!(slice = %id, objects = report.objects, commits = report.commits, "slice is open");
-                slice.life = SliceLife::Open;
-                let generation = slice.generation();
-                Ok(Opened { size_bytes: slice.stat(&slice.stats()).size_bytes, generation })
-            }
-            Err(error) => {
-                tracing::error!(slice = %id, disk = slice.disk().0, %error, "slice does not open");
-                slice.life = SliceLife::Failed(error.to_string());
-                slice.comeback.did_not_open(matches!(error, store::OpenError::Disk(_)));
-                Err(error.to_string())
-            }
-        };
-        if is_back && result.is_ok() {
-            self.slice_is_back(env, at);
-        }
-        self.tell(CoreMsg::SliceOpened { slice: id, result });
-        self.reconsider_all(env);
-    }
-
-    /// Counts a store's error; when the store itself has stopped, the slice has failed.
-    fn store_failure(&mut self, env: &mut dyn Env, at: usize, error: StoreError) {
-        if let Some(slice) = self.slices.get(at) {
-            let metrics = &slice.metrics;
-            match error {
-                StoreError::Corrupt => metrics.corrupt.add(1),
-                StoreError::Busy | StoreError::NotOpen | StoreError::Abandoned | StoreError::Lost => {}
-                _ => metrics.failures.add(1),
-            }
-        }
-        self.check_store(env, at);
-    }
-
-    /// The object that a read is for, and its PG.
-    fn reads(&self, class: u8, key: Key) -> Option<(Key, ObjectId)> {
-        match class {
-            ticket::OP => self.ops.get(key).map(|op| (op.pg, op.object())),
-            ticket::REPAIR_READ => self.repairs.get(key).map(|repair| (repair.pg, repair.object)),
-            ticket::FETCH => self.fetches.get(key).map(|fetch| (fetch.pg, fetch.object)),
-            ticket::SCRUB => self.scrubs.reads(key),
-            ticket::SUB => self.subs.get(key).map(|sub| (sub.pg, sub.header.object)),
-            _ => None,
-        }
-    }
-
-    /// A read met an unreadable or damaged block. One that is known to be lost does not count against the disk.
-    fn read_failure(&mut self, env: &mut dyn Env, at: usize, error: StoreError, of: Option<(Key, ObjectId)>) {
-        let known = of.is_some_and(|(pg, object)| self.lost_since(pg, object).is_some());
-        if matches!(error, StoreError::Corrupt | StoreError::Io)
-            && !known
-            && let Some(slice) = self.slices.get_mut(at)
-        {
-            slice.watch.read_error(of.map(|(_, object)| object).unwrap_or_default());
-        }
-        self.store_failure(env, at, error);
     }
 
     /// Lets stores with nothing under way settle what they have written last, and tells drives what is free.
@@ -413,5 +231,156 @@ impl DataCore {
                 self.tell(CoreMsg::SliceStat { slice, stat, generation });
             }
         }
+    }
+
+    /// What a slice of this core holds of a PG; `None` while that is not known.
+    pub(crate) fn group(&self, at: usize, id: PgId) -> Option<&Group> {
+        self.store_ref(at)?.group(id.pool, id.index)
+    }
+
+    /// A peer's connection is gone: what it left waiting for room must not be carried out after what it
+    /// repeats on the next one.
+    pub(crate) fn forget_parked(&mut self, conn: ConnId) {
+        for slice in &mut self.slices {
+            slice.parked.retain(|(from, _)| *from != conn);
+        }
+    }
+}
+
+impl DataCore {
+    pub(crate) fn disk_done(
+        &mut self,
+        env: &mut dyn Env,
+        token: Token,
+        result: Result<(), DiskError>,
+        op: DiskOp,
+    ) {
+        let Some(at) = ((token.0 >> KEY_BITS) as u8).checked_sub(TOKEN_SLICES) else { return };
+        let at = usize::from(at);
+        // No later operation can succeed, whatever this one was.
+        if let Err(error @ (DiskError::Gone | DiskError::Truncated)) = result {
+            self.give_up(env, at, error.to_string(), Fault::Disk);
+        }
+        let Some(slice) = self.shared.slices.get_mut(at) else { return };
+        let Some(store) = slice.store.as_mut() else { return };
+        store.on_event(env, token, result, op);
+        slice.has_unflushed = true;
+        self.drain_store(env, at);
+    }
+
+    /// Flushes every store that was given something, or that waits for room in the core's disk queue, which
+    /// any other store's completion may have made; true when that brought events.
+    pub(crate) fn flush_stores(&mut self, env: &mut dyn Env) -> bool {
+        let mut any = false;
+        // All of the core's at once: see there.
+        for store in self.shared.slices.iter_mut().filter_map(|slice| slice.store.as_mut()) {
+            store.locate_fresh();
+        }
+        for at in 0..self.shared.slices.len() {
+            let Some(slice) = self.shared.slices.get_mut(at) else { continue };
+            if !slice.wants_flush() {
+                continue;
+            }
+            slice.has_unflushed = false;
+            if let Some(store) = slice.store.as_mut() {
+                store.flush(env);
+            }
+            any |= self.drain_store(env, at);
+        }
+        any
+    }
+
+    fn drain_store(&mut self, env: &mut dyn Env, at: usize) -> bool {
+        let mut any = false;
+        while let Some(event) =
+            self.shared.slices.get_mut(at).and_then(|s| s.store.as_mut()).and_then(SliceStore::poll)
+        {
+            any = true;
+            self.store_event(env, at, event);
+        }
+        self.check_store(env, at);
+        any
+    }
+
+    /// A store may stop with nobody waiting for it: while it writes a checkpoint, say.
+    fn check_store(&mut self, env: &mut dyn Env, at: usize) {
+        if self.shared.bug(Bug::StoppedStoreUnnoticed) {
+            return;
+        }
+        let Some(slice) = self.shared.slices.get(at).filter(|slice| slice.life == SliceLife::Open) else {
+            return;
+        };
+        let Some(store) = slice.store.as_ref() else { return };
+        if let Some(error) = store.failure() {
+            // Nobody knows what a failed write has done to the disk. What cannot be read is one bad block.
+            let device = matches!(error, StoreError::Failed(_));
+            let fault = if device { Fault::Disk } else { Fault::Slice };
+            self.give_up(env, at, error.to_string(), fault);
+        }
+    }
+
+    pub(crate) fn slice_opened(
+        &mut self,
+        env: &mut dyn Env,
+        at: usize,
+        result: Result<store::OpenReport, store::OpenError>,
+    ) {
+        let runs = self.shared.life == Life::Running;
+        let Some(slice) = self.shared.slices.get_mut(at) else { return };
+        let is_back = slice.comeback.ends() && runs;
+        if slice.life != SliceLife::Opening && !is_back {
+            return;
+        }
+        let id = slice.id;
+        let result = match result {
+            Ok(report) => {
+                tracing::info!(slice = %id, objects = report.objects, commits = report.commits, "slice is open");
+                slice.life = SliceLife::Open;
+                let generation = slice.generation();
+                Ok(Opened { size_bytes: slice.stat(&slice.stats()).size_bytes, generation })
+            }
+            Err(error) => {
+                tracing::error!(slice = %id, disk = slice.disk().0, %error, "slice does not open");
+                slice.life = SliceLife::Failed(error.to_string());
+                slice.comeback.did_not_open(matches!(error, store::OpenError::Disk(_)));
+                Err(error.to_string())
+            }
+        };
+        if is_back && result.is_ok() {
+            self.slice_is_back(env, at);
+        }
+        self.shared.tell(CoreMsg::SliceOpened { slice: id, result });
+        self.reconsider_all(env);
+    }
+
+    /// Counts a store's error; when the store itself has stopped, the slice has failed.
+    pub(crate) fn store_failure(&mut self, env: &mut dyn Env, at: usize, error: StoreError) {
+        if let Some(slice) = self.shared.slices.get(at) {
+            let metrics = &slice.metrics;
+            match error {
+                StoreError::Corrupt => metrics.corrupt.add(1),
+                StoreError::Busy | StoreError::NotOpen | StoreError::Abandoned | StoreError::Lost => {}
+                _ => metrics.failures.add(1),
+            }
+        }
+        self.check_store(env, at);
+    }
+
+    /// A read met an unreadable or damaged block. One that is known to be lost does not count against the disk.
+    pub(crate) fn read_failure(
+        &mut self,
+        env: &mut dyn Env,
+        at: usize,
+        error: StoreError,
+        of: Option<(Key, ObjectId)>,
+    ) {
+        let known = of.and_then(|(pg, object)| self.primary(pg)?.damage.lost_since(object)).is_some();
+        if matches!(error, StoreError::Corrupt | StoreError::Io)
+            && !known
+            && let Some(slice) = self.shared.slices.get_mut(at)
+        {
+            slice.watch.read_error(of.map(|(_, object)| object).unwrap_or_default());
+        }
+        self.store_failure(env, at, error);
     }
 }

@@ -62,35 +62,35 @@ impl DataCore {
         // Asked again: the earlier question is void.
         self.stocktaking.counts.retain(|count| count.slice != slice);
         self.stocktaking.counts.push_back(Count { slice, pools, cursor: ListCursor::default(), stock });
-        self.wake_in(env, 0);
+        self.shared.wake_in(env, 0);
     }
 
     /// Goes on by a bounded step.
     pub(crate) fn pump_stocktaking(&mut self, env: &mut dyn Env) {
-        if self.life != Life::Running {
+        if self.shared.life != Life::Running {
             return;
         }
         let Some(mut count) = self.stocktaking.counts.pop_front() else { return };
-        let slice = self.slice_at(count.slice).and_then(|at| self.slices.get(at));
+        let slice = self.shared.slice_at(count.slice).and_then(|at| self.shared.slices.get(at));
         let store =
             slice.filter(|slice| slice.life == SliceLife::Open).and_then(|slice| slice.store.as_ref());
         // One that does not serve says nothing: the control core knows that it has failed.
         if let Some(store) = store {
-            let mut found = std::mem::take(&mut self.list_scratch);
+            let mut found = std::mem::take(&mut self.shared.list_scratch);
             found.clear();
             let next = store.list(count.cursor, SCAN_SLOTS_PER_STEP as u32, |_| true, &mut found);
             found.iter().for_each(|entry| count.stock.count(entry, &count.pools));
-            self.list_scratch = found;
+            self.shared.list_scratch = found;
             match next {
                 Some(next) => {
                     count.cursor = next;
                     self.stocktaking.counts.push_front(count);
                 }
-                None => self.tell(CoreMsg::Stock { slice: count.slice, stock: count.stock }),
+                None => self.shared.tell(CoreMsg::Stock { slice: count.slice, stock: count.stock }),
             }
         }
         if !self.stocktaking.counts.is_empty() {
-            self.wake_in(env, 0);
+            self.shared.wake_in(env, 0);
         }
     }
 }

@@ -9,10 +9,10 @@ use wire::{Epoch, Header};
 impl DataCore {
     /// Counts such a frame, and says so now and then: a peer that sends one may send many.
     pub(crate) fn report_unknown_epoch(&mut self, env: &mut dyn Env, header: &Header, known: Epoch) {
-        self.metrics.unknown_epochs.add(1);
+        self.shared.metrics.unknown_epochs.add(1);
         let now = env.now();
         if now >= self.unknown_epochs_told.plus_ms(UNKNOWN_EPOCH_QUIET_MS)
-            || self.metrics.unknown_epochs.get() == 1
+            || self.shared.metrics.unknown_epochs.get() == 1
         {
             self.unknown_epochs_told = now;
             let (pg, kind, primary, epoch) = (header.pg, header.kind, header.primary, header.epoch);

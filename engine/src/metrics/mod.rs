@@ -6,7 +6,7 @@ pub mod family;
 
 pub use export::families;
 
-use crate::damage::PG_FLAGS;
+use crate::primary::damage::PG_FLAGS;
 use crate::report::{PG_STATES, PgState};
 use reactor::Mono;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -4,8 +4,8 @@ use super::cluster::*;
 use super::data::damage;
 use crate::config::LOST_LOOK_MS;
 use crate::core::ticket;
-use crate::damage::DAMAGED_OBJECTS_MAX;
 use crate::disk_health::READ_ERRORS_MAX;
+use crate::primary::damage::DAMAGED_OBJECTS_MAX;
 use crate::slab::Key;
 use crate::{CoreMsg, PgState};
 use placement::ScrubDepth;
@@ -179,7 +179,9 @@ fn a_lost_block_does_not_keep_the_rest_from_having_copies_however_many_were_lost
     let now = Mono(c.world.borrow().now);
     let core = &mut c.nodes.get_mut(&0).unwrap().core;
     let pg = core.pg_key(PG).unwrap();
-    (0..DAMAGED_OBJECTS_MAX as u64).for_each(|n| core.note_lost(now, pg, object(100 + n), 1));
+    let damage = &mut core.pgs.get_mut(pg).unwrap().primary.as_mut().unwrap().damage;
+    (0..DAMAGED_OBJECTS_MAX as u64)
+        .for_each(|n| damage.note_lost(&mut core.shared.rounds.damaged, now, object(100 + n), 1));
     c.decide(0, &[0, 1, 2], &[0]);
     c.pass(125_000);
     c.wait("in sync", |c| {
@@ -204,7 +206,7 @@ fn a_lost_block_speaks_against_no_disk_that_was_only_told_of_it() {
         c.obey_in_sync();
         c.record.in_sync.len() == 3
     });
-    let errors = |c: &Cluster, node: usize| c.nodes[&node].core.slices[0].watch.errors();
+    let errors = |c: &Cluster, node: usize| c.nodes[&node].core.shared.slices[0].watch.errors();
     for _ in 0..3 {
         let read = c.read(conn, 1, 0);
         assert_eq!(c.status(read), Status::Corrupt);
@@ -345,7 +347,7 @@ fn copies_that_differ_in_what_nobody_was_told_of_mend_each_other() {
 fn a_good_block_on_a_member_that_is_busy_is_not_called_lost() {
     let (mut c, conn) = differing_copies(39);
     c.disk(2, |disk| disk.slow_ns = 1_000_000);
-    let store = c.nodes.get_mut(&2).unwrap().core.slices[0].store.as_mut().unwrap();
+    let store = c.nodes.get_mut(&2).unwrap().core.shared.slices[0].store.as_mut().unwrap();
     let ticket = Key::NONE.tagged(ticket::NONE);
     while store.read(ticket, object(1), 0, 1).is_ok() {}
     let read = c.read(conn, 1, 0);
@@ -363,7 +365,7 @@ fn a_member_that_reconnects_is_asked_for_the_block_again() {
     c.put(conn, 1, 1, 0x5b);
     assert_eq!((damage(&c, 0, 0x5a), damage(&c, 1, 0x5b)), (1, 1));
     let read = c.read(conn, 1, 0);
-    let asked = |c: &Cluster| c.nodes[&0].core.fetches.iter().any(|(_, fetch)| fetch.asks(slice(1)));
+    let asked = |c: &Cluster| c.nodes[&0].core.shared.fetches.iter().any(|(_, fetch)| fetch.asks(slice(1)));
     c.wait("the question", |c| asked(c));
     c.world.borrow_mut().break_between(0, 1);
     assert_eq!(c.status(read), Status::Ok);

@@ -526,7 +526,7 @@ impl Cluster {
         for index in objects {
             loop {
                 let Node { core, env } = self.nodes.get_mut(&node).unwrap();
-                let store = core.slices[0].store.as_mut().unwrap();
+                let store = core.shared.slices[0].store.as_mut().unwrap();
                 match store.zero(env, ticket, object(index), version, 0, 1) {
                     Ok(()) => break,
                     Err(StoreError::Busy) => {
@@ -543,14 +543,14 @@ impl Cluster {
     // Looking inside.
 
     pub(super) fn presence(&self, node: usize, index: u64) -> Presence {
-        self.nodes[&node].core.store_ref(0).unwrap().lookup(object(index))
+        self.nodes[&node].core.shared.store_ref(0).unwrap().lookup(object(index))
     }
 
     /// Whether these nodes hold the same objects in the same versions.
     pub(super) fn equal(&self, nodes: &[usize]) -> bool {
         let list = |node: usize| {
             let mut found = Vec::new();
-            let store = self.nodes[&node].core.store_ref(0).unwrap();
+            let store = self.nodes[&node].core.shared.store_ref(0).unwrap();
             store.list(Default::default(), u32::MAX, |_| true, &mut found);
             let mut all: Vec<_> = found.iter().map(|e| (e.object, e.version, e.tombstone)).collect();
             all.sort_unstable();
@@ -582,8 +582,11 @@ impl Cluster {
     /// Nothing of the data path is left under way on a node.
     pub(super) fn assert_idle(&self, node: usize) {
         let core = &self.nodes[&node].core;
-        assert_eq!((core.ops.len(), core.subs.len(), core.objs.len(), core.repairs.len()), (0, 0, 0, 0));
-        assert_eq!(core.obj_index.len(), 0);
+        assert_eq!(
+            (core.shared.ops.len(), core.subs.len(), core.shared.objs.len(), core.shared.repairs.len()),
+            (0, 0, 0, 0)
+        );
+        assert_eq!(core.shared.obj_index.len(), 0);
         assert!(core.pgs.iter().all(|(_, pg)| pg.locals.iter().all(|local| local.inflight == 0)));
     }
 }

@@ -183,7 +183,7 @@ fn a_bad_local_copy_is_answered_from_another_and_repaired() {
     c.put(conn, 1, 2, 0x5a);
     assert_eq!(damage(&c, 0, 0x5a), 1);
     assert_eq!(c.get(conn, 1, 2), 0x5a);
-    assert_eq!(c.nodes[&0].core.metrics.repaired.get(), 1);
+    assert_eq!(c.nodes[&0].core.shared.metrics.repaired.get(), 1);
     let reads_elsewhere =
         |c: &Cluster| c.world.borrow().sent.iter().filter(|(_, kind)| *kind == FrameKind::SubRead).count();
     let before = reads_elsewhere(&c);
@@ -249,14 +249,14 @@ fn a_bad_own_copy_is_repaired_while_a_change_waits_for_a_member_that_is_back() {
     c.disk(0, |disk| disk.forgets = 1);
     c.start(2);
     c.announce();
-    c.wait("a first repair", |c| c.nodes[&0].core.metrics.repaired.get() == 1);
+    c.wait("a first repair", |c| c.nodes[&0].core.shared.metrics.repaired.get() == 1);
     // Before the next one a scrub comes by: it must not wait for the change either, and keep the object meanwhile.
     c.pass(10);
     c.tell(0, CoreMsg::Scrub { pg: PG, depth: ScrubDepth::Deep });
     super::bad_copies::end_write(&mut c, conn, write, (1, 1), 0x5a);
     assert!(c.equal(&[0, 1, 2]));
     assert_eq!((c.get(conn, 1, 0), c.get(conn, 1, 1)), (1, 0x5a));
-    assert_eq!(c.nodes[&0].core.metrics.repaired.get(), 2);
+    assert_eq!(c.nodes[&0].core.shared.metrics.repaired.get(), 2);
     c.pass(2000);
     c.assert_idle(0);
 }

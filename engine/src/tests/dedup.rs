@@ -18,11 +18,11 @@ pub(super) fn write(c: &mut Cluster, conn: ConnId, fill: u8, origin: u64, flags:
 }
 
 fn recognised(c: &Cluster, node: usize) -> u64 {
-    c.nodes[&node].core.metrics.recognised.get()
+    c.nodes[&node].core.shared.metrics.recognised.get()
 }
 
 pub(super) fn memory_lost(c: &Cluster, node: usize) -> u64 {
-    c.nodes[&node].core.metrics.memory_lost.get()
+    c.nodes[&node].core.shared.metrics.memory_lost.get()
 }
 
 /// Every copy gets the first try of `FIRST` (value 2, after 1); its answer is lost.

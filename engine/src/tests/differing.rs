@@ -5,7 +5,7 @@ use super::cluster::*;
 use super::data::damage;
 use crate::CoreMsg;
 use crate::core::ticket;
-use crate::fetch::Fetch;
+use crate::primary::fetch::Fetch;
 use crate::slab::Key;
 use reactor::ConnId;
 use wire::frame::FLAG_RESENT;
@@ -45,17 +45,19 @@ fn a_change_is_still_known_when_the_repair_that_would_undo_it_comes_to_nothing()
     assert_eq!((damage(&c, 1, 0x5c), damage(&c, 2, 0x5b)), (1, 1));
     c.decide(1, &[1, 2], &[1, 2]);
     let is_late = |fetch: &Fetch| fetch.pieces.as_ref().is_some_and(|pieces| pieces.block > 4);
-    c.wait("the bad block is there", |c| c.nodes[&1].core.fetches.iter().any(|(_, fetch)| is_late(fetch)));
+    c.wait("the bad block is there", |c| {
+        c.nodes[&1].core.shared.fetches.iter().any(|(_, fetch)| is_late(fetch))
+    });
     c.disk(1, |disk| disk.slow_ns = 100_000_000);
     let (ticket, version) = (Key::NONE.tagged(ticket::NONE), Version { epoch: Epoch(1), counter: 1 });
     let mut others = 100..;
     c.wait("no room", |c| {
         let Node { core, env } = c.nodes.get_mut(&1).unwrap();
-        let store = core.slices[0].store.as_mut().unwrap();
+        let store = core.shared.slices[0].store.as_mut().unwrap();
         others.find(|n| store.zero(env, ticket, object(*n), version, 0, 1).is_err());
-        core.fetches.iter().next().is_none()
+        core.shared.fetches.iter().next().is_none()
     });
-    assert_eq!(c.nodes[&1].core.metrics.repaired.get(), 0);
+    assert_eq!(c.nodes[&1].core.shared.metrics.repaired.get(), 0);
     c.disk(1, |disk| {
         disk.slow_ns = 0;
         let decayed = disk.blocks.values_mut().find(|block| block[17] == 0x5d && block[16] == 0x5c);

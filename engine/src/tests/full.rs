@@ -27,7 +27,7 @@ fn change(
         loop {
             let node = c.nodes.get_mut(&node).unwrap();
             let result = one(node, index);
-            node.core.store(0).unwrap().flush(&mut node.env);
+            node.core.shared.store(0).unwrap().flush(&mut node.env);
             match result {
                 Ok(()) => break,
                 Err(StoreError::Busy) => assert!(c.step()),
@@ -49,7 +49,7 @@ fn stuff(c: &mut Cluster, node: usize) {
         let data = IoBuf::copy_of(&vec![7; blocks * BLOCK_BYTES]).unwrap();
         let crcs = BlockCrcs::of(data.as_slice());
         change(c, node, u64::MAX, |node, _| {
-            let (store, data) = (node.core.store(0).unwrap(), [data.clone()]);
+            let (store, data) = (node.core.shared.store(0).unwrap(), [data.clone()]);
             store.write(&mut node.env, ticket, foreign(next), VERSION, 0, &data, &crcs)?;
             next += 1;
             Ok(())
@@ -62,7 +62,7 @@ fn stuff(c: &mut Cluster, node: usize) {
 fn relieve(c: &mut Cluster, node: usize, count: u64) {
     let ticket = Key::NONE.tagged(ticket::NONE);
     change(c, node, count, |node, index| {
-        let store = node.core.store(0).unwrap();
+        let store = node.core.shared.store(0).unwrap();
         store.delete(&mut node.env, ticket, foreign(index), VERSION)
     });
     c.pass(100);

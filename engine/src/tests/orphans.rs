@@ -63,8 +63,8 @@ fn what_was_left_behind_goes_when_it_may_and_not_before() {
     next_question(&mut c);
     answer(&mut c, settled());
     c.wait("erased", |c| here(c) == 0);
-    c.wait("durable", |c| c.nodes[&2].core.metrics.erased.get() == OBJECTS);
-    assert_eq!(c.nodes[&2].core.store_ref(0).unwrap().stats().objects, 0, "tombstones too");
+    c.wait("durable", |c| c.nodes[&2].core.shared.metrics.erased.get() == OBJECTS);
+    assert_eq!(c.nodes[&2].core.shared.store_ref(0).unwrap().stats().objects, 0, "tombstones too");
     let before = asked(&c);
     c.pass(30_000);
     assert_eq!(asked(&c), before, "there is nothing left to ask for");
@@ -89,7 +89,7 @@ pub(super) fn returned(planted: Planted) {
         c.record.in_sync.contains(&slice(2)) && c.equal(&[0, 1, 2])
     });
     c.pass(2_000);
-    assert_eq!(c.nodes[&2].core.metrics.erased.get(), 0);
+    assert_eq!(c.nodes[&2].core.shared.metrics.erased.get(), 0);
     assert!(c.equal(&[0, 1, 2]));
 }
 
@@ -152,6 +152,6 @@ fn a_busy_store_delays_erasing_by_moments_only() {
     c.world.borrow_mut().disks.get_mut(&2).unwrap().slow_ns = 5_000_000;
     answer(&mut c, settled());
     c.pass(ORPHANS_RETRY_MS - 1_000);
-    assert_eq!(c.nodes[&2].core.metrics.erased.get(), MANY, "before a second pass was due");
-    assert_eq!(c.nodes[&2].core.store_ref(0).unwrap().stats().objects, 0);
+    assert_eq!(c.nodes[&2].core.shared.metrics.erased.get(), MANY, "before a second pass was due");
+    assert_eq!(c.nodes[&2].core.shared.store_ref(0).unwrap().stats().objects, 0);
 }

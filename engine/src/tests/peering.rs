@@ -11,7 +11,7 @@ const OBJECTS: u64 = 640;
 
 /// Ways in which a primary has compared its members: by digest, by history, by list.
 fn ways(c: &Cluster, node: usize) -> (u64, u64, u64) {
-    let metrics = &c.nodes[&node].core.metrics;
+    let metrics = &c.nodes[&node].core.shared.metrics;
     assert_eq!(metrics.digest_mismatches.get(), 0);
     let (digest, history) = (&metrics.compared_by_digest, &metrics.compared_by_history);
     (digest.get(), history.get(), metrics.compared_by_list.get())
@@ -112,7 +112,8 @@ fn what_the_history_does_not_know_is_listed_in_the_buckets_that_differ() {
     c.decide(0, &[0, 1, 2], &[0, 1]);
     recovered(&mut c, 0);
     assert_eq!(ways(&c, 0), (2, 0, 1));
-    let listed = c.nodes[&2].core.metrics.op(OpClass::List).bytes.get() / wire::ListEntry::BYTES as u64;
+    let listed =
+        c.nodes[&2].core.shared.metrics.op(OpClass::List).bytes.get() / wire::ListEntry::BYTES as u64;
     // Two buckets of 64, and ten objects in each on average.
     assert!((1..OBJECTS / 10).contains(&listed), "{listed} objects listed");
 }
@@ -204,7 +205,7 @@ fn comparing_survives_broken_connections() {
 fn sums_of_a_pool_without_a_placement_group_here_are_forgotten() {
     let mut c = filled(9, store::HISTORY_CHANGES);
     let counted = |c: &Cluster, node: usize| {
-        c.nodes[&node].core.store_ref(0).unwrap().group(PG.pool, PG.index).is_some()
+        c.nodes[&node].core.shared.store_ref(0).unwrap().group(PG.pool, PG.index).is_some()
     };
     assert!(counted(&c, 2));
     c.decide(0, &[0, 1], &[0, 1]);

@@ -92,7 +92,7 @@ fn node_2_loses_object_7(c: &mut Cluster) {
     let Presence::Live(version) = c.presence(2, 7) else { panic!("object 7 is there") };
     let node = c.nodes.get_mut(&2).unwrap();
     let gone = Version { counter: version.counter + 1, ..version };
-    node.core.store(0).unwrap().delete(&mut node.env, 0, object(7), gone).unwrap();
+    node.core.shared.store(0).unwrap().delete(&mut node.env, 0, object(7), gone).unwrap();
     c.pass(50);
     c.tell(0, CoreMsg::Scrub { pg: PG, depth: ScrubDepth::Light });
     c.wait("found", |c| c.reported_as(0, "active+recovering+inconsistent"));

@@ -150,7 +150,7 @@ fn nothing_is_served_without_a_lease_or_with_too_few_copies() {
 fn a_stop_finishes_what_is_in_flight_and_closes_the_slices() {
     let (mut c, conn) = ready(8);
     let writes: Vec<u64> = (0..20u32).map(|n| c.write(conn, u64::from(n), 0, 3)).collect();
-    c.wait("some are under way", |c| c.nodes[&0].core.ops.len() > 5);
+    c.wait("some are under way", |c| c.nodes[&0].core.shared.ops.len() > 5);
     c.tell(0, CoreMsg::Stop);
     c.wait("stopped", |c| c.told().iter().any(|(node, msg)| *node == 0 && matches!(msg, CoreMsg::Stopped)));
     let statuses: Vec<Status> = writes.into_iter().map(|request| c.status(request)).collect();
@@ -231,7 +231,7 @@ fn frames_of_an_epoch_that_no_record_knows_do_not_lock_a_pg() {
 #[test]
 fn an_epoch_that_no_record_knows_is_reported_and_ordinary_ones_are_not() {
     let (mut c, _) = ready(12);
-    let unknown = |c: &Cluster, node: usize| c.nodes[&node].core.metrics.unknown_epochs.get();
+    let unknown = |c: &Cluster, node: usize| c.nodes[&node].core.shared.metrics.unknown_epochs.get();
     let forged = dial_as_node(&mut c, 1);
     let forge = |c: &mut Cluster, kind| {
         let mut header = Header::new(kind, 0);
@@ -263,7 +263,7 @@ fn a_member_that_shows_an_epoch_that_no_record_knows_stops_its_primary_for_a_mom
     let (mut c, conn) = ready(10);
     let node = c.nodes.get_mut(&0).unwrap();
     let key = node.core.pg_key(PG).unwrap();
-    node.core.supersede(key, Epoch(1 << 60));
+    node.core.pgs.get_mut(key).unwrap().primary.as_mut().unwrap().supersede(Epoch(1 << 60));
     let begin = c.world.borrow().now;
     c.put(conn, 1, 0, 2);
     let waited_ms = (c.world.borrow().now - begin) / 1_000_000;
@@ -283,7 +283,7 @@ fn what_waits_for_an_object_goes_on_when_an_epoch_that_no_record_knows_is_forgot
     c.pass(5);
     let node = c.nodes.get_mut(&0).unwrap();
     let key = node.core.pg_key(PG).unwrap();
-    node.core.supersede(key, Epoch(1 << 60));
+    node.core.pgs.get_mut(key).unwrap().primary.as_mut().unwrap().supersede(Epoch(1 << 60));
     c.world.borrow_mut().release(0, 2);
     assert_eq!(c.status(write), Status::Ok);
     assert_eq!(c.status(read), Status::Ok);

@@ -1,8 +1,8 @@
 //! Members that were away.
 
 use super::cluster::*;
-use crate::pg::StateHash;
 use crate::planted::Planted;
+use crate::primary::members::StateHash;
 use crate::{CoreMsg, PgState};
 use placement::Settings;
 use store::{Presence, digest_of};
@@ -165,7 +165,7 @@ fn a_member_that_missed_a_write_is_reported_and_recovered() {
 
 /// Bytes that a node has sent to make others equal.
 fn pushed_bytes(c: &Cluster, node: usize) -> u64 {
-    c.nodes[&node].core.metrics.recovered_bytes.get()
+    c.nodes[&node].core.shared.metrics.recovered_bytes.get()
 }
 
 #[test]

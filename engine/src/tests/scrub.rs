@@ -3,8 +3,8 @@
 use super::cluster::{Cluster, PG, object, slice};
 use crate::PgState;
 use crate::msg::{CoreMsg, ScrubReport};
-use crate::pg::Link;
 use crate::planted::Planted;
+use crate::primary::members::Link;
 use placement::{ScrubDepth, Settings};
 use reactor::{ConnId, Env};
 use store::Presence;
@@ -61,7 +61,7 @@ fn equal_copies_give_no_error_at_either_depth() {
     for depth in [ScrubDepth::Light, ScrubDepth::Deep] {
         assert_eq!(scrub(&mut c, depth), ScrubReport { pg: PG, depth, objects: 20, errors: 0 });
     }
-    assert_eq!(c.nodes[&0].core.metrics.scrub_errors.get(), 0);
+    assert_eq!(c.nodes[&0].core.shared.metrics.scrub_errors.get(), 0);
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn a_copy_that_vanished_and_one_too_many_are_found_by_a_light_scrub() {
     // Behind the engine's back: a member loses an object, and another has one that nobody else has.
     let mut behind = |node: usize, work: &dyn Fn(&mut store::SliceStore, &mut dyn Env)| {
         let at = c.nodes.get_mut(&node).unwrap();
-        work(at.core.store(0).unwrap(), &mut at.env);
+        work(at.core.shared.store(0).unwrap(), &mut at.env);
         c.pass(50);
     };
     behind(1, &|store, env| {
@@ -193,7 +193,7 @@ fn a_copy_that_cannot_be_read_for_want_of_room_is_not_passed_over() {
         // As many reads as a store takes, and a disk that needs a while for them.
         c.disk(node, |disk| disk.slow_ns = 50_000);
         let at = c.nodes.get_mut(&node).unwrap();
-        let store = at.core.store(0).unwrap();
+        let store = at.core.shared.store(0).unwrap();
         while store.read(0, object(3), 3, 1).is_ok() {}
         let found = scrub(&mut c, ScrubDepth::Deep);
         assert_eq!((found.errors, found.objects), (1, 20), "on node {node}");

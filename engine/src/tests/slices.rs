@@ -89,7 +89,8 @@ fn all_open_and_close(later: usize) {
         }
         false
     };
-    let all = |life: SliceLife| move |core: &DataCore| core.slices.iter().all(|slice| slice.life == life);
+    let all =
+        |life: SliceLife| move |core: &DataCore| core.shared.slices.iter().all(|slice| slice.life == life);
     assert!(run(&mut core, &mut env, &all(SliceLife::Open)), "a slice never opens");
     if later > 0 {
         late.push(slices[0]);
@@ -109,7 +110,7 @@ fn all_open_and_close(later: usize) {
         let heard = heard(&world.borrow());
         assert_eq!(heard.iter().filter(|(_, fine)| *fine).count() as u64, SLICES, "{heard:?}");
         assert!(heard.contains(&(slices[0].geometry.slice, false)), "the same slice twice: {heard:?}");
-        assert_eq!(core.metrics.slices().len() as u64, SLICES);
+        assert_eq!(core.shared.metrics.slices().len() as u64, SLICES);
     }
     core.event(&mut env, Event::Mesh { from: CONTROL_CORE, msg: CoreMsg::Stop.into_mesh() });
     core.flush(&mut env);

@@ -3,16 +3,17 @@
 //! All written blocks, or only those changed since the state in which the member has it (`store::changed_since`). The
 //! member looks whether it still has that state, and refuses a part that does not fit.
 
-use crate::core::DataCore;
 use crate::peer::request;
-use crate::pg::{Link, StateHash};
 use crate::planted::Bug;
-use crate::recovery::Step;
+use crate::primary::Primary;
+use crate::primary::context::Context;
+use crate::primary::members::{Link, StateHash};
+use crate::primary::recovery::Step;
 use crate::slab::Key;
-use reactor::{Env, Frame, IoBuf};
+use reactor::{Frame, IoBuf};
 use store::Presence;
 use wire::frame::{FLAG_BACKGROUND, FLAG_PART, FLAG_RECOVERY};
-use wire::{BlockCrcs, FrameKind, Header, ObjectId};
+use wire::{BlockCrcs, FrameKind, ObjectId};
 
 /// How much of an object is sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,13 +34,12 @@ impl Push {
     }
 }
 
-impl DataCore {
+impl Primary {
     /// What these members need of an object that they lack: one push for all.
-    pub(crate) fn plan_push(&self, pg: Key, object: ObjectId, targets: u32) -> Push {
-        let Some(primary) = self.primary(pg) else { return Push::Whole };
-        let Some(store) = self.store_ref(primary.at) else { return Push::Whole };
+    pub(super) fn plan_push(&self, cx: &Context, object: ObjectId, targets: u32) -> Push {
+        let Some(store) = cx.store_ref() else { return Push::Whole };
         let mut blocks = 0;
-        for (index, member) in primary.members.iter().enumerate() {
+        for (index, member) in self.members.iter().enumerate() {
             if targets >> index & 1 == 0 {
                 continue;
             }
@@ -49,7 +49,7 @@ impl DataCore {
                 None => return Push::Whole,
             }
         }
-        if self.bug(Bug::PushTooLittle) {
+        if cx.bug(Bug::PushTooLittle) {
             blocks &= blocks.wrapping_sub(1);
         }
         // A part brings blocks; only the whole object takes away what was discarded.
@@ -60,19 +60,15 @@ impl DataCore {
         }
     }
 
-    pub(crate) fn send_to_all(&mut self, env: &mut dyn Env, key: Key) {
-        let count =
-            self.repairs.get(key).and_then(|repair| self.primary(repair.pg)).map_or(0, |p| p.members.len());
-        for index in 0..count {
-            self.send_push(env, key, index);
+    pub(super) fn send_to_all(&mut self, cx: &mut Context, key: Key) {
+        for index in 0..self.members.len() {
+            self.send_push(cx, key, index);
         }
     }
 
-    pub(crate) fn send_push(&mut self, env: &mut dyn Env, key: Key, index: usize) {
-        let Some(repair) = self.repairs.get(key) else { return };
-        let Some(pg) = self.pgs.get(repair.pg) else { return };
-        let Some(primary) = pg.primary.as_deref() else { return };
-        let Some(member) = primary.members.get(index) else { return };
+    pub(super) fn send_push(&mut self, cx: &mut Context, key: Key, index: usize) {
+        let Some(repair) = cx.shared.repairs.get(key) else { return };
+        let Some(member) = self.members.get(index) else { return };
         if repair.step != Step::Sending || repair.targets >> index & 1 == 0 || member.link != Link::Up {
             return;
         }
@@ -81,17 +77,13 @@ impl DataCore {
             Presence::Tombstone(_) => FrameKind::SubDelete,
             Presence::Absent => FrameKind::SubPurge,
         };
-        let mut header = Header::new(kind, key.tagged(request::PUSH));
+        let Some((peer, mut header)) = self.question(index, kind, key.tagged(request::PUSH)) else { return };
         header.flags = FLAG_RECOVERY;
         if repair.background && !member.in_sync {
             header.flags |= FLAG_BACKGROUND;
         }
-        header.pg = pg.id;
-        header.epoch = primary.epoch;
         header.object = repair.object;
         header.version = repair.presence.version().unwrap_or_default();
-        header.slice = member.slice;
-        header.primary = primary.slice;
         if repair.push != Push::Whole && kind == FrameKind::SubPush {
             header.flags |= FLAG_PART;
             header.origin = member.missing.get(&repair.object).copied().unwrap_or(StateHash::NOTHING).0;
@@ -104,9 +96,8 @@ impl DataCore {
             payload = data.data.clone();
         }
         header.payload_len = payload.as_ref().map_or(0, IoBuf::len) as u32;
-        self.metrics.recovered_bytes.add(u64::from(header.payload_len));
-        let (peer, pg) = (member.peer, repair.pg);
-        self.send_object_origins(env, pg, index, header.object, header.version);
-        self.send_peer(env, peer, Frame { header, crcs, payload });
+        cx.shared.metrics.recovered_bytes.add(u64::from(header.payload_len));
+        self.send_object_origins(cx, index, header.object, header.version);
+        cx.send_peer(peer, Frame { header, crcs, payload });
     }
 }

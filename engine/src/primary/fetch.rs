@@ -23,15 +23,17 @@
 //! that write wins; sent again, it may take effect a second time.
 
 use crate::config::{DECISION_RETRY_MS, LOST_AFTER_MS, LOST_LOOK_MS, RECOVERY_RETRY_MS};
-use crate::core::{DataCore, ticket};
-use crate::damage::Damage;
-use crate::newest::Contest;
+use crate::core::ticket;
 use crate::op::{Exclusive, Op, OpKind};
 use crate::peer::request;
-use crate::pg::{Link, Listing, Phase};
 use crate::planted::Bug;
+use crate::primary::Primary;
+use crate::primary::context::Context;
+use crate::primary::damage::Damage;
+use crate::primary::members::{Link, Listing};
+use crate::primary::newest::Contest;
 use crate::slab::Key;
-use reactor::{Env, Frame, IoBuf};
+use reactor::{Frame, IoBuf};
 use store::{ObjectData, Presence, StoreError};
 use wire::crc::{LOST_BLOCK_CRC, ZERO_BLOCK_CRC};
 use wire::frame::{FLAG_PART, FLAG_RECOVERY};
@@ -148,93 +150,90 @@ impl Pieces {
     }
 }
 
-impl DataCore {
+impl Primary {
     /// The own copy of an object has bad blocks. False when nothing can be done about that now.
-    pub(crate) fn repair(&mut self, env: &mut dyn Env, obj_key: Key) -> bool {
-        let Some(obj) = self.objs.get_mut(obj_key) else { return false };
-        let (pg, object) = (obj.pg, obj.id);
-        let serves = self.pgs.get(pg).and_then(|pg| pg.primary.as_deref()).is_some_and(|primary| {
-            primary.phase == Phase::Active && !primary.superseded && !primary.awaits(object)
-        });
-        if !serves || obj.exclusive != Exclusive::Free {
+    pub(super) fn repair(&mut self, cx: &mut Context, obj_key: Key) -> bool {
+        let Some(obj) = cx.shared.objs.get_mut(obj_key) else { return false };
+        let object = obj.id;
+        if !self.serves() || self.awaits(object) || obj.exclusive != Exclusive::Free {
             return false;
         }
-        let mut fetch = Fetch::whole(pg, obj_key, object, Version::default(), Vec::new(), 0);
+        let mut fetch = Fetch::whole(self.key, obj_key, object, Version::default(), Vec::new(), 0);
         fetch.pieces = Some(Pieces::default());
-        obj.exclusive = Exclusive::Fetch(self.fetches.insert(fetch));
-        self.begin_repair(env, obj_key);
+        obj.exclusive = Exclusive::Fetch(self.fetches.insert(&mut cx.shared.fetches, fetch));
+        self.begin_repair(cx, obj_key);
         true
     }
 
     /// Looks for the blocks once no change of the object is in flight.
-    pub(crate) fn begin_repair(&mut self, env: &mut dyn Env, obj_key: Key) {
-        let Some(Exclusive::Fetch(key)) = self.objs.get(obj_key).map(|obj| obj.exclusive) else { return };
-        if self.fetches.get(key).is_none_or(|fetch| !fetch.sources.is_empty()) {
+    pub(super) fn begin_repair(&mut self, cx: &mut Context, obj_key: Key) {
+        let Some(Exclusive::Fetch(key)) = cx.shared.objs.get(obj_key).map(|obj| obj.exclusive) else {
+            return;
+        };
+        if cx.shared.fetches.get(key).is_none_or(|fetch| !fetch.sources.is_empty()) {
             return;
         }
-        self.give_back(env, obj_key);
-        let Some(obj) = self.objs.get(obj_key).filter(|obj| obj.inflight.is_empty()) else { return };
-        let Presence::Live(version) = obj.presence else { return self.end_fetch(env, key, 0) };
-        let Some(primary) = self.pgs.get(obj.pg).and_then(|pg| pg.primary.as_deref()) else { return };
-        let Some(fetch) = self.fetches.get_mut(key) else { return };
-        let members = || primary.members.iter();
+        self.give_back(cx, obj_key);
+        let Some(obj) = cx.shared.objs.get(obj_key).filter(|obj| obj.inflight.is_empty()) else { return };
+        let Presence::Live(version) = obj.presence else { return self.end_fetch(cx, key, 0) };
+        let Some(fetch) = cx.shared.fetches.get_mut(key) else { return };
+        let members = || self.members.iter();
         let equal = members().filter(|member| !member.missing.contains_key(&obj.id));
         let others = members().filter(|member| member.missing.contains_key(&obj.id));
         fetch.version = version;
         fetch.holders = 1 + equal.clone().count();
         fetch.sources =
             [None].into_iter().chain(equal.chain(others).map(|member| Some(member.slice))).collect();
-        self.ask_holder(env, key);
+        self.ask_holder(cx, key);
     }
 
     /// Changes in flight that only wait for members to get the object would wait for its repair, and the repair for them.
     /// So they end here, as in a failover: their clients send them again, and they are known or carried out anew.
-    fn give_back(&mut self, env: &mut dyn Env, obj_key: Key) {
-        let Some(obj) = self.objs.get(obj_key) else { return };
-        let lacking = self.primary(obj.pg).map_or(0, |primary| primary.lacking(obj.id));
-        let waiting = obj.inflight.iter(&self.ops).filter(|(_, op)| op.pending & !lacking == 0);
+    fn give_back(&mut self, cx: &mut Context, obj_key: Key) {
+        let Some(obj) = cx.shared.objs.get(obj_key) else { return };
+        let lacking = self.lacking(obj.id);
+        let waiting = obj.inflight.iter(&cx.shared.ops).filter(|(_, op)| op.pending & !lacking == 0);
         let waiting: Vec<Key> = waiting.map(|(key, _)| key).collect();
         for key in waiting {
-            self.answer(env, key, Status::Unknown, None);
-            self.take_out(key);
+            cx.answer(key, Status::Unknown, None);
+            self.take_out(cx, key);
         }
     }
 
     /// Asks the next holder for the object, or for the next block of it.
-    pub(crate) fn ask_holder(&mut self, env: &mut dyn Env, key: Key) {
+    pub(super) fn ask_holder(&mut self, cx: &mut Context, key: Key) {
         loop {
-            let Some(fetch) = self.fetches.get_mut(key) else { return };
-            let Some(primary) = self.pgs.get(fetch.pg).and_then(|pg| pg.primary.as_deref()) else { return };
+            let Some(fetch) = cx.shared.fetches.get_mut(key) else { return };
             let piece = fetch.pieces.as_ref().map(|pieces| 1 << pieces.block);
-            let (pg, object) = (fetch.pg, fetch.object);
+            let object = fetch.object;
             let source = fetch.sources.get(fetch.asked).copied();
             // What a holder has is worth waiting for: it comes back, or the next record goes without it.
             if fetch.away && fetch.asked >= fetch.holders {
-                return self.end_fetch(env, key, RECOVERY_RETRY_MS);
+                return self.end_fetch(cx, key, RECOVERY_RETRY_MS);
             }
             if let Some(source) = source.filter(|_| piece.is_some() || fetch.asked < fetch.holders) {
                 let Some(slice) = source else {
-                    let (at, ticket) = (primary.at, key.tagged(ticket::FETCH));
+                    let ticket = key.tagged(ticket::FETCH);
                     let blocks = piece.unwrap_or(0);
-                    let read = self.store(at).and_then(|store| store.read_blocks(ticket, object, blocks));
+                    let read = cx.store().and_then(|store| store.read_blocks(ticket, object, blocks));
                     return if read.is_err() {
-                        self.cannot_ask(env, key)
+                        self.cannot_ask(cx, key)
                     };
                 };
-                let index = primary.member_index(slice);
+                let index = self.member_index(slice);
                 let is_there = |index: &usize| {
-                    let member = primary.members.get(*index);
+                    let member = self.members.get(*index);
                     member.is_some_and(|member| member.link == Link::Up && member.listing == Listing::Done)
                 };
                 let Some(index) = index.filter(is_there) else {
                     (fetch.away, fetch.asked) = (true, fetch.asked + 1);
                     continue;
                 };
-                let question = self.question(pg, index, FrameKind::SubRead, key.tagged(request::FETCH));
+                let question = self.question(index, FrameKind::SubRead, key.tagged(request::FETCH));
                 let Some((peer, mut header)) = question else { return };
                 (header.object, header.block, header.blocks) =
                     (object, piece.unwrap_or(0), u16::from(piece.is_some()));
-                return self.send_peer_header(env, peer, header);
+                return cx.send_peer_header(peer, header);
             }
             fetch.asked = 0;
             match &mut fetch.pieces {
@@ -242,42 +241,41 @@ impl DataCore {
                 Some(pieces) => pieces.keep(None),
             }
             if fetch.pieces.as_ref().is_some_and(|pieces| pieces.block as usize >= OBJECT_BLOCKS) {
-                return self.put_together(env, key);
+                return self.put_together(cx, key);
             }
         }
     }
 
     /// Somebody cannot look now, which says nothing of what he has.
-    fn cannot_ask(&mut self, env: &mut dyn Env, key: Key) {
-        if let Some(fetch) = self.fetches.get_mut(key) {
+    fn cannot_ask(&mut self, cx: &mut Context, key: Key) {
+        if let Some(fetch) = cx.shared.fetches.get_mut(key) {
             fetch.away = true;
         }
-        self.end_fetch(env, key, RECOVERY_RETRY_MS);
+        self.end_fetch(cx, key, RECOVERY_RETRY_MS);
     }
 
     /// A block was found: on to the next one.
-    fn found(&mut self, env: &mut dyn Env, key: Key, bytes: &[u8], crcs: &[u32]) {
-        let Some(fetch) = self.fetches.get_mut(key) else { return };
+    fn found(&mut self, cx: &mut Context, key: Key, bytes: &[u8], crcs: &[u32]) {
+        let Some(fetch) = cx.shared.fetches.get_mut(key) else { return };
         let Some(pieces) = &mut fetch.pieces else { return };
         pieces.keep(Some((bytes, crcs)));
         fetch.asked = 0;
         if pieces.block as usize >= OBJECT_BLOCKS {
-            return self.put_together(env, key);
+            return self.put_together(cx, key);
         }
-        self.ask_holder(env, key);
+        self.ask_holder(cx, key);
     }
 
     /// A member's answer.
-    pub(crate) fn fetch_reply(&mut self, env: &mut dyn Env, key: Key, frame: Frame) {
+    pub(super) fn fetch_reply(&mut self, cx: &mut Context, key: Key, frame: Frame) {
         let header = frame.header;
-        let Some(fetch) = self.fetches.get_mut(key) else { return };
-        let (pg, mends) = (fetch.pg, fetch.mends());
+        let Some(fetch) = cx.shared.fetches.get_mut(key) else { return };
+        let mends = fetch.mends();
         if !fetch.asks(header.slice) {
             return;
         }
-        let Some(primary) = self.pgs.get_mut(pg).and_then(|pg| pg.primary.as_deref_mut()) else { return };
         let is_holder = fetch.asked < fetch.holders;
-        let in_sync = primary.member(header.slice).is_some_and(|member| member.in_sync);
+        let in_sync = self.member(header.slice).is_some_and(|member| member.in_sync);
         // In another state of the object the block may still be the same: its checksum tells.
         let own_crc = fetch.pieces.as_ref().and_then(|pieces| pieces.own_crc);
         let equal = own_crc.is_some() && own_crc.as_ref() == frame.crcs.as_slice().first();
@@ -287,12 +285,12 @@ impl DataCore {
         let bytes = frame.payload.as_ref().map_or(&[][..], IoBuf::as_slice);
         let is_whole = bytes.len() == blocks * BLOCK_BYTES && frame.crcs.matches(bytes);
         match header.status {
-            Status::StaleEpoch if header.epoch > primary.epoch => self.supersede(pg, header.epoch),
+            Status::StaleEpoch if header.epoch > self.epoch => self.supersede(header.epoch),
             Status::Ok if will_do && is_whole => {
                 let Some(pieces) = &mut fetch.pieces else {
                     let (crcs, payload) = (frame.crcs, frame.payload);
                     let state = State { blocks: header.block, sound: u32::MAX, crcs, payload, back_to: None };
-                    return self.take_over(env, key, FLAG_RECOVERY, state);
+                    return self.take_over(cx, key, FLAG_RECOVERY, state);
                 };
                 if mends {
                     pieces.mended |= 1 << pieces.block;
@@ -301,44 +299,43 @@ impl DataCore {
                     let oldest = pieces.back_to.map_or(header.version, |oldest| oldest.min(header.version));
                     pieces.back_to = Some(oldest);
                 }
-                self.found(env, key, bytes, frame.crcs.as_slice());
+                self.found(cx, key, bytes, frame.crcs.as_slice());
             }
-            Status::Ok if is_whole && is_holder && !mends => self.has_lost_it(env, key, header.slice),
-            Status::NotFound if is_holder && !mends => self.has_lost_it(env, key, header.slice),
+            Status::Ok if is_whole && is_holder && !mends => self.has_lost_it(cx, key, header.slice),
+            Status::NotFound if is_holder && !mends => self.has_lost_it(cx, key, header.slice),
             Status::Ok | Status::NotFound | Status::Corrupt | Status::Io => {
                 if let (Status::Io, Some(pieces)) = (header.status, &mut fetch.pieces) {
                     pieces.unread |= 1 << pieces.block;
                 }
                 fetch.asked += 1;
-                self.ask_holder(env, key);
+                self.ask_holder(cx, key);
             }
             _ => {
-                if let Some(index) = primary.member_index(header.slice) {
-                    self.resync_link(env, pg, index);
+                if let Some(index) = self.member_index(header.slice) {
+                    self.resync_link(cx, index);
                 }
-                self.cannot_ask(env, key);
+                self.cannot_ask(cx, key);
             }
         }
     }
 
     /// The own store has read a block, or could not.
-    pub(crate) fn fetch_read_done(
+    pub(super) fn fetch_read_done(
         &mut self,
-        env: &mut dyn Env,
+        cx: &mut Context,
         key: Key,
         result: Result<ObjectData, StoreError>,
     ) {
-        let Some(fetch) = self.fetches.get_mut(key) else { return };
-        let (pg, object, mends) = (fetch.pg, fetch.object, fetch.mends());
+        let Some(fetch) = cx.shared.fetches.get_mut(key) else { return };
+        let (object, mends) = (fetch.object, fetch.mends());
         let Some(pieces) = &mut fetch.pieces else { return };
         match result {
             Ok(read) if matches!(read.presence, Presence::Live(_)) => {
                 let bytes = read.data.as_ref().map_or(&[][..], IoBuf::as_slice);
-                return self.found(env, key, bytes, read.crcs.as_slice());
+                return self.found(cx, key, bytes, read.crcs.as_slice());
             }
             Err(error) if error.is_bad_block() && mends => {
-                let at = self.pgs.get(pg).and_then(|pg| Some(pg.primary.as_ref()?.at));
-                let store = at.and_then(|at| self.slices.get(at)?.store.as_ref());
+                let store = cx.shared.slices.get(self.at).and_then(|slice| slice.store.as_ref());
                 // Asked for now, as the store may soon have it no longer in memory.
                 let noted = store.and_then(|store| store.noted_crc(object, pieces.block as usize));
                 pieces.own_crc = noted.filter(|crc| *crc != LOST_BLOCK_CRC);
@@ -346,39 +343,40 @@ impl DataCore {
                     pieces.unread |= 1 << pieces.block;
                 }
             }
-            Err(error) if !error.is_bad_block() => return self.cannot_ask(env, key),
+            Err(error) if !error.is_bad_block() => return self.cannot_ask(cx, key),
             _ => {}
         }
         fetch.asked += 1;
-        self.ask_holder(env, key);
+        self.ask_holder(cx, key);
     }
 
     /// Every block is found or lost.
-    fn put_together(&mut self, env: &mut dyn Env, key: Key) {
-        let now = env.now();
-        let Some(fetch) = self.fetches.get_mut(key) else { return };
-        let (pg, obj, object) = (fetch.pg, fetch.obj, fetch.object);
+    fn put_together(&mut self, cx: &mut Context, key: Key) {
+        let now = cx.now();
+        let Some(fetch) = cx.shared.fetches.get_mut(key) else { return };
+        let (obj, object) = (fetch.obj, fetch.object);
         let (version, mends) = (fetch.version, fetch.mends());
         let Some(pieces) = fetch.pieces.take() else { return };
         let lost = pieces.lost;
         let mut is_settled = true;
         if lost != 0 {
             tracing::error!(%object, blocks = format!("{lost:#x}"), "no copy of these blocks is good");
-            self.note_lost(now, pg, object, lost);
+            self.damage.note_lost(&mut cx.shared.rounds.damaged, now, object, lost);
+            self.report_later(cx);
             // The mark might take the place of the last good block.
-            let since = self.lost_since(pg, object).unwrap_or(now);
+            let since = self.damage.lost_since(object).unwrap_or(now);
             is_settled = now.since(since) >= LOST_AFTER_MS * 1_000_000
-                || lost & pieces.unread == 0 && self.is_needed_now(obj);
+                || lost & pieces.unread == 0 && self.is_needed_now(cx, obj);
         }
         // What is bad only here comes first, and has not to wait.
-        let is_lacked = || self.primary(pg).is_some_and(|primary| primary.lacking(object) != 0);
+        let is_lacked = || self.lacking(object) != 0;
         let passes_on = mends && pieces.mended == 0 && lost != 0 && is_settled && is_lacked();
         let whole = passes_on || !mends && is_settled;
         if !whole && pieces.mended == 0 {
             if lost == 0 {
-                self.forget_damage(pg, object);
+                self.forget_damage(cx, object);
             }
-            return self.end_fetch(env, key, LOST_LOOK_MS);
+            return self.end_fetch(cx, key, LOST_LOOK_MS);
         }
         let (blocks, sound, flags) = match whole {
             true => (pieces.written, !lost, FLAG_RECOVERY),
@@ -386,115 +384,101 @@ impl DataCore {
         };
         let (bytes, crcs) = pieces.blocks(blocks);
         let payload = if bytes.is_empty() { Ok(None) } else { IoBuf::copy_of(&bytes).map(Some) };
-        let Ok(payload) = payload else { return self.end_fetch(env, key, RECOVERY_RETRY_MS) };
+        let Ok(payload) = payload else { return self.end_fetch(cx, key, RECOVERY_RETRY_MS) };
         if passes_on {
-            self.fetches.remove(key);
+            self.fetches.discard(&mut cx.shared.fetches, key);
             let presence = Presence::Live(version);
-            return self.pass_on(env, obj, ObjectData { presence, mask: blocks, data: payload, crcs });
+            return self.pass_on(cx, obj, ObjectData { presence, mask: blocks, data: payload, crcs });
         }
-        self.take_over(env, key, flags, State { blocks, sound, crcs, payload, back_to: pieces.back_to });
+        self.take_over(cx, key, flags, State { blocks, sound, crcs, payload, back_to: pieces.back_to });
     }
 
     /// Whether clients wait for members that lack an object, or for the primary to have it.
-    fn is_needed_now(&self, obj: Key) -> bool {
-        let Some(obj) = self.objs.get(obj) else { return false };
-        let Some(primary) = self.primary(obj.pg) else { return false };
-        let lacking = primary.lacking(obj.id);
+    fn is_needed_now(&self, cx: &Context, obj: Key) -> bool {
+        let Some(obj) = cx.shared.objs.get(obj) else { return false };
+        let lacking = self.lacking(obj.id);
         // Nobody can read or change what one in sync lacks.
-        let all_wait = primary.awaits(obj.id) || primary.in_sync_of(lacking) != 0;
-        let changes = || obj.waiting.iter(&self.ops).any(|(_, op)| op.kind != OpKind::Read);
-        all_wait || changes() && !self.is_enough_without(obj.pg, obj.id, lacking)
+        let all_wait = self.awaits(obj.id) || self.in_sync_of(lacking) != 0;
+        let changes = || obj.waiting.iter(&cx.shared.ops).any(|(_, op)| op.kind != OpKind::Read);
+        all_wait || changes() && !self.is_enough_without(cx, obj.id, lacking)
     }
 
     /// What was found becomes everybody's.
-    fn take_over(&mut self, env: &mut dyn Env, key: Key, flags: u8, state: State) {
-        let Some(fetch) = self.fetches.get(key) else { return };
+    fn take_over(&mut self, cx: &mut Context, key: Key, flags: u8, state: State) {
+        let Some(fetch) = cx.shared.fetches.get(key) else { return };
         let (obj, mends) = (fetch.obj, fetch.mends());
         let push = Header { flags, ..Header::new(FrameKind::SubPush, 0) };
-        if !self.carry_out(env, obj, push, state) {
-            return self.end_fetch(env, key, DECISION_RETRY_MS);
+        if !self.carry_out(cx, obj, push, state) {
+            return self.end_fetch(cx, key, DECISION_RETRY_MS);
         }
-        self.fetches.remove(key);
-        let done = if mends { &self.metrics.repaired } else { &self.metrics.taken_over };
+        self.fetches.discard(&mut cx.shared.fetches, key);
+        let done = if mends { &cx.shared.metrics.repaired } else { &cx.shared.metrics.taken_over };
         done.add(1);
     }
 
     /// Makes what an object is to be a change of the primary's own. `header` says it as members are told.
-    pub(crate) fn carry_out(
+    pub(super) fn carry_out(
         &mut self,
-        env: &mut dyn Env,
+        cx: &mut Context,
         obj_key: Key,
         mut header: Header,
         state: State,
     ) -> bool {
-        let Some(obj) = self.objs.get(obj_key) else { return false };
-        let (pg, object) = (obj.pg, obj.id);
-        let Some(entry) = self.pgs.get(pg) else { return false };
-        let Some(primary) = entry.primary.as_deref() else { return false };
-        let (at, contest) = (primary.at, primary.contests.get(&object));
-        (header.pg, header.object) = (entry.id, object);
+        let Some(obj) = cx.shared.objs.get(obj_key) else { return false };
+        let object = obj.id;
+        let contest = self.contests.get(&object);
+        (header.pg, header.object) = (self.id, object);
         (header.block, header.blocks) = (state.blocks, state.blocks.count_ones() as u16);
         header.version.counter = contest.map_or(0, |contest| contest.counter);
-        let memory = contest.and_then(Contest::memory).filter(|_| !self.bug(Bug::LeaveOriginsBehind));
-        let before = self.remember_as(pg, at, object, memory, state.back_to);
-        self.recognise_anew(pg, obj_key);
-        let mut op = Op::own(OpKind::Decide, pg, obj_key, header, env.now());
+        let memory = contest.and_then(Contest::memory).filter(|_| !cx.bug(Bug::LeaveOriginsBehind));
+        let before = self.remember_as(cx, object, memory, state.back_to);
+        self.recognise_anew(cx, obj_key);
+        let mut op = Op::own(OpKind::Decide, self.key, obj_key, header, cx.now());
         (op.mask, op.crcs, op.payload) = (state.sound, state.crcs, state.payload);
-        let op = self.ops.insert(op);
-        self.deciding += 1;
-        self.start_change(env, op, obj_key);
-        let started = self.ops.get(op).is_some();
+        let op = self.ops.insert(&mut cx.shared.ops, op);
+        cx.shared.rounds.deciding += 1;
+        self.start_change(cx, op, obj_key);
+        let started = cx.shared.ops.get(op).is_some();
         if started {
-            if let Some(primary) = self.primary_mut(pg) {
-                primary.contests.remove(&object);
-            }
+            self.contests.remove(&object);
         } else {
-            self.remember_as(pg, at, object, before, None);
-            self.recognise_anew(pg, obj_key);
-            self.pause_contests(env, pg, DECISION_RETRY_MS);
+            self.remember_as(cx, object, before, None);
+            self.recognise_anew(cx, obj_key);
+            self.pause_contests(cx, DECISION_RETRY_MS);
         }
         started
     }
 
     /// The object does not get here now: whoever cannot go on without it hears so, and it is tried again later.
-    pub(crate) fn end_fetch(&mut self, env: &mut dyn Env, key: Key, retry_ms: u64) {
-        let Some(fetch) = self.fetches.remove(key) else { return };
-        let retry_at = env.now().plus_ms(retry_ms);
-        let awaited = self.primary_mut(fetch.pg).is_some_and(|p| p.put_off(fetch.object, retry_at));
+    pub(super) fn end_fetch(&mut self, cx: &mut Context, key: Key, retry_ms: u64) {
+        let Some(fetch) = self.fetches.remove(&mut cx.shared.fetches, key) else { return };
+        let retry_at = cx.now().plus_ms(retry_ms);
+        let awaited = self.put_off(fetch.object, retry_at);
         if awaited && fetch.away {
-            self.note_damage(fetch.pg, fetch.object, Damage::Unfound);
-            self.pause_contests(env, fetch.pg, retry_ms);
+            self.note_damage(cx, fetch.object, Damage::Unfound);
+            self.pause_contests(cx, retry_ms);
         }
-        let lacking = self.primary(fetch.pg).map_or(0, |primary| primary.lacking(fetch.object));
-        self.pause_targets(env, fetch.pg, lacking);
-        if let Some(obj) = self.objs.get_mut(fetch.obj) {
-            obj.exclusive = Exclusive::Free;
-        }
-        self.turn_away(env, fetch.obj, Status::NotActive);
-        self.drop_idle(fetch.obj);
-        self.want_recovery(fetch.pg);
+        let lacking = self.lacking(fetch.object);
+        self.pause_targets(cx, lacking);
+        self.set_exclusive(cx, fetch.obj, Exclusive::Free);
+        self.turn_away(cx, fetch.obj, Status::NotActive);
+        self.drop_idle(cx, fetch.obj);
+        self.want_recovery(cx);
     }
 
     /// A member is reachable again: it is asked again what it was being asked.
-    pub(crate) fn resend_fetches(&mut self, env: &mut dyn Env, pg: Key, index: usize) {
-        let slice = self.primary(pg).and_then(|p| p.members.get(index)).map(|member| member.slice);
-        let is_asked = |fetch: &Fetch| fetch.pg == pg && slice.is_some_and(|slice| fetch.asks(slice));
-        let keys: Vec<Key> =
-            self.fetches.iter().filter(|(_, fetch)| is_asked(fetch)).map(|(key, _)| key).collect();
-        for key in keys {
-            self.ask_holder(env, key);
+    pub(super) fn resend_fetches(&mut self, cx: &mut Context, index: usize) {
+        let Some(slice) = self.members.get(index).map(|member| member.slice) else { return };
+        for key in self.fetches.select(&cx.shared.fetches, |fetch| fetch.asks(slice)) {
+            self.ask_holder(cx, key);
         }
     }
 
     /// The PG's configuration changes: what was being fetched is fetched again under the next one, if at all.
-    pub(crate) fn abandon_fetches(&mut self, pg: Key) {
-        let keys: Vec<Key> =
-            self.fetches.iter().filter(|(_, fetch)| fetch.pg == pg).map(|(key, _)| key).collect();
-        for key in keys {
-            if let Some(fetch) = self.fetches.remove(key)
-                && let Some(obj) = self.objs.get_mut(fetch.obj)
-            {
-                obj.exclusive = Exclusive::Free;
+    pub(super) fn abandon_fetches(&mut self, cx: &mut Context) {
+        for key in self.fetches.keys(&cx.shared.fetches) {
+            if let Some(fetch) = self.fetches.remove(&mut cx.shared.fetches, key) {
+                self.set_exclusive(cx, fetch.obj, Exclusive::Free);
             }
         }
     }

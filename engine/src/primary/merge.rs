@@ -6,11 +6,13 @@
 //!
 //! *Limit:* such writes to one object go one after the other.
 
-use crate::core::{DataCore, ticket};
+use crate::core::ticket;
 use crate::op::{Exclusive, Op, OpKind, Stage};
 use crate::planted::Bug;
+use crate::primary::Primary;
+use crate::primary::context::Context;
 use crate::slab::Key;
-use reactor::{Env, IoBuf};
+use reactor::IoBuf;
 use store::{ReadData, StoreError};
 use wire::crc::{ZERO_BLOCK_CRC, crc_with_piece};
 use wire::{BLOCK_BYTES, BlockCrcs, Header, SECTOR_BYTES, Status, block_crc};
@@ -44,55 +46,47 @@ impl Op {
     }
 }
 
-impl DataCore {
+impl Primary {
     /// Reads the block that a piece belongs into. Nothing that changes the object starts meanwhile.
-    pub(crate) fn start_merge(&mut self, env: &mut dyn Env, key: Key, obj_key: Key) {
-        let Some(op) = self.ops.get_mut(key) else { return };
+    pub(super) fn start_merge(&mut self, cx: &mut Context, key: Key, obj_key: Key) {
+        let Some(op) = cx.shared.ops.get_mut(key) else { return };
         (op.stage, op.obj) = (Stage::Merging, obj_key);
-        let (pg, object, block) = (op.pg, op.object(), op.header.block);
-        let Some(at) = self.primary(pg).map(|primary| primary.at) else {
-            return self.fail(env, key, Status::NotPrimary);
-        };
-        let read = self.store(at).and_then(|store| store.read(key.tagged(ticket::OP), object, block, 1));
+        let (object, block) = (op.object(), op.header.block);
+        let read = cx.store().and_then(|store| store.read(key.tagged(ticket::OP), object, block, 1));
         if let Err(error) = read {
             let status = if error == StoreError::Busy { Status::Busy } else { Status::NotActive };
-            return self.fail(env, key, status);
+            return self.fail(cx, key, status);
         }
-        if let Some(op) = self.ops.get_mut(key) {
-            op.at = at;
-        }
-        if let Some(obj) = self.objs.get_mut(obj_key) {
-            obj.exclusive = Exclusive::Merge;
-        }
+        self.set_exclusive(cx, obj_key, Exclusive::Merge);
     }
 
     /// The block is here, or cannot be read: the object is free for whatever follows.
-    pub(crate) fn end_merge(&mut self, obj: Key) {
-        if let Some(obj) = self.objs.get_mut(obj).filter(|obj| obj.exclusive == Exclusive::Merge) {
+    pub(super) fn end_merge(&mut self, cx: &mut Context, obj: Key) {
+        if let Some(obj) = cx.shared.objs.get_mut(obj).filter(|obj| obj.exclusive == Exclusive::Merge) {
             obj.exclusive = Exclusive::Free;
         }
     }
 
     /// Starts the write of the whole block, if it still may. If not it waits, and is merged into what is there then.
-    pub(crate) fn merge_into(&mut self, env: &mut dyn Env, key: Key, obj: Key, block: ReadData) {
-        if !self.may_start(key, obj, true) && !self.bug(Bug::MergeWithoutHold) {
-            return self.wait(key, obj, true);
+    pub(super) fn merge_into(&mut self, cx: &mut Context, key: Key, obj: Key, block: ReadData) {
+        if !self.may_start(cx, key, obj, true) && !cx.bug(Bug::MergeWithoutHold) {
+            return self.wait(cx, key, obj, true);
         }
-        let Some(op) = self.ops.get_mut(key) else { return };
+        let Some(op) = cx.shared.ops.get_mut(key) else { return };
         // Nobody waits for it any more.
         let Some(piece) = op.payload.take().filter(|_| op.client.is_some()) else {
-            self.ops.remove(key);
+            self.ops.discard(&mut cx.shared.ops, key);
             return;
         };
         let crc = op.crcs.as_slice().first().copied().unwrap_or_default();
         let Some((data, crcs)) = merge(block, &op.header, piece.as_slice(), crc) else {
-            return self.fail(env, key, Status::Busy);
+            return self.fail(cx, key, Status::Busy);
         };
         // Zeroes take no space.
         (op.kind, op.payload, op.crcs) = match crcs.as_slice() {
             [ZERO_BLOCK_CRC] => (OpKind::Zero, None, BlockCrcs::default()),
             _ => (OpKind::Write, Some(data), crcs),
         };
-        self.start_change(env, key, obj);
+        self.start_change(cx, key, obj);
     }
 }

@@ -18,16 +18,17 @@
 //! for a person (`drystone disk accept`); a good copy that starts later than that finds the group gone on without it, and is
 //! made equal to the others.
 
-use crate::config::{BEHIND_OBJECTS_MAX, DECISIONS_PARALLEL, EPOCHS_SKIPPED};
-use crate::core::DataCore;
-use crate::fetch::{Fetch, State};
+use crate::config::{BEHIND_OBJECTS_MAX, EPOCHS_SKIPPED};
 use crate::msg::CoreMsg;
-use crate::op::{Exclusive, UnderWay};
-use crate::pg::{Link, Phase, Primary};
+use crate::op::Exclusive;
 use crate::planted::{Bug, Planted};
+use crate::primary::context::Context;
+use crate::primary::fetch::{Fetch, State};
+use crate::primary::members::{Link, MemberState};
+use crate::primary::{Phase, Primary};
 use crate::slab::Key;
-use reactor::{Env, Mono};
-use std::collections::{BTreeSet, VecDeque};
+use reactor::Mono;
+use std::collections::BTreeSet;
 use store::Presence;
 use wire::frame::{FLAG_PART, FLAG_RECOVERY};
 use wire::{Epoch, FrameKind, Header, ObjectId, OriginEntry, SliceId, Status, Version};
@@ -72,18 +73,12 @@ impl Contest {
 
 impl Primary {
     /// What a member has of an object beside the primary's own.
-    pub(crate) fn compare(
-        &mut self,
-        index: usize,
-        object: ObjectId,
-        own: Presence,
-        theirs: Presence,
-        under_way: &UnderWay<'_>,
-        planted: Planted,
-    ) {
+    pub(crate) fn compare(&mut self, cx: &Context, index: usize, object: ObjectId, theirs: Presence) {
+        let own = cx.store_ref().map_or(Presence::Absent, |store| store.lookup(object));
+        let in_flight = self.changes_in_flight(cx, object);
         let served = self.served;
         let Some(member) = self.members.get_mut(index) else { return };
-        member.compare(object, own, theirs, under_way);
+        member.compare(object, own, theirs, in_flight);
         member.lags |= is_newer(own, theirs);
         let version = theirs.version().unwrap_or_default();
         self.stamped = self.stamped.max(version.epoch);
@@ -93,7 +88,7 @@ impl Primary {
         let contest = self.contests.entry(object).or_default();
         contest.exists |= [own, theirs].iter().any(|presence| matches!(presence, Presence::Live(_)));
         contest.counter = contest.counter.max(version.counter);
-        if served || !member.in_sync && !planted.has(Bug::OutOfSyncCompetes) {
+        if served || !member.in_sync && !cx.bug(Bug::OutOfSyncCompetes) {
             return;
         }
         match &mut contest.winner {
@@ -134,71 +129,60 @@ impl Primary {
     fn awaited(&self) -> usize {
         self.contests.values().filter(|contest| contest.winner.is_some()).count()
     }
-}
 
-impl DataCore {
     /// All members are compared. Whether something else has to come before the primary serves.
-    pub(crate) fn has_to_wait(&mut self, env: &mut dyn Env, key: Key) -> bool {
-        if let Some(primary) = self.primary_mut(key) {
-            // An object that is gone everywhere: recovery sees to its tombstones.
-            primary.contests.retain(|_, contest| contest.exists);
-        }
-        self.wants_epoch(key) || self.recall(env, key) || self.steps_aside(key)
+    pub(super) fn has_to_wait(&mut self, cx: &mut Context) -> bool {
+        // An object that is gone everywhere: recovery sees to its tombstones.
+        self.contests.retain(|_, contest| contest.exists);
+        self.wants_epoch(cx) || self.recall(cx) || self.steps_aside(cx)
     }
 
     /// Versions must not fall, and one must not name two contents. With an epoch that was used before (the metadata has gone
     /// back) they would.
-    fn wants_epoch(&mut self, key: Key) -> bool {
-        let reuses = self.bug(Bug::ReuseEpochs);
-        let Some((pg, primary)) = self.pgs.get(key).and_then(|pg| Some((pg.id, pg.primary.as_deref()?)))
-        else {
-            return false;
-        };
-        let (epoch, slice, stamped) = (primary.epoch, primary.slice, primary.stamped);
-        let is_used = stamped > epoch || stamped == epoch && !primary.served;
+    fn wants_epoch(&mut self, cx: &mut Context) -> bool {
+        let reuses = cx.bug(Bug::ReuseEpochs);
+        let (pg, epoch, slice, stamped) = (self.id, self.epoch, self.slice, self.stamped);
+        let is_used = stamped > epoch || stamped == epoch && !self.served;
         if !is_used || reuses {
             return false;
         }
         tracing::warn!(%pg, %epoch, %stamped, "disks know later epochs than the metadata: going on behind them");
-        self.tell(CoreMsg::Renew { pg, epoch, slice, above: Epoch(stamped.0 + EPOCHS_SKIPPED) });
+        cx.tell(CoreMsg::Renew { pg, epoch, slice, above: Epoch(stamped.0 + EPOCHS_SKIPPED) });
         true
     }
 
     /// Asks those who hold winners which changes they know: with a state comes the memory of what made it.
-    fn recall(&mut self, env: &mut dyn Env, key: Key) -> bool {
-        let Some(primary) = self.primary_mut(key) else { return false };
-        let winners = primary.contests.values().filter_map(|contest| contest.winner.as_ref());
+    fn recall(&mut self, cx: &mut Context) -> bool {
+        let winners = self.contests.values().filter_map(|contest| contest.winner.as_ref());
         let holders: BTreeSet<SliceId> =
             winners.filter_map(|winner| winner.holders.first().copied()).collect();
         let mut asked = false;
-        for member in &mut primary.members {
+        for member in &mut self.members {
             if holders.contains(&member.slice) && !member.recalled {
                 (member.recalled, member.link, asked) = (true, Link::Down, true);
             }
         }
         if asked {
-            primary.phase = Phase::Activating;
-            self.activate_members(env, key);
+            self.phase = Phase::Activating;
+            self.activate_members(cx);
         }
         asked
     }
 
     /// A member that was asked has said which changes it knows.
-    pub(crate) fn remember(&mut self, key: Key, index: usize, entries: &[OriginEntry]) {
-        let Some(pg) = self.pgs.get_mut(key) else { return };
-        let pool = pg.id.pool;
-        let Some(primary) = pg.primary.as_deref_mut() else { return };
-        let Some(member) = primary.members.get(index).filter(|member| member.recalled) else { return };
+    pub(super) fn remember(&mut self, index: usize, entries: &[OriginEntry]) {
+        let pool = self.id.pool;
+        let Some(member) = self.members.get(index).filter(|member| member.recalled) else { return };
         let slice = member.slice;
         let object = |entry: &OriginEntry| ObjectId { pool, image: entry.image, index: entry.index };
         // It may have said so before.
         for entry in entries {
-            if let Some(winner) = primary.winner_from(slice, object(entry)) {
+            if let Some(winner) = self.winner_from(slice, object(entry)) {
                 winner.memory.clear();
             }
         }
         for entry in entries {
-            if let Some(winner) = primary.winner_from(slice, object(entry)) {
+            if let Some(winner) = self.winner_from(slice, object(entry)) {
                 winner.memory.push(*entry);
             }
         }
@@ -207,140 +191,98 @@ impl DataCore {
     /// A primary that lacks more than what can have been under way when the last one died has gone back in time. If some
     /// member has all that it has, that one leads, and this one is recovered like any other: were the others to fail while
     /// it still takes over what they have, nobody would know that it lacks something.
-    fn steps_aside(&mut self, key: Key) -> bool {
-        let Some((pg, primary)) = self.pgs.get(key).and_then(|pg| Some((pg.id, pg.primary.as_deref()?)))
-        else {
-            return false;
-        };
-        let has_all = |member: &crate::pg::MemberState| member.in_sync && !member.lags;
-        if primary.served || primary.awaited() <= BEHIND_OBJECTS_MAX || !primary.members.iter().any(has_all) {
+    fn steps_aside(&mut self, cx: &mut Context) -> bool {
+        let has_all = |member: &MemberState| member.in_sync && !member.lags;
+        if self.served || self.awaited() <= BEHIND_OBJECTS_MAX || !self.members.iter().any(has_all) {
             return false;
         }
-        let (epoch, slice, objects) = (primary.epoch, primary.slice, primary.awaited());
+        let (pg, epoch, slice, objects) = (self.id, self.epoch, self.slice, self.awaited());
         tracing::warn!(%pg, %slice, objects, "this copy has gone back in time: another one leads");
-        self.metrics.gone_back.add(1);
-        self.tell(CoreMsg::Behind { pg, epoch, slice });
+        cx.shared.metrics.gone_back.add(1);
+        cx.tell(CoreMsg::Behind { pg, epoch, slice });
         true
     }
 
     /// Members that are called in sync and lack as much have gone back in time, too: the record must not count on them.
-    pub(crate) fn part_with_the_old(&mut self, key: Key) {
-        let Some(primary) = self.primary_mut(key) else { return };
+    pub(super) fn part_with_the_old(&mut self, cx: &mut Context) {
         // Someone else may be the only one with a winner that is not here yet.
-        if primary.phase != Phase::Active || primary.awaited() > 0 {
+        if self.phase != Phase::Active || self.awaited() > 0 {
             return;
         }
         let mut old = Vec::new();
-        for (index, member) in primary.members.iter().enumerate() {
+        for (index, member) in self.members.iter().enumerate() {
             if member.behind && member.in_sync && member.missing.len() > BEHIND_OBJECTS_MAX {
                 old.push(index);
             }
         }
         for index in old {
-            self.metrics.gone_back.add(1);
-            self.desync(key, index, false);
+            cx.shared.metrics.gone_back.add(1);
+            self.desync(cx, index, false);
         }
     }
 
     /// Puts a PG in the round of contests if it awaits a winner.
-    pub(crate) fn want_contests(&mut self, key: Key) {
-        let Some(primary) = self.primary_mut(key) else { return };
-        let waits = |primary: &Primary| primary.contests.values().any(|contest| contest.winner.is_some());
-        if primary.phase == Phase::Active && !primary.in_contests && waits(primary) {
-            primary.in_contests = true;
-            self.contested.push_back(key);
+    pub(super) fn want_contests(&mut self, cx: &mut Context) {
+        let waits = || self.contests.values().any(|contest| contest.winner.is_some());
+        if self.phase == Phase::Active && !self.in_contests && waits() {
+            self.in_contests = true;
+            cx.shared.rounds.contested.push_back(self.key);
         }
     }
 
-    /// Begins contests up to the bound, whether or not somebody waits for their objects.
-    pub(crate) fn pump_contests(&mut self, env: &mut dyn Env) {
-        let now = env.now();
-        let mut paused = VecDeque::new();
-        while self.may_decide() {
-            let Some(key) = self.contested.pop_front() else { break };
-            let Some(primary) = self.primary_mut(key) else { continue };
-            if now < primary.contests_at {
-                paused.push_back(key);
-                continue;
-            }
-            primary.in_contests = false;
-            let Some(object) = self.next_contested(now, key) else { continue };
-            let Some(obj) = self.obj_entry(key, object) else { continue };
-            if self.decide(env, obj) {
-                self.want_contests(key);
-            }
-            self.drop_idle(obj);
-        }
-        self.contested.append(&mut paused);
-    }
-
-    fn next_contested(&self, now: Mono, key: Key) -> Option<ObjectId> {
+    fn next_contested(&self, cx: &Context, now: Mono) -> Option<ObjectId> {
         let is_free = |object: &ObjectId| {
-            let obj = self.obj_index.get(object).and_then(|at| self.objs.get(*at));
-            obj.is_none_or(|obj| obj.exclusive == Exclusive::Free)
+            self.find(cx, *object).is_none_or(|(_, obj)| obj.exclusive == Exclusive::Free)
         };
-        let mut contests = self.primary(key)?.contests.iter();
+        let mut contests = self.contests.iter();
         let due = contests
             .find(|(object, contest)| contest.winner.is_some() && contest.retry_at <= now && is_free(object));
         due.map(|(object, _)| *object)
     }
 
-    /// Contests being decided.
-    fn decisions(&self) -> usize {
-        self.fetches.len() + self.deciding
-    }
-
-    /// Whether another one may begin in the background.
-    pub(crate) fn may_decide(&self) -> bool {
-        self.decisions() < DECISIONS_PARALLEL
-    }
-
     /// Lets the winner of an object's contest take the place of all other states. False when that cannot begin now.
-    pub(crate) fn decide(&mut self, env: &mut dyn Env, obj_key: Key) -> bool {
-        let Some(obj) = self.objs.get(obj_key) else { return false };
-        let (pg, object, own) = (obj.pg, obj.id, obj.presence);
+    pub(super) fn decide(&mut self, cx: &mut Context, obj_key: Key) -> bool {
+        let Some(obj) = cx.shared.objs.get(obj_key) else { return false };
+        let (object, own) = (obj.id, obj.presence);
         if obj.exclusive != Exclusive::Free || !obj.inflight.is_empty() {
             return false;
         }
-        let Some(contest) = self.primary(pg).and_then(|primary| primary.contests.get(&object)) else {
+        let Some(contest) = self.contests.get(&object) else {
             return false;
         };
-        if env.now() < contest.retry_at {
-            self.turn_away(env, obj_key, Status::NotActive);
+        if cx.now() < contest.retry_at {
+            self.turn_away(cx, obj_key, Status::NotActive);
             return false;
         }
         let state = contest.winner.as_ref().map_or(own, |winner| winner.presence);
         match (&contest.winner, state) {
             (Some(winner), Presence::Live(version)) => {
-                let in_sync = self.primary(pg).into_iter().flat_map(|primary| &primary.members);
-                let in_sync = in_sync.filter(|member| member.in_sync).map(|member| member.slice);
+                let in_sync = self.members.iter().filter(|member| member.in_sync).map(|member| member.slice);
                 let others = in_sync.filter(|slice| !winner.holders.contains(slice)).map(Some);
                 let holders = winner.holders.iter().copied().map(Some);
                 let sources: Vec<Option<SliceId>> = holders.chain([None]).chain(others).collect();
-                let fetch = Fetch::whole(pg, obj_key, object, version, sources, winner.holders.len());
-                let key = self.fetches.insert(fetch);
-                if let Some(obj) = self.objs.get_mut(obj_key) {
-                    obj.exclusive = Exclusive::Fetch(key);
-                }
-                self.ask_holder(env, key);
-                self.fetches.get(key).is_some()
+                let fetch = Fetch::whole(self.key, obj_key, object, version, sources, winner.holders.len());
+                let key = self.fetches.insert(&mut cx.shared.fetches, fetch);
+                self.set_exclusive(cx, obj_key, Exclusive::Fetch(key));
+                self.ask_holder(cx, key);
+                cx.shared.fetches.get(key).is_some()
             }
             // It stays as it is, and gets a new version.
             (None, Presence::Live(_)) => {
                 let stamp = Header { flags: FLAG_RECOVERY | FLAG_PART, ..Header::new(FrameKind::SubPush, 0) };
-                self.carry_out(env, obj_key, stamp, State::default())
+                self.carry_out(cx, obj_key, stamp, State::default())
             }
             _ => {
                 let delete = Header { flags: FLAG_RECOVERY, ..Header::new(FrameKind::SubDelete, 0) };
-                self.carry_out(env, obj_key, delete, State { sound: u32::MAX, ..State::default() })
+                self.carry_out(cx, obj_key, delete, State { sound: u32::MAX, ..State::default() })
             }
         }
     }
 
     /// A holder has another state than when it was compared: its disk went back since.
-    pub(crate) fn has_lost_it(&mut self, env: &mut dyn Env, key: Key, slice: SliceId) {
-        let Some((pg, object)) = self.fetches.get(key).map(|fetch| (fetch.pg, fetch.object)) else { return };
-        if let Some(contest) = self.primary_mut(pg).and_then(|primary| primary.contests.get_mut(&object))
+    pub(super) fn has_lost_it(&mut self, cx: &mut Context, key: Key, slice: SliceId) {
+        let Some(object) = cx.shared.fetches.get(key).map(|fetch| fetch.object) else { return };
+        if let Some(contest) = self.contests.get_mut(&object)
             && let Some(winner) = &mut contest.winner
         {
             winner.holders.retain(|holder| *holder != slice);
@@ -348,15 +290,28 @@ impl DataCore {
                 contest.winner = None;
             }
         }
-        self.end_fetch(env, key, 0);
+        self.end_fetch(cx, key, 0);
     }
 
-    pub(crate) fn pause_contests(&mut self, env: &mut dyn Env, pg: Key, ms: u64) {
-        let until = env.now().plus_ms(ms);
-        if let Some(primary) = self.primary_mut(pg) {
-            primary.contests_at = until;
+    pub(super) fn pause_contests(&mut self, cx: &mut Context, ms: u64) {
+        let until = cx.now().plus_ms(ms);
+        self.contests_at = until;
+        self.want_contests(cx);
+        cx.wake_at(until);
+    }
+
+    /// Begins the next contest, unless contests pause.
+    pub(super) fn contest_turn(&mut self, cx: &mut Context) {
+        if cx.now() < self.contests_at {
+            cx.outcome.again = true;
+            return;
         }
-        self.want_contests(pg);
-        self.wake_at(env, until);
+        self.in_contests = false;
+        let Some(object) = self.next_contested(cx, cx.now()) else { return };
+        let Some(obj) = self.make(cx, object) else { return };
+        if self.decide(cx, obj) {
+            self.want_contests(cx);
+        }
+        self.drop_idle(cx, obj);
     }
 }

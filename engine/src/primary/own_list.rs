@@ -2,6 +2,7 @@
 //! freed by itself, so that no step is long however many objects a PG has.
 
 use crate::hash::WordHasher;
+use crate::primary::members::StateHash;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault};
 use wire::ObjectId;
@@ -77,14 +78,11 @@ impl OwnList {
 }
 
 /// Maps of which nobody needs anything any more. Freeing a million entries takes 30 ms: they go in steps.
-pub(crate) struct Discarded<V>(Vec<BTreeMap<ObjectId, V>>);
+#[derive(Default)]
+pub(crate) struct Discarded(Vec<BTreeMap<ObjectId, StateHash>>);
 
-impl<V> Discarded<V> {
-    pub(crate) const fn new() -> Self {
-        Self(Vec::new())
-    }
-
-    pub(crate) fn add(&mut self, map: BTreeMap<ObjectId, V>) {
+impl Discarded {
+    pub(crate) fn add(&mut self, map: BTreeMap<ObjectId, StateHash>) {
         if map.len() > FREED_PER_STEP {
             self.0.push(map);
         }

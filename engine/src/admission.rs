@@ -1,0 +1,230 @@
+//! Admission of client operations: each is refused, waits in its PG's queue, or goes to the primary.
+
+use crate::config::{CLIENT_BUFFER_PARTS, CLIENT_OPS_MAX, CONN_OPS_MAX};
+use crate::core::{DataCore, Life};
+use crate::metrics::OpClass;
+use crate::op::{Client, Op, OpKind, Stage, range_mask};
+use crate::pg::Pg;
+use crate::planted::Bug;
+use crate::primary::event::PgEvent;
+use crate::primary::merge::is_piece;
+use crate::session::Conn;
+use crate::slab::Key;
+use placement::pg_of;
+use reactor::{ConnId, Env, Frame, IoBuf};
+use wire::{BLOCK_BYTES, BlockCrcs, Epoch, FrameKind, Header, OBJECT_BLOCKS, Status, Version};
+
+/// How a client operation is counted; a purge is nobody's.
+pub(crate) fn class_of(kind: OpKind) -> Option<OpClass> {
+    match kind {
+        OpKind::Read => Some(OpClass::Read),
+        OpKind::Write => Some(OpClass::Write),
+        OpKind::Zero => Some(OpClass::Zero),
+        OpKind::Delete => Some(OpClass::Delete),
+        OpKind::Purge | OpKind::Decide => None,
+    }
+}
+
+/// What becomes of an operation that arrives.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Admission {
+    Start,
+    Queue,
+    Refuse(Status),
+}
+
+/// Whether range and payload fit together and lie in the object.
+fn check(kind: OpKind, header: &Header, payload: Option<&IoBuf>, crcs: &BlockCrcs) -> Result<(), Status> {
+    if kind == OpKind::Delete {
+        return if payload.is_none() { Ok(()) } else { Err(Status::Invalid) };
+    }
+    let blocks = usize::from(header.blocks);
+    if blocks == 0 && kind == OpKind::Read && payload.is_none() {
+        return Ok(());
+    }
+    if blocks == 0 || blocks > OBJECT_BLOCKS || header.block as usize > OBJECT_BLOCKS - blocks {
+        return Err(Status::Invalid);
+    }
+    match (kind, payload) {
+        // The store compares bytes and checksums before it takes them, and before any member gets them:
+        // doing it here too would read every block twice.
+        (OpKind::Write, Some(data)) if data.len() == blocks * BLOCK_BYTES && crcs.len() == blocks => Ok(()),
+        (OpKind::Write, Some(data)) if is_piece(header, data.len()) && crcs.len() == 1 => Ok(()),
+        (OpKind::Write, _) | (_, Some(_)) => Err(Status::Invalid),
+        (_, None) => Ok(()),
+    }
+}
+
+impl DataCore {
+    pub(crate) fn client_frame(&mut self, env: &mut dyn Env, conn: ConnId, frame: Frame) {
+        let header = frame.header;
+        let kind = match header.kind {
+            FrameKind::Read => OpKind::Read,
+            FrameKind::Write => OpKind::Write,
+            FrameKind::Zero => OpKind::Zero,
+            FrameKind::Delete => OpKind::Delete,
+            FrameKind::Ping => return self.shared.answer_status(env, conn, &header, Status::Ok),
+            kind if (kind as u8).is_multiple_of(2)
+                && kind != FrameKind::Control
+                && kind != FrameKind::Hello =>
+            {
+                return self.shared.answer_status(env, conn, &header, Status::Invalid);
+            }
+            _ => return self.shared.drop_inbound(env, conn, false),
+        };
+        let admission = self.admission_of(env, conn, kind, &frame);
+        let (pg, queue) = match admission {
+            Ok((pg, Admission::Start)) => (pg, false),
+            Ok((pg, Admission::Queue)) => (pg, true),
+            Ok((_, Admission::Refuse(status))) | Err(status) => {
+                if let Some(class) = class_of(kind) {
+                    self.shared.metrics.op(class).done(status, 0, env.now(), env.now());
+                }
+                return self.shared.answer_status(env, conn, &header, status);
+            }
+        };
+        if !self.shared.take_on(env, conn, kind, &header) {
+            return;
+        }
+        let mask = if kind == OpKind::Delete { u32::MAX } else { range_mask(header.block, header.blocks) };
+        let key = self.shared.ops.insert(Op {
+            kind,
+            stage: Stage::Queued,
+            pg,
+            obj: Key::NONE,
+            client: Some(Client { conn }),
+            header,
+            crcs: frame.crcs,
+            payload: frame.payload,
+            mask,
+            version: Version::default(),
+            before: Version::default(),
+            pending: 0,
+            seq: 0,
+            arrived: env.now(),
+            next: Key::NONE,
+            retries: 0,
+            at: 0,
+            done_before: false,
+        });
+        if queue {
+            if let Some(pg) = self.pgs.get_mut(pg) {
+                pg.queue.push_back(key);
+            }
+        } else if let Some((primary, mut cx)) = self.enter(env, pg) {
+            primary.step(PgEvent::Admitted(key), &mut cx);
+        }
+    }
+
+    fn admission_of(
+        &mut self,
+        env: &mut dyn Env,
+        conn: ConnId,
+        kind: OpKind,
+        frame: &Frame,
+    ) -> Result<(Key, Admission), Status> {
+        if self.shared.life != Life::Running {
+            return Err(Status::ShuttingDown);
+        }
+        let busy = match self.shared.conns.get(&conn) {
+            Some(Conn::Inbound(inbound)) => {
+                inbound.ops as usize + inbound.reads.waiting() >= CONN_OPS_MAX as usize
+            }
+            _ => true,
+        };
+        // What members send must always find memory: else two primaries could wait for each other's.
+        let (used, all) = env.arena().usage();
+        let full = kind == OpKind::Write && used / CLIENT_BUFFER_PARTS.0 > all / CLIENT_BUFFER_PARTS.1;
+        if busy || full || self.shared.ops.len() >= CLIENT_OPS_MAX {
+            return Err(Status::Busy);
+        }
+        check(kind, &frame.header, frame.payload.as_ref(), &frame.crcs)?;
+        let key = self.pg_key(frame.header.pg).ok_or(Status::NotPrimary)?;
+        let pg = self.pgs.get(key).ok_or(Status::NotPrimary)?;
+        let admission = self.admission(env, pg, frame.header.epoch);
+        let pool = pg.update.as_ref().map(|update| &update.pool);
+        if pool.is_none_or(|pool| pg_of(frame.header.object, pool.pg_count) != pg.id) {
+            return Err(if pool.is_none() { Status::NotPrimary } else { Status::Invalid });
+        }
+        Ok((key, admission))
+    }
+
+    /// Whether an operation sent under `epoch` may start now.
+    fn admission(&self, env: &dyn Env, pg: &Pg, epoch: Epoch) -> Admission {
+        let Some(update) = &pg.update else { return Admission::Refuse(Status::NotPrimary) };
+        let known = update.record.epoch;
+        if !self.shared.bug(Bug::SkipEpochCheck) {
+            if epoch < known {
+                return Admission::Refuse(Status::StaleEpoch);
+            }
+            if epoch > known {
+                // The client knows the record before this core does: it will come.
+                return Admission::Queue;
+            }
+        }
+        let Some(primary) = pg.primary.as_deref() else {
+            let mine = update.record.primary.is_some_and(|slice| pg.local(slice).is_some());
+            let soon = mine && update.record.primary_session == self.process;
+            return Admission::Refuse(if soon { Status::NotActive } else { Status::NotPrimary });
+        };
+        let copies = primary.members.len() + 1;
+        if !self.shared.lease_holds(env) || copies < usize::from(update.pool.min_copies) {
+            return Admission::Refuse(Status::NotActive);
+        }
+        if primary.serves() { Admission::Start } else { Admission::Queue }
+    }
+
+    /// Looks again at everything in a PG's queue.
+    pub(crate) fn recheck_queue(&mut self, env: &mut dyn Env, key: Key) {
+        let count = self.pgs.get(key).map_or(0, |pg| pg.queue.len());
+        for _ in 0..count {
+            let Some(at) = self.pgs.get_mut(key).and_then(|pg| pg.queue.pop_front()) else { return };
+            let Some(op) = self.shared.ops.get(at) else { continue };
+            if op.client.is_none() {
+                self.shared.ops.remove(at);
+                continue;
+            }
+            let epoch = op.header.epoch;
+            let Some(pg) = self.pgs.get(key) else { return };
+            match self.admission(env, pg, epoch) {
+                Admission::Start => {
+                    self.step(env, key, PgEvent::Admitted(at));
+                }
+                Admission::Queue => {
+                    if let Some(pg) = self.pgs.get_mut(key) {
+                        pg.queue.push_back(at);
+                    }
+                }
+                Admission::Refuse(status) => {
+                    self.shared.answer(env, at, status, None);
+                    self.shared.ops.remove(at);
+                }
+            }
+        }
+    }
+
+    /// The same for all PGs: queues must not keep what nobody waits for any more.
+    pub(crate) fn recheck_queues(&mut self, env: &mut dyn Env) {
+        let keys: Vec<Key> =
+            self.pgs.iter().filter(|(_, pg)| !pg.queue.is_empty()).map(|(key, _)| key).collect();
+        for key in keys {
+            self.recheck_queue(env, key);
+        }
+    }
+
+    /// Refuses everything in a PG's queue.
+    pub(crate) fn refuse_queue(&mut self, env: &mut dyn Env, key: Key, status: Status) {
+        while let Some(at) = self.pgs.get_mut(key).and_then(|pg| pg.queue.pop_front()) {
+            self.shared.answer(env, at, status, None);
+            self.shared.ops.remove(at);
+        }
+    }
+
+    /// Refuses everything that has not started, in all PGs: the node is stopping.
+    pub(crate) fn refuse_queued(&mut self, env: &mut dyn Env) {
+        let keys: Vec<Key> = self.pgs.iter().map(|(key, _)| key).collect();
+        for key in keys {
+            self.refuse_queue(env, key, Status::ShuttingDown);
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! The end of changes: counting confirmations, answering, and letting go what waited.
+
+use crate::msg::CoreMsg;
+use crate::op::{Exclusive, HOLD, LOCAL, Op, OpKind};
+use crate::planted::Bug;
+use crate::primary::Primary;
+use crate::primary::context::Context;
+use crate::slab::Key;
+use wire::{Header, Status};
+
+impl Primary {
+    /// The own store has made a change durable.
+    pub(super) fn stored(&mut self, cx: &mut Context, key: Key) {
+        let Some(obj) = cx.shared.ops.get(key).map(|op| op.obj) else { return };
+        self.bits_done(cx, key, LOCAL);
+        self.repair_after_local(cx, obj);
+    }
+
+    /// A member's answer to a change.
+    pub(super) fn sub_reply(&mut self, cx: &mut Context, key: Key, header: &Header) {
+        let Some(op) = cx.shared.ops.get(key).filter(|op| op.is_in_flight()) else { return };
+        let (object, replaces) = (op.object(), op.replaces());
+        let Some(index) = self.member_index(header.slice) else { return };
+        match header.status {
+            Status::Ok => {
+                let whole = replaces || cx.bug(Bug::AcceptOutOfOrderSubwrite);
+                if whole
+                    && let Some(member) = self.members.get_mut(index)
+                    && member.missing.remove(&object).is_some()
+                {
+                    // It took the object, or its deletion, whatever it had: there is nothing left to recover.
+                    self.teach_members(cx);
+                    self.check_in_sync(cx);
+                }
+                self.bits_done(cx, key, 1 << index);
+            }
+            Status::StaleEpoch if header.epoch > self.epoch => self.supersede(header.epoch),
+            // Sent under an epoch before this one; sent again when the member has activated this one.
+            Status::StaleEpoch => {}
+            Status::NotActive | Status::NotPrimary | Status::NotFound => self.reactivate(cx, index),
+            Status::ShuttingDown => {}
+            Status::NoSpace => {
+                // Others have applied it, so it stays in flight (readers wait) until a new epoch has
+                // taken the full member out of the in-sync set. The client hears the reason now.
+                cx.answer(key, Status::NoSpace, None);
+                self.desync(cx, index, false);
+            }
+            Status::OutOfSync => self.desync(cx, index, false),
+            status => {
+                tracing::warn!(%object, slice = %header.slice, %status, "member failed a change");
+                self.desync(cx, index, true);
+            }
+        }
+    }
+
+    /// A member cannot follow: the control core is asked for an epoch without it.
+    pub(super) fn desync(&mut self, cx: &mut Context, index: usize, failed: bool) {
+        let epoch = self.epoch;
+        let Some(member) = self.members.get_mut(index) else { return };
+        if member.desynced.is_some_and(|before| before || !failed) {
+            return;
+        }
+        member.desynced = Some(failed);
+        let slice = member.slice;
+        tracing::warn!(pg = %self.id, %slice, failed, "member is out of sync");
+        cx.shared.metrics.out_of_sync.add(1);
+        cx.tell(CoreMsg::OutOfSync { pg: self.id, epoch, slice, failed });
+    }
+
+    /// Some copies of a change are durable. With the last of them the change ends.
+    pub(super) fn bits_done(&mut self, cx: &mut Context, key: Key, bits: u32) {
+        let Some(op) = cx.shared.ops.get_mut(key) else { return };
+        if op.pending & bits == 0 {
+            return;
+        }
+        op.pending &= !bits;
+        let pending = op.pending;
+        if pending == 0 {
+            self.finish(cx, key);
+        } else if cx.bug(Bug::AckBeforeAllMembers) && pending & HOLD == 0 {
+            cx.answer(key, Status::Ok, None);
+        }
+    }
+
+    /// Every copy has the change.
+    fn finish(&mut self, cx: &mut Context, key: Key) {
+        // The copies are there, but a primary whose lease is over no longer speaks for them.
+        let status = if cx.lease_holds() { Status::Ok } else { Status::Unknown };
+        cx.answer(key, status, None);
+        let Some(op) = cx.shared.ops.get(key) else { return };
+        let (kind, object, mask, obj_key) = (op.kind, op.object(), op.mask, op.obj);
+        self.take_out(cx, key);
+        self.mend_damage(cx, object, mask);
+        match kind {
+            OpKind::Delete => self.want_purge(cx),
+            OpKind::Purge => cx.shared.metrics.purged.add(1),
+            OpKind::Decide => {
+                self.want_contests(cx);
+                self.want_recovery(cx);
+                self.want_purge(cx);
+            }
+            _ => {}
+        }
+        if kind.is_own() {
+            self.end_own(cx, kind);
+            self.set_exclusive(cx, obj_key, Exclusive::Free);
+        }
+        self.repair_after_local(cx, obj_key);
+        self.check_after_change(cx, obj_key);
+        self.progress(cx, obj_key);
+    }
+
+    /// Takes a change out of its object's queue of changes in flight.
+    pub(super) fn take_out(&mut self, cx: &mut Context, key: Key) {
+        let Some(&Op { obj, next, .. }) = cx.shared.ops.get(key) else { return };
+        self.ops.discard(&mut cx.shared.ops, key);
+        if let Some(obj) = cx.shared.objs.get_mut(obj) {
+            obj.inflight.unlink(&mut cx.shared.ops, key, next);
+            obj.inflight_mask = obj.inflight.iter(&cx.shared.ops).fold(0, |mask, (_, op)| mask | op.mask);
+        }
+    }
+
+    /// Whoever waits for an object that cannot be had now goes on where nothing hinders, and else hears `status`.
+    pub(super) fn turn_away(&mut self, cx: &mut Context, obj_key: Key, status: Status) {
+        while let Some(at) =
+            cx.shared.objs.get_mut(obj_key).and_then(|obj| obj.waiting.pop(&mut cx.shared.ops))
+        {
+            let tried_first = cx.shared.objs.get(obj_key).is_some_and(|obj| !obj.inflight.is_empty());
+            let Some(op) = cx.shared.ops.get(at) else { continue };
+            // Nobody waits for it: its client has sent it again, or given it up.
+            let abandoned = op.client.is_none() && op.kind != OpKind::Purge;
+            if !abandoned && self.may_start(cx, at, obj_key, true) {
+                self.launch(cx, at, obj_key);
+                continue;
+            }
+            // Only who wants to write is told that there is no space: the others are helped by the next record.
+            // What was done before waits for the first try to end, which may still succeed.
+            let hears = op.kind == OpKind::Write && !(op.done_before && tried_first);
+            let is_told = status != Status::NoSpace || hears;
+            self.fail(cx, at, if is_told { status } else { Status::NotActive });
+        }
+    }
+
+    /// Starts what waits on an object, in order, as far as it may.
+    pub(super) fn progress(&mut self, cx: &mut Context, obj_key: Key) {
+        while let Some(obj) = cx.shared.objs.get(obj_key) {
+            let head = obj.waiting.head;
+            let Some(op) = cx.shared.ops.get(head) else { break };
+            let abandoned = op.client.is_none() && op.kind != OpKind::Purge;
+            if !abandoned && !self.may_start(cx, head, obj_key, true) {
+                self.repair_for_waiting(cx, obj_key);
+                break;
+            }
+            if let Some(obj) = cx.shared.objs.get_mut(obj_key) {
+                obj.waiting.pop(&mut cx.shared.ops);
+            }
+            if abandoned {
+                self.ops.discard(&mut cx.shared.ops, head);
+            } else {
+                self.launch(cx, head, obj_key);
+            }
+        }
+        self.drop_idle(cx, obj_key);
+    }
+}

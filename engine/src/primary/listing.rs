@@ -1,0 +1,153 @@
+//! Listing: where neither digests nor history say what a member lacks, the primary lists its own objects and
+//! the member's, in the buckets that differ, and compares them one by one.
+
+use crate::config::SCAN_SLOTS_PER_STEP;
+use crate::peer::request;
+use crate::primary::context::Context;
+use crate::primary::members::{Link, Listing};
+use crate::primary::peering::{is_in, presence_of};
+use crate::primary::{Phase, Primary};
+use placement::pg_of;
+use reactor::Frame;
+use store::{ListCursor, Presence};
+use wire::{FrameKind, ListEntry};
+
+impl Primary {
+    /// Appends a page of the primary's own objects; where the next one begins.
+    pub(super) fn own_page(
+        &self,
+        cx: &Context,
+        cursor: u32,
+        found: &mut Vec<store::ListEntry>,
+    ) -> Option<ListCursor> {
+        let pg_count = cx.update.pool.pg_count;
+        let filter =
+            |object: &wire::ObjectId| object.pool == self.id.pool && pg_of(*object, pg_count) == self.id;
+        cx.store_ref()?.list(ListCursor(cursor), SCAN_SLOTS_PER_STEP as u32, filter, found)
+    }
+
+    /// Lists a part of the own objects.
+    fn scan_step(&mut self, cx: &mut Context, cursor: u32) {
+        let mut found = std::mem::take(&mut cx.shared.list_scratch);
+        found.clear();
+        let next = self.own_page(cx, cursor, &mut found);
+        let wanted = self.members.iter().fold(0, |mask, member| mask | member.mask);
+        let listed = found.iter().map(|entry| entry.object);
+        listed.filter(|object| is_in(*object, wanted)).for_each(|object| self.own.push(object));
+        self.phase = next.map_or(Phase::Sorting, |next| Phase::Scanning { cursor: next.0 });
+        cx.shared.rounds.scans.push_back(self.key);
+        cx.shared.list_scratch = found;
+    }
+
+    /// Puts a part of the own objects in order, so that they are found.
+    fn sort_step(&mut self, cx: &mut Context) {
+        if self.own.sort_next() {
+            cx.shared.rounds.scans.push_back(self.key);
+        } else {
+            self.scanned(cx);
+        }
+    }
+
+    /// The own objects are known: starts listing every member that differs.
+    fn scanned(&mut self, cx: &mut Context) {
+        self.phase = Phase::Comparing;
+        let mut start = Vec::new();
+        for (index, member) in self.members.iter_mut().enumerate() {
+            if member.listing == Listing::Differs {
+                member.listing = Listing::Running { cursor: 0 };
+                start.push(index);
+            }
+        }
+        for index in start {
+            self.send_list(cx, index);
+        }
+    }
+
+    /// Asks a member for the next page.
+    pub(super) fn send_list(&mut self, cx: &mut Context, index: usize) {
+        let Some(member) = self.members.get(index) else { return };
+        if let (Listing::Running { cursor }, Link::Up) = (member.listing, member.link) {
+            let buckets = member.mask;
+            self.ask_page(cx, index, request::LIST, cursor, buckets);
+        }
+    }
+
+    /// Asks a member for a page of its objects in some digest buckets (0: all); the answer goes to whom `class`
+    /// says.
+    pub(super) fn ask_page(&mut self, cx: &mut Context, index: usize, class: u8, cursor: u32, buckets: u64) {
+        let Some((peer, mut header)) = self.question(index, FrameKind::List, self.key.tagged(class)) else {
+            return;
+        };
+        header.block = cursor;
+        header.origin = buckets;
+        cx.send_peer_header(peer, header);
+    }
+
+    pub(super) fn list_reply(&mut self, cx: &mut Context, frame: &Frame) {
+        let header = &frame.header;
+        // `request` tells the PG, not the page: the reply names the page it answers.
+        let Ok(cursor) = u32::try_from(header.version.counter) else { return };
+        let Some((index, bytes)) = self.expected(cx, frame, Listing::Running { cursor }) else {
+            return;
+        };
+        let Some(entries) = ListEntry::decode_all(bytes) else { return self.resync_link(cx, index) };
+        for entry in entries {
+            self.compare(cx, index, entry.object, presence_of(&entry));
+            self.own.see(entry.object, index);
+        }
+        let Some(member) = self.members.get_mut(index) else { return };
+        if header.blocks == 1 {
+            member.listing = Listing::Running { cursor: header.block };
+            self.send_list(cx, index);
+        } else {
+            member.listing = Listing::Sweeping { part: 0 };
+            cx.shared.rounds.scans.push_back(self.key);
+            cx.outcome.scans = true;
+        }
+    }
+
+    /// Collects a part of what a member does not have at all.
+    fn sweep_step(&mut self, cx: &mut Context) {
+        let sweeping = self.members.iter().enumerate().find_map(|(index, member)| match member.listing {
+            Listing::Sweeping { part } => Some((index, part, member.mask)),
+            _ => None,
+        });
+        let Some((index, part, mask)) = sweeping else { return };
+        if let Some(unseen) = self.own.unseen(part, index) {
+            for object in unseen.filter(|object| is_in(*object, mask)) {
+                let own = cx.store_ref().map_or(Presence::Absent, |store| store.lookup(object));
+                let in_flight = self.changes_in_flight(cx, object);
+                let Some(member) = self.members.get_mut(index) else { return };
+                member.compare(object, own, Presence::Absent, in_flight);
+                member.lags = true;
+            }
+            if let Some(member) = self.members.get_mut(index) {
+                member.listing = Listing::Sweeping { part: part + 1 };
+            }
+        } else {
+            self.check_explained(cx, index);
+            self.compared(cx, index);
+        }
+        if self.phase == Phase::Comparing {
+            cx.shared.rounds.scans.push_back(self.key);
+        }
+    }
+
+    /// After everything has been compared, what is missing must account for all that the digests said.
+    fn check_explained(&self, cx: &Context, index: usize) {
+        let Some(member) = self.members.get(index) else { return };
+        if member.unexplained() != 0 {
+            tracing::error!(slice = %member.slice, "digests differ by more than the lists");
+            cx.shared.metrics.digest_mismatches.add(1);
+        }
+    }
+
+    pub(super) fn scan_turn(&mut self, cx: &mut Context) {
+        match self.phase {
+            Phase::Scanning { cursor } => self.scan_step(cx, cursor),
+            Phase::Sorting => self.sort_step(cx),
+            Phase::Comparing => self.sweep_step(cx),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! What background recovery does first, and what it leaves alone.
+//!
+//! A PG that has fewer copies in sync than its pool asks for comes before one whose copies are all there and only
+//! move to another place. An administrator can pause either. A slice above a threshold takes no further objects in
+//! the background; changes of clients still recover the objects that they touch.
+//!
+//! A member refuses pushes of the background above `backfillfull` by itself, as it knows best what it has, and the primary
+//! reports `toofull` and tries again every second. Above `full` a slice's node says so in `/live/N`; every core knows all
+//! full slices, and a primary refuses writes that would take more space while one of its copies lies on one, before any copy
+//! has taken them: otherwise a full member would have to leave the in-sync set. *Limit:* the news takes a second or two. A
+//! member that fills up meanwhile does leave that set, and lacks objects that it has no room for. A write that needs it there
+//! fails, also one that is under way; reads go on. Deletions go to such a member as to any other. Zeroing leaves it out,
+//! whatever the pool's minimum: recovery then brings it an object that needs no more room than what it has of it, and so a
+//! full pool empties. *Limit:* until then what was zeroed is on as few copies as the rest of its object.
+
+use crate::op::OpKind;
+use crate::primary::context::Context;
+use crate::primary::{Phase, Primary};
+use crate::slab::Key;
+use wire::{Header, Status};
+
+/// How much a PG needs what it recovers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Urgency {
+    /// Copies are lacking.
+    Degraded,
+    /// All are there, and some are to be elsewhere.
+    Misplaced,
+}
+
+impl Primary {
+    /// How much an active primary needs its members' missing objects; `None` when none are missing.
+    pub(super) fn urgency(&self, cx: &Context) -> Option<Urgency> {
+        if self.phase != Phase::Active || self.members.iter().all(|member| member.missing.is_empty()) {
+            return None;
+        }
+        let in_sync = self.members.iter().filter(|m| m.in_sync && m.desynced.is_none());
+        let enough = 1 + in_sync.clone().count() >= usize::from(cx.update.pool.copies);
+        let whole = in_sync.clone().all(|member| member.missing.is_empty());
+        Some(if enough && whole { Urgency::Misplaced } else { Urgency::Degraded })
+    }
+
+    /// Puts a PG in the background's round if it has something to recover.
+    pub(super) fn want_recovery(&mut self, cx: &mut Context) {
+        let Some(urgency) = self.urgency(cx) else { return };
+        if self.in_recovery != Some(urgency) {
+            // An entry in the other queue counts no more.
+            self.in_recovery = Some(urgency);
+            cx.shared.rounds.recovering.queue(urgency).push_back(self.key);
+        }
+    }
+
+    /// Whether a client's write would take more space while one of the copies lies on a full slice.
+    pub(super) fn is_full_for(&self, cx: &Context, kind: OpKind, header: &Header, mask: u32) -> bool {
+        let full = &cx.shared.cluster_settings.full;
+        if full.is_empty() || kind != OpKind::Write {
+            return false;
+        }
+        let concerned = full.contains(&self.slice) || self.members.iter().any(|m| full.contains(&m.slice));
+        let written = cx.store_ref().map_or(u32::MAX, |s| s.written_mask(header.object));
+        concerned && mask & !written != 0
+    }
+
+    /// Whether a change may leave out these members because it gives space back, and they have no room for its object.
+    /// Bringing them the object first would keep a full pool full. What it zeroes is as safe then as the rest of the
+    /// object, which these members lack anyway.
+    pub(super) fn makes_room_without(&self, kind: OpKind, lacking: u32) -> bool {
+        let members = self.members.iter().enumerate();
+        kind == OpKind::Zero
+            && self.in_sync_of(lacking) == 0
+            && members.filter(|(index, _)| lacking >> index & 1 == 1).all(|(_, member)| member.no_room)
+    }
+
+    /// A member has no room for an object that changes in flight wait for it to get. They go on without it, or nobody
+    /// could read what they have changed until there is space. As it cannot become primary, nothing that was
+    /// acknowledged depends on it: a write that has too few copies now fails.
+    pub(super) fn leave_behind(&mut self, cx: &mut Context, obj: Key, index: usize) {
+        let bit = 1u32 << index;
+        if let Some(member) = self.members.get_mut(index) {
+            member.no_room = true;
+        }
+        let Some(entry) = cx.shared.objs.get(obj) else { return };
+        let object = entry.id;
+        let lacking = self.lacking(object);
+        let waiting = entry.inflight.iter(&cx.shared.ops).filter(|(_, op)| op.pending & bit != 0);
+        let waiting: Vec<(Key, OpKind, u32)> =
+            waiting.map(|(at, op)| (at, op.kind, op.pending & !bit)).collect();
+        for (at, kind, pending) in waiting {
+            // Others may still get it.
+            if kind == OpKind::Write && !self.is_enough_without(cx, object, lacking & !pending) {
+                cx.answer(at, Status::NoSpace, None);
+            }
+            self.bits_done(cx, at, bit);
+        }
+    }
+
+    /// A member has taken an object, or has no room for it.
+    pub(super) fn note_room(&mut self, cx: &mut Context, index: usize, status: Status) {
+        let Some(member) = self.members.get_mut(index) else { return };
+        let too_full = status == Status::NoSpace;
+        member.no_room &= too_full;
+        if member.too_full != too_full {
+            member.too_full = too_full;
+            if too_full {
+                tracing::warn!(slice = %member.slice, "too full for recovery, which waits for space");
+            }
+            self.report_later(cx);
+        }
+    }
+}

@@ -1,0 +1,360 @@
+//! Recovery of single objects: making members equal to the primary.
+//!
+//! A `Repair` holds its object while it runs: changes that arrive wait, so that what is read here is what the
+//! members then have. A client's operation that cannot go on without a member that lacks its object starts one
+//! at once, ahead of the background's round. Where the own copy turns out to be bad, that is mended first (`fetch`).
+//!
+//! A write to an object that a recovering member lacks does not wait for it: it goes to the others, if they are as many as
+//! the pool's minimum and two at least, and recovery brings the member the object with the write in it; until then that
+//! member cannot become primary. *Limits:* changes of an object wait while it is recovered; with fewer copies beside the
+//! member, a write brings the object first.
+
+use crate::config::*;
+use crate::core::ticket;
+use crate::op::{Exclusive, LOCAL, Obj};
+use crate::primary::Primary;
+use crate::primary::context::Context;
+use crate::primary::members::{Link, StateHash};
+use crate::primary::priority::Urgency;
+use crate::primary::push::Push;
+use crate::slab::Key;
+use reactor::Mono;
+use std::ops::Bound;
+use store::{ObjectData, Presence, StoreError};
+use wire::crc::LOST_BLOCK_CRC;
+use wire::{Header, ObjectId, Status};
+
+/// How far a repair is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Step {
+    /// Changes in flight must become durable here first.
+    Draining,
+    /// The own store reads the object.
+    Reading,
+    /// Members are getting it.
+    Sending,
+}
+
+/// The recovery of one object.
+pub(crate) struct Repair {
+    pub(crate) pg: Key,
+    pub(crate) obj: Key,
+    pub(crate) object: ObjectId,
+    pub(crate) step: Step,
+    /// Members that have not confirmed yet.
+    pub(crate) targets: u32,
+    pub(crate) background: bool,
+    /// How much of the object members are getting.
+    pub(crate) push: Push,
+    pub(crate) presence: Presence,
+    pub(crate) data: Option<ObjectData>,
+}
+
+impl Primary {
+    /// Begins a repair of an object that nothing holds. False when there is nothing to do.
+    fn start_repair(&mut self, cx: &mut Context, obj_key: Key, background: bool) -> bool {
+        let Some(obj) = cx.shared.objs.get(obj_key) else { return false };
+        let (object, free) = (obj.id, obj.exclusive == Exclusive::Free);
+        let targets = self.lacking(object);
+        if !free || !self.serves() {
+            return false;
+        }
+        // Members must not get what a newer state may take the place of. What is in flight is newer than any of them.
+        let is_open = self.is_contested(object, cx.shared.config.planted);
+        if is_open && (obj.inflight.is_empty() || self.awaits(object)) {
+            return (!background || cx.shared.may_decide()) && self.decide(cx, obj_key);
+        }
+        if targets == 0 {
+            return false;
+        }
+        let Some(key) = self.hold(cx, obj_key, background) else { return false };
+        self.step_repair(cx, key);
+        true
+    }
+
+    /// The repair of an object for the members that lack it.
+    fn hold(&mut self, cx: &mut Context, obj_key: Key, background: bool) -> Option<Key> {
+        let obj = cx.shared.objs.get_mut(obj_key)?;
+        let repair = Repair {
+            pg: obj.pg,
+            obj: obj_key,
+            object: obj.id,
+            step: Step::Draining,
+            targets: self.lacking(obj.id),
+            background,
+            push: Push::Whole,
+            presence: Presence::Absent,
+            data: None,
+        };
+        let key = self.repairs.insert(&mut cx.shared.repairs, repair);
+        obj.exclusive = Exclusive::Repair(key);
+        cx.shared.rounds.repairs_background += usize::from(background);
+        Some(key)
+    }
+
+    /// Members get an object that the own store cannot read as a whole, with marks in the place of lost blocks.
+    pub(super) fn pass_on(&mut self, cx: &mut Context, obj_key: Key, found: ObjectData) {
+        let Some(key) = self.hold(cx, obj_key, false) else { return };
+        if let Some(repair) = cx.shared.repairs.get_mut(key) {
+            (repair.step, repair.presence, repair.data) = (Step::Sending, found.presence, Some(found));
+        }
+        self.send_to_all(cx, key);
+    }
+
+    /// The head of an object's waiting list may need members to have the object first.
+    pub(super) fn repair_for_waiting(&mut self, cx: &mut Context, obj: Key) {
+        self.start_repair(cx, obj, false);
+    }
+
+    /// Changes in flight that a possible primary lacks wait for recovery to bring them.
+    pub(super) fn repair_for_inflight(&mut self, cx: &mut Context, obj_key: Key) {
+        let Some(obj) = cx.shared.objs.get(obj_key) else { return };
+        let lacking = self.lacking(obj.id);
+        if obj.inflight.iter(&cx.shared.ops).any(|(_, op)| op.pending & lacking != 0) {
+            self.start_repair(cx, obj_key, false);
+        }
+    }
+
+    /// A change of the object became durable here, or ended: a repair may have waited for that.
+    pub(super) fn repair_after_local(&mut self, cx: &mut Context, obj: Key) {
+        match cx.shared.objs.get(obj).map(|obj| obj.exclusive) {
+            Some(Exclusive::Repair(key)) => self.step_repair(cx, key),
+            Some(Exclusive::Fetch(_)) => self.begin_repair(cx, obj),
+            _ => {}
+        }
+    }
+
+    pub(super) fn step_repair(&mut self, cx: &mut Context, key: Key) {
+        let Some(repair) = cx.shared.repairs.get(key).filter(|repair| repair.step == Step::Draining) else {
+            return;
+        };
+        let Some(obj) = cx.shared.objs.get(repair.obj) else { return };
+        let (object, presence) = (repair.object, obj.presence);
+        if obj.inflight.iter(&cx.shared.ops).any(|(_, op)| op.pending & LOCAL != 0) {
+            return;
+        }
+        let push = self.plan_push(cx, object, repair.targets);
+        let mut step = Step::Sending;
+        if matches!(presence, Presence::Live(_)) {
+            let ticket = key.tagged(ticket::REPAIR_READ);
+            match cx.store().and_then(|store| store.read_blocks(ticket, object, push.blocks())) {
+                Ok(()) => step = Step::Reading,
+                Err(StoreError::Busy) => return cx.shared.rounds.repairs_parked.push((self.key, key)),
+                Err(error) => return self.end_repair(cx, key, error.status()),
+            }
+        }
+        if let Some(repair) = cx.shared.repairs.get_mut(key) {
+            repair.step = step;
+            repair.presence = presence;
+            repair.push = push;
+        }
+        if step == Step::Sending {
+            self.send_to_all(cx, key);
+        }
+    }
+
+    pub(super) fn repair_read_done(
+        &mut self,
+        cx: &mut Context,
+        key: Key,
+        result: Result<ObjectData, StoreError>,
+    ) {
+        let may_decide = cx.shared.may_decide();
+        let Some(repair) = cx.shared.repairs.get_mut(key).filter(|repair| repair.step == Step::Reading)
+        else {
+            return;
+        };
+        match result {
+            Ok(data) => {
+                repair.presence = data.presence;
+                repair.data = Some(data);
+                repair.step = Step::Sending;
+                self.send_to_all(cx, key);
+            }
+            // As many at once as contests.
+            Err(error) if error.is_bad_block() && (!repair.background || may_decide) => {
+                if let Some(repair) = self.release(cx, key) {
+                    self.repair(cx, repair.obj);
+                }
+            }
+            Err(error) => self.end_repair(cx, key, error.status()),
+        }
+    }
+
+    /// A member is reachable again: what repairs want of it goes out again.
+    pub(super) fn resend_repairs(&mut self, cx: &mut Context, index: usize) {
+        for key in self.repairs.keys(&cx.shared.repairs) {
+            self.send_push(cx, key, index);
+        }
+        self.want_recovery(cx);
+    }
+
+    pub(super) fn push_reply(&mut self, cx: &mut Context, key: Key, header: &Header) {
+        let now = cx.now();
+        let Some(repair) = cx.shared.repairs.get_mut(key) else { return };
+        let (obj, object) = (repair.obj, repair.object);
+        let Some(index) = self.member_index(header.slice) else { return };
+        let Some(member) = self.members.get_mut(index) else { return };
+        let bit = 1u32 << index;
+        if repair.step != Step::Sending || repair.targets & bit == 0 {
+            return;
+        }
+        match header.status {
+            Status::Ok => {
+                repair.targets &= !bit;
+                let last = repair.targets == 0;
+                member.missing.remove(&object);
+                cx.shared.metrics.recovered_objects.add(1);
+                let covered: Vec<Key> = match cx.shared.objs.get(obj) {
+                    Some(obj) => obj.inflight.iter(&cx.shared.ops).map(|(at, _)| at).collect(),
+                    None => Vec::new(),
+                };
+                for at in covered {
+                    self.bits_done(cx, at, bit);
+                }
+                self.note_room(cx, index, Status::Ok);
+                self.teach_members(cx);
+                self.check_in_sync(cx);
+                if last {
+                    self.end_repair(cx, key, Status::Ok);
+                }
+            }
+            Status::StaleEpoch => self.supersede(header.epoch),
+            Status::NotActive | Status::NotPrimary | Status::NotFound => self.reactivate(cx, index),
+            Status::ShuttingDown => {}
+            Status::OutOfSync if repair.push != Push::Whole => {
+                // It has another state of the object than it had when it was compared.
+                member.missing.insert(object, StateHash::NOTHING);
+                repair.step = Step::Draining;
+                repair.data = None;
+                self.step_repair(cx, key);
+            }
+            status => {
+                if status != Status::NoSpace || !member.too_full {
+                    tracing::warn!(%object, slice = %header.slice, %status, "member cannot take an object");
+                }
+                repair.targets &= !bit;
+                let last = repair.targets == 0;
+                member.retry_at = now.plus_ms(RECOVERY_RETRY_MS);
+                let background = repair.background;
+                let possible = self.in_sync_of(bit) != 0;
+                match status {
+                    Status::Io => self.desync(cx, index, true),
+                    Status::NoSpace if possible => self.desync(cx, index, false),
+                    Status::NoSpace if !background => self.leave_behind(cx, obj, index),
+                    _ => {}
+                }
+                self.note_room(cx, index, status);
+                if last {
+                    self.end_repair(cx, key, status);
+                }
+            }
+        }
+    }
+
+    /// Lets the object go.
+    fn release(&mut self, cx: &mut Context, key: Key) -> Option<Repair> {
+        let repair = self.repairs.remove(&mut cx.shared.repairs, key)?;
+        cx.shared.rounds.repairs_background -=
+            usize::from(repair.background).min(cx.shared.rounds.repairs_background);
+        self.set_exclusive(cx, repair.obj, Exclusive::Free);
+        Some(repair)
+    }
+
+    /// Lets the object go. After a failure, whoever still cannot start hears the reason.
+    fn end_repair(&mut self, cx: &mut Context, key: Key, status: Status) {
+        let Some(repair) = self.release(cx, key) else { return };
+        let has_marks = repair.data.is_some_and(|data| data.crcs.as_slice().contains(&LOST_BLOCK_CRC));
+        if status == Status::Ok && !has_marks {
+            self.forget_damage(cx, repair.object);
+        } else if repair.background {
+            self.pause_targets(cx, repair.targets);
+        }
+        if repair.background && matches!(status, Status::Ok | Status::NoSpace) {
+            // A nearly full member refuses what comes in the background only: for whoever waits it is tried once more.
+            self.repair_for_inflight(cx, repair.obj);
+        } else if status != Status::Ok {
+            let reason = if status == Status::NoSpace { status } else { Status::NotActive };
+            self.turn_away(cx, repair.obj, reason);
+        }
+        self.progress(cx, repair.obj);
+        self.want_recovery(cx);
+        self.want_purge(cx);
+        self.report_counts(cx);
+    }
+
+    /// For a while the background leaves members alone that could not get an object. What failed once may fail at once and
+    /// every time, when the own store closes for instance: the next attempt in the same turn would be the first of an
+    /// endless number.
+    pub(super) fn pause_targets(&mut self, cx: &mut Context, targets: u32) {
+        let until = cx.now().plus_ms(RECOVERY_RETRY_MS);
+        for (index, member) in self.members.iter_mut().enumerate() {
+            if targets >> index & 1 == 1 {
+                member.retry_at = member.retry_at.max(until);
+            }
+        }
+    }
+
+    /// The PG's configuration changes: repairs start over under the next one, if at all.
+    pub(super) fn abandon_repairs(&mut self, cx: &mut Context) {
+        self.abandon_fetches(cx);
+        for key in self.repairs.keys(&cx.shared.repairs) {
+            self.release(cx, key);
+        }
+    }
+
+    /// A recovery in the background costs its share: what is read here, and what is sent to one member.
+    fn charge_repair(&mut self, cx: &mut Context, object: ObjectId) {
+        let targets = self.lacking(object);
+        let written = cx.store_ref().map_or(0, |store| store.written_mask(object));
+        let blocks = (written & self.plan_push(cx, object, targets).blocks()).count_ones();
+        let bytes = 2 * u64::from(blocks) * wire::BLOCK_BYTES as u64;
+        cx.shared.share.spend(cx.env.now(), RECOVERY_COST_BYTES + bytes);
+    }
+
+    /// The next object to recover on some reachable member of a PG, going round.
+    fn next_missing(&mut self, now: Mono) -> Option<ObjectId> {
+        let due = |(object, _): &(&ObjectId, &StateHash)| !self.damage.is_postponed(**object, now);
+        for member in &mut self.members {
+            if member.link != Link::Up || member.missing.is_empty() || now < member.retry_at {
+                continue;
+            }
+            let after = member.next.map_or(Bound::Unbounded, Bound::Excluded);
+            let behind = member.missing.range((after, Bound::Unbounded)).find(due);
+            let found = behind.or_else(|| member.missing.iter().find(due)).map(|(object, _)| *object);
+            member.next = found;
+            if found.is_some() {
+                return found;
+            }
+        }
+        None
+    }
+
+    /// Starts the next repair in the background.
+    pub(super) fn recovery_turn(&mut self, cx: &mut Context, urgency: Urgency) {
+        if self.in_recovery.take_if(|queue| *queue == urgency).is_none() {
+            return;
+        }
+        let Some(object) = self.next_missing(cx.now()) else { return };
+        let Some(obj) = self.make(cx, object) else { return };
+        if self.start_repair(cx, obj, true) {
+            self.charge_repair(cx, object);
+            self.want_recovery(cx);
+        }
+        self.drop_idle(cx, obj);
+    }
+
+    /// Joins the rounds again: members may have paused, or their links come back.
+    pub(super) fn resume_recovery(&mut self, cx: &mut Context) {
+        self.want_contests(cx);
+        self.want_recovery(cx);
+        self.count_whole(cx);
+        self.want_purge(cx);
+        // What a repair that failed was to bring is still waited for, and a repair may wait for less than it did.
+        let is_held_up = |obj: &Obj| obj.exclusive != Exclusive::Free || self.lacking(obj.id) != 0;
+        for obj in self.objs.select(&cx.shared.objs, |obj| !obj.inflight.is_empty() && is_held_up(obj)) {
+            self.repair_after_local(cx, obj);
+            self.repair_for_inflight(cx, obj);
+        }
+    }
+}

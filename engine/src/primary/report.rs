@@ -1,0 +1,140 @@
+//! What a primary tells the control core about its PG and members. `crate::report` lists the states.
+
+use crate::config::REPORT_INTERVAL_MS;
+use crate::msg::{CoreMsg, PgReport};
+use crate::primary::context::Context;
+use crate::primary::damage::{PG_FLAGS, PgFlags};
+use crate::primary::members::Link;
+use crate::primary::{Phase, Primary};
+use crate::report::PgState;
+use reactor::Mono;
+use wire::{BLOCK_BYTES, Epoch};
+
+/// What a primary has last told the control core of a PG.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Reported {
+    state: PgState,
+    flags: PgFlags,
+    epoch: Epoch,
+    objects: u64,
+    bytes: u64,
+    missing: u64,
+}
+
+impl Reported {
+    /// State and flags, as people read them: `active+clean+inconsistent`.
+    fn name(&self) -> String {
+        let flags = PG_FLAGS.iter().zip(self.flags.set()).filter(|(_, set)| *set);
+        flags.fold(self.state.name().to_owned(), |name, (flag, _)| name + "+" + flag)
+    }
+}
+
+impl Primary {
+    pub(crate) fn state_of(&self, cx: &Context) -> PgState {
+        let copies = self.members.len() + 1;
+        let all = usize::from(cx.update.pool.copies);
+        let in_sync = cx.update.is_in_sync();
+        if copies < usize::from(cx.update.pool.min_copies) {
+            PgState::Incomplete
+        } else if !cx.lease_holds() {
+            PgState::Down
+        } else if self.phase != Phase::Active {
+            PgState::Peering
+        } else {
+            let too_full = self.members.iter().any(|m| m.too_full && !m.missing.is_empty());
+            match (self.missing() > 0, copies >= all) {
+                (true, true) if too_full => PgState::TooFull,
+                (true, false) if too_full => PgState::DegradedTooFull,
+                (true, true) => PgState::Recovering,
+                (true, false) => PgState::DegradedRecovering,
+                (false, true) if in_sync && self.members.iter().all(|m| m.desynced.is_none()) => {
+                    PgState::Clean
+                }
+                (false, _) => PgState::Degraded,
+            }
+        }
+    }
+
+    /// A PG's state may have changed: report it at the end of this batch.
+    pub(super) fn report_later(&mut self, cx: &mut Context) {
+        self.report_counts(cx);
+        cx.shared.rounds.reports_due = true;
+    }
+
+    /// A PG's counts have changed: report them with the next interval.
+    pub(super) fn report_counts(&mut self, cx: &mut Context) {
+        if !self.report_due {
+            self.report_due = true;
+            cx.shared.rounds.reports.push(self.key);
+        }
+    }
+
+    /// The primary of a PG gives it away, and reports nothing more: what it said last must not stand until there is
+    /// another.
+    pub(super) fn report_stopping(&mut self, cx: &mut Context) {
+        let (id, epoch) = (self.id, self.epoch);
+        let (objects, bytes, missing) =
+            self.reported.map_or((0, 0, 0), |last| (last.objects, last.bytes, last.missing));
+        let state = PgState::Stopping.name().to_owned();
+        cx.tell(CoreMsg::PgReport(PgReport { pg: id, epoch, state, objects, bytes, missing }));
+    }
+
+    /// Tells the control core of members that have caught up.
+    pub(super) fn check_in_sync(&mut self, cx: &mut Context) {
+        if self.phase != Phase::Active {
+            return;
+        }
+        let mut caught_up = false;
+        for member in &mut self.members {
+            if !member.in_sync && !member.announced && member.link == Link::Up && member.is_complete() {
+                (member.announced, member.vouched_for, caught_up) = (true, true, true);
+                cx.tell(CoreMsg::InSync { pg: self.id, epoch: self.epoch, slice: member.slice });
+            }
+        }
+        if caught_up {
+            self.report_later(cx);
+        }
+    }
+
+    /// When changed counts may be reported next.
+    pub(crate) fn report_at(&self) -> Mono {
+        self.reported_at.plus_ms(REPORT_INTERVAL_MS)
+    }
+
+    /// Reports what has changed, or waits for its interval.
+    pub(super) fn report_turn(&mut self, cx: &mut Context) {
+        let (objects, blocks) = self.held(cx).map_or((0, 0), |group| (group.objects, group.blocks));
+        let (epoch, bytes, missing) = (self.epoch, blocks * BLOCK_BYTES as u64, self.missing());
+        let report =
+            Reported { state: self.state_of(cx), flags: self.flags_of(cx), epoch, objects, bytes, missing };
+        let condition = |report: Reported| (report.state, report.flags, report.epoch);
+        let urgent = self.reported.is_none_or(|was| condition(was) != condition(report));
+        let changed = self.reported != Some(report);
+        if changed && !urgent && cx.now() < self.report_at() {
+            cx.outcome.again = true;
+            return;
+        }
+        self.report_due = false;
+        if changed {
+            (self.reported, self.reported_at) = (Some(report), cx.now());
+            let state = report.name();
+            cx.tell(CoreMsg::PgReport(PgReport { pg: self.id, epoch, state, objects, bytes, missing }));
+        }
+    }
+
+    /// Says again what waits for the control core.
+    pub(super) fn repeat(&mut self, cx: &mut Context) {
+        for member in &mut self.members {
+            (member.announced, member.left_out) = (false, false);
+            if let Some(failed) = member.desynced {
+                cx.tell(CoreMsg::OutOfSync { pg: self.id, epoch: self.epoch, slice: member.slice, failed });
+            }
+        }
+        // What keeps a compared primary from serving is said again, too.
+        self.advance(cx);
+        self.part_with_the_old(cx);
+        self.teach_members(cx);
+        self.check_in_sync(cx);
+        self.report_counts(cx);
+    }
+}

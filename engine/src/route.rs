@@ -1,0 +1,212 @@
+//! From the core to its primaries: whose a reply or a completion is, and what follows from a step.
+
+use crate::core::{DataCore, ticket};
+use crate::op::{LOCAL, Stage};
+use crate::peer::request;
+use crate::primary::context::{Context, Outcome};
+use crate::primary::event::PgEvent;
+use crate::primary::{Phase, Primary};
+use crate::reach::{CUT_OFF, SLICE_FAILED};
+use crate::slab::Key;
+use crate::slices::SliceLife;
+use reactor::{Env, Frame};
+use store::{StoreError, StoreEvent};
+use wire::{FrameKind, ObjectId};
+
+impl DataCore {
+    /// The primary of a PG, for the data path: its events have no `Outcome`. All others go through `step`.
+    #[inline(always)]
+    pub(crate) fn enter<'a>(
+        &'a mut self,
+        env: &'a mut dyn Env,
+        pg: Key,
+    ) -> Option<(&'a mut Primary, Context<'a>)> {
+        self.pgs.get_mut(pg)?.enter(env, &mut self.shared)
+    }
+
+    /// Gives an event to the primary of a PG, if that is here. True when it wants another turn.
+    pub(crate) fn step(&mut self, env: &mut dyn Env, pg: Key, event: PgEvent) -> bool {
+        let Some((primary, mut cx)) = self.enter(env, pg) else { return false };
+        primary.step(event, &mut cx);
+        let Outcome { activated, scans, cut_off, again } = cx.outcome;
+        if activated {
+            self.recheck_queue(env, pg);
+        }
+        if scans {
+            self.pump_scans(env);
+        }
+        if cut_off {
+            self.give_away(env, pg, CUT_OFF);
+        }
+        again
+    }
+
+    /// The PGs of the wanted primaries.
+    pub(crate) fn primaries(&self, wanted: impl Fn(&Primary) -> bool) -> Vec<Key> {
+        let pgs = self.pgs.iter().filter(|(_, pg)| pg.primary.as_deref().is_some_and(&wanted));
+        pgs.map(|(key, _)| key).collect()
+    }
+
+    pub(crate) fn step_all(
+        &mut self,
+        env: &mut dyn Env,
+        wanted: impl Fn(&Primary) -> bool,
+        event: impl Fn() -> PgEvent<'static>,
+    ) {
+        for pg in self.primaries(wanted) {
+            self.step(env, pg, event());
+        }
+    }
+
+    pub(crate) fn peer_reply(&mut self, env: &mut dyn Env, at: usize, frame: Frame) {
+        let (class, key) = Key::untag(frame.header.request);
+        let owner = |class: u8| self.reads(class, key).map_or(Key::NONE, |(pg, _)| pg);
+        let (pg, event) = match (frame.header.kind, class) {
+            (
+                FrameKind::SubWriteReply
+                | FrameKind::SubZeroReply
+                | FrameKind::SubDeleteReply
+                | FrameKind::SubPushReply
+                | FrameKind::SubPurgeReply,
+                request::OP,
+            ) => {
+                if let Some(op) = self.shared.ops.get(key)
+                    && let Some((primary, mut cx)) = self.enter(env, op.pg)
+                {
+                    primary.step(PgEvent::ChangeReply(key, &frame.header), &mut cx);
+                }
+                return;
+            }
+            (FrameKind::ActivateReply, request::ACTIVATE) => (key, PgEvent::ActivateReply(&frame)),
+            (FrameKind::SubOriginsReply, request::ORIGINS) => (key, PgEvent::OriginsReply(&frame.header)),
+            (FrameKind::SubDigestsReply, request::LIST) => (key, PgEvent::DigestsReply(&frame)),
+            (FrameKind::SubLookupReply, request::LIST) => (key, PgEvent::LookupReply(&frame)),
+            (FrameKind::ListReply, request::LIST) => (key, PgEvent::ListReply(&frame)),
+            (FrameKind::ListReply, request::SCRUB_LIST) => (key, PgEvent::ScrubListReply(&frame)),
+            (FrameKind::SubVerifyReply, request::VERIFY) => {
+                (owner(ticket::SCRUB), PgEvent::VerifyReply(key, &frame))
+            }
+            (
+                FrameKind::SubPushReply | FrameKind::SubDeleteReply | FrameKind::SubPurgeReply,
+                request::PUSH,
+            ) => (owner(ticket::REPAIR_READ), PgEvent::PushReply(key, &frame.header)),
+            (FrameKind::SubReadReply, request::FETCH) => {
+                (owner(ticket::FETCH), PgEvent::FetchReply(key, frame))
+            }
+            (FrameKind::Pong | FrameKind::Hello, _) => return,
+            _ => return self.shared.unasked(env, at, &frame.header),
+        };
+        self.step(env, pg, event);
+    }
+
+    pub(crate) fn store_event(&mut self, env: &mut dyn Env, at: usize, event: StoreEvent) {
+        match event {
+            StoreEvent::Done { ticket, result } => {
+                let (class, key) = Key::untag(ticket);
+                if let Err(error) = result {
+                    self.store_failure(env, at, error);
+                }
+                match class {
+                    ticket::OP => self.local_done(env, key, result),
+                    ticket::SUB => self.sub_done(env, key, result),
+                    ticket::ERASE => self.erased(result),
+                    _ => {}
+                }
+            }
+            StoreEvent::Read { ticket, result } => {
+                let (class, key) = Key::untag(ticket);
+                if let Err(error) = &result {
+                    self.read_failure(env, at, *error, self.reads(class, key));
+                }
+                // Without its operation the PG was lost meanwhile, and the client has its answer.
+                if let Some(op) = self.shared.ops.get(key)
+                    && let Some((primary, mut cx)) = self.enter(env, op.pg)
+                {
+                    primary.step(PgEvent::Read(key, result), &mut cx);
+                }
+            }
+            StoreEvent::Object { ticket, result } => {
+                let (class, key) = Key::untag(ticket);
+                if let Err(error) = &result {
+                    self.read_failure(env, at, *error, self.reads(class, key));
+                }
+                let event = match class {
+                    ticket::REPAIR_READ => PgEvent::RepairRead(key, result),
+                    ticket::SCRUB => PgEvent::CheckRead(key, result),
+                    ticket::FETCH => PgEvent::FetchRead(key, result),
+                    ticket::SUB => return self.sub_read_done(env, key, result),
+                    _ => return,
+                };
+                if let Some((pg, _)) = self.reads(class, key) {
+                    self.step(env, pg, event);
+                }
+            }
+            StoreEvent::Opened(result) => self.slice_opened(env, at, result),
+            StoreEvent::Closed(_) => {
+                if let Some(slice) = self.shared.slices.get_mut(at) {
+                    slice.life = SliceLife::Closed;
+                }
+            }
+        }
+    }
+
+    /// The own store has made a change durable, or failed to.
+    fn local_done(&mut self, env: &mut dyn Env, key: Key, result: Result<(), StoreError>) {
+        let Some(op) = self.shared.ops.get(key) else { return };
+        let (pg, stage, object, at) = (op.pg, op.stage, op.header.object, op.at);
+        if let Some(slice) = self.shared.slices.get(at) {
+            slice.metrics.change_latency.record(env.now().since(op.arrived));
+        }
+        if stage == Stage::Orphan {
+            self.shared.ops.remove(key);
+            return self.change_ended(env, pg, at);
+        }
+        match result {
+            Ok(()) => {
+                if let Some((primary, mut cx)) = self.enter(env, pg) {
+                    primary.step(PgEvent::Stored(key), &mut cx);
+                }
+                self.change_ended(env, pg, at);
+            }
+            // The store stops with its first failed write; the slice is being given up (`slice_failed`),
+            // and what became of this change is for the next primary to say.
+            Err(error) => {
+                tracing::error!(%object, %error, "own store could not keep a change");
+                if let Some(op) = self.shared.ops.get_mut(key) {
+                    op.pending &= !LOCAL;
+                }
+                self.change_ended(env, pg, at);
+                self.give_away(env, pg, SLICE_FAILED);
+            }
+        }
+    }
+
+    /// The object that a read is for, and its PG.
+    fn reads(&self, class: u8, key: Key) -> Option<(Key, ObjectId)> {
+        match class {
+            ticket::OP => self.shared.ops.get(key).map(|op| (op.pg, op.object())),
+            ticket::REPAIR_READ => self.shared.repairs.get(key).map(|repair| (repair.pg, repair.object)),
+            ticket::FETCH => self.shared.fetches.get(key).map(|fetch| (fetch.pg, fetch.object)),
+            ticket::SCRUB => self.shared.checks.get(key).map(|check| (check.pg, check.object)),
+            ticket::SUB => self.subs.get(key).map(|sub| (sub.pg, sub.header.object)),
+            _ => None,
+        }
+    }
+
+    /// A slice has finished a change of a PG. Promises and a new primary wait for the last one.
+    pub(crate) fn change_ended(&mut self, env: &mut dyn Env, key: Key, at: usize) {
+        let Some(pg) = self.pgs.get_mut(key) else { return };
+        let Some(local) = pg.locals.iter_mut().find(|local| local.at == at) else { return };
+        local.inflight = local.inflight.saturating_sub(1);
+        if local.inflight > 0 {
+            return;
+        }
+        let settles = pg.primary.as_ref().is_some_and(|primary| primary.phase == Phase::Settling);
+        if local.activating.is_some() {
+            self.answer_activate(env, key, at);
+        }
+        if settles {
+            self.step(env, key, PgEvent::Settled);
+        }
+    }
+}

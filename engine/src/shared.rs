@@ -1,0 +1,164 @@
+//! What all placement groups of a core share: connections, peers, slices, the tables of what is under way, and the
+//! background's rounds. None of it needs a primary, so a client can be answered without one.
+
+use crate::config::{
+    CLIENT_OPS_MAX, DECISIONS_PARALLEL, DataCoreConfig, OUTBOX_MAX, PURGE_PARALLEL, RECOVERY_PARALLEL,
+    SCRUB_PARALLEL, SLICES_MAX,
+};
+use crate::core::{Life, TOKEN_TIMER};
+use crate::hash::Table;
+use crate::holds::Holds;
+use crate::images::Images;
+use crate::metrics::CoreMetrics;
+use crate::msg::CoreMsg;
+use crate::op::{Obj, Op};
+use crate::peer::Peer;
+use crate::planted::Bug;
+use crate::primary::fetch::Fetch;
+use crate::primary::recovery::Repair;
+use crate::primary::scrub::Check;
+use crate::read_quota::ReadQuota;
+use crate::rounds::Rounds;
+use crate::session::{Conn, Sessions};
+use crate::share::{Share, Turn};
+use crate::slab::{Key, Slab};
+use crate::slices::SliceState;
+use placement::Settings;
+use reactor::{ConnId, Env, Mono, Token};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use wire::{CONTROL_CORE, ObjectId, SessionId, SliceId};
+
+/// The part of a data core that its primaries borrow (`primary::Context`).
+pub(crate) struct Shared {
+    pub(crate) config: DataCoreConfig,
+    pub(crate) metrics: Arc<CoreMetrics>,
+    /// This core's own session towards peers, drawn at start.
+    pub(crate) session: SessionId,
+    pub(crate) lease_until: Mono,
+    pub(crate) life: Life,
+    pub(crate) cluster_settings: ClusterSettings,
+    pub(crate) slices: Vec<SliceState>,
+    pub(crate) conns: Table<ConnId, Conn>,
+    pub(crate) sessions: Sessions,
+    pub(crate) read_quota: ReadQuota,
+    pub(crate) peers: Vec<Peer>,
+    pub(crate) peer_index: BTreeMap<SocketAddr, usize>,
+    // Memory for all primaries, bounded per core. Each adds and removes its entries through `slab::Owned`.
+    pub(crate) ops: Slab<Op>,
+    pub(crate) objs: Slab<Obj>,
+    pub(crate) obj_index: Table<ObjectId, Key>,
+    pub(crate) repairs: Slab<Repair>,
+    pub(crate) fetches: Slab<Fetch>,
+    pub(crate) checks: Slab<Check>,
+    pub(crate) share: Share,
+    pub(crate) rounds: Rounds,
+    pub(crate) outbox: VecDeque<CoreMsg>,
+    /// When the earliest timer in force fires; `None` when there is none.
+    pub(crate) armed: Option<Mono>,
+    pub(crate) list_scratch: Vec<store::ListEntry>,
+}
+
+/// What the control core says of the cluster.
+#[derive(Debug, Default)]
+pub(crate) struct ClusterSettings {
+    pub(crate) settings: Settings,
+    /// Slices of any node that are to get no new data from clients.
+    pub(crate) full: BTreeSet<SliceId>,
+    pub(crate) holds: Holds,
+    pub(crate) images: Images,
+}
+
+impl Shared {
+    pub(crate) fn new(config: DataCoreConfig) -> Self {
+        let slices = config.slices.iter().take(SLICES_MAX).enumerate();
+        Self {
+            metrics: config.metrics.clone(),
+            session: SessionId(0),
+            lease_until: Mono(0),
+            life: Life::Running,
+            cluster_settings: ClusterSettings::default(),
+            slices: slices.map(|(at, slice)| SliceState::new(at, slice, &config.metrics)).collect(),
+            conns: Table::default(),
+            sessions: Sessions::default(),
+            read_quota: ReadQuota::default(),
+            peers: Vec::new(),
+            peer_index: BTreeMap::new(),
+            ops: Slab::with_capacity(CLIENT_OPS_MAX + PURGE_PARALLEL),
+            objs: Slab::with_capacity(CLIENT_OPS_MAX),
+            obj_index: Table::with_capacity_and_hasher(CLIENT_OPS_MAX * 2, Default::default()),
+            repairs: Slab::with_capacity(RECOVERY_PARALLEL),
+            fetches: Slab::with_capacity(DECISIONS_PARALLEL),
+            checks: Slab::with_capacity(SCRUB_PARALLEL),
+            share: Share::new(),
+            rounds: Rounds::default(),
+            outbox: VecDeque::new(),
+            armed: None,
+            list_scratch: Vec::new(),
+            config,
+        }
+    }
+
+    pub(crate) fn bug(&self, bug: Bug) -> bool {
+        self.config.planted.has(bug)
+    }
+
+    /// Whether primaries of this node may serve now.
+    pub(crate) fn lease_holds(&self, env: &dyn Env) -> bool {
+        env.now() < self.lease_until || self.bug(Bug::ReadFromStalePrimary)
+    }
+
+    pub(crate) fn slice_at(&self, slice: SliceId) -> Option<usize> {
+        self.slices.iter().position(|state| state.id == slice)
+    }
+
+    /// Whether a piece of background work may begin now; if not, the loop comes back to it.
+    pub(crate) fn background_turn(&mut self, env: &mut dyn Env) -> Turn {
+        let turn = self.share.turn(env.now());
+        if let Turn::Wait(until) = turn {
+            self.wake_at(env, until);
+        }
+        turn
+    }
+
+    /// Tells the control core. Order is kept; what does not fit waits for the next batch.
+    pub(crate) fn tell(&mut self, msg: CoreMsg) {
+        if self.outbox.len() < OUTBOX_MAX {
+            self.outbox.push_back(msg);
+        } else {
+            tracing::warn!("messages for the control core are dropped: it does not take them");
+        }
+    }
+
+    /// Whether `tell` would drop a message now.
+    pub(crate) fn is_told_too_much(&self) -> bool {
+        self.outbox.len() >= OUTBOX_MAX
+    }
+
+    pub(crate) fn drain_outbox(&mut self, env: &mut dyn Env) {
+        while let Some(msg) = self.outbox.pop_front() {
+            if let Err((_, msg)) = env.post(CONTROL_CORE, msg.into_mesh()) {
+                if let Ok(msg) = CoreMsg::from_mesh(msg) {
+                    self.outbox.push_front(msg);
+                }
+                self.wake_in(env, 1);
+                return;
+            }
+        }
+    }
+
+    /// Makes sure that a timer fires at `at` or before.
+    pub(crate) fn wake_at(&mut self, env: &mut dyn Env, at: Mono) {
+        if self.armed.is_none_or(|armed| at < armed) {
+            self.armed = Some(at);
+            env.set_timer(at, Token(Key::NONE.tagged(TOKEN_TIMER)));
+        }
+    }
+
+    /// Makes sure that a timer fires in `ms` or before.
+    pub(crate) fn wake_in(&mut self, env: &mut dyn Env, ms: u64) {
+        let at = env.now().plus_ms(ms);
+        self.wake_at(env, at);
+    }
+}
