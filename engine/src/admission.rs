@@ -6,7 +6,7 @@ use crate::metrics::OpClass;
 use crate::op::{Client, Op, OpKind, Stage, range_mask};
 use crate::pg::Pg;
 use crate::planted::Bug;
-use crate::primary::event::PgEvent;
+use crate::primary::PgEvent;
 use crate::primary::merge::is_piece;
 use crate::session::Conn;
 use crate::slab::Key;

@@ -11,9 +11,7 @@ use crate::msg::{CoreMsg, PgReport, PgUpdate};
 use crate::op::MEMBERS_MAX;
 use crate::pg::{LocalMember, Pg};
 use crate::planted::Bug;
-use crate::primary::Primary;
-use crate::primary::event::PgEvent;
-use crate::primary::members::MemberState;
+use crate::primary::{MemberState, PgEvent, Primary};
 use crate::slab::Key;
 use crate::slices::SliceLife;
 use placement::PgRecord;
@@ -156,15 +154,9 @@ impl DataCore {
                     && record.primary_session == self.process
                 {
                     let (pg, epoch) = (update.pg, record.epoch);
-                    let state = "handed-over".into();
-                    self.shared.tell(CoreMsg::PgReport(PgReport {
-                        pg,
-                        epoch,
-                        state,
-                        objects: 0,
-                        bytes: 0,
-                        missing: 0,
-                    }));
+                    let (state, objects, bytes, missing) = ("handed-over".into(), 0, 0, 0);
+                    let report = PgReport { pg, epoch, state, objects, bytes, missing };
+                    self.shared.tell(CoreMsg::PgReport(report));
                 }
             }
             (Some((_, slice)), Some((was, epoch, ..))) if was == slice && epoch == record.epoch => {

@@ -88,7 +88,7 @@ pub(crate) struct Op {
     pub(crate) next: Key,
     /// Reads that came back corrupt so far.
     pub(crate) retries: u8,
-    /// Index of the own slice, once started.
+    /// Index of the own slice, once admitted.
     pub(crate) at: usize,
     /// A change sent again that was carried out before: it is only answered.
     pub(crate) done_before: bool,

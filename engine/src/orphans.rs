@@ -20,7 +20,7 @@ use crate::config::{
 use crate::core::{DataCore, Life, ticket};
 use crate::msg::CoreMsg;
 use crate::planted::Bug;
-use crate::primary::event::PgEvent;
+use crate::primary::PgEvent;
 use crate::rounds::Rounds;
 use crate::share::Turn;
 use crate::slab::Key;

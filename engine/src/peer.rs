@@ -6,7 +6,7 @@
 use crate::config::*;
 use crate::core::DataCore;
 use crate::msg::{CoreMsg, Member};
-use crate::primary::event::PgEvent;
+use crate::primary::PgEvent;
 use crate::session::{Conn, hello_frame, parse_hello};
 use crate::shared::Shared;
 use reactor::{CloseReason, ConnId, Env, Frame, Framing, Mono};
@@ -185,8 +185,9 @@ impl DataCore {
 
     fn peer_hello(&mut self, env: &mut dyn Env, at: usize, conn: ConnId, frame: &Frame) {
         let Some(peer) = self.shared.peers.get_mut(at) else { return };
+        let cluster = self.shared.config.cluster;
         let welcome = parse_hello(frame).is_some_and(|hello| {
-            let known = hello.cluster == Some(self.shared.config.cluster) && hello.role == Role::Node(peer.node);
+            let known = hello.cluster == Some(cluster) && hello.role == Role::Node(peer.node);
             if !known || hello.refused != 0 {
                 tracing::warn!(addr = %peer.addr, node = %peer.node, refused = hello.refused, "peer does not welcome us");
             }

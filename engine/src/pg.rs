@@ -44,6 +44,7 @@ impl LocalMember {
 }
 
 /// A PG on this core.
+#[derive(Default)]
 pub(crate) struct Pg {
     pub(crate) id: PgId,
     /// What the control core said last; `None` before it said anything.
@@ -64,17 +65,7 @@ pub(crate) struct Pg {
 
 impl Pg {
     pub(crate) fn new(id: PgId) -> Self {
-        Self {
-            id,
-            update: None,
-            promised: Epoch(0),
-            promised_primary: None,
-            locals: Vec::new(),
-            primary: None,
-            queue: VecDeque::new(),
-            gave_away: Epoch(0),
-            gone: false,
-        }
+        Self { id, ..Self::default() }
     }
 
     pub(crate) fn local(&self, slice: SliceId) -> Option<&LocalMember> {

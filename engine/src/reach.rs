@@ -19,7 +19,7 @@ use crate::config::*;
 use crate::core::{DataCore, Life};
 use crate::msg::CoreMsg;
 use crate::peer::{Peer, PeerState};
-use crate::primary::event::PgEvent;
+use crate::primary::PgEvent;
 use crate::shared::Shared;
 use crate::slab::Key;
 use reactor::{Env, Frame, IoBuf};

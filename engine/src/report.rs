@@ -9,7 +9,7 @@ use crate::core::DataCore;
 use crate::msg::CoreMsg;
 use crate::op::Stage;
 use crate::primary::damage::PG_FLAGS;
-use crate::primary::event::{Job, PgEvent};
+use crate::primary::{Job, PgEvent};
 use crate::reach::SLICE_FAILED;
 use crate::slab::Key;
 use crate::slices::SliceLife;

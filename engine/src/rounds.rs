@@ -8,9 +8,9 @@ use crate::config::{
 use crate::core::{DataCore, Life};
 use crate::pg::Pg;
 use crate::primary::damage::{DAMAGED_OBJECTS_MAX, DamageCount};
-use crate::primary::event::{Job, PgEvent};
 use crate::primary::own_list::Discarded;
 use crate::primary::priority::Urgency;
+use crate::primary::{Job, PgEvent};
 use crate::share::Turn;
 use crate::shared::Shared;
 use crate::slab::Key;

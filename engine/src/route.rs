@@ -3,9 +3,7 @@
 use crate::core::{DataCore, ticket};
 use crate::op::{LOCAL, Stage};
 use crate::peer::request;
-use crate::primary::context::{Context, Outcome};
-use crate::primary::event::PgEvent;
-use crate::primary::{Phase, Primary};
+use crate::primary::{Context, Outcome, PgEvent, Phase, Primary};
 use crate::reach::{CUT_OFF, SLICE_FAILED};
 use crate::slab::Key;
 use crate::slices::SliceLife;

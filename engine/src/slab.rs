@@ -138,7 +138,8 @@ impl<T> Slab<T> {
     }
 }
 
-/// One owner's entries in a table that many share: a list through the table's slots. Only its owner may remove an entry.
+/// One owner's entries in a table that many share: a list through the table's slots. While it exists, its
+/// entries are removed through it and in no other way.
 pub(crate) struct Owned<T> {
     first: u32,
     of: PhantomData<T>,

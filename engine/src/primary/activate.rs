@@ -5,13 +5,11 @@
 //! recovered. For the same reason a primary that restarts is followed by a member that lived on, and leads again when all is
 //! clean.
 
+use super::own_list::OwnList;
+use super::{Context, Link, Listing, Phase, Primary};
 use crate::op::HOLD;
 use crate::peer::{PeerState, request};
 use crate::planted::Bug;
-use crate::primary::context::Context;
-use crate::primary::members::{Link, Listing};
-use crate::primary::own_list::OwnList;
-use crate::primary::{Phase, Primary};
 use crate::slab::Key;
 use reactor::Frame;
 use wire::{FrameKind, Header, SessionId, Status};
@@ -85,10 +83,7 @@ impl Primary {
         let Some(index) = self.member_index(slice) else { return };
         let Some(member) = self.members.get_mut(index) else { return };
         if header.status == Status::StaleEpoch {
-            if header.epoch > self.epoch {
-                self.supersede(header.epoch);
-            }
-            return;
+            return self.supersede(header.epoch);
         }
         if header.epoch != self.epoch || member.link != Link::Activating {
             return;

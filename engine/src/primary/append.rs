@@ -4,6 +4,7 @@
 //! the own store, and at once to every other acting member. Several changes of one object may be in flight;
 //! stores and connections keep their order.
 
+use super::{Context, Link, Primary};
 use crate::config::*;
 use crate::core::ticket;
 use crate::holds::hear_hold;
@@ -11,15 +12,12 @@ use crate::msg::PgUpdate;
 use crate::op::{Exclusive, LOCAL, Obj, Op, OpKind, Stage};
 use crate::peer::request;
 use crate::planted::Bug;
-use crate::primary::Primary;
-use crate::primary::context::Context;
-use crate::primary::members::Link;
 use crate::slab::Key;
 use crate::slices::SliceLife;
 use reactor::{Frame, IoBuf};
 use store::{Presence, StoreError, digest_of};
 use wire::frame::{FLAG_RECOVERY, FLAG_RESENT};
-use wire::{FrameKind, Header, ObjectId, Status, Version};
+use wire::{FrameKind, ObjectId, Status, Version};
 
 /// Copies that a change needs before it is answered, where a member that lacks the object is left out.
 fn copies_wanted(update: &PgUpdate) -> u32 {
@@ -44,14 +42,13 @@ impl Primary {
         if kind == OpKind::Read && self.find(cx, object).is_none() && self.lacking(object) == 0 {
             return self.start_read(cx, key);
         }
-        let Some(obj) = self.make(cx, object) else {
-            return self.fail(cx, key, Status::NotPrimary);
-        };
+        let Some(obj) = self.make(cx, object) else { return self.fail(cx, key, Status::NotPrimary) };
         if self.may_start(cx, key, obj, false) {
             self.launch(cx, key, obj);
         } else {
             self.wait(cx, key, obj, false);
-            self.repair_for_waiting(cx, obj);
+            // It may need members to have the object first.
+            self.start_repair(cx, obj, false);
             if cx.bug(Bug::PushWithoutBlockingWrites) {
                 self.progress(cx, obj);
             }
@@ -161,11 +158,8 @@ impl Primary {
     pub(super) fn start_change(&mut self, cx: &mut Context, key: Key, obj_key: Key) {
         let (Some(op), Some(obj)) = (cx.shared.ops.get(key), cx.shared.objs.get(obj_key)) else { return };
         let (kind, object, presence) = (op.kind, op.object(), obj.presence);
-        if let Some(status) = cx
-            .shared
-            .fenced(kind, &op.header)
-            .or_else(|| cx.shared.cluster_settings.images.refusal(kind, &op.header))
-        {
+        let refusal = || cx.shared.cluster_settings.images.refusal(kind, &op.header);
+        if let Some(status) = cx.shared.fenced(kind, &op.header).or_else(refusal) {
             return self.fail(cx, key, status);
         }
         let mut members = self.all_members();
@@ -206,9 +200,8 @@ impl Primary {
             return self.fail(cx, key, status);
         }
         self.seq += 1;
-        let (Some(op), Some(obj)) = (cx.shared.ops.get_mut(key), cx.shared.objs.get_mut(obj_key)) else {
-            return;
-        };
+        let Some(op) = cx.shared.ops.get_mut(key) else { return };
+        let Some(obj) = cx.shared.objs.get_mut(obj_key) else { return };
         op.stage = Stage::Started;
         op.obj = obj_key;
         op.version = version;
@@ -268,10 +261,7 @@ impl Primary {
     /// Sends a change to a member, now if it can be reached, else when it can.
     pub(super) fn send_change(&mut self, cx: &mut Context, key: Key, index: usize) {
         let Some(op) = cx.shared.ops.get(key) else { return };
-        let Some(member) = self.members.get(index) else { return };
-        if member.link != Link::Up {
-            return;
-        }
+        let Some(member) = self.members.get(index).filter(|member| member.link == Link::Up) else { return };
         let kind = match op.kind {
             OpKind::Write => FrameKind::SubWrite,
             OpKind::Zero => FrameKind::SubZero,
@@ -280,15 +270,11 @@ impl Primary {
             OpKind::Decide => op.header.kind,
             OpKind::Read => return,
         };
-        let mut header = Header::new(kind, key.tagged(request::OP));
-        header.pg = op.header.pg;
-        header.epoch = self.epoch;
+        let Some((peer, mut header)) = self.question(index, kind, key.tagged(request::OP)) else { return };
         header.object = op.object();
         header.version = op.version;
         header.block = op.header.block;
         header.blocks = op.header.blocks;
-        header.slice = member.slice;
-        header.primary = self.slice;
         header.origin = op.header.origin;
         // A member that lacks the object takes a delete whatever it has.
         let whole = op.kind == OpKind::Delete && member.missing.contains_key(&op.object());
@@ -301,7 +287,6 @@ impl Primary {
         }
         header.payload_len = op.payload.as_ref().map_or(0, IoBuf::len) as u32;
         let frame = Frame { header, crcs: op.crcs.clone(), payload: op.payload.clone() };
-        let peer = member.peer;
         if header.flags & FLAG_RECOVERY != 0 {
             self.send_object_origins(cx, index, header.object, header.version);
         }

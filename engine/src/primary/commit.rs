@@ -1,10 +1,9 @@
 //! The end of changes: counting confirmations, answering, and letting go what waited.
 
+use super::{Context, Primary};
 use crate::msg::CoreMsg;
 use crate::op::{Exclusive, HOLD, LOCAL, Op, OpKind};
 use crate::planted::Bug;
-use crate::primary::Primary;
-use crate::primary::context::Context;
 use crate::slab::Key;
 use wire::{Header, Status};
 
@@ -34,9 +33,8 @@ impl Primary {
                 }
                 self.bits_done(cx, key, 1 << index);
             }
-            Status::StaleEpoch if header.epoch > self.epoch => self.supersede(header.epoch),
-            // Sent under an epoch before this one; sent again when the member has activated this one.
-            Status::StaleEpoch => {}
+            // Unless it shows a newer epoch, the change is sent again when the member has activated this one.
+            Status::StaleEpoch => self.supersede(header.epoch),
             Status::NotActive | Status::NotPrimary | Status::NotFound => self.reactivate(cx, index),
             Status::ShuttingDown => {}
             Status::NoSpace => {
@@ -148,7 +146,7 @@ impl Primary {
             let Some(op) = cx.shared.ops.get(head) else { break };
             let abandoned = op.client.is_none() && op.kind != OpKind::Purge;
             if !abandoned && !self.may_start(cx, head, obj_key, true) {
-                self.repair_for_waiting(cx, obj_key);
+                self.start_repair(cx, obj_key, false);
                 break;
             }
             if let Some(obj) = cx.shared.objs.get_mut(obj_key) {

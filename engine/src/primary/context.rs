@@ -1,9 +1,9 @@
 //! What a primary may use during one step, and what it asks of the core afterwards.
 
+use super::Primary;
 use crate::msg::{CoreMsg, PgUpdate};
 use crate::pg::{LocalMember, Pg};
 use crate::planted::Bug;
-use crate::primary::Primary;
 use crate::shared::Shared;
 use crate::slab::Key;
 use reactor::{Env, Frame, IoBuf, Mono};

@@ -2,10 +2,9 @@
 //!
 //! Kept by the primary, in memory: after a failover the next scrub or read finds them again.
 
+use super::priority::Urgency;
+use super::{Context, Primary};
 use crate::config::{LOST_AFTER_MS, LOST_LOOK_MS};
-use crate::primary::Primary;
-use crate::primary::context::Context;
-use crate::primary::priority::Urgency;
 use reactor::Mono;
 use std::collections::BTreeMap;
 use wire::ObjectId;

@@ -1,14 +1,12 @@
 //! The primary's use of the dedup log (`crate::dedup`): recognising changes sent again, learning from members and teaching
 //! them.
 
+use super::{Context, Link, Listing, MemberState, Phase, Primary, Taught};
 use crate::dedup::{DedupLog, entries_of};
 use crate::op::{Op, OpKind};
 use crate::payload::attach;
 use crate::peer::request;
 use crate::planted::Bug;
-use crate::primary::context::Context;
-use crate::primary::members::{Link, Listing, MemberState, Taught};
-use crate::primary::{Phase, Primary};
 use crate::slab::Key;
 use reactor::Frame;
 use wire::frame::{FLAG_RECOVERY, FLAG_RESENT};
@@ -113,9 +111,7 @@ impl Primary {
     }
 
     fn set_taught(&mut self, slice: wire::SliceId, taught: Taught) {
-        if let Some(index) = self.member_index(slice)
-            && let Some(member) = self.members.get_mut(index)
-        {
+        if let Some(member) = self.members.iter_mut().find(|member| member.slice == slice) {
             member.taught = taught;
         }
     }

@@ -1,12 +1,10 @@
 //! What a new record does to a primary: it goes on under the same epoch or the next, or steps down. `config_change`
 //! decides which.
 
+use super::own_list::OwnList;
+use super::{Context, Link, Listing, MemberState, Phase, Primary};
 use crate::config::SUPERSEDED_TICKS_MAX;
 use crate::op::{HOLD, LOCAL, Stage};
-use crate::primary::context::Context;
-use crate::primary::members::{Link, Listing, MemberState};
-use crate::primary::own_list::OwnList;
-use crate::primary::{Phase, Primary};
 use crate::slab::Key;
 use wire::{Epoch, Status};
 

@@ -1,9 +1,7 @@
 //! Everything that can happen to a primary, and where it goes.
 
-use crate::primary::Primary;
-use crate::primary::context::Context;
-use crate::primary::members::MemberState;
-use crate::primary::priority::Urgency;
+use super::priority::Urgency;
+use super::{Context, MemberState, Primary};
 use crate::slab::Key;
 use placement::ScrubDepth;
 use reactor::Frame;

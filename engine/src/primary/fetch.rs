@@ -22,16 +22,14 @@
 //! object has changed meanwhile: then it gets the mark like the others. If the only good copy holds an unacknowledged write,
 //! that write wins; sent again, it may take effect a second time.
 
+use super::damage::Damage;
+use super::newest::Contest;
+use super::{Context, Link, Listing, Primary};
 use crate::config::{DECISION_RETRY_MS, LOST_AFTER_MS, LOST_LOOK_MS, RECOVERY_RETRY_MS};
 use crate::core::ticket;
 use crate::op::{Exclusive, Op, OpKind};
 use crate::peer::request;
 use crate::planted::Bug;
-use crate::primary::Primary;
-use crate::primary::context::Context;
-use crate::primary::damage::Damage;
-use crate::primary::members::{Link, Listing};
-use crate::primary::newest::Contest;
 use crate::slab::Key;
 use reactor::{Frame, IoBuf};
 use store::{ObjectData, Presence, StoreError};

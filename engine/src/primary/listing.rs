@@ -1,12 +1,10 @@
 //! Listing: where neither digests nor history say what a member lacks, the primary lists its own objects and
 //! the member's, in the buckets that differ, and compares them one by one.
 
+use super::peering::{is_in, presence_of};
+use super::{Context, Link, Listing, Phase, Primary};
 use crate::config::SCAN_SLOTS_PER_STEP;
 use crate::peer::request;
-use crate::primary::context::Context;
-use crate::primary::members::{Link, Listing};
-use crate::primary::peering::{is_in, presence_of};
-use crate::primary::{Phase, Primary};
 use placement::pg_of;
 use reactor::Frame;
 use store::{ListCursor, Presence};
@@ -51,15 +49,11 @@ impl Primary {
     /// The own objects are known: starts listing every member that differs.
     fn scanned(&mut self, cx: &mut Context) {
         self.phase = Phase::Comparing;
-        let mut start = Vec::new();
-        for (index, member) in self.members.iter_mut().enumerate() {
-            if member.listing == Listing::Differs {
+        for index in 0..self.members.len() {
+            if let Some(member) = self.members.get_mut(index).filter(|m| m.listing == Listing::Differs) {
                 member.listing = Listing::Running { cursor: 0 };
-                start.push(index);
+                self.send_list(cx, index);
             }
-        }
-        for index in start {
-            self.send_list(cx, index);
         }
     }
 
@@ -87,9 +81,7 @@ impl Primary {
         let header = &frame.header;
         // `request` tells the PG, not the page: the reply names the page it answers.
         let Ok(cursor) = u32::try_from(header.version.counter) else { return };
-        let Some((index, bytes)) = self.expected(cx, frame, Listing::Running { cursor }) else {
-            return;
-        };
+        let Some((index, bytes)) = self.expected(cx, frame, Listing::Running { cursor }) else { return };
         let Some(entries) = ListEntry::decode_all(bytes) else { return self.resync_link(cx, index) };
         for entry in entries {
             self.compare(cx, index, entry.object, presence_of(&entry));

@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use wire::{NodeId, ObjectId, SessionId, SliceId};
 
 /// The way to a member.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum Link {
     /// Not connected, or not asked yet.
+    #[default]
     Down,
     /// `Activate` is under way.
     Activating,
@@ -17,9 +18,10 @@ pub(crate) enum Link {
 }
 
 /// What the primary knows of a member's objects.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum Listing {
     /// Nothing: it has to be compared.
+    #[default]
     Needed,
     /// It is asked for its digests.
     Digests,
@@ -36,9 +38,10 @@ pub(crate) enum Listing {
 }
 
 /// Whether a member knows which clients' changes have been made (`dedup`).
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum Taught {
     /// Its process is younger than some of them.
+    #[default]
     No,
     /// It is being told.
     Sent,
@@ -55,7 +58,7 @@ impl StateHash {
 }
 
 /// Another member of a PG, as its primary sees it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct MemberState {
     pub(crate) slice: SliceId,
     pub(crate) node: NodeId,
@@ -104,32 +107,7 @@ pub(crate) struct MemberState {
 
 impl MemberState {
     pub(crate) fn new(member: &Member, peer: usize, in_sync: bool) -> Self {
-        Self {
-            slice: member.slice,
-            node: member.node,
-            peer,
-            in_sync,
-            link: Link::Down,
-            listing: Listing::Needed,
-            diff: Vec::new(),
-            asked: Vec::new(),
-            mask: 0,
-            missing: BTreeMap::new(),
-            lost: false,
-            lags: false,
-            behind: false,
-            recalled: false,
-            next: None,
-            retry_at: Mono(0),
-            too_full: false,
-            no_room: false,
-            desynced: None,
-            left_out: false,
-            announced: false,
-            vouched_for: false,
-            taught: Taught::No,
-            process: None,
-        }
+        Self { slice: member.slice, node: member.node, peer, in_sync, ..Self::default() }
     }
 
     /// It holds everything the primary holds, as far as recovery goes, and knows what the primary knows.

@@ -6,11 +6,10 @@
 //!
 //! *Limit:* such writes to one object go one after the other.
 
+use super::{Context, Primary};
 use crate::core::ticket;
 use crate::op::{Exclusive, Op, OpKind, Stage};
 use crate::planted::Bug;
-use crate::primary::Primary;
-use crate::primary::context::Context;
 use crate::slab::Key;
 use reactor::IoBuf;
 use store::{ReadData, StoreError};

@@ -23,14 +23,14 @@
 mod activate;
 mod append;
 mod commit;
-pub(crate) mod context;
+mod context;
 pub(crate) mod damage;
 mod dedup;
 mod epoch;
-pub(crate) mod event;
+mod event;
 pub(crate) mod fetch;
 mod listing;
-pub(crate) mod members;
+mod members;
 pub(crate) mod merge;
 mod newest;
 mod objects;
@@ -47,18 +47,19 @@ pub(crate) mod scrub;
 
 use crate::op::{MEMBERS_MAX, Obj, Op};
 use crate::pg::{LocalMember, Pg};
-use crate::primary::context::Context;
-use crate::primary::damage::DamageList;
-use crate::primary::fetch::Fetch;
-use crate::primary::members::{Link, MemberState};
-use crate::primary::newest::Contest;
-use crate::primary::own_list::OwnList;
-use crate::primary::priority::Urgency;
-use crate::primary::recovery::Repair;
-use crate::primary::report::Reported;
-use crate::primary::scrub::{Check, Run};
 use crate::slab::{Key, Owned};
+pub(crate) use context::{Context, Outcome};
+use damage::DamageList;
+pub(crate) use event::{Job, PgEvent};
+use fetch::Fetch;
+pub(crate) use members::{Link, Listing, MemberState, StateHash, Taught};
+use newest::Contest;
+use own_list::OwnList;
+use priority::Urgency;
 use reactor::Mono;
+use recovery::Repair;
+use report::Reported;
+use scrub::{Check, Run};
 use std::collections::{BTreeMap, VecDeque};
 use store::Group;
 use wire::{Epoch, FrameKind, Header, ObjectId, PgId, SliceId};
@@ -199,6 +200,7 @@ impl Primary {
     }
 
     /// Where a member of a PG is reached, and a header that asks it something as the PG's primary.
+    #[inline]
     fn question(&self, index: usize, kind: FrameKind, request: u64) -> Option<(usize, Header)> {
         let member = self.members.get(index)?;
         let mut header = Header::new(kind, request);

@@ -18,14 +18,12 @@
 //! for a person (`drystone disk accept`); a good copy that starts later than that finds the group gone on without it, and is
 //! made equal to the others.
 
+use super::fetch::{Fetch, State};
+use super::{Context, Link, MemberState, Phase, Primary};
 use crate::config::{BEHIND_OBJECTS_MAX, EPOCHS_SKIPPED};
 use crate::msg::CoreMsg;
 use crate::op::Exclusive;
 use crate::planted::{Bug, Planted};
-use crate::primary::context::Context;
-use crate::primary::fetch::{Fetch, State};
-use crate::primary::members::{Link, MemberState};
-use crate::primary::{Phase, Primary};
 use crate::slab::Key;
 use reactor::Mono;
 use std::collections::BTreeSet;
@@ -209,15 +207,12 @@ impl Primary {
         if self.phase != Phase::Active || self.awaited() > 0 {
             return;
         }
-        let mut old = Vec::new();
-        for (index, member) in self.members.iter().enumerate() {
-            if member.behind && member.in_sync && member.missing.len() > BEHIND_OBJECTS_MAX {
-                old.push(index);
+        let is_old = |m: &MemberState| m.behind && m.in_sync && m.missing.len() > BEHIND_OBJECTS_MAX;
+        for index in 0..self.members.len() {
+            if self.members.get(index).is_some_and(is_old) {
+                cx.shared.metrics.gone_back.add(1);
+                self.desync(cx, index, false);
             }
-        }
-        for index in old {
-            cx.shared.metrics.gone_back.add(1);
-            self.desync(cx, index, false);
         }
     }
 
@@ -247,9 +242,7 @@ impl Primary {
         if obj.exclusive != Exclusive::Free || !obj.inflight.is_empty() {
             return false;
         }
-        let Some(contest) = self.contests.get(&object) else {
-            return false;
-        };
+        let Some(contest) = self.contests.get(&object) else { return false };
         if cx.now() < contest.retry_at {
             self.turn_away(cx, obj_key, Status::NotActive);
             return false;

@@ -1,8 +1,7 @@
 //! The entries of objects with something under way. Only this module uses their index.
 
+use super::{Context, Primary};
 use crate::op::{Exclusive, Obj, Queue, Stage};
-use crate::primary::Primary;
-use crate::primary::context::Context;
 use crate::slab::Key;
 use hashbrown::hash_map::Entry;
 use wire::ObjectId;

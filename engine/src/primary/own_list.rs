@@ -1,8 +1,8 @@
 //! A primary's own objects while members are compared with them, in parts: each is put in order, looked through and
 //! freed by itself, so that no step is long however many objects a PG has.
 
+use super::StateHash;
 use crate::hash::WordHasher;
-use crate::primary::members::StateHash;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault};
 use wire::ObjectId;

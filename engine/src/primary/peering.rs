@@ -17,15 +17,13 @@
 //! parts of some 1000 objects, so that with a million objects no step of comparing them takes longer than 3 ms
 //! (`a_million_objects_are_compared_in_short_steps`).
 
+use super::own_list::OwnList;
+use super::{Context, Link, Listing, MemberState, Phase, Primary, StateHash};
 use crate::config::LOOKUP_OBJECTS;
 use crate::op::Op;
 use crate::payload::{attach, bytes_of};
 use crate::peer::request;
 use crate::planted::Bug;
-use crate::primary::context::Context;
-use crate::primary::members::{Link, Listing, MemberState, StateHash};
-use crate::primary::own_list::OwnList;
-use crate::primary::{Phase, Primary};
 use reactor::Frame;
 use std::collections::BTreeMap;
 use store::{DIGEST_BUCKETS, Digests, Presence, bucket_of, digest_of};
@@ -108,8 +106,7 @@ impl Primary {
 
     /// Asks a member what it is being asked for, the first time or after its connection came back.
     pub(super) fn ask_again(&mut self, cx: &mut Context, index: usize) {
-        let member = self.members.get(index);
-        let Some(member) = member.filter(|member| member.link == Link::Up) else { return };
+        let Some(member) = self.members.get(index).filter(|member| member.link == Link::Up) else { return };
         match member.listing {
             Listing::Digests => self.ask_member(cx, index, FrameKind::SubDigests, 0, &[]),
             Listing::Looking { from } => {
@@ -172,9 +169,7 @@ impl Primary {
         if own != theirs && !empty && self.hints.is_none() {
             self.hints = cx.store_ref().map(|store| store.history(self.id.pool, self.id.index));
         }
-        let Some(member) = self.members.get_mut(index) else {
-            return;
-        };
+        let Some(member) = self.members.get_mut(index) else { return };
         member.diff = own.iter().zip(&theirs).map(|(own, theirs)| own ^ theirs).collect();
         if own == theirs {
             cx.shared.metrics.compared_by_digest.add(1);
@@ -213,9 +208,7 @@ impl Primary {
         if cx.bug(Bug::TrustHistory) {
             return self.compared(cx, index);
         }
-        let Some(member) = self.members.get_mut(index) else {
-            return;
-        };
+        let Some(member) = self.members.get_mut(index) else { return };
         member.asked = Vec::new();
         member.mask = member.unexplained();
         member.listing = Listing::Differs;

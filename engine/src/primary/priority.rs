@@ -13,9 +13,8 @@
 //! whatever the pool's minimum: recovery then brings it an object that needs no more room than what it has of it, and so a
 //! full pool empties. *Limit:* until then what was zeroed is on as few copies as the rest of its object.
 
+use super::{Context, Phase, Primary};
 use crate::op::OpKind;
-use crate::primary::context::Context;
-use crate::primary::{Phase, Primary};
 use crate::slab::Key;
 use wire::{Header, Status};
 

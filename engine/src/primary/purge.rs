@@ -7,13 +7,11 @@
 //!
 //! *Limit:* a slice that has written no checkpoint since the delete is not known for an older copy.
 
+use super::{Context, Link, Phase, Primary};
 use crate::config::ERASE_COST_BYTES;
 use crate::msg::CoreMsg;
 use crate::op::{Op, OpKind};
 use crate::planted::Bug;
-use crate::primary::context::Context;
-use crate::primary::members::Link;
-use crate::primary::{Phase, Primary};
 use std::ops::Bound;
 use wire::{FrameKind, Header, ObjectId, SliceId};
 
@@ -57,9 +55,7 @@ impl Primary {
 
     /// Starts one purge, if there is one among the next tombstones; false when all have been looked at.
     fn purge_one(&mut self, cx: &mut Context) -> bool {
-        let (Some(store), Some(group)) = (cx.store_ref(), self.held(cx)) else {
-            return false;
-        };
+        let (Some(store), Some(group)) = (cx.store_ref(), self.held(cx)) else { return false };
         let from = self.purge_next.map_or(Bound::Unbounded, Bound::Excluded);
         let next = group.tombstones.range((from, Bound::Unbounded)).take(LOOK_AT);
         let looked_at: Vec<ObjectId> = next.copied().collect();

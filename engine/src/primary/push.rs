@@ -3,12 +3,10 @@
 //! All written blocks, or only those changed since the state in which the member has it (`store::changed_since`). The
 //! member looks whether it still has that state, and refuses a part that does not fit.
 
+use super::recovery::Step;
+use super::{Context, Link, Primary, StateHash};
 use crate::peer::request;
 use crate::planted::Bug;
-use crate::primary::Primary;
-use crate::primary::context::Context;
-use crate::primary::members::{Link, StateHash};
-use crate::primary::recovery::Step;
 use crate::slab::Key;
 use reactor::{Frame, IoBuf};
 use store::Presence;

@@ -1,10 +1,8 @@
 //! What a primary does when connections to its members come, go or fall silent. `crate::reach` explains the rules.
 
+use super::{Context, Link, Primary};
 use crate::config::JOINER_TICKS;
 use crate::msg::{CoreMsg, Member};
-use crate::primary::Primary;
-use crate::primary::context::Context;
-use crate::primary::members::Link;
 
 /// What a primary does about members out of reach.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

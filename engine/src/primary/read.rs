@@ -5,11 +5,10 @@
 //! store looked its blocks up late. Lease and PG are checked again when the data is there. A bad block is
 //! never returned: the own copy is repaired from another member, then read again.
 
+use super::{Context, Primary};
 use crate::core::ticket;
 use crate::op::{Op, Stage};
 use crate::planted::Bug;
-use crate::primary::Primary;
-use crate::primary::context::Context;
 use crate::slab::Key;
 use store::{ReadData, ResolvedAt, StoreError};
 use wire::Status;
@@ -127,9 +126,7 @@ impl Primary {
     /// Waits for a repair of the own copy, ahead of everything else that waits.
     fn read_again_repaired(&mut self, cx: &mut Context, key: Key) {
         let Some(object) = cx.shared.ops.get(key).map(Op::object) else { return };
-        let Some(obj) = self.make(cx, object) else {
-            return self.fail(cx, key, Status::NotActive);
-        };
+        let Some(obj) = self.make(cx, object) else { return self.fail(cx, key, Status::NotActive) };
         tracing::warn!(%object, "bad local copy: repairing it from another member");
         self.wait(cx, key, obj, true);
         self.repair(cx, obj);

@@ -9,14 +9,12 @@
 //! member cannot become primary. *Limits:* changes of an object wait while it is recovered; with fewer copies beside the
 //! member, a write brings the object first.
 
+use super::priority::Urgency;
+use super::push::Push;
+use super::{Context, Link, Primary, StateHash};
 use crate::config::*;
 use crate::core::ticket;
 use crate::op::{Exclusive, LOCAL, Obj};
-use crate::primary::Primary;
-use crate::primary::context::Context;
-use crate::primary::members::{Link, StateHash};
-use crate::primary::priority::Urgency;
-use crate::primary::push::Push;
 use crate::slab::Key;
 use reactor::Mono;
 use std::ops::Bound;
@@ -52,7 +50,7 @@ pub(crate) struct Repair {
 
 impl Primary {
     /// Begins a repair of an object that nothing holds. False when there is nothing to do.
-    fn start_repair(&mut self, cx: &mut Context, obj_key: Key, background: bool) -> bool {
+    pub(super) fn start_repair(&mut self, cx: &mut Context, obj_key: Key, background: bool) -> bool {
         let Some(obj) = cx.shared.objs.get(obj_key) else { return false };
         let (object, free) = (obj.id, obj.exclusive == Exclusive::Free);
         let targets = self.lacking(object);
@@ -99,11 +97,6 @@ impl Primary {
             (repair.step, repair.presence, repair.data) = (Step::Sending, found.presence, Some(found));
         }
         self.send_to_all(cx, key);
-    }
-
-    /// The head of an object's waiting list may need members to have the object first.
-    pub(super) fn repair_for_waiting(&mut self, cx: &mut Context, obj: Key) {
-        self.start_repair(cx, obj, false);
     }
 
     /// Changes in flight that a possible primary lacks wait for recovery to bring them.

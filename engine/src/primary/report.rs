@@ -1,11 +1,9 @@
 //! What a primary tells the control core about its PG and members. `crate::report` lists the states.
 
+use super::damage::{PG_FLAGS, PgFlags};
+use super::{Context, Link, Phase, Primary};
 use crate::config::REPORT_INTERVAL_MS;
 use crate::msg::{CoreMsg, PgReport};
-use crate::primary::context::Context;
-use crate::primary::damage::{PG_FLAGS, PgFlags};
-use crate::primary::members::Link;
-use crate::primary::{Phase, Primary};
 use crate::report::PgState;
 use reactor::Mono;
 use wire::{BLOCK_BYTES, Epoch};

@@ -12,6 +12,8 @@
 //! *Limits:* a deep check of an object holds up its writers for as long as the slowest copy takes to read 32 KiB; a run that
 //! an epoch's end interrupts begins anew; checkpoints and logs at rest are read when a slice opens, not by scrub.
 
+use super::damage::Damage;
+use super::{Context, Link, Listing, MemberState, Primary, StateHash};
 use crate::config::*;
 use crate::core::{Life, ticket};
 use crate::msg::{CoreMsg, ScrubReport};
@@ -19,10 +21,6 @@ use crate::op::{Exclusive, LOCAL};
 use crate::payload::bytes_of;
 use crate::peer::request;
 use crate::planted::Bug;
-use crate::primary::Primary;
-use crate::primary::context::Context;
-use crate::primary::damage::Damage;
-use crate::primary::members::{Link, Listing, MemberState, StateHash};
 use crate::share::Turn;
 use crate::slab::Key;
 use placement::ScrubDepth;

@@ -2,7 +2,7 @@
 
 use super::cluster::*;
 use crate::planted::Planted;
-use crate::primary::members::StateHash;
+use crate::primary::StateHash;
 use crate::{CoreMsg, PgState};
 use placement::Settings;
 use store::{Presence, digest_of};

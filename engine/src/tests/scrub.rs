@@ -4,7 +4,7 @@ use super::cluster::{Cluster, PG, object, slice};
 use crate::PgState;
 use crate::msg::{CoreMsg, ScrubReport};
 use crate::planted::Planted;
-use crate::primary::members::Link;
+use crate::primary::Link;
 use placement::{ScrubDepth, Settings};
 use reactor::{ConnId, Env};
 use store::Presence;
