@@ -17,7 +17,7 @@ use crate::slices::SliceLife;
 use reactor::{Frame, IoBuf};
 use store::{Presence, StoreError, digest_of};
 use wire::frame::{FLAG_RECOVERY, FLAG_RESENT};
-use wire::{FrameKind, ObjectId, Status, Version};
+use wire::{FrameKind, Header, ObjectId, Status, Version};
 
 /// Copies that a change needs before it is answered, where a member that lacks the object is left out.
 fn copies_wanted(update: &PgUpdate) -> u32 {
@@ -270,7 +270,9 @@ impl Primary {
             OpKind::Decide => op.header.kind,
             OpKind::Read => return,
         };
-        let Some((peer, mut header)) = self.question(index, kind, key.tagged(request::OP)) else { return };
+        let (peer, mut header) = (member.peer, Header::new(kind, key.tagged(request::OP)));
+        (header.pg, header.epoch) = (self.id, self.epoch);
+        (header.slice, header.primary) = (member.slice, self.slice);
         header.object = op.object();
         header.version = op.version;
         header.block = op.header.block;

@@ -200,7 +200,6 @@ impl Primary {
     }
 
     /// Where a member of a PG is reached, and a header that asks it something as the PG's primary.
-    #[inline]
     fn question(&self, index: usize, kind: FrameKind, request: u64) -> Option<(usize, Header)> {
         let member = self.members.get(index)?;
         let mut header = Header::new(kind, request);
