@@ -1,6 +1,6 @@
 //! Admission of client operations: each is refused, waits in its PG's queue, or goes to the primary.
 
-use crate::config::{CLIENT_BUFFER_PARTS, CLIENT_OPS_MAX, CONN_OPS_MAX};
+use crate::config::{CLIENT_BUFFER_PARTS, CLIENT_OP_COST_BYTES, CLIENT_OPS_MAX, CONN_OPS_MAX};
 use crate::core::{DataCore, Life};
 use crate::metrics::OpClass;
 use crate::op::{Client, Op, OpKind, Stage, range_mask};
@@ -9,10 +9,14 @@ use crate::planted::Bug;
 use crate::primary::PgEvent;
 use crate::primary::merge::is_piece;
 use crate::session::Conn;
+use crate::share::Turn;
 use crate::slab::Key;
 use placement::pg_of;
 use reactor::{ConnId, Env, Frame, IoBuf};
-use wire::{BLOCK_BYTES, BlockCrcs, Epoch, FrameKind, Header, OBJECT_BLOCKS, Status, Version};
+use wire::frame::FLAG_BACKGROUND;
+use wire::{
+    BLOCK_BYTES, BlockCrcs, Epoch, FrameKind, Header, Layer, OBJECT_BLOCKS, SliceId, Status, Version,
+};
 
 /// How a client operation is counted; a purge is nobody's.
 pub(crate) fn class_of(kind: OpKind) -> Option<OpClass> {
@@ -29,12 +33,17 @@ pub(crate) fn class_of(kind: OpKind) -> Option<OpClass> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Admission {
     Start,
+    /// A read of a snapshot that this slice answers as a member.
+    OnCopy(usize),
     Queue,
     Refuse(Status),
 }
 
 /// Whether range and payload fit together and lie in the object.
 fn check(kind: OpKind, header: &Header, payload: Option<&IoBuf>, crcs: &BlockCrcs) -> Result<(), Status> {
+    if header.object.layer() != Layer::BASE {
+        return Err(Status::Invalid);
+    }
     if kind == OpKind::Delete {
         return if payload.is_none() { Ok(()) } else { Err(Status::Invalid) };
     }
@@ -63,6 +72,7 @@ impl DataCore {
             FrameKind::Write => OpKind::Write,
             FrameKind::Zero => OpKind::Zero,
             FrameKind::Delete => OpKind::Delete,
+            FrameKind::List => return self.survey(env, conn, &header),
             FrameKind::Ping => return self.shared.answer_status(env, conn, &header, Status::Ok),
             kind if (kind as u8).is_multiple_of(2)
                 && kind != FrameKind::Control
@@ -73,15 +83,14 @@ impl DataCore {
             _ => return self.shared.drop_inbound(env, conn, false),
         };
         let admission = self.admission_of(env, conn, kind, &frame);
-        let (pg, queue) = match admission {
-            Ok((pg, Admission::Start)) => (pg, false),
-            Ok((pg, Admission::Queue)) => (pg, true),
+        let (pg, admission) = match admission {
             Ok((_, Admission::Refuse(status))) | Err(status) => {
                 if let Some(class) = class_of(kind) {
                     self.shared.metrics.op(class).done(status, 0, env.now(), env.now());
                 }
                 return self.shared.answer_status(env, conn, &header, status);
             }
+            Ok(admitted) => admitted,
         };
         if !self.shared.take_on(env, conn, kind, &header) {
             return;
@@ -106,13 +115,32 @@ impl DataCore {
             retries: 0,
             at: 0,
             done_before: false,
+            as_reader: false,
+            on_copy: false,
         });
-        if queue {
+        if let Admission::OnCopy(at) = admission {
+            self.start_copy_read(env, key, at);
+        } else if admission == Admission::Queue {
             if let Some(pg) = self.pgs.get_mut(pg) {
                 pg.queue.push_back(key);
             }
         } else if let Some((primary, mut cx)) = self.enter(env, pg) {
             primary.step(PgEvent::Admitted(key), &mut cx);
+        }
+    }
+
+    fn survey(&mut self, env: &mut dyn Env, conn: ConnId, request: &Header) {
+        let pg = self.pg_key(request.pg).and_then(|key| self.pgs.get(key));
+        let serving = pg.filter(|pg| self.admission(env, pg, request.epoch) == Admission::Start);
+        let page = match serving.and_then(|pg| pg.primary.as_deref().zip(pg.update.as_ref())) {
+            Some((primary, update)) if primary.awaited() == 0 => {
+                self.shared.survey_page(primary.at, update.pool.pg_count, request)
+            }
+            _ => Err(Status::NotActive),
+        };
+        match page {
+            Ok((reply, bytes)) => self.shared.answer_entries(env, conn, reply, &bytes),
+            Err(status) => self.shared.answer_status(env, conn, request, status),
         }
     }
 
@@ -139,9 +167,20 @@ impl DataCore {
             return Err(Status::Busy);
         }
         check(kind, &frame.header, frame.payload.as_ref(), &frame.crcs)?;
+        if frame.header.flags & FLAG_BACKGROUND != 0 {
+            if matches!(self.shared.share.turn(env.now()), Turn::Wait(_)) {
+                return Err(Status::Busy);
+            }
+            self.shared
+                .share
+                .spend(env.now(), CLIENT_OP_COST_BYTES + u64::from(frame.header.blocks) * BLOCK_BYTES as u64);
+        }
         let key = self.pg_key(frame.header.pg).ok_or(Status::NotPrimary)?;
         let pg = self.pgs.get(key).ok_or(Status::NotPrimary)?;
-        let admission = self.admission(env, pg, frame.header.epoch);
+        let admission = match frame.header.slice {
+            SliceId(0) => self.admission(env, pg, frame.header.epoch),
+            _ => Admission::OnCopy(self.sealed_copy(env, pg, &frame.header).ok_or(Status::NotPrimary)?),
+        };
         let pool = pg.update.as_ref().map(|update| &update.pool);
         if pool.is_none_or(|pool| pg_of(frame.header.object, pool.pg_count) != pg.id) {
             return Err(if pool.is_none() { Status::NotPrimary } else { Status::Invalid });
@@ -190,7 +229,7 @@ impl DataCore {
                 Admission::Start => {
                     self.step(env, key, PgEvent::Admitted(at));
                 }
-                Admission::Queue => {
+                Admission::OnCopy(_) | Admission::Queue => {
                     if let Some(pg) = self.pgs.get_mut(key) {
                         pg.queue.push_back(at);
                     }

@@ -39,6 +39,10 @@ pub(crate) mod ticket {
     pub(crate) const ERASE: u8 = 5;
     /// An object is put together (`fetch::Fetch`).
     pub(crate) const FETCH: u8 = 6;
+    /// Compaction reads an object (`compaction::Job`).
+    pub(crate) const COMPACT: u8 = 7;
+    /// Plus its first block: a run of a `gather::Gather`.
+    pub(crate) const GATHER: u8 = 0x20;
 }
 
 /// Where a stop stands.
@@ -143,6 +147,7 @@ impl DataCore {
         self.recheck_queues(env);
         self.turn_away_strangers(env);
         self.forget_pgs();
+        self.report_layers(env);
         self.gauge(env);
     }
 
@@ -161,6 +166,8 @@ impl DataCore {
             CoreMsg::Hold { image, hold } => self.shared.told_hold(image, hold),
             CoreMsg::Image { image, end } => self.told_image(env, image, end),
             CoreMsg::AllImages { below } => self.told_all_images(env, below),
+            CoreMsg::Layers { revision, changes } => self.told_layers(env, revision, &changes),
+            CoreMsg::Settled(revision) => self.told_settled(env, revision),
             CoreMsg::Scrub { pg, depth } => {
                 if let Some(key) = self.pg_key(pg) {
                     self.step(env, key, PgEvent::Scrub(depth));
@@ -262,6 +269,7 @@ impl Service for DataCore {
         self.pump_purges(env);
         self.pump_scrubs(env);
         self.pump_orphans(env);
+        self.pump_compaction(env);
         self.pump_stocktaking(env);
         self.bound_losses(env);
         for _ in 0..FLUSH_ROUNDS {

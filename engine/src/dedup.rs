@@ -80,8 +80,12 @@ impl DedupLog {
         }
     }
 
-    pub(crate) fn knows(&self, object: ObjectId, origin: u64) -> bool {
-        origin != 0 && self.ring.iter().any(|entry| entry.origin == origin && is_of(entry, object))
+    /// The layer of an object's stack in which a change was made, if it was.
+    pub(crate) fn layer_of(&self, object: ObjectId, origin: u64) -> Option<wire::Layer> {
+        let is_it = |entry: &&OriginEntry| {
+            (entry.origin, entry.index, entry.image.base()) == (origin, object.index, object.image.base())
+        };
+        self.ring.iter().find(is_it).filter(|_| origin != 0).map(|entry| entry.image.layer())
     }
 
     /// What is known of one object.

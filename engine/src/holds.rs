@@ -63,7 +63,7 @@ impl Shared {
         {
             return None;
         }
-        let held = self.cluster_settings.holds.get(&header.object.image)?;
+        let held = self.cluster_settings.holds.get(&header.object.image.base())?;
         match header.hold() {
             HoldNumber(0) => (!held.free).then_some(Status::Invalid),
             number => (number < held.number).then_some(Status::Fenced),

@@ -39,9 +39,30 @@ impl Images {
         image < self.complete_below && !self.ends.contains_key(&image)
     }
 
+    /// Whether the records are more than hints: see `View::all_images_below`.
+    pub(crate) fn are_confirmed(&self) -> bool {
+        self.complete_below != ImageId(0)
+    }
+
+    /// Whether this core has yet to hear of an image.
+    #[inline]
+    pub(crate) fn is_news(&self, image: ImageId) -> bool {
+        image >= self.complete_below && self.are_confirmed() && !self.ends.contains_key(&image)
+    }
+
+    /// The answer to a request for layers of which nothing is known.
+    pub(crate) fn unknown(&self, image: ImageId) -> Status {
+        if self.was_removed(image.base()) { Status::NotFound } else { Status::NotActive }
+    }
+
+    /// 0 for one that is not known.
+    pub(crate) fn size_of(&self, image: ImageId) -> u64 {
+        self.ends.get(&image).map_or(0, |end| end.size_bytes)
+    }
+
     /// Why a client's change must not be made, if so. `NotActive` has the client try again: either side may lag behind.
     pub(crate) fn refusal(&self, kind: OpKind, header: &Header) -> Option<Status> {
-        let (image, truncation) = (header.object.image, header.truncation());
+        let (image, truncation) = (header.object.image.base(), header.truncation());
         if kind != OpKind::Write && truncation.is_none() {
             return None;
         }
@@ -70,6 +91,7 @@ impl DataCore {
             self.shared.cluster_settings.images.ends.remove(&image);
             self.look_for_orphans(env);
         }
+        self.review_layers(env, image, false);
     }
 
     /// The core has been told of all images below this number.
@@ -78,6 +100,17 @@ impl DataCore {
         let before = std::mem::replace(&mut images.complete_below, below);
         // Images may have come and gone unseen.
         if (before.0.max(1)..below.0).any(|image| images.was_removed(ImageId(image))) {
+            let removed = self
+                .shared
+                .cluster_settings
+                .layers
+                .records()
+                .map(|record| record.image)
+                .filter(|image| *image >= before);
+            removed
+                .collect::<std::collections::BTreeSet<_>>()
+                .into_iter()
+                .for_each(|image| self.review_layers(env, image, false));
             self.look_for_orphans(env);
         }
     }

@@ -14,6 +14,7 @@
 
 mod admission;
 mod comeback;
+mod compaction;
 mod config;
 mod config_change;
 mod core;
@@ -21,9 +22,11 @@ mod dedup;
 mod disk_health;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz;
+mod gather;
 mod hash;
 mod holds;
 mod images;
+mod layers;
 mod member;
 pub mod metrics;
 pub mod msg;
@@ -40,12 +43,14 @@ mod read_quota;
 mod report;
 mod rounds;
 mod route;
+mod sealed;
 mod session;
 mod share;
 mod shared;
 mod slab;
 mod slices;
 mod stock;
+mod survey;
 #[cfg(test)]
 mod tests;
 mod unknown_epochs;

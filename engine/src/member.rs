@@ -75,7 +75,7 @@ fn is_sound(frame: &Frame) -> bool {
     }
     let shape = match header.kind {
         FrameKind::SubWrite => in_range && length == blocks * BLOCK_BYTES,
-        FrameKind::SubZero => in_range && length == 0,
+        FrameKind::SubZero => (in_range || header.flags & FLAG_PART != 0) && length == 0,
         FrameKind::SubPush => {
             let count = header.block.count_ones() as usize;
             count == blocks && length == count * BLOCK_BYTES && frame.crcs.len() == count
@@ -100,6 +100,7 @@ impl DataCore {
             | FrameKind::SubVerify
             | FrameKind::SubPurge
             | FrameKind::SubOrigins
+            | FrameKind::SubSeal
             | FrameKind::SubDigests
             | FrameKind::SubLookup => {}
             FrameKind::Read | FrameKind::Write | FrameKind::Zero | FrameKind::Delete => {
@@ -145,6 +146,7 @@ impl DataCore {
             FrameKind::List => return self.list(env, conn, at, &header),
             FrameKind::SubRead => return self.sub_read(env, conn, at, pg, frame),
             FrameKind::SubVerify => return self.sub_verify(env, conn, at, pg, &header),
+            FrameKind::SubSeal => return self.sub_seal(pg, &header),
             FrameKind::SubOrigins => return self.sub_origins(env, conn, pg, at, &frame),
             FrameKind::SubDigests => return self.tell_digests(env, conn, at, &header),
             FrameKind::SubLookup => return self.tell_objects(env, conn, at, &frame),
@@ -308,6 +310,9 @@ impl DataCore {
         let store = self.shared.store(at)?;
         match header.kind {
             FrameKind::SubWrite => store.write(env, ticket, object, version, header.block, data, &frame.crcs),
+            FrameKind::SubZero if header.flags & FLAG_PART != 0 => {
+                store.trim(env, ticket, object, version, header.block)
+            }
             FrameKind::SubZero => {
                 debug_assert!(range_mask(header.block, header.blocks) != 0);
                 store.zero(env, ticket, object, version, header.block, u32::from(header.blocks))

@@ -27,7 +27,7 @@ pub(crate) enum OpKind {
     Delete,
     /// Forgetting a tombstone everywhere; the primary's own idea, no client waits for it.
     Purge,
-    /// What an object is to be (`newest`, `fetch`), as a change of the primary's own. `Op::header` is that of the frame
+    /// What an object is to be (`newest`, `fetch`, `compact`), as a change of the primary's own. `Op::header` is that of the frame
     /// that members get.
     Decide,
 }
@@ -92,6 +92,10 @@ pub(crate) struct Op {
     pub(crate) at: usize,
     /// A change sent again that was carried out before: it is only answered.
     pub(crate) done_before: bool,
+    /// A change that waits until an object of its stack may be read (`primary::layered`).
+    pub(crate) as_reader: bool,
+    /// A read that a member answers (`sealed`): no primary owns it.
+    pub(crate) on_copy: bool,
 }
 
 impl Op {
@@ -121,6 +125,8 @@ impl Op {
             retries: 0,
             at: 0,
             done_before: false,
+            as_reader: false,
+            on_copy: false,
         }
     }
 
@@ -236,6 +242,8 @@ impl Queue {
 /// An object with something under way.
 pub(crate) struct Obj {
     pub(crate) id: ObjectId,
+    /// The next entry of its stack.
+    pub(crate) sibling: Key,
     pub(crate) pg: Key,
     pub(crate) inflight: Queue,
     /// Union of the in-flight changes' blocks.
@@ -247,6 +255,12 @@ pub(crate) struct Obj {
 }
 
 impl Obj {
+    /// Whether these blocks are being changed or mended.
+    #[inline]
+    pub(crate) fn hinders_reading(&self, mask: u32) -> bool {
+        self.inflight_mask & mask != 0 || matches!(self.exclusive, Exclusive::Fetch(_))
+    }
+
     /// Nothing is under way: the entry can go.
     pub(crate) fn is_idle(&self) -> bool {
         self.inflight.is_empty() && self.waiting.is_empty() && self.exclusive == Exclusive::Free

@@ -249,7 +249,9 @@ impl DataCore {
         match self.takes_part(pg, slice) {
             Part::Member if may_go && self.shared.bug(Bug::EraseReturned) => Verdict::Erase,
             Part::Member
-                if !entry.tombstone && self.shared.cluster_settings.images.was_removed(object.image) =>
+                if !entry.tombstone
+                    && self.shared.cluster_settings.images.was_removed(object.image.base())
+                    && self.shared.cluster_settings.layers.of(object.image).is_none() =>
             {
                 Verdict::Delete(pg)
             }

@@ -8,6 +8,7 @@
 use crate::dedup::DedupLog;
 use crate::msg::PgUpdate;
 use crate::primary::Primary;
+use crate::sealed::Seal;
 use crate::slab::Key;
 use reactor::ConnId;
 use std::collections::VecDeque;
@@ -29,12 +30,22 @@ pub(crate) struct LocalMember {
     pub(crate) unheard_ticks: u32,
     /// Which clients' changes it has seen.
     pub(crate) dedup: DedupLog,
+    pub(crate) seal: Seal,
 }
 
 impl LocalMember {
     pub(crate) fn new(at: usize, slice: SliceId) -> Self {
         let dedup = DedupLog::default();
-        Self { at, slice, activated: Epoch(0), inflight: 0, activating: None, unheard_ticks: 0, dedup }
+        Self {
+            at,
+            slice,
+            activated: Epoch(0),
+            inflight: 0,
+            activating: None,
+            unheard_ticks: 0,
+            seal: Seal::default(),
+            dedup,
+        }
     }
 
     /// Nothing of the PG is under way on the slice, and nobody waits for its answer.

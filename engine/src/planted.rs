@@ -55,6 +55,32 @@ pub enum Bug {
     MergeWithoutHold,
     /// Whoever has lost an image to another client may go on changing it.
     IgnoreHolds,
+    /// Changes go to a new layer before all primaries have heard of the snapshot.
+    CutWithoutPause,
+    /// After a rollback, writes go to objects that snapshots have.
+    WriteIntoSnapshot,
+    /// A read waits only for the object in its top layer.
+    LowerLayersNotAwaited,
+    /// A change that is sent again is recognised only in the layer that it would go to now.
+    RepeatedAfterSnapshot,
+    /// A block that a client has merged with the parent's overwrites one that the clone has got meanwhile.
+    CopyUpOverwrites,
+    /// Discarding inherited blocks does nothing.
+    DiscardShowsParent,
+    /// Compaction takes a clone for an image without a parent.
+    WhiteoutsOfCloneDropped,
+    /// Compaction goes on with a move although the stack has changed.
+    MoveIgnoresWrites,
+    /// Flattening copies only what the head inherits.
+    FlattenForgetsSnapshots,
+    /// A member serves snapshots without a seal.
+    ReadUnsealedCopy,
+    /// A read that has some of its blocks takes the parent's for zeroes.
+    PartialReferralDropped,
+    /// A survey of differences leaves out what was discarded.
+    DiffMissesDiscards,
+    /// Nothing is compacted after a snapshot's removal.
+    RemovalFreesNothing,
 }
 
 impl Bug {
@@ -87,6 +113,19 @@ impl Bug {
             Self::ServeAfterFailure,
             Self::MergeWithoutHold,
             Self::IgnoreHolds,
+            Self::CutWithoutPause,
+            Self::WriteIntoSnapshot,
+            Self::LowerLayersNotAwaited,
+            Self::RepeatedAfterSnapshot,
+            Self::CopyUpOverwrites,
+            Self::DiscardShowsParent,
+            Self::WhiteoutsOfCloneDropped,
+            Self::MoveIgnoresWrites,
+            Self::FlattenForgetsSnapshots,
+            Self::ReadUnsealedCopy,
+            Self::PartialReferralDropped,
+            Self::DiffMissesDiscards,
+            Self::RemovalFreesNothing,
         ]
     }
 
@@ -119,6 +158,19 @@ impl Bug {
             Self::ServeAfterFailure => "engine-serve-after-failure",
             Self::MergeWithoutHold => "engine-merge-without-hold",
             Self::IgnoreHolds => "engine-ignore-holds",
+            Self::CutWithoutPause => "layers-cut-without-pause",
+            Self::WriteIntoSnapshot => "layers-write-into-snapshot",
+            Self::LowerLayersNotAwaited => "layers-lower-layers-not-awaited",
+            Self::RepeatedAfterSnapshot => "layers-repeated-after-snapshot",
+            Self::CopyUpOverwrites => "layers-copy-up-overwrites",
+            Self::DiscardShowsParent => "layers-discard-shows-parent",
+            Self::WhiteoutsOfCloneDropped => "layers-whiteouts-of-clone-dropped",
+            Self::MoveIgnoresWrites => "layers-move-ignores-writes",
+            Self::FlattenForgetsSnapshots => "layers-flatten-forgets-snapshots",
+            Self::ReadUnsealedCopy => "layers-read-unsealed-copy",
+            Self::PartialReferralDropped => "layers-partial-referral-dropped",
+            Self::DiffMissesDiscards => "layers-diff-misses-discards",
+            Self::RemovalFreesNothing => "layers-removal-frees-nothing",
         }
     }
 }

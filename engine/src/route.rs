@@ -116,6 +116,9 @@ impl DataCore {
                 if let Err(error) = &result {
                     self.read_failure(env, at, *error, self.reads(class, key));
                 }
+                if class >= ticket::GATHER {
+                    return self.run_read(env, class, key, result);
+                }
                 // Without its operation the PG was lost meanwhile, and the client has its answer.
                 if let Some(op) = self.shared.ops.get(key)
                     && let Some((primary, mut cx)) = self.enter(env, op.pg)
@@ -132,6 +135,7 @@ impl DataCore {
                     ticket::REPAIR_READ => PgEvent::RepairRead(key, result),
                     ticket::SCRUB => PgEvent::CheckRead(key, result),
                     ticket::FETCH => PgEvent::FetchRead(key, result),
+                    ticket::COMPACT => return self.shared.compaction_read(env, key, result),
                     ticket::SUB => return self.sub_read_done(env, key, result),
                     _ => return,
                 };
@@ -186,6 +190,8 @@ impl DataCore {
             ticket::REPAIR_READ => self.shared.repairs.get(key).map(|repair| (repair.pg, repair.object)),
             ticket::FETCH => self.shared.fetches.get(key).map(|fetch| (fetch.pg, fetch.object)),
             ticket::SCRUB => self.shared.checks.get(key).map(|check| (check.pg, check.object)),
+            ticket::COMPACT => self.shared.compactor.jobs.get(key).map(|job| (job.pg, job.object)),
+            ticket::GATHER.. => self.shared.gathers.get(key).map(|gather| (gather.pg, gather.object(class))),
             ticket::SUB => self.subs.get(key).map(|sub| (sub.pg, sub.header.object)),
             _ => None,
         }

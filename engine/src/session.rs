@@ -248,14 +248,17 @@ impl Shared {
         let Some(client) = op.client.take() else { return };
         let Some(kind) = FrameKind::from_u8(op.header.kind as u8 + 1) else { return };
         let mut header = op.header.reply(kind, status);
-        header.version = op.version;
+        (header.version, header.object.image) = (op.version, header.object.image.base());
         let (crcs, payload) = match data {
             Some((payload, crcs)) => (crcs, Some(payload)),
             None => (BlockCrcs::default(), None),
         };
         header.payload_len = payload.as_ref().map_or(0, IoBuf::len) as u32;
         let bytes = u64::from(op.header.blocks) * wire::BLOCK_BYTES as u64;
-        self.share.earn(now, bytes);
+        if op.header.flags & wire::frame::FLAG_BACKGROUND == 0 {
+            self.share.earn(now, bytes);
+        }
+        let status = if status == Status::Inherited { Status::Ok } else { status };
         if let Some(class) = class_of(op.kind) {
             self.metrics.op(class).done(status, bytes, op.arrived, now);
             if class == OpClass::Read

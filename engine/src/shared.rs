@@ -1,14 +1,17 @@
 //! What all placement groups of a core share: connections, peers, slices, the tables of what is under way, and the
 //! background's rounds. None of it needs a primary, so a client can be answered without one.
 
+use crate::compaction::Compactor;
 use crate::config::{
     CLIENT_OPS_MAX, DECISIONS_PARALLEL, DataCoreConfig, OUTBOX_MAX, PURGE_PARALLEL, RECOVERY_PARALLEL,
     SCRUB_PARALLEL, SLICES_MAX,
 };
 use crate::core::{Life, TOKEN_TIMER};
+use crate::gather::Gather;
 use crate::hash::Table;
 use crate::holds::Holds;
 use crate::images::Images;
+use crate::layers::LayerTable;
 use crate::metrics::CoreMetrics;
 use crate::msg::CoreMsg;
 use crate::op::{Obj, Op};
@@ -28,7 +31,8 @@ use reactor::{ConnId, Env, Mono, Token};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use wire::{CONTROL_CORE, ObjectId, SessionId, SliceId};
+use wire::frame::FLAG_BACKGROUND;
+use wire::{CONTROL_CORE, Header, ObjectId, SessionId, SliceId, Status};
 
 /// The part of a data core that its primaries borrow (`primary::Context`).
 pub(crate) struct Shared {
@@ -52,6 +56,8 @@ pub(crate) struct Shared {
     pub(crate) repairs: Slab<Repair>,
     pub(crate) fetches: Slab<Fetch>,
     pub(crate) checks: Slab<Check>,
+    pub(crate) gathers: Slab<Gather>,
+    pub(crate) compactor: Compactor,
     pub(crate) share: Share,
     pub(crate) rounds: Rounds,
     pub(crate) outbox: VecDeque<CoreMsg>,
@@ -68,6 +74,19 @@ pub(crate) struct ClusterSettings {
     pub(crate) full: BTreeSet<SliceId>,
     pub(crate) holds: Holds,
     pub(crate) images: Images,
+    pub(crate) layers: LayerTable,
+}
+
+impl ClusterSettings {
+    /// Whether a client's request has nothing to do with layers. An image that is news to this core may be a clone.
+    #[inline]
+    pub(crate) fn is_plain(&self, header: &Header) -> bool {
+        let image = header.object.image;
+        header.primary == SliceId(0)
+            && header.flags & FLAG_BACKGROUND == 0
+            && self.layers.of(image).is_none()
+            && !self.images.is_news(image)
+    }
 }
 
 impl Shared {
@@ -91,6 +110,8 @@ impl Shared {
             repairs: Slab::with_capacity(RECOVERY_PARALLEL),
             fetches: Slab::with_capacity(DECISIONS_PARALLEL),
             checks: Slab::with_capacity(SCRUB_PARALLEL),
+            gathers: Slab::with_capacity(0),
+            compactor: Compactor::new(),
             share: Share::new(),
             rounds: Rounds::default(),
             outbox: VecDeque::new(),
@@ -107,6 +128,15 @@ impl Shared {
     /// Whether primaries of this node may serve now.
     pub(crate) fn lease_holds(&self, env: &dyn Env) -> bool {
         env.now() < self.lease_until || self.bug(Bug::ReadFromStalePrimary)
+    }
+
+    /// Why a client's change must not be made, if so. Flattening changes nothing that a holder could tell.
+    #[inline]
+    pub(crate) fn refusal(&self, op: &Op) -> Option<Status> {
+        let refusal = self
+            .fenced(op.kind, &op.header)
+            .or_else(|| self.cluster_settings.images.refusal(op.kind, &op.header));
+        refusal.filter(|_| op.header.flags & FLAG_BACKGROUND == 0)
     }
 
     pub(crate) fn slice_at(&self, slice: SliceId) -> Option<usize> {

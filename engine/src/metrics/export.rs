@@ -116,6 +116,10 @@ const CORE_COUNTERS: &[(&str, &str, CoreNumber)] = &[
     ("scrubbed_objects_total", "Objects whose copies a scrub compared.", |m| m.scrubbed_objects.get()),
     ("scrub_errors_total", "Copies that a scrub found bad or different.", |m| m.scrub_errors.get()),
     ("out_of_sync_total", "Members reported as out of sync.", |m| m.out_of_sync.get()),
+    ("compacted_bytes_total", "Bytes that compaction has moved between layers.", |m| m.compacted_bytes.get()),
+    ("snapshot_copy_reads_total", "Reads of snapshots answered as a member.", |m| {
+        m.snapshot_copy_reads.get()
+    }),
     ("purged_tombstones_total", "Tombstones purged.", |m| m.purged.get()),
     ("erased_strays_total", "Objects erased that placement groups had left behind.", |m| m.erased.get()),
 ];

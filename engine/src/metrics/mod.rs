@@ -258,6 +258,10 @@ pub struct CoreMetrics {
     pub scrub_errors: Cell64,
     /// Members reported as out of sync.
     pub out_of_sync: Cell64,
+    /// Bytes that compaction has moved between layers.
+    pub compacted_bytes: Cell64,
+    /// Reads of snapshots answered as a member.
+    pub snapshot_copy_reads: Cell64,
     /// Tombstones purged.
     pub purged: Cell64,
     /// Objects erased that PGs had left behind.

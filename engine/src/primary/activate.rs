@@ -95,7 +95,7 @@ impl Primary {
             member.link = Link::Down;
             return cx.wake_in(ACTIVATE_RETRY_MS);
         }
-        member.link = Link::Up;
+        (member.link, member.sealed) = (Link::Up, wire::Revision(0));
         let process = SessionId(header.origin);
         let restarted = member.process.replace(process).is_some_and(|before| before != process) && !believed;
         let compared = member.listing == Listing::Done;

@@ -17,7 +17,7 @@ use crate::slices::SliceLife;
 use reactor::{Frame, IoBuf};
 use store::{Presence, StoreError, digest_of};
 use wire::frame::{FLAG_RECOVERY, FLAG_RESENT};
-use wire::{FrameKind, Header, ObjectId, Status, Version};
+use wire::{FrameKind, Header, Layer, ObjectId, Status, Version};
 
 /// Copies that a change needs before it is answered, where a member that lacks the object is left out.
 fn copies_wanted(update: &PgUpdate) -> u32 {
@@ -31,6 +31,7 @@ impl Primary {
         op.at = self.at;
         let (kind, object, origin) = (op.kind, op.object(), op.header.origin);
         hear_hold(&mut cx.shared.cluster_settings.holds, &op.header);
+        let is_plain = cx.shared.cluster_settings.is_plain(&op.header);
         if op.header.flags & FLAG_RESENT != 0 && kind != OpKind::Read {
             // The answer is final: the earlier attempt has committed here, or is fenced off.
             let done_before = self.was_done(cx, object, origin);
@@ -38,6 +39,9 @@ impl Primary {
             if let Some(op) = cx.shared.ops.get_mut(key) {
                 op.done_before = done_before;
             }
+        }
+        if !is_plain {
+            return self.route(cx, key, Key::NONE);
         }
         if kind == OpKind::Read && self.find(cx, object).is_none() && self.lacking(object) == 0 {
             return self.start_read(cx, key);
@@ -63,18 +67,17 @@ impl Primary {
             return false;
         }
         let lacking = self.lacking(op.object());
-        match op.kind {
+        match if op.as_reader { OpKind::Read } else { op.kind } {
             // Made before, and to be answered like a change that ends now: every copy has it, and all before.
-            _ if op.done_before => {
+            _ if op.done_before && !op.as_reader => {
                 let alone = obj.exclusive == Exclusive::Free && obj.inflight.is_empty();
                 let without = lacking == 0 || self.goes_without(cx, op, obj, lacking);
                 (first || obj.waiting.is_empty()) && alone && without
             }
             OpKind::Read => {
-                let repairing = matches!(obj.exclusive, Exclusive::Fetch(_));
-                let overlaps = obj.inflight_mask & op.mask != 0 && !cx.bug(Bug::ReadOverlappingInflight);
+                let mask = if cx.bug(Bug::ReadOverlappingInflight) { 0 } else { op.mask };
                 // A possible primary that lacks the object could later answer with something older.
-                !repairing && !overlaps && self.in_sync_of(lacking) == 0
+                !obj.hinders_reading(mask) && self.in_sync_of(lacking) == 0
             }
             OpKind::Purge | OpKind::Decide => {
                 first && obj.exclusive == Exclusive::Free && obj.inflight.is_empty() && lacking == 0
@@ -130,8 +133,11 @@ impl Primary {
     /// Starts an operation that may.
     pub(super) fn launch(&mut self, cx: &mut Context, key: Key, obj: Key) {
         match cx.shared.ops.get(key) {
+            Some(op) if op.client.is_some() && !cx.shared.cluster_settings.is_plain(&op.header) => {
+                self.route(cx, key, obj)
+            }
             Some(op) if op.kind == OpKind::Read => self.start_read(cx, key),
-            Some(op) if op.is_piece() && !op.done_before => self.start_merge(cx, key, obj),
+            Some(op) if op.is_piece() && !op.done_before => self.start_merge(cx, key, obj, Layer::BASE),
             Some(_) => self.start_change(cx, key, obj),
             None => {}
         }
@@ -158,8 +164,7 @@ impl Primary {
     pub(super) fn start_change(&mut self, cx: &mut Context, key: Key, obj_key: Key) {
         let (Some(op), Some(obj)) = (cx.shared.ops.get(key), cx.shared.objs.get(obj_key)) else { return };
         let (kind, object, presence) = (op.kind, op.object(), obj.presence);
-        let refusal = || cx.shared.cluster_settings.images.refusal(kind, &op.header);
-        if let Some(status) = cx.shared.fenced(kind, &op.header).or_else(refusal) {
+        if let Some(status) = cx.shared.refusal(op) {
             return self.fail(cx, key, status);
         }
         let mut members = self.all_members();
@@ -176,7 +181,8 @@ impl Primary {
             return self.fail(cx, key, status);
         }
         let exists = matches!(presence, Presence::Live(_));
-        let nothing = !exists && matches!(kind, OpKind::Zero | OpKind::Delete) && obj.inflight.is_empty();
+        let removes = kind == OpKind::Delete || kind == OpKind::Zero && object.layer() == Layer::BASE;
+        let nothing = !exists && removes && obj.inflight.is_empty();
         if nothing && (kind == OpKind::Zero || self.lacking(object) == 0) {
             // Nothing to remove, here or anywhere; or recovery removes it from members that are left out.
             let status = if cx.lease_holds() { Status::Ok } else { Status::NotActive };
@@ -246,6 +252,9 @@ impl Primary {
             OpKind::Purge => store.purge(cx.env, ticket, object, version),
             OpKind::Decide if op.header.kind == FrameKind::SubDelete => {
                 store.delete(cx.env, ticket, object, version)
+            }
+            OpKind::Decide if op.header.kind == FrameKind::SubZero => {
+                store.trim(cx.env, ticket, object, version, block)
             }
             OpKind::Decide => {
                 let data = op.payload.as_slice();

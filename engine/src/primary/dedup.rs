@@ -35,7 +35,7 @@ impl Primary {
 
     /// Whether the own copy has seen this change.
     pub(super) fn was_done(&self, cx: &Context, object: ObjectId, origin: u64) -> bool {
-        cx.local.dedup.knows(object, origin) && !cx.bug(Bug::ForgetOrigins)
+        cx.local.dedup.layer_of(object, origin).is_some() && !cx.bug(Bug::ForgetOrigins)
     }
 
     /// An object's own copy is in another state: changes sent again that wait may have been undone by that, or made.

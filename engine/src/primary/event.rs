@@ -2,6 +2,7 @@
 
 use super::priority::Urgency;
 use super::{Context, MemberState, Primary};
+use crate::gather::Gathered;
 use crate::slab::Key;
 use placement::ScrubDepth;
 use reactor::Frame;
@@ -17,6 +18,7 @@ pub(crate) enum PgEvent<'a> {
 
     // The own store has read something.
     Read(Key, Result<ReadData, StoreError>),
+    Gathered(Key, Gathered),
     RepairRead(Key, Result<ObjectData, StoreError>),
     FetchRead(Key, Result<ObjectData, StoreError>),
     CheckRead(Key, Result<ObjectData, StoreError>),
@@ -62,6 +64,10 @@ pub(crate) enum PgEvent<'a> {
     Scrub(ScrubDepth),
     /// An object of a removed image lies on this slice.
     Orphan(SliceId, ObjectId),
+    /// A revision has settled: what was paused may go on.
+    Resume,
+    /// The turn of a `compaction::Job`.
+    Compact(Key),
     /// A turn that it has asked for (`Rounds`).
     Turn(Job),
 }
@@ -86,6 +92,9 @@ impl Primary {
             PgEvent::Admitted(op) => self.begin(cx, op),
             PgEvent::Stored(op) => self.stored(cx, op),
             PgEvent::Read(op, result) => self.read_done(cx, op, result),
+            PgEvent::Gathered(op, gathered) => self.gathered(cx, op, gathered),
+            PgEvent::Resume => self.resume(cx),
+            PgEvent::Compact(job) => self.compact(cx, job),
             PgEvent::RepairRead(key, result) => self.repair_read_done(cx, key, result),
             PgEvent::FetchRead(key, result) => self.fetch_read_done(cx, key, result),
             PgEvent::CheckRead(key, result) => self.check_read_done(cx, key, result),
@@ -116,6 +125,7 @@ impl Primary {
             PgEvent::Tick => {
                 self.outwait_epoch(cx);
                 self.resume_recovery(cx);
+                self.tend_layers(cx);
             }
             PgEvent::Scrub(depth) => self.scrub(cx, depth),
             PgEvent::Orphan(slice, object) => self.delete_orphan(cx, slice, object),

@@ -101,6 +101,8 @@ pub(crate) struct MemberState {
     /// The same at any time under this epoch: the record may name it in sync before this core hears of it.
     pub(crate) vouched_for: bool,
     pub(crate) taught: Taught,
+    /// Up to which revision it has been sealed since its last promise.
+    pub(crate) sealed: wire::Revision,
     /// The process that serves it, from its last promise on.
     pub(crate) process: Option<SessionId>,
 }

@@ -6,6 +6,7 @@
 //!
 //! *Limit:* such writes to one object go one after the other.
 
+use super::layered::Route;
 use super::{Context, Primary};
 use crate::core::ticket;
 use crate::op::{Exclusive, Op, OpKind, Stage};
@@ -14,7 +15,7 @@ use crate::slab::Key;
 use reactor::IoBuf;
 use store::{ReadData, StoreError};
 use wire::crc::{ZERO_BLOCK_CRC, crc_with_piece};
-use wire::{BLOCK_BYTES, BlockCrcs, Header, SECTOR_BYTES, Status, block_crc};
+use wire::{BLOCK_BYTES, BlockCrcs, Header, Layer, SECTOR_BYTES, Status, block_crc};
 
 /// Whether a write's payload is a piece of one block that lies within it.
 pub(crate) fn is_piece(header: &Header, len: usize) -> bool {
@@ -46,10 +47,10 @@ impl Op {
 }
 
 impl Primary {
-    /// Reads the block that a piece belongs into. Nothing that changes the object starts meanwhile.
-    pub(super) fn start_merge(&mut self, cx: &mut Context, key: Key, obj_key: Key) {
+    /// Reads the block that a piece belongs into, from the layer that has it. Nothing that changes the object starts meanwhile.
+    pub(super) fn start_merge(&mut self, cx: &mut Context, key: Key, obj_key: Key, source: Layer) {
         let Some(op) = cx.shared.ops.get_mut(key) else { return };
-        (op.stage, op.obj) = (Stage::Merging, obj_key);
+        (op.stage, op.obj, op.header.object) = (Stage::Merging, obj_key, op.object().in_layer(source));
         let (object, block) = (op.object(), op.header.block);
         let read = cx.store().and_then(|store| store.read(key.tagged(ticket::OP), object, block, 1));
         if let Err(error) = read {
@@ -68,6 +69,12 @@ impl Primary {
 
     /// Starts the write of the whole block, if it still may. If not it waits, and is merged into what is there then.
     pub(super) fn merge_into(&mut self, cx: &mut Context, key: Key, obj: Key, block: ReadData) {
+        let (Some(op), Some(entry)) = (cx.shared.ops.get_mut(key), cx.shared.objs.get(obj)) else { return };
+        let planned = Route::Change(entry.id.layer(), op.object().layer());
+        op.header.object = entry.id;
+        if !cx.shared.cluster_settings.is_plain(&op.header) && self.route_of(cx, key) != Ok(planned) {
+            return self.route(cx, key, obj);
+        }
         if !self.may_start(cx, key, obj, true) && !cx.bug(Bug::MergeWithoutHold) {
             return self.wait(cx, key, obj, true);
         }
@@ -83,7 +90,9 @@ impl Primary {
         };
         // Zeroes take no space.
         (op.kind, op.payload, op.crcs) = match crcs.as_slice() {
-            [ZERO_BLOCK_CRC] => (OpKind::Zero, None, BlockCrcs::default()),
+            [ZERO_BLOCK_CRC] if data.as_slice().iter().all(|byte| *byte == 0) => {
+                (OpKind::Zero, None, BlockCrcs::default())
+            }
             _ => (OpKind::Write, Some(data), crcs),
         };
         self.start_change(cx, key, obj);

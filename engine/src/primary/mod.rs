@@ -4,7 +4,7 @@
 //! other PG. Effects go through its `Context` at once, with no queue in between. Its entries lie in tables of the core,
 //! so an idle PG takes no memory for them.
 //!
-//! Read `objects`, `append`, `commit` and `read` (the data path), then `epoch`, `activate`, `peering` and `listing` (from
+//! Read `objects`, `append`, `commit`, `read` and `layered` (the data path), then `epoch`, `activate`, `peering` and `listing` (from
 //! record to serving), `newest` (who wins where copies differ), and `recovery`, `push`, `fetch`, `priority`, `purge` and
 //! `scrub` (the background).
 //!
@@ -23,12 +23,14 @@
 mod activate;
 mod append;
 mod commit;
+mod compact;
 mod context;
 pub(crate) mod damage;
 mod dedup;
 mod epoch;
 mod event;
 pub(crate) mod fetch;
+mod layered;
 mod listing;
 mod members;
 pub(crate) mod merge;
@@ -100,6 +102,10 @@ pub(crate) struct Primary {
     /// Scrubs asked for, the one that runs or is next first.
     scrubs: VecDeque<Run>,
     pub(crate) damage: DamageList,
+    /// Operations that wait for a snapshot or rollback to settle.
+    pub(crate) paused: Vec<Key>,
+    /// It has asked for the compaction that its predecessor may have left unfinished.
+    swept: bool,
     /// Index into the core's slices.
     pub(crate) at: usize,
     pub(crate) slice: SliceId,

@@ -124,7 +124,7 @@ impl Primary {
         (winner.holders.first() == Some(&slice)).then_some(winner)
     }
 
-    fn awaited(&self) -> usize {
+    pub(crate) fn awaited(&self) -> usize {
         self.contests.values().filter(|contest| contest.winner.is_some()).count()
     }
 

@@ -1,41 +1,81 @@
-//! The entries of objects with something under way. Only this module uses their index.
+//! The entries of objects with something under way. Only this module uses their index, which leads to the first
+//! entry of each stack.
 
 use super::{Context, Primary};
 use crate::op::{Exclusive, Obj, Queue, Stage};
 use crate::slab::Key;
-use hashbrown::hash_map::Entry;
-use wire::ObjectId;
+use crate::slab::Slab;
+use wire::{Layer, ObjectId};
+
+#[inline]
+fn siblings(objs: &Slab<Obj>, mut next: Key) -> impl Iterator<Item = (Key, &Obj)> {
+    std::iter::from_fn(move || {
+        let obj = objs.get(next)?;
+        Some((std::mem::replace(&mut next, obj.sibling), obj))
+    })
+}
 
 impl Primary {
     /// An object's entry, if it has one.
     #[inline]
     pub(super) fn find<'a>(&self, cx: &'a Context, object: ObjectId) -> Option<(Key, &'a Obj)> {
-        let key = *cx.shared.obj_index.get(&object)?;
-        Some((key, cx.shared.objs.get(key).filter(|obj| obj.pg == self.key)?))
+        let first = *cx.shared.obj_index.get(&object.in_layer(Layer::BASE))?;
+        siblings(&cx.shared.objs, first).find(|(_, obj)| obj.id.image == object.image && obj.pg == self.key)
+    }
+
+    /// The entries of all layers of an object.
+    pub(super) fn entries_in_stack<'a>(
+        &self,
+        cx: &'a Context,
+        object: ObjectId,
+    ) -> impl Iterator<Item = &'a Obj> {
+        let first = cx.shared.obj_index.get(&object.in_layer(Layer::BASE));
+        siblings(&cx.shared.objs, first.copied().unwrap_or(Key::NONE)).map(|(_, obj)| obj)
     }
 
     /// An object's entry, made when needed. The caller ends with `drop_idle`.
     pub(super) fn make(&mut self, cx: &mut Context, object: ObjectId) -> Option<Key> {
-        let Entry::Vacant(place) = cx.shared.obj_index.entry(object) else {
-            return self.find(cx, object).map(|(key, _)| key);
-        };
+        let store = cx.shared.slices.get(self.at)?.store.as_ref()?;
+        let first = cx.shared.obj_index.entry(object.in_layer(Layer::BASE)).or_insert(Key::NONE);
+        if let Some((key, obj)) =
+            siblings(&cx.shared.objs, *first).find(|(_, obj)| obj.id.image == object.image)
+        {
+            return (obj.pg == self.key).then_some(key);
+        }
         let obj = Obj {
             id: object,
+            sibling: *first,
             pg: self.key,
             inflight: Queue::default(),
             inflight_mask: 0,
             waiting: Queue::default(),
             exclusive: Exclusive::Free,
-            presence: cx.shared.slices.get(self.at)?.store.as_ref()?.lookup(object),
+            presence: store.lookup(object),
         };
-        Some(*place.insert(self.objs.insert(&mut cx.shared.objs, obj)))
+        *first = self.objs.insert(&mut cx.shared.objs, obj);
+        Some(*first)
+    }
+
+    #[inline]
+    fn drop_entry(&mut self, cx: &mut Context, key: Key) {
+        let Some(&Obj { id, sibling, .. }) = cx.shared.objs.get(key) else { return };
+        let stack = id.in_layer(Layer::BASE);
+        let first = cx.shared.obj_index.remove(&stack).filter(|first| *first != key).unwrap_or(sibling);
+        if !first.is_none() {
+            cx.shared.obj_index.insert(stack, first);
+            let before = siblings(&cx.shared.objs, first)
+                .find(|(_, obj)| obj.sibling == key)
+                .map(|(before, _)| before);
+            if let Some(before) = before.and_then(|before| cx.shared.objs.get_mut(before)) {
+                before.sibling = sibling;
+            }
+        }
+        self.objs.discard(&mut cx.shared.objs, key);
     }
 
     pub(super) fn drop_objects(&mut self, cx: &mut Context) {
         for key in self.objs.keys(&cx.shared.objs) {
-            if let Some(obj) = self.objs.remove(&mut cx.shared.objs, key) {
-                cx.shared.obj_index.remove(&obj.id);
-            }
+            self.drop_entry(cx, key);
         }
     }
 
@@ -55,8 +95,7 @@ impl Primary {
         if let Some(obj) = cx.shared.objs.get(key)
             && obj.is_idle()
         {
-            cx.shared.obj_index.remove(&obj.id);
-            self.objs.discard(&mut cx.shared.objs, key);
+            self.drop_entry(cx, key);
         }
     }
 

@@ -56,7 +56,7 @@ impl Primary {
             return false;
         }
         let concerned = full.contains(&self.slice) || self.members.iter().any(|m| full.contains(&m.slice));
-        let written = cx.store_ref().map_or(u32::MAX, |s| s.written_mask(header.object));
+        let written = cx.store_ref().map_or(u32::MAX, |s| s.data_mask(header.object));
         concerned && mask & !written != 0
     }
 

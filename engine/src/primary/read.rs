@@ -10,8 +10,9 @@ use crate::core::ticket;
 use crate::op::{Op, Stage};
 use crate::planted::Bug;
 use crate::slab::Key;
+use reactor::IoBuf;
 use store::{ReadData, ResolvedAt, StoreError};
-use wire::Status;
+use wire::{BlockCrcs, Status};
 
 /// How often one read may ask for a repair before it gives up.
 const REPAIRS_MAX: u8 = 2;
@@ -69,7 +70,7 @@ impl Primary {
         self.progress(cx, obj);
     }
 
-    fn blocks_read(&mut self, cx: &mut Context, key: Key, result: Result<ReadData, StoreError>) {
+    pub(super) fn blocks_read(&mut self, cx: &mut Context, key: Key, result: Result<ReadData, StoreError>) {
         if let Ok(read) = &result
             && read.resolved == ResolvedAt::Later
             && self.may_hold_unconfirmed(cx, key)
@@ -81,14 +82,7 @@ impl Primary {
         match result {
             Ok(read) => {
                 op.version = read.presence.version().unwrap_or_default();
-                if self.superseded {
-                    cx.answer(key, Status::StaleEpoch, None);
-                } else if cx.lease_holds() {
-                    cx.answer(key, Status::Ok, Some((read.data, read.crcs)));
-                } else {
-                    cx.answer(key, Status::NotActive, None);
-                }
-                self.ops.discard(&mut cx.shared.ops, key);
+                self.answer_read(cx, key, Status::Ok, Some((read.data, read.crcs)));
             }
             Err(error)
                 if error.is_bad_block() && self.damage.is_known_lost(cx.env.now(), op.object(), op.mask) =>
@@ -107,6 +101,25 @@ impl Primary {
             ) => self.fail(cx, key, Status::NotActive),
             Err(error) => self.fail(cx, key, error.status()),
         }
+    }
+
+    /// Answers what was found, if this primary still speaks for the PG.
+    #[inline]
+    pub(super) fn answer_read(
+        &mut self,
+        cx: &mut Context,
+        key: Key,
+        status: Status,
+        data: Option<(IoBuf, BlockCrcs)>,
+    ) {
+        if self.superseded {
+            cx.answer(key, Status::StaleEpoch, None);
+        } else if cx.lease_holds() {
+            cx.answer(key, status, data);
+        } else {
+            cx.answer(key, Status::NotActive, None);
+        }
+        self.ops.discard(&mut cx.shared.ops, key);
     }
 
     /// Whether a change that others have yet to confirm is in flight over what a read wants.

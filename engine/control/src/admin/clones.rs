@@ -3,7 +3,7 @@
 use super::snapshots::{self, LayerError};
 use super::{AdminError, Draft, Keys, create_image, image_of, layers_of, reads_create_image, ready};
 use placement::layers::{self, ANCESTORS_MAX, Layers, Lineage, Parent, key_of};
-use placement::{Image, key};
+use placement::{Image, key, restored};
 use wire::control::MetaRequest;
 use wire::{ImageId, Layer};
 
@@ -37,8 +37,12 @@ pub fn ancestors(keys: &Keys, mut image: ImageId) -> Result<Vec<Parent>, AdminEr
 
 /// What `create` needs to know.
 pub fn reads_create(new: &NewClone) -> Vec<String> {
-    let parent =
-        [layers::LAYERS.to_owned(), key::image(new.image), layers::snapshot_key(new.image, new.layer)];
+    let parent = [
+        layers::LAYERS.to_owned(),
+        restored::RESTORED.to_owned(),
+        key::image(new.image),
+        layers::snapshot_key(new.image, new.layer),
+    ];
     parent.into_iter().chain(reads_create_image(&new.name)).collect()
 }
 
@@ -46,6 +50,9 @@ pub fn reads_create(new: &NewClone) -> Vec<String> {
 pub fn create(keys: &Keys, new: &NewClone, now_ms: u64) -> Result<(Image, MetaRequest), AdminError> {
     let (source, snapshot) =
         (ready(image_of(keys, new.image)?)?, snapshots::find(keys, new.image, new.layer)?);
+    if keys.items.contains_key(restored::RESTORED) {
+        return Err(LayerError::Restored.into());
+    }
     if ancestors(keys, new.image)?.len() >= ANCESTORS_MAX {
         return Err(LayerError::TooDeep(source.name).into());
     }

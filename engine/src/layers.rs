@@ -1,0 +1,216 @@
+//! What a core knows of snapshots and clones.
+//!
+//! A new view counts at once. A removed one is kept until its removal is settled (`control::barrier`): until then some copy may
+//! still serve it, so its layers must be neither written nor compacted.
+
+use crate::core::DataCore;
+use crate::hash::Table;
+use crate::msg::{CoreMsg, LayerChange, Record};
+use crate::planted::Bug;
+use crate::primary::PgEvent;
+use placement::layers::{Layers, Lineage, Parent, Seen};
+use placement::tree::Tree;
+use reactor::{Env, Mono};
+use std::collections::{BTreeMap, BTreeSet};
+use wire::layers::Referral;
+use wire::{ImageId, Layer, OBJECT_BYTES, ObjectId, Revision, Status};
+
+/// An image that has layers.
+#[derive(Debug, Default)]
+pub(crate) struct Layered {
+    record: Option<Layers>,
+    /// Its snapshots, and its head unless the image was removed.
+    pub(crate) tree: Tree,
+    /// See `Tree::frozen_top`.
+    pub(crate) frozen_top: Option<Layer>,
+    /// Changes wait until this revision is settled.
+    pub(crate) cut: Revision,
+    /// Reads of the head wait for this one.
+    pub(crate) rolled_back: Revision,
+    /// When this core last heard news of it.
+    pub(crate) changed: Revision,
+    /// Records that cannot be read; `None` is its own.
+    damaged: BTreeSet<Option<Layer>>,
+}
+
+impl Layered {
+    /// Its record, if all of its records can be relied on.
+    pub(crate) fn record(&self) -> Option<&Layers> {
+        self.record.as_ref().filter(|_| self.damaged.is_empty())
+    }
+
+    /// A snapshot's layers, or the head's. `NotActive` where this core may just not have heard yet.
+    pub(crate) fn view(&self, snapshot: Option<Layer>) -> Result<&Lineage, Status> {
+        let head = self
+            .record()
+            .map(|record| record.head.layer)
+            .filter(|head| snapshot < Some(*head))
+            .ok_or(Status::NotActive)?;
+        self.tree.view(snapshot.unwrap_or(head)).ok_or(Status::NotFound)
+    }
+
+    /// The parent, if it reaches as far as this object.
+    pub(crate) fn parent_at(&self, object: ObjectId) -> Option<Parent> {
+        self.record
+            .as_ref()?
+            .parent
+            .filter(|parent| object.index < parent.size_bytes.div_ceil(OBJECT_BYTES as u64))
+    }
+
+    /// Where those blocks of an object are that no layer has.
+    pub(crate) fn referral(&self, object: ObjectId, blocks: u32) -> Referral {
+        let there = |parent: Parent| ObjectId {
+            pool: parent.pool,
+            image: parent.image.in_layer(parent.layer),
+            ..object
+        };
+        self.parent_at(object).map(|parent| Referral { blocks, parent: there(parent) }).unwrap_or_default()
+    }
+
+    /// Whether an overwrite may leave garbage: the head shares layers with snapshots, and continues none of them.
+    pub(crate) fn is_forked(&self) -> bool {
+        self.frozen_top.is_some_and(|top| self.tree.view(top).is_none())
+    }
+
+    /// Takes a new record. True when that may have left garbage.
+    fn replace(&mut self, record: Layers, revision: Revision) -> bool {
+        let before = self.record.take().unwrap_or_default();
+        let rolled_back = before.head.gaps != record.head.gaps;
+        if before.head != record.head {
+            self.cut = revision;
+        }
+        if rolled_back {
+            self.rolled_back = revision;
+        }
+        let flattened = before.parent.is_some() && record.parent.is_none();
+        self.record = Some(record);
+        rolled_back || flattened
+    }
+
+    /// Takes the head out of the tree; whether it was there.
+    fn behead(&mut self) -> bool {
+        self.record.as_ref().is_some_and(|record| self.tree.remove(record.head.layer))
+    }
+}
+
+/// All of them: bounded by the metadata store.
+#[derive(Debug, Default)]
+pub(crate) struct LayerTable {
+    images: Table<ImageId, Layered>,
+    /// Deleted records, and the revision that has to settle first.
+    removals: BTreeMap<(ImageId, Option<Layer>), Revision>,
+    seen: Revision,
+    /// When that was heard.
+    pub(crate) seen_at: Mono,
+    pub(crate) settled: Revision,
+}
+
+impl LayerTable {
+    /// The layers of an object's image, if it has any.
+    #[inline]
+    pub(crate) fn of(&self, image: ImageId) -> Option<&Layered> {
+        self.images.get(&image.base())
+    }
+
+    /// The records of all, in no order.
+    pub(crate) fn records(&self) -> impl Iterator<Item = &Layers> {
+        self.images.values().filter_map(Layered::record)
+    }
+}
+
+impl DataCore {
+    pub(crate) fn told_layers(
+        &mut self,
+        env: &mut dyn Env,
+        revision: Revision,
+        changes: &[(ImageId, LayerChange)],
+    ) {
+        let table = &mut self.shared.cluster_settings.layers;
+        // The images concerned, and whether each may have garbage now.
+        let mut touched: BTreeMap<ImageId, bool> = BTreeMap::new();
+        for (image, change) in changes {
+            let layered = table.images.entry(*image).or_default();
+            // Before anything else: a snapshot may take its number.
+            let garbage = touched.entry(*image).or_insert_with(|| {
+                layered.behead();
+                false
+            });
+            let which = match change {
+                LayerChange::Head(_) => None,
+                LayerChange::Snapshot(layer, _) => Some(*layer),
+            };
+            layered.changed = revision;
+            *garbage |= layered.damaged.remove(&which);
+            table.removals.remove(&(*image, which));
+            match change.clone() {
+                LayerChange::Head(Record::Is((record, written))) => {
+                    *garbage |= layered.replace(record, written)
+                }
+                LayerChange::Snapshot(_, Record::Is(lineage)) => layered.tree.insert(lineage),
+                LayerChange::Head(Record::Damaged) | LayerChange::Snapshot(_, Record::Damaged) => {
+                    _ = layered.damaged.insert(which)
+                }
+                LayerChange::Head(Record::Gone) | LayerChange::Snapshot(_, Record::Gone) => {
+                    _ = table.removals.insert((*image, which), revision)
+                }
+            }
+        }
+        (table.seen, table.seen_at) = (revision, env.now());
+        touched.into_iter().for_each(|(image, garbage)| self.review_layers(env, image, garbage));
+        self.report_layers(env);
+    }
+
+    pub(crate) fn told_settled(&mut self, env: &mut dyn Env, settled: Revision) {
+        let table = &mut self.shared.cluster_settings.layers;
+        table.settled = settled;
+        let mut touched = BTreeSet::new();
+        table.removals.retain(|(image, which), revision| {
+            let Some(layered) = table.images.get_mut(image).filter(|_| *revision <= settled) else {
+                return *revision > settled;
+            };
+            match which {
+                Some(snapshot) => _ = layered.tree.remove(*snapshot),
+                None => {
+                    layered.behead();
+                    layered.record = None;
+                }
+            }
+            touched.insert(*image);
+            false
+        });
+        let garbage = !self.shared.bug(Bug::RemovalFreesNothing);
+        touched.into_iter().for_each(|image| self.review_layers(env, image, garbage));
+        self.step_all(env, |primary| !primary.paused.is_empty(), || PgEvent::Resume);
+    }
+
+    /// Draws the conclusions from a change of an image or of its layers.
+    pub(crate) fn review_layers(&mut self, env: &mut dyn Env, image: ImageId, garbage: bool) {
+        let settings = &mut self.shared.cluster_settings;
+        let Some(layered) = settings.layers.images.get_mut(&image) else { return };
+        let is_removed = settings.images.was_removed(image);
+        let beheaded = is_removed && layered.behead();
+        if let Some(record) = layered.record.as_ref().filter(|_| !is_removed) {
+            layered.tree.insert(record.head.clone());
+            layered.frozen_top = layered.tree.frozen_top(&record.head);
+        }
+        if is_removed && layered.record.is_none() && layered.tree.is_empty() {
+            settings.layers.images.remove(&image);
+            self.look_for_orphans(env);
+        } else if garbage || beheaded {
+            self.shared.compactor.want(image, env.now());
+        }
+    }
+
+    /// Tells the control core how far this one is; also once per tick.
+    pub(crate) fn report_layers(&mut self, env: &mut dyn Env) {
+        let revision = self.shared.cluster_settings.layers.seen;
+        if revision == Revision(0) {
+            return;
+        }
+        // Every slice: an older program would write to base layers that are frozen.
+        for store in self.shared.slices.iter_mut().filter_map(|slice| slice.open_store().ok()) {
+            store.enable_layers(env);
+        }
+        self.shared.tell(CoreMsg::Seen(Seen { revision, compacting: self.shared.compaction_progress() }));
+    }
+}

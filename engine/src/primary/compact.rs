@@ -1,0 +1,145 @@
+//! The steps that compact one stack (`placement::tree::Compaction`), as changes of the primary's own.
+//!
+//! No view can tell any of them, and each begins when all members have the one before, so a failover at any point is harmless.
+//! Nothing is locked: a client's change in between makes the stack be planned anew.
+
+use super::fetch::State;
+use super::{Context, Primary};
+use crate::compaction::Progress;
+use crate::config::RECOVERY_COST_BYTES;
+use crate::core::ticket;
+use crate::gather::stamp_of;
+use crate::op::{Exclusive, OpKind};
+use crate::planted::Bug;
+use crate::slab::Key;
+use placement::tree::Compaction;
+use wire::frame::{FLAG_PART, FLAG_RECOVERY};
+use wire::layers::Level;
+use wire::{BLOCK_BYTES, FrameKind, Header, Layer, ObjectId};
+
+/// How long a job waits for a stack that clients keep busy, in milliseconds.
+const PATIENCE_MS: u64 = 200;
+
+impl Primary {
+    /// Takes a job as far as it goes now, and asks for another turn unless it is over.
+    pub(super) fn compact(&mut self, cx: &mut Context, key: Key) {
+        let Some(job) = cx.shared.compactor.jobs.get(key) else { return };
+        let (object, until) = (job.object, job.since.plus_ms(PATIENCE_MS));
+        if !self.serves() || !cx.lease_holds() || self.unequal_in_stack(object).next().is_some() {
+            return;
+        }
+        let table = &cx.shared.cluster_settings.layers;
+        let is_own = self.entries_in_stack(cx, object).any(|obj| obj.exclusive == Exclusive::Own);
+        if is_own || matches!(job.progress, Progress::Reading(_)) {
+            cx.outcome.again = true;
+            return;
+        }
+        if self.entries_in_stack(cx, object).next().is_some()
+            || table.of(object.image).is_some_and(|layered| layered.changed > table.settled)
+        {
+            cx.outcome.again = cx.now() < until;
+            return cx.wake_at(until);
+        }
+        let progress = self.next_compaction(cx, key, object).unwrap_or(Progress::Left);
+        cx.outcome.again = !matches!(progress, Progress::Done | Progress::Left);
+        if let Some(job) = cx.shared.compactor.jobs.get_mut(key) {
+            (job.progress, job.since) = (progress, cx.env.now());
+        }
+    }
+
+    fn next_compaction(&mut self, cx: &mut Context, key: Key, object: ObjectId) -> Option<Progress> {
+        let progress = std::mem::take(&mut cx.shared.compactor.jobs.get_mut(key)?.progress);
+        let layered = cx
+            .shared
+            .cluster_settings
+            .layers
+            .of(object.image)
+            .filter(|layered| layered.record().is_some())?;
+        let levels: Vec<Level> = cx.store_ref()?.stack(object.in_layer(Layer::MAX)).collect();
+        let stamp =
+            |cx: &Context| Some(stamp_of(cx.store_ref()?, object, levels.iter().map(|level| level.layer)));
+        if let Progress::Read(before, _) | Progress::Copied(before) = progress
+            && Some(before) != stamp(cx)
+            && !cx.bug(Bug::MoveIgnoresWrites)
+        {
+            return None;
+        }
+        let step = match progress {
+            Progress::Copied(_) => Some(Compaction::Delete(object.layer())),
+            _ => layered.tree.compaction(
+                &levels,
+                layered.parent_at(object).is_some() && !cx.bug(Bug::WhiteoutsOfCloneDropped),
+            ),
+        };
+        match (step, progress) {
+            (None, _) => return Some(Progress::Done),
+            (Some(Compaction::Delete(layer)), _) => self.own_change(
+                cx,
+                object.in_layer(layer),
+                FrameKind::SubDelete,
+                State { sound: u32::MAX, ..State::default() },
+            )?,
+            (Some(Compaction::Trim(layer, blocks)), _) => self.own_change(
+                cx,
+                object.in_layer(layer),
+                FrameKind::SubZero,
+                State { blocks, sound: blocks, ..State::default() },
+            )?,
+            (_, Progress::Read(_, Err(error))) => {
+                let obj = self.make(cx, object)?;
+                if error.is_bad_block() {
+                    self.repair(cx, obj);
+                }
+                self.drop_idle(cx, obj);
+                return None;
+            }
+            (Some(Compaction::Move { from, to }), Progress::Read(_, Ok(read))) if from == object.layer() => {
+                let state = State {
+                    blocks: read.mask,
+                    sound: read.mask,
+                    crcs: read.crcs,
+                    payload: read.data,
+                    back_to: None,
+                };
+                self.own_change(cx, object.in_layer(to), FrameKind::SubPush, state)?;
+                cx.shared.metrics.compacted_bytes.add(u64::from(read.mask.count_ones()) * BLOCK_BYTES as u64);
+                return stamp(cx).map(Progress::Copied);
+            }
+            (Some(Compaction::Move { from, to }), _) => {
+                let (source, target) = (
+                    object.in_layer(from),
+                    Header { object: object.in_layer(to), ..Header::new(FrameKind::Write, 0) },
+                );
+                let data = cx.store_ref()?.data_mask(source);
+                if self.is_full_for(cx, OpKind::Write, &target, data)
+                    || self.damage.lost_since(source).is_some()
+                {
+                    return None;
+                }
+                cx.store().ok()?.read_object(key.tagged(ticket::COMPACT), source).ok()?;
+                cx.shared.compactor.jobs.get_mut(key)?.object = source;
+                cx.shared.share.spend(
+                    cx.env.now(),
+                    RECOVERY_COST_BYTES + 2 * u64::from(data.count_ones()) * BLOCK_BYTES as u64,
+                );
+                return stamp(cx).map(Progress::Reading);
+            }
+        }
+        Some(Progress::Planning)
+    }
+
+    fn own_change(
+        &mut self,
+        cx: &mut Context,
+        object: ObjectId,
+        kind: FrameKind,
+        state: State,
+    ) -> Option<()> {
+        let flags = if kind == FrameKind::SubDelete { FLAG_RECOVERY } else { FLAG_RECOVERY | FLAG_PART };
+        let obj = self.make(cx, object)?;
+        let started = self.carry_out(cx, obj, Header { flags, ..Header::new(kind, 0) }, state);
+        self.drop_idle(cx, obj);
+        cx.shared.share.spend(cx.env.now(), RECOVERY_COST_BYTES);
+        started.then_some(())
+    }
+}
