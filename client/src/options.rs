@@ -54,6 +54,11 @@ pub enum OpenMode {
 }
 
 impl OpenMode {
+    /// This mode for an image, and `ReadOnly` for `image@snapshot`.
+    pub fn for_name(self, name: &str) -> Self {
+        if self.writes() && name.contains('@') { Self::ReadOnly } else { self }
+    }
+
     pub(crate) fn writes(self) -> bool {
         !matches!(self, Self::ReadOnly | Self::Maintenance)
     }

@@ -150,6 +150,9 @@ pub struct Snapshot {
     /// The schedule took it, for this period in seconds, and will remove it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub period_s: Option<u64>,
+    /// It came by a stream: the identity of the snapshot that it is a copy of.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<String>,
 }
 
 impl Snapshot {
@@ -183,6 +186,37 @@ pub struct ImageOptions {
     /// It is in the trash.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trashed: Option<Trashed>,
+    /// A stream is being applied to it, or was cut off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub receiving: Option<Receiving>,
+}
+
+/// How far the import of a stream has come.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Receiving {
+    /// The random number of the command that may go on with it.
+    pub owner: u64,
+    /// The identities of the stream's base and snapshot.
+    pub stream: String,
+    /// All of the stream up to this byte of the image is durable.
+    pub reached_bytes: u64,
+    /// Where that is.
+    pub stage: Stage,
+}
+
+/// Where the received part of a stream is. The snapshots named here have no name key, so nobody can open them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Stage {
+    /// Nowhere: the image is whole.
+    #[default]
+    Whole,
+    /// In the image, which is new.
+    Filling,
+    /// In the image; this snapshot is what it was before.
+    Changing(Layer),
+    /// In this snapshot; the image is whole.
+    Parked(Layer),
 }
 
 /// An image in the trash. Times are milliseconds since 1970.
