@@ -47,7 +47,11 @@ fn a_change_that_may_have_been_made_is_marked_as_sent_again() {
     for (status, flags) in [(Status::Busy, 0), (Status::Unknown, wire::frame::FLAG_RESENT)] {
         world.cluster.misdeeds = vec![Misdeed::Refuse(status)];
         assert_eq!(write(&mut world, image, 1), Ok(()));
-        assert_eq!(world.cluster.performed.last().unwrap().flags, flags, "after: {status}");
+        assert_eq!(
+            world.cluster.performed.last().unwrap().flags & wire::frame::FLAG_RESENT,
+            flags,
+            "after: {status}"
+        );
     }
 }
 

@@ -174,3 +174,21 @@ fn written_blocks_are_named_with_those_that_are_being_written() {
     assert_eq!(ask(2), (0, 0));
     assert_eq!(SECTOR_BYTES * 8, BLOCK_BYTES);
 }
+
+/// Bytes that leave a checksum as it is with zeroes: the polynomial of CRC-32.
+pub(super) fn like_zeroes(len: usize) -> Vec<u8> {
+    [0x41, 0x06, 0x71, 0xdb, 0x01].into_iter().chain(std::iter::repeat(0)).take(len).collect()
+}
+
+#[test]
+fn a_block_with_the_checksum_of_zeroes_is_kept() {
+    assert_eq!(wire::block_crc(&like_zeroes(BLOCK_BYTES)), wire::crc::ZERO_BLOCK_CRC);
+    let mut c = Cluster::new(1);
+    c.decide(0, &[0, 1, 2], &[0, 1, 2]);
+    let conn = c.dial(0, 1);
+    let write = c.request(conn, piece(0), Some(like_zeroes(SECTOR_BYTES)));
+    assert_eq!(c.status(write), Status::Ok);
+    let read = c.read(conn, 1, 0);
+    assert_eq!(c.status(read), Status::Ok);
+    assert!(c.replies[&read].payload.as_ref().unwrap().as_slice() == like_zeroes(BLOCK_BYTES));
+}

@@ -11,6 +11,7 @@ mod full;
 mod holds;
 mod images;
 mod late;
+mod layers;
 mod merge;
 mod newest;
 mod orphans;

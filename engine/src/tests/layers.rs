@@ -1,0 +1,178 @@
+//! Snapshots and clones, in the orders of events that seeds seldom meet.
+
+use super::cluster::*;
+use crate::CoreMsg;
+use crate::msg::{ImageEnd, LayerChange, Record};
+use placement::layers::{Layers, Lineage, Parent};
+use reactor::ConnId;
+use wire::frame::FLAG_LAYERS;
+use wire::{BLOCK_BYTES, FrameKind, Header, ImageId, Layer, Revision, SliceId, Status};
+
+const IMAGE: ImageId = ImageId(1);
+
+fn tell_all(c: &mut Cluster, msg: impl Fn() -> CoreMsg) {
+    (0..3).for_each(|node| c.tell(node, msg()));
+    c.pass(20);
+}
+
+fn tell_layers(c: &mut Cluster, revision: u64, changes: &[LayerChange]) {
+    tell_all(c, || CoreMsg::Layers {
+        revision: Revision(revision),
+        changes: changes.iter().map(|change| (IMAGE, change.clone())).collect(),
+    });
+}
+
+fn settle(c: &mut Cluster, revision: u64) {
+    tell_all(c, || CoreMsg::Settled(Revision(revision)));
+}
+
+fn head(parent: Option<Parent>) -> LayerChange {
+    let head = Lineage { layer: Layer(1), gaps: Vec::new() };
+    LayerChange::Head(Record::Is((
+        Layers { image: IMAGE, pool: object(0).pool, head, parent, ..Layers::default() },
+        Revision(20),
+    )))
+}
+
+fn snapshot() -> [LayerChange; 2] {
+    [head(None), LayerChange::Snapshot(Layer::BASE, Record::Is(Lineage::default()))]
+}
+
+/// An image whose first four blocks are ones.
+fn written() -> (Cluster, ConnId) {
+    let mut c = Cluster::new(1);
+    c.decide(0, &[0, 1, 2], &[0, 1, 2]);
+    tell_all(&mut c, || CoreMsg::Image {
+        image: IMAGE,
+        end: Some(ImageEnd { size_bytes: 1 << 30, revision: Revision(10) }),
+    });
+    tell_all(&mut c, || CoreMsg::AllImages { below: ImageId(2) });
+    let conn = c.dial(0, 1);
+    (0..4).for_each(|block| c.put(conn, 0, block, 1));
+    (c, conn)
+}
+
+/// The same with a snapshot, and a two in the first block since.
+fn overwritten() -> (Cluster, ConnId) {
+    let (mut c, conn) = written();
+    tell_layers(&mut c, 20, &snapshot());
+    let write = c.write(conn, 0, 0, 2);
+    c.pass(1_500);
+    assert!(!c.replies.contains_key(&write), "others may still write into the snapshot");
+    settle(&mut c, 20);
+    assert_eq!(c.status(write), Status::Ok);
+    (c, conn)
+}
+
+fn read_snapshot(c: &mut Cluster, conn: ConnId, slice: SliceId) -> Result<u8, Status> {
+    let header = Header {
+        object: object(0),
+        blocks: 1,
+        flags: FLAG_LAYERS,
+        origin: 1,
+        slice,
+        ..Header::new(FrameKind::Read, 0)
+    };
+    let read = c.request(conn, header.with_snapshots(Some(Layer::BASE), None), None);
+    match c.status(read) {
+        Status::Ok => Ok(c.byte_of(read)),
+        status => Err(status),
+    }
+}
+
+/// Layer and blocks of data of each object of the first stack.
+fn stack(c: &Cluster) -> Vec<(u32, u32)> {
+    assert!(c.equal(&[0, 1, 2]));
+    let store = c.nodes[&2].core.shared.store_ref(0).unwrap();
+    store.stack(object(0).in_layer(Layer::MAX)).map(|level| (level.layer.0, level.data)).collect()
+}
+
+#[test]
+fn a_removed_snapshot_stays_until_all_have_heard_and_then_only_the_difference_moves() {
+    let (mut c, conn) = overwritten();
+    tell_layers(&mut c, 21, &[LayerChange::Snapshot(Layer::BASE, Record::Gone)]);
+    c.pass(3_000);
+    assert_eq!(stack(&c), [(1, 0b1), (0, 0b1111)]);
+    assert_eq!(read_snapshot(&mut c, conn, SliceId(0)), Ok(1));
+    settle(&mut c, 21);
+    c.pass(3_000);
+    assert_eq!(stack(&c), [(0, 0b1111)]);
+    assert_eq!([0, 1].map(|block| c.get(conn, 0, block)), [2, 1]);
+    assert_eq!(read_snapshot(&mut c, conn, SliceId(0)), Err(Status::NotFound));
+    assert_eq!(c.nodes[&0].core.shared.metrics.compacted_bytes.get(), BLOCK_BYTES as u64);
+    c.assert_idle(0);
+}
+
+#[test]
+fn a_damaged_record_stops_its_image_and_costs_no_data() {
+    let (mut c, conn) = overwritten();
+    for (revision, harm) in
+        [(21, LayerChange::Snapshot(Layer::BASE, Record::Damaged)), (23, LayerChange::Head(Record::Gone))]
+    {
+        tell_layers(&mut c, revision, &[harm]);
+        settle(&mut c, revision);
+        c.pass(3_000);
+        let write = c.write(conn, 0, 0, 3);
+        assert_eq!(c.status(write), Status::NotActive);
+        tell_layers(&mut c, revision + 1, &snapshot());
+        settle(&mut c, revision + 1);
+        assert_eq!((c.get(conn, 0, 0), read_snapshot(&mut c, conn, SliceId(0))), (2, Ok(1)));
+    }
+}
+
+#[test]
+fn a_member_serves_a_snapshot_only_with_all_of_it_and_a_lease() {
+    let (mut c, conn) = written();
+    let member = c.dial(1, 1);
+    c.lease(1, 5_000);
+    c.world.borrow_mut().hold(0, 2);
+    let write = c.write(conn, 0, 0, 2);
+    c.pass(20);
+    tell_layers(&mut c, 20, &snapshot());
+    settle(&mut c, 20);
+    c.pass(1_100);
+    assert_eq!(
+        read_snapshot(&mut c, member, slice(1)),
+        Err(Status::NotPrimary),
+        "the write may yet be undone"
+    );
+    c.world.borrow_mut().release(0, 2);
+    assert_eq!(c.status(write), Status::Ok);
+    c.pass(1_500);
+    assert_eq!(read_snapshot(&mut c, member, slice(1)), Ok(2));
+    c.pass(5_000);
+    assert_eq!(read_snapshot(&mut c, member, slice(1)), Err(Status::NotPrimary));
+}
+
+#[test]
+fn only_zeroes_become_whiteouts() {
+    let (mut c, conn) = overwritten();
+    let header = Header { object: object(0), block: 1, blocks: 2, ..Header::new(FrameKind::Write, 0) };
+    let write = c.request(conn, header, Some(super::merge::like_zeroes(2 * BLOCK_BYTES)));
+    assert_eq!(c.status(write), Status::Ok);
+    assert_eq!(stack(&c), [(1, 0b11), (0, 0b1111)]);
+    assert_eq!([2, 3].map(|block| c.get(conn, 0, block)), [0, 1]);
+}
+
+#[test]
+fn an_older_client_is_refused_a_clone_also_one_that_the_primary_has_not_heard_of() {
+    let (mut c, conn) = written();
+    tell_layers(
+        &mut c,
+        20,
+        &[head(Some(Parent {
+            pool: object(0).pool,
+            image: ImageId(0),
+            layer: Layer(3),
+            size_bytes: 1 << 30,
+        }))],
+    );
+    settle(&mut c, 20);
+    let cases = [(1, 0, Status::Invalid), (1, FLAG_LAYERS, Status::Inherited), (2, 0, Status::NotActive)];
+    for (image, flags, status) in cases {
+        let object = wire::ObjectId { image: ImageId(image), ..object(7) };
+        let read =
+            c.request(conn, Header { object, blocks: 1, flags, ..Header::new(FrameKind::Read, 0) }, None);
+        assert_eq!(c.status(read), status);
+    }
+}
