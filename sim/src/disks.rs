@@ -183,6 +183,16 @@ impl Nemesis {
 }
 
 impl Cluster {
+    /// A PG that still names a slice of a disk that was taken out: it counts as clean until its node's lease ends.
+    pub(crate) fn exchanged_member(&self) -> Option<String> {
+        let slices = self.slices();
+        self.board.borrow().pgs().iter().find_map(|(pg, record)| {
+            let gone =
+                record.acting.iter().find(|slice| slices.iter().all(|(_, entry)| entry.slice != **slice))?;
+            Some(format!("PG {pg} names slice {gone}, whose disk was exchanged"))
+        })
+    }
+
     /// Two nodes without power get each other's first disk.
     fn swap_disks(&mut self, one: usize, other: usize) {
         let (Some(a), Some(b)) = (self.nodes[one].disks.first(), self.nodes[other].disks.first()) else {

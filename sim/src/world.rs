@@ -498,7 +498,11 @@ impl World {
     pub(crate) fn settle(&mut self) -> Result<(), Over> {
         for _ in 0..SETTLE_ROUNDS {
             self.until(CONVERGE_LIMIT_NS, "PGs clean after the read-back", |cluster| {
-                cluster.board.borrow().unclean(cluster.options.pg_count as usize)
+                cluster
+                    .board
+                    .borrow()
+                    .unclean(cluster.options.pg_count as usize)
+                    .or_else(|| cluster.exchanged_member())
             })?;
             self.judge_metadata()?;
             let pgs = self.cluster.options.pg_count as usize;
