@@ -40,6 +40,23 @@ fn a_sound_disk_has_no_findings() {
 }
 
 #[test]
+fn whiteouts_are_no_data_in_the_log_or_in_pages() {
+    let (mut env, geometry) = filled();
+    let mut store = open(&mut env, geometry);
+    assert_eq!(features(&env), [0; 2]);
+    write_now(&mut env, &mut store, object(1, 0).in_layer(wire::Layer::MAX), 2000, 0, &[0, 0, 9000, 0])
+        .unwrap();
+    let in_log = check_disk(&env);
+    close(&mut env, &mut store);
+    for report in [in_log, check_disk(&env)] {
+        assert_eq!(report.findings, vec![]);
+        let slice = report.slices[0];
+        assert_eq!((slice.objects, slice.data_blocks, slice.verified_blocks), (501, 1001, 1001));
+    }
+    assert_eq!(features(&env), [superblock::FEATURES_REQUIRED; 2]);
+}
+
+#[test]
 fn every_superblock_copy_is_repaired_from_its_twin() {
     for offset in [0, superblock::DISK_SUPER_B_BYTES, 1 << 20, (1 << 20) + B as u64] {
         let (mut env, geometry) = filled();

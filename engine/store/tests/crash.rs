@@ -14,6 +14,7 @@ fn shape() -> Shape {
         cuts: 6,
         closes: true,
         flush_one_in: 3,
+        layers: 1,
     }
 }
 
@@ -64,4 +65,20 @@ fn large_batches() {
 fn a_full_slice() {
     // 17 MiB of disk give the smallest slice; 200 objects of up to 128 KiB do not fit.
     seeds(6000, 8, Shape { objects: 200, steps: 8000, cuts: 3, disk_bytes: 17 << 20, ..shape() });
+}
+
+#[test]
+fn stacks_with_whiteouts() {
+    let kind = DiskKind { atomic: 512, write_through: false, ..DiskKind::default() };
+    seeds(7000, 20, Shape { layers: 3, kind, ..shape() });
+    seeds(7100, 5, Shape { layers: 4, objects: 4, steps: 3000, cuts: 3, ..shape() });
+    seeds(7200, 2, Shape { layers: 5, objects: 400, steps: 8000, cuts: 3, disk_bytes: 17 << 20, ..shape() });
+}
+
+#[test]
+fn cuts_while_the_feature_bits_are_written() {
+    let kind = DiskKind { atomic: 512, write_through: false, ..DiskKind::default() };
+    for seed in 8000..8060 {
+        run(seed, Shape { layers: 2, objects: 4, steps: 4 + seed % 12, kind, ..shape() }).unwrap();
+    }
 }

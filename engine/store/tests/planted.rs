@@ -22,6 +22,7 @@ fn shape(bug: Option<Bug>, seed: u64) -> Shape {
         cuts: 4,
         closes: false,
         flush_one_in: 3,
+        layers: 1,
     }
 }
 

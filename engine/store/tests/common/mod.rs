@@ -509,6 +509,13 @@ impl ReadAt for TestEnv {
     }
 }
 
+/// The feature bits that a power cut would leave in the slice's two superblocks.
+pub fn features(env: &TestEnv) -> [u64; 2] {
+    [0, 1].map(|copy| {
+        u64::from_le_bytes(env.stable[&((1 << 20) / B as u64 + copy)][24..32].try_into().unwrap())
+    })
+}
+
 pub fn check_disk(env: &TestEnv) -> CheckReport {
     let options = CheckOptions { cluster: Some(CLUSTER), verify_data: true };
     store::check::check(env, env.size, options)

@@ -8,7 +8,8 @@ use super::*;
 enum Op {
     Write { first: u32, values: Vec<u64> },
     Replace { mask: u32, values: Vec<u64> },
-    Zero { first: u32, blocks: u32 },
+    Zero { first: u32, blocks: u32, hides: bool },
+    Trim { mask: u32 },
     Delete,
     Purge,
 }
@@ -17,12 +18,14 @@ enum Op {
 struct Object {
     presence: Presence,
     blocks: [u64; 32],
+    /// Written blocks, whiteouts included.
+    mask: u32,
 }
 
-const NOTHING: Object = Object { presence: Presence::Absent, blocks: [0; 32] };
+const NOTHING: Object = Object { presence: Presence::Absent, blocks: [0; 32], mask: 0 };
 
 impl Object {
-    fn mask(&self) -> u32 {
+    fn data(&self) -> u32 {
         (0..32).filter(|b| self.blocks[*b as usize] != 0).fold(0, |m, b| m | 1 << b)
     }
 }
@@ -32,24 +35,30 @@ fn apply(object: &mut Object, op: &Op, version: Version) {
         Op::Write { first, values } => {
             for (i, value) in values.iter().enumerate() {
                 object.blocks[*first as usize + i] = *value;
+                object.mask |= 1 << (*first as usize + i);
             }
             object.presence = Presence::Live(version);
         }
         Op::Replace { mask, values } => {
-            object.blocks = [0; 32];
+            (object.blocks, object.mask) = ([0; 32], *mask);
             let bits = (0..32).filter(|b| mask >> b & 1 == 1);
             for (b, value) in bits.zip(values) {
                 object.blocks[b] = *value;
             }
             object.presence = Presence::Live(version);
         }
-        Op::Zero { first, blocks } => {
+        Op::Zero { first, blocks, hides } => {
             for b in *first..first + blocks {
                 object.blocks[b as usize] = 0;
+                object.mask = object.mask & !(1 << b) | u32::from(*hides) << b;
             }
             object.presence = Presence::Live(version);
         }
-        Op::Delete => *object = Object { presence: Presence::Tombstone(version), blocks: [0; 32] },
+        Op::Trim { mask } => {
+            layers::blocks(*mask).for_each(|b| object.blocks[b] = 0);
+            (object.mask, object.presence) = (object.mask & !mask, Presence::Live(version));
+        }
+        Op::Delete => *object = Object { presence: Presence::Tombstone(version), ..NOTHING },
         Op::Purge => *object = NOTHING,
     }
 }
@@ -68,6 +77,15 @@ pub struct Shape {
     pub closes: bool,
     /// One of so many steps flushes; more means larger batches.
     pub flush_one_in: u64,
+    /// Objects of each stack; 1 for the base layer alone.
+    pub layers: usize,
+}
+
+impl Shape {
+    fn id(&self, o: usize) -> ObjectId {
+        let stack = (o / self.layers) as u64;
+        object(stack % 3, stack).in_layer(Layer((o % self.layers) as u32))
+    }
 }
 
 struct Run {
@@ -109,9 +127,15 @@ pub fn run(seed: u64, shape: Shape) -> Result<u64, String> {
             run.step().map_err(|e| format!("seed {seed} cut {cut} step {step}: {e}"))?;
         }
         total += run.acked as u64;
+        let mut now = run.base.clone();
+        run.ops.iter().for_each(|(o, op, at)| apply(&mut now[*o], op, *at));
+        run.check_stacks(&now).map_err(|e| format!("seed {seed} before cut {cut}: {e}"))?;
         let orderly = shape.closes && run.env.below(3) == 0;
         let end = if orderly { run.close() } else { run.cut() };
         end.map_err(|e| format!("seed {seed} cut {cut}: {e}"))?;
+    }
+    if shape.layers == 1 && features(&run.env) != [0; 2] {
+        return Err(format!("seed {seed}: feature bits without layers"));
     }
     Ok(total)
 }
@@ -207,21 +231,24 @@ impl Run {
 
     fn mutate(&mut self) -> Result<(), String> {
         let o = self.env.below(self.shape.objects) as usize;
-        let id = object(o as u64 % 3, o as u64);
+        let id = self.shape.id(o);
         self.counter += 1;
         let at = version(self.counter);
         let first = self.env.below(32) as u32;
         let len = if self.env.below(4) == 0 { 1 + self.env.below(u64::from(32 - first)) as u32 } else { 1 };
         let (kind, presence) = (self.env.below(20), self.store.lookup(id));
-        let values = |n: u32| -> Vec<u64> { (0..n).map(|i| self.counter * 64 + u64::from(i) + 1).collect() };
+        let hides = id.layer() != Layer::BASE;
+        let zeroes = if hides { self.env.random() & self.env.random() } else { 0 };
+        let value = |i: u32| if zeroes >> i & 1 == 1 { 0 } else { self.counter * 64 + u64::from(i) + 1 };
+        let values = |n: u32| -> Vec<u64> { (0..n).map(value).collect() };
         let op = match kind {
             0 => Op::Delete,
             1 | 2 if matches!(presence, Presence::Tombstone(_)) => Op::Purge,
-            3 => Op::Zero { first, blocks: len },
+            3 => Op::Zero { first, blocks: len, hides },
+            5 | 6 if self.shape.layers > 1 => Op::Trim { mask: self.env.random() as u32 },
             4 => {
                 let mask = self.env.random() as u32;
-                let n = mask.count_ones();
-                Op::Replace { mask, values: (0..n).map(|i| self.counter * 64 + u64::from(i) + 1).collect() }
+                Op::Replace { mask, values: values(mask.count_ones()) }
             }
             _ => Op::Write { first, values: values(len) },
         };
@@ -238,11 +265,15 @@ impl Run {
                 let (buf, crcs) = data(env, values);
                 store.replace(env, ticket, id, at, *mask, &[buf], &crcs)
             }
-            Op::Zero { first, blocks } => store.zero(env, ticket, id, at, *first, *blocks),
+            Op::Trim { mask } => store.trim(env, ticket, id, at, *mask),
+            Op::Zero { first, blocks, .. } => store.zero(env, ticket, id, at, *first, *blocks),
             Op::Delete => store.delete(env, ticket, id, at),
             Op::Purge => store.purge(env, ticket, id, presence.version().unwrap()),
         };
         match result {
+            Ok(()) if hides && features(&self.env) != [superblock::FEATURES_REQUIRED; 2] => {
+                return Err("a layer was accepted before both superblocks said so".into());
+            }
             Ok(()) => self.ops.push((o, op, at)),
             Err(StoreError::Busy) => {}
             Err(StoreError::NoSpace) => self.nospace += 1,
@@ -256,7 +287,7 @@ impl Run {
         let first = self.env.below(32) as u32;
         let blocks = 1 + self.env.below(u64::from(32 - first)) as u32;
         self.counter += 1;
-        let id = object(o as u64 % 3, o as u64);
+        let id = self.shape.id(o);
         match self.store.read(self.counter, id, first, blocks) {
             Ok(()) => {
                 self.reads.insert(self.counter, (o, first, blocks, self.ops.len()));
@@ -345,13 +376,14 @@ impl Run {
             k += 1;
         }
         for (o, expected) in now.iter().enumerate() {
-            let id = object(o as u64 % 3, o as u64);
+            let id = self.shape.id(o);
             let found = read_now(&mut self.env, &mut self.store, id, 0, 32)
                 .map_err(|e| format!("object {o} after opening: {e}"))?;
             if found != expected.blocks {
                 return Err(format!("object {o} reads {found:?}, expected {:?}", expected.blocks));
             }
         }
+        self.check_stacks(&now)?;
         self.base = now;
         self.ops.clear();
         self.reads.clear();
@@ -359,10 +391,32 @@ impl Run {
         Ok(())
     }
 
+    /// Stacks show the live objects from any layer downwards, and whiteouts take no space.
+    fn check_stacks(&self, now: &[Object]) -> Result<(), String> {
+        for top in 0..now.len() {
+            let live = (top - top % self.shape.layers..=top)
+                .rev()
+                .filter(|o| matches!(now[*o].presence, Presence::Live(_)));
+            let level = |o: usize| layers::Level {
+                layer: self.shape.id(o).layer(),
+                present: now[o].mask,
+                data: now[o].data(),
+            };
+            let expected: Vec<_> = live.map(level).collect();
+            let found: Vec<_> = self.store.stack(self.shape.id(top)).collect();
+            if found != expected {
+                return Err(format!("the stack of object {top} is {found:?}, expected {expected:?}"));
+            }
+        }
+        let expected: u64 = now.iter().map(|object| u64::from(object.data().count_ones())).sum();
+        let found = self.store.stats().data_blocks;
+        if found == expected { Ok(()) } else { Err(format!("{found} blocks of data, expected {expected}")) }
+    }
+
     fn matches(&self, now: &[Object]) -> bool {
         now.iter().enumerate().all(|(o, object_now)| {
-            let id = object(o as u64 % 3, o as u64);
-            self.store.lookup(id) == object_now.presence && self.store.written_mask(id) == object_now.mask()
+            let id = self.shape.id(o);
+            self.store.lookup(id) == object_now.presence && self.store.written_mask(id) == object_now.mask
         })
     }
 
@@ -373,9 +427,9 @@ impl Run {
         }
         let mut out = String::new();
         for (o, expected) in now.iter().enumerate() {
-            let id = object(o as u64 % 3, o as u64);
+            let id = self.shape.id(o);
             let found = self.store.lookup(id);
-            if found != expected.presence || self.store.written_mask(id) != expected.mask() {
+            if found != expected.presence || self.store.written_mask(id) != expected.mask {
                 out += &format!("object {o} is {found:?}, acknowledged {:?}; ", expected.presence);
             }
         }
