@@ -2,6 +2,7 @@
 //! the watch tells the truth.
 
 use client::{AdminDone, AdminTicket, ClientCore};
+use control::admin::Keys;
 use control::admin::votes::Roster;
 use placement::{NodeStats, PgRecord, Pool, ScrubRecord, key};
 use reactor::{Env, Event, Service, Token};
@@ -72,7 +73,7 @@ impl Admin {
 }
 
 impl Board {
-    fn learn(&mut self, revision: Revision, changes: Vec<Change>) {
+    pub(crate) fn learn(&mut self, revision: Revision, changes: Vec<Change>) {
         if self.watching && revision <= self.revision && !changes.is_empty() {
             self.violations.push(format!("watch: revision {revision} came after {}", self.revision));
         }
@@ -100,7 +101,15 @@ impl Board {
         }
     }
 
-    fn decode<T: serde::de::DeserializeOwned>(&self, prefix: &str) -> Vec<(String, T)> {
+    /// The keys below these prefixes, as transactions want them.
+    pub(crate) fn read(&self, prefixes: &[String]) -> Keys {
+        let wanted = |item: &&KeyValue| prefixes.iter().any(|prefix| item.key.starts_with(prefix));
+        let (mut keys, items) = (Keys::default(), self.keys.values().filter(wanted).cloned().collect());
+        let _ = keys.add(MetaReply::Range { revision: self.revision, items, more: false });
+        keys
+    }
+
+    pub(crate) fn decode<T: serde::de::DeserializeOwned>(&self, prefix: &str) -> Vec<(String, T)> {
         self.keys
             .range(prefix.to_owned()..)
             .take_while(|(key, _)| key.starts_with(prefix))

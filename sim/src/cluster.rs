@@ -5,6 +5,7 @@ use crate::apps::client::AppClient;
 use crate::apps::ledger::Ledger;
 use crate::check::history::History;
 use crate::check::primaries::{Primaries, Watcher};
+use crate::layers::client::TreeClient;
 use crate::meta::client::MetaClient;
 use crate::options::Options;
 use crate::run::Planted;
@@ -166,6 +167,7 @@ impl Cluster {
                 Ledger::new(mix, options.images, options.clients, tolerance.media || tolerance.no_space)
             })),
             unread: RefCell::default(),
+            model: RefCell::default(),
         };
         let board = Rc::new(RefCell::new(Board::default()));
         let mut cluster = Self {
@@ -330,7 +332,12 @@ impl Cluster {
 
     /// Objects erased that PGs had left behind.
     pub fn orphans_erased(&self) -> u64 {
-        self.counted.iter().map(|counted| counted.metrics.erased.get()).sum()
+        self.total(|core| core.erased.get())
+    }
+
+    /// The sum of a counter over all data cores there have been.
+    pub(crate) fn total(&self, counter: impl Fn(&CoreMetrics) -> u64) -> u64 {
+        self.counted.iter().map(|counted| counter(&counted.metrics)).sum()
     }
 
     /// Blocks of a slice in use, as its node's last process says.
@@ -465,6 +472,19 @@ impl Cluster {
             None if let Some(mix) = &self.options.meta => {
                 let options = client::Options { admin_timeout_ms: META_TIMEOUT_MS, ..options };
                 Box::new(MetaClient::new(index, addrs, options, &all, mix.clone(), desk, rng))
+            }
+            None if let Some(mix) = &self.options.layers => {
+                let (core, planted) =
+                    (client::ClientCore::new(addrs, options), self.planted.map(Planted::control));
+                Box::new(TreeClient::new(
+                    index,
+                    core,
+                    all,
+                    mix.clone(),
+                    desk,
+                    rng,
+                    planted.unwrap_or_default(),
+                ))
             }
             None => Box::new(WorkClient::new(index, addrs, options, all, desk, rng)),
         };

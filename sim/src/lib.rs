@@ -15,6 +15,7 @@ pub mod corners;
 mod disks;
 pub mod faults;
 mod judge;
+pub mod layers;
 pub mod meta;
 pub mod moves;
 pub mod nemesis;

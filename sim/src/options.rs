@@ -150,6 +150,8 @@ pub struct Options {
     pub meta: Option<meta::Mix>,
     /// Administrators live through a year that begins with so many of the nodes; they may add the others.
     pub year: Option<usize>,
+    /// Clients work on a changing tree of snapshots and clones.
+    pub layers: Option<crate::layers::Mix>,
 }
 
 impl Options {
@@ -341,6 +343,7 @@ impl Options {
             apps: None,
             meta: None,
             year: None,
+            layers: None,
         }
     }
 }

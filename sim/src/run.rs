@@ -23,11 +23,14 @@ pub enum Scenario {
     Meta,
     /// A cluster that two administrators grow, shrink and mend for a year.
     Year,
+    /// A whole cluster under a changing tree of snapshots and clones.
+    Layers,
 }
 
 impl Scenario {
     /// Every one.
-    pub const ALL: [Self; 6] = [Self::Cluster, Self::Store, Self::Beyond, Self::Apps, Self::Meta, Self::Year];
+    pub const ALL: [Self; 7] =
+        [Self::Cluster, Self::Store, Self::Beyond, Self::Apps, Self::Meta, Self::Year, Self::Layers];
 
     fn of_word(word: &str) -> Option<Self> {
         use clap::ValueEnum;
@@ -134,6 +137,7 @@ fn options_of(seed: u64, scenario: Scenario, how: How) -> Options {
         _ => Options::draw_for(seed, how.focus),
     };
     let options = if how.plain || how.focus != Focus::None { options } else { options.with_more_trouble() };
+    let options = if scenario == Scenario::Layers { options.with_layers() } else { options };
     options.with(how.flavour)
 }
 
@@ -160,7 +164,12 @@ pub fn run(seed: u64, how: How) -> Outcome {
         faults: Faults::new(),
     };
     let result = catch_unwind(AssertUnwindSafe(|| match scenario {
-        Scenario::Cluster | Scenario::Beyond | Scenario::Apps | Scenario::Meta | Scenario::Year => {
+        Scenario::Cluster
+        | Scenario::Beyond
+        | Scenario::Apps
+        | Scenario::Meta
+        | Scenario::Year
+        | Scenario::Layers => {
             let options = options_of(seed, scenario, how);
             let world = if scenario == Scenario::Meta { meta::run } else { world::run };
             let seen = world(options, how.planted, how.trace);

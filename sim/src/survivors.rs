@@ -94,7 +94,7 @@ impl World {
     fn spare(&self) -> usize {
         // An administrator may have changed it.
         let pools = self.cluster.board.borrow().pools();
-        pools.first().map_or(0, |pool| usize::from(pool.copies.saturating_sub(pool.min_copies)))
+        pools.iter().map(|pool| usize::from(pool.copies.saturating_sub(pool.min_copies))).min().unwrap_or(0)
     }
 
     fn answers(&self) -> u64 {

@@ -55,6 +55,18 @@ pub struct Desk {
     pub meta: RefCell<meta::history::History>,
     /// Ranges of the read-back that could not be read, and why.
     pub unread: RefCell<Vec<(Place, u64, IoError)>>,
+    /// The tree of snapshots and clones.
+    pub(crate) model: RefCell<crate::layers::model::Model>,
+}
+
+impl Desk {
+    /// Counts a further process of a client, and returns its number.
+    pub(crate) fn next_process(&self, client: usize) -> usize {
+        self.processes.borrow_mut().get_mut(client).map_or(0, |count| {
+            *count += 1;
+            *count
+        })
+    }
 }
 
 /// Which errors the options make legal.
@@ -67,7 +79,7 @@ pub struct Tolerance {
 }
 
 /// The token of the generator's timer; the client's own begin with another byte.
-const WORK: Token = Token(0xaa << 56);
+pub(crate) const WORK: Token = Token(0xaa << 56);
 /// Blocks read by one operation of the final read-back.
 const READ_BACK_BLOCKS: u64 = 32;
 /// Operations of the read-back under way.
@@ -109,7 +121,7 @@ pub struct WorkClient {
 }
 
 /// Between the numbers under which a client's processes are judged, where each succeeds the last one.
-const SUCCESSOR: usize = 1000;
+pub(crate) const SUCCESSOR: usize = 1000;
 
 /// The name of an image of the workload.
 pub fn image_name(image: usize) -> String {
@@ -127,10 +139,7 @@ impl WorkClient {
         rng: Stream,
     ) -> Self {
         let image = number % options.images;
-        let process = desk.processes.borrow_mut().get_mut(number).map_or(0, |count| {
-            *count += 1;
-            *count
-        });
+        let process = desk.next_process(number);
         let sectors = SECTOR_BLOCKS * SECTORS_PER_BLOCK;
         let first = Place::sector(image, options.image_bytes / SECTOR_BYTES as u64 - sectors);
         Self {
@@ -420,13 +429,13 @@ impl WorkClient {
     }
 }
 
-fn poisoned(env: &dyn Env, len: usize) -> Option<IoBuf> {
+pub(crate) fn poisoned(env: &dyn Env, len: usize) -> Option<IoBuf> {
     let mut buf = env.alloc(len).ok()?;
     buf.as_mut_slice()?.fill(POISON);
     Some(buf)
 }
 
-fn fill_all(buf: &mut IoBuf, first: Place, value: u64) {
+pub(crate) fn fill_all(buf: &mut IoBuf, first: Place, value: u64) {
     let Some(bytes) = buf.as_mut_slice() else { return };
     for (nth, block) in bytes.chunks_mut(first.unit()).enumerate() {
         fill(value + nth as u64, first.nth(nth as u64), block);

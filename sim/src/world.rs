@@ -2,6 +2,7 @@
 
 use crate::beyond::{self, Beyond};
 use crate::cluster::{Cluster, NodeState};
+use crate::layers::{OTHER_PGS, OTHER_POOL};
 use crate::moves::Moves;
 use crate::nemesis::Nemesis;
 use crate::options::Options;
@@ -210,7 +211,10 @@ impl World {
             self.make_room()?;
         }
         self.converge()?;
-        self.read_back(READ_BACK_LIMIT_NS)?;
+        match self.cluster.options.layers.clone() {
+            Some(mix) => self.bring_tree_to_rest(&mix)?,
+            None => self.read_back(READ_BACK_LIMIT_NS)?,
+        }
         self.settle()?;
         if self.cluster.options.scrub.deep_secs > 0 {
             self.scrub_all()?;
@@ -224,7 +228,10 @@ impl World {
         self.violations
             .extend(unreadable.into_iter().map(|(_, text)| format!("replicas: {text}")).take(ENOUGH));
         self.look_at_space()?;
-        self.judge_history();
+        match self.cluster.options.layers {
+            Some(_) => self.fell_tree()?,
+            None => self.judge_history(),
+        }
         if self.cluster.options.year.is_some() {
             self.leave_orphans()?;
         }
@@ -371,11 +378,8 @@ impl World {
 
     /// What the watch has shown, as the administrator's transactions want it.
     pub(crate) fn keys(&self) -> Keys {
-        let board = self.cluster.board.borrow();
-        let mut keys = Keys::default();
+        let mut keys = self.cluster.board.borrow().read(&[String::new()]);
         keys.planted = self.cluster.planted.map(Planted::control).unwrap_or_default();
-        let items = board.keys.values().cloned().collect();
-        let _ = keys.add(MetaReply::Range { revision: board.revision, items, more: false });
         keys
     }
 
@@ -417,6 +421,12 @@ impl World {
             scrub: options.scrub,
         };
         self.change("pool", |keys| admin::create_pool(keys, &spec).map(|(_, request)| request))?;
+        let mut pgs = options.pg_count;
+        if options.layers.is_some() {
+            let other = PoolSpec { name: OTHER_POOL.to_owned(), pg_count: Some(OTHER_PGS), ..spec };
+            self.change("pool", |keys| admin::create_pool(keys, &other).map(|(_, request)| request))?;
+            pgs += OTHER_PGS;
+        }
         for image in 0..options.images {
             let name = image_name(image);
             self.change("image", |keys| {
@@ -425,7 +435,7 @@ impl World {
             })?;
         }
         self.until(START_LIMIT_NS, "all PGs active and clean", |cluster| {
-            cluster.board.borrow().unclean(cluster.options.pg_count as usize)
+            cluster.board.borrow().unclean(pgs as usize)
         })
     }
 

@@ -204,7 +204,12 @@ pub struct History {
 }
 
 impl History {
-    fn tick(&self) -> Stamp {
+    /// Adds a read that its caller has recognised.
+    pub(crate) fn note(&mut self, place: Place, read: OpRecord) {
+        self.blocks.entry(place).or_default().push(read);
+    }
+
+    pub(crate) fn tick(&self) -> Stamp {
         self.clock.set(self.clock.get() + 1);
         self.clock.get()
     }

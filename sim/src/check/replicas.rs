@@ -23,6 +23,8 @@ pub struct Copy {
     pub version: Version,
     /// Checksums of its 32 blocks; an unwritten block has that of zeroes.
     pub crcs: Vec<u32>,
+    /// Its written blocks, whiteouts included.
+    pub written: u32,
 }
 
 /// What a slice holds.
@@ -120,7 +122,7 @@ impl Reader {
                         _ => ZERO_BLOCK_CRC,
                     };
                     let crcs = (0..OBJECT_BLOCKS).map(crc_of).collect();
-                    contents.objects.insert(object, Copy { version, crcs });
+                    contents.objects.insert(object, Copy { version, crcs, written: data.mask });
                 }
             }
             Err(error) => {
@@ -251,6 +253,11 @@ pub fn compare(
                         wrong.push(format!(
                             "PG {pg}: {object} version {} differs between slices {first} and {other} in blocks {differ:?}",
                             copy.version
+                        ));
+                    }
+                    Some(theirs) if theirs.written != copy.written && object.layer() != wire::Layer::BASE => {
+                        wrong.push(format!(
+                            "PG {pg}: {object} has other whiteouts on slice {first} than on {other}"
                         ));
                     }
                     Some(_) => {}
