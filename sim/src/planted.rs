@@ -11,6 +11,9 @@ pub const SEEDS_MAX: u64 = 3000;
 /// Seeds without a bug that must stay green in every corner, in a quick hunt and in a full one.
 pub const CONTROL_SEEDS: (u64, u64) = (2, 10);
 
+/// How the names of bugs begin that take snapshots or clones.
+const LAYERS: &str = "layers-";
+
 /// Bugs that fewer than one seed in fifteen meets (`sim --planted --catches 10` counts). Any change of the code gives all
 /// seeds another history, so a quick hunt would miss one of these now and then.
 const RARE: [&str; 25] = [
@@ -94,6 +97,17 @@ fn focus_of(bug: Planted) -> Focus {
     }
 }
 
+/// The same in the scenario of that name.
+fn focus_in_layers(bug: Planted) -> Focus {
+    use engine::planted::Bug as Engine;
+    match bug {
+        Planted::Engine(Engine::RepeatedAfterSnapshot) => Focus::Breaks,
+        Planted::Engine(Engine::CopyUpOverwrites) => Focus::Sectors,
+        Planted::Engine(Engine::LowerLayersNotAwaited | Engine::ReadUnsealedCopy) => Focus::Churn,
+        _ => Focus::None,
+    }
+}
+
 /// Bugs that are not noticed here within the seeds they get.
 fn left_out(bug: Planted) -> Option<&'static str> {
     use consensus::planted::Bug as Meta;
@@ -153,12 +167,13 @@ pub fn cases() -> Vec<Case> {
         name: name.to_owned(),
         bug,
         scenario: match bug {
+            _ if name.starts_with(LAYERS) => Scenario::Layers,
             Planted::Consensus(_) => Scenario::Meta,
             Planted::Control(Control::CheckThenAct | Control::VoteForgotten) => Scenario::Year,
             Planted::Engine(engine::planted::Bug::StoppedStoreUnnoticed) => Scenario::Beyond,
             _ => Scenario::Cluster,
         },
-        focus: focus_of(bug),
+        focus: if name.starts_with(LAYERS) { focus_in_layers(bug) } else { focus_of(bug) },
         rare: rare(name),
         left_out: left_out(bug),
     };
@@ -172,6 +187,8 @@ pub fn cases() -> Vec<Case> {
         (Control::KeepSessionAfterLostLease, "control-keep-session-after-lost-lease"),
         (Control::CheckThenAct, "control-check-then-act"),
         (Control::VoteForgotten, "control-vote-forgotten"),
+        (Control::ParentCollected, "layers-parent-collected"),
+        (Control::RollbackForgetsGaps, "layers-rollback-forgets-gaps"),
     ] {
         cases.push(cluster(name, Planted::Control(bug)));
     }
@@ -262,7 +279,8 @@ pub fn control_runs(first_seed: u64, seeds: u64) -> Vec<(u64, How)> {
         Focus::Late,
     ];
     let corners = cluster.map(|focus| (Scenario::Cluster, focus));
-    let others = [Scenario::Store, Scenario::Beyond, Scenario::Apps, Scenario::Meta, Scenario::Year];
+    let others =
+        [Scenario::Store, Scenario::Beyond, Scenario::Apps, Scenario::Meta, Scenario::Year, Scenario::Layers];
     let meta = [Focus::Votes, Focus::Voters].map(|focus| (Scenario::Meta, focus));
     let others = others.map(|scenario| (scenario, Focus::None));
     let places = corners.into_iter().chain(others).chain(meta);
