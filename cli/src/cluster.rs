@@ -7,7 +7,9 @@ use crate::cmd::Global;
 use crate::config::{self, DEFAULT_CONTROL_PORT};
 use crate::deadline::Deadline;
 use crate::error::CliError;
-use client::{AdminDone, AdminError, ImageHandle, IoDone, Op, OpenMode, Options, SubmitError};
+use client::{
+    AdminDone, AdminError, Findings, ImageHandle, IoDone, IoError, Op, OpenMode, Options, SubmitError, Survey,
+};
 use control::admin::change::{self, PoolChange};
 use control::admin::{self, Keys, PoolSpec, import, nodes};
 use drystone::{Client, Hosting};
@@ -35,6 +37,7 @@ pub struct Cluster {
     client: Client,
     /// A watch on everything that a status is made of, once somebody waited for a change.
     watching: bool,
+    committed: Revision,
 }
 
 /// Resolves `HOST[:PORT][,…]`.
@@ -107,7 +110,7 @@ impl Cluster {
     fn hosted(addresses: &[SocketAddr], options: Options, hosting: Hosting) -> Result<Self, CliError> {
         let client = Client::hosted(addresses, options, hosting)
             .map_err(|error| CliError::Client(error.to_string()))?;
-        Ok(Self { client, watching: false })
+        Ok(Self { client, watching: false, committed: Revision(0) })
     }
 
     fn turn(&mut self, wait: Duration) -> Result<(), CliError> {
@@ -153,7 +156,7 @@ impl Cluster {
         match self.meta(&what, request)? {
             MetaReply::Range { items, more: false, .. } => Ok(items),
             // More than one answer holds: a subscription's snapshot comes in as many parts as it takes.
-            MetaReply::Range { .. } => self.snapshot(prefix),
+            MetaReply::Range { .. } => self.long_range(prefix),
             _ => Err(malformed(&what, prefix)),
         }
     }
@@ -167,7 +170,7 @@ impl Cluster {
         }
     }
 
-    fn snapshot(&mut self, prefix: &str) -> Result<Vec<KeyValue>, CliError> {
+    fn long_range(&mut self, prefix: &str) -> Result<Vec<KeyValue>, CliError> {
         let mut all = Vec::new();
         self.watch(prefix, |_, changes| {
             all.extend(changes.iter().filter_map(|change| match change {
@@ -240,12 +243,16 @@ impl Cluster {
 
     /// A key's value, decoded, and its revision; `None` when it does not exist.
     pub fn get<T: DeserializeOwned>(&mut self, key: &str) -> Result<Option<(T, Revision)>, CliError> {
-        let items = self.range(key)?;
-        items
-            .iter()
-            .find(|item| item.key == key)
-            .map(|item| Ok((decode(item)?, item.mod_revision)))
-            .transpose()
+        self.item(key)?.map(|item| Ok((decode(&item)?, item.mod_revision))).transpose()
+    }
+
+    /// A key is the first of its prefix.
+    fn item(&mut self, key: &str) -> Result<Option<KeyValue>, CliError> {
+        let what = format!("read metadata below {key}");
+        match self.meta(&what, MetaRequest::Range { prefix: key.to_owned(), limit: 1 })? {
+            MetaReply::Range { items, .. } => Ok(items.into_iter().find(|item| item.key == key)),
+            _ => Err(malformed(&what, key)),
+        }
     }
 
     /// All values with a prefix, decoded.
@@ -265,9 +272,7 @@ impl Cluster {
 
     /// Begins the removal of a pool without images; the director finishes it.
     pub fn remove_pool(&mut self, name: &str) -> Result<(), CliError> {
-        self.change("the pool", &admin::reads_remove_pool(), |keys| {
-            admin::remove_pool(keys, name).map(|request| ((), request))
-        })
+        self.apply("the pool", &admin::reads_remove_pool(), |keys| admin::remove_pool(keys, name))
     }
 
     /// Changes a pool.
@@ -287,29 +292,23 @@ impl Cluster {
 
     /// Begins a node's drain.
     pub fn drain_node(&mut self, node: NodeId, scope: DrainScope) -> Result<(), CliError> {
-        self.change("the node", &nodes::reads_drain(), |keys| {
-            nodes::drain_node(keys, node, scope, wall_ms()).map(|request| ((), request))
-        })
+        self.apply("the node", &nodes::reads_drain(), |keys| nodes::drain_node(keys, node, scope, wall_ms()))
     }
 
     /// Ends a node's drain.
     pub fn undrain_node(&mut self, node: NodeId) -> Result<(), CliError> {
-        self.change("the node", &nodes::reads_drain(), |keys| {
-            nodes::undrain_node(keys, node).map(|request| ((), request))
-        })
+        self.apply("the node", &nodes::reads_drain(), |keys| nodes::undrain_node(keys, node))
     }
 
     /// Forgets a node that is gone.
     pub fn remove_node(&mut self, node: NodeId) -> Result<(), CliError> {
-        self.change("the node", &nodes::reads_remove_node(node), |keys| {
-            nodes::remove_node(keys, node).map(|request| ((), request))
-        })
+        self.apply("the node", &nodes::reads_remove_node(node), |keys| nodes::remove_node(keys, node))
     }
 
     /// Asks the primary of a placement group to compare its copies now.
     pub fn want_scrub(&mut self, pg: PgId, depth: ScrubDepth) -> Result<(), CliError> {
-        self.change("the placement group", &admin::reads_want_scrub(pg), |keys| {
-            admin::want_scrub(keys, pg, depth).map(|request| ((), request))
+        self.apply("the placement group", &admin::reads_want_scrub(pg), |keys| {
+            admin::want_scrub(keys, pg, depth)
         })
     }
 
@@ -431,14 +430,19 @@ impl Cluster {
         };
         match self.txn(compares, writes.clone()) {
             Err(CliError::Admin { source: AdminError::OutcomeUnknown, .. }) => {}
-            reply => return Ok(matches!(reply?, MetaReply::Applied { .. })),
+            Ok(MetaReply::Applied { revision }) => {
+                self.committed = revision;
+                return Ok(true);
+            }
+            reply => return reply.map(|_| false),
         }
         for write in writes {
             let is_made = match write {
                 Write::Put { key, value, .. } => {
-                    self.range(&key)?.iter().any(|item| item.key == key && item.value == value)
+                    let made = self.item(&key)?.filter(|item| item.value == value);
+                    made.inspect(|item| self.committed = item.mod_revision).is_some()
                 }
-                Write::Delete { key } => self.range(&key)?.iter().all(|item| item.key != key),
+                Write::Delete { key } => self.item(&key)?.is_none(),
                 Write::DeletePrefix { prefix } => self.range(&prefix)?.is_empty(),
             };
             if !is_made {
@@ -482,6 +486,44 @@ impl Cluster {
             }
         }
         Err(CliError::Changed { what: what.to_string() })
+    }
+
+    /// As `change`, of a transaction without a result.
+    pub fn apply(
+        &mut self,
+        what: &str,
+        reads: &[String],
+        plan: impl Fn(&Keys) -> Result<MetaRequest, admin::AdminError>,
+    ) -> Result<(), CliError> {
+        self.change(what, reads, |keys| plan(keys).map(|request| ((), request)))
+    }
+
+    /// The revision of the last `change`.
+    pub fn committed(&self) -> Revision {
+        self.committed
+    }
+
+    /// Asks all primaries about one image's own layers, by way of any open image. Nothing else may be under way. It waits for
+    /// PGs that are down until `gives_up`; after that this connection is good for metadata and surveys only.
+    pub fn survey(
+        &mut self,
+        via: OpenImage,
+        survey: Survey,
+        gives_up: impl Fn() -> bool,
+    ) -> Result<Findings, CliError> {
+        let ticket = self.client.survey(via.handle, survey, 0).map_err(|error| match error {
+            SubmitError::ImageRemoved => CliError::Survey(IoError::ImageRemoved),
+            error => CliError::Client(error.to_string()),
+        })?;
+        while !gives_up() {
+            if let Some(done) = self.next_io_until(Deadline::after(TURN))? {
+                let findings = self.client.findings(&done);
+                if done.ticket == ticket {
+                    return findings.map_err(CliError::Survey);
+                }
+            }
+        }
+        Err(CliError::Survey(IoError::TimedOut))
     }
 
     /// Opens an image.

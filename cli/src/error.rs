@@ -41,6 +41,9 @@ pub enum CliError {
         /// Why.
         why: String,
     },
+    /// The primaries did not say what an image holds.
+    #[error("cannot ask the nodes what the image holds: {0}")]
+    Survey(client::IoError),
     /// Something of that name does not exist.
     #[error("no {kind} named '{name}'")]
     NotFound {
@@ -412,7 +415,7 @@ impl CliError {
             Self::NotFound { kind: kind @ ("image" | "disk" | "node" | "pool"), .. } => {
                 format!("`drystone {kind} ls` shows what there is")
             }
-            Self::ImageIo { .. } => {
+            Self::ImageIo { .. } | Self::Survey(_) => {
                 "`drystone status` says what does not serve; repeat the command when all does".into()
             }
             Self::TimedOut { .. } => {

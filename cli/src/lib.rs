@@ -25,6 +25,7 @@ pub mod error;
 pub mod fio;
 pub mod formats;
 pub mod health;
+pub mod layers;
 pub mod links;
 pub mod node;
 pub mod output;

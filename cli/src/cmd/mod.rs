@@ -22,6 +22,7 @@ pub mod nodes;
 pub mod pg;
 pub mod pool;
 pub mod settings;
+pub mod snap;
 pub mod status;
 pub mod tasks;
 pub mod voters;
@@ -103,6 +104,9 @@ pub enum Command {
     /// Create, list, resize, remove, import and export images
     #[command(subcommand)]
     Image(image::ImageCommand),
+    /// Take, list, compare and remove snapshots; roll back to one
+    #[command(subcommand, visible_alias = "snapshot")]
+    Snap(snap::SnapCommand),
     /// Serve images to QEMU, libvirt and other programs that speak NBD, or show how those are told of one
     Attach(attach::AttachArgs),
     /// Make images block devices of this host, list those
@@ -152,6 +156,7 @@ pub fn run(cli: Cli) -> Result<(), CliError> {
         Command::Pool(command) => pool::run(&global, command),
         Command::Pg(command) => pg::run(&global, command),
         Command::Image(command) => image::run(&global, command),
+        Command::Snap(command) => snap::run(&global, command),
         Command::Attach(args) => attach::run(&global, &args),
         Command::Map(args) => map::run(&global, &args),
         Command::Unmap(args) => map::unmap::run(&global, &args),

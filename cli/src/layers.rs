@@ -1,0 +1,133 @@
+//! Snapshots and clones as the commands see them: `image@snap`, the transactions of `control::admin`, and the wait that
+//! completes them.
+
+use crate::cluster::{Cluster, wall_ms};
+use crate::deadline::Deadline;
+use crate::error::CliError;
+use control::admin::snapshots::{self, NewSnapshot, SNAPSHOT_NAME_BYTES_MAX};
+use control::admin::{clones, images};
+use placement::Image;
+use placement::layers::{self, ImageOptions, Layers, Parent, Snapshot, key_of};
+use std::time::Duration;
+use wire::{ImageId, Layer};
+
+/// How long all nodes may take to hear of a snapshot: several leases.
+const SETTLE_LIMIT: Duration = Duration::from_secs(60);
+/// The first and the longest pause between two looks at them.
+const SETTLE_PAUSES: (Duration, Duration) = (Duration::from_micros(500), Duration::from_millis(100));
+
+/// The two halves of `image@snap`.
+pub fn split(spec: &str) -> Result<(&str, &str), CliError> {
+    spec.split_once('@').ok_or_else(|| CliError::Refused {
+        what: format!("use '{spec}' as a snapshot"),
+        why: "write IMAGE@SNAPSHOT, like vm1@monday".into(),
+    })
+}
+
+impl Cluster {
+    /// What `image` or `image@snap` names.
+    pub fn resolve(&mut self, spec: &str) -> Result<(Image, Option<Snapshot>), CliError> {
+        match spec.contains('@') {
+            true => self.snapshot(spec).map(|(image, snapshot)| (image, Some(snapshot))),
+            false => Ok((self.image(spec)?, None)),
+        }
+    }
+
+    /// What `image@snap` names.
+    pub fn snapshot(&mut self, spec: &str) -> Result<(Image, Snapshot), CliError> {
+        let (image, name) = split(spec)?;
+        let image = self.image(image)?;
+        let snapshot = self.snapshot_named(image.id, name)?;
+        Ok((image, snapshot.ok_or_else(|| CliError::NotFound { kind: "snapshot", name: spec.to_owned() })?))
+    }
+
+    /// An image's snapshot of this name.
+    pub fn snapshot_named(&mut self, image: ImageId, name: &str) -> Result<Option<Snapshot>, CliError> {
+        if name.len() > SNAPSHOT_NAME_BYTES_MAX {
+            return Ok(None);
+        }
+        match self.get(&layers::snapshot_name_key(image, name))? {
+            Some((layer, _)) => Ok(self.snapshot_at(image, layer)?.filter(|snapshot| !snapshot.hidden)),
+            None => Ok(None),
+        }
+    }
+
+    /// A snapshot by its top layer, also a hidden one.
+    pub fn snapshot_at(&mut self, image: ImageId, layer: Layer) -> Result<Option<Snapshot>, CliError> {
+        Ok(self.get(&layers::snapshot_key(image, layer))?.map(|(snapshot, _)| snapshot))
+    }
+
+    /// An image's snapshots, hidden ones too, the oldest first.
+    pub fn snapshots(&mut self, image: ImageId) -> Result<Vec<Snapshot>, CliError> {
+        self.list(&key_of(layers::SNAPSHOTS, image))
+    }
+
+    /// An image's layers, if it is a clone or ever had a snapshot.
+    pub fn layers(&mut self, image: ImageId) -> Result<Option<Layers>, CliError> {
+        Ok(self.get(&key_of(layers::LAYERS, image))?.map(|(record, _)| record))
+    }
+
+    /// An image's parent, that one's parent, and so on.
+    pub fn ancestors(&mut self, image: ImageId) -> Result<Vec<Parent>, CliError> {
+        Ok(clones::ancestors(&self.keys(&[layers::LAYERS.to_owned()])?, image)?)
+    }
+
+    /// Takes snapshots with these names at one instant. No write that begins afterwards is in them.
+    pub fn take_snapshots(&mut self, group: &[(ImageId, &str)]) -> Result<Vec<Snapshot>, CliError> {
+        let new =
+            |&(image, name): &(ImageId, &str)| NewSnapshot { image, name: name.to_owned(), period_s: None };
+        let group: Vec<NewSnapshot> = group.iter().map(new).collect();
+        let taken = self.change("the image", &snapshots::reads_create(&group), |keys| {
+            snapshots::create(keys, &group, wall_ms())
+        })?;
+        self.settle()?;
+        Ok(taken)
+    }
+
+    /// Gives an image the contents of its snapshot. The caller makes sure that nobody has it open.
+    pub fn roll_back(&mut self, snapshot: &Snapshot) -> Result<(), CliError> {
+        let (image, layer) = (snapshot.image, snapshot.lineage.layer);
+        self.apply("the image", &snapshots::reads(image, layer), |keys| {
+            snapshots::roll_back(keys, image, layer)
+        })?;
+        self.settle()
+    }
+
+    /// Removes a snapshot. It stays hidden while clones need it.
+    pub fn remove_snapshot(&mut self, snapshot: &Snapshot) -> Result<(), CliError> {
+        let (image, layer) = (snapshot.image, snapshot.lineage.layer);
+        self.apply("the snapshot", &snapshots::reads(image, layer), |keys| {
+            snapshots::remove(keys, image, layer)
+        })
+    }
+
+    /// An image's labels and schedule.
+    pub fn options(&mut self, image: ImageId) -> Result<ImageOptions, CliError> {
+        Ok(images::options_of(&self.keys(&[key_of(layers::OPTIONS, image)])?, image)?)
+    }
+
+    /// Changes them.
+    pub fn change_options(
+        &mut self,
+        image: ImageId,
+        how: impl Fn(&mut ImageOptions),
+    ) -> Result<ImageOptions, CliError> {
+        self.change("the image", &images::reads_options(image), |keys| {
+            images::change_options(keys, image, &how)
+        })
+    }
+
+    /// Waits until every node acts on the last transaction, which has changed layers.
+    fn settle(&mut self) -> Result<(), CliError> {
+        let (deadline, (mut pause, longest)) = (Deadline::after(SETTLE_LIMIT), SETTLE_PAUSES);
+        while self.keys(&snapshots::reads_settled())?.view()?.settled() < self.committed() {
+            if deadline.passed() {
+                let what = "all nodes to confirm the change, which is recorded".into();
+                return Err(CliError::TimedOut { what, seconds: SETTLE_LIMIT.as_secs() });
+            }
+            self.pause(pause)?;
+            pause = longest.min(pause * 5 / 4);
+        }
+        Ok(())
+    }
+}
