@@ -11,19 +11,22 @@ use client::{
     AdminDone, AdminError, Findings, ImageHandle, IoDone, IoError, Op, OpenMode, Options, SubmitError, Survey,
 };
 use control::admin::change::{self, PoolChange};
-use control::admin::{self, Keys, PoolSpec, import, nodes};
+use control::admin::snapshots::LayerError;
+use control::admin::{self, Keys, PoolSpec, images, import, nodes};
 use drystone::{Client, Hosting};
-use placement::{DrainScope, Image, Limits, Pool, ScrubDepth, Settings, key};
+use placement::{DrainScope, Image, ImageState, Limits, Pool, ScrubDepth, Settings, key};
 use serde::de::DeserializeOwned;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 use wire::control::{Change, Compare, KeyValue, MetaReply, MetaRequest, VoterInfo, Write};
-use wire::{ImageId, NodeId, PgId, Revision};
+use wire::{ImageId, NodeId, PgId, PoolId, Revision};
 
 /// Keys asked for in one request: an answer of this many small records fits a control frame.
 const RANGE_ITEMS: u32 = 1000;
-/// How often a compare-and-swap is tried again: only people and the director compete.
-const SWAP_TRIES: u32 = 20;
+/// How often a compare-and-swap is tried: a platform may create hundreds of images at once.
+const SWAP_TRIES: u32 = 50;
+/// The pause before the next try is random, and up to this much longer each time.
+const SWAP_BACKOFF: Duration = Duration::from_millis(20);
 /// One sleep of the client while waiting; it wakes earlier when something comes.
 const TURN: Duration = Duration::from_millis(200);
 /// Longest wait for a change: also notices what changes without a key being written.
@@ -156,7 +159,7 @@ impl Cluster {
         match self.meta(&what, request)? {
             MetaReply::Range { items, more: false, .. } => Ok(items),
             // More than one answer holds: a subscription's snapshot comes in as many parts as it takes.
-            MetaReply::Range { .. } => self.long_range(prefix),
+            MetaReply::Range { revision, .. } => self.long_range(prefix, revision),
             _ => Err(malformed(&what, prefix)),
         }
     }
@@ -170,17 +173,30 @@ impl Cluster {
         }
     }
 
-    fn long_range(&mut self, prefix: &str) -> Result<Vec<KeyValue>, CliError> {
-        let mut all = Vec::new();
-        self.watch(prefix, |_, changes| {
-            all.extend(changes.iter().filter_map(|change| match change {
-                Change::Put(item) => Some(item.clone()),
-                Change::Delete { .. } => None,
-            }));
-            Ok(false)
-        })?;
+    /// From the node's own copy, once that has reached a revision.
+    fn long_range(&mut self, prefix: &str, wanted: Revision) -> Result<Vec<KeyValue>, CliError> {
+        let deadline = Deadline::after(FOLLOW_LIMIT);
         self.watching = false;
-        Ok(all)
+        while !deadline.passed() {
+            let mut all = None;
+            self.watch(prefix, |revision, changes| {
+                let items = changes.iter().filter_map(|change| match change {
+                    Change::Put(item) => Some(item.clone()),
+                    Change::Delete { .. } => None,
+                });
+                all = (revision >= wanted).then(|| items.collect());
+                Ok(false)
+            })?;
+            self.client.watch(&[]);
+            match all {
+                Some(all) => return Ok(all),
+                None => self.pause(SWAP_BACKOFF)?,
+            }
+        }
+        Err(CliError::TimedOut {
+            what: format!("the metadata below {prefix}"),
+            seconds: FOLLOW_LIMIT.as_secs(),
+        })
     }
 
     /// Who keeps the metadata.
@@ -324,6 +340,19 @@ impl Cluster {
         self.get(&key::image(id))?.map(|(image, _)| image).ok_or_else(missing)
     }
 
+    /// An image by number.
+    pub fn image_by_id(&mut self, id: ImageId) -> Result<Image, CliError> {
+        let image = self.get(&key::image(id))?.map(|(image, _)| image);
+        image.ok_or_else(|| CliError::NotFound { kind: "image", name: format!("number {id}") })
+    }
+
+    /// Whether a pool lies on a slice that takes no more data.
+    pub fn is_full(&mut self, pool: PoolId) -> Result<bool, CliError> {
+        let full = self.keys(&[key::LIVE.to_owned()])?.view()?.full();
+        let is_hit = |record: &placement::PgRecord| record.acting.iter().any(|slice| full.contains(slice));
+        Ok(!full.is_empty() && self.list(&key::pgs_of(pool))?.iter().any(is_hit))
+    }
+
     /// Creates an image of zeroes.
     pub fn create_image(&mut self, name: &str, pool: &str, size_bytes: u64) -> Result<Image, CliError> {
         self.change("the list of images", &admin::reads_create_image(name), |keys| {
@@ -380,26 +409,21 @@ impl Cluster {
         self.change_image(name, |keys| admin::limit_image(keys, name, limits))
     }
 
-    /// Marks an image as being removed: nobody can open it any more. Fine to repeat.
-    pub fn mark_image_removed(&mut self, image: &Image) -> Result<Image, CliError> {
-        self.change_image(&image.name, |keys| match admin::begin_remove_image(keys, &image.name)? {
-            // Another one may have the name by now.
-            (now, _) if now.id != image.id => Err(admin::AdminError::NotFound {
-                kind: "image",
-                name: format!("{} with number {}", image.name, image.id),
-                known: Vec::new(),
-            }),
-            planned => Ok(planned),
-        })
-    }
-
-    /// Forgets an image; primaries erase the objects that are left.
+    /// Forgets an image with its snapshots; primaries erase what no clone needs.
     pub fn forget_image(&mut self, image: &Image) -> Result<(), CliError> {
-        // Somebody else may have finished the same removal.
-        while !self.commit(admin::finish_remove_image(image))?
-            && !self.range(&key::image(image.id))?.is_empty()
-        {}
-        Ok(())
+        let removal = self.apply("the image", &images::reads_remove(image.id), |keys| {
+            match keys.get::<Image>(&key::image(image.id))? {
+                Some(now) if image.state() == ImageState::Trashed && now.state() != ImageState::Trashed => {
+                    Err(LayerError::NotTrashed(now.name).into())
+                }
+                _ => images::remove(keys, image.id),
+            }
+        });
+        match removal {
+            // Somebody else has finished the same removal.
+            Err(CliError::Plan(admin::AdminError::NotFound { .. })) => Ok(()),
+            result => result,
+        }
     }
 
     /// A change of one image's record.
@@ -481,9 +505,8 @@ impl Cluster {
             if self.commit(request)? {
                 return Ok(value);
             }
-            if tried >= SWAP_TRIES / 2 {
-                self.pause(TURN)?;
-            }
+            let share = f64::from(crate::disks::random_u128()? as u8) / 256.0;
+            self.pause((SWAP_BACKOFF * tried).mul_f64(share))?;
         }
         Err(CliError::Changed { what: what.to_string() })
     }
@@ -541,6 +564,18 @@ impl Cluster {
                 }
                 _ => continue,
             }
+        }
+    }
+
+    /// Opens this very image: another one may have its name by now.
+    pub fn open_exactly(&mut self, image: &Image, mode: OpenMode) -> Result<OpenImage, CliError> {
+        let open = self.open(&image.name, mode)?;
+        match self.id_of(open) == Some(image.id) {
+            true => Ok(open),
+            false => Err(CliError::NotFound {
+                kind: "image",
+                name: format!("{} with number {}", image.name, image.id),
+            }),
         }
     }
 

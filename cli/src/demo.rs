@@ -4,6 +4,7 @@
 //! Everything made here is gone afterwards, also after Ctrl-C: child processes and the directory belong to
 //! values that clean up when they are dropped, and children end with this process whatever happens to it.
 
+mod cloned;
 mod served;
 
 use crate::children::{Addresses, Fleet, FleetPlan, last_lines};
@@ -141,6 +142,11 @@ fn io(what: &str) -> impl FnOnce(std::io::Error) -> CliError {
     move |source| CliError::Io { what, source }
 }
 
+/// fio runs in the socket's directory.
+fn nbd_target(image: &str) -> Target {
+    Target::Nbd(format!("nbd+unix:///{image}?socket={}", served::SOCKET))
+}
+
 /// The engine, where cargo or the package has put it. `cargo install` brings none, and fio may be of another version.
 fn find_engine(args: &DemoArgs, binary: &Path) -> Result<Option<PathBuf>, CliError> {
     // fio resolves a relative path from its own directory.
@@ -182,8 +188,7 @@ impl<'a> Demo<'a> {
         })?;
         let target = match engine {
             Some(engine) => Target::Image { engine, cluster: fleet.cluster_flag(), image: IMAGE.into() },
-            // fio runs in the directory.
-            None => Target::Nbd(format!("nbd+unix:///{IMAGE}?socket={}", served::SOCKET)),
+            None => nbd_target(IMAGE),
         };
         let style = ProgressStyle::with_template("{spinner} {msg} {elapsed}")
             .unwrap_or_else(|_| ProgressStyle::default_spinner());
@@ -220,6 +225,7 @@ impl<'a> Demo<'a> {
         }
         self.verified_writes()?;
         self.serve()?;
+        self.snapshot_and_clone()?;
         if self.args.seconds > 0 {
             self.measure(&mut report.runs)?;
         }

@@ -41,6 +41,12 @@ pub enum CliError {
         /// Why.
         why: String,
     },
+    /// Flattening waits for space.
+    #[error("image {image} still depends on its parent: its pool is full")]
+    Full {
+        /// The clone.
+        image: String,
+    },
     /// The primaries did not say what an image holds.
     #[error("cannot ask the nodes what the image holds: {0}")]
     Survey(client::IoError),
@@ -403,6 +409,9 @@ impl CliError {
             | Self::Plan(control::admin::AdminError::Importing { .. }) => {
                 "`drystone image ls` shows whether the import goes on, and what to do if it does not".into()
             }
+            Self::InUse { why, .. } if !why.may_force => {
+                "close it there first (a machine that has died is forgotten within 10 s), or clone the snapshot instead".into()
+            }
             Self::InUse { why, .. } if why.users.is_empty() => {
                 "try again when these nodes answer, or are updated; --force does not ask them".into()
             }
@@ -412,6 +421,12 @@ impl CliError {
                     .into()
             }
             Self::NotRaw { convert, .. } => format!("{convert}   # or --raw: byte by byte all the same"),
+            Self::NotFound { kind: "snapshot", .. } | Self::Plan(control::admin::AdminError::NotFound { kind: "snapshot", .. }) => {
+                "`drystone snap ls` shows what there is".into()
+            }
+            Self::NotFound { kind: "trash entry", .. } => "`drystone trash ls` shows what there is".into(),
+            Self::Plan(control::admin::AdminError::NotEmpty { .. }) => "`drystone image ls --all` shows them, with those in the trash".into(),
+            Self::Full { .. } => "see `drystone explain full`; the cluster goes on when there is room".into(),
             Self::NotFound { kind: kind @ ("image" | "disk" | "node" | "pool"), .. } => {
                 format!("`drystone {kind} ls` shows what there is")
             }

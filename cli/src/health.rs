@@ -329,7 +329,8 @@ fn notes(survey: &Survey, pools: &[PoolStatus]) -> Vec<String> {
         let (promised, fit) = (ByteSize(space.provisioned_bytes), ByteSize(space.capacity_bytes));
         if promised > fit {
             notes.push(format!(
-                "pool {name} is overcommitted: its images may grow to {promised}, and {fit} fit"
+                "pool {name} is overcommitted: its images may grow to {promised}, and {fit} fit: {} too much",
+                ByteSize(space.overcommitted_bytes)
             ));
         }
     }

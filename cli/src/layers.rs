@@ -5,11 +5,12 @@ use crate::cluster::{Cluster, wall_ms};
 use crate::deadline::Deadline;
 use crate::error::CliError;
 use control::admin::snapshots::{self, NewSnapshot, SNAPSHOT_NAME_BYTES_MAX};
-use control::admin::{clones, images};
+use control::admin::{AdminError, Keys, clones, images};
 use placement::Image;
 use placement::layers::{self, ImageOptions, Layers, Parent, Snapshot, key_of};
 use std::time::Duration;
-use wire::{ImageId, Layer};
+use wire::control::MetaRequest;
+use wire::{ImageId, Layer, Revision};
 
 /// How long all nodes may take to hear of a snapshot: several leases.
 const SETTLE_LIMIT: Duration = Duration::from_secs(60);
@@ -22,6 +23,20 @@ pub fn split(spec: &str) -> Result<(&str, &str), CliError> {
         what: format!("use '{spec}' as a snapshot"),
         why: "write IMAGE@SNAPSHOT, like vm1@monday".into(),
     })
+}
+
+/// One transaction of two steps. The second is planned on what the first leaves, and relies on nothing that the first does not.
+pub fn and_then(
+    keys: &Keys,
+    mut first: MetaRequest,
+    second: impl FnOnce(&Keys) -> Result<MetaRequest, AdminError>,
+) -> Result<MetaRequest, AdminError> {
+    if let (MetaRequest::Txn { writes: more, .. }, MetaRequest::Txn { writes, .. }) =
+        (second(&keys.after(&first))?, &mut first)
+    {
+        writes.extend(more);
+    }
+    Ok(first)
 }
 
 impl Cluster {
@@ -79,9 +94,19 @@ impl Cluster {
         let group: Vec<NewSnapshot> = group.iter().map(new).collect();
         let taken = self.change("the image", &snapshots::reads_create(&group), |keys| {
             snapshots::create(keys, &group, wall_ms())
-        })?;
-        self.settle()?;
-        Ok(taken)
+        });
+        if let Err(CliError::Plan(AdminError::Exists { .. })) = taken {
+            // The command that took it may have been cut off, and its caller takes this answer for success.
+            for new in &group {
+                if let Some((_, revision)) =
+                    self.get::<Layer>(&layers::snapshot_name_key(new.image, &new.name))?
+                {
+                    self.settle(revision)?;
+                }
+            }
+        }
+        let taken = taken?;
+        self.settle(self.committed()).map(|()| taken)
     }
 
     /// Gives an image the contents of its snapshot. The caller makes sure that nobody has it open.
@@ -90,7 +115,7 @@ impl Cluster {
         self.apply("the image", &snapshots::reads(image, layer), |keys| {
             snapshots::roll_back(keys, image, layer)
         })?;
-        self.settle()
+        self.settle(self.committed())
     }
 
     /// Removes a snapshot. It stays hidden while clones need it.
@@ -98,6 +123,13 @@ impl Cluster {
         let (image, layer) = (snapshot.image, snapshot.lineage.layer);
         self.apply("the snapshot", &snapshots::reads(image, layer), |keys| {
             snapshots::remove(keys, image, layer)
+        })
+    }
+
+    /// Records how far a clone is flattened; 0 has the cluster begin. Whether it has no parent any more.
+    pub fn flatten(&mut self, image: ImageId, done_bytes: u64) -> Result<bool, CliError> {
+        self.change("the image", &clones::reads_flatten(image), |keys| {
+            clones::flatten(keys, image, done_bytes)
         })
     }
 
@@ -117,10 +149,10 @@ impl Cluster {
         })
     }
 
-    /// Waits until every node acts on the last transaction, which has changed layers.
-    fn settle(&mut self) -> Result<(), CliError> {
+    /// Waits until every node acts on a revision that has changed layers.
+    fn settle(&mut self, revision: Revision) -> Result<(), CliError> {
         let (deadline, (mut pause, longest)) = (Deadline::after(SETTLE_LIMIT), SETTLE_PAUSES);
-        while self.keys(&snapshots::reads_settled())?.view()?.settled() < self.committed() {
+        while self.keys(&snapshots::reads_settled())?.view()?.settled() < revision {
             if deadline.passed() {
                 let what = "all nodes to confirm the change, which is recorded".into();
                 return Err(CliError::TimedOut { what, seconds: SETTLE_LIMIT.as_secs() });

@@ -22,6 +22,8 @@ pub mod disk_status;
 pub mod disks;
 pub mod doctor;
 pub mod error;
+pub mod failure;
+pub mod family;
 pub mod fio;
 pub mod formats;
 pub mod health;

@@ -11,10 +11,14 @@ static HEAP: reactor::backend::CountingHeap = reactor::backend::CountingHeap;
 fn main() -> ExitCode {
     let cli = cli::cmd::Cli::parse();
     start_logging(cli.global.verbose);
+    let json = cli.global.json;
     match cli::cmd::run(cli) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             cli::output::report(&error);
+            if json && !matches!(error, cli::error::CliError::Reported) {
+                cli::output::aside(&cli::failure::json(&error).to_string());
+            }
             ExitCode::FAILURE
         }
     }

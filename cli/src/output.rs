@@ -34,7 +34,12 @@ pub fn aside(text: &str) {
 
 /// Confirms what was done: a sentence, or `{"done": sentence}`.
 pub fn done(global: &Global, sentence: &str) -> Result<(), CliError> {
-    if global.json { json(&serde_json::json!({ "done": sentence })) } else { line(sentence) }
+    either(global, &serde_json::json!({ "done": sentence }), sentence)
+}
+
+/// Prints a value for programs, or a text for people.
+pub fn either<T: Serialize>(global: &Global, value: &T, text: &str) -> Result<(), CliError> {
+    if global.json { json(value) } else { line(text) }
 }
 
 /// Says on standard error what failed, why, and what can be done.

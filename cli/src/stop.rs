@@ -21,9 +21,14 @@ impl Stop {
         Ok(Self(flag))
     }
 
-    /// Never asked to: for what must be finished.
+    /// No signal asks for it.
     pub fn never() -> Self {
         Self(Arc::new(AtomicBool::new(false)))
+    }
+
+    /// Asks for it from within the process.
+    pub fn ask(&self) {
+        self.0.store(true, Ordering::Relaxed);
     }
 
     /// Whether it was asked for.

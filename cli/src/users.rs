@@ -34,6 +34,8 @@ pub enum Silence {
     Unreachable,
     /// Its version does not know the question.
     Old,
+    /// The caller did not want to know.
+    Skipped,
 }
 
 /// A node that did not say it.
@@ -48,7 +50,7 @@ pub struct Silent {
 impl Silent {
     /// Whether clients may stay connected to the node that nobody else sees.
     pub fn may_hide_users(&self) -> bool {
-        matches!(self.why, Silence::Unreachable | Silence::Old)
+        matches!(self.why, Silence::Unreachable | Silence::Old | Silence::Skipped)
     }
 }
 
@@ -56,6 +58,7 @@ impl fmt::Display for Silent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let why = match self.why {
             Silence::Gone => "is down",
+            Silence::Skipped => "was not asked",
             Silence::Down => "is down and could not be asked",
             Silence::Unreachable => "could not be asked: it does not answer",
             Silence::Old => "could not be asked: its version does not know who has images open",
@@ -91,6 +94,8 @@ pub enum Asked {
     All,
     /// Those that are up: for lists, which are not to wait for the others.
     Live,
+    /// None: for programs that must not wait for a node that hangs.
+    Nobody,
 }
 
 /// Asks for the users of one image, or of all.
@@ -106,7 +111,9 @@ pub fn ask(
     let prefix = image.map_or(USERS.to_owned(), users_of);
     let (mut users, mut to_ask) = (Users::default(), Vec::new());
     for node in nodes {
-        if live.contains(&node.id) || asked == Asked::All {
+        if asked == Asked::Nobody {
+            users.silent.push(Silent { node: node.id, why: Silence::Skipped });
+        } else if live.contains(&node.id) || asked == Asked::All {
             to_ask.push(node);
         } else {
             users.silent.push(Silent { node: node.id, why: Silence::Down });
@@ -229,6 +236,8 @@ pub struct InUse {
     pub users: Vec<ImageUser>,
     /// Nodes whose clients are not known.
     pub silent: Vec<Silent>,
+    /// The command has `--force`.
+    pub may_force: bool,
 }
 
 /// Users named in a message; more are counted.
@@ -284,7 +293,7 @@ pub fn check_unused(
         }
         let may_have_died = users.is_empty() && silent.iter().all(|one| one.why == Silence::Unreachable);
         if watch.elapsed() >= if may_have_died { LEASE_LIMIT } else { CLOSING_LIMIT } {
-            let why = InUse { image: image.name.clone(), users, silent };
+            let why = InUse { image: image.name.clone(), users, silent, may_force: true };
             return Err(CliError::InUse { what: what.to_owned(), why });
         }
         cluster.wait_for_change()?;

@@ -51,6 +51,10 @@ fn what_fits_is_bounded_by_the_smallest_host_and_each_pool_counts_its_own_bytes(
         });
         let page = cli::scrape::scrape("127.0.0.1:7780".parse().unwrap()).unwrap();
         assert_says(&page, "drystone_pool_provisioned_bytes{pool=\"p\"} 10995116277760");
+        let beyond = page.split_once("drystone_pool_overcommitted_bytes{pool=\"p\"} ").unwrap().1;
+        for bytes in [beyond.lines().next().unwrap().parse().unwrap(), of(0, "overcommitted_bytes")] {
+            assert!(((10 << 40) - written).abs_diff(bytes) < 2 * MIB, "{bytes}");
+        }
         assert_says(&page, "drystone_pool_available_bytes{pool=\"p\"}");
     });
 }

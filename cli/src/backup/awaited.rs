@@ -1,5 +1,6 @@
 //! How far a cluster is whose metadata was restored.
 
+use super::{LEFT_OUT, LeftOut};
 use crate::cluster::Cluster;
 use crate::error::CliError;
 use control::restored::unheard;
@@ -20,6 +21,8 @@ pub struct Awaited {
     pub nodes: Vec<String>,
     /// Restored placement groups that do not exist yet.
     pub pgs: u32,
+    /// A warning of records that did not come back.
+    pub left_out: Option<String>,
 }
 
 /// What is still awaited after a restore; `None` when there was none, or a person has confirmed it.
@@ -46,6 +49,7 @@ pub fn awaited(cluster: &mut Cluster) -> Result<Option<Awaited>, CliError> {
         slices: missing.into_iter().map(|(_, slice)| slice).collect(),
         nodes: nodes.iter().map(|node| format!("{node} ({})", host(node))).collect(),
         pgs: pools.map(pgs).sum(),
+        left_out: LeftOut::warning(&cluster.list(LEFT_OUT)?),
         restored,
     }))
 }
@@ -61,6 +65,9 @@ impl Awaited {
                 self.nodes.join(", ")
             );
         }
-        format!("the metadata was restored from {from}: nothing is erased until `drystone meta confirm`")
+        let left_out = self.left_out.as_ref().map(|warning| format!(". {warning}")).unwrap_or_default();
+        format!(
+            "the metadata was restored from {from}: nothing is erased until `drystone meta confirm`{left_out}"
+        )
     }
 }

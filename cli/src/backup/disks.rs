@@ -1,24 +1,32 @@
 //! Backups on the node's disks, in the catalogue beside the superblocks: what a rebuild needs, seconds after it has changed.
 //!
 //! Left out is what follows from the slices (placement groups, dates of scrubs) and the keys of names, which repeat the
-//! records. What is left is compressed: some 15,000 images with ordinary names fit. Beyond that the newest ones are left
-//! out; the copies in the node's directory have all of them.
+//! records. What is left is compressed: some 15,000 images with ordinary names fit. Beyond that snapshots are left out,
+//! then labels, then the newest images; the copies in the node's directory have all of them.
 
 use super::Backup;
+use super::layers::{LEFT_OUT, spares, without};
 use crate::disks::{open_as, peek, problem};
 use crate::error::CliError;
 use consensus::GROUP_KEY;
-use placement::{key, restored};
+use placement::{key, layers, restored};
 use rustix::fs::OFlags;
 use std::fs::OpenOptions;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use store::{CATALOG_BYTES_MAX, CATALOG_GAP_BYTES, CATALOG_OFFSETS, Catalog};
-use wire::DiskUuid;
+use wire::{DiskUuid, ImageId};
 
 /// What needs no room on disks.
-const ELSEWHERE: [&str; 6] =
-    [key::PGS, key::SCRUBS, key::NEW_DISKS, key::POOL_NAMES, key::IMAGE_NAMES, restored::HELD];
+const ELSEWHERE: [&str; 7] = [
+    key::PGS,
+    key::SCRUBS,
+    key::NEW_DISKS,
+    key::POOL_NAMES,
+    key::IMAGE_NAMES,
+    layers::SNAPSHOT_NAMES,
+    restored::HELD,
+];
 /// What a rebuild cannot do without, images apart.
 const NEEDED: [&str; 6] = [key::CLUSTER, GROUP_KEY, key::NEXT_ID, key::POOLS, key::NODES, key::DISKS];
 /// Largest text that is unpacked: far more than the metadata store can hold.
@@ -30,24 +38,56 @@ const LEVEL: u8 = 6;
 pub fn pack(backup: &Backup) -> Vec<u8> {
     let mut part = backup.clone();
     part.keys.retain(|key, _| !ELSEWHERE.iter().any(|prefix| key.starts_with(prefix)));
+    let whole = compress(&part);
+    if whole.len() <= CATALOG_BYTES_MAX {
+        return whole;
+    }
+    let spares = spares(&part);
+    if let Some(packed) = fit(spares.len(), |keep| without(&part, spares.split_at(keep).1)) {
+        return packed;
+    }
+    part = without(&part, &spares);
+    let images: Vec<ImageId> = part
+        .keys
+        .keys()
+        .filter(|name| name.starts_with(key::IMAGES))
+        .filter_map(|name| image_of(name))
+        .collect();
+    let with_images = |keep: usize| {
+        let mut less = Backup { left_out: part.left_out + (images.len() - keep) as u64, ..part.clone() };
+        less.keys
+            .retain(|name, _| image_of(name).zip(images.get(keep)).is_none_or(|(image, end)| image < *end));
+        less
+    };
+    fit(images.len(), with_images).unwrap_or_else(|| {
+        // Only keys of a person's own can take so much: none of them is needed for a rebuild.
+        let mut least = with_images(0);
+        least.keys.retain(|name, _| NEEDED.iter().any(|prefix| name.starts_with(prefix)));
+        compress(&least)
+    })
+}
+
+/// The image that a key is about.
+fn image_of(name: &str) -> Option<ImageId> {
+    let prefixes = [key::IMAGES, layers::LAYERS, layers::SNAPSHOTS, layers::FLATTENING, LEFT_OUT];
+    prefixes.iter().find_map(|prefix| name.strip_prefix(prefix))?.split('/').next()?.parse().ok()
+}
+
+fn compress(backup: &Backup) -> Vec<u8> {
+    miniz_oxide::deflate::compress_to_vec(backup.encode().as_bytes(), LEVEL)
+}
+
+/// Packs a backup with nearly as many of `count` things as fit; `None` if it is too large without any.
+fn fit(mut count: usize, with: impl Fn(usize) -> Backup) -> Option<Vec<u8>> {
+    let least = compress(&with(0)).len();
+    let room = CATALOG_BYTES_MAX.checked_sub(least)?;
     loop {
-        let packed = miniz_oxide::deflate::compress_to_vec(part.encode().as_bytes(), LEVEL);
+        let packed = compress(&with(count));
         if packed.len() <= CATALOG_BYTES_MAX {
-            return packed;
-        }
-        let images: Vec<String> =
-            part.keys.keys().filter(|name| name.starts_with(key::IMAGES)).cloned().collect();
-        if images.is_empty() {
-            // Only keys of a person's own can take so much: none of them is needed for a rebuild.
-            part.keys.retain(|name, _| NEEDED.iter().any(|prefix| name.starts_with(prefix)));
-            return miniz_oxide::deflate::compress_to_vec(part.encode().as_bytes(), LEVEL);
+            return Some(packed);
         }
         // A little less than the share that would just fit: names compress unevenly.
-        let keep = images.len() * (CATALOG_BYTES_MAX - CATALOG_BYTES_MAX / 32) / packed.len();
-        for key in images.iter().skip(keep) {
-            part.keys.remove(key);
-        }
-        part.left_out += (images.len() - keep) as u64;
+        count = count * (room - room / 32) / (packed.len() - least);
     }
 }
 
@@ -99,11 +139,11 @@ pub fn newest_of(backups: impl IntoIterator<Item = Backup>) -> Option<Backup> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::backup::text::tests::sample;
 
-    fn with_images(count: u64) -> Backup {
+    pub fn with_images(count: u64) -> Backup {
         let mut backup = sample();
         for id in 1..=count {
             // Sizes and dates differ from image to image, names have a pattern: as in life.

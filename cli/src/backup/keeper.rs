@@ -5,6 +5,7 @@ use super::Backup;
 use crate::cluster::wall_ms;
 use crate::cmd::disk_note::{self, Note};
 use crate::error::CliError;
+use crate::node::beside;
 use control::{ControlStatus, MetaCopy};
 use placement::{Disk as OwnDisk, Node, key};
 use std::collections::BTreeMap;
@@ -91,12 +92,6 @@ impl Keeper {
             });
         }
     }
-}
-
-#[allow(clippy::disallowed_methods, reason = "the process around the cores, outside the seam")]
-fn beside<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + Send + 'static) -> Option<JoinHandle<T>> {
-    let thread = std::thread::Builder::new().name(name.into()).spawn(work);
-    thread.inspect_err(|error| tracing::error!(%error, "no thread to keep the metadata")).ok()
 }
 
 fn keep(node: NodeId, dir: &Path, copy: &MetaCopy) -> Option<Packed> {

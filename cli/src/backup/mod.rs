@@ -10,12 +10,14 @@
 mod awaited;
 mod disks;
 mod keeper;
+mod layers;
 mod revive;
 mod text;
 
 pub use awaited::{Awaited, awaited};
 pub use disks::{newest_of, pack, read as read_disk, unpack, write as write_disk};
 pub use keeper::{Keeper, kept_in, sync_dir, write_private};
+pub use layers::{LEFT_OUT, LeftOut};
 pub use revive::{Revived, revive};
 pub use text::{BackupError, date};
 

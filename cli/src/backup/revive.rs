@@ -4,10 +4,10 @@
 //! newest on the disks); what a newer one knows beside it is added: images and pools made since, and sizes. What follows
 //! from the disks themselves is left out: the nodes say it when they are up (`placement::restored`).
 
-use super::Backup;
+use super::{Backup, LEFT_OUT, LeftOut};
 use consensus::{GROUP_KEY, Group, VOTERS_KEY};
 use placement::restored::{HELD, Known, RESTORED, Restored};
-use placement::{Image, NextId, Node, Pool, key};
+use placement::{Image, NextId, Node, Pool, key, layers};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{GroupId, ImageId, PoolId, Revision};
@@ -19,8 +19,8 @@ const NUMBERS_GAP: u32 = 1 << 16;
 const REVISIONS_GAP: u64 = 1 << 20;
 /// Former groups that a group remembers as its own: as many as it was restored times.
 const SUCCEEDS_MAX: usize = 64;
-/// Keys that are not taken over: they follow from the disks, or belong to the voters of before.
-const NOT_TAKEN: [&str; 9] = [
+/// Keys that are not taken over: they follow from the disks, belong to the voters of before, or are put together anew.
+const NOT_TAKEN: [&str; 15] = [
     key::PGS,
     key::SCRUBS,
     key::NEW_DISKS,
@@ -30,6 +30,12 @@ const NOT_TAKEN: [&str; 9] = [
     HELD,
     RESTORED,
     VOTERS_KEY,
+    layers::LAYERS,
+    layers::SNAPSHOTS,
+    layers::SNAPSHOT_NAMES,
+    layers::OPTIONS,
+    layers::FLATTENING,
+    LEFT_OUT,
 ];
 
 /// The state that a new group begins with.
@@ -45,9 +51,11 @@ pub struct Revived {
     pub images: Vec<Image>,
     /// The nodes whose disks are expected.
     pub nodes: Vec<Node>,
+    /// What is missing from it.
+    pub left_out: Vec<LeftOut>,
 }
 
-fn text<T: Serialize>(value: &T) -> String {
+pub(super) fn text<T: Serialize>(value: &T) -> String {
     // Records of numbers, texts and lists: nothing that could fail.
     serde_json::to_string(value).unwrap_or_default()
 }
@@ -123,6 +131,7 @@ pub fn revive(
         keys.insert(key::image(image.id), text(image));
         keys.insert(key::image_name(&image.name), text(&image.id));
     }
+    let left_out = super::layers::revive(&sources().collect::<Vec<_>>(), &mut keys);
 
     let next = |backup: &Backup| -> NextId {
         let value = backup.keys.get(key::NEXT_ID);
@@ -163,7 +172,7 @@ pub fn revive(
 
     let nodes = latest.all(key::NODES);
     let revision = Revision(sources().map(|backup| backup.revision.0).max().unwrap_or(0) + REVISIONS_GAP);
-    Revived { revision, keys: keys.into_iter().collect(), pools, images, nodes }
+    Revived { revision, keys: keys.into_iter().collect(), pools, images, nodes, left_out }
 }
 
 #[cfg(test)]

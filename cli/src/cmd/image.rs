@@ -1,26 +1,32 @@
 //! `drystone image`: virtual disks.
 
+mod clone;
 mod export;
 mod import;
-mod remove;
+mod labels;
+pub(super) mod remove;
+mod show;
+mod space;
 
 use super::Global;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, wall_ms};
 use crate::consent::Consent;
 use crate::error::CliError;
+use crate::family::ShownImage;
 use crate::formats::quoted;
-use crate::output::{self, Table};
+use crate::output;
 use crate::stop::Stop;
 use crate::transfer::{Moved, Pace};
 use crate::units::ByteSize;
-use crate::users::{self, Asked, Described, Silent, Users};
 use clap::Subcommand;
+use control::admin::{self, images};
 use export::ExportArgs;
 use import::ImportArgs;
 use indicatif::{ProgressBar, ProgressStyle};
-use placement::{Image, ImageState, ImageUser, Limits};
+use labels::NewLabels;
+use placement::Limits;
 use remove::{Shrink, erase, remove, resize};
-use serde::Serialize;
+use wire::ImageId;
 
 /// Requests of 1 MiB that a transfer keeps under way.
 const DEFAULT_DEPTH: u16 = 16;
@@ -38,19 +44,67 @@ pub enum ImageCommand {
         /// Its name
         name: String,
         /// The pool it lives in
-        #[arg(long)]
+        #[arg(short, long)]
         pool: String,
         /// Its size, like 100GiB or 1.5T; units are binary (1G = 1GB = 1GiB). Rounded up to 4096 bytes unless it is a multiple of 512
-        #[arg(long)]
+        #[arg(short, long)]
         size: ByteSize,
+        /// Its labels
+        #[command(flatten)]
+        labels: NewLabels,
     },
     /// List images, and who has them open
-    Ls,
-    /// Show one image, and who has it open
-    Info {
+    #[command(visible_alias = "list")]
+    Ls(show::ListArgs),
+    /// Show an image or snapshot, the space that it takes, and who has it open
+    #[command(visible_alias = "du")]
+    Info(show::InfoArgs),
+    /// Make a new image from a snapshot, at once; it takes space only for what is written to it
+    #[command(after_help = "Examples:
+  drystone image clone debian@v1 vm2
+  drystone image clone debian@v1 vm3 --pool nvme --size 100G")]
+    Clone {
+        /// The snapshot
+        #[arg(value_name = "IMAGE@SNAPSHOT")]
+        snapshot: String,
+        /// The clone
+        #[command(flatten)]
+        to: clone::Destination,
+    },
+    /// Make a clone independent of its parent, in the background; it may be in use
+    Flatten {
         /// Its name
         name: String,
+        /// Return only when that is done
+        #[arg(long)]
+        wait: bool,
     },
+    /// Copy a snapshot, or an image as it is at this instant, to an independent image
+    #[command(visible_alias = "cp")]
+    Copy {
+        /// What to copy; its snapshots and labels are not copied
+        #[arg(value_name = "IMAGE[@SNAPSHOT]")]
+        source: String,
+        /// The copy
+        #[command(flatten)]
+        to: clone::Destination,
+        /// Return at once: the copy is usable, and a clone until all its data has followed
+        #[arg(long)]
+        no_wait: bool,
+    },
+    /// Give an image another name
+    #[command(visible_alias = "mv")]
+    Rename {
+        /// Its name
+        name: String,
+        /// Its new name
+        new_name: String,
+        /// Rename it even while it is open: its users go on, but one that reconnects asks for the old name
+        #[arg(long)]
+        force: bool,
+    },
+    /// Set, remove or show an image's labels
+    Label(labels::LabelArgs),
     /// Make an image larger, or smaller with --shrink
     #[command(after_help = "Examples:
   drystone image resize vm1 --size 200GiB
@@ -59,10 +113,10 @@ pub enum ImageCommand {
         /// Its name
         name: String,
         /// Its new size
-        #[arg(long)]
+        #[arg(short, long)]
         size: ByteSize,
         /// Allow a smaller size: it is rounded up to 4096 bytes, and what lies behind it is destroyed
-        #[arg(long)]
+        #[arg(long, alias = "allow-shrink")]
         shrink: bool,
         /// Make it smaller even while somebody has it open
         #[arg(long, requires = "shrink")]
@@ -91,7 +145,8 @@ A read or write counts as one operation, however long it is.")]
         #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..=3600))]
         burst: Option<u32>,
     },
-    /// Remove an image and its data
+    /// Remove an image with its snapshots; those that clones need stay hidden
+    #[command(visible_alias = "remove")]
     #[command(after_help = "Example:
   drystone image rm vm1
 
@@ -130,9 +185,26 @@ pub fn run(global: &Global, command: ImageCommand) -> Result<(), CliError> {
     let mut cluster = Cluster::connect(global)?;
     let cluster = &mut cluster;
     match command {
-        ImageCommand::Create { name, pool, size } => create(global, cluster, &name, &pool, size),
-        ImageCommand::Ls => list(global, cluster),
-        ImageCommand::Info { name } => info(global, cluster, &name),
+        ImageCommand::Create { name, pool, size, labels } => {
+            create(global, cluster, &name, &pool, size, &labels)
+        }
+        ImageCommand::Ls(args) => show::list(global, cluster, &args),
+        ImageCommand::Info(args) => show::info(global, cluster, &args),
+        ImageCommand::Clone { snapshot, to } => clone::clone(global, cluster, &snapshot, &to),
+        ImageCommand::Flatten { name, wait } => clone::flatten(global, cluster, &name, wait),
+        ImageCommand::Copy { source, to, no_wait } => clone::copy(global, cluster, &source, &to, !no_wait),
+        ImageCommand::Rename { name, new_name, force } => {
+            let image = cluster.image(&name)?;
+            if !force {
+                crate::users::check_unused(global, cluster, &image, &format!("rename image {name}"))?;
+            }
+            let id = image.id;
+            cluster.apply("the image", &images::reads_rename(id, &new_name), |keys| {
+                images::rename(keys, id, &new_name)
+            })?;
+            report(global, cluster, id, &format!("image {name} is now {new_name}"))
+        }
+        ImageCommand::Label(args) => labels::run(global, cluster, &args),
         ImageCommand::Resize { name, size, shrink, force, consent } => {
             resize(global, cluster, &name, size.for_image(), Shrink { allowed: shrink, force }, consent)
         }
@@ -175,123 +247,30 @@ fn create(
     name: &str,
     pool: &str,
     size: ByteSize,
+    labels: &NewLabels,
 ) -> Result<(), CliError> {
     let size = size.for_image();
-    let image = cluster.create_image(name, pool, size.0)?;
-    if global.json {
-        return output::json(&image);
-    }
-    output::line(&format!("image {name} created: number {}, {}", image.id, size.exact()))
+    let id = cluster.change("the list of images", &admin::reads_create_image(name), |keys| {
+        let (image, creation) = admin::create_image(keys, pool, name, size.0, wall_ms())?;
+        Ok((image.id, labels.add_to(keys, image.id, creation)?))
+    })?;
+    report(global, cluster, id, &format!("image {name} created: number {id}, {}", size.exact()))
 }
 
-/// An image as `ls` and `info` show it.
-#[derive(Serialize)]
-struct Shown<'a> {
-    #[serde(flatten)]
-    image: &'a Image,
-    state: ImageState,
-    /// Who has it open.
-    users: Vec<&'a ImageUser>,
-    /// Nodes whose clients are not among the users.
-    nodes_not_asked: &'a [Silent],
-}
-
-impl<'a> Shown<'a> {
-    fn new(image: &'a Image, users: &'a Users) -> Self {
-        let (state, nodes_not_asked) = (image.state(), users.silent.as_slice());
-        Self { image, state, users: users.of(image.id).collect(), nodes_not_asked }
-    }
-
-    fn users_in_short(&self) -> String {
-        match self.users.as_slice() {
-            [] if self.nodes_not_asked.iter().any(Silent::may_hide_users) => "?".to_owned(),
-            [] => "-".to_owned(),
-            [one] => users::in_short(one),
-            [first, more @ ..] => format!("{}+{}", users::in_short(first), more.len()),
-        }
-    }
-
-    /// What is to be done about an import or a removal that nobody goes on with.
-    fn advice(&self) -> Option<String> {
-        let Image { name, .. } = self.image;
-        if !self.users.is_empty() || self.nodes_not_asked.iter().any(Silent::may_hide_users) {
-            return None;
-        }
-        let rm = format!("`drystone image rm {}`", last_word(name));
-        match self.state {
-            ImageState::Ready | ImageState::Trashed => None,
-            ImageState::Importing => Some(format!(
-                "the import of {name} was cut off: {rm} removes what it left, `drystone image import --again` does \
-                 that and imports it anew"
-            )),
-            ImageState::Removing => Some(format!("the removal of {name} was cut off: {rm} finishes it")),
-        }
-    }
+/// Confirms what was done to an image: a sentence, or the image as it is now.
+pub(super) fn report(
+    global: &Global,
+    cluster: &mut Cluster,
+    image: ImageId,
+    sentence: &str,
+) -> Result<(), CliError> {
+    if global.json { output::json(&ShownImage::one(cluster, image)?) } else { output::line(sentence) }
 }
 
 /// A name as the last word of a command that a person can paste.
 pub(super) fn last_word(name: &str) -> String {
     let dash = if name.starts_with('-') { "-- " } else { "" };
     format!("{dash}{}", quoted(name))
-}
-
-fn list(global: &Global, cluster: &mut Cluster) -> Result<(), CliError> {
-    let images = cluster.images()?;
-    let users = users::ask(global, cluster, None, Asked::Live)?;
-    let shown: Vec<Shown> = images.iter().map(|image| Shown::new(image, &users)).collect();
-    if global.json {
-        return output::json(&shown);
-    }
-    let pools = cluster.pools()?;
-    let mut table = Table::new(&["NAME", ">NUMBER", "POOL", ">SIZE", "OPEN BY", "STATE"]);
-    for line in &shown {
-        let image = line.image;
-        let pool = pools.iter().find(|pool| pool.id == image.pool);
-        table.row([
-            image.name.clone(),
-            image.id.to_string(),
-            pool.map_or_else(|| image.pool.to_string(), |pool| pool.name.clone()),
-            ByteSize(image.disk_bytes()).to_string(),
-            line.users_in_short(),
-            line.state.to_string(),
-        ]);
-    }
-    table.print()?;
-    users.silent.iter().filter(|silent| silent.may_hide_users()).for_each(|s| output::aside(&s.to_string()));
-    shown.iter().filter_map(Shown::advice).for_each(|advice| output::aside(&advice));
-    Ok(())
-}
-
-fn info(global: &Global, cluster: &mut Cluster, name: &str) -> Result<(), CliError> {
-    let image = cluster.image(name)?;
-    let users = users::ask(global, cluster, Some(image.id), Asked::Live)?;
-    let shown = Shown::new(&image, &users);
-    if global.json {
-        return output::json(&shown);
-    }
-    let pools = cluster.pools()?;
-    let pool = pools.iter().find(|pool| pool.id == image.pool);
-    let pool_name = pool.map_or("?", |pool| pool.name.as_str());
-    output::line(&format!(
-        "name     {}\nnumber   {}\npool     {} (number {})\nsize     {} ({} bytes)\nobjects  {} at most\nstate    {}",
-        image.name,
-        image.id,
-        pool_name,
-        image.pool,
-        ByteSize(image.disk_bytes()),
-        image.disk_bytes(),
-        image.size_bytes.div_ceil(wire::OBJECT_BYTES as u64),
-        shown.state,
-    ))?;
-    if !image.limits.is_none() {
-        output::line(&format!("limits   {}", in_words(&image.limits)))?;
-    }
-    for user in &shown.users {
-        output::line(&format!("open     {}", Described(user)))?;
-    }
-    users.silent.iter().filter(|silent| silent.may_hide_users()).for_each(|s| output::aside(&s.to_string()));
-    shown.advice().iter().for_each(|advice| output::aside(advice));
-    Ok(())
 }
 
 fn pace<'a>(bar: &'a ProgressBar, stop: &'a Stop) -> Pace<'a> {

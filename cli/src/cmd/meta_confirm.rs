@@ -1,7 +1,7 @@
 //! `drystone meta confirm`: ends the caution after a restore.
 
 use super::Global;
-use crate::backup::awaited;
+use crate::backup::{LEFT_OUT, awaited};
 use crate::cluster::Cluster;
 use crate::consent::{Consent, Plan};
 use crate::error::CliError;
@@ -53,12 +53,14 @@ pub fn run(global: &Global, args: &ConfirmArgs) -> Result<(), CliError> {
             "its placement groups are still being put together: repeat it in a moment".into(),
         ));
     } else {
-        let prefix = HELD.to_owned();
-        let writes = vec![Write::Delete { key: RESTORED.into() }, Write::DeletePrefix { prefix }];
+        let [held, left_out] = [HELD, LEFT_OUT].map(|prefix| Write::DeletePrefix { prefix: prefix.into() });
+        let writes = vec![Write::Delete { key: RESTORED.into() }, held, left_out];
         (writes, "confirmed: what no record claims may be erased from now on")
     };
     let effect = done.trim_start_matches("confirmed: ").to_owned();
-    if !args.consent.given(global, &Plan::new("confirm the restored metadata".into(), effect))? {
+    let mut plan = Plan::new("confirm the restored metadata".into(), effect);
+    plan.effects.extend(now.left_out);
+    if !args.consent.given(global, &plan)? {
         return Ok(());
     }
     match cluster.txn(unchanged, writes)? {

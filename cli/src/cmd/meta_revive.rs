@@ -186,6 +186,14 @@ fn say(config: &NodeConfig, state: &Revived, found: &Found, from: &str) -> Resul
         images.len(),
         names(images.iter().map(|image| image.name.as_str()))
     ))?;
+    if let count @ 1.. =
+        state.keys.iter().filter(|(key, _)| key.starts_with(placement::layers::SNAPSHOTS)).count()
+    {
+        output::line(&format!("  {count} snapshots"))?;
+    }
+    if let Some(warning) = backup::LeftOut::warning(&state.left_out) {
+        output::line(&format!("  {warning}"))?;
+    }
     let nodes: Vec<String> = state.nodes.iter().map(|node| format!("{} ({})", node.id, node.host)).collect();
     output::line(&format!("  nodes that have to say what their disks hold: {}", nodes.join(", ")))?;
     for problem in &found.unread {

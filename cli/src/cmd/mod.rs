@@ -12,6 +12,7 @@ pub mod doctor;
 pub mod explain;
 pub mod found;
 pub mod image;
+mod manual;
 pub mod map;
 pub mod meta;
 mod meta_backup;
@@ -25,6 +26,7 @@ pub mod settings;
 pub mod snap;
 pub mod status;
 pub mod tasks;
+pub mod trash;
 pub mod voters;
 
 use crate::config::{self, ConfigFile};
@@ -101,12 +103,15 @@ pub enum Command {
     /// List placement groups, scrub them
     #[command(subcommand)]
     Pg(pg::PgCommand),
-    /// Create, list, resize, remove, import and export images
+    /// Create, list, clone, resize, remove, import and export images
     #[command(subcommand)]
     Image(image::ImageCommand),
     /// Take, list, compare and remove snapshots; roll back to one
     #[command(subcommand, visible_alias = "snapshot")]
     Snap(snap::SnapCommand),
+    /// Move images to the trash, restore them, remove them for good
+    #[command(subcommand)]
+    Trash(trash::TrashCommand),
     /// Serve images to QEMU, libvirt and other programs that speak NBD, or show how those are told of one
     Attach(attach::AttachArgs),
     /// Make images block devices of this host, list those
@@ -119,6 +124,17 @@ pub enum Command {
     /// Look at the cluster's metadata, or change it by hand
     #[command(subcommand)]
     Meta(meta::MetaCommand),
+    /// Print a shell's completion script
+    #[command(after_help = "Example:\n  source <(drystone completion bash)")]
+    Completion {
+        /// The shell
+        shell: clap_complete::Shell,
+    },
+    /// Write a man page for every command
+    Man {
+        /// Where to, like /usr/local/share/man/man1
+        dir: std::path::PathBuf,
+    },
 }
 
 /// The cluster of this host's node.
@@ -157,11 +173,14 @@ pub fn run(cli: Cli) -> Result<(), CliError> {
         Command::Pg(command) => pg::run(&global, command),
         Command::Image(command) => image::run(&global, command),
         Command::Snap(command) => snap::run(&global, command),
+        Command::Trash(command) => trash::run(&global, command),
         Command::Attach(args) => attach::run(&global, &args),
         Command::Map(args) => map::run(&global, &args),
         Command::Unmap(args) => map::unmap::run(&global, &args),
         Command::Disk(command) => disk::run(&global, command),
         Command::Meta(command) => meta::run(&global, command),
+        Command::Completion { shell } => manual::completion(shell),
+        Command::Man { dir } => manual::man(&global, &dir),
     }
 }
 

@@ -1,10 +1,21 @@
 //! `drystone snap`: images as they were.
 
+mod schedule;
+mod tree;
+
 use super::Global;
+use super::image::remove::report_removal;
+use crate::backup::date;
 use crate::cluster::Cluster;
+use crate::consent::{Consent, Plan};
 use crate::error::CliError;
-use crate::{layers, output};
+use crate::family::{Family, ShownSnapshot};
+use crate::units::ByteSize;
+use crate::{layers, output, users};
 use clap::Subcommand;
+use control::admin::snapshots::{self, LayerError};
+use control::admin::some_of;
+use placement::layers::Snapshot;
 
 /// What to do with snapshots.
 #[derive(Subcommand, Debug)]
@@ -23,6 +34,54 @@ The images may be in use. A snapshot is what a power cut would have left at that
         #[arg(required = true, value_name = "IMAGE@SNAPSHOT")]
         snapshots: Vec<String>,
     },
+    /// Show snapshots and their clones as a tree, hidden ones too
+    #[command(visible_aliases = ["list", "tree"])]
+    Ls {
+        /// The image [default: all, with removed ones that clones still need]
+        image: Option<String>,
+    },
+    /// Remove snapshots; one that has clones stays hidden until they are flattened or removed
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// The snapshots
+        #[arg(required = true, value_name = "IMAGE@SNAPSHOT")]
+        snapshots: Vec<String>,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Remove all snapshots of an image
+    Purge {
+        /// The image
+        image: String,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Keep a snapshot, and its image, from being removed
+    Protect {
+        /// The snapshot
+        #[arg(value_name = "IMAGE@SNAPSHOT")]
+        snapshot: String,
+    },
+    /// Allow a snapshot to be removed again
+    Unprotect {
+        /// The snapshot
+        #[arg(value_name = "IMAGE@SNAPSHOT")]
+        snapshot: String,
+    },
+    /// Give an image the contents and size of its snapshot; all snapshots stay. Refused while it is open
+    #[command(visible_alias = "revert")]
+    Rollback {
+        /// The snapshot
+        #[arg(value_name = "IMAGE@SNAPSHOT")]
+        snapshot: String,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Have the cluster take and remove snapshots regularly
+    Schedule(schedule::ScheduleArgs),
 }
 
 /// Runs the command.
@@ -30,15 +89,98 @@ pub fn run(global: &Global, command: SnapCommand) -> Result<(), CliError> {
     let cluster = &mut Cluster::connect(global)?;
     match command {
         SnapCommand::Create { snapshots } => create(global, cluster, &snapshots),
+        SnapCommand::Ls { image } => tree::run(global, cluster, image.as_deref()),
+        SnapCommand::Rm { mut snapshots, consent } => {
+            snapshots.sort();
+            snapshots.dedup();
+            let found = snapshots
+                .iter()
+                .map(|spec| Ok(cluster.snapshot(spec)?.1))
+                .collect::<Result<Vec<_>, CliError>>()?;
+            remove(global, cluster, &format!("snapshot {}", some_of(&snapshots)), &found, consent)
+        }
+        SnapCommand::Purge { image, consent } => {
+            let mut found = cluster.image(&image).and_then(|image| cluster.snapshots(image.id))?;
+            found.retain(|snapshot| !snapshot.hidden);
+            remove(global, cluster, &format!("{} snapshot(s) of {image}", found.len()), &found, consent)
+        }
+        SnapCommand::Protect { snapshot } => protect(global, cluster, &snapshot, true),
+        SnapCommand::Unprotect { snapshot } => protect(global, cluster, &snapshot, false),
+        SnapCommand::Rollback { snapshot, consent } => roll_back(global, cluster, &snapshot, consent),
+        SnapCommand::Schedule(args) => schedule::run(global, cluster, &args),
     }
 }
 
 fn create(global: &Global, cluster: &mut Cluster, specs: &[String]) -> Result<(), CliError> {
-    let mut group = Vec::new();
+    let (mut group, mut images) = (Vec::new(), Vec::new());
     for spec in specs {
         let (image, name) = layers::split(spec)?;
         group.push((cluster.image(image)?.id, name));
+        images.push(image.to_owned());
     }
-    cluster.take_snapshots(&group)?;
-    output::done(global, &format!("snapshot {} created", specs.join(", ")))
+    let taken = cluster.take_snapshots(&group)?;
+    let shown: Vec<_> =
+        images.into_iter().zip(&taken).map(|(image, snapshot)| Family::show_alone(image, snapshot)).collect();
+    output::either(global, &shown, &format!("snapshot {} created", specs.join(", ")))
+}
+
+fn remove(
+    global: &Global,
+    cluster: &mut Cluster,
+    what: &str,
+    going: &[Snapshot],
+    consent: Consent,
+) -> Result<(), CliError> {
+    let family = Family::read(cluster)?;
+    if let Some(protected) = going.iter().find(|snapshot| snapshot.protected) {
+        return Err(CliError::Plan(LayerError::Protected(family.show(protected).spec()).into()));
+    }
+    let mut plan = Plan::new(
+        format!("remove {what}"),
+        "data that nothing else has is destroyed; that cannot be undone".into(),
+    );
+    plan.effects.extend(family.staying(going).iter().map(ShownSnapshot::stays));
+    if !consent.given(global, &plan)? {
+        return Ok(());
+    }
+    for snapshot in going {
+        match cluster.remove_snapshot(snapshot) {
+            // The schedule was faster.
+            Err(CliError::Plan(control::admin::AdminError::NotFound { .. })) => {}
+            result => result?,
+        }
+    }
+    report_removal(global, &format!("{what} removed"), &Family::read(cluster)?.staying(going))
+}
+
+fn protect(global: &Global, cluster: &mut Cluster, spec: &str, protected: bool) -> Result<(), CliError> {
+    let snapshot = Snapshot { protected, ..cluster.snapshot(spec)?.1 };
+    let (image, layer) = (snapshot.image, snapshot.lineage.layer);
+    cluster.apply("the snapshot", &snapshots::reads(image, layer), |keys| {
+        snapshots::protect(keys, image, layer, protected)
+    })?;
+    let state = if protected { "protected" } else { "not protected" };
+    output::either(global, &Family::read(cluster)?.show(&snapshot), &format!("snapshot {spec} is {state}"))
+}
+
+fn roll_back(global: &Global, cluster: &mut Cluster, spec: &str, consent: Consent) -> Result<(), CliError> {
+    let (image, snapshot) = cluster.snapshot(spec)?;
+    let effect = format!(
+        "it becomes what it was at {}; data that no snapshot has is destroyed",
+        date(snapshot.created_ms)
+    );
+    let mut plan = Plan::new(format!("roll image {} back to {spec}", image.name), effect);
+    let (now, then) = (ByteSize(image.disk_bytes()), ByteSize(snapshot.disk_bytes));
+    plan.effects.extend((now != then).then(|| format!("its size changes from {now} to {then}")));
+    let given = consent.given(global, &plan)?;
+    let mut unused = users::check_unused(global, cluster, &image, &plan.what);
+    if let Err(CliError::InUse { why, .. }) = &mut unused {
+        why.may_force = false;
+    }
+    unused?;
+    if !given {
+        return Ok(());
+    }
+    cluster.roll_back(&snapshot)?;
+    super::image::report(global, cluster, image.id, &format!("image {} rolled back to {spec}", image.name))
 }

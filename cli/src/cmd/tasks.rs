@@ -4,19 +4,66 @@ use super::Global;
 use super::image::last_word;
 use crate::cluster::{Cluster, decode};
 use crate::error::CliError;
+use crate::family::{Progress, name_of};
 use crate::output::{self, Table};
 use crate::survey::{Holds, Survey, moves};
 use crate::units::ByteSize;
 use control::admin::disks::is_retired;
 use control::admin::some_of;
+use placement::layers::{self, Seen};
 use placement::{DrainScope, ImageState, NewDisk, ScrubRecord, key};
 use serde::Serialize;
+use std::collections::BTreeMap;
 
 #[derive(Serialize)]
 struct Task {
     kind: &'static str,
     subject: String,
     state: String,
+    progress: Option<Progress>,
+}
+
+/// Flattening and compaction.
+fn of_layers(cluster: &mut Cluster, survey: &Survey) -> Result<Vec<Task>, CliError> {
+    let keys = cluster.keys(&[layers::FLATTENING, layers::LAYERS, layers::SEEN].map(str::to_owned))?;
+    let mut tasks = Vec::new();
+    let mut add = |kind, name: &str, progress: Progress, what: &str| {
+        tasks.push(Task {
+            kind,
+            subject: format!("image {name}"),
+            state: format!("{progress}: {what}"),
+            progress: Some(progress),
+        });
+    };
+    for image in &survey.images {
+        if let Some(progress) = Progress::of_flattening(&keys, image.id)? {
+            let what = if cluster.is_full(image.pool)? {
+                "its pool is full"
+            } else {
+                "inherited data is being copied"
+            };
+            add("flatten", &image.name, progress, what);
+        }
+    }
+    let mut slowest = BTreeMap::new();
+    for (image, reached) in keys.all::<Seen>(layers::SEEN)?.into_iter().flat_map(|seen| seen.compacting) {
+        slowest.entry(image).and_modify(|known| *known = reached.min(*known)).or_insert(reached);
+    }
+    for (id, done_bytes) in slowest {
+        let image = survey.images.iter().find(|image| image.id == id);
+        let total_bytes = match image {
+            Some(image) => image.size_bytes,
+            None => cluster.snapshots(id)?.iter().map(|snapshot| snapshot.size_bytes()).max().unwrap_or(0),
+        };
+        let progress = Progress { done_bytes, total_bytes: total_bytes.max(done_bytes) };
+        add(
+            "compact",
+            &name_of(id, image, survey.view.layers().of(id)),
+            progress,
+            "removed layers are being freed and merged",
+        );
+    }
+    Ok(tasks)
 }
 
 /// Runs the command.
@@ -25,7 +72,8 @@ pub fn run(global: &Global) -> Result<(), CliError> {
     let survey = Survey::read(&mut cluster)?;
     let (view, roster) = (&survey.view, &survey.roster);
     let mut tasks = Vec::new();
-    let mut add = |kind, subject: String, state: String| tasks.push(Task { kind, subject, state });
+    let mut add =
+        |kind, subject: String, state: String| tasks.push(Task { kind, subject, state, progress: None });
     for (node, drain) in view.drains() {
         let Holds { primaries, copies } = survey.holds(*node);
         let state = match (primaries, if drain.scope == DrainScope::Everything { copies } else { 0 }) {
@@ -103,6 +151,7 @@ pub fn run(global: &Global) -> Result<(), CliError> {
     {
         add("scrub", "asked for".into(), format!("{wanted} PGs to go; `drystone pg ls` shows the results"));
     }
+    tasks.extend(of_layers(&mut cluster, &survey)?);
     if global.json {
         return output::json(&tasks);
     }

@@ -7,6 +7,7 @@
 mod assemble;
 pub mod check;
 mod deleted;
+mod flatten;
 mod late;
 mod layout;
 pub(crate) mod memo;
@@ -53,6 +54,15 @@ pub fn die_with_parent() -> Result<(), CliError> {
         .map_err(|error| CliError::Io { what: "tie this process to its parent".into(), source: error.into() })
 }
 
+/// Starts a thread beside the cores.
+pub(crate) fn beside<T: Send + 'static>(
+    name: &str,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<std::thread::JoinHandle<T>> {
+    let thread = std::thread::Builder::new().name(name.into()).spawn(work);
+    thread.inspect_err(|error| tracing::error!(%error, name, "a thread cannot be started")).ok()
+}
+
 /// How a core ended.
 type Ended = (CoreId, Result<(), LaunchError>);
 
@@ -85,6 +95,7 @@ pub fn run(config: &NodeConfig, port_file: Option<&Path>) -> Result<(), CliError
     let mut opener = Opener::new(late, poster.clone());
     let mut stamper = Stamper::new(config);
     let mut keeper = Keeper::new(config.id, &config.data_dir);
+    let mut flattener = flatten::Flattener::default();
     let mut notifier = Notifier::default();
     let ended = watch_cores(running).map_err(|error| failed(format!("cannot watch its cores: {error}")))?;
     let mut ready = false;
@@ -96,6 +107,7 @@ pub fn run(config: &NodeConfig, port_file: Option<&Path>) -> Result<(), CliError
         opener.look(&now.wanted_disks);
         stamper.look(&now);
         keeper.look(&status);
+        flattener.look(config, &now);
         match (&now.phase, end.take()) {
             (Phase::Failed(error), _) => return Err(failed(error.to_string())),
             (_, Some((_, Err(error)))) => return Err(failed(error.to_string())),

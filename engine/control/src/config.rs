@@ -279,6 +279,8 @@ pub struct StatusInner {
     pub http: Option<SocketAddr>,
     /// This node leads the metadata group and directs the cluster.
     pub leading: bool,
+    /// The clones that whoever assembled the node is to flatten: none unless it leads.
+    pub flattening: std::collections::BTreeSet<wire::ImageId>,
     /// The running session.
     pub session: Option<SessionId>,
     /// The metadata group, a revision of its metadata and its voters: whoever assembled the node writes them on its disks.

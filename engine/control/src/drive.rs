@@ -9,6 +9,7 @@ use crate::links::{Uplink, UplinkOut};
 use crate::stop::Stop;
 use crate::view::Touched;
 use consensus::{MetaNode, MetaOutput};
+use placement::layers::FLATTENING;
 use reactor::{ConnId, Env};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -316,6 +317,11 @@ impl ControlCore {
             for request in requests {
                 self.ask(env, Asker::Steward, request);
             }
+            let flattens = leads && !self.view.holdings().are_hints();
+            let asked = self.mirror.range(FLATTENING).take_while(|_| flattens);
+            let clones = asked.filter_map(|item| item.key.strip_prefix(FLATTENING)?.parse().ok());
+            let clones = clones.filter(|image| !self.view.is_gone(*image)).collect();
+            self.config.status.set(|status| status.flattening = clones);
         }
         if self.registrar.is_registered() {
             let session = self.registrar.session();

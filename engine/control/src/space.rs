@@ -4,13 +4,18 @@
 //! not by the sum of all.
 
 use crate::admin::forecast::Reports;
+use crate::mirror::Mirror;
 use crate::stats::Stats;
-use crate::view::View;
-use placement::{Pool, SliceStat};
+use crate::view::{View, parse};
+use placement::{NodeStats, Pool, SliceStat, key};
 use prometheus::{GaugeVec, Opts, Registry};
 use serde::Serialize;
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use wire::{PgId, PoolId, SliceId};
+
+/// Reports that one scrape parses. In a larger cluster they take turns.
+const PARSED_MAX: usize = 8;
 
 /// In bytes of images: copies are not counted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
@@ -23,6 +28,8 @@ pub struct PoolSpace {
     pub available_bytes: u64,
     /// The sum of its images' sizes.
     pub provisioned_bytes: u64,
+    /// By how much that exceeds what fits.
+    pub overcommitted_bytes: u64,
 }
 
 impl PoolSpace {
@@ -41,6 +48,7 @@ impl PoolSpace {
                 used_bytes,
                 available_bytes,
                 provisioned_bytes,
+                overcommitted_bytes: provisioned_bytes.saturating_sub(used_bytes + available_bytes),
             }
         };
         view.pools().values().map(|pool| (pool.id, of(pool))).collect()
@@ -66,8 +74,27 @@ fn available<'a>(
     slices.filter(|(_, stat)| stat.is_open()).filter_map(until_full).min()
 }
 
-/// A node's part of the same figures. It does not parse the others' reports for a scrape: Prometheus adds the parts up.
-pub(crate) struct SpaceMetrics([GaugeVec; 3]);
+/// What one report says of each pool: the bytes that are used, and those that are available.
+type Digest = BTreeMap<PoolId, (u64, Option<u64>)>;
+
+fn digest(view: &View, report: &NodeStats) -> Digest {
+    let slices = || report.slices.iter().filter_map(|(slice, stat)| Some((slice.parse().ok()?, stat)));
+    let mut digest: Digest =
+        view.pools().values().map(|pool| (pool.id, (0, available(view, pool, slices())))).collect();
+    for (pool, bytes) in
+        report.pgs.iter().filter_map(|(pg, stat)| Some((pg.split_once('.')?.0.parse().ok()?, stat.bytes?)))
+    {
+        digest.entry(pool).or_default().0 += bytes;
+    }
+    digest
+}
+
+/// A node's part of the same figures, for Prometheus to add up; and the overcommitment, which takes the reports of all.
+pub(crate) struct SpaceMetrics {
+    gauges: [GaugeVec; 4],
+    /// By the reports' keys, each with its place in the order in which they were made.
+    digests: RefCell<BTreeMap<String, (u64, Digest)>>,
+}
 
 impl SpaceMetrics {
     pub(crate) fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
@@ -75,7 +102,7 @@ impl SpaceMetrics {
             let gauge = GaugeVec::new(Opts::new(name, help), &["pool"])?;
             registry.register(Box::new(gauge.clone())).map(|()| gauge)
         };
-        Ok(Self([
+        let gauges = [
             gauge(
                 "drystone_pool_used_bytes",
                 "Bytes written in the PGs that this node leads. Take the sum of all nodes.",
@@ -85,16 +112,49 @@ impl SpaceMetrics {
                 "Bytes that fit until a slice of this node is full. Take the minimum of all nodes.",
             )?,
             gauge("drystone_pool_provisioned_bytes", "Sum of the images' sizes. The same on all nodes.")?,
-        ]))
+            gauge(
+                "drystone_pool_overcommitted_bytes",
+                "By how much the images' sizes exceed what fits. The same on all nodes.",
+            )?,
+        ];
+        Ok(Self { gauges, digests: RefCell::default() })
     }
 
-    pub(crate) fn set(&self, view: &View, own: &Stats) {
-        self.0.iter().for_each(GaugeVec::reset);
+    /// Renews the oldest digests; whether every report has one.
+    fn refresh(&self, view: &View, mirror: &Mirror) -> bool {
+        let (mut digests, mut reports) =
+            (self.digests.borrow_mut(), Vec::from_iter(mirror.range(key::STATS)));
+        digests.retain(|name, _| mirror.get(name).is_some());
+        reports.sort_by_key(|item| digests.get(&item.key).map(|(made, _)| *made));
+        let turn = digests.values().map(|(made, _)| made + 1).max().unwrap_or(0);
+        for item in reports.iter().take(PARSED_MAX) {
+            let digest = parse(item).map(|report| digest(view, &report)).unwrap_or_default();
+            digests.insert(item.key.clone(), (turn, digest));
+        }
+        digests.len() == reports.len()
+    }
+
+    fn capacity(&self, pool: PoolId) -> Option<u64> {
+        let digests = self.digests.borrow();
+        let parts = || digests.values().filter_map(|(_, digest)| digest.get(&pool));
+        Some(
+            parts().filter_map(|(_, available)| *available).min()?
+                + parts().map(|(used, _)| used).sum::<u64>(),
+        )
+    }
+
+    pub(crate) fn set(&self, view: &View, own: &Stats, mirror: &Mirror) {
+        self.gauges.iter().for_each(GaugeVec::reset);
+        let knows_all = self.refresh(view, mirror);
         let provisioned = view.provisioned();
         for pool in view.pools().values() {
             let promised = provisioned.get(&pool.id).copied().unwrap_or(0);
-            let values = [Some(own.pool_bytes(pool.id)), available(view, pool, own.slices()), Some(promised)];
-            for (gauge, bytes) in self.0.iter().zip(values).filter_map(|(gauge, bytes)| Some((gauge, bytes?)))
+            let beyond =
+                self.capacity(pool.id).filter(|_| knows_all).map(|fits| promised.saturating_sub(fits));
+            let values =
+                [Some(own.pool_bytes(pool.id)), available(view, pool, own.slices()), Some(promised), beyond];
+            for (gauge, bytes) in
+                self.gauges.iter().zip(values).filter_map(|(gauge, bytes)| Some((gauge, bytes?)))
             {
                 gauge.with_label_values(&[&pool.name]).set(bytes as f64);
             }

@@ -1,17 +1,18 @@
 //! `drystone image rm` and `resize`: the record changes first, so that primaries refuse late writes; then the data is erased.
 
 use super::{pace, progress, stop};
-use crate::cluster::{Cluster, OpenImage};
+use crate::cluster::Cluster;
 use crate::cmd::Global;
 use crate::consent::{Consent, Plan};
 use crate::deadline::Deadline;
 use crate::error::CliError;
+use crate::family::{Family, ShownSnapshot};
 use crate::survey::Survey;
 use crate::transfer::{self, Pace};
 use crate::units::ByteSize;
 use crate::{output, users};
 use client::OpenMode;
-use control::admin;
+use control::admin::{self, images};
 use placement::{Image, ImageState, key};
 use std::time::Duration;
 
@@ -61,7 +62,8 @@ pub(super) fn resize(
     finish_shrink(global, cluster, &image)?;
     let size = ByteSize(cluster.change("the image", &reads, change)?.disk_bytes());
     finish_shrink(global, cluster, &image)?;
-    output::done(global, &format!("image {name} now has {}", size.exact()))
+    let done = format!("image {name} now has {}", size.exact());
+    output::either(global, &serde_json::json!({ "done": done, "disk_bytes": size }), &done)
 }
 
 /// Erases what lies behind the end of an image that was made smaller, by this command or by one that was cut off.
@@ -69,7 +71,7 @@ fn finish_shrink(global: &Global, cluster: &mut Cluster, image: &Image) -> Resul
     while let Some((image, revision)) = cluster.get::<Image>(&key::image(image.id))?
         && let Some(former) = image.shrinking_from
     {
-        let open = open(cluster, &image)?;
+        let open = cluster.open_exactly(&image, OpenMode::Removal)?;
         // The client's map may lag behind, or somebody else has resized the image again.
         if open.size_bytes != image.size_bytes {
             cluster.close(open);
@@ -87,19 +89,14 @@ fn finish_shrink(global: &Global, cluster: &mut Cluster, image: &Image) -> Resul
     Ok(())
 }
 
-/// Opens this very image: another one may have its name by now.
-fn open(cluster: &mut Cluster, image: &Image) -> Result<OpenImage, CliError> {
-    let open = cluster.open(&image.name, OpenMode::Removal)?;
-    match cluster.id_of(open) == Some(image.id) {
-        true => Ok(open),
-        false => Err(CliError::NotFound {
-            kind: "image",
-            name: format!("{} with number {}", image.name, image.id),
-        }),
-    }
+/// Confirms a removal, and says what stays for clones.
+pub(crate) fn report_removal(global: &Global, done: &str, hidden: &[ShownSnapshot]) -> Result<(), CliError> {
+    let lines: Vec<String> =
+        std::iter::once(done.to_owned()).chain(hidden.iter().map(ShownSnapshot::stays)).collect();
+    output::either(global, &serde_json::json!({ "done": done, "hidden": hidden }), &lines.join("\n"))
 }
 
-pub(super) fn remove(
+pub(crate) fn remove(
     global: &Global,
     cluster: &mut Cluster,
     name: &str,
@@ -109,7 +106,16 @@ pub(super) fn remove(
     let image = cluster.image(name)?;
     let effect =
         format!("all of its {} are destroyed at once; that cannot be undone", ByteSize(image.size_bytes));
-    let plan = Plan::new(format!("remove image {name}"), effect);
+    let mut plan = Plan::new(format!("remove image {name}"), effect);
+    let keys = cluster.keys(&images::reads_remove(image.id))?;
+    // What would be refused is not asked about.
+    images::remove(&keys, image.id)?;
+    let (snapshots, mut hidden) = (keys.all(placement::layers::SNAPSHOTS)?, Vec::new());
+    if !snapshots.is_empty() {
+        hidden = Family::read(cluster)?.staying(&snapshots);
+        plan.effects.push(format!("its {} snapshot(s) go with it", snapshots.len()));
+        plan.effects.extend(hidden.iter().map(ShownSnapshot::stays));
+    }
     let given = consent.given(global, &plan)?;
     // Of an image whose removal has begun its users know already.
     if !force && image.state() != ImageState::Removing {
@@ -124,15 +130,18 @@ pub(super) fn remove(
     if !is_erased && !global.json {
         output::aside("its space is freed in the background: see `drystone tasks`");
     }
-    output::done(global, &format!("image {name} removed"))
+    report_removal(global, &format!("image {name} removed"), &hidden)
 }
 
 /// Removes an image; whether all of its data is erased already.
 pub(super) fn erase(cluster: &mut Cluster, image: &Image, pace: Pace<'_>) -> Result<bool, CliError> {
-    let open = open(cluster, image)?;
+    let open = cluster.open_exactly(image, OpenMode::Removal)?;
     let survey = Survey::read(cluster)?;
     cluster.forget_image(image)?;
-    if survey.records().any(|(pg, record)| pg.pool == image.pool && record.primary_session.is_none()) {
+    // Only now can it get no more snapshots. Which layers clones need is for the primaries to say.
+    if cluster.layers(image.id)?.is_some()
+        || survey.records().any(|(pg, record)| pg.pool == image.pool && record.primary_session.is_none())
+    {
         return Ok(false);
     }
     let (deadline, bar) = (Deadline::after(ERASE_LIMIT), indicatif::ProgressBar::hidden());

@@ -1,0 +1,225 @@
+//! Snapshots and clones in backups: what the disks can do without, and which of two states is believed.
+//!
+//! A snapshot that was removed must not come back from an older backup, as its blocks may be gone. So the disks note which ones
+//! they have left out, and only those are taken from an older file.
+
+use super::Backup;
+use super::revive::text;
+use placement::key;
+use placement::layers::{self, ImageOptions, Layers, Snapshot, key_of};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use wire::{ImageId, Layer};
+
+/// Prefix of [`LeftOut`] keys: on disks, and in restored metadata until it is confirmed.
+pub const LEFT_OUT: &str = "/left-out/";
+/// Layers in one key of restored metadata, whose values are bounded.
+const PAGE_LAYERS: u32 = 4096;
+
+/// Records of an image that found no room on the disks.
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
+pub struct LeftOut {
+    image: ImageId,
+    /// The layers of snapshots, each as its distance from the one before: that compresses to almost nothing.
+    snapshots: Vec<u32>,
+    options: bool,
+}
+
+/// A record that an image can be read without: a snapshot, or with `None` its labels and schedule.
+pub(super) type Spare = (ImageId, Option<Layer>);
+
+fn key_of_spare((image, layer): Spare) -> String {
+    layer.map_or_else(|| key_of(layers::OPTIONS, image), |layer| layers::snapshot_key(image, layer))
+}
+
+impl LeftOut {
+    /// What a person should know, if anything is missing.
+    pub fn warning(all: &[Self]) -> Option<String> {
+        let snapshots: usize = all.iter().map(|one| one.snapshots.len()).sum();
+        let options = match all.iter().filter(|one| one.options).count() {
+            0 => String::new(),
+            images => format!(" and the labels and schedules of {images} image(s)"),
+        };
+        (!all.is_empty()).then(|| format!(
+            "WARNING: {snapshots} snapshot(s){options} found no room on the disks, and are lost with `drystone meta confirm`; \
+             `drystone meta restore` with a recent file brings them back"
+        ))
+    }
+
+    fn read(backup: &Backup) -> BTreeSet<Spare> {
+        let mut all = BTreeSet::new();
+        for Self { image, snapshots, options } in backup.all(LEFT_OUT) {
+            all.extend(options.then_some((image, None)));
+            all.extend(snapshots.into_iter().scan(0, |layer: &mut u32, step| {
+                *layer = layer.checked_add(step)?;
+                Some((image, Some(Layer(*layer))))
+            }));
+        }
+        all
+    }
+
+    fn write(missing: BTreeSet<Spare>, keys: &mut BTreeMap<String, String>) -> Vec<Self> {
+        let mut pages: BTreeMap<String, (Self, u32)> = BTreeMap::new();
+        for (image, layer) in missing {
+            let key = format!("{}/{}", key_of(LEFT_OUT, image), layer.unwrap_or_default().0 / PAGE_LAYERS);
+            let (page, last) = pages.entry(key).or_insert((Self { image, ..Self::default() }, 0));
+            page.options |= layer.is_none();
+            page.snapshots.extend(layer.map(|layer| layer.0 - std::mem::replace(last, layer.0)));
+        }
+        keys.extend(pages.iter().map(|(key, (page, _))| (key.clone(), text(page))));
+        pages.into_values().map(|(page, _)| page).collect()
+    }
+}
+
+/// The records that may be left out, the most valuable first.
+pub(super) fn spares(backup: &Backup) -> Vec<Spare> {
+    let records: Vec<Layers> = backup.all(layers::LAYERS);
+    let parents: BTreeSet<_> = records
+        .iter()
+        .filter_map(|record| record.parent)
+        .map(|parent| (parent.image, parent.layer))
+        .collect();
+    let mut snapshots = Vec::new();
+    for record in &records {
+        let mut own: Vec<Snapshot> = backup.all(&key_of(layers::SNAPSHOTS, record.image));
+        own.retain(|snapshot| !snapshot.hidden);
+        // The one closest to the head stays: it keeps writes out of the layers of the others.
+        own.sort_by_key(|snapshot| record.head.fork_with(&snapshot.lineage));
+        own.pop();
+        snapshots.extend(
+            own.into_iter().filter(|snapshot| !parents.contains(&(snapshot.image, snapshot.lineage.layer))),
+        );
+    }
+    snapshots.sort_by_key(|snapshot| {
+        std::cmp::Reverse((snapshot.protected, snapshot.period_s.is_none(), snapshot.created_ms))
+    });
+    let options =
+        backup.all::<ImageOptions>(layers::OPTIONS).into_iter().map(|options| (options.image, None));
+    options.chain(snapshots.iter().map(|snapshot| (snapshot.image, Some(snapshot.lineage.layer)))).collect()
+}
+
+/// Without these records, and with a note of them.
+pub(super) fn without(backup: &Backup, spares: &[Spare]) -> Backup {
+    let (mut part, mut missing) = (backup.clone(), LeftOut::read(backup));
+    for spare in spares {
+        part.keys.remove(&key_of_spare(*spare));
+        missing.insert(*spare);
+    }
+    LeftOut::write(missing, &mut part.keys);
+    part
+}
+
+/// Adds the layers to `keys`, which has the images. The newest source comes first. Returns what none of them has.
+pub(super) fn revive(sources: &[&Backup], keys: &mut BTreeMap<String, String>) -> Vec<LeftOut> {
+    let newest = |key: &str| sources.iter().find_map(|source| source.keys.get(key));
+    let mut missing = sources.first().map(|source| LeftOut::read(source)).unwrap_or_default();
+    for source in sources {
+        for mut record in source.all::<Layers>(layers::LAYERS) {
+            let image = record.image;
+            if keys.contains_key(&key_of(layers::LAYERS, image)) {
+                continue;
+            }
+            let left_out = missing.range((image, Some(Layer::BASE))..=(image, Some(Layer::MAX)));
+            let mut snapshots: Vec<Snapshot> = source.all(&key_of(layers::SNAPSHOTS, image));
+            snapshots.extend(
+                left_out.filter_map(|spare| serde_json::from_str(newest(&key_of_spare(*spare))?).ok()),
+            );
+            for snapshot in &snapshots {
+                keys.insert(snapshot.key(), text(snapshot));
+                if !snapshot.hidden {
+                    keys.insert(
+                        layers::snapshot_name_key(image, &snapshot.name),
+                        text(&snapshot.lineage.layer),
+                    );
+                }
+            }
+            record.snapshots = snapshots.len() as u32;
+            record.former_name.take_if(|_| keys.contains_key(&key::image(image)));
+            keys.insert(key_of(layers::LAYERS, image), text(&record));
+            let progress = key_of(layers::FLATTENING, image);
+            keys.extend(source.keys.get(&progress).map(|done| (progress, done.clone())));
+        }
+        for mut options in source.all::<ImageOptions>(layers::OPTIONS) {
+            // Options that are older than the image's record must not have it expire.
+            options.trashed.take_if(|_| missing.contains(&(options.image, None)));
+            keys.entry(key_of(layers::OPTIONS, options.image)).or_insert_with(|| text(&options));
+        }
+    }
+    missing.retain(|spare| !keys.contains_key(&key_of_spare(*spare)));
+    LeftOut::write(missing, keys)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::disks::tests::with_images;
+    use crate::backup::{pack, unpack};
+    use placement::layers::{Lineage, Parent};
+    use wire::{GroupId, PoolId, Revision};
+
+    const GOLDEN: ImageId = ImageId(1);
+
+    /// Image 2 is a clone of the first snapshot of image 1.
+    fn state(revision: u64, images: u64, snapshots: impl Iterator<Item = u32>) -> Backup {
+        let mut backup = Backup { revision: Revision(revision), ..with_images(images) };
+        let lineage = |layer| Lineage { layer: Layer(layer), gaps: Vec::new() };
+        for layer in snapshots {
+            let name =
+                format!("{:032x}", u128::from(layer).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835));
+            let snapshot = Snapshot {
+                image: GOLDEN,
+                lineage: lineage(layer),
+                name,
+                created_ms: layer.into(),
+                ..Snapshot::default()
+            };
+            backup.keys.insert(layers::snapshot_name_key(GOLDEN, &snapshot.name), text(&layer));
+            backup.keys.insert(snapshot.key(), text(&snapshot));
+        }
+        let parent = Parent { pool: PoolId(1), image: GOLDEN, layer: Layer(0), size_bytes: 4096 };
+        for (image, parent) in [(GOLDEN, None), (ImageId(2), Some(parent))] {
+            let record = Layers { image, parent, head: lineage(20_000), ..Layers::default() };
+            backup.keys.insert(key_of(layers::LAYERS, image), text(&record));
+        }
+        backup
+    }
+
+    /// The restored state, the layers of its snapshots, and the warning.
+    fn restored(base: &Backup, newer: Option<&Backup>) -> (Backup, Vec<u32>, Option<String>) {
+        let revived = crate::backup::revive(GroupId(5), base, newer, &BTreeSet::new(), String::new(), 7);
+        let state =
+            Backup { revision: revived.revision, keys: revived.keys.into_iter().collect(), ..base.clone() };
+        let found: Vec<u32> = state
+            .all::<Snapshot>(layers::SNAPSHOTS)
+            .iter()
+            .map(|snapshot| snapshot.lineage.layer.0)
+            .collect();
+        assert!(BTreeSet::<u32>::from_iter(state.all(layers::SNAPSHOT_NAMES)).iter().eq(&found));
+        assert_eq!(state.all::<Layers>(layers::LAYERS)[0].snapshots as usize, found.len());
+        (state, found, LeftOut::warning(&revived.left_out))
+    }
+
+    #[test]
+    fn a_removed_snapshot_does_not_come_back_from_an_older_file() {
+        let disks = unpack(&pack(&state(20, 2, [0, 2, 3].into_iter()))).unwrap();
+        let (_, found, warning) = restored(&state(10, 2, 0..3), Some(&disks));
+        assert_eq!((found, warning), (vec![0, 2, 3], None));
+    }
+
+    #[test]
+    fn snapshots_give_way_to_images_and_a_file_brings_them_back() {
+        let wanted = (0..10_000).filter(|layer| *layer != 7);
+        let packed = pack(&state(20, 15_000, wanted.clone()));
+        assert!(packed.len() <= store::CATALOG_BYTES_MAX);
+        let (rebuilt, found, warning) = restored(&unpack(&packed).unwrap(), None);
+        assert_eq!(rebuilt.all::<placement::Image>(key::IMAGES).len(), 15_000);
+        assert!(
+            found[0] == 0 && found[1] > 7 && found.ends_with(&[9_998, 9_999]),
+            "the parent and the newest stay"
+        );
+        assert!(warning.unwrap().contains(&format!(" {} snapshot(s) ", 9_999 - found.len())));
+
+        let (_, found, warning) = restored(&state(10, 2, 0..10_000), unpack(&pack(&rebuilt)).as_ref());
+        assert!(found.into_iter().eq(wanted) && warning.is_none());
+    }
+}

@@ -1,0 +1,87 @@
+//! `drystone snap ls`: everything that depends on an image, hidden or not.
+
+use crate::backup::date;
+use crate::cluster::Cluster;
+use crate::cmd::Global;
+use crate::error::CliError;
+use crate::family::Family;
+use crate::output::{self, Table};
+use crate::units::ByteSize;
+use placement::layers::{self, Lineage, Snapshot};
+use std::collections::BTreeSet;
+use wire::ImageId;
+
+pub(super) fn run(global: &Global, cluster: &mut Cluster, name: Option<&str>) -> Result<(), CliError> {
+    let only = name.map(|name| cluster.image(name)).transpose()?.map(|image| image.id);
+    let family = Family::read(cluster)?;
+    if global.json {
+        let snapshots = match only {
+            Some(image) => cluster.snapshots(image)?,
+            None => cluster.list(layers::SNAPSHOTS)?,
+        };
+        return output::json(&snapshots.iter().map(|snapshot| family.show(snapshot)).collect::<Vec<_>>());
+    }
+    let with_snapshots =
+        family.layers.values().filter(|record| record.snapshots > 0).map(|record| record.image);
+    let roots = only.map_or_else(|| with_snapshots.collect(), |image| vec![image]);
+    let table = Table::new(&["NAME", ">SIZE", "CREATED", "NOTES"]);
+    let mut tree = Tree { cluster, family: &family, table, drawn: BTreeSet::new() };
+    roots.into_iter().try_for_each(|root| tree.draw(root, Default::default()))?;
+    tree.table.print()
+}
+
+struct Tree<'a> {
+    cluster: &'a mut Cluster,
+    family: &'a Family,
+    table: Table,
+    drawn: BTreeSet<ImageId>,
+}
+
+/// What stands before a child's name, and before those of its own children.
+fn branch(indent: &str, is_last: bool) -> [String; 2] {
+    if is_last { ["└─ ", "   "] } else { ["├─ ", "│  "] }.map(|line| format!("{indent}{line}"))
+}
+
+/// A note for what does not follow the last of the earlier snapshots.
+fn rolled_back(lineage: &Lineage, earlier: &[Snapshot]) -> Option<String> {
+    let follows = |snapshot: &&Snapshot| lineage.has(snapshot.lineage.layer);
+    earlier.last().filter(|last| !follows(last))?;
+    let base = earlier.iter().rfind(follows);
+    Some(base.map_or_else(|| "rolled back".into(), |base| format!("rolled back: follows @{}", base.name)))
+}
+
+impl Tree<'_> {
+    fn draw(&mut self, id: ImageId, [lead, indent]: [String; 2]) -> Result<(), CliError> {
+        if !self.drawn.insert(id) {
+            return Ok(());
+        }
+        let (family, snapshots) = (self.family, self.cluster.snapshots(id)?);
+        let name = format!("{lead}{}", family.name(id));
+        if let Some(image) = family.images.get(&id) {
+            let trashed = self
+                .cluster
+                .options(id)?
+                .trashed
+                .map(|trashed| format!("in the trash, was {}", trashed.name));
+            let head = family.layers.get(&id).and_then(|record| rolled_back(&record.head, &snapshots));
+            self.row(name, image.disk_bytes(), image.created_ms, trashed.into_iter().chain(head).collect());
+        } else {
+            self.table.row([name, "-".into(), "-".into(), "removed".into()]);
+        }
+        for (at, snapshot) in snapshots.iter().enumerate() {
+            let ([lead, indent], shown) = (branch(&indent, at + 1 == snapshots.len()), family.show(snapshot));
+            let mut notes = shown.notes();
+            notes.extend(rolled_back(&snapshot.lineage, snapshots.split_at(at).0));
+            self.row(format!("{lead}{}", shown.spec()), snapshot.disk_bytes, snapshot.created_ms, notes);
+            let clones = family.clones_of(snapshot);
+            clones
+                .iter()
+                .try_for_each(|clone| self.draw(*clone, branch(&indent, clones.last() == Some(clone))))?;
+        }
+        Ok(())
+    }
+
+    fn row(&mut self, name: String, bytes: u64, created_ms: u64, notes: Vec<String>) {
+        self.table.row([name, ByteSize(bytes).to_string(), date(created_ms), notes.join(", ")]);
+    }
+}

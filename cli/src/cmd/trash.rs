@@ -1,0 +1,175 @@
+//! `drystone trash`: removals that can be taken back.
+
+use super::Global;
+use super::image::{remove, report};
+use crate::backup::date;
+use crate::cluster::{Cluster, wall_ms};
+use crate::consent::{Consent, Plan};
+use crate::error::CliError;
+use crate::family::{Family, ShownImage};
+use crate::output::{self, Table};
+use crate::units::{ByteSize, Seconds};
+use crate::users;
+use control::admin::{images, some_of};
+use placement::ImageState;
+use placement::layers::TRASH;
+
+/// What to do with the trash.
+#[derive(clap::Subcommand, Debug)]
+pub enum TrashCommand {
+    /// Move an image to the trash, with its snapshots: its name is free, its data stays
+    #[command(visible_alias = "mv", after_help = "Example:\n  drystone trash move vm1 --expires 7d")]
+    Move {
+        /// The image
+        name: String,
+        /// Have the cluster remove it after this time, like 12h or 7d [default: never]
+        #[arg(long, value_name = "TIME")]
+        expires: Option<Seconds>,
+        /// Move it even while somebody has it open: whoever uses it gets errors
+        #[arg(long)]
+        force: bool,
+    },
+    /// List the images in the trash
+    #[command(visible_alias = "list")]
+    Ls,
+    /// Take an image out of the trash
+    #[command(visible_alias = "undelete")]
+    Restore {
+        /// Its former name, or trash/NUMBER
+        entry: String,
+        /// Its name from now on [default: the former one]
+        name: Option<String>,
+    },
+    /// Remove an image from the trash for good
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// Its former name, or trash/NUMBER
+        entry: String,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Remove the images in the trash for good, except those whose expiry is still to come
+    Purge {
+        /// Remove those, too
+        #[arg(long)]
+        all: bool,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
+    },
+}
+
+/// Runs the command.
+pub fn run(global: &Global, command: TrashCommand) -> Result<(), CliError> {
+    let cluster = &mut Cluster::connect(global)?;
+    match command {
+        TrashCommand::Move { name, expires, force } => {
+            let image = cluster.image(&name)?;
+            if !force {
+                users::check_unused(global, cluster, &image, &format!("move image {name} to the trash"))?;
+            }
+            let (id, now_ms) = (image.id, wall_ms());
+            let expires_ms = expires.map(|time| now_ms + time.0 * 1000);
+            cluster.apply("the image", &images::reads_remove(id), |keys| {
+                images::trash(keys, id, now_ms, expires_ms)
+            })?;
+            let until = expires_ms.map(|ms| format!(" until {}", date(ms))).unwrap_or_default();
+            report(
+                global,
+                cluster,
+                id,
+                &format!(
+                    "image {name} is in the trash{until}: `drystone trash restore {TRASH}{id}` brings it back"
+                ),
+            )
+        }
+        TrashCommand::Ls => list(global, &entries(cluster)?),
+        TrashCommand::Restore { entry, name } => {
+            let entry = find(cluster, &entry)?;
+            let (id, name) = (entry.image.id, name.as_deref().unwrap_or(former_name(&entry)));
+            cluster.apply("the image", &images::reads_rename(id, name), |keys| {
+                images::restore(keys, id, name)
+            })?;
+            report(global, cluster, id, &format!("image {name} restored"))
+        }
+        TrashCommand::Rm { entry, consent } => {
+            let name = find(cluster, &entry)?.image.name;
+            remove::remove(global, cluster, &name, true, consent)
+        }
+        TrashCommand::Purge { all, consent } => purge(global, cluster, all, consent),
+    }
+}
+
+fn entries(cluster: &mut Cluster) -> Result<Vec<ShownImage>, CliError> {
+    Ok(ShownImage::all(cluster)?
+        .into_iter()
+        .filter(|shown| shown.image.state() == ImageState::Trashed)
+        .collect())
+}
+
+fn former_name(entry: &ShownImage) -> &str {
+    entry.trashed.as_ref().map_or(&entry.image.name, |trashed| &trashed.name)
+}
+
+fn expires_ms(entry: &ShownImage) -> Option<u64> {
+    entry.trashed.as_ref()?.expires_ms
+}
+
+fn names(entries: &[ShownImage]) -> String {
+    some_of(
+        &entries
+            .iter()
+            .map(|entry| format!("{} ({})", entry.image.name, former_name(entry)))
+            .collect::<Vec<_>>(),
+    )
+}
+
+fn find(cluster: &mut Cluster, name: &str) -> Result<ShownImage, CliError> {
+    let mut found = entries(cluster)?;
+    found.retain(|entry| entry.image.name == name || former_name(entry) == name);
+    if found.len() > 1 {
+        return Err(CliError::Refused {
+            what: format!("tell which {name} is meant"),
+            why: format!("name one of {}", names(&found)),
+        });
+    }
+    found.pop().ok_or_else(|| CliError::NotFound { kind: "trash entry", name: name.to_owned() })
+}
+
+fn list(global: &Global, entries: &[ShownImage]) -> Result<(), CliError> {
+    let mut table = Table::new(&["ENTRY", "WAS", "POOL", ">SIZE", ">SNAPSHOTS", "SINCE", "EXPIRES"]);
+    for entry in entries {
+        table.row([
+            entry.image.name.clone(),
+            former_name(entry).to_owned(),
+            entry.pool_name.clone(),
+            ByteSize(entry.image.disk_bytes()).to_string(),
+            entry.snapshot_count.to_string(),
+            entry.trashed.as_ref().map_or("?".into(), |trashed| date(trashed.since_ms)),
+            expires_ms(entry).map_or("never".into(), date),
+        ]);
+    }
+    output::either(global, &entries, &table.text())
+}
+
+fn purge(global: &Global, cluster: &mut Cluster, all: bool, consent: Consent) -> Result<(), CliError> {
+    let (going, kept): (Vec<_>, Vec<_>) = entries(cluster)?
+        .into_iter()
+        .partition(|entry| all || expires_ms(entry).is_none_or(|ms| ms <= wall_ms()));
+    let effect =
+        format!("these are destroyed with their snapshots; that cannot be undone: {}", names(&going));
+    if !consent.given(global, &Plan::new("empty the trash".into(), effect))? {
+        return Ok(());
+    }
+    let mut snapshots = Vec::new();
+    for entry in &going {
+        snapshots.extend(cluster.snapshots(entry.image.id)?);
+        cluster.forget_image(&entry.image)?;
+    }
+    let mut done = format!("{} image(s) removed", going.len());
+    if !kept.is_empty() {
+        done += &format!("; {} not expired yet: --all removes those, too", kept.len());
+    }
+    remove::report_removal(global, &done, &Family::read(cluster)?.staying(&snapshots))
+}

@@ -1,0 +1,83 @@
+//! Why a command failed, for programs. Every failure has exit code 1; with `--json` this is the last line of standard error.
+
+use crate::cmd::map::problem::MapError;
+use crate::error::CliError;
+use client::{AdminError as Asking, IoError};
+use control::admin::AdminError as Planning;
+use control::admin::snapshots::LayerError;
+use serde::Serialize;
+
+/// What a program can act on. docs/snapshots.md says what each means.
+#[derive(Clone, Copy, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Kind {
+    NotFound,
+    Exists,
+    InUse,
+    Protected,
+    Unreachable,
+    Full,
+    Busy,
+    OldNode,
+    Invalid,
+    Failed,
+}
+
+/// See the module.
+pub fn json(error: &CliError) -> serde_json::Value {
+    let subject = match error {
+        CliError::NotFound { kind, .. }
+        | CliError::Plan(Planning::NotFound { kind, .. } | Planning::Exists { kind, .. }) => Some(kind),
+        _ => None,
+    };
+    serde_json::json!({ "error": { "kind": kind(error), "subject": subject, "message": error.to_string(), "hint": error.hint() } })
+}
+
+fn kind(error: &CliError) -> Kind {
+    match error {
+        CliError::NotFound { .. }
+        | CliError::Map(MapError::NotMapped(_))
+        | CliError::Survey(IoError::ImageRemoved | IoError::NotFound) => Kind::NotFound,
+        CliError::InUse { .. } | CliError::Map(MapError::InUse { .. }) => Kind::InUse,
+        CliError::TimedOut { .. } | CliError::Survey(IoError::TimedOut) => Kind::Unreachable,
+        CliError::Full { .. } => Kind::Full,
+        CliError::ImageIo { why, .. } if *why == IoError::NoSpace.to_string() => Kind::Full,
+        CliError::Changed { .. } => Kind::Busy,
+        CliError::Refused { .. }
+        | CliError::Length { .. }
+        | CliError::NotRaw { .. }
+        | CliError::NoCluster
+        | CliError::Address { .. } => Kind::Invalid,
+        CliError::Admin { source, .. } => match source {
+            Asking::NotFound => Kind::NotFound,
+            Asking::Held { .. } => Kind::InUse,
+            Asking::NoAnswer { last: wire::Status::NoSpace } => Kind::Full,
+            Asking::NoAnswer { last: wire::Status::Invalid } => Kind::Invalid,
+            Asking::Unreachable { .. }
+            | Asking::NoAnswer { .. }
+            | Asking::OutcomeUnknown
+            | Asking::Refused { .. } => Kind::Unreachable,
+            Asking::Removing | Asking::Importing => Kind::Busy,
+            Asking::CannotHold => Kind::OldNode,
+            Asking::ReadOnly | Asking::TooLarge => Kind::Invalid,
+            _ => Kind::Failed,
+        },
+        CliError::Plan(refusal) => match refusal {
+            Planning::NotFound { .. } => Kind::NotFound,
+            Planning::Exists { .. } => Kind::Exists,
+            Planning::NotEmpty { .. }
+            | Planning::Layers(LayerError::InUse(_) | LayerError::PoolOfParent { .. }) => Kind::InUse,
+            Planning::Layers(LayerError::Protected(_)) => Kind::Protected,
+            Planning::TooFull { .. } | Planning::Layers(LayerError::TooManySnapshots(_)) => Kind::Full,
+            Planning::Removing { .. }
+            | Planning::Importing { .. }
+            | Planning::Shrinking { .. }
+            | Planning::Layers(LayerError::Shrinking(_) | LayerError::Restored) => Kind::Busy,
+            Planning::Layers(LayerError::OldNode(..)) => Kind::OldNode,
+            Planning::Store(_) => Kind::Unreachable,
+            Planning::Damaged(_) => Kind::Failed,
+            _ => Kind::Invalid,
+        },
+        _ => Kind::Failed,
+    }
+}
