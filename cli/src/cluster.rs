@@ -335,7 +335,13 @@ impl Cluster {
 
     /// An image by name.
     pub fn image(&mut self, name: &str) -> Result<Image, CliError> {
-        let missing = || CliError::NotFound { kind: "image", name: name.to_string() };
+        let missing = || match name.contains('@') {
+            true => CliError::Refused {
+                what: format!("use '{name}' as an image"),
+                why: "it names a snapshot: see `drystone snap --help`".into(),
+            },
+            false => CliError::NotFound { kind: "image", name: name.to_string() },
+        };
         let (id, _) = self.get::<ImageId>(&key::image_name(name))?.ok_or_else(missing)?;
         self.get(&key::image(id))?.map(|(image, _)| image).ok_or_else(missing)
     }

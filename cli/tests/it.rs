@@ -35,5 +35,6 @@ mod scrub;
 mod settings;
 mod single_node;
 mod slow_peers;
+mod snapshots;
 mod three_nodes;
 mod voters;

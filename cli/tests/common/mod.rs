@@ -8,6 +8,7 @@ pub mod clients;
 pub mod disk_rig;
 pub mod hosts;
 pub mod restoring;
+pub mod trees;
 
 use cli::children::{Fleet, FleetPlan, wait_for_end};
 use cli::cluster::Cluster;

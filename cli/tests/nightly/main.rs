@@ -19,5 +19,6 @@ mod old_copies;
 mod put_back;
 mod renamed_disks;
 mod restore;
+mod snapshots;
 mod stalls;
 mod year;
