@@ -244,6 +244,8 @@ pub struct ShownImage {
     pub flattening: Option<Progress>,
     /// Of an image in the trash.
     pub trashed: Option<Trashed>,
+    /// A stream is being imported into it.
+    pub receiving: bool,
 }
 
 impl ShownImage {
@@ -287,6 +289,7 @@ impl ShownImage {
                 ancestors: clones::ancestors(&keys, image.id)?.len(),
                 flattening: Progress::of_flattening(&keys, image.id)?,
                 trashed: options.trashed,
+                receiving: options.receiving.is_some(),
                 image,
             });
         }

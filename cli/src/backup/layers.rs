@@ -93,8 +93,11 @@ pub(super) fn spares(backup: &Backup) -> Vec<Spare> {
     snapshots.sort_by_key(|snapshot| {
         std::cmp::Reverse((snapshot.protected, snapshot.period_s.is_none(), snapshot.created_ms))
     });
-    let options =
-        backup.all::<ImageOptions>(layers::OPTIONS).into_iter().map(|options| (options.image, None));
+    let options = backup
+        .all::<ImageOptions>(layers::OPTIONS)
+        .into_iter()
+        .filter(|options| options.receiving.is_none())
+        .map(|options| (options.image, None));
     options.chain(snapshots.iter().map(|snapshot| (snapshot.image, Some(snapshot.lineage.layer)))).collect()
 }
 
@@ -140,8 +143,10 @@ pub(super) fn revive(sources: &[&Backup], keys: &mut BTreeMap<String, String>) -
             keys.extend(source.keys.get(&progress).map(|done| (progress, done.clone())));
         }
         for mut options in source.all::<ImageOptions>(layers::OPTIONS) {
-            // Options that are older than the image's record must not have it expire.
-            options.trashed.take_if(|_| missing.contains(&(options.image, None)));
+            // Options that are older than the image's record must not have it expire, or undo an import.
+            if missing.contains(&(options.image, None)) {
+                (options.trashed, options.receiving) = (None, None);
+            }
             keys.entry(key_of(layers::OPTIONS, options.image)).or_insert_with(|| text(&options));
         }
     }

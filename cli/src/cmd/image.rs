@@ -167,6 +167,7 @@ ends, the cluster erases in the background.")]
   drystone image import debian.raw vm2 --pool ssd
   drystone image import debian.raw vm2 --pool ssd --size 100G
   zstd -dc vm1.zst | drystone image import - vm3 --pool ssd --expect 20GiB
+  drystone image import tuesday.stream vm2
 
 Holes and zeroes are not sent and take no space. Nobody can open the image before all of it is there. What an import
 leaves that is cut off shows in `drystone image ls`; the same command with --again removes that and begins anew.")]
@@ -175,6 +176,8 @@ leaves that is cut off shows in `drystone image ls`; the same command with --aga
     #[command(after_help = "Examples:
   drystone image export vm1 vm1.raw
   drystone image export vm1 - | zstd > vm1.zst
+  drystone image export vm1@monday monday.stream --stream
+  drystone image export vm1@tuesday tuesday.stream --since monday
 
 Zeroes become holes of the file, which has its name only when all of it is there.")]
     Export(ExportArgs),

@@ -132,6 +132,11 @@ fn remove(
     consent: Consent,
 ) -> Result<(), CliError> {
     let family = Family::read(cluster)?;
+    // An import that is under way needs them to go on, or to be undone.
+    let mut images = going.iter().filter_map(|snapshot| family.images.get(&snapshot.image));
+    if let Some(image) = images.find(|image| image.state() == placement::ImageState::Importing) {
+        return Err(control::admin::AdminError::Importing { name: image.name.clone() }.into());
+    }
     if let Some(protected) = going.iter().find(|snapshot| snapshot.protected) {
         return Err(CliError::Plan(LayerError::Protected(family.show(protected).spec()).into()));
     }

@@ -130,6 +130,9 @@ pub fn run(global: &Global) -> Result<(), CliError> {
                     format!("from {}; if that was cut off, {again} finishes it", ByteSize(former)),
                 );
             }
+            (ImageState::Importing, _) if cluster.options(image.id)?.receiving.is_some() => {
+                add("import", subject, "if it was cut off, repeat it, or undo it with --abort".into())
+            }
             (ImageState::Importing, _) => {
                 add("import", subject, "if it was cut off, repeat it with --again".into())
             }

@@ -83,6 +83,10 @@ impl<'a> Shown<'a> {
         let rm = format!("`drystone image rm {}`", last_word(name));
         match self.about.image.state() {
             ImageState::Ready | ImageState::Trashed => None,
+            ImageState::Importing if self.about.receiving => Some(format!(
+                "the import of {name} was cut off: import the stream again, or undo it with `drystone image import --abort {}`",
+                last_word(name)
+            )),
             ImageState::Importing => Some(format!(
                 "the import of {name} was cut off: {rm} removes what it left, `drystone image import --again` does \
                  that and imports it anew"
