@@ -7,21 +7,26 @@ use crate::cmd::Global;
 use crate::config::{self, DEFAULT_CONTROL_PORT};
 use crate::deadline::Deadline;
 use crate::error::CliError;
-use client::{AdminDone, AdminError, ImageHandle, IoDone, Op, OpenMode, Options, SubmitError};
+use client::{
+    AdminDone, AdminError, Findings, ImageHandle, IoDone, IoError, Op, OpenMode, Options, SubmitError, Survey,
+};
 use control::admin::change::{self, PoolChange};
-use control::admin::{self, Keys, PoolSpec, import, nodes};
+use control::admin::snapshots::LayerError;
+use control::admin::{self, Keys, PoolSpec, images, import, nodes};
 use drystone::{Client, Hosting};
-use placement::{DrainScope, Image, Limits, Pool, ScrubDepth, Settings, key};
+use placement::{DrainScope, Image, ImageState, Limits, Pool, ScrubDepth, Settings, key};
 use serde::de::DeserializeOwned;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 use wire::control::{Change, Compare, KeyValue, MetaReply, MetaRequest, VoterInfo, Write};
-use wire::{ImageId, NodeId, PgId, Revision};
+use wire::{ImageId, NodeId, PgId, PoolId, Revision};
 
 /// Keys asked for in one request: an answer of this many small records fits a control frame.
 const RANGE_ITEMS: u32 = 1000;
-/// How often a compare-and-swap is tried again: only people and the director compete.
-const SWAP_TRIES: u32 = 20;
+/// How often a compare-and-swap is tried: a platform may create hundreds of images at once.
+const SWAP_TRIES: u32 = 50;
+/// The pause before the next try is random, and up to this much longer each time.
+const SWAP_BACKOFF: Duration = Duration::from_millis(20);
 /// One sleep of the client while waiting; it wakes earlier when something comes.
 const TURN: Duration = Duration::from_millis(200);
 /// Longest wait for a change: also notices what changes without a key being written.
@@ -35,6 +40,7 @@ pub struct Cluster {
     client: Client,
     /// A watch on everything that a status is made of, once somebody waited for a change.
     watching: bool,
+    committed: Revision,
 }
 
 /// Resolves `HOST[:PORT][,…]`.
@@ -107,7 +113,7 @@ impl Cluster {
     fn hosted(addresses: &[SocketAddr], options: Options, hosting: Hosting) -> Result<Self, CliError> {
         let client = Client::hosted(addresses, options, hosting)
             .map_err(|error| CliError::Client(error.to_string()))?;
-        Ok(Self { client, watching: false })
+        Ok(Self { client, watching: false, committed: Revision(0) })
     }
 
     fn turn(&mut self, wait: Duration) -> Result<(), CliError> {
@@ -153,7 +159,7 @@ impl Cluster {
         match self.meta(&what, request)? {
             MetaReply::Range { items, more: false, .. } => Ok(items),
             // More than one answer holds: a subscription's snapshot comes in as many parts as it takes.
-            MetaReply::Range { .. } => self.snapshot(prefix),
+            MetaReply::Range { revision, .. } => self.long_range(prefix, revision),
             _ => Err(malformed(&what, prefix)),
         }
     }
@@ -167,17 +173,30 @@ impl Cluster {
         }
     }
 
-    fn snapshot(&mut self, prefix: &str) -> Result<Vec<KeyValue>, CliError> {
-        let mut all = Vec::new();
-        self.watch(prefix, |_, changes| {
-            all.extend(changes.iter().filter_map(|change| match change {
-                Change::Put(item) => Some(item.clone()),
-                Change::Delete { .. } => None,
-            }));
-            Ok(false)
-        })?;
+    /// From the node's own copy, once that has reached a revision.
+    fn long_range(&mut self, prefix: &str, wanted: Revision) -> Result<Vec<KeyValue>, CliError> {
+        let deadline = Deadline::after(FOLLOW_LIMIT);
         self.watching = false;
-        Ok(all)
+        while !deadline.passed() {
+            let mut all = None;
+            self.watch(prefix, |revision, changes| {
+                let items = changes.iter().filter_map(|change| match change {
+                    Change::Put(item) => Some(item.clone()),
+                    Change::Delete { .. } => None,
+                });
+                all = (revision >= wanted).then(|| items.collect());
+                Ok(false)
+            })?;
+            self.client.watch(&[]);
+            match all {
+                Some(all) => return Ok(all),
+                None => self.pause(SWAP_BACKOFF)?,
+            }
+        }
+        Err(CliError::TimedOut {
+            what: format!("the metadata below {prefix}"),
+            seconds: FOLLOW_LIMIT.as_secs(),
+        })
     }
 
     /// Who keeps the metadata.
@@ -240,12 +259,16 @@ impl Cluster {
 
     /// A key's value, decoded, and its revision; `None` when it does not exist.
     pub fn get<T: DeserializeOwned>(&mut self, key: &str) -> Result<Option<(T, Revision)>, CliError> {
-        let items = self.range(key)?;
-        items
-            .iter()
-            .find(|item| item.key == key)
-            .map(|item| Ok((decode(item)?, item.mod_revision)))
-            .transpose()
+        self.item(key)?.map(|item| Ok((decode(&item)?, item.mod_revision))).transpose()
+    }
+
+    /// A key is the first of its prefix.
+    fn item(&mut self, key: &str) -> Result<Option<KeyValue>, CliError> {
+        let what = format!("read metadata below {key}");
+        match self.meta(&what, MetaRequest::Range { prefix: key.to_owned(), limit: 1 })? {
+            MetaReply::Range { items, .. } => Ok(items.into_iter().find(|item| item.key == key)),
+            _ => Err(malformed(&what, key)),
+        }
     }
 
     /// All values with a prefix, decoded.
@@ -265,9 +288,7 @@ impl Cluster {
 
     /// Begins the removal of a pool without images; the director finishes it.
     pub fn remove_pool(&mut self, name: &str) -> Result<(), CliError> {
-        self.change("the pool", &admin::reads_remove_pool(), |keys| {
-            admin::remove_pool(keys, name).map(|request| ((), request))
-        })
+        self.apply("the pool", &admin::reads_remove_pool(), |keys| admin::remove_pool(keys, name))
     }
 
     /// Changes a pool.
@@ -287,29 +308,23 @@ impl Cluster {
 
     /// Begins a node's drain.
     pub fn drain_node(&mut self, node: NodeId, scope: DrainScope) -> Result<(), CliError> {
-        self.change("the node", &nodes::reads_drain(), |keys| {
-            nodes::drain_node(keys, node, scope, wall_ms()).map(|request| ((), request))
-        })
+        self.apply("the node", &nodes::reads_drain(), |keys| nodes::drain_node(keys, node, scope, wall_ms()))
     }
 
     /// Ends a node's drain.
     pub fn undrain_node(&mut self, node: NodeId) -> Result<(), CliError> {
-        self.change("the node", &nodes::reads_drain(), |keys| {
-            nodes::undrain_node(keys, node).map(|request| ((), request))
-        })
+        self.apply("the node", &nodes::reads_drain(), |keys| nodes::undrain_node(keys, node))
     }
 
     /// Forgets a node that is gone.
     pub fn remove_node(&mut self, node: NodeId) -> Result<(), CliError> {
-        self.change("the node", &nodes::reads_remove_node(node), |keys| {
-            nodes::remove_node(keys, node).map(|request| ((), request))
-        })
+        self.apply("the node", &nodes::reads_remove_node(node), |keys| nodes::remove_node(keys, node))
     }
 
     /// Asks the primary of a placement group to compare its copies now.
     pub fn want_scrub(&mut self, pg: PgId, depth: ScrubDepth) -> Result<(), CliError> {
-        self.change("the placement group", &admin::reads_want_scrub(pg), |keys| {
-            admin::want_scrub(keys, pg, depth).map(|request| ((), request))
+        self.apply("the placement group", &admin::reads_want_scrub(pg), |keys| {
+            admin::want_scrub(keys, pg, depth)
         })
     }
 
@@ -320,9 +335,28 @@ impl Cluster {
 
     /// An image by name.
     pub fn image(&mut self, name: &str) -> Result<Image, CliError> {
-        let missing = || CliError::NotFound { kind: "image", name: name.to_string() };
+        let missing = || match name.contains('@') {
+            true => CliError::Refused {
+                what: format!("use '{name}' as an image"),
+                why: "it names a snapshot: see `drystone snap --help`".into(),
+            },
+            false => CliError::NotFound { kind: "image", name: name.to_string() },
+        };
         let (id, _) = self.get::<ImageId>(&key::image_name(name))?.ok_or_else(missing)?;
         self.get(&key::image(id))?.map(|(image, _)| image).ok_or_else(missing)
+    }
+
+    /// An image by number.
+    pub fn image_by_id(&mut self, id: ImageId) -> Result<Image, CliError> {
+        let image = self.get(&key::image(id))?.map(|(image, _)| image);
+        image.ok_or_else(|| CliError::NotFound { kind: "image", name: format!("number {id}") })
+    }
+
+    /// Whether a pool lies on a slice that takes no more data.
+    pub fn is_full(&mut self, pool: PoolId) -> Result<bool, CliError> {
+        let full = self.keys(&[key::LIVE.to_owned()])?.view()?.full();
+        let is_hit = |record: &placement::PgRecord| record.acting.iter().any(|slice| full.contains(slice));
+        Ok(!full.is_empty() && self.list(&key::pgs_of(pool))?.iter().any(is_hit))
     }
 
     /// Creates an image of zeroes.
@@ -381,26 +415,21 @@ impl Cluster {
         self.change_image(name, |keys| admin::limit_image(keys, name, limits))
     }
 
-    /// Marks an image as being removed: nobody can open it any more. Fine to repeat.
-    pub fn mark_image_removed(&mut self, image: &Image) -> Result<Image, CliError> {
-        self.change_image(&image.name, |keys| match admin::begin_remove_image(keys, &image.name)? {
-            // Another one may have the name by now.
-            (now, _) if now.id != image.id => Err(admin::AdminError::NotFound {
-                kind: "image",
-                name: format!("{} with number {}", image.name, image.id),
-                known: Vec::new(),
-            }),
-            planned => Ok(planned),
-        })
-    }
-
-    /// Forgets an image; primaries erase the objects that are left.
+    /// Forgets an image with its snapshots; primaries erase what no clone needs.
     pub fn forget_image(&mut self, image: &Image) -> Result<(), CliError> {
-        // Somebody else may have finished the same removal.
-        while !self.commit(admin::finish_remove_image(image))?
-            && !self.range(&key::image(image.id))?.is_empty()
-        {}
-        Ok(())
+        let removal = self.apply("the image", &images::reads_remove(image.id), |keys| {
+            match keys.get::<Image>(&key::image(image.id))? {
+                Some(now) if image.state() == ImageState::Trashed && now.state() != ImageState::Trashed => {
+                    Err(LayerError::NotTrashed(now.name).into())
+                }
+                _ => images::remove(keys, image.id),
+            }
+        });
+        match removal {
+            // Somebody else has finished the same removal.
+            Err(CliError::Plan(admin::AdminError::NotFound { .. })) => Ok(()),
+            result => result,
+        }
     }
 
     /// A change of one image's record.
@@ -431,14 +460,19 @@ impl Cluster {
         };
         match self.txn(compares, writes.clone()) {
             Err(CliError::Admin { source: AdminError::OutcomeUnknown, .. }) => {}
-            reply => return Ok(matches!(reply?, MetaReply::Applied { .. })),
+            Ok(MetaReply::Applied { revision }) => {
+                self.committed = revision;
+                return Ok(true);
+            }
+            reply => return reply.map(|_| false),
         }
         for write in writes {
             let is_made = match write {
                 Write::Put { key, value, .. } => {
-                    self.range(&key)?.iter().any(|item| item.key == key && item.value == value)
+                    let made = self.item(&key)?.filter(|item| item.value == value);
+                    made.inspect(|item| self.committed = item.mod_revision).is_some()
                 }
-                Write::Delete { key } => self.range(&key)?.iter().all(|item| item.key != key),
+                Write::Delete { key } => self.item(&key)?.is_none(),
                 Write::DeletePrefix { prefix } => self.range(&prefix)?.is_empty(),
             };
             if !is_made {
@@ -477,11 +511,48 @@ impl Cluster {
             if self.commit(request)? {
                 return Ok(value);
             }
-            if tried >= SWAP_TRIES / 2 {
-                self.pause(TURN)?;
-            }
+            let share = f64::from(crate::disks::random_u128()? as u8) / 256.0;
+            self.pause((SWAP_BACKOFF * tried).mul_f64(share))?;
         }
         Err(CliError::Changed { what: what.to_string() })
+    }
+
+    /// As `change`, of a transaction without a result.
+    pub fn apply(
+        &mut self,
+        what: &str,
+        reads: &[String],
+        plan: impl Fn(&Keys) -> Result<MetaRequest, admin::AdminError>,
+    ) -> Result<(), CliError> {
+        self.change(what, reads, |keys| plan(keys).map(|request| ((), request)))
+    }
+
+    /// The revision of the last `change`.
+    pub fn committed(&self) -> Revision {
+        self.committed
+    }
+
+    /// Asks all primaries about one image's own layers, by way of any open image. Nothing else may be under way. It waits for
+    /// PGs that are down until `gives_up`; after that this connection is good for metadata and surveys only.
+    pub fn survey(
+        &mut self,
+        via: OpenImage,
+        survey: Survey,
+        gives_up: impl Fn() -> bool,
+    ) -> Result<Findings, CliError> {
+        let ticket = self.client.survey(via.handle, survey, 0).map_err(|error| match error {
+            SubmitError::ImageRemoved => CliError::Survey(IoError::ImageRemoved),
+            error => CliError::Client(error.to_string()),
+        })?;
+        while !gives_up() {
+            if let Some(done) = self.next_io_until(Deadline::after(TURN))? {
+                let findings = self.client.findings(&done);
+                if done.ticket == ticket {
+                    return findings.map_err(CliError::Survey);
+                }
+            }
+        }
+        Err(CliError::Survey(IoError::TimedOut))
     }
 
     /// Opens an image.
@@ -499,6 +570,18 @@ impl Cluster {
                 }
                 _ => continue,
             }
+        }
+    }
+
+    /// Opens this very image: another one may have its name by now.
+    pub fn open_exactly(&mut self, image: &Image, mode: OpenMode) -> Result<OpenImage, CliError> {
+        let open = self.open(&image.name, mode)?;
+        match self.id_of(open) == Some(image.id) {
+            true => Ok(open),
+            false => Err(CliError::NotFound {
+                kind: "image",
+                name: format!("{} with number {}", image.name, image.id),
+            }),
         }
     }
 
