@@ -4,27 +4,31 @@ use wire::BLOCK_BYTES;
 
 /// A hole that reads as zeroes, as `base:allocation` has it. Data, or what may be, is 0.
 const HOLE: u32 = 1 | 2;
+/// The flags of blocks that are not written, and of those that are.
+pub const ALLOCATION: [u32; 2] = [HOLE, 0];
+/// The flags of blocks that are as in a snapshot, and of those that may differ.
+pub const DIRTY: [u32; 2] = [0, 1];
 
 /// A range of which one thing is known.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Extent {
     /// Bytes.
     pub len: u32,
-    /// As `base:allocation` has it.
+    /// As its context has it.
     pub flags: u32,
 }
 
-/// The extents of the range from `offset` to `end`, in order and without gaps. `written` has a byte for each block that the
-/// range touches, 0 for those that are not written; without it all is taken for data.
-pub fn extents(offset: u64, end: u64, written: Option<&[u8]>) -> Vec<Extent> {
-    let Some(written) = written else {
-        return vec![Extent { len: (end - offset) as u32, flags: 0 }];
+/// The extents of the range from `offset` to `end`, in order and without gaps. `marks` has a byte for each block that the
+/// range touches, which chooses its flags; without it all count as marked.
+pub fn extents(offset: u64, end: u64, marks: Option<&[u8]>, [clear, marked]: [u32; 2]) -> Vec<Extent> {
+    let Some(marks) = marks else {
+        return vec![Extent { len: (end - offset) as u32, flags: marked }];
     };
     let mut found: Vec<Extent> = Vec::new();
     let mut at = offset;
-    for byte in written {
+    for byte in marks {
         let next = (at + 1).next_multiple_of(BLOCK_BYTES as u64).min(end);
-        let (len, flags) = ((next - at) as u32, if *byte == 0 { HOLE } else { 0 });
+        let (len, flags) = ((next - at) as u32, if *byte == 0 { clear } else { marked });
         match found.last_mut() {
             Some(last) if last.flags == flags => last.len += len,
             _ => found.push(Extent { len, flags }),
@@ -41,11 +45,11 @@ mod tests {
     #[test]
     fn neighbours_of_a_kind_are_one_and_ends_are_cut() {
         let of = |offset, end, written: &[u8]| {
-            let all = extents(offset, end, Some(written));
+            let all = extents(offset, end, Some(written), ALLOCATION);
             all.iter().map(|extent| (extent.len, extent.flags)).collect::<Vec<_>>()
         };
         assert_eq!(of(4096, 5 * 4096, &[0, 0, 1, 1]), [(8192, HOLE), (8192, 0)]);
         assert_eq!(of(512, 3 * 4096 + 1024, &[1, 0, 0, 1]), [(3584, 0), (8192, HOLE), (1024, 0)]);
-        assert_eq!(extents(512, 1024, None), [Extent { len: 512, flags: 0 }]);
+        assert_eq!(extents(512, 1024, None, ALLOCATION), [Extent { len: 512, flags: 0 }]);
     }
 }

@@ -1,13 +1,15 @@
 //! The handshake: what a client asks before it uses an image. Fixed newstyle only.
 //!
 //! `step` takes what has come, appends answers, and stops where somebody has to be asked: for an image (`Next::Open`,
-//! answered by `opened`), or for their names (`Next::List`, answered by `listed`).
+//! answered by `opened`), for their names (`Next::List`, answered by `listed`), or for snapshots (`Next::Find`, by `found`).
 
+use crate::bitmaps::Lookup;
 use crate::inbox::Inbox;
 use crate::limits::{
-    OPTION_BYTES_MAX, OPTIONS_MAX, PAYLOAD_BYTES_MAX, PREFERRED_BYTES, SECTOR_BYTES, STRING_BYTES_MAX,
+    BITMAPS_MAX, OPTION_BYTES_MAX, OPTIONS_MAX, PAYLOAD_BYTES_MAX, PREFERRED_BYTES, SECTOR_BYTES, STRING_BYTES_MAX,
 };
 use crate::proto::{self, Fields, answer, export_flag, info, option, put_answer};
+use wire::{ImageId, Layer};
 
 /// Length of an option's header.
 const OPTION_HEAD_BYTES: usize = 16;
@@ -23,6 +25,8 @@ pub enum Next {
     Open(String),
     /// Find out the images' names and say them with `listed`.
     List,
+    /// Carry out this search and hand it to `found`.
+    Find(Lookup),
     /// The client uses the image now.
     Transmit(Agreed),
     /// Close the connection once the answers are sent.
@@ -38,6 +42,24 @@ pub struct Agreed {
     pub structured: bool,
     /// The client may ask for `base:allocation`.
     pub allocation: bool,
+    /// The snapshots whose dirty bitmaps it gets.
+    pub bitmaps: [Option<Layer>; BITMAPS_MAX],
+}
+
+impl Agreed {
+    /// The number of each context that was chosen, and its snapshot if it is a dirty bitmap.
+    pub(crate) fn contexts(&self) -> impl Iterator<Item = (u32, Option<Layer>)> {
+        let bitmaps = (proto::FIRST_BITMAP_ID..).zip(self.bitmaps).filter(|(_, since)| since.is_some());
+        self.allocation.then_some((proto::ALLOCATION_ID, None)).into_iter().chain(bitmaps)
+    }
+}
+
+/// The contexts that were chosen for an export.
+struct Selection {
+    export: String,
+    /// Whose snapshots they name.
+    image: Option<ImageId>,
+    agreed: Agreed,
 }
 
 /// What a client is told of an image.
@@ -59,13 +81,15 @@ pub enum Refused {
 }
 
 impl Refused {
-    /// As the protocol has it.
-    fn answer(&self) -> (u32, &str) {
-        match self {
-            Self::Unknown(why) => (answer::ERR_UNKNOWN, why),
-            Self::Denied(why) => (answer::ERR_POLICY, why),
-        }
-    }
+/// Appends it as the answer to an option.
+fn put(&self, option: u32, out: &mut Vec<u8>) {
+let (code, why) = match self {
+Self::Unknown(why) => (answer::ERR_UNKNOWN, why),
+Self::Denied(why) => (answer::ERR_POLICY, why),
+};
+let cut = (0..=STRING_BYTES_MAX.min(why.len())).rev().find_map(|end| why.get(..end));
+put_answer(out, option, code, &[cut.unwrap_or_default().as_bytes()]);
+}
 }
 
 /// How an image was asked for.
@@ -90,6 +114,8 @@ enum State {
     Opening { wish: Wish, name: String },
     /// Somebody is being asked for the images' names.
     Listing,
+    /// Somebody is being asked for snapshots.
+    Finding { option: u32, export: String, allocation: bool },
 }
 
 /// One client's handshake.
@@ -98,8 +124,7 @@ pub struct Handshake {
     gathered: Vec<u8>,
     no_zeroes: bool,
     structured: bool,
-    /// The image for which `base:allocation` was chosen.
-    allocation_of: Option<String>,
+    selection: Option<Selection>,
     options: u32,
 }
 
@@ -110,7 +135,7 @@ impl Default for Handshake {
             gathered: Vec::new(),
             no_zeroes: false,
             structured: false,
-            allocation_of: None,
+            selection: None,
             options: 0,
         }
     }
@@ -160,7 +185,7 @@ impl Handshake {
                     None
                 }
                 // Clients wait for the answer before they go on.
-                State::Opening { .. } | State::Listing => return Next::Bytes,
+                State::Opening { .. } | State::Listing | State::Finding { .. } => return Next::Bytes,
             };
             if let Some(next) = next {
                 return next;
@@ -226,7 +251,10 @@ impl Handshake {
                 Some((name, wants_name)) => return Some(self.ask(Wish::Info { option, wants_name }, name)),
                 None => invalid(out, "not a name and a list of questions"),
             },
-            option::LIST_META_CONTEXT | option::SET_META_CONTEXT => self.contexts(option, data, out),
+            option::LIST_META_CONTEXT | option::SET_META_CONTEXT => match self.contexts(option, data) {
+Ok(lookup) => return Some(Next::Find(lookup)),
+Err((code, why)) => put_answer(out, option, code, &[why.as_bytes()]),
+},
             _ => put_answer(out, option, answer::ERR_UNSUP, &[b"this server does not have the option"]),
         }
         None
@@ -237,32 +265,51 @@ impl Handshake {
         Next::Open(name.to_owned())
     }
 
-    fn contexts(&mut self, option: u32, data: &[u8], out: &mut Vec<u8>) {
-        let sets = option == option::SET_META_CONTEXT;
-        if sets {
-            self.allocation_of = None;
-        }
-        let Some((name, asked)) = decode_queries(data) else {
-            return put_answer(out, option, answer::ERR_INVALID, &[b"not a name and a list of queries"]);
-        };
-        if !self.structured {
-            return put_answer(out, option, answer::ERR_INVALID, &[b"structured replies come first"]);
-        }
-        let chosen = match asked {
-            Asked::Allocation => true,
-            Asked::Wildcard | Asked::Everything => !sets,
-            Asked::Others => false,
-        };
-        if chosen {
-            let id = if sets { proto::ALLOCATION_ID } else { 0 };
-            let context = [&id.to_be_bytes()[..], proto::ALLOCATION.as_bytes()];
-            put_answer(out, option, answer::META_CONTEXT, &context);
-        }
-        if chosen && sets {
-            self.allocation_of = Some(name.to_owned());
-        }
-        put_answer(out, option, answer::ACK, &[]);
-    }
+    fn contexts(&mut self, option: u32, data: &[u8]) -> Result<Lookup, (u32, &'static str)> {
+let lists = option == option::LIST_META_CONTEXT;
+self.selection.take_if(|_| !lists);
+let (export, queries) = decode_queries(data).ok_or((answer::ERR_INVALID, "not a name and a list of queries"))?;
+if !self.structured {
+return Err((answer::ERR_INVALID, "structured replies come first"));
+}
+// Wildcards select nothing.
+let lists_all = |wildcard| lists && (queries.is_empty() || queries.contains(&wildcard));
+let allocation = queries.contains(&proto::ALLOCATION) || lists_all("base:");
+let named = queries.iter().filter_map(|query| query.strip_prefix(proto::BITMAP));
+let mut wanted: Vec<String> = named.filter(|name| !name.is_empty()).map(str::to_owned).collect();
+if wanted.len() > BITMAPS_MAX {
+return Err((answer::ERR_TOO_BIG, "too many dirty bitmaps at once"));
+}
+wanted.extend((lists_all("qemu:") || lists_all(proto::BITMAP)).then(String::new));
+self.state = State::Finding { option, export: export.to_owned(), allocation };
+Ok(Lookup::new(export, wanted))
+}
+
+/// The answer to `Next::Find`.
+pub fn found(&mut self, result: Result<Lookup, Refused>, out: &mut Vec<u8>) {
+let State::Finding { option, export, allocation } = std::mem::replace(&mut self.state, State::Head) else { return };
+let Lookup { image, found, .. } = match result {
+Ok(lookup) => lookup,
+Err(refused) => return refused.put(option, out),
+};
+let sets = option == option::SET_META_CONTEXT;
+let bitmaps = (proto::FIRST_BITMAP_ID..).zip(found.values()).map(|(id, name)| (id, proto::BITMAP, name.as_str()));
+for (id, kind, name) in allocation.then_some((proto::ALLOCATION_ID, proto::ALLOCATION, "")).into_iter().chain(bitmaps) {
+let id = if sets { id } else { 0 };
+put_answer(out, option, answer::META_CONTEXT, &[&id.to_be_bytes(), kind.as_bytes(), name.as_bytes()]);
+}
+if sets {
+let bitmaps = std::array::from_fn(|nth| found.keys().nth(nth).copied());
+self.selection = Some(Selection { export, image, agreed: Agreed { structured: true, allocation, bitmaps } });
+}
+put_answer(out, option, answer::ACK, &[]);
+}
+
+/// Whether the dirty bitmaps chosen for the export that is being opened are another image's, which had its name then.
+pub fn has_bitmaps_of_other(&self, image: ImageId) -> bool {
+let both = self.selection.as_ref().zip(self.chosen());
+both.is_some_and(|(selection, (name, _))| selection.export == name && selection.image.is_some_and(|of| of != image))
+}
 
     /// The image that was asked for, until `opened`, and whether it is to be used, not only described.
     pub fn chosen(&self) -> Option<(&str, bool)> {
@@ -275,10 +322,8 @@ impl Handshake {
         let State::Opening { wish, name } = std::mem::replace(&mut self.state, State::Head) else {
             return Next::Refuse("an answer without a question");
         };
-        let agreed = Agreed {
-            structured: self.structured,
-            allocation: self.allocation_of.as_ref().is_some_and(|chosen| *chosen == name),
-        };
+let selection = self.selection.as_ref().filter(|selection| selection.export == name);
+let agreed = selection.map_or(Agreed { structured: self.structured, ..Agreed::default() }, |selection| selection.agreed);
         match (wish, result) {
             (Wish::ExportName, Err(_)) => Next::Refuse("the image cannot be had"),
             (Wish::ExportName, Ok(export)) => {
@@ -290,10 +335,7 @@ impl Handshake {
                 Next::Transmit(agreed)
             }
             (Wish::Info { option, .. }, Err(refused)) => {
-                let (code, why) = refused.answer();
-                let cut = (0..=STRING_BYTES_MAX.min(why.len())).rev().find(|at| why.is_char_boundary(*at));
-                let why = why.get(..cut.unwrap_or(0)).unwrap_or_default();
-                put_answer(out, option, code, &[why.as_bytes()]);
+refused.put(option, out);
                 Next::Bytes
             }
             (Wish::Info { option, wants_name }, Ok(export)) => {
@@ -321,10 +363,7 @@ impl Handshake {
                 }
                 put_answer(out, option::LIST, answer::ACK, &[]);
             }
-            Err(refused) => {
-                let (code, why) = refused.answer();
-                put_answer(out, option::LIST, code, &[why.as_bytes()]);
-            }
+Err(refused) => refused.put(option::LIST, out),
         }
     }
 
@@ -350,34 +389,13 @@ fn decode_wish(data: &[u8]) -> Option<(&str, bool)> {
     fields.0.is_empty().then_some((name, wants_name))
 }
 
-/// Which contexts a list of queries means.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Asked {
-    /// There are no queries.
-    Everything,
-    /// Ours by name.
-    Allocation,
-    /// All that begin like ours.
-    Wildcard,
-    /// None of ours.
-    Others,
-}
-
 /// The data of the options for metadata contexts.
-fn decode_queries(data: &[u8]) -> Option<(&str, Asked)> {
-    let mut fields = Fields(data);
-    let name = fields.string()?;
-    let queries = fields.u32()?;
-    let mut asked = if queries == 0 { Asked::Everything } else { Asked::Others };
-    // Each takes four bytes at least, so that the data's length bounds this.
-    for _ in 0..queries {
-        match fields.string()? {
-            proto::ALLOCATION => asked = Asked::Allocation,
-            "base:" if asked == Asked::Others => asked = Asked::Wildcard,
-            _ => {}
-        }
-    }
-    fields.0.is_empty().then_some((name, asked))
+fn decode_queries(data: &[u8]) -> Option<(&str, Vec<&str>)> {
+let mut fields = Fields(data);
+let name = fields.string()?;
+// Each takes four bytes at least, so that the data's length bounds this.
+let queries = (0..fields.u32()?).map(|_| fields.string()).collect::<Option<_>>()?;
+fields.0.is_empty().then_some((name, queries))
 }
 
 #[cfg(test)]

@@ -29,7 +29,9 @@ pub const OPTIONS_MAX: u32 = 4096;
 pub const OPTION_BYTES_MAX: u32 = 64 << 10;
 /// Longest string of the protocol, in bytes.
 pub const STRING_BYTES_MAX: usize = 4096;
-/// Images named to a client that asks for a list.
+/// Dirty bitmaps that a client may name at once: each is one more operation for every block status request.
+pub const BITMAPS_MAX: usize = 8;
+/// Images, or dirty bitmaps, named to a client that asks for a list.
 pub const LIST_MAX: u32 = 1000;
 /// How long a client may take to choose an image, in milliseconds.
 pub const HANDSHAKE_MS: u64 = 60_000;

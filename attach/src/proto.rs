@@ -88,10 +88,14 @@ pub mod chunk {
     pub const ERROR: u16 = 0x8001;
 }
 
-/// The one metadata context.
+/// The metadata context that says what is written.
 pub const ALLOCATION: &str = "base:allocation";
 /// Its number.
 pub const ALLOCATION_ID: u32 = 1;
+/// With a snapshot's name: the context that says what differs from it.
+pub const BITMAP: &str = "qemu:dirty-bitmap:";
+/// The number of the first of those that a client has chosen.
+pub const FIRST_BITMAP_ID: u32 = 2;
 
 /// What a request asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -218,10 +222,10 @@ pub fn put_simple(out: &mut Vec<u8>, cookie: Cookie, errno: u32) {
     out.extend_from_slice(&cookie.0.to_be_bytes());
 }
 
-/// Appends the header of a structured reply's only chunk, which `len` bytes follow.
-pub fn put_chunk(out: &mut Vec<u8>, cookie: Cookie, kind: u16, len: u32) {
+/// Appends the header of a structured reply's chunk, which `len` bytes follow.
+pub fn put_chunk(out: &mut Vec<u8>, cookie: Cookie, flags: u16, kind: u16, len: u32) {
     out.extend_from_slice(&CHUNK_MAGIC.to_be_bytes());
-    out.extend_from_slice(&chunk::DONE.to_be_bytes());
+    out.extend_from_slice(&flags.to_be_bytes());
     out.extend_from_slice(&kind.to_be_bytes());
     out.extend_from_slice(&cookie.0.to_be_bytes());
     out.extend_from_slice(&len.to_be_bytes());
@@ -233,7 +237,7 @@ pub fn put_error(out: &mut Vec<u8>, cookie: Cookie, structured: bool, problem: P
         return put_simple(out, cookie, problem.errno());
     }
     let text = problem.to_string();
-    put_chunk(out, cookie, chunk::ERROR, 6 + text.len() as u32);
+    put_chunk(out, cookie, chunk::DONE, chunk::ERROR, 6 + text.len() as u32);
     out.extend_from_slice(&problem.errno().to_be_bytes());
     out.extend_from_slice(&(text.len() as u16).to_be_bytes());
     out.extend_from_slice(text.as_bytes());

@@ -1,5 +1,6 @@
 //! The service: connections of NBD clients on one side, the client library on the other.
 
+use crate::bitmaps::Lookup;
 use crate::handshake::{Export, Handshake, Next, Refused};
 use crate::inbox::Inbox;
 use crate::limits::{CONNECTION_BYTES_MAX, CONNECTIONS_MAX, HANDSHAKE_MS, LIST_MAX, PIECE_BYTES};
@@ -14,7 +15,7 @@ use placement::{Image, ImageState, key};
 use reactor::{ConnId, Env, Event, Framing, IoBuf, Mono, NetError, Service, Token};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use wire::control::{MetaReply, MetaRequest};
+use wire::control::{KeyValue, MetaReply, MetaRequest};
 
 /// The token of every listener whose connections are NBD clients.
 pub const LISTENER: Token = Token(0xa7 << 56);
@@ -30,7 +31,7 @@ enum Phase {
     /// The client chooses an image.
     Choosing(Handshake),
     /// It uses one.
-    Using { image: ImageHandle, transmission: Transmission },
+    Using { image: ImageHandle, read_only: bool, transmission: Transmission },
     /// The last answers are being sent.
     Closing,
 }
@@ -44,6 +45,8 @@ struct Peer {
     inbox: Inbox,
     out: Outbox,
     phase: Phase,
+    /// The search for snapshots that its handshake waits for.
+    lookup: Option<Lookup>,
 }
 
 /// Serves the images of one cluster to NBD clients.
@@ -52,7 +55,7 @@ pub struct Attach {
     mode: OpenMode,
     peers: Vec<Option<Box<Peer>>>,
     places: BTreeMap<ConnId, u16>,
-    /// Who asked for an image, or for the list of them.
+    /// Who asked for an image, for the list of them, or for snapshots.
     asked: BTreeMap<AdminTicket, ConnId>,
     /// Places that something has happened to.
     dirty: VecDeque<u16>,
@@ -177,7 +180,7 @@ impl Attach {
         }
         let mut out = Outbox::default();
         let phase = Phase::Choosing(Handshake::new(&mut out.small));
-        let peer = Peer { conn, connected: true, since: env.now(), inbox: Inbox::default(), out, phase };
+        let peer = Peer { conn, connected: true, since: env.now(), inbox: Inbox::default(), out, phase, lookup: None };
         if place == self.peers.len() {
             self.peers.push(None);
         }
@@ -237,14 +240,32 @@ impl Attach {
             AdminDone::Meta { ticket, result } => {
                 let Some((place, peer)) = self.who_asked(ticket) else { return };
                 if let Phase::Choosing(handshake) = &mut peer.phase {
-                    let names = names(result).map_err(|why| Refused::Denied(why.to_string()));
-                    handshake.listed(names, &mut peer.out.small);
+match (peer.lookup.take(), items(result).map_err(|why| Refused::Denied(why.to_string()))) {
+(None, items) => handshake.listed(items.map(|items| names(&items)), &mut peer.out.small),
+(Some(_), Err(refused)) => handshake.found(Err(refused), &mut peer.out.small),
+(Some(mut lookup), Ok(items)) => {
+lookup.answered(&items);
+self.look_up(env, place, lookup);
+}
+}
                 }
                 self.dirty.push_back(place);
             }
             AdminDone::Watch { .. } => {}
         }
     }
+
+/// Asks the next question of a search, or gives the handshake its result.
+fn look_up(&mut self, env: &mut dyn Env, place: u16, lookup: Lookup) {
+let Some(Some(peer)) = self.peers.get_mut(usize::from(place)) else { return };
+if let Some(request) = lookup.request() {
+self.asked.insert(self.client.meta(env, request), peer.conn);
+peer.lookup = Some(lookup);
+} else if let Phase::Choosing(handshake) = &mut peer.phase {
+handshake.found(Ok(lookup), &mut peer.out.small);
+}
+self.dirty.push_back(place);
+}
 
     /// The connection that waits for this, if it still does.
     fn who_asked(&mut self, ticket: AdminTicket) -> Option<(u16, &mut Peer)> {
@@ -255,19 +276,20 @@ impl Attach {
 
     fn opened(&mut self, env: &mut dyn Env, ticket: AdminTicket, result: Result<ImageHandle, AdminError>) {
         let info = result.as_ref().ok().and_then(|image| self.client.info(*image));
-        let read_only = self.mode == OpenMode::ReadOnly;
+        let read_only = self.mode == OpenMode::ReadOnly || result.as_ref().is_ok_and(|image| self.client.snapshot_of(*image).is_some());
         let mut unused = result.as_ref().ok().copied();
         if let Some((place, peer)) = self.who_asked(ticket)
             && let Phase::Choosing(handshake) = &mut peer.phase
         {
             let export = match (&result, info) {
-                (Ok(_), Some(info)) => Ok(Export { size_bytes: info.disk_bytes, read_only }),
+(Ok(_), Some(info)) if handshake.has_bitmaps_of_other(info.id) => Err(Refused::Denied("another image has taken the name meanwhile".to_owned())),
+(Ok(_), Some(info)) => Ok(Export { size_bytes: info.disk_bytes, read_only }),
                 (Err(why), _) if *why != AdminError::NotFound => Err(Refused::Denied(why.to_string())),
                 _ => Err(Refused::Unknown(AdminError::NotFound.to_string())),
             };
             match (handshake.opened(export, &mut peer.out.small), unused) {
                 (Next::Transmit(agreed), Some(image)) => {
-                    peer.phase = Phase::Using { image, transmission: Transmission::new(agreed) };
+                    peer.phase = Phase::Using { image, read_only, transmission: Transmission::new(agreed) };
                     unused = None;
                 }
                 (Next::Refuse(why), _) => {
@@ -305,7 +327,7 @@ impl Attach {
                 }
                 Next::Open(name) => {
                     let uses = handshake.chosen().is_some_and(|(_, uses)| uses);
-                    let mode = if uses { self.mode } else { OpenMode::ReadOnly };
+                    let mode = if uses { self.mode.for_name(&name) } else { OpenMode::ReadOnly };
                     let ticket = self.client.open(env, &name, mode);
                     self.asked.insert(ticket, conn);
                 }
@@ -314,12 +336,13 @@ impl Attach {
                     let ticket = self.client.meta(env, request);
                     self.asked.insert(ticket, conn);
                 }
-                Next::End => ended = true,
+Next::Find(lookup) => return self.look_up(env, place, lookup),
+Next::End => ended = true,
                 Next::Refuse(why) => refused = Some(why),
                 Next::Bytes | Next::Transmit(_) => {}
             },
-            Phase::Using { image, transmission } => {
-                let (client, read_only) = (&mut self.client, self.mode == OpenMode::ReadOnly);
+            Phase::Using { image, read_only, transmission } => {
+                let (client, read_only) = (&mut self.client, *read_only);
                 let mut storage = Attached { client, env: &mut *env, conn, image: *image, read_only, place };
                 match transmission.step(inbox, &mut storage, out) {
                     Progress::Taken => {}
@@ -395,16 +418,21 @@ impl Attach {
     }
 }
 
+/// The keys of an answer: no more than one list holds.
+fn items(reply: Result<MetaReply, AdminError>) -> Result<Vec<KeyValue>, AdminError> {
+let MetaReply::Range { items, more, .. } = reply? else {
+return Err(AdminError::Malformed { key: key::IMAGES.to_owned() });
+};
+if more && items.len() > 1 {
+tracing::warn!(listed = items.len(), "a client that asked for all images or bitmaps is not told of all");
+}
+Ok(items)
+}
+
 /// The images that can be opened, by name.
-fn names(reply: Result<MetaReply, AdminError>) -> Result<Vec<String>, AdminError> {
-    let MetaReply::Range { items, more, .. } = reply? else {
-        return Err(AdminError::Malformed { key: key::IMAGES.to_owned() });
-    };
-    if more {
-        tracing::warn!(listed = items.len(), "a client that asked for all images is not told of all");
-    }
-    let images = items.iter().filter_map(|item| serde_json::from_str::<Image>(&item.value).ok());
-    Ok(images.filter(|image| image.state() == ImageState::Ready).map(|image| image.name).collect())
+fn names(items: &[KeyValue]) -> Vec<String> {
+let images = items.iter().filter_map(|item| serde_json::from_str::<Image>(&item.value).ok());
+images.filter(|image| image.state() == ImageState::Ready).map(|image| image.name).collect()
 }
 
 impl Service for Attach {

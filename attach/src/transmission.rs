@@ -4,7 +4,7 @@
 //! writes are handled in pieces of one buffer each, long trims and write-zeroes in pieces of the longest operation. A piece
 //! lies within a multiple of its length, so that no object is cut.
 
-use crate::extents::extents;
+use crate::extents::{ALLOCATION, DIRTY, extents};
 use crate::handshake::Agreed;
 use crate::inbox::Inbox;
 use crate::limits::{PAYLOAD_BYTES_MAX, PIECE_BYTES, REQUESTS_MAX, SECTOR_BYTES, ZERO_PIECES_MAX};
@@ -71,7 +71,9 @@ struct UnderWay {
     problem: Option<Problem>,
     /// Of a question for extents: only the first is wanted.
     first_only: bool,
-    /// A read's buffers, or a map of the blocks that are written. Those of parts under way are with the storage.
+    /// Parts of a read or of such a question that have been submitted.
+    parts: u16,
+    /// A read's buffers, or a map of the blocks for each context. Those of parts under way are with the storage.
     data: Vec<Option<IoBuf>>,
     /// What it counts for in `Transmission::bytes`.
     bytes: usize,
@@ -119,19 +121,23 @@ fn part_len(offset: u64, end: u64, most: u64) -> u64 {
     (most - offset % most).min(end.saturating_sub(offset))
 }
 
-/// Answers which parts of a range are written. Where nobody can say, all of it may be.
-fn put_extents(asked: &UnderWay, out: &mut Vec<u8>) {
-    let map = asked.data.iter().flatten().next().filter(|_| asked.problem.is_none());
-    let mut extents = extents(asked.offset, asked.end, map.map(IoBuf::as_slice));
-    if asked.first_only {
-        extents.truncate(1);
-    }
-    proto::put_chunk(out, asked.cookie, chunk::BLOCK_STATUS, 4 + 8 * extents.len() as u32);
-    out.extend_from_slice(&proto::ALLOCATION_ID.to_be_bytes());
-    for extent in extents {
-        out.extend_from_slice(&extent.len.to_be_bytes());
-        out.extend_from_slice(&extent.flags.to_be_bytes());
-    }
+/// Answers a block status request, with a chunk for each context. Where nobody can say what is written, all of it may be.
+fn put_extents(asked: &UnderWay, agreed: &Agreed, out: &mut Vec<u8>) {
+if let Some(problem) = asked.problem.filter(|_| agreed.bitmaps.iter().any(Option::is_some)) {
+return proto::put_error(out, asked.cookie, true, problem);
+}
+for (nth, ((id, since), map)) in agreed.contexts().zip(&asked.data).enumerate() {
+let map = map.as_ref().filter(|_| asked.problem.is_none()).map(IoBuf::as_slice);
+let mut extents = extents(asked.offset, asked.end, map, since.map_or(ALLOCATION, |_| DIRTY));
+if asked.first_only { extents.truncate(1); }
+let flags = if nth + 1 == asked.data.len() { chunk::DONE } else { 0 };
+proto::put_chunk(out, asked.cookie, flags, chunk::BLOCK_STATUS, 4 + 8 * extents.len() as u32);
+out.extend_from_slice(&id.to_be_bytes());
+for extent in extents {
+out.extend_from_slice(&extent.len.to_be_bytes());
+out.extend_from_slice(&extent.flags.to_be_bytes());
+}
+}
 }
 
 impl Transmission {
@@ -224,7 +230,7 @@ impl Transmission {
         match request.command {
             Command::Unknown(_) => return Err(Problem::Unknown),
             Command::Flush | Command::Disconnect => return Ok(()),
-            Command::BlockStatus if !self.agreed.allocation => return Err(Problem::NoContext),
+            Command::BlockStatus if self.agreed.contexts().next().is_none() => return Err(Problem::NoContext),
             Command::Read if request.len > PAYLOAD_BYTES_MAX && self.agreed.structured => {
                 return Err(Problem::Overflow);
             }
@@ -300,11 +306,11 @@ impl Transmission {
             // Clients ask again for the rest.
             end = end.min(offset - offset % BLOCK_BYTES as u64 + MAX_IO_BYTES);
             let blocks = end.div_ceil(BLOCK_BYTES as u64) - offset / BLOCK_BYTES as u64;
-            let Some(buf) = storage.buffer(blocks as usize) else {
-                self.state = State::Begin(request);
-                return false;
-            };
-            data.push(Some(buf));
+data.extend(self.agreed.contexts().map(|_| storage.buffer(blocks as usize)));
+if data.iter().any(Option::is_none) {
+self.state = State::Begin(request);
+return false;
+}
         } else if request.command == Command::Trim {
             // What is not a whole block stays.
             offset = offset.next_multiple_of(BLOCK_BYTES as u64);
@@ -319,7 +325,7 @@ impl Transmission {
             next: offset,
             end,
             in_flight: 0,
-            problem: None,
+problem: None, parts: 0,
             first_only: request.has(command_flag::REQ_ONE),
             data,
             bytes,
@@ -351,17 +357,24 @@ impl Transmission {
         while let Some(Some(read)) = self.requests.get_mut(usize::from(request))
             && !read.is_fed()
         {
-            let part = (read.next / PIECE_BYTES as u64 - read.offset / PIECE_BYTES as u64) as u16;
+            let part = read.parts;
             let Some(buf) = read.data.get_mut(usize::from(part)).and_then(Option::take) else { break };
             let (offset, len, block) = (read.next, buf.len() as u64, BLOCK_BYTES as u64);
             let (op, next) = match read.command {
-                Command::BlockStatus => (Op::Written { offset: offset - offset % block, buf }, read.end),
+                Command::BlockStatus => {
+let next = if usize::from(part) + 1 == read.data.len() { read.end } else { offset };
+let offset = offset - offset % block;
+match self.agreed.contexts().nth(part.into()) {
+Some((_, Some(since))) => (Op::Changed { offset, buf, since }, next),
+_ => (Op::Written { offset, buf }, next),
+}
+}
                 _ => (Op::Read { offset, buf }, offset + len),
             };
             match storage.submit(op, Piece { request, part }) {
                 Ok(()) => read.in_flight += 1,
                 Err(Declined::Busy(op)) => {
-                    if let (Op::Read { buf, .. } | Op::Written { buf, .. }, Some(place)) =
+                    if let (Op::Read { buf, .. } | Op::Written { buf, .. } | Op::Changed { buf, .. }, Some(place)) =
                         (op, read.data.get_mut(usize::from(part)))
                     {
                         *place = Some(buf);
@@ -371,7 +384,7 @@ impl Transmission {
                 }
                 Err(Declined::Failed(problem)) => read.problem = Some(problem),
             }
-            read.next = next;
+            (read.next, read.parts) = (next, part + 1);
         }
         self.state = State::Head;
         self.settle(request, out);
@@ -484,14 +497,14 @@ impl Transmission {
             return;
         }
         if done.command == Command::BlockStatus {
-            return put_extents(&done, &mut out.small);
+            return put_extents(&done, &self.agreed, &mut out.small);
         }
         match done.problem {
             Some(problem) => {
                 proto::put_error(&mut out.small, done.cookie, self.agreed.structured, problem);
             }
             None if done.command == Command::Read && self.agreed.structured => {
-                proto::put_chunk(&mut out.small, done.cookie, chunk::OFFSET_DATA, 8 + done.bytes as u32);
+                proto::put_chunk(&mut out.small, done.cookie, chunk::DONE, chunk::OFFSET_DATA, 8 + done.bytes as u32);
                 out.small.extend_from_slice(&done.offset.to_be_bytes());
             }
             None => proto::put_simple(&mut out.small, done.cookie, 0),

@@ -66,7 +66,8 @@ impl JobError {
     pub fn errno(&self) -> i32 {
         match self {
             Self::Busy => libc::EAGAIN,
-            Self::Address(_) | Self::Submit { .. } | Self::NoBuffer => libc::EINVAL,
+Self::Submit { error: SubmitError::NotAllowed, .. } => libc::EROFS,
+Self::Address(_) | Self::Submit { .. } | Self::NoBuffer => libc::EINVAL,
             Self::Open(_, AdminError::NotFound) => libc::ENOENT,
             Self::Client(_) | Self::Open(..) => libc::EIO,
             Self::Io { error } => match error {
@@ -120,7 +121,7 @@ impl Job {
         }
         let mut client =
             Client::hosted(&addresses(start.cluster)?, options, hosting).map_err(JobError::Client)?;
-        let ticket = client.open(start.image, OpenMode::ReadWrite);
+        let ticket = client.open(start.image, OpenMode::ReadWrite.for_name(start.image));
         loop {
             match client.next_admin() {
                 Some(AdminDone::Opened { ticket: of, result }) if of == ticket => {

@@ -88,7 +88,7 @@ int drystone_free(struct drystone_client **client);
 
 // Opens an image by name and waits for it; operations under way go on meanwhile. On success `*image` is
 // set. `mode` is `DRYSTONE_READ_WRITE` or `DRYSTONE_READ_ONLY`. Typical errors: `-ENOENT`,
-// `-EHOSTUNREACH`, `-ETIMEDOUT`; `drystone_last_error` says more.
+// `-EHOSTUNREACH`, `-ETIMEDOUT`; `drystone_last_error` says more. `image@snapshot` is read-only in either mode.
 //
 // # Safety
 // `client` came from `drystone_connect`; `name` is NUL-terminated; `image` may be written.

@@ -265,7 +265,7 @@ fn turn(client: &mut drystone_client, wait: Option<Duration>) -> Result<usize, F
 
 /// Opens an image by name and waits for it; operations under way go on meanwhile. On success `*image` is
 /// set. `mode` is `DRYSTONE_READ_WRITE` or `DRYSTONE_READ_ONLY`. Typical errors: `-ENOENT`,
-/// `-EHOSTUNREACH`, `-ETIMEDOUT`; `drystone_last_error` says more.
+/// `-EHOSTUNREACH`, `-ETIMEDOUT`; `drystone_last_error` says more. `image@snapshot` is read-only in either mode.
 ///
 /// # Safety
 /// `client` came from `drystone_connect`; `name` is NUL-terminated; `image` may be written.
@@ -280,7 +280,8 @@ pub unsafe extern "C" fn drystone_open(
         if image.is_null() {
             return Err(Failure::new(libc::EINVAL, "image is NULL"));
         }
-        let ticket = client.client.open(text_of(name, "name")?, mode_of(mode)?);
+        let name = text_of(name, "name")?;
+let ticket = client.client.open(name, mode_of(mode)?.for_name(name));
         client.opens.push((ticket, None));
         // Ends by itself: opening has a time limit.
         while client.opens.iter().any(|(of, _)| *of == ticket) {
@@ -311,7 +312,8 @@ pub unsafe extern "C" fn drystone_open_async(
     user: u64,
 ) -> c_int {
     let act = |client: &mut drystone_client| {
-        let ticket = client.client.open(text_of(name, "name")?, mode_of(mode)?);
+        let name = text_of(name, "name")?;
+let ticket = client.client.open(name, mode_of(mode)?.for_name(name));
         client.opens.push((ticket, Some(user)));
         Ok(0)
     };

@@ -121,7 +121,7 @@ impl Client {
         self.core.poster()
     }
 
-    /// Starts opening an image; `AdminDone::Opened` follows.
+    /// Starts opening an image, or `image@snapshot`; `AdminDone::Opened` follows.
     pub fn open(&mut self, name: &str, mode: OpenMode) -> AdminTicket {
         self.core.with(|client, env| client.open(env, name, mode))
     }
@@ -150,6 +150,11 @@ impl Client {
     /// An open image's size and state, following the cluster's changes.
     pub fn info(&self, image: ImageHandle) -> Option<ImageInfo> {
         self.core.service().info(image)
+    }
+
+    /// Which snapshot of its image a handle is for, if any.
+    pub fn snapshot_of(&self, image: ImageHandle) -> Option<wire::Layer> {
+        self.core.service().snapshot_of(image)
     }
 
     /// Accepts an operation; an `IoDone` with this ticket and `user` follows. It is sent by the next

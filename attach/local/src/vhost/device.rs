@@ -30,6 +30,8 @@ const SECTOR_BYTES: u64 = 512;
 /// list buffers, and logging for migrations. Whatever is answered is durable, so there is no flush.
 const FEATURES: u64 =
     1 << 2 | 1 << 6 | 1 << 10 | 1 << 12 | 1 << 13 | 1 << 14 | 1 << 26 | 1 << 28 | 1 << 30 | 1 << 32;
+/// The bit of a disk that cannot be changed.
+const READ_ONLY: u64 = 1 << 5;
 
 /// Kinds of requests, and their results.
 pub const READ: u32 = 0;
@@ -464,10 +466,10 @@ impl VhostUserBackendReqHandlerMut for Device {
         Err(Error::InvalidOperation("reset"))
     }
     fn get_features(&mut self) -> Result<u64> {
-        Ok(FEATURES)
+        Ok(FEATURES | self.client.snapshot_of(self.image).map_or(0, |_| READ_ONLY))
     }
     fn set_features(&mut self, features: u64) -> Result<()> {
-        if features & !FEATURES == 0 { Ok(()) } else { Err(Error::InvalidParam) }
+        if features & !self.get_features()? == 0 { Ok(()) } else { Err(Error::InvalidParam) }
     }
 
     fn set_mem_table(

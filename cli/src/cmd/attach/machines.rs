@@ -1,5 +1,5 @@
 //! Sockets at which virtual machines reach images by vhost-user-blk: one for each image, in a folder. QEMU names no image there, so
-//! the socket's name does.
+//! the socket's name does. Of snapshots, which may be thousands, only the protected ones have a socket.
 
 use super::process::thread;
 use super::socket::Claimed;
@@ -9,6 +9,7 @@ use crate::error::CliError;
 use crate::own_image;
 use drystone::{AdminDone, Change, Client, Hosting, Options};
 use local::vhost;
+use placement::layers::{self, Snapshot};
 use placement::{Image, ImageState, key};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::BTreeMap;
@@ -80,13 +81,14 @@ impl Way {
     fn listen(&self, dir: &Path) -> Result<(), CliError> {
         let failed = |error: drystone::CoreError| CliError::Client(error.to_string());
         let mut client = Client::hosted(&self.addresses, Options::default(), self.hosting).map_err(failed)?;
-        client.watch(&[key::IMAGES]);
+        client.watch(&[key::IMAGES, layers::SNAPSHOTS]);
         let mut doors: BTreeMap<String, Door> = BTreeMap::new();
+let mut protected: BTreeMap<String, Snapshot> = BTreeMap::new();
         while !self.stop.load(Ordering::Relaxed) {
             while client.poll(None).map_err(failed)? > 0 {}
             while let Some(done) = client.next_admin() {
                 if let AdminDone::Watch { changes, .. } = done {
-                    changes.iter().for_each(|change| follow(&mut doors, dir, change));
+                    follow(&mut doors, &mut protected, dir, &changes);
                 }
             }
             for door in doors.values_mut() {
@@ -125,16 +127,31 @@ impl Way {
     }
 }
 
-/// Opens and closes doors as images come and go.
-fn follow(doors: &mut BTreeMap<String, Door>, dir: &Path, change: &Change) {
-    let (key, name) = match change {
-        Change::Put(item) => {
-            let image = serde_json::from_str::<Image>(&item.value).ok();
-            let image = image.filter(|image| image.state() == ImageState::Ready);
-            (&item.key, image.map(|image| image.name))
-        }
-        Change::Delete { key } => (key, None),
-    };
+/// Opens and closes doors as images and protected snapshots come and go.
+fn follow(doors: &mut BTreeMap<String, Door>, protected: &mut BTreeMap<String, Snapshot>, dir: &Path, changes: &[Change]) {
+for change in changes {
+let (key, value) = match change {
+Change::Put(item) => (&item.key, item.value.as_str()),
+Change::Delete { key } => (key, ""),
+};
+if key.starts_with(key::IMAGES) {
+let image = serde_json::from_str::<Image>(value).ok().filter(|image| image.state() == ImageState::Ready);
+name_door(doors, dir, key, image.map(|image| image.name));
+} else if let Ok(snapshot @ Snapshot { protected: true, .. }) = serde_json::from_str(value) {
+protected.insert(key.clone(), snapshot);
+} else {
+protected.remove(key);
+doors.remove(key);
+}
+}
+for (key, snapshot) in protected {
+let name = doors.get(&key::image(snapshot.image)).map(|image| format!("{}@{}", image.name, snapshot.name));
+name_door(doors, dir, key, name);
+}
+}
+
+/// Sees to it that a record has a door of this name, or none.
+fn name_door(doors: &mut BTreeMap<String, Door>, dir: &Path, key: &str, name: Option<String>) {
     if doors.get(key).map(|door| &door.name) == name.as_ref() {
         return;
     }
@@ -146,7 +163,7 @@ fn follow(doors: &mut BTreeMap<String, Door>, dir: &Path, change: &Change) {
     });
     match opened {
         Ok((listener, _claimed)) => {
-            doors.insert(key.clone(), Door { name, listener, _claimed, machine: None });
+            doors.insert(key.to_owned(), Door { name, listener, _claimed, machine: None });
         }
         Err(error) => tracing::warn!(name, "virtual machines cannot use it by vhost-user: {error}"),
     }

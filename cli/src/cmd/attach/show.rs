@@ -29,7 +29,7 @@ const NODE_NAME_MAX: usize = 31;
   drystone attach show vm1 --for libvirt > disk.xml && virsh attach-device guest disk.xml --persistent
   qemu-img info \"$(drystone attach show vm1 --for nbd)\"")]
 pub struct ShowArgs {
-    /// The image's name
+    /// The image's name, or IMAGE@SNAPSHOT
     pub image: String,
     /// Who is to use it: qemu gets flags, libvirt XML, fio a command that reads, nbd the address that nbdinfo, nbdcopy and
     /// qemu-img take, vhost-user flags for QEMU
@@ -165,6 +165,8 @@ struct Blockdev<'a> {
     reconnect_delay: u32,
     open_timeout: u32,
     discard: &'static str,
+#[serde(skip_serializing_if = "std::ops::Not::not")]
+read_only: bool,
 }
 
 fn qemu(image: &str, server: &Server) -> Result<String, CliError> {
@@ -176,7 +178,7 @@ fn qemu(image: &str, server: &Server) -> Result<String, CliError> {
         export: image,
         reconnect_delay: RECONNECT_S,
         open_timeout: OPEN_S,
-        discard: "unmap",
+        discard: "unmap", read_only: image.contains('@'),
     };
     let json = serde_json::to_string(&blockdev).map_err(|error| CliError::Json(error.to_string()))?;
     Ok(format!("-blockdev {} -device virtio-blk-pci,drive={node_name}", quoted(&json)))
@@ -217,10 +219,10 @@ fn libvirt(image: &str, server: &Server, target: &str) -> String {
     {host}
     <reconnect delay='{RECONNECT_S}'/>
   </source>
-  <target dev='{}' bus='virtio'/>
+  <target dev='{}' bus='virtio'/>{}
 </disk>",
         xml(image),
-        xml(target)
+        xml(target), if image.contains('@') { "\n  <readonly/>" } else { "" }
     )
 }
 

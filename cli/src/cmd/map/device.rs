@@ -5,7 +5,7 @@ use serde::Serialize;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use wire::{ClusterId, ImageId};
+use wire::{ClusterId, ImageId, Layer};
 
 /// Where the kernel shows its block devices, and its processes.
 const BLOCK: &str = "/sys/block";
@@ -106,6 +106,10 @@ impl Backend {
     /// An image of a cluster.
     pub fn of(cluster: ClusterId, image: ImageId) -> Self {
         Self(format!("{OURS}{cluster}:{image}"))
+    }
+    /// One of that image's snapshots, if any. It ends unlike any image: its device follows no resize.
+    pub fn at(self, snapshot: Option<Layer>) -> Self {
+        snapshot.map(|layer| Self(format!("{}:s{layer}", self.0))).unwrap_or(self)
     }
     /// Reads one; `None` when it is somebody else's.
     pub fn parse(text: &str) -> Option<Self> {
@@ -331,6 +335,8 @@ mod tests {
     #[test]
     fn identifiers_are_read_as_written_and_others_are_not_ours() {
         let backend = Backend::of(ClusterId(0xab), ImageId(17));
+let snapshot = Backend::parse(backend.clone().at(Some(Layer(17))).as_str()).unwrap();
+assert!(backend.is_of(ImageId(17)) && !snapshot.is_of(ImageId(17)));
         assert_eq!(Backend::parse(backend.as_str()), Some(backend));
         assert_eq!(Backend::parse("vm1"), None);
         assert_eq!(Backend::parse("drystone:../../etc/passwd"), None);

@@ -227,7 +227,7 @@ impl Order {
         let mut driver = Control::open().map_err(MapError::Ublk)?;
         let (number, orphaned) = match self.orphan(&mut driver)? {
             Some(number) => (number, true),
-            None => (self.make(&mut driver, size_bytes)?, false),
+            None => (self.make(&mut driver, size_bytes, client.snapshot_of(image).is_some())?, false),
         };
         let outcome = local::ublk::serve(number, client, image, served, || {
             // Who waits for it has gone only together with this thread.
@@ -239,10 +239,10 @@ impl Order {
         outcome.map_err(|error| MapError::Ublk(error).into())
     }
 
-    fn make(&self, driver: &mut Control, size_bytes: u64) -> Result<u32, CliError> {
+    fn make(&self, driver: &mut Control, size_bytes: u64, read_only: bool) -> Result<u32, CliError> {
         let number = driver.add(mark(&self.backend)).map_err(MapError::Ublk)?;
         let described = self.store.name(Device::ublk(number), &self.backend).and_then(|()| {
-            driver.describe(number, size_bytes, false).map_err(|error| MapError::Ublk(error).into())
+            driver.describe(number, size_bytes, read_only).map_err(|error| MapError::Ublk(error).into())
         });
         if described.is_err() {
             let _ = driver.remove(number);
@@ -289,7 +289,7 @@ impl Order {
         let name = &self.record.image;
         let (client, image) =
             own_image::open(&self.addresses, Hosting::default().for_event_fd(), name, former, &served.stop)?;
-        let is_same = |info: drystone::ImageInfo| Backend::of(self.cluster, info.id) == self.backend;
+        let is_same = |info: drystone::ImageInfo| Backend::of(self.cluster, info.id).at(client.snapshot_of(image)) == self.backend;
         // The name may be another image's by now.
         if client.info(image).is_some_and(is_same) {
             return Ok((client, image));
