@@ -125,6 +125,9 @@ pub enum CliError {
     /// An image cannot be mapped or unmapped.
     #[error(transparent)]
     Map(#[from] crate::cmd::map::problem::MapError),
+    /// A stream is damaged, or does not fit its target.
+    #[error(transparent)]
+    Stream(#[from] crate::stream::StreamError),
     /// Configuration.
     #[error(transparent)]
     Config(#[from] ConfigError),

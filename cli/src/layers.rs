@@ -119,8 +119,13 @@ impl Cluster {
 
     /// Waits until every node acts on the last transaction, which has changed layers.
     fn settle(&mut self) -> Result<(), CliError> {
+        self.settle_at(self.committed())
+    }
+
+    /// The same for any revision that has.
+    pub fn settle_at(&mut self, revision: wire::Revision) -> Result<(), CliError> {
         let (deadline, (mut pause, longest)) = (Deadline::after(SETTLE_LIMIT), SETTLE_PAUSES);
-        while self.keys(&snapshots::reads_settled())?.view()?.settled() < self.committed() {
+        while self.keys(&snapshots::reads_settled())?.view()?.settled() < revision {
             if deadline.passed() {
                 let what = "all nodes to confirm the change, which is recorded".into();
                 return Err(CliError::TimedOut { what, seconds: SETTLE_LIMIT.as_secs() });

@@ -35,6 +35,7 @@ pub mod procfs;
 pub mod scrape;
 pub mod signatures;
 pub mod stop;
+pub mod stream;
 pub mod survey;
 mod systemd;
 pub mod transfer;

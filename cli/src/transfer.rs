@@ -11,7 +11,7 @@ use indicatif::ProgressBar;
 use placement::Image;
 use reactor::IoBuf;
 use rustix::io::Errno;
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
@@ -42,34 +42,34 @@ pub struct Pace<'a> {
 }
 
 /// Requests under way, and the buffers that wait for the next ones.
-struct Pipeline<'a> {
-    cluster: &'a mut Cluster,
-    image: OpenImage,
-    pace: Pace<'a>,
+pub(crate) struct Pipeline<'a> {
+ pub cluster: &'a mut Cluster,
+ pub image: OpenImage,
+ pub pace: Pace<'a>,
     in_flight: usize,
     spare: Vec<IoBuf>,
     what: &'static str,
 }
 
 impl<'a> Pipeline<'a> {
-    fn new(cluster: &'a mut Cluster, image: OpenImage, what: &'static str, pace: Pace<'a>) -> Self {
+    pub fn new(cluster: &'a mut Cluster, image: OpenImage, what: &'static str, pace: Pace<'a>) -> Self {
         let pace = Pace { depth: pace.depth.max(1), ..pace };
         Self { cluster, image, pace, in_flight: 0, spare: Vec::new(), what }
     }
 
-    fn buffer(&mut self) -> Result<IoBuf, CliError> {
-        match self.spare.pop() {
+    fn buffer(&mut self, len: u64) -> Result<IoBuf, CliError> {
+        match self.spare.pop_if(|_| len == CHUNK_BYTES) {
             Some(buf) => Ok(buf),
-            None => IoBuf::heap(CHUNK_BYTES as usize).map_err(|error| self.failed(0, &error.to_string())),
+            None => IoBuf::heap(len as usize).map_err(|error| self.failed(0, &error.to_string())),
         }
     }
 
-    fn failed(&self, offset: u64, why: &str) -> CliError {
+    pub fn failed(&self, offset: u64, why: &str) -> CliError {
         CliError::ImageIo { what: self.what, offset, why: why.to_string() }
     }
 
     /// Submits, waiting for a completion when there is no room. `offset` comes back with the completion.
-    fn submit(
+    pub fn submit(
         &mut self,
         mut op: Op,
         offset: u64,
@@ -126,7 +126,7 @@ impl<'a> Pipeline<'a> {
 
     /// After a failure: lets what is under way end, so that it cannot be taken for a later transfer's.
     /// Bounded, because operations are tried for ever while the cluster cannot serve.
-    fn settle(&mut self) -> Result<(), CliError> {
+    pub fn settle(&mut self) -> Result<(), CliError> {
         let deadline = Deadline::after(SETTLE_LIMIT);
         while self.in_flight > 0 && self.cluster.next_io_until(deadline)?.is_some() {
             self.in_flight -= 1;
@@ -134,7 +134,7 @@ impl<'a> Pipeline<'a> {
         Ok(())
     }
 
-    fn drain(
+    pub fn drain(
         &mut self,
         done: &mut impl FnMut(u64, IoDone) -> Result<Option<IoBuf>, CliError>,
     ) -> Result<(), CliError> {
@@ -143,6 +143,36 @@ impl<'a> Pipeline<'a> {
         }
         Ok(())
     }
+
+/// Reads ascending ranges of at most `CHUNK_BYTES`, given by offset and length, and writes each out in that order.
+pub fn read_in_order(&mut self, ranges: impl Iterator<Item = (u64, u64)>, mut write: impl FnMut(u64, &[u8]) -> std::io::Result<()>) -> Result<(), CliError> {
+let Pace { depth, bar, .. } = self.pace;
+// Reads complete in any order. Those under way and those that wait for their turn are `depth` at most.
+let window: RefCell<BTreeMap<u64, Option<IoBuf>>> = RefCell::default();
+let mut place = |offset: u64, io: IoDone| {
+let (mut window, mut free) = (window.borrow_mut(), None);
+window.insert(offset, io.buf);
+while let Some(first) = window.first_entry().filter(|first| first.get().is_some()) && let (offset, Some(buf)) = first.remove_entry() {
+write(offset, buf.as_slice()).map_err(write_failed)?;
+bar.set_position(offset + buf.len() as u64);
+free = Some(buf);
+}
+Ok(free.filter(|buf| buf.len() == CHUNK_BYTES as usize))
+};
+for (offset, len) in ranges {
+while window.borrow().len() >= depth {
+self.reap(&mut place)?;
+}
+window.borrow_mut().insert(offset, None);
+let buf = self.buffer(len)?;
+self.submit(Op::Read { offset, buf }, offset, &mut place)?;
+}
+self.drain(&mut place)
+}
+}
+
+pub(crate) fn write_failed(source: std::io::Error) -> CliError {
+CliError::Io { what: "write the output".into(), source }
 }
 
 /// Where imported bytes come from.
@@ -228,7 +258,7 @@ fn import_through(pipeline: &mut Pipeline<'_>, import: Import<'_>) -> Result<Mov
             }
             file.seek(SeekFrom::Start(at)).map_err(read_failed)?;
         }
-        let mut buf = pipeline.buffer()?;
+        let mut buf = pipeline.buffer(CHUNK_BYTES)?;
         let Some(bytes) = buf.as_mut_slice() else { return Err(pipeline.failed(at, "buffer is shared")) };
         let got = match &mut source {
             Source::Sparse(file) => read_full(file, bytes, stop)?,
@@ -302,47 +332,19 @@ pub fn export(
 }
 
 fn export_through(pipeline: &mut Pipeline<'_>, mut sink: Sink) -> Result<Moved, CliError> {
-    let write_failed = |error| CliError::Io { what: "write the output".into(), source: error };
     let image = pipeline.image;
     let mut moved = Moved { total_bytes: image.size_bytes, data_bytes: 0 };
     let disk_bytes = pipeline.cluster.disk_bytes(image);
-    // Reads complete in any order; a stream wants them in theirs. The window bounds how many wait here.
-    let Pace { depth, bar, .. } = pipeline.pace;
-    let window = depth as u64 * CHUNK_BYTES;
-    let mut waiting: BTreeMap<u64, IoBuf> = BTreeMap::new();
-    let next = Cell::new(0u64);
-    let mut place = |offset: u64, io: IoDone| {
-        let Some(buf) = io.buf else { return Ok(None) };
-        waiting.insert(offset, buf);
-        let mut free = None;
-        while let Some(buf) = waiting.remove(&next.get()) {
-            // The library and older clients can write to the rest of the last block: it is left out only if nobody has.
-            let bytes = match buf.as_slice().split_at_checked(disk_bytes.saturating_sub(next.get()) as usize)
-            {
-                Some((disk, padding)) if is_zero(padding) => disk,
-                _ => buf.as_slice(),
-            };
-            moved.total_bytes = next.get() + bytes.len() as u64;
-            moved.data_bytes += write_chunk(&mut sink, next.get(), bytes).map_err(write_failed)?;
-            next.set(next.get() + buf.len() as u64);
-            bar.set_position(next.get());
-            free = Some(buf);
-        }
-        // Only full chunks are used again: the last one is shorter.
-        Ok(free.filter(|buf| buf.len() == CHUNK_BYTES as usize))
-    };
-    let mut at = 0;
-    while at < image.size_bytes {
-        while at - next.get() >= window {
-            pipeline.reap(&mut place)?;
-        }
-        let len = CHUNK_BYTES.min(image.size_bytes - at);
-        let mut buf = pipeline.buffer()?;
-        buf.truncate(len as usize);
-        pipeline.submit(Op::Read { offset: at, buf }, at, &mut place)?;
-        at += len;
-    }
-    pipeline.drain(&mut place)?;
+let chunks = (0..image.size_bytes).step_by(CHUNK_BYTES as usize).map(|at| (at, CHUNK_BYTES.min(image.size_bytes - at)));
+pipeline.read_in_order(chunks, |at, bytes| {
+// The library and older clients can write to the rest of the last block: it is left out only if nobody has.
+let bytes = match bytes.split_at_checked(disk_bytes.saturating_sub(at) as usize) {
+Some((disk, padding)) if is_zero(padding) => disk,
+_ => bytes,
+};
+moved.total_bytes = at + bytes.len() as u64;
+write_chunk(&mut sink, at, bytes).map(|data| moved.data_bytes += data)
+})?;
     match &mut sink {
         Sink::Sparse(file) => file.set_len(moved.total_bytes).and_then(|()| file.sync_all()),
         Sink::Stream(stream) => stream.flush(),
@@ -400,10 +402,11 @@ fn next_data(file: &File, at: u64) -> std::io::Result<Option<u64>> {
 pub fn read_full(source: &mut dyn Read, buf: &mut [u8], stop: &Stop) -> Result<usize, CliError> {
     let mut got = 0;
     while let Some(rest) = buf.get_mut(got..).filter(|rest| !rest.is_empty()) {
+stop.check()?;
         match source.read(rest) {
             Ok(0) => break,
             Ok(bytes) => got += bytes,
-            Err(error) if error.kind() == ErrorKind::Interrupted => stop.check()?,
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
             Err(source) => return Err(CliError::Io { what: "read the source".into(), source }),
         }
     }
@@ -428,7 +431,7 @@ fn write_chunk(sink: &mut Sink, at: u64, bytes: &[u8]) -> std::io::Result<u64> {
 }
 
 /// The runs of blocks that are not all zero: (start, length).
-fn data_runs(bytes: &[u8]) -> Vec<(usize, usize)> {
+pub(crate) fn data_runs(bytes: &[u8]) -> Vec<(usize, usize)> {
     let mut runs: Vec<(usize, usize)> = Vec::new();
     for (index, block) in bytes.chunks(BLOCK_BYTES).enumerate() {
         if is_zero(block) {

@@ -57,7 +57,7 @@ pub struct MapArgs {
     /// Something else than mapping
     #[command(subcommand)]
     pub command: Option<MapCommand>,
-    /// The image's name
+    /// The image's name, or IMAGE@SNAPSHOT for a read-only device
     pub image: Option<String>,
     /// Map it again whenever this host has been restarted
     #[arg(long)]
@@ -169,18 +169,24 @@ impl Directory {
 
     /// The identity of the image that has this name now.
     fn backend(&mut self, image: &str) -> Result<Backend, CliError> {
-        Ok(Backend::of(self.id, self.cluster.image(image)?.id))
+        self.find(image).map(|(_, backend)| backend)
+}
+
+fn find(&mut self, name: &str) -> Result<(placement::Image, Backend), CliError> {
+let (image, snapshot) = self.cluster.resolve(name)?;
+let backend = Backend::of(self.id, image.id).at(snapshot.map(|snapshot| snapshot.lineage.layer));
+Ok((image, backend))
     }
 
     /// Records an image, and what is to make a device of it.
     fn describe(&mut self, name: &str, socket: &Path, driver: Driver) -> Result<(Backend, Record), CliError> {
-        let image = self.cluster.image(name)?;
+        let (image, backend) = self.find(name)?;
         let pools = self.cluster.pools()?;
         let pool = pools.into_iter().find(|pool| pool.id == image.pool);
         let pool =
             pool.ok_or_else(|| CliError::NotFound { kind: "pool", name: image.pool.to_string() })?.name;
         let record = Record { image: name.to_owned(), pool, socket: socket.to_owned(), driver };
-        Ok((Backend::of(self.id, image.id), record))
+        Ok((backend, record))
     }
 
     /// Makes an image a device, or connects the device that it is.

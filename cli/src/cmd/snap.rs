@@ -1,5 +1,7 @@
 //! `drystone snap`: images as they were.
 
+mod diff;
+
 use super::Global;
 use crate::cluster::Cluster;
 use crate::error::CliError;
@@ -23,12 +25,15 @@ The images may be in use. A snapshot is what a power cut would have left at that
         #[arg(required = true, value_name = "IMAGE@SNAPSHOT")]
         snapshots: Vec<String>,
     },
+    /// List the ranges that have changed since a snapshot
+    Diff(diff::DiffArgs),
 }
 
 /// Runs the command.
 pub fn run(global: &Global, command: SnapCommand) -> Result<(), CliError> {
     let cluster = &mut Cluster::connect(global)?;
     match command {
+        SnapCommand::Diff(args) => diff::run(global, cluster, &args),
         SnapCommand::Create { snapshots } => create(global, cluster, &snapshots),
     }
 }

@@ -81,7 +81,7 @@ enum Server {
 
 /// Runs the command.
 pub fn run(global: &Global, args: &ShowArgs) -> Result<(), CliError> {
-    check(global, &args.image)?;
+    check(global, &args.image, args.program)?;
     let server = match &args.tcp {
         Some((host, port)) => Server::Inet { host: host.clone(), port: port.to_string() },
         None => Server::Unix { path: absolute(&args.socket)? },
@@ -101,10 +101,14 @@ pub fn run(global: &Global, args: &ShowArgs) -> Result<(), CliError> {
 }
 
 /// Refuses a name that the cluster does not know. Without a cluster, or if it does not answer, the name is believed.
-fn check(global: &Global, image: &str) -> Result<(), CliError> {
+fn check(global: &Global, image: &str, program: Program) -> Result<(), CliError> {
     let Some(cluster) = &global.cluster else { return Ok(()) };
     let options = Options { admin_timeout_ms: ASK_MS, ..Options::default() };
-    match Cluster::with_options(&addresses(cluster)?, options)?.image(image) {
+    match Cluster::with_options(&addresses(cluster)?, options)?.resolve(image) {
+Ok((_, Some(snapshot))) if program == Program::VhostUser && !snapshot.protected => Err(CliError::Refused {
+what: format!("serve {image} by vhost-user"),
+why: "only protected snapshots have a socket: see `drystone snap protect`".into(),
+}),
         Err(error @ CliError::NotFound { .. }) => Err(error),
         _ => Ok(()),
     }

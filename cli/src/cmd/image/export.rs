@@ -5,6 +5,7 @@ use crate::cluster::Cluster;
 use crate::cmd::Global;
 use crate::error::CliError;
 use crate::paths::{directory_of, open_directory_of};
+use crate::stream::send::{Order, send};
 use crate::transfer::{self, Pace, Sink};
 use clap::Args;
 use client::OpenMode;
@@ -16,11 +17,21 @@ use tempfile::NamedTempFile;
 
 /// An export.
 #[derive(Args, Debug)]
+#[command(group = clap::ArgGroup::new("streamed").multiple(true))]
 pub struct ExportArgs {
-    /// The image
+    /// The image, or IMAGE@SNAPSHOT
     pub name: String,
     /// The file, or - for standard output
     pub target: PathBuf,
+/// Write a full stream of the snapshot instead of a raw disk: the start of a chain of backups
+#[arg(long, group = "streamed")]
+pub stream: bool,
+/// Write a stream of what differs from this snapshot of the same image
+#[arg(long, value_name = "SNAPSHOT", group = "streamed", visible_alias = "from-snap")]
+pub since: Option<String>,
+/// Go on with a stream that was cut off, where `drystone image import --resume-point` says
+#[arg(long, value_name = "BYTE", requires = "streamed")]
+pub resume: Option<u64>,
     /// Overwrite a file that exists
     #[arg(long)]
     pub force: bool,
@@ -40,7 +51,10 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ExportArgs) -> 
     };
     let bar = progress(global, image.size_bytes, "exporting");
     let pace = Pace { depth: args.depth.into(), bar: &bar, stop: &stop, patience: None };
-    let moved = transfer::export(cluster, image, sink, pace);
+    let moved = if args.stream || args.since.is_some() {
+let order = Order { spec: &args.name, since: args.since.as_deref(), from: args.resume.unwrap_or(0) };
+send(cluster, order, sink, pace)
+} else { transfer::export(cluster, image, sink, pace) };
     bar.finish_and_clear();
     let moved = moved?;
     if let Some(beside) = beside {

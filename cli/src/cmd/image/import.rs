@@ -1,4 +1,4 @@
-//! `drystone image import`: a disk's bytes become an image.
+//! `drystone image import`: a disk's bytes become an image, or a stream becomes a snapshot.
 
 use super::{DEFAULT_DEPTH, DEPTH_MAX, erase, last_word, moved_line, progress, stop};
 use crate::cluster::Cluster;
@@ -7,10 +7,13 @@ use crate::error::CliError;
 use crate::formats::{Format, HEAD_BYTES, VHD_FOOTER_BYTES};
 use crate::output;
 use crate::stop::Stop;
+use crate::stream::format::{Reader, is_stream};
+use crate::stream::receive;
 use crate::transfer::{self, Beyond, Import, Moved, Pace, Source, read_full};
 use crate::units::ByteSize;
 use crate::users;
 use clap::Args;
+use clap::builder::ArgPredicate;
 use client::OpenMode;
 use indicatif::{ProgressBar, ProgressStyle};
 use placement::{Image, ImageState};
@@ -32,20 +35,31 @@ const STOP_LOOK: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
 #[derive(Args, Debug)]
 pub struct ImportArgs {
     /// The file, or - for standard input
-    pub source: PathBuf,
-    /// Name of the new image
-    pub name: String,
-    /// The pool it lives in
-    #[arg(long)]
-    pub pool: String,
+#[arg(required_unless_present = "cut", default_value_if("cut", ArgPredicate::IsPresent, "-"), required = false)]
+pub source: PathBuf,
+/// Name of the new image, or of the one that an incremental stream is for
+#[arg(required_unless_present = "cut", default_value_if("cut", ArgPredicate::IsPresent, ""), required = false)]
+pub name: String,
+/// The pool of a new image
+#[arg(long)]
+pub pool: Option<String>,
+/// Refuse a source that is not a stream, like the empty pipe of an export that has failed
+#[arg(long, conflicts_with = "raw")]
+pub stream: bool,
+/// Only print where a stream into this image that was cut off goes on, for `export --resume`; 0 without one
+#[arg(long, value_name = "IMAGE", group = "cut", conflicts_with = "source")]
+pub resume_point: Option<String>,
+/// Only give up a stream into this image that was cut off: the image is as it was before
+#[arg(long, value_name = "IMAGE", group = "cut", conflicts_with = "source")]
+pub abort: Option<String>,
     /// Size of the image [default: the size of what is imported]
     #[arg(long)]
     pub size: Option<ByteSize>,
     /// Bytes that must come: a pipe that ends earlier, or goes on, fails
     #[arg(long, value_name = "SIZE")]
     pub expect: Option<ByteSize>,
-    /// Import byte by byte what looks like a qcow2, VMDK, VHDX or compressed file
-    #[arg(long)]
+    /// Import byte by byte what looks like a stream, or a qcow2, VMDK, VHDX or compressed file
+    #[arg(long, requires = "pool")]
     pub raw: bool,
     /// First remove what an import of this name left that was cut off
     #[arg(long)]
@@ -56,11 +70,47 @@ pub struct ImportArgs {
 }
 
 pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ImportArgs) -> Result<(), CliError> {
-    let stop = stop()?;
-    let opened = open_source(&args.source, &stop)?;
-    if !args.raw {
-        check_raw(&opened, args)?;
-    }
+if let Some(name) = &args.resume_point {
+return output::json(&receive::unfinished(cluster, name)?.map_or(0, |record| record.reached_bytes));
+}
+if let Some(name) = &args.abort {
+receive::abort(global, cluster, name)?;
+return output::done(global, &format!("import into image {name} given up"));
+}
+let stop = stop()?;
+let opened = open_source(&args.source, &stop)?;
+match &args.pool {
+Some(pool) if args.raw || !(args.stream || is_stream(&opened.head)) => import_disk(global, cluster, args, pool, opened, stop),
+_ => import_stream(global, cluster, args, opened.source, &stop),
+}
+}
+
+fn import_stream(global: &Global, cluster: &mut Cluster, args: &ImportArgs, source: Source, stop: &Stop) -> Result<(), CliError> {
+let idle = &mut || stop.check();
+let mut source: Box<dyn Read> = match source {
+Source::Stream(pipe) => pipe,
+// A file can be verified before anything is written.
+Source::Sparse(mut file) => {
+let mut reader = Reader::new(&mut file, idle)?;
+while reader.record(idle)?.is_some() {}
+file.rewind().map_err(|source| CliError::Io { what: "read the stream".into(), source })?;
+Box::new(file)
+}
+};
+let mut reader = Reader::new(&mut source, idle)?;
+if args.size.or(args.expect).is_some() {
+return Err(CliError::Refused { what: "import a stream".into(), why: "it has its own size: leave out --size and --expect".into() });
+}
+if args.again { remove_leftover(global, cluster, &args.name, stop)?; }
+let bar = progress(global, reader.header.size_bytes(), "importing");
+let pace = Pace { depth: args.depth.into(), bar: &bar, stop, patience: None };
+let moved = receive::receive(global, cluster, &mut reader, (&args.name, args.pool.as_deref()), pace);
+bar.finish_and_clear();
+moved_line(global, &format!("snapshot {}@{} imported", args.name, reader.header.snapshot.name), moved?)
+}
+
+fn import_disk(global: &Global, cluster: &mut Cluster, args: &ImportArgs, pool: &str, opened: Opened, stop: Stop) -> Result<(), CliError> {
+if !args.raw { check_raw(&opened, args, pool)?; }
     let expect = match (args.expect, opened.length) {
         (Some(ByteSize(expect)), Some(length)) if expect != length => {
             let (got, expect) = (ByteSize(length).exact(), ByteSize(expect).exact());
@@ -81,7 +131,7 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ImportArgs) -> 
         remove_leftover(global, cluster, &args.name, &stop)?;
     }
     // A pipe does not say how much will come: the image grows with it.
-    let image = begin(cluster, args, size.unwrap_or(PIPE_SIZE_FIRST_BYTES))?;
+    let image = begin(cluster, args, pool, size.unwrap_or(PIPE_SIZE_FIRST_BYTES))?;
     let bar = match expect.or(size) {
         Some(bytes) => progress(global, bytes, "importing"),
         None => progress_of_pipe(global, "importing"),
@@ -121,8 +171,8 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ImportArgs) -> 
 }
 
 /// Creates the image. Where what was cut off has the name, the error says how to go on.
-fn begin(cluster: &mut Cluster, args: &ImportArgs, size_bytes: u64) -> Result<Image, CliError> {
-    let exists = match cluster.begin_import(&args.name, &args.pool, size_bytes) {
+fn begin(cluster: &mut Cluster, args: &ImportArgs, pool: &str, size_bytes: u64) -> Result<Image, CliError> {
+    let exists = match cluster.begin_import(&args.name, pool, size_bytes) {
         Err(CliError::Plan(exists @ control::admin::AdminError::Exists { .. })) => exists,
         result => return result,
     };
@@ -155,6 +205,9 @@ fn fill(
 
 /// Removes what an import left that was cut off, and nothing else.
 fn remove_leftover(global: &Global, cluster: &mut Cluster, name: &str, stop: &Stop) -> Result<(), CliError> {
+if receive::unfinished(cluster, name)?.is_some() {
+return receive::abort(global, cluster, name);
+}
     let image = match cluster.image(name) {
         Ok(image) if image.state() != ImageState::Ready => image,
         Ok(_) | Err(CliError::NotFound { .. }) => return Ok(()),
@@ -194,13 +247,13 @@ struct Opened {
     tail: Vec<u8>,
 }
 
-fn check_raw(opened: &Opened, args: &ImportArgs) -> Result<(), CliError> {
+fn check_raw(opened: &Opened, args: &ImportArgs, pool: &str) -> Result<(), CliError> {
     let Some(format) = Format::of(&opened.head).or(Format::of_tail(&opened.tail)) else { return Ok(()) };
     let pipe = args.source.as_os_str() == "-";
     Err(CliError::NotRaw {
         file: if pipe { "what comes from the pipe".to_owned() } else { args.source.display().to_string() },
         format,
-        convert: format.convert((!pipe).then_some(&args.source), &args.name, &args.pool),
+        convert: format.convert((!pipe).then_some(&args.source), &args.name, pool),
     })
 }
 
@@ -237,7 +290,7 @@ fn open_source(path: &Path, stop: &Stop) -> Result<Opened, CliError> {
 
 /// Looks at the start of a stream, which is then read as if nobody had.
 fn open_stream(file: File, length: Option<u64>, stop: &Stop) -> Result<Opened, CliError> {
-    let mut stream = Stream { file, stop: stop.clone() };
+    let mut stream = Stream(file);
     let mut head = vec![0; HEAD_BYTES];
     let got = read_full(&mut stream, &mut head, stop)?;
     head.truncate(got);
@@ -245,23 +298,17 @@ fn open_stream(file: File, length: Option<u64>, stop: &Stop) -> Result<Opened, C
     Ok(Opened { source, length, head, tail: Vec::new() })
 }
 
-/// Reads from a file or pipe, and ends a wait for bytes that do not come when it is asked to stop: after a signal the
-/// system goes on with a read by itself.
-struct Stream {
-    file: File,
-    stop: Stop,
-}
+/// Reads from a file or pipe, and interrupts each long wait, so that the reader can look whether it is to stop: after a signal
+/// the system goes on with a read by itself.
+struct Stream(File);
 
 impl Read for Stream {
-    fn read(&mut self, buf: &mut [u8]) -> std::io::Result<usize> {
-        while !self.stop.asked() {
-            let mut ready = [PollFd::new(&self.file, PollFlags::IN)];
-            if poll(&mut ready, Some(&STOP_LOOK))? > 0 {
-                return self.file.read(buf);
-            }
-        }
-        Err(ErrorKind::Interrupted.into())
-    }
+fn read(&mut self, buf: &mut [u8]) -> std::io::Result<usize> {
+match poll(&mut [PollFd::new(&self.0, PollFlags::IN)], Some(&STOP_LOOK))? {
+0 => Err(ErrorKind::Interrupted.into()),
+_ => self.0.read(buf),
+}
+}
 }
 
 /// Bytes and speed, where the end is not known.

@@ -1,0 +1,46 @@
+//! `drystone snap diff`: what has changed since a snapshot.
+
+use crate::cluster::Cluster;
+use crate::cmd::Global;
+use crate::error::CliError;
+use crate::layers;
+use crate::output::{self, Table};
+use crate::stop::Stop;
+use crate::stream::changes::{Changes, Extent, Subject};
+use crate::stream::send::base_of;
+use clap::Args;
+use client::OpenMode;
+
+/// What is compared.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  drystone snap diff vm1@monday vm1@tuesday
+  drystone snap diff vm1@monday               up to now
+
+Offsets and lengths are bytes. A block that was written again with the same content counts as changed.")]
+pub struct DiffArgs {
+    /// The snapshot to compare with
+    #[arg(value_name = "IMAGE@SNAPSHOT")]
+    pub since: String,
+    /// Another snapshot of that image [default: the image as it is now]
+    #[arg(value_name = "IMAGE[@SNAPSHOT]")]
+    pub until: Option<String>,
+}
+
+pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &DiffArgs) -> Result<(), CliError> {
+    let until = args.until.as_deref().unwrap_or(layers::split(&args.since)?.0);
+    let (image, snapshot) = cluster.resolve(until)?;
+    let since = base_of(cluster, &image.name, &args.since)?.lineage.layer;
+    let (open, stop) = (cluster.open(until, OpenMode::ReadOnly)?, Stop::never());
+    let subject = Subject { image: &image, snapshot: snapshot.map(|snapshot| snapshot.lineage.layer), open };
+    let changes = Changes::find(cluster, subject, Some(since), &stop)?.with_inherited(cluster, subject, &stop)?;
+    let extents = changes.extents(0..cluster.disk_bytes(open), control::admin::IMAGE_BYTES_MAX);
+    if global.json {
+        return output::json(&extents.collect::<Vec<Extent>>());
+    }
+    let mut table = Table::new(&[">OFFSET", ">LENGTH", "TYPE"]);
+    for Extent { offset, length, data } in extents {
+        table.row([offset.to_string(), length.to_string(), if data { "data" } else { "zero" }.to_owned()]);
+    }
+    table.print()
+}

@@ -1,0 +1,243 @@
+//! The target of a stream in the metadata. While a command has its claim the image is `importing`, so nobody else can open it,
+//! and that outlasts a kill. Each step is one transaction, after which `Receiving` says how to go on or back.
+
+use super::format::Header;
+use crate::cluster::{Cluster, wall_ms};
+use crate::cmd::Global;
+use crate::disks::random_u128;
+use crate::error::CliError;
+use crate::users::check_unused;
+use control::admin::snapshots::{self, NewSnapshot};
+use control::admin::{self, AdminError, Keys, images, import};
+use placement::layers::{self, Layers, Receiving, Snapshot, Stage, key_of};
+use placement::{Image, ImageState, key};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use wire::control::{Compare, MetaRequest, Write};
+use wire::{ImageId, Layer};
+
+/// Several transactions on one image as one: each is planned from what those before it would leave.
+#[derive(Clone)]
+struct Steps {
+    id: ImageId,
+    keys: Keys,
+    compares: Vec<Compare>,
+    writes: BTreeMap<String, Write>,
+}
+
+impl Steps {
+    fn new(keys: &Keys, id: ImageId) -> Self {
+        Self { id, keys: keys.clone(), compares: Vec::new(), writes: BTreeMap::new() }
+    }
+
+    fn then(&mut self, request: MetaRequest) {
+        self.keys = self.keys.after(&request);
+        let MetaRequest::Txn { mut compares, writes } = request else { return };
+        compares.retain(|compare| !matches!(compare, Compare::ModRevision { key, .. } if self.writes.contains_key(key)));
+        self.compares.extend(compares);
+        for write in writes {
+            let (Write::Put { key, .. } | Write::Delete { key } | Write::DeletePrefix { prefix: key }) = &write;
+            self.writes.insert(key.clone(), write);
+        }
+    }
+
+    /// Amends a record that an earlier step has written.
+    fn amend(&mut self, key: String, value: &impl Serialize) -> Result<(), AdminError> {
+        let value = serde_json::to_string(value).map_err(|_| AdminError::Damaged(key.clone()))?;
+        self.then(MetaRequest::Txn { compares: Vec::new(), writes: vec![Write::Put { key, value, lease: None }] });
+        Ok(())
+    }
+
+    fn image(&self) -> Result<Image, AdminError> {
+        let missing = || AdminError::NotFound { kind: "image", name: format!("number {}", self.id), known: Vec::new() };
+        self.keys.get(&key::image(self.id))?.ok_or_else(missing)
+    }
+
+    /// Makes the image ready, with this length or the one that it has.
+    fn open(&mut self, disk_bytes: Option<u64>) -> Result<(), AdminError> {
+        let image = self.image()?;
+        self.then(import::finish_import(&self.keys, &image, disk_bytes.unwrap_or(image.disk_bytes()))?.1);
+        Ok(())
+    }
+
+    fn close(&mut self) -> Result<(), AdminError> {
+        self.amend(key::image(self.id), &Image { removing: true, importing: true, ..self.image()? })
+    }
+
+    fn snapshot(&mut self, name: &str, created_ms: u64) -> Result<Snapshot, AdminError> {
+        let new = NewSnapshot { image: self.id, name: name.to_owned(), period_s: None };
+        let (mut taken, request) = snapshots::create(&self.keys, &[new], created_ms)?;
+        self.then(request);
+        Ok(taken.pop().unwrap_or_default())
+    }
+
+    /// Takes a snapshot that is listed under this name, and that nobody can open or clone.
+    fn set_aside(&mut self, name: &str, owner: u64) -> Result<Layer, AdminError> {
+        let snapshot = self.snapshot(&owner.to_string(), wall_ms())?;
+        let (key, layer) = (layers::snapshot_name_key(self.id, &snapshot.name), snapshot.lineage.layer);
+        self.then(MetaRequest::Txn { compares: Vec::new(), writes: vec![Write::Delete { key }] });
+        self.amend(snapshot.key(), &Snapshot { name: name.to_owned(), ..snapshot }).map(|()| layer)
+    }
+
+    /// Removes the snapshot of a stage, if it has one.
+    fn discard(&mut self, record: &mut Receiving) -> Result<(), AdminError> {
+        if let Stage::Changing(layer) | Stage::Parked(layer) = std::mem::take(&mut record.stage) {
+            self.then(snapshots::remove(&self.keys, self.id, layer)?);
+        }
+        Ok(())
+    }
+
+    fn complete(&mut self, header: &Header) -> Result<(), AdminError> {
+        self.open(Some(header.disk_bytes))?;
+        let snapshot = self.snapshot(&header.snapshot.name, header.created_ms)?;
+        self.amend(snapshot.key(), &Snapshot { origin: Some(header.snapshot.id.clone()), ..snapshot })?;
+        self.close()
+    }
+
+    fn finish(mut self, record: Receiving) -> Result<(Claim, MetaRequest), AdminError> {
+        let image = self.image()?;
+        let kept = Some(&record).filter(|record| image.importing || record.stage != Stage::Whole);
+        self.then(images::change_options(&self.keys, self.id, |options| options.receiving = kept.cloned())?.1);
+        Ok((Claim { image, record }, MetaRequest::Txn { compares: self.compares, writes: self.writes.into_values().collect() }))
+    }
+}
+
+/// The sole right to change an image.
+pub struct Claim {
+    pub image: Image,
+    pub record: Receiving,
+}
+
+impl Claim {
+    /// Creates the image of a full stream.
+    pub fn create(cluster: &mut Cluster, name: &str, pool: &str, header: &Header) -> Result<Self, CliError> {
+        let record = Receiving { owner: random_u128()? as u64, stream: header.key(), reached_bytes: 0, stage: Stage::Filling };
+        let reads = [admin::reads_create_image(name), snapshots::reads_create(&[])].concat();
+        cluster.change("the list of images", &reads, |keys| {
+            let (image, request) = import::begin_import(keys, pool, name, header.disk_bytes, wall_ms())?;
+            let mut steps = Steps::new(keys, image.id);
+            steps.then(request);
+            // What would be refused at the end is refused now.
+            steps.clone().complete(header)?;
+            steps.finish(record.clone())
+        })
+    }
+
+    /// Claims an image that nobody uses, also from a command that was killed. Unless it is new, it is whole afterwards.
+    pub fn take(global: &Global, cluster: &mut Cluster, image: &Image) -> Result<Self, CliError> {
+        let (what, owner) = (format!("import into image {}", image.name), random_u128()? as u64);
+        check_unused(global, cluster, image, &what)?;
+        let reads = [images::reads_options(image.id), admin::reads_image_id(&image.name)].concat();
+        let mut claim = cluster.change("the image", &reads, |keys| {
+            let (mut steps, former) = (Steps::new(keys, image.id), images::options_of(keys, image.id)?.receiving);
+            let now = steps.image()?;
+            if former.is_none() || now.state() != ImageState::Importing {
+                // Changes nothing, and holds only while the image is ready and as it was read.
+                steps.then(admin::resize_image(keys, &now.name, now.disk_bytes(), false)?.1);
+                steps.close()?;
+            }
+            steps.finish(Receiving { owner, ..former.unwrap_or_default() })
+        })?;
+        // Somebody may have opened it in between.
+        if let Err(error) = check_unused(global, cluster, image, &what) {
+            return claim.release(cluster).and(Err(error));
+        }
+        claim.settle(cluster)?;
+        claim.rewind(cluster).map(|()| claim)
+    }
+
+    /// One transaction, unless another command has the claim by now.
+    fn step(&mut self, cluster: &mut Cluster, header: Option<&Header>, plan: impl Fn(&mut Steps, &mut Receiving) -> Result<(), AdminError>) -> Result<(), CliError> {
+        let id = self.image.id;
+        let aside = if let Stage::Changing(layer) | Stage::Parked(layer) = self.record.stage { layer } else { Layer::BASE };
+        let mut reads = [images::reads_options(id), snapshots::reads(id, aside)].concat();
+        reads.extend(header.map(|header| layers::snapshot_name_key(id, &header.snapshot.name)));
+        *self = cluster.change("the image", &reads, |keys| {
+            let (mut steps, mut record) = (Steps::new(keys, id), self.own(keys)?);
+            plan(&mut steps, &mut record)?;
+            steps.finish(record)
+        })?;
+        Ok(())
+    }
+
+    fn own(&self, keys: &Keys) -> Result<Receiving, AdminError> {
+        let record = images::options_of(keys, self.image.id)?.receiving.filter(|record| record.owner == self.record.owner);
+        record.ok_or_else(|| AdminError::NotFound { kind: "claim of this import on image", name: self.image.name.clone(), known: Vec::new() })
+    }
+
+    /// Waits until all nodes act on the image's last snapshot or rollback.
+    fn settle(&self, cluster: &mut Cluster) -> Result<(), CliError> {
+        let changed = cluster.get::<Layers>(&key_of(layers::LAYERS, self.image.id))?;
+        changed.map_or(Ok(()), |(_, revision)| cluster.settle_at(revision))
+    }
+
+    /// Up to which byte of the image this stream has been received.
+    pub fn reached(&self, header: &Header) -> u64 {
+        if self.record.stage != Stage::Whole && self.record.stream == header.key() { self.record.reached_bytes } else { 0 }
+    }
+
+    /// Keeps the way back, and brings in what is parked of this stream. What is parked of another one goes.
+    pub fn begin(&mut self, cluster: &mut Cluster, header: &Header) -> Result<(), CliError> {
+        let reached_bytes = self.reached(header);
+        self.step(cluster, Some(header), |steps, record| {
+            steps.clone().complete(header)?;
+            steps.open(None)?;
+            let undo = steps.set_aside("import/undo", record.owner)?;
+            // Only tried: without a way back nothing is begun.
+            snapshots::roll_back(&steps.keys, steps.id, undo)?;
+            if let (Stage::Parked(parked), 1..) = (record.stage, reached_bytes) {
+                steps.then(snapshots::roll_back(&steps.keys, steps.id, parked)?);
+            }
+            steps.discard(record)?;
+            *record = Receiving { stream: header.key(), reached_bytes, stage: Stage::Changing(undo), ..*record };
+            steps.close()
+        })?;
+        self.settle(cluster)
+    }
+
+    /// Records how far the stream is durable.
+    pub fn checkpoint(&mut self, cluster: &mut Cluster, reached_bytes: u64) -> Result<(), CliError> {
+        self.step(cluster, None, |_, record| {
+            record.reached_bytes = reached_bytes;
+            Ok(())
+        })
+    }
+
+    /// All of the stream is durable: the image gets its size and its snapshot.
+    pub fn complete(&mut self, cluster: &mut Cluster, header: &Header) -> Result<(), CliError> {
+        self.step(cluster, Some(header), |steps, record| steps.complete(header).and_then(|()| steps.discard(record)))
+    }
+
+    /// Parks what has come of an increment, and makes the image what it was. No write may be under way.
+    pub fn rewind(&mut self, cluster: &mut Cluster) -> Result<(), CliError> {
+        let Stage::Changing(undo) = self.record.stage else { return Ok(()) };
+        self.step(cluster, None, |steps, record| {
+            steps.open(None)?;
+            let parked = (record.reached_bytes > 0).then(|| steps.set_aside("import/partial", record.owner)).transpose()?;
+            steps.then(snapshots::roll_back(&steps.keys, steps.id, undo)?);
+            steps.discard(record)?;
+            record.stage = parked.map_or(Stage::Whole, Stage::Parked);
+            steps.close()
+        })?;
+        self.settle(cluster)
+    }
+
+    /// Gives up what was received: the parked snapshot, or the whole of a new image.
+    pub fn abandon(&mut self, cluster: &mut Cluster) -> Result<(), CliError> {
+        let id = self.image.id;
+        match self.record.stage {
+            Stage::Filling => cluster.apply("the image", &images::reads_remove(id), |keys| self.own(keys).and(images::remove(keys, id))),
+            Stage::Parked(_) => self.step(cluster, None, Steps::discard),
+            Stage::Whole | Stage::Changing(_) => Ok(()),
+        }
+    }
+
+    /// Lets others open the image, if it is whole.
+    pub fn release(&mut self, cluster: &mut Cluster) -> Result<(), CliError> {
+        if let Stage::Whole | Stage::Parked(_) = self.record.stage {
+            self.settle(cluster)?;
+            self.step(cluster, None, |steps, _| steps.open(None))?;
+        }
+        Ok(())
+    }
+}
