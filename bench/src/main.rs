@@ -5,12 +5,14 @@
 //! figures are software cost and nothing else; plain fio on a tmpfs file on the same core, in the same
 //! minute, is the yardstick R; what the machine's sockets cost is measured beside it (`echo`). `rows` says what
 //! is measured and what is to be reached, `setting` makes the cluster and pins everything, `report` prints and
-//! writes. `attached` measures the ways through `drystone attach`.
+//! writes. `attached` measures the ways through `drystone attach`, `layers` and `storm` snapshots and clones.
 //!
 //! This room may know the client, and the parts of `cli` that start nodes and fio. Start reading at `run`.
 
 mod attached;
 mod echo;
+mod layers;
+mod storm;
 mod report;
 mod rows;
 mod setting;
@@ -31,7 +33,7 @@ use std::time::Duration;
 #[derive(Parser, Debug)]
 #[command(name = "bench", after_help = "Needs fio 3.33 or 3.39 and about 14 GiB free in /dev/shm.")]
 struct Args {
-    /// One short run of each row instead of five: to see that it works, not to quote
+    /// One short run of each row instead of five, and small images for layers: to see that it works, not to quote
     #[arg(long)]
     quick: bool,
     /// Runs of each row; the median counts
@@ -104,6 +106,8 @@ fn run(args: &Args) -> Result<(), CliError> {
         }
         setting.end()?;
     }
+layers::measure(&mut report, &wanted, &args.dir, layers::Effort { runs, seconds, quick: args.quick })?;
+storm::count(&mut report, &wanted)?;
     report.print()?;
     report.write()
 }

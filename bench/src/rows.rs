@@ -107,7 +107,8 @@ pub const START_REACH: Reach = Reach::AtMost(1.0);
 /// Megabytes.
 pub const RSS_REACH: Reach = Reach::AtMost(48.0);
 
-const fn row(name: &'static str, rw: &'static str, value: Value, reach: Reach) -> Row {
+/// 4 KiB at depth 128, through our engine.
+pub const fn row(name: &'static str, rw: &'static str, value: Value, reach: Reach) -> Row {
     Row { name, way: Way::Engine, rw, bs: "4k", depth: 128, value, reach, parts: None }
 }
 

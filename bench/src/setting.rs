@@ -8,7 +8,7 @@ use cli::error::CliError;
 use cli::fio::{FioJob, FioResult, Target};
 use cli::health::ClusterStatus;
 use cli::procfs;
-use cli::scrape::{Counters, fleet_counters};
+use cli::scrape::{Counters, data_core_sum, fleet_counters, scrape};
 use control::admin::PoolSpec;
 use placement::FailureDomain;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 const NODES: u64 = 3;
 const SLICES: u32 = 4;
-const POOL: &str = "bench";
+pub const POOL: &str = "bench";
 pub const IMAGE: &str = "bench";
 /// Bytes of the image and of the plain file: more than any cache inside the nodes holds.
 pub const IMAGE_BYTES: u64 = 1 << 30;
@@ -63,10 +63,10 @@ fn fleet(dir: &Path, disk_bytes: u64) -> Result<Fleet, CliError> {
     })
 }
 
-fn make_pool(cluster: &mut Cluster) -> Result<(), CliError> {
+pub fn make_pool(cluster: &mut Cluster, name: &str, copies: u64) -> Result<(), CliError> {
     cluster.create_pool(&PoolSpec {
-        name: POOL.into(),
-        copies: NODES as u8,
+        name: name.into(),
+        copies: copies as u8,
         min_copies: None,
         pg_count: None,
         failure_domain: FailureDomain::Host,
@@ -93,7 +93,7 @@ pub fn start_and_idle(base: &Path, runs: usize) -> Result<Idle, CliError> {
     let dir = temp_dir(base)?;
     let mut fleet = fleet(dir.path(), IDLE_DISK_BYTES)?;
     fleet.start_all()?;
-    make_pool(&mut Cluster::at(&fleet.controls())?)?;
+    make_pool(&mut Cluster::at(&fleet.controls())?, POOL, NODES)?;
     fleet.stop_all()?;
     let mut idle = Idle { start_to_active: Vec::new(), resident_mb: Vec::new() };
     for _ in 0..runs {
@@ -123,7 +123,7 @@ pub fn start_and_idle(base: &Path, runs: usize) -> Result<Idle, CliError> {
 pub struct Setting {
     // Dropped in this order: nodes before their files.
     fleet: Fleet,
-    cluster: Cluster,
+    pub cluster: Cluster,
     engine: PathBuf,
     /// What plain fio works on.
     pub plain_file: PathBuf,
@@ -137,7 +137,7 @@ impl Setting {
         let mut fleet = fleet(dir.path(), DISK_BYTES)?;
         fleet.start_all()?;
         let mut cluster = Cluster::at(&fleet.controls())?;
-        make_pool(&mut cluster)?;
+        make_pool(&mut cluster, POOL, NODES)?;
         cluster.create_image(IMAGE, POOL, IMAGE_BYTES)?;
         let engine = beside_this_program("libdrystone_fio.so")?;
         Ok(Self { fleet, cluster, engine, plain_file: dir.path().join("plain"), dir })
@@ -145,8 +145,13 @@ impl Setting {
 
     /// The image, through our engine.
     pub fn image_target(&self) -> Target {
+self.target(IMAGE)
+}
+
+/// Any image, through our engine.
+pub fn target(&self, image: &str) -> Target {
         let cluster = self.fleet.cluster_flag();
-        Target::Image { engine: self.engine.clone(), cluster, image: IMAGE.into() }
+        Target::Image { engine: self.engine.clone(), cluster, image: image.into() }
     }
 
     /// Control addresses, as `--cluster` wants them.
@@ -205,7 +210,8 @@ impl Setting {
         self.run(&job, target)
     }
 
-    fn run(&self, job: &FioJob, target: &Target) -> Result<FioResult, CliError> {
+/// Runs fio to its end.
+pub fn run(&self, job: &FioJob, target: &Target) -> Result<FioResult, CliError> {
         let mut run = job.spawn(target, self.dir.path())?;
         run.wait_until(Deadline::after(LIMIT))?.ok_or_else(|| CliError::TimedOut {
             what: format!("fio run {}", job.name),
@@ -225,6 +231,12 @@ impl Setting {
     pub fn counters(&self) -> Result<Counters, CliError> {
         fleet_counters(&self.fleet)
     }
+
+/// The sum of one metric over all nodes.
+pub fn counter(&self, family: &str) -> Result<f64, CliError> {
+let serving = self.fleet.nodes.iter().filter_map(|node| node.addresses.as_ref());
+serving.map(|at| Ok(data_core_sum(&scrape(at.http)?, family))).sum()
+}
 
     /// Stops the nodes cleanly.
     pub fn end(mut self) -> Result<(), CliError> {

@@ -11,7 +11,7 @@ fn engine() -> PathBuf {
     path
 }
 
-fn fio(cluster: &str, args: &[&str]) -> Output {
+pub fn fio(cluster: &str, args: &[&str]) -> Output {
     let dir = crate::common::temp_dir();
     let output = Command::new("fio")
         .arg("--name=t")

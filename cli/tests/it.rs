@@ -4,6 +4,7 @@
 
 mod alerts;
 mod attach;
+mod backup_tools;
 mod bad_input;
 mod broken_disks;
 mod capacity;
@@ -35,5 +36,6 @@ mod scrub;
 mod settings;
 mod single_node;
 mod slow_peers;
+mod streams;
 mod three_nodes;
 mod voters;

@@ -180,6 +180,13 @@ int main(int argc, char **argv)
         out[i] = (char)(i * 31 + i / 4096);
     CHECK(drystone_write(client, image, 4096, out, 3 * 131072, 7) == 0);
     CHECK(wait_for(7) == 0);
+
+    /* A snapshot is read-only in either mode, and has nothing of that write. */
+    uint64_t snapshot;
+    CHECK(drystone_open(client, "i@empty", DRYSTONE_READ_WRITE, &snapshot) == 0);
+    CHECK(drystone_write(client, snapshot, 4096, out, 4096, 7) == -EACCES);
+    CHECK(drystone_read(client, snapshot, 4096, in, 4096, 7) == 0 && wait_for(7) == 0 && in[1] == 0);
+    CHECK(drystone_close(client, snapshot) == 0);
     CHECK(drystone_flush(client, image, 8) == 0);
     CHECK(wait_for(8) == 0);
     CHECK(drystone_read(client, image, 4096, in, 3 * 131072, 9) == 0);
