@@ -26,7 +26,9 @@ impl Lookup {
     pub(crate) fn request(&self) -> Option<MetaRequest> {
         let (prefix, limit) = match (self.image, self.wanted.last()?) {
             (None, _) => (key::image_name(&self.name), 1),
-            (Some(image), name) => (layers::snapshot_name_key(image, name), if name.is_empty() { LIST_MAX } else { 1 }),
+            (Some(image), name) => {
+                (layers::snapshot_name_key(image, name), if name.is_empty() { LIST_MAX } else { 1 })
+            }
         };
         Some(MetaRequest::Range { prefix, limit })
     }

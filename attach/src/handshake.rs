@@ -6,7 +6,8 @@
 use crate::bitmaps::Lookup;
 use crate::inbox::Inbox;
 use crate::limits::{
-    BITMAPS_MAX, OPTION_BYTES_MAX, OPTIONS_MAX, PAYLOAD_BYTES_MAX, PREFERRED_BYTES, SECTOR_BYTES, STRING_BYTES_MAX,
+    BITMAPS_MAX, OPTION_BYTES_MAX, OPTIONS_MAX, PAYLOAD_BYTES_MAX, PREFERRED_BYTES, SECTOR_BYTES,
+    STRING_BYTES_MAX,
 };
 use crate::proto::{self, Fields, answer, export_flag, info, option, put_answer};
 use wire::{ImageId, Layer};
@@ -81,15 +82,15 @@ pub enum Refused {
 }
 
 impl Refused {
-/// Appends it as the answer to an option.
-fn put(&self, option: u32, out: &mut Vec<u8>) {
-let (code, why) = match self {
-Self::Unknown(why) => (answer::ERR_UNKNOWN, why),
-Self::Denied(why) => (answer::ERR_POLICY, why),
-};
-let cut = (0..=STRING_BYTES_MAX.min(why.len())).rev().find_map(|end| why.get(..end));
-put_answer(out, option, code, &[cut.unwrap_or_default().as_bytes()]);
-}
+    /// Appends it as the answer to an option.
+    fn put(&self, option: u32, out: &mut Vec<u8>) {
+        let (code, why) = match self {
+            Self::Unknown(why) => (answer::ERR_UNKNOWN, why),
+            Self::Denied(why) => (answer::ERR_POLICY, why),
+        };
+        let cut = (0..=STRING_BYTES_MAX.min(why.len())).rev().find_map(|end| why.get(..end));
+        put_answer(out, option, code, &[cut.unwrap_or_default().as_bytes()]);
+    }
 }
 
 /// How an image was asked for.
@@ -252,9 +253,9 @@ impl Handshake {
                 None => invalid(out, "not a name and a list of questions"),
             },
             option::LIST_META_CONTEXT | option::SET_META_CONTEXT => match self.contexts(option, data) {
-Ok(lookup) => return Some(Next::Find(lookup)),
-Err((code, why)) => put_answer(out, option, code, &[why.as_bytes()]),
-},
+                Ok(lookup) => return Some(Next::Find(lookup)),
+                Err((code, why)) => put_answer(out, option, code, &[why.as_bytes()]),
+            },
             _ => put_answer(out, option, answer::ERR_UNSUP, &[b"this server does not have the option"]),
         }
         None
@@ -266,50 +267,66 @@ Err((code, why)) => put_answer(out, option, code, &[why.as_bytes()]),
     }
 
     fn contexts(&mut self, option: u32, data: &[u8]) -> Result<Lookup, (u32, &'static str)> {
-let lists = option == option::LIST_META_CONTEXT;
-self.selection.take_if(|_| !lists);
-let (export, queries) = decode_queries(data).ok_or((answer::ERR_INVALID, "not a name and a list of queries"))?;
-if !self.structured {
-return Err((answer::ERR_INVALID, "structured replies come first"));
-}
-// Wildcards select nothing.
-let lists_all = |wildcard| lists && (queries.is_empty() || queries.contains(&wildcard));
-let allocation = queries.contains(&proto::ALLOCATION) || lists_all("base:");
-let named = queries.iter().filter_map(|query| query.strip_prefix(proto::BITMAP));
-let mut wanted: Vec<String> = named.filter(|name| !name.is_empty()).map(str::to_owned).collect();
-if wanted.len() > BITMAPS_MAX {
-return Err((answer::ERR_TOO_BIG, "too many dirty bitmaps at once"));
-}
-wanted.extend((lists_all("qemu:") || lists_all(proto::BITMAP)).then(String::new));
-self.state = State::Finding { option, export: export.to_owned(), allocation };
-Ok(Lookup::new(export, wanted))
-}
+        let lists = option == option::LIST_META_CONTEXT;
+        self.selection.take_if(|_| !lists);
+        let (export, queries) =
+            decode_queries(data).ok_or((answer::ERR_INVALID, "not a name and a list of queries"))?;
+        if !self.structured {
+            return Err((answer::ERR_INVALID, "structured replies come first"));
+        }
+        // Wildcards select nothing.
+        let lists_all = |wildcard| lists && (queries.is_empty() || queries.contains(&wildcard));
+        let allocation = queries.contains(&proto::ALLOCATION) || lists_all("base:");
+        let named = queries.iter().filter_map(|query| query.strip_prefix(proto::BITMAP));
+        let mut wanted: Vec<String> = named.filter(|name| !name.is_empty()).map(str::to_owned).collect();
+        if wanted.len() > BITMAPS_MAX {
+            return Err((answer::ERR_TOO_BIG, "too many dirty bitmaps at once"));
+        }
+        wanted.extend((lists_all("qemu:") || lists_all(proto::BITMAP)).then(String::new));
+        self.state = State::Finding { option, export: export.to_owned(), allocation };
+        Ok(Lookup::new(export, wanted))
+    }
 
-/// The answer to `Next::Find`.
-pub fn found(&mut self, result: Result<Lookup, Refused>, out: &mut Vec<u8>) {
-let State::Finding { option, export, allocation } = std::mem::replace(&mut self.state, State::Head) else { return };
-let Lookup { image, found, .. } = match result {
-Ok(lookup) => lookup,
-Err(refused) => return refused.put(option, out),
-};
-let sets = option == option::SET_META_CONTEXT;
-let bitmaps = (proto::FIRST_BITMAP_ID..).zip(found.values()).map(|(id, name)| (id, proto::BITMAP, name.as_str()));
-for (id, kind, name) in allocation.then_some((proto::ALLOCATION_ID, proto::ALLOCATION, "")).into_iter().chain(bitmaps) {
-let id = if sets { id } else { 0 };
-put_answer(out, option, answer::META_CONTEXT, &[&id.to_be_bytes(), kind.as_bytes(), name.as_bytes()]);
-}
-if sets {
-let bitmaps = std::array::from_fn(|nth| found.keys().nth(nth).copied());
-self.selection = Some(Selection { export, image, agreed: Agreed { structured: true, allocation, bitmaps } });
-}
-put_answer(out, option, answer::ACK, &[]);
-}
+    /// The answer to `Next::Find`.
+    pub fn found(&mut self, result: Result<Lookup, Refused>, out: &mut Vec<u8>) {
+        let State::Finding { option, export, allocation } = std::mem::replace(&mut self.state, State::Head)
+        else {
+            return;
+        };
+        let Lookup { image, found, .. } = match result {
+            Ok(lookup) => lookup,
+            Err(refused) => return refused.put(option, out),
+        };
+        let sets = option == option::SET_META_CONTEXT;
+        let bitmaps = (proto::FIRST_BITMAP_ID..)
+            .zip(found.values())
+            .map(|(id, name)| (id, proto::BITMAP, name.as_str()));
+        for (id, kind, name) in
+            allocation.then_some((proto::ALLOCATION_ID, proto::ALLOCATION, "")).into_iter().chain(bitmaps)
+        {
+            let id = if sets { id } else { 0 };
+            put_answer(
+                out,
+                option,
+                answer::META_CONTEXT,
+                &[&id.to_be_bytes(), kind.as_bytes(), name.as_bytes()],
+            );
+        }
+        if sets {
+            let bitmaps = std::array::from_fn(|nth| found.keys().nth(nth).copied());
+            self.selection =
+                Some(Selection { export, image, agreed: Agreed { structured: true, allocation, bitmaps } });
+        }
+        put_answer(out, option, answer::ACK, &[]);
+    }
 
-/// Whether the dirty bitmaps chosen for the export that is being opened are another image's, which had its name then.
-pub fn has_bitmaps_of_other(&self, image: ImageId) -> bool {
-let both = self.selection.as_ref().zip(self.chosen());
-both.is_some_and(|(selection, (name, _))| selection.export == name && selection.image.is_some_and(|of| of != image))
-}
+    /// Whether the dirty bitmaps chosen for the export that is being opened are another image's, which had its name then.
+    pub fn has_bitmaps_of_other(&self, image: ImageId) -> bool {
+        let both = self.selection.as_ref().zip(self.chosen());
+        both.is_some_and(|(selection, (name, _))| {
+            selection.export == name && selection.image.is_some_and(|of| of != image)
+        })
+    }
 
     /// The image that was asked for, until `opened`, and whether it is to be used, not only described.
     pub fn chosen(&self) -> Option<(&str, bool)> {
@@ -322,8 +339,11 @@ both.is_some_and(|(selection, (name, _))| selection.export == name && selection.
         let State::Opening { wish, name } = std::mem::replace(&mut self.state, State::Head) else {
             return Next::Refuse("an answer without a question");
         };
-let selection = self.selection.as_ref().filter(|selection| selection.export == name);
-let agreed = selection.map_or(Agreed { structured: self.structured, ..Agreed::default() }, |selection| selection.agreed);
+        let selection = self.selection.as_ref().filter(|selection| selection.export == name);
+        let agreed = selection
+            .map_or(Agreed { structured: self.structured, ..Agreed::default() }, |selection| {
+                selection.agreed
+            });
         match (wish, result) {
             (Wish::ExportName, Err(_)) => Next::Refuse("the image cannot be had"),
             (Wish::ExportName, Ok(export)) => {
@@ -335,7 +355,7 @@ let agreed = selection.map_or(Agreed { structured: self.structured, ..Agreed::de
                 Next::Transmit(agreed)
             }
             (Wish::Info { option, .. }, Err(refused)) => {
-refused.put(option, out);
+                refused.put(option, out);
                 Next::Bytes
             }
             (Wish::Info { option, wants_name }, Ok(export)) => {
@@ -363,7 +383,7 @@ refused.put(option, out);
                 }
                 put_answer(out, option::LIST, answer::ACK, &[]);
             }
-Err(refused) => refused.put(option::LIST, out),
+            Err(refused) => refused.put(option::LIST, out),
         }
     }
 
@@ -391,11 +411,11 @@ fn decode_wish(data: &[u8]) -> Option<(&str, bool)> {
 
 /// The data of the options for metadata contexts.
 fn decode_queries(data: &[u8]) -> Option<(&str, Vec<&str>)> {
-let mut fields = Fields(data);
-let name = fields.string()?;
-// Each takes four bytes at least, so that the data's length bounds this.
-let queries = (0..fields.u32()?).map(|_| fields.string()).collect::<Option<_>>()?;
-fields.0.is_empty().then_some((name, queries))
+    let mut fields = Fields(data);
+    let name = fields.string()?;
+    // Each takes four bytes at least, so that the data's length bounds this.
+    let queries = (0..fields.u32()?).map(|_| fields.string()).collect::<Option<_>>()?;
+    fields.0.is_empty().then_some((name, queries))
 }
 
 #[cfg(test)]

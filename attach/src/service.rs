@@ -180,7 +180,15 @@ impl Attach {
         }
         let mut out = Outbox::default();
         let phase = Phase::Choosing(Handshake::new(&mut out.small));
-        let peer = Peer { conn, connected: true, since: env.now(), inbox: Inbox::default(), out, phase, lookup: None };
+        let peer = Peer {
+            conn,
+            connected: true,
+            since: env.now(),
+            inbox: Inbox::default(),
+            out,
+            phase,
+            lookup: None,
+        };
         if place == self.peers.len() {
             self.peers.push(None);
         }
@@ -240,14 +248,17 @@ impl Attach {
             AdminDone::Meta { ticket, result } => {
                 let Some((place, peer)) = self.who_asked(ticket) else { return };
                 if let Phase::Choosing(handshake) = &mut peer.phase {
-match (peer.lookup.take(), items(result).map_err(|why| Refused::Denied(why.to_string()))) {
-(None, items) => handshake.listed(items.map(|items| names(&items)), &mut peer.out.small),
-(Some(_), Err(refused)) => handshake.found(Err(refused), &mut peer.out.small),
-(Some(mut lookup), Ok(items)) => {
-lookup.answered(&items);
-self.look_up(env, place, lookup);
-}
-}
+                    match (peer.lookup.take(), items(result).map_err(|why| Refused::Denied(why.to_string())))
+                    {
+                        (None, items) => {
+                            handshake.listed(items.map(|items| names(&items)), &mut peer.out.small)
+                        }
+                        (Some(_), Err(refused)) => handshake.found(Err(refused), &mut peer.out.small),
+                        (Some(mut lookup), Ok(items)) => {
+                            lookup.answered(&items);
+                            self.look_up(env, place, lookup);
+                        }
+                    }
                 }
                 self.dirty.push_back(place);
             }
@@ -255,17 +266,17 @@ self.look_up(env, place, lookup);
         }
     }
 
-/// Asks the next question of a search, or gives the handshake its result.
-fn look_up(&mut self, env: &mut dyn Env, place: u16, lookup: Lookup) {
-let Some(Some(peer)) = self.peers.get_mut(usize::from(place)) else { return };
-if let Some(request) = lookup.request() {
-self.asked.insert(self.client.meta(env, request), peer.conn);
-peer.lookup = Some(lookup);
-} else if let Phase::Choosing(handshake) = &mut peer.phase {
-handshake.found(Ok(lookup), &mut peer.out.small);
-}
-self.dirty.push_back(place);
-}
+    /// Asks the next question of a search, or gives the handshake its result.
+    fn look_up(&mut self, env: &mut dyn Env, place: u16, lookup: Lookup) {
+        let Some(Some(peer)) = self.peers.get_mut(usize::from(place)) else { return };
+        if let Some(request) = lookup.request() {
+            self.asked.insert(self.client.meta(env, request), peer.conn);
+            peer.lookup = Some(lookup);
+        } else if let Phase::Choosing(handshake) = &mut peer.phase {
+            handshake.found(Ok(lookup), &mut peer.out.small);
+        }
+        self.dirty.push_back(place);
+    }
 
     /// The connection that waits for this, if it still does.
     fn who_asked(&mut self, ticket: AdminTicket) -> Option<(u16, &mut Peer)> {
@@ -276,14 +287,17 @@ self.dirty.push_back(place);
 
     fn opened(&mut self, env: &mut dyn Env, ticket: AdminTicket, result: Result<ImageHandle, AdminError>) {
         let info = result.as_ref().ok().and_then(|image| self.client.info(*image));
-        let read_only = self.mode == OpenMode::ReadOnly || result.as_ref().is_ok_and(|image| self.client.snapshot_of(*image).is_some());
+        let read_only = self.mode == OpenMode::ReadOnly
+            || result.as_ref().is_ok_and(|image| self.client.snapshot_of(*image).is_some());
         let mut unused = result.as_ref().ok().copied();
         if let Some((place, peer)) = self.who_asked(ticket)
             && let Phase::Choosing(handshake) = &mut peer.phase
         {
             let export = match (&result, info) {
-(Ok(_), Some(info)) if handshake.has_bitmaps_of_other(info.id) => Err(Refused::Denied("another image has taken the name meanwhile".to_owned())),
-(Ok(_), Some(info)) => Ok(Export { size_bytes: info.disk_bytes, read_only }),
+                (Ok(_), Some(info)) if handshake.has_bitmaps_of_other(info.id) => {
+                    Err(Refused::Denied("another image has taken the name meanwhile".to_owned()))
+                }
+                (Ok(_), Some(info)) => Ok(Export { size_bytes: info.disk_bytes, read_only }),
                 (Err(why), _) if *why != AdminError::NotFound => Err(Refused::Denied(why.to_string())),
                 _ => Err(Refused::Unknown(AdminError::NotFound.to_string())),
             };
@@ -336,8 +350,8 @@ self.dirty.push_back(place);
                     let ticket = self.client.meta(env, request);
                     self.asked.insert(ticket, conn);
                 }
-Next::Find(lookup) => return self.look_up(env, place, lookup),
-Next::End => ended = true,
+                Next::Find(lookup) => return self.look_up(env, place, lookup),
+                Next::End => ended = true,
                 Next::Refuse(why) => refused = Some(why),
                 Next::Bytes | Next::Transmit(_) => {}
             },
@@ -420,19 +434,22 @@ Next::End => ended = true,
 
 /// The keys of an answer: no more than one list holds.
 fn items(reply: Result<MetaReply, AdminError>) -> Result<Vec<KeyValue>, AdminError> {
-let MetaReply::Range { items, more, .. } = reply? else {
-return Err(AdminError::Malformed { key: key::IMAGES.to_owned() });
-};
-if more && items.len() > 1 {
-tracing::warn!(listed = items.len(), "a client that asked for all images or bitmaps is not told of all");
-}
-Ok(items)
+    let MetaReply::Range { items, more, .. } = reply? else {
+        return Err(AdminError::Malformed { key: key::IMAGES.to_owned() });
+    };
+    if more && items.len() > 1 {
+        tracing::warn!(
+            listed = items.len(),
+            "a client that asked for all images or bitmaps is not told of all"
+        );
+    }
+    Ok(items)
 }
 
 /// The images that can be opened, by name.
 fn names(items: &[KeyValue]) -> Vec<String> {
-let images = items.iter().filter_map(|item| serde_json::from_str::<Image>(&item.value).ok());
-images.filter(|image| image.state() == ImageState::Ready).map(|image| image.name).collect()
+    let images = items.iter().filter_map(|item| serde_json::from_str::<Image>(&item.value).ok());
+    images.filter(|image| image.state() == ImageState::Ready).map(|image| image.name).collect()
 }
 
 impl Service for Attach {

@@ -123,21 +123,23 @@ fn part_len(offset: u64, end: u64, most: u64) -> u64 {
 
 /// Answers a block status request, with a chunk for each context. Where nobody can say what is written, all of it may be.
 fn put_extents(asked: &UnderWay, agreed: &Agreed, out: &mut Vec<u8>) {
-if let Some(problem) = asked.problem.filter(|_| agreed.bitmaps.iter().any(Option::is_some)) {
-return proto::put_error(out, asked.cookie, true, problem);
-}
-for (nth, ((id, since), map)) in agreed.contexts().zip(&asked.data).enumerate() {
-let map = map.as_ref().filter(|_| asked.problem.is_none()).map(IoBuf::as_slice);
-let mut extents = extents(asked.offset, asked.end, map, since.map_or(ALLOCATION, |_| DIRTY));
-if asked.first_only { extents.truncate(1); }
-let flags = if nth + 1 == asked.data.len() { chunk::DONE } else { 0 };
-proto::put_chunk(out, asked.cookie, flags, chunk::BLOCK_STATUS, 4 + 8 * extents.len() as u32);
-out.extend_from_slice(&id.to_be_bytes());
-for extent in extents {
-out.extend_from_slice(&extent.len.to_be_bytes());
-out.extend_from_slice(&extent.flags.to_be_bytes());
-}
-}
+    if let Some(problem) = asked.problem.filter(|_| agreed.bitmaps.iter().any(Option::is_some)) {
+        return proto::put_error(out, asked.cookie, true, problem);
+    }
+    for (nth, ((id, since), map)) in agreed.contexts().zip(&asked.data).enumerate() {
+        let map = map.as_ref().filter(|_| asked.problem.is_none()).map(IoBuf::as_slice);
+        let mut extents = extents(asked.offset, asked.end, map, since.map_or(ALLOCATION, |_| DIRTY));
+        if asked.first_only {
+            extents.truncate(1);
+        }
+        let flags = if nth + 1 == asked.data.len() { chunk::DONE } else { 0 };
+        proto::put_chunk(out, asked.cookie, flags, chunk::BLOCK_STATUS, 4 + 8 * extents.len() as u32);
+        out.extend_from_slice(&id.to_be_bytes());
+        for extent in extents {
+            out.extend_from_slice(&extent.len.to_be_bytes());
+            out.extend_from_slice(&extent.flags.to_be_bytes());
+        }
+    }
 }
 
 impl Transmission {
@@ -230,7 +232,9 @@ impl Transmission {
         match request.command {
             Command::Unknown(_) => return Err(Problem::Unknown),
             Command::Flush | Command::Disconnect => return Ok(()),
-            Command::BlockStatus if self.agreed.contexts().next().is_none() => return Err(Problem::NoContext),
+            Command::BlockStatus if self.agreed.contexts().next().is_none() => {
+                return Err(Problem::NoContext);
+            }
             Command::Read if request.len > PAYLOAD_BYTES_MAX && self.agreed.structured => {
                 return Err(Problem::Overflow);
             }
@@ -306,11 +310,11 @@ impl Transmission {
             // Clients ask again for the rest.
             end = end.min(offset - offset % BLOCK_BYTES as u64 + MAX_IO_BYTES);
             let blocks = end.div_ceil(BLOCK_BYTES as u64) - offset / BLOCK_BYTES as u64;
-data.extend(self.agreed.contexts().map(|_| storage.buffer(blocks as usize)));
-if data.iter().any(Option::is_none) {
-self.state = State::Begin(request);
-return false;
-}
+            data.extend(self.agreed.contexts().map(|_| storage.buffer(blocks as usize)));
+            if data.iter().any(Option::is_none) {
+                self.state = State::Begin(request);
+                return false;
+            }
         } else if request.command == Command::Trim {
             // What is not a whole block stays.
             offset = offset.next_multiple_of(BLOCK_BYTES as u64);
@@ -325,7 +329,8 @@ return false;
             next: offset,
             end,
             in_flight: 0,
-problem: None, parts: 0,
+            problem: None,
+            parts: 0,
             first_only: request.has(command_flag::REQ_ONE),
             data,
             bytes,
@@ -362,20 +367,22 @@ problem: None, parts: 0,
             let (offset, len, block) = (read.next, buf.len() as u64, BLOCK_BYTES as u64);
             let (op, next) = match read.command {
                 Command::BlockStatus => {
-let next = if usize::from(part) + 1 == read.data.len() { read.end } else { offset };
-let offset = offset - offset % block;
-match self.agreed.contexts().nth(part.into()) {
-Some((_, Some(since))) => (Op::Changed { offset, buf, since }, next),
-_ => (Op::Written { offset, buf }, next),
-}
-}
+                    let next = if usize::from(part) + 1 == read.data.len() { read.end } else { offset };
+                    let offset = offset - offset % block;
+                    match self.agreed.contexts().nth(part.into()) {
+                        Some((_, Some(since))) => (Op::Changed { offset, buf, since }, next),
+                        _ => (Op::Written { offset, buf }, next),
+                    }
+                }
                 _ => (Op::Read { offset, buf }, offset + len),
             };
             match storage.submit(op, Piece { request, part }) {
                 Ok(()) => read.in_flight += 1,
                 Err(Declined::Busy(op)) => {
-                    if let (Op::Read { buf, .. } | Op::Written { buf, .. } | Op::Changed { buf, .. }, Some(place)) =
-                        (op, read.data.get_mut(usize::from(part)))
+                    if let (
+                        Op::Read { buf, .. } | Op::Written { buf, .. } | Op::Changed { buf, .. },
+                        Some(place),
+                    ) = (op, read.data.get_mut(usize::from(part)))
                     {
                         *place = Some(buf);
                     }
@@ -504,7 +511,13 @@ _ => (Op::Written { offset, buf }, next),
                 proto::put_error(&mut out.small, done.cookie, self.agreed.structured, problem);
             }
             None if done.command == Command::Read && self.agreed.structured => {
-                proto::put_chunk(&mut out.small, done.cookie, chunk::DONE, chunk::OFFSET_DATA, 8 + done.bytes as u32);
+                proto::put_chunk(
+                    &mut out.small,
+                    done.cookie,
+                    chunk::DONE,
+                    chunk::OFFSET_DATA,
+                    8 + done.bytes as u32,
+                );
                 out.small.extend_from_slice(&done.offset.to_be_bytes());
             }
             None => proto::put_simple(&mut out.small, done.cookie, 0),

@@ -44,10 +44,21 @@ pub struct Effort {
 }
 
 /// Adds the rows that are wanted.
-pub fn measure(report: &mut Report, wanted: &dyn Fn(&str) -> bool, dir: &Path, effort: Effort) -> Result<(), CliError> {
+pub fn measure(
+    report: &mut Report,
+    wanted: &dyn Fn(&str) -> bool,
+    dir: &Path,
+    effort: Effort,
+) -> Result<(), CliError> {
     for (name, measure) in ROWS.into_iter().filter(|(name, _)| wanted(name)) {
         crate::progress(name);
-        let mut bench = Bench { setting: Setting::new(dir)?, report, name, effort, objects: if effort.quick { 128 } else { 2048 } };
+        let mut bench = Bench {
+            setting: Setting::new(dir)?,
+            report,
+            name,
+            effort,
+            objects: if effort.quick { 128 } else { 2048 },
+        };
         measure(&mut bench)?;
         bench.setting.end()?;
     }
@@ -68,7 +79,9 @@ struct Log(Vec<(u64, u64)>);
 impl Log {
     /// A percentile, in microseconds, of the operations that were under way in any of these windows.
     fn percentile(&self, percent: usize, windows: &[Window]) -> f64 {
-        let meets = |(end_ms, ns): &&(u64, u64)| windows.iter().any(|window| end_ms >= window.start() && end_ms - ns / 1_000_000 <= *window.end());
+        let meets = |(end_ms, ns): &&(u64, u64)| {
+            windows.iter().any(|window| end_ms >= window.start() && end_ms - ns / 1_000_000 <= *window.end())
+        };
         let met: Vec<_> = self.0.iter().filter(meets).collect();
         met.get(met.len().saturating_sub(1) * percent / 100).map_or(f64::NAN, |(_, ns)| *ns as f64 / 1e3)
     }
@@ -90,7 +103,10 @@ impl Bench<'_> {
 
     /// Writes this block of every object.
     fn write(&self, image: &str, block: usize) -> Result<(), CliError> {
-        let extra = vec![format!("--offset={}", block * BLOCK_BYTES), format!("--io_size={}", self.objects * BLOCK_BYTES)];
+        let extra = vec![
+            format!("--offset={}", block * BLOCK_BYTES),
+            format!("--io_size={}", self.objects * BLOCK_BYTES),
+        ];
         let job = FioJob { name: "fill".into(), rw: "write:124k", bs: "4k", depth: 128, extra };
         self.setting.run(&job, &self.setting.target(image)).map(drop)
     }
@@ -113,8 +129,16 @@ impl Bench<'_> {
             let parent = level.to_string();
             (level..OBJECT_BLOCKS).step_by(depth).try_for_each(|block| self.write(&parent, block))?;
             let Snapshot { image, lineage, .. } = self.snapshot(&parent, 0)?;
-            let new = NewClone { image, layer: lineage.layer, name: (level + 1).to_string(), pool: POOL.into(), size_bytes: None };
-            self.setting.cluster.change("the images", &clones::reads_create(&new), |keys| clones::create(keys, &new, now_ms()))?;
+            let new = NewClone {
+                image,
+                layer: lineage.layer,
+                name: (level + 1).to_string(),
+                pool: POOL.into(),
+                size_bytes: None,
+            };
+            self.setting.cluster.change("the images", &clones::reads_create(&new), |keys| {
+                clones::create(keys, &new, now_ms())
+            })?;
         }
         Ok(depth.to_string())
     }
@@ -125,14 +149,22 @@ impl Bench<'_> {
     }
 
     /// Does something that takes about the time of a run while fio works, and logs every operation.
-    fn under_load<T>(&mut self, image: &str, rw: &'static str, act: impl FnOnce(&mut Self, Duration) -> Result<T, CliError>) -> Result<(T, Log), CliError> {
+    fn under_load<T>(
+        &mut self,
+        image: &str,
+        rw: &'static str,
+        act: impl FnOnce(&mut Self, Duration) -> Result<T, CliError>,
+    ) -> Result<(T, Log), CliError> {
         let mut job = Self::job(rw, self.effort.seconds + 2 * WARM_UP.as_secs() as u32);
-        job.extra.extend(["--write_lat_log=load", "--log_unix_epoch=1", "--log_entries=1000000"].map(String::from));
+        job.extra.extend(
+            ["--write_lat_log=load", "--log_unix_epoch=1", "--log_entries=1000000"].map(String::from),
+        );
         let mut fio = job.spawn(&self.setting.target(image), &self.setting.path(""))?;
         self.setting.cluster.pause(WARM_UP)?;
         let done = act(self, Duration::from_secs(self.effort.seconds.into()))?;
         fio.wait_until(Deadline::after(LIMIT))?;
-        let text = std::fs::read_to_string(self.setting.path("load_lat.1.log")).map_err(io("read fio's log"))?;
+        let text =
+            std::fs::read_to_string(self.setting.path("load_lat.1.log")).map_err(io("read fio's log"))?;
         let entry = |line: &str| {
             let mut numbers = line.split(", ").map_while(|field| field.parse().ok());
             numbers.next().zip(numbers.next())
@@ -173,16 +205,23 @@ impl Bench<'_> {
             let (taken, log) = self.under_load(image, "randwrite", |bench, time| {
                 let pause = time / SNAPSHOTS as u32;
                 let take = |number| {
-                    let (start, snapshot, end) = (now_ms(), bench.snapshot(image, run * SNAPSHOTS + number)?, now_ms());
+                    let (start, snapshot, end) =
+                        (now_ms(), bench.snapshot(image, run * SNAPSHOTS + number)?, now_ms());
                     let calm = end + pause.as_millis() as u64 / 3;
                     during.push(start..=end);
                     control.push(calm..=calm + end - start);
                     between.push(calm..=2 * calm - end);
-                    bench.setting.cluster.pause(pause.max(Duration::from_millis(3 * (end - start)))).map(|()| snapshot)
+                    bench
+                        .setting
+                        .cluster
+                        .pause(pause.max(Duration::from_millis(3 * (end - start))))
+                        .map(|()| snapshot)
                 };
                 (0..SNAPSHOTS).map(take).collect::<Result<Vec<_>, CliError>>()
             })?;
-            pairs.push([during, control].map(|windows| log.percentile(100, &windows) / log.percentile(99, &between)));
+            pairs.push(
+                [during, control].map(|windows| log.percentile(100, &windows) / log.percentile(99, &between)),
+            );
             self.remove_all(&taken)?;
         }
         self.report.add_pairs(self.name, "times p99", &pairs, Reach::AtMost(2.0));
@@ -209,7 +248,8 @@ impl Bench<'_> {
         let (flat, row): (&str, Row) = (self.flat()?, row(self.name, "randread", Value::CpuPerOp, reach));
         let (setting, job) = (&self.setting, Self::job(row.rw, self.effort.seconds));
         let run = |image: &str| -> Result<Measured, CliError> {
-            let (counters, cpu, result) = (setting.counters()?, setting.nodes_cpu()?, setting.run(&job, &setting.target(image))?);
+            let (counters, cpu, result) =
+                (setting.counters()?, setting.nodes_cpu()?, setting.run(&job, &setting.target(image))?);
             let cpu = setting.nodes_cpu()?.saturating_sub(cpu) + result.cpu;
             Ok(Measured::of(&row, &result, cpu, Some(setting.counters()?.since(&counters))))
         };
@@ -227,7 +267,9 @@ impl Bench<'_> {
             let logged = bench.under_load(&image, "randread", |bench, time| {
                 let cluster = &mut bench.setting.cluster;
                 if flattens {
-                    cluster.change("the image", &clones::reads_flatten(id), |keys| clones::flatten(keys, id, 0))?;
+                    cluster.change("the image", &clones::reads_flatten(id), |keys| {
+                        clones::flatten(keys, id, 0)
+                    })?;
                 }
                 let (start, deadline) = (now_ms(), Deadline::after(time));
                 while !deadline.passed() && !cluster.ancestors(id)?.is_empty() {
@@ -250,7 +292,12 @@ impl Bench<'_> {
         (0..blocks).try_for_each(|block| self.write(image, block))?;
         self.snapshot(image, 1)?;
         let bytes = [self.remove_all(&[older])?, (self.objects * blocks * BLOCK_BYTES) as f64];
-        self.report.add_pairs(self.name, "MiB moved", &[bytes.map(|bytes| bytes / f64::from(1 << 20))], Reach::TimesPlain(1.0));
+        self.report.add_pairs(
+            self.name,
+            "MiB moved",
+            &[bytes.map(|bytes| bytes / f64::from(1 << 20))],
+            Reach::TimesPlain(1.0),
+        );
         Ok(())
     }
 
@@ -267,7 +314,11 @@ impl Bench<'_> {
         Ok(last - before)
     }
 
-    fn wait_until(&mut self, what: &str, mut holds: impl FnMut(&mut Setting) -> Result<bool, CliError>) -> Result<(), CliError> {
+    fn wait_until(
+        &mut self,
+        what: &str,
+        mut holds: impl FnMut(&mut Setting) -> Result<bool, CliError>,
+    ) -> Result<(), CliError> {
         let deadline = Deadline::after(LIMIT);
         while !holds(&mut self.setting)? {
             if deadline.passed() {

@@ -12,10 +12,10 @@
 mod attached;
 mod echo;
 mod layers;
-mod storm;
 mod report;
 mod rows;
 mod setting;
+mod storm;
 
 use clap::Parser;
 use cli::error::CliError;
@@ -106,8 +106,8 @@ fn run(args: &Args) -> Result<(), CliError> {
         }
         setting.end()?;
     }
-layers::measure(&mut report, &wanted, &args.dir, layers::Effort { runs, seconds, quick: args.quick })?;
-storm::count(&mut report, &wanted)?;
+    layers::measure(&mut report, &wanted, &args.dir, layers::Effort { runs, seconds, quick: args.quick })?;
+    storm::count(&mut report, &wanted)?;
     report.print()?;
     report.write()
 }

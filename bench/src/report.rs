@@ -115,11 +115,20 @@ impl Report {
         self.entries.push(Entry { name: name.into(), unit, reach, row: None, runs, plain, values });
     }
 
-/// The same with a yardstick of its own: each run's value, and the yardstick's.
-pub fn add_pairs(&mut self, name: &str, unit: &'static str, pairs: &[[f64; 2]], reach: Reach) {
-let (values, plain) = pairs.iter().map(|&[own, value]| (own, Measured { value, ..Measured::default() })).unzip();
-self.entries.push(Entry { name: name.into(), unit, reach, row: None, runs: Vec::new(), plain, values });
-}
+    /// The same with a yardstick of its own: each run's value, and the yardstick's.
+    pub fn add_pairs(&mut self, name: &str, unit: &'static str, pairs: &[[f64; 2]], reach: Reach) {
+        let (values, plain) =
+            pairs.iter().map(|&[own, value]| (own, Measured { value, ..Measured::default() })).unzip();
+        self.entries.push(Entry {
+            name: name.into(),
+            unit,
+            reach,
+            row: None,
+            runs: Vec::new(),
+            plain,
+            values,
+        });
+    }
 
     /// Adds a measurement of a yardstick.
     pub fn add_yardstick(&mut self, yardstick: &Yardstick, us: f64) {
@@ -216,7 +225,7 @@ self.entries.push(Entry { name: name.into(), unit, reach, row: None, runs: Vec::
         output::line(
             "R: plain fio; for attach-… fio with our engine. LOAD: fio, or the vhost-user front end",
         )?;
-output::line(crate::layers::YARDSTICKS)?;
+        output::line(crate::layers::YARDSTICKS)?;
         output::line("parts: round trips, drive and checksums that the figure cannot do without here")?;
         Ok(())
     }

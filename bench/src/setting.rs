@@ -145,11 +145,11 @@ impl Setting {
 
     /// The image, through our engine.
     pub fn image_target(&self) -> Target {
-self.target(IMAGE)
-}
+        self.target(IMAGE)
+    }
 
-/// Any image, through our engine.
-pub fn target(&self, image: &str) -> Target {
+    /// Any image, through our engine.
+    pub fn target(&self, image: &str) -> Target {
         let cluster = self.fleet.cluster_flag();
         Target::Image { engine: self.engine.clone(), cluster, image: image.into() }
     }
@@ -210,8 +210,8 @@ pub fn target(&self, image: &str) -> Target {
         self.run(&job, target)
     }
 
-/// Runs fio to its end.
-pub fn run(&self, job: &FioJob, target: &Target) -> Result<FioResult, CliError> {
+    /// Runs fio to its end.
+    pub fn run(&self, job: &FioJob, target: &Target) -> Result<FioResult, CliError> {
         let mut run = job.spawn(target, self.dir.path())?;
         run.wait_until(Deadline::after(LIMIT))?.ok_or_else(|| CliError::TimedOut {
             what: format!("fio run {}", job.name),
@@ -232,11 +232,11 @@ pub fn run(&self, job: &FioJob, target: &Target) -> Result<FioResult, CliError> 
         fleet_counters(&self.fleet)
     }
 
-/// The sum of one metric over all nodes.
-pub fn counter(&self, family: &str) -> Result<f64, CliError> {
-let serving = self.fleet.nodes.iter().filter_map(|node| node.addresses.as_ref());
-serving.map(|at| Ok(data_core_sum(&scrape(at.http)?, family))).sum()
-}
+    /// The sum of one metric over all nodes.
+    pub fn counter(&self, family: &str) -> Result<f64, CliError> {
+        let serving = self.fleet.nodes.iter().filter_map(|node| node.addresses.as_ref());
+        serving.map(|at| Ok(data_core_sum(&scrape(at.http)?, family))).sum()
+    }
 
     /// Stops the nodes cleanly.
     pub fn end(mut self) -> Result<(), CliError> {

@@ -17,11 +17,16 @@ const COPIES: u8 = 3;
 const DISKS: u64 = 4;
 const SLICES: u64 = 4;
 /// Each machine touches every object of the same stripes once: 400 MiB read and 40 MiB written in a boot, 4 MiB at an instant.
-const LOADS: [(&str, bool, u64); 4] = [("read", false, 100), ("write", true, 10), ("read-instant", false, 1), ("write-instant", true, 1)];
+const LOADS: [(&str, bool, u64); 4] =
+    [("read", false, 100), ("write", true, 10), ("read-instant", false, 1), ("write-instant", true, 1)];
 
 fn host(id: u64) -> Node {
     let slice = |id: u64| Slice { id: SliceId(id), core: (id % SLICES) as u16, size_bytes: 1 << 40 };
-    let disk = |id: u64| Disk { uuid: DiskUuid(id.into()), path: String::new(), slices: (id * SLICES..(id + 1) * SLICES).map(slice).collect() };
+    let disk = |id: u64| Disk {
+        uuid: DiskUuid(id.into()),
+        path: String::new(),
+        slices: (id * SLICES..(id + 1) * SLICES).map(slice).collect(),
+    };
     Node {
         id: NodeId(id),
         host: id.to_string(),
@@ -38,7 +43,8 @@ fn busiest(lists: &[Vec<SliceId>], writes: bool, stripes: u64, own_groups: bool)
     let mut load: BTreeMap<SliceId, u64> = BTreeMap::new();
     for (clone, stripe) in (0..CLONES).flat_map(|clone| (0..stripes).map(move |stripe| (clone, stripe))) {
         let [parent, own] = [1, 2 + clone].map(|image| {
-            let object = ObjectId { pool: PoolId(1), image: ImageId(image), index: stripe * PG_STRIPE_OBJECTS };
+            let object =
+                ObjectId { pool: PoolId(1), image: ImageId(image), index: stripe * PG_STRIPE_OBJECTS };
             &lists[pg_of(object, lists.len() as u32).index as usize]
         });
         let asked: &[SliceId] = match (own_groups, writes) {
@@ -55,11 +61,18 @@ fn busiest(lists: &[Vec<SliceId>], writes: bool, stripes: u64, own_groups: bool)
 
 /// Adds the rows that are wanted.
 pub fn count(report: &mut Report, wanted: &dyn Fn(&str) -> bool) -> Result<(), CliError> {
-    for (hosts, (load, writes, stripes)) in [10, 100].into_iter().flat_map(|hosts| LOADS.map(|load| (hosts, load))) {
+    for (hosts, (load, writes, stripes)) in
+        [10, 100].into_iter().flat_map(|hosts| LOADS.map(|load| (hosts, load)))
+    {
         let name = format!("layers-storm-{hosts}-hosts-{load}");
         if wanted(&name) {
             let usual = (hosts * DISKS * SLICES * PGS_PER_SLICE / u64::from(COPIES)).next_power_of_two();
-            let rule = Rule { copies: COPIES, pg_count: usual.min(*DEFAULT_PGS.end()) as u32, failure_domain: FailureDomain::Host, seed: 1 };
+            let rule = Rule {
+                copies: COPIES,
+                pg_count: usual.min(*DEFAULT_PGS.end()) as u32,
+                failure_domain: FailureDomain::Host,
+                seed: 1,
+            };
             let nodes: Vec<Node> = (1..=hosts).map(host).collect();
             let lists = assign(&Topology::new(&nodes), &rule, &[]).map_err(AdminError::from)?;
             let pair = [true, false].map(|own_groups| busiest(&lists, writes, stripes, own_groups));

@@ -17,7 +17,9 @@ use wire::ClusterId;
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum StreamError {
     /// It does not begin like one.
-    #[error("the source is not a stream of `drystone image export --stream`; a raw disk needs --pool, and no --stream")]
+    #[error(
+        "the source is not a stream of `drystone image export --stream`; a raw disk needs --pool, and no --stream"
+    )]
     NotAStream,
     /// It has this version.
     #[error("the stream has format {0}, which this program does not know: update it")]
@@ -35,7 +37,9 @@ pub enum StreamError {
     #[error("the source goes on after the stream's end at byte {0}: import one stream at a time")]
     Trailing(u64),
     /// The target lacks this snapshot.
-    #[error("the stream builds on snapshot {0:?}, which the target does not have: import the streams in order")]
+    #[error(
+        "the stream builds on snapshot {0:?}, which the target does not have: import the streams in order"
+    )]
     NoBase(String),
     /// The target has another snapshot of this name.
     #[error("the stream belongs to another chain: the target's snapshot {0:?} only has the name of its base")]
@@ -53,7 +57,9 @@ pub enum StreamError {
     #[error("a full stream makes a new image: say with --pool where")]
     NoPool,
     /// It is resumed too late.
-    #[error("the stream resumes at byte {from}, but the target has it only up to byte {reached}: export with --resume {reached}")]
+    #[error(
+        "the stream resumes at byte {from}, but the target has it only up to byte {reached}: export with --resume {reached}"
+    )]
     Gap {
         /// Where it begins in the image.
         from: u64,

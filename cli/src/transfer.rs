@@ -43,9 +43,9 @@ pub struct Pace<'a> {
 
 /// Requests under way, and the buffers that wait for the next ones.
 pub(crate) struct Pipeline<'a> {
- pub cluster: &'a mut Cluster,
- pub image: OpenImage,
- pub pace: Pace<'a>,
+    pub cluster: &'a mut Cluster,
+    pub image: OpenImage,
+    pub pace: Pace<'a>,
     in_flight: usize,
     spare: Vec<IoBuf>,
     what: &'static str,
@@ -144,35 +144,41 @@ impl<'a> Pipeline<'a> {
         Ok(())
     }
 
-/// Reads ascending ranges of at most `CHUNK_BYTES`, given by offset and length, and writes each out in that order.
-pub fn read_in_order(&mut self, ranges: impl Iterator<Item = (u64, u64)>, mut write: impl FnMut(u64, &[u8]) -> std::io::Result<()>) -> Result<(), CliError> {
-let Pace { depth, bar, .. } = self.pace;
-// Reads complete in any order. Those under way and those that wait for their turn are `depth` at most.
-let window: RefCell<BTreeMap<u64, Option<IoBuf>>> = RefCell::default();
-let mut place = |offset: u64, io: IoDone| {
-let (mut window, mut free) = (window.borrow_mut(), None);
-window.insert(offset, io.buf);
-while let Some(first) = window.first_entry().filter(|first| first.get().is_some()) && let (offset, Some(buf)) = first.remove_entry() {
-write(offset, buf.as_slice()).map_err(write_failed)?;
-bar.set_position(offset + buf.len() as u64);
-free = Some(buf);
-}
-Ok(free.filter(|buf| buf.len() == CHUNK_BYTES as usize))
-};
-for (offset, len) in ranges {
-while window.borrow().len() >= depth {
-self.reap(&mut place)?;
-}
-window.borrow_mut().insert(offset, None);
-let buf = self.buffer(len)?;
-self.submit(Op::Read { offset, buf }, offset, &mut place)?;
-}
-self.drain(&mut place)
-}
+    /// Reads ascending ranges of at most `CHUNK_BYTES`, given by offset and length, and writes each out in that order.
+    pub fn read_in_order(
+        &mut self,
+        ranges: impl Iterator<Item = (u64, u64)>,
+        mut write: impl FnMut(u64, &[u8]) -> std::io::Result<()>,
+    ) -> Result<(), CliError> {
+        let Pace { depth, bar, .. } = self.pace;
+        // Reads complete in any order. Those under way and those that wait for their turn are `depth` at most.
+        let window: RefCell<BTreeMap<u64, Option<IoBuf>>> = RefCell::default();
+        let mut place = |offset: u64, io: IoDone| {
+            let (mut window, mut free) = (window.borrow_mut(), None);
+            window.insert(offset, io.buf);
+            while let Some(first) = window.first_entry().filter(|first| first.get().is_some())
+                && let (offset, Some(buf)) = first.remove_entry()
+            {
+                write(offset, buf.as_slice()).map_err(write_failed)?;
+                bar.set_position(offset + buf.len() as u64);
+                free = Some(buf);
+            }
+            Ok(free.filter(|buf| buf.len() == CHUNK_BYTES as usize))
+        };
+        for (offset, len) in ranges {
+            while window.borrow().len() >= depth {
+                self.reap(&mut place)?;
+            }
+            window.borrow_mut().insert(offset, None);
+            let buf = self.buffer(len)?;
+            self.submit(Op::Read { offset, buf }, offset, &mut place)?;
+        }
+        self.drain(&mut place)
+    }
 }
 
 pub(crate) fn write_failed(source: std::io::Error) -> CliError {
-CliError::Io { what: "write the output".into(), source }
+    CliError::Io { what: "write the output".into(), source }
 }
 
 /// Where imported bytes come from.
@@ -335,16 +341,18 @@ fn export_through(pipeline: &mut Pipeline<'_>, mut sink: Sink) -> Result<Moved, 
     let image = pipeline.image;
     let mut moved = Moved { total_bytes: image.size_bytes, data_bytes: 0 };
     let disk_bytes = pipeline.cluster.disk_bytes(image);
-let chunks = (0..image.size_bytes).step_by(CHUNK_BYTES as usize).map(|at| (at, CHUNK_BYTES.min(image.size_bytes - at)));
-pipeline.read_in_order(chunks, |at, bytes| {
-// The library and older clients can write to the rest of the last block: it is left out only if nobody has.
-let bytes = match bytes.split_at_checked(disk_bytes.saturating_sub(at) as usize) {
-Some((disk, padding)) if is_zero(padding) => disk,
-_ => bytes,
-};
-moved.total_bytes = at + bytes.len() as u64;
-write_chunk(&mut sink, at, bytes).map(|data| moved.data_bytes += data)
-})?;
+    let chunks = (0..image.size_bytes)
+        .step_by(CHUNK_BYTES as usize)
+        .map(|at| (at, CHUNK_BYTES.min(image.size_bytes - at)));
+    pipeline.read_in_order(chunks, |at, bytes| {
+        // The library and older clients can write to the rest of the last block: it is left out only if nobody has.
+        let bytes = match bytes.split_at_checked(disk_bytes.saturating_sub(at) as usize) {
+            Some((disk, padding)) if is_zero(padding) => disk,
+            _ => bytes,
+        };
+        moved.total_bytes = at + bytes.len() as u64;
+        write_chunk(&mut sink, at, bytes).map(|data| moved.data_bytes += data)
+    })?;
     match &mut sink {
         Sink::Sparse(file) => file.set_len(moved.total_bytes).and_then(|()| file.sync_all()),
         Sink::Stream(stream) => stream.flush(),
@@ -402,7 +410,7 @@ fn next_data(file: &File, at: u64) -> std::io::Result<Option<u64>> {
 pub fn read_full(source: &mut dyn Read, buf: &mut [u8], stop: &Stop) -> Result<usize, CliError> {
     let mut got = 0;
     while let Some(rest) = buf.get_mut(got..).filter(|rest| !rest.is_empty()) {
-stop.check()?;
+        stop.check()?;
         match source.read(rest) {
             Ok(0) => break,
             Ok(bytes) => got += bytes,

@@ -20,7 +20,14 @@ impl Qemu {
         let mut command = Command::new("qemu-storage-daemon");
         command.args(["--blockdev", &format!("node-name=disk,discard=unmap,{blockdev}")]);
         command.args(["--nbd-server", &format!("addr.type=unix,addr.path={socket}")]);
-        command.args(["--export", "nbd,id=guest,node-name=disk,writable=on", "--chardev", "stdio,id=qmp", "--monitor", "qmp"]);
+        command.args([
+            "--export",
+            "nbd,id=guest,node-name=disk,writable=on",
+            "--chardev",
+            "stdio,id=qmp",
+            "--monitor",
+            "qmp",
+        ]);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut qemu = Self { answers: BufReader::new(child.stdout.take().unwrap()), child };
         qemu.ask("qmp_capabilities", json!({}));
@@ -28,9 +35,18 @@ impl Qemu {
     }
 
     fn ask(&mut self, command: &str, arguments: Value) -> Value {
-        writeln!(self.child.stdin.as_mut().unwrap(), "{}", json!({ "execute": command, "arguments": arguments })).unwrap();
-        let lines = (&mut self.answers).lines().map(|line| serde_json::from_str::<Value>(&line.unwrap()).unwrap());
-        lines.inspect(|line| assert!(line["error"].is_null(), "{line}")).find_map(|line| line.get("return").cloned()).unwrap()
+        writeln!(
+            self.child.stdin.as_mut().unwrap(),
+            "{}",
+            json!({ "execute": command, "arguments": arguments })
+        )
+        .unwrap();
+        let lines =
+            (&mut self.answers).lines().map(|line| serde_json::from_str::<Value>(&line.unwrap()).unwrap());
+        lines
+            .inspect(|line| assert!(line["error"].is_null(), "{line}"))
+            .find_map(|line| line.get("return").cloned())
+            .unwrap()
     }
 }
 
@@ -48,7 +64,10 @@ fn qemu_io(disks: &[&str], lines: &str) {
 }
 
 fn compare(one: &str, other: &str) {
-    assert_eq!(run("qemu-img", &["compare", "-f", "raw", "-F", "raw", one, other]).trim(), "Images are identical.");
+    assert_eq!(
+        run("qemu-img", &["compare", "-f", "raw", "-F", "raw", one, other]).trim(),
+        "Images are identical."
+    );
 }
 
 fn nbd_options(served: &Attached, export: &str) -> String {
@@ -89,24 +108,33 @@ fn backups_stay_small_and_exact_through_crashes_and_while_the_machine_is_off() {
 fn dirty_bitmaps_say_what_has_changed_since_a_snapshot() {
     let cluster = TestCluster::with_image(1, 64 << 20);
     let served = Attached::start(&cluster);
-    for (lines, name) in [("write 0 2M", "mon"), ("write 124k 8k; discard 1M 4k", "tue"), ("write 40M 512", "wed")] {
+    for (lines, name) in
+        [("write 0 2M", "mon"), ("write 124k 8k; discard 1M 4k", "tue"), ("write 40M 512", "wed")]
+    {
         qemu_io(&[&served.uri("i")], lines);
         script(&cluster, &format!("snap create i@{name}"));
     }
     let ranges = |text: String, start: &str, (key, dirty): (&str, Value)| -> Vec<[u64; 2]> {
         let all: Vec<Value> = serde_json::from_str(&text).unwrap();
-        all.iter().filter(|one| one[key] == dirty).map(|one| [start, "length"].map(|key| one[key].as_u64().unwrap() >> 10)).collect()
+        all.iter()
+            .filter(|one| one[key] == dirty)
+            .map(|one| [start, "length"].map(|key| one[key].as_u64().unwrap() >> 10))
+            .collect()
     };
     let all = [[124, 8], [1024, 4], [40960, 4]];
-    for (export, since, due) in [("i", "mon", &all[..]), ("i@tue", "mon", &all[..2]), ("i@wed", "tue", &all[2..]), ("i", "wed", &[])] {
-        let map = run("nbdinfo", &["--json", &format!("--map=qemu:dirty-bitmap:{since}"), &served.uri(export)]);
+    for (export, since, due) in
+        [("i", "mon", &all[..]), ("i@tue", "mon", &all[..2]), ("i@wed", "tue", &all[2..]), ("i", "wed", &[])]
+    {
+        let map =
+            run("nbdinfo", &["--json", &format!("--map=qemu:dirty-bitmap:{since}"), &served.uri(export)]);
         assert_eq!(ranges(map, "offset", ("type", json!(1))), due);
         let options = format!("{},x-dirty-bitmap=qemu:dirty-bitmap:{since}", nbd_options(&served, export));
         let map = run("qemu-img", &["map", "--output=json", "--image-opts", &options]);
         assert_eq!(ranges(map, "start", ("data", json!(false))), due);
     }
     let info: Value = serde_json::from_str(&run("nbdinfo", &["--json", &served.uri("i")])).unwrap();
-    let listed = ["base:allocation", "qemu:dirty-bitmap:mon", "qemu:dirty-bitmap:tue", "qemu:dirty-bitmap:wed"];
+    let listed =
+        ["base:allocation", "qemu:dirty-bitmap:mon", "qemu:dirty-bitmap:tue", "qemu:dirty-bitmap:wed"];
     assert_eq!(info["exports"][0]["contexts"], json!(listed));
 
     let several = "import nbd, sys
@@ -114,8 +142,14 @@ h: nbd.NBD = nbd.NBD()
 for context in sys.argv[2:]: h.add_meta_context(context)
 h.connect_uri(sys.argv[1])
 h.block_status(8192, 1 << 20, lambda context, offset, extents, error: print(context, *extents))";
-    let said = run("/usr/bin/python3", &["-c", several, &served.uri("i"), listed[2], listed[0], listed[1], "qemu:dirty-bitmap:we"]);
-    assert_eq!(said, format!("{} 4096 3 4096 0\n{} 4096 1 4096 0\n{} 8192 0\n", listed[0], listed[1], listed[2]));
+    let said = run(
+        "/usr/bin/python3",
+        &["-c", several, &served.uri("i"), listed[2], listed[0], listed[1], "qemu:dirty-bitmap:we"],
+    );
+    assert_eq!(
+        said,
+        format!("{} 4096 3 4096 0\n{} 4096 1 4096 0\n{} 8192 0\n", listed[0], listed[1], listed[2])
+    );
 }
 
 #[test]
@@ -135,7 +169,12 @@ fn a_snapshot_is_served_read_only_beside_its_image() {
     // Clients reconnect by name.
     assert!(cluster.fails(&["image", "rename", "i", "j"]).contains("drystone attach"));
 
-    let fio = |rw| crate::fio::fio(&cluster.fleet.cluster_flag(), &["--image=i@s", rw, "--size=4k", "--verify=pattern", "--verify_pattern=1"]);
+    let fio = |rw| {
+        crate::fio::fio(
+            &cluster.fleet.cluster_flag(),
+            &["--image=i@s", rw, "--size=4k", "--verify=pattern", "--verify_pattern=1"],
+        )
+    };
     assert_eq!(["--rw=read", "--rw=write"].map(|rw| fio(rw).status.success()), [true, false]);
 
     assert!(cluster.fails(&["attach", "show", "i@s", "--for", "vhost-user"]).contains("snap protect"));
@@ -156,10 +195,14 @@ fn a_running_disk_of_an_odd_size_is_mirrored_in() {
     let cluster = TestCluster::with_image(1, BYTES as u64);
     let served = Attached::start(&cluster);
     let [source, model] = ["source", "model"].map(|name| file_of(&cluster, name, &pattern(1, BYTES)));
-    let (mut qemu, guest) = Qemu::start(&served, &format!("driver=raw,file.driver=file,file.filename={source}"));
+    let (mut qemu, guest) =
+        Qemu::start(&served, &format!("driver=raw,file.driver=file,file.filename={source}"));
     let server = json!({ "type": "unix", "path": served.socket });
     qemu.ask("blockdev-add", json!({ "driver": "nbd", "node-name": "new", "server": server, "export": "i" }));
-    qemu.ask("blockdev-mirror", json!({ "job-id": "move", "device": "disk", "target": "new", "sync": "full" }));
+    qemu.ask(
+        "blockdev-mirror",
+        json!({ "job-id": "move", "device": "disk", "target": "new", "sync": "full" }),
+    );
     qemu_io(&[&guest, &model], "write -P 5 512 1M; write -P 6 8M 1536");
     wait_until("the mirror", || qemu.ask("query-jobs", json!({}))[0]["status"] == "ready");
     qemu.ask("job-complete", json!({ "id": "move" }));

@@ -67,7 +67,8 @@ fn resume_point(cluster: &TestCluster) -> u64 {
 
 /// Offset and length in KiB, and whether it is data.
 fn diff(cluster: &TestCluster, what: &str) -> Vec<(u64, u64, bool)> {
-    let all: Vec<serde_json::Value> = serde_json::from_str(&script(cluster, &format!("--json snap diff {what}"))).unwrap();
+    let all: Vec<serde_json::Value> =
+        serde_json::from_str(&script(cluster, &format!("--json snap diff {what}"))).unwrap();
     let kib = |number: &serde_json::Value| number.as_u64().unwrap() / KIB;
     all.iter().map(|one| (kib(&one["offset"]), kib(&one["length"]), one["data"] == true)).collect()
 }
@@ -76,7 +77,10 @@ fn diff(cluster: &TestCluster, what: &str) -> Vec<(u64, u64, bool)> {
 fn two_snapshots() -> (TestCluster, [Vec<u8>; 2]) {
     let cluster = TestCluster::with_image(1, 6 * MIB);
     write(&cluster, "i", 0, 6 * MIB);
-    script(&cluster, "image create twin --pool p --size 6M; snap create i@1 twin@1; image resize i --size 8M");
+    script(
+        &cluster,
+        "image create twin --pool p --size 6M; snap create i@1 twin@1; image resize i --size 8M",
+    );
     write(&cluster, "i", 0, 8 * MIB);
     script(&cluster, "snap create i@2 twin@2");
     let streams = ["i@1 --stream", "i@2 --since 1"].map(|how| export(&cluster, how));
@@ -116,7 +120,9 @@ fn a_chain_follows_a_clone_through_resizes_and_rollbacks_to_another_cluster_and_
     write(there, "c", 8 * KIB, 4 * KIB);
     script(there, "snap create c@7");
     import(here, "c", &export(there, "c@7 --since c@6"));
-    (1..=7).map(|number| format!("c@{number}")).for_each(|name| assert!(here.export(&name) == there.export(&name), "{name}"));
+    (1..=7)
+        .map(|number| format!("c@{number}"))
+        .for_each(|name| assert!(here.export(&name) == there.export(&name), "{name}"));
 }
 
 #[test]

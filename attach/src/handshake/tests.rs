@@ -42,8 +42,11 @@ fn serve(handshake: &mut Handshake, inbox: &mut Inbox, out: &mut Vec<u8>) -> Nex
                 handshake.listed(Ok(vec![IMAGE.to_owned()]), out);
                 Next::Bytes
             }
-Next::Find(lookup) => { handshake.found(Ok(lookup), out); Next::Bytes }
-other => other,
+            Next::Find(lookup) => {
+                handshake.found(Ok(lookup), out);
+                Next::Bytes
+            }
+            other => other,
         };
         if next != Next::Bytes || inbox.is_empty() {
             return next;
@@ -175,9 +178,10 @@ fn what_is_too_much_is_refused_and_the_client_may_go_on() {
     assert_eq!(kinds(&out), [(option::GO, answer::ERR_TOO_BIG), (option::ABORT, answer::ACK)]);
     let many = option(99, &[]).repeat(OPTIONS_MAX as usize + 1);
     assert_eq!(talk(&[flags(3), many].concat(), &[60_000]).1, Next::Refuse("too many options"));
-let bitmaps = option(option::SET_META_CONTEXT, &queries(IMAGE, &["qemu:dirty-bitmap:x"; BITMAPS_MAX + 1]));
-let stream = [flags(3), option(option::STRUCTURED_REPLY, &[]), bitmaps].concat();
-assert_eq!(kinds(&talk(&stream, &[9]).0)[1..], [(option::SET_META_CONTEXT, answer::ERR_TOO_BIG)]);
+    let bitmaps =
+        option(option::SET_META_CONTEXT, &queries(IMAGE, &["qemu:dirty-bitmap:x"; BITMAPS_MAX + 1]));
+    let stream = [flags(3), option(option::STRUCTURED_REPLY, &[]), bitmaps].concat();
+    assert_eq!(kinds(&talk(&stream, &[9]).0)[1..], [(option::SET_META_CONTEXT, answer::ERR_TOO_BIG)]);
     // A list that is longer than its data.
     let mut short = queries(IMAGE, &["base:allocation"]);
     short.pop();

@@ -160,7 +160,8 @@ fn talk(memory: &mut Memory, agreed: Agreed, stream: &[u8], cuts: &[usize]) -> V
     all
 }
 
-const PLAIN: Agreed = Agreed { structured: false, allocation: false, bitmaps: [None; crate::limits::BITMAPS_MAX] };
+const PLAIN: Agreed =
+    Agreed { structured: false, allocation: false, bitmaps: [None; crate::limits::BITMAPS_MAX] };
 const STRUCTURED: Agreed = Agreed { structured: true, allocation: true, ..PLAIN };
 
 #[derive(Clone, Debug)]

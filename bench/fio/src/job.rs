@@ -66,8 +66,8 @@ impl JobError {
     pub fn errno(&self) -> i32 {
         match self {
             Self::Busy => libc::EAGAIN,
-Self::Submit { error: SubmitError::NotAllowed, .. } => libc::EROFS,
-Self::Address(_) | Self::Submit { .. } | Self::NoBuffer => libc::EINVAL,
+            Self::Submit { error: SubmitError::NotAllowed, .. } => libc::EROFS,
+            Self::Address(_) | Self::Submit { .. } | Self::NoBuffer => libc::EINVAL,
             Self::Open(_, AdminError::NotFound) => libc::ENOENT,
             Self::Client(_) | Self::Open(..) => libc::EIO,
             Self::Io { error } => match error {

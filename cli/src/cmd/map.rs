@@ -170,12 +170,12 @@ impl Directory {
     /// The identity of the image that has this name now.
     fn backend(&mut self, image: &str) -> Result<Backend, CliError> {
         self.find(image).map(|(_, backend)| backend)
-}
+    }
 
-fn find(&mut self, name: &str) -> Result<(placement::Image, Backend), CliError> {
-let (image, snapshot) = self.cluster.resolve(name)?;
-let backend = Backend::of(self.id, image.id).at(snapshot.map(|snapshot| snapshot.lineage.layer));
-Ok((image, backend))
+    fn find(&mut self, name: &str) -> Result<(placement::Image, Backend), CliError> {
+        let (image, snapshot) = self.cluster.resolve(name)?;
+        let backend = Backend::of(self.id, image.id).at(snapshot.map(|snapshot| snapshot.lineage.layer));
+        Ok((image, backend))
     }
 
     /// Records an image, and what is to make a device of it.

@@ -38,14 +38,23 @@ pub struct Subject<'a> {
 
 impl Changes {
     /// The blocks that may differ from another snapshot of the image. Without one, all that it or its ancestors have.
-    pub fn find(cluster: &mut Cluster, subject: Subject<'_>, since: Option<Layer>, stop: &Stop) -> Result<Self, CliError> {
+    pub fn find(
+        cluster: &mut Cluster,
+        subject: Subject<'_>,
+        since: Option<Layer>,
+        stop: &Stop,
+    ) -> Result<Self, CliError> {
         let Subject { image, snapshot, open } = subject;
         let ancestors = if since.is_none() { cluster.ancestors(image.id)? } else { Vec::new() };
         // The oldest first: a flatten that runs meanwhile moves blocks to those that are asked later.
         let inherited = ancestors.iter().rev().map(|parent| (parent.pool, parent.image, Some(parent.layer)));
         let mut changes = Self::default();
         for (pool, image, snapshot) in inherited.chain([(image.pool, image.id, snapshot)]) {
-            let found = cluster.survey(open, Survey { pool, image, question: Question::Blocks { snapshot, since } }, || stop.asked());
+            let found = cluster.survey(
+                open,
+                Survey { pool, image, question: Question::Blocks { snapshot, since } },
+                || stop.asked(),
+            );
             for (index, blocks, data) in stop.check().and(found)?.blocks() {
                 let below = changes.0.entry(index).or_default();
                 *below = (below.0 | blocks, below.1 & !blocks | data);
@@ -55,8 +64,15 @@ impl Changes {
     }
 
     /// Counts inherited blocks as data: a difference has those where the other snapshot has written over a clone's parent.
-    pub fn with_inherited(mut self, cluster: &mut Cluster, subject: Subject<'_>, stop: &Stop) -> Result<Self, CliError> {
-        if self.0.values().any(|(blocks, data)| blocks != data) && !cluster.ancestors(subject.image.id)?.is_empty() {
+    pub fn with_inherited(
+        mut self,
+        cluster: &mut Cluster,
+        subject: Subject<'_>,
+        stop: &Stop,
+    ) -> Result<Self, CliError> {
+        if self.0.values().any(|(blocks, data)| blocks != data)
+            && !cluster.ancestors(subject.image.id)?.is_empty()
+        {
             for (index, (_, stored)) in Self::find(cluster, subject, None, stop)?.0 {
                 self.0.entry(index).and_modify(|(blocks, data)| *data = *blocks & stored);
             }
@@ -69,7 +85,8 @@ impl Changes {
         let Range { start, end } = within;
         let of_object = move |(index, &(blocks, data)): (&u64, &(u32, u32))| {
             let first = index * OBJECT_BYTES as u64;
-            wire::layers::blocks(blocks).map(move |block| (first + (block * BLOCK_BYTES) as u64, data >> block & 1 == 1))
+            wire::layers::blocks(blocks)
+                .map(move |block| (first + (block * BLOCK_BYTES) as u64, data >> block & 1 == 1))
         };
         let blocks = self.0.range(start / OBJECT_BYTES as u64..).flat_map(of_object);
         let mut blocks = blocks.filter(move |(offset, _)| (start..end).contains(offset)).peekable();

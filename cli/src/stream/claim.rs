@@ -33,10 +33,13 @@ impl Steps {
     fn then(&mut self, request: MetaRequest) {
         self.keys = self.keys.after(&request);
         let MetaRequest::Txn { mut compares, writes } = request else { return };
-        compares.retain(|compare| !matches!(compare, Compare::ModRevision { key, .. } if self.writes.contains_key(key)));
+        compares.retain(
+            |compare| !matches!(compare, Compare::ModRevision { key, .. } if self.writes.contains_key(key)),
+        );
         self.compares.extend(compares);
         for write in writes {
-            let (Write::Put { key, .. } | Write::Delete { key } | Write::DeletePrefix { prefix: key }) = &write;
+            let (Write::Put { key, .. } | Write::Delete { key } | Write::DeletePrefix { prefix: key }) =
+                &write;
             self.writes.insert(key.clone(), write);
         }
     }
@@ -44,12 +47,16 @@ impl Steps {
     /// Amends a record that an earlier step has written.
     fn amend(&mut self, key: String, value: &impl Serialize) -> Result<(), AdminError> {
         let value = serde_json::to_string(value).map_err(|_| AdminError::Damaged(key.clone()))?;
-        self.then(MetaRequest::Txn { compares: Vec::new(), writes: vec![Write::Put { key, value, lease: None }] });
+        self.then(MetaRequest::Txn {
+            compares: Vec::new(),
+            writes: vec![Write::Put { key, value, lease: None }],
+        });
         Ok(())
     }
 
     fn image(&self) -> Result<Image, AdminError> {
-        let missing = || AdminError::NotFound { kind: "image", name: format!("number {}", self.id), known: Vec::new() };
+        let missing =
+            || AdminError::NotFound { kind: "image", name: format!("number {}", self.id), known: Vec::new() };
         self.keys.get(&key::image(self.id))?.ok_or_else(missing)
     }
 
@@ -97,8 +104,13 @@ impl Steps {
     fn finish(mut self, record: Receiving) -> Result<(Claim, MetaRequest), AdminError> {
         let image = self.image()?;
         let kept = Some(&record).filter(|record| image.importing || record.stage != Stage::Whole);
-        self.then(images::change_options(&self.keys, self.id, |options| options.receiving = kept.cloned())?.1);
-        Ok((Claim { image, record }, MetaRequest::Txn { compares: self.compares, writes: self.writes.into_values().collect() }))
+        self.then(
+            images::change_options(&self.keys, self.id, |options| options.receiving = kept.cloned())?.1,
+        );
+        Ok((
+            Claim { image, record },
+            MetaRequest::Txn { compares: self.compares, writes: self.writes.into_values().collect() },
+        ))
     }
 }
 
@@ -111,7 +123,12 @@ pub struct Claim {
 impl Claim {
     /// Creates the image of a full stream.
     pub fn create(cluster: &mut Cluster, name: &str, pool: &str, header: &Header) -> Result<Self, CliError> {
-        let record = Receiving { owner: random_u128()? as u64, stream: header.key(), reached_bytes: 0, stage: Stage::Filling };
+        let record = Receiving {
+            owner: random_u128()? as u64,
+            stream: header.key(),
+            reached_bytes: 0,
+            stage: Stage::Filling,
+        };
         let reads = [admin::reads_create_image(name), snapshots::reads_create(&[])].concat();
         cluster.change("the list of images", &reads, |keys| {
             let (image, request) = import::begin_import(keys, pool, name, header.disk_bytes, wall_ms())?;
@@ -129,7 +146,8 @@ impl Claim {
         check_unused(global, cluster, image, &what)?;
         let reads = [images::reads_options(image.id), admin::reads_image_id(&image.name)].concat();
         let mut claim = cluster.change("the image", &reads, |keys| {
-            let (mut steps, former) = (Steps::new(keys, image.id), images::options_of(keys, image.id)?.receiving);
+            let (mut steps, former) =
+                (Steps::new(keys, image.id), images::options_of(keys, image.id)?.receiving);
             let now = steps.image()?;
             if former.is_none() || now.state() != ImageState::Importing {
                 // Changes nothing, and holds only while the image is ready and as it was read.
@@ -147,9 +165,18 @@ impl Claim {
     }
 
     /// One transaction, unless another command has the claim by now.
-    fn step(&mut self, cluster: &mut Cluster, header: Option<&Header>, plan: impl Fn(&mut Steps, &mut Receiving) -> Result<(), AdminError>) -> Result<(), CliError> {
+    fn step(
+        &mut self,
+        cluster: &mut Cluster,
+        header: Option<&Header>,
+        plan: impl Fn(&mut Steps, &mut Receiving) -> Result<(), AdminError>,
+    ) -> Result<(), CliError> {
         let id = self.image.id;
-        let aside = if let Stage::Changing(layer) | Stage::Parked(layer) = self.record.stage { layer } else { Layer::BASE };
+        let aside = if let Stage::Changing(layer) | Stage::Parked(layer) = self.record.stage {
+            layer
+        } else {
+            Layer::BASE
+        };
         let mut reads = [images::reads_options(id), snapshots::reads(id, aside)].concat();
         reads.extend(header.map(|header| layers::snapshot_name_key(id, &header.snapshot.name)));
         *self = cluster.change("the image", &reads, |keys| {
@@ -161,8 +188,14 @@ impl Claim {
     }
 
     fn own(&self, keys: &Keys) -> Result<Receiving, AdminError> {
-        let record = images::options_of(keys, self.image.id)?.receiving.filter(|record| record.owner == self.record.owner);
-        record.ok_or_else(|| AdminError::NotFound { kind: "claim of this import on image", name: self.image.name.clone(), known: Vec::new() })
+        let record = images::options_of(keys, self.image.id)?
+            .receiving
+            .filter(|record| record.owner == self.record.owner);
+        record.ok_or_else(|| AdminError::NotFound {
+            kind: "claim of this import on image",
+            name: self.image.name.clone(),
+            known: Vec::new(),
+        })
     }
 
     /// Waits until all nodes act on the image's last snapshot or rollback.
@@ -173,7 +206,11 @@ impl Claim {
 
     /// Up to which byte of the image this stream has been received.
     pub fn reached(&self, header: &Header) -> u64 {
-        if self.record.stage != Stage::Whole && self.record.stream == header.key() { self.record.reached_bytes } else { 0 }
+        if self.record.stage != Stage::Whole && self.record.stream == header.key() {
+            self.record.reached_bytes
+        } else {
+            0
+        }
     }
 
     /// Keeps the way back, and brings in what is parked of this stream. What is parked of another one goes.
@@ -189,7 +226,8 @@ impl Claim {
                 steps.then(snapshots::roll_back(&steps.keys, steps.id, parked)?);
             }
             steps.discard(record)?;
-            *record = Receiving { stream: header.key(), reached_bytes, stage: Stage::Changing(undo), ..*record };
+            *record =
+                Receiving { stream: header.key(), reached_bytes, stage: Stage::Changing(undo), ..*record };
             steps.close()
         })?;
         self.settle(cluster)
@@ -205,7 +243,9 @@ impl Claim {
 
     /// All of the stream is durable: the image gets its size and its snapshot.
     pub fn complete(&mut self, cluster: &mut Cluster, header: &Header) -> Result<(), CliError> {
-        self.step(cluster, Some(header), |steps, record| steps.complete(header).and_then(|()| steps.discard(record)))
+        self.step(cluster, Some(header), |steps, record| {
+            steps.complete(header).and_then(|()| steps.discard(record))
+        })
     }
 
     /// Parks what has come of an increment, and makes the image what it was. No write may be under way.
@@ -213,7 +253,9 @@ impl Claim {
         let Stage::Changing(undo) = self.record.stage else { return Ok(()) };
         self.step(cluster, None, |steps, record| {
             steps.open(None)?;
-            let parked = (record.reached_bytes > 0).then(|| steps.set_aside("import/partial", record.owner)).transpose()?;
+            let parked = (record.reached_bytes > 0)
+                .then(|| steps.set_aside("import/partial", record.owner))
+                .transpose()?;
             steps.then(snapshots::roll_back(&steps.keys, steps.id, undo)?);
             steps.discard(record)?;
             record.stage = parked.map_or(Stage::Whole, Stage::Parked);
@@ -226,7 +268,9 @@ impl Claim {
     pub fn abandon(&mut self, cluster: &mut Cluster) -> Result<(), CliError> {
         let id = self.image.id;
         match self.record.stage {
-            Stage::Filling => cluster.apply("the image", &images::reads_remove(id), |keys| self.own(keys).and(images::remove(keys, id))),
+            Stage::Filling => cluster.apply("the image", &images::reads_remove(id), |keys| {
+                self.own(keys).and(images::remove(keys, id))
+            }),
             Stage::Parked(_) => self.step(cluster, None, Steps::discard),
             Stage::Whole | Stage::Changing(_) => Ok(()),
         }

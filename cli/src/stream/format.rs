@@ -146,7 +146,9 @@ impl<'a> Reader<'a> {
             (BEGIN, Record { offset, .. }) => return Err(StreamError::Version(offset).into()),
             _ => None,
         };
-        let header = header.filter(|header| header.disk_bytes <= IMAGE_BYTES_MAX && header.snapshot.id.len() <= IDENTITY_BYTES_MAX);
+        let header = header.filter(|header| {
+            header.disk_bytes <= IMAGE_BYTES_MAX && header.snapshot.id.len() <= IDENTITY_BYTES_MAX
+        });
         let header = header.ok_or(StreamError::Invalid(reader.taken))?;
         Ok(Self { reached: header.from, header, ..reader })
     }
@@ -155,7 +157,9 @@ impl<'a> Reader<'a> {
     pub fn record(&mut self, idle: Idle<'_>) -> Result<Option<Record>, CliError> {
         let (kind, record) = self.any_record(idle)?;
         let (taken, end) = (self.taken, record.offset.saturating_add(record.len));
-        let fits = (self.reached..end).contains(&record.offset) && end <= self.header.size_bytes() && (record.offset | end).is_multiple_of(BLOCK_BYTES as u64);
+        let fits = (self.reached..end).contains(&record.offset)
+            && end <= self.header.size_bytes()
+            && (record.offset | end).is_multiple_of(BLOCK_BYTES as u64);
         match kind {
             DATA | ZERO if fits => {
                 self.reached = end;
@@ -177,7 +181,9 @@ impl<'a> Reader<'a> {
             return Err(StreamError::Altered(self.taken).into());
         }
         let mut fields = Fields(fields);
-        let (Some(kind), Some(len @ ..=RECORD_BYTES_MAX), Some(offset)) = (fields.u32(), fields.u32().map(u64::from), fields.u64()) else {
+        let (Some(kind), Some(len @ ..=RECORD_BYTES_MAX), Some(offset)) =
+            (fields.u32(), fields.u32().map(u64::from), fields.u64())
+        else {
             return Err(StreamError::Invalid(self.taken).into());
         };
         let data = self.take(if kind == ZERO { 0 } else { len as usize }, idle)?;
@@ -190,7 +196,7 @@ impl<'a> Reader<'a> {
     fn take(&mut self, len: usize, idle: Idle<'_>) -> Result<Vec<u8>, CliError> {
         let (mut bytes, start) = (vec![0; len], self.taken);
         while let Some(rest @ [_, ..]) = bytes.get_mut((self.taken - start) as usize..) {
-idle()?;
+            idle()?;
             match self.source.read(rest) {
                 Ok(0) => return Err(StreamError::Truncated(self.taken).into()),
                 Ok(got) => self.taken += got as u64,
@@ -214,7 +220,8 @@ mod tests {
 
     /// The stream in pieces: its start, each record, its end.
     fn encode(records: &[Record]) -> Vec<Vec<u8>> {
-        let mut writer = Writer::new(Vec::new(), &Header { disk_bytes: DISK_BYTES, ..Header::default() }).unwrap();
+        let mut writer =
+            Writer::new(Vec::new(), &Header { disk_bytes: DISK_BYTES, ..Header::default() }).unwrap();
         let mut pieces = Vec::new();
         for Record { offset, len, data } in records {
             pieces.push(std::mem::take(&mut writer.out));
@@ -234,7 +241,12 @@ mod tests {
             }
             Ok(())
         });
-        (records, ended.err().map(|error| if let CliError::Stream(error) = error { error } else { panic!("{error}") }))
+        (
+            records,
+            ended
+                .err()
+                .map(|error| if let CliError::Stream(error) = error { error } else { panic!("{error}") }),
+        )
     }
 
     proptest! {
@@ -271,7 +283,15 @@ mod tests {
     fn good_checksums_do_not_excuse_a_bad_range() {
         let zeroes = |(offset, len)| Record { offset, len, data: Vec::new() };
         let free = 2 * BLOCK;
-        for bad in [(0, BLOCK), (BLOCK, free), (free, 0), (free, 512), (DISK_BYTES, BLOCK), (!(BLOCK - 1), free), (free, 1 << 31)] {
+        for bad in [
+            (0, BLOCK),
+            (BLOCK, free),
+            (free, 0),
+            (free, 512),
+            (DISK_BYTES, BLOCK),
+            (!(BLOCK - 1), free),
+            (free, 1 << 31),
+        ] {
             let (got, error) = decode(&encode(&[(BLOCK, BLOCK), bad].map(zeroes)).concat());
             assert!(got.len() == 1 && matches!(error, Some(StreamError::Invalid(_))), "{bad:?}: {error:?}");
         }

@@ -43,7 +43,13 @@ pub fn abort(global: &Global, cluster: &mut Cluster, name: &str) -> Result<(), C
 }
 
 /// Applies a stream to the image of this name. A full stream creates it, in the pool.
-pub fn receive(global: &Global, cluster: &mut Cluster, reader: &mut Reader<'_>, (name, pool): (&str, Option<&str>), pace: Pace<'_>) -> Result<Moved, CliError> {
+pub fn receive(
+    global: &Global,
+    cluster: &mut Cluster,
+    reader: &mut Reader<'_>,
+    (name, pool): (&str, Option<&str>),
+    pace: Pace<'_>,
+) -> Result<Moved, CliError> {
     let header = &reader.header.clone();
     let mut claim = match (existing(cluster, name)?, &header.base) {
         (Some(image), _) => Claim::take(global, cluster, &image)?,
@@ -68,9 +74,13 @@ pub fn receive(global: &Global, cluster: &mut Cluster, reader: &mut Reader<'_>, 
     if applied.is_ok() {
         claim.release(cluster)?;
     } else if let Err(why) = retreat(cluster, &mut claim) {
-        output::aside(&format!("image {name} may stay closed ({why}): import the stream again, or use `drystone image import --abort`"));
+        output::aside(&format!(
+            "image {name} may stay closed ({why}): import the stream again, or use `drystone image import --abort`"
+        ));
     } else if let reached @ 1.. = claim.reached(header) {
-        output::aside(&format!("what has arrived is kept: export with --resume {reached} to go on, or use `drystone image import --abort`"));
+        output::aside(&format!(
+            "what has arrived is kept: export with --resume {reached} to go on, or use `drystone image import --abort`"
+        ));
     }
     applied
 }
@@ -79,13 +89,21 @@ pub fn receive(global: &Global, cluster: &mut Cluster, reader: &mut Reader<'_>, 
 fn retreat(cluster: &mut Cluster, claim: &mut Claim) -> Result<(), CliError> {
     match claim.record.stage {
         Stage::Filling if claim.record.reached_bytes == 0 => claim.abandon(cluster),
-        Stage::Changing(_) if cluster.is_busy() => Err(CliError::Refused { what: "roll it back".into(), why: "writes are still under way".into() }),
+        Stage::Changing(_) if cluster.is_busy() => {
+            Err(CliError::Refused { what: "roll it back".into(), why: "writes are still under way".into() })
+        }
         _ => claim.rewind(cluster).and_then(|()| claim.release(cluster)),
     }
 }
 
 /// Whether this stream is the next one for this image.
-fn check(cluster: &mut Cluster, claim: &Claim, open: OpenImage, header: &Header, stop: &Stop) -> Result<(), CliError> {
+fn check(
+    cluster: &mut Cluster,
+    claim: &Claim,
+    open: OpenImage,
+    header: &Header,
+    stop: &Stop,
+) -> Result<(), CliError> {
     let (image, own) = (&claim.image, cluster_id(cluster)?);
     let mut snapshots = cluster.snapshots(image.id)?;
     snapshots.retain(|snapshot| !snapshot.hidden);
@@ -97,8 +115,11 @@ fn check(cluster: &mut Cluster, claim: &Claim, open: OpenImage, header: &Header,
         let has_namesake = snapshots.iter().any(|snapshot| snapshot.name == point.name);
         let missing = if has_namesake { StreamError::Foreign } else { StreamError::NoBase };
         let base = copy_of(&point.id).ok_or_else(|| missing(point.name.clone()))?;
-        let changes = Changes::find(cluster, Subject { image, snapshot: None, open }, Some(base.lineage.layer), stop)?;
-        if image.disk_bytes() != base.disk_bytes || changes.extents(0..image.size_bytes, MAX_IO_BYTES).next().is_some() {
+        let changes =
+            Changes::find(cluster, Subject { image, snapshot: None, open }, Some(base.lineage.layer), stop)?;
+        if image.disk_bytes() != base.disk_bytes
+            || changes.extents(0..image.size_bytes, MAX_IO_BYTES).next().is_some()
+        {
             return Err(StreamError::Diverged(base.name.clone()).into());
         }
     } else if claim.record.stage != Stage::Filling || claim.record.stream != header.key() {
@@ -136,7 +157,11 @@ impl Applying<'_> {
             }
             let op = match data.is_empty() {
                 true => Op::WriteZeroes { offset, len },
-                false => Op::Write { offset, buf: IoBuf::copy_of(&data).map_err(|error| self.pipeline.failed(offset, &error.to_string()))? },
+                false => Op::Write {
+                    offset,
+                    buf: IoBuf::copy_of(&data)
+                        .map_err(|error| self.pipeline.failed(offset, &error.to_string()))?,
+                },
             };
             self.pipeline.submit(op, offset, &mut |_, _| Ok(None))?;
             self.reached = offset + len;
@@ -155,7 +180,11 @@ impl Applying<'_> {
             let subject = Subject { image, snapshot: None, open: pipeline.image };
             let stored = Changes::find(pipeline.cluster, subject, None, pipeline.pace.stop)?;
             for extent in stored.extents(end..image.size_bytes, MAX_IO_BYTES) {
-                pipeline.submit(Op::WriteZeroes { offset: extent.offset, len: extent.length }, extent.offset, &mut |_, _| Ok(None))?;
+                pipeline.submit(
+                    Op::WriteZeroes { offset: extent.offset, len: extent.length },
+                    extent.offset,
+                    &mut |_, _| Ok(None),
+                )?;
             }
         }
         pipeline.drain(&mut |_, _| Ok(None))

@@ -27,13 +27,21 @@ pub struct Order<'a> {
 pub fn base_of(cluster: &mut Cluster, image: &str, since: &str) -> Result<Snapshot, CliError> {
     let (of, name) = since.split_once('@').unwrap_or(("", since));
     if !["", image].contains(&of) {
-        return Err(CliError::Refused { what: format!("compare {image} with {since}"), why: "that is another image's snapshot".into() });
+        return Err(CliError::Refused {
+            what: format!("compare {image} with {since}"),
+            why: "that is another image's snapshot".into(),
+        });
     }
     Ok(cluster.snapshot(&format!("{image}@{name}"))?.1)
 }
 
 /// Writes the stream.
-pub fn send(cluster: &mut Cluster, order: Order<'_>, mut sink: Sink, pace: Pace<'_>) -> Result<Moved, CliError> {
+pub fn send(
+    cluster: &mut Cluster,
+    order: Order<'_>,
+    mut sink: Sink,
+    pace: Pace<'_>,
+) -> Result<Moved, CliError> {
     let (image, snapshot) = cluster.snapshot(order.spec)?;
     let base = order.since.map(|since| base_of(cluster, &image.name, since)).transpose()?;
     let open = cluster.open(order.spec, OpenMode::ReadOnly)?;
@@ -60,7 +68,9 @@ pub fn send(cluster: &mut Cluster, order: Order<'_>, mut sink: Sink, pace: Pace<
     };
     let mut writer = Writer::new(BufWriter::new(out), &header).map_err(write_failed)?;
     let mut moved = Moved::default();
-    let ranges = changes.extents(header.from..open.size_bytes, RECORD_BYTES_MAX).map(|extent| (extent.offset, extent.length));
+    let ranges = changes
+        .extents(header.from..open.size_bytes, RECORD_BYTES_MAX)
+        .map(|extent| (extent.offset, extent.length));
     Pipeline::new(cluster, open, "read the snapshot", pace).read_in_order(ranges, |offset, bytes| {
         moved.total_bytes += bytes.len() as u64;
         let mut at = 0;

@@ -63,11 +63,11 @@ impl Attached {
 
     /// Connects a machine's disk to the image `i`.
     pub fn plug(&self, front: &mut Front) -> Connection {
-self.plug_into(front, "i")
-}
+        self.plug_into(front, "i")
+    }
 
-/// The same for any image or snapshot.
-pub fn plug_into(&self, front: &mut Front, name: &str) -> Connection {
+    /// The same for any image or snapshot.
+    pub fn plug_into(&self, front: &mut Front, name: &str) -> Connection {
         let mut connection = None;
         wait_until("the image's socket", || {
             connection = front.connect(&self.dir.path().join(format!("{name}.sock"))).ok();

@@ -47,7 +47,7 @@ fn smoke(dir: &Path, args: &[&str]) -> Command {
 fn a_c_program_opens_an_image_and_does_io() {
     let dir = temp_dir();
     let cluster = TestCluster::with_image(3, 8 * MIB);
-cluster.ok(&["snap", "create", "i@empty"]);
+    cluster.ok(&["snap", "create", "i@empty"]);
     let ran = smoke(dir.path(), &[&cluster.fleet.cluster_flag(), "i"]).output().unwrap();
     let (out, err) = (String::from_utf8_lossy(&ran.stdout), String::from_utf8_lossy(&ran.stderr));
     assert!(ran.status.success() && out.trim() == "ok", "{out}{err}");

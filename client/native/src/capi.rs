@@ -281,7 +281,7 @@ pub unsafe extern "C" fn drystone_open(
             return Err(Failure::new(libc::EINVAL, "image is NULL"));
         }
         let name = text_of(name, "name")?;
-let ticket = client.client.open(name, mode_of(mode)?.for_name(name));
+        let ticket = client.client.open(name, mode_of(mode)?.for_name(name));
         client.opens.push((ticket, None));
         // Ends by itself: opening has a time limit.
         while client.opens.iter().any(|(of, _)| *of == ticket) {
@@ -313,7 +313,7 @@ pub unsafe extern "C" fn drystone_open_async(
 ) -> c_int {
     let act = |client: &mut drystone_client| {
         let name = text_of(name, "name")?;
-let ticket = client.client.open(name, mode_of(mode)?.for_name(name));
+        let ticket = client.client.open(name, mode_of(mode)?.for_name(name));
         client.opens.push((ticket, Some(user)));
         Ok(0)
     };

@@ -83,7 +83,7 @@ impl Way {
         let mut client = Client::hosted(&self.addresses, Options::default(), self.hosting).map_err(failed)?;
         client.watch(&[key::IMAGES, layers::SNAPSHOTS]);
         let mut doors: BTreeMap<String, Door> = BTreeMap::new();
-let mut protected: BTreeMap<String, Snapshot> = BTreeMap::new();
+        let mut protected: BTreeMap<String, Snapshot> = BTreeMap::new();
         while !self.stop.load(Ordering::Relaxed) {
             while client.poll(None).map_err(failed)? > 0 {}
             while let Some(done) = client.next_admin() {
@@ -128,26 +128,33 @@ let mut protected: BTreeMap<String, Snapshot> = BTreeMap::new();
 }
 
 /// Opens and closes doors as images and protected snapshots come and go.
-fn follow(doors: &mut BTreeMap<String, Door>, protected: &mut BTreeMap<String, Snapshot>, dir: &Path, changes: &[Change]) {
-for change in changes {
-let (key, value) = match change {
-Change::Put(item) => (&item.key, item.value.as_str()),
-Change::Delete { key } => (key, ""),
-};
-if key.starts_with(key::IMAGES) {
-let image = serde_json::from_str::<Image>(value).ok().filter(|image| image.state() == ImageState::Ready);
-name_door(doors, dir, key, image.map(|image| image.name));
-} else if let Ok(snapshot @ Snapshot { protected: true, .. }) = serde_json::from_str(value) {
-protected.insert(key.clone(), snapshot);
-} else {
-protected.remove(key);
-doors.remove(key);
-}
-}
-for (key, snapshot) in protected {
-let name = doors.get(&key::image(snapshot.image)).map(|image| format!("{}@{}", image.name, snapshot.name));
-name_door(doors, dir, key, name);
-}
+fn follow(
+    doors: &mut BTreeMap<String, Door>,
+    protected: &mut BTreeMap<String, Snapshot>,
+    dir: &Path,
+    changes: &[Change],
+) {
+    for change in changes {
+        let (key, value) = match change {
+            Change::Put(item) => (&item.key, item.value.as_str()),
+            Change::Delete { key } => (key, ""),
+        };
+        if key.starts_with(key::IMAGES) {
+            let image =
+                serde_json::from_str::<Image>(value).ok().filter(|image| image.state() == ImageState::Ready);
+            name_door(doors, dir, key, image.map(|image| image.name));
+        } else if let Ok(snapshot @ Snapshot { protected: true, .. }) = serde_json::from_str(value) {
+            protected.insert(key.clone(), snapshot);
+        } else {
+            protected.remove(key);
+            doors.remove(key);
+        }
+    }
+    for (key, snapshot) in protected {
+        let name =
+            doors.get(&key::image(snapshot.image)).map(|image| format!("{}@{}", image.name, snapshot.name));
+        name_door(doors, dir, key, name);
+    }
 }
 
 /// Sees to it that a record has a door of this name, or none.

@@ -105,10 +105,12 @@ fn check(global: &Global, image: &str, program: Program) -> Result<(), CliError>
     let Some(cluster) = &global.cluster else { return Ok(()) };
     let options = Options { admin_timeout_ms: ASK_MS, ..Options::default() };
     match Cluster::with_options(&addresses(cluster)?, options)?.resolve(image) {
-Ok((_, Some(snapshot))) if program == Program::VhostUser && !snapshot.protected => Err(CliError::Refused {
-what: format!("serve {image} by vhost-user"),
-why: "only protected snapshots have a socket: see `drystone snap protect`".into(),
-}),
+        Ok((_, Some(snapshot))) if program == Program::VhostUser && !snapshot.protected => {
+            Err(CliError::Refused {
+                what: format!("serve {image} by vhost-user"),
+                why: "only protected snapshots have a socket: see `drystone snap protect`".into(),
+            })
+        }
         Err(error @ CliError::NotFound { .. }) => Err(error),
         _ => Ok(()),
     }
@@ -169,8 +171,8 @@ struct Blockdev<'a> {
     reconnect_delay: u32,
     open_timeout: u32,
     discard: &'static str,
-#[serde(skip_serializing_if = "std::ops::Not::not")]
-read_only: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    read_only: bool,
 }
 
 fn qemu(image: &str, server: &Server) -> Result<String, CliError> {
@@ -182,7 +184,8 @@ fn qemu(image: &str, server: &Server) -> Result<String, CliError> {
         export: image,
         reconnect_delay: RECONNECT_S,
         open_timeout: OPEN_S,
-        discard: "unmap", read_only: image.contains('@'),
+        discard: "unmap",
+        read_only: image.contains('@'),
     };
     let json = serde_json::to_string(&blockdev).map_err(|error| CliError::Json(error.to_string()))?;
     Ok(format!("-blockdev {} -device virtio-blk-pci,drive={node_name}", quoted(&json)))
@@ -226,7 +229,8 @@ fn libvirt(image: &str, server: &Server, target: &str) -> String {
   <target dev='{}' bus='virtio'/>{}
 </disk>",
         xml(image),
-        xml(target), if image.contains('@') { "\n  <readonly/>" } else { "" }
+        xml(target),
+        if image.contains('@') { "\n  <readonly/>" } else { "" }
     )
 }
 

@@ -23,15 +23,15 @@ pub struct ExportArgs {
     pub name: String,
     /// The file, or - for standard output
     pub target: PathBuf,
-/// Write a full stream of the snapshot instead of a raw disk: the start of a chain of backups
-#[arg(long, group = "streamed")]
-pub stream: bool,
-/// Write a stream of what differs from this snapshot of the same image
-#[arg(long, value_name = "SNAPSHOT", group = "streamed", visible_alias = "from-snap")]
-pub since: Option<String>,
-/// Go on with a stream that was cut off, where `drystone image import --resume-point` says
-#[arg(long, value_name = "BYTE", requires = "streamed")]
-pub resume: Option<u64>,
+    /// Write a full stream of the snapshot instead of a raw disk: the start of a chain of backups
+    #[arg(long, group = "streamed")]
+    pub stream: bool,
+    /// Write a stream of what differs from this snapshot of the same image
+    #[arg(long, value_name = "SNAPSHOT", group = "streamed", visible_alias = "from-snap")]
+    pub since: Option<String>,
+    /// Go on with a stream that was cut off, where `drystone image import --resume-point` says
+    #[arg(long, value_name = "BYTE", requires = "streamed")]
+    pub resume: Option<u64>,
     /// Overwrite a file that exists
     #[arg(long)]
     pub force: bool,
@@ -52,9 +52,11 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ExportArgs) -> 
     let bar = progress(global, image.size_bytes, "exporting");
     let pace = Pace { depth: args.depth.into(), bar: &bar, stop: &stop, patience: None };
     let moved = if args.stream || args.since.is_some() {
-let order = Order { spec: &args.name, since: args.since.as_deref(), from: args.resume.unwrap_or(0) };
-send(cluster, order, sink, pace)
-} else { transfer::export(cluster, image, sink, pace) };
+        let order = Order { spec: &args.name, since: args.since.as_deref(), from: args.resume.unwrap_or(0) };
+        send(cluster, order, sink, pace)
+    } else {
+        transfer::export(cluster, image, sink, pace)
+    };
     bar.finish_and_clear();
     let moved = moved?;
     if let Some(beside) = beside {

@@ -35,23 +35,31 @@ const STOP_LOOK: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
 #[derive(Args, Debug)]
 pub struct ImportArgs {
     /// The file, or - for standard input
-#[arg(required_unless_present = "cut", default_value_if("cut", ArgPredicate::IsPresent, "-"), required = false)]
-pub source: PathBuf,
-/// Name of the new image, or of the one that an incremental stream is for
-#[arg(required_unless_present = "cut", default_value_if("cut", ArgPredicate::IsPresent, ""), required = false)]
-pub name: String,
-/// The pool of a new image
-#[arg(long)]
-pub pool: Option<String>,
-/// Refuse a source that is not a stream, like the empty pipe of an export that has failed
-#[arg(long, conflicts_with = "raw")]
-pub stream: bool,
-/// Only print where a stream into this image that was cut off goes on, for `export --resume`; 0 without one
-#[arg(long, value_name = "IMAGE", group = "cut", conflicts_with = "source")]
-pub resume_point: Option<String>,
-/// Only give up a stream into this image that was cut off: the image is as it was before
-#[arg(long, value_name = "IMAGE", group = "cut", conflicts_with = "source")]
-pub abort: Option<String>,
+    #[arg(
+        required_unless_present = "cut",
+        default_value_if("cut", ArgPredicate::IsPresent, "-"),
+        required = false
+    )]
+    pub source: PathBuf,
+    /// Name of the new image, or of the one that an incremental stream is for
+    #[arg(
+        required_unless_present = "cut",
+        default_value_if("cut", ArgPredicate::IsPresent, ""),
+        required = false
+    )]
+    pub name: String,
+    /// The pool of a new image
+    #[arg(long)]
+    pub pool: Option<String>,
+    /// Refuse a source that is not a stream, like the empty pipe of an export that has failed
+    #[arg(long, conflicts_with = "raw")]
+    pub stream: bool,
+    /// Only print where a stream into this image that was cut off goes on, for `export --resume`; 0 without one
+    #[arg(long, value_name = "IMAGE", group = "cut", conflicts_with = "source")]
+    pub resume_point: Option<String>,
+    /// Only give up a stream into this image that was cut off: the image is as it was before
+    #[arg(long, value_name = "IMAGE", group = "cut", conflicts_with = "source")]
+    pub abort: Option<String>,
     /// Size of the image [default: the size of what is imported]
     #[arg(long)]
     pub size: Option<ByteSize>,
@@ -70,47 +78,69 @@ pub abort: Option<String>,
 }
 
 pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ImportArgs) -> Result<(), CliError> {
-if let Some(name) = &args.resume_point {
-return output::json(&receive::unfinished(cluster, name)?.map_or(0, |record| record.reached_bytes));
-}
-if let Some(name) = &args.abort {
-receive::abort(global, cluster, name)?;
-return output::done(global, &format!("import into image {name} given up"));
-}
-let stop = stop()?;
-let opened = open_source(&args.source, &stop)?;
-match &args.pool {
-Some(pool) if args.raw || !(args.stream || is_stream(&opened.head)) => import_disk(global, cluster, args, pool, opened, stop),
-_ => import_stream(global, cluster, args, opened.source, &stop),
-}
-}
-
-fn import_stream(global: &Global, cluster: &mut Cluster, args: &ImportArgs, source: Source, stop: &Stop) -> Result<(), CliError> {
-let idle = &mut || stop.check();
-let mut source: Box<dyn Read> = match source {
-Source::Stream(pipe) => pipe,
-// A file can be verified before anything is written.
-Source::Sparse(mut file) => {
-let mut reader = Reader::new(&mut file, idle)?;
-while reader.record(idle)?.is_some() {}
-file.rewind().map_err(|source| CliError::Io { what: "read the stream".into(), source })?;
-Box::new(file)
-}
-};
-let mut reader = Reader::new(&mut source, idle)?;
-if args.size.or(args.expect).is_some() {
-return Err(CliError::Refused { what: "import a stream".into(), why: "it has its own size: leave out --size and --expect".into() });
-}
-if args.again { remove_leftover(global, cluster, &args.name, stop)?; }
-let bar = progress(global, reader.header.size_bytes(), "importing");
-let pace = Pace { depth: args.depth.into(), bar: &bar, stop, patience: None };
-let moved = receive::receive(global, cluster, &mut reader, (&args.name, args.pool.as_deref()), pace);
-bar.finish_and_clear();
-moved_line(global, &format!("snapshot {}@{} imported", args.name, reader.header.snapshot.name), moved?)
+    if let Some(name) = &args.resume_point {
+        return output::json(&receive::unfinished(cluster, name)?.map_or(0, |record| record.reached_bytes));
+    }
+    if let Some(name) = &args.abort {
+        receive::abort(global, cluster, name)?;
+        return output::done(global, &format!("import into image {name} given up"));
+    }
+    let stop = stop()?;
+    let opened = open_source(&args.source, &stop)?;
+    match &args.pool {
+        Some(pool) if args.raw || !(args.stream || is_stream(&opened.head)) => {
+            import_disk(global, cluster, args, pool, opened, stop)
+        }
+        _ => import_stream(global, cluster, args, opened.source, &stop),
+    }
 }
 
-fn import_disk(global: &Global, cluster: &mut Cluster, args: &ImportArgs, pool: &str, opened: Opened, stop: Stop) -> Result<(), CliError> {
-if !args.raw { check_raw(&opened, args, pool)?; }
+fn import_stream(
+    global: &Global,
+    cluster: &mut Cluster,
+    args: &ImportArgs,
+    source: Source,
+    stop: &Stop,
+) -> Result<(), CliError> {
+    let idle = &mut || stop.check();
+    let mut source: Box<dyn Read> = match source {
+        Source::Stream(pipe) => pipe,
+        // A file can be verified before anything is written.
+        Source::Sparse(mut file) => {
+            let mut reader = Reader::new(&mut file, idle)?;
+            while reader.record(idle)?.is_some() {}
+            file.rewind().map_err(|source| CliError::Io { what: "read the stream".into(), source })?;
+            Box::new(file)
+        }
+    };
+    let mut reader = Reader::new(&mut source, idle)?;
+    if args.size.or(args.expect).is_some() {
+        return Err(CliError::Refused {
+            what: "import a stream".into(),
+            why: "it has its own size: leave out --size and --expect".into(),
+        });
+    }
+    if args.again {
+        remove_leftover(global, cluster, &args.name, stop)?;
+    }
+    let bar = progress(global, reader.header.size_bytes(), "importing");
+    let pace = Pace { depth: args.depth.into(), bar: &bar, stop, patience: None };
+    let moved = receive::receive(global, cluster, &mut reader, (&args.name, args.pool.as_deref()), pace);
+    bar.finish_and_clear();
+    moved_line(global, &format!("snapshot {}@{} imported", args.name, reader.header.snapshot.name), moved?)
+}
+
+fn import_disk(
+    global: &Global,
+    cluster: &mut Cluster,
+    args: &ImportArgs,
+    pool: &str,
+    opened: Opened,
+    stop: Stop,
+) -> Result<(), CliError> {
+    if !args.raw {
+        check_raw(&opened, args, pool)?;
+    }
     let expect = match (args.expect, opened.length) {
         (Some(ByteSize(expect)), Some(length)) if expect != length => {
             let (got, expect) = (ByteSize(length).exact(), ByteSize(expect).exact());
@@ -205,9 +235,9 @@ fn fill(
 
 /// Removes what an import left that was cut off, and nothing else.
 fn remove_leftover(global: &Global, cluster: &mut Cluster, name: &str, stop: &Stop) -> Result<(), CliError> {
-if receive::unfinished(cluster, name)?.is_some() {
-return receive::abort(global, cluster, name);
-}
+    if receive::unfinished(cluster, name)?.is_some() {
+        return receive::abort(global, cluster, name);
+    }
     let image = match cluster.image(name) {
         Ok(image) if image.state() != ImageState::Ready => image,
         Ok(_) | Err(CliError::NotFound { .. }) => return Ok(()),
@@ -303,12 +333,12 @@ fn open_stream(file: File, length: Option<u64>, stop: &Stop) -> Result<Opened, C
 struct Stream(File);
 
 impl Read for Stream {
-fn read(&mut self, buf: &mut [u8]) -> std::io::Result<usize> {
-match poll(&mut [PollFd::new(&self.0, PollFlags::IN)], Some(&STOP_LOOK))? {
-0 => Err(ErrorKind::Interrupted.into()),
-_ => self.0.read(buf),
-}
-}
+    fn read(&mut self, buf: &mut [u8]) -> std::io::Result<usize> {
+        match poll(&mut [PollFd::new(&self.0, PollFlags::IN)], Some(&STOP_LOOK))? {
+            0 => Err(ErrorKind::Interrupted.into()),
+            _ => self.0.read(buf),
+        }
+    }
 }
 
 /// Bytes and speed, where the end is not known.

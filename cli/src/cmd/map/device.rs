@@ -335,8 +335,8 @@ mod tests {
     #[test]
     fn identifiers_are_read_as_written_and_others_are_not_ours() {
         let backend = Backend::of(ClusterId(0xab), ImageId(17));
-let snapshot = Backend::parse(backend.clone().at(Some(Layer(17))).as_str()).unwrap();
-assert!(backend.is_of(ImageId(17)) && !snapshot.is_of(ImageId(17)));
+        let snapshot = Backend::parse(backend.clone().at(Some(Layer(17))).as_str()).unwrap();
+        assert!(backend.is_of(ImageId(17)) && !snapshot.is_of(ImageId(17)));
         assert_eq!(Backend::parse(backend.as_str()), Some(backend));
         assert_eq!(Backend::parse("vm1"), None);
         assert_eq!(Backend::parse("drystone:../../etc/passwd"), None);

@@ -289,7 +289,9 @@ impl Order {
         let name = &self.record.image;
         let (client, image) =
             own_image::open(&self.addresses, Hosting::default().for_event_fd(), name, former, &served.stop)?;
-        let is_same = |info: drystone::ImageInfo| Backend::of(self.cluster, info.id).at(client.snapshot_of(image)) == self.backend;
+        let is_same = |info: drystone::ImageInfo| {
+            Backend::of(self.cluster, info.id).at(client.snapshot_of(image)) == self.backend
+        };
         // The name may be another image's by now.
         if client.info(image).is_some_and(is_same) {
             return Ok((client, image));
