@@ -161,6 +161,10 @@ impl Claim {
             return claim.release(cluster).and(Err(error));
         }
         claim.settle(cluster)?;
+// `snap purge` removes what is parked, too.
+if let Stage::Parked(layer) = claim.record.stage && cluster.snapshot_at(image.id, layer)?.is_none_or(|parked| parked.hidden) {
+claim.step(cluster, None, |_, record| { record.stage = Stage::Whole; Ok(()) })?;
+}
         claim.rewind(cluster).map(|()| claim)
     }
 
@@ -201,7 +205,7 @@ impl Claim {
     /// Waits until all nodes act on the image's last snapshot or rollback.
     fn settle(&self, cluster: &mut Cluster) -> Result<(), CliError> {
         let changed = cluster.get::<Layers>(&key_of(layers::LAYERS, self.image.id))?;
-        changed.map_or(Ok(()), |(_, revision)| cluster.settle_at(revision))
+        changed.map_or(Ok(()), |(_, revision)| cluster.settle(revision))
     }
 
     /// Up to which byte of the image this stream has been received.
