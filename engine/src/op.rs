@@ -5,7 +5,6 @@
 //! the object, or whatever waits before them). An object without either has no entry at all, so that a
 //! read of a quiet object touches one hash slot.
 
-use crate::hash::Table;
 use crate::slab::{Key, Slab};
 use reactor::{ConnId, IoBuf, Mono};
 use store::Presence;
@@ -28,7 +27,7 @@ pub(crate) enum OpKind {
     Delete,
     /// Forgetting a tombstone everywhere; the primary's own idea, no client waits for it.
     Purge,
-    /// What an object is to be (`newest`, `fetch`), as a change of the primary's own. `Op::header` is that of the frame
+    /// What an object is to be (`newest`, `fetch`, `compact`), as a change of the primary's own. `Op::header` is that of the frame
     /// that members get.
     Decide,
 }
@@ -89,13 +88,22 @@ pub(crate) struct Op {
     pub(crate) next: Key,
     /// Reads that came back corrupt so far.
     pub(crate) retries: u8,
-    /// Index of the own slice, once started.
+    /// Index of the own slice, once admitted.
     pub(crate) at: usize,
     /// A change sent again that was carried out before: it is only answered.
     pub(crate) done_before: bool,
+    /// A change that waits until an object of its stack may be read (`primary::layered`).
+    pub(crate) as_reader: bool,
+    /// A read that a member answers (`sealed`): no primary owns it.
+    pub(crate) on_copy: bool,
 }
 
 impl Op {
+    /// A change that has a version and is not yet everywhere.
+    pub(crate) fn is_in_flight(&self) -> bool {
+        self.stage == Stage::Started && self.kind != OpKind::Read
+    }
+
     /// A change of the primary's own, of the whole object that the header names.
     pub(crate) fn own(kind: OpKind, pg: Key, obj: Key, header: Header, now: Mono) -> Self {
         Self {
@@ -117,6 +125,8 @@ impl Op {
             retries: 0,
             at: 0,
             done_before: false,
+            as_reader: false,
+            on_copy: false,
         }
     }
 
@@ -152,16 +162,10 @@ pub(crate) enum Exclusive {
 }
 
 /// A queue of operations: head and tail of a list through the table.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Queue {
     pub(crate) head: Key,
     tail: Key,
-}
-
-impl Default for Queue {
-    fn default() -> Self {
-        Self { head: Key::NONE, tail: Key::NONE }
-    }
 }
 
 impl Queue {
@@ -238,6 +242,8 @@ impl Queue {
 /// An object with something under way.
 pub(crate) struct Obj {
     pub(crate) id: ObjectId,
+    /// The next entry of its stack.
+    pub(crate) sibling: Key,
     pub(crate) pg: Key,
     pub(crate) inflight: Queue,
     /// Union of the in-flight changes' blocks.
@@ -249,24 +255,15 @@ pub(crate) struct Obj {
 }
 
 impl Obj {
+    /// Whether these blocks are being changed or mended.
+    #[inline]
+    pub(crate) fn hinders_reading(&self, mask: u32) -> bool {
+        self.inflight_mask & mask != 0 || matches!(self.exclusive, Exclusive::Fetch(_))
+    }
+
     /// Nothing is under way: the entry can go.
     pub(crate) fn is_idle(&self) -> bool {
         self.inflight.is_empty() && self.waiting.is_empty() && self.exclusive == Exclusive::Free
-    }
-}
-
-/// The tables of what is under way, apart from the rest of the core.
-pub(crate) struct UnderWay<'a> {
-    pub(crate) ops: &'a Slab<Op>,
-    pub(crate) objs: &'a Slab<Obj>,
-    pub(crate) index: &'a Table<ObjectId, Key>,
-}
-
-impl UnderWay<'_> {
-    /// Changes of an object that have a version and are not yet everywhere.
-    pub(crate) fn changes(&self, object: ObjectId) -> u64 {
-        let obj = self.index.get(&object).and_then(|at| self.objs.get(*at));
-        obj.map_or(0, |obj| obj.inflight.iter(self.ops).count() as u64)
     }
 }
 
