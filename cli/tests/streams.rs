@@ -231,8 +231,8 @@ fn what_is_parked_of_one_stream_does_not_enter_another() {
     same(cluster, "b", "i");
     assert_eq!(snapshots(cluster, "b"), ["1", "3"]);
 
-script(cluster, "snap rollback b@1 --yes");
-refused(cluster, "b", &next[..next.len() - 1], "truncated");
-script(cluster, "snap purge b --yes; image import --abort b");
-same(cluster, "b", "i@1");
+    script(cluster, "snap rollback b@1 --yes");
+    refused(cluster, "b", &next[..next.len() - 1], "truncated");
+    script(cluster, "snap purge b --yes; image import --abort b");
+    same(cluster, "b", "i@1");
 }

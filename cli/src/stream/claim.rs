@@ -161,10 +161,15 @@ impl Claim {
             return claim.release(cluster).and(Err(error));
         }
         claim.settle(cluster)?;
-// `snap purge` removes what is parked, too.
-if let Stage::Parked(layer) = claim.record.stage && cluster.snapshot_at(image.id, layer)?.is_none_or(|parked| parked.hidden) {
-claim.step(cluster, None, |_, record| { record.stage = Stage::Whole; Ok(()) })?;
-}
+        // `snap purge` removes what is parked, too.
+        if let Stage::Parked(layer) = claim.record.stage
+            && cluster.snapshot_at(image.id, layer)?.is_none_or(|parked| parked.hidden)
+        {
+            claim.step(cluster, None, |_, record| {
+                record.stage = Stage::Whole;
+                Ok(())
+            })?;
+        }
         claim.rewind(cluster).map(|()| claim)
     }
 
