@@ -4,6 +4,7 @@
 
 mod alerts;
 mod attach;
+mod backup_tools;
 mod bad_input;
 mod broken_disks;
 mod capacity;
@@ -36,5 +37,6 @@ mod settings;
 mod single_node;
 mod slow_peers;
 mod snapshots;
+mod streams;
 mod three_nodes;
 mod voters;

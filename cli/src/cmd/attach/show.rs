@@ -29,7 +29,7 @@ const NODE_NAME_MAX: usize = 31;
   drystone attach show vm1 --for libvirt > disk.xml && virsh attach-device guest disk.xml --persistent
   qemu-img info \"$(drystone attach show vm1 --for nbd)\"")]
 pub struct ShowArgs {
-    /// The image's name
+    /// The image's name, or IMAGE@SNAPSHOT
     pub image: String,
     /// Who is to use it: qemu gets flags, libvirt XML, fio a command that reads, nbd the address that nbdinfo, nbdcopy and
     /// qemu-img take, vhost-user flags for QEMU
@@ -81,7 +81,7 @@ enum Server {
 
 /// Runs the command.
 pub fn run(global: &Global, args: &ShowArgs) -> Result<(), CliError> {
-    check(global, &args.image)?;
+    check(global, &args.image, args.program)?;
     let server = match &args.tcp {
         Some((host, port)) => Server::Inet { host: host.clone(), port: port.to_string() },
         None => Server::Unix { path: absolute(&args.socket)? },
@@ -101,10 +101,16 @@ pub fn run(global: &Global, args: &ShowArgs) -> Result<(), CliError> {
 }
 
 /// Refuses a name that the cluster does not know. Without a cluster, or if it does not answer, the name is believed.
-fn check(global: &Global, image: &str) -> Result<(), CliError> {
+fn check(global: &Global, image: &str, program: Program) -> Result<(), CliError> {
     let Some(cluster) = &global.cluster else { return Ok(()) };
     let options = Options { admin_timeout_ms: ASK_MS, ..Options::default() };
-    match Cluster::with_options(&addresses(cluster)?, options)?.image(image) {
+    match Cluster::with_options(&addresses(cluster)?, options)?.resolve(image) {
+        Ok((_, Some(snapshot))) if program == Program::VhostUser && !snapshot.protected => {
+            Err(CliError::Refused {
+                what: format!("serve {image} by vhost-user"),
+                why: "only protected snapshots have a socket: see `drystone snap protect`".into(),
+            })
+        }
         Err(error @ CliError::NotFound { .. }) => Err(error),
         _ => Ok(()),
     }
@@ -165,6 +171,8 @@ struct Blockdev<'a> {
     reconnect_delay: u32,
     open_timeout: u32,
     discard: &'static str,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    read_only: bool,
 }
 
 fn qemu(image: &str, server: &Server) -> Result<String, CliError> {
@@ -177,6 +185,7 @@ fn qemu(image: &str, server: &Server) -> Result<String, CliError> {
         reconnect_delay: RECONNECT_S,
         open_timeout: OPEN_S,
         discard: "unmap",
+        read_only: image.contains('@'),
     };
     let json = serde_json::to_string(&blockdev).map_err(|error| CliError::Json(error.to_string()))?;
     Ok(format!("-blockdev {} -device virtio-blk-pci,drive={node_name}", quoted(&json)))
@@ -217,10 +226,11 @@ fn libvirt(image: &str, server: &Server, target: &str) -> String {
     {host}
     <reconnect delay='{RECONNECT_S}'/>
   </source>
-  <target dev='{}' bus='virtio'/>
+  <target dev='{}' bus='virtio'/>{}
 </disk>",
         xml(image),
-        xml(target)
+        xml(target),
+        if image.contains('@') { "\n  <readonly/>" } else { "" }
     )
 }
 
