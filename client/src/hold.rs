@@ -67,6 +67,8 @@ pub(crate) struct Taking {
     step: Step,
     /// There was no room to tell the next primaries, or the image is still being given back.
     stalled: bool,
+    /// The admission of another host, as the store has it.
+    admitted_next: Option<String>,
 }
 
 /// An object of each placement group of a pool.
@@ -111,7 +113,16 @@ impl ClientCore {
         // Another handle of this client's may have it, also one that is closed and has operations under way.
         let is_sure = aim != Aim::Free && self.takings.iter().all(|taking| taking.id != id);
         let held = self.io.held().find(|(image, _)| is_sure && *image == id);
-        self.takings.push(Taking { ticket, id, handle, aim, deadline, step: Step::Asking, stalled: false });
+        self.takings.push(Taking {
+            ticket,
+            id,
+            handle,
+            aim,
+            deadline,
+            step: Step::Asking,
+            stalled: false,
+            admitted_next: None,
+        });
         if let Some((_, held)) = held {
             self.io.hold(handle, held);
             return self.end_taking(env, ticket, Ok(()));
@@ -165,7 +176,16 @@ impl ClientCore {
             (Step::Leasing(revision, number), Ok(_)) => {
                 let (revision, number) = (*revision, *number);
                 taking.step = Step::Taking(number);
-                let request = self.hold_as(env, id, revision, number, aim);
+                let next = taking.admitted_next.take();
+                let mut request = self.hold_as(env, id, revision, number, aim);
+                if let (Aim::Succeed, MetaRequest::Txn { writes, .. }) = (aim, &mut request) {
+                    // The own admission is used up. That of the next migration is renewed, so that it holds against this holder.
+                    let key = key::successor(id);
+                    writes.push(match next {
+                        Some(value) => Write::Put { key, value, lease: None },
+                        None => Write::Delete { key },
+                    });
+                }
                 self.call_for_taking(env, ticket, request);
             }
             (Step::Taking(number), Ok(MetaReply::Applied { .. })) => {
@@ -189,9 +209,16 @@ impl ClientCore {
         let lives = items.iter().any(|item| item.key == key::holder_alive(id));
         let item = items.iter().find(|item| item.key == name);
         let known = item.map(|item| (serde_json::from_str::<Hold>(&item.value), item.mod_revision));
+        let (admission, is_admitted) = (
+            items.iter().find(|item| item.key == key::successor(id)),
+            self.is_successor(items, id, env.wall()),
+        );
+        // Nobody has taken the image since this host was admitted.
+        let is_next =
+            is_admitted && admission.map(|item| item.mod_revision) >= item.map(|item| item.mod_revision);
         let yields = |hold: &Hold| match aim {
             Aim::TakeOver => true,
-            Aim::Succeed => self.io.succeeds(handle, hold) || self.is_former(hold),
+            Aim::Succeed => is_next || self.io.succeeds(handle, hold) || self.is_former(hold),
             Aim::Take | Aim::Free => self.is_former(hold),
         };
         let (revision, number) = match known {
@@ -207,12 +234,17 @@ impl ClientCore {
                 return self.look_at_takings(env);
             }
             Some((Ok(hold), _)) if lives && !hold.free && !yields(&hold) => {
-                let admitted = aim == Aim::Take && self.is_successor(items, id, env.wall());
+                let admitted = aim == Aim::Take && is_admitted;
                 if admitted {
                     self.io.succeed(handle, Some(&hold));
                 }
                 let result = if admitted { Ok(()) } else { Err(held(&hold)) };
                 return self.end_taking(env, ticket, result);
+            }
+            // The source may be a successor itself that has not written yet.
+            Some((Ok(hold), _)) if hold.free && aim == Aim::Take && is_next => {
+                self.io.succeed(handle, None);
+                return self.end_taking(env, ticket, Ok(()));
             }
             #[cfg(feature = "planted")]
             Some((Ok(hold), revision)) if self.options.bug == Some(crate::planted::Bug::RestartKeepsHold) => {
@@ -222,6 +254,7 @@ impl ClientCore {
         };
         if let Some(taking) = self.taking(ticket) {
             taking.step = Step::Leasing(revision, number);
+            taking.admitted_next = admission.filter(|_| !is_admitted).map(|item| item.value.clone());
         }
         let request = MetaRequest::LeaseKeep { lease: session.0, ttl_ms: LEASE_MS };
         self.call_for_taking(env, ticket, request);
@@ -257,10 +290,7 @@ impl ClientCore {
             false => alive(id, session),
         };
         let value = serde_json::to_string(&hold).unwrap_or_default();
-        let mut writes = vec![Write::Put { key: key::hold(id), value, lease: None }, alive];
-        if aim == Aim::Succeed {
-            writes.push(Write::Delete { key: key::successor(id) });
-        }
+        let writes = vec![Write::Put { key: key::hold(id), value, lease: None }, alive];
         MetaRequest::Txn { compares: vec![Compare::ModRevision { key: key::hold(id), revision }], writes }
     }
 

@@ -87,7 +87,8 @@ fn follow(view: &View, mirror: &Mirror, options: &ImageOptions, wall_ms: u64) ->
         trashed.expires_ms.filter(|expires_ms| *expires_ms <= wall_ms)?;
         return images::remove(&Keys::of(mirror, &images::reads_remove(image)), image).ok();
     }
-    options.schedule.iter().find_map(|(period_s, keep)| {
+    // The longest period first: a short one may have something to do at every look.
+    options.schedule.iter().rev().find_map(|(period_s, keep)| {
         let begin_of = |ms: u64| ms - ms % period_s.saturating_mul(1000).max(1);
         let own = view
             .layers()

@@ -34,13 +34,14 @@ pub fn run(global: &Global, args: &AdmitArgs) -> Result<(), CliError> {
     let mut cluster = Cluster::connect(global)?;
     let image = cluster.image(&args.image)?;
     let holder = cluster.get::<Hold>(&key::hold(image.id))?.map(|(hold, _)| hold).filter(|hold| !hold.free);
-    let Some(holder) = holder else {
-        return output::done(global, &format!("{}: nobody has it, so any host can attach it", image.name));
-    };
+    // Also without a holder: a source that has not written since its own migration holds nothing yet.
     let successor = Successor { host: host.clone(), until_ms: wall_ms() + args.minutes * 60_000 };
     let value = serde_json::to_string(&successor).map_err(|error| CliError::Json(error.to_string()))?;
     let write = Write::Put { key: key::successor(image.id), value, lease: None };
     cluster.txn(Vec::new(), vec![write])?;
+    let Some(holder) = holder else {
+        return output::done(global, &format!("{}: nobody has it, so any host can attach it", image.name));
+    };
     let (image, now) = (image.name, holder.program.host);
     output::done(
         global,
