@@ -18,7 +18,9 @@ use placement::pg_of;
 use reactor::{Env, Frame, IoBuf};
 use wire::frame::{FLAG_BACKGROUND, FLAG_LAYERS, FLAG_OVER_PARENT, FLAG_RESENT};
 use wire::layers::{Referral, blocks, runs};
-use wire::{BLOCK_BYTES, BlockCrcs, FrameKind, Header, HoldNumber, Layer, ObjectId, SliceId, Status};
+use wire::{
+    BLOCK_BYTES, BlockCrcs, Epoch, FrameKind, Header, HoldNumber, Layer, ObjectId, PgId, SliceId, Status,
+};
 
 static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
@@ -112,7 +114,9 @@ impl Io {
             Leg::Snapshot(object) => object,
             Leg::Start | Leg::Return => part.object,
         };
-        let Some(pool) = map.pool(object.pool) else {
+        // The caller's watch may bring a pool's record without its PGs.
+        let has_pgs = map.pg(PgId { pool: object.pool, index: 0 }).epoch != Epoch(0);
+        let Some(pool) = map.pool(object.pool).filter(|_| has_pgs) else {
             self.keys_changed |= self.other_pools.insert(object.pool);
             // Either it is not followed yet, or it has gone with the last ancestor in it.
             self.start_over(index);
