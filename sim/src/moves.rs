@@ -111,8 +111,14 @@ impl World {
         self.moves.flag_under_way = None;
         self.moves.next_flag_at = now + self.moves.flags.latency(every_ns);
         let drawn = [self.moves.flags.coin(), self.moves.flags.coin(), self.moves.flags.coin()];
+        let fills_up = self.cluster.options.layers.as_ref().is_some_and(|mix| mix.fills_up);
+        let full = fills_up.then(|| if self.moves.flags.coin() { 1 } else { 95 });
         let change = change_settings(&self.keys(), |settings| {
             [settings.norecover, settings.norebalance, settings.noscrub] = drawn;
+            if let Some(percent) = full {
+                [settings.nearfull_percent, settings.backfillfull_percent, settings.full_percent] =
+                    [percent; 3];
+            }
         });
         if let Ok((_, request)) = change {
             self.moves.flag_under_way = Some(self.post(request));

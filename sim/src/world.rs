@@ -43,7 +43,7 @@ const CHANGE_PAUSE_NS: u64 = 200 * MS;
 /// Tries of a change: after a power cut of everything the metadata group waits 10 s for a voter that is missing.
 const CHANGE_TRIES: u32 = 100;
 /// Times that the space in use is compared with what processes count, before a difference is one.
-const SPACE_LOOKS: usize = 3;
+const SPACE_LOOKS: usize = 8;
 /// The pool's name.
 pub(crate) const POOL: &str = "pool";
 /// Keys a cluster of this size may have.

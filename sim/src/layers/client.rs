@@ -165,8 +165,11 @@ impl TreeClient {
             errands.extend((self.under_way.len()..READ_BACK_DEPTH).map_while(|_| model.errands.pop()));
         }
         errands.into_iter().for_each(|errand| self.run(env, model, history, errand));
+        let busy = self.under_way.len() + self.opening.len();
         if is_last {
-            self.desk.busy.borrow_mut()[self.number] = self.under_way.len() + self.opening.len();
+            self.desk.busy.borrow_mut()[self.number] = busy;
+        } else {
+            model.replaced.insert((self.number, self.process), busy > 0);
         }
     }
 
@@ -387,6 +390,9 @@ impl TreeClient {
         match (done.result, purpose, task) {
             (Err(error), ..) => {
                 history.unknown(&error.to_string());
+                if error == IoError::NoSpace {
+                    model.count("refused for want of space");
+                }
                 wrong = (!self.is_excused(model, &errand, error)).then(|| format!("error: {error}"));
                 if let Purpose::Wipe(_) = purpose {
                     self.close(env, id, purpose);
@@ -498,6 +504,8 @@ impl TreeClient {
         let is_doomed = |view: &Option<Layer>| view.is_some_and(|layer| model.snaps[&(*id, layer)].doomed);
         match (error, task) {
             (IoError::TimedOut, _) => true,
+            (IoError::NoSpace, Task::Write(..) | Task::Flatten(_)) => self.mix.fills_up,
+            (IoError::NoSpace, Task::Zero(first, _)) => self.mix.fills_up && first.unit() < BLOCK as usize,
             (IoError::Device | IoError::Corrupt, _) => self.desk.tolerate.media,
             (IoError::NotFound, Task::Bitmap(_, since) | Task::Blocks(since)) if is_doomed(since) => true,
             (IoError::NotFound | IoError::ImageRemoved, _) => {

@@ -43,6 +43,8 @@ pub struct Mix {
     command_every_ns: Nanos,
     /// The commands and their weights.
     commands: Vec<(u32, operator::Kind)>,
+    /// Now and then slices count as full with next to nothing on them.
+    pub(crate) fills_up: bool,
 }
 
 impl Mix {
@@ -78,6 +80,7 @@ impl Options {
     /// The same cluster and faults under this workload.
     pub(crate) fn with_layers(mut self) -> Self {
         let mut rng = Stream::new(self.seed, "layers");
+        let fills_up = self.may_fill_up();
         let len = rng.weighted((3, 8), &[(2, 20), (1, 44)]);
         let starts = (0..rng.between(2, 3)).map(|stripe| (stripe * PG_STRIPE_OBJECTS + 1) * OBJECT - 5);
         let windows: Vec<_> = starts.map(|start| start..start + len).collect();
@@ -88,8 +91,12 @@ impl Options {
         self.think_ns = self.depth as u64 * rng.weighted((2, 10 * MS), &[(1, 3 * MS), (1, 30 * MS)]);
         self.zero_ppm = rng.weighted((2, 200_000), &[(1, 30_000), (1, 500_000)]);
         self.faults.client_kill += 2;
+        if fills_up {
+            (self.flags_every_ns, self.slice_bytes) = (SEC, 36 << 20);
+        }
         let command_every_ns = rng.weighted((2, 100 * MS), &[(1, 30 * MS), (1, 300 * MS)]);
-        self.layers = Some(Mix { windows, command_every_ns, commands: operator::Kind::draw(&mut rng) });
+        self.layers =
+            Some(Mix { windows, fills_up, command_every_ns, commands: operator::Kind::draw(&mut rng) });
         self
     }
 }

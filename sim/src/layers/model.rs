@@ -119,6 +119,8 @@ pub(crate) struct Model {
     pub(super) command: Option<Command>,
     /// So many writes to these images are still to follow each other closely, to straddle a snapshot.
     pub(super) rush: (u32, Vec<ImageId>),
+    /// Replaced processes, by client and process, and whether each still has something under way.
+    pub(super) replaced: BTreeMap<(usize, usize), bool>,
     pub(super) goal: Option<Goal>,
     /// The read-back, for any client to take.
     pub(super) errands: Vec<Errand>,
@@ -170,6 +172,10 @@ impl Model {
             Some(bytes) => Some(format!("image {id} is flattened up to {bytes}")),
             None => volume.record.0.shrinking_from.map(|_| format!("image {id} is shrinking")),
         });
-        image.or_else(|| self.unsettled().map(|span| format!("revision {} is not settled", span.revision)))
+        let late =
+            self.replaced.iter().find(|(_, busy)| **busy).map(|(who, _)| format!("process {who:?} is busy"));
+        image
+            .or(late)
+            .or_else(|| self.unsettled().map(|span| format!("revision {} is not settled", span.revision)))
     }
 }

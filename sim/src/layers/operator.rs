@@ -298,7 +298,7 @@ impl Operator {
                     false => ("growth", Effect::None, request),
                 })
             }
-            Kind::Flatten if model.images[&id].parent.is_some() => {
+            Kind::Flatten if model.images[&id].parent.is_some() && model.images[&id].flattened.is_none() => {
                 Some(("flatten", Effect::Flatten(id), clones::flatten(keys, id, 0).ok()?.1))
             }
             Kind::Remove if removable => remove(model, keys, id),
