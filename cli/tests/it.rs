@@ -36,6 +36,10 @@ mod scrub;
 mod settings;
 mod single_node;
 mod slow_peers;
+<<<<<<< HEAD
 mod streams;
+=======
+mod snapshots;
+>>>>>>> cmds
 mod three_nodes;
 mod voters;
