@@ -326,7 +326,7 @@ mod tests {
     #[test]
     fn a_node_that_says_nothing_is_named_with_the_users_and_without() {
         let silent = vec![Silent { node: NodeId(3), why: Silence::Unreachable }];
-        let mut why = InUse { image: "a".into(), users: vec![user(None); 7], silent };
+        let mut why = InUse { image: "a".into(), users: vec![user(None); 7], silent, may_force: true };
         let text = why.to_string();
         assert!(text.contains("; and 2 more; node 3 could not be asked"), "{text}");
         why.users.clear();

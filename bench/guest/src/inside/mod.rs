@@ -31,6 +31,7 @@ mod polling;
 mod power_cut;
 pub mod rdma;
 mod serving;
+mod snapshot;
 mod system;
 
 use crate::error::{GuestError, demand};
@@ -145,6 +146,12 @@ pub const TESTS: &[Test] = &[
         about: "drystone map --driver ublk: a file system under load while the server is killed",
         phases: ORDINARY,
         run: map::a_mounted_image_outlives_who_serves_it_by_ublk,
+    },
+    Test {
+        name: "a_mapped_snapshot_stays_as_it_was",
+        about: "both drivers: a snapshot is read-only, and keeps its content and size through a crash of the service",
+        phases: ORDINARY,
+        run: snapshot::a_mapped_snapshot_stays_as_it_was,
     },
     Test {
         name: "a_mapped_image_is_shrunk_and_removed",
