@@ -34,7 +34,9 @@ impl Shared {
             for snapshot in request.snapshot().into_iter().chain(request.since()) {
                 layered.view(Some(snapshot))?;
             }
-        } else if !settings.is_plain(request) {
+        } else if !settings.is_plain(request)
+            || request.question() != Question::Space && settings.images.was_removed(request.object.image)
+        {
             return Err(settings.images.unknown(request.object.image));
         }
         let belongs = |object: &ObjectId| {

@@ -12,6 +12,7 @@ use crate::planted::Bug;
 use crate::slab::Key;
 use reactor::IoBuf;
 use store::{ReadData, ResolvedAt, StoreError};
+use wire::frame::FLAG_LAYERS;
 use wire::{BlockCrcs, Status};
 
 /// How often one read may ask for a repair before it gives up.
@@ -23,6 +24,10 @@ impl Primary {
         op.stage = Stage::Started;
         op.obj = Key::NONE;
         let (object, block, blocks) = (op.object(), op.header.block, u32::from(op.header.blocks));
+        // What is left of it is zeroes, or a base layer long overwritten.
+        if op.header.flags & FLAG_LAYERS != 0 && cx.shared.cluster_settings.images.was_removed(object.image) {
+            return self.fail(cx, key, Status::NotFound);
+        }
         if blocks == 0 {
             return self.tell_written(cx, key);
         }
