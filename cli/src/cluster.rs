@@ -130,6 +130,11 @@ impl Cluster {
     }
 
     fn meta(&mut self, what: &str, request: MetaRequest) -> Result<MetaReply, CliError> {
+        // No key is that long. Whoever wants such a name is told what is wrong with it.
+        if matches!(&request, MetaRequest::Range { prefix, .. } if prefix.len() > consensus::bounds::KEY_BYTES_MAX)
+        {
+            return Ok(MetaReply::Range { revision: Revision(0), items: Vec::new(), more: false });
+        }
         match self.ask(what, request)? {
             MetaReply::Failed { status } => {
                 let source = AdminError::NoAnswer { last: wire::Status::from_u8(status) };

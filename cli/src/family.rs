@@ -186,12 +186,13 @@ impl Period {
 
     /// For a person.
     pub fn in_words(all: &[Self]) -> String {
-        let each =
-            |period: &Self| format!("{} every {}", period.keep, crate::units::Seconds(period.period_s));
+        let each = |period: &Self| {
+            format!("every {} (keeps {})", crate::units::Seconds(period.period_s), period.keep)
+        };
         if all.is_empty() {
             "no schedule".into()
         } else {
-            format!("keeps {}", all.iter().map(each).collect::<Vec<_>>().join(", "))
+            all.iter().map(each).collect::<Vec<_>>().join(", ")
         }
     }
 }

@@ -4,7 +4,7 @@
 use crate::cluster::{Cluster, wall_ms};
 use crate::deadline::Deadline;
 use crate::error::CliError;
-use control::admin::snapshots::{self, NewSnapshot, SNAPSHOT_NAME_BYTES_MAX};
+use control::admin::snapshots::{self, NewSnapshot};
 use control::admin::{AdminError, Keys, clones, images};
 use placement::Image;
 use placement::layers::{self, ImageOptions, Layers, Parent, Snapshot, key_of};
@@ -58,9 +58,6 @@ impl Cluster {
 
     /// An image's snapshot of this name.
     pub fn snapshot_named(&mut self, image: ImageId, name: &str) -> Result<Option<Snapshot>, CliError> {
-        if name.len() > SNAPSHOT_NAME_BYTES_MAX {
-            return Ok(None);
-        }
         match self.get(&layers::snapshot_name_key(image, name))? {
             Some((layer, _)) => Ok(self.snapshot_at(image, layer)?.filter(|snapshot| !snapshot.hidden)),
             None => Ok(None),

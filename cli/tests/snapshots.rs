@@ -55,6 +55,7 @@ fn bad_input_is_refused_with_its_reason_and_changes_nothing() {
         ("image clone i@s d --label =v", "invalid", "labels"),
         (&format!("image create d -p p -s 1G --label k={long}"), "invalid", "labels"),
         ("image cp c i", "exists", "exists already"),
+        (&format!("image mv c {long}"), "invalid", "no valid name"),
         ("image mv c i", "exists", "exists already"),
         ("image mv c trash/9", "invalid", "no valid name"),
         ("image resize c --size 4K", "invalid", "cuts data off"),

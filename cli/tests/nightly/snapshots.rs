@@ -177,10 +177,13 @@ fn the_last_of_32_nested_clones_is_flattened_under_writers_through_a_kill() {
     let worker = (0..3).find(|index| log(&cluster, *index).contains("done_bytes=0")).unwrap();
     cluster.fleet.kill(worker).unwrap();
     cluster.start_node(worker);
+    clients.more(500);
+    // Beside clients the rest would get only the background's share.
+    let written = clients.finish();
     becomes("the ancestors", &json!(["deep"]), || json!(cluster.names("snap ls")));
     let resumes = |line: &str| line.contains("done_bytes=") && !line.contains("done_bytes=0");
     assert!((0..3).any(|index| log(&cluster, index).lines().any(resumes)), "nobody went on from the middle");
-    verify(&cluster, &clients.finish());
+    verify(&cluster, &written);
     cluster.assert_holds("i@deep", &bytes);
 }
 
