@@ -147,7 +147,7 @@ impl Cluster {
     }
 
     /// Waits until every node acts on a revision that has changed layers.
-    fn settle(&mut self, revision: Revision) -> Result<(), CliError> {
+    pub fn settle(&mut self, revision: Revision) -> Result<(), CliError> {
         let (deadline, (mut pause, longest)) = (Deadline::after(SETTLE_LIMIT), SETTLE_PAUSES);
         while self.keys(&snapshots::reads_settled())?.view()?.settled() < revision {
             if deadline.passed() {

@@ -1,5 +1,6 @@
 //! `drystone snap`: images as they were.
 
+mod diff;
 mod schedule;
 mod tree;
 
@@ -34,6 +35,8 @@ The images may be in use. A snapshot is what a power cut would have left at that
         #[arg(required = true, value_name = "IMAGE@SNAPSHOT")]
         snapshots: Vec<String>,
     },
+    /// List the ranges that have changed since a snapshot
+    Diff(diff::DiffArgs),
     /// Show snapshots and their clones as a tree, hidden ones too
     #[command(visible_aliases = ["list", "tree"])]
     Ls {
@@ -88,6 +91,7 @@ The images may be in use. A snapshot is what a power cut would have left at that
 pub fn run(global: &Global, command: SnapCommand) -> Result<(), CliError> {
     let cluster = &mut Cluster::connect(global)?;
     match command {
+        SnapCommand::Diff(args) => diff::run(global, cluster, &args),
         SnapCommand::Create { snapshots } => create(global, cluster, &snapshots),
         SnapCommand::Ls { image } => tree::run(global, cluster, image.as_deref()),
         SnapCommand::Rm { mut snapshots, consent } => {
