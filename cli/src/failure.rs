@@ -2,6 +2,7 @@
 
 use crate::cmd::map::problem::MapError;
 use crate::error::CliError;
+use crate::stream::StreamError;
 use client::{AdminError as Asking, IoError};
 use control::admin::AdminError as Planning;
 use control::admin::snapshots::LayerError;
@@ -43,7 +44,9 @@ fn kind(error: &CliError) -> Kind {
         CliError::Full { .. } => Kind::Full,
         CliError::ImageIo { why, .. } if *why == IoError::NoSpace.to_string() => Kind::Full,
         CliError::Changed { .. } => Kind::Busy,
-        CliError::Refused { .. }
+        CliError::Stream(StreamError::Exists(_) | StreamError::Repeated(_)) => Kind::Exists,
+        CliError::Stream(_)
+        | CliError::Refused { .. }
         | CliError::Length { .. }
         | CliError::NotRaw { .. }
         | CliError::NoCluster

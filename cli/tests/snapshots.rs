@@ -141,15 +141,14 @@ fn labels_and_snapshots_follow_an_image_through_renaming_and_the_trash() {
 #[test]
 fn a_schedule_keeps_its_newest_snapshots() {
     let cluster = with_snapshot(1);
-    cluster.run("snap schedule i --weekly 1");
-    wait_until("the first snapshot", || cluster.names("snap ls i").len() > 1);
     cluster.run("snap schedule i --every 1s --keep 1");
+    cluster.run("snap schedule i --weekly 1");
     assert_eq!(
         cluster.data("snap schedule i"),
         json!([{"period_s": 1, "keep": 1}, {"period_s": 604_800, "keep": 1}])
     );
     let mut seen = std::collections::BTreeSet::new();
-    wait_until("a snapshot to be replaced", || {
+    wait_until("the weekly snapshot, and another one to be replaced", || {
         let now = cluster.names("snap ls i");
         seen.extend(now.clone());
         seen.len() > now.len() && now[0] == "s" && now.iter().any(|name| name.starts_with("weekly-"))
