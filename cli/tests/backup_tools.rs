@@ -114,6 +114,9 @@ fn dirty_bitmaps_say_what_has_changed_since_a_snapshot() {
         qemu_io(&[&served.uri("i")], lines);
         script(&cluster, &format!("snap create i@{name}"));
     }
+    script(&cluster, "image clone i@mon c; snap create c@mon");
+    qemu_io(&[&served.uri("c")], "write 124k 8k; discard 1M 4k");
+    script(&cluster, "snap create c@tue; snap rollback c@mon --yes");
     let ranges = |text: String, start: &str, (key, dirty): (&str, Value)| -> Vec<[u64; 2]> {
         let all: Vec<Value> = serde_json::from_str(&text).unwrap();
         all.iter()
@@ -122,9 +125,15 @@ fn dirty_bitmaps_say_what_has_changed_since_a_snapshot() {
             .collect()
     };
     let all = [[124, 8], [1024, 4], [40960, 4]];
-    for (export, since, due) in
-        [("i", "mon", &all[..]), ("i@tue", "mon", &all[..2]), ("i@wed", "tue", &all[2..]), ("i", "wed", &[])]
-    {
+    for (export, since, due) in [
+        ("i", "mon", &all[..]),
+        ("i@tue", "mon", &all[..2]),
+        ("i@wed", "tue", &all[2..]),
+        ("i", "wed", &[]),
+        ("c@tue", "mon", &all[..2]),
+        ("c", "tue", &all[..2]),
+        ("c", "mon", &[]),
+    ] {
         let map =
             run("nbdinfo", &["--json", &format!("--map=qemu:dirty-bitmap:{since}"), &served.uri(export)]);
         assert_eq!(ranges(map, "offset", ("type", json!(1))), due);

@@ -36,6 +36,7 @@ mod scrub;
 mod settings;
 mod single_node;
 mod slow_peers;
+mod snapshots;
 mod streams;
 mod three_nodes;
 mod voters;
