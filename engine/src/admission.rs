@@ -171,9 +171,7 @@ impl DataCore {
             if matches!(self.shared.share.turn(env.now()), Turn::Wait(_)) {
                 return Err(Status::Busy);
             }
-            self.shared
-                .share
-                .spend(env.now(), CLIENT_OP_COST_BYTES + u64::from(frame.header.blocks) * BLOCK_BYTES as u64);
+            self.shared.share.spend(env.now(), CLIENT_OP_COST_BYTES + u64::from(frame.header.payload_len));
         }
         let key = self.pg_key(frame.header.pg).ok_or(Status::NotPrimary)?;
         let pg = self.pgs.get(key).ok_or(Status::NotPrimary)?;

@@ -25,7 +25,7 @@ const RETRY: (u64, u64) = (1_000, 4);
 /// The longest such pause, and the one between passes over a forked image that is being written.
 pub(crate) const PAUSE_MAX_MS: u64 = 10_000;
 /// Images in a core's report.
-const REPORTED_MAX: usize = 16;
+pub(crate) const REPORTED_MAX: usize = 16;
 
 /// How far the compaction of a stack is. Stamps are of the whole stack: after any other change the step is planned anew.
 #[derive(Default)]

@@ -112,6 +112,25 @@ impl LayerTable {
         self.images.get(&image.base())
     }
 
+    /// An object above the base layer was met: without a record its image must not be served as if it had no layers.
+    pub(crate) fn expect(&mut self, image: ImageId) {
+        self.images.entry(image.base()).or_default();
+        // So that it is reported even if no record is left at all.
+        self.seen = self.seen.max(Revision(1));
+    }
+
+    /// See `Seen::unusable`.
+    fn unusable(&self) -> BTreeSet<ImageId> {
+        let is_there = |parent: Parent| {
+            self.of(parent.image).is_some_and(|layered| layered.view(Some(parent.layer)).is_ok())
+        };
+        let unusable = self
+            .images
+            .iter()
+            .filter(|(_, layered)| layered.record().is_none_or(|record| !record.parent.is_none_or(is_there)));
+        unusable.map(|(image, _)| *image).take(crate::compaction::REPORTED_MAX).collect()
+    }
+
     /// The records of all, in no order.
     pub(crate) fn records(&self) -> impl Iterator<Item = &Layers> {
         self.images.values().filter_map(Layered::record)
@@ -211,6 +230,10 @@ impl DataCore {
         for store in self.shared.slices.iter_mut().filter_map(|slice| slice.open_store().ok()) {
             store.enable_layers(env);
         }
-        self.shared.tell(CoreMsg::Seen(Seen { revision, compacting: self.shared.compaction_progress() }));
+        self.shared.tell(CoreMsg::Seen(Seen {
+            revision,
+            compacting: self.shared.compaction_progress(),
+            unusable: self.shared.cluster_settings.layers.unusable(),
+        }));
     }
 }

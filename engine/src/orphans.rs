@@ -199,6 +199,10 @@ impl DataCore {
     fn deal_with(&mut self, env: &mut dyn Env, pass: &mut Pass, found: &[ListEntry]) -> bool {
         let Some(slice) = self.shared.slices.get(pass.at).map(|slice| slice.id) else { return true };
         for entry in found {
+            let (settings, image) = (&mut self.shared.cluster_settings, entry.object.image);
+            if image != image.base() && !entry.tombstone && settings.images.size_of(image.base()) > 0 {
+                settings.layers.expect(image);
+            }
             match self.orphan(slice, &pass.heard, entry) {
                 Verdict::Keep => {}
                 Verdict::Later => pass.left = true,

@@ -257,6 +257,8 @@ impl Shared {
         let bytes = u64::from(op.header.blocks) * wire::BLOCK_BYTES as u64;
         if op.header.flags & wire::frame::FLAG_BACKGROUND == 0 {
             self.share.earn(now, bytes);
+        } else {
+            self.share.spend(now, header.payload_len.into());
         }
         let status = if status == Status::Inherited { Status::Ok } else { status };
         if let Some(class) = class_of(op.kind) {

@@ -10,7 +10,7 @@
 //! | `/seen/NODE` | [`Seen`], bound to the node's lease |
 
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, Layer, NodeId, PoolId, Revision};
 
 /// Prefix of [`Layers`] keys.
@@ -238,4 +238,7 @@ pub struct Seen {
     /// Some of the images whose layers it is compacting, and the byte that it has reached in each.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub compacting: BTreeMap<ImageId, u64>,
+    /// Some of the images that it cannot serve, because a record of their layers is missing or damaged.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unusable: BTreeSet<ImageId>,
 }

@@ -123,6 +123,33 @@ fn old_nodes_prevent_snapshots_and_old_clients_go_on_through_them() {
     assert!(by_old("image rm golden").status.success());
     cluster.run("image flatten c --wait");
     assert!(by_old("image export c -").stdout == pattern(1, MIB));
+
+    // A voter that goes back stays out: it would never confirm a snapshot.
+    cluster.fleet.stop(2).unwrap();
+    std::fs::remove_file(&installed).and_then(|()| std::os::unix::fs::symlink(&old, &installed)).unwrap();
+    cluster.fleet.spawn(2).unwrap();
+    cluster.admin().pause(std::time::Duration::from_secs(5)).unwrap();
+    cluster.run("snap create c@later");
+}
+
+#[test]
+fn a_lost_record_of_layers_is_an_error_also_after_a_restart() {
+    let mut cluster = with_snapshot(1);
+    cluster.run("image clone i@s c");
+    cluster.write("c", 0, &pattern(3, MIB));
+    let key = placement::layers::key_of(placement::layers::LAYERS, cluster.admin().image("c").unwrap().id);
+    let (record, _) = cluster.admin().get::<Value>(&key).unwrap().unwrap();
+    cluster.run(&format!("meta del {key}"));
+    for _ in 0..2 {
+        wait_until("health to say so", || {
+            cli::health::ClusterStatus::read(&mut cluster.admin())
+                .is_ok_and(|status| status.problems.concat().contains("image c cannot be read"))
+        });
+        cluster.fleet.stop(0).unwrap();
+        cluster.start_node(0);
+    }
+    cluster.run(&format!("meta put {key} {record}"));
+    cluster.assert_holds("c", &pattern(3, MIB));
 }
 
 #[test]

@@ -74,6 +74,7 @@ impl Barrier {
 
     fn sum_up(&mut self) {
         self.own.revision = self.cores.iter().map(|core| core.revision).min().unwrap_or(self.told);
+        self.own.unusable = self.cores.iter().flat_map(|core| &core.unusable).copied().collect();
         self.own.compacting.clear();
         for (image, reached) in self.cores.iter().flat_map(|core| &core.compacting) {
             let slowest = self.own.compacting.entry(*image).or_insert(*reached);

@@ -150,6 +150,7 @@ impl ControlCore {
             group: self.belongs.group.clone(),
             belongs: self.belongs_to(),
             waits: self.belongs.waits_long(now),
+            has_layers: !self.view.layers.images.is_empty(),
         }
     }
 

@@ -178,6 +178,12 @@ impl Link {
                         None => Linked::Refused(Status::WrongCluster),
                     };
                 }
+                if me.is_too_old(frame) {
+                    tracing::error!(voter = %self.peer, "this voter's version knows no snapshots: it stays out until it is upgraded");
+                    self.drop_connection(env);
+                    self.backoff_ms = STRANGER_PAUSE_MS;
+                    return Linked::Nothing;
+                }
                 if hello.role != Role::Node(self.peer) {
                     tracing::error!(addr = %self.addr, expected = %self.peer, found = ?hello.role,
                         "another node answers at a voter's address");

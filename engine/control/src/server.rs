@@ -56,9 +56,16 @@ pub struct Me {
     pub belongs: Option<GroupId>,
     /// It has had no metadata for a while: clients are better served by others.
     pub waits: bool,
+    /// The cluster has snapshots or clones.
+    pub has_layers: bool,
 }
 
 impl Me {
+    /// Whether the node that sent this greeting must stay out: it would serve the base layer as if it were the image.
+    pub fn is_too_old(&self, hello: &Frame) -> bool {
+        self.has_layers && hello.header.flags & wire::frame::FLAG_LAYERS == 0
+    }
+
     /// Whether a peer of this group is none of ours. Programs that know no groups say none.
     pub fn is_stranger(&self, theirs: Option<GroupId>) -> bool {
         let own = self.group.as_ref();
@@ -196,10 +203,7 @@ impl Server {
         let role = session.role;
         match (frames::decode(frame), role) {
             (Ok(Received::Hello(hello, group)), None) => {
-                // Such a node would serve the base layer as if it were the image.
-                let is_old = frame.header.flags & wire::frame::FLAG_LAYERS == 0
-                    && mirror.range(placement::layers::LAYERS).next().is_some();
-                self.on_hello(env, me, conn, hello, group, is_old);
+                self.on_hello(env, me, conn, hello, group, me.is_too_old(frame));
                 None
             }
             (Ok(Received::Control(msg)), Some(role)) => {

@@ -30,6 +30,7 @@ pub fn reads_map() -> Vec<String> {
         POOLS,
         IMAGES,
         placement::layers::LAYERS,
+        placement::layers::SEEN,
         LIVE,
         STATS,
         PGS,
