@@ -133,7 +133,7 @@ impl DataCore {
         let pg = self.pg_key(request.pg).and_then(|key| self.pgs.get(key));
         let serving = pg.filter(|pg| self.admission(env, pg, request.epoch) == Admission::Start);
         let page = match serving.and_then(|pg| pg.primary.as_deref().zip(pg.update.as_ref())) {
-            Some((primary, update)) if primary.awaited() == 0 => {
+            Some((primary, update)) if primary.may_survey(&self.shared, request) => {
                 self.shared.survey_page(primary.at, update.pool.pg_count, request)
             }
             _ => Err(Status::NotActive),

@@ -81,6 +81,8 @@ pub enum Bug {
     DiffMissesDiscards,
     /// Nothing is compacted after a snapshot's removal.
     RemovalFreesNothing,
+    /// A survey of a snapshot shows changes that a failover can still undo.
+    SurveyShowsUnconfirmed,
 }
 
 impl Bug {
@@ -126,6 +128,7 @@ impl Bug {
             Self::PartialReferralDropped,
             Self::DiffMissesDiscards,
             Self::RemovalFreesNothing,
+            Self::SurveyShowsUnconfirmed,
         ]
     }
 
@@ -171,6 +174,7 @@ impl Bug {
             Self::PartialReferralDropped => "layers-partial-referral-dropped",
             Self::DiffMissesDiscards => "layers-diff-misses-discards",
             Self::RemovalFreesNothing => "layers-removal-frees-nothing",
+            Self::SurveyShowsUnconfirmed => "layers-survey-shows-unconfirmed",
         }
     }
 }

@@ -103,7 +103,9 @@ fn focus_in_layers(bug: Planted) -> Focus {
     match bug {
         Planted::Engine(Engine::RepeatedAfterSnapshot) => Focus::Breaks,
         Planted::Engine(Engine::CopyUpOverwrites) => Focus::Sectors,
-        Planted::Engine(Engine::LowerLayersNotAwaited | Engine::ReadUnsealedCopy) => Focus::Churn,
+        Planted::Engine(
+            Engine::LowerLayersNotAwaited | Engine::ReadUnsealedCopy | Engine::SurveyShowsUnconfirmed,
+        ) => Focus::Churn,
         _ => Focus::None,
     }
 }

@@ -10,12 +10,13 @@ use crate::gather::Gathered;
 use crate::layers::Layered;
 use crate::op::{Obj, Op, OpKind, Stage};
 use crate::planted::Bug;
+use crate::shared::Shared;
 use crate::slab::Key;
 use placement::layers::Lineage;
 use placement::tree::{flattened, sources};
 use wire::frame::{FLAG_BACKGROUND, FLAG_LAYERS, FLAG_OVER_PARENT, FLAG_RESENT};
 use wire::layers::{Level, Referral};
-use wire::{FrameKind, Layer, OBJECT_BLOCKS, ObjectId, Status};
+use wire::{FrameKind, Header, Layer, OBJECT_BLOCKS, ObjectId, Status};
 
 /// What an operation does next.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -224,6 +225,22 @@ impl Primary {
             .range(stack.stack())
             .map(|(object, _)| *object)
             .chain(missing.map(|(object, _)| *object))
+    }
+
+    /// Whether the index may answer a survey: what it says of a snapshot's blocks must not be undone by a failover.
+    pub(crate) fn may_survey(&self, shared: &Shared, request: &Header) -> bool {
+        let first = ObjectId { index: 0, ..request.object }.in_layer(Layer::BASE);
+        let image = first..=ObjectId { index: u64::MAX, ..first }.in_layer(Layer::MAX);
+        let is_older = |op: &Op| {
+            op.is_in_flight()
+                && op.arrived <= shared.cluster_settings.layers.seen_at
+                && image.contains(&op.object())
+        };
+        let mut possible = self.members.iter().filter(|member| member.in_sync || member.vouched_for);
+        let may_be_undone = request.snapshot().or(request.since()).is_some()
+            && (possible.any(|member| member.missing.range(image.clone()).next().is_some())
+                || !self.ops.select(&shared.ops, is_older).is_empty());
+        self.awaited() == 0 && (!may_be_undone || shared.bug(Bug::SurveyShowsUnconfirmed))
     }
 
     /// Ends an operation that has changed nothing.

@@ -239,7 +239,14 @@ impl TreeClient {
             Some(read(id, Some(layer), &window))
         });
         let is_new = |new: &Errand| self.under_way.values().all(|(old, _)| (old.0, old.1) != (new.0, new.1));
-        wipe.into_iter().chain(flatten).chain(unread).find(is_new)
+        let mut errand = wipe.into_iter().chain(flatten).chain(unread).find(is_new)?;
+        // As a backup does, right after it has taken the snapshot.
+        if let (Purpose::View(view), true) = (errand.1, self.rng.chance(300_000)) {
+            errand.2 = Task::Blocks(
+                model.snaps_of(id).map(|(layer, _)| layer).filter(|layer| Some(*layer) < view).last(),
+            );
+        }
+        Some(errand)
     }
 
     fn draw_cells(&mut self, bytes: u64) -> Option<(Place, u64)> {
