@@ -94,6 +94,7 @@ sim: everything
 	$(BUILT)/sim --twice --from 1 --seeds 25
 	$(BUILT)/sim --from 5000 --seeds 300
 	$(BUILT)/sim --over-tolerance --from 5000 --seeds 60
+	$(BUILT)/sim --scenario layers --from 5000 --seeds 40
 	$(BUILT)/sim --planted --quick
 	$(BUILT)/sim --for $(FRESH)
 
@@ -138,6 +139,7 @@ nightly:
 nightly-seeds: conformance
 	$(BUILT)/sim --for 1800
 	$(BUILT)/sim --over-tolerance --for 600
+	$(BUILT)/sim --scenario layers --for 600
 nightly-planted: everything
 	$(BUILT)/sim --planted
 nightly-fuzz: tools-nightly

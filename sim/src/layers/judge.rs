@@ -165,3 +165,36 @@ fn refute(mix: &Mix, model: &Model, writes: &Writes<'_>, claim: &Claim) -> Optio
         ))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::layers::model::Snap;
+    use wire::{Layer, Revision};
+
+    #[test]
+    fn a_group_snapshot_may_hold_a_write_only_with_those_acknowledged_before_it() {
+        let mix = crate::options::Options::draw(1).with_layers().layers.unwrap();
+        let cell = mix.all_cells().last().unwrap();
+        for (held, is_cut) in [([0, 0], true), ([1, 0], true), ([1, 2], true), ([0, 2], false)] {
+            let (mut history, mut model) = (History::default(), Model::default());
+            let span = Span { start: 0, end: Some(100), revision: Revision(1), at: 0 };
+            for (image, value) in (1..).zip(held) {
+                let write = history.begin_write(image, 0, Place { image, ..cell }, 1);
+                history.change_done(&write);
+                let (name, cells) = (String::new(), [(cell, value)].into());
+                let snap = Snap {
+                    name,
+                    bytes: u64::MAX,
+                    span,
+                    cells,
+                    listed: true,
+                    doomed: false,
+                    is_source: false,
+                };
+                model.snaps.insert((ImageId(image as u64), Layer::BASE), snap);
+            }
+            assert_eq!(contents(&mix, &model, &history).0.is_empty(), is_cut, "{held:?}");
+        }
+    }
+}
