@@ -352,17 +352,17 @@ fn judge(
             (Health::Warning, _) | (_, Health::Warning) => Health::Warning,
             _ => Health::Ok,
         };
-        for image in survey.images.iter().filter(|image| survey.view.layers().is_unusable(image.id)) {
-            found(
-                Health::Error,
-                format!(
-                    "image {} cannot be read: a key below /layers/ or /snapshots/ is missing or damaged; put it back from a metadata backup",
-                    image.name
-                ),
-            );
-        }
         problems.push(problem);
     };
+    for image in survey.images.iter().filter(|image| survey.view.layers().is_unusable(image.id)) {
+        found(
+            Health::Error,
+            format!(
+                "image {} cannot be read: a key below /layers/ or /snapshots/ is missing or damaged; put it back from a metadata backup",
+                image.name
+            ),
+        );
+    }
     for voter in survey.roster.voters.iter().copied() {
         let (name, spare) = (survey.node_name(voter), survey.spare_voters());
         if !survey.is_up(voter) {
