@@ -16,7 +16,9 @@ const LAYERS: &str = "layers-";
 
 /// Bugs that fewer than one seed in fifteen meets (`sim --planted --catches 10` counts). Any change of the code gives all
 /// seeds another history, so a quick hunt would miss one of these now and then.
-const RARE: [&str; 25] = [
+const RARE: [&str; 27] = [
+    "layers-lower-layers-not-awaited",
+    "layers-move-ignores-writes",
     "store-checkpoint-too-early",
     "store-leak-superseded",
     "store-reuse-when-durable",
@@ -120,6 +122,9 @@ fn left_out(bug: Planted) -> Option<&'static str> {
         ),
         Planted::Engine(engine::planted::Bug::EraseReturned) => Some(
             "a placement group has to come back within the milliseconds of a pass; engine's directed test sees it",
+        ),
+        Planted::Engine(engine::planted::Bug::SurveyShowsUnconfirmed) => Some(
+            "a change would have to outlast a snapshot and its survey, and then be undone; engine's directed test sees it",
         ),
         Planted::Engine(engine::planted::Bug::ReuseEpochs) => {
             Some("the metadata never goes back here; engine's directed test sees it")

@@ -3,9 +3,11 @@
 use super::cluster::*;
 use crate::CoreMsg;
 use crate::msg::{ImageEnd, LayerChange, Record};
+use crate::planted::{Bug, Planted};
 use placement::layers::{Layers, Lineage, Parent};
 use reactor::ConnId;
 use wire::frame::FLAG_LAYERS;
+use wire::layers::Question;
 use wire::{BLOCK_BYTES, FrameKind, Header, ImageId, Layer, Revision, SliceId, Status};
 
 const IMAGE: ImageId = ImageId(1);
@@ -40,7 +42,11 @@ fn snapshot() -> [LayerChange; 2] {
 
 /// An image whose first four blocks are ones.
 fn written() -> (Cluster, ConnId) {
-    let mut c = Cluster::new(1);
+    written_with(Planted::none())
+}
+
+fn written_with(planted: Planted) -> (Cluster, ConnId) {
+    let mut c = Cluster::with(1, planted);
     c.decide(0, &[0, 1, 2], &[0, 1, 2]);
     tell_all(&mut c, || CoreMsg::Image {
         image: IMAGE,
@@ -142,6 +148,62 @@ fn a_member_serves_a_snapshot_only_with_all_of_it_and_a_lease() {
     assert_eq!(read_snapshot(&mut c, member, slice(1)), Ok(2));
     c.pass(5_000);
     assert_eq!(read_snapshot(&mut c, member, slice(1)), Err(Status::NotPrimary));
+}
+
+/// Whether a survey finds data in the snapshot's first block.
+fn survey_snapshot(c: &mut Cluster, conn: ConnId) -> Result<bool, Status> {
+    let header = Header { object: object(0), ..Header::new(FrameKind::List, 0) };
+    let survey = c.request(
+        conn,
+        header.with_question(Question::Blocks { snapshot: Some(Layer::BASE), since: None }),
+        None,
+    );
+    match c.status(survey) {
+        Status::Ok => {
+            let pairs = wire::entry::decode_pairs(c.replies[&survey].payload.as_ref().unwrap().as_slice());
+            Ok(pairs.into_iter().flatten().any(|(_, masks)| masks & 1 == 1))
+        }
+        status => Err(status),
+    }
+}
+
+#[test]
+fn a_survey_does_not_show_a_discard_that_a_failover_undoes() {
+    for (planted, early) in
+        [(Planted::none(), Err(Status::NotActive)), (Planted::with(Bug::SurveyShowsUnconfirmed), Ok(false))]
+    {
+        let (mut c, conn) = written_with(planted);
+        c.world.borrow_mut().hold(0, 2);
+        c.zero(conn, 0, 0, 1);
+        c.pass(20);
+        tell_layers(&mut c, 20, &snapshot());
+        settle(&mut c, 20);
+        assert_eq!(survey_snapshot(&mut c, conn), early);
+        c.crash(0);
+        c.crash(1);
+        c.decide(2, &[2], &[2]);
+        let conn = c.dial(2, 1);
+        assert_eq!(read_snapshot(&mut c, conn, SliceId(0)), Ok(1));
+        assert_eq!(survey_snapshot(&mut c, conn), Ok(true));
+    }
+}
+
+#[test]
+fn a_removed_image_does_not_read_as_what_is_left_of_it() {
+    let (mut c, conn) = overwritten();
+    tell_all(&mut c, || CoreMsg::Image { image: IMAGE, end: None });
+    tell_layers(
+        &mut c,
+        21,
+        &[LayerChange::Head(Record::Gone), LayerChange::Snapshot(Layer::BASE, Record::Gone)],
+    );
+    settle(&mut c, 21);
+    for blocks in [0, 1] {
+        let header =
+            Header { object: object(0), blocks, flags: FLAG_LAYERS, ..Header::new(FrameKind::Read, 0) };
+        let read = c.request(conn, header, None);
+        assert_eq!(c.status(read), Status::NotFound);
+    }
 }
 
 #[test]
