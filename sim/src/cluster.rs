@@ -93,6 +93,7 @@ struct Counted {
     metrics: Arc<CoreMetrics>,
     /// Losses of memory seen so far.
     lost: u64,
+    lost_in_part: u64,
 }
 
 /// The cluster.
@@ -278,7 +279,13 @@ impl Cluster {
         for (core, slices) in per_core.into_iter().enumerate() {
             let ids: Vec<SliceId> = slices.iter().map(|slice| slice.geometry.slice).collect();
             let metrics = Arc::new(CoreMetrics::new(&ids));
-            self.counted.push(Counted { node: index, first, metrics: metrics.clone(), lost: 0 });
+            self.counted.push(Counted {
+                node: index,
+                first,
+                metrics: metrics.clone(),
+                lost: 0,
+                lost_in_part: 0,
+            });
             let config = DataCoreConfig {
                 cluster: CLUSTER,
                 node: id,
@@ -311,6 +318,10 @@ impl Cluster {
     pub fn memory_lost(&mut self) -> (bool, Option<NodeId>) {
         let (mut lost, mut wrongly) = (false, None);
         for counted in &mut self.counted {
+            // Only layers keep both effects of a change that is made twice in a row.
+            let in_part = counted.metrics.memory_lost_in_part.get();
+            lost |= std::mem::replace(&mut counted.lost_in_part, in_part) < in_part
+                && self.options.layers.is_some();
             let now = counted.metrics.memory_lost.get();
             if now > counted.lost {
                 counted.lost = now;

@@ -89,7 +89,7 @@ const CORE_COUNTERS: &[(&str, &str, CoreNumber)] = &[
         m.recognised.get()
     }),
     ("lost_memories_total", "PGs that began to serve when nobody knew which changes had been made.", |m| {
-        m.memory_lost.get()
+        m.memory_lost.get() + m.memory_lost_in_part.get()
     }),
     ("compared_by_digest_total", "Members found equal to their primary by their digests.", |m| {
         m.compared_by_digest.get()

@@ -232,6 +232,8 @@ pub struct CoreMetrics {
     pub recognised: Cell64,
     /// PGs that began to serve when nobody was left who knew which changes had been made.
     pub memory_lost: Cell64,
+    /// The same for single objects: their newest state came from a member that had restarted.
+    pub memory_lost_in_part: Cell64,
     /// Members found equal to their primary by their digests.
     pub compared_by_digest: Cell64,
     /// Members whose differences all stood in the primary's history.

@@ -57,6 +57,9 @@ impl Primary {
         let Some(member) = self.members.get_mut(index) else { return };
         member.taught = if frame.header.blocks == 1 { Taught::Yes } else { Taught::No };
         let (in_sync, recalled) = (member.in_sync, member.recalled);
+        if recalled && member.taught == Taught::No && self.awaited() > 0 {
+            cx.shared.metrics.memory_lost_in_part.add(1);
+        }
         let Some(entries) = entries_of(frame) else { return };
         if recalled {
             self.remember(index, &entries);
