@@ -306,6 +306,9 @@ impl DataCore {
         let header = &frame.header;
         let ticket = key.tagged(ticket::SUB);
         let (object, version) = (header.object, header.version);
+        if header.kind == FrameKind::SubPush && self.shared.is_of_removed_image(object) {
+            self.shared.rounds.orphan_returned = true;
+        }
         let data = frame.payload.as_slice();
         let store = self.shared.store(at)?;
         match header.kind {

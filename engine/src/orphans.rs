@@ -23,13 +23,14 @@ use crate::planted::Bug;
 use crate::primary::PgEvent;
 use crate::rounds::Rounds;
 use crate::share::Turn;
+use crate::shared::Shared;
 use crate::slab::Key;
 use crate::slices::SliceLife;
 use placement::pg_of;
 use reactor::{Env, Mono};
 use std::collections::{BTreeMap, BTreeSet};
 use store::{ListCursor, ListEntry, Presence, StoreError};
-use wire::{PgId, PoolId, SliceId};
+use wire::{ObjectId, PgId, PoolId, SliceId};
 
 /// What may go of a pool on a slice.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -98,6 +99,14 @@ impl OrphanSweep {
     }
 }
 
+impl Shared {
+    /// Whether an object's image is gone, and no clone needs it.
+    pub(crate) fn is_of_removed_image(&self, object: ObjectId) -> bool {
+        let settings = &self.cluster_settings;
+        settings.images.was_removed(object.image.base()) && settings.layers.of(object.image).is_none()
+    }
+}
+
 impl DataCore {
     /// Something may have left: a pass is made soon, or once more after the present one.
     pub(crate) fn look_for_orphans(&mut self, env: &mut dyn Env) {
@@ -118,6 +127,9 @@ impl DataCore {
     pub(crate) fn pump_orphans(&mut self, env: &mut dyn Env) {
         if self.shared.life != Life::Running {
             return;
+        }
+        if std::mem::take(&mut self.shared.rounds.orphan_returned) {
+            self.look_for_orphans(env);
         }
         if self.orphans.pass.is_none() {
             let Some(due) = self.orphans.due else { return };
@@ -248,11 +260,7 @@ impl DataCore {
         };
         match self.takes_part(pg, slice) {
             Part::Member if may_go && self.shared.bug(Bug::EraseReturned) => Verdict::Erase,
-            Part::Member
-                if !entry.tombstone
-                    && self.shared.cluster_settings.images.was_removed(object.image.base())
-                    && self.shared.cluster_settings.layers.of(object.image).is_none() =>
-            {
+            Part::Member if !entry.tombstone && self.shared.is_of_removed_image(object) => {
                 Verdict::Delete(pg)
             }
             Part::Member => Verdict::Keep,

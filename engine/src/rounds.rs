@@ -39,6 +39,8 @@ pub(crate) struct Rounds {
     pub(crate) purges: usize,
     /// Deletions of orphans under way.
     pub(crate) deleting: Vec<Key>,
+    /// Recovery has brought an object of a removed image, perhaps after the last pass.
+    pub(crate) orphan_returned: bool,
     /// The PG of each scrub that is asked for; only the first one runs.
     pub(crate) scrubbing: VecDeque<Key>,
     /// The rate allows the next check then.

@@ -439,6 +439,7 @@ impl Primary {
         let started = cx.shared.ops.get(op).is_some();
         if started {
             self.contests.remove(&object);
+            cx.shared.rounds.orphan_returned |= cx.shared.is_of_removed_image(object);
         } else {
             self.remember_as(cx, object, before, None);
             self.recognise_anew(cx, obj_key);
