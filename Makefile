@@ -160,6 +160,12 @@ nightly-attach: everything
 	$(BUILT)/guest debian
 nightly-install: install-test
 
+## make kubernetes-test [PARTS="lint csi operator guest"] [PROGRAMS=DIR]: the CSI driver, the chart and the operator.
+.PHONY: kubernetes-test
+kubernetes-test: $(if $(PROGRAMS),,everything)
+	@deploy/install-tools kubernetes
+	PROGRAMS=$(abspath $(or $(PROGRAMS),$(BUILT))) deploy/kubernetes/test $(PARTS)
+
 ## make header: write client/native/include/drystone.h anew; a test checks that it is up to date.
 .PHONY: header
 header:

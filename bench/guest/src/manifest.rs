@@ -27,6 +27,8 @@ pub enum Phase {
     Long,
     /// As `Counted`, for figures of an optimised build. They run only when a filter names them.
     Figures,
+    /// As `Tests`, with the programs of deploy/kubernetes. They run only when a filter names them.
+    Kubernetes,
     /// A cluster is made, and writes until the power is cut.
     FirstCut,
     /// Looking for what had been acknowledged, and writing until the power is cut again.

@@ -134,6 +134,12 @@ impl<'a> Run<'a> {
         if !tests_of(Some(Phase::Long), wanted).is_empty() {
             install(cache, &[("pg_ctlcluster", "postgresql")])?;
         }
+        if !tests_of(Some(Phase::Kubernetes), wanted).is_empty() {
+            let missing = || GuestError::Missing("the CSI driver: run `make kubernetes-test`".into());
+            for name in [inside::csi::DRIVER, inside::csi::TESTS] {
+                programs::keep(&tools.programs.as_ref().ok_or_else(missing)?.join(name), &bin)?;
+            }
+        }
         let (drystone, engine) = built.drystone(&bin)?;
         let own = std::env::current_exe().map_err(GuestError::io("find this program"))?;
         Ok(Self {
@@ -195,6 +201,7 @@ impl<'a> Run<'a> {
         for (name, phase, processors) in [
             ("counted", Phase::Counted, Processors::Counted),
             ("long", Phase::Long, Processors::Two),
+            ("kubernetes", Phase::Kubernetes, Processors::Two),
             ("figures", Phase::Figures, Processors::Counted),
         ] {
             let tests = tests_of(Some(phase), self.wanted);
@@ -356,7 +363,7 @@ impl<'a> Run<'a> {
 /// The tests that are wanted, in one kind of boot or in all.
 fn tests_of(phase: Option<Phase>, wanted: Wanted<'_>) -> Vec<String> {
     let fits = |test: &&inside::Test| match wanted {
-        Wanted::All => !matches!(test.phases, [Phase::Long | Phase::Figures]),
+        Wanted::All => !matches!(test.phases, [Phase::Long | Phase::Figures | Phase::Kubernetes]),
         Wanted::Named(part) => test.name.contains(part),
         Wanted::Short => SHORT.contains(&test.name),
     };

@@ -3,10 +3,11 @@
 //! `system` has what every test needs of the machine, `drive` finds drives, `rdma` makes an RDMA device, `cluster`
 //! is nodes on drives, `load` a client that writes while something happens to them, `pattern` blocks that say who wrote
 //! them. The tests themselves: `environment`, `disk`, `serving`, `commands`, `doctor`, `fabric`, `compare` (with `plain`),
-//! `hostile` (with `keys` and `offers`), `map`, `database` and `figures` (all three with `mapping`), `power_cut`.
+//! `hostile` (with `keys` and `offers`), `map`, `database` and `figures` (all three with `mapping`), `csi`, `power_cut`.
 
 mod cluster;
 mod compare;
+pub mod csi;
 mod database;
 mod disk;
 mod doctor;
@@ -175,6 +176,18 @@ pub const TESTS: &[Test] = &[
         about: "only by name: the same with the ublk driver",
         phases: &[Phase::Long],
         run: |context| database::endures(context, mapping::UBLK),
+    },
+    Test {
+        name: "csi_mounts",
+        about: "only by `make kubernetes-test`: ext4 and XFS through the CSI driver",
+        phases: &[Phase::Kubernetes],
+        run: |context| csi::run(context, "mounts::"),
+    },
+    Test {
+        name: "csi_devices",
+        about: "only by `make kubernetes-test`: raw block volumes, and a worker that dies",
+        phases: &[Phase::Kubernetes],
+        run: |context| csi::run(context, "devices::"),
     },
     Test {
         name: "figures_of_block_devices",

@@ -1,0 +1,41 @@
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: clusters.drystone.io}
+spec:
+  group: drystone.io
+  scope: Namespaced
+  names: {kind: Cluster, plural: clusters, shortNames: [dscluster], categories: [drystone]}
+  versions:
+    - name: v1alpha1
+      served: true
+      storage: true
+      subresources: {status: {}}
+      additionalPrinterColumns:
+        - {name: Ready, type: string, jsonPath: ".status.conditions[0].status"}
+        - {name: Message, type: string, jsonPath: ".status.conditions[0].message"}
+      schema:
+        openAPIV3Schema:
+          description: A storage cluster. Deleting it stops its nodes and erases nothing.
+          type: object
+          required: [spec]
+          properties:
+            metadata: {type: object, properties: {name: {type: string, maxLength: 63}}}
+            status: {type: object, x-kubernetes-preserve-unknown-fields: true}
+            spec:
+              type: object
+              required: [image]
+              properties:
+                image: {description: Changing it restarts one node at a time., type: string, minLength: 1}
+                voters:
+                  description: How many nodes keep the metadata.
+                  type: integer
+                  enum: [1, 3, 5, 7]
+                  default: 3
+                  x-kubernetes-validations: [{rule: self == oldSelf, message: cannot be changed}]
+                config: {description: Further keys of node.toml., type: object, default: {}, x-kubernetes-preserve-unknown-fields: true}
+                resources:
+                  description: Of each node's pod.
+                  type: object
+                  default: {requests: {cpu: "1", memory: 512Mi}}
+                  x-kubernetes-preserve-unknown-fields: true
+                tolerations: {type: array, default: [], items: {type: object, x-kubernetes-preserve-unknown-fields: true}}

@@ -1,0 +1,46 @@
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: nodes.drystone.io}
+spec:
+  group: drystone.io
+  scope: Namespaced
+  names: {kind: Node, plural: nodes, shortNames: [dsnode], categories: [drystone]}
+  versions:
+    - name: v1alpha1
+      served: true
+      storage: true
+      subresources: {status: {}}
+      additionalPrinterColumns:
+        - {name: Ready, type: string, jsonPath: ".status.conditions[0].status"}
+        - {name: Message, type: string, jsonPath: ".status.conditions[0].message"}
+      schema:
+        openAPIV3Schema:
+          description: A storage node on the Kubernetes node of the same name. Deleting it moves its copies away first.
+          type: object
+          required: [spec]
+          properties:
+            status: {type: object, x-kubernetes-preserve-unknown-fields: true}
+            spec:
+              type: object
+              required: [cluster, address]
+              properties:
+                cluster: {type: string, x-kubernetes-validations: [&fixed {rule: self == oldSelf, message: cannot be changed}]}
+                address:
+                  description: The host's address in the storage network.
+                  type: string
+                  maxLength: 45
+                  x-kubernetes-validations: [*fixed, {rule: isIP(self), message: must be an IP address}]
+                dataDir: {type: string, pattern: ^/., default: /var/lib/drystone, x-kubernetes-validations: [*fixed]}
+                disks:
+                  description: Blank devices of the host, which make the pod privileged, or files in dataDir.
+                  type: array
+                  default: []
+                  x-kubernetes-list-type: set
+                  items: {type: string, pattern: ^/.}
+                claims:
+                  description: PersistentVolumeClaims of blank local disks with volumeMode Block.
+                  type: array
+                  default: []
+                  x-kubernetes-list-type: set
+                  items: {type: string, minLength: 1}
+                config: {description: Overrides keys of the Cluster's., type: object, default: {}, x-kubernetes-preserve-unknown-fields: true}

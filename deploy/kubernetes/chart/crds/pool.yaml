@@ -1,0 +1,32 @@
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: pools.drystone.io}
+spec:
+  group: drystone.io
+  scope: Namespaced
+  names: {kind: Pool, plural: pools, shortNames: [dspool], categories: [drystone]}
+  versions:
+    - name: v1alpha1
+      served: true
+      storage: true
+      subresources: {status: {}}
+      additionalPrinterColumns:
+        - {name: Ready, type: string, jsonPath: ".status.conditions[0].status"}
+        - {name: Message, type: string, jsonPath: ".status.conditions[0].message"}
+      schema:
+        openAPIV3Schema:
+          description: A pool of the same name. Deleting it waits until it has no images.
+          type: object
+          required: [spec]
+          properties:
+            status: {type: object, x-kubernetes-preserve-unknown-fields: true}
+            spec:
+              type: object
+              required: [cluster]
+              x-kubernetes-validations: [{rule: "!has(self.minCopies) || self.minCopies <= self.copies", message: minCopies exceeds copies}]
+              properties:
+                cluster: {type: string, x-kubernetes-validations: [&fixed {rule: self == oldSelf, message: cannot be changed}]}
+                copies: {type: integer, minimum: 1, maximum: 255, default: 3}
+                minCopies: {description: Without it a majority., type: integer, minimum: 1}
+                failureDomain: {type: string, enum: [host, disk], default: host}
+                pgs: {description: Without it chosen by the disks., type: integer, minimum: 1, maximum: 65536, x-kubernetes-validations: [*fixed]}

@@ -1,0 +1,55 @@
+{{- define "drystone.container" -}}
+image: {{ required "set image to the one built from the Containerfile" .Values.image | quote }}
+resources: {requests: {cpu: 10m, memory: 64Mi}}
+env:
+  - name: DRYSTONE_CLUSTER
+    value: {{ join "," .Values.cluster | required "set cluster to the addresses of storage nodes" | quote }}
+  - name: NODE
+    valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+{{- end }}
+
+{{- define "drystone.unprivileged" -}}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+  # The runtimes' default profiles forbid io_uring.
+  seccompProfile: {type: Unconfined}
+{{- end }}
+
+{{/* Takes the root and the sidecar's name. */}}
+{{- define "drystone.sidecar" -}}
+{{- $sidecars := (first .).Values.sidecars -}}
+name: {{ last . }}
+image: {{ required "set sidecars.repository to where the CSI sidecars' images are" $sidecars.repository }}/csi-{{ last . }}:{{ get $sidecars.tags (last .) }}
+resources: {requests: {cpu: 10m, memory: 32Mi}}
+{{- end }}
+
+{{/* A workload's selector and the start of its pod. Takes the root, the component and its values. */}}
+{{- define "drystone.pod" -}}
+{{- $labels := dict "app.kubernetes.io/name" "drystone" "app.kubernetes.io/component" (index . 1) | toJson -}}
+selector: {matchLabels: {{ $labels }}}
+template:
+  metadata: {labels: {{ $labels }}}
+  spec:
+    imagePullSecrets: {{ toJson (first .).Values.imagePullSecrets }}
+    nodeSelector: {{ toJson (last .).nodeSelector }}
+    tolerations: {{ toJson (last .).tolerations }}
+    enableServiceLinks: false
+{{- end }}
+
+{{/* Binds a role to the account of the same name. Takes the root, the role's kind and the name. */}}
+{{- define "drystone.binding" -}}
+apiVersion: rbac.authorization.k8s.io/v1
+kind: {{ index . 1 }}Binding
+metadata: {name: {{ last . }}}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: {{ index . 1 }}, name: {{ last . }}}
+subjects: [{kind: ServiceAccount, name: {{ last . }}, namespace: {{ (first .).Release.Namespace }}}]
+{{- end }}
+
+{{/* Parameters are strings, and Helm would print large numbers with exponents. */}}
+{{- define "drystone.limits" -}}
+{{- range $key, $value := . }}
+  {{ $key }}: {{ kindIs "string" $value | ternary $value (int64 $value) | quote }}
+{{- end }}
+{{- end }}

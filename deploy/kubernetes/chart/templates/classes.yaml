@@ -1,0 +1,46 @@
+apiVersion: storage.k8s.io/v1
+kind: CSIDriver
+metadata: {name: csi.drystone.io}
+spec: {attachRequired: true, storageCapacity: true, fsGroupPolicy: File, seLinuxMount: true}
+{{- range $name, $class := .Values.storageClasses }}
+---
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: {{ $name }}
+  annotations: {storageclass.kubernetes.io/is-default-class: {{ $class.default | default false | quote }}}
+provisioner: csi.drystone.io
+allowVolumeExpansion: true
+volumeBindingMode: WaitForFirstConsumer
+reclaimPolicy: {{ $class.reclaimPolicy | default "Delete" }}
+mountOptions: {{ $class.mountOptions | default list | toJson }}
+parameters:
+  pool: {{ required "each storage class needs a pool" $class.pool | quote }}
+  csi.storage.k8s.io/fstype: {{ $class.fsType | default "ext4" }}
+  {{- include "drystone.limits" $class.limits }}
+{{- end }}
+{{- range $name, $limits := .Values.attributesClasses }}
+---
+apiVersion: storage.k8s.io/v1
+kind: VolumeAttributesClass
+metadata: {name: {{ $name }}}
+driverName: csi.drystone.io
+parameters:
+  {{- include "drystone.limits" (merge (deepCopy $limits) (dict "iops" "0" "bandwidth" "0" "burst" "1")) }}
+{{- end }}
+{{- if .Values.snapshots }}
+---
+apiVersion: snapshot.storage.k8s.io/v1
+kind: VolumeSnapshotClass
+metadata: {name: drystone}
+driver: csi.drystone.io
+deletionPolicy: Delete
+{{- end }}
+{{- if .Values.groupSnapshots }}
+---
+apiVersion: groupsnapshot.storage.k8s.io/v1
+kind: VolumeGroupSnapshotClass
+metadata: {name: drystone}
+driver: csi.drystone.io
+deletionPolicy: Delete
+{{- end }}

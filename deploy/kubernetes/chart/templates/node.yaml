@@ -1,0 +1,60 @@
+{{- define "drystone.host" -}}
+priorityClassName: system-node-critical
+automountServiceAccountToken: false
+# The kernel's NBD client listens in the host's network, and an image's holder is known by host name and process number.
+hostNetwork: true
+hostPID: true
+volumes:
+  - {name: dev, hostPath: {path: /dev}}
+  - {name: modules, hostPath: {path: /lib/modules}}
+  - {name: run, hostPath: {path: /run/drystone, type: DirectoryOrCreate}}
+{{- end }}
+{{- define "drystone.privileged" -}}
+{{ include "drystone.container" . }}
+securityContext: {privileged: true}
+volumeMounts:
+  - {name: dev, mountPath: /dev}
+  - {name: modules, mountPath: /lib/modules, readOnly: true}
+  - {name: run, mountPath: /run/drystone}
+{{- end }}
+{{- $kubelet := .Values.node.kubeletDir }}
+{{- $services := dict }}
+{{- range list "shared" "read-only" }}
+{{- $_ := set $services . (list "attach" (print "--" .) (printf "--socket=/run/drystone/%s.sock" .)) }}
+{{- end }}
+{{- if not .Values.node.hostServices }}
+{{- $_ := merge $services (dict "exclusive" (list "attach") "map" (list "map" "watch")) }}
+{{- end }}
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: drystone-attach}
+spec:
+  # These processes carry the I/O: replacing them pauses every volume of the host.
+  updateStrategy: {type: OnDelete}
+  {{- include "drystone.pod" (list . "attach" .Values.node) | nindent 2 }}
+      {{- include "drystone.host" . | nindent 6 }}
+      containers:
+        {{- range $name, $args := $services }}
+        - name: {{ $name }}
+          command: {{ prepend $args "drystone" | toJson }}
+          {{- include "drystone.privileged" $ | nindent 10 }}
+        {{- end }}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: drystone-node}
+spec:
+  {{- include "drystone.pod" (list . "node" .Values.node) | nindent 2 }}
+      {{- include "drystone.host" . | nindent 6 }}
+        - {name: kubelet, hostPath: {path: {{ $kubelet }}}}
+        - {name: socket, hostPath: {path: {{ $kubelet }}/plugins/csi.drystone.io, type: DirectoryOrCreate}}
+        - {name: registration, hostPath: {path: {{ $kubelet }}/plugins_registry}}
+      containers:
+        - name: driver
+          command: [drystone-kube, csi, --socket=/csi/csi.sock, --node=$(NODE)]
+          {{- include "drystone.privileged" . | nindent 10 }}
+            - {name: kubelet, mountPath: {{ $kubelet }}, mountPropagation: Bidirectional}
+            - {name: socket, mountPath: /csi}
+        - args: [--csi-address=/csi/csi.sock, --kubelet-registration-path={{ $kubelet }}/plugins/csi.drystone.io/csi.sock]
+          {{- include "drystone.sidecar" (list . "node-driver-registrar") | nindent 10 }}
+          volumeMounts: [{name: socket, mountPath: /csi}, {name: registration, mountPath: /registration}]

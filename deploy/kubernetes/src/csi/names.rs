@@ -1,0 +1,49 @@
+//! What things are called. Kubernetes stores the identifiers, so none of this may change.
+//!
+//! A volume's identifier is its image's name, and a snapshot's is `VOLUME@SNAPSHOT`.
+
+/// Prefix of the driver's images and single snapshots.
+pub const OWN: &str = "csi-";
+/// Prefix of the snapshots of a group, whose identifier is their common name.
+pub const GROUP: &str = "csigroup-";
+/// Prefix of the snapshot that lasts while a volume is being cloned.
+const CLONING: &str = "csicloning-";
+/// Prefix of a node's identifier.
+pub const NODE: &str = "node:";
+/// Prefix of the image of a deleted volume, which stays for its snapshots.
+const DELETED: &str = "csideleted-";
+/// Two names with their prefixes fit into the 128 bytes of an identifier.
+const PLAIN_BYTES_MAX: usize = 56;
+/// The specification's limit, which also holds for images that were made by hand.
+const VOLUME_BYTES_MAX: usize = 128;
+
+/// Names that Kubernetes makes stay readable. Others are hashed, with FNV-1a.
+pub fn derive(prefix: &str, name: &str) -> String {
+    if name.len() <= PLAIN_BYTES_MAX && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+    {
+        return format!("{prefix}{name}");
+    }
+    let step = |hash: u128, byte: u8| (hash ^ u128::from(byte)).wrapping_mul((1 << 88) + 0x13b);
+    format!("{prefix}_{:032x}", name.bytes().fold(0x6c62272e07bb014262b821756295c58d, step))
+}
+
+/// Whether an identifier can be a volume's, and is safe as an argument.
+pub fn is_volume(id: &str) -> bool {
+    id.len() <= VOLUME_BYTES_MAX
+        && !id.starts_with('-')
+        && !id.starts_with(DELETED)
+        && !id.contains(|c: char| c.is_control() || c == '@' || c == '/')
+}
+
+pub fn deleted(volume: &str, image_number: u64) -> String {
+    format!("{DELETED}{image_number}-{volume}")
+}
+
+/// The volume that an image was, if that is deleted.
+pub fn former(image: &str) -> Option<&str> {
+    Some(image.strip_prefix(DELETED)?.split_once('-')?.1)
+}
+
+pub fn cloning(source: &str, clone: &str) -> String {
+    format!("{source}@{CLONING}{clone}")
+}

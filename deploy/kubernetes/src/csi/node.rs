@@ -1,0 +1,342 @@
+//! The node service: maps, formats and mounts. The attach services carry the I/O, so this process may end at any time.
+
+use super::host::{self, Mount};
+use super::proto::{node_server::Node, *};
+use super::request::{Access, FileSystem, Sharing, absolute, required};
+use super::{Driver, Reply, names, reply};
+use serde::Deserialize;
+use std::collections::HashMap;
+use std::io::ErrorKind;
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tonic::{Request, Result, Status};
+
+/// On an image from before `mkfs` until after it: what lies there may look like a file system, but is none.
+const FORMATTING: &str = "csi.formatting";
+/// How long a device may take to follow its image's size, and how often it is looked at.
+const GROWTH_LIMIT: Duration = Duration::from_secs(30);
+const LOOK: Duration = Duration::from_millis(100);
+
+/// A queue for each volume that has work under way.
+#[derive(Default)]
+pub struct Turns(Mutex<HashMap<String, Weak<Mutex<()>>>>);
+
+impl Turns {
+    pub async fn wait(&self, volume: &str) -> OwnedMutexGuard<()> {
+        let mut all = self.0.lock().await;
+        all.retain(|_, queue| queue.strong_count() > 0);
+        let queue = all.get(volume).and_then(Weak::upgrade).unwrap_or_default();
+        all.insert(volume.to_owned(), Arc::downgrade(&queue));
+        drop(all);
+        queue.lock_owned().await
+    }
+}
+
+#[derive(Deserialize)]
+struct Mapping {
+    image: String,
+    path: Option<String>,
+}
+
+/// A volume on this host. Its methods block.
+struct Local {
+    driver: Driver,
+    id: String,
+}
+
+fn wait<T>(work: impl Future<Output = T>) -> T {
+    tokio::runtime::Handle::current().block_on(work)
+}
+
+impl Driver {
+    /// Once begun, the work goes on without its caller: a repeated call waits for a long `mkfs`, and finds it done.
+    async fn in_turn<T: Send + 'static>(
+        &self,
+        id: &str,
+        work: impl FnOnce(Local) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let local = Local { driver: self.clone(), id: required("volume_id", id)?.to_owned() };
+        let turn = self.turns.wait(id).await;
+        let task = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            work(local)
+        });
+        task.await.map_err(|error| Status::internal(error.to_string()))?
+    }
+}
+
+impl Local {
+    fn device(&self) -> Result<Option<String>> {
+        let all: Vec<Mapping> = wait(self.driver.drystone.ask(&["map", "ls"]))?;
+        Ok(all.into_iter().find(|mapping| mapping.image == self.id).and_then(|mapping| mapping.path))
+    }
+
+    fn map(&self, sharing: Sharing) -> Result<String> {
+        let socket = format!("--socket=/run/drystone/{}", sharing.socket());
+        let mapping: Mapping = wait(self.driver.drystone.ask(&["map", &socket, "--", &self.id]))?;
+        mapping.path.ok_or_else(|| Status::internal("the device has no path"))
+    }
+
+    fn unmap(&self) -> Result<()> {
+        let Some(device) = self.device()? else { return Ok(()) };
+        // `unmap` does not see a bound device node, which would lead to the next volume with that number.
+        if let Some(mount) = Mount::all()?.iter().find(|mount| mount.is_of(&device)) {
+            return Err(Status::failed_precondition(format!(
+                "the volume is in use at {}",
+                mount.target.display()
+            )));
+        }
+        Ok(wait(self.driver.drystone.run(&["unmap", "--", &self.id]))?)
+    }
+
+    /// The device, and its mount at this path.
+    fn mounted(&self, path: &str) -> Result<(String, Mount)> {
+        let found = self.device()?.zip(Mount::at(path)?).filter(|(device, mount)| mount.is_of(device));
+        found.ok_or_else(|| Status::not_found(format!("volume {} is not at {path}", self.id)))
+    }
+
+    fn stage(&self, access: &Access, path: &str) -> Result<()> {
+        if Mount::at(path)?.is_none() {
+            wait(self.driver.volume(&self.id))?;
+            let Some(kind) = access.file_system else { return self.map(access.sharing).map(drop) };
+            // A device that an earlier attempt has left may have been fenced since.
+            self.unmap()?;
+            if let Err(error) = self.mount(access, kind, path) {
+                return self.unmap().and(Err(error));
+            }
+        }
+        let fits = |(device, mount): &(String, Mount)| {
+            mount.is_of(device) && access.file_system.map(FileSystem::name) == Some(&mount.kind)
+        };
+        let found = self.device()?.zip(Mount::at(path)?).filter(fits);
+        let (device, mount) =
+            found.ok_or_else(|| Status::already_exists(format!("something else is staged at {path}")))?;
+        // A clone may be larger than its source.
+        if mount.frozen { Ok(()) } else { host::grow(&device, &mount) }
+    }
+
+    fn mount(&self, access: &Access, kind: FileSystem, path: &str) -> Result<()> {
+        let (device, drystone) = (self.map(access.sharing)?, &self.driver.drystone);
+        if access.sharing == Sharing::ReadOnly {
+            host::expect(&device, kind)?;
+            let flags = [&access.flags[..], &["ro".into()]].concat();
+            return host::mount(&device, kind, &flags, path).or_else(|_| {
+                // The snapshot of a mounted volume has a journal to replay, which takes a writable device once.
+                self.unmap()?;
+                host::mount(&self.map(Sharing::Exclusive)?, kind, &flags, path)?;
+                host::unmount(path)?;
+                self.unmap()?;
+                host::mount(&self.map(Sharing::ReadOnly)?, kind, &flags, path)
+            });
+        }
+        // The label is read only now that this host holds the image.
+        if wait(self.driver.volume(&self.id))?.labels.contains_key(FORMATTING) || host::is_blank(&device)? {
+            wait(drystone.label(&self.id, FORMATTING, kind.name()))?;
+            host::format(&device, kind)?;
+            wait(drystone.unlabel(&self.id, FORMATTING))?;
+        } else {
+            host::expect(&device, kind)?;
+            host::check(&device, kind)?;
+        }
+        host::mount(&device, kind, &access.flags, path)
+    }
+
+    fn publish(&self, access: &Access, staged: &str, path: &str, read_only: bool) -> Result<()> {
+        let (is_raw, stage) = (access.file_system.is_none(), Mount::at(staged)?);
+        let device =
+            self.device()?.filter(|device| is_raw || stage.as_ref().is_some_and(|mount| mount.is_of(device)));
+        let device = device.ok_or_else(|| Status::failed_precondition("the volume is not staged"))?;
+        let read_only = read_only
+            || access.sharing == Sharing::ReadOnly
+            || stage.as_ref().is_some_and(|mount| mount.read_only);
+        if let Some(mount) = Mount::at(path)? {
+            return match mount.is_of(&device) && (mount.is_raw(), mount.read_only) == (is_raw, read_only) {
+                true => Ok(()),
+                false => Err(Status::already_exists(format!("{path} is published in another way"))),
+            };
+        }
+        let is_other = |mount: &Mount| {
+            mount.is_of(&device) && stage.as_ref().is_none_or(|stage| stage.target != mount.target)
+        };
+        if access.one_pod && Mount::all()?.iter().any(is_other) {
+            return Err(Status::failed_precondition("the volume is for one pod, and another has it"));
+        }
+        if is_raw {
+            std::fs::File::options().create(true).append(true).open(path)?;
+        } else {
+            std::fs::create_dir_all(path)?;
+        }
+        let (options, source) =
+            (if read_only { "-obind,ro" } else { "-obind" }, if is_raw { &device } else { staged });
+        host::run("mount", &[options, source, path]).map(drop)
+    }
+
+    /// Unmounts a path, unless the volume is here and the path is another's.
+    fn unmount(&self, path: &str) -> Result<()> {
+        match Mount::at(path)?.zip(self.device()?) {
+            Some((mount, device)) if !mount.is_of(&device) => {
+                Err(Status::failed_precondition(format!("something else is mounted at {path}")))
+            }
+            _ => host::unmount(path),
+        }
+    }
+
+    fn unpublish(&self, path: &str) -> Result<()> {
+        self.unmount(path)?;
+        match if Path::new(path).is_dir() { std::fs::remove_dir(path) } else { std::fs::remove_file(path) } {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
+    fn expand(&self, path: &str, wanted_bytes: i64) -> Result<i64> {
+        let (device, _) = self.mounted(path)?;
+        let (size_bytes, begun) = (wait(self.driver.volume(&self.id))?.disk_bytes, Instant::now());
+        if size_bytes < wanted_bytes {
+            return Err(Status::out_of_range(format!("the volume has only {size_bytes} bytes")));
+        }
+        while host::size_bytes(&device)? < size_bytes {
+            if begun.elapsed() > GROWTH_LIMIT {
+                return Err(Status::unavailable("the device has not grown: does `drystone map watch` run?"));
+            }
+            std::thread::sleep(LOOK);
+        }
+        // The pod's own mount may be read-only.
+        let writable = Mount::all()?
+            .into_iter()
+            .find(|mount| !mount.is_raw() && !mount.read_only && mount.is_of(&device));
+        writable.map_or(Ok(()), |mount| host::grow(&device, &mount)).map(|()| size_bytes)
+    }
+
+    fn statistics(&self, path: &str) -> Result<NodeGetVolumeStatsResponse> {
+        use volume_usage::Unit;
+        let answer = |usage: Vec<VolumeUsage>, problem: Option<String>| {
+            Ok(NodeGetVolumeStatsResponse { usage, volume_condition: Some(super::condition(problem)) })
+        };
+        if Mount::at(path)?.is_some() && self.device()?.is_none() {
+            wait(self.driver.volume(&self.id))?;
+            return answer(Vec::new(), Some("its device was taken away".into()));
+        }
+        let (device, mount) = self.mounted(path)?;
+        if mount.is_raw() {
+            return answer(
+                vec![VolumeUsage {
+                    total: host::size_bytes(&device)?,
+                    unit: Unit::Bytes.into(),
+                    ..Default::default()
+                }],
+                None,
+            );
+        }
+        let found = match rustix::fs::stat(path).and_then(|_| rustix::fs::statvfs(path)) {
+            Ok(found) => found,
+            Err(error) => return answer(Vec::new(), Some(format!("its file system has failed: {error}"))),
+        };
+        let usage = |unit: Unit, size: u64, counts: [u64; 3]| {
+            let [total, free, available] = counts.map(|count| (count * size).cast_signed());
+            VolumeUsage { total, available, used: total - free, unit: unit.into() }
+        };
+        let bytes = usage(Unit::Bytes, found.f_frsize, [found.f_blocks, found.f_bfree, found.f_bavail]);
+        let inodes = usage(Unit::Inodes, 1, [found.f_files, found.f_ffree, found.f_favail]);
+        answer(
+            vec![bytes, inodes],
+            (mount.frozen && !mount.read_only).then(|| "its file system has become read-only".into()),
+        )
+    }
+}
+
+#[tonic::async_trait]
+impl Node for Driver {
+    async fn node_stage_volume(
+        &self,
+        request: Request<NodeStageVolumeRequest>,
+    ) -> Reply<NodeStageVolumeResponse> {
+        let request = request.into_inner();
+        let path = absolute("staging_target_path", request.staging_target_path)?;
+        let access = Access::of(request.volume_capability.as_ref())?;
+        self.in_turn(&request.volume_id, move |local| local.stage(&access, &path)).await?;
+        reply(NodeStageVolumeResponse {})
+    }
+
+    async fn node_unstage_volume(
+        &self,
+        request: Request<NodeUnstageVolumeRequest>,
+    ) -> Reply<NodeUnstageVolumeResponse> {
+        let request = request.into_inner();
+        let path = absolute("staging_target_path", request.staging_target_path)?;
+        self.in_turn(&request.volume_id, move |local| local.unmount(&path).and_then(|()| local.unmap()))
+            .await?;
+        reply(NodeUnstageVolumeResponse {})
+    }
+
+    async fn node_publish_volume(
+        &self,
+        request: Request<NodePublishVolumeRequest>,
+    ) -> Reply<NodePublishVolumeResponse> {
+        let request = request.into_inner();
+        let (path, staged) = (absolute("target_path", request.target_path)?, request.staging_target_path);
+        let access = Access::of(request.volume_capability.as_ref())?;
+        self.in_turn(&request.volume_id, move |local| {
+            local.publish(&access, &staged, &path, request.readonly)
+        })
+        .await?;
+        reply(NodePublishVolumeResponse {})
+    }
+
+    async fn node_unpublish_volume(
+        &self,
+        request: Request<NodeUnpublishVolumeRequest>,
+    ) -> Reply<NodeUnpublishVolumeResponse> {
+        let request = request.into_inner();
+        let path = absolute("target_path", request.target_path)?;
+        self.in_turn(&request.volume_id, move |local| local.unpublish(&path)).await?;
+        reply(NodeUnpublishVolumeResponse {})
+    }
+
+    async fn node_get_volume_stats(
+        &self,
+        request: Request<NodeGetVolumeStatsRequest>,
+    ) -> Reply<NodeGetVolumeStatsResponse> {
+        let request = request.into_inner();
+        required("volume_path", &request.volume_path)?;
+        reply(self.in_turn(&request.volume_id, move |local| local.statistics(&request.volume_path)).await?)
+    }
+
+    async fn node_expand_volume(
+        &self,
+        request: Request<NodeExpandVolumeRequest>,
+    ) -> Reply<NodeExpandVolumeResponse> {
+        let request = request.into_inner();
+        required("volume_path", &request.volume_path)?;
+        let wanted_bytes = request.capacity_range.unwrap_or_default().required_bytes;
+        let capacity_bytes = self
+            .in_turn(&request.volume_id, move |local| local.expand(&request.volume_path, wanted_bytes))
+            .await?;
+        reply(NodeExpandVolumeResponse { capacity_bytes })
+    }
+
+    async fn node_get_capabilities(
+        &self,
+        _: Request<NodeGetCapabilitiesRequest>,
+    ) -> Reply<NodeGetCapabilitiesResponse> {
+        use node_service_capability::{Rpc, Type, rpc::Type::*};
+        let all = [StageUnstageVolume, GetVolumeStats, ExpandVolume, VolumeCondition, SingleNodeMultiWriter];
+        let all =
+            all.map(|rpc| NodeServiceCapability { r#type: Some(Type::Rpc(Rpc { r#type: rpc.into() })) });
+        reply(NodeGetCapabilitiesResponse { capabilities: all.into() })
+    }
+
+    async fn node_get_info(&self, _: Request<NodeGetInfoRequest>) -> Reply<NodeGetInfoResponse> {
+        let node = self
+            .node
+            .as_ref()
+            .ok_or_else(|| Status::failed_precondition("the driver runs without --node"))?;
+        reply(NodeGetInfoResponse {
+            node_id: format!("{}{node}", names::NODE),
+            max_volumes_per_node: super::VOLUMES_PER_NODE_MAX,
+            accessible_topology: Some(Topology { segments: [super::segment()].into() }),
+        })
+    }
+}

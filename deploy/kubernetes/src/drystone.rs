@@ -1,0 +1,198 @@
+//! Runs `drystone --json`, and reads what it prints.
+
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::process::Command;
+use tokio::sync::Semaphore;
+
+/// Longer than the commands' own limits, whose messages say more.
+const COMMAND_LIMIT: Duration = Duration::from_secs(90);
+/// Bounds the commands that run at once: a sidecar sends a hundred calls at a time.
+static RUNNING: Semaphore = Semaphore::const_new(8);
+
+#[derive(Clone, Copy, PartialEq, Debug, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Kind {
+    NotFound,
+    Exists,
+    InUse,
+    Protected,
+    Full,
+    OldNode,
+    Invalid,
+    /// It may have had its effect, and may succeed later.
+    #[serde(other)]
+    Other,
+}
+
+#[derive(Debug, Deserialize, thiserror::Error)]
+#[error("{message}")]
+pub struct Failure {
+    pub kind: Kind,
+    pub message: String,
+}
+
+/// Turns one kind of failure into `None`.
+pub fn except<T>(kind: Kind, result: Result<T, Failure>) -> Result<Option<T>, Failure> {
+    match result {
+        Err(failure) if failure.kind == kind => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+#[derive(Deserialize)]
+pub struct Image {
+    pub id: u64,
+    pub name: String,
+    pub pool_name: String,
+    pub disk_bytes: i64,
+    pub labels: BTreeMap<String, String>,
+    pub ancestors: usize,
+}
+
+#[derive(Deserialize)]
+pub struct Snapshot {
+    pub image: String,
+    pub name: String,
+    pub disk_bytes: i64,
+    pub created_ms: u64,
+    pub hidden: bool,
+}
+
+#[derive(Deserialize)]
+pub struct Pool {
+    pub name: String,
+    pub copies: u8,
+    pub min_copies: u8,
+    pub failure_domain: String,
+}
+
+/// What `drystone status` says.
+#[derive(Deserialize)]
+pub struct Health {
+    pub cluster: String,
+    pub nodes: Vec<Member>,
+    pub voters: Vec<u64>,
+    pub pools: Vec<PoolHealth>,
+}
+
+#[derive(Deserialize)]
+pub struct Member {
+    pub id: u64,
+    pub host: String,
+    pub control: SocketAddr,
+    pub up: bool,
+}
+
+#[derive(Deserialize)]
+pub struct PoolHealth {
+    pub name: String,
+    pub pgs: u32,
+    pub active: u32,
+    pub clean: u32,
+    pub capacity_bytes: i64,
+    pub available_bytes: i64,
+}
+
+impl Health {
+    /// All copies and all voters are there.
+    pub fn is_whole(&self) -> bool {
+        let is_up = |id: &u64| self.nodes.iter().any(|node| node.id == *id && node.up);
+        self.voters.iter().all(is_up) && self.pools.iter().all(|pool| pool.clean == pool.pgs)
+    }
+
+    pub fn pool(&self, name: &str) -> Result<&PoolHealth, Failure> {
+        let missing = || Failure { kind: Kind::NotFound, message: format!("there is no pool {name:?}") };
+        self.pools.iter().find(|pool| pool.name == name).ok_or_else(missing)
+    }
+}
+
+impl PoolHealth {
+    pub fn is_full(&self) -> bool {
+        self.capacity_bytes > 0 && self.available_bytes == 0
+    }
+
+    pub fn problem(&self) -> Option<String> {
+        match self.is_full() {
+            true => Some(format!("pool {} is full", self.name)),
+            false => (self.clean < self.pgs).then(|| self.to_string()),
+        }
+    }
+}
+
+impl fmt::Display for PoolHealth {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { name, pgs, active, clean, .. } = self;
+        write!(out, "pool {name}: {active} of {pgs} placement groups serve, {clean} are clean")
+    }
+}
+
+#[derive(Clone)]
+pub struct Drystone {
+    pub program: PathBuf,
+    pub cluster: String,
+}
+
+impl Drystone {
+    /// Dropping the future kills the command.
+    pub async fn ask<T: DeserializeOwned>(&self, args: &[&str]) -> Result<T, Failure> {
+        #[derive(Deserialize)]
+        struct Report {
+            error: Failure,
+        }
+        let other = |why: &dyn fmt::Display| Failure {
+            kind: Kind::Other,
+            message: format!("drystone {}: {why}", args.join(" ")),
+        };
+        let mut command = Command::new(&self.program);
+        command
+            .arg("--json")
+            .args(args)
+            .env("DRYSTONE_CLUSTER", &self.cluster)
+            .stdin(Stdio::null())
+            .kill_on_drop(true);
+        let output = tokio::time::timeout(COMMAND_LIMIT, async {
+            let _place = RUNNING.acquire().await;
+            command.output().await
+        });
+        let output = output.await.map_err(|error| other(&error))?.map_err(|error| other(&error))?;
+        if output.status.success() {
+            return serde_json::from_slice(&output.stdout).map_err(|error| other(&error));
+        }
+        let said = String::from_utf8_lossy(&output.stderr);
+        let report = said.lines().last().and_then(|line| serde_json::from_str::<Report>(line).ok());
+        Err(report
+            .map_or_else(|| other(&format!("{}: {}", output.status, said.trim())), |report| report.error))
+    }
+
+    pub async fn run(&self, args: &[&str]) -> Result<(), Failure> {
+        self.ask::<IgnoredAny>(args).await.map(drop)
+    }
+
+    pub async fn run_with(&self, args: &[&str], more: &[String]) -> Result<(), Failure> {
+        let all: Vec<&str> = args.iter().copied().chain(more.iter().map(String::as_str)).collect();
+        self.run(&all).await
+    }
+
+    pub async fn health(&self) -> Result<Health, Failure> {
+        self.ask(&["status"]).await
+    }
+
+    pub async fn images(&self) -> Result<Vec<Image>, Failure> {
+        self.ask(&["image", "ls", "--no-users"]).await
+    }
+
+    pub async fn label(&self, image: &str, key: &str, value: &str) -> Result<(), Failure> {
+        self.run(&["image", "label", image, &format!("{key}={value}")]).await
+    }
+
+    pub async fn unlabel(&self, image: &str, key: &str) -> Result<(), Failure> {
+        self.run(&["image", "label", image, "--remove", key]).await
+    }
+}

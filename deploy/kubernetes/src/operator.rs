@@ -1,0 +1,363 @@
+//! The operator. Each round reads the resources and the storage cluster anew and takes the next step, so it can be killed anywhere.
+//! It polls, because most of what it waits for happens in Drystone, where Kubernetes has no events.
+
+mod objects;
+mod resources;
+
+use crate::drystone::{self, Drystone, Failure, Health, Member};
+use k8s_openapi::api::core::v1::{Pod, Secret};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{ListParams, Patch, PatchParams};
+use kube::{Api, Client, ResourceExt};
+use resources::{Cluster, ClusterSpec, Kind, Node, NodeSpec, Pool, PoolSpec, is_deleted, noted};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use std::fmt::Debug;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Half of a join token's life.
+const TOKEN_RENEWAL_S: i64 = 12 * 3600;
+/// Volumes that a condition names.
+const NAMED_MAX: usize = 5;
+
+#[derive(clap::Args)]
+pub struct Args {
+    /// Seconds between two rounds
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
+    interval: u64,
+}
+
+/// Why a resource is not ready.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("{0}")]
+    Waiting(String),
+    #[error("no node may stop: {0}")]
+    Degraded(String),
+    #[error("the nodes belong to another cluster, {0}")]
+    OtherCluster(String),
+    #[error(transparent)]
+    Drystone(#[from] Failure),
+    #[error(transparent)]
+    Kubernetes(#[from] kube::Error),
+}
+
+impl Error {
+    fn reason(&self) -> &'static str {
+        match self {
+            Self::Waiting(_) => "Waiting",
+            Self::Degraded(_) => "Degraded",
+            Self::OtherCluster(_) => "OtherCluster",
+            Self::Drystone(_) => "CommandFailed",
+            Self::Kubernetes(_) => "ApiError",
+        }
+    }
+}
+
+fn waiting<T>(why: impl Into<String>) -> Result<T, Error> {
+    Err(Error::Waiting(why.into()))
+}
+
+struct Operator {
+    program: PathBuf,
+    clusters: Kind<ClusterSpec>,
+    nodes: Kind<NodeSpec>,
+    pools: Kind<PoolSpec>,
+    pods: Api<Pod>,
+    secrets: Api<Secret>,
+    budgets: Api<PodDisruptionBudget>,
+}
+
+pub async fn run(program: PathBuf, args: Args) -> kube::Result<()> {
+    let client = Client::try_default().await?;
+    let operator = Operator {
+        program,
+        clusters: Kind::new(&client, "Cluster"),
+        nodes: Kind::new(&client, "Node"),
+        pools: Kind::new(&client, "Pool"),
+        pods: Api::default_namespaced(client.clone()),
+        secrets: Api::default_namespaced(client.clone()),
+        budgets: Api::default_namespaced(client),
+    };
+    loop {
+        if let Err(error) = operator.round().await {
+            eprintln!("error: {error}");
+        }
+        tokio::time::sleep(Duration::from_secs(args.interval)).await;
+    }
+}
+
+async fn apply<K: Clone + Debug + DeserializeOwned>(api: &Api<K>, object: Value) -> kube::Result<()> {
+    let name = object["metadata"]["name"].as_str().unwrap_or_default();
+    api.patch(name, &PatchParams::apply("drystone").force(), &Patch::Apply(&object)).await.map(drop)
+}
+
+/// Lets a deleted resource go once its work is done; otherwise reports how it went.
+async fn conclude<S: Clone + Debug + DeserializeOwned>(
+    kind: &Kind<S>,
+    object: &kube::api::Object<S, Value>,
+    work: impl Future<Output = Result<(), Error>>,
+) -> kube::Result<()> {
+    if !is_deleted(object) {
+        kind.hold(object, true).await?;
+    }
+    match work.await {
+        Ok(()) if is_deleted(object) => kind.hold(object, false).await,
+        outcome => kind.report(object, outcome.as_ref().err()).await,
+    }
+}
+
+impl Operator {
+    async fn round(&self) -> kube::Result<()> {
+        let (nodes, pools) = (self.nodes.list().await?, self.pools.list().await?);
+        let mut clusters = self.clusters.list().await?;
+        clusters.retain(|cluster| !is_deleted(cluster));
+        // Without their Cluster, resources go without touching any data.
+        let is_missing = |name: &str| clusters.iter().all(|cluster| cluster.name_any() != name);
+        let orphan =
+            async |deleted: bool| if deleted { Ok(()) } else { waiting("its Cluster does not exist") };
+        for node in nodes.iter().filter(|node| is_missing(&node.spec.cluster)) {
+            conclude(&self.nodes, node, orphan(is_deleted(node))).await?;
+        }
+        for pool in pools.iter().filter(|pool| is_missing(&pool.spec.cluster)) {
+            conclude(&self.pools, pool, orphan(is_deleted(pool))).await?;
+        }
+        for cluster in &clusters {
+            let name = cluster.name_any();
+            let nodes: Vec<&Node> = nodes.iter().filter(|node| node.spec.cluster == name).collect();
+            let pools = pools.iter().filter(|pool| pool.spec.cluster == name).collect();
+            let contacts: Vec<String> = nodes.iter().map(|node| node.spec.control().to_string()).collect();
+            let drystone = Drystone { program: self.program.clone(), cluster: contacts.join(",") };
+            let own = ListParams::default().labels(&format!("{}={name}", objects::CLUSTER_LABEL));
+            let round =
+                Round { api: self, cluster, nodes, pools, drystone, pods: self.pods.list(&own).await?.items };
+            let outcome =
+                if noted(cluster, "id").is_null() { round.found().await } else { round.maintain().await };
+            self.clusters.report(cluster, outcome.as_ref().err()).await?;
+        }
+        Ok(())
+    }
+}
+
+/// One cluster, as a round has found it.
+struct Round<'a> {
+    api: &'a Operator,
+    cluster: &'a Cluster,
+    nodes: Vec<&'a Node>,
+    pools: Vec<&'a Pool>,
+    pods: Vec<Pod>,
+    drystone: Drystone,
+}
+
+fn is_ready(pod: &Pod) -> bool {
+    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    !is_deleted(pod) && conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
+}
+
+/// What a failed container of the pod has said.
+fn last_words(pod: &Pod) -> Option<&str> {
+    let status = pod.status.as_ref()?;
+    let containers = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
+    let states = containers.flat_map(|container| container.state.iter().chain(&container.last_state));
+    states.filter_map(|state| state.terminated.as_ref()).find(|end| end.exit_code != 0)?.message.as_deref()
+}
+
+fn member<'a>(health: &'a Health, node: &Node) -> Option<&'a Member> {
+    health.nodes.iter().find(|member| member.control == node.spec.control() && member.host == node.name_any())
+}
+
+impl Round<'_> {
+    fn pod(&self, node: &Node) -> Option<&Pod> {
+        self.pods.iter().find(|pod| pod.name_any() == objects::pod_name(node))
+    }
+
+    fn is_outdated(&self, node: &Node, pod: &Pod) -> bool {
+        pod.annotations().get(objects::INPUTS) != Some(&objects::inputs(self.cluster, node))
+    }
+
+    /// Has one node create the cluster. It is recorded before its pod is made, so that there is never a second.
+    async fn found(&self) -> Result<(), Error> {
+        for node in self.nodes.iter().filter(|node| is_deleted(**node)) {
+            conclude(&self.api.nodes, node, self.stop(node)).await?;
+        }
+        match self.nodes.iter().find(|node| *noted(self.cluster, "founder") == node.name_any()) {
+            Some(founder) if is_deleted(*founder) => {}
+            Some(founder) => {
+                // The others can only join. They start at once, because the founder may be an old cluster's and need their votes.
+                for node in self.nodes.iter().filter(|node| !is_deleted(**node)) {
+                    conclude(&self.api.nodes, node, self.node(node, None)).await?;
+                }
+                if !self.pod(founder).is_some_and(is_ready) {
+                    return waiting(format!("Node {} is founding it", founder.name_any()));
+                }
+                self.api.clusters.note(self.cluster, "id", &self.drystone.health().await?.cluster).await?;
+            }
+            None => {
+                let Some(first) = self.nodes.first() else { return waiting("it has no Node") };
+                self.api.clusters.note(self.cluster, "founder", &first.name_any()).await?;
+            }
+        }
+        waiting("it is being founded")
+    }
+
+    async fn maintain(&self) -> Result<(), Error> {
+        let health = match self.drystone.health().await {
+            Ok(health) if *noted(self.cluster, "id") != health.cluster => {
+                Err(Error::OtherCluster(health.cluster))
+            }
+            health => health.map_err(Error::from),
+        };
+        let known = health.as_ref().ok();
+        // The budget closes before any pod returns: a ready pod may still have to catch up.
+        let members: Vec<&&Node> = self
+            .nodes
+            .iter()
+            .filter(|node| known.is_none_or(|health| member(health, node).is_some()))
+            .collect();
+        let all_run = members.iter().all(|node| self.pod(node).is_some_and(is_ready));
+        let can_spare = all_run && known.is_some_and(Health::is_whole);
+        let needed = if can_spare { members.len().saturating_sub(1) } else { self.nodes.len() };
+        apply(&self.api.budgets, objects::budget(self.cluster, needed)).await?;
+        // Pods must come back even if no token can be had.
+        let renewed = if known.is_some() { self.renew_token().await } else { Ok(()) };
+        for node in &self.nodes {
+            conclude(&self.api.nodes, node, self.node(node, known)).await?;
+        }
+        for pool in &self.pools {
+            conclude(&self.api.pools, pool, self.pool(pool, known)).await?;
+        }
+        let health = renewed.and(health)?;
+        if !can_spare {
+            return Err(Error::Degraded(self.shortfall(&health).await?));
+        }
+        if let Some(pod) =
+            members.iter().find_map(|node| self.pod(node).filter(|pod| self.is_outdated(node, pod)))
+        {
+            // An eviction takes turns with those of `kubectl drain`.
+            return match self.api.pods.evict(&pod.name_any(), &Default::default()).await {
+                Err(kube::Error::Api(refusal)) if refusal.code == 429 => waiting(refusal.message),
+                Err(error) => Err(error.into()),
+                Ok(_) => waiting(format!("pod {} is being replaced", pod.name_any())),
+            };
+        }
+        if members.len() < self.nodes.len() { waiting("not every Node has joined") } else { Ok(()) }
+    }
+
+    /// What is missing, and which volumes that puts at risk.
+    async fn shortfall(&self, health: &Health) -> Result<String, Failure> {
+        let down = health.nodes.iter().filter(|node| !node.up);
+        let mut parts: Vec<String> = down.map(|node| format!("{} is down", node.host)).collect();
+        let images = self.drystone.images().await?;
+        for pool in health.pools.iter().filter(|pool| pool.clean < pool.pgs) {
+            let names: Vec<&str> = images
+                .iter()
+                .filter(|image| image.pool_name == pool.name)
+                .map(|image| &*image.name)
+                .collect();
+            let named = names[..names.len().min(NAMED_MAX)].join(", ");
+            parts.push(format!("{pool}, under {} volume(s) [{named}]", names.len()));
+        }
+        Ok(if parts.is_empty() { "a pod is not ready".into() } else { parts.join("; ") })
+    }
+
+    async fn renew_token(&self) -> Result<(), Error> {
+        let secret = self.api.secrets.get_opt(&objects::token_name(self.cluster)).await?;
+        let issued_s: Option<i64> =
+            secret.and_then(|secret| secret.annotations().get(objects::ISSUED)?.parse().ok());
+        let now_s = Timestamp::now().as_second();
+        if issued_s.is_none_or(|issued_s| now_s.saturating_sub(issued_s) > TOKEN_RENEWAL_S) {
+            let issued: Value = self.drystone.ask(&["cluster", "token"]).await?;
+            apply(&self.api.secrets, objects::token(self.cluster, &issued["token"], now_s)).await?;
+        }
+        Ok(())
+    }
+
+    /// Succeeds when the node's pod is ready. One that does not serve is replaced out of turn, which undoes a bad upgrade.
+    async fn keep_running(&self, node: &Node) -> Result<(), Error> {
+        let Some(pod) = self.pod(node) else {
+            apply(&self.api.pods, objects::pod(self.cluster, node, &self.drystone.cluster)).await?;
+            return waiting("its pod is starting");
+        };
+        let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+        if matches!(phase, Some("Failed" | "Succeeded")) || !is_ready(pod) && self.is_outdated(node, pod) {
+            return self.stop(node).await;
+        }
+        match is_ready(pod) {
+            true => Ok(()),
+            false => waiting(format!("pod {}: {}", pod.name_any(), last_words(pod).unwrap_or("not ready"))),
+        }
+    }
+
+    /// Succeeds when the node has no pod.
+    async fn stop(&self, node: &Node) -> Result<(), Error> {
+        let Some(pod) = self.pod(node) else { return Ok(()) };
+        self.api.pods.delete(&pod.name_any(), &Default::default()).await?;
+        waiting("its pod is stopping")
+    }
+
+    async fn node(&self, node: &Node, health: Option<&Health>) -> Result<(), Error> {
+        let member = health.and_then(|health| member(health, node));
+        if !is_deleted(node) || health.is_none() {
+            self.keep_running(node).await?;
+            return if member.is_some_and(|member| member.up) {
+                Ok(())
+            } else {
+                waiting("it does not serve")
+            };
+        }
+        let Some(member) = member else { return self.stop(node).await };
+        let id = member.id.to_string();
+        // With --wait a drain is refused where the others have no room, and succeeds only when the node is empty.
+        if let Err(failure) = self.drystone.run(&["node", "drain", &id, "--wait=1"]).await {
+            return match self.keep_running(node).await {
+                Ok(()) | Err(Error::Waiting(_)) => Err(failure.into()),
+                error => error,
+            };
+        }
+        match self.stop(node).await {
+            // The pod of a dead host never finishes stopping.
+            Ok(()) | Err(Error::Waiting(_)) if !member.up => {
+                Ok(self.drystone.run(&["node", "rm", &id]).await?)
+            }
+            stopping => stopping.and(waiting("it is still up")),
+        }
+    }
+
+    async fn pool(&self, pool: &Pool, health: Option<&Health>) -> Result<(), Error> {
+        let Some(health) = health else { return waiting("its cluster does not answer") };
+        let (name, spec) = (pool.name_any(), &pool.spec);
+        let pools: Vec<drystone::Pool> = self.drystone.ask(&["pool", "ls"]).await?;
+        let min_copies = spec.min_copies.unwrap_or(spec.copies / 2 + 1);
+        let mut flags = vec![
+            format!("--copies={}", spec.copies),
+            format!("--min-copies={min_copies}"),
+            format!("--failure-domain={}", spec.failure_domain),
+        ];
+        let verb = match pools.iter().find(|found| found.name == name) {
+            None if is_deleted(pool) => return Ok(()),
+            Some(_) if is_deleted(pool) => return Ok(self.drystone.run(&["pool", "rm", &name]).await?),
+            // The number of placement groups is chosen once, by the disks that are there.
+            None if spec.pgs.is_none() && self.nodes.iter().any(|node| member(health, node).is_none()) => {
+                return waiting("not every Node has joined");
+            }
+            None => {
+                flags.extend(spec.pgs.map(|pgs| format!("--pgs={pgs}")));
+                "create"
+            }
+            Some(now)
+                if (now.copies, now.min_copies, &now.failure_domain)
+                    != (spec.copies, min_copies, &spec.failure_domain) =>
+            {
+                "set"
+            }
+            Some(_) => {
+                let state = health.pool(&name)?;
+                return if state.active == state.pgs { Ok(()) } else { waiting(state.to_string()) };
+            }
+        };
+        self.drystone.run_with(&["pool", verb, &name], &flags).await?;
+        waiting("it is being placed")
+    }
+}

@@ -1,0 +1,112 @@
+//! What the operator makes: a pod for each node, and a disruption budget and a join token for each cluster.
+
+use super::resources::{Cluster, GROUP, Node, VERSION, noted};
+use kube::ResourceExt;
+use serde_json::{Value, json};
+
+pub const CLUSTER_LABEL: &str = "drystone.io/cluster";
+/// On a pod: the `inputs` that it was made from.
+pub const INPUTS: &str = "drystone.io/inputs";
+/// On the token: when it was issued, in seconds since 1970.
+pub const ISSUED: &str = "drystone.io/issued";
+const METRICS_PORT: u16 = 7780;
+
+pub fn pod_name(node: &Node) -> String {
+    format!("{}-{}", node.spec.cluster, node.name_any())
+}
+
+pub fn token_name(cluster: &Cluster) -> String {
+    format!("{}-join", cluster.name_any())
+}
+
+fn metadata(cluster: &Cluster, name: String, annotations: Value) -> Value {
+    let owner = json!({
+        "apiVersion": format!("{GROUP}/{VERSION}"), "kind": "Cluster", "name": cluster.name_any(), "uid": cluster.uid(),
+        "controller": true,
+    });
+    json!({"name": name, "labels": {CLUSTER_LABEL: cluster.name_any()}, "annotations": annotations, "ownerReferences": [owner]})
+}
+
+/// Everything whose change restarts a node. Neither new peers nor a new operator do.
+pub fn inputs(Cluster { spec: all, .. }: &Cluster, Node { spec: own, .. }: &Node) -> String {
+    json!([all.image, all.config, all.resources, all.tolerations, own.config, own.disks, own.claims])
+        .to_string()
+}
+
+pub fn pod(cluster: &Cluster, node: &Node, contacts: &str) -> Value {
+    let (own, host) = (&node.spec, node.name_any());
+    let config = format!("--config={}/node.toml", own.data_dir);
+    // Once the cluster exists nobody creates it: a founder that lost its files would begin a second one.
+    let mut setup: Vec<String> = match noted(cluster, "id").is_null() && *noted(cluster, "founder") == host {
+        true => vec!["cluster".into(), "create".into(), format!("--voters={}", cluster.spec.voters)],
+        false => vec!["cluster".into(), "join".into(), contacts.into()],
+    };
+    setup.extend(["--no-start".into(), config.clone(), format!("--data-dir={}", own.data_dir)]);
+    setup.extend([format!("--host={host}"), format!("--address={}", own.address)]);
+    // Pods share their processors, so nothing is pinned unless asked for. JSON's plain values are TOML's, too.
+    let mut keys = cluster.spec.config.clone();
+    keys.extend(own.config.clone());
+    keys.entry("cpus".into()).or_insert(json!([]));
+    setup.extend(keys.iter().map(|(key, value)| format!("--set={key} = {value}")));
+    setup.extend(own.disks.iter().map(|disk| format!("--disk={disk}")));
+
+    let mut volumes =
+        vec![json!({"name": "data", "hostPath": {"path": own.data_dir, "type": "DirectoryOrCreate"}})];
+    let (mut mounts, mut devices) = (vec![json!({"name": "data", "mountPath": own.data_dir})], Vec::new());
+    for (number, claim) in own.claims.iter().enumerate() {
+        let (name, path) = (format!("disk{number}"), format!("/disks/{claim}"));
+        volumes.push(json!({"name": name, "persistentVolumeClaim": {"claimName": claim}}));
+        devices.push(json!({"name": name, "devicePath": path}));
+        setup.push(format!("--disk={path}"));
+    }
+    let security = if own.disks.iter().any(|disk| disk.starts_with("/dev/")) {
+        volumes.push(json!({"name": "dev", "hostPath": {"path": "/dev"}}));
+        mounts.push(json!({"name": "dev", "mountPath": "/dev"}));
+        json!({"privileged": true})
+    } else {
+        // The runtimes' default profiles forbid io_uring.
+        json!({"capabilities": {"drop": ["ALL"]}, "allowPrivilegeEscalation": false, "seccompProfile": {"type": "Unconfined"}})
+    };
+    let container = |name: &str, args: Value| {
+        json!({
+            "name": name, "image": cluster.spec.image, "command": ["drystone"], "args": args, "securityContext": security,
+            "volumeMounts": mounts, "volumeDevices": devices, "resources": cluster.spec.resources,
+            "terminationMessagePolicy": "FallbackToLogsOnError",
+        })
+    };
+    let (mut setup, mut serve) =
+        (container("setup", json!(setup)), container("node", json!(["node", config])));
+    let token = json!({"name": token_name(cluster), "key": "token", "optional": true});
+    setup["env"] = json!([{"name": "DRYSTONE_TOKEN", "valueFrom": {"secretKeyRef": token}}]);
+    serve["env"] = json!([{"name": "DRYSTONE_CONFIG", "value": format!("{}/node.toml", own.data_dir)}]);
+    serve["ports"] = json!([{"name": "metrics", "containerPort": METRICS_PORT}]);
+    serve["readinessProbe"] =
+        json!({"tcpSocket": {"host": own.address, "port": METRICS_PORT}, "periodSeconds": 2});
+    // Through the scheduler, so that an evicted pod stays away from its cordoned host.
+    let place = json!({"nodeSelectorTerms": [{"matchFields": [{"key": "metadata.name", "operator": "In", "values": [host]}]}]});
+    json!({
+        "apiVersion": "v1", "kind": "Pod",
+        "metadata": metadata(cluster, pod_name(node), json!({INPUTS: inputs(cluster, node)})),
+        "spec": {
+            "hostNetwork": true, "automountServiceAccountToken": false, "enableServiceLinks": false,
+            "priorityClassName": "system-node-critical", "tolerations": cluster.spec.tolerations,
+            "affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": place}},
+            "initContainers": [setup], "containers": [serve], "volumes": volumes,
+        },
+    })
+}
+
+pub fn budget(cluster: &Cluster, needed: usize) -> Value {
+    json!({
+        "apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": metadata(cluster, cluster.name_any(), json!({})),
+        "spec": {
+            "minAvailable": needed, "selector": {"matchLabels": {CLUSTER_LABEL: cluster.name_any()}},
+            "unhealthyPodEvictionPolicy": "AlwaysAllow",
+        },
+    })
+}
+
+pub fn token(cluster: &Cluster, token: &Value, now_s: i64) -> Value {
+    let metadata = metadata(cluster, token_name(cluster), json!({ISSUED: now_s.to_string()}));
+    json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": {"token": token}})
+}

@@ -1,0 +1,18 @@
+//! The driver and the operator against real storage nodes, all on loopback. `make kubernetes-test` runs these.
+//! `mounts` and `devices` need the guest's kernel.
+#![allow(clippy::unwrap_used, clippy::needless_update)]
+
+#[macro_use]
+mod rig;
+
+mod control_plane;
+mod devices;
+mod faults;
+mod mounts;
+mod operator;
+mod sanity;
+mod worker;
+
+mod proto {
+    tonic::include_proto!("csi.v1");
+}

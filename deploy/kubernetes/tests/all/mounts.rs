@@ -1,0 +1,83 @@
+//! File systems.
+
+use crate::rig::*;
+use crate::worker::Worker;
+use std::time::Duration;
+
+#[test]
+#[ignore = "in the guest"]
+fn file_systems_grow_are_cloned_and_survive_restarts() {
+    let mut worker = Worker::new();
+    for (kind, bytes) in [("ext4", 16 * MIB), ("xfs", 300 * MIB)] {
+        let how = &access(kind, SingleNodeMultiWriter);
+        let id = &worker
+            .rig
+            .create(CreateVolumeRequest { volume_capabilities: vec![how.clone()], ..blank(kind, MIB) });
+        let path = worker.up(id, how);
+        worker.rig.restart_driver();
+        worker.restart_services();
+        assert_eq!(worker.up(id, how), path);
+        sh(&format!("echo before >{path}/file; sync {path}/file"));
+        let snapshot = &worker.rig.snapshot(id, kind);
+        sh(&format!("echo after >{path}/file"));
+        worker.expand(id, 2 * bytes);
+        let found = worker.statistics(id);
+        assert!(
+            found.usage[0].total > bytes
+                && found.usage[1].used > 0
+                && !found.volume_condition.unwrap().abnormal
+        );
+
+        for (name, mode) in [("larger", SingleNodeWriter), ("reader", MultiNodeReaderOnly)] {
+            let clone = &worker.rig.create(cloned(&format!("{kind}-{name}"), 2 * bytes, snapshot));
+            let file = worker.up(clone, &access(kind, mode)) + "/file";
+            assert_eq!(std::fs::read_to_string(&file).unwrap(), "before\n");
+            assert_eq!(std::fs::write(&file, "other").is_ok(), name == "larger");
+            assert_eq!(worker.statistics(clone).usage[0].total > bytes, name == "larger");
+            worker.down(clone);
+        }
+        assert_eq!(sh(&format!("cat {path}/file")), "after");
+        worker.rig.net.drystone(&format!("unmap --force {id}"));
+        assert!(worker.statistics(id).volume_condition.unwrap().abnormal);
+        worker.down(id);
+    }
+}
+
+#[test]
+#[ignore = "in the guest"]
+fn cut_off_calls_format_once_and_only_what_is_blank() {
+    let worker = Worker::new();
+    let (rig, how) = (&worker.rig, &access("ext4", SingleNodeSingleWriter));
+    let id = &rig.create(blank("v", 16 * MIB));
+    refused!(rig, FailedPrecondition, NodePublishVolumeRequest { ..worker.publishing(id, how) });
+    rig.io(id, "write -P7 512k 4k").unwrap();
+    refused!(rig, FailedPrecondition, NodeStageVolumeRequest { ..worker.staging(id, how) });
+    assert!(!worker.is_mapped(id));
+    // The same bytes as the remains of a killed mkfs.
+    rig.net.drystone("image label csi-v csi.formatting=ext4");
+    rig.cutting.set(true);
+    let path = worker.up(id, how);
+    sh(&format!("echo kept >{path}/file"));
+    worker.expand(id, 32 * MIB);
+    worker.down(id);
+    rig.cutting.set(false);
+    refused!(
+        rig,
+        FailedPrecondition,
+        NodeStageVolumeRequest { ..worker.staging(id, &access("xfs", SingleNodeWriter)) }
+    );
+
+    // The work goes on when its caller hangs up.
+    let is_staged = || std::fs::exists(format!("{}/file", worker.paths(id)[0])).unwrap();
+    until(|| rig.call_within(Duration::from_millis(200), worker.staging(id, how)).is_some() || is_staged());
+    ok!(rig, NodePublishVolumeRequest { readonly: true, ..worker.publishing(id, how) });
+    assert_eq!(sh(&format!("cat {path}/file; ! touch {path}/file")), "kept");
+    refused!(rig, AlreadyExists, NodePublishVolumeRequest { ..worker.publishing(id, how) });
+    refused!(
+        rig,
+        FailedPrecondition,
+        NodePublishVolumeRequest { target_path: path + "2", ..worker.publishing(id, how) }
+    );
+    refused!(rig, FailedPrecondition, DeleteVolumeRequest { volume_id: id });
+    worker.down(id);
+}

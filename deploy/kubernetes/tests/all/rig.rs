@@ -1,0 +1,408 @@
+//! Three storage nodes, the driver, and calls to it.
+
+pub use crate::proto::volume_capability::access_mode::Mode::{self, *};
+use crate::proto::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
+use crate::proto::volume_content_source::{SnapshotSource, Type, VolumeSource};
+pub use crate::proto::*;
+pub use rustix::process::Signal;
+pub use serde_json::{Value, json};
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+pub use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+pub use tonic::Code::*;
+
+pub const MIB: i64 = 1 << 20;
+/// Only a test that fails waits so long.
+const PATIENCE: Duration = Duration::from_secs(180);
+
+/// A message with these fields, each converted by `into`. The others are a base's, or empty.
+macro_rules! message {
+    ($kind:ident { $($field:ident: $value:expr),* $(,)? }) => { $kind { $($field: $value.into(),)* ..Default::default() } };
+    ($kind:ident { $($field:ident: $value:expr,)* ..$base:expr }) => { $kind { $($field: $value.into(),)* ..$base } };
+}
+
+/// Sends a request, which must succeed.
+macro_rules! ok {
+    ($rig:expr, $($request:tt)*) => { $rig.call(message!($($request)*)).unwrap() };
+}
+
+/// Sends a request, which must fail with this code.
+macro_rules! refused {
+    ($rig:expr, $code:expr, $($request:tt)*) => {{
+        let status = $rig.call(message!($($request)*)).unwrap_err();
+        assert_eq!(status.code(), $code, "{status}");
+        status
+    }};
+}
+
+pub trait Call: prost::Message + Clone + 'static {
+    type Reply: prost::Message + Default + 'static;
+    fn path() -> String;
+}
+
+macro_rules! calls {
+    ($service:ident: $($request:ident $reply:ident)*) => {$(
+        impl Call for $request {
+            type Reply = $reply;
+            fn path() -> String {
+                format!("/csi.v1.{}/{}", stringify!($service), stringify!($request).trim_end_matches("Request"))
+            }
+        }
+    )*};
+}
+calls! { Identity:
+    GetPluginInfoRequest GetPluginInfoResponse
+    GetPluginCapabilitiesRequest GetPluginCapabilitiesResponse
+    ProbeRequest ProbeResponse
+}
+calls! { Controller:
+    CreateVolumeRequest CreateVolumeResponse
+    DeleteVolumeRequest DeleteVolumeResponse
+    ControllerPublishVolumeRequest ControllerPublishVolumeResponse
+    ControllerUnpublishVolumeRequest ControllerUnpublishVolumeResponse
+    ValidateVolumeCapabilitiesRequest ValidateVolumeCapabilitiesResponse
+    ListVolumesRequest ListVolumesResponse
+    GetCapacityRequest GetCapacityResponse
+    ControllerGetCapabilitiesRequest ControllerGetCapabilitiesResponse
+    CreateSnapshotRequest CreateSnapshotResponse
+    DeleteSnapshotRequest DeleteSnapshotResponse
+    ListSnapshotsRequest ListSnapshotsResponse
+    ControllerExpandVolumeRequest ControllerExpandVolumeResponse
+    ControllerGetVolumeRequest ControllerGetVolumeResponse
+    ControllerModifyVolumeRequest ControllerModifyVolumeResponse
+}
+calls! { GroupController:
+    GroupControllerGetCapabilitiesRequest GroupControllerGetCapabilitiesResponse
+    CreateVolumeGroupSnapshotRequest CreateVolumeGroupSnapshotResponse
+    DeleteVolumeGroupSnapshotRequest DeleteVolumeGroupSnapshotResponse
+    GetVolumeGroupSnapshotRequest GetVolumeGroupSnapshotResponse
+}
+calls! { Node:
+    NodeStageVolumeRequest NodeStageVolumeResponse
+    NodeUnstageVolumeRequest NodeUnstageVolumeResponse
+    NodePublishVolumeRequest NodePublishVolumeResponse
+    NodeUnpublishVolumeRequest NodeUnpublishVolumeResponse
+    NodeGetVolumeStatsRequest NodeGetVolumeStatsResponse
+    NodeExpandVolumeRequest NodeExpandVolumeResponse
+    NodeGetCapabilitiesRequest NodeGetCapabilitiesResponse
+    NodeGetInfoRequest NodeGetInfoResponse
+}
+
+/// Dropping it kills it with its children, as the end of a container does.
+pub struct Process(pub std::process::Child);
+
+impl Process {
+    pub fn start(command: &mut Command) -> Self {
+        Self(command.process_group(0).spawn().unwrap_or_else(|error| panic!("{command:?}: {error}")))
+    }
+
+    pub fn logged(command: &mut Command, dir: &Path, name: &str) -> Self {
+        let log =
+            std::fs::File::options().create(true).append(true).open(dir.join(format!("{name}.log"))).unwrap();
+        Self::start(command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log))
+    }
+
+    pub fn signal(&mut self, signal: Signal) {
+        if self.0.try_wait().unwrap().is_none() {
+            rustix::process::kill_process_group(rustix::process::Pid::from_child(&self.0), signal).unwrap();
+        }
+    }
+
+    pub fn end(&mut self, signal: Signal) {
+        self.signal(signal);
+        self.0.wait().unwrap();
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        self.end(Signal::KILL);
+    }
+}
+
+/// A test's files. When it fails, the ends of its logs are printed.
+pub struct Files(pub tempfile::TempDir);
+
+impl Files {
+    pub fn new() -> Self {
+        Self(tempfile::tempdir_in("/dev/shm").unwrap())
+    }
+
+    pub fn path(&self, name: &str) -> String {
+        format!("{}/{name}", self.0.path().display())
+    }
+
+    pub fn disk(&self, name: &str, bytes: i64) -> String {
+        let path = self.path(name);
+        std::fs::create_dir_all(Path::new(&path).parent().unwrap()).unwrap();
+        std::fs::File::create(&path).unwrap().set_len(bytes as u64).unwrap();
+        path
+    }
+
+    pub fn start(&self, name: &str, command: &mut Command) -> Process {
+        Process::logged(command, self.0.path(), name)
+    }
+}
+
+impl Drop for Files {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            println!("{}", sh(&format!("tail -n3 {} | cut -c-240", self.path("*.log"))));
+        }
+    }
+}
+
+pub fn command(program: &str, words: &str) -> Command {
+    let mut command = Command::new(program);
+    command.args(words.split_whitespace());
+    command
+}
+
+/// What it printed; as the error, what it complained of.
+pub fn output(command: &mut Command) -> Result<String, String> {
+    let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
+    let [out, errors] =
+        [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned());
+    output.status.success().then(|| out.clone()).ok_or(errors + &out)
+}
+
+#[track_caller]
+pub fn sh(script: &str) -> String {
+    output(command("sh", "-ec").arg(script)).unwrap()
+}
+
+#[track_caller]
+pub fn until(mut holds: impl FnMut() -> bool) {
+    let begun = Instant::now();
+    while !holds() {
+        assert!(begun.elapsed() < PATIENCE, "waited in vain");
+        std::thread::sleep((begun.elapsed() / 2).clamp(Duration::from_millis(5), Duration::from_secs(1)));
+    }
+}
+
+pub fn drystone_program() -> String {
+    std::env::var("DRYSTONE_PROGRAM").unwrap()
+}
+
+pub fn own_program() -> String {
+    std::env::var("DRYSTONE_GUEST_DRIVER").unwrap_or(env!("CARGO_BIN_EXE_drystone-kube").into())
+}
+
+/// Three bytes of loopback addresses for one test, which can then use the default ports.
+pub struct Network(pub String);
+
+impl Network {
+    pub fn new() -> Self {
+        Self(format!("127.{}.{}", fastrand::u8(100..250), fastrand::u8(..)))
+    }
+
+    pub fn command(&self, program: &str, words: &str) -> Command {
+        let mut command = command(program, words);
+        command
+            .env("DRYSTONE_CLUSTER", format!("{0}.1,{0}.2,{0}.3", self.0))
+            .env("DRYSTONE_TRANSPORT", "tcp");
+        command
+    }
+
+    #[track_caller]
+    pub fn drystone(&self, words: &str) -> Value {
+        let printed = output(&mut self.command(&drystone_program(), &format!("--json {words}")));
+        serde_json::from_str(&printed.unwrap()).unwrap()
+    }
+}
+
+pub fn listens(socket: &str) -> bool {
+    std::os::unix::net::UnixStream::connect(socket).is_ok()
+}
+
+pub struct Rig {
+    driver: RefCell<Option<Process>>,
+    pub nodes: Vec<Process>,
+    pub net: Network,
+    pub files: Files,
+    /// Whether each call is cut off at later and later moments until it gets through, and how often that has happened.
+    pub cutting: Cell<bool>,
+    pub cuts: Cell<u32>,
+}
+
+impl Rig {
+    pub fn new() -> Self {
+        Self::with_disks(512 * MIB)
+    }
+
+    pub fn with_disks(bytes: i64) -> Self {
+        let (net, files) = (Network::new(), Files::new());
+        let mut rig = Self {
+            driver: None.into(),
+            nodes: Vec::new(),
+            net,
+            files,
+            cutting: false.into(),
+            cuts: 0.into(),
+        };
+        let mut verb = "create".to_owned();
+        for number in 1..=3 {
+            let (dir, ip) = (rig.files.path(&format!("n{number}")), format!("{}.{number}", rig.net.0));
+            let disk = rig.files.disk(&format!("disk{number}"), bytes);
+            let said = rig.net.drystone(&format!(
+                "cluster {verb} --no-start --host=h{number} --address={ip} --disk={disk} --data-dir={dir} --config={dir}.toml \
+                 --set=cores=1 --set=cpus=[] --set=spin_us=0"
+            ));
+            verb = said["token"].as_str().map_or(verb, |token| format!("join {ip} --token={token}"));
+            rig.nodes.push(rig.node(number));
+            until(|| std::net::TcpStream::connect((&*ip, 7780)).is_ok());
+        }
+        until(|| rig.net.drystone("status")["voters"] == json!([1, 2, 3]));
+        rig.net.drystone("pool create ssd --pgs=4");
+        rig.net.drystone("status --wait-clean=120");
+        rig.restart_driver();
+        rig
+    }
+
+    pub fn service(&self, words: &str) -> Process {
+        self.files.start(words.split(' ').next().unwrap(), &mut self.net.command(&drystone_program(), words))
+    }
+
+    pub fn node(&self, number: usize) -> Process {
+        self.service(&format!("node --config={}{number}.toml", self.files.path("n")))
+    }
+
+    pub fn restart_driver(&self) {
+        let socket = self.files.path("csi.sock");
+        self.driver.take();
+        // A child that was being started holds the old socket for a moment.
+        until(|| !listens(&socket));
+        let mut driver = self.net.command(&own_program(), &format!("csi --node=a --socket={socket}"));
+        self.driver.replace(Some(self.files.start("driver", &mut driver)));
+        until(|| listens(&socket));
+    }
+
+    /// `None` if the caller has hung up first.
+    pub fn call_within<C: Call>(&self, limit: Duration, request: C) -> Option<tonic::Result<C::Reply>> {
+        send(&self.files.path("csi.sock"), limit, request)
+    }
+
+    pub fn call<C: Call>(&self, request: C) -> tonic::Result<C::Reply> {
+        let mut limit = Duration::from_millis(10);
+        while self.cutting.get() && limit < PATIENCE && self.call_within(limit, request.clone()).is_none() {
+            self.cuts.set(self.cuts.get() + 1);
+            limit = limit.mul_f64(1.0 + fastrand::f64());
+            if fastrand::bool() {
+                self.restart_driver();
+            }
+        }
+        self.call_within(PATIENCE, request).unwrap()
+    }
+
+    #[track_caller]
+    pub fn create(&self, request: CreateVolumeRequest) -> String {
+        self.call(request).unwrap().volume.unwrap().volume_id
+    }
+
+    #[track_caller]
+    pub fn snapshot(&self, volume: &str, name: &str) -> String {
+        ok!(self, CreateSnapshotRequest { source_volume_id: volume, name: name })
+            .snapshot
+            .unwrap()
+            .snapshot_id
+    }
+
+    /// An attach service, and the command of a `qemu-io` that uses a volume through it.
+    pub fn client(&self, volume: &str, flags: &str) -> (Process, Command) {
+        let socket = self.files.path(&format!("{}.sock", fastrand::u32(..)));
+        let service = self.service(&format!("attach --socket={socket} {flags}"));
+        until(|| listens(&socket));
+        (service, command("qemu-io", &format!("-f raw nbd+unix:///{volume}?socket={socket}")))
+    }
+
+    /// Runs a command of `qemu-io`, as another host would.
+    pub fn io(&self, volume: &str, what: &str) -> Result<String, String> {
+        let (mut service, mut client) = self.client(volume, "--shared");
+        let said = output(client.args(["-c", what]));
+        service.end(Signal::TERM);
+        said
+    }
+
+    #[track_caller]
+    pub fn assert_nothing_is_left(&self) {
+        assert_eq!(self.net.drystone("image ls --all"), json!([]));
+        until(|| self.net.drystone("snap ls") == json!([]));
+    }
+}
+
+pub fn send<C: Call>(socket: &str, limit: Duration, request: C) -> Option<tonic::Result<C::Reply>> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+        let channel =
+            tonic::transport::Endpoint::try_from(format!("unix://{socket}")).unwrap().connect().await;
+        let mut client = tonic::client::Grpc::new(channel.unwrap());
+        client.ready().await.unwrap();
+        let call = client.unary(
+            tonic::Request::new(request),
+            C::path().parse().unwrap(),
+            tonic_prost::ProstCodec::default(),
+        );
+        Some(tokio::time::timeout(limit, call).await.ok()?.map(tonic::Response::into_inner))
+    })
+}
+
+/// `kind` is a file system, or "block".
+pub fn access(kind: &str, mode: Mode) -> VolumeCapability {
+    let kind = if kind == "block" {
+        AccessType::Block(BlockVolume {})
+    } else {
+        AccessType::Mount(message!(MountVolume { fs_type: kind }))
+    };
+    message!(VolumeCapability { access_type: kind, access_mode: AccessMode { mode: mode.into() } })
+}
+
+pub fn block() -> VolumeCapability {
+    access("block", SingleNodeWriter)
+}
+
+pub fn range(required_bytes: i64, limit_bytes: i64) -> CapacityRange {
+    CapacityRange { required_bytes, limit_bytes }
+}
+
+/// From text like `pool=ssd iops=5`.
+pub fn pairs(text: &str) -> HashMap<String, String> {
+    text.split(' ')
+        .filter_map(|pair| pair.split_once('='))
+        .map(|(key, value)| (key.into(), value.into()))
+        .collect()
+}
+
+pub fn blank(name: &str, bytes: i64) -> CreateVolumeRequest {
+    message!(CreateVolumeRequest {
+        name: name,
+        capacity_range: range(bytes, 0),
+        volume_capabilities: [block()],
+        parameters: pairs("pool=ssd")
+    })
+}
+
+/// A clone of a volume or a snapshot.
+pub fn cloned(name: &str, bytes: i64, source: &str) -> CreateVolumeRequest {
+    let source = match source.contains('@') {
+        true => Type::Snapshot(SnapshotSource { snapshot_id: source.into() }),
+        false => Type::Volume(VolumeSource { volume_id: source.into() }),
+    };
+    message!(CreateVolumeRequest {
+        volume_content_source: VolumeContentSource { r#type: Some(source) },
+        ..blank(name, bytes)
+    })
+}
+
+pub fn publication(volume: &str, node: &str, mode: Mode) -> ControllerPublishVolumeRequest {
+    message!(ControllerPublishVolumeRequest {
+        volume_id: volume,
+        node_id: node,
+        volume_capability: access("block", mode)
+    })
+}
+
+pub fn ids(group: &VolumeGroupSnapshot) -> Vec<String> {
+    group.snapshots.iter().map(|snapshot| snapshot.snapshot_id.clone()).collect()
+}
