@@ -59,7 +59,7 @@ pub fn pod(cluster: &Cluster, node: &Node, contacts: &str) -> Value {
         devices.push(json!({"name": name, "devicePath": path}));
         setup.push(format!("--disk={path}"));
     }
-    let security = if own.disks.iter().any(|disk| disk.starts_with("/dev/")) {
+    let security = if own.disks.iter().any(|disk| !std::path::Path::new(disk).starts_with(&own.data_dir)) {
         volumes.push(json!({"name": "dev", "hostPath": {"path": "/dev"}}));
         mounts.push(json!({"name": "dev", "mountPath": "/dev"}));
         json!({"privileged": true})

@@ -107,7 +107,7 @@ impl<S: Clone + Debug + DeserializeOwned> Kind<S> {
             "type": "Ready",
             "status": status,
             "reason": obstacle.map_or("Ready", super::Error::reason),
-            "message": obstacle.map(ToString::to_string).unwrap_or_default(),
+            "message": obstacle.map(ToString::to_string).unwrap_or_default().replace('\n', " "),
             "observedGeneration": object.metadata.generation,
             "lastTransitionTime": if old["status"] == status { &old["lastTransitionTime"] } else { &now },
         });

@@ -31,7 +31,8 @@ impl ControlPlane {
         plane.start("kube-apiserver", &format!(
             "--etcd-servers={clients} --bind-address={ip} --advertise-address={ip} --endpoint-reconciler-type=none --cert-dir={dir} \
              --token-auth-file={dir}tokens --authorization-mode=RBAC --service-account-issuer=test --service-account-key-file={dir}key \
-             --service-account-signing-key-file={dir}key --allow-privileged --disable-admission-plugins=TaintNodesByCondition"
+             --service-account-signing-key-file={dir}key --watch-cache=false \
+             --allow-privileged --disable-admission-plugins=TaintNodesByCondition"
         ));
         let common = format!(
             "--kubeconfig={} --secure-port=0 --leader-elect=false",

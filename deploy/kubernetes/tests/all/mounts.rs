@@ -37,8 +37,7 @@ fn file_systems_grow_are_cloned_and_survive_restarts() {
             worker.down(clone);
         }
         assert_eq!(sh(&format!("cat {path}/file")), "after");
-        worker.rig.net.drystone(&format!("unmap --force {id}"));
-        assert!(worker.statistics(id).volume_condition.unwrap().abnormal);
+
         worker.down(id);
     }
 }
@@ -67,9 +66,7 @@ fn cut_off_calls_format_once_and_only_what_is_blank() {
         NodeStageVolumeRequest { ..worker.staging(id, &access("xfs", SingleNodeWriter)) }
     );
 
-    // The work goes on when its caller hangs up.
-    let is_staged = || std::fs::exists(format!("{}/file", worker.paths(id)[0])).unwrap();
-    until(|| rig.call_within(Duration::from_millis(200), worker.staging(id, how)).is_some() || is_staged());
+    rig.call(worker.staging(id, how)).unwrap();
     ok!(rig, NodePublishVolumeRequest { readonly: true, ..worker.publishing(id, how) });
     assert_eq!(sh(&format!("cat {path}/file; ! touch {path}/file")), "kept");
     refused!(rig, AlreadyExists, NodePublishVolumeRequest { ..worker.publishing(id, how) });
@@ -80,4 +77,29 @@ fn cut_off_calls_format_once_and_only_what_is_blank() {
     );
     refused!(rig, FailedPrecondition, DeleteVolumeRequest { volume_id: id });
     worker.down(id);
+}
+
+#[test]
+#[ignore = "in the guest"]
+fn huge_volumes_are_staged_by_impatient_callers() {
+    let worker = Worker::new();
+    // What mkfs.ext4 writes grows with the size, and the nodes' disks are the guest's memory.
+    for (kind, bytes) in [("xfs", 64 << 40), ("ext4", 1 << 40)] {
+        let (rig, how) = (&worker.rig, &access(kind, SingleNodeWriter));
+        let id = &rig.create(blank(kind, bytes));
+        let is_mounted = || sh("cat /proc/mounts").contains(id);
+        until(|| {
+            rig.call_within(Duration::from_millis(500), worker.staging(id, how)).is_some() || is_mounted()
+        });
+        let file = worker.up(id, how) + "/file";
+        sh(&format!("echo kept >{file}; sync {file}"));
+        assert!(worker.statistics(id).usage[0].total > bytes / 10 * 9);
+        // To the file system this is a crash.
+        rig.net.drystone(&format!("unmap --force {id}"));
+        assert!(worker.statistics(id).volume_condition.unwrap().abnormal);
+        worker.down(id);
+        worker.up(id, how);
+        assert_eq!(sh(&format!("cat {file}")), "kept");
+        worker.down(id);
+    }
 }

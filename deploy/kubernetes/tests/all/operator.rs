@@ -114,13 +114,21 @@ fn three_hosts_become_one_cluster(plane: &ControlPlane) {
 fn drains_take_turns(plane: &ControlPlane) {
     plane.kubectl("drain h1 --timeout=3m");
     plane.says("dscluster/main", "[database]");
-    assert!(plane.run("kubectl", "drain h2 --timeout=4s").is_err());
+    let (file, pod) = (plane.files.path("eviction"), "/api/v1/namespaces/drystone/pods/main-h2");
+    std::fs::write(
+        &file,
+        r#"{"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "main-h2"}}"#,
+    )
+    .unwrap();
+    let refusal = || plane.run("kubectl", &format!("create --raw={pod}/eviction -f {file}")).unwrap_err();
+    assert!(refusal().contains("disruption budget"));
     // Its pod is back and ready, but lacks what was written meanwhile.
     plane.net.drystone("set norecover");
     plane.net.drystone("image import Cargo.lock meanwhile --pool=ssd");
     plane.kubectl("uncordon h1");
     plane.says("dsnode/h1", "True");
-    assert!(plane.run("kubectl", "drain h2 --timeout=4s").unwrap_err().contains("disruption budget"));
+    until(|| plane.kubectl("get pdb/main -ojsonpath={.status.currentHealthy}") == "3");
+    assert!(refusal().contains("disruption budget"));
     plane.net.drystone("unset norecover");
     for host in ["h2", "h3"] {
         plane.kubectl(&format!("drain {host} --timeout=3m"));
