@@ -216,7 +216,9 @@ impl Round<'_> {
             .iter()
             .filter(|node| known.is_none_or(|health| member(health, node).is_some()))
             .collect();
-        let all_run = members.iter().all(|node| self.pod(node).is_some_and(is_ready));
+        let is_up =
+            |node: &Node| known.and_then(|health| member(health, node)).is_some_and(|member| member.up);
+        let all_run = members.iter().all(|node| is_up(node) && self.pod(node).is_some_and(is_ready));
         let can_spare = all_run && known.is_some_and(Health::is_whole);
         let needed = if can_spare { members.len().saturating_sub(1) } else { self.nodes.len() };
         apply(&self.api.budgets, objects::budget(self.cluster, needed)).await?;
@@ -300,6 +302,12 @@ impl Round<'_> {
     async fn node(&self, node: &Node, health: Option<&Health>) -> Result<(), Error> {
         let member = health.and_then(|health| member(health, node));
         if !is_deleted(node) || health.is_none() {
+            // A node's port opens before it serves, so its pod may be ready although an upgrade has broken it.
+            if member.is_some_and(|member| !member.up)
+                && self.pod(node).is_some_and(|pod| self.is_outdated(node, pod))
+            {
+                return self.stop(node).await;
+            }
             self.keep_running(node).await?;
             return if member.is_some_and(|member| member.up) {
                 Ok(())

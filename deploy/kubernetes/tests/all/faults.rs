@@ -42,7 +42,7 @@ fn life_cycle(rig: &Rig) {
 #[test]
 fn every_call_is_cut_off_and_repeated() {
     let rig = Rig::new();
-    rig.cutting.set(true);
+    rig.first_cut.set(Some(Duration::from_millis(10)));
     while rig.cuts.get() < 200 {
         life_cycle(&rig);
     }

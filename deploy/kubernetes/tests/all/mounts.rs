@@ -54,12 +54,12 @@ fn cut_off_calls_format_once_and_only_what_is_blank() {
     assert!(!worker.is_mapped(id));
     // The same bytes as the remains of a killed mkfs.
     rig.net.drystone("image label csi-v csi.formatting=ext4");
-    rig.cutting.set(true);
+    rig.first_cut.set(Some(Duration::from_millis(700)));
     let path = worker.up(id, how);
     sh(&format!("echo kept >{path}/file"));
     worker.expand(id, 32 * MIB);
     worker.down(id);
-    rig.cutting.set(false);
+    rig.first_cut.set(None);
     refused!(
         rig,
         FailedPrecondition,

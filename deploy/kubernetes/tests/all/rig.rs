@@ -223,8 +223,8 @@ pub struct Rig {
     pub nodes: Vec<Process>,
     pub net: Network,
     pub files: Files,
-    /// Whether each call is cut off at later and later moments until it gets through, and how often that has happened.
-    pub cutting: Cell<bool>,
+    /// If set, each call is cut off after this time, and then later and later until it gets through.
+    pub first_cut: Cell<Option<Duration>>,
     pub cuts: Cell<u32>,
 }
 
@@ -240,7 +240,7 @@ impl Rig {
             nodes: Vec::new(),
             net,
             files,
-            cutting: false.into(),
+            first_cut: None.into(),
             cuts: 0.into(),
         };
         let mut verb = "create".to_owned();
@@ -253,7 +253,10 @@ impl Rig {
             ));
             verb = said["token"].as_str().map_or(verb, |token| format!("join {ip} --token={token}"));
             rig.nodes.push(rig.node(number));
-            until(|| std::net::TcpStream::connect((&*ip, 7780)).is_ok());
+            until(|| {
+                std::fs::read_to_string(rig.files.path("node.log")).unwrap().matches("ready {").count()
+                    == number
+            });
         }
         until(|| rig.net.drystone("status")["voters"] == json!([1, 2, 3]));
         rig.net.drystone("pool create ssd --pgs=4");
@@ -286,8 +289,8 @@ impl Rig {
     }
 
     pub fn call<C: Call>(&self, request: C) -> tonic::Result<C::Reply> {
-        let mut limit = Duration::from_millis(10);
-        while self.cutting.get() && limit < PATIENCE && self.call_within(limit, request.clone()).is_none() {
+        let mut limit = self.first_cut.get().unwrap_or(PATIENCE);
+        while limit < PATIENCE && self.call_within(limit, request.clone()).is_none() {
             self.cuts.set(self.cuts.get() + 1);
             limit = limit.mul_f64(1.0 + fastrand::f64());
             if fastrand::bool() {
