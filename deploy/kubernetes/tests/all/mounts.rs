@@ -1,0 +1,105 @@
+//! File systems.
+
+use crate::rig::*;
+use crate::worker::Worker;
+use std::time::Duration;
+
+#[test]
+#[ignore = "in the guest"]
+fn file_systems_grow_are_cloned_and_survive_restarts() {
+    let mut worker = Worker::new();
+    for (kind, bytes) in [("ext4", 16 * MIB), ("xfs", 300 * MIB)] {
+        let how = &access(kind, SingleNodeMultiWriter);
+        let id = &worker
+            .rig
+            .create(CreateVolumeRequest { volume_capabilities: vec![how.clone()], ..blank(kind, MIB) });
+        let path = worker.up(id, how);
+        worker.rig.restart_driver();
+        worker.restart_services();
+        assert_eq!(worker.up(id, how), path);
+        sh(&format!("echo before >{path}/file; sync {path}/file"));
+        let snapshot = &worker.rig.snapshot(id, kind);
+        sh(&format!("echo after >{path}/file"));
+        worker.expand(id, 2 * bytes);
+        let found = worker.statistics(id);
+        assert!(
+            found.usage[0].total > bytes
+                && found.usage[1].used > 0
+                && !found.volume_condition.unwrap().abnormal
+        );
+
+        for (name, mode) in [("larger", SingleNodeWriter), ("reader", MultiNodeReaderOnly)] {
+            let clone = &worker.rig.create(cloned(&format!("{kind}-{name}"), 2 * bytes, snapshot));
+            let file = worker.up(clone, &access(kind, mode)) + "/file";
+            assert_eq!(std::fs::read_to_string(&file).unwrap(), "before\n");
+            assert_eq!(std::fs::write(&file, "other").is_ok(), name == "larger");
+            assert_eq!(worker.statistics(clone).usage[0].total > bytes, name == "larger");
+            worker.down(clone);
+        }
+        assert_eq!(sh(&format!("cat {path}/file")), "after");
+
+        worker.down(id);
+    }
+}
+
+#[test]
+#[ignore = "in the guest"]
+fn cut_off_calls_format_once_and_only_what_is_blank() {
+    let worker = Worker::new();
+    let (rig, how) = (&worker.rig, &access("ext4", SingleNodeSingleWriter));
+    let id = &rig.create(blank("v", 16 * MIB));
+    refused!(rig, FailedPrecondition, NodePublishVolumeRequest { ..worker.publishing(id, how) });
+    rig.io(id, "write -P7 512k 4k").unwrap();
+    refused!(rig, FailedPrecondition, NodeStageVolumeRequest { ..worker.staging(id, how) });
+    assert!(!worker.is_mapped(id));
+    // The same bytes as the remains of a killed mkfs.
+    rig.net.drystone("image label csi-v csi.formatting=ext4");
+    rig.first_cut.set(Some(Duration::from_millis(700)));
+    let path = worker.up(id, how);
+    sh(&format!("echo kept >{path}/file"));
+    worker.expand(id, 32 * MIB);
+    worker.down(id);
+    rig.first_cut.set(None);
+    refused!(
+        rig,
+        FailedPrecondition,
+        NodeStageVolumeRequest { ..worker.staging(id, &access("xfs", SingleNodeWriter)) }
+    );
+
+    rig.call(worker.staging(id, how)).unwrap();
+    ok!(rig, NodePublishVolumeRequest { readonly: true, ..worker.publishing(id, how) });
+    assert_eq!(sh(&format!("cat {path}/file; ! touch {path}/file")), "kept");
+    refused!(rig, AlreadyExists, NodePublishVolumeRequest { ..worker.publishing(id, how) });
+    refused!(
+        rig,
+        FailedPrecondition,
+        NodePublishVolumeRequest { target_path: path + "2", ..worker.publishing(id, how) }
+    );
+    refused!(rig, FailedPrecondition, DeleteVolumeRequest { volume_id: id });
+    worker.down(id);
+}
+
+#[test]
+#[ignore = "in the guest"]
+fn huge_volumes_are_staged_by_impatient_callers() {
+    let worker = Worker::new();
+    // What mkfs.ext4 writes grows with the size, and the nodes' disks are the guest's memory.
+    for (kind, bytes) in [("xfs", 64 << 40), ("ext4", 1 << 40)] {
+        let (rig, how) = (&worker.rig, &access(kind, SingleNodeWriter));
+        let id = &rig.create(blank(kind, bytes));
+        let is_mounted = || sh("cat /proc/mounts").contains(id);
+        until(|| {
+            rig.call_within(Duration::from_millis(500), worker.staging(id, how)).is_some() || is_mounted()
+        });
+        let file = worker.up(id, how) + "/file";
+        sh(&format!("echo kept >{file}; sync {file}"));
+        assert!(worker.statistics(id).usage[0].total > bytes / 10 * 9);
+        // To the file system this is a crash.
+        rig.net.drystone(&format!("unmap --force {id}"));
+        assert!(worker.statistics(id).volume_condition.unwrap().abnormal);
+        worker.down(id);
+        worker.up(id, how);
+        assert_eq!(sh(&format!("cat {file}")), "kept");
+        worker.down(id);
+    }
+}
