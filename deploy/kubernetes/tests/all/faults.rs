@@ -93,7 +93,7 @@ fn a_missing_cluster_is_never_taken_for_a_missing_volume() {
 
 #[test]
 fn a_full_pool_takes_no_volume_until_one_is_deleted() {
-    let rig = Rig::with_disks(64 * MIB);
+    let rig = Rig::with_disks(3, 64 * MIB);
     let id = &rig.create(blank("v", 100 * MIB));
     assert!(rig.io(id, "write 0 100M").unwrap_err().contains("No space"));
     until(|| health(&rig, id).message == "pool ssd is full");

@@ -47,9 +47,10 @@ fn file_systems_grow_are_cloned_and_survive_restarts() {
 fn cut_off_calls_format_once_and_only_what_is_blank() {
     let worker = Worker::new();
     let (rig, how) = (&worker.rig, &access("ext4", SingleNodeSingleWriter));
-    let id = &rig.create(blank("v", 16 * MIB));
+    let id = "csi-v";
+    rig.net.drystone("image import /etc/os-release csi-v --pool=ssd --size=16M");
     refused!(rig, FailedPrecondition, NodePublishVolumeRequest { ..worker.publishing(id, how) });
-    rig.io(id, "write -P7 512k 4k").unwrap();
+
     refused!(rig, FailedPrecondition, NodeStageVolumeRequest { ..worker.staging(id, how) });
     assert!(!worker.is_mapped(id));
     // The same bytes as the remains of a killed mkfs.

@@ -1,4 +1,4 @@
-//! Three storage nodes, the driver, and calls to it.
+//! Storage nodes, the driver, and calls to it.
 
 pub use crate::proto::volume_capability::access_mode::Mode::{self, *};
 use crate::proto::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
@@ -230,10 +230,11 @@ pub struct Rig {
 
 impl Rig {
     pub fn new() -> Self {
-        Self::with_disks(512 * MIB)
+        Self::with_disks(3, 512 * MIB)
     }
 
-    pub fn with_disks(bytes: i64) -> Self {
+    /// A node for each.
+    pub fn with_disks(count: usize, bytes: i64) -> Self {
         let (net, files) = (Network::new(), Files::new());
         let mut rig = Self {
             driver: None.into(),
@@ -244,7 +245,7 @@ impl Rig {
             cuts: 0.into(),
         };
         let mut verb = "create".to_owned();
-        for number in 1..=3 {
+        for number in 1..=count {
             let (dir, ip) = (rig.files.path(&format!("n{number}")), format!("{}.{number}", rig.net.0));
             let disk = rig.files.disk(&format!("disk{number}"), bytes);
             let said = rig.net.drystone(&format!(
@@ -258,8 +259,8 @@ impl Rig {
                     == number
             });
         }
-        until(|| rig.net.drystone("status")["voters"] == json!([1, 2, 3]));
-        rig.net.drystone("pool create ssd --pgs=4");
+        until(|| rig.net.drystone("status")["voters"] == json!(Vec::from_iter(1..=count)));
+        rig.net.drystone(&format!("pool create ssd --pgs=4 --copies={count}"));
         rig.net.drystone("status --wait-clean=120");
         rig.restart_driver();
         rig

@@ -13,7 +13,8 @@ impl Worker {
             std::env::var_os("DRYSTONE_GUEST_DRIVER").is_some(),
             "this takes /run/drystone: run it in the guest only"
         );
-        let mut worker = Self { services: Vec::new(), rig: Rig::new() };
+        // One node: the guest is slow, and copies do not matter here.
+        let mut worker = Self { services: Vec::new(), rig: Rig::with_disks(1, 1024 * MIB) };
         worker.restart_services();
         worker
     }
