@@ -63,6 +63,16 @@ lint: lint-scripts
 	$(CARGO) clippy $(EVERYTHING) -- -D warnings
 	$(CARGO) clippy --workspace --all-features --test nightly -- -D warnings
 
+## make lint-platforms: ruff, mypy, perlcritic and shellcheck on the drivers for Proxmox VE, OpenNebula, OpenStack and libvirt.
+## make platform-test [FILTER=name] [GUEST=1] [PROGRAMS=DIR]: their tests. Needs root, and some need sources: docs/platforms.md.
+.PHONY: lint-platforms platform-test
+lint-platforms:
+	@deploy/install-tools lint-platforms
+	deploy/drivers/check lint
+platform-test: $(if $(PROGRAMS),,everything)
+	@deploy/install-tools platforms
+	deploy/drivers/check $(if $(GUEST),guest,test) $(if $(FILTER),-k '$(FILTER)')
+
 ## make licences: licences, bans and sources of dependencies. `deny.checked` has the sums of what was checked last.
 .PHONY: licences
 licences:

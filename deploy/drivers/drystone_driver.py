@@ -1,0 +1,210 @@
+"""What the drivers share: `drystone --json` as calls that may be repeated, and commands on other hosts."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import subprocess
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from enum import Enum
+from pathlib import Path
+from typing import IO, Any, TypedDict, cast
+
+MIB = 1 << 20
+GIB = 1 << 30
+#: Limit for a command that moves no data.
+COMMAND_LIMIT_S = 120
+#: Clones this deep are flattened in the background: each ancestor costs a read a round trip.
+FLATTEN_DEPTH = 8
+#: Names that mean the same to a shell, as an argument and below /dev/drystone.
+PLAIN_NAME = re.compile(r"\w[\w.+:-]*", re.ASCII)
+SERVICE_ENV = Path("/etc/drystone/attach.env")
+SSH = ("ssh", "-oBatchMode=yes", "-oConnectTimeout=10", "-oServerAliveInterval=10")
+SSH_FAILED = 255
+
+
+class Kind(Enum):
+    """The kinds of failure that drivers tell apart."""
+
+    NOT_FOUND = "not_found"
+    EXISTS = "exists"
+    IN_USE = "in_use"
+    PROTECTED = "protected"
+    UNREACHABLE = "unreachable"
+    INVALID = "invalid"
+    HOST_AWAY = "host_away"
+    FAILED = "failed"
+
+
+class DrystoneError(Exception):
+    def __init__(self, kind: Kind, message: str) -> None:
+        super().__init__(message)
+        self.kind = kind
+
+
+class Image(TypedDict):
+    name: str
+    pool_name: str
+    state: str
+    disk_bytes: int
+    ancestors: int
+    labels: dict[str, str]
+
+
+class Pool(TypedDict):
+    name: str
+    capacity_bytes: int
+    used_bytes: int
+    available_bytes: int
+    provisioned_bytes: int
+
+
+@contextmanager
+def tolerating(*kinds: Kind) -> Iterator[None]:
+    try:
+        yield
+    except DrystoneError as error:
+        if error.kind not in kinds:
+            raise
+
+
+def plain(name: str) -> str:
+    if not PLAIN_NAME.fullmatch(name):
+        raise DrystoneError(Kind.INVALID, f"{name!r} is not a name of letters, digits and _.+:-")
+    return name
+
+
+def run(
+    *words: object,
+    stdin: str | IO[bytes] = "",
+    stdout: IO[bytes] | None = None,
+    limit_s: float | None = COMMAND_LIMIT_S,
+) -> str:
+    """Runs a program and returns what it printed."""
+    command = [str(word) for word in words]
+    text, file = (stdin.encode(), None) if isinstance(stdin, str) else (None, stdin)
+    try:
+        done = subprocess.run(
+            command, input=text, stdin=file, stdout=stdout or subprocess.PIPE, stderr=subprocess.PIPE, timeout=limit_s
+        )
+    except subprocess.TimeoutExpired as error:
+        raise DrystoneError(Kind.UNREACHABLE, f"no answer in {limit_s} s: {shlex.join(command)}") from error
+    except OSError as error:
+        raise DrystoneError(Kind.FAILED, f"cannot run {command[0]}: {error.strerror}") from error
+    if done.returncode == 0:
+        return (done.stdout or b"").decode(errors="replace")
+    message = done.stderr.decode(errors="replace").strip() or f"{command[0]} ended with {done.returncode}"
+    kind = Kind.HOST_AWAY if (command[0], done.returncode) == (SSH[0], SSH_FAILED) else Kind.FAILED
+    # Other programs print no such line, and later versions may have more kinds.
+    with suppress(ValueError, LookupError, TypeError):
+        said = json.loads(message.splitlines()[-1])["error"]
+        message = said["message"]
+        kind = Kind(said["kind"])
+    raise DrystoneError(kind, message)
+
+
+class Remote:
+    """A hypervisor, reached by ssh."""
+
+    def __init__(self, host: str, options: Sequence[str] = ()) -> None:
+        self.ssh = (*SSH, *options, plain(host))
+
+    def command(self, *words: object) -> tuple[str, ...]:
+        return (*self.ssh, shlex.join(map(str, words)))
+
+    def run(self, *words: object) -> str:
+        return run(*self.command(*words))
+
+    def device(self, *words: str) -> str:
+        return self.run("sudo", "-n", "/usr/local/sbin/drystone-device", *words).strip()
+
+
+def _service_cluster() -> str | None:
+    with suppress(FileNotFoundError, PermissionError):
+        found = re.findall(r"""^DRYSTONE_CLUSTER=["']?([^"'\s]+)""", SERVICE_ENV.read_text(), re.MULTILINE)
+        return found[-1] if found else None
+    return None
+
+
+class Cluster:
+    """The cluster at these addresses, or else the one that this host's attach service uses."""
+
+    def __init__(self, addresses: str | None = None) -> None:
+        addresses = addresses or os.environ.get("DRYSTONE_CLUSTER") or _service_cluster()
+        self._program = ["drystone", "--json", *([f"--cluster={addresses}"] if addresses else [])]
+
+    def call(self, *words: object, limit_s: float | None = COMMAND_LIMIT_S) -> Any:
+        return json.loads(run(*self._program, *words, limit_s=limit_s))
+
+    def pool(self, name: str) -> Pool:
+        for pool in self.call("pool", "ls"):
+            if pool["name"] == name:
+                return cast(Pool, pool)
+        raise DrystoneError(Kind.NOT_FOUND, f"no pool named '{name}'")
+
+    def images(self, pool: str) -> list[Image]:
+        return cast("list[Image]", self.call("image", "ls", "--no-users", f"--pool={pool}"))
+
+    def image(self, name: str) -> Image:
+        return cast(Image, self.call("image", "info", "--no-users", "--no-space", "--", name))
+
+    def has(self, name: str, pool: str, size: int | None = None) -> bool:
+        """Whether an earlier call has made this image. A different one of that name is an error."""
+        with tolerating(Kind.NOT_FOUND):
+            image = self.image(name)
+            if image["pool_name"] != pool or size not in (None, image["disk_bytes"]):
+                raise DrystoneError(Kind.EXISTS, f"image {name} exists already, with another pool or size")
+            return image["state"] == "ready"
+        return False
+
+    def create(self, name: str, pool: str, size: int) -> None:
+        if not self.has(name, pool, size):
+            self.call("image", "create", name, f"--pool={pool}", f"--size={size}")
+
+    def clone(self, source: str, name: str, pool: str, size: int | None = None) -> None:
+        """Clones a snapshot, or an image as it is now: no earlier snapshot ever stands in for that."""
+        if "@" not in source:
+            with self.moment(source, f"for-{name}") as snapshot:
+                self.clone(snapshot, name, pool, size)
+        elif not self.has(name, pool, size):
+            clone = self.call("image", "clone", source, name, f"--pool={pool}", *([f"--size={size}"] if size else []))
+            if clone["ancestors"] >= FLATTEN_DEPTH:
+                self.call("image", "flatten", name)
+
+    @contextmanager
+    def moment(self, image: str, name: str) -> Iterator[str]:
+        """A fresh snapshot for the duration of the block."""
+        snapshot = f"{image}@{name}"
+        self.remove(snapshot)
+        self.snapshot(snapshot)
+        try:
+            yield snapshot
+        finally:
+            self.remove(snapshot)
+
+    def snapshot(self, snapshot: str) -> None:
+        with tolerating(Kind.EXISTS):
+            self.call("snap", "create", snapshot)
+
+    def snapshots(self, image: str) -> list[str]:
+        found = self.call("snap", "ls", image)
+        return [each["name"] for each in found if each["image"] == image and not each["hidden"]]
+
+    def roll_back(self, snapshot: str) -> None:
+        self.call("snap", "rollback", "--yes", snapshot)
+
+    def grow(self, name: str, size: int) -> None:
+        self.call("image", "resize", name, f"--size={size}")
+
+    def label(self, name: str, labels: Mapping[str, str | None]) -> None:
+        """Sets labels; `None` removes one."""
+        words = (f"--remove={key}" if value is None else f"{key}={value}" for key, value in labels.items())
+        self.call("image", "label", name, *words)
+
+    def remove(self, name: str) -> None:
+        """Removes an image or a snapshot, if it is there."""
+        with tolerating(Kind.NOT_FOUND):
+            self.call("snap" if "@" in name else "image", "rm", "--yes", name)

@@ -1,0 +1,157 @@
+"""The hook under real libvirt daemons, and called as they call it."""
+
+from __future__ import annotations
+
+import subprocess
+import uuid
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from rig import INSTALL, CommandError, Host, Rig, end, sh, spawn, until, uri
+
+DEVICE = "/dev/drystone/ssd/vm1"
+QEMU_CONF = """user = "root"
+group = "root"
+security_driver = "none"
+dynamic_ownership = 0
+cgroup_controllers = []
+stdio_handler = "file"
+"""
+
+
+def block(path: str) -> str:
+    driver = "<driver name='qemu' type='raw' cache='none'/>"
+    return f"<disk type='block'>{driver}<source dev='{path}'/><target dev='vda' bus='virtio'/></disk>"
+
+
+def domain(*disks: str) -> str:
+    machine = "<name>guest</name><memory unit='M'>16</memory><os><type arch='x86_64'>hvm</type></os>"
+    machine += "<features><acpi/></features>"
+    return f"<domain type='qemu'>{machine}<devices>{''.join(disks)}</devices></domain>"
+
+
+def address(host: Host) -> str:
+    return f"qemu+unix:///system?socket={host.path('/run/libvirt/libvirt-sock')}"
+
+
+def virsh(host: Host, *words: str, stdin: str = "") -> str:
+    return sh("virsh", "--connect", address(host), *words, stdin=stdin)
+
+
+def guest_writes(host: Host, byte: int) -> None:
+    command = f'qemu-io -d /machine/peripheral/virtio-disk0/virtio-backend "write -P {byte} 0 64k"'
+    virsh(host, "qemu-monitor-command", "--hmp", "guest", command)
+
+
+@pytest.fixture(autouse=True)
+def _image(rig: Rig) -> None:
+    sh(INSTALL, "libvirt")
+    rig.call("image", "create", "vm1", "--pool=ssd", "--size=4M")
+
+
+@pytest.fixture
+def daemons(rig: Rig, tmp_path: Path) -> Iterator[None]:
+    Path("/etc/libvirt/qemu.conf").write_text(QEMU_CONF)
+
+    def start(host: Host) -> subprocess.Popen[bytes]:
+        (config := tmp_path / host.name).write_text(
+            f'host_uuid = "{uuid.uuid4()}"\nauth_unix_rw = "none"\nlog_outputs = "3:file:{config}.log"\n'
+        )
+        process = spawn(*host.enter, "libvirtd", "--config", config)
+        until(lambda: process.poll() is not None or virsh(host, "version"))
+        return process
+
+    started = {host: start(host) for host in (rig.a, rig.b)}
+    yield
+    for host, process in started.items():
+        if virsh(host, "list", "--name"):
+            virsh(host, "destroy", "guest")
+        end(process)
+
+
+@pytest.mark.usefixtures("daemons")
+@pytest.mark.parametrize("by", ["device", "nbd"])
+def test_live_migration(rig: Rig, by: str, tmp_path: Path) -> None:
+    disk = block(DEVICE) if by == "device" else rig.call("attach", "show", "vm1", "--for=libvirt")
+    here, there = rig.a, rig.b
+    virsh(here, "create", "/dev/stdin", stdin=domain(disk))
+    for turn in range(1, 4):
+        virsh(here, "migrate", "--live", "guest", address(there), "tcp://127.0.0.1")
+        here, there = there, here
+        guest_writes(here, turn)
+        rig.call("image", "export", "vm1", file := tmp_path / str(turn))
+        assert set(file.read_bytes()[: 1 << 16]) == {turn}
+        assert (here.mapped(), there.mapped()) == ({"vm1"} if by == "device" else set(), set())
+    virsh(here, "destroy", "guest")
+    assert not here.mapped()
+
+
+@pytest.mark.usefixtures("daemons")
+def test_second_start_is_refused(rig: Rig) -> None:
+    virsh(rig.a, "create", "/dev/stdin", stdin=domain(block(DEVICE)))
+    with pytest.raises(CommandError, match="drystone: cannot use image 'vm1'"):
+        virsh(rig.b, "create", "/dev/stdin", stdin=domain(block(DEVICE)))
+    guest_writes(rig.a, 1)
+    rig.a.verify(uri("vm1"), 1)
+
+
+def test_idle_disk_migrates_twice(rig: Rig) -> None:
+    """A disk that is first written during its second migration."""
+    xml = domain(block(DEVICE))
+    for host, operations in ((rig.a, "prepare"), (rig.b, "migrate prepare"), (rig.a, "release")):
+        for operation in operations.split():
+            host.hook(operation, xml)
+    rig.c.hook("migrate", xml)
+    rig.c.hook("prepare", xml)
+    rig.b.write(DEVICE, 1)
+    rig.c.verify(DEVICE, 1)
+    rig.c.write(DEVICE, 2)
+
+
+@pytest.mark.guest
+def test_dead_host(rig: Rig) -> None:
+    rig.b.hook("prepare", xml := domain(block(DEVICE)))
+    rig.b.write(DEVICE, 1)
+    rig.b.cut_power()
+    rig.a.hook("prepare", xml)
+    rig.a.verify(DEVICE, 1)
+    rig.a.write(DEVICE, 2)
+
+
+@pytest.mark.guest
+def test_names_and_repeats(rig: Rig) -> None:
+    rig.call("snap", "create", "vm1@monday")
+    rig.call("image", "create", "my disk", "--pool=ssd", "--size=1M")
+    rig.a.drystone("map", "--persist", "vm1")
+    xml = domain(*map(block, [DEVICE, f"{DEVICE}@monday", r"/dev/drystone/ssd/my\x20disk", "/dev/null"]))
+    for operation in ("release", "prepare", "prepare", "started"):
+        rig.a.hook(operation, xml)
+    assert rig.a.mapped() == {"vm1", "vm1@monday", "my disk"}
+    with open(f"{DEVICE}@monday"):
+        rig.a.hook("release", xml)
+    assert rig.a.mapped() == {"vm1", "vm1@monday"}
+
+
+def test_bad_input(rig: Rig) -> None:
+    for why, xml in {
+        "no image named 'gone'": domain(block(DEVICE), block("/dev/drystone/ssd/gone")),
+        f"but the image is {DEVICE}": domain(block("/dev/drystone/hdd/vm1")),
+        "no element found": "",
+    }.items():
+        with pytest.raises(CommandError, match=f"^drystone: .*{why}"):
+            rig.a.hook("prepare", xml)
+        assert not rig.a.mapped()
+
+
+def test_cluster_away(rig: Rig) -> None:
+    with rig.hung(1):
+        rig.a.hook("prepare", xml := domain(block(DEVICE)))
+        rig.a.write(DEVICE, 1)
+    with rig.hung(3):
+        rig.a.hook("release", xml)
+        rig.a.hook("prepare", domain(block("/dev/null")))
+        with pytest.raises(CommandError, match=r"^drystone: cannot"):
+            rig.a.hook("prepare", xml)
+    assert not rig.a.mapped()

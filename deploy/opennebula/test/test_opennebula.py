@@ -1,0 +1,356 @@
+"""Both drivers, called in OpenNebula's order. Tests with the fixture `own_scripts` run its own scripts, too."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import random
+import re
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from xml.etree import ElementTree as ET
+
+import pytest
+
+import front_end
+from front_end import DOCUMENTS, REMOTES, STAGING, VIRSH_LOG, Machine, datastore, script, xml
+from rig import MIB, CommandError, Nodes, Rig, end, sh, sources, until, uri
+
+SOURCE = "hdd/one-1"
+CLONED: dict[str, object] = {"SOURCE": SOURCE, "CLONE": "YES"}
+PERSISTENT: dict[str, object] = {"SOURCE": SOURCE, "CLONE": "NO", "PERSISTENT": "YES"}
+CDROM: dict[str, object] = {"SOURCE": SOURCE, "CLONE": "NO", "READONLY": "YES"}
+
+
+@pytest.fixture(autouse=True)
+def _front_end(rig: Rig) -> Iterator[None]:
+    front_end.set_up(rig)
+    assert datastore("mkfs", 1, SIZE=4, FORMAT="raw") == SOURCE
+    rig.a.write(uri("one-1"), 1)
+    yield
+    os.remove("/usr/local/bin/virsh")
+    assert not list(STAGING.iterdir())
+
+
+@pytest.fixture(params=sources("ONE_SOURCES"))
+def own_scripts(request: pytest.FixtureRequest) -> None:
+    if not request.param:
+        pytest.skip("NOT RUN: ONE_SOURCES names no sources of OpenNebula")
+    front_end.add_sources(request.param)
+
+
+def test_life_cycle(rig: Rig) -> None:
+    """Each step twice, and the undoing first."""
+    vm = Machine(7, rig.a, {**CLONED, "SIZE": 8}, {"TYPE": "swap"}, {"TYPE": "fs", "FS": "ext4"})
+    vm.terminate()
+    vm.deploy()
+    rig.a.write(vm.disk(), 2, "7M 64k")
+    vm.deploy()
+    rig.a.verify(vm.disk(), 1)
+    rig.a.verify(vm.disk(), 2, "7M 64k")
+    assert [sh("blkid", "-p", "-sTYPE", "-ovalue", vm.disk(index)) for index in (1, 2)] == ["swap", "ext4"]
+    for _ in range(2):
+        datastore("rm", 1, SOURCE=SOURCE)
+        vm.terminate()
+    assert not Path(vm.directory).exists()
+    rig.assert_empty()
+
+
+@pytest.mark.usefixtures("own_scripts")
+def test_import_and_export(rig: Rig) -> None:
+    (raw := Path("/var/tmp/disk.raw")).write_bytes(data := random.randbytes(MIB + 512))
+    sh("qemu-img", "convert", "-Oqcow2", raw, qcow2 := "/var/tmp/disk.qcow2")
+    assert int(datastore("stat", 2, PATH=qcow2)) == 2
+    for _ in range(2):
+        assert datastore("cp", 2, PATH=qcow2) == "hdd/one-2 raw"
+        assert datastore("clone", 3, PATH="hdd/one-2") == "hdd/one-3 raw"
+    info = {each.tag: each.text or "" for each in ET.fromstring(datastore("export", 3, SOURCE="hdd/one-3", SIZE=2))}
+    assert (Path(info["IMPORT_SOURCE"]).read_bytes(), info["MD5"]) == (data, hashlib.md5(data).hexdigest())
+    sh(*info["DISPOSE_CMD"].split())
+    sh("qemu-img", "create", "-fqcow2", "-Fraw", "-b", raw, qcow2)
+    refusals: list[tuple[str, dict[str, object]]] = [
+        ("another file", {"PATH": qcow2}),
+        ("RESTRICTED_DIRS", {"PATH": DOCUMENTS / "datastore-100"}),
+        ("[Hh]ash", {"PATH": raw, "TEMPLATE": {"MD5": "0" * 32}}),
+    ]
+    for why, image in refusals:
+        with pytest.raises(CommandError, match=why):
+            datastore("cp", 4, **image)
+    assert set(rig.images()) == {"one-1", "one-2", "one-3"}
+
+
+def test_persistence_switched(rig: Rig) -> None:
+    """Every machine starts from the image's latest data, even after a clone that was cut off."""
+    rig.call("snap", "create", "one-1@for-one-1-12-0")
+    expected = 1
+    for number, disk in enumerate([CLONED, PERSISTENT, CLONED, PERSISTENT, CLONED], start=10):
+        vm = Machine(number, rig.a, disk).deploy()
+        rig.a.verify(vm.disk(), expected)
+        rig.a.write(vm.disk(), number)
+        if disk is PERSISTENT:
+            expected = number
+            vm.terminate()
+    assert not rig.snapshots()
+
+
+def test_cdrom_on_two_hosts(rig: Rig) -> None:
+    for vm in [Machine(7, rig.a, CDROM).deploy(), Machine(8, rig.b, CDROM).deploy()]:
+        vm.host.verify(vm.disk(), 1)
+        vm.terminate()
+    assert list(rig.images()) == ["one-1"]
+
+
+def test_snapshots(rig: Rig) -> None:
+    vm = Machine(7, rig.a, PERSISTENT).deploy()
+    for number, action in enumerate(["snap_create_live", "snap_create_live", "snap_create", "snap_create"]):
+        rig.a.write(vm.disk(), 10 + number)
+        vm.tm(action, vm.at(), number)
+        (DOCUMENTS / "no-agent").touch()
+    assert VIRSH_LOG.read_text().splitlines()[:2] == ["domfsfreeze 0", "domfsthaw 1"]
+    vm.tm("snap_revert", vm.at(), 0)
+    # The active one, with children.
+    vm.tm("snap_delete", vm.at(), 0)
+    vm.libvirt("prepare")
+    rig.a.verify(vm.disk(), 10)
+    for number, snapshot, byte in ((2, -1, 10), (3, 2, 12)):
+        vm.tm("cpds", vm.at(), datastore("mkfs", number, SIZE=4, FORMAT="save_as"), snapshot)
+        rig.a.verify(uri(f"one-{number}"), byte)
+    vm.terminate()
+    for action, snapshot, byte in (("snap_revert", 3, 13), ("snap_delete", 3, 13), ("snap_flatten", 1, 11)):
+        for _ in range(2):
+            datastore(action, 1, SOURCE=SOURCE, TARGET_SNAPSHOT=snapshot)
+        rig.a.verify(uri("one-1"), byte)
+    assert not rig.snapshots()
+    assert {image["pool_name"] for image in rig.images().values()} == {"hdd"}
+    for number in (1, 2, 3):
+        datastore("rm", number, SOURCE=f"hdd/one-{number}")
+    rig.assert_empty()
+
+
+def test_older_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The cluster says what it cannot do; the driver has no rules of its own."""
+    if "OLD_PROGRAMS" not in os.environ:
+        pytest.skip("NOT RUN: OLD_PROGRAMS names no directory with a drystone from before snapshots")
+    old = Nodes(Path(os.environ["OLD_PROGRAMS"], "drystone"), 7900)
+    monkeypatch.setenv("DRYSTONE_CLUSTER", old.addresses)
+    try:
+        datastore("mkfs", 1, SIZE=4, FS="ext4")
+        with pytest.raises(CommandError, match="upgrade"):
+            datastore("clone", 2, PATH=SOURCE)
+        datastore("rm", 1, SOURCE=SOURCE)
+        assert not old.images()
+    finally:
+        for process in old.processes:
+            end(process)
+
+
+def migrate_back_and_forth(rig: Rig, vm: Machine, driver: str) -> None:
+    for turn, (target, succeeds) in enumerate([(rig.b, False), (rig.b, True), (rig.a, True)], start=2):
+        words = (vm.host.name, target.name, vm.directory)
+        vm.tm("premigrate", *words, driver=driver)
+        vm.libvirt("migrate", target)
+        vm.libvirt("prepare", target)
+        vm.host.write(vm.disk(), turn)
+        left, vm.host = (vm.host, target) if succeeds else (target, vm.host)
+        vm.libvirt("release", left)
+        if succeeds or driver == "drystone":
+            vm.tm("postmigrate" if succeeds else "failmigrate", *words, driver=driver)
+            assert not left.path(vm.directory).exists()
+        vm.host.verify(vm.disk(), turn)
+        vm.host.write(vm.disk(), 99)
+        assert not left.mapped()
+
+
+def test_live_migration(rig: Rig) -> None:
+    vm = Machine(7, rig.a, CLONED).deploy()
+    Path(vm.disk(2)).write_text("context")
+    vm.disks.append({"DISK_ID": 1, "TM_MAD": "other"})
+    for action in ("premigrate", "postmigrate", "failmigrate"):
+        script(REMOTES / "tm/other" / action, f'echo "{action} $6" >>{DOCUMENTS}/other')
+    migrate_back_and_forth(rig, vm, "drystone")
+    assert Path(vm.disk(2)).read_text() == "context"
+    calls = [f"{when}migrate drystone" for when in ("pre", "fail", "pre", "post", "pre", "post")]
+    assert (DOCUMENTS / "other").read_text().splitlines() == calls
+
+
+@pytest.mark.usefixtures("own_scripts")
+def test_ssh_system_datastore(rig: Rig) -> None:
+    vm = Machine(7, rig.a, CLONED).deploy()
+    vm.fields["HISTORY_RECORDS"] = {"HISTORY": [{"DS_ID": 100}] * 2}
+    migrate_back_and_forth(rig, vm, "ssh")
+
+
+@pytest.mark.usefixtures("own_scripts")
+def test_context(rig: Rig) -> None:
+    vm = Machine(7, rig.b)
+    vm.tm("context", DOCUMENTS / "datastore-100", vm.at())
+    assert rig.b.run("blkid", "-p", "-sLABEL", "-ovalue", vm.disk()) == "CONTEXT"
+    vm.tm("delete", vm.at())
+    assert not rig.b.path(vm.disk()).exists()
+
+
+def test_cold_migration(rig: Rig) -> None:
+    vm = Machine(7, rig.a, CLONED).deploy()
+    for target in (rig.a, rig.c, rig.b):
+        vm.move(target)
+        vm.move(target)
+        vm.host = target
+        assert [host for host in rig.hosts if host.path(vm.directory).exists()] == [target]
+    vm.libvirt("prepare")
+    rig.b.verify(vm.disk(), 1)
+
+
+def test_dead_host(rig: Rig) -> None:
+    vm = Machine(7, rig.b, CLONED).deploy()
+    rig.b.write(vm.disk(), 2)
+    rig.b.cut_power()
+    vm.fields["LCM_STATE"] = 60
+    vm.move(rig.a)
+    vm.libvirt("prepare", rig.a)
+    rig.a.verify(vm.disk(), 2)
+    rig.a.write(vm.disk(), 3)
+
+
+@pytest.mark.parametrize("running", [False, pytest.param(True, marks=pytest.mark.kernel)])
+def test_resize(rig: Rig, running: bool) -> None:
+    vm = Machine(7, rig.a, PERSISTENT).deploy()
+    if not running:
+        vm.libvirt("release")
+    vm.tm("resize", vm.at(), 8)
+    if not running:
+        vm.libvirt("prepare")
+    assert int(sh("blockdev", "--getsize64", vm.disk())) == 8 * MIB
+
+
+def back_up(vm: Machine, to: Path, suffix: str = "", **config: object) -> None:
+    vm.fields["BACKUPS"] = {"BACKUP_CONFIG": config}
+    words = (vm.at(None), "".join(f"{index}:" for index in range(len(vm.disks))), "one-7", "-")
+    vm.tm(f"prebackup{suffix}", *words)
+    sh("cp", "-rT", f"{vm.directory}/backup", to)
+    vm.tm(f"postbackup{suffix}", *words)
+    assert not Path(vm.directory, "backup").exists()
+
+
+def test_incremental_backup(rig: Rig, tmp_path: Path) -> None:
+    def increment(number: int, suffix: str = "") -> int:
+        back_up(vm, tmp_path, suffix, MODE="INCREMENT", LAST_INCREMENT_ID=number - 1)
+        file = tmp_path / f"disk.0.{number}"
+        if number:
+            sh("qemu-img", "rebase", "-u", "-Fqcow2", "-b", f"disk.0.{number - 1}", file)
+        assert sh("qemu-img", "compare", file, uri("one-1")) == "Images are identical."
+        return file.stat().st_size
+
+    vm = Machine(7, rig.a, PERSISTENT).deploy()
+    rig.a.write(vm.disk(), 2, "0 4M")
+    vm.tm("snap_create", vm.at(), 0)
+    with rig.a.qemu("-drive", f"file={vm.disk()},format=raw,cache=none,if=virtio,id=disk") as qemu:
+        assert increment(0, "_live") > 4 * MIB
+        qemu.io("write -P 3 1M 4k")
+    # QEMU was killed. The first upload fails, so OpenNebula asks for the same increment again.
+    vm.libvirt("release")
+    assert increment(1) < MIB
+    sh("qemu-io", "-fraw", "-c", "write -zu 2M 1M", uri("one-1"))
+    assert increment(1) < MIB
+    vm.tm("snap_revert", vm.at(), 0)
+    vm.tm("resize", vm.at(), 8)
+    assert increment(2) < 2 * MIB
+    assert rig.snapshots() == {"one-1@0", "one-1@one-backup-1", "one-1@one-backup-2"}
+    rig.call("snap", "purge", "one-1")
+    rig.a.write(uri("one-1"), 0)
+    increment(3)
+    vm.terminate()
+    assert not rig.snapshots()
+
+
+@pytest.mark.usefixtures("own_scripts")
+def test_backup_and_restore(rig: Rig, tmp_path: Path) -> None:
+    vm = Machine(7, rig.a, CLONED, {"TYPE": "fs"}).deploy()
+    back_up(vm, tmp_path, "_live", MODE="FULL", FS_FREEZE="SUSPEND")
+    assert VIRSH_LOG.read_text().splitlines() == ["suspend 0", "resume 2"]
+    assert ET.fromstring(sh("base64", "-d", tmp_path / "vm.xml")).findtext("ID") == "7"
+    assert not rig.snapshots()
+    rig.a.write(vm.disk(), 2)
+    (DOCUMENTS / "image-9").write_text(xml("IMAGE", {"DATASTORE_ID": 102}))
+    (DOCUMENTS / "datastore-102").write_text(xml("DATASTORE", {"DS_MAD": "files"}))
+
+    def restore(second: str) -> None:
+        urls = {"0": f"{tmp_path}/disk.0.0", "1": f"{tmp_path}/{second}"}
+        script(REMOTES / "datastore/files/ls", f"echo '{json.dumps(urls)}'")
+        vm.tm("restore", vm.at(None), 7, 9, -1, -1)
+
+    with pytest.raises(CommandError, match="lost"):
+        restore("lost")
+    rig.a.verify(uri("one-1-7-0"), 2)
+    assert len(rig.images()) == 3
+    restore("disk.1.0")
+    vm.libvirt("prepare")
+    rig.a.verify(vm.disk(), 1)
+    assert len(rig.images()) == 3
+
+
+def test_counters_by_group(rig: Rig) -> None:
+    for number, writes in ((21, 1), (22, 2), (23, 3)):
+        vm = Machine(number, rig.b, CLONED).deploy()
+        for _ in range(writes):
+            rig.b.write(vm.disk(), 2, "0 4k")
+
+    def counted(group: int) -> int:
+        page = rig.b.run(
+            "curl", "-s", "--noproxy", "*", "--unix-socket", "/run/drystone/nbd.sock.http", "localhost/metrics"
+        )
+        counters = dict(re.findall(r'attached_operations_total\{image="(.*)",op="write"\} (\d+)', page))
+        images = rig.call("image", "ls", f"--label=one.group={group}", "--label=one.datastore=100")
+        return sum(int(counters.get(image["name"], 0)) for image in images)
+
+    until(lambda: (counted(0), counted(1)) == (2, 4))
+
+
+def test_bad_input(rig: Rig, tmp_path: Path) -> None:
+    vm = Machine(7, rig.a, CLONED).deploy()
+    (DOCUMENTS / "no-agent").touch()
+    refusals: dict[str, Callable[[], object]] = {
+        "exists already": lambda: datastore("mkfs", 1, SIZE=8),
+        "FS is one of": lambda: datastore("mkfs", 2, SIZE=8, FS="zfs"),
+        "no IMAGE/SIZE": lambda: datastore("mkfs", 2),
+        "one-9": lambda: datastore("clone", 2, PATH="hdd/one-9"),
+        "not a name": lambda: datastore("rm", 1, SOURCE="hdd/one-1@0"),
+        "no element": lambda: sh(REMOTES / "tm/drystone/monitor", 100),
+        "missing": lambda: sh(REMOTES / "tm/drystone/clone"),
+        "neither": lambda: vm.tm("delete", "a:/var/lib/one/datastores/100"),
+        "DISK_ID='5'": lambda: vm.tm("delete", vm.at(5)),
+        "smaller|shrink": lambda: vm.tm("resize", vm.at(), 1),
+        "in use": lambda: vm.tm("delete", vm.at()),
+        "no route": lambda: vm.tm("premigrate", "a", "nowhere", vm.directory),
+        "ended with 1": lambda: back_up(vm, tmp_path, "_live", FS_FREEZE="AGENT"),
+        "interactive": lambda: back_up(vm, tmp_path, INTERACTIVE="YES"),
+    }
+    with open(vm.disk()):
+        for why, call in refusals.items():
+            with pytest.raises(CommandError, match=rf"^\w+: .*({why})"):
+                call()
+    assert (set(rig.images()), rig.snapshots()) == ({"one-1", "one-1-7-0"}, set())
+
+
+def test_cluster_away(rig: Rig) -> None:
+    vm = Machine(7, rig.a, CLONED).deploy()
+    with rig.hung(2):
+        with pytest.raises(CommandError, match=r"^rm: cannot"):
+            datastore("rm", 1, SOURCE=SOURCE)
+        with pytest.raises(CommandError, match=r"^snap_create_live: cannot"):
+            vm.tm("snap_create_live", vm.at(), 0)
+    assert "domfsthaw" in VIRSH_LOG.read_text()
+    assert (len(rig.images()), rig.snapshots()) == (2, set())
+
+
+def test_degraded_and_full(rig: Rig) -> None:
+    with rig.hung(1):
+        vm = Machine(7, rig.a, CLONED).deploy()
+        rig.a.verify(vm.disk(), 1)
+        assert re.fullmatch(r"USED_MB=\d+\nFREE_MB=4\d\d\nTOTAL_MB=4\d\d", datastore("monitor", 100))
+    with rig.full():
+        assert "FREE_MB=0" in datastore("monitor", 100).split()
+        with pytest.raises(CommandError, match=r"full|space"):
+            datastore("mkfs", 2, SIZE=4096, FS="ext4")
+        vm.terminate()
+    assert list(rig.images()) == ["one-1"]

@@ -1,0 +1,411 @@
+package PVE::Storage::Custom::DrystonePlugin;
+
+# Proxmox VE's volumes as Drystone images: volume NAME of storage ID is the image ID.NAME.
+
+use v5.36;
+
+use JSON qw(decode_json encode_json);
+use List::Util qw(any first min);
+use Time::HiRes ();
+
+use PVE::Tools ();
+
+use parent qw(PVE::Storage::Plugin);
+
+my $API_TESTED = 15;
+my $SOCKET = '/run/drystone/nbd.sock';
+my $SERVICE_ENV = '/etc/drystone/attach.env';
+my $LAST_ANSWERS = '/run/drystone-proxmox';
+# What a template's clones and readers use. No name that Proxmox allows for a snapshot has a dot.
+my $TEMPLATE = 'pve.template';
+my $QUERY_LIMIT_MS = 1500;
+# Below the 60 s after which Proxmox breaks a storage's lock.
+my $CHANGE_LIMIT_S = 50;
+my $NO_LIMIT = 0;
+# How long a silent cluster still shows as active.
+my $STALE_LIMIT_S = 300;
+my $RECONNECT_S = 300;
+my $OPEN_S = 10;
+my $POLL_S = 0.2;
+# The exit code of timeout(1).
+my $KILLED = 137;
+my $VOLUME = qr/(vm|base)-(\d+)-[\w.+-]+/a;
+
+push @PVE::Storage::Plugin::SHARED_STORAGE, 'drystone'; ## no critic (ProhibitPackageVars)
+
+# Calling drystone
+
+# Returns the answer, or undef and a failure with `kind` and `message`.
+my sub attempt ($limit_s, $words, %streams) {
+    my $env = -e $SERVICE_ENV ? PVE::Tools::file_get_contents($SERVICE_ENV) : '';
+    my @cluster = map { "--cluster=$_" } $env =~ /.*^DRYSTONE_CLUSTER=["']?([^"'\s]+)/ms;
+    my ($out, @errors) = ('');
+    my $code = PVE::Tools::run_command(
+        [qw(timeout --foreground --signal=KILL), $limit_s, qw(drystone --json), @cluster, @$words],
+        noerr => 1,
+        errfunc => sub ($line) { push @errors, $line },
+        $streams{output} ? () : (outfunc => sub ($line) { $out .= $line }),
+        %streams,
+    );
+    # Proxmox' daemons run in taint mode.
+    return decode_json(($out =~ /(.+)/s)[0] // '{}') if $code == 0;
+    return (undef, { kind => 'unreachable', message => "the cluster did not answer in $limit_s s" }) if $code == $KILLED;
+    return (undef, eval { decode_json($errors[-1])->{error} } // { kind => 'failed', message => "@errors" });
+}
+
+my sub checked ($answer, $failure = undef) {
+    return $answer // die "drystone: $failure->{message}\n";
+}
+
+my sub change (@words) { return checked(attempt($CHANGE_LIMIT_S, \@words)) }
+
+# For changes that an earlier call may have made already.
+my sub change_unless ($kind, @words) {
+    my ($answer, $failure) = attempt($CHANGE_LIMIT_S, \@words);
+    return $failure && $failure->{kind} eq $kind ? undef : checked($answer, $failure);
+}
+
+my sub query ($scfg, @words) {
+    return attempt(($scfg->{'drystone-timeout'} // $QUERY_LIMIT_MS) / 1000, \@words);
+}
+
+# Returns the answer, or the last one if the cluster is silent, and its age in seconds.
+my sub query_or_recall ($scfg, $storeid, @words) {
+    my $file = "$LAST_ANSWERS/$storeid.$words[0]";
+    my ($answer, $failure) = query($scfg, @words);
+    if ($failure && $failure->{kind} eq 'unreachable' && -e $file) {
+        my $age = time - (stat $file)[9];
+        warn "drystone: $failure->{message}; storage '$storeid' is shown as it was $age s ago\n";
+        return (decode_json(PVE::Tools::file_get_contents($file)), $age);
+    }
+    mkdir $LAST_ANSWERS;
+    PVE::Tools::file_set_contents($file, encode_json(checked($answer, $failure)));
+    return ($answer, 0);
+}
+
+my sub listing ($scfg) { return (qw(image ls --no-users), "--pool=$scfg->{pool}") }
+
+# Every change begins with this, so it fails quickly and does nothing while the cluster is away.
+my sub images ($scfg) {
+    return { map { $_->{name} => $_ } checked(query($scfg, listing($scfg)))->@* };
+}
+
+# Names
+
+my sub image_of ($storeid, $volname) { return "$storeid." . (__PACKAGE__->parse_volname($volname))[1] }
+
+my sub existing ($scfg, $storeid, $volname) {
+    my $image = image_of($storeid, $volname);
+    die "drystone: no such volume '$storeid:$volname'\n" if !images($scfg)->{$image};
+    return $image;
+}
+
+# What to open. Any number of hosts can read a template, as that is a snapshot.
+my sub export_of ($storeid, $volname, $snap) {
+    $snap ||= $TEMPLATE if (__PACKAGE__->parse_volname($volname))[5];
+    return image_of($storeid, $volname) if !$snap;
+    my ($name) = $snap =~ /\A([\w.-]+)\z/a or die "drystone: '$snap' is not a snapshot's name\n";
+    return image_of($storeid, $volname) . "\@$name";
+}
+
+my sub new_name ($scfg, $storeid, $vmid, $name) {
+    my $images = images($scfg);
+    my @taken = map { /\A\Q$storeid\E\.($VOLUME)\z/ ? $1 : () } keys %$images;
+    $name ||= PVE::Storage::Plugin::get_next_vm_diskname(\@taken, $storeid, $vmid, 'raw', $scfg);
+    die "drystone: a volume of guest $vmid is named vm-$vmid-*, not '$name'\n" if $name !~ /\Avm-\Q$vmid\E-/;
+    die "drystone: volume '$name' already exists\n" if $images->{ image_of($storeid, $name) };
+    return $name;
+}
+
+my sub below ($base, $name) { return $base ? "$base/$name" : $name }
+
+my sub device_of ($export) {
+    return first { $_->{image} eq $export && $_->{path} } change(qw(map ls))->@*;
+}
+
+my sub unmap_idle ($export) {
+    my $device = device_of($export);
+    change('unmap', $export) if $device && !$device->{used}->@*;
+    return;
+}
+
+my sub unmap_with_snapshots ($image) {
+    change('unmap', $_) for grep { /\A\Q$image\E(?:\@|\z)/ } map { $_->{image} } change(qw(map ls))->@*;
+    return;
+}
+
+# Registration. Methods end in `@`, as later versions of the interface append arguments.
+
+sub api (@) { return min($API_TESTED, PVE::Storage->APIVER) }
+
+sub type (@) { return 'drystone' }
+
+sub plugindata (@) {
+    return {
+        content => [{ images => 1, rootdir => 1 }, { images => 1, rootdir => 1 }],
+        format => [{ raw => 1 }, 'raw'],
+        'sensitive-properties' => {},
+    };
+}
+
+sub properties (@) {
+    return {
+        'drystone-nbd' => {
+            description => 'Connect virtual machines to the NBD socket instead of mapping block devices.',
+            type => 'boolean',
+        },
+        'drystone-timeout' => {
+            description => 'Milliseconds after which the cluster counts as unreachable.',
+            type => 'integer',
+            minimum => 100,
+            maximum => $CHANGE_LIMIT_S * 1000,
+            default => $QUERY_LIMIT_MS,
+        },
+    };
+}
+
+sub options (@) {
+    my @optional = qw(nodes disable content bwlimit drystone-nbd drystone-timeout);
+    return { pool => { fixed => 1 }, map { $_ => { optional => 1 } } @optional };
+}
+
+sub on_add_hook ($class, $storeid, $scfg, @) {
+    die "drystone: the pool's name may have letters, digits and _.+- only\n" if $scfg->{pool} !~ /\A\w[\w.+-]*\z/a;
+    images($scfg);
+    return;
+}
+
+sub on_delete_hook ($class, $storeid, @) {
+    unlink map { "$LAST_ANSWERS/$storeid.$_" } qw(pool image);
+    return;
+}
+
+sub activate_storage (@) { return 1 }
+
+sub status ($class, $storeid, $scfg, @) {
+    my ($pools, $age) = query_or_recall($scfg, $storeid, qw(pool ls));
+    my $pool = (first { $_->{name} eq $scfg->{pool} } @$pools) // die "drystone: no pool named '$scfg->{pool}'\n";
+    my ($free, $used) = map { $_ // 0 } $pool->@{qw(available_bytes used_bytes)};
+    return ($free + $used, $free, $used, $age < $STALE_LIMIT_S ? 1 : 0);
+}
+
+# Volumes
+
+sub parse_volname ($class, $volname, @) {
+    my ($base, undef, $base_vmid, $name, $kind, $vmid) = $volname =~ m{\A(?:(?=base)($VOLUME)/)?($VOLUME)\z}
+        or die "drystone: '$volname' is not a volume's name\n";
+    return ('images', $name, $vmid, $base, $base_vmid, $kind eq 'base', 'raw');
+}
+
+sub list_images ($class, $storeid, $scfg, $vmid = undef, $vollist = undef, @) {
+    my ($images) = query_or_recall($scfg, $storeid, listing($scfg));
+    my @volumes;
+    for my $image (@$images) {
+        my ($name, undef, $owner) = $image->{name} =~ /\A\Q$storeid\E\.($VOLUME)\z/ or next;
+        # A label, not the parent: the ID in the guest's configuration must outlast `image flatten`.
+        my $volid = "$storeid:" . below($image->{labels}{'pve.base'}, $name);
+        next if $vollist ? !any { $_ eq $volid } @$vollist : defined $vmid && $vmid ne $owner;
+        my $ctime = int($image->{created_ms} / 1000);
+        push @volumes, { volid => $volid, vmid => $owner, format => 'raw', size => $image->{disk_bytes}, ctime => $ctime };
+    }
+    return \@volumes;
+}
+
+# Never from the last answer: Proxmox sizes copies by it.
+sub volume_size_info ($class, $scfg, $storeid, $volname, @) {
+    my $image = images($scfg)->{ image_of($storeid, $volname) } // die "drystone: no such volume '$storeid:$volname'\n";
+    return wantarray ? ($image->{disk_bytes}, 'raw', 0, $image->{labels}{'pve.base'}) : $image->{disk_bytes};
+}
+
+sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $name, $kib, @) {
+    die "drystone: volumes are raw, not $format\n" if $format ne 'raw';
+    $name = new_name($scfg, $storeid, $vmid, $name);
+    change(qw(image create), image_of($storeid, $name), "--pool=$scfg->{pool}", sprintf '--size=%.0f', $kib * 1024);
+    return $name;
+}
+
+sub free_image ($class, $storeid, $scfg, $volname, @) {
+    my $image = image_of($storeid, $volname);
+    return if !images($scfg)->{$image};
+    unmap_with_snapshots($image);
+    change_unless('not_found', qw(image rm --yes), $image);
+    return;
+}
+
+sub volume_resize ($class, $scfg, $storeid, $volname, $size, $running = 0, $snap = undef, @) {
+    die "drystone: a snapshot cannot be resized\n" if $snap;
+    my $image = existing($scfg, $storeid, $volname);
+    die "drystone: with drystone-nbd a running machine cannot see a new size: shut it down first\n"
+        if $running && !device_of($image);
+    change(qw(image resize), $image, "--size=$size");
+    my $deadline = time + $CHANGE_LIMIT_S;
+    while (my $device = device_of($image)) {
+        last if $device->{size_bytes} >= $size;
+        die "drystone: $device->{path} has not grown: is drystone-map running?\n" if time > $deadline;
+        Time::HiRes::sleep($POLL_S);
+    }
+    return 1;
+}
+
+sub rename_volume ($class, $scfg, $storeid, $volname, $vmid, $name = undef, @) {
+    my $image = existing($scfg, $storeid, $volname);
+    $name = new_name($scfg, $storeid, $name ? ($class->parse_volname($name))[2] : $vmid, $name);
+    unmap_with_snapshots($image);
+    change(qw(image rename), $image, image_of($storeid, $name));
+    return "$storeid:" . below(($class->parse_volname($volname))[3], $name);
+}
+
+sub volume_has_feature ($class, $scfg, $feature, $storeid, $volname, $snap = undef, @) {
+    my @features =
+          $snap ? qw(snapshot clone)
+        : ($class->parse_volname($volname))[5] ? qw(clone sparseinit)
+        : qw(snapshot template sparseinit rename);
+    return (any { $_ eq $feature } 'copy', @features) ? 1 : 0;
+}
+
+# Attaching
+
+sub path ($class, $scfg, $volname, $storeid, $snap = undef, @) {
+    my $export = export_of($storeid, $volname, $snap);
+    my $path = $scfg->{'drystone-nbd'} ? "nbd+unix:///$export?socket=$SOCKET" : "/dev/drystone/$scfg->{pool}/$export";
+    return wantarray ? ($path, ($class->parse_volname($volname))[2], 'images') : $path;
+}
+
+sub qemu_blockdev_options ($class, $scfg, $storeid, $volname, $machine = undef, $options = undef, @) {
+    my $snap = $options->{'snapshot-name'};
+    return { driver => 'host_device', filename => scalar $class->path($scfg, $volname, $storeid, $snap) }
+        if !$scfg->{'drystone-nbd'};
+    return {
+        driver => 'nbd',
+        server => { type => 'unix', path => $SOCKET },
+        export => export_of($storeid, $volname, $snap),
+        'reconnect-delay' => $RECONNECT_S,
+        'open-timeout' => $OPEN_S,
+    };
+}
+
+sub activate_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
+    my ($image, $export) = (existing($scfg, $storeid, $volname), export_of($storeid, $volname, $snap));
+    if ($export eq $image) {
+        # Proxmox decides where a guest runs, and does not deactivate after every operation. So the image follows the
+        # first write, and a left-over device, which may have been fenced since, is replaced.
+        unmap_idle($image);
+        change(qw(attach admit), $image);
+    }
+    change('map', $export) if !$scfg->{'drystone-nbd'};
+    return 1;
+}
+
+sub map_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
+    existing($scfg, $storeid, $volname);
+    return change('map', export_of($storeid, $volname, $snap))->{path};
+}
+
+sub unmap_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
+    my $export = export_of($storeid, $volname, $snap);
+    # Several copies may be reading one snapshot.
+    $export =~ /\@/ ? unmap_idle($export) : change_unless('not_found', 'unmap', $export);
+    return 1;
+}
+
+sub deactivate_volume ($class, @arguments) { return $class->unmap_volume(@arguments) }
+
+# Snapshots and templates
+
+sub volume_snapshot_needs_fsfreeze (@) { return 1 }
+
+sub volume_snapshot ($class, $scfg, $storeid, $volname, $snap, @) {
+    existing($scfg, $storeid, $volname);
+    change(qw(snap create), export_of($storeid, $volname, $snap));
+    return;
+}
+
+sub volume_snapshot_delete ($class, $scfg, $storeid, $volname, $snap, @) {
+    return if !images($scfg)->{ image_of($storeid, $volname) };
+    change_unless('not_found', @$_, export_of($storeid, $volname, $snap)) for ['unmap'], [qw(snap rm --yes)];
+    return;
+}
+
+sub volume_snapshot_info ($class, $scfg, $storeid, $volname, @) {
+    my $image = image_of($storeid, $volname);
+    my %info;
+    for my $snap (checked(query($scfg, qw(snap ls), $image))->@*) {
+        next if $snap->{hidden} || $snap->{image} ne $image;
+        $info{ $snap->{name} } = {
+            id => "$snap->{image_id}.$snap->{id}",
+            timestamp => int($snap->{created_ms} / 1000),
+            'virtual-size' => $snap->{disk_bytes},
+        };
+    }
+    return \%info;
+}
+
+sub volume_rollback_is_possible ($class, $scfg, $storeid, $volname, $snap, @) {
+    return 1 if $class->volume_snapshot_info($scfg, $storeid, $volname)->{$snap};
+    die "drystone: volume '$volname' has no snapshot '$snap'\n";
+}
+
+sub volume_snapshot_rollback ($class, $scfg, $storeid, $volname, $snap, @) {
+    change_unless('not_found', 'unmap', existing($scfg, $storeid, $volname));
+    change(qw(snap rollback --yes), export_of($storeid, $volname, $snap));
+    return;
+}
+
+sub create_base ($class, $storeid, $scfg, $volname, @) {
+    my (undef, $name, undef, $parent, undef, $is_base) = $class->parse_volname($volname);
+    die "drystone: '$volname' is a template already\n" if $is_base;
+    my ($image, $base) = (existing($scfg, $storeid, $volname), $name =~ s/\Avm/base/r);
+    unmap_with_snapshots($image);
+    # The new name comes last, so a call that was cut off can be repeated.
+    change_unless('not_found', qw(snap rm --yes), "$image\@$TEMPLATE");
+    change(qw(snap create), "$image\@$TEMPLATE");
+    change(qw(image rename), $image, image_of($storeid, $base));
+    return below($parent, $base);
+}
+
+sub clone_image ($class, $scfg, $storeid, $volname, $vmid, $snap = undef, @) {
+    my ($source, $is_base) = ($class->parse_volname($volname))[1, 5];
+    die "drystone: a linked clone needs a template or a snapshot\n" if !$is_base && !$snap;
+    my $name = new_name($scfg, $storeid, $vmid, undef);
+    my @label = $is_base ? "--label=pve.base=$source" : ();
+    change(qw(image clone), export_of($storeid, $volname, $snap), image_of($storeid, $name), @label);
+    return below($is_base && $source, $name);
+}
+
+# Streams, for `pvesm export`, `pvesm import` and migration between storages
+
+sub volume_import_formats ($class, $scfg, $storeid, $volname, $snap = undef, $since = undef, $all = 0, @) {
+    return defined $since || $all ? () : 'raw+size';
+}
+
+sub volume_export_formats ($class, @arguments) { return $class->volume_import_formats(@arguments) }
+
+my sub check_stream ($format, $since, $all) {
+    die "drystone: streams are raw+size, without snapshots\n" if $format ne 'raw+size' || defined $since || $all;
+    return;
+}
+
+sub volume_export ($class, $scfg, $storeid, $fh, $volname, $format, $snap, $since, $all, @) {
+    check_stream($format, $since, $all);
+    my $export = export_of($storeid, $volname, $snap);
+    my $info = checked(query($scfg, qw(image info --no-users --no-space), $export));
+    PVE::Storage::Plugin::write_common_header($fh, ($info->{snapshot} // $info)->{disk_bytes});
+    checked(attempt($NO_LIMIT, [qw(image export), $export, '-'], output => '>&' . fileno $fh));
+    return;
+}
+
+sub volume_import ($class, $scfg, $storeid, $fh, $volname, $format, $snap, $since, $all, $may_rename, @) {
+    check_stream($format, $since, $all);
+    my ($name, $vmid, $is_base) = ($class->parse_volname($volname))[1, 2, 5];
+    if (images($scfg)->{ image_of($storeid, $name) }) {
+        die "drystone: volume '$name' already exists\n" if !$may_rename;
+        $name = '';
+    }
+    $name = new_name($scfg, $storeid, $vmid, $name =~ s/\Abase/vm/r);
+    my ($size) = PVE::Storage::Plugin::read_common_header($fh) =~ /(\d+)/;
+    my @import = (qw(image import --raw -), image_of($storeid, $name), "--pool=$scfg->{pool}", "--expect=$size");
+    checked(attempt($NO_LIMIT, \@import, input => '<&' . fileno $fh));
+    return "$storeid:" . ($is_base ? $class->create_base($storeid, $scfg, $name) : $name);
+}
+
+1;
