@@ -319,7 +319,7 @@ def test_bad_input(rig: Rig, tmp_path: Path) -> None:
         "missing": lambda: sh(REMOTES / "tm/drystone/clone"),
         "neither": lambda: vm.tm("delete", "a:/var/lib/one/datastores/100"),
         "DISK_ID='5'": lambda: vm.tm("delete", vm.at(5)),
-        "smaller|shrink": lambda: vm.tm("resize", vm.at(), 1),
+        "cuts data off": lambda: vm.tm("resize", vm.at(), 1),
         "in use": lambda: vm.tm("delete", vm.at()),
         "no route": lambda: vm.tm("premigrate", "a", "nowhere", vm.directory),
         "ended with 1": lambda: back_up(vm, tmp_path, "_live", FS_FREEZE="AGENT"),

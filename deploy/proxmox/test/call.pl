@@ -22,7 +22,10 @@ BEGIN { $SIG{__WARN__} = sub ($text) { push @warnings, $text } } ## no critic (R
 use PVE::Storage;
 
 local %ENV = (PATH => '/usr/sbin:/usr/bin:/sbin:/bin');
-STDOUT->autoflush(1);
+# Proxmox prints its progress.
+open my $replies, '>&', STDOUT or die "$!\n"; ## no critic (RequireBriefOpen)
+open STDOUT, '>&', STDERR or die "$!\n";
+$replies->autoflush(1);
 
 # As the API does it for `pvesm add`.
 sub add ($, $storeid, $options) {
@@ -35,5 +38,5 @@ while (my $line = STDIN->getline) {
     $arguments[0] = IO::File->new($arguments[0], $name eq 'volume_export' ? 'w' : 'r') if $name =~ /\Avolume_..port\z/;
     my $function = main->can($name) // PVE::Storage->can($name);
     my $result = eval { $function->(PVE::Storage::config(), @arguments) };
-    say encode_json({ result => $result, error => "$@", warnings => [splice @warnings] });
+    say {$replies} encode_json({ result => $result, error => "$@", warnings => [splice @warnings] });
 }

@@ -243,7 +243,7 @@ def test_move_running_disk(rig: Rig, pve: Pve, storage: str, tmp_path: Path) -> 
 
 def test_resize(pve: Pve) -> None:
     pve("volume_resize", volume := pve.alloc("nbd"), 8 * MIB, 0)
-    for size, running, why in ((16 * MIB, 1, "shut it down"), (MIB, 0, "smaller|shrink")):
+    for size, running, why in ((16 * MIB, 1, "shut it down"), (MIB, 0, "cuts data off")):
         with pytest.raises(CommandError, match=why):
             pve("volume_resize", volume, size, running)
     assert pve("volume_size_info", volume) == 8 * MIB
