@@ -63,6 +63,16 @@ lint: lint-scripts
 	$(CARGO) clippy $(EVERYTHING) -- -D warnings
 	$(CARGO) clippy --workspace --all-features --test nightly -- -D warnings
 
+## make lint-platforms: ruff, mypy, perlcritic and shellcheck on the drivers for Proxmox VE, OpenNebula, OpenStack and libvirt.
+## make platform-test [FILTER=name] [GUEST=1] [PROGRAMS=DIR]: their tests. Needs root, and some need sources: docs/platforms.md.
+.PHONY: lint-platforms platform-test
+lint-platforms:
+	@deploy/install-tools lint-platforms
+	deploy/drivers/check lint
+platform-test: $(if $(PROGRAMS),,everything)
+	@deploy/install-tools platforms
+	deploy/drivers/check $(if $(GUEST),guest,test) $(if $(FILTER),-k '$(FILTER)')
+
 ## make licences: licences, bans and sources of dependencies. `deny.checked` has the sums of what was checked last.
 .PHONY: licences
 licences:
@@ -131,7 +141,7 @@ guest: everything
 	$(BUILT)/guest shell
 
 ## make nightly [PART=guest]: what takes too long for every change, or depends on the machine; each part at most an hour.
-NIGHTLY := seeds planted fuzz faults year chaos failover counts guest attach install
+NIGHTLY := seeds planted fuzz faults year chaos failover counts guest attach install platforms kubernetes
 .PHONY: nightly $(NIGHTLY:%=nightly-%)
 nightly:
 	$(if $(filter-out $(NIGHTLY),$(PART)),$(error there is no part '$(PART)', only: $(NIGHTLY)))
@@ -161,6 +171,8 @@ nightly-attach: everything
 	$(BUILT)/guest run --filter postgres_endures_by_ublk
 	$(BUILT)/guest debian
 nightly-install: install-test
+nightly-platforms: platform-test
+nightly-kubernetes: kubernetes-test
 
 ## make kubernetes-test [PARTS="lint csi operator guest"] [PROGRAMS=DIR]: the CSI driver, the chart and the operator.
 .PHONY: kubernetes-test
