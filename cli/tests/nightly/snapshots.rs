@@ -134,11 +134,12 @@ fn old_nodes_prevent_snapshots_and_old_clients_go_on_through_them() {
 
 #[test]
 fn a_lost_record_of_layers_is_an_error_also_after_a_restart() {
-    let mut cluster = with_snapshot(1);
+    let mut cluster = TestCluster::with_image(1, 1 << 20);
+    cluster.run("snap create i@s");
     cluster.run("image clone i@s c");
     cluster.write("c", 0, &pattern(3, MIB));
     let key = placement::layers::key_of(placement::layers::LAYERS, cluster.admin().image("c").unwrap().id);
-    let (record, _) = cluster.admin().get::<Value>(&key).unwrap().unwrap();
+    let (record, _) = cluster.admin().get::<serde_json::Value>(&key).unwrap().unwrap();
     cluster.run(&format!("meta del {key}"));
     for _ in 0..2 {
         wait_until("health to say so", || {
