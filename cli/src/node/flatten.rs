@@ -4,7 +4,7 @@
 use crate::cluster::{Cluster, OpenImage};
 use crate::cmd::Global;
 use crate::config::NodeConfig;
-use crate::deadline::Deadline;
+use crate::deadline::{Deadline, Stopwatch};
 use crate::error::CliError;
 use crate::family::Progress;
 use crate::stop::Stop;
@@ -25,6 +25,8 @@ const DEPTH: usize = 32;
 const PATIENCE: Duration = Duration::from_secs(15);
 const RETRY: Duration = Duration::from_secs(1);
 const FACTOR_MAX: u32 = 20;
+/// Nodes answer surveys at full speed. After each the worker rests so many times as long, which keeps it to a fifth.
+const SURVEY_PAUSE_FACTOR: u32 = 4;
 /// How often progress is recorded.
 const RECORD_EVERY: Duration = Duration::from_secs(1);
 /// Ancestors that store more are not asked for their blocks: the list takes 1/4096 of that as memory.
@@ -108,7 +110,9 @@ impl Work {
                     Survey { pool: parent.pool, image: parent.image, question },
                     Deadline::after(self.patience),
                 );
-                cluster.survey(open, survey, || deadline.passed() || self.stop.asked())
+                let watch = Stopwatch::start();
+                let found = cluster.survey(open, survey, || deadline.passed() || self.stop.asked())?;
+                cluster.pause(watch.elapsed() * SURVEY_PAUSE_FACTOR).map(|()| found)
             };
             stored_bytes += ask(Question::Space)?.space().used_bytes().min(parent.size_bytes);
             if stored_bytes > LISTED_BYTES_MAX {
