@@ -57,7 +57,7 @@ check: tools-test
 ## make lint: shellcheck, format, and clippy with warnings denied.
 .PHONY: lint lint-scripts
 lint-scripts: tools-lint
-	grep -rlE '^#!.*[/ ](ba)?sh$$' .ci deploy | xargs shellcheck --external-sources --source-path=SCRIPTDIR
+	grep -rlE '^#!.*[/ ](ba)?sh$$' .ci deploy bench/against bench/ceph | xargs shellcheck --external-sources --source-path=SCRIPTDIR
 lint: lint-scripts
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy $(EVERYTHING) -- -D warnings
@@ -82,13 +82,23 @@ licences:
 
 ## make bench: the one-core figures; writes target/bench/results.json. Before them the longest steps of a core that compares a
 ## million objects, and what `make counts` counts; after them the figures of block devices, from the guest.
-.PHONY: bench
-bench: tools-test counts
-	$(CARGO) test --release -q -p engine --lib -- --ignored --nocapture a_million
+## make bench AGAINST=REVISION, make bench-peers: this build in turn with a former one, or with Ceph. Both take
+## [DISKS=/dev/shm] [FLAGS="--runs 9 --only 1m"]; docs/performance.md has the method.
+.PHONY: bench bench-peers bench-programs
+bench-programs: tools-demo
 	$(CARGO) build --release -p cli -p drystone_fio -p bench
-	$(CARGO) run --release -q -p bench
+bench-peers: bench-programs
+	bench/ceph $(TARGET)/release/bench $(FLAGS)
+ifdef AGAINST
+bench: bench-programs
+	bench/against "$$AGAINST" $(TARGET)/release/bench $(FLAGS)
+else
+bench: tools-test counts bench-programs
+	$(CARGO) test --release -q -p engine --lib -- --ignored --nocapture a_million
+	$(TARGET)/release/bench $(FLAGS)
 	$(MAKE) everything
 	$(BUILT)/guest run --filter figures --programs $(BUILT)/../release
+endif
 
 ## make counts: instructions of a write and a read, allocations and system calls of nodes; fails when they have grown.
 .PHONY: counts

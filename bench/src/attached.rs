@@ -1,7 +1,7 @@
 //! The image through `drystone attach`: what an operation costs by NBD and by vhost-user, and how long a crash holds it up.
 
 use crate::rows::{Row, Way};
-use crate::setting::{IMAGE, IMAGE_BYTES, LIMIT, Setting, beside_this_program, io};
+use crate::setting::{Build, IMAGE, IMAGE_BYTES, LIMIT, Setting, io};
 use cli::deadline::{Deadline, Stopwatch};
 use cli::error::CliError;
 use cli::fio::{FioResult, Target};
@@ -37,7 +37,7 @@ impl Service {
         let nbd = setting.path("nbd.sock");
         let listener = UnixListener::bind(&nbd).map_err(io("listen for the service"))?;
         let mut command = Command::new("sh");
-        command.args(["-c", AS_SYSTEMD]).arg(beside_this_program("drystone")?);
+        command.args(["-c", AS_SYSTEMD]).arg(Build::own()?.file("drystone")?);
         command.args(["--cluster", &setting.cluster_flag(), "attach", "--socket"]).arg(&nbd);
         command.arg(format!("--vhost-user={}", setting.path("").display()));
         let child = command

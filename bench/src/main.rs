@@ -6,10 +6,12 @@
 //! minute, is the yardstick R; what the machine's sockets cost is measured beside it (`echo`). `rows` says what
 //! is measured and what is to be reached, `setting` makes the cluster and pins everything, `report` prints and
 //! writes. `attached` measures the ways through `drystone attach`, `layers` and `storm` snapshots and clones.
+//! `compare` runs another revision, or Ceph, in turn with this one.
 //!
 //! This room may know the client, and the parts of `cli` that start nodes and fio. Start reading at `run`.
 
 mod attached;
+mod compare;
 mod echo;
 mod layers;
 mod report;
@@ -51,6 +53,12 @@ struct Args {
     /// Where the disks' files are made: a tmpfs
     #[arg(long, default_value = "/dev/shm")]
     dir: PathBuf,
+    /// Compare with the drystone and libdrystone_fio.so in this directory (bench/against builds them)
+    #[arg(long, value_name = "DIR")]
+    against: Option<PathBuf>,
+    /// Compare with the Ceph cluster that these processes make (bench/ceph starts them)
+    #[arg(long, value_name = "PID", num_args = 1.., conflicts_with = "against")]
+    ceph: Vec<u32>,
     /// Be the other end of the round trips measured (this program starts itself with it)
     #[arg(long = echo::FLAG, hide = true)]
     answer_to: Option<SocketAddr>,
@@ -77,6 +85,11 @@ fn run(args: &Args) -> Result<(), CliError> {
     let cpu = setting::pin(args.cpu)?;
     let mut report = Report::new(cpu, runs, seconds);
 
+    if args.against.is_some() || !args.ceph.is_empty() {
+        let rows: Vec<&Row> = ROWS.iter().filter(|row| row.way == Way::Engine && wanted(row.name)).collect();
+        let file = if args.against.is_some() { "against.json" } else { "ceph.json" };
+        return report.write_as(file, compare::run(args, &rows, runs, seconds)?);
+    }
     if wanted(rows::START) || wanted(rows::RSS) {
         progress("starting and idling, three nodes with empty 10 GiB disks");
         let idle = setting::start_and_idle(&args.dir, runs)?;

@@ -17,10 +17,10 @@ const NODES: f64 = 3.0;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Measured {
     value: f64,
-    iops: f64,
-    p50_us: f64,
-    p99_us: f64,
-    cpu_us_per_op: f64,
+    pub iops: f64,
+    pub p50_us: f64,
+    pub p99_us: f64,
+    pub cpu_us_per_op: f64,
     /// The part of it that the program has taken which makes the load.
     load_us_per_op: f64,
     enters_per_op: f64,
@@ -87,7 +87,7 @@ impl Entry {
     }
 }
 
-fn median<T>(runs: &[T], value: impl Fn(&T) -> f64) -> f64 {
+pub fn median<T>(runs: &[T], value: impl Fn(&T) -> f64) -> f64 {
     let mut values: Vec<f64> = runs.iter().map(value).collect();
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
@@ -260,11 +260,16 @@ impl Report {
             plain.insert(yardstick.name.into(), json!({ "value": median(runs, |us| *us), "unit": "us" }));
         }
         root.insert("plain".into(), plain.into());
+        self.write_as("results.json", root)
+    }
+
+    /// Writes figures to a file in `target/bench`, with a description of the machine.
+    pub fn write_as(&self, file: &str, mut root: Map<String, serde_json::Value>) -> Result<(), CliError> {
         root.insert("machine".into(), self.machine());
         let text = serde_json::to_string_pretty(&root).map_err(|error| CliError::Json(error.to_string()))?;
         let target =
             std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| PathBuf::from("target"), PathBuf::from);
-        let path = target.join("bench/results.json");
+        let path = target.join("bench").join(file);
         let written =
             std::fs::create_dir_all(target.join("bench")).and_then(|()| std::fs::write(&path, text));
         written.map_err(|source| CliError::Io { what: format!("write {}", path.display()), source })?;

@@ -64,7 +64,7 @@ pub struct Row {
     pub name: &'static str,
     /// How it reaches the image.
     pub way: Way,
-    /// fio's `--rw`.
+    /// fio's `--rw`. A mix has 70 % reads.
     pub rw: &'static str,
     /// Bytes of one operation.
     pub bs: &'static str,
@@ -132,9 +132,10 @@ const READ_1M: Parts = Parts::read(ROUND_TRIP_1M, CHECKSUMS_1M);
 const WRITE_1M: Parts = Parts::write(ROUND_TRIP_1M, CHECKSUMS_1M);
 
 /// The workloads.
-pub const ROWS: [Row; 10] = [
+pub const ROWS: [Row; 11] = [
     row("write-4k-d128", "randwrite", Value::CpuPerOp, Reach::TimesPlain(7.5)),
     row("read-4k-d128", "randread", Value::CpuPerOp, Reach::TimesPlain(3.1)),
+    row("mixed-4k-d128", "randrw", Value::CpuPerOp, Reach::TimesPlain(4.9)),
     Row {
         depth: 1,
         parts: Some(WRITE_4K),

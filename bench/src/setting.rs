@@ -21,9 +21,9 @@ pub const POOL: &str = "bench";
 pub const IMAGE: &str = "bench";
 /// Bytes of the image and of the plain file: more than any cache inside the nodes holds.
 pub const IMAGE_BYTES: u64 = 1 << 30;
-/// Bytes of each node's disk while measuring. A store that overwrites nothing touches all of it in time,
-/// and three of these must fit the machine's memory.
-const DISK_BYTES: u64 = 3 << 30;
+/// Size of each node's disk while measuring, in images. A store that overwrites nothing touches all of it in time,
+/// and three disks must fit the machine's memory.
+const DISK_IMAGES: u64 = 3;
 /// Bytes of each node's disk for the idle figures.
 const IDLE_DISK_BYTES: u64 = 10 << 30;
 /// Longest wait for anything.
@@ -46,14 +46,29 @@ pub fn pin(wanted: Option<usize>) -> Result<usize, CliError> {
     Ok(cpu)
 }
 
-pub fn beside_this_program(name: &str) -> Result<PathBuf, CliError> {
-    let path = std::env::current_exe().map_err(io("find this program"))?.with_file_name(name);
-    path.canonicalize().map_err(io(&format!("find {} (make bench builds it)", path.display())))
+/// A directory with the `drystone` and the fio engine of one revision.
+pub struct Build(pub PathBuf);
+
+impl Build {
+    /// The one that this program belongs to.
+    pub fn own() -> Result<Self, CliError> {
+        Ok(Self(std::env::current_exe().map_err(io("find this program"))?.with_file_name("")))
+    }
+
+    pub fn file(&self, name: &str) -> Result<PathBuf, CliError> {
+        let path = self.0.join(name);
+        path.canonicalize().map_err(io(&format!("find {} (make bench builds it)", path.display())))
+    }
 }
 
-fn fleet(dir: &Path, disk_bytes: u64) -> Result<Fleet, CliError> {
+/// CPU time of these processes so far, the kernel's threads that work for them included.
+pub fn cpu_of(pids: &[u32]) -> Result<Duration, CliError> {
+    pids.iter().map(|pid| Ok(procfs::cpu_time(*pid).map_err(io("read a server's CPU time"))?.own)).sum()
+}
+
+fn fleet(build: &Build, dir: &Path, disk_bytes: u64) -> Result<Fleet, CliError> {
     Fleet::prepare(FleetPlan {
-        binary: beside_this_program("drystone")?,
+        binary: build.file("drystone")?,
         dir: dir.to_path_buf(),
         nodes: NODES,
         disk_bytes,
@@ -91,7 +106,7 @@ pub struct Idle {
 /// Starts a cluster that has a pool and no data, several times.
 pub fn start_and_idle(base: &Path, runs: usize) -> Result<Idle, CliError> {
     let dir = temp_dir(base)?;
-    let mut fleet = fleet(dir.path(), IDLE_DISK_BYTES)?;
+    let mut fleet = fleet(&Build::own()?, dir.path(), IDLE_DISK_BYTES)?;
     fleet.start_all()?;
     make_pool(&mut Cluster::at(&fleet.controls())?, POOL, NODES)?;
     fleet.stop_all()?;
@@ -125,6 +140,7 @@ pub struct Setting {
     fleet: Fleet,
     pub cluster: Cluster,
     engine: PathBuf,
+    image_bytes: u64,
     /// What plain fio works on.
     pub plain_file: PathBuf,
     dir: tempfile::TempDir,
@@ -133,14 +149,19 @@ pub struct Setting {
 impl Setting {
     /// Starts the nodes and makes the image.
     pub fn new(base: &Path) -> Result<Self, CliError> {
+        Self::of(&Build::own()?, base, IMAGE_BYTES)
+    }
+
+    /// The same for any build and size.
+    pub fn of(build: &Build, base: &Path, image_bytes: u64) -> Result<Self, CliError> {
         let dir = temp_dir(base)?;
-        let mut fleet = fleet(dir.path(), DISK_BYTES)?;
+        let mut fleet = fleet(build, dir.path(), DISK_IMAGES * image_bytes)?;
         fleet.start_all()?;
         let mut cluster = Cluster::at(&fleet.controls())?;
         make_pool(&mut cluster, POOL, NODES)?;
-        cluster.create_image(IMAGE, POOL, IMAGE_BYTES)?;
-        let engine = beside_this_program("libdrystone_fio.so")?;
-        Ok(Self { fleet, cluster, engine, plain_file: dir.path().join("plain"), dir })
+        cluster.create_image(IMAGE, POOL, image_bytes)?;
+        let engine = build.file("libdrystone_fio.so")?;
+        Ok(Self { fleet, cluster, engine, image_bytes, plain_file: dir.path().join("plain"), dir })
     }
 
     /// The image, through our engine.
@@ -170,26 +191,20 @@ impl Setting {
         Ok(!self.cluster.range(&placement::key::holder_alive(image))?.is_empty())
     }
 
-    /// Writes the image and the plain file from front to end: reads must find data. The image as often as
-    /// it takes until every byte of the disks has been written once, as the plain file's has: a file on
-    /// tmpfs gets its memory when a page is first touched, which costs as much as a whole write and which
-    /// no drive has.
+    /// Writes the image and the plain file.
     pub fn fill(&mut self) -> Result<(), CliError> {
-        let whole_disk = DISK_BYTES.div_ceil(IMAGE_BYTES) + 1;
-        for (target, passes) in
-            [(self.image_target(), whole_disk), (Target::File(self.plain_file.clone()), 1)]
-        {
-            let job = FioJob {
-                name: "fill".into(),
-                rw: "write",
-                bs: "1m",
-                depth: 16,
-                extra: vec![format!("--size={IMAGE_BYTES}"), format!("--loops={passes}")],
-            };
-            self.run(&job, &target)?;
-        }
+        self.overwrite(&self.image_target())?;
+        self.overwrite(&Target::File(self.plain_file.clone()))?;
         ClusterStatus::wait_for(&mut self.cluster, "a clean cluster", LIMIT, ClusterStatus::is_clean)
             .map(|_| ())
+    }
+
+    /// Writes a target from front to end, since reads must find data, and repeats that until every byte of the disks has been
+    /// written: a file on tmpfs gets its memory when a page is first touched, which costs as much as a whole write and which
+    /// no drive has.
+    pub fn overwrite(&self, target: &Target) -> Result<(), CliError> {
+        let extra = vec![format!("--size={}", self.image_bytes), format!("--loops={}", DISK_IMAGES + 1)];
+        self.run(&FioJob { name: "fill".into(), rw: "write", bs: "1m", depth: 16, extra }, target).map(|_| ())
     }
 
     /// Runs a row on a target.
@@ -200,7 +215,8 @@ impl Setting {
             bs: row.bs,
             depth: row.depth,
             extra: vec![
-                format!("--size={IMAGE_BYTES}"),
+                format!("--size={}", self.image_bytes),
+                "--rwmixread=70".into(),
                 "--time_based".into(),
                 format!("--runtime={seconds}"),
                 // Without a map of blocks done, fio's own cost does not grow with the run.
@@ -219,12 +235,14 @@ impl Setting {
         })
     }
 
-    /// CPU time of all nodes so far, the kernel's threads that work for them included.
+    /// The nodes' processes.
+    pub fn pids(&self) -> Vec<u32> {
+        (0..self.fleet.nodes.len()).filter_map(|index| self.fleet.pid(index)).collect()
+    }
+
+    /// CPU time of all nodes so far.
     pub fn nodes_cpu(&self) -> Result<Duration, CliError> {
-        (0..self.fleet.nodes.len())
-            .filter_map(|index| self.fleet.pid(index))
-            .map(|pid| procfs::cpu_time(pid).map(|time| time.own).map_err(io("read a node's CPU time")))
-            .sum()
+        cpu_of(&self.pids())
     }
 
     /// The nodes' own counters.

@@ -32,6 +32,8 @@ pub enum Target {
     File(PathBuf),
     /// The URI of an NBD export, through fio's own nbd engine.
     Nbd(String),
+    /// An image of Ceph's pool `rbd`, through fio's own rbd engine. The environment has `CEPH_CONF`.
+    Rbd(String),
 }
 
 /// A run.
@@ -122,6 +124,9 @@ impl FioJob {
                 .arg(format!("--ioengine=external:{}", engine.display()))
                 .args([format!("--cluster={cluster}"), format!("--image={image}")]),
             Target::Nbd(uri) => command.arg("--ioengine=nbd").arg(format!("--uri={uri}")),
+            Target::Rbd(image) => {
+                command.args(["--ioengine=rbd", "--pool=rbd"]).arg(format!("--rbdname={image}"))
+            }
             Target::File(path) => {
                 command.arg("--ioengine=io_uring").arg(format!("--filename={}", path.display()))
             }

@@ -1,0 +1,115 @@
+//! This build beside another one, or beside Ceph. Both clusters are up all the time, and take turns in every row: A B A B.
+
+use crate::report::{Measured, median};
+use crate::rows::Row;
+use crate::setting::{Build, IMAGE, IMAGE_BYTES, Setting, cpu_of};
+use crate::{Args, progress};
+use cli::error::CliError;
+use cli::fio::Target;
+use cli::output::{self, Table};
+use serde_json::{Map, Value, json};
+
+/// Two clusters share the memory that one has otherwise.
+const EACH_IMAGE_BYTES: u64 = IMAGE_BYTES / 2;
+
+type Figure = fn(&Measured) -> f64;
+
+const FIGURES: [(&str, Figure); 4] = [
+    ("cpu_us_per_op", |run| run.cpu_us_per_op),
+    ("p50_us", |run| run.p50_us),
+    ("p99_us", |run| run.p99_us),
+    ("iops", |run| run.iops),
+];
+
+/// Measures and prints; returns the same for programs.
+pub fn run(args: &Args, rows: &[&Row], runs: usize, seconds: u32) -> Result<Map<String, Value>, CliError> {
+    if rows.is_empty() {
+        return Err(CliError::NotFound {
+            kind: "row to compare",
+            name: args.only.clone().unwrap_or_default(),
+        });
+    }
+    let start = |build| Setting::of(&build, &args.dir, EACH_IMAGE_BYTES);
+    let former = args.against.clone().map(Build).map(start).transpose()?;
+    let own = start(Build::own()?)?;
+    let side = |setting: &Setting| (setting.image_target(), setting.pids());
+    let other = former.as_ref().map_or_else(|| (Target::Rbd(IMAGE.into()), args.ceph.clone()), side);
+    let this = side(&own);
+    progress("filling both images");
+    own.overwrite(&other.0)?;
+    own.overwrite(&this.0)?;
+
+    let mut measured = vec![Vec::new(); rows.len()];
+    for round in 1..=runs {
+        for (row, pairs) in rows.iter().zip(&mut measured) {
+            progress(&format!("run {round} of {runs}: {}", row.name));
+            let measure = |(target, servers): &(Target, Vec<u32>)| {
+                let before = cpu_of(servers)?;
+                let result = own.fio(row, target, seconds)?;
+                cpu_of(servers).map(|after| Measured::of(row, &result, after - before + result.cpu, None))
+            };
+            pairs.push([measure(&other)?, measure(&this)?]);
+        }
+    }
+    former.into_iter().chain([own]).try_for_each(Setting::end)?;
+    tabulate(rows, &measured)
+}
+
+/// One figure of one row, over all runs.
+#[derive(PartialEq, Debug, serde::Serialize)]
+struct Summary {
+    other: f64,
+    this: f64,
+    /// The median of the pairs' ratios: a slow minute of the machine hits both runs of a pair.
+    ratio: f64,
+    ratio_min: f64,
+    ratio_max: f64,
+}
+
+impl Summary {
+    fn of(pairs: &[[f64; 2]]) -> Self {
+        let ratio = |[other, this]: &[f64; 2]| this / other;
+        Self {
+            other: median(pairs, |[other, _]| *other),
+            this: median(pairs, |[_, this]| *this),
+            ratio: median(pairs, ratio),
+            ratio_min: pairs.iter().map(ratio).fold(f64::NAN, f64::min),
+            ratio_max: pairs.iter().map(ratio).fold(f64::NAN, f64::max),
+        }
+    }
+}
+
+fn tabulate(rows: &[&Row], measured: &[Vec<[Measured; 2]>]) -> Result<Map<String, Value>, CliError> {
+    let mut table = Table::new(&["FIGURE", "WORK", ">OTHER", ">THIS", ">RATIO", ">LOWEST", ">HIGHEST"]);
+    let mut root = Map::new();
+    for (name, figure) in FIGURES {
+        for (row, runs) in rows.iter().zip(measured) {
+            let summary =
+                Summary::of(&runs.iter().map(|pair| pair.each_ref().map(figure)).collect::<Vec<_>>());
+            table.row([
+                name.to_owned(),
+                row.name.to_owned(),
+                format!("{:.1}", summary.other),
+                format!("{:.1}", summary.this),
+                format!("{:.3}", summary.ratio),
+                format!("{:.3}", summary.ratio_min),
+                format!("{:.3}", summary.ratio_max),
+            ]);
+            root.entry(row.name).or_insert(Value::Null)[name] = json!(summary);
+        }
+    }
+    table.print()?;
+    output::line("RATIO: this build to the other, the median over pairs of runs").map(|()| root)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ratios_are_taken_within_pairs() {
+        // The machine becomes four times slower between the two runs of the second pair.
+        let summary = Summary::of(&[[10.0, 5.0], [10.0, 20.0], [40.0, 20.0]]);
+        assert_eq!(summary, Summary { other: 10.0, this: 20.0, ratio: 0.5, ratio_min: 0.5, ratio_max: 2.0 });
+    }
+}
