@@ -2,7 +2,7 @@
 
 use crate::info::Info;
 use crate::recv::Receiver;
-use crate::send::{Heads, Sender};
+use crate::send::Sender;
 use crate::socket::{self, RawAddr, Stream};
 use reactor::backend::{SocketRef, TransportIo};
 use reactor::{CloseReason, ConnId, Frame, Framing, Mono};
@@ -123,8 +123,8 @@ impl Conn {
     }
 
     /// Ends a connection whose peer sends what is no frame of ours.
-    pub(crate) fn refuse(&mut self, io: &mut TransportIo<'_>, heads: &mut Heads, error: HeaderError) {
-        if self.says_farewell(heads, error) {
+    pub(crate) fn refuse(&mut self, io: &mut TransportIo<'_>, error: HeaderError) {
+        if self.says_farewell(error) {
             self.phase = Phase::Draining(CloseReason::Protocol(error));
             self.amid_frame = None;
             self.start_recv(io);
@@ -135,12 +135,12 @@ impl Conn {
 
     /// Whoever connects with another version is told ours, or it would take this node for dead. Only listeners do
     /// that: two sides that answered each other would never end.
-    fn says_farewell(&mut self, heads: &mut Heads, error: HeaderError) -> bool {
+    fn says_farewell(&mut self, error: HeaderError) -> bool {
         if !matches!(error, HeaderError::Protocol(_)) || !self.accepted || self.phase != Phase::Open {
             return false;
         }
         let farewell = Frame { header: prelude::farewell(), crcs: BlockCrcs::default(), payload: None };
-        self.send.push_frame(heads, farewell).is_ok()
+        self.send.push_frame(farewell).is_ok()
     }
 
     /// Whether frames are still taken for sending.
@@ -162,6 +162,9 @@ impl Conn {
         }
         let entry = self.recv.next(self.raw());
         self.receiving = true;
+        if self.recv.more {
+            io.ring.note_ready();
+        }
         // SAFETY: the entry points into this boxed connection's receiver and into buffers that it holds;
         // both stay until the operation ended, and nothing else touches them meanwhile.
         unsafe { io.ring.push_net(entry, user_data(Op::Recv, self.slot)) }

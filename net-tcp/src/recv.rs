@@ -14,8 +14,10 @@ use std::os::fd::RawFd;
 use wire::frame::META_BYTES_MAX;
 use wire::{BlockCrcs, FrameKind, HEADER_BYTES, Header, HeaderError, prelude};
 
-/// Size of a connection's stream buffer: some fifteen frames of 4 KiB in one receive.
+/// Size of a connection's stream buffer at first: some fifteen frames of 4 KiB in one receive.
 const STREAM_BYTES: usize = 64 * 1024;
+/// A receive of frames that fills the buffer doubles it, up to this: some sixty frames.
+const STREAM_BYTES_MAX: usize = 256 * 1024;
 /// Payloads from here on announce more of their kind: then the stream buffer is offered only to
 /// `LARGE_WINDOW_BYTES`, so that the next payload goes straight into its buffer instead of being copied.
 const LARGE_PAYLOAD_BYTES: usize = 32 * 1024;
@@ -70,13 +72,15 @@ pub(crate) enum Parsed {
 pub(crate) struct Receiver {
     /// Offers of another transport are for whoever uses us, not for us to decline.
     passes_offers: bool,
-    stream: Box<[u8]>,
+    stream: Vec<u8>,
     start: usize,
     end: usize,
     partial: Option<Partial>,
     large: bool,
+    /// The last receive of frames filled the stream buffer.
+    filled: bool,
     /// The last receive left bytes in the socket.
-    more: bool,
+    pub(crate) more: bool,
     /// Raw bytes that were delivered last. We read on when nobody else has them any more: a service that cannot take more
     /// keeps them, and so has the peer wait.
     given: Option<IoBuf>,
@@ -90,11 +94,12 @@ impl Receiver {
     pub(crate) fn new(passes_offers: bool) -> Self {
         Self {
             passes_offers,
-            stream: Box::default(),
+            stream: Vec::new(),
             start: 0,
             end: 0,
             partial: None,
             large: false,
+            filled: false,
             more: false,
             given: None,
             expected: HashMap::default(),
@@ -140,7 +145,9 @@ impl Receiver {
     /// Decides where the next receive puts what comes.
     fn place(&mut self) {
         if self.stream.is_empty() {
-            self.stream = vec![0; STREAM_BYTES].into_boxed_slice();
+            self.stream = vec![0; STREAM_BYTES];
+        } else if self.filled && !self.large {
+            self.stream.resize(STREAM_BYTES_MAX.min(2 * self.stream.len()), 0);
         }
         // What is left is less than a header with its checksums, so moving it is cheap.
         if self.start > 0 {
@@ -154,7 +161,7 @@ impl Receiver {
             let len = partial.payload.len() - partial.filled;
             self.pieces.push(libc::iovec { iov_base: rest.cast(), iov_len: len });
         }
-        let window = if self.large { LARGE_WINDOW_BYTES } else { STREAM_BYTES };
+        let window = if self.large { LARGE_WINDOW_BYTES } else { self.stream.len() };
         let room = window.max(self.end + HEADER_BYTES + META_BYTES_MAX).min(self.stream.len()) - self.end;
         let into = self.stream.as_mut_ptr().wrapping_add(self.end);
         self.pieces.push(libc::iovec { iov_base: into.cast(), iov_len: room });
@@ -191,7 +198,10 @@ impl Receiver {
             Framing::Frames => loop {
                 match self.parse_frame(arena, conn, events) {
                     Ok(true) => {}
-                    Ok(false) => return Parsed::Hungry,
+                    Ok(false) => {
+                        self.filled = self.end == self.stream.len();
+                        return Parsed::Hungry;
+                    }
                     Err(parsed) => return parsed,
                 }
             },
@@ -354,6 +364,25 @@ mod tests {
         ) {
             let frames: Vec<_> = runs.into_iter().flat_map(|(frame, n)| std::iter::repeat_n(frame, n)).collect();
             pass(&frames, &cuts);
+        }
+    }
+
+    #[test]
+    fn the_stream_buffer_grows_only_for_frames_that_fill_it() {
+        let (arena, stream) = (Arena::new(8 << 20).unwrap(), frame(FrameKind::Write, 1, 4096).0.repeat(300));
+        let cases = [
+            (Framing::Frames, usize::MAX, STREAM_BYTES_MAX),
+            (Framing::Frames, 60_000, STREAM_BYTES),
+            (Framing::Raw, usize::MAX, STREAM_BYTES),
+        ];
+        for (framing, most, size) in cases {
+            let (mut receiver, mut rest) = (Receiver::new(false), stream.as_slice());
+            while !rest.is_empty() {
+                receiver.place();
+                receiver.received(fill(&receiver, &mut rest, most), true, CONN, &mut VecDeque::new());
+                receiver.parse(framing, &arena, CONN, &mut VecDeque::new());
+            }
+            assert_eq!(receiver.stream.len(), size, "{framing:?} in receives of {most}");
         }
     }
 

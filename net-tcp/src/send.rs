@@ -5,7 +5,7 @@ use reactor::{Frame, Full, IoBuf, Mono, SEND_QUEUE_FRAMES};
 use std::collections::VecDeque;
 use std::os::fd::RawFd;
 
-/// Pieces in one send: two per frame, so up to 64 frames.
+/// Pieces in one send: two per frame with a payload, so up to 64 of those.
 const PIECES_MAX: usize = 128;
 /// Bytes in one send, roughly: what a socket's buffer takes before it makes us wait anyway.
 const SEND_BYTES_MAX: usize = 1 << 20;
@@ -15,40 +15,30 @@ const SHORT_BYTES: usize = 32 * 1024;
 /// now and then keeps our memory, and acknowledges enough for the kernel to bear with it. As long as over RDMA
 /// (`net-rdma`, link/stall.rs); it does not get shorter where much waits, as there are honest networks that slow.
 pub(crate) const SLOW_MS: u64 = 30_000;
-/// Encoded headers kept for reuse by one core: as many as frames are under way at full depth.
-const HEADS_KEPT: usize = 4096;
-
-/// Recycled memory for encoded headers, shared by a core's connections.
-#[derive(Default)]
-pub(crate) struct Heads(Vec<Vec<u8>>);
-
-impl Heads {
-    fn take(&mut self) -> Vec<u8> {
-        self.0.pop().unwrap_or_default()
-    }
-
-    fn give(&mut self, head: Vec<u8>) {
-        if head.capacity() > 0 && self.0.len() < HEADS_KEPT {
-            self.0.push(head);
-        }
-    }
-}
+/// Memory that each of a connection's two buffers of headers keeps when it is empty: some 300 frames.
+const HEADS_KEPT_BYTES: usize = 32 * 1024;
 
 /// One frame, or one run of raw bytes (then without a head).
 struct Item {
-    head: Vec<u8>,
+    /// Bytes of its header and checksums.
+    head: usize,
     payload: Option<IoBuf>,
 }
 
 impl Item {
     fn len(&self) -> usize {
-        self.head.len() + self.payload.as_ref().map_or(0, IoBuf::len)
+        self.head + self.payload.as_ref().map_or(0, IoBuf::len)
     }
 }
 
 /// A connection's outgoing side.
 pub(crate) struct Sender {
     queue: VecDeque<Item>,
+    /// The heads of the first items, back to back from `heads_start` on. The kernel reads them, so they must not move.
+    heads: Vec<u8>,
+    heads_start: usize,
+    /// Those of the other items. They take the place of `heads` when that is used up.
+    later_heads: Vec<u8>,
     /// Bytes of the first item that have left already.
     done: usize,
     /// Bytes of payload in the queue.
@@ -65,6 +55,9 @@ impl Sender {
     pub(crate) fn new() -> Self {
         Self {
             queue: VecDeque::new(),
+            heads: Vec::new(),
+            heads_start: 0,
+            later_heads: Vec::new(),
             done: 0,
             payload: 0,
             left: 0,
@@ -102,13 +95,13 @@ impl Sender {
         self.queue.push_back(item);
     }
 
-    pub(crate) fn push_frame(&mut self, heads: &mut Heads, frame: Frame) -> Result<(), Full> {
+    pub(crate) fn push_frame(&mut self, frame: Frame) -> Result<(), Full> {
         if self.queue.len() >= SEND_QUEUE_FRAMES {
             return Err(Full);
         }
-        let mut head = heads.take();
-        frame.header.encode_into(&frame.crcs, &mut head);
-        self.push(Item { head, payload: frame.payload });
+        let before = self.later_heads.len();
+        frame.header.append_to(&frame.crcs, &mut self.later_heads);
+        self.push(Item { head: self.later_heads.len() - before, payload: frame.payload });
         Ok(())
     }
 
@@ -117,7 +110,7 @@ impl Sender {
             return Err(Full);
         }
         if !bytes.is_empty() {
-            self.push(Item { head: Vec::new(), payload: Some(bytes) });
+            self.push(Item { head: 0, payload: Some(bytes) });
         }
         Ok(())
     }
@@ -125,6 +118,13 @@ impl Sender {
     /// The next send of what is queued, and whether it is short; it points into this, which must stay where
     /// it is.
     pub(crate) fn next(&mut self, fd: RawFd) -> Option<(squeue::Entry, bool)> {
+        if self.heads_start == self.heads.len() {
+            self.heads_start = 0;
+            self.heads.clear();
+            self.heads.shrink_to(HEADS_KEPT_BYTES);
+            std::mem::swap(&mut self.heads, &mut self.later_heads);
+        }
+        let mut heads = self.heads.get(self.heads_start..)?;
         self.pieces.clear();
         let mut skip = self.done;
         let mut bytes = 0;
@@ -132,13 +132,19 @@ impl Sender {
             if self.pieces.len() + 2 > PIECES_MAX || bytes >= SEND_BYTES_MAX {
                 break;
             }
+            let Some(head) = heads.split_off(..item.head) else { break };
             let payload = item.payload.as_ref().map_or((std::ptr::null_mut(), 0), |b| (b.as_ptr(), b.len()));
-            for (base, len) in [(item.head.as_ptr().cast_mut(), item.head.len()), payload] {
+            for (base, len) in [(head.as_ptr().cast_mut(), head.len()), payload] {
                 let part = skip.min(len);
                 skip -= part;
                 if part < len {
                     let base = base.wrapping_add(part).cast();
-                    self.pieces.push(libc::iovec { iov_base: base, iov_len: len - part });
+                    match self.pieces.last_mut() {
+                        Some(last) if last.iov_base.wrapping_byte_add(last.iov_len) == base => {
+                            last.iov_len += len - part
+                        }
+                        _ => self.pieces.push(libc::iovec { iov_base: base, iov_len: len - part }),
+                    }
                     bytes += len - part;
                 }
             }
@@ -161,7 +167,7 @@ impl Sender {
     }
 
     /// `bytes` have left.
-    pub(crate) fn advance(&mut self, heads: &mut Heads, bytes: usize) {
+    pub(crate) fn advance(&mut self, bytes: usize) {
         self.done += bytes;
         while let Some(front) = self.queue.front() {
             let len = front.len();
@@ -172,7 +178,7 @@ impl Sender {
             if let Some(item) = self.queue.pop_front() {
                 self.left += 1;
                 self.payload -= item.payload.as_ref().map_or(0, IoBuf::len);
-                heads.give(item.head);
+                self.heads_start += item.head;
             }
         }
         // Back to its beginning: what is queued next finds memory that is in the cache.
@@ -198,36 +204,61 @@ mod tests {
 
     #[test]
     fn partial_sends_go_on_where_they_stopped() {
-        let (mut sender, mut heads) = (Sender::new(), Heads::default());
+        let mut sender = Sender::new();
         for payload in [4096, 0, 8192] {
-            sender.push_frame(&mut heads, frame(payload)).unwrap();
+            sender.push_frame(frame(payload)).unwrap();
         }
-        assert_eq!(lens(&mut sender), [HEADER_BYTES, 4096, HEADER_BYTES, HEADER_BYTES, 8192]);
-        sender.advance(&mut heads, 10);
-        assert_eq!(lens(&mut sender), [HEADER_BYTES - 10, 4096, HEADER_BYTES, HEADER_BYTES, 8192]);
-        sender.advance(&mut heads, HEADER_BYTES - 10 + 96);
-        assert_eq!(lens(&mut sender), [4000, HEADER_BYTES, HEADER_BYTES, 8192]);
-        sender.advance(&mut heads, 4000 + 2 * HEADER_BYTES + 8191);
+        assert_eq!(lens(&mut sender), [HEADER_BYTES, 4096, 2 * HEADER_BYTES, 8192]);
+        sender.advance(10);
+        assert_eq!(lens(&mut sender), [HEADER_BYTES - 10, 4096, 2 * HEADER_BYTES, 8192]);
+        sender.advance(HEADER_BYTES - 10 + 96);
+        assert_eq!(lens(&mut sender), [4000, 2 * HEADER_BYTES, 8192]);
+        sender.advance(4000 + 2 * HEADER_BYTES + 8191);
         assert_eq!(lens(&mut sender), [1]);
-        sender.advance(&mut heads, 1);
+        sender.advance(1);
         assert!(sender.is_empty() && sender.next(0).is_none());
-        assert_eq!(heads.0.len(), 3, "headers' memory is kept for reuse");
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn frames_queued_during_a_send_follow_it_whole_and_in_order(
+            steps in proptest::collection::vec((0usize..90, 1usize..20_000), 1..20),
+        ) {
+            let (mut sender, mut queued, mut sent) = (Sender::new(), Vec::new(), Vec::new());
+            for (frames, most) in steps.into_iter().chain([(0, usize::MAX); 40]) {
+                sender.next(0);
+                for nth in 0..frames {
+                    let mut frame = frame(nth % 3 * 100);
+                    frame.header.request = queued.len() as u64;
+                    let mut head = Vec::new();
+                    frame.header.encode_into(&frame.crcs, &mut head);
+                    queued.extend(head.iter().chain(frame.payload.iter().flat_map(IoBuf::as_slice)).copied());
+                    sender.push_frame(frame).unwrap();
+                }
+                // SAFETY: the pieces of a send stay valid until `advance`.
+                let bytes = |piece: &libc::iovec| unsafe { std::slice::from_raw_parts(piece.iov_base.cast::<u8>(), piece.iov_len) };
+                let before = sent.len();
+                sent.extend(sender.pieces.iter().flat_map(bytes).take(most).copied());
+                sender.advance(sent.len() - before);
+            }
+            proptest::prop_assert!(sender.is_empty() && sent == queued);
+        }
     }
 
     /// For how long a peer is borne with that takes a frame every `pause_ms`, of which `waiting` always wait.
     fn borne_with_for_ms(waiting: usize, pause_ms: u64) -> Option<u64> {
-        let (mut sender, mut heads, begin) = (Sender::new(), Heads::default(), Mono(7));
+        let (mut sender, begin) = (Sender::new(), Mono(7));
         let mut now = begin;
         while now < begin.plus_ms(20 * SLOW_MS) {
             while sender.len() < waiting {
-                sender.push_frame(&mut heads, frame(4096)).unwrap();
+                sender.push_frame(frame(4096)).unwrap();
             }
             assert_eq!(sender.payload(), waiting * 4096);
             if sender.is_too_slow(now) {
                 return Some(now.since(begin) / 1_000_000);
             }
             now = now.plus_ms(pause_ms);
-            sender.advance(&mut heads, HEADER_BYTES + 4096);
+            sender.advance(HEADER_BYTES + 4096);
         }
         None
     }
@@ -239,20 +270,20 @@ mod tests {
         assert_eq!(borne_with_for_ms(20, 1_000), None);
         assert_eq!(borne_with_for_ms(1000, 20), None);
         // Nothing waited for long: what begins to wait now has all its time.
-        let (mut sender, mut heads) = (Sender::new(), Heads::default());
+        let mut sender = Sender::new();
         assert!(!sender.is_too_slow(Mono(0).plus_ms(SLOW_MS)));
-        sender.push_frame(&mut heads, frame(0)).unwrap();
+        sender.push_frame(frame(0)).unwrap();
         assert!(!sender.is_too_slow(Mono(0).plus_ms(3 * SLOW_MS)));
         assert!(sender.is_too_slow(Mono(0).plus_ms(4 * SLOW_MS)));
     }
 
     #[test]
     fn one_send_is_bounded_and_so_is_the_queue() {
-        let (mut sender, mut heads) = (Sender::new(), Heads::default());
+        let mut sender = Sender::new();
         for _ in 0..SEND_QUEUE_FRAMES {
-            sender.push_frame(&mut heads, frame(100)).unwrap();
+            sender.push_frame(frame(100)).unwrap();
         }
-        assert_eq!(sender.push_frame(&mut heads, frame(0)), Err(Full));
+        assert_eq!(sender.push_frame(frame(0)), Err(Full));
         assert_eq!(lens(&mut sender).len(), PIECES_MAX);
     }
 }

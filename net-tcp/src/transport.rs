@@ -2,7 +2,6 @@
 
 use crate::conn::{Conn, Op, Phase, reason_of, user_data};
 use crate::recv::Parsed;
-use crate::send::Heads;
 use crate::socket::{self, RawAddr};
 use io_uring::{cqueue, opcode, types};
 use reactor::backend::{Transport, TransportIo};
@@ -16,7 +15,7 @@ use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use wire::{BlockCrcs, FrameKind, Status};
 
-/// Connections of one core: bounds what unauthenticated peers can make us hold (64 KiB of stream buffer
+/// Connections of one core: bounds what unauthenticated peers can make us hold (one stream buffer
 /// and one partial payload each). Further ones are closed at once.
 pub const MAX_CONNECTIONS: usize = 4096;
 /// Low bits of a `ConnId` that hold the slot; the others count connections.
@@ -57,7 +56,6 @@ pub struct TcpTransport {
     stall_check: Option<Mono>,
     /// When to look for peers that take their answers too slowly.
     slow_check: Option<Mono>,
-    heads: Heads,
     /// See `beneath`.
     passes_offers: bool,
 }
@@ -268,7 +266,7 @@ impl TcpTransport {
                     self.starved_retry = Some(io.now.plus_ms(STARVED_RETRY_MS));
                 }
                 Parsed::Refused(error) => {
-                    conn.refuse(io, &mut self.heads, error);
+                    conn.refuse(io, error);
                     if !conn.dirty {
                         conn.dirty = true;
                         self.dirty.push(slot);
@@ -278,7 +276,7 @@ impl TcpTransport {
                     let header = offer.reply(FrameKind::LinkReply, Status::Invalid);
                     let answer = Frame { header, crcs: BlockCrcs::default(), payload: None };
                     // To a peer that does not read its answers, no more of them than the queue takes.
-                    if conn.send.push_frame(&mut self.heads, answer).is_ok() && !conn.dirty {
+                    if conn.send.push_frame(answer).is_ok() && !conn.dirty {
                         conn.dirty = true;
                         self.dirty.push(slot);
                     }
@@ -290,11 +288,10 @@ impl TcpTransport {
     }
 
     fn sent(&mut self, io: &mut TransportIo<'_>, slot: u32, result: i32) {
-        let Self { conns, heads, .. } = self;
-        let Some(Some(conn)) = conns.get_mut(slot as usize) else { return };
+        let Some(conn) = self.at(slot) else { return };
         conn.sending = false;
         match result {
-            0.. => conn.send.advance(heads, result as usize),
+            0.. => conn.send.advance(result as usize),
             error => match -error {
                 libc::EINTR | libc::EAGAIN | libc::ENOBUFS | libc::ENOMEM => {}
                 errno => conn.begin_close(io, reason_of(errno)),
@@ -428,12 +425,12 @@ impl Transport for TcpTransport {
 
     fn send(&mut self, io: &mut TransportIo<'_>, conn: ConnId, frame: Frame) -> Result<(), Full> {
         let slot = Self::slot_of(conn);
-        let Self { conns, heads, dirty, .. } = self;
+        let Self { conns, dirty, .. } = self;
         let Some(Some(found)) = conns.get_mut(slot as usize) else { return Ok(()) };
         if found.id != conn || !found.takes() {
             return Ok(());
         }
-        found.send.push_frame(heads, frame).inspect_err(|_| io.stats.send_refusals.add(1))?;
+        found.send.push_frame(frame).inspect_err(|_| io.stats.send_refusals.add(1))?;
         io.stats.send_queue_max.raise_to(found.send.len() as u64);
         if !found.dirty {
             found.dirty = true;

@@ -17,6 +17,8 @@ use wire::BLOCK_BYTES;
 pub const ARENA_BUF_BYTES_MAX: usize = 256 * 1024;
 /// Buddy orders: 4 KiB << 0 ..= 4 KiB << 6.
 const ORDERS: usize = 7;
+/// Single blocks that are kept apart when they are freed.
+const RECENT_MAX: usize = 128;
 
 /// The arena is exhausted: back-pressure, try when something has completed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
@@ -35,6 +37,8 @@ struct Inner {
     free: RefCell<[Vec<u32>; ORDERS]>,
     /// Per block: for the first block of a run, `FREE_BIT | order` or `order`; `NONE` inside a run.
     state: Box<[Cell<u8>]>,
+    /// Free single blocks, not merged with their buddies: the last one is reused first, while the processor's cache has it.
+    recent: RefCell<Vec<u32>>,
     refs: Box<[Cell<u32>]>,
     used_blocks: Cell<u32>,
 }
@@ -96,6 +100,7 @@ impl Arena {
             bytes,
             blocks,
             free: RefCell::new(free),
+            recent: RefCell::new(Vec::with_capacity(RECENT_MAX)),
             state,
             refs: (0..blocks).map(|_| Cell::new(0)).collect(),
             used_blocks: Cell::new(0),
@@ -140,8 +145,16 @@ impl Inner {
         }
     }
 
-    /// Takes a run of `order`, splitting a larger one when needed.
     fn take(&self, wanted: usize) -> Option<u32> {
+        let mut recent = self.recent.borrow_mut();
+        recent.pop_if(|_| wanted == 0).or_else(|| self.split(wanted)).or_else(|| {
+            recent.drain(..).for_each(|block| self.merge(block, 0));
+            self.split(wanted)
+        })
+    }
+
+    /// Takes a run of the wanted order, splitting a larger one when needed.
+    fn split(&self, wanted: usize) -> Option<u32> {
         let mut free = self.free.borrow_mut();
         for order in wanted..ORDERS {
             while let Some(first) = free.get_mut(order).and_then(Vec::pop) {
@@ -162,10 +175,15 @@ impl Inner {
         None
     }
 
-    fn give(&self, mut first: u32) {
-        let mut order = self.state_of(first) as usize;
+    fn give(&self, first: u32) {
+        let order = self.state_of(first) as usize;
         debug_assert!(order < ORDERS, "freeing a block that is no run");
         self.used_blocks.set(self.used_blocks.get().saturating_sub(1 << order));
+        let mut recent = self.recent.borrow_mut();
+        if order == 0 && recent.len() < RECENT_MAX { recent.push(first) } else { self.merge(first, order) }
+    }
+
+    fn merge(&self, mut first: u32, mut order: usize) {
         while order + 1 < ORDERS {
             let buddy = first ^ (1 << order);
             if self.state_of(buddy) != FREE_BIT | order as u8 {
@@ -345,6 +363,16 @@ impl fmt::Debug for IoBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_freed_block_is_reused_first_and_keeps_no_large_buffer_out() {
+        let arena = Arena::new(ARENA_BUF_BYTES_MAX).unwrap();
+        let blocks: Vec<IoBuf> = (0..8).map(|_| arena.alloc(BLOCK_BYTES).unwrap()).collect();
+        let last = blocks[7].as_ptr();
+        drop(blocks);
+        assert_eq!(arena.alloc(BLOCK_BYTES).unwrap().as_ptr(), last);
+        assert!(arena.alloc(ARENA_BUF_BYTES_MAX).is_ok());
+    }
 
     #[test]
     fn everything_can_be_taken_and_comes_back_whole() {

@@ -2,12 +2,16 @@
 
 use crate::{BLOCK_BYTES, OBJECT_BLOCKS};
 use std::cell::RefCell;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 /// Checksum of a block, or of any run of bytes.
 #[inline]
 pub fn block_crc(bytes: &[u8]) -> u32 {
-    crc32fast::hash(bytes)
+    // A new hasher asks what the processor can do each time; a clone knows.
+    static FRESH: LazyLock<crc32fast::Hasher> = LazyLock::new(crc32fast::Hasher::new);
+    let mut hasher = FRESH.clone();
+    hasher.update(bytes);
+    hasher.finalize()
 }
 
 /// Checksum of 4096 zero bytes: what an unwritten block reads as.
@@ -94,11 +98,7 @@ impl BlockCrcs {
     /// Checksums of `data`, cut into blocks; a last partial block counts as one.
     /// Anything beyond `OBJECT_BLOCKS` blocks is ignored: callers bound `data` by `OBJECT_BYTES`.
     pub fn of(data: &[u8]) -> Self {
-        let mut out = Self::default();
-        for block in data.chunks(BLOCK_BYTES) {
-            out.push(block_crc(block));
-        }
-        out
+        data.chunks(BLOCK_BYTES).map(block_crc).collect()
     }
 
     /// A single checksum (control frames: of the whole payload).
@@ -162,17 +162,29 @@ impl BlockCrcs {
 
     /// A sub-range, clamped to what is there.
     pub fn range(&self, first: usize, count: usize) -> Self {
-        let mut out = Self::default();
-        for crc in self.as_slice().iter().skip(first).take(count) {
-            out.push(*crc);
-        }
-        out
+        self.as_slice().iter().skip(first).take(count).copied().collect()
     }
 
     /// Whether `data`, cut into blocks, has exactly these checksums.
     pub fn matches(&self, data: &[u8]) -> bool {
         data.len().div_ceil(BLOCK_BYTES) == self.len()
             && data.chunks(BLOCK_BYTES).zip(self.as_slice()).all(|(block, crc)| block_crc(block) == *crc)
+    }
+}
+
+/// As `push` for each, but a long list's memory is claimed once, which takes an atomic operation.
+impl FromIterator<u32> for BlockCrcs {
+    #[inline]
+    fn from_iter<I: IntoIterator<Item = u32>>(crcs: I) -> Self {
+        let (mut out, mut crcs) = (Self::default(), crcs.into_iter());
+        crcs.by_ref().take(FEW + 1).for_each(|crc| out.push(crc));
+        if let Some(many) = &mut out.many {
+            for (slot, crc) in Arc::make_mut(many).iter_mut().skip(FEW + 1).zip(crcs) {
+                *slot = crc;
+                out.len += 1;
+            }
+        }
+        out
     }
 }
 

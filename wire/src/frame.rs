@@ -283,6 +283,12 @@ impl Header {
     /// recycled one makes this allocation-free.
     pub fn encode_into(&self, crcs: &BlockCrcs, out: &mut Vec<u8>) {
         out.clear();
+        self.append_to(crcs, out);
+    }
+
+    /// The same behind what `out` holds.
+    pub fn append_to(&self, crcs: &BlockCrcs, out: &mut Vec<u8>) {
+        let start = out.len();
         let raw = Raw {
             magic: MAGIC,
             crc: 0,
@@ -310,8 +316,8 @@ impl Header {
         for crc in crcs.as_slice() {
             out.extend_from_slice(&crc.to_le_bytes());
         }
-        let crc = crc32fast::hash(out.get(8..).unwrap_or(&[]));
-        if let Some(slot) = out.get_mut(4..8) {
+        let crc = crate::block_crc(out.get(start + 8..).unwrap_or(&[]));
+        if let Some(slot) = out.get_mut(start + 4..start + 8) {
             slot.copy_from_slice(&crc.to_le_bytes());
         }
     }
@@ -358,15 +364,11 @@ impl Header {
         let lengths = Self::peek(bytes)?;
         let covered = bytes.get(8..HEADER_BYTES + lengths.meta).ok_or(HeaderError::Short)?;
         let raw = Raw::access(bytes)?;
-        if crc32fast::hash(covered) != raw.crc.to_native() {
+        if crate::block_crc(covered) != raw.crc.to_native() {
             return Err(HeaderError::Checksum);
         }
-        let mut crcs = BlockCrcs::default();
-        for crc in covered.get(HEADER_BYTES - 8..).unwrap_or(&[]).chunks_exact(4) {
-            if let Ok(four) = <[u8; 4]>::try_from(crc) {
-                crcs.push(u32::from_le_bytes(four));
-            }
-        }
+        let (words, _) = covered.get(HEADER_BYTES - 8..).unwrap_or(&[]).as_chunks();
+        let crcs = words.iter().copied().map(u32::from_le_bytes).collect();
         let pool = PoolId(raw.pool.to_native());
         let header = Self {
             kind: FrameKind::from_u8(raw.kind).ok_or(HeaderError::Kind(raw.kind))?,

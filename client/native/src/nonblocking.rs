@@ -129,7 +129,7 @@ impl Client {
     /// Images that are held by a process of which this is true, given its host and number, are taken over from it: it was this
     /// program, and has ended.
     pub fn set_former(&mut self, is_former: impl Fn(&str, u32) -> bool + 'static) {
-        self.core.with(|client, _| client.set_former(is_former));
+        self.core.service_mut().set_former(is_former);
     }
 
     /// Whether images that this client held are being given back.
@@ -170,12 +170,12 @@ impl Client {
 
     /// See `ClientCore::findings`.
     pub fn findings(&mut self, done: &IoDone) -> Result<Findings, IoError> {
-        self.core.with(|client, _| client.findings(done))
+        self.core.service_mut().findings(done)
     }
 
     /// The next completed operation, if `poll` has brought one.
     pub fn next_io(&mut self) -> Option<IoDone> {
-        self.core.with(|client, _| client.poll())
+        self.core.service_mut().poll()
     }
 
     /// Whether `next_io` has something.
@@ -197,7 +197,7 @@ impl Client {
 
     /// The next result of `open` or `meta`, or news of the watch, if `poll` has brought one.
     pub fn next_admin(&mut self) -> Option<AdminDone> {
-        self.core.with(|client, _| client.poll_admin())
+        self.core.service_mut().poll_admin()
     }
 
     /// Registers memory from which large writes go, and into which large reads come, without a copy over RDMA. Over TCP, and

@@ -1,15 +1,13 @@
 //! The loop: reap a batch, give it to the service, flush once, submit, and sleep when there is nothing.
 //!
 //! `CoreEnv` is everything but the service and implements the environment's traits; `Core` joins the two
-//! and turns. One turn costs at most one system call: the one that submits is the one that waits. Polled drives
+//! and turns. A turn costs one system call, which submits and waits, and under load a few more (`gather`). Polled drives
 //! cost one more while operations are under way there (`polled`).
 //!
 //! The loop spins for a short window before it sleeps, and learns when spinning is useless because whoever it waits for needs
 //! the same CPU. Messages are small values: checksums of up to four blocks lie in them, longer lists are shared and their
 //! memory is reused, so that queues and tables move little. Buffers come from one arena per core that asks for large pages.
 //! Queues that run empty begin anew at their start, where the cache has them.
-//!
-//! Scattering small payloads from the socket into their buffers, and large pages for the heap, give no measurable gain.
 
 use super::clock;
 use super::disk::Disks;
@@ -45,10 +43,9 @@ const BATCH_EVENTS: usize = 512;
 const BATCH_NS: u64 = 1_000_000;
 /// See `BATCH_NS`.
 const LOOK_EVENTS: usize = 4;
-/// A loop with n disk operations under way sleeps until n / 8 completions (of any kind) have come, at most
-/// 16, or `ring::BATCH_WAIT_US` are over: at depth 1 it wakes at once.
-const WAIT_BATCH_FRACTION: usize = 8;
-const WAIT_BATCH_MAX: usize = 16;
+/// Further system calls that a turn makes for what is ready already, and the time after which it makes none, in nanoseconds.
+const GATHER_CALLS: usize = 4;
+const GATHER_NS: u64 = 250_000;
 /// Longest sleep: a safety net, not a clock; everything that matters wakes the ring.
 const PARK_MAX: Duration = Duration::from_secs(1);
 
@@ -245,7 +242,6 @@ impl CoreEnv {
             }
             return Ok(());
         }
-        self.refresh_now();
         wait = wait.min(PARK_MAX);
         if let Some(due) = self.next_due() {
             wait = wait.min(Duration::from_nanos(due.since(self.now)));
@@ -265,15 +261,18 @@ impl CoreEnv {
 
     /// Looks for completions for `window_ns` without sleeping. True when something came.
     fn spin_for(&mut self, window_ns: u64) -> Result<bool, CoreError> {
-        // What submitting brings at once would have come without spinning: nothing is learnt from it.
-        if self.ring.queued() > 0 || self.ring.has_deferred() {
+        if self.ring.queued() > 0 {
             self.ring.enter(0, None)?;
-            if self.has_work() {
-                return Ok(true);
-            }
         }
-        self.stats.spins.add(1);
+        // What is there at the first look says nothing about spinning: whoever the submission woke may have run on this CPU.
+        if self.ring.has_deferred() {
+            return self.ring.enter(0, None).map(|()| true);
+        }
+        if self.has_work() {
+            return Ok(true);
+        }
         self.refresh_now();
+        self.stats.spins.add(1);
         let until = self.now.plus_ns(window_ns);
         let mut spun = Spun::Hit;
         let found = loop {
@@ -306,17 +305,26 @@ impl CoreEnv {
         self.stats.arena_used_bytes.set(self.arena.usage().0 as u64);
         let armed = self.net(|transport, io| transport.arm(io)) == Polled::Nothing;
         let asleep = armed && self.mesh.waker().park();
-        let entered = if asleep {
-            // With much under way, sleeping until several have come saves a switch for each.
-            let batch = (self.disks.in_flight() / WAIT_BATCH_FRACTION).clamp(1, WAIT_BATCH_MAX);
-            self.ring.enter(batch as u32, Some(wait))
-        } else {
-            self.ring.enter(0, None)
-        };
+        let entered = self.ring.enter(u32::from(asleep), asleep.then_some(wait));
         if asleep {
             self.mesh.waker().unpark();
         }
         entered
+    }
+
+    /// Collects what is ready, without waiting. One call into the kernel may leave some of it behind: a receive takes one
+    /// buffer's worth, and newer kernels post only 20 deferred completions at a time. Splitting the batch there would cost a
+    /// send on each connection and a commit on each slice.
+    fn gather(&mut self) -> Result<(), CoreError> {
+        self.collect();
+        let until = self.now.plus_ns(GATHER_NS);
+        for _ in 0..GATHER_CALLS {
+            if self.now >= until || self.events.len() >= BATCH_EVENTS || !self.ring.has_ready() {
+                break;
+            }
+            self.catch_up()?;
+        }
+        Ok(())
     }
 
     /// Turns completions, due timers and letters into events. Reads the clock once.
@@ -463,7 +471,7 @@ impl<S: Service + ?Sized> Core<S> {
     pub(crate) fn turn(&mut self, wait: Duration) -> Result<usize, CoreError> {
         self.env.prepare();
         self.env.enter(wait)?;
-        self.env.collect();
+        self.env.gather()?;
         Ok(self.dispatch())
     }
 
@@ -491,10 +499,12 @@ impl<S: Service + ?Sized> Core<S> {
         }
         if batch > 0 {
             self.service.flush(&mut self.env);
+            let reaped = self.env.now;
+            self.env.refresh_now();
             let stats = &self.env.stats;
             stats.events.add(batch as u64);
             stats.heap_allocations.set(super::heap::allocations_of_this_thread());
-            let lag = clock::mono().since(self.env.now);
+            let lag = self.env.now.since(reaped);
             stats.lag_sum_ns.add(lag);
             stats.lag_max_ns.raise_to(lag);
             if lag > STALL_NS {

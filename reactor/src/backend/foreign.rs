@@ -122,6 +122,11 @@ impl<S: Service> ForeignCore<S> {
         &self.core.service
     }
 
+    /// The service, for calls that need neither the environment nor the time.
+    pub fn service_mut(&mut self) -> &mut S {
+        &mut self.core.service
+    }
+
     /// An eventfd that becomes readable when `poll` has something to do: wait for it together with other
     /// descriptors, at most `next_due` long, after `poll` has returned 0. `poll` empties it.
     pub fn event_fd(&mut self) -> io::Result<BorrowedFd<'_>> {

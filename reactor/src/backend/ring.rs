@@ -20,9 +20,6 @@ use std::time::Duration;
 /// The completion queue is this many times the submission queue: bounds of disk operations and
 /// connections together stay below it in ordinary use (and the kernel keeps what does not fit).
 const CQ_FACTOR: u32 = 8;
-/// How long a sleep for several completions lasts before one is enough, in microseconds: small against
-/// the latency that a queue of that depth has anyway.
-const BATCH_WAIT_US: u32 = 50;
 /// Longest sleep when a completion more is waited for because of a send that should have brought it. Above a
 /// timer tick, so that it costs no timer of its own; reached only when a short send met a full socket.
 const INLINE_WAIT: Duration = Duration::from_millis(5);
@@ -78,10 +75,10 @@ pub struct Ring {
     registered: Option<(usize, usize)>,
     /// Files are named by their index, not by a descriptor.
     knows_files: bool,
-    /// The kernel can wait for several completions and settle for one after a while.
-    batches: bool,
     /// Queued submissions that complete while they are submitted, as a rule.
     inline: u32,
+    /// A receive is queued for bytes that are in its socket already.
+    ready: bool,
 }
 
 impl Ring {
@@ -112,7 +109,6 @@ impl Ring {
         };
         let io = io.map_err(CoreError::RingSetup)?;
         Ok(Self {
-            batches: io.params().is_feature_min_timeout(),
             io,
             stats,
             backlog: VecDeque::new(),
@@ -120,6 +116,7 @@ impl Ring {
             registered: None,
             knows_files: false,
             inline: 0,
+            ready: false,
         })
     }
 
@@ -207,6 +204,16 @@ impl Ring {
         unsafe { self.push(entry, Class::Net, data) }
     }
 
+    /// Says that a receive is queued for bytes that are in its socket already: they can join the present batch.
+    pub fn note_ready(&mut self) {
+        self.ready = true;
+    }
+
+    /// Whether entering the kernel would bring completions without waiting.
+    pub(crate) fn has_ready(&mut self) -> bool {
+        self.ready || self.has_deferred()
+    }
+
     /// Queues the cancellation of a submission pushed with `push_net` under `data`.
     pub fn cancel_net(&mut self, data: u64) {
         let target = (Class::Net as u64) << CLASS_SHIFT | data & DATA_MASK;
@@ -264,12 +271,13 @@ impl Ring {
     }
 
     /// Submits what is queued, makes deferred completions, and waits for `want` completions, at most for
-    /// `timeout`; after `BATCH_WAIT_US` one is enough. One system call.
+    /// `timeout`. One system call.
     pub(crate) fn enter(&mut self, want: u32, timeout: Option<Duration>) -> Result<(), CoreError> {
         if !self.backlog.is_empty() {
             self.take_backlog();
         }
         self.stats.enters.add(1);
+        self.ready = false;
         let inline = std::mem::take(&mut self.inline);
         let queued = self.io.submission().len() as u32;
         let submitter = self.io.submitter();
@@ -281,11 +289,7 @@ impl Ring {
             Some(timeout) => {
                 let timeout = if inline > 0 { timeout.min(INLINE_WAIT) } else { timeout };
                 let ts = Timespec::from(timeout);
-                let mut args = SubmitArgs::new().timespec(&ts);
-                let want = if self.batches { want } else { want.min(1) };
-                if want > 1 {
-                    args = args.min_wait_usec(BATCH_WAIT_US);
-                }
+                let args = SubmitArgs::new().timespec(&ts);
                 let want = want + inline;
                 let flags = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
                 // SAFETY: `args` and the timespec it points to outlive the call; EXT_ARG says what it is.

@@ -17,6 +17,8 @@ pub(crate) struct Script {
     pub(crate) events_of_a_completion: usize,
     /// How long handling a completion takes at least, in nanoseconds.
     pub(crate) completion_ns: u64,
+    /// Each completion is followed by another one that is ready at once.
+    pub(crate) endless: bool,
     /// A descriptor to wait for.
     pub(crate) awaited: Option<std::os::fd::RawFd>,
     pub(crate) deadline: Option<Mono>,
@@ -61,6 +63,11 @@ impl Transport for Scripted {
         let begun = clock::mono();
         while clock::mono().since(begun) < script.completion_ns {}
         bring(io, script.events_of_a_completion);
+        if script.endless {
+            io.ring.note_ready();
+            // SAFETY: points to no memory.
+            unsafe { io.ring.push_net(io_uring::opcode::Nop::new().build(), 0) }
+        }
     }
 
     fn prepare(&mut self, io: &mut TransportIo<'_>) {
@@ -117,7 +124,7 @@ fn core(script: Script) -> (Core<Idle>, Shared) {
 #[test]
 fn what_a_core_cannot_handle_yet_stays_with_its_transport() {
     // As many frames as one receive may bring.
-    const EVENTS: usize = 630;
+    const EVENTS: usize = 2520;
     let looks = Script { events_of_a_look: EVENTS, ..Script::default() };
     let completions = Script { events_of_a_completion: EVENTS, ..Script::default() };
     for script in [looks, completions] {
@@ -149,4 +156,29 @@ fn the_time_that_parsing_takes_does_not_cut_a_batch_short() {
         core.turn(Duration::ZERO).unwrap() == EVENTS
     });
     assert!(whole, "a batch of {EVENTS} events is never handled whole");
+}
+
+#[test]
+fn a_turn_gathers_what_is_ready_within_its_bounds() {
+    for (completion_ns, events) in [(0, 1 + GATHER_CALLS), (GATHER_NS, 2)] {
+        let (mut core, _) = core(Script {
+            submissions: 1,
+            endless: true,
+            events_of_a_completion: 1,
+            completion_ns,
+            ..Script::default()
+        });
+        assert_eq!((0..200).map(|_| core.turn(Duration::ZERO).unwrap()).max(), Some(events));
+    }
+}
+
+#[test]
+fn what_came_before_a_spin_began_is_no_reason_to_spin() {
+    let (reader, mut writer) = io::pipe().unwrap();
+    let (mut core, script) = core(Script { awaited: Some(reader.as_raw_fd()), ..Script::default() });
+    core.turn(Duration::ZERO).unwrap();
+    io::Write::write_all(&mut writer, b"x").unwrap();
+    core.turn(PARK_MAX).unwrap();
+    assert_eq!(script.borrow().seen, ["completion"]);
+    assert_eq!(core.env.stats.spins.get(), 0);
 }
