@@ -90,7 +90,7 @@ impl DataCore {
         let (is_spared, is_hasty) = (self.can_spare(at), self.shared.bug(Bug::ReopenTooSoon));
         let runs = self.shared.life == Life::Running;
         let Some(slice) = self.shared.slices.get_mut(at) else { return };
-        let is_quiet = slice.store.as_ref().is_none_or(SliceStore::is_quiet);
+        let is_quiet = slice.store.as_deref().is_none_or(SliceStore::is_quiet);
         if !slice.comeback.is_due(is_spared) || !runs || !is_quiet && !is_hasty {
             return;
         }

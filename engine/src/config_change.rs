@@ -111,7 +111,7 @@ impl DataCore {
         }
         // What slices keep for pools that have no PG here any more.
         let pools: BTreeSet<PoolId> = self.pgs.iter().map(|(_, pg)| pg.id.pool).collect();
-        for store in self.shared.slices.iter_mut().filter_map(|slice| slice.store.as_mut()) {
+        for store in self.shared.slices.iter_mut().filter_map(|slice| slice.store.as_deref_mut()) {
             store.track_only(|pool| pools.contains(&pool));
         }
     }

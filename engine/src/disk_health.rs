@@ -222,7 +222,7 @@ impl DataCore {
                 self.open_again(env, at);
                 continue;
             }
-            let Some(store) = slice.store.as_mut() else { continue };
+            let Some(store) = slice.store.as_deref_mut() else { continue };
             if !matches!(slice.life, SliceLife::Open | SliceLife::Opening) {
                 continue;
             }
@@ -237,6 +237,7 @@ impl DataCore {
             };
             if slice.watch.wants_probe(probe, failed) {
                 store.probe(env);
+                slice.has_unflushed |= store.has_backlog();
             }
             slice.comeback.serves();
             let wrong = match verdict {
@@ -275,7 +276,7 @@ impl DataCore {
     /// member, the state that it is reported with has its copies made elsewhere; unless it takes changes no more: then
     /// its PGs would wait for it.
     fn leave_slice(&mut self, env: &mut dyn Env, at: usize, stuck: bool) {
-        let store = self.shared.slices.get(at).and_then(|slice| slice.store.as_ref());
+        let store = self.shared.slices.get(at).and_then(|slice| slice.store.as_deref());
         let takes_changes = store.is_some_and(|store| !store.overlay_is_full());
         if stuck && self.can_spare(at) && !(takes_changes && self.is_member(at)) {
             return self.give_up(env, at, NO_CHECKPOINTS.to_owned(), Fault::Slice);
@@ -369,7 +370,7 @@ impl DataCore {
         tracing::error!(slice = %id, disk = disk.0, why, "slice has failed");
         slice.life = SliceLife::Failed(why.clone());
         slice.comeback.failed(fault);
-        if let Some(store) = slice.store.as_mut() {
+        if let Some(store) = slice.store.as_deref_mut() {
             store.abandon();
         }
         slice.has_unflushed = true;

@@ -185,7 +185,7 @@ impl DataCore {
         let (at, from) = (pass.at, pass.cursor);
         let next = match self.shared.slices.get(at) {
             Some(slice) if slice.life == SliceLife::Open => {
-                let store = slice.store.as_ref();
+                let store = slice.store.as_deref();
                 store.and_then(|store| store.list(from, SCAN_SLOTS_PER_STEP as u32, |_| true, &mut found))
             }
             _ => None,

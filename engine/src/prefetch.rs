@@ -6,15 +6,17 @@
 
 use crate::core::{DataCore, TOKEN_SLICES};
 use crate::slab::{KEY_BITS, Key};
-use reactor::{DiskOp, Event, Token, prefetch};
+use reactor::{DiskOp, Event, Frame, Token, prefetch, prefetch_all};
 use std::collections::VecDeque;
+use store::ComingWrites;
+use wire::FrameKind;
 
 /// Events looked at: with more, what comes first could be gone again when the last is handled.
 const COMING_MAX: usize = 64;
 
 impl DataCore {
     pub(crate) fn look_ahead(&self, events: &VecDeque<Event>) {
-        let mut news = 0;
+        let (mut ops, mut subs, mut writes) = (0, 0, None);
         for event in events.iter().take(COMING_MAX) {
             match event {
                 Event::DiskDone { token, op: DiskOp::Read { buf, .. }, .. } => {
@@ -23,15 +25,43 @@ impl DataCore {
                     }
                     self.prefetch_read(*token);
                 }
-                Event::Frame { frame, .. } => {
-                    if let Some(primary) = self.pg_key(frame.header.pg).and_then(|pg| self.primary(pg)) {
-                        prefetch(primary);
+                Event::Frame { frame: Frame { header, .. }, .. } => {
+                    if header.kind == FrameKind::SubWriteReply {
+                        self.shared.ops.get(Key::untag(header.request).1).map(prefetch_all);
+                        continue;
                     }
-                    self.shared.ops.prefetch(news);
-                    news += 1;
+                    let Some(pg) = self.pg_key(header.pg).and_then(|key| self.pgs.get(key)) else { continue };
+                    pg.primary.as_deref().map(prefetch);
+                    match header.kind {
+                        FrameKind::Read | FrameKind::Write => {
+                            self.shared.ops.prefetch(ops);
+                            ops += 1;
+                        }
+                        FrameKind::SubWrite => {
+                            self.subs.prefetch(subs);
+                            subs += 1;
+                        }
+                        _ => {}
+                    }
+                    if matches!(header.kind, FrameKind::Write | FrameKind::SubWrite)
+                        && let Some(local) = pg.locals.first()
+                        && let Some(store) = self.shared.store_ref(local.at)
+                    {
+                        local
+                            .dedup
+                            .ring
+                            .front()
+                            .into_iter()
+                            .chain(local.dedup.ring.back())
+                            .for_each(prefetch);
+                        writes.get_or_insert_with(ComingWrites::default).add(store, header);
+                    }
                 }
                 _ => {}
             }
+        }
+        if let Some(writes) = &mut writes {
+            writes.prefetch();
         }
     }
 

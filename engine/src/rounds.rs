@@ -100,7 +100,7 @@ impl DataCore {
         for local in &pg.locals {
             let Some(slice) = self.shared.slices.get_mut(local.at) else { continue };
             let open = slice.life == crate::slices::SliceLife::Open;
-            let Some(store) = slice.store.as_mut().filter(|_| open) else { continue };
+            let Some(store) = slice.store.as_deref_mut().filter(|_| open) else { continue };
             let started = store.track(pool, count, group_of);
             // Before the first change of this epoch: what is away has missed none.
             store.note_changes(pool, pg.id.index, !whole);
@@ -116,7 +116,7 @@ impl DataCore {
     /// Works off passes over slices, scans and sweeps, a bounded number of steps; goes on in the next batch.
     pub(crate) fn pump_scans(&mut self, env: &mut dyn Env) {
         if let Some(at) = self.tracking.pop_front() {
-            let store = self.shared.slices.get_mut(at).and_then(|slice| slice.store.as_mut());
+            let store = self.shared.slices.get_mut(at).and_then(|slice| slice.store.as_deref_mut());
             if store.is_none_or(|store| store.track_step(SCAN_SLOTS_PER_STEP as u32)) {
                 self.tracked(env, at);
             } else {

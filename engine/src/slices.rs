@@ -35,12 +35,14 @@ pub(crate) struct SliceState {
     pub(crate) id: SliceId,
     config: SliceConfig,
     tokens: TokenRange,
-    pub(crate) store: Option<SliceStore>,
+    pub(crate) store: Option<Box<SliceStore>>,
     pub(crate) life: SliceLife,
     /// Sub-operations that wait for room in the store, in order; later ones queue behind.
     pub(crate) parked: VecDeque<(ConnId, Frame)>,
     /// Something was submitted since the last flush.
     pub(crate) has_unflushed: bool,
+    /// The last flush has left operations waiting for room in the core's disk queue.
+    has_backlog: bool,
     /// Its copies are to be made elsewhere.
     pub(crate) failing: bool,
     /// The latest pass over it has met orphans.
@@ -67,6 +69,7 @@ impl SliceState {
             life: SliceLife::Opening,
             parked: VecDeque::new(),
             has_unflushed: false,
+            has_backlog: false,
             failing: false,
             erasing: false,
             readable_ticks: 0,
@@ -81,13 +84,13 @@ impl SliceState {
     pub(crate) fn open(&mut self, env: &mut dyn Env, core: &DataCoreConfig) {
         let options = StoreOptions { cluster: Some(core.cluster), ..core.store };
         let store = SliceStore::open(env, self.config.disk, self.config.geometry, options, self.tokens);
-        self.store = Some(store);
+        self.store = Some(Box::new(store));
         self.has_unflushed = true;
     }
 
     /// Something was submitted since the last flush, or waits for room in the core's disk queue.
     fn wants_flush(&self) -> bool {
-        self.has_unflushed || self.store.as_ref().is_some_and(SliceStore::has_backlog)
+        self.has_unflushed || self.has_backlog
     }
 
     pub(crate) fn disk(&self) -> DiskIndex {
@@ -126,16 +129,16 @@ impl SliceState {
 
     /// See `Opened::generation`.
     fn generation(&self) -> u64 {
-        self.store.as_ref().map_or(0, |store| store.superblock().generation)
+        self.store.as_deref().map_or(0, |store| store.superblock().generation)
     }
 
     fn stats(&self) -> StoreStats {
-        self.store.as_ref().map(SliceStore::stats).unwrap_or_default()
+        self.store.as_deref().map(SliceStore::stats).unwrap_or_default()
     }
 
     fn stat(&self, stats: &StoreStats) -> SliceStat {
         SliceStat {
-            size_bytes: self.store.as_ref().map_or(0, SliceStore::usable_bytes),
+            size_bytes: self.store.as_deref().map_or(0, SliceStore::usable_bytes),
             used_bytes: stats.used_bytes.saturating_sub(stats.superseded_bytes),
             objects: stats.objects - stats.tombstones.min(stats.objects),
             service_us: self.watch.service_us(),
@@ -191,14 +194,14 @@ impl Shared {
 
     /// The same for looking things up only.
     pub(crate) fn store_ref(&self, at: usize) -> Option<&SliceStore> {
-        self.slices.get(at)?.store.as_ref()
+        self.slices.get(at)?.store.as_deref()
     }
 
     /// Lets stores with nothing under way settle what they have written last, and tells drives what is free.
     pub(crate) fn rest_stores(&mut self, env: &mut dyn Env) {
         for slice in &mut self.slices {
             if slice.life == SliceLife::Open
-                && let Some(store) = slice.store.as_mut()
+                && let Some(store) = slice.store.as_deref_mut()
             {
                 store.rest();
                 store.discard(env);
@@ -262,7 +265,7 @@ impl DataCore {
             self.give_up(env, at, error.to_string(), Fault::Disk);
         }
         let Some(slice) = self.shared.slices.get_mut(at) else { return };
-        let Some(store) = slice.store.as_mut() else { return };
+        let Some(store) = slice.store.as_deref_mut() else { return };
         store.on_event(env, token, result, op);
         slice.has_unflushed = true;
         self.drain_store(env, at);
@@ -273,7 +276,13 @@ impl DataCore {
     pub(crate) fn flush_stores(&mut self, env: &mut dyn Env) -> bool {
         let mut any = false;
         // All of the core's at once: see there.
-        for store in self.shared.slices.iter_mut().filter_map(|slice| slice.store.as_mut()) {
+        for store in self
+            .shared
+            .slices
+            .iter_mut()
+            .filter(|slice| slice.has_unflushed)
+            .filter_map(|slice| slice.store.as_deref_mut())
+        {
             store.locate_fresh();
         }
         for at in 0..self.shared.slices.len() {
@@ -282,8 +291,9 @@ impl DataCore {
                 continue;
             }
             slice.has_unflushed = false;
-            if let Some(store) = slice.store.as_mut() {
+            if let Some(store) = slice.store.as_deref_mut() {
                 store.flush(env);
+                slice.has_backlog = store.has_backlog();
             }
             any |= self.drain_store(env, at);
         }
@@ -293,7 +303,7 @@ impl DataCore {
     fn drain_store(&mut self, env: &mut dyn Env, at: usize) -> bool {
         let mut any = false;
         while let Some(event) =
-            self.shared.slices.get_mut(at).and_then(|s| s.store.as_mut()).and_then(SliceStore::poll)
+            self.shared.slices.get_mut(at).and_then(|s| s.store.as_deref_mut()).and_then(SliceStore::poll)
         {
             any = true;
             self.store_event(env, at, event);
@@ -310,7 +320,7 @@ impl DataCore {
         let Some(slice) = self.shared.slices.get(at).filter(|slice| slice.life == SliceLife::Open) else {
             return;
         };
-        let Some(store) = slice.store.as_ref() else { return };
+        let Some(store) = slice.store.as_deref() else { return };
         if let Some(error) = store.failure() {
             // Nobody knows what a failed write has done to the disk. What cannot be read is one bad block.
             let device = matches!(error, StoreError::Failed(_));

@@ -73,7 +73,7 @@ impl DataCore {
         let Some(mut count) = self.stocktaking.counts.pop_front() else { return };
         let slice = self.shared.slice_at(count.slice).and_then(|at| self.shared.slices.get(at));
         let store =
-            slice.filter(|slice| slice.life == SliceLife::Open).and_then(|slice| slice.store.as_ref());
+            slice.filter(|slice| slice.life == SliceLife::Open).and_then(|slice| slice.store.as_deref());
         // One that does not serve says nothing: the control core knows that it has failed.
         if let Some(store) = store {
             let mut found = std::mem::take(&mut self.shared.list_scratch);

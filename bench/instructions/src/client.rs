@@ -1,15 +1,14 @@
 //! The client: first it fills every block once, then it keeps some operations under way until `count` are
 //! done.
 
-use crate::PG;
 use reactor::{ConnId, Env, Event, Frame, Framing, IoBuf, Service};
 use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use wire::control::{Hello, Role};
 use wire::{
-    BLOCK_BYTES, BlockCrcs, Epoch, FrameKind, Header, ImageId, OBJECT_BLOCKS, ObjectId, SessionId, Status,
-    block_crc,
+    BLOCK_BYTES, BlockCrcs, Epoch, FrameKind, Header, ImageId, OBJECT_BLOCKS, ObjectId, PgId, SessionId,
+    Status, block_crc,
 };
 
 /// Operations under way: enough that commits are shared, as at depth 128 of a benchmark with three cores.
@@ -39,6 +38,7 @@ pub struct Progress {
 /// The client.
 pub struct Client {
     to: SocketAddr,
+    pg: PgId,
     conn: ConnId,
     work: Work,
     count: u64,
@@ -50,15 +50,23 @@ pub struct Client {
 
 impl Client {
     /// A client of the primary at `to`, and where to see how far it is.
-    pub fn new(to: SocketAddr, work: Work, count: u64) -> (Self, Rc<RefCell<Progress>>) {
+    pub fn new(to: SocketAddr, pg: PgId, work: Work, count: u64) -> (Self, Rc<RefCell<Progress>>) {
         let progress = Rc::new(RefCell::new(Progress::default()));
         let own = progress.clone();
-        (Self { to, conn: ConnId(0), work, count, sent: 0, answered: 0, data: None, progress: own }, progress)
+        (
+            Self { to, pg, conn: ConnId(0), work, count, sent: 0, answered: 0, data: None, progress: own },
+            progress,
+        )
     }
 
     fn hello(&mut self, env: &mut dyn Env) -> Option<()> {
-        let hello =
-            Hello { cluster: None, role: Role::Client, session: SessionId(99), incarnation: 1, refused: 0 };
+        let hello = Hello {
+            cluster: None,
+            role: Role::Client,
+            session: SessionId(100 + u64::from(self.pg.pool.0)),
+            incarnation: 1,
+            refused: 0,
+        };
         let bytes = hello.encode();
         let mut header = Header::new(FrameKind::Hello, 0);
         header.payload_len = bytes.len() as u32;
@@ -73,9 +81,10 @@ impl Client {
         let block = if filling { self.sent } else { self.sent * 97 % BLOCKS };
         let write = filling || self.work == Work::Write;
         let mut header = Header::new(if write { FrameKind::Write } else { FrameKind::Read }, self.sent + 1);
-        header.pg = PG;
+        header.pg = self.pg;
         header.epoch = Epoch(1);
-        header.object = ObjectId { pool: PG.pool, image: ImageId(1), index: block / OBJECT_BLOCKS as u64 };
+        header.object =
+            ObjectId { pool: self.pg.pool, image: ImageId(1), index: block / OBJECT_BLOCKS as u64 };
         header.block = (block % OBJECT_BLOCKS as u64) as u32;
         header.blocks = 1;
         let frame = if write {

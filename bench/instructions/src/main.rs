@@ -1,6 +1,6 @@
-//! `instructions write|read N`: N operations of 4 KiB against three data cores, to be counted by callgrind.
+//! `instructions write|read N [LAYOUT]`: N operations of 4 KiB against three nodes, to be counted by callgrind.
 //!
-//! The cores are the ones that ship, with their stores, three copies of one PG between them; clock, disks and
+//! The cores are the ones that ship, with their stores, three copies of each PG between them; clock, disks and
 //! network are the simulated ones, so that the same instructions run every time. The test beside it runs this
 //! with two different N: the difference, divided by the operations, is the work for one operation on all
 //! three nodes together, the simulated devices' share included. The command is for that test; a person runs
@@ -31,8 +31,7 @@ use wire::{
 };
 
 const CLUSTER: ClusterId = ClusterId(77);
-/// The only PG.
-pub const PG: PgId = PgId { pool: PoolId(1), index: 0 };
+
 const NODES: u64 = 3;
 const DISK_BYTES: u64 = 256 << 20;
 const ARENA_BYTES: usize = 64 << 20;
@@ -43,7 +42,7 @@ const LIMIT_NS: u64 = 600 * SEC;
 /// Why nothing could be counted.
 #[derive(Debug, thiserror::Error)]
 enum Failed {
-    #[error("usage: instructions write|read OPERATIONS")]
+    #[error("usage: instructions write|read OPERATIONS [two-slices|two-cores]")]
     Usage,
     #[error("prepare a disk: {0}")]
     Prepare(#[from] PrepareError),
@@ -77,17 +76,39 @@ fn ip(node: u64) -> Ipv4Addr {
     Ipv4Addr::new(10, 0, 0, node as u8)
 }
 
-fn slice(node: u64) -> SliceId {
-    SliceId(node * 10)
+/// A PG, alone in its pool and on a slice of each node, and the core that serves it there.
+#[derive(Clone, Copy)]
+struct Lane {
+    pool: PoolId,
+    core: CoreId,
 }
 
-fn prepare(universe: &mut Universe, node: u64) -> Result<(DiskId, SliceConfig), Failed> {
+impl Lane {
+    fn pg(self) -> PgId {
+        PgId { pool: self.pool, index: 0 }
+    }
+
+    fn slice(self, node: u64) -> SliceId {
+        SliceId(node * 10 + u64::from(self.pool.0))
+    }
+}
+
+fn addr(node: u64, core: CoreId) -> SocketAddr {
+    SocketAddr::from((ip(node), PORT + core.0))
+}
+
+fn prepare(
+    universe: &mut Universe,
+    node: u64,
+    slice: SliceId,
+    index: DiskIndex,
+) -> Result<(DiskId, SliceConfig), Failed> {
     let plan = DiskPlan {
         cluster: CLUSTER,
-        disk: DiskUuid(u128::from(node)),
+        disk: DiskUuid(u128::from(slice.0)),
         node: Some(NodeId(node)),
         disk_bytes: DISK_BYTES,
-        slices: vec![slice(node)],
+        slices: vec![slice],
     };
     let info = DiskInfo { size_bytes: DISK_BYTES, write_through: true, discard_bytes: 0 };
     let profile = DiskProfile {
@@ -106,38 +127,47 @@ fn prepare(universe: &mut Universe, node: u64) -> Result<(DiskId, SliceConfig), 
         }
     }
     let geometry = plan.layout()?.slices.first().map(|entry| entry.geometry()).ok_or(Failed::Usage)?;
-    Ok((disk, SliceConfig { disk: DiskIndex(0), geometry }))
+    Ok((disk, SliceConfig { disk: index, geometry }))
 }
 
-fn spawn(universe: &mut Universe, node: u64, told: &Told) -> Result<CoreIdx, Failed> {
-    let (disk, slice_config) = prepare(universe, node)?;
+/// Starts a node; returns the core of each lane.
+fn spawn(universe: &mut Universe, node: u64, lanes: &[Lane], told: &Told) -> Result<Vec<CoreIdx>, Failed> {
     let host = universe.add_host(ip(node), NodeClock::default());
     let control = Box::new(Control(told.clone()));
     universe
         .spawn(host, CoreSpec { id: CONTROL_CORE, arena_bytes: 0, disks: Vec::new(), service: control })?;
-    let config = DataCoreConfig {
-        cluster: CLUSTER,
-        node: NodeId(node),
-        listen: SocketAddr::from((ip(node), PORT)),
-        slices: vec![slice_config],
-        metrics: Arc::new(CoreMetrics::new(&[slice(node)])),
-        store: StoreOptions::default(),
-        scrub_bytes_per_second: engine::SCRUB_BYTES_PER_SECOND,
-        disk_timeout_s: engine::DISK_TIMEOUT_S,
-        disk_probe_s: engine::DISK_PROBE_S,
-        tombstones_s: engine::TOMBSTONES_S,
-        planted: Planted::none(),
-    };
-    let service = Box::new(DataCore::new(config));
-    Ok(universe
-        .spawn(host, CoreSpec { id: CoreId(0), arena_bytes: ARENA_BYTES, disks: vec![disk], service })?)
+    let mut cores = Vec::new();
+    for lanes in lanes.chunk_by(|a, b| a.core == b.core) {
+        let id = lanes.first().ok_or(Failed::Usage)?.core;
+        let ids: Vec<SliceId> = lanes.iter().map(|lane| lane.slice(node)).collect();
+        let prepared = ids.iter().zip(0..).map(|(slice, at)| prepare(universe, node, *slice, DiskIndex(at)));
+        let (disks, slices) = prepared.collect::<Result<_, _>>()?;
+        let config = DataCoreConfig {
+            cluster: CLUSTER,
+            node: NodeId(node),
+            listen: addr(node, id),
+            slices,
+            metrics: Arc::new(CoreMetrics::new(&ids)),
+            store: StoreOptions::default(),
+            scrub_bytes_per_second: engine::SCRUB_BYTES_PER_SECOND,
+            disk_timeout_s: engine::DISK_TIMEOUT_S,
+            disk_probe_s: engine::DISK_PROBE_S,
+            tombstones_s: engine::TOMBSTONES_S,
+            planted: Planted::none(),
+        };
+        let service = Box::new(DataCore::new(config));
+        let core = universe.spawn(host, CoreSpec { id, arena_bytes: ARENA_BYTES, disks, service })?;
+        cores.extend(lanes.iter().map(|_| core));
+    }
+    Ok(cores)
 }
 
 /// All nodes are members and in sync, the first is the primary.
-fn update() -> PgUpdate {
+fn update(lane: Lane) -> PgUpdate {
+    let slice = |node| lane.slice(node);
     let slices: Vec<SliceId> = (1..=NODES).map(slice).collect();
     let pool = Pool {
-        id: PG.pool,
+        id: lane.pool,
         name: "p".into(),
         copies: 3,
         min_copies: 2,
@@ -159,9 +189,15 @@ fn update() -> PgUpdate {
         slice: slice(node),
         node: NodeId(node),
         session: Some(SessionId(node)),
-        addr: SocketAddr::from((ip(node), PORT)),
+        addr: addr(node, lane.core),
     };
-    PgUpdate { pg: PG, pool, record, revision: Revision(1), members: (1..=NODES).map(member).collect() }
+    PgUpdate {
+        pg: lane.pg(),
+        pool,
+        record,
+        revision: Revision(1),
+        members: (1..=NODES).map(member).collect(),
+    }
 }
 
 fn until(universe: &mut Universe, what: &'static str, mut done: impl FnMut() -> bool) -> Result<(), Failed> {
@@ -182,31 +218,55 @@ fn run() -> Result<(), Failed> {
     };
     let count: u64 = arguments.next().and_then(|count| count.parse().ok()).ok_or(Failed::Usage)?;
 
+    let lane = |pool, core| Lane { pool: PoolId(pool), core: CoreId(core) };
+    let lanes = match arguments.next().as_deref() {
+        None => vec![lane(1, 0)],
+        Some("two-slices") => vec![lane(1, 0), lane(2, 0)],
+        Some("two-cores") => vec![lane(1, 0), lane(2, 1)],
+        Some(_) => return Err(Failed::Usage),
+    };
+    let count = count / lanes.len() as u64;
     let mut universe = Universe::new(1);
     let told = Told::default();
     let mut cores = Vec::new();
     for node in 1..=NODES {
-        cores.push(spawn(&mut universe, node, &told)?);
+        cores.push(spawn(&mut universe, node, &lanes, &told)?);
     }
     let open = |msg: &CoreMsg| matches!(msg, CoreMsg::SliceOpened { result: Ok(_), .. });
     until(&mut universe, "the slices open", || {
-        told.borrow().iter().filter(|msg| open(msg)).count() == NODES as usize
+        told.borrow().iter().filter(|msg| open(msg)).count() == NODES as usize * lanes.len()
     })?;
-    for (core, node) in cores.iter().zip(1..) {
-        universe.tell(*core, CONTROL_CORE, CoreMsg::Identity { session: SessionId(node) }.into_mesh());
-        universe.tell(*core, CONTROL_CORE, CoreMsg::Lease { until: Mono(2 * LIMIT_NS) }.into_mesh());
-        universe.tell(*core, CONTROL_CORE, CoreMsg::Pg(update()).into_mesh());
+    for (cores, node) in cores.iter().zip(1..) {
+        for (core, lane) in cores.iter().zip(&lanes) {
+            universe.tell(*core, CONTROL_CORE, CoreMsg::Identity { session: SessionId(node) }.into_mesh());
+            universe.tell(*core, CONTROL_CORE, CoreMsg::Lease { until: Mono(2 * LIMIT_NS) }.into_mesh());
+            universe.tell(*core, CONTROL_CORE, CoreMsg::Pg(update(*lane)).into_mesh());
+        }
     }
     let clean = |msg: &CoreMsg| matches!(msg, CoreMsg::PgReport(report) if report.state == "active+clean");
-    until(&mut universe, "the PG is active", || told.borrow().iter().any(clean))?;
+    until(&mut universe, "the PGs are active", || {
+        told.borrow().iter().filter(|msg| clean(msg)).count() >= lanes.len()
+    })?;
 
     let host = universe.add_host(ip(NODES + 1), NodeClock::default());
-    let (client, progress) = Client::new(SocketAddr::from((ip(1), PORT)), work, count);
-    let spec =
-        CoreSpec { id: CoreId(0), arena_bytes: ARENA_BYTES, disks: Vec::new(), service: Box::new(client) };
-    universe.spawn(host, spec)?;
-    until(&mut universe, "all operations", || progress.borrow().failed || progress.borrow().done == count)?;
-    if progress.borrow().failed { Err(Failed::Operation) } else { Ok(()) }
+    let mut clients = Vec::new();
+    for (lane, id) in lanes.iter().zip((0..).map(CoreId)) {
+        let (client, progress) = Client::new(addr(1, lane.core), lane.pg(), work, count);
+        universe.spawn(
+            host,
+            CoreSpec { id, arena_bytes: ARENA_BYTES, disks: Vec::new(), service: Box::new(client) },
+        )?;
+        clients.push(progress);
+    }
+    for progress in clients {
+        until(&mut universe, "all operations", || {
+            progress.borrow().failed || progress.borrow().done == count
+        })?;
+        if progress.borrow().failed {
+            return Err(Failed::Operation);
+        }
+    }
+    Ok(())
 }
 
 fn main() -> ExitCode {

@@ -333,7 +333,7 @@ impl Primary {
                 return self.found(cx, key, bytes, read.crcs.as_slice());
             }
             Err(error) if error.is_bad_block() && mends => {
-                let store = cx.shared.slices.get(self.at).and_then(|slice| slice.store.as_ref());
+                let store = cx.shared.slices.get(self.at).and_then(|slice| slice.store.as_deref());
                 // Asked for now, as the store may soon have it no longer in memory.
                 let noted = store.and_then(|store| store.noted_crc(object, pieces.block as usize));
                 pieces.own_crc = noted.filter(|crc| *crc != LOST_BLOCK_CRC);

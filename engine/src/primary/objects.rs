@@ -35,7 +35,7 @@ impl Primary {
 
     /// An object's entry, made when needed. The caller ends with `drop_idle`.
     pub(super) fn make(&mut self, cx: &mut Context, object: ObjectId) -> Option<Key> {
-        let store = cx.shared.slices.get(self.at)?.store.as_ref()?;
+        let store = cx.shared.slices.get(self.at)?.store.as_deref()?;
         let first = cx.shared.obj_index.entry(object.in_layer(Layer::BASE)).or_insert(Key::NONE);
         if let Some((key, obj)) =
             siblings(&cx.shared.objs, *first).find(|(_, obj)| obj.id.image == object.image)

@@ -347,7 +347,7 @@ fn copies_that_differ_in_what_nobody_was_told_of_mend_each_other() {
 fn a_good_block_on_a_member_that_is_busy_is_not_called_lost() {
     let (mut c, conn) = differing_copies(39);
     c.disk(2, |disk| disk.slow_ns = 1_000_000);
-    let store = c.nodes.get_mut(&2).unwrap().core.shared.slices[0].store.as_mut().unwrap();
+    let store = c.nodes.get_mut(&2).unwrap().core.shared.slices[0].store.as_deref_mut().unwrap();
     let ticket = Key::NONE.tagged(ticket::NONE);
     while store.read(ticket, object(1), 0, 1).is_ok() {}
     let read = c.read(conn, 1, 0);

@@ -526,7 +526,7 @@ impl Cluster {
         for index in objects {
             loop {
                 let Node { core, env } = self.nodes.get_mut(&node).unwrap();
-                let store = core.shared.slices[0].store.as_mut().unwrap();
+                let store = core.shared.slices[0].store.as_deref_mut().unwrap();
                 match store.zero(env, ticket, object(index), version, 0, 1) {
                     Ok(()) => break,
                     Err(StoreError::Busy) => {

@@ -53,7 +53,7 @@ fn a_change_is_still_known_when_the_repair_that_would_undo_it_comes_to_nothing()
     let mut others = 100..;
     c.wait("no room", |c| {
         let Node { core, env } = c.nodes.get_mut(&1).unwrap();
-        let store = core.shared.slices[0].store.as_mut().unwrap();
+        let store = core.shared.slices[0].store.as_deref_mut().unwrap();
         others.find(|n| store.zero(env, ticket, object(*n), version, 0, 1).is_err());
         core.shared.fetches.iter().next().is_none()
     });

@@ -16,9 +16,9 @@ pub(crate) struct Run {
 const GROUP_BLOCKS: u64 = 4096;
 /// Blocks under one count of the upper level.
 const SUPER_BLOCKS: u64 = GROUP_BLOCKS * 1024;
-/// Words looked at before a search takes the best run it has met: bounds a step on fragmented space to
+/// Words and free runs that a search passes before it takes the best run it has met: bounds a step on fragmented space to
 /// a few microseconds.
-const SCAN_WORDS_MAX: u32 = 1024;
+const SCAN_STEPS_MAX: u32 = 1024;
 
 pub(crate) struct Bitmap {
     /// 1 = used. Fresh memory is zero, so free space costs no resident memory.
@@ -136,7 +136,7 @@ impl Bitmap {
         }
         let first = self.cursor.min(self.blocks);
         let mut best = Run::default();
-        let mut budget = SCAN_WORDS_MAX;
+        let mut budget = SCAN_STEPS_MAX;
         if !self.scan(first, self.blocks, want, &mut best, &mut budget) {
             self.scan(0, first, want, &mut best, &mut budget);
         }
@@ -250,8 +250,17 @@ impl Bitmap {
             }
             at += n;
             if n < left {
-                at += u64::from((used >> n).trailing_ones()).min(left - n);
-                run = Run { start: at, len: 0 };
+                // On to the word's first run that beats the best one, else to its end.
+                let free = (!used & ones(left)) >> n;
+                let starts = run_starts(free, best.len + 1);
+                let (step, len) = match starts {
+                    0 => (left - n, u64::from((free << (64 - (left - n))).leading_ones())),
+                    _ => (u64::from(starts.trailing_zeros()), 0),
+                };
+                let passed = free & ones(step);
+                *budget = budget.saturating_sub((passed & !(passed << 1)).count_ones());
+                at += step;
+                run = Run { start: at - len, len };
             }
             *budget = budget.saturating_sub(1);
             if *budget == 0 && best.len > 0 {
@@ -260,6 +269,17 @@ impl Bitmap {
         }
         false
     }
+}
+
+/// The bits at which `len` set bits in a row begin.
+fn run_starts(mut bits: u64, len: u64) -> u64 {
+    let mut covered = 1;
+    while covered < len.min(64) {
+        let step = covered.min(len - covered);
+        bits &= bits >> step;
+        covered += step;
+    }
+    if len > 64 { 0 } else { bits }
 }
 
 /// `n` low bits.
@@ -304,6 +324,30 @@ mod tests {
         map.release_run(Run { start: 20_000, len: 300 });
         assert_eq!(map.take(256), Some(Run { start: 20_000, len: 256 }));
         assert_eq!(map.take_at(20_256, 100), 44);
+    }
+
+    #[test]
+    fn takes_what_a_search_block_by_block_would() {
+        for seed in 0..3000 {
+            let draw = |what: u64| crate::index::mix(seed << 16 | what);
+            let (blocks, want, used_one_in) =
+                (100 + draw(1000) % 700, 1 + draw(1001) % 90, 2 + draw(1002) % 40);
+            let (mut map, cursor) = (Bitmap::new(blocks, 2), draw(1003) % blocks);
+            for start in (2..blocks).filter(|block| draw(*block) % used_one_in == 0) {
+                map.mark(Run { start, len: 1 });
+            }
+            let run_at = |start: u64| {
+                let end = if start < cursor { cursor } else { blocks };
+                Run {
+                    start,
+                    len: (start..end.min(start + want)).take_while(|block| !map.is_used(*block)).count()
+                        as u64,
+                }
+            };
+            let first_longest = (cursor..blocks).chain(0..cursor).rev().map(run_at).max_by_key(|run| run.len);
+            map.set_cursor(cursor);
+            assert_eq!(map.take(want), first_longest, "seed {seed}");
+        }
     }
 
     /// Everything that the drive has yet to be told of.

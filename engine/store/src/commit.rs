@@ -84,6 +84,17 @@ pub fn seal(block: &mut [u8], header: &CommitHeader) {
     if let Some(head) = block.get_mut(..HEADER) {
         head.fill(0);
     }
+    seal_blank(block, header);
+}
+
+/// Makes a sealed block all zeroes again.
+pub(crate) fn blank(block: &mut [u8]) {
+    let end = HEADER + usize::from(get_u16(block, 50));
+    block.get_mut(..end).unwrap_or_default().fill(0);
+}
+
+/// As `seal`, for a block that is all zeroes but for its records.
+pub(crate) fn seal_blank(block: &mut [u8], header: &CommitHeader) {
     put_u32(block, 0, MAGIC);
     put_u64(block, 8, header.slice.0);
     put_u64(block, 16, header.number);

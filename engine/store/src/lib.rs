@@ -29,6 +29,7 @@ mod overlay;
 pub mod page;
 mod parked;
 pub mod planted;
+mod prefetch;
 mod read;
 mod replay;
 mod seg;
@@ -45,6 +46,7 @@ pub use catalog::{CATALOG_BYTES_MAX, CATALOG_GAP_BYTES, CATALOG_OFFSETS, Catalog
 pub use check::{CheckOptions, CheckReport, Finding, ReadAt, Repair, Severity, SliceReport};
 pub use groups::{DIGEST_BUCKETS, Digests, Group, GroupOf, HINTS_MAX, HISTORY_CHANGES, bucket_of, digest_of};
 pub use planted::Bug;
+pub use prefetch::ComingWrites;
 pub use store::SliceStore;
 pub use superblock::{Belonging, DiskPlan, DiskSuper, PrepareError, SliceEntry, SliceSuper, SuperError};
 pub use types::*;

@@ -169,17 +169,13 @@ impl Overlay {
         }
     }
 
-    /// A change of a block that will be wanted soon; false when there is none.
+    /// Prefetches the place that a change of a block has, or will get; false when there is none yet.
     #[inline]
-    pub(crate) fn prefetch_block(&self, head: &Head, block: u32) -> bool {
-        if 1u32.checked_shl(block).unwrap_or(0) & head.mask == 0 {
-            return false;
-        }
+    pub(crate) fn prefetch_block(&self, slot: u32, block: u32) -> bool {
+        let Some(head) = self.head(slot).filter(|_| block < u32::BITS) else { return false };
         let list = self.lists.get(head.list, head.mask.count_ones());
-        if let Some(entry) = list.get(rank(head.mask, block as usize)) {
-            prefetch(entry);
-        }
-        true
+        list.get(rank(head.mask, block as usize)).or(list.last()).map(prefetch);
+        head.mask >> block & 1 == 1
     }
 
     /// The change of one block, if any.

@@ -9,7 +9,6 @@ use reactor::{DiskError, DiskOp, Env, IoBuf, Token, prefetch};
 use wire::crc::{LOST_BLOCK_CRC, ZERO_BLOCK_CRC};
 use wire::{BLOCK_BYTES, BlockCrcs, OBJECT_BLOCKS, ObjectId, block_crc};
 
-use crate::overlay::Overlay;
 use crate::page::{BlockRef, SLOTS_PER_PAGE, Slot, WHITEOUT};
 use crate::parked::{Awaited, Parked};
 use crate::planted::Bug;
@@ -247,7 +246,7 @@ impl SliceStore {
     /// One step of all reads after the other, each asking for what the next one needs, the processor waits for many of
     /// them at once.
     pub fn locate_fresh(&mut self) {
-        let Self { reads, index, cache, active, frozen, .. } = self;
+        let Self { reads, index, active, .. } = self;
         let Reads { table, fresh, located, .. } = reads;
         let new = fresh.get_mut(*located..).unwrap_or_default();
         let mut last = None;
@@ -257,25 +256,21 @@ impl SliceStore {
         for slot in new.iter().filter_map(|(_, slot)| *slot) {
             active.prefetch(slot);
         }
-        for (id, slot) in new.iter() {
-            let first = table.get(*id as usize).map_or(0, |read| read.mask.trailing_zeros());
-            let Some(slot) = *slot else { continue };
-            let changed = |overlay: &Overlay| {
-                overlay.head(slot).is_some_and(|head| overlay.prefetch_block(head, first))
-            };
-            if !changed(active)
-                && !changed(frozen)
-                && let Some(page) = cache.peek(slot / SLOTS_PER_PAGE as u32)
-            {
-                Slot::of(page, slot as usize % SLOTS_PER_PAGE).prefetch(first as usize);
+        let first = std::mem::replace(located, fresh.len());
+        for (id, slot) in self.reads.fresh.iter().skip(first) {
+            if let (Some(read), Some(slot)) = (self.reads.table.get(*id as usize), slot) {
+                self.prefetch_block(*slot, read.mask.trailing_zeros());
             }
         }
-        *located = fresh.len();
     }
 
     /// Starts the reads submitted since the last call: at the end of a batch, and before a change, which none of them
     /// may see.
+    #[inline]
     pub(crate) fn start_fresh(&mut self, env: &mut dyn Env) {
+        if self.reads.fresh.is_empty() {
+            return;
+        }
         self.locate_fresh();
         self.reads.located = 0;
         let mut fresh = std::mem::take(&mut self.reads.fresh);
@@ -519,10 +514,12 @@ impl SliceStore {
         let Some(read) = self.reads.table.get_mut(id as usize) else { return };
         let (ticket, whole) = (read.ticket, read.whole);
         let data = read.data.take();
-        let mut crcs = BlockCrcs::default();
-        for block in read.found.blocks() {
-            crcs.push(if block.addr == 0 { ZERO_BLOCK_CRC } else { block.crc });
-        }
+        let crcs: BlockCrcs = read
+            .found
+            .blocks()
+            .iter()
+            .map(|block| if block.addr == 0 { ZERO_BLOCK_CRC } else { block.crc })
+            .collect();
         let (presence, resolved) = (read.found.presence, read.resolved);
         read.step = Step::Idle;
         let mask = read.found.written;

@@ -80,6 +80,7 @@ pub(crate) struct Log {
     sealed: VecDeque<Commit>,
     in_flight: VecDeque<Commit>,
     pool: Vec<Commit>,
+    /// Commit blocks that have been written, for reuse.
     blocks: Vec<IoBuf>,
     /// Superseded blocks and the commit that superseded them, in order.
     released: VecDeque<(u64, u64)>,
@@ -494,8 +495,15 @@ impl SliceStore {
 
     fn begin_commit(&mut self, env: &mut dyn Env) -> Result<(), StoreError> {
         let block = match self.log.blocks.pop() {
-            Some(block) => block,
-            None => Self::buffer(env, BLOCK_BYTES).ok_or(StoreError::Busy)?,
+            Some(mut block) => {
+                block.as_mut_slice().map(crate::commit::blank);
+                block
+            }
+            None => {
+                let mut block = Self::buffer(env, BLOCK_BYTES).ok_or(StoreError::Busy)?;
+                block.as_mut_slice().unwrap_or_default().fill(0);
+                block
+            }
         };
         let mut commit = self.log.pool.pop().unwrap_or_default();
         let mut bufs = self.take_vec();
@@ -680,7 +688,7 @@ impl SliceStore {
         if let Some(block) = commit.pieces.first_mut().and_then(|p| p.bufs.first_mut())
             && let Some(block) = block.as_mut_slice()
         {
-            crate::commit::seal(block, &header);
+            crate::commit::seal_blank(block, &header);
         }
         commit.names_durable = self.log.durable;
         commit.outstanding = commit.pieces.len() as u32;

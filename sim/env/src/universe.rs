@@ -192,7 +192,7 @@ pub struct Universe {
     rng: Stream,
     pub(crate) disk_rng: Stream,
     core_rng: Stream,
-    batch: Vec<Event>,
+    batch: VecDeque<Event>,
 }
 
 impl Universe {
@@ -214,7 +214,7 @@ impl Universe {
             rng: Stream::new(seed, "schedule"),
             disk_rng: Stream::new(seed, "disk"),
             core_rng: Stream::new(seed, "core"),
-            batch: Vec::new(),
+            batch: VecDeque::new(),
         }
     }
 
@@ -385,6 +385,9 @@ impl Universe {
         let Some(mut service) = core.service.take() else { return };
         let (host, id) = (core.host, core.id);
         self.delivered += count as u64;
+        if count > 1 {
+            service.coming(&batch);
+        }
         for event in batch.drain(..) {
             self.trace.event(now, host, id, &event);
             service.event(&mut SimEnv { universe: self, core: index }, event);

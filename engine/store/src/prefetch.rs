@@ -1,0 +1,72 @@
+//! Prefetches the metadata of a batch of writes.
+//!
+//! One write follows a chain of cache misses: index, overlay, page. Taking each link for all writes before the next link
+//! lets the misses overlap.
+
+use wire::Header;
+
+use crate::page::{SLOTS_PER_PAGE, Slot};
+use crate::store::SliceStore;
+
+/// Writes in one batch; further ones are not prefetched.
+const WRITES_MAX: usize = 64;
+
+#[derive(Clone, Copy)]
+struct Coming<'a> {
+    store: &'a SliceStore,
+    header: &'a Header,
+    slot: Option<u32>,
+}
+
+/// Writes that stores are about to get. Their headers need not be valid.
+pub struct ComingWrites<'a> {
+    writes: [Option<Coming<'a>>; WRITES_MAX],
+    len: usize,
+}
+
+impl Default for ComingWrites<'_> {
+    fn default() -> Self {
+        Self { writes: [None; WRITES_MAX], len: 0 }
+    }
+}
+
+impl<'a> ComingWrites<'a> {
+    /// One more.
+    #[inline]
+    pub fn add(&mut self, store: &'a SliceStore, header: &'a Header) {
+        if let Some(place) = self.writes.get_mut(self.len) {
+            *place = Some(Coming { store, header, slot: None });
+            self.len += 1;
+        }
+    }
+
+    /// Changes nothing but the processor's caches.
+    pub fn prefetch(&mut self) {
+        let writes = self.writes.get_mut(..self.len).unwrap_or_default();
+        for write in writes.iter_mut().flatten() {
+            write.slot = write.store.index.find(write.header.object);
+        }
+        let found =
+            || writes.iter().flatten().filter_map(|write| Some((write.store, write.header, write.slot?)));
+        found().for_each(|(store, _, slot)| store.active.prefetch(slot));
+        for (store, header, slot) in found() {
+            store.prefetch_block(slot, header.block);
+            if let Some(group) = store.group(header.pg.pool, header.pg.index) {
+                reactor::prefetch(&group.objects);
+                group.digests.get(crate::groups::bucket_of(header.object)).map(reactor::prefetch);
+            }
+        }
+    }
+}
+
+impl SliceStore {
+    /// Prefetches the address of a block, wherever it is noted.
+    #[inline]
+    pub(crate) fn prefetch_block(&self, slot: u32, block: u32) {
+        let is_changed =
+            [&self.active, &self.frozen].iter().any(|overlay| overlay.prefetch_block(slot, block));
+        if !is_changed && let Some(page) = self.cache.peek(slot / SLOTS_PER_PAGE as u32) {
+            Slot::of(page, slot as usize % SLOTS_PER_PAGE).prefetch(block as usize);
+        }
+    }
+}
