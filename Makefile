@@ -6,6 +6,7 @@ export CARGO_BUILD_JOBS ?= 2
 EVERYTHING := --workspace --all-targets --all-features
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 BUILT := $(TARGET)/debug
+SHIPPED := --release --config .cargo/shipped.toml
 # The same tests. Without `--all-targets`, which would run examples, too.
 TESTS := --workspace --all-features --lib --bins --tests
 
@@ -22,7 +23,7 @@ demo: tools-demo
 ## make package: target/drystone_VERSION_ARCH.deb, with RDMA. Built on Debian 12, it installs on 12 and 13.
 .PHONY: package
 package: tools-package
-	$(CARGO) build --release --locked -p cli -p drystone_fio --features cli/rdma,drystone_fio/rdma
+	$(CARGO) build $(SHIPPED) --locked -p cli -p drystone_fio --features cli/rdma,drystone_fio/rdma
 	deploy/package/build $(TARGET)/release $(TARGET)
 
 ## make install-test [PARTS="package role"] [PROGRAMS=DIR] [OLD_PROGRAMS=DIR]: the task pages, on hosts with systemd. Needs root.
@@ -86,7 +87,7 @@ licences:
 ## [DISKS=/dev/shm] [FLAGS="--runs 9 --only 1m"]; docs/performance.md has the method.
 .PHONY: bench bench-peers bench-programs
 bench-programs: tools-demo
-	$(CARGO) build --release -p cli -p drystone_fio -p bench
+	$(CARGO) build $(SHIPPED) -p cli -p drystone_fio -p bench
 bench-peers: bench-programs
 	bench/ceph $(TARGET)/release/bench $(FLAGS)
 ifdef AGAINST

@@ -426,7 +426,7 @@ impl<'a> Demo<'a> {
             Target::Image { engine, .. } => {
                 format!("external:{} --cluster=$DRYSTONE_CLUSTER --image={IMAGE}", engine.display())
             }
-            Target::File(_) | Target::Nbd(_) => format!(
+            Target::File(_) | Target::Nbd(_) | Target::Rbd(_) => format!(
                 "nbd --uri='nbd+unix:///{IMAGE}?socket={}'",
                 self.dir.path().join(served::SOCKET).display()
             ),
