@@ -49,6 +49,8 @@ pub struct TcpTransport {
     free: Vec<u32>,
     made: u64,
     dirty: Vec<u32>,
+    /// When connections of frames were left among those for one more turn: see `send_queued`.
+    deferred: Option<Mono>,
     starved: VecDeque<u32>,
     starved_retry: Option<Mono>,
     deadlines: BinaryHeap<Reverse<(Mono, ConnId)>>,
@@ -361,6 +363,34 @@ impl TcpTransport {
         }
     }
 
+    fn is_raw(&self, slot: u32) -> bool {
+        matches!(self.conns.get(slot as usize), Some(Some(conn)) if conn.framing == Framing::Raw)
+    }
+
+    /// Replies to raw clients leave one turn ahead of frames, and that turn does not sleep. A client that answers at once, as
+    /// one on the same CPU does, gets its next requests into the same batch of frames.
+    fn send_queued(&mut self, io: &mut TransportIo<'_>) {
+        let raw_only = self.deferred.take().is_none() && self.dirty.iter().any(|slot| self.is_raw(*slot));
+        for at in (0..self.dirty.len()).rev() {
+            if raw_only && !self.dirty.get(at).is_some_and(|slot| self.is_raw(*slot)) {
+                self.deferred = Some(io.now);
+                continue;
+            }
+            let slot = self.dirty.swap_remove(at);
+            let Some(conn) = self.at(slot) else { continue };
+            conn.dirty = false;
+            conn.start_send(io);
+            let answers = conn.accepted && conn.sending;
+            if let (Phase::Lingering(_), Some(at)) = (conn.phase, conn.deadline) {
+                let id = conn.id;
+                self.deadlines.push(Reverse((at, id)));
+            }
+            if answers && self.slow_check.is_none() {
+                self.slow_check = Some(io.now.plus_ms(SLOW_CHECK_MS));
+            }
+        }
+    }
+
     fn retry_starved(&mut self, io: &mut TransportIo<'_>) {
         self.starved_retry = None;
         for _ in 0..self.starved.len() {
@@ -498,24 +528,15 @@ impl Transport for TcpTransport {
         if self.slow_check.is_some_and(|at| at <= io.now) {
             self.end_slow(io);
         }
-        while let Some(slot) = self.dirty.pop() {
-            let Some(conn) = self.at(slot) else { continue };
-            conn.dirty = false;
-            conn.start_send(io);
-            let answers = conn.accepted && conn.sending;
-            if let (Phase::Lingering(_), Some(at)) = (conn.phase, conn.deadline) {
-                let id = conn.id;
-                self.deadlines.push(Reverse((at, id)));
-            }
-            if answers && self.slow_check.is_none() {
-                self.slow_check = Some(io.now.plus_ms(SLOW_CHECK_MS));
-            }
-        }
+        self.send_queued(io);
     }
 
     fn deadline(&self) -> Option<Mono> {
         let heap = self.deadlines.peek().map(|Reverse((at, _))| *at);
         let listeners = self.listeners.iter().filter_map(|listener| listener.resume_at).min();
-        [heap, listeners, self.starved_retry, self.stall_check, self.slow_check].into_iter().flatten().min()
+        [heap, listeners, self.starved_retry, self.stall_check, self.slow_check, self.deferred]
+            .into_iter()
+            .flatten()
+            .min()
     }
 }
