@@ -49,7 +49,7 @@ pub struct TcpTransport {
     free: Vec<u32>,
     made: u64,
     dirty: Vec<u32>,
-    /// When connections of frames were left among those for one more turn: see `send_queued`.
+    /// Since when frames wait for the next turn: see `send_queued`.
     deferred: Option<Mono>,
     starved: VecDeque<u32>,
     starved_retry: Option<Mono>,

@@ -3,11 +3,12 @@
 
 use net_tcp::TcpTransport;
 use reactor::backend::{CoreOptions, ForeignCore};
-use reactor::{ConnId, Env, Event, Framing, IoBuf, Service, Token};
+use reactor::{ConnId, Env, Event, Frame, Framing, IoBuf, Service, Token};
 use std::io::{ErrorKind, Read, Write};
 use std::net::SocketAddr;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::time::Duration;
+use wire::{BlockCrcs, FrameKind, HEADER_BYTES, Header};
 
 const LISTENER: Token = Token(7);
 /// More than any socket's buffer holds.
@@ -19,6 +20,8 @@ struct Keeper {
     from: Option<SocketAddr>,
     conn: Option<ConnId>,
     kept: Vec<IoBuf>,
+    /// A connection of frames.
+    node: Option<ConnId>,
 }
 
 impl Service for Keeper {
@@ -29,6 +32,7 @@ impl Service for Keeper {
                 (self.conn, self.from) = (Some(conn), Some(from));
             }
             Event::Bytes { bytes, .. } => self.kept.push(bytes),
+            Event::Accepted { conn, .. } => self.node = Some(conn),
             other => panic!("{other:?}"),
         }
     }
@@ -37,17 +41,19 @@ impl Service for Keeper {
 
 /// A core that has adopted a unix socket, and a connection to it.
 fn connected() -> (ForeignCore<Keeper>, UnixStream) {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("socket");
-    let listener = UnixListener::bind(&path).unwrap();
     let mut core =
         ForeignCore::new(CoreOptions::default(), TcpTransport::boxed(), Keeper::default()).unwrap();
-    core.adopt_listener(listener.into(), Framing::Raw, LISTENER).unwrap();
-    let peer = UnixStream::connect(&path).unwrap();
-    while core.service().conn.is_none() {
-        core.poll(Some(Duration::from_secs(1))).unwrap();
-    }
+    let peer = connect(&mut core, Framing::Raw, LISTENER);
     (core, peer)
+}
+
+fn connect(core: &mut ForeignCore<Keeper>, framing: Framing, token: Token) -> UnixStream {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("socket");
+    core.adopt_listener(UnixListener::bind(&path).unwrap().into(), framing, token).unwrap();
+    let peer = UnixStream::connect(&path).unwrap();
+    while core.poll(Some(Duration::from_secs(1))).unwrap() == 0 {}
+    peer
 }
 
 #[test]
@@ -99,4 +105,27 @@ fn a_peer_waits_while_what_it_sent_is_kept_and_nothing_is_lost() {
         core.poll(Some(Duration::from_millis(1))).unwrap();
     }
     assert!(got == data, "the bytes are not those sent");
+}
+
+#[test]
+fn frames_wait_one_turn_behind_raw_replies_and_never_two() {
+    let (mut core, _client) = connected();
+    let mut node = connect(&mut core, Framing::Frames, Token(8));
+    node.set_nonblocking(true).unwrap();
+    for (replies, frames) in [(false, 1), (true, 0), (true, 2), (true, 0), (false, 2)] {
+        core.with(|keeper, env| {
+            let frame =
+                Frame { header: Header::new(FrameKind::Ping, 1), crcs: BlockCrcs::default(), payload: None };
+            env.send(keeper.node.unwrap(), frame).unwrap();
+            if replies {
+                env.send_bytes(keeper.conn.unwrap(), IoBuf::copy_of(b"reply").unwrap()).unwrap();
+            }
+        });
+        core.poll(Some(Duration::ZERO)).unwrap();
+        assert_eq!(node.read(&mut [0; 1024]).unwrap_or(0), frames * HEADER_BYTES);
+        assert!(
+            frames > 0 || core.next_due() == Some(Duration::ZERO),
+            "the loop may sleep while frames wait"
+        );
+    }
 }
