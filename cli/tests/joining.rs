@@ -31,6 +31,24 @@ fn one_token_makes_one_three_and_five_voters_and_every_file_names_them() {
 }
 
 #[test]
+fn a_join_waits_until_the_founder_has_named_the_cluster() {
+    use wire::control::Write;
+    isolated(|| {
+        let (([_founder], token), second) = (Host::cluster([512]), Host::new(2));
+        let mut store = cli::cluster::Cluster::at(&["127.0.0.1:7700".parse().unwrap()]).unwrap();
+        let item = store.range(placement::key::CLUSTER).unwrap().remove(0);
+        store.txn(Vec::new(), vec![Write::Delete { key: item.key.clone() }]).unwrap();
+        let log = std::fs::File::create_new(second.path("log")).unwrap();
+        let mut join = second.command(&second.join(&token, "--disk a")).stderr(log).spawn().unwrap();
+        wait_until("the join to wait or end", || {
+            second.text("log").contains("waiting") || join.try_wait().unwrap().is_some()
+        });
+        store.txn(Vec::new(), vec![Write::Put { key: item.key, value: item.value, lease: None }]).unwrap();
+        assert!(join.wait().unwrap().success());
+    });
+}
+
+#[test]
 fn a_refused_join_names_the_cause_and_leaves_nothing() {
     isolated(|| {
         let ([first], token) = Host::cluster([512]);

@@ -182,7 +182,7 @@ fn join(global: &Global, args: &JoinArgs) -> Result<(), CliError> {
         refused("it needs --token: `drystone cluster token` on a host of the cluster prints one")
     })?;
     let mut cluster = Cluster::at(&addresses(&args.contact)?)?;
-    let (id, survey) = (cluster_id(&mut cluster)?, settled(&mut cluster)?);
+    let (id, survey) = (founded(&mut cluster)?, settled(&mut cluster)?);
     let voters = voters(&mut cluster, &survey)?;
     let own_disks = host
         .disks
@@ -224,6 +224,20 @@ fn join(global: &Global, args: &JoinArgs) -> Result<(), CliError> {
         Some(now) => output::line(&format!("metadata voters: {}", some_of(&now.roster.voters))),
         None => Ok(()),
     }
+}
+
+/// The cluster's identity. A founder answers a moment before it has written that and has registered itself.
+fn founded(cluster: &mut Cluster) -> Result<ClusterId, CliError> {
+    let (deadline, mut told) = (Deadline::after(VOTERS_LIMIT), false);
+    while !deadline.passed()
+        && (cluster.range(key::CLUSTER)?.is_empty() || cluster.range(key::NODES)?.is_empty())
+    {
+        if !std::mem::replace(&mut told, true) {
+            output::aside("waiting for the cluster's first node to finish starting");
+        }
+        cluster.wait_for_change()?;
+    }
+    cluster_id(cluster)
 }
 
 /// The cluster, when no change of the voters is under way or due, or after `VOTERS_LIMIT`.
