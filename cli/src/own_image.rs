@@ -32,11 +32,12 @@ pub fn is_over(pid: Pid) -> bool {
     }
 }
 
-/// Opens an image for this host only, or a snapshot for reading. Ends early when `stop` is set.
+/// Opens an image in this mode, or a snapshot for reading. Ends early when `stop` is set.
 pub fn open(
     addresses: &[SocketAddr],
     hosting: Hosting,
     name: &str,
+    mode: OpenMode,
     is_former: impl Fn(&str, u32) -> bool + 'static,
     stop: &AtomicBool,
 ) -> Result<(Client, ImageHandle), CliError> {
@@ -44,7 +45,7 @@ pub fn open(
     let refused = |why: String| CliError::Refused { what: format!("use image '{name}'"), why };
     let mut client = Client::hosted(addresses, Options::default(), hosting).map_err(failed)?;
     client.set_former(is_former);
-    client.open(name, OpenMode::Exclusive.for_name(name));
+    client.open(name, mode.for_name(name));
     loop {
         client.poll(Some(TURN)).map_err(failed)?;
         if let Some(AdminDone::Opened { result, .. }) = client.next_admin() {

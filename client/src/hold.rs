@@ -18,6 +18,36 @@ use wire::{HoldNumber, ImageId, ObjectId, Revision, SessionId, Status};
 const LEASE_MS: u64 = 6_000;
 /// Placement groups whose primaries are told at once.
 const TOLD_MAX: usize = 512;
+/// Former hosts that are remembered of an image.
+const FORMERS_MAX: usize = 32;
+
+/// The hosts from which an image has passed to another, each with the last number that it had; the latest first. A service that
+/// restarts learns from this that its device was fenced. It has a key of its own, as older clients rewrite the hold's record.
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+pub struct Formers(Vec<(String, HoldNumber)>);
+
+impl Formers {
+    /// It sorts behind the three keys that older clients read.
+    pub fn key(id: ImageId) -> String {
+        format!("{}/was", key::hold(id))
+    }
+
+    /// Whether a host had the image under this number or a later one, and then another host.
+    pub fn has_lost(&self, host: &str, first: HoldNumber) -> bool {
+        self.0.iter().any(|(former, last)| former == host && *last >= first)
+    }
+
+    /// Adds the host of a hold to those among the items.
+    fn add(items: &[KeyValue], id: ImageId, hold: &Hold) -> Write {
+        let key = Self::key(id);
+        let item = items.iter().find(|item| item.key == key);
+        let Self(mut all) = item.and_then(|item| serde_json::from_str(&item.value).ok()).unwrap_or_default();
+        all.retain(|(host, _)| *host != hold.program.host);
+        all.insert(0, (hold.program.host.clone(), hold.number));
+        all.truncate(FORMERS_MAX);
+        Write::Put { key, value: serde_json::to_string(&Self(all)).unwrap_or_default(), lease: None }
+    }
+}
 
 /// How a client holds an image.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -69,6 +99,8 @@ pub(crate) struct Taking {
     stalled: bool,
     /// The admission of another host, as the store has it.
     admitted_next: Option<String>,
+    /// Notes the host that loses the image, if that is another one.
+    former: Option<Write>,
 }
 
 /// An object of each placement group of a pool.
@@ -122,6 +154,7 @@ impl ClientCore {
             step: Step::Asking,
             stalled: false,
             admitted_next: None,
+            former: None,
         });
         if let Some((_, held)) = held {
             self.io.hold(handle, held);
@@ -143,8 +176,8 @@ impl ClientCore {
         if returning {
             return;
         }
-        // With the sign of life and the successor.
-        let request = MetaRequest::Range { prefix: key::hold(id), limit: 3 };
+        // With the sign of life, the successor and the former hosts.
+        let request = MetaRequest::Range { prefix: key::hold(id), limit: 4 };
         self.call_for_taking(env, ticket, request);
     }
 
@@ -176,8 +209,11 @@ impl ClientCore {
             (Step::Leasing(revision, number), Ok(_)) => {
                 let (revision, number) = (*revision, *number);
                 taking.step = Step::Taking(number);
-                let next = taking.admitted_next.take();
+                let (next, former) = (taking.admitted_next.take(), taking.former.take());
                 let mut request = self.hold_as(env, id, revision, number, aim);
+                if let MetaRequest::Txn { writes, .. } = &mut request {
+                    writes.extend(former);
+                }
                 if let (Aim::Succeed, MetaRequest::Txn { writes, .. }) = (aim, &mut request) {
                     // The own admission is used up. That of the next migration is renewed, so that it holds against this holder.
                     let key = key::successor(id);
@@ -221,6 +257,10 @@ impl ClientCore {
             Aim::Succeed => is_next || self.io.succeeds(handle, hold) || self.is_former(hold),
             Aim::Take | Aim::Free => self.is_former(hold),
         };
+        let last = known.as_ref().and_then(|(hold, _)| hold.as_ref().ok());
+        let former = last
+            .filter(|hold| hold.program.host != self.control.program().host)
+            .map(|hold| Formers::add(items, id, hold));
         let (revision, number) = match known {
             None => (Revision(0), HoldNumber(1)),
             Some((Err(_), _)) => {
@@ -254,6 +294,7 @@ impl ClientCore {
         };
         if let Some(taking) = self.taking(ticket) {
             taking.step = Step::Leasing(revision, number);
+            taking.former = former;
             taking.admitted_next = admission.filter(|_| !is_admitted).map(|item| item.value.clone());
         }
         let request = MetaRequest::LeaseKeep { lease: session.0, ttl_ms: LEASE_MS };

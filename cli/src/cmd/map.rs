@@ -4,10 +4,11 @@
 //! `export` asks the service for an image, `kernel` makes a device of the connection, over `netlink`. `served` serves devices of
 //! the ublk driver. `device` knows what the kernel shows of devices: a device bears its image's identity, so that is never
 //! guessed. `record` has names and links, `watch` is the program that connects devices again and serves, with its `monitor`, and
-//! `unmap` gives them back.
+//! `unmap` gives them back. `fence` keeps a device from writing again after another host has had its image.
 
 mod device;
 mod export;
+mod fence;
 mod kernel;
 mod monitor;
 mod netlink;
@@ -25,6 +26,7 @@ use crate::error::CliError;
 use crate::output::{self, Table};
 use crate::units::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
+use client::AdminError;
 use device::{Backend, Device, Driver};
 use kernel::Kernel;
 use problem::MapError;
@@ -189,21 +191,46 @@ impl Directory {
         Ok((backend, record))
     }
 
+    fn refuse_fenced(&mut self, store: &Store, backend: &Backend, name: &str) -> Result<(), CliError> {
+        if self.is_fenced(store, backend)? { Err(MapError::Fenced(name.to_owned()).into()) } else { Ok(()) }
+    }
+
+    /// Services refuse in words only. Those that name the image's holder become an error that programs can match.
+    fn explain(&mut self, backend: &Backend, name: &str, error: CliError) -> CliError {
+        let CliError::Map(MapError::Refused { why, .. } | MapError::Served(why)) = &error else {
+            return error;
+        };
+        let Ok(Some(placement::Hold { program, since_ms, .. })) = self.hold(backend) else { return error };
+        let source =
+            AdminError::Held { host: program.host, pid: program.pid, program: program.program, since_ms };
+        match why.contains(&source.to_string()) {
+            true => CliError::Admin { what: format!("use image '{name}'"), source },
+            false => error,
+        }
+    }
+
     /// Makes an image a device, or connects the device that it is.
     fn map(&mut self, store: &Store, name: &str, socket: &Path, driver: Driver) -> Result<Mapped, CliError> {
         let (backend, mut record) = self.describe(name, socket, driver)?;
         let old = device::find(&backend);
         record.driver = old.map_or(driver, |device| device.driver);
+        self.refuse_fenced(store, &backend, name)?;
         if record.driver == Driver::Ublk {
-            return wait_for_server(store, &backend, record);
+            return wait_for_server(store, &backend, record)
+                .map_err(|error| self.explain(&backend, name, error));
         }
         let mut kernel = Kernel::open()?;
-        let export = export::open(socket, name)?;
+        let export = export::open(export::connect(socket)?, socket, name)
+            .map_err(|error| self.explain(&backend, name, error.into()))?;
+        self.refuse_fenced(store, &backend, name)?;
+        let first = export.is_writable().then(|| self.first_hold(&backend)).transpose()?;
 
         let _lock = store.lock()?;
         // Before there is a device, so that none is without a name.
         store.keep(&backend, &record)?;
-        let device = match device::find(&backend) {
+        let old = device::find(&backend);
+        store.keep_first_hold(&backend, old.and(store.first_hold(&backend)).or(first))?;
+        let device = match old {
             Some(device) => {
                 kernel.reconnect(device, &export, &backend)?;
                 device

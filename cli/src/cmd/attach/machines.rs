@@ -7,7 +7,7 @@ use crate::cmd::map::record::escaped;
 use crate::deadline::Deadline;
 use crate::error::CliError;
 use crate::own_image;
-use drystone::{AdminDone, Change, Client, Hosting, Options};
+use drystone::{AdminDone, Change, Client, Hosting, OpenMode, Options};
 use local::vhost;
 use placement::layers::{self, Snapshot};
 use placement::{Image, ImageState, key};
@@ -114,7 +114,8 @@ impl Way {
     /// Serves a machine until it goes.
     fn serve(&self, stream: UnixStream, name: &str) {
         let former = own_image::has_ended();
-        let opened = own_image::open(&self.addresses, self.hosting, name, former, &self.stop);
+        let opened =
+            own_image::open(&self.addresses, self.hosting, name, OpenMode::Exclusive, former, &self.stop);
         match opened {
             Ok((client, image)) => {
                 tracing::info!(name, "a virtual machine uses it");

@@ -120,6 +120,10 @@ impl Backend {
     pub fn is_of(&self, image: ImageId) -> bool {
         self.0.ends_with(&format!(":{image}"))
     }
+    /// The image's number; `None` for a snapshot.
+    pub fn image(&self) -> Option<ImageId> {
+        self.0.rsplit(':').next()?.parse().ok()
+    }
     /// The text.
     pub fn as_str(&self) -> &str {
         &self.0

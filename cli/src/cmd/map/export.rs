@@ -28,10 +28,21 @@ pub struct Export {
     pub flags: u16,
 }
 
-/// Asks the service at a socket for an image.
-pub fn open(socket: &Path, image: &str) -> Result<Export, MapError> {
+impl Export {
+    /// Whether it takes changes.
+    pub fn is_writable(&self) -> bool {
+        self.flags & proto::export_flag::READ_ONLY == 0
+    }
+}
+
+/// Connects to the service at a socket.
+pub fn connect(socket: &Path) -> Result<UnixStream, MapError> {
+    UnixStream::connect(socket).map_err(|source| MapError::NoService { socket: socket.to_owned(), source })
+}
+
+/// Asks that service for an image.
+pub fn open(connection: UnixStream, socket: &Path, image: &str) -> Result<Export, MapError> {
     let no_service = |source: io::Error| MapError::NoService { socket: socket.to_owned(), source };
-    let connection = UnixStream::connect(socket).map_err(no_service)?;
     let limit = |limit| connection.set_read_timeout(limit).and_then(|()| connection.set_write_timeout(limit));
     limit(Some(ANSWER_LIMIT)).map_err(no_service)?;
     let (size_bytes, flags) = match greet(&connection, image) {

@@ -67,6 +67,9 @@ pub enum MapError {
         /// The image's name.
         image: String,
     },
+    /// See `fence`.
+    #[error("the device of image '{0}' is fenced: another host has had the image since it was mapped")]
+    Fenced(String),
     /// No such thing is mapped.
     #[error("'{0}' is not mapped on this host")]
     NotMapped(String),
@@ -134,6 +137,9 @@ impl MapError {
             Self::Kernel { .. } => "`dmesg` may say more".into(),
             Self::Removed { image, .. } => {
                 format!("give the device back: drystone unmap --force {}", shell_word(Path::new(image)))
+            }
+            Self::Fenced(image) => {
+                format!("unmount it, run `drystone unmap {}`, and map it again", shell_word(Path::new(image)))
             }
             Self::NotMapped(_) | Self::Foreign(_) => "`drystone map ls` shows what is".into(),
             Self::InUse { image, users, .. } => {

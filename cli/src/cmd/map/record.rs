@@ -17,6 +17,7 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use wire::HoldNumber;
 
 /// For tests: a folder that stands for `/`.
 const ROOT_VARIABLE: &str = "DRYSTONE_MAP_ROOT";
@@ -230,6 +231,23 @@ impl Store {
         std::fs::read_to_string(self.root.join(RUNNING).join(format!("{}{WHY}", backend.as_str()))).ok()
     }
 
+    fn hold_note(&self, backend: &Backend) -> PathBuf {
+        self.root.join(RUNNING).join(format!(".{}.hold", backend.as_str()))
+    }
+
+    /// Notes the first hold number that can be a device's own. `None`: it never holds its image.
+    pub fn keep_first_hold(&self, backend: &Backend, first: Option<HoldNumber>) -> Result<(), CliError> {
+        match first {
+            Some(first) => self.write(&self.hold_note(backend), &first.0.to_string()),
+            None => remove(&self.hold_note(backend)).map(|_| ()),
+        }
+    }
+
+    /// What was noted. Devices of older versions have no note until they are connected again.
+    pub fn first_hold(&self, backend: &Backend) -> Option<HoldNumber> {
+        std::fs::read_to_string(self.hold_note(backend)).ok()?.parse().ok().map(HoldNumber)
+    }
+
     /// Whether a process watches.
     pub fn is_watched(&self) -> bool {
         matches!(self.watcher(FlockOperation::NonBlockingLockShared), Ok(None))
@@ -293,6 +311,7 @@ impl Store {
     pub fn forget(&self, backend: &Backend, record: Option<&Record>) -> Result<(), CliError> {
         remove(&self.running(backend))?;
         self.tell(backend, None)?;
+        self.keep_first_hold(backend, None)?;
         let Some(record) = record else { return Ok(()) };
         let link = self.link_path(record)?;
         if link.is_symlink() {

@@ -4,13 +4,15 @@
 //! A device and its requests outlive this program. Its next start finds the device by the record of its image, makes sure by the
 //! driver's mark that it is the same, takes the image over from its former self, and gets the requests that have waited.
 
+use super::Directory;
 use super::device::{self, Backend, Device};
 use super::problem::MapError;
 use super::record::{Record, Store};
+use crate::cluster::Cluster;
 use crate::deadline::Deadline;
 use crate::error::CliError;
 use crate::own_image;
-use drystone::{Client, Hosting, ImageHandle};
+use drystone::{Client, Hosting, ImageHandle, OpenMode};
 use local::ublk::{Control, DEPTH, Served, State, UblkError};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -281,14 +283,35 @@ impl Order {
         Ok(None)
     }
 
-    /// Opens the image, for this host only.
+    /// Opens the image for this host only; for a fenced device, to read it.
     fn open(&self, served: &Served) -> Result<(Client, ImageHandle), CliError> {
+        let Self { store, backend, record, .. } = self;
+        let mut directory = Directory { cluster: Cluster::at(&self.addresses)?, id: self.cluster };
+        if directory.is_fenced(store, backend)? {
+            tracing::warn!("{}", MapError::Fenced(record.image.clone()));
+            return self.open_as(served, OpenMode::ReadOnly);
+        }
+        let opened = self.open_as(served, OpenMode::Exclusive)?;
+        directory.refuse_fenced(store, backend, &record.image)?;
+        if device::find(backend).and(store.first_hold(backend)).is_none() {
+            store.keep_first_hold(backend, Some(directory.first_hold(backend)?))?;
+        }
+        Ok(opened)
+    }
+
+    fn open_as(&self, served: &Served, mode: OpenMode) -> Result<(Client, ImageHandle), CliError> {
         let (ended, host, own) = (own_image::has_ended(), own_image::host_name(), std::process::id());
         // One device serves an image here, so that a holder in this very process has ended, too.
         let former = move |holder: &str, pid| ended(holder, pid) || (holder == host && pid == own);
         let name = &self.record.image;
-        let (client, image) =
-            own_image::open(&self.addresses, Hosting::default().for_event_fd(), name, former, &served.stop)?;
+        let (client, image) = own_image::open(
+            &self.addresses,
+            Hosting::default().for_event_fd(),
+            name,
+            mode,
+            former,
+            &served.stop,
+        )?;
         let is_same = |info: drystone::ImageInfo| {
             Backend::of(self.cluster, info.id).at(client.snapshot_of(image)) == self.backend
         };

@@ -55,12 +55,14 @@ pub fn run(global: &Global, args: &UnmapArgs) -> Result<(), CliError> {
             }
         }
         let _lock = store.lock()?;
+        let first = store.first_hold(&backend);
         // First of all, or the watching program would connect it again.
         store.forget(&backend, record.as_ref())?;
         if let Some(device) = device {
             done = format!("{image}: unmapped");
             if let Err(error) = free(device, &backend) {
                 if let Some(record) = &record {
+                    store.keep_first_hold(&backend, first)?;
                     store.keep(&backend, record)?;
                     store.link(record, device)?;
                 }

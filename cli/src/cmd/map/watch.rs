@@ -10,7 +10,7 @@ use super::monitor::Monitor;
 use super::problem::MapError;
 use super::record::{Record, Store};
 use super::served::Servers;
-use super::{Directory, DriverName, choose, export, only_root};
+use super::{Directory, DriverName, choose, export, fence, only_root};
 use crate::cluster::addresses;
 use crate::cmd::Global;
 use crate::cmd::attach::process;
@@ -205,6 +205,7 @@ impl Watch<'_> {
                     let _ = output::line(&format!("{image} is {}", path.display()));
                     false
                 }
+                Err(CliError::Map(MapError::Fenced(_))) => false,
                 Ok(None) => {
                     task.due = Deadline::after(PAUSE);
                     true
@@ -280,6 +281,9 @@ impl Watch<'_> {
                     task.failed(&record.image, &error);
                     match error {
                         CliError::Map(MapError::NoService { .. } | MapError::NoAnswer { .. }) => wait = HURRY,
+                        CliError::Map(MapError::Fenced(_)) => {
+                            (*wanted, task.due) = (false, Deadline::after(PAUSE))
+                        }
                         _ => task.due = Deadline::after(PAUSE),
                     }
                 }
@@ -297,19 +301,34 @@ fn connect_one(
     backend: &Backend,
     record: &Record,
 ) -> Result<Device, CliError> {
-    let export = export::open(&record.socket, &record.image)?;
+    let connection = export::connect(&record.socket)?;
     let cluster = match directory {
         Some(cluster) => cluster,
         None => directory.insert(Directory::connect(global, store)?),
     };
+    let mut export = None;
+    if !cluster.is_fenced(store, backend)? {
+        let opened = export::open(connection, &record.socket, &record.image)?;
+        export = (!cluster.is_fenced(store, backend)?).then_some(opened);
+    }
+    let lacks_note =
+        store.first_hold(backend).is_none() && export.as_ref().is_some_and(|export| export.is_writable());
+    let first = lacks_note.then(|| cluster.first_hold(backend)).transpose()?;
     // The name may be another image's by now.
-    let is_same = cluster.backend(&record.image)? == *backend;
+    let is_same = export.is_none() || cluster.backend(&record.image)? == *backend;
     let _lock = store.lock()?;
     let device =
         device::find(backend).filter(|_| store.all_running().iter().any(|(found, _)| found == backend));
     let device = device.ok_or_else(|| MapError::NotMapped(record.image.clone()))?;
     if !is_same {
         return Err(MapError::Removed { device, image: record.image.clone() }.into());
+    }
+    let Some(export) = export else {
+        kernel.reconnect(device, &fence::dead_end(device)?, backend)?;
+        return Err(MapError::Fenced(record.image.clone()).into());
+    };
+    if lacks_note {
+        store.keep_first_hold(backend, first)?;
     }
     kernel.reconnect(device, &export, backend)?;
     Ok(device)

@@ -100,8 +100,15 @@ impl Local {
     fn stage(&self, access: &Access, path: &str) -> Result<()> {
         if Mount::at(path)?.is_none() {
             wait(self.driver.volume(&self.id))?;
-            let Some(kind) = access.file_system else { return self.map(access.sharing).map(drop) };
             // A device that an earlier attempt has left may have been fenced since.
+            let Some(kind) = access.file_system else {
+                return match self.map(access.sharing) {
+                    Err(_) if self.device()?.is_some() && self.unmap().is_ok() => {
+                        self.map(access.sharing).map(drop)
+                    }
+                    mapped => mapped.map(drop),
+                };
+            };
             self.unmap()?;
             if let Err(error) = self.mount(access, kind, path) {
                 return self.unmap().and(Err(error));
