@@ -4,6 +4,9 @@ use crate::rig::*;
 use crate::worker::Worker;
 use std::io::{BufRead, BufReader, Write};
 
+/// Of `drystone map`. The CSI driver takes a device that is there.
+const DRIVERS: [&str; 2] = ["nbd", "ublk"];
+
 fn first_byte(device: &str) -> String {
     sh(&format!("dd if={device} bs=4k count=1 iflag=direct | head -c1"))
 }
@@ -51,7 +54,15 @@ fn a_dead_worker_is_fenced() {
     let (rig, id) = (&worker.rig, &worker.rig.create(blank("v", MIB)));
     let (mut service, mut write) = other_worker(rig, id, "");
     assert!(write(b'a').contains("wrote"));
-    assert!(rig.call(worker.staging(id, &block())).unwrap_err().message().contains("in use by"));
+    let refusal =
+        refused!(rig, FailedPrecondition, NodeStageVolumeRequest { ..worker.staging(id, &block()) });
+    assert!(refusal.message().contains("in use by"));
+    for driver in DRIVERS {
+        let said =
+            output(&mut rig.net.command(&drystone_program(), &format!("--json map {id} --driver={driver}")))
+                .unwrap_err();
+        assert!(said.contains(r#""kind":"in_use""#), "{said}");
+    }
     service.signal(Signal::STOP);
     until(|| rig.call(worker.staging(id, &block())).is_ok());
     let device = &worker.up(id, &block());
@@ -59,4 +70,96 @@ fn a_dead_worker_is_fenced() {
     assert!(write(b'b').contains("failed"));
     assert_eq!(first_byte(device), "a");
     worker.down(id);
+}
+
+#[test]
+#[ignore = "in the guest"]
+fn a_fenced_device_stays_fenced_when_its_service_restarts() {
+    let mut worker = Worker::new();
+    let write = |byte: char| {
+        DRIVERS.map(|name| {
+            let script =
+                format!("echo {byte} | dd of=/dev/drystone/ssd/{name} bs=4k conv=sync,nocreat oflag=direct");
+            output(command("sh", "-c").arg(script)).is_ok()
+        })
+    };
+    let socket = worker.rig.files.path("other.sock");
+    let mut other = worker.rig.net.command("unshare", "--uts sh -c");
+    other.arg(format!("hostname other; exec {} attach --socket={socket}", drystone_program()));
+    let _other = worker.rig.files.start("other", &mut other);
+    let write_there = |name: &str| {
+        output(
+            command("qemu-io", &format!("-f raw nbd+unix:///{name}?socket={socket} -c"))
+                .arg("write -P98 0 4k"),
+        )
+    };
+    for name in DRIVERS {
+        worker.rig.net.drystone(&format!("image create {name} --pool=ssd --size=1M"));
+        worker.rig.net.drystone(&format!("map {name} --driver={name}"));
+    }
+    assert_eq!(write('a'), [true; 2]);
+
+    // The other host comes and goes while nothing here could notice.
+    worker.services.clear();
+    DRIVERS.iter().for_each(|name| until(|| write_there(name).is_ok()));
+    worker.restart_services();
+    assert_eq!(write('c'), [false; 2]);
+    for name in DRIVERS {
+        let said =
+            output(&mut worker.rig.net.command(&drystone_program(), &format!("map {name}"))).unwrap_err();
+        assert!(said.contains("is fenced"), "{said}");
+        write_there(name).unwrap();
+    }
+
+    // New devices are sound, also as the destination of a migration.
+    worker.rig.call(worker.staging("nbd", &block())).unwrap();
+    for words in ["unmap ublk", "attach admit ublk", "map ublk --driver=ublk"] {
+        worker.rig.net.drystone(words);
+    }
+    assert_eq!(DRIVERS.map(|name| first_byte(&format!("/dev/drystone/ssd/{name}"))), ["b"; 2]);
+    assert_eq!(write('d'), [true; 2]);
+    worker.restart_services();
+    assert_eq!(write('e'), [true; 2]);
+}
+
+#[test]
+#[ignore = "in the guest"]
+fn a_node_serves_with_one_cpu_512_mib_and_no_privileges() {
+    let mut worker = Worker::new();
+    let group = &worker.rig.files.path("cgroup");
+    sh(&format!(
+        "mkdir {group}; mount -t cgroup2 none {group}; cd {group}; echo +cpu +memory >cgroup.subtree_control
+         mkdir pod; echo 100000 100000 >pod/cpu.max; echo 512M >pod/memory.max; echo 0 >pod/memory.swap.max"
+    ));
+    // As the operator's pod without `disks`, with the locked memory that container runtimes allow.
+    let confined = format!(
+        "echo $$ >{group}/pod/cgroup.procs; ulimit -l 8192
+         exec setpriv --no-new-privs --bounding-set=-all --inh-caps=-all {} node --config={}",
+        drystone_program(),
+        worker.rig.files.path("n1.toml")
+    );
+    let restart = |rig: &mut Rig| {
+        rig.nodes.clear();
+        until(|| {
+            [7700, 7710, 7780]
+                .iter()
+                .all(|port| std::net::TcpListener::bind(format!("{}.1:{port}", rig.net.0)).is_ok())
+        });
+        let starts =
+            || std::fs::read_to_string(rig.files.path("node.log")).unwrap().matches("ready {").count();
+        let (before, node) = (starts(), rig.files.start("node", command("sh", "-ec").arg(&confined)));
+        until(|| starts() > before);
+        assert!(sh(&format!("grep CapPrm /proc/{}/status", node.0.id())).ends_with("0000000000000000"));
+        rig.nodes.push(node);
+    };
+    restart(&mut worker.rig);
+    let id = &worker.rig.create(blank("v", 64 * MIB));
+    let device = worker.up(id, &block());
+    sh(&format!("qemu-io -f raw -t none -c 'write -P7 0 64M' {device}"));
+    restart(&mut worker.rig);
+    sh(&format!("qemu-io -f raw -t none -c 'read -P7 0 64M' {device}"));
+    worker.down(id);
+    let counts = sh(&format!("cat {group}/pod/memory.peak {group}/pod/memory.events; umount {group}"));
+    println!("peak bytes: {counts}");
+    assert!(counts.contains("\nmax 0\n") && !counts.starts_with('0'));
 }

@@ -84,14 +84,12 @@ fn cut_off_calls_format_once_and_only_what_is_blank() {
 #[ignore = "in the guest"]
 fn huge_volumes_are_staged_by_impatient_callers() {
     let worker = Worker::new();
-    // What mkfs.ext4 writes grows with the size, and the nodes' disks are the guest's memory.
-    for (kind, bytes) in [("xfs", 64 << 40), ("ext4", 1 << 40)] {
+    let bytes = 64 << 40;
+    for kind in ["xfs", "ext4"] {
         let (rig, how) = (&worker.rig, &access(kind, SingleNodeWriter));
         let id = &rig.create(blank(kind, bytes));
         let is_mounted = || sh("cat /proc/mounts").contains(id);
-        until(|| {
-            rig.call_within(Duration::from_millis(500), worker.staging(id, how)).is_some() || is_mounted()
-        });
+        while rig.call_within(Duration::from_secs(2), worker.staging(id, how)).is_none() && !is_mounted() {}
         let file = worker.up(id, how) + "/file";
         sh(&format!("echo kept >{file}; sync {file}"));
         assert!(worker.statistics(id).usage[0].total > bytes / 10 * 9);

@@ -3,7 +3,7 @@
 use crate::rig::*;
 
 pub struct Worker {
-    services: Vec<Process>,
+    pub services: Vec<Process>,
     pub rig: Rig,
 }
 
@@ -13,8 +13,8 @@ impl Worker {
             std::env::var_os("DRYSTONE_GUEST_DRIVER").is_some(),
             "this takes /run/drystone: run it in the guest only"
         );
-        // One node: the guest is slow, and copies do not matter here.
-        let mut worker = Self { services: Vec::new(), rig: Rig::with_disks(1, 1024 * MIB) };
+        // One node: the guest is slow, and copies do not matter here. `mkfs.ext4` writes 1 GiB to the largest volume.
+        let mut worker = Self { services: Vec::new(), rig: Rig::with_disks(1, 1400 * MIB) };
         worker.restart_services();
         worker
     }
