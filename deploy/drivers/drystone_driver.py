@@ -52,6 +52,8 @@ class Image(TypedDict):
     disk_bytes: int
     ancestors: int
     labels: dict[str, str]
+    #: Absent if there are none.
+    limits: dict[str, int]
 
 
 class Pool(TypedDict):

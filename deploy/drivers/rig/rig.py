@@ -16,12 +16,13 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import pytest
 
 HERE = Path(__file__).parent
-INSTALL = HERE.parent / "install"
+#: Where the package has it.
+INSTALL = Path("/usr/share/drystone/deploy/drivers/install")
 ROOT = Path("/dev/shm")
 PROGRAM = Path("/usr/local/lib/drystone.real")
 HAS_NBD = Path("/sys/module/nbd").exists()
@@ -72,6 +73,13 @@ def sources(variable: str) -> list[Any]:
     return found or [pytest.param(None, id="no-sources")]
 
 
+def lacking(variable: str) -> NoReturn:
+    """Fails a test that needs what a variable names, unless the caller has chosen to do without."""
+    if variable in os.environ.get("WITHOUT", "").split():
+        pytest.skip(f"NOT RUN: without {variable}")
+    pytest.fail(f"set {variable} (docs/platforms.md), or WITHOUT={variable} to skip its tests", pytrace=False)
+
+
 class Nodes:
     def __init__(self, program: Path, port: int) -> None:
         addresses = {node: f"127.0.0.{node}:{port}" for node in (1, 2, 3)}
@@ -83,6 +91,7 @@ class Nodes:
             (config := home / "node.toml").write_text(
                 f'[cluster]\nid = "{port:032}"\nvoters = [{voters}]\n[node]\nid = {node}\nhost = "node{node}"\n'
                 f'http = "127.0.0.1:0"\ndata_dir = "{home}/data"\ndisks = ["{home}/disk"]\ncores = 1\nspin_us = 0\n'
+                "cpus = []\n"
             )
             sh(program, "disk", "prepare", home / "disk", "--create=512M", "--slices=1", "--config", config)
             self.processes.append(spawn(program, "node", "--config", config))
@@ -117,9 +126,12 @@ class Nodes:
                 until(lambda: not self.call("status")["nodes"][0]["up"])
             yield
         finally:
-            for process in self.processes[:count]:
-                process.send_signal(signal.SIGCONT)
-            self.settle()
+            self.resume()
+
+    def resume(self) -> None:
+        for process in self.processes:
+            process.send_signal(signal.SIGCONT)
+        self.settle()
 
 
 class Host:
@@ -267,6 +279,7 @@ def session_rig() -> Rig:
         sh("mount", "-t", "overlay", "-o", f"lowerdir=/{name},upperdir={upper},workdir={work}", "rig", f"/{name}")
     Path("/etc/hosts").write_text("127.0.0.1 localhost a b c\n")
     shutil.copy(Path(os.environ["PROGRAMS"], "drystone"), PROGRAM)
+    sh(HERE.parents[1] / "package/drivers", "/")
     shutil.copy(HERE / "loop_map.py", "/usr/local/lib")
     sh("install", HERE / "drystone", HERE / "ssh", "/usr/bin")
     for user in ("drystone", "oneadmin", "drystone-cinder", "libvirt-qemu"):
