@@ -4,8 +4,11 @@ package PVE::Storage::Custom::DrystonePlugin;
 
 use v5.36;
 
+use IO::File ();
+use IPC::Open3 qw(open3);
 use JSON qw(decode_json encode_json);
 use List::Util qw(any first min);
+use POSIX qw(WNOHANG);
 use Time::HiRes ();
 
 use PVE::Tools ();
@@ -27,6 +30,7 @@ my $STALE_LIMIT_S = 300;
 my $RECONNECT_S = 300;
 my $OPEN_S = 10;
 my $POLL_S = 0.2;
+my $LOOKS_PER_POLL = 20;
 # The exit code of timeout(1).
 my $KILLED = 137;
 my $VOLUME = qr/(vm|base)-(\d+)-[\w.+-]+/a;
@@ -35,33 +39,40 @@ push @PVE::Storage::Plugin::SHARED_STORAGE, 'drystone'; ## no critic (ProhibitPa
 
 # Calling drystone
 
-# Returns the answer, or undef and a failure with `kind` and `message`.
-my sub attempt ($limit_s, $words, %streams) {
+my sub command (@words) {
     my $env = -e $SERVICE_ENV ? PVE::Tools::file_get_contents($SERVICE_ENV) : '';
-    my @cluster = map { "--cluster=$_" } $env =~ /.*^DRYSTONE_CLUSTER=["']?([^"'\s]+)/ms;
+    return (qw(drystone --json), (map { "--cluster=$_" } $env =~ /.*^DRYSTONE_CLUSTER=["']?([^"'\s]+)/ms), @words);
+}
+
+my sub silence ($limit_s) { return { kind => 'unreachable', message => "the cluster did not answer in $limit_s s" } }
+
+my sub is_silence ($failure) { return $failure && $failure->{kind} eq 'unreachable' }
+
+# Returns the answer, or undef and a failure with `kind` and `message`.
+my sub outcome ($code, $out, @errors) {
+    # Proxmox' daemons run in taint mode.
+    return decode_json(($out =~ /(.+)/s)[0] // '{}') if $code == 0;
+    return (undef, eval { decode_json($errors[-1])->{error} } // { kind => 'failed', message => "@errors" });
+}
+
+my sub attempt ($limit_s, $words, %streams) {
     my ($out, @errors) = ('');
     my $code = PVE::Tools::run_command(
-        [qw(timeout --foreground --signal=KILL), $limit_s, qw(drystone --json), @cluster, @$words],
+        [qw(timeout --foreground --signal=KILL), $limit_s, command(@$words)],
         noerr => 1,
         errfunc => sub ($line) { push @errors, $line },
         $streams{output} ? () : (outfunc => sub ($line) { $out .= $line }),
         %streams,
     );
-    # Proxmox' daemons run in taint mode.
-    return decode_json(($out =~ /(.+)/s)[0] // '{}') if $code == 0;
-    return (undef, { kind => 'unreachable', message => "the cluster did not answer in $limit_s s" }) if $code == $KILLED;
-    return (undef, eval { decode_json($errors[-1])->{error} } // { kind => 'failed', message => "@errors" });
+    return $code == $KILLED ? (undef, silence($limit_s)) : outcome($code, $out, @errors);
 }
 
 my sub checked ($answer, $failure = undef) {
     return $answer // die "drystone: $failure->{message}\n";
 }
 
-my sub change (@words) { return checked(attempt($CHANGE_LIMIT_S, \@words)) }
-
 # For changes that an earlier call may have made already.
-my sub change_unless ($kind, @words) {
-    my ($answer, $failure) = attempt($CHANGE_LIMIT_S, \@words);
+my sub checked_unless ($kind, $answer, $failure = undef) {
     return $failure && $failure->{kind} eq $kind ? undef : checked($answer, $failure);
 }
 
@@ -69,11 +80,55 @@ my sub query ($scfg, @words) {
     return attempt(($scfg->{'drystone-timeout'} // $QUERY_LIMIT_MS) / 1000, \@words);
 }
 
+# Runs a change for as long as the cluster answers queries. A short fixed limit would not do: while a node is down, a
+# removal has to wait for that node's clients to turn up elsewhere.
+my sub watched ($scfg, @words) {
+    my ($out, $errors) = map { IO::File->new_tmpfile // die "drystone: no temporary file: $!\n" } 1 .. 2;
+    my $pid = open3(my $in, '>&' . fileno $out, '>&' . fileno $errors, command(@words));
+    my ($deadline, $looks, $failure) = (time + $CHANGE_LIMIT_S, 0);
+    while (!waitpid $pid, WNOHANG) {
+        if (is_silence($failure) || time > $deadline) {
+            kill KILL => $pid;
+            waitpid $pid, 0;
+            return (undef, is_silence($failure) ? $failure : silence($CHANGE_LIMIT_S));
+        }
+        Time::HiRes::sleep($POLL_S / $LOOKS_PER_POLL);
+        (undef, $failure) = query($scfg, qw(pool ls)) if ++$looks % $LOOKS_PER_POLL == 0;
+    }
+    my $code = $?;
+    $_->seek(0, 0) for $out, $errors;
+    return outcome($code, join('', $out->getlines), $errors->getlines);
+}
+
+my sub change ($scfg, @words) { return checked(watched($scfg, @words)) }
+
+my sub change_unless ($scfg, $kind, @words) { return checked_unless($kind, watched($scfg, @words)) }
+
+# A change that was cut off may have taken effect. It leaves a note, by which the next attempt knows the result for its own.
+my sub note_of ($subject) { return "$LAST_ANSWERS/cut-off.$subject" }
+
+my sub noted ($subject) {
+    return -e note_of($subject) ? (PVE::Tools::file_get_contents(note_of($subject)) =~ /(.*)/)[0] : undef;
+}
+
+my sub change_noting ($scfg, $subject, $note, @words) {
+    my ($answer, $failure) = watched($scfg, @words);
+    mkdir $LAST_ANSWERS;
+    PVE::Tools::file_set_contents(note_of($subject), $note) if is_silence($failure);
+    unlink note_of($subject) if $answer;
+    return checked($answer, $failure);
+}
+
+# These two do not need the cluster.
+my sub mapped () { return checked(attempt($CHANGE_LIMIT_S, [qw(map ls)]))->@* }
+
+my sub unmap ($export) { return checked_unless('not_found', attempt($CHANGE_LIMIT_S, ['unmap', $export])) }
+
 # Returns the answer, or the last one if the cluster is silent, and its age in seconds.
 my sub query_or_recall ($scfg, $storeid, @words) {
     my $file = "$LAST_ANSWERS/$storeid.$words[0]";
     my ($answer, $failure) = query($scfg, @words);
-    if ($failure && $failure->{kind} eq 'unreachable' && -e $file) {
+    if (is_silence($failure) && -e $file) {
         my $age = time - (stat $file)[9];
         warn "drystone: $failure->{message}; storage '$storeid' is shown as it was $age s ago\n";
         return (decode_json(PVE::Tools::file_get_contents($file)), $age);
@@ -108,8 +163,41 @@ my sub export_of ($storeid, $volname, $snap) {
     return image_of($storeid, $volname) . "\@$name";
 }
 
+my sub create ($scfg, @words) {
+    my $call = sprintf '%d-%.6f', $$, Time::HiRes::time;
+    return change_noting($scfg, $call, "@words", 'image', @words, "--label=pve.call=$call");
+}
+
+# Removes an image whose creation was reported as failed, unless somebody has found and used it since.
+my sub remove_orphan ($scfg, $image) {
+    my ($call) = ($image->{labels}{'pve.call'} // '') =~ /\A([\d.-]+)\z/a;
+    return 0 if !$call || !noted($call);
+    my $info = change($scfg, qw(image info --no-users), $image->{name});
+    return 0 if !$info->{space};
+    my $is_blank = !$info->{space}{used_bytes} && !$info->{snapshots}->@*;
+    my $removed = $is_blank && change_unless($scfg, 'in_use', qw(image rm --yes), $image->{name});
+    unlink note_of($call);
+    return $removed;
+}
+
+my sub rename_image ($scfg, $image, $new) {
+    return change_noting($scfg, $image, images($scfg)->{$image}{id}, qw(image rename), $image, $new);
+}
+
+# The name that a call which was cut off has given a volume, if it begins as wanted.
+my sub renamed ($scfg, $storeid, $volname, $wanted) {
+    my $old = image_of($storeid, $volname);
+    my $id = noted($old) // return;
+    my $images = images($scfg);
+    my $image = (first { $_->{id} == $id && !$images->{$old} } values %$images) // return;
+    my ($name) = $image->{name} =~ /\A\Q$storeid\E\.(\Q$wanted\E.*)/ or return;
+    unlink note_of($old);
+    return $name;
+}
+
 my sub new_name ($scfg, $storeid, $vmid, $name) {
     my $images = images($scfg);
+    delete $images->@{ grep { /\A\Q$storeid.vm-$vmid-\E/ && remove_orphan($scfg, $images->{$_}) } keys %$images };
     my @taken = map { /\A\Q$storeid\E\.($VOLUME)\z/ ? $1 : () } keys %$images;
     $name ||= PVE::Storage::Plugin::get_next_vm_diskname(\@taken, $storeid, $vmid, 'raw', $scfg);
     die "drystone: a volume of guest $vmid is named vm-$vmid-*, not '$name'\n" if $name !~ /\Avm-\Q$vmid\E-/;
@@ -120,17 +208,17 @@ my sub new_name ($scfg, $storeid, $vmid, $name) {
 my sub below ($base, $name) { return $base ? "$base/$name" : $name }
 
 my sub device_of ($export) {
-    return first { $_->{image} eq $export && $_->{path} } change(qw(map ls))->@*;
+    return first { $_->{image} eq $export && $_->{path} } mapped();
 }
 
 my sub unmap_idle ($export) {
     my $device = device_of($export);
-    change('unmap', $export) if $device && !$device->{used}->@*;
+    unmap($export) if $device && !$device->{used}->@*;
     return;
 }
 
 my sub unmap_with_snapshots ($image) {
-    change('unmap', $_) for grep { /\A\Q$image\E(?:\@|\z)/ } map { $_->{image} } change(qw(map ls))->@*;
+    unmap($_) for grep { /\A\Q$image\E(?:\@|\z)/ } map { $_->{image} } mapped();
     return;
 }
 
@@ -220,7 +308,7 @@ sub volume_size_info ($class, $scfg, $storeid, $volname, @) {
 sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $name, $kib, @) {
     die "drystone: volumes are raw, not $format\n" if $format ne 'raw';
     $name = new_name($scfg, $storeid, $vmid, $name);
-    change(qw(image create), image_of($storeid, $name), "--pool=$scfg->{pool}", sprintf '--size=%.0f', $kib * 1024);
+    create($scfg, 'create', image_of($storeid, $name), "--pool=$scfg->{pool}", sprintf '--size=%.0f', $kib * 1024);
     return $name;
 }
 
@@ -228,7 +316,7 @@ sub free_image ($class, $storeid, $scfg, $volname, @) {
     my $image = image_of($storeid, $volname);
     return if !images($scfg)->{$image};
     unmap_with_snapshots($image);
-    change_unless('not_found', qw(image rm --yes), $image);
+    change_unless($scfg, 'not_found', qw(image rm --yes), $image);
     return;
 }
 
@@ -237,22 +325,26 @@ sub volume_resize ($class, $scfg, $storeid, $volname, $size, $running = 0, $snap
     my $image = existing($scfg, $storeid, $volname);
     die "drystone: with drystone-nbd a running machine cannot see a new size: shut it down first\n"
         if $running && !device_of($image);
-    change(qw(image resize), $image, "--size=$size");
+    change($scfg, qw(image resize), $image, "--size=$size");
     my $deadline = time + $CHANGE_LIMIT_S;
     while (my $device = device_of($image)) {
         last if $device->{size_bytes} >= $size;
         die "drystone: $device->{path} has not grown: is drystone-map running?\n" if time > $deadline;
         Time::HiRes::sleep($POLL_S);
+        checked(query($scfg, qw(pool ls)));
     }
     return 1;
 }
 
 sub rename_volume ($class, $scfg, $storeid, $volname, $vmid, $name = undef, @) {
+    my $parent = ($class->parse_volname($volname))[3];
+    my $done = renamed($scfg, $storeid, $volname, $name || "vm-$vmid-");
+    return "$storeid:" . below($parent, $done) if $done;
     my $image = existing($scfg, $storeid, $volname);
     $name = new_name($scfg, $storeid, $name ? ($class->parse_volname($name))[2] : $vmid, $name);
     unmap_with_snapshots($image);
-    change(qw(image rename), $image, image_of($storeid, $name));
-    return "$storeid:" . below(($class->parse_volname($volname))[3], $name);
+    rename_image($scfg, $image, image_of($storeid, $name));
+    return "$storeid:" . below($parent, $name);
 }
 
 sub volume_has_feature ($class, $scfg, $feature, $storeid, $volname, $snap = undef, @) {
@@ -290,21 +382,21 @@ sub activate_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
         # Proxmox decides where a guest runs, and does not deactivate after every operation. So the image follows the
         # first write, and a left-over device, which may have been fenced since, is replaced.
         unmap_idle($image);
-        change(qw(attach admit), $image);
+        change($scfg, qw(attach admit), $image);
     }
-    change('map', $export) if !$scfg->{'drystone-nbd'};
+    change($scfg, 'map', $export) if !$scfg->{'drystone-nbd'};
     return 1;
 }
 
 sub map_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
     existing($scfg, $storeid, $volname);
-    return change('map', export_of($storeid, $volname, $snap))->{path};
+    return change($scfg, 'map', export_of($storeid, $volname, $snap))->{path};
 }
 
 sub unmap_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
     my $export = export_of($storeid, $volname, $snap);
     # Several copies may be reading one snapshot.
-    $export =~ /\@/ ? unmap_idle($export) : change_unless('not_found', 'unmap', $export);
+    $export =~ /\@/ ? unmap_idle($export) : unmap($export);
     return 1;
 }
 
@@ -316,13 +408,16 @@ sub volume_snapshot_needs_fsfreeze (@) { return 1 }
 
 sub volume_snapshot ($class, $scfg, $storeid, $volname, $snap, @) {
     existing($scfg, $storeid, $volname);
-    change(qw(snap create), export_of($storeid, $volname, $snap));
+    my $export = export_of($storeid, $volname, $snap);
+    change_unless($scfg, 'not_found', qw(snap rm --yes), $export) if noted($export);
+    change_noting($scfg, $export, 'snapshot', qw(snap create), $export);
     return;
 }
 
 sub volume_snapshot_delete ($class, $scfg, $storeid, $volname, $snap, @) {
     return if !images($scfg)->{ image_of($storeid, $volname) };
-    change_unless('not_found', @$_, export_of($storeid, $volname, $snap)) for ['unmap'], [qw(snap rm --yes)];
+    unmap(my $export = export_of($storeid, $volname, $snap));
+    change_unless($scfg, 'not_found', qw(snap rm --yes), $export);
     return;
 }
 
@@ -346,20 +441,22 @@ sub volume_rollback_is_possible ($class, $scfg, $storeid, $volname, $snap, @) {
 }
 
 sub volume_snapshot_rollback ($class, $scfg, $storeid, $volname, $snap, @) {
-    change_unless('not_found', 'unmap', existing($scfg, $storeid, $volname));
-    change(qw(snap rollback --yes), export_of($storeid, $volname, $snap));
+    unmap(existing($scfg, $storeid, $volname));
+    change($scfg, qw(snap rollback --yes), export_of($storeid, $volname, $snap));
     return;
 }
 
 sub create_base ($class, $storeid, $scfg, $volname, @) {
     my (undef, $name, undef, $parent, undef, $is_base) = $class->parse_volname($volname);
     die "drystone: '$volname' is a template already\n" if $is_base;
-    my ($image, $base) = (existing($scfg, $storeid, $volname), $name =~ s/\Avm/base/r);
+    my $base = $name =~ s/\Avm/base/r;
+    return below($parent, $base) if renamed($scfg, $storeid, $volname, $base);
+    my $image = existing($scfg, $storeid, $volname);
     unmap_with_snapshots($image);
     # The new name comes last, so a call that was cut off can be repeated.
-    change_unless('not_found', qw(snap rm --yes), "$image\@$TEMPLATE");
-    change(qw(snap create), "$image\@$TEMPLATE");
-    change(qw(image rename), $image, image_of($storeid, $base));
+    change_unless($scfg, 'not_found', qw(snap rm --yes), "$image\@$TEMPLATE");
+    change($scfg, qw(snap create), "$image\@$TEMPLATE");
+    rename_image($scfg, $image, image_of($storeid, $base));
     return below($parent, $base);
 }
 
@@ -368,7 +465,7 @@ sub clone_image ($class, $scfg, $storeid, $volname, $vmid, $snap = undef, @) {
     die "drystone: a linked clone needs a template or a snapshot\n" if !$is_base && !$snap;
     my $name = new_name($scfg, $storeid, $vmid, undef);
     my @label = $is_base ? "--label=pve.base=$source" : ();
-    change(qw(image clone), export_of($storeid, $volname, $snap), image_of($storeid, $name), @label);
+    create($scfg, 'clone', export_of($storeid, $volname, $snap), image_of($storeid, $name), @label);
     return below($is_base && $source, $name);
 }
 

@@ -6,6 +6,7 @@ import json
 import os
 import random
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
@@ -13,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from rig import INSTALL, MIB, CommandError, Host, Qemu, Rig, end, sh, sources, until
+from rig import INSTALL, MIB, CommandError, Host, Qemu, Rig, end, lacking, sh, sources, until, uri
 
 # Long timeouts, so that a busy machine fails no test.
 STORAGES = """\
@@ -74,7 +75,7 @@ class Pve:
 @pytest.fixture(params=sources("PVE_SOURCES"))
 def source(request: pytest.FixtureRequest) -> Path:
     if not request.param:
-        pytest.skip("NOT RUN: PVE_SOURCES names no sources of Proxmox VE")
+        lacking("PVE_SOURCES")
     return Path(request.param)
 
 
@@ -341,6 +342,52 @@ def test_cluster_away(rig: Rig, pve: Pve, nodes: int) -> None:
     assert len(rig.images()) == 1
 
 
+def cut_off(rig: Rig, pve: Pve, step: str, *call: object, applied: bool = True) -> None:
+    """Makes a call in which all nodes fall silent at one command: before it, or so that only its answer is lost."""
+    shim, mark = Path("/usr/sbin/drystone"), Path("/run/silent")
+    first = '/usr/bin/drystone "$@" >/dev/null' if applied else ":"
+    stop = f"kill -STOP {' '.join(str(node.pid) for node in rig.processes)}; touch {mark}"
+    script = f'#!/bin/sh\ncase "$*" in *"{step}"*) {first}; {stop} ;; esac\nexec /usr/bin/drystone "$@"\n'
+    sh("install", "/dev/stdin", shim, stdin=script)
+    CONFIG.write_text(STORAGES.replace("\tdrystone-timeout 50000\n", ""))
+    try:
+        with pytest.raises(CommandError, match=r"did not answer in 1\.5 s"):
+            pve(*call)
+        print(f"{call[0]} ended {time.time() - mark.stat().st_mtime:.2f} s into the silence")
+    finally:
+        sh("rm", "-f", shim, mark)
+        CONFIG.write_text(STORAGES)
+        rig.resume()
+
+
+@pytest.mark.parametrize("applied", [False, True])
+def test_silence_during_a_change(rig: Rig, pve: Pve, applied: bool) -> None:
+    def repeated(step: str, *call: object) -> Any:
+        cut_off(rig, pve, step, *call, applied=applied)
+        return pve(*call)
+
+    volume = repeated("image create", "vdisk_alloc", "nbd", 100, "raw", None, 64)
+    repeated("attach admit", "activate_volumes", [volume])
+    rig.a.write(pve.open(volume), 1)
+    repeated("image resize", "volume_resize", volume, MIB, 0)
+    for step, suffix in (("create", ""), ("rollback", "_rollback"), ("rm", "_delete")):
+        repeated(f"snap {step}", f"volume_snapshot{suffix}", volume, "s")
+    base = repeated("image rename", "vdisk_create_base", volume)
+    clone = repeated("image rename", "rename_volume", repeated("image clone", "vdisk_clone", base, 101), 102)
+    assert pve.volumes("nbd") == [base, clone] == ["nbd:base-100-disk-0", "nbd:base-100-disk-0/vm-102-disk-0"]
+    rig.a.verify(pve.open(clone), 1)
+    repeated("image rm", "vdisk_free", clone)
+    pve("vdisk_free", base)
+    rig.assert_empty()
+
+
+def test_orphan_with_data_is_kept(rig: Rig, pve: Pve) -> None:
+    cut_off(rig, pve, "image create", "vdisk_alloc", "nbd", 100, "raw", None, 64)
+    rig.a.write(orphan := uri("nbd.vm-100-disk-0"), 1)
+    assert pve.alloc("nbd") == "nbd:vm-100-disk-1"
+    rig.a.verify(orphan, 1)
+
+
 def test_degraded_and_full(rig: Rig, pve: Pve) -> None:
     def free() -> int:
         info = pve("storage_info")["dev"]
@@ -352,6 +399,7 @@ def test_degraded_and_full(rig: Rig, pve: Pve) -> None:
     with rig.hung(1):
         rig.a.write(pve.open(volume := pve.alloc("nbd")), 1)
         assert free() > 0
+        pve("vdisk_free", pve.alloc("nbd"))
     with rig.full():
         assert free() < MIB
         pve("vdisk_free", volume)
