@@ -12,6 +12,7 @@ from pathlib import PurePosixPath
 from xml.etree import ElementTree as ET
 
 import one_staging
+import one_tenants
 from drystone_driver import MIB, DrystoneError, Kind, Remote, plain, run, tolerating
 from one_model import CLUSTER, REMOTES, Disk, Place, child, encoded, is_yes, need, quiesced, received, show
 
@@ -134,7 +135,7 @@ def restore(location: str, vm_id: str, backup_id: str, increment: str, wanted: s
         for disk in urls:
             CLUSTER.remove(disk.image)
             CLUSTER.call("image", "rename", f"{disk.image}.restored", disk.image)
-            disk.label()
+            one_tenants.enrol(disk)
 
 
 ACTIONS = (prebackup, prebackup_live, postbackup, restore)

@@ -9,6 +9,7 @@ from pathlib import Path
 from xml.etree import ElementTree as ET
 
 import one_staging
+import one_tenants
 from drystone_driver import MIB, DrystoneError, Kind, run
 from one_model import CLUSTER, REMOTES, child, encoded, is_yes, need, new_source, received, split_source
 
@@ -82,7 +83,10 @@ def rm(number: str) -> None:
 
 
 def monitor(_number: str) -> str:
-    pool = CLUSTER.pool(need(received(), "DATASTORE/TEMPLATE/POOL_NAME"))
+    datastore = child(received(), "DATASTORE")
+    pool = CLUSTER.pool(need(datastore, "TEMPLATE/POOL_NAME"))
+    # No other action hears of a new budget.
+    one_tenants.rebalance(datastore)
     used, free = pool["used_bytes"] // MIB, pool["available_bytes"] // MIB
     return f"USED_MB={used}\nFREE_MB={free}\nTOTAL_MB={used + free}"
 

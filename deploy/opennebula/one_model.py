@@ -89,10 +89,6 @@ class Disk:
         place.host.run("mkdir", "-p", place.directory)
         place.host.run("ln", "-sfn", self.device, place.directory / f"disk.{self.id}")
 
-    def label(self) -> None:
-        owners = {"one.user": need(self.vm, "UID"), "one.group": need(self.vm, "GID")}
-        CLUSTER.label(self.image, {**owners, "one.datastore": need(self.xml, "DATASTORE_ID")})
-
 
 @contextmanager
 def quiesced(host: Remote, vm: ET.Element, mode: str, *, required: bool) -> Iterator[None]:

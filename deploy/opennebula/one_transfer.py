@@ -11,6 +11,7 @@ import uuid
 
 import one_backup
 import one_staging
+import one_tenants
 from drystone_driver import MIB, Kind, run, tolerating
 from one_model import CLUSTER, DRIVER, REMOTES, Disk, Place, encoded, need, quiesced, received, show, split_source
 
@@ -25,7 +26,7 @@ def _disk(location: str, vm_id: str) -> tuple[Place, Disk]:
 
 
 def _attach(place: Place, disk: Disk) -> None:
-    disk.label()
+    one_tenants.enrol(disk)
     place.host.device("attach", disk.image)
     disk.link(place)
 
@@ -74,6 +75,7 @@ def delete(location: str, vm_id: str, *_: str) -> None:
             else:
                 CLUSTER.remove(disk.image)
                 CLUSTER.remove(f"{disk.source}@for-{disk.image}")
+            one_tenants.dismiss(disk)
     with tolerating(Kind.HOST_AWAY):
         place.host.run("rm", "-rf", path)
 
@@ -82,6 +84,7 @@ def mvds(location: str, _source: str, vm_id: str, *_: str) -> None:
     place, disk = _disk(location, vm_id)
     _detach(place, disk)
     one_backup.forget(disk)
+    one_tenants.dismiss(disk)
 
 
 def cpds(location: str, target: str, snap_id: str, vm_id: str, *_: str) -> None:

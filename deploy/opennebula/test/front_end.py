@@ -13,7 +13,7 @@ REMOTES = Path("/var/lib/one/remotes")
 DOCUMENTS = Path("/var/lib/one/documents")
 STAGING = Path("/var/lib/one/staging")
 VIRSH_LOG = DOCUMENTS / "virsh"
-DATASTORE = {
+DATASTORE: dict[str, Any] = {
     "ID": 100,
     "TEMPLATE": {"POOL_NAME": "hdd", "STAGING_DIR": STAGING, "RESTRICTED_DIRS": "/", "SAFE_DIRS": "/var/tmp"},
 }

@@ -7,7 +7,9 @@ import json
 import os
 import random
 import re
+import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from xml.etree import ElementTree as ET
 
@@ -15,7 +17,7 @@ import pytest
 
 import front_end
 from front_end import DOCUMENTS, REMOTES, STAGING, VIRSH_LOG, Machine, datastore, script, xml
-from rig import MIB, CommandError, Nodes, Rig, end, sh, sources, until, uri
+from rig import MIB, CommandError, Nodes, Rig, end, lacking, sh, sources, until, uri
 
 SOURCE = "hdd/one-1"
 CLONED: dict[str, object] = {"SOURCE": SOURCE, "CLONE": "YES"}
@@ -36,7 +38,7 @@ def _front_end(rig: Rig) -> Iterator[None]:
 @pytest.fixture(params=sources("ONE_SOURCES"))
 def own_scripts(request: pytest.FixtureRequest) -> None:
     if not request.param:
-        pytest.skip("NOT RUN: ONE_SOURCES names no sources of OpenNebula")
+        lacking("ONE_SOURCES")
     front_end.add_sources(request.param)
 
 
@@ -131,7 +133,7 @@ def test_snapshots(rig: Rig) -> None:
 def test_older_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     """The cluster says what it cannot do; the driver has no rules of its own."""
     if "OLD_PROGRAMS" not in os.environ:
-        pytest.skip("NOT RUN: OLD_PROGRAMS names no directory with a drystone from before snapshots")
+        lacking("OLD_PROGRAMS")
     old = Nodes(Path(os.environ["OLD_PROGRAMS"], "drystone"), 7900)
     monkeypatch.setenv("DRYSTONE_CLUSTER", old.addresses)
     try:
@@ -290,20 +292,55 @@ def test_backup_and_restore(rig: Rig, tmp_path: Path) -> None:
 
 
 def test_counters_by_group(rig: Rig) -> None:
-    for number, writes in ((21, 1), (22, 2), (23, 3)):
-        vm = Machine(number, rig.b, CLONED).deploy()
+    for number, host, writes in ((21, rig.b, 1), (22, rig.b, 2), (23, rig.c, 3)):
+        vm = Machine(number, host, CLONED).deploy()
         for _ in range(writes):
-            rig.b.write(vm.disk(), 2, "0 4k")
+            host.write(vm.disk(), 2, "0 4k")
 
     def counted(group: int) -> int:
-        page = rig.b.run(
-            "curl", "-s", "--noproxy", "*", "--unix-socket", "/run/drystone/nbd.sock.http", "localhost/metrics"
-        )
+        curl = ("curl", "-s", "--noproxy", "*", "--unix-socket", "/run/drystone/nbd.sock.http", "localhost/metrics")
+        page = "\n".join(host.run(*curl) for host in (rig.b, rig.c))
         counters = dict(re.findall(r'attached_operations_total\{image="(.*)",op="write"\} (\d+)', page))
         images = rig.call("image", "ls", f"--label=one.group={group}", "--label=one.datastore=100")
         return sum(int(counters.get(image["name"], 0)) for image in images)
 
     until(lambda: (counted(0), counted(1)) == (2, 4))
+
+
+def test_limits_by_group(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    def budget(kind: str, text: str) -> None:
+        monkeypatch.setitem(front_end.DATASTORE["TEMPLATE"], f"DRYSTONE_GROUP_{kind}", text)
+        (DOCUMENTS / "datastore-100").write_text(xml("DATASTORE", front_end.DATASTORE))
+        datastore("monitor", 100)
+
+    def shares(limit: str = "iops") -> dict[str, int]:
+        return {name: share for name, image in rig.images().items() if (share := image.get("limits", {}).get(limit))}
+
+    def load(vm: Machine) -> None:
+        vm.host.run("qemu-img", "bench", "-fraw", "-tnone", "-w", "-d1", "-c61", vm.disk())
+
+    budget("IOPS", "1=60")
+    other = Machine(20, rig.a, CLONED).deploy()
+    group = [Machine(21, rig.a, PERSISTENT), Machine(23, rig.b, CLONED), Machine(25, rig.c, {"TYPE": "swap"})]
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(Machine.deploy, group))
+        assert shares() == {"one-1": 20, "one-1-23-0": 20, "one-sys-25-0": 20}
+        began = time.monotonic()
+        list(threads.map(load, group))
+    # Three seconds' worth, of which one is the burst. A busy machine only takes longer.
+    assert time.monotonic() - began >= 2
+    group[1].tm("cpds", group[1].at(), "hdd/one-2", -1)
+    group[0].terminate()
+    assert shares() == {"one-1-23-0": 30, "one-sys-25-0": 30}
+    budget("MIBPS", "1=8, *=1")
+    assert shares("bytes_per_second") == {"one-1-20-0": MIB, "one-1-23-0": 4 * MIB, "one-sys-25-0": 4 * MIB}
+    group[2].terminate()
+    assert shares() == {"one-1-23-0": 60}
+    budget("IOPS", "1=0")
+    assert not shares()
+    with pytest.raises(CommandError, match="list of group IDs"):
+        budget("IOPS", "users=2k")
+    other.terminate()
 
 
 def test_bad_input(rig: Rig, tmp_path: Path) -> None:
