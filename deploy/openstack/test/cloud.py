@@ -11,6 +11,8 @@ from rig import INSTALL, Host, sh
 CONFIG = """[DEFAULT]
 transport_url = fake:/
 state_path = {home}
+cinder_internal_tenant_project_id = cache
+cinder_internal_tenant_user_id = cache
 [database]
 connection = sqlite:///{home}/cinder.db
 [oslo_concurrency]
@@ -18,6 +20,7 @@ lock_path = {home}
 [drystone]
 volume_driver = drystone_cinder.DrystoneDriver
 drystone_pool = ssd
+image_volume_cache_enabled = true
 """
 BACKEND = "a@drystone"
 
@@ -51,6 +54,8 @@ class Cloud:
         self._common = {"project_id": "p", "user_id": "u", "status": "creating"}
         self._common["volume_type_id"] = volume_types.get_default_volume_type()["id"]
         service = objects.Service(self.context, host=BACKEND, binary="cinder-volume", topic="cinder-volume")
+        service.rpc_current_version = manager.VolumeManager.RPC_API_VERSION
+        service.object_current_version = objects.base.OBJ_VERSIONS.get_current()
         service.create()
         self.manager = manager.VolumeManager(service_name="drystone", host=BACKEND)
         self.manager.init_host(service_id=service.id)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import random
+import re
 import sys
 import uuid
+from datetime import datetime, timezone
 from pathlib import Path
 from typing import IO, Any
 
@@ -27,6 +29,7 @@ def cloud(session_rig: Rig) -> Cloud:
     return Cloud(ROOT / "cinder")
 
 
+@pytest.mark.usefixtures("rig")
 def test_compliance(tmp_path: Path) -> None:
     """What `tox -e compliance` runs, on the driver as it is installed."""
     sh(sys.executable, "-m", "venv", "--without-pip", tmp_path)
@@ -97,12 +100,17 @@ class Glance:
     temp_images = None
 
     def __init__(self, file: Path) -> None:
-        self.file = file
+        self.file, self.downloads = file, 0
 
     def show(self, *_: object) -> dict[str, object]:
-        return {"id": "image", "disk_format": "qcow2", "container_format": "bare", "size": self.file.stat().st_size}
+        about = {"id": "image", "disk_format": "qcow2", "container_format": "bare", "size": self.file.stat().st_size}
+        return {**about, "updated_at": datetime(2026, 1, 1, tzinfo=timezone.utc), "properties": {}}
+
+    def get_location(self, *_: object) -> tuple[None, None]:
+        return None, None
 
     def download(self, _context: object, _image: str, data: IO[bytes]) -> None:
+        self.downloads += 1
         data.write(self.file.read_bytes())
 
     def update(self, _context: object, _image: str, _meta: object, data: IO[bytes], **_: object) -> None:
@@ -121,6 +129,36 @@ def test_glance(rig: Rig, cloud: Cloud, tmp_path: Path) -> None:
     cloud.driver.copy_volume_to_image(cloud.context, volume, glance, glance.show())
     assert sh("qemu-img", "compare", raw, glance.file).endswith("Images are identical.")
     assert not rig.snapshots()
+
+
+def test_image_is_converted_once(rig: Rig, cloud: Cloud, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    glance = Glance(tmp_path / "image")
+    sh("qemu-img", "create", "-fqcow2", glance.file, "1M")
+    sh("qemu-io", "-c", "write -P 5 0 64k", glance.file)
+    monkeypatch.setattr("cinder.image.glance.get_remote_image_service", lambda *_: (glance, "image"))
+    for _ in range(3):
+        wish = cloud.objects.RequestSpec(image_id=str(uuid.UUID(int=1)))
+        cloud.manager.create_volume(cloud.context, volume := cloud.record(), wish, allow_reschedule=False)
+        rig.b.verify(cloud.attach(volume, rig.b)[1], 5)
+    assert (glance.downloads, rig.call("image", "info", volume.name)["space"]["used_bytes"]) == (1, 0)
+
+
+def test_busy_volume_names_its_user(rig: Rig, cloud: Cloud, caplog: pytest.LogCaptureFixture) -> None:
+    """Attached, migrated, and on a host that has crashed."""
+    volume, old = cloud.volume(), None
+    for host in (rig.b, rig.c):
+        new, path = cloud.attach(volume, host)
+        host.write(path, 1)
+        if old:
+            cloud.detach(volume, old)
+        old = new
+        with pytest.raises(cloud.errors.VolumeIsBusy):
+            cloud.driver.delete_volume(volume)
+        named = re.findall(r"process (\d+) on (\w), [\d.]+\), for \d+", caplog.messages[-1])
+        assert named == [(str(host.service.pid), host.name)]
+    rig.c.cut_power()
+    cloud.driver.delete_volume(volume)
+    rig.assert_empty()
 
 
 def test_live_migration(rig: Rig, cloud: Cloud) -> None:
