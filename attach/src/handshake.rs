@@ -334,6 +334,11 @@ impl Handshake {
         Some((name, !matches!(wish, Wish::Info { option: option::INFO, .. })))
     }
 
+    /// Whether the client has asked for structured replies.
+    pub fn is_structured(&self) -> bool {
+        self.structured
+    }
+
     /// The answer to `Next::Open`. Not for a handshake that has not asked.
     pub fn opened(&mut self, result: Result<Export, Refused>, out: &mut Vec<u8>) -> Next {
         let State::Opening { wish, name } = std::mem::replace(&mut self.state, State::Head) else {

@@ -18,6 +18,7 @@ pub mod outbox;
 pub mod problem;
 pub mod proto;
 mod service;
+pub mod tenures;
 pub mod transmission;
 
 pub use service::{Attach, LISTENER};

@@ -6,13 +6,14 @@ use crate::inbox::Inbox;
 use crate::limits::{CONNECTION_BYTES_MAX, CONNECTIONS_MAX, HANDSHAKE_MS, LIST_MAX, PIECE_BYTES};
 use crate::outbox::Outbox;
 use crate::problem::Problem;
+use crate::tenures::{Tenures, User};
 use crate::transmission::{Declined, Piece, Progress, Storage, Transmission};
 use client::{
     AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, ImageUsage, IoDone, Op, OpenMode, Options,
     Program, SubmitError,
 };
 use placement::{Image, ImageState, key};
-use reactor::{ConnId, Env, Event, Framing, IoBuf, Mono, NetError, Service, Token};
+use reactor::{CloseReason, ConnId, Env, Event, Framing, IoBuf, Mono, NetError, Service, Token};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use wire::control::{KeyValue, MetaReply, MetaRequest};
@@ -47,6 +48,8 @@ struct Peer {
     phase: Phase,
     /// The search for snapshots that its handshake waits for.
     lookup: Option<Lookup>,
+    /// Whose tenure ends when the client closes this connection.
+    user: Option<User>,
 }
 
 /// Serves the images of one cluster to NBD clients.
@@ -63,6 +66,7 @@ pub struct Attach {
     stalled: Vec<u16>,
     armed: Option<Mono>,
     stopping: bool,
+    tenures: Option<Box<dyn Tenures>>,
 }
 
 /// One connection's image, as its requests see it.
@@ -124,6 +128,7 @@ impl Attach {
             stalled: Vec::new(),
             armed: None,
             stopping: false,
+            tenures: None,
         }
     }
 
@@ -135,6 +140,11 @@ impl Attach {
     /// See `ClientCore::set_former`.
     pub fn set_former(&mut self, is_former: impl Fn(&str, u32) -> bool + 'static) {
         self.client.set_former(is_former);
+    }
+
+    /// Keeps fenced clients fenced through restarts of the service.
+    pub fn set_tenures(&mut self, tenures: impl Tenures + 'static) {
+        self.tenures = Some(Box::new(tenures));
     }
 
     /// What is done with the images that clients use.
@@ -188,6 +198,7 @@ impl Attach {
             out,
             phase,
             lookup: None,
+            user: None,
         };
         if place == self.peers.len() {
             self.peers.push(None);
@@ -200,8 +211,17 @@ impl Attach {
         self.arm(env, CHECK_MS);
     }
 
-    fn closed(&mut self, conn: ConnId) {
+    fn closed(&mut self, conn: ConnId, reason: CloseReason) {
         let Some(place) = self.places.remove(&conn) else { return };
+        // A client that was sent away reconnects.
+        if let Some(user) = self.peer(place).and_then(|peer| peer.user.take())
+            && !self.stopping
+            && reason != CloseReason::TimedOut
+            && self.peers.iter().flatten().all(|peer| peer.user.as_ref() != Some(&user))
+            && let Some(tenures) = &self.tenures
+        {
+            tenures.forget(&user);
+        }
         if let Some(peer) = self.peer(place) {
             peer.connected = false;
             peer.inbox.clear();
@@ -290,9 +310,11 @@ impl Attach {
         let read_only = self.mode == OpenMode::ReadOnly
             || result.as_ref().is_ok_and(|image| self.client.snapshot_of(*image).is_some());
         let mut unused = result.as_ref().ok().copied();
+        let (tenure, mut begun) = (unused.and_then(|image| self.client.tenure_of(image)), None);
         if let Some((place, peer)) = self.who_asked(ticket)
             && let Phase::Choosing(handshake) = &mut peer.phase
         {
+            let user = user_of(env, peer.conn, handshake);
             let export = match (&result, info) {
                 (Ok(_), Some(info)) if handshake.has_bitmaps_of_other(info.id) => {
                     Err(Refused::Denied("another image has taken the name meanwhile".to_owned()))
@@ -305,6 +327,8 @@ impl Attach {
                 (Next::Transmit(agreed), Some(image)) => {
                     peer.phase = Phase::Using { image, read_only, transmission: Transmission::new(agreed) };
                     unused = None;
+                    peer.user.clone_from(&user);
+                    begun = user.zip(tenure);
                 }
                 (Next::Refuse(why), _) => {
                     tracing::info!(why, "a client is refused");
@@ -314,6 +338,9 @@ impl Attach {
                 _ => {}
             }
             self.dirty.push_back(place);
+        }
+        if let (Some((user, tenure)), Some(tenures)) = (begun, &self.tenures) {
+            tenures.keep(&user, tenure);
         }
         if let Some(image) = unused {
             self.client.close(env, image);
@@ -342,7 +369,9 @@ impl Attach {
                 Next::Open(name) => {
                     let uses = handshake.chosen().is_some_and(|(_, uses)| uses);
                     let mode = if uses { self.mode.for_name(&name) } else { OpenMode::ReadOnly };
-                    let ticket = self.client.open(env, &name, mode);
+                    let tenure =
+                        user_of(env, conn, handshake).and_then(|user| self.tenures.as_ref()?.get(&user));
+                    let ticket = self.client.reopen(env, &name, mode, tenure);
                     self.asked.insert(ticket, conn);
                 }
                 Next::List => {
@@ -385,6 +414,7 @@ impl Attach {
             refused = Some("it does not take its answers");
         }
         if let Some(why) = refused {
+            peer.user = None;
             tracing::info!(why, "a client's connection is closed");
             env.close(conn, false);
         } else if ended {
@@ -432,6 +462,13 @@ impl Attach {
     }
 }
 
+/// Who is choosing an image. Not for the kernel, which is known by its simple replies: one program connects all devices, and
+/// fences each by itself.
+fn user_of(env: &dyn Env, conn: ConnId, handshake: &Handshake) -> Option<User> {
+    let (image, _) = handshake.chosen().filter(|_| handshake.is_structured())?;
+    Some(User { pid: env.peer_process(conn)?, image: image.to_owned() })
+}
+
 /// The keys of an answer: no more than one list holds.
 fn items(reply: Result<MetaReply, AdminError>) -> Result<Vec<KeyValue>, AdminError> {
     let MetaReply::Range { items, more, .. } = reply? else {
@@ -467,7 +504,7 @@ impl Service for Attach {
                     self.dirty.push_back(place);
                 }
             }
-            Event::Closed { conn, .. } if self.places.contains_key(&conn) => self.closed(conn),
+            Event::Closed { conn, reason } if self.places.contains_key(&conn) => self.closed(conn, reason),
             Event::Timer { token: TICK } => {
                 if self.armed.is_some_and(|due| due <= env.now()) {
                     self.armed = None;

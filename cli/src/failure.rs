@@ -53,7 +53,7 @@ fn kind(error: &CliError) -> Kind {
         | CliError::Address { .. } => Kind::Invalid,
         CliError::Admin { source, .. } => match source {
             Asking::NotFound => Kind::NotFound,
-            Asking::Held { .. } => Kind::InUse,
+            Asking::Held { .. } | Asking::Fenced => Kind::InUse,
             Asking::NoAnswer { last: wire::Status::NoSpace } => Kind::Full,
             Asking::NoAnswer { last: wire::Status::Invalid } => Kind::Invalid,
             Asking::Unreachable { .. }

@@ -1,7 +1,7 @@
 //! An image that a service of this host opens for itself, with a client of its own.
 
 use crate::error::CliError;
-use drystone::{AdminDone, Client, Hosting, ImageHandle, OpenMode, Options};
+use drystone::{AdminDone, Client, Hosting, ImageHandle, OpenMode, Options, Tenure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -38,6 +38,7 @@ pub fn open(
     hosting: Hosting,
     name: &str,
     mode: OpenMode,
+    tenure: Option<Tenure>,
     is_former: impl Fn(&str, u32) -> bool + 'static,
     stop: &AtomicBool,
 ) -> Result<(Client, ImageHandle), CliError> {
@@ -45,7 +46,7 @@ pub fn open(
     let refused = |why: String| CliError::Refused { what: format!("use image '{name}'"), why };
     let mut client = Client::hosted(addresses, Options::default(), hosting).map_err(failed)?;
     client.set_former(is_former);
-    client.open(name, mode.for_name(name));
+    client.reopen(name, mode.for_name(name), tenure);
     loop {
         client.poll(Some(TURN)).map_err(failed)?;
         if let Some(AdminDone::Opened { result, .. }) = client.next_admin() {

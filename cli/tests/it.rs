@@ -17,6 +17,7 @@ mod disk_replace;
 mod doctor;
 mod drain;
 mod faults;
+mod fencing;
 mod fio;
 mod full;
 mod holds;

@@ -3,7 +3,7 @@
 use crate::control::{Control, News};
 use crate::error::{AdminError, SubmitError};
 use crate::frames::{self, Identity};
-use crate::hold::Taking;
+use crate::hold::{Taking, Tenure};
 use crate::io::{Counters, Io};
 use crate::map::ClusterMap;
 use crate::op::{AdminDone, AdminTicket, ImageHandle, ImageInfo, IoDone, Op, Ticket};
@@ -107,7 +107,19 @@ impl ClientCore {
 
     /// Starts opening an image by name, or a snapshot as `image@snapshot`; `AdminDone::Opened` follows.
     pub fn open(&mut self, env: &mut dyn Env, name: &str, mode: OpenMode) -> AdminTicket {
-        let ticket = self.start_opening(env, name, mode);
+        self.reopen(env, name, mode, None)
+    }
+
+    /// The same for a user who may have had the image before. If it has passed to another host since, what the user has cached
+    /// is stale, and the result is `AdminError::Fenced`.
+    pub fn reopen(
+        &mut self,
+        env: &mut dyn Env,
+        name: &str,
+        mode: OpenMode,
+        tenure: Option<Tenure>,
+    ) -> AdminTicket {
+        let ticket = self.start_opening(env, name, mode, tenure);
         self.settle(env);
         ticket
     }

@@ -145,6 +145,9 @@ pub enum AdminError {
         /// Since when, milliseconds since 1970.
         since_ms: u64,
     },
+    /// The image was to be opened again for a user who has lost it meanwhile.
+    #[error("fenced: another host has had the image since this program opened it")]
+    Fenced,
     /// A node of an older version would let everybody change an image that is held.
     #[error("a node of an older version cannot keep others from changing the image: update all nodes first")]
     CannotHold,

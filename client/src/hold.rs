@@ -37,16 +37,28 @@ impl Formers {
         self.0.iter().any(|(former, last)| former == host && *last >= first)
     }
 
-    /// Adds the host of a hold to those among the items.
-    fn add(items: &[KeyValue], id: ImageId, hold: &Hold) -> Write {
+    fn among(items: &[KeyValue], id: ImageId) -> Self {
         let key = Self::key(id);
         let item = items.iter().find(|item| item.key == key);
-        let Self(mut all) = item.and_then(|item| serde_json::from_str(&item.value).ok()).unwrap_or_default();
+        item.and_then(|item| serde_json::from_str(&item.value).ok()).unwrap_or_default()
+    }
+
+    /// Adds the host of a hold to those among the items.
+    fn add(items: &[KeyValue], id: ImageId, hold: &Hold) -> Write {
+        let (key, Self(mut all)) = (Self::key(id), Self::among(items, id));
         all.retain(|(host, _)| *host != hold.program.host);
         all.insert(0, (hold.program.host.clone(), hold.number));
         all.truncate(FORMERS_MAX);
         Write::Put { key, value: serde_json::to_string(&Self(all)).unwrap_or_default(), lease: None }
     }
+}
+
+/// Since when a user has had an image. A service keeps this through its own restarts, for `ClientCore::reopen`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+pub struct Tenure {
+    image: ImageId,
+    /// The first number that can have been the user's.
+    first: HoldNumber,
 }
 
 /// How a client holds an image.
@@ -101,6 +113,8 @@ pub(crate) struct Taking {
     admitted_next: Option<String>,
     /// Notes the host that loses the image, if that is another one.
     former: Option<Write>,
+    /// Refused if this host has lost the image since that number.
+    unbroken_since: Option<HoldNumber>,
 }
 
 /// An object of each placement group of a pool.
@@ -125,6 +139,16 @@ fn alive(id: ImageId, session: SessionId) -> Write {
 }
 
 impl ClientCore {
+    /// The tenure of an image that has just been opened exclusively. The destination of a migration has yet to get its number.
+    pub fn tenure_of(&self, handle: ImageHandle) -> Option<Tenure> {
+        let state = self.io.images.get(self.io.images.index_of(handle.0)?)?;
+        let first = match state.succession {
+            Some(_) => HoldNumber(self.map.hold(state.id).map_or(0, |(hold, _)| hold.number.0) + 1),
+            None => state.held.number,
+        };
+        (first > HoldNumber(0)).then_some(Tenure { image: state.id, first })
+    }
+
     /// Why an image that was opened without being held cannot be changed yet, if so.
     pub(crate) fn aim_of_sharing(&self, id: ImageId) -> Result<Option<Aim>, AdminError> {
         match self.map.hold(id).filter(|(hold, _)| !hold.free && hold.session != self.session()) {
@@ -141,9 +165,13 @@ impl ClientCore {
         (id, handle): (ImageId, ImageHandle),
         aim: Aim,
         deadline: Mono,
+        tenure: Option<Tenure>,
     ) {
+        let unbroken_since = tenure.filter(|tenure| tenure.image == id).map(|tenure| tenure.first);
+
         // Another handle of this client's may have it, also one that is closed and has operations under way.
-        let is_sure = aim != Aim::Free && self.takings.iter().all(|taking| taking.id != id);
+        let is_sure =
+            aim != Aim::Free && unbroken_since.is_none() && self.takings.iter().all(|taking| taking.id != id);
         let held = self.io.held().find(|(image, _)| is_sure && *image == id);
         self.takings.push(Taking {
             ticket,
@@ -155,6 +183,7 @@ impl ClientCore {
             stalled: false,
             admitted_next: None,
             former: None,
+            unbroken_since,
         });
         if let Some((_, held)) = held {
             self.io.hold(handle, held);
@@ -241,6 +270,11 @@ impl ClientCore {
         else {
             return;
         };
+        if let Some(first) = self.taking(ticket).and_then(|taking| taking.unbroken_since)
+            && Formers::among(items, id).has_lost(&self.control.program().host, first)
+        {
+            return self.end_taking(env, ticket, Err(AdminError::Fenced));
+        }
         let name = key::hold(id);
         let lives = items.iter().any(|item| item.key == key::holder_alive(id));
         let item = items.iter().find(|item| item.key == name);

@@ -40,7 +40,7 @@ mod watch;
 
 pub use self::core::ClientCore;
 pub use error::{AdminError, IoError, SubmitError};
-pub use hold::Formers;
+pub use hold::{Formers, Tenure};
 pub use io::Counters;
 pub use op::{AdminDone, AdminTicket, ImageHandle, ImageInfo, IoDone, Op, Ticket};
 pub use options::{

@@ -2,7 +2,7 @@
 
 use crate::core::{Asker, ClientCore};
 use crate::error::AdminError;
-use crate::hold::Aim;
+use crate::hold::{Aim, Tenure};
 use crate::op::{AdminDone, AdminTicket, ImageHandle};
 use crate::options::OpenMode;
 use placement::{Image, key, layers};
@@ -31,6 +31,7 @@ pub(crate) struct Opening {
     mode: OpenMode,
     deadline: Mono,
     stage: Stage,
+    tenure: Option<Tenure>,
 }
 
 /// The item of exactly this key: a range by prefix may bring others.
@@ -47,7 +48,13 @@ fn used(id: ImageId, mode: OpenMode) -> Option<ImageId> {
 }
 
 impl ClientCore {
-    pub(crate) fn start_opening(&mut self, env: &mut dyn Env, name: &str, mode: OpenMode) -> AdminTicket {
+    pub(crate) fn start_opening(
+        &mut self,
+        env: &mut dyn Env,
+        name: &str,
+        mode: OpenMode,
+        tenure: Option<Tenure>,
+    ) -> AdminTicket {
         let ticket = self.admin_ticket();
         let deadline = env.now().plus_ms(self.options.admin_timeout_ms);
         let (name, snapshot_name) =
@@ -62,6 +69,7 @@ impl ClientCore {
             snapshot: None,
             deadline,
             stage: Stage::Name,
+            tenure,
         });
         self.ask(env, ticket, key);
         ticket
@@ -200,13 +208,13 @@ impl ClientCore {
                 continue;
             }
             let (id, keys) = (*id, keys.clone());
-            let Opening { ticket, mode, deadline, snapshot, .. } = self.openings.swap_remove(at);
+            let Opening { ticket, mode, deadline, snapshot, tenure, .. } = self.openings.swap_remove(at);
             let result = self.usable(id, snapshot, mode);
             let opened = result.as_ref().ok().map(|(handle, aim)| (*handle, *aim));
             if let Some((handle, aim)) = opened {
                 self.open_keys.insert(handle, (used(id, mode), keys));
                 if let Some(aim) = aim {
-                    self.start_taking(env, ticket, (id, handle), aim, deadline);
+                    self.start_taking(env, ticket, (id, handle), aim, deadline, tenure);
                     continue;
                 }
             } else {

@@ -60,7 +60,7 @@ impl ClientCore {
             };
             let (id, ticket) = (id.id, self.admin_ticket());
             let deadline = env.now().plus_ms(self.options.admin_timeout_ms);
-            self.start_taking(env, ticket, (id, handle), Aim::Succeed, deadline);
+            self.start_taking(env, ticket, (id, handle), Aim::Succeed, deadline, None);
         }
     }
 

@@ -489,6 +489,10 @@ impl Transport for RdmaTransport {
         }
     }
 
+    fn peer_process(&self, conn: ConnId) -> Option<u32> {
+        self.beneath.peer_process(conn)
+    }
+
     fn unsent(&self, conn: ConnId) -> usize {
         let entry = self.slots.get(&conn).and_then(|slot| self.entries.get(usize::from(*slot)));
         let path = entry.and_then(Option::as_deref).and_then(|entry| entry.path.as_ref());

@@ -106,6 +106,10 @@ impl Conn {
         self.stream.0.as_raw_fd()
     }
 
+    pub(crate) fn peer_process(&self) -> Option<u32> {
+        socket::peer_process(&self.stream.0)
+    }
+
     /// For the table of links.
     pub(crate) fn socket(&self) -> SocketRef {
         let stream = Arc::downgrade(&self.stream);

@@ -17,4 +17,5 @@ mod send;
 mod socket;
 mod transport;
 
+pub use socket::peer_process;
 pub use transport::{MAX_CONNECTIONS, TcpTransport};

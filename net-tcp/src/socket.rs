@@ -121,7 +121,7 @@ fn set(fd: &OwnedFd, level: i32, option: i32, value: i32) -> Result<(), i32> {
 }
 
 /// An option's value, padded with zeroes.
-pub(crate) fn get<const N: usize>(fd: &OwnedFd, level: i32, option: i32) -> Result<[u8; N], i32> {
+pub(crate) fn get<const N: usize>(fd: &impl AsRawFd, level: i32, option: i32) -> Result<[u8; N], i32> {
     let (mut value, mut len) = ([0u8; N], N as libc::socklen_t);
     // SAFETY: value and length are valid to write to, and the length says how much room there is.
     let got =
@@ -199,6 +199,12 @@ pub(crate) fn listen(at: SocketAddr) -> Result<(OwnedFd, SocketAddr), NetError> 
 /// Whether a socket speaks TCP; a unix socket knows none of its options.
 pub(crate) fn is_tcp(fd: &OwnedFd) -> Result<bool, i32> {
     Ok(i32::from_ne_bytes(get(fd, libc::SOL_SOCKET, libc::SO_PROTOCOL)?) == libc::IPPROTO_TCP)
+}
+
+/// The process that has connected to a unix socket; `None` for TCP, and for a process outside our PID namespace.
+pub fn peer_process(socket: &impl AsRawFd) -> Option<u32> {
+    // The first field of `ucred`.
+    get(socket, libc::SOL_SOCKET, libc::SO_PEERCRED).ok().map(u32::from_ne_bytes).filter(|pid| *pid != 0)
 }
 
 /// The address of this end.

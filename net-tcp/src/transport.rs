@@ -493,6 +493,14 @@ impl Transport for TcpTransport {
         }
     }
 
+    fn peer_process(&self, conn: ConnId) -> Option<u32> {
+        self.conns
+            .get(Self::slot_of(conn) as usize)?
+            .as_ref()
+            .filter(|found| found.id == conn)?
+            .peer_process()
+    }
+
     fn unsent(&self, conn: ConnId) -> usize {
         let found = self.conns.get(Self::slot_of(conn) as usize).and_then(Option::as_deref);
         found.filter(|found| found.id == conn).map_or(0, |found| found.send.payload())

@@ -247,6 +247,10 @@ pub trait Net {
     fn unsent(&self, _conn: ConnId) -> usize {
         0
     }
+    /// The process that has connected, if this is a unix socket and the process is in sight.
+    fn peer_process(&self, _conn: ConnId) -> Option<u32> {
+        None
+    }
 }
 
 /// How long a transport waits for a connection to be established: the kernel repeats a lost SYN after one second.

@@ -1,5 +1,5 @@
 //! `drystone attach`: images for programs that speak NBD, until told to stop. `show` says how those are told of an image, `top`
-//! what they do with it, and `admit` prepares a live migration. `pages` is what the service says of itself. `process`, `socket` and
+//! what they do with it, and `admit` prepares a live migration. `pages` is what the service says of itself. `process`, `socket`, `tenures` and
 //! `stored` are how one service follows another.
 
 mod admit;
@@ -9,6 +9,7 @@ pub(super) mod process;
 mod show;
 mod socket;
 mod stored;
+mod tenures;
 mod top;
 
 use super::Global;
@@ -133,6 +134,8 @@ fn serve(global: &Global, args: &AttachArgs) -> Result<(), CliError> {
     let mut service = Attach::new(cluster.clone(), Options::default(), mode);
     service.set_program(this_program());
     service.set_former(own_image::has_ended());
+    let tenures = tenures::TenureFiles::beside(&args.socket);
+    service.set_tenures(tenures.clone());
     let choice = global.transport.unwrap_or_else(net_rdma::Choice::from_environment);
     let transport = Plan { choice, ..Plan::default() }
         .transport(TcpTransport::boxed, TcpTransport::beneath)
@@ -172,7 +175,8 @@ fn serve(global: &Global, args: &AttachArgs) -> Result<(), CliError> {
         places.push(bound.map_err(|error| refused(at.to_string(), error))?.to_string());
     }
     let hosting = Hosting { transport: choice, ..Hosting::default() };
-    let machines = args.vhost_user.clone().map(|dir| Machines::start(dir, cluster, hosting)).transpose()?;
+    let machines =
+        args.vhost_user.clone().map(|dir| Machines::start(dir, cluster, hosting, tenures)).transpose()?;
     Notifier::default().serves(&[]);
     output::line(&format!("serving images at {}", places.join(" and ")))?;
 

@@ -30,8 +30,11 @@ pub fn run(program: &str, args: &[&str]) -> String {
 
 /// Starts the service and waits until it serves.
 pub fn spawn(cluster: &TestCluster, socket: &Path, flags: &[&str]) -> Child {
-    let mut command = cluster.command(&["attach", "--socket", socket.to_str().unwrap()]);
-    let mut child = command.args(flags).stdout(Stdio::piped()).spawn().unwrap();
+    serving(cluster.command(&["attach", "--socket", socket.to_str().unwrap()]).args(flags))
+}
+
+fn serving(command: &mut Command) -> Child {
+    let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
     let mut line = String::new();
     BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
     assert!(line.starts_with("serving images at"), "{line}");
@@ -44,6 +47,17 @@ impl Attached {
         let socket = dir.path().join("nbd.sock");
         let child = spawn(cluster, &socket, &[]);
         Self { dir, socket, child }
+    }
+
+    /// As if on another host.
+    pub fn elsewhere(cluster: &TestCluster) -> Self {
+        let dir = temp_dir();
+        let socket = dir.path().join("nbd.sock");
+        let mut command = Command::new("unshare");
+        command.args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"));
+        command.args(["--uts", "sh", "-c", "hostname elsewhere && exec \"$0\" \"$@\""]).arg(binary());
+        command.args(["--cluster", &cluster.fleet.cluster_flag(), "attach", "--socket"]).arg(&socket);
+        Self { child: serving(&mut command), dir, socket }
     }
 
     /// With vhost-user, too.

@@ -41,7 +41,7 @@ pub(crate) fn of_admin(error: &AdminError) -> i32 {
         AdminError::NotFound => libc::ENOENT,
         AdminError::ReadOnly => libc::EROFS,
         AdminError::Removing => libc::ESTALE,
-        AdminError::Importing | AdminError::Held { .. } => libc::EBUSY,
+        AdminError::Importing | AdminError::Held { .. } | AdminError::Fenced => libc::EBUSY,
         AdminError::CannotHold => libc::EPROTONOSUPPORT,
         AdminError::TooLarge => libc::E2BIG,
         AdminError::OutcomeUnknown => libc::EINPROGRESS,

@@ -15,7 +15,7 @@ mod nonblocking;
 pub use client::{
     AdminDone, AdminError, AdminTicket, Counters, Findings, IMAGES_MAX, ImageHandle, ImageInfo, ImageUsage,
     IoDone, IoError, MAX_IO_BYTES, OPS_MAX, OnNoSpace, Op, OpenMode, Options, Question, Space, SubmitError,
-    Survey, Ticket, Usage, Work,
+    Survey, Tenure, Ticket, Usage, Work,
 };
 pub use net_rdma::{Choice as TransportChoice, ChoiceError as TransportChoiceError};
 pub use nonblocking::{Client, Hosting};

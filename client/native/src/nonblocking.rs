@@ -2,7 +2,7 @@
 
 use client::{
     AdminDone, AdminTicket, ClientCore, Counters, Findings, ImageHandle, ImageInfo, ImageUsage, IoDone,
-    IoError, Op, OpenMode, Options, Program, SubmitError, Survey, Ticket,
+    IoError, Op, OpenMode, Options, Program, SubmitError, Survey, Tenure, Ticket,
 };
 use net_rdma::{Choice, Plan};
 use net_tcp::TcpTransport;
@@ -124,6 +124,16 @@ impl Client {
     /// Starts opening an image, or `image@snapshot`; `AdminDone::Opened` follows.
     pub fn open(&mut self, name: &str, mode: OpenMode) -> AdminTicket {
         self.core.with(|client, env| client.open(env, name, mode))
+    }
+
+    /// See `ClientCore::reopen`.
+    pub fn reopen(&mut self, name: &str, mode: OpenMode, tenure: Option<Tenure>) -> AdminTicket {
+        self.core.with(|client, env| client.reopen(env, name, mode, tenure))
+    }
+
+    /// See `ClientCore::tenure_of`.
+    pub fn tenure_of(&self, image: ImageHandle) -> Option<Tenure> {
+        self.core.service().tenure_of(image)
     }
 
     /// Images that are held by a process of which this is true, given its host and number, are taken over from it: it was this

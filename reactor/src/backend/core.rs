@@ -572,6 +572,10 @@ impl Net for CoreEnv {
     fn expect(&mut self, conn: ConnId, request: u64, into: IoBuf) {
         self.transport.expect(conn, request, into);
     }
+    fn peer_process(&self, conn: ConnId) -> Option<u32> {
+        self.transport.peer_process(conn)
+    }
+
     fn unsent(&self, conn: ConnId) -> usize {
         self.transport.unsent(conn)
     }

@@ -62,6 +62,10 @@ pub trait Transport {
     fn unsent(&self, _conn: ConnId) -> usize {
         0
     }
+    /// See `Net::peer_process`.
+    fn peer_process(&self, _conn: ConnId) -> Option<u32> {
+        None
+    }
     /// Nothing that `expect` announced on this connection will come: nothing may be written there any more.
     fn forget_expected(&mut self, _conn: ConnId) {}
     /// The host program lends this memory of its own: payloads that lie there may travel without a copy until

@@ -3,10 +3,12 @@
 
 use super::process::thread;
 use super::socket::Claimed;
+use super::tenures::TenureFiles;
 use crate::cmd::map::record::escaped;
 use crate::deadline::Deadline;
 use crate::error::CliError;
 use crate::own_image;
+use attach::tenures::{Tenures, User};
 use drystone::{AdminDone, Change, Client, Hosting, OpenMode, Options};
 use local::vhost;
 use placement::layers::{self, Snapshot};
@@ -53,15 +55,21 @@ pub struct Machines {
 #[derive(Clone)]
 struct Way {
     addresses: Vec<SocketAddr>,
+    tenures: TenureFiles,
     hosting: Hosting,
     stop: Arc<AtomicBool>,
 }
 
 impl Machines {
     /// Begins to listen.
-    pub fn start(dir: PathBuf, addresses: Vec<SocketAddr>, hosting: Hosting) -> Result<Self, CliError> {
+    pub fn start(
+        dir: PathBuf,
+        addresses: Vec<SocketAddr>,
+        hosting: Hosting,
+        tenures: TenureFiles,
+    ) -> Result<Self, CliError> {
         let stop = Arc::new(AtomicBool::new(false));
-        let way = Way { addresses, hosting: hosting.for_event_fd(), stop: stop.clone() };
+        let way = Way { addresses, tenures, hosting: hosting.for_event_fd(), stop: stop.clone() };
         let thread = thread("machines", move || {
             if let Err(error) = way.listen(&dir) {
                 tracing::error!("virtual machines cannot use vhost-user any more: {error}");
@@ -114,13 +122,27 @@ impl Way {
     /// Serves a machine until it goes.
     fn serve(&self, stream: UnixStream, name: &str) {
         let former = own_image::has_ended();
-        let opened =
-            own_image::open(&self.addresses, self.hosting, name, OpenMode::Exclusive, former, &self.stop);
+        let user = net_tcp::peer_process(&stream).map(|pid| User { pid, image: name.to_owned() });
+        let tenure = user.as_ref().and_then(|user| self.tenures.get(user));
+        let opened = own_image::open(
+            &self.addresses,
+            self.hosting,
+            name,
+            OpenMode::Exclusive,
+            tenure,
+            former,
+            &self.stop,
+        );
         match opened {
             Ok((client, image)) => {
                 tracing::info!(name, "a virtual machine uses it");
+                if let Some((user, tenure)) = user.as_ref().zip(client.tenure_of(image)) {
+                    self.tenures.keep(user, tenure);
+                }
                 if let Err(error) = vhost::serve(stream, client, image, name, &self.stop) {
                     tracing::warn!(name, "a virtual machine's connection has ended: {error}");
+                } else if let Some(user) = user.filter(|_| !self.stop.load(Ordering::Relaxed)) {
+                    self.tenures.forget(&user);
                 }
             }
             Err(error) => tracing::warn!("a virtual machine is refused: {error}"),

@@ -309,6 +309,7 @@ impl Order {
             Hosting::default().for_event_fd(),
             name,
             mode,
+            None,
             former,
             &served.stop,
         )?;
