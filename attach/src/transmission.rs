@@ -14,7 +14,7 @@ use crate::proto::{self, Command, Cookie, REQUEST_BYTES, Request, chunk, command
 use client::{MAX_IO_BYTES, Op};
 use reactor::IoBuf;
 use std::collections::VecDeque;
-use wire::BLOCK_BYTES;
+use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
 /// An image, and what operations on it need.
 pub trait Storage {
@@ -298,7 +298,8 @@ impl Transmission {
             // All or none: two reads that have half of what they need would wait for each other.
             let mut at = offset;
             while at < end {
-                let part = part_len(at, end, PIECE_BYTES as u64);
+                // The client library fills a buffer of one object without a copy.
+                let part = part_len(at, end, OBJECT_BYTES as u64);
                 let Some(buf) = storage.buffer(part as usize) else {
                     self.state = State::Begin(request);
                     return false;

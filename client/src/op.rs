@@ -106,7 +106,7 @@ pub struct IoDone {
     pub user: u64,
     /// What became of it. After an error a read's buffer has unspecified contents.
     pub result: Result<(), IoError>,
-    /// The operation's buffer, if it has one.
+    /// The operation's buffer, if it has one. A read into the arena may come back in another buffer of the arena.
     pub buf: Option<IoBuf>,
 }
 

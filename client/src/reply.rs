@@ -148,6 +148,16 @@ impl Io {
             self.counters.corrupt += 1;
             return Verdict::Fault(IoError::Corrupt);
         }
+        // Buffers of the arena are interchangeable, which saves the copy.
+        if let (Some(buf), Some(arrived)) = (&mut op.buf, &frame.payload)
+            && buf.is_arena()
+            && arrived.is_arena()
+            && arrived.is_unique()
+            && (buf.len(), part.len_bytes()) == (whole, whole)
+        {
+            *buf = arrived.clone();
+            return Verdict::Done;
+        }
         let at = (part.image_offset() - op.offset.min(part.image_offset())) as usize;
         let skip = usize::from(part.skip);
         let payload = payload.get(skip..skip + part.len_bytes()).unwrap_or(&[]);

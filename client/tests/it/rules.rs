@@ -5,7 +5,7 @@ use crate::cluster::IMAGE;
 use crate::world::{World, empty, filled, tags};
 use client::{IN_FLIGHT_MAX, IoError, MAX_IO_BYTES, OPS_MAX, Op, OpenMode, Options, PARTS_MAX, SubmitError};
 use placement::{Image, Limits, key};
-use reactor::IoBuf;
+use reactor::{Buffers, IoBuf};
 use wire::{BLOCK_BYTES, FrameKind, OBJECT_BYTES, SECTOR_BYTES};
 
 const MIB: u64 = 1 << 20;
@@ -28,6 +28,31 @@ fn an_operation_is_split_at_object_borders_and_put_together_again() {
     let done = world.perform(image, Op::Read { offset, buf: empty(blocks) });
     assert_eq!(done.result, Ok(()));
     assert_eq!(tags(done.buf.unwrap().as_slice()), (0..blocks as u64).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_read_of_one_object_into_the_arena_is_not_copied() {
+    let (mut world, image) = World::opened(1, Options::default(), 64 * MIB);
+    let written = pattern(2 * OBJECT_BYTES);
+    assert_eq!(world.perform(image, Op::Write { offset: 0, buf: written.clone() }).result, Ok(()));
+    let cases = [
+        (0, OBJECT_BYTES, 0),
+        (BLOCK_BYTES, OBJECT_BYTES, 2),
+        (SECTOR_BYTES, BLOCK_BYTES, 2),
+        (0, BLOCK_BYTES, 0),
+    ];
+    for (at, len, copies) in cases {
+        let (buf, before) = (world.env.alloc(len).unwrap(), world.client.counters().copied);
+        let buf = world.perform(image, Op::Read { offset: at as u64, buf }).buf.unwrap();
+        assert!(
+            buf.is_unique() && buf.as_slice() == &written.as_slice()[at..at + len],
+            "{len} bytes at {at}"
+        );
+        assert_eq!(world.client.counters().copied - before, copies, "{len} bytes at {at}");
+    }
+    let own = empty(1);
+    let place = own.as_ptr();
+    assert_eq!(world.perform(image, Op::Read { offset: 0, buf: own }).buf.unwrap().as_ptr(), place);
 }
 
 /// Bytes that tell where they are.
