@@ -1,19 +1,18 @@
 //! The image through `drystone attach`: what an operation costs by NBD and by vhost-user, and how long a crash holds it up.
 
+use crate::front;
 use crate::rows::{Row, Way};
-use crate::setting::{Build, IMAGE, IMAGE_BYTES, LIMIT, Setting, io};
+use crate::setting::{Build, IMAGE, LIMIT, Setting, io};
 use cli::deadline::{Deadline, Stopwatch};
 use cli::error::CliError;
 use cli::fio::{FioResult, Target};
 use cli::procfs;
-use local::vhost::front::{DEPTH, Front, Signal};
 use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
-use wire::BLOCK_BYTES;
 
 /// From a crash to the next start, as in the service's unit.
 const RESTART: Duration = Duration::from_millis(100);
@@ -76,7 +75,7 @@ impl Drop for Service {
     }
 }
 
-fn retry<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+pub fn retry<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     let deadline = Deadline::after(LIMIT);
     loop {
         match attempt() {
@@ -89,12 +88,14 @@ fn retry<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
 /// One run of a row, and the service's CPU time.
 pub fn run(setting: &mut Setting, row: &Row, seconds: u32) -> Result<(FioResult, Duration), CliError> {
     let service = Service::start(setting)?;
-    let result = if row.way == Way::Nbd {
-        let uri = format!("nbd+unix:///{IMAGE}?socket={}", service.nbd.display());
-        setting.fio(row, &Target::Nbd(uri), seconds)?
-    } else {
-        let length = Duration::from_secs(seconds.into());
-        machine(&service.vhost_user, row.rw.ends_with("write"), length).map_err(io(row.name))?
+    let (writes, length) = (row.rw.ends_with("write"), Duration::from_secs(seconds.into()));
+    let result = match row.way {
+        Way::Nbd => {
+            let uri = format!("nbd+unix:///{IMAGE}?socket={}", service.nbd.display());
+            setting.fio(row, &Target::Nbd(uri), seconds)?
+        }
+        Way::NbdFront => front::nbd(&service.nbd, writes, row.depth as u16, length).map_err(io(row.name))?,
+        _ => front::vhost_user(&service.vhost_user, writes, length).map_err(io(row.name))?,
     };
     Ok((result, service.end(setting)?))
 }
@@ -107,7 +108,7 @@ pub fn longest_pause(setting: &mut Setting, way: Way, crashes: usize) -> Result<
     let longest = std::thread::scope(|scope| {
         let load = scope.spawn(|| match way {
             Way::Nbd => qemu(&nbd, length),
-            _ => machine(&vhost_user, true, length).map(|result| result.longest),
+            _ => front::vhost_user(&vhost_user, true, length).map(|result| result.longest),
         });
         for _ in 0..crashes {
             std::thread::park_timeout(CALM);
@@ -144,45 +145,4 @@ fn qemu(socket: &Path, length: Duration) -> io::Result<Duration> {
     }
     drop(input);
     child.wait().map(|_| longest)
-}
-
-/// Reads or writes blocks at random with a full queue, as a virtual machine does.
-fn machine(socket: &Path, writes: bool, length: Duration) -> io::Result<FioResult> {
-    let cpu = || procfs::cpu_time(std::process::id()).map(|time| time.own);
-    let mut front = Front::new()?;
-    let mut connection = retry(|| front.connect(socket))?;
-    let mut random = 1u64;
-    let mut submit = |front: &mut Front, slot| {
-        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        front.submit(slot, (random >> 32) * BLOCK_BYTES as u64 % IMAGE_BYTES, writes.then_some(random));
-    };
-    let (before, clock) = (cpu()?, Stopwatch::start());
-    let (mut begun, mut took, mut under_way) = ([Duration::ZERO; DEPTH as usize], Vec::new(), DEPTH);
-    (0..DEPTH).for_each(|slot| submit(&mut front, slot));
-    while under_way > 0 {
-        if front.wait(&connection)? == Signal::Closed {
-            connection = retry(|| front.connect(socket))?;
-        }
-        while let Some((slot, outcome)) = front.answer() {
-            let begun = outcome
-                .and(begun.get_mut(usize::from(slot)))
-                .ok_or_else(|| io::Error::other("a request has failed"))?;
-            let now = clock.elapsed();
-            took.push(now - std::mem::replace(begun, now));
-            if now < length { submit(&mut front, slot) } else { under_way -= 1 }
-        }
-    }
-    let (cpu, iops) = (cpu()? - before, took.len() as f64 / clock.elapsed().as_secs_f64());
-    took.sort_unstable();
-    let at = |percent: usize| took[(took.len() - 1) * percent / 100];
-    Ok(FioResult {
-        ios: took.len() as u64,
-        bytes: (took.len() * BLOCK_BYTES) as u64,
-        iops,
-        bytes_per_second: iops * BLOCK_BYTES as f64,
-        p50_us: at(50).as_secs_f64() * 1e6,
-        p99_us: at(99).as_secs_f64() * 1e6,
-        longest: at(100),
-        cpu,
-    })
 }

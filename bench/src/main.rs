@@ -5,7 +5,7 @@
 //! figures are software cost and nothing else; plain fio on a tmpfs file on the same core, in the same
 //! minute, is the yardstick R; what the machine's sockets cost is measured beside it (`echo`). `rows` says what
 //! is measured and what is to be reached, `setting` makes the cluster and pins everything, `report` prints and
-//! writes. `attached` measures the ways through `drystone attach`, `layers` and `storm` snapshots and clones.
+//! writes. `attached` and `front` measure the ways through `drystone attach`, `layers` and `storm` snapshots and clones.
 //! `compare` runs another revision, or Ceph, in turn with this one.
 //!
 //! This room may know the client, and the parts of `cli` that start nodes and fio. Start reading at `run`.
@@ -13,6 +13,7 @@
 mod attached;
 mod compare;
 mod echo;
+mod front;
 mod layers;
 mod report;
 mod rows;
@@ -142,7 +143,7 @@ fn on_cluster(setting: &mut Setting, row: &Row, seconds: u32) -> Result<Measured
     let cpu = setting.nodes_cpu()?;
     let (result, service_cpu): (FioResult, Duration) = match row.way {
         Way::Engine => (setting.fio(row, &setting.image_target(), seconds)?, Duration::ZERO),
-        Way::Nbd | Way::VhostUser => attached::run(setting, row, seconds)?,
+        Way::Nbd | Way::NbdFront | Way::VhostUser => attached::run(setting, row, seconds)?,
     };
     let cpu = setting.nodes_cpu()?.saturating_sub(cpu) + service_cpu + result.cpu;
     let counted: Counters = setting.counters()?.since(&counters);

@@ -222,9 +222,7 @@ impl Report {
             let us = median(runs, |us| *us);
             output::line(&format!("yardstick: {} takes {us:.2} us here", yardstick.what))?;
         }
-        output::line(
-            "R: plain fio; for attach-… fio with our engine. LOAD: fio, or the vhost-user front end",
-        )?;
+        output::line("R: plain fio; for attach-… fio with our engine. LOAD: fio, or our own front end")?;
         output::line(crate::layers::YARDSTICKS)?;
         output::line("parts: round trips, drive and checksums that the figure cannot do without here")?;
         Ok(())

@@ -53,6 +53,8 @@ pub enum Way {
     Engine,
     /// An NBD client, and `drystone attach`.
     Nbd,
+    /// Our NBD front end, and `drystone attach`.
+    NbdFront,
     /// Our vhost-user front end, and `drystone attach`.
     VhostUser,
 }
@@ -132,7 +134,7 @@ const READ_1M: Parts = Parts::read(ROUND_TRIP_1M, CHECKSUMS_1M);
 const WRITE_1M: Parts = Parts::write(ROUND_TRIP_1M, CHECKSUMS_1M);
 
 /// The workloads.
-pub const ROWS: [Row; 11] = [
+pub const ROWS: [Row; 13] = [
     row("write-4k-d128", "randwrite", Value::CpuPerOp, Reach::TimesPlain(7.5)),
     row("read-4k-d128", "randread", Value::CpuPerOp, Reach::TimesPlain(3.1)),
     row("mixed-4k-d128", "randrw", Value::CpuPerOp, Reach::TimesPlain(4.9)),
@@ -156,6 +158,8 @@ pub const ROWS: [Row; 11] = [
     },
     nbd("attach-nbd-write-4k-d16", "randwrite"),
     nbd("attach-nbd-read-4k-d16", "randread"),
+    Row { way: Way::NbdFront, ..nbd("attach-nbd-own-write-4k-d16", "randwrite") },
+    Row { way: Way::NbdFront, ..nbd("attach-nbd-own-read-4k-d16", "randread") },
     vhost("attach-vhost-write-4k-d128", "randwrite"),
     vhost("attach-vhost-read-4k-d128", "randread"),
 ];

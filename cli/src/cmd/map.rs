@@ -7,7 +7,7 @@
 //! `unmap` gives them back. `fence` keeps a device from writing again after another host has had its image.
 
 mod device;
-mod export;
+pub mod export;
 mod fence;
 mod kernel;
 mod monitor;

@@ -1,0 +1,138 @@
+//! Front ends of our own, which keep a queue of random blocks full. They cost next to nothing: what is measured is Drystone.
+
+use crate::attached::retry;
+use crate::setting::{IMAGE, IMAGE_BYTES};
+use attach::proto::{Fields, REQUEST_MAGIC, SIMPLE_REPLY_MAGIC};
+use cli::cmd::map::export;
+use cli::deadline::Stopwatch;
+use cli::fio::FioResult;
+use cli::procfs;
+use local::vhost::front::{DEPTH, Front, Signal};
+use std::io::{self, BufReader, Read, Write};
+use std::path::Path;
+use std::time::Duration;
+use wire::BLOCK_BYTES;
+
+/// Bytes of an NBD reply without its data.
+const REPLY_BYTES: usize = 16;
+
+/// The requests of one run, each in a slot of its own.
+struct Load {
+    length: Duration,
+    clock: Stopwatch,
+    cpu_before: Duration,
+    random: u64,
+    begun: Vec<Duration>,
+    took: Vec<Duration>,
+    under_way: u16,
+}
+
+fn own_cpu() -> io::Result<Duration> {
+    procfs::cpu_time(std::process::id()).map(|time| time.own)
+}
+
+impl Load {
+    fn begin(depth: u16, length: Duration) -> io::Result<Self> {
+        let (begun, took) = (vec![Duration::ZERO; depth.into()], Vec::new());
+        Ok(Self {
+            length,
+            clock: Stopwatch::start(),
+            cpu_before: own_cpu()?,
+            random: 1,
+            begun,
+            took,
+            under_way: depth,
+        })
+    }
+
+    /// Offset of the next request.
+    fn draw(&mut self) -> u64 {
+        self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (self.random >> 32) * BLOCK_BYTES as u64 % IMAGE_BYTES
+    }
+
+    /// Whether the slot gets another request.
+    fn answered(&mut self, slot: u16, is_ok: bool) -> io::Result<bool> {
+        let begun = self.begun.get_mut(usize::from(slot)).filter(|_| is_ok);
+        let begun = begun.ok_or_else(|| io::Error::other("a request has failed"))?;
+        let now = self.clock.elapsed();
+        self.took.push(now - std::mem::replace(begun, now));
+        self.under_way -= u16::from(now >= self.length);
+        Ok(now < self.length)
+    }
+
+    fn end(self) -> io::Result<FioResult> {
+        let mut took = self.took;
+        let (cpu, iops) =
+            (own_cpu()? - self.cpu_before, took.len() as f64 / self.clock.elapsed().as_secs_f64());
+        took.sort_unstable();
+        let at = |percent: usize| took[(took.len() - 1) * percent / 100];
+        Ok(FioResult {
+            ios: took.len() as u64,
+            bytes: (took.len() * BLOCK_BYTES) as u64,
+            iops,
+            bytes_per_second: iops * BLOCK_BYTES as f64,
+            p50_us: at(50).as_secs_f64() * 1e6,
+            p99_us: at(99).as_secs_f64() * 1e6,
+            longest: at(100),
+            cpu,
+        })
+    }
+}
+
+/// As a virtual machine. It reconnects.
+pub fn vhost_user(socket: &Path, writes: bool, length: Duration) -> io::Result<FioResult> {
+    let mut front = Front::new()?;
+    let mut connection = retry(|| front.connect(socket))?;
+    let submit = |front: &mut Front, load: &mut Load, slot| {
+        front.submit(slot, load.draw(), writes.then_some(load.random));
+    };
+    let mut load = Load::begin(DEPTH, length)?;
+    (0..DEPTH).for_each(|slot| submit(&mut front, &mut load, slot));
+    while load.under_way > 0 {
+        if front.wait(&connection)? == Signal::Closed {
+            connection = retry(|| front.connect(socket))?;
+        }
+        while let Some((slot, outcome)) = front.answer() {
+            if load.answered(slot, outcome.is_some())? {
+                submit(&mut front, &mut load, slot);
+            }
+        }
+    }
+    load.end()
+}
+
+/// As an NBD client that takes all replies with one system call, and sends the next requests with another.
+pub fn nbd(socket: &Path, writes: bool, depth: u16, length: Duration) -> io::Result<FioResult> {
+    let export = export::connect(socket).and_then(|connection| export::open(connection, socket, IMAGE));
+    let connection = export.map_err(io::Error::other)?.connection;
+    let submit = |requests: &mut Vec<u8>, load: &mut Load, slot: u16| {
+        requests.extend(REQUEST_MAGIC.to_be_bytes());
+        // No flags, and the command.
+        requests.extend(u32::from(writes).to_be_bytes());
+        requests.extend(u64::from(slot).to_be_bytes());
+        requests.extend(load.draw().to_be_bytes());
+        requests.extend((BLOCK_BYTES as u32).to_be_bytes());
+        requests.resize(requests.len() + usize::from(writes) * BLOCK_BYTES, load.random as u8);
+    };
+    let mut reply = vec![0; REPLY_BYTES + usize::from(!writes) * BLOCK_BYTES];
+    let mut replies = BufReader::with_capacity(usize::from(depth) * reply.len(), &connection);
+    let (mut load, mut requests) = (Load::begin(depth, length)?, Vec::new());
+    (0..depth).for_each(|slot| submit(&mut requests, &mut load, slot));
+    while load.under_way > 0 {
+        if replies.buffer().len() < reply.len() {
+            (&connection).write_all(&requests)?;
+            requests.clear();
+        }
+        let (head, data) = reply.split_at_mut(REPLY_BYTES);
+        replies.read_exact(head)?;
+        let mut fields = Fields(head);
+        let is_ok = (fields.u32(), fields.u32()) == (Some(SIMPLE_REPLY_MAGIC), Some(0));
+        let slot = fields.u64().map_or(u16::MAX, |cookie| cookie as u16);
+        if load.answered(slot, is_ok)? {
+            submit(&mut requests, &mut load, slot);
+        }
+        replies.read_exact(data)?;
+    }
+    load.end()
+}
