@@ -6,8 +6,8 @@
 //! closes.
 
 use crate::entry::Phase;
-use crate::link::Stall;
-use crate::transport::{RdmaTransport, STALL_CHECK_MS};
+use crate::link::{STALL_CHECK_MS, Stall};
+use crate::transport::RdmaTransport;
 use reactor::backend::TransportIo;
 use reactor::{CloseReason, ConnId, Event};
 use wire::frame::LINK_ABANDON;

@@ -70,7 +70,7 @@ pub(crate) struct Entry {
     pub(crate) waits: bool,
     /// When the present phase ends by itself.
     pub(crate) deadline: Option<Mono>,
-    /// When the probe was sent.
+    /// When the probe was sent; at the other side, when the offer came.
     pub(crate) probed: Mono,
     /// With a peer that owes something.
     pub(crate) patience: Patience,

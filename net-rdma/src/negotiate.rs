@@ -14,7 +14,7 @@
 
 use crate::connects::Asked;
 use crate::entry::{Path, Phase};
-use crate::link::{Kind, Link, Signal};
+use crate::link::{Kind, Link, SLOW_MS, Signal};
 use crate::offer::Offer;
 use crate::queue_pair::QueuePair;
 use crate::transport::RdmaTransport;
@@ -29,8 +29,11 @@ use wire::{BlockCrcs, FrameKind, Header, Status, block_crc};
 const ANSWER_MS: u64 = 2_000;
 /// How long the probe's answer may take, in milliseconds: some retransmissions.
 const PROBE_MS: u64 = 1_000;
-/// How long the other side's switch may take after our answer, in milliseconds: more than it waits for the probe.
-const SWITCH_MS: u64 = 5_000;
+/// How long the probe may take to come after our answer, in milliseconds: more than its sender waits in all.
+const UNPROBED_MS: u64 = 5_000;
+/// How long the other side's switch may take once the path works, in milliseconds. It comes over TCP, behind all frames that
+/// were queued there.
+const SWITCH_MS: u64 = SLOW_MS;
 /// Accepted offers whose makers have not switched yet: each holds a queue pair and a connection's buffers, and anybody
 /// can make an offer. Between honest peers it takes some milliseconds; whoever finds no room asks again soon.
 const HALF_OPEN_MAX: usize = 32;
@@ -331,7 +334,7 @@ impl RdmaTransport {
         let (conn, offer) = (entry.conn, entry.path.as_ref().map(|path| path.pair.offer().encode()));
         if self.tell(io, conn, header.reply(FrameKind::LinkReply, Status::Ok), offer) {
             io.stats.links.negotiating(conn);
-            self.set_deadline(slot, io.now, SWITCH_MS);
+            self.set_deadline(slot, io.now, UNPROBED_MS);
         } else {
             self.remove(slot);
         }
@@ -406,9 +409,15 @@ impl RdmaTransport {
     /// A message of the negotiation has come over RDMA.
     pub(crate) fn signal(&mut self, io: &mut TransportIo<'_>, slot: u16, signal: Signal) {
         let Some(entry) = self.at(slot) else { return };
-        match (signal, entry.phase, &mut entry.path) {
-            (Signal::Probe, Phase::Answered, Some(path)) => path.link.signal(Kind::ProbeReply),
-            (Signal::ProbeReply, Phase::Probing, _) => self.switch(io, slot),
+        match (signal, entry.phase) {
+            (Signal::Probe, Phase::Answered) => {
+                if let Some(path) = &mut entry.path {
+                    path.link.signal(Kind::ProbeReply);
+                }
+                let offered = entry.probed;
+                self.set_deadline(slot, offered, SWITCH_MS);
+            }
+            (Signal::ProbeReply, Phase::Probing) => self.switch(io, slot),
             _ => self.fail(io, slot, CloseReason::Broken(libc::EPROTO), "a message of another phase"),
         }
     }
@@ -422,7 +431,6 @@ impl RdmaTransport {
         let Some(entry) = self.at(slot) else { return };
         entry.phase = Phase::Switched;
         io.stats.rdma_switches.add(1);
-        entry.patience.restart(io.now);
         entry.deadline = None;
         let round_trip_us = io.now.since(entry.probed) / 1000;
         let (to, conn) = (entry.to, entry.conn);
@@ -504,6 +512,29 @@ mod tests {
             assert_eq!((wrong(FrameKind::WriteReply, 6), wrong(FrameKind::Write, 5)), (None, None));
         }
         assert!(wrong_over_tcp(&Header::new(FrameKind::Write, 9), true, None).is_some());
+    }
+
+    #[test]
+    fn a_switch_may_wait_behind_what_was_sent_over_tcp_but_not_for_ever() {
+        let to = Some("10.0.0.1:7700".parse().unwrap());
+        for (phase, to, signal) in
+            [(Phase::Probing, to, Signal::ProbeReply), (Phase::Answered, None, Signal::Probe)]
+        {
+            crate::scene::scene(phase, to, move |rdma, io, _| {
+                let begin = io.now;
+                rdma.signal(io, 0, signal);
+                io.now = begin.plus_ms(20_000);
+                rdma.expire(io);
+                assert!(rdma.at(0).is_some(), "{phase:?}: given up early");
+                if signal == Signal::Probe {
+                    // Another one wins no time.
+                    rdma.signal(io, 0, signal);
+                }
+                io.now = begin.plus_ms(SWITCH_MS);
+                rdma.expire(io);
+                assert!(rdma.at(0).is_none(), "{phase:?}: never given up");
+            });
+        }
     }
 
     #[test]

@@ -9,7 +9,9 @@ use crate::connects::{CONNECTED, Connects};
 use crate::device::Region;
 use crate::entry::{Entry, Phase};
 use crate::events::EVENTS;
-use crate::link::{BUFFERS_OF_A_CONNECTION, Batch, Buffers, Memory, RECEIVES, SENDS, Staging};
+use crate::link::{
+    BUFFERS_OF_A_CONNECTION, Batch, Buffers, Memory, RECEIVES, SENDS, STALL_CHECK_MS, Staging,
+};
 use crate::peers::Peers;
 use crate::queue_pair::{Owner, Request, Shared, meaning};
 use crate::{Device, RdmaError};
@@ -30,9 +32,6 @@ pub const RDMA_CONNECTIONS_MAX: usize = 256;
 const BUFFERS_SHARE: usize = 2;
 /// What a connection can have in the completion queue at most.
 const COMPLETIONS_OF_A_CONNECTION: u32 = RECEIVES as u32 + SENDS as u32;
-/// How often connections are looked at for whether their peer does what it owes, in milliseconds. Also the longest time
-/// for which a broken queue pair goes unnoticed on devices whose errors do not wake a core.
-pub(crate) const STALL_CHECK_MS: u64 = 500;
 /// How often connections that wait for buffers look again when nothing else turns the loop, in milliseconds.
 const STARVED_RETRY_MS: u64 = 1;
 /// How often, and for how many milliseconds each, the host program waits for the device when it takes memory back: an

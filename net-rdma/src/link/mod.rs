@@ -34,7 +34,7 @@ pub(crate) use staging::Staging;
     not(any(test, feature = "rdma")),
     allow(unused_imports, reason = "driven by the verbs transport only")
 )]
-pub(crate) use stall::{Patience, Stall};
+pub(crate) use stall::{Patience, SLOW_MS, STALL_CHECK_MS, Stall};
 
 use incoming::Incoming;
 use outgoing::Outgoing;
@@ -269,7 +269,7 @@ impl Link {
         self.outgoing.unsent()
     }
 
-    /// Whether what waits in the queue holds much of the core's memory.
+    /// Whether answers that wait in the queue hold much of the core's memory.
     pub(crate) fn holds_much(&self) -> bool {
         self.outgoing.holds_much()
     }

@@ -152,7 +152,7 @@ impl Outgoing {
                 sent: 0,
                 payload: 0,
                 bytes: 0,
-                much: arena.region().1 / QUEUED_PART_MUCH,
+                much: usize::MAX,
                 bytes_max: usize::MAX,
             },
             announced: 0,
@@ -178,8 +178,9 @@ impl Outgoing {
         (self.credits, self.credits_max) = (receives, receives);
     }
 
-    /// Bounds the memory that waits.
+    /// Bounds the memory that waits, and for how long. Requests have no such bounds: we decide how many there are.
     pub(super) fn bound_answers(&mut self, arena: &Arena) {
+        self.queued.much = arena.region().1 / QUEUED_PART_MUCH;
         self.queued.bytes_max = arena.region().1 / ANSWERS_PART_MAX;
     }
 
@@ -250,7 +251,7 @@ impl Outgoing {
         self.queued.payload + self.shown
     }
 
-    /// Whether what waits holds much of the core's memory.
+    /// Whether answers that wait hold much of the core's memory.
     pub(super) fn holds_much(&self) -> bool {
         self.queued.bytes > self.queued.much
     }

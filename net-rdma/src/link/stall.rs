@@ -3,13 +3,16 @@
 use super::Link;
 use reactor::Mono;
 
+/// How often connections are looked at for whether their peer does what it owes, in milliseconds. Also the longest time
+/// for which a broken queue pair goes unnoticed on devices whose errors do not wake a core.
+pub(crate) const STALL_CHECK_MS: u64 = 500;
 /// Nothing from the peer or its device for so long, although something is owed: the connection ends, as a TCP
 /// connection does whose bytes nobody acknowledges.
 pub(crate) const STALL_MS: u64 = 5_000;
 /// How long a frame may wait, whatever the peer does meanwhile: one that takes a message now and then is not a slow one
 /// but one that keeps our memory. A full queue leaves in this time over any network.
 pub(crate) const SLOW_MS: u64 = 30_000;
-/// The same two for a peer whose frames hold much of the core's memory, which others need.
+/// The same two for a peer that lets our answers hold much of the core's memory, which others need.
 pub(crate) const STALL_HOLDING_MUCH_MS: u64 = 2_000;
 pub(crate) const SLOW_HOLDING_MUCH_MS: u64 = 5_000;
 /// How long a peer that has begun a frame may take for each further part of it. An honest one may have to
@@ -27,9 +30,14 @@ pub(crate) enum Stall {
     Over,
 }
 
-/// What was seen of a link, and when.
+/// What was seen of a link, and when. Times are those of `clock`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Patience {
+    /// The peer's time. It stands still while our own loop does, which neither sends nor receives then, and until the peer
+    /// has switched, as it fetches nothing before.
+    clock: Mono,
+    /// The last look, by the core's clock.
+    looked: Mono,
     progress: u64,
     since: Mono,
     /// Frames that had been queued at some time, and which one: all of them must have left some time later.
@@ -42,16 +50,25 @@ pub(crate) struct Patience {
 
 impl Patience {
     pub(crate) fn new(now: Mono) -> Self {
-        Self { progress: 0, since: now, queued: 0, queued_at: now, parts: None, part_at: now }
+        Self {
+            clock: now,
+            looked: now,
+            progress: 0,
+            since: now,
+            queued: 0,
+            queued_at: now,
+            parts: None,
+            part_at: now,
+        }
     }
 
-    /// The time counts from now on.
-    pub(crate) fn restart(&mut self, now: Mono) {
-        (self.since, self.queued_at, self.part_at) = (now, now, now);
-    }
-
-    /// Looks at the link.
+    /// Looks at the link: to be called every `STALL_CHECK_MS`.
     pub(crate) fn look(&mut self, link: &Link, now: Mono) -> Stall {
+        let passed = now.since(std::mem::replace(&mut self.looked, now));
+        if link.fetches {
+            self.clock = self.clock.plus_ns(passed.min(STALL_CHECK_MS * 1_000_000));
+        }
+        let now = self.clock;
         // Apart from all else: whoever returns credits and leaves a frame as it is keeps our memory, too.
         let parts = link.owes_after_parts();
         if parts.is_none() || parts != self.parts {

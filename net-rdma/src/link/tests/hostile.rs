@@ -5,8 +5,7 @@ use super::*;
 use crate::link::stall::{PART_MS, SLOW_HOLDING_MUCH_MS, SLOW_MS, STALL_HOLDING_MUCH_MS, STALL_MS};
 use reactor::Mono;
 
-/// What `transport` does at most so often, in milliseconds.
-const LOOK_MS: u64 = 500;
+const LOOK_MS: u64 = STALL_CHECK_MS;
 
 /// The next posted receive of an end gets a message with this head, which the peer gives no credits with.
 fn message(end: &mut End, kind: Kind, head: &[u8]) -> Result<Option<Signal>, LinkError> {
@@ -177,10 +176,21 @@ fn a_peer_that_never_returns_credits_is_given_up_in_time_and_not_before() {
     assert_eq!(patience.look(&end.link, now), Stall::Over);
 }
 
+/// The end that connected: what it sends are requests.
+fn requesting() -> End {
+    End::new(16 << 20)
+}
+
+/// The other end.
+fn answering() -> End {
+    let mut end = requesting();
+    end.link.bound_answers(&end.arena);
+    end
+}
+
 /// For how long a peer is borne with that gives one credit whenever its time is nearly over, while so many frames of
 /// this length wait for it.
-fn borne_with_for_ms(frames: u16, len: usize, pause_ms: u64) -> u64 {
-    let mut end = End::new(16 << 20);
+fn borne_with_for_ms(mut end: End, frames: u16, len: usize, pause_ms: u64) -> u64 {
     end.fill();
     let block = end.arena.alloc(len).unwrap();
     for request in 0..frames {
@@ -210,11 +220,55 @@ fn borne_with_for_ms(frames: u16, len: usize, pause_ms: u64) -> u64 {
 #[test]
 fn a_peer_that_gives_a_credit_now_and_then_does_not_keep_memory_for_ever() {
     let within = |ms, limit| (limit..=limit + 2 * LOOK_MS).contains(&ms);
-    let few = borne_with_for_ms(4 * RECEIVES, 4096, STALL_MS - LOOK_MS);
+    let few = borne_with_for_ms(answering(), 4 * RECEIVES, 4096, STALL_MS - LOOK_MS);
     assert!(within(few, SLOW_MS), "{few} ms");
     // Much memory: an eighth of the arena is 2 MiB.
-    let much = borne_with_for_ms(15 * RECEIVES, 4096, STALL_HOLDING_MUCH_MS - LOOK_MS);
+    let much = borne_with_for_ms(answering(), 15 * RECEIVES, 4096, STALL_HOLDING_MUCH_MS - LOOK_MS);
     assert!(within(much, SLOW_HOLDING_MUCH_MS), "{much} ms");
+}
+
+#[test]
+fn our_own_requests_do_not_shorten_the_time_of_a_peer() {
+    let much = borne_with_for_ms(requesting(), 15 * RECEIVES, 4096, STALL_MS - LOOK_MS);
+    assert!(much >= SLOW_MS, "{much} ms");
+}
+
+/// Looks as often as `transport` does, for so long, and says what it saw last.
+fn watch(patience: &mut Patience, link: &Link, now: &mut Mono, ms: u64) -> Stall {
+    let looks = (0..ms / LOOK_MS).map(|_| {
+        *now = now.plus_ms(LOOK_MS);
+        patience.look(link, *now)
+    });
+    looks.fold(Stall::Nothing, |_, seen| seen)
+}
+
+#[test]
+fn the_time_of_a_peer_begins_when_it_has_switched() {
+    let mut end = requesting();
+    end.link = Link::new(&end.arena, &KEYS).unwrap();
+    end.link.grant(RECEIVES);
+    end.link.push(frame(1, 8192, &end.arena)).unwrap();
+    end.fill();
+    complete_all(&mut end);
+    let mut now = Mono(7);
+    let mut patience = Patience::new(now);
+    // It fetches nothing while it reads what was sent over TCP.
+    assert_eq!(watch(&mut patience, &end.link, &mut now, 2 * STALL_MS), Stall::Waiting);
+    end.link.peer_switched();
+    assert_eq!(watch(&mut patience, &end.link, &mut now, STALL_MS - LOOK_MS), Stall::Waiting);
+    assert_eq!(watch(&mut patience, &end.link, &mut now, LOOK_MS), Stall::Over);
+}
+
+#[test]
+fn a_pause_of_our_own_loop_does_not_count_against_a_peer() {
+    let mut end = requesting();
+    let mut now = Mono(7);
+    let mut patience = Patience::new(now);
+    // The frame has not even been given to the device when the loop comes back.
+    end.link.push(frame(1, 4096, &end.arena)).unwrap();
+    now = now.plus_ms(2 * SLOW_MS);
+    assert_eq!(patience.look(&end.link, now), Stall::Waiting);
+    assert_eq!(watch(&mut patience, &end.link, &mut now, STALL_MS), Stall::Over);
 }
 
 #[test]
@@ -255,12 +309,11 @@ fn a_peer_that_never_says_done_is_given_up_and_one_that_is_slow_is_not() {
         // And says so of one payload every four seconds.
         let mut seen = Vec::new();
         for _ in KEYS {
-            now = now.plus_ms(STALL_MS - 2 * LOOK_MS);
+            seen.push(watch(&mut patience, &pair.ends[0].link, &mut now, STALL_MS - 2 * LOOK_MS));
             if says_done {
                 pair.perform(1, true);
                 pair.ends[0].fill();
             }
-            seen.push(patience.look(&pair.ends[0].link, now));
         }
         assert_eq!(seen.contains(&Stall::Over), !says_done, "{seen:?}");
     }
