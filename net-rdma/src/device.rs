@@ -12,6 +12,11 @@ use std::ops::Range;
 use std::ptr::NonNull;
 use std::rc::Rc;
 
+/// How long the device waits for an acknowledgement, as verbs count it: 4.096 us times two to this power, 67 ms.
+const ACK_TIMEOUT: u8 = 14;
+/// The same under emulation: 4.3 s.
+const EMULATED_ACK_TIMEOUT: u8 = 20;
+
 /// Which device and which of its addresses.
 #[derive(Clone, Debug)]
 pub struct DeviceOptions {
@@ -38,6 +43,7 @@ pub struct Device {
     options: DeviceOptions,
     port: Cell<Port>,
     limits: Limits,
+    ack_timeout: u8,
     context: NonNull<sys::ibv_context>,
     domain: NonNull<sys::ibv_pd>,
     /// Memory that the host program has lent, each a region of its own: some.
@@ -190,6 +196,7 @@ impl Device {
             options: options.clone(),
             port: Cell::new(port),
             limits,
+            ack_timeout: ACK_TIMEOUT,
             context,
             domain,
             lent: RefCell::default(),
@@ -197,6 +204,19 @@ impl Device {
         try_window(domain, &device.name)?;
         crate::events::unblock(&device)?;
         Ok(device)
+    }
+
+    /// For soft RoCE on emulated processors: waits seconds for an acknowledgement, so dead paths are noticed late. There
+    /// acknowledgements are late whenever the host is busy, and a retransmission can break a connection (docs/rdma.md).
+    #[must_use]
+    pub fn emulated(mut self) -> Self {
+        self.ack_timeout = EMULATED_ACK_TIMEOUT;
+        self
+    }
+
+    /// How long its queue pairs wait for an acknowledgement, as verbs count it.
+    pub(crate) fn ack_timeout(&self) -> u8 {
+        self.ack_timeout
     }
 
     /// The device's name.

@@ -15,9 +15,7 @@ use std::io;
 use std::ptr::NonNull;
 use std::rc::Rc;
 
-/// How long the device waits for an acknowledgement, as verbs count it: 4.096 us times two to this power, 67 ms.
-const ACK_TIMEOUT: u8 = 14;
-/// How often it tries again: with the time above a dead path breaks the connection after about half a second.
+/// How often the device tries again without an acknowledgement: a dead path breaks the connection after about half a second.
 const ACK_RETRIES: u8 = 6;
 /// With credits the receiver is never not ready: one retry is for nothing but the peer's own delay.
 const NOT_READY_RETRIES: u8 = 1;
@@ -174,7 +172,8 @@ impl QueuePair {
     pub(crate) fn to_connect(&self, peer: &Offer) -> Connect {
         let device = &self.shared.device;
         let (limits, port, gid_index) = (device.limits(), device.port(), device.gid().0 as u8);
-        Connect { queue: self.queue, psn: self.psn, limits, port, gid_index, peer: *peer }
+        let ack_timeout = device.ack_timeout();
+        Connect { queue: self.queue, psn: self.psn, limits, ack_timeout, port, gid_index, peer: *peer }
     }
 
     /// Hands a batch to the device: one doorbell for its receives, one for its work. What the spans point to stays
@@ -328,6 +327,7 @@ pub(crate) struct Connect {
     queue: NonNull<sys::ibv_qp>,
     psn: u32,
     limits: Limits,
+    ack_timeout: u8,
     port: u8,
     gid_index: u8,
     peer: Offer,
@@ -368,7 +368,7 @@ impl Connect {
         let mut attr: sys::ibv_qp_attr = unsafe { std::mem::zeroed() };
         attr.qp_state = sys::ibv_qp_state::IBV_QPS_RTS;
         attr.sq_psn = self.psn;
-        attr.timeout = ACK_TIMEOUT;
+        attr.timeout = self.ack_timeout;
         attr.retry_cnt = ACK_RETRIES;
         attr.rnr_retry = NOT_READY_RETRIES;
         attr.max_rd_atomic = limits.reads.min(peer.reads);

@@ -9,7 +9,7 @@ use reactor::conformance::{Disks, Host, Kind, run};
 use std::net::IpAddr;
 
 fn transport() -> Box<dyn Transport> {
-    let device = Device::open(&DeviceOptions::default()).unwrap();
+    let device = Device::open(&DeviceOptions::default()).unwrap().emulated();
     Box::new(RdmaTransport::over(net_tcp::TcpTransport::beneath(), device))
 }
 

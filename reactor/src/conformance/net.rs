@@ -77,6 +77,11 @@ fn listen(env: &mut dyn Env, at: SocketAddr, framing: Framing, out: &Address) {
     }
 }
 
+/// A stream's first frames go in small bursts, so that the loop turns often enough for a transport to negotiate its path,
+/// also on an emulated processor. The others fill queue and buffers.
+const PACED_FRAMES: u64 = 400;
+const BURST_FRAMES: u64 = 8;
+
 /// Sends frames one after the other, as the queue and the buffers allow.
 struct Stream {
     at: Address,
@@ -92,11 +97,11 @@ impl Stream {
         while self.next < self.count {
             let sent = frame(env, self.next, (self.length)(self.next))
                 .is_some_and(|frame| env.send(conn, frame).is_ok());
-            if !sent {
+            self.next += u64::from(sent);
+            if !sent || self.next < PACED_FRAMES && self.next.is_multiple_of(BURST_FRAMES) {
                 env.set_timer(env.now().plus_ms(1), Token(0));
                 return;
             }
-            self.next += 1;
         }
     }
 
@@ -119,22 +124,29 @@ fn order(world: &mut dyn World) -> Result<(), String> {
     const FRAMES: u64 = 1500;
     let (log, at) = (Log::new(), Address::new());
     let (seen, out, into, here) = (log.clone(), at.clone(), at, world.listen_address(0));
+    let ends = Log::new();
+    let ended = ends.clone();
     world.start(vec![
         core(0, 0, &[], move || {
             Actor::new(
-                (seen, out, here, 0u64),
-                |(_, out, here, _), env| listen(env, *here, Framing::Frames, out),
-                |(seen, _, _, next), _, event| {
-                    if let Event::Frame { frame, .. } = event {
+                (seen, ended, out, here, 0u64),
+                |(_, _, out, here, _), env| listen(env, *here, Framing::Frames, out),
+                |(seen, ended, _, _, next), _, event| match event {
+                    Event::Frame { frame, .. } => {
                         seen.push(intact(&frame, *next, length(*next)));
                         *next += 1;
                     }
+                    Event::Closed { reason, .. } => ended.push(reason),
+                    _ => {}
                 },
             )
         }),
         core(1, 0, &[], move || Stream::actor(into, FRAMES, length)),
     ])?;
-    run_for(world, "frames", &log, FRAMES as usize)?;
+    run_for(world, "frames", &log, FRAMES as usize).map_err(|late| match ends.last() {
+        Some(reason) => format!("{late}; the connection has ended: {reason:?}"),
+        None => late,
+    })?;
     match log.all().iter().position(|whole| !whole) {
         None => Ok(()),
         Some(at) => Err(format!("frame {at} is not what was sent as number {at}")),

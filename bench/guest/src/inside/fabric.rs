@@ -21,6 +21,8 @@ const BLOCKS: u64 = 1024;
 const SERVED_MIN: u64 = 5;
 /// Packets of 4 KiB that an imported image of 12 MiB and its copies take between two devices, at least.
 const PACKETS_MIN: u64 = 3_000;
+/// The same of the conformance suite: a quarter of its longest stream.
+const SUITE_PACKETS_MIN: u64 = 6_000;
 /// Connections of a node that use RDMA.
 const CONNECTIONS: &str = "drystone_rdma_connections";
 /// Connections of a node that have switched to it.
@@ -89,10 +91,11 @@ impl Fabric {
 }
 
 pub fn net_rdma_passes_the_conformance_suite(context: &Context) -> Result<(), GuestError> {
-    let _device = rdma::make()?;
+    let device = rdma::make()?;
     let tests = context.manifest.test_program("net-rdma", "conformance")?;
     let said = program::run(Command::new(&tests.path).args(["--ignored", "--test-threads=1"]))?;
-    demand(said.contains("test result: ok. 2 passed"), || said.clone())
+    demand(said.contains("test result: ok. 2 passed"), || said.clone())?;
+    device.has_carried(SUITE_PACKETS_MIN)
 }
 
 /// A GID of IPv6 is not a mapped one, and packets look for their way by other tables.
@@ -101,6 +104,7 @@ pub fn net_rdma_works_where_there_is_only_ipv6(context: &Context) -> Result<(), 
     let tests = context.manifest.test_program("net-rdma", "conformance")?;
     let said = program::run(Command::new(&tests.path).args(["--ignored", "launched_cores"]))?;
     demand(said.contains("test result: ok. 1 passed"), || said.clone())?;
+    device.has_carried(SUITE_PACKETS_MIN)?;
     device.was_always_ready()
 }
 

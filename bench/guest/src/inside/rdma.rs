@@ -119,14 +119,20 @@ impl Rxe {
         tool("ip", &["link", "set", INTERFACE, "mtu", &bytes.to_string()]).map(|_| ())
     }
 
+    fn counter(&self, name: &str) -> Result<u64, GuestError> {
+        let path = Path::new(DEVICES).join(self.name).join("ports/1/hw_counters").join(name);
+        text(path)?.parse().map_err(|_| GuestError::Malformed { what: name.into(), why: "no number".into() })
+    }
+
     /// How often a message has found no receive.
     pub fn not_ready(&self) -> Result<u64, GuestError> {
-        let dir = Path::new(DEVICES).join(self.name).join("ports/1/hw_counters");
-        let count = |name: &str| -> Result<u64, GuestError> {
-            let malformed = |_| GuestError::Malformed { what: name.into(), why: "no number".into() };
-            text(dir.join(name))?.parse().map_err(malformed)
-        };
-        NOT_READY.iter().map(|name| count(name)).sum()
+        NOT_READY.iter().map(|name| self.counter(name)).sum()
+    }
+
+    /// It has received at least so many packets. Connections fall back to TCP, where a test would pass just as well.
+    pub fn has_carried(&self, packets_min: u64) -> Result<(), GuestError> {
+        let packets = self.counter("rcvd_pkts")?;
+        demand(packets >= packets_min, || format!("{}: only {packets} packets went over RDMA", self.name))
     }
 
     /// Every message has found a receive: credits see to it, and a retry would hide it if they did not.
