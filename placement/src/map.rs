@@ -504,7 +504,13 @@ pub struct Node {
 impl Node {
     /// Whether its version knows snapshots and clones.
     pub fn knows_layers(&self) -> bool {
-        !["0.1.", "0.2."].iter().any(|old| self.version.starts_with(old))
+        self.is_at_least(0, 3)
+    }
+
+    /// Whether it runs this release or a later one. A version that is no number counts as later.
+    pub fn is_at_least(&self, major: u32, minor: u32) -> bool {
+        let mut numbers = self.version.split('.').map(|number| number.parse::<u32>().ok());
+        numbers.next().flatten().zip(numbers.next().flatten()).is_none_or(|own| own >= (major, minor))
     }
 
     /// The slices of all its disks.

@@ -1,0 +1,1 @@
+//! `disk accept` gives up only what no disk within reach has.

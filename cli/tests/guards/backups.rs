@@ -1,0 +1,1 @@
+//! An export is one instant, and a nightly copy heals itself.

@@ -1,0 +1,1 @@
+//! Habits from other storage tools work, and errors give advice that helps.

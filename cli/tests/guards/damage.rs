@@ -1,0 +1,1 @@
+//! Damage and stopped work stay in `status` until they are over.

@@ -1,0 +1,1 @@
+//! NBD and vhost-user behave as their specifications say.

@@ -1,0 +1,1 @@
+//! `meta rebuild` and `meta restore` take the newest state, and report what is gone.

@@ -1,0 +1,1 @@
+//! Whoever reconnects gets the image and the past that it had, or is refused.

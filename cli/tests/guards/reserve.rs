@@ -1,0 +1,1 @@
+//! Discards free everything, and never use up the reserve of a full pool.
