@@ -1,9 +1,8 @@
 //! How far a cluster is whose metadata was restored.
 
-use super::{LEFT_OUT, LeftOut};
 use crate::cluster::Cluster;
 use crate::error::CliError;
-use control::restored::unheard;
+use control::restored::{LEFT_OUT, LeftOut, unheard};
 use control::view::View;
 use placement::restored::{HELD, RESTORED, Restored};
 use placement::{Pool, key};

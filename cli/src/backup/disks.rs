@@ -5,10 +5,10 @@
 //! then labels, then the newest images; the copies in the node's directory have all of them.
 
 use super::Backup;
-use super::layers::{LEFT_OUT, spares, without};
 use crate::disks::{open_as, peek, problem};
 use crate::error::CliError;
 use consensus::GROUP_KEY;
+use control::restored::{LEFT_OUT, spares, without};
 use placement::{key, layers, restored};
 use rustix::fs::OFlags;
 use std::fs::OpenOptions;
@@ -132,16 +132,34 @@ pub fn write(path: &Path, disk: DiskUuid, packed: &[u8]) -> Result<(), CliError>
     file.write_all_at(&bytes, offset).map_err(|error| problem(path, error))
 }
 
-/// The newest backup among those of several disks of one cluster.
-pub fn newest_of(backups: impl IntoIterator<Item = Backup>) -> Option<Backup> {
-    // A group that succeeds another one counts its revisions on from there.
-    backups.into_iter().max_by_key(|backup| (backup.revision, backup.at_ms))
-}
-
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::backup::text::tests::sample;
+    use consensus::Group;
+    use control::restored::{LeftOut, revive};
+    use placement::layers::{Layers, Lineage, Parent, Snapshot, key_of};
+    use std::collections::BTreeSet;
+    use wire::{ClusterId, GroupId, Layer, PoolId, Revision};
+
+    fn text(value: &impl serde::Serialize) -> String {
+        serde_json::to_string(value).unwrap()
+    }
+
+    pub fn sample() -> Backup {
+        let keys = [
+            ("/cluster", r#"{"created_ms":5,"id":"00000000000000000000000000000007"}"#),
+            ("/group", r#"{"identity":"0000000000000000000000000000001f","succeeds":[]}"#),
+            ("/notes/a", r#""two\nlines""#),
+        ];
+        Backup {
+            cluster: ClusterId(7),
+            group: Some(Group::new(GroupId(0x1f))),
+            revision: Revision(44),
+            at_ms: 1_766_318_121_000,
+            left_out: 0,
+            keys: keys.into_iter().map(|(key, value)| (key.into(), value.into())).collect(),
+        }
+    }
 
     pub fn with_images(count: u64) -> Backup {
         let mut backup = sample();
@@ -179,5 +197,71 @@ pub(super) mod tests {
         assert_eq!(kept + found.left_out, 60_000);
         assert!(kept > 15_000, "{kept}");
         assert!(found.keys.contains_key(&format!("{}{:020}", key::IMAGES, 1)));
+    }
+
+    const GOLDEN: ImageId = ImageId(1);
+
+    /// Image 2 is a clone of the first snapshot of image 1.
+    fn state(revision: u64, images: u64, snapshots: impl Iterator<Item = u32>) -> Backup {
+        let mut backup = Backup { revision: Revision(revision), ..with_images(images) };
+        let lineage = |layer| Lineage { layer: Layer(layer), gaps: Vec::new() };
+        for layer in snapshots {
+            let name =
+                format!("{:032x}", u128::from(layer).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835));
+            let snapshot = Snapshot {
+                image: GOLDEN,
+                lineage: lineage(layer),
+                name,
+                created_ms: layer.into(),
+                ..Snapshot::default()
+            };
+            backup.keys.insert(layers::snapshot_name_key(GOLDEN, &snapshot.name), text(&layer));
+            backup.keys.insert(snapshot.key(), text(&snapshot));
+        }
+        let parent = Parent { pool: PoolId(1), image: GOLDEN, layer: Layer(0), size_bytes: 4096 };
+        for (image, parent) in [(GOLDEN, None), (ImageId(2), Some(parent))] {
+            let record = Layers { image, parent, head: lineage(20_000), ..Layers::default() };
+            backup.keys.insert(key_of(layers::LAYERS, image), text(&record));
+        }
+        backup
+    }
+
+    /// The restored state, the layers of its snapshots, and the warning.
+    fn restored(base: &Backup, newer: Option<&Backup>) -> (Backup, Vec<u32>, Option<String>) {
+        let revived = revive(GroupId(5), Some(base), newer, &BTreeSet::new(), String::new(), 7).unwrap();
+        let state =
+            Backup { revision: revived.revision, keys: revived.keys.into_iter().collect(), ..base.clone() };
+        let found: Vec<u32> = state
+            .all::<Snapshot>(layers::SNAPSHOTS)
+            .iter()
+            .map(|snapshot| snapshot.lineage.layer.0)
+            .collect();
+        assert!(BTreeSet::<u32>::from_iter(state.all(layers::SNAPSHOT_NAMES)).iter().eq(&found));
+        assert_eq!(state.all::<Layers>(layers::LAYERS)[0].snapshots as usize, found.len());
+        (state, found, LeftOut::warning(&revived.left_out))
+    }
+
+    #[test]
+    fn a_removed_snapshot_does_not_come_back_from_an_older_file() {
+        let disks = unpack(&pack(&state(20, 2, [0, 2, 3].into_iter()))).unwrap();
+        let (_, found, warning) = restored(&state(10, 2, 0..3), Some(&disks));
+        assert_eq!((found, warning), (vec![0, 2, 3], None));
+    }
+
+    #[test]
+    fn snapshots_give_way_to_images_and_a_file_brings_them_back() {
+        let wanted = (0..10_000).filter(|layer| *layer != 7);
+        let packed = pack(&state(20, 15_000, wanted.clone()));
+        assert!(packed.len() <= store::CATALOG_BYTES_MAX);
+        let (rebuilt, found, warning) = restored(&unpack(&packed).unwrap(), None);
+        assert_eq!(rebuilt.all::<placement::Image>(key::IMAGES).len(), 15_000);
+        assert!(
+            found[0] == 0 && found[1] > 7 && found.ends_with(&[9_998, 9_999]),
+            "the parent and the newest stay"
+        );
+        assert!(warning.unwrap().contains(&format!(" {} snapshot(s) ", 9_999 - found.len())));
+
+        let (_, found, warning) = restored(&state(10, 2, 0..10_000), unpack(&pack(&rebuilt)).as_ref());
+        assert!(found.into_iter().eq(wanted) && warning.is_none());
     }
 }

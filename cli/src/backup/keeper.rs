@@ -169,7 +169,7 @@ pub fn write_private(path: &Path, text: &str) -> Result<(), CliError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::text::tests::sample;
+    use crate::backup::disks::tests::sample;
     use std::os::unix::fs::PermissionsExt;
 
     #[test]

@@ -1,11 +1,12 @@
 //! `drystone meta confirm`: ends the caution after a restore.
 
 use super::Global;
-use crate::backup::{LEFT_OUT, awaited};
+use crate::backup::awaited;
 use crate::cluster::Cluster;
 use crate::consent::{Consent, Plan};
 use crate::error::CliError;
 use crate::output;
+use control::restored::LEFT_OUT;
 use placement::restored::{HELD, RESTORED, Restored};
 use wire::control::{Compare, MetaReply, Write};
 

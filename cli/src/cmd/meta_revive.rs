@@ -3,13 +3,14 @@
 
 use super::Global;
 use super::found::{self, LocalNode};
-use crate::backup::{self, Backup, Revived, date, sync_dir};
+use crate::backup::{self, Backup, date, sync_dir};
 use crate::cluster::wall_ms;
 use crate::config::NodeConfig;
 use crate::disks::{self, peek};
 use crate::error::CliError;
 use crate::output;
 use clap::Args;
+use control::restored::{LeftOut, Revived, newest_of, revive};
 use placement::restored::{RESTORED, Restored};
 use reactor::backend::DiskFile;
 use std::collections::BTreeSet;
@@ -83,7 +84,7 @@ fn look(config: &NodeConfig) -> Result<Found, CliError> {
             Err(error) => found.unread.push(error.to_string()),
         }
     }
-    found.newest = backup::newest_of(states);
+    found.newest = newest_of(states);
     Ok(found)
 }
 
@@ -104,25 +105,16 @@ pub fn restore(global: &Global, args: &RestoreArgs) -> Result<(), CliError> {
     }
     let from = format!("{} of {}", args.file.display(), date(base.at_ms));
     let found = look(&config)?;
-    begin(global, &config, args.on.yes, &base, &found, from)
+    begin(global, &config, args.on.yes, Some(&base), &found, from)
 }
 
 /// Runs `meta rebuild`.
 pub fn rebuild(global: &Global, on: &Here) -> Result<(), CliError> {
     let config = on.node.resolve()?;
     let found = look(&config)?;
-    let Some(base) = found.newest.clone() else {
-        let unread = found.unread.join("; ");
-        let why = match unread.is_empty() {
-            true => "no disk of this node has a copy of it: run this on a host whose disks have one, or use \
-                     `drystone meta restore` with a file"
-                .to_owned(),
-            false => unread,
-        };
-        return Err(refused("rebuild the metadata", why));
-    };
-    let from = format!("the disks of node {}, as of {}", config.id, date(base.at_ms));
-    begin(global, &config, on.yes, &base, &found, from)
+    let made_ms = found.newest.as_ref().map_or(0, |newest| newest.at_ms);
+    let from = format!("the disks of node {}, as of {}", config.id, date(made_ms));
+    begin(global, &config, on.yes, None, &found, from)
 }
 
 /// The one way in: says what there is, and with `yes` founds the group.
@@ -130,7 +122,7 @@ fn begin(
     global: &Global,
     config: &NodeConfig,
     yes: bool,
-    base: &Backup,
+    file: Option<&Backup>,
     found: &Found,
     from: String,
 ) -> Result<(), CliError> {
@@ -141,8 +133,16 @@ fn begin(
         return Err(refused("bring the metadata back", why));
     }
     let identity = found::new_group()?;
-    let state =
-        backup::revive(identity, base, found.newest.as_ref(), &found.belongs, from.clone(), wall_ms());
+    let Some(state) = revive(identity, file, found.newest.as_ref(), &found.belongs, from.clone(), wall_ms())
+    else {
+        let why = match found.unread.is_empty() {
+            true => "no disk of this node has a copy of it: run this on a host whose disks have one, or use \
+                     `drystone meta restore` with a file"
+                .to_owned(),
+            false => found.unread.join("; "),
+        };
+        return Err(refused("rebuild the metadata", why));
+    };
     if !global.json {
         say(config, &state, found, &from)?;
     }
@@ -191,7 +191,7 @@ fn say(config: &NodeConfig, state: &Revived, found: &Found, from: &str) -> Resul
     {
         output::line(&format!("  {count} snapshots"))?;
     }
-    if let Some(warning) = backup::LeftOut::warning(&state.left_out) {
+    if let Some(warning) = LeftOut::warning(&state.left_out) {
         output::line(&format!("  {warning}"))?;
     }
     let nodes: Vec<String> = state.nodes.iter().map(|node| format!("{} ({})", node.id, node.host)).collect();

@@ -10,11 +10,19 @@
 //!    The newest state of each object wins among these when the group comes up, as always.
 //! 4. None of them is let go, and nothing is erased as an orphan, until `/restored` is gone.
 
+mod backup;
+mod layers;
+mod revive;
 mod settle;
 mod stock;
+mod text;
 
+pub use backup::{Backup, newest_of};
+pub use layers::{LEFT_OUT, LeftOut, Spare, spares, without};
+pub use revive::{Revived, revive};
 pub use settle::settle;
 pub use stock::Stocks;
+pub use text::BackupError;
 
 use crate::director::decide::Situation;
 use crate::view::View;

@@ -92,17 +92,18 @@ fn merged<T>(
     all.into_values().collect()
 }
 
-/// The first state of a group with this identity. `newer` has what happened after `base`; `belongs` are the groups that
-/// the disks name.
+/// The first state of a group with this identity: of `meta restore` with a `file`, else of `meta rebuild`. `disks` is the newest
+/// catalogue on the disks of the host, `belongs` are the groups that they name. `None` without any source.
 pub fn revive(
     identity: GroupId,
-    base: &Backup,
-    newer: Option<&Backup>,
+    file: Option<&Backup>,
+    disks: Option<&Backup>,
     belongs: &BTreeSet<GroupId>,
     from: String,
     at_ms: u64,
-) -> Revived {
-    let newer = newer.filter(|newer| newer.revision > base.revision);
+) -> Option<Revived> {
+    let base = file.or(disks)?;
+    let newer = disks.filter(|newer| newer.revision > base.revision);
     let sources = || newer.into_iter().chain([base]);
     let latest = newer.unwrap_or(base);
     let is_taken = |key: &str| !NOT_TAKEN.iter().any(|prefix| key.starts_with(prefix));
@@ -172,13 +173,15 @@ pub fn revive(
 
     let nodes = latest.all(key::NODES);
     let revision = Revision(sources().map(|backup| backup.revision.0).max().unwrap_or(0) + REVISIONS_GAP);
-    Revived { revision, keys: keys.into_iter().collect(), pools, images, nodes, left_out }
+    Some(Revived { revision, keys: keys.into_iter().collect(), pools, images, nodes, left_out })
 }
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
     use super::*;
-    use crate::backup::text::tests::sample;
+    use crate::restored::text::tests::sample;
 
     fn state(revision: u64, next: u64, images: &[(u64, &str, u64)]) -> Backup {
         let mut backup = Backup { revision: Revision(revision), ..sample() };
@@ -214,7 +217,7 @@ mod tests {
         let old = state(10, 4, &[(1, "a", 8192), (2, "b", 4096), (3, "c", 4096)]);
         let new = state(20, 5, &[(1, "a", 16384), (3, "c", 4096), (4, "b", 4096)]);
         let belongs = BTreeSet::from([GroupId(9)]);
-        let revived = revive(GroupId(5), &old, Some(&new), &belongs, "test".into(), 7);
+        let revived = revive(GroupId(5), Some(&old), Some(&new), &belongs, "test".into(), 7).unwrap();
         let expected = [(1, "a", 16384), (2, "recovered-2", 4096), (3, "c", 4096), (4, "b", 4096)];
         assert_eq!(images(&revived), expected);
         assert!(revived.revision > new.revision);
@@ -234,14 +237,14 @@ mod tests {
     #[test]
     fn an_older_catalogue_adds_nothing_to_a_newer_backup() {
         let (old, new) = (state(10, 3, &[(2, "b", 4096)]), state(20, 3, &[(1, "a", 4096)]));
-        let revived = revive(GroupId(5), &new, Some(&old), &BTreeSet::new(), "test".into(), 7);
+        let revived = revive(GroupId(5), Some(&new), Some(&old), &BTreeSet::new(), "test".into(), 7).unwrap();
         assert_eq!(images(&revived), [(1, "a", 4096)]);
     }
 
     #[test]
     fn images_that_found_no_room_on_the_disks_count_as_unknown_not_as_removed() {
         let full = Backup { left_out: 2, ..state(10, 9, &[(1, "a", 4096), (4, "d", 4096)]) };
-        let revived = revive(GroupId(5), &full, None, &BTreeSet::new(), "test".into(), 7);
+        let revived = revive(GroupId(5), Some(&full), None, &BTreeSet::new(), "test".into(), 7).unwrap();
         let (_, value) = revived.keys.iter().find(|(key, _)| key == RESTORED).unwrap();
         let restored: Restored = serde_json::from_str(value).unwrap();
         assert_eq!(restored.known_below.image, ImageId(5));

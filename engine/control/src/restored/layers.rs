@@ -26,7 +26,7 @@ pub struct LeftOut {
 }
 
 /// A record that an image can be read without: a snapshot, or with `None` its labels and schedule.
-pub(super) type Spare = (ImageId, Option<Layer>);
+pub type Spare = (ImageId, Option<Layer>);
 
 fn key_of_spare((image, layer): Spare) -> String {
     layer.map_or_else(|| key_of(layers::OPTIONS, image), |layer| layers::snapshot_key(image, layer))
@@ -72,7 +72,7 @@ impl LeftOut {
 }
 
 /// The records that may be left out, the most valuable first.
-pub(super) fn spares(backup: &Backup) -> Vec<Spare> {
+pub fn spares(backup: &Backup) -> Vec<Spare> {
     let records: Vec<Layers> = backup.all(layers::LAYERS);
     let parents: BTreeSet<_> = records
         .iter()
@@ -102,7 +102,7 @@ pub(super) fn spares(backup: &Backup) -> Vec<Spare> {
 }
 
 /// Without these records, and with a note of them.
-pub(super) fn without(backup: &Backup, spares: &[Spare]) -> Backup {
+pub fn without(backup: &Backup, spares: &[Spare]) -> Backup {
     let (mut part, mut missing) = (backup.clone(), LeftOut::read(backup));
     for spare in spares {
         part.keys.remove(&key_of_spare(*spare));
@@ -152,79 +152,4 @@ pub(super) fn revive(sources: &[&Backup], keys: &mut BTreeMap<String, String>) -
     }
     missing.retain(|spare| !keys.contains_key(&key_of_spare(*spare)));
     LeftOut::write(missing, keys)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::backup::disks::tests::with_images;
-    use crate::backup::{pack, unpack};
-    use placement::layers::{Lineage, Parent};
-    use wire::{GroupId, PoolId, Revision};
-
-    const GOLDEN: ImageId = ImageId(1);
-
-    /// Image 2 is a clone of the first snapshot of image 1.
-    fn state(revision: u64, images: u64, snapshots: impl Iterator<Item = u32>) -> Backup {
-        let mut backup = Backup { revision: Revision(revision), ..with_images(images) };
-        let lineage = |layer| Lineage { layer: Layer(layer), gaps: Vec::new() };
-        for layer in snapshots {
-            let name =
-                format!("{:032x}", u128::from(layer).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835));
-            let snapshot = Snapshot {
-                image: GOLDEN,
-                lineage: lineage(layer),
-                name,
-                created_ms: layer.into(),
-                ..Snapshot::default()
-            };
-            backup.keys.insert(layers::snapshot_name_key(GOLDEN, &snapshot.name), text(&layer));
-            backup.keys.insert(snapshot.key(), text(&snapshot));
-        }
-        let parent = Parent { pool: PoolId(1), image: GOLDEN, layer: Layer(0), size_bytes: 4096 };
-        for (image, parent) in [(GOLDEN, None), (ImageId(2), Some(parent))] {
-            let record = Layers { image, parent, head: lineage(20_000), ..Layers::default() };
-            backup.keys.insert(key_of(layers::LAYERS, image), text(&record));
-        }
-        backup
-    }
-
-    /// The restored state, the layers of its snapshots, and the warning.
-    fn restored(base: &Backup, newer: Option<&Backup>) -> (Backup, Vec<u32>, Option<String>) {
-        let revived = crate::backup::revive(GroupId(5), base, newer, &BTreeSet::new(), String::new(), 7);
-        let state =
-            Backup { revision: revived.revision, keys: revived.keys.into_iter().collect(), ..base.clone() };
-        let found: Vec<u32> = state
-            .all::<Snapshot>(layers::SNAPSHOTS)
-            .iter()
-            .map(|snapshot| snapshot.lineage.layer.0)
-            .collect();
-        assert!(BTreeSet::<u32>::from_iter(state.all(layers::SNAPSHOT_NAMES)).iter().eq(&found));
-        assert_eq!(state.all::<Layers>(layers::LAYERS)[0].snapshots as usize, found.len());
-        (state, found, LeftOut::warning(&revived.left_out))
-    }
-
-    #[test]
-    fn a_removed_snapshot_does_not_come_back_from_an_older_file() {
-        let disks = unpack(&pack(&state(20, 2, [0, 2, 3].into_iter()))).unwrap();
-        let (_, found, warning) = restored(&state(10, 2, 0..3), Some(&disks));
-        assert_eq!((found, warning), (vec![0, 2, 3], None));
-    }
-
-    #[test]
-    fn snapshots_give_way_to_images_and_a_file_brings_them_back() {
-        let wanted = (0..10_000).filter(|layer| *layer != 7);
-        let packed = pack(&state(20, 15_000, wanted.clone()));
-        assert!(packed.len() <= store::CATALOG_BYTES_MAX);
-        let (rebuilt, found, warning) = restored(&unpack(&packed).unwrap(), None);
-        assert_eq!(rebuilt.all::<placement::Image>(key::IMAGES).len(), 15_000);
-        assert!(
-            found[0] == 0 && found[1] > 7 && found.ends_with(&[9_998, 9_999]),
-            "the parent and the newest stay"
-        );
-        assert!(warning.unwrap().contains(&format!(" {} snapshot(s) ", 9_999 - found.len())));
-
-        let (_, found, warning) = restored(&state(10, 2, 0..10_000), unpack(&pack(&rebuilt)).as_ref());
-        assert!(found.into_iter().eq(wanted) && warning.is_none());
-    }
 }

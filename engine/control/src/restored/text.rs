@@ -8,8 +8,8 @@
 //! ```
 
 use super::Backup;
+use crate::date::date;
 use consensus::{GROUP_KEY, Group};
-pub use control::date::date;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -135,6 +135,8 @@ impl Backup {
 
 #[cfg(test)]
 pub(super) mod tests {
+    #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
     use super::*;
 
     pub fn sample() -> Backup {
