@@ -196,6 +196,11 @@ kubernetes-test: $(if $(PROGRAMS),,everything)
 header:
 	DRYSTONE_WRITE_HEADER=1 $(CARGO) test -p drystone --test header
 
+## make surface: add new commands, flags, JSON keys and metrics to cli/tests/released/surface.txt (docs/compatibility.md).
+.PHONY: surface
+surface: everything
+	DRYSTONE_WRITE_SURFACE=1 $(CARGO) test --workspace --all-features --test it -- --test-threads=1 released::surface
+
 TOOLS := $(addprefix tools-,demo test chaos nightly rdma lint package hosts)
 .PHONY: $(TOOLS)
 $(TOOLS): tools-%:

@@ -1,4 +1,5 @@
-//! A C program, compiled with the generated header and linked with `libdrystone.so`.
+//! A C program that was written against a released build, compiled with that build's header and with today's, and linked with
+//! today's `libdrystone.so`.
 
 use super::MIB;
 use crate::common::{TestCluster, pattern, temp_dir, wait_until};
@@ -19,17 +20,24 @@ fn library_dir() -> PathBuf {
     newest.unwrap_or_else(|| panic!("no libdrystone.so near {}", exe.display())).to_owned()
 }
 
+/// Folders with a `drystone.h`, from this crate's.
+const HEADER_OF_TODAY: &str = "../client/native/include";
+const RELEASED: &str = "tests/released/27a3a16";
+
 /// Compiles `smoke.c`; to be run with these arguments.
-fn smoke(dir: &Path, args: &[&str]) -> Command {
+fn smoke(dir: &Path, header: &str, args: &[&str]) -> Command {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let program = dir.join("smoke");
     let library = library_dir();
+    // In its own folder it would find the released header first.
+    let source = program.with_extension("c");
+    std::fs::copy(root.join(RELEASED).join("smoke.c"), &source).unwrap();
     let compiled = Command::new("cc")
         .args(["-std=c11", "-D_GNU_SOURCE", "-Wall", "-Wextra", "-Werror", "-O1", "-pthread", "-o"])
         .arg(&program)
-        .arg(root.join("tests/native/smoke.c"))
+        .arg(&source)
         .arg("-I")
-        .arg(root.join("../client/native/include"))
+        .arg(root.join(header))
         .arg("-L")
         .arg(&library)
         .arg("-ldrystone")
@@ -45,10 +53,19 @@ fn smoke(dir: &Path, args: &[&str]) -> Command {
 
 #[test]
 fn a_c_program_opens_an_image_and_does_io() {
+    does_io(HEADER_OF_TODAY);
+}
+
+#[test]
+fn a_c_program_with_a_released_header_works_with_this_library() {
+    does_io(RELEASED);
+}
+
+fn does_io(header: &str) {
     let dir = temp_dir();
     let cluster = TestCluster::with_image(3, 8 * MIB);
     cluster.ok(&["snap", "create", "i@empty"]);
-    let ran = smoke(dir.path(), &[&cluster.fleet.cluster_flag(), "i"]).output().unwrap();
+    let ran = smoke(dir.path(), header, &[&cluster.fleet.cluster_flag(), "i"]).output().unwrap();
     let (out, err) = (String::from_utf8_lossy(&ran.stdout), String::from_utf8_lossy(&ran.stderr));
     assert!(ran.status.success() && out.trim() == "ok", "{out}{err}");
 }
@@ -75,7 +92,7 @@ fn a_c_program_on_a_full_cluster_gets_an_error_or_waits_as_it_chose() {
         fresh += 64;
         (fresh - 64..fresh).all(|nth| image.write_at(nth * OBJECT, &pattern(nth, 4096)).is_err())
     });
-    let mut run = smoke(dir.path(), &[&cluster.fleet.cluster_flag(), "i", "full"]);
+    let mut run = smoke(dir.path(), HEADER_OF_TODAY, &[&cluster.fleet.cluster_flag(), "i", "full"]);
     let mut running = run.stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(running.stdout.take().unwrap()).lines().map(Result::unwrap);
     assert_eq!(lines.next().as_deref(), Some("waiting"));

@@ -1,7 +1,16 @@
 //! What released builds stored opens, whole, in this one. Each folder beside this file is named after a build and holds
 //! the disks and metadata of its three nodes twice (`clean`: stopped, `crashed`: killed while an image was overwritten)
 //! and the checksum of every image. `opens.sh` starts the nodes with that build's flags.
+//!
+//! Programs that were written against a released build go on working, too: `surface` lists what they may rely on, and a
+//! build's folder has such programs. Nothing in those folders is ever edited.
 
+#[path = "27a3a16/program.rs"]
+#[rustfmt::skip]
+mod program_of_27a3a16;
+mod surface;
+
+use crate::common::TestCluster;
 use std::path::Path;
 use std::process::Command;
 
@@ -27,4 +36,21 @@ fn a_stopped_cluster_of_disk_format_1_opens_whole() {
 #[test]
 fn a_killed_cluster_of_disk_format_1_opens_whole() {
     opens("c745cbc", "crashed");
+}
+
+#[test]
+fn a_stopped_cluster_with_layers_opens_whole() {
+    opens("27a3a16", "clean");
+}
+
+#[test]
+fn a_killed_cluster_with_layers_opens_whole() {
+    opens("27a3a16", "crashed");
+}
+
+#[test]
+fn a_rust_program_with_exhaustive_matches_compiles_and_runs() {
+    let cluster = TestCluster::with_image(1, 8 << 20);
+    cluster.ok(&["snap", "create", "i@empty"]);
+    program_of_27a3a16::main(&cluster.fleet.controls());
 }

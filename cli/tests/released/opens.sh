@@ -33,5 +33,8 @@ while read -r stored image sum; do
 done <"$from/sha256"
 [ $compared -gt 0 ] || fail "no image was compared"
 "$program" --json image ls | grep "\"empty\"" >/dev/null || fail "the image without contents is gone"
-"$program" meta get /settings | tr -d ' ' | grep "\"nearfull_percent\":80" >/dev/null || fail "the setting nearfull is gone"
+case $from in
+    */c745cbc) "$program" meta get /settings | tr -d ' ' | grep "\"nearfull_percent\":80" >/dev/null || fail "the setting nearfull is gone" ;;
+    *) "$program" trash ls | grep "^trash/" >/dev/null || fail "the image in the trash is gone" ;;
+esac
 echo whole
