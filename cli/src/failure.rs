@@ -76,7 +76,7 @@ fn kind(error: &CliError) -> Kind {
             | Planning::Importing { .. }
             | Planning::Shrinking { .. }
             | Planning::Layers(LayerError::Shrinking(_) | LayerError::Restored) => Kind::Busy,
-            Planning::Layers(LayerError::OldNode(..)) => Kind::OldNode,
+            Planning::Layers(LayerError::OldNode(..) | LayerError::OldSchedules(..)) => Kind::OldNode,
             Planning::Store(_) => Kind::Unreachable,
             Planning::Damaged(_) => Kind::Failed,
             _ => Kind::Invalid,

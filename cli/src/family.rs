@@ -176,12 +176,19 @@ pub struct ShownParent {
 pub struct Period {
     period_s: u64,
     keep: u32,
+    /// Only with a time of day.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    at_s: Option<u32>,
 }
 
 impl Period {
     /// All of a schedule.
-    pub fn all(schedule: &BTreeMap<u64, u32>) -> Vec<Self> {
-        schedule.iter().map(|(&period_s, &keep)| Self { period_s, keep }).collect()
+    pub fn all(options: &layers::ImageOptions) -> Vec<Self> {
+        options
+            .schedule
+            .iter()
+            .map(|(&period_s, &keep)| Self { period_s, keep, at_s: options.at_s })
+            .collect()
     }
 
     /// For a person.
@@ -189,10 +196,11 @@ impl Period {
         let each = |period: &Self| {
             format!("every {} (keeps {})", crate::units::Seconds(period.period_s), period.keep)
         };
+        let at = all.first().and_then(|period| period.at_s).map(crate::units::TimeOfDay);
         if all.is_empty() {
             "no schedule".into()
         } else {
-            all.iter().map(each).collect::<Vec<_>>().join(", ")
+            all.iter().map(each).chain(at.map(|at| format!("from {at} UTC"))).collect::<Vec<_>>().join(", ")
         }
     }
 }
@@ -283,8 +291,8 @@ impl ShownImage {
                     .get::<Pool>(&key::pool(image.pool))?
                     .map_or_else(|| image.pool.to_string(), |pool| pool.name),
                 disk_bytes: image.disk_bytes(),
+                schedule: Period::all(&options),
                 labels: options.labels,
-                schedule: Period::all(&options.schedule),
                 snapshot_count: record.snapshots,
                 parent: parent.and_then(|parent| parents.get(&parent).cloned()),
                 ancestors: clones::ancestors(&keys, image.id)?.len(),

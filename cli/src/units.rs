@@ -2,6 +2,12 @@
 //!
 //! All suffixes are binary (1G = 1GB = 1Gi = 1GiB = 2^30): that is what disks of virtual machines are sized in.
 
+mod periods;
+mod time;
+
+pub use periods::PeriodArgs;
+pub use time::{End, Lifetime, Seconds, TimeOfDay};
+
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::str::FromStr;
@@ -20,6 +26,9 @@ pub enum SizeError {
     /// A unit that is not known.
     #[error("unknown unit '{0}': use K, M, G, T or P (binary, 1K = 1024), with or without i, B or iB")]
     Unit(String),
+    /// A comma, which may stand before decimals or between thousands.
+    #[error("'{0}' has a comma: write decimals with a point, like 1.5G, and thousands without a separator")]
+    Comma(String),
     /// More than 64 bits.
     #[error("'{0}' does not fit 64 bits")]
     TooLarge(String),
@@ -32,6 +41,9 @@ impl FromStr for ByteSize {
 
     fn from_str(text: &str) -> Result<Self, SizeError> {
         let text = text.trim();
+        if text.contains(',') {
+            return Err(SizeError::Comma(text.to_string()));
+        }
         let split = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
         let (number, unit) = text.split_at(split);
         let shift = match unit.trim().to_ascii_lowercase().as_str() {
@@ -122,76 +134,10 @@ impl<'de> Deserialize<'de> for ByteSize {
     }
 }
 
-/// A length of time, in seconds.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Seconds(pub u64);
-
-impl FromStr for Seconds {
-    type Err = String;
-
-    /// `90`, `90s`, `10 min`, `1.5h`, `1h30m`, `2d`; a year at most.
-    fn from_str(text: &str) -> Result<Self, String> {
-        const YEAR_S: f64 = 366.0 * 86_400.0;
-        let bad = || format!("'{text}' is no time from 1 second to a year: write 90s, 10m, 2h or 1d");
-        let in_number = |c: char| c.is_ascii_digit() || c == '.';
-        let (mut rest, mut sum) = (text.trim(), 0.0);
-        while !rest.is_empty() {
-            let (number, tail) = rest.split_at(rest.find(|c| !in_number(c)).unwrap_or(rest.len()));
-            let (unit, tail) = tail.split_at(tail.find(in_number).unwrap_or(tail.len()));
-            let unit_s = match unit.trim().to_lowercase().as_str() {
-                "" if number == text.trim() => 1.0,
-                "s" | "sec" | "second" | "seconds" => 1.0,
-                "m" | "min" | "minute" | "minutes" => 60.0,
-                "h" | "hour" | "hours" => 3_600.0,
-                "d" | "day" | "days" => 86_400.0,
-                _ => return Err(bad()),
-            };
-            sum += number.parse::<f64>().map_err(|_| bad())? * unit_s;
-            rest = tail;
-        }
-        if (1.0..=YEAR_S).contains(&sum) { Ok(Self(sum as u64)) } else { Err(bad()) }
-    }
-}
-
-impl std::fmt::Display for Seconds {
-    /// The two largest units.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let all = [
-            (self.0 / 86_400, "d"),
-            (self.0 / 3_600 % 24, "h"),
-            (self.0 / 60 % 60, "min"),
-            (self.0 % 60, "s"),
-        ];
-        let mut parts = all.into_iter().skip_while(|(count, _)| *count == 0);
-        let (count, unit) = parts.next().unwrap_or((0, "s"));
-        write!(f, "{count} {unit}")?;
-        parts
-            .next()
-            .filter(|(count, _)| *count > 0)
-            .map_or(Ok(()), |(count, unit)| write!(f, " {count} {unit}"))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use proptest::prelude::*;
-
-    #[test]
-    fn times_are_read_as_people_write_them() {
-        for (text, shown) in [
-            ("90", "1 min 30 s"),
-            ("10 min", "10 min"),
-            ("1.5H", "1 h 30 min"),
-            ("1h 30m", "1 h 30 min"),
-            ("2days", "2 d"),
-        ] {
-            assert_eq!(text.parse::<Seconds>().unwrap().to_string(), shown);
-        }
-        for bad in ["", "0", "-5m", "h", "1h30", "5 ms", "1e9", "400d", "1,5h"] {
-            assert!(bad.parse::<Seconds>().is_err(), "{bad:?} is taken");
-        }
-    }
 
     #[test]
     fn what_people_write_is_understood() {
@@ -227,6 +173,7 @@ mod tests {
         for text in ["", "G", "-1", "1.2.3G", "1.", ".5G", "ten"] {
             assert!(text.parse::<ByteSize>().is_err(), "{text}");
         }
+        assert_eq!("1,5G".parse::<ByteSize>(), Err(SizeError::Comma("1,5G".into())));
         assert_eq!("5X".parse::<ByteSize>(), Err(SizeError::Unit("X".into())));
         assert_eq!("99999P".parse::<ByteSize>(), Err(SizeError::TooLarge("99999P".into())));
         assert!("99999999999999999999".parse::<ByteSize>().is_err());

@@ -340,7 +340,7 @@ impl ClientCore {
         let item = items.iter().find(|item| item.key == key::successor(id));
         let successor = item.and_then(|item| serde_json::from_str::<Successor>(&item.value).ok());
         let host = self.control.program().host;
-        successor.is_some_and(|successor| successor.host == host && now.0 < successor.until_ms)
+        successor.is_some_and(|next| next.host == host && (next.lasts_ms.is_some() || now.0 < next.until_ms))
     }
 
     /// Whether the holder is this program's former self and has ended: nobody has to wait for its lease.

@@ -12,6 +12,10 @@ pub struct Successor {
     pub host: String,
     /// Until when, milliseconds since 1970.
     pub until_ms: u64,
+    /// The cluster deletes the record after this many milliseconds, so its reader needs no clock. Not set while a node is older
+    /// than 0.4.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lasts_ms: Option<u64>,
 }
 
 /// Who holds an image, or did so last. The record stays when the image is given back, so that numbers only rise.

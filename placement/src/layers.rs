@@ -150,6 +150,9 @@ pub struct Snapshot {
     /// The schedule took it, for this period in seconds, and will remove it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub period_s: Option<u64>,
+    /// The cluster's running time when the schedule took it, in milliseconds: see `control::clock`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub running_ms: Option<u64>,
     /// It came by a stream: the identity of the snapshot that it is a copy of.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<String>,
@@ -183,6 +186,9 @@ pub struct ImageOptions {
     /// Periods in seconds, and how many snapshots of each are kept.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub schedule: BTreeMap<u64, u32>,
+    /// The time of day from which the periods count, in seconds after midnight UTC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at_s: Option<u32>,
     /// It is in the trash.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trashed: Option<Trashed>,

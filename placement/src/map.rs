@@ -681,8 +681,7 @@ pub struct NodeStats {
     pub pgs: BTreeMap<String, PgStat>,
     /// Its slices, by number.
     pub slices: BTreeMap<String, SliceStat>,
-    /// Its wall clock when it said this, in milliseconds since 1970: nothing follows from it but a word to people when it
-    /// is wrong.
+    /// Its wall clock when it said this, in milliseconds since 1970: see `control::clock`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wall_ms: Option<u64>,
 }

@@ -8,7 +8,7 @@ use crate::consent::{Consent, Plan};
 use crate::error::CliError;
 use crate::family::{Family, ShownImage};
 use crate::output::{self, Table};
-use crate::units::{ByteSize, Seconds};
+use crate::units::{ByteSize, Lifetime};
 use crate::users;
 use control::admin::{images, some_of};
 use placement::ImageState;
@@ -24,7 +24,7 @@ pub enum TrashCommand {
         name: String,
         /// Have the cluster remove it after this time, like 12h or 7d [default: never]
         #[arg(long, value_name = "TIME")]
-        expires: Option<Seconds>,
+        expires: Option<Lifetime>,
         /// Move it even while somebody has it open: whoever uses it gets errors
         #[arg(long)]
         force: bool,

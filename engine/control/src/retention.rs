@@ -3,7 +3,7 @@
 
 use crate::admin::snapshots::{self, NewSnapshot};
 use crate::admin::{Keys, images, put};
-use crate::date::date;
+use crate::date::Period;
 use crate::mirror::Mirror;
 use crate::planted::{Bug, Planted};
 use crate::view::View;
@@ -89,7 +89,7 @@ fn follow(view: &View, mirror: &Mirror, options: &ImageOptions, wall_ms: u64) ->
     }
     // The longest period first: a short one may have something to do at every look.
     options.schedule.iter().rev().find_map(|(period_s, keep)| {
-        let begin_of = |ms: u64| ms - ms % period_s.saturating_mul(1000).max(1);
+        let period = Period { seconds: *period_s, at_s: options.at_s.unwrap_or(0) };
         let own = view
             .layers()
             .snapshots_of(image)
@@ -100,22 +100,10 @@ fn follow(view: &View, mirror: &Mirror, options: &ImageOptions, wall_ms: u64) ->
             let layer = surplus.lineage.layer;
             return snapshots::remove(&Keys::of(mirror, &snapshots::reads(image, layer)), image, layer).ok();
         }
-        if own.take(1).any(|newest| begin_of(newest.created_ms) == begin_of(wall_ms)) {
+        if own.take(1).any(|newest| period.begin_ms(newest.created_ms) == period.begin_ms(wall_ms)) {
             return None;
         }
-        let new =
-            [NewSnapshot { image, name: name_of(*period_s, begin_of(wall_ms)), period_s: Some(*period_s) }];
+        let new = [NewSnapshot { image, name: period.name(wall_ms), period_s: Some(*period_s) }];
         Some(snapshots::create(&Keys::of(mirror, &snapshots::reads_create(&new)), &new, wall_ms).ok()?.1)
     })
-}
-
-/// Like `hourly-20310405-060000`, in UTC.
-fn name_of(period_s: u64, begin_ms: u64) -> String {
-    let time = date(begin_ms).trim_end_matches(" UTC").replace(['-', ':'], "").replace(' ', "-");
-    match period_s {
-        3_600 => format!("hourly-{time}"),
-        86_400 => format!("daily-{time}"),
-        604_800 => format!("weekly-{time}"),
-        _ => format!("every-{period_s}s-{time}"),
-    }
 }

@@ -2,8 +2,9 @@
 
 use super::snapshots::{LayerError, check_nodes, check_unprotected};
 use super::{AdminError, Draft, Keys, check_name, finish_remove_image, image_of, layers_of, ready};
+use crate::date::months;
 use placement::layers::{self, ImageOptions, Layers, SNAPSHOTS_MAX, Snapshot, Trashed, key_of};
-use placement::{Image, key};
+use placement::{Image, Node, key};
 use wire::ImageId;
 use wire::control::MetaRequest;
 
@@ -30,9 +31,11 @@ pub fn change_options(
     image: ImageId,
     change: impl Fn(&mut ImageOptions),
 ) -> Result<(ImageOptions, MetaRequest), AdminError> {
-    let mut options = options_of(keys, image_of(keys, image)?.id)?;
+    let before = options_of(keys, image_of(keys, image)?.id)?;
+    let mut options = before.clone();
     change(&mut options);
     options.schedule.retain(|_, keep| *keep > 0);
+    options.at_s = options.at_s.filter(|at_s| *at_s > 0 && !options.schedule.is_empty());
     let ImageOptions { labels, schedule, .. } = &options;
     let text: String = labels.iter().flat_map(|(name, value)| [name.as_str(), value]).collect();
     if text.len() > LABEL_BYTES_MAX
@@ -47,6 +50,13 @@ pub fn change_options(
     }
     if kept > 0 {
         check_nodes(keys)?;
+    }
+    let is_new_month =
+        |period_s: &u64| months(*period_s).is_some() && !before.schedule.contains_key(period_s);
+    if (options.at_s.is_some() && options.at_s != before.at_s || schedule.keys().any(is_new_month))
+        && let Some(old) = keys.all::<Node>(key::NODES)?.into_iter().find(|node| !node.is_at_least(0, 4))
+    {
+        return Err(LayerError::OldSchedules(old.id, old.version).into());
     }
     let mut draft = Draft::new(keys);
     draft.put(key_of(layers::OPTIONS, image), &options)?;

@@ -22,6 +22,9 @@ pub enum LayerError {
     /// A node does not know layers.
     #[error("node {0} has version {1}, which knows no snapshots: upgrade or remove it first")]
     OldNode(NodeId, String),
+    /// A node would not follow this schedule.
+    #[error("node {0} has version {1}, whose schedules know no months and no time of day: upgrade it first")]
+    OldSchedules(NodeId, String),
     /// The disks may have layers that the records do not know yet.
     #[error("the metadata was restored: run `drystone meta confirm` first")]
     Restored,
