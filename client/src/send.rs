@@ -95,6 +95,8 @@ impl Io {
             }
         }
         let at = (part.image_offset() - op.offset.min(part.image_offset())) as usize;
+        // After a mismatch the caller's memory is not relied on again: it may be changing, as a guest's pages do.
+        let in_place = part.faults == 0;
         let data = match part.kind {
             IoKind::Read | IoKind::Write => op.buf.as_ref().map(|buf| buf.slice(at, part.len_bytes())),
             IoKind::Zero => self.zeroes.as_ref().map(|zeroes| zeroes.slice(0, part.len_bytes())),
@@ -112,8 +114,8 @@ impl Io {
             if part.is_fraction() {
                 frame.header.version.counter = u64::from(part.skip);
             }
-            // Anew for each try: a caller that changed its buffer meanwhile gets the new bytes written,
-            // not an endless mismatch.
+            let copy = (!in_place).then(|| reactor::IoBuf::copy_of(data.as_slice()).ok()).flatten();
+            let data = copy.as_ref().unwrap_or(data);
             frame.crcs = BlockCrcs::of(data.as_slice());
             frame.header.payload_len = data.len() as u32;
             frame.payload = Some(data.clone());
@@ -129,6 +131,7 @@ impl Io {
             return self.wait(index);
         }
         if part.kind == IoKind::Read
+            && in_place
             && !part.is_fraction()
             && part.detour.as_ref().is_none_or(|detour| detour.wants_all_of(part))
             && let Some(into) = data.filter(reactor::IoBuf::is_foreign)

@@ -113,6 +113,24 @@ fn damaged_bytes_are_read_again_and_never_delivered() {
 }
 
 #[test]
+fn the_callers_memory_is_used_in_place_until_a_checksum_does_not_match() {
+    let (mut world, image) = World::opened(4, Options::default(), MIB);
+    world.env.deliver_in_place = true;
+    let mut memory = vec![0u8; BLOCK_BYTES];
+    let ptr = NonNull::new(memory.as_mut_ptr()).unwrap();
+    // SAFETY: `memory` outlives the operations, and is not touched.
+    let buf = || unsafe { IoBuf::foreign(ptr, BLOCK_BYTES) };
+    for mismatches in [0, 1] {
+        world.env.sent_in_place = 0;
+        world.cluster.misdeeds = vec![Misdeed::Refuse(Status::Corrupt); mismatches];
+        assert_eq!(world.perform(image, Op::Write { offset: 0, buf: buf() }).result, Ok(()));
+        world.cluster.misdeeds = vec![Misdeed::FlipBit; mismatches];
+        assert_eq!(world.perform(image, Op::Read { offset: 0, buf: buf() }).result, Ok(()));
+        assert_eq!((world.env.sent_in_place, world.client.counters().copied), (1, mismatches as u64));
+    }
+}
+
+#[test]
 fn the_death_of_a_primary_costs_a_pause() {
     for seed in 0..20 {
         let (mut world, image) = World::opened(seed, Options::default(), 64 * MIB);

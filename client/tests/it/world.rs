@@ -44,6 +44,8 @@ pub struct TestEnv {
     pub queue_frames: usize,
     /// Frames vanish instead of being stored: for counting the client's own allocations.
     pub blackhole: bool,
+    /// Payloads that were sent from the caller's own memory.
+    pub sent_in_place: u32,
     pub black: Vec<(u64, u64, wire::Header)>,
     /// Every attempt to connect.
     pub dialled: Vec<(Mono, SocketAddr)>,
@@ -112,6 +114,7 @@ impl Net for TestEnv {
             if pipe.inbox.len() >= self.queue_frames {
                 return Err(Full);
             }
+            self.sent_in_place += u32::from(frame.payload.as_ref().is_some_and(IoBuf::is_foreign));
             let payload = frame.payload.as_ref().map_or(Vec::new(), |p| p.as_slice().to_vec());
             assert_eq!(frame.header.payload_len as usize, payload.len());
             pipe.inbox.push(Packet { header: frame.header, crcs: frame.crcs, payload }.encode());
@@ -182,6 +185,7 @@ impl World {
                 deliver_in_place: true,
                 queue_frames: 4096,
                 blackhole: false,
+                sent_in_place: 0,
                 black: Vec::new(),
                 dialled: Vec::new(),
             },
