@@ -2,6 +2,7 @@
 
 use super::{Finding, Host, kernel};
 use crate::cmd::map::served::{Fitness, fitness};
+use std::process::Command;
 
 /// The service's socket, and the settings of its unit: who has those means to use it.
 const SOCKET: &str = "/run/drystone/nbd.sock";
@@ -10,6 +11,10 @@ const SETTINGS: &str = "etc/drystone/attach.env";
 const MAPPED: [&str; 2] = ["run/drystone/maps", "etc/drystone/maps"];
 /// The oldest kernel whose NBD client can tell its devices apart.
 const NBD_MIN: (u32, u32) = (5, 14);
+/// What the paths of mapped images begin with.
+const DEVICES: [&str; 3] = ["/dev/nbd", "/dev/ublkb", "/dev/drystone/"];
+const LVM: &str = "LVM and mapped images";
+const LVM_HARM: &str = "the host activates guests' volume groups on mapped images: these cannot be unmapped then, and two hosts write them";
 
 pub(super) fn examine(host: &Host) -> Vec<Finding> {
     let mut findings = vec![service(host), devices(host)];
@@ -80,24 +85,44 @@ fn devices(host: &Host) -> Finding {
 
 /// Whether this host's LVM leaves guests' volume groups alone.
 fn volume_groups(host: &Host) -> Finding {
-    const CHECK: &str = "LVM and mapped images";
-    if !host.exists("etc/lvm") {
-        return Finding::ok(CHECK, "this host has no LVM");
+    let mut programs = ["usr/sbin/lvmconfig", "sbin/lvmconfig"].into_iter().map(|path| host.path(path));
+    let Some(program) = programs.find(|path| path.exists()) else {
+        return Finding::ok(LVM, "this host has no LVM");
+    };
+    // Only LVM knows which of its files counts: a list in `lvmlocal.conf` replaces that of `lvm.conf`.
+    let said = Command::new(program).args(["--typeconfig", "full", "devices/global_filter"]).output();
+    let Some(said) = said.ok().filter(|said| said.status.success()) else {
+        let fix = "run `lvmconfig --typeconfig full devices/global_filter` as root, and see docs/map.md";
+        return Finding::note(LVM, "lvmconfig does not tell the filter", LVM_HARM, fix);
+    };
+    let local = host.text("etc/lvm/lvmlocal.conf").unwrap_or_default();
+    let is_local = local.lines().any(|line| line.trim_start().starts_with("global_filter"));
+    lvm_filter(&String::from_utf8_lossy(&said.stdout), if is_local { "lvmlocal.conf" } else { "lvm.conf" })
+}
+
+/// Judges the filter that `lvmconfig` has printed, which is set in `file`. The first pattern that matches a path decides.
+fn lvm_filter(printed: &str, file: &str) -> Finding {
+    let patterns: Vec<&str> = printed.split('"').skip(1).step_by(2).collect();
+    // Whether a pattern rejects a device, if it matches. Expressions are understood as far as they are a path's beginning.
+    let decides = |pattern: &str, device: &str| {
+        let expression = pattern.get(2..pattern.len().checked_sub(1)?)?;
+        let start = expression.trim_start_matches('^').trim_end_matches(".*");
+        device.starts_with(start).then_some(pattern.starts_with('r'))
+    };
+    let is_open = |device: &&str| patterns.iter().find_map(|pattern| decides(pattern, device)) != Some(true);
+    let open: Vec<&str> = DEVICES.into_iter().filter(is_open).collect();
+    if open.is_empty() {
+        return Finding::ok(LVM, "global_filter keeps them apart");
     }
-    let settings =
-        ["lvmlocal.conf", "lvm.conf"].map(|file| host.text(&format!("etc/lvm/{file}")).unwrap_or_default());
-    let lines = settings.iter().flat_map(|text| text.lines()).map(str::trim_start);
-    let mut filters = lines.filter(|line| line.starts_with("global_filter"));
-    if filters.any(|line| line.contains("/dev/nbd") && line.contains("/dev/ublk")) {
-        Finding::ok(CHECK, "global_filter keeps them apart")
-    } else {
-        Finding::note(
-            CHECK,
-            "no global_filter in /etc/lvm names /dev/nbd and /dev/ublk",
-            "the host activates guests' volume groups on mapped images: these cannot be unmapped then, and two hosts write them",
-            "copy deploy/lvm/lvmlocal.conf to /etc/lvm/, or add its global_filter to yours",
-        )
-    }
+    // To accept everything is the default, and as a pattern it would let a device in by any other name that it has.
+    let kept = patterns.iter().filter(|pattern| **pattern != "a|.*|").map(|pattern| format!("\"{pattern}\""));
+    let merged: Vec<String> = open.iter().map(|device| format!("\"r|^{device}|\"")).chain(kept).collect();
+    Finding::note(
+        LVM,
+        format!("LVM's global_filter lets {} through", open.join(", ")),
+        LVM_HARM,
+        format!("in the section `devices` of /etc/lvm/{file}, set global_filter = [ {} ]", merged.join(", ")),
+    )
 }
 
 #[cfg(test)]
@@ -132,11 +157,28 @@ mod tests {
 
     #[test]
     fn volume_groups_matter_to_hosts_that_map_images() {
-        let tree = Tree::with(&[("etc/lvm/lvm.conf", "# global_filter = []\n")]);
+        let tree = Tree::new();
         assert_eq!(examine(&tree.host()).len(), 2);
         tree.put("etc/drystone/maps/vm1", "x");
-        assert_eq!(examine(&tree.host())[2].verdict, Verdict::Note);
-        tree.put("etc/lvm/lvmlocal.conf", include_str!("../../../deploy/lvm/lvmlocal.conf"));
-        assert_eq!(examine(&tree.host())[2].verdict, Verdict::Ok);
+        assert_eq!(examine(&tree.host())[2].found, "this host has no LVM");
+    }
+
+    #[test]
+    fn the_advised_filter_keeps_the_patterns_that_the_host_has() {
+        let advice = |printed| lvm_filter(printed, "lvm.conf").fix;
+        let proxmox = advice(r#"global_filter=["r|/dev/zd.*|","r|/dev/rbd.*|","r|/dev/nbd.*|"]"#).unwrap();
+        let merged =
+            r#"[ "r|^/dev/ublkb|", "r|^/dev/drystone/|", "r|/dev/zd.*|", "r|/dev/rbd.*|", "r|/dev/nbd.*|" ]"#;
+        assert!(proxmox.ends_with(merged), "{proxmox}");
+        let debian = advice(r#"global_filter=["a|.*|"]"#).unwrap();
+        assert!(
+            debian.ends_with(r#"[ "r|^/dev/nbd|", "r|^/dev/ublkb|", "r|^/dev/drystone/|" ]"#),
+            "{debian}"
+        );
+        let shipped = include_str!("../../../deploy/lvm/lvmlocal.conf");
+        for good in [&proxmox, &debian, shipped, r#"global_filter=["a|^/dev/sda|","r|.*|"]"#] {
+            assert_eq!(advice(good), None, "{good}");
+        }
+        assert!(advice(r#"global_filter=["a|.*|","r|^/dev/|"]"#).is_some(), "the first match decides");
     }
 }
