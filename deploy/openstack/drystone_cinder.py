@@ -23,6 +23,7 @@ OPTIONS = [
     cfg.StrOpt("drystone_pool", help="The pool in which volumes are created."),
     cfg.StrOpt("drystone_cluster", help="HOST:PORT of nodes, separated by commas. Default: this host's cluster."),
     cfg.StrOpt("drystone_ssh_options", default="-l drystone-cinder", help="Options for ssh to the compute hosts."),
+    cfg.BoolOpt("drystone_ssh_by_ip", default=False, help="Log in at a compute host's IP address, not at its name."),
 ]
 cfg.CONF.register_opts(OPTIONS, group=configuration.SHARED_CONF_GROUP)
 
@@ -31,6 +32,8 @@ HOST = "cinder.host."
 ATTACHED = "attached"
 #: The host was away when the volume was detached, and will map it again when it boots.
 STALE = "stale"
+#: The label of the address that is used instead of a host's name. Cinder does not give it again for a stale host.
+ADDRESS = "cinder.address."
 
 Fields = Mapping[str, Any]
 
@@ -134,6 +137,10 @@ class DrystoneDriver(driver.VolumeDriver):  # type: ignore[misc]  # Cinder ships
     def extend_volume(self, volume: Volume, new_size: int) -> None:
         self._cluster.grow(volume.name, new_size * GIB)
 
+    def retype(self, context: RequestContext, volume: Volume, new_type: object, diff: Fields, host: Fields) -> bool:
+        """Images are the same for all types. Cinder asks only within one back end, and not to change encryption."""
+        return True
+
     def delete_volume(self, volume: Volume) -> None:
         with _translated(exception.VolumeIsBusy(volume_name=volume.name)), tolerating(Kind.NOT_FOUND):
             self._unmap_stale([self._cluster.image(volume.name)])
@@ -182,16 +189,17 @@ class DrystoneDriver(driver.VolumeDriver):  # type: ignore[misc]  # Cinder ships
     def initialize_connection(self, volume: Volume, connector: Fields, initiator_data: object = None) -> Fields:
         self.validate_connector(connector)
         host = connector["host"]
-        remote = self._remote(host)
+        address = connector.get("ip") if self.configuration.drystone_ssh_by_ip else None
+        remote = self._remote(address or host)
         with _locked(volume.name):
             hosts = _hosts(self._cluster.image(volume.name))
             # A second host means a migration or an evacuation. A holder that Cinder does not know keeps the image.
             admit = ["--admit"] if hosts.keys() - {host} else []
             if hosts.get(host) != ATTACHED:
                 # If this call is cut off, the device is found and unmapped later.
-                self._cluster.label(volume.name, {HOST + host: STALE})
+                self._cluster.label(volume.name, {HOST + host: STALE, ADDRESS + host: address})
             path = remote.device("attach", "--persist", *admit, volume.name)
-            self._cluster.label(volume.name, {HOST + host: ATTACHED})
+            self._cluster.label(volume.name, {HOST + host: ATTACHED, ADDRESS + host: address})
         return {"driver_volume_type": "local", "data": {"device_path": path, "discard": True}}
 
     @_translated()
@@ -211,13 +219,13 @@ class DrystoneDriver(driver.VolumeDriver):  # type: ignore[misc]  # Cinder ships
 
     def _unmap(self, name: str, host: str) -> bool:
         """Returns whether the host was reached."""
-        reached = False
+        reached, address = False, self._cluster.image(name)["labels"].get(ADDRESS + host)
         with tolerating(Kind.HOST_AWAY):
-            self._remote(host).device("detach", name)
+            self._remote(address or host).device("detach", name)
             reached = True
         if not reached:
             LOG.warning("Cannot reach %s by ssh; %s is unmapped there when it is back.", host, name)
-        self._cluster.label(name, {HOST + host: None if reached else STALE})
+        self._cluster.label(name, {HOST + host: None, ADDRESS + host: None} if reached else {HOST + host: STALE})
         return reached
 
     def _unmap_stale(self, images: list[Image]) -> None:

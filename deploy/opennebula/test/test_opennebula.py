@@ -183,6 +183,21 @@ def test_ssh_system_datastore(rig: Rig) -> None:
     migrate_back_and_forth(rig, vm, "ssh")
 
 
+def test_documented_transfer_modes() -> None:
+    """`oned` refuses a system datastore of another type unless the driver has three attributes for that type."""
+    block = re.search(r"TM_MAD_CONF = \[(.*?)\]", (Path(__file__).parents[1] / "README.md").read_text(), re.DOTALL)
+    assert block
+    conf = dict(re.findall(r'(\w+) = "(.*?)"', block[1]))
+    assert conf["TM_MAD_SYSTEM"] == "ssh"
+    # The driver does the same in both modes.
+    for name, value in {
+        "LN_TARGET": conf["LN_TARGET"],
+        "CLONE_TARGET": conf["CLONE_TARGET"],
+        "DISK_TYPE": "BLOCK",
+    }.items():
+        assert conf[f"{name}_SSH"] == value
+
+
 @pytest.mark.usefixtures("own_scripts")
 def test_context(rig: Rig) -> None:
     vm = Machine(7, rig.b)

@@ -199,6 +199,33 @@ def test_power_cut(rig: Rig, cloud: Cloud) -> None:
     assert (rig.b.mapped(), rig.c.mapped(), rig.images()[moves.name]["labels"]) == ({stays.name}, set(), {})
 
 
+def test_host_whose_name_does_not_resolve(rig: Rig, cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:
+    volume, driver, connector = cloud.volume(), cloud.driver, {"host": "queue-7", "ip": "b"}
+    with pytest.raises(cloud.errors.VolumeBackendAPIException):
+        driver.initialize_connection(volume, connector)
+    monkeypatch.setattr(driver.configuration, "drystone_ssh_by_ip", True)
+    driver.initialize_connection(volume, connector)
+    # The address is still known when the host comes back.
+    rig.b.cut_power()
+    driver.terminate_connection(volume, connector)
+    rig.b.boot()
+    assert rig.b.mapped() == {volume.name}
+    driver.get_volume_stats(refresh=True)
+    assert (rig.b.mapped(), rig.images()[volume.name]["labels"]) == (set(), {})
+
+
+def test_retype(rig: Rig, cloud: Cloud) -> None:
+    volume = cloud.volume()
+    before = rig.images()[volume.name]["id"]
+    gold = cloud.objects.VolumeType(
+        cloud.context, name="gold", extra_specs={"tier": "gold"}, is_public=True, projects=[], description=""
+    )
+    gold.create()
+    cloud.manager.retype(cloud.context, volume, gold.id, {"host": volume.host}, migration_policy="never")
+    volume.refresh()
+    assert (volume.volume_type_id, rig.images()[volume.name]["id"]) == (gold.id, before)
+
+
 def test_calls_twice_or_undone_first(rig: Rig, cloud: Cloud) -> None:
     volume, clone, driver = cloud.volume(), cloud.record(2), cloud.driver
     snapshot = cloud.snapshot(volume)
