@@ -18,24 +18,26 @@ pub struct Extent {
     pub flags: u32,
 }
 
-/// The extents of the range from `offset` to `end`, in order and without gaps. `marks` has a byte for each block that the
+/// Appends the range from `offset` to `end` to the extents that end at `offset`. `marks` has a byte for each block that the
 /// range touches, which chooses its flags; without it all count as marked.
-pub fn extents(offset: u64, end: u64, marks: Option<&[u8]>, [clear, marked]: [u32; 2]) -> Vec<Extent> {
-    let Some(marks) = marks else {
-        return vec![Extent { len: (end - offset) as u32, flags: marked }];
+pub fn extend(
+    found: &mut Vec<Extent>,
+    offset: u64,
+    end: u64,
+    marks: Option<&[u8]>,
+    [clear, marked]: [u32; 2],
+) {
+    let mut append = |len: u64, flags| match found.last_mut() {
+        Some(last) if last.flags == flags => last.len += len as u32,
+        _ => found.push(Extent { len: len as u32, flags }),
     };
-    let mut found: Vec<Extent> = Vec::new();
+    let Some(marks) = marks else { return append(end - offset, marked) };
     let mut at = offset;
     for byte in marks {
         let next = (at + 1).next_multiple_of(BLOCK_BYTES as u64).min(end);
-        let (len, flags) = ((next - at) as u32, if *byte == 0 { clear } else { marked });
-        match found.last_mut() {
-            Some(last) if last.flags == flags => last.len += len,
-            _ => found.push(Extent { len, flags }),
-        }
+        append(next - at, if *byte == 0 { clear } else { marked });
         at = next;
     }
-    found
 }
 
 #[cfg(test)]
@@ -45,11 +47,14 @@ mod tests {
     #[test]
     fn neighbours_of_a_kind_are_one_and_ends_are_cut() {
         let of = |offset, end, written: &[u8]| {
-            let all = extents(offset, end, Some(written), ALLOCATION);
+            let mut all = Vec::new();
+            extend(&mut all, offset, end, Some(written), ALLOCATION);
             all.iter().map(|extent| (extent.len, extent.flags)).collect::<Vec<_>>()
         };
         assert_eq!(of(4096, 5 * 4096, &[0, 0, 1, 1]), [(8192, HOLE), (8192, 0)]);
         assert_eq!(of(512, 3 * 4096 + 1024, &[1, 0, 0, 1]), [(3584, 0), (8192, HOLE), (1024, 0)]);
-        assert_eq!(extents(512, 1024, None, ALLOCATION), [Extent { len: 512, flags: 0 }]);
+        let mut all = vec![Extent { len: 512, flags: 0 }];
+        extend(&mut all, 512, 1024, None, ALLOCATION);
+        assert_eq!(all, [Extent { len: 1024, flags: 0 }]);
     }
 }

@@ -28,6 +28,8 @@ pub enum Next {
     List,
     /// Carry out this search and hand it to `found`.
     Find(Lookup),
+    /// Have this image's clients reconnect if it has grown, and answer the option.
+    Reconnect(String),
     /// The client uses the image now.
     Transmit(Agreed),
     /// Close the connection once the answers are sent.
@@ -244,6 +246,7 @@ impl Handshake {
                 self.state = State::Listing;
                 return Some(Next::List);
             }
+            option::RECONNECT => return Some(Next::Reconnect(String::from_utf8_lossy(data).into_owned())),
             option::STRUCTURED_REPLY => {
                 self.structured = true;
                 put_answer(out, option, answer::ACK, &[]);

@@ -10,6 +10,8 @@ pub struct Inbox {
     bufs: VecDeque<IoBuf>,
     /// Bytes of the first buffer that were taken.
     taken: usize,
+    /// Never given up, so that the transport reads no more.
+    kept: Option<IoBuf>,
 }
 
 impl Inbox {
@@ -23,6 +25,17 @@ impl Inbox {
     /// Whether everything was taken.
     pub fn is_empty(&self) -> bool {
         self.bufs.is_empty()
+    }
+
+    /// The buffer that came last, for `stop_reading`.
+    pub(crate) fn newest(&self) -> Option<IoBuf> {
+        self.bufs.back().cloned()
+    }
+
+    /// Keeps the transport from reading past this buffer. It would take the end of the stream for the client's end, and drop
+    /// the answers that a client with a half-closed connection still waits for.
+    pub(crate) fn stop_reading(&mut self, newest: Option<IoBuf>) {
+        self.kept = newest;
     }
 
     /// Forgets what is here.

@@ -4,20 +4,24 @@
 //! `Attach` is a service that owns a `client::ClientCore`: connections that come to its listeners are its own, everything else
 //! on its core is the client's. `handshake` is what a client asks before it uses an image, `transmission` what it does with it;
 //! both are state machines that take bytes and give bytes. `proto` has the protocol's numbers, `limits` the bounds, `problem`
-//! why a request fails, `bitmaps` finds the snapshots that a client wants to compare with.
+//! why a request fails, `bitmaps` finds the snapshots that a client wants to compare with. `block_status` and `listing` put
+//! long answers together. `space_wait` keeps changes while the pool is full, also for `local`.
 //!
 //! This room may know `wire`, `placement`, `client` and the traits of `reactor`; `cli` puts it on sockets. Start reading at
 //! `service`.
 
 pub mod bitmaps;
+mod block_status;
 mod extents;
 pub mod handshake;
 pub mod inbox;
 pub mod limits;
+mod listing;
 pub mod outbox;
 pub mod problem;
 pub mod proto;
 mod service;
+pub mod space_wait;
 pub mod tenures;
 pub mod transmission;
 

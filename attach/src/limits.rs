@@ -20,6 +20,12 @@ pub const CONNECTION_BYTES_MAX: usize = 8 << 20;
 pub const PIECE_BYTES: usize = reactor::buf::ARENA_BUF_BYTES_MAX;
 /// Pieces of one long trim or write-zeroes that are under way: the others' requests need places, too.
 pub const ZERO_PIECES_MAX: u32 = 4;
+/// The same for a block status request.
+pub const STATUS_PIECES_MAX: usize = 4;
+/// Extents in one context from which on a block status request is answered as far as it has come. Clients ask for the rest.
+pub const EXTENTS_MAX: usize = 1 << 16;
+/// Bytes of one connection's writes that wait for space in the pool. A further write is not read, nor what follows it.
+pub const WAITING_BYTES_MAX: usize = 32 << 20;
 /// Buffers that the service's core should have. Half is for reads. Memory is taken when first used.
 pub const ARENA_BYTES: usize = 512 << 20;
 
@@ -31,7 +37,9 @@ pub const OPTION_BYTES_MAX: u32 = 64 << 10;
 pub const STRING_BYTES_MAX: usize = 4096;
 /// Dirty bitmaps that a client may name at once: each is one more operation for every block status request.
 pub const BITMAPS_MAX: usize = 8;
-/// Images, or dirty bitmaps, named to a client that asks for a list.
+/// Keys in one answer of the metadata store: a page of images, or the dirty bitmaps that a client is told of.
 pub const LIST_MAX: u32 = 1000;
+/// Images named to a client that asks for the list. With more it is refused.
+pub const LISTED_IMAGES_MAX: usize = 100_000;
 /// How long a client may take to choose an image, in milliseconds.
 pub const HANDSHAKE_MS: u64 = 60_000;

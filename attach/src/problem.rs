@@ -43,6 +43,9 @@ pub enum Problem {
     /// A command that this server does not know, or did not offer.
     #[error("unknown command")]
     Unknown,
+    /// A flag that this server does not know, or that belongs to another command.
+    #[error("unknown or misplaced flag")]
+    Flags,
     /// Block status without a context that it could be in.
     #[error("no metadata context was chosen")]
     NoContext,
@@ -70,6 +73,7 @@ impl Problem {
             | Self::TooLong
             | Self::BehindEnd { .. }
             | Self::Unknown
+            | Self::Flags
             | Self::NoContext => EINVAL,
             Self::Overflow => EOVERFLOW,
             Self::WriteBehindEnd { .. } | Self::NoSpace => ENOSPC,

@@ -31,6 +31,8 @@ pub mod option {
     pub const STRUCTURED_REPLY: u32 = 8;
     pub const LIST_META_CONTEXT: u32 = 9;
     pub const SET_META_CONTEXT: u32 = 10;
+    /// Drystone's own, with an image's name: its clients are to reconnect if it has grown.
+    pub const RECONNECT: u32 = u32::from_be_bytes(*b"DRY1");
 }
 
 /// Answers to options.
@@ -119,6 +121,11 @@ pub enum Command {
 }
 
 impl Command {
+    /// Whether it changes the image.
+    pub fn changes(self) -> bool {
+        matches!(self, Self::Write | Self::Trim | Self::WriteZeroes)
+    }
+
     fn of(number: u16) -> Self {
         match number {
             0 => Self::Read,
@@ -197,6 +204,17 @@ impl Request {
         let (flags, command) = (fields.u16()?, Command::of(fields.u16()?));
         let (cookie, offset, len) = (Cookie(fields.u64()?), fields.u64()?, fields.u32()?);
         Some(Self { flags, command, cookie, offset, len })
+    }
+
+    /// Whether every flag is known and belongs to the command.
+    pub fn has_valid_flags(&self, structured: bool) -> bool {
+        let own = match self.command {
+            Command::Read if structured => command_flag::DF,
+            Command::WriteZeroes => command_flag::NO_HOLE | command_flag::FAST_ZERO,
+            Command::BlockStatus => command_flag::REQ_ONE,
+            _ => 0,
+        };
+        !self.has(!(own | command_flag::FUA))
     }
 
     /// Whether a flag is set.

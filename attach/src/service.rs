@@ -1,22 +1,25 @@
 //! The service: connections of NBD clients on one side, the client library on the other.
 
+mod exports;
+
 use crate::bitmaps::Lookup;
 use crate::handshake::{Export, Handshake, Next, Refused};
 use crate::inbox::Inbox;
-use crate::limits::{CONNECTION_BYTES_MAX, CONNECTIONS_MAX, HANDSHAKE_MS, LIST_MAX, PIECE_BYTES};
+use crate::limits::{CONNECTION_BYTES_MAX, CONNECTIONS_MAX, HANDSHAKE_MS, PIECE_BYTES};
+use crate::listing::Listing;
 use crate::outbox::Outbox;
 use crate::problem::Problem;
 use crate::tenures::{Tenures, User};
 use crate::transmission::{Declined, Piece, Progress, Storage, Transmission};
 use client::{
-    AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, ImageUsage, IoDone, Op, OpenMode, Options,
-    Program, SubmitError,
+    AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, Op, OpenMode, Options, Program,
+    SubmitError,
 };
-use placement::{Image, ImageState, key};
+use placement::key;
 use reactor::{CloseReason, ConnId, Env, Event, Framing, IoBuf, Mono, NetError, Service, Token};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use wire::control::{KeyValue, MetaReply, MetaRequest};
+use wire::control::{KeyValue, MetaReply};
 
 /// The token of every listener whose connections are NBD clients.
 pub const LISTENER: Token = Token(0xa7 << 56);
@@ -48,6 +51,8 @@ struct Peer {
     phase: Phase,
     /// The search for snapshots that its handshake waits for.
     lookup: Option<Lookup>,
+    /// The list of images that it waits for.
+    listing: Option<Listing>,
     /// Whose tenure ends when the client closes this connection.
     user: Option<User>,
 }
@@ -89,6 +94,14 @@ impl Storage for Attached<'_> {
 
     fn is_read_only(&self) -> bool {
         self.read_only
+    }
+
+    fn unsent(&self) -> usize {
+        self.env.unsent(self.conn)
+    }
+
+    fn now_ns(&self) -> u64 {
+        self.env.now().0
     }
 
     fn has_room(&self, len: usize, under_way: usize) -> bool {
@@ -147,11 +160,6 @@ impl Attach {
         self.tenures = Some(Box::new(tenures));
     }
 
-    /// What is done with the images that clients use.
-    pub fn usages(&self) -> Vec<ImageUsage> {
-        self.client.usages()
-    }
-
     /// Takes clients at an address, too. Sockets that are listening already are adopted with the token `LISTENER`.
     pub fn listen(&mut self, env: &mut dyn Env, at: SocketAddr) -> Result<SocketAddr, NetError> {
         env.listen(at, Framing::Raw, LISTENER)
@@ -198,6 +206,7 @@ impl Attach {
             out,
             phase,
             lookup: None,
+            listing: None,
             user: None,
         };
         if place == self.peers.len() {
@@ -267,12 +276,13 @@ impl Attach {
             AdminDone::Opened { ticket, result } => self.opened(env, ticket, result),
             AdminDone::Meta { ticket, result } => {
                 let Some((place, peer)) = self.who_asked(ticket) else { return };
+                if let Some(listing) = peer.listing.take() {
+                    return self.list_answered(env, place, listing, result);
+                }
                 if let Phase::Choosing(handshake) = &mut peer.phase {
                     match (peer.lookup.take(), items(result).map_err(|why| Refused::Denied(why.to_string())))
                     {
-                        (None, items) => {
-                            handshake.listed(items.map(|items| names(&items)), &mut peer.out.small)
-                        }
+                        (None, _) => {}
                         (Some(_), Err(refused)) => handshake.found(Err(refused), &mut peer.out.small),
                         (Some(mut lookup), Ok(items)) => {
                             lookup.answered(&items);
@@ -374,11 +384,8 @@ impl Attach {
                     let ticket = self.client.reopen(env, &name, mode, tenure);
                     self.asked.insert(ticket, conn);
                 }
-                Next::List => {
-                    let request = MetaRequest::Range { prefix: key::IMAGES.to_owned(), limit: LIST_MAX };
-                    let ticket = self.client.meta(env, request);
-                    self.asked.insert(ticket, conn);
-                }
+                Next::List => return self.list(env, place, Ok(Listing::new())),
+                Next::Reconnect(name) => return self.reconnect(place, &name),
                 Next::Find(lookup) => return self.look_up(env, place, lookup),
                 Next::End => ended = true,
                 Next::Refuse(why) => refused = Some(why),
@@ -475,18 +482,9 @@ fn items(reply: Result<MetaReply, AdminError>) -> Result<Vec<KeyValue>, AdminErr
         return Err(AdminError::Malformed { key: key::IMAGES.to_owned() });
     };
     if more && items.len() > 1 {
-        tracing::warn!(
-            listed = items.len(),
-            "a client that asked for all images or bitmaps is not told of all"
-        );
+        tracing::warn!(listed = items.len(), "a client that asked for all bitmaps is not told of all");
     }
     Ok(items)
-}
-
-/// The images that can be opened, by name.
-fn names(items: &[KeyValue]) -> Vec<String> {
-    let images = items.iter().filter_map(|item| serde_json::from_str::<Image>(&item.value).ok());
-    images.filter(|image| image.state() == ImageState::Ready).map(|image| image.name).collect()
 }
 
 impl Service for Attach {

@@ -3,15 +3,20 @@
 //! `step` takes what has come and gives operations to a `Storage`; `done` takes their results and writes replies. Reads and
 //! writes are handled in pieces of one buffer each, long trims and write-zeroes in pieces of the longest operation. A piece
 //! lies within a multiple of its length, so that no object is cut.
+//!
+//! The kernel's client, which is known by its simple replies, makes an I/O error of `ENOSPC`. Its changes wait for space.
 
-use crate::extents::{ALLOCATION, DIRTY, extents};
+use crate::block_status::BlockStatus;
 use crate::handshake::Agreed;
 use crate::inbox::Inbox;
-use crate::limits::{PAYLOAD_BYTES_MAX, PIECE_BYTES, REQUESTS_MAX, SECTOR_BYTES, ZERO_PIECES_MAX};
+use crate::limits::{
+    PAYLOAD_BYTES_MAX, PIECE_BYTES, REQUESTS_MAX, SECTOR_BYTES, WAITING_BYTES_MAX, ZERO_PIECES_MAX,
+};
 use crate::outbox::Outbox;
 use crate::problem::Problem;
-use crate::proto::{self, Command, Cookie, REQUEST_BYTES, Request, chunk, command_flag};
-use client::{MAX_IO_BYTES, Op};
+use crate::proto::{self, Command, Cookie, REQUEST_BYTES, Request, chunk};
+use crate::space_wait::SpaceWait;
+use client::{ImageUsage, MAX_IO_BYTES, Op};
 use reactor::IoBuf;
 use std::collections::VecDeque;
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
@@ -22,6 +27,12 @@ pub trait Storage {
     fn size(&self) -> Result<u64, Problem>;
     /// Whether changes are refused.
     fn is_read_only(&self) -> bool;
+    /// Bytes of answers that the client has not taken yet.
+    fn unsent(&self) -> usize {
+        0
+    }
+    /// The time, in nanoseconds.
+    fn now_ns(&self) -> u64;
     /// Whether there is room for one more read or write of `len` bytes of a client that has `under_way` already.
     fn has_room(&self, len: usize, under_way: usize) -> bool;
     /// A buffer; `None` when there is none at present.
@@ -55,7 +66,7 @@ pub enum Progress {
     Taken,
     /// There is no room for more at present: try again.
     Stalled,
-    /// The client sends what is no request.
+    /// The connection is to be closed, for this reason.
     Refuse(&'static str),
 }
 
@@ -69,12 +80,11 @@ struct UnderWay {
     end: u64,
     in_flight: u32,
     problem: Option<Problem>,
-    /// Of a question for extents: only the first is wanted.
-    first_only: bool,
-    /// Parts of a read or of such a question that have been submitted.
+    /// Parts that have been submitted; for block status, in this round.
     parts: u16,
-    /// A read's buffers, or a map of the blocks for each context. Those of parts under way are with the storage.
+    /// A read's buffers. Those of parts under way are with the storage.
     data: Vec<Option<IoBuf>>,
+    status: Option<BlockStatus>,
     /// What it counts for in `Transmission::bytes`.
     bytes: usize,
     /// The client will not hear of it.
@@ -84,8 +94,50 @@ struct UnderWay {
 impl UnderWay {
     /// No more parts are to be submitted.
     fn is_fed(&self) -> bool {
-        self.mute || self.next >= self.end || (self.problem.is_some() && self.command != Command::Write)
+        // A write has its data to skip, and block status its round to end.
+        let goes_on = matches!(self.command, Command::Write | Command::BlockStatus);
+        self.mute || self.next >= self.end || (self.problem.is_some() && !goes_on)
     }
+
+    /// The operation for a part of a trim or write-zeroes, or for one of a write with its data.
+    fn change(&self, part: u16, data: Option<IoBuf>) -> Op {
+        let most = if data.is_some() { PIECE_BYTES as u64 } else { MAX_IO_BYTES };
+        let offset = self.offset.max(self.offset - self.offset % most + u64::from(part) * most);
+        let len = part_len(offset, self.end, most);
+        match (data, self.command) {
+            (Some(buf), _) => Op::Write { offset, buf },
+            (None, Command::Trim) => Op::Discard { offset, len },
+            (None, _) => Op::WriteZeroes { offset, len },
+        }
+    }
+
+    /// The next part of a trim, write-zeroes or block status request, if it may start now, and `next` after it.
+    fn next_part(&mut self) -> Option<(Op, u64)> {
+        if let Some(status) = &mut self.status {
+            if let Some(op) = status.op(self.parts).filter(|_| self.problem.is_none()) {
+                return Some((op, self.next));
+            }
+            if self.in_flight > 0 {
+                return None;
+            }
+            self.parts = 0;
+            if status.next_round() && self.problem.is_none() {
+                return status.op(0).map(|op| (op, self.next));
+            }
+            self.next = self.end;
+        }
+        let next = self.next + part_len(self.next, self.end, MAX_IO_BYTES);
+        (!self.is_fed() && self.in_flight < ZERO_PIECES_MAX).then(|| (self.change(self.parts, None), next))
+    }
+}
+
+/// What becomes of a change that finds the pool full.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum OnFull {
+    Fail,
+    Wait,
+    /// It gets no answer, so that the client sends it again on its next connection.
+    Forget,
 }
 
 enum State {
@@ -110,36 +162,22 @@ pub struct Transmission {
     gathered: Vec<u8>,
     requests: Vec<Option<UnderWay>>,
     free: Vec<u16>,
-    /// Trims and write-zeroes that have parts to submit.
-    zeroing: VecDeque<u16>,
+    /// Trims, write-zeroes and block status requests that have parts to submit.
+    feeding: VecDeque<u16>,
     /// Bytes of reads and writes under way.
     bytes: usize,
+    on_full: OnFull,
+    /// Parts that wait for space, with the data of writes, and the bytes of that. They count as in flight.
+    waiting: SpaceWait<(Piece, Option<IoBuf>)>,
+    waiting_bytes: usize,
+    /// The size that the client was told.
+    told_bytes: Option<u64>,
+    ends_when_grown: bool,
 }
 
 /// Length of the first part of a range.
 fn part_len(offset: u64, end: u64, most: u64) -> u64 {
     (most - offset % most).min(end.saturating_sub(offset))
-}
-
-/// Answers a block status request, with a chunk for each context. Where nobody can say what is written, all of it may be.
-fn put_extents(asked: &UnderWay, agreed: &Agreed, out: &mut Vec<u8>) {
-    if let Some(problem) = asked.problem.filter(|_| agreed.bitmaps.iter().any(Option::is_some)) {
-        return proto::put_error(out, asked.cookie, true, problem);
-    }
-    for (nth, ((id, since), map)) in agreed.contexts().zip(&asked.data).enumerate() {
-        let map = map.as_ref().filter(|_| asked.problem.is_none()).map(IoBuf::as_slice);
-        let mut extents = extents(asked.offset, asked.end, map, since.map_or(ALLOCATION, |_| DIRTY));
-        if asked.first_only {
-            extents.truncate(1);
-        }
-        let flags = if nth + 1 == asked.data.len() { chunk::DONE } else { 0 };
-        proto::put_chunk(out, asked.cookie, flags, chunk::BLOCK_STATUS, 4 + 8 * extents.len() as u32);
-        out.extend_from_slice(&id.to_be_bytes());
-        for extent in extents {
-            out.extend_from_slice(&extent.len.to_be_bytes());
-            out.extend_from_slice(&extent.flags.to_be_bytes());
-        }
-    }
 }
 
 impl Transmission {
@@ -151,8 +189,36 @@ impl Transmission {
             gathered: Vec::with_capacity(REQUEST_BYTES),
             requests: Vec::new(),
             free: Vec::new(),
-            zeroing: VecDeque::new(),
+            feeding: VecDeque::new(),
             bytes: 0,
+            on_full: if agreed.structured { OnFull::Fail } else { OnFull::Wait },
+            waiting: SpaceWait::default(),
+            waiting_bytes: 0,
+            told_bytes: None,
+            ends_when_grown: false,
+        }
+    }
+
+    /// Has the connection end at its first request after the image has grown, so that the client connects again and is told the
+    /// size. Not sooner: QEMU reconnects only for a request, and the image would have no holder until then. False for the
+    /// kernel's client, which is told sizes by `drystone map watch`.
+    pub fn end_when_grown(&mut self) -> bool {
+        self.ends_when_grown = self.agreed.structured;
+        self.ends_when_grown
+    }
+
+    /// Counts the changes that wait for space among the image's operations in flight.
+    pub fn show_waiting(&self, usage: &mut ImageUsage) {
+        self.waiting.show_in(usage);
+    }
+
+    /// Changes do not wait for space from now on.
+    fn stop_waiting(&mut self, instead: OnFull, out: &mut Outbox) {
+        if self.on_full == OnFull::Wait {
+            (self.on_full, self.waiting_bytes) = (instead, 0);
+        }
+        for (piece, _) in self.waiting.give_up() {
+            self.done(piece, Err(Problem::NoSpace), None, out);
         }
     }
 
@@ -162,11 +228,12 @@ impl Transmission {
             State::Reading { request } | State::Writing { request, .. } => Some(request),
             _ => None,
         };
-        for request in self.zeroing.drain(..).chain(unfinished) {
+        for request in self.feeding.drain(..).chain(unfinished) {
             if let Some(Some(under_way)) = self.requests.get_mut(usize::from(request)) {
                 under_way.mute = true;
             }
         }
+        self.stop_waiting(OnFull::Forget, &mut Outbox::default());
         for request in 0..self.requests.len() {
             self.settle(request as u16, &mut Outbox::default());
         }
@@ -179,36 +246,49 @@ impl Transmission {
 
     /// Goes on with what has come.
     pub fn step(&mut self, inbox: &mut Inbox, storage: &mut dyn Storage, out: &mut Outbox) -> Progress {
-        let mut zeroing = self.feed_zeroes(storage, out);
+        self.told_bytes = self.told_bytes.or_else(|| storage.size().ok());
+        let newest = inbox.newest();
+        let mut fed = self.feed(storage, out);
         loop {
             let went_on = match std::mem::replace(&mut self.state, State::Ended) {
                 State::Head => {
                     self.state = State::Head;
                     if !inbox.gather(&mut self.gathered, REQUEST_BYTES) {
-                        return zeroing;
+                        return fed;
                     }
                     let request = Request::decode(&self.gathered);
                     self.gathered.clear();
                     let Some(request) = request else { return Progress::Refuse("not a request") };
-                    self.take(request, storage, out)
+                    if request.command == Command::Disconnect {
+                        self.state = State::Ended;
+                        self.stop_waiting(OnFull::Fail, out);
+                        if !self.has_ended() || !out.is_empty() || storage.unsent() > 0 {
+                            inbox.stop_reading(newest.clone());
+                        }
+                    } else if self.ends_when_grown && storage.size().ok() > self.told_bytes {
+                        return Progress::Refuse("the image has grown, and the client is to reconnect");
+                    } else {
+                        self.take(request, storage, out);
+                    }
+                    true
                 }
                 State::Begin(request) => {
                     let begun = self.begin(request, storage);
-                    zeroing = self.feed_zeroes(storage, out);
+                    fed = self.feed(storage, out);
                     begun
                 }
                 State::Reading { request } => self.read(request, storage, out),
                 State::Writing { request, filling } => {
                     match self.write(request, filling, inbox, storage, out) {
                         Some(went_on) => went_on,
-                        None => return zeroing,
+                        None => return fed,
                     }
                 }
                 State::Skipping { cookie, left, problem } => {
                     let left = left - inbox.skip(left);
                     if left > 0 {
                         self.state = State::Skipping { cookie, left, problem };
-                        return zeroing;
+                        return fed;
                     }
                     proto::put_error(&mut out.small, cookie, self.agreed.structured, problem);
                     self.state = State::Head;
@@ -216,7 +296,7 @@ impl Transmission {
                 }
                 State::Ended => {
                     inbox.clear();
-                    return zeroing;
+                    return fed;
                 }
             };
             if !went_on {
@@ -228,9 +308,9 @@ impl Transmission {
     /// Whether a request can be performed.
     fn check(&self, request: &Request, storage: &dyn Storage) -> Result<(), Problem> {
         let size_bytes = storage.size()?;
-        let changes = matches!(request.command, Command::Write | Command::Trim | Command::WriteZeroes);
         match request.command {
             Command::Unknown(_) => return Err(Problem::Unknown),
+            _ if !request.has_valid_flags(self.agreed.structured) => return Err(Problem::Flags),
             Command::Flush | Command::Disconnect => return Ok(()),
             Command::BlockStatus if self.agreed.contexts().next().is_none() => {
                 return Err(Problem::NoContext);
@@ -243,7 +323,7 @@ impl Transmission {
             }
             _ => {}
         }
-        if changes && storage.is_read_only() {
+        if request.command.changes() && storage.is_read_only() {
             return Err(Problem::ReadOnly);
         }
         if request.len == 0 {
@@ -261,17 +341,13 @@ impl Transmission {
         Ok(())
     }
 
-    /// A request has come. False when it has to wait.
-    fn take(&mut self, request: Request, storage: &mut dyn Storage, out: &mut Outbox) -> bool {
-        if request.command == Command::Disconnect {
-            self.state = State::Ended;
-            return true;
-        }
+    /// A request has come.
+    fn take(&mut self, request: Request, storage: &mut dyn Storage, out: &mut Outbox) {
         let cookie = request.cookie;
         if let Err(problem) = self.check(&request, storage) {
             let left = if request.command == Command::Write { request.len as usize } else { 0 };
             self.state = State::Skipping { cookie, left, problem };
-            return true;
+            return;
         }
         match request.command {
             Command::Read | Command::Write | Command::Trim | Command::WriteZeroes | Command::BlockStatus => {
@@ -280,15 +356,15 @@ impl Transmission {
             // Whatever was answered is durable already.
             _ => proto::put_simple(&mut out.small, cookie, 0),
         }
-        true
     }
 
     /// Gives a request its place. False when there is no room.
     fn begin(&mut self, request: Request, storage: &mut dyn Storage) -> bool {
         let len = request.len as usize;
         let has_data = matches!(request.command, Command::Read | Command::Write);
-        let full = self.requests.len() - self.free.len() >= REQUESTS_MAX;
-        if full || (has_data && !storage.has_room(len, self.bytes)) {
+        let full = self.requests.len() - self.free.len() >= REQUESTS_MAX
+            || (request.command == Command::Write && self.waiting_bytes >= WAITING_BYTES_MAX);
+        if full || (has_data && !storage.has_room(len, self.bytes - self.waiting_bytes)) {
             self.state = State::Begin(request);
             return false;
         }
@@ -307,15 +383,6 @@ impl Transmission {
                 data.push(Some(buf));
                 at += part;
             }
-        } else if request.command == Command::BlockStatus {
-            // Clients ask again for the rest.
-            end = end.min(offset - offset % BLOCK_BYTES as u64 + MAX_IO_BYTES);
-            let blocks = end.div_ceil(BLOCK_BYTES as u64) - offset / BLOCK_BYTES as u64;
-            data.extend(self.agreed.contexts().map(|_| storage.buffer(blocks as usize)));
-            if data.iter().any(Option::is_none) {
-                self.state = State::Begin(request);
-                return false;
-            }
         } else if request.command == Command::Trim {
             // What is not a whole block stays.
             offset = offset.next_multiple_of(BLOCK_BYTES as u64);
@@ -332,8 +399,9 @@ impl Transmission {
             in_flight: 0,
             problem: None,
             parts: 0,
-            first_only: request.has(command_flag::REQ_ONE),
             data,
+            status: (request.command == Command::BlockStatus)
+                .then(|| BlockStatus::new(&request, &self.agreed)),
             bytes,
             mute: false,
         };
@@ -348,10 +416,10 @@ impl Transmission {
             *free = Some(under_way);
         }
         self.state = match request.command {
-            Command::Read | Command::BlockStatus => State::Reading { request: place },
+            Command::Read => State::Reading { request: place },
             Command::Write => State::Writing { request: place, filling: None },
             _ => {
-                self.zeroing.push_back(place);
+                self.feeding.push_back(place);
                 State::Head
             }
         };
@@ -365,26 +433,11 @@ impl Transmission {
         {
             let part = read.parts;
             let Some(buf) = read.data.get_mut(usize::from(part)).and_then(Option::take) else { break };
-            let (offset, len, block) = (read.next, buf.len() as u64, BLOCK_BYTES as u64);
-            let (op, next) = match read.command {
-                Command::BlockStatus => {
-                    let next = if usize::from(part) + 1 == read.data.len() { read.end } else { offset };
-                    let offset = offset - offset % block;
-                    match self.agreed.contexts().nth(part.into()) {
-                        Some((_, Some(since))) => (Op::Changed { offset, buf, since }, next),
-                        _ => (Op::Written { offset, buf }, next),
-                    }
-                }
-                _ => (Op::Read { offset, buf }, offset + len),
-            };
-            match storage.submit(op, Piece { request, part }) {
+            let next = read.next + buf.len() as u64;
+            match storage.submit(Op::Read { offset: read.next, buf }, Piece { request, part }) {
                 Ok(()) => read.in_flight += 1,
                 Err(Declined::Busy(op)) => {
-                    if let (
-                        Op::Read { buf, .. } | Op::Written { buf, .. } | Op::Changed { buf, .. },
-                        Some(place),
-                    ) = (op, read.data.get_mut(usize::from(part)))
-                    {
+                    if let (Op::Read { buf, .. }, Some(place)) = (op, read.data.get_mut(usize::from(part))) {
                         *place = Some(buf);
                     }
                     self.state = State::Reading { request };
@@ -432,7 +485,8 @@ impl Transmission {
                 self.state = State::Writing { request, filling: Some((buf, filled)) };
                 return None;
             }
-            match storage.submit(Op::Write { offset: write.next, buf }, Piece { request, part: 0 }) {
+            match storage.submit(Op::Write { offset: write.next, buf }, Piece { request, part: write.parts })
+            {
                 Ok(()) => write.in_flight += 1,
                 Err(Declined::Busy(op)) => {
                     let buf = if let Op::Write { buf, .. } = op { Some((buf, filled)) } else { None };
@@ -441,49 +495,72 @@ impl Transmission {
                 }
                 Err(Declined::Failed(problem)) => write.problem = Some(problem),
             }
-            write.next += len;
+            (write.next, write.parts) = (write.next + len, write.parts + 1);
         }
         self.state = State::Head;
         self.settle(request, out);
         Some(true)
     }
 
-    /// Submits parts of trims and write-zeroes.
-    fn feed_zeroes(&mut self, storage: &mut dyn Storage, out: &mut Outbox) -> Progress {
-        for _ in 0..self.zeroing.len() {
-            let Some(request) = self.zeroing.pop_front() else { break };
-            let Some(Some(zero)) = self.requests.get_mut(usize::from(request)) else { continue };
-            while !zero.is_fed() && zero.in_flight < ZERO_PIECES_MAX {
-                let (offset, len) = (zero.next, part_len(zero.next, zero.end, MAX_IO_BYTES));
-                let op = match zero.command {
-                    Command::Trim => Op::Discard { offset, len },
-                    _ => Op::WriteZeroes { offset, len },
-                };
-                match storage.submit(op, Piece { request, part: 0 }) {
-                    Ok(()) => zero.in_flight += 1,
-                    Err(Declined::Busy(_)) => {
-                        self.zeroing.push_front(request);
-                        return Progress::Stalled;
-                    }
-                    Err(Declined::Failed(problem)) => zero.problem = Some(problem),
-                }
-                zero.next += len;
-            }
-            if zero.is_fed() {
-                self.settle(request, out);
-            } else {
-                self.zeroing.push_back(request);
+    /// Submits parts of the requests that have many, and those that have waited for space.
+    fn feed(&mut self, storage: &mut dyn Storage, out: &mut Outbox) -> Progress {
+        while self.waiting.is_active()
+            && let Some((piece, data)) = self.waiting.due(storage.now_ns())
+        {
+            self.waiting_bytes -= data.as_ref().map_or(0, IoBuf::len);
+            let Some(Some(change)) = self.requests.get(usize::from(piece.request)) else { continue };
+            match storage.submit(change.change(piece.part, data.clone()), piece) {
+                Ok(()) => {}
+                Err(Declined::Busy(_)) => self.wait_for_space(piece, data),
+                Err(Declined::Failed(problem)) => self.done(piece, Err(problem), None, out),
             }
         }
-        Progress::Taken
+        for _ in 0..self.feeding.len() {
+            let Some(request) = self.feeding.pop_front() else { break };
+            let Some(Some(long)) = self.requests.get_mut(usize::from(request)) else { continue };
+            while let Some((op, next)) = long.next_part() {
+                match storage.submit(op, Piece { request, part: long.parts }) {
+                    Ok(()) => long.in_flight += 1,
+                    Err(Declined::Busy(_)) => {
+                        self.feeding.push_front(request);
+                        return Progress::Stalled;
+                    }
+                    Err(Declined::Failed(problem)) => long.problem = Some(problem),
+                }
+                (long.next, long.parts) = (next, long.parts + 1);
+            }
+            if long.is_fed() {
+                self.settle(request, out);
+            } else {
+                self.feeding.push_back(request);
+            }
+        }
+        if self.waiting.is_active() { Progress::Stalled } else { Progress::Taken }
+    }
+
+    fn wait_for_space(&mut self, piece: Piece, data: Option<IoBuf>) {
+        // The arena is needed for the requests of all other connections.
+        let data =
+            data.map(|buf| if buf.is_arena() { IoBuf::copy_of(buf.as_slice()).unwrap_or(buf) } else { buf });
+        self.waiting_bytes += data.as_ref().map_or(0, IoBuf::len);
+        self.waiting.add((piece, data));
     }
 
     /// A part has ended.
     pub fn done(&mut self, piece: Piece, result: Result<(), Problem>, buf: Option<IoBuf>, out: &mut Outbox) {
         let Some(Some(under_way)) = self.requests.get_mut(usize::from(piece.request)) else { return };
+        if result == Err(Problem::NoSpace) && under_way.command.changes() {
+            match self.on_full {
+                OnFull::Fail => {}
+                OnFull::Wait => return self.wait_for_space(piece, buf),
+                OnFull::Forget => under_way.mute = true,
+            }
+        }
         under_way.in_flight = under_way.in_flight.saturating_sub(1);
         under_way.problem = under_way.problem.or(result.err());
-        if let Some(place) = under_way.data.get_mut(usize::from(piece.part)) {
+        if let Some(status) = &mut under_way.status {
+            status.part_done(piece.part, buf.filter(|_| result.is_ok()));
+        } else if let Some(place) = under_way.data.get_mut(usize::from(piece.part)) {
             *place = buf;
         }
         self.settle(piece.request, out);
@@ -498,14 +575,17 @@ impl Transmission {
         self.free.push(request);
         if done.problem.is_some() {
             // It may have had parts left, which the next request in this place must not inherit.
-            self.zeroing.retain(|other| *other != request);
+            self.feeding.retain(|other| *other != request);
         }
         self.bytes -= done.bytes;
         if done.mute {
             return;
         }
-        if done.command == Command::BlockStatus {
-            return put_extents(&done, &self.agreed, &mut out.small);
+        // Where nobody can say what is written, all of it may be. What has changed is not guessed at.
+        if let Some(status) = &done.status
+            && (done.problem.is_none() || self.agreed.bitmaps.iter().all(Option::is_none))
+        {
+            return status.put(done.cookie, &mut out.small);
         }
         match done.problem {
             Some(problem) => {

@@ -13,6 +13,9 @@ use wire::{BlockCrcs, HeaderError, prelude};
 
 /// How long a side that has sent all and said so waits for the other's end, in milliseconds.
 pub(crate) const LINGER_MS: u64 = 1_000;
+/// How long we may not read before we look whether the peer has gone, and how often we look from then on, in milliseconds.
+const HANGUP_AFTER_MS: u64 = 1_000;
+const HANGUP_EVERY_MS: u64 = 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Phase {
@@ -61,6 +64,8 @@ pub(crate) struct Conn {
     pub(crate) dirty: bool,
     /// In the transport's list of connections that wait for buffers.
     pub(crate) starved: bool,
+    /// When to look whether the peer has gone, while the service keeps us from reading on.
+    pub(crate) hangup_check: Option<Mono>,
     /// When the present phase ends by itself.
     pub(crate) deadline: Option<Mono>,
     /// When bytes last came, while we wait for the rest of a frame.
@@ -95,6 +100,7 @@ impl Conn {
             sending: false,
             dirty: false,
             starved: false,
+            hangup_check: None,
             deadline: None,
             amid_frame: None,
             backlog: false,
@@ -147,6 +153,17 @@ impl Conn {
         self.send.push_frame(farewell).is_ok()
     }
 
+    /// Whether the peer has gone during a long pause in reading, which would hide the end of its stream.
+    pub(crate) fn has_hung_up(&mut self, now: Mono) -> bool {
+        if now < *self.hangup_check.get_or_insert(now.plus_ms(HANGUP_AFTER_MS)) {
+            return false;
+        }
+        self.hangup_check = Some(now.plus_ms(HANGUP_EVERY_MS));
+        let mut entry = libc::pollfd { fd: self.raw(), events: 0, revents: 0 };
+        // SAFETY: one live entry, and no wait.
+        unsafe { libc::poll(&mut entry, 1, 0) > 0 && entry.revents & libc::POLLHUP != 0 }
+    }
+
     /// Whether frames are still taken for sending.
     pub(crate) fn takes(&self) -> bool {
         matches!(self.phase, Phase::Connecting | Phase::Open)
@@ -165,7 +182,7 @@ impl Conn {
             return;
         }
         let entry = self.recv.next(self.raw());
-        self.receiving = true;
+        (self.receiving, self.hangup_check) = (true, None);
         if self.recv.more {
             io.ring.note_ready();
         }

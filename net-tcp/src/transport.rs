@@ -400,7 +400,11 @@ impl TcpTransport {
             if matches!(conn.phase, Phase::Closing(_)) {
                 continue;
             }
-            self.parse(io, slot);
+            if conn.framing == Framing::Raw && conn.has_hung_up(io.now) {
+                conn.begin_close(io, CloseReason::Peer);
+            } else {
+                self.parse(io, slot);
+            }
             self.settle(io, slot);
         }
     }

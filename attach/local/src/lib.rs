@@ -4,7 +4,7 @@
 //! the client library without copying where they can, each device in a thread of its own; `memory` is what is shared.
 //! `usage` is what those threads have counted.
 //!
-//! This room may know `drystone`. Start reading at `ublk`, or at `vhost`.
+//! This room may know `drystone`, and `attach` for the changes that wait while the pool is full. Start reading at `ublk`, or at `vhost`.
 
 mod memory;
 pub mod ublk;
@@ -71,7 +71,6 @@ pub fn peer_pid(stream: &UnixStream) -> i32 {
 /// An operation's error as the block layer knows it: negative.
 fn errno_of(error: IoError) -> i32 {
     match error {
-        IoError::NoSpace => -libc::ENOSPC,
         IoError::TimedOut => -libc::ETIMEDOUT,
         _ => -libc::EIO,
     }

@@ -1,5 +1,6 @@
 //! What the devices of this process have counted. Each device's thread publishes its client's numbers here, for metrics.
 
+use attach::space_wait::SpaceWait;
 use drystone::{Client, ImageUsage};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
@@ -34,12 +35,14 @@ impl Meter {
         Self { published, due_ns: 0 }
     }
 
-    /// Publishes the client's numbers if that is due.
-    pub(crate) fn publish(&mut self, client: &mut Client) {
+    /// Publishes the client's numbers, with the changes that wait for space, if that is due.
+    pub(crate) fn publish<T>(&mut self, client: &mut Client, waiting: &SpaceWait<T>) {
         let now_ns = client.now().0;
         if now_ns >= self.due_ns {
             self.due_ns = now_ns + EVERY_NS;
-            *lock(&self.published) = client.usages();
+            let mut usages = client.usages();
+            usages.iter_mut().for_each(|usage| waiting.show_in(usage));
+            *lock(&self.published) = usages;
         }
     }
 }

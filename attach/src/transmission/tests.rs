@@ -37,6 +37,9 @@ impl Storage for Memory {
     fn is_read_only(&self) -> bool {
         self.read_only
     }
+    fn now_ns(&self) -> u64 {
+        0
+    }
     fn has_room(&self, _: usize, under_way: usize) -> bool {
         under_way < IMAGE_BYTES
     }
@@ -253,6 +256,8 @@ fn what_cannot_be_is_refused_with_the_protocols_number_and_a_reason() {
         (request(0, 0, 1, 0, (32 << 20) + 4096), 75, "longer"),
         (write(0, (32 << 20) + 4096), 22, "longer"),
         (request(9, 0, 1, 0, 4096), 22, "unknown"),
+        (request(0, 1 << 9, 1, 0, 4096), 22, "flag"),
+        (request(4, proto::command_flag::NO_HOLE, 1, 0, 4096), 22, "flag"),
     ] {
         let (got, text) = ask(&mut Memory::new(), STRUCTURED, &stream);
         assert!(got == errno && text.contains(says), "{:?}: {got} {text}", Request::decode(&stream));
@@ -312,6 +317,9 @@ impl Storage for Crowded {
     }
     fn is_read_only(&self) -> bool {
         false
+    }
+    fn now_ns(&self) -> u64 {
+        0
     }
     fn has_room(&self, _: usize, _: usize) -> bool {
         true

@@ -6,6 +6,7 @@ mod admit;
 mod machines;
 mod pages;
 pub(super) mod process;
+mod reconnect;
 mod show;
 mod socket;
 mod stored;
@@ -92,6 +93,8 @@ pub enum AttachCommand {
     Top(top::TopArgs),
     /// Let another host attach an image for a live migration: it has it with its first write
     Admit(admit::AdmitArgs),
+    /// Make this host's NBD clients of a grown image connect again, so that they learn its size
+    Reconnect(reconnect::ReconnectArgs),
 }
 
 /// Runs the command.
@@ -100,6 +103,7 @@ pub fn run(global: &Global, args: &AttachArgs) -> Result<(), CliError> {
         Some(AttachCommand::Show(args)) => show::run(global, args),
         Some(AttachCommand::Top(args)) => top::run(global, args),
         Some(AttachCommand::Admit(args)) => admit::run(global, args),
+        Some(AttachCommand::Reconnect(args)) => reconnect::run(global, args),
         None => serve(global, args),
     }
 }

@@ -94,7 +94,7 @@ impl Control {
             reserved: [0; 2],
         };
         let payload = (&raw mut info as u64, size_of::<Info>() as u16);
-        self.call(abi::ADD, abi::ANY_DEVICE, payload, 0).map_err(failed("make a device"))?;
+        self.call(abi::ADD, abi::ANY_DEVICE, payload, 0).map_err(not_added)?;
         // SAFETY: the driver has written to it; the compiler does not know.
         Ok(unsafe { (&raw const info).read_volatile() }.device)
     }
@@ -179,5 +179,26 @@ impl Control {
                 Ok(Some(Found { mark: info.mark, state }))
             }
         }
+    }
+}
+
+/// Why no device was made. The driver says `EPERM` to who lacks the right, and `EACCES` at its limit.
+fn not_added(error: io::Error) -> UblkError {
+    if error.raw_os_error() == Some(libc::EACCES) {
+        UblkError::TooMany
+    } else {
+        failed("make a device")(error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_of_devices_is_named_and_is_no_matter_of_permission() {
+        let said = |errno| not_added(io::Error::from_raw_os_error(errno)).to_string();
+        assert!(said(libc::EACCES).contains("ublks_max") && !said(libc::EACCES).contains("denied"));
+        assert!(!said(libc::EPERM).contains("ublks_max"));
     }
 }

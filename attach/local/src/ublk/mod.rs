@@ -40,6 +40,12 @@ pub enum UblkError {
         /// Its answer.
         source: io::Error,
     },
+    /// The driver has as many devices as it allows.
+    #[error(
+        "the kernel's ublk driver allows no more devices: raise its parameter ublks_max, which is 64 by default, for example \
+         with `options ublk_drv ublks_max=256` in /etc/modprobe.d/ublk.conf"
+    )]
+    TooMany,
     /// A living process serves the device.
     #[error("another process serves the device")]
     Served,

@@ -1,10 +1,11 @@
 //! Serves a device: its requests become operations of the client library.
 
 use super::queue::{Queue, Request, Wanted};
-use super::{IO_BYTES, UblkError};
+use super::{DEPTH, IO_BYTES, UblkError};
 use crate::errno_of;
 use crate::usage::Meter;
-use drystone::{Client, ImageHandle, IoBuf, Op, SubmitError};
+use attach::space_wait::SpaceWait;
+use drystone::{Client, ImageHandle, IoBuf, IoError, Op, SubmitError};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -31,12 +32,19 @@ pub fn serve(
     served: &Served,
     ready: impl FnOnce(),
 ) -> Result<(), UblkError> {
-    let mut server = Server { queue: Queue::open(device)?, client, image, waiting: VecDeque::new() };
+    let mut server = Server {
+        queue: Queue::open(device)?,
+        client,
+        image,
+        waiting: VecDeque::new(),
+        begun: [None; DEPTH as usize],
+        no_space: SpaceWait::default(),
+    };
     let mut meter = Meter::new();
     ready();
     while !server.queue.has_ended() && !served.stop.load(Ordering::Acquire) {
         server.turn()?;
-        meter.publish(&mut server.client);
+        meter.publish(&mut server.client, &server.no_space);
         if let Some(info) = server.client.info(image) {
             served.size_bytes.store(info.disk_bytes, Ordering::Relaxed);
         }
@@ -55,6 +63,10 @@ struct Server {
     image: ImageHandle,
     /// Requests for which the client library had no room: at most one for each tag.
     waiting: VecDeque<Request>,
+    /// Requests that the client library has, by tag.
+    begun: [Option<Request>; DEPTH as usize],
+    /// Changes that found the pool full. The driver lets requests of root's devices wait for any time.
+    no_space: SpaceWait<Request>,
 }
 
 impl Server {
@@ -63,8 +75,19 @@ impl Server {
         let mut idle = self.client.poll(None)? == 0;
         while let Some(done) = self.client.next_io() {
             idle = false;
+            let request = self.begun.get_mut(done.user as usize).and_then(Option::take);
+            if let Some(request) = request.filter(|_| done.result == Err(IoError::NoSpace)) {
+                self.no_space.add(request);
+                continue;
+            }
             let bytes = done.buf.map_or(0, |buf| buf.len() as i32);
             self.queue.answer(done.user as u16, done.result.map_or_else(errno_of, |()| bytes))?;
+        }
+        while self.no_space.is_active()
+            && let Some(request) = self.no_space.due(self.client.now().0)
+        {
+            idle = false;
+            self.waiting.push_back(request);
         }
         for _ in 0..self.waiting.len() {
             let Some(request) = self.waiting.pop_front() else { break };
@@ -101,7 +124,12 @@ impl Server {
             Wanted::Unknown(_) => return self.queue.answer(tag, -libc::EOPNOTSUPP),
         };
         match self.client.submit(self.image, op, u64::from(tag)) {
-            Ok(_) => Ok(()),
+            Ok(_) => {
+                if let Some(begun) = self.begun.get_mut(usize::from(tag)) {
+                    *begun = Some(request);
+                }
+                Ok(())
+            }
             Err((SubmitError::Busy, _)) => {
                 self.waiting.push_back(request);
                 Ok(())

@@ -1,30 +1,37 @@
 //! The disk: QEMU's messages set it up, and the machine's requests become operations of the client library.
 
 use super::VhostError;
-use super::guest::Guest;
+use super::guest::{Guest, REGIONS_MAX};
 use super::pending::Pending;
-use super::ring::{Addresses, Ring, SEGMENTS_MAX, Segment};
+use super::request::*;
+use super::ring::{Addresses, Ring, Segment};
 use crate::TURN;
 use crate::usage::Meter;
-use drystone::{Client, ImageHandle, IoBuf, IoDone, MAX_IO_BYTES, Op, SubmitError};
+use attach::space_wait::SpaceWait;
+use drystone::{Client, ImageHandle, IoDone, IoError, MAX_IO_BYTES, SubmitError};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
 use std::rc::Rc;
 use std::time::Duration;
 use vhost::vhost_user::message::*;
 use vhost::vhost_user::{Error, Result, VhostUserBackendReqHandlerMut};
 
-/// Queues of a disk, and how many buffers each has at most.
+/// Queues of a disk.
 pub const QUEUES: u16 = 8;
+/// Buffers of a queue at most.
 const RING_MAX: u32 = 1024;
 /// Requests that wait for room: `Ring::take` gives no more than a ring has entries.
 const WAITING_MAX: usize = QUEUES as usize * RING_MAX as usize;
-/// Buffers of a request that the machine is told of: one more each for its header and its status.
-const SEGMENTS: u32 = SEGMENTS_MAX as u32 - 2;
+/// Buffers of a request that the machine is told of: with its header and its status, they fit QEMU's default queue of 128.
+const SEGMENTS: u32 = 126;
 /// Bytes of requests under way: the machine's buffers need not lie together, and then they are copied.
 const BYTES_MAX: u64 = 64 << 20;
-const SECTOR_BYTES: u64 = 512;
+/// How long removed memory stays mapped, in nanoseconds. QEMU changes a region by removing it and adding its parts, one message
+/// after the other, while the machine's requests go on.
+const UNMAP_AFTER_NS: u64 = 2_000_000_000;
 
 /// What the disk can do, by the protocol's bits: sizes of blocks and segments, several queues, discards, write-zeroes, buffers that
 /// list buffers, and logging for migrations. Whatever is answered is durable, so there is no flush.
@@ -32,21 +39,6 @@ const FEATURES: u64 =
     1 << 2 | 1 << 6 | 1 << 10 | 1 << 12 | 1 << 13 | 1 << 14 | 1 << 26 | 1 << 28 | 1 << 30 | 1 << 32;
 /// The bit of a disk that cannot be changed.
 const READ_ONLY: u64 = 1 << 5;
-
-/// Kinds of requests, and their results.
-pub const READ: u32 = 0;
-pub const WRITE: u32 = 1;
-const FLUSH: u32 = 4;
-const IDENTITY: u32 = 8;
-const DISCARD: u32 = 11;
-const WRITE_ZEROES: u32 = 13;
-pub const DONE: u8 = 0;
-const FAILED: u8 = 1;
-const UNSUPPORTED: u8 = 2;
-/// Bytes of a request's header, of a range to be discarded, and of a disk's name.
-const HEADER_BYTES: u64 = 16;
-const RANGE_BYTES: usize = 16;
-const NAME_BYTES: usize = 20;
 
 /// A queue as QEMU sets it up.
 #[derive(Default)]
@@ -60,6 +52,15 @@ struct Queue {
     under_way: usize,
     /// There are answers for which the machine has had no interrupt.
     answered: bool,
+}
+
+impl Queue {
+    /// Looks a working ring up again, after a change of the memory or of `at`. False when it is not there, which ends its work.
+    fn place_ring(&mut self, guest: &Guest) -> bool {
+        let Some(Ring { next_available, next_used, .. }) = self.ring.take() else { return true };
+        self.ring = Ring::new(guest, self.size, self.at, next_available);
+        self.ring.as_mut().map(|ring| ring.next_used = next_used).is_some()
+    }
 }
 
 /// A request that the client library carries out.
@@ -80,7 +81,11 @@ pub struct Device {
     client: Client,
     image: ImageHandle,
     name: String,
+    serial: Vec<u8>,
+    socket: Rc<UnixStream>,
     guest: Rc<Guest>,
+    /// When the regions that QEMU has removed are unmapped.
+    unmap_ns: Option<u64>,
     queues: Vec<Queue>,
     pending: Option<Pending>,
     requests: Vec<Option<Request>>,
@@ -89,6 +94,8 @@ pub struct Device {
     bytes: u64,
     /// Requests that were taken and have not begun, by queue and first buffer: at most `WAITING_MAX`.
     waiting: VecDeque<(u16, u16)>,
+    /// Changes that found the pool full, likewise: virtio has no result for that but an I/O error.
+    no_space: SpaceWait<(u16, u16)>,
     /// The size that QEMU was told of since the first queue began to work.
     told_bytes: Option<u64>,
     meter: Meter,
@@ -104,18 +111,22 @@ fn carried(error: VhostError) -> Error {
 
 impl Device {
     /// The disk that an open image is.
-    pub fn new(client: Client, image: ImageHandle, name: &str) -> Self {
+    pub fn new(client: Client, image: ImageHandle, name: &str, serial: &str, socket: Rc<UnixStream>) -> Self {
         Self {
             client,
             image,
             name: name.to_owned(),
+            serial: serial.bytes().chain(std::iter::repeat(0)).take(SERIAL_BYTES).collect(),
+            socket,
             guest: Rc::default(),
+            unmap_ns: None,
             queues: (0..QUEUES).map(|_| Queue::default()).collect(),
             pending: None,
             requests: Vec::new(),
             free: Vec::new(),
             bytes: 0,
             waiting: VecDeque::new(),
+            no_space: SpaceWait::default(),
             told_bytes: None,
             meter: Meter::new(),
         }
@@ -147,9 +158,14 @@ impl Device {
             busy = true;
             self.done(done);
         }
+        while self.no_space.is_active()
+            && let Some(request) = self.no_space.due(self.client.now().0)
+        {
+            self.waiting.push_back(request);
+        }
         busy |= self.begin_waiting();
         self.interrupt();
-        self.meter.publish(&mut self.client);
+        self.meter.publish(&mut self.client, &self.no_space);
         Ok(busy)
     }
 
@@ -181,6 +197,9 @@ impl Device {
     /// Takes what has come. False when that was nothing, and the machine will kick for more.
     pub fn turn(&mut self) -> std::result::Result<bool, VhostError> {
         let mut busy = self.collect(None)?;
+        if self.unmap_ns.take_if(|due_ns| self.client.now().0 >= *due_ns).is_some() {
+            self.set_memory(self.guest.without_removed())?;
+        }
         for queue in 0..QUEUES {
             while self.waiting.len() < WAITING_MAX
                 && let Some(head) = self.ring(queue).and_then(Ring::take)
@@ -218,19 +237,13 @@ impl Device {
         let segments = self.ring(queue).and_then(|ring| ring.segments(&guest, head)).unwrap_or_default();
         let (mut readable, mut writable): (Vec<Segment>, Vec<Segment>) =
             segments.into_iter().partition(|segment| !segment.writable);
-        let Some(status) = cut_end(&mut writable, 1) else {
+        let Some(status) = take_status(&mut writable) else {
             tracing::warn!(image = self.name, "a request without a place for its result");
             return self.answer(queue, head, None, 0);
         };
-        let header = cut_begin(&mut readable, HEADER_BYTES).and_then(|at| {
-            let mut header = [0; HEADER_BYTES as usize];
-            guest.read(at, &mut header).then_some(header)
-        });
-        let Some([k0, k1, k2, k3, _, _, _, _, sector @ ..]) = header else {
+        let Some((kind, offset)) = take_header(&guest, &mut readable) else {
             return self.answer(queue, head, Some((status, FAILED)), 0);
         };
-        let kind = u32::from_le_bytes([k0, k1, k2, k3]);
-        let offset = u64::from_le_bytes(sector).saturating_mul(SECTOR_BYTES);
         let bytes: u64 = readable.iter().chain(&writable).map(|segment| u64::from(segment.len)).sum();
         if bytes > MAX_IO_BYTES {
             return self.answer(queue, head, Some((status, FAILED)), 0);
@@ -244,14 +257,17 @@ impl Device {
             DISCARD | WRITE_ZEROES => (zero_op(&guest, kind, &readable), Vec::new()),
             FLUSH => return self.answer(queue, head, Some((status, DONE)), 0),
             IDENTITY => {
-                let mut name: Vec<u8> = self.name.bytes().take(NAME_BYTES).collect();
-                name.resize(NAME_BYTES, 0);
-                scatter(&guest, &writable, &name);
-                return self.answer(queue, head, Some((status, DONE)), NAME_BYTES as u32);
+                scatter(&guest, &writable, &self.serial);
+                let written =
+                    writable.iter().map(|segment| segment.len).sum::<u32>().min(SERIAL_BYTES as u32);
+                return self.answer(queue, head, Some((status, DONE)), written);
             }
             _ => return self.answer(queue, head, Some((status, UNSUPPORTED)), 0),
         };
-        let Some(op) = op else { return self.answer(queue, head, Some((status, FAILED)), 0) };
+        let op = match op {
+            Ok(op) => op,
+            Err(result) => return self.answer(queue, head, Some((status, result)), 0),
+        };
         let request = Request { queue, head, status, into, bytes, guest };
         let place = self.free.pop().unwrap_or_else(|| {
             self.requests.push(None);
@@ -281,6 +297,9 @@ impl Device {
         self.free.push(place);
         let Request { queue, head, status, into, bytes, guest } = request;
         self.bytes -= bytes;
+        if done.result == Err(IoError::NoSpace) {
+            return self.no_space.add((queue, head));
+        }
         let len: u32 = into.iter().map(|segment| segment.len).sum();
         let mut good = done.result.is_ok();
         if let (Ok(()), Some(buf)) = (&done.result, &done.buf)
@@ -336,11 +355,23 @@ impl Device {
         Ok(())
     }
 
-    /// Waits until a queue, or all, have no request under way.
+    /// Takes requests from this memory from now on.
+    fn set_memory(&mut self, guest: Guest) -> std::result::Result<(), VhostError> {
+        let placed = self.queues.iter_mut().map(|queue| queue.place_ring(&guest)).filter(|placed| !placed);
+        let lost = placed.count();
+        self.guest = Rc::new(guest);
+        if lost == 0 { Ok(()) } else { Err(VhostError::Protocol("a queue outside the memory")) }
+    }
+
+    /// Waits until a queue, or all, have no request under way, or QEMU has gone: changes may wait for space for any time.
     fn settle(&mut self, number: Option<u32>) -> Result<()> {
         let is_meant = |at: usize| number.is_none_or(|number| number as usize == at);
         while self.queues.iter().enumerate().any(|(at, queue)| is_meant(at) && queue.under_way > 0) {
             self.collect(Some(TURN)).map_err(carried)?;
+            let mut hangup = [PollFd::new(&*self.socket, PollFlags::empty())];
+            if poll(&mut hangup, Some(&Timespec::default())) == Ok(1) {
+                return Err(Error::Disconnected);
+            }
         }
         Ok(())
     }
@@ -380,81 +411,6 @@ impl Device {
     }
 }
 
-/// Takes bytes off the begin of some buffers; where they are, if they lie together.
-fn cut_begin(segments: &mut Vec<Segment>, len: u64) -> Option<u64> {
-    let first = segments.first_mut().filter(|first| u64::from(first.len) >= len)?;
-    let at = first.address;
-    first.address += len;
-    first.len -= len as u32;
-    if first.len == 0 {
-        segments.remove(0);
-    }
-    Some(at)
-}
-
-/// The same at the end.
-fn cut_end(segments: &mut Vec<Segment>, len: u32) -> Option<u64> {
-    let last = segments.last_mut().filter(|last| last.len >= len)?;
-    last.len -= len;
-    let at = last.address + u64::from(last.len);
-    if last.len == 0 {
-        segments.pop();
-    }
-    Some(at)
-}
-
-/// The buffer for an operation: the machine's own memory where it lies together, else one to copy.
-fn buffer(guest: &Guest, segments: &[Segment]) -> Option<IoBuf> {
-    let len: u64 = segments.iter().map(|segment| u64::from(segment.len)).sum();
-    let together = segments.windows(2).all(|pair| {
-        matches!(pair, [one, next] if one.address.checked_add(u64::from(one.len)) == Some(next.address))
-    });
-    let first = segments.first()?;
-    match guest.at(first.address, len).filter(|_| together) {
-        // SAFETY: mapped until the request, which has a share of the memory, has ended. The machine leaves it alone until then; if not,
-        // only its own data suffer.
-        Some(at) => Some(unsafe { IoBuf::foreign(at, len as usize) }),
-        None => IoBuf::heap(len as usize).ok(),
-    }
-}
-
-fn read_op(guest: &Guest, offset: u64, into: &[Segment]) -> Option<Op> {
-    Some(Op::Read { offset, buf: buffer(guest, into)? })
-}
-
-fn write_op(guest: &Guest, offset: u64, from: &[Segment]) -> Option<Op> {
-    let mut buf = buffer(guest, from)?;
-    if !buf.is_foreign() {
-        let mut rest = buf.as_mut_slice()?;
-        for segment in from {
-            let (part, more) = rest.split_at_mut_checked(segment.len as usize)?;
-            guest.read(segment.address, part).then_some(())?;
-            rest = more;
-        }
-    }
-    Some(Op::Write { offset, buf })
-}
-
-/// One range to be discarded or zeroed.
-fn zero_op(guest: &Guest, kind: u32, from: &[Segment]) -> Option<Op> {
-    let mut range = [0; RANGE_BYTES];
-    let [segment] = from else { return None };
-    (segment.len as usize == RANGE_BYTES && guest.read(segment.address, &mut range)).then_some(())?;
-    let [s0, s1, s2, s3, s4, s5, s6, s7, n0, n1, n2, n3, ..] = range;
-    let offset = u64::from_le_bytes([s0, s1, s2, s3, s4, s5, s6, s7]).checked_mul(SECTOR_BYTES)?;
-    let len = u64::from(u32::from_le_bytes([n0, n1, n2, n3])) * SECTOR_BYTES;
-    Some(if kind == DISCARD { Op::Discard { offset, len } } else { Op::WriteZeroes { offset, len } })
-}
-
-/// Copies to the machine's buffers, one after the other. False when one is not in its memory.
-fn scatter(guest: &Guest, into: &[Segment], mut from: &[u8]) -> bool {
-    into.iter().all(|segment| {
-        let (part, rest) = from.split_at(from.len().min(segment.len as usize));
-        from = rest;
-        guest.write(segment.address, part)
-    })
-}
-
 impl VhostUserBackendReqHandlerMut for Device {
     fn set_owner(&mut self) -> Result<()> {
         Ok(())
@@ -478,16 +434,9 @@ impl VhostUserBackendReqHandlerMut for Device {
         files: Vec<File>,
         _postcopy: Option<bool>,
     ) -> Result<Option<Vec<vhost::VhostUserMemoryRegionBase>>> {
-        // Rings and requests refer to the memory that was there.
-        self.settle(None)?;
-        let mut guest = Guest::new(regions, &files).map_err(carried)?;
-        if let Some(former) = Rc::get_mut(&mut self.guest) {
-            guest.keep_log_of(former);
-        }
-        let working: Vec<u32> = (0..u32::from(QUEUES)).filter(|at| self.ring(*at as u16).is_some()).collect();
-        self.queues.iter_mut().for_each(|queue| queue.ring = None);
-        self.guest = Rc::new(guest);
-        working.into_iter().try_for_each(|number| self.start(number))?;
+        let mut guest = self.guest.emptied();
+        regions.iter().zip(&files).try_for_each(|(region, file)| guest.add(region, file)).map_err(carried)?;
+        self.set_memory(guest).map_err(carried)?;
         Ok(None)
     }
 
@@ -514,14 +463,7 @@ impl VhostUserBackendReqHandlerMut for Device {
         let log = flags.contains(VhostUserVringAddrFlags::VHOST_VRING_F_LOG).then_some(log);
         queue.at = Addresses { table: descriptor, available, used, log };
         // A migration begins or ends while the queue works: only the log is another one.
-        if let Some(ring) = queue.ring.take() {
-            let (next_available, next_used) = (ring.next_available, ring.next_used);
-            let mut ring =
-                Ring::new(&guest, queue.size, queue.at, next_available).ok_or(Error::InvalidParam)?;
-            ring.next_used = next_used;
-            queue.ring = Some(ring);
-        }
-        Ok(())
+        if queue.place_ring(&guest) { Ok(()) } else { Err(Error::InvalidParam) }
     }
 
     fn set_vring_base(&mut self, _index: u32, _base: u32) -> Result<()> {
@@ -560,6 +502,7 @@ impl VhostUserBackendReqHandlerMut for Device {
     fn get_protocol_features(&mut self) -> Result<VhostUserProtocolFeatures> {
         Ok(VhostUserProtocolFeatures::MQ
             | VhostUserProtocolFeatures::CONFIG
+            | VhostUserProtocolFeatures::CONFIGURE_MEM_SLOTS
             | VhostUserProtocolFeatures::BACKEND_REQ
             | VhostUserProtocolFeatures::INFLIGHT_SHMFD
             | VhostUserProtocolFeatures::LOG_SHMFD)
@@ -614,18 +557,21 @@ impl VhostUserBackendReqHandlerMut for Device {
         Err(Error::InvalidOperation("shared objects"))
     }
     fn get_max_mem_slots(&mut self) -> Result<u64> {
-        Err(Error::InvalidOperation("memory slots"))
+        Ok(REGIONS_MAX as u64)
     }
     fn add_mem_region(
         &mut self,
-        _region: &VhostUserSingleMemoryRegion,
-        _fd: File,
+        region: &VhostUserSingleMemoryRegion,
+        file: File,
         _postcopy: Option<bool>,
     ) -> Result<Option<vhost::VhostUserMemoryRegionBase>> {
-        Err(Error::InvalidOperation("memory slots"))
+        let mut guest = Guest::clone(&self.guest);
+        guest.add(region, &file).and_then(|()| self.set_memory(guest)).map_err(carried)?;
+        Ok(None)
     }
-    fn remove_mem_region(&mut self, _region: &VhostUserSingleMemoryRegion) -> Result<()> {
-        Err(Error::InvalidOperation("memory slots"))
+    fn remove_mem_region(&mut self, region: &VhostUserSingleMemoryRegion) -> Result<()> {
+        self.unmap_ns = Some(self.client.now().0 + UNMAP_AFTER_NS);
+        if self.guest.remove(region) { Ok(()) } else { Err(protocol("no such region of memory")) }
     }
     fn set_device_state_fd(
         &mut self,

@@ -3,7 +3,8 @@
 //! It has one queue of `DEPTH` slots. A slot is a request: a header, one block of data, and a status.
 
 use super::channel::{HEADER_BYTES, header, receive};
-use super::device::{DONE, READ, WRITE, clear};
+use super::device::clear;
+use super::request::{DONE, READ, WRITE};
 use super::ring::{NEXT, NO_KICK, WRITABLE};
 use crate::memory::Mapping;
 use drystone::BLOCK_BYTES;
@@ -22,7 +23,7 @@ use vhost::vhost_user::message::{FrontendReq as Req, VhostUserProtocolFeatures a
 
 /// Requests under way at most.
 pub const DEPTH: u16 = 128;
-/// Entries of the queue: each slot has four and uses three.
+/// Entries of the queue: each slot has four.
 pub const ENTRIES: u16 = 4 * DEPTH;
 /// Where things are in the shared memory.
 const TABLE: usize = 0x1000;
@@ -94,11 +95,20 @@ impl Connection {
         Ok((answer, file))
     }
 
+    /// Eight bytes of the disk's configuration.
+    pub fn config(&self, offset: u32) -> io::Result<u64> {
+        let (config, _) = self.ask(Req::GET_CONFIG, &[offset, 8, 0, 0, 0].map(u32::to_le_bytes).concat())?;
+        Ok(u64::from_le_bytes(*config.last_chunk().ok_or(ErrorKind::InvalidData)?))
+    }
+
     /// The disk's size.
     pub fn size_bytes(&self) -> io::Result<u64> {
-        // Eight bytes from the beginning of the configuration, and room for them.
-        let (config, _) = self.ask(Req::GET_CONFIG, &[0, 8, 0, 0, 0].map(u32::to_le_bytes).concat())?;
-        Ok(u64::from_le_bytes(*config.last_chunk().ok_or(ErrorKind::InvalidData)?) << 9)
+        Ok(self.config(0)? << 9)
+    }
+
+    /// Asks the back end to stop the queue, as QEMU does when the machine stops. It does not wait for the answer.
+    pub fn stop_queue(&self) -> io::Result<()> {
+        self.tell(Req::GET_VRING_BASE, &words([0]), &[])
     }
 }
 
@@ -127,7 +137,10 @@ impl Front {
         to.stream.set_read_timeout(Some(LIMIT))?;
         to.ask(Req::GET_FEATURES, &[])?;
         to.tell(Req::SET_FEATURES, &FEATURES.to_le_bytes(), &[])?;
-        let protocol = Protocol::CONFIG | Protocol::INFLIGHT_SHMFD | Protocol::BACKEND_REQ;
+        let protocol = Protocol::CONFIG
+            | Protocol::INFLIGHT_SHMFD
+            | Protocol::BACKEND_REQ
+            | Protocol::CONFIGURE_MEM_SLOTS;
         to.tell(Req::SET_PROTOCOL_FEATURES, &protocol.bits().to_le_bytes(), &[])?;
         to.tell(Req::SET_BACKEND_REQ_FD, &[], &[theirs.as_fd()])?;
         let entries = usize::from(ENTRIES);
@@ -147,6 +160,16 @@ impl Front {
         Ok(to)
     }
 
+    /// Replaces the one region of memory with many, a message at a time. Returns when the back end has taken them.
+    pub fn split_memory(&self, to: &Connection) -> io::Result<()> {
+        to.ask(Req::GET_MAX_MEM_SLOTS, &[])?;
+        to.tell(Req::REM_MEM_REG, &words([0, 0, MEMORY_BYTES, 0, 0]), &[])?;
+        for at in (0..MEMORY_BYTES).step_by(DATA) {
+            to.tell(Req::ADD_MEM_REG, &words([0, at, DATA, at, at]), &[self.file.as_fd()])?;
+        }
+        to.size_bytes().map(drop)
+    }
+
     fn put<T>(&self, place: usize, number: T) {
         if let Some(at) = self.memory.at(place, size_of::<T>()) {
             // SAFETY: within the mapping; this file puts numbers only at multiples of their size.
@@ -163,18 +186,50 @@ impl Front {
 
     /// Queues a request in a free slot: a write of a block that begins with `stamp`, or without one a read.
     pub fn submit(&mut self, slot: u16, offset: u64, stamp: Option<u64>) {
+        let (kind, way) = if stamp.is_some() { (WRITE, 0) } else { (READ, WRITABLE) };
+        self.set_data(slot, [stamp.unwrap_or(0)]);
+        self.queue(slot, [u64::from(kind), offset >> 9], &[(0, 16)], (BLOCK_BYTES, way));
+    }
+
+    /// Queues a request of any kind whose header lies in two buffers. The back end gets the first `len` bytes of the slot's
+    /// block: to write to with `answered`, else to read.
+    pub fn submit_other(&mut self, slot: u16, kind: u32, len: usize, answered: bool) {
+        self.queue(
+            slot,
+            [u64::from(kind), 0],
+            &[(0, 3), (3, 13)],
+            (len, if answered { WRITABLE } else { 0 }),
+        );
+    }
+
+    /// Queues a read into the first slot's block, as guests have one page for all that they read and do not need.
+    pub fn submit_unwanted(&mut self, slot: u16, offset: u64) {
+        self.submit(slot, offset, None);
+        self.put(TABLE + 16 * (4 * usize::from(slot) + 1), DATA);
+    }
+
+    fn queue(&mut self, slot: u16, words: [u64; 2], parts: &[(usize, usize)], (len, way): (usize, u16)) {
         let (first, slot) = (4 * slot, usize::from(slot));
         let (header, data) = (HEADERS + 16 * slot, DATA + BLOCK_BYTES * slot);
-        let (kind, way) = if stamp.is_some() { (WRITE, 0) } else { (READ, WRITABLE) };
-        self.put(header, [u64::from(kind), offset >> 9]);
-        self.put(data, stamp.unwrap_or(0));
+        self.put(header, words);
         self.put(STATUS + slot, u8::MAX);
-        let buffers = [(header, 16, NEXT), (data, BLOCK_BYTES, NEXT | way), (STATUS + slot, 1, WRITABLE)];
+        let buffers = parts.iter().map(|(at, len)| (header + at, *len, NEXT));
+        let buffers = buffers.chain([(data, len, NEXT | way), (STATUS + slot, 1, WRITABLE)]);
         for (entry, (address, len, flags)) in (usize::from(first)..).zip(buffers) {
             self.put(TABLE + 16 * entry, [address, len | usize::from(flags) << 32 | (entry + 1) << 48]);
         }
         self.put(AVAILABLE + 4 + 2 * usize::from(self.next_available % ENTRIES), first);
         self.next_available = self.next_available.wrapping_add(1);
+    }
+
+    /// Changes the beginning of a slot's block, also while its request is in flight.
+    pub fn set_data<const N: usize>(&self, slot: u16, words: [u64; N]) {
+        self.put(DATA + BLOCK_BYTES * usize::from(slot), words);
+    }
+
+    /// The beginning of a slot's block, and the status of its last request.
+    pub fn outcome(&self, slot: u16) -> ([u8; 32], u8) {
+        (self.get(DATA + BLOCK_BYTES * usize::from(slot)), self.get(STATUS + usize::from(slot)))
     }
 
     /// Shows the back end what was queued.

@@ -2,13 +2,18 @@
 
 use super::{VhostError, failed};
 use crate::memory::Mapping;
+use std::cell::Cell;
 use std::fs::File;
 use std::ptr::NonNull;
+use std::rc::Rc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use vhost::vhost_user::message::VhostUserMemoryRegion;
 
 /// Bytes that a bit of the log stands for.
 const PAGE_BYTES: u64 = 4096;
+
+/// Regions that QEMU is told it may add.
+pub const REGIONS_MAX: usize = 512;
 
 /// A part of the memory.
 struct Region {
@@ -19,27 +24,50 @@ struct Region {
     /// Where it begins in the mapping.
     offset: u64,
     mapping: Mapping,
+    /// QEMU has taken it away, and it is about to be unmapped.
+    removed: Cell<bool>,
 }
 
-/// The memory.
-#[derive(Default)]
+/// The memory. A change makes another one, which shares the mappings: requests in flight keep the one that they began with.
+#[derive(Clone, Default)]
 pub struct Guest {
-    regions: Vec<Region>,
-    log: Option<Mapping>,
+    /// The newest first.
+    regions: Vec<Rc<Region>>,
+    log: Option<Rc<Mapping>>,
 }
 
 impl Guest {
-    /// Maps what QEMU shares.
-    pub fn new(regions: &[VhostUserMemoryRegion], files: &[File]) -> Result<Self, VhostError> {
-        let map = |(region, file): (&VhostUserMemoryRegion, &File)| {
-            let (len, offset) = (region.memory_size, region.mmap_offset);
-            let whole = len.checked_add(offset).and_then(|len| usize::try_from(len).ok());
-            let whole = whole.ok_or(VhostError::Protocol("a region of memory without an end"))?;
-            let mapping = Mapping::writable(file, whole).map_err(failed("map the machine's memory"))?;
-            Ok(Region { guest: region.guest_phys_addr, user: region.user_addr, len, offset, mapping })
-        };
-        let regions: Result<Vec<Region>, VhostError> = regions.iter().zip(files).map(map).collect();
-        Ok(Self { regions: regions?, log: None })
+    /// No memory, and this one's log.
+    pub fn emptied(&self) -> Self {
+        Self { regions: Vec::new(), log: self.log.clone() }
+    }
+
+    /// Maps a region that QEMU shares.
+    pub fn add(&mut self, region: &VhostUserMemoryRegion, file: &File) -> Result<(), VhostError> {
+        // As many again may have been removed a moment ago.
+        if self.regions.len() >= 2 * REGIONS_MAX {
+            return Err(VhostError::Protocol("too many regions of memory"));
+        }
+        let (len, offset) = (region.memory_size, region.mmap_offset);
+        let whole = len.checked_add(offset).and_then(|len| usize::try_from(len).ok());
+        let whole = whole.ok_or(VhostError::Protocol("a region of memory without an end"))?;
+        let mapping = Mapping::writable(file, whole).map_err(failed("map the machine's memory"))?;
+        let (guest, user, removed) = (region.guest_phys_addr, region.user_addr, Cell::new(false));
+        self.regions.insert(0, Rc::new(Region { guest, user, len, offset, mapping, removed }));
+        Ok(())
+    }
+
+    /// Notes that a region is removed. It can be used until `without_removed`. False when there is no such region.
+    pub fn remove(&self, region: &VhostUserMemoryRegion) -> bool {
+        let wanted = (region.guest_phys_addr, region.memory_size, false);
+        let found = self.regions.iter().find(|own| (own.guest, own.len, own.removed.get()) == wanted);
+        found.inspect(|own| own.removed.set(true)).is_some()
+    }
+
+    /// This memory without the regions that were removed.
+    pub fn without_removed(&self) -> Self {
+        let regions = self.regions.iter().filter(|region| !region.removed.get()).cloned().collect();
+        Self { regions, ..self.emptied() }
     }
 
     fn find(&self, at: u64, len: u64, begin: impl Fn(&Region) -> u64) -> Option<NonNull<u8>> {
@@ -97,13 +125,10 @@ impl Guest {
 
     /// Logs written pages from now on.
     pub fn log_to(&mut self, file: &File, len: u64) -> Result<(), VhostError> {
-        self.log = Some(Mapping::writable(file, len as usize).map_err(failed("map the log of a migration"))?);
+        self.log = Some(Rc::new(
+            Mapping::writable(file, len as usize).map_err(failed("map the log of a migration"))?,
+        ));
         Ok(())
-    }
-
-    /// Takes the log of the memory before this one.
-    pub fn keep_log_of(&mut self, former: &mut Self) {
-        self.log = former.log.take();
     }
 
     /// These bytes have been written.
@@ -128,10 +153,13 @@ mod tests {
         let file = File::from(memfd_create("machine", MemfdFlags::CLOEXEC).unwrap());
         file.set_len(8192).unwrap();
         let regions = [0, 4096].map(|at| VhostUserMemoryRegion::new(at, 4096, at, 4096 - at));
-        let guest = Guest::new(&regions, &[file.try_clone().unwrap(), file]).unwrap();
+        let mut guest = Guest::default();
+        regions.iter().for_each(|region| guest.add(region, &file).unwrap());
         let mut read = [0; 4];
         assert!(guest.write(4093, b"abcdef") && guest.read(4095, &mut read));
         assert_eq!(&read, b"cdef");
         assert!(!guest.write(8190, b"abc") && !guest.read(u64::MAX, &mut read));
+        assert!(guest.remove(&regions[1]) && !guest.remove(&regions[1]) && guest.read(4095, &mut read));
+        assert!(!guest.without_removed().read(4095, &mut read) && guest.without_removed().read(0, &mut read));
     }
 }

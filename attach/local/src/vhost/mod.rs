@@ -2,7 +2,8 @@
 //! there and answered there, without a socket in between.
 //!
 //! `server` is a connection: it waits for QEMU's messages, the machine's kicks and the client library. `device` answers the
-//! messages and carries out requests. `ring` is a queue of the machine's, `guest` its memory and the log of what is written to it
+//! messages and carries out requests, whose layout `request` knows.
+//! `ring` is a queue of the machine's, `guest` its memory and the log of what is written to it
 //! during a migration, and `pending` what outlives this process: which requests have no answer yet. `channel` tells QEMU of a
 //! new size. `front` is the other side, for benchmarks and tests.
 
@@ -11,9 +12,12 @@ mod device;
 pub mod front;
 mod guest;
 mod pending;
+mod request;
 mod ring;
 mod server;
 
+pub use device::QUEUES;
+pub use request::SERIAL_BYTES;
 pub use server::serve;
 
 use std::io;

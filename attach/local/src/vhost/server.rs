@@ -6,6 +6,7 @@ use super::{VhostError, failed};
 use drystone::{Client, ImageHandle};
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::net::UnixStream;
+use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -17,17 +18,18 @@ const SLEEP_MAX: Duration = Duration::from_millis(250);
 const TURNS_MAX: u32 = 64;
 
 /// Serves an open image to a virtual machine until QEMU goes, or `stop` is set. In the second case the machine's requests wait for the
-/// next service.
+/// next service. The machine is told the beginning of `serial` as the disk's serial number.
 pub fn serve(
     stream: UnixStream,
     client: Client,
     image: ImageHandle,
     name: &str,
+    serial: &str,
     stop: &AtomicBool,
 ) -> Result<(), VhostError> {
-    let socket = stream.try_clone().map_err(failed("keep the connection"))?;
+    let socket = Rc::new(stream.try_clone().map_err(failed("keep the connection"))?);
     #[allow(clippy::arc_with_non_send_sync, reason = "the library wants one; both ends are in this thread")]
-    let device = Arc::new(Mutex::new(Device::new(client, image, name)));
+    let device = Arc::new(Mutex::new(Device::new(client, image, name, serial, socket.clone())));
     let mut messages = BackendReqHandler::from_stream(stream, device.clone());
     let lock = || device.lock().unwrap_or_else(PoisonError::into_inner);
     let (mut turns, mut channel) = (0, None::<Channel>);

@@ -9,9 +9,9 @@ use crate::deadline::Deadline;
 use crate::error::CliError;
 use crate::own_image;
 use attach::tenures::{Tenures, User};
-use drystone::{AdminDone, Change, Client, Hosting, OpenMode, Options};
+use drystone::{AdminDone, Change, Client, Hosting, ImageHandle, OpenMode, Options};
 use local::vhost;
-use placement::layers::{self, Snapshot};
+use placement::layers::{self, ImageOptions, Snapshot};
 use placement::{Image, ImageState, key};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::BTreeMap;
@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
+use wire::control::{MetaReply, MetaRequest};
 
 /// The longest sleep: how long a wish to stop may go unseen.
 const SLEEP: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
@@ -31,9 +32,44 @@ const SLEEP: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 const STOP_LIMIT: Duration = Duration::from_secs(6);
 const LOOK: Duration = Duration::from_millis(20);
 
-/// The socket of an image.
+/// Longest path of a socket that Linux takes.
+pub const SOCKET_PATH_MAX: usize = 107;
+/// Bytes of an image's name that a shortened socket's name begins with.
+const NAME_BYTES_KEPT: usize = 16;
+/// The label that stands for an image's name in its disk's serial number.
+pub const SERIAL_LABEL: &str = "virtio.serial";
+
+/// The socket of an image. Where the path would be too long, the name is its beginning, a `~`, which no other socket's name has,
+/// and a hash of all of it.
 pub fn socket_of(dir: &Path, image: &str) -> PathBuf {
-    dir.join(format!("{}.sock", escaped(image)))
+    let name = escaped(image);
+    let whole = dir.join(format!("{name}.sock"));
+    if std::path::absolute(&whole).is_ok_and(|path| path.as_os_str().len() <= SOCKET_PATH_MAX) {
+        return whole;
+    }
+    // FNV-1a of 128 bits. Command lines have these names: it must never change.
+    let step = |hash: u128, byte| (hash ^ u128::from(byte)).wrapping_mul(1 << 88 | 0x13b);
+    let hash = image.bytes().fold(0x6c62_272e_07bb_0142_62b8_2175_6295_c58d, step);
+    let kept: String = name.chars().filter(char::is_ascii).take(NAME_BYTES_KEPT).collect();
+    dir.join(format!("{kept}~{hash:032x}.sock"))
+}
+
+/// What a disk's serial number is cut from: its name, with the image's label in place of the image's name.
+fn serial(client: &mut Client, image: ImageHandle, name: &str) -> Result<String, CliError> {
+    let failed = |why: String| CliError::Refused { what: format!("read the labels of '{name}'"), why };
+    let id = client.info(image).ok_or_else(|| failed("it is not open".into()))?.id;
+    client.meta(MetaRequest::Range { prefix: layers::key_of(layers::OPTIONS, id), limit: 1 });
+    let reply = loop {
+        client.poll(Some(LOOK)).map_err(|error| failed(error.to_string()))?;
+        if let Some(AdminDone::Meta { result, .. }) = client.next_admin() {
+            break result.map_err(|error| failed(error.to_string()))?;
+        }
+    };
+    let MetaReply::Range { items, .. } = reply else { return Err(failed("the answer is no list".into())) };
+    let options = items.first().and_then(|item| serde_json::from_str::<ImageOptions>(&item.value).ok());
+    let label = options.and_then(|mut options| options.labels.remove(SERIAL_LABEL));
+    let snapshot = name.find('@').and_then(|at| name.get(at..)).unwrap_or_default();
+    Ok(label.map_or_else(|| name.to_owned(), |label| label + snapshot))
 }
 
 /// An image's socket, and the virtual machine that uses it.
@@ -133,13 +169,13 @@ impl Way {
             former,
             &self.stop,
         );
-        match opened {
-            Ok((client, image)) => {
+        match opened.and_then(|(mut client, image)| Ok((serial(&mut client, image, name)?, client, image))) {
+            Ok((serial, client, image)) => {
                 tracing::info!(name, "a virtual machine uses it");
                 if let Some((user, tenure)) = user.as_ref().zip(client.tenure_of(image)) {
                     self.tenures.keep(user, tenure);
                 }
-                if let Err(error) = vhost::serve(stream, client, image, name, &self.stop) {
+                if let Err(error) = vhost::serve(stream, client, image, name, &serial, &self.stop) {
                     tracing::warn!(name, "a virtual machine's connection has ended: {error}");
                 } else if let Some(user) = user.filter(|_| !self.stop.load(Ordering::Relaxed)) {
                     self.tenures.forget(&user);

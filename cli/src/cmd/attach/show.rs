@@ -1,6 +1,6 @@
 //! `drystone attach show`: what to paste so that a program uses an image.
 
-use super::machines::socket_of;
+use super::machines::{SERIAL_LABEL, SOCKET_PATH_MAX, socket_of};
 use super::{MACHINES, SOCKET};
 use crate::cluster::{Cluster, addresses};
 use crate::cmd::Global;
@@ -9,9 +9,12 @@ use crate::formats::quoted;
 use crate::output;
 use clap::{Args, ValueEnum};
 use client::Options;
+use local::vhost::{QUEUES, SERIAL_BYTES};
+use placement::{Image, key};
 use serde::Serialize;
 use std::fmt::Write;
 use std::path::PathBuf;
+use std::process::Command;
 
 /// Seconds for which a virtual machine's requests wait for the service to come back before they fail.
 const RECONNECT_S: u32 = 300;
@@ -21,6 +24,8 @@ const OPEN_S: u32 = 60;
 const ASK_MS: u64 = 2_000;
 /// Longest name of a block node in QEMU.
 const NODE_NAME_MAX: usize = 31;
+/// The first QEMU that has `reconnect-ms`. From 10.2 on there is no `reconnect`.
+const RECONNECT_MS_SINCE: (u32, u32) = (9, 2);
 
 /// Which image, for whom.
 #[derive(Args, Debug)]
@@ -44,6 +49,9 @@ pub struct ShowArgs {
     /// The folder of the service's sockets for vhost-user
     #[arg(long, value_name = "DIR", default_value = MACHINES)]
     pub vhost_user: PathBuf,
+    /// The version of QEMU that gets the flags for vhost-user [default: that of this host, or else the newest]
+    #[arg(long, value_name = "MAJOR.MINOR", value_parser = version)]
+    pub qemu_version: Option<(u32, u32)>,
     /// The disk's name in the guest's XML
     #[arg(long, value_name = "DEV", default_value = "vda")]
     pub target: String,
@@ -71,6 +79,22 @@ fn host_and_port(text: &str) -> Result<(String, u16), String> {
     if host.is_empty() { Err("the host is missing".to_owned()) } else { Ok((host.to_owned(), port)) }
 }
 
+fn version(text: &str) -> Result<(u32, u32), String> {
+    let mut numbers = text.split('.').map(|number| number.parse().ok());
+    numbers
+        .next()
+        .flatten()
+        .zip(numbers.next().flatten())
+        .ok_or_else(|| "not MAJOR.MINOR, such as 9.2".into())
+}
+
+/// The version of this host's QEMU, by its usual name or that of Red Hat's.
+fn installed_qemu() -> Option<(u32, u32)> {
+    let programs = [format!("qemu-system-{}", std::env::consts::ARCH), "/usr/libexec/qemu-kvm".to_owned()];
+    let said = programs.iter().find_map(|program| Command::new(program).arg("--version").output().ok())?;
+    String::from_utf8_lossy(&said.stdout).split_whitespace().find_map(|word| version(word).ok())
+}
+
 /// Where the service is.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
@@ -95,7 +119,9 @@ pub fn run(global: &Global, args: &ShowArgs) -> Result<(), CliError> {
         ),
         // Not quoted: it is the one that programs read.
         Program::Nbd => uri(&args.image, &server),
-        Program::VhostUser => vhost_user(&args.image, &args.vhost_user)?,
+        Program::VhostUser => {
+            vhost_user(&args.image, &args.vhost_user, args.qemu_version.or_else(installed_qemu))?
+        }
     };
     if global.json { output::json(&text) } else { output::line(&text) }
 }
@@ -104,16 +130,43 @@ pub fn run(global: &Global, args: &ShowArgs) -> Result<(), CliError> {
 fn check(global: &Global, image: &str, program: Program) -> Result<(), CliError> {
     let Some(cluster) = &global.cluster else { return Ok(()) };
     let options = Options { admin_timeout_ms: ASK_MS, ..Options::default() };
-    match Cluster::with_options(&addresses(cluster)?, options)?.resolve(image) {
+    let mut cluster = Cluster::with_options(&addresses(cluster)?, options)?;
+    match cluster.resolve(image) {
         Ok((_, Some(snapshot))) if program == Program::VhostUser && !snapshot.protected => {
             Err(CliError::Refused {
                 what: format!("serve {image} by vhost-user"),
                 why: "only protected snapshots have a socket: see `drystone snap protect`".into(),
             })
         }
+        Ok((image, _)) if program == Program::VhostUser => {
+            if let Some(other) = with_same_serial(&mut cluster, &image) {
+                output::aside(&format!(
+                    "warning: {} and {other} have the same serial number, the first {SERIAL_BYTES} bytes of their names. If one \
+                     guest has both, give this one another: `drystone image label {} {SERIAL_LABEL}=disk-{}`",
+                    image.name,
+                    quoted(&image.name),
+                    image.id.0
+                ));
+            }
+            Ok(())
+        }
         Err(error @ CliError::NotFound { .. }) => Err(error),
         _ => Ok(()),
     }
+}
+
+/// Another image whose name gives its disk the same serial number.
+fn with_same_serial(cluster: &mut Cluster, image: &Image) -> Option<String> {
+    let serial = image.name.as_bytes().get(..SERIAL_BYTES)?;
+    let prefix = (0..=SERIAL_BYTES).rev().find_map(|end| image.name.get(..end))?;
+    let (alike, _) = cluster.range_part(&key::image_name(prefix)).ok()?;
+    let mut by_name =
+        |id| cluster.options(id).is_ok_and(|options| !options.labels.contains_key(SERIAL_LABEL));
+    by_name(image.id).then_some(())?;
+    alike.iter().find_map(|item| {
+        let (name, id) = (item.key.strip_prefix(key::IMAGE_NAMES)?, serde_json::from_str(&item.value).ok()?);
+        (id != image.id && name.as_bytes().starts_with(serial) && by_name(id)).then(|| name.to_owned())
+    })
 }
 
 /// Other programs are in other folders.
@@ -192,10 +245,21 @@ fn qemu(image: &str, server: &Server) -> Result<String, CliError> {
 }
 
 /// QEMU splits these values at commas; a doubled one is a comma.
-fn vhost_user(image: &str, dir: &std::path::Path) -> Result<String, CliError> {
-    let (path, id) = (absolute(&socket_of(dir, image))?.replace(',', ",,"), node_name(image));
-    let chardev = format!("socket,id={id},path={path},reconnect=1");
-    Ok(format!("-chardev {} -device vhost-user-blk-pci,chardev={id}", quoted(&chardev)))
+fn vhost_user(image: &str, dir: &std::path::Path, qemu: Option<(u32, u32)>) -> Result<String, CliError> {
+    let (path, id) = (absolute(&socket_of(dir, image))?, node_name(image));
+    if path.len() > SOCKET_PATH_MAX {
+        return Err(CliError::Refused {
+            what: format!("serve {image} by vhost-user"),
+            why: format!(
+                "{path} is longer than the {SOCKET_PATH_MAX} bytes of a socket's path: use a shorter folder"
+            ),
+        });
+    }
+    let is_old = qemu.is_some_and(|version| version < RECONNECT_MS_SINCE);
+    let reconnect = if is_old { "reconnect=1" } else { "reconnect-ms=1000" };
+    let chardev = format!("socket,id={id},path={},{reconnect}", path.replace(',', ",,"));
+    // Without a number QEMU asks for a queue for each processor.
+    Ok(format!("-chardev {} -device vhost-user-blk-pci,chardev={id},num-queues={QUEUES}", quoted(&chardev)))
 }
 
 /// Text as an attribute's value.

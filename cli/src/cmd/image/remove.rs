@@ -63,6 +63,13 @@ pub(super) fn resize(
     let size = ByteSize(cluster.change("the image", &reads, change)?.disk_bytes());
     finish_shrink(global, cluster, &image)?;
     let done = format!("image {name} now has {}", size.exact());
+    let hold = cluster.get::<placement::Hold>(&key::hold(image.id)).ok().flatten().map(|(hold, _)| hold);
+    if let Some(hold) = hold.filter(|hold| !hold.free && size.0 > image.disk_bytes() && !global.json) {
+        let host = hold.program.host;
+        output::aside(&format!(
+            "note: if a QEMU on {host} uses it over NBD, `drystone attach reconnect --help` says how it gets the new size"
+        ));
+    }
     output::either(global, &serde_json::json!({ "done": done, "disk_bytes": size }), &done)
 }
 
