@@ -1,8 +1,11 @@
 //! The disks of a cluster: which serve, which have failed and why, which are slower than the others.
 
+use crate::error::shell_word;
+use crate::units::ByteSize;
 use placement::{Disk, Live, Node, NodeStats, SliceStat};
 use serde::Serialize;
 use std::collections::BTreeMap;
+use std::path::Path;
 use wire::{DiskUuid, NodeId};
 
 /// A disk that needs so many times as long per operation as the cluster's median disk is reported. Service
@@ -11,6 +14,8 @@ const SLOW_TIMES: u64 = 8;
 /// A disk faster than this is never reported, in microseconds: half of what a disk with moving parts may
 /// need. Between fast drives a factor of eight is what their caches make of it.
 const SLOW_US_MIN: u64 = 16_384;
+/// A disk counts as grown from this part of its size on: less is not worth preparing it again.
+const GROWN_PERCENT_MIN: u64 = 1;
 
 /// A disk.
 #[derive(Clone, Debug, Serialize)]
@@ -37,6 +42,8 @@ pub struct DiskStatus {
     pub size_bytes: u64,
     /// Bytes in use.
     pub used_bytes: u64,
+    /// Bytes that it has gained since it was prepared, and that no slice uses.
+    pub unused_bytes: u64,
     /// Time it needs for one operation, in microseconds, rounded up to a power of two; 0: not known.
     pub service_us: u64,
     /// Reads that failed lately.
@@ -53,13 +60,28 @@ impl DiskStatus {
             (None, _) if !self.up => "node down".to_owned(),
             (None, _) if self.failing.is_some() => "failing".to_owned(),
             (None, Some(_)) => "slow".to_owned(),
+            (None, None) if self.unused_bytes > 0 => {
+                format!("ok, has grown: {} unused", ByteSize(self.unused_bytes))
+            }
             (None, None) => "ok".to_owned(),
         }
     }
 
+    /// As messages call it.
+    pub fn name(&self) -> String {
+        format!("disk {} ({}) of node {} ({})", self.path, self.disk, self.node, self.host)
+    }
+
+    /// What is worth knowing of it, and no fault.
+    pub fn note(&self) -> Option<String> {
+        (self.unused_bytes > 0).then(|| {
+            format!("{} {}", self.name(), grown(self.unused_bytes, self.path.as_ref(), Some(self.node)))
+        })
+    }
+
     /// What is wrong with it, if anything, for a person. A node that is down is reported as a node.
     pub fn problem(&self) -> Option<String> {
-        let name = format!("disk {} ({}) of node {} ({})", self.path, self.disk, self.node, self.host);
+        let name = self.name();
         if let Some(why) = &self.reason {
             let all = self.slices;
             let failed = self.slices_failed;
@@ -76,6 +98,27 @@ impl DiskStatus {
         }
         (self.read_errors > 0).then(|| format!("{name}: {} read errors lately", self.read_errors))
     }
+}
+
+/// By how much a disk has grown since it was prepared; 0 if that is not worth telling.
+pub fn unused_bytes(prepared_bytes: u64, current_bytes: u64) -> u64 {
+    let more = current_bytes.saturating_sub(prepared_bytes);
+    if more >= prepared_bytes / 100 * GROWN_PERCENT_MIN { more } else { 0 }
+}
+
+/// What is said of a disk that has grown. `node` is its node, once it has one.
+pub fn grown(unused_bytes: u64, path: &Path, node: Option<NodeId>) -> String {
+    let (unused, path) = (ByteSize(unused_bytes), shell_word(path));
+    let way = match node {
+        Some(node) => format!(
+            "with the node stopped, `drystone disk replace {path} {path} --node {node} --overwrite` prepares it again, to be \
+             filled from the other copies"
+        ),
+        None => {
+            format!("no node has used it yet, and `drystone disk prepare {path} --force` prepares it again")
+        }
+    };
+    format!("has grown, and {unused} of it are unused: {way}")
 }
 
 /// Microseconds as milliseconds.
@@ -140,6 +183,7 @@ fn status(node: &Node, disk: &Disk, live: Option<&Live>, stats: Option<&NodeStat
         failing: failing.map(|stat| stat.state.trim_start_matches("failing: ").to_owned()),
         size_bytes: disk.slices.iter().map(|slice| slice.size_bytes).sum(),
         used_bytes: known.iter().map(|stat| stat.used_bytes).sum(),
+        unused_bytes: live.and_then(|live| live.grown.get(&disk.uuid)).copied().unwrap_or(0),
         // Slices share the disk: the one that waits least for the others shows the disk best.
         service_us: known.iter().map(|stat| stat.service_us).filter(|us| *us > 0).min().unwrap_or(0),
         read_errors: known.iter().map(|stat| stat.read_errors).sum(),
@@ -173,16 +217,7 @@ mod tests {
                 version: String::new(),
                 problems: Vec::new(),
             });
-            live.insert(
-                NodeId(id),
-                Live {
-                    session: SessionId(id),
-                    failed: Vec::new(),
-                    failing: Vec::new(),
-                    full: Vec::new(),
-                    leaving: false,
-                },
-            );
+            live.insert(NodeId(id), Live { session: SessionId(id), ..Live::default() });
             let stat = |n: u64| {
                 let stat = SliceStat {
                     service_us: service_us * (n + 1),

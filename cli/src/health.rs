@@ -235,7 +235,8 @@ impl ClusterStatus {
         disks.iter_mut().filter(|_| pgs.objects == 0).for_each(|disk| disk.slow_beside_us = None);
         let (health, problems) = judge(&nodes, &disks, &pools, survey, restored);
         let voters = survey.roster.voters.clone();
-        let notes = notes(survey, &pools);
+        let mut notes = notes(survey, &pools);
+        notes.extend(disks.iter().filter_map(DiskStatus::note));
         Self {
             cluster,
             health,
@@ -375,6 +376,14 @@ fn judge(
                 Health::Warning,
                 format!("a metadata voter is missing, {name}: {risk}; {}", survey.vote_fate(voter)),
             );
+        } else if let Some(why) = survey.cannot_vote(voter) {
+            let way = "free space in the file system of its data_dir, or repair that";
+            found(
+                Health::Warning,
+                format!(
+                    "{name} serves its disks but cannot vote, {why}; {spare} more voter(s) may fail: {way}"
+                ),
+            );
         } else if votes::is_dismissed(&survey.view, voter) {
             found(Health::Warning, format!("{name} is still a metadata voter; {}", survey.vote_fate(voter)));
         }
@@ -414,7 +423,7 @@ fn judge(
     for problem in disks.iter().filter_map(DiskStatus::problem) {
         found(Health::Warning, problem);
     }
-    for problem in gone_back(survey) {
+    for problem in gone_back(survey).into_iter().chain(crate::salvage::awaited(survey)) {
         found(Health::Warning, problem);
     }
     for node in survey.view.nodes().values() {

@@ -34,6 +34,7 @@ pub mod output;
 mod own_image;
 mod paths;
 pub mod procfs;
+mod salvage;
 pub mod scrape;
 pub mod signatures;
 pub mod stop;

@@ -180,10 +180,16 @@ impl Survey {
         }
     }
 
+    /// Why a node that is up cannot vote, if so.
+    pub fn cannot_vote(&self, node: NodeId) -> Option<&str> {
+        self.view.live().get(&node)?.cannot_vote.as_deref()
+    }
+
     /// How many voters may still fail before nothing answers.
     pub fn spare_voters(&self) -> usize {
         let voters = &self.roster.voters;
-        voters.iter().filter(|node| self.is_up(**node)).count().saturating_sub(voters.len() / 2 + 1)
+        let votes = |node: &&NodeId| self.is_up(**node) && self.cannot_vote(**node).is_none();
+        voters.iter().filter(votes).count().saturating_sub(voters.len() / 2 + 1)
     }
 
     /// What becomes of the vote of a node that is down, emptied or forgotten.
@@ -217,14 +223,19 @@ impl Survey {
                 record.acting.iter().filter(|slice| self.view.serves(**slice) && !self.is_on(**slice, node))
             };
             record.acting.iter().any(|slice| self.is_on(*slice, node))
-                && (others().count() < minimum || !others().any(|slice| record.in_sync.contains(slice)))
+                && (record.merging.iter().any(|slice| self.is_on(*slice, node))
+                    || others().count() < minimum
+                    || !others().any(|slice| record.in_sync.contains(slice)))
         };
         let mut reasons = Vec::new();
         if self.is_up(node) {
             if let count @ 1.. = self.records().filter(stops).count() {
                 reasons.push(format!("WARNING: while node {node} is stopped, {count} PG(s) are below their minimum and do not serve"));
             }
-            if self.roster.voters.contains(&node) && self.spare_voters() == 0 {
+            if self.roster.voters.contains(&node)
+                && self.cannot_vote(node).is_none()
+                && self.spare_voters() == 0
+            {
                 reasons.push(format!(
                     "WARNING: while node {node} is stopped, the metadata has no majority and nothing serves"
                 ));

@@ -67,6 +67,11 @@ impl Ops {
         token.0
     }
 
+    /// Whether an operation has not reached the device.
+    pub(crate) fn is_refused(&self, op: u64) -> bool {
+        self.refused.iter().any(|(_, token)| token.0 == op)
+    }
+
     /// Submits what was refused, in order.
     pub(crate) fn retry(&mut self, env: &mut dyn Env) {
         while let Some((op, token)) = self.refused.pop_front() {
@@ -515,7 +520,7 @@ impl Journal {
     pub fn in_flight(&self) -> Vec<u64> {
         let batch = self.writing.iter().flat_map(|writing| writing.ops.iter().copied());
         let all = batch.chain(self.saving.iter().map(|saving| saving.op));
-        all.filter(|op| !self.ops.refused.iter().any(|(_, token)| token.0 == *op)).collect()
+        all.filter(|op| !self.ops.is_refused(*op)).collect()
     }
 
     /// Blocks in use and in all.

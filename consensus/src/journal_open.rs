@@ -181,6 +181,12 @@ impl Opening {
         }
     }
 
+    /// Operations that the device has and has not finished.
+    pub fn in_flight(&self) -> Vec<u64> {
+        let ops = self.journal.as_ref().map_or(&self.ops, |journal| &journal.ops);
+        self.waiting.iter().copied().filter(|op| !ops.is_refused(*op)).collect()
+    }
+
     /// Takes a completion.
     pub fn on_disk(
         mut self: Box<Self>,

@@ -37,6 +37,7 @@ pub mod region;
 mod requests;
 mod running;
 mod serving;
+mod stalled;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]

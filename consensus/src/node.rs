@@ -11,6 +11,7 @@ use crate::kv::Kv;
 use crate::planted::{Bug, Planted};
 use crate::requests::Requests;
 use crate::running::Running;
+use crate::stalled::Fault;
 use crate::waiting::{Lack, Waiting};
 use reactor::{DiskError, DiskIndex, DiskOp, Env, Mono, Token};
 use std::collections::VecDeque;
@@ -149,8 +150,10 @@ impl Ctx<'_> {
 /// What a node is in the group, as far as it knows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Standing {
-    /// The region is being read, or has failed.
+    /// The region is being read, or cannot be used.
     Unknown,
+    /// Its region has failed, and will be opened again: see `MetaNode::fault`.
+    Stalled,
     /// It has no state, and waits.
     Waits,
     /// Not a member, or not any more.
@@ -167,6 +170,7 @@ enum Phase {
     Opening(Box<Opening>),
     Waiting(Box<Waiting>),
     Running(Box<Running>),
+    Stalled,
     Failed,
 }
 
@@ -182,6 +186,9 @@ pub struct MetaNode {
     free: bool,
     /// What watchers have been told, while there is no replica.
     told: Option<Kv>,
+    fault: Option<Fault>,
+    /// Why the region is being formatted although it holds something: that must not count again if formatting fails.
+    condemned: Option<MetaError>,
     empty: Kv,
 }
 
@@ -199,14 +206,20 @@ impl MetaNode {
             last_tick: None,
             free: false,
             told: None,
+            fault: None,
+            condemned: None,
             empty: Kv::default(),
             config,
         };
-        match this.start(env) {
-            Ok(opening) => this.phase = Phase::Opening(Box::new(opening)),
-            Err(error) => this.fail(error),
-        }
+        this.read_region(env);
         this
+    }
+
+    fn read_region(&mut self, env: &mut dyn Env) {
+        match self.start(env) {
+            Ok(opening) => self.phase = Phase::Opening(Box::new(opening)),
+            Err(error) => self.fail(error),
+        }
     }
 
     fn start(&mut self, env: &mut dyn Env) -> Result<Opening, MetaError> {
@@ -263,13 +276,51 @@ impl MetaNode {
         if !error.can_be_filled() {
             return self.fail(error);
         }
-        let mut settling = Vec::new();
-        if let Phase::Running(running) = std::mem::replace(&mut self.phase, Phase::Moving) {
-            settling = running.journal.in_flight();
-            self.told = running.machine.into_told();
-            self.requests.restart();
-        }
+        let settling = self.in_flight();
+        self.drop_state();
+        self.requests.restart();
         self.wait(env, Lack::Lost(error), settling);
+    }
+
+    fn in_flight(&self) -> Vec<u64> {
+        match &self.phase {
+            Phase::Opening(opening) => opening.in_flight(),
+            Phase::Running(running) => running.journal.in_flight(),
+            _ => Vec::new(),
+        }
+    }
+
+    fn drop_state(&mut self) {
+        if let Phase::Running(running) = std::mem::replace(&mut self.phase, Phase::Moving) {
+            self.told = running.machine.into_told();
+        }
+    }
+
+    /// An operation on the region has failed: see `stalled`.
+    fn stall(&mut self, now: Mono, failed: Token, error: DiskError) {
+        let mut fault = Fault::new(self.fault.take(), error, self.in_flight(), now);
+        fault.on_disk(failed.0);
+        self.drop_state();
+        self.requests.fail_all();
+        (self.phase, self.fault) = (Phase::Stalled, Some(fault));
+    }
+
+    fn look_at_fault(&mut self, env: &mut dyn Env) {
+        let (now, works) = (env.now(), self.is_ready() || matches!(self.phase, Phase::Waiting(_)));
+        self.fault.take_if(|fault| fault.is_over(works, now));
+        if matches!(self.phase, Phase::Stalled) && self.fault.as_ref().is_some_and(|fault| fault.is_due(now))
+        {
+            match self.condemned.take() {
+                Some(error) => self.wait(env, Lack::Lost(error), Vec::new()),
+                None => self.read_region(env),
+            }
+        }
+    }
+
+    /// How the region has failed, until this voter has worked again for a while. It takes no part while it is
+    /// `Standing::Stalled`, and tries again by itself.
+    pub fn fault(&self) -> Option<DiskError> {
+        self.fault.as_ref().map(|fault| fault.error)
     }
 
     fn wait(&mut self, env: &mut dyn Env, lack: Lack, settling: Vec<u64>) {
@@ -282,6 +333,9 @@ impl MetaNode {
     fn look_at_waiting(&mut self, env: &mut dyn Env) {
         let Phase::Waiting(waiting) = &mut self.phase else { return };
         if let Some(begin) = waiting.next(env, &self.config, self.free) {
+            if let Lack::Lost(error) = &waiting.lack {
+                self.condemned = Some(error.clone());
+            }
             self.format(env, begin);
         }
     }
@@ -295,6 +349,7 @@ impl MetaNode {
     }
 
     fn opened(&mut self, env: &mut dyn Env, journal: Journal, recovered: Recovered) {
+        self.condemned = None;
         let told = self.told.take();
         let Self { config, requests, out, counters, .. } = self;
         let mut ctx = Ctx { env, out, requests, config, counters };
@@ -306,6 +361,14 @@ impl MetaNode {
 
     /// A disk operation with one of our tokens ended.
     pub fn on_disk(&mut self, env: &mut dyn Env, token: Token, result: Result<(), DiskError>, op: DiskOp) {
+        if let Some(fault) = &mut self.fault {
+            fault.on_disk(token.0);
+        }
+        if let Err(error) = result
+            && self.in_flight().contains(&token.0)
+        {
+            return self.stall(env.now(), token, error);
+        }
         match std::mem::replace(&mut self.phase, Phase::Moving) {
             Phase::Opening(opening) => match opening.on_disk(env, token, result, &op) {
                 Ok(Progress::Busy(opening)) => self.phase = Phase::Opening(opening),
@@ -333,6 +396,7 @@ impl MetaNode {
         let stalled = if gap > STALL_TICKS * tick_ns { gap - tick_ns } else { 0 };
         let stalled = if self.config.planted.has(Bug::LeaderPauseForgotten) { 0 } else { stalled };
         self.last_tick = Some(now);
+        self.look_at_fault(env);
         if let Phase::Opening(opening) = &mut self.phase {
             opening.retry(env);
         }
@@ -386,6 +450,7 @@ impl MetaNode {
             Phase::Running(running) if running.is_stateless() || running.is_founding() => Standing::Waits,
             Phase::Running(running) if running.machine.members().contains(me) => Standing::Learner,
             Phase::Running(_) => Standing::Outside,
+            Phase::Stalled => Standing::Stalled,
             Phase::Moving | Phase::Opening(_) | Phase::Failed => Standing::Unknown,
         }
     }
@@ -422,7 +487,7 @@ impl MetaNode {
     pub fn submit(&mut self, env: &mut dyn Env, ticket: u64, request: MetaRequest) {
         if !check::is_valid(&request) {
             self.requests.refuse(ticket, Status::Invalid);
-        } else if matches!(self.phase, Phase::Failed) {
+        } else if matches!(self.phase, Phase::Stalled | Phase::Failed) {
             self.requests.refuse(ticket, Status::NotActive);
         } else {
             self.requests.submit(env.now(), ticket, request);

@@ -70,6 +70,8 @@ pub struct TestEnv {
     pub queue: usize,
     /// Device writes so far.
     pub writes: u64,
+    /// Of a thousand writes, this many fail for lack of space, with any of their sectors written.
+    pub failing: u64,
 }
 
 impl TestEnv {
@@ -346,6 +348,7 @@ impl World {
                     in_flight: BTreeMap::new(),
                     queue: 64,
                     writes: 0,
+                    failing: 0,
                 },
                 node: None,
                 watch: Watch::default(),
@@ -616,8 +619,19 @@ impl World {
                     return self.at(MS, Happening::DiskDone { node, life, token });
                 }
                 let Some(mut op) = self.slots[node].env.in_flight.remove(&token) else { return };
-                self.slots[node].env.perform(&mut op);
-                self.with(node, |meta, env| meta.on_disk(env, Token(token), Ok::<(), DiskError>(()), op));
+                let env = &mut self.slots[node].env;
+                let result = match TestEnv::bytes_of(&op).filter(|_| env.failing > 0) {
+                    Some((offset, bytes)) if self.random.chance(env.failing) => {
+                        let share = self.random.below(3) * 500;
+                        env.store(offset, &bytes, || self.random.chance(share));
+                        Err(DiskError::NoSpace)
+                    }
+                    _ => {
+                        env.perform(&mut op);
+                        Ok(())
+                    }
+                };
+                self.with(node, |meta, env| meta.on_disk(env, Token(token), result, op));
             }
             Happening::Tick { node, life } => {
                 if self.slots[node].life != life || self.slots[node].node.is_none() {

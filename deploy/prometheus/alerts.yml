@@ -49,6 +49,13 @@ groups:
         annotations:
           summary: "Drystone metadata voter {{ $labels.voter }} is down"
           description: "Without a majority of the voters nothing serves. `drystone status` says whether another node can take its vote."
+      - alert: DrystoneCannotVote
+        expr: drystone_cannot_vote == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Drystone node {{ $labels.instance }} cannot write its metadata region"
+          description: "Its vote is missing, and without a majority of the voters nothing serves. Free space in the file system of its data_dir."
       - alert: DrystoneMetadataNearlyFull
         expr: max(drystone_meta_used_ratio) > 0.75
         for: 5m

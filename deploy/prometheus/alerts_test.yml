@@ -57,6 +57,22 @@ tests:
       - alertname: DrystoneVoterDown
         eval_time: 13m
         exp_alerts: []
+  # A voter whose root disk is full is told until it votes again.
+  - interval: 15s
+    input_series:
+      - series: 'drystone_cannot_vote{instance="a"}'
+        values: '0x3 1x20 0x20'
+    alert_rule_test:
+      - alertname: DrystoneCannotVote
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations:
+              summary: "Drystone node a cannot write its metadata region"
+              description: "Its vote is missing, and without a majority of the voters nothing serves. Free space in the file system of its data_dir."
+      - alertname: DrystoneCannotVote
+        eval_time: 8m
+        exp_alerts: []
   # A loop that stalls twice a second is told after five minutes, one that does now and then is not.
   - interval: 15s
     input_series:

@@ -363,6 +363,13 @@ pub enum CoreMsg {
         /// The disk.
         disk: wire::DiskUuid,
     },
+    /// A disk is larger than when it was prepared.
+    DiskGrown {
+        /// The disk.
+        disk: wire::DiskUuid,
+        /// By how much; 0 when it has its size again.
+        unused_bytes: u64,
+    },
     /// What became of a disk that `StatusInner::wanted_disks` named.
     DiskOpened {
         /// The number of the request.

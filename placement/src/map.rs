@@ -447,7 +447,7 @@ pub struct DiskRecord {
     /// It has been replaced, and must not serve again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retired: Option<Retired>,
-    /// It had gone back in time when its process registered: its copies are recovered like those of a disk that was away.
+    /// It has gone back in time, and not all its copies are recovered yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gone_back: bool,
     /// A person gives up what it lacks if it comes back older than it was, and nobody else has that.
@@ -520,7 +520,7 @@ impl Node {
 }
 
 /// A node is up: the key exists while its lease does.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Live {
     /// The running process. A new session means that everything in memory was lost.
     pub session: SessionId,
@@ -536,6 +536,12 @@ pub struct Live {
     /// The process is about to stop cleanly: it still answers for its PGs, and others take them over now.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub leaving: bool,
+    /// Why the node cannot write its metadata region. It follows another voter meanwhile.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cannot_vote: Option<String>,
+    /// Disks that are larger than when they were prepared, and by how many bytes.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub grown: BTreeMap<DiskUuid, u64>,
 }
 
 /// What a drained node gives away.
@@ -636,6 +642,14 @@ pub struct PgRecord {
     /// lost for good. Empty once the PG is whole: then they may erase what they have.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lapsed: Vec<SliceId>,
+    /// Every complete copy was lost, and these members may have newer objects than those in sync. The newest state of each
+    /// object wins, and the PG serves only with all of them. Each leaves the list when it is in sync.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub merging: Vec<SliceId>,
+    /// The last epoch in which the PG was whole, while it is not. An object from before it that the members in sync lack was
+    /// deleted, and its tombstone purged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub whole_at: Option<Epoch>,
 }
 
 /// Members remembered in `PgRecord::lapsed`: a PG that has left so many behind is not saved by a further one.
@@ -646,14 +660,19 @@ impl PgRecord {
     pub fn after(mut self, old: &Self) -> Self {
         let before = old.in_sync.iter().chain(&old.lapsed).copied();
         self.lapsed = before.filter(|slice| !self.in_sync.contains(slice)).take(LAPSED_MAX).collect();
-        if u8::try_from(self.target.len()).is_ok_and(|copies| self.is_whole(copies)) {
-            self.lapsed.clear();
+        self.merging.retain(|slice| !self.in_sync.contains(slice));
+        let is_whole = |pg: &Self| u8::try_from(pg.target.len()).is_ok_and(|copies| pg.is_whole(copies));
+        if is_whole(&self) {
+            (self.lapsed, self.whole_at) = (Vec::new(), None);
+        } else if is_whole(old) {
+            self.whole_at = Some(old.epoch);
         }
         self
     }
 
     fn all_named(&self) -> impl Iterator<Item = SliceId> {
-        self.target.iter().chain(&self.acting).chain(&self.in_sync).chain(&self.primary).copied()
+        let members = self.target.iter().chain(&self.acting).chain(&self.in_sync);
+        members.chain(&self.merging).chain(&self.primary).copied()
     }
 
     /// Every slice that is, is to be or may still be a member, once.
@@ -669,6 +688,7 @@ impl PgRecord {
     /// Whether as many members as the pool wants copies act, just where placement wants them, and all are in sync.
     pub fn is_whole(&self, copies: u8) -> bool {
         self.acting.len() == usize::from(copies)
+            && self.merging.is_empty()
             && self.acting.len() == self.target.len()
             && self.target.iter().all(|slice| self.acting.contains(slice) && self.in_sync.contains(slice))
     }

@@ -183,7 +183,7 @@ fn update(lane: Lane) -> PgUpdate {
         primary: Some(slice(1)),
         primary_session: Some(SessionId(1)),
         in_sync: slices,
-        lapsed: Vec::new(),
+        ..PgRecord::default()
     };
     let member = |node| Member {
         slice: slice(node),

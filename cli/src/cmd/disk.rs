@@ -12,7 +12,7 @@ use crate::node::take_space;
 use crate::output::{self, Table};
 use crate::signatures::{Signature, listed};
 use crate::units::ByteSize;
-use crate::{checkup, config};
+use crate::{checkup, config, disk_status};
 use clap::{Args, Subcommand};
 use reactor::backend::{Device, DiskFile};
 use serde::Serialize;
@@ -76,11 +76,13 @@ The cluster's identity comes from --cluster-id, else from --config, else from /e
   drystone disk replace /dev/sdb /dev/sdc --node 3 --config /etc/drystone/node.toml
   drystone disk replace /dev/sdb /dev/sdb --node 3  the new disk sits in the old one's slot")]
     Replace(ReplaceArgs),
-    /// Let an older copy of a disk serve although nobody else has what it lacks: that is lost
+    /// Let an older copy of a disk serve, merged with the other copies; writes that none of them has are lost
     ///
-    /// A disk that comes back older than it was is recovered from the others. Where these have less than it had, it is
-    /// refused, since the disk as it was may still be found.
-    #[command(after_help = "Example:
+    /// A disk that comes back older than it was is recovered from the others. Where none of these is complete, it is
+    /// refused, since the disk as it was may still be found. Once it is accepted, the newest state of each object wins
+    /// among all copies. Copies that are out of reach are waited for.
+    #[command(after_help = "Examples:
+  drystone disk accept 5d0c… --dry-run              which disks have copies, and what would be lost
   drystone disk accept 5d0c…                        by its identity, which `disk ls` shows with the reason")]
     Accept(AcceptArgs),
     /// Write on a disk what its node says: for nodes, not for people
@@ -178,6 +180,8 @@ struct DiskView<'a> {
     cluster: ClusterId,
     node: Option<NodeId>,
     size_bytes: u64,
+    /// What it has gained since it was prepared.
+    unused_bytes: u64,
     slices: Vec<SliceView>,
     #[serde(skip_serializing_if = "Option::is_none")]
     changed: Option<bool>,
@@ -251,6 +255,7 @@ impl<'a> DiskView<'a> {
             cluster: superblock.cluster,
             node: superblock.node,
             size_bytes: superblock.disk_bytes,
+            unused_bytes: unused_bytes(path, superblock),
             slices: slices
                 .map(|entry| SliceView { slice: entry.slice, offset: entry.offset, size_bytes: entry.len })
                 .collect(),
@@ -259,6 +264,10 @@ impl<'a> DiskView<'a> {
             leftovers: Vec::new(),
         }
     }
+}
+
+fn unused_bytes(path: &Path, superblock: &DiskSuper) -> u64 {
+    disk_status::unused_bytes(superblock.disk_bytes, disks::size_of(path).unwrap_or(0))
 }
 
 /// The cluster that disks are prepared for.
@@ -342,6 +351,9 @@ fn info(global: &Global, paths: &[PathBuf]) -> Result<(), CliError> {
             superblock.cluster,
             ByteSize(superblock.disk_bytes),
         ))?;
+        if let unused @ 1.. = unused_bytes(path, superblock) {
+            output::line(&format!("  note     it {}", disk_status::grown(unused, path, superblock.node)))?;
+        }
         if let Some(device) = device {
             output::line(&format!("  device   {}", device.sentence()))?;
         }

@@ -1,15 +1,15 @@
-//! `drystone disk accept`: a person gives up what an older copy of a disk lacks.
+//! `drystone disk accept`: a person gives up what neither an older copy of a disk nor any other copy has.
 
 use super::Global;
-use super::disk_retire::{find, update};
+use super::disk_retire::find;
 use crate::cluster::Cluster;
 use crate::consent::{Consent, Plan};
 use crate::error::CliError;
-use crate::output;
 use crate::survey::Survey;
+use crate::{output, salvage};
 use clap::Args;
-use control::claims;
-use placement::{DiskRecord, key};
+use control::admin::disks::{accept_disk, slices_of};
+use control::admin::{reads_map, some_of};
 use wire::NodeId;
 
 /// Which disk.
@@ -28,22 +28,31 @@ pub struct AcceptArgs {
 /// Runs the command.
 pub fn run(global: &Global, args: &AcceptArgs) -> Result<(), CliError> {
     let mut cluster = Cluster::connect(global)?;
-    let found = find(&Survey::read(&mut cluster)?, &args.disk, args.node)?;
+    let survey = Survey::read(&mut cluster)?;
+    let found = find(&survey, &args.disk, args.node)?;
+    let (disk, what) = (found.disk.uuid, format!("accept {}", found.name()));
     if found.good {
-        let why = "it serves: nothing has to be accepted".into();
-        return Err(CliError::Refused { what: format!("accept {}", found.name()), why });
+        return Err(CliError::Refused { what, why: "it serves: nothing has to be accepted".into() });
     }
-    let effect =
-        "if it is an older copy of itself, writes that it lacks and no other disk has are lost".into();
-    if !args.consent.given(global, &Plan::new(format!("accept {}", found.name()), effect))? {
+    let (alone, _) = accept_disk(&survey.keys, disk)?;
+    let mut effects = vec![match alone.is_empty() {
+        true => {
+            "every PG has a complete copy on another disk, and this one is recovered from those".to_owned()
+        }
+        false => format!(
+            "no other disk has a complete copy of PG(s) {}. Images with parts there: {}. LOST: writes that only this disk \
+             had, and that the older copy lacks. If the disk as it was still exists, start the node with that instead",
+            some_of(&alone),
+            some_of(&survey.keys.images_in(&survey.view, &alone)?)
+        ),
+    }];
+    effects.extend(salvage::plan(&survey, &alone, &slices_of(&survey.view, disk).collect()));
+    if !args.consent.given(global, &Plan { what, effects, forecast: None })? {
         return Ok(());
     }
-    let disk = found.disk.uuid;
-    update(&mut cluster, &key::disk(disk), |known: Option<DiskRecord>| {
-        claims::put(disk, &DiskRecord { may_be_old: true, ..known? })
-    })?;
+    cluster.change("the disk", &reads_map(), |keys| accept_disk(keys, disk))?;
     let done = format!(
-        "{} may serve as it is. Restart node {}: then it does, and what it lacks is lost",
+        "{} is accepted. Restart node {}: then it is merged with the other copies",
         found.name(),
         found.node
     );

@@ -11,24 +11,23 @@ use crate::disks::{self, Existing, Prepared};
 use crate::error::CliError;
 use crate::health::ClusterStatus;
 use crate::output::{self, Table};
+use crate::salvage;
 use crate::survey::Survey;
 use crate::units::ByteSize;
 use clap::Args;
 use control::admin::disks::{is_retired, retire_disk, unlist_retired};
 use control::admin::{reads_map, some_of};
+use control::claims::OLD_COPY;
 use placement::{Disk, Retired, Slice};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use wire::control::{Compare, MetaReply, Write};
-use wire::{DiskUuid, NodeId, PgId, Revision};
+use wire::{DiskUuid, NodeId, PgId};
 
 /// How long placement groups may take to go on without a disk: a lease, and a transaction for each.
 const LEAVE_LIMIT: Duration = Duration::from_secs(60);
 /// How long those that have lost everything may take to go on with something else, before the command ends without: a
 /// new leader settles within seconds, and where no disk is left to go on with, nothing comes of waiting.
 const GO_ON_LIMIT: Duration = Duration::from_secs(10);
-/// Transactions tried again when somebody else was faster.
-const TRIES: usize = 10;
 
 /// Which disk, and how much may be lost with it.
 #[derive(Args, Debug)]
@@ -179,6 +178,8 @@ pub(super) struct Found {
     pub(super) node: NodeId,
     /// Nothing is wrong with it.
     pub(super) good: bool,
+    /// Its node refuses it as an older copy of itself.
+    is_put_back: bool,
 }
 
 impl Found {
@@ -219,9 +220,11 @@ pub(super) fn find(survey: &Survey, name: &str, node: Option<NodeId>) -> Result<
     let serves = status
         .as_ref()
         .is_some_and(|status| status.up && status.slices_failed == 0 && status.failing.is_none());
+    let reason = status.as_ref().and_then(|status| status.reason.as_ref());
+    let is_put_back = reason.is_some_and(|why| why.contains(OLD_COPY));
     let slices = record.slices.iter().map(|mark| Slice { id: mark.slice, core: 0, size_bytes: 0 }).collect();
     let disk = Disk { uuid, path: status.map(|status| status.path).unwrap_or_default(), slices };
-    Ok(Found { disk, node: record.node, good: serves && !is_retired(&survey.view, uuid) })
+    Ok(Found { disk, node: record.node, good: serves && !is_retired(&survey.view, uuid), is_put_back })
 }
 
 fn retirement(args: &RetireArgs, replaced_by: Option<DiskUuid>) -> Retired {
@@ -235,8 +238,13 @@ fn plan(survey: &Survey, old: &Found, args: &RetireArgs) -> Result<Plan, CliErro
         return Err(refused(&what, "it serves; --force gives up its copies although they are good".into()));
     }
     let (lost, request) = retire_disk(&survey.keys, old.disk.uuid, &retirement(args, None))?;
-    let (mut plan, _) = Plan::of(what, survey, &request)?;
-    plan.effects.extend(loss(survey, &lost)?);
+    let (mut plan, after) = Plan::of(what, survey, &request)?;
+    plan.effects.extend(planned_loss(&after, &lost)?);
+    if old.is_put_back && !lost.is_empty() {
+        let accept = format!("drystone disk accept {} --dry-run", old.disk.uuid);
+        plan.effects
+            .push(format!("WARNING: this older copy may still have more than the others: see `{accept}`"));
+    }
     Ok(plan)
 }
 
@@ -267,8 +275,13 @@ fn take_out(
     }
 }
 
+/// Lines of a plan that loses these placement groups. `after` is the cluster as the plan leaves it.
+pub(super) fn planned_loss(after: &Survey, lost: &[PgId]) -> Result<Vec<String>, CliError> {
+    Ok(loss(after, lost)?.into_iter().chain(salvage::plan(after, lost, &Default::default())).collect())
+}
+
 /// What the loss of these placement groups means, if there are any.
-pub(super) fn loss(survey: &Survey, lost: &[PgId]) -> Result<Option<String>, CliError> {
+fn loss(survey: &Survey, lost: &[PgId]) -> Result<Option<String>, CliError> {
     if lost.is_empty() {
         return Ok(None);
     }
@@ -276,8 +289,8 @@ pub(super) fn loss(survey: &Survey, lost: &[PgId]) -> Result<Option<String>, Cli
     let images = if images.is_empty() { "no image".to_owned() } else { images.join(", ") };
     let pgs: Vec<String> = lost.iter().map(PgId::to_string).collect();
     Ok(Some(format!(
-        "LOST with it: what it alone held of placement group(s) {}. Images with parts there: {images}. They read as an older \
-         copy has them, or as zeroes.",
+        "LOST with it: what it alone held of placement group(s) {}. Images with parts there: {images}. They read as the newest \
+         of the other copies has them, or as zeroes.",
         pgs.join(", ")
     )))
 }
@@ -295,30 +308,12 @@ pub(super) fn loss_of(cluster: &mut Cluster, lost: &[PgId]) -> Result<String, Cl
         }
         if deadline.passed() {
             return Ok(format!(
-                "\n{text}\nNot to be used yet: placement group(s) {}. The disk with the best older copy is not up (start it, or \
-                 retire it, too), or no disk is left.",
+                "\n{text}\nNot to be used yet: placement group(s) {}. A disk with another copy is not up (start it, or \
+                 retire it, too), or too few disks are left: `drystone status` says which.",
                 some_of(&waiting)
             ));
         }
         cluster.wait_for_change()?;
     }
     Ok(String::new())
-}
-
-/// Reads a key, changes it, and writes it if it is still what was read. `None` leaves it as it is.
-pub(super) fn update<T: serde::de::DeserializeOwned>(
-    cluster: &mut Cluster,
-    name: &str,
-    change: impl Fn(Option<T>) -> Option<Write>,
-) -> Result<(), CliError> {
-    for _ in 0..TRIES {
-        let (value, revision) =
-            cluster.get(name)?.map_or((None, Revision(0)), |(value, revision)| (Some(value), revision));
-        let Some(write) = change(value) else { return Ok(()) };
-        let compares = vec![Compare::ModRevision { key: name.to_owned(), revision }];
-        if matches!(cluster.txn(compares, vec![write])?, MetaReply::Applied { .. }) {
-            return Ok(());
-        }
-    }
-    Err(CliError::Changed { what: name.to_owned() })
 }

@@ -109,7 +109,7 @@ pub fn run(global: &Global, command: NodeCommand) -> Result<(), CliError> {
             let (lost, request) = nodes::forget_node(&survey.keys, node, &how)?;
             let (mut plan, after) =
                 Plan::of(format!("forget {}", survey.node_name(node)), &survey, &request)?;
-            plan.effects.extend(disk_retire::loss(&survey, &lost)?);
+            plan.effects.extend(disk_retire::planned_loss(&after, &lost)?);
             plan.effects.extend(after.roster.has(node).then(|| after.vote_fate(node)));
             if !consent.given(global, &plan)? {
                 return Ok(());

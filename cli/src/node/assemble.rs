@@ -61,7 +61,11 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, CliError> {
     check::kernel(config)?;
     let memo = Memo::of(config).read();
     let Found { disks, problems, missing } = open_disks(config, memo.is_some())?;
-    let meta = meta_file(config)?;
+    let belongings: Vec<Belonging> = disks.iter().filter_map(belonging).collect();
+    let remembered = belongings.iter().chain(&memo).flat_map(|known| &known.voters).map(|voter| voter.node);
+    let is_only_voter =
+        config.voters.iter().map(|voter| voter.node).chain(remembered).all(|node| node == config.id);
+    let (meta, lack) = region::open(config, is_only_voter)?;
 
     let allowed = allowed_cpus();
     let slices: usize = disks.iter().map(|disk| disk.superblock.slices.len()).sum();
@@ -127,12 +131,12 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, CliError> {
     let collector = DataCollector::new(data).map_err(|error| failed(error.to_string()))?;
     registry.register(Box::new(collector)).map_err(|error| failed(error.to_string()))?;
 
-    let mut control = control_config(config, &disks, &hands, &meta, registry, status.clone());
+    let mut control = control_config(config, &disks, &hands, meta.as_deref(), registry, status.clone());
     control.last_voters.extend(memo.iter().flat_map(|memo| &memo.voters));
     // Disks that were prepared anew may be meant for a new cluster: the directory does not bind them to the old one.
     control.belongings.extend(memo.filter(|_| disks.is_empty()));
     control.problems = problems;
-    control.problems.extend(region::reserve(&meta).map(|what| Problem { disk: None, what }));
+    control.problems.extend(lack.map(|what| Problem { disk: None, what }));
     control.links = Some(LinksPage::new(move || links::page(&linked)));
     plans.push(control_core(control, meta, stats, config.spin_us));
     Ok(Assembled { plans, status, late, disks, missing })
@@ -245,7 +249,7 @@ fn control_config(
     config: &NodeConfig,
     disks: &[OwnDisk],
     hands: &[Vec<SliceConfig>],
-    meta: &DiskFile,
+    meta: Option<&DiskFile>,
     registry: Registry,
     status: Arc<ControlStatus>,
 ) -> ControlConfig {
@@ -272,7 +276,7 @@ fn control_config(
         http_listen: Some(config.http),
         links: None,
         voters: config.voters.iter().map(|v| Voter { node: v.node, addr: v.address }).collect(),
-        meta: Some(MetaRegion { disk: DiskIndex(0), offset: 0, len: meta.info().size_bytes }),
+        meta: meta.map(|meta| MetaRegion { disk: DiskIndex(0), offset: 0, len: meta.info().size_bytes }),
         data_cores: hands.len() as u16,
         disks: disks.iter().map(published).collect(),
         last_voters: Vec::new(),
@@ -296,9 +300,14 @@ fn belonging(disk: &OwnDisk) -> Option<Belonging> {
     Some(Belonging { disk: disk.superblock.disk, group: known.group, revision: known.revision, voters })
 }
 
-fn control_core(config: ControlConfig, meta: Arc<DiskFile>, stats: Arc<CoreStats>, spin_us: u32) -> CorePlan {
+fn control_core(
+    config: ControlConfig,
+    meta: Option<Arc<DiskFile>>,
+    stats: Arc<CoreStats>,
+    spin_us: u32,
+) -> CorePlan {
     let options = CoreOptions {
-        disks: vec![meta],
+        disks: meta.into_iter().collect(),
         arena_bytes: CONTROL_BUFFER_BYTES,
         // Metadata writes are few: the locked memory is better spent on data.
         registered_bytes_max: 0,

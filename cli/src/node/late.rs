@@ -40,7 +40,7 @@ impl LatePlan {
             why: error.to_string(),
         };
         let index = self.disks.add(disk.file.clone()).map_err(refused)?;
-        super::deleted::watch(disk.superblock.disk, &disk.file, control);
+        super::disk_watch::watch(&disk, control);
         let entries = &disk.superblock.slices;
         let first = self.dealt.fetch_add(entries.len(), Ordering::Relaxed);
         let mut slices: BTreeMap<CoreId, Vec<SliceConfig>> = BTreeMap::new();

@@ -6,7 +6,7 @@
 
 mod assemble;
 pub mod check;
-mod deleted;
+mod disk_watch;
 mod flatten;
 mod late;
 mod layout;
@@ -90,7 +90,7 @@ pub fn run(config: &NodeConfig, port_file: Option<&Path>) -> Result<(), CliError
     let running = reactor::backend::launch(plans).map_err(|error| failed(error.to_string()))?;
     let poster = running.poster(CONTROL_CORE).ok_or_else(|| failed("it has no control core".into()))?;
     for disk in disks {
-        deleted::watch(disk.superblock.disk, &disk.file, poster.clone());
+        disk_watch::watch(&disk, poster.clone());
     }
     let mut opener = Opener::new(late, poster.clone());
     let mut stamper = Stamper::new(config);

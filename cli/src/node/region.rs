@@ -1,10 +1,16 @@
-//! Space for files that must not find their file system full later.
+//! Space for files that must not find their file system full later, and a start where the metadata region has none.
 
-use reactor::backend::DiskFile;
+use super::meta_file;
+use crate::config::NodeConfig;
+use crate::error::CliError;
+use crate::units::ByteSize;
+use reactor::backend::{DiskFile, DiskOpenError};
 use rustix::fs::{FallocateFlags, fallocate, fstatfs};
 use rustix::io::Errno;
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
 
 /// `statfs` types of btrfs, ZFS and bcachefs: they write to new places, so space set aside serves only once.
 const COPY_ON_WRITE: [u32; 3] = [0x9123_683e, 0x2fc1_2fc1, 0xca45_1a4e];
@@ -20,13 +26,49 @@ pub fn take_space(file: &File, bytes: u64) -> io::Result<()> {
     }
 }
 
-/// Takes the metadata region's space, so that logs that fill up the file system do not end a node with healthy disks. The
-/// node starts without it, too: what is wrong is returned for `drystone status`.
-pub fn reserve(region: &DiskFile) -> Option<String> {
+/// Whether a file system is full or has broken down, as opposed to a mistake in the configuration.
+fn cannot_write(error: &CliError) -> bool {
+    let (CliError::Io { source: error, .. } | CliError::DiskOpen(DiskOpenError::Os { error, .. })) = error
+    else {
+        return false;
+    };
+    matches!(Errno::from_io_error(error), Some(Errno::NOSPC | Errno::DQUOT | Errno::ROFS | Errno::IO))
+}
+
+/// The metadata region, and what is wrong with it for `drystone status`. A node that can follow another voter starts without
+/// its space, or without it altogether. The only voter does not: the whole cluster would stop at some later write.
+pub fn open(
+    config: &NodeConfig,
+    is_only_voter: bool,
+) -> Result<(Option<Arc<DiskFile>>, Option<String>), CliError> {
+    let region = match meta_file(config) {
+        Err(error) if !is_only_voter && cannot_write(&error) => {
+            return Ok((None, Some(format!("{error}: the node cannot vote. Fix that and restart it"))));
+        }
+        region => region?,
+    };
+    match reserve(&region) {
+        Some(lack) if is_only_voter => {
+            let why =
+                format!("{lack}, and no other node keeps the metadata. Free that space and start it again");
+            Err(CliError::Node { node: config.id, why })
+        }
+        lack => {
+            let advice = "the node stops voting when it needs more. Free that space and restart it";
+            Ok((Some(region), lack.map(|lack| format!("{lack}: {advice}"))))
+        }
+    }
+}
+
+/// Takes the metadata region's space, so that logs that fill up the file system do not cost the node its vote. Returns what
+/// is wrong.
+fn reserve(region: &DiskFile) -> Option<String> {
     let (path, bytes) = (region.path(), region.info().size_bytes);
     let file = OpenOptions::new().write(true).open(path);
     let taken = file.and_then(|file| {
-        take_space(&file, bytes)?;
+        // A full XFS refuses to set aside what a file has already.
+        let has_all = file.metadata()?.blocks() * 512 >= bytes;
+        take_space(&file, bytes).or_else(|error| if has_all { Ok(()) } else { Err(error) })?;
         Ok(COPY_ON_WRITE.contains(&(fstatfs(&file)?.f_type as u32)))
     });
     let path = path.display();
@@ -40,16 +82,16 @@ pub fn reserve(region: &DiskFile) -> Option<String> {
             tracing::warn!(%path, "this file system cannot set space aside: keep some free");
             None
         }
-        Err(error) => Some(format!(
-            "no space for the metadata region {path} ({error}): free some and restart the node, or it ends when it needs it"
-        )),
+        Err(error) => {
+            Some(format!("no space for the {} of the metadata region {path} ({error})", ByteSize(bytes)))
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::{FileExt, MetadataExt};
+    use std::os::unix::fs::FileExt;
 
     #[test]
     fn holes_are_filled_and_data_stays() {

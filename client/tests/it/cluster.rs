@@ -223,7 +223,7 @@ impl FakeCluster {
             failed: Vec::new(),
             failing: Vec::new(),
             full: Vec::new(),
-            leaving: false,
+            ..Live::default()
         };
         let id = node.id;
         self.put(&key::node(id), &record);

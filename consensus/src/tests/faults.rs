@@ -127,6 +127,25 @@ fn note(w: &World, told: &mut BTreeMap<Revision, (String, Option<String>)>) -> R
 
 /// Runs a group under faults; `Err` says what was wrong.
 pub fn run(seed: u64, voters: u64, spares: u64, planted: Planted) -> Result<u64, String> {
+    run_disturbed(seed, voters, spares, planted, disturb)
+}
+
+/// Regions that fail some or all writes for a while, beside the other faults.
+fn fill_regions(w: &mut World) {
+    let node = w.random.below(w.slots.len() as u64) as usize;
+    w.slots[node].env.failing = [0, 0, 100, 1000][w.random.below(4) as usize];
+    if w.random.chance(300) {
+        disturb(w);
+    }
+}
+
+fn run_disturbed(
+    seed: u64,
+    voters: u64,
+    spares: u64,
+    planted: Planted,
+    disturb: fn(&mut World),
+) -> Result<u64, String> {
     let mut setup = crate::testing::Random(seed ^ 0x5eed);
     let options = Options {
         voters,
@@ -165,6 +184,7 @@ pub fn run(seed: u64, voters: u64, spares: u64, planted: Planted) -> Result<u64,
     w.heal();
     for node in 0..w.slots.len() {
         w.pause(node, false);
+        w.slots[node].env.failing = 0;
         if w.slots[node].node.is_none() {
             w.start(node);
         }
@@ -296,6 +316,35 @@ fn histories_with_changing_voters_are_linearizable() {
         run(seed, voters, spares, Planted::none())
             .unwrap_or_else(|error| panic!("seed {seed}, {voters} voters, {spares} more: {error}"));
     }
+}
+
+#[test]
+fn histories_with_regions_that_fill_up_are_linearizable() {
+    for seed in 0..30 {
+        let voters = [3, 3, 1][seed as usize % 3];
+        run_disturbed(seed, voters, 0, Planted::none(), fill_regions)
+            .unwrap_or_else(|error| panic!("seed {seed}, {voters} voters: {error}"));
+    }
+}
+
+#[test]
+fn a_voter_whose_region_is_full_confirms_nothing_and_returns_when_there_is_room() {
+    let mut w = World::new(1, Options::default());
+    let full = w.elect();
+    w.slots[full].env.failing = 1000;
+    let (other, third) = ((full + 1) % 3, (full + 2) % 3);
+    w.submit(full, crate::testing::put("/a", "1"));
+    assert!(w.run_until(1_000, |w| w.node(full).standing() == Standing::Stalled));
+    w.run_ms(2_000);
+    w.put(other, "/b", "2");
+    w.crash(third);
+    let reply = w.call(other, crate::testing::put("/c", "3"));
+    assert!(matches!(reply, MetaReply::Failed { .. }), "one disk is no majority: {reply:?}");
+    assert!(w.node(full).fault().is_some());
+    w.slots[full].env.failing = 0;
+    assert!(w.run_until(20_000, |w| w.node(full).fault().is_none()), "{}", w.describe());
+    w.put(other, "/d", "4");
+    assert_eq!(w.range(full, "/b").len(), 1);
 }
 
 #[test]

@@ -137,6 +137,11 @@ pub enum AdminError {
         /// Whose.
         images: Vec<String>,
     },
+    /// A node's version is too old for `disk accept`.
+    #[error(
+        "node {0} runs a version that would erase newer copies instead of merging them: upgrade and restart it first"
+    )]
+    CannotMerge(NodeId),
     /// Old data still lies behind its end.
     #[error("image {name:?} cannot grow before the data behind its end is erased: repeat the command")]
     Shrinking {

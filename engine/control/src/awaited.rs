@@ -23,6 +23,8 @@ pub enum Awaited {
     Voters(Vec<Voter>),
     /// The metadata group: an election, or the answer to the registration.
     Metadata,
+    /// Its metadata region, which cannot be written, while no other voter answers.
+    Region(reactor::DiskError),
 }
 
 impl Display for Awaited {
@@ -36,6 +38,9 @@ impl Display for Awaited {
                 write!(f, "waiting for voters {}", voters.join(", "))
             }
             Self::Metadata => f.write_str("waiting for the metadata group"),
+            Self::Region(error) => {
+                write!(f, "waiting until the metadata region in data_dir can be written: {error}")
+            }
         }
     }
 }
@@ -67,6 +72,11 @@ impl ControlCore {
         let (all, open) = (slices().count(), slices().filter(|s| self.opened.contains_key(&s.id)).count());
         if open < all {
             return Awaited::Slices { open, all };
+        }
+        if let Meta::Voter(node) = &self.meta
+            && let Some(error) = node.fault()
+        {
+            return Awaited::Region(error);
         }
         let voters: Vec<Voter> = match &self.meta {
             Meta::Voter(node) if node.leader().is_none() => {

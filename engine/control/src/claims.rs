@@ -6,13 +6,15 @@
 //! slice, the highest generation that it has heard of (`Opened::generation`), and a process registers with
 //! slices that go on from there, or takes them out of every in-sync set in the same transaction (`OldCopies`): what they
 //! lack is recovered like that of a disk which was away. Only where nobody else is in sync is such a disk refused, for a
-//! person to decide. How far a slice has come is recorded about once a minute and at a clean stop (`Marks`). An older copy
+//! person to decide; then it is merged with what other disks have (`director::salvage`). How far a slice has come is recorded about once a minute and at a clean stop (`Marks`). An older copy
 //! stays one, however often it is opened (`engine::msg::generation`).
 //!
 //! Retired disks stay known for good. A copy that is younger than the last record is found when its PGs are compared.
 
 use crate::config::ControlConfig;
 use crate::director::put_record;
+use crate::director::salvage::salvage;
+use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, View};
 use engine::msg::generation;
 use placement::{Disk, DiskRecord, PgRecord, SliceMark, key};
@@ -25,10 +27,15 @@ use wire::{DiskUuid, Epoch, GroupId, NodeId, PgId, Revision, SessionId, SliceId}
 /// Time between two records of generations, in milliseconds. A copy that a disk is exchanged for goes
 /// unnoticed only when it is younger than this.
 pub const MARK_MS: u64 = 60_000;
+/// Time between two looks while there is nothing to record, in milliseconds.
+const LOOK_MS: u64 = 250;
 /// Disks in one transaction: some kilobytes each where there are many slices.
 const DISKS_PER_TXN: usize = 16;
 /// Placement groups that disks leave with one transaction: some 300 bytes each, within what the metadata store takes at once.
 const LEAVES_MAX: usize = 400;
+
+/// The words by which a disk's published reason is known for `Refusal::OldCopy`.
+pub const OLD_COPY: &str = "is an older copy of itself";
 
 /// Generations of this node's slices, as their stores say.
 pub type Generations = BTreeMap<SliceId, u64>;
@@ -60,8 +67,9 @@ pub enum Refusal {
     },
     /// The cluster has seen a later state of it.
     #[error(
-        "disk {disk} is an older copy of itself, and no other has everything that it held: slice {slice} comes with \
-         generation {}, the cluster has seen {} (`drystone disk accept {disk}` gives up what it lacks)",
+        "disk {disk} {OLD_COPY}, and no other has everything that it held: slice {slice} comes with \
+         generation {}, the cluster has seen {} (`drystone disk accept {disk} --dry-run` says what is lost if it is \
+         merged with the other copies)",
         shown(*found), shown(*known)
     )]
     OldCopy {
@@ -137,6 +145,8 @@ pub struct OldCopies {
     slices: BTreeSet<SliceId>,
     /// PGs whose records call some of them in sync,
     records: BTreeMap<PgId, PgEntry>,
+    /// the next records of those that have nobody else in sync, should a person accept that,
+    salvaged: BTreeMap<PgId, PgRecord>,
     /// as the map says at this revision.
     seen: Revision,
 }
@@ -151,6 +161,14 @@ impl OldCopies {
         };
         let pgs: BTreeSet<PgId> = slices.iter().flat_map(|slice| view.pgs_of_slice(*slice)).collect();
         self.records = pgs.iter().filter_map(counts).collect();
+        let salvaged = |(pg, PgEntry { record, .. }): (&PgId, &PgEntry)| {
+            let is_alone = record.in_sync.iter().all(|slice| slices.contains(slice));
+            let new = is_alone.then(|| salvage(view, record, &slices))??;
+            let is_done = (&new.in_sync, &new.merging, new.whole_at)
+                == (&record.in_sync, &record.merging, record.whole_at);
+            (!is_done).then_some((*pg, new))
+        };
+        self.salvaged = self.records.iter().filter_map(salvaged).collect();
         (self.slices, self.seen) = (slices, seen);
     }
 
@@ -167,26 +185,31 @@ impl OldCopies {
         counted.all(|entry| is_left(&entry.record))
     }
 
-    /// The records in which these disks are in sync no more, and whether that is all of them. Where nobody else is in
-    /// sync they stay: a person has accepted that.
-    pub fn leave(&self, disks: &[&Disk]) -> (Vec<Compare>, Vec<Write>, bool) {
+    /// The records that do not count on these disks any more, and whether that is all of them. Where nobody else is in sync
+    /// a person has accepted the loss.
+    pub fn leave(&self, disks: &[&Disk], planted: Planted) -> (Vec<Compare>, Vec<Write>, bool) {
         let (mut compares, mut writes) = (Vec::new(), Vec::new());
         let leaves =
             |slice: &SliceId| disks.iter().any(|disk| disk.slices.iter().any(|own| own.id == *slice));
         for (pg, PgEntry { record, revision }) in &self.records {
-            if !record.in_sync.iter().any(leaves) || record.in_sync.iter().all(leaves) {
-                continue;
-            }
+            let new = if record.in_sync.iter().all(leaves) {
+                self.salvaged.get(pg).filter(|_| !planted.has(Bug::AcceptedCopyWins)).cloned()
+            } else {
+                record.in_sync.iter().any(leaves).then(|| {
+                    let mut new = PgRecord { epoch: Epoch(record.epoch.0 + 1), ..record.clone() };
+                    new.in_sync.retain(|slice| !leaves(slice));
+                    if new.primary.as_ref().is_some_and(leaves) {
+                        (new.primary, new.primary_session) = (None, None);
+                    }
+                    new.after(record)
+                })
+            };
+            let Some(new) = new else { continue };
             if compares.len() == LEAVES_MAX {
                 return (compares, writes, false);
             }
-            let mut new = PgRecord { epoch: Epoch(record.epoch.0 + 1), ..record.clone() };
-            new.in_sync.retain(|slice| !leaves(slice));
-            if new.primary.as_ref().is_some_and(leaves) {
-                (new.primary, new.primary_session) = (None, None);
-            }
             compares.push(Compare::ModRevision { key: key::pg(*pg), revision: *revision });
-            writes.extend(put_record(*pg, &new.after(record)));
+            writes.extend(put_record(*pg, &new));
         }
         (compares, writes, true)
     }
@@ -204,7 +227,7 @@ pub fn record(
         let marks = known.into_iter().flat_map(|known| &known.slices);
         marks.filter(|mark| mark.slice == slice).map(|mark| mark.generation).max().unwrap_or(0)
     };
-    let mut gone_back = known.is_some_and(|known| known.gone_back && known.process == process);
+    let mut gone_back = known.is_some_and(|known| known.gone_back);
     let slices = disk.slices.iter().map(|slice| {
         let (found, before) = (generations.get(&slice.id).copied(), remembered(slice.id));
         // One that has gone back goes on from where it is: its own digits tell it from the disk as it was.
@@ -215,6 +238,15 @@ pub fn record(
     });
     let slices = slices.collect();
     DiskRecord { node, process, slices, retired: None, gone_back, may_be_old: false }
+}
+
+/// Whether a PG that remembers a copy on this disk has not made up for it yet.
+fn is_recovering(view: &View, disk: &Disk) -> bool {
+    let on_disk = |slice: &SliceId| disk.slices.iter().any(|own| own.id == *slice);
+    view.pgs().values().any(|PgEntry { record, .. }| {
+        record.lapsed.iter().chain(&record.merging).any(on_disk)
+            || !record.merging.is_empty() && record.in_sync.iter().any(on_disk)
+    })
 }
 
 /// The write of a disk's record. Serialising numbers and lists cannot fail.
@@ -254,6 +286,7 @@ impl Marks {
         if now < self.next || self.in_flight {
             return None;
         }
+        self.next = now.plus_ms(LOOK_MS);
         let request = self.write(config, view, session, process)?;
         self.next = now.plus_ms(MARK_MS);
         self.in_flight = true;
@@ -274,7 +307,8 @@ impl Marks {
         for disk in &config.disks {
             let Some((known, revision)) = view.disk(disk.uuid) else { continue };
             let ours = known.process == process && known.retired.is_none();
-            let new = record(config.node, process, disk, &self.generations, Some(known));
+            let mut new = record(config.node, process, disk, &self.generations, Some(known));
+            new.gone_back = new.gone_back && is_recovering(view, disk);
             if !ours || new == *known || writes.len() >= DISKS_PER_TXN {
                 continue;
             }
@@ -356,20 +390,25 @@ mod tests {
         let mut records: BTreeMap<PgId, PgEntry> =
             (1..=pgs).map(|index| (pg(index), entry(&[1, 9]))).collect();
         records.insert(pg(0), entry(&[1]));
-        OldCopies { slices: [SliceId(1), SliceId(2)].into(), records, seen: Revision(1) }
+        OldCopies {
+            slices: [SliceId(1), SliceId(2)].into(),
+            records,
+            seen: Revision(1),
+            ..OldCopies::default()
+        }
     }
 
     #[test]
     fn an_old_copy_leaves_whoever_has_another_in_as_many_steps_as_it_takes() {
         let (few, many) = (counted_on(3), counted_on(1_000));
         assert!(!few.may_leave(&disk()), "nobody else has the last one");
-        let (compares, writes, all) = few.leave(&[&disk()]);
+        let (compares, writes, all) = few.leave(&[&disk()], Planted::none());
         assert_eq!(
             (compares.len(), writes.len(), all),
             (3, 3, true),
             "where nobody else is in sync it stays"
         );
-        let (compares, _, all) = many.leave(&[&disk()]);
+        let (compares, _, all) = many.leave(&[&disk()], Planted::none());
         assert_eq!((compares.len(), all), (LEAVES_MAX, false));
     }
 

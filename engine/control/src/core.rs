@@ -210,6 +210,7 @@ impl ControlCore {
             node.on_tick(env);
         }
         self.prune_links(env);
+        self.tell_fault();
         self.tell_awaited(now);
         self.director.on_tick(&self.view, now);
         self.server.on_tick(env);
@@ -333,6 +334,7 @@ impl ControlCore {
                 own.flat_map(|own| &own.slices).for_each(|slice| self.stats.file_deleted(slice.id));
                 self.registrar.set_failing(self.stats.failing());
             }
+            CoreMsg::DiskGrown { disk, unused_bytes } => self.registrar.set_grown(disk, unused_bytes),
             CoreMsg::SliceOpened { slice, result } => {
                 if self.new_disks.heard(slice, result.clone()) {
                     return;

@@ -108,11 +108,8 @@ pub struct Registrar {
     /// The record to publish, once the data cores are ready.
     pub(crate) record: Option<Node>,
     pub(crate) generations: Generations,
-    failed: Vec<wire::SliceId>,
-    failing: Vec<wire::SliceId>,
-    full: Vec<wire::SliceId>,
-    /// A clean stop has begun.
-    leaving: bool,
+    /// What `/live/N` is to say, apart from the session.
+    news: Live,
     /// What `/live/N` says.
     written: Option<Live>,
     news_in_flight: bool,
@@ -138,10 +135,7 @@ impl Registrar {
             renewals: 0,
             next_renewal: Mono(0),
             record: None,
-            failed: Vec::new(),
-            failing: Vec::new(),
-            full: Vec::new(),
-            leaving: false,
+            news: Live::default(),
             written: None,
             news_in_flight: false,
         }
@@ -170,22 +164,38 @@ impl Registrar {
 
     /// The slices that cannot serve.
     pub fn set_failed(&mut self, failed: Vec<wire::SliceId>) {
-        self.failed = failed;
+        self.news.failed = failed;
     }
 
     /// The slices that copies are to leave.
     pub fn set_failing(&mut self, failing: Vec<wire::SliceId>) {
-        self.failing = failing;
+        self.news.failing = failing;
     }
 
     /// The slices on which clients are to put nothing more.
     pub fn set_full(&mut self, full: Vec<wire::SliceId>) {
-        self.full = full;
+        self.news.full = full;
+    }
+
+    /// Why this node cannot vote, if so.
+    pub fn cannot_vote(&self) -> Option<&str> {
+        self.news.cannot_vote.as_deref()
+    }
+
+    /// See `cannot_vote`.
+    pub fn set_cannot_vote(&mut self, why: Option<String>) {
+        self.news.cannot_vote = why;
+    }
+
+    /// By how many bytes a disk is larger than when it was prepared.
+    pub fn set_grown(&mut self, disk: DiskUuid, unused_bytes: u64) {
+        self.news.grown.insert(disk, unused_bytes);
+        self.news.grown.retain(|_, bytes| *bytes > 0);
     }
 
     /// The process is about to stop: others are to take its PGs over.
     pub fn set_leaving(&mut self) {
-        self.leaving = true;
+        self.news.leaving = true;
     }
 
     /// Does what is due. `seen` is the view's revision, `live` the session under `/live/N` in it.
@@ -307,8 +317,7 @@ impl Registrar {
     }
 
     fn live_now(&self) -> Live {
-        let (failed, failing, full) = (self.failed.clone(), self.failing.clone(), self.full.clone());
-        Live { session: self.session, failed, failing, full, leaving: self.leaving }
+        Live { session: self.session, ..self.news.clone() }
     }
 
     /// The value of `/live/N`, which counts as written from now on.

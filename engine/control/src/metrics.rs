@@ -45,6 +45,7 @@ pub struct ControlMetrics {
     pub(crate) drained: IntGauge,
     pub(crate) out: IntGauge,
     pub(crate) voter_up: IntGaugeVec,
+    pub(crate) cannot_vote: IntGauge,
     pub(crate) full_slices: IntGauge,
     pub(crate) flags: IntGaugeVec,
     pub(crate) thresholds: GaugeVec,
@@ -123,6 +124,10 @@ impl ControlMetrics {
                 "Nodes that have been down for so long that placement does without them.",
             )?,
             voter_up: labelled("drystone_voter_up", "Whether this metadata voter is up.", "voter")?,
+            cannot_vote: int(
+                "drystone_cannot_vote",
+                "Whether this node's metadata region cannot be written.",
+            )?,
             full_slices: int(
                 "drystone_full_slices",
                 "Slices of the cluster that are so full that writes which need more space fail.",

@@ -70,7 +70,7 @@ mod tests {
             primary: acting.first().copied().map(SliceId),
             primary_session: Some(SessionId(12)),
             in_sync: slices(in_sync),
-            lapsed: Vec::new(),
+            ..PgRecord::default()
         }
     }
 
@@ -103,8 +103,7 @@ mod tests {
         };
         put(&mut view, &key::node(NODE), &node);
         if let Some(session) = session {
-            let live =
-                Live { session, failed: Vec::new(), failing: Vec::new(), full: Vec::new(), leaving: false };
+            let live = Live { session, ..Live::default() };
             put(&mut view, &key::live(NODE), &live);
         }
         let records = [

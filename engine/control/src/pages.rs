@@ -53,7 +53,10 @@ impl ControlCore {
             metrics.log_blocks_used.set(int(status.log_blocks.0));
             let (used, most) = status.key_bytes;
             metrics.meta_used.set(used as f64 / most.max(1) as f64);
+        } else {
+            metrics.leader.set(0);
         }
+        metrics.cannot_vote.set(i64::from(self.registrar.cannot_vote().is_some()));
         metrics.revision.set(int(self.mirror.revision().0));
         metrics.meta_requests.set(int(self.tickets.len() as u64));
         metrics.lease.set(self.authority.since(now) as f64 / 1e9);

@@ -14,6 +14,8 @@ pub enum Bug {
     KeepSessionAfterLostLease,
     /// A disk that has gone back in time joins, and the records go on calling it in sync.
     OldCopyStaysInSync,
+    /// An older copy of a disk that a person has accepted wins over newer copies that are out of sync.
+    AcceptedCopyWins,
     /// An administrator's command checks, and then acts whatever has happened in between.
     CheckThenAct,
     /// A voter that is gone keeps its vote.

@@ -148,7 +148,7 @@ impl Registrar {
         if !taken_back.is_empty() && !config.planted.has(Bug::OldCopyStaysInSync) {
             let disks: Vec<DiskUuid> = taken_back.iter().map(|disk| disk.uuid).collect();
             tracing::warn!(?disks, "disks have gone back in time: they are recovered from the others");
-            let (unchanged, without, all) = self.old.leave(&taken_back);
+            let (unchanged, without, all) = self.old.leave(&taken_back, config.planted);
             if !all {
                 return Some(Do::Submit(
                     Ask::Leave,

@@ -3,7 +3,8 @@
 //!
 //! A node that has room for the metadata holds a `MetaNode` whether it votes or not. Until it votes, `spare` waits
 //! with a blank region or is being filled, and the node lives from a voter as any other; when it votes and is
-//! as far as what this node has seen, it becomes the way to the store. A voter that was removed goes the other way.
+//! as far as what this node has seen, it becomes the way to the store. A voter that was removed goes the other way,
+//! and so does one whose region cannot be written, until it can: the node's disks serve all the same.
 
 use crate::admin::votes::Roster;
 use crate::config::{ControlConfig, ControlError, Voter};
@@ -20,6 +21,9 @@ use wire::{NodeId, Revision};
 
 /// Connections to members of the group: twice the voters while all of them change.
 const LINKS_MAX: usize = 2 * VOTERS_MAX;
+
+/// Why a voter that has no part in the group cannot vote.
+const NO_REGION: &str = "it runs without its metadata region, until it is restarted";
 
 /// What counts here of the value of `VOTERS_KEY`.
 #[derive(Deserialize, Default)]
@@ -64,7 +68,12 @@ impl ControlCore {
         let config = &self.config;
         let meta = meta_config(config);
         if config.voters.iter().any(|voter| voter.node == config.node) {
-            let meta = meta.ok_or(ControlError::Config("a voter needs a metadata region"))?;
+            let Some(meta) = meta else {
+                let uplink = Uplink::new(&self.others().0, env.random(), Revision(0))
+                    .ok_or(ControlError::Config("a voter needs a metadata region"))?;
+                self.meta = Meta::Remote(Box::new(uplink));
+                return Ok(());
+            };
             let others = config.voters.iter().filter(|voter| voter.node != config.node);
             self.links = others.map(|voter| Link::new(*voter)).collect();
             self.meta = Meta::Voter(Box::new(MetaNode::open(env, meta)));
@@ -228,6 +237,23 @@ impl ControlCore {
         self.spare = None;
     }
 
+    /// Publishes whether this node can vote.
+    pub(crate) fn tell_fault(&mut self) {
+        let node = self.config.node;
+        let why = match self.part() {
+            Some(own) => own.fault().map(|error| format!("its metadata region cannot be written: {error}")),
+            None => self.roster().has(node).then(|| NO_REGION.to_owned()),
+        };
+        match &why {
+            _ if why.as_deref() == self.registrar.cannot_vote() => return,
+            Some(why) => {
+                tracing::error!(%node, why, "this node cannot vote: look at the file system of its data_dir")
+            }
+            None => tracing::warn!(%node, "this node's metadata region works again"),
+        }
+        self.registrar.set_cannot_vote(why);
+    }
+
     /// Changes the way to the store when this node has become a voter or is none any more. To be called when
     /// everything has been heard.
     pub(crate) fn follow_voters(&mut self, env: &mut dyn Env) {
@@ -240,10 +266,19 @@ impl ControlCore {
             {
                 self.leave_group(env);
             }
+            // The only voter has nobody to follow.
+            Meta::Voter(node)
+                if node.standing() == Standing::Stalled
+                    && self.incoming.is_empty()
+                    && self.roster().voters != [self.config.node] =>
+            {
+                self.leave_group(env);
+            }
             Meta::Remote(_) => {
                 let seen = self.mirror.revision();
                 let ready = self.spare.as_ref().is_some_and(|node| {
-                    node.standing() == Standing::Voter && node.is_ready() && node.kv().revision() >= seen
+                    let votes = node.standing() == Standing::Voter && node.fault().is_none();
+                    votes && node.is_ready() && node.kv().revision() >= seen
                 });
                 if ready && self.incoming.is_empty() {
                     self.enter_group(env);
@@ -290,7 +325,7 @@ impl ControlCore {
         let start = env.random() % present.max(1) as u64;
         let Some(mut uplink) = Uplink::new(&others, start, self.mirror.revision()) else { return };
         uplink.set_voters(others, present);
-        tracing::warn!(node = %self.config.node, "this node is no metadata voter any more; it goes on as any other");
+        tracing::warn!(node = %self.config.node, "this node does not vote any more; it follows another voter");
         if let Meta::Voter(mut node) = std::mem::replace(&mut self.meta, Meta::Remote(Box::new(uplink))) {
             // The lease is to be renewed elsewhere, now.
             node.abandon_requests();

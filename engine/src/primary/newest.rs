@@ -8,7 +8,8 @@
 //! objects are served.
 //!
 //! Members out of sync do not compete: clients may have seen that what they hold was not made. To decide against them is
-//! a change all the same, made when recovery comes to the object.
+//! a change all the same, made when recovery comes to the object. They do compete where every complete copy was lost
+//! (`PgRecord::merging`), except with objects that are known to have been deleted (`PgRecord::whole_at`).
 //!
 //! What the winner's copy knows of changes sent again comes with it. *Epochs never repeat*, also when the metadata went back:
 //! a primary that meets a version with its own epoch, or a later one, asks for an epoch above it before it serves. A copy
@@ -86,7 +87,11 @@ impl Primary {
         let contest = self.contests.entry(object).or_default();
         contest.exists |= [own, theirs].iter().any(|presence| matches!(presence, Presence::Live(_)));
         contest.counter = contest.counter.max(version.counter);
-        if served || !member.in_sync && !cx.bug(Bug::OutOfSyncCompetes) {
+        let record = &cx.update.record;
+        let was_purged =
+            own == Presence::Absent && record.whole_at.is_some_and(|whole| version.epoch < whole);
+        let competes = member.in_sync || record.merging.contains(&member.slice) && !was_purged;
+        if served || !competes && !cx.bug(Bug::OutOfSyncCompetes) {
             return;
         }
         match &mut contest.winner {

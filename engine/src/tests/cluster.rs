@@ -247,7 +247,7 @@ impl Cluster {
         self.lease(primary, ms);
     }
 
-    fn next_record(&self, primary: usize, acting: &[usize], in_sync: &[usize]) -> PgRecord {
+    pub(super) fn next_record(&self, primary: usize, acting: &[usize], in_sync: &[usize]) -> PgRecord {
         PgRecord {
             epoch: Epoch(self.record.epoch.0 + 1),
             target: (0..3).map(slice).collect(),
@@ -255,7 +255,7 @@ impl Cluster {
             primary: Some(slice(primary)),
             primary_session: self.sessions.get(&primary).copied(),
             in_sync: in_sync.iter().map(|n| slice(*n)).collect(),
-            lapsed: Vec::new(),
+            ..PgRecord::default()
         }
     }
 

@@ -294,3 +294,28 @@ fn a_newest_state_with_a_bad_block_is_mended_from_older_ones() {
     let conn = c.dial(1, 1);
     assert_eq!((c.get(conn, 1, 0), c.get(conn, 1, 1)), (1, 0x5b));
 }
+
+/// Every complete copy is lost. Node 0 missed the last writes; nodes 1 and 2 were put back to before and after it left.
+#[test]
+fn members_that_are_merged_compete_and_bring_back_nothing_that_was_purged() {
+    let (mut c, conn) = written(11, Planted::none());
+    let early = contents(&mut c, 1);
+    let request = c.delete(conn, 15);
+    assert_eq!(c.status(request), Status::Ok);
+    c.wait("purged", |c| ALL.iter().all(|node| c.presence(*node, 15) == Presence::Absent));
+    c.put(conn, 1, 0, 2);
+    let whole_at = Some(c.record.epoch);
+    c.decide(2, &[2], &[2]);
+    let conn = c.dial(2, 1);
+    c.put(conn, 2, 0, 3);
+    c.put(conn, 50, 0, 3);
+    power_cut(&mut c, vec![(1, early)]);
+    let record = c.next_record(0, &ALL, &[0]);
+    c.record = placement::PgRecord { merging: vec![slice(1), slice(2)], whole_at, ..record };
+    c.announce();
+    c.lease(0, c.lease_ms);
+    let conn = c.dial(0, 1);
+    assert_eq!([1, 2, 3, 15, 50].map(|n| c.get(conn, n, 0)), [2, 3, 1, 0, 3]);
+    c.recover(0);
+    c.wait("equal", |c| c.equal(&ALL));
+}

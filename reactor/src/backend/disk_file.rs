@@ -159,6 +159,11 @@ impl DiskFile {
             .is_ok_and(|meta| meta.is_file() && std::os::unix::fs::MetadataExt::nlink(&meta) == 0)
     }
 
+    /// Its size in bytes at this moment; `info` has the size at opening.
+    pub fn current_bytes(&self) -> io::Result<u64> {
+        io::Seek::seek(&mut &self.file, io::SeekFrom::End(0))
+    }
+
     /// What operations are submitted for.
     pub(crate) fn fd(&self) -> RawFd {
         self.file.as_raw_fd()

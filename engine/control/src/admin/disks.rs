@@ -1,8 +1,8 @@
-//! Transactions that give disks up.
+//! Transactions that give up disks, or what they have lost.
 
 use super::{AdminError, Keys, put};
 use crate::view::View;
-use placement::{Disk, DiskRecord, Retired, key};
+use placement::{Disk, DiskRecord, PgRecord, Retired, key};
 use std::collections::BTreeSet;
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{DiskUuid, PgId, SliceId};
@@ -28,12 +28,13 @@ impl Risk {
         accepted: bool,
     ) -> Result<Self, AdminError> {
         let is_other = |slice: &&SliceId| view.serves(**slice) && !slices.contains(slice);
-        let held = view
-            .pgs()
-            .iter()
-            .filter(|(_, entry)| entry.record.in_sync.iter().any(|slice| slices.contains(slice)));
+        let others = |record: &PgRecord| match may_have_newest(view, record, slices) {
+            true => Some(0),
+            false => (record.in_sync.iter().any(|slice| slices.contains(slice)))
+                .then(|| record.in_sync.iter().filter(is_other).count()),
+        };
         let mut held: Vec<(usize, PgId)> =
-            held.map(|(pg, entry)| (entry.record.in_sync.iter().filter(is_other).count(), *pg)).collect();
+            view.pgs().iter().filter_map(|(pg, entry)| Some((others(&entry.record)?, *pg))).collect();
         held.sort_unstable();
         let endangered: Vec<PgId> =
             held.iter().filter(|(others, _)| *others == 0).map(|(_, pg)| *pg).collect();
@@ -46,6 +47,35 @@ impl Risk {
     }
 }
 
+/// Whether one of these slices is out of sync and may yet hold the newest that is left of a PG.
+fn may_have_newest(view: &View, record: &PgRecord, slices: &BTreeSet<SliceId>) -> bool {
+    let has_failed = |slice: &SliceId| view.live().values().any(|live| live.failed.contains(slice));
+    record.merging.iter().any(|slice| slices.contains(slice))
+        || record.lapsed.iter().any(|slice| slices.contains(slice)) && record.in_sync.iter().all(has_failed)
+}
+
+/// Lets an older copy of a disk serve when its node next starts, merged with all other copies (`director::salvage`). Reads
+/// `reads_map`; returns the PGs of which no other disk has a complete copy.
+pub fn accept_disk(keys: &Keys, disk: DiskUuid) -> Result<(Vec<PgId>, MetaRequest), AdminError> {
+    let view = keys.view()?;
+    let (record, _) = view.disk(disk).ok_or_else(|| unknown(disk))?;
+    // An older version lets the accepted copy win over all others.
+    let mut involved =
+        view.nodes().values().filter(|node| node.id == record.node || view.live().contains_key(&node.id));
+    if let Some(old) = involved.find(|node| !node.is_at_least(0, 4)) {
+        return Err(AdminError::CannotMerge(old.id));
+    }
+    let own: BTreeSet<SliceId> = slices_of(&view, disk).collect();
+    let is_alone = |record: &PgRecord| record.in_sync.iter().all(|slice| own.contains(slice));
+    let alone = view.pgs().iter().filter(|(_, entry)| is_alone(&entry.record)).map(|(pg, _)| *pg).collect();
+    let writes = vec![put(key::disk(disk), &DiskRecord { may_be_old: true, ..record.clone() })?];
+    Ok((alone, MetaRequest::Txn { compares: vec![keys.unchanged(key::disk(disk))], writes }))
+}
+
+fn unknown(disk: DiskUuid) -> AdminError {
+    AdminError::NotFound { kind: "disk", name: disk.to_string(), known: Vec::new() }
+}
+
 /// Retires a disk: it never serves again. Fine to repeat. `how.loss_accepted` allows it although the disk has the last copy of
 /// something. Reads `reads_map`; returns the PGs of which no complete copy is left.
 pub fn retire_disk(
@@ -54,9 +84,7 @@ pub fn retire_disk(
     how: &Retired,
 ) -> Result<(Vec<PgId>, MetaRequest), AdminError> {
     let view = keys.view()?;
-    if view.disk(disk).is_none() {
-        return Err(AdminError::NotFound { kind: "disk", name: disk.to_string(), known: Vec::new() });
-    }
+    view.disk(disk).ok_or_else(|| unknown(disk))?;
     let mut risk = Risk::of(keys, &view, &slices_of(&view, disk).collect(), how.loss_accepted)?;
     let (lost, writes) = retire(keys, &view, vec![disk], how, &mut risk)?;
     Ok((lost, keys.guarded(risk.compares, writes)))
@@ -79,7 +107,7 @@ pub(super) fn retire(
     let in_sync = |pg: PgId| view.pgs().get(&pg).into_iter().flat_map(|entry| &entry.record.in_sync).copied();
     let own: BTreeSet<SliceId> = disks.iter().flat_map(|disk| slices_of(view, *disk)).collect();
     let goes = |slice: SliceId| own.contains(&slice) || view.gone().has(slice) || view.home(slice).is_none();
-    let lost: Vec<PgId> = risk.endangered.iter().copied().filter(|pg| in_sync(*pg).all(goes)).collect();
+    let mut lost: Vec<PgId> = risk.endangered.iter().copied().filter(|pg| in_sync(*pg).all(goes)).collect();
     let awaited: BTreeSet<SliceId> =
         lost.iter().flat_map(|pg| in_sync(*pg)).filter(|slice| !view.gone().has(*slice)).collect();
     let known = keys.items.keys().filter_map(|name| key::parse_disk(name));
@@ -99,6 +127,11 @@ pub(super) fn retire(
         risk.compares.push(keys.unchanged(key::disk(disk)));
         writes.push(put(key::disk(disk), &DiskRecord { retired, ..record.clone() })?);
     }
+    let loses =
+        |pg: &&PgId| view.pgs().get(pg).is_some_and(|entry| may_have_newest(view, &entry.record, &own));
+    lost.extend(risk.endangered.iter().filter(loses));
+    lost.sort_unstable();
+    lost.dedup();
     Ok((lost, writes))
 }
 

@@ -53,7 +53,8 @@ pub fn is_dismissed(view: &View, node: NodeId) -> bool {
 
 /// The nodes that could take a vote, the best first: on a host where no voter stays, and without problems.
 pub fn candidates(view: &View, roster: &Roster) -> Vec<VoterAddress> {
-    let is_up = |node: &NodeId| view.live().get(node).is_some_and(|live| !live.leaving);
+    let is_up =
+        |node: &NodeId| view.live().get(node).is_some_and(|live| !live.leaving && live.cannot_vote.is_none());
     let staying = roster.voters.iter().filter(|node| is_up(node) && !is_dismissed(view, **node));
     let hosts: Vec<&str> = staying.filter_map(|node| Some(view.nodes().get(node)?.host.as_str())).collect();
     let is_free =

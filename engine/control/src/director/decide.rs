@@ -5,7 +5,8 @@
 //! - `in_sync` shrinks only in a record that names a primary, and only by members that are not acting:
 //!   the set that may hold acknowledged writes is recorded before the first write of an epoch.
 //! - It never becomes empty, and nobody joins it who lacks something acknowledged, except where all who were in it are
-//!   given up (`gone`).
+//!   given up (`gone`, `salvage`).
+//! - Nobody is primary without all members that are being merged.
 //! - Nobody replaces a primary whose process still has its lease, except with that process's consent: it
 //!   may be out of our sight and serve reads all the same. Until then the record names no primary, keeps
 //!   `primary_session`, and has the former primary first in `acting`.
@@ -14,6 +15,7 @@
 //! becomes primary again only where no other can, or once all is clean.
 
 use super::gone::Gone;
+use super::salvage::{salvage, without_given_up};
 use crate::view::{PgEntry, View};
 use placement::{PgRecord, Pool};
 use std::collections::BTreeSet;
@@ -75,10 +77,11 @@ impl Situation<'_> {
     }
 
     /// Members of the next epoch: the targets that are up; while they do not all hold everything, or the records are
-    /// hints, also the other in-sync members that are up; and a primary that must hand over first.
+    /// hints, also the other in-sync members that are up; those being merged; and a primary that must hand over first.
     fn acting(&self, record: &PgRecord, fence: Fence) -> Vec<SliceId> {
         let mut acting: Vec<SliceId> = self.target.iter().copied().filter(|s| self.up(*s)).collect();
         let complete = self.target.iter().all(|s| self.up(*s) && record.in_sync.contains(s))
+            && record.merging.is_empty()
             && !self.view.holdings().are_hints_for(self.pool.id);
         if let Fence::Only(former) = fence
             && self.up(former)
@@ -88,8 +91,9 @@ impl Situation<'_> {
             acting.push(former);
         }
         if !complete {
-            for slice in record.acting.iter().chain(&record.in_sync) {
-                if record.in_sync.contains(slice) && self.up(*slice) && !acting.contains(slice) {
+            for slice in record.acting.iter().chain(&record.in_sync).chain(&record.merging) {
+                let is_needed = record.in_sync.contains(slice) || record.merging.contains(slice);
+                if is_needed && self.up(*slice) && !acting.contains(slice) {
                     acting.push(*slice);
                 }
             }
@@ -103,34 +107,29 @@ impl Situation<'_> {
         let fails = |slice: &SliceId| self.view.is_failing(*slice);
         let whole = acting.iter().filter(|slice| record.in_sync.contains(slice) && !fails(slice)).count();
         if whole >= usize::from(self.pool.min_copies.max(1)) {
-            acting.retain(|slice| !fails(slice) || fence == Fence::Only(*slice));
+            acting.retain(|slice| {
+                !fails(slice) || fence == Fence::Only(*slice) || record.merging.contains(slice)
+            });
         }
         acting
     }
 
-    /// The record of a PG whose complete copies are all given up: the best of the others counts as complete now.
-    ///
-    /// That is the one that was complete last. If it is not up it is waited for, as for any complete copy: its disk may
-    /// come back, too, or be given up in its turn. Of those that never were complete, none is known to have more.
+    /// The record of a PG whose complete copies are all given up.
     fn after_loss(&self, old: &PgRecord) -> Option<PgRecord> {
         let may_act = old.primary.is_some() || old.primary_session.is_some();
         if may_act || self.settling || !self.gone.may_go_on_without(old) {
             return None;
         }
-        let may_return = |slice: &&SliceId| !self.gone.has(**slice) && self.view.home(**slice).is_some();
-        let up = |slice: &&SliceId| !self.gone.has(**slice) && self.up(**slice);
-        let others = || old.acting.iter().chain(self.target).find(up);
-        let best = old.lapsed.iter().find(may_return).or_else(others)?;
-        Some(PgRecord { epoch: Epoch(old.epoch.0 + 1), in_sync: vec![*best], ..old.clone() })
+        salvage(self.view, old, &BTreeSet::new())
     }
 
     /// The record to write, or `None` when the present one is as good as it can be now.
     pub fn next(&self, entry: &PgEntry) -> Option<PgRecord> {
         let old = &entry.record;
         self.after_loss(old)
-            .or_else(|| self.with_members(old))
+            .or_else(|| self.with_members(old).map(|new| new.after(old)))
+            .or_else(|| without_given_up(self.view, old))
             .filter(|new| !self.view.gone().strands(old, new))
-            .map(|new| new.after(old))
     }
 
     fn with_members(&self, old: &PgRecord) -> Option<PgRecord> {
@@ -146,7 +145,7 @@ impl Situation<'_> {
         let fence = self.fence(old);
         let mut acting = self.acting(old, fence);
         let synced: Vec<SliceId> = acting.iter().copied().filter(|s| old.in_sync.contains(s)).collect();
-        let enough = acting.len() >= usize::from(self.pool.min_copies.max(1));
+        let enough = may_serve(&acting, old, self.pool);
         let eligible = if self.any_primary { &acting } else { &synced };
         let primary = match fence {
             _ if !enough => None,
@@ -218,7 +217,7 @@ impl Situation<'_> {
             acting,
             primary: Some(primary),
             primary_session: self.view.up(primary),
-            lapsed: Vec::new(),
+            ..PgRecord::default()
         })
     }
 
@@ -253,6 +252,12 @@ impl Situation<'_> {
     }
 }
 
+/// Whether a PG may serve with these members.
+fn may_serve(acting: &[SliceId], record: &PgRecord, pool: &Pool) -> bool {
+    acting.len() >= usize::from(pool.min_copies.max(1))
+        && record.merging.iter().all(|slice| acting.contains(slice))
+}
+
 /// The first half of a hand-over: nobody is primary until the present one consents.
 pub fn begin_hand_over(record: &PgRecord) -> PgRecord {
     let mut new = record.clone();
@@ -273,7 +278,7 @@ pub fn finish_hand_over(view: &View, entry: &PgEntry, pool: &Pool, own: SessionI
     if record.primary.is_some() || record.primary_session != Some(own) {
         return None;
     }
-    let others = record.target.iter().chain(&record.in_sync);
+    let others = record.target.iter().chain(&record.in_sync).chain(&record.merging);
     let held = others.filter(|slice| !record.acting.contains(slice)).copied().collect();
     let situation = Situation {
         view,
@@ -376,10 +381,10 @@ fn requested(
     if matches!(request, PgRequest::Failed | PgRequest::Unreachable) {
         new.acting.retain(|s| *s != slice);
     }
-    if request == PgRequest::Unreachable && new.acting.len() < usize::from(pool.min_copies.max(1)) {
+    if request == PgRequest::Unreachable && !may_serve(&new.acting, record, pool) {
         return None; // it may well be the primary that is cut off: not for it to end the PG's service
     }
-    if new.acting.len() < usize::from(pool.min_copies.max(1)) {
+    if !may_serve(&new.acting, record, pool) {
         // Below the minimum nothing is served. The primary's process stays named: it may come back to
         // it, nobody else may.
         new.in_sync = record.in_sync.clone();

@@ -2,7 +2,7 @@
 //!
 //! While one complete copy lies on a disk that may come back, its PG waits for it, for ever if need be. Only when all of
 //! them were on retired disks, and an administrator has accepted that loss, it goes on with what others have of it
-//! (`decide`).
+//! (`salvage`).
 
 use crate::view::View;
 use placement::{DiskRecord, PgRecord};

@@ -12,6 +12,7 @@ pub mod gone;
 pub mod handover;
 pub mod hold;
 mod placing;
+pub mod salvage;
 
 use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, Touched, View};

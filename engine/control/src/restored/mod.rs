@@ -102,7 +102,7 @@ impl Holdings {
             primary: None,
             primary_session: None,
             in_sync: holders,
-            lapsed: Vec::new(),
+            ..PgRecord::default()
         })
     }
 

@@ -1,6 +1,7 @@
 //! Disks that die for good with the only complete copy of something.
 
 use super::world::*;
+use control::director::decide::PgRequest;
 use placement::{DiskRecord, PgRecord, Retired, SliceMark, key};
 use wire::{DiskUuid, NodeId, PgId, SessionId, SliceId};
 
@@ -102,4 +103,36 @@ fn the_copy_that_was_complete_last_is_the_one_to_go_on_with() {
     assert!(world.record(pg).lapsed.contains(&first));
     world.live_on(10_000);
     assert_eq!((world.record(pg).in_sync.len(), &world.record(pg).lapsed), (3, &vec![]), "whole again");
+}
+
+#[test]
+fn every_copy_that_is_left_is_merged_and_waited_for_until_it_is_given_up() {
+    let mut world = World::new(4, 3, 1);
+    world.live_on(1500);
+    let pg = PgId { pool: POOL, index: 0 };
+    let [first, second, last] = world.record(pg).target[..] else { panic!("three copies") };
+    let (node, whole) = (|slice: SliceId| slice.0 / 10, world.record(pg).epoch);
+    for slice in [first, second, last] {
+        world.expire(node(slice));
+        world.advance(1500);
+    }
+    world.register(node(second));
+    world.retire(node(last), true);
+    world.advance(3000);
+    let record = world.record(pg);
+    assert_eq!((&record.in_sync, record.primary, record.whole_at), (&vec![second], None, Some(whole)));
+    assert!(record.merging.contains(&first), "it may have been half recovered: {record:?}");
+
+    world.register(node(first));
+    world.advance(3000);
+    assert_eq!(world.record(pg).primary, Some(second));
+    let member = world.record(pg).acting.iter().position(|slice| *slice == first).unwrap();
+    world.request(pg, member, PgRequest::Failed);
+    assert_eq!(world.record(pg).primary, None, "it may still have the newest state of an object");
+
+    world.expire(node(first));
+    world.retire(node(first), true);
+    world.live_on(10_000);
+    let record = world.record(pg);
+    assert!(record.primary.is_some() && record.merging.is_empty(), "{record:?}");
 }

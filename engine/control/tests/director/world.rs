@@ -216,7 +216,7 @@ impl World {
         self.dead.remove(&id);
         self.sessions += 1;
         let session = SessionId(self.sessions);
-        let live = Live { session, failed: vec![], failing: vec![], full: vec![], leaving: false };
+        let live = Live { session, ..Live::default() };
         let record = serde_json::to_string(&node(id)).unwrap();
         let live = serde_json::to_string(&live).unwrap();
         self.write(vec![
