@@ -338,19 +338,6 @@ impl Cluster {
         self.list(key::IMAGES)
     }
 
-    /// An image by name.
-    pub fn image(&mut self, name: &str) -> Result<Image, CliError> {
-        let missing = || match name.contains('@') {
-            true => CliError::Refused {
-                what: format!("use '{name}' as an image"),
-                why: "it names a snapshot: see `drystone snap --help`".into(),
-            },
-            false => CliError::NotFound { kind: "image", name: name.to_string() },
-        };
-        let (id, _) = self.get::<ImageId>(&key::image_name(name))?.ok_or_else(missing)?;
-        self.get(&key::image(id))?.map(|(image, _)| image).ok_or_else(missing)
-    }
-
     /// An image by number.
     pub fn image_by_id(&mut self, id: ImageId) -> Result<Image, CliError> {
         let image = self.get(&key::image(id))?.map(|(image, _)| image);
@@ -412,12 +399,13 @@ impl Cluster {
 
     /// Sets an image's recorded size.
     pub fn set_image_size(&mut self, name: &str, size_bytes: u64, may_shrink: bool) -> Result<(), CliError> {
-        self.change_image(name, |keys| admin::resize_image(keys, name, size_bytes, may_shrink)).map(|_| ())
+        self.change_image(name, |keys, name| admin::resize_image(keys, name, size_bytes, may_shrink))
+            .map(|_| ())
     }
 
     /// Sets how much each client may do with an image.
     pub fn limit_image(&mut self, name: &str, limits: Limits) -> Result<Image, CliError> {
-        self.change_image(name, |keys| admin::limit_image(keys, name, limits))
+        self.change_image(name, |keys, name| admin::limit_image(keys, name, limits))
     }
 
     /// Forgets an image with its snapshots; primaries erase what no clone needs.
@@ -441,11 +429,12 @@ impl Cluster {
     fn change_image<T>(
         &mut self,
         name: &str,
-        plan: impl Fn(&Keys) -> Result<(T, MetaRequest), admin::AdminError>,
+        plan: impl Fn(&Keys, &str) -> Result<(T, MetaRequest), admin::AdminError>,
     ) -> Result<T, CliError> {
-        let mut reads = admin::reads_image_id(name);
-        reads.push(key::image(self.image(name)?.id));
-        self.change("the image", &reads, plan)
+        let image = self.image(name)?;
+        let mut reads = admin::reads_image_id(&image.name);
+        reads.push(key::image(image.id));
+        self.change("the image", &reads, |keys| plan(keys, &image.name))
     }
 
     /// The keys below these prefixes, read in their order.
@@ -560,8 +549,15 @@ impl Cluster {
         Err(CliError::Survey(IoError::TimedOut))
     }
 
-    /// Opens an image.
+    /// Opens an image or snapshot. One in the trash can only be read.
     pub fn open(&mut self, name: &str, mode: OpenMode) -> Result<OpenImage, CliError> {
+        let name = &self.without_pool(name)?;
+        let mode = match mode {
+            OpenMode::Removal | OpenMode::Maintenance => mode,
+            _ if !name.starts_with(placement::layers::TRASH) => mode,
+            OpenMode::ReadOnly => OpenMode::Maintenance,
+            _ => return Err(CliError::Plan(LayerError::Trashed(name.clone()).into())),
+        };
         let ticket = self.client.open(name, mode);
         loop {
             match self.admin()? {

@@ -399,6 +399,9 @@ pub enum ConfigError {
         /// Line, column, key and what was expected.
         message: String,
     },
+    /// The file has nothing but white space and comments.
+    #[error("configuration file {0} is empty: it sets no key")]
+    Empty(PathBuf),
     /// A key that has no default is not set.
     #[error("{key} is not set: {meaning}")]
     Missing {
@@ -417,12 +420,41 @@ pub enum ConfigError {
     },
 }
 
+/// Names what a word processor or a web page has put into the line with this byte, as nobody can see it there.
+fn strange_character(text: &str, at: usize) -> Option<String> {
+    let line = text.get(text.get(..at)?.rfind('\n').map_or(0, |end| end + 1)..)?.lines().next()?;
+    line.split('#').next()?.chars().find_map(|c| {
+        let (what, instead) = match c {
+            '\u{a0}' | '\u{202f}' => ("a no-break space", "type an ordinary space"),
+            '\u{200b}'..='\u{200f}' | '\u{feff}' => ("an invisible character", "delete it"),
+            '\u{2018}'..='\u{201f}' => ("a typographic quotation mark", "type \""),
+            _ if c.is_whitespace() && !c.is_ascii() => ("a special space", "type an ordinary one"),
+            _ => return None,
+        };
+        Some(format!("this line has {what} (U+{:04X}): {instead}", u32::from(c)))
+    })
+}
+
 impl ConfigFile {
     /// Reads a file.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
         let text = std::fs::read_to_string(path)
             .map_err(|source| ConfigError::Read { path: path.into(), source })?;
         Self::parse(&text).map_err(|message| ConfigError::Parse { path: path.into(), message })
+    }
+
+    /// The configuration in a file, with `flags` in the place of what they name.
+    pub fn load(path: &Path, flags: Self) -> Result<NodeConfig, ConfigError> {
+        let mut file = Self::read(path)?;
+        file.cluster.merge(flags.cluster);
+        file.node.merge(flags.node);
+        let is_blank = |text: String| text.parse::<toml::Table>().is_ok_and(|table| table.is_empty());
+        match file.resolve() {
+            Err(ConfigError::Missing { .. }) if std::fs::read_to_string(path).is_ok_and(is_blank) => {
+                Err(ConfigError::Empty(path.into()))
+            }
+            config => Ok(NodeConfig { file: Some(path.into()), ..config? }),
+        }
     }
 
     /// Parses the text; the error is for a person.
@@ -433,6 +465,7 @@ impl ConfigFile {
                 .and_then(|span| text.get(span))
                 .filter(|_| error.message().contains("socket address"));
             let why = value.and_then(|value| socket_address(value.trim_matches(['"', '\''])).err());
+            let why = why.or_else(|| strange_character(text, error.span()?.start));
             format!("{error}{}", why.unwrap_or_default()).trim_end().to_string()
         })
     }

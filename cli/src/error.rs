@@ -58,6 +58,14 @@ pub enum CliError {
         /// Its name.
         name: String,
     },
+    /// No image has that name, and one in the trash had it.
+    #[error("image {name} is in the trash, as {entry}")]
+    InTrash {
+        /// Its former name.
+        name: String,
+        /// Its name there.
+        entry: String,
+    },
     /// A request that makes no sense or would do harm. The reason says what can be asked instead.
     #[error("cannot {what}: {why}")]
     Refused {
@@ -426,6 +434,9 @@ impl CliError {
             Self::NotRaw { convert, .. } => format!("{convert}   # or --raw: byte by byte all the same"),
             Self::NotFound { kind: "snapshot", .. } | Self::Plan(control::admin::AdminError::NotFound { kind: "snapshot", .. }) => {
                 "`drystone snap ls` shows what there is".into()
+            }
+            Self::InTrash { entry, .. } => {
+                format!("`drystone trash restore {entry}` brings it back; as {entry} it can also be exported or cloned")
             }
             Self::NotFound { kind: "trash entry", .. } => "`drystone trash ls` shows what there is".into(),
             Self::Plan(control::admin::AdminError::NotEmpty { .. }) => "`drystone image ls --all` shows them, with those in the trash".into(),

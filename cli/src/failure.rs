@@ -29,6 +29,7 @@ pub fn json(error: &CliError) -> serde_json::Value {
     let subject = match error {
         CliError::NotFound { kind, .. }
         | CliError::Plan(Planning::NotFound { kind, .. } | Planning::Exists { kind, .. }) => Some(kind),
+        CliError::InTrash { .. } => Some(&"image"),
         _ => None,
     };
     serde_json::json!({ "error": { "kind": kind(error), "subject": subject, "message": error.to_string(), "hint": error.hint() } })
@@ -37,6 +38,7 @@ pub fn json(error: &CliError) -> serde_json::Value {
 fn kind(error: &CliError) -> Kind {
     match error {
         CliError::NotFound { .. }
+        | CliError::InTrash { .. }
         | CliError::Map(MapError::NotMapped(_))
         | CliError::Survey(IoError::ImageRemoved | IoError::NotFound) => Kind::NotFound,
         CliError::InUse { .. } | CliError::Map(MapError::InUse { .. }) => Kind::InUse,

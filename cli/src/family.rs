@@ -90,28 +90,33 @@ impl Family {
         name_of(image, self.images.get(&image), self.layers.get(&image))
     }
 
+    /// The names of those of these images that exist.
+    pub fn names(&self, images: &[ImageId]) -> Vec<String> {
+        images.iter().filter_map(|id| Some(self.images.get(id)?.name.clone())).collect()
+    }
+
     /// A snapshot's clones, removed ones too.
     pub fn clones_of(&self, snapshot: &Snapshot) -> &[ImageId] {
         self.clones.get(&(snapshot.image, snapshot.lineage.layer)).map_or(&[], Vec::as_slice)
     }
 
-    fn heirs(&self, clones: &[ImageId]) -> Vec<String> {
-        let of = |clone: &ImageId| match self.images.get(clone) {
-            Some(image) => vec![image.name.clone()],
-            None => self
-                .clones
-                .range((*clone, Layer::BASE)..=(*clone, Layer::MAX))
-                .flat_map(|(_, next)| self.heirs(next))
-                .collect(),
+    /// The images that were cloned from an image, or from one of its snapshots, and with `all` their clones, too. A removed one
+    /// is followed by the clones that keep it.
+    pub fn children(&self, image: ImageId, snapshot: Option<Layer>, all: bool) -> Vec<ImageId> {
+        let layers = (image, snapshot.unwrap_or(Layer::BASE))..=(image, snapshot.unwrap_or(Layer::MAX));
+        let with_own = |clone: &ImageId| {
+            let goes_on = all || !self.images.contains_key(clone);
+            std::iter::once(*clone).chain(if goes_on { self.children(*clone, None, all) } else { Vec::new() })
         };
-        clones.iter().flat_map(of).collect()
+        self.clones.range(layers).flat_map(|(_, clones)| clones).flat_map(with_own).collect()
     }
 
     /// A snapshot with its relatives.
     pub fn show(&self, snapshot: &Snapshot) -> ShownSnapshot {
+        let clones = self.children(snapshot.image, Some(snapshot.lineage.layer), false);
         ShownSnapshot {
             hidden: snapshot.hidden || !self.images.contains_key(&snapshot.image),
-            clones: self.heirs(self.clones_of(snapshot)),
+            clones: self.names(&clones),
             ..Self::show_alone(self.name(snapshot.image), snapshot)
         }
     }
@@ -169,6 +174,12 @@ pub struct ShownParent {
     id: Layer,
     /// It or its image was removed.
     pub hidden: bool,
+}
+
+impl std::fmt::Display for ShownParent {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}@{}{}", self.image, self.name, if self.hidden { " (hidden)" } else { "" })
+    }
 }
 
 /// A line of a schedule.

@@ -56,6 +56,19 @@ impl Cluster {
         Ok((image, snapshot.ok_or_else(|| CliError::NotFound { kind: "snapshot", name: spec.to_owned() })?))
     }
 
+    /// The name in `name`, `@name` or `image@name`, where the image is known already.
+    pub fn snapshot_name_in<'a>(&mut self, image: &Image, spec: &'a str) -> Result<&'a str, CliError> {
+        match spec.split_once('@') {
+            Some((other, _)) if !other.is_empty() && self.image(other)?.id != image.id => {
+                Err(CliError::Refused {
+                    what: format!("use '{spec}' here"),
+                    why: format!("it has to be a snapshot of {}", image.name),
+                })
+            }
+            halves => Ok(halves.map_or(spec, |(_, name)| name)),
+        }
+    }
+
     /// An image's snapshot of this name.
     pub fn snapshot_named(&mut self, image: ImageId, name: &str) -> Result<Option<Snapshot>, CliError> {
         match self.get(&layers::snapshot_name_key(image, name))? {

@@ -51,21 +51,33 @@ impl Space {
     pub fn used_bytes(&self) -> u64 {
         self.head_bytes + self.snapshot_bytes.values().sum::<u64>() + self.shared_bytes + self.garbage_bytes
     }
+
+    fn set(&mut self, key: SpaceKey, blocks: u64) {
+        *match key {
+            SpaceKey::Head => &mut self.head_bytes,
+            SpaceKey::Shared => &mut self.shared_bytes,
+            SpaceKey::Garbage => &mut self.garbage_bytes,
+            SpaceKey::Snapshot(layer) => self.snapshot_bytes.entry(layer).or_default(),
+        } = blocks.saturating_mul(BLOCK_BYTES as u64);
+    }
 }
 
 impl Findings {
     /// Of `Question::Space`.
     pub fn space(&self) -> Space {
         let mut space = Space::default();
-        for (key, blocks) in &self.0 {
-            *match SpaceKey::decode(*key) {
-                SpaceKey::Head => &mut space.head_bytes,
-                SpaceKey::Shared => &mut space.shared_bytes,
-                SpaceKey::Garbage => &mut space.garbage_bytes,
-                SpaceKey::Snapshot(layer) => space.snapshot_bytes.entry(layer).or_default(),
-            } = blocks.saturating_mul(BLOCK_BYTES as u64);
-        }
+        self.0.iter().for_each(|(key, blocks)| space.set(SpaceKey::decode(*key), *blocks));
         space
+    }
+
+    /// Of `Question::Space` about the image number 0, which stands for all of a pool. Each has one sum for all its snapshots.
+    pub fn spaces(&self) -> BTreeMap<ImageId, Space> {
+        let mut spaces: BTreeMap<ImageId, Space> = BTreeMap::new();
+        for (key, blocks) in &self.0 {
+            let (image, key) = placement::layers::parse_space_key(*key);
+            spaces.entry(image).or_default().set(key, *blocks);
+        }
+        spaces
     }
 
     /// Of `Question::Blocks`, in order: an object's index, the mask of its blocks, and of those among them that hold data.

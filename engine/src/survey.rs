@@ -5,6 +5,7 @@
 
 use crate::planted::Bug;
 use crate::shared::Shared;
+use placement::layers::{ALL_IMAGES, space_key};
 use placement::pg_of;
 use placement::tree::{difference, flattened};
 use std::collections::BTreeMap;
@@ -26,6 +27,7 @@ impl Shared {
         request: &Header,
     ) -> Result<(Header, Vec<u8>), Status> {
         let (store, settings) = (self.store_ref(at).ok_or(Status::NotActive)?, &self.cluster_settings);
+        let of_all = request.object.image == ALL_IMAGES && request.question() == Question::Space;
         if let Some(layered) = settings.layers.of(request.object.image) {
             layered
                 .record()
@@ -40,15 +42,16 @@ impl Shared {
             return Err(settings.images.unknown(request.object.image));
         }
         let belongs = |object: &ObjectId| {
-            object.image.base() == request.object.image && pg_of(*object, pg_count) == request.pg
+            (of_all || object.image.base() == request.object.image) && pg_of(*object, pg_count) == request.pg
         };
         let (mut cursor, mut found, mut pairs, mut work) =
             (Some(ListCursor(request.block)), Vec::new(), BTreeMap::new(), 0);
-        while let Some(from) = cursor.filter(|_| work < PAGE_BUDGET) {
+        while let Some(from) = cursor.filter(|_| work.max(pairs.len()) < PAGE_BUDGET) {
             cursor = store.list(from, STEP_SLOTS, belongs, &mut found);
             work += 4;
             for entry in found.drain(..).filter(|entry| !entry.tombstone) {
-                work += self.survey_stack(store, entry.object, request.question(), &mut pairs)?.max(1);
+                work +=
+                    self.survey_stack(store, entry.object, request.question(), of_all, &mut pairs)?.max(1);
             }
         }
         let mut reply = request.reply(FrameKind::ListReply, Status::Ok);
@@ -62,10 +65,12 @@ impl Shared {
         store: &SliceStore,
         object: ObjectId,
         question: Question,
+        of_all: bool,
         pairs: &mut BTreeMap<u64, u64>,
     ) -> Result<usize, Status> {
         let mut count = |key: SpaceKey, mask: u32| {
-            *pairs.entry(key.encode()).or_default() += u64::from(mask.count_ones())
+            let key = if of_all { space_key(object.image, key) } else { key.encode() };
+            *pairs.entry(key).or_default() += u64::from(mask.count_ones())
         };
         let masks = |blocks: u32, data: u32| u64::from(blocks) << 32 | u64::from(blocks & data);
         let Some(layered) = self.cluster_settings.layers.of(object.image) else {

@@ -11,6 +11,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use wire::layers::SpaceKey;
 use wire::{ImageId, Layer, NodeId, PoolId, Revision};
 
 /// Prefix of [`Layers`] keys.
@@ -34,6 +35,20 @@ pub const SNAPSHOTS_MAX: u32 = 50_000;
 pub const GAPS_MAX: usize = 1_000;
 /// Ancestors of a clone. Each may cost a read a round trip.
 pub const ANCESTORS_MAX: usize = 64;
+
+/// No image has this number. A survey of its space counts all images of a pool in one pass; nodes know that from 0.4.0 on.
+pub const ALL_IMAGES: ImageId = ImageId(0);
+
+/// A key in the answer to such a survey. Snapshots are not told apart.
+pub fn space_key(image: ImageId, key: SpaceKey) -> u64 {
+    let key = if let SpaceKey::Snapshot(_) = key { SpaceKey::Snapshot(Layer::BASE) } else { key };
+    image.in_layer(Layer(key.encode() as u32)).0
+}
+
+/// The reverse of `space_key`.
+pub fn parse_space_key(key: u64) -> (ImageId, SpaceKey) {
+    (ImageId(key).base(), SpaceKey::decode(ImageId(key).layer().0.into()))
+}
 
 /// An image's key below one of the prefixes, or the prefix of its keys there.
 pub fn key_of(prefix: &str, image: ImageId) -> String {

@@ -1,5 +1,7 @@
 //! `drystone explain`: the map and the nodes' reports in plain words, and what to do.
 
+mod full;
+
 use super::Global;
 use super::pg::PgArg;
 use crate::cluster::Cluster;
@@ -59,7 +61,7 @@ pub fn run(global: &Global, subject: &Subject) -> Result<(), CliError> {
     match subject {
         Subject::Pg { pg: None } => said.pgs(survey, &survey.view.pgs().keys().copied().collect()),
         Subject::Pg { pg: Some(pg) } => said.pg(survey, pg.0)?,
-        Subject::Image { name } => said.image(survey, name)?,
+        Subject::Image { name } => said.image(survey, &cluster.image(name)?.name)?,
         Subject::Node { node: name } => {
             let nodes = survey.view.nodes().values();
             nodes
@@ -70,7 +72,7 @@ pub fn run(global: &Global, subject: &Subject) -> Result<(), CliError> {
             }
         }
         Subject::Slow => said.slow(survey, &links::read(&mut cluster, None)?),
-        Subject::Full => said.full(survey),
+        Subject::Full => said.full(&mut cluster, survey),
     }
     if global.json {
         return output::json(&said);
@@ -375,57 +377,5 @@ impl Explanation {
             ));
         }
         self.say("`drystone attach top` on a client's host shows the latency of each image");
-    }
-
-    fn full(&mut self, survey: &Survey) {
-        let Settings { nearfull_percent, backfillfull_percent, full_percent, .. } = *survey.view.settings();
-        self.say(format!(
-            "the fullest slice decides: status warns at {nearfull_percent}%, recovery stops at {backfillfull_percent}%, writes that need \
-             space fail at {full_percent}%"
-        ));
-        let topology = survey.view.topology();
-        let stats = topology
-            .spots()
-            .iter()
-            .filter_map(|spot| Some((spot.slice, survey.reports.slice(spot.node, spot.slice)?)));
-        let mut slices: Vec<_> = stats
-            .map(|(slice, stat)| (stat.used_bytes.saturating_mul(100) / stat.size_bytes.max(1), slice, stat))
-            .collect();
-        slices.sort_by_key(|(percent, ..)| std::cmp::Reverse(*percent));
-        for (percent, slice, stat) in slices.iter().take(NAMED_MAX) {
-            self.say(format!("  {}: {percent}% of {}", survey.slice_name(*slice), ByteSize(stat.size_bytes)));
-        }
-        for pool in survey.view.pools().values() {
-            let objects: u64 = survey
-                .view
-                .pgs_of_pool(pool.id)
-                .filter_map(|(pg, _)| Some(survey.reports.latest(*pg)?.objects))
-                .sum();
-            let mut images: Vec<_> = survey.images.iter().filter(|image| image.pool == pool.id).collect();
-            images.sort_by_key(|image| std::cmp::Reverse(image.size_bytes));
-            let images: Vec<String> = images
-                .iter()
-                .map(|image| format!("{} ({})", image.name, ByteSize(image.size_bytes)))
-                .collect();
-            let used = ByteSize(objects * survey.reports.object_bytes());
-            self.say(format!(
-                "pool {} holds about {used}, {} times; its largest images: {}",
-                pool.name,
-                pool.copies,
-                some_of(&images)
-            ));
-        }
-        if slices.iter().any(|(.., stat)| stat.erasing) {
-            self.say("removed images are still being erased");
-        }
-        if slices.first().is_some_and(|(percent, ..)| *percent >= nearfull_percent.into()) {
-            self.advise("add disks (`drystone disk add`), remove images, or run fstrim in the guests");
-            for node in survey.view.emptied().union(survey.view.out()) {
-                self.advise(format!(
-                    "put {} back into service: its space is not used",
-                    survey.node_name(*node)
-                ));
-            }
-        }
     }
 }

@@ -62,13 +62,10 @@ impl LocalNode {
 
     /// The node's configuration: the file's, with `flags` in the place of what they name.
     pub fn resolve_with(&self, flags: ConfigFile) -> Result<NodeConfig, CliError> {
-        let mut file = match &self.config {
-            Some(path) => ConfigFile::read(path)?,
-            None => ConfigFile::default(),
-        };
-        file.cluster.merge(flags.cluster);
-        file.node.merge(flags.node);
-        Ok(NodeConfig { file: self.config.clone(), ..file.resolve()? })
+        Ok(match &self.config {
+            Some(path) => ConfigFile::load(path, flags),
+            None => flags.resolve(),
+        }?)
     }
 
     /// The same with these flags alone.

@@ -1,6 +1,8 @@
 //! `drystone image`: virtual disks.
 
+mod children;
 mod clone;
+mod du;
 mod export;
 mod import;
 mod labels;
@@ -41,11 +43,11 @@ pub enum ImageCommand {
   drystone image create vm1 --pool ssd --size 100GiB
   drystone image create db --pool ssd --size 1.5T")]
     Create {
-        /// Its name
+        /// Its name, or POOL/NAME
         name: String,
         /// The pool it lives in
         #[arg(short, long)]
-        pool: String,
+        pool: Option<String>,
         /// Its size, like 100GiB or 1.5T; units are binary (1G = 1GB = 1GiB). Rounded up to 4096 bytes unless it is a multiple of 512
         #[arg(short, long)]
         size: ByteSize,
@@ -57,8 +59,18 @@ pub enum ImageCommand {
     #[command(visible_alias = "list")]
     Ls(show::ListArgs),
     /// Show an image or snapshot, the space that it takes, and who has it open
-    #[command(visible_alias = "du")]
-    Info(show::InfoArgs),
+    Info {
+        /// The image or snapshot
+        #[arg(value_name = "IMAGE[@SNAPSHOT]")]
+        name: String,
+        /// What to ask the nodes
+        #[command(flatten)]
+        ask: show::AskArgs,
+    },
+    /// List the space that all images take, with snapshots, the trash and removed parents; or show one image
+    Du(du::DuArgs),
+    /// List the clones of an image or snapshot
+    Children(children::ChildrenArgs),
     /// Make a new image from a snapshot, at once; it takes space only for what is written to it
     #[command(after_help = "Examples:
   drystone image clone debian@v1 vm2
@@ -189,10 +201,16 @@ pub fn run(global: &Global, command: ImageCommand) -> Result<(), CliError> {
     let cluster = &mut cluster;
     match command {
         ImageCommand::Create { name, pool, size, labels } => {
-            create(global, cluster, &name, &pool, size, &labels)
+            let (pool, name) = crate::names::new_image(&name, pool.as_deref())?;
+            let pool = pool.ok_or_else(|| {
+                crate::cmd::usage_error("image create", "give --pool, or name the image POOL/NAME")
+            })?;
+            create(global, cluster, name, pool, size, &labels)
         }
         ImageCommand::Ls(args) => show::list(global, cluster, &args),
-        ImageCommand::Info(args) => show::info(global, cluster, &args),
+        ImageCommand::Info { name, ask } => show::info(global, cluster, &name, &ask),
+        ImageCommand::Du(args) => du::run(global, cluster, &args),
+        ImageCommand::Children(args) => children::run(global, cluster, &args),
         ImageCommand::Clone { snapshot, to } => clone::clone(global, cluster, &snapshot, &to),
         ImageCommand::Flatten { name, wait } => clone::flatten(global, cluster, &name, wait),
         ImageCommand::Copy { source, to, no_wait } => clone::copy(global, cluster, &source, &to, !no_wait),
@@ -201,9 +219,9 @@ pub fn run(global: &Global, command: ImageCommand) -> Result<(), CliError> {
             if !force {
                 crate::users::check_unused(global, cluster, &image, &format!("rename image {name}"))?;
             }
-            let id = image.id;
-            cluster.apply("the image", &images::reads_rename(id, &new_name), |keys| {
-                images::rename(keys, id, &new_name)
+            let (id, new_name) = (image.id, cluster.name_in_pool_of(&image, &new_name)?);
+            cluster.apply("the image", &images::reads_rename(id, new_name), |keys| {
+                images::rename(keys, id, new_name)
             })?;
             report(global, cluster, id, &format!("image {name} is now {new_name}"))
         }

@@ -155,10 +155,20 @@ fn local_cluster(command: &Command) -> Option<String> {
     ConfigFile::read(&config::find(config)?).ok()?.contacts()
 }
 
+/// Ends the program as the parser does, for wrong usage that it cannot see.
+fn usage_error(command: &str, why: &str) -> CliError {
+    let message = format!("{why}\n\nFor more information, try `drystone {command} --help`.\n");
+    clap::Error::raw(clap::error::ErrorKind::MissingRequiredArgument, message).exit()
+}
+
 /// Runs the command.
 pub fn run(cli: Cli) -> Result<(), CliError> {
     let Cli { mut global, command } = cli;
     global.cluster = global.cluster.or_else(|| local_cluster(&command));
+    dispatch(global.clone(), command).map_err(|error| crate::names::look_in_trash(&global, error))
+}
+
+fn dispatch(global: Global, command: Command) -> Result<(), CliError> {
     match command {
         Command::Cluster(command) => cluster::run(&global, command),
         Command::Node(args) => node::run(&global, *args),

@@ -61,6 +61,19 @@ The images may be in use. A snapshot is what a power cut would have left at that
         #[command(flatten)]
         consent: Consent,
     },
+    /// Give a snapshot another name; a schedule that took it leaves it alone from then on
+    #[command(
+        visible_alias = "mv",
+        after_help = "Example:\n  drystone snap rename vm1@monday before-upgrade"
+    )]
+    Rename {
+        /// The snapshot
+        #[arg(value_name = "IMAGE@SNAPSHOT")]
+        snapshot: String,
+        /// Its new name
+        #[arg(value_name = "[IMAGE@]NAME")]
+        new_name: String,
+    },
     /// Keep a snapshot, and its image, from being removed
     Protect {
         /// The snapshot
@@ -108,6 +121,7 @@ pub fn run(global: &Global, command: SnapCommand) -> Result<(), CliError> {
             found.retain(|snapshot| !snapshot.hidden);
             remove(global, cluster, &format!("{} snapshot(s) of {image}", found.len()), &found, consent)
         }
+        SnapCommand::Rename { snapshot, new_name } => rename(global, cluster, &snapshot, &new_name),
         SnapCommand::Protect { snapshot } => protect(global, cluster, &snapshot, true),
         SnapCommand::Unprotect { snapshot } => protect(global, cluster, &snapshot, false),
         SnapCommand::Rollback { snapshot, consent } => roll_back(global, cluster, &snapshot, consent),
@@ -160,6 +174,17 @@ fn remove(
         }
     }
     report_removal(global, &format!("{what} removed"), &Family::read(cluster)?.staying(going))
+}
+
+fn rename(global: &Global, cluster: &mut Cluster, spec: &str, new: &str) -> Result<(), CliError> {
+    let (image, snapshot) = cluster.snapshot(spec)?;
+    let (id, layer, name) = (image.id, snapshot.lineage.layer, cluster.snapshot_name_in(&image, new)?);
+    let renamed = cluster.change("the snapshot", &snapshots::reads_rename(id, layer, name), |keys| {
+        snapshots::rename(keys, id, layer, name)
+    })?;
+    let shown = Family::read(cluster)?.show(&renamed);
+    let kept = if snapshot.period_s.is_some() { "; its schedule will not remove it" } else { "" };
+    output::either(global, &shown, &format!("snapshot {spec} is now {}{kept}", shown.spec()))
 }
 
 fn protect(global: &Global, cluster: &mut Cluster, spec: &str, protected: bool) -> Result<(), CliError> {

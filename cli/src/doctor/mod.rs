@@ -143,7 +143,7 @@ pub fn examine(host: &Host) -> Vec<Finding> {
 /// Whether the node's configuration fits this host.
 pub fn configuration(path: &Path) -> Vec<Finding> {
     const CHECK: &str = "configuration";
-    let errors = match ConfigFile::read(path).and_then(ConfigFile::resolve) {
+    let errors = match ConfigFile::load(path, ConfigFile::default()) {
         Ok(config) => crate::node::check::all(&config),
         Err(error) => vec![error.into()],
     };

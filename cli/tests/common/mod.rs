@@ -6,6 +6,7 @@
 
 pub mod clients;
 pub mod disk_rig;
+pub mod hints;
 pub mod hosts;
 pub mod restoring;
 pub mod trees;
@@ -174,6 +175,7 @@ pub fn failure(mut command: Command) -> String {
     assert_eq!(output.status.code(), Some(1), "{command:?}: {said}");
     assert!(said.lines().any(|line| line.starts_with("error: ")), "{said}");
     assert!(!said.contains("panicked"), "{said}");
+    hints::check_failure(&command, &said);
     said
 }
 

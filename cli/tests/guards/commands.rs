@@ -1,1 +1,184 @@
 //! Habits from other storage tools work, and errors give advice that helps.
+
+use crate::common::hints::{commands_in, mistake_in};
+use crate::common::{TestCluster, binary, failure, pattern, temp_dir, wait_until};
+use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+const MIB: usize = 1 << 20;
+
+/// Sources that speak to people, without tests.
+fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
+    for path in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
+        let name = path.file_name().unwrap().to_str().unwrap();
+        if name.starts_with('.') || ["target", "test", "tests", "tests.rs", "bench", "sim"].contains(&name) {
+            continue;
+        }
+        if path.is_dir() {
+            sources(&path, found);
+        } else if [".rs", ".md", ".py", ".pm", "alerts.yml"].iter().any(|end| name.ends_with(end)) {
+            found.push(path);
+        }
+    }
+}
+
+#[test]
+fn every_command_that_a_message_or_the_manual_names_is_taken_by_the_parser() {
+    let (mut files, mut count, mut wrong) = (Vec::new(), 0, Vec::new());
+    sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), &mut files);
+    for file in files {
+        let text = std::fs::read_to_string(&file).unwrap();
+        let shipped = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+        let joined: String = shipped.split("\\\n").map(str::trim_start).collect();
+        // A placeholder for the command itself leaves nothing to check.
+        for words in commands_in(&joined).iter().filter(|words| words[0] != "X") {
+            count += 1;
+            wrong.extend(mistake_in(words).map(|mistake| format!("{}: {mistake}", file.display())));
+        }
+    }
+    assert!(count > 400 && wrong.is_empty(), "{count} commands: {wrong:#?}");
+    for line in ["see `drystone image import --forced x`", "try: drystone snap forget a@b"] {
+        assert!(mistake_in(&commands_in(line)[0]).is_some(), "{line}");
+    }
+}
+
+fn by_name(list: Value, name: &str) -> Value {
+    list.as_array()
+        .unwrap()
+        .iter()
+        .find(|line| line["name"] == name)
+        .unwrap_or_else(|| panic!("no {name} in {list}"))
+        .clone()
+}
+
+#[test]
+fn listings_show_all_space_with_the_trash_and_removed_parents_and_explain_names_who_holds_it() {
+    let cluster = TestCluster::with_image(1, 4 * MIB as u64);
+    (0..8).for_each(|nth| drop(cluster.run(&format!("image create empty{nth} --pool p --size 10GiB"))));
+    for nth in 0..4 {
+        cluster.write("i", 0, &pattern(nth, 4 * MIB));
+        cluster.run(&format!("snap create i@{nth}"));
+    }
+    cluster.import("gold", &pattern(5, 3 * MIB));
+    cluster.import("old", &pattern(6, 3 * MIB));
+    for line in [
+        "snap create gold@s",
+        "image clone gold@s child",
+        "snap create child@s",
+        "image clone child@s grandchild",
+    ] {
+        cluster.run(line);
+    }
+    assert_eq!(cluster.names("image children gold"), ["child"]);
+    assert_eq!(cluster.names("image children gold@s --descendants"), ["child", "grandchild"]);
+    assert!(cluster.names("image children i@0").is_empty());
+    cluster.write("child", 0, &pattern(7, MIB));
+    cluster.run("image rm gold --force");
+    cluster.run("trash move old --force");
+
+    let used = |name: &str| {
+        let line = by_name(cluster.data("image du"), name);
+        json!([
+            line["used_bytes"].as_u64().unwrap() / MIB as u64,
+            line["standing"],
+            line["kept_by"],
+            line["was"]
+        ])
+    };
+    assert_eq!(used("i"), json!([16, "live", [], null]));
+    assert_eq!(used("child"), json!([1, "live", [], null]));
+    assert_eq!(used("empty0"), json!([0, "live", [], null]));
+    assert_eq!(used("gold"), json!([3, "removed", ["child"], null]));
+    assert_eq!(used("trash/11"), json!([3, "trashed", [], "old"]));
+    let (all, one) =
+        (by_name(cluster.data("image du --pool p"), "i"), cluster.data("image du i --timeout 60s"));
+    for part in ["used_bytes", "head_bytes", "snapshot_bytes", "shared_bytes"] {
+        assert_eq!(all[part], one["space"][part], "{part}");
+    }
+    wait_until("a list with the space", || {
+        let list = cluster.run("image ls");
+        list.lines().any(|line| line.starts_with("child ") && line.ends_with("1MiB  gold@s (hidden)"))
+    });
+
+    cluster.run("set nearfull 1%");
+    wait_until("advice", || cluster.run("explain full").contains("`drystone image info i`"));
+    let said = cluster.run("explain full");
+    for words in
+        ["i: 16MiB, 12MiB of it in single snapshots", "gold: 3MiB", "kept by child", "`drystone trash ls`"]
+    {
+        assert!(said.contains(words) && !said.contains("empty"), "{words}: {said}");
+    }
+}
+
+#[test]
+fn what_is_in_the_trash_is_said_to_be_there_and_can_be_read_and_cloned() {
+    let (cluster, bytes) = (TestCluster::with_image(1, MIB as u64), pattern(1, MIB));
+    cluster.write("i", 0, &bytes);
+    cluster.run("snap create i@s");
+    cluster.run("trash move i --force");
+    for line in [
+        "image info i",
+        "image export i -",
+        "image export i@s -",
+        "snap create i@t",
+        "image clone p/i@s c",
+        "explain image i",
+    ] {
+        cluster.refuses(line, "not_found", "in the trash");
+        let said = cluster.fails(&line.split(' ').collect::<Vec<_>>());
+        assert!(said.contains("`drystone trash restore trash/1`") && !said.contains("image rm"), "{said}");
+    }
+    cluster.refuses("snap create trash/1@t", "invalid", "in the trash");
+    cluster.run("image clone trash/1@s c");
+    ["trash/1", "trash/1@s", "c"].iter().for_each(|name| assert!(cluster.export(name) == bytes, "{name}"));
+    cluster.run("trash rm i");
+    assert!(cluster.export("c") == bytes);
+    cluster.refuses("image info i", "not_found", "no image named");
+}
+
+#[test]
+fn a_snapshot_is_renamed_and_leaves_its_schedule() {
+    let (cluster, bytes) = (TestCluster::with_image(1, MIB as u64), pattern(1, MIB));
+    cluster.write("i", 0, &bytes);
+    for line in [
+        "snap create i@a",
+        "snap create i@other",
+        "image clone i@a c",
+        "snap rename i@a b",
+        "snap rename i@b i@c",
+    ] {
+        cluster.run(line);
+    }
+    cluster.assert_holds("i@c", &bytes);
+    assert_eq!(cluster.data("image info c --no-space")["parent"]["name"], "c");
+    cluster.refuses("snap rm i@a", "not_found", "i@a");
+    cluster.refuses("snap rename i@c other", "exists", "i@other");
+    cluster.refuses("snap rename i@c c@x", "invalid", "a snapshot of i");
+    for name in ["a/b", &"x".repeat(256), &"x".repeat(2000)] {
+        cluster.refuses(&format!("snap rename i@c {name}"), "invalid", "1 to 255 bytes");
+        cluster.refuses(&format!("snap create i@{name}"), "invalid", "1 to 255 bytes");
+    }
+    cluster.run("snap schedule c --daily 1");
+    wait_until("the schedule's snapshot", || !cluster.names("snap ls c").is_empty());
+    let kept = cluster.data(&format!("snap rename c@{} kept", cluster.names("snap ls c")[0]));
+    assert_eq!((&kept["name"], &kept["period_s"]), (&json!("kept"), &Value::Null));
+}
+
+#[test]
+fn a_configuration_that_is_empty_or_was_pasted_from_a_page_is_said_to_be() {
+    let dir = temp_dir();
+    for (text, cause) in [
+        ("", "is empty"),
+        ("# nothing yet\n", "is empty"),
+        ("[node]\nid =\u{a0}1\n", "a no-break space (U+00A0)"),
+        ("[node]\nhost\u{a0}= \"a\"\n", "a no-break space"),
+        ("[node]\nhost = \u{201c}a\u{201d}\n", "a typographic quotation mark"),
+    ] {
+        let (path, mut check) = (dir.path().join("node.toml"), Command::new(binary()));
+        std::fs::write(&path, text).unwrap();
+        check.args(["node", "--check", "--config"]).arg(&path);
+        let said = failure(check);
+        assert!(said.contains(cause), "{text:?}: {said}");
+    }
+}

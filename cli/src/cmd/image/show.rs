@@ -9,11 +9,18 @@ use crate::error::CliError;
 use crate::family::{Family, Period, ShownImage, ShownSnapshot};
 use crate::output::{self, Table};
 use crate::units::{ByteSize, Seconds};
+use crate::usage;
 use crate::users::{self, Asked, Described, Silence, Silent, Users};
 use control::admin::some_of;
 use placement::layers::Snapshot;
 use placement::{ImageState, ImageUser};
 use serde::Serialize;
+use std::collections::BTreeMap;
+use wire::ImageId;
+
+/// How long the space is counted for `info`, and for a column of the list.
+const INFO_LIMIT: Seconds = Seconds(5);
+const LIST_LIMIT: Seconds = Seconds(1);
 
 /// Which images to list.
 #[derive(clap::Args, Debug)]
@@ -27,26 +34,23 @@ pub struct ListArgs {
     /// Also those in the trash
     #[arg(short, long)]
     all: bool,
-    /// Do not ask the nodes who has images open
+    /// Do not ask the nodes who has images open, or what space they take
     #[arg(long)]
     no_users: bool,
 }
 
-/// What to show.
+/// What to ask the nodes about an image.
 #[derive(clap::Args, Debug)]
-pub struct InfoArgs {
-    /// The image or snapshot
-    #[arg(value_name = "IMAGE[@SNAPSHOT]")]
-    name: String,
+pub struct AskArgs {
     /// Do not ask the nodes how much space it takes
     #[arg(long)]
     no_space: bool,
     /// Do not ask the nodes who has images open
     #[arg(long)]
     no_users: bool,
-    /// Go without those figures after this time
-    #[arg(long, value_name = "TIME", default_value = "5s")]
-    timeout: Seconds,
+    /// Go without those figures after this time [default: 5s, or 5m for all images]
+    #[arg(long, value_name = "TIME")]
+    pub(super) timeout: Option<Seconds>,
 }
 
 /// An image with its users.
@@ -112,9 +116,7 @@ fn asides(users: &Users, shown: &[Shown]) {
 pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> Result<(), CliError> {
     let mut images = ShownImage::all(cluster)?;
     if let Some(name) = &args.pool {
-        if cluster.pools()?.iter().all(|pool| pool.name != *name) {
-            return Err(CliError::NotFound { kind: "pool", name: name.clone() });
-        }
+        cluster.pool(name)?;
         images.retain(|about| about.pool_name == *name);
     }
     images.retain(|about| args.label.iter().all(|wanted| labels::has(&about.labels, wanted)));
@@ -125,9 +127,15 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> R
     if global.json {
         return output::json(&shown);
     }
-    let mut table = Table::new(&["NAME", ">NUMBER", "POOL", ">SIZE", "OPEN BY", "STATE"]);
+    let pools = shown.iter().map(|line| line.about.image.pool).collect();
+    let counted = (!args.no_users).then(|| usage::count(cluster, &pools, LIST_LIMIT));
+    let used: Option<BTreeMap<ImageId, u64>> = match &counted {
+        Some(Ok(all)) => Some(all.iter().map(|used| (used.id, used.used_bytes)).collect()),
+        _ => None,
+    };
+    let mut table = Table::new(&["NAME", ">NUMBER", "POOL", ">SIZE", "OPEN BY", "STATE", ">USED", "PARENT"]);
     for line in &shown {
-        let ShownImage { image, pool_name, .. } = &line.about;
+        let ShownImage { image, pool_name, parent, .. } = &line.about;
         table.row([
             image.name.clone(),
             image.id.to_string(),
@@ -135,9 +143,16 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> R
             ByteSize(image.disk_bytes()).to_string(),
             line.users_in_short(),
             image.state().to_string(),
+            used.as_ref()
+                .and_then(|used| used.get(&image.id))
+                .map_or("?".into(), |bytes| ByteSize(*bytes).to_string()),
+            parent.as_ref().map_or("-".into(), ToString::to_string),
         ]);
     }
     table.print()?;
+    if let Some(Err(_)) = counted {
+        output::aside("the space could not be counted at once: see `drystone image du`");
+    }
     if trashed > 0 {
         output::aside(&format!("{trashed} more in the trash: see `drystone trash ls`"));
     }
@@ -168,14 +183,19 @@ struct Counted {
     frees_bytes: Option<u64>,
 }
 
-pub(super) fn info(global: &Global, cluster: &mut Cluster, args: &InfoArgs) -> Result<(), CliError> {
-    let (image, named) = cluster.resolve(&args.name)?;
+pub(super) fn info(
+    global: &Global,
+    cluster: &mut Cluster,
+    name: &str,
+    args: &AskArgs,
+) -> Result<(), CliError> {
+    let (image, named) = cluster.resolve(name)?;
     let about = ShownImage::one(cluster, image.id)?;
     let all = if named.is_some() { Vec::new() } else { cluster.snapshots(image.id)? };
     let family = (named.is_some() || !all.is_empty()).then(|| Family::read(cluster)).transpose()?;
     let users = users::ask(global, cluster, Some(image.id), asked(args.no_users))?;
     let counted = (!args.no_space)
-        .then(|| ImageSpace::count(cluster, &image, named.as_ref(), args.timeout))
+        .then(|| ImageSpace::count(cluster, &image, named.as_ref(), args.timeout.unwrap_or(INFO_LIMIT)))
         .transpose();
     let (space, space_error) =
         counted.map_or_else(|error| (None, Some(error.to_string())), |space| (space, None));
@@ -187,7 +207,7 @@ pub(super) fn info(global: &Global, cluster: &mut Cluster, args: &InfoArgs) -> R
     };
     let (snapshot, snapshots) = (named.as_ref().and_then(count), all.iter().filter_map(count).collect());
     let info = Info { shown: Shown::new(about, &users), space, space_error, snapshot, snapshots };
-    output::either(global, &info, &info.text(&args.name, named.as_ref()))?;
+    output::either(global, &info, &info.text(name, named.as_ref()))?;
     if !global.json {
         asides(&users, &[info.shown]);
     }
@@ -210,14 +230,7 @@ impl Info<'_> {
             format!("created  {}", date(created_ms)),
         ];
         lines.extend(trashed.iter().map(|trashed| format!("was      {}", trashed.name)));
-        if let Some(parent) = parent {
-            lines.push(format!(
-                "parent   {}@{}{}",
-                parent.image,
-                parent.name,
-                if parent.hidden { " (hidden)" } else { "" }
-            ));
-        }
+        lines.extend(parent.iter().map(|parent| format!("parent   {parent}")));
         lines.extend(flattening.map(|progress| format!("flatten  {progress}")));
         lines.extend((!image.limits.is_none()).then(|| format!("limits   {}", in_words(&image.limits))));
         lines.extend((!schedule.is_empty()).then(|| format!("schedule {}", Period::in_words(schedule))));

@@ -1,17 +1,16 @@
 //! An image's space, counted by its primaries when it is asked for.
 
 use crate::cluster::Cluster;
-use crate::deadline::Deadline;
 use crate::error::CliError;
 use crate::units::{ByteSize, Seconds};
-use client::{IoError, Survey};
+use crate::usage::Counter;
+use client::Survey;
 use placement::layers::Snapshot;
-use placement::{Image, Node, PgRecord, key};
+use placement::{Image, Node};
 use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::collections::BTreeMap;
 use wire::layers::{Question, blocks};
-use wire::{BLOCK_BYTES, Layer, OBJECT_BYTES, PoolId};
+use wire::{BLOCK_BYTES, Layer, OBJECT_BYTES};
 
 /// Copies are not counted.
 #[derive(Serialize)]
@@ -32,24 +31,6 @@ pub(super) struct ImageSpace {
     pub by_snapshot: BTreeMap<Layer, u64>,
 }
 
-fn unknown(why: String) -> CliError {
-    CliError::Refused { what: "count the space".into(), why }
-}
-
-/// Refuses where the map shows that waiting for an answer is in vain.
-fn check_answers(cluster: &mut Cluster, pools: BTreeSet<PoolId>) -> Result<(), CliError> {
-    if let Some(old) = cluster.list::<Node>(key::NODES)?.iter().find(|node| !node.knows_layers()) {
-        return Err(unknown(format!("node {} has version {}", old.id, old.version)));
-    }
-    for pool in pools {
-        if cluster.list::<PgRecord>(&key::pgs_of(pool))?.iter().any(|record| record.primary_session.is_none())
-        {
-            return Err(unknown("not all placement groups serve: see `drystone explain pg`".into()));
-        }
-    }
-    Ok(())
-}
-
 impl ImageSpace {
     /// With a snapshot, the provisioned and inherited bytes are the snapshot's.
     pub(super) fn count(
@@ -59,20 +40,9 @@ impl ImageSpace {
         limit: Seconds,
     ) -> Result<Self, CliError> {
         let ancestors = cluster.ancestors(image.id)?;
-        check_answers(cluster, ancestors.iter().map(|parent| parent.pool).chain([image.pool]).collect())?;
-        let (open, deadline) = (
-            cluster.open_exactly(image, client::OpenMode::Maintenance)?,
-            Deadline::after(Duration::from_secs(limit.0)),
-        );
-        let mut ask =
-            |pool, image, question| match cluster
-                .survey(open, Survey { pool, image, question }, || deadline.passed())
-            {
-                Err(CliError::Survey(IoError::TimedOut)) => {
-                    Err(unknown(format!("no answer within {limit}: see --timeout")))
-                }
-                answer => answer,
-            };
+        let pools = ancestors.iter().map(|parent| parent.pool).chain([image.pool]).collect();
+        let counter = Counter::start(cluster, image, &pools, Node::knows_layers, limit)?;
+        let mut ask = |pool, image, question| counter.ask(cluster, Survey { pool, image, question });
         let space = ask(image.pool, image.id, Question::Space)?.space();
         let provisioned_bytes = snapshot.map_or(image.disk_bytes(), |snapshot| snapshot.disk_bytes);
         let mut inherited: BTreeMap<u64, u32> = BTreeMap::new();

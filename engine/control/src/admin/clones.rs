@@ -48,8 +48,8 @@ pub fn reads_create(new: &NewClone) -> Vec<String> {
 
 /// Makes a clone.
 pub fn create(keys: &Keys, new: &NewClone, now_ms: u64) -> Result<(Image, MetaRequest), AdminError> {
-    let (source, snapshot) =
-        (ready(image_of(keys, new.image)?)?, snapshots::find(keys, new.image, new.layer)?);
+    let (source, snapshot) = (image_of(keys, new.image)?, snapshots::find(keys, new.image, new.layer)?);
+    let source = if source.state() == placement::ImageState::Trashed { source } else { ready(source)? };
     if keys.items.contains_key(restored::RESTORED) {
         return Err(LayerError::Restored.into());
     }

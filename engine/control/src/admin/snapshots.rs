@@ -28,9 +28,12 @@ pub enum LayerError {
     /// The disks may have layers that the records do not know yet.
     #[error("the metadata was restored: run `drystone meta confirm` first")]
     Restored,
-    /// Too long.
-    #[error("a snapshot's name has at most {SNAPSHOT_NAME_BYTES_MAX} bytes")]
-    LongName,
+    /// Not a snapshot's name.
+    #[error(
+        "{0:?} is no valid name: a snapshot's has 1 to {SNAPSHOT_NAME_BYTES_MAX} bytes, no '/', '@' or control characters, and no \
+         spaces at its ends"
+    )]
+    Name(String),
     /// Not a group.
     #[error("a group snapshot names 1 to {GROUP_MAX} images, each once")]
     Group,
@@ -102,8 +105,7 @@ pub fn reads_create(group: &[NewSnapshot]) -> Vec<String> {
             layers::snapshot_name_key(new.image, &new.name),
         ]
     };
-    let valid = group.iter().filter(|new| new.name.len() <= SNAPSHOT_NAME_BYTES_MAX);
-    valid.flat_map(own).chain([key::NODES, restored::RESTORED].map(str::to_owned)).collect()
+    group.iter().flat_map(own).chain([key::NODES, restored::RESTORED].map(str::to_owned)).collect()
 }
 
 /// Takes snapshots of one or several images at one instant.
@@ -119,15 +121,8 @@ pub fn create(
     }
     let (mut draft, mut taken) = (Draft::new(keys), Vec::new());
     for NewSnapshot { image, name, period_s } in group.iter().cloned() {
-        if name.len() > SNAPSHOT_NAME_BYTES_MAX {
-            return Err(LayerError::LongName.into());
-        }
-        check_name(&name)?;
         let (image, mut record, next) = before_next_layer(keys, image)?;
-        let name_key = layers::snapshot_name_key(image.id, &name);
-        if keys.items.contains_key(&name_key) {
-            return Err(AdminError::Exists { kind: "snapshot", name: format!("{}@{name}", image.name) });
-        }
+        let name_key = free_name_key(keys, &image, &name)?;
         if record.snapshots >= SNAPSHOTS_MAX {
             return Err(LayerError::TooManySnapshots(image.name).into());
         }
@@ -149,6 +144,18 @@ pub fn create(
         taken.push(snapshot);
     }
     Ok((taken, draft.finish()))
+}
+
+/// The key of a name that a snapshot may get.
+fn free_name_key(keys: &Keys, image: &Image, name: &str) -> Result<String, AdminError> {
+    if name.len() > SNAPSHOT_NAME_BYTES_MAX || check_name(name).is_err() {
+        return Err(LayerError::Name(name.to_owned()).into());
+    }
+    let key = layers::snapshot_name_key(image.id, name);
+    if keys.items.contains_key(&key) {
+        return Err(AdminError::Exists { kind: "snapshot", name: format!("{}@{name}", image.name) });
+    }
+    Ok(key)
 }
 
 pub(super) fn check_nodes(keys: &Keys) -> Result<(), AdminError> {
@@ -207,6 +214,28 @@ pub fn protect(
     draft.put(key::image(image), &ready(image_of(keys, image)?)?)?;
     draft.put(snapshot.key(), &Snapshot { protected, ..snapshot })?;
     Ok(draft.finish())
+}
+
+/// What `rename` needs to know.
+pub fn reads_rename(image: ImageId, layer: Layer, name: &str) -> Vec<String> {
+    vec![key::image(image), layers::snapshot_key(image, layer), layers::snapshot_name_key(image, name)]
+}
+
+/// Gives a snapshot another name. Somebody wants to keep it, so the schedule that took it does not remove it.
+pub fn rename(
+    keys: &Keys,
+    id: ImageId,
+    layer: Layer,
+    name: &str,
+) -> Result<(Snapshot, MetaRequest), AdminError> {
+    let (mut draft, snapshot, image) =
+        (Draft::new(keys), find(keys, id, layer)?, ready(image_of(keys, id)?)?);
+    draft.rely_on(key::image(id));
+    draft.put(free_name_key(keys, &image, name)?, &layer)?;
+    draft.delete(layers::snapshot_name_key(id, &snapshot.name));
+    let snapshot = Snapshot { name: name.to_owned(), period_s: None, ..snapshot };
+    draft.put(snapshot.key(), &snapshot)?;
+    Ok((snapshot, draft.finish()))
 }
 
 /// Hides a snapshot and frees its name. The cluster does the rest once no clone needs it.

@@ -1,0 +1,114 @@
+//! `drystone explain full`: the fullest slices, and the images, snapshots and trash that take the space.
+
+use super::{Explanation, NAMED_MAX};
+use crate::cluster::Cluster;
+use crate::cmd::image::last_word;
+use crate::survey::Survey;
+use crate::units::{ByteSize, Seconds};
+use crate::usage::{self, Standing, Used};
+use placement::{Pool, Settings};
+
+/// How long the nodes may take to count a pool.
+const COUNT_LIMIT: Seconds = Seconds(30);
+/// Snapshots, trash or removed parents are worth advice from this share of a pool's data on, in percent.
+const NOTABLE_PERCENT: u64 = 10;
+
+impl Explanation {
+    pub(super) fn full(&mut self, cluster: &mut Cluster, survey: &Survey) {
+        let Settings { nearfull_percent, backfillfull_percent, full_percent, .. } = *survey.view.settings();
+        self.say(format!(
+            "the fullest slice decides: status warns at {nearfull_percent}%, background work stops at {backfillfull_percent}%, writes \
+             that need space fail at {full_percent}%"
+        ));
+        let topology = survey.view.topology();
+        let stats = topology
+            .spots()
+            .iter()
+            .filter_map(|spot| Some((spot.slice, survey.reports.slice(spot.node, spot.slice)?)));
+        let mut slices: Vec<_> = stats
+            .map(|(slice, stat)| (stat.used_bytes.saturating_mul(100) / stat.size_bytes.max(1), slice, stat))
+            .collect();
+        slices.sort_by_key(|(percent, ..)| std::cmp::Reverse(*percent));
+        for (percent, slice, stat) in slices.iter().take(NAMED_MAX) {
+            self.say(format!("  {}: {percent}% of {}", survey.slice_name(*slice), ByteSize(stat.size_bytes)));
+        }
+        let is_short = slices.first().is_some_and(|(percent, ..)| *percent >= nearfull_percent.into());
+        for pool in survey.view.pools().values() {
+            match usage::count(cluster, &[pool.id].into(), COUNT_LIMIT) {
+                Ok(all) => self.pool(pool, all, is_short),
+                Err(error) => {
+                    let objects = survey
+                        .view
+                        .pgs_of_pool(pool.id)
+                        .filter_map(|(pg, _)| Some(survey.reports.latest(*pg)?.objects));
+                    let used = ByteSize(objects.sum::<u64>() * survey.reports.object_bytes());
+                    self.say(format!(
+                        "pool {} holds about {used}, {} times; {error}",
+                        pool.name, pool.copies
+                    ));
+                }
+            }
+        }
+        if slices.iter().any(|(.., stat)| stat.erasing) {
+            self.say("removed images are still being erased");
+        }
+        if is_short {
+            self.advise("add disks (`drystone disk add`), or remove images: `drystone image du` lists what each takes");
+            self.advise("run fstrim in the guests; it frees what no snapshot or parent has");
+            for node in survey.view.emptied().union(survey.view.out()) {
+                self.advise(format!(
+                    "put {} back into service: its space is not used",
+                    survey.node_name(*node)
+                ));
+            }
+        }
+    }
+
+    fn pool(&mut self, pool: &Pool, mut all: Vec<Used>, is_short: bool) {
+        all.retain(|used| used.used_bytes > 0);
+        all.sort_by_key(|used| std::cmp::Reverse(used.used_bytes));
+        let total: u64 = all.iter().map(|used| used.used_bytes).sum();
+        self.say(format!("pool {} holds {}, {} times", pool.name, ByteSize(total), pool.copies));
+        for used in all.iter().take(NAMED_MAX) {
+            let snapshots = (used.snapshot_bytes > 0)
+                .then(|| format!("{} of it in single snapshots", ByteSize(used.snapshot_bytes)));
+            let shared = (used.shared_bytes > 0)
+                .then(|| format!("{} shared with snapshots", ByteSize(used.shared_bytes)));
+            let parts: Vec<String> =
+                [Some(ByteSize(used.used_bytes).to_string()), snapshots, shared, used.note()]
+                    .into_iter()
+                    .flatten()
+                    .collect();
+            self.say(format!("  {}: {}", used.name, parts.join(", ")));
+        }
+        let mut offer = |what: &str, bytes: &dyn Fn(&Used) -> u64, step: &dyn Fn(&Used) -> String| {
+            let sum: u64 = all.iter().map(bytes).sum();
+            let Some(most) =
+                all.iter().max_by_key(|used| bytes(used)).filter(|_| sum > total / 100 * NOTABLE_PERCENT)
+            else {
+                return;
+            };
+            self.say(format!("  {what} {} in all", ByteSize(sum)));
+            if is_short {
+                self.advise(step(most));
+            }
+        };
+        let of = |standing| move |used: &Used| if used.standing == standing { used.used_bytes } else { 0 };
+        offer(
+            "snapshots hold",
+            &|used| if used.standing == Standing::Live { used.snapshot_bytes + used.shared_bytes } else { 0 },
+            &|most| {
+                format!(
+                    "remove snapshots: `drystone image info {}` says what each would free",
+                    last_word(&most.name)
+                )
+            },
+        );
+        offer("the trash holds", &of(Standing::Trashed), &|_| {
+            "remove what nobody needs from the trash: see `drystone trash ls`".into()
+        });
+        offer("removed parents hold", &of(Standing::Removed), &|_| {
+            "a removed parent goes with its last clone: `drystone snap ls` shows which keep it".into()
+        });
+    }
+}

@@ -1,0 +1,82 @@
+//! What the name of an image means. Names are unique in a cluster, so `pool/image` only adds a check of the pool.
+
+use crate::cluster::Cluster;
+use crate::cmd::Global;
+use crate::error::CliError;
+use placement::layers::{self, ImageOptions, TRASH};
+use placement::{Image, Pool, key};
+use wire::ImageId;
+
+/// The pool and the name of an image that is to be made, from its name and the flag for its pool.
+pub fn new_image<'a>(name: &'a str, flag: Option<&'a str>) -> Result<(Option<&'a str>, &'a str), CliError> {
+    match (name.split_once('/'), flag) {
+        (Some((pool, _)), Some(flag)) if pool != flag => Err(CliError::Refused {
+            what: format!("make image {name} in pool {flag}"),
+            why: "before a '/' stands the pool, and an image's own name has none".into(),
+        }),
+        (Some((pool, name)), _) => Ok((Some(pool), name)),
+        (None, _) => Ok((flag, name)),
+    }
+}
+
+/// Says so if the image that was not found is in the trash.
+pub fn look_in_trash(global: &Global, error: CliError) -> CliError {
+    let CliError::NotFound { kind: "image", name } = &error else { return error };
+    let name = name.split('@').next().and_then(|image| image.rsplit('/').next()).unwrap_or(name);
+    let all = Cluster::connect(global).and_then(|mut cluster| cluster.list::<ImageOptions>(layers::OPTIONS));
+    let had_it =
+        |options: &&ImageOptions| options.trashed.as_ref().is_some_and(|trashed| trashed.name == name);
+    match all.iter().flatten().rfind(had_it) {
+        Some(options) => {
+            CliError::InTrash { name: name.to_owned(), entry: format!("{TRASH}{}", options.image) }
+        }
+        None => error,
+    }
+}
+
+impl Cluster {
+    /// A pool by name.
+    pub fn pool(&mut self, name: &str) -> Result<Pool, CliError> {
+        let found = self.pools()?.into_iter().find(|pool| pool.name == name);
+        found.ok_or_else(|| CliError::NotFound { kind: "pool", name: name.to_owned() })
+    }
+
+    /// An image by `name`, `pool/name` or `trash/number`.
+    pub fn image(&mut self, name: &str) -> Result<Image, CliError> {
+        if name.contains('@') {
+            let why = "it names a snapshot: see `drystone snap --help`".into();
+            return Err(CliError::Refused { what: format!("use '{name}' as an image"), why });
+        }
+        let missing = || CliError::NotFound { kind: "image", name: name.to_owned() };
+        if let Some((id, _)) = self.get::<ImageId>(&key::image_name(name))? {
+            return self.get(&key::image(id))?.map(|(image, _)| image).ok_or_else(missing);
+        }
+        let (pool, own) = name.split_once('/').filter(|(_, own)| !own.contains('/')).ok_or_else(missing)?;
+        let image = self
+            .image(own)
+            .map_err(|error| if matches!(error, CliError::NotFound { .. }) { missing() } else { error })?;
+        self.check_pool(&image, pool, name).map(|()| image)
+    }
+
+    fn check_pool(&mut self, image: &Image, pool: &str, name: &str) -> Result<(), CliError> {
+        match self.get::<Pool>(&key::pool(image.pool))? {
+            Some((own, _)) if own.name != pool => Err(CliError::Refused {
+                what: format!("use '{name}'"),
+                why: format!("image {} is in pool {}", image.name, own.name),
+            }),
+            _ => Ok(()),
+        }
+    }
+
+    /// `image` or `image@snapshot`, as clients name it.
+    pub fn without_pool(&mut self, spec: &str) -> Result<String, CliError> {
+        let (image, snapshot) = spec.split_at(spec.find('@').unwrap_or(spec.len()));
+        Ok(if image.contains('/') { self.image(image)?.name + snapshot } else { spec.to_owned() })
+    }
+
+    /// A new name for an image, which stays in its pool.
+    pub fn name_in_pool_of<'a>(&mut self, image: &Image, name: &'a str) -> Result<&'a str, CliError> {
+        let Some((pool, own)) = name.split_once('/') else { return Ok(name) };
+        self.check_pool(image, pool, name).map(|()| own)
+    }
+}
