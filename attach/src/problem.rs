@@ -37,6 +37,9 @@ pub enum Problem {
     /// The image is no more.
     #[error("the image was removed")]
     Removed,
+    /// The snapshot that is served is no more.
+    #[error("the snapshot was removed")]
+    SnapshotRemoved,
     /// The pool is full.
     #[error("no space left in the pool")]
     NoSpace,
@@ -77,7 +80,7 @@ impl Problem {
             | Self::NoContext => EINVAL,
             Self::Overflow => EOVERFLOW,
             Self::WriteBehindEnd { .. } | Self::NoSpace => ENOSPC,
-            Self::Removed => ESHUTDOWN,
+            Self::Removed | Self::SnapshotRemoved => ESHUTDOWN,
             Self::Io(_) | Self::Submit(_) => EIO,
         }
     }

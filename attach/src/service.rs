@@ -88,6 +88,7 @@ impl Storage for Attached<'_> {
     fn size(&self) -> Result<u64, Problem> {
         match self.client.info(self.image) {
             Some(info) if !info.removed => Ok(info.disk_bytes),
+            _ if self.client.snapshot_of(self.image).is_some() => Err(Problem::SnapshotRemoved),
             _ => Err(Problem::Removed),
         }
     }

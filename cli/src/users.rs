@@ -5,7 +5,8 @@ use crate::cmd::Global;
 use crate::deadline::Stopwatch;
 use crate::error::CliError;
 use client::AdminError;
-use placement::{Image, ImageUser, Node, USERS, key, users_of};
+use placement::layers::Snapshot;
+use placement::{Access, Image, ImageUser, Node, USERS, key, users_of};
 use reactor::CloseReason;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -276,10 +277,55 @@ pub fn check_unused(
     image: &Image,
     what: &str,
 ) -> Result<(), CliError> {
+    check_users(global, cluster, image, what, |_| true)
+}
+
+/// The same for an import, which has no `--force` and does not disturb those who read only snapshots.
+pub fn check_importable(global: &Global, cluster: &mut Cluster, image: &Image) -> Result<(), CliError> {
+    let what = format!("import into image {}", image.name);
+    let mut checked = check_users(global, cluster, image, &what, |user| user.access != Some(Access::Snapshots));
+    if let Err(CliError::InUse { why, .. }) = &mut checked {
+        why.may_force = false;
+    }
+    checked
+}
+
+/// Who reads any of these snapshots, as far as the nodes that answer know.
+pub fn readers(global: &Global, cluster: &mut Cluster, snapshots: &[Snapshot]) -> Result<Vec<ImageUser>, CliError> {
+    let wanted: BTreeSet<_> = snapshots.iter().map(|snapshot| (snapshot.image, snapshot.lineage.layer)).collect();
+    let (Some((first, _)), Some((last, _))) = (wanted.first(), wanted.last()) else { return Ok(Vec::new()) };
+    let watch = Stopwatch::start();
+    loop {
+        let found = ask(global, cluster, (first == last).then_some(*first), Asked::Live)?;
+        let mut users: Vec<ImageUser> = found.by_image.into_values().flat_map(BTreeMap::into_values).collect();
+        users.retain(|user| user.snapshots.iter().any(|layer| wanted.contains(&(user.image, *layer))));
+        if users.is_empty() || watch.elapsed() >= CLOSING_LIMIT {
+            return Ok(users);
+        }
+        cluster.wait_for_change()?;
+    }
+}
+
+/// Refuses to go on with `what` while somebody is known to read one of these snapshots.
+pub fn check_unread(global: &Global, cluster: &mut Cluster, snapshots: &[Snapshot], what: &str) -> Result<(), CliError> {
+    let users = readers(global, cluster, snapshots)?;
+    let Some(first) = users.first() else { return Ok(()) };
+    let image = cluster.image_by_id(first.image)?.name;
+    let why = InUse { image, users, silent: Vec::new(), may_force: true };
+    Err(CliError::InUse { what: what.to_owned(), why })
+}
+
+fn check_users(
+    global: &Global,
+    cluster: &mut Cluster,
+    image: &Image,
+    what: &str,
+    matters: impl Fn(&ImageUser) -> bool,
+) -> Result<(), CliError> {
     let watch = Stopwatch::start();
     loop {
         let found = ask(global, cluster, Some(image.id), Asked::All)?;
-        let users: Vec<ImageUser> = found.of(image.id).cloned().collect();
+        let users: Vec<ImageUser> = found.of(image.id).filter(|user| matters(user)).cloned().collect();
         let (silent, down): (Vec<Silent>, Vec<Silent>) =
             found.silent.into_iter().partition(Silent::may_hide_users);
         if users.is_empty() && silent.is_empty() {
@@ -311,6 +357,8 @@ mod tests {
             address: "10.0.0.7:41234".parse().unwrap(),
             node: NodeId(2),
             since_ms: wall_ms() - 180_000,
+            access: None,
+            snapshots: Vec::new(),
             program,
         }
     }

@@ -9,14 +9,14 @@ mod strangers;
 use crate::error::AdminError;
 use crate::frames::{self, Identity};
 use crate::wait::Wait;
-use placement::{Introduction, Program, key};
+use placement::{Handle, Introduction, Program, key};
 use quorum_probe::QuorumProbe;
 use reactor::{CloseReason, ConnId, Env, Frame, Framing, Mono};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use strangers::Strangers;
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
-use wire::{ClusterId, FrameKind, HeaderError, ImageId, Revision, Status};
+use wire::{ClusterId, FrameKind, HeaderError, Revision, Status};
 
 /// Longest pause after every address was tried once; doubles with each round, up to `ROUND_PAUSE_MAX_MS`.
 const ROUND_PAUSE_MIN_MS: u64 = 20;
@@ -333,7 +333,7 @@ impl Control {
 
     /// Sets what nodes are told of this program.
     pub(crate) fn set_program(&mut self, program: Program) {
-        self.introduction = Some(Introduction { program, images: Vec::new() });
+        self.introduction = Some(Introduction { program, images: Vec::new(), handles: Vec::new() });
     }
 
     /// This program, as nodes are told.
@@ -343,11 +343,13 @@ impl Control {
     }
 
     /// Sets which images nodes are told to be open. To be followed by `want`.
-    pub(crate) fn set_images(&mut self, images: Vec<ImageId>) {
+    pub(crate) fn set_images(&mut self, handles: Vec<Handle>) {
         if let Some(introduction) = &mut self.introduction
-            && introduction.images != images
+            && introduction.handles != handles
         {
-            introduction.images = images;
+            introduction.images = handles.iter().map(|handle| handle.0).collect();
+            introduction.images.dedup();
+            introduction.handles = handles;
             self.introduced = false;
         }
     }

@@ -64,7 +64,7 @@ pub struct ClientCore {
     /// When the lease of whoever holds images is renewed.
     pub(crate) lease_due: Mono,
     /// Subscriptions of open images, each with the image that this client counts as a user of.
-    pub(crate) open_keys: BTreeMap<ImageHandle, (Option<ImageId>, Vec<String>)>,
+    pub(crate) open_keys: BTreeMap<ImageHandle, (Option<placement::Handle>, Vec<String>)>,
     pub(crate) watch: Option<Watch>,
     pub(crate) askers: BTreeMap<u64, Asker>,
     pub(crate) admin_done: VecDeque<AdminDone>,

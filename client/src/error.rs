@@ -33,8 +33,8 @@ pub enum SubmitError {
     /// The handle is closed or was never given out.
     #[error("image is not open")]
     NotOpen,
-    /// The image has been removed from the cluster.
-    #[error("image was removed")]
+    /// The image, or the snapshot that is open, has been removed from the cluster.
+    #[error("the image or snapshot was removed")]
     ImageRemoved,
     /// The image was opened for reading only, or deletion of objects was not asked for at `open`.
     #[error("operation is not allowed by the mode the image was opened with")]
@@ -62,8 +62,8 @@ pub enum IoError {
     /// The node does not know the object, image or pool.
     #[error("not found")]
     NotFound,
-    /// The image was removed from the cluster meanwhile.
-    #[error("image was removed")]
+    /// The image, or the snapshot that is open, was removed from the cluster meanwhile.
+    #[error("the image or snapshot was removed")]
     ImageRemoved,
     /// Any other refusal.
     #[error("refused: {0}")]

@@ -519,7 +519,7 @@ impl Io {
                     }
                     if let Some(layer) = image.snapshot {
                         image.removed |=
-                            map.snapshot(image.id, layer).is_none() || image.mode.admits(now).is_err();
+                            map.snapshot(image.id, layer).is_none() || image.mode.admits_at(now, Some(layer)).is_err();
                         continue;
                     }
                     if now.size_bytes < image.size_bytes && image.mode != OpenMode::Removal {

@@ -5,7 +5,7 @@ use crate::error::AdminError;
 use crate::hold::{Aim, Tenure};
 use crate::op::{AdminDone, AdminTicket, ImageHandle};
 use crate::options::OpenMode;
-use placement::{Image, key, layers};
+use placement::{Handle, Image, key, layers};
 use reactor::{Env, Mono};
 use wire::control::{KeyValue, MetaReply, MetaRequest};
 use wire::{ImageId, Layer};
@@ -43,8 +43,8 @@ fn exact<'a>(reply: &'a MetaReply, key: &str) -> Option<&'a KeyValue> {
 }
 
 /// The image, if opening it so makes this client one of its users.
-fn used(id: ImageId, mode: OpenMode) -> Option<ImageId> {
-    (mode != OpenMode::Maintenance).then_some(id)
+fn used(id: ImageId, snapshot: Option<Layer>, mode: OpenMode) -> Option<Handle> {
+    (mode != OpenMode::Maintenance).then_some(Handle(id, snapshot, mode.writes()))
 }
 
 impl ClientCore {
@@ -152,7 +152,7 @@ impl ClientCore {
                 let item = item.ok_or(AdminError::NotFound)?;
                 let image = serde_json::from_str::<Image>(&item.value)
                     .map_err(|_| AdminError::Malformed { key: item.key.clone() })?;
-                opening.mode.admits(&image)?;
+                opening.mode.admits_at(&image, opening.snapshot)?;
                 let mut keys = vec![
                     key::image(image.id),
                     key::hold(image.id),
@@ -173,7 +173,7 @@ impl ClientCore {
     /// Subscribes to what open images, images being opened and the watch need.
     pub(crate) fn want_keys(&mut self, env: &mut dyn Env) {
         let opening = self.openings.iter().filter_map(|opening| match &opening.stage {
-            Stage::Subscribed { id, keys } => Some((used(*id, opening.mode), keys)),
+            Stage::Subscribed { id, keys } => Some((used(*id, opening.snapshot, opening.mode), keys)),
             _ => None,
         });
         let open = self.open_keys.values().map(|(id, keys)| (*id, keys)).chain(opening);
@@ -212,7 +212,7 @@ impl ClientCore {
             let result = self.usable(id, snapshot, mode);
             let opened = result.as_ref().ok().map(|(handle, aim)| (*handle, *aim));
             if let Some((handle, aim)) = opened {
-                self.open_keys.insert(handle, (used(id, mode), keys));
+                self.open_keys.insert(handle, (used(id, snapshot, mode), keys));
                 if let Some(aim) = aim {
                     self.start_taking(env, ticket, (id, handle), aim, deadline, tenure);
                     continue;
@@ -233,7 +233,7 @@ impl ClientCore {
         mode: OpenMode,
     ) -> Result<(ImageHandle, Option<Aim>), AdminError> {
         let image = self.map.image(id).ok_or(AdminError::NotFound)?;
-        mode.admits(image)?;
+        mode.admits_at(image, snapshot)?;
         if snapshot.is_some_and(|layer| self.map.snapshot(id, layer).is_none()) {
             return Err(AdminError::NotFound);
         }

@@ -63,6 +63,11 @@ impl OpenMode {
         !matches!(self, Self::ReadOnly | Self::Maintenance)
     }
 
+    /// Whether an image or one of its snapshots can be used in this mode. An import changes no snapshot.
+    pub(crate) fn admits_at(self, image: &Image, snapshot: Option<wire::Layer>) -> Result<(), AdminError> {
+        if snapshot.is_some() && image.state() == ImageState::Importing { Ok(()) } else { self.admits(image) }
+    }
+
     /// Whether an image can be used in this mode.
     pub(crate) fn admits(self, image: &Image) -> Result<(), AdminError> {
         match (image.state(), self) {

@@ -234,6 +234,7 @@ impl DataCore {
             revision,
             compacting: self.shared.compaction_progress(),
             unusable: self.shared.cluster_settings.layers.unusable(),
+            ..Seen::default()
         }));
     }
 }

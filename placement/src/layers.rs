@@ -12,7 +12,7 @@
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::layers::SpaceKey;
-use wire::{ImageId, Layer, NodeId, PoolId, Revision};
+use wire::{HoldNumber, ImageId, Layer, NodeId, PoolId, Revision};
 
 /// Prefix of [`Layers`] keys.
 pub const LAYERS: &str = "/layers/";
@@ -171,6 +171,18 @@ pub struct Snapshot {
     /// It came by a stream: the identity of the snapshot that it is a copy of.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<String>,
+    /// A command took it for its own use. The cluster removes it when nobody reads it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub temporary: bool,
+    /// `image send` took it for this target, and will remove it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sent_to: Option<String>,
+    /// `image send` brought it from this source, and may prune it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sent_from: Option<String>,
+    /// The clocks of source and target disagreed when it was taken: `created_ms` may be wrong.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub undated: bool,
 }
 
 impl Snapshot {
@@ -210,6 +222,20 @@ pub struct ImageOptions {
     /// A stream is being applied to it, or was cut off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub receiving: Option<Receiving>,
+    /// `image send` keeps it as a copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy_of: Option<CopyOf>,
+}
+
+/// How `image send` left an image.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CopyOf {
+    /// The image that it is a copy of: see `Snapshot::sent_from`.
+    pub source: String,
+    /// The snapshot that it was equal to.
+    pub layer: Layer,
+    /// The number of its `Hold`, which rises when a machine attaches it for writing.
+    pub hold: HoldNumber,
 }
 
 /// How far the import of a stream has come.
@@ -219,6 +245,9 @@ pub struct Receiving {
     pub owner: u64,
     /// The identities of the stream's base and snapshot.
     pub stream: String,
+    /// The name of that snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<String>,
     /// All of the stream up to this byte of the image is durable.
     pub reached_bytes: u64,
     /// Where that is.
@@ -262,4 +291,7 @@ pub struct Seen {
     /// Some of the images that it cannot serve, because a record of their layers is missing or damaged.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unusable: BTreeSet<ImageId>,
+    /// The scheduled and temporary snapshots that its clients have open.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub read: BTreeSet<(ImageId, Layer)>,
 }

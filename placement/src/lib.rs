@@ -28,4 +28,4 @@ pub use fair::TOLERANCE_PERCENT;
 pub use hold::{Hold, Successor};
 pub use map::*;
 pub use topology::{Spot, Topology};
-pub use users::{ImageUser, Introduction, Program, USERS, user_key, users_of};
+pub use users::{Access, Handle, ImageUser, Introduction, Program, USERS, user_key, users_of};

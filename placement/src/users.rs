@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
-use wire::{ImageId, NodeId, SessionId};
+use wire::{ImageId, Layer, NodeId, SessionId};
 
 /// Prefix of [`ImageUser`] keys. Every answer begins with this very key, whose value is the number of the node that
 /// answers: a node that does not know the prefix finds nothing in the store.
@@ -39,6 +39,25 @@ pub struct Introduction {
     pub program: Program,
     /// The images that it has open, or is opening.
     pub images: Vec<ImageId>,
+    /// How it has them open. Clients before 0.4.0 do not say.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub handles: Vec<Handle>,
+}
+
+/// An open image, the snapshot if it is one, and whether it may be written. A tuple, as a thousand must fit into one message.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Handle(pub ImageId, pub Option<Layer>, pub bool);
+
+/// The most that a client can do with an image.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Access {
+    /// It has only snapshots open.
+    Snapshots,
+    /// It reads the image itself.
+    Read,
+    /// It may write.
+    Write,
 }
 
 /// A client that has an image open.
@@ -54,6 +73,12 @@ pub struct ImageUser {
     pub node: NodeId,
     /// Since when that node knows of it, milliseconds since 1970: for people.
     pub since_ms: u64,
+    /// What it can do; clients and nodes before 0.4.0 do not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub access: Option<Access>,
+    /// The snapshots that it has open.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub snapshots: Vec<Layer>,
     /// What it says of itself; older clients say nothing.
     #[serde(default, flatten, skip_serializing_if = "Option::is_none")]
     pub program: Option<Program>,

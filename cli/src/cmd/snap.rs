@@ -49,6 +49,9 @@ The images may be in use. A snapshot is what a power cut would have left at that
         /// The snapshots
         #[arg(required = true, value_name = "IMAGE@SNAPSHOT")]
         snapshots: Vec<String>,
+        /// Remove them even while somebody reads them: the reader gets errors
+        #[arg(long)]
+        force: bool,
         /// Whether to ask
         #[command(flatten)]
         consent: Consent,
@@ -57,6 +60,9 @@ The images may be in use. A snapshot is what a power cut would have left at that
     Purge {
         /// The image
         image: String,
+        /// Remove them even while somebody reads them: the reader gets errors
+        #[arg(long)]
+        force: bool,
         /// Whether to ask
         #[command(flatten)]
         consent: Consent,
@@ -107,19 +113,19 @@ pub fn run(global: &Global, command: SnapCommand) -> Result<(), CliError> {
         SnapCommand::Diff(args) => diff::run(global, cluster, &args),
         SnapCommand::Create { snapshots } => create(global, cluster, &snapshots),
         SnapCommand::Ls { image } => tree::run(global, cluster, image.as_deref()),
-        SnapCommand::Rm { mut snapshots, consent } => {
+        SnapCommand::Rm { mut snapshots, force, consent } => {
             snapshots.sort();
             snapshots.dedup();
             let found = snapshots
                 .iter()
                 .map(|spec| Ok(cluster.snapshot(spec)?.1))
                 .collect::<Result<Vec<_>, CliError>>()?;
-            remove(global, cluster, &format!("snapshot {}", some_of(&snapshots)), &found, consent)
+            remove(global, cluster, &format!("snapshot {}", some_of(&snapshots)), &found, force, consent)
         }
-        SnapCommand::Purge { image, consent } => {
+        SnapCommand::Purge { image, force, consent } => {
             let mut found = cluster.image(&image).and_then(|image| cluster.snapshots(image.id))?;
             found.retain(|snapshot| !snapshot.hidden);
-            remove(global, cluster, &format!("{} snapshot(s) of {image}", found.len()), &found, consent)
+            remove(global, cluster, &format!("{} snapshot(s) of {image}", found.len()), &found, force, consent)
         }
         SnapCommand::Rename { snapshot, new_name } => rename(global, cluster, &snapshot, &new_name),
         SnapCommand::Protect { snapshot } => protect(global, cluster, &snapshot, true),
@@ -147,6 +153,7 @@ fn remove(
     cluster: &mut Cluster,
     what: &str,
     going: &[Snapshot],
+    force: bool,
     consent: Consent,
 ) -> Result<(), CliError> {
     let family = Family::read(cluster)?;
@@ -162,6 +169,9 @@ fn remove(
         format!("remove {what}"),
         "data that nothing else has is destroyed; that cannot be undone".into(),
     );
+    if !force {
+        users::check_unread(global, cluster, going, &plan.what)?;
+    }
     plan.effects.extend(family.staying(going).iter().map(ShownSnapshot::stays));
     if !consent.given(global, &plan)? {
         return Ok(());

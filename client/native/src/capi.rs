@@ -362,7 +362,7 @@ pub unsafe extern "C" fn drystone_size(
         let info =
             client.client.info(handle).ok_or_else(|| Failure::new(libc::EBADF, "image is not open"))?;
         if info.removed {
-            return Err(Failure::new(libc::ESTALE, "image was removed"));
+            return Err(Failure::new(libc::ESTALE, "the image or snapshot was removed"));
         }
         // SAFETY: not null, and writable by the interface's rules.
         unsafe { size_bytes.write(info.size_bytes) };
@@ -626,7 +626,7 @@ pub extern "C" fn drystone_strerror(result: c_int) -> *const c_char {
         libc::E2BIG => c"longer than 32 MiB",
         libc::ERANGE => c"range ends behind the end of the image",
         libc::EBADF => c"image is not open",
-        libc::ESTALE => c"image was removed",
+        libc::ESTALE => c"the image or snapshot was removed",
         libc::EBUSY => c"image is in use by another client, or its import has not ended",
         libc::ENOLCK => c"another client has taken the image",
         libc::EACCES => c"not allowed by the mode the image was opened with",

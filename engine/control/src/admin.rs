@@ -6,6 +6,7 @@
 //! Use: submit a `MetaRequest::Range` for every prefix that `reads_*` names, collect the answers in
 //! `Keys`, call the function, submit its transaction.
 
+pub mod backups;
 pub mod change;
 pub mod clones;
 pub mod disks;

@@ -27,7 +27,7 @@ pub(crate) struct Barrier {
     told: Revision,
     settled: Revision,
     /// What the node has to say.
-    own: Seen,
+    pub(crate) own: Seen,
     /// The revision written last, and until when it is not repeated.
     written: (Revision, Mono),
     pub(crate) in_flight: bool,

@@ -312,6 +312,9 @@ impl ControlCore {
         }
         if self.steward.is_due(now) && self.mirror.is_ready() {
             let (roster, leads) = (self.roster(), self.director.is_leading());
+            self.barrier.own.read = crate::readers::to_list(&self.view.layers, self.server.open_snapshots());
+            let settled = self.view.settled();
+            self.view.readers.look(&self.view.layers, &self.mirror, settled, leads, now);
             let mut requests = self.steward.plan(&self.view, &roster, leads, now);
             requests.extend(self.steward.plan_retention(&self.view, &self.mirror, env.wall().0));
             for request in requests {

@@ -26,6 +26,7 @@ pub(crate) fn plan(view: &View, mirror: &Mirror, wall_ms: u64, planted: Planted)
         .filter_map(|options| follow(view, mirror, options, wall_ms))
         .take(REQUESTS_MAX)
         .collect();
+    requests.extend(view.readers.abandoned(view, mirror));
     // A damaged record may be that of a clone.
     if map.images.values().all(Option::is_some) {
         let parents =
@@ -95,8 +96,8 @@ fn follow(view: &View, mirror: &Mirror, options: &ImageOptions, wall_ms: u64) ->
             .snapshots_of(image)
             .rev()
             .filter(|snapshot| snapshot.period_s == Some(*period_s) && !snapshot.hidden);
-        if let Some(surplus) = own.clone().filter(|snapshot| !snapshot.protected).skip(*keep as usize).last()
-        {
+        let surplus = own.clone().filter(|snapshot| !snapshot.protected).skip(*keep as usize);
+        if let Some(surplus) = surplus.filter(|snapshot| !view.readers.hold(mirror, snapshot)).last() {
             let layer = surplus.lineage.layer;
             return snapshots::remove(&Keys::of(mirror, &snapshots::reads(image, layer)), image, layer).ok();
         }

@@ -106,6 +106,7 @@ pub struct View {
     next_id: NextId,
     holdings: Holdings,
     pub(crate) layers: LayerMap,
+    pub(crate) readers: crate::readers::Readers,
     homes: BTreeMap<SliceId, Home>,
     pgs_of_slice: BTreeMap<SliceId, BTreeSet<PgId>>,
     dropped: Vec<SliceId>,

@@ -726,7 +726,7 @@ fn a_node_says_who_is_connected_to_it_and_has_an_image_open() {
     let mut new = rig.client();
     new.open(&mut rig, 1);
     for (images, count) in [(vec![image.id], 1), (vec![], 0)] {
-        let said = placement::Introduction { program: program.clone(), images };
+        let said = placement::Introduction { program: program.clone(), images, handles: Vec::new() };
         new.tell(&mut rig, &ControlMsg::Stats { json: serde_json::to_string(&said).unwrap() });
         new.tell(&mut rig, &subscribe(&[&id]));
         let found = users(&mut rig, &mut admin);

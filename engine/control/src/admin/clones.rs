@@ -49,7 +49,9 @@ pub fn reads_create(new: &NewClone) -> Vec<String> {
 /// Makes a clone.
 pub fn create(keys: &Keys, new: &NewClone, now_ms: u64) -> Result<(Image, MetaRequest), AdminError> {
     let (source, snapshot) = (image_of(keys, new.image)?, snapshots::find(keys, new.image, new.layer)?);
-    let source = if source.state() == placement::ImageState::Trashed { source } else { ready(source)? };
+    // An import changes the image, never its snapshots.
+    let has_snapshots = source.importing || source.state() == placement::ImageState::Trashed;
+    let source = if has_snapshots { source } else { ready(source)? };
     if keys.items.contains_key(restored::RESTORED) {
         return Err(LayerError::Restored.into());
     }

@@ -3,12 +3,13 @@
 
 use super::{Server, Session};
 use crate::mirror::Mirror;
-use placement::{ImageUser, Introduction, Program, USERS, key, user_key};
+use placement::layers::parse_snapshot_key;
+use placement::{Access, Handle, ImageUser, Introduction, Program, USERS, key, user_key};
 use reactor::WallMs;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::control::{ControlMsg, KeyValue, MetaReply, MetaRequest, Role};
-use wire::{ImageId, NodeId, Revision, SessionId};
+use wire::{ImageId, Layer, NodeId, Revision, SessionId};
 
 /// Bytes that a client may say of itself: the numbers of as many images as it can open, and some names.
 const INTRODUCTION_BYTES_MAX: usize = 32 << 10;
@@ -26,12 +27,18 @@ pub(super) struct Uses {
     keys: BTreeMap<String, WallMs>,
     /// It follows all images, and its subscription names the open ones no more: only their names show them.
     by_name: bool,
+    /// How it says it has them open.
+    access: BTreeMap<ImageId, Access>,
+    /// The snapshots that it says it has open.
+    snapshots: BTreeSet<(ImageId, Layer)>,
+    /// The snapshots whose keys it follows: all that is known of a client before 0.4.0.
+    followed: BTreeSet<(ImageId, Layer)>,
 }
 
 impl Uses {
     pub(super) fn new(from: SocketAddr) -> Self {
-        let keys = BTreeMap::new();
-        Self { from, session: SessionId(0), program: None, images: None, keys, by_name: false }
+        Self { from, session: SessionId(0), program: None, images: None, keys: BTreeMap::new(), by_name: false,
+            access: BTreeMap::new(), snapshots: BTreeSet::new(), followed: BTreeSet::new() }
     }
 
     pub(super) fn greeted(&mut self, session: SessionId) {
@@ -40,12 +47,21 @@ impl Uses {
 
     pub(super) fn introduced(&mut self, json: &str, now: WallMs) {
         if json.len() <= INTRODUCTION_BYTES_MAX
-            && let Ok(Introduction { program, images }) = serde_json::from_str(json)
+            && let Ok(Introduction { program, images, handles }) = serde_json::from_str(json)
         {
             let before = self.images.take().unwrap_or_default();
             let since = |id: &ImageId| before.get(id).copied().unwrap_or(now);
             self.images = Some(images.iter().map(|id| (*id, since(id))).collect());
             self.program = Some(program);
+            (self.access, self.snapshots) = Default::default();
+            for Handle(image, snapshot, writes) in handles {
+                let head = if writes { Access::Write } else { Access::Read };
+                let most = self.access.entry(image).or_insert(Access::Snapshots);
+                match snapshot {
+                    Some(layer) => drop(self.snapshots.insert((image, layer))),
+                    None => *most = head.max(*most),
+                }
+            }
         }
     }
 
@@ -58,6 +74,12 @@ impl Uses {
         let of_one_image = |prefix: &&String| prefix.starts_with(all) && prefix.len() > all.len();
         let since = |key: &String| before.get(key).copied().unwrap_or(now);
         self.keys = prefixes.iter().filter(of_one_image).map(|key| (key.clone(), since(key))).collect();
+        self.followed = prefixes.iter().filter_map(|prefix| parse_snapshot_key(prefix)).collect();
+    }
+
+    /// The snapshots that are open.
+    fn snapshots(&self) -> &BTreeSet<(ImageId, Layer)> {
+        if self.access.is_empty() { &self.followed } else { &self.snapshots }
     }
 
     /// The images that are open.
@@ -75,6 +97,16 @@ impl Uses {
 }
 
 impl Server {
+    fn clients(&self) -> impl Iterator<Item = &Uses> {
+        let is_client = |session: &&Session| session.role == Some(Role::Client) && !session.closing;
+        self.sessions.values().filter(is_client).map(|session| &session.uses)
+    }
+
+    /// The snapshots that clients have open, once for each client.
+    pub(crate) fn open_snapshots(&self) -> impl Iterator<Item = (ImageId, Layer)> {
+        self.clients().flat_map(Uses::snapshots).copied()
+    }
+
     /// The answer to a message that asks for a range below `USERS`.
     pub(super) fn users_asked(&self, me: NodeId, mirror: &Mirror, msg: &ControlMsg) -> Option<ControlMsg> {
         match msg {
@@ -89,16 +121,17 @@ impl Server {
     }
 
     fn users(&self, me: NodeId, mirror: &Mirror, prefix: &str, limit: u32) -> MetaReply {
-        let is_client = |session: &&Session| session.role == Some(Role::Client) && !session.closing;
         let mut found = BTreeMap::new();
-        for uses in self.sessions.values().filter(is_client).map(|session| &session.uses) {
+        for uses in self.clients() {
             for (image, since) in uses.images(mirror) {
                 let key = user_key(image, uses.session);
                 if key.starts_with(prefix) {
                     let (session, address, program) = (uses.session, uses.from, uses.program.clone());
+                    let open = uses.snapshots().range((image, Layer::BASE)..=(image, Layer::MAX));
+                    let (access, snapshots) = (uses.access.get(&image).copied(), open.map(|id| id.1).collect());
                     found.insert(
                         key,
-                        ImageUser { image, session, address, node: me, since_ms: since.0, program },
+                        ImageUser { image, session, address, node: me, since_ms: since.0, access, snapshots, program },
                     );
                 }
             }
