@@ -467,6 +467,7 @@ impl CliError {
             Self::Voters { problem, .. } => problem.hint()?.into(),
             Self::Changed { .. } => "look at it again and repeat the command if it still makes sense".into(),
             Self::Map(problem) => problem.hint()?,
+            Self::Stream(problem) => problem.hint()?,
             Self::Config(_) => "docs/config.md explains every key; `drystone node --new-config` prints a file".into(),
             Self::DiskOpen(reactor::backend::DiskOpenError::InUse(_)) => {
                 "another node or a mounted file system has it: `fuser -v DISK` says who".into()

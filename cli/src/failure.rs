@@ -2,16 +2,16 @@
 
 use crate::cmd::map::problem::MapError;
 use crate::error::CliError;
-use crate::stream::StreamError;
 use client::{AdminError as Asking, IoError};
 use control::admin::AdminError as Planning;
 use control::admin::snapshots::LayerError;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// What a program can act on. docs/snapshots.md says what each means.
-#[derive(Clone, Copy, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Kind {
+#[allow(missing_docs, reason = "the manual has the table")]
+pub enum Kind {
     NotFound,
     Exists,
     InUse,
@@ -21,6 +21,7 @@ enum Kind {
     Busy,
     OldNode,
     Invalid,
+    #[serde(other)]
     Failed,
 }
 
@@ -35,7 +36,7 @@ pub fn json(error: &CliError) -> serde_json::Value {
     serde_json::json!({ "error": { "kind": kind(error), "subject": subject, "message": error.to_string(), "hint": error.hint() } })
 }
 
-fn kind(error: &CliError) -> Kind {
+pub(crate) fn kind(error: &CliError) -> Kind {
     match error {
         CliError::NotFound { .. }
         | CliError::InTrash { .. }
@@ -46,9 +47,8 @@ fn kind(error: &CliError) -> Kind {
         CliError::Full { .. } => Kind::Full,
         CliError::ImageIo { why, .. } if *why == IoError::NoSpace.to_string() => Kind::Full,
         CliError::Changed { .. } => Kind::Busy,
-        CliError::Stream(StreamError::Exists(_) | StreamError::Repeated(_)) => Kind::Exists,
-        CliError::Stream(_)
-        | CliError::Refused { .. }
+        CliError::Stream(problem) => problem.kind(),
+        CliError::Refused { .. }
         | CliError::Length { .. }
         | CliError::NotRaw { .. }
         | CliError::NoCluster

@@ -1,30 +1,44 @@
 //! Streams: a snapshot, whole or as its difference from another, for files and pipes (`docs/backup.md`).
 //!
-//! `changes` finds the blocks, `send` reads them, `format` has the bytes, `receive` applies them, and `claim` keeps the target
-//! closed while it is not whole.
+//! | | |
+//! |---|---|
+//! | export | `source` holds one instant, `changes` finds the blocks, `send` reads them, `format` has the bytes |
+//! | import | `receive` applies them, and `claim` keeps the target closed while it is not whole |
+//! | `image send` | `replicate` decides what to send and `keep` what to prune. `remote` asks the `receiver` over a `line` |
 
+mod background;
 pub mod changes;
 mod claim;
 pub mod format;
+pub mod keep;
+mod line;
 pub mod receive;
+pub mod receiver;
+pub mod remote;
+pub mod replicate;
 pub mod send;
+pub mod source;
 
+use crate::cluster::{Cluster, wall_ms};
+use crate::error::CliError;
+use crate::failure::Kind;
+use crate::formats::quoted;
+use crate::health::clocks;
+use crate::survey::Survey;
 use placement::layers::Snapshot;
 use thiserror::Error;
 use wire::ClusterId;
 
-/// Why a stream is refused.
+/// Why a stream cannot be made, or is refused.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum StreamError {
     /// It does not begin like one.
-    #[error(
-        "the source is not a stream of `drystone image export --stream`; a raw disk needs --pool, and no --stream"
-    )]
+    #[error("the source is not a stream")]
     NotAStream,
     /// It has this version.
     #[error("the stream has format {0}, which this program does not know: update it")]
     Version(u64),
-    /// It ends after so many bytes.
+    /// It ends after this many bytes.
     #[error("the stream is truncated after {0} bytes")]
     Truncated(u64),
     /// A checksum that ends here is wrong.
@@ -47,9 +61,14 @@ pub enum StreamError {
     /// The target has its snapshot, under this name.
     #[error("the stream was imported already, as snapshot {0:?}")]
     Repeated(String),
-    /// The target is no longer like this snapshot.
-    #[error("the target has changed since snapshot {0:?}: `drystone snap rollback` gives those changes up")]
-    Diverged(String),
+    /// The target was written or resized.
+    #[error("image {image} has changed since snapshot {snapshot:?}")]
+    Diverged {
+        /// The target.
+        image: String,
+        /// The snapshot that it should be equal to.
+        snapshot: String,
+    },
     /// A full stream meets an image of this name.
     #[error("a full stream makes a new image, and {0:?} exists")]
     Exists(String),
@@ -69,10 +88,109 @@ pub enum StreamError {
     /// There is nothing to abort in this image.
     #[error("no import of a stream into {0:?} was cut off")]
     NotReceiving(String),
+    /// This snapshot was taken away from its reader.
+    #[error("snapshot {0} was removed while it was read")]
+    SnapshotRemoved(String),
+    /// This image was read without a snapshot, and somebody began to write it.
+    #[error("image {0} was opened for writing during the export, which is therefore not of one instant")]
+    Disturbed(String),
+    /// The target's image of this name may hold somebody else's data.
+    #[error(
+        "the target's image {0:?} shares no snapshot with the source, and is not known to be an unused copy of it"
+    )]
+    Unrelated(String),
+    /// This process sends the same image to the same target.
+    #[error("the image is being sent there already, by {0}")]
+    Running(String),
+    /// The other end is gone, or is no receiver.
+    #[error("the line to the other end {0}")]
+    Line(String),
+    /// The receiver has failed.
+    #[error("on the target: {message}")]
+    Target {
+        /// Its error's kind.
+        kind: Kind,
+        /// Its message.
+        message: String,
+        /// Its hint.
+        hint: Option<String>,
+    },
+}
+
+impl StreamError {
+    /// What the person can do about it.
+    pub fn hint(&self) -> Option<String> {
+        Some(match self {
+            Self::NotAStream => "a raw disk is imported with --pool, and without --stream".into(),
+            Self::Truncated(_) | Self::Altered(_) => "repeat the transfer".into(),
+            Self::NoBase(_) | Self::Foreign(_) => {
+                "`drystone snap ls` shows which snapshots the target has".into()
+            }
+            Self::Diverged { image, snapshot } => {
+                let spec = format!("{image}@changed");
+                format!(
+                    "`drystone snap create {}` keeps those changes; then roll the image back to {snapshot:?}, and repeat the command",
+                    crate::cmd::image::last_word(&spec)
+                )
+            }
+            Self::Exists(_) => "choose another name for the new image".into(),
+            Self::NoPool => "`drystone pool ls` shows what there is".into(),
+            Self::SnapshotRemoved(_) => "`drystone snap ls` shows what there is".into(),
+            Self::Disturbed(_) => {
+                "repeat it: an image that is being written is exported from a snapshot".into()
+            }
+            Self::Unrelated(name) => {
+                format!(
+                    "leave it alone, and give the copy another name: add --as={}",
+                    quoted(&format!("{name}-copy"))
+                )
+            }
+            Self::Running(_) => "wait for that run to end".into(),
+            Self::Line(_) => {
+                "repeat the command, which goes on where it stopped. --via must reach drystone 0.4.0 or later"
+                    .into()
+            }
+            Self::Target { hint, .. } => format!("on the target: {}", hint.as_ref()?),
+            _ => return None,
+        })
+    }
+
+    /// What it is for programs.
+    pub fn kind(&self) -> Kind {
+        match self {
+            Self::Exists(_) | Self::Repeated(_) | Self::Unrelated(_) => Kind::Exists,
+            Self::SnapshotRemoved(_) => Kind::NotFound,
+            Self::Disturbed(_) => Kind::InUse,
+            Self::Running(_) => Kind::Busy,
+            Self::Line(_) => Kind::Unreachable,
+            Self::Target { kind, .. } => *kind,
+            _ => Kind::Invalid,
+        }
+    }
 }
 
 /// What a snapshot shares with its copies in any cluster, and with nothing else. Restored metadata may reuse numbers, hence the time.
 fn identity(cluster: ClusterId, snapshot: &Snapshot) -> String {
     let Snapshot { image, lineage, created_ms, origin, .. } = snapshot;
     origin.clone().unwrap_or_else(|| format!("{cluster}:{image}:{}:{created_ms}", lineage.layer))
+}
+
+/// Whether two identities are those of snapshots of one image.
+fn is_of_one_image(one: &str, other: &str) -> bool {
+    one.split(':').take(2).eq(other.split(':').take(2))
+}
+
+/// The time of day by a cluster's nodes, or by this host if that agrees with them.
+fn time_of(cluster: &mut Cluster) -> Result<u64, CliError> {
+    let stats = Survey::read(cluster)?.reports.0;
+    Ok(clocks::corrected(wall_ms(), &stats).unwrap_or_else(wall_ms))
+}
+
+/// The first of `send-20310405-060000`, `send-20310405-060000-2` and so on that is free.
+fn dated_name(prefix: &str, ms: u64, is_taken: impl Fn(&str) -> bool) -> String {
+    let date = control::date::date(ms);
+    let mut parts = date.split(' ').map(|part| part.replace(['-', ':'], ""));
+    let first = format!("{prefix}-{}-{}", parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    let others = (2..).map(|count| format!("{first}-{count}"));
+    std::iter::once(first.clone()).chain(others).find(|name| !is_taken(name)).unwrap_or_default()
 }

@@ -10,6 +10,7 @@ use client::{IoDone, Op, SubmitError};
 use indicatif::ProgressBar;
 use placement::Image;
 use reactor::IoBuf;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -27,6 +28,22 @@ const DELETE_OBJECTS: u64 = client::MAX_IO_BYTES / OBJECT_BYTES as u64;
 
 /// How often a transfer that waits for the cluster looks whether it is to stop.
 const STOP_LOOK: Duration = Duration::from_millis(200);
+
+/// The same for a pipe.
+pub(crate) const STOP_POLL: Timespec = Timespec { tv_sec: 0, tv_nsec: STOP_LOOK.subsec_nanos() as _ };
+
+/// Reads from a file or pipe, and interrupts each long wait, so that the reader can look whether it is to stop: after a signal
+/// the system goes on with a read by itself.
+pub(crate) struct Polled(pub File);
+
+impl Read for Polled {
+    fn read(&mut self, buf: &mut [u8]) -> std::io::Result<usize> {
+        match poll(&mut [PollFd::new(&self.0, PollFlags::IN)], Some(&STOP_POLL))? {
+            0 => Err(ErrorKind::Interrupted.into()),
+            _ => self.0.read(buf),
+        }
+    }
+}
 
 /// How a transfer runs.
 #[derive(Clone, Copy)]

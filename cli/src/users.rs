@@ -188,6 +188,18 @@ fn silence(error: CliError) -> Silence {
     }
 }
 
+/// This host's name, as its clients give it.
+pub fn this_host() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
+}
+
+/// Whether a user is one of this process's clients.
+pub fn is_this_process(user: &ImageUser) -> bool {
+    user.program
+        .as_ref()
+        .is_some_and(|program| program.pid == std::process::id() && program.host == this_host())
+}
+
 /// A user in words.
 pub struct Described<'a>(pub &'a ImageUser);
 
@@ -283,7 +295,8 @@ pub fn check_unused(
 /// The same for an import, which has no `--force` and does not disturb those who read only snapshots.
 pub fn check_importable(global: &Global, cluster: &mut Cluster, image: &Image) -> Result<(), CliError> {
     let what = format!("import into image {}", image.name);
-    let mut checked = check_users(global, cluster, image, &what, |user| user.access != Some(Access::Snapshots));
+    let mut checked =
+        check_users(global, cluster, image, &what, |user| user.access != Some(Access::Snapshots));
     if let Err(CliError::InUse { why, .. }) = &mut checked {
         why.may_force = false;
     }
@@ -291,13 +304,19 @@ pub fn check_importable(global: &Global, cluster: &mut Cluster, image: &Image) -
 }
 
 /// Who reads any of these snapshots, as far as the nodes that answer know.
-pub fn readers(global: &Global, cluster: &mut Cluster, snapshots: &[Snapshot]) -> Result<Vec<ImageUser>, CliError> {
-    let wanted: BTreeSet<_> = snapshots.iter().map(|snapshot| (snapshot.image, snapshot.lineage.layer)).collect();
+fn readers(
+    global: &Global,
+    cluster: &mut Cluster,
+    snapshots: &[Snapshot],
+) -> Result<Vec<ImageUser>, CliError> {
+    let wanted: BTreeSet<_> =
+        snapshots.iter().map(|snapshot| (snapshot.image, snapshot.lineage.layer)).collect();
     let (Some((first, _)), Some((last, _))) = (wanted.first(), wanted.last()) else { return Ok(Vec::new()) };
     let watch = Stopwatch::start();
     loop {
         let found = ask(global, cluster, (first == last).then_some(*first), Asked::Live)?;
-        let mut users: Vec<ImageUser> = found.by_image.into_values().flat_map(BTreeMap::into_values).collect();
+        let mut users: Vec<ImageUser> =
+            found.by_image.into_values().flat_map(BTreeMap::into_values).collect();
         users.retain(|user| user.snapshots.iter().any(|layer| wanted.contains(&(user.image, *layer))));
         if users.is_empty() || watch.elapsed() >= CLOSING_LIMIT {
             return Ok(users);
@@ -306,8 +325,25 @@ pub fn readers(global: &Global, cluster: &mut Cluster, snapshots: &[Snapshot]) -
     }
 }
 
+/// Those of these snapshots that nobody is known to read.
+pub fn unread(
+    global: &Global,
+    cluster: &mut Cluster,
+    mut snapshots: Vec<Snapshot>,
+) -> Result<Vec<Snapshot>, CliError> {
+    for user in readers(global, cluster, &snapshots)? {
+        snapshots.retain(|one| one.image != user.image || !user.snapshots.contains(&one.lineage.layer));
+    }
+    Ok(snapshots)
+}
+
 /// Refuses to go on with `what` while somebody is known to read one of these snapshots.
-pub fn check_unread(global: &Global, cluster: &mut Cluster, snapshots: &[Snapshot], what: &str) -> Result<(), CliError> {
+pub fn check_unread(
+    global: &Global,
+    cluster: &mut Cluster,
+    snapshots: &[Snapshot],
+    what: &str,
+) -> Result<(), CliError> {
     let users = readers(global, cluster, snapshots)?;
     let Some(first) = users.first() else { return Ok(()) };
     let image = cluster.image_by_id(first.image)?.name;

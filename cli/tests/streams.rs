@@ -146,7 +146,7 @@ fn wrong_streams_are_refused_with_the_reason_and_change_nothing() {
     refused(cluster, "b --stream", &[], "truncated");
     refused(cluster, "twin", full, "exists");
     assert!(cluster.fails(&words("image info b")).contains("no image"));
-    assert!(cluster.fails(&words("image export i@2 - --since twin@1")).contains("another image"));
+    assert!(cluster.fails(&words("image export i@2 - --since twin@1")).contains("a snapshot of i"));
     import(cluster, "b", full);
     script(cluster, "snap create i@3");
     let file = cluster.dir.path().join("stream");

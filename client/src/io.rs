@@ -518,8 +518,8 @@ impl Io {
                         eased.push(index);
                     }
                     if let Some(layer) = image.snapshot {
-                        image.removed |=
-                            map.snapshot(image.id, layer).is_none() || image.mode.admits_at(now, Some(layer)).is_err();
+                        image.removed |= map.snapshot(image.id, layer).is_none()
+                            || image.mode.admits_at(now, Some(layer)).is_err();
                         continue;
                     }
                     if now.size_bytes < image.size_bytes && image.mode != OpenMode::Removal {

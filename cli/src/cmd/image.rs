@@ -7,6 +7,7 @@ mod export;
 mod import;
 mod labels;
 pub(super) mod remove;
+mod send;
 mod show;
 mod space;
 
@@ -191,15 +192,32 @@ leaves that is cut off shows in `drystone image ls`; the same command with --aga
   drystone image export vm1@monday monday.stream --stream
   drystone image export vm1@tuesday tuesday.stream --since monday
 
-Zeroes become holes of the file, which has its name only when all of it is there.")]
+The image may be in use: it is read as it was at one instant. Zeroes become holes of the file, which has its name
+only when all of it is there.")]
     Export(ExportArgs),
+    /// Check a stream and say what it holds, without importing it
+    Verify {
+        /// The file, or - for standard input
+        source: std::path::PathBuf,
+    },
+    /// Keep a copy of an image on another cluster
+    Send(send::SendArgs),
+    /// The other end of `image send`, which starts it
+    Receive,
 }
 
 /// Runs the command.
 pub fn run(global: &Global, command: ImageCommand) -> Result<(), CliError> {
+    match command {
+        ImageCommand::Verify { source } => return import::verify(global, &source),
+        ImageCommand::Receive => return crate::stream::receiver::serve(global, &stop()?),
+        _ => {}
+    }
     let mut cluster = Cluster::connect(global)?;
     let cluster = &mut cluster;
     match command {
+        ImageCommand::Verify { .. } | ImageCommand::Receive => Ok(()),
+        ImageCommand::Send(args) => send::run(global, cluster, &args),
         ImageCommand::Create { name, pool, size, labels } => {
             let (pool, name) = crate::names::new_image(&name, pool.as_deref())?;
             let pool = pool.ok_or_else(|| {
@@ -289,7 +307,7 @@ pub(super) fn report(
 }
 
 /// A name as the last word of a command that a person can paste.
-pub(super) fn last_word(name: &str) -> String {
+pub(crate) fn last_word(name: &str) -> String {
     let dash = if name.starts_with('-') { "-- " } else { "" };
     format!("{dash}{}", quoted(name))
 }

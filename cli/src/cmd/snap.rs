@@ -125,7 +125,14 @@ pub fn run(global: &Global, command: SnapCommand) -> Result<(), CliError> {
         SnapCommand::Purge { image, force, consent } => {
             let mut found = cluster.image(&image).and_then(|image| cluster.snapshots(image.id))?;
             found.retain(|snapshot| !snapshot.hidden);
-            remove(global, cluster, &format!("{} snapshot(s) of {image}", found.len()), &found, force, consent)
+            remove(
+                global,
+                cluster,
+                &format!("{} snapshot(s) of {image}", found.len()),
+                &found,
+                force,
+                consent,
+            )
         }
         SnapCommand::Rename { snapshot, new_name } => rename(global, cluster, &snapshot, &new_name),
         SnapCommand::Protect { snapshot } => protect(global, cluster, &snapshot, true),

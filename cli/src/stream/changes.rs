@@ -88,7 +88,10 @@ impl Changes {
             wire::layers::blocks(blocks)
                 .map(move |block| (first + (block * BLOCK_BYTES) as u64, data >> block & 1 == 1))
         };
-        let blocks = self.0.range(start / OBJECT_BYTES as u64..).flat_map(of_object);
+        let blocks = self
+            .0
+            .range(start / OBJECT_BYTES as u64..end.max(start).div_ceil(OBJECT_BYTES as u64))
+            .flat_map(of_object);
         let mut blocks = blocks.filter(move |(offset, _)| (start..end).contains(offset)).peekable();
         std::iter::from_fn(move || {
             let (offset, data) = blocks.next()?;

@@ -2,19 +2,21 @@
 //! and that outlasts a kill. Each step is one transaction, after which `Receiving` says how to go on or back.
 
 use super::format::Header;
+use super::receive::{Sent, Start};
+use super::source::hold_number;
 use crate::cluster::{Cluster, wall_ms};
 use crate::cmd::Global;
 use crate::disks::random_u128;
 use crate::error::CliError;
-use crate::users::check_unused;
+use crate::users::check_importable;
 use control::admin::snapshots::{self, NewSnapshot};
-use control::admin::{self, AdminError, Keys, images, import};
-use placement::layers::{self, Layers, Receiving, Snapshot, Stage, key_of};
+use control::admin::{self, AdminError, Keys, backups, images, import};
+use placement::layers::{self, CopyOf, Layers, Receiving, Snapshot, Stage, key_of};
 use placement::{Image, ImageState, key};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use wire::control::{Compare, MetaRequest, Write};
-use wire::{ImageId, Layer};
+use wire::{HoldNumber, ImageId, Layer};
 
 /// Several transactions on one image as one: each is planned from what those before it would leave.
 #[derive(Clone)]
@@ -94,11 +96,32 @@ impl Steps {
         Ok(())
     }
 
-    fn complete(&mut self, header: &Header) -> Result<(), AdminError> {
+    /// Returns the new snapshot's layer.
+    fn complete(&mut self, header: &Header, sent: Option<Sent<'_>>) -> Result<Layer, AdminError> {
         self.open(Some(header.disk_bytes))?;
+        self.then(backups::make_room(&self.keys, self.id, &header.snapshot.name)?);
         let snapshot = self.snapshot(&header.snapshot.name, header.created_ms)?;
-        self.amend(snapshot.key(), &Snapshot { origin: Some(header.snapshot.id.clone()), ..snapshot })?;
-        self.close()
+        let (origin, layer) = (Some(header.snapshot.id.clone()), snapshot.lineage.layer);
+        let (sent_from, undated) =
+            (sent.map(|sent| sent.source.to_owned()), sent.is_some_and(|sent| sent.undated));
+        self.amend(snapshot.key(), &Snapshot { origin, sent_from, undated, ..snapshot })?;
+        self.close().map(|()| layer)
+    }
+
+    /// Records that `image send` has left the image equal to this snapshot.
+    fn note_copy(
+        &mut self,
+        sent: Option<Sent<'_>>,
+        layer: Layer,
+        hold: HoldNumber,
+    ) -> Result<(), AdminError> {
+        if let Some(Sent { source, .. }) = sent {
+            let copy = Some(CopyOf { source: source.to_owned(), layer, hold });
+            self.then(
+                images::change_options(&self.keys, self.id, |options| options.copy_of = copy.clone())?.1,
+            );
+        }
+        Ok(())
     }
 
     fn finish(mut self, record: Receiving) -> Result<(Claim, MetaRequest), AdminError> {
@@ -126,6 +149,7 @@ impl Claim {
         let record = Receiving {
             owner: random_u128()? as u64,
             stream: header.key(),
+            snapshot: Some(header.snapshot.name.clone()),
             reached_bytes: 0,
             stage: Stage::Filling,
         };
@@ -135,15 +159,15 @@ impl Claim {
             let mut steps = Steps::new(keys, image.id);
             steps.then(request);
             // What would be refused at the end is refused now.
-            steps.clone().complete(header)?;
+            steps.clone().complete(header, None)?;
             steps.finish(record.clone())
         })
     }
 
-    /// Claims an image that nobody uses, also from a command that was killed. Unless it is new, it is whole afterwards.
+    /// Claims an image that nobody has open, also from a command that was killed. Unless it is new, it is whole afterwards.
     pub fn take(global: &Global, cluster: &mut Cluster, image: &Image) -> Result<Self, CliError> {
-        let (what, owner) = (format!("import into image {}", image.name), random_u128()? as u64);
-        check_unused(global, cluster, image, &what)?;
+        let owner = random_u128()? as u64;
+        check_importable(global, cluster, image)?;
         let reads = [images::reads_options(image.id), admin::reads_image_id(&image.name)].concat();
         let mut claim = cluster.change("the image", &reads, |keys| {
             let (mut steps, former) =
@@ -157,7 +181,7 @@ impl Claim {
             steps.finish(Receiving { owner, ..former.unwrap_or_default() })
         })?;
         // Somebody may have opened it in between.
-        if let Err(error) = check_unused(global, cluster, image, &what) {
+        if let Err(error) = check_importable(global, cluster, image) {
             return claim.release(cluster).and(Err(error));
         }
         claim.settle(cluster)?;
@@ -165,7 +189,7 @@ impl Claim {
         if let Stage::Parked(layer) = claim.record.stage
             && cluster.snapshot_at(image.id, layer)?.is_none_or(|parked| parked.hidden)
         {
-            claim.step(cluster, None, |_, record| {
+            claim.step(cluster, &[], |_, record| {
                 record.stage = Stage::Whole;
                 Ok(())
             })?;
@@ -177,7 +201,7 @@ impl Claim {
     fn step(
         &mut self,
         cluster: &mut Cluster,
-        header: Option<&Header>,
+        more_reads: &[String],
         plan: impl Fn(&mut Steps, &mut Receiving) -> Result<(), AdminError>,
     ) -> Result<(), CliError> {
         let id = self.image.id;
@@ -186,14 +210,20 @@ impl Claim {
         } else {
             Layer::BASE
         };
-        let mut reads = [images::reads_options(id), snapshots::reads(id, aside)].concat();
-        reads.extend(header.map(|header| layers::snapshot_name_key(id, &header.snapshot.name)));
+        let reads = [&images::reads_options(id), &snapshots::reads(id, aside), more_reads].concat();
         *self = cluster.change("the image", &reads, |keys| {
             let (mut steps, mut record) = (Steps::new(keys, id), self.own(keys)?);
             plan(&mut steps, &mut record)?;
             steps.finish(record)
         })?;
         Ok(())
+    }
+
+    /// What `Steps::complete` needs to know beside the image: who has the snapshot's name.
+    fn reads_complete(&self, cluster: &mut Cluster, header: &Header) -> Result<Vec<String>, CliError> {
+        let (id, name) = (self.image.id, &header.snapshot.name);
+        let namesake = cluster.snapshot_named(id, name)?.map(|snapshot| snapshot.key());
+        Ok(namesake.into_iter().chain([layers::snapshot_name_key(id, name)]).collect())
     }
 
     fn own(&self, keys: &Keys) -> Result<Receiving, AdminError> {
@@ -223,20 +253,40 @@ impl Claim {
     }
 
     /// Keeps the way back, and brings in what is parked of this stream. What is parked of another one goes.
-    pub fn begin(&mut self, cluster: &mut Cluster, header: &Header) -> Result<(), CliError> {
-        let reached_bytes = self.reached(header);
-        self.step(cluster, Some(header), |steps, record| {
-            steps.clone().complete(header)?;
+    pub fn begin(
+        &mut self,
+        cluster: &mut Cluster,
+        header: &Header,
+        start: &Start,
+        sent: Option<Sent<'_>>,
+    ) -> Result<(), CliError> {
+        let (id, reached_bytes) = (self.image.id, self.reached(header));
+        let (hold, mut reads) = (hold_number(cluster, id)?, self.reads_complete(cluster, header)?);
+        reads.extend(start.back_to.map(|base| layers::snapshot_key(id, base)));
+        reads.extend(start.keep_as.iter().map(|name| layers::snapshot_name_key(id, name)));
+        self.step(cluster, &reads, |steps, record| {
+            steps.clone().complete(header, None)?;
             steps.open(None)?;
+            if let Some(name) = &start.keep_as {
+                let kept = steps.snapshot(name, wall_ms())?;
+                steps.note_copy(sent, kept.lineage.layer, hold)?;
+            }
             let undo = steps.set_aside("import/undo", record.owner)?;
             // Only tried: without a way back nothing is begun.
             snapshots::roll_back(&steps.keys, steps.id, undo)?;
-            if let (Stage::Parked(parked), 1..) = (record.stage, reached_bytes) {
-                steps.then(snapshots::roll_back(&steps.keys, steps.id, parked)?);
+            if let (Stage::Parked(layer), 1.., _) | (_, _, Some(layer)) =
+                (record.stage, reached_bytes, start.back_to)
+            {
+                steps.then(snapshots::roll_back(&steps.keys, steps.id, layer)?);
             }
             steps.discard(record)?;
-            *record =
-                Receiving { stream: header.key(), reached_bytes, stage: Stage::Changing(undo), ..*record };
+            *record = Receiving {
+                stream: header.key(),
+                snapshot: Some(header.snapshot.name.clone()),
+                reached_bytes,
+                stage: Stage::Changing(undo),
+                ..*record
+            };
             steps.close()
         })?;
         self.settle(cluster)
@@ -244,23 +294,30 @@ impl Claim {
 
     /// Records how far the stream is durable.
     pub fn checkpoint(&mut self, cluster: &mut Cluster, reached_bytes: u64) -> Result<(), CliError> {
-        self.step(cluster, None, |_, record| {
+        self.step(cluster, &[], |_, record| {
             record.reached_bytes = reached_bytes;
             Ok(())
         })
     }
 
     /// All of the stream is durable: the image gets its size and its snapshot.
-    pub fn complete(&mut self, cluster: &mut Cluster, header: &Header) -> Result<(), CliError> {
-        self.step(cluster, Some(header), |steps, record| {
-            steps.complete(header).and_then(|()| steps.discard(record))
+    pub fn complete(
+        &mut self,
+        cluster: &mut Cluster,
+        header: &Header,
+        sent: Option<Sent<'_>>,
+    ) -> Result<(), CliError> {
+        let (hold, reads) = (hold_number(cluster, self.image.id)?, self.reads_complete(cluster, header)?);
+        self.step(cluster, &reads, |steps, record| {
+            let layer = steps.complete(header, sent)?;
+            steps.note_copy(sent, layer, hold).and_then(|()| steps.discard(record))
         })
     }
 
     /// Parks what has come of an increment, and makes the image what it was. No write may be under way.
     pub fn rewind(&mut self, cluster: &mut Cluster) -> Result<(), CliError> {
         let Stage::Changing(undo) = self.record.stage else { return Ok(()) };
-        self.step(cluster, None, |steps, record| {
+        self.step(cluster, &[], |steps, record| {
             steps.open(None)?;
             let parked = (record.reached_bytes > 0)
                 .then(|| steps.set_aside("import/partial", record.owner))
@@ -280,7 +337,7 @@ impl Claim {
             Stage::Filling => cluster.apply("the image", &images::reads_remove(id), |keys| {
                 self.own(keys).and(images::remove(keys, id))
             }),
-            Stage::Parked(_) => self.step(cluster, None, Steps::discard),
+            Stage::Parked(_) => self.step(cluster, &[], Steps::discard),
             Stage::Whole | Stage::Changing(_) => Ok(()),
         }
     }
@@ -289,7 +346,7 @@ impl Claim {
     pub fn release(&mut self, cluster: &mut Cluster) -> Result<(), CliError> {
         if let Stage::Whole | Stage::Parked(_) = self.record.stage {
             self.settle(cluster)?;
-            self.step(cluster, None, |steps, _| steps.open(None))?;
+            self.step(cluster, &[], |steps, _| steps.open(None))?;
         }
         Ok(())
     }

@@ -77,6 +77,35 @@ pub fn is_stream(start: &[u8]) -> bool {
     same + MAGIC_FLAWS_MAX >= MAGIC.len() || (same > 0 && same == start.len())
 }
 
+/// The length of a stream with this many records and bytes of data.
+pub fn length_of(header: &Header, records: u64, data_bytes: u64) -> u64 {
+    let start = MAGIC.len() + serde_json::to_vec(header).map_or(0, |text| text.len());
+    start as u64 + (records + 2) * HEAD_BYTES as u64 + data_bytes
+}
+
+/// What a whole stream holds.
+#[derive(Debug, Default, Serialize)]
+pub struct Summary {
+    /// What it says first.
+    #[serde(flatten)]
+    pub header: Header,
+    /// Its own length.
+    pub stream_bytes: u64,
+    /// The data that it writes.
+    pub data_bytes: u64,
+    /// The ranges that it makes zeroes.
+    pub zero_bytes: u64,
+}
+
+/// Reads a stream to its end, and verifies all of it.
+pub fn verify(source: &mut dyn Read, idle: Idle<'_>) -> Result<Summary, CliError> {
+    let (mut reader, mut summary) = (Reader::new(source, idle)?, Summary::default());
+    while let Some(Record { len, data, .. }) = reader.record(idle)? {
+        *if data.is_empty() { &mut summary.zero_bytes } else { &mut summary.data_bytes } += len;
+    }
+    Ok(Summary { header: reader.header, stream_bytes: reader.taken, ..summary })
+}
+
 fn chained(previous: u32, fields: &[u8]) -> u32 {
     block_crc(&[&previous.to_be_bytes(), fields].concat())
 }
@@ -105,6 +134,11 @@ impl<W: Write> Writer<W> {
         self.put(ZERO, offset, len, &[])
     }
 
+    /// Passes on what has been added.
+    pub fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
+
     /// Ends it.
     pub fn finish(mut self) -> io::Result<()> {
         self.put(END, 0, 0, &[]).and_then(|()| self.out.flush())
@@ -130,12 +164,15 @@ pub struct Reader<'a> {
     taken: u64,
     /// The end of the last record in the image.
     reached: u64,
+    /// The source has to end with the stream.
+    is_all: bool,
 }
 
 impl<'a> Reader<'a> {
     /// Reads the header.
     pub fn new(source: &'a mut dyn Read, idle: Idle<'_>) -> Result<Self, CliError> {
-        let mut reader = Self { source, header: Header::default(), chain: 0, taken: 0, reached: 0 };
+        let mut reader =
+            Self { source, header: Header::default(), chain: 0, taken: 0, reached: 0, is_all: true };
         match reader.take(MAGIC.len(), idle)? {
             magic if magic == MAGIC => {}
             magic if is_stream(&magic) => return Err(StreamError::Altered(reader.taken).into()),
@@ -153,6 +190,11 @@ impl<'a> Reader<'a> {
         Ok(Self { reached: header.from, header, ..reader })
     }
 
+    /// Leaves what follows the stream in the source.
+    pub fn followed_by_more(self) -> Self {
+        Self { is_all: false, ..self }
+    }
+
     /// The next blocks, or `None` at the end of a complete stream.
     pub fn record(&mut self, idle: Idle<'_>) -> Result<Option<Record>, CliError> {
         let (kind, record) = self.any_record(idle)?;
@@ -165,6 +207,7 @@ impl<'a> Reader<'a> {
                 self.reached = end;
                 Ok(Some(record))
             }
+            END if !self.is_all => Ok(None),
             END => match self.take(1, idle) {
                 Err(CliError::Stream(StreamError::Truncated(_))) => Ok(None),
                 more => more.and(Err(StreamError::Trailing(taken).into())),

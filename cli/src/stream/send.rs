@@ -1,94 +1,130 @@
 //! A snapshot becomes a stream. The survey says where to read; what is data and what is zeroes comes from the bytes.
 
-use super::changes::{Changes, Subject};
-use super::format::{Header, Point, RECORD_BYTES_MAX, Writer};
+use super::changes::{Changes, Extent};
+use super::format::{Header, Point, RECORD_BYTES_MAX, Writer, length_of};
 use super::identity;
-use crate::cluster::Cluster;
+use super::source::{Source, temporary_name};
+use crate::cluster::{Cluster, OpenImage, wall_ms};
 use crate::cmd::disk_add::cluster_id;
+use crate::disks::random_u128;
 use crate::error::CliError;
-use crate::transfer::{Moved, Pace, Pipeline, Sink, data_runs, write_failed};
-use client::OpenMode;
+use crate::stop::Stop;
+use crate::transfer::{Moved, Pace, Pipeline, data_runs, write_failed};
+use indicatif::ProgressBar;
+use placement::Image;
 use placement::layers::Snapshot;
+use serde::Serialize;
 use std::io::{BufWriter, Write};
 use wire::BLOCK_BYTES;
 
-/// What is to be sent.
-#[derive(Clone, Copy)]
-pub struct Order<'a> {
-    /// `image@snapshot`.
-    pub spec: &'a str,
-    /// The snapshot that the receiver has, with or without its image's name.
-    pub since: Option<&'a str>,
-    /// The byte of the image to begin at.
-    pub from: u64,
-}
+/// A full stream leaves out zeroes, but has a record after reading this much, so that its receiver sees progress.
+const SILENT_BYTES_MAX: u64 = 256 << 20;
 
 /// The snapshot of this image that `name`, `@name` or `image@name` means.
-pub fn base_of(cluster: &mut Cluster, image: &str, since: &str) -> Result<Snapshot, CliError> {
-    let (of, name) = since.split_once('@').unwrap_or(("", since));
-    if !["", image].contains(&of) {
-        return Err(CliError::Refused {
-            what: format!("compare {image} with {since}"),
-            why: "that is another image's snapshot".into(),
-        });
-    }
-    Ok(cluster.snapshot(&format!("{image}@{name}"))?.1)
+pub fn base_of(cluster: &mut Cluster, image: &Image, since: &str) -> Result<Snapshot, CliError> {
+    let name = cluster.snapshot_name_in(image, since)?;
+    Ok(cluster.snapshot(&format!("{}@{name}", image.name))?.1)
 }
 
-/// Writes the stream.
-pub fn send(
-    cluster: &mut Cluster,
-    order: Order<'_>,
-    mut sink: Sink,
-    pace: Pace<'_>,
-) -> Result<Moved, CliError> {
-    let (image, snapshot) = cluster.snapshot(order.spec)?;
-    let base = order.since.map(|since| base_of(cluster, &image.name, since)).transpose()?;
-    let open = cluster.open(order.spec, OpenMode::ReadOnly)?;
-    let subject = Subject { image: &image, snapshot: Some(snapshot.lineage.layer), open };
-    let changes = Changes::find(cluster, subject, base.as_ref().map(|base| base.lineage.layer), pace.stop)?;
-    // Each still has its name: so the right one is open, and no layer was merged under the survey.
-    for asked in base.iter().chain([&snapshot]) {
-        if base_of(cluster, &image.name, &asked.name)?.key() != asked.key() {
-            return Err(CliError::Changed { what: format!("snapshot {}", asked.name) });
+/// How large a stream will be at most. Stored blocks that hold only zeroes make it smaller.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Estimate {
+    /// The whole of it.
+    pub stream_bytes: u64,
+    /// The data in it.
+    pub data_bytes: u64,
+}
+
+/// A stream that is ready to be written.
+pub struct Outgoing {
+    /// What it says first.
+    pub header: Header,
+    open: OpenImage,
+    changes: Changes,
+}
+
+impl Outgoing {
+    /// Finds what differs from the base, or from zeroes, from this byte of the image on.
+    pub fn find(
+        cluster: &mut Cluster,
+        source: &Source,
+        base: Option<&Snapshot>,
+        from: u64,
+        stop: &Stop,
+    ) -> Result<Self, CliError> {
+        let (subject, image) = (source.subject(), &source.image);
+        let mut changes = Changes::find(cluster, subject, base.map(|base| base.lineage.layer), stop)?;
+        if base.is_some() {
+            changes = changes.with_inherited(cluster, subject, stop)?;
         }
-    }
-    let own = cluster_id(cluster)?;
-    let point = |snapshot: &Snapshot| Point { id: identity(own, snapshot), name: snapshot.name.clone() };
-    let header = Header {
-        base: base.as_ref().map(point),
-        snapshot: point(&snapshot),
-        disk_bytes: snapshot.disk_bytes,
-        created_ms: snapshot.created_ms,
-        from: order.from - order.from % BLOCK_BYTES as u64,
-    };
-    let out: &mut dyn Write = match &mut sink {
-        Sink::Sparse(file) => file,
-        Sink::Stream(stream) => stream,
-    };
-    let mut writer = Writer::new(BufWriter::new(out), &header).map_err(write_failed)?;
-    let mut moved = Moved::default();
-    let ranges = changes
-        .extents(header.from..open.size_bytes, RECORD_BYTES_MAX)
-        .map(|extent| (extent.offset, extent.length));
-    Pipeline::new(cluster, open, "read the snapshot", pace).read_in_order(ranges, |offset, bytes| {
-        moved.total_bytes += bytes.len() as u64;
-        let mut at = 0;
-        for (from, len) in data_runs(bytes).into_iter().chain([(bytes.len(), 0)]) {
-            if at < from && base.is_some() {
-                writer.zeroes(offset + at as u64, from - at)?;
+        // Each still has its name: so the right one is open, and no layer was merged under the survey.
+        for asked in base.into_iter().chain(&source.snapshot) {
+            if base_of(cluster, image, &asked.name)?.key() != asked.key() {
+                return Err(CliError::Changed { what: format!("snapshot {}", asked.name) });
             }
-            at = from + len;
-            if len > 0 {
-                writer.data(offset + from as u64, &bytes[from..at])?;
-            }
-            moved.data_bytes += len as u64;
         }
-        Ok(())
-    })?;
-    writer.finish().map_err(write_failed)?;
-    if let Sink::Sparse(file) = sink {
-        file.sync_all().map_err(write_failed)?;
+        let own = cluster_id(cluster)?;
+        let point = |snapshot: &Snapshot| Point { id: identity(own, snapshot), name: snapshot.name.clone() };
+        let (snapshot, created_ms) = match &source.snapshot {
+            Some(snapshot) => (point(snapshot), snapshot.created_ms),
+            None => {
+                let id = format!("{own}:{}:live:{}", image.id, random_u128()? as u64);
+                (Point { id, name: temporary_name("export")? }, wall_ms())
+            }
+        };
+        let (disk_bytes, from) = (cluster.disk_bytes(source.open), from - from % BLOCK_BYTES as u64);
+        let header = Header { base: base.map(point), snapshot, disk_bytes, created_ms, from };
+        Ok(Self { header, open: source.open, changes })
     }
-    Ok(moved)
+
+    fn extents(&self) -> impl Iterator<Item = Extent> {
+        self.changes.extents(self.header.from..self.open.size_bytes, RECORD_BYTES_MAX)
+    }
+
+    /// Its size, from the survey alone.
+    pub fn estimate(&self) -> Estimate {
+        let (records, data_bytes) = self.extents().fold((0, 0), |(records, bytes), extent| {
+            (records + 1, bytes + if extent.data { extent.length } else { 0 })
+        });
+        Estimate { stream_bytes: length_of(&self.header, records, data_bytes), data_bytes }
+    }
+
+    /// Writes it. The bar counts its data.
+    pub fn write(
+        &self,
+        cluster: &mut Cluster,
+        out: &mut dyn Write,
+        pace: Pace<'_>,
+    ) -> Result<Moved, CliError> {
+        let (bar, hidden) = (pace.bar, ProgressBar::hidden());
+        bar.set_length(self.estimate().data_bytes);
+        bar.reset();
+        let mut writer = Writer::new(BufWriter::new(out), &self.header).map_err(write_failed)?;
+        let (mut moved, mut silent_bytes) = (Moved::default(), 0);
+        let ranges = self.extents().map(|extent| (extent.offset, extent.length));
+        let mut pipeline =
+            Pipeline::new(cluster, self.open, "read the snapshot", Pace { bar: &hidden, ..pace });
+        pipeline.read_in_order(ranges, |offset, bytes| {
+            moved.total_bytes += bytes.len() as u64;
+            silent_bytes += bytes.len() as u64;
+            let (is_due, mut at) = (silent_bytes >= SILENT_BYTES_MAX, 0);
+            for (from, len) in data_runs(bytes).into_iter().chain([(bytes.len(), 0)]) {
+                if at < from && (self.header.base.is_some() || is_due) {
+                    writer.zeroes(offset + at as u64, from - at)?;
+                }
+                at = from + len;
+                if len > 0 {
+                    writer.data(offset + from as u64, &bytes[from..at])?;
+                }
+                moved.data_bytes += len as u64;
+            }
+            if is_due {
+                silent_bytes = 0;
+                writer.flush()?;
+            }
+            bar.set_position(moved.data_bytes);
+            Ok(())
+        })?;
+        writer.finish().map_err(write_failed).map(|()| moved)
+    }
 }

@@ -19,6 +19,7 @@ mod old_copies;
 mod put_back;
 mod renamed_disks;
 mod restore;
+mod sending;
 mod snapshots;
 mod stalls;
 mod year;

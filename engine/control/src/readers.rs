@@ -22,7 +22,10 @@ const LISTED_MAX: usize = 2_048;
 const REMOVED_MAX: usize = 32;
 
 /// Those of the open snapshots that a node has to list.
-pub(crate) fn to_list(map: &LayerMap, open: impl Iterator<Item = (ImageId, Layer)>) -> BTreeSet<(ImageId, Layer)> {
+pub(crate) fn to_list(
+    map: &LayerMap,
+    open: impl Iterator<Item = (ImageId, Layer)>,
+) -> BTreeSet<(ImageId, Layer)> {
     let expires = |snapshot: &Snapshot| snapshot.temporary || snapshot.period_s.is_some();
     let all: BTreeSet<_> = open.filter(|id| map.snapshots.get(id).is_some_and(expires)).collect();
     all.into_iter().take(LISTED_MAX).collect()
@@ -39,7 +42,14 @@ pub(crate) struct Readers {
 
 impl Readers {
     /// Follows what the nodes say.
-    pub(crate) fn look(&mut self, map: &LayerMap, mirror: &Mirror, settled: Revision, leads: bool, now: Mono) {
+    pub(crate) fn look(
+        &mut self,
+        map: &LayerMap,
+        mirror: &Mirror,
+        settled: Revision,
+        leads: bool,
+        now: Mono,
+    ) {
         if !leads {
             *self = Self::default();
             return;
@@ -75,7 +85,8 @@ impl Readers {
         let due = known.filter(|snapshot| is_temporary(snapshot) && !self.hold(mirror, snapshot));
         let remove = |snapshot: &Snapshot| {
             let (image, layer) = (snapshot.image, snapshot.lineage.layer);
-            let request = snapshots::remove(&Keys::of(mirror, &snapshots::reads(image, layer)), image, layer).ok()?;
+            let request =
+                snapshots::remove(&Keys::of(mirror, &snapshots::reads(image, layer)), image, layer).ok()?;
             tracing::info!(%image, snapshot = snapshot.name, "removing a temporary snapshot that nobody reads");
             Some(request)
         };

@@ -106,10 +106,7 @@ pub(super) fn copy(
     let is_temporary = named.is_none();
     let snapshot = match named {
         Some(snapshot) => snapshot,
-        None => {
-            let name = format!("copy-{:08x}", crate::disks::random_u128()? as u32);
-            cluster.take_snapshots(&[(source.id, &name)])?.swap_remove(0)
-        }
+        None => crate::stream::source::take_temporary(cluster, source.id, "copy")?,
     };
     let created = to.create(cluster, pool, &snapshot, |keys, image, mut request| {
         if is_temporary {

@@ -5,13 +5,18 @@ use crate::cluster::Cluster;
 use crate::cmd::Global;
 use crate::error::CliError;
 use crate::paths::{directory_of, open_directory_of};
-use crate::stream::send::{Order, send};
-use crate::transfer::{self, Pace, Sink};
+use crate::stream::send::{Estimate, Outgoing, base_of};
+use crate::stream::source::Source;
+use crate::transfer::{self, Moved, Pace, Sink, write_failed};
+use crate::units::ByteSize;
+use crate::{output, signatures};
 use clap::Args;
-use client::OpenMode;
-use std::fs::{OpenOptions, Permissions};
-use std::io::ErrorKind;
-use std::os::unix::fs::PermissionsExt;
+use rustix::fs::OFlags;
+use serde::Serialize;
+use std::fs::{File, OpenOptions, Permissions};
+use std::io::{ErrorKind, IsTerminal, Seek, SeekFrom};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{FileTypeExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
 
@@ -21,9 +26,10 @@ use tempfile::NamedTempFile;
 pub struct ExportArgs {
     /// The image, or IMAGE@SNAPSHOT
     pub name: String,
-    /// The file, or - for standard output
-    pub target: PathBuf,
-    /// Write a full stream of the snapshot instead of a raw disk: the start of a chain of backups
+    /// The file or block device, or - for standard output
+    #[arg(required_unless_present = "dry_run")]
+    pub target: Option<PathBuf>,
+    /// Write a full stream instead of a raw disk. That of a snapshot starts a chain of backups
     #[arg(long, group = "streamed")]
     pub stream: bool,
     /// Write a stream of what differs from this snapshot of the same image
@@ -32,40 +38,178 @@ pub struct ExportArgs {
     /// Go on with a stream that was cut off, where `drystone image import --resume-point` says
     #[arg(long, value_name = "BYTE", requires = "streamed")]
     pub resume: Option<u64>,
-    /// Overwrite a file that exists
+    /// Overwrite a file that exists, or a block device
     #[arg(long)]
     pub force: bool,
-    /// Requests of 1 MiB under way
+    /// Say how large the output would be, and write nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Requests of 1 MiB in flight
     #[arg(long, default_value_t = DEFAULT_DEPTH, value_parser = clap::value_parser!(u16).range(1..=DEPTH_MAX))]
     pub depth: u16,
 }
 
 pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ExportArgs) -> Result<(), CliError> {
     let stop = stop()?;
-    let image = cluster.open(&args.name, OpenMode::ReadOnly)?;
-    let to_stdout = args.target.as_os_str() == "-";
-    let (sink, beside) = if to_stdout {
-        (Sink::Stream(Box::new(std::io::stdout().lock())), None)
-    } else {
-        open_target(&args.target, args.force)?
+    let (image, named) = cluster.resolve(&args.name)?;
+    let base = args.since.as_deref().map(|since| base_of(cluster, &image, since)).transpose()?;
+    let (base, is_stream) = (base.as_ref(), args.stream || args.since.is_some());
+    // No earlier transfer can have brought a part of this instant.
+    let from = args.resume.filter(|_| named.is_some()).unwrap_or(0);
+    let path = args.target.as_deref().filter(|_| !args.dry_run);
+    let target = path.map(|path| Target::open(path, args.force)).transpose()?;
+    if let Some(target) = target.as_ref().filter(|_| !is_stream) {
+        // Before a snapshot is taken for nothing.
+        target.check_room(named.as_ref().map_or(image.disk_bytes(), |snapshot| snapshot.disk_bytes))?;
+    }
+    let source = match (&named, &target) {
+        (Some(snapshot), _) => Source::of_snapshot(global, cluster, &image, snapshot, base)?,
+        (None, Some(_)) => Source::of_image(global, cluster, &image, base)?,
+        (None, None) => Source::unguarded(cluster, &image)?,
     };
-    let bar = progress(global, image.size_bytes, "exporting");
+    let Some(Target { mut sink, beside, device }) = target else {
+        let found = Outgoing::find(cluster, &source, base, from, &stop);
+        return estimate(global, &args.name, &source.close(global, cluster, found)?.0, is_stream);
+    };
+    let check_room = |bytes| device.as_ref().map_or(Ok(()), |device| device.check_room(bytes));
+    let bar = progress(global, source.open.size_bytes, "exporting");
     let pace = Pace { depth: args.depth.into(), bar: &bar, stop: &stop, patience: None };
-    let moved = if args.stream || args.since.is_some() {
-        let order = Order { spec: &args.name, since: args.since.as_deref(), from: args.resume.unwrap_or(0) };
-        send(cluster, order, sink, pace)
+    let moved = if is_stream {
+        Outgoing::find(cluster, &source, base, from, &stop).and_then(|stream| {
+            check_room(stream.estimate().stream_bytes)?;
+            match &mut sink {
+                Sink::Stream(out) => stream.write(cluster, out, pace),
+                Sink::Sparse(file) => {
+                    let moved = stream.write(cluster, file, pace)?;
+                    file.sync_all().map_err(write_failed).map(|()| moved)
+                }
+            }
+        })
     } else {
-        transfer::export(cluster, image, sink, pace)
+        check_room(cluster.disk_bytes(source.open))
+            .and_then(|()| transfer::export(cluster, source.open, sink, pace))
     };
     bar.finish_and_clear();
-    let moved = moved?;
-    if let Some(beside) = beside {
-        beside.take_its_place()?;
+    let (moved, one_instant) = source.close(global, cluster, moved)?;
+    device.map_or(Ok(()), |device| device.file.sync_all()).map_err(write_failed)?;
+    beside.map_or(Ok(()), Beside::take_its_place)?;
+    if is_stream && named.is_none() {
+        output::aside("note: no later stream can build on this one: for a chain, export a snapshot");
     }
-    if to_stdout {
-        return Ok(()); // standard output belongs to the data
+    match path {
+        // Standard output belongs to the data.
+        Some(path) if path.as_os_str() == "-" => Ok(()),
+        _ if global.json => output::json(&Exported { moved, one_instant }),
+        _ => moved_line(global, &format!("image {} exported", args.name), moved),
     }
-    moved_line(global, &format!("image {} exported", args.name), moved)
+}
+
+#[derive(Serialize)]
+struct Exported {
+    #[serde(flatten)]
+    moved: Moved,
+    one_instant: bool,
+}
+
+fn estimate(global: &Global, name: &str, stream: &Outgoing, is_stream: bool) -> Result<(), CliError> {
+    let Estimate { stream_bytes, data_bytes } = stream.estimate();
+    let (what, output_bytes) =
+        if is_stream { ("stream", stream_bytes) } else { ("raw disk", stream.header.disk_bytes) };
+    let text = format!(
+        "the {what} of {name} would have at most {}, with at most {} of data",
+        ByteSize(output_bytes),
+        ByteSize(data_bytes)
+    );
+    output::either(
+        global,
+        &serde_json::json!({ "output_bytes": output_bytes, "data_bytes": data_bytes }),
+        &text,
+    )
+}
+
+/// Where an export goes.
+struct Target {
+    sink: Sink,
+    beside: Option<Beside>,
+    device: Option<Device>,
+}
+
+/// A block device that is written.
+struct Device {
+    file: File,
+    path: PathBuf,
+    room_bytes: u64,
+}
+
+impl Device {
+    /// Leaves the position where it is.
+    fn of(mut file: File, path: &Path) -> std::io::Result<Self> {
+        let (at, end) = (file.stream_position()?, file.seek(SeekFrom::End(0))?);
+        file.seek(SeekFrom::Start(at))?;
+        Ok(Self { file, path: path.to_owned(), room_bytes: end.saturating_sub(at) })
+    }
+
+    fn check_room(&self, bytes: u64) -> Result<(), CliError> {
+        if bytes <= self.room_bytes {
+            return Ok(());
+        }
+        let (room, needed) = (ByteSize(self.room_bytes).exact(), ByteSize(bytes).exact());
+        Err(refused(
+            &self.path,
+            &format!("the device has {room}, and {needed} are needed; nothing was written"),
+        ))
+    }
+}
+
+impl Target {
+    /// A regular file is written beside its place; devices and pipes are written as they are.
+    fn open(path: &Path, force: bool) -> Result<Self, CliError> {
+        let failed = |source| failure(path, source);
+        let file = match std::fs::metadata(path) {
+            _ if path.as_os_str() == "-" => {
+                std::io::stdout().as_fd().try_clone_to_owned().map_err(failed)?.into()
+            }
+            Ok(meta) if meta.file_type().is_block_device() => open_device(path, force)?,
+            Ok(meta) if !meta.is_file() => OpenOptions::new().write(true).open(path).map_err(failed)?,
+            Ok(_) if !force => return Err(failed(ErrorKind::AlreadyExists.into())),
+            _ => return open_file(path, force).map(|(sink, beside)| Self { sink, beside, device: None }),
+        };
+        if file.is_terminal() {
+            let why = "it is binary data: name a file, or redirect the output".into();
+            return Err(CliError::Refused { what: "export to a terminal".into(), why });
+        }
+        let is_device = file.metadata().map_err(failed)?.file_type().is_block_device();
+        let device = is_device.then(|| Device::of(file.try_clone()?, path)).transpose().map_err(failed)?;
+        Ok(Self { sink: Sink::Stream(Box::new(file)), beside: None, device })
+    }
+
+    fn check_room(&self, bytes: u64) -> Result<(), CliError> {
+        self.device.as_ref().map_or(Ok(()), |device| device.check_room(bytes))
+    }
+}
+
+/// Opens a block device exclusively: not one that is mounted, or that LVM, RAID or a node has.
+fn open_device(path: &Path, force: bool) -> Result<File, CliError> {
+    // Without --force it is only looked at: closing a device that was open for writing makes udev probe it.
+    let opened =
+        OpenOptions::new().read(!force).write(force).custom_flags(OFlags::EXCL.bits() as i32).open(path);
+    let file = opened.map_err(|error| match error.kind() {
+        ErrorKind::ResourceBusy => {
+            refused(path, "the device is in use: it is mounted, or another program has it")
+        }
+        _ => failure(path, error),
+    })?;
+    if force {
+        return Ok(file);
+    }
+    let found = signatures::Disk::new(&file).and_then(|disk| disk.known()).unwrap_or_default();
+    let holds =
+        if found.is_empty() { String::new() } else { format!(" that holds {}", signatures::listed(&found)) };
+    Err(refused(path, &format!("it is a block device{holds}: --force overwrites it")))
+}
+
+fn refused(target: &Path, why: &str) -> CliError {
+    CliError::Refused { what: format!("export to {}", target.display()), why: why.to_owned() }
 }
 
 /// A file that gets its name when it is complete; dropped earlier, it is removed.
@@ -103,25 +247,13 @@ impl Beside {
 
 fn failure(target: &Path, source: std::io::Error) -> CliError {
     if source.kind() == ErrorKind::AlreadyExists {
-        return CliError::Refused {
-            what: format!("export to {}", target.display()),
-            why: "the file exists: --force overwrites it".into(),
-        };
+        return refused(target, "the file exists: --force overwrites it");
     }
     CliError::Io { what: format!("write {}", target.display()), source }
 }
 
-/// Opens where an export goes. A regular file is written beside its place; devices and pipes are written as they are.
-fn open_target(path: &Path, force: bool) -> Result<(Sink, Option<Beside>), CliError> {
+fn open_file(path: &Path, force: bool) -> Result<(Sink, Option<Beside>), CliError> {
     let failed = |source| failure(path, source);
-    match std::fs::metadata(path) {
-        Ok(meta) if !meta.is_file() => {
-            let file = OpenOptions::new().write(true).open(path).map_err(failed)?;
-            return Ok((Sink::Stream(Box::new(file)), None));
-        }
-        Ok(_) if !force => return Err(failed(ErrorKind::AlreadyExists.into())),
-        _ => {}
-    }
     // Through a symbolic link the file is replaced to which it leads.
     let target = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
     match Beside::create(target, force) {

@@ -7,9 +7,9 @@ use crate::error::CliError;
 use crate::formats::{Format, HEAD_BYTES, VHD_FOOTER_BYTES};
 use crate::output;
 use crate::stop::Stop;
-use crate::stream::format::{Reader, is_stream};
-use crate::stream::receive;
-use crate::transfer::{self, Beyond, Import, Moved, Pace, Source, read_full};
+use crate::stream::format::{self, Reader, Summary, is_stream};
+use crate::stream::receive::{self, Target};
+use crate::transfer::{self, Beyond, Import, Moved, Pace, Polled, Source, read_full};
 use crate::units::ByteSize;
 use crate::users;
 use clap::Args;
@@ -17,9 +17,8 @@ use clap::builder::ArgPredicate;
 use client::OpenMode;
 use indicatif::{ProgressBar, ProgressStyle};
 use placement::{Image, ImageState};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::fs::{File, OpenOptions};
-use std::io::{Cursor, ErrorKind, Read, Seek, SeekFrom};
+use std::io::{Cursor, Read, Seek, SeekFrom};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
@@ -27,9 +26,6 @@ use std::path::{Path, PathBuf};
 /// Size of an image that is imported from a pipe without `--size`, until it has to grow. It ends with the
 /// size of what came.
 const PIPE_SIZE_FIRST_BYTES: u64 = 64 << 20;
-
-/// How often a wait for a pipe's bytes looks whether it is to stop.
-const STOP_LOOK: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
 
 /// An import.
 #[derive(Args, Debug)]
@@ -54,8 +50,9 @@ pub struct ImportArgs {
     /// Refuse a source that is not a stream, like the empty pipe of an export that has failed
     #[arg(long, conflicts_with = "raw")]
     pub stream: bool,
-    /// Only print where a stream into this image that was cut off goes on, for `export --resume`; 0 without one
-    #[arg(long, value_name = "IMAGE", group = "cut", conflicts_with = "source")]
+    /// Only print where a stream into this image that was cut off goes on, for `export --resume`; 0 without one,
+    /// or if it was not the stream of SNAPSHOT
+    #[arg(long, value_name = "IMAGE[@SNAPSHOT]", group = "cut", conflicts_with = "source")]
     pub resume_point: Option<String>,
     /// Only give up a stream into this image that was cut off: the image is as it was before
     #[arg(long, value_name = "IMAGE", group = "cut", conflicts_with = "source")]
@@ -79,7 +76,7 @@ pub struct ImportArgs {
 
 pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ImportArgs) -> Result<(), CliError> {
     if let Some(name) = &args.resume_point {
-        return output::json(&receive::unfinished(cluster, name)?.map_or(0, |record| record.reached_bytes));
+        return output::json(&receive::resume_point(cluster, name)?);
     }
     if let Some(name) = &args.abort {
         receive::abort(global, cluster, name)?;
@@ -95,6 +92,28 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ImportArgs) -> 
     }
 }
 
+/// `drystone image verify`, which needs no cluster.
+pub(super) fn verify(global: &Global, path: &Path) -> Result<(), CliError> {
+    let stop = stop()?;
+    let mut source: Box<dyn Read> = match open_source(path, &stop)?.source {
+        Source::Stream(pipe) => pipe,
+        Source::Sparse(file) => Box::new(file),
+    };
+    let summary = format::verify(&mut source, &mut || stop.check())?;
+    let Summary { header, stream_bytes, data_bytes, zero_bytes } = &summary;
+    let mut lines = vec![
+        format!("snapshot   {:?}, taken {}", header.snapshot.name, control::date::date(header.created_ms)),
+        header.base.as_ref().map_or("builds on  nothing: it is a full stream".into(), |base| {
+            format!("builds on  {:?}", base.name)
+        }),
+        format!("image      {}", ByteSize(header.disk_bytes)),
+        format!("holds      {} of data, {} of zeroes", ByteSize(*data_bytes), ByteSize(*zero_bytes)),
+    ];
+    lines.extend((header.from > 0).then(|| format!("resumes    at byte {} of the image", header.from)));
+    lines.push(format!("all {stream_bytes} bytes match their checksums"));
+    output::either(global, &summary, &lines.join("\n"))
+}
+
 fn import_stream(
     global: &Global,
     cluster: &mut Cluster,
@@ -107,8 +126,7 @@ fn import_stream(
         Source::Stream(pipe) => pipe,
         // A file can be verified before anything is written.
         Source::Sparse(mut file) => {
-            let mut reader = Reader::new(&mut file, idle)?;
-            while reader.record(idle)?.is_some() {}
+            format::verify(&mut file, idle)?;
             file.rewind().map_err(|source| CliError::Io { what: "read the stream".into(), source })?;
             Box::new(file)
         }
@@ -125,7 +143,8 @@ fn import_stream(
     }
     let bar = progress(global, reader.header.size_bytes(), "importing");
     let pace = Pace { depth: args.depth.into(), bar: &bar, stop, patience: None };
-    let moved = receive::receive(global, cluster, &mut reader, (&args.name, args.pool.as_deref()), pace);
+    let target = Target { name: &args.name, pool: args.pool.as_deref(), sent: None };
+    let moved = receive::receive(global, cluster, &mut reader, target, pace).map(|received| received.moved);
     bar.finish_and_clear();
     moved_line(global, &format!("snapshot {}@{} imported", args.name, reader.header.snapshot.name), moved?)
 }
@@ -244,7 +263,7 @@ fn remove_leftover(global: &Global, cluster: &mut Cluster, name: &str, stop: &St
         Err(error) => return Err(error),
     };
     if image.state() == ImageState::Importing {
-        users::check_unused(global, cluster, &image, &format!("import image {name} again"))?;
+        users::check_importable(global, cluster, &image)?;
     }
     let bar = progress(global, image.size_bytes, "removing what was left");
     // By a client of its own: deletions that are left under way must not be taken for the import's operations.
@@ -320,25 +339,12 @@ fn open_source(path: &Path, stop: &Stop) -> Result<Opened, CliError> {
 
 /// Looks at the start of a stream, which is then read as if nobody had.
 fn open_stream(file: File, length: Option<u64>, stop: &Stop) -> Result<Opened, CliError> {
-    let mut stream = Stream(file);
+    let mut stream = Polled(file);
     let mut head = vec![0; HEAD_BYTES];
     let got = read_full(&mut stream, &mut head, stop)?;
     head.truncate(got);
     let source = Source::Stream(Box::new(Cursor::new(head.clone()).chain(stream)));
     Ok(Opened { source, length, head, tail: Vec::new() })
-}
-
-/// Reads from a file or pipe, and interrupts each long wait, so that the reader can look whether it is to stop: after a signal
-/// the system goes on with a read by itself.
-struct Stream(File);
-
-impl Read for Stream {
-    fn read(&mut self, buf: &mut [u8]) -> std::io::Result<usize> {
-        match poll(&mut [PollFd::new(&self.0, PollFlags::IN)], Some(&STOP_LOOK))? {
-            0 => Err(ErrorKind::Interrupted.into()),
-            _ => self.0.read(buf),
-        }
-    }
 }
 
 /// Bytes and speed, where the end is not known.

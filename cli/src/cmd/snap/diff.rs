@@ -14,7 +14,7 @@ use client::OpenMode;
 /// What is compared.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
-  drystone snap diff vm1@monday vm1@tuesday
+  drystone snap diff vm1@monday tuesday
   drystone snap diff vm1@monday               up to now
 
 Offsets and lengths are bytes. A block that was written again with the same content counts as changed.")]
@@ -23,14 +23,23 @@ pub struct DiffArgs {
     #[arg(value_name = "IMAGE@SNAPSHOT")]
     pub since: String,
     /// Another snapshot of that image [default: the image as it is now]
-    #[arg(value_name = "IMAGE[@SNAPSHOT]")]
+    #[arg(value_name = "[IMAGE@]SNAPSHOT")]
     pub until: Option<String>,
 }
 
 pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &DiffArgs) -> Result<(), CliError> {
-    let until = args.until.as_deref().unwrap_or(layers::split(&args.since)?.0);
+    let of = layers::split(&args.since)?.0;
+    let until = &match args.until.as_deref().unwrap_or(of) {
+        name if name == of => name.to_owned(),
+        name if name.starts_with('@') || !name.contains(['@', '/']) => {
+            format!("{of}@{}", name.trim_start_matches('@'))
+        }
+        spec => spec.to_owned(),
+    };
     let (image, snapshot) = cluster.resolve(until)?;
-    let since = base_of(cluster, &image.name, &args.since)?.lineage.layer;
+    let since = base_of(cluster, &image, &args.since)?.lineage.layer;
+    // Open, so that it stays during the survey.
+    cluster.open(&args.since, OpenMode::ReadOnly)?;
     let (open, stop) = (cluster.open(until, OpenMode::ReadOnly)?, Stop::never());
     let subject = Subject { image: &image, snapshot: snapshot.map(|snapshot| snapshot.lineage.layer), open };
     let changes =

@@ -47,10 +47,17 @@ pub fn reads_prune(image: ImageId, layer: Layer) -> Vec<String> {
 
 /// Removes a backup that came from this source. Any other snapshot stays, and so do protected ones and the one that came
 /// last. Returns whether it is removed.
-pub fn prune(keys: &Keys, image: ImageId, layer: Layer, source: &str) -> Result<(bool, MetaRequest), AdminError> {
+pub fn prune(
+    keys: &Keys,
+    image: ImageId,
+    layer: Layer,
+    source: &str,
+) -> Result<(bool, MetaRequest), AdminError> {
     let is_last = images::options_of(keys, image)?.copy_of.is_some_and(|copy| copy.layer == layer);
     match keys.get::<Snapshot>(&layers::snapshot_key(image, layer))? {
-        Some(Snapshot { sent_from: Some(from), hidden: false, protected: false, .. }) if from == source && !is_last => {
+        Some(Snapshot { sent_from: Some(from), hidden: false, protected: false, .. })
+            if from == source && !is_last =>
+        {
             Ok((true, snapshots::remove(keys, image, layer)?))
         }
         _ => Ok((false, Draft::new(keys).finish())),

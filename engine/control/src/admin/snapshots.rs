@@ -234,6 +234,7 @@ pub fn rename(
     draft.put(free_name_key(keys, &image, name)?, &layer)?;
     draft.delete(layers::snapshot_name_key(id, &snapshot.name));
     let snapshot = Snapshot { name: name.to_owned(), period_s: None, ..snapshot };
+    let snapshot = Snapshot { temporary: false, sent_to: None, sent_from: None, ..snapshot };
     draft.put(snapshot.key(), &snapshot)?;
     Ok((snapshot, draft.finish()))
 }

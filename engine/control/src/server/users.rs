@@ -37,8 +37,17 @@ pub(super) struct Uses {
 
 impl Uses {
     pub(super) fn new(from: SocketAddr) -> Self {
-        Self { from, session: SessionId(0), program: None, images: None, keys: BTreeMap::new(), by_name: false,
-            access: BTreeMap::new(), snapshots: BTreeSet::new(), followed: BTreeSet::new() }
+        Self {
+            from,
+            session: SessionId(0),
+            program: None,
+            images: None,
+            keys: BTreeMap::new(),
+            by_name: false,
+            access: BTreeMap::new(),
+            snapshots: BTreeSet::new(),
+            followed: BTreeSet::new(),
+        }
     }
 
     pub(super) fn greeted(&mut self, session: SessionId) {
@@ -128,10 +137,20 @@ impl Server {
                 if key.starts_with(prefix) {
                     let (session, address, program) = (uses.session, uses.from, uses.program.clone());
                     let open = uses.snapshots().range((image, Layer::BASE)..=(image, Layer::MAX));
-                    let (access, snapshots) = (uses.access.get(&image).copied(), open.map(|id| id.1).collect());
+                    let (access, snapshots) =
+                        (uses.access.get(&image).copied(), open.map(|id| id.1).collect());
                     found.insert(
                         key,
-                        ImageUser { image, session, address, node: me, since_ms: since.0, access, snapshots, program },
+                        ImageUser {
+                            image,
+                            session,
+                            address,
+                            node: me,
+                            since_ms: since.0,
+                            access,
+                            snapshots,
+                            program,
+                        },
                     );
                 }
             }

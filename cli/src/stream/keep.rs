@@ -1,0 +1,92 @@
+//! Which backups `image send` keeps. Backups are counted, never aged: nights that fail cost none of the older ones.
+
+use control::date::Period;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What is to be kept. Without any rule, that is everything.
+#[derive(Clone, Debug, Default)]
+pub struct Keep {
+    /// This many of the newest backups.
+    pub last: u32,
+    /// By the length of a period in seconds: the first backup in each of this many of the last periods that have one.
+    pub periods: BTreeMap<u64, u32>,
+}
+
+impl Keep {
+    /// The places of the backups that no rule keeps, given their times in the order of their arrival. The newest stays.
+    ///
+    /// A time is `None` if it cannot be trusted. Such a backup begins no period and so displaces no other. It stays as long
+    /// as any period reaches back to it.
+    pub fn surplus(&self, times: &[Option<u64>]) -> Vec<usize> {
+        let periods: Vec<_> = self.periods.iter().filter(|(_, count)| **count > 0).collect();
+        if self.last == 0 && periods.is_empty() {
+            return Vec::new();
+        }
+        // A time that goes back is not trusted either.
+        let mut latest = 0;
+        let mut in_order = |ms: &u64| {
+            latest = latest.max(*ms);
+            latest == *ms
+        };
+        let times: Vec<Option<u64>> = times.iter().map(|time| time.filter(&mut in_order)).collect();
+        let mut kept: BTreeSet<usize> = (0..times.len()).rev().take(self.last.max(1) as usize).collect();
+        for (&seconds, &count) in periods {
+            let period = Period { seconds, at_s: 0 };
+            let mut firsts: Vec<(usize, u64)> = times
+                .iter()
+                .enumerate()
+                .filter_map(|(at, time)| Some((at, period.begin_ms((*time)?))))
+                .collect();
+            firsts.dedup_by_key(|(_, begin_ms)| *begin_ms);
+            let oldest = firsts.iter().rev().nth(count as usize - 1).map_or(0, |(at, _)| *at);
+            kept.extend(firsts.iter().map(|(at, _)| *at).filter(|at| *at >= oldest));
+            kept.extend((oldest..times.len()).filter(|at| times[*at].is_none()));
+        }
+        (0..times.len()).filter(|at| !kept.contains(at)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use control::date::{DAY_S, MONTH_S, WEEK_S};
+
+    /// The days, counted from 1970, whose backups are left after a run and its pruning on each of these.
+    fn left(keep: &Keep, nights: impl Iterator<Item = (u64, Option<u64>)>) -> Vec<u64> {
+        let mut backups = Vec::new();
+        for (day, dated) in nights {
+            backups.push((day, dated.map(|day| day * DAY_S * 1000 + 7_200_000)));
+            let times: Vec<_> = backups.iter().map(|(_, time)| *time).collect();
+            for at in keep.surplus(&times).into_iter().rev() {
+                backups.remove(at);
+            }
+        }
+        backups.into_iter().map(|(day, _)| day).collect()
+    }
+
+    fn usual() -> Keep {
+        Keep { last: 0, periods: [(DAY_S, 3), (WEEK_S, 2), (MONTH_S, 3)].into() }
+    }
+
+    #[test]
+    fn the_first_of_each_period_stays_and_nights_that_fail_cost_none() {
+        let right = |day| (day, Some(day));
+        assert_eq!(left(&usual(), (0..100).map(right)), [31, 59, 90, 91, 97, 98, 99]);
+        assert_eq!(left(&usual(), (0..100).chain([400]).map(right)), [59, 90, 98, 99, 400]);
+        assert_eq!(left(&Keep { last: 2, ..Keep::default() }, (0..9).map(right)), [7, 8]);
+        assert_eq!(left(&Keep { last: 0, periods: [(DAY_S, 0)].into() }, (0..3).map(right)), [0, 1, 2]);
+    }
+
+    #[test]
+    fn a_wrong_time_displaces_no_backup() {
+        let before = left(&usual(), (0..100).map(|day| (day, Some(day))));
+        for wrong in [None, Some(3)] {
+            let after = left(&usual(), (0..110).map(|day| (day, if day < 100 { Some(day) } else { wrong })));
+            assert_eq!(after, [before.clone(), (100..110).collect()].concat());
+        }
+        // They go when the longest period has passed them.
+        let later =
+            left(&usual(), (0..300).map(|day| (day, Some(day).filter(|day| !(100..110).contains(day)))));
+        assert_eq!(later, [212, 243, 273, 287, 294, 297, 298, 299]);
+    }
+}
