@@ -4,7 +4,8 @@
 //! the client library without copying where they can, each device in a thread of its own; `memory` is what is shared.
 //! `usage` is what those threads have counted.
 //!
-//! This room may know `drystone`, and `attach` for the changes that wait while the pool is full. Start reading at `ublk`, or at `vhost`.
+//! This room may know `drystone`, and `attach` for the changes that wait while the pool is full.
+//! Start reading at `ublk`, or at `vhost`.
 
 mod memory;
 pub mod ublk;
