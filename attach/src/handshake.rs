@@ -10,6 +10,7 @@ use crate::limits::{
     STRING_BYTES_MAX,
 };
 use crate::proto::{self, Fields, answer, export_flag, info, option, put_answer};
+use client::Pin;
 use wire::{ImageId, Layer};
 
 /// Length of an option's header.
@@ -287,7 +288,7 @@ impl Handshake {
         }
         wanted.extend((lists_all("qemu:") || lists_all(proto::BITMAP)).then(String::new));
         self.state = State::Finding { option, export: export.to_owned(), allocation };
-        Ok(Lookup::new(export, wanted))
+        Ok(Lookup::new(Pin::split(export).0, wanted))
     }
 
     /// The answer to `Next::Find`.

@@ -9,10 +9,10 @@ use crate::limits::{CONNECTION_BYTES_MAX, CONNECTIONS_MAX, HANDSHAKE_MS, PIECE_B
 use crate::listing::Listing;
 use crate::outbox::Outbox;
 use crate::problem::Problem;
-use crate::tenures::{Tenures, User};
+use crate::tenures::{Tenures, User, why_refused};
 use crate::transmission::{Declined, Piece, Progress, Storage, Transmission};
 use client::{
-    AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, Op, OpenMode, Options, Program,
+    AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, Op, OpenMode, Options, Pin, Program,
     SubmitError,
 };
 use placement::key;
@@ -29,6 +29,9 @@ const TICK: Token = Token(0xa7 << 56 | 1);
 const RETRY_MS: u64 = 2;
 /// How often it is looked for clients that do not choose an image, in milliseconds.
 const CHECK_MS: u64 = 1_000;
+
+/// Ends the refusal of an export name that has a pin.
+const NEW_PIN: &str = ", with the export name that `drystone attach show IMAGE --for nbd --pin` prints";
 
 /// What a connection is doing.
 enum Phase {
@@ -321,17 +324,33 @@ impl Attach {
         let read_only = self.mode == OpenMode::ReadOnly
             || result.as_ref().is_ok_and(|image| self.client.snapshot_of(*image).is_some());
         let mut unused = result.as_ref().ok().copied();
-        let (tenure, mut begun) = (unused.and_then(|image| self.client.tenure_of(image)), None);
-        if let Some((place, peer)) = self.who_asked(ticket)
+        let (tenure, mut begun) = (unused.and_then(|image| self.client.fencing_token(image)), None);
+        let place = self.asked.remove(&ticket).and_then(|conn| self.places.get(&conn).copied());
+        if let Some(place) = place
+            && let Some(Some(peer)) = self.peers.get_mut(usize::from(place))
             && let Phase::Choosing(handshake) = &mut peer.phase
         {
             let user = user_of(env, peer.conn, handshake);
-            let export = match (&result, info) {
-                (Ok(_), Some(info)) if handshake.has_bitmaps_of_other(info.id) => {
+            let name = handshake.chosen().map_or("", |(name, _)| name);
+            let stale = result.as_ref().err().and_then(|error| match Pin::split(name) {
+                (_, Some(_)) => why_refused(error).map(|why| format!("{why}{NEW_PIN}")),
+                (_, None) => self.tenures.as_ref()?.get(user.as_ref()?).and(why_refused(error)),
+            });
+            let export = match (&result, info, stale) {
+                (_, _, Some(why)) => {
+                    // QEMU does not show why it cannot reconnect.
+                    tracing::warn!(
+                        name,
+                        pid = user.as_ref().map(|user| user.pid),
+                        "a client is refused: {why}"
+                    );
+                    Err(Refused::Denied(why))
+                }
+                (Ok(_), Some(info), _) if handshake.has_bitmaps_of_other(info.id) => {
                     Err(Refused::Denied("another image has taken the name meanwhile".to_owned()))
                 }
-                (Ok(_), Some(info)) => Ok(Export { size_bytes: info.disk_bytes, read_only }),
-                (Err(why), _) if *why != AdminError::NotFound => Err(Refused::Denied(why.to_string())),
+                (Ok(_), Some(info), _) => Ok(Export { size_bytes: info.disk_bytes, read_only }),
+                (Err(why), ..) if *why != AdminError::NotFound => Err(Refused::Denied(why.to_string())),
                 _ => Err(Refused::Unknown(AdminError::NotFound.to_string())),
             };
             match (handshake.opened(export, &mut peer.out.small), unused) {

@@ -1,7 +1,8 @@
 //! Fencing that outlasts the service. A restarted service is a new client, and would get an image once it is free again, also
-//! for a virtual machine that was fenced. So it needs to know who had which image before, and since when.
+//! for a virtual machine that was fenced, or whose disk has been replaced meanwhile. So it needs to know who had which disk
+//! before, and since when.
 
-use client::Tenure;
+use client::{AdminError, Tenure};
 
 /// A process of this host, and an image that it uses.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -10,6 +11,18 @@ pub struct User {
     pub pid: u32,
     /// The image's name.
     pub image: String,
+}
+
+/// Why a program that has had a disk under a name does not get what the name leads to now, if that is what an error means.
+pub fn why_refused(error: &AdminError) -> Option<String> {
+    let why = match error {
+        AdminError::NotFound => {
+            "the disk that this program had under this name was renamed or removed".to_owned()
+        }
+        AdminError::Fenced => error.to_string(),
+        _ => return None,
+    };
+    Some(format!("{why}; to use what has the name now, stop the program and start it again"))
 }
 
 /// Where the next service finds the tenures of this one's users.

@@ -119,15 +119,6 @@ impl Cluster {
         self.settle(self.committed()).map(|()| taken)
     }
 
-    /// Gives an image the contents of its snapshot. The caller makes sure that nobody has it open.
-    pub fn roll_back(&mut self, snapshot: &Snapshot) -> Result<(), CliError> {
-        let (image, layer) = (snapshot.image, snapshot.lineage.layer);
-        self.apply("the image", &snapshots::reads(image, layer), |keys| {
-            snapshots::roll_back(keys, image, layer)
-        })?;
-        self.settle(self.committed())
-    }
-
     /// Removes a snapshot. It stays hidden while clones need it.
     pub fn remove_snapshot(&mut self, snapshot: &Snapshot) -> Result<(), CliError> {
         let (image, layer) = (snapshot.image, snapshot.lineage.layer);

@@ -1,6 +1,7 @@
 //! An image that a service of this host opens for itself, with a client of its own.
 
 use crate::error::CliError;
+use attach::tenures::why_refused;
 use drystone::{AdminDone, Client, Hosting, ImageHandle, OpenMode, Options, Tenure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
@@ -50,7 +51,8 @@ pub fn open(
     loop {
         client.poll(Some(TURN)).map_err(failed)?;
         if let Some(AdminDone::Opened { result, .. }) = client.next_admin() {
-            return result.map(|image| (client, image)).map_err(|error| refused(error.to_string()));
+            let words = |error| tenure.and(why_refused(&error)).unwrap_or_else(|| error.to_string());
+            return result.map(|image| (client, image)).map_err(|error| refused(words(error)));
         }
         if stop.load(Ordering::Relaxed) {
             return Err(refused("it is not wanted any more".to_owned()));

@@ -110,8 +110,9 @@ impl ClientCore {
         self.reopen(env, name, mode, None)
     }
 
-    /// The same for a user who may have had the image before. If it has passed to another host since, what the user has cached
-    /// is stale, and the result is `AdminError::Fenced`.
+    /// The same for a user who may have had the image before. If it has passed to another host since, or its contents were
+    /// replaced, what the user has cached is stale, and the result is `AdminError::Fenced`. If the name has gone to another image
+    /// or snapshot, it is `AdminError::NotFound`.
     pub fn reopen(
         &mut self,
         env: &mut dyn Env,
@@ -323,6 +324,7 @@ impl ClientCore {
                 self.after_map(env, touched);
                 let changes = self.watch.as_mut().and_then(|watch| watch.changes(revision, &changes));
                 self.report_watch(revision, changes);
+                self.finish_openings(env);
             }
             News::Meta { ticket, result } => match self.askers.remove(&ticket) {
                 Some(Asker::Caller(ticket)) => self.admin_done.push_back(AdminDone::Meta { ticket, result }),

@@ -73,7 +73,7 @@ pub enum IoError {
 impl IoError {
     /// A survey has found more objects than it has room for: 4 TiB of an image.
     pub const TOO_MANY_FINDINGS: Self = Self::Refused(Status::NoSpace);
-    /// Another client has taken the image: this one can only read it.
+    /// Another client has taken the image: this one can only read it. Reads fail, too, if its contents were replaced.
     pub const FENCED: Self = Self::Refused(Status::Fenced);
 }
 
@@ -145,8 +145,11 @@ pub enum AdminError {
         /// Since when, milliseconds since 1970.
         since_ms: u64,
     },
-    /// The image was to be opened again for a user who has lost it meanwhile.
-    #[error("fenced: another host has had the image since this program opened it")]
+    /// The image was to be opened again for a user whose caches are stale.
+    #[error(
+        "fenced: another host has had the image since this program opened it, or the image was rolled back, made smaller or \
+         imported into"
+    )]
     Fenced,
     /// A node of an older version would let everybody change an image that is held.
     #[error("a node of an older version cannot keep others from changing the image: update all nodes first")]

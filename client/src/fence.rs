@@ -74,6 +74,25 @@ impl Io {
         }
     }
 
+    /// Ends all operations of images whose contents were replaced. Snapshots stay what they are, and the modes of the commands
+    /// that replace contents go on.
+    pub(crate) fn look_for_replacements(&mut self, env: &mut dyn Env, map: &ClusterMap) {
+        let mut replaced = Vec::new();
+        for (index, image) in self.images.iter_mut().filter(|(_, image)| image.snapshot.is_none()) {
+            let is_user = !matches!(image.mode, OpenMode::Removal | OpenMode::Import | OpenMode::Maintenance);
+            if is_user && !image.replaced && map.generation(image.id) > image.generation {
+                image.replaced = true;
+                replaced.push(index);
+            }
+        }
+        if !replaced.is_empty() {
+            let ends = |op: &OpState| replaced.contains(&op.image) && op.kind != IoKind::Tell;
+            let doomed: Vec<u32> =
+                self.ops.iter().filter(|(_, op)| ends(op)).map(|(index, _)| index).collect();
+            self.doom(env, &doomed, IoError::FENCED, false);
+        }
+    }
+
     /// Ends changes of images that others have taken.
     pub(crate) fn look_for_fences(&mut self, env: &mut dyn Env, map: &ClusterMap) {
         let mut taken = Vec::new();

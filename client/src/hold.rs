@@ -9,6 +9,7 @@
 use crate::core::{Asker, ClientCore};
 use crate::error::{AdminError, IoError};
 use crate::op::{AdminDone, AdminTicket, ImageHandle};
+use crate::pin::Pin;
 use placement::{Hold, Successor, key, pg_of};
 use reactor::{Env, Mono, WallMs};
 use wire::control::{Compare, KeyValue, MetaReply, MetaRequest, Write};
@@ -53,12 +54,26 @@ impl Formers {
     }
 }
 
-/// Since when a user has had an image. A service keeps this through its own restarts, for `ClientCore::reopen`.
+/// Which disk a user has had, and since when. A service keeps this through its own restarts, for `ClientCore::reopen`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Tenure {
     image: ImageId,
-    /// The first number that can have been the user's.
+    /// The first number that can have been the user's. 0: it does not hold the image.
     first: HoldNumber,
+    /// Missing in what version 0.3.0 has kept.
+    #[serde(default)]
+    pin: Option<Pin>,
+}
+
+impl Tenure {
+    /// Whether the user may go on with what its name leads to now.
+    pub(crate) fn admits(&self, image: ImageId, now: Pin, is_snapshot: bool) -> Result<(), AdminError> {
+        match self.pin {
+            Some(pin) => pin.admits(now, is_snapshot),
+            None if self.image == image => Ok(()),
+            None => Err(AdminError::NotFound),
+        }
+    }
 }
 
 /// How a client holds an image.
@@ -141,12 +156,17 @@ fn alive(id: ImageId, session: SessionId) -> Write {
 impl ClientCore {
     /// The tenure of an image that has just been opened exclusively. The destination of a migration has yet to get its number.
     pub fn tenure_of(&self, handle: ImageHandle) -> Option<Tenure> {
+        self.fencing_token(handle).filter(|tenure| tenure.first > HoldNumber(0))
+    }
+
+    /// The same of an image or snapshot that has just been opened in any mode.
+    pub fn fencing_token(&self, handle: ImageHandle) -> Option<Tenure> {
         let state = self.io.images.get(self.io.images.index_of(handle.0)?)?;
         let first = match state.succession {
             Some(_) => HoldNumber(self.map.hold(state.id).map_or(0, |(hold, _)| hold.number.0) + 1),
             None => state.held.number,
         };
-        (first > HoldNumber(0)).then_some(Tenure { image: state.id, first })
+        Some(Tenure { image: state.id, first, pin: self.pin_of(handle) })
     }
 
     /// Why an image that was opened without being held cannot be changed yet, if so.
@@ -167,7 +187,7 @@ impl ClientCore {
         deadline: Mono,
         tenure: Option<Tenure>,
     ) {
-        let unbroken_since = tenure.filter(|tenure| tenure.image == id).map(|tenure| tenure.first);
+        let unbroken_since = tenure.map(|tenure| tenure.first).filter(|first| *first > HoldNumber(0));
 
         // Another handle of this client's may have it, also one that is closed and has operations under way.
         let is_sure =
@@ -435,7 +455,10 @@ impl ClientCore {
         if taking.aim == Aim::Succeed {
             return self.end_succession(env, taking.handle, result);
         }
-        let result = match result {
+        let state = self.io.images.index_of(taking.handle.0).and_then(|index| self.io.images.get(index));
+        // The contents were replaced while the image was being taken.
+        let replaced = state.is_some_and(|state| state.replaced);
+        let result = match result.and(if replaced { Err(AdminError::Fenced) } else { Ok(()) }) {
             Ok(()) if taking.aim == Aim::Free => {
                 self.io.hold(taking.handle, Held::default());
                 Ok(taking.handle)

@@ -41,6 +41,10 @@ pub(crate) struct ImageState {
     pub held: Held,
     /// Another client has taken it.
     pub fenced: bool,
+    /// The generation that was opened.
+    pub generation: u64,
+    /// A later one has begun: all operations fail.
+    pub replaced: bool,
     /// This client is yet to take it.
     pub succession: Option<Succession>,
     /// What was done with it.
@@ -200,6 +204,8 @@ impl Io {
             throttle,
             held: Held::default(),
             fenced: false,
+            generation: map.generation(id),
+            replaced: false,
             succession: None,
             usage: Usage::default(),
             removed: false,
@@ -550,6 +556,7 @@ impl Io {
                 self.ops.iter().filter(|(_, op)| removed.contains(&op.image)).map(|(i, _)| i).collect();
             self.doom(env, &doomed, IoError::ImageRemoved, false);
         }
+        self.look_for_replacements(env, map);
         self.look_for_fences(env, map);
     }
 

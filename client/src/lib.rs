@@ -26,6 +26,7 @@ mod options;
 mod order;
 mod part;
 mod peer;
+mod pin;
 #[cfg(feature = "planted")]
 pub mod planted;
 mod reply;
@@ -47,6 +48,7 @@ pub use options::{
     FAULT_TRIES_MAX, IMAGES_MAX, IN_FLIGHT_MAX, MAX_IO_BYTES, OPS_MAX, OnNoSpace, OpenMode, Options,
     PARTS_MAX,
 };
+pub use pin::Pin;
 pub use placement::Program;
 pub use survey::{Findings, Space, Survey};
 pub use usage::{CLASSES, ImageUsage, Usage, Work, class_end_ns};

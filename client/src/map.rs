@@ -45,6 +45,7 @@ pub(crate) struct ClusterMap {
     /// Who holds images, as far as they are open, and whether that client lives.
     holds: BTreeMap<ImageId, (Hold, Revision)>,
     alive: BTreeSet<ImageId>,
+    generations: BTreeMap<ImageId, u64>,
     snapshots: BTreeMap<(ImageId, Layer), Snapshot>,
     /// Each PG's members that act and are in sync.
     copies: BTreeMap<PgId, Vec<SliceId>>,
@@ -77,6 +78,11 @@ impl ClusterMap {
     /// Whether the client that holds an image lives.
     pub(crate) fn holder_lives(&self, id: ImageId) -> bool {
         self.alive.contains(&id)
+    }
+
+    /// How often an image's contents were replaced.
+    pub(crate) fn generation(&self, id: ImageId) -> u64 {
+        self.generations.get(&id).copied().unwrap_or(0)
     }
 
     /// A snapshot that is open, unless it was removed.
@@ -119,6 +125,7 @@ impl ClusterMap {
         self.images.clear();
         self.holds.clear();
         self.alive.clear();
+        self.generations.clear();
         self.snapshots.clear();
         self.copies.clear();
         for pgs in self.pgs.values_mut() {
@@ -182,6 +189,8 @@ impl ClusterMap {
             }
         } else if let Some(image) = key::parse_alive(key) {
             self.alive.insert(image);
+        } else if let Some(image) = key::parse_generation(key) {
+            self.generations.extend(value.parse().map(|generation| (image, generation)));
         } else if let Some(id) = layers::parse_snapshot_key(key) {
             self.snapshots.extend(serde_json::from_str(value).map(|snapshot| (id, snapshot)));
         } else if let Some(image) = key::parse_hold(key) {
@@ -214,6 +223,8 @@ impl ClusterMap {
             }
         } else if let Some(image) = key::parse_alive(key) {
             self.alive.remove(&image);
+        } else if let Some(image) = key::parse_generation(key) {
+            self.generations.remove(&image);
         } else if let Some(id) = layers::parse_snapshot_key(key) {
             self.snapshots.remove(&id);
         } else if let Some(image) = key::parse_hold(key) {

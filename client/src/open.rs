@@ -5,10 +5,11 @@ use crate::error::AdminError;
 use crate::hold::{Aim, Tenure};
 use crate::op::{AdminDone, AdminTicket, ImageHandle};
 use crate::options::OpenMode;
+use crate::pin::Pin;
 use placement::{Handle, Image, key, layers};
 use reactor::{Env, Mono};
 use wire::control::{KeyValue, MetaReply, MetaRequest};
-use wire::{ImageId, Layer};
+use wire::{ImageId, Layer, Revision};
 
 /// How far an opening has come.
 enum Stage {
@@ -18,8 +19,8 @@ enum Stage {
     SnapshotName(ImageId),
     /// Asked for the image's key.
     Image,
-    /// Subscribed to these keys; their values are to come.
-    Subscribed { id: ImageId, keys: Vec<String> },
+    /// Subscribed to these keys; their values are to come, and the image's of this revision at least.
+    Subscribed { id: ImageId, keys: Vec<String>, revision: Revision },
 }
 
 /// An image being opened.
@@ -32,6 +33,8 @@ pub(crate) struct Opening {
     deadline: Mono,
     stage: Stage,
     tenure: Option<Tenure>,
+    /// What the name ended with.
+    pin: Option<Pin>,
 }
 
 /// The item of exactly this key: a range by prefix may bring others.
@@ -57,6 +60,7 @@ impl ClientCore {
     ) -> AdminTicket {
         let ticket = self.admin_ticket();
         let deadline = env.now().plus_ms(self.options.admin_timeout_ms);
+        let (name, pin) = Pin::split(name);
         let (name, snapshot_name) =
             name.split_once('@').map_or((name, None), |(image, snapshot)| (image, Some(snapshot.to_owned())));
         let name = name.to_owned();
@@ -70,6 +74,7 @@ impl ClientCore {
             deadline,
             stage: Stage::Name,
             tenure,
+            pin,
         });
         self.ask(env, ticket, key);
         ticket
@@ -162,7 +167,7 @@ impl ClientCore {
                     key::LIVE.to_owned(),
                 ];
                 keys.extend(opening.snapshot.map(|layer| layers::snapshot_key(image.id, layer)));
-                opening.stage = Stage::Subscribed { id: image.id, keys };
+                opening.stage = Stage::Subscribed { id: image.id, keys, revision: item.mod_revision };
                 self.want_keys(env);
             }
             Stage::Subscribed { .. } => {}
@@ -173,7 +178,7 @@ impl ClientCore {
     /// Subscribes to what open images, images being opened and the watch need.
     pub(crate) fn want_keys(&mut self, env: &mut dyn Env) {
         let opening = self.openings.iter().filter_map(|opening| match &opening.stage {
-            Stage::Subscribed { id, keys } => Some((used(*id, opening.snapshot, opening.mode), keys)),
+            Stage::Subscribed { id, keys, .. } => Some((used(*id, opening.snapshot, opening.mode), keys)),
             _ => None,
         });
         let open = self.open_keys.values().map(|(id, keys)| (*id, keys)).chain(opening);
@@ -199,17 +204,25 @@ impl ClientCore {
     pub(crate) fn finish_openings(&mut self, env: &mut dyn Env) {
         let mut at = 0;
         while let Some(opening) = self.openings.get(at) {
-            let Stage::Subscribed { id, keys } = &opening.stage else {
+            let Stage::Subscribed { id, keys, revision } = &opening.stage else {
                 at += 1;
                 continue;
             };
-            if !self.control.covers(keys) {
+            // A map that lags behind would show a generation that is over.
+            if !self.control.covers(keys)
+                || self.map.image_revision(*id).is_some_and(|shown| shown < *revision)
+            {
                 at += 1;
                 continue;
             }
             let (id, keys) = (*id, keys.clone());
-            let Opening { ticket, mode, deadline, snapshot, tenure, .. } = self.openings.swap_remove(at);
-            let result = self.usable(id, snapshot, mode);
+            let Opening { ticket, mode, deadline, snapshot, tenure, pin, .. } = self.openings.swap_remove(at);
+            // Before the image is taken: it may be somebody else's.
+            let now = Pin::new(self.cluster().unwrap_or_default(), id, snapshot, self.map.generation(id));
+            let result = pin
+                .map_or(Ok(()), |pin| pin.admits(now, snapshot.is_some()))
+                .and(tenure.map_or(Ok(()), |tenure| tenure.admits(id, now, snapshot.is_some())))
+                .and_then(|()| self.usable(id, snapshot, mode));
             let opened = result.as_ref().ok().map(|(handle, aim)| (*handle, *aim));
             if let Some((handle, aim)) = opened {
                 self.open_keys.insert(handle, (used(id, snapshot, mode), keys));

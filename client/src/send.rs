@@ -1,5 +1,6 @@
 //! From ready to sent: finding the primary's connection, building the frame, waiting when there is none.
 
+use crate::error::IoError;
 use crate::frames::Identity;
 use crate::io::Io;
 use crate::map::ClusterMap;
@@ -35,7 +36,13 @@ impl Io {
     /// Brings a part to its primary's connection, or to where it waits for one.
     fn dispatch(&mut self, env: &mut dyn Env, map: &ClusterMap, index: u32) {
         let Some(part) = self.parts.get_mut(index) else { return };
-        let not_before = self.ops.get(part.op).map_or(Mono(0), |op| op.not_before);
+        let op = self.ops.get(part.op);
+        if op.and_then(|op| self.images.get(op.image)).is_some_and(|image| image.replaced)
+            && part.kind != IoKind::Tell
+        {
+            return self.finish(index, Err(IoError::FENCED));
+        }
+        let not_before = op.map_or(Mono(0), |op| op.not_before);
         if env.now() < not_before {
             return self.park(index, not_before);
         }

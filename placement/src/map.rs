@@ -111,6 +111,15 @@ pub mod key {
     pub fn successor(id: ImageId) -> String {
         format!("{}/successor", hold(id))
     }
+    /// Key of an image's generation: how often its contents were replaced; no key is 0. It sorts after the four keys of a
+    /// hold that older clients read.
+    pub fn generation(id: ImageId) -> String {
+        format!("{}/was-replaced", hold(id))
+    }
+    /// The image that the key of a generation names.
+    pub fn parse_generation(key: &str) -> Option<ImageId> {
+        key.strip_prefix(HOLDS)?.strip_suffix("/was-replaced")?.parse().ok()
+    }
     /// The image that the key of a hold names.
     pub fn parse_hold(key: &str) -> Option<ImageId> {
         key.strip_prefix(HOLDS)?.parse().ok()

@@ -5,6 +5,7 @@
 mod admit;
 mod machines;
 mod pages;
+mod pinned;
 pub(super) mod process;
 mod reconnect;
 mod show;

@@ -4,7 +4,7 @@
 //! `export` asks the service for an image, `kernel` makes a device of the connection, over `netlink`. `served` serves devices of
 //! the ublk driver. `device` knows what the kernel shows of devices: a device bears its image's identity, so that is never
 //! guessed. `record` has names and links, `watch` is the program that connects devices again and serves, with its `monitor`, and
-//! `unmap` gives them back. `fence` keeps a device from writing again after another host has had its image.
+//! `unmap` gives them back. `fence` keeps a device from going on with an image that is not the one it had.
 
 mod device;
 pub mod export;
@@ -85,7 +85,13 @@ pub enum DriverName {
 #[derive(Subcommand, Debug)]
 pub enum MapCommand {
     /// List images that are mapped on this host, or will be after a restart
-    Ls,
+    Ls {
+        /// Only this image, or IMAGE@SNAPSHOT. The list is empty if it is not mapped
+        image: Option<String>,
+        /// Do not look who uses the devices, which reads the open files and mounts of every process
+        #[arg(long)]
+        no_users: bool,
+    },
     /// Map what is to be mapped, and connect devices again when the service has been restarted: the program of
     /// drystone-map.service
     Watch {
@@ -99,7 +105,7 @@ pub enum MapCommand {
 pub fn run(global: &Global, args: &MapArgs) -> Result<(), CliError> {
     let store = Store::of_host();
     match (&args.command, &args.image) {
-        (Some(MapCommand::Ls), _) => ls(global, &store),
+        (Some(MapCommand::Ls { image, no_users }), _) => ls(global, &store, image.as_deref(), *no_users),
         (Some(MapCommand::Watch { replace }), _) => watch::run(global, &store, *replace),
         (None, Some(image)) => map(global, &store, image, args),
         (None, None) => Err(CliError::Refused {
@@ -222,14 +228,17 @@ impl Directory {
         let mut kernel = Kernel::open()?;
         let export = export::open(export::connect(socket)?, socket, name)
             .map_err(|error| self.explain(&backend, name, error.into()))?;
+        self.check_name(&backend, name)?;
         self.refuse_fenced(store, &backend, name)?;
         let first = export.is_writable().then(|| self.first_hold(&backend)).transpose()?;
+        let generation = self.shown_generation(store, &backend)?;
 
         let _lock = store.lock()?;
         // Before there is a device, so that none is without a name.
         store.keep(&backend, &record)?;
         let old = device::find(&backend);
         store.keep_first_hold(&backend, old.and(store.first_hold(&backend)).or(first))?;
+        store.keep_generation(&backend, generation)?;
         let device = match old {
             Some(device) => {
                 kernel.reconnect(device, &export, &backend)?;
@@ -275,10 +284,11 @@ struct Line {
     device: Option<Device>,
     size_bytes: u64,
     persist: bool,
-    used: Vec<String>,
+    /// `None`: nobody has looked.
+    used: Option<Vec<String>>,
 }
 
-fn ls(global: &Global, store: &Store) -> Result<(), CliError> {
+fn ls(global: &Global, store: &Store, only: Option<&str>, no_users: bool) -> Result<(), CliError> {
     let running = store.all_running();
     let mut lines: Vec<Line> = Vec::new();
     for (device, backend) in device::ours() {
@@ -290,14 +300,22 @@ fn ls(global: &Global, store: &Store) -> Result<(), CliError> {
             device: Some(device),
             size_bytes: device::size_bytes(device),
             persist: store.is_lasting(&image),
-            used: device::users(device).iter().map(ToString::to_string).collect(),
+            used: None,
             image,
         });
     }
     for record in store.all_lasting() {
         if !lines.iter().any(|line| line.image == record.image) {
             let (image, path) = (record.image, None);
-            lines.push(Line { image, path, device: None, size_bytes: 0, persist: true, used: Vec::new() });
+            lines.push(Line { image, path, device: None, size_bytes: 0, persist: true, used: None });
+        }
+    }
+    lines.retain(|line| only.is_none_or(|only| line.image == only));
+    if !no_users {
+        let users = device::users_of(lines.iter().filter_map(|line| line.device));
+        for line in &mut lines {
+            let own = line.device.and_then(|device| users.get(&device));
+            line.used = Some(own.into_iter().flatten().map(ToString::to_string).collect());
         }
     }
     if global.json {
@@ -308,7 +326,11 @@ fn ls(global: &Global, store: &Store) -> Result<(), CliError> {
         let path = line.path.map_or_else(|| "-".into(), |path| path.display().to_string());
         let device = line.device.map_or_else(|| "not mapped".into(), |device| device.to_string());
         let persist = if line.persist { "yes" } else { "no" }.to_owned();
-        let used = if line.used.is_empty() { "no".to_owned() } else { line.used.join(", ") };
+        let used = match line.used {
+            None => "-".to_owned(),
+            Some(used) if used.is_empty() => "no".to_owned(),
+            Some(used) => used.join(", "),
+        };
         table.row([line.image, path, device, ByteSize(line.size_bytes).to_string(), persist, used]);
     }
     table.print()

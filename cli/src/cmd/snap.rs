@@ -1,17 +1,16 @@
 //! `drystone snap`: images as they were.
 
 mod diff;
+mod rollback;
 mod schedule;
 mod tree;
 
 use super::Global;
 use super::image::remove::report_removal;
-use crate::backup::date;
 use crate::cluster::Cluster;
 use crate::consent::{Consent, Plan};
 use crate::error::CliError;
 use crate::family::{Family, ShownSnapshot};
-use crate::units::ByteSize;
 use crate::{layers, output, users};
 use clap::Subcommand;
 use control::admin::snapshots::{self, LayerError};
@@ -98,6 +97,9 @@ The images may be in use. A snapshot is what a power cut would have left at that
         /// The snapshot
         #[arg(value_name = "IMAGE@SNAPSHOT")]
         snapshot: String,
+        /// Also while it is open: whoever uses it is fenced, and gets errors
+        #[arg(long)]
+        force: bool,
         /// Whether to ask
         #[command(flatten)]
         consent: Consent,
@@ -137,7 +139,9 @@ pub fn run(global: &Global, command: SnapCommand) -> Result<(), CliError> {
         SnapCommand::Rename { snapshot, new_name } => rename(global, cluster, &snapshot, &new_name),
         SnapCommand::Protect { snapshot } => protect(global, cluster, &snapshot, true),
         SnapCommand::Unprotect { snapshot } => protect(global, cluster, &snapshot, false),
-        SnapCommand::Rollback { snapshot, consent } => roll_back(global, cluster, &snapshot, consent),
+        SnapCommand::Rollback { snapshot, force, consent } => {
+            rollback::run(global, cluster, &snapshot, force, consent)
+        }
         SnapCommand::Schedule(args) => schedule::run(global, cluster, &args),
     }
 }
@@ -212,26 +216,4 @@ fn protect(global: &Global, cluster: &mut Cluster, spec: &str, protected: bool) 
     })?;
     let state = if protected { "protected" } else { "not protected" };
     output::either(global, &Family::read(cluster)?.show(&snapshot), &format!("snapshot {spec} is {state}"))
-}
-
-fn roll_back(global: &Global, cluster: &mut Cluster, spec: &str, consent: Consent) -> Result<(), CliError> {
-    let (image, snapshot) = cluster.snapshot(spec)?;
-    let effect = format!(
-        "it becomes what it was at {}; data that no snapshot has is destroyed",
-        date(snapshot.created_ms)
-    );
-    let mut plan = Plan::new(format!("roll image {} back to {spec}", image.name), effect);
-    let (now, then) = (ByteSize(image.disk_bytes()), ByteSize(snapshot.disk_bytes));
-    plan.effects.extend((now != then).then(|| format!("its size changes from {now} to {then}")));
-    let given = consent.given(global, &plan)?;
-    let mut unused = users::check_unused(global, cluster, &image, &plan.what);
-    if let Err(CliError::InUse { why, .. }) = &mut unused {
-        why.may_force = false;
-    }
-    unused?;
-    if !given {
-        return Ok(());
-    }
-    cluster.roll_back(&snapshot)?;
-    super::image::report(global, cluster, image.id, &format!("image {} rolled back to {spec}", image.name))
 }

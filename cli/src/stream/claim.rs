@@ -280,6 +280,8 @@ impl Claim {
                 steps.then(snapshots::roll_back(&steps.keys, steps.id, layer)?);
             }
             steps.discard(record)?;
+            let nothing = MetaRequest::Txn { compares: Vec::new(), writes: Vec::new() };
+            steps.then(admin::generations::raise(&steps.keys, steps.id, nothing)?);
             *record = Receiving {
                 stream: header.key(),
                 snapshot: Some(header.snapshot.name.clone()),

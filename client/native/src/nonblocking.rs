@@ -136,6 +136,11 @@ impl Client {
         self.core.service().tenure_of(image)
     }
 
+    /// See `ClientCore::fencing_token`.
+    pub fn fencing_token(&self, image: ImageHandle) -> Option<Tenure> {
+        self.core.service().fencing_token(image)
+    }
+
     /// Images that are held by a process of which this is true, given its host and number, are taken over from it: it was this
     /// program, and has ended.
     pub fn set_former(&mut self, is_former: impl Fn(&str, u32) -> bool + 'static) {

@@ -11,6 +11,7 @@ pub mod change;
 pub mod clones;
 pub mod disks;
 pub mod forecast;
+pub mod generations;
 pub mod images;
 pub mod import;
 pub mod join;

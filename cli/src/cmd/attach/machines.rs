@@ -172,7 +172,7 @@ impl Way {
         match opened.and_then(|(mut client, image)| Ok((serial(&mut client, image, name)?, client, image))) {
             Ok((serial, client, image)) => {
                 tracing::info!(name, "a virtual machine uses it");
-                if let Some((user, tenure)) = user.as_ref().zip(client.tenure_of(image)) {
+                if let Some((user, tenure)) = user.as_ref().zip(client.fencing_token(image)) {
                     self.tenures.keep(user, tenure);
                 }
                 if let Err(error) = vhost::serve(stream, client, image, name, &serial, &self.stop) {

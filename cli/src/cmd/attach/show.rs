@@ -8,7 +8,7 @@ use crate::error::CliError;
 use crate::formats::quoted;
 use crate::output;
 use clap::{Args, ValueEnum};
-use client::Options;
+use client::{Options, Pin};
 use local::vhost::{QUEUES, SERIAL_BYTES};
 use placement::{Image, key};
 use serde::Serialize;
@@ -21,7 +21,7 @@ const RECONNECT_S: u32 = 300;
 /// Seconds for which a virtual machine that starts waits for the service: a host's first minute.
 const OPEN_S: u32 = 60;
 /// How long the cluster may take to say whether there is such an image, in milliseconds.
-const ASK_MS: u64 = 2_000;
+pub(super) const ASK_MS: u64 = 2_000;
 /// Longest name of a block node in QEMU.
 const NODE_NAME_MAX: usize = 31;
 /// The first QEMU that has `reconnect-ms`. From 10.2 on there is no `reconnect`.
@@ -55,6 +55,10 @@ pub struct ShowArgs {
     /// The disk's name in the guest's XML
     #[arg(long, value_name = "DEV", default_value = "vda")]
     pub target: String,
+    /// Print an export name that is refused once the image is rolled back or another one has its name [default: true for qemu
+    /// and libvirt with --tcp]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    pub pin: Option<bool>,
 }
 
 /// A program that uses images.
@@ -110,15 +114,16 @@ pub fn run(global: &Global, args: &ShowArgs) -> Result<(), CliError> {
         Some((host, port)) => Server::Inet { host: host.clone(), port: port.to_string() },
         None => Server::Unix { path: absolute(&args.socket)? },
     };
+    let export = &super::pinned::export(global, args)?;
     let text = match args.program {
-        Program::Qemu => qemu(&args.image, &server)?,
-        Program::Libvirt => libvirt(&args.image, &server, &args.target),
+        Program::Qemu => qemu(export, &server)?,
+        Program::Libvirt => libvirt(export, &server, &args.target),
         Program::Fio => format!(
             "fio --name=read --ioengine=nbd --uri={} --rw=randread --bs=4k --iodepth=16 --time_based --runtime=10",
-            quoted(&uri(&args.image, &server))
+            quoted(&uri(export, &server))
         ),
         // Not quoted: it is the one that programs read.
-        Program::Nbd => uri(&args.image, &server),
+        Program::Nbd => uri(export, &server),
         Program::VhostUser => {
             vhost_user(&args.image, &args.vhost_user, args.qemu_version.or_else(installed_qemu))?
         }
@@ -229,7 +234,7 @@ struct Blockdev<'a> {
 }
 
 fn qemu(image: &str, server: &Server) -> Result<String, CliError> {
-    let node_name = &node_name(image);
+    let node_name = &node_name(Pin::split(image).0);
     let blockdev = Blockdev {
         driver: "nbd",
         node_name,

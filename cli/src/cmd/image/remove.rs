@@ -38,8 +38,13 @@ pub(super) fn resize(
     consent: Consent,
 ) -> Result<(), CliError> {
     let image = cluster.image(name)?;
-    let reads = [key::image_name(name), key::image(image.id)];
-    let change = |keys: &admin::Keys| admin::resize_image(keys, name, size.0, shrink.allowed);
+    let reads = [key::image_name(name), key::image(image.id), key::generation(image.id)];
+    let change = |keys: &admin::Keys| {
+        let (resized, request) = admin::resize_image(keys, name, size.0, shrink.allowed)?;
+        // With --force its users are meant to go on.
+        let fences = resized.size_bytes < image.size_bytes && !shrink.force;
+        Ok((resized, if fences { admin::generations::raise(keys, image.id, request)? } else { request }))
+    };
     match change(&cluster.keys(&reads)?) {
         Ok(_) | Err(admin::AdminError::Shrinking { .. }) => {}
         Err(error) => return Err(error.into()),

@@ -2,7 +2,7 @@
 //! them. Nothing here opens a device: that can take as long as the service is away.
 
 use serde::Serialize;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use wire::{ClusterId, ImageId, Layer};
@@ -94,7 +94,7 @@ impl Device {
 
     /// What a file of the device's folder says.
     fn told(self, file: &str) -> Option<String> {
-        std::fs::read_to_string(self.dir().join(file)).ok().map(|text| text.trim().to_owned())
+        read(&self.dir(), file)
     }
 }
 
@@ -198,6 +198,15 @@ pub fn announce(device: Device) {
 pub enum User {
     /// A file system that is mounted there.
     Mount(String),
+    /// The same, only in another mount namespace than this program's: that of a container, for example.
+    MountElsewhere {
+        /// The mount point, as it is called there.
+        at: String,
+        /// The name of a program in that namespace.
+        name: String,
+        /// Its number.
+        pid: u32,
+    },
     /// A device above it: LVM, RAID, encryption.
     Above(String),
     /// Swap space, on this device.
@@ -215,6 +224,9 @@ impl fmt::Display for User {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Mount(at) => write!(f, "mounted at {at}"),
+            Self::MountElsewhere { at, name, pid } => {
+                write!(f, "mounted at {at} in the mount namespace of {name} (process {pid})")
+            }
             Self::Above(name) => write!(f, "part of {name}"),
             Self::Swap(path) => write!(f, "swap space ({path})"),
             Self::Process { name, pid } => write!(f, "open in {name} (process {pid})"),
@@ -227,55 +239,78 @@ impl User {
     pub fn how_to_end(&self) -> Option<String> {
         match self {
             Self::Mount(at) => Some(format!("umount {}", crate::error::shell_word(Path::new(at)))),
+            Self::MountElsewhere { at, pid, .. } => Some(format!(
+                "restart that process, or unmount it there: nsenter --target {pid} --mount umount {}",
+                crate::error::shell_word(Path::new(at))
+            )),
             Self::Swap(path) => Some(format!("swapoff {path}")),
             Self::Above(_) | Self::Process { .. } => None,
         }
     }
 }
 
-/// The device and its partitions: paths, and the kernel's pairs of numbers.
-fn nodes(device: Device) -> Vec<(String, String)> {
-    let mut nodes = vec![(device.to_string(), device.told("dev").unwrap_or_default())];
-    let entries = std::fs::read_dir(device.dir()).into_iter().flatten().flatten();
-    for name in entries.filter_map(|entry| entry.file_name().into_string().ok()) {
-        if name.starts_with(&device.name()) {
-            let numbers = device.told(&format!("{name}/dev")).unwrap_or_default();
-            nodes.push((format!("/dev/{name}"), numbers));
-        }
-    }
-    nodes
-}
+/// Devices by their paths and by the kernel's pairs of numbers, and by those of their partitions.
+type Nodes = BTreeMap<String, Device>;
 
 /// Everybody who uses a device or one of its partitions, but for this process.
 pub fn users(device: Device) -> Vec<User> {
-    let nodes = nodes(device);
-    let mut users = BTreeSet::new();
-    for (path, _) in &nodes {
-        let name = path.trim_start_matches("/dev/");
-        let dir = if name == device.name() { device.dir() } else { device.dir().join(name) };
-        let holders = std::fs::read_dir(dir.join("holders")).into_iter().flatten().flatten();
-        users.extend(holders.map(|holder| User::Above(name_above(&holder.file_name().to_string_lossy()))));
-    }
-    let swaps = std::fs::read_to_string(Path::new(PROC).join("swaps")).unwrap_or_default();
-    let used = |path: &&str| nodes.iter().any(|(node, _)| node == path);
-    let swaps = swaps.lines().filter_map(|line| line.split_whitespace().next()).filter(used);
-    users.extend(swaps.map(|path| User::Swap(path.to_owned())));
-    // Each mount namespace has a list of its own.
-    let mut seen = BTreeSet::new();
-    for (pid, dir) in processes() {
-        if std::fs::read_link(dir.join("ns/mnt")).is_ok_and(|namespace| seen.insert(namespace)) {
-            let mounts = std::fs::read_to_string(dir.join("mountinfo")).unwrap_or_default();
-            users.extend(mounted(&mounts, &nodes).into_iter().map(User::Mount));
+    users_of([device]).remove(&device).into_iter().flatten().collect()
+}
+
+/// The same of several devices, with one look at each process.
+pub fn users_of(devices: impl IntoIterator<Item = Device>) -> BTreeMap<Device, BTreeSet<User>> {
+    let (mut nodes, mut users) = (Nodes::new(), BTreeMap::<Device, BTreeSet<User>>::new());
+    let mut add = |device, user| users.entry(device).or_default().insert(user);
+    for device in devices {
+        let entries = std::fs::read_dir(device.dir()).into_iter().flatten().flatten();
+        let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+        let partitions = names
+            .filter(|name| name.starts_with(&device.name()))
+            .map(|name| (device.dir().join(&name), name));
+        for (dir, name) in partitions.chain([(device.dir(), device.name())]) {
+            nodes.insert(format!("/dev/{name}"), device);
+            nodes.extend(read(&dir, "dev").map(|numbers| (numbers, device)));
+            for holder in std::fs::read_dir(dir.join("holders")).into_iter().flatten().flatten() {
+                add(device, User::Above(name_above(&holder.file_name().to_string_lossy())));
+            }
         }
+    }
+    if nodes.is_empty() {
+        return users;
+    }
+    let swaps = read(Path::new(PROC), "swaps").unwrap_or_default();
+    for (path, device) in
+        swaps.lines().filter_map(|line| nodes.get_key_value(line.split_whitespace().next()?))
+    {
+        add(*device, User::Swap(path.clone()));
+    }
+    // Each mount namespace has a list of its own. This program's comes first: copies of its mounts are not named again.
+    let (mut namespaces, mut mounts) = (BTreeSet::new(), BTreeSet::new());
+    let own = (None, Path::new(PROC).join("self"));
+    for (pid, dir) in [own].into_iter().chain(processes().map(|(pid, dir)| (Some(pid), dir))) {
+        let name = || read(&dir, "comm").unwrap_or_default();
+        if std::fs::read_link(dir.join("ns/mnt")).is_ok_and(|namespace| namespaces.insert(namespace)) {
+            let found = mounted(&read(&dir, "mountinfo").unwrap_or_default(), &nodes);
+            for (device, at) in found.into_iter().filter(|mount| mounts.insert(mount.clone())) {
+                let user = match pid {
+                    Some(pid) => User::MountElsewhere { at, name: name(), pid },
+                    None => User::Mount(at),
+                };
+                add(device, user);
+            }
+        }
+        let Some(pid) = pid.filter(|pid| *pid != std::process::id()) else { continue };
         let files = std::fs::read_dir(dir.join("fd")).into_iter().flatten().flatten();
-        let mut open = files.filter_map(|file| std::fs::read_link(file.path()).ok());
-        if pid != std::process::id() && open.any(|file| nodes.iter().any(|(node, _)| file == Path::new(node)))
-        {
-            let name = std::fs::read_to_string(dir.join("comm")).unwrap_or_default().trim().to_owned();
-            users.insert(User::Process { name, pid });
+        for device in files.filter_map(|file| nodes.get(std::fs::read_link(file.path()).ok()?.to_str()?)) {
+            add(*device, User::Process { name: name(), pid });
         }
     }
-    users.into_iter().collect()
+    users
+}
+
+/// What a file of `/sys` or `/proc` says.
+fn read(dir: &Path, file: &str) -> Option<String> {
+    std::fs::read(dir.join(file)).ok().map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned())
 }
 
 fn processes() -> impl Iterator<Item = (u32, PathBuf)> {
@@ -290,15 +325,14 @@ fn name_above(name: &str) -> String {
 }
 
 /// Where these devices are mounted, by a process's list of mounts.
-fn mounted(mountinfo: &str, nodes: &[(String, String)]) -> Vec<String> {
-    let is_there = |line: &str| -> Option<String> {
+fn mounted(mountinfo: &str, nodes: &Nodes) -> Vec<(Device, String)> {
+    let is_there = |line: &str| {
         let (before, after) = line.split_once(" - ")?;
         let mut fields = before.split(' ');
         let (numbers, at) = (fields.nth(2)?, fields.nth(1)?);
         let source = after.split(' ').nth(1)?;
         // File systems that span devices have numbers of their own.
-        let ours = nodes.iter().any(|(path, own)| own == numbers || path == source);
-        ours.then(|| unescaped(at))
+        nodes.get(numbers).or(nodes.get(source)).map(|device| (*device, unescaped(at)))
     };
     mountinfo.lines().filter_map(is_there).collect()
 }
@@ -348,14 +382,14 @@ mod tests {
 
     #[test]
     fn mounts_are_found_by_number_and_by_path_also_of_partitions() {
-        let nodes = [("/dev/nbd0", "43:0"), ("/dev/nbd0p1", "43:1")];
-        let nodes = nodes.map(|(path, numbers)| (path.to_owned(), numbers.to_owned()));
+        let device = Device::nbd(0);
+        let nodes = ["/dev/nbd0", "43:0", "/dev/nbd0p1", "43:1"].map(|node| (node.to_owned(), device)).into();
         let mountinfo = "\
 22 1 8:1 / / rw shared:1 - ext4 /dev/sda1 rw
 30 22 43:1 / /mnt/my\\040disk rw,relatime shared:2 - ext4 /dev/nbd0p1 rw
 31 22 0:44 / /srv rw - btrfs /dev/nbd0 rw
 32 22 43:16 / /other rw - ext4 /dev/nbd1 rw";
-        assert_eq!(mounted(mountinfo, &nodes), ["/mnt/my disk", "/srv"]);
+        assert_eq!(mounted(mountinfo, &nodes), ["/mnt/my disk", "/srv"].map(|at| (device, at.to_owned())));
     }
 
     #[test]

@@ -1,11 +1,14 @@
-//! A device whose image has passed to another host stays fenced until it is unmapped: what the kernel has cached of it is stale.
+//! A device whose image has passed to another host, or got other contents, stays fenced until it is unmapped: what the kernel has
+//! cached of it is stale.
 //!
 //! Storage nodes fence a client, but a restarted service is a new client, and would get the image once it is free again. So each
-//! device has a note of the first hold number that can be its own, and the cluster remembers which hosts have lost an image.
+//! device has a note of the first hold number that can be its own, and the cluster remembers which hosts have lost an image. A
+//! second note has the generation of the image that the device shows.
 
 use super::Directory;
 use super::device::{self, Backend, Device};
 use super::export::Export;
+use super::problem::MapError;
 use super::record::Store;
 use crate::cmd::attach::process::thread;
 use crate::error::CliError;
@@ -33,9 +36,38 @@ impl Directory {
         })
     }
 
+    /// How often an image's contents were replaced. Those of a snapshot never are.
+    fn generation(&mut self, backend: &Backend) -> Result<u64, CliError> {
+        let Some(image) = backend.image() else { return Ok(0) };
+        Ok(self.cluster.get(&key::generation(image))?.map_or(0, |(generation, _)| generation))
+    }
+
+    /// The generation to note for a device whose image has just been opened: the one that it has shown so far, if any.
+    pub(super) fn shown_generation(&mut self, store: &Store, backend: &Backend) -> Result<u64, CliError> {
+        device::find(backend).and(store.generation(backend)).map_or_else(|| self.generation(backend), Ok)
+    }
+
+    /// Whether a device's image has got other contents since it was mapped.
+    pub(super) fn is_replaced(&mut self, store: &Store, backend: &Backend) -> Result<bool, CliError> {
+        let Some(noted) = device::find(backend).and(store.generation(backend)) else { return Ok(false) };
+        Ok(self.generation(backend)? != noted)
+    }
+
+    /// Refuses a name that has gone to another image or snapshot. Ask before opening, which would take that image, and after it.
+    pub(super) fn check_name(&mut self, backend: &Backend, name: &str) -> Result<(), CliError> {
+        if self.backend(name)? == *backend {
+            Ok(())
+        } else {
+            Err(MapError::NameTaken(name.to_owned()).into())
+        }
+    }
+
     /// Ask before opening the image, which would take it from a holder that is restarting, and again after it, when the answer
     /// is final.
     pub(super) fn is_fenced(&mut self, store: &Store, backend: &Backend) -> Result<bool, CliError> {
+        if self.is_replaced(store, backend)? {
+            return Ok(true);
+        }
         let noted = backend.image().zip(store.first_hold(backend));
         let Some((image, first)) = noted.filter(|_| device::find(backend).is_some()) else {
             return Ok(false);

@@ -59,16 +59,14 @@ pub enum MapError {
         /// Its answer.
         source: io::Error,
     },
-    /// The image has been removed, or is another one of the same name.
-    #[error("{device} was image '{image}', which has been removed")]
-    Removed {
-        /// The device.
-        device: Device,
-        /// The image's name.
-        image: String,
-    },
+    /// The name of a device's image has gone to another one.
+    #[error("the image of this device was renamed or removed, and another one has the name '{0}'")]
+    NameTaken(String),
     /// See `fence`.
-    #[error("the device of image '{0}' is fenced: another host has had the image since it was mapped")]
+    #[error(
+        "the device of image '{0}' is fenced: another host has had the image since it was mapped, or the image was rolled \
+         back, made smaller or imported into"
+    )]
     Fenced(String),
     /// No such thing is mapped.
     #[error("'{0}' is not mapped on this host")]
@@ -126,7 +124,7 @@ impl MapError {
             Self::OldKernel => {
                 "`drystone attach show IMAGE` shows how QEMU and others use it without the kernel".into()
             }
-            Self::UnfitKernel => "`--driver nbd` needs Linux 5.14 only".into(),
+            Self::UnfitKernel => "`--driver nbd` works with this kernel".into(),
             Self::NobodyServes => "systemctl start drystone-map; `modprobe ublk_drv` must work".into(),
             Self::NoService { .. } => {
                 "start it: systemctl start drystone-attach (docs/attach.md); --socket names another place"
@@ -135,8 +133,8 @@ impl MapError {
             Self::NoAnswer { .. } => "`drystone status` says whether the cluster serves".into(),
             Self::Refused { .. } => "`drystone image ls` shows the images, and who has them open".into(),
             Self::Kernel { .. } => "`dmesg` may say more".into(),
-            Self::Removed { image, .. } => {
-                format!("give the device back: drystone unmap --force {}", shell_word(Path::new(image)))
+            Self::NameTaken(_) => {
+                "give the image its name back, or unmap the device: see `drystone map ls`".into()
             }
             Self::Fenced(image) => {
                 format!("unmount it, run `drystone unmap {}`, and map it again", shell_word(Path::new(image)))

@@ -248,6 +248,20 @@ impl Store {
         std::fs::read_to_string(self.hold_note(backend)).ok()?.parse().ok().map(HoldNumber)
     }
 
+    fn generation_note(&self, backend: &Backend) -> PathBuf {
+        self.root.join(RUNNING).join(format!(".{}.generation", backend.as_str()))
+    }
+
+    /// Notes which generation of its image a device shows.
+    pub fn keep_generation(&self, backend: &Backend, generation: u64) -> Result<(), CliError> {
+        self.write(&self.generation_note(backend), &generation.to_string())
+    }
+
+    /// What was noted. Devices of older versions have no note until they are connected again.
+    pub fn generation(&self, backend: &Backend) -> Option<u64> {
+        std::fs::read_to_string(self.generation_note(backend)).ok()?.parse().ok()
+    }
+
     /// Whether a process watches.
     pub fn is_watched(&self) -> bool {
         matches!(self.watcher(FlockOperation::NonBlockingLockShared), Ok(None))
@@ -312,6 +326,7 @@ impl Store {
         remove(&self.running(backend))?;
         self.tell(backend, None)?;
         self.keep_first_hold(backend, None)?;
+        remove(&self.generation_note(backend))?;
         let Some(record) = record else { return Ok(()) };
         let link = self.link_path(record)?;
         if link.is_symlink() {

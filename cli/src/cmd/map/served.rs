@@ -283,19 +283,26 @@ impl Order {
         Ok(None)
     }
 
-    /// Opens the image for this host only; for a fenced device, to read it.
+    /// Opens the image for this host only; for a fenced device, to read it, unless its contents were replaced.
     fn open(&self, served: &Served) -> Result<(Client, ImageHandle), CliError> {
         let Self { store, backend, record, .. } = self;
         let mut directory = Directory { cluster: Cluster::at(&self.addresses)?, id: self.cluster };
         if directory.is_fenced(store, backend)? {
             tracing::warn!("{}", MapError::Fenced(record.image.clone()));
-            return self.open_as(served, OpenMode::ReadOnly);
+            let (mut client, image) = self.open_as(served, OpenMode::ReadOnly)?;
+            if directory.is_replaced(store, backend)? {
+                // Every request fails then.
+                client.close(image);
+            }
+            return Ok((client, image));
         }
+        directory.check_name(backend, &record.image)?;
         let opened = self.open_as(served, OpenMode::Exclusive)?;
         directory.refuse_fenced(store, backend, &record.image)?;
         if device::find(backend).and(store.first_hold(backend)).is_none() {
             store.keep_first_hold(backend, Some(directory.first_hold(backend)?))?;
         }
+        store.keep_generation(backend, directory.shown_generation(store, backend)?)?;
         Ok(opened)
     }
 
@@ -320,7 +327,7 @@ impl Order {
         if client.info(image).is_some_and(is_same) {
             return Ok((client, image));
         }
-        Err(MapError::Served("it has been removed, and another image has its name".into()).into())
+        Err(MapError::NameTaken(name.clone()).into())
     }
 }
 

@@ -55,7 +55,7 @@ pub fn run(global: &Global, args: &UnmapArgs) -> Result<(), CliError> {
             }
         }
         let _lock = store.lock()?;
-        let first = store.first_hold(&backend);
+        let (first, generation) = (store.first_hold(&backend), store.generation(&backend));
         // First of all, or the watching program would connect it again.
         store.forget(&backend, record.as_ref())?;
         if let Some(device) = device {
@@ -63,6 +63,7 @@ pub fn run(global: &Global, args: &UnmapArgs) -> Result<(), CliError> {
             if let Err(error) = free(device, &backend) {
                 if let Some(record) = &record {
                     store.keep_first_hold(&backend, first)?;
+                    generation.map_or(Ok(()), |generation| store.keep_generation(&backend, generation))?;
                     store.keep(&backend, record)?;
                     store.link(record, device)?;
                 }

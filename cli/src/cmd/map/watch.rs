@@ -308,27 +308,28 @@ fn connect_one(
     };
     let mut export = None;
     if !cluster.is_fenced(store, backend)? {
+        cluster.check_name(backend, &record.image)?;
         let opened = export::open(connection, &record.socket, &record.image)?;
+        cluster.check_name(backend, &record.image)?;
         export = (!cluster.is_fenced(store, backend)?).then_some(opened);
     }
     let lacks_note =
         store.first_hold(backend).is_none() && export.as_ref().is_some_and(|export| export.is_writable());
     let first = lacks_note.then(|| cluster.first_hold(backend)).transpose()?;
-    // The name may be another image's by now.
-    let is_same = export.is_none() || cluster.backend(&record.image)? == *backend;
+    let generation = cluster.shown_generation(store, backend)?;
     let _lock = store.lock()?;
     let device =
         device::find(backend).filter(|_| store.all_running().iter().any(|(found, _)| found == backend));
     let device = device.ok_or_else(|| MapError::NotMapped(record.image.clone()))?;
-    if !is_same {
-        return Err(MapError::Removed { device, image: record.image.clone() }.into());
-    }
     let Some(export) = export else {
         kernel.reconnect(device, &fence::dead_end(device)?, backend)?;
         return Err(MapError::Fenced(record.image.clone()).into());
     };
     if lacks_note {
         store.keep_first_hold(backend, first)?;
+    }
+    if store.generation(backend).is_none() {
+        store.keep_generation(backend, generation)?;
     }
     kernel.reconnect(device, &export, backend)?;
     Ok(device)

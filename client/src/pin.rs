@@ -1,0 +1,79 @@
+//! Which disk a user had. A name does not say that: it can go to another image or snapshot, and an image's contents can be
+//! replaced under it. A user that comes back with data in its caches must meet the same disk, or be refused.
+
+use crate::core::ClientCore;
+use crate::error::AdminError;
+use crate::op::ImageHandle;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use wire::{ClusterId, ImageId, Layer};
+
+/// One image with one past, or one snapshot. `NAME/PIN` opens only that.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Pin {
+    /// The end of the cluster's identity: a copy on another cluster may have the same name and number.
+    cluster: u32,
+    image: ImageId,
+    /// A snapshot's layer, or an image's generation.
+    past: u64,
+}
+
+impl fmt::Display for Pin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:08x}-{}-{}", self.cluster, self.image, self.past)
+    }
+}
+
+impl Pin {
+    /// Of a snapshot, or else of the image in this generation: see `placement::key::generation`.
+    pub fn new(cluster: ClusterId, image: ImageId, snapshot: Option<Layer>, generation: u64) -> Self {
+        let past = snapshot.map_or(generation, |layer| layer.0.into());
+        Self { cluster: cluster.0 as u32, image, past }
+    }
+
+    /// The name and the pin of `NAME/PIN`. Any other text is a name as it is.
+    pub fn split(text: &str) -> (&str, Option<Self>) {
+        let pinned = || {
+            let (name, pin) = text.rsplit_once('/')?;
+            let (cluster, rest) = pin.split_once('-')?;
+            let (image, past) = rest.split_once('-')?;
+            let cluster = u32::from_str_radix(cluster, 16).ok()?;
+            Some((name, Some(Self { cluster, image: image.parse().ok()?, past: past.parse().ok()? })))
+        };
+        pinned().unwrap_or((text, None))
+    }
+
+    /// Whether a user that had this may go on with what the name leads to now.
+    pub(crate) fn admits(self, now: Self, is_snapshot: bool) -> Result<(), AdminError> {
+        if self == now {
+            Ok(())
+        } else if is_snapshot || (self.cluster, self.image) != (now.cluster, now.image) {
+            Err(AdminError::NotFound)
+        } else {
+            Err(AdminError::Fenced)
+        }
+    }
+}
+
+impl ClientCore {
+    /// The pin of what was opened.
+    pub(crate) fn pin_of(&self, handle: ImageHandle) -> Option<Pin> {
+        let state = self.io.images.get(self.io.images.index_of(handle.0)?)?;
+        Some(Pin::new(self.cluster().unwrap_or_default(), state.id, state.snapshot, state.generation))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pin_is_read_as_written_and_other_names_stay_whole() {
+        let pin = Pin::new(ClusterId(0x1234_0000_00ab), ImageId(17), None, 2);
+        assert_eq!(pin.to_string(), "000000ab-17-2");
+        assert_eq!(Pin::split("a-1-2@s/000000ab-17-2"), ("a-1-2@s", Some(pin)));
+        for name in ["vm1", "a-1-2", "trash/2", "ssd/vm-1-2", "vm1/", "vm1/ab-17"] {
+            assert_eq!(Pin::split(name), (name, None));
+        }
+    }
+}
