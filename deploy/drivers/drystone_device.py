@@ -23,11 +23,12 @@ class Device(TypedDict):
     path: str | None
     size_bytes: int
     persist: bool
-    used: list[str]
+    used: list[str] | None
 
 
-def find(cluster: Cluster, image: str) -> Device | None:
-    return next((device for device in cluster.call("map", "ls") if device["image"] == image), None)
+def find(cluster: Cluster, image: str, *, users: bool = False) -> Device | None:
+    """Looking for a device's `users` reads the open files of every process."""
+    return next(iter(cluster.call("map", "ls", *([] if users else ["--no-users"]), "--", image)), None)
 
 
 def admit(cluster: Cluster, image: str) -> None:
@@ -54,7 +55,7 @@ def release(cluster: Cluster, image: str, *, persist: bool = False) -> None:
 
     It also comes before `attach`: a left-over device is fenced for good once another host has had the image.
     """
-    device = find(cluster, image)
+    device = find(cluster, image, users=True)
     if device and not device["used"] and (persist or not device["persist"]):
         detach(cluster, image)
 

@@ -120,7 +120,7 @@ my sub change_noting ($scfg, $subject, $note, @words) {
 }
 
 # These two do not need the cluster.
-my sub mapped () { return checked(attempt($CHANGE_LIMIT_S, [qw(map ls)]))->@* }
+my sub mapped (@words) { return checked(attempt($CHANGE_LIMIT_S, [qw(map ls), @words]))->@* }
 
 my sub unmap ($export) { return checked_unless('not_found', attempt($CHANGE_LIMIT_S, ['unmap', $export])) }
 
@@ -207,8 +207,8 @@ my sub new_name ($scfg, $storeid, $vmid, $name) {
 
 my sub below ($base, $name) { return $base ? "$base/$name" : $name }
 
-my sub device_of ($export) {
-    return first { $_->{image} eq $export && $_->{path} } mapped();
+my sub device_of ($export, @flags) {
+    return first { $_->{path} } mapped(@flags, '--', $export);
 }
 
 my sub unmap_idle ($export) {
@@ -218,7 +218,7 @@ my sub unmap_idle ($export) {
 }
 
 my sub unmap_with_snapshots ($image) {
-    unmap($_) for grep { /\A\Q$image\E(?:\@|\z)/ } map { $_->{image} } mapped();
+    unmap($_) for grep { /\A\Q$image\E(?:\@|\z)/ } map { $_->{image} } mapped('--no-users');
     return;
 }
 
@@ -324,10 +324,10 @@ sub volume_resize ($class, $scfg, $storeid, $volname, $size, $running = 0, $snap
     die "drystone: a snapshot cannot be resized\n" if $snap;
     my $image = existing($scfg, $storeid, $volname);
     die "drystone: with drystone-nbd a running machine cannot see a new size: shut it down first\n"
-        if $running && !device_of($image);
+        if $running && !device_of($image, '--no-users');
     change($scfg, qw(image resize), $image, "--size=$size");
     my $deadline = time + $CHANGE_LIMIT_S;
-    while (my $device = device_of($image)) {
+    while (my $device = device_of($image, '--no-users')) {
         last if $device->{size_bytes} >= $size;
         die "drystone: $device->{path} has not grown: is drystone-map running?\n" if time > $deadline;
         Time::HiRes::sleep($POLL_S);

@@ -43,7 +43,8 @@ def describe(image: str) -> dict[str, object]:
     link = (RUNNING / image / "link").readlink()
     size = (RUNNING / image / "fuse/nbd").stat().st_size
     persist = (LASTING / image).exists()
-    return {"image": image, "path": str(link), "size_bytes": size, "persist": persist, "used": users(link.resolve())}
+    used = None if "--no-users" in sys.argv else users(link.resolve())
+    return {"image": image, "path": str(link), "size_bytes": size, "persist": persist, "used": used}
 
 
 def map_image(image: str, cluster: list[str]) -> None:
@@ -82,12 +83,12 @@ def unmap(image: str, force: bool) -> None:
 
 
 def main() -> object:
-    command, image = (word for word in sys.argv[1:] if not word.startswith("--"))
+    command, image, *only = (word for word in sys.argv[1:] if not word.startswith("--"))
     if command == "unmap":
         unmap(image, "--force" in sys.argv)
         return {}
     if image == "ls":
-        return [describe(link.parent.name) for link in RUNNING.glob("*/link")]
+        return [describe(link.parent.name) for link in RUNNING.glob("*/link") if only in ([], [link.parent.name])]
     map_image(image, [word for word in sys.argv if word.startswith("--cluster=")])
     if "--persist" in sys.argv:
         LASTING.mkdir(exist_ok=True)
