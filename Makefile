@@ -185,7 +185,7 @@ nightly-install: install-test
 nightly-platforms: platform-test
 nightly-kubernetes: kubernetes-test
 
-## make kubernetes-test [PARTS="lint csi operator guest"] [PROGRAMS=DIR]: the CSI driver, the chart and the operator.
+## make kubernetes-test [PARTS="lint csi host operator guest"] [PROGRAMS=DIR]: the CSI driver, the chart and the operator.
 .PHONY: kubernetes-test
 kubernetes-test: $(if $(PROGRAMS),,everything)
 	@deploy/install-tools kubernetes

@@ -12,7 +12,8 @@ storageClasses:
 # VolumeAttributesClasses by name, like `slow: {iops: 500, bandwidth: 50Mi, burst: 10}`.
 attributesClasses: {}
 
-# Both need the CRDs and the snapshot controller of kubernetes-csi/external-snapshotter.
+# Both need the CRDs and the snapshot controller of kubernetes-csi/external-snapshotter. Groups need its release 8.6 or later,
+# and the controller's flag --feature-gates=CSIVolumeGroupSnapshot=true.
 snapshots: false
 groupSnapshots: false
 
@@ -31,6 +32,17 @@ node:
   kubeletDir: /var/lib/kubelet
   # They run drystone-attach.service and drystone-map.service themselves.
   hostServices: false
+  # The image of the drystone-attach pods, which carry the I/O; empty: `image`. Set it, so that upgrades can leave them alone.
+  attachImage: ""
+  # Label volumes for SELinux by a mount option, not file by file. Every worker must have /etc/selinux.
+  seLinuxMount: false
+
+# Of Drystone's containers: exclusive, shared, read-only and map in drystone-attach; node, controller and operator.
+# The others request 10m and 64Mi. On a busy worker the request is the share of the processors that its volumes' I/O gets.
+resources:
+  exclusive: {requests: {cpu: 500m, memory: 256Mi}}
+  shared: {requests: {cpu: 100m, memory: 128Mi}}
+  read-only: {requests: {cpu: 100m, memory: 128Mi}}
 
 sidecars:
   # Required: the prefix of the images of Kubernetes' SIG Storage, or of your mirror.

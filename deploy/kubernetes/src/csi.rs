@@ -89,12 +89,21 @@ pub async fn serve(program: PathBuf, Args { socket, cluster, node }: Args) -> Re
     }
     let listener = UnixListener::bind(&socket)
         .map_err(|error| format!("cannot listen at {}: {error}", socket.display()))?;
+    let drystone = driver.drystone.clone();
     let server = tonic::transport::Server::builder()
         .add_service(identity_server::IdentityServer::new(driver.clone()))
         .add_service(controller_server::ControllerServer::new(driver.clone()))
         .add_service(group_controller_server::GroupControllerServer::new(driver.clone()))
         .add_service(node_server::NodeServer::new(driver));
-    Ok(server.serve_with_incoming(UnixListenerStream::new(listener)).await?)
+    tokio::select! {
+        served = server.serve_with_incoming(UnixListenerStream::new(listener)) => Ok(served?),
+        Some(failure) = unfit_kernel(&drystone) => Err(failure.into()),
+    }
+}
+
+/// Why no command can work on this host, if so. A cluster that does not answer is no such reason.
+async fn unfit_kernel(drystone: &Drystone) -> Option<Failure> {
+    drystone.health().await.err().filter(|failure| failure.message.contains("io_uring"))
 }
 
 #[tonic::async_trait]

@@ -156,12 +156,25 @@ fn is_ready(pod: &Pod) -> bool {
     !is_deleted(pod) && conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
-/// What a failed container of the pod has said.
-fn last_words(pod: &Pod) -> Option<&str> {
+/// Why a pod is not ready: what a failed container has said, what a container waits for, or what the scheduler says.
+fn obstacle(pod: &Pod) -> Option<String> {
     let status = pod.status.as_ref()?;
     let containers = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
-    let states = containers.flat_map(|container| container.state.iter().chain(&container.last_state));
-    states.filter_map(|state| state.terminated.as_ref()).find(|end| end.exit_code != 0)?.message.as_deref()
+    let mut states = containers.flat_map(|container| container.state.iter().chain(&container.last_state));
+    let failed = states.clone().filter_map(|state| state.terminated.as_ref()).find(|end| end.exit_code != 0);
+    let told = |reason: &Option<String>, message: &Option<String>| {
+        Some(reason.iter().chain(message).cloned().collect::<Vec<_>>().join(": "))
+            .filter(|text| !text.is_empty())
+    };
+    let waits =
+        || states.find_map(|state| state.waiting.as_ref()).and_then(|wait| told(&wait.reason, &wait.message));
+    let mut conditions = status.conditions.iter().flatten();
+    let unscheduled =
+        conditions.find(|condition| condition.type_ == "PodScheduled" && condition.status == "False");
+    failed
+        .and_then(|end| end.message.clone())
+        .or_else(waits)
+        .or_else(|| unscheduled.and_then(|condition| told(&condition.reason, &condition.message)))
 }
 
 fn member<'a>(health: &'a Health, node: &Node) -> Option<&'a Member> {
@@ -288,7 +301,11 @@ impl Round<'_> {
         }
         match is_ready(pod) {
             true => Ok(()),
-            false => waiting(format!("pod {}: {}", pod.name_any(), last_words(pod).unwrap_or("not ready"))),
+            false => waiting(format!(
+                "pod {}: {}",
+                pod.name_any(),
+                obstacle(pod).as_deref().unwrap_or("not ready")
+            )),
         }
     }
 

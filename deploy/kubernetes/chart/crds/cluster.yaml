@@ -38,4 +38,12 @@ spec:
                   type: object
                   default: {requests: {cpu: "1", memory: 512Mi}}
                   x-kubernetes-preserve-unknown-fields: true
-                tolerations: {type: array, default: [], items: {type: object, x-kubernetes-preserve-unknown-fields: true}}
+                tolerations:
+                  description: Further ones. Pods always tolerate hosts that are not ready, unreachable or under pressure.
+                  type: array
+                  default: []
+                  items: {type: object, x-kubernetes-preserve-unknown-fields: true}
+                imagePullSecrets:
+                  description: Secrets of this namespace for pulling the image. Changing them restarts one node at a time.
+                  type: array
+                  items: {type: object, required: [name], properties: {name: {type: string}}}

@@ -1,9 +1,12 @@
+{{/* Takes the root, the container's key in `resources`, and its image if that is not the usual one. */}}
 {{- define "drystone.container" -}}
-image: {{ required "set image to the one built from the Containerfile" .Values.image | quote }}
-resources: {requests: {cpu: 10m, memory: 64Mi}}
+{{- $values := (first .).Values -}}
+{{- $small := dict "requests" (dict "cpu" "10m" "memory" "64Mi") -}}
+image: {{ index . 2 | default $values.image | required "set image to the one built from the Containerfile" | quote }}
+resources: {{ get ($values.resources | default dict) (index . 1) | default $small | toJson }}
 env:
   - name: DRYSTONE_CLUSTER
-    value: {{ join "," .Values.cluster | required "set cluster to the addresses of storage nodes" | quote }}
+    value: {{ join "," $values.cluster | required "set cluster to the addresses of storage nodes" | quote }}
   - name: NODE
     valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
 {{- end }}

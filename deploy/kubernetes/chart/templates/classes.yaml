@@ -1,7 +1,7 @@
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata: {name: csi.drystone.io}
-spec: {attachRequired: true, storageCapacity: true, fsGroupPolicy: File, seLinuxMount: true}
+spec: {attachRequired: true, storageCapacity: true, fsGroupPolicy: File, seLinuxMount: {{ .Values.node.seLinuxMount | default false }} }
 {{- range $name, $class := .Values.storageClasses }}
 ---
 apiVersion: storage.k8s.io/v1
@@ -37,6 +37,11 @@ driver: csi.drystone.io
 deletionPolicy: Delete
 {{- end }}
 {{- if .Values.groupSnapshots }}
+{{- $served := .Capabilities.APIVersions }}
+{{- $older := or ($served.Has "groupsnapshot.storage.k8s.io/v1beta1") ($served.Has "groupsnapshot.storage.k8s.io/v1beta2") }}
+{{- if and $older (not ($served.Has "groupsnapshot.storage.k8s.io/v1")) }}
+{{- fail "groupSnapshots needs external-snapshotter 8.6 or later, with the feature gate CSIVolumeGroupSnapshot" }}
+{{- end }}
 ---
 apiVersion: groupsnapshot.storage.k8s.io/v1
 kind: VolumeGroupSnapshotClass

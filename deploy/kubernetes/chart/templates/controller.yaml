@@ -17,7 +17,7 @@ spec:
         - name: driver
           command: [drystone-kube, csi, --socket=/csi/csi.sock]
           volumeMounts: [{name: socket, mountPath: /csi}]
-          {{- include "drystone.container" . | nindent 10 }}
+          {{- include "drystone.container" (list . "controller" "") | nindent 10 }}
           {{- include "drystone.unprivileged" . | nindent 10 }}
         {{- range $name, $args := $sidecars }}
         - args: {{ concat (list "--csi-address=/csi/csi.sock" "--leader-election" "--timeout=2m") $args | toJson }}

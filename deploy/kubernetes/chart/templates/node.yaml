@@ -37,7 +37,7 @@ spec:
         {{- range $name, $args := $services }}
         - name: {{ $name }}
           command: {{ prepend $args "drystone" | toJson }}
-          {{- include "drystone.privileged" $ | nindent 10 }}
+          {{- include "drystone.privileged" (list $ $name $.Values.node.attachImage) | nindent 10 }}
         {{- end }}
 ---
 apiVersion: apps/v1
@@ -49,12 +49,26 @@ spec:
         - {name: kubelet, hostPath: {path: {{ $kubelet }}}}
         - {name: socket, hostPath: {path: {{ $kubelet }}/plugins/csi.drystone.io, type: DirectoryOrCreate}}
         - {name: registration, hostPath: {path: {{ $kubelet }}/plugins_registry}}
+        # The host's systemd learns from a file there which mounts need the network.
+        - {name: mount-options, hostPath: {path: /run/mount, type: DirectoryOrCreate}}
+        {{- if .Values.node.seLinuxMount }}
+        # Without these `mount` drops the option `context` and says nothing.
+        - {name: selinux, hostPath: {path: /etc/selinux}}
+        - {name: sys, hostPath: {path: /sys}}
+        {{- end }}
       containers:
         - name: driver
           command: [drystone-kube, csi, --socket=/csi/csi.sock, --node=$(NODE)]
-          {{- include "drystone.privileged" . | nindent 10 }}
+          {{- include "drystone.privileged" (list . "node" "") | nindent 10 }}
             - {name: kubelet, mountPath: {{ $kubelet }}, mountPropagation: Bidirectional}
             - {name: socket, mountPath: /csi}
+            - {name: mount-options, mountPath: /run/mount}
+            {{- if .Values.node.seLinuxMount }}
+            - {name: selinux, mountPath: /etc/selinux, readOnly: true}
+            - {name: sys, mountPath: /sys}
+            {{- end }}
         - args: [--csi-address=/csi/csi.sock, --kubelet-registration-path={{ $kubelet }}/plugins/csi.drystone.io/csi.sock]
           {{- include "drystone.sidecar" (list . "node-driver-registrar") | nindent 10 }}
+          # SELinux keeps other containers from the socket of a privileged one.
+          securityContext: {privileged: true}
           volumeMounts: [{name: socket, mountPath: /csi}, {name: registration, mountPath: /registration}]

@@ -11,7 +11,7 @@ spec:
       containers:
         - name: operator
           command: [drystone-kube, operator]
-          {{- include "drystone.container" . | nindent 10 }}
+          {{- include "drystone.container" (list . "operator" "") | nindent 10 }}
           {{- include "drystone.unprivileged" . | nindent 10 }}
 ---
 apiVersion: v1

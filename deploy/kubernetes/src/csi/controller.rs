@@ -104,7 +104,10 @@ impl Controller for Driver {
             reached && request.parameters.get("pool").is_none_or(|name| *name == pool.name)
         };
         let pools = self.drystone.health().await?.pools.into_iter().filter(is_meant);
-        let available_capacity = pools.map(|pool| pool.available_bytes).max().unwrap_or(0);
+        // A pool that does not exist gets room: only then is `CreateVolume` called, which names the mistake.
+        let without_pool =
+            if reached && request.parameters.contains_key("pool") { VOLUME_BYTES_MAX } else { 0 };
+        let available_capacity = pools.map(|pool| pool.available_bytes).max().unwrap_or(without_pool);
         // Volumes are thin: the scheduler is to hold claims back only when nothing is left.
         let maximum_volume_size = Some(if available_capacity > 0 { VOLUME_BYTES_MAX } else { 0 });
         reply(GetCapacityResponse { available_capacity, maximum_volume_size, minimum_volume_size: None })

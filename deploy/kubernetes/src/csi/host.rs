@@ -10,6 +10,8 @@ use tonic::{Result, Status};
 
 /// A device is blank if it begins with so many zeroes. `blkid` cannot tell blank from unreadable or unknown.
 const BLANK_BYTES: u64 = 1 << 20;
+/// How the numbers of loop devices begin.
+const LOOP_MAJOR: &str = "7:";
 
 /// Runs a program, which succeeds with exit codes up to `code_max`.
 fn run_up_to(code_max: i32, program: &str, args: &[&str]) -> Result<String> {
@@ -33,6 +35,8 @@ pub struct Mount {
     pub read_only: bool,
     /// The file system itself takes no writes.
     pub frozen: bool,
+    /// Its own options, as opposed to those of the file system.
+    options: String,
     /// Major and minor number of the file system.
     number: String,
 }
@@ -53,6 +57,7 @@ impl Mount {
                 kind: kind.into(),
                 read_only: own.starts_with("ro"),
                 frozen,
+                options: own.into(),
                 number: number.into(),
             })
         };
@@ -74,14 +79,43 @@ impl Mount {
         matches!(&*self.kind, "devtmpfs" | "tmpfs")
     }
 
+    /// Whether it is this device, its read-only view, or its file system.
     pub fn is_of(&self, device: &str) -> bool {
         let number = |path: &Path| {
             let id = path.metadata().ok().filter(|found| found.file_type().is_block_device())?.rdev();
             Some(format!("{}:{}", rustix::fs::major(id), rustix::fs::minor(id)))
         };
         let own = if self.is_raw() { number(&self.target) } else { Some(self.number.clone()) };
-        own.is_some() && own == number(Path::new(device))
+        let is = |device: &str| own.is_some() && own == number(Path::new(device));
+        let may_be_view = self.is_raw() && own.as_ref().is_some_and(|own| own.starts_with(LOOP_MAJOR));
+        is(device) || may_be_view && view_of(device).is_ok_and(|view| view.is_some_and(|view| is(&view)))
     }
+}
+
+/// The read-only loop device over a device, if it has one. The kubelet's own loop devices are writable.
+pub fn view_of(device: &str) -> Result<Option<String>> {
+    let found = run("losetup", &["--noheadings", "--raw", "--output=RO,NAME", "--associated", device])?;
+    Ok(found.lines().find_map(|line| line.strip_prefix("1 ")).map(str::to_owned))
+}
+
+/// The same, made if it is missing. It lasts until the device is unmapped.
+pub fn read_only_view(device: &str) -> Result<String> {
+    match view_of(device)? {
+        Some(view) => Ok(view),
+        None => run("losetup", &["--read-only", "--direct-io=on", "--find", "--show", device]),
+    }
+}
+
+/// Shows a staged file system or a device at a second path.
+pub fn bind(source: &str, path: &str, read_only: bool, stage: Option<&Mount>) -> Result<()> {
+    // With `_netdev` systemd unmounts it before it stops the network and Drystone.
+    let mut options = vec!["bind", "_netdev"];
+    if read_only {
+        // Making it read-only clears all options that are not repeated.
+        let inherited = stage.iter().flat_map(|stage| stage.options.split(','));
+        options.extend(inherited.filter(|option| option.starts_with("no")).chain(["ro"]));
+    }
+    run("mount", &["-o", &options.join(","), source, path]).map(drop)
 }
 
 pub fn unmount(path: &str) -> Result<()> {
@@ -101,13 +135,14 @@ pub fn is_blank(device: &str) -> io::Result<bool> {
     Ok(!start.is_empty() && start == vec![0; start.len()])
 }
 
-/// Discards nothing, as a new volume has nothing to discard.
-pub fn format(device: &str, kind: FileSystem) -> Result<()> {
+/// Discards nothing, as a new volume has nothing to discard. Unless ext4 is told that all of the device is zeroes, the kernel
+/// zeroes its inode tables later, and before Linux 6.12 those zeroes take space.
+pub fn format(device: &str, kind: FileSystem, all_zeroes: bool) -> Result<()> {
+    let tables = if all_zeroes { "assume_storage_prezeroed=1" } else { "lazy_itable_init,lazy_journal_init" };
     match kind {
-        FileSystem::Ext4 => run(
-            "mkfs.ext4",
-            &["-qF", "-b4096", "-m0", "-Enodiscard,lazy_itable_init,lazy_journal_init", device],
-        ),
+        FileSystem::Ext4 => {
+            run("mkfs.ext4", &["-qF", "-b4096", "-m0", &format!("-Enodiscard,{tables}"), device])
+        }
         FileSystem::Xfs => run("mkfs.xfs", &["-qfK", "-s", "size=4096", device]),
     }
     .map(drop)

@@ -5,6 +5,7 @@ use super::proto::{node_server::Node, *};
 use super::request::{Access, FileSystem, Sharing, absolute, required};
 use super::{Driver, Reply, names, reply};
 use serde::Deserialize;
+use serde_json::Value;
 use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::path::Path;
@@ -36,7 +37,6 @@ impl Turns {
 
 #[derive(Deserialize)]
 struct Mapping {
-    image: String,
     path: Option<String>,
 }
 
@@ -69,8 +69,8 @@ impl Driver {
 
 impl Local {
     fn device(&self) -> Result<Option<String>> {
-        let all: Vec<Mapping> = wait(self.driver.drystone.ask(&["map", "ls"]))?;
-        Ok(all.into_iter().find(|mapping| mapping.image == self.id).and_then(|mapping| mapping.path))
+        let all: Vec<Mapping> = wait(self.driver.drystone.ask(&["map", "ls", "--no-users", "--", &self.id]))?;
+        Ok(all.into_iter().find_map(|mapping| mapping.path))
     }
 
     fn map(&self, sharing: Sharing) -> Result<String> {
@@ -88,7 +88,28 @@ impl Local {
                 mount.target.display()
             )));
         }
+        if let Some(view) = host::view_of(&device)? {
+            host::run("losetup", &["--detach", &view])?;
+        }
         Ok(wait(self.driver.drystone.run(&["unmap", "--", &self.id]))?)
+    }
+
+    /// Unmaps a volume that was staged at a path. Containers that started meanwhile may have copies of that mount, which keep the
+    /// device in use. Only removing the mount point ends them.
+    fn release(&self, path: &str) -> Result<()> {
+        if let Ok(folder) = std::fs::metadata(path)
+            && std::fs::remove_dir(path).is_ok()
+        {
+            std::fs::create_dir(path)?;
+            std::fs::set_permissions(path, folder.permissions())?;
+        }
+        self.unmap()
+    }
+
+    /// Whether the nodes say that the image stores nothing, so that all of it reads as zeroes.
+    fn is_empty(&self) -> Result<bool> {
+        let info: Value = wait(self.driver.drystone.ask(&["image", "info", &self.id, "--no-users"]))?;
+        Ok(info["space"]["used_bytes"] == 0 && info["ancestors"] == 0)
     }
 
     /// The device, and its mount at this path.
@@ -109,9 +130,9 @@ impl Local {
                     mapped => mapped.map(drop),
                 };
             };
-            self.unmap()?;
+            self.release(path)?;
             if let Err(error) = self.mount(access, kind, path) {
-                return self.unmap().and(Err(error));
+                return self.release(path).and(Err(error));
             }
         }
         let fits = |(device, mount): &(String, Mount)| {
@@ -134,14 +155,14 @@ impl Local {
                 self.unmap()?;
                 host::mount(&self.map(Sharing::Exclusive)?, kind, &flags, path)?;
                 host::unmount(path)?;
-                self.unmap()?;
+                self.release(path)?;
                 host::mount(&self.map(Sharing::ReadOnly)?, kind, &flags, path)
             });
         }
         // The label is read only now that this host holds the image.
         if wait(self.driver.volume(&self.id))?.labels.contains_key(FORMATTING) || host::is_blank(&device)? {
             wait(drystone.label(&self.id, FORMATTING, kind.name()))?;
-            host::format(&device, kind)?;
+            host::format(&device, kind, kind == FileSystem::Ext4 && self.is_empty()?)?;
             wait(drystone.unlabel(&self.id, FORMATTING))?;
         } else {
             host::expect(&device, kind)?;
@@ -175,9 +196,13 @@ impl Local {
         } else {
             std::fs::create_dir_all(path)?;
         }
-        let (options, source) =
-            (if read_only { "-obind,ro" } else { "-obind" }, if is_raw { &device } else { staged });
-        host::run("mount", &[options, source, path]).map(drop)
+        let source = match is_raw {
+            // A read-only mount does not stop writes to a device. For reader modes the device itself refuses them.
+            true if read_only && access.sharing != Sharing::ReadOnly => host::read_only_view(&device)?,
+            true => device,
+            false => staged.to_owned(),
+        };
+        host::bind(&source, path, read_only, stage.as_ref())
     }
 
     /// Unmounts a path, unless the volume is here and the path is another's.
@@ -209,6 +234,9 @@ impl Local {
                 return Err(Status::unavailable("the device has not grown: does `drystone map watch` run?"));
             }
             std::thread::sleep(LOOK);
+        }
+        if let Some(view) = host::view_of(&device)? {
+            host::run("losetup", &["--set-capacity", &view])?;
         }
         // The pod's own mount may be read-only.
         let writable = Mount::all()?
@@ -273,8 +301,10 @@ impl Node for Driver {
     ) -> Reply<NodeUnstageVolumeResponse> {
         let request = request.into_inner();
         let path = absolute("staging_target_path", request.staging_target_path)?;
-        self.in_turn(&request.volume_id, move |local| local.unmount(&path).and_then(|()| local.unmap()))
-            .await?;
+        self.in_turn(&request.volume_id, move |local| {
+            local.unmount(&path).and_then(|()| local.release(&path))
+        })
+        .await?;
         reply(NodeUnstageVolumeResponse {})
     }
 

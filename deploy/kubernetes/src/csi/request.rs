@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use tonic::{Result, Status};
 
-const BLOCK_BYTES: i64 = 4096;
+const SECTOR_BYTES: i64 = 512;
 const DEFAULT_BYTES: i64 = 1 << 30;
 /// The largest image.
 pub const VOLUME_BYTES_MAX: i64 = 1 << 62;
@@ -143,13 +143,13 @@ impl CapacityRange {
         (self.required_bytes..=self.bytes_max()).contains(&bytes)
     }
 
-    /// The smallest size in whole blocks that is within the range, and `bytes_min` or more.
+    /// The smallest size in whole sectors that is within the range, and `bytes_min` or more.
     pub fn fit(&self, bytes_min: i64) -> Result<i64> {
         if self.required_bytes < 0 || self.limit_bytes < 0 {
             return Err(Status::invalid_argument("the capacity is negative"));
         }
-        let bytes = self.required_bytes.max(bytes_min).max(1).saturating_add(BLOCK_BYTES - 1) / BLOCK_BYTES
-            * BLOCK_BYTES;
+        let bytes = self.required_bytes.max(bytes_min).max(1).saturating_add(SECTOR_BYTES - 1) / SECTOR_BYTES
+            * SECTOR_BYTES;
         match self.admits(bytes) {
             true => Ok(bytes),
             false => Err(Status::out_of_range(format!(
@@ -161,8 +161,20 @@ impl CapacityRange {
 
     /// The same for a blank volume, which has a default size.
     pub fn fit_blank(&self, bytes_min: i64) -> Result<i64> {
-        let default = DEFAULT_BYTES.min(self.bytes_max()) / BLOCK_BYTES * BLOCK_BYTES;
+        let default = DEFAULT_BYTES.min(self.bytes_max()) / SECTOR_BYTES * SECTOR_BYTES;
         self.fit(if self.required_bytes == 0 { bytes_min.max(default) } else { bytes_min })
+    }
+}
+
+/// The claim that a volume of this size was probably made for. Kubernetes restores a snapshot only into a claim of at least the
+/// size that the snapshot reports, and a claim like `500M` was rounded up. A restored volume gets the snapshot's full size.
+pub fn claimed_bytes(disk_bytes: i64) -> i64 {
+    // Version 0.3.0 rounded up to 4096.
+    let added = disk_bytes % 1_000_000;
+    if disk_bytes > 1_000_000 && added < 4096 && disk_bytes % (1 << 20) != 0 {
+        disk_bytes - added
+    } else {
+        disk_bytes
     }
 }
 

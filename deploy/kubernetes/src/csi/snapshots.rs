@@ -33,7 +33,7 @@ impl Snapshot {
         proto::Snapshot {
             snapshot_id: self.id(),
             source_volume_id: self.volume().into(),
-            size_bytes: self.disk_bytes,
+            size_bytes: super::request::claimed_bytes(self.disk_bytes),
             creation_time: Some((UNIX_EPOCH + Duration::from_millis(self.created_ms)).into()),
             ready_to_use: true,
             group_snapshot_id: if self.name.starts_with(names::GROUP) {

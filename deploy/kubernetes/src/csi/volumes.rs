@@ -39,6 +39,11 @@ impl Image {
     }
 }
 
+/// Ends a refusal that names a node: Kubernetes ends only the publications that it knows of.
+fn if_gone(id: &str, node: &str) -> String {
+    format!("; if no VolumeAttachment says so, run `drystone image label {id} --remove {PUBLISHED}{node}`")
+}
+
 impl Driver {
     async fn find(&self, id: &str) -> Result<Option<Image>> {
         if !names::is_volume(required("volume_id", id)?) {
@@ -143,7 +148,10 @@ impl Driver {
         let _turn = self.turns.wait(id).await;
         if let Some(image) = self.find(id).await? {
             if let Some(node) = image.nodes().first() {
-                return Err(Status::failed_precondition(format!("the volume is published on {node}")));
+                return Err(Status::failed_precondition(format!(
+                    "the volume is published on {node}{}",
+                    if_gone(id, node)
+                )));
             }
             if let Some(source) = image.labels.get(SOURCE) {
                 self.end_cloning(source, id).await?;
@@ -164,7 +172,7 @@ impl Driver {
             return Err(Status::not_found(format!("there is no node {node:?}")));
         }
         for (other, word) in image.publications() {
-            let refusal = || format!("the volume is published on {other}, as {word}");
+            let refusal = || format!("the volume is published on {other}, as {word}{}", if_gone(id, other));
             match (other == node, word == access.word()) {
                 (true, true) => return Ok(()),
                 (true, false) => return Err(Status::already_exists(refusal())),

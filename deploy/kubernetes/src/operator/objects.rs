@@ -10,6 +10,8 @@ pub const INPUTS: &str = "drystone.io/inputs";
 /// On the token: when it was issued, in seconds since 1970.
 pub const ISSUED: &str = "drystone.io/issued";
 const METRICS_PORT: u16 = 7780;
+/// Taints that say nothing about a storage node's health. They would stop several nodes at once, whatever the budget says.
+const TOLERATED: [&str; 5] = ["not-ready", "unreachable", "disk-pressure", "memory-pressure", "pid-pressure"];
 
 pub fn pod_name(node: &Node) -> String {
     format!("{}-{}", node.spec.cluster, node.name_any())
@@ -29,8 +31,11 @@ fn metadata(cluster: &Cluster, name: String, annotations: Value) -> Value {
 
 /// Everything whose change restarts a node. Neither new peers nor a new operator do.
 pub fn inputs(Cluster { spec: all, .. }: &Cluster, Node { spec: own, .. }: &Node) -> String {
-    json!([all.image, all.config, all.resources, all.tolerations, own.config, own.disks, own.claims])
-        .to_string()
+    let mut inputs =
+        json!([all.image, all.config, all.resources, all.tolerations, own.config, own.disks, own.claims]);
+    // Only where there are any: the pods of an older operator have the same inputs.
+    inputs.as_array_mut().into_iter().for_each(|inputs| inputs.extend(all.image_pull_secrets.clone()));
+    inputs.to_string()
 }
 
 pub fn pod(cluster: &Cluster, node: &Node, contacts: &str) -> Value {
@@ -84,12 +89,16 @@ pub fn pod(cluster: &Cluster, node: &Node, contacts: &str) -> Value {
         json!({"tcpSocket": {"host": own.address, "port": METRICS_PORT}, "periodSeconds": 2});
     // Through the scheduler, so that an evicted pod stays away from its cordoned host.
     let place = json!({"nodeSelectorTerms": [{"matchFields": [{"key": "metadata.name", "operator": "In", "values": [host]}]}]});
+    let always =
+        TOLERATED.map(|taint| json!({"key": format!("node.kubernetes.io/{taint}"), "operator": "Exists"}));
+    let tolerations = [&cluster.spec.tolerations[..], &always].concat();
     json!({
         "apiVersion": "v1", "kind": "Pod",
         "metadata": metadata(cluster, pod_name(node), json!({INPUTS: inputs(cluster, node)})),
         "spec": {
             "hostNetwork": true, "automountServiceAccountToken": false, "enableServiceLinks": false,
-            "priorityClassName": "system-node-critical", "tolerations": cluster.spec.tolerations,
+            "priorityClassName": "system-node-critical", "tolerations": tolerations,
+            "imagePullSecrets": cluster.spec.image_pull_secrets,
             "affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": place}},
             "initContainers": [setup], "containers": [serve], "volumes": volumes,
         },

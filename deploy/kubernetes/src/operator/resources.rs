@@ -20,12 +20,16 @@ pub type Node = Object<NodeSpec, Value>;
 pub type Pool = Object<PoolSpec, Value>;
 
 #[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct ClusterSpec {
     pub image: String,
     pub voters: u8,
     pub config: BTreeMap<String, Value>,
     pub resources: Value,
-    pub tolerations: Value,
+    pub tolerations: Vec<Value>,
+    /// An older definition of the resource has no such field.
+    #[serde(default)]
+    pub image_pull_secrets: Vec<Value>,
 }
 
 #[derive(Clone, Debug, Deserialize)]

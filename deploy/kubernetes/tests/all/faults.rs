@@ -103,3 +103,17 @@ fn a_full_pool_takes_no_volume_until_one_is_deleted() {
     rig.assert_nothing_is_left();
     until(|| rig.call(blank("w", MIB)).is_ok());
 }
+
+#[test]
+fn the_driver_ends_on_a_host_without_io_uring() {
+    let files = Files::new();
+    let words = format!(
+        "-f -o /dev/null -e trace=io_uring_setup -e inject=io_uring_setup:error=EPERM {} csi --socket={}",
+        own_program(),
+        files.path("csi.sock")
+    );
+    let mut driver = files.start("driver", &mut Network::new().command("strace", &words));
+    until(|| driver.0.try_wait().unwrap().is_some());
+    assert!(!driver.0.wait().unwrap().success());
+    assert!(std::fs::read_to_string(files.path("driver.log")).unwrap().contains("io_uring"));
+}

@@ -1,13 +1,15 @@
 //! The driver and the operator against real storage nodes, all on loopback. `make kubernetes-test` runs these.
-//! `mounts` and `devices` need the guest's kernel.
+//! `mounts` and `devices` need the guest's kernel, `host` needs root.
 #![allow(clippy::unwrap_used, clippy::needless_update)]
 
 #[macro_use]
 mod rig;
 
+mod chart;
 mod control_plane;
 mod devices;
 mod faults;
+mod host;
 mod mounts;
 mod operator;
 mod sanity;

@@ -11,7 +11,10 @@ fn cluster(image: &str, cores: Value) -> Value {
     resource(
         "Cluster",
         "main",
-        json!({"image": image, "config": {"cores": cores, "spin_us": 0, "transport": "tcp"}}),
+        json!({
+            "image": image, "config": {"cores": cores, "spin_us": 0, "transport": "tcp"},
+            "imagePullSecrets": [{"name": "registry"}],
+        }),
     )
 }
 
@@ -27,7 +30,8 @@ impl ControlPlane {
 
     fn add_host(&self, number: u8) {
         let (name, room) = (format!("h{number}"), json!({"cpu": "1", "memory": "512Mi", "pods": "9"}));
-        self.apply(json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}, "status": {"capacity": room}})).unwrap();
+        let taints = json!({"taints": [{"key": "node.kubernetes.io/disk-pressure", "effect": "NoSchedule"}]});
+        self.apply(json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}, "spec": taints, "status": {"capacity": room}})).unwrap();
         let (address, disk) =
             (format!("{}.{number}", self.net.0), self.files.disk(&format!("{name}/disk"), 128 * MIB));
         let spec = json!({"cluster": "main", "address": address, "dataDir": self.files.path(&name), "disks": [disk]});
@@ -87,6 +91,8 @@ fn the_chart_installs(plane: &ControlPlane) {
     assert_eq!(attach(), "OnDelete:exclusive map read-only shared");
     plane.run("helm", "upgrade drystone chart --reuse-values --set node.hostServices=true").unwrap();
     assert_eq!(attach(), "OnDelete:read-only shared");
+    plane.run("helm", "upgrade drystone chart --reuse-values --set node.seLinuxMount=true").unwrap();
+    assert_eq!(plane.kubectl("get csidriver -ojsonpath={.items[0].spec.seLinuxMount}"), "true");
     plane.kubectl("apply --dry-run=server -f storage.example.yaml");
     for (kind, spec, word) in [
         ("Cluster", json!({"image": "x", "voters": 2}), "voters"),
@@ -109,6 +115,9 @@ fn three_hosts_become_one_cluster(plane: &ControlPlane) {
     plane.says("dspool/ssd", "True");
     until(|| plane.net.drystone("status")["voters"] == json!([1, 2, 3]));
     plane.settles();
+    assert_eq!(plane.pods("spec.imagePullSecrets[*].name"), "registry registry registry");
+    // The API server gives a pod 300 seconds on an unreachable host, unless it tolerates that itself.
+    assert_eq!(plane.pods("spec.tolerations[*].tolerationSeconds"), "");
 }
 
 fn drains_take_turns(plane: &ControlPlane) {
@@ -176,6 +185,11 @@ fn disks_and_pools_change(plane: &ControlPlane) {
     plane.apply(resource("Node", "h9", spec)).unwrap();
     until(|| plane.pods("spec.containers[0].volumeDevices[*].devicePath") == "/disks/nvme");
     assert_eq!(plane.pods("spec.containers[0].securityContext.privileged"), "");
+    plane.says("dsnode/h9", "Unschedulable");
+    let waits = json!({"name": "setup", "state": {"waiting": {"reason": "ImagePullBackOff"}}});
+    let status = json!({"status": {"initContainerStatuses": [waits]}});
+    plane.kubectl(&format!("patch pod/main-h9 --subresource=status --type=merge -p {status}"));
+    plane.says("dsnode/h9", "ImagePullBackOff");
     plane.kubectl("delete dsnode/h9 --timeout=3m");
 }
 

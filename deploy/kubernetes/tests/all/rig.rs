@@ -280,6 +280,9 @@ impl Rig {
         // A child that was being started holds the old socket for a moment.
         until(|| !listens(&socket));
         let mut driver = self.net.command(&own_program(), &format!("csi --node=a --socket={socket}"));
+        // A test may have put a program of its own in front of the real one.
+        let wrapper = self.files.path("drystone");
+        driver.envs(Path::new(&wrapper).exists().then_some(("DRYSTONE_PROGRAM", wrapper)));
         self.driver.replace(Some(self.files.start("driver", &mut driver)));
         until(|| listens(&socket));
     }

@@ -97,7 +97,7 @@ fn volumes_take_any_name_and_size() {
     let long = "n".repeat(128);
     for (name, asked, given) in [
         ("pvc-0b9e6a4c-51c7-4d0e-9d55-3f2a7c1e8b10", MIB / 2, MIB / 2),
-        (&long, 1_000_000, 1_003_520),
+        (&long, 1_000_000, 1_000_448),
         ("-a/b@ ü", 0, 1 << 30),
         ("huge", 64 << 40, 64 << 40),
     ] {
@@ -145,7 +145,11 @@ fn capabilities_topology_and_capacity_are_told() {
             .available_capacity
     };
     assert!((400 * MIB..512 * MIB).contains(&free("pool=ssd", &here)));
-    assert_eq!((free("pool=ssd", &away), free("pool=none", &here)), (0, 0));
+    assert_eq!(free("pool=ssd", &away), 0);
+    // Or the scheduler would never let `CreateVolume` say that there is no such pool.
+    assert!(
+        ok!(rig, GetCapacityRequest { parameters: pairs("pool=none") }).maximum_volume_size >= Some(1 << 40)
+    );
     let made = ok!(rig, CreateVolumeRequest { accessibility_requirements: within(&here), ..blank("v", MIB) });
     assert_eq!(made.volume.unwrap().accessible_topology, [here]);
 }
@@ -177,6 +181,38 @@ fn only_shared_volumes_are_published_twice() {
     assert_eq!(nodes(), [own, "node:b"]);
     ok!(rig, ControllerUnpublishVolumeRequest { volume_id: id });
     assert!(nodes().is_empty());
+}
+
+#[test]
+fn the_refusal_says_how_to_end_a_publication_that_kubernetes_has_forgotten() {
+    let rig = Rig::with_disks(1, 512 * MIB);
+    let id = &rig.create(blank("v", MIB));
+    rig.call(publication(id, "node:old", SingleNodeWriter)).unwrap();
+    let refusal = rig.call(publication(id, "node:new", SingleNodeWriter)).unwrap_err();
+    let hint = refusal.message().split('`').nth(1).unwrap();
+    assert!(
+        refused!(rig, FailedPrecondition, DeleteVolumeRequest { volume_id: id }).message().contains(hint)
+    );
+    rig.net.drystone(hint.strip_prefix("drystone ").unwrap());
+    rig.call(publication(id, "node:new", SingleNodeWriter)).unwrap();
+}
+
+#[test]
+fn a_snapshot_fits_a_claim_of_the_size_of_its_own() {
+    let rig = Rig::with_disks(1, 512 * MIB);
+    // 1G, as version 0.3.0 made it.
+    rig.net.drystone("image create csi-old --pool=ssd --size=1000001536");
+    for (name, claim) in [("old", 1_000_000_000), ("g", 1_000_000_000), ("m", 500_000_000), ("gi", 1 << 30)] {
+        let volume = rig.call(blank(name, claim)).unwrap().volume.unwrap();
+        let snapshot = ok!(rig, CreateSnapshotRequest { source_volume_id: &volume.volume_id, name: name });
+        let snapshot = snapshot.snapshot.unwrap();
+        // The provisioner refuses a claim below this size.
+        assert_eq!(snapshot.size_bytes, claim);
+        for (copy, source) in [("restored", &snapshot.snapshot_id), ("cloned", &volume.volume_id)] {
+            let made = rig.call(cloned(&format!("{name}-{copy}"), claim, source)).unwrap().volume.unwrap();
+            assert_eq!(made.capacity_bytes, volume.capacity_bytes);
+        }
+    }
 }
 
 #[test]

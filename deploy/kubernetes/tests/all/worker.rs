@@ -71,7 +71,7 @@ impl Worker {
     }
 
     pub fn is_mapped(&self, id: &str) -> bool {
-        self.rig.net.drystone("map ls").as_array().unwrap().iter().any(|mapping| mapping["image"] == id)
+        self.rig.net.drystone(&format!("map ls {id}")) != json!([])
     }
 
     #[track_caller]
@@ -96,6 +96,9 @@ impl Worker {
 impl Drop for Worker {
     /// A device that a failed test has left would hold up the next one, and the guest's shutdown.
     fn drop(&mut self) {
+        if std::env::var_os("DRYSTONE_GUEST_DRIVER").is_none() {
+            return;
+        }
         let script = format!(
             "for device in /dev/drystone/ssd/*; do {} unmap --force $device; done",
             drystone_program()

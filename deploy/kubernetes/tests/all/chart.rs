@@ -1,0 +1,74 @@
+//! What the chart renders.
+
+use crate::rig::*;
+
+const REQUIRED: &str = "--set image=v1,cluster={x},sidecars.repository=x";
+
+/// The object of this name that `helm template` makes with these flags.
+fn rendered(flags: &str, name: &str) -> Value {
+    let printed = sh(&format!(
+        "export KUBECONFIG=/dev/null; helm template chart {REQUIRED} {flags} | kubectl annotate --local -f - -ojson seen=yes"
+    ));
+    let mut objects = serde_json::Deserializer::from_str(&printed).into_iter::<Value>().map(Result::unwrap);
+    objects.find(|object| object["metadata"]["name"] == name).unwrap()
+}
+
+fn pod(flags: &str, name: &str) -> Value {
+    rendered(flags, name)["spec"]["template"]["spec"].take()
+}
+
+fn named<'a>(list: &'a Value, name: &Value) -> &'a Value {
+    list.as_array().unwrap().iter().find(|entry| entry["name"] == *name).unwrap()
+}
+
+/// Whether the CSI driver of a worker has the host's folder at the same path.
+fn driver_shares(flags: &str, path: &str) -> bool {
+    let pod = pod(flags, "drystone-node");
+    let mut mounts = named(&pod["containers"], &json!("driver"))["volumeMounts"].as_array().unwrap().iter();
+    mounts.any(|mount| {
+        mount["mountPath"] == path && named(&pod["volumes"], &mount["name"])["hostPath"]["path"] == path
+    })
+}
+
+#[test]
+fn the_host_learns_which_mounts_need_the_network() {
+    assert!(driver_shares("", "/run/mount"));
+}
+
+#[test]
+fn selinux_mounts_are_promised_only_where_mount_can_make_them() {
+    for (flags, on) in [("", false), ("--set node.seLinuxMount=true", true)] {
+        assert_eq!(rendered(flags, "csi.drystone.io")["spec"]["seLinuxMount"], on);
+        assert_eq!((driver_shares(flags, "/etc/selinux"), driver_shares(flags, "/sys")), (on, on));
+    }
+}
+
+#[test]
+fn an_upgrade_can_leave_the_attach_pods_alone() {
+    let upgrade = "--set image=v2,node.attachImage=v1";
+    assert_eq!(pod(upgrade, "drystone-attach"), pod("", "drystone-attach"));
+    assert_eq!(pod(upgrade, "drystone-node")["containers"][0]["image"], "v2");
+}
+
+#[test]
+fn the_containers_that_carry_io_get_a_share_of_the_processors() {
+    let cpu = |flags| {
+        named(&pod(flags, "drystone-attach")["containers"], &json!("exclusive"))["resources"]["requests"]["cpu"].clone()
+    };
+    assert_eq!(cpu(""), "500m");
+    assert_eq!(cpu("--set resources.exclusive.requests.cpu=1500m"), "1500m");
+    // As after `helm upgrade --reuse-values` from a chart without these values.
+    assert_eq!(cpu("--set resources=null"), "10m");
+}
+
+#[test]
+fn group_snapshots_name_the_release_that_they_need() {
+    let with = |version: &str| {
+        let words = format!(
+            "template chart {REQUIRED},groupSnapshots=true -a groupsnapshot.storage.k8s.io/{version}"
+        );
+        output(command("helm", &words).env("KUBECONFIG", "/dev/null"))
+    };
+    assert!(with("v1beta2").unwrap_err().contains("8.6 or later"));
+    assert!(with("v1").unwrap().contains("VolumeGroupSnapshotClass"));
+}
