@@ -421,7 +421,7 @@ impl CliError {
                 "`drystone image ls` shows whether the import goes on, and what to do if it does not".into()
             }
             Self::InUse { why, .. } if !why.may_force => {
-                "close it there first (a machine that has died is forgotten within 10 s), or clone the snapshot instead".into()
+                "close it there first (a machine that has died is forgotten within 10 s)".into()
             }
             Self::InUse { why, .. } if why.users.is_empty() => {
                 "try again when these nodes answer, or are updated; --force does not ask them".into()
