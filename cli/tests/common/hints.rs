@@ -47,6 +47,7 @@ fn words_at(text: &str) -> Vec<String> {
             _ if quote.is_some() => words.last_mut().unwrap().push(c),
             '"' | '|' | ';' | '>' | '<' | '#' | ')' | '&' | '\\' | '[' | '$' => break,
             _ if text[at..].starts_with("  ")
+                || text[at..].starts_with(" (")
                 || text[at..].starts_with(", ")
                 || text[at..].starts_with(". ") =>
             {
