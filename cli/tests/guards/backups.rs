@@ -146,12 +146,15 @@ fn imports_go_on_beside_schedules_and_readers_and_close_no_earlier_backup() {
     let name = snapshots(cluster, "i").pop().unwrap();
     let next = stream(cluster, &format!("i@{name} --since 1"));
 
-    let served = Attached::start(cluster);
+    script(cluster, "snap protect b@1");
+    let served = Attached::for_machines(cluster);
     let mut reader = Raw::connect(&served.socket, "b@1");
     let mut killed = feed(importer(cluster), &next[..5 << 19]);
     wait_until("a checkpoint", || resume_point(cluster, "b") > 0);
     killed.kill().and_then(|()| killed.wait()).unwrap();
     script(cluster, "image clone b@1 c");
+    let has_socket = |name: &str| served.dir.path().join(format!("{name}.sock")).exists();
+    wait_until("the sockets for vhost-user", || has_socket("c") && has_socket("b@1"));
     assert!(["b@1", "c"].iter().all(|name| cluster.export(name) == pattern(1, 4 << 20)));
     import(cluster, &next).unwrap();
     assert!(reader.read(0, 1 << 20) == Ok(pattern(1, 1 << 20)));

@@ -128,11 +128,12 @@ impl Way {
         client.watch(&[key::IMAGES, layers::SNAPSHOTS]);
         let mut doors: BTreeMap<String, Door> = BTreeMap::new();
         let mut protected: BTreeMap<String, Snapshot> = BTreeMap::new();
+        let mut names = BTreeMap::new();
         while !self.stop.load(Ordering::Relaxed) {
             while client.poll(None).map_err(failed)? > 0 {}
             while let Some(done) = client.next_admin() {
                 if let AdminDone::Watch { changes, .. } = done {
-                    follow(&mut doors, &mut protected, dir, &changes);
+                    follow(&mut doors, &mut protected, &mut names, dir, &changes);
                 }
             }
             for door in doors.values_mut() {
@@ -190,6 +191,7 @@ impl Way {
 fn follow(
     doors: &mut BTreeMap<String, Door>,
     protected: &mut BTreeMap<String, Snapshot>,
+    names: &mut BTreeMap<String, String>,
     dir: &Path,
     changes: &[Change],
 ) {
@@ -199,8 +201,13 @@ fn follow(
             Change::Delete { key } => (key, ""),
         };
         if key.starts_with(key::IMAGES) {
-            let image =
-                serde_json::from_str::<Image>(value).ok().filter(|image| image.state() == ImageState::Ready);
+            let image = serde_json::from_str::<Image>(value).ok();
+            // Snapshots keep their doors while a stream is imported.
+            match image.as_ref().filter(|image| image.state() == ImageState::Ready || image.importing) {
+                Some(image) => names.insert(key.clone(), image.name.clone()),
+                None => names.remove(key),
+            };
+            let image = image.filter(|image| image.state() == ImageState::Ready);
             name_door(doors, dir, key, image.map(|image| image.name));
         } else if let Ok(snapshot @ Snapshot { protected: true, .. }) = serde_json::from_str(value) {
             protected.insert(key.clone(), snapshot);
@@ -210,8 +217,7 @@ fn follow(
         }
     }
     for (key, snapshot) in protected {
-        let name =
-            doors.get(&key::image(snapshot.image)).map(|image| format!("{}@{}", image.name, snapshot.name));
+        let name = names.get(&key::image(snapshot.image)).map(|image| format!("{image}@{}", snapshot.name));
         name_door(doors, dir, key, name);
     }
 }
