@@ -77,7 +77,7 @@ pub enum StreamError {
     NoPool,
     /// It is resumed too late.
     #[error(
-        "the stream resumes at byte {from}, but the target has it only up to byte {reached}: export with --resume {reached}"
+        "the stream resumes at byte {from}, but the target has it only up to byte {reached}: export it again, as `drystone image export … --resume {reached}`"
     )]
     Gap {
         /// Where it begins in the image.
@@ -121,7 +121,7 @@ impl StreamError {
     /// What the person can do about it.
     pub fn hint(&self) -> Option<String> {
         Some(match self {
-            Self::NotAStream => "a raw disk is imported with --pool, and without --stream".into(),
+            Self::NotAStream => "`drystone image export … --stream` makes one; `drystone image import … --pool POOL` takes a raw disk".into(),
             Self::Truncated(_) | Self::Altered(_) => "repeat the transfer".into(),
             Self::NoBase(_) | Self::Foreign(_) => {
                 "`drystone snap ls` shows which snapshots the target has".into()

@@ -160,7 +160,9 @@ fn the_target_loses_its_last_backup_or_is_put_to_use() {
     let machine = pair.there.client().open("i", OpenMode::Exclusive).unwrap();
     machine.write_at(0, &[9; 4096]).unwrap();
     assert_eq!(pair.run("").unwrap_err()["kind"], "in_use");
+    let (mut admin, alive) = (pair.there.admin(), placement::key::holder_alive(machine.id().unwrap()));
     drop(machine);
+    wait_until("the machine's lease to end", || admin.range(&alive).unwrap().is_empty());
     script(&pair.there, &format!("snap unprotect i@{protected}; snap purge i"));
     assert_eq!(pair.run("").unwrap_err()["kind"], "exists");
     assert_eq!(pair.there.export("i")[..4096], [9; 4096]);
