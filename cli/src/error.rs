@@ -47,6 +47,14 @@ pub enum CliError {
         /// The clone.
         image: String,
     },
+    /// A copy does not fit below `backfillfull`.
+    #[error("cannot {what}: {why}")]
+    NoRoom {
+        /// What was asked.
+        what: String,
+        /// How much is lacking, and what is left of it.
+        why: String,
+    },
     /// The primaries did not say what an image holds.
     #[error("cannot ask the nodes what the image holds: {0}")]
     Survey(client::IoError),
@@ -440,6 +448,7 @@ impl CliError {
             }
             Self::NotFound { kind: "trash entry", .. } => "`drystone trash ls` shows what there is".into(),
             Self::Plan(control::admin::AdminError::NotEmpty { .. }) => "`drystone image ls --all` shows them, with those in the trash".into(),
+            Self::NoRoom { .. } => "see `drystone explain full`".into(),
             Self::Full { .. } => "see `drystone explain full`; the cluster goes on when there is room".into(),
             Self::NotFound { kind: kind @ ("image" | "disk" | "node" | "pool"), .. } => {
                 format!("`drystone {kind} ls` shows what there is")

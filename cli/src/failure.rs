@@ -44,7 +44,7 @@ pub(crate) fn kind(error: &CliError) -> Kind {
         | CliError::Survey(IoError::ImageRemoved | IoError::NotFound) => Kind::NotFound,
         CliError::InUse { .. } | CliError::Map(MapError::InUse { .. }) => Kind::InUse,
         CliError::TimedOut { .. } | CliError::Survey(IoError::TimedOut) => Kind::Unreachable,
-        CliError::Full { .. } => Kind::Full,
+        CliError::Full { .. } | CliError::NoRoom { .. } => Kind::Full,
         CliError::ImageIo { why, .. } if *why == IoError::NoSpace.to_string() => Kind::Full,
         CliError::Changed { .. } => Kind::Busy,
         CliError::Stream(problem) => problem.kind(),

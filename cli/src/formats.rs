@@ -110,15 +110,7 @@ impl fmt::Display for Format {
     }
 }
 
-/// Text as one word of a shell.
-pub fn quoted(text: &str) -> String {
-    let plain = |c: char| c.is_alphanumeric() || "-_./:+,%@=".contains(c);
-    if !text.is_empty() && text.chars().all(plain) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
-}
+pub use control::admin::quoted;
 
 #[cfg(test)]
 mod tests {

@@ -11,8 +11,9 @@ use crate::disk_status::DiskStatus;
 use crate::error::CliError;
 use crate::survey::Survey;
 use crate::units::{ByteSize, Seconds};
-use control::admin::{some_of, votes};
+use control::admin::{quoted, some_of, votes};
 use control::director::fits;
+use control::problems::ImageProblem;
 use control::space::PoolSpace;
 use placement::{DiskRecord, DrainScope, Node, PgRecord, Pool, Settings};
 use serde::Serialize;
@@ -23,6 +24,8 @@ use wire::{ClusterId, NodeId, PgId, PoolId, SliceId};
 
 /// Problems shown by name; the rest is counted.
 const PROBLEMS_MAX: usize = 20;
+/// Damaged images that come first. The others, and all other problems of images, must not hide those of nodes and pools.
+const DAMAGED_FIRST_MAX: usize = 5;
 
 /// Whether somebody has to act.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
@@ -125,6 +128,8 @@ pub struct ClusterStatus {
     pub health: Health,
     /// Why it is not `ok`.
     pub problems: Vec<String>,
+    /// Those of them that concern images, all of them and with their parts apart.
+    pub image_problems: Vec<ImageProblem>,
     /// What is worth knowing, and no fault.
     pub notes: Vec<String>,
     /// Its nodes.
@@ -178,7 +183,7 @@ impl ClusterStatus {
         let deadline = Deadline::after(patience);
         let mut served = BTreeSet::new();
         loop {
-            let survey = Survey::read(cluster)?;
+            let survey = Survey::with_problems(cluster)?;
             served.extend(active(&survey));
             let has_served = |pool: &Pool| {
                 pool.removing
@@ -201,7 +206,7 @@ impl ClusterStatus {
                 name: pool.name.clone(),
                 copies: pool.copies,
                 pgs: pool.pg_count,
-                images: survey.view.images_in(pool.id),
+                images: survey.images.iter().filter(|image| image.pool == pool.id).count(),
                 space: spaces.get(&pool.id).copied().unwrap_or_default(),
                 ..PoolStatus::default()
             };
@@ -233,7 +238,8 @@ impl ClusterStatus {
         let mut disks = survey.disks();
         // The few operations of an empty cluster say nothing of a disk's speed.
         disks.iter_mut().filter(|_| pgs.objects == 0).for_each(|disk| disk.slow_beside_us = None);
-        let (health, problems) = judge(&nodes, &disks, &pools, survey, restored);
+        let image_problems = survey.problems();
+        let (health, problems) = judge(&nodes, &disks, &pools, &image_problems, survey, restored);
         let voters = survey.roster.voters.clone();
         let mut notes = notes(survey, &pools);
         notes.extend(disks.iter().filter_map(DiskStatus::note));
@@ -241,6 +247,7 @@ impl ClusterStatus {
             cluster,
             health,
             problems,
+            image_problems,
             notes,
             nodes,
             voters,
@@ -342,6 +349,7 @@ fn judge(
     nodes: &[NodeStatus],
     disks: &[DiskStatus],
     pools: &[PoolStatus],
+    of_images: &[ImageProblem],
     survey: &Survey,
     restored: Option<&Awaited>,
 ) -> (Health, Vec<String>) {
@@ -355,14 +363,10 @@ fn judge(
         };
         problems.push(problem);
     };
-    for image in survey.images.iter().filter(|image| survey.view.layers().is_unusable(image.id)) {
-        found(
-            Health::Error,
-            format!(
-                "image {} cannot be read: a key below /layers/ or /snapshots/ is missing or damaged; put it back from a metadata backup",
-                image.name
-            ),
-        );
+    let damaged = of_images.iter().take(DAMAGED_FIRST_MAX).filter(|problem| problem.kind.is_damage()).count();
+    let (first, last) = of_images.split_at(damaged);
+    for problem in first {
+        found(Health::Error, problem.to_string());
     }
     for voter in survey.roster.voters.iter().copied() {
         let (name, spare) = (survey.node_name(voter), survey.spare_voters());
@@ -440,10 +444,16 @@ fn judge(
             );
             found(Health::Warning, problem);
         }
-        if pool.unfound > 0 {
+        let is_unlisted = |(pg, record): &(PgId, &PgRecord)| {
+            let lost = survey.view.troubles().lost(*pg);
+            pg.pool == pool.id && lost.map_or_else(|| survey.is(*pg, record, "unfound"), |lost| lost.more)
+        };
+        if let unlisted @ 1.. = survey.records().filter(is_unlisted).count() {
             let problem = format!(
-                "pool {}: {} PG(s) have blocks of which no copy is good; reading them fails until they are written anew",
-                pool.name, pool.unfound
+                "pool {}: {unlisted} PG(s) have blocks of which no copy is good, and not all are listed by image; \
+                 `drystone pg scrub --deep --pool {}` looks for them again",
+                pool.name,
+                quoted(&pool.name)
             );
             found(Health::Error, problem);
         }
@@ -485,6 +495,9 @@ fn judge(
             );
             survey.shared_host().into_iter().for_each(|shared| found(Health::Warning, shared));
         }
+    }
+    for problem in last {
+        found(if problem.kind.is_damage() { Health::Error } else { Health::Warning }, problem.to_string());
     }
     let total = problems.len();
     if total > PROBLEMS_MAX {

@@ -9,6 +9,7 @@ use control::admin::nodes::{OutWaits, out_waits};
 use control::admin::votes::{self, Roster};
 use control::admin::{Keys, reads_map, some_of};
 use control::director::fits;
+use control::problems::{self, ImageProblem};
 use control::view::View;
 use placement::{Image, Node, PgRecord, key};
 use serde::Serialize;
@@ -42,8 +43,24 @@ pub struct Holds {
 impl Survey {
     /// Reads it.
     pub fn read(cluster: &mut Cluster) -> Result<Self, CliError> {
-        let keys = cluster.keys(&reads_map())?;
+        Self::with(cluster, Vec::new())
+    }
+
+    /// Reads it together with all that `problems` needs.
+    pub fn with_problems(cluster: &mut Cluster) -> Result<Self, CliError> {
+        Self::with(cluster, problems::reads())
+    }
+
+    fn with(cluster: &mut Cluster, more: Vec<String>) -> Result<Self, CliError> {
+        let keys = cluster.keys(&[reads_map(), more].concat())?;
         Self::of(keys, Roster::of(&cluster.voters()?.members))
+    }
+
+    /// What is wrong with images. Needs `with_problems`.
+    pub fn problems(&self) -> Vec<ImageProblem> {
+        let mut clocks: Vec<u64> = self.reports.0.values().filter_map(|stats| stats.wall_ms).collect();
+        clocks.sort_unstable();
+        problems::list(&self.view, clocks.get(clocks.len().saturating_sub(1) / 2).copied().unwrap_or(0))
     }
 
     /// From keys that were read.

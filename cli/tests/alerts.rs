@@ -99,8 +99,9 @@ fn every_metric_that_alerts_and_the_dashboard_ask_for_is_on_a_node_s_page() {
         .filter(|w| w.starts_with("drystone_"))
         .map(|w| w.trim_end_matches("_bucket"))
         .collect();
-    // There only where a disk has failed.
-    assert!(wanted.remove("drystone_slice_failed") && wanted.len() > 10, "{wanted:?}");
+    // There only where a disk has failed, or an image has a problem.
+    assert!(wanted.remove("drystone_slice_failed") && wanted.remove("drystone_image_problem"));
+    assert!(wanted.len() > 10, "{wanted:?}");
     let cluster = TestCluster::with_image(1, IMAGE_BYTES);
     wait_until("the first report of open slices", || {
         cluster.metrics(0).contains("drystone_pool_available_bytes")

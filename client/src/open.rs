@@ -47,7 +47,8 @@ fn exact<'a>(reply: &'a MetaReply, key: &str) -> Option<&'a KeyValue> {
 
 /// The image, if opening it so makes this client one of its users.
 fn used(id: ImageId, snapshot: Option<Layer>, mode: OpenMode) -> Option<Handle> {
-    (mode != OpenMode::Maintenance).then_some(Handle(id, snapshot, mode.writes()))
+    let is_use = !matches!(mode, OpenMode::Maintenance | OpenMode::Removal);
+    is_use.then_some(Handle(id, snapshot, mode.writes()))
 }
 
 impl ClientCore {

@@ -76,7 +76,28 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} Drystone placement groups have blocks of which no copy is good"
-          description: "Reading them fails. Restore them from a backup: writing a block anew mends it. Node logs name the objects."
+          description: "Reading them fails. `drystone status` names the images and snapshots, and says what to do."
+      # Every node shows the same problems of images, so these three go on through the restart of any of them.
+      - alert: DrystoneImageDamaged
+        expr: max by (image, kind) (drystone_image_problem{health="error"})
+        labels: {severity: critical}
+        annotations:
+          summary: "Drystone image {{ $labels.image }} is damaged: {{ $labels.kind }}"
+          description: "Reading a part of it fails, or of its snapshots or clones. `drystone status` says where, and what to do."
+      - alert: DrystoneScheduleOverdue
+        expr: max by (image) (drystone_image_problem{kind="schedule_overdue"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The snapshot schedule of Drystone image {{ $labels.image }} is overdue"
+          description: "It has missed two snapshots. `drystone status` says what is in the way."
+      - alert: DrystoneWorkStalled
+        expr: max by (image, kind) (drystone_image_problem{kind=~".*_stalled"})
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Work on Drystone image {{ $labels.image }} stands still: {{ $labels.kind }}"
+          description: "`drystone status` says what it waits for."
       - alert: DrystoneInconsistent
         expr: sum(drystone_pgs_flagged{flag="inconsistent"}) > 0
         for: 1h

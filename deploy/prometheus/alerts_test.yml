@@ -165,3 +165,42 @@ tests:
       - alertname: DrystoneMetadataNearlyFull
         eval_time: 17m
         exp_alerts: []
+  # Problems of images: one alert for each, which lasts while any node shows it. Node a is restarted in the middle.
+  - interval: 1m
+    input_series:
+      - series: 'drystone_image_problem{instance="a", image="vm1", kind="lost_blocks", health="error"}'
+        values: '1x9 stale _x4 1x14 stale'
+      - series: 'drystone_image_problem{instance="b", image="vm1", kind="lost_blocks", health="error"}'
+        values: '1x29 stale'
+      - series: 'drystone_image_problem{instance="b", image="vm2", kind="schedule_overdue", health="warning"}'
+        values: '1x29 stale'
+      - series: 'drystone_image_problem{instance="b", image="vm3", kind="flatten_stalled", health="warning"}'
+        values: '1x29 stale'
+      - series: 'drystone_image_problem{instance="b", image="vm4", kind="shrink_stalled", health="warning"}'
+        values: '1x9 stale'
+    alert_rule_test:
+      - alertname: DrystoneImageDamaged
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: critical, image: vm1, kind: lost_blocks}
+            exp_annotations:
+              summary: "Drystone image vm1 is damaged: lost_blocks"
+              description: "Reading a part of it fails, or of its snapshots or clones. `drystone status` says where, and what to do."
+      - alertname: DrystoneScheduleOverdue
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, image: vm2}
+            exp_annotations:
+              summary: "The snapshot schedule of Drystone image vm2 is overdue"
+              description: "It has missed two snapshots. `drystone status` says what is in the way."
+      - {alertname: DrystoneWorkStalled, eval_time: 9m, exp_alerts: []}
+      - alertname: DrystoneWorkStalled
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, image: vm3, kind: flatten_stalled}
+            exp_annotations:
+              summary: "Work on Drystone image vm3 stands still: flatten_stalled"
+              description: "`drystone status` says what it waits for."
+      - {alertname: DrystoneImageDamaged, eval_time: 32m, exp_alerts: []}
+      - {alertname: DrystoneScheduleOverdue, eval_time: 32m, exp_alerts: []}
+      - {alertname: DrystoneWorkStalled, eval_time: 32m, exp_alerts: []}

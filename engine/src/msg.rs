@@ -11,6 +11,7 @@ pub use crate::stock::Stock;
 /// The former name of [`OrphanScope`].
 pub type Leavings = OrphanScope;
 use placement::layers::{Layers, Lineage, Seen};
+use placement::trouble::LostBlocks;
 use placement::{Disk, PgRecord, Pool, ScrubDepth, Settings};
 use reactor::{MeshMsg, Mono};
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,6 +45,8 @@ pub struct PgUpdate {
     pub revision: Revision,
     /// Every slice named in `acting`, `in_sync` and `target`, resolved.
     pub members: Vec<Member>,
+    /// The lost blocks that are on record.
+    pub lost: LostBlocks,
 }
 
 impl PgUpdate {
@@ -338,6 +341,15 @@ pub enum CoreMsg {
     },
     /// A scrub has been through all objects of a PG.
     Scrubbed(ScrubReport),
+    /// A PG has other lost blocks than `PgUpdate::lost` says. Repeated until they are on record.
+    Lost {
+        /// The PG.
+        pg: PgId,
+        /// Under this epoch.
+        epoch: Epoch,
+        /// All of them.
+        lost: LostBlocks,
+    },
     /// A slice holds something of this pool: what of it may be erased? Answered with `Leavings`, always.
     AskLeavings {
         /// The slice.

@@ -384,7 +384,7 @@ impl DataCore {
         error: StoreError,
         of: Option<(Key, ObjectId)>,
     ) {
-        let known = of.and_then(|(pg, object)| self.primary(pg)?.damage.lost_since(object)).is_some();
+        let known = of.is_some_and(|(pg, object)| self.primary(pg).is_some_and(|p| p.damage.is_lost(object)));
         if matches!(error, StoreError::Corrupt | StoreError::Io)
             && !known
             && let Some(slice) = self.shared.slices.get_mut(at)

@@ -8,6 +8,7 @@
 //!   bounded steps.
 //! - `fair`: how many PGs each slice should hold.
 //! - `layers`: the records of snapshots and clones; `tree`: who reads which of their blocks.
+//! - `trouble`: the records of lost blocks, and of background work that stands still.
 //! - `hold`: who has an image for itself.
 //! - `users`: who has an image open, as the nodes say.
 //! - `primary`: which member of each PG comes first, so that slices and cores serve alike.
@@ -21,6 +22,7 @@ mod primary;
 pub mod restored;
 mod topology;
 pub mod tree;
+pub mod trouble;
 mod users;
 
 pub use assign::{Assigner, COPIES_MAX, LOOKS_PER_STEP, PG_COUNT_MAX, PlacementError, Rule, assign};

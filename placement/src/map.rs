@@ -193,7 +193,7 @@ pub mod key {
     pub fn parse_scrub(key: &str) -> Option<PgId> {
         parse_pg_below(SCRUBS, key)
     }
-    fn parse_pg_below(prefix: &str, key: &str) -> Option<PgId> {
+    pub(crate) fn parse_pg_below(prefix: &str, key: &str) -> Option<PgId> {
         let (pool, index) = key.strip_prefix(prefix)?.split_once('/')?;
         Some(PgId { pool: pool.parse().ok()?, index: index.parse().ok()? })
     }

@@ -197,6 +197,7 @@ fn update(lane: Lane) -> PgUpdate {
         record,
         revision: Revision(1),
         members: (1..=NODES).map(member).collect(),
+        lost: Default::default(),
     }
 }
 

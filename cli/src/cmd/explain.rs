@@ -13,6 +13,7 @@ use crate::{links, output};
 use clap::Subcommand;
 use control::admin::{pgs_of_image, some_of, votes};
 use control::director::fits;
+use control::problems::{ImageProblem, Kind};
 use placement::{PgRecord, Pool, Settings, Topology};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +32,7 @@ pub enum Subject {
         /// As POOL.INDEX, like 1.7
         pg: Option<PgArg>,
     },
-    /// Where an image lives, and whether all of it serves
+    /// Where an image lives, whether all of it serves, and what is wrong with it
     Image {
         /// Its name
         name: String,
@@ -56,10 +57,13 @@ struct Explanation {
 /// Runs the command.
 pub fn run(global: &Global, subject: &Subject) -> Result<(), CliError> {
     let mut cluster = Cluster::connect(global)?;
-    let survey = &Survey::read(&mut cluster)?;
+    let survey = &Survey::with_problems(&mut cluster)?;
     let mut said = Explanation::default();
     match subject {
-        Subject::Pg { pg: None } => said.pgs(survey, &survey.view.pgs().keys().copied().collect()),
+        Subject::Pg { pg: None } => {
+            said.pgs(survey, &survey.view.pgs().keys().copied().collect());
+            said.lost_in(survey, survey.view.pgs().keys());
+        }
         Subject::Pg { pg: Some(pg) } => said.pg(survey, pg.0)?,
         Subject::Image { name } => said.image(survey, &cluster.image(name)?.name)?,
         Subject::Node { node: name } => {
@@ -93,6 +97,23 @@ impl Explanation {
         if !self.advice.contains(&step) {
             self.advice.push(step);
         }
+    }
+
+    /// Those problems of images that matter here.
+    fn problems(&mut self, survey: &Survey, matters: impl Fn(&ImageProblem) -> bool) {
+        for problem in survey.problems().into_iter().filter(matters) {
+            self.say(problem.sentence);
+            self.advise(problem.advice);
+        }
+    }
+
+    /// The images that have lost blocks in some of these placement groups.
+    fn lost_in<'a>(&mut self, survey: &Survey, pgs: impl Iterator<Item = &'a PgId>) {
+        let objects = pgs.filter_map(|pg| survey.view.troubles().lost(*pg)).flat_map(|lost| &lost.objects);
+        let images: BTreeSet<_> = objects.map(|object| object.image).collect();
+        self.problems(survey, |problem| {
+            problem.kind == Kind::LostBlocks && images.contains(&problem.image_id)
+        });
     }
 
     /// Why a copy does not serve.
@@ -143,6 +164,11 @@ impl Explanation {
         let has_source = record.in_sync.iter().any(|slice| view.serves(*slice));
         let (up, away): (Vec<SliceId>, Vec<SliceId>) =
             record.slices().into_iter().partition(|slice| view.serves(*slice));
+        if is("unfound") && view.troubles().lost(pg).is_none_or(|lost| lost.more) {
+            self.advise(format!(
+                "`drystone pg scrub --deep {pg}` finds its lost blocks; its primary's log names them all"
+            ));
+        }
         let mut causes: BTreeSet<String> = away
             .iter()
             .map(|slice| self.absence(survey, *slice, !has_source && record.in_sync.contains(slice)))
@@ -181,11 +207,7 @@ impl Explanation {
                 "make room: `drystone explain full`",
             ),
             (is("inconsistent"), "a scrub has found bad copies, which are being mended", ""),
-            (
-                is("unfound"),
-                "some blocks have no good copy, and reading them fails",
-                "write the lost blocks anew from a backup; the nodes' logs name the objects",
-            ),
+            (is("unfound"), "some blocks have no good copy, and reading them fails", ""),
         ];
         for (_, cause, step) in table.into_iter().filter(|(holds, ..)| *holds) {
             causes.insert(cause.to_owned());
@@ -253,6 +275,7 @@ impl Explanation {
             some_of(&survey.keys.images_in(&survey.view, &[pg])?)
         ));
         self.pgs(survey, &[pg].into());
+        self.lost_in(survey, [pg].iter());
         Ok(())
     }
 
@@ -281,6 +304,7 @@ impl Explanation {
             }
         }
         self.pgs(survey, &pgs);
+        self.problems(survey, |problem| problem.affects(image.id, name));
         Ok(())
     }
 

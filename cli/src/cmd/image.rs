@@ -2,6 +2,7 @@
 
 mod children;
 mod clone;
+mod cost;
 mod du;
 mod export;
 mod import;
@@ -16,12 +17,12 @@ use crate::cluster::{Cluster, wall_ms};
 use crate::consent::Consent;
 use crate::error::CliError;
 use crate::family::ShownImage;
-use crate::formats::quoted;
 use crate::output;
 use crate::stop::Stop;
 use crate::transfer::{Moved, Pace};
 use crate::units::ByteSize;
 use clap::Subcommand;
+pub(crate) use control::admin::last_word;
 use control::admin::{self, images};
 use export::ExportArgs;
 use import::ImportArgs;
@@ -91,6 +92,12 @@ pub enum ImageCommand {
         /// Return only when that is done
         #[arg(long)]
         wait: bool,
+        /// Stop flattening it, or copying to it: it stays a clone, and keeps what was copied
+        #[arg(long, conflicts_with_all = ["wait", "dry_run"])]
+        cancel: bool,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Copy a snapshot, or an image as it is at this instant, to an independent image
     #[command(visible_alias = "cp")]
@@ -104,6 +111,9 @@ pub enum ImageCommand {
         /// Return at once: the copy is usable, and a clone until all its data has followed
         #[arg(long)]
         no_wait: bool,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Give an image another name
     #[command(visible_alias = "mv")]
@@ -121,13 +131,14 @@ pub enum ImageCommand {
     /// Make an image larger, or smaller with --shrink
     #[command(after_help = "Examples:
   drystone image resize vm1 --size 200GiB
+  drystone image resize vm1 --size +10GiB
   drystone image resize vm1 --size 50GiB --shrink")]
     Resize {
         /// Its name
         name: String,
-        /// Its new size
-        #[arg(short, long)]
-        size: ByteSize,
+        /// Its new size; with + or - in front, by how much it changes
+        #[arg(short, long, allow_hyphen_values = true)]
+        size: remove::NewSize,
         /// Allow a smaller size: it is rounded up to 4096 bytes, and what lies behind it is destroyed
         #[arg(long, alias = "allow-shrink")]
         shrink: bool,
@@ -230,8 +241,13 @@ pub fn run(global: &Global, command: ImageCommand) -> Result<(), CliError> {
         ImageCommand::Du(args) => du::run(global, cluster, &args),
         ImageCommand::Children(args) => children::run(global, cluster, &args),
         ImageCommand::Clone { snapshot, to } => clone::clone(global, cluster, &snapshot, &to),
-        ImageCommand::Flatten { name, wait } => clone::flatten(global, cluster, &name, wait),
-        ImageCommand::Copy { source, to, no_wait } => clone::copy(global, cluster, &source, &to, !no_wait),
+        ImageCommand::Flatten { name, cancel: true, .. } => clone::cancel(global, cluster, &name),
+        ImageCommand::Flatten { name, wait, consent, .. } => {
+            clone::flatten(global, cluster, &name, wait, consent)
+        }
+        ImageCommand::Copy { source, to, no_wait, consent } => {
+            clone::copy(global, cluster, &source, &to, !no_wait, consent)
+        }
         ImageCommand::Rename { name, new_name, force } => {
             let image = cluster.image(&name)?;
             if !force {
@@ -245,7 +261,7 @@ pub fn run(global: &Global, command: ImageCommand) -> Result<(), CliError> {
         }
         ImageCommand::Label(args) => labels::run(global, cluster, &args),
         ImageCommand::Resize { name, size, shrink, force, consent } => {
-            resize(global, cluster, &name, size.for_image(), Shrink { allowed: shrink, force }, consent)
+            resize(global, cluster, &name, size, Shrink { allowed: shrink, force }, consent)
         }
         ImageCommand::Set { name, iops, bandwidth, burst } => {
             let was = cluster.image(&name)?.limits;
@@ -304,12 +320,6 @@ pub(super) fn report(
     sentence: &str,
 ) -> Result<(), CliError> {
     if global.json { output::json(&ShownImage::one(cluster, image)?) } else { output::line(sentence) }
-}
-
-/// A name as the last word of a command that a person can paste.
-pub(crate) fn last_word(name: &str) -> String {
-    let dash = if name.starts_with('-') { "-- " } else { "" };
-    format!("{dash}{}", quoted(name))
 }
 
 fn pace<'a>(bar: &'a ProgressBar, stop: &'a Stop) -> Pace<'a> {

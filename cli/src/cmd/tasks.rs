@@ -1,7 +1,6 @@
 //! `drystone tasks`: what goes on in the background. There is no list of tasks to keep true: each follows from the map.
 
 use super::Global;
-use super::image::last_word;
 use crate::cluster::{Cluster, decode};
 use crate::error::CliError;
 use crate::family::{Progress, name_of};
@@ -9,9 +8,11 @@ use crate::output::{self, Table};
 use crate::survey::{Holds, Survey, moves};
 use crate::units::ByteSize;
 use control::admin::disks::is_retired;
-use control::admin::some_of;
+use control::admin::{last_word, some_of};
+use control::problems::wait_of;
 use placement::layers::{self, Seen};
-use placement::{DrainScope, ImageState, NewDisk, ScrubRecord, key};
+use placement::trouble::Job;
+use placement::{DrainScope, Image, ImageState, NewDisk, ScrubRecord, key};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -23,9 +24,14 @@ struct Task {
     progress: Option<Progress>,
 }
 
+/// Why a job stands still, or else what it does.
+fn state_of(survey: &Survey, image: &Image, job: Job, doing: &str) -> String {
+    wait_of(&survey.view, image, job).map_or_else(|| doing.to_owned(), |wait| format!("waits: {wait}"))
+}
+
 /// Flattening and compaction.
 fn of_layers(cluster: &mut Cluster, survey: &Survey) -> Result<Vec<Task>, CliError> {
-    let keys = cluster.keys(&[layers::FLATTENING, layers::LAYERS, layers::SEEN].map(str::to_owned))?;
+    let keys = &survey.keys;
     let mut tasks = Vec::new();
     let mut add = |kind, name: &str, progress: Progress, what: &str| {
         tasks.push(Task {
@@ -36,12 +42,8 @@ fn of_layers(cluster: &mut Cluster, survey: &Survey) -> Result<Vec<Task>, CliErr
         });
     };
     for image in &survey.images {
-        if let Some(progress) = Progress::of_flattening(&keys, image.id)? {
-            let what = if cluster.is_full(image.pool)? {
-                "its pool is full"
-            } else {
-                "inherited data is being copied"
-            };
+        if let Some(progress) = Progress::of_flattening(keys, image.id)? {
+            let what = &state_of(survey, image, Job::Flatten, "inherited data is being copied");
             add("flatten", &image.name, progress, what);
         }
     }
@@ -69,7 +71,7 @@ fn of_layers(cluster: &mut Cluster, survey: &Survey) -> Result<Vec<Task>, CliErr
 /// Runs the command.
 pub fn run(global: &Global) -> Result<(), CliError> {
     let mut cluster = Cluster::connect(global)?;
-    let survey = Survey::read(&mut cluster)?;
+    let survey = Survey::with_problems(&mut cluster)?;
     let (view, roster) = (&survey.view, &survey.roster);
     let mut tasks = Vec::new();
     let mut add =
@@ -123,18 +125,17 @@ pub fn run(global: &Global) -> Result<(), CliError> {
         match (image.state(), image.shrinking_from) {
             (ImageState::Ready, None) | (ImageState::Trashed, _) => {}
             (ImageState::Ready, Some(former)) => {
-                let again = format!("`drystone image resize --size {} {name}`", image.size_bytes);
-                add(
-                    "shrink",
-                    subject,
-                    format!("from {}; if that was cut off, {again} finishes it", ByteSize(former)),
-                );
-            }
-            (ImageState::Importing, _) if cluster.options(image.id)?.receiving.is_some() => {
-                add("import", subject, "if it was cut off, repeat it, or undo it with --abort".into())
+                let state = state_of(&survey, image, Job::Shrink, "what lies past the end is being erased");
+                add("shrink", subject, format!("from {}; {state}", ByteSize(former)));
             }
             (ImageState::Importing, _) => {
-                add("import", subject, "if it was cut off, repeat it with --again".into())
+                let again = match cluster.options(image.id)?.receiving {
+                    Some(_) => "repeat it, or undo it with --abort",
+                    None => "repeat it with --again",
+                };
+                let state =
+                    wait_of(view, image, Job::Import).map_or("if it was cut off,", |_| "it was cut off:");
+                add("import", subject, format!("{state} {again}"))
             }
             (ImageState::Removing, _) => {
                 add("remove", subject, format!("if it was cut off, `drystone image rm {name}` finishes it"))

@@ -1,163 +1,157 @@
-//! The metadata leader flattens clones, as a client of its own cluster. Each clone has a thread and a client while it is worked
-//! on; one that is stuck gives its place to the next. Progress is in the metadata, so a new leader goes on from there.
+//! The job that flattens a clone. It copies object by object while there is room below `backfillfull`. An object with a lost block
+//! is left out, and the recorded progress stays before it: the clone keeps its parent, so reading that block goes on failing.
 
+use super::jobs::Work;
+use super::room::{Answer, Grant, Room};
 use crate::cluster::{Cluster, OpenImage};
-use crate::cmd::Global;
-use crate::config::NodeConfig;
-use crate::deadline::{Deadline, Stopwatch};
+use crate::deadline::Deadline;
 use crate::error::CliError;
 use crate::family::Progress;
-use crate::stop::Stop;
-use client::{IoError, Op, OpenMode, Survey};
-use control::StatusInner;
+use crate::footprint::{Scan, bytes_of};
+use client::{IoError, Op, OpenMode};
 use control::admin::clones;
-use std::collections::{BTreeMap, BTreeSet};
-use std::thread::JoinHandle;
+use placement::Image;
+use placement::trouble::Stall;
+use std::collections::BTreeMap;
 use std::time::Duration;
-use wire::layers::Question;
-use wire::{ImageId, OBJECT_BYTES};
+use wire::OBJECT_BYTES;
 
-/// Clones that are worked on at once.
-const WORKERS_MAX: usize = 4;
-/// Objects of one clone under way.
+/// Objects of one clone in flight.
 const DEPTH: usize = 32;
-/// How long a worker waits for an answer, and the pause before the next try. Both grow with the tries, up to the factor.
-const PATIENCE: Duration = Duration::from_secs(15);
-const RETRY: Duration = Duration::from_secs(1);
-const FACTOR_MAX: u32 = 20;
-/// Nodes answer surveys at full speed. After each the worker rests so many times as long, which keeps it to a fifth.
-const SURVEY_PAUSE_FACTOR: u32 = 4;
+/// After each answer to a scan the worker rests this many times as long, which keeps it to a fifth of the nodes' time.
+const SCAN_REST_FACTOR: u32 = 4;
 /// How often progress is recorded.
 const RECORD_EVERY: Duration = Duration::from_secs(1);
-/// Ancestors that store more are not asked for their blocks: the list takes 1/4096 of that as memory.
-const LISTED_BYTES_MAX: u64 = 512 << 30;
+/// How often a worker that waits looks whether it is to stop, and whether there is room.
+const LOOK: Duration = Duration::from_millis(100);
 const OBJECT: u64 = OBJECT_BYTES as u64;
 
-/// See the module.
-#[derive(Default)]
-pub(super) struct Flattener {
-    workers: BTreeMap<ImageId, (JoinHandle<()>, Stop)>,
-    /// How often a clone was tried, and when it may be again.
-    tried: BTreeMap<ImageId, (u32, Deadline)>,
-}
-
-impl Flattener {
-    /// Starts and ends workers.
-    pub(super) fn look(&mut self, config: &NodeConfig, now: &StatusInner) {
-        self.tried.retain(|image, _| now.flattening.contains(image));
-        self.workers.retain(|image, (thread, stop)| {
-            match self.tried.get_mut(image) {
-                Some((tries, again)) => *again = Deadline::after(RETRY * FACTOR_MAX.min(*tries)),
-                None => stop.ask(),
+/// One try. Returns why the clone is not flat yet, unless it is or nobody wants that.
+pub(super) fn run(work: &Work, cluster: &mut Cluster, image: &Image) -> Result<Option<Stall>, CliError> {
+    let keys = cluster.keys(&clones::reads_flatten(image.id))?;
+    let Some(Progress { done_bytes, total_bytes }) = Progress::of_flattening(&keys, image.id)? else {
+        return Ok(None);
+    };
+    let (open, room) =
+        (cluster.open_exactly(image, OpenMode::Maintenance)?, Room::read(cluster, &work.ledger, image)?);
+    let mut pass = Pass { work, image, open, room, in_flight: BTreeMap::new(), lost: None, is_full: false };
+    // Whether the last obstacle is still there costs far less to find out than another scan.
+    if let Some(stall @ (Stall::Full | Stall::Lost { .. })) = work.stall(cluster)? {
+        let stays = match stall {
+            Stall::Lost { offset, .. } => {
+                pass.copy(cluster, [(offset / OBJECT, 0)].into_iter(), None)?.is_some()
             }
-            !thread.is_finished()
-        });
-        let tries = |image: &ImageId| {
-            self.tried.get(image).map_or(Some(0), |(tries, again)| again.passed().then_some(*tries))
+            _ => pass.room.is_full(),
         };
-        let idle = now.flattening.iter().filter(|image| !self.workers.contains_key(image));
-        let next = idle.filter_map(|image| Some((tries(image)? + 1, *image))).min();
-        let Some((tries, image)) = next.filter(|_| self.workers.len() < WORKERS_MAX) else { return };
-        self.tried.insert(image, (tries, Deadline::after(RETRY)));
-        let cluster = now.control.map(|own| own.to_string());
-        let global = Global { cluster, transport: Some(config.transport), json: false, verbose: 0 };
-        let stop = Stop::never();
-        let work = Work { image, patience: PATIENCE * FACTOR_MAX.min(tries), stop: stop.clone() };
-        let thread = super::beside("flatten", move || {
-            match Cluster::connect(&global).and_then(|mut cluster| work.run(&mut cluster)) {
-                Err(error) if !work.stop.asked() => {
-                    tracing::warn!(%image, %error, "flattening will be tried again")
-                }
-                _ => {}
-            }
-        });
-        self.workers.extend(thread.map(|thread| (image, (thread, stop))));
-    }
-}
-
-struct Work {
-    image: ImageId,
-    patience: Duration,
-    stop: Stop,
-}
-
-impl Work {
-    fn run(&self, cluster: &mut Cluster) -> Result<(), CliError> {
-        let keys = cluster.keys(&clones::reads_flatten(self.image))?;
-        let Some(Progress { done_bytes, total_bytes }) = Progress::of_flattening(&keys, self.image)? else {
-            return Ok(());
-        };
-        tracing::info!(image = %self.image, done_bytes, total_bytes, "flattening");
-        let image = cluster.image_by_id(self.image)?;
-        let open = cluster.open_exactly(&image, OpenMode::Maintenance)?;
-        let left = done_bytes / OBJECT..total_bytes.div_ceil(OBJECT);
-        match self.inherited(cluster, open)? {
-            Some(objects) => {
-                self.copy(cluster, open, objects.into_iter().filter(|index| left.contains(index)))
-            }
-            None => self.copy(cluster, open, left),
-        }?;
-        cluster.flatten(self.image, total_bytes).map(drop)
-    }
-
-    /// The objects in which some ancestor has data; `None` if they are too many to list.
-    fn inherited(&self, cluster: &mut Cluster, open: OpenImage) -> Result<Option<BTreeSet<u64>>, CliError> {
-        let (mut objects, mut stored_bytes) = (BTreeSet::new(), 0);
-        // The oldest first: when an ancestor is flattened meanwhile, data moves to one that is yet to be asked.
-        for parent in cluster.ancestors(self.image)?.iter().rev() {
-            let mut ask = |question| {
-                let (survey, deadline) = (
-                    Survey { pool: parent.pool, image: parent.image, question },
-                    Deadline::after(self.patience),
-                );
-                let watch = Stopwatch::start();
-                let found = cluster.survey(open, survey, || deadline.passed() || self.stop.asked())?;
-                cluster.pause(watch.elapsed() * SURVEY_PAUSE_FACTOR).map(|()| found)
-            };
-            stored_bytes += ask(Question::Space)?.space().used_bytes().min(parent.size_bytes);
-            if stored_bytes > LISTED_BYTES_MAX {
-                return Ok(None);
-            }
-            match ask(Question::Blocks { snapshot: Some(parent.layer), since: None }) {
-                Err(CliError::Survey(IoError::TOO_MANY_FINDINGS)) => return Ok(None),
-                found => {
-                    objects.extend(found?.blocks().filter(|(_, _, data)| *data != 0).map(|(index, ..)| index))
-                }
-            }
+        if stays {
+            return Ok(Some(stall));
         }
-        Ok(Some(objects))
+        work.record(cluster, None)?;
     }
+    tracing::info!(image = %image.id, done_bytes, total_bytes, "flattening");
+    let (left, patience) = (done_bytes / OBJECT..total_bytes.div_ceil(OBJECT), Some(work.patience()));
+    let mut scan = Scan { cluster, via: open, patience, stop: &work.stop, rest_factor: SCAN_REST_FACTOR };
+    let from = Some(left.start);
+    let stall = match scan.to_flatten(image)? {
+        Some(masks) => pass.copy(cluster, masks.into_iter().filter(|(index, _)| left.contains(index)), from),
+        None => pass.copy(cluster, left.map(|index| (index, u32::MAX)), from),
+    }?;
+    if stall.is_none() {
+        cluster.flatten(image.id, total_bytes)?;
+    }
+    Ok(stall)
+}
 
+struct Pass<'a> {
+    work: &'a Work,
+    image: &'a Image,
+    open: OpenImage,
+    room: Room,
+    in_flight: BTreeMap<u64, Grant>,
+    /// The first object that has a lost block, and how many have.
+    lost: Option<(u64, u64)>,
+    is_full: bool,
+}
+
+fn failed(index: u64, why: &impl ToString) -> CliError {
+    CliError::ImageIo { what: "flatten the image", offset: index * OBJECT, why: why.to_string() }
+}
+
+impl Pass<'_> {
+    /// Copies objects, each given with the blocks that will take room. Progress beyond the object `recorded` is recorded, if
+    /// that is given.
     fn copy(
-        &self,
+        &mut self,
         cluster: &mut Cluster,
-        open: OpenImage,
-        mut objects: impl Iterator<Item = u64>,
-    ) -> Result<(), CliError> {
-        let failed = |index: u64, why: String| CliError::ImageIo {
-            what: "flatten the image",
-            offset: index * OBJECT,
-            why,
-        };
-        let (mut under_way, mut record) = (BTreeSet::new(), Deadline::after(RECORD_EVERY));
+        objects: impl Iterator<Item = (u64, u32)>,
+        mut recorded: Option<u64>,
+    ) -> Result<Option<Stall>, CliError> {
+        let mut objects = objects.peekable();
+        let (mut record, mut patience) =
+            (Deadline::after(RECORD_EVERY), Deadline::after(self.work.patience()));
+        // Not beyond the first object: that is no progress.
+        recorded = recorded.map(|recorded| objects.peek().map_or(recorded, |(first, _)| *first));
         loop {
-            self.stop.check()?;
-            for first in objects.by_ref().take(DEPTH - under_way.len()) {
-                cluster
-                    .submit(open, Op::Flatten { first, count: 1 }, first)
-                    .map_err(|(error, _)| failed(first, error.to_string()))?;
-                under_way.insert(first);
+            self.work.stop.check()?;
+            if self.room.is_stale() {
+                self.room = Room::read(cluster, &self.work.ledger, self.image)?;
             }
-            let Some(&lowest) = under_way.first() else { return Ok(()) };
-            let done = cluster.next_io_until(Deadline::after(self.patience))?;
-            let (index, result) =
-                done.map_or((lowest, Err(IoError::TimedOut)), |done| (done.user, done.result));
-            if record.passed() || result.is_err() {
-                cluster.flatten(self.image, lowest * OBJECT)?;
-                record = Deadline::after(RECORD_EVERY);
+            while let Some(&(index, mask)) = objects.peek()
+                && self.submit(cluster, index, mask)?
+            {
+                objects.next();
             }
-            result.map_err(|error| failed(index, error.to_string()))?;
-            under_way.remove(&index);
+            let (oldest, next) =
+                (self.in_flight.keys().next().copied(), objects.peek().map(|(index, _)| *index));
+            let is_over = oldest.is_none() && (next.is_none() || self.is_full);
+            let reached = [oldest, next, self.lost.map(|(first, _)| first)].into_iter().flatten().min();
+            if let Some((before, reached)) = recorded.zip(reached).filter(|_| is_over || record.passed()) {
+                if reached > before {
+                    cluster.flatten(self.image.id, reached * OBJECT)?;
+                    self.work.record(cluster, None)?;
+                }
+                (recorded, record) = (Some(reached), Deadline::after(RECORD_EVERY));
+            }
+            if is_over {
+                let lost = self.lost.map(|(first, objects)| Stall::Lost { offset: first * OBJECT, objects });
+                return Ok(if self.is_full { Some(Stall::Full) } else { lost });
+            }
+            match (cluster.next_io_until(Deadline::after(LOOK))?, oldest) {
+                (Some(done), _) => self.ended(done.user, done.result)?,
+                (None, Some(oldest)) if patience.passed() => return Err(failed(oldest, &IoError::TimedOut)),
+                (None, Some(_)) => continue,
+                (None, None) => {}
+            }
+            patience = Deadline::after(self.work.patience());
         }
+    }
+
+    /// Whether the object could be begun.
+    fn submit(&mut self, cluster: &mut Cluster, first: u64, mask: u32) -> Result<bool, CliError> {
+        if self.is_full || self.in_flight.len() >= DEPTH {
+            return Ok(false);
+        }
+        let answer = self.room.ask(first, bytes_of(mask));
+        self.is_full = matches!(answer, Answer::Full);
+        let Answer::Go(grant) = answer else { return Ok(false) };
+        cluster
+            .submit(self.open, Op::Flatten { first, count: 1 }, first)
+            .map_err(|(error, _)| failed(first, &error))?;
+        self.in_flight.insert(first, grant);
+        Ok(true)
+    }
+
+    fn ended(&mut self, index: u64, result: Result<(), IoError>) -> Result<(), CliError> {
+        match result {
+            Ok(()) => {}
+            Err(IoError::Corrupt | IoError::Device) => {
+                let (first, count) = self.lost.unwrap_or((index, 0));
+                self.lost = Some((first.min(index), count + 1));
+            }
+            // Clients have filled the pool since the reports were read. The next try finds it full.
+            Err(error) => return Err(failed(index, &error)),
+        }
+        self.in_flight.remove(&index);
+        Ok(())
     }
 }

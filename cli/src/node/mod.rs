@@ -8,6 +8,7 @@ mod assemble;
 pub mod check;
 mod disk_watch;
 mod flatten;
+mod jobs;
 mod late;
 mod layout;
 pub(crate) mod memo;
@@ -15,6 +16,7 @@ pub(crate) mod metrics;
 mod missing;
 pub(crate) mod notify;
 mod region;
+mod room;
 mod stamp;
 
 use crate::backup::Keeper;
@@ -95,7 +97,7 @@ pub fn run(config: &NodeConfig, port_file: Option<&Path>) -> Result<(), CliError
     let mut opener = Opener::new(late, poster.clone());
     let mut stamper = Stamper::new(config);
     let mut keeper = Keeper::new(config.id, &config.data_dir);
-    let mut flattener = flatten::Flattener::default();
+    let mut workers = jobs::Workers::default();
     let mut notifier = Notifier::default();
     let ended = watch_cores(running).map_err(|error| failed(format!("cannot watch its cores: {error}")))?;
     let mut ready = false;
@@ -107,7 +109,7 @@ pub fn run(config: &NodeConfig, port_file: Option<&Path>) -> Result<(), CliError
         opener.look(&now.wanted_disks);
         stamper.look(&now);
         keeper.look(&status);
-        flattener.look(config, &now);
+        workers.look(config, &now);
         match (&now.phase, end.take()) {
             (Phase::Failed(error), _) => return Err(failed(error.to_string())),
             (_, Some((_, Err(error)))) => return Err(failed(error.to_string())),

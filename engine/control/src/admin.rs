@@ -207,6 +207,22 @@ pub fn some_of<T: ToString>(all: &[T]) -> String {
     }
 }
 
+/// Text as one word of a shell.
+pub fn quoted(text: &str) -> String {
+    let plain = |c: char| c.is_alphanumeric() || "-_./:+,%@=".contains(c);
+    if !text.is_empty() && text.chars().all(plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
+}
+
+/// A name as the last word of a command that a person can paste.
+pub fn last_word(name: &str) -> String {
+    let dash = if name.starts_with('-') { "-- " } else { "" };
+    format!("{dash}{}", quoted(name))
+}
+
 pub(crate) fn put<T: Serialize>(key: String, value: &T) -> Result<Write, AdminError> {
     let value = serde_json::to_string(value).map_err(|_| AdminError::Damaged(key.clone()))?;
     Ok(Write::Put { key, value, lease: None })

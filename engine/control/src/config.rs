@@ -279,8 +279,8 @@ pub struct StatusInner {
     pub http: Option<SocketAddr>,
     /// This node leads the metadata group and directs the cluster.
     pub leading: bool,
-    /// The clones that whoever assembled the node is to flatten: none unless it leads.
-    pub flattening: std::collections::BTreeSet<wire::ImageId>,
+    /// What whoever assembled the node is to do for images: nothing unless it leads.
+    pub jobs: crate::problems::Jobs,
     /// The running session.
     pub session: Option<SessionId>,
     /// The metadata group, a revision of its metadata and its voters: whoever assembled the node writes them on its disks.

@@ -48,6 +48,7 @@ impl Copies {
         let counts = match touched {
             Touched::Pool(_)
             | Touched::Layers
+            | Touched::Lost(_)
             | Touched::Image(_)
             | Touched::Node(_)
             | Touched::Drain(_)

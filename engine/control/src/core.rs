@@ -392,6 +392,7 @@ impl ControlCore {
                 self.look_for_full();
             }
             CoreMsg::Scrubbed(report) => self.scrubs.reported(from, report),
+            CoreMsg::Lost { pg, epoch, lost } => self.pg_requests.note_lost(pg, epoch, lost),
             CoreMsg::AskLeavings { slice, pool } => {
                 let (node, session) = (self.config.node, self.registrar.session());
                 let leavings = orphans::orphan_scope(&self.view, node, session, slice, pool);

@@ -9,7 +9,6 @@ use crate::links::{Uplink, UplinkOut};
 use crate::stop::Stop;
 use crate::view::Touched;
 use consensus::{MetaNode, MetaOutput};
-use placement::layers::FLATTENING;
 use reactor::{ConnId, Env};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -259,6 +258,7 @@ impl ControlCore {
                 }
             }
             Touched::Scrub(_) => self.scrubs.touched(),
+            Touched::Lost(pg) => self.feed.touch_one(pg),
             Touched::Settings => {
                 self.scrubs.touched();
                 self.feed.settings(*self.view.settings());
@@ -320,11 +320,9 @@ impl ControlCore {
             for request in requests {
                 self.ask(env, Asker::Steward, request);
             }
-            let flattens = leads && !self.view.holdings().are_hints();
-            let asked = self.mirror.range(FLATTENING).take_while(|_| flattens);
-            let clones = asked.filter_map(|item| item.key.strip_prefix(FLATTENING)?.parse().ok());
-            let clones = clones.filter(|image| !self.view.is_gone(*image)).collect();
-            self.config.status.set(|status| status.flattening = clones);
+            let works = leads && !self.view.holdings().are_hints();
+            let jobs = if works { crate::problems::jobs(&self.view) } else { Default::default() };
+            self.config.status.set(|status| status.jobs = jobs);
         }
         if self.registrar.is_registered() {
             let session = self.registrar.session();

@@ -223,6 +223,7 @@ impl Feed {
             record: entry.record.clone(),
             revision: entry.revision,
             members: entry.record.slices().into_iter().filter_map(|slice| view.member(slice)).collect(),
+            lost: view.troubles().lost(pg).cloned().unwrap_or_default(),
         })
     }
 }

@@ -65,11 +65,6 @@ impl LayerMap {
         self.images.get(&image)?.as_ref()
     }
 
-    /// Whether some node cannot serve an image: see `Seen::unusable`.
-    pub fn is_unusable(&self, image: ImageId) -> bool {
-        self.seen.values().any(|seen| seen.unusable.contains(&image))
-    }
-
     /// All such records.
     pub fn all(&self) -> impl Iterator<Item = &Layers> {
         self.images.values().flatten()

@@ -41,6 +41,7 @@ mod own_slices;
 mod pages;
 mod pg_requests;
 pub mod planted;
+pub mod problems;
 mod readers;
 mod registration;
 pub mod restored;

@@ -51,6 +51,7 @@ pub struct ControlMetrics {
     pub(crate) thresholds: GaugeVec,
     pub(crate) failed_slices: IntGaugeVec,
     pub(crate) space: crate::space::SpaceMetrics,
+    pub(crate) problems: crate::problems::ProblemMetrics,
     registry: Registry,
 }
 
@@ -147,6 +148,7 @@ impl ControlMetrics {
                 gauge
             },
             space: crate::space::SpaceMetrics::new(registry)?,
+            problems: crate::problems::ProblemMetrics::new(registry)?,
             registry: registry.clone(),
         };
         labelled("drystone_build_info", "Software version; always 1.", "version")?

@@ -89,6 +89,7 @@ impl ControlCore {
         metrics.full_slices.set(int(self.view.full().len() as u64));
         metrics.settings(self.view.settings());
         metrics.space.set(&self.view, &self.stats, &self.mirror);
+        metrics.problems.set(&crate::problems::list(&self.view, wall.0));
         metrics.failed_slices.reset();
         for labels in self.failed_slices() {
             metrics.failed_slices.with_label_values(&labels).set(1);

@@ -1,15 +1,19 @@
 //! What primaries on this node want in their PGs' records: members that are in sync again or no longer,
 //! and consent to a hand-over. Each becomes a transaction that compares the record's revision; when the
 //! record has changed meanwhile the request is looked at again, and forgotten when it no longer applies.
+//!
+//! Lost blocks are recorded here too. Their primary repeats them until it sees them on record, so nothing is tried again.
 
+use crate::admin::put;
 use crate::config::{PG_REQUEST_TXNS_MAX, PG_REQUESTS_MAX, PG_REQUESTS_PER_TXN};
 use crate::director::decide::{PgRequest, finish_hand_over, fulfil};
 use crate::director::put_record;
 use crate::view::{PgEntry, View};
 use engine::msg::PgReport;
+use placement::trouble::{LostBlocks, lost_key};
 use placement::{PgRecord, key};
 use std::collections::{BTreeMap, BTreeSet};
-use wire::control::{Compare, MetaReply, MetaRequest};
+use wire::control::{Compare, MetaReply, MetaRequest, Write};
 use wire::{CoreId, Epoch, PgId, Revision, SessionId, SliceId};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,6 +42,10 @@ pub struct PgRequests {
     busy: BTreeMap<PgId, Revision>,
     in_flight: BTreeMap<u64, Vec<PgId>>,
     next_batch: u64,
+    /// Lost blocks that are to be recorded, and the epoch of the primary that has named them.
+    lost: BTreeMap<PgId, (Epoch, LostBlocks)>,
+    /// The transaction that records some: one at a time, so that they keep their order.
+    lost_batch: Option<u64>,
 }
 
 impl PgRequests {
@@ -55,6 +63,31 @@ impl PgRequests {
                 self.due.insert(pg);
             }
         }
+    }
+
+    /// A primary's core names all lost blocks of its PG.
+    pub fn note_lost(&mut self, pg: PgId, epoch: Epoch, lost: LostBlocks) {
+        self.lost.insert(pg, (epoch, lost));
+    }
+
+    /// It holds only while the PG's record does, so the next primary begins with all that this one has recorded.
+    fn plan_lost(&mut self, view: &View) -> Option<PgRequestTxn> {
+        while self.lost_batch.is_none() {
+            let (pg, (epoch, lost)) = self.lost.pop_first()?;
+            let Some(entry) = view.pgs().get(&pg).filter(|entry| entry.record.epoch == epoch) else {
+                continue;
+            };
+            let write = match lost == LostBlocks::default() {
+                true => Write::Delete { key: lost_key(pg) },
+                false => put(lost_key(pg), &lost).ok()?,
+            };
+            let compares = vec![Compare::ModRevision { key: key::pg(pg), revision: entry.revision }];
+            self.next_batch += 1;
+            self.lost_batch = Some(self.next_batch);
+            let request = MetaRequest::Txn { compares, writes: vec![write] };
+            return Some(PgRequestTxn { batch: self.next_batch, request });
+        }
+        None
     }
 
     /// A core has reported a PG: it acts under no earlier epoch any more. From the core of the former
@@ -95,7 +128,7 @@ impl PgRequests {
 
     /// The transactions that are due.
     pub fn plan(&mut self, view: &View, own: SessionId) -> Vec<PgRequestTxn> {
-        let mut txns = Vec::new();
+        let mut txns = Vec::from_iter(self.plan_lost(view));
         while self.in_flight.len() < PG_REQUEST_TXNS_MAX {
             let (mut pgs, mut compares, mut writes) = (Vec::new(), Vec::new(), Vec::new());
             while pgs.len() < PG_REQUESTS_PER_TXN {
@@ -172,6 +205,7 @@ impl PgRequests {
     /// An answer. Conflicts and failures are tried again: at once where the record is another one by
     /// now, else when it changes or at the next `retry`.
     pub fn on_reply(&mut self, view: &View, batch: u64, reply: &MetaReply) {
+        self.lost_batch.take_if(|own| *own == batch);
         let Some(pgs) = self.in_flight.remove(&batch) else { return };
         for (at, pg) in (0..).zip(pgs) {
             // Another record, or the guard.

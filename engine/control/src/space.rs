@@ -61,11 +61,21 @@ fn available<'a>(
     pool: &Pool,
     slices: impl Iterator<Item = (SliceId, &'a SliceStat)>,
 ) -> Option<u64> {
+    available_below(view.settings().full_percent, view, pool, slices)
+}
+
+/// The same until it has reached any threshold.
+pub fn available_below<'a>(
+    percent: u8,
+    view: &View,
+    pool: &Pool,
+    slices: impl Iterator<Item = (SliceId, &'a SliceStat)>,
+) -> Option<u64> {
     let until_full = |(slice, stat): (SliceId, &SliceStat)| {
         let stays = |pg: &PgId| {
             pg.pool == pool.id && view.pgs().get(pg).is_some_and(|entry| entry.record.target.contains(&slice))
         };
-        let limit = stat.size_bytes / 100 * u64::from(view.settings().full_percent);
+        let limit = stat.size_bytes / 100 * u64::from(percent);
         let per_pg = limit
             .saturating_sub(stat.used_bytes)
             .checked_div(view.pgs_of_slice(slice).filter(stays).count() as u64)?;

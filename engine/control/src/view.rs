@@ -2,6 +2,7 @@
 
 use crate::director::gone::Gone;
 use crate::layer_map::LayerMap;
+use crate::problems::Troubles;
 use crate::restored::Holdings;
 use engine::msg::{ImageEnd, Member};
 use placement::{
@@ -70,6 +71,8 @@ pub enum Touched {
     Pg(PgId),
     /// What is known of a PG's scrubs.
     Scrub(PgId),
+    /// The lost blocks of a PG.
+    Lost(PgId),
     /// A node is drained or out, or no longer.
     Drain(NodeId),
     /// `/settings`.
@@ -90,6 +93,8 @@ pub struct View {
     disks: BTreeMap<DiskUuid, (DiskRecord, Revision)>,
     pools: BTreeMap<PoolId, Pool>,
     images: BTreeMap<ImageId, (PoolId, ImageEnd)>,
+    image_records: BTreeMap<ImageId, Image>,
+    troubles: Troubles,
     image_names: BTreeMap<String, ImageId>,
     named_images: BTreeSet<ImageId>,
     changed_image: Option<ImageId>,
@@ -180,6 +185,8 @@ impl View {
         } else if name == key::CLUSTER {
             self.cluster = item.and_then(parse);
             Touched::Cluster
+        } else if let Some(pg) = self.troubles.apply(name, item) {
+            Touched::Lost(pg)
         } else {
             self.layers.apply(name, item)
         }
@@ -288,8 +295,10 @@ impl View {
             *count = count.saturating_sub(1);
         }
         self.changed_image = Some(id);
+        self.image_records.remove(&id);
         let new = item.and_then(|item| {
-            let Image { pool, size_bytes, .. } = parse(item)?;
+            let image @ Image { pool, size_bytes, .. } = parse(item)?;
+            self.image_records.insert(id, image);
             Some((pool, ImageEnd { size_bytes, revision: item.mod_revision }))
         });
         if let Some((pool, end)) = new {
@@ -388,6 +397,15 @@ impl View {
     /// Snapshots and clones.
     pub fn layers(&self) -> &LayerMap {
         &self.layers
+    }
+
+    /// The records of all images.
+    pub fn image_records(&self) -> &BTreeMap<ImageId, Image> {
+        &self.image_records
+    }
+    /// Lost blocks, and background work.
+    pub fn troubles(&self) -> &Troubles {
+        &self.troubles
     }
 
     /// Up to which revision every live node has seen them.

@@ -1,16 +1,24 @@
 //! Objects that are known to be bad somewhere and not mended yet: what `inconsistent` and `unfound` in a PG's state say.
 //!
-//! Kept by the primary, in memory: after a failover the next scrub or read finds them again.
+//! The primary keeps them in memory. Lost blocks are also on record in the metadata (`placement::trouble`): the primary tells the
+//! control core whenever its list differs from the record, and the next primary begins with that record. It reads those objects
+//! once, because its predecessor may have written them just before it ended, or may have been of a version that keeps no record.
+//!
+//! *Limit:* bad copies that can be repaired are not on record. After a failover the next scrub or read finds them again.
 
 use super::priority::Urgency;
 use super::{Context, Primary};
 use crate::config::{LOST_AFTER_MS, LOST_LOOK_MS};
+use crate::msg::CoreMsg;
+use placement::trouble::{COVERS_MAX, LOST_LISTED_MAX, LostBlocks, LostObject};
 use reactor::Mono;
 use std::collections::BTreeMap;
-use wire::ObjectId;
+use wire::{Layer, ObjectId};
 
 /// Objects remembered by one core. Beyond them a PG may look sound that is not, until some are mended.
 pub(crate) const DAMAGED_OBJECTS_MAX: usize = 4096;
+/// Recorded objects that one core reads again at a time.
+const RECHECKS_MAX: usize = 4;
 
 /// What is wrong with an object.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -45,11 +53,28 @@ pub(crate) struct DamageList {
     known: BTreeMap<ObjectId, Damage>,
     /// What recovery goes by; apart, so that it finds room when the other is full.
     lost: BTreeMap<ObjectId, Lost>,
+    /// What is to be on record: the lost blocks of at most `LOST_LISTED_MAX` objects.
+    listed: BTreeMap<ObjectId, u32>,
+    /// Those of them that were taken from the record, and have not been read since.
+    unchecked: Vec<ObjectId>,
+    /// An earlier primary knew of further objects with lost blocks, and there has been no deep scrub since.
+    unlisted: bool,
 }
 
 impl DamageList {
     fn is_empty(&self) -> bool {
-        self.known.is_empty() && self.lost.is_empty()
+        self.known.is_empty() && self.lost.is_empty() && self.listed.is_empty()
+    }
+
+    /// Whether an object is known to have lost blocks.
+    pub(crate) fn is_lost(&self, object: ObjectId) -> bool {
+        self.lost.contains_key(&object) || self.listed.contains_key(&object)
+    }
+
+    fn list(&mut self, object: ObjectId, blocks: u32) {
+        if self.listed.len() < LOST_LISTED_MAX || self.listed.contains_key(&object) {
+            self.listed.insert(object, blocks);
+        }
     }
 
     /// Recovery leaves the object alone for now: what it lacks may turn up.
@@ -81,6 +106,7 @@ impl DamageList {
     /// Blocks of an object are good on no copy. The core restores its bound once per batch (`bound_losses`).
     pub(crate) fn note_lost(&mut self, count: &mut DamageCount, now: Mono, object: ObjectId, blocks: u32) {
         self.note(count, object, Damage::Unfound);
+        self.list(object, blocks);
         let since = self.lost_since(object).unwrap_or(now);
         count.lost += usize::from(self.lost.insert(object, Lost { blocks, since, looked: now }).is_none());
     }
@@ -89,10 +115,19 @@ impl DamageList {
         count.lost -= usize::from(self.lost.remove(&object).is_some());
     }
 
+    /// A deep scrub has met every object, and so many with a bad copy.
+    pub(super) fn scrubbed(&mut self, count: &mut DamageCount, errors: u64) {
+        self.unlisted = false;
+        if errors == 0 {
+            self.clear(count);
+        }
+    }
+
     /// The PG was scrubbed without a finding, or has another primary.
     pub(super) fn clear(&mut self, count: &mut DamageCount) {
         count.known -= std::mem::take(&mut self.known).len();
         count.lost -= std::mem::take(&mut self.lost).len();
+        self.listed.clear();
     }
 }
 
@@ -127,8 +162,9 @@ impl Primary {
     /// The object was mended: the next read or scrub of it tells whether all is well.
     pub(super) fn forget_damage(&mut self, cx: &mut Context, object: ObjectId) {
         self.damage.forget_loss(&mut cx.shared.rounds.damaged, object);
-        if self.damage.known.remove(&object).is_some() {
-            cx.shared.rounds.damaged.known -= 1;
+        let was_known = self.damage.known.remove(&object).is_some();
+        cx.shared.rounds.damaged.known -= usize::from(was_known);
+        if self.damage.listed.remove(&object).is_some() || was_known {
             self.report_later(cx);
         }
     }
@@ -138,13 +174,94 @@ impl Primary {
         if self.damage.is_empty() {
             return;
         }
-        if let Some(lost) = self.damage.lost.get_mut(&object) {
-            lost.blocks &= !blocks;
-            if lost.blocks != 0 {
-                return;
+        let lost = self.damage.lost.get_mut(&object).map(|lost| &mut lost.blocks);
+        let mut left = 0;
+        for mask in lost.into_iter().chain(self.damage.listed.get_mut(&object)) {
+            *mask &= !blocks;
+            left |= *mask;
+        }
+        if left == 0 {
+            self.forget_damage(cx, object);
+        }
+    }
+
+    /// These blocks of the own copy could be read: if they were taken for lost, they are not.
+    pub(super) fn found_sound(&mut self, cx: &mut Context, object: ObjectId, blocks: u32) {
+        if self.damage.is_lost(object) {
+            self.mend_damage(cx, object, blocks);
+        }
+    }
+
+    /// A new primary begins with the lost blocks that are on record.
+    pub(super) fn adopt_losses(&mut self, cx: &Context) {
+        for lost in &cx.update.lost.objects {
+            let image = lost.image.in_layer(lost.layer);
+            self.damage.list(ObjectId { pool: self.id.pool, image, index: lost.index }, lost.blocks);
+        }
+        self.damage.unchecked = self.damage.listed.keys().copied().collect();
+        self.damage.unlisted = cx.update.lost.more;
+    }
+
+    /// Once per tick: forgets what has been erased, checks an adopted object, and has the record follow.
+    pub(super) fn review_damage(&mut self, cx: &mut Context) {
+        if !self.serves() {
+            return;
+        }
+        // Objects of removed images may go without a change that passes through here.
+        let is_erased = |object: &ObjectId| {
+            !self.awaits(*object) && cx.store_ref().is_some_and(|store| store.written_mask(*object) == 0)
+        };
+        let lost = self.damage.listed.keys().chain(self.damage.lost.keys());
+        for object in lost.copied().filter(is_erased).collect::<Vec<_>>() {
+            self.forget_damage(cx, object);
+        }
+        let DamageList { listed, lost, .. } = &mut self.damage;
+        for (object, lost) in lost.iter() {
+            if listed.len() < LOST_LISTED_MAX {
+                listed.entry(*object).or_insert(lost.blocks);
             }
         }
-        self.forget_damage(cx, object);
+        self.recheck(cx);
+        self.record_losses(cx);
+    }
+
+    fn recheck(&mut self, cx: &mut Context) {
+        let is_idle = |object: &ObjectId| {
+            self.find(cx, *object).is_none() && self.lacking(*object) == 0 && !self.awaits(*object)
+        };
+        let next = self.damage.unchecked.iter().position(is_idle);
+        let Some(at) = next.filter(|_| cx.shared.fetches.len() < RECHECKS_MAX) else { return };
+        let object = self.damage.unchecked.swap_remove(at);
+        if self.damage.is_lost(object)
+            && let Some(obj) = self.make(cx, object)
+        {
+            self.read_by_blocks(cx, obj, true);
+            self.drop_idle(cx, obj);
+        }
+    }
+
+    /// Tells the control core the lost blocks, unless they are on record.
+    pub(super) fn record_losses(&self, cx: &mut Context) {
+        let Some(store) = cx.store_ref().filter(|_| self.serves()) else { return };
+        let describe = |(object, blocks): (&ObjectId, &u32)| {
+            let above =
+                store.stack(object.in_layer(Layer::MAX)).take_while(|level| level.layer > object.layer());
+            let covers = above.map(|level| (level.layer, level.present & blocks));
+            let covers: Vec<(Layer, u32)> = covers.filter(|(_, covered)| *covered != 0).collect();
+            LostObject {
+                image: object.image.base(),
+                layer: object.layer(),
+                index: object.index,
+                blocks: *blocks,
+                covers: covers.into_iter().rev().take(COVERS_MAX).collect(),
+            }
+        };
+        let DamageList { listed, lost, unlisted, .. } = &self.damage;
+        let more = *unlisted || lost.keys().any(|object| !listed.contains_key(object));
+        let lost = LostBlocks { objects: listed.iter().map(describe).collect(), more };
+        if lost != cx.update.lost {
+            cx.tell(CoreMsg::Lost { pg: self.id, epoch: self.epoch, lost });
+        }
     }
 
     /// The flags of a PG whose primary is here.
@@ -153,7 +270,7 @@ impl Primary {
         PgFlags {
             misplaced: self.urgency(cx) == Some(Urgency::Misplaced),
             inconsistent: has(Damage::Inconsistent),
-            unfound: has(Damage::Unfound),
+            unfound: has(Damage::Unfound) || !self.damage.listed.is_empty() || self.damage.unlisted,
         }
     }
 

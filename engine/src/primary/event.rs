@@ -109,6 +109,7 @@ impl Primary {
             PgEvent::ListReply(frame) => self.list_reply(cx, frame),
             PgEvent::ScrubListReply(frame) => self.scrub_listed(cx, frame),
             PgEvent::FirstEpoch => {
+                self.adopt_losses(cx);
                 self.advance(cx);
                 self.report_later(cx);
             }

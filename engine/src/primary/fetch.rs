@@ -65,6 +65,9 @@ pub(crate) struct Fetch {
     asked: usize,
     /// One that could not be asked may have what the others have lost.
     away: bool,
+    /// It only checks whether blocks that an earlier primary has recorded as lost still are. It reads no other copy, since
+    /// each failed read would count against that disk, and it changes nothing.
+    is_recheck: bool,
     /// Block by block.
     pub(crate) pieces: Option<Pieces>,
 }
@@ -79,7 +82,18 @@ impl Fetch {
         sources: Vec<Option<SliceId>>,
         holders: usize,
     ) -> Self {
-        Self { pg, obj, object, version, sources, holders, asked: 0, away: false, pieces: None }
+        Self {
+            pg,
+            obj,
+            object,
+            version,
+            sources,
+            holders,
+            asked: 0,
+            away: false,
+            is_recheck: false,
+            pieces: None,
+        }
     }
 
     /// The own copy is in the state that is wanted: only what is bad in it is to be written.
@@ -151,13 +165,18 @@ impl Pieces {
 impl Primary {
     /// The own copy of an object has bad blocks. False when nothing can be done about that now.
     pub(super) fn repair(&mut self, cx: &mut Context, obj_key: Key) -> bool {
+        self.read_by_blocks(cx, obj_key, false)
+    }
+
+    /// Starts a repair, or only a `Fetch::is_recheck`.
+    pub(super) fn read_by_blocks(&mut self, cx: &mut Context, obj_key: Key, is_recheck: bool) -> bool {
         let Some(obj) = cx.shared.objs.get_mut(obj_key) else { return false };
         let object = obj.id;
         if !self.serves() || self.awaits(object) || obj.exclusive != Exclusive::Free {
             return false;
         }
         let mut fetch = Fetch::whole(self.key, obj_key, object, Version::default(), Vec::new(), 0);
-        fetch.pieces = Some(Pieces::default());
+        (fetch.pieces, fetch.is_recheck) = (Some(Pieces::default()), is_recheck);
         obj.exclusive = Exclusive::Fetch(self.fetches.insert(&mut cx.shared.fetches, fetch));
         self.begin_repair(cx, obj_key);
         true
@@ -175,7 +194,8 @@ impl Primary {
         let Some(obj) = cx.shared.objs.get(obj_key).filter(|obj| obj.inflight.is_empty()) else { return };
         let Presence::Live(version) = obj.presence else { return self.end_fetch(cx, key, 0) };
         let Some(fetch) = cx.shared.fetches.get_mut(key) else { return };
-        let members = || self.members.iter();
+        let is_recheck = fetch.is_recheck;
+        let members = || self.members.iter().filter(move |_| !is_recheck);
         let equal = members().filter(|member| !member.missing.contains_key(&obj.id));
         let others = members().filter(|member| member.missing.contains_key(&obj.id));
         fetch.version = version;
@@ -356,6 +376,10 @@ impl Primary {
         let (version, mends) = (fetch.version, fetch.mends());
         let Some(pieces) = fetch.pieces.take() else { return };
         let lost = pieces.lost;
+        if fetch.is_recheck {
+            self.found_sound(cx, object, !lost);
+            return self.end_fetch(cx, key, 0);
+        }
         let mut is_settled = true;
         if lost != 0 {
             tracing::error!(%object, blocks = format!("{lost:#x}"), "no copy of these blocks is good");

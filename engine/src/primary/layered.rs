@@ -240,6 +240,15 @@ impl Primary {
         let may_be_undone = request.snapshot().or(request.since()).is_some()
             && (possible.any(|member| member.missing.range(image.clone()).next().is_some())
                 || !self.ops.select(&shared.ops, is_older).is_empty());
+        // A shrink erases what the answer shows past the end, so a discard there must be final before it hides a block.
+        let end = shared.cluster_settings.images.size_of(first.image).div_ceil(wire::OBJECT_BYTES as u64);
+        let past_end = ObjectId { index: end, ..first }..=*image.end();
+        let hides = |op: &Op| {
+            matches!(op.kind, OpKind::Zero | OpKind::Delete)
+                && op.is_in_flight()
+                && past_end.contains(&op.object())
+        };
+        let may_be_undone = may_be_undone || end > 0 && !self.ops.select(&shared.ops, hides).is_empty();
         self.awaited() == 0 && (!may_be_undone || shared.bug(Bug::SurveyShowsUnconfirmed))
     }
 

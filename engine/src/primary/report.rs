@@ -113,6 +113,9 @@ impl Primary {
             return;
         }
         self.report_due = false;
+        if urgent {
+            self.record_losses(cx);
+        }
         if changed {
             (self.reported, self.reported_at) = (Some(report), cx.now());
             let state = report.name();
@@ -133,6 +136,7 @@ impl Primary {
         self.part_with_the_old(cx);
         self.teach_members(cx);
         self.check_in_sync(cx);
+        self.review_damage(cx);
         self.report_counts(cx);
     }
 }

@@ -165,8 +165,8 @@ impl Primary {
         cx.shared.rounds.scrubbing.pop_front();
         cx.shared.metrics.scrubs.add(1);
         let (depth, objects, errors) = (run.depth, run.objects, run.errors);
-        if depth == ScrubDepth::Deep && errors == 0 {
-            self.damage.clear(&mut cx.shared.rounds.damaged);
+        if depth == ScrubDepth::Deep {
+            self.damage.scrubbed(&mut cx.shared.rounds.damaged, errors);
             self.report_later(cx);
         }
         cx.tell(CoreMsg::Scrubbed(ScrubReport { pg: self.id, depth, objects, errors }));
@@ -386,6 +386,9 @@ impl Primary {
             self.queue_next_piece(&check);
         }
         self.set_exclusive(cx, obj, Exclusive::Free);
+        if check.depth == ScrubDepth::Deep && check.own.is_ok() {
+            self.found_sound(cx, object, piece(check.from));
+        }
         let mut wrong = 0;
         for (index, found) in &check.members {
             let same = match (&check.own, found) {

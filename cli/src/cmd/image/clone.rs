@@ -1,29 +1,41 @@
 //! `drystone image clone`, `flatten` and `copy`. A copy is a clone that is flattened: it is consistent, usable at once, and
 //! finished by the cluster if the command is cut off.
 
+use super::cost::Cost;
 use super::labels::NewLabels;
-use super::{progress, report};
+use super::{last_word, progress, report};
 use crate::cluster::{Cluster, wall_ms};
 use crate::cmd::Global;
+use crate::consent::Consent;
+use crate::deadline::Deadline;
 use crate::error::CliError;
 use crate::family::Progress;
 use crate::layers::and_then;
+use crate::names::new_image;
+use crate::survey::Survey;
 use crate::units::ByteSize;
+use crate::{output, users};
 use control::admin::clones::{self, NewClone};
 use control::admin::{self, AdminError, Keys, snapshots};
+use control::problems::{Wait, wait_of};
 use placement::layers::Snapshot;
-use placement::{Image, Pool, key};
+use placement::trouble::{Job, Stall};
+use placement::{Image, Node, Pool, key};
 use std::time::Duration;
 use wire::ImageId;
 use wire::control::MetaRequest;
 
 /// Pause between two looks at a clone that is being flattened.
 const LOOK: Duration = Duration::from_millis(100);
+/// Pause between two looks at why it may stand still, which take the whole map.
+const WHY_LOOK: Duration = Duration::from_secs(1);
+/// How long a leader of version 0.3.0 may go on recording progress, which asks for flattening again.
+const OLD_LEADER_LAG: Duration = Duration::from_secs(2);
 
 /// The image that a clone or copy is to be.
 #[derive(clap::Args, Debug)]
 pub struct Destination {
-    /// Name of the new image
+    /// Name of the new image, or POOL/NAME
     name: String,
     /// The pool it lives in [default: that of the source]
     #[arg(short, long, alias = "dest-pool")]
@@ -37,11 +49,12 @@ pub struct Destination {
 
 impl Destination {
     fn pool(&self, cluster: &mut Cluster, source: &Image) -> Result<String, CliError> {
-        let own = cluster.get::<Pool>(&key::pool(source.pool))?.map(|(pool, _)| pool.name);
-        self.pool
-            .clone()
-            .or(own)
-            .ok_or_else(|| CliError::NotFound { kind: "pool", name: source.pool.to_string() })
+        let (pool, _) = new_image(&self.name, self.pool.as_deref())?;
+        pool.map_or_else(|| Ok(pool_of(cluster, source)?.name), |pool| Ok(pool.to_owned()))
+    }
+
+    fn name(&self) -> Result<&str, CliError> {
+        Ok(new_image(&self.name, self.pool.as_deref())?.1)
     }
 
     /// Makes the clone. `extend` adds to its transaction.
@@ -56,7 +69,7 @@ impl Destination {
         let new = NewClone {
             image: snapshot.image,
             layer: snapshot.lineage.layer,
-            name: self.name.clone(),
+            name: self.name()?.to_owned(),
             pool,
             size_bytes,
         };
@@ -77,6 +90,7 @@ pub(super) fn clone(
     let (source, snapshot) = cluster.snapshot(spec)?;
     let pool = to.pool(cluster, &source)?;
     let image = to.create(cluster, pool, &snapshot, |_, _, creation| Ok(creation))?;
+    warn_of_fewer_copies(cluster, &image)?;
     let size = ByteSize(image.disk_bytes()).exact();
     report(
         global,
@@ -86,23 +100,60 @@ pub(super) fn clone(
     )
 }
 
+/// What a clone inherits is only as safe as the pool that it lies in.
+fn warn_of_fewer_copies(cluster: &mut Cluster, clone: &Image) -> Result<(), CliError> {
+    let (pools, ancestors) = (cluster.pools()?, cluster.ancestors(clone.id)?);
+    let own = pools.iter().find(|pool| pool.id == clone.pool);
+    let inherited = pools.iter().filter(|pool| ancestors.iter().any(|parent| parent.pool == pool.id));
+    if let Some((own, weakest)) = own.zip(inherited.min_by_key(|pool| pool.copies))
+        && weakest.copies < own.copies
+    {
+        output::aside(&format!(
+            "warning: pool {} keeps {} copies, but what the clone inherits stays in pool {}, which keeps {}. \
+             `drystone image flatten {}` copies it over",
+            own.name,
+            own.copies,
+            weakest.name,
+            weakest.copies,
+            last_word(&clone.name)
+        ));
+    }
+    Ok(())
+}
+
+fn pool_of(cluster: &mut Cluster, image: &Image) -> Result<Pool, CliError> {
+    let pool = cluster.get::<Pool>(&key::pool(image.pool))?.map(|(pool, _)| pool);
+    pool.ok_or_else(|| CliError::NotFound { kind: "pool", name: image.pool.to_string() })
+}
+
 pub(super) fn copy(
     global: &Global,
     cluster: &mut Cluster,
     spec: &str,
     to: &Destination,
     wait: bool,
+    consent: Consent,
 ) -> Result<(), CliError> {
     let (source, named) = cluster.resolve(spec)?;
     let pool = to.pool(cluster, &source)?;
     // A wrong name or pool is refused before the source gets a snapshot.
-    admin::create_image(
-        &cluster.keys(&admin::reads_create_image(&to.name))?,
+    let (planned, _) = admin::create_image(
+        &cluster.keys(&admin::reads_create_image(to.name()?))?,
         &pool,
-        &to.name,
+        to.name()?,
         source.size_bytes,
         0,
     )?;
+    let (what, layer) =
+        (format!("copy {spec} to {}", to.name), named.as_ref().map(|named| named.lineage.layer));
+    let target = pool_of(cluster, &planned)?;
+    let cost = Cost::of(cluster, what.clone(), &source, &target, |scan| scan.readable(&source, layer))?;
+    if let Some(why) = cost.lacks().filter(|_| wait && !consent.dry_run) {
+        return Err(CliError::NoRoom { what, why });
+    }
+    if !cost.accepted(global, consent)? {
+        return Ok(());
+    }
     let is_temporary = named.is_none();
     let snapshot = match named {
         Some(snapshot) => snapshot,
@@ -123,10 +174,52 @@ pub(super) fn copy(
     }
     let image = created?;
     if wait {
-        wait_until_flat(global, cluster, &image, "copying")?;
+        match wait_until_flat(global, cluster, &image, "copying") {
+            Err(CliError::Full { .. }) => {
+                let why =
+                    format!("the pool is full up to backfillfull; {}", give_up(global, cluster, &image)?);
+                return Err(CliError::NoRoom { what, why });
+            }
+            waited => waited?,
+        }
     }
     let rest = if wait { "" } else { "; it is usable now, and its data follows: see `drystone tasks`" };
     report(global, cluster, image.id, &format!("image {} copied from {spec}{rest}", image.name))
+}
+
+/// Ends a copy that does not fit, and says what is left of it. One that somebody has begun to use stays, as a clone.
+fn give_up(global: &Global, cluster: &mut Cluster, image: &Image) -> Result<String, CliError> {
+    stop_flattening(cluster, image.id)?;
+    let is_untouched = cluster.image_by_id(image.id)? == *image && cluster.snapshots(image.id)?.is_empty();
+    if is_untouched && users::check_unused(global, cluster, image, "remove the copy").is_ok() {
+        return cluster.forget_image(image).map(|()| "the copy was removed again".to_owned());
+    }
+    Ok(format!("copying has stopped, and image {} stays as a clone because it is in use", image.name))
+}
+
+/// Whether the image was being flattened.
+fn stop_flattening(cluster: &mut Cluster, image: ImageId) -> Result<bool, CliError> {
+    let has_old_node = cluster.list::<Node>(key::NODES)?.iter().any(|node| !node.is_at_least(0, 4));
+    let mut was_asked = false;
+    while cluster
+        .change("the image", &clones::reads_flatten(image), |keys| Ok(clones::cancel_flatten(keys, image)))?
+    {
+        was_asked = true;
+        if !has_old_node {
+            break;
+        }
+        cluster.pause(OLD_LEADER_LAG)?;
+    }
+    Ok(was_asked)
+}
+
+pub(super) fn cancel(global: &Global, cluster: &mut Cluster, name: &str) -> Result<(), CliError> {
+    let image = cluster.image(name)?;
+    let state = match stop_flattening(cluster, image.id)? {
+        true => "stays a clone: flattening is cancelled, and what was copied keeps its space",
+        false => "is not being flattened",
+    };
+    report(global, cluster, image.id, &format!("image {name} {state}"))
 }
 
 pub(super) fn flatten(
@@ -134,8 +227,19 @@ pub(super) fn flatten(
     cluster: &mut Cluster,
     name: &str,
     wait: bool,
+    consent: Consent,
 ) -> Result<(), CliError> {
     let image = cluster.image(name)?;
+    let is_clone = cluster.layers(image.id)?.is_some_and(|record| record.parent.is_some());
+    // Programs are shown no plan unless they ask for it.
+    if consent.dry_run || is_clone && !global.json {
+        let (what, pool) = (format!("flatten image {name}"), pool_of(cluster, &image)?);
+        if !Cost::of(cluster, what, &image, &pool, |scan| scan.to_flatten(&image))?
+            .accepted(global, consent)?
+        {
+            return Ok(());
+        }
+    }
     let state = match cluster.flatten(image.id, 0)? {
         true => "has no parent",
         false if wait => wait_until_flat(global, cluster, &image, "flattening").map(|()| "is flattened")?,
@@ -144,6 +248,7 @@ pub(super) fn flatten(
     report(global, cluster, image.id, &format!("image {name} {state}"))
 }
 
+/// Fails where a person has to act: for a full pool and for lost blocks. Other reasons to wait are said, and waited out.
 fn wait_until_flat(
     global: &Global,
     cluster: &mut Cluster,
@@ -151,12 +256,25 @@ fn wait_until_flat(
     verb: &'static str,
 ) -> Result<(), CliError> {
     let bar = progress(global, image.size_bytes, verb);
+    let (mut said, mut why_look) = (None, Deadline::after(WHY_LOOK));
     loop {
         let now = Progress::of_flattening(&cluster.keys(&clones::reads_flatten(image.id))?, image.id)?;
         cluster.image_by_id(image.id)?;
         let Some(now) = now else { break };
-        if cluster.is_full(image.pool)? {
-            return Err(CliError::Full { image: image.name.clone() });
+        if why_look.passed() {
+            let wait = wait_of(&Survey::with_problems(cluster)?.view, image, Job::Flatten);
+            match &wait {
+                Some(Wait::Stall(Stall::Full)) => return Err(CliError::Full { image: image.name.clone() }),
+                Some(lost @ Wait::Stall(Stall::Lost { offset, .. })) => {
+                    let why = format!("{lost}. Image {} stays a clone; {}", image.name, lost.advice());
+                    return Err(CliError::ImageIo { what: "flatten the image", offset: *offset, why });
+                }
+                Some(why) if wait != said => {
+                    bar.suspend(|| output::aside(&format!("waiting: {why}; {}", why.advice())))
+                }
+                _ => {}
+            }
+            (said, why_look) = (wait, Deadline::after(WHY_LOOK));
         }
         bar.set_length(now.total_bytes);
         bar.set_position(now.done_bytes);
@@ -164,7 +282,7 @@ fn wait_until_flat(
     }
     bar.finish_and_clear();
     match cluster.layers(image.id)?.and_then(|record| record.parent) {
-        Some(_) => Err(CliError::Changed { what: format!("image {}", image.name) }),
+        Some(_) => Err(CliError::Changed { what: format!("the request to flatten image {}", image.name) }),
         None => Ok(()),
     }
 }

@@ -9,17 +9,60 @@ use crate::error::CliError;
 use crate::family::{Family, ShownSnapshot};
 use crate::survey::Survey;
 use crate::transfer::{self, Pace};
-use crate::units::ByteSize;
+use crate::units::{ByteSize, SizeError};
 use crate::{output, users};
 use client::OpenMode;
 use control::admin::{self, images};
 use placement::{Image, ImageState, key};
+use std::str::FromStr;
 use std::time::Duration;
 
 /// How long `rm` erases by itself, so that the space of an ordinary image is free when it returns. The cluster does the rest.
 const ERASE_LIMIT: Duration = Duration::from_secs(5);
 /// What it erases between two looks at the clock.
 const ERASE_STEP_BYTES: u64 = 1 << 30;
+
+/// What `--size` says.
+#[derive(Clone, Copy, Debug)]
+pub enum NewSize {
+    /// `10G`.
+    Exactly(ByteSize),
+    /// `+10G`.
+    More(ByteSize),
+    /// `-10G`.
+    Less(ByteSize),
+}
+
+impl FromStr for NewSize {
+    type Err = SizeError;
+
+    fn from_str(text: &str) -> Result<Self, SizeError> {
+        match text.trim().split_at_checked(1) {
+            Some(("+", bytes)) => bytes.parse().map(Self::More),
+            Some(("-", bytes)) => bytes.parse().map(Self::Less),
+            _ => text.parse().map(Self::Exactly),
+        }
+    }
+}
+
+impl NewSize {
+    fn of(self, image: &Image) -> Result<ByteSize, CliError> {
+        let now = ByteSize(image.disk_bytes());
+        let bytes = match self {
+            Self::Exactly(size) => size.0,
+            Self::More(more) => now.0.saturating_add(more.0),
+            Self::Less(less) if less < now => now.0 - less.0,
+            Self::Less(less) => {
+                let what = format!("make image {} smaller by {less}", image.name);
+                return Err(CliError::Refused {
+                    what,
+                    why: format!("it has {now}, and nothing would be left"),
+                });
+            }
+        };
+        Ok(ByteSize(bytes).for_image())
+    }
+}
 
 /// Whether an image may become smaller.
 #[derive(Clone, Copy)]
@@ -33,11 +76,12 @@ pub(super) fn resize(
     global: &Global,
     cluster: &mut Cluster,
     name: &str,
-    size: ByteSize,
+    size: NewSize,
     shrink: Shrink,
     consent: Consent,
 ) -> Result<(), CliError> {
     let image = cluster.image(name)?;
+    let (name, size) = (image.name.as_str(), size.of(&image)?);
     let reads = [key::image_name(name), key::image(image.id), key::generation(image.id)];
     let change = |keys: &admin::Keys| {
         let (resized, request) = admin::resize_image(keys, name, size.0, shrink.allowed)?;
@@ -67,6 +111,9 @@ pub(super) fn resize(
     finish_shrink(global, cluster, &image)?;
     let size = ByteSize(cluster.change("the image", &reads, change)?.disk_bytes());
     finish_shrink(global, cluster, &image)?;
+    if size.0 > image.disk_bytes() && !global.json {
+        tell_users_of_growth(global, cluster, &image);
+    }
     let done = format!("image {name} now has {}", size.exact());
     let hold = cluster.get::<placement::Hold>(&key::hold(image.id)).ok().flatten().map(|(hold, _)| hold);
     if let Some(hold) = hold.filter(|hold| !hold.free && size.0 > image.disk_bytes() && !global.json) {
@@ -78,27 +125,27 @@ pub(super) fn resize(
     output::either(global, &serde_json::json!({ "done": done, "disk_bytes": size }), &done)
 }
 
-/// Erases what lies behind the end of an image that was made smaller, by this command or by one that was cut off.
-fn finish_shrink(global: &Global, cluster: &mut Cluster, image: &Image) -> Result<(), CliError> {
-    while let Some((image, revision)) = cluster.get::<Image>(&key::image(image.id))?
-        && let Some(former) = image.shrinking_from
-    {
-        let open = cluster.open_exactly(&image, OpenMode::Removal)?;
-        // The client's map may lag behind, or somebody else has resized the image again.
-        if open.size_bytes != image.size_bytes {
-            cluster.close(open);
-            cluster.wait_for_change()?;
-            continue;
-        }
-        // It goes on when its terminal is closed.
-        signal_hook::flag::register(signal_hook::consts::SIGHUP, Default::default())
-            .map_err(|source| CliError::Io { what: "catch signals".into(), source })?;
-        let bar = progress(global, former.saturating_sub(image.size_bytes), "wiping");
-        transfer::wipe(cluster, open, image.size_bytes, former, pace(&bar, &stop()?))?;
-        bar.finish_and_clear();
-        cluster.attempt(admin::finish_shrink(&image, revision)?)?;
+/// Says what those who have a grown image open need. The image has grown, so nothing here may fail the command.
+fn tell_users_of_growth(global: &Global, cluster: &mut Cluster, image: &Image) {
+    let Ok(users) = users::ask(global, cluster, Some(image.id), users::Asked::Live) else { return };
+    if let Some(user) = users.of(image.id).next() {
+        output::aside(&format!(
+            "note: the image is open: {}. A running QEMU on NBD has to reconnect, and then needs block_resize \
+             (virsh blockresize) to see the new size: see \"Grow a disk that is in use\" in docs/attach.md",
+            users::Described(user)
+        ));
     }
-    Ok(())
+}
+
+/// Erases what lies past the end of an image that was made smaller, by this command or by another.
+fn finish_shrink(global: &Global, cluster: &mut Cluster, image: &Image) -> Result<(), CliError> {
+    if cluster.image_by_id(image.id)?.shrinking_from.is_none() {
+        return Ok(());
+    }
+    let bar = progress(global, 0, "wiping");
+    let finished = crate::shrink::finish(cluster, image.id, pace(&bar, &stop()?));
+    bar.finish_and_clear();
+    finished.inspect_err(|_| output::aside("the cluster erases the rest: see `drystone tasks`"))
 }
 
 /// Confirms a removal, and says what stays for clones.

@@ -3,6 +3,7 @@
 use super::snapshots::{self, LayerError};
 use super::{AdminError, Draft, Keys, create_image, image_of, layers_of, reads_create_image, ready};
 use placement::layers::{self, ANCESTORS_MAX, Layers, Lineage, Parent, key_of};
+use placement::trouble::Job;
 use placement::{Image, key, restored};
 use wire::control::MetaRequest;
 use wire::{ImageId, Layer};
@@ -83,19 +84,41 @@ pub fn reads_flatten(image: ImageId) -> Vec<String> {
     vec![key_of(layers::LAYERS, image), key_of(layers::FLATTENING, image)]
 }
 
-/// Records that `Op::Flatten` has been through the first `done_bytes` of a clone; 0 asks the cluster to begin. With all of its
-/// parent's size the image is a clone no more. Returns whether that is so.
+/// Records that `Op::Flatten` has been through the first `done_bytes` of a clone. With all of its parent's size the image is a
+/// clone no more. Returns whether that is so.
+///
+/// 0 asks the cluster to begin, or to try again at once. Progress that is reported after `cancel_flatten` changes nothing.
 pub fn flatten(keys: &Keys, image: ImageId, done_bytes: u64) -> Result<(bool, MetaRequest), AdminError> {
     let (mut draft, progress) = (Draft::new(keys), key_of(layers::FLATTENING, image));
     let record = layers_of(keys, image)?.filter(|record| record.parent.is_some());
-    if record.as_ref().and_then(|record| record.parent).is_some_and(|parent| done_bytes < parent.size_bytes) {
+    let recorded: Option<u64> = keys.get(&progress)?;
+    if record.is_some() && recorded.is_none() && done_bytes > 0 {
+        return Ok((false, draft.finish()));
+    }
+    let is_flat =
+        record.as_ref().and_then(|record| record.parent).is_none_or(|parent| done_bytes >= parent.size_bytes);
+    if is_flat || done_bytes == 0 {
+        draft.delete(Job::Flatten.stall_key(image));
+    }
+    if !is_flat {
         draft.rely_on(key_of(layers::LAYERS, image));
-        draft.put(progress.clone(), &keys.get(&progress)?.unwrap_or(0).max(done_bytes))?;
+        draft.put(progress, &recorded.unwrap_or(0).max(done_bytes))?;
         return Ok((false, draft.finish()));
     }
     if let Some(record) = record {
         draft.put_layers(&Layers { parent: None, ..record })?;
     }
+    draft.rely_on(progress.clone());
     draft.delete(progress);
     Ok((true, draft.finish()))
+}
+
+/// Stops flattening a clone; returns whether that had been asked for. It stays a clone, and keeps what was copied.
+pub fn cancel_flatten(keys: &Keys, image: ImageId) -> (bool, MetaRequest) {
+    let (mut draft, progress) = (Draft::new(keys), key_of(layers::FLATTENING, image));
+    let was_asked = keys.items.contains_key(&progress);
+    draft.rely_on(progress.clone());
+    draft.delete(progress);
+    draft.delete(Job::Flatten.stall_key(image));
+    (was_asked, draft.finish())
 }

@@ -238,6 +238,7 @@ impl Director {
             }
             Touched::Cluster
             | Touched::Scrub(_)
+            | Touched::Lost(_)
             | Touched::Settings
             | Touched::Hold(_)
             | Touched::Layers
@@ -398,7 +399,8 @@ impl Leading {
             .flat_map(|(pg, _)| [delete(key::pg(*pg)), delete(key::scrub(*pg))])
             .collect();
         if writes.is_empty() {
-            writes = vec![delete(key::pool(id)), delete(key::pool_name(&pool.name))];
+            let lost = Write::DeletePrefix { prefix: placement::trouble::lost_of(id) };
+            writes = vec![delete(key::pool(id)), delete(key::pool_name(&pool.name)), lost];
         }
         Some(MetaRequest::Txn { compares: vec![Compare::Exists { key: key::pool(id) }], writes })
     }

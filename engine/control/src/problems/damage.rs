@@ -1,0 +1,92 @@
+//! Data that cannot be read, and the images, snapshots and clones that it belongs to.
+
+use super::{ImageProblem, Kind};
+use crate::admin::{quoted, some_of};
+use crate::view::View;
+use placement::layers::{Lineage, Snapshot};
+use placement::trouble::LostObject;
+use std::collections::{BTreeMap, BTreeSet};
+use wire::layers::blocks;
+use wire::{BLOCK_BYTES, ImageId, Layer, OBJECT_BYTES};
+
+/// Images that nodes cannot serve for lack of a record.
+pub(super) fn unreadable(view: &View) -> Vec<ImageProblem> {
+    let unusable: BTreeSet<&ImageId> = view.layers().seen.values().flat_map(|seen| &seen.unusable).collect();
+    let what = "cannot be read: a key below /layers/ or /snapshots/ is missing or damaged";
+    let advice = "put it back from a metadata backup";
+    let existing = unusable.into_iter().filter(|image| view.image_records().contains_key(image));
+    existing.map(|image| ImageProblem::new(view, Kind::Unreadable, *image, what, advice.to_owned())).collect()
+}
+
+/// Images with lost blocks that somebody can still read. The others are being freed.
+pub(super) fn lost_blocks(view: &View) -> Vec<ImageProblem> {
+    let mut by_image: BTreeMap<ImageId, Vec<&LostObject>> = BTreeMap::new();
+    for object in view.troubles().lost.values().flat_map(|lost| &lost.objects) {
+        by_image.entry(object.image).or_default().push(object);
+    }
+    by_image.into_iter().filter_map(|(image, objects)| lost_in(view, image, &objects)).collect()
+}
+
+fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<ImageProblem> {
+    let (layers, exists) = (view.layers(), !view.is_gone(image));
+    let reads = |lineage: &Lineage| objects.iter().any(|object| object.read_by(lineage) != 0);
+    let head = layers.of(image).map(|record| record.head.clone()).unwrap_or_default();
+    let is_in_head = exists && reads(&head);
+    let all: Vec<&Snapshot> =
+        layers.snapshots_of(image).filter(|snapshot| reads(&snapshot.lineage)).collect();
+    let clones = descendants(view, image, &all.iter().map(|snapshot| snapshot.lineage.layer).collect());
+    let visible = all.iter().filter(|snapshot| exists && !snapshot.hidden);
+    let snapshots: Vec<String> = visible.map(|snapshot| snapshot.name.clone()).collect();
+    if !is_in_head && snapshots.is_empty() && clones.is_empty() {
+        return None;
+    }
+
+    let offsets_of = |object: &&LostObject| {
+        let start = object.index.saturating_mul(OBJECT_BYTES as u64);
+        blocks(object.blocks).map(move |block| start.saturating_add((block * BLOCK_BYTES) as u64))
+    };
+    let offsets = Vec::from_iter(objects.iter().flat_map(offsets_of).collect::<BTreeSet<u64>>());
+    let name = super::name_of(view, image);
+    let specs: Vec<String> = snapshots.iter().map(|snapshot| format!("{name}@{snapshot}")).collect();
+    let (mut readers, mut advice) = (Vec::new(), Vec::new());
+    if is_in_head {
+        readers.push("the image".to_owned());
+    }
+    if let Some(newest) = specs.last() {
+        readers.push(format!("snapshot(s) {}", some_of(&specs)));
+        advice.push(format!(
+            "a snapshot cannot be written and stays damaged until it is removed, but a clone of it can be repaired: \
+             `drystone image clone {} NEW`",
+            quoted(newest)
+        ));
+    }
+    if !clones.is_empty() {
+        readers.push(format!("clone(s) {} unless overwritten there", some_of(&clones)));
+        advice.push("write the blocks again in each clone, then flatten it".to_owned());
+    }
+    if is_in_head {
+        advice.insert(0, "write the blocks of the image again from a backup".to_owned());
+    }
+    let what = format!(
+        "has {} block(s) of which no copy is good, at byte {}: reading them fails in {}",
+        offsets.len(),
+        some_of(&offsets),
+        readers.join(", and in ")
+    );
+    let problem = ImageProblem::new(view, Kind::LostBlocks, image, &what, advice.join("; "));
+    Some(ImageProblem { snapshots, clones, ..problem })
+}
+
+/// The names of the images that descend from these snapshots of an image.
+fn descendants(view: &View, image: ImageId, snapshots: &BTreeSet<Layer>) -> Vec<String> {
+    let mut found = BTreeSet::new();
+    // A parent is older than its clone, so one pass in order meets all generations.
+    for record in view.layers().all().take_while(|_| !snapshots.is_empty()) {
+        if record.parent.is_some_and(|parent| {
+            parent.image == image && snapshots.contains(&parent.layer) || found.contains(&parent.image)
+        }) {
+            found.insert(record.image);
+        }
+    }
+    found.iter().filter_map(|clone| Some(view.image_records().get(clone)?.name.clone())).collect()
+}

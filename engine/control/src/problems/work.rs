@@ -1,0 +1,192 @@
+//! Work on images that does not get done: schedules, and the jobs of the leader.
+
+use super::{ImageProblem, Kind};
+use crate::admin::{last_word, pgs_of_image, some_of};
+use crate::date::date;
+use crate::view::View;
+use placement::layers::{ANCESTORS_MAX, SNAPSHOTS_MAX};
+use placement::trouble::{Job, Stall};
+use placement::{Image, ImageState, PgRecord};
+use std::collections::{BTreeMap, BTreeSet};
+use wire::{ImageId, PgId};
+
+/// A schedule is overdue after two periods and this long, in milliseconds: a change of leader is no reason.
+const SCHEDULE_SLACK_MS: u64 = 60_000;
+
+/// The leader's jobs, and whether each has a `Stall` on record.
+pub type Jobs = BTreeMap<(ImageId, Job), bool>;
+
+/// The jobs that the records ask for. One that is over and has left a `Stall` is among them: its last step deletes that.
+pub(crate) fn jobs(view: &View) -> Jobs {
+    let mut jobs: Jobs = due(view).map(|(image, job)| ((image.id, job), false)).collect();
+    jobs.extend(view.troubles().stalls.keys().map(|job| (*job, true)));
+    jobs
+}
+
+fn due(view: &View) -> impl Iterator<Item = (&Image, Job)> {
+    let is_due = |(image, job): &(&Image, Job)| match job {
+        Job::Flatten => view.troubles().flattening.contains(&image.id),
+        Job::Shrink => image.shrinking_from.is_some(),
+        Job::Import => image.state() == ImageState::Importing || is_receiving(view, image.id),
+    };
+    view.image_records().values().flat_map(|image| Job::ALL.map(|job| (image, job))).filter(is_due)
+}
+
+fn is_receiving(view: &View, image: ImageId) -> bool {
+    view.layers().options.get(&image).is_some_and(|options| options.receiving.is_some())
+}
+
+/// Why a job stands still.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Wait {
+    /// The metadata was restored, and no job runs until a person confirms it.
+    Restored,
+    /// These placement groups of the image or its ancestors do not serve.
+    Down(Vec<PgId>),
+    /// What the leader has met.
+    Stall(Stall),
+}
+
+impl Wait {
+    /// What to do about it.
+    pub fn advice(&self) -> &'static str {
+        match self {
+            Self::Restored => "`drystone meta confirm --help` says how to go on",
+            Self::Down(_) => "see `drystone explain pg`",
+            Self::Stall(Stall::Full) => "it goes on when there is room: see `drystone explain full`",
+            Self::Stall(Stall::Lost { .. }) => {
+                "it ends once the lost blocks are written again in the clone, and its older snapshots are removed"
+            }
+            Self::Stall(Stall::CutOff) => "repeat the command",
+            Self::Stall(Stall::Failed { .. }) => "the cluster keeps trying",
+        }
+    }
+}
+
+impl std::fmt::Display for Wait {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Restored => write!(f, "the metadata was restored and is not confirmed yet"),
+            Self::Down(pgs) => write!(f, "placement group(s) {} do not serve", some_of(pgs)),
+            Self::Stall(Stall::Full) => write!(f, "its pool is full up to backfillfull"),
+            Self::Stall(Stall::Lost { offset, objects }) => write!(
+                f,
+                "it inherits lost blocks in {objects} object(s), the first from byte {offset}; the rest is copied"
+            ),
+            Self::Stall(Stall::CutOff) => write!(f, "its command was cut off"),
+            Self::Stall(Stall::Failed { error }) => write!(f, "{error}"),
+        }
+    }
+}
+
+/// Why a job stands still, if it does.
+pub fn wait_of(view: &View, image: &Image, job: Job) -> Option<Wait> {
+    wait_among(view, &down(view), image, job)
+}
+
+/// The placement groups that have no primary. A hand-over does not count, unless too few members are left to take over.
+fn down(view: &View) -> BTreeSet<PgId> {
+    let is_down = |pg: &PgId, record: &PgRecord| {
+        let min_copies = view.pools().get(&pg.pool).map_or(0, |pool| usize::from(pool.min_copies));
+        record.primary.is_none() && (record.primary_session.is_none() || record.acting.len() < min_copies)
+    };
+    view.pgs().iter().filter(|(pg, entry)| is_down(pg, &entry.record)).map(|(pg, _)| *pg).collect()
+}
+
+fn wait_among(view: &View, down: &BTreeSet<PgId>, image: &Image, job: Job) -> Option<Wait> {
+    let stall = view.troubles().stalls.get(&(image.id, job)).cloned();
+    if job == Job::Import {
+        return stall.map(Wait::Stall);
+    }
+    if view.holdings().are_hints() {
+        return Some(Wait::Restored);
+    }
+    let own = Image { size_bytes: image.shrinking_from.unwrap_or(image.size_bytes), ..image.clone() };
+    let parent_of = |image: &Image| {
+        let parent = view.layers().of(image.id)?.parent?;
+        Some(Image { id: parent.image, pool: parent.pool, size_bytes: parent.size_bytes, ..image.clone() })
+    };
+    let line = std::iter::successors(Some(own), parent_of).take(1 + ANCESTORS_MAX);
+    let in_troubled_pool = line.filter(|image| down.iter().any(|pg| pg.pool == image.pool));
+    let needed: BTreeSet<PgId> =
+        in_troubled_pool.flat_map(|image| Vec::from_iter(pgs_of_image(view, &image))).collect();
+    let awaited: Vec<PgId> = needed.intersection(down).copied().collect();
+    if !awaited.is_empty() {
+        return Some(Wait::Down(awaited));
+    }
+    // A leader of version 0.3.0 records nothing, and stops only at `full`.
+    let is_full = || {
+        let mut pgs = view.full().into_iter().flat_map(|slice| view.pgs_of_slice(slice));
+        job == Job::Flatten
+            && view.nodes().values().any(|node| !node.is_at_least(0, 4))
+            && pgs.any(|pg| pg.pool == image.pool)
+    };
+    stall.or_else(|| is_full().then_some(Stall::Full)).map(Wait::Stall)
+}
+
+/// Jobs that stand still, and removals that were cut off.
+pub(super) fn stalled(view: &View) -> Vec<ImageProblem> {
+    let down = down(view);
+    let of_job = |(image, job): (&Image, Job)| {
+        let wait = wait_among(view, &down, image, job)?;
+        let (kind, what, more) = match job {
+            Job::Flatten => {
+                let cancel =
+                    format!("; `drystone image flatten --cancel {}` stops it", last_word(&image.name));
+                (Kind::FlattenStalled, "waits to be flattened", cancel)
+            }
+            Job::Shrink => (Kind::ShrinkStalled, "waits for its shrink to finish", String::new()),
+            Job::Import if is_receiving(view, image.id) => {
+                (Kind::ImportStalled, "has an unfinished import", ", or give it up with --abort".to_owned())
+            }
+            Job::Import => (Kind::ImportStalled, "has an unfinished import", " with --again".to_owned()),
+        };
+        let advice = format!("{}{more}", wait.advice());
+        Some(ImageProblem::new(view, kind, image.id, &format!("{what}: {wait}"), advice))
+    };
+    // Only commands of older versions leave this state. The cluster does not finish it: they also drop the mark of an import.
+    let removing = view.image_records().values().filter(|image| image.state() == ImageState::Removing);
+    let of_removal = |image: &Image| {
+        let (what, advice) = ("is half removed and still takes space", "repeat the command that removes it");
+        ImageProblem::new(view, Kind::RemovalStalled, image.id, what, advice.to_owned())
+    };
+    due(view).filter_map(of_job).chain(removing.map(of_removal)).collect()
+}
+
+/// What keeps an image from getting a snapshot, as far as the records show.
+fn obstacle(view: &View, image: &Image) -> Option<&'static str> {
+    let snapshots = view.layers().of(image.id).map_or(0, |record| record.snapshots);
+    let obstacles = [
+        (view.holdings().are_hints(), "confirm the restored metadata"),
+        (image.state() == ImageState::Importing, "finish its import"),
+        (image.shrinking_from.is_some(), "its shrink has to finish first: see `drystone tasks`"),
+        (snapshots >= SNAPSHOTS_MAX, "it has the most snapshots that an image can have: remove some"),
+        (view.nodes().values().any(|node| !node.knows_layers()), "upgrade the nodes that know no snapshots"),
+    ];
+    obstacles.into_iter().find_map(|(holds, advice)| holds.then_some(advice))
+}
+
+/// Schedules that have missed two snapshots. In the trash a schedule pauses.
+pub(super) fn overdue_schedules(view: &View, now_ms: u64) -> Vec<ImageProblem> {
+    let scheduled = view.layers().options.values().filter(|options| options.trashed.is_none());
+    let overdue = scheduled.filter_map(|options| {
+        let image = view.image_records().get(&options.image)?;
+        let what = options.schedule.keys().find_map(|period_s| {
+            let mut own = view.layers().snapshots_of(image.id).rev();
+            let last_ms =
+                own.find(|snapshot| snapshot.period_s == Some(*period_s)).map(|last| last.created_ms);
+            // Nothing says when a schedule was set. Its first snapshot comes at once, unless something is in the way.
+            let since_ms = last_ms.or_else(|| obstacle(view, image).map(|_| image.created_ms))?;
+            let allowed_ms = period_s.saturating_mul(2_000).saturating_add(SCHEDULE_SLACK_MS);
+            (now_ms.saturating_sub(since_ms) > allowed_ms).then(|| match last_ms {
+                Some(last_ms) => {
+                    format!("is overdue for a scheduled snapshot: the last is of {}", date(last_ms))
+                }
+                None => "is overdue for its first scheduled snapshot".to_owned(),
+            })
+        })?;
+        let advice = obstacle(view, image).unwrap_or("see whether `drystone snap create` can take one");
+        Some(ImageProblem::new(view, Kind::ScheduleOverdue, image.id, &what, advice.to_owned()))
+    });
+    overdue.collect()
+}
