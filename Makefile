@@ -114,6 +114,7 @@ sim: everything
 	$(BUILT)/sim --replay-file sim/seeds.txt
 	$(BUILT)/sim --twice --from 1 --seeds 25
 	$(BUILT)/sim --from 5000 --seeds 300
+	$(BUILT)/sim --scenario clocks --from 5000 --seeds 12
 	$(BUILT)/sim --over-tolerance --from 5000 --seeds 60
 	$(BUILT)/sim --scenario layers --from 5000 --seeds 40
 	$(BUILT)/sim --planted --quick
@@ -159,6 +160,7 @@ nightly:
 	$(MAKE) --keep-going $(or $(PART:%=nightly-%),$(NIGHTLY:%=nightly-%))
 nightly-seeds: conformance
 	$(BUILT)/sim --for 1800
+	$(BUILT)/sim --scenario clocks --seeds 300
 	$(BUILT)/sim --over-tolerance --for 600
 	$(BUILT)/sim --scenario layers --for 600
 nightly-planted: everything

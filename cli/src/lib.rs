@@ -12,6 +12,7 @@
 pub mod backup;
 pub mod checkup;
 pub mod children;
+mod clock;
 pub mod cluster;
 pub mod cmd;
 pub mod config;

@@ -40,6 +40,7 @@ fn start_logging(verbose: u8) {
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal())
         .with_target(false);
-    let filter = wanted.unwrap_or_else(|| Targets::new().with_default(level));
+    let usual = Targets::new().with_default(level).with_target(control::expiry::LOG, LevelFilter::INFO);
+    let filter = wanted.unwrap_or(usual);
     tracing_subscriber::registry().with(lines).with(filter).init();
 }

@@ -19,12 +19,10 @@ pub mod replicate;
 pub mod send;
 pub mod source;
 
-use crate::cluster::{Cluster, wall_ms};
+use crate::cluster::Cluster;
 use crate::error::CliError;
 use crate::failure::Kind;
 use crate::formats::quoted;
-use crate::health::clocks;
-use crate::survey::Survey;
 use placement::layers::Snapshot;
 use thiserror::Error;
 use wire::ClusterId;
@@ -182,8 +180,7 @@ fn is_of_one_image(one: &str, other: &str) -> bool {
 
 /// The time of day by a cluster's nodes, or by this host if that agrees with them.
 fn time_of(cluster: &mut Cluster) -> Result<u64, CliError> {
-    let stats = Survey::read(cluster)?.reports.0;
-    Ok(clocks::corrected(wall_ms(), &stats).unwrap_or_else(wall_ms))
+    Ok(cluster.clock()?.date_ms)
 }
 
 /// The first of `send-20310405-060000`, `send-20310405-060000-2` and so on that is free.

@@ -8,7 +8,6 @@ mod backup_tools;
 mod bad_input;
 mod broken_disks;
 mod capacity;
-mod clocks;
 mod common;
 mod demo;
 mod discard;

@@ -10,6 +10,7 @@ pub mod admin;
 pub mod apps;
 pub mod beyond;
 pub mod check;
+mod clocks;
 pub mod cluster;
 pub mod corners;
 mod disks;

@@ -150,6 +150,8 @@ pub struct Options {
     pub meta: Option<meta::Mix>,
     /// Administrators live through a year that begins with so many of the nodes; they may add the others.
     pub year: Option<usize>,
+    /// A wall clock jumps while images expire in the trash and a schedule runs.
+    pub clocks: bool,
     /// Clients work on a changing tree of snapshots and clones.
     pub layers: Option<crate::layers::Mix>,
 }
@@ -343,6 +345,7 @@ impl Options {
             apps: None,
             meta: None,
             year: None,
+            clocks: false,
             layers: None,
         }
     }

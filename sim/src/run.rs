@@ -23,14 +23,24 @@ pub enum Scenario {
     Meta,
     /// A cluster that two administrators grow, shrink and mend for a year.
     Year,
+    /// A cluster with a trash and a schedule, in which one wall clock is wrong.
+    Clocks,
     /// A whole cluster under a changing tree of snapshots and clones.
     Layers,
 }
 
 impl Scenario {
     /// Every one.
-    pub const ALL: [Self; 7] =
-        [Self::Cluster, Self::Store, Self::Beyond, Self::Apps, Self::Meta, Self::Year, Self::Layers];
+    pub const ALL: [Self; 8] = [
+        Self::Cluster,
+        Self::Store,
+        Self::Beyond,
+        Self::Apps,
+        Self::Meta,
+        Self::Year,
+        Self::Clocks,
+        Self::Layers,
+    ];
 
     fn of_word(word: &str) -> Option<Self> {
         use clap::ValueEnum;
@@ -132,6 +142,7 @@ fn options_of(seed: u64, scenario: Scenario, how: How) -> Options {
     let options = match scenario {
         Scenario::Beyond => Options::draw_beyond(seed),
         Scenario::Year => return Options::draw_year(seed).with(how.flavour),
+        Scenario::Clocks => return Options::draw_clocks(seed).with(how.flavour),
         Scenario::Apps => Options::draw_apps(seed),
         Scenario::Meta => Options::draw_meta_for(seed, how.focus),
         _ => Options::draw_for(seed, how.focus),
@@ -168,6 +179,7 @@ pub fn run(seed: u64, how: How) -> Outcome {
         | Scenario::Beyond
         | Scenario::Apps
         | Scenario::Meta
+        | Scenario::Clocks
         | Scenario::Year
         | Scenario::Layers => {
             let options = options_of(seed, scenario, how);

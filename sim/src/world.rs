@@ -194,6 +194,9 @@ impl World {
         if self.cluster.options.year.is_some() {
             self.live_a_year()?;
         }
+        if self.cluster.options.clocks {
+            self.live_with_wrong_clocks()?;
+        }
         while self.cluster.universe.now < end {
             self.step()?;
         }

@@ -17,8 +17,6 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use wire::{DiskUuid, NodeId, SliceId};
 
-/// Files kept in a node's directory: two weeks.
-const FILES_MAX: usize = 14;
 /// Age of the newest file when the next one is due.
 const EVERY_MS: u64 = 24 * 3600 * 1000;
 
@@ -123,7 +121,7 @@ fn files(dir: &Path) -> Vec<(u64, PathBuf)> {
 /// Writes today's file, if there is none yet, and removes the oldest beyond the bound.
 fn keep_file(dir: &Path, backup: &Backup) -> Result<Option<PathBuf>, CliError> {
     let failed = |source| CliError::Io { what: format!("keep a copy in {}", dir.display()), source };
-    let mut known = files(dir);
+    let known = files(dir);
     // A date in the future is that of a wrong clock.
     let recent = |made: u64| made <= backup.at_ms && backup.at_ms - made < EVERY_MS;
     if known.iter().any(|(made, _)| recent(*made)) {
@@ -132,11 +130,9 @@ fn keep_file(dir: &Path, backup: &Backup) -> Result<Option<PathBuf>, CliError> {
     std::fs::create_dir_all(dir).map_err(failed)?;
     let path = dir.join(format!("metadata-{}.json", backup.at_ms));
     write_private(&path, &backup.encode())?;
-    known.push((backup.at_ms, path.clone()));
-    known.sort();
-    let surplus = known.len().saturating_sub(FILES_MAX);
-    for (_, old) in known.into_iter().take(surplus).filter(|(_, old)| *old != path) {
-        std::fs::remove_file(old).map_err(failed)?;
+    for old in super::rotation::surplus(known, backup) {
+        std::fs::remove_file(&old).map_err(failed)?;
+        tracing::info!(target: control::expiry::LOG, "removed {}: newer copies replace it", old.display());
     }
     Ok(Some(path))
 }
@@ -170,6 +166,7 @@ pub fn write_private(path: &Path, text: &str) -> Result<(), CliError> {
 mod tests {
     use super::*;
     use crate::backup::disks::tests::sample;
+    use crate::backup::rotation::FILES_KEPT;
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
@@ -181,10 +178,10 @@ mod tests {
         assert_eq!(first.metadata().unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(Backup::decode(&std::fs::read_to_string(&first).unwrap()), Ok(at(1_000)));
         assert_eq!(keep_file(&kept, &at(1_023)).unwrap(), None);
-        for day in 1..=FILES_MAX as u64 {
+        for day in 1..=FILES_KEPT as u64 {
             assert!(keep_file(&kept, &at(1_000 + 24 * day)).unwrap().is_some());
         }
         let names = files(&kept);
-        assert_eq!((names.len(), names[0].0), (FILES_MAX, 1_024 * 3_600_000));
+        assert_eq!((names.len(), names[0].0), (FILES_KEPT, 1_024 * 3_600_000));
     }
 }

@@ -10,6 +10,7 @@
 mod awaited;
 mod disks;
 mod keeper;
+mod rotation;
 
 pub use awaited::{Awaited, awaited};
 pub use control::date::date;

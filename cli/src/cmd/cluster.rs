@@ -12,14 +12,16 @@ use crate::cluster::{Cluster, addresses, wall_ms};
 use crate::config::{self, ConfigFile, DEFAULT_CONTROL_PORT, Voter};
 use crate::deadline::Deadline;
 use crate::error::CliError;
-use crate::health::{clocks, probes};
+use crate::health::probes;
 use crate::survey::Survey;
-use crate::units::Seconds;
+use crate::units::{End, Seconds};
 use crate::{disks, output};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use control::admin::join::{self, Applicant, Grant, Token};
 use control::admin::{Keys, some_of, votes};
+use control::clock::OFF_MAX_MS;
+use control::date::date;
 pub use draft::HostArgs;
 use placement::{Node, key};
 use setup::Setup;
@@ -50,9 +52,9 @@ A host that was installed anew and brings its old disks becomes the node that it
     Join(JoinArgs),
     /// Print the command with which a host joins, with a new token
     Token {
-        /// How long it lasts, like 2h or 7d
-        #[arg(long, value_name = "TIME", default_value_t = TOKEN_TTL)]
-        ttl: Seconds,
+        /// How long it lasts, like 2h or 7d; or its last day, like 2031-04-05; or never [default: 1d]
+        #[arg(long, value_name = "TIME", value_parser = End::of_permission)]
+        ttl: Option<End>,
         /// How many hosts it admits [default: any number]
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
         uses: Option<u32>,
@@ -92,13 +94,18 @@ pub fn run(global: &Global, command: ClusterCommand) -> Result<(), CliError> {
         ClusterCommand::Join(args) => join(global, &args),
         ClusterCommand::Token { ttl, uses } => {
             let mut cluster = Cluster::connect(global)?;
-            let token = issue(&mut cluster, ttl, uses)?;
+            let (token, expires_ms) = issue(&mut cluster, ttl, uses)?;
             let contact = live_nodes(&Survey::read(&mut cluster)?).first().map(|node| node.control);
             let line = join_line(contact.ok_or_else(|| refused("no node is up"))?, token);
-            match global.json {
-                true => output::json(&serde_json::json!({ "token": token.to_string(), "join": line })),
-                false => output::line(&line),
+            let shown =
+                serde_json::json!({ "token": token.to_string(), "join": line, "expires_ms": expires_ms });
+            output::either(global, &shown, &line)?;
+            if !global.json {
+                let end =
+                    expires_ms.map_or("never expires".into(), |ms| format!("is valid until {}", date(ms)));
+                output::aside(&format!("the token {end}"));
             }
+            Ok(())
         }
     }
 }
@@ -126,13 +133,18 @@ fn new_token(cluster: ClusterId) -> Result<Token, CliError> {
     Ok(Token::new(cluster, disks::random_u128()? as u64))
 }
 
-fn issue(cluster: &mut Cluster, ttl: Seconds, uses_left: Option<u32>) -> Result<Token, CliError> {
-    let token = new_token(cluster_id(cluster)?)?;
-    let now_ms = clocks::corrected(wall_ms(), &Survey::read(cluster)?.reports.0).unwrap_or_else(wall_ms);
-    let grant = Grant { expires_ms: now_ms + ttl.0 * 1000, uses_left };
-    cluster.change("the tokens", &[key::JOIN_TOKENS.to_owned()], |keys| {
-        Ok((token, join::issue(keys, token, grant)?))
-    })
+/// A new token, and when it expires.
+fn issue(
+    cluster: &mut Cluster,
+    ttl: Option<End>,
+    uses_left: Option<u32>,
+) -> Result<(Token, Option<u64>), CliError> {
+    let (token, now) = (new_token(cluster_id(cluster)?)?, cluster.clock()?);
+    let (since_ms, expires_ms) = ttl.unwrap_or(End::After(TOKEN_TTL.0)).span(now)?;
+    let lasts_ms = expires_ms.filter(|_| now.counts_down).map(|ms| ms - since_ms);
+    let grant = Grant { expires_ms: expires_ms.unwrap_or(u64::MAX), lasts_ms, uses_left };
+    cluster.apply("the tokens", &[key::JOIN_TOKENS.to_owned()], |keys| join::issue(keys, token, grant))?;
+    Ok((token, expires_ms))
 }
 
 fn create(global: &Global, args: &CreateArgs) -> Result<(), CliError> {
@@ -141,7 +153,11 @@ fn create(global: &Global, args: &CreateArgs) -> Result<(), CliError> {
         let mut setup = Setup::again(host, |cluster| args.cluster_id.is_none_or(|id| id == cluster))?;
         if setup.is_agreed(global)? {
             setup.carry_out(None)?;
-            setup.token = setup.own_node().and_then(|mut node| issue(&mut node, TOKEN_TTL, None)).ok();
+            setup.token = setup
+                .own_node()
+                .and_then(|mut node| issue(&mut node, None, None))
+                .ok()
+                .map(|(token, _)| token);
             setup.report(global)?;
         }
         return Ok(());
@@ -154,8 +170,8 @@ fn create(global: &Global, args: &CreateArgs) -> Result<(), CliError> {
     if !setup.is_agreed(global)? {
         return Ok(());
     }
-    let (token, grant) =
-        (new_token(cluster)?, Grant { expires_ms: wall_ms() + TOKEN_TTL.0 * 1000, uses_left: None });
+    let (token, lasts_ms) = (new_token(cluster)?, TOKEN_TTL.0 * 1000);
+    let grant = Grant { expires_ms: wall_ms() + lasts_ms, lasts_ms: Some(lasts_ms), uses_left: None };
     let keys = vec![
         (token.key(), serde_json::json!(grant).to_string()),
         (key::VOTERS_WANTED.to_owned(), args.voters.to_string()),
@@ -195,18 +211,18 @@ fn join(global: &Global, args: &JoinArgs) -> Result<(), CliError> {
         number: host.id,
         disk_owners: own_disks.filter(|disk| disk.cluster == id).filter_map(|disk| disk.node).collect(),
     };
-    let cluster_ms = clocks::corrected(wall_ms(), &survey.reports.0);
-    let admit =
-        |keys: &Keys| join::admit(keys, &survey.roster, &applicant, cluster_ms.unwrap_or_else(wall_ms));
+    let cluster_ms = cluster.clock()?.date_ms;
+    let off_ms = cluster_ms.abs_diff(wall_ms());
+    let admit = |keys: &Keys| join::admit(keys, &survey.roster, &applicant, cluster_ms);
     let setup_as = |node| Setup::first(host, host.draft(id, node, &applicant.identity, &voters)?, false);
     let reads = join::reads_admit(token);
 
     let mut setup = setup_as(admit(&cluster.keys(&reads)?)?.0)?;
     setup.warnings.extend(probes::unreachable(&live_nodes(&survey)));
-    setup.warnings.extend(cluster_ms.map(|right| {
+    setup.warnings.extend((off_ms > OFF_MAX_MS).then(|| {
         format!(
             "this host's clock differs from the cluster's by {} (harmless to data)",
-            Seconds(right.abs_diff(wall_ms()) / 1000)
+            Seconds(off_ms / 1000)
         )
     }));
     if !setup.is_agreed(global)? {

@@ -3,14 +3,15 @@
 use super::Global;
 use super::image::{remove, report};
 use crate::backup::date;
-use crate::cluster::{Cluster, wall_ms};
+use crate::cluster::Cluster;
 use crate::consent::{Consent, Plan};
 use crate::error::CliError;
 use crate::family::{Family, ShownImage};
 use crate::output::{self, Table};
-use crate::units::{ByteSize, Lifetime};
+use crate::units::{ByteSize, End};
 use crate::users;
 use control::admin::{images, some_of};
+use control::expiry;
 use placement::ImageState;
 use placement::layers::TRASH;
 
@@ -22,9 +23,9 @@ pub enum TrashCommand {
     Move {
         /// The image
         name: String,
-        /// Have the cluster remove it after this time, like 12h or 7d [default: never]
-        #[arg(long, value_name = "TIME")]
-        expires: Option<Lifetime>,
+        /// Have the cluster remove it after a time, like 12h, 7d, 4w, 3mo or 1y, or after a day, like 2031-04-05
+        #[arg(long, value_name = "TIME", default_value = "never", value_parser = End::of_data)]
+        expires: End,
         /// Move it even while somebody has it open: whoever uses it gets errors
         #[arg(long)]
         force: bool,
@@ -69,10 +70,9 @@ pub fn run(global: &Global, command: TrashCommand) -> Result<(), CliError> {
             if !force {
                 users::check_unused(global, cluster, &image, &format!("move image {name} to the trash"))?;
             }
-            let (id, now_ms) = (image.id, wall_ms());
-            let expires_ms = expires.map(|time| now_ms + time.0 * 1000);
+            let (id, (since_ms, expires_ms)) = (image.id, expires.span(cluster.clock()?)?);
             cluster.apply("the image", &images::reads_remove(id), |keys| {
-                images::trash(keys, id, now_ms, expires_ms)
+                images::trash(keys, id, since_ms, expires_ms)
             })?;
             let until = expires_ms.map(|ms| format!(" until {}", date(ms))).unwrap_or_default();
             report(
@@ -84,7 +84,7 @@ pub fn run(global: &Global, command: TrashCommand) -> Result<(), CliError> {
                 ),
             )
         }
-        TrashCommand::Ls => list(global, &entries(cluster)?),
+        TrashCommand::Ls => list(global, cluster),
         TrashCommand::Restore { entry, name } => {
             let entry = find(cluster, &entry)?;
             let (id, name) = (entry.image.id, name.as_deref().unwrap_or(former_name(&entry)));
@@ -137,9 +137,10 @@ fn find(cluster: &mut Cluster, name: &str) -> Result<ShownImage, CliError> {
     found.pop().ok_or_else(|| CliError::NotFound { kind: "trash entry", name: name.to_owned() })
 }
 
-fn list(global: &Global, entries: &[ShownImage]) -> Result<(), CliError> {
+fn list(global: &Global, cluster: &mut Cluster) -> Result<(), CliError> {
+    let (entries, keys) = (entries(cluster)?, cluster.keys(&expiry::reads_trash())?);
     let mut table = Table::new(&["ENTRY", "WAS", "POOL", ">SIZE", ">SNAPSHOTS", "SINCE", "EXPIRES"]);
-    for entry in entries {
+    for entry in &entries {
         table.row([
             entry.image.name.clone(),
             former_name(entry).to_owned(),
@@ -147,16 +148,17 @@ fn list(global: &Global, entries: &[ShownImage]) -> Result<(), CliError> {
             ByteSize(entry.image.disk_bytes()).to_string(),
             entry.snapshot_count.to_string(),
             entry.trashed.as_ref().map_or("?".into(), |trashed| date(trashed.since_ms)),
-            expires_ms(entry).map_or("never".into(), date),
+            expires_ms(entry)
+                .map_or("never".into(), |ms| date(expiry::trash_ends_ms(&keys, entry.image.id, ms))),
         ]);
     }
     output::either(global, &entries, &table.text())
 }
 
 fn purge(global: &Global, cluster: &mut Cluster, all: bool, consent: Consent) -> Result<(), CliError> {
-    let (going, kept): (Vec<_>, Vec<_>) = entries(cluster)?
-        .into_iter()
-        .partition(|entry| all || expires_ms(entry).is_none_or(|ms| ms <= wall_ms()));
+    // Only the leader knows when an entry has expired, and removes it then.
+    let (going, kept): (Vec<_>, Vec<_>) =
+        entries(cluster)?.into_iter().partition(|entry| all || expires_ms(entry).is_none());
     let effect =
         format!("these are destroyed with their snapshots; that cannot be undone: {}", names(&going));
     if !consent.given(global, &Plan::new("empty the trash".into(), effect))? {

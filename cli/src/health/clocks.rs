@@ -1,14 +1,10 @@
-//! Nodes whose wall clock is wrong. Nothing depends on these clocks; but people compare logs by them, scrubs are dated
-//! by them, and certificates and backups around the cluster may well depend on them.
+//! Nodes whose wall clock is wrong. Nothing expires early by such a clock (`control::clock`). But people compare logs by it, scrubs
+//! are dated by it, and certificates and backups around the cluster may depend on it.
 
+use control::clock::OFF_MAX_MS;
 use placement::{Node, NodeStats};
 use std::collections::BTreeMap;
 use wire::NodeId;
-
-/// By how much a node's wall clock may seem to differ from the others' before it is named, in milliseconds. What nodes
-/// have said last is up to a minute old (`control::CLOCK_INTERVAL_MS`), so that clocks which are right differ by as much,
-/// and by some seconds more while the metadata has no leader. What matters to people is off by hours, or by a time zone.
-const CLOCK_OFF_MAX_MS: u64 = 5 * 60_000;
 
 /// What is to be said of clocks: a line for each that is wrong.
 pub(super) fn wrong(nodes: &[Node], stats: &BTreeMap<NodeId, NodeStats>) -> Vec<String> {
@@ -19,13 +15,16 @@ pub(super) fn wrong(nodes: &[Node], stats: &BTreeMap<NodeId, NodeStats>) -> Vec<
             clocks.iter().filter(|(other, _)| *other != node).map(|(_, wall)| *wall).collect();
         let right = median(&mut others, *own)?;
         let off = own.abs_diff(right);
-        let host = nodes.iter().find(|known| known.id == *node).map_or("?", |known| known.host.as_str());
+        let record = nodes.iter().find(|known| known.id == *node);
+        let host = record.map_or("?", |known| known.host.as_str());
+        let effect = match record.is_some_and(|known| !known.is_at_least(0, 4)) {
+            true => "when it leads, its version empties the trash by that clock: set the clock",
+            false => "harmless to data",
+        };
         let way = if *own > right { "ahead of" } else { "behind" };
         let far = crate::units::Seconds(off / 60_000 * 60);
-        (off > CLOCK_OFF_MAX_MS).then(|| {
-            format!(
-                "node {node} ({host}) has a wrong wall clock: {far} {way} the other nodes' (harmless to data)"
-            )
+        (off > OFF_MAX_MS).then(|| {
+            format!("node {node} ({host}) has a wrong wall clock: {far} {way} the other nodes' ({effect})")
         })
     };
     clocks.iter().filter_map(problem).collect()
@@ -37,12 +36,6 @@ fn median(of: &mut [u64], own: u64) -> Option<u64> {
     of.sort_unstable();
     let (low, high) = (of.get(of.len().checked_sub(1)? / 2)?, of.get(of.len() / 2)?);
     Some(own.clamp(*low, *high))
-}
-
-/// The nodes' time, if this clock is far from it.
-pub(crate) fn corrected(own_ms: u64, stats: &BTreeMap<NodeId, NodeStats>) -> Option<u64> {
-    let mut clocks: Vec<u64> = stats.values().filter_map(|stats| stats.wall_ms).collect();
-    median(&mut clocks, own_ms).filter(|right| right.abs_diff(own_ms) > CLOCK_OFF_MAX_MS)
 }
 
 #[cfg(test)]

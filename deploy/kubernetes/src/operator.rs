@@ -282,7 +282,7 @@ impl Round<'_> {
         let issued_s: Option<i64> =
             secret.and_then(|secret| secret.annotations().get(objects::ISSUED)?.parse().ok());
         let now_s = Timestamp::now().as_second();
-        if issued_s.is_none_or(|issued_s| now_s.saturating_sub(issued_s) > TOKEN_RENEWAL_S) {
+        if issued_s.is_none_or(|issued_s| !(0..=TOKEN_RENEWAL_S).contains(&now_s.saturating_sub(issued_s))) {
             let issued: Value = self.drystone.ask(&["cluster", "token"]).await?;
             apply(&self.api.secrets, objects::token(self.cluster, &issued["token"], now_s)).await?;
         }

@@ -47,6 +47,8 @@ pub enum Asker {
     Director(u64),
     /// The steward's request.
     Steward,
+    /// One of its steps for snapshots and for what expires.
+    Retention(usize),
     /// A transaction of primaries' requests.
     PgRequests(u64),
     /// The statistics of this session.
@@ -315,8 +317,11 @@ impl ControlCore {
             self.barrier.own.read = crate::readers::to_list(&self.view.layers, self.server.open_snapshots());
             let settled = self.view.settled();
             self.view.readers.look(&self.view.layers, &self.mirror, settled, leads, now);
-            let mut requests = self.steward.plan(&self.view, &roster, leads, now);
-            requests.extend(self.steward.plan_retention(&self.view, &self.mirror, env.wall().0));
+            let requests = self.steward.plan(&self.view, &roster, leads, now);
+            let steps = self.steward.plan_retention(&self.view, &self.mirror, now, env.wall());
+            for (step, request) in steps.into_iter().enumerate() {
+                self.ask(env, Asker::Retention(step), request);
+            }
             for request in requests {
                 self.ask(env, Asker::Steward, request);
             }
@@ -412,6 +417,7 @@ impl ControlCore {
             Asker::PgRequests(batch) => self.pg_requests.on_reply(&self.view, batch, &reply),
             Asker::Scrubs => self.scrubs.on_reply(&reply, now),
             Asker::Steward => self.steward.on_reply(),
+            Asker::Retention(step) => self.steward.on_retention_reply(step, &reply),
             Asker::Barrier => self.barrier.in_flight = false,
             Asker::Marks => self.marks.on_reply(),
             Asker::NewDisk(disk) => self.new_disks.on_reply(disk, &reply, now),

@@ -19,12 +19,14 @@ mod awaited;
 mod barrier;
 mod belonging;
 pub mod claims;
+pub mod clock;
 mod config;
 mod copies;
 mod core;
 pub mod date;
 pub mod director;
 mod drive;
+pub mod expiry;
 mod feed;
 mod frames;
 #[cfg(feature = "fuzzing")]

@@ -18,6 +18,10 @@ pub enum Bug {
     AcceptedCopyWins,
     /// An administrator's command checks, and then acts whatever has happened in between.
     CheckThenAct,
+    /// The leader takes its own wall clock for the cluster's date.
+    LeaderClockTrusted,
+    /// A jump of the date counts as time that has passed.
+    ClockJumpCounts,
     /// A voter that is gone keeps its vote.
     VoteForgotten,
     /// A removed snapshot goes although clones need it.

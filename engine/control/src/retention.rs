@@ -1,13 +1,16 @@
-//! What the leader does for images by itself: it takes and removes scheduled snapshots, empties the trash, and deletes the records
+//! What the leader does for images by itself: it takes and removes scheduled snapshots, and deletes the records
 //! that no image and no clone needs. All of it follows from the map, so a new leader just goes on.
 
 use crate::admin::snapshots::{self, NewSnapshot};
-use crate::admin::{Keys, images, put};
-use crate::date::Period;
+use crate::admin::{Keys, put};
+use crate::clock::Time;
+use crate::date::{Period, date};
 use crate::mirror::Mirror;
 use crate::planted::{Bug, Planted};
+use crate::steward::Step;
 use crate::view::View;
 use placement::layers::{self, ImageOptions, Layers, Snapshot, key_of};
+use placement::{Image, key};
 use std::collections::BTreeSet;
 use wire::control::{MetaRequest, Write};
 use wire::{ImageId, Layer};
@@ -18,22 +21,25 @@ const REQUESTS_MAX: usize = 32;
 const DELETED_MAX: usize = 400;
 
 /// The transactions that are due.
-pub(crate) fn plan(view: &View, mirror: &Mirror, wall_ms: u64, planted: Planted) -> Vec<MetaRequest> {
+pub(crate) fn plan(view: &View, mirror: &Mirror, time: Time, planted: Planted) -> Vec<Step> {
     let map = view.layers();
-    let mut requests: Vec<MetaRequest> = map
+    let mut requests: Vec<Step> = map
         .options
         .values()
-        .filter_map(|options| follow(view, mirror, options, wall_ms))
+        .filter_map(|options| follow(view, mirror, options, time))
         .take(REQUESTS_MAX)
         .collect();
-    requests.extend(view.readers.abandoned(view, mirror));
+    requests.extend(view.readers.abandoned(view, mirror).into_iter().map(Step::from));
     // A damaged record may be that of a clone.
     if map.images.values().all(Option::is_some) {
         let parents =
             map.all().filter_map(|layers| layers.parent).filter(|_| !planted.has(Bug::ParentCollected));
         let parents = parents.map(|parent| (parent.image, parent.layer)).collect();
         requests.extend(
-            map.all().filter_map(|layers| collect(view, mirror, layers, &parents)).take(REQUESTS_MAX),
+            map.all()
+                .filter_map(|layers| collect(view, mirror, layers, &parents))
+                .take(REQUESTS_MAX)
+                .map(Step::from),
         );
     }
     requests
@@ -76,35 +82,70 @@ fn collect(
 }
 
 /// The next step that an image's options ask for.
-fn follow(view: &View, mirror: &Mirror, options: &ImageOptions, wall_ms: u64) -> Option<MetaRequest> {
+fn follow(view: &View, mirror: &Mirror, options: &ImageOptions, time: Time) -> Option<Step> {
     let image = options.image;
     if view.is_gone(image) {
-        return Some(MetaRequest::Txn {
-            compares: Vec::new(),
-            writes: vec![Write::Delete { key: key_of(layers::OPTIONS, image) }],
-        });
+        let writes = vec![Write::Delete { key: key_of(layers::OPTIONS, image) }];
+        return Some(MetaRequest::Txn { compares: Vec::new(), writes }.into());
     }
-    if let Some(trashed) = &options.trashed {
-        trashed.expires_ms.filter(|expires_ms| *expires_ms <= wall_ms)?;
-        return images::remove(&Keys::of(mirror, &images::reads_remove(image)), image).ok();
+    if options.trashed.is_some() {
+        return None;
     }
     // The longest period first: a short one may have something to do at every look.
-    options.schedule.iter().rev().find_map(|(period_s, keep)| {
-        let period = Period { seconds: *period_s, at_s: options.at_s.unwrap_or(0) };
+    options.schedule.iter().rev().find_map(|(&seconds, &keep)| {
+        let period = Period { seconds, at_s: options.at_s.unwrap_or(0) };
         let own = view
             .layers()
             .snapshots_of(image)
             .rev()
-            .filter(|snapshot| snapshot.period_s == Some(*period_s) && !snapshot.hidden);
-        let surplus = own.clone().filter(|snapshot| !snapshot.protected).skip(*keep as usize);
+            .filter(|snapshot| snapshot.period_s == Some(seconds) && !snapshot.hidden);
+        // A date that jumps makes further snapshots. They must not push out those whose periods have not really passed.
+        let has_served = |snapshot: &&Snapshot| {
+            age_ms(snapshot, time)
+                >= period.begin_after_ms(snapshot.created_ms, keep).saturating_sub(snapshot.created_ms)
+        };
+        let surplus =
+            own.clone().filter(|snapshot| !snapshot.protected).skip(keep as usize).filter(has_served);
         if let Some(surplus) = surplus.filter(|snapshot| !view.readers.hold(mirror, snapshot)).last() {
-            let layer = surplus.lineage.layer;
-            return snapshots::remove(&Keys::of(mirror, &snapshots::reads(image, layer)), image, layer).ok();
+            return remove(mirror, surplus, keep);
         }
-        if own.take(1).any(|newest| period.begin_ms(newest.created_ms) == period.begin_ms(wall_ms)) {
+        // One that is much older than a period was taken while the date was ahead, and does not stand for this period.
+        let begin_ms = period.begin_ms(time.date_ms);
+        let mut recent = own.take_while(|snapshot| age_ms(snapshot, time) <= seconds.saturating_mul(1250));
+        if recent.any(|snapshot| period.begin_ms(snapshot.created_ms) == begin_ms) {
             return None;
         }
-        let new = [NewSnapshot { image, name: period.name(wall_ms), period_s: Some(*period_s) }];
-        Some(snapshots::create(&Keys::of(mirror, &snapshots::reads_create(&new)), &new, wall_ms).ok()?.1)
+        take(view, mirror, image, period, time)
     })
+}
+
+/// The running time since a snapshot was taken.
+fn age_ms(snapshot: &Snapshot, time: Time) -> u64 {
+    time.running_ms.saturating_sub(snapshot.running_ms.unwrap_or(snapshot.created_ms))
+}
+
+fn remove(mirror: &Mirror, snapshot: &Snapshot, keep: u32) -> Option<Step> {
+    let (image, layer) = (snapshot.image, snapshot.lineage.layer);
+    let keys = Keys::of(mirror, &snapshots::reads(image, layer));
+    let request = snapshots::remove(&keys, image, layer).ok()?;
+    let image = keys.get::<Image>(&key::image(image)).ok()??.name;
+    let (name, taken) = (&snapshot.name, date(snapshot.created_ms));
+    let expiry = format!("removed snapshot {image}@{name} of {taken}: its schedule keeps the newest {keep}");
+    Some(Step { request, expiry: Some(expiry) })
+}
+
+fn take(view: &View, mirror: &Mirror, image: ImageId, period: Period, time: Time) -> Option<Step> {
+    let mut name = period.name(time.date_ms);
+    if mirror.get(&layers::snapshot_name_key(image, &name)).is_some() {
+        name = format!("{name}-{}", view.layers().of(image)?.head.layer);
+    }
+    let new = NewSnapshot { image, name, period_s: Some(period.seconds) };
+    let keys = Keys::of(mirror, &snapshots::reads_create(std::slice::from_ref(&new)));
+    let (mut taken, mut request) = snapshots::create(&keys, &[new], time.date_ms).ok()?;
+    let snapshot = Snapshot { running_ms: Some(time.running_ms), ..taken.pop()? };
+    if let MetaRequest::Txn { writes, .. } = &mut request {
+        writes.retain(|write| !matches!(write, Write::Put { key, .. } if *key == snapshot.key()));
+        writes.push(put(snapshot.key(), &snapshot).ok()?);
+    }
+    Some(request.into())
 }

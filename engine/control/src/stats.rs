@@ -2,6 +2,7 @@
 //! (`slow_disks`). Written seldom, in bounded pieces, bound to
 //! the node's lease.
 
+use crate::clock::OFF_MAX_MS;
 use crate::config::{CLOCK_INTERVAL_MS, STATS_INTERVAL_MS, STATS_PGS_PER_KEY};
 use engine::msg::PgReport;
 use placement::{NodeStats, PgStat, Settings, SliceStat, key};
@@ -22,8 +23,8 @@ pub struct Stats {
     written: BTreeSet<u32>,
     in_flight: Option<u32>,
     next: Mono,
-    /// When the wall clock is to be told again, if nothing else is.
-    clock_due: Mono,
+    /// When the wall clock was reported last, and what it showed.
+    reported: Option<(Mono, WallMs)>,
 }
 
 impl Stats {
@@ -127,12 +128,16 @@ impl Stats {
         self.all_dirty();
     }
 
-    /// The write that is due. `wall` is told to people.
+    /// The write that is due.
     pub fn plan(&mut self, node: NodeId, session: SessionId, now: Mono, wall: WallMs) -> Option<MetaRequest> {
         if now < self.next || self.in_flight.is_some() {
             return None;
         }
-        if now >= self.clock_due {
+        let is_current = |(at, shown): (Mono, WallMs)| {
+            let passed_ms = now.since(at) / 1_000_000;
+            passed_ms < CLOCK_INTERVAL_MS && wall.0.abs_diff(shown.0) <= OFF_MAX_MS
+        };
+        if !self.reported.is_some_and(is_current) {
             self.dirty.insert(0);
         }
         let part = self.dirty.pop_first()?;
@@ -152,7 +157,7 @@ impl Stats {
             wall_ms: (part == 0).then_some(wall.0),
         };
         if part == 0 {
-            self.clock_due = now.plus_ms(CLOCK_INTERVAL_MS);
+            self.reported = Some((now, wall));
         }
         let value = serde_json::to_string(&stats).ok()?;
         // Large values less often: what they cost is their size.

@@ -1,24 +1,40 @@
 //! The steward makes up for what is gone, and finishes what a command has begun: it marks dead nodes out and returning ones in,
-//! moves votes (`admin::votes`), and takes retired disks off the map. `retention` is its part for snapshots.
+//! moves votes (`admin::votes`), and takes retired disks off the map. `retention` is its part for snapshots, and
+//! `expiry` that for the trash.
 //!
 //! Every node counts by its own clock for how long the others have been down, so a change of leader loses no time. Only the leader
 //! acts.
 
 use crate::admin::votes::{self, Roster};
 use crate::admin::{disks, nodes};
+use crate::clock::Clock;
 use crate::mirror::Mirror;
 use crate::planted::{Bug, Planted};
 use crate::view::View;
-use reactor::Mono;
+use crate::{expiry, retention};
+use reactor::{Mono, WallMs};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::NodeId;
-use wire::control::MetaRequest;
+use wire::control::{MetaReply, MetaRequest};
 
 /// Pause between two looks, in milliseconds.
 const LOOK_MS: u64 = 500;
 /// How long a new leader waits before it takes anybody for dead, unless `out_after` is shorter: without a leader nobody could
 /// register. Also how long a change of the voters waits for a new one that is down.
 const PATIENCE_S: u64 = 30;
+
+/// A transaction of `retention` or `expiry`.
+pub(crate) struct Step {
+    pub(crate) request: MetaRequest,
+    /// What it ends and why, for the log.
+    pub(crate) expiry: Option<String>,
+}
+
+impl From<MetaRequest> for Step {
+    fn from(request: MetaRequest) -> Self {
+        Self { request, expiry: None }
+    }
+}
 
 /// See the module.
 #[derive(Default)]
@@ -28,6 +44,9 @@ pub struct Steward {
     down_since: BTreeMap<NodeId, Mono>,
     leads_since: Option<Mono>,
     in_flight: usize,
+    clock: Clock,
+    /// Of the steps of the last look.
+    expiries: Vec<Option<String>>,
 }
 
 impl Steward {
@@ -46,14 +65,40 @@ impl Steward {
         self.in_flight = self.in_flight.saturating_sub(1);
     }
 
-    /// After `plan`: those that are due for snapshots and the trash.
-    pub(crate) fn plan_retention(&mut self, view: &View, mirror: &Mirror, wall_ms: u64) -> Vec<MetaRequest> {
+    /// After `plan`: those that are due for snapshots and for what expires. Each is to be followed by `on_retention_reply`.
+    pub(crate) fn plan_retention(
+        &mut self,
+        view: &View,
+        mirror: &Mirror,
+        now: Mono,
+        wall: WallMs,
+    ) -> Vec<MetaRequest> {
+        self.clock.follow(mirror, now);
         if self.leads_since.is_none() || view.holdings().are_hints() {
             return Vec::new();
         }
-        let requests = crate::retention::plan(view, mirror, wall_ms, self.planted);
-        self.in_flight += requests.len();
+        let Some(time) = self.clock.read(view, mirror, now, wall.0, self.planted) else { return Vec::new() };
+        let mut steps = Vec::new();
+        if self.clock.is_own() {
+            steps.extend(retention::plan(view, mirror, time, self.planted));
+            steps.extend(expiry::plan(view, mirror, time));
+        }
+        let stored = self.clock.store(time, now, !steps.is_empty()).map(Step::from);
+        let requests;
+        (requests, self.expiries) =
+            stored.into_iter().chain(steps).map(|step| (step.request, step.expiry)).unzip();
+        self.in_flight += self.expiries.len();
         requests
+    }
+
+    /// Logs what has expired by the request at this index.
+    pub(crate) fn on_retention_reply(&mut self, step: usize, reply: &MetaReply) {
+        self.on_reply();
+        match (self.expiries.get_mut(step).and_then(Option::take), reply) {
+            (None, _) | (_, MetaReply::CompareFailed { .. }) => {}
+            (Some(what), MetaReply::Applied { .. }) => tracing::info!(target: expiry::LOG, "{what}"),
+            (Some(what), _) => tracing::info!(target: expiry::LOG, ?reply, "may have {what}"),
+        }
     }
 
     /// The requests that are due; each is to be followed by `on_reply`.

@@ -1,6 +1,6 @@
 //! `drystone attach admit`: live migration. The destination may attach an image beside its holder, and has it with its first write.
 
-use crate::cluster::{Cluster, wall_ms};
+use crate::cluster::Cluster;
 use crate::cmd::Global;
 use crate::error::CliError;
 use crate::output;
@@ -35,8 +35,12 @@ pub fn run(global: &Global, args: &AdmitArgs) -> Result<(), CliError> {
     let image = cluster.image(&args.image)?;
     let holder = cluster.get::<Hold>(&key::hold(image.id))?.map(|(hold, _)| hold).filter(|hold| !hold.free);
     // Also without a holder: a source that has not written since its own migration holds nothing yet.
-    let successor =
-        Successor { host: host.clone(), until_ms: wall_ms() + args.minutes * 60_000, lasts_ms: None };
+    let (now, lasts_ms) = (cluster.clock()?, args.minutes * 60_000);
+    let successor = Successor {
+        host: host.clone(),
+        until_ms: now.date_ms + lasts_ms,
+        lasts_ms: now.counts_down.then_some(lasts_ms),
+    };
     let value = serde_json::to_string(&successor).map_err(|error| CliError::Json(error.to_string()))?;
     let write = Write::Put { key: key::successor(image.id), value, lease: None };
     cluster.txn(Vec::new(), vec![write])?;

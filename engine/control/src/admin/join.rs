@@ -67,8 +67,11 @@ impl std::str::FromStr for Token {
 /// What a token allows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Grant {
-    /// Until when, by the wall clock.
+    /// Until when, by the cluster's date.
     pub expires_ms: u64,
+    /// The cluster ends it after this many milliseconds, so its reader needs no clock: see `expiry`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lasts_ms: Option<u64>,
     /// How many more hosts; `None`: any number.
     pub uses_left: Option<u32>,
 }
@@ -172,7 +175,7 @@ pub fn admit(
         return Err(JoinError::OtherCluster(cluster.id).into());
     }
     let mut grant: Grant = keys.get(&new.token.key())?.ok_or(JoinError::Unknown)?;
-    if now_ms >= grant.expires_ms {
+    if grant.lasts_ms.is_none() && now_ms >= grant.expires_ms {
         return Err(JoinError::Expired.into());
     }
     let mut known: BTreeMap<NodeId, Identity> = BTreeMap::new();

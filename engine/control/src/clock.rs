@@ -1,0 +1,193 @@
+//! The cluster's time, by which things expire. It has two parts, and nothing is destroyed until both say so.
+//!
+//! The *date* is what the nodes' wall clocks agree on. One wrong clock does not move it, unless the cluster has only one node.
+//!
+//! The *running time* is counted by monotonic clocks, so no wall clock moves it. The leader stores it, the other nodes count on from
+//! what it stored, and it stands still while the cluster is down. It is never ahead of the time that has really passed.
+
+use crate::admin::{AdminError, Keys, put};
+use crate::config::CLOCK_INTERVAL_MS;
+use crate::mirror::Mirror;
+use crate::planted::{Bug, Planted};
+use crate::view::View;
+use placement::{Node, key};
+use reactor::Mono;
+use serde::{Deserialize, Serialize};
+use wire::Revision;
+use wire::control::{Compare, MetaRequest};
+
+/// Key of the [`Time`] that the leader stored last.
+pub const CLOCK: &str = "/clock";
+/// Clocks that differ by no more than this agree, in milliseconds. What nodes have reported is up to [`CLOCK_INTERVAL_MS`] old, and
+/// older while the metadata has no leader.
+pub const OFF_MAX_MS: u64 = 5 * 60_000;
+/// Nodes whose clocks are compared: each report may be 100 KiB of text.
+const COMPARED_MAX: usize = 7;
+
+/// See the module.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Time {
+    /// The date, in milliseconds since 1970.
+    pub date_ms: u64,
+    /// The running time, in milliseconds. It starts at the date, which therefore stands in for it in records that lack it.
+    pub running_ms: u64,
+}
+
+/// The part of a node's statistics that is about its clock.
+#[derive(Deserialize)]
+struct Report {
+    wall_ms: Option<u64>,
+}
+
+fn agree(one_ms: u64, other_ms: u64) -> bool {
+    one_ms.abs_diff(other_ms) <= OFF_MAX_MS
+}
+
+/// The date: the median of what the nodes report. The last known date decides between two, and holds while only one of several
+/// nodes is up. Reports are old, so the own clock or the last date is taken if it agrees.
+fn date_of(reports: &mut [u64], nodes: usize, last_ms: Option<u64>, own_ms: u64) -> u64 {
+    reports.sort_unstable();
+    let near_ms = last_ms.unwrap_or(own_ms);
+    let middle = [reports.len().saturating_sub(1) / 2, reports.len() / 2].map(|at| reports.get(at).copied());
+    let median = middle.into_iter().flatten().min_by_key(|ms| ms.abs_diff(near_ms)).unwrap_or(near_ms);
+    let agreed_ms = last_ms.filter(|_| reports.len() == 1 && nodes > 1).unwrap_or(median);
+    [own_ms, near_ms].into_iter().find(|ms| agree(*ms, agreed_ms)).unwrap_or(agreed_ms)
+}
+
+/// The cluster's time as a command sees it.
+#[derive(Clone, Copy, Debug)]
+pub struct Reading {
+    /// The date, in milliseconds since 1970.
+    pub date_ms: u64,
+    /// The same if two nodes confirm it, else the earlier of it and the command's own clock. The time left until a given date is
+    /// counted from here.
+    pub earliest_ms: u64,
+    /// Every node would end tokens and admissions by the running time.
+    pub counts_down: bool,
+}
+
+impl Reading {
+    /// What `of` needs to know.
+    pub fn reads() -> Vec<String> {
+        [CLOCK, key::NODES, key::STATS].map(str::to_owned).to_vec()
+    }
+
+    /// For a command whose wall clock shows `own_ms`.
+    pub fn of(keys: &Keys, own_ms: u64) -> Result<Self, AdminError> {
+        let (nodes, reports) = (keys.all::<Node>(key::NODES)?, keys.all::<Report>(key::STATS)?);
+        let mut reports: Vec<u64> =
+            reports.iter().filter_map(|report| report.wall_ms).take(COMPARED_MAX).collect();
+        let last_ms = keys.get::<Time>(CLOCK).ok().flatten().map(|time| time.date_ms);
+        let date_ms = date_of(&mut reports, nodes.len(), last_ms, own_ms);
+        let is_confirmed = reports.iter().filter(|ms| agree(**ms, date_ms)).count() > 1;
+        Ok(Self {
+            date_ms,
+            earliest_ms: if is_confirmed { date_ms } else { date_ms.min(own_ms) },
+            counts_down: nodes.iter().all(|node| node.is_at_least(0, 4)),
+        })
+    }
+}
+
+/// The cluster's time as a node keeps it.
+#[derive(Default)]
+pub(crate) struct Clock {
+    /// A time, and the moment from which it is counted on.
+    base: Option<(Time, Mono)>,
+    /// Of the stored time.
+    revision: Revision,
+    /// What this process asked to be stored last.
+    written: Option<Time>,
+    is_own: bool,
+    write_due: Mono,
+}
+
+impl Clock {
+    /// Takes over what another leader has stored.
+    pub(crate) fn follow(&mut self, mirror: &Mirror, now: Mono) {
+        let Some(item) = mirror.get(CLOCK) else {
+            return (self.revision, self.is_own) = (Revision(0), false);
+        };
+        if std::mem::replace(&mut self.revision, item.mod_revision) != item.mod_revision {
+            let stored = serde_json::from_str::<Time>(&item.value).ok();
+            self.is_own = stored.is_some() && stored == self.written;
+            if !self.is_own {
+                self.base = stored.map(|time| (time, now)).or(self.base);
+            }
+        }
+    }
+
+    /// Whether the stored time is this node's. Until then it must not act: another node may have counted further, and would find
+    /// what this one has dated older than it is.
+    pub(crate) fn is_own(&self) -> bool {
+        self.is_own
+    }
+
+    /// The time, for the leader; `None` until a node has reported its clock.
+    pub(crate) fn read(
+        &mut self,
+        view: &View,
+        mirror: &Mirror,
+        now: Mono,
+        own_ms: u64,
+        planted: Planted,
+    ) -> Option<Time> {
+        let report =
+            |node| serde_json::from_str::<Report>(&mirror.get(&key::stats(node))?.value).ok()?.wall_ms;
+        let mut reports: Vec<u64> =
+            view.live().keys().copied().filter_map(report).take(COMPARED_MAX).collect();
+        reports.first()?;
+        let passed_ms = self.base.map_or(0, |(_, since)| now.since(since) / 1_000_000);
+        let last_ms = self.base.map(|(time, _)| time.date_ms.saturating_add(passed_ms));
+        let date_ms = match planted.has(Bug::LeaderClockTrusted) {
+            true => own_ms,
+            false => date_of(&mut reports, view.nodes().len(), last_ms, own_ms),
+        };
+        let (base, _) = self.base.get_or_insert((Time { date_ms, running_ms: date_ms }, now));
+        base.date_ms = date_ms.saturating_sub(passed_ms);
+        let running_ms = match planted.has(Bug::ClockJumpCounts) {
+            true => date_ms,
+            false => base.running_ms.saturating_add(passed_ms),
+        };
+        Some(Time { date_ms, running_ms })
+    }
+
+    /// The transaction that stores the time, if one is due. It is whenever the leader `acts`, so that a restart does not take the
+    /// running time back behind what was dated by it.
+    pub(crate) fn store(&mut self, time: Time, now: Mono, acts: bool) -> Option<MetaRequest> {
+        if self.is_own && !acts && now < self.write_due {
+            return None;
+        }
+        (self.written, self.write_due) = (Some(time), now.plus_ms(CLOCK_INTERVAL_MS));
+        Some(MetaRequest::Txn {
+            compares: vec![Compare::ModRevision { key: CLOCK.to_owned(), revision: self.revision }],
+            writes: vec![put(CLOCK.to_owned(), &time).ok()?],
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: u64 = 1_800_000_000_000;
+    const MONTH: u64 = 30 * 86_400_000;
+
+    #[test]
+    fn one_wrong_clock_does_not_move_the_date() {
+        for wrong in [NOW - MONTH, NOW + MONTH] {
+            for own in [NOW, wrong] {
+                assert_eq!(date_of(&mut [wrong, NOW, NOW], 3, None, own), NOW);
+                assert_eq!(date_of(&mut [wrong, NOW, NOW], 3, Some(wrong), own), NOW);
+                assert_eq!(date_of(&mut [wrong, NOW], 2, Some(NOW - MONTH / 4), own), NOW);
+                assert_eq!(date_of(&mut [wrong], 2, Some(NOW), own), NOW);
+            }
+            assert_eq!(date_of(&mut [NOW], 1, Some(wrong), wrong), NOW, "an only node has the last word");
+        }
+    }
+
+    #[test]
+    fn a_clock_that_agrees_is_better_than_old_reports() {
+        assert_eq!(date_of(&mut [NOW - 50_000; 3], 3, Some(NOW - 9_000), NOW), NOW);
+        assert_eq!(date_of(&mut [NOW - 50_000; 3], 3, Some(NOW), NOW + MONTH), NOW);
+    }
+}

@@ -1,0 +1,159 @@
+//! What the leader ends when its time is over: images in the trash, join tokens, and admissions for a migration.
+//!
+//! Their records have a date and a length. When the leader first sees one, it starts a countdown of that length in running time
+//! (`clock`), so the clock of whoever wrote the record cannot shorten it. Countdowns have keys of their own, `/countdowns` and the
+//! record's key: older programs drop fields that they do not know, and an admission must keep its revision.
+
+use crate::admin::join::Grant;
+use crate::admin::{Keys, images, put};
+use crate::clock::{CLOCK, OFF_MAX_MS, Time};
+use crate::date::date;
+use crate::mirror::Mirror;
+use crate::steward::Step;
+use crate::view::View;
+use placement::layers::{OPTIONS, TRASH, key_of};
+use placement::{Successor, key};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use wire::ImageId;
+use wire::control::{Compare, KeyValue, MetaRequest, Write};
+
+/// The target of the log lines that say what has expired. Nodes print them by default.
+pub const LOG: &str = "expiry";
+const COUNTDOWNS: &str = "/countdowns";
+/// Transactions in one look.
+const REQUESTS_MAX: usize = 32;
+
+#[derive(Serialize, Deserialize)]
+struct Countdown {
+    /// The record's date: one with another date is counted down again.
+    expires_ms: u64,
+    /// The running time at which it ends.
+    ends_ms: u64,
+}
+
+enum What<'a> {
+    Trashed(ImageId, &'a str),
+    Token(Grant),
+    Admission(ImageId, String),
+}
+
+struct Expiring<'a> {
+    what: What<'a>,
+    record: &'a KeyValue,
+    expires_ms: u64,
+    lasts_ms: u64,
+}
+
+/// Everything that will expire.
+fn all<'a>(view: &'a View, mirror: &'a Mirror) -> impl Iterator<Item = Expiring<'a>> {
+    let trashed = view.layers().options.values().filter_map(|options| {
+        let trashed = options.trashed.as_ref()?;
+        let (expires_ms, record) = (trashed.expires_ms?, mirror.get(&key_of(OPTIONS, options.image))?);
+        let lasts_ms = expires_ms.saturating_sub(trashed.since_ms);
+        Some(Expiring { what: What::Trashed(options.image, &trashed.name), record, expires_ms, lasts_ms })
+    });
+    let tokens = mirror.range(key::JOIN_TOKENS).filter_map(|record| {
+        let grant: Grant = serde_json::from_str(&record.value).ok()?;
+        Some(Expiring {
+            what: What::Token(grant),
+            record,
+            expires_ms: grant.expires_ms,
+            lasts_ms: grant.lasts_ms?,
+        })
+    });
+    let admissions = mirror.range(key::HOLDS).filter_map(|record| {
+        let image = key::parse_hold(record.key.strip_suffix("/successor")?)?;
+        let Successor { host, until_ms, lasts_ms } = serde_json::from_str(&record.value).ok()?;
+        Some(Expiring {
+            what: What::Admission(image, host),
+            record,
+            expires_ms: until_ms,
+            lasts_ms: lasts_ms?,
+        })
+    });
+    trashed.chain(tokens).chain(admissions)
+}
+
+/// The transactions that are due.
+pub(crate) fn plan(view: &View, mirror: &Mirror, time: Time) -> Vec<Step> {
+    let mut unclaimed: BTreeMap<&str, &KeyValue> = mirror
+        .range(COUNTDOWNS)
+        .filter_map(|item| Some((item.key.strip_prefix(COUNTDOWNS)?, &**item)))
+        .collect();
+    let mut steps = Vec::new();
+    for one in all(view, mirror) {
+        let stored = unclaimed.remove(one.record.key.as_str());
+        let countdown = stored.and_then(|item| serde_json::from_str::<Countdown>(&item.value).ok());
+        steps.extend(match countdown.filter(|countdown| countdown.expires_ms == one.expires_ms) {
+            None => one.start(time),
+            Some(Countdown { expires_ms, ends_ms })
+                if expires_ms <= time.date_ms && ends_ms <= time.running_ms =>
+            {
+                one.end(mirror)
+            }
+            Some(_) => None,
+        });
+        if steps.len() == REQUESTS_MAX {
+            return steps;
+        }
+    }
+    let delete = |item: &KeyValue| while_unchanged(item, Write::Delete { key: item.key.clone() }).into();
+    steps.extend(unclaimed.into_values().take(REQUESTS_MAX - steps.len()).map(delete));
+    steps
+}
+
+fn while_unchanged(item: &KeyValue, write: Write) -> MetaRequest {
+    let compares = vec![Compare::ModRevision { key: item.key.clone(), revision: item.mod_revision }];
+    MetaRequest::Txn { compares, writes: vec![write] }
+}
+
+impl Expiring<'_> {
+    fn start(&self, time: Time) -> Option<Step> {
+        let countdown =
+            Countdown { expires_ms: self.expires_ms, ends_ms: time.running_ms.saturating_add(self.lasts_ms) };
+        let write = put(format!("{COUNTDOWNS}{}", self.record.key), &countdown).ok()?;
+        Some(while_unchanged(self.record, write).into())
+    }
+
+    fn end(&self, mirror: &Mirror) -> Option<Step> {
+        let key = self.record.key.clone();
+        let (request, what) = match &self.what {
+            What::Trashed(image, name) => (
+                images::remove(&Keys::of(mirror, &images::reads_remove(*image)), *image).ok()?,
+                format!("removed image {name} ({TRASH}{image}) from the trash"),
+            ),
+            // It stays, so that whoever brings it is told that it has expired.
+            What::Token(grant) => (
+                while_unchanged(
+                    self.record,
+                    put(key, &Grant { expires_ms: 0, lasts_ms: None, ..*grant }).ok()?,
+                ),
+                "ended a join token".to_owned(),
+            ),
+            What::Admission(image, host) => (
+                while_unchanged(self.record, Write::Delete { key }),
+                format!("ended the admission of host {host} to image number {image}"),
+            ),
+        };
+        let (until, seconds) = (date(self.expires_ms), self.lasts_ms / 1000);
+        Some(Step { request, expiry: Some(format!("{what}: it was to last for {seconds} s, until {until}")) })
+    }
+}
+
+/// What `trash_ends_ms` needs to know.
+pub fn reads_trash() -> Vec<String> {
+    vec![CLOCK.to_owned(), format!("{COUNTDOWNS}{OPTIONS}")]
+}
+
+/// When an image in the trash will be removed: at its date, or later by the time for which the cluster was down.
+pub fn trash_ends_ms(keys: &Keys, image: ImageId, expires_ms: u64) -> u64 {
+    let late = || {
+        let time: Time = keys.get(CLOCK).ok()??;
+        let countdown: Countdown = keys.get(&format!("{COUNTDOWNS}{}", key_of(OPTIONS, image))).ok()??;
+        let ends_ms = time.date_ms.saturating_add(countdown.ends_ms.saturating_sub(time.running_ms));
+        (countdown.expires_ms == expires_ms && ends_ms.saturating_sub(expires_ms) > OFF_MAX_MS)
+            .then_some(ends_ms)
+    };
+    late().unwrap_or(expires_ms)
+}
