@@ -117,6 +117,7 @@ sim: everything
 	$(BUILT)/sim --scenario clocks --from 5000 --seeds 12
 	$(BUILT)/sim --over-tolerance --from 5000 --seeds 60
 	$(BUILT)/sim --scenario layers --from 5000 --seeds 40
+	$(BUILT)/sim --scenario full --from 5000 --seeds 6
 	$(BUILT)/sim --planted --quick
 	$(BUILT)/sim --for $(FRESH)
 
@@ -163,6 +164,7 @@ nightly-seeds: conformance
 	$(BUILT)/sim --scenario clocks --seeds 300
 	$(BUILT)/sim --over-tolerance --for 600
 	$(BUILT)/sim --scenario layers --for 600
+	$(BUILT)/sim --scenario full --for 300
 nightly-planted: everything
 	$(BUILT)/sim --planted
 nightly-fuzz: tools-nightly

@@ -29,6 +29,18 @@ pub(crate) fn class_of(kind: OpKind) -> Option<OpClass> {
     }
 }
 
+impl Op {
+    /// A discard that deletes its object still counts as a discard.
+    #[inline]
+    pub(crate) fn counted_as(&self) -> OpKind {
+        if self.kind == OpKind::Delete && self.header.kind != FrameKind::Delete {
+            OpKind::Zero
+        } else {
+            self.kind
+        }
+    }
+}
+
 /// What becomes of an operation that arrives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Admission {

@@ -138,6 +138,7 @@ impl DataCore {
         self.shared.expire_hellos(env);
         self.forget_peers(env);
         self.shared.rest_stores(env);
+        self.shared.just_full.expire(env.now());
         self.watch_disks(env);
         self.shared.slice_stats();
         self.repeat_reports(env);

@@ -112,6 +112,9 @@ impl DataCore {
                 .into_iter()
                 .for_each(|image| self.review_layers(env, image, false));
             self.look_for_orphans(env);
+        } else if before == ImageId(0) && below != before {
+            // Empty objects were left alone until now.
+            self.look_for_orphans(env);
         }
     }
 }

@@ -8,9 +8,11 @@ use crate::hash::Table;
 use crate::msg::{CoreMsg, LayerChange, Record};
 use crate::planted::Bug;
 use crate::primary::PgEvent;
+use placement::gaps::{EmptyGaps, GAPS_KEPT, IMAGES_MAX};
 use placement::layers::{Layers, Lineage, Parent, Seen};
 use placement::tree::Tree;
 use reactor::{Env, Mono};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::layers::Referral;
 use wire::{ImageId, Layer, OBJECT_BYTES, ObjectId, Revision, Status};
@@ -220,6 +222,43 @@ impl DataCore {
         }
     }
 
+    /// See `placement::gaps`. The images with the most gaps come first.
+    fn empty_gaps(&self, env: &dyn Env) -> Vec<EmptyGaps> {
+        let settings = &self.shared.cluster_settings;
+        if !settings.images.are_confirmed() || !self.shared.lease_holds(env) {
+            return Vec::new();
+        }
+        let has_many = |record: &&Layers| {
+            record.head.gaps.len() >= GAPS_KEPT && !settings.images.was_removed(record.image)
+        };
+        let mut records: Vec<&Layers> = settings.layers.records().filter(has_many).collect();
+        records.sort_by_key(|record| (Reverse(record.head.gaps.len()), record.image));
+        let with_unused = records.into_iter().filter_map(|record| {
+            let tree = &settings.layers.of(record.image)?.tree;
+            let unused: Vec<_> = tree.unused_gaps(&record.head).take(GAPS_KEPT).collect();
+            (!unused.is_empty()).then_some((record, unused))
+        });
+        with_unused.take(IMAGES_MAX).filter_map(|(record, unused)| self.find_empty(record, unused)).collect()
+    }
+
+    /// Those of an image's unused gaps that have no object in the whole PGs that this core leads.
+    fn find_empty(&self, record: &Layers, mut gaps: Vec<(Layer, Layer)>) -> Option<EmptyGaps> {
+        let (mut found, mut slices) = (None, BTreeSet::new());
+        for (_, pg) in self.pgs.iter().filter(|(_, pg)| pg.id.pool == record.pool) {
+            if let Some((primary, update)) = pg.primary.as_deref().zip(pg.update.as_ref())
+                && primary.speaks_for_gaps(&self.shared, update, record)
+            {
+                found.get_or_insert(EmptyGaps::new(record.image, update.pool.pg_count)).add_pg(pg.id.index);
+                slices.insert(primary.at);
+            }
+        }
+        for at in slices {
+            let store = self.shared.store_ref(at).filter(|store| store.state().is_ok())?;
+            gaps.retain(|(below, above)| !store.has_objects_between(record.image, *below, *above));
+        }
+        Some(EmptyGaps { ends: gaps.into_iter().map(|(_, above)| above).collect(), ..found? })
+    }
+
     /// Tells the control core how far this one is; also once per tick.
     pub(crate) fn report_layers(&mut self, env: &mut dyn Env) {
         let revision = self.shared.cluster_settings.layers.seen;
@@ -234,6 +273,7 @@ impl DataCore {
             revision,
             compacting: self.shared.compaction_progress(),
             unusable: self.shared.cluster_settings.layers.unusable(),
+            empty_gaps: self.empty_gaps(env),
             ..Seen::default()
         }));
     }

@@ -20,6 +20,7 @@ mod config_change;
 mod core;
 mod dedup;
 mod disk_health;
+mod fullness;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz;
 mod gather;

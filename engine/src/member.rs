@@ -21,7 +21,7 @@ use crate::slab::Key;
 use placement::Settings;
 use reactor::{ConnId, Env, Frame, IoBuf, Mono};
 use store::{ListCursor, ObjectData, Presence, StoreError, digest_of};
-use wire::frame::{FLAG_BACKGROUND, FLAG_PART, FLAG_RECOVERY};
+use wire::frame::{FLAG_BACKGROUND, FLAG_FULL, FLAG_PART, FLAG_RECOVERY};
 use wire::{
     BLOCK_BYTES, BlockCrcs, Epoch, FrameKind, Header, ListEntry, LookupEntry, OBJECT_BLOCKS, ObjectId,
     OriginEntry, Status, VerifyEntry, Version,
@@ -365,7 +365,11 @@ impl DataCore {
         if let Some(slice) = self.shared.slices.get(sub.at) {
             slice.metrics.change_latency.record(now.since(sub.arrived));
         }
-        self.shared.answer_status(env, sub.conn, &sub.header, status);
+        if let Some(kind) = FrameKind::from_u8(sub.header.kind as u8 + 1) {
+            let flags = if self.shared.just_full.has(sub.header.slice) { FLAG_FULL } else { 0 };
+            let header = Header { flags, ..sub.header.reply(kind, status) };
+            self.shared.send(env, sub.conn, Frame { header, crcs: BlockCrcs::default(), payload: None });
+        }
         for (conn, header) in sub.echoes {
             self.shared.answer_status(env, conn, &header, status);
         }

@@ -9,6 +9,7 @@
 //! start, after PGs have left, and again as long as something could not be erased yet.
 //!
 //! The same pass finds the objects of removed images. Their PG is in use, so its primary deletes them on all copies.
+//! It does the same with the objects without any block that releases before 0.4.0 leave behind a discard.
 //!
 //! Erasing goes through the log like any change, a few at a time within the background's share. *Limits:* a pass looks at
 //! every slot of the slice; what cannot go yet is looked for again after 10 to 60 s.
@@ -81,7 +82,7 @@ enum Verdict {
     /// It belongs here.
     Keep,
     Erase,
-    /// It is an orphan in this PG.
+    /// It is an orphan in this PG, or empty.
     Delete(PgId),
     /// It is an orphan that may not go yet.
     Later,
@@ -215,7 +216,7 @@ impl DataCore {
             if image != image.base() && !entry.tombstone && settings.images.size_of(image.base()) > 0 {
                 settings.layers.expect(image);
             }
-            match self.orphan(slice, &pass.heard, entry) {
+            match self.orphan(pass.at, slice, &pass.heard, entry) {
                 Verdict::Keep => {}
                 Verdict::Later => pass.left = true,
                 Verdict::Ask => {
@@ -229,8 +230,13 @@ impl DataCore {
                 Verdict::Delete(pg) => {
                     // The next pass sees whether it is gone.
                     (pass.left, pass.orphans) = (true, true);
-                    if let Some(key) = self.pg_key(pg) {
-                        self.step(env, key, PgEvent::Orphan(slice, entry.object));
+                    let event = PgEvent::Orphan(slice, entry.object);
+                    if self.pg_key(pg).is_some_and(|key| self.step(env, key, event)) {
+                        pass.paused = env.now().plus_ms(ERASE_BUSY_MS);
+                        return false;
+                    }
+                    if !self.shared.rounds.deleting.is_empty() {
+                        self.orphans.retry_ms = ORPHANS_RETRY_MS;
                     }
                 }
                 Verdict::Erase => {
@@ -251,7 +257,13 @@ impl DataCore {
         true
     }
 
-    fn orphan(&self, slice: SliceId, heard: &BTreeMap<PoolId, OrphanScope>, entry: &ListEntry) -> Verdict {
+    fn orphan(
+        &self,
+        at: usize,
+        slice: SliceId,
+        heard: &BTreeMap<PoolId, OrphanScope>,
+        entry: &ListEntry,
+    ) -> Verdict {
         let object = entry.object;
         let Some(leavings) = heard.get(&object.pool) else { return Verdict::Ask };
         let (pg, may_go) = match leavings {
@@ -267,11 +279,21 @@ impl DataCore {
             Part::Member if !entry.tombstone && self.shared.is_of_removed_image(object) => {
                 Verdict::Delete(pg)
             }
+            Part::Member if !entry.tombstone && self.leads_empty(at, pg, object) => Verdict::Delete(pg),
             Part::Member => Verdict::Keep,
             Part::Leaving => Verdict::Later,
             Part::None if may_go => Verdict::Erase,
             Part::None => Verdict::Later,
         }
+    }
+
+    /// Whether an object has no block, and the slice at `at` is its primary.
+    fn leads_empty(&self, at: usize, pg: PgId, object: ObjectId) -> bool {
+        self.shared.group(at, pg).is_some_and(|group| group.empty > 0)
+            && self.shared.cluster_settings.images.are_confirmed()
+            && !self.shared.bug(Bug::EmptyObjectsStay)
+            && self.shared.store_ref(at).is_some_and(|store| store.written_mask(object) == 0)
+            && self.pg_key(pg).and_then(|key| self.primary(key)).is_some_and(|primary| primary.at == at)
     }
 
     /// Whether a slice of this core is, may be or has just been a member of a PG.

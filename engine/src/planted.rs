@@ -83,6 +83,10 @@ pub enum Bug {
     RemovalFreesNothing,
     /// A survey of a snapshot shows changes that a failover can still undo.
     SurveyShowsUnconfirmed,
+    /// A discard makes a new object of whiteouts although a copy lies on a full slice.
+    WhiteoutsIgnoreFull,
+    /// An object stays when its last block is discarded.
+    EmptyObjectsStay,
 }
 
 impl Bug {
@@ -129,6 +133,8 @@ impl Bug {
             Self::DiffMissesDiscards,
             Self::RemovalFreesNothing,
             Self::SurveyShowsUnconfirmed,
+            Self::WhiteoutsIgnoreFull,
+            Self::EmptyObjectsStay,
         ]
     }
 
@@ -175,6 +181,8 @@ impl Bug {
             Self::DiffMissesDiscards => "layers-diff-misses-discards",
             Self::RemovalFreesNothing => "layers-removal-frees-nothing",
             Self::SurveyShowsUnconfirmed => "layers-survey-shows-unconfirmed",
+            Self::WhiteoutsIgnoreFull => "full-whiteouts-admitted",
+            Self::EmptyObjectsStay => "full-empty-objects-stay",
         }
     }
 }

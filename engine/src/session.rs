@@ -261,7 +261,7 @@ impl Shared {
             self.share.spend(now, header.payload_len.into());
         }
         let status = if status == Status::Inherited { Status::Ok } else { status };
-        if let Some(class) = class_of(op.kind) {
+        if let Some(class) = class_of(op.counted_as()) {
             self.metrics.op(class).done(status, bytes, op.arrived, now);
             if class == OpClass::Read
                 && status == Status::Ok

@@ -7,6 +7,7 @@ use crate::config::{
     SCRUB_PARALLEL, SLICES_MAX,
 };
 use crate::core::{Life, TOKEN_TIMER};
+use crate::fullness::JustFull;
 use crate::gather::Gather;
 use crate::hash::Table;
 use crate::holds::Holds;
@@ -43,6 +44,7 @@ pub(crate) struct Shared {
     pub(crate) lease_until: Mono,
     pub(crate) life: Life,
     pub(crate) cluster_settings: ClusterSettings,
+    pub(crate) just_full: JustFull,
     pub(crate) slices: Vec<SliceState>,
     pub(crate) conns: Table<ConnId, Conn>,
     pub(crate) sessions: Sessions,
@@ -98,6 +100,7 @@ impl Shared {
             lease_until: Mono(0),
             life: Life::Running,
             cluster_settings: ClusterSettings::default(),
+            just_full: JustFull::default(),
             slices: slices.map(|(at, slice)| SliceState::new(at, slice, &config.metrics)).collect(),
             conns: Table::default(),
             sessions: Sessions::default(),

@@ -295,6 +295,7 @@ impl DataCore {
                 store.flush(env);
                 slice.has_backlog = store.has_backlog();
             }
+            self.shared.measure_slice(at, || env.now());
             any |= self.drain_store(env, at);
         }
         any

@@ -31,7 +31,7 @@ pub const TRASH: &str = "trash/";
 
 /// Snapshots of one image: hourly ones for five years.
 pub const SNAPSHOTS_MAX: u32 = 50_000;
-/// Gaps of one lineage. A rollback adds one to those of its snapshot.
+/// Gaps of one lineage. A rollback adds one to those of its snapshot, and drops empty ones (`crate::gaps`).
 pub const GAPS_MAX: usize = 1_000;
 /// Ancestors of a clone. Each may cost a read a round trip.
 pub const ANCESTORS_MAX: usize = 64;
@@ -294,4 +294,7 @@ pub struct Seen {
     /// The scheduled and temporary snapshots that its clients have open.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub read: BTreeSet<(ImageId, Layer)>,
+    /// For some of the images with many gaps, those that are empty in the PGs that it leads.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub empty_gaps: Vec<crate::gaps::EmptyGaps>,
 }

@@ -9,12 +9,14 @@
 //! - `fair`: how many PGs each slice should hold.
 //! - `layers`: the records of snapshots and clones; `tree`: who reads which of their blocks.
 //! - `trouble`: the records of lost blocks, and of background work that stands still.
+//! - `gaps`: when the layers that a rollback has cut out can be forgotten.
 //! - `hold`: who has an image for itself.
 //! - `users`: who has an image open, as the nodes say.
 //! - `primary`: which member of each PG comes first, so that slices and cores serve alike.
 
 mod assign;
 mod fair;
+pub mod gaps;
 mod hold;
 pub mod layers;
 pub mod map;

@@ -4,7 +4,7 @@
 //! whose branches are ranges of numbers. Stacks are given with their highest layer first.
 
 use crate::layers::Lineage;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::layers::{Level, blocks};
 use wire::{Layer, OBJECT_BLOCKS};
 
@@ -104,6 +104,19 @@ impl Tree {
         top
     }
 
+    /// The gaps of a view, lowest first, in which no view has its top and no branch begins or forks off.
+    pub fn unused_gaps(&self, view: &Lineage) -> impl Iterator<Item = (Layer, Layer)> {
+        let ends: BTreeSet<Layer> =
+            self.branches.keys().flat_map(|(first, below)| [*first, *below]).collect();
+        view.gaps.iter().copied().filter(move |(below, above)| {
+            let highest = ends
+                .range(..*above)
+                .next_back()
+                .max(self.views.range(..*above).next_back().map(|view| view.0));
+            highest <= Some(below)
+        })
+    }
+
     /// Calls `each` with every object of a stack and its readers. Returns the blocks that some view finds in no layer.
     pub fn walk(&self, stack: &[Level], mut each: impl FnMut(Level, &Readers)) -> u32 {
         let mut branches = self.branches.keys().rev().peekable();
@@ -145,9 +158,17 @@ impl Tree {
             0 => None,
             _ => Some(Compaction::Trim(level.layer, garbage)),
         };
-        let (mut trimmed, mut moved) = (None, None);
+        let (mut trimmed, mut needless, mut moved) = (None, None, None);
         self.walk(stack, |level, readers| {
             trimmed = trim(level, level.present & !readers.wanted).or(trimmed);
+            // All views that have a layer have the same ones beneath it.
+            if let Some(block) = blocks(level.present & !level.data & readers.wanted).next()
+                && let Some(view) = self.view(readers.sole[block])
+            {
+                let lower = stack.iter().skip(stack.partition_point(|other| other.layer >= level.layer));
+                needless =
+                    trim(level, needless_whiteouts(view, level, lower.copied(), inherits)).or(needless);
+            }
             if let Some(twin) = readers.twin.filter(|_| !inherits || level.layer != Layer::BASE) {
                 let (from, to) = if twin.data.count_ones() <= level.data.count_ones() {
                     (twin, level)
@@ -157,13 +178,20 @@ impl Tree {
                 moved = Some(Compaction::Move { from: from.layer, to: to.layer });
             }
         });
-        let mut beneath = if inherits { u32::MAX } else { 0 };
-        let hides_nothing = |level: &Level| {
-            beneath |= level.data;
-            trim(*level, level.present & !beneath)
-        };
-        trimmed.or_else(|| stack.iter().rev().find_map(hides_nothing)).or(moved)
+        trimmed.or(needless).or(moved)
     }
+}
+
+/// The whiteouts of an object without which a view that has it reads zeroes all the same. `lower` is the stack beneath it.
+pub fn needless_whiteouts(
+    view: &Lineage,
+    level: Level,
+    lower: impl IntoIterator<Item = Level>,
+    inherits: bool,
+) -> u32 {
+    let whiteouts = level.present & !level.data;
+    let beneath = flattened(view, lower, whiteouts);
+    (if inherits { beneath.present } else { whiteouts }) & !beneath.data
 }
 
 /// Where a view finds the `wanted` blocks: the objects of a stack, each cut down to the blocks that are read from it.

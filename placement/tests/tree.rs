@@ -1,11 +1,12 @@
 //! The tree of layers against a model in which every view has a full copy of its blocks.
 
+use placement::gaps::EmptyGaps;
 use placement::layers::Lineage;
 use placement::tree::{Compaction, Tree, difference};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
-use wire::Layer;
 use wire::layers::{Level, blocks};
+use wire::{ImageId, Layer};
 
 /// Which write each block is from; 0 is zeroes.
 type Blocks = BTreeMap<usize, usize>;
@@ -28,6 +29,27 @@ proptest! {
     }
 }
 
+/// Of these of four PGs.
+fn report(ends: BTreeSet<Layer>, pgs: std::ops::Range<u32>) -> EmptyGaps {
+    let mut report = EmptyGaps { ends, ..EmptyGaps::new(ImageId(1), 4) };
+    pgs.for_each(|pg| report.add_pg(pg));
+    report
+}
+
+#[test]
+fn a_gap_goes_only_when_each_pg_has_reported_it_once() {
+    let head = Lineage { layer: Layer(4), gaps: vec![(Layer(0), Layer(2)), (Layer(2), Layer(4))] };
+    let left = |reports: &[EmptyGaps]| {
+        let mut lineage = head.clone();
+        lineage.drop_empty_gaps(&head, reports.iter());
+        lineage.gaps.len()
+    };
+    let both = |pgs| report([Layer(2), Layer(4)].into(), pgs);
+    assert_eq!(left(&[both(0..1), both(1..4)]), 0);
+    assert_eq!(left(&[both(0..1), report([Layer(2)].into(), 1..4)]), 1);
+    assert_eq!([left(&[]), left(&[both(0..3)]), left(&[both(0..2), both(1..3)])], [2; 3]);
+}
+
 fn run(steps: &[(u8, u32)]) {
     let (mut tree, mut stored) = (Tree::default(), BTreeMap::<Layer, Blocks>::new());
     // The head comes first.
@@ -47,8 +69,16 @@ fn run(steps: &[(u8, u32)]) {
             6 if chosen > 0 => assert!(tree.remove(views.remove(chosen).0.layer)),
             _ => {
                 if *what == 7 && chosen > 0 {
+                    // All is compacted, so unused gaps are empty. Nodes may report any of them.
+                    let before = views[0].0.clone();
+                    let ends = tree
+                        .unused_gaps(&before)
+                        .map(|(_, end)| end)
+                        .filter(|end| draw >> (end.0 % 6) & 1 == 1);
+                    let report = report(ends.collect(), 0..4);
                     tree.remove(head);
                     views[0] = views[chosen].clone();
+                    views[0].0.drop_empty_gaps(&before, [&report].into_iter());
                     let gap = (views[0].0.layer, Layer(head.0 + 1));
                     views[0].0.gaps.push(gap);
                 } else {
@@ -89,6 +119,11 @@ fn check(tree: &Tree, stored: &BTreeMap<Layer, Blocks>, views: &[(Lineage, Block
         assert_eq!(difference(head, view, &stack, false), differs);
     }
     tree.walk(&stack, |level, readers| {
+        for block in blocks(level.present & !level.data) {
+            let view = tree.view(readers.sole[block]).unwrap();
+            let mut below = stored.range(..level.layer).rev().filter(|(layer, _)| view.has(**layer));
+            assert!(below.find_map(|(_, blocks)| blocks.get(&block)) > Some(&0), "a whiteout hides data");
+        }
         for block in blocks(level.data) {
             let mut reading =
                 views.iter().filter(|(_, has)| has.get(&block) == stored[&level.layer].get(&block));

@@ -160,7 +160,7 @@ impl Options {
     /// Whether the images may need more space than one node surely has.
     pub fn may_fill_up(&self) -> bool {
         let data = self.image_bytes * self.images as u64;
-        data * 2 > self.slice_bytes
+        data * 2 > self.slice_bytes && self.layers.is_none()
     }
 
     /// The same with another share of RDMA.

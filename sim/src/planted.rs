@@ -78,6 +78,7 @@ fn focus_of(bug: Planted) -> Focus {
             Engine::ScrubWithoutHold => Focus::Breaks,
             Engine::EraseReturned => Focus::Moves,
             Engine::IgnoreHolds => Focus::Holders,
+            Engine::WhiteoutsIgnoreFull | Engine::EmptyObjectsStay => Focus::None,
             Engine::MergeWithoutHold => Focus::Sectors,
             Engine::BelieveRestarted => Focus::Lying,
             Engine::UndoneWithoutStamp | Engine::PurgeAtOnce | Engine::LeaveOriginsBehind => Focus::Past,
@@ -176,6 +177,7 @@ pub fn cases() -> Vec<Case> {
         bug,
         scenario: match bug {
             _ if name.starts_with(LAYERS) => Scenario::Layers,
+            _ if name.starts_with("full-") => Scenario::Full,
             Planted::Consensus(_) => Scenario::Meta,
             Planted::Control(Control::LeaderClockTrusted | Control::ClockJumpCounts) => Scenario::Clocks,
             Planted::Control(Control::CheckThenAct | Control::VoteForgotten) => Scenario::Year,

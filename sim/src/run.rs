@@ -27,11 +27,13 @@ pub enum Scenario {
     Clocks,
     /// A whole cluster under a changing tree of snapshots and clones.
     Layers,
+    /// The same on disks that fill up.
+    Full,
 }
 
 impl Scenario {
     /// Every one.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Cluster,
         Self::Store,
         Self::Beyond,
@@ -40,6 +42,7 @@ impl Scenario {
         Self::Year,
         Self::Clocks,
         Self::Layers,
+        Self::Full,
     ];
 
     fn of_word(word: &str) -> Option<Self> {
@@ -143,6 +146,7 @@ fn options_of(seed: u64, scenario: Scenario, how: How) -> Options {
         Scenario::Beyond => Options::draw_beyond(seed),
         Scenario::Year => return Options::draw_year(seed).with(how.flavour),
         Scenario::Clocks => return Options::draw_clocks(seed).with(how.flavour),
+        Scenario::Full => return Options::draw(seed).with_full_pool().with(how.flavour),
         Scenario::Apps => Options::draw_apps(seed),
         Scenario::Meta => Options::draw_meta_for(seed, how.focus),
         _ => Options::draw_for(seed, how.focus),
@@ -181,6 +185,7 @@ pub fn run(seed: u64, how: How) -> Outcome {
         | Scenario::Meta
         | Scenario::Clocks
         | Scenario::Year
+        | Scenario::Full
         | Scenario::Layers => {
             let options = options_of(seed, scenario, how);
             let world = if scenario == Scenario::Meta { meta::run } else { world::run };

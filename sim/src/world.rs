@@ -197,6 +197,7 @@ impl World {
         if self.cluster.options.clocks {
             self.live_with_wrong_clocks()?;
         }
+        self.fill_pool()?;
         while self.cluster.universe.now < end {
             self.step()?;
         }

@@ -214,6 +214,8 @@ pub const FLAG_PART: u8 = 16;
 pub const FLAG_LAYERS: u8 = 32;
 /// `Write`, `Zero`: the client has followed a referral. A write is made only while its block is still inherited.
 pub const FLAG_OVER_PARENT: u8 = 64;
+/// A member's answer to a change: its slice has reached the threshold `full`.
+pub const FLAG_FULL: u8 = 128;
 
 impl Header {
     /// A header of `kind` with everything else zero.

@@ -10,6 +10,7 @@
 use crate::feed::Feed;
 use crate::view::View;
 use engine::CoreMsg;
+use placement::gaps::EmptyGaps;
 use placement::key;
 use placement::layers::{Seen, seen_key};
 use reactor::Mono;
@@ -75,6 +76,7 @@ impl Barrier {
     fn sum_up(&mut self) {
         self.own.revision = self.cores.iter().map(|core| core.revision).min().unwrap_or(self.told);
         self.own.unusable = self.cores.iter().flat_map(|core| &core.unusable).copied().collect();
+        self.own.empty_gaps = EmptyGaps::join(self.cores.iter().flat_map(|core| &core.empty_gaps));
         self.own.compacting.clear();
         for (image, reached) in self.cores.iter().flat_map(|core| &core.compacting) {
             let slowest = self.own.compacting.entry(*image).or_insert(*reached);

@@ -16,6 +16,7 @@ use crate::slab::Key;
 use crate::slices::SliceLife;
 use reactor::{Frame, IoBuf};
 use store::{Presence, StoreError, digest_of};
+use wire::crc::ZERO_BLOCK_CRC;
 use wire::frame::{FLAG_RECOVERY, FLAG_RESENT};
 use wire::{FrameKind, Header, Layer, ObjectId, Status, Version};
 
@@ -161,14 +162,22 @@ impl Primary {
         }
     }
 
+    /// Whether zeroing these blocks leaves an object of the base layer without any.
+    fn empties(cx: &Context, object: ObjectId, mask: u32) -> bool {
+        object.layer() == Layer::BASE
+            && cx.store_ref().is_some_and(|store| store.written_mask(object) & !mask == 0)
+            && !cx.bug(Bug::EmptyObjectsStay)
+    }
+
     pub(super) fn start_change(&mut self, cx: &mut Context, key: Key, obj_key: Key) {
         let (Some(op), Some(obj)) = (cx.shared.ops.get(key), cx.shared.objs.get(obj_key)) else { return };
-        let (kind, object, presence) = (op.kind, op.object(), obj.presence);
+        let (mut kind, object, presence) = (op.kind, op.object(), obj.presence);
         if let Some(status) = cx.shared.refusal(op) {
             return self.fail(cx, key, status);
         }
+        let empties = kind == OpKind::Zero && Self::empties(cx, object, op.mask);
         let mut members = self.all_members();
-        if !op.replaces() && !cx.bug(Bug::AcceptOutOfOrderSubwrite) {
+        if !op.replaces() && !empties && !cx.bug(Bug::AcceptOutOfOrderSubwrite) {
             members &= !self.lacking(object);
         }
         if kind == OpKind::Decide {
@@ -188,22 +197,30 @@ impl Primary {
             let status = if cx.lease_holds() { Status::Ok } else { Status::NotActive };
             return self.fail(cx, key, status);
         }
-        if self.is_full_for(cx, kind, &op.header, op.mask) {
+        if self.is_full_for(cx, kind, object, op.mask) {
             return self.fail(cx, key, Status::NoSpace);
+        }
+        let makes_whiteouts = object.layer() != Layer::BASE
+            && (kind == OpKind::Zero || op.crcs.as_slice().first() == Some(&ZERO_BLOCK_CRC));
+        // A decision names the highest counter that was met.
+        let met = if kind == OpKind::Decide { op.header.version.counter } else { 0 };
+        if empties && let Some(op) = cx.shared.ops.get_mut(key) {
+            (kind, op.kind, op.mask) = (OpKind::Delete, OpKind::Delete, u32::MAX);
         }
         let version = match (kind, presence) {
             (OpKind::Purge, Presence::Tombstone(version)) => version,
             (OpKind::Purge, _) => return self.fail(cx, key, Status::NotFound),
             _ => {
                 let had = presence.version().map_or(0, |version| version.counter);
-                // A decision names the highest counter that was met.
-                let met = if kind == OpKind::Decide { op.header.version.counter } else { 0 };
                 Version { epoch: self.epoch, counter: had.max(met) + 1 }
             }
         };
         if let Err(error) = self.store_change(cx, key, version) {
             let status = if error == StoreError::NotOpen { Status::NotActive } else { error.status() };
             return self.fail(cx, key, status);
+        }
+        if makes_whiteouts {
+            Self::compact_if_empty(cx, object);
         }
         self.seq += 1;
         let Some(op) = cx.shared.ops.get_mut(key) else { return };

@@ -5,6 +5,7 @@ use crate::msg::CoreMsg;
 use crate::op::{Exclusive, HOLD, LOCAL, Op, OpKind};
 use crate::planted::Bug;
 use crate::slab::Key;
+use wire::frame::FLAG_FULL;
 use wire::{Header, Status};
 
 impl Primary {
@@ -22,6 +23,8 @@ impl Primary {
         let Some(index) = self.member_index(header.slice) else { return };
         match header.status {
             Status::Ok => {
+                let is_full = header.flags & FLAG_FULL != 0;
+                cx.shared.just_full.note(header.slice, is_full, || cx.env.now());
                 let whole = replaces || cx.bug(Bug::AcceptOutOfOrderSubwrite);
                 if whole
                     && let Some(member) = self.members.get_mut(index)

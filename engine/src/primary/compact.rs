@@ -5,14 +5,14 @@
 
 use super::fetch::State;
 use super::{Context, Primary};
-use crate::compaction::Progress;
+use crate::compaction::{PAUSE_MAX_MS, Progress};
 use crate::config::RECOVERY_COST_BYTES;
 use crate::core::ticket;
 use crate::gather::stamp_of;
 use crate::op::{Exclusive, OpKind};
 use crate::planted::Bug;
 use crate::slab::Key;
-use placement::tree::Compaction;
+use placement::tree::{Compaction, needless_whiteouts};
 use wire::frame::{FLAG_PART, FLAG_RECOVERY};
 use wire::layers::Level;
 use wire::{BLOCK_BYTES, FrameKind, Header, Layer, ObjectId};
@@ -47,6 +47,21 @@ impl Primary {
         }
     }
 
+    /// Asks for a pass if an object of the head has no data and hides nothing. Unlike in the base layer, the discard cannot
+    /// delete it: what it hides depends on other objects, which may be changing.
+    pub(super) fn compact_if_empty(cx: &mut Context, object: ObjectId) {
+        let is_empty = || {
+            let layered = cx.shared.cluster_settings.layers.of(object.image)?;
+            let mut stack = cx.store_ref()?.stack(object);
+            let level = stack.next().filter(|level| level.data == 0)?;
+            let inherits = layered.parent_at(object).is_some();
+            Some(needless_whiteouts(layered.view(None).ok()?, level, stack, inherits) == level.present)
+        };
+        if is_empty() == Some(true) && !cx.bug(Bug::EmptyObjectsStay) {
+            cx.shared.compactor.want(object.image.base(), cx.env.now().plus_ms(PAUSE_MAX_MS));
+        }
+    }
+
     fn next_compaction(&mut self, cx: &mut Context, key: Key, object: ObjectId) -> Option<Progress> {
         let progress = std::mem::take(&mut cx.shared.compactor.jobs.get_mut(key)?.progress);
         let layered = cx
@@ -71,6 +86,16 @@ impl Primary {
                 layered.parent_at(object).is_some() && !cx.bug(Bug::WhiteoutsOfCloneDropped),
             ),
         };
+        if let Some(Compaction::Move { from, to }) = step
+            && self.is_full_for(
+                cx,
+                OpKind::Write,
+                object.in_layer(to),
+                cx.store_ref()?.data_mask(object.in_layer(from)),
+            )
+        {
+            return None;
+        }
         match (step, progress) {
             (None, _) => return Some(Progress::Done),
             (Some(Compaction::Delete(layer)), _) => self.own_change(
@@ -105,15 +130,10 @@ impl Primary {
                 cx.shared.metrics.compacted_bytes.add(u64::from(read.mask.count_ones()) * BLOCK_BYTES as u64);
                 return stamp(cx).map(Progress::Copied);
             }
-            (Some(Compaction::Move { from, to }), _) => {
-                let (source, target) = (
-                    object.in_layer(from),
-                    Header { object: object.in_layer(to), ..Header::new(FrameKind::Write, 0) },
-                );
+            (Some(Compaction::Move { from, .. }), _) => {
+                let source = object.in_layer(from);
                 let data = cx.store_ref()?.data_mask(source);
-                if self.is_full_for(cx, OpKind::Write, &target, data)
-                    || self.damage.lost_since(source).is_some()
-                {
+                if self.damage.lost_since(source).is_some() {
                     return None;
                 }
                 cx.store().ok()?.read_object(key.tagged(ticket::COMPACT), source).ok()?;

@@ -8,11 +8,12 @@ use super::{Context, Link, Primary};
 use crate::compaction::PAUSE_MAX_MS;
 use crate::gather::Gathered;
 use crate::layers::Layered;
+use crate::msg::PgUpdate;
 use crate::op::{Obj, Op, OpKind, Stage};
 use crate::planted::Bug;
 use crate::shared::Shared;
 use crate::slab::Key;
-use placement::layers::Lineage;
+use placement::layers::{Layers, Lineage};
 use placement::tree::{flattened, sources};
 use wire::frame::{FLAG_BACKGROUND, FLAG_LAYERS, FLAG_OVER_PARENT, FLAG_RESENT};
 use wire::layers::{Level, Referral};
@@ -252,6 +253,18 @@ impl Primary {
         self.awaited() == 0 && (!may_be_undone || shared.bug(Bug::SurveyShowsUnconfirmed))
     }
 
+    /// Whether every copy has durably deleted what this one has of the layers that rollbacks have cut out of an image.
+    pub(crate) fn speaks_for_gaps(&self, shared: &Shared, update: &PgUpdate, record: &Layers) -> bool {
+        let is_in_gap = |op: &Op| {
+            let object = op.object();
+            op.is_in_flight() && object.image.base() == record.image && !record.head.has(object.layer())
+        };
+        self.serves()
+            && self.is_whole(update)
+            && self.awaited() == 0
+            && self.ops.select(&shared.ops, is_in_gap).is_empty()
+    }
+
     /// Ends an operation that has changed nothing.
     pub(super) fn gathered(&mut self, cx: &mut Context, key: Key, gathered: Gathered) {
         match gathered {
@@ -270,7 +283,7 @@ impl Primary {
         std::mem::take(&mut self.paused).into_iter().for_each(|key| self.route(cx, key, Key::NONE));
     }
 
-    /// Once per tick: seals members (`sealed`), and takes up compaction where the last primary may have left it.
+    /// Once per tick: seals members (`sealed`), and takes up the garbage that the last primary may have left.
     pub(super) fn tend_layers(&mut self, cx: &mut Context) {
         self.resume(cx);
         if !self.serves() || !cx.lease_holds() || self.awaited() > 0 {
@@ -278,6 +291,7 @@ impl Primary {
         }
         let table = &cx.shared.cluster_settings.layers;
         if !std::mem::replace(&mut self.swept, true) {
+            cx.shared.rounds.orphan_returned |= self.held(cx).is_some_and(|group| group.empty > 0);
             for record in table.records().filter(|record| record.pool == self.id.pool) {
                 cx.shared.compactor.want(record.image, cx.env.now());
             }

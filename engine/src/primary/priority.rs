@@ -5,18 +5,20 @@
 //! the background; changes of clients still recover the objects that they touch.
 //!
 //! A member refuses pushes of the background above `backfillfull` by itself, as it knows best what it has, and the primary
-//! reports `toofull` and tries again every second. Above `full` a slice's node says so in `/live/N`; every core knows all
-//! full slices, and a primary refuses writes that would take more space while one of its copies lies on one, before any copy
-//! has taken them: otherwise a full member would have to leave the in-sync set. *Limit:* the news takes a second or two. A
-//! member that fills up meanwhile does leave that set, and lacks objects that it has no room for. A write that needs it there
+//! reports `toofull` and tries again every second. While one of its copies lies on a slice above `full` (`fullness`), a primary
+//! refuses changes that need new blocks or a new record, before any copy has taken them: otherwise a full member would have to
+//! leave the in-sync set. *Limit:* changes in flight must fit between `full` and the reserve. If they do not, the member
+//! does leave that set, and lacks objects that it has no room for. A write that needs it there
 //! fails, also one that is under way; reads go on. Deletions go to such a member as to any other. Zeroing leaves it out,
 //! whatever the pool's minimum: recovery then brings it an object that needs no more room than what it has of it, and so a
 //! full pool empties. *Limit:* until then what was zeroed is on as few copies as the rest of its object.
 
 use super::{Context, Phase, Primary};
 use crate::op::OpKind;
+use crate::planted::Bug;
 use crate::slab::Key;
-use wire::{Header, Status};
+use store::Presence;
+use wire::{ObjectId, Status};
 
 /// How much a PG needs what it recovers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -49,15 +51,16 @@ impl Primary {
         }
     }
 
-    /// Whether a client's write would take more space while one of the copies lies on a full slice.
-    pub(super) fn is_full_for(&self, cx: &Context, kind: OpKind, header: &Header, mask: u32) -> bool {
-        let full = &cx.shared.cluster_settings.full;
-        if full.is_empty() || kind != OpKind::Write {
-            return false;
-        }
-        let concerned = full.contains(&self.slice) || self.members.iter().any(|m| full.contains(&m.slice));
-        let written = cx.store_ref().map_or(u32::MAX, |s| s.data_mask(header.object));
-        concerned && mask & !written != 0
+    /// Whether a change needs new blocks or a new record while one of the copies lies on a full slice.
+    pub(super) fn is_full_for(&self, cx: &Context, kind: OpKind, object: ObjectId, mask: u32) -> bool {
+        let copies = self.members.iter().map(|member| member.slice).chain([self.slice]);
+        cx.shared.is_any_full(copies)
+            && cx.store_ref().is_some_and(|store| match kind {
+                OpKind::Write => mask & !store.data_mask(object) != 0,
+                // Whiteouts take no block, but their object takes a record.
+                OpKind::Zero => store.lookup(object) == Presence::Absent && !cx.bug(Bug::WhiteoutsIgnoreFull),
+                _ => false,
+            })
     }
 
     /// Whether a change may leave out these members because it gives space back, and they have no room for its object.

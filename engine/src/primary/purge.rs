@@ -5,41 +5,53 @@
 //! An object made again begins to count at one. So tombstones are purged only under a later epoch than their own: what comes
 //! behind them has the higher version, and wins over one that a disk brings back.
 //!
-//! *Limit:* a slice that has written no checkpoint since the delete is not known for an older copy.
+//! A new epoch pauses the PG for a moment and ends its scrub. Discards leave tombstones all the time, so one is asked for only
+//! between scrubs, and only when the tombstones are many or have waited for long.
 
 use super::{Context, Link, Phase, Primary};
 use crate::config::ERASE_COST_BYTES;
-use crate::msg::CoreMsg;
+use crate::msg::{CoreMsg, PgUpdate};
 use crate::op::{Op, OpKind};
 use crate::planted::Bug;
 use std::ops::Bound;
+use store::Group;
 use wire::{FrameKind, Header, ObjectId, SliceId};
 
 /// Tombstones looked at in one turn of a PG: those of objects in use are passed over.
 const LOOK_AT: usize = 16;
+/// Tombstones are many when a PG has at most this many objects for each.
+const OBJECTS_PER_TOMBSTONE: u64 = 8;
+/// Fewer get their new epoch after this many times `TOMBSTONES_S`: an hour.
+const FEW_WAIT_TIMES: u32 = 24;
 
 impl Primary {
     /// Whether every member that placement wants acts, is in sync and lacks nothing.
-    fn is_whole(&self, cx: &Context) -> bool {
+    pub(super) fn is_whole(&self, update: &PgUpdate) -> bool {
         self.phase == Phase::Active
-            && cx.update.record.is_whole(cx.update.pool.copies)
+            && update.record.is_whole(update.pool.copies)
             && self.members.iter().all(|member| member.link == Link::Up && member.is_complete())
     }
 
     /// Whether every copy of a PG has had its tombstones for long enough.
     fn may_purge(&self, cx: &Context) -> bool {
-        self.is_whole(cx) && (self.whole_ticks > cx.shared.config.tombstones_s || cx.bug(Bug::PurgeAtOnce))
+        self.is_whole(cx.update)
+            && (self.whole_ticks > cx.shared.config.tombstones_s || cx.bug(Bug::PurgeAtOnce))
     }
 
     /// Counts for how long a PG has been whole under its epoch, once per tick. What is left when all older tombstones are
     /// purged waits for another epoch.
     pub(super) fn count_whole(&mut self, cx: &mut Context) {
         let (whole, idle, after) =
-            (self.is_whole(cx), cx.shared.rounds.purges == 0, cx.shared.config.tombstones_s);
+            (self.is_whole(cx.update), cx.shared.rounds.purges == 0, cx.shared.config.tombstones_s);
         self.whole_ticks = if whole { self.whole_ticks.saturating_add(1) } else { 0 };
         let looked_through = self.whole_ticks > after.saturating_add(1) && !self.in_purging && idle;
         let (pg, epoch, slice) = (self.id, self.epoch, self.slice);
-        if looked_through && self.held(cx).is_some_and(|group| !group.tombstones.is_empty()) {
+        let waited = self.whole_ticks > after.saturating_mul(FEW_WAIT_TIMES);
+        let is_worth_it = |group: &Group| match group.tombstones.len() as u64 {
+            0 => false,
+            tombstones => waited || tombstones * OBJECTS_PER_TOMBSTONE >= group.objects,
+        };
+        if looked_through && self.scrubs.is_empty() && self.held(cx).is_some_and(is_worth_it) {
             cx.tell(CoreMsg::Renew { pg, epoch, slice, above: epoch });
         }
     }
@@ -93,7 +105,8 @@ impl Primary {
         }
     }
 
-    /// Starts the deletion of an orphan, if this slice is its primary and nothing else is under way on it.
+    /// Starts the deletion of an orphan or an empty object, if this slice is its primary and nothing else is under way on it.
+    /// Asks for another turn if the store is busy.
     pub(super) fn delete_orphan(&mut self, cx: &mut Context, slice: SliceId, object: ObjectId) {
         if slice != self.slice || self.find(cx, object).is_some() || !cx.lease_holds() {
             return;
@@ -105,6 +118,8 @@ impl Primary {
         let op = self.ops.insert(&mut cx.shared.ops, op);
         if self.may_start(cx, op, obj, true) {
             self.launch(cx, op, obj);
+            let serves = cx.store_ref().is_some_and(|store| store.state().is_ok());
+            cx.outcome.again = serves && cx.shared.ops.get(op).is_none();
         } else {
             self.ops.discard(&mut cx.shared.ops, op);
         }

@@ -213,3 +213,17 @@ fn a_write_behind_a_background_recovery_that_is_refused_brings_its_object() {
     assert_eq!(c.status(write), Status::Ok);
     assert!(c.equal(&[0, 1]));
 }
+
+/// No control core lists full slices here.
+#[test]
+fn the_primary_hears_from_a_member_that_it_is_full_before_it_has_to_refuse() {
+    let (mut c, conn) = second_copy_full(8);
+    c.put(conn, 3, 0, 2);
+    let write = c.write(conn, 3, 1, 2);
+    assert_eq!(c.status(write), Status::NoSpace);
+    assert_eq!(c.get(conn, 3, 1), 0);
+    assert!(c.reported(0, PgState::Clean) && c.presence(0, 3) == c.presence(1, 3));
+    relieve(&mut c, 1, 100);
+    c.pass(4_000);
+    c.put(conn, 3, 1, 2);
+}

@@ -2,10 +2,11 @@
 
 use super::cluster::*;
 use crate::CoreMsg;
-use crate::msg::{ImageEnd, LayerChange, Record};
+use crate::msg::{ImageEnd, LayerChange, OrphanScope, Record};
 use crate::planted::{Bug, Planted};
 use placement::layers::{Layers, Lineage, Parent};
 use reactor::ConnId;
+use store::Presence;
 use wire::frame::FLAG_LAYERS;
 use wire::layers::Question;
 use wire::{BLOCK_BYTES, FrameKind, Header, ImageId, Layer, Revision, SliceId, Status};
@@ -237,4 +238,77 @@ fn an_older_client_is_refused_a_clone_also_one_that_the_primary_has_not_heard_of
             c.request(conn, Header { object, blocks: 1, flags, ..Header::new(FrameKind::Read, 0) }, None);
         assert_eq!(c.status(read), status);
     }
+}
+
+fn discard(c: &mut Cluster, conn: ConnId, index: u64, block: u32, blocks: u16) -> Status {
+    let request = c.zero(conn, index, block, blocks);
+    c.status(request)
+}
+
+fn await_nothing(c: &mut Cluster, object: wire::ObjectId) {
+    let lookup = |c: &Cluster, node| c.nodes[&node].core.shared.store_ref(0).unwrap().lookup(object);
+    c.wait("no trace of the object", |c| (0..3).all(|node| lookup(c, node) == Presence::Absent));
+}
+
+#[test]
+fn an_object_goes_with_its_last_block_and_can_be_made_again() {
+    let (mut c, conn) = written();
+    (0..3).for_each(|block| assert_eq!(discard(&mut c, conn, 0, block, 1), Status::Ok));
+    assert_eq!(stack(&c), [(0, 0b1000)]);
+    // The second meets a tombstone that is still in flight.
+    for request in [c.zero(conn, 0, 3, 1), c.zero(conn, 0, 9, 1)] {
+        assert_eq!(c.status(request), Status::Ok);
+    }
+    let Presence::Tombstone(deleted) = c.presence(2, 0) else { panic!("{:?}", c.presence(2, 0)) };
+    await_nothing(&mut c, object(0));
+    c.put(conn, 0, 1, 5);
+    assert!(c.presence(2, 0).version() > Some(deleted));
+    assert_eq!([1, 3].map(|block| c.get(conn, 0, block)), [5, 0]);
+}
+
+#[test]
+fn whiteouts_stay_only_where_they_hide_something() {
+    let (mut c, conn) = overwritten();
+    c.put(conn, 1, 0, 2);
+    (0..2).for_each(|index| assert_eq!(discard(&mut c, conn, index, 0, 1), Status::Ok));
+    await_nothing(&mut c, object(1).in_layer(Layer(1)));
+    assert_eq!(stack(&c), [(1, 0), (0, 0b1111)]);
+}
+
+#[test]
+fn a_full_slice_refuses_only_discards_that_need_a_record() {
+    let (mut c, conn) = written();
+    c.put(conn, 1, 0, 1);
+    tell_layers(&mut c, 20, &snapshot());
+    settle(&mut c, 20);
+    c.put(conn, 0, 0, 2);
+    tell_all(&mut c, || CoreMsg::Full { slices: [slice(2)].into() });
+    assert_eq!(
+        [0, 1, 2].map(|index| discard(&mut c, conn, index, 0, 32)),
+        [Status::Ok, Status::NoSpace, Status::Ok]
+    );
+    assert_eq!([0, 1].map(|index| c.get(conn, index, 0)), [0, 1]);
+}
+
+#[test]
+fn empty_objects_that_an_earlier_release_left_are_deleted() {
+    let mut c = Cluster::new(1);
+    (0..3).for_each(|node| c.fill(node, 1..40));
+    tell_all(&mut c, || CoreMsg::AllImages { below: ImageId(1) });
+    c.record.epoch = wire::Epoch(1);
+    c.decide(0, &[0, 1, 2], &[0, 1, 2]);
+    c.wait_state(0, crate::PgState::Clean);
+    let conn = c.dial(0, 1);
+    tell_all(&mut c, || CoreMsg::Image {
+        image: IMAGE,
+        end: Some(ImageEnd { size_bytes: 1 << 30, revision: Revision(10) }),
+    });
+    c.put(conn, 7, 0, 1);
+    for _ in 0..10 {
+        c.pass(500);
+        let leavings = OrphanScope::Of { pg_count: 1, settled: Default::default() };
+        c.tell(0, CoreMsg::Leavings { slice: slice(0), pool: PG.pool, leavings });
+    }
+    (1..40).filter(|index| *index != 7).for_each(|index| await_nothing(&mut c, object(index)));
+    assert_eq!(c.get(conn, 7, 0), 1);
 }

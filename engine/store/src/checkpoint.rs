@@ -3,7 +3,8 @@
 //! At a commit boundary the active overlay becomes the frozen one; when its commits are durable, the pages
 //! it touches are merged and written to new places, then the nodes above them, then (after a flush) the
 //! superblock's two copies, one after the other. Only then are the old pages, the old nodes and the log
-//! blocks free. A cut at any point leaves the former checkpoint and a longer log.
+//! blocks free. A cut at any point leaves the former checkpoint and a longer log. A page without objects is not
+//! written, nor is a level 0 node without pages.
 //!
 //! The pages hold exactly the state at the checkpoint's last commit, not a newer one: what follows may
 //! never become durable. Work is done in bounded pieces, driven by the completions of its own writes.
@@ -15,7 +16,7 @@ use crate::alloc::Run;
 use crate::generation;
 use crate::overlay::Overlay;
 use crate::page::{
-    BlockRef, NODE_ENTRIES, SLOTS_PER_PAGE, SlotMut, SlotState, seal_node, seal_page, set_node_entry,
+    BlockRef, NODE_ENTRIES, SLOTS_PER_PAGE, Slot, SlotMut, SlotState, seal_node, seal_page, set_node_entry,
     tree_shape,
 };
 use crate::planted::Bug;
@@ -40,6 +41,12 @@ const CHANGES_PER_PAGE: u64 = 5;
 const CHANGES_MIN: u64 = 4096;
 /// Changed blocks per changed object, at most, before a checkpoint starts: full-object writes change 32.
 const ENTRIES_PER_OBJECT: u64 = 4;
+/// Calls of `rest`, one a second, for which a deletion or a purge waits for a checkpoint at most. Only a checkpoint frees slots
+/// and pages. It also raises the generation, so that a copy of the slice from before a deletion is known to be older by the
+/// time that the tombstone is purged.
+const REMOVAL_RESTS_MAX: u32 = 30;
+/// The part of `checkpoint_need` that is there even with nothing to write.
+const NEED_AT_REST: u64 = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
@@ -118,17 +125,26 @@ impl Checkpoint {
     }
 }
 
+fn has_no_objects(page: &[u8]) -> bool {
+    (0..SLOTS_PER_PAGE).all(|i| Slot::of(page, i).state() == Some(SlotState::Free))
+}
+
 impl SliceStore {
     /// Blocks that checkpointing one overlay may take before it gives any back.
     fn need_of(&self, overlay: &Overlay) -> u64 {
         let pages = u64::from(overlay.page_count());
         let (maps, tops) = tree_shape(self.table.len());
-        pages + pages.min(maps as u64) + pages.min(tops as u64) + 2
+        pages + pages.min(maps as u64) + pages.min(tops as u64) + NEED_AT_REST
     }
 
     pub(crate) fn checkpoint_need(&self) -> u64 {
         let frozen = if self.checkpoint.is_idle() { 0 } else { self.need_of(&self.frozen) };
         self.need_of(&self.active) + frozen
+    }
+
+    /// The part of `checkpoint_need` that ends with the checkpoints.
+    pub(crate) fn passing_need(&self) -> u64 {
+        self.checkpoint_need() - NEED_AT_REST
     }
 
     fn changes_limit(&self) -> u64 {
@@ -166,7 +182,8 @@ impl SliceStore {
         let log = self.active.log_blocks.len() as u64;
         let due = self.active.objects() as u64 >= limit
             || self.active.entries() as u64 >= limit * ENTRIES_PER_OBJECT
-            || log >= self.log_limit();
+            || log >= self.log_limit()
+            || self.active.removal_rests >= REMOVAL_RESTS_MAX;
         let debt = log + u64::from(self.active.page_count()) + self.active.unsettled;
         let recycle = self.is_short_of_space() && debt >= self.reserve() / 8;
         let asked = self.log.want_space && log + self.active.unsettled > 0;
@@ -260,6 +277,11 @@ impl SliceStore {
         let (mut start, mut spare) = (0, Run::default());
         for (i, (page, frame)) in batch.iter().enumerate() {
             let Some(frame) = *frame else { continue };
+            let Some(crc) = self.merge_page(*page, frame) else { return self.fail(StoreError::Damaged) };
+            if self.cache.frame(frame).is_some_and(has_no_objects) {
+                self.move_page(*page, BlockRef::default());
+                continue;
+            }
             if spare.len == 0 {
                 self.write_batch(env, start, &mut writes);
                 match self.space.take((batch.len() - i) as u64) {
@@ -268,19 +290,30 @@ impl SliceStore {
                 }
                 start = spare.start;
             }
-            let Some(crc) = self.merge_page(*page, frame) else { return self.fail(StoreError::Damaged) };
-            let old = self.table.get(*page);
-            if old.addr != 0 {
-                self.checkpoint.old.push(old.addr);
-            }
-            self.table.set(*page, BlockRef { addr: spare.start, crc });
-            self.checkpoint.mark(0, *page as usize / NODE_ENTRIES);
+            self.move_page(*page, BlockRef { addr: spare.start, crc });
             spare = Run { start: spare.start + 1, len: spare.len - 1 };
             writes.extend(self.cache.handle(frame));
         }
         self.write_batch(env, start, &mut writes);
         self.recycle(writes);
+        self.space.release_run(spare);
         self.checkpoint.batch = batch;
+        if self.checkpoint.writes == 0 {
+            // Only a completion starts the next batch.
+            let Some(buf) = Self::buffer(env, BLOCK_BYTES) else { return self.fail(StoreError::NoSpace) };
+            self.checkpoint.writes += 1;
+            self.submit(env, OpKind::Checkpoint, DiskOp::Read { offset: self.byte_of(0), buf });
+        }
+    }
+
+    /// Gives a page its new place, or none.
+    fn move_page(&mut self, page: u32, to: BlockRef) {
+        let old = self.table.get(page);
+        if old.addr != 0 {
+            self.checkpoint.old.push(old.addr);
+        }
+        self.table.set(page, to);
+        self.checkpoint.mark(0, page as usize / NODE_ENTRIES);
     }
 
     fn write_batch(&mut self, env: &mut dyn Env, start: u64, bufs: &mut Vec<IoBuf>) {
@@ -344,6 +377,10 @@ impl SliceStore {
             };
             let Some(node) = node else { break };
             self.checkpoint.cursor = node + 1;
+            if level == 0 && (0..NODE_ENTRIES).all(|i| self.table.child(0, node as usize, i).addr == 0) {
+                self.move_node(0, node, BlockRef::default());
+                continue;
+            }
             let Some(run) = self.space.take(1) else { return self.fail(StoreError::NoSpace) };
             let Some(buf) = self.build_node(env, level, node, run.start) else {
                 return self.fail(StoreError::NoSpace);
@@ -375,15 +412,19 @@ impl SliceStore {
             set_node_entry(bytes, i, self.table.child(level, node as usize, i));
         }
         let crc = seal_node(bytes, self.geometry.slice, level, u64::from(node), self.checkpoint.commit);
-        let at = self.table.node_mut(level, node as usize)?;
-        let old = std::mem::replace(at, BlockRef { addr, crc });
+        self.move_node(level, node, BlockRef { addr, crc }).and(Some(buf))
+    }
+
+    /// Gives a node its new place, or none.
+    fn move_node(&mut self, level: u8, node: u32, to: BlockRef) -> Option<()> {
+        let old = std::mem::replace(self.table.node_mut(level, node as usize)?, to);
         if old.addr != 0 {
             self.checkpoint.old.push(old.addr);
         }
         if level == 0 {
             self.checkpoint.mark(1, node as usize / NODE_ENTRIES);
         }
-        Some(buf)
+        Some(())
     }
 
     /// A write of pages or nodes has ended.

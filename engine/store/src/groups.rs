@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use wire::{Epoch, ObjectId, PoolId};
+use wire::{Epoch, Layer, ObjectId, PoolId};
 
 use crate::index::mix;
 use crate::since::{NOTE_BYTES, Notes, Touched};
@@ -42,6 +42,8 @@ pub struct Group {
     pub objects: u64,
     /// Their blocks of data.
     pub blocks: u64,
+    /// Those of the base layer that have no block. Releases before 0.4.0 leave them behind a discard.
+    pub empty: u64,
     /// Objects that were deleted and not purged yet.
     pub tombstones: BTreeSet<ObjectId>,
     /// The highest epoch in any version counted here.
@@ -56,6 +58,7 @@ impl Group {
             digests: [0; DIGEST_BUCKETS],
             objects: 0,
             blocks: 0,
+            empty: 0,
             tombstones: BTreeSet::new(),
             stamped: Epoch(0),
             notes: Notes::new(),
@@ -65,6 +68,10 @@ impl Group {
     fn change(&mut self, object: ObjectId, before: Presence, after: Presence, [had, has]: [u32; 2]) {
         if had != has {
             self.blocks = (self.blocks + u64::from(has.count_ones())).saturating_sub(had.count_ones().into());
+        }
+        if (had == 0 || has == 0) && object.layer() == Layer::BASE {
+            let is_empty = |presence, data| u64::from(data == 0 && matches!(presence, Presence::Live(_)));
+            self.empty = (self.empty + is_empty(after, has)).saturating_sub(is_empty(before, had));
         }
         if let Some(digest) = self.digests.get_mut(bucket_of(object)) {
             *digest ^= digest_of(object, before) ^ digest_of(object, after);

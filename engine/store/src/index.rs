@@ -4,18 +4,22 @@
 //! growing one moves some thousand entries and not millions: 14,336 in a slice whose objects have one block each,
 //! about a millisecond. (pool, image) pairs are interned: their number
 //! is small against that of objects.
+//!
+//! A new object takes the lowest free slot, which keeps pages dense. A chunk of free slots takes no memory.
 
 use hashbrown::HashTable;
 use wire::{Epoch, ImageId, ObjectId, PoolId, Version};
 
 use crate::page::SlotState;
-use crate::seg::Seg;
+use crate::seg::{CHUNK, Seg};
 use crate::types::Presence;
 
 /// Objects per hash table when the slice is fully written: 79 % of the 1024 buckets that hold up to 896,
 /// three standard deviations below their limit.
 const OBJECTS_PER_SHARD: u64 = 809;
-/// End of the free list.
+/// A hash table shrinks when it takes more bytes than this for each object; a full one takes about 6.
+const SHARD_BYTES_PER_OBJECT_MAX: usize = 48;
+/// End of a list of slots.
 const NIL: u32 = u32::MAX;
 const STATE_SHIFT: u32 = 30;
 const IMAGE_MASK: u32 = (1 << STATE_SHIFT) - 1;
@@ -31,7 +35,7 @@ struct Meta {
     mask: u32,
     index: u64,
     epoch: u64,
-    /// Free and purged slots: the next one in their list.
+    /// Purged slots: the next one in their list.
     counter: u64,
 }
 
@@ -46,24 +50,59 @@ struct Image {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SlotList {
     head: u32,
-    tail: u32,
 }
 
 impl Default for SlotList {
     fn default() -> Self {
-        Self { head: NIL, tail: NIL }
+        Self { head: NIL }
+    }
+}
+
+/// The free slots, one bit each.
+#[derive(Default)]
+struct FreeSlots {
+    words: Vec<u64>,
+    /// No word before this one has a free slot.
+    first: usize,
+}
+
+impl FreeSlots {
+    const WORDS_PER_CHUNK: usize = CHUNK / 64;
+
+    fn take_lowest(&mut self) -> Option<u32> {
+        self.first += self.words.get(self.first..)?.iter().take_while(|word| **word == 0).count();
+        let word = self.words.get_mut(self.first)?;
+        let bit = word.trailing_zeros();
+        *word &= *word - 1;
+        Some(self.first as u32 * 64 + bit)
+    }
+
+    /// Returns whether all slots of its chunk are free now.
+    fn add(&mut self, slot: u32) -> bool {
+        let at = slot as usize / 64;
+        self.words.resize(self.words.len().max(at + 1), 0);
+        self.first = self.first.min(at);
+        let Some(word) = self.words.get_mut(at) else { return false };
+        *word |= 1 << (slot % 64);
+        let is_free = |words: &[u64]| words.iter().all(|word| *word == u64::MAX);
+        *word == u64::MAX
+            && self
+                .words
+                .chunks_exact(Self::WORDS_PER_CHUNK)
+                .nth(at / Self::WORDS_PER_CHUNK)
+                .is_some_and(is_free)
     }
 }
 
 pub(crate) struct Index {
     slots: Seg<Meta>,
     shards: Vec<HashTable<u32>>,
-    /// Objects that a hash table makes room for when it gets its first.
+    /// Objects that a hash table makes room for when it gets its next one, while the pages are loaded.
     shard_room: usize,
     images: Vec<Image>,
     images_free: Vec<u32>,
     by_image: HashTable<u32>,
-    free: SlotList,
+    free: FreeSlots,
     objects: u64,
     tombstones: u64,
     data_blocks: u64,
@@ -85,6 +124,10 @@ fn hash_object(image: u32, index: u64) -> u64 {
     mix(index.wrapping_add(u64::from(image).wrapping_mul(0x9e37_79b9_7f4a_7c15)))
 }
 
+fn hash_slot(slots: &Seg<Meta>, slot: u32) -> u64 {
+    slots.get(slot as usize).map_or(0, |m| hash_object(m.image & IMAGE_MASK, m.index))
+}
+
 impl Index {
     /// For a slice of `blocks` blocks.
     pub(crate) fn new(blocks: u64) -> Self {
@@ -96,7 +139,7 @@ impl Index {
             images: Vec::new(),
             images_free: Vec::new(),
             by_image: HashTable::new(),
-            free: SlotList::default(),
+            free: FreeSlots::default(),
             objects: 0,
             tombstones: 0,
             data_blocks: 0,
@@ -120,6 +163,7 @@ impl Index {
     /// Bytes allocated.
     pub(crate) fn bytes(&self) -> usize {
         self.slots.bytes()
+            + self.free.words.capacity() * size_of::<u64>()
             + self.shards.iter().map(|s| s.allocation_size() + size_of::<HashTable<u32>>()).sum::<usize>()
             + self.images.capacity() * size_of::<Image>()
             + self.by_image.allocation_size()
@@ -234,19 +278,14 @@ impl Index {
 
     /// Takes a slot for a new object: a free one, else a new one. `None` when there can be no more.
     pub(crate) fn insert(&mut self, object: ObjectId) -> Option<u32> {
-        let slot = if self.free.head == NIL {
+        let slot = if let Some(slot) = self.free.take_lowest() {
+            self.slots.restore(slot as usize);
+            slot
+        } else {
             if self.slots.len() as u64 >= crate::page::PAGES_MAX * crate::page::SLOTS_PER_PAGE as u64 {
                 return None;
             }
             self.slots.push(Meta::default()) as u32
-        } else {
-            let slot = self.free.head;
-            let next = self.slots.get(slot as usize).map_or(u64::from(NIL), |m| m.counter);
-            self.free.head = next as u32;
-            if self.free.head == NIL {
-                self.free.tail = NIL;
-            }
-            slot
         };
         self.place(slot, object)?;
         Some(slot)
@@ -264,11 +303,9 @@ impl Index {
         let shard = self.shard_of(hash);
         let slots = &self.slots;
         if let Some(shard) = self.shards.get_mut(shard) {
-            let hash_of = |slot: &u32| {
-                slots.get(*slot as usize).map_or(0, |m| hash_object(m.image & IMAGE_MASK, m.index))
-            };
-            if self.shard_room > 0 && shard.capacity() == 0 {
-                shard.reserve(self.shard_room, hash_of);
+            let hash_of = |slot: &u32| hash_slot(slots, *slot);
+            if shard.capacity() < self.shard_room {
+                shard.reserve(self.shard_room.saturating_sub(shard.len()), hash_of);
             }
             shard.insert_unique(hash, slot, hash_of);
         }
@@ -307,18 +344,18 @@ impl Index {
         if let Some(meta) = self.slots.get_mut(slot as usize) {
             meta.image = image | PURGED << STATE_SHIFT;
             meta.mask = 0;
+            meta.counter = u64::from(std::mem::replace(&mut list.head, slot));
         }
-        self.link(slot, list);
     }
 
-    fn link(&mut self, slot: u32, list: &mut SlotList) {
-        if let Some(meta) = self.slots.get_mut(slot as usize) {
-            meta.counter = u64::from(list.head);
+    /// Gives back the memory of a hash table that most objects have left.
+    fn shrink_shard(&mut self, hash: u64) {
+        let (at, slots) = (self.shard_of(hash), &self.slots);
+        if let Some(shard) = self.shards.get_mut(at)
+            && shard.allocation_size() / SHARD_BYTES_PER_OBJECT_MAX > shard.len() + 1
+        {
+            shard.shrink_to(2 * shard.len() + 1, |slot| hash_slot(slots, *slot));
         }
-        if list.head == NIL {
-            list.tail = slot;
-        }
-        list.head = slot;
     }
 
     /// Gives up to `max` purged slots back for reuse. `true` when the list is empty.
@@ -331,12 +368,10 @@ impl Index {
             let Some(meta) = self.slots.get_mut(slot as usize) else { break };
             list.head = meta.counter as u32;
             let image = meta.image & IMAGE_MASK;
-            *meta = Meta::default();
+            let hash = hash_object(image, std::mem::take(meta).index);
+            self.shrink_shard(hash);
             self.release_image(image);
             self.add_free(slot);
-        }
-        if list.head == NIL {
-            list.tail = NIL;
         }
         list.head == NIL
     }
@@ -344,9 +379,9 @@ impl Index {
     /// Makes a slot without an identity available.
     pub(crate) fn add_free(&mut self, slot: u32) {
         self.slots.grow(slot as usize + 1);
-        let mut free = self.free;
-        self.link(slot, &mut free);
-        self.free = free;
+        if self.free.add(slot) {
+            self.slots.release(slot as usize);
+        }
     }
 
     /// About so many objects will come in one go: hash tables are made for them at once. All of them hold about the

@@ -71,6 +71,8 @@ pub(crate) struct Opening {
     level: u8,
     cursor: u32,
     outstanding: u32,
+    /// Pages that have a block.
+    pages: u32,
     /// Blocks of the log that are marked as used.
     marked: usize,
     pub(crate) report: OpenReport,
@@ -98,6 +100,7 @@ impl SliceStore {
             level: 2,
             cursor: 0,
             outstanding: 0,
+            pages: 0,
             marked: 0,
             report: OpenReport::default(),
             next: 0,
@@ -223,7 +226,6 @@ impl SliceStore {
         if pages < self.superblock.pages {
             self.pause(env, GROW);
         } else {
-            self.index.expect(self.superblock.pages * SLOTS_PER_PAGE as u32);
             self.read_window(env, o);
         }
     }
@@ -274,6 +276,7 @@ impl SliceStore {
             }
             o.cursor = 0;
             if o.level == 0 {
+                self.index.expect(o.pages * SLOTS_PER_PAGE as u32);
                 return self.load_pages(env, o);
             }
             o.level -= 1;
@@ -299,7 +302,10 @@ impl SliceStore {
                 return Err(OpenError::Damaged { block: node.addr });
             }
             match o.level {
-                0 if child < pages as usize => self.table.set(child as u32, entry),
+                0 if child < pages as usize => {
+                    self.table.set(child as u32, entry);
+                    o.pages += u32::from(entry.addr != 0);
+                }
                 0 => {}
                 level => {
                     if let Some(to) = self.table.node_mut(level - 1, child) {
@@ -457,6 +463,7 @@ impl SliceStore {
             self.pause(env, END);
             return Ok(());
         }
+        self.index.expect(0);
         self.use_block(o.next)?;
         self.log.head = Run { start: o.next, len: 1 };
         let want = (self.space.free_blocks() / 32).min(1023);

@@ -79,6 +79,10 @@ pub(crate) struct Overlay {
     pub(crate) purged: SlotList,
     /// Blocks that only the merge can release.
     pub(crate) unsettled: u64,
+    /// It holds a deletion or a purge.
+    pub(crate) has_removals: bool,
+    /// Calls of `SliceStore::rest` since the first of those.
+    pub(crate) removal_rests: u32,
 }
 
 fn hash_slot(slot: u32) -> u64 {
@@ -103,6 +107,8 @@ impl Overlay {
             log_blocks: Vec::new(),
             purged: SlotList::default(),
             unsettled: 0,
+            has_removals: false,
+            removal_rests: 0,
         }
     }
 
@@ -145,6 +151,7 @@ impl Overlay {
         self.log_blocks.clear();
         self.purged = SlotList::default();
         self.unsettled = 0;
+        (self.has_removals, self.removal_rests) = (false, 0);
     }
 
     #[inline]
@@ -201,6 +208,7 @@ impl Overlay {
         durable: u64,
         blocks: u32,
     ) -> u32 {
+        self.has_removals |= state != SlotState::Live;
         let at = match self.find(slot) {
             Some(at) => at,
             None => {

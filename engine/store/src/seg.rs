@@ -1,7 +1,7 @@
 //! A growable array in chunks: growing copies nothing and wastes at most one chunk.
 
 /// Elements in a chunk: 128 KiB of 32-byte elements, small against any slice's memory.
-const CHUNK: usize = 4096;
+pub(crate) const CHUNK: usize = 4096;
 
 /// The array. Indices are `u32`-sized by convention of its users.
 pub(crate) struct Seg<T> {
@@ -76,6 +76,20 @@ impl<T: Copy + Default> Seg<T> {
         }
     }
 
+    /// Frees the chunk that holds `at`. Its elements do not exist until `restore`.
+    pub(crate) fn release(&mut self, at: usize) {
+        if let Some(chunk) = self.chunks.get_mut(at / CHUNK) {
+            *chunk = Box::default();
+        }
+    }
+
+    /// Allocates the chunk that holds `at` again, if it was released.
+    pub(crate) fn restore(&mut self, at: usize) {
+        if let Some(chunk) = self.chunks.get_mut(at / CHUNK).filter(|chunk| chunk.is_empty()) {
+            *chunk = vec![T::default(); CHUNK].into_boxed_slice();
+        }
+    }
+
     /// Forgets the elements, keeps the memory.
     pub(crate) fn clear(&mut self) {
         self.len = 0;
@@ -83,6 +97,7 @@ impl<T: Copy + Default> Seg<T> {
 
     /// Bytes allocated.
     pub(crate) fn bytes(&self) -> usize {
-        self.chunks.len() * CHUNK * size_of::<T>() + self.chunks.capacity() * size_of::<Box<[T]>>()
+        let elements: usize = self.chunks.iter().map(|chunk| chunk.len()).sum();
+        elements * size_of::<T>() + self.chunks.capacity() * size_of::<Box<[T]>>()
     }
 }

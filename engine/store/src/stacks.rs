@@ -7,7 +7,7 @@ use crate::store::SliceStore;
 use crate::types::Presence;
 use std::collections::BTreeMap;
 use wire::layers::Level;
-use wire::{Layer, ObjectId};
+use wire::{ImageId, Layer, ObjectId};
 
 /// What an entry takes, with its share of the map.
 const ENTRY_BYTES: usize = 60;
@@ -16,6 +16,8 @@ const ENTRY_BYTES: usize = 60;
 pub(crate) struct Stacks {
     /// Of each live object the written blocks, and the whiteouts among them.
     objects: BTreeMap<ObjectId, (u32, u32)>,
+    /// How many of them each layer of an image has, if any.
+    layers: BTreeMap<(ImageId, Layer), u64>,
     /// Whiteouts in all.
     pub(crate) whiteouts: u64,
 }
@@ -30,17 +32,26 @@ impl Stacks {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.objects.len() * ENTRY_BYTES
+        (self.objects.len() + self.layers.len()) * ENTRY_BYTES
     }
 }
 
 impl SliceStore {
     /// Follows the index, after a change of an object above the base layer.
     pub(crate) fn restack(&mut self, object: ObjectId, slot: u32, whiteouts: u32) {
-        let before = match self.index.presence(slot) {
-            Presence::Live(_) => self.stacks.objects.insert(object, (self.index.mask(slot), whiteouts)),
-            _ => self.stacks.objects.remove(&object),
+        let is_live = matches!(self.index.presence(slot), Presence::Live(_));
+        let before = match is_live {
+            true => self.stacks.objects.insert(object, (self.index.mask(slot), whiteouts)),
+            false => self.stacks.objects.remove(&object),
         };
+        if is_live != before.is_some() {
+            let layer = (object.image.base(), object.layer());
+            let count = self.stacks.layers.entry(layer).or_default();
+            *count = if is_live { *count + 1 } else { count.saturating_sub(1) };
+            if *count == 0 {
+                self.stacks.layers.remove(&layer);
+            }
+        }
         self.stacks.whiteouts += u64::from(whiteouts.count_ones());
         self.stacks.whiteouts -= u64::from(before.map_or(0, |(_, whiteouts)| whiteouts.count_ones()));
     }
@@ -73,6 +84,12 @@ impl SliceStore {
     pub fn next_stack(&self, from: ObjectId) -> Option<u64> {
         let last = ObjectId { index: u64::MAX, ..from.in_layer(Layer::MAX) };
         self.stacks.objects.range(from..=last).next().map(|(object, _)| object.index)
+    }
+
+    /// Whether an image has a live object in a layer strictly between these two.
+    pub fn has_objects_between(&self, image: ImageId, below: Layer, above: Layer) -> bool {
+        let mut layers = self.stacks.layers.range(..(image, above));
+        layers.next_back().is_some_and(|(highest, _)| *highest > (image, below))
     }
 
     /// Which blocks of an object take space.

@@ -34,7 +34,7 @@ pub(crate) enum OpKind {
     Part { read: u32, at: u8, n: u8, whole: bool },
     /// A page into a frame.
     Page { frame: u32 },
-    /// A write of a checkpoint's pages or nodes.
+    /// A write of a checkpoint's pages or nodes, or the read that stands in for it when a batch has none.
     Checkpoint,
     /// The flush before a superblock.
     CheckpointFlush,
@@ -238,6 +238,7 @@ impl SliceStore {
                 self.recycle(bufs);
                 self.checkpoint_written(result);
             }
+            (OpKind::Checkpoint, _) => self.checkpoint_written(Ok(())),
             (OpKind::CheckpointFlush, _) => self.checkpoint_flushed(env, result),
             (OpKind::Super, DiskOp::Write { bufs, .. }) => {
                 self.recycle(bufs);

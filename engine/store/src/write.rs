@@ -319,6 +319,8 @@ impl SliceStore {
             RecordKind::Write | RecordKind::Replace if brings == 0 => Need::Shrink,
             RecordKind::Write | RecordKind::Replace => Need::Same,
             RecordKind::Zero if slot.is_none() => Need::Grow,
+            // A new record that frees nothing here leaves the last of the reserve to those that do.
+            RecordKind::Delete if slot.is_none() => Need::Same,
             RecordKind::Zero | RecordKind::Delete | RecordKind::Purge => Need::Shrink,
         };
         self.admit(need, data_blocks as u64)?;
@@ -457,7 +459,7 @@ impl SliceStore {
             return Ok(());
         }
         self.log.want_space = true;
-        if self.available() + self.recyclable() >= want {
+        if self.available() + self.recyclable() + self.passing_need() >= want {
             Err(StoreError::Busy)
         } else {
             Err(StoreError::NoSpace)
@@ -618,11 +620,12 @@ impl SliceStore {
         commit.pieces.push(Piece { addr, blocks, bufs });
     }
 
-    /// To be called now and then, before `flush`. When nothing is under way, the last commits are named as
+    /// To be called once a second, before `flush`. When nothing is under way, the last commits are named as
     /// durable by an empty one: otherwise their data would be verified again at the next opening, and a block
     /// of it that decays meanwhile would look like a commit that a power cut has torn.
     pub fn rest(&mut self) {
         self.checkpoint.unread.try_again();
+        self.active.removal_rests += u32::from(self.active.has_removals);
         let room = self.available() > self.checkpoint_need() + self.reserve() / 4;
         if self.life == Life::Running && self.log.is_idle() && self.log.last_data > self.log.named && room {
             self.log.want_rest = true;

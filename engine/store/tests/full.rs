@@ -231,3 +231,68 @@ fn what_was_removed_counts_as_free_before_the_checkpoint_that_frees_it() {
     assert_eq!(stats.superseded_bytes, 0);
     assert!(stats.used_bytes <= used, "{used} bytes were said, {} are used", stats.used_bytes);
 }
+
+impl Full {
+    /// Makes a change that brings no data to each of these objects of image 1, as fast as the store takes them.
+    fn each(
+        &mut self,
+        indexes: impl Iterator<Item = u64>,
+        change: impl Fn(&mut TestEnv, &mut SliceStore, ObjectId) -> Result<(), StoreError>,
+    ) {
+        for i in indexes {
+            patiently(&mut self.env, &mut self.store, |env, store| change(env, store, object(1, i))).unwrap();
+        }
+        settle(&mut self.env, &mut self.store);
+    }
+
+    /// Half a minute with nothing to do.
+    fn rest(&mut self) {
+        for _ in 0..40 {
+            self.store.rest();
+            settle(&mut self.env, &mut self.store);
+        }
+    }
+}
+
+#[test]
+fn purged_objects_give_back_their_pages_and_their_memory() {
+    const OBJECTS: u64 = 40_000;
+    let mut f = Full::new(12, 64);
+    let make = |f: &mut Full| f.each(0..OBJECTS, |env, store, o| store.delete(env, 1, o, version(1)));
+    let purge = |f: &mut Full, from: u64| {
+        f.each(from..OBJECTS, |env, store, o| store.purge(env, 1, o, version(1)));
+        f.rest();
+    };
+    let before = f.store.stats();
+    make(&mut f);
+    f.rest();
+    let most = f.store.stats();
+    assert!(most.used_bytes > OBJECTS * 336 && most.index_bytes > OBJECTS * 36, "{most:?}");
+    purge(&mut f, 1);
+    for _ in 0..2 {
+        let left = f.store.stats();
+        assert_eq!((left.objects, check_disk(&f.env).slices[0].pages), (1, 1));
+        assert!(left.used_bytes <= before.used_bytes + 4 * BLOCK_BYTES as u64, "{left:?}");
+        assert!(left.index_bytes < most.index_bytes / 3, "{} of {}", left.index_bytes, most.index_bytes);
+        f.env.power_cut();
+        f.store = open(&mut f.env, f.geometry);
+    }
+    make(&mut f);
+    f.write(object(1, OBJECTS / 2), 0, &[7]).unwrap();
+    f.rest();
+    f.sound();
+    assert_eq!(f.store.stats().objects, OBJECTS);
+    assert_eq!(read_now(&mut f.env, &mut f.store, object(1, OBJECTS / 2), 0, 1), Ok(vec![7]));
+}
+
+/// Each change is in another page and frees no block, so the next checkpoint needs more than the reserve has.
+#[test]
+fn deletes_wait_for_a_checkpoint_when_their_pages_exceed_the_reserve() {
+    const OBJECTS: u64 = 24_000;
+    let mut f = Full::new(13, 17);
+    let others = |i: u64| (1 << 20) + i;
+    f.each((0..OBJECTS).map(others), |env, store, o| store.trim(env, 1, o, version(1), 1));
+    f.fill(32);
+    f.each((0..OBJECTS).step_by(12).map(others), |env, store, o| store.delete(env, 1, o, version(2)));
+    f.sound();
+}

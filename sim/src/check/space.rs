@@ -46,11 +46,10 @@ pub fn compare(found: &SliceReport, stats: &StoreStats) -> Result<(), String> {
     ))
 }
 
-/// Whether a slice without objects has its space back: all it may keep are its superblocks, the pages of the slots
-/// that were ever used with the map above them (three levels), and the place
-/// of the next commit.
+/// Whether a slice without objects has its space back: all it may keep are its superblocks, the two upper levels of
+/// the page map, and the place of the next commit.
 pub fn is_given_back(found: &SliceReport) -> Result<(), String> {
-    let own = 2 + found.pages + found.pages / store::page::NODE_ENTRIES as u64 + 3 + 1;
+    let own = 2 + 2 + 1;
     if found.objects == 0 && found.data_blocks == 0 && found.used_blocks <= own {
         return Ok(());
     }

@@ -1,6 +1,6 @@
 //! A client process that works all over the tree. It also wipes and flattens, whether or not another one is at it.
 
-use super::model::{Claim, Model, Span};
+use super::model::{Claim, Model, Reset, Span};
 use super::operator::Operator;
 use super::{BLOCK, Mix, OBJECT, SECTOR_BLOCKS, SECTORS};
 use crate::check::history::{Did, History, OpRecord, Pending, Place, recognise};
@@ -509,10 +509,20 @@ impl TreeClient {
     fn is_excused(&self, model: &Model, Errand(id, purpose, task): &Errand, error: IoError) -> bool {
         let safe_bytes = model.images[id].safe_bytes;
         let is_doomed = |view: &Option<Layer>| view.is_some_and(|layer| model.snaps[&(*id, layer)].doomed);
+        let fills_up = self.mix.fills_up || self.mix.ballast.is_some();
+        // Only above a snapshot or a parent does a discard need a record.
+        let has_layers = || {
+            model.snaps.keys().any(|(image, _)| image == id)
+                || model.images[id].resets.iter().any(|(_, reset)| matches!(reset, Reset::To(_)))
+                || model.command.is_some()
+        };
         match (error, task) {
             (IoError::TimedOut, _) => true,
-            (IoError::NoSpace, Task::Write(..) | Task::Flatten(_)) => self.mix.fills_up,
-            (IoError::NoSpace, Task::Zero(first, _)) => self.mix.fills_up && first.unit() < BLOCK as usize,
+            (IoError::NoSpace, Task::Write(..) | Task::Flatten(_)) => fills_up,
+            (IoError::NoSpace, Task::Zero(first, _)) if first.unit() < BLOCK as usize => fills_up,
+            (IoError::NoSpace, Task::Zero(..) | Task::Truncate(_) | Task::Delete(_)) => {
+                fills_up && has_layers()
+            }
             (IoError::Device | IoError::Corrupt, _) => self.desk.tolerate.media,
             (IoError::NotFound, Task::Bitmap(_, since) | Task::Blocks(since)) if is_doomed(since) => true,
             (IoError::NotFound | IoError::ImageRemoved, _) => {

@@ -1,9 +1,11 @@
 //! A changing tree of images: snapshots, clones, rollbacks, resizes and removals while clients work.
 //!
 //! `client` does the I/O, and the first one also runs the `operator`. Both note what they did and saw in the `model`. `judge` checks
-//! the contents, `recount` the disks. None of them uses `placement::tree`, or the lineages in the metadata.
+//! the contents, `recount` the disks. None of them uses `placement::tree`, or the lineages in the metadata. `full` fills the
+//! pool beneath all that.
 
 pub(crate) mod client;
+mod full;
 mod judge;
 pub(crate) mod model;
 mod operator;
@@ -45,6 +47,8 @@ pub struct Mix {
     commands: Vec<(u32, operator::Kind)>,
     /// Now and then slices count as full with next to nothing on them.
     pub(crate) fills_up: bool,
+    /// Slices really fill up.
+    ballast: Option<full::Plan>,
 }
 
 impl Mix {
@@ -95,8 +99,8 @@ impl Options {
             (self.flags_every_ns, self.slice_bytes) = (SEC, 36 << 20);
         }
         let command_every_ns = rng.weighted((2, 100 * MS), &[(1, 30 * MS), (1, 300 * MS)]);
-        self.layers =
-            Some(Mix { windows, fills_up, command_every_ns, commands: operator::Kind::draw(&mut rng) });
+        let commands = operator::Kind::draw(&mut rng);
+        self.layers = Some(Mix { windows, fills_up, command_every_ns, commands, ballast: None });
         self
     }
 }
@@ -134,6 +138,7 @@ impl World {
                 key.cloned().or_else(|| world.stacks().first_key_value().map(|left| format!("{left:?}")));
             left.map_or(Ok(()), |left| Err(format!("every image is removed, and {left} is left")))
         })?;
+        self.judge_emptied_pool()?;
         self.pass(SEC)?;
         self.settle()?;
         self.judge_replicas(|_| true);

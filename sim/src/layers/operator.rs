@@ -143,6 +143,9 @@ impl Operator {
     /// Notes which images and snapshots there are. None may go that nobody has removed.
     fn list(&self, model: &mut Model, history: &mut History, at: u64) {
         for (key, image) in self.board.decode::<Image>(key::IMAGES) {
+            if image.name.starts_with(super::full::BALLAST) {
+                continue;
+            }
             let record = (image.clone(), self.revision_of(&key));
             let volume = model.images.entry(image.id).or_insert_with(|| Volume {
                 record: record.clone(),
@@ -162,6 +165,9 @@ impl Operator {
             let new = layers::parse_snapshot_key(key).filter(|id| !model.snaps.contains_key(id));
             let Some(id) = new else { continue };
             let Ok(record) = serde_json::from_str::<Snapshot>(&item.value) else { continue };
+            if record.name == super::full::BALLAST {
+                continue;
+            }
             let span = Span { start: model.known.1, end: None, revision: item.mod_revision, at };
             let (bytes, doomed, name) = (record.size_bytes(), record.period_s.is_some(), record.name);
             let (cells, listed) = (BTreeMap::new(), true);

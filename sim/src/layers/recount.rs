@@ -105,6 +105,14 @@ fn readers(volume: &Volume, views: &Views, stack: &[Level]) -> Result<Vec<(u64, 
         if audience.is_empty() {
             return Err("a layer of no view");
         }
+        let hides = |block: usize| {
+            let mut below = stack[..at].iter().rev().filter(|below| volume.sees(audience[0], below.layer));
+            let next = below.find(|below| below.present >> block & 1 == 1);
+            next.map_or(volume.parent.is_some(), |below| below.data >> block & 1 == 1)
+        };
+        if level.data == 0 && !blocks(level.present).any(hides) {
+            return Err("an object that has no data and hides none");
+        }
         for block in blocks(level.present) {
             let above = stack[at + 1..].iter().filter(|above| above.present >> block & 1 == 1);
             let mut readers = audience.clone();

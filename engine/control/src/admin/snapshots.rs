@@ -4,7 +4,7 @@
 
 use super::{AdminError, Draft, Keys, check_name, image_of, layers_of, ready, sizes};
 use crate::planted::Bug;
-use placement::layers::{self, ANCESTORS_MAX, GAPS_MAX, Layers, SNAPSHOTS_MAX, Snapshot, key_of};
+use placement::layers::{self, ANCESTORS_MAX, GAPS_MAX, Layers, SNAPSHOTS_MAX, Seen, Snapshot, key_of};
 use placement::{Image, Node, key, restored};
 use std::collections::BTreeSet;
 use thiserror::Error;
@@ -41,7 +41,7 @@ pub enum LayerError {
     #[error("image {0:?} has {SNAPSHOTS_MAX} snapshots, and that is the most: remove some")]
     TooManySnapshots(String),
     /// This image has no layer numbers or gaps left.
-    #[error("image {0:?} has had {max} snapshots or {GAPS_MAX} nested rollbacks: go on with a clone or a copy", max = Layer::MAX)]
+    #[error("image {0:?} has had {max} snapshots or {GAPS_MAX} nested rollbacks: remove the snapshots that those skipped and wait for `drystone status --wait-clean 600`, or go on with a clone or a copy", max = Layer::MAX)]
     Exhausted(String),
     /// This image has too many ancestors for a clone.
     #[error("image {0:?} has {ANCESTORS_MAX} ancestors, and that is the most: flatten it first")]
@@ -182,6 +182,7 @@ pub fn reads(image: ImageId, layer: Layer) -> Vec<String> {
         key_of(layers::LAYERS, image),
         layers::snapshot_key(image, layer),
         key::hold(image),
+        layers::SEEN.to_owned(),
         restored::RESTORED.to_owned(),
     ]
 }
@@ -255,6 +256,11 @@ pub fn roll_back(keys: &Keys, id: ImageId, layer: Layer) -> Result<MetaRequest, 
         return Err(LayerError::InUse(image.name).into());
     }
     let mut head = snapshot.lineage.clone();
+    let seen: Vec<Seen> = keys.all(layers::SEEN)?;
+    head.drop_empty_gaps(
+        &record.head,
+        seen.iter().flat_map(|seen| &seen.empty_gaps).filter(|gaps| gaps.image == id),
+    );
     if head.gaps.len() >= GAPS_MAX {
         return Err(LayerError::Exhausted(image.name).into());
     }
