@@ -160,8 +160,8 @@ pub enum AdminError {
     /// The connection ended after a transaction was sent: it may have been applied.
     #[error("outcome unknown: the connection ended before the answer came")]
     OutcomeUnknown,
-    /// The store's answer makes no sense (value that is not what its key says).
-    #[error("unexpected answer of the metadata store at key {key}")]
+    /// The store's answer makes no sense (value that is not what its key says). See also `is_damaged`.
+    #[error("{}", malformed(.key))]
     Malformed {
         /// The key.
         key: String,
@@ -169,6 +169,23 @@ pub enum AdminError {
     /// Too many images are open.
     #[error("too many images are open")]
     TooManyImages,
+}
+
+/// The `key` of `AdminError::Malformed` for a damaged image. Real keys begin with a slash.
+pub(crate) const DAMAGED: &str = "damaged";
+
+impl AdminError {
+    /// Whether the image cannot be opened because a restore of the metadata could not bring it back.
+    pub fn is_damaged(&self) -> bool {
+        matches!(self, Self::Malformed { key } if key == DAMAGED)
+    }
+}
+
+fn malformed(key: &str) -> String {
+    match key {
+        DAMAGED => "image is damaged: see `drystone status`".to_owned(),
+        _ => format!("unexpected answer of the metadata store at key {key}"),
+    }
 }
 
 fn older(theirs: &u8) -> &'static str {

@@ -11,8 +11,8 @@ use crate::slices::SliceLife;
 use placement::pg_of;
 use reactor::Env;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use store::{ListCursor, ListEntry};
-use wire::{Epoch, ImageId, PoolId, SliceId};
+use store::{ListCursor, ListEntry, SliceStore};
+use wire::{Epoch, ImageId, Layer, PoolId, SliceId};
 
 /// What a slice holds.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -23,12 +23,18 @@ pub struct Stock {
     pub pgs: BTreeMap<PoolId, BTreeSet<u32>>,
     /// Objects of each image, up to its last one.
     pub images: BTreeMap<(PoolId, ImageId), u64>,
+    /// The same, up to the last one that has data and no object above it: a shrink leaves whiteouts past the end.
+    pub data: BTreeMap<(PoolId, ImageId), u64>,
+    /// The highest epoch of a change of each image, in any layer.
+    pub epochs: BTreeMap<ImageId, Epoch>,
 }
 
 impl Stock {
-    fn count(&mut self, entry: &ListEntry, pools: &BTreeMap<PoolId, u32>) {
+    fn count(&mut self, store: &SliceStore, entry: &ListEntry, pools: &BTreeMap<PoolId, u32>) {
         let object = entry.object;
         self.epoch = self.epoch.max(entry.version.epoch);
+        let epoch = self.epochs.entry(object.image.base()).or_default();
+        *epoch = entry.version.epoch.max(*epoch);
         // A deletion counts, too: it may be the newest there is of its object.
         if let Some(pg_count) = pools.get(&object.pool) {
             self.pgs.entry(object.pool).or_default().insert(pg_of(object, *pg_count).index);
@@ -36,6 +42,11 @@ impl Stock {
         if !entry.tombstone {
             let objects = self.images.entry((object.pool, object.image)).or_default();
             *objects = (object.index + 1).max(*objects);
+            let top = store.stack(object.in_layer(Layer::MAX)).next();
+            if top.is_some_and(|top| top.layer == object.layer() && top.data != 0) {
+                let objects = self.data.entry((object.pool, object.image)).or_default();
+                *objects = (object.index + 1).max(*objects);
+            }
         }
     }
 }
@@ -79,7 +90,7 @@ impl DataCore {
             let mut found = std::mem::take(&mut self.shared.list_scratch);
             found.clear();
             let next = store.list(count.cursor, SCAN_SLOTS_PER_STEP as u32, |_| true, &mut found);
-            found.iter().for_each(|entry| count.stock.count(entry, &count.pools));
+            found.iter().for_each(|entry| count.stock.count(store, entry, &count.pools));
             self.shared.list_scratch = found;
             match next {
                 Some(next) => {

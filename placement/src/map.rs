@@ -344,6 +344,9 @@ pub struct Image {
     /// Its length as a disk, where that is a multiple of 512 only. `size_bytes` is this, rounded up to whole blocks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exact_bytes: Option<u64>,
+    /// A restore could not bring it back. Always together with `removing`, which keeps older clients out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damaged: Option<crate::restored::Damage>,
 }
 
 /// How much each client may do with an image. 0 is no limit.
@@ -379,6 +382,8 @@ pub enum ImageState {
     Removing,
     /// It is in the trash, and can be restored.
     Trashed,
+    /// A restore could not bring it back: it can only be removed.
+    Damaged,
 }
 
 impl Image {
@@ -392,6 +397,7 @@ impl Image {
     /// What may be done with it.
     pub fn state(&self) -> ImageState {
         match (self.removing, self.importing) {
+            _ if self.damaged.is_some() => ImageState::Damaged,
             (false, _) => ImageState::Ready,
             (true, true) => ImageState::Importing,
             (true, false) if self.name.starts_with(crate::layers::TRASH) => ImageState::Trashed,
@@ -407,6 +413,7 @@ impl std::fmt::Display for ImageState {
             Self::Importing => "importing",
             Self::Removing => "removing",
             Self::Trashed => "trashed",
+            Self::Damaged => "damaged",
         })
     }
 }

@@ -3,18 +3,20 @@
 //!
 //! | key | value | written by |
 //! |---|---|---|
-//! | `/restored` | [`Restored`] | `meta restore` / `rebuild`; the leader's node once, when every slice has been heard; gone with `meta confirm` |
-//! | `/held/SLICE` | [`Held`] | the slice's node, while its placement groups wait for that; gone with `/restored` |
+//! | `/restored` | [`Restored`] | `meta restore` / `rebuild`; a node whose disks know a newer state; the leader's node; gone with `meta confirm` |
+//! | `/held/SLICE` | [`Held`] | the slice's node, when it is up; gone with `/restored` |
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use wire::{Epoch, ImageId, NodeId, PgId, PoolId, SliceId};
+use wire::{Epoch, GroupId, ImageId, NodeId, PgId, PoolId, Revision, SliceId};
 
 /// Key of [`Restored`].
 pub const RESTORED: &str = "/restored";
 /// Prefix of [`Held`] keys.
 pub const HELD: &str = "/held/";
+/// Images in `Restored::doubts`, some 30 bytes each.
+pub const DOUBTS_MAX: usize = 500;
 
 /// Key of what a slice holds.
 pub fn held_key(slice: SliceId) -> String {
@@ -27,7 +29,7 @@ pub fn parse_held(key: &str) -> Option<SliceId> {
 }
 
 /// The metadata was restored, and nobody has confirmed it yet.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Restored {
     /// When, milliseconds since 1970; for people.
     pub at_ms: u64,
@@ -46,6 +48,133 @@ pub struct Restored {
     /// A person does not wait for these slices any more.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub without: BTreeSet<SliceId>,
+    /// The newest state that went into it. Version 0.3.0 does not say: then no other host's catalogue is taken.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<Source>,
+    /// Images that can be read, and that a person should check before confirming.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub doubts: BTreeMap<ImageId, Doubt>,
+}
+
+impl Restored {
+    /// Adds as many as there is room for.
+    pub fn add_doubts(&mut self, doubts: impl IntoIterator<Item = (ImageId, Doubt)>) {
+        let room = DOUBTS_MAX.saturating_sub(self.doubts.len());
+        self.doubts.extend(doubts.into_iter().take(room));
+    }
+}
+
+/// The newest state that went into restored metadata.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Source {
+    /// How new it is.
+    pub age: Age,
+    /// Images from this number on were created since the restore.
+    pub new_images: ImageId,
+    /// A person has named a file, which knows the pools and images below these numbers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub file: Option<Known>,
+    /// This node has written a part of a still newer state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub taking: Option<(NodeId, Age)>,
+    /// Objects above this epoch were written after an earlier restore, which had an older state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forked_above: Option<Epoch>,
+}
+
+/// A moment in the history of the metadata. No clock has a say in it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Stamp {
+    /// The metadata group, and then those that it succeeds.
+    pub groups: Vec<GroupId>,
+    /// Its revision.
+    pub revision: Revision,
+    /// A checksum of its records of pools, images and snapshots.
+    pub digest: u32,
+}
+
+impl Stamp {
+    fn succeeds(&self, other: &Self) -> bool {
+        match other.groups.first() {
+            Some(group) => self.groups.iter().skip(1).any(|former| former == group),
+            None => !self.groups.is_empty(),
+        }
+    }
+
+    /// Whether it is the later one. A group that was restored from an old state can have lower revisions than its predecessor.
+    pub fn is_after(&self, other: &Self) -> bool {
+        self.succeeds(other) || !other.succeeds(self) && self.revision > other.revision
+    }
+}
+
+/// How new a state of the metadata is. Until it is confirmed, a restored one knows no more of the past than its source did.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Age {
+    /// The last confirmed state that went into it.
+    pub basis: Stamp,
+    /// The state itself.
+    pub own: Stamp,
+}
+
+impl Age {
+    /// Whether it is to be believed rather than the other one.
+    pub fn is_newer_than(&self, other: &Self) -> bool {
+        let (ours, theirs) = (&self.basis, &other.basis);
+        match ours.digest != theirs.digest && (ours.is_after(theirs) || theirs.is_after(ours)) {
+            true => ours.is_after(theirs),
+            false => self.own.is_after(&other.own),
+        }
+    }
+}
+
+/// Why a restore could not bring an image back. It cannot be opened, and stays listed until a person removes it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Damage {
+    /// It was removed after the backup was made.
+    Erased,
+    /// It is a clone, and a snapshot that it descends from is gone.
+    NoParent,
+    /// Only objects of it were found, and they are those of a clone.
+    NoRecords,
+}
+
+impl std::fmt::Display for Damage {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Erased => "it was removed and its data erased after the metadata backup was made",
+            Self::NoParent => "it is a clone, and the restored metadata lacks its parent",
+            Self::NoRecords => "it looks like a clone, and no record says what its parent was",
+        })
+    }
+}
+
+/// Why the contents of an image may be wrong after a restore.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Doubt {
+    /// The newest state lacks records of it, so older ones are used.
+    OlderRecords,
+    /// It has layers above its recorded head, and is taken to consist of all of them.
+    UnknownLayers,
+    /// See `Source::forked_above`.
+    Forked,
+}
+
+impl std::fmt::Display for Doubt {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::OlderRecords => {
+                "their latest records are missing, so a rollback or removal may be forgotten"
+            }
+            Self::UnknownLayers => {
+                "a snapshot or rollback is not recorded, and a rollback would be undone in part"
+            }
+            Self::Forked => {
+                "they were written while the cluster ran on older metadata, and may mix two pasts"
+            }
+        })
+    }
 }
 
 /// The numbers that were next when a state was recorded.
@@ -55,6 +184,13 @@ pub struct Known {
     pub pool: PoolId,
     /// Of an image.
     pub image: ImageId,
+}
+
+impl Known {
+    /// The higher of each number.
+    pub fn max(self, other: Self) -> Self {
+        Self { pool: self.pool.max(other.pool), image: self.image.max(other.image) }
+    }
 }
 
 /// What a slice holds, as far as the restored records need to know.
@@ -72,6 +208,12 @@ pub struct Held {
     /// Images that no record knows, or that are larger here than there.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub images: Vec<HeldImage>,
+    /// Images with changes above `Source::forked_above`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub forked: BTreeSet<ImageId>,
+    /// It came after the placement groups had begun, and serving would destroy what only it may have.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub held_back: bool,
 }
 
 impl Held {
@@ -88,7 +230,7 @@ pub struct HeldImage {
     pub pool: PoolId,
     /// Its number, with its highest layer.
     pub image: ImageId,
-    /// Where its last object ends.
+    /// Where its last object ends; 0 if its record allows for that.
     pub bytes: u64,
 }
 
@@ -158,8 +300,8 @@ mod tests {
             node: NodeId(3),
             epoch: Epoch(7),
             pgs: [(PoolId(2), PgSet([1, 2].into()))].into(),
-            pools: BTreeSet::new(),
             images: vec![HeldImage { pool: PoolId(2), image: ImageId(5), bytes: 4096 }],
+            ..Held::default()
         };
         let text = serde_json::to_string(&held).unwrap();
         let expected =

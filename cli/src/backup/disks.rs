@@ -8,6 +8,7 @@ use super::Backup;
 use crate::disks::{open_as, peek, problem};
 use crate::error::CliError;
 use consensus::GROUP_KEY;
+use control::ControlStatus;
 use control::restored::{LEFT_OUT, spares, without};
 use placement::{key, layers, restored};
 use rustix::fs::OFlags;
@@ -38,6 +39,8 @@ const LEVEL: u8 = 6;
 pub fn pack(backup: &Backup) -> Vec<u8> {
     let mut part = backup.clone();
     part.keys.retain(|key, _| !ELSEWHERE.iter().any(|prefix| key.starts_with(prefix)));
+    // They tell an image whose record was destroyed by hand from one that was removed and erased.
+    part.keys.extend(backup.names_without_record().into_iter().map(|(id, name)| (name, id.to_string())));
     let whole = compress(&part);
     if whole.len() <= CATALOG_BYTES_MAX {
         return whole;
@@ -114,6 +117,14 @@ pub fn read(path: &Path) -> Result<Option<Backup>, CliError> {
     Ok(found.iter().find_map(|catalog| unpack(&catalog.contents)))
 }
 
+/// Hands a disk's newest backup to the control core, which needs it if the metadata was restored.
+pub fn offer(path: &Path, status: &ControlStatus) {
+    match read(path) {
+        Ok(found) => found.into_iter().for_each(|backup| status.offer_catalogue(backup)),
+        Err(error) => tracing::warn!(%error, "a disk's copy of the metadata cannot be read"),
+    }
+}
+
 /// Puts a packed backup on a disk, in place of the older of the two there. The disk must still be the one that is meant: the
 /// path may lead to another by now.
 pub fn write(path: &Path, disk: DiskUuid, packed: &[u8]) -> Result<(), CliError> {
@@ -163,6 +174,7 @@ pub(super) mod tests {
 
     pub fn with_images(count: u64) -> Backup {
         let mut backup = sample();
+        backup.keys.insert(key::NEXT_ID.into(), format!(r#"{{"pool":5,"image":{}}}"#, count + 1));
         for id in 1..=count {
             // Sizes and dates differ from image to image, names have a pattern: as in life.
             let (size, made) = ((id * 7919 % 4096 + 1) << 28, 1_700_000_000_000 + id * 86_413_577);
@@ -181,7 +193,7 @@ pub(super) mod tests {
     #[test]
     fn disks_remember_what_slices_do_not_say() {
         let found = unpack(&pack(&with_images(100))).unwrap();
-        assert_eq!((found.keys.len(), found.left_out), (103, 0));
+        assert_eq!((found.keys.len(), found.left_out), (104, 0));
         assert!(!found.keys.contains_key("/pg/0000000001/00000000"));
         assert_eq!(unpack(b"something else"), None);
     }

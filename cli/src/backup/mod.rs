@@ -15,5 +15,5 @@ mod rotation;
 pub use awaited::{Awaited, awaited};
 pub use control::date::date;
 pub use control::restored::{Backup, BackupError};
-pub use disks::{pack, read as read_disk, unpack, write as write_disk};
+pub use disks::{offer, pack, read as read_disk, unpack, write as write_disk};
 pub use keeper::{Keeper, kept_in, sync_dir, write_private};

@@ -13,7 +13,7 @@ use clap::Args;
 use control::restored::{LeftOut, Revived, newest_of, revive};
 use placement::restored::{RESTORED, Restored};
 use reactor::backend::DiskFile;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::OpenOptions;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -157,7 +157,7 @@ fn begin(
     output::done(
         global,
         &format!(
-            "The metadata begins anew on node {}.{aside} Next:\n\
+            "The metadata begins again on node {}.{aside} Next:\n\
              1. start this node\n\
              2. on every other host: `drystone meta set-aside --yes`, then start its node\n\
              3. `drystone status` says what is still awaited; when all images are right: `drystone meta confirm`",
@@ -191,6 +191,13 @@ fn say(config: &NodeConfig, state: &Revived, found: &Found, from: &str) -> Resul
     {
         output::line(&format!("  {count} snapshots"))?;
     }
+    let mut damaged: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for (image, why) in images.iter().filter_map(|image| Some((image, image.damaged?))) {
+        damaged.entry(why.to_string()).or_default().push(&image.name);
+    }
+    for (why, all) in damaged {
+        output::line(&format!("  WARNING: damaged, and cannot be read: {} ({why})", names(all.into_iter())))?;
+    }
     if let Some(warning) = LeftOut::warning(&state.left_out) {
         output::line(&format!("  {warning}"))?;
     }
@@ -200,7 +207,8 @@ fn say(config: &NodeConfig, state: &Revived, found: &Found, from: &str) -> Resul
         output::line(&format!("  not read: {problem}"))?;
     }
     output::line(&format!(
-        "A new metadata group begins on node {} alone, in {}; the other voters join it when they are up.",
+        "A new metadata group begins on node {} alone, in {}; the other voters join it when they are up.\n\
+         If the disks of another host know a later state, that one is taken when its node starts.",
         config.id,
         config.data_dir.display()
     ))
@@ -237,11 +245,16 @@ fn set_region_aside(config: &NodeConfig) -> Result<Option<PathBuf>, CliError> {
 fn give_back(config: &NodeConfig) -> Result<(), CliError> {
     for path in &config.disks {
         let (Some(belongs), Some(state)) = (peek(path)?.belongs, backup::read_disk(path)?) else { continue };
-        let restored =
-            state.keys.get(RESTORED).and_then(|value| serde_json::from_str::<Restored>(value).ok());
-        let before = state.group.as_ref().filter(|group| group.identity == belongs.group);
-        let before = before.and_then(|group| group.succeeds.first().copied());
-        if let (Some(group), Some(Restored { begin_above: None, .. })) = (before, restored) {
+        let Some(known) = &state.group else { continue };
+        // A group replaces the catalogue of its predecessor when its placement groups begin, and not before.
+        let before = match state.get::<Restored>(RESTORED) {
+            _ if !known.owns(belongs.group) => Some(known.identity),
+            Some(Restored { begin_above: None, .. }) if known.identity == belongs.group => {
+                known.succeeds.first().copied()
+            }
+            _ => None,
+        };
+        if let Some(group) = before {
             // Revisions of the group that is given up say nothing about the other one's.
             disks::stamp(path, &Belonging { group, revision: Revision(0), ..belongs })?;
         }

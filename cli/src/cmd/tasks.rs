@@ -123,7 +123,7 @@ pub fn run(global: &Global) -> Result<(), CliError> {
     for image in &survey.images {
         let (subject, name) = (format!("image {}", image.name), last_word(&image.name));
         match (image.state(), image.shrinking_from) {
-            (ImageState::Ready, None) | (ImageState::Trashed, _) => {}
+            (ImageState::Ready, None) | (ImageState::Trashed | ImageState::Damaged, _) => {}
             (ImageState::Ready, Some(former)) => {
                 let state = state_of(&survey, image, Job::Shrink, "what lies past the end is being erased");
                 add("shrink", subject, format!("from {}; {state}", ByteSize(former)));

@@ -91,6 +91,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, CliError> {
 
     let registry = Registry::new();
     let status = Arc::new(ControlStatus::default());
+    disks.iter().for_each(|disk| crate::backup::offer(disk.file.path(), &status));
     let mut plans = Vec::new();
     let mut loops = Vec::new();
     let mut data = Vec::new();
@@ -101,6 +102,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, CliError> {
         node: config.id,
         cores: hands.len() as u16,
         dealt: Arc::new(AtomicUsize::new(slices)),
+        status: status.clone(),
     };
     for (index, (hand, cpu)) in hands.iter().zip(cpus).enumerate() {
         let core = CoreId(index as u16);

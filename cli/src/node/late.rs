@@ -29,6 +29,8 @@ pub struct LatePlan {
     pub cores: u16,
     /// Slices dealt, since the node started.
     pub dealt: Arc<AtomicUsize>,
+    /// Gets each disk's copy of the metadata.
+    pub status: Arc<control::ControlStatus>,
 }
 
 impl LatePlan {
@@ -41,6 +43,7 @@ impl LatePlan {
         };
         let index = self.disks.add(disk.file.clone()).map_err(refused)?;
         super::disk_watch::watch(&disk, control);
+        crate::backup::offer(path, &self.status);
         let entries = &disk.superblock.slices;
         let first = self.dealt.fetch_add(entries.len(), Ordering::Relaxed);
         let mut slices: BTreeMap<CoreId, Vec<SliceConfig>> = BTreeMap::new();

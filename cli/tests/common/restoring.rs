@@ -3,7 +3,8 @@
 use super::{TestCluster, failure, pattern, said, wait_until};
 use cli::backup::{Backup, read_disk};
 use drystone::OpenMode;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::process::Command;
 
 /// Images with the seed of their bytes and their size.
@@ -78,4 +79,84 @@ pub fn revive(cluster: &TestCluster, index: usize, command: &[&str]) -> String {
     let output = offline(cluster, index, &[command, &["--yes"]].concat()).output().unwrap();
     assert!(output.status.success(), "{command:?}: {}", said(&output));
     String::from_utf8(output.stdout).unwrap()
+}
+
+/// Runs a command whose arguments have no spaces.
+pub fn run(cluster: &TestCluster, command: &str) -> String {
+    cluster.ok(&command.split(' ').collect::<Vec<_>>())
+}
+
+/// Writes into an image, and waits until the image is no longer in use.
+pub fn write(cluster: &TestCluster, name: &str, offset: usize, bytes: &[u8]) {
+    cluster.client().open(name, OpenMode::ReadWrite).unwrap().write_at(offset as u64, bytes).unwrap();
+    wait_until("the writer to be gone", || {
+        !cluster.ok(&["image", "info", name, "--no-space"]).contains("\nopen ")
+    });
+}
+
+/// Waits until the disks of these nodes know all pools, images and snapshots as they are.
+pub fn wait_for_catalogues_of(cluster: &TestCluster, nodes: Range<usize>) {
+    wait_until("the disks to know the present state", || {
+        let now = Backup::decode(&cluster.ok(&["meta", "backup", "-"])).unwrap().age().own.digest;
+        let knows = |backup: Backup| backup.age().own.digest == now;
+        cluster.fleet.nodes[nodes.clone()]
+            .iter()
+            .all(|node| read_disk(&node.disk).unwrap().is_some_and(knows))
+    });
+}
+
+/// Confirms restored metadata as soon as that is possible.
+pub fn confirm(cluster: &TestCluster) {
+    wait_until("`meta confirm` to succeed", || {
+        cluster.command(&["meta", "confirm"]).output().unwrap().status.success()
+    });
+}
+
+/// Three stopped nodes without metadata, and the bytes of all their images. The first has missed a rollback, a shrink, a clone, a
+/// rename, a removal, and an image's return from the trash.
+pub fn with_a_host_that_was_down() -> (TestCluster, BTreeMap<&'static str, Vec<u8>>) {
+    const MIB: usize = 1 << 20;
+    let mut cluster = TestCluster::start(3);
+    run(&cluster, "pool create p --copies 3 --pgs 4");
+    cluster.wait_clean();
+    for (seed, name) in (1..).zip(["a", "trashed", "shrunk", "removed"]) {
+        cluster.import(name, &pattern(seed, MIB));
+    }
+    run(&cluster, "snap create a@one");
+    write(&cluster, "a", 0, &pattern(5, MIB / 2));
+    run(&cluster, "snap create a@two");
+    run(&cluster, "trash move trashed");
+    wait_for_catalogues_of(&cluster, 0..3);
+    cluster.fleet.stop(0).unwrap();
+
+    for command in [
+        "trash restore trashed",
+        "snap rollback a@one",
+        "image clone a@one clone",
+        "image resize shrunk --size 256KiB --shrink",
+        "image rename shrunk small",
+        "image rm removed",
+    ] {
+        run(&cluster, command);
+    }
+    write(&cluster, "a", 3 * MIB / 4, &pattern(6, MIB / 4));
+    write(&cluster, "clone", 0, &pattern(7, MIB / 4));
+    let expected = ["a", "clone", "small", "trashed"].map(|name| (name, cluster.export(name))).into();
+    wait_for_catalogues_of(&cluster, 1..3);
+    for index in 1..3 {
+        cluster.fleet.stop(index).unwrap();
+    }
+    (0..3).for_each(|index| lose_metadata(&cluster, index));
+    (cluster, expected)
+}
+
+/// There are just these images, with just these bytes.
+pub fn assert_images(cluster: &TestCluster, expected: &BTreeMap<&str, Vec<u8>>) {
+    let listed: Vec<serde_json::Value> =
+        serde_json::from_str(&run(cluster, "image ls --all --json")).unwrap();
+    let names: BTreeSet<&str> = listed.iter().map(|image| image["name"].as_str().unwrap()).collect();
+    assert_eq!(names, expected.keys().copied().collect());
+    for (name, bytes) in expected {
+        assert!(cluster.export(name) == *bytes, "image {name} has other contents or another size");
+    }
 }

@@ -195,3 +195,43 @@ fn two_hosts_that_both_begin_anew_are_brought_together_again() {
     cluster.wait_clean();
     compare(&cluster, &contents);
 }
+
+#[test]
+fn a_late_host_that_knows_more_is_kept_and_a_second_rebuild_takes_its_state() {
+    let (mut cluster, expected) = with_a_host_that_was_down();
+    revive(&cluster, 0, &["rebuild"]);
+    cluster.start_node(0);
+    wait_until("nodes 2 and 3 to be awaited", || {
+        run(&cluster, "status").contains("until nodes 2 (host2), 3 (host3) have")
+    });
+    run(&cluster, "meta confirm --without-missing");
+    wait_until("the placement groups to begin", || {
+        run(&cluster, "meta get /restored").contains("begin_above")
+    });
+    (1..3).for_each(|index| cluster.start_node(index));
+    let late = "nodes 2 (host2), 3 (host3) came up after the cluster had gone on without them";
+    wait_until("the late nodes to be named", || run(&cluster, "status").contains(late));
+    assert!(cluster.fails(&["meta", "confirm"]).contains(late));
+
+    wait_for_catalogues_of(&cluster, 0..1);
+    lose_everything(&mut cluster);
+    revive(&cluster, 0, &["rebuild"]);
+    cluster.fleet.start_all().unwrap();
+    confirm(&cluster);
+    assert_images(&cluster, &expected);
+}
+
+#[test]
+fn a_restore_on_top_of_an_unfinished_rebuild_still_takes_the_newest_state() {
+    let (mut cluster, expected) = with_a_host_that_was_down();
+    revive(&cluster, 0, &["rebuild"]);
+    cluster.start_node(0);
+    let file = backup(&cluster, "stale.json");
+    cluster.fleet.stop(0).unwrap();
+    revive(&cluster, 0, &["restore", file.to_str().unwrap()]);
+    cluster.fleet.start_all().unwrap();
+    confirm(&cluster);
+    assert!(run(&cluster, "status").contains("image removed is damaged"));
+    run(&cluster, "image rm removed");
+    assert_images(&cluster, &expected);
+}

@@ -115,6 +115,7 @@ impl FakeCluster {
             limits: Default::default(),
             shrinking_from: None,
             exact_bytes: None,
+            damaged: None,
         };
         let pool = Pool {
             id: POOL,

@@ -389,6 +389,7 @@ fn new_image(
         limits: Limits::default(),
         shrinking_from: None,
         exact_bytes,
+        damaged: None,
     };
     let compares = vec![
         keys.unchanged(key::NEXT_ID.to_owned()),
@@ -437,6 +438,7 @@ fn ready(image: Image) -> Result<Image, AdminError> {
         ImageState::Importing => Err(AdminError::Importing { name: image.name }),
         ImageState::Removing => Err(AdminError::Removing { kind: "image", name: image.name }),
         ImageState::Trashed => Err(snapshots::LayerError::Trashed(image.name).into()),
+        ImageState::Damaged => Err(snapshots::LayerError::Damaged(image.name).into()),
     }
 }
 

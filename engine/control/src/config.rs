@@ -294,6 +294,8 @@ pub struct StatusInner {
     pub wanted_disks: Vec<(u64, String)>,
     /// The metadata, to be kept outside: whoever assembled the node takes it (`ControlStatus::take_copy`).
     pub copy: Option<Arc<MetaCopy>>,
+    /// The newest such copy on its disks, until the control core takes it (`ControlStatus::offer_catalogue`).
+    pub catalogue: Option<Arc<crate::restored::Catalogue>>,
 }
 
 impl ControlStatus {

@@ -304,7 +304,10 @@ impl ControlCore {
         }
         let todo = self.registrar.on_tick(&self.config, now, seen, live, self.fresh);
         self.registrar_does(env, todo);
-        if direct && let Some(copy) = self.copies.pump(&self.mirror, now) {
+        if direct
+            && self.may_copy()
+            && let Some(copy) = self.copies.pump(&self.mirror, now)
+        {
             self.config.status.set(|status| status.copy = Some(Arc::new(copy)));
         }
         self.plan_new_disks(env);

@@ -147,7 +147,7 @@ mod tests {
             known_below: Default::default(),
             new_pools: PoolId(9),
             begin_above: Some(Epoch(5)),
-            without: Default::default(),
+            ..Default::default()
         };
         put(&mut view, placement::restored::RESTORED, &restored);
         for pool in [POOL, PoolId(2)] {

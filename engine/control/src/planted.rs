@@ -24,6 +24,8 @@ pub enum Bug {
     ClockJumpCounts,
     /// A voter that is gone keeps its vote.
     VoteForgotten,
+    /// Restored metadata stays as one host knew it, although the catalogues of other hosts are newer.
+    OlderStateBelieved,
     /// A removed snapshot goes although clones need it.
     ParentCollected,
     /// A rollback forgets the rollbacks that its snapshot was taken after.

@@ -22,7 +22,7 @@ use wire::{ImageId, PgId};
 /// What kind of problem an image has. The worst come first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Kind {
-    /// A record of its layers is missing or damaged.
+    /// A record of its layers is missing or damaged, or a restore could not bring it back.
     Unreadable,
     /// It or one of its snapshots has blocks of which no copy is good.
     LostBlocks,
@@ -125,6 +125,7 @@ pub fn reads() -> Vec<String> {
 /// All problems, the worst first. `now_ms` is the cluster's time.
 pub fn list(view: &View, now_ms: u64) -> Vec<ImageProblem> {
     let mut all = damage::unreadable(view);
+    all.extend(crate::restored::damaged(view));
     all.extend(damage::lost_blocks(view));
     all.extend(work::overdue_schedules(view, now_ms));
     all.extend(work::stalled(view));

@@ -178,7 +178,7 @@ impl View {
             Touched::Restored
         } else if let Some(slice) = restored::parse_held(name) {
             self.holdings.heard(slice, item.and_then(parse));
-            Touched::Other
+            if self.holdings.has_begun() { Touched::Restored } else { Touched::Other }
         } else if name == key::NEXT_ID {
             self.next_id = item.and_then(parse).unwrap_or_default();
             Touched::Other
@@ -489,8 +489,13 @@ impl View {
     }
 
     /// The process that serves a slice now: its node is up and stays, and has not given the slice up.
+    /// After a restore, see also `Holdings::holds_back`.
     pub fn up(&self, slice: SliceId) -> Option<SessionId> {
-        let live = self.live.get(&self.home(slice)?.node)?;
+        let node = self.home(slice)?.node;
+        if self.holdings.holds_back(slice) && self.nodes.get(&node)?.is_at_least(0, 4) {
+            return None;
+        }
+        let live = self.live.get(&node)?;
         (!live.leaving && !live.failed.contains(&slice)).then_some(live.session)
     }
 

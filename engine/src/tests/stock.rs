@@ -29,4 +29,6 @@ fn a_slice_says_of_which_groups_it_holds_something_and_how_large_images_are() {
     assert_eq!(stock.epoch, c.record.epoch);
     assert_eq!(stock.pgs, [(PG.pool, BTreeSet::from([PG.index])), (nothing, BTreeSet::new())].into());
     assert_eq!(stock.images, [((PG.pool, ImageId(1)), 4)].into());
+    assert_eq!(stock.data, stock.images);
+    assert_eq!(stock.epochs, [(ImageId(1), c.record.epoch)].into());
 }

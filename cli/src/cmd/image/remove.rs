@@ -194,6 +194,9 @@ pub(crate) fn remove(
 
 /// Removes an image; whether all of its data is erased already.
 pub(super) fn erase(cluster: &mut Cluster, image: &Image, pace: Pace<'_>) -> Result<bool, CliError> {
+    if image.state() == ImageState::Damaged {
+        return cluster.forget_image(image).map(|()| false);
+    }
     let open = cluster.open_exactly(image, OpenMode::Removal)?;
     let survey = Survey::read(cluster)?;
     cluster.forget_image(image)?;

@@ -87,6 +87,7 @@ impl<'a> Shown<'a> {
         let rm = format!("`drystone image rm {}`", last_word(name));
         match self.about.image.state() {
             ImageState::Ready | ImageState::Trashed => None,
+            ImageState::Damaged => Some(format!("{name} is damaged: see `drystone status`")),
             ImageState::Importing if self.about.receiving => Some(format!(
                 "the import of {name} was cut off: import the stream again, or undo it with `drystone image import --abort {}`",
                 last_word(name)

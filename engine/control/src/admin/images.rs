@@ -108,6 +108,7 @@ fn removable(keys: &Keys, id: ImageId) -> Result<Image, AdminError> {
     let image = image_of(keys, id)?;
     keys.all::<Snapshot>(&key_of(layers::SNAPSHOTS, id))?
         .iter()
+        .filter(|_| image.damaged.is_none())
         .try_for_each(|snapshot| check_unprotected(&image, snapshot))?;
     Ok(image)
 }

@@ -61,6 +61,9 @@ pub enum LayerError {
     /// This image is not.
     #[error("image {0:?} is not in the trash")]
     NotTrashed(String),
+    /// A restore could not bring this image back.
+    #[error("image {0:?} is damaged: see `drystone status`")]
+    Damaged(String),
     /// A clone cannot be smaller than its parent, which has so many bytes.
     #[error("a clone is at least as large as its snapshot: {0} bytes")]
     SmallClone(u64),

@@ -14,7 +14,9 @@ pub(super) fn unreadable(view: &View) -> Vec<ImageProblem> {
     let unusable: BTreeSet<&ImageId> = view.layers().seen.values().flat_map(|seen| &seen.unusable).collect();
     let what = "cannot be read: a key below /layers/ or /snapshots/ is missing or damaged";
     let advice = "put it back from a metadata backup";
-    let existing = unusable.into_iter().filter(|image| view.image_records().contains_key(image));
+    let existing = unusable
+        .into_iter()
+        .filter(|image| view.image_records().get(image).is_some_and(|record| record.damaged.is_none()));
     existing.map(|image| ImageProblem::new(view, Kind::Unreadable, *image, what, advice.to_owned())).collect()
 }
 

@@ -2,9 +2,14 @@
 
 use crate::MetaCopy;
 use consensus::{GROUP_KEY, Group};
-use placement::{Cluster, key};
+use placement::restored::{Age, Known, RESTORED, Restored, Stamp};
+use placement::{Cluster, Image, NextId, key, layers};
+use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
-use wire::{ClusterId, Revision};
+use wire::{ClusterId, ImageId, PoolId, Revision};
+
+/// The records that say how the objects on the disks are to be read.
+const DIGESTED: [&str; 5] = [key::POOLS, key::IMAGES, layers::LAYERS, layers::SNAPSHOTS, layers::OPTIONS];
 
 /// The durable metadata as it was once.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -34,15 +39,95 @@ impl Backup {
         Some(Self { cluster: cluster.id, group, revision: copy.revision, at_ms, left_out: 0, keys })
     }
 
+    /// The value of a key, if it can be read.
+    pub fn get<T: DeserializeOwned>(&self, key: &str) -> Option<T> {
+        serde_json::from_str(self.keys.get(key)?).ok()
+    }
+
+    /// The keys below a prefix, with their values.
+    pub fn below<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a String, &'a String)> {
+        self.keys.range(prefix.to_owned()..).take_while(move |(key, _)| key.starts_with(prefix))
+    }
+
     /// The values below a prefix that can be read.
-    pub fn all<T: serde::de::DeserializeOwned>(&self, prefix: &str) -> Vec<T> {
-        let below = self.keys.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix));
-        below.filter_map(|(_, value)| serde_json::from_str(value).ok()).collect()
+    pub fn all<T: DeserializeOwned>(&self, prefix: &str) -> Vec<T> {
+        self.below(prefix).filter_map(|(_, value)| serde_json::from_str(value).ok()).collect()
+    }
+
+    /// The keys of names whose image has no readable record. Such an image was not removed, and its data is kept.
+    pub fn names_without_record(&self) -> BTreeMap<ImageId, String> {
+        let named =
+            self.below(key::IMAGE_NAMES).filter_map(|(key, id)| Some((id.parse().ok()?, key.clone())));
+        named.filter(|(id, _)| self.get::<Image>(&key::image(*id)).is_none()).collect()
+    }
+
+    /// Its record of a restore that nobody had confirmed yet.
+    pub(super) fn restored(&self) -> Option<Restored> {
+        self.get(RESTORED)
+    }
+
+    /// How much it knows, compared with other states.
+    pub fn age(&self) -> Age {
+        let groups =
+            self.group.iter().flat_map(|group| [group.identity].into_iter().chain(group.succeeds.clone()));
+        let records: String =
+            DIGESTED.iter().flat_map(|prefix| self.below(prefix)).map(|(_, value)| value.as_str()).collect();
+        let own = Stamp {
+            groups: groups.collect(),
+            revision: self.revision,
+            digest: wire::block_crc(records.as_bytes()),
+        };
+        let source = self.restored().and_then(|restored| restored.source);
+        Age { basis: source.map_or_else(|| own.clone(), |source| source.age.basis), own }
+    }
+
+    /// The numbers that were next.
+    pub(super) fn next(&self) -> Known {
+        let NextId { pool, image } = self.get(key::NEXT_ID).unwrap_or_default();
+        Known { pool, image }
+    }
+
+    /// Which pools and images it can speak for.
+    pub(super) fn horizon(&self) -> Horizon {
+        let mut next = self.next();
+        if self.left_out > 0 {
+            // An image without a record may be one that found no room.
+            let last = self.all::<Image>(key::IMAGES).pop();
+            next.image = last.map_or(ImageId(0), |last| ImageId(last.id.0 + 1));
+        }
+        let Some(Restored { known_below, new_pools, source, .. }) = self.restored() else {
+            return Horizon { known_below: next, new_from: next, next };
+        };
+        Horizon {
+            known_below: Known { image: known_below.image.min(next.image), ..known_below },
+            new_from: Known { pool: new_pools, image: source.map_or(next.image, |source| source.new_images) },
+            next,
+        }
+    }
+}
+
+/// The numbers for which a missing record means "removed". Restored metadata has a gap in them until it is confirmed: between
+/// what its source knew and what was created since.
+#[derive(Clone, Copy)]
+pub(super) struct Horizon {
+    pub known_below: Known,
+    pub new_from: Known,
+    next: Known,
+}
+
+impl Horizon {
+    pub fn has_pool(&self, id: PoolId) -> bool {
+        id < self.known_below.pool || (self.new_from.pool..self.next.pool).contains(&id)
+    }
+
+    pub fn has_image(&self, id: ImageId) -> bool {
+        id < self.known_below.image || (self.new_from.image..self.next.image).contains(&id)
     }
 }
 
 /// The newest backup among those of several disks of one cluster.
 pub fn newest_of(backups: impl IntoIterator<Item = Backup>) -> Option<Backup> {
-    // A group that succeeds another one counts its revisions on from there.
-    backups.into_iter().max_by_key(|backup| (backup.revision, backup.at_ms))
+    let aged = backups.into_iter().map(|backup| (backup.age(), backup));
+    let newest = aged.reduce(|best, other| if other.0.is_newer_than(&best.0) { other } else { best });
+    newest.map(|(_, backup)| backup)
 }

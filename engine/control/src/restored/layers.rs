@@ -1,11 +1,10 @@
-//! Snapshots and clones in backups: what the disks can do without, and which of two states is believed.
+//! Snapshots and clones in backups: what the disks can do without.
 //!
 //! A snapshot that was removed must not come back from an older backup, as its blocks may be gone. So the disks note which ones
 //! they have left out, and only those are taken from an older file.
 
 use super::Backup;
-use super::revive::text;
-use placement::key;
+use super::merge::text;
 use placement::layers::{self, ImageOptions, Layers, Snapshot, key_of};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,13 +40,17 @@ impl LeftOut {
             images => format!(" and the labels and schedules of {images} image(s)"),
         };
         (!all.is_empty()).then(|| format!(
-            "WARNING: {snapshots} snapshot(s){options} found no room on the disks, and are lost with `drystone meta confirm`; \
+            "WARNING: {snapshots} snapshot(s){options} are not in the disks' copy of the metadata, and are lost with `drystone meta confirm`; \
              `drystone meta restore` with a recent file brings them back"
         ))
     }
 
-    fn read(backup: &Backup) -> BTreeSet<Spare> {
-        let mut all = BTreeSet::new();
+    /// The records that a state lacks although they were not removed. Snapshots whose records cannot be read are among them.
+    pub(super) fn read(backup: &Backup) -> BTreeSet<Spare> {
+        let unreadable =
+            backup.below(layers::SNAPSHOTS).filter(|(key, _)| backup.get::<Snapshot>(key).is_none());
+        let unreadable = unreadable.filter_map(|(key, _)| layers::parse_snapshot_key(key));
+        let mut all: BTreeSet<Spare> = unreadable.map(|(image, layer)| (image, Some(layer))).collect();
         for Self { image, snapshots, options } in backup.all(LEFT_OUT) {
             all.extend(options.then_some((image, None)));
             all.extend(snapshots.into_iter().scan(0, |layer: &mut u32, step| {
@@ -56,6 +59,13 @@ impl LeftOut {
             }));
         }
         all
+    }
+
+    /// Notes in `keys` what they still lack of the records that `source` lacks.
+    pub(super) fn carry_over(source: &Backup, keys: &mut BTreeMap<String, String>) -> Vec<Self> {
+        let mut missing = Self::read(source);
+        missing.retain(|spare| !keys.contains_key(&key_of_spare(*spare)));
+        Self::write(missing, keys)
     }
 
     fn write(missing: BTreeSet<Spare>, keys: &mut BTreeMap<String, String>) -> Vec<Self> {
@@ -110,46 +120,4 @@ pub fn without(backup: &Backup, spares: &[Spare]) -> Backup {
     }
     LeftOut::write(missing, &mut part.keys);
     part
-}
-
-/// Adds the layers to `keys`, which has the images. The newest source comes first. Returns what none of them has.
-pub(super) fn revive(sources: &[&Backup], keys: &mut BTreeMap<String, String>) -> Vec<LeftOut> {
-    let newest = |key: &str| sources.iter().find_map(|source| source.keys.get(key));
-    let mut missing = sources.first().map(|source| LeftOut::read(source)).unwrap_or_default();
-    for source in sources {
-        for mut record in source.all::<Layers>(layers::LAYERS) {
-            let image = record.image;
-            if keys.contains_key(&key_of(layers::LAYERS, image)) {
-                continue;
-            }
-            let left_out = missing.range((image, Some(Layer::BASE))..=(image, Some(Layer::MAX)));
-            let mut snapshots: Vec<Snapshot> = source.all(&key_of(layers::SNAPSHOTS, image));
-            snapshots.extend(
-                left_out.filter_map(|spare| serde_json::from_str(newest(&key_of_spare(*spare))?).ok()),
-            );
-            for snapshot in &snapshots {
-                keys.insert(snapshot.key(), text(snapshot));
-                if !snapshot.hidden {
-                    keys.insert(
-                        layers::snapshot_name_key(image, &snapshot.name),
-                        text(&snapshot.lineage.layer),
-                    );
-                }
-            }
-            record.snapshots = snapshots.len() as u32;
-            record.former_name.take_if(|_| keys.contains_key(&key::image(image)));
-            keys.insert(key_of(layers::LAYERS, image), text(&record));
-            let progress = key_of(layers::FLATTENING, image);
-            keys.extend(source.keys.get(&progress).map(|done| (progress, done.clone())));
-        }
-        for mut options in source.all::<ImageOptions>(layers::OPTIONS) {
-            // Options that are older than the image's record must not have it expire, or undo an import.
-            if missing.contains(&(options.image, None)) {
-                (options.trashed, options.receiving) = (None, None);
-            }
-            keys.entry(key_of(layers::OPTIONS, options.image)).or_insert_with(|| text(&options));
-        }
-    }
-    missing.retain(|spare| !keys.contains_key(&key_of_spare(*spare)));
-    LeftOut::write(missing, keys)
 }

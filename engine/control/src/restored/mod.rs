@@ -3,30 +3,42 @@
 //! Yesterday's record may name two slices that the placement group has left since. Both are empty, compare as clean, and
 //! the copies that count would be erased as orphans. So nothing of such records is believed:
 //!
-//! 1. Every node says what its slices hold (`stock`, `/held/SLICE`). No placement group is active meanwhile.
-//! 2. When every slice has been heard, the leader's node makes records for pools and images that only their objects
+//! 1. A command founds a new group from a file or from one host's catalogue (`revive`, `merge`).
+//! 2. Every node whose disks have a newer catalogue writes that (`catalogue`). Then it says what its slices hold (`stock`,
+//!    `/held/SLICE`). No placement group is active meanwhile.
+//! 3. When every slice has been heard, the leader's node makes records for pools and images that only their objects
 //!    know, and says above which epoch everything begins (`settle`, `/restored`).
-//! 3. The director makes the placement groups: members in sync are all slices that hold something of them (`Holdings`).
+//! 4. The director makes the placement groups: members in sync are all slices that hold something of them (`Holdings`).
 //!    The newest state of each object wins among these when the group comes up, as always.
-//! 4. None of them is let go, and nothing is erased as an orphan, until `/restored` is gone.
+//! 5. None of them is let go, and nothing is erased as an orphan, until `/restored` is gone (`confirm`). A slice that comes
+//!    late, and may have what nobody else has, does not serve until then.
 
 mod backup;
+mod catalogue;
+mod confirm;
 mod layers;
+mod merge;
 mod revive;
 mod settle;
 mod stock;
+#[cfg(test)]
+mod tests;
 mod text;
 
 pub use backup::{Backup, newest_of};
+pub use catalogue::Catalogue;
+pub use confirm::{NotYet, Pending, confirm, reads_confirm};
 pub use layers::{LEFT_OUT, LeftOut, Spare, spares, without};
 pub use revive::{Revived, revive};
 pub use settle::settle;
 pub use stock::Stocks;
 pub use text::BackupError;
 
+use crate::admin::some_of;
 use crate::director::decide::Situation;
+use crate::problems::{ImageProblem, Kind};
 use crate::view::View;
-use placement::restored::{Held, Restored};
+use placement::restored::{Damage, Held, Restored};
 use placement::{PgRecord, Pool};
 use std::collections::BTreeMap;
 use wire::{Epoch, NodeId, PgId, PoolId, Revision, SliceId};
@@ -63,6 +75,17 @@ impl Holdings {
     pub fn unsettled(&self) -> Option<(&Restored, Revision)> {
         let (restored, revision) = self.restored.as_ref()?;
         restored.begin_above.is_none().then_some((restored, *revision))
+    }
+
+    /// Whether a slice must not serve: the placement groups have begun without it, and its node has not said that they lose
+    /// nothing by overwriting it.
+    pub fn holds_back(&self, slice: SliceId) -> bool {
+        self.has_begun() && self.of(slice).is_none_or(|held| held.held_back)
+    }
+
+    /// Whether the placement groups of restored metadata have begun, and nobody has confirmed it yet.
+    pub fn has_begun(&self) -> bool {
+        self.unconfirmed().is_some_and(|restored| restored.begin_above.is_some())
     }
 
     /// What a slice holds.
@@ -121,6 +144,25 @@ impl Holdings {
 /// The pools that were restored: what there is of them is on the disks.
 fn restored_pools<'a>(view: &'a View, restored: &Restored) -> impl Iterator<Item = &'a Pool> {
     view.pools().range(..restored.new_pools).map(|(_, pool)| pool).filter(|pool| !pool.removing)
+}
+
+/// The images that a restore could not bring back: entries of `problems::list`.
+pub(crate) fn damaged(view: &View) -> impl Iterator<Item = ImageProblem> {
+    view.image_records().values().filter_map(|image| {
+        let damage = image.damaged?;
+        let visible = view.layers().snapshots_of(image.id).filter(|snapshot| !snapshot.hidden);
+        let snapshots: Vec<String> = visible.map(|snapshot| snapshot.name.clone()).collect();
+        let specs: Vec<String> = snapshots.iter().map(|name| format!("{}@{name}", image.name)).collect();
+        let also = if specs.is_empty() { String::new() } else { format!(", nor can {}", some_of(&specs)) };
+        let advice = match damage {
+            Damage::Erased => "remove it, and import a backup of its data if it is still needed",
+            Damage::NoParent | Damage::NoRecords => {
+                "a metadata backup with its records may bring it back: see `drystone meta restore --help`; otherwise remove it"
+            }
+        };
+        let what = format!("is damaged and cannot be read{also}: {damage}");
+        Some(ImageProblem { snapshots, ..ImageProblem::new(view, Kind::Unreadable, image.id, &what, advice.to_owned()) })
+    })
 }
 
 /// The slices that have not said what they hold, for every pool.

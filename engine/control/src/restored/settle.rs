@@ -1,15 +1,16 @@
 //! The leader's part: what no record knows and slices hold gets one, and then everything may begin.
 
-use super::stock::recorded;
+use super::merge::spare_names;
+use super::stock::{IMAGES_MAX, recorded};
 use super::unheard;
 use crate::view::View;
 use placement::layers::{LAYERS, Layers, key_of};
-use placement::restored::{Held, HeldImage, RESTORED, Restored};
+use placement::restored::{Damage, Doubt, Held, HeldImage, RESTORED, Restored};
 use placement::{FailureDomain, Image, NextId, Pool, key};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Compare, KeyValue, MetaRequest, Write};
-use wire::{Epoch, ImageId, NodeId, PoolId, Revision};
+use wire::{Epoch, ImageId, Layer, NodeId, PoolId, Revision};
 
 /// How far above the highest epoch on any disk that was heard placement groups begin: above what is on disks that were
 /// not, too. An epoch ends when a member comes or goes.
@@ -24,7 +25,7 @@ const RECOVERED_PGS: u32 = 32;
 pub fn settle<'m>(view: &View, read: impl Fn(&str) -> Option<&'m KeyValue>) -> Option<MetaRequest> {
     let (restored, at) = view.holdings().unsettled()?;
     let heard = |held: &Held| held.pools.is_empty() && held.images.is_empty();
-    let mut plan = Plan { restored, writes: Vec::new(), compares: Vec::new(), read };
+    let mut plan = Plan { restored: restored.clone(), writes: Vec::new(), compares: Vec::new(), read };
     plan.compares.push(Compare::ModRevision { key: RESTORED.to_owned(), revision: at });
     let lost_pools: BTreeSet<PoolId> =
         view.holdings().all().flat_map(|(_, held)| &held.pools).copied().collect();
@@ -50,10 +51,17 @@ pub fn settle<'m>(view: &View, read: impl Fn(&str) -> Option<&'m KeyValue>) -> O
             recorded(view, image.image.base())
                 .is_none_or(|(end, top)| end < image.bytes || top < image.image.layer())
         };
-        for image in images.values().filter(unexplained).take(IMAGES_PER_TXN) {
+        let lists = || view.holdings().all().map(|(_, held)| &held.images);
+        let is_base = |shown: &&HeldImage| shown.image.layer() == Layer::BASE;
+        let with_base: BTreeSet<ImageId> =
+            lists().flatten().filter(is_base).map(|shown| shown.image).collect();
+        let more_bases =
+            lists().any(|list| list.len() >= IMAGES_MAX && list.last().as_ref().is_some_and(is_base));
+        let can_tell = |image: &&HeldImage| !more_bases || with_base.contains(&image.image.base());
+        for image in images.values().filter(unexplained).filter(can_tell).take(IMAGES_PER_TXN) {
             let (end, top) = recorded(view, image.image.base()).unwrap_or_default();
             if end < image.bytes {
-                plan.image(image)?;
+                plan.image(image, with_base.contains(&image.image.base()))?;
             }
             if top < image.image.layer() {
                 plan.layers(view, image)?;
@@ -67,20 +75,26 @@ pub fn settle<'m>(view: &View, read: impl Fn(&str) -> Option<&'m KeyValue>) -> O
             return None;
         }
         let highest = view.holdings().all().map(|(_, held)| held.epoch.0).max().unwrap_or(0);
-        let begin_above = Some(Epoch(highest + EPOCH_GAP));
-        plan.put(RESTORED.to_owned(), &Restored { begin_above, ..restored.clone() })?;
+        plan.restored.begin_above = Some(Epoch(highest + EPOCH_GAP));
+        plan.restored.without.retain(|slice| view.holdings().of(*slice).is_none());
+        let forked: BTreeSet<ImageId> =
+            view.holdings().all().flat_map(|(_, held)| &held.forked).copied().collect();
+        plan.restored.add_doubts(forked.into_iter().map(|image| (image, Doubt::Forked)));
+    }
+    if plan.restored != *restored {
+        plan.put(RESTORED.to_owned(), &plan.restored.clone())?;
     }
     Some(MetaRequest::Txn { compares: plan.compares, writes: plan.writes })
 }
 
-struct Plan<'a, F> {
-    restored: &'a Restored,
+struct Plan<F> {
+    restored: Restored,
     writes: Vec<Write>,
     compares: Vec<Compare>,
     read: F,
 }
 
-impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Plan<'_, F> {
+impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Plan<F> {
     fn put<T: Serialize>(&mut self, key: String, value: &T) -> Option<()> {
         let value = serde_json::to_string(value).ok()?;
         self.writes.push(Write::Put { key, value, lease: None });
@@ -96,11 +110,7 @@ impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Plan<'_, F> {
 
     /// A name that nothing has: `recovered-7`, `recovered-7-2` where a person has taken that.
     fn free_name(&self, number: u64, key: impl Fn(&str) -> String) -> Option<String> {
-        let names = (1..).map(|count| match count {
-            1 => format!("recovered-{number}"),
-            _ => format!("recovered-{number}-{count}"),
-        });
-        names.take(1_000).find(|name| (self.read)(&key(name)).is_none())
+        spare_names(number).take(1_000).find(|name| (self.read)(&key(name)).is_none())
     }
 
     /// New images get numbers above all that was found.
@@ -146,11 +156,13 @@ impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Plan<'_, F> {
             ..Layers::default()
         });
         record.head.layer = shown.image.layer();
+        self.restored.add_doubts([(image, Doubt::UnknownLayers)]);
         self.change(key_of(LAYERS, image), &record)
     }
 
-    /// An image of which only objects are left, or that has grown since its record was written.
-    fn image(&mut self, shown: &HeldImage) -> Option<()> {
+    /// An image of which only objects are left, or that has grown since its record was written. A clone writes nothing
+    /// in its base layer, so one without a record and without that layer would read zeroes in place of its parent.
+    fn image(&mut self, shown: &HeldImage, has_base: bool) -> Option<()> {
         let id = shown.image.base();
         if let Some(item) = (self.read)(&key::image(id)) {
             let known: Image = serde_json::from_str(&item.value).ok()?;
@@ -169,12 +181,13 @@ impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Plan<'_, F> {
             name: name.clone(),
             pool: shown.pool,
             size_bytes: shown.bytes,
-            removing: false,
+            removing: !has_base,
             importing: false,
             created_ms: self.restored.at_ms,
             limits: Default::default(),
             shrinking_from: None,
             exact_bytes: None,
+            damaged: (!has_base).then_some(Damage::NoRecords),
         };
         self.change(key::image(id), &image)?;
         self.change(key::image_name(&name), &id)

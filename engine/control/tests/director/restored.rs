@@ -20,8 +20,7 @@ fn restored() -> World {
         of_ms: 0,
         known_below,
         new_pools: next,
-        begin_above: None,
-        without: BTreeSet::new(),
+        ..Restored::default()
     };
     world.put(RESTORED, &restored);
     world
@@ -103,6 +102,16 @@ fn a_slice_that_a_person_gives_up_is_not_waited_for() {
     world.put(RESTORED, &Restored { without, ..restored });
     settle_all(&mut world);
     assert_eq!(world.view.pgs().len(), PGS as usize);
+
+    // Node 2 is up. It is not overwritten until it has said that it knows nothing more.
+    let acts =
+        |world: &World, slice| world.view.pgs().values().any(|entry| entry.record.acting.contains(&slice));
+    world.put(&held_key(SliceId(20)), &Held { node: NodeId(2), held_back: true, ..Held::default() });
+    world.live_on(20_000);
+    assert!(!acts(&world, SliceId(20)) && !acts(&world, SliceId(21)));
+    world.put(&held_key(SliceId(21)), &Held { node: NodeId(2), ..Held::default() });
+    world.live_on(20_000);
+    assert!(!acts(&world, SliceId(20)) && acts(&world, SliceId(21)));
 }
 
 #[test]
@@ -121,6 +130,7 @@ fn what_only_objects_know_gets_a_record() {
             limits: Default::default(),
             shrinking_from: None,
             exact_bytes: None,
+            damaged: None,
         };
         world.put(&key::image(id), &image);
     }

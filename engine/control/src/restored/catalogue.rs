@@ -1,0 +1,190 @@
+//! The other hosts' catalogues. `meta rebuild` and `meta restore` see the disks of one host, which may have been down for long.
+//! So each node compares its own disks' catalogue with what the metadata was made from, before it says what its slices hold.
+//! If its own is newer, it writes the difference. The placement groups begin when all nodes have done so.
+//!
+//! A difference too large for one transaction is written in several. `Source::taking` is set meanwhile, and each is planned from
+//! the keys as they are, so any node with that catalogue or a newer one can go on.
+//!
+//! *Limit:* planning goes over all keys in one step of the control core. No restored placement group serves at that time.
+
+use super::Backup;
+use super::merge::{Merged, text};
+use super::revive::{NOT_TAKEN, combine, far_above, is_below};
+use crate::ControlStatus;
+use crate::MetaCopy;
+use crate::date::date;
+use crate::view::View;
+use consensus::Group;
+use placement::restored::{Age, HELD, Known, RESTORED, Restored, Source};
+use placement::{DiskRecord, NextId, key};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use wire::control::{Compare, MetaRequest, Write};
+use wire::{Epoch, NodeId, Revision};
+
+/// Keys changed in one transaction, and their bytes: with `/restored` and the comparisons below the store's bounds.
+const TXN_MAX: (usize, usize) = (500, 96 << 10);
+
+/// The newest state of the metadata that a node has found on its disks.
+#[derive(PartialEq, Eq, Debug)]
+pub struct Catalogue {
+    pub(super) backup: Backup,
+    age: Age,
+    /// It is of restored metadata whose placement groups had begun above this epoch.
+    began_above: Option<Epoch>,
+}
+
+impl ControlStatus {
+    /// Hands the control core the catalogue of one of its disks. To be called before the core hears of that disk.
+    pub fn offer_catalogue(&self, backup: Backup) {
+        let offered = Arc::new(Catalogue::new(backup));
+        self.set(|status| status.catalogue = Some(Catalogue::newer(status.catalogue.take(), offered)));
+    }
+
+    pub(super) fn take_catalogue(&self) -> Option<Arc<Catalogue>> {
+        let mut offered = None;
+        self.set(|status| offered = status.catalogue.take());
+        offered
+    }
+}
+
+impl Catalogue {
+    pub(super) fn new(backup: Backup) -> Self {
+        let began_above = backup.restored().and_then(|restored| restored.begin_above);
+        Self { age: backup.age(), began_above, backup }
+    }
+
+    pub(super) fn newer(known: Option<Arc<Self>>, offered: Arc<Self>) -> Arc<Self> {
+        known.filter(|known| !offered.age.is_newer_than(&known.age)).unwrap_or(offered)
+    }
+
+    /// Whether it is of a time before this group, and of its own past.
+    pub(super) fn precedes(&self, group: &Group) -> bool {
+        let is_own = self.age.own.groups.first() == Some(&group.identity);
+        !is_own && self.age.basis.groups.first().is_none_or(|basis| group.owns(*basis))
+    }
+
+    /// Whether it knows of changes to pools or images that the restored metadata lacks.
+    pub(super) fn knows_more(&self, source: &Source) -> bool {
+        self.age.is_newer_than(&source.age) && self.age.own.digest != source.age.own.digest
+    }
+
+    /// The epoch above which objects were written under an older state than the one that is believed now.
+    fn fork(&self, source: &Source) -> Option<Epoch> {
+        let (believed, own) = (&source.age.basis, &self.age.basis);
+        let epoch = self.began_above.filter(|_| believed.is_after(own) && believed.digest != own.digest)?;
+        source.forked_above.is_none_or(|known| epoch < known).then_some(epoch)
+    }
+
+    /// The next transaction of its node while the placement groups wait. `copy` gives all keys as they are.
+    pub(super) fn plan(
+        &self,
+        view: &View,
+        node: NodeId,
+        copy: impl FnOnce() -> MetaCopy,
+    ) -> Option<MetaRequest> {
+        let (restored, revision) = view.holdings().unsettled()?;
+        let source = restored.source.as_ref()?;
+        let is_outdone = source.taking.as_ref().is_some_and(|(_, taken)| taken.is_newer_than(&self.age));
+        let mut txn = Txn {
+            compares: vec![Compare::ModRevision { key: RESTORED.into(), revision }],
+            writes: Vec::new(),
+        };
+        let restored = if self.age.is_newer_than(&source.age) && !is_outdone {
+            self.take(view, node, &copy(), &mut txn)?
+        } else {
+            let source = Source { forked_above: Some(self.fork(source)?), ..source.clone() };
+            Restored { source: Some(source), ..restored.clone() }
+        };
+        if restored.source.as_ref().is_some_and(|source| source.taking.is_none()) {
+            // The slices have answered with the records of before in mind.
+            txn.writes.push(Write::DeletePrefix { prefix: HELD.into() });
+        }
+        txn.writes.push(Write::Put { key: RESTORED.into(), value: text(&restored), lease: None });
+        Some(MetaRequest::Txn { compares: txn.compares, writes: txn.writes })
+    }
+
+    /// Adds as much of the difference as fits; what `/restored` is to be with that.
+    fn take(&self, view: &View, node: NodeId, copy: &MetaCopy, txn: &mut Txn) -> Option<Restored> {
+        let now = Backup::of(copy, 0)?;
+        let mut restored = now.restored()?;
+        let mut source = restored.source.take()?;
+        let settings = if source.file.is_some() { &now } else { &self.backup };
+        let Merged { mut keys, doubts, .. } =
+            combine(&self.backup, Some(&now), settings, source.file.unwrap_or_default());
+        keep_registered(view, &now, &mut keys);
+
+        // Numbers that were given out since the restore stay valid, unless this catalogue has reached them.
+        let (mut next, reached) = (now.next(), self.backup.next());
+        let above = far_above(reached);
+        if reached.pool > restored.new_pools {
+            restored.new_pools = above.pool;
+        }
+        if reached.image > source.new_images {
+            source.new_images = above.image;
+        }
+        next = next.max(Known { pool: restored.new_pools, image: source.new_images });
+
+        let revisions: BTreeMap<&str, Revision> =
+            copy.items.iter().map(|item| (item.key.as_str(), item.mod_revision)).collect();
+        let gone = now.keys.keys().filter(|key| !keys.contains_key(*key) && !is_below(&NOT_TAKEN, key));
+        let changed = keys.iter().filter(|(key, value)| now.keys.get(*key) != Some(value));
+        let changes = gone.map(|key| (key, None)).chain(changed.map(|(key, value)| (key, Some(value))));
+        let mut bytes = 0;
+        for (key, value) in changes {
+            bytes += 2 * key.len() + value.map_or(0, String::len);
+            if txn.writes.len() >= TXN_MAX.0 || bytes > TXN_MAX.1 && !txn.writes.is_empty() {
+                source.taking = Some((node, self.age.clone()));
+                return Some(Restored { source: Some(source), ..restored });
+            }
+            txn.change(key, revisions.get(key.as_str()), value.cloned());
+        }
+        txn.change(
+            key::NEXT_ID,
+            revisions.get(key::NEXT_ID),
+            Some(text(&NextId { pool: next.pool, image: next.image })),
+        );
+
+        let made = date(self.backup.at_ms);
+        tracing::info!(%node, %made, "this node's disks have the latest state of the metadata so far: it is taken");
+        if source.file.is_none() {
+            restored.from = format!("the disks of node {node}, as of {made}");
+        }
+        (restored.of_ms, restored.known_below) = (self.backup.at_ms, self.backup.horizon().known_below);
+        restored.doubts.clear();
+        restored.add_doubts(doubts);
+        Some(Restored { source: Some(Source { age: self.age.clone(), taking: None, ..source }), ..restored })
+    }
+}
+
+/// The nodes that are up have written their own records since. Of their disks a catalogue can add only that one was retired.
+fn keep_registered(view: &View, now: &Backup, keys: &mut BTreeMap<String, String>) {
+    for node in view.live().keys() {
+        let own = key::node(*node);
+        keys.extend(now.keys.get(&own).map(|value| (own, value.clone())));
+        for disk in view.disks_of(*node).map(key::disk) {
+            let Some(mut record) = now.get::<DiskRecord>(&disk) else { continue };
+            let known = keys.get(&disk).and_then(|value| serde_json::from_str::<DiskRecord>(value).ok());
+            record.retired = record.retired.or(known.and_then(|known| known.retired));
+            keys.insert(disk, text(&record));
+        }
+    }
+}
+
+struct Txn {
+    compares: Vec<Compare>,
+    writes: Vec<Write>,
+}
+
+impl Txn {
+    /// Writes or deletes a key that must be as it was read.
+    fn change(&mut self, key: &str, read: Option<&Revision>, value: Option<String>) {
+        let key = key.to_owned();
+        self.compares
+            .push(Compare::ModRevision { key: key.clone(), revision: read.copied().unwrap_or_default() });
+        self.writes.push(match value {
+            Some(value) => Write::Put { key, value, lease: None },
+            None => Write::Delete { key },
+        });
+    }
+}

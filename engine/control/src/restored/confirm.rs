@@ -1,0 +1,155 @@
+//! `meta confirm`: what restored metadata still waits for, what a person gives up, and the transaction that does it.
+
+use super::merge::text;
+use super::{LEFT_OUT, restored_pools, unheard};
+use crate::admin::some_of;
+use crate::view::View;
+use placement::restored::{HELD, RESTORED, Restored};
+use placement::{FailureDomain, Node, Pool, key, layers};
+use std::collections::BTreeSet;
+use thiserror::Error;
+use wire::control::{Compare, MetaRequest, Write};
+use wire::{NodeId, PgId, SliceId};
+
+/// What `Pending::of` and `confirm` need to know.
+pub fn reads_confirm() -> Vec<String> {
+    let all = [
+        RESTORED,
+        HELD,
+        LEFT_OUT,
+        key::NODES,
+        key::LIVE,
+        key::DISKS,
+        key::POOLS,
+        key::PGS,
+        key::IMAGES,
+        layers::LAYERS,
+    ];
+    all.map(str::to_owned).to_vec()
+}
+
+/// Why restored metadata cannot be confirmed yet. The texts name nodes.
+#[derive(Clone, PartialEq, Eq, Debug, Error)]
+pub enum NotYet {
+    /// Slices have not been heard.
+    #[error(
+        "nodes {0} have not said yet what their disks hold. Start them; if they are lost, --without-missing goes on \
+         without them, and what only they have is lost"
+    )]
+    Unheard(String),
+    /// A node has written a part of its catalogue.
+    #[error(
+        "node {0} has written only a part of what its disks know. If it is down, start it; if it is lost, stop all nodes and \
+         repeat the rebuild or restore"
+    )]
+    Taking(String),
+    /// Nodes are held back.
+    #[error(
+        "nodes {0} came up after the cluster had gone on without them, and have a newer state or the only copy of some data. \
+         Their disks are kept as they are and do not serve. To use them, stop all nodes and repeat the rebuild or restore; \
+         to give that up, confirm with --without-missing"
+    )]
+    Late(String),
+    /// It is only a matter of time.
+    #[error("its placement groups are still being put together: repeat it in a moment")]
+    Forming,
+}
+
+/// How far restored metadata is.
+#[derive(Clone, Debug)]
+pub struct Pending {
+    /// What keeps a person from confirming it.
+    pub obstacle: Option<NotYet>,
+    /// The slices that the placement groups wait for.
+    pub unheard: BTreeSet<SliceId>,
+    /// See `unheld`; of the slices that are awaited, were given up or are held back.
+    pub unheld: Vec<PgId>,
+}
+
+fn names(view: &View, nodes: impl IntoIterator<Item = NodeId>) -> Option<String> {
+    let host = |node: NodeId| view.nodes().get(&node).map_or("?", |node| node.host.as_str());
+    let names: Vec<String> =
+        BTreeSet::from_iter(nodes).into_iter().map(|node| format!("{node} ({})", host(node))).collect();
+    (!names.is_empty()).then(|| some_of(&names))
+}
+
+fn pgs_of(pool: &Pool) -> impl Iterator<Item = PgId> {
+    (0..pool.pg_count).map(|index| PgId { pool: pool.id, index })
+}
+
+/// The placement groups of which no slice that was heard holds anything, while the `missing` ones could hold all copies.
+pub(super) fn unheld(view: &View, restored: &Restored, missing: &BTreeSet<SliceId>) -> Vec<PgId> {
+    let is_missing = |disk: &&placement::Disk| disk.slices.iter().any(|slice| missing.contains(&slice.id));
+    let disks: Vec<usize> =
+        view.nodes().values().map(|node| node.disks.iter().filter(is_missing).count()).collect();
+    let is_at_risk = |pool: &&Pool| {
+        let domains = match pool.failure_domain {
+            FailureDomain::Host => disks.iter().filter(|count| **count > 0).count(),
+            FailureDomain::Disk => disks.iter().sum(),
+        };
+        domains >= usize::from(pool.copies)
+    };
+    let pgs = restored_pools(view, restored).filter(is_at_risk).flat_map(pgs_of);
+    pgs.filter(|pg| !view.holdings().all().any(|(_, held)| held.has(*pg))).collect()
+}
+
+impl Pending {
+    /// `None` when the metadata was not restored, or a person has confirmed it.
+    pub fn of(view: &View) -> Option<Self> {
+        let (holdings, restored) = (view.holdings(), view.holdings().unconfirmed()?);
+        let awaited: Vec<(NodeId, SliceId)> =
+            unheard(view, restored).filter(|_| restored.begin_above.is_none()).collect();
+        let unheard: BTreeSet<SliceId> = awaited.iter().map(|(_, slice)| *slice).collect();
+        let taking = restored.source.iter().flat_map(|source| &source.taking).map(|(node, _)| *node);
+        let late = || holdings.all().filter(|(_, held)| held.held_back);
+        let missing = restored.without.iter().chain(&unheard).chain(late().map(|(slice, _)| slice));
+        let missing: BTreeSet<SliceId> = missing.copied().collect();
+        let unheld = unheld(view, restored, &missing);
+        // A node that has just come up may be about to say that it knows more.
+        let is_silent = |node: &Node| {
+            view.live().contains_key(&node.id)
+                && node.is_at_least(0, 4)
+                && !node.disks.is_empty()
+                && node.slices().all(|slice| holdings.of(slice).is_none())
+        };
+        // With slices missing, an empty placement group may have too few to begin on.
+        let is_unmade = |pg: PgId| {
+            !view.pgs().contains_key(&pg)
+                && (missing.is_empty() || holdings.all().any(|(_, held)| held.has(pg)))
+        };
+        let is_forming = restored.begin_above.is_none()
+            || view.nodes().values().any(is_silent)
+            || restored_pools(view, restored).flat_map(pgs_of).any(is_unmade);
+        let obstacle = (names(view, taking).map(NotYet::Taking))
+            .or_else(|| names(view, awaited.iter().map(|(node, _)| *node)).map(NotYet::Unheard))
+            .or(is_forming.then_some(NotYet::Forming))
+            .or_else(|| names(view, late().map(|(_, held)| held.node)).map(NotYet::Late));
+        Some(Self { obstacle, unheard, unheld })
+    }
+}
+
+/// The next step of `meta confirm`: while slices are awaited it only gives them up, and afterwards it ends the caution. `None`
+/// when there is nothing to confirm.
+pub fn confirm(view: &View, without_missing: bool) -> Result<Option<MetaRequest>, NotYet> {
+    let (Some(pending), Some((restored, revision))) = (Pending::of(view), &view.holdings().restored) else {
+        return Ok(None);
+    };
+    let writes = match pending.obstacle {
+        Some(NotYet::Unheard(_)) if without_missing => {
+            let without = restored.without.union(&pending.unheard).copied().collect();
+            vec![Write::Put {
+                key: RESTORED.into(),
+                value: text(&Restored { without, ..restored.clone() }),
+                lease: None,
+            }]
+        }
+        Some(obstacle) if !(without_missing && matches!(obstacle, NotYet::Late(_))) => return Err(obstacle),
+        _ => {
+            let [held, left_out] =
+                [HELD, LEFT_OUT].map(|prefix| Write::DeletePrefix { prefix: prefix.into() });
+            vec![Write::Delete { key: RESTORED.into() }, held, left_out]
+        }
+    };
+    let compares = vec![Compare::ModRevision { key: RESTORED.into(), revision: *revision }];
+    Ok(Some(MetaRequest::Txn { compares, writes }))
+}
