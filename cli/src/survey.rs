@@ -8,6 +8,7 @@ use control::admin::forecast::{FILL_BYTES_PER_SECOND, Forecast, Reports};
 use control::admin::nodes::{OutWaits, out_waits};
 use control::admin::votes::{self, Roster};
 use control::admin::{Keys, reads_map, some_of};
+use control::clock::Reading;
 use control::director::fits;
 use control::problems::{self, ImageProblem};
 use control::view::View;
@@ -58,9 +59,9 @@ impl Survey {
 
     /// What is wrong with images. Needs `with_problems`.
     pub fn problems(&self) -> Vec<ImageProblem> {
-        let mut clocks: Vec<u64> = self.reports.0.values().filter_map(|stats| stats.wall_ms).collect();
-        clocks.sort_unstable();
-        problems::list(&self.view, clocks.get(clocks.len().saturating_sub(1) / 2).copied().unwrap_or(0))
+        // Without the cluster's time no schedule is overdue.
+        let time = Reading::of(&self.keys, crate::cluster::wall_ms());
+        problems::list(&self.view, time.map_or(0, |time| time.date_ms))
     }
 
     /// From keys that were read.

@@ -302,7 +302,9 @@ fn report(
         }
         0 => format!("{objects} objects compared by version: the copies that are up are equal"),
         bad => {
-            format!("{objects} objects compared, {bad} with a bad or different copy: they are being mended")
+            format!(
+                "{objects} objects compared, {bad} with a bad or different copy: they are repaired from good copies, and `drystone status` names what has none"
+            )
         }
     })?;
     if missing.is_empty() { Ok(()) } else { output::line(&not_compared(missing)) }
@@ -332,6 +334,6 @@ fn repair(global: &Global, cluster: &mut Cluster, pgs: &[PgId]) -> Result<(), Cl
     }
     Err(CliError::Refused {
         what: "repair every object".into(),
-        why: format!("{bad} still have a bad copy; the nodes' logs say which, and whether any copy is good"),
+        why: format!("{bad} still have a bad copy; `drystone status` names the images that have lost blocks"),
     })
 }

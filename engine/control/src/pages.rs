@@ -1,5 +1,7 @@
 //! What the node's pages say.
 
+use crate::admin::Keys;
+use crate::clock::{CLOCK, Reading};
 use crate::config::LinksPage;
 use crate::core::ControlCore;
 use crate::drive::Meta;
@@ -89,7 +91,8 @@ impl ControlCore {
         metrics.full_slices.set(int(self.view.full().len() as u64));
         metrics.settings(self.view.settings());
         metrics.space.set(&self.view, &self.stats, &self.mirror);
-        metrics.problems.set(&crate::problems::list(&self.view, wall.0));
+        let time = Reading::of(&Keys::of(&self.mirror, &[CLOCK.to_owned()]), wall.0);
+        metrics.problems.set(&crate::problems::list(&self.view, time.map_or(0, |time| time.date_ms)));
         metrics.failed_slices.reset();
         for labels in self.failed_slices() {
             metrics.failed_slices.with_label_values(&labels).set(1);

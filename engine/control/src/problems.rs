@@ -1,5 +1,5 @@
 //! What is wrong with images: damage, overdue schedules, and work that stands still. `status`, `explain`, `tasks` and the metrics
-//! all show this one list. It follows from durable records alone, so no restart makes an entry go away.
+//! all show this one list. It follows from the metadata alone, so no restart makes an entry go away.
 //!
 //! A new kind is a variant of [`Kind`] and a function in `damage` or `work` that `list` calls.
 
@@ -117,7 +117,7 @@ impl std::fmt::Display for ImageProblem {
 
 /// What `list` needs to know beside `admin::reads_map`.
 pub fn reads() -> Vec<String> {
-    [trouble::LOST, trouble::STALLED, FLATTENING, layers::OPTIONS, layers::SNAPSHOTS]
+    [crate::clock::CLOCK, trouble::LOST, trouble::STALLED, FLATTENING, layers::OPTIONS, layers::SNAPSHOTS]
         .map(str::to_owned)
         .to_vec()
 }

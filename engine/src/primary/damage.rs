@@ -207,9 +207,12 @@ impl Primary {
         if !self.serves() {
             return;
         }
-        // Objects of removed images may go without a change that passes through here.
+        // Objects of removed images may go without a change that passes through here, and adopted ones may have gone before.
         let is_erased = |object: &ObjectId| {
-            !self.awaits(*object) && cx.store_ref().is_some_and(|store| store.written_mask(*object) == 0)
+            let is_removed = cx.shared.cluster_settings.images.was_removed(object.image.base());
+            (is_removed || self.damage.unchecked.contains(object))
+                && !self.awaits(*object)
+                && cx.store_ref().is_some_and(|store| store.written_mask(*object) == 0)
         };
         let lost = self.damage.listed.keys().chain(self.damage.lost.keys());
         for object in lost.copied().filter(is_erased).collect::<Vec<_>>() {
