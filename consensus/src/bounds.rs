@@ -127,3 +127,5 @@ pub const IMAGE_RESERVE_BYTES: u64 = 320 * 1024;
 pub const REOPEN_MS: std::ops::RangeInclusive<u64> = 500..=8_000;
 /// How long such a voter must work before the failure counts as over, in milliseconds: enough to write a snapshot.
 pub const REOPEN_PROBATION_MS: u64 = 2_000;
+/// Ticks after which an operation on the region counts as hung: 10 s, far longer than a busy disk takes.
+pub const HANG_TICKS: u64 = 200;

@@ -11,7 +11,7 @@ use crate::kv::Kv;
 use crate::planted::{Bug, Planted};
 use crate::requests::Requests;
 use crate::running::Running;
-use crate::stalled::Fault;
+use crate::stalled::{Fault, HUNG, Watchdog};
 use crate::waiting::{Lack, Waiting};
 use reactor::{DiskError, DiskIndex, DiskOp, Env, Mono, Token};
 use std::collections::VecDeque;
@@ -187,6 +187,7 @@ pub struct MetaNode {
     /// What watchers have been told, while there is no replica.
     told: Option<Kv>,
     fault: Option<Fault>,
+    watchdog: Watchdog,
     /// Why the region is being formatted although it holds something: that must not count again if formatting fails.
     condemned: Option<MetaError>,
     empty: Kv,
@@ -207,6 +208,7 @@ impl MetaNode {
             free: false,
             told: None,
             fault: None,
+            watchdog: Watchdog::default(),
             condemned: None,
             empty: Kv::default(),
             config,
@@ -296,16 +298,18 @@ impl MetaNode {
         }
     }
 
-    /// An operation on the region has failed: see `stalled`.
-    fn stall(&mut self, now: Mono, failed: Token, error: DiskError) {
-        let mut fault = Fault::new(self.fault.take(), error, self.in_flight(), now);
-        fault.on_disk(failed.0);
+    /// An operation on the region has failed or hangs: see `stalled`.
+    fn stall(&mut self, now: Mono, error: DiskError) {
+        let fault = Fault::new(self.fault.take(), error, self.in_flight(), now);
         self.drop_state();
         self.requests.fail_all();
         (self.phase, self.fault) = (Phase::Stalled, Some(fault));
     }
 
     fn look_at_fault(&mut self, env: &mut dyn Env) {
+        if self.watchdog.has_hung(self.in_flight()) {
+            self.stall(env.now(), HUNG);
+        }
         let (now, works) = (env.now(), self.is_ready() || matches!(self.phase, Phase::Waiting(_)));
         self.fault.take_if(|fault| fault.is_over(works, now));
         if matches!(self.phase, Phase::Stalled) && self.fault.as_ref().is_some_and(|fault| fault.is_due(now))
@@ -361,13 +365,13 @@ impl MetaNode {
 
     /// A disk operation with one of our tokens ended.
     pub fn on_disk(&mut self, env: &mut dyn Env, token: Token, result: Result<(), DiskError>, op: DiskOp) {
-        if let Some(fault) = &mut self.fault {
-            fault.on_disk(token.0);
-        }
         if let Err(error) = result
             && self.in_flight().contains(&token.0)
         {
-            return self.stall(env.now(), token, error);
+            self.stall(env.now(), error);
+        }
+        if let Some(fault) = &mut self.fault {
+            fault.on_disk(token.0);
         }
         match std::mem::replace(&mut self.phase, Phase::Moving) {
             Phase::Opening(opening) => match opening.on_disk(env, token, result, &op) {

@@ -1,7 +1,7 @@
-//! A voter whose region fails, as when its file system is full, stops at once and opens the region again later. To the group
+//! A voter whose region fails or hangs, as when its file system is full, stops at once and opens the region again later. To the group
 //! that is a crash and a restart: it has promised only what was durable, and it reads nothing before its last write has ended.
 
-use crate::bounds::{REOPEN_MS, REOPEN_PROBATION_MS};
+use crate::bounds::{HANG_TICKS, REOPEN_MS, REOPEN_PROBATION_MS};
 use reactor::{DiskError, Mono};
 
 /// A failure of the region that is not known to be over.
@@ -38,5 +38,21 @@ impl Fault {
     pub fn is_over(&mut self, works: bool, now: Mono) -> bool {
         self.working_since = works.then(|| self.working_since.unwrap_or(now));
         self.working_since.is_some_and(|since| now >= since.plus_ms(REOPEN_PROBATION_MS))
+    }
+}
+
+/// What a region that hangs is reported with: `ETIMEDOUT`.
+pub(crate) const HUNG: DiskError = DiskError::Io(110);
+
+/// The operations in flight, each with its age. It counts ticks, so that a process that was stopped does not blame its disk.
+#[derive(Debug, Default)]
+pub(crate) struct Watchdog(Vec<(u64, u64)>);
+
+impl Watchdog {
+    /// One tick has passed. Whether one of these operations has taken too long.
+    pub fn has_hung(&mut self, in_flight: Vec<u64>) -> bool {
+        let age = |op: u64| self.0.iter().find(|(known, _)| *known == op).map_or(0, |(_, ticks)| ticks + 1);
+        self.0 = in_flight.into_iter().map(|op| (op, age(op))).collect();
+        self.0.iter().any(|(_, ticks)| *ticks >= HANG_TICKS)
     }
 }

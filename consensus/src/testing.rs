@@ -72,6 +72,8 @@ pub struct TestEnv {
     pub writes: u64,
     /// Of a thousand writes, this many fail for lack of space, with any of their sectors written.
     pub failing: u64,
+    /// No operation ends.
+    pub hangs: bool,
 }
 
 impl TestEnv {
@@ -349,6 +351,7 @@ impl World {
                     queue: 64,
                     writes: 0,
                     failing: 0,
+                    hangs: false,
                 },
                 node: None,
                 watch: Watch::default(),
@@ -615,7 +618,7 @@ impl World {
                 if self.slots[node].life != life || self.slots[node].node.is_none() {
                     return;
                 }
-                if self.slots[node].paused {
+                if self.slots[node].paused || self.slots[node].env.hangs {
                     return self.at(MS, Happening::DiskDone { node, life, token });
                 }
                 let Some(mut op) = self.slots[node].env.in_flight.remove(&token) else { return };

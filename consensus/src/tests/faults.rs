@@ -348,6 +348,21 @@ fn a_voter_whose_region_is_full_confirms_nothing_and_returns_when_there_is_room(
 }
 
 #[test]
+fn a_leader_whose_region_hangs_gives_way_and_opens_it_again_when_its_write_has_ended() {
+    let mut w = World::new(2, Options::default());
+    let hung = w.elect();
+    w.slots[hung].env.hangs = true;
+    w.submit(hung, crate::testing::put("/a", "1"));
+    assert!(w.run_until(11_000, |w| w.node(hung).standing() == Standing::Stalled));
+    w.run_ms(10_000);
+    assert_eq!(w.node(hung).standing(), Standing::Stalled, "its write may still land");
+    w.put((hung + 1) % 3, "/b", "2");
+    w.slots[hung].env.hangs = false;
+    assert!(w.run_until(20_000, |w| w.node(hung).fault().is_none()), "{}", w.describe());
+    assert_eq!(w.range(hung, "/b").len(), 1);
+}
+
+#[test]
 fn a_seed_repeats_under_faults() {
     assert_eq!(run(99, 3, 2, Planted::none()), run(99, 3, 2, Planted::none()));
     for seed in 100..104 {
