@@ -283,6 +283,8 @@ impl Machine {
         let told = match &self.told {
             Told::All => return changes.map(|changes| (at, changes)),
             _ if self.ephemeral == Ephemeral::Lost => return None,
+            // A log that is read again must not take watchers back in time.
+            Told::Until(old) if at < old.revision() => return None,
             Told::Nothing => Some(Kv::default().difference(&self.kv)),
             Told::Until(old) => Some(old.difference(&self.kv)).filter(|changes| !changes.is_empty()),
         };
