@@ -100,13 +100,7 @@ impl DataCore {
         let before = std::mem::replace(&mut images.complete_below, below);
         // Images may have come and gone unseen.
         if (before.0.max(1)..below.0).any(|image| images.was_removed(ImageId(image))) {
-            let removed = self
-                .shared
-                .cluster_settings
-                .layers
-                .records()
-                .map(|record| record.image)
-                .filter(|image| *image >= before);
+            let removed = self.shared.cluster_settings.layers.ids().filter(|image| *image >= before);
             removed
                 .collect::<std::collections::BTreeSet<_>>()
                 .into_iter()

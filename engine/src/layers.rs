@@ -133,6 +133,11 @@ impl LayerTable {
         unusable.map(|(image, _)| *image).take(crate::compaction::REPORTED_MAX).collect()
     }
 
+    /// The images of which anything is known, with a record or not, in no order.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = ImageId> {
+        self.images.keys().copied()
+    }
+
     /// The records of all, in no order.
     pub(crate) fn records(&self) -> impl Iterator<Item = &Layers> {
         self.images.values().filter_map(Layered::record)
