@@ -10,8 +10,10 @@ use crate::meta::client::MetaClient;
 use crate::options::Options;
 use crate::run::Planted;
 use crate::workload::{Desk, Mode, Tolerance, WorkClient};
+use control::restored::Backup;
 use control::{
-    ControlConfig, ControlCore, ControlStatus, LEASE_RENEW_MS, LEASE_TTL_MS, MetaRegion, Phase, Voter,
+    ControlConfig, ControlCore, ControlStatus, LEASE_RENEW_MS, LEASE_TTL_MS, MetaCopy, MetaRegion, Phase,
+    Voter,
 };
 use engine::metrics::CoreMetrics;
 use engine::{CoreMsg, DataCore, DataCoreConfig, SCRUB_BYTES_PER_SECOND, SliceConfig};
@@ -29,11 +31,11 @@ use store::{DiskPlan, DiskSuper, SliceEntry, StoreOptions};
 use wire::{BLOCK_BYTES, CONTROL_CORE, ClusterId, CoreId, DiskUuid, NodeId, SliceId};
 
 /// The cluster's name.
-const CLUSTER: ClusterId = ClusterId(0x51e0);
+pub(crate) const CLUSTER: ClusterId = ClusterId(0x51e0);
 /// Where control cores listen.
 pub(crate) const CONTROL_PORT: u16 = 700;
 /// Bytes of the metadata store's region: small, so that its log wraps and snapshots are taken.
-const META_BYTES: u64 = 4 << 20;
+pub(crate) const META_BYTES: u64 = 4 << 20;
 /// Bytes of a control core's and a client's arena.
 const SMALL_ARENA_BYTES: usize = 8 << 20;
 
@@ -80,7 +82,9 @@ pub struct Node {
     /// Its processes so far.
     starts: u64,
     /// What the last one says of itself.
-    status: Arc<ControlStatus>,
+    pub(crate) status: Arc<ControlStatus>,
+    /// The copy of the metadata on its disks.
+    pub(crate) catalogue: Option<Arc<MetaCopy>>,
     /// When that one was seen to have ended by itself.
     ended_at: Option<u64>,
 }
@@ -107,6 +111,8 @@ pub struct Cluster {
     /// The clients' machines.
     pub clients: Vec<HostId>,
     clients_replaced: u8,
+    /// The harness's machine.
+    harness: HostId,
     /// The harness's client.
     pub board: Rc<RefCell<Board>>,
     /// The workload.
@@ -170,14 +176,14 @@ impl Cluster {
             unread: RefCell::default(),
             model: RefCell::default(),
         };
-        let board = Rc::new(RefCell::new(Board::default()));
         let mut cluster = Self {
             universe,
             options,
             nodes,
             clients,
             clients_replaced: 0,
-            board: board.clone(),
+            harness,
+            board: Rc::default(),
             desk: Rc::new(desk),
             primaries,
             patience_ms: None,
@@ -189,9 +195,22 @@ impl Cluster {
         for index in 0..cluster.options.year.unwrap_or(cluster.nodes.len()) {
             cluster.start_node(index);
         }
-        let admin = Admin::new(cluster.control_addrs(), board);
-        cluster.spawn(harness, CoreId(0), SMALL_ARENA_BYTES, Vec::new(), Box::new(admin));
+        cluster.start_admin();
         cluster
+    }
+
+    /// Starts the harness's client, with an empty board.
+    pub(crate) fn start_admin(&mut self) {
+        self.board.take();
+        self.start_program(self.harness, Box::new(Admin::new(self.control_addrs(), self.board.clone())));
+    }
+
+    /// Starts a program on a machine that is no node, in the place of what runs there.
+    pub(crate) fn start_program(&mut self, host: HostId, service: Box<dyn Service>) {
+        if self.universe.hosts.get(host).is_some_and(|host| !host.cores.is_empty()) {
+            self.universe.kill(host);
+        }
+        self.spawn(host, CoreId(0), SMALL_ARENA_BYTES, Vec::new(), service);
     }
 
     fn spawn(
@@ -220,6 +239,9 @@ impl Cluster {
             node.last_voters = voters;
         }
         let status: Arc<ControlStatus> = Arc::default();
+        if let Some(backup) = node.catalogue.as_ref().and_then(|copy| Backup::of(copy, 0)) {
+            status.offer_catalogue(backup);
+        }
         (node.status, node.ended_at) = (status.clone(), None);
         let first = node.starts == 1;
         let (id, host, meta_disk, data_disks) = (node.id, node.host, node.meta_disk, node.disks.clone());
@@ -441,11 +463,15 @@ impl Cluster {
         }
     }
 
-    /// Starts processes again that have ended because they could not go on, as the init system does.
+    /// Keeps the nodes' copies of the metadata, and starts processes again that have ended because they could not go on, as
+    /// the init system does.
     pub fn supervise(&mut self) {
         let now = self.universe.now;
         for index in 0..self.nodes.len() {
             let Some(node) = self.nodes.get_mut(index) else { return };
+            if node.state == NodeState::Running {
+                node.catalogue = node.status.take_copy().or(node.catalogue.take());
+            }
             if node.state != NodeState::Running || !matches!(node.status.get().phase, Phase::Failed(_)) {
                 continue;
             }
@@ -596,6 +622,7 @@ fn prepare(universe: &mut Universe, options: &Options, rng: &mut Stream, index: 
         last_voters: Vec::new(),
         starts: 0,
         status: Arc::default(),
+        catalogue: None,
         ended_at: None,
     }
 }

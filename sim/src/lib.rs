@@ -25,6 +25,7 @@ pub mod planted;
 pub mod run;
 pub mod solo;
 mod survivors;
+mod ways_back;
 pub mod workload;
 pub mod world;
 mod year;

@@ -154,6 +154,8 @@ pub struct Options {
     pub clocks: bool,
     /// Clients work on a changing tree of snapshots and clones.
     pub layers: Option<crate::layers::Mix>,
+    /// Disks are put back and the metadata is lost, under such a tree.
+    pub ways_back: bool,
 }
 
 impl Options {
@@ -347,6 +349,7 @@ impl Options {
             year: None,
             clocks: false,
             layers: None,
+            ways_back: false,
         }
     }
 }

@@ -91,6 +91,7 @@ fn focus_of(bug: Planted) -> Focus {
         Planted::Control(Control::KeepSessionAfterLostLease) => Focus::Pauses,
         Planted::Control(Control::LeaseWithoutMargin) => Focus::Late,
         Planted::Control(Control::CheckThenAct | Control::VoteForgotten) => Focus::None,
+        Planted::Control(Control::AcceptedCopyWins | Control::OlderStateBelieved) => Focus::None,
         Planted::Control(_) => Focus::Isolation,
         Planted::Consensus(Meta::VoteNotPersisted) => Focus::Votes,
         Planted::Consensus(Meta::MembersNotJoint) => Focus::Voters,
@@ -181,6 +182,7 @@ pub fn cases() -> Vec<Case> {
             Planted::Consensus(_) => Scenario::Meta,
             Planted::Control(Control::LeaderClockTrusted | Control::ClockJumpCounts) => Scenario::Clocks,
             Planted::Control(Control::CheckThenAct | Control::VoteForgotten) => Scenario::Year,
+            Planted::Control(Control::AcceptedCopyWins | Control::OlderStateBelieved) => Scenario::WaysBack,
             Planted::Engine(engine::planted::Bug::StoppedStoreUnnoticed) => Scenario::Beyond,
             _ => Scenario::Cluster,
         },
@@ -200,6 +202,8 @@ pub fn cases() -> Vec<Case> {
         (Control::ClockJumpCounts, "control-clock-jump-counts"),
         (Control::CheckThenAct, "control-check-then-act"),
         (Control::VoteForgotten, "control-vote-forgotten"),
+        (Control::AcceptedCopyWins, "control-accepted-copy-wins"),
+        (Control::OlderStateBelieved, "control-older-state-believed"),
         (Control::ParentCollected, "layers-parent-collected"),
         (Control::RollbackForgetsGaps, "layers-rollback-forgets-gaps"),
     ] {
@@ -295,7 +299,7 @@ pub fn control_runs(first_seed: u64, seeds: u64) -> Vec<(u64, How)> {
     let others =
         [Scenario::Store, Scenario::Beyond, Scenario::Apps, Scenario::Meta, Scenario::Year, Scenario::Layers];
     let meta = [Focus::Votes, Focus::Voters].map(|focus| (Scenario::Meta, focus));
-    let others = others.map(|scenario| (scenario, Focus::None));
+    let others = others.into_iter().chain([Scenario::WaysBack]).map(|scenario| (scenario, Focus::None));
     let places = corners.into_iter().chain(others).chain(meta);
     let how = |(scenario, focus)| How { scenario: Some(scenario), focus, ..How::default() };
     places.flat_map(|place| (0..seeds).map(move |nth| (first_seed + nth, how(place)))).collect()

@@ -21,6 +21,8 @@ pub enum Scenario {
     Apps,
     /// The metadata store alone, under clients of its own.
     Meta,
+    /// A tree of snapshots and clones that comes back after disks were put back and the metadata was lost.
+    WaysBack,
     /// A cluster that two administrators grow, shrink and mend for a year.
     Year,
     /// A cluster with a trash and a schedule, in which one wall clock is wrong.
@@ -33,12 +35,13 @@ pub enum Scenario {
 
 impl Scenario {
     /// Every one.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Cluster,
         Self::Store,
         Self::Beyond,
         Self::Apps,
         Self::Meta,
+        Self::WaysBack,
         Self::Year,
         Self::Clocks,
         Self::Layers,
@@ -147,6 +150,7 @@ fn options_of(seed: u64, scenario: Scenario, how: How) -> Options {
         Scenario::Year => return Options::draw_year(seed).with(how.flavour),
         Scenario::Clocks => return Options::draw_clocks(seed).with(how.flavour),
         Scenario::Full => return Options::draw(seed).with_full_pool().with(how.flavour),
+        Scenario::WaysBack => return Options::draw_ways_back(seed).with(how.flavour),
         Scenario::Apps => Options::draw_apps(seed),
         Scenario::Meta => Options::draw_meta_for(seed, how.focus),
         _ => Options::draw_for(seed, how.focus),
@@ -181,6 +185,7 @@ pub fn run(seed: u64, how: How) -> Outcome {
     let result = catch_unwind(AssertUnwindSafe(|| match scenario {
         Scenario::Cluster
         | Scenario::Beyond
+        | Scenario::WaysBack
         | Scenario::Apps
         | Scenario::Meta
         | Scenario::Clocks

@@ -181,6 +181,9 @@ impl World {
 
     fn all(&mut self) -> Result<(), Over> {
         self.set_up()?;
+        if self.cluster.options.ways_back {
+            return self.go_ways_back();
+        }
         self.look_at_memory();
         self.settled_at = self.cluster.universe.now + SEC;
         for index in 0..self.cluster.clients.len() {
