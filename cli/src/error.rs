@@ -40,6 +40,8 @@ pub enum CliError {
         offset: u64,
         /// Why.
         why: String,
+        /// The operation's own error, if it had one.
+        cause: Option<client::IoError>,
     },
     /// Flattening waits for space.
     #[error("image {image} still depends on its parent: its pool is full")]
@@ -402,6 +404,17 @@ impl VotersProblem {
 }
 
 impl CliError {
+    /// An operation on an image has failed.
+    pub fn image_io(what: &'static str, offset: u64, cause: client::IoError) -> Self {
+        Self::ImageIo { what, offset, why: cause.to_string(), cause: Some(cause) }
+    }
+
+    /// An operation on an image was not accepted.
+    pub fn not_submitted(what: &'static str, offset: u64, error: client::SubmitError) -> Self {
+        let cause = (error == client::SubmitError::ImageRemoved).then_some(client::IoError::ImageRemoved);
+        Self::ImageIo { what, offset, why: error.to_string(), cause }
+    }
+
     /// What the person can do about it.
     pub fn hint(&self) -> Option<String> {
         Some(match self {
@@ -453,9 +466,7 @@ impl CliError {
             Self::NotFound { kind: kind @ ("image" | "disk" | "node" | "pool"), .. } => {
                 format!("`drystone {kind} ls` shows what there is")
             }
-            Self::ImageIo { .. } | Self::Survey(_) => {
-                "`drystone status` says what does not serve; repeat the command when all does".into()
-            }
+            Self::ImageIo { cause: Some(cause), .. } | Self::Survey(cause) => image_hint(*cause)?.into(),
             Self::TimedOut { .. } => {
                 "`drystone status` shows how far things are; a busy machine may only need longer: try again".into()
             }
@@ -496,6 +507,26 @@ impl CliError {
             _ => return None,
         })
     }
+}
+
+/// What a person can do about a failed operation on an image.
+fn image_hint(cause: client::IoError) -> Option<&'static str> {
+    use client::IoError;
+    Some(match cause {
+        IoError::NoSpace => "`drystone explain full` says what takes the space",
+        IoError::Corrupt | IoError::Device => {
+            "no copy of this block could be read: `drystone status` names what is damaged, and the way out"
+        }
+        IoError::ImageRemoved | IoError::NotFound => {
+            "`drystone snap ls` and `drystone image ls --all` show what is left"
+        }
+        IoError::FENCED => "another host has taken the image: `drystone image ls` says who has it open",
+        IoError::TOO_MANY_FINDINGS => "more than 4 TiB differ: export the image as a raw disk instead",
+        IoError::Invalid => return None,
+        IoError::TimedOut | IoError::Refused(_) => {
+            "`drystone status` says what does not serve; repeat the command when all does"
+        }
+    })
 }
 
 /// What a person can do about an error of the operating system; nothing where its own words say it all.
@@ -583,11 +614,15 @@ mod tests {
     #[test]
     fn errors_of_the_system_and_the_cluster_say_what_to_do_next() {
         let io = |kind: ErrorKind| CliError::Io { what: "open x".into(), source: kind.into() };
+        let image_io = |cause| CliError::image_io("read", 0, cause);
         for (error, next) in [
             (io(ErrorKind::PermissionDenied), "as root"),
             (io(ErrorKind::StorageFull), "make room"),
             (io(ErrorKind::Other), "dmesg"),
-            (CliError::ImageIo { what: "read", offset: 0, why: "x".into() }, "drystone status"),
+            (image_io(client::IoError::TimedOut), "what does not serve"),
+            (image_io(client::IoError::Corrupt), "what is damaged"),
+            (image_io(client::IoError::NoSpace), "drystone explain full"),
+            (image_io(client::IoError::ImageRemoved), "drystone snap ls"),
             (CliError::TimedOut { what: "x".into(), seconds: 1 }, "drystone status"),
             (CliError::Node { node: wire::NodeId(1), why: "x".into() }, "drystone doctor"),
             (CliError::NotFound { kind: "disk", name: "x".into() }, "drystone disk ls"),

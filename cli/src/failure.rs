@@ -45,7 +45,7 @@ pub(crate) fn kind(error: &CliError) -> Kind {
         CliError::InUse { .. } | CliError::Map(MapError::InUse { .. }) => Kind::InUse,
         CliError::TimedOut { .. } | CliError::Survey(IoError::TimedOut) => Kind::Unreachable,
         CliError::Full { .. } | CliError::NoRoom { .. } => Kind::Full,
-        CliError::ImageIo { why, .. } if *why == IoError::NoSpace.to_string() => Kind::Full,
+        CliError::ImageIo { cause: Some(IoError::NoSpace), .. } => Kind::Full,
         CliError::Changed { .. } => Kind::Busy,
         CliError::Stream(problem) => problem.kind(),
         CliError::Refused { .. }

@@ -82,7 +82,7 @@ impl<'a> Pipeline<'a> {
     }
 
     pub fn failed(&self, offset: u64, why: &str) -> CliError {
-        CliError::ImageIo { what: self.what, offset, why: why.to_string() }
+        CliError::ImageIo { what: self.what, offset, why: why.to_string(), cause: None }
     }
 
     /// Submits, waiting for a completion when there is no room. `offset` comes back with the completion.
@@ -106,7 +106,7 @@ impl<'a> Pipeline<'a> {
                     op = back;
                     self.reap(done)?;
                 }
-                Err((error, _)) => return Err(self.failed(offset, &error.to_string())),
+                Err((error, _)) => return Err(CliError::not_submitted(self.what, offset, error)),
             }
         }
     }
@@ -132,7 +132,7 @@ impl<'a> Pipeline<'a> {
         let io = self.next_io()?;
         self.in_flight = self.in_flight.saturating_sub(1);
         if let Err(error) = io.result {
-            return Err(self.failed(io.user, &error.to_string()));
+            return Err(CliError::image_io(self.what, io.user, error));
         }
         let offset = io.user;
         if let Some(buf) = done(offset, io)? {

@@ -122,7 +122,9 @@ fn only_root(what: &'static str) -> Result<(), MapError> {
 fn map(global: &Global, store: &Store, image: &str, args: &MapArgs) -> Result<(), CliError> {
     only_root("map images")?;
     let (socket, driver) = (absolute(&args.socket)?, choose(store, args.driver)?);
-    let mapped = Directory::connect(global, store)?.map(store, image, &socket, driver)?;
+    let mut directory = Directory::connect(global, store)?;
+    let image = &directory.cluster.without_pool(image)?;
+    let mapped = directory.map(store, image, &socket, driver)?;
     if args.persist {
         store.keep_lasting(&mapped.record)?;
     }

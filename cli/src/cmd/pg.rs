@@ -113,8 +113,7 @@ pub fn run(global: &Global, command: PgCommand) -> Result<(), CliError> {
 }
 
 fn pool_id(cluster: &mut Cluster, name: &str) -> Result<PoolId, CliError> {
-    let found = cluster.pools()?.into_iter().find(|pool| pool.name == name).map(|pool| pool.id);
-    found.ok_or_else(|| CliError::NotFound { kind: "pool", name: name.into() })
+    cluster.pool(name).map(|pool| pool.id)
 }
 
 fn records(cluster: &mut Cluster) -> Result<BTreeMap<PgId, PgRecord>, CliError> {

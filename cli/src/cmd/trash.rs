@@ -87,7 +87,9 @@ pub fn run(global: &Global, command: TrashCommand) -> Result<(), CliError> {
         TrashCommand::Ls => list(global, cluster),
         TrashCommand::Restore { entry, name } => {
             let entry = find(cluster, &entry)?;
-            let (id, name) = (entry.image.id, name.as_deref().unwrap_or(former_name(&entry)));
+            let name =
+                cluster.name_in_pool_of(&entry.image, name.as_deref().unwrap_or(former_name(&entry)))?;
+            let id = entry.image.id;
             cluster.apply("the image", &images::reads_rename(id, name), |keys| {
                 images::restore(keys, id, name)
             })?;
@@ -127,7 +129,8 @@ fn names(entries: &[ShownImage]) -> String {
 
 fn find(cluster: &mut Cluster, name: &str) -> Result<ShownImage, CliError> {
     let mut found = entries(cluster)?;
-    found.retain(|entry| entry.image.name == name || former_name(entry) == name);
+    let in_pool = |entry: &ShownImage| format!("{}/{}", entry.pool_name, former_name(entry));
+    found.retain(|entry| entry.image.name == name || former_name(entry) == name || in_pool(entry) == name);
     if found.len() > 1 {
         return Err(CliError::Refused {
             what: format!("tell which {name} is meant"),

@@ -73,8 +73,8 @@ struct Pass<'a> {
     is_full: bool,
 }
 
-fn failed(index: u64, why: &impl ToString) -> CliError {
-    CliError::ImageIo { what: "flatten the image", offset: index * OBJECT, why: why.to_string() }
+fn failed(index: u64, cause: IoError) -> CliError {
+    CliError::image_io("flatten the image", index * OBJECT, cause)
 }
 
 impl Pass<'_> {
@@ -118,7 +118,7 @@ impl Pass<'_> {
             }
             match (cluster.next_io_until(Deadline::after(LOOK))?, oldest) {
                 (Some(done), _) => self.ended(done.user, done.result)?,
-                (None, Some(oldest)) if patience.passed() => return Err(failed(oldest, &IoError::TimedOut)),
+                (None, Some(oldest)) if patience.passed() => return Err(failed(oldest, IoError::TimedOut)),
                 (None, Some(_)) => continue,
                 (None, None) => {}
             }
@@ -136,7 +136,7 @@ impl Pass<'_> {
         let Answer::Go(grant) = answer else { return Ok(false) };
         cluster
             .submit(self.open, Op::Flatten { first, count: 1 }, first)
-            .map_err(|(error, _)| failed(first, &error))?;
+            .map_err(|(error, _)| CliError::not_submitted("flatten the image", first * OBJECT, error))?;
         self.in_flight.insert(first, grant);
         Ok(true)
     }
@@ -149,7 +149,7 @@ impl Pass<'_> {
                 self.lost = Some((first.min(index), count + 1));
             }
             // Clients have filled the pool since the reports were read. The next try finds it full.
-            Err(error) => return Err(failed(index, &error)),
+            Err(error) => return Err(failed(index, error)),
         }
         self.in_flight.remove(&index);
         Ok(())

@@ -61,7 +61,8 @@ pub(super) struct Start {
     pub keep_as: Option<String>,
 }
 
-pub(super) fn existing(cluster: &mut Cluster, name: &str) -> Result<Option<Image>, CliError> {
+/// The image of this name, if there is one.
+pub fn existing(cluster: &mut Cluster, name: &str) -> Result<Option<Image>, CliError> {
     match cluster.image(name) {
         Err(CliError::NotFound { .. } | CliError::InTrash { .. }) => Ok(None),
         found => found.map(Some),

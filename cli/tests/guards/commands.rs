@@ -138,6 +138,39 @@ fn what_is_in_the_trash_is_said_to_be_there_and_can_be_read_and_cloned() {
 }
 
 #[test]
+fn an_image_can_be_named_with_its_pool_and_never_with_another() {
+    let (cluster, bytes) = (TestCluster::with_image(1, MIB as u64), pattern(1, MIB));
+    cluster.run("pool create q --copies 1 --pgs 8");
+    cluster.wait_clean();
+    std::fs::write(cluster.dir.path().join("raw"), &bytes).unwrap();
+    let script = "image create p/a --size 1M; image import DIR/raw q/b; image resize q/b --size 2M; image set q/b --iops 100000; \
+        image label q/b k=v; snap create q/b@s; snap diff q/b@s; image clone q/b@s p/c; image copy q/b@s p/d; image flatten p/c; \
+        image rename p/d p/e; image export q/b@s DIR/full --stream; image import DIR/full p/f; snap rollback q/b@s; \
+        snap schedule p/a --daily 1; snap ls q/b; image children q/b; explain image q/b; image rm p/e; trash move p/f; \
+        trash restore p/f p/g";
+    script
+        .split("; ")
+        .for_each(|line| drop(cluster.run(&line.replace("DIR", cluster.dir.path().to_str().unwrap()))));
+    assert_eq!(cluster.names("image ls --pool p"), ["i", "a", "c", "g"]);
+    assert!(cluster.export("p/g")[..MIB] == bytes && cluster.export("q/b@s")[..MIB] == bytes);
+    assert_eq!(cluster.run("attach show q/b@s --for nbd"), cluster.run("attach show b@s --for nbd"));
+    for line in [
+        "image rm p/b",
+        "image export p/b -",
+        "snap rm p/b@s",
+        "image rename b p/x",
+        "attach show p/b --for nbd",
+    ] {
+        cluster.refuses(line, "invalid", "image b is in pool q");
+    }
+    cluster.refuses("image create p/x --pool q --size 1M", "invalid", "before a '/' stands the pool");
+    assert_eq!(
+        cluster.command(&["image", "create", "x", "--size", "1M"]).output().unwrap().status.code(),
+        Some(2)
+    );
+}
+
+#[test]
 fn a_snapshot_is_renamed_and_leaves_its_schedule() {
     let (cluster, bytes) = (TestCluster::with_image(1, MIB as u64), pattern(1, MIB));
     cluster.write("i", 0, &bytes);

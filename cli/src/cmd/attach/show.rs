@@ -28,7 +28,7 @@ const NODE_NAME_MAX: usize = 31;
 const RECONNECT_MS_SINCE: (u32, u32) = (9, 2);
 
 /// Which image, for whom.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   drystone attach show vm1 --for qemu
   drystone attach show vm1 --for libvirt > disk.xml && virsh attach-device guest disk.xml --persistent
@@ -109,6 +109,11 @@ enum Server {
 
 /// Runs the command.
 pub fn run(global: &Global, args: &ShowArgs) -> Result<(), CliError> {
+    let image = match args.image.contains('/') {
+        true => Cluster::connect(global)?.without_pool(&args.image)?,
+        false => args.image.clone(),
+    };
+    let args = &ShowArgs { image, ..args.clone() };
     check(global, &args.image, args.program)?;
     let server = match &args.tcp {
         Some((host, port)) => Server::Inet { host: host.clone(), port: port.to_string() },

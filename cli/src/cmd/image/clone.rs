@@ -267,7 +267,12 @@ fn wait_until_flat(
                 Some(Wait::Stall(Stall::Full)) => return Err(CliError::Full { image: image.name.clone() }),
                 Some(lost @ Wait::Stall(Stall::Lost { offset, .. })) => {
                     let why = format!("{lost}. Image {} stays a clone; {}", image.name, lost.advice());
-                    return Err(CliError::ImageIo { what: "flatten the image", offset: *offset, why });
+                    return Err(CliError::ImageIo {
+                        what: "flatten the image",
+                        offset: *offset,
+                        why,
+                        cause: None,
+                    });
                 }
                 Some(why) if wait != said => {
                     bar.suspend(|| output::aside(&format!("waiting: {why}; {}", why.advice())))

@@ -28,7 +28,7 @@ use std::path::{Path, PathBuf};
 const PIPE_SIZE_FIRST_BYTES: u64 = 64 << 20;
 
 /// An import.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 pub struct ImportArgs {
     /// The file, or - for standard input
     #[arg(
@@ -37,7 +37,7 @@ pub struct ImportArgs {
         required = false
     )]
     pub source: PathBuf,
-    /// Name of the new image, or of the one that an incremental stream is for
+    /// Name of the new image (or POOL/NAME), or of the one that an incremental stream is for
     #[arg(
         required_unless_present = "cut",
         default_value_if("cut", ArgPredicate::IsPresent, ""),
@@ -82,6 +82,10 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ImportArgs) -> 
         receive::abort(global, cluster, name)?;
         return output::done(global, &format!("import into image {name} given up"));
     }
+    let (pool, name) = crate::names::new_image(&args.name, args.pool.as_deref())?;
+    // Refuses an image of that name in another pool.
+    receive::existing(cluster, &args.name)?;
+    let args = &ImportArgs { name: name.to_owned(), pool: pool.map(str::to_owned), ..args.clone() };
     let stop = stop()?;
     let opened = open_source(&args.source, &stop)?;
     match &args.pool {

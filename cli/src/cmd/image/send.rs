@@ -57,11 +57,13 @@ pub struct SendArgs {
 
 pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &SendArgs) -> Result<(), CliError> {
     let last = args.periods.keep.filter(|_| args.periods.every.is_none()).unwrap_or(0);
+    let named =
+        args.name.as_deref().map(|name| crate::names::new_image(name, args.pool.as_deref())).transpose()?;
     let job = Job {
         spec: &args.image,
         route: args.via.as_deref().map_or(Route::To(args.to.as_deref().unwrap_or_default()), Route::Via),
-        name: args.name.as_deref(),
-        pool: args.pool.as_deref(),
+        name: named.map(|(_, name)| name),
+        pool: named.map_or(args.pool.as_deref(), |(pool, _)| pool),
         keep: Keep { last, periods: args.periods.named() },
         timeout: Duration::from_secs(args.timeout.0),
         dry_run: args.dry_run,

@@ -90,8 +90,10 @@ fn find(store: &Store, wanted: &str) -> Result<Found, CliError> {
         let image = record.as_ref().map_or_else(|| wanted.to_owned(), |record| record.image.clone());
         return Ok(Found { image, mapped: Some((backend, record)) });
     }
+    let with_pool = running.iter().find(|(_, record)| format!("{}/{}", record.pool, record.image) == wanted);
+    let wanted = &with_pool.map_or(wanted, |(_, record)| &record.image).to_owned();
     // Records of devices that are there go first: an image of the same name may have been removed.
-    let mut named: Vec<_> = running.into_iter().filter(|(_, record)| record.image == wanted).collect();
+    let mut named: Vec<_> = running.into_iter().filter(|(_, record)| record.image == *wanted).collect();
     named.sort_by_key(|(backend, _)| device::find(backend).is_none());
     let mapped = named.into_iter().next().map(|(backend, record)| (backend, Some(record)));
     if mapped.is_none() && !store.is_lasting(wanted) {
