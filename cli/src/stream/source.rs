@@ -13,7 +13,6 @@ use crate::error::CliError;
 use crate::output;
 use crate::users::{self, Asked};
 use client::OpenMode;
-use control::admin::backups;
 use control::admin::snapshots::{self, NewSnapshot};
 use placement::layers::{self, Snapshot};
 use placement::{Access, Hold, Image, key};
@@ -37,7 +36,7 @@ pub fn take_marked(
     let new = NewSnapshot { image, name, period_s: None };
     let reads = snapshots::reads_create(std::slice::from_ref(&new));
     let taken =
-        cluster.change("the image", &reads, |keys| backups::create_marked(keys, &new, now_ms, &mark))?;
+        cluster.change("the image", &reads, |keys| snapshots::create_marked(keys, &new, now_ms, &mark))?;
     cluster.settle(cluster.committed()).map(|()| taken)
 }
 

@@ -141,11 +141,7 @@ fn take(view: &View, mirror: &Mirror, image: ImageId, period: Period, time: Time
     }
     let new = NewSnapshot { image, name, period_s: Some(period.seconds) };
     let keys = Keys::of(mirror, &snapshots::reads_create(std::slice::from_ref(&new)));
-    let (mut taken, mut request) = snapshots::create(&keys, &[new], time.date_ms).ok()?;
-    let snapshot = Snapshot { running_ms: Some(time.running_ms), ..taken.pop()? };
-    if let MetaRequest::Txn { writes, .. } = &mut request {
-        writes.retain(|write| !matches!(write, Write::Put { key, .. } if *key == snapshot.key()));
-        writes.push(put(snapshot.key(), &snapshot).ok()?);
-    }
+    let mark = |snapshot: &mut Snapshot| snapshot.running_ms = Some(time.running_ms);
+    let (_, request) = snapshots::create_marked(&keys, &new, time.date_ms, mark).ok()?;
     Some(request.into())
 }

@@ -1,27 +1,9 @@
-//! The snapshots that exports and `image send` take, make room for, and remove.
+//! The snapshots that imports and `image send` make room for, and remove.
 
-use super::snapshots::{self, NewSnapshot};
-use super::{AdminError, Draft, Keys, images, put};
+use super::{AdminError, Draft, Keys, images, snapshots};
 use placement::layers::{self, Snapshot};
-use wire::control::{MetaRequest, Write};
+use wire::control::MetaRequest;
 use wire::{ImageId, Layer};
-
-/// Takes a snapshot whose record says what it is for. Reads what `snapshots::create` does.
-pub fn create_marked(
-    keys: &Keys,
-    new: &NewSnapshot,
-    now_ms: u64,
-    mark: impl FnOnce(&mut Snapshot),
-) -> Result<(Snapshot, MetaRequest), AdminError> {
-    let (mut taken, mut request) = snapshots::create(keys, std::slice::from_ref(new), now_ms)?;
-    let mut snapshot = taken.pop().unwrap_or_default();
-    mark(&mut snapshot);
-    if let MetaRequest::Txn { writes, .. } = &mut request {
-        writes.retain(|write| !matches!(write, Write::Put { key, .. } if *key == snapshot.key()));
-        writes.push(put(snapshot.key(), &snapshot)?);
-    }
-    Ok((snapshot, request))
-}
 
 /// Frees a name for an imported snapshot if the image's own schedule has taken it: that snapshot becomes `NAME-local`.
 /// Needs the name's key as a prefix, and the record that it leads to.

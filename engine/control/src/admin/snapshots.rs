@@ -8,7 +8,7 @@ use placement::layers::{self, ANCESTORS_MAX, GAPS_MAX, Layers, SNAPSHOTS_MAX, Se
 use placement::{Image, Node, key, restored};
 use std::collections::BTreeSet;
 use thiserror::Error;
-use wire::control::MetaRequest;
+use wire::control::{MetaRequest, Write};
 use wire::{ImageId, Layer, NodeId};
 
 /// Longest name of a snapshot, in bytes.
@@ -147,6 +147,23 @@ pub fn create(
         taken.push(snapshot);
     }
     Ok((taken, draft.finish()))
+}
+
+/// Takes a snapshot whose record says what it is for. Reads what `create` does.
+pub fn create_marked(
+    keys: &Keys,
+    new: &NewSnapshot,
+    now_ms: u64,
+    mark: impl FnOnce(&mut Snapshot),
+) -> Result<(Snapshot, MetaRequest), AdminError> {
+    let (mut taken, mut request) = create(keys, std::slice::from_ref(new), now_ms)?;
+    let mut snapshot = taken.pop().unwrap_or_default();
+    mark(&mut snapshot);
+    if let MetaRequest::Txn { writes, .. } = &mut request {
+        writes.retain(|write| !matches!(write, Write::Put { key, .. } if *key == snapshot.key()));
+        writes.push(super::put(snapshot.key(), &snapshot)?);
+    }
+    Ok((snapshot, request))
 }
 
 /// The key of a name that a snapshot may get.
