@@ -114,10 +114,11 @@ sim: everything
 	$(BUILT)/sim --replay-file sim/seeds.txt
 	$(BUILT)/sim --twice --from 1 --seeds 25
 	$(BUILT)/sim --from 5000 --seeds 300
-	$(BUILT)/sim --scenario clocks --from 5000 --seeds 12
 	$(BUILT)/sim --over-tolerance --from 5000 --seeds 60
 	$(BUILT)/sim --scenario layers --from 5000 --seeds 40
 	$(BUILT)/sim --scenario full --from 5000 --seeds 6
+	$(BUILT)/sim --scenario clocks --from 5000 --seeds 12
+	$(BUILT)/sim --scenario ways-back --from 1 --seeds 8
 	$(BUILT)/sim --planted --quick
 	$(BUILT)/sim --for $(FRESH)
 
@@ -165,6 +166,7 @@ nightly-seeds: conformance
 	$(BUILT)/sim --over-tolerance --for 600
 	$(BUILT)/sim --scenario layers --for 600
 	$(BUILT)/sim --scenario full --for 300
+	$(BUILT)/sim --scenario ways-back --seeds 200
 nightly-planted: everything
 	$(BUILT)/sim --planted
 nightly-fuzz: tools-nightly

@@ -49,7 +49,7 @@ impl Scan<'_> {
     }
 
     /// What flattening a clone has to copy: the inherited blocks that its oldest snapshot, or else the clone itself, lacks.
-    pub fn to_flatten(&mut self, image: &Image) -> Result<Option<Masks>, CliError> {
+    pub fn left_to_flatten(&mut self, image: &Image) -> Result<Option<Masks>, CliError> {
         let mut budget = LISTED_BYTES_MAX;
         let Some(mut masks) = self.inherited(image.id, &mut budget)? else { return Ok(None) };
         let oldest = self.cluster.snapshots(image.id)?.first().map(|snapshot| snapshot.lineage.layer);

@@ -19,6 +19,7 @@ mod faults;
 mod fencing;
 mod fio;
 mod full;
+mod guards;
 mod holds;
 mod joining;
 mod known_failures;

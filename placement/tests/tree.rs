@@ -1,5 +1,7 @@
 //! The tree of layers against a model in which every view has a full copy of its blocks.
 
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
 use placement::gaps::EmptyGaps;
 use placement::layers::Lineage;
 use placement::tree::{Compaction, Tree, difference};

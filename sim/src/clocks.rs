@@ -181,8 +181,7 @@ impl<'a> Clocks<'a> {
         self.world.pass(LOOK_NS)?;
         let board = self.world.cluster.board.clone();
         let board = board.borrow();
-        let gone: Vec<_> =
-            self.entries.extract_if(.., |id, _| !board.keys.contains_key(&key::image(*id))).collect();
+        let gone = take_unless(&mut self.entries, |id| board.keys.contains_key(&key::image(*id)));
         for (id, entry) in gone {
             self.judge_end(&format!("image {id} in the trash"), entry.since, entry.lasts_s)?;
             self.note("image expired");
@@ -191,7 +190,7 @@ impl<'a> Clocks<'a> {
             board.decode(&layers::key_of(layers::SNAPSHOTS, self.scheduled));
         listed.retain(|(_, snapshot)| !snapshot.hidden);
         let is_listed = |layer: &Layer| listed.iter().any(|(_, snapshot)| snapshot.lineage.layer == *layer);
-        let gone: Vec<_> = self.snapshots.extract_if(.., |layer, _| !is_listed(layer)).collect();
+        let gone = take_unless(&mut self.snapshots, is_listed);
         for (layer, since) in gone {
             // It may have been taken at the very end of its period.
             self.judge_end(&format!("snapshot {layer}"), since, u64::from(self.keep - 1) * self.period_s)?;
@@ -296,4 +295,11 @@ impl<'a> Clocks<'a> {
         self.is_date_true = false;
         self.expect_progress("two months later", u64::MAX)
     }
+}
+
+/// Takes out the entries that do not stay.
+fn take_unless<K: Ord, V>(map: &mut BTreeMap<K, V>, stays: impl Fn(&K) -> bool) -> BTreeMap<K, V> {
+    let gone;
+    (*map, gone) = std::mem::take(map).into_iter().partition(|(key, _)| stays(key));
+    gone
 }

@@ -52,7 +52,7 @@ pub(super) fn run(work: &Work, cluster: &mut Cluster, image: &Image) -> Result<O
     let (left, patience) = (done_bytes / OBJECT..total_bytes.div_ceil(OBJECT), Some(work.patience()));
     let mut scan = Scan { cluster, via: open, patience, stop: &work.stop, rest_factor: SCAN_REST_FACTOR };
     let from = Some(left.start);
-    let stall = match scan.to_flatten(image)? {
+    let stall = match scan.left_to_flatten(image)? {
         Some(masks) => pass.copy(cluster, masks.into_iter().filter(|(index, _)| left.contains(index)), from),
         None => pass.copy(cluster, left.map(|index| (index, u32::MAX)), from),
     }?;

@@ -87,7 +87,7 @@ impl Root {
     }
 
     fn fill(&self) {
-        let mut filler = File::create(self.file("filler")).unwrap();
+        let mut filler = File::options().create(true).append(true).open(self.file("filler")).unwrap();
         std::io::copy(&mut std::io::repeat(1), &mut filler).unwrap_err();
     }
 

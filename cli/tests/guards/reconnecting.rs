@@ -184,6 +184,7 @@ fn qemu_and_vhost_user_write_nothing_into_a_disk_that_was_replaced() {
 }
 
 #[test]
+#[allow(clippy::disallowed_methods, reason = "an NBD client knows nothing of the seam")]
 fn over_tcp_the_export_name_pins_the_disk() {
     let cluster = TestCluster::with_image(1, 1 << 20);
     script(&cluster, "snap create i@s");

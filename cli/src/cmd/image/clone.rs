@@ -234,7 +234,7 @@ pub(super) fn flatten(
     // Programs are shown no plan unless they ask for it.
     if consent.dry_run || is_clone && !global.json {
         let (what, pool) = (format!("flatten image {name}"), pool_of(cluster, &image)?);
-        if !Cost::of(cluster, what, &image, &pool, |scan| scan.to_flatten(&image))?
+        if !Cost::of(cluster, what, &image, &pool, |scan| scan.left_to_flatten(&image))?
             .accepted(global, consent)?
         {
             return Ok(());
