@@ -76,7 +76,9 @@ impl Cluster {
 
     /// A new name for an image, which stays in its pool.
     pub fn name_in_pool_of<'a>(&mut self, image: &Image, name: &'a str) -> Result<&'a str, CliError> {
-        let Some((pool, own)) = name.split_once('/') else { return Ok(name) };
-        self.check_pool(image, pool, name).map(|()| own)
+        match name.split_once('/') {
+            Some((pool, own)) if self.pool(pool).is_ok() => self.check_pool(image, pool, name).map(|()| own),
+            _ => Ok(name),
+        }
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::common::trees::{BLOCK, MIB, becomes};
 use crate::common::{TestCluster, pattern, said, wait_until};
-use crate::damage::{assert_has, await_health, await_problems, flip, read_block};
+use super::damage::{assert_has, await_health, await_problems, flip, read_block};
 use drystone::{IoError, OpenMode};
 use placement::{NodeStats, key};
 use serde_json::json;
