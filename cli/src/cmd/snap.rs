@@ -78,6 +78,9 @@ The images may be in use. A snapshot is what a power cut would have left at that
         /// Its new name
         #[arg(value_name = "[IMAGE@]NAME")]
         new_name: String,
+        /// Rename it even while it is read: its readers go on, but one that reconnects asks for the old name
+        #[arg(long)]
+        force: bool,
     },
     /// Keep a snapshot, and its image, from being removed
     Protect {
@@ -136,7 +139,9 @@ pub fn run(global: &Global, command: SnapCommand) -> Result<(), CliError> {
                 consent,
             )
         }
-        SnapCommand::Rename { snapshot, new_name } => rename(global, cluster, &snapshot, &new_name),
+        SnapCommand::Rename { snapshot, new_name, force } => {
+            rename(global, cluster, &snapshot, &new_name, force)
+        }
         SnapCommand::Protect { snapshot } => protect(global, cluster, &snapshot, true),
         SnapCommand::Unprotect { snapshot } => protect(global, cluster, &snapshot, false),
         SnapCommand::Rollback { snapshot, force, consent } => {
@@ -197,8 +202,22 @@ fn remove(
     report_removal(global, &format!("{what} removed"), &Family::read(cluster)?.staying(going))
 }
 
-fn rename(global: &Global, cluster: &mut Cluster, spec: &str, new: &str) -> Result<(), CliError> {
+fn rename(
+    global: &Global,
+    cluster: &mut Cluster,
+    spec: &str,
+    new: &str,
+    force: bool,
+) -> Result<(), CliError> {
     let (image, snapshot) = cluster.snapshot(spec)?;
+    if !force {
+        users::check_unread(
+            global,
+            cluster,
+            std::slice::from_ref(&snapshot),
+            &format!("rename snapshot {spec}"),
+        )?;
+    }
     let (id, layer, name) = (image.id, snapshot.lineage.layer, cluster.snapshot_name_in(&image, new)?);
     let renamed = cluster.change("the snapshot", &snapshots::reads_rename(id, layer, name), |keys| {
         snapshots::rename(keys, id, layer, name)

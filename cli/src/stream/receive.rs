@@ -15,7 +15,7 @@ use crate::output;
 use crate::stop::Stop;
 use crate::transfer::{Moved, Pace, Pipeline};
 use client::{MAX_IO_BYTES, Op, OpenMode};
-use placement::layers::{Receiving, Snapshot, Stage};
+use placement::layers::{CopyOf, Receiving, Snapshot, Stage};
 use placement::{Image, Pool, key};
 use reactor::IoBuf;
 use std::time::Duration;
@@ -241,7 +241,7 @@ fn check(
 
 /// How a stream with this base can be applied to an image that exists, without destroying anything.
 ///
-/// An image that is equal to the base takes it as it is. With `image send`, a copy of that source may also be equal to any
+/// An image that is equal to the base takes it as it is. With `image send`, a copy may also be equal to any
 /// other backup. If its last backup was removed, writes cannot be told from that backup's data, so all is kept in a snapshot.
 pub(super) fn start(
     cluster: &mut Cluster,
@@ -279,8 +279,9 @@ pub(super) fn start(
     {
         return Ok(Start::default());
     }
-    let Some(copy) = cluster.options(image.id)?.copy_of.filter(|copy| Some(copy.source.as_str()) == source)
-    else {
+    // A source that was restored from a backup is another image, and has that backup in common with the copy.
+    let is_related = |copy: &CopyOf| source.is_some_and(|source| copy.source == source || base.is_some());
+    let Some(copy) = cluster.options(image.id)?.copy_of.filter(is_related) else {
         return Err(base.map_or_else(|| StreamError::Exists(image.name.clone()), diverged).into());
     };
     let (head, back_to) =

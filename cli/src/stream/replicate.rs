@@ -206,6 +206,11 @@ impl<'a> Run<'a> {
         if self.there.is_foreign && base.is_none() {
             return Err(StreamError::Unrelated(self.report.target).into());
         }
+        if self.there.is_foreign {
+            let warning =
+                "the target's earlier snapshots were not sent from this image, so no run will prune them";
+            self.report.warnings.push(warning.into());
+        }
         if self.job.dry_run {
             let base = base.map(|base| self.point(&base));
             self.remote.ask::<()>(&Request::Check { base })?;
@@ -285,7 +290,7 @@ impl<'a> Run<'a> {
         if undated {
             let [here, there] = [self.now_ms, self.there.now_ms].map(control::date::date);
             self.report.warnings.push(format!(
-                "the source's time is {here} and the target's {there}: this backup counts for no period, and displaces no other"
+                "the source's time is {here} and the target's {there}: this backup counts for no period"
             ));
         }
         let (image, now_ms, sent_to) = (self.image.id, self.now_ms, Some(self.target.clone()));

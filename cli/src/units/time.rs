@@ -97,6 +97,7 @@ impl FromStr for Lifetime {
                 "" if seconds < HOUR_S => {
                     format!("{number}d for days, {number}h for hours or {number}s for seconds")
                 }
+                "" if is_day(number) => format!("a date like 2031-04-05, or {number}s for seconds"),
                 "M" if !after_hours => format!("{number}mo for months or {number}min for minutes"),
                 _ => {
                     after_hours = unit.starts_with(['h', 'H']);
@@ -107,6 +108,12 @@ impl FromStr for Lifetime {
         }
         Ok(Self(seconds))
     }
+}
+
+/// Whether digits are a day of this century, like 20310405. No whole number of hours in seconds is one.
+fn is_day(digits: &str) -> bool {
+    let day = || parse_date(&format!("{}-{}-{}", digits.get(..4)?, digits.get(4..6)?, digits.get(6..)?));
+    digits.len() == 8 && digits.starts_with("20") && day().is_some()
 }
 
 /// When something ends.
@@ -162,10 +169,11 @@ fn parse_date(text: &str) -> Option<u64> {
     let (time, zone) = time.split_at(time.find(['Z', 'U', '+', '-'])?);
     let ms = |text: &str| text.parse().ok().map(|TimeOfDay(seconds)| u64::from(seconds) * 1000);
     let local_ms = day_ms + ms(time)?;
+    let offset_ms = |text: &str| ms(text).or_else(|| ms(&format!("{}:{}", text.get(..2)?, text.get(2..)?)));
     match zone.split_at(1) {
         ("Z", "") | ("U", "TC") => Some(local_ms),
-        ("+", offset) => local_ms.checked_sub(ms(offset)?),
-        ("-", offset) => Some(local_ms + ms(offset)?),
+        ("+", offset) => local_ms.checked_sub(offset_ms(offset)?),
+        ("-", offset) => Some(local_ms + offset_ms(offset)?),
         _ => None,
     }
 }
@@ -226,11 +234,18 @@ mod tests {
 
     #[test]
     fn a_lifetime_is_never_guessed() {
-        for text in ["7", " 3599 ", "1.5", "3M", "3 M", "1y6M"] {
+        for text in ["7", " 3599 ", "1.5", "3M", "3 M", "1y6M", "20281226"] {
             assert!(End::of_data(text).unwrap_err().contains("ambiguous"), "{text}");
             assert!(End::of_permission(text).is_ok(), "{text}");
         }
-        for (text, seconds) in [("3600", 3_600), ("7s", 7), ("3m", 180), ("3MIN", 180), ("1H30M", 5_400)] {
+        for (text, seconds) in [
+            ("3600", 3_600),
+            ("20736000", 20_736_000),
+            ("7s", 7),
+            ("3m", 180),
+            ("3MIN", 180),
+            ("1H30M", 5_400),
+        ] {
             assert_eq!(End::of_data(text), Ok(End::After(seconds)));
         }
     }
@@ -242,6 +257,7 @@ mod tests {
             ("2031-04-05 18:00:07 UTC", "2031-04-05 18:00:07 UTC"),
             ("2031-04-05T18:00Z", "2031-04-05 18:00:00 UTC"),
             ("2031-04-05T01:00:00+02:00", "2031-04-04 23:00:00 UTC"),
+            ("2031-04-05T01:00+0200", "2031-04-04 23:00:00 UTC"),
             ("2031-04-05 18:00 -07:30", "2031-04-06 01:30:00 UTC"),
         ] {
             assert!(matches!(End::of_data(text), Ok(End::At(ms)) if date::date(ms) == shown), "{text}");

@@ -1,8 +1,8 @@
 //! Background work leaves clients their room, says why it waits, and can be cancelled.
 
+use super::damage::{assert_has, await_health, await_problems, flip, read_block};
 use crate::common::trees::{BLOCK, MIB, becomes};
 use crate::common::{TestCluster, pattern, said, wait_until};
-use super::damage::{assert_has, await_health, await_problems, flip, read_block};
 use drystone::{IoError, OpenMode};
 use placement::{NodeStats, key};
 use serde_json::json;

@@ -308,3 +308,20 @@ fn a_send_destroys_neither_writes_nor_snapshots_that_are_not_its_own() {
     assert_says(&failure(pair.command(["--via", "false"], "")), "was closed (exit status: 1)");
     assert_says(&failure(pair.command(["--to", &pair.here.fleet.cluster_flag()], "")), "this very image");
 }
+
+#[test]
+fn sends_go_on_after_the_source_was_restored_from_an_older_backup() {
+    let mut pair = Pair::new(4 * MIB);
+    pair.heal("");
+    pair.work(0, MIB);
+    pair.heal("");
+    let backups = snapshots(&pair.there, "i");
+    script(&pair.here, "image rm i --force");
+    script(&pair.there, &format!("image send i@{} --to {}", backups[0], pair.here.fleet.cluster_flag()));
+    pair.work(2 * MIB, MIB);
+    let report = pair.run("--keep 1").unwrap();
+    assert_eq!(report["transfers"][0]["base"], backups[0]);
+    assert_says(report["warnings"][0].as_str().unwrap(), "no run will prune them");
+    assert!(pair.here.export("i") == pair.there.export("i") && snapshots(&pair.there, "i")[..2] == backups);
+    assert!(pair.there.export(&format!("i@{}", backups[1])) != pair.there.export("i"));
+}

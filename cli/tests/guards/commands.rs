@@ -184,6 +184,9 @@ fn a_snapshot_is_renamed_and_leaves_its_schedule() {
         cluster.run(line);
     }
     cluster.assert_holds("i@c", &bytes);
+    wait_until("the export to be forgotten", || {
+        cluster.data("image info i --no-space")["users"] == json!([])
+    });
     assert_eq!(cluster.data("image info c --no-space")["parent"]["name"], "c");
     cluster.refuses("snap rm i@a", "not_found", "i@a");
     cluster.refuses("snap rename i@c other", "exists", "i@other");
@@ -192,6 +195,11 @@ fn a_snapshot_is_renamed_and_leaves_its_schedule() {
         cluster.refuses(&format!("snap rename i@c {name}"), "invalid", "1 to 255 bytes");
         cluster.refuses(&format!("snap create i@{name}"), "invalid", "1 to 255 bytes");
     }
+    let reader = cluster.client().open("i@c", drystone::OpenMode::ReadOnly).unwrap();
+    cluster.refuses("snap rename i@c d", "in_use", "--force");
+    cluster.run("snap rename i@c d --force");
+    reader.read_at(0, &mut [0; 4096]).unwrap();
+    cluster.refuses("snap schedule c --at 02:00", "invalid", "add a period");
     cluster.run("snap schedule c --daily 1");
     wait_until("the schedule's snapshot", || !cluster.names("snap ls c").is_empty());
     let kept = cluster.data(&format!("snap rename c@{} kept", cluster.names("snap ls c")[0]));

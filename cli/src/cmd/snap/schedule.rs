@@ -38,6 +38,10 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ScheduleArgs) -
             options.at_s = args.at.map(|at| at.0).or(options.at_s);
         })?,
     };
+    if args.at.is_some() && options.schedule.is_empty() {
+        let why = "it has no schedule: add a period, like --daily 7".into();
+        return Err(CliError::Refused { what: format!("set a time of day for image {}", image.name), why });
+    }
     let schedule = Period::all(&options);
     output::either(global, &schedule, &format!("image {}: {}", image.name, Period::in_words(&schedule)))
 }
