@@ -219,7 +219,7 @@ section! {
         #[default = "64MiB"]
         buffer_bytes: ByteSize,
         /// Size of the metadata region in `data_dir`, fixed when the node first starts. Its space is taken then, so that the
-        /// node goes on when the file system is full; btrfs and ZFS cannot do that, and have to be kept from filling up.
+        /// node still votes when the file system is full; btrfs and ZFS cannot do that ([a full root disk](metadata.md#a-region-that-cannot-be-written)).
         /// The same on every voter: the smallest bounds what all can keep.
         #[example = "\"64MiB\""]
         #[default = "64MiB"]

@@ -453,19 +453,15 @@ impl CliError {
                     .into()
             }
             Self::NotRaw { convert, .. } => format!("{convert}   # or --raw: byte by byte all the same"),
-            Self::NotFound { kind: "snapshot", .. } | Self::Plan(control::admin::AdminError::NotFound { kind: "snapshot", .. }) => {
-                "`drystone snap ls` shows what there is".into()
+            Self::NotFound { kind, .. } | Self::Plan(control::admin::AdminError::NotFound { kind, .. }) => {
+                format!("`{}` shows what there is", listing_of(kind)?)
             }
             Self::InTrash { entry, .. } => {
                 format!("`drystone trash restore {entry}` brings it back; as {entry} it can also be exported or cloned")
             }
-            Self::NotFound { kind: "trash entry", .. } => "`drystone trash ls` shows what there is".into(),
             Self::Plan(control::admin::AdminError::NotEmpty { .. }) => "`drystone image ls --all` shows them, with those in the trash".into(),
             Self::NoRoom { .. } => "see `drystone explain full`".into(),
             Self::Full { .. } => "see `drystone explain full`; the cluster goes on when there is room".into(),
-            Self::NotFound { kind: kind @ ("image" | "disk" | "node" | "pool"), .. } => {
-                format!("`drystone {kind} ls` shows what there is")
-            }
             Self::ImageIo { cause: Some(cause), .. } | Self::Survey(cause) => image_hint(*cause)?.into(),
             Self::TimedOut { .. } => {
                 "`drystone status` shows how far things are; a busy machine may only need longer: try again".into()
@@ -474,16 +470,12 @@ impl CliError {
                 "`drystone doctor` checks this host; the node's log says more (`journalctl -u drystone`)".into()
             }
             Self::Io { source, .. } => io_hint(source.kind())?.into(),
-            Self::Plan(control::admin::AdminError::NotFound { kind, .. }) => {
-                format!("`drystone {kind} ls` shows what there is")
-            }
             Self::Plan(control::admin::AdminError::NoRoom { .. } | control::admin::AdminError::TooFull { .. }) => {
                 "undrain another node or add one; --primaries-only is enough for maintenance".into()
             }
             Self::Plan(control::admin::AdminError::LastCopy { .. }) => {
                 "nothing was changed. `drystone explain pg` says where the copies are".into()
             }
-            Self::NotFound { kind: "key", .. } => "`drystone meta get / --keys` shows what there is".into(),
             Self::Voters { problem, .. } => problem.hint()?.into(),
             Self::Changed { .. } => "look at it again and repeat the command if it still makes sense".into(),
             Self::Map(problem) => problem.hint()?,
@@ -507,6 +499,21 @@ impl CliError {
             _ => return None,
         })
     }
+}
+
+/// The command that lists things of a kind.
+fn listing_of(kind: &str) -> Option<&'static str> {
+    Some(match kind {
+        "image" => "drystone image ls",
+        "snapshot" => "drystone snap ls",
+        "trash entry" => "drystone trash ls",
+        "pool" => "drystone pool ls",
+        "placement group" => "drystone pg ls",
+        "disk" => "drystone disk ls",
+        "node" => "drystone node ls",
+        "key" => "drystone meta get / --keys",
+        _ => return None,
+    })
 }
 
 /// What a person can do about a failed operation on an image.

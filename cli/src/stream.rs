@@ -125,10 +125,10 @@ impl StreamError {
                 "`drystone snap ls` shows which snapshots the target has".into()
             }
             Self::Diverged { image, snapshot } => {
-                let spec = format!("{image}@changed");
+                let kept = dated_name("changed", crate::cluster::wall_ms(), |_| false);
+                let [kept, base] = [&kept, snapshot].map(|name| control::admin::last_word(&format!("{image}@{name}")));
                 format!(
-                    "`drystone snap create {}` keeps those changes; then roll the image back to {snapshot:?}, and repeat the command",
-                    crate::cmd::image::last_word(&spec)
+                    "`drystone snap create {kept}` keeps those changes. After that, `drystone snap rollback {base}`, and repeat the command"
                 )
             }
             Self::Exists(_) => "choose another name for the new image".into(),

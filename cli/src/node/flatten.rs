@@ -41,7 +41,7 @@ pub(super) fn run(work: &Work, cluster: &mut Cluster, image: &Image) -> Result<O
             Stall::Lost { offset, .. } => {
                 pass.copy(cluster, [(offset / OBJECT, 0)].into_iter(), None)?.is_some()
             }
-            _ => pass.room.is_full(),
+            _ => pass.room.may_be_full(),
         };
         if stays {
             return Ok(Some(stall));
@@ -116,7 +116,7 @@ impl Pass<'_> {
                 let lost = self.lost.map(|(first, objects)| Stall::Lost { offset: first * OBJECT, objects });
                 return Ok(if self.is_full { Some(Stall::Full) } else { lost });
             }
-            match (cluster.next_io_until(Deadline::after(LOOK))?, oldest) {
+            match (cluster.next_io_until(Deadline::after(LOOK))?, oldest.or(next)) {
                 (Some(done), _) => self.ended(done.user, done.result)?,
                 (None, Some(oldest)) if patience.passed() => return Err(failed(oldest, IoError::TimedOut)),
                 (None, Some(_)) => continue,

@@ -8,7 +8,7 @@ use crate::deadline::Stopwatch;
 use crate::error::CliError;
 use control::admin::forecast::Reports;
 use placement::{Image, Settings, key, pg_of};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use wire::{ObjectId, SliceId};
 
@@ -82,6 +82,8 @@ pub(super) struct Room {
     members: Vec<Vec<SliceId>>,
     /// Used and usable bytes of those that are up.
     use_of: BTreeMap<SliceId, (u64, u64)>,
+    /// Those that serve and have not reported since they were opened. They may be full.
+    silent: BTreeSet<SliceId>,
 }
 
 impl Room {
@@ -94,6 +96,7 @@ impl Room {
             records.iter().map(|record| Vec::from_iter(record.slices())).collect();
         let stats = Reports::of(&keys)?.0.into_values().flat_map(|stats| stats.slices);
         let all: BTreeMap<SliceId, (u64, u64)> = stats
+            .filter(|(_, stat)| stat.is_open() && stat.size_bytes > 0)
             .filter_map(|(slice, stat)| Some((slice.parse().ok()?, (stat.used_bytes, stat.size_bytes))))
             .collect();
         ledger.lock().retain(|(_, second), bytes| *bytes > 0 && second.saturating_add(KEPT_S) > read_at);
@@ -103,6 +106,12 @@ impl Room {
             read_at,
             percent: keys.get::<Settings>(key::SETTINGS)?.unwrap_or_default().backfillfull_percent,
             use_of: members.iter().flatten().filter_map(|slice| Some((*slice, *all.get(slice)?))).collect(),
+            silent: records
+                .iter()
+                .flat_map(|record| &record.acting)
+                .copied()
+                .filter(|slice| !all.contains_key(slice))
+                .collect(),
             members,
         })
     }
@@ -112,9 +121,9 @@ impl Room {
         self.ledger.second() >= self.read_at + FRESH_S
     }
 
-    /// Whether any slice of the pool has reached `backfillfull`.
-    pub(super) fn is_full(&self) -> bool {
-        self.use_of.keys().any(|slice| self.reaches(*slice, 0))
+    /// Whether any slice of the pool has reached `backfillfull`, or may have.
+    pub(super) fn may_be_full(&self) -> bool {
+        !self.silent.is_empty() || self.use_of.keys().any(|slice| self.reaches(*slice, 0))
     }
 
     fn reaches(&self, slice: SliceId, more_bytes: u64) -> bool {
@@ -133,7 +142,8 @@ impl Room {
         let (since, mut written) = (self.read_at.saturating_sub(REPORT_LAG_S), self.ledger.lock());
         let unreported =
             |slice: SliceId| written.range((slice, since)..=(slice, IN_FLIGHT)).map(|(_, bytes)| bytes).sum();
-        if slices.iter().any(|slice| self.reaches(*slice, unreported(*slice))) {
+        if slices.iter().any(|slice| self.silent.contains(slice) || self.reaches(*slice, unreported(*slice)))
+        {
             return Answer::Wait;
         }
         slices.iter().for_each(|slice| *written.entry((*slice, IN_FLIGHT)).or_default() += bytes);

@@ -142,6 +142,16 @@ impl Source {
         base: Option<&Snapshot>,
     ) -> Result<Self, CliError> {
         let (live, name) = (Self::unguarded(cluster, image)?, &image.name);
+        if let Some(trashed) = cluster.options(image.id)?.trashed {
+            // Nobody can write it there.
+            if let Some(ms) = trashed.expires_ms {
+                output::aside(&format!(
+                    "note: it is removed at {}, also during this export: `drystone trash restore {name}` keeps it",
+                    control::date::date(ms)
+                ));
+            }
+            return Ok(live);
+        }
         let hold = hold_number(cluster, image.id)?;
         let is_first = cluster.range_part(layers::LAYERS)?.0.is_empty();
         let by_choice = is_first && Written::ask(global, cluster, image.id)? < Written::Perhaps;

@@ -27,7 +27,7 @@ fn asides(cluster: &TestCluster, line: &str) -> String {
 #[test]
 fn several_flattens_stop_at_backfillfull_and_go_on_or_are_cancelled() {
     let data = pattern(1, 32 * MIB);
-    let cluster = with_snapshot(1, &data);
+    let mut cluster = with_snapshot(1, &data);
     for line in ["set nearfull 5%", "set backfillfull 6%", "set full 7%", "image create vm -p p -s 2M"] {
         cluster.run(line);
     }
@@ -42,11 +42,15 @@ fn several_flattens_stop_at_backfillfull_and_go_on_or_are_cancelled() {
     clones.iter().for_each(|name| drop(cluster.data(&format!("image flatten {name}"))));
     await_problems(&cluster, &clones.map(|name| ("flatten_stalled", name)));
     assert_has(&cluster.run("tasks"), "waits: its pool is full up to backfillfull");
+    // A node that has just started has not said yet how full it is.
+    cluster.fleet.stop(0).unwrap();
+    cluster.start_node(0);
+    cluster.wait_clean();
+    cluster.refuses("image flatten a --wait", "full", "pool is full");
     for slice in cluster.admin().list::<NodeStats>(key::STATS).unwrap()[0].slices.values() {
         assert!(slice.used_bytes < slice.size_bytes * 6 / 100 + MIB as u64, "{slice:?}");
     }
     cluster.write("vm", 0, &pattern(2, 2 * MIB));
-    cluster.refuses("image flatten a --wait", "full", "pool is full");
     assert_has(&cluster.run("image flatten b --dry-run"), "WARNING: it does not fit");
     cluster.refuses("image copy i x", "full", "it needs 32MiB");
     assert_eq!((cluster.names("image ls").len(), cluster.names("snap ls")), (5, vec!["s".to_owned()]));

@@ -292,7 +292,8 @@ fn a_send_destroys_neither_writes_nor_snapshots_that_are_not_its_own() {
     write(&pair.there, "i", 77, 0, 4096);
     for flags in ["--dry-run", "--keep 1"] {
         let refusal = pair.run(flags).unwrap_err();
-        assert_says(refusal["hint"].as_str().unwrap(), "`drystone snap create i@changed`");
+        assert_says(refusal["hint"].as_str().unwrap(), "`drystone snap create i@changed-");
+        assert_says(refusal["hint"].as_str().unwrap(), &format!("`drystone snap rollback i@{first}`"));
     }
     script(&pair.there, &format!("snap create i@changed; snap rollback i@{first} --yes"));
     script(&pair.here, "snap create i@mine");
@@ -324,4 +325,22 @@ fn sends_go_on_after_the_source_was_restored_from_an_older_backup() {
     assert_says(report["warnings"][0].as_str().unwrap(), "no run will prune them");
     assert!(pair.here.export("i") == pair.there.export("i") && snapshots(&pair.there, "i")[..2] == backups);
     assert!(pair.there.export(&format!("i@{}", backups[1])) != pair.there.export("i"));
+}
+
+#[test]
+fn a_snapshot_is_sent_under_the_same_name_every_night() {
+    let mut pair = Pair::new(MIB);
+    for night in 0..3 {
+        pair.work(night * 4096, 4096);
+        let to = pair.there.fleet.cluster_flag();
+        script(
+            &pair.here,
+            &format!(
+                "snap create i@nightly; image send i@nightly --to {to} --keep 2; snap rm i@nightly --force"
+            ),
+        );
+        assert!(pair.there.export("i@nightly") == pair.here.export("i"));
+    }
+    let names = snapshots(&pair.there, "i");
+    assert!(names.len() == 2 && names[0].starts_with("nightly-"), "{names:?}");
 }

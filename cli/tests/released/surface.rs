@@ -151,6 +151,12 @@ const SCENE: &str = "
     image info: i@s --timeout 60s
     image info: c --timeout 60s
     image du: c --timeout 60s
+    image du:
+    image children: i
+    image flatten: c --dry-run
+    image verify: DIR/stream
+    image send: a --to HERE --as copy --keep 1
+    snap rename: i@s t --force
     explain image: c
     snap rm: b@s
     snap purge: restored
@@ -214,7 +220,10 @@ fn json_exit_codes_metrics_and_routes_stay() {
         if command == "status" {
             cluster.wait_clean();
         }
-        let output = run(&format!("--json {command} {}", args.replace("DIR", dir).replace("DISK", disk)));
+        let output = run(&format!(
+            "--json {command} {}",
+            args.replace("DIR", dir).replace("DISK", disk).replace("HERE", &cluster.fleet.cluster_flag())
+        ));
         assert!(output.status.success(), "{command}{args}: {}", said(&output));
         for value in serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>() {
             of_json(&format!("json {command}: $"), &value.unwrap(), &mut found);

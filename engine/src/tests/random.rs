@@ -373,10 +373,10 @@ fn planted_bugs_are_noticed() {
     std::panic::set_hook(Box::new(|_| {}));
     let mut missed = Vec::new();
     // A member's read has to wait for a page while a change overtakes it, a checkpoint has to meet a bad page: the
-    // simulator meets these, and those of layers.
+    // simulator meets these, and those of layers and of full pools.
     let elsewhere = [Bug::ScrubWithoutHold, Bug::StoppedStoreUnnoticed];
-    for bug in Bug::all().iter().filter(|bug| !elsewhere.contains(bug) && !bug.name().starts_with("layers-"))
-    {
+    let has_scenario = |bug: &Bug| ["layers-", "full-"].iter().any(|kind| bug.name().starts_with(kind));
+    for bug in Bug::all().iter().filter(|bug| !elsewhere.contains(bug) && !has_scenario(bug)) {
         let planted = Planted::with(*bug);
         let late = std::panic::catch_unwind(|| super::failover::late_sub_write(planted)).is_err()
             || std::panic::catch_unwind(|| super::failover::lost_sub_write(planted)).is_err()

@@ -231,6 +231,10 @@ pub(super) fn flatten(
 ) -> Result<(), CliError> {
     let image = cluster.image(name)?;
     let is_clone = cluster.layers(image.id)?.is_some_and(|record| record.parent.is_some());
+    // The cluster would begin only after that.
+    if wait && is_clone && !cluster.range(placement::restored::RESTORED)?.is_empty() {
+        return Err(CliError::Plan(snapshots::LayerError::Restored.into()));
+    }
     // Programs are shown no plan unless they ask for it.
     if consent.dry_run || is_clone && !global.json {
         let (what, pool) = (format!("flatten image {name}"), pool_of(cluster, &image)?);

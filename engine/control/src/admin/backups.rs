@@ -5,19 +5,21 @@ use placement::layers::{self, Snapshot};
 use wire::control::MetaRequest;
 use wire::{ImageId, Layer};
 
-/// Frees a name for an imported snapshot if the image's own schedule has taken it: that snapshot becomes `NAME-local`.
-/// Needs the name's key as a prefix, and the record that it leads to.
+/// Frees a name for an imported snapshot. One that the image's own schedule has taken becomes `NAME-local`, and an earlier backup by
+/// `image send` gets its number appended. Needs the name's key as a prefix, and the record that it leads to.
 pub fn make_room(keys: &Keys, image: ImageId, name: &str) -> Result<MetaRequest, AdminError> {
-    let (mut draft, local) = (Draft::new(keys), format!("{name}-local"));
-    let [name_key, local_key] = [name, &local].map(|name| layers::snapshot_name_key(image, name));
-    if let Some(layer) = keys.get::<Layer>(&name_key)?
-        && let Some(snapshot) = keys.get::<Snapshot>(&layers::snapshot_key(image, layer))?
-        && snapshot.period_s.is_some()
-        && !keys.items.contains_key(&local_key)
-    {
+    let (mut draft, name_key) = (Draft::new(keys), layers::snapshot_name_key(image, name));
+    let Some(layer) = keys.get::<Layer>(&name_key)? else { return Ok(draft.finish()) };
+    let (other, snapshot) = match keys.get::<Snapshot>(&layers::snapshot_key(image, layer))? {
+        Some(snapshot) if snapshot.period_s.is_some() => (format!("{name}-local"), snapshot),
+        Some(snapshot) if snapshot.sent_from.is_some() => (format!("{name}-{layer}"), snapshot),
+        _ => return Ok(draft.finish()),
+    };
+    let other_key = layers::snapshot_name_key(image, &other);
+    if !keys.items.contains_key(&other_key) {
         draft.delete(name_key);
-        draft.put(local_key, &layer)?;
-        draft.put(snapshot.key(), &Snapshot { name: local, ..snapshot })?;
+        draft.put(other_key, &layer)?;
+        draft.put(snapshot.key(), &Snapshot { name: other, ..snapshot })?;
     }
     Ok(draft.finish())
 }

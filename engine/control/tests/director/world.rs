@@ -100,7 +100,10 @@ impl World {
                     self.kv.remove(&key);
                     Change::Delete { key }
                 }
-                Write::DeletePrefix { .. } => unreachable!("the director does not do that"),
+                Write::DeletePrefix { prefix } => {
+                    assert!(!self.kv.keys().any(|key| key.starts_with(&prefix)), "{prefix} is not modelled");
+                    continue;
+                }
             };
             let before = self.records();
             let touched = self.view.apply(&change);
