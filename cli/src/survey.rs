@@ -169,6 +169,9 @@ impl Survey {
     /// What becomes of the copies of a node that is down.
     pub fn fate(&self, node: NodeId) -> String {
         let (view, pgs) = (&self.view, self.view.pgs_of_node(node));
+        if view.holdings().unsettled().is_some() {
+            return "the metadata was restored, and does not know yet what it holds".to_owned();
+        }
         let rest = view.room().without(&[node].into());
         let mut pools = view.pools().values().filter(|pool| pgs.iter().any(|pg| pg.pool == pool.id));
         let is_last = |record: &PgRecord| {

@@ -61,7 +61,9 @@ pub fn run(global: &Global, subject: &Subject) -> Result<(), CliError> {
     let mut said = Explanation::default();
     match subject {
         Subject::Pg { pg: None } => {
-            said.pgs(survey, &survey.view.pgs().keys().copied().collect());
+            let pools = survey.view.pools().values().filter(|pool| !pool.removing);
+            let wanted = pools.flat_map(|pool| (0..pool.pg_count).map(|index| PgId { pool: pool.id, index }));
+            said.pgs(survey, &wanted.chain(survey.view.pgs().keys().copied()).collect());
             said.lost_in(survey, survey.view.pgs().keys());
         }
         Subject::Pg { pg: Some(pg) } => said.pg(survey, pg.0)?,
@@ -240,6 +242,12 @@ impl Explanation {
             }
             let nodes = record.slices().into_iter().filter_map(|slice| Some(survey.view.home(slice)?.node));
             down.extend(nodes.filter(|node| !survey.is_up(*node)));
+        }
+        let unplaced: Vec<PgId> =
+            which.iter().copied().filter(|pg| !survey.view.pgs().contains_key(pg)).collect();
+        if !unplaced.is_empty() {
+            by_cause.insert("NOT SERVING: they have not been placed yet".to_owned(), unplaced);
+            self.advise("`drystone status` says what the cluster waits for");
         }
         self.say(format!(
             "{clean} of {} PG(s) are clean: they serve, with all copies in their places",

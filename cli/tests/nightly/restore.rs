@@ -116,6 +116,13 @@ fn a_missing_host_is_waited_for_until_a_person_gives_it_up() {
     wait_until("only node 3 to be awaited", || {
         cluster.ok(&["status"]).contains("wait until nodes 3 (host3) have said what their disks hold")
     });
+    // No record says yet that it has copies.
+    let refused = cluster.fails(&["node", "rm", "3"]);
+    assert!(
+        refused.contains("may be the last copy") && !cluster.ok(&["status"]).contains("holds nothing"),
+        "{refused}"
+    );
+    assert!(cluster.ok(&["explain", "image", "a"]).contains("NOT SERVING"));
     let refused = cluster.fails(&["meta", "confirm"]);
     assert!(refused.contains("nodes 3 (host3)") && refused.contains("--without-missing"), "{refused}");
     cluster.ok(&["meta", "confirm", "--without-missing"]);

@@ -144,6 +144,12 @@ pub enum AdminError {
         "node {0} runs a version that would erase newer copies instead of merging them: upgrade and restart it first"
     )]
     CannotMerge(NodeId),
+    /// Restored metadata does not know yet where the copies are.
+    #[error(
+        "the metadata was restored, and not every disk has said what it holds, so this may be the last copy of something. Start \
+         the missing nodes, or see `drystone meta confirm --without-missing --dry-run`"
+    )]
+    Unheard,
     /// Old data still lies behind its end.
     #[error("image {name:?} cannot grow before the data behind its end is erased: repeat the command")]
     Shrinking {

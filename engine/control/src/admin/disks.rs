@@ -27,6 +27,10 @@ impl Risk {
         slices: &BTreeSet<SliceId>,
         accepted: bool,
     ) -> Result<Self, AdminError> {
+        // No PG has a record yet, so any slice may have the last copy of one.
+        if view.holdings().unsettled().is_some() && !slices.is_empty() {
+            return Err(AdminError::Unheard);
+        }
         let is_other = |slice: &&SliceId| view.serves(**slice) && !slices.contains(slice);
         let others = |record: &PgRecord| match may_have_newest(view, record, slices) {
             true => Some(0),

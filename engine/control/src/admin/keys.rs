@@ -31,6 +31,7 @@ pub fn reads_map() -> Vec<String> {
         IMAGES,
         placement::layers::LAYERS,
         placement::layers::SEEN,
+        placement::restored::RESTORED,
         LIVE,
         STATS,
         PGS,
