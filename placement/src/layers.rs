@@ -236,6 +236,9 @@ pub struct CopyOf {
     pub layer: Layer,
     /// The number of its `Hold`, which rises when a machine attaches it for writing.
     pub hold: HoldNumber,
+    /// How often the source's cluster and this one had given data up when that run began.
+    #[serde(default)]
+    pub losses: [u64; 2],
 }
 
 /// How far the import of a stream has come.

@@ -6,7 +6,7 @@ use crate::cluster::Cluster;
 use crate::consent::{Consent, Plan};
 use crate::error::CliError;
 use crate::output;
-use control::admin::some_of;
+use control::admin::{disks, some_of};
 use control::restored::{NotYet, confirm};
 use wire::control::{MetaReply, MetaRequest};
 
@@ -33,7 +33,10 @@ pub fn run(global: &Global, args: &ConfirmArgs) -> Result<(), CliError> {
     let what = "confirm the restored metadata";
     let step = confirm(&now.view, args.without_missing)
         .map_err(|why| CliError::Refused { what: what.into(), why: why.to_string() })?;
-    let Some(MetaRequest::Txn { compares, writes }) = step else { return Ok(()) };
+    let Some(MetaRequest::Txn { compares, mut writes }) = step else { return Ok(()) };
+    if args.without_missing {
+        writes.push(disks::count_loss(&cluster.keys(&[disks::LOSSES.to_owned()])?)?);
+    }
     let done = match now.obstacle {
         Some(NotYet::Unheard(_)) => {
             "the placement groups begin without what is missing; when all images are right, confirm once more"

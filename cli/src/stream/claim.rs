@@ -115,8 +115,8 @@ impl Steps {
         layer: Layer,
         hold: HoldNumber,
     ) -> Result<(), AdminError> {
-        if let Some(Sent { source, .. }) = sent {
-            let copy = Some(CopyOf { source: source.to_owned(), layer, hold });
+        if let Some(Sent { source, losses, .. }) = sent {
+            let copy = Some(CopyOf { losses, source: source.to_owned(), layer, hold });
             self.then(
                 images::change_options(&self.keys, self.id, |options| options.copy_of = copy.clone())?.1,
             );

@@ -31,6 +31,8 @@ pub struct Sent<'a> {
     pub source: &'a str,
     /// See `Snapshot::undated`.
     pub undated: bool,
+    /// See `CopyOf::losses`.
+    pub losses: [u64; 2],
 }
 
 /// Where a stream goes.

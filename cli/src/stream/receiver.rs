@@ -42,6 +42,8 @@ pub(super) struct Hello {
     pub pool: Option<String>,
     /// The name of the source's pool.
     pub source_pool: String,
+    /// See `losses_of`.
+    pub losses: u64,
     pub timeout_s: u64,
     pub depth: usize,
 }
@@ -80,6 +82,8 @@ pub(super) struct State {
     pub now_ms: u64,
     /// There is an image of that name, and `image send` did not leave it as a copy of this source.
     pub is_foreign: bool,
+    /// One of the clusters has given data up since the last run, so snapshots of one identity may differ.
+    pub needs_all: bool,
     /// The oldest first.
     pub snapshots: Vec<Backup>,
     /// An import that was cut off.
@@ -95,6 +99,11 @@ pub(super) struct Backup {
     pub time_ms: Option<u64>,
     /// It came from this source by `image send`, and is not protected.
     pub may_go: bool,
+}
+
+/// How often a cluster has given data up.
+pub(super) fn losses_of(cluster: &mut Cluster) -> Result<u64, CliError> {
+    Ok(cluster.get(control::admin::disks::LOSSES)?.map_or(0, |(count, _)| count))
 }
 
 /// Serves one sender.
@@ -122,7 +131,9 @@ fn session(global: &Global, line: &mut Line, stop: &Stop) -> Result<(), CliError
         return Err(CliError::Refused { what: "receive".into(), why });
     }
     line.limit_silence(Duration::from_secs(hello.timeout_s))?;
-    let mut receiver = Receiver { global, cluster: Cluster::connect(global)?, hello, stop };
+    let mut cluster = Cluster::connect(global)?;
+    let losses = [hello.losses, losses_of(&mut cluster)?];
+    let mut receiver = Receiver { global, cluster, hello, losses, stop };
     let mut answer = json!(cluster_id(&mut receiver.cluster)?.to_string());
     loop {
         line.say(&Answer::Ok(answer)).map_err(|error| StreamError::Line(format!("has failed: {error}")))?;
@@ -135,6 +146,7 @@ struct Receiver<'a> {
     global: &'a Global,
     cluster: Cluster,
     hello: Hello,
+    losses: [u64; 2],
     stop: &'a Stop,
 }
 
@@ -169,7 +181,9 @@ impl Receiver<'_> {
         };
         let (cluster, source) = (&mut self.cluster, &self.hello.source);
         let (own, unfinished) = (cluster_id(cluster)?, receive::unfinished(cluster, &image.name)?);
-        let is_copy = cluster.options(image.id)?.copy_of.is_some_and(|copy| copy.source == *source);
+        let copy = cluster.options(image.id)?.copy_of;
+        let is_copy = copy.as_ref().is_some_and(|copy| copy.source == *source);
+        let needs_all = is_copy && copy.is_some_and(|copy| copy.losses != self.losses);
         let is_new = unfinished.as_ref().is_some_and(|record| record.stage == Stage::Filling);
         let listed = |snapshot: Snapshot| Backup {
             time_ms: Some(snapshot.created_ms).filter(|_| !snapshot.undated),
@@ -182,7 +196,7 @@ impl Receiver<'_> {
             .filter(|snapshot| !snapshot.hidden)
             .map(listed)
             .collect();
-        Ok(State { now_ms, is_foreign: !is_copy && !is_new, snapshots, unfinished })
+        Ok(State { now_ms, is_foreign: !is_copy && !is_new, needs_all, snapshots, unfinished })
     }
 
     fn check(&mut self, base: Option<&Point>) -> Result<(), CliError> {
@@ -203,7 +217,7 @@ impl Receiver<'_> {
         let pool = if is_new { Some(self.pool()?) } else { self.hello.pool.clone() };
         let (stop, bar) = (self.stop, ProgressBar::hidden());
         let mut reader = Reader::new(line, &mut || stop.check())?.followed_by_more();
-        let sent = Some(Sent { source: &self.hello.source, undated });
+        let sent = Some(Sent { source: &self.hello.source, undated, losses: self.losses });
         let target = Target { name: &self.hello.name, pool: pool.as_deref(), sent };
         let pace = Pace { depth: self.hello.depth, bar: &bar, stop, patience: None };
         Ok(receive::receive(self.global, &mut self.cluster, &mut reader, target, pace)?.kept_as)

@@ -183,6 +183,7 @@ impl<'a> Run<'a> {
                 .get::<Pool>(&key::pool(image.pool))?
                 .map(|(pool, _)| pool.name)
                 .unwrap_or_default(),
+            losses: super::receiver::losses_of(cluster)?,
             timeout_s: job.timeout.as_secs(),
             depth: pace.depth,
         })?;
@@ -202,13 +203,18 @@ impl<'a> Run<'a> {
         let _turn =
             (!self.job.dry_run).then(|| take_turn(self.global, self.image.id, &self.target)).transpose()?;
         self.look()?;
-        let base = self.common().next().cloned();
+        let base = self.bases().next().cloned();
         if self.there.is_foreign && base.is_none() {
             return Err(StreamError::Unrelated(self.report.target).into());
         }
         if self.there.is_foreign {
             let warning =
                 "the target's earlier snapshots were not sent from this image, so no run will prune them";
+            self.report.warnings.push(warning.into());
+        }
+        if self.there.needs_all {
+            let warning = "one of the clusters has given data up since the last run: everything is sent again, and earlier \
+                           backups may be wrong";
             self.report.warnings.push(warning.into());
         }
         if self.job.dry_run {
@@ -225,7 +231,7 @@ impl<'a> Run<'a> {
             None => self.take_snapshot()?,
         };
         if !self.common().any(|common| common.key() == snapshot.key()) {
-            let base = self.common().next().cloned();
+            let base = self.bases().next().cloned();
             self.transfer(&Step { snapshot, base, from: 0 })?;
         } else if self.there.unfinished.is_some() && !self.job.dry_run {
             self.remote.ask::<()>(&Request::Abort)?;
@@ -251,6 +257,11 @@ impl<'a> Run<'a> {
         self.there.snapshots.iter().rev().filter_map(|backup| self.here.get(&backup.point.id))
     }
 
+    /// Those of them that a difference may build on.
+    fn bases(&self) -> impl Iterator<Item = &Snapshot> {
+        self.common().filter(|_| !self.there.needs_all)
+    }
+
     /// Whether a run has taken this snapshot for this target.
     fn is_own(&self, snapshot: &Snapshot) -> bool {
         snapshot.sent_to.as_ref() == Some(&self.target)
@@ -270,7 +281,7 @@ impl<'a> Run<'a> {
         })?;
         let base = match base {
             "" => None,
-            id => Some(self.common().find(|common| identity(self.own, common) == id)?.clone()),
+            id => Some(self.bases().find(|common| identity(self.own, common) == id)?.clone()),
         };
         Some(Step { snapshot: snapshot.clone(), base, from: record.reached_bytes })
     }

@@ -11,6 +11,7 @@ use sending::{Failure, MIB, Pair, resume_point, script, snapshots, words, write}
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
 /// An export whose reader has taken the first byte, and no more.
@@ -343,4 +344,33 @@ fn a_snapshot_is_sent_under_the_same_name_every_night() {
     }
     let names = snapshots(&pair.there, "i");
     assert!(names.len() == 2 && names[0].starts_with("nightly-"), "{names:?}");
+}
+
+#[test]
+fn no_backup_builds_on_one_whose_disk_went_back_and_was_accepted() {
+    let mut pair = Pair::new(4 * MIB);
+    pair.heal("");
+    let disk = pair.there.fleet.nodes[0].disk.clone();
+    let copy = |from: &Path, to: &Path| {
+        run("cp", &["--sparse=always", from.to_str().unwrap(), to.to_str().unwrap()])
+    };
+    let restart = |there: &mut TestCluster, meanwhile: &dyn Fn() -> String| {
+        there.fleet.stop(0).unwrap();
+        meanwhile();
+        there.start_node(0);
+    };
+    let old = disk.with_extension("old");
+    restart(&mut pair.there, &|| copy(&disk, &old));
+    pair.work(0, MIB);
+    pair.heal("");
+    restart(&mut pair.there, &|| copy(&old, &disk));
+    let id = pair.there.data("disk ls")[0]["disk"].take();
+    wait_until("the disk to be refused", || pair.there.ok(&["status"]).contains("disk accept"));
+    pair.there.ok(&["disk", "accept", id.as_str().unwrap()]);
+    restart(&mut pair.there, &String::new);
+
+    let report = pair.run("").unwrap();
+    assert!(pair.here.export("i") == pair.there.export("i"), "{report}");
+    assert_says(report["warnings"][0].as_str().unwrap(), "earlier backups may be wrong");
+    assert_ne!(pair.run("").unwrap()["transfers"][0]["base"], Value::Null);
 }

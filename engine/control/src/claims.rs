@@ -240,7 +240,7 @@ pub fn record(
     DiskRecord { node, process, slices, retired: None, gone_back, may_be_old: false }
 }
 
-/// Whether a PG that remembers a copy on this disk has not made up for it yet.
+/// Whether a PG that remembers a copy on this disk has not recovered from its loss yet.
 fn is_recovering(view: &View, disk: &Disk) -> bool {
     let on_disk = |slice: &SliceId| disk.slices.iter().any(|own| own.id == *slice);
     view.pgs().values().any(|PgEntry { record, .. }| {

@@ -11,6 +11,14 @@ use wire::{DiskUuid, PgId, SliceId};
 /// for a node's disks.
 const PGS_COMPARED_MAX: usize = 900;
 
+/// Key of a count that rises whenever a person gives data up. Snapshots may have changed then, so no difference may build on them.
+pub const LOSSES: &str = "/losses";
+
+/// The write that raises it.
+pub fn count_loss(keys: &Keys) -> Result<Write, AdminError> {
+    put(LOSSES.to_owned(), &(keys.get::<u64>(LOSSES)?.unwrap_or(0) + 1))
+}
+
 /// What it costs to do without some slices.
 pub(super) struct Risk {
     /// PGs that have no other complete copy that is up.
@@ -72,7 +80,8 @@ pub fn accept_disk(keys: &Keys, disk: DiskUuid) -> Result<(Vec<PgId>, MetaReques
     let own: BTreeSet<SliceId> = slices_of(&view, disk).collect();
     let is_alone = |record: &PgRecord| record.in_sync.iter().all(|slice| own.contains(slice));
     let alone = view.pgs().iter().filter(|(_, entry)| is_alone(&entry.record)).map(|(pg, _)| *pg).collect();
-    let writes = vec![put(key::disk(disk), &DiskRecord { may_be_old: true, ..record.clone() })?];
+    let writes =
+        vec![put(key::disk(disk), &DiskRecord { may_be_old: true, ..record.clone() })?, count_loss(keys)?];
     Ok((alone, MetaRequest::Txn { compares: vec![keys.unchanged(key::disk(disk))], writes }))
 }
 
@@ -136,6 +145,9 @@ pub(super) fn retire(
     lost.extend(risk.endangered.iter().filter(loses));
     lost.sort_unstable();
     lost.dedup();
+    if !lost.is_empty() {
+        writes.push(count_loss(keys)?);
+    }
     Ok((lost, writes))
 }
 
