@@ -159,7 +159,8 @@ pub fn write_private(path: &Path, text: &str) -> Result<(), CliError> {
         std::fs::rename(&part, path)?;
         sync_dir(path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new(".")))
     };
-    write().map_err(|source| CliError::Io { what: format!("write {}", path.display()), source })
+    let written = write().inspect_err(|_| drop(std::fs::remove_file(&part)));
+    written.map_err(|source| CliError::Io { what: format!("write {}", path.display()), source })
 }
 
 #[cfg(test)]

@@ -152,8 +152,10 @@ fn begin(
     }
     let aside = set_region_aside(config)?;
     let Revived { revision, keys, .. } = state;
-    found::write_region(config, &found::beginning(config, revision, keys), false)?;
     let aside = aside.map_or(String::new(), |path| format!(" The old region is now {}.", path.display()));
+    found::write_region(config, &found::beginning(config, revision, keys), false).inspect_err(|_| {
+        output::aside(&format!("The node has no metadata until this command succeeds.{aside}"))
+    })?;
     output::done(
         global,
         &format!(

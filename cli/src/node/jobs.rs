@@ -141,6 +141,9 @@ impl Work {
         match outcome {
             _ if self.stop.asked() => Ok(()),
             Ok(stall) => self.record(cluster, stall),
+            Err(CliError::ImageIo { cause: Some(client::IoError::NoSpace), .. }) => {
+                self.record(cluster, Some(Stall::Full))
+            }
             // One failure is nothing to report: a failover may cause it.
             Err(error) if self.tries < 2 => Err(error),
             Err(error) => {
