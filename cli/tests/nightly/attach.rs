@@ -318,6 +318,9 @@ fn a_machines_pause_is_seen_while_it_lasts_and_afterwards() {
     let mut front = Front::new().unwrap();
     let connection = served.plug(&mut front);
     cluster.fleet.signal(0, Signal::STOP).unwrap();
+    // Until then a thread may still answer the write.
+    let pid = Pid::from_raw(cluster.fleet.pid(0).unwrap() as i32);
+    rustix::process::waitpid(pid, rustix::process::WaitOptions::UNTRACED).unwrap();
     front.submit(0, 0, Some(1));
     front.kick().unwrap();
     wait_until("the pause to show", || served.metric(r#"oldest_operation_seconds{image="i"}"#) > Some(1.0));

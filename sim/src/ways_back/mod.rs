@@ -95,8 +95,8 @@ impl World {
         run.create()?;
         run.work(Command::ALL)?;
         run.file = run.metadata();
-        let mut mishaps: Vec<fn(&mut Run<'_>) -> Result<(), Over>> =
-            vec![|run| run.lose_last_copies(), |run| run.lose_metadata()];
+        type Mishap = fn(&mut Run<'_>) -> Result<(), Over>;
+        let mut mishaps: Vec<Mishap> = vec![|run| run.lose_last_copies(), |run| run.lose_metadata()];
         mishaps.extend(run.rng.pick(&mishaps).copied().filter(|_| run.rng.chance(300_000)));
         if run.rng.chance(250_000) {
             mishaps.push(|run| run.fail_a_region());

@@ -32,6 +32,7 @@ pub fn reads_map() -> Vec<String> {
         placement::layers::LAYERS,
         placement::layers::SEEN,
         placement::restored::RESTORED,
+        placement::restored::HELD,
         super::disks::LOSSES,
         LIVE,
         STATS,
