@@ -82,7 +82,7 @@ pub(super) struct Room {
     members: Vec<Vec<SliceId>>,
     /// Used and usable bytes of those that are up.
     use_of: BTreeMap<SliceId, (u64, u64)>,
-    /// Those that serve and have not reported since they were opened. They may be full.
+    /// Those that would be written and have not reported since they were opened. They may be full.
     silent: BTreeSet<SliceId>,
 }
 
@@ -99,6 +99,11 @@ impl Room {
             .filter(|(_, stat)| stat.is_open() && stat.size_bytes > 0)
             .filter_map(|(slice, stat)| Some((slice.parse().ok()?, (stat.used_bytes, stat.size_bytes))))
             .collect();
+        // A placement group that is down may come back with any of its slices.
+        let will_write = |record: &placement::PgRecord| match record.acting.is_empty() {
+            true => Vec::from_iter(record.slices()),
+            false => record.acting.clone(),
+        };
         ledger.lock().retain(|(_, second), bytes| *bytes > 0 && second.saturating_add(KEPT_S) > read_at);
         Ok(Self {
             ledger: ledger.clone(),
@@ -106,12 +111,7 @@ impl Room {
             read_at,
             percent: keys.get::<Settings>(key::SETTINGS)?.unwrap_or_default().backfillfull_percent,
             use_of: members.iter().flatten().filter_map(|slice| Some((*slice, *all.get(slice)?))).collect(),
-            silent: records
-                .iter()
-                .flat_map(|record| &record.acting)
-                .copied()
-                .filter(|slice| !all.contains_key(slice))
-                .collect(),
+            silent: records.iter().flat_map(will_write).filter(|slice| !all.contains_key(slice)).collect(),
             members,
         })
     }
