@@ -35,6 +35,13 @@ fn several_flattens_stop_at_backfillfull_and_go_on_or_are_cancelled() {
     let clones = ["a", "b", "c"];
     clones.iter().for_each(|name| drop(cluster.run(&format!("image clone i@s {name}"))));
     cluster.write("a", 0, &data[..MIB]);
+    // Flattening goes by the reports, which show what clients have written a second late.
+    wait_until("the reports to show all of it", || {
+        let stats = cluster.admin().list::<NodeStats>(key::STATS).unwrap();
+        let objects: u64 =
+            stats.iter().flat_map(|stats| stats.slices.values()).map(|slice| slice.objects).sum();
+        objects == (33 * MIB / wire::OBJECT_BYTES) as u64
+    });
     assert_eq!(cluster.data("image flatten a --dry-run")["copy_bytes"], 31 * MIB);
     assert_eq!(cluster.data("image copy a x --dry-run")["copy_bytes"], 32 * MIB);
     assert!(!cluster.run("tasks").contains("flatten") && cluster.names("image ls").len() == 5);
