@@ -101,10 +101,12 @@ bench: tools-test counts bench-programs
 	$(BUILT)/guest run --filter figures --programs $(BUILT)/../release
 endif
 
-## make counts: instructions of a write and a read, allocations and system calls of nodes; fails when they have grown.
+## make counts: instructions of a write and a read, allocations and system calls of nodes, device operations and memory of a
+## large slice and an aged one; fails when they have grown.
 .PHONY: counts
 counts: tools-nightly
 	$(CARGO) test --release -p instructions -p cli --test limits --test counted -- --ignored --nocapture --test-threads=1
+	$(CARGO) test --release -p store --test it -- --include-ignored --nocapture --test-threads=1 memory:: order::
 
 ## make sim [FRESH=300]: seeds of the past, 300 others, and the proof that the simulator sees; then fresh seeds for so
 ## many seconds.

@@ -2,7 +2,7 @@
 
 use crate::report::{Measured, median};
 use crate::rows::Row;
-use crate::setting::{Build, IMAGE, IMAGE_BYTES, Setting, cpu_of};
+use crate::setting::{Build, IMAGE, IMAGE_BYTES, Setting, Shape, cpu_of};
 use crate::{Args, progress};
 use cli::error::CliError;
 use cli::fio::Target;
@@ -29,7 +29,7 @@ pub fn run(args: &Args, rows: &[&Row], runs: usize, seconds: u32) -> Result<Map<
             name: args.only.clone().unwrap_or_default(),
         });
     }
-    let start = |build| Setting::of(&build, &args.dir, EACH_IMAGE_BYTES);
+    let start = |build| Setting::of(&build, &args.dir, Shape::usual(EACH_IMAGE_BYTES));
     let former = args.against.clone().map(Build).map(start).transpose()?;
     let own = start(Build::own()?)?;
     let side = |setting: &Setting| (setting.image_target(), setting.pids());

@@ -5,11 +5,13 @@
 //! figures are software cost and nothing else; plain fio on a tmpfs file on the same core, in the same
 //! minute, is the yardstick R; what the machine's sockets cost is measured beside it (`echo`). `rows` says what
 //! is measured and what is to be reached, `setting` makes the cluster and pins everything, `report` prints and
-//! writes. `attached` and `front` measure the ways through `drystone attach`, `layers` and `storm` snapshots and clones.
+//! writes. `attached` and `front` measure the ways through `drystone attach`, `layers` and `storm` snapshots and clones,
+//! `aged` real size and age.
 //! `compare` runs another revision, or Ceph, in turn with this one.
 //!
 //! This room may know the client, and the parts of `cli` that start nodes and fio. Start reading at `run`.
 
+mod aged;
 mod attached;
 mod compare;
 mod echo;
@@ -34,7 +36,10 @@ use std::time::Duration;
 
 /// Measures Drystone's figures on one core of this machine.
 #[derive(Parser, Debug)]
-#[command(name = "bench", after_help = "Needs fio 3.33 or 3.39 and about 14 GiB free in /dev/shm.")]
+#[command(
+    name = "bench",
+    after_help = "Needs fio 3.33 or 3.39 and about 14 GiB free in /dev/shm, and 40 GB in /var/tmp."
+)]
 struct Args {
     /// One short run of each row instead of five, and small images for layers: to see that it works, not to quote
     #[arg(long)]
@@ -54,6 +59,9 @@ struct Args {
     /// Where the disks' files are made: a tmpfs
     #[arg(long, default_value = "/dev/shm")]
     dir: PathBuf,
+    /// Where the disk of the rows large-… is made
+    #[arg(long, default_value = "/var/tmp")]
+    large_dir: PathBuf,
     /// Compare with the drystone and libdrystone_fio.so in this directory (bench/against builds them)
     #[arg(long, value_name = "DIR")]
     against: Option<PathBuf>,
@@ -120,7 +128,10 @@ fn run(args: &Args) -> Result<(), CliError> {
         }
         setting.end()?;
     }
-    layers::measure(&mut report, &wanted, &args.dir, layers::Effort { runs, seconds, quick: args.quick })?;
+    let effort = layers::Effort { runs, seconds, quick: args.quick };
+    report.add_tails();
+    aged::measure(&mut report, &wanted, [&args.dir, &args.large_dir], effort)?;
+    layers::measure(&mut report, &wanted, &args.dir, effort)?;
     storm::count(&mut report, &wanted)?;
     report.print()?;
     report.write()

@@ -130,6 +130,18 @@ impl Report {
         });
     }
 
+    /// Adds p99 beside p50 for the rows of large operations that were run.
+    pub fn add_tails(&mut self) {
+        let large =
+            self.entries.iter().filter(|entry| entry.row.is_some_and(|row| row.value == Value::CpuPerMib));
+        let tail = |entry: &Entry| entry.runs.iter().map(|run| [run.p99_us, run.p50_us]).collect::<Vec<_>>();
+        for (name, pairs) in
+            large.map(|entry| (format!("tail-{}", entry.name), tail(entry))).collect::<Vec<_>>()
+        {
+            self.add_pairs(&name, "us p99", &pairs, Reach::TimesPlain(1.5));
+        }
+    }
+
     /// Adds a measurement of a yardstick.
     pub fn add_yardstick(&mut self, yardstick: &Yardstick, us: f64) {
         match self.yardsticks.iter_mut().find(|(known, _)| known.name == yardstick.name) {
@@ -223,6 +235,7 @@ impl Report {
             output::line(&format!("yardstick: {} takes {us:.2} us here", yardstick.what))?;
         }
         output::line("R: plain fio; for attach-… fio with our engine. LOAD: fio, or our own front end")?;
+        output::line(crate::aged::YARDSTICKS)?;
         output::line(crate::layers::YARDSTICKS)?;
         output::line("parts: round trips, drive and checksums that the figure cannot do without here")?;
         Ok(())

@@ -19,7 +19,7 @@ const NODES: u64 = 3;
 const SLICES: u32 = 4;
 pub const POOL: &str = "bench";
 pub const IMAGE: &str = "bench";
-/// Bytes of the image and of the plain file: more than any cache inside the nodes holds.
+/// Bytes of the image and of the plain file: more than the processor's caches hold.
 pub const IMAGE_BYTES: u64 = 1 << 30;
 /// Size of each node's disk while measuring, in images. A store that overwrites nothing touches all of it in time,
 /// and three disks must fit the machine's memory.
@@ -27,7 +27,7 @@ const DISK_IMAGES: u64 = 3;
 /// Bytes of each node's disk for the idle figures.
 const IDLE_DISK_BYTES: u64 = 10 << 30;
 /// Longest wait for anything.
-pub const LIMIT: Duration = Duration::from_secs(120);
+pub const LIMIT: Duration = Duration::from_secs(600);
 
 pub fn io(what: &str) -> impl FnOnce(std::io::Error) -> CliError {
     let what = what.to_string();
@@ -66,13 +66,32 @@ pub fn cpu_of(pids: &[u32]) -> Result<Duration, CliError> {
     pids.iter().map(|pid| Ok(procfs::cpu_time(*pid).map_err(io("read a server's CPU time"))?.own)).sum()
 }
 
-fn fleet(build: &Build, dir: &Path, disk_bytes: u64) -> Result<Fleet, CliError> {
+/// A cluster with one image, which has a copy on every node.
+#[derive(Clone, Copy)]
+pub struct Shape {
+    pub nodes: u64,
+    pub slices: u32,
+    pub disk_bytes: u64,
+    pub image_bytes: u64,
+}
+
+impl Shape {
+    pub fn usual(image_bytes: u64) -> Self {
+        Self { nodes: NODES, slices: SLICES, disk_bytes: DISK_IMAGES * image_bytes, image_bytes }
+    }
+}
+
+fn fleet(
+    build: &Build,
+    dir: &Path,
+    Shape { nodes, slices, disk_bytes, .. }: Shape,
+) -> Result<Fleet, CliError> {
     Fleet::prepare(FleetPlan {
         binary: build.file("drystone")?,
         dir: dir.to_path_buf(),
-        nodes: NODES,
+        nodes,
         disk_bytes,
-        slices: SLICES,
+        slices,
         flags: ["--cores", "1", "--cpus", "none"].map(String::from).to_vec(),
         log: "warn".into(),
     })
@@ -106,7 +125,8 @@ pub struct Idle {
 /// Starts a cluster that has a pool and no data, several times.
 pub fn start_and_idle(base: &Path, runs: usize) -> Result<Idle, CliError> {
     let dir = temp_dir(base)?;
-    let mut fleet = fleet(&Build::own()?, dir.path(), IDLE_DISK_BYTES)?;
+    let mut fleet =
+        fleet(&Build::own()?, dir.path(), Shape { disk_bytes: IDLE_DISK_BYTES, ..Shape::usual(0) })?;
     fleet.start_all()?;
     make_pool(&mut Cluster::at(&fleet.controls())?, POOL, NODES)?;
     fleet.stop_all()?;
@@ -149,16 +169,16 @@ pub struct Setting {
 impl Setting {
     /// Starts the nodes and makes the image.
     pub fn new(base: &Path) -> Result<Self, CliError> {
-        Self::of(&Build::own()?, base, IMAGE_BYTES)
+        Self::of(&Build::own()?, base, Shape::usual(IMAGE_BYTES))
     }
 
     /// The same for any build and size.
-    pub fn of(build: &Build, base: &Path, image_bytes: u64) -> Result<Self, CliError> {
-        let dir = temp_dir(base)?;
-        let mut fleet = fleet(build, dir.path(), DISK_IMAGES * image_bytes)?;
+    pub fn of(build: &Build, base: &Path, shape: Shape) -> Result<Self, CliError> {
+        let (dir, image_bytes) = (temp_dir(base)?, shape.image_bytes);
+        let mut fleet = fleet(build, dir.path(), shape)?;
         fleet.start_all()?;
         let mut cluster = Cluster::at(&fleet.controls())?;
-        make_pool(&mut cluster, POOL, NODES)?;
+        make_pool(&mut cluster, POOL, shape.nodes)?;
         cluster.create_image(IMAGE, POOL, image_bytes)?;
         let engine = build.file("libdrystone_fio.so")?;
         Ok(Self { fleet, cluster, engine, image_bytes, plain_file: dir.path().join("plain"), dir })

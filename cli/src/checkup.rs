@@ -72,8 +72,17 @@ fn severity(finding: &Finding) -> &'static str {
 fn print(path: &Path, report: &CheckReport, repaired: usize) -> Result<(), CliError> {
     if let Some(disk) = &report.disk {
         output::line(&format!("{}: disk {} of cluster {}", path.display(), disk.disk, disk.cluster))?;
-        let headings =
-            ["SLICE", ">OBJECTS", ">TOMBSTONES", ">DATA", ">USED", ">FREE", ">COMMITS", ">VERIFIED"];
+        let headings = [
+            "SLICE",
+            ">OBJECTS",
+            ">TOMBSTONES",
+            ">DATA",
+            ">USED",
+            ">FREE",
+            ">COMMITS",
+            ">VERIFIED",
+            ">PIECES/MIB",
+        ];
         let mut table = Table::new(&headings);
         let size = |blocks: u64| ByteSize(blocks.saturating_mul(BLOCK_BYTES as u64)).to_string();
         for slice in &report.slices {
@@ -86,6 +95,7 @@ fn print(path: &Path, report: &CheckReport, repaired: usize) -> Result<(), CliEr
                 size(slice.free_blocks),
                 slice.commits.to_string(),
                 size(slice.verified_blocks),
+                slice.pieces_per_mib().map_or("-".into(), |pieces| pieces.to_string()),
             ]);
         }
         table.print()?;
@@ -117,6 +127,8 @@ fn print_json(
                 "objects": slice.objects,
                 "tombstones": slice.tombstones,
                 "data_blocks": slice.data_blocks,
+                "pieces": slice.pieces,
+                "pieces_per_mib": slice.pieces_per_mib(),
                 "pages": slice.pages,
                 "commits": slice.commits,
                 "used_blocks": slice.used_blocks,

@@ -218,6 +218,12 @@ section! {
         #[example = "\"64MiB\""]
         #[default = "64MiB"]
         buffer_bytes: ByteSize,
+        /// Memory for the index and the block maps of all disks, taken as data is stored: 1.4 GB for a TB that lies in order, up
+        /// to 2.4 GB when scattered. With less, some reads read the drive twice, and `drystone status` says how many
+        /// ([memory](memory.md)). Buffers come on top. At least 16MiB; the node takes no more than its host and cgroup have room for.
+        #[example = "\"32GiB\""]
+        #[default = "half of what the host or the cgroup has beside the buffers"]
+        memory: ByteSize,
         /// Size of the metadata region in `data_dir`, fixed when the node first starts. Its space is taken then, so that the
         /// node still votes when the file system is full; btrfs and ZFS cannot do that ([a full root disk](metadata.md#a-region-that-cannot-be-written)).
         /// The same on every voter: the smallest bounds what all can keep.
@@ -362,6 +368,8 @@ pub struct NodeConfig {
     pub spin_us: u32,
     /// Buffers per core.
     pub buffer_bytes: u64,
+    /// Memory for index and block maps, if said.
+    pub memory: Option<u64>,
     /// Metadata region.
     pub meta_bytes: u64,
     /// Bytes per second for scrubs.
@@ -517,6 +525,7 @@ impl ConfigFile {
             cpus: node.cpus,
             spin_us: node.spin_us.unwrap_or(DEFAULT_SPIN_US),
             buffer_bytes: node.buffer_bytes.unwrap_or(DEFAULT_BUFFER_BYTES).0,
+            memory: node.memory.map(|size| size.0),
             meta_bytes: node.meta_bytes.unwrap_or(DEFAULT_META_BYTES).0,
             scrub_rate: node.scrub_rate.unwrap_or(DEFAULT_SCRUB_RATE).0,
             transport: match node.transport {
@@ -584,6 +593,10 @@ impl NodeConfig {
             return Err(bad("node.cpus", problem));
         }
         in_range("node.buffer_bytes", self.buffer_bytes, BUFFER_BYTES_RANGE)?;
+        if let Some(memory) = self.memory.filter(|memory| *memory < placement::MEMORY_BYTES_MIN) {
+            let (memory, least) = (ByteSize(memory), ByteSize(placement::MEMORY_BYTES_MIN));
+            return Err(bad("node.memory", format!("is {memory}, and a node needs at least {least}")));
+        }
         in_range("node.meta_bytes", self.meta_bytes, META_BYTES_RANGE)?;
         in_range("node.scrub_rate", self.scrub_rate, SCRUB_RATE_RANGE)?;
         in_range("node.disk_timeout", u64::from(self.disk_timeout), DISK_TIMEOUT_RANGE)?;

@@ -15,7 +15,7 @@ use control::admin::{quoted, some_of, votes};
 use control::director::fits;
 use control::problems::ImageProblem;
 use control::space::PoolSpace;
-use placement::{DiskRecord, DrainScope, Node, PgRecord, Pool, Settings};
+use placement::{DiskRecord, DrainScope, Memory, Node, PgRecord, Pool, Settings};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -66,6 +66,31 @@ pub struct NodeStatus {
     pub size_bytes: u64,
     /// Bytes in use.
     pub used_bytes: u64,
+    /// What its index and block maps need, and their budget; nothing where it does not say.
+    pub memory: Option<Memory>,
+}
+
+impl NodeStatus {
+    /// What to say of a budget that is too small.
+    fn short_of_memory(&self, survey: &Survey) -> Option<String> {
+        let memory = self.memory.filter(|memory| memory.percent() < 100)?;
+        let (budget, index) = (ByteSize(memory.budget_bytes), ByteSize(memory.index_bytes));
+        let what = match memory.is_exceeded() {
+            true => format!("its index alone takes {index}, and every read reads the drive twice"),
+            false => format!(
+                "{}% of its block maps fit, and reads of the rest read the drive twice",
+                memory.percent()
+            ),
+        };
+        let (name, all) = (survey.node_name(self.id), ByteSize(memory.needed_bytes()));
+        Some(format!(
+            "{name} has {budget} of memory for its data: {what}; all would take {all} (node.memory)"
+        ))
+    }
+
+    fn exceeds_its_memory(&self) -> bool {
+        self.memory.is_some_and(|memory| memory.is_exceeded())
+    }
 }
 
 /// A pool.
@@ -162,6 +187,8 @@ pub(crate) fn node_status(survey: &Survey, node: &Node) -> NodeStatus {
         slices_open: stats().filter(|stat| stat.is_open()).count(),
         size_bytes: node.disks.iter().flat_map(|disk| &disk.slices).map(|slice| slice.size_bytes).sum(),
         used_bytes: stats().map(|stat| stat.used_bytes).sum(),
+        memory: Some(stats().filter_map(|stat| stat.memory).sum())
+            .filter(|sum: &Memory| sum.budget_bytes > 0),
     }
 }
 
@@ -242,6 +269,12 @@ impl ClusterStatus {
         let (health, problems) = judge(&nodes, &disks, &pools, &image_problems, survey, restored);
         let voters = survey.roster.voters.clone();
         let mut notes = notes(survey, &pools);
+        notes.extend(
+            nodes
+                .iter()
+                .filter(|node| !node.exceeds_its_memory())
+                .filter_map(|node| node.short_of_memory(survey)),
+        );
         notes.extend(disks.iter().filter_map(DiskStatus::note));
         Self {
             cluster,
@@ -400,6 +433,9 @@ fn judge(
     }
     for node in nodes.iter().filter(|node| !node.up) {
         found(Health::Warning, format!("{} is down; {}", survey.node_name(node.id), survey.fate(node.id)));
+    }
+    for node in nodes.iter().filter(|node| node.exceeds_its_memory()) {
+        found(Health::Warning, node.short_of_memory(survey).unwrap_or_default());
     }
     for (node, drain) in survey.view.drains() {
         let what = match drain.scope {

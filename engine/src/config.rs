@@ -1,5 +1,6 @@
 //! How a data core is set up, and its bounds.
 
+use crate::memory::MemoryBudget;
 use crate::metrics::CoreMetrics;
 use crate::planted::Planted;
 use reactor::DiskIndex;
@@ -32,6 +33,8 @@ pub struct DataCoreConfig {
     pub metrics: Arc<CoreMetrics>,
     /// How the slice stores run.
     pub store: StoreOptions,
+    /// The node's memory. Without it each store has what `store` says.
+    pub memory: Option<Arc<MemoryBudget>>,
     /// Bytes that scrubs on this core may read from its own slices per second; members read as much beside.
     pub scrub_bytes_per_second: u64,
     /// A disk that ends no operation for so long, in seconds, is given up.
@@ -100,6 +103,8 @@ pub const SCAN_SLOTS_PER_STEP: usize = 4096;
 pub const LOOKUP_OBJECTS: usize = 512;
 /// Scanning steps after one event: bounds an event to about a millisecond.
 pub const SCAN_STEPS_PER_EVENT: usize = 4;
+/// Steps of moving blocks after one event: each begins a move, or looks at slots for some 20 microseconds.
+pub const MOVE_STEPS_PER_EVENT: usize = 8;
 /// Objects recovered at once in the background on one core while no client is waiting.
 pub const RECOVERY_PARALLEL: usize = 16;
 /// The same while clients are being served: recovery may cost them a fifth of their latency at most.
@@ -107,7 +112,7 @@ pub const RECOVERY_PARALLEL_BUSY: usize = 2;
 /// Fewest copies that a change may be made on while others lack its object, whatever the pool's minimum: a block that
 /// decays would be the last of its kind, although there are members that could have it.
 pub const COPIES_BESIDE_RECOVERY_MIN: u32 = 2;
-/// Part of a busy core's work that recovery and scrub may take together, counted as `CLIENT_OP_COST_BYTES` says.
+/// Part of a busy core's work that recovery, scrub and moving blocks may take together, counted as `CLIENT_OP_COST_BYTES` says.
 pub const BACKGROUND_SHARE: (u64, u64) = (1, 5);
 /// What a client operation costs a core beside its bytes, in bytes: it takes about as long as reading and
 /// checking so many.

@@ -272,6 +272,7 @@ impl Service for DataCore {
         self.pump_orphans(env);
         self.pump_compaction(env);
         self.pump_stocktaking(env);
+        self.pump_moves(env);
         self.bound_losses(env);
         for _ in 0..FLUSH_ROUNDS {
             self.retry_parked(env);

@@ -29,7 +29,9 @@ mod holds;
 mod images;
 mod layers;
 mod member;
+mod memory;
 pub mod metrics;
+mod moves;
 pub mod msg;
 mod op;
 mod orphans;
@@ -61,6 +63,7 @@ pub use config::{
     DISK_PROBE_S, DISK_TIMEOUT_S, DataCoreConfig, SCRUB_BYTES_PER_SECOND, SliceConfig, TOMBSTONES_S,
 };
 pub use dedup::ORIGINS_PER_PG_MAX;
+pub use memory::MemoryBudget;
 pub use msg::CoreMsg;
 pub use planted::Planted;
 pub use primary::damage::PgFlags;

@@ -621,7 +621,7 @@ impl DataCore {
         let key = self.subs.insert(SubOp::new(conn, *header, pg, at, env.now()));
         let ticket = key.tagged(ticket::SUB);
         let read =
-            self.shared.store(at).and_then(|store| store.read_blocks(ticket, header.object, header.block));
+            self.shared.store(at).and_then(|store| store.scrub(env, ticket, header.object, header.block));
         if let Err(error) = read {
             self.subs.remove(key);
             self.shared.answer_status(env, conn, header, error.status());

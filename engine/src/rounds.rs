@@ -46,6 +46,8 @@ pub(crate) struct Rounds {
     /// The rate allows the next check then.
     pub(crate) scrub_at: Mono,
     pub(crate) damaged: DamageCount,
+    /// The slice that had the last turn to move blocks.
+    pub(crate) moving: usize,
     /// PGs with a report due.
     pub(crate) reports: Vec<Key>,
     /// Some of them because their state may have changed.

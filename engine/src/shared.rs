@@ -101,7 +101,7 @@ impl Shared {
             life: Life::Running,
             cluster_settings: ClusterSettings::default(),
             just_full: JustFull::default(),
-            slices: slices.map(|(at, slice)| SliceState::new(at, slice, &config.metrics)).collect(),
+            slices: slices.map(|(at, slice)| SliceState::new(at, slice, &config)).collect(),
             conns: Table::default(),
             sessions: Sessions::default(),
             read_quota: ReadQuota::default(),

@@ -4,12 +4,12 @@ use crate::comeback::Comeback;
 use crate::config::{DataCoreConfig, SLICES_MAX, SliceConfig};
 use crate::core::{DataCore, Life, TOKEN_SLICES};
 use crate::disk_health::{Fault, NO_CHECKPOINTS, Watch};
-use crate::metrics::{CoreMetrics, SliceMetrics};
+use crate::metrics::SliceMetrics;
 use crate::msg::{CoreMsg, Opened};
 use crate::planted::Bug;
 use crate::shared::Shared;
 use crate::slab::{KEY_BITS, Key};
-use placement::SliceStat;
+use placement::{Memory, SliceStat};
 use reactor::{ConnId, DiskError, DiskIndex, DiskOp, Env, Frame, Token};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -55,11 +55,14 @@ pub(crate) struct SliceState {
     pub(crate) kept_despite: Option<(Fault, String)>,
     pub(crate) comeback: Comeback,
     pub(crate) metrics: Arc<SliceMetrics>,
+    /// What it has added to the needs of the node, and its share.
+    pub(crate) memory: Memory,
     reported: Option<(SliceStat, u64)>,
 }
 
 impl SliceState {
-    pub(crate) fn new(at: usize, config: &SliceConfig, metrics: &CoreMetrics) -> Self {
+    pub(crate) fn new(at: usize, config: &SliceConfig, core: &DataCoreConfig) -> Self {
+        core.memory.iter().for_each(|memory| memory.add_slice(config.geometry.len));
         let first = u64::from(TOKEN_SLICES + at as u8) << KEY_BITS;
         Self {
             id: config.geometry.slice,
@@ -76,13 +79,16 @@ impl SliceState {
             watch: Watch::default(),
             kept_despite: None,
             comeback: Comeback::default(),
-            metrics: metrics.slice(config.geometry.slice),
+            metrics: core.metrics.slice(config.geometry.slice),
+            memory: Memory::default(),
             reported: None,
         }
     }
 
     pub(crate) fn open(&mut self, env: &mut dyn Env, core: &DataCoreConfig) {
-        let options = StoreOptions { cluster: Some(core.cluster), ..core.store };
+        let share = core.memory.as_ref().map(|memory| memory.share_out(self, &StoreStats::default()));
+        let memory_bytes = share.unwrap_or(core.store.memory_bytes);
+        let options = StoreOptions { cluster: Some(core.cluster), memory_bytes, ..core.store };
         let store = SliceStore::open(env, self.config.disk, self.config.geometry, options, self.tokens);
         self.store = Some(Box::new(store));
         self.has_unflushed = true;
@@ -91,6 +97,10 @@ impl SliceState {
     /// Something was submitted since the last flush, or waits for room in the core's disk queue.
     fn wants_flush(&self) -> bool {
         self.has_unflushed || self.has_backlog
+    }
+
+    pub(crate) fn size(&self) -> u64 {
+        self.config.geometry.len
     }
 
     pub(crate) fn disk(&self) -> DiskIndex {
@@ -144,6 +154,7 @@ impl SliceState {
             service_us: self.watch.service_us(),
             read_errors: self.watch.errors(),
             erasing: self.erasing,
+            memory: Some(self.memory).filter(|memory| memory.budget_bytes > 0),
             state: match (&self.life, &self.kept_despite) {
                 (SliceLife::Opening, _) => "opening".to_owned(),
                 (SliceLife::Open, _) if self.failing => format!("failing: {NO_CHECKPOINTS}"),
@@ -176,7 +187,7 @@ impl Shared {
                 }
                 (false, _, _) => format!("the core has {SLICES_MAX} slices, and that is the most"),
                 _ => {
-                    let mut state = SliceState::new(at, &config, &self.metrics);
+                    let mut state = SliceState::new(at, &config, &self.config);
                     state.open(env, &self.config);
                     self.slices.push(state);
                     continue;
@@ -210,12 +221,16 @@ impl Shared {
         }
     }
 
-    /// Reports every slice whose numbers changed.
+    /// Gives every slice its share of memory, and reports those whose numbers changed.
     pub(crate) fn slice_stats(&mut self) {
         for at in 0..self.slices.len() {
             let drops = self.is_told_too_much();
             let Some(slice) = self.slices.get_mut(at) else { continue };
             let memory = slice.stats();
+            let share = self.config.memory.as_ref().map(|budget| budget.share_out(slice, &memory));
+            if let Some(store) = slice.store.as_deref_mut() {
+                store.set_memory(share.unwrap_or(self.config.store.memory_bytes));
+            }
             let stat = slice.stat(&memory);
             let metrics = &slice.metrics;
             metrics.open.set(u64::from(slice.life == SliceLife::Open));
@@ -223,7 +238,16 @@ impl Shared {
             metrics.used_bytes.set(stat.used_bytes);
             metrics.objects.set(stat.objects);
             metrics.discarded_bytes.set(memory.discarded_bytes);
-            metrics.memory_bytes.set(memory.index_bytes + memory.overlay_bytes + memory.cache_bytes);
+            metrics.memory_bytes.set(memory.index_bytes + memory.overlay_bytes + memory.map_bytes);
+            metrics.memory_needed_bytes.set(slice.memory.needed_bytes());
+            metrics.memory_budget_bytes.set(slice.memory.budget_bytes);
+            metrics.map_misses.set(memory.page_misses);
+            metrics.ordered_bytes.set(memory.ordered_blocks * wire::BLOCK_BYTES as u64);
+            metrics.ordered_pieces.set(memory.ordered_pieces);
+            metrics.scattered_objects.set(memory.scattered_objects);
+            metrics.moved_bytes.set(memory.moved_bytes);
+            metrics.device_read_bytes.set(memory.read_bytes);
+            metrics.device_written_bytes.set(memory.written_bytes);
             metrics.device_ops.set(memory.device_ops);
             metrics.device_wait_ns.set(memory.device_wait_ns);
             metrics.device_busy_ns.set(memory.device_busy_ns);

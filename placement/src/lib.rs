@@ -20,6 +20,7 @@ pub mod gaps;
 mod hold;
 pub mod layers;
 pub mod map;
+mod memory;
 mod primary;
 pub mod restored;
 mod topology;
@@ -31,5 +32,6 @@ pub use assign::{Assigner, COPIES_MAX, LOOKS_PER_STEP, PG_COUNT_MAX, PlacementEr
 pub use fair::TOLERANCE_PERCENT;
 pub use hold::{Hold, Successor};
 pub use map::*;
+pub use memory::{MEMORY_BYTES_MIN, Memory, memory_budget};
 pub use topology::{Spot, Topology};
 pub use users::{Access, Handle, ImageUser, Introduction, Program, USERS, user_key, users_of};

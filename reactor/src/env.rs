@@ -105,6 +105,14 @@ pub enum DiskOp {
         /// Destination; its length is the length to read. Must be the only handle to its memory.
         buf: IoBuf,
     },
+    /// Fills `bufs`, one behind the other, from `offset`.
+    ReadParts {
+        /// Bytes from the start of the disk.
+        offset: u64,
+        /// Destinations, at most `IOV_MAX`. They may be parts of larger buffers, whose other handles must leave these bytes alone
+        /// until the completion. The vector comes back with it.
+        bufs: Vec<IoBuf>,
+    },
     /// Writes `bufs`, one behind the other, to `offset`.
     Write {
         /// Bytes from the start of the disk.
@@ -126,10 +134,34 @@ pub enum DiskOp {
     },
 }
 
+impl DiskOp {
+    /// For a device that is only memory: carries a read out by calling `read(offset, bytes)` for each destination. Does nothing
+    /// for other operations.
+    pub fn fill<E>(&mut self, mut read: impl FnMut(u64, &mut [u8]) -> Result<(), E>) -> Result<(), E> {
+        let (mut at, bufs) = match self {
+            Self::Read { offset, buf } => {
+                assert!(buf.is_unique(), "a read's buffer must be the only handle");
+                (*offset, std::slice::from_mut(buf))
+            }
+            Self::ReadParts { offset, bufs } => (*offset, bufs.as_mut_slice()),
+            _ => return Ok(()),
+        };
+        for buf in bufs {
+            // SAFETY: the handle keeps these bytes alive, and whoever submits a read leaves them alone until it has ended.
+            read(at, unsafe { std::slice::from_raw_parts_mut(buf.as_ptr(), buf.len()) })?;
+            at += buf.len() as u64;
+        }
+        Ok(())
+    }
+}
+
 impl fmt::Debug for DiskOp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Read { offset, buf } => write!(f, "Read({offset}, {})", buf.len()),
+            Self::ReadParts { offset, bufs } => {
+                write!(f, "ReadParts({offset}, {})", bufs.iter().map(IoBuf::len).sum::<usize>())
+            }
             Self::Write { offset, bufs, durable } => {
                 write!(
                     f,

@@ -133,7 +133,7 @@ pub struct Options {
     /// Changes each slice remembers: short histories leave members to be listed.
     pub history_changes: usize,
     /// Bytes of each store's page cache.
-    pub page_cache_bytes: usize,
+    pub memory_bytes: usize,
     /// How often PGs are scrubbed.
     pub scrub: ScrubPlan,
     /// Mean time between two things an administrator does that move copies; 0: nothing.
@@ -338,7 +338,7 @@ impl Options {
             eager_reuse: rng.coin(),
             dirty_objects_max: rng.weighted((2, 16), &[(1, 200), (1, 65_536)]),
             history_changes: Stream::new(seed, "history").weighted((2, 65_536), &[(1, 8), (1, 60)]),
-            page_cache_bytes: rng.weighted((2, 1 << 20), &[(1, 64 << 10)]),
+            memory_bytes: rng.weighted((2, 64 << 20), &[(1, 0)]),
             scrub: draw_scrub(seed),
             move_every_ns: draw_moves(seed),
             flags_every_ns: 0,

@@ -55,7 +55,7 @@ pub struct SoloOptions {
     /// See `StoreOptions`.
     pub dirty_objects_max: u32,
     /// See `StoreOptions`.
-    pub page_cache_bytes: usize,
+    pub memory_bytes: usize,
     /// See `StoreOptions`.
     pub eager_reuse: bool,
 }
@@ -109,7 +109,7 @@ impl SoloOptions {
             crashes: rng.between(4, 12) as u32,
             power_ppm: rng.weighted((2, 700_000), &[(1, 0), (1, 1_000_000)]),
             dirty_objects_max: rng.weighted((2, 4), &[(1, 50), (1, 65_536)]),
-            page_cache_bytes: rng.weighted((1, 1 << 20), &[(1, 16 << 10)]),
+            memory_bytes: rng.weighted((1, 64 << 20), &[(1, 0)]),
             eager_reuse: rng.coin(),
         }
     }
@@ -690,7 +690,7 @@ pub fn run(seed: u64, planted: Option<store::Bug>, trace: Option<(u64, u64)>) ->
     }
     let store_options = StoreOptions {
         cluster: None,
-        page_cache_bytes: options.page_cache_bytes,
+        memory_bytes: options.memory_bytes,
         dirty_objects_max: options.dirty_objects_max,
         history_changes: store::HISTORY_CHANGES,
         discard: true,

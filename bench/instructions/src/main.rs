@@ -149,6 +149,7 @@ fn spawn(universe: &mut Universe, node: u64, lanes: &[Lane], told: &Told) -> Res
             slices,
             metrics: Arc::new(CoreMetrics::new(&ids)),
             store: StoreOptions::default(),
+            memory: None,
             scrub_bytes_per_second: engine::SCRUB_BYTES_PER_SECOND,
             disk_timeout_s: engine::DISK_TIMEOUT_S,
             disk_probe_s: engine::DISK_PROBE_S,

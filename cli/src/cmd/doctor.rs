@@ -1,7 +1,7 @@
 //! `drystone doctor`: is this host set up for Drystone and RDMA?
 
 use super::Global;
-use crate::config::{self, ConfigFile, DEFAULT_BUFFER_BYTES, host_allows_locking};
+use crate::config::{self, ConfigFile, DEFAULT_BUFFER_BYTES, NodeSection, host_allows_locking};
 use crate::doctor::{self, Finding, Host, Verdict};
 use crate::error::CliError;
 use crate::output::{self, Table};
@@ -50,6 +50,8 @@ pub(super) fn host(cores: Option<u16>, buffer_bytes: u64, disks: Vec<PathBuf>) -
             .map_or_else(host_allows_locking, |limit| limit.parse().ok()),
         cores: cores.unwrap_or(cpus),
         buffer_bytes,
+        memory: None,
+        memory_max: systemd::property("MemoryMax").and_then(|limit| limit.parse().ok()),
         disks,
         rdma_built: cfg!(feature = "rdma"),
         may_use,
@@ -58,8 +60,9 @@ pub(super) fn host(cores: Option<u16>, buffer_bytes: u64, disks: Vec<PathBuf>) -
 
 /// Runs the command.
 pub fn run(global: &Global, args: &DoctorArgs) -> Result<(), CliError> {
-    let mut findings =
-        doctor::examine(&host(args.cores, args.buffer_bytes.0, disks(args.config.as_deref())?));
+    let node = node(args.config.as_deref())?;
+    let host = host(args.cores, args.buffer_bytes.0, node.disks.unwrap_or_default());
+    let mut findings = doctor::examine(&Host { memory: node.memory.map(|size| size.0), ..host });
     findings.extend(config::find(args.config.as_deref()).iter().flat_map(|path| doctor::configuration(path)));
     let problems = doctor::problems(&findings);
     match global.json {
@@ -69,14 +72,14 @@ pub fn run(global: &Global, args: &DoctorArgs) -> Result<(), CliError> {
     if problems > 0 { Err(CliError::Unfit { problems }) } else { Ok(()) }
 }
 
-/// The node's disks, as far as its configuration can be found.
-fn disks(config: Option<&Path>) -> Result<Vec<PathBuf>, CliError> {
+/// The node's configuration, as far as it can be found.
+fn node(config: Option<&Path>) -> Result<NodeSection, CliError> {
     let file = match config {
         Some(path) => ConfigFile::read(path)?,
         // Whoever asks may not be allowed to read it, and much can be said without.
         None => ConfigFile::read(&config::default_path()).unwrap_or_default(),
     };
-    Ok(file.node.disks.unwrap_or_default())
+    Ok(file.node)
 }
 
 fn may_use(path: &Path) -> bool {

@@ -55,6 +55,9 @@ pub struct NodeArgs {
     /// Buffers of each data core [node.buffer_bytes]
     #[arg(long, value_name = "SIZE")]
     pub buffer_bytes: Option<ByteSize>,
+    /// Memory for index and block maps [node.memory]
+    #[arg(long, value_name = "SIZE")]
+    pub memory: Option<ByteSize>,
     /// Bytes per second that scrubs may read [node.scrub_rate]
     #[arg(long, value_name = "SIZE")]
     pub scrub_rate: Option<ByteSize>,
@@ -120,6 +123,7 @@ impl NodeArgs {
                 cpus: self.cpus.clone().map(|cpus| cpus.0),
                 spin_us: self.spin_us,
                 buffer_bytes: self.buffer_bytes,
+                memory: self.memory,
                 scrub_rate: self.scrub_rate,
                 transport: transport.map(|choice| choice.to_string()),
                 rdma_device: self.rdma_device.clone(),

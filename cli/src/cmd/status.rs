@@ -87,7 +87,8 @@ fn print(status: &ClusterStatus) -> Result<(), CliError> {
         output::line(&format!("  note: {note}"))?;
     }
     output::line("")?;
-    let mut nodes = Table::new(&["NODE", "HOST", "ADDRESS", "STATE", ">CORES", ">SLICES", ">USED", ">SIZE"]);
+    let mut nodes =
+        Table::new(&["NODE", "HOST", "ADDRESS", "STATE", ">CORES", ">SLICES", ">USED", ">SIZE", ">MEMORY"]);
     for node in &status.nodes {
         nodes.row([
             node.id.to_string(),
@@ -103,6 +104,9 @@ fn print(status: &ClusterStatus) -> Result<(), CliError> {
             format!("{}/{}", node.slices_open, node.slices),
             ByteSize(node.used_bytes).to_string(),
             ByteSize(node.size_bytes).to_string(),
+            node.memory.map_or("-".into(), |m| {
+                format!("{}/{}", ByteSize(m.needed_bytes()), ByteSize(m.budget_bytes))
+            }),
         ]);
     }
     nodes.print()?;

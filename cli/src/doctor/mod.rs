@@ -2,12 +2,13 @@
 //! says what it found; nothing is changed.
 //!
 //! A check is a function of a `Host`: a directory that is `/` but in tests, and what cannot be read from files.
-//! `kernel` and `drives` are about every node, `attach` about hosts that use images, `rdma` about hosts with a device for it,
+//! `kernel`, `memory` and `drives` are about every node, `attach` about hosts that use images, `rdma` about hosts with a device for it,
 //! which it describes.
 
 mod attach;
 mod drives;
 mod kernel;
+mod memory;
 mod network;
 mod rdma;
 #[cfg(test)]
@@ -84,6 +85,10 @@ pub struct Host {
     pub cores: u16,
     /// Buffers of each.
     pub buffer_bytes: u64,
+    /// `node.memory`, if it is set.
+    pub memory: Option<u64>,
+    /// What systemd lets the node's service have, if that is limited.
+    pub memory_max: Option<u64>,
     /// The node's disks.
     pub disks: Vec<PathBuf>,
     /// Whether this program can use RDMA at all.
@@ -134,6 +139,7 @@ pub fn examine(host: &Host) -> Vec<Finding> {
         drives::discards(host, kernel::release(host)),
         drives::leftovers(host),
     ];
+    findings.extend(memory::examine(host));
     findings.extend(attach::examine(host));
     findings.extend(network::mtu(host));
     findings.extend(rdma::examine(host, &devices));

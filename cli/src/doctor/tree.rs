@@ -38,6 +38,8 @@ impl Tree {
             memlock: None,
             cores: 4,
             buffer_bytes: 64 << 20,
+            memory: None,
+            memory_max: None,
             disks: Vec::new(),
             rdma_built: true,
             may_use: anything,

@@ -4,6 +4,7 @@ use super::check;
 use super::late::LatePlan;
 use super::layout;
 use super::memo::Memo;
+use super::memory::Memory;
 use super::metrics::{DataCollector, LoopCollector};
 use super::notify;
 use super::region;
@@ -53,6 +54,8 @@ pub struct Assembled {
     pub disks: Vec<OwnDisk>,
     /// Disks of the configuration that are not there.
     pub missing: Vec<PathBuf>,
+    /// Its budget of memory.
+    pub memory: Memory,
 }
 
 /// Opens and checks everything that a node needs and plans its cores.
@@ -89,6 +92,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, CliError> {
         node = %config.id, cores, slices, ?cpus, registered_bytes_per_core = registered, "node starts"
     );
 
+    let memory = Memory::new(config, cores);
     let registry = Registry::new();
     let status = Arc::new(ControlStatus::default());
     disks.iter().for_each(|disk| crate::backup::offer(disk.file.path(), &status));
@@ -123,7 +127,15 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, CliError> {
             ..CoreOptions::default()
         };
         let scrub_rate = (config.scrub_rate / hands.len() as u64).max(1);
-        plans.push(data_core(config, core, cpu, options, hand.clone(), metrics, scrub_rate));
+        let service = data_config(config, core, hand.clone(), metrics, scrub_rate, &memory);
+        let network = network(config);
+        plans.push(CorePlan {
+            core,
+            cpu,
+            options,
+            transport: Box::new(move || data_transport(&network)),
+            service: Box::new(move || Box::new(DataCore::new(service))),
+        });
     }
     let stats = Arc::<CoreStats>::default();
     loops.push((CONTROL_CORE, stats.clone()));
@@ -141,7 +153,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, CliError> {
     control.problems.extend(lack.map(|what| Problem { disk: None, what }));
     control.links = Some(LinksPage::new(move || links::page(&linked)));
     plans.push(control_core(control, meta, stats, config.spin_us));
-    Ok(Assembled { plans, status, late, disks, missing })
+    Ok(Assembled { plans, status, late, disks, missing, memory })
 }
 
 /// The disks of the configuration, as a start finds them.
@@ -198,16 +210,15 @@ fn open_disks(config: &NodeConfig, is_member: bool) -> Result<Found, CliError> {
     }
 }
 
-fn data_core(
+fn data_config(
     config: &NodeConfig,
     core: CoreId,
-    cpu: Cpu,
-    options: CoreOptions,
     slices: Vec<SliceConfig>,
     metrics: Arc<CoreMetrics>,
     scrub_bytes_per_second: u64,
-) -> CorePlan {
-    let service = DataCoreConfig {
+    memory: &Memory,
+) -> DataCoreConfig {
+    DataCoreConfig {
         cluster: config.cluster,
         node: config.id,
         listen: config.data_addresses(config.data.port()).nth(core.0.into()).unwrap_or(config.data),
@@ -218,19 +229,12 @@ fn data_core(
             discard: config.discard,
             ..StoreOptions::default()
         },
+        memory: Some(memory.budget.clone()),
         scrub_bytes_per_second,
         disk_timeout_s: config.disk_timeout,
         disk_probe_s: config.disk_probe,
         tombstones_s: engine::TOMBSTONES_S,
         planted: Planted::default(),
-    };
-    let network = network(config);
-    CorePlan {
-        core,
-        cpu,
-        options,
-        transport: Box::new(move || data_transport(&network)),
-        service: Box::new(move || Box::new(DataCore::new(service))),
     }
 }
 

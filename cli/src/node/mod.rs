@@ -12,6 +12,7 @@ mod jobs;
 mod late;
 mod layout;
 pub(crate) mod memo;
+mod memory;
 pub(crate) mod metrics;
 mod missing;
 pub(crate) mod notify;
@@ -88,7 +89,7 @@ pub fn run(config: &NodeConfig, port_file: Option<&Path>) -> Result<(), CliError
     // Before any thread is started: signals that arrive early must not kill half a node.
     let mut signals = Signals::new([SIGHUP, SIGINT, SIGTERM])
         .map_err(|source| CliError::Io { what: "catch signals".into(), source })?;
-    let Assembled { plans, status, late, disks, mut missing } = assemble::assemble(config)?;
+    let Assembled { plans, status, late, disks, mut missing, mut memory } = assemble::assemble(config)?;
     let running = reactor::backend::launch(plans).map_err(|error| failed(error.to_string()))?;
     let poster = running.poster(CONTROL_CORE).ok_or_else(|| failed("it has no control core".into()))?;
     for disk in disks {
@@ -108,6 +109,7 @@ pub fn run(config: &NodeConfig, port_file: Option<&Path>) -> Result<(), CliError
         let now = status.get();
         opener.look(&now.wanted_disks);
         stamper.look(&now);
+        memory.look();
         keeper.look(&status);
         workers.look(config, &now);
         match (&now.phase, end.take()) {

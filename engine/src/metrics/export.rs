@@ -152,6 +152,18 @@ const SLICE_COUNTERS: &[(&str, &str, SliceNumber)] = &[
         m.discarded_bytes.get()
     }),
     ("slice_device_operations_total", "Operations that the device has ended.", |m| m.device_ops.get()),
+    ("slice_device_read_bytes_total", "Bytes asked from the device.", |m| m.device_read_bytes.get()),
+    ("slice_device_written_bytes_total", "Bytes given to the device.", |m| m.device_written_bytes.get()),
+    ("slice_map_misses_total", "Device reads for block maps that were not in memory.", |m| {
+        m.map_misses.get()
+    }),
+    ("slice_sequential_read_bytes_total", "Data that was read in order.", |m| m.ordered_bytes.get()),
+    (
+        "slice_sequential_read_pieces_total",
+        "Pieces that data read in order lay in: 8 to 256 for a MiB.",
+        |m| m.ordered_pieces.get(),
+    ),
+    ("slice_moved_bytes_total", "Data moved within the slice to bring order back.", |m| m.moved_bytes.get()),
 ];
 
 /// In nanoseconds.
@@ -169,7 +181,14 @@ const SLICE_GAUGES: &[(&str, &str, SliceNumber)] = &[
     ("slice_size_bytes", "Bytes the slice can hold.", |m| m.size_bytes.get()),
     ("slice_used_bytes", "Bytes in use.", |m| m.used_bytes.get()),
     ("slice_objects", "Objects on the slice.", |m| m.objects.get()),
-    ("slice_memory_bytes", "Memory of the slice's index and caches.", |m| m.memory_bytes.get()),
+    ("slice_memory_bytes", "Memory of the slice's index and block maps.", |m| m.memory_bytes.get()),
+    ("slice_memory_needed_bytes", "Memory with which all its block maps fit.", |m| {
+        m.memory_needed_bytes.get()
+    }),
+    ("slice_memory_budget_bytes", "The slice's share of node.memory.", |m| m.memory_budget_bytes.get()),
+    ("slice_scattered_objects", "Objects that wait to be written again in order.", |m| {
+        m.scattered_objects.get()
+    }),
 ];
 
 /// Everything the data cores of a node count, ready for `prometheus::TextEncoder`.

@@ -166,8 +166,26 @@ pub struct SliceMetrics {
     pub used_bytes: Cell64,
     /// Objects.
     pub objects: Cell64,
-    /// Bytes of memory its index and caches hold.
+    /// Bytes of memory its index and block maps hold.
     pub memory_bytes: Cell64,
+    /// Bytes that they would hold with all maps.
+    pub memory_needed_bytes: Cell64,
+    /// Its share of the node's budget.
+    pub memory_budget_bytes: Cell64,
+    /// Pages read because their block maps were not in memory.
+    pub map_misses: Cell64,
+    /// Bytes of data read in order.
+    pub ordered_bytes: Cell64,
+    /// The pieces that those lay in.
+    pub ordered_pieces: Cell64,
+    /// Objects that wait to be written again in order.
+    pub scattered_objects: Cell64,
+    /// Bytes of data moved within the slice.
+    pub moved_bytes: Cell64,
+    /// Bytes asked from the device.
+    pub device_read_bytes: Cell64,
+    /// Bytes given to it.
+    pub device_written_bytes: Cell64,
     /// Bytes of free space that the drive has been told of.
     pub discarded_bytes: Cell64,
     /// Reads that met a bad checksum.

@@ -276,7 +276,8 @@ impl Primary {
         let mut cost = LIGHT_COST_BYTES;
         if depth == ScrubDepth::Deep && matches!(presence, Presence::Live(_)) {
             let ticket = key.tagged(ticket::SCRUB);
-            let read = cx.store().and_then(|store| store.read_blocks(ticket, object, blocks));
+            let read =
+                cx.shared.store(cx.local.at).and_then(|store| store.scrub(cx.env, ticket, object, blocks));
             if read.is_err() {
                 return self.drop_check(cx, key);
             }

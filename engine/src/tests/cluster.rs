@@ -61,6 +61,7 @@ pub(super) struct Cluster {
     /// Changes that a slice remembers, from its next start on.
     pub(super) history_changes: usize,
     pub(super) dirty_objects_max: u32,
+    pub(super) memory_bytes: usize,
     /// What a new primary gets.
     pub(super) lease_ms: u64,
     /// Nodes hear of a new record up to this much later, in nanoseconds.
@@ -118,6 +119,7 @@ impl Cluster {
             longest: Duration::ZERO,
             history_changes: store::HISTORY_CHANGES,
             dirty_objects_max: StoreOptions::default().dirty_objects_max,
+            memory_bytes: StoreOptions::default().memory_bytes,
             lease_ms: 60_000,
             news_ns: 0,
             copies: 3,
@@ -173,11 +175,12 @@ impl Cluster {
             slices: vec![self.geometry[&node]],
             metrics: Arc::new(CoreMetrics::new(&[slice(node)])),
             store: StoreOptions {
-                page_cache_bytes: 1 << 20,
+                memory_bytes: self.memory_bytes,
                 history_changes: self.history_changes,
                 dirty_objects_max: self.dirty_objects_max,
                 ..Default::default()
             },
+            memory: None,
             scrub_bytes_per_second: crate::config::SCRUB_BYTES_PER_SECOND,
             disk_timeout_s: crate::config::DISK_TIMEOUT_S,
             disk_probe_s: crate::config::DISK_PROBE_S,

@@ -322,7 +322,7 @@ fn pages_that_cannot_be_read_take_their_slice_out_where_others_have_what_it_hold
         [(41, vec![0, 1, 2], false), (42, vec![2], false), (43, vec![0, 1, 2], true)]
     {
         let mut cluster = Cluster::new(seed);
-        cluster.dirty_objects_max = 64;
+        (cluster.dirty_objects_max, cluster.memory_bytes) = (64, 0);
         cluster.lease_ms = 3_600_000;
         // The second start finds the pages that the first one has written.
         for _ in 0..2 {

@@ -283,19 +283,19 @@ impl World {
             return Err(error);
         }
         match op {
-            DiskOp::Read { .. } if disk.unreadable.is_some() => {
+            DiskOp::Read { .. } | DiskOp::ReadParts { .. } if disk.unreadable.is_some() => {
                 return Err(disk.unreadable.unwrap_or(DiskError::Io(5)));
             }
-            DiskOp::Read { offset, buf } => {
-                let first = *offset / 4096;
-                let Some(into) = buf.as_mut_slice() else { return Err(DiskError::Io(22)) };
+            DiskOp::Read { .. } | DiskOp::ReadParts { .. } => op.fill(|offset, into| {
+                let first = offset / 4096;
                 for (at, chunk) in into.chunks_mut(4096).enumerate() {
                     match disk.blocks.get(&(first + at as u64)) {
                         Some(block) => chunk.copy_from_slice(block),
                         None => chunk.fill(0),
                     }
                 }
-            }
+                Ok(())
+            })?,
             DiskOp::Write { offset, bufs, .. } => {
                 let mut chunks: Vec<_> = bufs.iter().flat_map(|buf| buf.as_slice().chunks(4096)).collect();
                 if disk.forgets > 0 && chunks.len() > 1 {

@@ -2,6 +2,11 @@
 //!
 //! Two levels of counts over the bits let a search skip what is full: per 4096 blocks and per 4 Mi
 //! blocks. Searches go round from a cursor (next fit), so that consecutive writes lie side by side.
+//!
+//! One more bit for each word says whether a *long* run begins there: one that holds an object. So those are found at once, however
+//! few they are, and a search for a short run can leave them alone.
+
+use std::ops::Range;
 
 use crate::trimmed::Trimmed;
 
@@ -12,6 +17,8 @@ pub(crate) struct Run {
     pub(crate) len: u64,
 }
 
+/// Blocks of a long run.
+pub(crate) const LONG_BLOCKS: u64 = wire::OBJECT_BLOCKS as u64;
 /// Blocks under one count of the lower level.
 const GROUP_BLOCKS: u64 = 4096;
 /// Blocks under one count of the upper level.
@@ -25,9 +32,16 @@ pub(crate) struct Bitmap {
     words: Vec<u64>,
     groups: Vec<u16>,
     supers: Vec<u32>,
+    /// Bit per word in which `LONG_BLOCKS` free blocks begin, and how many are set.
+    long: Vec<u64>,
+    long_words: u64,
     blocks: u64,
     free: u64,
+    /// Where the next search for a long run begins, and for a short one.
     cursor: u64,
+    short_cursor: u64,
+    /// Short runs are taken here only when there is nothing else.
+    pub(crate) keep_clear: Range<u64>,
     /// What the drive knows of free space.
     trimmed: Trimmed,
 }
@@ -40,9 +54,13 @@ impl Bitmap {
             words: vec![0; words],
             groups: vec![GROUP_BLOCKS as u16; blocks.div_ceil(GROUP_BLOCKS) as usize],
             supers: vec![SUPER_BLOCKS as u32; blocks.div_ceil(SUPER_BLOCKS) as usize],
+            long: (0..words as u64).step_by(64).map(|first| ones(words as u64 - first)).collect(),
+            long_words: words as u64,
             blocks,
             free: blocks,
             cursor: taken,
+            short_cursor: taken,
+            keep_clear: 0..0,
             trimmed: Trimmed::default(),
         };
         if let Some(last) = map.groups.last_mut() {
@@ -50,6 +68,10 @@ impl Bitmap {
         }
         if let Some(last) = map.supers.last_mut() {
             *last = ((blocks - 1) % SUPER_BLOCKS + 1) as u32;
+        }
+        if let Some(last) = map.words.last_mut() {
+            *last = !ones((blocks - 1) % 64 + 1);
+            map.changed(blocks - 1, 0);
         }
         map.mark(Run { start: 0, len: taken.min(blocks) });
         map
@@ -59,9 +81,15 @@ impl Bitmap {
         self.free
     }
 
+    /// About so many free blocks are in long runs: up to twice too many where those are just long enough.
+    #[inline]
+    pub(crate) fn long_blocks(&self) -> u64 {
+        self.long_words * 64
+    }
+
     /// Bytes allocated.
     pub(crate) fn bytes(&self) -> usize {
-        self.words.capacity() * 8
+        (self.words.capacity() + self.long.capacity()) * 8
             + self.groups.capacity() * 2
             + self.supers.capacity() * 4
             + self.trimmed.bytes()
@@ -82,7 +110,7 @@ impl Bitmap {
                 return false;
             }
             *word |= mask;
-            self.count(at, -(n as i64));
+            self.changed(at, -(n as i64));
             at += n;
         }
         true
@@ -108,13 +136,25 @@ impl Bitmap {
                 return false;
             }
             *word &= !mask;
-            self.count(at, n as i64);
+            self.changed(at, n as i64);
             at += n;
         }
         true
     }
 
-    fn count(&mut self, at: u64, change: i64) {
+    /// The word of block `at` has so many free blocks more.
+    fn changed(&mut self, at: u64, change: i64) {
+        for word in (at / 64).saturating_sub(1)..=at / 64 {
+            // Taking makes no long run, and freeing ends none.
+            let was = self.begins_long(word);
+            if was == (change <= 0)
+                && was != (self.long_starts(word) != 0)
+                && let Some(bits) = self.long.get_mut((word / 64) as usize)
+            {
+                *bits ^= 1 << (word % 64);
+                self.long_words = if was { self.long_words - 1 } else { self.long_words + 1 };
+            }
+        }
         self.free = self.free.wrapping_add_signed(change);
         if let Some(group) = self.groups.get_mut((at / GROUP_BLOCKS) as usize) {
             *group = group.wrapping_add_signed(change as i16);
@@ -124,28 +164,90 @@ impl Bitmap {
         }
     }
 
-    pub(crate) fn is_used(&self, at: u64) -> bool {
-        self.words.get((at / 64) as usize).is_none_or(|w| w >> (at % 64) & 1 == 1)
+    #[inline]
+    fn begins_long(&self, word: u64) -> bool {
+        self.long.get((word / 64) as usize).is_some_and(|bits| bits >> (word % 64) & 1 == 1)
     }
 
-    /// Takes a run of up to `want` blocks: the first long enough, else the longest met within the
-    /// search's bound. `None` only when nothing is free.
+    /// The blocks from `at` on that are free, 64 of them; none past the end.
+    #[inline]
+    fn free_from(&self, at: u64) -> u64 {
+        (self.two_words(at / 64) >> (at % 64)) as u64
+    }
+
+    /// The free blocks of a word and the next.
+    #[inline]
+    fn two_words(&self, word: u64) -> u128 {
+        let free = |word: u64| u128::from(self.words.get(word as usize).map_or(0, |used| !used));
+        free(word) | free(word + 1) << 64
+    }
+
+    /// The blocks of a word at which a long run begins.
+    fn long_starts(&self, word: u64) -> u64 {
+        (0..LONG_BLOCKS.ilog2()).fold(self.two_words(word), |free, step| free & free >> (1 << step)) as u64
+    }
+
+    /// Takes up to `want` blocks: of the next long run, else of the best one that a search meets. `None` only when nothing is free.
     pub(crate) fn take(&mut self, want: u64) -> Option<Run> {
+        self.take_long(want).or_else(|| self.take_best(want, false))
+    }
+
+    /// The same, but it leaves long runs and `keep_clear` alone if it meets anything else.
+    pub(crate) fn take_short(&mut self, want: u64) -> Option<Run> {
+        self.take_best(want, true).or_else(|| self.take(want))
+    }
+
+    /// Takes up to `want` blocks of the next long run, if there is one.
+    pub(crate) fn take_long(&mut self, want: u64) -> Option<Run> {
+        let from = self.cursor / 64;
+        let at = (self.long_words > 0 && want > 0).then_some((from / 64) as usize)?;
+        let ahead = self.long.get(at).map_or(0, |bits| bits & u64::MAX << (from % 64));
+        let others = (at + 1..self.long.len()).chain(0..=at).filter_map(|at| Some((at, *self.long.get(at)?)));
+        let (at, bits) = std::iter::once((at, ahead)).chain(others).find(|(_, bits)| *bits != 0)?;
+        let word = at as u64 * 64 + u64::from(bits.trailing_zeros());
+        let start = word * 64 + u64::from(self.long_starts(word).trailing_zeros());
+        let run = self.claim(Run { start, len: self.free_run(start, want) })?;
+        self.cursor = run.start + run.len;
+        Some(run)
+    }
+
+    /// Takes the first run of `want` blocks, else the longest met within the search's bound.
+    fn take_best(&mut self, want: u64, sparing: bool) -> Option<Run> {
         if self.free == 0 || want == 0 {
             return None;
         }
-        let first = self.cursor.min(self.blocks);
-        let mut best = Run::default();
-        let mut budget = SCAN_STEPS_MAX;
-        if !self.scan(first, self.blocks, want, &mut best, &mut budget) {
-            self.scan(0, first, want, &mut best, &mut budget);
+        let first = self.short_cursor.min(self.blocks);
+        let mut search = Search { want, sparing, best: Run::default(), budget: SCAN_STEPS_MAX };
+        let end = self.scan(first..self.blocks, &mut search).or_else(|| self.scan(0..first, &mut search));
+        let Search { best, .. } = search;
+        self.short_cursor = if best.len > 0 { best.start + best.len } else { end.unwrap_or(first) };
+        self.claim(best)
+    }
+
+    /// Free blocks in a range, of whose first 64.
+    pub(crate) fn free_in(&self, range: Range<u64>) -> u64 {
+        (self.free_from(range.start) & ones(range.end - range.start)).count_ones().into()
+    }
+
+    /// Takes exactly `len` blocks in a row from there.
+    pub(crate) fn take_in(&mut self, range: Range<u64>, len: u64) -> Option<Run> {
+        let starts = run_starts(self.free_from(range.start) & ones(range.end - range.start), len);
+        let start = (starts != 0).then(|| range.start + u64::from(starts.trailing_zeros()))?;
+        self.claim(Run { start, len })
+    }
+
+    fn claim(&mut self, run: Run) -> Option<Run> {
+        (run.len > 0 && self.mark(run)).then(|| self.trimmed.forget(run))?;
+        Some(run)
+    }
+
+    /// How many blocks in a row are free from `start` on, up to `max`.
+    fn free_run(&self, start: u64, max: u64) -> u64 {
+        let mut len = 0;
+        while len < max && len.is_multiple_of(64) && self.free_from(start + len) & 1 == 1 {
+            len += u64::from(self.free_from(start + len).trailing_ones());
         }
-        if best.len == 0 || !self.mark(best) {
-            return None;
-        }
-        self.cursor = best.start + best.len;
-        self.trimmed.forget(best);
-        Some(best)
+        len.min(max)
     }
 
     /// From now on it is known which free space the drive has been told of; see `Trimmed`.
@@ -174,7 +276,7 @@ impl Bitmap {
                 return (run, 0);
             }
             let known = self.trimmed.known(at);
-            let free = known == 0 && self.is_free(Run { start: at, len: unit });
+            let free = known == 0 && self.free_run(at, unit) == unit;
             if run.len > 0 && (!free || run.len + unit > max) {
                 break;
             }
@@ -190,39 +292,20 @@ impl Bitmap {
         (run, at)
     }
 
-    fn is_free(&self, run: Run) -> bool {
-        let (mut at, end) = (run.start, run.start + run.len);
-        while at < end {
-            let bit = at % 64;
-            let n = (64 - bit).min(end - at);
-            if self.words.get((at / 64) as usize).is_none_or(|word| word & (ones(n) << bit) != 0) {
-                return false;
-            }
-            at += n;
-        }
-        true
-    }
-
     /// Lets the next search begin at `at`.
     pub(crate) fn set_cursor(&mut self, at: u64) {
-        self.cursor = at;
+        (self.cursor, self.short_cursor) = (at, at);
     }
 
     /// Takes the run that starts exactly at `start`, which must be used by the caller already or free:
     /// used to grow a run that is held. Returns how many of up to `want` blocks were free and are taken.
     pub(crate) fn take_at(&mut self, start: u64, want: u64) -> u64 {
-        let mut n = 0;
-        while n < want && start + n < self.blocks && !self.is_used(start + n) {
-            n += 1;
-        }
-        if n > 0 && !self.mark(Run { start, len: n }) {
-            return 0;
-        }
-        n
+        self.claim(Run { start, len: self.free_run(start, want) }).map_or(0, |run| run.len)
     }
 
-    /// Whether the search is over.
-    fn scan(&self, from: u64, to: u64, want: u64, best: &mut Run, budget: &mut u32) -> bool {
+    /// Where the search has ended, if it is over.
+    fn scan(&self, Range { start: from, end: to }: Range<u64>, search: &mut Search) -> Option<u64> {
+        let Search { want, sparing, ref mut best, ref mut budget } = *search;
         let mut at = from;
         let mut run = Run { start: from, len: 0 };
         while at < to {
@@ -238,15 +321,18 @@ impl Bitmap {
             }
             let bit = at % 64;
             let left = (64 - bit).min(to - at);
-            let Some(word) = self.words.get((at / 64) as usize) else { return true };
-            let used = word >> bit;
+            let spared = sparing
+                && (self.begins_long(at / 64)
+                    || self.begins_long((at / 64).saturating_sub(1))
+                    || self.keep_clear.contains(&at));
+            let used = if spared { u64::MAX } else { self.words.get((at / 64) as usize)? >> bit };
             let n = u64::from(used.trailing_zeros()).min(left);
             run.len += n;
             if run.len > best.len {
                 *best = Run { start: run.start, len: run.len.min(want) };
             }
             if best.len >= want {
-                return true;
+                return Some(at);
             }
             at += n;
             if n < left {
@@ -263,12 +349,21 @@ impl Bitmap {
                 run = Run { start: at - len, len };
             }
             *budget = budget.saturating_sub(1);
-            if *budget == 0 && best.len > 0 {
-                return true;
+            if *budget == 0 && (best.len > 0 || sparing) {
+                return Some(at);
             }
         }
-        false
+        None
     }
+}
+
+/// A search for a run.
+struct Search {
+    want: u64,
+    /// It passes over long runs and `keep_clear`.
+    sparing: bool,
+    best: Run,
+    budget: u32,
 }
 
 /// The bits at which `len` set bits in a row begin.
@@ -340,13 +435,42 @@ mod tests {
                 let end = if start < cursor { cursor } else { blocks };
                 Run {
                     start,
-                    len: (start..end.min(start + want)).take_while(|block| !map.is_used(*block)).count()
-                        as u64,
+                    len: (start..end.min(start + want))
+                        .take_while(|block| map.free_from(*block) & 1 == 1)
+                        .count() as u64,
                 }
             };
             let first_longest = (cursor..blocks).chain(0..cursor).rev().map(run_at).max_by_key(|run| run.len);
             map.set_cursor(cursor);
-            assert_eq!(map.take(want), first_longest, "seed {seed}");
+            assert_eq!(map.take_best(want, false), first_longest, "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn long_runs_are_known_whatever_is_taken_and_freed_and_short_searches_spare_them() {
+        for seed in 0..200 {
+            let draw = |what: u64| crate::index::mix(seed << 16 | what);
+            let (blocks, mut held) = (200 + draw(5000) % 5000, Vec::new());
+            let mut map = Bitmap::new(blocks, 2);
+            for step in 0..300 {
+                let want = 1 + draw(step) % 70;
+                match draw(1000 + step) % 5 {
+                    0 | 1 if !held.is_empty() => {
+                        assert!(map.release_run(held.swap_remove(want as usize % held.len())))
+                    }
+                    2 => held.extend(map.take_long(want).inspect(|run| assert!(run.len >= want.min(32)))),
+                    3 => {
+                        let long = map.long_words;
+                        held.extend(map.take_best(want, true));
+                        assert_eq!(map.long_words, long, "seed {seed}");
+                    }
+                    _ => held.extend(map.take(want)),
+                }
+                let begins = |word: u64| (word * 64..word * 64 + 64).any(|at| map.free_run(at, 32) == 32);
+                let words = 0..blocks.div_ceil(64);
+                assert!(words.clone().all(|word| map.begins_long(word) == begins(word)), "seed {seed}");
+                assert_eq!(map.long_words, words.filter(|word| begins(*word)).count() as u64);
+            }
         }
     }
 
@@ -378,11 +502,10 @@ mod tests {
         map.mark_trimmed(Run { start: 50_008, len: 16 });
         map.mark_trimmed(Run { start: 70_008, len: 64 });
         assert_eq!(untrimmed(&map, 64), [(70_072, 16)]);
-        map.set_cursor(70_030);
-        let taken = map.take(3).unwrap();
+        let taken = map.take_in(70_010..70_030, 3).unwrap();
         assert_eq!(untrimmed(&map, 64), [(70_072, 16)]);
         assert!(map.release_run(taken));
-        assert_eq!(untrimmed(&map, 64), [(70_024, 16), (70_072, 16)]);
+        assert_eq!(untrimmed(&map, 64), [(70_008, 16), (70_072, 16)]);
     }
 
     #[test]

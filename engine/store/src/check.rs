@@ -214,6 +214,8 @@ pub struct SliceReport {
     pub tombstones: u64,
     /// Blocks of client data.
     pub data_blocks: u64,
+    /// The runs that they lie in, counted for each object: 8 for a MiB at best, 256 at worst.
+    pub pieces: u64,
     /// Object pages.
     pub pages: u64,
     /// Commits in the log.
@@ -224,6 +226,13 @@ pub struct SliceReport {
     pub free_blocks: u64,
     /// Data blocks compared with their checksum.
     pub verified_blocks: u64,
+}
+
+impl SliceReport {
+    /// Pieces that a MiB of its data lies in, if it has any.
+    pub fn pieces_per_mib(&self) -> Option<u64> {
+        (self.pieces * ((1 << 20) / BLOCK_BYTES as u64) + self.data_blocks / 2).checked_div(self.data_blocks)
+    }
 }
 
 /// The result.
@@ -522,6 +531,7 @@ impl Walk<'_> {
         self.objects.push(object);
         self.report.objects += 1;
         self.report.tombstones += u64::from(tombstone);
+        self.report.pieces += u64::from(crate::moves::pieces_of(blocks));
         for (index, at) in blocks.iter().enumerate().filter(|(_, at)| at.addr > crate::page::WHITEOUT) {
             self.report.data_blocks += 1;
             self.use_block(at.addr);

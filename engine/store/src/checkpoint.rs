@@ -6,6 +6,8 @@
 //! blocks free. A cut at any point leaves the former checkpoint and a longer log. A page without objects is not
 //! written, nor is a level 0 node without pages.
 //!
+//! A page is made from its block map and the index, so it is read only where the map is not in memory.
+//!
 //! The pages hold exactly the state at the checkpoint's last commit, not a newer one: what follows may
 //! never become durable. Work is done in bounded pieces, driven by the completions of its own writes.
 
@@ -14,22 +16,22 @@ use wire::BLOCK_BYTES;
 
 use crate::alloc::Run;
 use crate::generation;
-use crate::overlay::Overlay;
+use crate::overlay::{Head, Overlay};
 use crate::page::{
-    BlockRef, NODE_ENTRIES, SLOTS_PER_PAGE, Slot, SlotMut, SlotState, seal_node, seal_page, set_node_entry,
+    BlockRef, NODE_ENTRIES, SLOTS_PER_PAGE, SlotMut, SlotState, seal_node, seal_page, set_node_entry,
     tree_shape,
 };
 use crate::planted::Bug;
 use crate::store::{Life, OpKind, SliceStore};
 use crate::superblock::{FEATURES_REQUIRED, SliceSuper};
-use crate::types::StoreError;
+use crate::types::{Presence, StoreError};
 use crate::unread::Unread;
 
-/// Pages or nodes merged and written in one step: about 50 microseconds of work.
+/// Pages or nodes merged and written in one step: some 100 microseconds of work.
 const BATCH: usize = 32;
 /// Blocks or slots released in one step.
 const RELEASE_STEP: usize = 4096;
-/// Commits that start a checkpoint at the latest, as a share of the slice (1/32), and its bounds: replay
+/// Commits that make a checkpoint due, as a share of the slice (1/32), and its bounds: replay
 /// reads that many blocks.
 const LOG_SHARE: u64 = 32;
 const LOG_BLOCKS_MIN: u64 = 256;
@@ -41,6 +43,15 @@ const CHANGES_PER_PAGE: u64 = 5;
 const CHANGES_MIN: u64 = 4096;
 /// Changed blocks per changed object, at most, before a checkpoint starts: full-object writes change 32.
 const ENTRIES_PER_OBJECT: u64 = 4;
+/// A checkpoint that is due waits until the log has so many blocks for each page that it would write. So pages add a quarter at most
+/// to what random writes write, on a slice of any size, and replay reads at most four times as much as the pages have.
+const LOGGED_PER_PAGE: u64 = 4;
+/// It waits only while the changes take less than this part of the slice's memory, at so many bytes for an object. Twice as
+/// many may gather while it runs.
+const CHANGES_SHARE: usize = 6;
+const CHANGE_BYTES: usize = 70;
+/// Pages that a store writes at most when it closes: a quarter of a gigabyte. With more it leaves them to the log.
+const CLOSING_PAGES_MAX: u32 = 65_536;
 /// Calls of `rest`, one a second, for which a deletion or a purge waits for a checkpoint at most. Only a checkpoint frees slots
 /// and pages. It also raises the generation, so that a copy of the slice from before a deletion is known to be older by the
 /// time that the tombstone is purged.
@@ -68,7 +79,8 @@ pub(crate) struct Checkpoint {
     log: u64,
     /// Next page or node to look at.
     cursor: u32,
-    batch: Vec<(u32, Option<u32>)>,
+    /// Pages that are merged next, or written, and whether their maps are pinned.
+    batch: Vec<(u32, bool)>,
     /// Writes outstanding.
     writes: u32,
     /// Blocks free once the superblock is durable.
@@ -125,10 +137,6 @@ impl Checkpoint {
     }
 }
 
-fn has_no_objects(page: &[u8]) -> bool {
-    (0..SLOTS_PER_PAGE).all(|i| Slot::of(page, i).state() == Some(SlotState::Free))
-}
-
 impl SliceStore {
     /// Blocks that checkpointing one overlay may take before it gives any back.
     fn need_of(&self, overlay: &Overlay) -> u64 {
@@ -157,15 +165,37 @@ impl SliceStore {
         (self.blocks / LOG_SHARE).clamp(LOG_BLOCKS_MIN, LOG_BLOCKS_MAX)
     }
 
+    /// Whether the active overlay has reached so many times its bounds.
+    fn has_grown(&self, times: u64) -> bool {
+        let (limit, active) = (self.changes_limit(), &self.active);
+        active.objects() as u64 >= times * limit
+            || active.entries() as u64 >= times * limit * ENTRIES_PER_OBJECT
+            || active.log_blocks.len() as u64 >= times * self.log_limit()
+    }
+
+    /// Whether it may grow beyond them to so many times what makes writing `pages` pages worth it.
+    fn may_grow(&self, times: u64, pages: u32) -> bool {
+        let room = (self.options.memory_bytes / CHANGES_SHARE / CHANGE_BYTES) as u64;
+        self.active.logged() < times * room.min(u64::from(pages) * LOGGED_PER_PAGE)
+    }
+
     /// Whether mutations must wait for a checkpoint that is under way: memory and log are bounded.
     pub fn overlay_is_full(&self) -> bool {
-        if self.checkpoint.is_idle() {
-            return false;
-        }
-        let limit = self.changes_limit();
-        self.active.objects() as u64 >= 2 * limit
-            || self.active.entries() as u64 >= 2 * limit * ENTRIES_PER_OBJECT
-            || self.active.log_blocks.len() as u64 >= 2 * self.log_limit()
+        !self.checkpoint.is_idle() && self.has_grown(2) && !self.may_grow(2, self.frozen.page_count())
+    }
+
+    /// Whether a store that closes leaves its changes in the log.
+    fn closes_without_checkpoint(&self) -> bool {
+        let unwritten = matches!(self.checkpoint.phase, Phase::WaitDurable | Phase::Pages);
+        let frozen = if unwritten { self.frozen.page_count() } else { 0 };
+        self.life == Life::Closing && self.active.page_count().max(frozen) > CLOSING_PAGES_MAX
+    }
+
+    /// Whether a store that closes has written what it is going to write.
+    pub(crate) fn checkpoints_are_over(&self) -> bool {
+        let rests =
+            matches!(self.checkpoint.phase, Phase::Idle | Phase::Pages) && self.checkpoint.writes == 0;
+        self.checkpoint.is_idle() && self.active.is_empty() || rests && self.closes_without_checkpoint()
     }
 
     /// Whether what is free now will be used soon.
@@ -175,15 +205,16 @@ impl SliceStore {
 
     /// Starts a checkpoint when there is reason to.
     pub(crate) fn maybe_start_checkpoint(&mut self) {
+        if self.closes_without_checkpoint() {
+            return self.name_last_commit();
+        }
         if !self.checkpoint.is_idle() || self.active.is_empty() {
             return;
         }
-        let limit = self.changes_limit();
         let log = self.active.log_blocks.len() as u64;
-        let due = self.active.objects() as u64 >= limit
-            || self.active.entries() as u64 >= limit * ENTRIES_PER_OBJECT
-            || log >= self.log_limit()
-            || self.active.removal_rests >= REMOVAL_RESTS_MAX;
+        let due = self.has_grown(1) && !self.may_grow(1, self.active.page_count())
+            || self.active.removal_rests >= REMOVAL_RESTS_MAX
+            || self.active.has_bad_page;
         let debt = log + u64::from(self.active.page_count()) + self.active.unsettled;
         let recycle = self.is_short_of_space() && debt >= self.reserve() / 8;
         let asked = self.log.want_space && log + self.active.unsettled > 0;
@@ -227,7 +258,7 @@ impl SliceStore {
 
     /// One batch of pages: gather, wait until they are in memory, merge, write.
     fn step_pages(&mut self, env: &mut dyn Env) {
-        if self.checkpoint.writes > 0 || self.waits_for_page() {
+        if self.checkpoint.writes > 0 || self.closes_without_checkpoint() || self.waits_for_page() {
             return;
         }
         let mut batch = std::mem::take(&mut self.checkpoint.batch);
@@ -236,7 +267,7 @@ impl SliceStore {
             while batch.len() < BATCH
                 && let Some(page) = self.frozen.next_page(cursor)
             {
-                batch.push((page, None));
+                batch.push((page, false));
                 cursor = page + 1;
             }
             self.checkpoint.cursor = cursor;
@@ -246,64 +277,54 @@ impl SliceStore {
                 return;
             }
         }
-        let mut ready = true;
-        for (page, frame) in &mut batch {
-            if frame.is_some() {
-                continue;
+        for (page, pinned) in batch.iter_mut().filter(|(_, pinned)| !pinned) {
+            *pinned = self.table.get(*page).addr == 0 || self.maps.get(*page).is_some();
+            if *pinned {
+                self.maps.pin(*page, true);
+                self.checkpoint.unread.has_come(*page);
+            } else if let Err(error) = self.load_page(env, *page) {
+                self.fail(error);
             }
-            let found = if self.table.get(*page).addr == 0 && self.cache.peek(*page).is_none() {
-                self.cache.create(*page)
-            } else {
-                self.want_page(env, *page)
-            };
-            match found {
-                Some(found) => {
-                    self.cache.pin(found);
-                    self.checkpoint.unread.has_come(*page);
-                    *frame = Some(found);
-                }
-                None => ready = false,
-            }
+        }
+        if batch.iter().all(|(_, pinned)| *pinned) && self.merge_batch(env, &batch).is_none() {
+            self.fail(StoreError::NoSpace);
         }
         self.checkpoint.batch = batch;
-        if ready {
-            self.merge_batch(env);
-        }
     }
 
-    fn merge_batch(&mut self, env: &mut dyn Env) {
-        let batch = std::mem::take(&mut self.checkpoint.batch);
-        let mut writes: Vec<IoBuf> = self.take_vec();
-        let (mut start, mut spare) = (0, Run::default());
-        for (i, (page, frame)) in batch.iter().enumerate() {
-            let Some(frame) = *frame else { continue };
-            let Some(crc) = self.merge_page(*page, frame) else { return self.fail(StoreError::Damaged) };
-            if self.cache.frame(frame).is_some_and(has_no_objects) {
-                self.move_page(*page, BlockRef::default());
-                continue;
-            }
-            if spare.len == 0 {
-                self.write_batch(env, start, &mut writes);
-                match self.space.take((batch.len() - i) as u64) {
-                    Some(run) => spare = run,
-                    None => return self.fail(StoreError::NoSpace),
+    fn merge_batch(&mut self, env: &mut dyn Env, batch: &[(u32, bool)]) -> Option<()> {
+        let mut buf = Self::buffer(env, batch.len() * BLOCK_BYTES)?;
+        let mut merged = [(0, 0); BATCH];
+        let mut count = 0;
+        for (page, _) in batch {
+            let bytes = buf.as_mut_slice()?.chunks_mut(BLOCK_BYTES).nth(count)?;
+            match self.merge_page(*page, bytes) {
+                Some(crc) => {
+                    *merged.get_mut(count)? = (*page, crc);
+                    count += 1;
                 }
-                start = spare.start;
+                None => self.move_page(*page, BlockRef::default()),
             }
-            self.move_page(*page, BlockRef { addr: spare.start, crc });
-            spare = Run { start: spare.start + 1, len: spare.len - 1 };
-            writes.extend(self.cache.handle(frame));
         }
-        self.write_batch(env, start, &mut writes);
-        self.recycle(writes);
-        self.space.release_run(spare);
-        self.checkpoint.batch = batch;
-        if self.checkpoint.writes == 0 {
+        let mut done = 0;
+        while done < count {
+            let Run { start, len } = self.space.take((count - done) as u64)?;
+            for (addr, (page, crc)) in (start..start + len).zip(merged.iter().skip(done)) {
+                self.move_page(*page, BlockRef { addr, crc: *crc });
+            }
+            let mut bufs = self.take_vec();
+            bufs.push(buf.slice(done * BLOCK_BYTES, len as usize * BLOCK_BYTES));
+            self.write_batch(env, start, &mut bufs);
+            self.recycle(bufs);
+            done += len as usize;
+        }
+        if count == 0 {
             // Only a completion starts the next batch.
-            let Some(buf) = Self::buffer(env, BLOCK_BYTES) else { return self.fail(StoreError::NoSpace) };
+            buf.truncate(BLOCK_BYTES);
             self.checkpoint.writes += 1;
             self.submit(env, OpKind::Checkpoint, DiskOp::Read { offset: self.byte_of(0), buf });
         }
+        Some(())
     }
 
     /// Gives a page its new place, or none.
@@ -327,15 +348,15 @@ impl SliceStore {
         self.submit(env, OpKind::Checkpoint, op);
     }
 
-    /// Applies the frozen overlay to a page in its frame; returns the page's new checksum.
-    fn merge_page(&mut self, page: u32, frame: u32) -> Option<u32> {
-        let slice = self.geometry.slice;
+    /// Makes a page as it was at the checkpoint's last commit, and its map. Returns its checksum; `None` when it has no objects.
+    fn merge_page(&mut self, page: u32, bytes: &mut [u8]) -> Option<u32> {
         let leaks = self.bug(Bug::LeakSuperseded);
-        let bytes = self.cache.bytes_mut(frame)?;
-        let mut settled = 0;
-        for i in 0..SLOTS_PER_PAGE {
-            let slot = page * SLOTS_PER_PAGE as u32 + i as u32;
-            let Some(head) = self.frozen.head(slot).copied() else { continue };
+        bytes.fill(0);
+        if let Some(map) = self.maps.get(page) {
+            map.unpack(bytes);
+        }
+        let (mut settled, mut has_objects) = (0, false);
+        for (i, slot) in (page * SLOTS_PER_PAGE as u32..).take(SLOTS_PER_PAGE).enumerate() {
             let mut record = SlotMut::of(bytes, i);
             for change in self.frozen.changes(slot, u32::MAX) {
                 let old = record.block(change.block).addr;
@@ -345,14 +366,16 @@ impl SliceStore {
                 }
                 record.set_block(change.block, change.to);
             }
-            if head.state() == SlotState::Free {
-                record.clear();
-            } else {
-                record.set_head(self.index.object(slot)?, head.version(), head.state());
+            let presence = self.active.head(slot).map_or_else(|| self.index.presence(slot), Head::before);
+            match self.index.object(slot).zip(presence.version()) {
+                Some((object, version)) => record.set_head(object, version, SlotState::of(presence)),
+                None => record.clear(),
             }
+            has_objects |= presence != Presence::Absent;
         }
         self.frozen.unsettled = self.frozen.unsettled.saturating_sub(settled);
-        Some(seal_page(bytes, slice, page, self.checkpoint.commit))
+        self.maps.changed(page, has_objects.then_some(bytes));
+        has_objects.then(|| seal_page(bytes, self.geometry.slice, page, self.checkpoint.commit))
     }
 
     fn begin_nodes(&mut self, env: &mut dyn Env, level: u8) {
@@ -436,10 +459,7 @@ impl SliceStore {
         let c = &mut self.checkpoint;
         c.writes = c.writes.saturating_sub(1);
         if c.writes == 0 && c.phase == Phase::Pages {
-            let frames = c.batch.drain(..).filter_map(|(_, frame)| frame);
-            for frame in frames {
-                self.cache.unpin(frame);
-            }
+            c.batch.drain(..).for_each(|(page, _)| self.maps.pin(page, false));
         }
     }
 
@@ -561,6 +581,9 @@ impl SliceStore {
         self.frozen.purged = purged;
         if !done {
             return;
+        }
+        if self.frozen.objects() as u64 > 2 * self.changes_limit() {
+            self.frozen = Overlay::new();
         }
         self.frozen.clear();
         for bits in &mut self.checkpoint.dirty {

@@ -337,7 +337,8 @@ impl Record {
     /// The same, by reference.
     pub fn as_ref(&self) -> RecordRef<'_> {
         let Self { kind, slot, object, version, mask, .. } = *self;
-        let crcs = self.crcs.get(..mask.count_ones() as usize).unwrap_or(&[]);
+        let count = if kind.has_data() { mask.count_ones() as usize } else { 0 };
+        let crcs = self.crcs.get(..count).unwrap_or(&[]);
         RecordRef { kind, slot, object, version, mask, crcs, runs: &self.runs }
     }
 

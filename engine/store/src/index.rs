@@ -1,49 +1,93 @@
-//! Which object is in which slot, in memory: 32 bytes per slot and about 6 of hash table.
+//! Which object is in which slot, in memory: 17 bytes for an object of an image that was first written in order, 21 to 25
+//! otherwise, and 54 for one that is alone in its 4 MiB.
 //!
-//! Slots live in a chunked array. The hash tables hold slot numbers only; there are many small ones, so that
-//! growing one moves some thousand entries and not millions: 14,336 in a slice whose objects have one block each,
-//! about a millisecond. (pool, image) pairs are interned: their number
-//! is small against that of objects.
+//! Thirty-two neighbouring objects of an image are a *row*; they are in one placement group, so on one slice. A row holds what its
+//! objects have in common and where their slots are. A slot holds the written blocks and the version.
 //!
+//! Hash tables find rows. There are many small ones, so that growing one moves some thousand entries and not millions.
 //! A new object takes the lowest free slot, which keeps pages dense. A chunk of free slots takes no memory.
+
+use std::collections::BTreeMap;
 
 use hashbrown::HashTable;
 use wire::{Epoch, ImageId, ObjectId, PoolId, Version};
 
-use crate::page::SlotState;
-use crate::seg::{CHUNK, Seg};
+use crate::lists::Lists;
+use crate::page::{PAGES_MAX, SLOTS_PER_PAGE, SlotState};
+use crate::seg::Places;
 use crate::types::Presence;
 
-/// Objects per hash table when the slice is fully written: 79 % of the 1024 buckets that hold up to 896,
-/// three standard deviations below their limit.
+/// Objects of a full slice for each hash table. If every object has one block and its own row, a table has 26,000 entries, and
+/// grows in two milliseconds.
 const OBJECTS_PER_SHARD: u64 = 809;
-/// A hash table shrinks when it takes more bytes than this for each object; a full one takes about 6.
-const SHARD_BYTES_PER_OBJECT_MAX: usize = 48;
+/// A hash table shrinks when it takes more bytes than this for each row; a full one takes about 6.
+const SHARD_BYTES_PER_ROW_MAX: usize = 48;
+/// Bits of an object's index that are its place in its row.
+const ROW_BITS: u32 = 5;
+const PLACE_MASK: u32 = (1 << ROW_BITS) - 1;
 /// End of a list of slots.
 const NIL: u32 = u32::MAX;
 const STATE_SHIFT: u32 = 30;
-const IMAGE_MASK: u32 = (1 << STATE_SHIFT) - 1;
+const ROW_MASK: u32 = (1 << STATE_SHIFT) - 1;
 /// State of a slot that is purged and may not be reused before the next checkpoint.
 const PURGED: u32 = 3;
+/// Stands for the epoch of a version that does not fit a slot.
+const WIDE: u32 = u32::MAX >> ROW_BITS;
+/// In `Row::slots`: the slots are in a list.
+const LISTED: u32 = 1 << 31;
+/// What a version that does not fit takes, with its share of the map.
+const WIDE_BYTES: usize = 40;
 
 /// What is known of a slot without its page.
 #[derive(Clone, Copy, Default)]
 struct Meta {
-    /// State in the two upper bits, interned (pool, image) in the others.
-    image: u32,
+    /// State in the two upper bits, the row in the others.
+    row: u32,
     /// Bit i: block i is written.
     mask: u32,
-    index: u64,
-    epoch: u64,
+    /// The place in the row in the lower bits, the epoch in the others.
+    epoch: u32,
     /// Purged slots: the next one in their list.
-    counter: u64,
+    counter: u32,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Image {
-    pool: u32,
+struct Row {
     image: u64,
-    slots: u64,
+    /// The index of its objects, without their places.
+    number: u64,
+    pool: u32,
+    /// Bit i: the object at place i has a slot.
+    present: u32,
+    /// The first of their slots where these follow each other; else `LISTED` and their list.
+    slots: u32,
+    /// Slots that name it, purged ones included.
+    users: u32,
+}
+
+impl Row {
+    fn of(object: ObjectId) -> Self {
+        Self {
+            image: object.image.0,
+            number: object.index >> ROW_BITS,
+            pool: object.pool.0,
+            ..Self::default()
+        }
+    }
+
+    fn is(&self, other: &Self) -> bool {
+        (self.number, self.image, self.pool) == (other.number, other.image, other.pool)
+    }
+
+    fn hash(&self) -> u64 {
+        let image = self.image.wrapping_add(u64::from(self.pool) << 32).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        mix(self.number.wrapping_add(image))
+    }
+
+    /// How many of its objects lie before this place.
+    fn rank(&self, place: u32) -> u32 {
+        (self.present & ((1 << place) - 1)).count_ones()
+    }
 }
 
 /// A list of slots through `Meta::counter`.
@@ -58,51 +102,15 @@ impl Default for SlotList {
     }
 }
 
-/// The free slots, one bit each.
-#[derive(Default)]
-struct FreeSlots {
-    words: Vec<u64>,
-    /// No word before this one has a free slot.
-    first: usize,
-}
-
-impl FreeSlots {
-    const WORDS_PER_CHUNK: usize = CHUNK / 64;
-
-    fn take_lowest(&mut self) -> Option<u32> {
-        self.first += self.words.get(self.first..)?.iter().take_while(|word| **word == 0).count();
-        let word = self.words.get_mut(self.first)?;
-        let bit = word.trailing_zeros();
-        *word &= *word - 1;
-        Some(self.first as u32 * 64 + bit)
-    }
-
-    /// Returns whether all slots of its chunk are free now.
-    fn add(&mut self, slot: u32) -> bool {
-        let at = slot as usize / 64;
-        self.words.resize(self.words.len().max(at + 1), 0);
-        self.first = self.first.min(at);
-        let Some(word) = self.words.get_mut(at) else { return false };
-        *word |= 1 << (slot % 64);
-        let is_free = |words: &[u64]| words.iter().all(|word| *word == u64::MAX);
-        *word == u64::MAX
-            && self
-                .words
-                .chunks_exact(Self::WORDS_PER_CHUNK)
-                .nth(at / Self::WORDS_PER_CHUNK)
-                .is_some_and(is_free)
-    }
-}
-
 pub(crate) struct Index {
-    slots: Seg<Meta>,
+    slots: Places<Meta>,
+    rows: Places<Row>,
+    lists: Lists<u32>,
+    /// Rows that have a list.
+    listed: u32,
     shards: Vec<HashTable<u32>>,
-    /// Objects that a hash table makes room for when it gets its next one, while the pages are loaded.
-    shard_room: usize,
-    images: Vec<Image>,
-    images_free: Vec<u32>,
-    by_image: HashTable<u32>,
-    free: FreeSlots,
+    /// By slot, versions whose epoch or counter is too large for it.
+    wide: BTreeMap<u32, Version>,
     objects: u64,
     tombstones: u64,
     data_blocks: u64,
@@ -116,30 +124,17 @@ pub(crate) fn mix(mut x: u64) -> u64 {
     x ^ (x >> 31)
 }
 
-fn hash_image(pool: u32, image: u64) -> u64 {
-    mix(mix(image).wrapping_add(u64::from(pool)).wrapping_add(0x9e37_79b9_7f4a_7c15))
-}
-
-fn hash_object(image: u32, index: u64) -> u64 {
-    mix(index.wrapping_add(u64::from(image).wrapping_mul(0x9e37_79b9_7f4a_7c15)))
-}
-
-fn hash_slot(slots: &Seg<Meta>, slot: u32) -> u64 {
-    slots.get(slot as usize).map_or(0, |m| hash_object(m.image & IMAGE_MASK, m.index))
-}
-
 impl Index {
     /// For a slice of `blocks` blocks.
     pub(crate) fn new(blocks: u64) -> Self {
         let shards = (blocks / wire::OBJECT_BLOCKS as u64).div_ceil(OBJECTS_PER_SHARD).max(1);
         Self {
-            slots: Seg::new(),
+            slots: Places::new(),
+            rows: Places::new(),
+            lists: Lists::new(),
+            listed: 0,
             shards: (0..shards).map(|_| HashTable::new()).collect(),
-            shard_room: 0,
-            images: Vec::new(),
-            images_free: Vec::new(),
-            by_image: HashTable::new(),
-            free: FreeSlots::default(),
+            wide: BTreeMap::new(),
             objects: 0,
             tombstones: 0,
             data_blocks: 0,
@@ -148,7 +143,7 @@ impl Index {
 
     /// Slots there are, free ones included.
     pub(crate) fn slots(&self) -> u32 {
-        self.slots.len() as u32
+        self.slots.len()
     }
     pub(crate) fn objects(&self) -> u64 {
         self.objects
@@ -163,107 +158,61 @@ impl Index {
     /// Bytes allocated.
     pub(crate) fn bytes(&self) -> usize {
         self.slots.bytes()
-            + self.free.words.capacity() * size_of::<u64>()
+            + self.rows.bytes()
+            + self.lists.bytes()
             + self.shards.iter().map(|s| s.allocation_size() + size_of::<HashTable<u32>>()).sum::<usize>()
-            + self.images.capacity() * size_of::<Image>()
-            + self.by_image.allocation_size()
-    }
-
-    fn find_image(&self, pool: u32, image: u64) -> Option<u32> {
-        self.by_image
-            .find(hash_image(pool, image), |id| {
-                self.images.get(*id as usize).is_some_and(|i| i.image == image && i.pool == pool)
-            })
-            .copied()
-    }
-
-    /// Interns a pair; `None` when 2^30 pairs are there (no slice holds that many objects).
-    fn intern(&mut self, pool: u32, image: u64) -> Option<u32> {
-        if let Some(id) = self.find_image(pool, image) {
-            if let Some(entry) = self.images.get_mut(id as usize) {
-                entry.slots += 1;
-            }
-            return Some(id);
-        }
-        let entry = Image { pool, image, slots: 1 };
-        let id = match self.images_free.pop() {
-            Some(id) => id,
-            None => {
-                let id = u32::try_from(self.images.len()).ok().filter(|id| *id < IMAGE_MASK)?;
-                self.images.push(Image::default());
-                id
-            }
-        };
-        if let Some(to) = self.images.get_mut(id as usize) {
-            *to = entry;
-        }
-        let images = &self.images;
-        self.by_image.insert_unique(hash_image(pool, image), id, |id| {
-            images.get(*id as usize).map_or(0, |i| hash_image(i.pool, i.image))
-        });
-        Some(id)
-    }
-
-    fn release_image(&mut self, id: u32) {
-        let Some(entry) = self.images.get_mut(id as usize) else { return };
-        entry.slots = entry.slots.saturating_sub(1);
-        if entry.slots == 0 {
-            let hash = hash_image(entry.pool, entry.image);
-            if let Ok(found) = self.by_image.find_entry(hash, |other| *other == id) {
-                found.remove();
-                self.images_free.push(id);
-            }
-        }
+            + self.wide.len() * WIDE_BYTES
     }
 
     fn shard_of(&self, hash: u64) -> usize {
         ((((hash >> 20) & 0xffff_ffff) * self.shards.len() as u64) >> 32) as usize
     }
 
+    #[inline]
+    fn find_row(&self, wanted: &Row) -> Option<u32> {
+        let hash = wanted.hash();
+        let is_it = |id: &u32| self.rows.get(*id).is_some_and(|row| row.is(wanted));
+        self.shards.get(self.shard_of(hash))?.find(hash, is_it).copied()
+    }
+
     /// The slot of an object, live or tombstone.
     #[inline]
     pub(crate) fn find(&self, object: ObjectId) -> Option<u32> {
-        self.find_in(self.find_image(object.pool.0, object.image.0)?, object)
-    }
-
-    /// The same for one object of several: `last` is the one before and its image's number, and becomes this one's.
-    #[inline]
-    pub(crate) fn find_next(&self, last: &mut Option<(ObjectId, u32)>, object: ObjectId) -> Option<u32> {
-        let image = match *last {
-            Some((before, image)) if (before.pool, before.image) == (object.pool, object.image) => image,
-            _ => self.find_image(object.pool.0, object.image.0)?,
-        };
-        *last = Some((object, image));
-        self.find_in(image, object)
+        let place = object.index as u32 & PLACE_MASK;
+        let row = self.rows.get(self.find_row(&Row::of(object))?)?;
+        if row.present >> place & 1 == 0 { None } else { self.nth_slot(row, row.rank(place)) }
     }
 
     #[inline]
-    fn find_in(&self, image: u32, object: ObjectId) -> Option<u32> {
-        let hash = hash_object(image, object.index);
-        self.shards
-            .get(self.shard_of(hash))?
-            .find(hash, |slot| {
-                self.slots
-                    .get(*slot as usize)
-                    .is_some_and(|m| m.index == object.index && m.image & IMAGE_MASK == image)
-            })
-            .copied()
+    fn nth_slot(&self, row: &Row, nth: u32) -> Option<u32> {
+        if row.slots & LISTED == 0 {
+            return Some(row.slots + nth);
+        }
+        self.lists.get((row.slots & !LISTED) + nth, 1).first().copied()
+    }
+
+    /// Begins to bring a slot into the processor's caches.
+    #[inline]
+    pub(crate) fn prefetch(&self, slot: u32) {
+        self.slots.get(slot).map(reactor::prefetch);
     }
 
     /// The object a slot holds or (purged) held; `None` for a free one.
     pub(crate) fn object(&self, slot: u32) -> Option<ObjectId> {
-        let meta = self.slots.get(slot as usize)?;
-        if meta.image >> STATE_SHIFT == 0 {
-            return None;
-        }
-        let image = self.images.get((meta.image & IMAGE_MASK) as usize)?;
-        Some(ObjectId { pool: PoolId(image.pool), image: ImageId(image.image), index: meta.index })
+        let meta = self.slots.get(slot).filter(|meta| meta.row >> STATE_SHIFT != 0)?;
+        let row = self.rows.get(meta.row & ROW_MASK)?;
+        let index = row.number << ROW_BITS | u64::from(meta.epoch & PLACE_MASK);
+        Some(ObjectId { pool: PoolId(row.pool), image: ImageId(row.image), index })
     }
 
+    #[inline]
     pub(crate) fn presence(&self, slot: u32) -> Presence {
-        let Some(meta) = self.slots.get(slot as usize) else { return Presence::Absent };
-        let version = Version { epoch: Epoch(meta.epoch), counter: meta.counter };
-        match meta.image >> STATE_SHIFT {
+        let Some(meta) = self.slots.get(slot) else { return Presence::Absent };
+        let version = match meta.epoch >> ROW_BITS {
+            WIDE => self.wide.get(&slot).copied().unwrap_or_default(),
+            epoch => Version { epoch: Epoch(epoch.into()), counter: meta.counter.into() },
+        };
+        match meta.row >> STATE_SHIFT {
             1 => Presence::Live(version),
             2 => Presence::Tombstone(version),
             _ => Presence::Absent,
@@ -273,128 +222,137 @@ impl Index {
     /// Written blocks.
     #[inline]
     pub(crate) fn mask(&self, slot: u32) -> u32 {
-        self.slots.get(slot as usize).map_or(0, |m| m.mask)
+        self.slots.get(slot).map_or(0, |m| m.mask)
     }
 
     /// Takes a slot for a new object: a free one, else a new one. `None` when there can be no more.
     pub(crate) fn insert(&mut self, object: ObjectId) -> Option<u32> {
-        let slot = if let Some(slot) = self.free.take_lowest() {
-            self.slots.restore(slot as usize);
-            slot
-        } else {
-            if self.slots.len() as u64 >= crate::page::PAGES_MAX * crate::page::SLOTS_PER_PAGE as u64 {
-                return None;
-            }
-            self.slots.push(Meta::default()) as u32
-        };
+        let slot = self.slots.take((PAGES_MAX * SLOTS_PER_PAGE as u64) as u32)?;
         self.place(slot, object)?;
         Some(slot)
     }
 
-    /// Puts an object into a given slot, not yet in the hash table's care before.
+    /// Puts an object that has no slot into one that is not listed as free.
     pub(crate) fn place(&mut self, slot: u32, object: ObjectId) -> Option<()> {
-        self.slots.grow(slot as usize + 1);
-        let image = self.intern(object.pool.0, object.image.0)?;
-        if let Some(meta) = self.slots.get_mut(slot as usize) {
-            *meta =
-                Meta { image: image | 1 << STATE_SHIFT, mask: 0, index: object.index, epoch: 0, counter: 0 };
-        }
-        let hash = hash_object(image, object.index);
-        let shard = self.shard_of(hash);
-        let slots = &self.slots;
-        if let Some(shard) = self.shards.get_mut(shard) {
-            let hash_of = |slot: &u32| hash_slot(slots, *slot);
-            if shard.capacity() < self.shard_room {
-                shard.reserve(self.shard_room.saturating_sub(shard.len()), hash_of);
-            }
-            shard.insert_unique(hash, slot, hash_of);
-        }
+        self.slots.grow(slot + 1);
+        let (new, place) = (Row::of(object), object.index as u32 & PLACE_MASK);
+        let id = self.find_row(&new).or_else(|| self.add_row(new))?;
+        self.rows.get_mut(id)?.users += 1;
+        self.link(id, place, Some(slot))?;
+        *self.slots.get_mut(slot)? = Meta { row: id | 1 << STATE_SHIFT, mask: 0, epoch: place, counter: 0 };
         self.objects += 1;
         Some(())
     }
 
+    fn add_row(&mut self, row: Row) -> Option<u32> {
+        let id = self.rows.take(ROW_MASK)?;
+        *self.rows.get_mut(id)? = row;
+        let (shard, rows) = (self.shard_of(row.hash()), &self.rows);
+        self.shards.get_mut(shard)?.insert_unique(row.hash(), id, |id| rows.get(*id).map_or(0, Row::hash));
+        Some(id)
+    }
+
+    /// Gives a place of a row its slot, or none.
+    fn link(&mut self, id: u32, place: u32, slot: Option<u32>) -> Option<()> {
+        let mut row = *self.rows.get(id)?;
+        let (mut slots, mut len) = ([0; 1 << ROW_BITS], 0);
+        let before = row;
+        row.present = row.present & !(1 << place) | u32::from(slot.is_some()) << place;
+        for (at, to) in wire::layers::blocks(row.present).zip(&mut slots) {
+            *to = if at as u32 == place { slot? } else { self.nth_slot(&before, before.rank(at as u32))? };
+            len += 1;
+        }
+        if before.slots & LISTED != 0 {
+            self.lists.remove(before.slots & !LISTED, before.present.count_ones());
+            self.listed -= 1;
+        }
+        let [first, ..] = slots;
+        let slots = slots.get(..len)?;
+        row.slots = first;
+        if slots.iter().zip(first..).any(|(slot, next)| *slot != next) {
+            row.slots = LISTED | self.lists.add(slots);
+            self.listed += 1;
+        }
+        *self.rows.get_mut(id)? = row;
+        Some(())
+    }
+
     /// Sets what a live or tombstone slot is now.
+    #[inline]
     pub(crate) fn set(&mut self, slot: u32, state: SlotState, version: Version, mask: u32) {
-        let Some(meta) = self.slots.get_mut(slot as usize) else { return };
-        let was = meta.image >> STATE_SHIFT;
-        let now = state as u32;
-        self.tombstones = self.tombstones + u64::from(now == 2) - u64::from(was == 2);
+        self.change(slot, state as u32, version, mask);
+    }
+
+    fn change(&mut self, slot: u32, state: u32, version: Version, mask: u32) {
+        let Some(meta) = self.slots.get_mut(slot) else { return };
+        let was = meta.row >> STATE_SHIFT;
+        self.tombstones = self.tombstones + u64::from(state == 2) - u64::from(was == 2);
         self.data_blocks =
             self.data_blocks + u64::from(mask.count_ones()) - u64::from(meta.mask.count_ones());
-        meta.image = meta.image & IMAGE_MASK | now << STATE_SHIFT;
-        meta.mask = mask;
-        meta.epoch = version.epoch.0;
-        meta.counter = version.counter;
+        let fits = version.epoch.0 < u64::from(WIDE) && version.counter <= u64::from(u32::MAX);
+        if !fits {
+            self.wide.insert(slot, version);
+        } else if meta.epoch >> ROW_BITS == WIDE {
+            self.wide.remove(&slot);
+        }
+        let epoch = if fits { version.epoch.0 as u32 } else { WIDE };
+        *meta = Meta {
+            row: meta.row & ROW_MASK | state << STATE_SHIFT,
+            mask,
+            epoch: epoch << ROW_BITS | meta.epoch & PLACE_MASK,
+            counter: version.counter as u32,
+        };
     }
 
     /// Takes an object out of the index; the slot keeps its identity in `list` until the list is released.
     pub(crate) fn remove(&mut self, slot: u32, list: &mut SlotList) {
-        let Some(meta) = self.slots.get(slot as usize).copied() else { return };
-        let image = meta.image & IMAGE_MASK;
-        let hash = hash_object(image, meta.index);
-        let shard = self.shard_of(hash);
-        if let Some(shard) = self.shards.get_mut(shard)
-            && let Ok(found) = shard.find_entry(hash, |other| *other == slot)
-        {
-            found.remove();
-            self.objects -= 1;
-        }
-        self.tombstones -= u64::from(meta.image >> STATE_SHIFT == 2);
-        self.data_blocks -= u64::from(meta.mask.count_ones());
-        if let Some(meta) = self.slots.get_mut(slot as usize) {
-            meta.image = image | PURGED << STATE_SHIFT;
-            meta.mask = 0;
-            meta.counter = u64::from(std::mem::replace(&mut list.head, slot));
-        }
-    }
-
-    /// Gives back the memory of a hash table that most objects have left.
-    fn shrink_shard(&mut self, hash: u64) {
-        let (at, slots) = (self.shard_of(hash), &self.slots);
-        if let Some(shard) = self.shards.get_mut(at)
-            && shard.allocation_size() / SHARD_BYTES_PER_OBJECT_MAX > shard.len() + 1
-        {
-            shard.shrink_to(2 * shard.len() + 1, |slot| hash_slot(slots, *slot));
-        }
+        let Some(meta) = self.slots.get(slot).copied() else { return };
+        self.link(meta.row & ROW_MASK, meta.epoch & PLACE_MASK, None);
+        self.objects -= 1;
+        let next = std::mem::replace(&mut list.head, slot);
+        self.change(slot, PURGED, Version { epoch: Epoch(0), counter: next.into() }, 0);
     }
 
     /// Gives up to `max` purged slots back for reuse. `true` when the list is empty.
     pub(crate) fn release(&mut self, list: &mut SlotList, max: usize) -> bool {
         for _ in 0..max {
             let slot = list.head;
-            if slot == NIL {
-                break;
-            }
-            let Some(meta) = self.slots.get_mut(slot as usize) else { break };
-            list.head = meta.counter as u32;
-            let image = meta.image & IMAGE_MASK;
-            let hash = hash_object(image, std::mem::take(meta).index);
-            self.shrink_shard(hash);
-            self.release_image(image);
-            self.add_free(slot);
+            let Some(meta) = self.slots.get_mut(slot).map(std::mem::take) else { break };
+            list.head = meta.counter;
+            self.leave_row(meta.row & ROW_MASK);
+            self.slots.give(slot);
+        }
+        if self.listed == 0 {
+            self.lists = Lists::new();
         }
         list.head == NIL
     }
 
-    /// Makes a slot without an identity available.
-    pub(crate) fn add_free(&mut self, slot: u32) {
-        self.slots.grow(slot as usize + 1);
-        if self.free.add(slot) {
-            self.slots.release(slot as usize);
+    /// A slot no longer names its row. The last one takes the row with it.
+    fn leave_row(&mut self, id: u32) -> Option<()> {
+        let row = self.rows.get_mut(id)?;
+        row.users -= 1;
+        if row.users == 0 {
+            let hash = row.hash();
+            let (at, rows) = (self.shard_of(hash), &self.rows);
+            let shard = self.shards.get_mut(at)?;
+            shard.find_entry(hash, |other| *other == id).ok()?.remove();
+            if shard.allocation_size() / SHARD_BYTES_PER_ROW_MAX > shard.len() + 1 {
+                shard.shrink_to(2 * shard.len() + 1, |id| rows.get(*id).map_or(0, Row::hash));
+            }
+            self.rows.give(id);
         }
+        Some(())
     }
 
-    /// About so many objects will come in one go: hash tables are made for them at once. All of them hold about the
-    /// same, and would else all grow at the same time.
-    pub(crate) fn expect(&mut self, objects: u32) {
-        let each = objects as usize / self.shards.len().max(1);
-        // Three standard deviations more than the mean.
-        self.shard_room = each + 3 * each.isqrt();
+    /// Makes a slot without an identity available.
+    pub(crate) fn add_free(&mut self, slot: u32) {
+        self.slots.give(slot);
     }
 
     /// Makes slots up to `slots` exist (free, in no list: for open).
     pub(crate) fn grow(&mut self, slots: u32) {
-        self.slots.grow(slots as usize);
+        self.slots.grow(slots);
     }
 }
 
@@ -407,28 +365,51 @@ mod tests {
     }
 
     #[test]
-    fn finds_what_was_put_and_forgets_what_was_removed() {
-        let mut index = Index::new(1 << 22);
-        let version = Version { epoch: Epoch(3), counter: 9 };
-        for i in 0..20_000 {
-            let slot = index.insert(object(i % 7, i)).unwrap();
+    fn it_holds_what_a_map_would_hold() {
+        let (mut index, mut list) = (Index::new(1 << 22), SlotList::default());
+        let mut model: BTreeMap<ObjectId, (u32, Version)> = BTreeMap::new();
+        for step in 0..200_000u64 {
+            let draw = |what: u64| mix(step << 8 | what);
+            // Stretches in order, and stretches at random; small versions, and the largest.
+            let at = if step / 1000 % 2 == 0 { step } else { draw(1) } % 5_000;
+            let id = object(at / 2_000, u64::MAX - at);
+            let version =
+                Version { epoch: Epoch(draw(2) >> (draw(3) % 64)), counter: draw(4) >> (draw(5) % 64) };
+            assert_eq!(index.find(id), model.get(&id).map(|(slot, _)| *slot));
+            if let Some((slot, had)) = model.remove(&id) {
+                assert_eq!((index.object(slot), index.presence(slot)), (Some(id), Presence::Live(had)));
+                if draw(6) % 3 == 0 {
+                    index.remove(slot, &mut list);
+                    assert_eq!((index.object(slot), index.presence(slot)), (Some(id), Presence::Absent));
+                    continue;
+                }
+            }
+            let slot = index.find(id).or_else(|| index.insert(id)).unwrap();
             index.set(slot, SlotState::Live, version, 0xff);
+            model.insert(id, (slot, version));
+            if step % 500 == 0 {
+                index.release(&mut list, 300);
+            }
         }
-        assert_eq!((index.objects(), index.data_blocks()), (20_000, 160_000));
-        let mut list = SlotList::default();
-        for i in (0..20_000).step_by(2) {
-            let slot = index.find(object(i % 7, i)).unwrap();
-            assert_eq!(index.object(slot), Some(object(i % 7, i)));
-            index.remove(slot, &mut list);
-            assert_eq!(index.find(object(i % 7, i)), None);
-            assert_eq!(index.presence(slot), Presence::Absent);
-        }
-        assert!(!index.release(&mut list, 100));
+        assert_eq!((index.objects(), index.data_blocks()), (model.len() as u64, 8 * model.len() as u64));
+        assert!(index.slots() < 6_000, "freed slots are used first");
+        model.values().for_each(|(slot, _)| index.remove(*slot, &mut list));
         assert!(index.release(&mut list, usize::MAX));
-        for i in 0..10_000 {
-            assert!(index.insert(object(99, i)).unwrap() < 20_000, "freed slots are used first");
+        assert!(index.wide.is_empty() && index.listed == 0 && index.shards.iter().all(HashTable::is_empty));
+    }
+
+    #[test]
+    fn an_object_takes_what_the_module_says() {
+        const OBJECTS: u64 = 1 << 18;
+        // An odd factor visits every index once.
+        let orders: [(fn(u64) -> u64, f64); 3] =
+            [(|i| i, 17.9), (|i| i * 40_503 % OBJECTS, 26.0), (|i| i << ROW_BITS, 60.0)];
+        for (order, limit) in orders {
+            let mut index = Index::new(OBJECTS * 32);
+            (0..OBJECTS).for_each(|i| assert!(index.insert(object(1, order(i))).is_some()));
+            let each = index.bytes() as f64 / OBJECTS as f64;
+            println!("{each:.1} bytes");
+            assert!(each <= limit, "{each:.1} bytes");
         }
-        assert_eq!(index.slots(), 20_000);
-        assert!((0..20_000).all(|i| index.find(object(i % 7, i)).is_some() == (i % 2 == 1)));
     }
 }

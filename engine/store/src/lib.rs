@@ -6,28 +6,33 @@
 //! holds its record and its data is; a *checkpoint* moves what the log says into object pages.
 //!
 //! It may know `wire` and `reactor`'s traits. Start reading at `types` (what callers see), then `write`
-//! (commits), `overlay` (what the log says that pages do not yet say), `checkpoint`, `open`; `groups` is what copies
-//! are compared by. The bytes on disk are owned by `superblock`, `page` and `commit`; `docs/disk-format.md`
+//! (commits), `overlay` (what the log says that pages do not yet say), `checkpoint`, `open`; `memory` is what a read finds
+//! its blocks by, `placing` and `moves` keep them in order, and `groups` is what copies are compared by. The bytes on disk are owned by `superblock`, `page` and `commit`; `docs/disk-format.md`
 //! tells the same to people.
 
 mod alloc;
 mod bytes;
-mod cache;
 mod catalog;
 pub mod check;
 mod checkpoint;
 pub mod commit;
 mod device;
 mod discard;
+mod fetch;
 pub mod generation;
 mod groups;
 mod incarnation;
 mod index;
 mod lists;
+mod maps;
+mod memory;
+mod moves;
 mod open;
 mod overlay;
+mod packed;
 pub mod page;
 mod parked;
+mod placing;
 pub mod planted;
 mod prefetch;
 mod read;
@@ -37,6 +42,7 @@ mod since;
 mod stacks;
 mod store;
 pub mod superblock;
+mod table;
 mod trimmed;
 mod types;
 mod unread;

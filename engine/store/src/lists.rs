@@ -1,4 +1,4 @@
-//! Lists of changed blocks, each in one piece of memory.
+//! Short lists, each in one piece of memory: the changed blocks of an object, the slots of a row.
 //!
 //! A list has room for a power of two of entries, up to an object's blocks. One that is full moves to a piece
 //! of twice the size; what it leaves is for other lists. Pieces never join again before `clear`, so that lists
@@ -16,7 +16,7 @@ const CLASSES: usize = OBJECT_BLOCKS.trailing_zeros() as usize + 1;
 /// The upper bit of an address's upper part, which has 8 bits: what lies beneath needs no release.
 const SETTLED: u32 = 1 << 31;
 
-/// A changed block: address (40 bits), mark, checksum. In a free piece, its first word names the next one.
+/// A changed block: address (40 bits), mark, checksum.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(crate) struct Entry([u32; 3]);
 
@@ -38,9 +38,26 @@ impl Entry {
     }
 }
 
-/// All lists of one overlay.
-pub(crate) struct Lists {
-    entries: Seg<Entry>,
+/// What lists can hold: the first element of a free piece names the next one.
+pub(crate) trait Element: Copy + Default {
+    fn link(&mut self) -> &mut u32;
+}
+
+impl Element for Entry {
+    fn link(&mut self) -> &mut u32 {
+        &mut self.0[0]
+    }
+}
+
+impl Element for u32 {
+    fn link(&mut self) -> &mut u32 {
+        self
+    }
+}
+
+/// All lists of one owner, who knows their lengths.
+pub(crate) struct Lists<T> {
+    entries: Seg<T>,
     /// Per size the first free piece.
     free: [u32; CLASSES],
 }
@@ -50,7 +67,7 @@ fn class_of(len: u32) -> usize {
     len.max(1).next_power_of_two().trailing_zeros() as usize
 }
 
-impl Lists {
+impl<T: Element> Lists<T> {
     pub(crate) fn new() -> Self {
         Self { entries: Seg::new(), free: [NIL; CLASSES] }
     }
@@ -67,18 +84,18 @@ impl Lists {
 
     /// The `len` entries of the list at `list`.
     #[inline]
-    pub(crate) fn get(&self, list: u32, len: u32) -> &[Entry] {
+    pub(crate) fn get(&self, list: u32, len: u32) -> &[T] {
         self.entries.run(list as usize, len as usize)
     }
 
     /// As `get`, to be changed.
     #[inline]
-    pub(crate) fn get_mut(&mut self, list: u32, len: u32) -> &mut [Entry] {
+    pub(crate) fn get_mut(&mut self, list: u32, len: u32) -> &mut [T] {
         self.entries.run_mut(list as usize, len as usize)
     }
 
     /// Puts an entry in front of the `at`th of the list's `len` ones. Returns where the list is now.
-    pub(crate) fn insert(&mut self, list: u32, len: u32, at: usize, entry: Entry) -> u32 {
+    pub(crate) fn insert(&mut self, list: u32, len: u32, at: usize, entry: T) -> u32 {
         let mut to = list;
         if len == 0 || class_of(len) != class_of(len + 1) {
             to = self.take(class_of(len + 1));
@@ -101,11 +118,23 @@ impl Lists {
         to
     }
 
+    /// A new list of these entries.
+    pub(crate) fn add(&mut self, entries: &[T]) -> u32 {
+        let list = self.take(class_of(entries.len() as u32));
+        self.get_mut(list, entries.len() as u32).iter_mut().zip(entries).for_each(|(to, from)| *to = *from);
+        list
+    }
+
+    /// Forgets a list of `len` entries.
+    pub(crate) fn remove(&mut self, list: u32, len: u32) {
+        self.give(list, class_of(len));
+    }
+
     fn take(&mut self, class: usize) -> u32 {
         let Some(free) = self.free.get_mut(class) else { return NIL };
         let first = *free;
         if first != NIL {
-            *free = self.entries.get(first as usize).map_or(NIL, |e| e.0[0]);
+            *free = self.entries.get_mut(first as usize).map_or(NIL, |e| *e.link());
             return first;
         }
         // A whole object's worth at a time: a piece then never lies across two chunks.
@@ -121,7 +150,7 @@ impl Lists {
     fn give(&mut self, piece: u32, class: usize) {
         let Some(first) = self.free.get_mut(class) else { return };
         if let Some(entry) = self.entries.get_mut(piece as usize) {
-            entry.0[0] = *first;
+            *entry.link() = *first;
             *first = piece;
         }
     }

@@ -28,7 +28,7 @@ const PAGES_READ: u32 = 16;
 const LOG_BLOCKS_STEP: usize = 16_384;
 /// Reads in flight while the page map and the pages are loaded.
 const READS_IN_FLIGHT: u32 = 16;
-/// Pages made room for in one step: some 0.7 MiB of index, which the kernel gives page by page, half a millisecond.
+/// Pages made room for in one step: some 0.4 MiB of index, which the kernel gives page by page, half a millisecond.
 const GROW_PAGES_STEP: u32 = 2048;
 /// Pages without contents looked at in one step.
 const EMPTY_PAGES_STEP: u32 = 512;
@@ -71,8 +71,6 @@ pub(crate) struct Opening {
     level: u8,
     cursor: u32,
     outstanding: u32,
-    /// Pages that have a block.
-    pages: u32,
     /// Blocks of the log that are marked as used.
     marked: usize,
     pub(crate) report: OpenReport,
@@ -100,7 +98,6 @@ impl SliceStore {
             level: 2,
             cursor: 0,
             outstanding: 0,
-            pages: 0,
             marked: 0,
             report: OpenReport::default(),
             next: 0,
@@ -276,7 +273,7 @@ impl SliceStore {
             }
             o.cursor = 0;
             if o.level == 0 {
-                self.index.expect(o.pages * SLOTS_PER_PAGE as u32);
+                self.allow_maps();
                 return self.load_pages(env, o);
             }
             o.level -= 1;
@@ -302,10 +299,7 @@ impl SliceStore {
                 return Err(OpenError::Damaged { block: node.addr });
             }
             match o.level {
-                0 if child < pages as usize => {
-                    self.table.set(child as u32, entry);
-                    o.pages += u32::from(entry.addr != 0);
-                }
+                0 if child < pages as usize => self.table.set(child as u32, entry),
                 0 => {}
                 level => {
                     if let Some(to) = self.table.node_mut(level - 1, child) {
@@ -365,13 +359,14 @@ impl SliceStore {
                 .map_err(|_| OpenError::Damaged { block: at.addr })?;
             self.use_block(at.addr)?;
             self.open_page(page, Some(bytes))?;
+            self.maps.found(page, bytes);
             o.report.pages += 1;
         }
         self.load_pages(env, o)
     }
 
     fn open_page(&mut self, page: u32, bytes: Option<&[u8]>) -> Result<(), OpenError> {
-        for i in (0..SLOTS_PER_PAGE).rev() {
+        for i in 0..SLOTS_PER_PAGE {
             let slot = page * SLOTS_PER_PAGE as u32 + i as u32;
             let damaged = OpenError::Damaged { block: self.table.get(page).addr };
             let record = bytes.map(|bytes| Slot::of(bytes, i));
@@ -379,14 +374,14 @@ impl SliceStore {
                 Some(record) => record.state().ok_or(damaged.clone())?,
                 None => SlotState::Free,
             };
-            let head = self.active.head(slot).copied();
-            if state == SlotState::Free && head.is_none() {
+            let logged = self.active.head(slot).map(|_| self.index.presence(slot));
+            if state == SlotState::Free && logged.is_none() {
                 self.index.add_free(slot);
                 continue;
             }
             if let Some(record) = record.filter(|_| state != SlotState::Free) {
                 let object = record.object();
-                match (self.index.object(slot), head.is_some()) {
+                match (self.index.object(slot), logged.is_some()) {
                     (Some(other), true) if other == object => {}
                     (None, false) => {
                         if self.index.find(object).is_some() {
@@ -409,8 +404,8 @@ impl SliceStore {
                 }
             }
             let (mask, whiteouts) = self.use_blocks(&blocks)?;
-            let (state, version) = match (&head, &record) {
-                (Some(head), _) => (head.state(), head.version()),
+            let (state, version) = match (logged, &record) {
+                (Some(logged), _) => (SlotState::of(logged), logged.version().unwrap_or_default()),
                 (None, Some(record)) => (state, record.version()),
                 (None, None) => continue,
             };
@@ -463,7 +458,7 @@ impl SliceStore {
             self.pause(env, END);
             return Ok(());
         }
-        self.index.expect(0);
+        self.allow_maps();
         self.use_block(o.next)?;
         self.log.head = Run { start: o.next, len: 1 };
         let want = (self.space.free_blocks() / 32).min(1023);

@@ -1,5 +1,5 @@
-//! What the log says that the pages do not yet say: per changed object its version and state, per changed
-//! block its new address and checksum.
+//! What the log says that the pages do not yet say: which objects have changed, and per changed
+//! block its new address and checksum. Versions are in the index.
 //!
 //! Two generations exist at most: the active one takes new mutations; while a checkpoint runs, the frozen
 //! one holds exactly what lies before the checkpoint's last commit. A block is looked up in the active one,
@@ -11,12 +11,14 @@
 use hashbrown::HashTable;
 use wire::{Epoch, Version};
 
-use crate::index::SlotList;
 use reactor::prefetch;
 
+use crate::commit::{RecordKind, RecordRef};
+use crate::index::SlotList;
 use crate::lists::{Entry, Lists};
 use crate::page::{BlockRef, SLOTS_PER_PAGE, SlotState};
 use crate::seg::Seg;
+use crate::types::Presence;
 
 /// Hash tables of an overlay. Growing one moves its entries: at 130,000 changed objects some 2000, and not all of
 /// them, which takes milliseconds.
@@ -32,6 +34,7 @@ pub(crate) struct Head {
     mask: u32,
     /// Blocks changed by commits up to `commit` that were not durable when the last of them was made.
     pub(crate) pending: u32,
+    /// What it was before this generation: see `before`.
     state: u8,
     epoch: u64,
     counter: u64,
@@ -40,11 +43,14 @@ pub(crate) struct Head {
 }
 
 impl Head {
-    pub(crate) fn version(&self) -> Version {
-        Version { epoch: Epoch(self.epoch), counter: self.counter }
-    }
-    pub(crate) fn state(&self) -> SlotState {
-        SlotState::from_u8(self.state).unwrap_or_default()
+    /// What the object was when this generation began, which is what a checkpoint of the former one has to write.
+    pub(crate) fn before(&self) -> Presence {
+        let version = Version { epoch: Epoch(self.epoch), counter: self.counter };
+        match SlotState::from_u8(self.state).unwrap_or_default() {
+            SlotState::Free => Presence::Absent,
+            SlotState::Live => Presence::Live(version),
+            SlotState::Tombstone => Presence::Tombstone(version),
+        }
     }
 }
 
@@ -68,13 +74,15 @@ struct Bucket {
 pub(crate) struct Overlay {
     tables: [HashTable<Bucket>; TABLES],
     heads: Seg<Head>,
-    lists: Lists,
+    lists: Lists<Entry>,
     entries: usize,
     /// Bit per page with a changed object.
     pages: Vec<u64>,
     page_count: u32,
     /// Commit blocks of this generation.
     pub(crate) log_blocks: Vec<u64>,
+    /// Blocks of data that its records have brought, and one for each record without.
+    pub(crate) data_blocks: u64,
     /// Slots purged in this generation.
     pub(crate) purged: SlotList,
     /// Blocks that only the merge can release.
@@ -83,6 +91,8 @@ pub(crate) struct Overlay {
     pub(crate) has_removals: bool,
     /// Calls of `SliceStore::rest` since the first of those.
     pub(crate) removal_rests: u32,
+    /// One of its pages is bad on the disk.
+    pub(crate) has_bad_page: bool,
 }
 
 fn hash_slot(slot: u32) -> u64 {
@@ -109,6 +119,8 @@ impl Overlay {
             unsettled: 0,
             has_removals: false,
             removal_rests: 0,
+            data_blocks: 0,
+            has_bad_page: false,
         }
     }
 
@@ -129,7 +141,11 @@ impl Overlay {
         self.page_count
     }
     pub(crate) fn is_empty(&self) -> bool {
-        self.heads.len() == 0 && self.log_blocks.is_empty()
+        self.page_count == 0 && self.log_blocks.is_empty()
+    }
+    /// Blocks that a replay of this generation passes.
+    pub(crate) fn logged(&self) -> u64 {
+        self.data_blocks + self.log_blocks.len() as u64
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -150,8 +166,8 @@ impl Overlay {
         self.page_count = 0;
         self.log_blocks.clear();
         self.purged = SlotList::default();
-        self.unsettled = 0;
-        (self.has_removals, self.removal_rests) = (false, 0);
+        (self.unsettled, self.data_blocks) = (0, 0);
+        (self.has_removals, self.removal_rests, self.has_bad_page) = (false, 0, false);
     }
 
     #[inline]
@@ -198,21 +214,25 @@ impl Overlay {
         Changes { list, mask: head.mask, wanted }
     }
 
-    /// Records that an object changed; creates its entry. Returns a handle for `put`.
+    /// Records that a record changes an object, which was `before`; creates its entry. Returns a handle for `replace` and `add`.
+    /// Reads of the blocks of `pending` wait for the commit.
     pub(crate) fn touch(
         &mut self,
-        slot: u32,
-        state: SlotState,
-        version: Version,
+        record: &RecordRef<'_>,
+        before: Presence,
         commit: u64,
         durable: u64,
-        blocks: u32,
+        pending: u32,
     ) -> u32 {
-        self.has_removals |= state != SlotState::Live;
+        let slot = record.slot;
+        self.has_removals |= matches!(record.kind, RecordKind::Delete | RecordKind::Purge);
+        self.data_blocks += record.crcs.len().max(1) as u64;
         let at = match self.find(slot) {
             Some(at) => at,
             None => {
-                let at = self.heads.push(Head { slot, ..Head::default() }) as u32;
+                let (state, Version { epoch: Epoch(epoch), counter }) =
+                    (SlotState::of(before) as u8, before.version().unwrap_or_default());
+                let at = self.heads.push(Head { slot, state, epoch, counter, ..Head::default() }) as u32;
                 let hash = hash_slot(slot);
                 if let Some(table) = self.tables.get_mut(table_of(hash)) {
                     table.insert_unique(hash, Bucket { slot, head: at }, |bucket| hash_slot(bucket.slot));
@@ -222,16 +242,13 @@ impl Overlay {
             }
         };
         if let Some(head) = self.heads.get_mut(at as usize) {
-            head.pending = if head.commit > durable { head.pending | blocks } else { blocks };
-            head.state = state as u8;
-            head.epoch = version.epoch.0;
-            head.counter = version.counter;
+            head.pending = if head.commit > durable { head.pending | pending } else { pending };
             head.commit = commit;
         }
         at
     }
 
-    fn mark_page(&mut self, page: u32) {
+    pub(crate) fn mark_page(&mut self, page: u32) {
         let word = (page / 64) as usize;
         if word >= self.pages.len() {
             self.pages.resize(word + 1, 0);
@@ -328,7 +345,17 @@ mod tests {
             for _ in 0..60_000 {
                 let (slot, block) = ((next() % 3_000) as u32, (next() % 32) as usize);
                 let to = BlockRef { addr: next() << 9 & ((1 << 40) - 1), crc: next() as u32 };
-                let head = overlay.touch(slot, SlotState::Live, Version::default(), 1, 0, 1 << block);
+                let (object, version, runs) = Default::default();
+                let record = RecordRef {
+                    kind: RecordKind::Write,
+                    slot,
+                    object,
+                    version,
+                    mask: 0,
+                    crcs: &[],
+                    runs: &runs,
+                };
+                let head = overlay.touch(&record, Presence::Absent, 1, 0, 1 << block);
                 let was = overlay.replace(head, block, to).map(|was| (was.addr, was.crc));
                 if was.is_none() {
                     overlay.add(head, block, to, slot % 2 == 0);

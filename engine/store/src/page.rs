@@ -36,7 +36,7 @@
 //! Fixed slots keep a record's place for its life, so that the index in memory is a number per object.
 
 use crate::bytes::*;
-use reactor::prefetch;
+use crate::types::Presence;
 use wire::{BLOCK_BYTES, Epoch, ImageId, OBJECT_BLOCKS, ObjectId, PoolId, SliceId, Version, block_crc};
 
 /// The address of a block that is written, reads as zeroes and takes no space. Block 1 is a superblock, so no data has it.
@@ -77,6 +77,14 @@ impl SlotState {
             1 => Some(Self::Live),
             2 => Some(Self::Tombstone),
             _ => None,
+        }
+    }
+
+    pub(crate) fn of(presence: Presence) -> Self {
+        match presence {
+            Presence::Absent => Self::Free,
+            Presence::Live(_) => Self::Live,
+            Presence::Tombstone(_) => Self::Tombstone,
         }
     }
 }
@@ -161,16 +169,6 @@ impl<'a> Slot<'a> {
             return BlockRef::default();
         }
         BlockRef { addr: get_addr(self.0, ADDRS + i * 5), crc: get_u32(self.0, CRCS + i * 4) }
-    }
-
-    /// Begins to bring what `block` reads into the processor's caches.
-    #[inline]
-    pub(crate) fn prefetch(&self, i: usize) {
-        for at in [ADDRS + i * 5, CRCS + i * 4] {
-            if let Some(byte) = self.0.get(at) {
-                prefetch(byte);
-            }
-        }
     }
 }
 

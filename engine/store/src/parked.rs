@@ -1,11 +1,13 @@
-//! Reads that wait: for a commit, for their object's page, or for a place to read that into.
+//! Reads that wait: for a commit, or for their object's page.
 //!
 //! Each hangs on what it waits for, so that an event costs what it sets going and not what goes on waiting.
 
 use std::collections::VecDeque;
 
+use hashbrown::HashTable;
 use reactor::Env;
 
+use crate::index::mix;
 use crate::read::Reads;
 use crate::store::SliceStore;
 use crate::types::StoreError;
@@ -15,10 +17,8 @@ use crate::types::StoreError;
 pub(crate) enum Awaited {
     /// This commit must be durable.
     Commit(u64),
-    /// The page that this frame is being filled with.
+    /// This page is being read.
     Page(u32),
-    /// A frame: all are in use.
-    Frame,
 }
 
 /// They are in lists of their own, by what they wait for.
@@ -27,22 +27,34 @@ pub(crate) struct Parked {
     commits: VecDeque<(u64, u32)>,
     /// The last commit that was durable when they were looked at.
     durable: u64,
-    /// By frame the first and the last read that wait for its page. Each knows the next.
-    pages: Vec<Option<(u32, u32)>>,
-    frames: VecDeque<u32>,
+    pages: HashTable<Loading>,
+}
+
+/// A page that is being read.
+struct Loading {
+    page: u32,
+    /// The first and the last read that wait for it. Each knows the next.
+    line: Option<(u32, u32)>,
+}
+
+impl Parked {
+    pub(crate) fn is_loading(&self, page: u32) -> bool {
+        self.pages.find(mix(page.into()), |loading| loading.page == page).is_some()
+    }
+
+    pub(crate) fn begin_loading(&mut self, page: u32) {
+        self.pages
+            .insert_unique(mix(page.into()), Loading { page, line: None }, |other| mix(other.page.into()));
+    }
 }
 
 impl Reads {
     pub(crate) fn park(&mut self, id: u32, awaited: Awaited) {
         match awaited {
             Awaited::Commit(number) => self.parked.commits.push_back((number, id)),
-            Awaited::Frame => self.parked.frames.push_back(id),
-            Awaited::Page(frame) => {
-                let frame = frame as usize;
-                if self.parked.pages.len() <= frame {
-                    self.parked.pages.resize(frame + 1, None);
-                }
-                let Some(line) = self.parked.pages.get_mut(frame) else { return };
+            Awaited::Page(page) => {
+                let loading = self.parked.pages.find_mut(mix(page.into()), |loading| loading.page == page);
+                let Some(Loading { line, .. }) = loading else { return };
                 let before = line.map(|(_, last)| last);
                 *line = Some((line.map_or(id, |(first, _)| first), id));
                 self.set_next(id, None);
@@ -56,7 +68,6 @@ impl Reads {
     /// They have ended, all of them.
     pub(crate) fn forget_parked(&mut self) {
         self.parked.commits.clear();
-        self.parked.frames.clear();
         self.parked.pages.clear();
     }
 }
@@ -76,21 +87,13 @@ impl SliceStore {
                 }
             }
         }
-        while let Some(id) = self.reads.parked.frames.pop_front() {
-            self.advance_read(env, id);
-            if self.reads.parked.frames.back() == Some(&id) {
-                // Still none is free. It stays the first.
-                self.reads.parked.frames.pop_back();
-                self.reads.parked.frames.push_front(id);
-                break;
-            }
-        }
+        self.submit_parts(env);
     }
 
-    /// A page has been read into a frame, or could not be.
-    pub(crate) fn resume_page(&mut self, env: &mut dyn Env, frame: u32, error: Option<StoreError>) {
-        let Some(line) = self.reads.parked.pages.get_mut(frame as usize) else { return };
-        let mut next = line.take().map(|(first, _)| first);
+    /// A page has been read, or could not be.
+    pub(crate) fn resume_page(&mut self, env: &mut dyn Env, page: u32, error: Option<StoreError>) {
+        let loading = self.reads.parked.pages.find_entry(mix(page.into()), |loading| loading.page == page);
+        let mut next = loading.ok().and_then(|found| found.remove().0.line).map(|(first, _)| first);
         while let Some(id) = next {
             next = self.reads.next(id);
             if let Some(error) = error {

@@ -27,6 +27,12 @@ pub enum Bug {
     LeakSuperseded,
     /// The drive is told that a superseded block is free before anything durable says so.
     DiscardTooEarly,
+    /// A move is logged while its data may still be in the drive's cache.
+    MoveLoggedTooEarly,
+    /// A move is logged for blocks that were overwritten meanwhile, too.
+    MoveIgnoresChanges,
+    /// A move does not check what it has read, and computes new checksums.
+    MoveTrustsBytes,
 }
 
 impl Bug {
@@ -44,6 +50,9 @@ impl Bug {
             Self::CheckpointTooEarly,
             Self::LeakSuperseded,
             Self::DiscardTooEarly,
+            Self::MoveLoggedTooEarly,
+            Self::MoveIgnoresChanges,
+            Self::MoveTrustsBytes,
         ]
     }
 
@@ -61,6 +70,9 @@ impl Bug {
             Self::CheckpointTooEarly => "store-checkpoint-too-early",
             Self::LeakSuperseded => "store-leak-superseded",
             Self::DiscardTooEarly => "store-discard-too-early",
+            Self::MoveLoggedTooEarly => "store-move-logged-too-early",
+            Self::MoveIgnoresChanges => "store-move-ignores-changes",
+            Self::MoveTrustsBytes => "store-move-trusts-bytes",
         }
     }
 }

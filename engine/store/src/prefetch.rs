@@ -5,7 +5,7 @@
 
 use wire::Header;
 
-use crate::page::{SLOTS_PER_PAGE, Slot};
+use crate::memory::page_of;
 use crate::store::SliceStore;
 
 /// Writes in one batch; further ones are not prefetched.
@@ -48,7 +48,7 @@ impl<'a> ComingWrites<'a> {
         }
         let found =
             || writes.iter().flatten().filter_map(|write| Some((write.store, write.header, write.slot?)));
-        found().for_each(|(store, _, slot)| store.active.prefetch(slot));
+        found().for_each(|(store, _, slot)| store.prefetch_slot(slot));
         for (store, header, slot) in found() {
             store.prefetch_block(slot, header.block);
             if let Some(group) = store.group(header.pg.pool, header.pg.index) {
@@ -60,13 +60,22 @@ impl<'a> ComingWrites<'a> {
 }
 
 impl SliceStore {
+    /// Prefetches what is known of an object, and the beginning of its page's map.
+    #[inline]
+    pub(crate) fn prefetch_slot(&self, slot: u32) {
+        self.index.prefetch(slot);
+        self.active.prefetch(slot);
+        self.maps.get(page_of(slot).0).and_then(|map| map.bytes.first()).map(reactor::prefetch);
+    }
+
     /// Prefetches the address of a block, wherever it is noted.
     #[inline]
     pub(crate) fn prefetch_block(&self, slot: u32, block: u32) {
+        let (page, record) = page_of(slot);
         let is_changed =
             [&self.active, &self.frozen].iter().any(|overlay| overlay.prefetch_block(slot, block));
-        if !is_changed && let Some(page) = self.cache.peek(slot / SLOTS_PER_PAGE as u32) {
-            Slot::of(page, slot as usize % SLOTS_PER_PAGE).prefetch(block as usize);
+        if !is_changed && let Some(map) = self.maps.get(page) {
+            map.prefetch(record, block as usize);
         }
     }
 }

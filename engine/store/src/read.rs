@@ -5,14 +5,15 @@
 //! device read. A block may have been superseded and reused while it was being fetched: its checksum tells,
 //! and the read starts again if the mapping has changed, else the block is corrupt.
 
-use reactor::{DiskError, DiskOp, Env, IoBuf, Token, prefetch};
+use reactor::{DiskError, Env, IoBuf, prefetch};
 use wire::crc::{LOST_BLOCK_CRC, ZERO_BLOCK_CRC};
 use wire::{BLOCK_BYTES, BlockCrcs, OBJECT_BLOCKS, ObjectId, block_crc};
 
-use crate::page::{BlockRef, SLOTS_PER_PAGE, Slot, WHITEOUT};
+use crate::memory::page_of;
+use crate::page::{BlockRef, WHITEOUT};
 use crate::parked::{Awaited, Parked};
 use crate::planted::Bug;
-use crate::store::{OpKind, SliceStore};
+use crate::store::SliceStore;
 use crate::types::*;
 use crate::write::range_mask;
 
@@ -27,18 +28,27 @@ enum Step {
     Idle,
     /// Submitted since the last flush or change: see `start_fresh`.
     Fresh,
-    /// Waits for a commit, a page, or a frame (`parked`).
+    /// Waits for a commit or a page (`parked`).
     Parked,
     /// Device reads are out.
     Fetching,
+}
+
+/// What a read is for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Kind {
+    Range,
+    /// The written blocks of a mask, packed.
+    Object,
+    /// The same for a move, whose number is the ticket.
+    Move,
 }
 
 struct Read {
     step: Step,
     ticket: u64,
     object: ObjectId,
-    /// All written blocks, packed, instead of a range.
-    whole: bool,
+    kind: Kind,
     /// Wanted blocks.
     mask: u32,
     /// What it was resolved to.
@@ -61,7 +71,7 @@ impl Read {
             step: Step::Idle,
             ticket: 0,
             object: ObjectId::default(),
-            whole: false,
+            kind: Kind::Range,
             mask: 0,
             found: Box::default(),
             resolved: ResolvedAt::Start,
@@ -74,9 +84,9 @@ impl Read {
         }
     }
 
-    fn begin(&mut self, ticket: u64, object: ObjectId, mask: u32, whole: bool) {
+    fn begin(&mut self, ticket: u64, object: ObjectId, mask: u32, kind: Kind) {
         self.step = Step::Fresh;
-        (self.ticket, self.object, self.mask, self.whole) = (ticket, object, mask, whole);
+        (self.ticket, self.object, self.mask, self.kind) = (ticket, object, mask, kind);
         self.resolved = ResolvedAt::Start;
         self.outstanding = 0;
         self.retries = 0;
@@ -90,10 +100,12 @@ impl Read {
 enum Resolved {
     Known,
     NotBefore(Awaited),
+    /// There is no memory to read its page into.
+    NoBuffer,
 }
 
 /// What a read was resolved to.
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 struct Found {
     presence: Presence,
     /// The wanted blocks that were written.
@@ -168,6 +180,20 @@ impl Reads {
         }
     }
 
+    /// The buffer that a read's blocks go to.
+    #[inline]
+    pub(crate) fn data(&mut self, id: u32) -> Option<&mut Option<IoBuf>> {
+        self.table.get_mut(id as usize).map(|read| &mut read.data)
+    }
+
+    /// The ticket of a read that will be handled soon; what it needs is asked of memory.
+    #[inline]
+    pub(crate) fn coming(&self, id: u32) -> Option<u64> {
+        let read = self.table.get(id as usize).filter(|read| read.kind != Kind::Move)?;
+        prefetch(&*read.found);
+        Some(read.ticket)
+    }
+
     /// What it waited for will not come.
     pub(crate) fn fail(&mut self, id: u32, error: StoreError) {
         if let Some(read) = self.table.get_mut(id as usize) {
@@ -187,7 +213,7 @@ impl SliceStore {
         blocks: u32,
     ) -> Result<(), StoreError> {
         let mask = range_mask(first_block, blocks).ok_or(StoreError::Invalid)?;
-        self.begin_read(ticket, object, mask, false)
+        self.begin_read(ticket, object, mask, Kind::Range)
     }
 
     /// Reads all written blocks of an object with its version, all durable; `StoreEvent::Object` brings them.
@@ -197,31 +223,24 @@ impl SliceStore {
 
     /// The same for those of its blocks whose bits are set in `mask`.
     pub fn read_blocks(&mut self, ticket: u64, object: ObjectId, mask: u32) -> Result<(), StoreError> {
-        self.begin_read(ticket, object, mask, true)
+        self.begin_read(ticket, object, mask, Kind::Object)
+    }
+
+    /// The same for a move; `move_read` gets them.
+    pub(crate) fn read_to_move(&mut self, id: u64, object: ObjectId, mask: u32) -> Result<(), StoreError> {
+        self.begin_read(id, object, mask, Kind::Move)
     }
 
     /// The checksum that was noted for a written block of an object, which tells what a bad block was. `None` where it is
     /// not in memory: it is there after the block was read.
     pub fn noted_crc(&self, object: ObjectId, block: usize) -> Option<u32> {
         let slot = self.index.find(object)?;
-        let changed = self.active.block(slot, block).or_else(|| self.frozen.block(slot, block));
-        let noted = match changed {
-            Some(change) => change.to,
-            None => {
-                let page = self.cache.peek(slot / SLOTS_PER_PAGE as u32)?;
-                Slot::of(page, slot as usize % SLOTS_PER_PAGE).block(block)
-            }
-        };
+        let changed = self.active.block(slot, block).map(|change| change.to);
+        let noted = changed.or_else(|| self.block_beneath(slot, block))?;
         (noted.addr != 0).then_some(noted.crc)
     }
 
-    fn begin_read(
-        &mut self,
-        ticket: u64,
-        object: ObjectId,
-        mask: u32,
-        whole: bool,
-    ) -> Result<(), StoreError> {
+    fn begin_read(&mut self, ticket: u64, object: ObjectId, mask: u32, kind: Kind) -> Result<(), StoreError> {
         self.state()?;
         if self.reads.in_progress() >= READS_MAX {
             return Err(StoreError::Busy);
@@ -234,7 +253,7 @@ impl SliceStore {
             }
         };
         if let Some(read) = self.reads.table.get_mut(id as usize) {
-            read.begin(ticket, object, mask, whole);
+            read.begin(ticket, object, mask, kind);
         }
         self.reads.fresh.push((id, None));
         Ok(())
@@ -246,17 +265,18 @@ impl SliceStore {
     /// One step of all reads after the other, each asking for what the next one needs, the processor waits for many of
     /// them at once.
     pub fn locate_fresh(&mut self) {
-        let Self { reads, index, active, .. } = self;
-        let Reads { table, fresh, located, .. } = reads;
-        let new = fresh.get_mut(*located..).unwrap_or_default();
-        let mut last = None;
-        for (id, slot) in new.iter_mut() {
-            *slot = table.get(*id as usize).and_then(|read| index.find_next(&mut last, read.object));
-        }
-        for slot in new.iter().filter_map(|(_, slot)| *slot) {
-            active.prefetch(slot);
-        }
+        let Reads { table, fresh, located, .. } = &mut self.reads;
         let first = std::mem::replace(located, fresh.len());
+        for (id, slot) in fresh.iter_mut().skip(first) {
+            *slot = table.get(*id as usize).and_then(|read| self.index.find(read.object));
+        }
+        // A lone read has nobody to wait with.
+        if fresh.len() == 1 {
+            return;
+        }
+        for slot in self.reads.fresh.iter().skip(first).filter_map(|(_, slot)| *slot) {
+            self.prefetch_slot(slot);
+        }
         for (id, slot) in self.reads.fresh.iter().skip(first) {
             if let (Some(read), Some(slot)) = (self.reads.table.get(*id as usize), slot) {
                 self.prefetch_block(*slot, read.mask.trailing_zeros());
@@ -282,6 +302,7 @@ impl SliceStore {
             }
         }
         self.reads.fresh = fresh;
+        self.submit_parts(env);
     }
 
     /// Resolves a read; goes on to fetch, or parks it.
@@ -298,32 +319,37 @@ impl SliceStore {
             return;
         }
         if let Some(error) = read.failed {
-            self.finish_read(id, Err(error));
+            self.finish_read(env, id, Err(error));
             return;
         }
         if let Err(error) = self.state()
             && !self.is_running()
         {
-            self.finish_read(id, Err(error));
+            self.finish_read(env, id, Err(error));
             return;
         }
-        let (whole, mask) = (read.whole, read.mask);
+        let (whole, mask) = (read.kind != Kind::Range, read.mask);
         // Boxed, and exchanged with the read's own: nothing here moves half a kilobyte for one block.
         let mut to = self.reads.scratch.take().unwrap_or_default();
         let resolved = self.resolve(env, slot, whole, mask, &mut to);
         let Some(read) = self.reads.table.get_mut(id as usize) else { return };
-        if let Resolved::NotBefore(awaited) = resolved {
+        if resolved != Resolved::Known {
             self.reads.scratch = Some(to);
             read.resolved = ResolvedAt::Later;
-            self.reads.park(id, awaited);
-            return;
+            return match resolved {
+                Resolved::NotBefore(awaited) => self.reads.park(id, awaited),
+                _ => self.finish_read(env, id, Err(StoreError::Busy)),
+            };
+        }
+        if let (Some(slot), false, 0) = (slot, whole, read.retries) {
+            self.moves.note_read(slot, mask.trailing_zeros(), to.blocks());
         }
         let bad = read.suspect.take().filter(|_| read.found.is_same(&to));
         std::mem::swap(&mut read.found, &mut to);
         self.reads.scratch = Some(to);
         if let Some(error) = bad {
             self.counters.corrupt += u64::from(error == StoreError::Corrupt);
-            self.finish_read(id, Err(error));
+            self.finish_read(env, id, Err(error));
             return;
         }
         read.step = Step::Fetching;
@@ -363,133 +389,70 @@ impl SliceStore {
                 missing &= !(1 << change.block);
             }
         }
-        if missing != 0 {
-            let page = slot / SLOTS_PER_PAGE as u32;
-            let frame = self.want_page(env, page);
-            let Some(page) = frame.and_then(|frame| self.cache.frame(frame)) else {
-                let awaited = self.cache.find(page).map_or(Awaited::Frame, Awaited::Page);
-                return Resolved::NotBefore(awaited);
-            };
-            let record = Slot::of(page, slot as usize % SLOTS_PER_PAGE);
-            while missing != 0 {
-                let block = missing.trailing_zeros() as usize;
-                missing &= missing - 1;
-                found.put(wanted, block, record.block(block));
-            }
+        if missing == 0 {
+            return Resolved::Known;
+        }
+        let (page, record) = page_of(slot);
+        self.maps.touch(page);
+        let Some(record) = self.maps.get(page).map(|map| map.record(record)) else {
+            let loads = self.load_page(env, page).is_ok();
+            return if loads { Resolved::NotBefore(Awaited::Page(page)) } else { Resolved::NoBuffer };
+        };
+        self.counters.page_hits += 1;
+        if missing.is_power_of_two() {
+            let block = missing.trailing_zeros() as usize;
+            found.put(wanted, block, record.block(block));
+        } else {
+            let stored = record.blocks().into_iter().enumerate();
+            stored
+                .filter(|(block, _)| missing >> block & 1 == 1)
+                .for_each(|(block, at)| found.put(wanted, block, at));
         }
         Resolved::Known
     }
 
-    /// Submits the device reads of a resolved read: one per run of adjacent addresses.
+    /// Gives a resolved read its buffer and its parts; `submit_parts` follows.
     fn fetch(&mut self, env: &mut dyn Env, id: u32) {
         let Some(read) = self.reads.table.get_mut(id as usize) else { return };
-        let count = usize::from(read.found.count);
-        let (first, addr) =
-            (run_at(read.found.blocks(), 0), read.found.blocks().first().map_or(0, |b| b.addr));
+        let blocks = read.found.blocks();
         read.data = None;
-        read.outstanding = 0;
-        if count == 0 {
-            self.finish_read(id, Ok(()));
-            return;
-        }
-        let Some(mut data) = Self::buffer(env, count * BLOCK_BYTES) else {
-            self.finish_read(id, Err(StoreError::Busy));
-            return;
-        };
-        if first == count && addr != 0 {
-            if let Some(read) = self.reads.table.get_mut(id as usize) {
-                read.outstanding = 1;
-            }
-            let op = DiskOp::Read { offset: self.byte_of(addr), buf: data };
-            self.submit(env, OpKind::Part { read: id, at: 0, n: count as u8, whole: true }, op);
-            return;
-        }
-        let mut parts = 0u8;
-        let mut at = 0;
-        while at < count {
-            let Some(blocks) = self.reads.table.get(id as usize).map(|read| read.found.blocks()) else {
-                return;
+        if !blocks.is_empty() {
+            let Some(mut data) = Self::buffer(env, blocks.len() * BLOCK_BYTES) else {
+                return self.finish_read(env, id, Err(StoreError::Busy));
             };
-            let n = run_at(blocks, at);
-            let addr = blocks.get(at).map_or(0, |b| b.addr);
-            if addr == 0 {
-                if let Some(to) =
-                    data.as_mut_slice().and_then(|d| d.get_mut(at * BLOCK_BYTES..(at + n) * BLOCK_BYTES))
-                {
-                    to.fill(0);
-                }
-            } else if let Some(buf) = Self::buffer(env, n * BLOCK_BYTES) {
-                parts += 1;
-                let op = DiskOp::Read { offset: self.byte_of(addr), buf };
-                self.submit(env, OpKind::Part { read: id, at: at as u8, n: n as u8, whole: false }, op);
-            } else if let Some(read) = self.reads.table.get_mut(id as usize) {
-                read.failed = Some(StoreError::Busy);
-            }
-            at += n;
+            read.outstanding = self.fetches.add(id, blocks, &mut data);
+            read.data = Some(data);
         }
-        let Some(read) = self.reads.table.get_mut(id as usize) else { return };
-        read.data = Some(data);
-        read.outstanding = parts;
-        if parts == 0 {
-            let result = read.failed.map_or(Ok(()), Err);
-            self.finish_read(id, result);
+        if read.outstanding == 0 {
+            self.finish_read(env, id, Ok(()));
         }
-    }
-
-    /// The ticket of the read that a device operation is a part of, when that one is the next to be handled soon; what
-    /// it needs is asked of memory.
-    #[inline]
-    pub fn coming(&self, token: Token) -> Option<u64> {
-        let OpKind::Part { read, .. } = self.op_kind(token)? else { return None };
-        let read = self.reads.table.get(read as usize)?;
-        prefetch(&*read.found);
-        Some(read.ticket)
     }
 
     /// A part of a read has ended.
-    #[allow(clippy::too_many_arguments)]
-    pub(crate) fn part_read(
-        &mut self,
-        env: &mut dyn Env,
-        id: u32,
-        at: usize,
-        n: usize,
-        whole: bool,
-        buf: IoBuf,
-        result: Result<(), DiskError>,
-    ) {
-        let verify = !self.bug(Bug::SkipReadChecksum);
+    pub(crate) fn part_read(&mut self, env: &mut dyn Env, id: u32, result: Result<(), DiskError>) {
+        let (skips, trusts) = (self.bug(Bug::SkipReadChecksum), self.bug(Bug::MoveTrustsBytes));
         let Some(read) = self.reads.table.get_mut(id as usize) else { return };
         if result.is_err() {
             read.failed = Some(StoreError::Io);
-        } else {
-            let expected = read.found.blocks().iter().skip(at).take(n);
-            let blocks = buf.as_slice().chunks(BLOCK_BYTES).zip(expected);
-            for (_, bad) in blocks.filter(|(b, e)| block_crc(b) != e.crc && verify) {
-                let lost = bad.crc == LOST_BLOCK_CRC && read.suspect != Some(StoreError::Corrupt);
-                read.suspect = Some(if lost { StoreError::Lost } else { StoreError::Corrupt });
-            }
-            if whole {
-                read.data = Some(buf);
-            } else if let Some(to) = read
-                .data
-                .as_mut()
-                .and_then(IoBuf::as_mut_slice)
-                .and_then(|d| d.get_mut(at * BLOCK_BYTES..(at + n) * BLOCK_BYTES))
-            {
-                to.copy_from_slice(buf.as_slice().get(..n * BLOCK_BYTES).unwrap_or(&[]));
-            }
         }
         read.outstanding = read.outstanding.saturating_sub(1);
         if read.outstanding > 0 {
             return;
         }
         if let Some(error) = read.failed {
-            self.finish_read(id, Err(error));
-        } else if read.suspect.is_none() {
-            self.finish_read(id, Ok(()));
+            return self.finish_read(env, id, Err(error));
+        }
+        let verify = !(skips || trusts && read.kind == Kind::Move);
+        let bytes = read.data.as_ref().map(IoBuf::as_slice).unwrap_or_default();
+        let blocks = bytes.chunks(BLOCK_BYTES).zip(read.found.blocks());
+        for (_, bad) in blocks.filter(|(b, e)| e.addr != 0 && block_crc(b) != e.crc && verify) {
+            let lost = bad.crc == LOST_BLOCK_CRC && read.suspect != Some(StoreError::Corrupt);
+            read.suspect = Some(if lost { StoreError::Lost } else { StoreError::Corrupt });
+        }
+        if read.suspect.is_none() {
+            self.finish_read(env, id, Ok(()));
         } else if read.retries >= RETRIES_MAX {
-            self.finish_read(id, Err(StoreError::Corrupt));
+            self.finish_read(env, id, Err(StoreError::Corrupt));
         } else {
             read.retries += 1;
             read.resolved = ResolvedAt::Later;
@@ -501,54 +464,55 @@ impl SliceStore {
     /// Every read in progress ends here and now, whatever the device still does.
     pub(crate) fn fail_reads(&mut self, why: StoreError) {
         self.reads.forget_parked();
+        self.fetches.forget();
         self.reads.fresh.clear();
         self.reads.located = 0;
         for id in 0..self.reads.table.len() as u32 {
             if self.reads.table.get(id as usize).is_some_and(|read| read.step != Step::Idle) {
-                self.finish_read(id, Err(why));
+                self.end_read(id, Err(why));
             }
         }
     }
 
-    fn finish_read(&mut self, id: u32, result: Result<(), StoreError>) {
+    #[inline]
+    fn finish_read(&mut self, env: &mut dyn Env, id: u32, result: Result<(), StoreError>) {
+        let is_move = |read: &&mut Read| read.kind == Kind::Move && result.is_ok();
+        let Some(read) = self.reads.table.get_mut(id as usize).filter(is_move) else {
+            return self.end_read(id, result);
+        };
+        let (ticket, data, Found { written, count, blocks, .. }) =
+            (read.ticket, read.data.take(), *read.found);
+        read.step = Step::Idle;
+        self.reads.free.push(id);
+        self.move_read(env, ticket as usize, written, blocks.get(..count.into()).unwrap_or_default(), data);
+    }
+
+    fn end_read(&mut self, id: u32, result: Result<(), StoreError>) {
         let Some(read) = self.reads.table.get_mut(id as usize) else { return };
-        let (ticket, whole) = (read.ticket, read.whole);
-        let data = read.data.take();
+        let (ticket, data) = (read.ticket, read.data.take());
         let crcs: BlockCrcs = read
             .found
             .blocks()
             .iter()
             .map(|block| if block.addr == 0 { ZERO_BLOCK_CRC } else { block.crc })
             .collect();
-        let (presence, resolved) = (read.found.presence, read.resolved);
+        let (presence, mask, resolved) = (read.found.presence, read.found.written, read.resolved);
         read.step = Step::Idle;
-        let mask = read.found.written;
         self.reads.free.push(id);
-        let event = if whole {
-            let result = result.map(|()| ObjectData { presence, mask, data, crcs });
-            StoreEvent::Object { ticket, result }
-        } else {
-            let result = match (result, data) {
-                (Ok(()), Some(data)) => Ok(ReadData { data, crcs, presence, resolved }),
-                (Ok(()), None) => Err(StoreError::Busy),
-                (Err(error), _) => Err(error),
-            };
-            StoreEvent::Read { ticket, result }
+        let event = match read.kind {
+            Kind::Move => return self.end_move(ticket as usize),
+            Kind::Object => StoreEvent::Object {
+                ticket,
+                result: result.map(|()| ObjectData { presence, mask, data, crcs }),
+            },
+            Kind::Range => {
+                let data = result.and_then(|()| data.ok_or(StoreError::Busy));
+                StoreEvent::Read {
+                    ticket,
+                    result: data.map(|data| ReadData { data, crcs, presence, resolved }),
+                }
+            }
         };
         self.events.push_back(event);
     }
-}
-
-/// Blocks from `at` on that lie side by side on the device, or are all unwritten.
-fn run_at(blocks: &[BlockRef], at: usize) -> usize {
-    let Some(first) = blocks.get(at) else { return 1 };
-    let mut n = 1;
-    while let Some(block) = blocks.get(at + n) {
-        let adjacent = if first.addr == 0 { block.addr == 0 } else { block.addr == first.addr + n as u64 };
-        if !adjacent {
-            break;
-        }
-        n += 1;
-    }
-    n
 }

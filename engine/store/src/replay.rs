@@ -106,7 +106,7 @@ impl SliceStore {
         Ok(())
     }
 
-    /// Lays a record into the overlay. What the object was before is not known yet: `process_slot` puts the
+    /// Lays a record into the overlay. What the object was before is not known yet: `open_page` puts the
     /// page beneath it later.
     fn replay(&mut self, record: &Record, number: u64, addr: u64) -> Result<(), OpenError> {
         let damaged = Err(OpenError::Damaged { block: addr });
@@ -137,7 +137,8 @@ impl SliceStore {
             RecordKind::Delete => (SlotState::Tombstone, u32::MAX),
             RecordKind::Purge => (SlotState::Free, u32::MAX),
         };
-        let head = self.active.touch(slot, state, record.version, number, number, 0);
+        // No checkpoint is under way that would ask what it was before.
+        let head = self.active.touch(&record.as_ref(), Presence::Absent, number, number, 0);
         let mut lay = |block: usize, to: BlockRef| {
             if self.active.replace(head, block, to).is_none() {
                 self.active.add(head, block, to, true);

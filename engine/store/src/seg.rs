@@ -1,7 +1,7 @@
-//! A growable array in chunks: growing copies nothing and wastes at most one chunk.
+//! A growable array in chunks: growing copies nothing and wastes at most one chunk. `Places` is one whose elements come and go.
 
 /// Elements in a chunk: 128 KiB of 32-byte elements, small against any slice's memory.
-pub(crate) const CHUNK: usize = 4096;
+const CHUNK: usize = 4096;
 
 /// The array. Indices are `u32`-sized by convention of its users.
 pub(crate) struct Seg<T> {
@@ -77,14 +77,14 @@ impl<T: Copy + Default> Seg<T> {
     }
 
     /// Frees the chunk that holds `at`. Its elements do not exist until `restore`.
-    pub(crate) fn release(&mut self, at: usize) {
+    fn release(&mut self, at: usize) {
         if let Some(chunk) = self.chunks.get_mut(at / CHUNK) {
             *chunk = Box::default();
         }
     }
 
     /// Allocates the chunk that holds `at` again, if it was released.
-    pub(crate) fn restore(&mut self, at: usize) {
+    fn restore(&mut self, at: usize) {
         if let Some(chunk) = self.chunks.get_mut(at / CHUNK).filter(|chunk| chunk.is_empty()) {
             *chunk = vec![T::default(); CHUNK].into_boxed_slice();
         }
@@ -99,5 +99,79 @@ impl<T: Copy + Default> Seg<T> {
     pub(crate) fn bytes(&self) -> usize {
         let elements: usize = self.chunks.iter().map(|chunk| chunk.len()).sum();
         elements * size_of::<T>() + self.chunks.capacity() * size_of::<Box<[T]>>()
+    }
+}
+
+/// An array whose elements are taken and given back. The lowest free one is taken first, and a chunk of free ones takes no memory.
+pub(crate) struct Places<T> {
+    elements: Seg<T>,
+    /// The free ones, one bit each.
+    free: Vec<u64>,
+    /// No word before this one has a free one.
+    first: usize,
+}
+
+impl<T: Copy + Default> Places<T> {
+    const WORDS_PER_CHUNK: usize = CHUNK / 64;
+
+    pub(crate) fn new() -> Self {
+        Self { elements: Seg::new(), free: Vec::new(), first: 0 }
+    }
+
+    /// Elements there are, free ones included.
+    #[inline]
+    pub(crate) fn len(&self) -> u32 {
+        self.elements.len() as u32
+    }
+
+    #[inline]
+    pub(crate) fn get(&self, at: u32) -> Option<&T> {
+        self.elements.get(at as usize)
+    }
+
+    #[inline]
+    pub(crate) fn get_mut(&mut self, at: u32) -> Option<&mut T> {
+        self.elements.get_mut(at as usize)
+    }
+
+    /// Grows to at least `len` elements. The new ones count as taken.
+    pub(crate) fn grow(&mut self, len: u32) {
+        self.elements.grow(len as usize);
+    }
+
+    /// Takes a free element, or a new one while there are fewer than `max`.
+    pub(crate) fn take(&mut self, max: u32) -> Option<u32> {
+        self.first += self.free.iter().skip(self.first).take_while(|word| **word == 0).count();
+        let Some(word) = self.free.get_mut(self.first) else {
+            return (self.len() < max).then(|| self.elements.push(T::default()) as u32);
+        };
+        let at = self.first * 64 + word.trailing_zeros() as usize;
+        *word &= *word - 1;
+        self.elements.restore(at);
+        Some(at as u32)
+    }
+
+    pub(crate) fn give(&mut self, place: u32) {
+        self.grow(place + 1);
+        let at = place as usize / 64;
+        self.free.resize(self.free.len().max(at + 1), 0);
+        self.first = self.first.min(at);
+        let Some(word) = self.free.get_mut(at) else { return };
+        *word |= 1 << (place % 64);
+        let is_free = |words: &[u64]| words.iter().all(|word| *word == u64::MAX);
+        if *word == u64::MAX
+            && self
+                .free
+                .chunks_exact(Self::WORDS_PER_CHUNK)
+                .nth(at / Self::WORDS_PER_CHUNK)
+                .is_some_and(is_free)
+        {
+            self.elements.release(place as usize);
+        }
+    }
+
+    /// Bytes allocated.
+    pub(crate) fn bytes(&self) -> usize {
+        self.elements.bytes() + self.free.capacity() * size_of::<u64>()
     }
 }

@@ -6,17 +6,21 @@ use reactor::{DiskError, DiskIndex, DiskOp, Env, IoBuf, Mono, Token};
 use wire::{BLOCK_BYTES, ObjectId};
 
 use crate::alloc::Bitmap;
-use crate::cache::{Cache, Lookup, PageTable};
 use crate::checkpoint::Checkpoint;
 use crate::discard::Discards;
+use crate::fetch::Fetches;
 use crate::groups::Groups;
 use crate::index::Index;
+use crate::maps::Maps;
+use crate::memory::PageCheck;
+use crate::moves::Moves;
 use crate::open::Opening;
 use crate::overlay::Overlay;
 use crate::planted::Bug;
 use crate::read::Reads;
 use crate::stacks::Stacks;
 use crate::superblock::SliceSuper;
+use crate::table::PageTable;
 use crate::types::*;
 use crate::write::Log;
 
@@ -30,10 +34,16 @@ pub(crate) enum OpKind {
     Idle,
     /// A part of a commit.
     Commit { number: u64, first: bool },
-    /// A part of a read: blocks `at .. at + n` of its output.
-    Part { read: u32, at: u8, n: u8, whole: bool },
-    /// A page into a frame.
-    Page { frame: u32 },
+    /// All of a read.
+    Read { read: u32 },
+    /// Parts of reads (`fetch`).
+    Parts { joined: u32 },
+    /// A page whose map is wanted.
+    Page { page: u32 },
+    /// A page that is checked.
+    PageCheck,
+    /// Blocks of a move, at their new place.
+    Move { id: u8 },
     /// A write of a checkpoint's pages or nodes, or the read that stands in for it when a batch has none.
     Checkpoint,
     /// The flush before a superblock.
@@ -68,6 +78,8 @@ pub(crate) struct Counters {
     pub(crate) device_writes: u64,
     pub(crate) device_reads: u64,
     pub(crate) read_bytes: u64,
+    pub(crate) page_hits: u64,
+    pub(crate) page_misses: u64,
     pub(crate) corrupt: u64,
     pub(crate) discarded_bytes: u64,
     pub(crate) device_ops: u64,
@@ -108,9 +120,12 @@ pub struct SliceStore {
     pub(crate) active: Overlay,
     pub(crate) frozen: Overlay,
     pub(crate) table: PageTable,
-    pub(crate) cache: Cache,
+    pub(crate) maps: Maps,
+    pub(crate) page_check: PageCheck,
     pub(crate) log: Log,
     pub(crate) reads: Reads,
+    pub(crate) fetches: Fetches,
+    pub(crate) moves: Moves,
     pub(crate) checkpoint: Checkpoint,
     pub(crate) discards: Discards,
     pub(crate) opening: Option<Box<Opening>>,
@@ -170,9 +185,12 @@ impl SliceStore {
             active: Overlay::new(),
             frozen: Overlay::new(),
             table: PageTable::new(),
-            cache: Cache::new(options.page_cache_bytes),
+            maps: Maps::new(blocks),
+            page_check: PageCheck::default(),
             log: Log::new(),
             reads: Reads::new(),
+            fetches: Fetches::default(),
+            moves: Moves::default(),
             checkpoint: Checkpoint::new(),
             discards: Discards::default(),
             opening: None,
@@ -230,10 +248,19 @@ impl SliceStore {
             (OpKind::Commit { number, first }, DiskOp::Write { bufs, .. }) => {
                 self.commit_written(number, first, bufs, result);
             }
-            (OpKind::Part { read, at, n, whole }, DiskOp::Read { buf, .. }) => {
-                self.part_read(env, read, usize::from(at), usize::from(n), whole, buf, result);
+            (OpKind::Read { read }, DiskOp::Read { buf, .. }) => {
+                self.reads.data(read).map(|data| data.insert(buf));
+                self.part_read(env, read, result);
             }
-            (OpKind::Page { frame }, DiskOp::Read { buf, .. }) => self.page_read(env, frame, buf, result),
+            (OpKind::Parts { joined }, DiskOp::ReadParts { bufs, .. }) => {
+                self.parts_read(env, joined, bufs, result)
+            }
+            (OpKind::Page { page }, DiskOp::Read { buf, .. }) => self.page_read(env, page, &buf, result),
+            (OpKind::PageCheck, DiskOp::Read { buf, .. }) => self.page_checked(&buf, result),
+            (OpKind::Move { id }, DiskOp::Write { bufs, .. }) => {
+                self.recycle(bufs);
+                self.move_written(env, id.into(), result);
+            }
             (OpKind::Checkpoint, DiskOp::Write { bufs, .. }) => {
                 self.recycle(bufs);
                 self.checkpoint_written(result);
@@ -278,7 +305,7 @@ impl SliceStore {
         !self.ops.backlog.is_empty()
     }
 
-    /// Ends the store: what is queued becomes durable, then everything is checkpointed, then
+    /// Ends the store: what is queued becomes durable, then everything is checkpointed unless that would take seconds, then
     /// `StoreEvent::Closed`. New operations are refused from now on.
     pub fn close(&mut self, env: &mut dyn Env) {
         match self.life {
@@ -299,9 +326,9 @@ impl SliceStore {
     fn finish_closing(&mut self) {
         if self.life == Life::Closing
             && self.log.is_idle()
-            && self.checkpoint.is_idle()
+            && self.checkpoints_are_over()
             && self.discards.is_idle()
-            && self.active.is_empty()
+            && self.moves_under_way() == 0
             && self.reads.in_progress() == 0
         {
             self.life = Life::Closed;
@@ -382,8 +409,8 @@ impl SliceStore {
             device_writes: self.counters.device_writes,
             device_reads: self.counters.device_reads,
             read_bytes: self.counters.read_bytes,
-            page_hits: self.cache.hits,
-            page_misses: self.cache.misses,
+            page_hits: self.counters.page_hits,
+            page_misses: self.counters.page_misses,
             in_flight: (self.ops.under_way() + self.ops.backlog.len()) as u64,
             device_ops: self.counters.device_ops,
             device_wait_ns: self.counters.device_wait_ns,
@@ -391,13 +418,14 @@ impl SliceStore {
             reads: self.reads.in_progress() as u64,
             corrupt: self.counters.corrupt,
             discarded_bytes: self.counters.discarded_bytes,
-            index_bytes: (self.index.bytes()
-                + self.groups.bytes()
-                + self.stacks.bytes()
-                + self.space.bytes()
-                + self.table.bytes()) as u64,
-            overlay_bytes: (self.active.bytes() + self.frozen.bytes()) as u64,
-            cache_bytes: self.cache.bytes() as u64,
+            index_bytes: self.index_bytes() as u64,
+            overlay_bytes: self.overlay_bytes() as u64,
+            map_bytes: self.maps.bytes() as u64,
+            all_maps_bytes: self.maps.wanted() as u64,
+            ordered_blocks: self.moves.ordered_blocks,
+            ordered_pieces: self.moves.ordered_pieces,
+            scattered_objects: self.moves.waiting(),
+            moved_bytes: self.moves.moved_blocks * block,
             log_blocks: (self.active.log_blocks.len() + self.frozen.log_blocks.len()) as u64,
         }
     }
@@ -457,6 +485,10 @@ impl SliceStore {
             DiskOp::Read { buf, .. } => {
                 self.counters.device_reads += 1;
                 self.counters.read_bytes += buf.len() as u64;
+            }
+            DiskOp::ReadParts { bufs, .. } => {
+                self.counters.device_reads += 1;
+                self.counters.read_bytes += bufs.iter().map(|b| b.len() as u64).sum::<u64>();
             }
             _ => {}
         }
@@ -548,37 +580,5 @@ impl SliceStore {
         if closing {
             self.events.push_back(StoreEvent::Closed(Err(why)));
         }
-    }
-
-    /// Asks for a page; `Some(frame)` when it is there, else a read is under way or frames are short.
-    pub(crate) fn want_page(&mut self, env: &mut dyn Env, page: u32) -> Option<u32> {
-        match self.cache.lookup(page) {
-            Lookup::Ready(frame) => Some(frame),
-            Lookup::Loading | Lookup::Full => None,
-            Lookup::Load(frame, buf) => {
-                let at = self.table.get(page);
-                let op = DiskOp::Read { offset: self.byte_of(at.addr), buf };
-                self.submit(env, OpKind::Page { frame }, op);
-                None
-            }
-        }
-    }
-
-    fn page_read(&mut self, env: &mut dyn Env, frame: u32, buf: IoBuf, result: Result<(), DiskError>) {
-        let page = self.cache.page_of(frame);
-        let at = self.table.get(page);
-        let error = if result.is_err() {
-            Some(StoreError::Io)
-        } else if crate::page::check_page(buf.as_slice(), self.geometry.slice, page, at.crc).is_err() {
-            Some(StoreError::Corrupt)
-        } else {
-            None
-        };
-        self.cache.loaded(frame, Some(buf), error.is_none());
-        if let Some(error) = error {
-            self.counters.corrupt += u64::from(error == StoreError::Corrupt);
-            self.checkpoint_page_failed(page, error);
-        }
-        self.resume_page(env, frame, error);
     }
 }

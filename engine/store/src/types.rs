@@ -47,6 +47,9 @@ pub const COMMITS_IN_FLIGHT_MAX: usize = 8;
 /// Commits closed and waiting for submission; beyond it `StoreError::Busy`.
 pub const COMMITS_SEALED_MAX: usize = 64;
 
+/// Moves of blocks under way in one store: a megabyte.
+pub const MOVES_MAX: usize = 8;
+
 /// Smallest slice: below 16 MiB the reserve would leave nothing to use.
 pub const SLICE_BYTES_MIN: u64 = 16 << 20;
 
@@ -55,10 +58,10 @@ pub const SLICE_BYTES_MIN: u64 = 16 << 20;
 pub struct StoreOptions {
     /// When set, a slice of another cluster is refused.
     pub cluster: Option<ClusterId>,
-    /// Bytes of object pages kept in memory.
-    pub page_cache_bytes: usize,
-    /// Objects changed since the last checkpoint that start the next one at the latest. More means fewer
-    /// page writes per client write on a large working set, and about 60 bytes of memory each.
+    /// Bytes of memory for index, changes and block maps. The first two take what they need.
+    pub memory_bytes: usize,
+    /// Objects changed since the last checkpoint that start the next one, about 70 bytes of memory each. On a large slice
+    /// more may gather, as far as `memory_bytes` allows.
     pub dirty_objects_max: u32,
     /// Changes remembered as hints for comparing copies (`groups`), 8 bytes each.
     pub history_changes: usize,
@@ -77,7 +80,7 @@ impl Default for StoreOptions {
     fn default() -> Self {
         Self {
             cluster: None,
-            page_cache_bytes: 16 << 20,
+            memory_bytes: 1 << 30,
             dirty_objects_max: 65_536,
             history_changes: crate::groups::HISTORY_CHANGES,
             discard: true,
@@ -348,7 +351,7 @@ pub struct StoreStats {
     pub device_reads: u64,
     /// Bytes asked from the device.
     pub read_bytes: u64,
-    /// Pages found in memory.
+    /// Block maps found in memory.
     pub page_hits: u64,
     /// Pages that had to be read.
     pub page_misses: u64,
@@ -370,8 +373,18 @@ pub struct StoreStats {
     pub index_bytes: u64,
     /// Bytes of memory for changes not yet checkpointed.
     pub overlay_bytes: u64,
-    /// Bytes of memory of the page cache.
-    pub cache_bytes: u64,
+    /// Bytes of memory for block maps, and what they may take when all are there.
+    pub map_bytes: u64,
+    /// See `map_bytes`.
+    pub all_maps_bytes: u64,
+    /// Blocks of data that were read in order.
+    pub ordered_blocks: u64,
+    /// The runs that those lay in.
+    pub ordered_pieces: u64,
+    /// Objects that wait to be written again in order.
+    pub scattered_objects: u64,
+    /// Bytes of data that were moved within the slice.
+    pub moved_bytes: u64,
     /// Log blocks a replay would read.
     pub log_blocks: u64,
 }

@@ -17,7 +17,7 @@ use wire::{BLOCK_BYTES, BlockCrcs, Layer, OBJECT_BLOCKS, ObjectId, Version, bloc
 
 use crate::alloc::Run;
 use crate::commit::{CommitHeader, HEADER, RECORD_BYTES_MAX, RecordKind, RecordRef, Runs};
-use crate::page::{BlockRef, SLOTS_PER_PAGE, Slot, SlotState, WHITEOUT};
+use crate::page::{BlockRef, SLOTS_PER_PAGE, SlotState, WHITEOUT};
 use crate::planted::Bug;
 use crate::since::Touched;
 use crate::store::{Life, OpKind, SliceStore};
@@ -25,8 +25,6 @@ use crate::types::*;
 
 /// Data blocks in one commit: with its block, one vectored write of at most `IOV_MAX` buffers.
 const COMMIT_DATA_BLOCKS_MAX: usize = IOV_MAX - 1;
-/// Blocks taken from free space at a time for commits and their data to lie side by side: 4 MiB.
-const EXTENT_BLOCKS: u64 = 1024;
 /// A remainder that a commit like the last one does not fit in is given back when a commit closes, so that a
 /// lone write stays one device write. No more is asked than a commit with one object takes: where free space
 /// is in short runs, looking for a longer one each time costs more than writing in two pieces now and then.
@@ -335,11 +333,14 @@ impl SliceStore {
         let mut runs = self.runs.take().unwrap_or_default();
         runs.clear();
         let placed = match whiteouts {
-            0 => self.place_data(m.data, &mut runs),
-            _ => self.place_sparse(&m, whiteouts, &mut runs),
+            0 => self.place_data(slot, m.mask.trailing_zeros() as usize, m.data, &mut runs),
+            _ => self.place_sparse(slot, &m, whiteouts, &mut runs),
         };
         if placed.is_ok() {
-            self.note(&m, slot, [written, had], &runs);
+            let Mutation { kind, object, version, mask, .. } = m;
+            let record =
+                RecordRef { kind, slot, object, version, mask, crcs: m.crcs.as_slice(), runs: &runs };
+            self.note(&record, Some(m.ticket), before, [written, had]);
             self.counters.written_data_bytes += (data_blocks * BLOCK_BYTES) as u64;
             let has = self.index.mask(slot) & (had & !m.mask | brings);
             if layered {
@@ -355,23 +356,41 @@ impl SliceStore {
         placed
     }
 
-    /// Writes a mutation's record, and changes index and overlay.
-    fn note(&mut self, m: &Mutation<'_>, slot: u32, had: [u32; 2], runs: &Runs) {
-        let Mutation { kind, object, version, mask, .. } = *m;
-        let record = RecordRef { kind, slot, object, version, mask, crcs: m.crcs.as_slice(), runs };
+    /// Logs that blocks of an object lie elsewhere now, where they are durable already (`moves`). It gets none of the reserve.
+    pub(crate) fn log_moved(
+        &mut self,
+        env: &mut dyn Env,
+        slot: u32,
+        mask: u32,
+        crcs: &BlockCrcs,
+        runs: &Runs,
+    ) -> Result<(), StoreError> {
+        self.state()?;
+        self.start_fresh(env);
+        self.admit(Need::Grow, 0)?;
+        self.make_room(env, 0)?;
+        let before = self.index.presence(slot);
+        let (Some(object), Presence::Live(version)) = (self.index.object(slot), before) else {
+            return Err(StoreError::Invalid);
+        };
+        let record =
+            RecordRef { kind: RecordKind::Write, slot, object, version, mask, crcs: crcs.as_slice(), runs };
+        self.note(&record, None, before, [self.index.mask(slot), self.data_mask(object)]);
+        self.log.last_data = self.log.next_number - 1;
+        Ok(())
+    }
+
+    /// Writes a record, and changes index and overlay as it says. `had` are the blocks written before, `data` those without
+    /// whiteouts. A move has no ticket, and no read waits for it.
+    fn note(&mut self, record: &RecordRef<'_>, ticket: Option<u64>, before: Presence, [had, data]: [u32; 2]) {
         if let Some(commit) = self.log.building.as_mut()
             && let Some(block) = commit.pieces.first_mut().and_then(|p| p.bufs.first_mut())
             && let Some(block) = block.as_mut_slice()
         {
             commit.used += record.encode(block, HEADER + commit.used);
             commit.records += 1;
-            commit.tickets.push(m.ticket);
+            commit.tickets.extend(ticket);
         }
-        self.apply(&record, had);
-    }
-
-    /// Changes index and overlay as a record says. `had` are the blocks written before, `data` those without whiteouts.
-    fn apply(&mut self, record: &RecordRef<'_>, [had, data]: [u32; 2]) {
         let commit = self.log.next_number - 1;
         let (state, mask) = match record.kind {
             RecordKind::Write => (SlotState::Live, had | record.mask),
@@ -381,10 +400,10 @@ impl SliceStore {
             RecordKind::Purge => (SlotState::Free, 0),
         };
         let gone = had & !mask;
-        let changed = gone | if record.kind.has_data() { record.mask } else { 0 };
+        let changed = gone | if record.kind.has_data() && ticket.is_some() { record.mask } else { 0 };
         let slot = record.slot;
         let durable = self.log.durable;
-        let head = self.active.touch(slot, state, record.version, commit, durable, changed);
+        let head = self.active.touch(record, before, commit, durable, changed);
         let target = Target { head, slot, had: data };
         record.each_block(|block, addr, crc| self.change_block(target, block, BlockRef { addr, crc }));
         let mut bits = gone;
@@ -408,17 +427,12 @@ impl SliceStore {
         let before = match self.active.replace(head, block, to) {
             Some(before) => before.addr,
             None => {
-                let (before, settled) = if had >> block & 1 == 0 {
-                    (0, true)
-                } else if let Some(frozen) = self.frozen.block(slot, block) {
-                    (frozen.to.addr, true)
-                } else if let Some(page) = self.cache.peek(slot / SLOTS_PER_PAGE as u32) {
-                    (Slot::of(page, slot as usize % SLOTS_PER_PAGE).block(block).addr, true)
-                } else {
-                    (0, false)
+                let beneath = match had >> block & 1 {
+                    0 => Some(0),
+                    _ => self.block_beneath(slot, block).map(|before| before.addr),
                 };
-                self.active.add(head, block, to, settled);
-                before
+                self.active.add(head, block, to, beneath.is_some());
+                beneath.unwrap_or(0)
             }
         };
         if before <= WHITEOUT {
@@ -466,9 +480,9 @@ impl SliceStore {
         }
     }
 
-    /// Blocks that commits, or the drive, will free without any further mutation.
+    /// Blocks that commits, moves or the drive will free without any further mutation.
     pub(crate) fn soon_free(&self) -> u64 {
-        self.log.recyclable() + self.discards.blocks()
+        self.log.recyclable() + self.discards.blocks() + self.moves.taken()
     }
 
     /// The same with those that a checkpoint will free.
@@ -527,8 +541,7 @@ impl SliceStore {
     /// the old one back; `false` when nothing better was found.
     fn new_extent(&mut self, least: u64) -> bool {
         let old = self.log.head;
-        let want = EXTENT_BLOCKS.min(self.space.free_blocks() / 32).max(least);
-        let Some(found) = self.space.take(want) else { return false };
+        let Some(found) = self.take_extent(least) else { return false };
         if found.len < least && found.len <= old.len {
             self.space.release_run(found);
             return false;
@@ -538,8 +551,14 @@ impl SliceStore {
         true
     }
 
-    /// Gives blocks to the data, listed in `runs`, and adds it to the commit being built.
-    fn place_data(&mut self, data: &[IoBuf], runs: &mut Runs) -> Result<(), StoreError> {
+    /// Gives blocks to data that begins at `block` of an object, listed in `runs`, and adds it to the commit being built.
+    fn place_data(
+        &mut self,
+        slot: u32,
+        block: usize,
+        data: &[IoBuf],
+        runs: &mut Runs,
+    ) -> Result<(), StoreError> {
         let total = data.iter().map(|b| b.len() / BLOCK_BYTES).sum::<usize>() as u64;
         if total == 0 {
             return Ok(());
@@ -551,51 +570,55 @@ impl SliceStore {
             self.add_piece(block, 1, buf.clone());
             return Ok(());
         }
-        if self.log.head.len < total {
+        let (scarce, mut left, mut place) = (self.long_runs_are_scarce(), total, Run::default());
+        if !scarce && self.log.head.len < total {
             self.new_extent(total);
         }
-        let mut data = data.iter();
-        let mut rest: Option<IoBuf> = None;
-        let mut left = total;
-        while left > 0 {
-            if self.log.head.len == 0 && !self.new_extent(1) {
-                // `admit` keeps free blocks; reaching this means that the accounting is wrong.
-                self.fail(StoreError::NoSpace);
-                return Err(StoreError::NoSpace);
+        for buf in data {
+            let mut at = 0;
+            while at < buf.len() {
+                if place.len == 0 {
+                    let apart = scarce.then(|| self.take_apart(slot, block + (total - left) as usize, left));
+                    place = apart.flatten().map_or_else(|| self.take_head(left), Ok)?;
+                }
+                let n = place.len.min(((buf.len() - at) / BLOCK_BYTES) as u64);
+                self.add_piece(place.start, n, buf.slice(at, n as usize * BLOCK_BYTES));
+                runs.push(place.start, n as u8);
+                place = Run { start: place.start + n, len: place.len - n };
+                (at, left) = (at + n as usize * BLOCK_BYTES, left - n);
             }
-            let buf = match rest.take() {
-                Some(buf) => buf,
-                None => match data.next() {
-                    Some(buf) => buf.clone(),
-                    None => break,
-                },
-            };
-            let blocks = (buf.len() / BLOCK_BYTES) as u64;
-            let n = blocks.min(self.log.head.len);
-            let addr = self.log.head.start;
-            self.log.head = Run { start: addr + n, len: self.log.head.len - n };
-            if n < blocks {
-                let cut = n as usize * BLOCK_BYTES;
-                rest = Some(buf.slice(cut, buf.len() - cut));
-                self.add_piece(addr, n, buf.slice(0, cut));
-            } else {
-                self.add_piece(addr, n, buf);
-            }
-            runs.push(addr, n as u8);
-            left -= n;
         }
         Ok(())
     }
 
+    /// Takes up to `want` blocks of the log's head.
+    fn take_head(&mut self, want: u64) -> Result<Run, StoreError> {
+        if self.log.head.len == 0 && !self.new_extent(1) {
+            // `admit` keeps free blocks; reaching this means that the accounting is wrong.
+            self.fail(StoreError::NoSpace);
+            return Err(StoreError::NoSpace);
+        }
+        let Run { start, len } = self.log.head;
+        let taken = len.min(want);
+        self.log.head = Run { start: start + taken, len: len - taken };
+        Ok(Run { start, len: taken })
+    }
+
     /// The same for data of which some blocks become whiteouts.
-    fn place_sparse(&mut self, m: &Mutation<'_>, whiteouts: u32, runs: &mut Runs) -> Result<(), StoreError> {
+    fn place_sparse(
+        &mut self,
+        slot: u32,
+        m: &Mutation<'_>,
+        whiteouts: u32,
+        runs: &mut Runs,
+    ) -> Result<(), StoreError> {
         let mut data = m
             .data
             .iter()
             .flat_map(|buf| (0..buf.len()).step_by(BLOCK_BYTES).map(|at| buf.slice(at, BLOCK_BYTES)));
         for block in wire::layers::blocks(m.mask) {
             match data.next().filter(|_| whiteouts >> block & 1 == 0) {
-                Some(bytes) => self.place_data(&[bytes], runs)?,
+                Some(bytes) => self.place_data(slot, block, &[bytes], runs)?,
                 None => runs.push(WHITEOUT, 1),
             }
         }
@@ -626,8 +649,12 @@ impl SliceStore {
     pub fn rest(&mut self) {
         self.checkpoint.unread.try_again();
         self.active.removal_rests += u32::from(self.active.has_removals);
+        self.name_last_commit();
+    }
+
+    pub(crate) fn name_last_commit(&mut self) {
         let room = self.available() > self.checkpoint_need() + self.reserve() / 4;
-        if self.life == Life::Running && self.log.is_idle() && self.log.last_data > self.log.named && room {
+        if self.is_running() && self.log.is_idle() && self.log.last_data > self.log.named && room {
             self.log.want_rest = true;
         }
     }
@@ -635,7 +662,11 @@ impl SliceStore {
     /// Closes the commit being built: from now on the next commit's place is fixed.
     pub(crate) fn seal_commit(&mut self) {
         let Some(mut commit) = self.log.building.take() else { return };
-        let least = (1 + commit.data_blocks as u64).min(EXTENT_LEFT_MAX);
+        let least = if self.long_runs_are_scarce() {
+            1
+        } else {
+            (1 + commit.data_blocks as u64).min(EXTENT_LEFT_MAX)
+        };
         if self.log.head.len < least && !self.new_extent(least) && self.log.head.len == 0 {
             self.log.building = Some(commit);
             self.fail(StoreError::NoSpace);

@@ -149,7 +149,7 @@ fn what_a_damaged_block_was_is_told_by_its_checksum() {
     assert_eq!(store.noted_crc(o, 1), Some(crcs.as_slice()[1]));
     assert_eq!(store.noted_crc(o, 2), None, "not written");
     close(&mut env, &mut store);
-    let mut store = open(&mut env, geometry);
+    let mut store = open_cold(&mut env, geometry);
     assert_eq!(store.noted_crc(o, 1), None, "not in memory");
     assert_eq!(read_now(&mut env, &mut store, o, 1, 1), Err(StoreError::Corrupt));
     assert_eq!(store.noted_crc(o, 1), Some(crcs.as_slice()[1]));
@@ -191,7 +191,7 @@ fn a_damaged_page_is_reported() {
         }
     }
     close(&mut env, &mut store);
-    let mut store = open(&mut env, geometry);
+    let mut store = open_cold(&mut env, geometry);
     // The page of the first objects: find it by its magic and number.
     let mut block = vec![0; B];
     for at in 0..(64u64 << 20) / B as u64 {

@@ -9,7 +9,7 @@ fn shape() -> Shape {
         objects: 30,
         steps: 400,
         kind: DiskKind::default(),
-        options: StoreOptions { dirty_objects_max: 64, page_cache_bytes: 0, ..StoreOptions::default() },
+        options: StoreOptions { dirty_objects_max: 64, memory_bytes: 0, ..StoreOptions::default() },
         disk_bytes: 24 << 20,
         cuts: 6,
         closes: true,
@@ -54,6 +54,12 @@ fn few_objects_and_long_runs() {
 #[test]
 fn many_objects_on_a_small_cache() {
     seeds(4000, 4, Shape { objects: 1500, steps: 6000, cuts: 2, disk_bytes: 64 << 20, ..shape() });
+}
+
+#[test]
+fn many_objects_with_all_maps_in_memory() {
+    let options = StoreOptions { dirty_objects_max: 64, ..StoreOptions::default() };
+    seeds(4500, 4, Shape { objects: 600, steps: 6000, cuts: 2, options, ..shape() });
 }
 
 #[test]

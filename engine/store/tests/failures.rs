@@ -56,7 +56,7 @@ fn reads_as(env: &mut TestEnv, store: &mut SliceStore, o: ObjectId, blocks: &Blo
 fn checksums_are_right_after_every_way_of_writing_at_every_alignment() {
     let mut env = TestEnv::new(256 << 20, DiskKind::default(), 5);
     let geometry = prepare(&mut env);
-    let options = StoreOptions { dirty_objects_max: 40, page_cache_bytes: 0, ..StoreOptions::default() };
+    let options = StoreOptions { dirty_objects_max: 40, memory_bytes: 0, ..StoreOptions::default() };
     let mut store = try_open(&mut env, geometry, options).unwrap().0;
     let mut all: BTreeMap<ObjectId, Blocks> = BTreeMap::new();
     let (mut counter, mut index) = (0, 0);
@@ -119,8 +119,7 @@ fn whichever_device_write_fails_the_slice_opens_again_with_everything_acknowledg
         for left in 0.. {
             let mut env = TestEnv::new(32 << 20, DiskKind::default(), left);
             let geometry = prepare(&mut env);
-            let options =
-                StoreOptions { dirty_objects_max: 8, page_cache_bytes: 0, ..StoreOptions::default() };
+            let options = StoreOptions { dirty_objects_max: 8, memory_bytes: 0, ..StoreOptions::default() };
             let mut store = try_open(&mut env, geometry, options).unwrap().0;
             env.writes_left = Some((left, error));
             // The last acknowledged value of each object, and one that may have made it.

@@ -50,7 +50,7 @@ fn memory_per_object_of_a_fully_written_slice() {
     let (whole, crcs) = data(&mut env, &[3; 32]);
     let mut objects = 0;
     loop {
-        let o = object(objects % 5, objects);
+        let o = object(objects / 32 % 5, objects);
         match store.write(&mut env, objects, o, version(1), 0, std::slice::from_ref(&whole), &crcs) {
             Ok(()) => objects += 1,
             Err(StoreError::NoSpace) => break,
@@ -70,17 +70,14 @@ fn memory_per_object_of_a_fully_written_slice() {
     let index = stats.index_bytes as f64 / objects as f64;
     let overlay = stats.overlay_bytes as f64 / objects as f64;
     println!("{objects} objects: {index:.1} bytes each for the index, {overlay:.1} for the overlay");
-    let per_tb = index * (1e12 / OBJECT_BYTES as f64) / 1e6;
-    println!("index: {per_tb:.0} MB per TB; page cache and overlay are bounded by options");
-    assert!(index <= 48.0, "{index:.1} bytes per object");
-    assert!(per_tb + (stats.overlay_bytes as f64 / 1e6) <= 400.0);
+    assert!(index <= 25.0, "{index:.1} bytes per object");
 }
 
 #[test]
 fn a_large_slice_opens_in_small_steps() {
     const OBJECTS: u64 = 200_000;
     // What one step may allocate: the index of two steps' pages, in whole chunks.
-    const STEP_BYTES: u64 = 2 << 20;
+    const STEP_BYTES: u64 = 768 << 10;
     let mut env = TestEnv::new(8 << 30, DiskKind { reorder: false, ..DiskKind::default() }, 1);
     let geometry = prepare(&mut env);
     let mut store = open(&mut env, geometry);

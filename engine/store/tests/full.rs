@@ -210,7 +210,7 @@ fn what_was_removed_counts_as_free_before_the_checkpoint_that_frees_it() {
     }
     // Now the pages name the blocks, and only a checkpoint can give them back.
     close(&mut f.env, &mut f.store);
-    f.store = open(&mut f.env, f.geometry);
+    f.store = open_cold(&mut f.env, f.geometry);
     let (full, data) = (f.store.space().0, 320 * BLOCK_BYTES as u64);
     assert!(full >= before + data, "{before} to {full} bytes");
     for i in 0..10 {
@@ -267,13 +267,14 @@ fn purged_objects_give_back_their_pages_and_their_memory() {
     make(&mut f);
     f.rest();
     let most = f.store.stats();
-    assert!(most.used_bytes > OBJECTS * 336 && most.index_bytes > OBJECTS * 36, "{most:?}");
+    assert!(most.used_bytes > OBJECTS * 336 && most.index_bytes > OBJECTS * 17, "{most:?}");
     purge(&mut f, 1);
     for _ in 0..2 {
         let left = f.store.stats();
         assert_eq!((left.objects, check_disk(&f.env).slices[0].pages), (1, 1));
         assert!(left.used_bytes <= before.used_bytes + 4 * BLOCK_BYTES as u64, "{left:?}");
-        assert!(left.index_bytes < most.index_bytes / 3, "{} of {}", left.index_bytes, most.index_bytes);
+        assert!(left.index_bytes < most.index_bytes / 2, "{} of {}", left.index_bytes, most.index_bytes);
+        assert!(left.map_bytes <= 3 << 17 && left.all_maps_bytes < 256, "{left:?}");
         f.env.power_cut();
         f.store = open(&mut f.env, f.geometry);
     }

@@ -13,5 +13,7 @@ mod figures;
 mod full;
 mod groups;
 mod large;
+mod memory;
+mod order;
 mod planted;
 mod unreadable;

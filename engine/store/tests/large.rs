@@ -18,7 +18,7 @@ fn slice_from(env: &mut TestEnv, first: u64) -> SliceGeometry {
 fn works_from(disk: u64, first: u64) {
     let mut env = TestEnv::new(disk, DiskKind::default(), first);
     let geometry = slice_from(&mut env, first);
-    let options = StoreOptions { dirty_objects_max: 100, page_cache_bytes: 0, ..StoreOptions::default() };
+    let options = StoreOptions { dirty_objects_max: 100, memory_bytes: 0, ..StoreOptions::default() };
     let (mut store, _) = try_open(&mut env, geometry, options).unwrap();
     for i in 0..600 {
         write_now(&mut env, &mut store, object(u64::MAX, u64::MAX - i), i + 1, 5, &[i + 1, i + 2]).unwrap();

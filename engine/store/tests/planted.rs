@@ -13,7 +13,7 @@ fn shape(bug: Option<Bug>, seed: u64) -> Shape {
         kind: DiskKind { atomic: 512, write_through: false, ..DiskKind::default() },
         options: StoreOptions {
             dirty_objects_max: 64,
-            page_cache_bytes: 0,
+            memory_bytes: 0,
             planted: bug,
             eager_reuse: true,
             ..StoreOptions::default()
@@ -37,7 +37,7 @@ fn every_planted_bug_is_noticed() {
     for bug in Bug::all() {
         // A read without its checksum shows only on a damaged disk, and a leak only where a page is not in memory: see
         // below.
-        if matches!(bug, Bug::SkipReadChecksum | Bug::LeakSuperseded) {
+        if matches!(bug, Bug::SkipReadChecksum | Bug::MoveTrustsBytes | Bug::LeakSuperseded) {
             continue;
         }
         match noticed(*bug) {
@@ -62,7 +62,7 @@ fn a_leak_shows_when_the_slice_is_opened_again() {
     for (planted, leaked_blocks) in [(None, 0), (Some(Bug::LeakSuperseded), 1)] {
         let mut env = TestEnv::new(64 << 20, DiskKind::default(), 1);
         let geometry = prepare(&mut env);
-        let options = StoreOptions { planted, ..StoreOptions::default() };
+        let options = StoreOptions { planted, memory_bytes: 0, ..StoreOptions::default() };
         let mut used = Vec::new();
         for value in 1..=3 {
             // Nobody has read the object since: only its page on the disk knows where the block is.
@@ -95,4 +95,10 @@ fn a_skipped_checksum_returns_damage() {
             .any(|e| matches!(e, store::StoreEvent::Read { result: Ok(_), .. }));
         assert_eq!(read, returned);
     }
+}
+
+#[test]
+fn a_move_that_trusts_its_bytes_hides_damage() {
+    let options = StoreOptions { planted: Some(Bug::MoveTrustsBytes), ..StoreOptions::default() };
+    assert_eq!(crate::order::after_moving_a_bad_block(options), Ok(()));
 }

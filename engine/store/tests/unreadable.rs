@@ -113,7 +113,7 @@ fn with_cold_pages() -> (TestEnv, SliceStore, u64) {
     let (mut env, geometry) = killed(240);
     let mut store = open(&mut env, geometry);
     close(&mut env, &mut store);
-    let options = StoreOptions { dirty_objects_max: 64, ..StoreOptions::default() };
+    let options = StoreOptions { dirty_objects_max: 64, memory_bytes: 0, ..StoreOptions::default() };
     let store = try_open(&mut env, geometry, options).unwrap().0;
     let mut bytes = vec![0; B];
     // The page of the first slots; one checkpoint has written pages until now.

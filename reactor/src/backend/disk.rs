@@ -193,7 +193,7 @@ impl Disks {
             build(op, iovecs, ring, types::Fd(file.fd()), file)
         };
         // SAFETY: the buffers live in the slot's operation and the vector in the slot until the
-        // completion has been taken; reads have the only handle to their memory.
+        // completion has been taken; nobody else touches the memory of reads.
         unsafe { ring.push(entry, Class::Disk, u64::from(index)) }
     }
 
@@ -280,7 +280,9 @@ fn room(disks: usize) -> (usize, usize) {
 fn total_bytes(op: &DiskOp) -> Option<usize> {
     match op {
         DiskOp::Read { buf, .. } => Some(buf.len()),
-        DiskOp::Write { bufs, .. } => Some(bufs.iter().map(IoBuf::len).sum()),
+        DiskOp::ReadParts { bufs, .. } | DiskOp::Write { bufs, .. } => {
+            Some(bufs.iter().map(IoBuf::len).sum())
+        }
         DiskOp::Flush | DiskOp::Discard { .. } => None,
     }
 }
@@ -288,8 +290,12 @@ fn total_bytes(op: &DiskOp) -> Option<usize> {
 fn check(info: &DiskInfo, op: &DiskOp) -> Result<(), DiskError> {
     let (offset, len) = match op {
         DiskOp::Read { offset, buf } => (*offset, buf.len() as u64),
-        DiskOp::Write { bufs, .. } if bufs.len() > IOV_MAX => return Err(DiskError::Io(libc::EINVAL)),
-        DiskOp::Write { offset, .. } => (*offset, total_bytes(op).unwrap_or(0) as u64),
+        DiskOp::ReadParts { bufs, .. } | DiskOp::Write { bufs, .. } if bufs.len() > IOV_MAX => {
+            return Err(DiskError::Io(libc::EINVAL));
+        }
+        DiskOp::ReadParts { offset, .. } | DiskOp::Write { offset, .. } => {
+            (*offset, total_bytes(op).unwrap_or(0) as u64)
+        }
         DiskOp::Discard { offset, len } => (*offset, *len),
         DiskOp::Flush => return Ok(()),
     };
@@ -326,15 +332,25 @@ fn build(
     fd: types::Fd,
     file: &DiskFile,
 ) -> squeue::Entry {
+    let read = |offset: u64, base: *mut u8, len: usize| {
+        let at = offset + op.done as u64;
+        if ring.is_registered(base, len) {
+            opcode::ReadFixed::new(fd, base, len as u32, 0).offset(at).build()
+        } else {
+            opcode::Read::new(fd, base, len as u32).offset(at).build()
+        }
+    };
     match &op.op {
         DiskOp::Read { offset, buf } => {
-            let at = offset + op.done as u64;
-            let base = buf.as_ptr().wrapping_add(op.done);
-            let len = buf.len() - op.done;
-            if ring.is_registered(base, len) {
-                opcode::ReadFixed::new(fd, base, len as u32, 0).offset(at).build()
-            } else {
-                opcode::Read::new(fd, base, len as u32).offset(at).build()
+            read(*offset, buf.as_ptr().wrapping_add(op.done), buf.len() - op.done)
+        }
+        DiskOp::ReadParts { offset, bufs } => {
+            gather(bufs, op.done, iovecs);
+            match iovecs.as_slice() {
+                [one] => read(*offset, one.iov_base.cast(), one.iov_len),
+                many => opcode::Readv::new(fd, many.as_ptr(), many.len() as u32)
+                    .offset(offset + op.done as u64)
+                    .build(),
             }
         }
         DiskOp::Write { offset, bufs, durable } => {

@@ -86,7 +86,7 @@ impl PollRing {
     pub(crate) fn takes(&mut self, disk: usize, op: &DiskOp) -> Option<&mut Ring> {
         let known = self.disks.get(disk).filter(|disk| disk.polls)?;
         let fits = match op {
-            DiskOp::Read { .. } => true,
+            DiskOp::Read { .. } | DiskOp::ReadParts { .. } => true,
             DiskOp::Write { durable, .. } => !durable || known.durable,
             DiskOp::Flush | DiskOp::Discard { .. } => false,
         };

@@ -79,6 +79,21 @@ fn write_read(world: &mut dyn World) -> Result<(), String> {
                     DiskOp::Flush => {
                         for (i, (offset, seeds, _)) in WRITES.iter().enumerate() {
                             read(env, DISK, *offset, seeds.len() * 4096, 10 + i as u64);
+                            // The same into the blocks of one buffer, from its end to its beginning.
+                            let parts = env.alloc(seeds.len() * 4096).ok().map(|buf| {
+                                let bufs =
+                                    (0..seeds.len()).rev().map(|at| buf.slice(at * 4096, 4096)).collect();
+                                DiskOp::ReadParts { offset: *offset, bufs }
+                            });
+                            submit(env, DISK, parts, 50 + i as u64);
+                        }
+                    }
+                    DiskOp::ReadParts { bufs, .. } => {
+                        let seeds = WRITES.get(token.0 as usize - 50).map_or(&[][..], |(_, seeds, _)| *seeds);
+                        if bufs.iter().zip(seeds).filter(|(b, s)| has_pattern(**s, b.as_slice())).count()
+                            != seeds.len()
+                        {
+                            seen.push(format!("read {} brought something else", token.0));
                         }
                     }
                     DiskOp::Read { buf, .. } => {
@@ -90,7 +105,7 @@ fn write_read(world: &mut dyn World) -> Result<(), String> {
                     }
                     DiskOp::Discard { .. } => {}
                 }
-                if *done == 2 * WRITES.len() + 1 {
+                if *done == 3 * WRITES.len() + 1 {
                     seen.push("end".to_owned());
                 }
             },

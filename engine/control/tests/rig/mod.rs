@@ -120,7 +120,7 @@ impl reactor::Disk for RigEnv {
                     at += buf.len();
                 }
             }
-            DiskOp::Flush | DiskOp::Discard { .. } => {}
+            DiskOp::ReadParts { .. } | DiskOp::Flush | DiskOp::Discard { .. } => {}
         }
         shared.at(DISK_NS, self.me, Event::DiskDone { disk, token, result: Ok(()), op });
         Ok(())

@@ -167,15 +167,15 @@ impl TestEnv {
             *left -= 1;
         }
         match &mut op {
-            DiskOp::Read { .. } if self.fail_reads => result = Err(DiskError::Io(5)),
+            DiskOp::Read { .. } | DiskOp::ReadParts { .. } if self.fail_reads => {
+                result = Err(DiskError::Io(5))
+            }
             DiskOp::Write { .. } if self.fail_writes => result = Err(DiskError::Io(5)),
-            DiskOp::Read { offset, buf } => {
-                let offset = *offset;
-                if self.is_unreadable(offset, buf.len()) {
-                    return Some((token, Err(DiskError::Io(5)), op));
-                }
-                let to = buf.as_mut_slice().expect("a read's buffer must be the only handle");
-                self.read_bytes(offset, to);
+            DiskOp::Read { .. } | DiskOp::ReadParts { .. } => {
+                result = op.fill(|offset, to| {
+                    self.read_bytes(offset, to);
+                    if self.is_unreadable(offset, to.len()) { Err(DiskError::Io(5)) } else { Ok(()) }
+                });
             }
             DiskOp::Write { offset, bufs, durable } => {
                 if self.drop_data {
@@ -183,6 +183,8 @@ impl TestEnv {
                     for (block, bytes) in (*offset / B as u64..).zip(chunks) {
                         if bytes.starts_with(b"DRY") {
                             self.stable.insert(block, bytes.into());
+                        } else {
+                            self.stable.remove(&block);
                         }
                     }
                     return Some((token, result, op));
@@ -238,7 +240,7 @@ impl TestEnv {
                 DiskOp::Write { offset, bufs, .. } => maybe.extend(Self::blocks_of(offset, &bufs)),
                 // Done, or not.
                 DiskOp::Discard { offset, len } => self.discard(offset, len),
-                DiskOp::Read { .. } | DiskOp::Flush => {}
+                DiskOp::Read { .. } | DiskOp::ReadParts { .. } | DiskOp::Flush => {}
             }
         }
         let bias = self.below(4);
@@ -303,6 +305,10 @@ impl Disk for TestEnv {
             DiskOp::Read { offset, buf } => {
                 assert!(offset.is_multiple_of(B as u64) && buf.len().is_multiple_of(B));
                 assert!(offset + buf.len() as u64 <= self.size);
+                self.reads += 1;
+            }
+            DiskOp::ReadParts { bufs, .. } => {
+                assert!(bufs.len() <= IOV_MAX && !bufs.is_empty());
                 self.reads += 1;
             }
             DiskOp::Write { offset, bufs, .. } => {
@@ -401,6 +407,16 @@ pub fn settle(env: &mut TestEnv, store: &mut SliceStore) -> Vec<StoreEvent> {
     events
 }
 
+/// Lets the store move all that it wants to; returns how many blocks that were.
+pub fn move_all(env: &mut TestEnv, store: &mut SliceStore) -> u64 {
+    let before = store.stats().moved_bytes;
+    while store.move_next().is_some() {
+        while store.move_next().is_some() {}
+        settle(env, store);
+    }
+    (store.stats().moved_bytes - before) / B as u64
+}
+
 pub fn try_open(
     env: &mut TestEnv,
     geometry: SliceGeometry,
@@ -417,6 +433,13 @@ pub fn try_open(
 
 pub fn open(env: &mut TestEnv, geometry: SliceGeometry) -> SliceStore {
     try_open(env, geometry, StoreOptions::default()).expect("slice opens").0
+}
+
+/// With no memory for block maps: every read reads its page.
+pub fn open_cold(env: &mut TestEnv, geometry: SliceGeometry) -> SliceStore {
+    try_open(env, geometry, StoreOptions { memory_bytes: 0, ..StoreOptions::default() })
+        .expect("slice opens")
+        .0
 }
 
 pub fn close(env: &mut TestEnv, store: &mut SliceStore) {

@@ -154,6 +154,12 @@ impl Run {
         if self.env.below(20) == 0 {
             self.store.discard(&mut self.env);
         }
+        if self.env.below(4) == 0 {
+            self.store.move_next();
+        }
+        if self.env.below(4) == 0 {
+            self.store.scrub(&mut self.env, 0, object(99, 0), 1).ok();
+        }
         if self.env.below(self.shape.flush_one_in) == 0 {
             self.store.flush(&mut self.env);
         }
@@ -184,7 +190,7 @@ impl Run {
                         .collect();
                     self.check_read(object, first, blocks, seen, &found)?;
                 }
-                StoreEvent::Closed(Ok(())) => {}
+                StoreEvent::Object { result: Ok(_), .. } | StoreEvent::Closed(Ok(())) => {}
                 other => return Err(format!("unexpected {other:?}")),
             }
         }
@@ -320,7 +326,9 @@ impl Run {
         for event in settle(&mut self.env, &mut self.store) {
             match event {
                 StoreEvent::Done { result: Ok(()), .. } => self.acked += 1,
-                StoreEvent::Read { result: Ok(_), .. } | StoreEvent::Closed(Ok(())) => {}
+                StoreEvent::Read { result: Ok(_), .. }
+                | StoreEvent::Object { .. }
+                | StoreEvent::Closed(Ok(())) => {}
                 other => return Err(format!("while closing: {other:?}")),
             }
         }

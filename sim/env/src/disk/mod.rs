@@ -204,6 +204,7 @@ impl SimDisk {
         *queued += 1;
         let (mean, blocks) = match &op {
             DiskOp::Read { buf, .. } => (self.profile.read_ns, buf.len() as u64 / BLOCK),
+            DiskOp::ReadParts { bufs, .. } => (self.profile.read_ns, total_len(bufs) / BLOCK),
             DiskOp::Write { bufs, .. } => (self.profile.write_ns, total_len(bufs) / BLOCK),
             DiskOp::Flush => (self.profile.flush_ns, 0),
             DiskOp::Discard { .. } => (self.profile.write_ns, 0),
@@ -237,11 +238,11 @@ impl SimDisk {
         let durable = match &flight.op {
             DiskOp::Write { durable, .. } => *durable || self.info.write_through,
             DiskOp::Discard { .. } => self.info.write_through,
-            DiskOp::Read { .. } | DiskOp::Flush => false,
+            DiskOp::Read { .. } | DiskOp::ReadParts { .. } | DiskOp::Flush => false,
         };
         let blocks = std::mem::take(&mut flight.applied);
         match &flight.op {
-            DiskOp::Read { .. } => self.counters.reads += 1,
+            DiskOp::Read { .. } | DiskOp::ReadParts { .. } => self.counters.reads += 1,
             DiskOp::Write { .. } | DiskOp::Discard { .. } => {
                 self.counters.writes += 1;
                 if durable {
@@ -266,18 +267,17 @@ impl SimDisk {
             self.counters.errors += 1;
             return Err(DiskError::Gone);
         }
-        let reads = matches!(flight.op, DiskOp::Read { .. });
+        let reads = matches!(flight.op, DiskOp::Read { .. } | DiskOp::ReadParts { .. });
         if self.rng.chance(self.transient_error_ppm) || reads && self.rng.chance(self.read_error_ppm) {
             self.counters.errors += 1;
             return Err(DiskError::Io(EIO));
         }
         match &mut flight.op {
-            DiskOp::Read { offset, buf } => {
-                check_range(&self.info, *offset, buf.len() as u64)?;
-                let first = *offset / BLOCK;
-                let into = buf.as_mut_slice().ok_or(DiskError::Io(EFAULT))?;
-                self.read_blocks(first, into)
-            }
+            DiskOp::Read { buf, .. } if !buf.is_unique() => Err(DiskError::Io(EFAULT)),
+            op @ (DiskOp::Read { .. } | DiskOp::ReadParts { .. }) => op.fill(|offset, into| {
+                check_range(&self.info, offset, into.len() as u64)?;
+                self.read_blocks(offset / BLOCK, into)
+            }),
             DiskOp::Write { offset, bufs, .. } => {
                 let len = total_len(bufs);
                 check_range(&self.info, *offset, len)?;

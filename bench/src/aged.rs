@@ -1,0 +1,172 @@
+//! Real size, and age: a slice of 500 GiB, an image that was overwritten at random, a disk that is nearly full.
+
+use crate::layers::Effort;
+use crate::report::Report;
+use crate::rows::Reach;
+use crate::setting::{Build, IMAGE_BYTES, LIMIT, Setting, Shape};
+use cli::deadline::Deadline;
+use cli::error::CliError;
+use cli::fio::FioJob;
+use std::path::Path;
+use std::time::Duration;
+use wire::{BLOCK_BYTES, OBJECT_BYTES};
+
+/// What the column R holds in these rows.
+pub const YARDSTICKS: &str =
+    "R of large-…: the same with 2 GiB on the slice; of aged-…: a fresh image, an empty disk; of tail-…: p50";
+const GIB: u64 = 1 << 30;
+/// What nodes count is a second old at most.
+const COUNTED: Duration = Duration::from_millis(1_100);
+
+/// What a job has cost.
+struct Cost {
+    /// CPU microseconds of all processes for each operation.
+    cpu_us: f64,
+    /// Blocks that devices have read and written, and their operations, for each operation.
+    read: f64,
+    written: f64,
+    device_ops: f64,
+}
+
+fn cost(setting: &mut Setting, job: &FioJob) -> Result<Cost, CliError> {
+    let counted = |setting: &mut Setting| -> Result<Vec<f64>, CliError> {
+        setting.cluster.pause(COUNTED)?;
+        let count = |name: &str| setting.counter(&format!("drystone_slice_device_{name}_total"));
+        ["read_bytes", "written_bytes", "operations"].into_iter().map(count).collect()
+    };
+    let (before, cpu) = (counted(setting)?, setting.nodes_cpu()?);
+    let result = setting.run(job, &setting.image_target())?;
+    let (cpu, ops) = (setting.nodes_cpu()?.saturating_sub(cpu) + result.cpu, result.ios.max(1) as f64);
+    let mut each = counted(setting)?.into_iter().zip(before).map(|(after, before)| (after - before) / ops);
+    let mut next = || each.next().unwrap_or(f64::NAN);
+    let (read, written) = (next() / BLOCK_BYTES as f64, next() / BLOCK_BYTES as f64);
+    Ok(Cost { cpu_us: cpu.as_secs_f64() * 1e6 / ops, read, written, device_ops: next() })
+}
+
+/// So many operations of 4 KiB.
+fn small(rw: &'static str, count: u64, more: &[&str]) -> FioJob {
+    let size = format!("--io_size={}", count * BLOCK_BYTES as u64);
+    let extra = more.iter().map(|flag| flag.to_string()).chain([size, "--randrepeat=0".into()]).collect();
+    FioJob { name: "small".into(), rw, bs: "4k", depth: 128, extra }
+}
+
+/// One pass over the image in pieces of 1 MiB.
+fn pass(rw: &'static str) -> FioJob {
+    FioJob { name: "pass".into(), rw, bs: "1m", depth: 16, extra: Vec::new() }
+}
+
+/// Overwrites every block of the image once, in random order.
+fn age(setting: &Setting, image_bytes: u64) -> Result<(), CliError> {
+    setting.run(&small("randwrite", image_bytes / BLOCK_BYTES as u64, &[]), &setting.image_target()).map(drop)
+}
+
+/// Adds the rows that are wanted. `roomy` is a directory with 40 GB free, on any file system.
+pub fn measure(
+    report: &mut Report,
+    wanted: &dyn Fn(&str) -> bool,
+    [tmpfs, roomy]: [&Path; 2],
+    effort: Effort,
+) -> Result<(), CliError> {
+    let image_bytes = if effort.quick { IMAGE_BYTES / 4 } else { IMAGE_BYTES };
+    if wanted("aged-read-1m") {
+        crate::progress("aged-read-1m");
+        reads(report, tmpfs, image_bytes, effort.runs)?;
+    }
+    if wanted("aged-write-1m") {
+        crate::progress("aged-write-1m");
+        writes(report, tmpfs, image_bytes, effort.runs)?;
+    }
+    if wanted("large-") {
+        crate::progress("large-");
+        let gib = if effort.quick { 24 } else { 500 };
+        let [(read, write), (small_read, small_write)] =
+            [large(roomy, gib, effort.runs)?, large(roomy, 2, effort.runs)?];
+        let pairs = |large: &[Cost], small: &[Cost], of: fn(&Cost) -> f64| -> Vec<[f64; 2]> {
+            large.iter().zip(small).map(|(large, small)| [of(large), of(small)]).collect()
+        };
+        let (cpu, blocks) = (Reach::TimesPlain(1.25), Reach::AtMost);
+        report.add_pairs("large-read-4k", "us CPU/op", &pairs(&read, &small_read, |c| c.cpu_us), cpu);
+        report.add_pairs(
+            "large-read-4k-reads",
+            "blocks",
+            &pairs(&read, &small_read, |c| c.read),
+            blocks(1.05),
+        );
+        report.add_pairs("large-write-4k", "us CPU/op", &pairs(&write, &small_write, |c| c.cpu_us), cpu);
+        report.add_pairs(
+            "large-write-4k-writes",
+            "blocks",
+            &pairs(&write, &small_write, |c| c.written),
+            blocks(1.5),
+        );
+        report.add_pairs(
+            "large-write-4k-reads",
+            "blocks",
+            &pairs(&write, &small_write, |c| c.read),
+            blocks(0.1),
+        );
+    }
+    Ok(())
+}
+
+/// Random reads and writes on one slice on which one block in each object stands for so many GiB. The one run of writes is long
+/// enough for two checkpoints.
+fn large(dir: &Path, gib: u64, runs: usize) -> Result<(Vec<Cost>, Vec<Cost>), CliError> {
+    let shape = Shape { nodes: 1, slices: 1, image_bytes: gib * GIB, disk_bytes: 600 * GIB };
+    let (mut setting, objects) = (Setting::of(&Build::own()?, dir, shape)?, gib * GIB / OBJECT_BYTES as u64);
+    setting.run(&small("write:124k", objects, &[]), &setting.image_target())?;
+    let random = |rw, count| small(rw, count, &["--blockalign=128k", "--norandommap"]);
+    let reads =
+        (0..runs).map(|_| cost(&mut setting, &random("randread", 200_000))).collect::<Result<_, _>>()?;
+    let writes = cost(&mut setting, &random("randwrite", (objects * 7 / 10).max(400_000)))?;
+    setting.end().map(|()| (reads, vec![writes]))
+}
+
+/// An image is read fresh, aged, and once more when the nodes have nothing left to put in order.
+fn reads(report: &mut Report, dir: &Path, image_bytes: u64, runs: usize) -> Result<(), CliError> {
+    let mut setting = Setting::of(&Build::own()?, dir, Shape::usual(image_bytes))?;
+    setting.overwrite(&setting.image_target())?;
+    let (mut first, mut second, mut between, mut device) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    for _ in 0..runs {
+        setting.run(&pass("write"), &setting.image_target())?;
+        let fresh = cost(&mut setting, &pass("read"))?;
+        age(&setting, image_bytes)?;
+        let (cpu, mib) = (setting.nodes_cpu()?, (image_bytes >> 20) as f64);
+        let result = setting.run(&pass("read"), &setting.image_target())?;
+        let (read, deadline) = (setting.nodes_cpu()?, Deadline::after(LIMIT));
+        first.push([(read - cpu + result.cpu).as_secs_f64() * 1e6 / mib, fresh.cpu_us]);
+        setting.cluster.pause(COUNTED)?;
+        while setting.counter("drystone_slice_scattered_objects")? > 0.0 && !deadline.passed() {
+            setting.cluster.pause(COUNTED)?;
+        }
+        between.push([(setting.nodes_cpu()? - read).as_secs_f64() * 1e6 / mib, fresh.cpu_us]);
+        let again = cost(&mut setting, &pass("read"))?;
+        second.push([again.cpu_us, fresh.cpu_us]);
+        device.push([again.device_ops, fresh.device_ops]);
+    }
+    report.add_pairs("aged-read-1m-first", "us CPU/MiB", &first, Reach::TimesPlain(1.6));
+    report.add_pairs("aged-read-1m-rewriting", "us CPU/MiB", &between, Reach::TimesPlain(2.0));
+    report.add_pairs("aged-read-1m-second", "us CPU/MiB", &second, Reach::TimesPlain(1.15));
+    report.add_pairs("aged-read-1m-second-device", "reads/MiB", &device, Reach::TimesPlain(1.15));
+    setting.end()
+}
+
+/// The first pass of large writes over an aged image that fills 85 % of its disks, in turn with one on disks that have room.
+fn writes(report: &mut Report, dir: &Path, image_bytes: u64, runs: usize) -> Result<(), CliError> {
+    let start = |disk_bytes| -> Result<Setting, CliError> {
+        let setting =
+            Setting::of(&Build::own()?, dir, Shape { slices: 1, disk_bytes, ..Shape::usual(image_bytes) })?;
+        setting.overwrite(&setting.image_target()).map(|()| setting)
+    };
+    let (mut full, mut empty) = (start(((image_bytes >> 20) * 100 / 85) << 20)?, start(3 * image_bytes)?);
+    let (mut cpu, mut device) = (Vec::new(), Vec::new());
+    for _ in 0..runs {
+        (0..2).try_for_each(|_| age(&full, image_bytes))?;
+        let costs = [cost(&mut full, &pass("write"))?, cost(&mut empty, &pass("write"))?];
+        cpu.push(costs.each_ref().map(|cost| cost.cpu_us));
+        device.push(costs.map(|cost| cost.device_ops / 3.0));
+    }
+    report.add_pairs("aged-write-1m", "us CPU/MiB", &cpu, Reach::TimesPlain(1.3));
+    report.add_pairs("aged-write-1m-device", "writes/MiB", &device, Reach::AtMost(32.0));
+    full.end().and_then(|()| empty.end())
+}

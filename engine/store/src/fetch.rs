@@ -1,0 +1,166 @@
+//! The device reads of the reads of one turn.
+//!
+//! A read has a *part* for each run of neighbouring blocks. Parts are sorted by address, and those that lie close together are
+//! one device read, whichever reads they belong to. The device puts each where its read wants it, so nothing is copied.
+
+use reactor::{DiskError, DiskOp, Env, IoBuf, Token};
+use wire::{BLOCK_BYTES, OBJECT_BLOCKS};
+
+use crate::page::BlockRef;
+use crate::store::{OpKind, SliceStore};
+
+/// Blocks that are read and thrown away to save a device read: each costs about a fifth of one. Commit blocks between the data
+/// of small writes are such gaps.
+const GAP_BLOCKS_MAX: u64 = 2;
+/// Blocks of one device read: an object that was written block by block, with its commit blocks.
+const JOINED_BLOCKS_MAX: u64 = 2 * OBJECT_BLOCKS as u64;
+
+/// Blocks `at .. at + n` of a read's output, and where they are.
+#[derive(Clone, Copy)]
+struct Part {
+    addr: u64,
+    read: u32,
+    at: u8,
+    n: u8,
+}
+
+impl Part {
+    fn end(&self) -> u64 {
+        self.addr + u64::from(self.n)
+    }
+}
+
+/// Parts that are in one device read.
+#[derive(Default)]
+struct Joined {
+    parts: Vec<Part>,
+    /// Kept for reuse while it is not in flight.
+    bufs: Vec<IoBuf>,
+}
+
+#[derive(Default)]
+pub(crate) struct Fetches {
+    /// Not submitted yet.
+    parts: Vec<Part>,
+    joined: Vec<Joined>,
+    free: Vec<u32>,
+    /// Where all gaps are read to.
+    gap: Option<IoBuf>,
+}
+
+impl Fetches {
+    /// Adds the parts of a read, and fills what is unwritten with zeroes. Returns how many they are.
+    pub(crate) fn add(&mut self, read: u32, blocks: &[BlockRef], data: &mut IoBuf) -> u8 {
+        let (mut at, mut parts) = (0, 0);
+        for run in blocks.chunk_by(|a, b| if a.addr == 0 { b.addr == 0 } else { b.addr == a.addr + 1 }) {
+            let (addr, n) = (run.first().map_or(0, |block| block.addr), run.len());
+            if addr != 0 {
+                self.parts.push(Part { addr, read, at: at as u8, n: n as u8 });
+                parts += 1;
+            } else if let Some(bytes) = data.as_mut_slice() {
+                bytes.get_mut(at * BLOCK_BYTES..(at + n) * BLOCK_BYTES).unwrap_or_default().fill(0);
+            }
+            at += n;
+        }
+        parts
+    }
+
+    /// Their reads have ended.
+    pub(crate) fn forget(&mut self) {
+        self.parts.clear();
+    }
+}
+
+/// How many of these parts, sorted, go with the first one. A whole object is worth a device read of its own.
+fn joinable(parts: &[Part]) -> usize {
+    let start = parts.first().map_or(0, |part| part.addr);
+    let joins = |(a, b): &(&Part, &Part)| {
+        b.addr.checked_sub(a.end()).is_some_and(|gap| gap <= GAP_BLOCKS_MAX)
+            && b.end() - start <= JOINED_BLOCKS_MAX
+            && usize::from(a.n.max(b.n)) < OBJECT_BLOCKS
+    };
+    1 + parts.iter().zip(parts.iter().skip(1)).take_while(joins).count()
+}
+
+impl SliceStore {
+    /// Gives the device all parts that were added.
+    #[inline]
+    pub(crate) fn submit_parts(&mut self, env: &mut dyn Env) {
+        if self.fetches.parts.is_empty() {
+            return;
+        }
+        let mut parts = std::mem::take(&mut self.fetches.parts);
+        parts.sort_unstable_by_key(|part| part.addr);
+        let mut rest = parts.as_slice();
+        while let Some((these, behind)) = rest.split_at_checked(joinable(rest)) {
+            self.submit_together(env, these);
+            rest = behind;
+        }
+        parts.clear();
+        self.fetches.parts = parts;
+    }
+
+    fn submit_together(&mut self, env: &mut dyn Env, parts: &[Part]) {
+        let Some(first) = parts.first() else { return };
+        let offset = self.byte_of(first.addr);
+        let is_all = |data: &mut IoBuf| parts.len() == 1 && data.len() == usize::from(first.n) * BLOCK_BYTES;
+        if let Some(buf) = self.reads.data(first.read).and_then(|data| data.take_if(is_all)) {
+            return self.submit(env, OpKind::Read { read: first.read }, DiskOp::Read { offset, buf });
+        }
+        let Fetches { joined, free, gap, .. } = &mut self.fetches;
+        if gap.is_none() && parts.len() > 1 {
+            *gap = IoBuf::heap(GAP_BLOCKS_MAX as usize * BLOCK_BYTES).ok();
+        }
+        let id = free.pop().unwrap_or_else(|| {
+            joined.push(Joined::default());
+            joined.len() as u32 - 1
+        });
+        let Some(joined) = joined.get_mut(id as usize) else { return };
+        let (mut bufs, mut end) = (std::mem::take(&mut joined.bufs), first.addr);
+        for part in parts {
+            if part.addr > end {
+                bufs.extend(gap.as_ref().map(|gap| gap.slice(0, (part.addr - end) as usize * BLOCK_BYTES)));
+            }
+            let (from, len) = (usize::from(part.at) * BLOCK_BYTES, usize::from(part.n) * BLOCK_BYTES);
+            bufs.extend(self.reads.data(part.read).and_then(|data| Some(data.as_ref()?.slice(from, len))));
+            end = part.end();
+        }
+        joined.parts.extend_from_slice(parts);
+        self.submit(env, OpKind::Parts { joined: id }, DiskOp::ReadParts { offset, bufs });
+    }
+
+    /// A device read of parts has ended. When it has failed, each part is read by itself: one bad sector fails one read.
+    pub(crate) fn parts_read(
+        &mut self,
+        env: &mut dyn Env,
+        id: u32,
+        mut bufs: Vec<IoBuf>,
+        result: Result<(), DiskError>,
+    ) {
+        bufs.clear();
+        let Some(Joined { mut parts, .. }) = self.fetches.joined.get_mut(id as usize).map(std::mem::take)
+        else {
+            return;
+        };
+        let again = result.is_err() && parts.len() > 1;
+        for part in parts.drain(..) {
+            if again {
+                self.submit_together(env, &[part]);
+            } else {
+                self.part_read(env, part.read, result);
+            }
+        }
+        if let Some(joined) = self.fetches.joined.get_mut(id as usize) {
+            *joined = Joined { parts, bufs };
+            self.fetches.free.push(id);
+        }
+    }
+
+    /// The ticket of the read that a device operation is all of, when that one is the next to be handled soon; what
+    /// it needs is asked of memory.
+    #[inline]
+    pub fn coming(&self, token: Token) -> Option<u64> {
+        let OpKind::Read { read } = self.op_kind(token)? else { return None };
+        self.reads.coming(read)
+    }
+}

@@ -1,0 +1,332 @@
+//! The block maps that are in memory (`packed`), within an allowance.
+//!
+//! Maps lie one behind the other in chunks. One that changes its length is appended again and leaves a gap. *Sweeping* a chunk
+//! appends what is to stay and frees the rest: that closes gaps, and beyond the allowance it drops the maps that nobody has
+//! used since the last sweep. Memory is taken and given back in whole chunks.
+
+use crate::bytes::*;
+use crate::packed::{MAP_BYTES_MAX, Map, SLACK_BYTES, Width, pack};
+use crate::seg::Seg;
+
+/// A chunk: just below what allocators map by itself. At its end some 1.5 KiB stay unused.
+const CHUNK_BYTES: usize = (128 << 10) - 64;
+/// Maps begin at multiples of this.
+const UNIT: usize = 16;
+const UNITS: u32 = (CHUNK_BYTES / UNIT) as u32;
+/// The most that 32 bits can name: enough for 40 TB in order.
+const ALLOWANCE_MAX: usize = (u32::MAX - 64 * UNITS) as usize * UNIT;
+/// Gaps are closed when they take more than this part of what the maps take.
+const GAPS_SHARE: usize = 16;
+/// Chunks swept for one map that is added: some 20 microseconds each.
+const SWEEPS_MAX: usize = 2;
+
+/// Before each map: its page (4 bytes), its length with this header (2), flags (1).
+const HEADER: usize = 8;
+const LENGTH: usize = 4;
+const FLAGS: usize = 6;
+const USED: u8 = 1;
+const PINNED: u8 = 2;
+
+#[derive(Default)]
+struct Chunk {
+    /// Empty when the chunk is not in use.
+    bytes: Box<[u8]>,
+    end: usize,
+    /// Bytes before `end` that are no gaps.
+    live: usize,
+}
+
+pub(crate) struct Maps {
+    width: Width,
+    /// Per page where its map is, in units, plus one; 0 = not in memory.
+    places: Seg<u32>,
+    chunks: Vec<Chunk>,
+    unused: Vec<usize>,
+    /// The memory of the chunk that was freed last.
+    spare: Box<[u8]>,
+    /// The chunk that is appended to, and the one that was swept last.
+    tail: Option<usize>,
+    hand: usize,
+    allowance: usize,
+    /// Bytes of the maps in memory, of the gaps between them, and of the maps of all pages.
+    live: usize,
+    gaps: usize,
+    all: usize,
+    scratch: Box<[u8; MAP_BYTES_MAX]>,
+}
+
+fn length_at(bytes: &[u8], at: usize) -> usize {
+    usize::from(get_u16(bytes, at + LENGTH))
+}
+
+/// What maps of so many bytes take with their gaps.
+fn with_gaps(bytes: usize) -> usize {
+    bytes + bytes / GAPS_SHARE
+}
+
+impl Maps {
+    /// For a slice of so many blocks.
+    pub(crate) fn new(blocks: u64) -> Self {
+        Self {
+            width: Width::of(blocks),
+            places: Seg::new(),
+            chunks: Vec::new(),
+            unused: Vec::new(),
+            spare: Box::default(),
+            tail: None,
+            hand: 0,
+            allowance: 0,
+            live: 0,
+            gaps: 0,
+            all: 0,
+            scratch: Box::new([0; MAP_BYTES_MAX]),
+        }
+    }
+
+    /// Bytes allocated for maps.
+    pub(crate) fn bytes(&self) -> usize {
+        (self.chunks.len() - self.unused.len()) * CHUNK_BYTES + self.spare.len()
+    }
+
+    /// Bytes allocated to find them.
+    pub(crate) fn places_bytes(&self) -> usize {
+        self.places.bytes()
+    }
+
+    /// The allowance with which all maps stay in memory.
+    pub(crate) fn wanted(&self) -> usize {
+        with_gaps(self.all)
+    }
+
+    pub(crate) fn allow(&mut self, bytes: usize) {
+        self.allowance = bytes.min(ALLOWANCE_MAX);
+    }
+
+    /// Chunk and offset of a page's map.
+    #[inline]
+    fn place(&self, page: u32) -> Option<(usize, usize)> {
+        let units = self.places.get(page as usize)?.checked_sub(1)?;
+        Some(((units / UNITS) as usize, (units % UNITS) as usize * UNIT))
+    }
+
+    /// A page's map, if it is in memory.
+    #[inline]
+    pub(crate) fn get(&self, page: u32) -> Option<Map<'_>> {
+        let (chunk, at) = self.place(page)?;
+        Some(Map { bytes: self.chunks.get(chunk)?.bytes.get(at + HEADER..)?, width: self.width })
+    }
+
+    #[inline]
+    fn flags(&mut self, page: u32) -> Option<&mut u8> {
+        let (chunk, at) = self.place(page)?;
+        self.chunks.get_mut(chunk)?.bytes.get_mut(at + FLAGS)
+    }
+
+    /// Notes that a map is in use; false when it is not in memory.
+    #[inline]
+    pub(crate) fn touch(&mut self, page: u32) -> bool {
+        self.flags(page).map(|flags| *flags |= USED).is_some()
+    }
+
+    /// Keeps a map in memory, or lets it go again.
+    pub(crate) fn pin(&mut self, page: u32, pinned: bool) {
+        if let Some(flags) = self.flags(page) {
+            *flags = if pinned { *flags | PINNED } else { *flags & !PINNED };
+        }
+    }
+
+    /// Packs a page into `scratch`; returns what that takes in a chunk.
+    fn pack(&mut self, bytes: &[u8]) -> usize {
+        (HEADER + pack(bytes, self.width, &mut self.scratch)).next_multiple_of(UNIT)
+    }
+
+    /// Counts a page that an opening has found, and keeps its map if there is room.
+    pub(crate) fn found(&mut self, page: u32, bytes: &[u8]) {
+        let len = self.pack(bytes);
+        self.all += len;
+        if with_gaps(self.live + len) <= self.allowance {
+            self.add(page, len, 0);
+        }
+    }
+
+    /// Keeps the map of a page that was read again.
+    pub(crate) fn loaded(&mut self, page: u32, bytes: &[u8]) {
+        self.sweep(SWEEPS_MAX);
+        let len = self.pack(bytes);
+        self.add(page, len, 0);
+    }
+
+    /// A page that is new, or whose map is pinned, has these bytes now, or none. The new map is pinned.
+    pub(crate) fn changed(&mut self, page: u32, bytes: Option<&[u8]>) {
+        self.sweep(SWEEPS_MAX);
+        let len = bytes.map_or(0, |bytes| self.pack(bytes));
+        self.all += len;
+        let mut flags = PINNED;
+        if let Some((number, at)) = self.place(page)
+            && let Some(chunk) = self.chunks.get_mut(number)
+        {
+            let before = length_at(&chunk.bytes, at);
+            self.all -= before;
+            flags |= get_u8(&chunk.bytes, at + FLAGS);
+            if before == len {
+                return put_map(&mut chunk.bytes, at, page, len, flags, self.scratch.as_slice());
+            }
+            chunk.live -= before;
+            let is_empty = chunk.live == 0;
+            (self.live, self.gaps) = (self.live - before, self.gaps + before);
+            self.set_place(page, 0);
+            if is_empty {
+                self.sweep_chunk(number, false);
+            }
+        }
+        if len > 0 {
+            self.add(page, len, flags);
+        }
+    }
+
+    fn set_place(&mut self, page: u32, place: u32) {
+        self.places.grow(page as usize + 1);
+        if let Some(to) = self.places.get_mut(page as usize) {
+            *to = place;
+        }
+    }
+
+    /// Appends what is in `scratch`.
+    fn add(&mut self, page: u32, len: usize, flags: u8) {
+        let (number, at) = self.take(page, len);
+        if let Some(chunk) = self.chunks.get_mut(number) {
+            put_map(&mut chunk.bytes, at, page, len, flags, self.scratch.as_slice());
+        }
+    }
+
+    /// Makes a place for a page's map behind all others.
+    fn take(&mut self, page: u32, len: usize) -> (usize, usize) {
+        let has_room = |chunk: &Chunk| chunk.end + len + SLACK_BYTES <= CHUNK_BYTES;
+        let tail = self.tail.filter(|tail| self.chunks.get(*tail).is_some_and(has_room));
+        let number = tail.or_else(|| self.unused.pop()).unwrap_or_else(|| {
+            self.chunks.push(Chunk::default());
+            self.unused.reserve(self.chunks.len());
+            self.chunks.len() - 1
+        });
+        self.tail = Some(number);
+        let Some(chunk) = self.chunks.get_mut(number) else { return (number, 0) };
+        if chunk.bytes.is_empty() {
+            let spare = std::mem::take(&mut self.spare);
+            chunk.bytes = if spare.is_empty() { vec![0; CHUNK_BYTES].into() } else { spare };
+        }
+        let at = chunk.end;
+        (chunk.end, chunk.live, self.live) = (at + len, chunk.live + len, self.live + len);
+        self.set_place(page, number as u32 * UNITS + (at / UNIT) as u32 + 1);
+        (number, at)
+    }
+
+    /// Sweeps so many chunks at most, as long as there is reason to. True when there still is.
+    pub(crate) fn sweep(&mut self, chunks: usize) -> bool {
+        for _ in 0..chunks {
+            let drops = with_gaps(self.live) > self.allowance;
+            if !drops && self.gaps <= self.live / GAPS_SHARE + CHUNK_BYTES {
+                return false;
+            }
+            let is_due = |c: &Chunk| c.end > 0 && (drops || c.end - c.live > c.live / GAPS_SHARE);
+            let mut round = (1..=self.chunks.len()).map(|step| (self.hand + step) % self.chunks.len());
+            let Some(next) = round.find(|at| self.chunks.get(*at).is_some_and(is_due)) else { return false };
+            self.hand = next;
+            self.sweep_chunk(next, drops);
+        }
+        true
+    }
+
+    fn sweep_chunk(&mut self, number: usize, drops: bool) {
+        let Some(old) = self.chunks.get_mut(number).map(std::mem::take) else { return };
+        self.tail = self.tail.filter(|tail| *tail != number);
+        (self.live, self.gaps) = (self.live - old.live, self.gaps - (old.end - old.live));
+        let mut at = 0;
+        while at < old.end {
+            let (page, len) = (get_u32(&old.bytes, at), length_at(&old.bytes, at));
+            let flags = get_u8(&old.bytes, at + FLAGS);
+            if self.place(page) == Some((number, at)) {
+                self.set_place(page, 0);
+                if flags != 0 || !drops {
+                    let flags = if drops { flags & !USED } else { flags };
+                    let (to, offset) = self.take(page, len);
+                    if let Some(chunk) = self.chunks.get_mut(to) {
+                        put_map(
+                            &mut chunk.bytes,
+                            offset,
+                            page,
+                            len,
+                            flags,
+                            part(&old.bytes, at + HEADER, len - HEADER),
+                        );
+                    }
+                }
+            }
+            at += len.max(UNIT);
+        }
+        self.unused.push(number);
+        self.spare = old.bytes;
+    }
+}
+
+/// Writes a header, and as much of `map` as makes `len` bytes.
+fn put_map(bytes: &mut [u8], at: usize, page: u32, len: usize, flags: u8, map: &[u8]) {
+    put_u32(bytes, at, page);
+    put_u16(bytes, at + LENGTH, len as u16);
+    put_u8(bytes, at + FLAGS, flags);
+    let map = map.get(..len - HEADER).unwrap_or(map);
+    if let Some(to) = bytes.get_mut(at + HEADER..at + HEADER + map.len()) {
+        to.copy_from_slice(map);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::index::mix;
+    use crate::page::{BlockRef, SlotMut};
+    use wire::BLOCK_BYTES;
+
+    /// A page whose first block tells `value`, and whose map's length follows from it.
+    fn page_of(value: u64) -> [u8; BLOCK_BYTES] {
+        let mut page = [0; BLOCK_BYTES];
+        for at in 0..=value as usize % 384 {
+            SlotMut::of(&mut page, at / 32)
+                .set_block(at % 32, BlockRef { addr: 2 + 2 * at as u64, crc: value as u32 });
+        }
+        page
+    }
+
+    #[test]
+    fn maps_stay_right_and_within_their_allowance_and_those_in_use_stay() {
+        const PAGES: u64 = 3_000;
+        const HOT: u64 = 100;
+        let (mut maps, mut values) = (Maps::new(1 << 27), Vec::from_iter(0..PAGES));
+        for page in 0..PAGES {
+            maps.found(page as u32, &page_of(page));
+        }
+        for allowance in [16 << 20, 1 << 20, 0, 16 << 20] {
+            maps.allow(allowance);
+            maps.sweep(100);
+            let mut hot_misses = 0;
+            for step in 0..30_000 {
+                let page = mix(step) % if step % 2 == 0 { HOT } else { PAGES };
+                let value = &mut values[page as usize];
+                if !maps.touch(page as u32) {
+                    hot_misses += u64::from(page < HOT);
+                    maps.loaded(page as u32, &page_of(*value));
+                }
+                assert_eq!(maps.get(page as u32).unwrap().record(0).block(0).crc, *value as u32);
+                if step % 3 == 0 {
+                    *value = mix(!step);
+                    maps.pin(page as u32, true);
+                    maps.changed(page as u32, Some(&page_of(*value)));
+                    maps.pin(page as u32, false);
+                }
+                assert!(maps.bytes() <= allowance.min(maps.wanted()) + 5 * CHUNK_BYTES, "{}", maps.bytes());
+            }
+            assert!(allowance == 0 || hot_misses < 1_500, "{hot_misses} of 15,000 with {allowance}");
+        }
+        let all: usize = values.iter().map(|value| maps.pack(&page_of(*value))).sum();
+        assert_eq!(maps.all, all);
+    }
+}

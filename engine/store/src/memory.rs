@@ -1,0 +1,161 @@
+//! A slice's memory: what it may take, and pages that are read because their maps did not fit.
+//!
+//! The index is always there, and so are the changes since the last checkpoint. What is left is for block maps (`maps`). A read
+//! whose map is not in memory reads the page first. A write never does: the checkpoint finds out what it has superseded.
+
+use reactor::{DiskError, DiskOp, Env, IoBuf};
+use wire::{BLOCK_BYTES, OBJECT_BLOCKS, ObjectId};
+
+use crate::page::{BlockRef, SLOTS_PER_PAGE, check_page};
+use crate::store::{Life, OpKind, SliceStore};
+use crate::types::StoreError;
+
+/// Chunks of maps given up in one call of `set_memory`: 32 MiB, in some five milliseconds.
+const SHRINK_CHUNKS: usize = 256;
+/// Objects that a deep scrub reads for each page that is checked: fewer than a page has, so that all get their turn.
+const OBJECTS_PER_CHECK: u32 = 8;
+
+/// Where the check of pages on the disk stands.
+#[derive(Default)]
+pub(crate) struct PageCheck {
+    objects: u32,
+    page: u32,
+    /// The page that is being read, as it was then.
+    reading: Option<BlockRef>,
+}
+
+/// The page and the record of a slot.
+#[inline]
+pub(crate) fn page_of(slot: u32) -> (u32, usize) {
+    (slot / SLOTS_PER_PAGE as u32, slot as usize % SLOTS_PER_PAGE)
+}
+
+impl SliceStore {
+    /// Changes `StoreOptions::memory_bytes`. To be called about once a second, also with the same number: the index grows, and
+    /// memory is given back in steps.
+    pub fn set_memory(&mut self, bytes: usize) {
+        self.options.memory_bytes = bytes;
+        self.allow_maps();
+        self.maps.sweep(SHRINK_CHUNKS);
+    }
+
+    pub(crate) fn allow_maps(&mut self) {
+        self.maps.allow(self.options.memory_bytes.saturating_sub(self.index_bytes() + self.overlay_bytes()));
+    }
+
+    pub(crate) fn index_bytes(&self) -> usize {
+        self.index.bytes()
+            + self.groups.bytes()
+            + self.stacks.bytes()
+            + self.space.bytes()
+            + self.table.bytes()
+            + self.maps.places_bytes()
+            + self.moves.bytes()
+    }
+
+    pub(crate) fn overlay_bytes(&self) -> usize {
+        self.active.bytes() + self.frozen.bytes()
+    }
+
+    /// Where a block is that the active overlay does not have; `None` when that is not in memory.
+    #[inline]
+    pub(crate) fn block_beneath(&self, slot: u32, block: usize) -> Option<BlockRef> {
+        let (page, record) = page_of(slot);
+        let frozen = self.frozen.block(slot, block).map(|change| change.to);
+        frozen.or_else(|| Some(self.maps.get(page)?.record(record).block(block)))
+    }
+
+    /// Where all blocks of an object are, changes not yet durable included; `None` when that is not in memory.
+    pub(crate) fn blocks_of(&self, slot: u32) -> Option<[BlockRef; OBJECT_BLOCKS]> {
+        let (page, record) = page_of(slot);
+        let stored = self.maps.get(page).map(|map| map.record(record).blocks());
+        let mut missing = if stored.is_some() { 0 } else { self.index.mask(slot) };
+        let mut blocks = stored.unwrap_or_default();
+        for change in self.frozen.changes(slot, u32::MAX).chain(self.active.changes(slot, u32::MAX)) {
+            *blocks.get_mut(change.block)? = change.to;
+            missing &= !(1 << change.block);
+        }
+        (missing == 0).then_some(blocks)
+    }
+
+    /// Begins to read a page whose map is not in memory, unless that is under way.
+    pub(crate) fn load_page(&mut self, env: &mut dyn Env, page: u32) -> Result<(), StoreError> {
+        if !self.reads.parked.is_loading(page) {
+            self.read_page(env, OpKind::Page { page }, page)?;
+            self.reads.parked.begin_loading(page);
+            self.counters.page_misses += 1;
+        }
+        Ok(())
+    }
+
+    fn read_page(&mut self, env: &mut dyn Env, kind: OpKind, page: u32) -> Result<(), StoreError> {
+        let buf = Self::buffer(env, BLOCK_BYTES).ok_or(StoreError::Busy)?;
+        self.submit(env, kind, DiskOp::Read { offset: self.byte_of(self.table.get(page).addr), buf });
+        Ok(())
+    }
+
+    fn page_error(&mut self, page: u32, buf: &IoBuf, result: Result<(), DiskError>) -> Option<StoreError> {
+        if result.is_err() {
+            return Some(StoreError::Io);
+        }
+        check_page(buf.as_slice(), self.geometry.slice, page, self.table.get(page).crc).err()?;
+        self.counters.corrupt += 1;
+        Some(StoreError::Corrupt)
+    }
+
+    pub(crate) fn page_read(
+        &mut self,
+        env: &mut dyn Env,
+        page: u32,
+        buf: &IoBuf,
+        result: Result<(), DiskError>,
+    ) {
+        let error = self.page_error(page, buf, result);
+        match error {
+            None => self.maps.loaded(page, buf.as_slice()),
+            Some(error) => self.checkpoint_page_failed(page, error),
+        }
+        self.resume_page(env, page, error);
+    }
+
+    /// `read_blocks` for a scrub: now and then a page is checked, too. Else nobody would read it before the slice is opened
+    /// again, which a bad page prevents.
+    pub fn scrub(
+        &mut self,
+        env: &mut dyn Env,
+        ticket: u64,
+        object: ObjectId,
+        mask: u32,
+    ) -> Result<(), StoreError> {
+        if mask & 1 == 1 {
+            self.check_pages(env);
+        }
+        self.read_blocks(ticket, object, mask)
+    }
+
+    fn check_pages(&mut self, env: &mut dyn Env) {
+        let check = &mut self.page_check;
+        check.objects = check.objects.saturating_add(1);
+        if check.objects < OBJECTS_PER_CHECK || check.reading.is_some() || self.life != Life::Running {
+            return;
+        }
+        check.objects -= OBJECTS_PER_CHECK;
+        check.page = (check.page + 1).checked_rem(self.table.len()).unwrap_or(0);
+        let (page, at) = (check.page, self.table.get(check.page));
+        if at.addr != 0 && !self.wants_page(page) && self.read_page(env, OpKind::PageCheck, page).is_ok() {
+            self.page_check.reading = Some(at);
+        }
+    }
+
+    /// A bad page is written again by a checkpoint, from its map. Without that the checkpoint finds it unreadable (`unread`).
+    pub(crate) fn page_checked(&mut self, buf: &IoBuf, result: Result<(), DiskError>) {
+        let page = self.page_check.page;
+        if self.page_check.reading.take() == Some(self.table.get(page))
+            && let Some(error) = self.page_error(page, buf, result)
+        {
+            tracing::warn!(slice = self.geometry.slice.0, page, %error, "an object page is bad: it is written again");
+            self.active.mark_page(page);
+            self.active.has_bad_page = true;
+        }
+    }
+}

@@ -1,0 +1,352 @@
+//! Moving blocks within the slice, without anybody else knowing.
+//!
+//! A *move* reads blocks of one object and checks them, writes them durably to a new place, and only then logs a `write` record
+//! with the same version and checksums, for those blocks that are still where they were. That is an ordinary copy-on-write, so every
+//! rule of the format holds. No commit waits for a move's data, and a move that is cut off leaves nothing.
+//!
+//! There are two reasons to move. What is *read in order and found scattered* is written again in order. And when long runs are
+//! wanted and too few are left, a stretch of the slice is *cleared*: its stray blocks go into holes elsewhere.
+//!
+//! The owner says when (`move_next`). What is to do is in memory only, and is found again by the next reads.
+
+use reactor::{DiskError, DiskOp, Env, IoBuf};
+use wire::layers::blocks;
+use wire::{BLOCK_BYTES, BlockCrcs, OBJECT_BLOCKS, ObjectId, block_crc};
+
+use crate::alloc::Run;
+use crate::commit::Runs;
+use crate::page::{BlockRef, WHITEOUT};
+use crate::placing::{LARGE_BLOCKS, home_of};
+use crate::planted::Bug;
+use crate::store::{Life, OpKind, SliceStore};
+use crate::types::{MOVES_MAX, StoreError};
+
+/// Objects that may be read in order at once, in small reads, and be noticed.
+const SCANS: usize = 16;
+/// Blocks are scattered when they take more than one device read for so many. One overwritten block does not make an object so.
+const BLOCKS_PER_PIECE_MIN: u32 = 8;
+/// Slots looked at in one step of clearing: some 20 microseconds.
+const CLEAR_SLOTS_STEP: u32 = 128;
+/// A stretch that is cleared has this part of the free space, so that its blocks find holes.
+const CLEAR_SHARE: u64 = 4;
+/// Nothing is cleared on a slice of which less than this part is free: it would move much and gain little.
+const CLEAR_FREE_SHARE: u64 = 20;
+/// What a device operation costs beside its bytes, and a look at a slot, in bytes that take as long to read.
+const PIECE_COST_BYTES: u64 = 12 << 10;
+const LOOK_COST_BYTES: u64 = 256;
+
+/// An object that is being read in order.
+#[derive(Clone, Copy, Default)]
+struct Scan {
+    slot: u32,
+    /// The block and the address that would follow.
+    next: u32,
+    addr: u64,
+    blocks: u32,
+    pieces: u32,
+}
+
+struct Move {
+    object: ObjectId,
+    /// The blocks are to lie side by side; else they go into holes.
+    in_order: bool,
+    mask: u32,
+    /// Where they were and where they go, by block of the object.
+    from: [BlockRef; OBJECT_BLOCKS],
+    to: [u64; OBJECT_BLOCKS],
+    writes: u8,
+    failed: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct Moves {
+    scans: [Scan; SCANS],
+    /// Bit per slot whose object is to be written in order; how many are set; the word to look at next.
+    scattered: Vec<u64>,
+    waiting: u64,
+    word: usize,
+    under_way: [Option<Box<Move>>; MOVES_MAX],
+    spare: Vec<Box<Move>>,
+    running: usize,
+    /// Blocks that moves have taken and no record names yet.
+    taken: u64,
+    wants_long_run: bool,
+    /// The next slot to look at while a stretch is cleared, and where the next stretch begins.
+    clearing: Option<u32>,
+    next_stretch: u64,
+    /// Blocks of the stretches cleared since an object could last be written in order.
+    cleared: u64,
+    pub(crate) moved_blocks: u64,
+    /// Blocks that were read in order, and the runs that they lay in.
+    pub(crate) ordered_blocks: u64,
+    pub(crate) ordered_pieces: u64,
+}
+
+/// Runs that the blocks of data lie in.
+pub(crate) fn pieces_of(blocks: &[BlockRef]) -> u32 {
+    let addresses = blocks.iter().map(|block| block.addr).filter(|addr| *addr > WHITEOUT);
+    addresses.fold((0, 0), |(pieces, next), addr| (pieces + u32::from(addr != next), addr + 1)).0
+}
+
+fn is_scattered(blocks: u32, pieces: u32) -> bool {
+    u64::from(blocks) >= LARGE_BLOCKS && pieces * BLOCKS_PER_PIECE_MIN > blocks
+}
+
+impl Moves {
+    pub(crate) fn bytes(&self) -> usize {
+        self.scattered.capacity() * size_of::<u64>()
+    }
+
+    pub(crate) fn taken(&self) -> u64 {
+        self.taken
+    }
+
+    pub(crate) fn waiting(&self) -> u64 {
+        self.waiting
+    }
+
+    pub(crate) fn long_run_wanted(&mut self) {
+        self.wants_long_run = true;
+    }
+
+    /// A range of an object is read, from block `first` on.
+    #[inline]
+    pub(crate) fn note_read(&mut self, slot: u32, first: u32, found: &[BlockRef]) {
+        let Some(scan) = self.scans.get_mut(slot as usize % SCANS) else { return };
+        if (scan.slot, scan.next) != (slot, first) {
+            *scan = Scan { slot, ..Scan::default() };
+        }
+        scan.next = first + found.len() as u32;
+        for block in found.iter().filter(|block| block.addr != 0) {
+            scan.pieces += u32::from(block.addr != scan.addr);
+            (scan.addr, scan.blocks) = (block.addr + 1, scan.blocks + 1);
+        }
+        if u64::from(scan.blocks) >= LARGE_BLOCKS {
+            let (blocks, pieces) = (std::mem::take(&mut scan.blocks), std::mem::take(&mut scan.pieces));
+            self.ordered_blocks += u64::from(blocks);
+            self.ordered_pieces += u64::from(pieces);
+            if is_scattered(blocks, pieces) {
+                self.mark(slot);
+            }
+        }
+    }
+
+    fn mark(&mut self, slot: u32) {
+        let (at, bit) = (slot as usize / 64, 1 << (slot % 64));
+        self.scattered.resize(self.scattered.len().max(at + 1), 0);
+        if let Some(word) = self.scattered.get_mut(at) {
+            self.waiting += u64::from(*word & bit == 0);
+            *word |= bit;
+        }
+    }
+
+    fn take_marked(&mut self) -> Option<u32> {
+        let mut round = (self.word..self.scattered.len()).chain(0..self.word);
+        self.word = round.find(|at| self.scattered.get(*at).is_some_and(|word| *word != 0))?;
+        let word = self.scattered.get_mut(self.word)?;
+        let slot = self.word as u32 * 64 + word.trailing_zeros();
+        *word &= *word - 1;
+        self.waiting -= 1;
+        Some(slot)
+    }
+
+    fn get(&mut self, id: usize) -> Option<&mut Move> {
+        self.under_way.get_mut(id)?.as_deref_mut()
+    }
+}
+
+impl SliceStore {
+    /// Whether `move_next` has something to do.
+    #[inline]
+    pub fn wants_moves(&self) -> bool {
+        let moves = &self.moves;
+        (moves.waiting > 0 || moves.wants_long_run || moves.clearing.is_some()) && self.life == Life::Running
+    }
+
+    /// Moves that have begun and not ended; `MOVES_MAX` at most.
+    #[inline]
+    pub fn moves_under_way(&self) -> usize {
+        self.moves.running
+    }
+
+    /// Takes the next step: begins a move, or looks for one. Returns what that costs, in bytes that take as long to read; `None`
+    /// when nothing can be done before something else has happened. `flush` has to follow.
+    pub fn move_next(&mut self) -> Option<u64> {
+        if !self.wants_moves() || self.moves.running == MOVES_MAX || self.is_short_of_space() {
+            return None;
+        }
+        if let Some(slot) = self.moves.clearing {
+            return Some(self.clear_step(slot));
+        }
+        // Large writes get long runs first.
+        let lacks_runs = self.space.long_blocks() < self.long_reserve() / 2;
+        let wanted = std::mem::take(&mut self.moves.wants_long_run) || self.moves.waiting > 0;
+        if lacks_runs && wanted {
+            self.begin_clearing();
+        } else if self.moves.waiting > 0 {
+            let slot = self.moves.take_marked()?;
+            self.moves.cleared = 0;
+            return Some(self.put_in_order(slot).unwrap_or(LOOK_COST_BYTES));
+        }
+        Some(LOOK_COST_BYTES)
+    }
+
+    fn put_in_order(&mut self, slot: u32) -> Option<u64> {
+        let object = self.index.object(slot)?;
+        let mask = self.data_mask(object);
+        // Without its map in memory, the read that has found it scattered is believed.
+        let pieces = self.blocks_of(slot).map_or(mask.count_ones(), |blocks| pieces_of(&blocks));
+        is_scattered(mask.count_ones(), pieces).then(|| self.begin_move(object, mask, true, pieces + 1))?
+    }
+
+    fn begin_clearing(&mut self) {
+        let (free, moves) = (self.space.free_blocks(), &mut self.moves);
+        if free < self.blocks / CLEAR_FREE_SHARE || moves.cleared >= self.blocks {
+            // It is of no use now.
+            (moves.scattered, moves.waiting, moves.word, moves.cleared) = (Vec::new(), 0, 0, 0);
+            return;
+        }
+        let stretch = moves.next_stretch..(moves.next_stretch + free / CLEAR_SHARE).min(self.blocks);
+        moves.next_stretch = stretch.end % self.blocks;
+        moves.cleared += stretch.end - stretch.start;
+        moves.clearing = Some(0);
+        self.space.keep_clear = stretch;
+    }
+
+    /// Looks at some slots from `first` on, up to one whose object has stray blocks in the stretch.
+    fn clear_step(&mut self, first: u32) -> u64 {
+        let end = first.saturating_add(CLEAR_SLOTS_STEP).min(self.index.slots());
+        let found = (first..end).find_map(|slot| Some((slot, self.strays(slot)?, self.index.object(slot)?)));
+        let next = found.map_or(end, |(slot, ..)| slot + 1);
+        self.moves.clearing = (first < end).then_some(next);
+        let cost =
+            found.and_then(|(_, mask, object)| self.begin_move(object, mask, false, 2 * mask.count_ones()));
+        u64::from(next - first + 1) * LOOK_COST_BYTES + cost.unwrap_or(0)
+    }
+
+    /// The blocks of an object that lie in the stretch and not in its home, if there are any.
+    fn strays(&self, slot: u32) -> Option<u32> {
+        let found = self.blocks_of(slot)?;
+        let is_inside =
+            |block: &BlockRef| block.addr > WHITEOUT && self.space.keep_clear.contains(&block.addr);
+        let home = found.iter().any(is_inside).then(|| home_of(&found).unwrap_or_default())?;
+        let is_stray = |block: &BlockRef| is_inside(block) && !home.contains(&block.addr);
+        Some(found.iter().rev().fold(0, |mask, block| mask << 1 | u32::from(is_stray(block))))
+            .filter(|m| *m != 0)
+    }
+
+    fn begin_move(&mut self, object: ObjectId, mask: u32, in_order: bool, pieces: u32) -> Option<u64> {
+        let id = self.moves.under_way.iter().position(Option::is_none)?;
+        self.read_to_move(id as u64, object, mask).ok()?;
+        let (from, to) = Default::default();
+        let begun = Move { object, in_order, mask, from, to, writes: 0, failed: false };
+        *self.moves.under_way.get_mut(id)? = Some(match self.moves.spare.pop() {
+            Some(mut spare) => {
+                *spare = begun;
+                spare
+            }
+            None => Box::new(begun),
+        });
+        self.moves.running += 1;
+        Some(u64::from(pieces) * PIECE_COST_BYTES + 2 * u64::from(mask.count_ones()) * BLOCK_BYTES as u64)
+    }
+
+    /// The read of a move has ended: `data` has the blocks of `mask`, which lay at `found`. A bad block stays where it is.
+    pub(crate) fn move_read(
+        &mut self,
+        env: &mut dyn Env,
+        id: usize,
+        mask: u32,
+        found: &[BlockRef],
+        data: Option<IoBuf>,
+    ) {
+        let usable =
+            self.life == Life::Running && !self.is_short_of_space() && found.iter().all(|b| b.addr != 0);
+        let (trusts, too_early) = (self.bug(Bug::MoveTrustsBytes), self.bug(Bug::MoveLoggedTooEarly));
+        let (Some(this), Some(data)) = (self.moves.get(id), data.filter(|_| usable)) else {
+            return self.end_move(id);
+        };
+        this.mask = mask;
+        for (block, at) in blocks(mask).zip(found) {
+            this.from.get_mut(block).into_iter().for_each(|from| *from = *at);
+        }
+        let (in_order, mut places, mut done) = (this.in_order, blocks(mask), 0);
+        while done < found.len() {
+            let left = (found.len() - done) as u64;
+            let run = if in_order { self.space.take_long(left) } else { self.space.take_short(left) };
+            let Some((run, this)) = run.zip(self.moves.get(id)) else { break };
+            for (addr, block) in (run.start..run.start + run.len).zip(places.by_ref()) {
+                this.to.get_mut(block).into_iter().for_each(|to| *to = addr);
+            }
+            this.writes += 1;
+            self.moves.taken += run.len;
+            let mut bufs = self.take_vec();
+            bufs.push(data.slice(done * BLOCK_BYTES, run.len as usize * BLOCK_BYTES));
+            let op = DiskOp::Write { offset: self.byte_of(run.start), bufs, durable: !too_early };
+            self.submit(env, OpKind::Move { id: id as u8 }, op);
+            done += run.len as usize;
+        }
+        if trusts {
+            let crcs = data.as_slice().chunks(BLOCK_BYTES).map(block_crc);
+            for (block, crc) in blocks(mask).zip(crcs) {
+                self.moves
+                    .get(id)
+                    .and_then(|this| this.from.get_mut(block))
+                    .into_iter()
+                    .for_each(|b| b.crc = crc);
+            }
+        }
+        if done == 0 {
+            self.end_move(id);
+        }
+    }
+
+    /// A device write of a move has ended. A file whose file system is full has taken nothing, and nothing needs those blocks.
+    pub(crate) fn move_written(&mut self, env: &mut dyn Env, id: usize, result: Result<(), DiskError>) {
+        if let Some(error) = result.err().filter(|error| *error != DiskError::NoSpace) {
+            self.fail(StoreError::Failed(error));
+        }
+        let Some(this) = self.moves.get(id) else { return };
+        this.failed |= result.is_err();
+        this.writes -= 1;
+        if this.writes == 0 {
+            self.log_move(env, id);
+            self.end_move(id);
+        }
+    }
+
+    /// Logs the new places of the blocks that have not changed meanwhile.
+    fn log_move(&mut self, env: &mut dyn Env, id: usize) -> Option<()> {
+        let (blindly, trusts) = (self.bug(Bug::MoveIgnoresChanges), self.bug(Bug::MoveTrustsBytes));
+        let (object, failed) = self.moves.get(id).map(|this| (this.object, this.failed))?;
+        let slot = self.index.find(object).filter(|_| !failed)?;
+        let now = self.blocks_of(slot)?;
+        let this = self.moves.get(id)?;
+        let (mut mask, mut crcs, mut runs) = (0, BlockCrcs::default(), Runs::default());
+        for (block, ((now, from), to)) in now.iter().zip(&this.from).zip(&this.to).enumerate() {
+            if *to != 0 && (now == from || blindly && now.addr > WHITEOUT || trusts && now.addr == from.addr)
+            {
+                mask |= 1 << block;
+                crcs.push(from.crc);
+                runs.push(*to, 1);
+            }
+        }
+        self.log_moved(env, slot, (mask != 0).then_some(mask)?, &crcs, &runs).ok()?;
+        let this = self.moves.get(id)?;
+        blocks(mask).for_each(|block| this.to.get_mut(block).into_iter().for_each(|to| *to = 0));
+        self.moves.taken -= u64::from(mask.count_ones());
+        self.moves.moved_blocks += u64::from(mask.count_ones());
+        Some(())
+    }
+
+    /// Gives back what a move has taken and not logged.
+    pub(crate) fn end_move(&mut self, id: usize) {
+        let Some(this) = self.moves.under_way.get_mut(id).and_then(Option::take) else { return };
+        for start in this.to.into_iter().filter(|to| *to != 0) {
+            self.space.release_run(Run { start, len: 1 });
+            self.moves.taken -= 1;
+        }
+        self.moves.running -= 1;
+        self.moves.spare.push(this);
+    }
+}

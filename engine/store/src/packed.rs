@@ -1,0 +1,197 @@
+//! A *block map*: the addresses and checksums of one page's objects, packed for memory. Never on a disk.
+//!
+//! It begins with where each of the twelve records begins, two bytes each. A record is
+//!
+//! | bytes | field |
+//! |---|---|
+//! | 4 | the written blocks |
+//! | 4 | those that begin a run |
+//! | 4 each | checksums of the written blocks |
+//! | | the address of each run, in as many bits as the slice's last block needs |
+//!
+//! So a whole object takes 142 bytes in order, and 246 when every block lies apart on a slice of 500 GiB. A page takes 341.
+
+use wire::OBJECT_BLOCKS;
+use wire::layers::blocks;
+
+use crate::bytes::*;
+use crate::page::{BlockRef, SLOTS_PER_PAGE, Slot, SlotMut, WHITEOUT};
+
+const STARTS_BYTES: usize = 2 * SLOTS_PER_PAGE;
+const MASKS_BYTES: usize = 8;
+/// Addresses are read eight bytes at a time, so that many follow the last record.
+pub(crate) const SLACK_BYTES: usize = 8;
+/// The longest map, with the slack that packing it needs.
+pub(crate) const MAP_BYTES_MAX: usize =
+    STARTS_BYTES + SLOTS_PER_PAGE * (MASKS_BYTES + OBJECT_BLOCKS * (4 + 5)) + SLACK_BYTES;
+
+/// Bits of an address.
+#[derive(Clone, Copy)]
+pub(crate) struct Width(usize);
+
+impl Width {
+    /// For a slice of so many blocks.
+    pub(crate) fn of(blocks: u64) -> Self {
+        Self((u64::BITS - blocks.leading_zeros()).min(40) as usize)
+    }
+}
+
+/// The address of the block that lies `behind` blocks behind the first one of a run.
+fn within(start: u64, behind: u32) -> u64 {
+    if start == WHITEOUT { WHITEOUT } else { start + u64::from(behind) }
+}
+
+/// Packs a page into `out`; returns the length.
+pub(crate) fn pack(page: &[u8], width: Width, out: &mut [u8; MAP_BYTES_MAX]) -> usize {
+    let mut end = STARTS_BYTES;
+    for i in 0..SLOTS_PER_PAGE {
+        let (record, begin) = (Slot::of(page, i), end);
+        let (mut written, mut firsts, mut next) = (0u32, 0u32, 0);
+        end += MASKS_BYTES;
+        for block in 0..OBJECT_BLOCKS {
+            let BlockRef { addr, crc } = record.block(block);
+            if addr != 0 {
+                written |= 1 << block;
+                firsts |= u32::from(addr != next) << block;
+                next = within(addr, 1);
+                put_u32(out, end, crc);
+                end += 4;
+            }
+        }
+        let (mut bits, mut held) = (0u64, 0);
+        for block in blocks(firsts) {
+            bits |= (record.block(block).addr & !(u64::MAX << width.0)) << held;
+            held += width.0;
+            put_u64(out, end, bits);
+            (end, bits, held) = (end + held / 8, bits >> (held & !7), held % 8);
+        }
+        end += usize::from(held > 0);
+        put_u16(out, 2 * i, begin as u16);
+        put_u32(out, begin, written);
+        put_u32(out, begin + 4, firsts);
+    }
+    end
+}
+
+/// A page's map.
+#[derive(Clone, Copy)]
+pub(crate) struct Map<'a> {
+    /// From its beginning, and `SLACK_BYTES` or more beyond its end.
+    pub(crate) bytes: &'a [u8],
+    pub(crate) width: Width,
+}
+
+impl<'a> Map<'a> {
+    /// Record `i`.
+    #[inline]
+    pub(crate) fn record(self, i: usize) -> Record<'a> {
+        let bytes = self.bytes.get(usize::from(get_u16(self.bytes, 2 * i))..).unwrap_or_default();
+        Record { bytes, width: self.width, written: get_u32(bytes, 0), firsts: get_u32(bytes, 4) }
+    }
+
+    /// Begins to bring a record into the processor's caches, as far as this block needs it.
+    #[inline]
+    pub(crate) fn prefetch(self, i: usize, block: usize) {
+        let begin = usize::from(get_u16(self.bytes, 2 * i));
+        for at in [0, MASKS_BYTES + 4 * block, MASKS_BYTES + 4 * OBJECT_BLOCKS] {
+            self.bytes.get(begin + at).map(reactor::prefetch);
+        }
+    }
+
+    /// Writes the addresses and checksums into a page of zeroes.
+    pub(crate) fn unpack(self, page: &mut [u8]) {
+        for i in 0..SLOTS_PER_PAGE {
+            let mut to = SlotMut::of(page, i);
+            self.record(i).each(|block, at| to.set_block(block, at));
+        }
+    }
+}
+
+/// One object of a map.
+#[derive(Clone, Copy)]
+pub(crate) struct Record<'a> {
+    bytes: &'a [u8],
+    width: Width,
+    written: u32,
+    firsts: u32,
+}
+
+impl Record<'_> {
+    /// Address and checksum of a block, which is below `OBJECT_BLOCKS`.
+    #[inline]
+    pub(crate) fn block(&self, block: usize) -> BlockRef {
+        if self.written >> block & 1 == 0 {
+            return BlockRef::default();
+        }
+        let up_to = u32::MAX >> (OBJECT_BLOCKS - 1 - block);
+        let (written, firsts) = (self.written & up_to, self.firsts & up_to);
+        let behind = written.checked_shr(u32::BITS - firsts.leading_zeros()).map_or(0, u32::count_ones);
+        let start = self.start((firsts.count_ones() as usize).saturating_sub(1), self.written.count_ones());
+        BlockRef { addr: within(start, behind), crc: self.crc(written.count_ones() as usize - 1) }
+    }
+
+    /// The same for all blocks, at a third of the cost of each.
+    pub(crate) fn blocks(&self) -> [BlockRef; OBJECT_BLOCKS] {
+        let mut all = [BlockRef::default(); OBJECT_BLOCKS];
+        self.each(|block, at| all.get_mut(block).into_iter().for_each(|to| *to = at));
+        all
+    }
+
+    #[inline]
+    fn each(&self, mut f: impl FnMut(usize, BlockRef)) {
+        let (count, mut left, mut runs, mut addr) = (self.written.count_ones(), self.written, 0, 0);
+        for nth in 0..count as usize {
+            let block = left.trailing_zeros() as usize;
+            left &= left - 1;
+            let begins = self.firsts >> block & 1 == 1;
+            addr = if begins { self.start(runs, count) } else { within(addr, 1) };
+            runs += usize::from(begins);
+            f(block, BlockRef { addr, crc: self.crc(nth) });
+        }
+    }
+
+    /// The address of a run, in a record of `count` written blocks.
+    #[inline]
+    fn start(&self, run: usize, count: u32) -> u64 {
+        let bit = run * self.width.0;
+        get_u64(self.bytes, MASKS_BYTES + 4 * count as usize + bit / 8) >> (bit % 8)
+            & !(u64::MAX << self.width.0)
+    }
+
+    #[inline]
+    fn crc(&self, nth: usize) -> u32 {
+        get_u32(self.bytes, MASKS_BYTES + 4 * nth)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::index::mix;
+    use wire::BLOCK_BYTES;
+
+    #[test]
+    fn any_page_comes_back_from_its_map() {
+        for seed in 0..3000u64 {
+            let draw = |what: u64| mix(seed << 16 | what);
+            let slice_blocks = (1 << (7 + draw(1000) % 34)) - draw(1001) % 2;
+            let (holes, breaks, whiteouts) = (1 + draw(1002) % 40, 1 + draw(1003) % 9, 1 + draw(1004) % 40);
+            let (mut page, mut addr) = ([0; BLOCK_BYTES], 2);
+            for at in (0..12 * 32).filter(|at| seed % 4 == 0 || draw(*at) % holes != 0) {
+                addr = if draw(2000 + at) % breaks == 0 { draw(3000 + at) } else { addr + 1 } % slice_blocks;
+                let addr = if draw(4000 + at) % whiteouts == 0 { WHITEOUT } else { addr.max(2) };
+                let to = BlockRef { addr, crc: draw(5000 + at) as u32 };
+                SlotMut::of(&mut page, at as usize / 32).set_block(at as usize % 32, to);
+            }
+            let (width, mut bytes, mut back) =
+                (Width::of(slice_blocks), [0xff; MAP_BYTES_MAX], [0; BLOCK_BYTES]);
+            let len = pack(&page, width, &mut bytes);
+            let map = Map { bytes: &bytes[..len + SLACK_BYTES], width };
+            map.unpack(&mut back);
+            for (i, block) in (0..12).flat_map(|i| (0..32).map(move |block| (i, block))) {
+                assert_eq!(map.record(i).block(block), Slot::of(&page, i).block(block), "seed {seed}");
+            }
+            assert!(page == back, "seed {seed}");
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Where pages are: the page table, always in memory, 12 bytes per page of 12 objects.
+
+use crate::page::{BlockRef, NODE_ENTRIES, tree_shape};
+use crate::seg::Seg;
+
+#[derive(Clone, Copy, Default)]
+struct Packed([u32; 3]);
+
+impl Packed {
+    fn get(self) -> BlockRef {
+        let [low, high, crc] = self.0;
+        BlockRef { addr: u64::from(low) | u64::from(high) << 32, crc }
+    }
+    fn of(r: BlockRef) -> Self {
+        Self([r.addr as u32, (r.addr >> 32) as u32, r.crc])
+    }
+}
+
+/// The page map, in memory.
+pub(crate) struct PageTable {
+    pages: Seg<Packed>,
+    /// Level 0 and level 1 nodes.
+    pub(crate) maps: Vec<BlockRef>,
+    pub(crate) tops: Vec<BlockRef>,
+    pub(crate) root: BlockRef,
+}
+
+impl PageTable {
+    pub(crate) fn new() -> Self {
+        Self { pages: Seg::new(), maps: Vec::new(), tops: Vec::new(), root: BlockRef::default() }
+    }
+
+    pub(crate) fn len(&self) -> u32 {
+        self.pages.len() as u32
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.pages.bytes() + (self.maps.capacity() + self.tops.capacity()) * size_of::<BlockRef>()
+    }
+
+    /// Makes room for `pages` pages and the nodes above them.
+    pub(crate) fn grow(&mut self, pages: u32) {
+        if pages <= self.len() {
+            return;
+        }
+        self.pages.grow(pages as usize);
+        let (maps, tops) = tree_shape(self.len());
+        if self.maps.len() < maps {
+            self.maps.resize(maps, BlockRef::default());
+        }
+        if self.tops.len() < tops {
+            self.tops.resize(tops, BlockRef::default());
+        }
+    }
+
+    #[inline]
+    pub(crate) fn get(&self, page: u32) -> BlockRef {
+        self.pages.get(page as usize).map_or(BlockRef::default(), |p| p.get())
+    }
+
+    pub(crate) fn set(&mut self, page: u32, to: BlockRef) {
+        if let Some(p) = self.pages.get_mut(page as usize) {
+            *p = Packed::of(to);
+        }
+    }
+
+    /// What entry `entry` of node `number` of `level` must say.
+    pub(crate) fn child(&self, level: u8, number: usize, entry: usize) -> BlockRef {
+        let at = number * NODE_ENTRIES + entry;
+        match level {
+            0 => self.get(at as u32),
+            1 => self.maps.get(at).copied().unwrap_or_default(),
+            _ => self.tops.get(at).copied().unwrap_or_default(),
+        }
+    }
+
+    /// Where a node is.
+    pub(crate) fn node_mut(&mut self, level: u8, number: usize) -> Option<&mut BlockRef> {
+        match level {
+            0 => self.maps.get_mut(number),
+            1 => self.tops.get_mut(number),
+            _ => Some(&mut self.root),
+        }
+    }
+}

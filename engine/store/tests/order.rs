@@ -1,0 +1,209 @@
+//! Order on the device: reads that are joined, objects that are written again, free space that stays in long runs.
+use crate::common::*;
+use store::*;
+use wire::*;
+
+const MIB: f64 = (1 << 20) as f64;
+
+fn slice(mib: u64, options: StoreOptions) -> (TestEnv, SliceGeometry, SliceStore) {
+    let mut env = TestEnv::new(mib << 20, DiskKind::default(), mib);
+    let geometry = prepare(&mut env);
+    let store = try_open(&mut env, geometry, options).unwrap().0;
+    (env, geometry, store)
+}
+
+/// Writes an object block by block, from its end, so that no two blocks follow each other, or lie close.
+fn scatter(env: &mut TestEnv, store: &mut SliceStore, o: ObjectId) -> Vec<u64> {
+    for block in (0..32).rev() {
+        write_now(env, store, o, 1, block, &[100 + u64::from(block)]).unwrap();
+        write_now(env, store, object(9, o.index), 1, 0, &[1, 2]).unwrap();
+    }
+    (100..132).collect()
+}
+
+fn device_reads(env: &mut TestEnv, store: &mut SliceStore, o: ObjectId, expected: &[u64]) -> u64 {
+    let before = env.reads;
+    assert_eq!(read_now(env, store, o, 0, 32).as_deref(), Ok(expected));
+    env.reads - before
+}
+
+#[test]
+fn what_is_read_in_order_and_found_scattered_is_written_again_and_nothing_else() {
+    let (mut env, geometry, mut store) = slice(64, StoreOptions::default());
+    let [whole, small, random, unread] = [1, 2, 3, 4].map(|index| object(1, index));
+    let [values, ..] = [whole, small, random, unread].map(|o| scatter(&mut env, &mut store, o));
+    assert_eq!(move_all(&mut env, &mut store), 0, "writes alone move nothing");
+    assert_eq!(device_reads(&mut env, &mut store, whole, &values), 32);
+    for block in 0..32 {
+        read_now(&mut env, &mut store, small, block, 1).unwrap();
+        read_now(&mut env, &mut store, random, block * 7 % 32, 1).unwrap();
+    }
+    let pieces = check_disk(&env).slices[0].pieces;
+    assert_eq!(move_all(&mut env, &mut store), 64);
+    assert_eq!(check_disk(&env).slices[0].pieces, pieces - 62);
+    env.power_cut();
+    store = open(&mut env, geometry);
+    let found = [whole, small, random, unread].map(|o| device_reads(&mut env, &mut store, o, &values));
+    assert_eq!((found, store.lookup(whole)), ([1, 1, 32, 32], Presence::Live(version(1))));
+}
+
+#[test]
+fn one_overwritten_block_is_no_reason_to_write_an_object_again() {
+    let (mut env, _, mut store) = slice(64, StoreOptions::default());
+    write_now(&mut env, &mut store, object(1, 1), 1, 0, &[5; 32]).unwrap();
+    for (block, moved) in [(7, 0), (20, 32)] {
+        write_now(&mut env, &mut store, object(1, 1), 2, block, &[5]).unwrap();
+        device_reads(&mut env, &mut store, object(1, 1), &[5; 32]);
+        assert_eq!(move_all(&mut env, &mut store), moved);
+    }
+}
+
+#[test]
+fn reads_are_joined_over_commit_blocks_and_a_bad_sector_fails_only_its_own() {
+    let (mut env, geometry, mut store) = slice(64, StoreOptions::default());
+    let values: Vec<u64> = (1..=32).collect();
+    for (block, value) in values.iter().enumerate() {
+        write_now(&mut env, &mut store, object(1, 1), 1, block as u32, &[*value]).unwrap();
+    }
+    assert_eq!(device_reads(&mut env, &mut store, object(1, 1), &values), 1);
+    // The second commit block, then the third block of data.
+    for (bad, failures) in [(None, 0), (Some(4), 0), (Some(7), 1)] {
+        env.lose(bad.map(|block| geometry.offset / B as u64 + block));
+        let before = env.reads;
+        (0..8).for_each(|block| store.read(block.into(), object(1, 1), block, 1).unwrap());
+        let is_right = |event: &&StoreEvent| matches!(event, StoreEvent::Read { ticket, result: Ok(read) } if values_of(&read.data) == [ticket + 1]);
+        assert_eq!(settle(&mut env, &mut store).iter().filter(is_right).count(), 8 - failures);
+        assert_eq!(env.reads - before, if bad.is_some() { 9 } else { 1 });
+    }
+}
+
+/// What a block that decays before it is moved reads as afterwards.
+pub fn after_moving_a_bad_block(options: StoreOptions) -> Result<(), StoreError> {
+    let (mut env, geometry, mut store) = slice(64, options);
+    let values = scatter(&mut env, &mut store, object(1, 1));
+    device_reads(&mut env, &mut store, object(1, 1), &values);
+    env.damage(geometry.offset + 3 * B as u64 + 100);
+    move_all(&mut env, &mut store);
+    store.read(1, object(1, 1), 31, 1).unwrap();
+    let Some(StoreEvent::Read { result, .. }) = settle(&mut env, &mut store).pop() else {
+        panic!("no answer")
+    };
+    result.map(drop)
+}
+
+#[test]
+fn a_bad_block_stays_bad() {
+    assert_eq!(after_moving_a_bad_block(StoreOptions::default()), Err(StoreError::Corrupt));
+}
+
+#[test]
+fn a_move_that_finds_the_file_system_full_is_given_up() {
+    let (mut env, _, mut store) = slice(64, StoreOptions::default());
+    let values = scatter(&mut env, &mut store, object(1, 1));
+    device_reads(&mut env, &mut store, object(1, 1), &values);
+    let used = store.stats().used_bytes;
+    env.writes_left = Some((0, reactor::DiskError::NoSpace));
+    assert_eq!((move_all(&mut env, &mut store), store.state(), store.stats().used_bytes), (0, Ok(()), used));
+    assert_eq!(device_reads(&mut env, &mut store, object(1, 1), &values), 32);
+}
+
+/// A slice of 256 MiB of zeroes, which the test's disk need not keep.
+struct Aging {
+    env: TestEnv,
+    store: SliceStore,
+    objects: u64,
+}
+
+impl Aging {
+    fn new() -> Self {
+        let mut env = TestEnv::new(256 << 20, DiskKind { reorder: false, ..DiskKind::default() }, 1);
+        env.drop_data = true;
+        let geometry = prepare(&mut env);
+        Self { store: open(&mut env, geometry), env, objects: 0 }
+    }
+
+    /// Makes writes of so many blocks, at that depth; returns the device writes for each MiB.
+    fn write(&mut self, blocks: usize, depth: usize, places: Vec<(u64, u32)>) -> f64 {
+        let (buf, crcs) = data(&mut self.env, &vec![0; blocks]);
+        let before = self.env.writes;
+        for batch in places.chunks(depth) {
+            for (index, block) in batch {
+                let (o, bufs) = (object(1, *index), std::slice::from_ref(&buf));
+                while let Err(error) = self.store.write(&mut self.env, 0, o, version(1), *block, bufs, &crcs)
+                {
+                    assert_eq!(error, StoreError::Busy);
+                    settle(&mut self.env, &mut self.store);
+                }
+            }
+            settle(&mut self.env, &mut self.store);
+        }
+        (self.env.writes - before) as f64 * MIB / (places.len() * blocks * B) as f64
+    }
+
+    fn fill(&mut self, percent: u64) {
+        let from = std::mem::replace(&mut self.objects, 2048 * percent / 100);
+        self.write(32, 8, (from..self.objects).map(|index| (index, 0)).collect());
+    }
+
+    fn overwrite_at_random(&mut self, times: u64) -> f64 {
+        let place = |_| (self.env.below(self.objects), self.env.below(32) as u32);
+        let places = (0..times * self.objects * 32).map(place).collect();
+        self.write(1, 32, places)
+    }
+
+    fn overwrite_in_order(&mut self) -> f64 {
+        self.write(32, 8, (0..self.objects).map(|index| (index, 0)).collect())
+    }
+
+    /// Device reads for each MiB.
+    fn read(&mut self) -> f64 {
+        let before = self.env.reads;
+        for index in 0..self.objects {
+            self.store.read(0, object(1, index), 0, 32).unwrap();
+            assert!(matches!(
+                settle(&mut self.env, &mut self.store)[..],
+                [StoreEvent::Read { result: Ok(_), .. }]
+            ));
+        }
+        (self.env.reads - before) as f64 * 8.0 / self.objects as f64
+    }
+
+    /// Blocks moved, to those stored.
+    fn move_all(&mut self) -> f64 {
+        move_all(&mut self.env, &mut self.store) as f64 / (self.objects * 32) as f64
+    }
+}
+
+#[test]
+fn large_writes_stay_whole_on_a_full_slice_that_is_overwritten_at_random() {
+    let mut slice = Aging::new();
+    slice.fill(85);
+    for round in 0..3 {
+        let small = slice.overwrite_at_random(3);
+        let (reads, large) = (slice.read(), slice.overwrite_in_order());
+        println!(
+            "round {round}: device operations for each MiB: {small:.0} small writes, {reads:.0} reads, {large:.0} large writes"
+        );
+        assert!(reads <= 60.0 && large <= 30.0);
+    }
+}
+
+#[test]
+fn order_comes_back_on_a_slice_that_has_aged_while_it_filled() {
+    let mut slice = Aging::new();
+    for percent in [25, 45, 65, 85] {
+        slice.fill(percent);
+        println!(
+            "{percent} % full: {:.0} device writes for each MiB of small ones",
+            slice.overwrite_at_random(3)
+        );
+    }
+    let first = slice.read();
+    let moved = slice.move_all();
+    let (second, large) = (slice.read(), slice.overwrite_in_order());
+    println!(
+        "device reads for each MiB: {first:.0}, then {second:.0}; moved {moved:.1} times; {large:.0} large writes"
+    );
+    assert!(first > 100.0 && second <= 12.0 && large <= 16.0 && moved <= 4.0);
+    assert!(check_disk(&slice.env).findings.is_empty());
+}
