@@ -23,7 +23,7 @@ const EXTENT_BLOCKS: u64 = 1024;
 /// Long runs are scarce below half of the free space, or below this part of the slice if that is less.
 const LONG_SHARE: u64 = 8;
 /// A slice is crowded when less than this part of it is free.
-const CROWDED_SHARE: u64 = 3;
+const CROWDED_SHARE: u64 = 4;
 
 /// The stretch of an object's length that has most of its blocks, from the first of them to the last; `None` when they are few.
 pub(crate) fn home_of(blocks: &[BlockRef; OBJECT_BLOCKS]) -> Option<Range<u64>> {
@@ -85,9 +85,19 @@ impl SliceStore {
         let around = home.end.saturating_sub(LONG_BLOCKS)..home.start + LONG_BLOCKS;
         // The last hole is for a block that leaves another. One that is away stays where those of its kind are.
         let is_away = old > WHITEOUT && !home.contains(&old);
-        if is_away && self.space.free_in(around.clone()) <= len {
-            return self.space.take_in(old.saturating_sub(LONG_BLOCKS)..old + LONG_BLOCKS, len);
-        }
-        self.space.take_in(home, len).or_else(|| self.space.take_in(around, len))
+        let hole = if is_away && self.space.free_in(around.clone()) <= len {
+            self.space.take_in(old.saturating_sub(LONG_BLOCKS)..old + LONG_BLOCKS, len)
+        } else {
+            self.space.take_in(home, len).or_else(|| self.space.take_in(around, len))
+        };
+        hole.or_else(|| self.take_away(len))
+    }
+
+    /// Takes a place for blocks whose home has no hole: beside the last ones of that kind, and not in another object's home.
+    fn take_away(&mut self, len: u64) -> Option<Run> {
+        let beside = self.space.take_in(self.log.away..self.log.away + len, len);
+        let run = beside.or_else(|| self.space.take_long(len))?;
+        self.log.away = run.start + run.len;
+        Some(run)
     }
 }

@@ -69,6 +69,8 @@ pub(crate) struct Commit {
 pub(crate) struct Log {
     /// Blocks held for the next commit and its data. Its first block is where the next commit goes.
     pub(crate) head: Run,
+    /// Behind the last block that was put away from its home (`placing`).
+    pub(crate) away: u64,
     pub(crate) next_number: u64,
     /// All commits up to this one are durable.
     pub(crate) durable: u64,
@@ -96,6 +98,7 @@ impl Log {
     pub(crate) fn new() -> Self {
         Self {
             head: Run::default(),
+            away: 0,
             next_number: 1,
             durable: 0,
             named: 0,

@@ -178,13 +178,13 @@ impl Aging {
 fn large_writes_stay_whole_on_a_full_slice_that_is_overwritten_at_random() {
     let mut slice = Aging::new();
     slice.fill(85);
-    for round in 0..3 {
-        let small = slice.overwrite_at_random(3);
+    for round in 0..9 {
+        let small = slice.overwrite_at_random(2);
         let (reads, large) = (slice.read(), slice.overwrite_in_order());
         println!(
             "round {round}: device operations for each MiB: {small:.0} small writes, {reads:.0} reads, {large:.0} large writes"
         );
-        assert!(reads <= 60.0 && large <= 30.0);
+        assert!(reads <= 30.0 && large <= 10.0);
     }
 }
 
