@@ -154,6 +154,11 @@ impl Attach {
         self.client.set_program(program);
     }
 
+    /// See `ClientCore::set_host`.
+    pub fn set_host(&mut self, host: client::Host) {
+        self.client.set_host(host);
+    }
+
     /// See `ClientCore::set_former`.
     pub fn set_former(&mut self, is_former: impl Fn(&str, u32) -> bool + 'static) {
         self.client.set_former(is_former);

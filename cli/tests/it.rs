@@ -29,6 +29,7 @@ mod messages;
 mod native;
 #[path = "common/nbd.rs"]
 mod nbd;
+mod near;
 #[path = "common/put_back.rs"]
 mod put_back;
 mod recount;

@@ -6,6 +6,7 @@ use crate::frames::{self, Identity};
 use crate::hold::{Taking, Tenure};
 use crate::io::{Counters, Io};
 use crate::map::ClusterMap;
+use crate::near::Host;
 use crate::op::{AdminDone, AdminTicket, ImageHandle, ImageInfo, IoDone, Op, Ticket};
 use crate::open::Opening;
 use crate::options::{OpenMode, Options};
@@ -96,7 +97,13 @@ impl ClientCore {
 
     /// Has nodes told which program this is, for people who ask who has an image open. To be called before the start.
     pub fn set_program(&mut self, program: Program) {
+        self.map.host.get_or_insert_with(|| Host::named(&program.host));
         self.control.set_program(program);
+    }
+
+    /// Reads go to copies on this host, instead of those on the program's. To be called before the start.
+    pub fn set_host(&mut self, host: Host) {
+        self.map.host = Some(host);
     }
 
     /// Images that are held by a process of which this is true, given its host and number, are taken over from it: it was this
@@ -416,7 +423,7 @@ impl ClientCore {
 impl Service for ClientCore {
     fn start(&mut self, env: &mut dyn Env) {
         self.me.session = SessionId(env.random());
-        self.io.last_origin = self.me.session.0;
+        (self.io.last_origin, self.io.last_failed) = (self.me.session.0, self.me.session.0);
         self.io.session = self.me.session;
         self.control.start(env);
         self.settle(env);

@@ -4,13 +4,12 @@
 //! ancestor. Reads end there. A discard returns to the clone if an ancestor has data, a write of less than a block with the whole
 //! block, flattening with all that it has found. An ancestor that is gone means that a clone was flattened: the part starts over.
 //!
-//! Snapshots are read from any copy in sync, chosen by the session. The primary is asked when that copy cannot answer.
+//! Snapshots are read from the copy on the client's host, else from any copy in sync, chosen by the session (`near`).
 
 use crate::error::IoError;
 use crate::io::Io;
 use crate::map::ClusterMap;
 use crate::part::{IoKind, Part};
-use crate::peer::Link;
 use crate::reply::Verdict;
 use crate::slab::NIL;
 use placement::layers::ANCESTORS_MAX;
@@ -18,9 +17,7 @@ use placement::pg_of;
 use reactor::{Env, Frame, IoBuf};
 use wire::frame::{FLAG_BACKGROUND, FLAG_LAYERS, FLAG_OVER_PARENT, FLAG_RESENT};
 use wire::layers::{Referral, blocks, runs};
-use wire::{
-    BLOCK_BYTES, BlockCrcs, Epoch, FrameKind, Header, HoldNumber, Layer, ObjectId, PgId, SliceId, Status,
-};
+use wire::{BLOCK_BYTES, BlockCrcs, Epoch, FrameKind, Header, HoldNumber, Layer, ObjectId, PgId, Status};
 
 static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
@@ -43,10 +40,6 @@ pub(crate) struct Detour {
     /// Blocks found with data.
     found: u32,
     hops: u8,
-    /// The copy that is being asked, unless it is the primary.
-    copy: Option<SliceId>,
-    /// Whether the next try may go to any copy.
-    any_copy: bool,
     /// The part's blocks, where they are not the caller's.
     buf: Option<IoBuf>,
 }
@@ -55,7 +48,7 @@ impl Detour {
     /// Of a part at its start, for a snapshot or for the image as it is now.
     pub(crate) fn new(part: &Part, snapshot: Option<Layer>) -> Self {
         let leg = snapshot.map_or(Leg::Start, |layer| Leg::Snapshot(part.object.in_layer(layer)));
-        Self { leg, left: part.mask, found: 0, hops: 0, copy: None, any_copy: true, buf: None }
+        Self { leg, left: part.mask, found: 0, hops: 0, buf: None }
     }
 
     /// Whether the answer is the blocks themselves, not their mask.
@@ -80,7 +73,7 @@ impl Detour {
                     flags: header.flags & !FLAG_RESENT,
                     object: object.in_layer(Layer::BASE),
                     blocks: if self.brings_data(part) { part.blocks.into() } else { 0 },
-                    slice: self.copy.unwrap_or_default(),
+                    slice: part.copy.unwrap_or_default(),
                     origin: self.left.into(),
                     ..header.with_hold(HoldNumber(0))
                 };
@@ -125,21 +118,14 @@ impl Io {
         if part.kind == IoKind::Survey {
             return None;
         }
-        (part.pg, detour.copy) = (pg_of(object, pool.pg_count), None);
-        if !matches!(detour.leg, Leg::Snapshot(_)) || !std::mem::take(&mut detour.any_copy) {
+        part.pg = pg_of(object, pool.pg_count);
+        if !matches!(detour.leg, Leg::Snapshot(_)) {
             return None;
         }
         let (slice, addr, node) =
             map.other_copy(part.pg, self.session.0.wrapping_add(part.pg.index.into()))?;
         let peer = self.peers.index_of(addr, node);
-        match self.peers.get_mut(peer)?.link {
-            Link::Up(_) => detour.copy = Some(slice),
-            Link::Down { retry_at } if env.now() >= retry_at => {
-                self.peers.connect(env, peer, map.session_of(node))
-            }
-            _ => {}
-        }
-        detour.copy.map(|_| peer)
+        self.try_copy(env, map, index, (slice, peer))
     }
 
     fn start_over(&mut self, index: u32) {
@@ -161,7 +147,6 @@ impl Io {
                 Some(if detour.left == 0 { Verdict::Done } else { Verdict::Next })
             }
             (Status::Inherited, _) | (Status::Ok, Leg::Snapshot(_)) => self.follow(index, &mut detour, frame),
-            _ if detour.copy.is_some() => Some(Verdict::Next),
             (Status::Exists, Leg::Return) | (Status::NotFound, Leg::Snapshot(_)) => {
                 self.start_over(index);
                 return Some(if status == Status::Exists {
@@ -213,8 +198,8 @@ impl Io {
         }
         detour.left &= referral.blocks;
         if detour.left != 0 {
-            (detour.leg, detour.any_copy, detour.hops) =
-                (Leg::Snapshot(referral.parent), true, detour.hops + 1);
+            (detour.leg, detour.hops) = (Leg::Snapshot(referral.parent), detour.hops + 1);
+            self.parts.get_mut(index)?.any_copy = true;
             return Some(if usize::from(detour.hops) > ANCESTORS_MAX {
                 Verdict::Failed(IoError::Invalid)
             } else {

@@ -93,6 +93,10 @@ pub(crate) struct Io {
     pub(crate) tries: u32,
     /// The origin of the last part: begins at the session, which is drawn at random, and counts.
     pub(crate) last_origin: u64,
+    /// The highest origin of a change that ended with an error, and may still be under way; at first the session.
+    pub(crate) last_failed: u64,
+    /// Until when copies are not asked (`near`).
+    pub(crate) pauses: Box<[Mono]>,
     /// A block of zeroes, for fractions of a block that are zeroed.
     pub(crate) zeroes: Option<IoBuf>,
     /// Answers to `tell`, and images that were held until their last operation had ended.
@@ -137,6 +141,8 @@ impl Io {
             wake_at: None,
             tries: 0,
             last_origin: 0,
+            last_failed: 0,
+            pauses: vec![Mono(0); crate::near::PAUSES].into(),
             told: VecDeque::new(),
             given_back: VecDeque::new(),
             successions: VecDeque::new(),
@@ -413,7 +419,11 @@ impl Io {
 
     /// Ends a part, which is in no queue and not in flight, and lets those go on that waited for it.
     pub(crate) fn finish(&mut self, index: u32, result: Result<(), IoError>) {
-        let Some(op_index) = self.parts.get(index).map(|part| part.op) else { return };
+        let Some(part) = self.parts.get(index) else { return };
+        let op_index = part.op;
+        if result.is_err() && part.kind.changes() {
+            self.last_failed = self.last_failed.max(part.origin);
+        }
         let mut released = std::mem::take(&mut self.released);
         self.order.remove(&mut self.parts, index, &mut released);
         for next in released.drain(..) {

@@ -20,6 +20,7 @@ mod frames;
 mod hold;
 mod io;
 mod map;
+mod near;
 mod op;
 mod open;
 mod options;
@@ -43,6 +44,7 @@ pub use self::core::ClientCore;
 pub use error::{AdminError, IoError, SubmitError};
 pub use hold::{Formers, Tenure};
 pub use io::Counters;
+pub use near::Host;
 pub use op::{AdminDone, AdminTicket, ImageHandle, ImageInfo, IoDone, Op, Ticket};
 pub use options::{
     FAULT_TRIES_MAX, IMAGES_MAX, IN_FLIGHT_MAX, MAX_IO_BYTES, OPS_MAX, OnNoSpace, OpenMode, Options,

@@ -1,6 +1,7 @@
 //! What the client knows of the cluster: pools, images, nodes, and for each PG of its pools the epoch and
 //! where the primary is reached. Compact, because a pool may have thousands of PGs.
 
+use crate::near::Host;
 use crate::peer::Peers;
 use crate::slab::NIL;
 use placement::layers::{self, Snapshot};
@@ -21,11 +22,13 @@ pub(crate) struct PgEntry {
     pub primary: Option<SliceId>,
     /// The primary's place among the peers; `NIL` while there is no primary or its node is not live.
     pub peer: u32,
+    /// A copy in sync on the client's host and its peer, unless the primary is there.
+    pub near: Option<(SliceId, u32)>,
     /// Mentioned by the snapshot being applied.
     seen: bool,
 }
 
-const NO_PG: PgEntry = PgEntry { epoch: Epoch(0), primary: None, peer: NIL, seen: false };
+const NO_PG: PgEntry = PgEntry { epoch: Epoch(0), primary: None, peer: NIL, near: None, seen: false };
 
 /// What a change touched, so that only that is worked on.
 #[derive(Clone, Copy, Default)]
@@ -39,7 +42,10 @@ pub(crate) struct Touched {
 #[derive(Default)]
 pub(crate) struct ClusterMap {
     nodes: BTreeMap<NodeId, Node>,
-    live: BTreeMap<NodeId, SessionId>,
+    live: BTreeMap<NodeId, Live>,
+    pub(crate) host: Option<Host>,
+    /// The slices on that host that are in good health.
+    near: BTreeSet<SliceId>,
     pools: BTreeMap<PoolId, Pool>,
     images: BTreeMap<ImageId, (Image, Revision)>,
     /// Who holds images, as far as they are open, and whether that client lives.
@@ -90,10 +96,12 @@ impl ClusterMap {
         self.snapshots.get(&(image, layer)).filter(|snapshot| !snapshot.hidden)
     }
 
-    /// The copy of a PG that `choice` falls on, unless that is its primary or down.
+    /// The one copy of a PG on the client's host, else the one that `choice` falls on; unless that is its primary or down.
     pub(crate) fn other_copy(&self, pg: PgId, choice: u64) -> Option<(SliceId, SocketAddr, NodeId)> {
         let copies = self.copies.get(&pg)?;
-        let slice = *copies.get(choice.checked_rem(copies.len() as u64)? as usize)?;
+        let mut near = copies.iter().filter(|slice| self.near.contains(slice));
+        let only = near.next().filter(|_| near.next().is_none());
+        let slice = *only.or(copies.get(choice.checked_rem(copies.len() as u64)? as usize))?;
         let (addr, node) = self.slices.get(&slice).filter(|_| self.pg(pg).primary != Some(slice))?;
         Some((slice, *addr, *node))
     }
@@ -114,7 +122,7 @@ impl ClusterMap {
 
     /// The session of a node's running process.
     pub(crate) fn session_of(&self, node: NodeId) -> Option<SessionId> {
-        self.live.get(&node).copied()
+        self.live.get(&node).map(|live| live.session)
     }
 
     /// Replaces everything by a snapshot.
@@ -177,7 +185,7 @@ impl ClusterMap {
             }
         } else if key.starts_with(key::LIVE) {
             if let (Some(node), Ok(live)) = (key::parse_node(key), serde_json::from_str::<Live>(value)) {
-                self.live.insert(node, live.session);
+                self.live.insert(node, live);
             }
         } else if key.starts_with(key::NODES) {
             if let Ok(node) = serde_json::from_str::<Node>(value) {
@@ -245,7 +253,7 @@ impl ClusterMap {
             pgs.resize(pg.index as usize + 1, NO_PG);
         }
         if let Some(entry) = pgs.get_mut(pg.index as usize) {
-            *entry = PgEntry { epoch, primary, peer: NIL, seen: true };
+            *entry = PgEntry { epoch, primary, peer: NIL, near: None, seen: true };
         }
         self.copies.remove(&pg);
         self.dirty.push(pg);
@@ -256,8 +264,16 @@ impl ClusterMap {
         if touched.nodes {
             self.dirty.clear();
             self.slices.clear();
-            for node in self.nodes.values().filter(|node| self.live.contains_key(&node.id)) {
+            self.near.clear();
+            let here = self.host.as_ref().map(|host| host.among(self.nodes.values())).unwrap_or_default();
+            for (node, live) in self.nodes.values().filter_map(|node| Some((node, self.live.get(&node.id)?)))
+            {
                 for slice in node.disks.iter().flat_map(|disk| &disk.slices) {
+                    let is_going =
+                        live.leaving || live.failing.contains(&slice.id) || live.failed.contains(&slice.id);
+                    if here.contains(&node.id) && !is_going {
+                        self.near.insert(slice.id);
+                    }
                     if let Some(addr) = node.cores.get(usize::from(slice.core)) {
                         self.slices.insert(slice.id, (*addr, node.id));
                     }
@@ -286,10 +302,19 @@ impl ClusterMap {
             .primary
             .and_then(|slice| self.slices.get(&slice))
             .map_or(NIL, |(addr, node)| peers.index_of(*addr, *node));
+        let is_far = entry.primary.is_some_and(|primary| !self.near.contains(&primary));
+        let near =
+            self.copies.get(&pg).into_iter().flatten().find(|slice| is_far && self.near.contains(slice));
+        entry.near = near.and_then(|slice| {
+            self.slices.get(slice).map(|(addr, node)| (*slice, peers.index_of(*addr, *node)))
+        });
     }
 
-    /// Whether any PG has its primary at this peer.
+    /// Whether any PG has its primary, or its near copy, at this peer.
     pub(crate) fn refers_to(&self, peer: u32) -> bool {
-        self.pgs.values().flatten().any(|entry| entry.peer == peer)
+        self.pgs
+            .values()
+            .flatten()
+            .any(|entry| entry.peer == peer || entry.near.is_some_and(|(_, near)| near == peer))
     }
 }

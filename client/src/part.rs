@@ -4,7 +4,9 @@ use crate::detour::Detour;
 use crate::error::IoError;
 use crate::slab::NIL;
 use reactor::{IoBuf, Mono};
-use wire::{BLOCK_BYTES, Epoch, FrameKind, ImageId, Layer, OBJECT_BLOCKS, OBJECT_BYTES, ObjectId, PgId};
+use wire::{
+    BLOCK_BYTES, Epoch, FrameKind, ImageId, Layer, OBJECT_BLOCKS, OBJECT_BYTES, ObjectId, PgId, SliceId,
+};
 
 /// What an operation does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -149,6 +151,10 @@ pub(crate) struct Part {
     pub origin: u64,
     /// An earlier try may have reached a primary: later ones say so.
     pub maybe_done: bool,
+    /// The copy that is being asked, unless it is the primary.
+    pub copy: Option<SliceId>,
+    /// Whether the next try may go to a copy.
+    pub any_copy: bool,
     pub detour: Option<Detour>,
 }
 
@@ -184,6 +190,8 @@ impl Part {
             faults: 0,
             origin,
             maybe_done: false,
+            copy: None,
+            any_copy: true,
             detour: None,
         }
     }

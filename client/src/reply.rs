@@ -68,6 +68,11 @@ impl Io {
         {
             part.maybe_done = true;
         }
+        let is_refused = !matches!(frame.header.status, Status::Ok | Status::Inherited);
+        if is_refused && self.parts.get(index).is_some_and(|part| part.copy.is_some()) {
+            self.pause_copy(env.now(), index);
+            return self.send_after(env, index, 0);
+        }
         match self.judge(map, index, frame) {
             Verdict::Next => self.send_after(env, index, 0),
             Verdict::Done => self.finish(index, Ok(())),

@@ -46,7 +46,12 @@ impl Io {
         if env.now() < not_before {
             return self.park(index, not_before);
         }
-        let steered = if part.detour.is_some() { self.steer(env, map, index) } else { None };
+        part.copy = None;
+        let steered = match map.pg(part.pg).near {
+            _ if part.detour.is_some() => self.steer(env, map, index),
+            Some(near) if part.kind == IoKind::Read => self.try_copy(env, map, index, near),
+            _ => None,
+        };
         let Some(part) = self.parts.get_mut(index) else { return };
         let mut entry = map.pg(part.pg);
         entry.peer = steered.unwrap_or(entry.peer);
@@ -100,6 +105,9 @@ impl Io {
             {
                 header = header.with_truncation(revision);
             }
+        }
+        if let Some(slice) = part.copy.filter(|_| part.detour.is_none()) {
+            header = crate::near::for_copy(header, slice, self.last_failed, self.last_origin);
         }
         let at = (part.image_offset() - op.offset.min(part.image_offset())) as usize;
         // After a mismatch the caller's memory is not relied on again: it may be changing, as a guest's pages do.

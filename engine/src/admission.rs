@@ -45,7 +45,7 @@ impl Op {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Admission {
     Start,
-    /// A read of a snapshot that this slice answers as a member.
+    /// A read that this slice answers as a member.
     OnCopy(usize),
     Queue,
     Refuse(Status),
@@ -189,7 +189,11 @@ impl DataCore {
         let pg = self.pgs.get(key).ok_or(Status::NotPrimary)?;
         let admission = match frame.header.slice {
             SliceId(0) => self.admission(env, pg, frame.header.epoch),
-            _ => Admission::OnCopy(self.sealed_copy(env, pg, &frame.header).ok_or(Status::NotPrimary)?),
+            _ => {
+                let at = self.sealed_copy(env, pg, &frame.header);
+                self.shared.metrics.copy_reads_refused.add(at.is_none().into());
+                Admission::OnCopy(at.ok_or(Status::NotPrimary)?)
+            }
         };
         let pool = pg.update.as_ref().map(|update| &update.pool);
         if pool.is_none_or(|pool| pg_of(frame.header.object, pool.pg_count) != pg.id) {

@@ -158,7 +158,7 @@ impl DataCore {
             CoreMsg::PgGone { pg } => self.pg_gone(env, pg),
             CoreMsg::Lease { until } => self.shared.lease_until = until,
             CoreMsg::Identity { session } => {
-                self.process = Some(session);
+                (self.process, self.shared.cluster_settings.is_awaited) = (Some(session), false);
                 self.reconsider_all(env);
                 self.look_for_orphans(env);
             }
@@ -169,6 +169,10 @@ impl DataCore {
             CoreMsg::AllImages { below } => self.told_all_images(env, below),
             CoreMsg::Layers { revision, changes } => self.told_layers(env, revision, &changes),
             CoreMsg::Settled(revision) => self.told_settled(env, revision),
+            CoreMsg::Records { revision, is_awaited } => {
+                self.shared.cluster_settings.is_awaited = is_awaited;
+                self.shared.tell(CoreMsg::RecordsSeen(revision));
+            }
             CoreMsg::Scrub { pg, depth } => {
                 if let Some(key) = self.pg_key(pg) {
                     self.step(env, key, PgEvent::Scrub(depth));

@@ -191,6 +191,8 @@ impl DataCore {
         header: &Header,
     ) {
         let mut reply = header.reply(FrameKind::ActivateReply, Status::Ok);
+        // This version knows the fence for dropped members.
+        reply.block = 1;
         let slice = self.shared.slices.get(at);
         reply.origin =
             self.process.zip(slice).map_or(0, |(process, slice)| slice.comeback.process(process.0));

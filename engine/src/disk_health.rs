@@ -126,6 +126,11 @@ impl Watch {
         }
     }
 
+    /// Whether it hangs, or has lately been so slow that it would be given up if that lasted.
+    pub(crate) fn is_slow(&self) -> bool {
+        self.stuck > 0 || self.slow + self.outlier > 0 && self.idle < SERVICE_TICKS
+    }
+
     /// Read errors not yet forgotten.
     pub(crate) fn errors(&self) -> u64 {
         self.errors.len() as u64

@@ -40,8 +40,8 @@ pub(crate) struct Gather {
 
 /// How a read ends.
 pub(crate) enum Gathered {
-    /// With this answer.
-    Answer(Status, Option<(IoBuf, BlockCrcs)>),
+    /// With this answer, which may refer to the parent.
+    Answer(Status, Option<(IoBuf, BlockCrcs)>, Option<Referral>),
     /// It has to begin again.
     Moved,
     /// This object cannot be read.
@@ -103,10 +103,10 @@ impl Shared {
                 (own.data, layered.referral(stack, wanted & !own.present))
             };
             op.header.origin = mask.into();
-            op.header = op.header.with_referral(referral);
             return Ok(Some(Gathered::Answer(
                 if referral.blocks == 0 { Status::Ok } else { Status::Inherited },
                 None,
+                Some(referral),
             )));
         }
         let (mut layers, mut lengths) = ([Layer::BASE; OBJECT_BLOCKS], [0u8; OBJECT_BLOCKS]);
@@ -168,13 +168,19 @@ impl Shared {
         if gather.late && store.is_none_or(|store| gather.stamp(store) != gather.stamp) {
             return Some(Gathered::Moved);
         }
-        let header = &mut self.ops.get_mut(gather.op)?.header;
-        *header = header.with_referral(gather.referral);
+        let header = &self.ops.get(gather.op)?.header;
         let mut crcs = BlockCrcs::default();
         gather.crcs.iter().skip(gather.first).take(header.blocks.into()).for_each(|crc| crcs.push(*crc));
         let refers = gather.referral.blocks != 0 && !self.bug(Bug::PartialReferralDropped);
         let status = if refers || gather.data.is_none() { Status::Inherited } else { Status::Ok };
-        Some(Gathered::Answer(status, gather.data.map(|data| (data, crcs))))
+        Some(Gathered::Answer(status, gather.data.map(|data| (data, crcs)), Some(gather.referral)))
+    }
+
+    /// Puts a referral into the header of an answer, in place of what was asked.
+    pub(crate) fn refer(&mut self, key: Key, referral: Option<Referral>) {
+        if let Some((op, referral)) = self.ops.get_mut(key).zip(referral) {
+            op.header = op.header.with_referral(referral);
+        }
     }
 }
 

@@ -272,6 +272,7 @@ impl DataCore {
                 }
                 if let Some(local) = self.local_at(pg, at) {
                     local.dedup.note(&header);
+                    local.unconfirmed.note(&header);
                     local.inflight += 1;
                 }
             }
@@ -553,7 +554,7 @@ impl DataCore {
         if header.epoch == promised && primary != Some(header.primary) {
             return self.shared.answer_status(env, conn, &header, Status::NotPrimary);
         }
-        local.activated = header.epoch;
+        (local.activated, local.seal.covers_images) = (header.epoch, false);
         local.dedup.prune(id.pool, self.shared.store_ref(at));
         self.answer_activated(env, conn, key, at, &header);
     }

@@ -47,6 +47,8 @@ pub struct PgUpdate {
     pub members: Vec<Member>,
     /// The lost blocks that are on record.
     pub lost: LostBlocks,
+    /// A member that was dropped may not know it yet, and answer reads: its primary must not begin to serve.
+    pub awaits_dropped: bool,
 }
 
 impl PgUpdate {
@@ -180,6 +182,13 @@ pub enum CoreMsg {
     },
     /// Every core of every live node has seen the layers of this revision.
     Settled(Revision),
+    /// `Pg` or `PgGone` has been sent for all records up to a revision. Answered with `RecordsSeen`.
+    Records {
+        /// The revision.
+        revision: Revision,
+        /// Primaries that drop a member of this process wait for it. Only then may members answer reads of images.
+        is_awaited: bool,
+    },
     /// Compare the copies of a PG whose primary is here; `Scrubbed` follows unless its record changes.
     Scrub {
         /// Which.
@@ -366,6 +375,8 @@ pub enum CoreMsg {
     },
     /// How far this core is with layers; repeated now and then.
     Seen(Seen),
+    /// The answer to `Records`.
+    RecordsSeen(Revision),
     /// Everything is closed.
     Stopped,
 

@@ -8,7 +8,7 @@
 use crate::dedup::DedupLog;
 use crate::msg::PgUpdate;
 use crate::primary::Primary;
-use crate::sealed::Seal;
+use crate::sealed::{Seal, Unconfirmed};
 use crate::slab::Key;
 use reactor::ConnId;
 use std::collections::VecDeque;
@@ -31,6 +31,7 @@ pub(crate) struct LocalMember {
     /// Which clients' changes it has seen.
     pub(crate) dedup: DedupLog,
     pub(crate) seal: Seal,
+    pub(crate) unconfirmed: Unconfirmed,
 }
 
 impl LocalMember {
@@ -44,6 +45,7 @@ impl LocalMember {
             activating: None,
             unheard_ticks: 0,
             seal: Seal::default(),
+            unconfirmed: Unconfirmed::default(),
             dedup,
         }
     }

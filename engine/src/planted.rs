@@ -87,6 +87,14 @@ pub enum Bug {
     WhiteoutsIgnoreFull,
     /// An object stays when its last block is discarded.
     EmptyObjectsStay,
+    /// An epoch serves while a member that it has dropped still answers reads.
+    NearReadUnfenced,
+    /// A member answers reads of images without a seal.
+    NearReadUnsealed,
+    /// A member answers reads of images when its node's lease is over.
+    NearReadWithoutLease,
+    /// A member answers with changes of other clients that have not ended.
+    NearReadUnconfirmed,
 }
 
 impl Bug {
@@ -135,6 +143,10 @@ impl Bug {
             Self::SurveyShowsUnconfirmed,
             Self::WhiteoutsIgnoreFull,
             Self::EmptyObjectsStay,
+            Self::NearReadUnfenced,
+            Self::NearReadUnsealed,
+            Self::NearReadWithoutLease,
+            Self::NearReadUnconfirmed,
         ]
     }
 
@@ -183,6 +195,10 @@ impl Bug {
             Self::SurveyShowsUnconfirmed => "layers-survey-shows-unconfirmed",
             Self::WhiteoutsIgnoreFull => "full-whiteouts-admitted",
             Self::EmptyObjectsStay => "full-empty-objects-stay",
+            Self::NearReadUnfenced => "near-read-unfenced",
+            Self::NearReadUnsealed => "near-read-unsealed",
+            Self::NearReadWithoutLease => "near-read-without-lease",
+            Self::NearReadUnconfirmed => "near-read-unconfirmed",
         }
     }
 }

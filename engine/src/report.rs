@@ -103,6 +103,7 @@ impl DataCore {
             self.give_away(env, key, SLICE_FAILED);
         }
         // What waits for this slice's store waits in vain.
+        self.end_copy_reads(env, at);
         if let Some(slice) = self.shared.slices.get_mut(at) {
             let parked = std::mem::take(&mut slice.parked);
             for (conn, frame) in parked {

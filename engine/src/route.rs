@@ -119,6 +119,9 @@ impl DataCore {
                 if class >= ticket::GATHER {
                     return self.run_read(env, class, key, result);
                 }
+                if self.shared.ops.get(key).is_some_and(|op| op.on_copy) {
+                    return self.copy_read(env, key, result);
+                }
                 // Without its operation the PG was lost meanwhile, and the client has its answer.
                 if let Some(op) = self.shared.ops.get(key)
                     && let Some((primary, mut cx)) = self.enter(env, op.pg)

@@ -77,6 +77,8 @@ pub(crate) struct ClusterSettings {
     pub(crate) holds: Holds,
     pub(crate) images: Images,
     pub(crate) layers: LayerTable,
+    /// See `CoreMsg::Records`.
+    pub(crate) is_awaited: bool,
 }
 
 impl ClusterSettings {

@@ -283,7 +283,7 @@ pub struct Trashed {
     pub expires_ms: Option<u64>,
 }
 
-/// How far a node is with layers.
+/// How far a node is with layers, and with the records of PGs.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Seen {
     /// All its data cores act on the records up to this revision. One that all live nodes have seen is *settled*.
@@ -300,4 +300,8 @@ pub struct Seen {
     /// For some of the images with many gaps, those that are empty in the PGs that it leads.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub empty_gaps: Vec<crate::gaps::EmptyGaps>,
+    /// All data cores of this process act on the records of PGs up to this revision. Without it, its members answer reads of
+    /// snapshots only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub records: Option<(wire::SessionId, Revision)>,
 }

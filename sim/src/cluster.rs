@@ -504,15 +504,18 @@ impl Cluster {
         let first = index % addrs.len().max(1);
         addrs.rotate_left(first);
         let (all, desk) = (self.options.clone(), self.desk.clone());
+        let mut core = client::ClientCore::new(addrs.clone(), options);
+        if let Some(node) = self.nodes.get(index % self.nodes.len().max(1)).filter(|_| self.options.near) {
+            core.set_host(client::Host::named(&format!("host-{}", node.id.0)));
+        }
         let service: Box<dyn Service> = match &self.options.apps {
-            Some(mix) => Box::new(AppClient::new(index, addrs, options, all, mix.clone(), desk, rng)),
+            Some(mix) => Box::new(AppClient::new(index, core, all, mix.clone(), desk, rng)),
             None if let Some(mix) = &self.options.meta => {
                 let options = client::Options { admin_timeout_ms: META_TIMEOUT_MS, ..options };
                 Box::new(MetaClient::new(index, addrs, options, &all, mix.clone(), desk, rng))
             }
             None if let Some(mix) = &self.options.layers => {
-                let (core, planted) =
-                    (client::ClientCore::new(addrs, options), self.planted.map(Planted::control));
+                let planted = self.planted.map(Planted::control);
                 Box::new(TreeClient::new(
                     index,
                     core,
@@ -523,7 +526,7 @@ impl Cluster {
                     planted.unwrap_or_default(),
                 ))
             }
-            None => Box::new(WorkClient::new(index, addrs, options, all, desk, rng)),
+            None => Box::new(WorkClient::new(index, core, all, desk, rng)),
         };
         self.spawn(host, CoreId(0), SMALL_ARENA_BYTES, Vec::new(), service);
     }

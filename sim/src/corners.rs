@@ -40,6 +40,8 @@ pub enum Focus {
     Sectors,
     /// Clients that lose their image to others and go on.
     Holders,
+    /// Members that are dropped while clients on their hosts read from them.
+    Dropped,
     /// Metadata voters that die between two votes.
     Votes,
     /// Metadata voters that are exchanged while the network is parted.
@@ -123,6 +125,12 @@ impl Options {
                     reset: 4,
                     ..FaultWeights::default()
                 }
+            }
+            Focus::Dropped => {
+                // Members answer for an image that only its reader changes.
+                (options.near, options.images, options.read_ppm) = (true, options.clients, 800_000);
+                (options.copies, options.gentle, options.safety_ns) = (3, true, 20 * SEC);
+                FaultWeights { dropped: 20, ..FaultWeights::default() }
             }
             Focus::Pauses => {
                 // Long enough for a lease to end, short enough that the node is back before others act on that.

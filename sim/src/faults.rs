@@ -50,6 +50,8 @@ pub struct FaultWeights {
     /// A node is cut off from the others, not from clients, and what it has sent to one of them, or they to it, arrives
     /// when it has been replaced.
     pub late: u32,
+    /// A node loses its way to another one, and to all others just before primaries go on without it. Its lease holds then.
+    pub dropped: u32,
 }
 
 impl FaultWeights {
@@ -73,6 +75,9 @@ impl Options {
         self.flags_every_ns = if rng.chance(300_000) { 4 * SEC } else { 0 };
         if rng.chance(250_000) {
             self.faults.late = 4;
+        }
+        if self.near && Stream::new(self.seed, "dropped members").chance(250_000) {
+            self.faults.dropped = 4;
         }
         if rng.chance(350_000) {
             self.faults.bad_disk = rng.weighted((1, 3), &[(1, 8)]);

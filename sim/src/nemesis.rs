@@ -16,6 +16,8 @@ enum Wound {
     Node(usize),
     /// Links, from and to.
     Links(Vec<(HostId, HostId)>),
+    /// No wound yet: these links are about to be cut, until then.
+    Fraying(Vec<(HostId, HostId)>, u64),
     /// The disks of a node.
     Disks(usize),
     Client(usize),
@@ -64,6 +66,7 @@ pub(crate) enum Fault {
     NewDisk,
     OldDisk,
     Late,
+    Dropped,
 }
 
 /// Writes of blocks that data must have outlived before it rots: a log's tail that rots looks like a log
@@ -123,6 +126,7 @@ impl Nemesis {
                     cluster.universe.set_blocked(from, to, false);
                 }
             }
+            Wound::Fraying(links, until) => self.cut(cluster, links, until),
             Wound::Client(index) => cluster.start_client(index),
             Wound::Former(host) => cluster.universe.resume(host),
             Wound::Disks(index) => self.mend_disks(cluster, index),
@@ -219,6 +223,7 @@ impl Nemesis {
             (weights.new_disk, Fault::NewDisk),
             (weights.old_disk, Fault::OldDisk),
             (weights.late, Fault::Late),
+            (weights.dropped, Fault::Dropped),
         ];
         if first.0 + rest.iter().map(|(weight, _)| weight).sum::<u32>() == 0 {
             return;
@@ -251,6 +256,7 @@ impl Nemesis {
             Fault::NewDisk => self.exchange_disk(cluster, until),
             Fault::OldDisk => self.plan_past(cluster),
             Fault::Late => self.hold_up(cluster, until),
+            Fault::Dropped => self.drop_member(cluster, until),
         };
         if let Some(name) = happened {
             *self.counts.entry(name).or_default() += 1;
@@ -341,13 +347,27 @@ impl Nemesis {
         let mut hosts: Vec<HostId> = cluster.nodes.iter().map(|node| node.host).collect();
         self.rng.shuffle(&mut hosts);
         let [a, b, ..] = hosts.as_slice() else { return None };
-        let links = vec![(*a, *b), (*b, *a)];
+        self.cut(cluster, vec![(*a, *b), (*b, *a)], until);
+        Some("cut link")
+    }
+
+    fn drop_member(&mut self, cluster: &mut Cluster, until: u64) -> Option<&'static str> {
+        let mut hosts: Vec<HostId> = cluster.nodes.iter().map(|node| node.host).collect();
+        self.rng.shuffle(&mut hosts);
+        let [member, primary, others @ ..] = hosts.as_slice() else { return None };
+        let (alone_at, until) = (cluster.universe.now + self.rng.between(1_000, 1_500) * MS, until + 2 * SEC);
+        self.cut(cluster, vec![(*member, *primary), (*primary, *member)], until);
+        let rest = others.iter().flat_map(|other| [(*member, *other), (*other, *member)]);
+        self.wounds.push((alone_at, Wound::Fraying(rest.collect(), until)));
+        Some("dropped member")
+    }
+
+    fn cut(&mut self, cluster: &mut Cluster, links: Vec<(HostId, HostId)>, until: u64) {
         self.say(cluster, &format!("cuts {links:?}"));
         for &(from, to) in &links {
             cluster.universe.set_blocked(from, to, true);
         }
         self.wounds.push((until, Wound::Links(links)));
-        Some("cut link")
     }
 
     fn clog(&mut self, cluster: &mut Cluster, until: u64) -> Option<&'static str> {

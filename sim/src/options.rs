@@ -97,6 +97,8 @@ pub struct Options {
     pub zero_ppm: u32,
     /// Reads among operations, parts per million.
     pub read_ppm: u32,
+    /// Client `i` counts as being on the host of node `i % nodes`, and reads there. It fails, and is cut off, by itself.
+    pub near: bool,
     /// Clients hold their images.
     pub exclusive: bool,
     /// A client's next process holds the image from its first change on, and reads before that.
@@ -320,6 +322,7 @@ impl Options {
             think_ns: depth as u64 * rng.weighted((2, 3 * MS), &[(1, MS), (1, 10 * MS)]),
             zero_ppm: rng.weighted((2, 0), &[(1, 50_000), (1, 200_000)]),
             read_ppm: rng.weighted((2, 500_000), &[(1, 200_000), (1, 800_000)]),
+            near: Stream::new(seed, "near").chance(700_000),
             exclusive: false,
             successors: false,
             sector_ppm: Stream::new(seed, "sectors").weighted((2, 0), &[(1, 200_000)]),

@@ -77,6 +77,8 @@ fn focus_of(bug: Planted) -> Focus {
             Engine::ScrubRepairsNothing => Focus::Decay,
             Engine::ScrubWithoutHold => Focus::Breaks,
             Engine::EraseReturned => Focus::Moves,
+            Engine::NearReadUnfenced | Engine::NearReadWithoutLease => Focus::Dropped,
+            Engine::NearReadUnsealed => Focus::Past,
             Engine::IgnoreHolds => Focus::Holders,
             Engine::WhiteoutsIgnoreFull | Engine::EmptyObjectsStay => Focus::None,
             Engine::MergeWithoutHold => Focus::Sectors,
@@ -294,6 +296,7 @@ pub fn control_runs(first_seed: u64, seeds: u64) -> Vec<(u64, How)> {
         Focus::Past,
         Focus::Moves,
         Focus::Late,
+        Focus::Dropped,
     ];
     let corners = cluster.map(|focus| (Scenario::Cluster, focus));
     let others =

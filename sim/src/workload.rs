@@ -10,7 +10,6 @@ use simenv::clock::Nanos;
 use simenv::rng::Stream;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::rc::Rc;
 use wire::{BLOCK_BYTES, HoldNumber, SECTOR_BYTES};
 
@@ -130,20 +129,13 @@ pub fn image_name(image: usize) -> String {
 
 impl WorkClient {
     /// A client process of number `number`.
-    pub fn new(
-        number: usize,
-        addrs: Vec<SocketAddr>,
-        client_options: client::Options,
-        options: Rc<Options>,
-        desk: Rc<Desk>,
-        rng: Stream,
-    ) -> Self {
+    pub fn new(number: usize, core: ClientCore, options: Rc<Options>, desk: Rc<Desk>, rng: Stream) -> Self {
         let image = number % options.images;
         let process = desk.next_process(number);
         let sectors = SECTOR_BLOCKS * SECTORS_PER_BLOCK;
         let first = Place::sector(image, options.image_bytes / SECTOR_BYTES as u64 - sectors);
         Self {
-            core: ClientCore::new(addrs, client_options),
+            core,
             again: if options.sector_ppm > 0 { vec![(first, sectors)] } else { Vec::new() },
             image,
             desk,

@@ -144,9 +144,10 @@ impl World {
             format!("; {beyond}, {} PGs not clean, {} reads failed", self.unclean_pgs().len(), self.unread)
         });
         let summary = format!(
-            "{} writes acknowledged, {} reads, {} of unknown outcome {:?}; faults {:?}; {} frames, {} lost, {} corrupted, {} resets; {} connections, {} over RDMA, {} payloads fetched, {} queue pairs broken, {} by silence; {} sub-operations; {} losses of memory; {} blocks undecided; {} objects scrubbed, {} copies bad; {} moves, {} objects erased behind them; {} times something was forbidden; {}{beyond}{apps}",
+            "{} writes acknowledged, {} reads, {} parts of them from members, {} of unknown outcome {:?}; faults {:?}; {} frames, {} lost, {} corrupted, {} resets; {} connections, {} over RDMA, {} payloads fetched, {} queue pairs broken, {} by silence; {} sub-operations; {} losses of memory; {} blocks undecided; {} objects scrubbed, {} copies bad; {} moves, {} objects erased behind them; {} times something was forbidden; {}{beyond}{apps}",
             history.acked_writes,
             history.answered_reads,
+            self.cluster.total(|core| core.near_reads.get()),
             history.unknown,
             history.errors,
             self.nemesis.counts,

@@ -61,7 +61,38 @@ impl SpaceKey {
     }
 }
 
+/// Which of the changes that a member was sent have ended, as a `SubSeal` says.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Ended {
+    /// Those before the last seal that said either, or before the member's promise.
+    Earlier = 1,
+    /// All.
+    All = 2,
+}
+
 impl Header {
+    /// A seal that lets a member answer reads of images as they are now.
+    pub fn with_ended(self, ended: Option<Ended>) -> Self {
+        Self { block: ended.map_or(0, |ended| ended as u32), ..self }
+    }
+
+    /// `None`: it is for snapshots only.
+    pub fn ended(&self) -> Option<Ended> {
+        [Ended::Earlier, Ended::All].into_iter().find(|ended| *ended as u32 == self.block)
+    }
+
+    /// A read of an image for a member. Changes with origins `above` one and `up_to` another are the client's own: each has been
+    /// answered as done, or does not overlap the read.
+    pub fn with_own_changes(mut self, above: u64, up_to: u64) -> Self {
+        (self.origin, self.version.counter) = (above, up_to);
+        self
+    }
+
+    /// These two.
+    pub fn own_changes(&self) -> (u64, u64) {
+        (self.origin, self.version.counter)
+    }
+
     /// A request for a snapshot, and one for what differs from another. Each travels in a half of `primary`, plus one.
     pub fn with_snapshots(mut self, snapshot: Option<Layer>, since: Option<Layer>) -> Self {
         let half = |layer: Option<Layer>| layer.map_or(0, |layer| u64::from(layer.0.saturating_add(1)));

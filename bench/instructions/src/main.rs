@@ -198,6 +198,7 @@ fn update(lane: Lane) -> PgUpdate {
         revision: Revision(1),
         members: (1..=NODES).map(member).collect(),
         lost: Default::default(),
+        awaits_dropped: false,
     }
 }
 

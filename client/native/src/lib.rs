@@ -18,7 +18,7 @@ pub use client::{
     Survey, Tenure, Ticket, Usage, Work,
 };
 pub use net_rdma::{Choice as TransportChoice, ChoiceError as TransportChoiceError};
-pub use nonblocking::{Client, Hosting};
+pub use nonblocking::{Client, Hosting, this_host};
 pub use reactor::IoBuf;
 pub use reactor::backend::CoreError;
 pub use wire::control::{Change, Compare, KeyValue, MetaReply, MetaRequest, Write};

@@ -1,7 +1,7 @@
 //! The client in the caller's thread.
 
 use client::{
-    AdminDone, AdminTicket, ClientCore, Counters, Findings, ImageHandle, ImageInfo, ImageUsage, IoDone,
+    AdminDone, AdminTicket, ClientCore, Counters, Findings, Host, ImageHandle, ImageInfo, ImageUsage, IoDone,
     IoError, Op, OpenMode, Options, Program, SubmitError, Survey, Tenure, Ticket,
 };
 use net_rdma::{Choice, Plan};
@@ -9,7 +9,7 @@ use net_tcp::TcpTransport;
 use reactor::Mono;
 use reactor::backend::{CoreError, CoreOptions, CoreStats, ForeignCore, Poster};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::BorrowedFd;
 use std::ptr::NonNull;
 use std::sync::Arc;
@@ -81,6 +81,7 @@ impl Client {
         let stats = core.stats.clone();
         let mut service = ClientCore::new(addresses.to_vec(), options);
         service.set_program(this_program());
+        service.set_host(this_host());
         let plan = Plan { choice: hosting.transport, ..Plan::default() };
         let transport = plan
             .transport(TcpTransport::boxed, TcpTransport::beneath)
@@ -245,6 +246,17 @@ impl Client {
     /// Numbers since the start.
     pub fn counters(&self) -> Counters {
         self.core.service().counters()
+    }
+}
+
+/// The host whose copies this process reads: the one that `DRYSTONE_READ_HOST` names, else this machine, by its name or addresses.
+#[doc(hidden)]
+pub fn this_host() -> Host {
+    match std::env::var("DRYSTONE_READ_HOST").ok().filter(|name| !name.is_empty()).as_deref() {
+        Some("none") => Host::default(),
+        Some(name) => Host::named(name),
+        // Only the machine's own addresses can be bound. Nothing is sent.
+        None => Host::named(&this_program().host).or_with_address(|ip| UdpSocket::bind((ip, 0)).is_ok()),
     }
 }
 

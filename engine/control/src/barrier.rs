@@ -84,6 +84,14 @@ impl Barrier {
         }
     }
 
+    /// What the node has to say for the `fence`. Unless it is urgent, it may wait for the next repetition.
+    pub(crate) fn knows_records(&mut self, session: SessionId, revision: Revision, is_urgent: bool) {
+        self.own.records = (revision > Revision(0)).then_some((session, revision));
+        if is_urgent {
+            self.written.1 = Mono(0);
+        }
+    }
+
     /// The write that is due.
     pub(crate) fn plan(
         &mut self,
@@ -92,7 +100,8 @@ impl Barrier {
         session: SessionId,
         now: Mono,
     ) -> Option<MetaRequest> {
-        let is_known = self.own.revision == Revision(0) || view.layers.seen.get(&node) == Some(&self.own);
+        let is_empty = self.own.revision == Revision(0) && self.own.records.is_none();
+        let is_known = is_empty || view.layers.seen.get(&node) == Some(&self.own);
         if is_known || self.in_flight || self.written.0 == self.own.revision && now < self.written.1 {
             return None;
         }

@@ -400,6 +400,7 @@ impl ControlCore {
             }
             CoreMsg::Stock { slice, stock } => self.stocks.counted(slice, stock),
             CoreMsg::Seen(seen) => self.barrier.heard(from, seen),
+            CoreMsg::RecordsSeen(revision) => self.feed.fence.heard(from, revision),
             CoreMsg::Stopped => self.core_stopped(env, from),
             CoreMsg::Stop => self.begin_stop(env),
             CoreMsg::Pg(_)
@@ -413,6 +414,7 @@ impl ControlCore {
             | CoreMsg::AllImages { .. }
             | CoreMsg::Layers { .. }
             | CoreMsg::Settled(_)
+            | CoreMsg::Records { .. }
             | CoreMsg::Scrub { .. }
             | CoreMsg::Leavings { .. }
             | CoreMsg::TakeStock { .. }

@@ -115,6 +115,9 @@ impl ControlCore {
         }
         self.drive_stop(env);
         self.feed.pump(env, &self.view);
+        if self.incoming.is_empty() && self.registrar.is_registered() {
+            self.feed.ask_for_records(&self.view, self.registrar.session(), self.authority);
+        }
         self.server.pump(env);
         !self.incoming.is_empty()
             || self.feed.has_work()
@@ -219,6 +222,8 @@ impl ControlCore {
             self.incoming.pop_front();
             self.mirror.finish(revision);
             self.barrier.pass_on(&mut self.view, &mut self.feed, revision);
+            let lifted = self.feed.fence.lift(&self.view);
+            lifted.into_iter().for_each(|pg| self.feed.touch_one(pg));
             self.server.changes(env, revision, &changes);
             if self.incoming.is_empty() {
                 self.server.ready(&self.mirror);
@@ -233,6 +238,7 @@ impl ControlCore {
         self.copies.touched(&self.view, touched, env.now());
         match touched {
             Touched::Pg(pg) => {
+                self.feed.fence.touched(&self.view, self.config.node, pg);
                 self.feed.touch_one(pg);
                 self.pg_requests.touched(pg);
                 self.scrubs.pg_touched(pg);
@@ -337,6 +343,8 @@ impl ControlCore {
             for txn in self.pg_requests.plan(&self.view, session) {
                 self.ask(env, Asker::PgRequests(txn.batch), txn.request);
             }
+            let is_urgent = self.feed.fence.sum_up(now);
+            self.barrier.knows_records(session, self.feed.fence.known, is_urgent);
             if let Some(request) = self.barrier.plan(&self.view, node, session, now) {
                 self.ask(env, Asker::Barrier, request);
             }

@@ -1,6 +1,7 @@
 //! What the data cores of this node are told: the PGs they take part in, the session, the lease.
 
 use crate::config::{FEED_BACKLOG, FEEDS_PER_STEP};
+use crate::fence::Fence;
 use crate::view::{PgEntry, View};
 use engine::CoreMsg;
 use engine::msg::{ImageEnd, PgUpdate};
@@ -32,6 +33,7 @@ pub struct Feed {
     images_below: ImageId,
     /// Changes of images in a revision that is still being parsed.
     images: BTreeMap<ImageId, Option<ImageEnd>>,
+    pub(crate) fence: Fence,
 }
 
 impl Feed {
@@ -46,6 +48,7 @@ impl Feed {
             full: BTreeSet::new(),
             images_below: ImageId(0),
             images: BTreeMap::new(),
+            fence: Fence::default(),
         }
     }
 
@@ -159,6 +162,15 @@ impl Feed {
         }
     }
 
+    /// Asks the cores whether they know the records of a view that has all of a revision, once they have been sent.
+    pub(crate) fn ask_for_records(&mut self, view: &View, session: SessionId, lease: Mono) {
+        if self.dirty.is_empty()
+            && let Some(msg) = self.fence.ask(view, (self.node, session), self.cores.len() as u16, lease)
+        {
+            self.broadcast(msg);
+        }
+    }
+
     /// Whether something waits for a later step.
     pub fn has_work(&self) -> bool {
         !self.dirty.is_empty() || self.cores.iter().any(|core| !core.backlog.is_empty())
@@ -224,6 +236,7 @@ impl Feed {
             revision: entry.revision,
             members: entry.record.slices().into_iter().filter_map(|slice| view.member(slice)).collect(),
             lost: view.troubles().lost(pg).cloned().unwrap_or_default(),
+            awaits_dropped: self.fence.holds_back(pg),
         })
     }
 }

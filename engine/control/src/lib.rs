@@ -28,6 +28,7 @@ pub mod director;
 mod drive;
 pub mod expiry;
 mod feed;
+mod fence;
 mod frames;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz;

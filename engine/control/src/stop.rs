@@ -84,6 +84,7 @@ impl ControlCore {
     }
 
     pub(crate) fn core_stopped(&mut self, env: &mut dyn Env, core: CoreId) {
+        self.feed.fence.core_stopped(core);
         if let Stop::Cores { left, .. } = &mut self.stop {
             left.remove(&core);
         }

@@ -12,7 +12,7 @@ use placement::{
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Change, Compare, KeyValue};
-use wire::{DiskUuid, HoldNumber, ImageId, NodeId, PgId, PoolId, Revision, SessionId, SliceId};
+use wire::{DiskUuid, Epoch, HoldNumber, ImageId, NodeId, PgId, PoolId, Revision, SessionId, SliceId};
 
 /// A PG's record with the revision to compare against.
 #[derive(Clone, PartialEq, Debug)]
@@ -116,6 +116,7 @@ pub struct View {
     pgs_of_slice: BTreeMap<SliceId, BTreeSet<PgId>>,
     dropped: Vec<SliceId>,
     former_primary: Option<SliceId>,
+    former_epoch: Epoch,
 }
 
 pub(crate) fn parse<T: DeserializeOwned>(item: &KeyValue) -> Option<T> {
@@ -195,10 +196,10 @@ impl View {
     fn apply_pg(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
         let Some(pg) = key::parse_pg(name) else { return Touched::Other };
         self.dropped.clear();
-        self.former_primary = None;
+        (self.former_primary, self.former_epoch) = (None, Epoch(0));
         if let Some(old) = self.pgs.remove(&pg) {
             self.dropped.extend_from_slice(&old.record.acting);
-            self.former_primary = old.record.primary;
+            (self.former_primary, self.former_epoch) = (old.record.primary, old.record.epoch);
             for slice in old.record.slices() {
                 if let Some(pgs) = self.pgs_of_slice.get_mut(&slice) {
                     pgs.remove(&pg);
@@ -472,6 +473,10 @@ impl View {
     /// The primary before the last change of a PG.
     pub fn former_primary(&self) -> Option<SliceId> {
         self.former_primary
+    }
+    /// The epoch before the last change of a PG; 0 when it had no record.
+    pub fn former_epoch(&self) -> Epoch {
+        self.former_epoch
     }
     /// Where a slice is.
     pub fn home(&self, slice: SliceId) -> Option<Home> {

@@ -15,14 +15,20 @@ fn registered(rig: &Rig, nodes: &[usize]) -> bool {
     nodes.iter().all(|node| rig.status(*node).phase == Phase::Registered)
 }
 
-fn cluster(ids: &[u64]) -> (Rig, Vec<usize>) {
+pub fn cluster(ids: &[u64]) -> (Rig, Vec<usize>) {
     let mut rig = Rig::new(ids);
     let nodes: Vec<usize> = ids.iter().map(|id| rig.start_node(*id)).collect();
     rig.until(3000, "all registered", |rig| registered(rig, &nodes));
     (rig, nodes)
 }
 
-fn create_pool(rig: &mut Rig, client: &mut Client, name: &str, copies: u8, domain: FailureDomain) -> PoolId {
+pub fn create_pool(
+    rig: &mut Rig,
+    client: &mut Client,
+    name: &str,
+    copies: u8,
+    domain: FailureDomain,
+) -> PoolId {
     let spec = PoolSpec {
         name: name.into(),
         copies,
@@ -57,7 +63,7 @@ fn records(rig: &mut Rig, client: &mut Client) -> BTreeMap<PgId, PgRecord> {
 }
 
 /// The latest update of every PG that a node's cores were told.
-fn fed(rig: &Rig, node: usize) -> BTreeMap<(CoreId, PgId), PgUpdate> {
+pub fn fed(rig: &Rig, node: usize) -> BTreeMap<(CoreId, PgId), PgUpdate> {
     let updates = rig.with_told(node, |(_, core, msg)| match msg {
         CoreMsg::Pg(update) => Some(((*core, update.pg), update.clone())),
         _ => None,

@@ -6,4 +6,5 @@ mod clocks;
 mod core;
 mod director;
 mod disks;
+mod fence;
 mod rig;

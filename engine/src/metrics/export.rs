@@ -120,6 +120,12 @@ const CORE_COUNTERS: &[(&str, &str, CoreNumber)] = &[
     ("snapshot_copy_reads_total", "Reads of snapshots answered as a member.", |m| {
         m.snapshot_copy_reads.get()
     }),
+    ("near_reads_total", "Reads of images answered as a member, for clients on this host.", |m| {
+        m.near_reads.get()
+    }),
+    ("copy_reads_refused_total", "Reads that a member has left to the primary.", |m| {
+        m.copy_reads_refused.get()
+    }),
     ("purged_tombstones_total", "Tombstones purged.", |m| m.purged.get()),
     ("erased_strays_total", "Objects erased that placement groups had left behind.", |m| m.erased.get()),
 ];

@@ -264,6 +264,10 @@ pub struct CoreMetrics {
     pub compacted_bytes: Cell64,
     /// Reads of snapshots answered as a member.
     pub snapshot_copy_reads: Cell64,
+    /// Reads of images answered as a member.
+    pub near_reads: Cell64,
+    /// Reads of either kind that a member has left to the primary.
+    pub copy_reads_refused: Cell64,
     /// Tombstones purged.
     pub purged: Cell64,
     /// Objects erased that PGs had left behind.

@@ -41,7 +41,8 @@ impl Primary {
                     if self.members.iter().any(|member| member.listing != Listing::Done) {
                         return self.compare_members(cx);
                     }
-                    if !self.has_to_wait(cx) {
+                    let is_fenced = !cx.update.awaits_dropped || cx.bug(Bug::NearReadUnfenced);
+                    if is_fenced && !self.has_to_wait(cx) {
                         self.become_active(cx);
                     }
                     return;
@@ -96,6 +97,7 @@ impl Primary {
             return cx.wake_in(ACTIVATE_RETRY_MS);
         }
         (member.link, member.sealed) = (Link::Up, wire::Revision(0));
+        (member.sealed_at, member.quiet_at, member.knows_fence) = (self.seq, None, header.block == 1);
         let process = SessionId(header.origin);
         let restarted = member.process.replace(process).is_some_and(|before| before != process) && !believed;
         let compared = member.listing == Listing::Done;

@@ -4,7 +4,7 @@
 //! An operation first waits, as a reader, at every object of its stack whose state could still be undone. Then a change goes to the
 //! highest object that no snapshot has, else to a new one in the head's layer. Whenever it has waited, all of that is decided anew.
 
-use super::{Context, Link, Primary};
+use super::{Context, Link, MemberState, Primary};
 use crate::compaction::PAUSE_MAX_MS;
 use crate::gather::Gathered;
 use crate::layers::Layered;
@@ -16,7 +16,7 @@ use crate::slab::Key;
 use placement::layers::{Layers, Lineage};
 use placement::tree::{flattened, sources};
 use wire::frame::{FLAG_BACKGROUND, FLAG_LAYERS, FLAG_OVER_PARENT, FLAG_RESENT};
-use wire::layers::{Level, Referral};
+use wire::layers::{Ended, Level, Referral};
 use wire::{FrameKind, Header, Layer, OBJECT_BLOCKS, ObjectId, Status};
 
 /// What an operation does next.
@@ -47,10 +47,9 @@ impl Primary {
         let Some(op) = cx.shared.ops.get_mut(key) else { return };
         let (layer, source) = match route {
             Err(status) => return self.fail(cx, key, status),
-            Ok(Route::Done) => return self.gathered(cx, key, Gathered::Answer(Status::Ok, None)),
+            Ok(Route::Done) => return self.gathered(cx, key, Gathered::Answer(Status::Ok, None, None)),
             Ok(Route::Refer(referral)) => {
-                op.header = op.header.with_referral(referral);
-                return self.gathered(cx, key, Gathered::Answer(Status::Inherited, None));
+                return self.gathered(cx, key, Gathered::Answer(Status::Inherited, None, Some(referral)));
             }
             Ok(Route::Pause) => {
                 (op.stage, op.obj) = (Stage::Waiting, Key::NONE);
@@ -268,7 +267,10 @@ impl Primary {
     /// Ends an operation that has changed nothing.
     pub(super) fn gathered(&mut self, cx: &mut Context, key: Key, gathered: Gathered) {
         match gathered {
-            Gathered::Answer(status, data) => self.answer_read(cx, key, status, data),
+            Gathered::Answer(status, data, referral) => {
+                cx.shared.refer(key, referral);
+                self.answer_read(cx, key, status, data);
+            }
             Gathered::Moved => self.route(cx, key, Key::NONE),
             Gathered::Failed(object, error) => {
                 if let Some(op) = cx.shared.ops.get_mut(key) {
@@ -301,19 +303,34 @@ impl Primary {
             self.members.iter().any(|member| (member.in_sync || member.vouched_for) && !member.is_complete())
                 || !self.ops.select(&cx.shared.ops, is_older).is_empty()
         };
-        if self.members.iter().all(|member| member.sealed == settled) || may_be_undone() {
+        // Any member may be the next primary, and has to know the fence.
+        let covers_images = self.members.iter().all(|member| member.knows_fence);
+        let seq = self.seq;
+        let is_due =
+            |member: &MemberState| member.sealed != settled || covers_images && member.quiet_at != Some(seq);
+        if !self.members.iter().any(is_due) || may_be_undone() {
             return;
         }
+        let in_flight = self.ops.select(&cx.shared.ops, Op::is_in_flight);
+        let oldest = in_flight.into_iter().filter_map(|key| Some(cx.shared.ops.get(key)?.seq)).min();
         for index in 0..self.members.len() {
             if let Some((peer, mut header)) = self.question(index, FrameKind::SubSeal, 0)
                 && let Some(member) = self
                     .members
                     .get_mut(index)
-                    .filter(|member| member.in_sync && member.link == Link::Up && member.sealed != settled)
+                    .filter(|member| member.in_sync && member.link == Link::Up && is_due(member))
             {
                 (member.sealed, header.origin, header.version.counter) =
                     (settled, settled.0, member.process.unwrap_or_default().0);
-                cx.send_peer_header(peer, header);
+                let ended = match oldest {
+                    _ if !covers_images => None,
+                    None => Some(Ended::All),
+                    Some(oldest) => (oldest > member.sealed_at).then_some(Ended::Earlier),
+                };
+                if let Some(ended) = ended {
+                    (member.sealed_at, member.quiet_at) = (seq, (ended == Ended::All).then_some(seq));
+                }
+                cx.send_peer_header(peer, header.with_ended(ended));
             }
         }
     }

@@ -103,6 +103,12 @@ pub(crate) struct MemberState {
     pub(crate) taught: Taught,
     /// Up to which revision it has been sealed since its last promise.
     pub(crate) sealed: wire::Revision,
+    /// Changes that had begun by that promise, or by the last seal that said which have ended.
+    pub(crate) sealed_at: u64,
+    /// The same, if it has heard that all have ended, and got nothing from recovery since.
+    pub(crate) quiet_at: Option<u64>,
+    /// As a primary it would wait for members that are dropped.
+    pub(crate) knows_fence: bool,
     /// The process that serves it, from its last promise on.
     pub(crate) process: Option<SessionId>,
 }

@@ -188,6 +188,7 @@ impl Primary {
         let (obj, object) = (repair.obj, repair.object);
         let Some(index) = self.member_index(header.slice) else { return };
         let Some(member) = self.members.get_mut(index) else { return };
+        member.quiet_at = None;
         let bit = 1u32 << index;
         if repair.step != Step::Sending || repair.targets & bit == 0 {
             return;

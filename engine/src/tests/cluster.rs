@@ -236,7 +236,15 @@ impl Cluster {
             .collect();
         // One revision per record: in-sync changes under one epoch come later than the epoch.
         let revision = Revision(self.record.epoch.0 * 100 + self.record.in_sync.len() as u64);
-        PgUpdate { pg: PG, pool, record: self.record.clone(), revision, members, lost: Default::default() }
+        PgUpdate {
+            pg: PG,
+            pool,
+            record: self.record.clone(),
+            revision,
+            members,
+            lost: Default::default(),
+            awaits_dropped: false,
+        }
     }
 
     /// The director decides: a new epoch with this primary, these members and these in-sync ones.

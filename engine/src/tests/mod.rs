@@ -13,6 +13,7 @@ mod images;
 mod late;
 mod layers;
 mod merge;
+mod near;
 mod newest;
 mod orphans;
 mod peering;

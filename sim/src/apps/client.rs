@@ -11,7 +11,6 @@ use client::{AdminDone, AdminTicket, ClientCore, ImageHandle, IoDone, IoError, O
 use reactor::{Env, Event, IoBuf, Service, Token};
 use simenv::rng::Stream;
 use std::collections::{BTreeMap, VecDeque};
-use std::net::SocketAddr;
 use std::rc::Rc;
 use wire::BLOCK_BYTES;
 
@@ -102,8 +101,7 @@ impl AppClient {
     /// A client process of number `number`.
     pub fn new(
         number: usize,
-        addrs: Vec<SocketAddr>,
-        client_options: client::Options,
+        core: ClientCore,
         options: Rc<Options>,
         mix: Mix,
         desk: Rc<Desk>,
@@ -111,7 +109,7 @@ impl AppClient {
     ) -> Self {
         let process = desk.ledger.borrow_mut().begin_process(number);
         Self {
-            core: ClientCore::new(addrs, client_options),
+            core,
             handles: vec![None; options.images],
             desk,
             options,

@@ -1,0 +1,56 @@
+//! Reads stay on the client's host.
+
+use crate::common::{TestCluster, pattern, wait_until};
+use cli::scrape::data_core_sum;
+use drystone::OpenMode;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+
+const OBJECTS: u64 = 64;
+
+#[test]
+fn with_three_hosts_a_holder_reads_on_its_own_and_goes_on_without_it() {
+    let mut cluster = TestCluster::prepared(3);
+    let machine = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
+    cluster.fleet.nodes[0].host = machine.trim().to_owned();
+    cluster.fleet.start_all().unwrap();
+    cluster.make_image(OBJECTS << 17);
+    let client = cluster.client();
+    let image = client.open("i", OpenMode::Exclusive).unwrap();
+    let rounds = AtomicU64::new(0);
+    let write_and_read = || {
+        let (round, mut read) = (rounds.load(Relaxed), [0; 4096]);
+        for object in 0..OBJECTS {
+            let block = pattern(round * OBJECTS + object + 1, 4096);
+            image.write_at(object << 17, &block).unwrap();
+            image.read_at(object << 17, &mut read).unwrap();
+            assert!(read[..] == block[..], "object {object} in round {round}");
+        }
+        rounds.fetch_add(1, Relaxed);
+    };
+    let sum = |node, family| data_core_sum(&cluster.metrics(node), family) as u64;
+    let reads = || [0, 1, 2].map(|node| sum(node, "drystone_slice_reads_total"));
+    wait_until("a round is read on the host alone", || {
+        let [here, second, third] = reads();
+        write_and_read();
+        reads() == [here + OBJECTS, second, third]
+    });
+    let (before, near) = (reads(), sum(0, "drystone_near_reads_total"));
+    (0..10).for_each(|_| write_and_read());
+    assert_eq!(reads(), [before[0] + 10 * OBJECTS, before[1], before[2]]);
+    assert!(sum(0, "drystone_near_reads_total") > near, "other hosts have primaries, too");
+
+    let is_killed = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let begun = rounds.load(Relaxed);
+        scope.spawn(|| {
+            while !is_killed.load(Relaxed) {
+                write_and_read();
+            }
+        });
+        wait_until("there is load", || rounds.load(Relaxed) > begun);
+        let killed = cluster.fleet.kill(0);
+        is_killed.store(true, Relaxed);
+        killed.unwrap();
+    });
+    write_and_read();
+}
