@@ -42,6 +42,8 @@ pub enum Focus {
     Holders,
     /// Members that are dropped while clients on their hosts read from them.
     Dropped,
+    /// Changes that some members get late, while clients on their hosts read from them.
+    Uneven,
     /// Metadata voters that die between two votes.
     Votes,
     /// Metadata voters that are exchanged while the network is parted.
@@ -130,7 +132,15 @@ impl Options {
                 // Members answer for an image that only its reader changes.
                 (options.near, options.images, options.read_ppm) = (true, options.clients, 800_000);
                 (options.copies, options.gentle, options.safety_ns) = (3, true, 20 * SEC);
+                // A client that waits for any other node submits nothing more.
+                (options.pg_count, options.think_ns, options.move_every_ns) = (1, 20 * MS, 0);
                 FaultWeights { dropped: 20, ..FaultWeights::default() }
+            }
+            Focus::Uneven => {
+                (options.near, options.copies, options.read_ppm) = (true, 3, 900_000);
+                (options.fault_every_ns, options.fault_for_ns, options.safety_ns) =
+                    (50 * MS, 50 * MS, 6 * SEC);
+                FaultWeights { clog: 20, ..FaultWeights::default() }
             }
             Focus::Pauses => {
                 // Long enough for a lease to end, short enough that the node is back before others act on that.

@@ -16,7 +16,8 @@ const LAYERS: &str = "layers-";
 
 /// Bugs that fewer than one seed in fifteen meets (`sim --planted --catches 10` counts). Any change of the code gives all
 /// seeds another history, so a quick hunt would miss one of these now and then.
-const RARE: [&str; 27] = [
+const RARE: [&str; 28] = [
+    "near-read-unsealed",
     "layers-lower-layers-not-awaited",
     "layers-move-ignores-writes",
     "store-checkpoint-too-early",
@@ -78,6 +79,7 @@ fn focus_of(bug: Planted) -> Focus {
             Engine::ScrubWithoutHold => Focus::Breaks,
             Engine::EraseReturned => Focus::Moves,
             Engine::NearReadUnfenced | Engine::NearReadWithoutLease => Focus::Dropped,
+            Engine::NearReadUnconfirmed => Focus::Uneven,
             Engine::NearReadUnsealed => Focus::Past,
             Engine::IgnoreHolds => Focus::Holders,
             Engine::WhiteoutsIgnoreFull | Engine::EmptyObjectsStay => Focus::None,
@@ -297,6 +299,7 @@ pub fn control_runs(first_seed: u64, seeds: u64) -> Vec<(u64, How)> {
         Focus::Moves,
         Focus::Late,
         Focus::Dropped,
+        Focus::Uneven,
     ];
     let corners = cluster.map(|focus| (Scenario::Cluster, focus));
     let others =

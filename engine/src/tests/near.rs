@@ -3,6 +3,7 @@
 use super::cluster::*;
 use crate::PgState;
 use crate::msg::{CoreMsg, PgUpdate};
+use crate::planted::Planted;
 use reactor::ConnId;
 use wire::*;
 
@@ -10,9 +11,13 @@ use wire::*;
 const OWN: u64 = 1_000;
 const REFUSED: Result<u8, Status> = Err(Status::NotPrimary);
 
+/// Each fails with one of the planted bugs.
+#[cfg(feature = "planted")]
+pub(super) const CASES: [fn(Planted); 4] = [foreign_change, lease_ends, epoch_ends, member_dropped];
+
 /// A PG whose member 1 is sealed, with connections to its primary and to that member. The first block holds ones.
-fn sealed() -> (Cluster, ConnId, ConnId) {
-    let mut c = Cluster::new(1);
+fn sealed(planted: Planted) -> (Cluster, ConnId, ConnId) {
+    let mut c = Cluster::with(1, planted);
     c.decide(0, &[0, 1, 2], &[0, 1, 2]);
     c.wait_state(0, PgState::Clean);
     let (primary, member) = (c.dial(0, 1), c.dial(1, 1));
@@ -48,7 +53,7 @@ fn read(c: &mut Cluster, member: ConnId) -> Result<u8, Status> {
 
 #[test]
 fn a_client_reads_its_own_changes_from_a_member_at_once() {
-    let (mut c, primary, member) = sealed();
+    let (mut c, primary, member) = sealed(Planted::none());
     let done = write(&mut c, primary, OWN + 1, 0, 2);
     assert_eq!(c.status(done), Status::Ok);
     c.world.borrow_mut().hold(0, 2);
@@ -61,8 +66,12 @@ fn a_client_reads_its_own_changes_from_a_member_at_once() {
 
 #[test]
 fn a_change_of_another_client_or_one_given_up_keeps_reads_away_until_it_has_ended() {
+    foreign_change(Planted::none());
+}
+
+fn foreign_change(planted: Planted) {
     for origin in [0, OWN, 2 * OWN + 1] {
-        let (mut c, primary, member) = sealed();
+        let (mut c, primary, member) = sealed(planted);
         // Shortly before a tick, so that two come before member 2 counts as out of reach.
         c.pass(700);
         c.world.borrow_mut().hold(0, 2);
@@ -80,7 +89,11 @@ fn a_change_of_another_client_or_one_given_up_keeps_reads_away_until_it_has_ende
 
 #[test]
 fn a_member_answers_only_with_a_lease_and_while_primaries_would_wait_for_it() {
-    let (mut c, _, member) = sealed();
+    lease_ends(Planted::none());
+}
+
+fn lease_ends(planted: Planted) {
+    let (mut c, _, member) = sealed(planted);
     await_member(&mut c, false);
     assert_eq!(read(&mut c, member), REFUSED);
     await_member(&mut c, true);
@@ -92,7 +105,11 @@ fn a_member_answers_only_with_a_lease_and_while_primaries_would_wait_for_it() {
 
 #[test]
 fn a_seal_ends_with_its_epoch_and_comes_again_only_in_sync() {
-    let (mut c, _, member) = sealed();
+    epoch_ends(Planted::none());
+}
+
+fn epoch_ends(planted: Planted) {
+    let (mut c, _, member) = sealed(planted);
     c.decide(0, &[0, 1, 2], &[0, 2]);
     c.pass(2_100);
     assert_eq!(read(&mut c, member), REFUSED);
@@ -103,7 +120,7 @@ fn a_seal_ends_with_its_epoch_and_comes_again_only_in_sync() {
 
 #[test]
 fn no_member_is_sealed_for_images_while_one_of_an_older_version_could_become_primary() {
-    let (mut c, _, member) = sealed();
+    let (mut c, _, member) = sealed(Planted::none());
     c.decide(0, &[0, 1, 2], &[0, 1, 2]);
     c.wait_state(0, PgState::Clean);
     for (_, pg) in c.nodes.get_mut(&0).unwrap().core.pgs.iter_mut() {
@@ -115,9 +132,13 @@ fn no_member_is_sealed_for_images_while_one_of_an_older_version_could_become_pri
 
 #[test]
 fn an_epoch_serves_nothing_until_a_dropped_member_knows() {
+    member_dropped(Planted::none());
+}
+
+fn member_dropped(planted: Planted) {
     // With the same primary, and with another one.
     for primary in [0, 2] {
-        let (mut c, ..) = sealed();
+        let (mut c, ..) = sealed(planted);
         let conn = c.dial(primary, 2);
         c.record = c.next_record(primary, &[0, 2], &[0, 2]);
         for node in [0, 2] {
@@ -135,7 +156,7 @@ fn an_epoch_serves_nothing_until_a_dropped_member_knows() {
 
 #[test]
 fn a_read_on_a_member_whose_disk_hangs_is_left_to_the_primary() {
-    let (mut c, _, member) = sealed();
+    let (mut c, _, member) = sealed(Planted::none());
     c.disk(1, |disk| disk.hangs = true);
     let stuck = ask(&mut c, member);
     c.pass(2_100);

@@ -391,6 +391,7 @@ fn planted_bugs_are_noticed() {
             || std::panic::catch_unwind(|| super::holds::former_holder(planted)).is_err()
             || super::newest::ALL_CASES
                 .iter()
+                .chain(&super::near::CASES)
                 .any(|case| std::panic::catch_unwind(|| case(planted)).is_err());
         let mut seeds = 0..if late { 1 } else { 600 };
         let noticed =
