@@ -15,6 +15,7 @@ use crate::successor::Succession;
 use crate::survey::Surveying;
 use crate::throttle::Throttle;
 use crate::usage::Usage;
+use crate::window::Window;
 use placement::pg_of;
 use reactor::{Env, IoBuf, Mono};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -37,6 +38,7 @@ pub(crate) struct ImageState {
     pub end: Option<(u64, wire::Revision)>,
     pub mode: OpenMode,
     pub throttle: Throttle,
+    pub window: Window,
     /// How this client holds it.
     pub held: Held,
     /// Another client has taken it.
@@ -208,6 +210,7 @@ impl Io {
                 .map(|at| (image.size_bytes, at)),
             mode,
             throttle,
+            window: Window::default(),
             held: Held::default(),
             fenced: false,
             generation: map.generation(id),
@@ -420,7 +423,7 @@ impl Io {
     /// Ends a part, which is in no queue and not in flight, and lets those go on that waited for it.
     pub(crate) fn finish(&mut self, index: u32, result: Result<(), IoError>) {
         let Some(part) = self.parts.get(index) else { return };
-        let op_index = part.op;
+        let (op_index, in_window) = (part.op, part.in_window);
         if result.is_err() && part.kind.changes() {
             self.last_failed = self.last_failed.max(part.origin);
         }
@@ -433,6 +436,11 @@ impl Io {
             }
         }
         self.released = released;
+        if in_window > 0
+            && let Some(op) = self.ops.get(op_index)
+        {
+            self.leave_window(op.image, in_window);
+        }
         let Some(op) = self.ops.get_mut(op_index) else { return };
         op.parts_left = op.parts_left.saturating_sub(1);
         if let Err(error) = result {
@@ -610,6 +618,7 @@ impl Io {
         let goes = |index: &u32| parts.get(*index).is_none_or(|part| is_doomed(ops, part));
         self.ready.retain(|index| !goes(index));
         self.parked.retain(|index| !goes(index));
+        self.images.iter_mut().for_each(|(_, image)| image.window.held.retain(|(index, _)| !goes(index)));
         for (_, peer) in self.peers.iter_mut() {
             peer.waiting.retain(|index| !goes(index));
         }

@@ -39,6 +39,7 @@ mod throttle;
 mod usage;
 mod wait;
 mod watch;
+mod window;
 
 pub use self::core::ClientCore;
 pub use error::{AdminError, IoError, SubmitError};

@@ -108,7 +108,7 @@ impl OpState {
 pub(crate) enum PartState {
     /// Waits for earlier overlapping parts.
     Blocked,
-    /// In the ready queue.
+    /// In the ready queue, or held by its image's window.
     Ready,
     /// In a peer's queue: waits for its connection, or for room in it.
     Waiting,
@@ -155,6 +155,8 @@ pub(crate) struct Part {
     pub copy: Option<SliceId>,
     /// Whether the next try may go to a copy.
     pub any_copy: bool,
+    /// Its bytes, once its image's window has let it through.
+    pub in_window: u32,
     pub detour: Option<Detour>,
 }
 
@@ -192,6 +194,7 @@ impl Part {
             maybe_done: false,
             copy: None,
             any_copy: true,
+            in_window: 0,
             detour: None,
         }
     }

@@ -46,6 +46,10 @@ impl Io {
         if env.now() < not_before {
             return self.park(index, not_before);
         }
+        if !self.enter_window(env.now(), index) {
+            return;
+        }
+        let Some(part) = self.parts.get_mut(index) else { return };
         part.copy = None;
         let steered = match map.pg(part.pg).near {
             _ if part.detour.is_some() => self.steer(env, map, index),
@@ -229,6 +233,7 @@ impl Io {
                 }
             }
         }
+        self.watch_windows(now);
         self.expire(env, now);
     }
 

@@ -757,7 +757,7 @@ pub struct SliceStat {
     /// It is erasing orphans: objects of removed images.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub erasing: bool,
-    /// Its memory. Nodes before 0.5.0 do not say.
+    /// Its memory. Earlier nodes do not say.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<crate::Memory>,
     /// `open`, `failing: …`, `failed: …`.

@@ -253,6 +253,22 @@ fn bounds_push_back_and_everything_accepted_completes() {
 }
 
 #[test]
+fn large_operations_wait_behind_a_window_and_small_ones_do_not() {
+    let (mut world, image) = World::opened(1, Options::default(), 64 * MIB);
+    world.warm_up(image);
+    world.answering = false;
+    for at in 0..16 {
+        world.submit(image, Op::Write { offset: at * MIB, buf: filled(256, at) }, at).unwrap();
+    }
+    world.submit(image, Op::Read { offset: 32 * MIB, buf: empty(1) }, 16).unwrap();
+    assert_eq!(world.pending_data(), 4 * 8 + 1);
+    world.sleep_ms(300);
+    assert_eq!(world.pending_data(), 16 * 8 + 1, "a node that hangs holds up no other");
+    world.answering = true;
+    assert!((0..17).all(|_| world.wait_io().result == Ok(())));
+}
+
+#[test]
 fn a_resize_is_seen_and_a_removal_ends_everything() {
     let (mut world, image) = World::opened(7, Options::default(), MIB);
     world.cluster.resize(2 * MIB);

@@ -1,0 +1,202 @@
+//! How much of an image's large operations is under way at once.
+//!
+//! Each 4 MiB of an image go to one primary, so a stream's operations fall unevenly on the nodes. Where all share one bottleneck, a
+//! link or a processor, those in a short queue overtake those in a long one, which wait twice the median. It is no slower then to
+//! keep only a few MiB under way, and the rest waits here, in order.
+//!
+//! Where drives are the bottleneck, it takes many at once. So the window is tried twice as wide now and then. If that is faster, or
+//! if nothing ends for a moment, it is opened for a long time. Small operations never wait here.
+
+use crate::io::Io;
+use crate::part::IoKind;
+use reactor::Mono;
+use std::collections::VecDeque;
+
+/// A part of so many bytes is large.
+const LARGE_BYTES: u32 = 64 << 10;
+/// The narrow window, and the one that it is compared with.
+const NARROW_BYTES: u64 = 4 << 20;
+const WIDE_BYTES: u64 = 2 * NARROW_BYTES;
+/// A rate is measured over so many bytes that end while others wait: a *round*.
+const ROUND_BYTES: u64 = 64 << 20;
+/// The window is opened when the wider one is faster by this part.
+const GAIN_SHARE: u64 = 8;
+/// Narrow rounds between two trials: one at first, then four times as many each time, up to this.
+const NARROW_ROUNDS_MAX: u32 = 64;
+/// Bytes for which it stays open. Finding out again costs them less than a hundredth.
+const OPEN_BYTES: u64 = 16 << 30;
+/// It is opened when nothing has ended for so long, in milliseconds: a node that hangs must not hold up the others.
+const STALL_MS: u64 = 100;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Width {
+    /// For so many more rounds.
+    Narrow(u32),
+    /// For one round. The last narrow one took so many nanoseconds.
+    Wide(u64),
+    /// For so many more bytes.
+    Open(u64),
+}
+
+#[derive(Debug)]
+pub(crate) struct Window {
+    width: Width,
+    narrow_rounds: u32,
+    /// Bytes of the parts that it has let through and that have not ended.
+    used: u64,
+    /// Parts that wait, and their bytes.
+    pub(crate) held: VecDeque<(u32, u32)>,
+    /// Since when parts wait without one having ended.
+    since: Mono,
+    round_bytes: u64,
+    round_ns: u64,
+}
+
+impl Default for Window {
+    fn default() -> Self {
+        let (width, held) = (Width::Narrow(1), VecDeque::new());
+        Self { width, narrow_rounds: 1, used: 0, held, since: Mono(0), round_bytes: 0, round_ns: 0 }
+    }
+}
+
+impl Window {
+    fn has_room(&self) -> bool {
+        match self.width {
+            Width::Narrow(_) => self.used < NARROW_BYTES,
+            Width::Wide(_) => self.used < WIDE_BYTES,
+            Width::Open(_) => true,
+        }
+    }
+
+    /// Lets a part through, or holds it.
+    fn enter(&mut self, now: Mono, part: u32, bytes: u32) -> bool {
+        if self.held.is_empty() {
+            if self.has_room() {
+                self.used += u64::from(bytes);
+                return true;
+            }
+            self.since = now;
+        }
+        self.held.push_back((part, bytes));
+        false
+    }
+
+    /// The next part that it held and lets through now.
+    fn next(&mut self) -> Option<u32> {
+        let (part, bytes) = self.has_room().then(|| self.held.pop_front())??;
+        self.used += u64::from(bytes);
+        Some(part)
+    }
+
+    /// A part that it has let through has ended.
+    fn leave(&mut self, now: Mono, bytes: u64) {
+        self.used -= bytes;
+        if let Width::Open(left) = self.width {
+            self.width = left.checked_sub(bytes).map_or(Width::Narrow(1), Width::Open);
+            return;
+        }
+        if self.held.is_empty() {
+            return;
+        }
+        self.round_ns += now.since(std::mem::replace(&mut self.since, now));
+        self.round_bytes += bytes;
+        if self.round_bytes < ROUND_BYTES {
+            return;
+        }
+        let ns = self.round_ns;
+        match self.width {
+            Width::Wide(narrow_ns) if ns + ns / GAIN_SHARE < narrow_ns => self.open(),
+            Width::Wide(_) => {
+                self.narrow_rounds = (4 * self.narrow_rounds).min(NARROW_ROUNDS_MAX);
+                self.width = Width::Narrow(self.narrow_rounds);
+            }
+            Width::Narrow(rounds @ 2..) => self.width = Width::Narrow(rounds - 1),
+            _ => self.width = Width::Wide(ns),
+        }
+        (self.round_bytes, self.round_ns) = (0, 0);
+    }
+
+    fn open(&mut self) {
+        (self.width, self.narrow_rounds) = (Width::Open(OPEN_BYTES), 1);
+        (self.round_bytes, self.round_ns) = (0, 0);
+    }
+}
+
+impl Io {
+    /// Whether a part that is ready may be sent. If not, it becomes ready again when it may.
+    #[inline]
+    pub(crate) fn enter_window(&mut self, now: Mono, index: u32) -> bool {
+        let Some(part) = self.parts.get_mut(index) else { return true };
+        if part.bytes < LARGE_BYTES
+            || part.in_window > 0
+            || !matches!(part.kind, IoKind::Read | IoKind::Write)
+        {
+            return true;
+        }
+        let Some(image) = self.ops.get(part.op).and_then(|op| self.images.get_mut(op.image)) else {
+            return true;
+        };
+        let enters = image.window.enter(now, index, part.bytes);
+        part.in_window = if enters { part.bytes } else { 0 };
+        enters
+    }
+
+    /// A part of an image has ended, which had so many bytes in its window.
+    pub(crate) fn leave_window(&mut self, image: u32, bytes: u32) {
+        if let Some(state) = self.images.get_mut(image) {
+            state.window.leave(self.now, bytes.into());
+            self.let_through(image);
+        }
+    }
+
+    /// Opens the windows in which nothing ends.
+    pub(crate) fn watch_windows(&mut self, now: Mono) {
+        let is_stalled = |window: &Window| !window.held.is_empty() && now >= window.since.plus_ms(STALL_MS);
+        while let Some((image, state)) = self.images.iter_mut().find(|(_, state)| is_stalled(&state.window)) {
+            state.window.open();
+            self.let_through(image);
+        }
+    }
+
+    fn let_through(&mut self, image: u32) {
+        while let Some(index) = self.images.get_mut(image).and_then(|state| state.window.next()) {
+            if let Some(part) = self.parts.get_mut(index) {
+                part.in_window = part.bytes;
+            }
+            self.ready.push_back(index);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PART: u32 = 128 << 10;
+
+    /// Runs a stream of 16 MiB for 4 GiB on a cluster whose rate follows from the MiB under way. Returns the part of that time in
+    /// which more than the wide window was under way, and the rate to that without a window.
+    fn stream(rate: fn(f64) -> f64) -> (f64, f64) {
+        let (mut window, mut now, mut open) = (Window::default(), Mono(0), 0);
+        let parts = 32_768;
+        for part in 0..parts {
+            while window.used / u64::from(PART) + (window.held.len() as u64) < 128 {
+                window.enter(now, part, PART);
+            }
+            open += u32::from(window.used > WIDE_BYTES);
+            now = now.plus_ns((1e5 / rate(window.used as f64 / f64::from(1 << 20))) as u64);
+            window.leave(now, PART.into());
+            while window.next().is_some() {}
+        }
+        (f64::from(open) / f64::from(parts), 1e5 * f64::from(parts) / now.0 as f64 / rate(16.0))
+    }
+
+    #[test]
+    fn it_stays_narrow_behind_one_bottleneck_and_opens_for_drives() {
+        assert_eq!(stream(|_| 1.0), (0.0, 1.0));
+        for rate in [|mib: f64| mib, f64::sqrt] {
+            let (open, share) = stream(rate);
+            assert!(open > 0.95 && share > 0.93, "open for {open}, at {share} of the rate");
+        }
+    }
+}
