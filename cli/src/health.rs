@@ -661,6 +661,26 @@ mod tests {
     }
 
     #[test]
+    fn too_little_memory_is_a_note_and_less_than_the_index_a_warning() {
+        let with_budget = |mib: u64| {
+            let memory = json!({"index_bytes": 8 << 20, "maps_bytes": 40 << 20, "budget_bytes": mib << 20});
+            let slice =
+                json!({"size_bytes": 100, "used_bytes": 1, "objects": 0, "state": "open", "memory": memory});
+            let stats = json!({"pgs": {}, "slices": {"1": slice, "2": slice}});
+            let status = status(with(&keys("active+clean", 3, 3, 3), key::stats(NodeId(1)), &stats), &[]);
+            let of_memory = |lines: Vec<String>| lines.into_iter().find(|line| line.contains("node.memory"));
+            [status.notes, status.problems].map(|lines| of_memory(lines).unwrap_or_default())
+        };
+        assert_eq!(with_budget(48), ["", ""]);
+        let [note, warning] = with_budget(18);
+        assert!(
+            note.contains("25% of its block maps fit") && note.contains("all would take 96MiB"),
+            "{note}"
+        );
+        assert!(warning.is_empty() && with_budget(4)[1].contains("its index alone takes 16MiB"));
+    }
+
+    #[test]
     fn flags_and_full_slices_are_told() {
         let slice = |used: u64| json!({"size_bytes": 100, "used_bytes": used, "objects": 0, "state": "open"});
         let stats =

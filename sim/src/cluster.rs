@@ -323,7 +323,8 @@ impl Cluster {
                     planted: self.planted.and_then(Planted::store),
                     eager_reuse: self.options.eager_reuse,
                 },
-                memory: None,
+                memory: (self.options.memory_bytes > 0)
+                    .then(|| engine::MemoryBudget::new(self.options.memory_bytes as u64).into()),
                 scrub_bytes_per_second: SCRUB_BYTES_PER_SECOND,
                 disk_timeout_s: engine::DISK_TIMEOUT_S,
                 disk_probe_s: engine::DISK_PROBE_S,

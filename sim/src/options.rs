@@ -134,7 +134,7 @@ pub struct Options {
     pub dirty_objects_max: u32,
     /// Changes each slice remembers: short histories leave members to be listed.
     pub history_changes: usize,
-    /// Bytes of each store's page cache.
+    /// Each core's budget of memory. With 0 there is none, and most reads read their page.
     pub memory_bytes: usize,
     /// How often PGs are scrubbed.
     pub scrub: ScrubPlan,

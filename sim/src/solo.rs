@@ -253,7 +253,10 @@ impl Solo {
                 }
             }
             StoreEvent::Object { ticket, result } => self.object_read(env, ticket, result),
-            StoreEvent::Read { .. } => {}
+            StoreEvent::Read { result: Ok(_), .. } => {}
+            StoreEvent::Read { result: Err(error), .. } => {
+                self.model.borrow_mut().fail(format!("a read failed: {error}"))
+            }
             StoreEvent::Closed(Ok(())) => {
                 self.model.borrow_mut().closed = self.store.as_ref().map(SliceStore::stats);
             }
@@ -440,6 +443,10 @@ impl Solo {
             let since = model.issued;
             if store.read_object(ticket, object_id(object)).is_ok() {
                 model.reads.insert(ticket, (object, since));
+            }
+            // A range that is read and found scattered is moved.
+            if ticket.is_multiple_of(4) && store.read(0, object_id(object), 0, OBJECT_BLOCKS as u32).is_ok() {
+                store.move_next();
             }
         }
     }

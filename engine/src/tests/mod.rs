@@ -13,6 +13,7 @@ mod images;
 mod late;
 mod layers;
 mod merge;
+mod moves;
 mod near;
 mod newest;
 mod orphans;

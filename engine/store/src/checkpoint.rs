@@ -50,6 +50,8 @@ const LOGGED_PER_PAGE: u64 = 4;
 /// many may gather while it runs.
 const CHANGES_SHARE: usize = 6;
 const CHANGE_BYTES: usize = 70;
+/// Nor does it wait for more calls of `rest`, one a second: where writes are so few, their pages cost less than a long replay.
+const WAITING_RESTS_MAX: u32 = 600;
 /// Pages that a store writes at most when it closes: a quarter of a gigabyte. With more it leaves them to the log.
 const CLOSING_PAGES_MAX: u32 = 65_536;
 /// Calls of `rest`, one a second, for which a deletion or a purge waits for a checkpoint at most. Only a checkpoint frees slots
@@ -212,7 +214,8 @@ impl SliceStore {
             return;
         }
         let log = self.active.log_blocks.len() as u64;
-        let due = self.has_grown(1) && !self.may_grow(1, self.active.page_count())
+        let waits = self.may_grow(1, self.active.page_count()) && self.active.rests < WAITING_RESTS_MAX;
+        let due = self.has_grown(1) && !waits
             || self.active.removal_rests >= REMOVAL_RESTS_MAX
             || self.active.has_bad_page;
         let debt = log + u64::from(self.active.page_count()) + self.active.unsettled;

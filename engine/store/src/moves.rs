@@ -23,7 +23,7 @@ use crate::types::{MOVES_MAX, StoreError};
 
 /// Objects that may be read in order at once, in small reads, and be noticed.
 const SCANS: usize = 16;
-/// Blocks are scattered when they take more than one device read for so many. One overwritten block does not make an object so.
+/// Blocks are scattered when they lie in more than one piece for so many. One overwritten block does not make an object so.
 const BLOCKS_PER_PIECE_MIN: u32 = 8;
 /// Slots looked at in one step of clearing: some 20 microseconds.
 const CLEAR_SLOTS_STEP: u32 = 128;
@@ -31,6 +31,8 @@ const CLEAR_SLOTS_STEP: u32 = 128;
 const CLEAR_SHARE: u64 = 4;
 /// Nothing is cleared on a slice of which less than this part is free: it would move much and gain little.
 const CLEAR_FREE_SHARE: u64 = 20;
+/// Calls of `rest`, one a second, for which nothing is cleared after the whole slice was, in vain.
+const CLEAR_PAUSE_RESTS: u32 = 3_600;
 /// What a device operation costs beside its bytes, and a look at a slot, in bytes that take as long to read.
 const PIECE_COST_BYTES: u64 = 12 << 10;
 const LOOK_COST_BYTES: u64 = 256;
@@ -74,8 +76,9 @@ pub(crate) struct Moves {
     /// The next slot to look at while a stretch is cleared, and where the next stretch begins.
     clearing: Option<u32>,
     next_stretch: u64,
-    /// Blocks of the stretches cleared since an object could last be written in order.
+    /// Blocks of the stretches cleared since there were enough long runs.
     cleared: u64,
+    pause: u32,
     pub(crate) moved_blocks: u64,
     /// Blocks that were read in order, and the runs that they lay in.
     pub(crate) ordered_blocks: u64,
@@ -103,6 +106,10 @@ impl Moves {
 
     pub(crate) fn waiting(&self) -> u64 {
         self.waiting
+    }
+
+    pub(crate) fn rest(&mut self) {
+        self.pause = self.pause.saturating_sub(1);
     }
 
     pub(crate) fn long_run_wanted(&mut self) {
@@ -180,15 +187,14 @@ impl SliceStore {
         }
         // Large writes get long runs first.
         let lacks_runs = self.space.long_blocks() < self.long_reserve() / 2;
-        let wanted = std::mem::take(&mut self.moves.wants_long_run) || self.moves.waiting > 0;
-        if lacks_runs && wanted {
+        self.moves.wants_long_run = false;
+        if lacks_runs {
             self.begin_clearing();
-        } else if self.moves.waiting > 0 {
-            let slot = self.moves.take_marked()?;
-            self.moves.cleared = 0;
-            return Some(self.put_in_order(slot).unwrap_or(LOOK_COST_BYTES));
+            return Some(LOOK_COST_BYTES);
         }
-        Some(LOOK_COST_BYTES)
+        self.moves.cleared = 0;
+        let slot = (self.moves.waiting > 0).then(|| self.moves.take_marked()).flatten();
+        Some(slot.and_then(|slot| self.put_in_order(slot)).unwrap_or(LOOK_COST_BYTES))
     }
 
     fn put_in_order(&mut self, slot: u32) -> Option<u64> {
@@ -201,9 +207,12 @@ impl SliceStore {
 
     fn begin_clearing(&mut self) {
         let (free, moves) = (self.space.free_blocks(), &mut self.moves);
-        if free < self.blocks / CLEAR_FREE_SHARE || moves.cleared >= self.blocks {
-            // It is of no use now.
-            (moves.scattered, moves.waiting, moves.word, moves.cleared) = (Vec::new(), 0, 0, 0);
+        if moves.cleared >= self.blocks {
+            (moves.cleared, moves.pause) = (0, CLEAR_PAUSE_RESTS);
+        }
+        if free < self.blocks / CLEAR_FREE_SHARE || moves.pause > 0 {
+            // Nothing can be put in order now.
+            (moves.scattered, moves.waiting, moves.word) = (Vec::new(), 0, 0);
             return;
         }
         let stretch = moves.next_stretch..(moves.next_stretch + free / CLEAR_SHARE).min(self.blocks);

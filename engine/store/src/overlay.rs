@@ -91,6 +91,8 @@ pub(crate) struct Overlay {
     pub(crate) has_removals: bool,
     /// Calls of `SliceStore::rest` since the first of those.
     pub(crate) removal_rests: u32,
+    /// The same since it began.
+    pub(crate) rests: u32,
     /// One of its pages is bad on the disk.
     pub(crate) has_bad_page: bool,
 }
@@ -119,6 +121,7 @@ impl Overlay {
             unsettled: 0,
             has_removals: false,
             removal_rests: 0,
+            rests: 0,
             data_blocks: 0,
             has_bad_page: false,
         }
@@ -166,7 +169,7 @@ impl Overlay {
         self.page_count = 0;
         self.log_blocks.clear();
         self.purged = SlotList::default();
-        (self.unsettled, self.data_blocks) = (0, 0);
+        (self.unsettled, self.data_blocks, self.rests) = (0, 0, 0);
         (self.has_removals, self.removal_rests, self.has_bad_page) = (false, 0, false);
     }
 

@@ -652,6 +652,8 @@ impl SliceStore {
     pub fn rest(&mut self) {
         self.checkpoint.unread.try_again();
         self.active.removal_rests += u32::from(self.active.has_removals);
+        self.active.rests = self.active.rests.saturating_add(1);
+        self.moves.rest();
         self.name_last_commit();
     }
 

@@ -85,7 +85,15 @@ fn at_random(gib: u64, options: StoreOptions) -> Large {
 
 #[test]
 fn a_read_reads_one_block_and_a_write_none() {
-    at_random(10, StoreOptions { dirty_objects_max: 1300, ..StoreOptions::default() });
+    let mut large = at_random(10, StoreOptions { dirty_objects_max: 1300, ..StoreOptions::default() });
+    // A checkpoint that is due does not wait for ever.
+    large.reopen(StoreOptions { dirty_objects_max: 1300, ..StoreOptions::default() });
+    large.write(1, (0..2_000).map(|page| (page * 12, 0)));
+    for (seconds, checkpoints) in [(590, 0), (20, 1)] {
+        (0..seconds).for_each(|_| large.store.rest());
+        settle(&mut large.env, &mut large.store);
+        assert_eq!(large.store.stats().checkpoints, checkpoints);
+    }
 }
 
 #[test]

@@ -207,3 +207,22 @@ fn order_comes_back_on_a_slice_that_has_aged_while_it_filled() {
     assert!(first > 100.0 && second <= 12.0 && large <= 16.0 && moved <= 4.0);
     assert!(check_disk(&slice.env).findings.is_empty());
 }
+
+#[test]
+fn clearing_that_is_in_vain_pauses() {
+    let mut slice = Aging::new();
+    slice.fill(96);
+    // Every object keeps its home, and no two holes join.
+    for index in 0..slice.objects {
+        slice.store.trim(&mut slice.env, 0, object(1, index), version(1), 0x0110_0110).unwrap();
+        settle(&mut slice.env, &mut slice.store);
+    }
+    let steps = |slice: &mut Aging| {
+        slice.objects += 1;
+        slice.write(32, 1, vec![(slice.objects, 0)]);
+        std::iter::from_fn(|| slice.store.move_next().map(|_| settle(&mut slice.env, &mut slice.store)))
+            .count()
+    };
+    let all: Vec<usize> = (0..100).map(|_| steps(&mut slice)).collect();
+    assert!(all.iter().any(|steps| *steps > 10) && all[90..] == [1; 10], "{all:?}");
+}

@@ -1,0 +1,38 @@
+//! Blocks that are moved, beside clients and without them.
+
+use super::cluster::{Cluster, PG, object};
+use reactor::ConnId;
+use wire::{FrameKind, Header, OBJECT_BLOCKS, Status};
+
+const OBJECTS: u64 = 8;
+
+fn scan(c: &mut Cluster, conn: ConnId, index: u64) {
+    let header = Header { blocks: OBJECT_BLOCKS as u16, pg: PG, ..Header::new(FrameKind::Read, 0) };
+    let request = c.request(conn, Header { object: object(index), ..header }, None);
+    assert_eq!(c.status(request), Status::Ok);
+}
+
+fn moved_objects(c: &Cluster, node: usize) -> u64 {
+    c.nodes[&node].core.shared.store_ref(0).unwrap().stats().moved_bytes >> 17
+}
+
+#[test]
+fn moves_keep_to_the_share_of_the_background_and_no_copy_learns_of_them() {
+    let mut c = Cluster::new(61);
+    c.decide(0, &[0, 1, 2], &[0, 1, 2]);
+    let conn = c.dial(0, 1);
+    for (block, index) in
+        (0..OBJECT_BLOCKS as u32).flat_map(|block| (0..OBJECTS).map(move |index| (block, index)))
+    {
+        c.put(conn, index, block, block as u8 + 1);
+    }
+    let before = c.presence(0, 0);
+    (0..OBJECTS).for_each(|index| scan(&mut c, conn, index));
+    (0..50).for_each(|_| assert_eq!(c.get(conn, 0, 7), 8));
+    // Each move costs what twenty such scans earn.
+    assert!((1..=2).contains(&moved_objects(&c, 0)), "{}", moved_objects(&c, 0));
+    c.pass(200);
+    assert_eq!([0, 1, 2].map(|node| moved_objects(&c, node)), [OBJECTS, 0, 0]);
+    assert!(c.equal(&[0, 1, 2]) && c.presence(0, 0) == before);
+    assert_eq!(c.get(conn, OBJECTS - 1, 31), 32);
+}
