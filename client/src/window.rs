@@ -152,8 +152,10 @@ impl Io {
     /// Opens the windows in which nothing ends.
     pub(crate) fn watch_windows(&mut self, now: Mono) {
         let is_stalled = |window: &Window| !window.held.is_empty() && now >= window.since.plus_ms(STALL_MS);
-        while let Some((image, state)) = self.images.iter_mut().find(|(_, state)| is_stalled(&state.window)) {
-            state.window.open();
+        let stalled =
+            |io: &Self| io.images.iter().find(|(_, state)| is_stalled(&state.window)).map(|(at, _)| at);
+        while let Some(image) = stalled(self) {
+            self.images.get_mut(image).into_iter().for_each(|state| state.window.open());
             self.let_through(image);
         }
     }

@@ -56,15 +56,14 @@ mod tests {
     fn it_says_what_share_fits_and_what_all_would_take() {
         let tree = Tree::new();
         tree.put("proc/meminfo", "MemTotal: 16777216 kB");
-        let disk = tree.host().root.join("disk");
-        std::fs::File::create(&disk).unwrap().set_len(1_000_000_000_000).unwrap();
+        tree.put("sys/class/block/null/size", "1953125000");
         for (memory, verdict, words) in [
             (None, Verdict::Ok, "when full"),
             (Some(800_000_000), Verdict::Note, "27% to 50% of the block maps fit"),
             (Some(100_000_000), Verdict::Note, "the index alone"),
             (Some(1 << 40), Verdict::Note, "node.memory asks for 1"),
         ] {
-            let finding = examine(&Host { memory, disks: vec![disk.clone()], ..tree.host() }).unwrap();
+            let finding = examine(&Host { memory, disks: vec!["/dev/null".into()], ..tree.host() }).unwrap();
             assert!(finding.verdict == verdict && format!("{finding:?}").contains(words), "{finding:?}");
         }
     }

@@ -402,11 +402,9 @@ mod tests {
     fn an_object_takes_what_the_module_says() {
         const OBJECTS: u64 = 1 << 18;
         // An odd factor visits every index once.
-        let orders: [(fn(u64) -> u64, f64); 3] =
-            [(|i| i, 17.9), (|i| i * 40_503 % OBJECTS, 26.0), (|i| i << ROW_BITS, 60.0)];
-        for (order, limit) in orders {
+        for (factor, modulus, limit) in [(1, OBJECTS, 17.9), (40_503, OBJECTS, 26.0), (32, u64::MAX, 60.0)] {
             let mut index = Index::new(OBJECTS * 32);
-            (0..OBJECTS).for_each(|i| assert!(index.insert(object(1, order(i))).is_some()));
+            (0..OBJECTS).for_each(|i| assert!(index.insert(object(1, i * factor % modulus)).is_some()));
             let each = index.bytes() as f64 / OBJECTS as f64;
             println!("{each:.1} bytes");
             assert!(each <= limit, "{each:.1} bytes");

@@ -50,9 +50,8 @@ struct Scan {
 
 struct Move {
     object: ObjectId,
-    /// The blocks are to lie side by side; else they go into holes.
+    /// Its blocks are to lie side by side; else they go into holes.
     in_order: bool,
-    mask: u32,
     /// Where they were and where they go, by block of the object.
     from: [BlockRef; OBJECT_BLOCKS],
     to: [u64; OBJECT_BLOCKS],
@@ -67,8 +66,8 @@ pub(crate) struct Moves {
     scattered: Vec<u64>,
     waiting: u64,
     word: usize,
-    under_way: [Option<Box<Move>>; MOVES_MAX],
-    spare: Vec<Box<Move>>,
+    /// Empty before the first one.
+    under_way: Vec<Option<Move>>,
     running: usize,
     /// Blocks that moves have taken and no record names yet.
     taken: u64,
@@ -158,7 +157,7 @@ impl Moves {
     }
 
     fn get(&mut self, id: usize) -> Option<&mut Move> {
-        self.under_way.get_mut(id)?.as_deref_mut()
+        self.under_way.get_mut(id)?.as_mut()
     }
 }
 
@@ -245,17 +244,12 @@ impl SliceStore {
     }
 
     fn begin_move(&mut self, object: ObjectId, mask: u32, in_order: bool, pieces: u32) -> Option<u64> {
+        self.moves.under_way.resize_with(MOVES_MAX, || None);
         let id = self.moves.under_way.iter().position(Option::is_none)?;
         self.read_to_move(id as u64, object, mask).ok()?;
         let (from, to) = Default::default();
-        let begun = Move { object, in_order, mask, from, to, writes: 0, failed: false };
-        *self.moves.under_way.get_mut(id)? = Some(match self.moves.spare.pop() {
-            Some(mut spare) => {
-                *spare = begun;
-                spare
-            }
-            None => Box::new(begun),
-        });
+        *self.moves.under_way.get_mut(id)? =
+            Some(Move { object, in_order, from, to, writes: 0, failed: false });
         self.moves.running += 1;
         Some(u64::from(pieces) * PIECE_COST_BYTES + 2 * u64::from(mask.count_ones()) * BLOCK_BYTES as u64)
     }
@@ -275,7 +269,6 @@ impl SliceStore {
         let (Some(this), Some(data)) = (self.moves.get(id), data.filter(|_| usable)) else {
             return self.end_move(id);
         };
-        this.mask = mask;
         for (block, at) in blocks(mask).zip(found) {
             this.from.get_mut(block).into_iter().for_each(|from| *from = *at);
         }
@@ -356,6 +349,5 @@ impl SliceStore {
             self.moves.taken -= 1;
         }
         self.moves.running -= 1;
-        self.moves.spare.push(this);
     }
 }
