@@ -47,9 +47,9 @@ impl Io {
             return self.park(index, not_before);
         }
         part.copy = None;
-        let steered = match map.pg(part.pg).near {
+        let steered = match part.kind {
             _ if part.detour.is_some() => self.steer(env, map, index),
-            Some(near) if part.kind == IoKind::Read => self.try_copy(env, map, index, near),
+            IoKind::Read => map.pg(part.pg).near.and_then(|near| self.try_copy(env, map, index, near)),
             _ => None,
         };
         let Some(part) = self.parts.get_mut(index) else { return };

@@ -16,7 +16,8 @@ const LAYERS: &str = "layers-";
 
 /// Bugs that fewer than one seed in fifteen meets (`sim --planted --catches 10` counts). Any change of the code gives all
 /// seeds another history, so a quick hunt would miss one of these now and then.
-const RARE: [&str; 28] = [
+const RARE: [&str; 29] = [
+    "near-read-unfenced",
     "near-read-unsealed",
     "layers-lower-layers-not-awaited",
     "layers-move-ignores-writes",
