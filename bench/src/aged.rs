@@ -1,4 +1,5 @@
-//! Real size, and age: a slice of 500 GiB, an image that was overwritten at random, a disk that is nearly full.
+//! Real size, and age: a slice of 500 GiB, an image that was overwritten at random, a disk that is nearly full. Also reads
+//! on the client's own host.
 
 use crate::layers::Effort;
 use crate::report::Report;
@@ -12,8 +13,8 @@ use std::time::Duration;
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
 /// What the column R holds in these rows.
-pub const YARDSTICKS: &str =
-    "R of large-…: the same with 2 GiB on the slice; of aged-…: a fresh image, an empty disk; of tail-…: p50";
+pub const YARDSTICKS: &str = "R of large-…: the same with 2 GiB on the slice; of aged-…: a fresh image, an empty disk; of near-…: \
+    from primaries; of tail-…: p50";
 const GIB: u64 = 1 << 30;
 /// What nodes count is a second old at most.
 const COUNTED: Duration = Duration::from_millis(1_100);
@@ -75,6 +76,10 @@ pub fn measure(
     if wanted("aged-write-1m") {
         crate::progress("aged-write-1m");
         writes(report, tmpfs, image_bytes, effort.runs)?;
+    }
+    if wanted("near-read-4k") {
+        crate::progress("near-read-4k");
+        near(report, tmpfs, image_bytes, effort.runs)?;
     }
     if wanted("large-") {
         crate::progress("large-");
@@ -169,4 +174,30 @@ fn writes(report: &mut Report, dir: &Path, image_bytes: u64, runs: usize) -> Res
     report.add_pairs("aged-write-1m", "us CPU/MiB", &cpu, Reach::TimesPlain(1.3));
     report.add_pairs("aged-write-1m-device", "writes/MiB", &device, Reach::AtMost(32.0));
     full.end().and_then(|()| empty.end())
+}
+
+/// Random reads of a client on the first host, and the share of them that other hosts have answered.
+fn near(report: &mut Report, dir: &Path, image_bytes: u64, runs: usize) -> Result<(), CliError> {
+    let mut setting = Setting::of(&Build::own()?, dir, Shape::usual(image_bytes))?;
+    setting.overwrite(&setting.image_target())?;
+    // Copies answer once they know that the writes of another client have ended.
+    setting.cluster.pause(3 * COUNTED)?;
+    let (mut cpu, mut elsewhere) = (Vec::new(), Vec::new());
+    for _ in 0..runs {
+        let mut run = |host| -> Result<(f64, f64), CliError> {
+            let reads = |setting: &Setting| setting.counter_of_each("drystone_slice_reads_total");
+            let before = reads(&setting)?;
+            setting.read_host = host;
+            let cost = cost(&mut setting, &small("randread", 400_000, &["--norandommap"]))?;
+            let each: Vec<f64> =
+                reads(&setting)?.iter().zip(before).map(|(now, before)| now - before).collect();
+            Ok((cost.cpu_us, 100.0 * each.iter().skip(1).sum::<f64>() / each.iter().sum::<f64>()))
+        };
+        let (near, far) = (run("host1")?, run("none")?);
+        cpu.push([near.0, far.0]);
+        elsewhere.push([near.1, far.1]);
+    }
+    report.add_pairs("near-read-4k", "us CPU/op", &cpu, Reach::TimesPlain(1.0));
+    report.add_pairs("near-read-4k-elsewhere", "%", &elsewhere, Reach::AtMost(0.1));
+    setting.end()
 }

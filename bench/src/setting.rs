@@ -163,6 +163,8 @@ pub struct Setting {
     image_bytes: u64,
     /// What plain fio works on.
     pub plain_file: PathBuf,
+    /// The host that fio takes for its own; with `none` it reads from primaries.
+    pub read_host: &'static str,
     dir: tempfile::TempDir,
 }
 
@@ -181,7 +183,15 @@ impl Setting {
         make_pool(&mut cluster, POOL, shape.nodes)?;
         cluster.create_image(IMAGE, POOL, image_bytes)?;
         let engine = build.file("libdrystone_fio.so")?;
-        Ok(Self { fleet, cluster, engine, image_bytes, plain_file: dir.path().join("plain"), dir })
+        Ok(Self {
+            fleet,
+            cluster,
+            engine,
+            image_bytes,
+            plain_file: dir.path().join("plain"),
+            read_host: "none",
+            dir,
+        })
     }
 
     /// The image, through our engine.
@@ -248,7 +258,7 @@ impl Setting {
 
     /// Runs fio to its end.
     pub fn run(&self, job: &FioJob, target: &Target) -> Result<FioResult, CliError> {
-        let mut run = job.spawn(target, self.dir.path())?;
+        let mut run = job.spawn_with(target, self.dir.path(), &[("DRYSTONE_READ_HOST", self.read_host)])?;
         run.wait_until(Deadline::after(LIMIT))?.ok_or_else(|| CliError::TimedOut {
             what: format!("fio run {}", job.name),
             seconds: LIMIT.as_secs(),
@@ -272,8 +282,13 @@ impl Setting {
 
     /// The sum of one metric over all nodes.
     pub fn counter(&self, family: &str) -> Result<f64, CliError> {
+        self.counter_of_each(family).map(|each| each.iter().sum())
+    }
+
+    /// The same for each node.
+    pub fn counter_of_each(&self, family: &str) -> Result<Vec<f64>, CliError> {
         let serving = self.fleet.nodes.iter().filter_map(|node| node.addresses.as_ref());
-        serving.map(|at| Ok(data_core_sum(&scrape(at.http)?, family))).sum()
+        serving.map(|at| Ok(data_core_sum(&scrape(at.http)?, family))).collect()
     }
 
     /// Stops the nodes cleanly.

@@ -103,6 +103,16 @@ pub fn check() -> Result<(), CliError> {
 impl FioJob {
     /// Starts it; its files go to `dir`.
     pub fn spawn(&self, target: &Target, dir: &Path) -> Result<FioRun, CliError> {
+        self.spawn_with(target, dir, &[])
+    }
+
+    /// The same with further variables in its environment.
+    pub fn spawn_with(
+        &self,
+        target: &Target,
+        dir: &Path,
+        variables: &[(&str, &str)],
+    ) -> Result<FioRun, CliError> {
         let output = dir.join(format!("fio-{}.json", self.name));
         let errors = dir.join(format!("fio-{}.log", self.name));
         let log = std::fs::OpenOptions::new().create(true).truncate(true).write(true).open(&errors);
@@ -132,7 +142,7 @@ impl FioJob {
             }
         };
         // fio leaves a file with verification state where it was started.
-        command.args(&self.extra).current_dir(dir).process_group(0);
+        command.args(&self.extra).envs(variables.iter().copied()).current_dir(dir).process_group(0);
         let child = command.stdin(Stdio::null()).stdout(out).stderr(log).spawn();
         let child = child.map_err(|error| failed(format!("cannot be started: {error}")))?;
         Ok(FioRun { child, name: self.name.clone(), output, errors })

@@ -4,7 +4,7 @@
 //! link or a processor, those in a short queue overtake those in a long one, which wait twice the median. It is no slower then to
 //! keep only a few MiB under way, and the rest waits here, in order.
 //!
-//! Where drives are the bottleneck, it takes many at once. So the window is tried twice as wide now and then. If that is faster, or
+//! Where drives are the bottleneck, it takes many at once. So the window is tried wider now and then. If that is faster, or
 //! if nothing ends for a moment, it is opened for a long time. Small operations never wait here.
 
 use crate::io::Io;
@@ -15,15 +15,17 @@ use std::collections::VecDeque;
 /// A part of so many bytes is large.
 const LARGE_BYTES: u32 = 64 << 10;
 /// The narrow window, and the one that it is compared with.
-const NARROW_BYTES: u64 = 4 << 20;
-const WIDE_BYTES: u64 = 2 * NARROW_BYTES;
+const NARROW_BYTES: u64 = 3 << 20;
+const WIDE_BYTES: u64 = 8 << 20;
 /// A rate is measured over so many bytes that end while others wait: a *round*.
-const ROUND_BYTES: u64 = 64 << 20;
-/// The window is opened when the wider one is faster by this part.
+const ROUND_BYTES: u64 = 32 << 20;
+/// The window is opened when two wide rounds are faster by this part than the two narrow ones before them. One slow round, such as
+/// the first, must not decide.
 const GAIN_SHARE: u64 = 8;
-/// Narrow rounds between two trials: one at first, then four times as many each time, up to this.
-const NARROW_ROUNDS_MAX: u32 = 64;
-/// Bytes for which it stays open. Finding out again costs them less than a hundredth.
+/// Narrow rounds between two trials: twice as many each time.
+const NARROW_ROUNDS_MIN: u32 = 2;
+const NARROW_ROUNDS_MAX: u32 = 32;
+/// Bytes for which it stays open. Finding out again costs them a hundredth or two.
 const OPEN_BYTES: u64 = 16 << 30;
 /// It is opened when nothing has ended for so long, in milliseconds: a node that hangs must not hold up the others.
 const STALL_MS: u64 = 100;
@@ -32,8 +34,8 @@ const STALL_MS: u64 = 100;
 enum Width {
     /// For so many more rounds.
     Narrow(u32),
-    /// For one round. The last narrow one took so many nanoseconds.
-    Wide(u64),
+    /// The same, if it goes on being faster.
+    Wide(u32),
     /// For so many more bytes.
     Open(u64),
 }
@@ -42,6 +44,8 @@ enum Width {
 pub(crate) struct Window {
     width: Width,
     narrow_rounds: u32,
+    /// What the last two narrow rounds took.
+    narrow_ns: [u64; 2],
     /// Bytes of the parts that it has let through and that have not ended.
     used: u64,
     /// Parts that wait, and their bytes.
@@ -54,8 +58,16 @@ pub(crate) struct Window {
 
 impl Default for Window {
     fn default() -> Self {
-        let (width, held) = (Width::Narrow(1), VecDeque::new());
-        Self { width, narrow_rounds: 1, used: 0, held, since: Mono(0), round_bytes: 0, round_ns: 0 }
+        Self {
+            width: Width::Narrow(NARROW_ROUNDS_MIN),
+            narrow_rounds: NARROW_ROUNDS_MIN,
+            narrow_ns: [0; 2],
+            used: 0,
+            held: VecDeque::new(),
+            since: Mono(0),
+            round_bytes: 0,
+            round_ns: 0,
+        }
     }
 }
 
@@ -92,7 +104,7 @@ impl Window {
     fn leave(&mut self, now: Mono, bytes: u64) {
         self.used -= bytes;
         if let Width::Open(left) = self.width {
-            self.width = left.checked_sub(bytes).map_or(Width::Narrow(1), Width::Open);
+            self.width = left.checked_sub(bytes).map_or(Width::Narrow(NARROW_ROUNDS_MIN), Width::Open);
             return;
         }
         if self.held.is_empty() {
@@ -103,21 +115,24 @@ impl Window {
         if self.round_bytes < ROUND_BYTES {
             return;
         }
-        let ns = self.round_ns;
+        let (ns, [before, last]) = (self.round_ns, self.narrow_ns);
         match self.width {
-            Width::Wide(narrow_ns) if ns + ns / GAIN_SHARE < narrow_ns => self.open(),
-            Width::Wide(_) => {
-                self.narrow_rounds = (4 * self.narrow_rounds).min(NARROW_ROUNDS_MAX);
+            Width::Narrow(rounds) => {
+                self.narrow_ns = [last, ns];
+                self.width = if rounds > 1 { Width::Narrow(rounds - 1) } else { Width::Wide(2) };
+            }
+            _ if ns + ns / GAIN_SHARE >= before.min(last) => {
+                self.narrow_rounds = (2 * self.narrow_rounds).min(NARROW_ROUNDS_MAX);
                 self.width = Width::Narrow(self.narrow_rounds);
             }
-            Width::Narrow(rounds @ 2..) => self.width = Width::Narrow(rounds - 1),
-            _ => self.width = Width::Wide(ns),
+            Width::Wide(2) => self.width = Width::Wide(1),
+            _ => self.open(),
         }
         (self.round_bytes, self.round_ns) = (0, 0);
     }
 
     fn open(&mut self) {
-        (self.width, self.narrow_rounds) = (Width::Open(OPEN_BYTES), 1);
+        (self.width, self.narrow_rounds) = (Width::Open(OPEN_BYTES), NARROW_ROUNDS_MIN);
         (self.round_bytes, self.round_ns) = (0, 0);
     }
 }
@@ -198,7 +213,7 @@ mod tests {
         assert_eq!(stream(|_| 1.0), (0.0, 1.0));
         for rate in [|mib: f64| mib, f64::sqrt] {
             let (open, share) = stream(rate);
-            assert!(open > 0.95 && share > 0.93, "open for {open}, at {share} of the rate");
+            assert!(open > 0.95 && share > 0.91, "open for {open}, at {share} of the rate");
         }
     }
 }

@@ -261,7 +261,7 @@ fn large_operations_wait_behind_a_window_and_small_ones_do_not() {
         world.submit(image, Op::Write { offset: at * MIB, buf: filled(256, at) }, at).unwrap();
     }
     world.submit(image, Op::Read { offset: 32 * MIB, buf: empty(1) }, 16).unwrap();
-    assert_eq!(world.pending_data(), 4 * 8 + 1);
+    assert_eq!(world.pending_data(), 3 * 8 + 1);
     world.sleep_ms(300);
     assert_eq!(world.pending_data(), 16 * 8 + 1, "a node that hangs holds up no other");
     world.answering = true;
