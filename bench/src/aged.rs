@@ -7,7 +7,7 @@ use crate::rows::Reach;
 use crate::setting::{Build, IMAGE_BYTES, LIMIT, Setting, Shape};
 use cli::deadline::Deadline;
 use cli::error::CliError;
-use cli::fio::FioJob;
+use cli::fio::{FioJob, Target};
 use std::path::Path;
 use std::time::Duration;
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
@@ -127,14 +127,29 @@ fn large(dir: &Path, gib: u64, runs: usize) -> Result<(Vec<Cost>, Vec<Cost>), Cl
     setting.end().map(|()| (reads, vec![writes]))
 }
 
-/// An image is read fresh, aged, and once more when the nodes have nothing left to put in order.
+/// CPU microseconds of plain fio for each MiB of a file.
+fn plain_us(setting: &Setting, rw: &'static str, bs: &'static str) -> Result<f64, CliError> {
+    let batches =
+        ["--iodepth_batch_submit=128", "--iodepth_batch_complete_max=128", "--norandommap", "--loops=2"];
+    let job = FioJob { name: "plain".into(), rw, bs, depth: 128, extra: batches.map(String::from).to_vec() };
+    let result = setting.run(&job, &Target::File(setting.plain_file.clone()))?;
+    Ok(result.cpu.as_secs_f64() * 1e6 / (result.bytes >> 20) as f64)
+}
+
+/// An image is read fresh, aged, and once more when the nodes have nothing left to put in order. The floor of the aged pass is the
+/// fresh one with plain fio's 256 reads for each MiB in place of its 8.
 fn reads(report: &mut Report, dir: &Path, image_bytes: u64, runs: usize) -> Result<(), CliError> {
     let mut setting = Setting::of(&Build::own()?, dir, Shape::usual(image_bytes))?;
-    setting.overwrite(&setting.image_target())?;
+    setting.fill()?;
+    let mut floor = Vec::new();
     let (mut first, mut second, mut between, mut device) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for _ in 0..runs {
         setting.run(&pass("write"), &setting.image_target())?;
         let fresh = cost(&mut setting, &pass("read"))?;
+        floor.push([
+            fresh.cpu_us + plain_us(&setting, "randread", "4k")? - plain_us(&setting, "read", "128k")?,
+            fresh.cpu_us,
+        ]);
         age(&setting, image_bytes)?;
         let (cpu, mib) = (setting.nodes_cpu()?, (image_bytes >> 20) as f64);
         let result = setting.run(&pass("read"), &setting.image_target())?;
@@ -150,6 +165,7 @@ fn reads(report: &mut Report, dir: &Path, image_bytes: u64, runs: usize) -> Resu
         device.push([again.device_ops, fresh.device_ops]);
     }
     report.add_pairs("aged-read-1m-first", "us CPU/MiB", &first, Reach::TimesPlain(1.6));
+    report.add_pairs("aged-read-1m-first-floor", "us CPU/MiB", &floor, Reach::TimesPlain(1.6));
     report.add_pairs("aged-read-1m-rewriting", "us CPU/MiB", &between, Reach::TimesPlain(2.0));
     report.add_pairs("aged-read-1m-second", "us CPU/MiB", &second, Reach::TimesPlain(1.15));
     report.add_pairs("aged-read-1m-second-device", "reads/MiB", &device, Reach::TimesPlain(1.15));

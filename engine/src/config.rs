@@ -103,6 +103,9 @@ pub const SCAN_SLOTS_PER_STEP: usize = 4096;
 pub const LOOKUP_OBJECTS: usize = 512;
 /// Scanning steps after one event: bounds an event to about a millisecond.
 pub const SCAN_STEPS_PER_EVENT: usize = 4;
+/// How much longer a core has to be idle before blocks are moved at full speed, in milliseconds: a scan leaves each core alone while
+/// it reads from the others.
+pub const MOVE_IDLE_MS: u64 = 300;
 /// Steps of moving blocks after one event: each begins a move, or looks at slots for some 20 microseconds.
 pub const MOVE_STEPS_PER_EVENT: usize = 8;
 /// Objects recovered at once in the background on one core while no client is waiting.

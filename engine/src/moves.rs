@@ -1,6 +1,6 @@
 //! Gives the slices' stores their turns to move blocks (`store`: order comes back), within the background's share.
 
-use crate::config::MOVE_STEPS_PER_EVENT;
+use crate::config::{MOVE_IDLE_MS, MOVE_STEPS_PER_EVENT};
 use crate::core::{DataCore, Life};
 use crate::share::Turn;
 use reactor::Env;
@@ -16,10 +16,10 @@ impl DataCore {
         let mut under_way: usize = stores().map(|store| store.moves_under_way()).sum();
         let (mut idle, mut steps) = (0, 0);
         while idle < shared.slices.len() {
-            let bound = match shared.background_turn(env) {
+            let bound = match shared.share.turn_after(env.now(), MOVE_IDLE_MS) {
                 Turn::Alone => store::MOVES_MAX,
                 Turn::Beside => 1,
-                Turn::Wait(_) => return,
+                Turn::Wait(until) => return shared.wake_at(env, until),
             };
             // The end of a move, or of a repair, brings the loop back.
             if under_way >= bound || shared.rounds.repairs_background > 0 {

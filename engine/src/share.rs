@@ -43,12 +43,18 @@ impl Share {
     }
 
     pub(crate) fn turn(&self, now: Mono) -> Turn {
-        if now >= self.idle_at {
+        self.turn_after(now, 0)
+    }
+
+    /// The same for work that is in no hurry: it is alone only when clients have been gone for so many milliseconds more.
+    pub(crate) fn turn_after(&self, now: Mono, ms: u64) -> Turn {
+        let idle_at = self.idle_at.plus_ms(ms);
+        if now >= idle_at {
             Turn::Alone
         } else if self.credit > 0 {
             Turn::Beside
         } else {
-            Turn::Wait(self.idle_at)
+            Turn::Wait(idle_at)
         }
     }
 

@@ -31,7 +31,7 @@ fn moves_keep_to_the_share_of_the_background_and_no_copy_learns_of_them() {
     (0..50).for_each(|_| assert_eq!(c.get(conn, 0, 7), 8));
     // Each move costs what twenty such scans earn.
     assert!((1..=2).contains(&moved_objects(&c, 0)), "{}", moved_objects(&c, 0));
-    c.pass(200);
+    c.pass(500);
     assert_eq!([0, 1, 2].map(|node| moved_objects(&c, node)), [OBJECTS, 0, 0]);
     assert!(c.equal(&[0, 1, 2]) && c.presence(0, 0) == before);
     assert_eq!(c.get(conn, OBJECTS - 1, 31), 32);
