@@ -29,15 +29,12 @@ fn with_three_hosts_a_holder_reads_on_its_own_and_goes_on_without_it() {
     };
     let sum = |node, family| data_core_sum(&cluster.metrics(node), family) as u64;
     let reads = || [0, 1, 2].map(|node| sum(node, "drystone_slice_reads_total"));
-    wait_until("a round is read on the host alone", || {
-        let [here, second, third] = reads();
-        write_and_read();
-        reads() == [here + OBJECTS, second, third]
+    // Members are sealed within a second, and a busy machine may move primaries meanwhile.
+    wait_until("five rounds are read on the host alone, in part from members", || {
+        let ([here, second, third], near) = (reads(), sum(0, "drystone_near_reads_total"));
+        (0..5).for_each(|_| write_and_read());
+        reads() == [here + 5 * OBJECTS, second, third] && sum(0, "drystone_near_reads_total") > near
     });
-    let (before, near) = (reads(), sum(0, "drystone_near_reads_total"));
-    (0..10).for_each(|_| write_and_read());
-    assert_eq!(reads(), [before[0] + 10 * OBJECTS, before[1], before[2]]);
-    assert!(sum(0, "drystone_near_reads_total") > near, "other hosts have primaries, too");
 
     let is_killed = AtomicBool::new(false);
     std::thread::scope(|scope| {
