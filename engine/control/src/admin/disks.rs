@@ -42,8 +42,11 @@ impl Risk {
         let is_other = |slice: &&SliceId| view.serves(**slice) && !slices.contains(slice);
         let others = |record: &PgRecord| match may_have_newest(view, record, slices) {
             true => Some(0),
-            false => (record.in_sync.iter().any(|slice| slices.contains(slice)))
-                .then(|| record.in_sync.iter().filter(is_other).count()),
+            false if record.in_sync.iter().any(|slice| slices.contains(slice)) => {
+                Some(record.in_sync.iter().filter(is_other).count())
+            }
+            // A copy that is moving there may be the only one by the time of the transaction.
+            false => slices.iter().any(|slice| record.names(*slice)).then_some(usize::MAX),
         };
         let mut held: Vec<(usize, PgId)> =
             view.pgs().iter().filter_map(|(pg, entry)| Some((others(&entry.record)?, *pg))).collect();
