@@ -1,6 +1,7 @@
 //! Reads stay on the client's host.
 
-use crate::common::{TestCluster, pattern, wait_until};
+use crate::common::nbd::{Attached, Raw, serving};
+use crate::common::{TestCluster, pattern, temp_dir, wait_until};
 use cli::scrape::data_core_sum;
 use drystone::OpenMode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -50,4 +51,18 @@ fn with_three_hosts_a_holder_reads_on_its_own_and_goes_on_without_it() {
         killed.unwrap();
     });
     write_and_read();
+}
+
+#[test]
+fn the_service_reads_on_the_host_that_it_is_told() {
+    let (cluster, dir) = (TestCluster::with_image(3, 64 << 20), temp_dir());
+    let socket = dir.path().join("nbd.sock");
+    let mut command = cluster.command(&["attach", "--socket", socket.to_str().unwrap()]);
+    let child = serving(command.env("DRYSTONE_READ_HOST", &cluster.fleet.nodes[2].host));
+    let service = Attached { dir, socket, child };
+    let mut disk = Raw::connect(&service.socket, "i");
+    wait_until("a member on that host answers", || {
+        (0..16).for_each(|stripe| assert_eq!(disk.read(stripe << 22, 512), Ok(vec![0; 512])));
+        data_core_sum(&cluster.metrics(2), "drystone_near_reads_total") > 0.0
+    });
 }

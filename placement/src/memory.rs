@@ -30,8 +30,9 @@ pub struct Memory {
     pub budget_bytes: u64,
 }
 
+/// Rounded up.
 fn part_of(amount: u64, part: u64, whole: u64) -> u64 {
-    (u128::from(amount) * u128::from(part) / u128::from(whole.max(part).max(1))) as u64
+    (u128::from(amount) * u128::from(part)).div_ceil(u128::from(whole.max(part).max(1))) as u64
 }
 
 impl Memory {
@@ -56,7 +57,7 @@ impl Memory {
         if self.needed_bytes() <= self.budget_bytes {
             return 100;
         }
-        part_of(100, self.budget_bytes.saturating_sub(self.index_bytes), self.maps_bytes)
+        100 - part_of(100, self.needed_bytes() - self.budget_bytes, self.maps_bytes)
     }
 
     /// Whether even the index takes more than the budget.

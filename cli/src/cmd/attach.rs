@@ -138,6 +138,7 @@ fn serve(global: &Global, args: &AttachArgs) -> Result<(), CliError> {
     };
     let mut service = Attach::new(cluster.clone(), Options::default(), mode);
     service.set_program(this_program());
+    service.set_host(drystone::this_host());
     service.set_former(own_image::has_ended());
     let tenures = tenures::TenureFiles::beside(&args.socket);
     service.set_tenures(tenures.clone());

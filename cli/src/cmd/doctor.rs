@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 
 It changes nothing. The exit code is 1 when there is a problem; a note is something to know or to do better.")]
 pub struct DoctorArgs {
-    /// Data cores of the node [default: one for each CPU]
+    /// Data cores of the node [default: as in the configuration, or one for each CPU]
     #[arg(long, value_parser = RangedU64ValueParser::<u16>::new().range(1..=u64::from(crate::config::CORES_MAX)))]
     pub cores: Option<u16>,
     /// Buffers of each core
@@ -61,7 +61,9 @@ pub(super) fn host(cores: Option<u16>, buffer_bytes: u64, disks: Vec<PathBuf>) -
 /// Runs the command.
 pub fn run(global: &Global, args: &DoctorArgs) -> Result<(), CliError> {
     let node = node(args.config.as_deref())?;
-    let host = host(args.cores, args.buffer_bytes.0, node.disks.unwrap_or_default());
+    let buffers =
+        node.buffer_bytes.filter(|_| args.buffer_bytes == DEFAULT_BUFFER_BYTES).unwrap_or(args.buffer_bytes);
+    let host = host(args.cores.or(node.cores), buffers.0, node.disks.unwrap_or_default());
     let mut findings = doctor::examine(&Host { memory: node.memory.map(|size| size.0), ..host });
     findings.extend(config::find(args.config.as_deref()).iter().flat_map(|path| doctor::configuration(path)));
     let problems = doctor::problems(&findings);

@@ -24,7 +24,7 @@ pub(super) fn examine(host: &Host) -> Option<Finding> {
     let mut found = format!("{} of {} for index and block maps", ByteSize(budget), ByteSize(available));
     if disks > 0 {
         let (size, least) = (ByteSize(disks), ByteSize(ordered.needed_bytes()));
-        found += &format!("; {size} of disks need {least} to {all} when full");
+        found += &format!("; {size} of disks need {least} to {all} when full of whole objects");
     }
     let more = format!("set node.memory to {all}, on a host and in a cgroup that have room for it");
     Some(if let Some(asked) = host.memory.filter(|asked| *asked > budget) {

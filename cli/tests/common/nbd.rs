@@ -33,7 +33,7 @@ pub fn spawn(cluster: &TestCluster, socket: &Path, flags: &[&str]) -> Child {
     serving(cluster.command(&["attach", "--socket", socket.to_str().unwrap()]).args(flags))
 }
 
-fn serving(command: &mut Command) -> Child {
+pub fn serving(command: &mut Command) -> Child {
     let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
     let mut line = String::new();
     BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
