@@ -1,7 +1,7 @@
 //! Reads stay on the client's host.
 
-use crate::common::nbd::{Attached, Raw, serving};
 use crate::common::{TestCluster, pattern, temp_dir, wait_until};
+use crate::nbd::{Attached, Raw, serving};
 use cli::scrape::data_core_sum;
 use drystone::OpenMode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
