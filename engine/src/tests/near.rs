@@ -161,6 +161,7 @@ fn a_read_on_a_member_whose_disk_hangs_is_left_to_the_primary() {
     let stuck = ask(&mut c, member);
     c.pass(2_100);
     assert_eq!(read(&mut c, member), REFUSED);
+    assert_eq!(c.slice_failed(1), None, "before the disk is given up");
     c.pass(1_000 * u64::from(crate::config::DISK_TIMEOUT_S));
     assert_eq!(c.status(stuck), Status::NotPrimary);
 }
