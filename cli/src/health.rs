@@ -76,7 +76,7 @@ impl NodeStatus {
         let memory = self.memory.filter(|memory| memory.percent() < 100)?;
         let (budget, index) = (ByteSize(memory.budget_bytes), ByteSize(memory.index_bytes));
         let what = match memory.is_exceeded() {
-            true => format!("its index alone takes {index}, and every read reads the drive twice"),
+            true => format!("its index alone takes {index}, and next to no block map fits"),
             false => format!(
                 "{}% of its block maps fit, and reads of the rest read the drive twice",
                 memory.percent()

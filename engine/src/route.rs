@@ -147,6 +147,10 @@ impl DataCore {
                 }
             }
             StoreEvent::Opened(result) => self.slice_opened(env, at, result),
+            StoreEvent::BadBlock { object, error } => {
+                tracing::warn!(%object, %error, "a block that was to be moved is bad");
+                self.read_failure(env, at, error, None);
+            }
             StoreEvent::Closed(_) => {
                 if let Some(slice) = self.shared.slices.get_mut(at) {
                     slice.life = SliceLife::Closed;

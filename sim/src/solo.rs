@@ -254,7 +254,7 @@ impl Solo {
             }
             StoreEvent::Object { ticket, result } => self.object_read(env, ticket, result),
             StoreEvent::Read { result: Ok(_), .. } => {}
-            StoreEvent::Read { result: Err(error), .. } => {
+            StoreEvent::Read { result: Err(error), .. } | StoreEvent::BadBlock { error, .. } => {
                 self.model.borrow_mut().fail(format!("a read failed: {error}"))
             }
             StoreEvent::Closed(Ok(())) => {

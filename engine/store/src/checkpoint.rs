@@ -46,8 +46,8 @@ const ENTRIES_PER_OBJECT: u64 = 4;
 /// A checkpoint that is due waits until the log has so many blocks for each page that it would write. So pages add a quarter at most
 /// to what random writes write, on a slice of any size, and replay reads at most four times as much as the pages have.
 const LOGGED_PER_PAGE: u64 = 4;
-/// It waits only while the changes take less than this part of the slice's memory, at so many bytes for an object. Twice as
-/// many may gather while it runs.
+/// It begins when the changes take this part of the slice's memory, at so many bytes for an object. Twice as many may gather
+/// while it runs.
 const CHANGES_SHARE: usize = 6;
 const CHANGE_BYTES: usize = 70;
 /// Nor does it wait for more calls of `rest`, one a second: where writes are so few, their pages cost less than a long replay.
@@ -157,8 +157,13 @@ impl SliceStore {
         self.checkpoint_need() - NEED_AT_REST
     }
 
+    fn changes_room(&self) -> u64 {
+        (self.options.memory_bytes / CHANGES_SHARE / CHANGE_BYTES) as u64
+    }
+
     fn changes_limit(&self) -> u64 {
         (u64::from(self.table.len()) * CHANGES_PER_PAGE)
+            .min(self.changes_room())
             .max(CHANGES_MIN)
             .min(u64::from(self.options.dirty_objects_max).max(64))
     }
@@ -177,8 +182,7 @@ impl SliceStore {
 
     /// Whether it may grow beyond them to so many times what makes writing `pages` pages worth it.
     fn may_grow(&self, times: u64, pages: u32) -> bool {
-        let room = (self.options.memory_bytes / CHANGES_SHARE / CHANGE_BYTES) as u64;
-        self.active.logged() < times * room.min(u64::from(pages) * LOGGED_PER_PAGE)
+        self.active.logged() < times * self.changes_room().min(u64::from(pages) * LOGGED_PER_PAGE)
     }
 
     /// Whether mutations must wait for a checkpoint that is under way: memory and log are bounded.

@@ -6,12 +6,15 @@
 use reactor::{DiskError, DiskOp, Env, IoBuf};
 use wire::{BLOCK_BYTES, OBJECT_BLOCKS, ObjectId};
 
+use crate::overlay::Overlay;
 use crate::page::{BlockRef, SLOTS_PER_PAGE, check_page};
 use crate::store::{Life, OpKind, SliceStore};
 use crate::types::StoreError;
 
 /// Chunks of maps given up in one call of `set_memory`: 32 MiB, in some five milliseconds.
 const SHRINK_CHUNKS: usize = 256;
+/// Calls of `rest` without a checkpoint after which an empty overlay gives its memory back.
+const SPARE_RESTS: u32 = 20;
 /// Objects that a deep scrub reads for each page that is checked: fewer than a page has, so that all get their turn.
 const OBJECTS_PER_CHECK: u32 = 8;
 
@@ -35,6 +38,11 @@ impl SliceStore {
     /// memory is given back in steps.
     pub fn set_memory(&mut self, bytes: usize) {
         self.options.memory_bytes = bytes;
+        if self.checkpoint.is_idle() && self.active.rests >= SPARE_RESTS {
+            let unused =
+                [&mut self.active, &mut self.frozen].into_iter().filter(|overlay| overlay.is_empty());
+            unused.for_each(|overlay| *overlay = Overlay::new());
+        }
         self.allow_maps();
         self.maps.sweep(SHRINK_CHUNKS);
     }

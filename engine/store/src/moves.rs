@@ -119,11 +119,13 @@ impl Moves {
     #[inline]
     pub(crate) fn note_read(&mut self, slot: u32, first: u32, found: &[BlockRef]) {
         let Some(scan) = self.scans.get_mut(slot as usize % SCANS) else { return };
-        if (scan.slot, scan.next) != (slot, first) {
+        // Reads of sectors meet a block twice, and those of a layer leave out what other layers have.
+        if scan.slot != slot || first + 1 < scan.next {
             *scan = Scan { slot, ..Scan::default() };
         }
+        let again = usize::from(first < scan.next);
         scan.next = first + found.len() as u32;
-        for block in found.iter().filter(|block| block.addr != 0) {
+        for block in found.iter().skip(again).filter(|block| block.addr != 0) {
             scan.pieces += u32::from(block.addr != scan.addr);
             (scan.addr, scan.blocks) = (block.addr + 1, scan.blocks + 1);
         }

@@ -489,7 +489,7 @@ impl SliceStore {
 
     fn end_read(&mut self, id: u32, result: Result<(), StoreError>) {
         let Some(read) = self.reads.table.get_mut(id as usize) else { return };
-        let (ticket, data) = (read.ticket, read.data.take());
+        let (ticket, object, data) = (read.ticket, read.object, read.data.take());
         let crcs: BlockCrcs = read
             .found
             .blocks()
@@ -500,7 +500,11 @@ impl SliceStore {
         read.step = Step::Idle;
         self.reads.free.push(id);
         let event = match read.kind {
-            Kind::Move => return self.end_move(ticket as usize),
+            Kind::Move => {
+                let bad = result.err().filter(|error| error.is_bad_block());
+                self.events.extend(bad.map(|error| StoreEvent::BadBlock { object, error }));
+                return self.end_move(ticket as usize);
+            }
             Kind::Object => StoreEvent::Object {
                 ticket,
                 result: result.map(|()| ObjectData { presence, mask, data, crcs }),

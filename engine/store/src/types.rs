@@ -298,6 +298,13 @@ pub enum StoreEvent {
         /// The object.
         result: Result<ObjectData, StoreError>,
     },
+    /// A block that was to be moved is bad. It stays where it is.
+    BadBlock {
+        /// Whose it is.
+        object: ObjectId,
+        /// What is wrong with it.
+        error: StoreError,
+    },
     /// `close` ended: everything is checkpointed (or the store has failed).
     Closed(Result<(), StoreError>),
 }

@@ -141,6 +141,21 @@ fn with_less_memory_reads_cost_more_by_degrees_and_memory_comes_back() {
 }
 
 #[test]
+fn changes_keep_to_a_small_budget_and_give_their_memory_back() {
+    const BUDGET: usize = 6 << 20;
+    let mut large = Large::new(160_000, 1, StoreOptions { memory_bytes: BUDGET, ..StoreOptions::default() });
+    large.overwrite(150_000);
+    assert!(large.store.stats().overlay_bytes < BUDGET as u64 / 2, "{:?}", large.store.stats());
+    large.store.delete(&mut large.env, 0, object(1, 0), version(2)).unwrap();
+    for _ in 0..60 {
+        large.store.rest();
+        large.store.set_memory(BUDGET);
+        settle(&mut large.env, &mut large.store);
+    }
+    assert_eq!(large.store.stats().overlay_bytes, 0);
+}
+
+#[test]
 fn a_page_that_has_decayed_is_found_by_a_scrub_and_written_again() {
     let mut large = Large::new(600, 1, StoreOptions::default());
     large.reopen(StoreOptions::default());

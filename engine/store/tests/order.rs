@@ -35,7 +35,8 @@ fn what_is_read_in_order_and_found_scattered_is_written_again_and_nothing_else()
     assert_eq!(move_all(&mut env, &mut store), 0, "writes alone move nothing");
     assert_eq!(device_reads(&mut env, &mut store, whole, &values), 32);
     for block in 0..32 {
-        read_now(&mut env, &mut store, small, block, 1).unwrap();
+        // As reads of half a block do.
+        (0..2).for_each(|_| drop(read_now(&mut env, &mut store, small, block, 1).unwrap()));
         read_now(&mut env, &mut store, random, block * 7 % 32, 1).unwrap();
     }
     let pieces = check_disk(&env).slices[0].pieces;
@@ -45,6 +46,15 @@ fn what_is_read_in_order_and_found_scattered_is_written_again_and_nothing_else()
     store = open(&mut env, geometry);
     let found = [whole, small, random, unread].map(|o| device_reads(&mut env, &mut store, o, &values));
     assert_eq!((found, store.lookup(whole)), ([1, 1, 32, 32], Presence::Live(version(1))));
+}
+
+#[test]
+fn a_layer_that_has_every_other_block_is_put_in_order() {
+    let (mut env, _, mut store) = slice(64, StoreOptions::default());
+    let o = object(1, 1).in_layer(Layer(1));
+    (0..16).rev().for_each(|half| write_now(&mut env, &mut store, o, 1, 2 * half, &[7]).unwrap());
+    (0..16).for_each(|half| assert_eq!(read_now(&mut env, &mut store, o, 2 * half, 1), Ok(vec![7])));
+    assert_eq!(move_all(&mut env, &mut store), 16);
 }
 
 #[test]
@@ -83,7 +93,10 @@ pub fn after_moving_a_bad_block(options: StoreOptions) -> Result<(), StoreError>
     let values = scatter(&mut env, &mut store, object(1, 1));
     device_reads(&mut env, &mut store, object(1, 1), &values);
     env.damage(geometry.offset + 3 * B as u64 + 100);
-    move_all(&mut env, &mut store);
+    store.move_next();
+    let told = settle(&mut env, &mut store);
+    let is_told = matches!(told[..], [StoreEvent::BadBlock { error: StoreError::Corrupt, .. }]);
+    assert_eq!(is_told, store.stats().moved_bytes == 0);
     store.read(1, object(1, 1), 31, 1).unwrap();
     let Some(StoreEvent::Read { result, .. }) = settle(&mut env, &mut store).pop() else {
         panic!("no answer")
