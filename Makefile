@@ -23,7 +23,7 @@ demo: tools-demo
 ## make package: target/drystone_VERSION_ARCH.deb, with RDMA. Built on Debian 12, it installs on 12 and 13.
 .PHONY: package
 package: tools-package
-	$(CARGO) build $(SHIPPED) --locked -p cli -p drystone_fio --features cli/rdma,drystone_fio/rdma
+	CARGO=$(CARGO) deploy/package/optimise $(SHIPPED) --locked -p cli -p drystone_fio --features cli/rdma,drystone_fio/rdma
 	deploy/package/build $(TARGET)/release $(TARGET)
 
 ## make install-test [PARTS="package role"] [PROGRAMS=DIR] [OLD_PROGRAMS=DIR]: the task pages, on hosts with systemd. Needs root.
@@ -87,7 +87,8 @@ licences:
 ## [DISKS=/dev/shm] [FLAGS="--runs 9 --only 1m"]; docs/performance.md has the method.
 .PHONY: bench bench-peers bench-programs
 bench-programs: tools-demo
-	$(CARGO) build $(SHIPPED) -p cli -p drystone_fio -p bench
+	CARGO=$(CARGO) deploy/package/optimise $(SHIPPED) -p cli -p drystone_fio
+	$(CARGO) build --release -p bench
 bench-peers: bench-programs
 	bench/ceph $(TARGET)/release/bench $(FLAGS)
 ifdef AGAINST
