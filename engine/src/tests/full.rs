@@ -106,6 +106,8 @@ fn a_write_that_waits_for_a_full_member_is_refused_and_hinders_nobody() {
     // The member refuses the first, and the second because it lacks the first.
     let writes = [c.write(conn, 3, 1, 2), c.write(conn, 3, 2, 3)];
     assert_eq!(c.status(writes[0]), Status::NoSpace);
+    // Both refusals belong to this epoch: one that came in the next would ask for yet another.
+    c.pass(5);
     c.decide(0, &[0, 1], &[0]);
     assert_eq!(c.status(writes[1]), Status::NoSpace);
     assert_eq!((c.get(conn, 3, 0), c.get(conn, 3, 1), c.get(conn, 3, 2)), (1, 2, 3));
