@@ -134,9 +134,9 @@ fn left_out(bug: Planted) -> Option<&'static str> {
         Planted::Engine(engine::planted::Bug::SurveyShowsUnconfirmed) => Some(
             "a change would have to outlast a snapshot and its survey, and then be undone; engine's directed test sees it",
         ),
-        Planted::Store(store::Bug::MoveTrustsBytes) => {
-            Some("a block has to decay between a read and its move; the store's directed test sees it")
-        }
+        Planted::Store(store::Bug::MoveTrustsBytes) => Some(
+            "it takes some 400 seeds: a block has to be reused while a move reads it; the store's directed test sees it",
+        ),
         Planted::Engine(engine::planted::Bug::ReuseEpochs) => {
             Some("the metadata never goes back here; engine's directed test sees it")
         }
