@@ -44,7 +44,7 @@ fn cost(setting: &mut Setting, job: &FioJob) -> Result<Cost, CliError> {
     Ok(Cost { cpu_us: cpu.as_secs_f64() * 1e6 / ops, read, written, device_ops: next() })
 }
 
-/// So many operations of 4 KiB.
+/// This many operations of 4 KiB.
 fn small(rw: &'static str, count: u64, more: &[&str]) -> FioJob {
     let size = format!("--io_size={}", count * BLOCK_BYTES as u64);
     let extra = more.iter().map(|flag| flag.to_string()).chain([size, "--randrepeat=0".into()]).collect();
@@ -86,35 +86,22 @@ pub fn measure(
         let gib = if effort.quick { 24 } else { 500 };
         let [(read, write), (small_read, small_write)] =
             [large(roomy, gib, effort.runs)?, large(roomy, 2, effort.runs)?];
-        let pairs = |large: &[Cost], small: &[Cost], of: fn(&Cost) -> f64| -> Vec<[f64; 2]> {
-            large.iter().zip(small).map(|(large, small)| [of(large), of(small)]).collect()
+        let mut add = |name, unit, [large, small]: [&[Cost]; 2], of: fn(&Cost) -> f64, reach| {
+            let pairs: Vec<_> =
+                large.iter().zip(small).map(|(large, small)| [of(large), of(small)]).collect();
+            report.add_pairs(name, unit, &pairs, reach);
         };
-        let (cpu, blocks) = (Reach::TimesPlain(1.25), Reach::AtMost);
-        report.add_pairs("large-read-4k", "us CPU/op", &pairs(&read, &small_read, |c| c.cpu_us), cpu);
-        report.add_pairs(
-            "large-read-4k-reads",
-            "blocks",
-            &pairs(&read, &small_read, |c| c.read),
-            blocks(1.05),
-        );
-        report.add_pairs("large-write-4k", "us CPU/op", &pairs(&write, &small_write, |c| c.cpu_us), cpu);
-        report.add_pairs(
-            "large-write-4k-writes",
-            "blocks",
-            &pairs(&write, &small_write, |c| c.written),
-            blocks(1.5),
-        );
-        report.add_pairs(
-            "large-write-4k-reads",
-            "blocks",
-            &pairs(&write, &small_write, |c| c.read),
-            blocks(0.1),
-        );
+        let (reads, writes) = ([&read[..], &small_read], [&write[..], &small_write]);
+        add("large-read-4k", "us CPU/op", reads, |c| c.cpu_us, Reach::TimesPlain(1.25));
+        add("large-read-4k-reads", "blocks", reads, |c| c.read, Reach::AtMost(1.05));
+        add("large-write-4k", "us CPU/op", writes, |c| c.cpu_us, Reach::TimesPlain(1.25));
+        add("large-write-4k-writes", "blocks", writes, |c| c.written, Reach::AtMost(1.5));
+        add("large-write-4k-reads", "blocks", writes, |c| c.read, Reach::AtMost(0.1));
     }
     Ok(())
 }
 
-/// Random reads and writes on one slice on which one block in each object stands for so many GiB. The one run of writes is long
+/// Random reads and writes on one slice on which one block in each object stands for this many GiB. The one run of writes is long
 /// enough for two checkpoints.
 fn large(dir: &Path, gib: u64, runs: usize) -> Result<(Vec<Cost>, Vec<Cost>), CliError> {
     let shape = Shape { nodes: 1, slices: 1, image_bytes: gib * GIB, disk_bytes: 600 * GIB };
@@ -136,7 +123,7 @@ fn plain_us(setting: &Setting, rw: &'static str, bs: &'static str) -> Result<f64
     Ok(result.cpu.as_secs_f64() * 1e6 / (result.bytes >> 20) as f64)
 }
 
-/// An image is read fresh, aged, and once more when the nodes have nothing left to put in order. The floor of the aged pass is the
+/// An image is read fresh, aged, and again when the nodes have nothing left to put in order. The floor of the aged pass is the
 /// fresh one with plain fio's 256 reads for each MiB in place of its 8.
 fn reads(report: &mut Report, dir: &Path, image_bytes: u64, runs: usize) -> Result<(), CliError> {
     let mut setting = Setting::of(&Build::own()?, dir, Shape::usual(image_bytes))?;

@@ -97,11 +97,10 @@ impl ClientCore {
 
     /// Has nodes told which program this is, for people who ask who has an image open. To be called before the start.
     pub fn set_program(&mut self, program: Program) {
-        self.map.host.get_or_insert_with(|| Host::named(&program.host));
         self.control.set_program(program);
     }
 
-    /// Reads go to copies on this host, instead of those on the program's. To be called before the start.
+    /// Reads go to copies on this host; without it, to primaries. To be called before the start.
     pub fn set_host(&mut self, host: Host) {
         self.map.host = Some(host);
     }

@@ -95,7 +95,7 @@ pub(crate) struct Io {
     pub(crate) tries: u32,
     /// The origin of the last part: begins at the session, which is drawn at random, and counts.
     pub(crate) last_origin: u64,
-    /// The highest origin of a change that ended with an error, and may still be under way; at first the session.
+    /// The highest origin of a change that ended with an error, and may still be in flight; at first the session.
     pub(crate) last_failed: u64,
     /// Until when copies are not asked (`near`).
     pub(crate) pauses: Box<[Mono]>,
@@ -423,7 +423,7 @@ impl Io {
     /// Ends a part, which is in no queue and not in flight, and lets those go on that waited for it.
     pub(crate) fn finish(&mut self, index: u32, result: Result<(), IoError>) {
         let Some(part) = self.parts.get(index) else { return };
-        let (op_index, in_window) = (part.op, part.in_window);
+        let (op_index, in_window, bytes) = (part.op, part.in_window, part.bytes);
         if result.is_err() && part.kind.changes() {
             self.last_failed = self.last_failed.max(part.origin);
         }
@@ -436,10 +436,8 @@ impl Io {
             }
         }
         self.released = released;
-        if in_window > 0
-            && let Some(op) = self.ops.get(op_index)
-        {
-            self.leave_window(op.image, in_window);
+        if in_window && let Some(op) = self.ops.get(op_index) {
+            self.leave_window(op.image, bytes);
         }
         let Some(op) = self.ops.get_mut(op_index) else { return };
         op.parts_left = op.parts_left.saturating_sub(1);

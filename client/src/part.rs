@@ -155,8 +155,8 @@ pub(crate) struct Part {
     pub copy: Option<SliceId>,
     /// Whether the next try may go to a copy.
     pub any_copy: bool,
-    /// Its bytes, once its image's window has let it through.
-    pub in_window: u32,
+    /// Its image's window has let it through.
+    pub in_window: bool,
     pub detour: Option<Detour>,
 }
 
@@ -194,7 +194,7 @@ impl Part {
             maybe_done: false,
             copy: None,
             any_copy: true,
-            in_window: 0,
+            in_window: false,
             detour: None,
         }
     }

@@ -1,8 +1,8 @@
-//! How much of an image's large operations is under way at once.
+//! How much of an image's large operations is in flight at once.
 //!
 //! Each 4 MiB of an image go to one primary, so a stream's operations fall unevenly on the nodes. Where all share one bottleneck, a
 //! link or a processor, those in a short queue overtake those in a long one, which wait twice the median. It is no slower then to
-//! keep only a few MiB under way, and the rest waits here, in order.
+//! keep only a few MiB in flight, and the rest waits here, in order.
 //!
 //! Where drives are the bottleneck, it takes many at once. So the window is tried wider now and then. If that is faster, or
 //! if nothing ends for a moment, it is opened for a long time. Small operations never wait here.
@@ -12,12 +12,12 @@ use crate::part::IoKind;
 use reactor::Mono;
 use std::collections::VecDeque;
 
-/// A part of so many bytes is large.
+/// A part of this many bytes is large.
 const LARGE_BYTES: u32 = 64 << 10;
 /// The narrow window, and the one that it is compared with.
 const NARROW_BYTES: u64 = 3 << 20;
 const WIDE_BYTES: u64 = 8 << 20;
-/// A rate is measured over so many bytes that end while others wait: a *round*.
+/// A rate is measured over this many bytes that end while others wait: a *round*.
 const ROUND_BYTES: u64 = 32 << 20;
 /// The window is opened when two wide rounds are faster by this part than the two narrow ones before them. One slow round, such as
 /// the first, must not decide.
@@ -32,11 +32,11 @@ const STALL_MS: u64 = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Width {
-    /// For so many more rounds.
+    /// For this many more rounds.
     Narrow(u32),
     /// The same, if it goes on being faster.
     Wide(u32),
-    /// For so many more bytes.
+    /// For this many more bytes.
     Open(u64),
 }
 
@@ -142,21 +142,17 @@ impl Io {
     #[inline]
     pub(crate) fn enter_window(&mut self, now: Mono, index: u32) -> bool {
         let Some(part) = self.parts.get_mut(index) else { return true };
-        if part.bytes < LARGE_BYTES
-            || part.in_window > 0
-            || !matches!(part.kind, IoKind::Read | IoKind::Write)
-        {
+        if part.bytes < LARGE_BYTES || part.in_window || !matches!(part.kind, IoKind::Read | IoKind::Write) {
             return true;
         }
         let Some(image) = self.ops.get(part.op).and_then(|op| self.images.get_mut(op.image)) else {
             return true;
         };
-        let enters = image.window.enter(now, index, part.bytes);
-        part.in_window = if enters { part.bytes } else { 0 };
-        enters
+        part.in_window = image.window.enter(now, index, part.bytes);
+        part.in_window
     }
 
-    /// A part of an image has ended, which had so many bytes in its window.
+    /// A part that its image's window let through has ended.
     pub(crate) fn leave_window(&mut self, image: u32, bytes: u32) {
         if let Some(state) = self.images.get_mut(image) {
             state.window.leave(self.now, bytes.into());
@@ -178,7 +174,7 @@ impl Io {
     fn let_through(&mut self, image: u32) {
         while let Some(index) = self.images.get_mut(image).and_then(|state| state.window.next()) {
             if let Some(part) = self.parts.get_mut(index) {
-                part.in_window = part.bytes;
+                part.in_window = true;
             }
             self.ready.push_back(index);
         }
@@ -191,8 +187,8 @@ mod tests {
 
     const PART: u32 = 128 << 10;
 
-    /// Runs a stream of 16 MiB for 4 GiB on a cluster whose rate follows from the MiB under way. Returns the part of that time in
-    /// which more than the wide window was under way, and the rate to that without a window.
+    /// Runs a stream of 16 MiB for 4 GiB on a cluster whose rate follows from the MiB in flight. Returns the part of that time in
+    /// which more than the wide window was in flight, and the rate to that without a window.
     fn stream(rate: fn(f64) -> f64) -> (f64, f64) {
         let (mut window, mut now, mut open) = (Window::default(), Mono(0), 0);
         let parts = 32_768;

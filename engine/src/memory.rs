@@ -24,7 +24,7 @@ pub struct MemoryBudget {
 }
 
 impl MemoryBudget {
-    /// So many bytes.
+    /// A budget of `bytes`.
     pub fn new(bytes: u64) -> Self {
         Self { budget: bytes.into(), ..Self::default() }
     }
@@ -39,7 +39,7 @@ impl MemoryBudget {
         Memory::new(self.index.load(Relaxed), self.maps.load(Relaxed), self.budget.load(Relaxed))
     }
 
-    /// A slice of so many bytes comes.
+    /// A slice of this many bytes comes.
     pub(crate) fn add_slice(&self, size: u64) {
         self.sizes.fetch_add(size, Relaxed);
     }

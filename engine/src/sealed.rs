@@ -1,7 +1,7 @@
 //! Members answer reads, too: those of snapshots, and those of clients on their host.
 //!
 //! A member cannot tell by itself that it has everything, nor that what it has will stay. So the primary *seals* it, once per tick
-//! while there is news. The seal ends with the epoch, and when the member's store is opened anew.
+//! while there is news. The seal ends with the epoch, and when the member's store is opened again.
 //!
 //! - **A snapshot** is read up to the settled revision that the seal names. The member needs its node's lease: only then is nothing
 //!   compacted away that it takes for a snapshot.

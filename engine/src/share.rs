@@ -46,7 +46,7 @@ impl Share {
         self.turn_after(now, 0)
     }
 
-    /// The same for work that is in no hurry: it is alone only when clients have been gone for so many milliseconds more.
+    /// The same for work that is in no hurry: it is alone only when clients have been gone for this many milliseconds more.
     pub(crate) fn turn_after(&self, now: Mono, ms: u64) -> Turn {
         let idle_at = self.idle_at.plus_ms(ms);
         if now >= idle_at {

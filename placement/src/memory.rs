@@ -41,7 +41,7 @@ impl Memory {
         Self { index_bytes, maps_bytes, budget_bytes }
     }
 
-    /// What so many bytes of data will need, in order and scattered.
+    /// What this many bytes of data will need, in order and scattered.
     pub fn forecast(data_bytes: u64, budget_bytes: u64) -> [Self; 2] {
         let of = |mb_per_tb: u64| data_bytes / 1_000_000 * mb_per_tb;
         MAPS_MB_PER_TB.map(|maps| Self::new(of(INDEX_MB_PER_TB), of(maps), budget_bytes))

@@ -81,7 +81,7 @@ impl Bitmap {
         self.free
     }
 
-    /// About so many free blocks are in long runs: up to twice too many where those are just long enough.
+    /// About this many free blocks are in long runs: up to twice too many where those are just long enough.
     #[inline]
     pub(crate) fn long_blocks(&self) -> u64 {
         self.long_words * 64
@@ -142,7 +142,7 @@ impl Bitmap {
         true
     }
 
-    /// The word of block `at` has so many free blocks more.
+    /// The word of block `at` has this many free blocks more.
     fn changed(&mut self, at: u64, change: i64) {
         for word in (at / 64).saturating_sub(1)..=at / 64 {
             // Taking makes no long run, and freeing ends none.

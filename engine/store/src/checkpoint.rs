@@ -43,10 +43,10 @@ const CHANGES_PER_PAGE: u64 = 5;
 const CHANGES_MIN: u64 = 4096;
 /// Changed blocks per changed object, at most, before a checkpoint starts: full-object writes change 32.
 const ENTRIES_PER_OBJECT: u64 = 4;
-/// A checkpoint that is due waits until the log has so many blocks for each page that it would write. So pages add a quarter at most
+/// A checkpoint that is due waits until the log has this many blocks for each page that it would write. So pages add a quarter at most
 /// to what random writes write, on a slice of any size, and replay reads at most four times as much as the pages have.
 const LOGGED_PER_PAGE: u64 = 4;
-/// It begins when the changes take this part of the slice's memory, at so many bytes for an object. Twice as many may gather
+/// It begins when the changes take this part of the slice's memory, at this many bytes for an object. Twice as many may gather
 /// while it runs.
 const CHANGES_SHARE: usize = 6;
 const CHANGE_BYTES: usize = 70;
@@ -172,7 +172,7 @@ impl SliceStore {
         (self.blocks / LOG_SHARE).clamp(LOG_BLOCKS_MIN, LOG_BLOCKS_MAX)
     }
 
-    /// Whether the active overlay has reached so many times its bounds.
+    /// Whether the active overlay has reached this many times its bounds.
     fn has_grown(&self, times: u64) -> bool {
         let (limit, active) = (self.changes_limit(), &self.active);
         active.objects() as u64 >= times * limit
@@ -180,7 +180,7 @@ impl SliceStore {
             || active.log_blocks.len() as u64 >= times * self.log_limit()
     }
 
-    /// Whether it may grow beyond them to so many times what makes writing `pages` pages worth it.
+    /// Whether it may grow beyond them to this many times what makes writing `pages` pages worth it.
     fn may_grow(&self, times: u64, pages: u32) -> bool {
         self.active.logged() < times * self.changes_room().min(u64::from(pages) * LOGGED_PER_PAGE)
     }

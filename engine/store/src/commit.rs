@@ -47,7 +47,7 @@
 //! durable: a block that decays at rest is then found by its checksum, and not taken for a torn commit.
 
 use crate::bytes::*;
-use crate::page::WHITEOUT;
+use crate::page::nth_of_run;
 use wire::{BLOCK_BYTES, Epoch, ImageId, OBJECT_BLOCKS, ObjectId, PoolId, SliceId, Version, block_crc};
 
 const MAGIC: u32 = u32::from_le_bytes(*b"DRYC");
@@ -205,11 +205,6 @@ impl Default for Runs {
     fn default() -> Self {
         Self { len: 0, runs: [(0, 0); OBJECT_BLOCKS] }
     }
-}
-
-#[inline]
-fn nth_of_run(start: u64, nth: u8) -> u64 {
-    if start == WHITEOUT { WHITEOUT } else { start + u64::from(nth) }
 }
 
 impl Runs {

@@ -59,13 +59,13 @@ fn length_at(bytes: &[u8], at: usize) -> usize {
     usize::from(get_u16(bytes, at + LENGTH))
 }
 
-/// What maps of so many bytes take with their gaps.
+/// What maps of this many bytes take with their gaps.
 fn with_gaps(bytes: usize) -> usize {
     bytes + bytes / GAPS_SHARE
 }
 
 impl Maps {
-    /// For a slice of so many blocks.
+    /// For a slice of this many blocks.
     pub(crate) fn new(blocks: u64) -> Self {
         Self {
             width: Width::of(blocks),
@@ -220,7 +220,7 @@ impl Maps {
         (number, at)
     }
 
-    /// Sweeps so many chunks at most, as long as there is reason to. True when there still is.
+    /// Sweeps this many chunks at most, as long as there is reason to. True when there still is.
     pub(crate) fn sweep(&mut self, chunks: usize) -> bool {
         for _ in 0..chunks {
             let drops = with_gaps(self.live) > self.allowance;

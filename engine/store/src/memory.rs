@@ -86,7 +86,7 @@ impl SliceStore {
         (missing == 0).then_some(blocks)
     }
 
-    /// Begins to read a page whose map is not in memory, unless that is under way.
+    /// Begins to read a page whose map is not in memory, unless that is in flight.
     pub(crate) fn load_page(&mut self, env: &mut dyn Env, page: u32) -> Result<(), StoreError> {
         if !self.reads.parked.is_loading(page) {
             self.read_page(env, OpKind::Page { page }, page)?;

@@ -23,7 +23,7 @@ use crate::types::{MOVES_MAX, StoreError};
 
 /// Objects that may be read in order at once, in small reads, and be noticed.
 const SCANS: usize = 16;
-/// Blocks are scattered when they lie in more than one piece for so many. One overwritten block does not make an object so.
+/// Blocks are scattered when they lie in more than one piece for this many. One overwritten block does not make an object so.
 const BLOCKS_PER_PIECE_MIN: u32 = 8;
 /// Slots looked at in one step of clearing: some 20 microseconds.
 const CLEAR_SLOTS_STEP: u32 = 128;

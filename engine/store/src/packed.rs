@@ -15,7 +15,7 @@ use wire::OBJECT_BLOCKS;
 use wire::layers::blocks;
 
 use crate::bytes::*;
-use crate::page::{BlockRef, SLOTS_PER_PAGE, Slot, SlotMut, WHITEOUT};
+use crate::page::{BlockRef, SLOTS_PER_PAGE, Slot, SlotMut, nth_of_run};
 
 const STARTS_BYTES: usize = 2 * SLOTS_PER_PAGE;
 const MASKS_BYTES: usize = 8;
@@ -30,15 +30,10 @@ pub(crate) const MAP_BYTES_MAX: usize =
 pub(crate) struct Width(usize);
 
 impl Width {
-    /// For a slice of so many blocks.
+    /// For a slice of this many blocks.
     pub(crate) fn of(blocks: u64) -> Self {
         Self((u64::BITS - blocks.leading_zeros()).min(40) as usize)
     }
-}
-
-/// The address of the block that lies `behind` blocks behind the first one of a run.
-fn within(start: u64, behind: u32) -> u64 {
-    if start == WHITEOUT { WHITEOUT } else { start + u64::from(behind) }
 }
 
 /// Packs a page into `out`; returns the length.
@@ -53,7 +48,7 @@ pub(crate) fn pack(page: &[u8], width: Width, out: &mut [u8; MAP_BYTES_MAX]) -> 
             if addr != 0 {
                 written |= 1 << block;
                 firsts |= u32::from(addr != next) << block;
-                next = within(addr, 1);
+                next = nth_of_run(addr, 1);
                 put_u32(out, end, crc);
                 end += 4;
             }
@@ -127,7 +122,7 @@ impl Record<'_> {
         let (written, firsts) = (self.written & up_to, self.firsts & up_to);
         let behind = written.checked_shr(u32::BITS - firsts.leading_zeros()).map_or(0, u32::count_ones);
         let start = self.start((firsts.count_ones() as usize).saturating_sub(1), self.written.count_ones());
-        BlockRef { addr: within(start, behind), crc: self.crc(written.count_ones() as usize - 1) }
+        BlockRef { addr: nth_of_run(start, behind as u8), crc: self.crc(written.count_ones() as usize - 1) }
     }
 
     /// The same for all blocks, at a third of the cost of each.
@@ -144,7 +139,7 @@ impl Record<'_> {
             let block = left.trailing_zeros() as usize;
             left &= left - 1;
             let begins = self.firsts >> block & 1 == 1;
-            addr = if begins { self.start(runs, count) } else { within(addr, 1) };
+            addr = if begins { self.start(runs, count) } else { nth_of_run(addr, 1) };
             runs += usize::from(begins);
             f(block, BlockRef { addr, crc: self.crc(nth) });
         }
@@ -168,6 +163,7 @@ impl Record<'_> {
 mod tests {
     use super::*;
     use crate::index::mix;
+    use crate::page::WHITEOUT;
     use wire::BLOCK_BYTES;
 
     #[test]

@@ -56,6 +56,12 @@ const CRCS: usize = 208;
 const _: () = assert!(HEADER + SLOTS_PER_PAGE * RECORD == BLOCK_BYTES);
 const _: () = assert!(HEADER + NODE_ENTRIES * 12 == BLOCK_BYTES);
 
+/// The address of a block of the run that begins at `start`.
+#[inline]
+pub(crate) fn nth_of_run(start: u64, nth: u8) -> u64 {
+    if start == WHITEOUT { WHITEOUT } else { start + u64::from(nth) }
+}
+
 /// State of a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[repr(u8)]

@@ -16,7 +16,7 @@ use crate::alloc::{LONG_BLOCKS, Run};
 use crate::page::{BlockRef, WHITEOUT};
 use crate::store::SliceStore;
 
-/// Blocks from which on a write is large, and so many of an object's blocks make a home.
+/// Blocks from which on a write is large, and this many of an object's blocks make a home.
 pub(crate) const LARGE_BLOCKS: u64 = 16;
 /// Blocks taken from free space at a time for commits and their data to lie side by side: 4 MiB.
 const EXTENT_BLOCKS: u64 = 1024;

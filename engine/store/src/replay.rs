@@ -137,7 +137,7 @@ impl SliceStore {
             RecordKind::Delete => (SlotState::Tombstone, u32::MAX),
             RecordKind::Purge => (SlotState::Free, u32::MAX),
         };
-        // No checkpoint is under way that would ask what it was before.
+        // No checkpoint is in flight that would ask what it was before.
         let head = self.active.touch(&record.as_ref(), Presence::Absent, number, number, 0);
         let mut lay = |block: usize, to: BlockRef| {
             if self.active.replace(head, block, to).is_none() {

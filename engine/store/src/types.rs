@@ -47,7 +47,7 @@ pub const COMMITS_IN_FLIGHT_MAX: usize = 8;
 /// Commits closed and waiting for submission; beyond it `StoreError::Busy`.
 pub const COMMITS_SEALED_MAX: usize = 64;
 
-/// Moves of blocks under way in one store: a megabyte.
+/// Moves of blocks in flight in one store: a megabyte.
 pub const MOVES_MAX: usize = 8;
 
 /// Smallest slice: below 16 MiB the reserve would leave nothing to use.

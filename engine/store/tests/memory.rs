@@ -11,7 +11,7 @@ struct Large {
 }
 
 impl Large {
-    /// So many objects of so many blocks of zeroes, on a slice that they would fill if they were whole.
+    /// This many objects of this many blocks of zeroes, on a slice that they would fill if they were whole.
     fn new(objects: u64, blocks: usize, options: StoreOptions) -> Self {
         let bytes = objects * OBJECT_BYTES as u64 / 20 * 21;
         let mut env = TestEnv::new(bytes, DiskKind { reorder: false, ..DiskKind::default() }, 1);

@@ -135,7 +135,7 @@ impl Aging {
         Self { store: open(&mut env, geometry), env, objects: 0 }
     }
 
-    /// Makes writes of so many blocks, at that depth; returns the device writes for each MiB.
+    /// Makes writes of this many blocks, at that depth; returns the device writes for each MiB.
     fn write(&mut self, blocks: usize, depth: usize, places: Vec<(u64, u32)>) -> f64 {
         let (buf, crcs) = data(&mut self.env, &vec![0; blocks]);
         let before = self.env.writes;
