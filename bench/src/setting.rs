@@ -102,6 +102,7 @@ pub fn make_pool(cluster: &mut Cluster, name: &str, copies: u64) -> Result<(), C
         name: name.into(),
         copies: copies as u8,
         min_copies: None,
+        code: None,
         pg_count: None,
         failure_domain: FailureDomain::Host,
         scrub: Default::default(),

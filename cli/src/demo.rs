@@ -245,6 +245,7 @@ impl<'a> Demo<'a> {
             name: POOL.into(),
             copies: NODES as u8,
             min_copies: None,
+            code: None,
             pg_count: Some(PGS),
             failure_domain: FailureDomain::Host,
             scrub: Default::default(),

@@ -3,6 +3,7 @@
 //!
 //! - `map`: the JSON values and their keys: the cluster's whole persistent state. Start reading there.
 //! - `restored`: keys that stand beside the map after metadata was restored.
+//! - `scheme`: what members hold, copies or shards, and how many are enough.
 //! - `topology`: the slices and the failure domains they lie in.
 //! - `assign`: the rule: an ordered list of slices for every PG of a pool, balanced, moving little; at once or in
 //!   bounded steps.
@@ -23,6 +24,7 @@ pub mod map;
 mod memory;
 mod primary;
 pub mod restored;
+mod scheme;
 mod topology;
 pub mod tree;
 pub mod trouble;
@@ -33,5 +35,6 @@ pub use fair::TOLERANCE_PERCENT;
 pub use hold::{Hold, Successor};
 pub use map::*;
 pub use memory::{MEMORY_BYTES_MIN, Memory, memory_budget};
+pub use scheme::Scheme;
 pub use topology::{Spot, Topology};
 pub use users::{Access, Handle, ImageUser, Introduction, Program, USERS, user_key, users_of};

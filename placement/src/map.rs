@@ -33,6 +33,7 @@
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use wire::shard::{Code, Position};
 use wire::{ClusterId, DiskUuid, Epoch, ImageId, NodeId, ObjectId, PgId, PoolId, SessionId, SliceId};
 
 /// Keys of the metadata store.
@@ -245,10 +246,13 @@ pub struct Pool {
     pub id: PoolId,
     /// Its name.
     pub name: String,
-    /// Copies of each object.
+    /// Members of each PG: copies of each object, or its shards.
     pub copies: u8,
-    /// A PG with fewer live copies serves nothing.
+    /// A PG with fewer live members serves nothing. In a coded pool, distinct positions count.
     pub min_copies: u8,
+    /// Its erasure code, for good; `None`: it is replicated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<Code>,
     /// Placement groups.
     pub pg_count: u32,
     /// What copies may not share.
@@ -666,6 +670,13 @@ pub struct PgRecord {
     /// deleted, and its tombstone purged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub whole_at: Option<Epoch>,
+    /// In a coded pool, which shard each slice holds that the record names.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub positions: BTreeMap<SliceId, Position>,
+    /// In a coded pool, the epoch in which a person accepted the loss of data: an object from before it of which no version has
+    /// enough shards goes on with its data shards as they are.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub accepted_at: Option<Epoch>,
 }
 
 /// Members remembered in `PgRecord::lapsed`: a PG that has left so many behind is not saved by a further one.

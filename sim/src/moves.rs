@@ -60,6 +60,7 @@ impl Moves {
             let change = PoolChange {
                 copies: Some(copies),
                 min_copies: Some(options.min_copies),
+                code: None,
                 ..PoolChange::default()
             };
             return change_pool(keys, pool, &change).ok().map(|(_, request)| request);

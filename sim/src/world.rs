@@ -424,6 +424,7 @@ impl World {
             name: POOL.to_owned(),
             copies: options.copies,
             min_copies: Some(options.min_copies),
+            code: None,
             pg_count: Some(options.pg_count),
             failure_domain: FailureDomain::Host,
             scrub: options.scrub,

@@ -142,6 +142,17 @@ kinds! {
     LinkReply = 47,
     /// Primary to member, without an answer: you have all of every snapshot up to the revision in `origin`.
     SubSeal = 48,
+    /// Primary to member of a coded pool: take this shard as `version`. Its own blocks of the mask in `block` are in the
+    /// payload, and a `shard::ShardNote` follows their checksums.
+    SubShard = 50,
+    /// Its answer.
+    SubShardReply = 51,
+    /// Primary to member of a coded pool: which states of `object` do you hold, of the shard in `blocks`?
+    SubStates = 52,
+    /// Its answer: two `shard::Stripe`s in the payload, the stable one and the newest, then the object's `OriginEntry`s.
+    SubStatesReply = 53,
+    /// To another core, without an answer: all members have these versions (`StableEntry`s in the payload).
+    SubStable = 54,
 }
 
 impl FrameKind {
@@ -158,9 +169,20 @@ impl FrameKind {
                 | Self::SubDigestsReply
                 | Self::SubLookup
                 | Self::SubLookupReply
+                | Self::SubStatesReply
+                | Self::SubStable
                 | Self::Link
                 | Self::LinkReply
         )
+    }
+
+    /// Words in the checksum area of a frame of this kind with this many bytes of payload.
+    pub fn crc_count(self, payload: usize) -> usize {
+        match self {
+            Self::SubShard => payload.div_ceil(crate::BLOCK_BYTES) + crate::shard::ShardNote::WORDS,
+            _ if self.has_block_crcs() => payload.div_ceil(crate::BLOCK_BYTES),
+            _ => usize::from(payload > 0),
+        }
     }
 }
 
@@ -343,17 +365,14 @@ impl Header {
         let max = match kind {
             FrameKind::Control | FrameKind::ListReply => CONTROL_PAYLOAD_BYTES_MAX,
             FrameKind::Link | FrameKind::LinkReply => LINK_PAYLOAD_BYTES_MAX,
+            FrameKind::SubShard => DATA_PAYLOAD_BYTES_MAX / 2,
             _ => DATA_PAYLOAD_BYTES_MAX,
         };
         if payload > max {
             return Err(HeaderError::Oversized { payload, max });
         }
         let crcs = raw.crc_count.to_native() as usize;
-        let expected = if kind.has_block_crcs() {
-            payload.div_ceil(crate::BLOCK_BYTES)
-        } else {
-            usize::from(payload > 0)
-        };
+        let expected = kind.crc_count(payload);
         if crcs != expected {
             return Err(HeaderError::CrcCount { crcs, expected });
         }

@@ -1,7 +1,7 @@
 //! `wire`: everything that crosses a core, a socket or a disk under a name both ends agree on.
 //!
 //! Here live identifiers and units (`id`), the fixed frame header of every connection (`frame`), what of it stays the
-//! same in every version (`prelude`), the lists that some carry (`entry`), block checksums (`crc`), the outcomes that cross the wire (`status`) and the messages of the
+//! same in every version (`prelude`), the lists that some carry (`entry`), block checksums (`crc`), the shards of coded objects (`shard`), the outcomes that cross the wire (`status`) and the messages of the
 //! control plane (`control`). This room knows nobody; everybody knows it. It does no I/O.
 //!
 //! Start reading at `frame`: a connection is a sequence of frames, and a frame is a 104-byte header,
@@ -14,6 +14,7 @@ pub mod frame;
 pub mod id;
 pub mod layers;
 pub mod prelude;
+pub mod shard;
 pub mod status;
 
 pub use crc::{BlockCrcs, block_crc};

@@ -162,6 +162,7 @@ impl Rig {
             name: POOL.into(),
             copies: plan.copies,
             min_copies: plan.min_copies,
+            code: None,
             pg_count: Some(plan.pgs),
             failure_domain: FailureDomain::Host,
             scrub: Default::default(),

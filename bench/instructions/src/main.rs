@@ -172,6 +172,7 @@ fn update(lane: Lane) -> PgUpdate {
         name: "p".into(),
         copies: 3,
         min_copies: 2,
+        code: None,
         pg_count: 1,
         failure_domain: Default::default(),
         removing: false,

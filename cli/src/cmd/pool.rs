@@ -155,6 +155,7 @@ fn create(global: &Global, cluster: &mut Cluster, args: &CreateArgs) -> Result<(
         name: args.name.clone(),
         copies: args.copies,
         min_copies: args.min_copies,
+        code: None,
         pg_count: args.pgs,
         failure_domain: args.failure_domain.into(),
         scrub: ScrubPlan { light_secs: args.light_scrub * 3600, deep_secs: args.deep_scrub * 3600 },

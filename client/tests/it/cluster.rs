@@ -122,6 +122,7 @@ impl FakeCluster {
             name: "pool".into(),
             copies: 3,
             min_copies: 2,
+            code: None,
             pg_count: PGS,
             failure_domain: placement::FailureDomain::Host,
             removing: false,

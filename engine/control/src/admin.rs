@@ -256,6 +256,8 @@ pub struct PoolSpec {
     pub copies: u8,
     /// Below so many live copies nothing is served; by default a majority.
     pub min_copies: Option<u8>,
+    /// An erasure code in place of copies: `copies` is then not looked at.
+    pub code: Option<wire::shard::Code>,
     /// Placement groups; by default by the number of slices.
     pub pg_count: Option<u32>,
     /// What copies may not share.
@@ -289,6 +291,7 @@ pub fn create_pool(keys: &Keys, spec: &PoolSpec) -> Result<(Pool, MetaRequest), 
         name: spec.name.clone(),
         copies: spec.copies,
         min_copies,
+        code: None,
         pg_count: spec.pg_count.unwrap_or_else(|| u32::try_from(usual).unwrap_or(PG_COUNT_MAX)),
         failure_domain: spec.failure_domain,
         removing: false,

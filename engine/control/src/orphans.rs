@@ -82,6 +82,7 @@ mod tests {
             name: "p".into(),
             copies: 2,
             min_copies: 1,
+            code: None,
             pg_count: 8,
             failure_domain: FailureDomain::Host,
             removing: false,

@@ -33,6 +33,7 @@ fn cluster(clocks: &[i64]) -> (Rig, Vec<usize>, Client) {
         name: "p".into(),
         copies: 3,
         min_copies: None,
+        code: None,
         pg_count: Some(PGS as u32),
         failure_domain: FailureDomain::Host,
         scrub: Default::default(),

@@ -224,6 +224,7 @@ impl Cluster {
             name: "p".into(),
             copies: self.copies,
             min_copies: self.min_copies,
+            code: None,
             pg_count: 1,
             failure_domain: Default::default(),
             removing: false,

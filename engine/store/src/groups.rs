@@ -48,6 +48,8 @@ pub struct Group {
     pub tombstones: BTreeSet<ObjectId>,
     /// The highest epoch in any version counted here.
     pub stamped: Epoch,
+    /// Live objects of a coded pool, by the position of the shard that is here.
+    pub shards: [u32; wire::shard::WIDTH_MAX],
     /// What a copy lacks that is away.
     notes: Notes,
 }
@@ -56,6 +58,7 @@ impl Group {
     const fn new() -> Self {
         Self {
             digests: [0; DIGEST_BUCKETS],
+            shards: [0; wire::shard::WIDTH_MAX],
             objects: 0,
             blocks: 0,
             empty: 0,

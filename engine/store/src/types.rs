@@ -129,6 +129,9 @@ pub enum StoreError {
     /// `purge` of something that is not a tombstone of this version.
     #[error("not a tombstone of this version")]
     NotTombstone,
+    /// That shard of that version is not here.
+    #[error("another version or shard is here")]
+    OtherVersion,
 }
 
 impl StoreError {
@@ -147,6 +150,7 @@ impl StoreError {
             Self::Corrupt | Self::Lost => Status::Corrupt,
             Self::Io | Self::Failed(_) | Self::Damaged | Self::Abandoned => Status::Io,
             Self::NotTombstone => Status::NotFound,
+            Self::OtherVersion => Status::OutOfSync,
         }
     }
 }

@@ -52,6 +52,7 @@ impl Options {
             nodes,
             copies,
             min_copies: 1,
+            code: None,
             pg_count: 8,
             cores: 1,
             disks: 1,

@@ -136,6 +136,7 @@ impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Plan<F> {
             name: name.clone(),
             copies,
             min_copies: Pool::majority(copies),
+            code: None,
             pg_count: RECOVERED_PGS,
             failure_domain: FailureDomain::Host,
             removing: false,

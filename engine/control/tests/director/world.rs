@@ -74,6 +74,7 @@ impl World {
             name: "p".into(),
             copies,
             min_copies,
+            code: None,
             pg_count: PGS,
             failure_domain: FailureDomain::Host,
             removing: false,

@@ -1,0 +1,37 @@
+//! What the members of a pool's PGs hold, and how many of them are enough. Replication is the case in which one is.
+
+use crate::{PgRecord, Pool};
+use wire::SliceId;
+use wire::shard::{Code, Shard};
+
+/// How a pool keeps its objects.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Scheme(Option<Code>);
+
+impl Pool {
+    /// How it keeps its objects.
+    pub fn scheme(&self) -> Scheme {
+        Scheme(self.code)
+    }
+}
+
+impl Scheme {
+    /// This many members give an object back, as `count` counts them.
+    pub fn needed(self) -> usize {
+        self.0.map_or(1, |code| code.data().into())
+    }
+
+    /// What a member holds in a coded pool.
+    pub fn shard(self, record: &PgRecord, slice: SliceId) -> Option<Shard> {
+        self.0?.shard(*record.positions.get(&slice)?)
+    }
+
+    /// How many some members count for. The old and the new holder of one position are one.
+    pub fn count(self, record: &PgRecord, members: impl IntoIterator<Item = SliceId>) -> usize {
+        if self.0.is_none() {
+            return members.into_iter().count();
+        }
+        let shards = members.into_iter().filter_map(|slice| self.shard(record, slice));
+        shards.fold(0u32, |positions, shard| positions | 1 << shard.position().0).count_ones() as usize
+    }
+}
