@@ -405,7 +405,7 @@ impl ClientCore {
                 self.news(env, news);
             }
         } else {
-            self.io.peer_closed(env, conn, reason);
+            self.io.peer_closed(env, &self.map, conn, reason);
         }
     }
 

@@ -4,11 +4,12 @@
 //! ancestor. Reads end there. A discard returns to the clone if an ancestor has data, a write of less than a block with the whole
 //! block, flattening with all that it has found. An ancestor that is gone means that a clone was flattened: the part starts over.
 //!
-//! Snapshots are read from the copy on the client's host, else from any copy in sync, chosen by the session (`near`).
+//! Snapshots are read from the copy on the client's host, else from any copy in sync, chosen by the session (`near`). In a coded
+//! pool they are read from the data members (`spread`).
 
 use crate::error::IoError;
 use crate::io::Io;
-use crate::map::ClusterMap;
+use crate::map::{ClusterMap, Reads};
 use crate::part::{IoKind, Part};
 use crate::reply::Verdict;
 use crate::slab::NIL;
@@ -57,6 +58,22 @@ impl Detour {
             || matches!(self.leg, Leg::Snapshot(_)) && (part.kind == IoKind::Flatten || part.is_fraction())
     }
 
+    /// The blocks whose data this leg asks for.
+    pub(crate) fn wanted_data(&self, part: &Part) -> u32 {
+        if self.brings_data(part) { self.left } else { 0 }
+    }
+
+    /// The same leg of a read, for some of its blocks.
+    pub(crate) fn within(&self, blocks: u32) -> Self {
+        Self { left: self.left & blocks, buf: None, ..*self }
+    }
+
+    /// Takes over the blocks of another, if both lead to the same snapshot.
+    pub(crate) fn join(&mut self, other: &Self) -> bool {
+        self.left |= other.left;
+        self.leg == other.leg
+    }
+
     /// Whether the transport may deliver the answer to the caller's buffer: nothing is in it yet.
     pub(crate) fn wants_all_of(&self, part: &Part) -> bool {
         self.left == part.mask
@@ -99,7 +116,8 @@ impl Detour {
 }
 
 impl Io {
-    /// Finds the PG of a part's present leg. Returns whom to ask, if not its primary: `NIL` while its pool is not known.
+    /// Finds the PG of a part's present leg. Returns whom to ask, if not its primary: `NIL` while its pool is not known,
+    /// or if it has been spread.
     pub(crate) fn steer(&mut self, env: &mut dyn Env, map: &ClusterMap, index: u32) -> Option<u32> {
         let part = self.parts.get_mut(index)?;
         let detour = part.detour.as_mut()?;
@@ -121,6 +139,9 @@ impl Io {
         part.pg = pg_of(object, pool.pg_count);
         if !matches!(detour.leg, Leg::Snapshot(_)) {
             return None;
+        }
+        if let Reads::Shards(code) = map.pg(part.pg).reads {
+            return self.try_shards(env, map, index, code);
         }
         let (slice, addr, node) =
             map.other_copy(part.pg, self.session.0.wrapping_add(part.pg.index.into()))?;

@@ -11,6 +11,7 @@ use crate::order::OrderTable;
 use crate::part::{IoKind, OpState, Part, PartState, Piece, object, pieces, split};
 use crate::peer::Peers;
 use crate::slab::{NIL, Slab};
+use crate::spread::Spread;
 use crate::successor::Succession;
 use crate::survey::Surveying;
 use crate::throttle::Throttle;
@@ -81,6 +82,7 @@ pub(crate) struct Io {
     pub(crate) options: Options,
     pub(crate) ops: Slab<OpState>,
     pub(crate) parts: Slab<Part>,
+    pub(crate) spreads: Slab<Spread>,
     pub(crate) images: Slab<ImageState>,
     pub(crate) peers: Peers,
     order: OrderTable,
@@ -134,6 +136,7 @@ impl Io {
             options,
             ops: Slab::new(OPS_MAX),
             parts: Slab::new(PARTS_MAX),
+            spreads: Slab::new(IN_FLIGHT_MAX),
             images: Slab::new(IMAGES_MAX),
             peers: Peers::default(),
             order: OrderTable::new(),
@@ -607,6 +610,7 @@ impl Io {
                         peer.close(env);
                     }
                 }
+                PartState::Spread => {}
                 PartState::Blocked | PartState::Ready | PartState::Waiting | PartState::Parked { .. } => {
                     ending.push(index);
                 }

@@ -33,6 +33,7 @@ pub mod planted;
 mod reply;
 mod send;
 mod slab;
+mod spread;
 mod successor;
 mod survey;
 mod throttle;

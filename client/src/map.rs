@@ -4,11 +4,13 @@
 use crate::near::Host;
 use crate::peer::Peers;
 use crate::slab::NIL;
+use crate::spread::Holders;
 use placement::layers::{self, Snapshot};
 use placement::{Hold, Image, Live, Node, PgRecord, Pool, key};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::control::{Change, KeyValue};
+use wire::shard::{Code, Position};
 use wire::{Epoch, ImageId, Layer, NodeId, PgId, PoolId, Revision, SessionId, SliceId};
 
 /// Most PGs of a pool that a client keeps a table for. Ten times what a thousand hosts need; a key beyond
@@ -22,13 +24,23 @@ pub(crate) struct PgEntry {
     pub primary: Option<SliceId>,
     /// The primary's place among the peers; `NIL` while there is no primary or its node is not live.
     pub peer: u32,
-    /// A copy in sync on the client's host and its peer, unless the primary is there.
-    pub near: Option<(SliceId, u32)>,
+    pub reads: Reads,
     /// Mentioned by the snapshot being applied.
     seen: bool,
 }
 
-const NO_PG: PgEntry = PgEntry { epoch: Epoch(0), primary: None, peer: NIL, near: None, seen: false };
+/// Whom the first try of a read asks.
+#[derive(Clone, Copy)]
+pub(crate) enum Reads {
+    Primary,
+    /// A copy in sync on the client's host and its peer, unless the primary is there.
+    Near(SliceId, u32),
+    /// The data members of a coded pool.
+    Shards(Code),
+}
+
+const NO_PG: PgEntry =
+    PgEntry { epoch: Epoch(0), primary: None, peer: NIL, reads: Reads::Primary, seen: false };
 
 /// What a change touched, so that only that is worked on.
 #[derive(Clone, Copy, Default)]
@@ -55,6 +67,11 @@ pub(crate) struct ClusterMap {
     snapshots: BTreeMap<(ImageId, Layer), Snapshot>,
     /// Each PG's members that act and are in sync.
     copies: BTreeMap<PgId, Vec<SliceId>>,
+    /// In coded pools, where these are no copies: their positions, and who of them is asked for each.
+    shards: BTreeMap<PgId, Vec<(SliceId, Position)>>,
+    holders: BTreeMap<PgId, Holders>,
+    /// Slices that are failing, or whose nodes are stopping.
+    going: BTreeSet<SliceId>,
     /// Slices of live nodes: their core's address and their node.
     slices: BTreeMap<SliceId, (SocketAddr, NodeId)>,
     pgs: BTreeMap<PoolId, Vec<PgEntry>>,
@@ -106,6 +123,10 @@ impl ClusterMap {
         Some((slice, *addr, *node))
     }
 
+    pub(crate) fn holders(&self, pg: PgId) -> Option<&Holders> {
+        self.holders.get(&pg)
+    }
+
     pub(crate) fn pool(&self, id: PoolId) -> Option<&Pool> {
         self.pools.get(&id)
     }
@@ -136,6 +157,8 @@ impl ClusterMap {
         self.generations.clear();
         self.snapshots.clear();
         self.copies.clear();
+        self.shards.clear();
+        self.holders.clear();
         for pgs in self.pgs.values_mut() {
             pgs.iter_mut().for_each(|entry| entry.seen = false);
         }
@@ -179,7 +202,12 @@ impl ClusterMap {
                 Ok(mut record) => {
                     self.set_pg(pg, record.epoch, record.primary);
                     record.acting.retain(|slice| record.in_sync.contains(slice));
-                    self.copies.insert(pg, record.acting);
+                    if record.positions.is_empty() {
+                        self.copies.insert(pg, record.acting);
+                    } else {
+                        let shard = |slice: &SliceId| Some((*slice, *record.positions.get(slice)?));
+                        self.shards.insert(pg, record.acting.iter().filter_map(shard).collect());
+                    }
                 }
                 Err(_) => self.set_pg(pg, Epoch(0), None),
             }
@@ -253,9 +281,11 @@ impl ClusterMap {
             pgs.resize(pg.index as usize + 1, NO_PG);
         }
         if let Some(entry) = pgs.get_mut(pg.index as usize) {
-            *entry = PgEntry { epoch, primary, peer: NIL, near: None, seen: true };
+            *entry = PgEntry { epoch, primary, peer: NIL, reads: Reads::Primary, seen: true };
         }
         self.copies.remove(&pg);
+        self.shards.remove(&pg);
+        self.holders.remove(&pg);
         self.dirty.push(pg);
     }
 
@@ -265,13 +295,16 @@ impl ClusterMap {
             self.dirty.clear();
             self.slices.clear();
             self.near.clear();
+            self.going.clear();
             let here = self.host.as_ref().map(|host| host.among(self.nodes.values())).unwrap_or_default();
             for (node, live) in self.nodes.values().filter_map(|node| Some((node, self.live.get(&node.id)?)))
             {
                 for slice in node.disks.iter().flat_map(|disk| &disk.slices) {
                     let is_going =
                         live.leaving || live.failing.contains(&slice.id) || live.failed.contains(&slice.id);
-                    if here.contains(&node.id) && !is_going {
+                    if is_going {
+                        self.going.insert(slice.id);
+                    } else if here.contains(&node.id) {
                         self.near.insert(slice.id);
                     }
                     if let Some(addr) = node.cores.get(usize::from(slice.core)) {
@@ -298,23 +331,38 @@ impl ClusterMap {
         let Some(entry) = self.pgs.get_mut(&pg.pool).and_then(|pgs| pgs.get_mut(pg.index as usize)) else {
             return;
         };
-        entry.peer = entry
-            .primary
-            .and_then(|slice| self.slices.get(&slice))
-            .map_or(NIL, |(addr, node)| peers.index_of(*addr, *node));
+        let mut peer_of =
+            |slice: SliceId| self.slices.get(&slice).map(|(addr, node)| peers.index_of(*addr, *node));
+        entry.peer = entry.primary.and_then(&mut peer_of).unwrap_or(NIL);
+        if let Some(code) = self.pools.get(&pg.pool).and_then(|pool| pool.code) {
+            let mut holders = Holders::default();
+            for &(slice, Position(position)) in self.shards.get(&pg).into_iter().flatten() {
+                // While a shard moves, two members have it.
+                if let Some(holder) = holders.get_mut(usize::from(position))
+                    && position < code.data()
+                    && !self.going.contains(&slice)
+                    && (holder.is_none() || self.near.contains(&slice))
+                {
+                    *holder = peer_of(slice).map(|peer| (slice, peer));
+                }
+            }
+            entry.reads = Reads::Shards(code);
+            self.holders.insert(pg, holders);
+            return;
+        }
         let is_far = entry.primary.is_some_and(|primary| !self.near.contains(&primary));
         let near =
             self.copies.get(&pg).into_iter().flatten().find(|slice| is_far && self.near.contains(slice));
-        entry.near = near.and_then(|slice| {
-            self.slices.get(slice).map(|(addr, node)| (*slice, peers.index_of(*addr, *node)))
-        });
+        entry.reads =
+            near.and_then(|slice| Some(Reads::Near(*slice, peer_of(*slice)?))).unwrap_or(Reads::Primary);
     }
 
-    /// Whether any PG has its primary, or its near copy, at this peer.
+    /// Whether any PG has its primary, its near copy or a data member at this peer.
     pub(crate) fn refers_to(&self, peer: u32) -> bool {
         self.pgs
             .values()
             .flatten()
-            .any(|entry| entry.peer == peer || entry.near.is_some_and(|(_, near)| near == peer))
+            .any(|entry| entry.peer == peer || matches!(entry.reads, Reads::Near(_, near) if near == peer))
+            || self.holders.values().flatten().flatten().any(|holder| holder.1 == peer)
     }
 }

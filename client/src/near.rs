@@ -7,13 +7,13 @@ use crate::map::ClusterMap;
 use crate::part::Part;
 use crate::peer::Link;
 use placement::Node;
-use reactor::{Env, Mono};
+use reactor::{ConnId, Env, Mono};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use wire::{Header, NodeId, SliceId};
 
 /// How long a copy is left alone that could not answer, in milliseconds: it hears from its primary once in that time.
-const PAUSE_MS: u64 = 1_000;
+pub(crate) const PAUSE_MS: u64 = 1_000;
 /// Pauses that are kept. Images and PGs that fall on the same one pause together.
 pub(crate) const PAUSES: usize = 1024;
 /// Changes that the client may begin while a read is on its way. With more the copy refuses it.
@@ -65,25 +65,41 @@ impl Io {
         index: u32,
         (slice, peer): (SliceId, u32),
     ) -> Option<u32> {
-        let part = self.parts.get_mut(index)?;
-        if !std::mem::take(&mut part.any_copy) || env.now() < *self.pauses.get(pause_of(part))? {
+        if !self.may_ask_copy(env.now(), index) {
             return None;
         }
+        self.reach(env, map, peer)?;
+        self.parts.get_mut(index)?.copy = Some(slice);
+        Some(peer)
+    }
+
+    /// True once for a part, unless its copies are left alone.
+    #[inline]
+    pub(crate) fn may_ask_copy(&mut self, now: Mono, index: u32) -> bool {
+        self.parts.get_mut(index).is_some_and(|part| {
+            std::mem::take(&mut part.any_copy)
+                && self.pauses.get(pause_of(part)).is_some_and(|until| now >= *until)
+        })
+    }
+
+    /// The connection to a copy. Nobody waits for it: where there is none, one is made for later reads.
+    #[inline]
+    pub(crate) fn reach(&mut self, env: &mut dyn Env, map: &ClusterMap, peer: u32) -> Option<ConnId> {
         let (link, node) = self.peers.get_mut(peer).map(|peer| (peer.link, peer.node))?;
         match link {
-            Link::Up(_) => part.copy = Some(slice),
+            Link::Up(conn) => return Some(conn),
             Link::Down { retry_at } if env.now() >= retry_at => {
                 self.peers.connect(env, peer, map.session_of(node))
             }
             _ => {}
         }
-        part.copy.map(|_| peer)
+        None
     }
 
     /// A copy could not answer this part.
-    pub(crate) fn pause_copy(&mut self, now: Mono, index: u32) {
+    pub(crate) fn pause_copy(&mut self, until: Mono, index: u32) {
         if let Some(pause) = self.parts.get(index).and_then(|part| self.pauses.get_mut(pause_of(part))) {
-            *pause = now.plus_ms(PAUSE_MS);
+            *pause = until;
         }
     }
 }

@@ -116,6 +116,8 @@ pub(crate) enum PartState {
     Parked { until: Mono },
     /// Sent.
     InFlight { request: u64 },
+    /// Its helpers are in flight (`spread`).
+    Spread,
 }
 
 /// A piece of an operation within one object.
@@ -158,6 +160,8 @@ pub(crate) struct Part {
     /// Its image's window has let it through.
     pub in_window: bool,
     pub detour: Option<Detour>,
+    /// Of a helper, where its answer is noted (`spread`); else `NIL`.
+    pub spread: u32,
 }
 
 impl Part {
@@ -196,6 +200,7 @@ impl Part {
             any_copy: true,
             in_window: false,
             detour: None,
+            spread: NIL,
         }
     }
 

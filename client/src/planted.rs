@@ -15,16 +15,19 @@ pub enum Bug {
     ReadCrcIgnored,
     /// A restarted service goes on under the hold number of its former self, whose writes therefore still land.
     RestartKeepsHold,
+    /// A read is put together from shards that answer with different versions.
+    ShardVersionsIgnored,
 }
 
 impl Bug {
     /// Every bug of this room, with its name.
-    pub const ALL: [(Bug, &'static str); 5] = [
+    pub const ALL: [(Bug, &'static str); 6] = [
         (Bug::WriteNotRetriedReportedOk, "write-not-retried-reported-ok"),
         (Bug::OverlapOrderIgnored, "overlap-order-ignored"),
         (Bug::FlushedTakenForFailed, "flushed-taken-for-failed"),
         (Bug::ReadCrcIgnored, "stale-read-crc-ignored"),
         (Bug::RestartKeepsHold, "restart-keeps-hold"),
+        (Bug::ShardVersionsIgnored, "shard-versions-ignored"),
     ];
 }
 

@@ -2,11 +2,13 @@
 
 use crate::error::IoError;
 use crate::io::Io;
-use crate::map::ClusterMap;
+use crate::map::{ClusterMap, Reads};
 use crate::options::{FAULT_TRIES_MAX, OnNoSpace};
 use crate::part::{IoKind, PartState};
 use crate::peer::is_sent_as;
 use crate::send::backoff_ms;
+use crate::slab::NIL;
+use crate::{near, spread};
 use reactor::{CloseReason, ConnId, Env, Frame, IoBuf};
 use wire::{BLOCK_BYTES, FrameKind, Status};
 
@@ -50,7 +52,7 @@ impl Io {
         if !is_sent_as(part, frame.header.request) {
             return;
         }
-        let peer_index = part.peer;
+        let (peer_index, is_helper) = (part.peer, part.spread != NIL);
         let Some(peer) = self.peers.get_mut(peer_index) else { return };
         if peer.link.conn() != Some(conn) {
             return;
@@ -62,6 +64,9 @@ impl Io {
         if !peer.waiting.is_empty() {
             self.reconsider_waiting(peer_index);
         }
+        if is_helper {
+            return self.end_helper(env, map, index, Some(frame));
+        }
         if !is_surely_not_done(frame.header.status)
             && frame.header.kind != FrameKind::ReadReply
             && let Some(part) = self.parts.get_mut(index)
@@ -69,8 +74,12 @@ impl Io {
             part.maybe_done = true;
         }
         let is_refused = !matches!(frame.header.status, Status::Ok | Status::Inherited);
-        if is_refused && self.parts.get(index).is_some_and(|part| part.copy.is_some()) {
-            self.pause_copy(env.now(), index);
+        if is_refused && let Some(part) = self.parts.get(index).filter(|part| part.copy.is_some()) {
+            let is_coded = matches!(map.pg(part.pg).reads, Reads::Shards(_));
+            self.pause_copy(
+                env.now().plus_ms(if is_coded { spread::PAUSE_MS } else { near::PAUSE_MS }),
+                index,
+            );
             return self.send_after(env, index, 0);
         }
         match self.judge(map, index, frame) {
@@ -93,7 +102,8 @@ impl Io {
         }
     }
 
-    fn judge(&mut self, map: &ClusterMap, index: u32, frame: &Frame) -> Verdict {
+    #[inline(always)]
+    pub(crate) fn judge(&mut self, map: &ClusterMap, index: u32, frame: &Frame) -> Verdict {
         let Some(part) = self.parts.get(index) else { return Verdict::Done };
         let header = &frame.header;
         let ours = part.detour.is_some()
@@ -140,6 +150,7 @@ impl Io {
     }
 
     /// Verifies a read's payload and brings it to the caller's buffer, unless the transport already has.
+    #[inline(always)]
     fn deliver(&mut self, index: u32, frame: &Frame) -> Verdict {
         let Some(part) = self.parts.get(index) else { return Verdict::Done };
         let Some(op) = self.ops.get_mut(part.op) else { return Verdict::Done };
@@ -202,7 +213,7 @@ impl Io {
         self.send_after(env, index, pause_ms);
     }
 
-    fn send_after(&mut self, env: &mut dyn Env, index: u32, pause_ms: u64) {
+    pub(crate) fn send_after(&mut self, env: &mut dyn Env, index: u32, pause_ms: u64) {
         let Some(op) = self.parts.get(index).and_then(|part| self.ops.get(part.op)) else { return };
         if op.doomed {
             let error = op.error.unwrap_or(IoError::TimedOut);
@@ -220,7 +231,13 @@ impl Io {
         not(feature = "planted"),
         allow(unused_variables, reason = "whatever ended it, the fate is unknown")
     )]
-    pub(crate) fn peer_closed(&mut self, env: &mut dyn Env, conn: ConnId, reason: CloseReason) -> bool {
+    pub(crate) fn peer_closed(
+        &mut self,
+        env: &mut dyn Env,
+        map: &ClusterMap,
+        conn: ConnId,
+        reason: CloseReason,
+    ) -> bool {
         let Some((peer_index, peer)) = self.peers.by_conn(conn) else { return false };
         peer.closed(env);
         self.counters.disconnects += 1;
@@ -229,6 +246,10 @@ impl Io {
         {
             peer.unlink_sent(&mut self.parts, index);
             self.in_flight -= 1;
+            if self.parts.get(index).is_some_and(|part| part.spread != NIL) {
+                self.end_helper(env, map, index, None);
+                continue;
+            }
             #[cfg(feature = "planted")]
             if self.options.bug == Some(crate::planted::Bug::WriteNotRetriedReportedOk)
                 && self.parts.get(index).is_some_and(|part| part.kind == IoKind::Write)

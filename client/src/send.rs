@@ -3,7 +3,7 @@
 use crate::error::IoError;
 use crate::frames::Identity;
 use crate::io::Io;
-use crate::map::ClusterMap;
+use crate::map::{ClusterMap, Reads};
 use crate::op::Ticket;
 use crate::options::IN_FLIGHT_MAX;
 use crate::part::{IoKind, PartState};
@@ -53,7 +53,11 @@ impl Io {
         part.copy = None;
         let steered = match part.kind {
             _ if part.detour.is_some() => self.steer(env, map, index),
-            IoKind::Read => map.pg(part.pg).near.and_then(|near| self.try_copy(env, map, index, near)),
+            IoKind::Read => match map.pg(part.pg).reads {
+                Reads::Primary => None,
+                Reads::Near(slice, peer) => self.try_copy(env, map, index, (slice, peer)),
+                Reads::Shards(code) => self.try_shards(env, map, index, code),
+            },
             _ => None,
         };
         let Some(part) = self.parts.get_mut(index) else { return };
@@ -61,7 +65,10 @@ impl Io {
         entry.peer = steered.unwrap_or(entry.peer);
         (part.epoch, part.peer) = (entry.epoch, entry.peer);
         let Some(peer) = self.peers.get_mut(entry.peer) else {
-            return self.park(index, env.now().plus_ms(BACKOFF_MAX_MS));
+            if part.state != PartState::Spread {
+                self.park(index, env.now().plus_ms(BACKOFF_MAX_MS));
+            }
+            return;
         };
         match peer.link {
             Link::Up(conn) => return self.transmit(env, conn, index),
@@ -83,7 +90,8 @@ impl Io {
         }
     }
 
-    fn transmit(&mut self, env: &mut dyn Env, conn: ConnId, index: u32) {
+    #[inline(always)]
+    pub(crate) fn transmit(&mut self, env: &mut dyn Env, conn: ConnId, index: u32) {
         let Some(part) = self.parts.get_mut(index) else { return };
         let (Some(op), Some((kind, _))) = (self.ops.get(part.op), part.frames()) else { return };
         let image = self.images.get(op.image);

@@ -42,6 +42,12 @@ pub fn uncounted<R>(work: impl FnOnce() -> R) -> R {
     result
 }
 
+pub fn allocations_of(work: impl FnOnce()) -> u64 {
+    COUNT.set(0);
+    counted(work);
+    COUNT.get()
+}
+
 fn counted<R>(work: impl FnOnce() -> R) -> R {
     let before = COUNTING.replace(true);
     let result = work();

@@ -4,6 +4,8 @@ use placement::{Image, Live, Node, PgRecord, Pool, Slice, key, pg_of};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use wire::control::{Change, ControlMsg, Hello, KeyValue, MetaReply, MetaRequest, Role, Write};
+use wire::layers::Referral;
+use wire::shard::{Code, Position};
 use wire::*;
 
 /// A frame with its payload, free of any buffer.
@@ -87,6 +89,11 @@ pub struct FakeCluster {
     /// The node at this control address does not hear the others: its map stays as it is, and it has no answers of
     /// the metadata store.
     pub deaf: Option<SocketAddr>,
+    code: Option<Code>,
+    /// Changes of each object, by its index.
+    pub versions: BTreeMap<u64, u64>,
+    /// What `disk` has not written, it inherits from this image's snapshot.
+    pub parent: Option<ImageId>,
 }
 
 pub const POOL: PoolId = PoolId(1);
@@ -144,6 +151,9 @@ impl FakeCluster {
             meta_misdeeds: Vec::new(),
             refuse_hello: None,
             deaf: None,
+            code: None,
+            versions: BTreeMap::new(),
+            parent: None,
         };
         cluster.put(&key::pool(POOL), &pool);
         cluster.put(&key::image(IMAGE), &image);
@@ -158,6 +168,30 @@ impl FakeCluster {
         }
         cluster.pushed.clear();
         cluster
+    }
+
+    /// Makes the pool a coded one. Slice 100 + p has position p in every PG, and the slices lie on the nodes in turn.
+    pub fn set_code(&mut self, code: Code) {
+        self.code = Some(code);
+        let pool: Pool = serde_json::from_str(&self.keys[&key::pool(POOL)].0).unwrap();
+        self.put(&key::pool(POOL), &Pool { code: Some(code), ..pool });
+        (0..self.nodes.len()).for_each(|node| self.register(node));
+        self.change_records(|record| {
+            record.positions =
+                (0..code.width()).map(|at| (SliceId(100 + u64::from(at)), Position(at))).collect();
+            record.acting = record.positions.keys().copied().collect();
+            record.in_sync = record.positions.keys().copied().collect();
+        });
+    }
+
+    /// A new epoch of every PG.
+    pub fn change_records(&mut self, change: impl Fn(&mut PgRecord)) {
+        for index in 0..PGS {
+            let mut record = self.record(index);
+            record.epoch.0 += 1;
+            change(&mut record);
+            self.put(&key::pg(PgId { pool: POOL, index }), &record);
+        }
     }
 
     /// Sets a key and tells subscribers.
@@ -215,7 +249,10 @@ impl FakeCluster {
             disks: vec![placement::Disk {
                 uuid: DiskUuid(i as u128),
                 path: String::new(),
-                slices: vec![Slice { id: node.slice, core: 0, size_bytes: 1 << 40 }],
+                slices: (0..if self.code.is_some() { 4 } else { 1 })
+                    .map(|more| SliceId(node.slice.0 + more * self.nodes.len() as u64))
+                    .map(|id| Slice { id, core: 0, size_bytes: 1 << 40 })
+                    .collect(),
             }],
             version: String::new(),
             problems: Vec::new(),
@@ -405,7 +442,15 @@ impl FakeCluster {
         assert_eq!(header.pg, pg_of(header.object, PGS), "client and cluster agree on the PG");
         let record = self.record(header.pg.index);
         let node = self.nodes.iter().find(|node| node.core == at).expect("a core's address");
-        if record.primary != Some(node.slice) {
+        let range = ((1u64 << header.blocks) - 1) << header.block;
+        if header.slice != SliceId(0) {
+            assert_eq!((header.slice.0 - node.slice.0) % self.nodes.len() as u64, 0, "a slice of this node");
+            let shard = self.code.unwrap().shard(record.positions[&header.slice]).unwrap();
+            assert!(
+                header.kind == FrameKind::Read && range != 0 && range & !u64::from(shard.run()) == 0,
+                "{header:?}"
+            );
+        } else if record.primary != Some(node.slice) {
             return refuse(Status::NotPrimary);
         }
         if record.epoch != header.epoch {
@@ -418,6 +463,8 @@ impl FakeCluster {
         let mut reply = refuse(Status::Ok);
         let first = header.object.index * OBJECT_BLOCKS as u64 + u64::from(header.block);
         let all = (first..first + u64::from(header.blocks)).map(|b| (header.object.image, b));
+        let version = self.versions.entry(header.object.index).or_default();
+        *version += u64::from(header.kind != FrameKind::Read);
         match header.kind {
             FrameKind::Read if header.blocks == 0 => {
                 let written = |block: &u64| {
@@ -434,6 +481,17 @@ impl FakeCluster {
                     }
                 }
                 reply.crcs = BlockCrcs::of(&reply.payload);
+                reply.header.version = Version { epoch: Epoch(1), counter: *version };
+                if let Some(image) = self.parent.filter(|_| header.object.image == IMAGE) {
+                    let lacks = |block: &usize| {
+                        !self.blocks.contains_key(&(IMAGE, header.object.index * 32 + *block as u64))
+                    };
+                    let blocks =
+                        layers::blocks(range as u32).filter(lacks).fold(0, |mask, block| mask | 1 << block);
+                    let parent = ObjectId { image, ..header.object }.in_layer(Layer(1));
+                    reply.header = reply.header.with_referral(Referral { blocks, parent });
+                    reply.header.status = if blocks == 0 { Status::Ok } else { Status::Inherited };
+                }
                 if let Some(Misdeed::FlipBit) = misdeed {
                     reply.payload[100] ^= 4;
                 }

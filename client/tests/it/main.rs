@@ -6,6 +6,7 @@
 mod admin;
 mod allocations;
 mod cluster;
+mod coded;
 mod failover;
 mod property;
 mod rules;

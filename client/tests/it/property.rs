@@ -250,12 +250,29 @@ fn every_read_sees_exactly_what_was_submitted_before_it() {
     assert!(retried > 250, "misfortune has to reach the client, only {retried} parts were sent again");
 }
 
+#[test]
+fn reads_of_shards_see_the_same() {
+    let mut direct = 0;
+    for seed in 0..28 {
+        let mut run = Run::new(seed, Options::default());
+        run.world.cluster.set_code(wire::shard::Code::new(2 + seed as u8 % 7, 2).unwrap());
+        run.world.env.queue_frames = if seed % 3 == 0 { 4 } else { 4096 };
+        run.world.env.deliver_in_place = seed % 4 != 0;
+        if let Err(why) = run.run() {
+            panic!("seed {seed}: {why}");
+        }
+        direct += run.world.cluster.performed.iter().filter(|header| header.slice.0 != 0).count();
+    }
+    assert!(direct > 1000, "only {direct} reads were answered by members");
+}
+
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_are_seen() {
     use client::planted::Bug;
     // A change that takes effect twice, or after a restart, shows only beside other clients: those are the simulator's to see.
-    let elsewhere = [Bug::FlushedTakenForFailed, Bug::RestartKeepsHold];
+    // So does a read of two versions: see `coded`.
+    let elsewhere = [Bug::FlushedTakenForFailed, Bug::RestartKeepsHold, Bug::ShardVersionsIgnored];
     for (bug, name) in Bug::ALL.into_iter().filter(|(bug, _)| !elsewhere.contains(bug)) {
         let options = Options { bug: Some(bug), ..Options::default() };
         let seen = (0..150).find(|seed| Run::new(*seed, options).run().is_err());
