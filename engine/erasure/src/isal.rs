@@ -1,5 +1,6 @@
 //! The calls into ISA-L. It picks the code for this processor at the first call.
 
+use crate::xor::xor;
 use isal_sys as _;
 use std::ffi::c_int;
 use std::ptr;
@@ -40,6 +41,8 @@ pub struct Tables<const FROM: usize, const TO: usize> {
     bytes: [[[u8; TABLE_BYTES]; FROM]; TO],
     sources: usize,
     outputs: usize,
+    /// It is one row of ones.
+    is_xor: bool,
 }
 
 impl<const FROM: usize, const TO: usize> Tables<FROM, TO> {
@@ -57,7 +60,12 @@ impl<const FROM: usize, const TO: usize> Tables<FROM, TO> {
                 bytes.as_mut_ptr().cast(),
             )
         };
-        Self { bytes, sources, outputs }
+        Self {
+            bytes,
+            sources,
+            outputs,
+            is_xor: outputs == 1 && coefficients.iter().all(|&weight| weight == 1),
+        }
     }
 
     /// Overwrites each output with the sources, weighted by its row. False, and nothing is done, unless there is a source for
@@ -74,16 +82,19 @@ impl<const FROM: usize, const TO: usize> Tables<FROM, TO> {
         }
         let len = outputs[0].len();
         let (mut from, mut to, mut fitting) = ([ptr::null(); FROM], [ptr::null_mut(); TO], 0);
-        for (pointer, source) in from.iter_mut().zip(sources) {
-            *pointer = source.as_ptr();
+        let mut slices = [&[][..]; FROM];
+        for ((pointer, slice), source) in from.iter_mut().zip(&mut slices).zip(sources) {
+            (*pointer, *slice) = (source.as_ptr(), source);
             fitting += usize::from(source.len() == len);
         }
-        for (pointer, output) in to.iter_mut().zip(outputs) {
+        for (pointer, output) in to.iter_mut().zip(outputs.iter_mut()) {
             *pointer = output.as_mut_ptr();
             fitting += usize::from(output.len() == len);
         }
         let fits = fitting == self.sources + self.outputs && len <= c_int::MAX as usize;
-        if fits && len > 0 {
+        if fits && self.is_xor {
+            xor(&slices[..self.sources], outputs[0]);
+        } else if fits && len > 0 {
             let (sources, outputs, tables) =
                 (self.sources as c_int, self.outputs as c_int, self.bytes.as_ptr().cast());
             // SAFETY: the tables were made for these counts; each pointer is of `len` bytes that are borrowed for this call,

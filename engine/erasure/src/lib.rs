@@ -8,6 +8,7 @@
 mod isal;
 #[cfg(test)]
 mod tests;
+mod xor;
 
 use isal::{Tables, gf_inv, gf_mul};
 use thiserror::Error;
