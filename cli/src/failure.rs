@@ -79,6 +79,7 @@ pub(crate) fn kind(error: &CliError) -> Kind {
             | Planning::Shrinking { .. }
             | Planning::Layers(LayerError::Shrinking(_) | LayerError::Restored) => Kind::Busy,
             Planning::Layers(LayerError::OldNode(..) | LayerError::OldSchedules(..)) => Kind::OldNode,
+            Planning::Code(control::admin::codes::CodeRefusal::OldNode(..)) => Kind::OldNode,
             Planning::Store(_) => Kind::Unreachable,
             Planning::Damaged(_) => Kind::Failed,
             _ => Kind::Invalid,

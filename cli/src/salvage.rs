@@ -33,8 +33,10 @@ fn waits(disk: &DiskStatus, count: usize) -> String {
 
 /// Lines of a plan: what these placement groups go on with. `put_back` are the slices of an older copy that is accepted.
 pub fn plan(survey: &Survey, pgs: &[PgId], put_back: &BTreeSet<SliceId>) -> Vec<String> {
-    let old = pgs.iter().filter_map(|pg| Some(&survey.view.pgs().get(pg)?.record));
-    let new: Vec<PgRecord> = old.filter_map(|record| salvage(&survey.view, record, put_back)).collect();
+    let old =
+        pgs.iter().filter_map(|pg| Some((survey.view.scheme(pg.pool), &survey.view.pgs().get(pg)?.record)));
+    let new: Vec<PgRecord> =
+        old.filter_map(|(scheme, record)| salvage(&survey.view, scheme, record, put_back, true)).collect();
     let line = |(disk, count, is_up): (DiskStatus, usize, bool)| match is_up {
         true => format!(
             "what {} has of {count} PG(s) is compared: the newest state of each object wins",

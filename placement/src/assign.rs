@@ -8,9 +8,12 @@
 //!    or, where that is not to be had, within the tolerance; then, when someone is still outside it, any. A chain of
 //!    hand-overs is tried when no direct one helps.
 //! 4. `primary` chooses who comes first in each list.
+//!
+//! In a coded pool each place also has a position (`positions`).
 
 use crate::fair::{Share, shares};
-use crate::map::FailureDomain;
+use crate::map::{FailureDomain, PgRecord};
+use crate::positions::{Dealer, Positions};
 use crate::primary::Chooser;
 use crate::topology::{Spot, Topology};
 use std::cell::Cell;
@@ -18,10 +21,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use thiserror::Error;
 use wire::SliceId;
+use wire::shard::{Code, WIDTH_MAX};
 
-/// Most copies of an object: a write goes to all of them in parallel, and more than eight protect
-/// against nothing that eight do not.
-pub const COPIES_MAX: u8 = 8;
+/// Most copies or shards of an object: those of the widest code.
+pub const COPIES_MAX: u8 = WIDTH_MAX as u8;
 /// Most PGs of a pool: each is a key of the metadata store and an assignment must end in a blink.
 pub const PG_COUNT_MAX: u32 = 16_384;
 
@@ -72,12 +75,7 @@ pub fn assign(
     rule: &Rule,
     previous: &[Vec<SliceId>],
 ) -> Result<Vec<Vec<SliceId>>, PlacementError> {
-    let mut assigner = Assigner::new(Arc::new(topology.clone()), *rule, previous.to_vec())?;
-    loop {
-        if let Some(lists) = assigner.step(u64::MAX) {
-            return Ok(lists);
-        }
-    }
+    Ok(Assigner::new(Arc::new(topology.clone()), *rule, previous.to_vec())?.finish())
 }
 
 /// Looks at places in one step of an assignment that shares a loop with others: well below a millisecond, so that even a
@@ -94,6 +92,8 @@ enum Stage {
     FreshClose(BTreeSet<usize>, Vec<Share>),
     /// Step 3, only PGs of step 2.
     Fresh(BTreeSet<usize>),
+    /// Positions for the places that were filled, from this PG on.
+    Deal(u32),
     /// Step 3, any PG.
     All(BTreeSet<usize>),
     /// Step 4.
@@ -118,6 +118,32 @@ impl Assigner {
         Ok(Self { state: State::new(topology, rule), stage: Stage::Keep(0), previous })
     }
 
+    /// The same for a coded pool with these records, in order of their PGs. `all` has also the slices that may take nothing.
+    /// The rule may ask for fewer members than the code has shards.
+    pub fn coded<'a>(
+        mut self,
+        code: Code,
+        all: &Topology,
+        records: impl Iterator<Item = Option<&'a PgRecord>>,
+    ) -> Self {
+        self.state.dealer = Some(Dealer::new(code, self.state.rule, self.state.spots().len(), all, records));
+        self
+    }
+
+    /// The positions that go with the result, by PG; none in a replicated pool.
+    pub fn positions(&self) -> Vec<Positions> {
+        self.state.dealer.as_ref().map(|dealer| dealer.positions(self.state.spots())).unwrap_or_default()
+    }
+
+    /// All steps at once.
+    pub fn finish(&mut self) -> Vec<Vec<SliceId>> {
+        loop {
+            if let Some(lists) = self.step(u64::MAX) {
+                return lists;
+            }
+        }
+    }
+
     /// The assignment that this one starts from.
     pub fn previous(&self) -> &[Vec<SliceId>] {
         &self.previous
@@ -138,6 +164,7 @@ impl Assigner {
                 Stage::Keep(pg) if *pg < count => {
                     let list = self.previous.get(*pg as usize).map_or(&[][..], Vec::as_slice);
                     self.state.keep(*pg, list);
+                    self.state.deal(*pg);
                     *pg += 1;
                 }
                 Stage::Keep(_) => self.stage = Stage::Fill(0),
@@ -158,12 +185,21 @@ impl Assigner {
                 }
                 Stage::Fresh(stuck) => {
                     if !self.state.rebalance(Movable::Fresh, stuck) {
-                        self.stage = Stage::All(BTreeSet::new());
+                        self.stage = Stage::Deal(0);
                     }
+                }
+                Stage::Deal(pg) if *pg < count && self.state.dealer.is_some() => {
+                    self.state.deal(*pg);
+                    *pg += 1;
+                }
+                Stage::Deal(_) => {
+                    self.state.is_dealt = true;
+                    self.stage = Stage::All(BTreeSet::new());
                 }
                 Stage::All(stuck) => {
                     if !self.state.rebalance(Movable::All, stuck) {
-                        let chooser = Chooser::new(self.state.topology.clone(), &self.state.members);
+                        let State { topology, members, dealer, .. } = &self.state;
+                        let chooser = Chooser::new(topology.clone(), members, dealer.as_ref());
                         self.stage = Stage::Primaries(Box::new(chooser));
                     }
                 }
@@ -232,6 +268,9 @@ struct State {
     held: Vec<BTreeSet<u32>>,
     /// Places filled in this run.
     fresh: BTreeSet<(u32, usize)>,
+    dealer: Option<Dealer>,
+    /// Every place has its position.
+    is_dealt: bool,
     /// Places looked at so far.
     looks: Cell<u64>,
 }
@@ -243,6 +282,8 @@ impl State {
             members: vec![Vec::new(); rule.pg_count as usize],
             held: vec![BTreeSet::new(); topology.spots().len()],
             fresh: BTreeSet::new(),
+            dealer: None,
+            is_dealt: false,
             looks: Cell::new(0),
             topology,
             rule,
@@ -310,6 +351,24 @@ impl State {
         self.add(pg, to);
         self.fresh.remove(&(pg, from));
         self.fresh.insert((pg, to));
+        if self.is_dealt {
+            self.deal(pg);
+        }
+    }
+
+    fn deal(&mut self, pg: u32) {
+        if let (Some(dealer), Some(members)) = (&mut self.dealer, self.members.get(pg as usize)) {
+            dealer.deal(pg, members, self.topology.spots());
+            self.look(u64::from(self.rule.copies).pow(2));
+        }
+    }
+
+    /// What speaks against moving a PG from one slice to another, the worst first.
+    fn drawbacks(&self, pg: u32, from: usize, to: usize) -> ((bool, bool), bool) {
+        let dealer = self.dealer.as_ref().filter(|_| self.is_dealt).zip(self.spots().get(to));
+        let of_positions = dealer.map(|(dealer, spot)| dealer.drawbacks(pg, from, to, spot.slice));
+        // A PG that the slice does not lead moves without a change of primary.
+        (of_positions.unwrap_or_default(), self.members_of(pg).first() == Some(&from))
     }
 
     /// Step 1 for one PG.
@@ -397,9 +456,9 @@ impl State {
         for &donor in &donors {
             let fits = |&&pg: &&u32| self.moves(movable, pg, donor) && self.may_join(pg, to, Some(donor));
             let Some(held) = self.held.get(donor) else { continue };
-            // A PG that the donor does not lead moves without a change of primary.
-            let led = |pg: u32| self.members_of(pg).first() == Some(&donor);
-            let found = held.iter().filter(fits).find(|pg| !led(**pg)).or_else(|| held.iter().find(fits));
+            let drawbacks = |pg: &&u32| self.drawbacks(**pg, donor, to);
+            let ideal = held.iter().filter(fits).find(|pg| drawbacks(pg) == Default::default());
+            let found = ideal.or_else(|| held.iter().filter(fits).min_by_key(drawbacks));
             if let Some(&pg) = found {
                 self.relocate(pg, donor, to);
                 return true;

@@ -4,6 +4,7 @@
 //! - `map`: the JSON values and their keys: the cluster's whole persistent state. Start reading there.
 //! - `restored`: keys that stand beside the map after metadata was restored.
 //! - `scheme`: what members hold, copies or shards, and how many are enough.
+//! - `positions`: which member of a coded PG holds which shard.
 //! - `topology`: the slices and the failure domains they lie in.
 //! - `assign`: the rule: an ordered list of slices for every PG of a pool, balanced, moving little; at once or in
 //!   bounded steps.
@@ -22,6 +23,7 @@ mod hold;
 pub mod layers;
 pub mod map;
 mod memory;
+mod positions;
 mod primary;
 pub mod restored;
 mod scheme;
@@ -35,6 +37,7 @@ pub use fair::TOLERANCE_PERCENT;
 pub use hold::{Hold, Successor};
 pub use map::*;
 pub use memory::{MEMORY_BYTES_MIN, Memory, memory_budget};
+pub use positions::{Aim, Positions};
 pub use scheme::Scheme;
 pub use topology::{Spot, Topology};
 pub use users::{Access, Handle, ImageUser, Introduction, Program, USERS, user_key, users_of};

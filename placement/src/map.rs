@@ -271,6 +271,11 @@ impl Pool {
     pub fn majority(copies: u8) -> u8 {
         copies / 2 + 1
     }
+
+    /// The same with a code: a write survives the loss of one more shard, unless that would leave no host free to fail.
+    pub fn usual_minimum(code: Code) -> u8 {
+        code.data() + u8::from(code.parity() > 1)
+    }
 }
 
 /// How often each PG of a pool is scrubbed.
@@ -694,6 +699,9 @@ impl PgRecord {
         } else if is_whole(old) {
             self.whole_at = Some(old.epoch);
         }
+        let mut positions = std::mem::take(&mut self.positions);
+        positions.retain(|slice, _| self.names(*slice) || self.lapsed.contains(slice));
+        self.positions = positions;
         self
     }
 

@@ -3,11 +3,13 @@
 //!
 //! A previous first member stays first while the bounds allow it: a change of primary interrupts the PG
 //! for a moment. Slices that do not lead (their node is drained) come first only where nobody else can.
+//! In a coded pool a data position comes first where the balance allows it: it has a part of what a write must read.
 //! The order behind the first says who takes over, so it is shuffled per PG: the PGs of a
 //! lost slice get primaries all over the cluster.
 
 use crate::assign::{Rule, Step, chain, mix};
 use crate::fair::{Share, UNIT};
+use crate::positions::Dealer;
 use crate::topology::{Spot, Topology};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,8 +44,15 @@ pub(crate) struct Chooser {
 }
 
 impl Chooser {
-    pub(crate) fn new(topology: Arc<Topology>, members: &[Vec<usize>]) -> Self {
-        Self { state: State::new(topology, members), stage: Stage::Keep(0) }
+    pub(crate) fn new(topology: Arc<Topology>, members: &[Vec<usize>], dealer: Option<&Dealer>) -> Self {
+        let mut state = State::new(topology, members);
+        if let Some(dealer) = dealer {
+            let parity = |(pg, list): (u32, &Vec<usize>)| {
+                list.iter().copied().filter(|&m| dealer.is_parity(pg, m)).collect()
+            };
+            state.spared = (0..).zip(members).map(parity).collect();
+        }
+        Self { state, stage: Stage::Keep(0) }
     }
 
     /// One step: of one PG, slice or core. How many places it looked at; `None` when all is done.
@@ -76,7 +85,8 @@ impl Chooser {
                         let able = list.iter().copied().filter(|&m| state.may_lead(m, list));
                         let lightest = able.min_by_key(|&m| {
                             let order = mix(rule.seed ^ 1, *pg as u64, m as u64);
-                            (state.excess(m).saturating_add(state.core_excess(m)), order)
+                            let excess = state.excess(m).saturating_add(state.core_excess(m));
+                            (state.is_spared(*pg as u32, m), excess, order)
                         });
                         if let Some(first) = lightest {
                             state.set(*pg as u32, first);
@@ -105,6 +115,11 @@ impl Chooser {
                         cores.pop();
                     }
                 }
+                // What data positions could not balance, all may.
+                None if !state.spared.is_empty() => {
+                    state.spared.clear();
+                    self.stage = Stage::Heavy(0);
+                }
                 None => self.stage = Stage::Order(0),
             },
             Stage::Order(pg) => {
@@ -130,6 +145,8 @@ struct State {
     led: Vec<BTreeSet<u32>>,
     shares: Vec<Share>,
     cores: BTreeMap<Core, (Share, u32)>,
+    /// By PG, the members that are not handed it for now: those with parity.
+    spared: Vec<Vec<usize>>,
     /// Places looked at so far.
     looks: Cell<u64>,
 }
@@ -156,6 +173,7 @@ impl State {
             led: vec![BTreeSet::new(); spots.len()],
             shares: fair.into_iter().map(share).collect(),
             cores: of_cores.into_iter().map(|(core, fair)| (core, (share(fair), 0))).collect(),
+            spared: Vec::new(),
             looks: Cell::new(0),
             topology,
         }
@@ -167,6 +185,10 @@ impl State {
 
     fn may_lead(&self, spot: usize, list: &[usize]) -> bool {
         may_lead(self.spots(), spot, list)
+    }
+
+    fn is_spared(&self, pg: u32, spot: usize) -> bool {
+        self.spared.get(pg as usize).is_some_and(|spared| spared.contains(&spot))
     }
 
     /// Puts the chosen one first and the others behind: previous ones as they were, new ones shuffled.
@@ -225,7 +247,10 @@ impl State {
             self.looks.set(self.looks.get() + 1);
             let list = members.get(pg as usize).map_or(&[][..], Vec::as_slice);
             for &to in list {
-                if !seen.get(to).copied().unwrap_or(true) && self.may_lead(to, list) {
+                if !seen.get(to).copied().unwrap_or(true)
+                    && self.may_lead(to, list)
+                    && !self.is_spared(pg, to)
+                {
                     steps.entry(to).or_insert(pg);
                 }
             }

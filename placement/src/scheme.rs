@@ -5,7 +5,7 @@ use wire::SliceId;
 use wire::shard::{Code, Shard};
 
 /// How a pool keeps its objects.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Scheme(Option<Code>);
 
 impl Pool {
@@ -16,6 +16,11 @@ impl Pool {
 }
 
 impl Scheme {
+    /// The erasure code; `None` for replication.
+    pub fn code(self) -> Option<Code> {
+        self.0
+    }
+
     /// This many members give an object back, as `count` counts them.
     pub fn needed(self) -> usize {
         self.0.map_or(1, |code| code.data().into())
@@ -33,5 +38,15 @@ impl Scheme {
         }
         let shards = members.into_iter().filter_map(|slice| self.shard(record, slice));
         shards.fold(0u32, |positions, shard| positions | 1 << shard.position().0).count_ones() as usize
+    }
+
+    /// Whether those members in sync that pass a test give every object back.
+    pub fn suffice(self, record: &PgRecord, counts: impl Fn(SliceId) -> bool) -> bool {
+        self.count(record, record.in_sync.iter().copied().filter(|slice| counts(*slice))) >= self.needed()
+    }
+
+    /// Whether a member holds parity.
+    pub fn is_parity(self, record: &PgRecord, slice: SliceId) -> bool {
+        self.shard(record, slice).is_some_and(Shard::is_parity)
     }
 }

@@ -5,12 +5,14 @@ mod common;
 
 use common::{GIB, cluster, node};
 use placement::{
-    Assigner, FailureDomain, LOOKS_PER_STEP, Node, PlacementError, Rule, TOLERANCE_PERCENT, Topology, assign,
+    Aim, Assigner, FailureDomain, LOOKS_PER_STEP, Node, PgRecord, PlacementError, Rule, TOLERANCE_PERCENT,
+    Topology, assign,
 };
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use wire::SliceId;
+use wire::shard::{Code, Position};
 
 type Lists = Vec<Vec<SliceId>>;
 
@@ -423,5 +425,78 @@ fn a_node_that_leads_nothing_keeps_its_copies_and_the_others_share_its_primaries
     assert_eq!(
         moved(&after, &gone),
         after.iter().flatten().filter(|s| topology.spot(**s).unwrap().node.0 == 2).count()
+    );
+}
+
+/// The records of a coded pool once its moves are over. `room` are those of the nodes that may take shards.
+fn place_coded(all: &Topology, room: &Topology, code: Code, pgs: u32, before: &[PgRecord]) -> Vec<PgRecord> {
+    let lists = before.iter().map(|record| record.target.clone()).collect();
+    let assigner = Assigner::new(Arc::new(room.clone()), rule(code.width(), pgs), lists).unwrap();
+    let mut assigner = assigner.coded(code, all, before.iter().map(Some));
+    let (lists, dealt) = (assigner.finish(), assigner.positions());
+    check_valid(room, &rule(code.width(), pgs), &lists);
+    check_balance(room, &rule(code.width(), pgs), &lists);
+    check_primaries(room, &lists, 0.1);
+    let record = |(pg, (target, positions)): (usize, (Vec<SliceId>, placement::Positions))| {
+        let old = before.get(pg).cloned().unwrap_or_default();
+        let aim = Aim::new(Some(code), &old, &target, &positions).unwrap();
+        assert!(aim.target == target && target.iter().all(|slice| aim.positions[slice] == positions[slice]));
+        assert_eq!(positions.values().collect::<BTreeSet<_>>().len(), target.len());
+        PgRecord { in_sync: target.clone(), target, positions, ..old }
+    };
+    lists.into_iter().zip(dealt).enumerate().map(record).collect()
+}
+
+/// How far the slice that is furthest from its share of some positions is from it, in PGs.
+fn unevenness(records: &[PgRecord], positions: std::ops::Range<u8>) -> f64 {
+    let mut excess: BTreeMap<SliceId, f64> = BTreeMap::new();
+    for record in records {
+        for (slice, position) in &record.positions {
+            let share = positions.len() as f64 / record.target.len() as f64;
+            *excess.entry(*slice).or_default() += f64::from(positions.contains(&position.0)) - share;
+        }
+    }
+    excess.into_values().map(f64::abs).fold(0.0, f64::max)
+}
+
+#[test]
+fn positions_are_spread_evenly_and_data_leads_also_after_growth() {
+    for (hosts, data, parity) in [(3, 2, 1), (5, 2, 2), (6, 4, 2), (8, 3, 2), (13, 8, 4)] {
+        let (code, pgs) = (Code::new(data, parity).unwrap(), 256);
+        let led_by_parity =
+            |records: &[PgRecord]| records.iter().filter(|r| r.positions[&r.target[0]].0 >= data).count();
+        let topology = Topology::new(&cluster(hosts, 2, 2, 2));
+        let first = place_coded(&topology, &topology, code, pgs, &[]);
+        let worst = (0..code.width()).map(|p| unevenness(&first, p..p + 1)).fold(0.0, f64::max);
+        let of_parity = unevenness(&first, data..code.width());
+        assert!(
+            of_parity <= 2.0 && worst <= 4.0,
+            "{code}: {of_parity} PGs of parity, {worst} of one position"
+        );
+        assert_eq!(led_by_parity(&first), 0, "{code}");
+        assert_eq!(
+            place_coded(&topology, &topology, code, pgs, &first),
+            first,
+            "{code}: nothing moves by itself"
+        );
+
+        let topology = Topology::new(&cluster(hosts + 2, 2, 2, 2));
+        let grown = place_coded(&topology, &topology, code, pgs, &first);
+        let of_parity = unevenness(&grown, data..code.width());
+        assert!(of_parity <= 3.0, "{code}: {of_parity} PGs of parity after growth");
+        assert!(led_by_parity(&grown) <= pgs as usize / 20, "{code}: {}", led_by_parity(&grown));
+    }
+}
+
+#[test]
+fn a_slice_inherits_the_position_of_its_own_host_when_several_move_at_once() {
+    let (code, all) = (Code::new(4, 2).unwrap(), Topology::new(&cluster(6, 2, 1, 1)));
+    let before = place_coded(&all, &all.only(|spot| spot.slice.0 % 10_000 == 0), code, 32, &[]);
+    let after = place_coded(&all, &all.only(|spot| spot.slice.0 % 10_000 != 0), code, 32, &before);
+    let by_host = |record: &PgRecord| -> BTreeMap<u64, Position> {
+        record.positions.iter().map(|(slice, position)| (slice.0 / 10_000, *position)).collect()
+    };
+    assert!(
+        before.iter().zip(&after).all(|(old, new)| old.target != new.target && by_host(old) == by_host(new))
     );
 }

@@ -9,6 +9,7 @@
 pub mod backups;
 pub mod change;
 pub mod clones;
+pub mod codes;
 pub mod disks;
 pub mod forecast;
 pub mod generations;
@@ -26,7 +27,7 @@ use crate::director::rule_of;
 use placement::layers::{self, Layers};
 use placement::{
     FailureDomain, Image, ImageState, Limits, NextId, PG_COUNT_MAX, PlacementError, Pool, ScrubDepth,
-    ScrubPlan, ScrubRecord, assign, key,
+    ScrubPlan, ScrubRecord, Topology, assign, key,
 };
 use serde::Serialize;
 use thiserror::Error;
@@ -193,6 +194,9 @@ pub enum AdminError {
     /// A snapshot or clone stands in the way, or cannot be made.
     #[error(transparent)]
     Layers(#[from] snapshots::LayerError),
+    /// An erasure code cannot be had, or stands in the way.
+    #[error(transparent)]
+    Code(#[from] codes::CodeRefusal),
     /// A host is not admitted.
     #[error(transparent)]
     Join(#[from] join::JoinError),
@@ -279,25 +283,28 @@ pub fn create_pool(keys: &Keys, spec: &PoolSpec) -> Result<(Pool, MetaRequest), 
         return Err(AdminError::Exists { kind: "pool", name: spec.name.clone() });
     }
     let topology = keys.topology()?;
-    let min_copies = spec.min_copies.unwrap_or(Pool::majority(spec.copies));
-    if min_copies == 0 || min_copies > spec.copies {
-        return Err(AdminError::MinCopies { copies: spec.copies, min_copies });
-    }
-    let by_slices = topology.spots().len() as u64 * PGS_PER_SLICE / u64::from(spec.copies.max(1));
+    let (copies, usual) = match spec.code {
+        Some(code) => (code.width(), Pool::usual_minimum(code)),
+        None => (spec.copies, Pool::majority(spec.copies)),
+    };
+    let min_copies = spec.min_copies.unwrap_or(usual);
+    let by_slices = topology.spots().len() as u64 * PGS_PER_SLICE / u64::from(copies.max(1));
     let usual = by_slices.next_power_of_two().clamp(*DEFAULT_PGS.start(), *DEFAULT_PGS.end());
     let next: NextId = keys.get(key::NEXT_ID)?.unwrap_or_default();
     let pool = Pool {
         id: next.pool,
         name: spec.name.clone(),
-        copies: spec.copies,
+        copies,
         min_copies,
-        code: None,
+        code: spec.code,
         pg_count: spec.pg_count.unwrap_or_else(|| u32::try_from(usual).unwrap_or(PG_COUNT_MAX)),
         failure_domain: spec.failure_domain,
         removing: false,
         scrub: spec.scrub,
     };
-    assign(&topology, &rule_of(&pool), &[])?;
+    check_minimum(&pool)?;
+    codes::check_nodes(keys, &pool)?;
+    check_room(&topology, &pool)?;
     let name_key = key::pool_name(&pool.name);
     let compares = vec![
         keys.unchanged(key::NEXT_ID.to_owned()),
@@ -307,6 +314,22 @@ pub fn create_pool(keys: &Keys, spec: &PoolSpec) -> Result<(Pool, MetaRequest), 
     let writes =
         vec![put(key::NEXT_ID.to_owned(), &next)?, put(key::pool(pool.id), &pool)?, put(name_key, &pool.id)?];
     Ok((pool, keys.guarded(compares, writes)))
+}
+
+fn check_minimum(pool: &Pool) -> Result<(), AdminError> {
+    let Pool { copies, min_copies, .. } = *pool;
+    match pool.code {
+        _ if (pool.scheme().needed()..=copies.into()).contains(&min_copies.into()) => Ok(()),
+        Some(code) => Err(codes::CodeRefusal::Minimum { code, asked: min_copies }.into()),
+        None => Err(AdminError::MinCopies { copies, min_copies }),
+    }
+}
+
+/// Refuses a pool that could not be placed.
+fn check_room(topology: &Topology, pool: &Pool) -> Result<(), AdminError> {
+    codes::check_width(topology, pool)?;
+    assign(topology, &rule_of(pool), &[])?;
+    Ok(())
 }
 
 /// What `remove_pool` needs to know.

@@ -6,7 +6,8 @@
 //! slice, the highest generation that it has heard of (`Opened::generation`), and a process registers with
 //! slices that go on from there, or takes them out of every in-sync set in the same transaction (`OldCopies`): what they
 //! lack is recovered like that of a disk which was away. Only where nobody else is in sync is such a disk refused, for a
-//! person to decide; then it is merged with what other disks have (`director::salvage`). How far a slice has come is recorded about once a minute and at a clean stop (`Marks`). An older copy
+//! person to decide; then it is merged with what other disks have (`director::salvage`). A coded PG that cannot spare the
+//! disk keeps it in sync, and compares all objects. How far a slice has come is recorded about once a minute and at a clean stop (`Marks`). An older copy
 //! stays one, however often it is opened (`engine::msg::generation`).
 //!
 //! Retired disks stay known for good. A copy that is younger than the last record is found when its PGs are compared.
@@ -33,6 +34,8 @@ const LOOK_MS: u64 = 250;
 const DISKS_PER_TXN: usize = 16;
 /// Placement groups that disks leave with one transaction: some 300 bytes each, within what the metadata store takes at once.
 const LEAVES_MAX: usize = 400;
+/// The same in bytes: records of coded pools are longer.
+const LEAVES_BYTES_MAX: usize = 160 << 10;
 
 /// The words by which a disk's published reason is known for `Refusal::OldCopy`.
 pub const OLD_COPY: &str = "is an older copy of itself";
@@ -147,6 +150,8 @@ pub struct OldCopies {
     records: BTreeMap<PgId, PgEntry>,
     /// the next records of those that have nobody else in sync, should a person accept that,
     salvaged: BTreeMap<PgId, PgRecord>,
+    /// the coded ones that have too few others in sync,
+    short: BTreeSet<PgId>,
     /// as the map says at this revision.
     seen: Revision,
 }
@@ -161,11 +166,26 @@ impl OldCopies {
         };
         let pgs: BTreeSet<PgId> = slices.iter().flat_map(|slice| view.pgs_of_slice(*slice)).collect();
         self.records = pgs.iter().filter_map(counts).collect();
+        let is_short = |(pg, entry): &(&PgId, &PgEntry)| {
+            let (scheme, is_other) =
+                (view.scheme(pg.pool), |slice| !slices.contains(&slice) && !view.gone().has(slice));
+            scheme.code().is_some() && !scheme.suffice(&entry.record, is_other)
+        };
+        self.short = self.records.iter().filter(is_short).map(|(pg, _)| *pg).collect();
+        let marks = view.disks().filter(|disk| disk.may_be_old).flat_map(|disk| &disk.slices);
+        let accepted: BTreeSet<SliceId> =
+            marks.map(|mark| mark.slice).filter(|s| slices.contains(s)).collect();
         let salvaged = |(pg, PgEntry { record, .. }): (&PgId, &PgEntry)| {
-            let is_alone = record.in_sync.iter().all(|slice| slices.contains(slice));
-            let new = is_alone.then(|| salvage(view, record, &slices))??;
+            let is_short = self.short.contains(pg);
+            let is_alone = is_short || record.in_sync.iter().all(|slice| slices.contains(slice));
+            let is_accepted = record.in_sync.iter().any(|slice| accepted.contains(slice));
+            let new =
+                is_alone.then(|| salvage(view, view.scheme(pg.pool), record, &slices, is_accepted))??;
+            let has_stopped =
+                record.primary.is_none() && (!is_accepted || record.accepted_at == Some(record.epoch));
             let is_done = (&new.in_sync, &new.merging, new.whole_at)
-                == (&record.in_sync, &record.merging, record.whole_at);
+                == (&record.in_sync, &record.merging, record.whole_at)
+                && (!is_short || has_stopped);
             (!is_done).then_some((*pg, new))
         };
         self.salvaged = self.records.iter().filter_map(salvaged).collect();
@@ -188,11 +208,12 @@ impl OldCopies {
     /// The records that do not count on these disks any more, and whether that is all of them. Where nobody else is in sync
     /// a person has accepted the loss.
     pub fn leave(&self, disks: &[&Disk], planted: Planted) -> (Vec<Compare>, Vec<Write>, bool) {
-        let (mut compares, mut writes) = (Vec::new(), Vec::new());
+        let (mut compares, mut writes, mut bytes) = (Vec::new(), Vec::new(), 0);
         let leaves =
             |slice: &SliceId| disks.iter().any(|disk| disk.slices.iter().any(|own| own.id == *slice));
         for (pg, PgEntry { record, revision }) in &self.records {
-            let new = if record.in_sync.iter().all(leaves) {
+            let is_short = self.short.contains(pg) && record.in_sync.iter().any(leaves);
+            let new = if is_short || record.in_sync.iter().all(leaves) {
                 self.salvaged.get(pg).filter(|_| !planted.has(Bug::AcceptedCopyWins)).cloned()
             } else {
                 record.in_sync.iter().any(leaves).then(|| {
@@ -205,11 +226,14 @@ impl OldCopies {
                 })
             };
             let Some(new) = new else { continue };
-            if compares.len() == LEAVES_MAX {
+            if compares.len() == LEAVES_MAX || bytes >= LEAVES_BYTES_MAX {
                 return (compares, writes, false);
             }
             compares.push(Compare::ModRevision { key: key::pg(*pg), revision: *revision });
             writes.extend(put_record(*pg, &new));
+            if let Some(Write::Put { value, .. }) = writes.last() {
+                bytes += value.len();
+            }
         }
         (compares, writes, true)
     }

@@ -180,7 +180,7 @@ impl PgRequests {
         let mut found = None;
         for (slice, member) in pg_requests {
             let next = fulfil(entry, pool, own, member.epoch, slice, member.request)
-                .filter(|next| !view.gone().strands(&entry.record, next));
+                .filter(|next| !view.gone().strands(pool.scheme(), &entry.record, next));
             match next {
                 Some(record) if found.is_none() => found = Some((record, entry.revision)),
                 Some(_) => {}

@@ -30,6 +30,8 @@ pub enum Bug {
     ParentCollected,
     /// A rollback forgets the rollbacks that its snapshot was taken after.
     RollbackForgetsGaps,
+    /// Members are counted, not positions: the old and the new holder of one shard pass for two.
+    MembersCounted,
 }
 
 /// Which one is planted, if any.

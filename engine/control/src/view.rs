@@ -6,8 +6,8 @@ use crate::problems::Troubles;
 use crate::restored::Holdings;
 use engine::msg::{ImageEnd, Member};
 use placement::{
-    Cluster, DiskRecord, Drain, DrainScope, Hold, Image, Live, NextId, Node, PgRecord, Pool, ScrubRecord,
-    Settings, Topology, key, restored,
+    Cluster, DiskRecord, Drain, DrainScope, Hold, Image, Live, NextId, Node, PgRecord, Pool, Scheme,
+    ScrubRecord, Settings, Topology, key, restored,
 };
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
@@ -390,6 +390,10 @@ impl View {
     /// The pools.
     pub fn pools(&self) -> &BTreeMap<PoolId, Pool> {
         &self.pools
+    }
+    /// How a pool keeps its objects.
+    pub fn scheme(&self, pool: PoolId) -> Scheme {
+        self.pools.get(&pool).map(Pool::scheme).unwrap_or_default()
     }
     /// Whether there was such a pool and it has been removed.
     pub fn was_removed(&self, pool: PoolId) -> bool {

@@ -1,8 +1,8 @@
 //! Transactions that change what exists: pools, and the settings of the whole cluster.
 
-use super::{AdminError, Keys, check_name, find_pool, put};
-use crate::director::rule_of;
-use placement::{FailureDomain, Pool, Settings, assign, key};
+use super::codes::CodeRefusal;
+use super::{AdminError, Keys, check_minimum, check_name, check_room, find_pool, put};
+use placement::{FailureDomain, Pool, Settings, key};
 use wire::Revision;
 use wire::control::{Compare, MetaRequest, Write};
 
@@ -35,6 +35,9 @@ pub fn change_pool(keys: &Keys, name: &str, change: &PoolChange) -> Result<(Pool
     if before.removing {
         return Err(AdminError::Removing { kind: "pool", name: before.name });
     }
+    if let Some(code) = before.code.filter(|_| change.copies.is_some_and(|copies| copies != before.copies)) {
+        return Err(CodeRefusal::Fixed { pool: before.name, kind: format!("has the code {code}") }.into());
+    }
     let mut pool = before.clone();
     pool.copies = change.copies.unwrap_or(pool.copies);
     let usual = if pool.copies == before.copies { before.min_copies } else { Pool::majority(pool.copies) };
@@ -42,11 +45,9 @@ pub fn change_pool(keys: &Keys, name: &str, change: &PoolChange) -> Result<(Pool
     pool.failure_domain = change.failure_domain.unwrap_or(pool.failure_domain);
     pool.scrub.light_secs = change.light_scrub_secs.unwrap_or(pool.scrub.light_secs);
     pool.scrub.deep_secs = change.deep_scrub_secs.unwrap_or(pool.scrub.deep_secs);
-    if pool.min_copies == 0 || pool.min_copies > pool.copies {
-        return Err(AdminError::MinCopies { copies: pool.copies, min_copies: pool.min_copies });
-    }
+    check_minimum(&pool)?;
     if (pool.copies, pool.failure_domain) != (before.copies, before.failure_domain) {
-        assign(&keys.topology()?, &rule_of(&pool), &[])?;
+        check_room(&keys.topology()?, &pool)?;
     }
     let mut compares = vec![keys.unchanged(key::pool(pool.id))];
     let mut writes = Vec::new();

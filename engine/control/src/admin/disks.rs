@@ -2,10 +2,10 @@
 
 use super::{AdminError, Keys, put};
 use crate::view::View;
-use placement::{Disk, DiskRecord, PgRecord, Retired, key};
+use placement::{Disk, DiskRecord, PgRecord, Retired, Scheme, key};
 use std::collections::BTreeSet;
 use wire::control::{Compare, MetaRequest, Write};
-use wire::{DiskUuid, PgId, SliceId};
+use wire::{DiskUuid, Epoch, PgId, SliceId};
 
 /// PG records that one transaction compares, those with the fewest other copies first: what the metadata store takes, with room
 /// for a node's disks.
@@ -21,7 +21,7 @@ pub fn count_loss(keys: &Keys) -> Result<Write, AdminError> {
 
 /// What it costs to do without some slices.
 pub(super) struct Risk {
-    /// PGs that have no other complete copy that is up.
+    /// PGs that have no other complete copy that is up, or too few other shards.
     pub endangered: Vec<PgId>,
     /// Hold as long as that is so.
     pub compares: Vec<Compare>,
@@ -40,16 +40,20 @@ impl Risk {
             return Err(AdminError::Unheard);
         }
         let is_other = |slice: &&SliceId| view.serves(**slice) && !slices.contains(slice);
-        let others = |record: &PgRecord| match may_have_newest(view, record, slices) {
+        let others = |scheme: Scheme, record: &PgRecord| match may_have_newest(view, scheme, record, slices) {
             true => Some(0),
             false if record.in_sync.iter().any(|slice| slices.contains(slice)) => {
-                Some(record.in_sync.iter().filter(is_other).count())
+                let others = scheme.count(record, record.in_sync.iter().filter(is_other).copied());
+                Some((others + 1).saturating_sub(scheme.needed()))
             }
             // A copy that is moving there may be the only one by the time of the transaction.
             false => slices.iter().any(|slice| record.names(*slice)).then_some(usize::MAX),
         };
-        let mut held: Vec<(usize, PgId)> =
-            view.pgs().iter().filter_map(|(pg, entry)| Some((others(&entry.record)?, *pg))).collect();
+        let mut held: Vec<(usize, PgId)> = view
+            .pgs()
+            .iter()
+            .filter_map(|(pg, entry)| Some((others(view.scheme(pg.pool), &entry.record)?, *pg)))
+            .collect();
         held.sort_unstable();
         let endangered: Vec<PgId> =
             held.iter().filter(|(others, _)| *others == 0).map(|(_, pg)| *pg).collect();
@@ -63,10 +67,11 @@ impl Risk {
 }
 
 /// Whether one of these slices is out of sync and may yet hold the newest that is left of a PG.
-fn may_have_newest(view: &View, record: &PgRecord, slices: &BTreeSet<SliceId>) -> bool {
+fn may_have_newest(view: &View, scheme: Scheme, record: &PgRecord, slices: &BTreeSet<SliceId>) -> bool {
     let has_failed = |slice: &SliceId| view.live().values().any(|live| live.failed.contains(slice));
     record.merging.iter().any(|slice| slices.contains(slice))
-        || record.lapsed.iter().any(|slice| slices.contains(slice)) && record.in_sync.iter().all(has_failed)
+        || record.lapsed.iter().any(|slice| slices.contains(slice))
+            && !scheme.suffice(record, |slice| !has_failed(&slice))
 }
 
 /// Lets an older copy of a disk serve when its node next starts, merged with all other copies (`director::salvage`). Reads
@@ -81,11 +86,32 @@ pub fn accept_disk(keys: &Keys, disk: DiskUuid) -> Result<(Vec<PgId>, MetaReques
         return Err(AdminError::CannotMerge(old.id));
     }
     let own: BTreeSet<SliceId> = slices_of(&view, disk).collect();
-    let is_alone = |record: &PgRecord| record.in_sync.iter().all(|slice| own.contains(slice));
-    let alone = view.pgs().iter().filter(|(_, entry)| is_alone(&entry.record)).map(|(pg, _)| *pg).collect();
+    let is_alone = |pg: PgId, record| !view.scheme(pg.pool).suffice(record, |slice| !own.contains(&slice));
+    let alone =
+        view.pgs().iter().filter(|(pg, entry)| is_alone(**pg, &entry.record)).map(|(pg, _)| *pg).collect();
     let writes =
         vec![put(key::disk(disk), &DiskRecord { may_be_old: true, ..record.clone() })?, count_loss(keys)?];
     Ok((alone, MetaRequest::Txn { compares: vec![keys.unchanged(key::disk(disk))], writes }))
+}
+
+/// What `accept_pg` needs to know.
+pub fn reads_accept_pg(pg: PgId) -> Vec<String> {
+    vec![key::GUARD.to_owned(), key::pg(pg), key::pool(pg.pool), LOSSES.to_owned()]
+}
+
+/// Gives up what a coded PG cannot decode: such objects go on with their data shards as they are (`PgRecord::accepted_at`).
+pub fn accept_pg(keys: &Keys, pg: PgId) -> Result<MetaRequest, AdminError> {
+    let missing =
+        || AdminError::NotFound { kind: "placement group", name: pg.to_string(), known: Vec::new() };
+    let record: PgRecord = keys.get(&key::pg(pg))?.ok_or_else(missing)?;
+    let pool: placement::Pool = keys.get(&key::pool(pg.pool))?.ok_or_else(missing)?;
+    if pool.code.is_none() {
+        return Err(super::codes::CodeRefusal::NotCoded { pg, pool: pool.name }.into());
+    }
+    let epoch = Epoch(record.epoch.0 + 2);
+    let writes =
+        vec![put(key::pg(pg), &PgRecord { epoch, accepted_at: Some(epoch), ..record })?, count_loss(keys)?];
+    Ok(keys.guarded(vec![keys.unchanged(key::pg(pg))], writes))
 }
 
 fn unknown(disk: DiskUuid) -> AdminError {
@@ -123,9 +149,17 @@ pub(super) fn retire(
     let in_sync = |pg: PgId| view.pgs().get(&pg).into_iter().flat_map(|entry| &entry.record.in_sync).copied();
     let own: BTreeSet<SliceId> = disks.iter().flat_map(|disk| slices_of(view, *disk)).collect();
     let goes = |slice: SliceId| own.contains(&slice) || view.gone().has(slice) || view.home(slice).is_none();
-    let mut lost: Vec<PgId> = risk.endangered.iter().copied().filter(|pg| in_sync(*pg).all(goes)).collect();
-    let awaited: BTreeSet<SliceId> =
-        lost.iter().flat_map(|pg| in_sync(*pg)).filter(|slice| !view.gone().has(*slice)).collect();
+    let is_lost = |pg: &PgId| {
+        view.pgs()
+            .get(pg)
+            .is_none_or(|entry| !view.scheme(pg.pool).suffice(&entry.record, |slice| !goes(slice)))
+    };
+    let mut lost: Vec<PgId> = risk.endangered.iter().copied().filter(is_lost).collect();
+    let awaited: BTreeSet<SliceId> = lost
+        .iter()
+        .flat_map(|pg| in_sync(*pg))
+        .filter(|slice| goes(*slice) && !view.gone().has(*slice))
+        .collect();
     let known = keys.items.keys().filter_map(|name| key::parse_disk(name));
     disks.extend(known.filter(|disk| {
         slices_of(view, *disk).any(|slice| awaited.contains(&slice) && !own.contains(&slice))
@@ -143,8 +177,11 @@ pub(super) fn retire(
         risk.compares.push(keys.unchanged(key::disk(disk)));
         writes.push(put(key::disk(disk), &DiskRecord { retired, ..record.clone() })?);
     }
-    let loses =
-        |pg: &&PgId| view.pgs().get(pg).is_some_and(|entry| may_have_newest(view, &entry.record, &own));
+    let loses = |pg: &&PgId| {
+        view.pgs()
+            .get(pg)
+            .is_some_and(|entry| may_have_newest(view, view.scheme(pg.pool), &entry.record, &own))
+    };
     lost.extend(risk.endangered.iter().filter(loses));
     lost.sort_unstable();
     lost.dedup();

@@ -7,6 +7,8 @@
 //! - It never becomes empty, and nobody joins it who lacks something acknowledged, except where all who were in it are
 //!   given up (`gone`, `salvage`).
 //! - Nobody is primary without all members that are being merged.
+//! - In a coded pool positions count, not members (`placement::Scheme`). N of them are in sync at all times, and act under every
+//!   primary. A slice keeps its position while the record names it.
 //! - Nobody replaces a primary whose process still has its lease, except with that process's consent: it
 //!   may be out of our sight and serve reads all the same. Until then the record names no primary, keeps
 //!   `primary_session`, and has the former primary first in `acting`.
@@ -16,10 +18,14 @@
 
 use super::gone::Gone;
 use super::salvage::{salvage, without_given_up};
+use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, View};
-use placement::{PgRecord, Pool};
+use placement::{Aim, PgRecord, Pool, Scheme};
 use std::collections::BTreeSet;
 use wire::{Epoch, NodeId, SessionId, SliceId};
+
+/// Members of one epoch that a primary takes: the old and the new holder of each position of the widest code.
+const ACTING_MAX: usize = 2 * wire::shard::WIDTH_MAX;
 
 /// What a decision depends on besides the record.
 #[derive(Clone, Copy)]
@@ -29,7 +35,7 @@ pub struct Situation<'a> {
     /// The PG's pool.
     pub pool: &'a Pool,
     /// Where placement wants the copies.
-    pub target: &'a [SliceId],
+    pub aim: &'a Aim,
     /// The director, or everything, has just begun: members that are not here yet are on their way.
     pub settling: bool,
     /// Nodes that have gone since it began: they are not on their way.
@@ -42,8 +48,8 @@ pub struct Situation<'a> {
     pub restarted: bool,
     /// The process that may still act as primary has said that it does not.
     pub consent: bool,
-    /// Test switch: any live member may become primary.
-    pub any_primary: bool,
+    /// Test switch.
+    pub planted: Planted,
 }
 
 /// Who may become primary.
@@ -62,6 +68,10 @@ impl Situation<'_> {
         self.view.up(slice).is_some() && !self.held.contains(&slice)
     }
 
+    fn scheme(&self) -> Scheme {
+        if self.planted.has(Bug::MembersCounted) { Scheme::default() } else { self.pool.scheme() }
+    }
+
     fn fence(&self, record: &PgRecord) -> Fence {
         let Some(session) = record.primary_session else { return Fence::Free };
         let Some(node) = self.view.node_of_session(session) else { return Fence::Free };
@@ -77,10 +87,11 @@ impl Situation<'_> {
     }
 
     /// Members of the next epoch: the targets that are up; while they do not all hold everything, or the records are
-    /// hints, also the other in-sync members that are up; those being merged; and a primary that must hand over first.
+    /// hints, also the other in-sync members that are up; those being merged; and a primary that must hand over first. While a
+    /// coded PG has no shard to spare, lapsed members act too: they may have what one in sync has lost.
     fn acting(&self, record: &PgRecord, fence: Fence) -> Vec<SliceId> {
-        let mut acting: Vec<SliceId> = self.target.iter().copied().filter(|s| self.up(*s)).collect();
-        let complete = self.target.iter().all(|s| self.up(*s) && record.in_sync.contains(s))
+        let mut acting: Vec<SliceId> = self.aim.target.iter().copied().filter(|s| self.up(*s)).collect();
+        let complete = self.aim.target.iter().all(|s| self.up(*s) && record.in_sync.contains(s))
             && record.merging.is_empty()
             && !self.view.holdings().are_hints_for(self.pool.id);
         if let Fence::Only(former) = fence
@@ -98,15 +109,47 @@ impl Situation<'_> {
                 }
             }
         }
-        self.without_failing(acting, record, fence)
+        let scheme = self.scheme();
+        if scheme.code().is_some() && scheme.count(record, record.in_sync.iter().copied()) <= scheme.needed()
+        {
+            let supplies = |slice: &&SliceId| self.up(**slice) && !self.view.gone().has(**slice);
+            let lapsed: Vec<SliceId> = record
+                .lapsed
+                .iter()
+                .filter(supplies)
+                .filter(|slice| !acting.contains(slice))
+                .copied()
+                .collect();
+            acting.extend(lapsed);
+        }
+        self.within_bounds(self.without_failing(acting, record, fence), record, fence)
+    }
+
+    /// Moves that overtake each other leave more members than a primary takes. Those go first that add nothing in sync.
+    fn within_bounds(&self, mut acting: Vec<SliceId>, record: &PgRecord, fence: Fence) -> Vec<SliceId> {
+        while acting.len() > ACTING_MAX {
+            let without = |left: Option<SliceId>| {
+                let synced =
+                    acting.iter().copied().filter(|s| record.in_sync.contains(s) && Some(*s) != left);
+                self.scheme().count(record, synced)
+            };
+            let is_spare = |slice: &SliceId| {
+                fence != Fence::Only(*slice)
+                    && !record.merging.contains(slice)
+                    && without(Some(*slice)) == without(None)
+            };
+            let Some(at) = acting.iter().rposition(is_spare) else { break };
+            acting.remove(at);
+        }
+        acting
     }
 
     /// Members on failing slices leave as soon as enough others have everything: a write would wait for a store that
     /// may take no more, and what they hold can still be read until then.
     fn without_failing(&self, mut acting: Vec<SliceId>, record: &PgRecord, fence: Fence) -> Vec<SliceId> {
         let fails = |slice: &SliceId| self.view.is_failing(*slice);
-        let whole = acting.iter().filter(|slice| record.in_sync.contains(slice) && !fails(slice)).count();
-        if whole >= usize::from(self.pool.min_copies.max(1)) {
+        let whole = acting.iter().copied().filter(|slice| record.in_sync.contains(slice) && !fails(slice));
+        if self.scheme().count(record, whole) >= usize::from(self.pool.min_copies.max(1)) {
             acting.retain(|slice| {
                 !fails(slice) || fence == Fence::Only(*slice) || record.merging.contains(slice)
             });
@@ -116,11 +159,39 @@ impl Situation<'_> {
 
     /// The record of a PG whose complete copies are all given up.
     fn after_loss(&self, old: &PgRecord) -> Option<PgRecord> {
-        let may_act = old.primary.is_some() || old.primary_session.is_some();
-        if may_act || self.settling || !self.gone.may_go_on_without(old) {
+        // The former primary of a coded PG may be among those that are left.
+        let may_act = old.primary.is_some() || old.primary_session.is_some() && self.pool.code.is_none();
+        if may_act || self.settling || !self.gone.may_go_on_without(self.scheme(), old) {
             return None;
         }
-        salvage(self.view, old, &BTreeSet::new())
+        salvage(self.view, self.scheme(), old, &BTreeSet::new(), true)
+    }
+
+    /// Placement wants two slices that have one position: the record that forgets the less useful one, so that the next can
+    /// give it another.
+    fn without_clash(&self, old: &PgRecord) -> Option<PgRecord> {
+        let former = old.primary.or(old.primary_session.and(old.acting.first().copied()));
+        let worth = |slice: &SliceId| {
+            let (is_up, in_sync) = (self.up(*slice), old.in_sync.contains(slice));
+            (in_sync && is_up, in_sync, former == Some(*slice), is_up, old.lapsed.contains(slice))
+        };
+        let mut both = self.aim.clash.filter(|_| !self.settling)?;
+        both.sort_by_key(worth);
+        let [goes, stays] = both;
+        if former == Some(goes) || old.merging.contains(&goes) {
+            return None;
+        }
+        let mut new = old.clone();
+        new.target.iter_mut().filter(|slice| **slice == goes).for_each(|slice| *slice = stays);
+        new.acting.retain(|slice| *slice != goes);
+        new.in_sync.retain(|slice| *slice != goes);
+        if !may_serve(&new.acting, &new, self.pool) {
+            new = begin_hand_over(&new);
+        }
+        new = PgRecord { epoch: Epoch(old.epoch.0 + 1), ..new.after(old) };
+        new.lapsed.retain(|slice| *slice != goes);
+        new.positions.remove(&goes);
+        Some(new)
     }
 
     /// The record to write, or `None` when the present one is as good as it can be now.
@@ -129,7 +200,8 @@ impl Situation<'_> {
         self.after_loss(old)
             .or_else(|| self.with_members(old).map(|new| new.after(old)))
             .or_else(|| without_given_up(self.view, old))
-            .filter(|new| !self.view.gone().strands(old, new))
+            .or_else(|| self.without_clash(old))
+            .filter(|new| !self.view.gone().strands(self.scheme(), old, new))
     }
 
     fn with_members(&self, old: &PgRecord) -> Option<PgRecord> {
@@ -143,27 +215,41 @@ impl Situation<'_> {
             return None;
         }
         let fence = self.fence(old);
-        let mut acting = self.acting(old, fence);
+        let Aim { target, positions, .. } = self.aim.clone();
+        let mut new = PgRecord { target, positions, ..old.clone() };
+        let mut acting = self.acting(&new, fence);
         let synced: Vec<SliceId> = acting.iter().copied().filter(|s| old.in_sync.contains(s)).collect();
-        let enough = may_serve(&acting, old, self.pool);
-        let eligible = if self.any_primary { &acting } else { &synced };
+        let any_primary = self.planted.has(Bug::PickStalePrimary);
+        let enough = if self.planted.has(Bug::MembersCounted) {
+            synced.len() >= self.pool.scheme().needed()
+                && has_minimum(&acting, &new, self.pool, self.scheme())
+        } else if any_primary {
+            has_minimum(&acting, &new, self.pool, self.scheme())
+        } else {
+            may_serve(&acting, &new, self.pool)
+        };
+        let eligible = if any_primary { &acting } else { &synced };
         let primary = match fence {
             _ if !enough => None,
             // A primary that has just restarted has lost what it remembered, and its disk perhaps more than that: one of
             // those that lived on compares it, instead of the other way round.
             Fence::Free => {
                 let restarted = |slice: &SliceId| self.restarted && old.primary == Some(*slice);
-                eligible.iter().min_by_key(|slice| (self.view.drawback(**slice), restarted(slice))).copied()
+                let is_spared = |slice: &SliceId| {
+                    self.scheme().is_parity(&new, *slice) && new.target.first() != Some(slice)
+                };
+                let drawbacks =
+                    |slice: &&SliceId| (self.view.drawback(**slice), restarted(slice), is_spared(slice));
+                eligible.iter().min_by_key(drawbacks).copied()
             }
             Fence::Only(former) => eligible.contains(&former).then_some(former),
             Fence::Nobody => None,
         };
-        let mut new = PgRecord { target: self.target.to_vec(), ..old.clone() };
         if let Some(primary) = primary {
             new.primary = Some(primary);
             new.primary_session = self.view.up(primary);
             new.in_sync = synced;
-            if self.any_primary && !new.in_sync.contains(&primary) {
+            if any_primary && !new.in_sync.contains(&primary) {
                 new.in_sync.push(primary);
             }
         } else {
@@ -203,8 +289,8 @@ impl Situation<'_> {
 
     /// The record of a PG that does not exist yet.
     pub fn first(&self) -> Option<PgRecord> {
-        let acting: Vec<SliceId> = self.target.iter().copied().filter(|s| self.up(*s)).collect();
-        let all = acting.len() == self.target.len();
+        let acting: Vec<SliceId> = self.aim.target.iter().copied().filter(|s| self.up(*s)).collect();
+        let all = acting.len() == self.aim.target.len();
         let enough = acting.len() >= usize::from(self.pool.min_copies.max(1));
         if !(all || enough && !self.settling) {
             return None;
@@ -212,7 +298,8 @@ impl Situation<'_> {
         let primary = acting.first().copied()?;
         Some(PgRecord {
             epoch: Epoch(1),
-            target: self.target.to_vec(),
+            target: self.aim.target.clone(),
+            positions: self.aim.positions.clone(),
             in_sync: acting.clone(),
             acting,
             primary: Some(primary),
@@ -233,28 +320,34 @@ impl Situation<'_> {
 
     /// Whether the PG is clean and another member should be its primary.
     pub fn wants_hand_over(&self, record: &PgRecord) -> bool {
-        let allowed = |slice: &SliceId| self.target.contains(slice) || record.primary == Some(*slice);
+        let allowed = |slice: &SliceId| self.aim.target.contains(slice) || record.primary == Some(*slice);
         let ready = |slice: &SliceId| {
             self.up(*slice) && record.acting.contains(slice) && record.in_sync.contains(slice)
         };
-        let first = self.target.first().copied();
+        let first = self.aim.target.first().copied();
         // A target that leads already goes on where the first should rather not.
         let is_better = |primary: SliceId| {
-            self.target.contains(&primary)
+            self.aim.target.contains(&primary)
                 && first.is_some_and(|first| self.view.drawback(primary) < self.view.drawback(first))
         };
         record.primary.is_some()
             && record.primary != first
             && !record.primary.is_some_and(is_better)
             && record.acting.iter().all(allowed)
-            && self.target.iter().all(ready)
+            && self.aim.target.iter().all(ready)
             && self.fence(record) == record.primary.map_or(Fence::Nobody, Fence::Only)
     }
 }
 
 /// Whether a PG may serve with these members.
-fn may_serve(acting: &[SliceId], record: &PgRecord, pool: &Pool) -> bool {
-    acting.len() >= usize::from(pool.min_copies.max(1))
+pub fn may_serve(acting: &[SliceId], record: &PgRecord, pool: &Pool) -> bool {
+    has_minimum(acting, record, pool, pool.scheme())
+        && pool.scheme().suffice(record, |slice| acting.contains(&slice))
+}
+
+/// Whether a write would reach enough members, and none is absent that is being merged.
+fn has_minimum(acting: &[SliceId], record: &PgRecord, pool: &Pool, scheme: Scheme) -> bool {
+    scheme.count(record, acting.iter().copied()) >= usize::from(pool.min_copies.max(1))
         && record.merging.iter().all(|slice| acting.contains(slice))
 }
 
@@ -278,19 +371,19 @@ pub fn finish_hand_over(view: &View, entry: &PgEntry, pool: &Pool, own: SessionI
     if record.primary.is_some() || record.primary_session != Some(own) {
         return None;
     }
-    let others = record.target.iter().chain(&record.in_sync).chain(&record.merging);
+    let others = record.target.iter().chain(&record.in_sync).chain(&record.merging).chain(&record.lapsed);
     let held = others.filter(|slice| !record.acting.contains(slice)).copied().collect();
     let situation = Situation {
         view,
         pool,
-        target: &record.target,
+        aim: &Aim::of(record),
         settling: false,
         lost: &BTreeSet::new(),
         held: &held,
         gone: &Gone::default(),
         restarted: false,
         consent: true,
-        any_primary: false,
+        planted: Planted::none(),
     };
     let has_failed = view.up(*former).is_none();
     situation.next(entry).filter(|next| next.primary.map_or(has_failed, |primary| primary != *former))
@@ -354,6 +447,11 @@ fn requested(
         new.in_sync.push(slice);
         return Some(new); // no new epoch: nobody has to act differently
     }
+    // A shard that cannot be spared stays in sync. A primary that finds an epoch skipped begins fresh, and compares all objects.
+    let lags = if slice == primary { PgRequest::Behind } else { PgRequest::OutOfSync };
+    if request == lags && pool.code.is_some() && !pool.scheme().suffice(record, |other| other != slice) {
+        return Some(PgRecord { epoch: Epoch(epoch.0 + 2), ..new });
+    }
     if slice == primary {
         match request {
             PgRequest::Failed | PgRequest::GivesAway => {}
@@ -381,7 +479,7 @@ fn requested(
     if matches!(request, PgRequest::Failed | PgRequest::Unreachable) {
         new.acting.retain(|s| *s != slice);
     }
-    if request == PgRequest::Unreachable && !may_serve(&new.acting, record, pool) {
+    if request == PgRequest::Unreachable && !has_minimum(&new.acting, record, pool, pool.scheme()) {
         return None; // it may well be the primary that is cut off: not for it to end the PG's service
     }
     if !may_serve(&new.acting, record, pool) {

@@ -2,10 +2,10 @@
 //!
 //! While one complete copy lies on a disk that may come back, its PG waits for it, for ever if need be. Only when all of
 //! them were on retired disks, and an administrator has accepted that loss, it goes on with what others have of it
-//! (`salvage`).
+//! (`salvage`). In a coded pool, N shards in sync at different positions stand for that one copy.
 
 use crate::view::View;
-use placement::{DiskRecord, PgRecord};
+use placement::{DiskRecord, PgRecord, Scheme};
 use std::collections::BTreeSet;
 use wire::SliceId;
 
@@ -39,18 +39,18 @@ impl Gone {
     }
 
     /// Whether no complete copy of a PG can come back.
-    pub fn has_all_of(&self, record: &PgRecord) -> bool {
-        !record.in_sync.is_empty() && record.in_sync.iter().all(|slice| self.has(*slice))
+    pub fn has_all_of(&self, scheme: Scheme, record: &PgRecord) -> bool {
+        !record.in_sync.is_empty() && !scheme.suffice(record, |slice| !self.has(slice))
     }
 
     /// Whether a new record would leave a PG with retired copies only. It must not be written: the disk was retired because
     /// another one had everything, and serves only until its node hears of that.
-    pub fn strands(&self, old: &PgRecord, new: &PgRecord) -> bool {
-        self.has_all_of(new) && !self.has_all_of(old)
+    pub fn strands(&self, scheme: Scheme, old: &PgRecord, new: &PgRecord) -> bool {
+        self.has_all_of(scheme, new) && !self.has_all_of(scheme, old)
     }
 
     /// No complete copy can come back, and an administrator has said that the PG is to go on without them.
-    pub fn may_go_on_without(&self, record: &PgRecord) -> bool {
-        self.has_all_of(record) && record.in_sync.iter().any(|slice| self.given_up.contains(slice))
+    pub fn may_go_on_without(&self, scheme: Scheme, record: &PgRecord) -> bool {
+        self.has_all_of(scheme, record) && record.in_sync.iter().any(|slice| self.given_up.contains(slice))
     }
 }

@@ -17,20 +17,20 @@ pub mod salvage;
 use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, Touched, View};
 pub use bundle::put_record;
-pub use placing::{fits, rule_of, targets_of};
+pub use placing::{assigner_of, fits, rule_of, targets_of};
 
 use bundle::Bundle;
 use decide::{Situation, begin_hand_over};
 use handover::{Halfway, HandOvers, Why};
 use hold::Holds;
-use placement::{Assigner, PgRecord, PlacementError, Topology, key};
+use placement::{Aim, Assigner, PgRecord, PlacementError, Positions, Topology, key};
 use reactor::Mono;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use wire::control::{Compare, MetaReply, MetaRequest, Write};
 use wire::{NodeId, PgId, PoolId, Revision, SliceId};
 
-/// PG records in one transaction: some 300 bytes each, far below a transaction's bound, and few enough
+/// PG records in one transaction: some 300 bytes each and 3,000 at most, below a transaction's bound, and few enough
 /// that one conflict does not throw away much.
 pub const PGS_PER_TXN: usize = 64;
 /// Transactions on their way at once: enough to hide a commit's latency; the leader decides each against
@@ -104,7 +104,8 @@ struct Leading {
     /// The pool that is being placed.
     placing: Option<(PoolId, Assigner)>,
     retarget: BTreeSet<PoolId>,
-    targets: BTreeMap<PoolId, Vec<Vec<SliceId>>>,
+    /// By PG, with the positions of a coded pool.
+    targets: BTreeMap<PoolId, (Vec<Vec<SliceId>>, Vec<Positions>)>,
     problems: BTreeMap<PoolId, PlacementError>,
     holds: Holds,
     hand_overs: HandOvers,
@@ -296,8 +297,7 @@ impl Director {
                 if leading.busy.contains(&pg) {
                     continue; // looked at again when the answer is there
                 }
-                let any_primary = self.planted.has(Bug::PickStalePrimary);
-                if let Some((record, revision)) = leading.look_at(view, pg, now, any_primary) {
+                if let Some((record, revision)) = leading.look_at(view, pg, now, self.planted) {
                     bundle.add(pg, &record, revision);
                 }
             }
@@ -411,17 +411,26 @@ impl Leading {
         view: &View,
         pg: PgId,
         now: Mono,
-        any_primary: bool,
+        planted: Planted,
     ) -> Option<(PgRecord, Revision)> {
         let pool = view.pools().get(&pg.pool).filter(|pool| !pool.removing)?;
-        let placed = self.targets.get(&pg.pool).and_then(|t| t.get(pg.index as usize));
+        let targets = self.targets.get(&pg.pool);
+        let placed = targets.and_then(|(lists, _)| lists.get(pg.index as usize));
         // Targets may have been computed before a drain.
         let is_emptied =
             |slice: &SliceId| view.home(*slice).is_some_and(|home| self.emptied.contains(&home.node));
         let placed = placed.filter(|target| !target.iter().any(is_emptied));
         let entry = view.pgs().get(&pg);
-        let target = placed.cloned().or_else(|| Some(entry?.record.target.clone()))?;
+        let none = PgRecord::default();
+        let dealt = targets.and_then(|(_, dealt)| dealt.get(pg.index as usize)).unwrap_or(&none.positions);
+        let record = entry.map_or(&none, |entry| &entry.record);
+        let aim = placed.and_then(|wanted| Aim::new(pool.code, record, wanted, dealt));
+        let aim = aim.or_else(|| Some(Aim::of(&entry?.record)))?;
         let mut held = self.holds.of(pg, entry.map(|entry| &entry.record), now);
+        // A shard that was taken back because nobody served without it stays: the PG would stop and start without end.
+        held.retain(|slice| {
+            pool.code.is_none() || record.primary.is_none() || !record.acting.contains(slice)
+        });
         let mut consent = false;
         if let Some(primary) = entry.and_then(|e| e.record.primary)
             && view.home(primary).is_some_and(|home| self.unreachable.contains(&home.node))
@@ -433,14 +442,14 @@ impl Leading {
         let situation = Situation {
             view,
             pool,
-            target: &target,
+            aim: &aim,
             settling: !self.settled || self.starting_until.is_some(),
             lost: &lost,
             held: &held,
             gone: view.gone(),
             restarted: self.restarted.contains(&pg),
             consent,
-            any_primary,
+            planted,
         };
         let record = match entry {
             Some(entry) => self.next_or_hand_over(&situation, pg, entry, now),

@@ -89,7 +89,7 @@ impl Leading {
                 self.dirty.insert(PgId { pool: *id, index });
             }
         }
-        self.targets.insert(*id, targets);
+        self.targets.insert(*id, (targets, assigner.positions()));
         self.placing = None;
     }
 
@@ -102,11 +102,17 @@ impl Leading {
         if pool.removing {
             return;
         }
-        match Assigner::new(self.room_for(view, pool), rule_of(pool), targets_of(view, pool)) {
-            Ok(assigner) => {
-                self.problems.remove(&id);
-                self.placing = Some((id, assigner));
-            }
+        let room = self.room_for(view, pool);
+        let fit = fits(&room, pool);
+        // A PG that is short of shards may be unable to serve, so it takes whatever spare there is and does not wait for enough.
+        let takes_any = pool.code.is_some() && view.pgs_of_pool(id).count() == pool.pg_count as usize;
+        let room =
+            if takes_any { Arc::new(self.topology.without(&self.emptied).without(&self.out)) } else { room };
+        if takes_any || fit.is_ok() {
+            self.placing = assigner_of(view, pool, room).ok().map(|assigner| (id, assigner));
+        }
+        match fit {
+            Ok(()) => drop(self.problems.remove(&id)),
             Err(error) => {
                 if self.problems.get(&id) != Some(&error) {
                     tracing::warn!(pool = pool.name, %error, "pool cannot be placed");
@@ -124,6 +130,16 @@ impl Leading {
         let enough = [all.without(&self.out), all].into_iter().find(is_enough);
         Arc::new(enough.unwrap_or_else(|| self.hoped_for(view).without(&self.emptied)))
     }
+}
+
+/// Places a pool on some slices, beginning with its records. The lists of a coded pool are shorter where there are too few
+/// failure domains.
+pub fn assigner_of(view: &View, pool: &Pool, room: Arc<Topology>) -> Result<Assigner, PlacementError> {
+    let Some(code) = pool.code else { return Assigner::new(room, rule_of(pool), targets_of(view, pool)) };
+    let copies = room.domains(pool.failure_domain).clamp(1, pool.copies.max(1).into()) as u8;
+    let record = |index| Some(&view.pgs().get(&PgId { pool: pool.id, index })?.record);
+    let assigner = Assigner::new(room, Rule { copies, ..rule_of(pool) }, targets_of(view, pool))?;
+    Ok(assigner.coded(code, &view.topology(), (0..pool.pg_count).map(record)))
 }
 
 /// Where the records want a pool's copies, by PG.

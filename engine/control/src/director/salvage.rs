@@ -4,9 +4,14 @@
 //! others is known to be the best: one that missed writes may have been half recovered since, and one that was complete last
 //! may have been put back. So one of them counts as in sync, the rest are `PgRecord::merging`, and the primary takes the
 //! newest state of each object. The PG waits for each of them until it is up or a person retires its disk.
+//!
+//! A coded PG comes here with fewer than N positions in sync. They are filled up with the best that there are, if need be with
+//! empty slices, and the primary takes of each object the newest version that N members have. Objects without one are reported
+//! and wait; only a person's consent (`PgRecord::accepted_at`) gives them up. So a disk that went back needs no consent here.
 
+use super::decide::begin_hand_over;
 use crate::view::View;
-use placement::PgRecord;
+use placement::{PgRecord, Scheme};
 use std::collections::BTreeSet;
 use wire::{Epoch, SliceId};
 
@@ -19,29 +24,54 @@ pub fn may_return(view: &View, slice: SliceId) -> bool {
     !view.gone().has(slice) && view.home(slice).is_some()
 }
 
-/// The record with which a PG goes on; `None` while there is no slice to go on with. `put_back` are slices that have gone
-/// back in time and whose disks' records do not say so yet.
-pub fn salvage(view: &View, old: &PgRecord, put_back: &BTreeSet<SliceId>) -> Option<PgRecord> {
+/// The record with which a PG goes on; `None` while there are too few slices to go on with. `put_back` are slices that have gone
+/// back in time and whose disks' records do not say so yet. `is_accepted`: a person has agreed to the loss.
+pub fn salvage(
+    view: &View,
+    scheme: Scheme,
+    old: &PgRecord,
+    put_back: &BTreeSet<SliceId>,
+    is_accepted: bool,
+) -> Option<PgRecord> {
     let has_gone_back = |slice: &SliceId| {
         let mut marks = view.disks().filter(|disk| disk.gone_back).flat_map(|disk| &disk.slices);
         put_back.contains(slice) || marks.any(|mark| mark.slice == *slice)
     };
     // It has all that was written before it left, so what it lacks from that time was deleted.
-    let intact = old.lapsed.iter().find(|slice| may_return(view, **slice) && !has_gone_back(slice));
+    let is_intact = |slice: &&SliceId| may_return(view, **slice) && !has_gone_back(slice);
+    let intact = old.lapsed.iter().find(is_intact);
+    // Shards are no use alone, so those in sync stay, the ones that have not gone back first.
+    let kept = old.in_sync.iter().filter(is_intact).chain(&old.in_sync).filter(|_| scheme.code().is_some());
     let former = old.in_sync.iter().chain(&old.lapsed).chain(&old.merging).chain(&old.acting);
     let targets = old.target.iter().filter(|slice| view.up(**slice).is_some());
     let mut seen = BTreeSet::new();
-    let all = intact.into_iter().chain(former).chain(targets).copied();
-    let mut left = all.filter(|slice| may_return(view, *slice) && seen.insert(*slice));
-    let new = PgRecord {
-        epoch: Epoch(old.epoch.0 + 1),
-        primary: None,
-        primary_session: None,
-        in_sync: vec![left.next()?],
-        merging: left.take(MERGING_MAX).collect(),
-        ..old.clone()
+    let all = kept.chain(intact).chain(former).chain(targets).copied();
+    let (mut in_sync, mut rest) = (Vec::new(), Vec::new());
+    for slice in all.filter(|slice| may_return(view, *slice) && seen.insert(*slice)) {
+        let before = scheme.count(old, in_sync.iter().copied());
+        let adds = scheme.count(old, in_sync.iter().copied().chain([slice])) > before;
+        if adds && before < scheme.needed() { &mut in_sync } else { &mut rest }.push(slice);
+    }
+    if scheme.count(old, in_sync.iter().copied()) < scheme.needed() {
+        return None;
+    }
+    rest.truncate(MERGING_MAX);
+    let mut new = PgRecord { in_sync, merging: rest, ..begin_hand_over(old) };
+    let knows_deletions = if scheme.code().is_some() {
+        // The former primary's process may live, and stays named. Only what is about to be given up waits for all suppliers.
+        new.epoch = Epoch(old.epoch.0 + 2);
+        if is_accepted {
+            new.accepted_at = Some(new.epoch);
+        } else {
+            new.merging.retain(|slice| old.merging.contains(slice));
+        }
+        let was_complete = |slice: &SliceId| old.in_sync.contains(slice) || old.lapsed.contains(slice);
+        new.in_sync.iter().all(|slice| is_intact(&slice) && was_complete(slice))
+    } else {
+        (new.epoch, new.primary_session, new.acting) = (Epoch(old.epoch.0 + 1), None, old.acting.clone());
+        intact.is_some()
     };
-    Some(PgRecord { whole_at: intact.and(old.whole_at), ..new.after(old) })
+    Some(PgRecord { whole_at: old.whole_at.filter(|_| knows_deletions), ..new.after(old) })
 }
 
 /// The record without copies that were to be merged and have been given up. Such a PG has stopped by then.

@@ -114,13 +114,13 @@ impl Holdings {
             return situation.first();
         };
         let epoch = Epoch(restored.begin_above?.0 + 1);
-        let holders = self.holders(pg, situation.target);
+        let holders = self.holders(pg, &situation.aim.target);
         if holders.is_empty() {
             return situation.first().map(|record| PgRecord { epoch, ..record });
         }
         Some(PgRecord {
             epoch,
-            target: situation.target.to_vec(),
+            target: situation.aim.target.clone(),
             acting: holders.clone(),
             primary: None,
             primary_session: None,

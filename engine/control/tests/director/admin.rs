@@ -10,8 +10,12 @@ use wire::control::{KeyValue, MetaReply, MetaRequest, Write};
 use wire::{DiskUuid, NodeId, Revision, SessionId, SliceId};
 
 fn cluster(nodes: u64, copies: u8, min_copies: u8) -> World {
-    let mut world = World::new(nodes, copies, min_copies);
-    for id in 1..=nodes {
+    with_disks(World::new(nodes, copies, min_copies))
+}
+
+/// The same with the records of its disks, and settled.
+pub fn with_disks(mut world: World) -> World {
+    for id in 1..=world.view.nodes().len() as u64 {
         let slices = node(id).slices().map(|slice| SliceMark { slice, generation: 1 }).collect();
         let record = DiskRecord {
             node: NodeId(id),
@@ -32,7 +36,7 @@ fn voters(count: u64) -> Roster {
 }
 
 impl World {
-    fn keys(&self) -> Keys {
+    pub fn keys(&self) -> Keys {
         let item = |(key, (value, at)): (&String, &(String, u64))| KeyValue {
             key: key.clone(),
             value: value.clone(),
@@ -49,7 +53,7 @@ impl World {
         keys
     }
 
-    fn applies(&mut self, request: &MetaRequest) -> bool {
+    pub fn applies(&mut self, request: &MetaRequest) -> bool {
         matches!(self.submit(request), MetaReply::Applied { .. })
     }
 
@@ -106,7 +110,12 @@ fn a_retired_disk_never_becomes_the_only_complete_copy() {
         assert_eq!(world.applies(&retire), !dies_first);
         world.settle_late();
         world.live_on(3000);
-        assert!(world.records().values().all(|entry| !world.view.gone().has_all_of(&entry.record)));
+        assert!(
+            world
+                .records()
+                .values()
+                .all(|entry| !world.view.gone().has_all_of(world.view.scheme(POOL), &entry.record))
+        );
     }
 }
 

@@ -7,7 +7,7 @@ use wire::{DiskUuid, NodeId, PgId, SessionId, SliceId};
 
 impl World {
     /// The disk of a node is retired and off the map; its process, if it is up, has given the slices up.
-    fn retire(&mut self, id: u64, loss_accepted: bool) {
+    pub fn retire(&mut self, id: u64, loss_accepted: bool) {
         let slices = [0, 1].map(|n| SliceId(id * 10 + n)).to_vec();
         let record = DiskRecord {
             node: NodeId(id),
@@ -32,7 +32,7 @@ impl World {
         only.map(|(pg, _)| pg).collect()
     }
 
-    fn record(&self, pg: PgId) -> &PgRecord {
+    pub fn record(&self, pg: PgId) -> &PgRecord {
         &self.view.pgs()[&pg].record
     }
 }

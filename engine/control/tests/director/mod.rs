@@ -1,5 +1,6 @@
 //! The director: what must hold is checked at every record written.
 mod admin;
+mod coded;
 mod loss;
 mod random;
 mod reach;

@@ -36,8 +36,8 @@ const PG_REQUESTS: [PgRequest; 5] = [
     PgRequest::GivesAway,
 ];
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let node = 1u64..6;
+fn steps(nodes: u64) -> impl Strategy<Value = Vec<Step>> {
+    let node = 1..=nodes;
     let scopes = [None, Some(DrainScope::Primaries), Some(DrainScope::Everything)];
     let scope = prop::sample::select(scopes.to_vec());
     let step = prop_oneof![
@@ -48,7 +48,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         2 => node.clone().prop_map(Step::Leave),
         2 => node.prop_map(Step::Failing),
         1 => (1u8..4).prop_map(Step::Copies),
-        5 => (0..PGS, 0usize..5, 0u8..5).prop_map(|(pg, member, request)| Step::PgRequest(pg, member, request)),
+        5 => (0..PGS, 0..nodes as usize, 0u8..5).prop_map(|(pg, member, request)| Step::PgRequest(pg, member, request)),
         1 => Just(Step::Leader),
         4 => (50u64..3000).prop_map(Step::Advance),
         2 => Just(Step::Late),
@@ -83,57 +83,65 @@ fn run(world: &mut World, nodes: u64, step: Step) {
         Step::Drain(id, scope) if id <= nodes => world.drain(id, scope),
         Step::Leave(id) if id <= nodes => world.leave(id),
         Step::Failing(id) if id <= nodes => world.fails_soon(id, &[SliceId(id * 10)]),
-        Step::Copies(copies) => world.set_copies(copies),
+        Step::Copies(copies) if world.view.scheme(POOL).code().is_none() => world.set_copies(copies),
         _ => {}
     }
     world.direct(false);
+}
+
+fn stays_safe_and_heals(mut world: World, nodes: u64, history: Vec<Step>) -> Result<(), TestCaseError> {
+    for step in history {
+        run(&mut world, nodes, step);
+    }
+    // Everybody comes back; a process that is dead but still has its lease loses it first.
+    for id in 1..=nodes {
+        let live = world.view.live().get(&NodeId(id));
+        let ends = live.is_some_and(|live| live.leaving || !live.failing.is_empty());
+        if world.dead.contains(&id) || ends {
+            world.expire(id);
+            world.register(id);
+        }
+    }
+    // An emptied node gets nothing, however much it is needed.
+    let copies = usize::from(world.view.pools()[&POOL].copies);
+    for node in world.view.emptied().into_iter().skip(nodes as usize - copies) {
+        world.drain(node.0, None);
+    }
+    // Hand-overs that failed make a leader wait for long before it tries again.
+    run(&mut world, nodes, Step::Leader);
+    world.live_on(24_000);
+    world.advance(1000);
+    let emptied = world.view.emptied();
+    prop_assert_eq!(world.view.pgs().len(), PGS as usize);
+    for (pg, entry) in world.view.pgs() {
+        let record = &entry.record;
+        let set = |list: &[SliceId]| list.iter().copied().collect::<BTreeSet<_>>();
+        prop_assert_eq!(set(&record.acting), set(&record.target), "{} {:?}", pg, record);
+        prop_assert_eq!(set(&record.in_sync), set(&record.target), "{} {:?}", pg, record);
+        prop_assert_eq!(record.target.len(), copies);
+        let home = |slice: &SliceId| NodeId(slice.0 / 10);
+        let drained = |slice: &SliceId| world.view.drains().contains_key(&home(slice));
+        if world.view.drains().is_empty() {
+            prop_assert_eq!(record.primary, record.target.first().copied(), "{} {:?}", pg, record);
+        } else if record.target.iter().any(|slice| !drained(slice)) {
+            prop_assert!(!drained(&record.primary.unwrap()), "{} {:?}", pg, record);
+        }
+        prop_assert!(!record.target.iter().any(|s| emptied.contains(&home(s))), "{} {:?}", pg, record);
+    }
+    Ok(())
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn records_stay_safe_and_heal(
-        nodes in 3u64..6, copies in 2u8..4, spare in 0u8..2, history in steps(),
-    ) {
-        let mut world = World::new(nodes, copies, copies - spare);
-        for step in history {
-            run(&mut world, nodes, step);
-        }
-        // Everybody comes back; a process that is dead but still has its lease loses it first.
-        for id in 1..=nodes {
-            let live = world.view.live().get(&NodeId(id));
-            let ends = live.is_some_and(|live| live.leaving || !live.failing.is_empty());
-            if world.dead.contains(&id) || ends {
-                world.expire(id);
-                world.register(id);
-            }
-        }
-        // An emptied node gets nothing, however much it is needed.
-        let copies = usize::from(world.view.pools()[&POOL].copies);
-        for node in world.view.emptied().into_iter().skip(nodes as usize - copies) {
-            world.drain(node.0, None);
-        }
-        // Hand-overs that failed make a leader wait for long before it tries again.
-        run(&mut world, nodes, Step::Leader);
-        world.live_on(24_000);
-        world.advance(1000);
-        let emptied = world.view.emptied();
-        prop_assert_eq!(world.view.pgs().len(), PGS as usize);
-        for (pg, entry) in world.view.pgs() {
-            let record = &entry.record;
-            let set = |list: &[SliceId]| list.iter().copied().collect::<BTreeSet<_>>();
-            prop_assert_eq!(set(&record.acting), set(&record.target), "{} {:?}", pg, record);
-            prop_assert_eq!(set(&record.in_sync), set(&record.target), "{} {:?}", pg, record);
-            prop_assert_eq!(record.target.len(), copies);
-            let home = |slice: &SliceId| NodeId(slice.0 / 10);
-            let drained = |slice: &SliceId| world.view.drains().contains_key(&home(slice));
-            if world.view.drains().is_empty() {
-                prop_assert_eq!(record.primary, record.target.first().copied(), "{} {:?}", pg, record);
-            } else if record.target.iter().any(|slice| !drained(slice)) {
-                prop_assert!(!drained(&record.primary.unwrap()), "{} {:?}", pg, record);
-            }
-            prop_assert!(!record.target.iter().any(|s| emptied.contains(&home(s))), "{} {:?}", pg, record);
-        }
+    fn records_stay_safe_and_heal(nodes in 3u64..6, copies in 2u8..4, spare in 0u8..2, history in steps(5)) {
+        stays_safe_and_heals(World::new(nodes, copies, copies - spare), nodes, history)?;
+    }
+
+    #[test]
+    fn so_do_those_of_coded_pools(data in 2u8..4, parity in 1u8..3, spare in 0u8..3, history in steps(6)) {
+        let nodes = u64::from(data + parity + spare);
+        stays_safe_and_heals(World::coded(nodes, data, parity), nodes, history)?;
     }
 }

@@ -11,6 +11,7 @@ use reactor::Mono;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::control::{Change, Compare, KeyValue, MetaReply, MetaRequest, Write};
+use wire::shard::Code;
 use wire::{DiskUuid, NodeId, PgId, PoolId, Revision, SessionId, SliceId};
 
 pub const POOL: PoolId = PoolId(1);
@@ -31,6 +32,8 @@ pub struct World {
     pub holders: BTreeMap<PgId, (SliceId, SessionId)>,
     /// Nodes whose process is dead, lease or not.
     pub dead: BTreeSet<u64>,
+    /// The node whose disk has gone back in time last.
+    pub gone_back: u64,
 }
 
 pub fn node(id: u64) -> Node {
@@ -52,8 +55,38 @@ pub fn node(id: u64) -> Node {
     }
 }
 
+/// What the engine relies on in a coded pool, counted without `Scheme`.
+fn check_positions(pool: &Pool, old: Option<&PgRecord>, new: &PgRecord) {
+    let needed = usize::from(pool.code.unwrap().data());
+    for slice in new.slices().iter().chain(&new.lapsed) {
+        let position = new.positions.get(slice).unwrap_or_else(|| panic!("{slice} has no position: {new:?}"));
+        let before = old.and_then(|old| old.positions.get(slice));
+        assert!(
+            position.0 < pool.copies && before.is_none_or(|before| before == position),
+            "{old:?} -> {new:?}"
+        );
+    }
+    let count =
+        |list: &[SliceId]| list.iter().map(|slice| new.positions[slice]).collect::<BTreeSet<_>>().len();
+    assert_eq!([new.target.len(), count(&new.target)], [usize::from(pool.copies); 2], "{new:?}");
+    assert!(count(&new.in_sync) >= needed, "too few positions are in sync: {new:?}");
+    if new.primary.is_some() {
+        assert!(count(&new.acting) >= pool.min_copies.into(), "too few positions act: {new:?}");
+        assert!(new.acting.len() <= 24, "{new:?}");
+    }
+}
+
 impl World {
     pub fn new(nodes: u64, copies: u8, min_copies: u8) -> Self {
+        Self::with(nodes, copies, min_copies, None)
+    }
+
+    pub fn coded(nodes: u64, data: u8, parity: u8) -> Self {
+        let code = Code::new(data, parity).unwrap();
+        Self::with(nodes, code.width(), Pool::usual_minimum(code), Some(code))
+    }
+
+    fn with(nodes: u64, copies: u8, min_copies: u8, code: Option<Code>) -> Self {
         let mut world = Self {
             kv: BTreeMap::new(),
             revision: 0,
@@ -64,6 +97,7 @@ impl World {
             late: Vec::new(),
             holders: BTreeMap::new(),
             dead: BTreeSet::new(),
+            gone_back: 0,
         };
         world.director.lead(&world.view, world.now);
         for id in 1..=nodes {
@@ -74,7 +108,7 @@ impl World {
             name: "p".into(),
             copies,
             min_copies,
-            code: None,
+            code,
             pg_count: PGS,
             failure_domain: FailureDomain::Host,
             removing: false,
@@ -126,6 +160,9 @@ impl World {
         for (pg, entry) in self.view.pgs() {
             let new = &entry.record;
             assert!(!new.in_sync.is_empty(), "{pg}: nobody is in sync: {new:?}");
+            if let Some(pool) = self.view.pools().get(&pg.pool).filter(|pool| pool.code.is_some()) {
+                check_positions(pool, before.get(pg).map(|entry| &entry.record), new);
+            }
             if let Some(primary) = new.primary {
                 assert!(new.acting.contains(&primary), "{pg}: primary does not act: {new:?}");
                 assert!(new.in_sync.contains(&primary), "{pg}: primary is not in sync: {new:?}");
@@ -138,12 +175,21 @@ impl World {
             let moved = (&old.acting, old.primary, old.primary_session)
                 != (&new.acting, new.primary, new.primary_session);
             assert!(new.epoch > old.epoch || !moved && new.epoch == old.epoch, "{pg}: {old:?} -> {new:?}");
-            let lost: Vec<_> = old.in_sync.iter().filter(|s| !new.in_sync.contains(s)).collect();
-            if !lost.is_empty() && Gone::of(&self.view).may_go_on_without(old) {
-                assert!(old.primary.is_none() && old.primary_session.is_none(), "{pg}: {old:?} -> {new:?}");
+            let is_lost = |slice: &&SliceId| !new.in_sync.contains(slice) && slice.0 / 10 != self.gone_back;
+            let lost: Vec<_> = old.in_sync.iter().filter(is_lost).collect();
+            let scheme = self.view.scheme(pg.pool);
+            if !lost.is_empty() && Gone::of(&self.view).may_go_on_without(scheme, old) {
+                let may_act = old.primary_session.is_some() && scheme.code().is_none();
+                assert!(old.primary.is_none() && !may_act, "{pg}: {old:?} -> {new:?}");
                 continue;
             }
-            assert!(lost.is_empty() || new.primary.is_some(), "{pg}: {lost:?} forgotten while nobody serves");
+            let shards = |record: &PgRecord| scheme.count(record, record.in_sync.iter().copied());
+            assert!(
+                lost.is_empty()
+                    || new.primary.is_some()
+                    || scheme.code().is_some() && shards(new) == shards(old),
+                "{pg}: {lost:?} forgotten while nobody serves"
+            );
             if let Some(primary) = new.primary
                 && moved
             {
@@ -349,7 +395,7 @@ impl World {
     pub fn recover(&mut self) {
         for index in 0..PGS {
             let pg = PgId { pool: POOL, index };
-            for member in 0..8 {
+            for member in 0..24 {
                 self.request(pg, member, PgRequest::InSync);
             }
         }

@@ -1,0 +1,141 @@
+//! The rules of erasure-coded pools: what people type for a code, and when they cannot have it.
+
+use super::{AdminError, Keys};
+use placement::{FailureDomain, Node, Pool, Topology, key};
+use thiserror::Error;
+use wire::shard::{Code, CodeError, DATA_SHARDS, PARITY_SHARDS};
+use wire::{NodeId, PgId};
+
+/// Why a code cannot be had, or stands in the way.
+#[derive(Clone, PartialEq, Eq, Debug, Error)]
+pub enum CodeRefusal {
+    /// Not two numbers.
+    #[error("{0:?} is no erasure code: write N+K, such as 4+2 for 4 data shards and 2 parity shards")]
+    Unreadable(String),
+    /// K is 0.
+    #[error(
+        "without parity, one lost disk loses data: use 1 to 4 parity shards, such as 4+2. For a pool without any protection, \
+         use `--copies 1`"
+    )]
+    NoParity,
+    /// N is 1.
+    #[error("one data shard and {0} parity shard(s) are copies: use `--copies {copies}`", copies = u16::from(*.0) + 1)]
+    Copies(u8),
+    /// A number is out of range.
+    #[error("{0}. Usual codes are 2+1, 4+2 and 8+3")]
+    Range(CodeError),
+    /// More shards than failure domains.
+    #[error("{code} needs {} different {kind}s with usable slices, and the cluster has {have}: {advice}", code.width())]
+    TooWide {
+        /// The code.
+        code: Code,
+        /// `host` or `disk`.
+        kind: &'static str,
+        /// How many there are.
+        have: usize,
+        /// What would work.
+        advice: String,
+    },
+    /// A minimum that decodes nothing, or is never reached.
+    #[error("with the code {code} the minimum must be from {} to {} shards, not {asked}", code.data(), code.width())]
+    Minimum {
+        /// The code.
+        code: Code,
+        /// The minimum.
+        asked: u8,
+    },
+    /// How a pool keeps its data is decided once.
+    #[error(
+        "pool {pool:?} {kind}, and that cannot be changed. Create another pool, and move each image there with `drystone image \
+         copy IMAGE NEW --pool POOL`"
+    )]
+    Fixed {
+        /// The pool.
+        pool: String,
+        /// What it is.
+        kind: String,
+    },
+    /// A node would take shards for copies.
+    #[error("node {0} runs version {1}, which knows no erasure-coded pools: upgrade and restart it first")]
+    OldNode(NodeId, String),
+    /// Only coded PGs have objects that cannot be decoded.
+    #[error(
+        "pool {pool:?} is replicated, and `pg accept` is for erasure-coded pools: `drystone explain {pg}` says what this \
+         placement group needs"
+    )]
+    NotCoded {
+        /// The PG.
+        pg: PgId,
+        /// Its pool.
+        pool: String,
+    },
+}
+
+/// Reads a code as people type it: `4+2`, `4,2`, `4:2`, `4 2`, or with the names that Ceph gives the numbers, `k=4 m=2`.
+pub fn parse(text: &str) -> Result<Code, CodeRefusal> {
+    let unreadable = || CodeRefusal::Unreadable(text.to_owned());
+    let tight = text.to_lowercase().split('=').map(str::trim).collect::<Vec<_>>().join("=");
+    let words = tight.split(|c: char| c.is_whitespace() || "+,:".contains(c)).filter(|word| !word.is_empty());
+    let words: Vec<(&str, &str)> = words.map(|word| word.split_once('=').unwrap_or(("", word))).collect();
+    // `n=6 k=4` is not taken: textbooks mean 4+2 by it, and this manual 6+4.
+    let ([("", data), ("", parity)] | [("k", data), ("m", parity)] | [("m", parity), ("k", data)]) =
+        words[..]
+    else {
+        return Err(unreadable());
+    };
+    match (data.parse().map_err(|_| unreadable())?, parity.parse().map_err(|_| unreadable())?) {
+        (_, 0) => Err(CodeRefusal::NoParity),
+        (1, parity) if PARITY_SHARDS.contains(&parity) => Err(CodeRefusal::Copies(parity)),
+        (data, parity) => Code::new(data, parity).map_err(CodeRefusal::Range),
+    }
+}
+
+/// Refuses a coded pool while a node would not know it for one.
+pub(super) fn check_nodes(keys: &Keys, pool: &Pool) -> Result<(), AdminError> {
+    let old = keys.all::<Node>(key::NODES)?.into_iter().find(|node| !node.is_at_least(0, 4));
+    old.filter(|_| pool.code.is_some())
+        .map_or(Ok(()), |node| Err(CodeRefusal::OldNode(node.id, node.version).into()))
+}
+
+/// Refuses a code with more shards than there are failure domains, and names the widest that fit.
+pub(super) fn check_width(topology: &Topology, pool: &Pool) -> Result<(), CodeRefusal> {
+    let have = topology.domains(pool.failure_domain);
+    let Some(code) = pool.code.filter(|code| usize::from(code.width()) > have) else { return Ok(()) };
+    let kind = if pool.failure_domain == FailureDomain::Host { "host" } else { "disk" };
+    let widest =
+        |parity: u8| Code::new((have as u8).checked_sub(parity)?.min(*DATA_SHARDS.end()), parity).ok();
+    let fitting: Vec<String> = PARITY_SHARDS.filter_map(widest).map(|code| code.to_string()).collect();
+    let mut advice = match fitting.is_empty() {
+        true => format!("add {kind}s (the smallest code, 2+1, needs 3), or use `--copies`"),
+        false => format!("add {kind}s, or choose {}", fitting.join(" or ")),
+    };
+    if topology.domains(FailureDomain::Disk) >= code.width().into() {
+        advice += ". With `--failure-domain disk` it fits, but shards then share hosts, and losing one host may lose data";
+    }
+    Err(CodeRefusal::TooWide { code, kind, have, advice })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn codes_are_read_as_people_type_them_or_refused_with_what_would_work() {
+        for text in ["4+2", "4,2", "4:2", " 4 + 2 ", "4 2", "k=4 m=2", "k=4,m=2", "M = 2, K = 4"] {
+            assert_eq!(parse(text).map(|code| code.to_string()), Ok("4+2".to_owned()), "{text}");
+        }
+        for (text, hint) in [
+            ("4", "write N+K"),
+            ("4+2+1", "write N+K"),
+            ("n=6 k=4", "write N+K"),
+            ("4+-2", "write N+K"),
+            ("400+2", "write N+K"),
+            ("4+0", "--copies 1"),
+            ("1+2", "--copies 3"),
+            ("10+4", "2 to 8 data shards"),
+            ("4+5", "1 to 4 parity shards"),
+        ] {
+            assert!(parse(text).is_err_and(|why| why.to_string().contains(hint)), "{text}");
+        }
+    }
+}
