@@ -237,6 +237,7 @@ impl Shared {
             metrics.size_bytes.set(stat.size_bytes);
             metrics.used_bytes.set(stat.used_bytes);
             metrics.objects.set(stat.objects);
+            metrics.tentative.set(slice.store.as_deref().map_or(0, |store| store.tentative().count() as u64));
             metrics.discarded_bytes.set(memory.discarded_bytes);
             metrics.memory_bytes.set(memory.index_bytes + memory.overlay_bytes + memory.map_bytes);
             metrics.memory_needed_bytes.set(slice.memory.needed_bytes());

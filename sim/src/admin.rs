@@ -7,11 +7,11 @@ use control::admin::votes::Roster;
 use placement::{NodeStats, PgRecord, Pool, ScrubRecord, key};
 use reactor::{Env, Event, Service, Token};
 use std::cell::RefCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use wire::control::{Change, KeyValue, MetaReply, MetaRequest};
-use wire::{NodeId, PgId, Revision};
+use wire::{NodeId, PgId, Revision, SliceId};
 
 /// What the harness and its client share.
 #[derive(Default)]
@@ -90,6 +90,7 @@ impl Board {
                             item.key, item.mod_revision, old.mod_revision
                         ));
                     }
+                    self.violations.extend(self.serves_with_too_few(&item));
                     self.keys.insert(item.key.clone(), item);
                 }
                 Change::Delete { key } => {
@@ -99,6 +100,22 @@ impl Board {
                 }
             }
         }
+    }
+
+    /// A coded PG may have a primary only with N positions in sync, and its minimum of positions acting.
+    fn serves_with_too_few(&self, item: &KeyValue) -> Option<String> {
+        let pg = key::parse_pg(&item.key)?;
+        let pool = self.pools().into_iter().find(|pool| pool.id == pg.pool)?;
+        let needed = usize::from(pool.code?.data());
+        let record: PgRecord = serde_json::from_str(&item.value).ok()?;
+        let count = |among: &[SliceId]| {
+            let members = record.acting.iter().filter(|slice| among.contains(slice));
+            members.filter_map(|slice| record.positions.get(slice)).collect::<BTreeSet<_>>().len()
+        };
+        let lacks =
+            count(&record.in_sync) < needed && record.merging.is_empty() && record.accepted_at.is_none();
+        (record.primary.is_some() && (lacks || count(&record.acting) < usize::from(pool.min_copies)))
+            .then(|| format!("positions: PG {pg} serves with too few: {record:?}"))
     }
 
     /// The keys below these prefixes, as transactions want them.

@@ -4,8 +4,9 @@
 //! about what it cannot serve. What exactly may be read depends on whether anybody could know better, see
 //! `Plan::history_holds`.
 
-use crate::check::history::{DATA_MARKER, Did, Place};
+use crate::check::history::{Did, Place};
 use crate::cluster::Cluster;
+use crate::options::Options;
 use crate::workload::{Mode, image_name};
 use crate::world::{Over, SCRUB_LIMIT_NS, World};
 use client::IoError;
@@ -100,10 +101,17 @@ impl Plan {
     pub fn history_holds(&self) -> bool {
         !matches!(self.blow, Blow::Structures | Blow::AllBack)
     }
+}
 
-    /// Whether clients may be told of device errors and checksums.
-    pub fn hurts_media(&self) -> bool {
-        matches!(self.blow, Blow::Rot | Blow::Structures | Blow::WriteFaults)
+impl Options {
+    /// Whether clients may be told of device errors and checksums. Of a coded object whose disks all went back, no version may have
+    /// enough shards.
+    pub(crate) fn is_beyond_reading(&self) -> bool {
+        self.beyond.as_ref().is_some_and(|plan| match plan.blow {
+            Blow::Rot | Blow::Structures | Blow::WriteFaults => true,
+            Blow::AllBack => self.code.is_some(),
+            Blow::Empty | Blow::OneBack => false,
+        })
     }
 }
 
@@ -164,7 +172,7 @@ impl Beyond {
             let Some(disk) = cluster.universe.disks.get_mut(id) else { continue };
             let blocks = match any_kind {
                 true => disk.resting_blocks_of_any_kind(REST_BLOCKS),
-                false => disk.resting_blocks(DATA_MARKER, REST_BLOCKS),
+                false => disk.resting_blocks(cluster.options.data_mark(), REST_BLOCKS),
             };
             for block in blocks {
                 if !self.rng.chance(self.plan.share_ppm) {
@@ -181,12 +189,12 @@ impl Beyond {
     fn misplace(&mut self, cluster: &mut Cluster) {
         for id in self.disks(cluster) {
             let Some(disk) = cluster.universe.disks.get_mut(id) else { continue };
-            let to = self.rng.pick(&disk.resting_blocks(DATA_MARKER, REST_BLOCKS)).copied();
+            let to = self.rng.pick(&disk.resting_blocks(cluster.options.data_mark(), REST_BLOCKS)).copied();
             let fault = match to {
                 Some(to) if self.rng.coin() => WriteFault::Misdirected { to },
                 _ => WriteFault::Lost,
             };
-            disk.arm(fault, DATA_MARKER);
+            disk.arm(fault, cluster.options.data_mark());
             self.hurt += 1;
         }
     }
@@ -350,7 +358,7 @@ impl World {
     /// Reads that failed at the end.
     fn judge_unread(&mut self) -> Result<(), Over> {
         let unclean = self.unclean_pgs();
-        let media = self.beyond.as_ref().is_some_and(|beyond| beyond.plan.hurts_media());
+        let media = self.cluster.options.is_beyond_reading();
         let unread = std::mem::take(&mut *self.cluster.desk.unread.borrow_mut());
         self.unread = unread.len() as u64;
         for (place, blocks, error) in unread {

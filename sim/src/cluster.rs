@@ -1,6 +1,7 @@
 //! A cluster in the universe: nodes with their disks and processes, client machines, and the harness's own.
 
 use crate::admin::{Admin, Board};
+use crate::ambush::Lookout;
 use crate::apps::client::AppClient;
 use crate::apps::ledger::Ledger;
 use crate::check::history::History;
@@ -15,7 +16,7 @@ use control::{
     ControlConfig, ControlCore, ControlStatus, LEASE_RENEW_MS, LEASE_TTL_MS, MetaCopy, MetaRegion, Phase,
     Voter,
 };
-use engine::metrics::CoreMetrics;
+use engine::metrics::{CoreMetrics, SliceMetrics};
 use engine::{CoreMsg, DataCore, DataCoreConfig, SCRUB_BYTES_PER_SECOND, SliceConfig};
 use placement::{Disk, Slice};
 use reactor::{DiskIndex, DiskInfo, Service};
@@ -28,7 +29,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 use store::{DiskPlan, DiskSuper, SliceEntry, StoreOptions};
-use wire::{BLOCK_BYTES, CONTROL_CORE, ClusterId, CoreId, DiskUuid, NodeId, SliceId};
+use wire::{CONTROL_CORE, ClusterId, CoreId, DiskUuid, NodeId, SliceId};
 
 /// The cluster's name.
 pub(crate) const CLUSTER: ClusterId = ClusterId(0x51e0);
@@ -119,6 +120,8 @@ pub struct Cluster {
     pub desk: Rc<Desk>,
     /// The looker-on.
     pub primaries: Rc<RefCell<Primaries>>,
+    /// Waits for the moment of an ambush.
+    pub lookout: Rc<RefCell<Lookout>>,
     /// From now on, clients that are started give up on operations after this long.
     pub patience_ms: Option<u64>,
     pub(crate) planted: Option<Planted>,
@@ -140,7 +143,8 @@ impl Cluster {
         universe.net.options = options.net;
         let mut rng = Stream::new(options.seed, "cluster");
         let primaries = Rc::new(RefCell::new(Primaries::default()));
-        universe.observer = Some(Box::new(Watcher(primaries.clone())));
+        let lookout = Rc::new(RefCell::new(Lookout::default()));
+        universe.observer = Some(Box::new(Watcher(primaries.clone(), lookout.clone())));
         universe.trace.describe_mesh =
             |msg| msg.downcast_ref::<CoreMsg>().map_or_else(String::new, |msg| format!("{msg:?}"));
         let nodes =
@@ -153,13 +157,15 @@ impl Cluster {
             .collect();
         let harness = universe.add_host(Ipv4Addr::new(10, 0, 2, 1), NodeClock::default());
         let tolerance = Tolerance {
-            media: options.faults.damage > 0
-                || options.faults.write_fault > 0
-                || options.beyond.as_ref().is_some_and(|plan| plan.hurts_media()),
+            media: options.faults.damage > 0 || options.faults.write_fault > 0 || options.is_beyond_reading(),
             no_space: options.may_fill_up(),
         };
+        let mut history = History::default();
+        if options.code.is_some() && options.beyond.is_none() {
+            history.watch_for_torn_reads();
+        }
         let desk = Desk {
-            history: RefCell::new(History::default()),
+            history: RefCell::new(history),
             mode: Cell::new(Mode::Work),
             now: Cell::new(0),
             processes: RefCell::new(vec![0; options.clients]),
@@ -186,6 +192,7 @@ impl Cluster {
             board: Rc::default(),
             desk: Rc::new(desk),
             primaries,
+            lookout,
             patience_ms: None,
             planted,
             rng,
@@ -375,13 +382,11 @@ impl Cluster {
         self.counted.iter().map(|counted| counter(&counted.metrics)).sum()
     }
 
-    /// Blocks of a slice in use, as its node's last process says.
-    pub fn used_blocks(&self, node: usize, slice: SliceId) -> u64 {
+    /// A number of a slice, as its node's last process says.
+    pub fn gauge(&self, node: usize, slice: SliceId, which: impl Fn(&SliceMetrics) -> u64) -> u64 {
         let process = self.counted.iter().rev().filter(|counted| counted.node == node);
         let mut slices = process.take(usize::from(self.options.cores)).flat_map(|c| c.metrics.slices());
-        slices
-            .find(|known| known.slice == slice)
-            .map_or(0, |known| known.used_bytes.get() / BLOCK_BYTES as u64)
+        slices.find(|known| known.slice == slice).map_or(0, |known| which(&known))
     }
 
     /// A node that still looks for what PGs have left behind.
@@ -607,9 +612,10 @@ fn prepare(universe: &mut Universe, options: &Options, rng: &mut Stream, index: 
     };
     let mut disks = Vec::new();
     let mut layouts = Vec::new();
+    let slice_bytes =
+        options.slice_bytes * if options.tight_node.is_some_and(|at| at != index) { 4 } else { 1 };
     for disk in 0..options.disks {
-        let id =
-            universe.add_disk(info((1 << 20) + options.slice_bytes * options.slices as u64), options.disk);
+        let id = universe.add_disk(info((1 << 20) + slice_bytes * options.slices as u64), options.disk);
         let number = (index * options.disks + disk) as u64;
         let node = NodeId(index as u64 + 1);
         layouts.extend(format_disk(universe, id, node, number, options.slices as u64));

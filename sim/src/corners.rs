@@ -44,6 +44,8 @@ pub enum Focus {
     Dropped,
     /// Changes that some members get late, while clients on their hosts read from them.
     Uneven,
+    /// Operations across the shards of one object, some of whose members hear late of changes.
+    Shards,
     /// Metadata voters that die between two votes.
     Votes,
     /// Metadata voters that are exchanged while the network is parted.
@@ -140,6 +142,12 @@ impl Options {
                 (options.near, options.copies, options.read_ppm) = (true, 3, 900_000);
                 (options.fault_every_ns, options.fault_for_ns, options.safety_ns) =
                     (50 * MS, 50 * MS, 6 * SEC);
+                FaultWeights { clog: 20, ..FaultWeights::default() }
+            }
+            Focus::Shards => {
+                (options.op_blocks_max, options.hot_ppm, options.read_ppm) = (32, 0, 800_000);
+                (options.depth, options.think_ns, options.safety_ns) = (1, 10 * MS, 6 * SEC);
+                (options.fault_every_ns, options.fault_for_ns) = (10 * MS, 20 * MS);
                 FaultWeights { clog: 20, ..FaultWeights::default() }
             }
             Focus::Pauses => {

@@ -8,7 +8,7 @@ use crate::world::{ENOUGH, META_LIMIT_NS, Over, RANGE_LIMIT, World};
 use placement::PgRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{MetaReply, MetaRequest};
-use wire::{PgId, Revision, SliceId};
+use wire::{BLOCK_BYTES, PgId, Revision, SliceId};
 
 impl World {
     /// The watch's view and a linearizable read of everything must agree.
@@ -47,6 +47,12 @@ impl World {
         }
     }
 
+    /// `judge_replicas` of all PGs, where everything must be readable.
+    pub(crate) fn judge_readable_replicas(&mut self) {
+        let unreadable = self.judge_replicas(|_| true).into_iter();
+        self.violations.extend(unreadable.map(|(_, text)| format!("replicas: {text}")).take(ENOUGH));
+    }
+
     /// The members of each of these PGs must be equal, and nothing of them may lie anywhere else once what was left
     /// behind has been erased. Returns what cannot be read there, which is for the caller to judge.
     pub(crate) fn judge_replicas(&mut self, of: impl Fn(PgId) -> bool) -> Vec<(PgId, String)> {
@@ -68,7 +74,7 @@ impl World {
         simenv::trace::set_log_time(self.cluster.universe.now);
         let pools = self.cluster.board.borrow().pools();
         let pg_count = |id| pools.iter().find(|pool| pool.id == id).map_or(1, |pool| pool.pg_count);
-        let mut wrong = replicas::compare(&slices, &pgs, |pg| pg_count(pg.pool));
+        let mut wrong = replicas::compare(&slices, &pgs, &pools);
         if swept {
             wrong.extend(replicas::orphans(&slices, &pgs, pg_count));
         }
@@ -77,7 +83,7 @@ impl World {
     }
 
     /// On every data disk each block in use must have one user, and the processes must count as many as there are: a
-    /// block that a store never gives back is missing only as long as its process lives.
+    /// block that a store never gives back is missing only as long as its process lives. Nothing may be tentative.
     pub(crate) fn judge_space(&self) -> Vec<String> {
         let mut wrong = Vec::new();
         for (at, node) in
@@ -92,7 +98,13 @@ impl World {
                     }
                 };
                 for found in slices {
-                    let said = self.cluster.used_blocks(at, found.slice);
+                    // On the disk a state stays tentative until the next commit.
+                    if let count @ 1.. = self.cluster.gauge(at, found.slice, |slice| slice.tentative.get()) {
+                        wrong
+                            .push(format!("shards: {count} objects stay tentative on slice {}", found.slice));
+                    }
+                    let said = self.cluster.gauge(at, found.slice, |slice| slice.used_bytes.get())
+                        / BLOCK_BYTES as u64;
                     // Here, too, the place of the next commit makes the difference of one.
                     if said + 1 != found.used_blocks {
                         wrong.push(format!(

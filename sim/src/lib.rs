@@ -7,11 +7,13 @@
 //! This room may know every other one but the transports. Start reading at `run`.
 
 pub mod admin;
+pub mod ambush;
 pub mod apps;
 pub mod beyond;
 pub mod check;
 mod clocks;
 pub mod cluster;
+pub mod coded;
 pub mod corners;
 mod disks;
 pub mod faults;
@@ -25,6 +27,7 @@ pub mod planted;
 pub mod run;
 pub mod solo;
 mod survivors;
+mod trips;
 mod ways_back;
 pub mod workload;
 pub mod world;

@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, reason = "measures itself, reads the seed file, one thread per job")]
 
 use clap::Parser;
+use sim::coded::Coded;
 use sim::corners::Focus;
 use sim::options::Flavour;
 use sim::planted::{self, Case, Hunt};
@@ -26,6 +27,7 @@ use std::time::{Duration, Instant};
   sim --seeds 300                 300 fresh seeds from the system's entropy
   sim --seeds 300 --from 1        seeds 1 to 300
   sim --for 300                   fresh seeds for five minutes
+  sim --coded --seeds 300         the same over erasure-coded pools; --coded=4+2 for one code
   sim --seed 17 --trace           one seed, with every event on standard error
   sim --replay-file sim/seeds.txt the failures of the past
   sim --planted                   proof that deliberate bugs are noticed
@@ -44,8 +46,8 @@ struct Args {
     /// First of the fresh seeds; drawn from the system's entropy when absent.
     #[arg(long, value_name = "SEED")]
     from: Option<u64>,
-    /// Run the seeds of a file: one a line, optionally followed by a scenario, a flavour and `plain`, then `#`
-    /// and a comment.
+    /// Run the seeds of a file: one a line, optionally followed by a scenario, a flavour, `plain`, `coded` or `coded=N+K`, and
+    /// `focus=CORNER`, then `#` and a comment.
     #[arg(long, value_name = "FILE", conflicts_with = "planted")]
     replay_file: Option<String>,
     /// Run every planted bug until it is noticed, and some seeds without one.
@@ -66,6 +68,10 @@ struct Args {
     /// Only seeds that break more than redundancy survives: the same as `--scenario beyond`.
     #[arg(long, conflicts_with_all = ["scenario", "planted"])]
     over_tolerance: bool,
+    /// Over an erasure-coded pool: with this code, or with one that each seed draws.
+    #[arg(long, value_name = "N+K", num_args = 0..=1, require_equals = true, default_missing_value = "any",
+        conflicts_with_all = ["replay_file", "planted"])]
+    coded: Option<Coded>,
     /// Draw some options so that the seeds lead to this corner more often, as `--planted` does.
     #[arg(long, default_value = "none")]
     focus: Focus,
@@ -139,7 +145,11 @@ fn main() -> ExitCode {
 }
 
 fn seeds_of(args: &Args) -> Result<Vec<Job>, String> {
-    let job = |seed| Job { seed, scenario: args.scenario, flavour: args.flavour, plain: args.plain };
+    let Args { scenario, flavour, plain, coded, focus, .. } = *args;
+    if coded.is_some() && matches!(scenario, Some(Scenario::Store | Scenario::Meta)) {
+        return Err("this scenario has no pool: leave --coded out".to_owned());
+    }
+    let job = |seed| Job { seed, scenario, flavour, plain, coded, focus };
     if let Some(seed) = args.seed {
         return Ok(vec![job(seed)]);
     }
@@ -218,11 +228,11 @@ fn run_seeds(args: &Args, jobs: Vec<Job>) -> ExitCode {
     let first = jobs.first().map_or(0, |job| job.seed);
     let (count, mut ran, mut failed, mut virtual_ns, mut operations) = (jobs.len(), 0u64, 0u64, 0u64, 0u64);
     let trace = args.trace.then_some((args.trace_from * 1_000_000_000, args.trace_to * 1_000_000_000));
-    let (twice, focus, for_secs) = (args.twice, args.focus, args.for_secs);
+    let (twice, for_secs) = (args.twice, args.for_secs);
     let running = Running::default();
     let mut survived = Faults::new();
-    let work = |Job { seed, scenario, flavour, plain }: Job| {
-        let how = How { scenario, trace, focus, flavour, plain, ..How::default() };
+    let work = |Job { seed, scenario, flavour, plain, coded, focus }: Job| {
+        let how = How { scenario, trace, focus, flavour, plain, coded, ..How::default() };
         running.seeds().insert(seed, (how, Instant::now()));
         let mut outcome = run(seed, how);
         if twice {

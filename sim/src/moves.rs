@@ -1,8 +1,9 @@
 //! An administrator who has copies moved about while clients work: nodes are drained and taken back, the pool gets
 //! fewer copies and more, and recovery, rebalancing and scrubs are forbidden for a while. What is left behind on slices
-//! has to be erased in the end.
+//! has to be erased in the end. In a coded pool a node is often down while it is drained, and comes back as the next one is drained:
+//! its slices then get other positions than those of which they still hold shards.
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, NodeState};
 use crate::world::{Over, World};
 use control::admin::Keys;
 use control::admin::change::{PoolChange, change_pool, change_settings};
@@ -10,8 +11,10 @@ use control::admin::nodes::{drain_node, undrain_node};
 use placement::DrainScope;
 use simenv::clock::{MS, SEC};
 use simenv::rng::Stream;
-use wire::NodeId;
+use std::collections::BTreeMap;
 use wire::control::MetaRequest;
+use wire::shard::Position;
+use wire::{NodeId, PgId, SliceId};
 
 /// From clean PGs to slices with nothing on them but what belongs there: two passes, the second after the first
 /// had to wait for something, and the time in which cores hear of the last records.
@@ -25,6 +28,8 @@ pub struct Moves {
     next_at: u64,
     drained: Option<NodeId>,
     under_way: Option<u64>,
+    /// The position that each slice had last.
+    positions: BTreeMap<(PgId, SliceId), Position>,
     /// Requests made.
     pub made: u64,
     /// What is forbidden and allowed follows a stream and a clock of its own.
@@ -43,6 +48,7 @@ impl Moves {
             next_at: 0,
             drained: None,
             under_way: None,
+            positions: BTreeMap::new(),
             made: 0,
             flags: Stream::new(seed, "flags"),
             next_flag_at: 0,
@@ -54,13 +60,12 @@ impl Moves {
     fn draw(&mut self, cluster: &Cluster, keys: &Keys, pool: &str) -> Option<MetaRequest> {
         let options = &cluster.options;
         // Redundancy has to outlive a copy that is damaged beside a node that is away.
-        let may_shrink = options.faults.damage == 0;
+        let may_shrink = options.faults.damage == 0 && options.code.is_none();
         if may_shrink && self.rng.chance(400_000) {
             let copies = 2 + self.rng.below(2) as u8;
             let change = PoolChange {
                 copies: Some(copies),
                 min_copies: Some(options.min_copies),
-                code: None,
                 ..PoolChange::default()
             };
             return change_pool(keys, pool, &change).ok().map(|(_, request)| request);
@@ -98,6 +103,31 @@ impl World {
         if let Some(request) = self.moves.draw(&self.cluster, &keys, pool) {
             self.moves.under_way = Some(self.post(request));
             self.moves.made += 1;
+            if self.cluster.options.code.is_some() {
+                self.shift_positions();
+            }
+        }
+    }
+
+    /// What goes with a drain, or with its end, in a coded pool.
+    fn shift_positions(&mut self) {
+        for (pg, record) in self.cluster.board.borrow().pgs() {
+            for (slice, position) in record.positions {
+                if self.moves.positions.insert((pg, slice), position).is_some_and(|was| was != position) {
+                    *self.nemesis.counts.entry("slice back with another position").or_default() += 1;
+                }
+            }
+        }
+        let Some(node) = self.moves.drained else {
+            self.moves.next_at = self.cluster.universe.now;
+            return;
+        };
+        let (at, options) = (node.0 as usize - 1, &self.cluster.options);
+        let may_die = !options.gentle && self.cluster.nodes[at].state == NodeState::Running;
+        if may_die && self.moves.rng.coin() {
+            self.nemesis.say(&self.cluster, &format!("kills node {node}, which is drained"));
+            self.cluster.kill_node(at);
+            self.nemesis.will_revive(self.moves.next_at, at);
         }
     }
 

@@ -1,6 +1,5 @@
 //! Faults: what happens to a running cluster, and when it ends.
 
-use crate::check::history::DATA_MARKER;
 use crate::cluster::{Cluster, NodeState};
 use crate::disks::Past;
 use simenv::clock::{MS, SEC};
@@ -25,6 +24,8 @@ enum Wound {
     Former(HostId),
     /// No wound yet: disks are about to go back in time.
     Past(Past),
+    /// No wound yet: an ambush waits for its moment.
+    Ambush,
 }
 
 /// The source of faults.
@@ -67,6 +68,7 @@ pub(crate) enum Fault {
     OldDisk,
     Late,
     Dropped,
+    Ambush,
 }
 
 /// Writes of blocks that data must have outlived before it rots: a log's tail that rots looks like a log
@@ -131,6 +133,7 @@ impl Nemesis {
             Wound::Former(host) => cluster.universe.resume(host),
             Wound::Disks(index) => self.mend_disks(cluster, index),
             Wound::Past(past) => self.go_back(cluster, past),
+            Wound::Ambush => cluster.lookout.borrow_mut().give_up(),
         }
     }
 
@@ -148,6 +151,12 @@ impl Nemesis {
     /// Disks will go back in time then.
     pub(crate) fn will_go_back(&mut self, at: u64, past: Past) {
         self.wounds.push((at, Wound::Past(past)));
+    }
+
+    /// An ambush will have waited long enough then.
+    pub(crate) fn will_give_up(&mut self, at: u64) {
+        self.wounds.retain(|(_, wound)| !matches!(wound, Wound::Ambush));
+        self.wounds.push((at, Wound::Ambush));
     }
 
     /// These nodes stay as they are.
@@ -224,6 +233,7 @@ impl Nemesis {
             (weights.old_disk, Fault::OldDisk),
             (weights.late, Fault::Late),
             (weights.dropped, Fault::Dropped),
+            (weights.ambush, Fault::Ambush),
         ];
         if first.0 + rest.iter().map(|(weight, _)| weight).sum::<u32>() == 0 {
             return;
@@ -257,6 +267,10 @@ impl Nemesis {
             Fault::OldDisk => self.plan_past(cluster),
             Fault::Late => self.hold_up(cluster, until),
             Fault::Dropped => self.drop_member(cluster, until),
+            Fault::Ambush => {
+                self.lay_ambush(cluster, false);
+                None
+            }
         };
         if let Some(name) = happened {
             *self.counts.entry(name).or_default() += 1;
@@ -271,6 +285,7 @@ impl Nemesis {
         );
         light
             || (!self.wounds.iter().any(|(_, wound)| !matches!(wound, Wound::Client(_) | Wound::Former(_)))
+                && !cluster.lookout.borrow().is_about_to_strike()
                 && cluster.board.borrow().unclean(cluster.options.pg_count as usize).is_none())
     }
 
@@ -440,7 +455,7 @@ impl Nemesis {
     fn damage(&mut self, cluster: &mut Cluster) -> Option<&'static str> {
         let disks = cluster.nodes[self.victim].disks.clone();
         let disk = *self.rng.pick(&disks)?;
-        let blocks = cluster.universe.disks[disk].resting_blocks(DATA_MARKER, REST_BLOCKS);
+        let blocks = cluster.universe.disks[disk].resting_blocks(cluster.options.data_mark(), REST_BLOCKS);
         let block = *self.rng.pick(&blocks)?;
         let damage =
             self.rng.weighted((1, Damage::BitRot), &[(1, Damage::Unreadable), (1, Damage::ZeroedSector)]);
@@ -452,13 +467,13 @@ impl Nemesis {
     fn write_fault(&mut self, cluster: &mut Cluster) -> Option<&'static str> {
         let disks = cluster.nodes[self.victim].disks.clone();
         let disk = *self.rng.pick(&disks)?;
-        let blocks = cluster.universe.disks[disk].resting_blocks(DATA_MARKER, REST_BLOCKS);
+        let blocks = cluster.universe.disks[disk].resting_blocks(cluster.options.data_mark(), REST_BLOCKS);
         let fault = match self.rng.pick(&blocks) {
             Some(&to) if self.rng.coin() => WriteFault::Misdirected { to },
             _ => WriteFault::Lost,
         };
         self.say(cluster, &format!("{fault:?} on disk {disk}"));
-        cluster.universe.disks[disk].arm(fault, DATA_MARKER);
+        cluster.universe.disks[disk].arm(fault, cluster.options.data_mark());
         Some("write fault")
     }
 }

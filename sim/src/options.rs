@@ -75,7 +75,11 @@ pub struct Options {
     pub disk: DiskProfile,
     /// Bytes of each core's arena.
     pub arena_bytes: usize,
-    /// Copies in the pool.
+    /// Only this node has slices of that size; those of the others are larger.
+    pub tight_node: Option<usize>,
+    /// The pool's erasure code.
+    pub code: Option<wire::shard::Code>,
+    /// Copies in the pool, or shards.
     pub copies: u8,
     /// Fewest copies that serve.
     pub min_copies: u8,
@@ -158,6 +162,8 @@ pub struct Options {
     pub layers: Option<crate::layers::Mix>,
     /// Disks are put back and the metadata is lost, under such a tree.
     pub ways_back: bool,
+    /// What single operations wait for is counted.
+    pub trips: bool,
 }
 
 impl Options {
@@ -353,6 +359,9 @@ impl Options {
             clocks: false,
             layers: None,
             ways_back: false,
+            trips: false,
+            tight_node: None,
+            code: None,
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The proof that the simulator can see: deliberate bugs, one at a time, and how many seeds it takes.
 
+use crate::coded::Coded;
 use crate::corners::Focus;
 use crate::run::{How, Planted, Scenario, run};
 use std::time::Duration;
@@ -13,6 +14,15 @@ pub const CONTROL_SEEDS: (u64, u64) = (2, 10);
 
 /// How the names of bugs begin that take snapshots or clones.
 const LAYERS: &str = "layers-";
+
+/// What the names of bugs contain that take a coded pool.
+const CODED: [&str; 2] = ["coded-", "shard-"];
+
+/// Where those are looked for, and with which code. The others: among nodes that die in quick succession, with any.
+const CODED_PLACES: [(&str, Scenario, Focus, &str); 2] = [
+    ("coded-members-counted", Scenario::Cluster, Focus::Moves, "2+2"),
+    ("client-shard-versions-ignored", Scenario::Cluster, Focus::Shards, "4+2"),
+];
 
 /// Bugs that fewer than one seed in fifteen meets (`sim --planted --catches 10` counts). Any change of the code gives all
 /// seeds another history, so a quick hunt would miss one of these now and then.
@@ -59,6 +69,8 @@ pub struct Case {
     pub scenario: Scenario,
     /// In which corner.
     pub focus: Focus,
+    /// Over which coded pool.
+    pub coded: Option<Coded>,
     /// Left to full hunts.
     pub rare: bool,
     /// Why it is hunted only when it is asked for by name.
@@ -177,6 +189,7 @@ pub fn cases() -> Vec<Case> {
             bug: Planted::Store(bug),
             scenario,
             focus: Focus::None,
+            coded: None,
             rare: rare(bug.name()),
             left_out: left_out(Planted::Store(bug)),
         });
@@ -195,6 +208,7 @@ pub fn cases() -> Vec<Case> {
             _ => Scenario::Cluster,
         },
         focus: if name.starts_with(LAYERS) { focus_in_layers(bug) } else { focus_of(bug) },
+        coded: None,
         rare: rare(name),
         left_out: left_out(bug),
     };
@@ -214,6 +228,7 @@ pub fn cases() -> Vec<Case> {
         (Control::OlderStateBelieved, "control-older-state-believed"),
         (Control::ParentCollected, "layers-parent-collected"),
         (Control::RollbackForgetsGaps, "layers-rollback-forgets-gaps"),
+        (Control::MembersCounted, "coded-members-counted"),
     ] {
         cases.push(cluster(name, Planted::Control(bug)));
     }
@@ -237,6 +252,12 @@ pub fn cases() -> Vec<Case> {
     }
     for (bug, name) in client::planted::Bug::ALL {
         cases.push(cluster(&format!("client-{name}"), Planted::Client(bug)));
+    }
+    for case in cases.iter_mut().filter(|case| CODED.iter().any(|word| case.name.contains(word))) {
+        let known = CODED_PLACES.iter().find(|place| place.0 == case.name);
+        let (_, scenario, focus, code) =
+            known.copied().unwrap_or(("", Scenario::Cluster, Focus::Churn, "any"));
+        (case.scenario, case.focus, case.coded) = (scenario, focus, code.parse().ok());
     }
     cases
 }
@@ -270,6 +291,7 @@ impl Hunt {
             scenario: Some(case.scenario),
             planted: Some(case.bug),
             focus: case.focus,
+            coded: case.coded,
             ..How::default()
         };
         let (mut catches, mut by) = (0, "nothing".to_owned());

@@ -1,5 +1,6 @@
 //! One seed, from its options to its verdict.
 
+use crate::coded::Coded;
 use crate::corners::Focus;
 use crate::options::{Flavour, Options};
 use crate::world::Faults;
@@ -31,11 +32,13 @@ pub enum Scenario {
     Layers,
     /// The same on disks that fill up.
     Full,
+    /// What operations on a coded pool wait for, on a quiet cluster.
+    Trips,
 }
 
 impl Scenario {
     /// Every one.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Cluster,
         Self::Store,
         Self::Beyond,
@@ -46,6 +49,7 @@ impl Scenario {
         Self::Clocks,
         Self::Layers,
         Self::Full,
+        Self::Trips,
     ];
 
     fn of_word(word: &str) -> Option<Self> {
@@ -110,6 +114,18 @@ pub struct How {
     pub flavour: Option<Flavour>,
     /// Without the faults that seeds have had since disks fail (`faults`).
     pub plain: bool,
+    /// Over a coded pool.
+    pub coded: Option<Coded>,
+}
+
+impl How {
+    /// With a code, seeds that would draw a scenario without pools get the usual one.
+    fn scenario_of(self, seed: u64) -> Scenario {
+        self.scenario.unwrap_or_else(|| match scenario_of(seed) {
+            Scenario::Store | Scenario::Meta if self.coded.is_some() => Scenario::Cluster,
+            drawn => drawn,
+        })
+    }
 }
 
 /// What a seed showed.
@@ -145,24 +161,33 @@ pub fn scenario_of(seed: u64) -> Scenario {
 }
 
 fn options_of(seed: u64, scenario: Scenario, how: How) -> Options {
+    let coded = match scenario {
+        Scenario::Meta => None,
+        Scenario::Trips => how.coded.or(Some(Coded::Any)),
+        _ => how.coded,
+    };
+    draw(seed, scenario, how).with_code(coded).with(how.flavour)
+}
+
+fn draw(seed: u64, scenario: Scenario, how: How) -> Options {
     let options = match scenario {
+        Scenario::Trips => return Options::draw_trips(seed),
         Scenario::Beyond => Options::draw_beyond(seed),
-        Scenario::Year => return Options::draw_year(seed).with(how.flavour),
-        Scenario::Clocks => return Options::draw_clocks(seed).with(how.flavour),
-        Scenario::Full => return Options::draw(seed).with_full_pool().with(how.flavour),
-        Scenario::WaysBack => return Options::draw_ways_back(seed).with(how.flavour),
+        Scenario::Year => return Options::draw_year(seed),
+        Scenario::Clocks => return Options::draw_clocks(seed),
+        Scenario::Full => return Options::draw(seed).with_full_pool(),
+        Scenario::WaysBack => return Options::draw_ways_back(seed),
         Scenario::Apps => Options::draw_apps(seed),
         Scenario::Meta => Options::draw_meta_for(seed, how.focus),
         _ => Options::draw_for(seed, how.focus),
     };
     let options = if how.plain || how.focus != Focus::None { options } else { options.with_more_trouble() };
-    let options = if scenario == Scenario::Layers { options.with_layers() } else { options };
-    options.with(how.flavour)
+    if scenario == Scenario::Layers { options.with_layers() } else { options }
 }
 
 /// Everything that a seed decides, for a report.
 pub fn describe(seed: u64, how: How) -> String {
-    match how.scenario.unwrap_or_else(|| scenario_of(seed)) {
+    match how.scenario_of(seed) {
         Scenario::Store => solo::SoloOptions::draw(seed).to_string(),
         scenario => options_of(seed, scenario, how).to_string(),
     }
@@ -170,7 +195,7 @@ pub fn describe(seed: u64, how: How) -> String {
 
 /// Runs a seed. A panic of the code under test is a violation like any other.
 pub fn run(seed: u64, how: How) -> Outcome {
-    let scenario = how.scenario.unwrap_or_else(|| scenario_of(seed));
+    let scenario = how.scenario_of(seed);
     let mut outcome = Outcome {
         seed,
         scenario,
@@ -191,6 +216,7 @@ pub fn run(seed: u64, how: How) -> Outcome {
         | Scenario::Clocks
         | Scenario::Year
         | Scenario::Full
+        | Scenario::Trips
         | Scenario::Layers => {
             let options = options_of(seed, scenario, how);
             let world = if scenario == Scenario::Meta { meta::run } else { world::run };
@@ -240,10 +266,14 @@ pub struct Job {
     pub flavour: Option<Flavour>,
     /// It is older than failing disks, and means what it meant without.
     pub plain: bool,
+    /// Over a coded pool.
+    pub coded: Option<Coded>,
+    /// In which corner.
+    pub focus: Focus,
 }
 
-/// Reads a file of past failures: one seed a line, optionally followed by a scenario, a flavour and `plain`,
-/// then `#` and a comment. The error is the line that is none.
+/// Reads a file of past failures: one seed a line, optionally followed by a scenario, a flavour, `plain`, `coded` or
+/// `coded=N+K`, and `focus=CORNER`, then `#` and a comment. The error is the line that is none.
 pub fn parse_seeds(text: &str) -> Result<Vec<Job>, String> {
     use clap::ValueEnum;
     let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
@@ -252,16 +282,16 @@ pub fn parse_seeds(text: &str) -> Result<Vec<Job>, String> {
         .map(|line| {
             let mut words = line.split_whitespace();
             let seed = words.next().and_then(|word| word.parse().ok()).ok_or_else(|| line.to_owned())?;
-            let mut job = Job { seed, scenario: None, flavour: None, plain: false };
+            let mut job =
+                Job { seed, scenario: None, flavour: None, plain: false, coded: None, focus: Focus::None };
             for word in words {
-                if word == "plain" {
-                    job.plain = true;
-                    continue;
-                }
-                match (Scenario::of_word(word), Flavour::from_str(word, false)) {
-                    (Some(scenario), _) => job.scenario = Some(scenario),
-                    (None, Ok(flavour)) => job.flavour = Some(flavour),
-                    (None, Err(_)) => return Err(line.to_owned()),
+                let refused = |_| line.to_owned();
+                match word.split_once('=').unwrap_or((word, "any")) {
+                    ("plain", _) => job.plain = true,
+                    ("coded", code) => job.coded = Some(code.parse().map_err(refused)?),
+                    ("focus", corner) => job.focus = Focus::from_str(corner, false).map_err(refused)?,
+                    _ if let Some(scenario) = Scenario::of_word(word) => job.scenario = Some(scenario),
+                    _ => job.flavour = Some(Flavour::from_str(word, false).map_err(refused)?),
                 }
             }
             Ok(job)

@@ -2,7 +2,7 @@
 //!
 //! Healing everything would hide what only works because somebody comes back. How many may be away follows from the pool
 //! (so many copies are left that it serves) and from the voters (a majority is left). One thing excuses a placement
-//! group: the only copies that were in sync are away.
+//! group: too few of the members that were in sync are left.
 
 use crate::cluster::{Cluster, NodeState};
 use crate::workload::Mode;
@@ -76,7 +76,12 @@ impl World {
     ) -> Result<bool, Over> {
         let Some(why) = self.wait(limit_ns, |cluster| unserved(cluster, gone))? else { return Ok(true) };
         let pgs = self.cluster.board.borrow().pgs();
-        let lost = |(_, record): &&(PgId, PgRecord)| record.in_sync.iter().all(|slice| gone.contains(slice));
+        let pools = self.cluster.board.borrow().pools();
+        let lost = |(pg, record): &&(PgId, PgRecord)| {
+            let left = record.in_sync.iter().copied().filter(|slice| !gone.contains(slice));
+            let scheme = pools.iter().find(|pool| pool.id == pg.pool).map(placement::Pool::scheme);
+            scheme.is_some_and(|scheme| scheme.count(record, left) < scheme.needed())
+        };
         self.survivors.excused = match self.spare() < away.len() {
             // A change of the pool was under way when they were chosen.
             true => pgs.len(),

@@ -1,5 +1,6 @@
 //! A run of the cluster scenario: set up, work under faults, heal, converge, read back, judge.
 
+use crate::ambush;
 use crate::beyond::{self, Beyond};
 use crate::cluster::{Cluster, NodeState};
 use crate::layers::{OTHER_PGS, OTHER_POOL};
@@ -185,6 +186,9 @@ impl World {
         if self.cluster.options.ways_back {
             return self.go_ways_back();
         }
+        if self.cluster.options.trips {
+            return self.count_trips();
+        }
         self.look_at_memory();
         self.settled_at = self.cluster.universe.now + SEC;
         for index in 0..self.cluster.clients.len() {
@@ -232,9 +236,7 @@ impl World {
             self.settle()?;
         }
         self.judge_scrubs();
-        let unreadable = self.judge_replicas(|_| true);
-        self.violations
-            .extend(unreadable.into_iter().map(|(_, text)| format!("replicas: {text}")).take(ENOUGH));
+        self.judge_readable_replicas();
         self.look_at_space()?;
         match self.cluster.options.layers {
             Some(_) => self.fell_tree()?,
@@ -268,7 +270,12 @@ impl World {
     /// One step of the universe, and what the harness does at its own times.
     fn step(&mut self) -> Result<(), Over> {
         match self.cluster.universe.step() {
-            Step::Went => {}
+            Step::Went => {
+                if std::mem::take(&mut self.cluster.lookout.borrow_mut().is_sprung) {
+                    self.nemesis.spring_ambush(&mut self.cluster);
+                }
+            }
+            Step::Harness(ambush::STRIKE) => self.nemesis.end_ambush(&mut self.cluster, self.striking),
             Step::Harness(TICK) => {
                 self.cluster.universe.call_at(self.cluster.universe.now + TICK_NS, TICK);
                 self.look_at_memory();
@@ -424,7 +431,7 @@ impl World {
             name: POOL.to_owned(),
             copies: options.copies,
             min_copies: Some(options.min_copies),
-            code: None,
+            code: options.code,
             pg_count: Some(options.pg_count),
             failure_domain: FailureDomain::Host,
             scrub: options.scrub,
@@ -432,7 +439,11 @@ impl World {
         self.change("pool", |keys| admin::create_pool(keys, &spec).map(|(_, request)| request))?;
         let mut pgs = options.pg_count;
         if options.layers.is_some() {
-            let other = PoolSpec { name: OTHER_POOL.to_owned(), pg_count: Some(OTHER_PGS), ..spec };
+            let mut other = PoolSpec { name: OTHER_POOL.to_owned(), pg_count: Some(OTHER_PGS), ..spec };
+            // Clones cross between the two kinds of pool.
+            if other.code.take().is_some() {
+                (other.copies, other.min_copies) = (3, None);
+            }
             self.change("pool", |keys| admin::create_pool(keys, &other).map(|(_, request)| request))?;
             pgs += OTHER_PGS;
         }
@@ -534,7 +545,7 @@ impl World {
     }
 
     /// Space is counted while nobody uses any. Stores may still erase what PGs have left behind: then once more.
-    fn look_at_space(&mut self) -> Result<(), Over> {
+    pub(crate) fn look_at_space(&mut self) -> Result<(), Over> {
         let mut wrong = Vec::new();
         for _ in 0..SPACE_LOOKS {
             self.rest()?;

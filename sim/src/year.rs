@@ -19,7 +19,7 @@ use wire::control::{MetaReply, MetaRequest};
 use wire::{DiskUuid, NodeId, SliceId};
 
 const FORTNIGHTS: usize = 26;
-/// Hosts at one time, at most.
+/// Hosts at one time, at most, beside three copies.
 const HOSTS_MAX: usize = 7;
 /// Short enough that nodes which come back are marked out, too.
 const OUT_AFTER_S: u64 = 2;
@@ -216,11 +216,14 @@ impl Year<'_> {
     fn check(&mut self) -> Result<(), Over> {
         let (view, _) = self.map();
         let is_given_up = |slice: &SliceId| view.gone().has(*slice) || view.home(*slice).is_none();
-        if let Some((pg, entry)) =
-            view.pgs().iter().find(|(_, entry)| entry.record.in_sync.iter().all(is_given_up))
-        {
+        let is_lost = |record: &placement::PgRecord| {
+            let left = record.in_sync.iter().copied().filter(|slice| !is_given_up(slice));
+            let scheme = view.pools().values().next().map(placement::Pool::scheme);
+            scheme.is_some_and(|scheme| scheme.count(record, left) < scheme.needed())
+        };
+        if let Some((pg, entry)) = view.pgs().iter().find(|(_, entry)| is_lost(&entry.record)) {
             return self.fail(format!(
-                "all complete copies of PG {pg} were given up, and no loss accepted: {:?}",
+                "too many members in sync of PG {pg} were given up, and no loss accepted: {:?}",
                 entry.record
             ));
         }
@@ -279,7 +282,8 @@ impl Year<'_> {
     }
 
     fn install(&mut self, roster: &Roster) -> Result<(), Over> {
-        if self.hosts().len() == HOSTS_MAX {
+        if self.hosts().len() == HOSTS_MAX + usize::from(self.world.cluster.options.copies.saturating_sub(3))
+        {
             return Ok(());
         }
         let Some(node) = self.world.cluster.nodes.get_mut(self.installed) else { return Ok(()) };
@@ -304,8 +308,9 @@ impl Year<'_> {
             .nodes
             .iter()
             .all(|node| matches!(node.state, NodeState::Running | NodeState::Absent));
-        let has_copies =
-            view.pools().values().all(|pool| pool.min_copies > 1 && hosts.len() > usize::from(pool.copies));
+        let has_copies = view.pools().values().all(|pool| {
+            usize::from(pool.min_copies) > pool.scheme().needed() && hosts.len() > usize::from(pool.copies)
+        });
         let voters_left =
             roster.voters.iter().filter(|voter| **voter != node && hosts.contains(voter)).count();
         if all_run && has_copies && 2 * voters_left > roster.voters.len() {

@@ -23,3 +23,11 @@ fn a_seed_gives_the_same_run_twice_and_other_seeds_another() {
 fn the_file_of_past_failures_is_readable() {
     assert!(!parse_seeds(include_str!("../seeds.txt")).unwrap().is_empty());
 }
+
+#[test]
+fn a_line_of_that_file_may_name_a_code() {
+    let jobs = parse_seeds("1 layers\n2 coded tcp\n3 beyond coded=4+2 focus=churn").unwrap();
+    let codes: Vec<_> = jobs.iter().map(|job| job.coded).collect();
+    assert_eq!(codes, [None, Some(sim::coded::Coded::Any), "4+2".parse().ok()]);
+    assert!(parse_seeds("4 coded=4").is_err());
+}

@@ -43,11 +43,14 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 use trials::Kind;
+use wire::shard::Code;
 
 /// How long the machine is kept busy, in seconds: short form, full form.
 const OVERSUBSCRIBED_SECONDS: (u64, u64) = (30, 600);
 /// Scenarios that take most of the time, and are left out of the short form unless they are named.
 const LONG: [&str; 4] = ["disk-slow", "oversubscribed", "partition", "rebalance_verify"];
+/// Scenarios that the short form runs once more, on a 2+1 pool.
+const SHORT_CODED: [&str; 2] = ["heal", "power"];
 
 /// Harms a cluster of real processes on this machine and checks what clients see.
 #[derive(Parser, Debug)]
@@ -95,6 +98,9 @@ struct RunArgs {
     /// Each disturbance once, without those that take long
     #[arg(long)]
     short: bool,
+    /// On an erasure-coded pool, with as many more nodes as it needs
+    #[arg(long, value_name = "N+K", value_parser = control::admin::codes::parse)]
+    ec: Option<Code>,
     /// Seconds for which `oversubscribed` keeps the machine busy
     #[arg(long, value_name = "SECONDS")]
     oversubscribed: Option<u64>,
@@ -215,8 +221,8 @@ fn run(args: &RunArgs) -> Result<bool, ChaosError> {
     let first_seed = args.common.seed()?;
     let seconds = if args.short { OVERSUBSCRIBED_SECONDS.0 } else { OVERSUBSCRIBED_SECONDS.1 };
     let oversubscribed = Duration::from_secs(args.oversubscribed.unwrap_or(seconds));
-    let form = Form { short: args.short, oversubscribed };
-    let around =
+    let form = Form { short: args.short, oversubscribed, code: args.ec };
+    let mut around =
         Surroundings { isolation: &isolation, programs: &programs, stop: &stop, form, evidence: Some(&out) };
     let headings = ["SCENARIO", ">SEED", ">SECONDS", ">OPERATIONS", ">SLOWEST ms", ">FIO PASSES", "RESULT"];
     let mut table = Table::new(&headings);
@@ -225,14 +231,22 @@ fn run(args: &RunArgs) -> Result<bool, ChaosError> {
         [] => !(args.short && LONG.contains(&name)),
         names => names.iter().any(|wanted| wanted == name),
     };
+    let mut plays: Vec<_> =
+        scenario::ALL.iter().filter(|one| wanted(one.name)).map(|one| (one, args.ec)).collect();
+    if args.short && args.names.is_empty() && args.ec.is_none() {
+        let coded = scenario::ALL.iter().filter(|one| SHORT_CODED.contains(&one.name));
+        plays.extend(coded.map(|one| (one, Code::new(2, 1).ok())));
+    }
     'all: for round in 0..args.repeat {
         let seed = first_seed + round;
-        for scenario in scenario::ALL.iter().filter(|scenario| wanted(scenario.name)) {
-            eprintln!("chaos: {} (seed {seed}): {}", scenario.name, scenario.about);
+        for &(scenario, code) in &plays {
+            around.form.code = code;
+            let name = code.map_or(scenario.name.to_owned(), |code| format!("{} --ec {code}", scenario.name));
+            eprintln!("chaos: {name} (seed {seed}): {}", scenario.about);
             let watch = Stopwatch::start();
             let outcome = stage::play(scenario, seed, generation, &around);
             generation += 1;
-            table.row(row(scenario.name, seed, watch.elapsed(), &outcome));
+            table.row(row(&name, seed, watch.elapsed(), &outcome));
             match outcome {
                 Err(error) if error.interrupted() => {
                     table.print()?;
@@ -241,7 +255,7 @@ fn run(args: &RunArgs) -> Result<bool, ChaosError> {
                 Err(ChaosError::Impossible(why)) => eprintln!("  skipped: {why}"),
                 Err(error) => {
                     eprintln!("  FAILED: {error}");
-                    failed.get_or_insert(scenario.name);
+                    failed.get_or_insert(name);
                     if !args.keep_going {
                         break 'all;
                     }
@@ -252,7 +266,7 @@ fn run(args: &RunArgs) -> Result<bool, ChaosError> {
     }
     table.print()?;
     output::line(&format!("survived: {survived}"))?;
-    output::line(&match failed {
+    output::line(&match &failed {
         None => "chaos: ok".to_string(),
         Some(name) => format!("chaos: FAILED in {name}; `--seed {first_seed} {name}` makes the same choices"),
     })?;
@@ -261,7 +275,7 @@ fn run(args: &RunArgs) -> Result<bool, ChaosError> {
 
 fn prove(common: &Common) -> Result<bool, ChaosError> {
     let (isolation, programs, stop, _) = common.prepare()?;
-    let form = Form { short: true, oversubscribed: Duration::ZERO };
+    let form = Form { short: true, oversubscribed: Duration::ZERO, code: None };
     let around =
         Surroundings { isolation: &isolation, programs: &programs, stop: &stop, form, evidence: None };
     let (scenario, seed) = (&scenario::ROLLED_BACK, common.seed()?);

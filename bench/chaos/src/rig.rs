@@ -26,6 +26,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
+use wire::shard::Code;
 use wire::{NodeId, PgId, SliceId};
 
 /// The pool of all images.
@@ -50,6 +51,8 @@ pub struct RigPlan {
     pub copies: u8,
     /// Fewest live copies that serve; by default a majority.
     pub min_copies: Option<u8>,
+    /// An erasure code in place of copies.
+    pub code: Option<Code>,
     /// Placement groups.
     pub pgs: u32,
     /// Whether every node has a second disk that can be made to fail.
@@ -67,10 +70,19 @@ impl Default for RigPlan {
             disk_bytes: 2 << 30,
             copies: 3,
             min_copies: None,
+            code: None,
             pgs: 16,
             faulty_disks: false,
             flags: &[],
         }
+    }
+}
+
+impl RigPlan {
+    /// The same with a coded pool, and as many spare nodes as before.
+    pub fn with_code(self, code: Code) -> Self {
+        let nodes = self.nodes - usize::from(self.copies) + usize::from(code.width());
+        Self { nodes, copies: code.width(), min_copies: None, code: Some(code), ..self }
     }
 }
 
@@ -162,7 +174,7 @@ impl Rig {
             name: POOL.into(),
             copies: plan.copies,
             min_copies: plan.min_copies,
-            code: None,
+            code: plan.code,
             pg_count: Some(plan.pgs),
             failure_domain: FailureDomain::Host,
             scrub: Default::default(),

@@ -34,6 +34,8 @@ pub struct Form {
     pub short: bool,
     /// How long the machine is kept busy in `oversubscribed`.
     pub oversubscribed: Duration,
+    /// The pool is erasure-coded.
+    pub code: Option<wire::shard::Code>,
 }
 
 impl Form {
@@ -127,6 +129,9 @@ pub fn play(
     if scenario.needs_links && matches!(around.isolation, Isolation::Shared { .. }) {
         return Err(ChaosError::Impossible("nodes have no network namespaces of their own".into()));
     }
+    if around.form.code.is_some() && crate::scenario::ABOUT_COPIES.contains(&scenario.name) {
+        return Err(ChaosError::Impossible("a coded pool has no copies".into()));
+    }
     let mut stage = Stage::open(scenario, seed, generation, around)?;
     let outcome = stage.play(scenario);
     if let (Err(error), Some(place)) = (&outcome, around.evidence)
@@ -150,7 +155,10 @@ impl Stage {
         generation: u32,
         around: &Surroundings<'_>,
     ) -> Result<Self, ChaosError> {
-        let setting = (scenario.setting)(&around.form);
+        let mut setting = (scenario.setting)(&around.form);
+        if let Some(code) = around.form.code {
+            setting.rig = setting.rig.with_code(code);
+        }
         let rig = Rig::start(&setting.rig, around.isolation, around.programs, generation, around.stop)?;
         let rng = Rng::new(seed, scenario.name);
         let (timeline, clock) = (Arc::new(Timeline::default()), Stopwatch::start());

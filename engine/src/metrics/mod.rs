@@ -166,6 +166,8 @@ pub struct SliceMetrics {
     pub used_bytes: Cell64,
     /// Objects.
     pub objects: Cell64,
+    /// Those with a tentative state.
+    pub tentative: Cell64,
     /// Bytes of memory its index and block maps hold.
     pub memory_bytes: Cell64,
     /// Bytes that they would hold with all maps.

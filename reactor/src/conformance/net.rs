@@ -5,11 +5,13 @@ use super::{Scenario, World};
 use crate::buf::IoBuf;
 use crate::env::{CloseReason, ConnId, Env, Event, FRAME_STALL_MS, Frame, Framing, Mono, NetError, Token};
 use std::net::SocketAddr;
-use wire::{BlockCrcs, FrameKind, Header, HeaderError, Status, prelude};
+use wire::shard::{Base, Shard, ShardNote};
+use wire::{BlockCrcs, FrameKind, Header, HeaderError, Status, Version, prelude};
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario { name: "net: frames arrive in order and intact", run: order },
+        Scenario { name: "net: shards bring their note, with blocks and without", run: shards },
         Scenario { name: "net: a connection to nobody is refused", run: refused },
         Scenario { name: "net: closing is told once on both sides", run: close_once },
         Scenario { name: "net: raw bytes arrive whole before the orderly end", run: raw },
@@ -42,6 +44,46 @@ fn frame(env: &mut dyn Env, n: u64, len: usize) -> Option<Frame> {
         BlockCrcs::one(wire::block_crc(payload.as_slice()))
     };
     Some(Frame { header, crcs, payload: Some(payload) })
+}
+
+/// The same with the length whose turn it is.
+fn mixed(env: &mut dyn Env, n: u64) -> Option<Frame> {
+    frame(env, n, length(n))
+}
+
+/// Lengths of shards in turn. Those without payload lie between frames that are a header alone, which a transport may gather.
+const SHARD_LENGTHS: [Option<usize>; 8] =
+    [Some(0), Some(0), None, None, Some(0), Some(4096), Some(65_536), Some(8192)];
+
+fn shard_length(n: u64) -> Option<usize> {
+    SHARD_LENGTHS.get(n as usize % SHARD_LENGTHS.len()).copied().flatten()
+}
+
+fn note(n: u64) -> Option<ShardNote> {
+    let base = Base::Changes(Version { counter: n, ..Version::default() });
+    Some(ShardNote {
+        shard: Shard::from_bits(0x212)?,
+        base,
+        marks: None,
+        changed: n as u32,
+        is_stable: false,
+    })
+}
+
+fn shard(env: &mut dyn Env, n: u64) -> Option<Frame> {
+    let mut frame = frame(env, n, shard_length(n).unwrap_or(0))?;
+    if shard_length(n).is_some() {
+        frame.header.kind = FrameKind::SubShard;
+        frame.crcs = note(n)?.after(frame.crcs.as_slice().iter().copied());
+    }
+    Some(frame)
+}
+
+fn shard_intact(mut frame: Frame, n: u64) -> bool {
+    let Some(len) = shard_length(n) else { return intact(&frame, n, 0) };
+    let Some((crcs, found)) = ShardNote::split(frame.crcs.as_slice()) else { return false };
+    frame.crcs = crcs.iter().copied().collect();
+    Some(found) == note(n) && intact(&frame, n, len)
 }
 
 /// Whether the frame is as `frame` made it.
@@ -82,21 +124,22 @@ fn listen(env: &mut dyn Env, at: SocketAddr, framing: Framing, out: &Address) {
 const PACED_FRAMES: u64 = 400;
 const BURST_FRAMES: u64 = 8;
 
+type Make = fn(&mut dyn Env, u64) -> Option<Frame>;
+
 /// Sends frames one after the other, as the queue and the buffers allow.
 struct Stream {
     at: Address,
     conn: Option<ConnId>,
     next: u64,
     count: u64,
-    length: fn(u64) -> usize,
+    make: Make,
 }
 
 impl Stream {
     fn pump(&mut self, env: &mut dyn Env) {
         let Some(conn) = self.conn else { return };
         while self.next < self.count {
-            let sent = frame(env, self.next, (self.length)(self.next))
-                .is_some_and(|frame| env.send(conn, frame).is_ok());
+            let sent = (self.make)(env, self.next).is_some_and(|frame| env.send(conn, frame).is_ok());
             self.next += u64::from(sent);
             if !sent || self.next < PACED_FRAMES && self.next.is_multiple_of(BURST_FRAMES) {
                 env.set_timer(env.now().plus_ms(1), Token(0));
@@ -105,9 +148,9 @@ impl Stream {
         }
     }
 
-    fn actor(at: Address, count: u64, length: fn(u64) -> usize) -> Actor<Self> {
+    fn actor(at: Address, count: u64, make: Make) -> Actor<Self> {
         Actor::new(
-            Self { at, conn: None, next: 0, count, length },
+            Self { at, conn: None, next: 0, count, make },
             |state, env| state.conn = connect_when_known(env, &state.at, Framing::Frames),
             |state, env, event| match event {
                 Event::Timer { token: Token(u64::MAX) } => {
@@ -121,7 +164,19 @@ impl Stream {
 }
 
 fn order(world: &mut dyn World) -> Result<(), String> {
-    const FRAMES: u64 = 1500;
+    stream(world, 1500, mixed, |frame, n| intact(&frame, n, length(n)))
+}
+
+fn shards(world: &mut dyn World) -> Result<(), String> {
+    stream(world, PACED_FRAMES + 200, shard, shard_intact)
+}
+
+fn stream(
+    world: &mut dyn World,
+    frames: u64,
+    make: Make,
+    intact: fn(Frame, u64) -> bool,
+) -> Result<(), String> {
     let (log, at) = (Log::new(), Address::new());
     let (seen, out, into, here) = (log.clone(), at.clone(), at, world.listen_address(0));
     let ends = Log::new();
@@ -129,11 +184,11 @@ fn order(world: &mut dyn World) -> Result<(), String> {
     world.start(vec![
         core(0, 0, &[], move || {
             Actor::new(
-                (seen, ended, out, here, 0u64),
-                |(_, _, out, here, _), env| listen(env, *here, Framing::Frames, out),
-                |(seen, ended, _, _, next), _, event| match event {
+                (seen, ended, out, here, 0u64, intact),
+                |(_, _, out, here, ..), env| listen(env, *here, Framing::Frames, out),
+                |(seen, ended, _, _, next, intact), _, event| match event {
                     Event::Frame { frame, .. } => {
-                        seen.push(intact(&frame, *next, length(*next)));
+                        seen.push(intact(frame, *next));
                         *next += 1;
                     }
                     Event::Closed { reason, .. } => ended.push(reason),
@@ -141,9 +196,9 @@ fn order(world: &mut dyn World) -> Result<(), String> {
                 },
             )
         }),
-        core(1, 0, &[], move || Stream::actor(into, FRAMES, length)),
+        core(1, 0, &[], move || Stream::actor(into, frames, make)),
     ])?;
-    run_for(world, "frames", &log, FRAMES as usize).map_err(|late| match ends.last() {
+    run_for(world, "frames", &log, frames as usize).map_err(|late| match ends.last() {
         Some(reason) => format!("{late}; the connection has ended: {reason:?}"),
         None => late,
     })?;
@@ -347,7 +402,7 @@ fn garbage(world: &mut dyn World) -> Result<(), String> {
             )
         }),
         core(1, 0, &[], move || raw_sender(into, |_| vec![0x47; 200])),
-        core(2, 0, &[], move || Stream::actor(too, FRAMES, |_| 4096)),
+        core(2, 0, &[], move || Stream::actor(too, FRAMES, |env, n| frame(env, n, 4096))),
     ])?;
     run_for(world, "closed connections", &log, 1)?;
     run_for(world, "good frames", &good, FRAMES as usize)?;
@@ -492,7 +547,10 @@ fn starved(world: &mut dyn World) -> Result<(), String> {
         )
     });
     receiver.arena_bytes = 1 << 20;
-    world.start(vec![receiver, core(1, 0, &[], move || Stream::actor(into, FRAMES, |_| 131_072))])?;
+    world.start(vec![
+        receiver,
+        core(1, 0, &[], move || Stream::actor(into, FRAMES, |env, n| frame(env, n, 131_072))),
+    ])?;
     run_for(world, "frames", &log, FRAMES as usize)?;
     check(log.all().iter().all(|whole| *whole), "a frame was lost or damaged")
 }

@@ -11,12 +11,14 @@ use std::error::Error;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use store::{
-    DiskPlan, SliceGeometry, SliceStore, StoreError, StoreEvent, StoreOptions, TOKENS_MIN, TokenRange,
+    DiskPlan, ShardChange, SliceGeometry, SliceStore, StoreError, StoreEvent, StoreOptions, TOKENS_MIN,
+    TokenRange,
 };
 use wire::control::{
     Change, Compare, ControlMsg, Hello, KeyValue, MetaReply, MetaRequest, Role, VoterAddress, VoterInfo,
     VoterRole, Write,
 };
+use wire::shard::{Base, Marks, Shard, ShardNote};
 use wire::{
     BLOCK_BYTES, BlockCrcs, ClusterId, CoreId, DiskUuid, Epoch, FrameKind, Header, ImageId, NodeId, ObjectId,
     PgId, PoolId, Revision, SessionId, SliceId, Status, Version,
@@ -29,6 +31,18 @@ const CLUSTER: ClusterId = ClusterId(7);
 
 fn object(index: u64) -> ObjectId {
     ObjectId { pool: PoolId(1), image: ImageId(2), index }
+}
+
+/// A change of the first shard of 2+1, after which the object has these blocks.
+fn note(base: Base, data: Option<u32>, is_stable: bool) -> Option<ShardNote> {
+    let marks = data.map(|data| Marks { data, whiteouts: 1 << 20, lost: 1 << 21 });
+    Some(ShardNote {
+        shard: Shard::from_bits(0x210)?,
+        base,
+        marks,
+        changed: data.unwrap_or(u32::MAX),
+        is_stable,
+    })
 }
 
 /// A frame of every kind, and payloads of lists.
@@ -52,11 +66,15 @@ fn frames() -> Seeds {
         };
         header.payload_len = payload.len() as u32;
         let mut bytes = Vec::new();
-        header.encode_into(&crcs, &mut bytes);
+        let note =
+            note(Base::Changes(header.version), Some(3), false).filter(|_| kind == FrameKind::SubShard);
+        let area =
+            |crcs: BlockCrcs| note.map_or(crcs.clone(), |note| note.after(crcs.as_slice().iter().copied()));
+        header.encode_into(&area(crcs), &mut bytes);
         all.push(bytes.clone());
         header.payload_len = 0;
         header.status = Status::StaleEpoch;
-        header.encode_into(&BlockCrcs::default(), &mut bytes);
+        header.encode_into(&area(BlockCrcs::default()), &mut bytes);
         all.push(bytes);
     }
     let (mut list, mut origins) = (Vec::new(), Vec::new());
@@ -263,15 +281,33 @@ fn raft() -> Seeds {
 /// What is done to a slice, one after the other; after each the disk is a seed.
 #[derive(Clone, Copy)]
 enum Act {
-    Write { object: u64, first: u32, blocks: usize },
-    Zero { object: u64 },
-    Replace { object: u64 },
-    Delete { object: u64 },
-    Purge { object: u64 },
+    Write {
+        object: u64,
+        first: u32,
+        blocks: usize,
+    },
+    Zero {
+        object: u64,
+    },
+    Replace {
+        object: u64,
+    },
+    Delete {
+        object: u64,
+    },
+    Purge {
+        object: u64,
+    },
+    /// Writes the first block of a coded object, or deletes it; with `keeps` as recovery does.
+    Shard {
+        object: u64,
+        is_live: bool,
+        keeps: bool,
+    },
     Close,
 }
 
-const ACTS: [Act; 14] = [
+const ACTS: [Act; 19] = [
     Act::Write { object: 0, first: 0, blocks: 1 },
     Act::Write { object: 1, first: 3, blocks: 2 },
     Act::Write { object: 0, first: 0, blocks: 1 },
@@ -285,6 +321,11 @@ const ACTS: [Act; 14] = [
     Act::Delete { object: 2 },
     Act::Write { object: 2, first: 0, blocks: 1 },
     Act::Write { object: 5, first: 0, blocks: 1 },
+    Act::Shard { object: 6, is_live: true, keeps: false },
+    Act::Shard { object: 6, is_live: true, keeps: false },
+    Act::Shard { object: 7, is_live: true, keeps: true },
+    Act::Shard { object: 7, is_live: false, keeps: false },
+    Act::Shard { object: 8, is_live: true, keeps: false },
     Act::Close,
 ];
 
@@ -331,6 +372,18 @@ impl Script {
                 let version = self.last.filter(|last| last.0 == number).map_or(version, |last| last.1);
                 store.purge(env, 1, object(number), version)
             }
+            Act::Shard { object: number, is_live, keeps } => data(env, 1).and_then(|(buf, crcs)| {
+                let (coded, count) =
+                    (|index| ObjectId { pool: PoolId(2), ..object(index) }, usize::from(is_live));
+                store.make_stable(env, coded(number - 1), Version { counter: self.counter - 1, ..version });
+                let had = store.shard_states(coded(number)).newest().stripe.version;
+                let base = if keeps { Base::Keeps(had) } else { Base::Changes(had) };
+                let note = note(base, is_live.then_some(1), keeps).ok_or(StoreError::Invalid)?;
+                let (data, crcs) = (&[buf][..count], &crcs.as_slice()[..count]);
+                let change =
+                    ShardChange { object: coded(number), version, note, mask: is_live.into(), data, crcs };
+                store.change_shard(env, 1, change)
+            }),
             Act::Close => {
                 store.close(env);
                 Ok(())

@@ -60,6 +60,10 @@ impl Disk for SimEnv<'_> {
         let id = self.this().disks.get(usize::from(disk.0)).copied().unwrap_or(usize::MAX);
         let depart = self.this().depart;
         let from = Submitter { core: self.core, index: disk, token };
+        let (host, core) = (self.this().host, self.this().id);
+        if let Some(observer) = &mut self.universe.observer {
+            observer.disk_submitted(host, core, token, &op);
+        }
         let Some(target) = self.universe.disks.get_mut(id) else { return Err((Full, op)) };
         match target.submit(from, op, depart) {
             Ok((number, took)) => {

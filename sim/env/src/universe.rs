@@ -11,7 +11,7 @@ use crate::env::SimEnv;
 use crate::net::{NetAction, SimNet};
 use crate::rng::Stream;
 use crate::trace::Trace;
-use reactor::{Arena, DiskInfo, Event, MESH_RING_MESSAGES, MeshMsg, Mono, Service, Token};
+use reactor::{Arena, DiskInfo, DiskOp, Event, MESH_RING_MESSAGES, MeshMsg, Mono, Service, Token};
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::net::Ipv4Addr;
@@ -146,6 +146,10 @@ pub trait Observer {
     fn frame_sent(&mut self, at: Nanos, from: HostId, to: HostId, header: &Header);
     /// A mesh message was posted.
     fn mesh_posted(&mut self, at: Nanos, host: HostId, from: CoreId, to: CoreId, msg: &MeshMsg);
+    /// A core has given a disk an operation.
+    fn disk_submitted(&mut self, _host: HostId, _core: CoreId, _token: Token, _op: &DiskOp) {}
+    /// A core's service gets an event.
+    fn delivered(&mut self, _host: HostId, _core: CoreId, _event: &Event) {}
 }
 
 #[derive(Default)]
@@ -390,6 +394,9 @@ impl Universe {
         }
         for event in batch.drain(..) {
             self.trace.event(now, host, id, &event);
+            if let Some(observer) = &mut self.observer {
+                observer.delivered(host, id, &event);
+            }
             service.event(&mut SimEnv { universe: self, core: index }, event);
         }
         service.flush(&mut SimEnv { universe: self, core: index });

@@ -191,6 +191,8 @@ pub struct History {
     taken: BTreeMap<usize, Vec<(HoldNumber, Stamp)>>,
     /// When losses of memory were last looked for.
     looked: Stamp,
+    /// Where reads are judged for being of one moment in each object: all writes, by their first value.
+    writes: Option<BTreeMap<Value, Pending>>,
     /// Writes acknowledged.
     pub acked_writes: u64,
     /// Reads answered.
@@ -204,6 +206,23 @@ pub struct History {
 }
 
 impl History {
+    /// From now on a read that shows a part of a write must show the rest of it in that object, or something later.
+    pub(crate) fn watch_for_torn_reads(&mut self) {
+        self.writes = Some(BTreeMap::new());
+    }
+
+    /// Whether a read has seen a write in one block, and what must be older than that write in another.
+    fn is_torn(&self, (place, value): (Place, Value), (other_place, other_value): (Place, Value)) -> bool {
+        let write_of = |value: Value| Some(self.writes.as_ref()?.range(..=value).next_back()?.1);
+        let Some((write, other)) = write_of(value).zip(write_of(other_value)) else { return false };
+        let covers =
+            |write: &Pending, place: Place| (write.first..write.first.nth(write.blocks)).contains(&place);
+        let record =
+            self.blocks.get(&other.first).zip(other.slots.first()).and_then(|(ops, at)| ops.get(*at));
+        let is_older = record.and_then(|record| record.end).is_some_and(|end| end < write.start);
+        write.start != other.start && covers(write, other_place) && (is_older || covers(other, place))
+    }
+
     /// Adds a read that its caller has recognised.
     pub(crate) fn note(&mut self, place: Place, read: OpRecord) {
         self.blocks.entry(place).or_default().push(read);
@@ -253,7 +272,11 @@ impl History {
     pub fn begin_write(&mut self, client: usize, at: u64, first: Place, blocks: u64) -> Pending {
         let value = self.next_value + 1;
         self.next_value += blocks;
-        self.begin_change(client, at, first, blocks, Some(value))
+        let write = self.begin_change(client, at, first, blocks, Some(value));
+        if let Some(writes) = &mut self.writes {
+            writes.insert(value, write.clone());
+        }
+        write
     }
 
     /// A discard or write-zeroes begins.
@@ -311,10 +334,21 @@ impl History {
     pub fn read_done(&mut self, op: &Pending, data: &[u8]) {
         let end = self.tick();
         self.answered_reads += 1;
+        let mut last: Option<(Place, Value)> = None;
         for (nth, block) in data.chunks(op.first.unit()).enumerate() {
             let place = op.first.nth(nth as u64);
             match recognise(place, block) {
                 Some(value) => {
+                    let seen = (place, value);
+                    let before = last.replace(seen).filter(|(before, _)| before.object() == place.object());
+                    if let Some(before) = before.filter(|_| place.unit() == BLOCK_BYTES)
+                        && (self.is_torn(before, seen) || self.is_torn(seen, before))
+                    {
+                        let (client, at, other) = (op.client, simenv::trace::stamp(op.at), before.1);
+                        self.violations.push(format!(
+                            "torn read: client {client} read at {at} {value} from {place}, and {other} from the block before"
+                        ));
+                    }
                     let did = Did::Read(value);
                     let record = OpRecord { client: op.client, did, start: op.start, end: Some(end), at: op.at };
                     self.blocks.entry(place).or_default().push(record);
@@ -367,6 +401,25 @@ pub fn show(ops: &[OpRecord]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_read_of_half_a_write_is_torn_within_an_object_only() {
+        for (block, seen, is_torn) in
+            [(4, [1, 2], false), (4, [3, 2], true), (4, [1, 4], true), (31, [3, 2], false)]
+        {
+            let (mut history, first) = (History::default(), Place { image: 0, block });
+            history.watch_for_torn_reads();
+            let old = history.begin_write(0, 0, first, 2);
+            history.change_done(&old);
+            history.begin_write(0, 0, first, 2);
+            let (read, mut data) = (history.begin_read(1, 0, first, 2), vec![0; 2 * BLOCK_BYTES]);
+            (0..)
+                .zip(data.chunks_mut(BLOCK_BYTES))
+                .for_each(|(at, into)| fill(seen[at], first.nth(at as u64), into));
+            history.read_done(&read, &data);
+            assert_eq!(!history.violations.is_empty(), is_torn, "{block} {seen:?}");
+        }
+    }
 
     #[test]
     fn contents_are_recognised_at_their_place_only_and_mixes_never() {

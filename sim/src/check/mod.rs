@@ -4,4 +4,5 @@ pub mod history;
 pub mod linear;
 pub mod primaries;
 pub mod replicas;
+pub mod shards;
 pub mod space;

@@ -1,5 +1,6 @@
 //! One primary per epoch: looks at every sub-operation on the wire.
 
+use crate::ambush::Lookout;
 use reactor::MeshMsg;
 use simenv::clock::Nanos;
 use simenv::universe::{HostId, Observer};
@@ -18,16 +19,18 @@ pub struct Primaries {
     pub violations: Vec<String>,
 }
 
-/// The observer's end of a shared `Primaries`.
-pub struct Watcher(pub Rc<RefCell<Primaries>>);
+/// The observer's end of a shared `Primaries`, and of an ambush's lookout.
+pub struct Watcher(pub Rc<RefCell<Primaries>>, pub Rc<RefCell<Lookout>>);
 
 impl Observer for Watcher {
     fn frame_sent(&mut self, at: Nanos, from: HostId, _to: HostId, header: &Header) {
+        self.1.borrow_mut().frame_sent(from, header);
         let is_sub = matches!(
             header.kind,
             FrameKind::SubWrite
                 | FrameKind::SubZero
                 | FrameKind::SubDelete
+                | FrameKind::SubShard
                 | FrameKind::SubPush
                 | FrameKind::SubPurge
                 | FrameKind::Activate

@@ -1,20 +1,21 @@
 //! Equal replicas: opens copies of all slices beside the running cluster and compares what they hold.
 
-use placement::{PgRecord, pg_of};
+use super::shards::{self, Piece};
+use placement::{PgRecord, Pool, pg_of};
 use reactor::{DiskIndex, Env, Event, Service, Token};
 use simenv::clock::{NodeClock, SEC};
 use simenv::disk::SimDisk;
 use simenv::rng::Stream;
 use simenv::universe::{CoreSpec, Step, Universe};
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::rc::Rc;
 use store::{
     ListCursor, ObjectData, Presence, SliceGeometry, SliceStore, StoreEvent, StoreOptions, TOKENS_MIN,
     TokenRange,
 };
-use wire::{CoreId, OBJECT_BLOCKS, ObjectId, PgId, PoolId, SliceId, Version, crc::ZERO_BLOCK_CRC};
+use wire::{CoreId, Layer, OBJECT_BLOCKS, ObjectId, PgId, PoolId, SliceId, Version, crc::ZERO_BLOCK_CRC};
 
 /// What a slice holds of an object.
 #[derive(Clone, PartialEq, Debug)]
@@ -25,6 +26,10 @@ pub struct Copy {
     pub crcs: Vec<u32>,
     /// Its written blocks, whiteouts included.
     pub written: u32,
+    /// Those that are no whiteouts.
+    pub data: u32,
+    /// In a coded pool, the shard. The checksums are then of its own blocks, and the masks of the whole object.
+    pub piece: Option<Piece>,
 }
 
 /// What a slice holds.
@@ -52,6 +57,14 @@ struct Reader {
 const TOKENS: TokenRange = TokenRange { first: 1, count: TOKENS_MIN };
 /// Opening and reading a copy may take this long.
 const PATIENCE_NS: u64 = 600 * SEC;
+
+fn start_reading(store: &mut SliceStore, object: ObjectId) -> Result<(), store::StoreError> {
+    let held = store.shard_states(object).newest();
+    match held.shard {
+        Some(shard) => store.read_shard(1, object, shard, held.stripe.version, u32::MAX),
+        None => store.read_object(1, object),
+    }
+}
 
 impl Reader {
     /// True when there was something.
@@ -95,7 +108,7 @@ impl Reader {
         }
         let Some(store) = self.store.as_mut().filter(|store| store.state().is_ok()) else { return };
         match self.queue.pop() {
-            Some(object) => match store.read_object(1, object) {
+            Some(object) => match start_reading(store, object) {
                 Ok(()) => self.reading = Some(object),
                 Err(error) => {
                     let text = format!("slice {}: reading {object}: {error}", self.geometry.slice);
@@ -121,8 +134,20 @@ impl Reader {
                         1 => given.next().copied().unwrap_or(0),
                         _ => ZERO_BLOCK_CRC,
                     };
-                    let crcs = (0..OBJECT_BLOCKS).map(crc_of).collect();
-                    contents.objects.insert(object, Copy { version, crcs, written: data.mask });
+                    let crcs: Vec<u32> = (0..OBJECT_BLOCKS).map(crc_of).collect();
+                    let is_data =
+                        |block: &usize| object.layer() == Layer::BASE || crcs[*block] != ZERO_BLOCK_CRC;
+                    let own = wire::layers::blocks(data.mask).filter(is_data).map(|block| 1 << block).sum();
+                    let mut copy = Copy { version, crcs, written: data.mask, data: own, piece: None };
+                    let held = self.store.as_ref().map(|store| store.shard_states(object).newest());
+                    if let Some((shard, marks)) = held.and_then(|held| held.shard.zip(held.stripe.marks)) {
+                        (copy.written, copy.data) = (marks.present(), marks.data | marks.lost);
+                        copy.piece = Some(Piece { shard, marks, stored: data.mask, bytes: bytes.to_vec() });
+                        if marks.lost != 0 {
+                            contents.unreadable.insert(object, format!("blocks {:x} are lost", marks.lost));
+                        }
+                    }
+                    contents.objects.insert(object, copy);
                 }
             }
             Err(error) => {
@@ -217,15 +242,49 @@ pub fn unreadable(
     found
 }
 
+/// Compares the members of a coded PG, each object on those that can read it.
+fn compare_shards(
+    slices: &BTreeMap<SliceId, Contents>,
+    pg: PgId,
+    record: &PgRecord,
+    pool: &Pool,
+) -> Vec<String> {
+    let Some(mut coder) = pool.code.map(erasure::Coder::new) else { return Vec::new() };
+    if pool.scheme().count(record, record.acting.iter().copied()) < record.acting.len() {
+        return vec![format!("PG {pg} is at rest, and its members share or lack a position: {record:?}")];
+    }
+    let members = record.acting.iter().filter_map(|slice| Some((*slice, slices.get(slice)?)));
+    let objects = members.clone().flat_map(|(_, contents)| contents.objects.keys().copied());
+    let objects: BTreeSet<ObjectId> =
+        objects.filter(|object| object.pool == pg.pool && pg_of(*object, pool.pg_count) == pg).collect();
+    let judge = |object: ObjectId| {
+        let mut held = Vec::new();
+        for (slice, contents) in members.clone() {
+            match contents.objects.get(&object) {
+                Some(copy) => held.push((slice, pool.scheme().shard(record, slice), copy)),
+                None if contents.unreadable.contains_key(&object) => {}
+                None => return Some(format!("PG {pg}: {object} is not on slice {slice}, and on others")),
+            }
+        }
+        shards::compare(&mut coder, &held).err().map(|why| format!("PG {pg}: {object} {why}"))
+    };
+    objects.into_iter().filter_map(judge).collect()
+}
+
 /// Compares all members of each PG, except in what one of them cannot read.
 pub fn compare(
     slices: &BTreeMap<SliceId, Contents>,
     pgs: &[(PgId, PgRecord)],
-    pg_count: impl Fn(PgId) -> u32,
+    pools: &[Pool],
 ) -> Vec<String> {
     let mut wrong: Vec<String> = slices.values().flat_map(|contents| contents.violations.clone()).collect();
     for (pg, record) in pgs {
-        let count = pg_count(*pg);
+        let pool = pools.iter().find(|pool| pool.id == pg.pool);
+        if let Some(pool) = pool.filter(|pool| pool.code.is_some()) {
+            wrong.extend(compare_shards(slices, *pg, record, pool));
+            continue;
+        }
+        let count = pool.map_or(1, |pool| pool.pg_count);
         let acting = || record.acting.iter().filter_map(|slice| slices.get(slice));
         let is_readable = |object: &ObjectId| acting().all(|other| !other.unreadable.contains_key(object));
         let of = |slice: &SliceId| -> BTreeMap<ObjectId, &Copy> {
@@ -255,7 +314,7 @@ pub fn compare(
                             copy.version
                         ));
                     }
-                    Some(theirs) if theirs.written != copy.written && object.layer() != wire::Layer::BASE => {
+                    Some(theirs) if theirs.written != copy.written && object.layer() != Layer::BASE => {
                         wrong.push(format!(
                             "PG {pg}: {object} has other whiteouts on slice {first} than on {other}"
                         ));

@@ -30,8 +30,8 @@ use wire::{CoreId, ImageId, Layer, OBJECT_BYTES};
 pub(super) const BALLAST: &str = "ballast";
 const PLAIN: &str = "ballast-plain";
 const GOLD: &str = "ballast-gold";
-/// More than any pool here holds.
-const PLAIN_BYTES: u64 = 32 << 20;
+/// More than any pool of copies here holds, and more than a coded one does for each of its data shards.
+const PLAIN_BYTES: (u64, u64) = (32 << 20, 22 << 20);
 /// Of one write to it.
 const CHUNK_BYTES: u64 = 64 << 10;
 /// Each has one block. Their records in all clones need more than lies between `full` and the reserve.
@@ -70,6 +70,11 @@ impl Options {
             mix.ballast = Some(Plan { calm });
         }
         options
+    }
+
+    /// Whether it is that scenario.
+    pub(crate) fn has_ballast(&self) -> bool {
+        self.layers.as_ref().is_some_and(|mix| mix.ballast.is_some())
     }
 }
 
@@ -214,6 +219,7 @@ struct Script<'a> {
     world: &'a mut World,
     jobs: Rc<RefCell<Jobs>>,
     plan: Plan,
+    plain_bytes: u64,
     rng: Stream,
 }
 
@@ -256,8 +262,8 @@ impl Script<'_> {
 
     /// Writes the plain image until it is refused; what was written.
     fn fill(&mut self) -> Result<Vec<Extent>, Over> {
-        let outcome =
-            self.run(Action::Write, extents(PLAIN, PLAIN_BYTES / CHUNK_BYTES, CHUNK_BYTES, CHUNK_BYTES))?;
+        let outcome = self
+            .run(Action::Write, extents(PLAIN, self.plain_bytes / CHUNK_BYTES, CHUNK_BYTES, CHUNK_BYTES))?;
         self.demand(!outcome.refused.is_empty(), "the pool took more than it holds")?;
         Ok(outcome.done)
     }
@@ -274,7 +280,7 @@ impl Script<'_> {
     /// All of the plain image in pieces of a size that the seed draws.
     fn all_of_plain(&mut self) -> Vec<Extent> {
         let len = self.rng.weighted((1, 32 << 10), &[(1, OBJECT_BYTES as u64), (1, 1 << 20)]);
-        extents(PLAIN, PLAIN_BYTES / len, len, len)
+        extents(PLAIN, self.plain_bytes / len, len, len)
     }
 
     /// Waits until no primary has an object of these images.
@@ -310,7 +316,7 @@ impl Script<'_> {
 
     /// Makes the images; the names of the clones.
     fn prepare(&mut self) -> Result<Vec<String>, Over> {
-        for (name, bytes) in [(PLAIN, PLAIN_BYTES), (GOLD, GOLD_OBJECTS * OBJECT_BYTES as u64)] {
+        for (name, bytes) in [(PLAIN, self.plain_bytes), (GOLD, GOLD_OBJECTS * OBJECT_BYTES as u64)] {
             self.world.change("ballast", |keys| Ok(admin::create_image(keys, POOL, name, bytes, 0)?.1))?;
         }
         self.insist(Action::Write, sparse(GOLD))?;
@@ -385,7 +391,9 @@ impl World {
             CoreSpec { id: CoreId(0), arena_bytes: 8 << 20, disks: Vec::new(), service: Box::new(porter) };
         assert!(self.cluster.universe.spawn(host, spec).is_ok(), "no memory for an arena");
         let rng = Stream::new(self.cluster.options.seed, "ballast");
-        Script { world: self, jobs, plan, rng }.all()
+        let code = self.cluster.options.code;
+        let plain_bytes = code.map_or(PLAIN_BYTES.0, |code| PLAIN_BYTES.1 * u64::from(code.data()));
+        Script { world: self, jobs, plan, plain_bytes, rng }.all()
     }
 
     /// After the last image: no slice keeps a tombstone or a page, and without faults no copy was ever lost.

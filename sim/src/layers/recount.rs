@@ -9,7 +9,6 @@ use crate::world::World;
 use client::Space;
 use placement::pg_of;
 use std::collections::{BTreeMap, BTreeSet};
-use wire::crc::ZERO_BLOCK_CRC;
 use wire::layers::{Level, blocks};
 use wire::{ImageId, Layer};
 
@@ -35,10 +34,7 @@ impl World {
                     .iter()
                     .any(|pool| pool.id == object.pool && led.contains(&pg_of(object, pool.pg_count)))
                 {
-                    let (layer, present) = (object.layer(), copy.written);
-                    let data = blocks(present)
-                        .filter(|block| layer == Layer::BASE || copy.crcs[*block] != ZERO_BLOCK_CRC);
-                    let level = Level { layer, present, data: data.map(|block| 1 << block).sum() };
+                    let level = Level { layer: object.layer(), present: copy.written, data: copy.data };
                     stacks.entry((object.image.base(), object.index)).or_default().push(level);
                 }
             }

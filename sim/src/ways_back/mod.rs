@@ -52,7 +52,6 @@ impl Options {
             nodes,
             copies,
             min_copies: 1,
-            code: None,
             pg_count: 8,
             cores: 1,
             disks: 1,
@@ -111,8 +110,7 @@ impl World {
         run.restore_the_trash()?;
         run.rest()?;
         run.judge()?;
-        let unreadable = self.judge_replicas(|_| true);
-        self.violations.extend(unreadable.into_iter().map(|(_, text)| format!("replicas: {text}")));
+        self.judge_readable_replicas();
         Ok(())
     }
 }
@@ -229,7 +227,9 @@ impl Run<'_> {
         let early = self.copy_disk(last);
         match self.rng.below(6) {
             // Every other copy is complete.
-            _ if self.world.cluster.options.copies > 2 => self.put_all_back(early)?,
+            _ if self.world.cluster.options.copies > 2 && self.world.cluster.options.code.is_none() => {
+                self.put_all_back(early)?
+            }
             0 => self.put_all_back(early)?,
             1 => {
                 self.work(Command::ALL)?;

@@ -138,6 +138,7 @@ fn rm_degraded(stage: &mut Stage) -> Result<(), ChaosError> {
         stage.rig.start_nodes(&[victim])?;
         stage.rig.wait_clean()?;
         // Objects of the living images are the same on every copy; a slice with more has kept dead ones.
+        let members = stage.form.code.map_or(3, |code| code.width().into());
         stage.rig.wait_until("every copy to have the same objects", |rig| {
             let alive = cli::health::ClusterStatus::read(&mut rig.admin)?.pgs.objects;
             let held: u64 = rig
@@ -146,7 +147,7 @@ fn rm_degraded(stage: &mut Stage) -> Result<(), ChaosError> {
                 .iter()
                 .flat_map(|stats| stats.slices.values().map(|slice| slice.objects))
                 .sum();
-            Ok(held == 3 * alive)
+            Ok(held == members * alive)
         })?;
         read_zeroes(stage)?;
     }

@@ -33,6 +33,9 @@ fn usual(_: &Form) -> Setting {
 
 pub use planted::ROLLED_BACK;
 
+/// Those that mean nothing in a coded pool.
+pub const ABOUT_COPIES: [&str; 2] = [processes::MINSIZE_1.name, membership::COPIES.name];
+
 /// All of them, those first that find most.
 pub const ALL: [Scenario; 27] = [
     processes::HEAL,

@@ -202,8 +202,8 @@ fn degraded_host(stage: &mut Stage) -> Result<(), ChaosError> {
     Ok(())
 }
 
-fn one_copy_is_enough(_: &Form) -> Setting {
-    let mut setting = single_writers(&Form { short: true, oversubscribed: Duration::ZERO });
+fn one_copy_is_enough(form: &Form) -> Setting {
+    let mut setting = single_writers(form);
     setting.rig.min_copies = Some(1);
     // The last copy alone must not be the last voter too: metadata needs its majority elsewhere.
     (setting.rig.nodes, setting.rig.voters) = (5, 3);

@@ -36,6 +36,9 @@ pub enum WriteFault {
     },
 }
 
+/// Tells the blocks that a fault may hit.
+pub type Mark = fn(&[u8]) -> bool;
+
 /// What a disk held at some moment, as a copy made with `dd` does.
 #[derive(Clone)]
 pub struct Contents(IntMap<Cell>);
@@ -88,9 +91,9 @@ impl SimDisk {
         true
     }
 
-    /// The next written block whose second word is `marker` suffers this.
-    pub fn arm(&mut self, fault: WriteFault, marker: u64) {
-        self.armed = Some((fault, marker));
+    /// The next written block that has the mark suffers this.
+    pub fn arm(&mut self, fault: WriteFault, mark: Mark) {
+        self.armed = Some((fault, mark));
     }
 
     /// Whether a write fault waits for its write.
@@ -107,15 +110,13 @@ impl SimDisk {
         }
     }
 
-    /// Blocks whose second word is `marker` and that have lain still for the last `age` block writes.
-    pub fn resting_blocks(&self, marker: u64, age: u64) -> Vec<u64> {
+    /// Blocks that have the mark and have lain still for the last `age` block writes.
+    pub fn resting_blocks(&self, mark: Mark, age: u64) -> Vec<u64> {
         let young = self.next_seq.saturating_sub(age);
         let mut blocks: Vec<u64> = self
             .visible
             .iter()
-            .filter(|(_, cell)| {
-                cell.seq < young && cell.data.as_deref().is_some_and(|data| is_marked(data, marker))
-            })
+            .filter(|(_, cell)| cell.seq < young && cell.data.as_deref().is_some_and(mark))
             .map(|(block, _)| *block)
             .collect();
         blocks.sort_unstable();
@@ -155,8 +156,4 @@ impl SimDisk {
         self.armed = None;
         self.mend();
     }
-}
-
-pub(super) fn is_marked(data: &[u8], marker: u64) -> bool {
-    data.get(8..16) == Some(&marker.to_le_bytes())
 }

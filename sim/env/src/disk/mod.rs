@@ -12,7 +12,7 @@ mod fault;
 #[cfg(test)]
 mod tests;
 
-pub use fault::{Contents, Damage, WriteFault};
+pub use fault::{Contents, Damage, Mark, WriteFault};
 
 use crate::clock::Nanos;
 use crate::rng::Stream;
@@ -153,7 +153,7 @@ pub struct SimDisk {
     /// Operations in flight by core.
     queued: BTreeMap<usize, usize>,
     overlays: BTreeMap<u64, Overlay>,
-    armed: Option<(WriteFault, u64)>,
+    armed: Option<(WriteFault, Mark)>,
     next_seq: u64,
     next_op: u64,
     completions: u64,
@@ -285,8 +285,8 @@ impl SimDisk {
                 for (block, cell) in &cells {
                     let before = self.visible.insert(*block, cell.clone());
                     self.overlays.remove(block);
-                    if let Some((fault, marker)) = self.armed
-                        && cell.data.as_deref().is_some_and(|data| fault::is_marked(data, marker))
+                    if let Some((fault, mark)) = self.armed
+                        && cell.data.as_deref().is_some_and(mark)
                     {
                         self.armed = None;
                         self.misplace(fault, *block, before.and_then(|cell| cell.data), cell.data.clone());
