@@ -129,6 +129,7 @@ impl DataCore {
             done_before: false,
             as_reader: false,
             on_copy: false,
+            coded: None,
         });
         if let Admission::OnCopy(at) = admission {
             self.start_copy_read(env, key, at);

@@ -5,8 +5,9 @@
 //! confirmed.
 
 use crate::config::ERASE_COST_BYTES;
-use crate::core::{DataCore, Life};
+use crate::core::{DataCore, Life, ticket};
 use crate::primary::PgEvent;
+use crate::primary::coded::Decoded;
 use crate::share::Turn;
 use crate::shared::Shared;
 use crate::slab::{Key, Slab};
@@ -50,6 +51,8 @@ pub(crate) struct Job {
     pub(crate) progress: Progress,
     /// When it last got further.
     pub(crate) since: Mono,
+    /// In a coded pool, the blocks that the parity of its next change needs.
+    pub(crate) others: Option<Decoded>,
 }
 
 struct Pass {
@@ -102,6 +105,30 @@ impl Shared {
             .map(|image| (*image, 0))
             .chain(self.compactor.pass.as_ref().map(reached))
             .collect()
+    }
+
+    /// Blocks of a coded object are here: those that are to move, or those beside them.
+    pub(crate) fn compaction_decoded(
+        &mut self,
+        env: &mut dyn Env,
+        class: u8,
+        key: Key,
+        found: Result<Decoded, StoreError>,
+    ) {
+        match (self.compactor.jobs.get_mut(key), found) {
+            (Some(job), Ok(found)) if class == ticket::COMPACT_OTHERS => {
+                (job.progress, job.others, job.since) = (Progress::Planning, Some(found), env.now());
+                self.wake_in(env, 0);
+            }
+            (_, found) => {
+                let sound =
+                    found.and_then(
+                        |found| if found.marks().lost == 0 { Ok(found) } else { Err(StoreError::Lost) },
+                    );
+                let read = sound.and_then(|found| found.to_object(env));
+                self.compaction_read(env, key, read);
+            }
+        }
     }
 
     /// The store has read an object that is to move.
@@ -204,6 +231,7 @@ impl DataCore {
             object,
             progress: Progress::Planning,
             since: env.now(),
+            others: None,
         });
         self.step_job(env, pass, job);
     }

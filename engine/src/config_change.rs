@@ -50,6 +50,9 @@ impl DataCore {
                 pg.locals.push(LocalMember::new(at, slice));
             }
         }
+        for local in &mut pg.locals {
+            local.shard = update.pool.scheme().shard(&update.record, local.slice);
+        }
         let epoch = update.record.epoch;
         if epoch > pg.promised {
             pg.promised = epoch;
@@ -132,7 +135,11 @@ impl DataCore {
         // A higher promise means that somebody acts under a newer record than the one known here.
         let gave_away = pg.gave_away == record.epoch && !self.shared.bug(Bug::ServeAfterFailure);
         let newest = pg.promised == record.epoch && !gave_away;
-        let fits = record.acting.len() <= MEMBERS_MAX + 1;
+        let is_coded = pg.update.as_ref().is_some_and(|update| update.pool.code.is_some());
+        let is_placed = !is_coded
+            || local.shard.is_some()
+                && record.acting.iter().all(|slice| record.positions.contains_key(slice));
+        let fits = record.acting.len() <= MEMBERS_MAX + 1 && is_placed;
         (open && this_process && newest && fits).then_some((index, slice))
     }
 
@@ -183,7 +190,8 @@ impl DataCore {
             match update.members.iter().find(|member| member.slice == *acting) {
                 Some(member) => {
                     let peer = self.shared.peer_at(env, member);
-                    members.push(MemberState::new(member, peer, in_sync));
+                    let position = update.record.positions.get(acting).copied().unwrap_or_default();
+                    members.push(MemberState { position, ..MemberState::new(member, peer, in_sync) });
                 }
                 None => tracing::error!(pg = %update.pg, slice = %acting, "acting member without an address"),
             }

@@ -41,6 +41,14 @@ pub(crate) mod ticket {
     pub(crate) const FETCH: u8 = 6;
     /// Compaction reads an object (`compaction::Job`).
     pub(crate) const COMPACT: u8 = 7;
+    /// The own shard is read (`coded::Rows`).
+    pub(crate) const ROWS: u8 = 8;
+    /// The other blocks of the rows that an `Op` changes.
+    pub(crate) const OTHERS: u8 = 9;
+    /// The same for the next step of a `compaction::Job`.
+    pub(crate) const COMPACT_OTHERS: u8 = 10;
+    /// The own store takes the winner of a contest. The key is the PG's.
+    pub(crate) const COMPLETE: u8 = 11;
     /// Plus its first block: a run of a `gather::Gather`.
     pub(crate) const GATHER: u8 = 0x20;
 }
@@ -280,12 +288,18 @@ impl Service for DataCore {
         self.bound_losses(env);
         for _ in 0..FLUSH_ROUNDS {
             self.retry_parked(env);
-            if !self.flush_stores(env) {
+            self.hand_over_rows(env);
+            if !self.flush_stores(env) && self.shared.rounds.decoded.is_empty() {
                 break;
             }
         }
+        if !self.shared.rounds.untold.is_empty() {
+            self.shared.pump_stable(env);
+        }
         // Whatever the last round left in the stores must not wait for the next packet.
-        if self.shared.slices.iter().any(|slice| slice.has_unflushed) {
+        if self.shared.slices.iter().any(|slice| slice.has_unflushed)
+            || !self.shared.rounds.decoded.is_empty()
+        {
             self.shared.wake_in(env, 0);
         }
         if self.shared.life != Life::Running {

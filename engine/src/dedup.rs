@@ -11,7 +11,7 @@ use crate::slab::Key;
 use reactor::{ConnId, Env, Frame};
 use std::collections::VecDeque;
 use store::SliceStore;
-use wire::frame::FLAG_RECOVERY;
+use wire::frame::{FLAG_PART, FLAG_RECOVERY};
 use wire::{BlockCrcs, FrameKind, Header, ObjectId, OriginEntry, PoolId, Status, Version};
 
 /// Changes remembered per copy of a PG. A primary has at most `CLIENT_OPS_MAX` (as many) under way when it
@@ -25,7 +25,7 @@ pub const ORIGINS_PER_PG_MAX: usize = crate::config::CLIENT_OPS_MAX;
 pub(crate) struct DedupLog {
     /// Oldest first. Grows to its bound and then allocates no more.
     pub(crate) ring: VecDeque<OriginEntry>,
-    /// What a push that is on its way will put in place of an object's entries, with the push's version.
+    /// What a push that is on its way will put in place of an object's entries, or joined writes will add, with their version.
     stash: Vec<(Version, OriginEntry)>,
     /// Every change of the copy's history is in `ring`, or was once: false after a restart, until taught.
     pub(crate) complete: bool,
@@ -63,8 +63,11 @@ impl DedupLog {
     pub(crate) fn note(&mut self, header: &Header) {
         if header.flags & FLAG_RECOVERY != 0 {
             self.adopt(header.object, header.version);
-        } else {
-            self.record(header.object, header.origin, header.version);
+            return;
+        }
+        self.record(header.object, header.origin, header.version);
+        if !self.stash.is_empty() && header.kind == FrameKind::SubShard {
+            self.unstash(header.object, header.version);
         }
     }
 
@@ -104,6 +107,11 @@ impl DedupLog {
     /// The copy of `object` was made equal to the primary's, at `version`.
     pub(crate) fn adopt(&mut self, object: ObjectId, version: Version) {
         self.ring.retain(|entry| !is_of(entry, object));
+        self.unstash(object, version);
+    }
+
+    /// What was announced for this version has come.
+    fn unstash(&mut self, object: ObjectId, version: Version) {
         let mut stash = std::mem::take(&mut self.stash);
         for (_, entry) in stash.iter().filter(|(of, entry)| *of == version && is_of(entry, object)) {
             self.record(object, entry.origin, entry.version);
@@ -216,7 +224,7 @@ impl DataCore {
             return self.shared.drop_inbound(env, conn, false);
         };
         let Some(dedup) = self.dedup_mut(pg, at) else { return };
-        if header.flags & FLAG_RECOVERY != 0 {
+        if header.flags & (FLAG_RECOVERY | FLAG_PART) != 0 {
             return dedup.expect(header.object, header.version, entries.into_iter());
         }
         dedup.replace(entries.into_iter());

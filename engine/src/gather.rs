@@ -27,8 +27,9 @@ pub(crate) struct Gather {
     /// The first block of each run, and of those that are not back.
     runs: u32,
     outstanding: u32,
-    /// Each run's layer, by its first block.
+    /// Each run's layer and length, by its first block.
     layers: [Layer; OBJECT_BLOCKS],
+    lengths: [u8; OBJECT_BLOCKS],
     stamp: u64,
     late: bool,
     failed: Option<(ObjectId, StoreError)>,
@@ -42,6 +43,8 @@ pub(crate) struct Gather {
 pub(crate) enum Gathered {
     /// With this answer, which may refer to the parent.
     Answer(Status, Option<(IoBuf, BlockCrcs)>, Option<Referral>),
+    /// It has yet to be read from the shards: the runs of this `Gather`.
+    Coded(Key),
     /// It has to begin again.
     Moved,
     /// This object cannot be read.
@@ -62,6 +65,19 @@ impl Gather {
         self.stack.in_layer(self.layers[usize::from(class - ticket::GATHER)])
     }
 
+    /// Each run's ticket, object, first block and length.
+    pub(crate) fn runs(&self, id: Key) -> impl Iterator<Item = (u64, ObjectId, u32, u16)> + use<> {
+        let (stack, layers, lengths) = (self.stack, self.layers, self.lengths);
+        blocks(self.runs).map(move |block| {
+            (
+                id.tagged(ticket::GATHER + block as u8),
+                stack.in_layer(layers[block]),
+                block as u32,
+                lengths[block].into(),
+            )
+        })
+    }
+
     fn stamp(&self, store: &SliceStore) -> u64 {
         stamp_of(store, self.stack, blocks(self.runs).map(|first| self.layers[first]))
     }
@@ -79,7 +95,12 @@ impl Gather {
 
 impl Shared {
     /// Starts a read whose stack may be read. `Ok(None)`: the store has it.
-    pub(crate) fn gather(&mut self, env: &mut dyn Env, key: Key) -> Result<Option<Gathered>, Status> {
+    pub(crate) fn gather(
+        &mut self,
+        env: &mut dyn Env,
+        key: Key,
+        from_shards: bool,
+    ) -> Result<Option<Gathered>, Status> {
         let op = self.ops.get_mut(key).ok_or(Status::NotActive)?;
         (op.stage, op.obj) = (Stage::Started, Key::NONE);
         let (header, stack) = (op.header, op.object());
@@ -134,6 +155,7 @@ impl Shared {
             runs: firsts,
             outstanding: 0,
             layers,
+            lengths,
             stamp: 0,
             late: false,
             failed: None,
@@ -143,19 +165,35 @@ impl Shared {
         });
         let gather = self.gathers.get_mut(id).ok_or(Status::Busy)?;
         gather.stamp = gather.stamp(store);
-        for block in blocks(firsts) {
-            let object = stack.in_layer(layers[block]);
-            match store.read(
-                id.tagged(ticket::GATHER + block as u8),
-                object,
-                block as u32,
-                lengths[block].into(),
-            ) {
+        if from_shards && firsts != 0 {
+            gather.outstanding = firsts;
+            return Ok(Some(Gathered::Coded(id)));
+        }
+        for (ticket, object, block, length) in gather.runs(id) {
+            match store.read(ticket, object, block, length.into()) {
                 Ok(()) => gather.outstanding |= 1 << block,
                 Err(error) => gather.failed = Some((object, error)),
             }
         }
         Ok(if gather.outstanding == 0 { self.end_gather(id) } else { None })
+    }
+
+    /// A run is back. With the last one: the operation, and how it ends.
+    pub(crate) fn run_read(
+        &mut self,
+        class: u8,
+        id: Key,
+        result: Result<ReadData, StoreError>,
+    ) -> Option<(Key, Gathered)> {
+        let gather = self.gathers.get_mut(id)?;
+        let block = usize::from(class - ticket::GATHER);
+        match result {
+            Ok(read) => gather.keep(block, read),
+            Err(error) => gather.failed = Some((gather.object(class), error)),
+        }
+        gather.outstanding &= !(1 << block);
+        let key = Some(gather.op).filter(|_| gather.outstanding == 0)?;
+        Some((key, self.end_gather(id)?))
     }
 
     /// `None` when the operation has gone.
@@ -193,20 +231,11 @@ impl DataCore {
         id: Key,
         result: Result<ReadData, StoreError>,
     ) {
-        let Some(gather) = self.shared.gathers.get_mut(id) else { return };
-        let (block, key, pg) = (usize::from(class - ticket::GATHER), gather.op, gather.pg);
-        match result {
-            Ok(read) => gather.keep(block, read),
-            Err(error) => gather.failed = Some((gather.object(class), error)),
-        }
-        gather.outstanding &= !(1 << block);
-        if gather.outstanding != 0 {
-            return;
-        }
-        let Some(gathered) = self.shared.end_gather(id) else { return };
-        if self.shared.ops.get(key).is_some_and(|op| op.on_copy) {
+        let Some((key, gathered)) = self.shared.run_read(class, id, result) else { return };
+        let Some(op) = self.shared.ops.get(key) else { return };
+        if op.on_copy {
             self.end_copy_read(env, key, Some(gathered));
-        } else if let Some((primary, mut cx)) = self.enter(env, pg) {
+        } else if let Some((primary, mut cx)) = self.enter(env, op.pg) {
             primary.step(PgEvent::Gathered(key, gathered), &mut cx);
         }
     }

@@ -6,11 +6,11 @@
 //! serves only while its node's lease lasts, and only after all acting members have promised its epoch and
 //! have been compared with it.
 //!
-//! It may know `wire`, `placement`, `store` and `reactor`'s traits. Start reading at `core` (the loop) and `shared` (what
+//! It may know `wire`, `placement`, `store`, `erasure` and `reactor`'s traits. Start reading at `core` (the loop) and `shared` (what
 //! all PGs use), then `admission` and `route` (the ways to a primary), `primary` (the data path, peering, recovery and
 //! scrub of one PG), `member` (the other side), `dedup` (changes sent again), `config_change` (from record to record),
 //! `rounds` (the background), which `share` keeps from getting in clients' way, `slices` and `disk_health` (what a disk
-//! does, and when it goes).
+//! does, and when it goes). Erasure-coded pools add `primary::coded`, `shards`, `stable` and `stripe`.
 
 mod admission;
 mod comeback;
@@ -48,11 +48,14 @@ mod rounds;
 mod route;
 mod sealed;
 mod session;
+mod shards;
 mod share;
 mod shared;
 mod slab;
 mod slices;
+mod stable;
 mod stock;
+mod stripe;
 mod survey;
 #[cfg(test)]
 mod tests;

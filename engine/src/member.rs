@@ -16,12 +16,13 @@ use crate::payload::bytes_of;
 use crate::pg::LocalMember;
 use crate::planted::Bug;
 use crate::primary::peering::{encode, is_in};
-use crate::primary::scrub::{known, verified};
+use crate::shards;
 use crate::slab::Key;
 use placement::Settings;
 use reactor::{ConnId, Env, Frame, IoBuf, Mono};
 use store::{ListCursor, ObjectData, Presence, StoreError, digest_of};
 use wire::frame::{FLAG_BACKGROUND, FLAG_FULL, FLAG_PART, FLAG_RECOVERY};
+use wire::shard::Shard;
 use wire::{
     BLOCK_BYTES, BlockCrcs, Epoch, FrameKind, Header, ListEntry, LookupEntry, OBJECT_BLOCKS, ObjectId,
     OriginEntry, Status, VerifyEntry, Version,
@@ -46,15 +47,16 @@ impl SubOp {
 }
 
 /// What is to be done with a sub-operation.
-enum Verdict {
+pub(crate) enum Verdict {
     Apply,
     /// It has been applied already.
     Repeated,
     Refuse(Status),
 }
 
-fn class_of(kind: FrameKind) -> OpClass {
-    match kind {
+fn class_of(header: &Header) -> OpClass {
+    match header.kind {
+        FrameKind::SubShard if header.flags & FLAG_RECOVERY != 0 => OpClass::SubPush,
         FrameKind::SubPush | FrameKind::SubPurge => OpClass::SubPush,
         FrameKind::SubRead | FrameKind::SubVerify => OpClass::SubRead,
         _ => OpClass::SubWrite,
@@ -75,6 +77,7 @@ fn is_sound(frame: &Frame) -> bool {
     }
     let shape = match header.kind {
         FrameKind::SubWrite => in_range && length == blocks * BLOCK_BYTES,
+        FrameKind::SubShard => return shards::is_sound(frame),
         FrameKind::SubZero => (in_range || header.flags & FLAG_PART != 0) && length == 0,
         FrameKind::SubPush => {
             let count = header.block.count_ones() as usize;
@@ -90,7 +93,11 @@ impl DataCore {
     pub(crate) fn sub_frame(&mut self, env: &mut dyn Env, conn: ConnId, frame: Frame) {
         match frame.header.kind {
             FrameKind::Ping => return self.shared.answer_status(env, conn, &frame.header, Status::Ok),
+            FrameKind::SubStable if !self.waits_with_parked() => return self.sub_stable(env, conn, &frame),
+            FrameKind::SubStable => return,
             FrameKind::Activate
+            | FrameKind::SubShard
+            | FrameKind::SubStates
             | FrameKind::List
             | FrameKind::SubWrite
             | FrameKind::SubZero
@@ -135,6 +142,12 @@ impl DataCore {
         self.sub_op(env, conn, at, frame);
     }
 
+    /// For a planted bug: whether some store makes changes wait.
+    fn waits_with_parked(&self) -> bool {
+        self.shared.bug(Bug::StableBehindParked)
+            && self.shared.slices.iter().any(|slice| !slice.parked.is_empty())
+    }
+
     /// Carries out a sub-operation, or puts it aside until the store has room.
     fn sub_op(&mut self, env: &mut dyn Env, conn: ConnId, at: usize, frame: Frame) {
         let header = frame.header;
@@ -146,15 +159,21 @@ impl DataCore {
             FrameKind::List => return self.list(env, conn, at, &header),
             FrameKind::SubRead => return self.sub_read(env, conn, at, pg, frame),
             FrameKind::SubVerify => return self.sub_verify(env, conn, at, pg, &header),
-            FrameKind::SubSeal => return self.sub_seal(pg, &header),
+            FrameKind::SubSeal => return self.sub_seal(env, pg, &header),
             FrameKind::SubOrigins => return self.sub_origins(env, conn, pg, at, &frame),
             FrameKind::SubDigests => return self.tell_digests(env, conn, at, &header),
             FrameKind::SubLookup => return self.tell_objects(env, conn, at, &frame),
+            FrameKind::SubStates => return self.tell_states(env, conn, at, pg, &header),
             _ => {}
         }
-        let presence =
-            self.shared.store_ref(at).map_or(Presence::Absent, |store| store.lookup(header.object));
-        match self.verdict(&header, presence) {
+        let (presence, verdict) = if header.kind == FrameKind::SubShard {
+            (Presence::Absent, self.shared.shard_verdict(at, &frame))
+        } else {
+            let presence =
+                self.shared.store_ref(at).map_or(Presence::Absent, |store| store.lookup(header.object));
+            (presence, self.verdict(&header, presence))
+        };
+        match verdict {
             Verdict::Refuse(status) => self.shared.answer_status(env, conn, &header, status),
             Verdict::Repeated => {
                 if header.flags & FLAG_RECOVERY != 0
@@ -164,7 +183,7 @@ impl DataCore {
                 }
                 self.confirm_again(env, conn, at, &header);
             }
-            Verdict::Apply if self.is_backfill_refused(at, &header) => {
+            Verdict::Apply if self.is_backfill_refused(at, &frame) => {
                 self.shared.answer_status(env, conn, &header, Status::NoSpace);
             }
             Verdict::Apply => self.apply(env, conn, at, pg, presence, frame),
@@ -272,7 +291,9 @@ impl DataCore {
                 }
                 if let Some(local) = self.local_at(pg, at) {
                     local.dedup.note(&header);
-                    local.unconfirmed.note(&header);
+                    if local.shard.is_none() {
+                        local.unconfirmed.note(&header);
+                    }
                     local.inflight += 1;
                 }
             }
@@ -290,7 +311,7 @@ impl DataCore {
                     return self.shared.drop_inbound(env, conn, false);
                 }
                 let status = error.status();
-                self.shared.metrics.op(class_of(header.kind)).done(status, 0, env.now(), env.now());
+                self.shared.metrics.op(class_of(&header)).done(status, 0, env.now(), env.now());
                 self.shared.answer_status(env, conn, &header, status);
             }
         }
@@ -307,8 +328,13 @@ impl DataCore {
         let header = &frame.header;
         let ticket = key.tagged(ticket::SUB);
         let (object, version) = (header.object, header.version);
-        if header.kind == FrameKind::SubPush && self.shared.is_of_removed_image(object) {
+        let is_shard = header.kind == FrameKind::SubShard;
+        let is_push = header.kind == FrameKind::SubPush || is_shard && header.flags & FLAG_RECOVERY != 0;
+        if is_push && self.shared.is_of_removed_image(object) {
             self.shared.rounds.orphan_returned = true;
+        }
+        if is_shard {
+            return self.shared.take_shard(env, at, ticket, frame);
         }
         let data = frame.payload.as_slice();
         let store = self.shared.store(at)?;
@@ -362,7 +388,7 @@ impl DataCore {
         let status = result.map_or_else(StoreError::status, |()| Status::Ok);
         let bytes = u64::from(sub.header.payload_len);
         let now = env.now();
-        self.shared.metrics.op(class_of(sub.header.kind)).done(status, bytes, sub.arrived, now);
+        self.shared.metrics.op(class_of(&sub.header)).done(status, bytes, sub.arrived, now);
         if let Some(slice) = self.shared.slices.get(sub.at) {
             slice.metrics.change_latency.record(now.since(sub.arrived));
         }
@@ -401,13 +427,12 @@ impl DataCore {
     fn sub_read(&mut self, env: &mut dyn Env, conn: ConnId, at: usize, pg: Key, frame: Frame) {
         let header = frame.header;
         let key = self.subs.insert(SubOp::new(conn, header, pg, at, env.now()));
-        let read = match self.shared.store(at) {
-            Ok(store) => {
-                let blocks = if header.blocks == 0 { u32::MAX } else { header.block };
-                store.read_blocks(key.tagged(ticket::SUB), header.object, blocks)
-            }
-            Err(error) => Err(error),
-        };
+        let (shard, ticket) = (self.shard_for(&header), key.tagged(ticket::SUB));
+        let blocks = if header.blocks == 0 { u32::MAX } else { header.block };
+        let read = self.shared.store(at).and_then(|store| match shard {
+            Some(shard) => store.read_shard(ticket, header.object, shard, header.version, blocks),
+            None => store.read_blocks(ticket, header.object, blocks),
+        });
         if let Err(error) = read {
             self.subs.remove(key);
             self.shared.answer_status(env, conn, &header, error.status());
@@ -425,11 +450,7 @@ impl DataCore {
             let status = result.as_ref().map_or_else(|error| error.status(), |_| Status::Ok);
             self.shared.metrics.op(OpClass::SubRead).done(status, 0, sub.arrived, env.now());
             return match result {
-                Ok(data) => {
-                    let store = self.shared.store_ref(sub.at);
-                    let written = store.map_or(0, |store| store.written_mask(sub.header.object));
-                    self.answer_verify(env, sub.conn, &sub.header, verified(&data, written))
-                }
+                Ok(data) => self.answer_verify(env, sub.conn, sub.at, &sub.header, Some(data)),
                 Err(_) => self.shared.answer_status(env, sub.conn, &sub.header, status),
             };
         }
@@ -474,9 +495,11 @@ impl DataCore {
         };
         let next = store.list(ListCursor(request.block), SCAN_SLOTS_PER_STEP as u32, filter, &mut found);
         let mut bytes = Vec::with_capacity(found.len() * ListEntry::BYTES);
-        for entry in &found {
-            ListEntry { object: entry.object, version: entry.version, tombstone: entry.tombstone }
-                .encode(&mut bytes);
+        let shard = self.shard_for(request);
+        for &store::ListEntry { object, version, tombstone } in &found {
+            let version =
+                shard.and_then(|_| self.shared.comparable(at, shard, object).version()).unwrap_or(version);
+            ListEntry { object, version, tombstone }.encode(&mut bytes);
         }
         self.shared.list_scratch = found;
         let mut header = request.reply(FrameKind::ListReply, Status::Ok);
@@ -545,6 +568,7 @@ impl DataCore {
         if self.shared.group(at, id).is_none() {
             return;
         }
+        let tentative = pg.update.as_ref().map(|update| self.shared.tentative_in(at, update));
         let local = self.pgs.get_mut(key).and_then(|pg| pg.locals.iter_mut().find(|local| local.at == at));
         let Some(local) = local.filter(|local| local.inflight == 0) else { return };
         local.activating = None;
@@ -556,6 +580,7 @@ impl DataCore {
         }
         (local.activated, local.seal.covers_images) = (header.epoch, false);
         local.dedup.prune(id.pool, self.shared.store_ref(at));
+        local.tentative = tentative.unwrap_or_default();
         self.answer_activated(env, conn, key, at, &header);
     }
 
@@ -576,6 +601,24 @@ impl DataCore {
         self.pgs.get_mut(pg)?.locals.iter_mut().find(|local| local.at == at)
     }
 
+    /// What the member that a frame is for holds, in a coded pool.
+    fn shard_for(&self, header: &Header) -> Option<Shard> {
+        self.pgs.get(self.pg_key(header.pg)?)?.local(header.slice)?.shard
+    }
+
+    /// The member's side of a contest in a coded pool.
+    fn tell_states(&mut self, env: &mut dyn Env, conn: ConnId, at: usize, pg: Key, request: &Header) {
+        let local = self.pgs.get(pg).and_then(|pg| pg.local(request.slice));
+        let (Some(store), Some(LocalMember { shard: Some(shard), dedup, .. })) =
+            (self.shared.store_ref(at), local)
+        else {
+            return self.shared.answer_status(env, conn, request, Status::NotActive);
+        };
+        let bytes =
+            shards::encode_states(shards::states_of(store, request.object, *shard), dedup.of(request.object));
+        self.shared.answer_entries(env, conn, request.reply(FrameKind::SubStatesReply, Status::Ok), &bytes);
+    }
+
     /// The member's side: its digests of a PG.
     fn tell_digests(&mut self, env: &mut dyn Env, conn: ConnId, at: usize, request: &Header) {
         let Some(group) = self.shared.group(at, request.pg) else {
@@ -584,6 +627,7 @@ impl DataCore {
         let bytes = encode(&group.digests);
         let mut reply = request.reply(FrameKind::SubDigestsReply, Status::Ok);
         reply.version.epoch = group.stamped;
+        reply.blocks = self.shared.has_strays(group, self.shard_for(request)).into();
         self.shared.answer_entries(env, conn, reply, &bytes);
     }
 
@@ -592,14 +636,14 @@ impl DataCore {
         let request = &frame.header;
         let bytes = bytes_of(frame).filter(|bytes| !bytes.is_empty());
         let asked = bytes.and_then(LookupEntry::decode_all);
-        let (Some(asked), Some(store)) = (asked, self.shared.store_ref(at)) else {
+        let (Some(asked), Some(_)) = (asked, self.shared.store_ref(at)) else {
             tracing::warn!("connection of a peer closed: damaged list of objects");
             return self.shared.drop_inbound(env, conn, false);
         };
         let mut held = Vec::new();
         for entry in asked.take(LOOKUP_OBJECTS) {
             let object = ObjectId { pool: request.pg.pool, image: entry.image, index: entry.index };
-            let (version, tombstone) = match store.lookup(object) {
+            let (version, tombstone) = match self.shared.comparable(at, self.shard_for(request), object) {
                 Presence::Absent => continue,
                 Presence::Live(version) => (version, false),
                 Presence::Tombstone(version) => (version, true),
@@ -616,8 +660,7 @@ impl DataCore {
         let store = self.shared.store_ref(at);
         let presence = store.map_or(Presence::Absent, |store| store.lookup(header.object));
         if header.blocks == 0 || !matches!(presence, Presence::Live(_)) {
-            let written = store.map_or(0, |store| store.written_mask(header.object));
-            return self.answer_verify(env, conn, header, known(presence, written));
+            return self.answer_verify(env, conn, at, header, None);
         }
         let key = self.subs.insert(SubOp::new(conn, *header, pg, at, env.now()));
         let ticket = key.tagged(ticket::SUB);
@@ -629,21 +672,35 @@ impl DataCore {
         }
     }
 
-    fn answer_verify(&mut self, env: &mut dyn Env, conn: ConnId, request: &Header, entry: VerifyEntry) {
+    fn answer_verify(
+        &mut self,
+        env: &mut dyn Env,
+        conn: ConnId,
+        at: usize,
+        request: &Header,
+        read: Option<ObjectData>,
+    ) {
+        let (entry, sums) =
+            self.shared.verified(at, self.shard_for(request), request.object, read, request.origin);
         let mut bytes = Vec::with_capacity(VerifyEntry::BYTES);
         entry.encode(&mut bytes);
+        bytes.extend(sums);
         self.shared.answer_entries(env, conn, request.reply(FrameKind::SubVerifyReply, Status::Ok), &bytes);
     }
 
     /// As a member: whether this push is one that a nearly full slice leaves out.
-    fn is_backfill_refused(&self, at: usize, header: &Header) -> bool {
-        if header.flags & FLAG_BACKGROUND == 0 || header.kind != FrameKind::SubPush {
+    fn is_backfill_refused(&self, at: usize, frame: &Frame) -> bool {
+        let header = &frame.header;
+        if header.flags & FLAG_BACKGROUND == 0
+            || !matches!(header.kind, FrameKind::SubPush | FrameKind::SubShard)
+        {
             return false;
         }
         let Some(store) = self.shared.store_ref(at) else { return false };
         let written = store.written_mask(header.object);
         // A whole object takes the place of what is there, a part is added to it.
         let more = match header.flags & FLAG_PART {
+            _ if header.kind == FrameKind::SubShard => shards::grows(store, frame),
             0 => header.block.count_ones() > written.count_ones(),
             _ => header.block & !written != 0,
         };

@@ -5,6 +5,7 @@
 //! the object, or whatever waits before them). An object without either has no entry at all, so that a
 //! read of a quiet object touches one hash slot.
 
+use crate::primary::coded::Encoding;
 use crate::slab::{Key, Slab};
 use reactor::{ConnId, IoBuf, Mono};
 use store::Presence;
@@ -15,8 +16,8 @@ use wire::{BlockCrcs, Header, ObjectId, Version};
 pub(crate) const LOCAL: u32 = 1 << 31;
 /// Bit of an operation's `pending` that holds its answer back while its PG is not active.
 pub(crate) const HOLD: u32 = 1 << 30;
-/// Most members beside the primary: bits 0..16 of `pending`. More copies than that are refused.
-pub(crate) const MEMBERS_MAX: usize = 16;
+/// Most members beside the primary: bits 0..24 of `pending`. The widest code has that many while all its shards move.
+pub(crate) const MEMBERS_MAX: usize = 24;
 
 /// What an operation does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -46,8 +47,10 @@ pub(crate) enum Stage {
     Queued,
     /// In its object's waiting list.
     Waiting,
-    /// A write of less than a block, whose block is being read.
+    /// A change for which other blocks are being read: the one that a piece belongs into, or those of its rows.
     Merging,
+    /// A write that has joined another, and ends with it.
+    Joined,
     /// A read at the store, or a change with a version on its way to all copies.
     Started,
     /// A change whose PG was lost meanwhile: only the own store's completion is still awaited.
@@ -96,6 +99,8 @@ pub(crate) struct Op {
     pub(crate) as_reader: bool,
     /// A read that a member answers (`sealed`): no primary owns it.
     pub(crate) on_copy: bool,
+    /// Of a change in a coded pool.
+    pub(crate) coded: Option<Box<Encoding>>,
 }
 
 impl Op {
@@ -127,6 +132,7 @@ impl Op {
             done_before: false,
             as_reader: false,
             on_copy: false,
+            coded: None,
         }
     }
 
@@ -153,7 +159,7 @@ pub(crate) enum Exclusive {
     Repair(Key),
     /// A change of the primary's own.
     Own,
-    /// A block is being read that a write will be merged into.
+    /// Blocks are being read that a change needs.
     Merge,
     /// A good state of it is being fetched (`fetch::Fetch`).
     Fetch(Key),
@@ -246,7 +252,7 @@ pub(crate) struct Obj {
     pub(crate) sibling: Key,
     pub(crate) pg: Key,
     pub(crate) inflight: Queue,
-    /// Union of the in-flight changes' blocks.
+    /// Union of the in-flight changes' blocks. All of them in a coded pool, where a read may need any.
     pub(crate) inflight_mask: u32,
     pub(crate) waiting: Queue,
     pub(crate) exclusive: Exclusive,

@@ -9,6 +9,7 @@ use crate::msg::{CoreMsg, Member};
 use crate::primary::PgEvent;
 use crate::session::{Conn, hello_frame, parse_hello};
 use crate::shared::Shared;
+use crate::stable::Untold;
 use reactor::{CloseReason, ConnId, Env, Frame, Framing, Mono};
 use std::net::SocketAddr;
 use wire::control::{Hello, Role};
@@ -32,6 +33,8 @@ pub(crate) mod request {
     pub(crate) const VERIFY: u8 = 7;
     /// A good state of an object is fetched (`fetch::Fetch`).
     pub(crate) const FETCH: u8 = 8;
+    /// Blocks of a shard (`coded::Rows`).
+    pub(crate) const ROWS: u8 = 9;
 }
 
 /// How far a connection to a peer is.
@@ -62,6 +65,7 @@ pub(crate) struct Peer {
     pub(crate) state_ticks: u32,
     /// Pings sent on this connection.
     pub(crate) pings: u32,
+    pub(crate) untold: Untold,
 }
 
 impl Shared {
@@ -97,6 +101,7 @@ impl Shared {
             quiet_ticks: 0,
             state_ticks: 0,
             pings: 0,
+            untold: Untold::default(),
         });
         self.peer_index.insert(member.addr, at);
         self.connect_peer(env, at);
@@ -150,7 +155,9 @@ impl Shared {
 
     /// Sends a frame to a member's core if it is connected.
     pub(crate) fn send_peer(&mut self, env: &mut dyn Env, peer: usize, frame: Frame) {
-        if let Some(PeerState::Up(conn)) = self.peers.get(peer).map(|peer| peer.state) {
+        if let Some(Peer { state: PeerState::Up(conn), untold, .. }) = self.peers.get_mut(peer) {
+            let conn = *conn;
+            untold.has_company = true;
             self.send(env, conn, frame);
         }
     }

@@ -12,7 +12,8 @@ use crate::sealed::{Seal, Unconfirmed};
 use crate::slab::Key;
 use reactor::ConnId;
 use std::collections::VecDeque;
-use wire::{Epoch, Header, PgId, SliceId};
+use wire::shard::Shard;
+use wire::{Epoch, Header, ObjectId, PgId, SliceId, Version};
 
 /// What one of the core's slices does in a PG.
 #[derive(Debug)]
@@ -32,6 +33,10 @@ pub(crate) struct LocalMember {
     pub(crate) dedup: DedupLog,
     pub(crate) seal: Seal,
     pub(crate) unconfirmed: Unconfirmed,
+    /// What it holds in a coded pool.
+    pub(crate) shard: Option<Shard>,
+    /// What was tentative at its last promise (`stable`).
+    pub(crate) tentative: Vec<(ObjectId, Version)>,
 }
 
 impl LocalMember {
@@ -47,6 +52,8 @@ impl LocalMember {
             seal: Seal::default(),
             unconfirmed: Unconfirmed::default(),
             dedup,
+            shard: None,
+            tentative: Vec::new(),
         }
     }
 

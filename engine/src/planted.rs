@@ -95,6 +95,44 @@ pub enum Bug {
     NearReadWithoutLease,
     /// A member answers with changes of other clients that have not ended.
     NearReadUnconfirmed,
+    /// A member keeps no former version of a shard.
+    StableAtOnce,
+    /// A change is called stable when N members have it.
+    StableWithEnough,
+    /// A coded object has several changes in flight.
+    TwoInFlight,
+    /// A member that is given a winner does not keep its base.
+    CompletingDropsBase,
+    /// A winner is stamped before all members in sync have it.
+    StampBeforeCompleting,
+    /// A version wins only if every member has it.
+    RollBackUnlessAllHaveIt,
+    /// Members that lag behind a new primary are simply recovered.
+    NoContestWhenNewest,
+    /// A new primary makes its own version stable although it is contested.
+    StableBeforeContest,
+    /// A change that was rolled back is still recognised when it is sent again.
+    OriginsSurviveUndo,
+    /// Other blocks are read for the parity without holding the object, and are used whatever its version.
+    RowsOfAnotherVersion,
+    /// The blocks of a member that is left out are taken for zeroes.
+    AbsentShardIsZeroes,
+    /// Shards of another position pass for the right ones.
+    StraysCount,
+    /// A member answers reads with blocks that may yet be undone.
+    ShardReadsTentative,
+    /// Recovery takes whiteouts for holes.
+    MarksFromBytes,
+    /// Blocks are discarded without a change of their parity.
+    TrimLeavesParity,
+    /// A block that cannot be found is encoded as zeroes, without a mark.
+    LostBecomesZeroes,
+    /// A payload is encoded without a look at its checksums.
+    PayloadUnchecked,
+    /// A change goes to the layer that was right before its rows were read.
+    NoCheckAfterRows,
+    /// A member does not hear what is stable while changes wait for its store.
+    StableBehindParked,
 }
 
 impl Bug {
@@ -147,6 +185,25 @@ impl Bug {
             Self::NearReadUnsealed,
             Self::NearReadWithoutLease,
             Self::NearReadUnconfirmed,
+            Self::StableAtOnce,
+            Self::StableWithEnough,
+            Self::TwoInFlight,
+            Self::CompletingDropsBase,
+            Self::StampBeforeCompleting,
+            Self::RollBackUnlessAllHaveIt,
+            Self::NoContestWhenNewest,
+            Self::StableBeforeContest,
+            Self::OriginsSurviveUndo,
+            Self::RowsOfAnotherVersion,
+            Self::AbsentShardIsZeroes,
+            Self::StraysCount,
+            Self::ShardReadsTentative,
+            Self::MarksFromBytes,
+            Self::TrimLeavesParity,
+            Self::LostBecomesZeroes,
+            Self::PayloadUnchecked,
+            Self::NoCheckAfterRows,
+            Self::StableBehindParked,
         ]
     }
 
@@ -199,6 +256,25 @@ impl Bug {
             Self::NearReadUnsealed => "near-read-unsealed",
             Self::NearReadWithoutLease => "near-read-without-lease",
             Self::NearReadUnconfirmed => "near-read-unconfirmed",
+            Self::StableAtOnce => "coded-stable-at-once",
+            Self::StableWithEnough => "coded-stable-with-enough",
+            Self::TwoInFlight => "coded-two-in-flight",
+            Self::CompletingDropsBase => "coded-completing-drops-base",
+            Self::StampBeforeCompleting => "coded-stamp-before-completing",
+            Self::RollBackUnlessAllHaveIt => "coded-roll-back-unless-all-have-it",
+            Self::NoContestWhenNewest => "coded-no-contest-when-newest",
+            Self::StableBeforeContest => "coded-stable-before-contest",
+            Self::OriginsSurviveUndo => "coded-origins-survive-undo",
+            Self::RowsOfAnotherVersion => "coded-rows-of-another-version",
+            Self::AbsentShardIsZeroes => "coded-absent-shard-is-zeroes",
+            Self::StraysCount => "coded-strays-count",
+            Self::ShardReadsTentative => "coded-shard-reads-tentative",
+            Self::MarksFromBytes => "coded-layers-marks-from-bytes",
+            Self::TrimLeavesParity => "coded-trim-leaves-parity",
+            Self::LostBecomesZeroes => "coded-lost-becomes-zeroes",
+            Self::PayloadUnchecked => "coded-payload-unchecked",
+            Self::NoCheckAfterRows => "coded-layers-no-check-after-rows",
+            Self::StableBehindParked => "coded-full-stable-behind-parked",
         }
     }
 }

@@ -26,7 +26,7 @@ impl DataCore {
                     self.prefetch_read(*token);
                 }
                 Event::Frame { frame: Frame { header, .. }, .. } => {
-                    if header.kind == FrameKind::SubWriteReply {
+                    if matches!(header.kind, FrameKind::SubWriteReply | FrameKind::SubShardReply) {
                         self.shared.ops.get(Key::untag(header.request).1).map(prefetch_all);
                         continue;
                     }
@@ -37,7 +37,7 @@ impl DataCore {
                             self.shared.ops.prefetch(ops);
                             ops += 1;
                         }
-                        FrameKind::SubWrite => {
+                        FrameKind::SubWrite | FrameKind::SubShard => {
                             self.subs.prefetch(subs);
                             subs += 1;
                         }

@@ -46,6 +46,10 @@ pub(crate) struct Rounds {
     /// The rate allows the next check then.
     pub(crate) scrub_at: Mono,
     pub(crate) damaged: DamageCount,
+    /// Blocks of coded objects that wait to be handed over.
+    pub(crate) decoded: VecDeque<Key>,
+    /// Peers that are to hear of stable versions.
+    pub(crate) untold: Vec<usize>,
     /// The slice that had the last turn to move blocks.
     pub(crate) moving: usize,
     /// PGs with a report due.
@@ -191,6 +195,18 @@ impl DataCore {
             self.step(env, key, PgEvent::Turn(Job::Purge));
         }
         self.shared.wake_in(env, 0);
+    }
+
+    /// Hands over the blocks of coded objects that have been found.
+    #[inline]
+    pub(crate) fn hand_over_rows(&mut self, env: &mut dyn Env) {
+        for _ in 0..self.shared.rounds.decoded.len() {
+            if let Some(key) = self.shared.rounds.decoded.pop_front()
+                && let Some(pg) = self.shared.rows.get(key).map(|rows| rows.pg)
+            {
+                self.step(env, pg, PgEvent::RowsFound(key));
+            }
+        }
     }
 
     /// Goes on with the first scrub, a bounded number of steps.

@@ -65,6 +65,7 @@ impl DataCore {
                 | FrameKind::SubZeroReply
                 | FrameKind::SubDeleteReply
                 | FrameKind::SubPushReply
+                | FrameKind::SubShardReply
                 | FrameKind::SubPurgeReply,
                 request::OP,
             ) => {
@@ -85,12 +86,19 @@ impl DataCore {
                 (owner(ticket::SCRUB), PgEvent::VerifyReply(key, &frame))
             }
             (
-                FrameKind::SubPushReply | FrameKind::SubDeleteReply | FrameKind::SubPurgeReply,
+                FrameKind::SubPushReply
+                | FrameKind::SubShardReply
+                | FrameKind::SubDeleteReply
+                | FrameKind::SubPurgeReply,
                 request::PUSH,
             ) => (owner(ticket::REPAIR_READ), PgEvent::PushReply(key, &frame.header)),
             (FrameKind::SubReadReply, request::FETCH) => {
                 (owner(ticket::FETCH), PgEvent::FetchReply(key, frame))
             }
+            (FrameKind::SubStatesReply | FrameKind::SubShardReply, request::FETCH) => {
+                (owner(ticket::FETCH), PgEvent::RebuildReply(key, &frame))
+            }
+            (FrameKind::SubReadReply, request::ROWS) => (owner(ticket::ROWS), PgEvent::RowsReply(key, frame)),
             (FrameKind::Pong | FrameKind::Hello, _) => return,
             _ => return self.shared.unasked(env, at, &frame.header),
         };
@@ -107,6 +115,13 @@ impl DataCore {
                 match class {
                     ticket::OP => self.local_done(env, key, result),
                     ticket::SUB => self.sub_done(env, key, result),
+                    ticket::COMPLETE => {
+                        // A store that fails takes its primary with it.
+                        if result.is_ok() {
+                            self.step(env, key, PgEvent::Completed);
+                        }
+                        self.change_ended(env, key, at);
+                    }
                     ticket::ERASE => self.erased(result),
                     _ => {}
                 }
@@ -138,6 +153,7 @@ impl DataCore {
                     ticket::REPAIR_READ => PgEvent::RepairRead(key, result),
                     ticket::SCRUB => PgEvent::CheckRead(key, result),
                     ticket::FETCH => PgEvent::FetchRead(key, result),
+                    ticket::ROWS => PgEvent::RowsRead(key, result),
                     ticket::COMPACT => return self.shared.compaction_read(env, key, result),
                     ticket::SUB => return self.sub_read_done(env, key, result),
                     _ => return,
@@ -196,6 +212,7 @@ impl DataCore {
             ticket::OP => self.shared.ops.get(key).map(|op| (op.pg, op.object())),
             ticket::REPAIR_READ => self.shared.repairs.get(key).map(|repair| (repair.pg, repair.object)),
             ticket::FETCH => self.shared.fetches.get(key).map(|fetch| (fetch.pg, fetch.object)),
+            ticket::ROWS => self.shared.rows.get(key).map(|rows| (rows.pg, rows.found.object)),
             ticket::SCRUB => self.shared.checks.get(key).map(|check| (check.pg, check.object)),
             ticket::COMPACT => self.shared.compactor.jobs.get(key).map(|job| (job.pg, job.object)),
             ticket::GATHER.. => self.shared.gathers.get(key).map(|gather| (gather.pg, gather.object(class))),

@@ -9,19 +9,22 @@
 //!   and an epoch without the member waits until its node knows (`control::fence`). What remains is that a change here may yet be
 //!   undone. So the member notes whose changes it has applied to each image, until a seal says that they have ended. A client knows
 //!   that of its own, and sends no read while one of them overlaps it: it is answered if all that are noted are its own.
+//! - **A shard** of a coded pool needs no such notes: a change that may be undone is tentative, and no blocks are read that one has
+//!   changed. The answer names the state of the stack, so that a client puts together only what belongs together.
 
 use crate::core::{DataCore, ticket};
-use crate::gather::Gathered;
+use crate::gather::{Gathered, stamp_of};
 use crate::hash::Table;
-use crate::op::Stage;
+use crate::op::{Stage, range_mask};
 use crate::pg::{LocalMember, Pg};
 use crate::planted::Bug;
+use crate::shared::Shared;
 use crate::slab::Key;
 use reactor::Env;
 use store::{ReadData, StoreError};
 use wire::frame::{FLAG_PART, FLAG_RECOVERY};
 use wire::layers::Ended;
-use wire::{Epoch, FrameKind, Header, ImageId, Revision, Status};
+use wire::{Epoch, FrameKind, Header, ImageId, Layer, Revision, Status, Version};
 
 /// Images of one PG whose changes a member notes one by one. Those of further ones count against all images.
 const IMAGES_MAX: usize = 1024;
@@ -89,8 +92,30 @@ impl Unconfirmed {
     }
 }
 
+impl Seal {
+    /// What a primary vouches for to itself, in a coded pool: clients ask it for its shard as they ask the others.
+    pub(crate) fn own(epoch: Epoch, revision: Revision) -> Self {
+        Self { epoch, process: 0, revision, covers_images: true }
+    }
+}
+
+impl Shared {
+    /// Equal on two members exactly when they have the same state of what a read asks for, and never zero.
+    fn state_of_stack(&self, at: usize, read: &Header) -> Version {
+        let stack = read.object;
+        let stamp = |store: &store::SliceStore| match self.cluster_settings.layers.of(stack.image) {
+            _ if read.snapshot().is_some() => 0,
+            None => store::digest_of(stack, store.lookup(stack)),
+            Some(_) => {
+                stamp_of(store, stack, store.stack(stack.in_layer(Layer::MAX)).map(|level| level.layer))
+            }
+        };
+        Version { epoch: Epoch(1), counter: self.store_ref(at).map_or(0, stamp) }
+    }
+}
+
 impl DataCore {
-    pub(crate) fn sub_seal(&mut self, pg: Key, header: &Header) {
+    pub(crate) fn sub_seal(&mut self, env: &mut dyn Env, pg: Key, header: &Header) {
         let Some(local) = self.pgs.get_mut(pg).and_then(|pg| pg.local_mut(header.slice)) else { return };
         local.seal = Seal {
             epoch: header.epoch,
@@ -101,6 +126,12 @@ impl DataCore {
         if let Some(ended) = header.ended() {
             local.seal.covers_images = true;
             local.unconfirmed.forget(ended);
+            for (object, version) in std::mem::take(&mut local.tentative) {
+                self.shared
+                    .store(local.at)
+                    .into_iter()
+                    .for_each(|store| store.make_stable(env, object, version));
+            }
         }
     }
 
@@ -109,7 +140,13 @@ impl DataCore {
         let local = pg.local(header.slice).filter(|_| header.kind == FrameKind::Read)?;
         let slice = self.shared.slices.get(local.at).filter(|slice| !slice.watch.is_slow())?;
         let process = slice.comeback.process(self.process?.0);
-        let is_valid = (local.seal.epoch, local.seal.process) == (pg.promised, process);
+        let leads =
+            || pg.primary.as_ref().is_some_and(|primary| primary.slice == local.slice && primary.serves());
+        let is_valid = local.seal.epoch == pg.promised
+            && (local.seal.process == process || local.seal.process == 0 && leads());
+        if local.shard.is_some_and(|shard| range_mask(header.block, header.blocks) & !shard.run() != 0) {
+            return None;
+        }
         let has_lease = self.shared.lease_holds(env);
         let may_answer = if header.snapshot().is_some() {
             let table = &self.shared.cluster_settings.layers;
@@ -131,15 +168,34 @@ impl DataCore {
             && read.blocks != 0
             && !settings.images.was_removed(image)
             && settings.layers.of(image).is_none_or(|layered| layered.changed <= settings.layers.settled)
-            && (local.unconfirmed.are_own(read) || self.shared.bug(Bug::NearReadUnconfirmed))
+            && match local.shard {
+                None => local.unconfirmed.are_own(read) || self.shared.bug(Bug::NearReadUnconfirmed),
+                Some(_) => {
+                    let tentative = self
+                        .shared
+                        .store_ref(local.at)
+                        .map_or(u32::MAX, |store| store.tentative_blocks(read.object));
+                    tentative & range_mask(read.block, read.blocks) == 0
+                        || self.shared.bug(Bug::ShardReadsTentative)
+                }
+            }
     }
 
     pub(crate) fn start_copy_read(&mut self, env: &mut dyn Env, key: Key, at: usize) {
         let Some(op) = self.shared.ops.get_mut(key) else { return };
         (op.at, op.on_copy, op.stage) = (at, true, Stage::Started);
         let header = op.header;
+        let is_shard = self
+            .pgs
+            .get(op.pg)
+            .and_then(|pg| pg.local(header.slice))
+            .is_some_and(|local| local.shard.is_some());
+        if is_shard {
+            let state = self.shared.state_of_stack(at, &header);
+            self.shared.ops.get_mut(key).into_iter().for_each(|op| op.version = state);
+        }
         if !self.shared.cluster_settings.is_plain(&header) {
-            if let Some(ended) = self.shared.gather(env, key).transpose() {
+            if let Some(ended) = self.shared.gather(env, key, false).transpose() {
                 self.end_copy_read(env, key, ended.ok());
             }
             return;
@@ -179,10 +235,17 @@ impl DataCore {
         let (is_snapshot, asked) = (op.header.snapshot().is_some(), &op.header);
         let holds =
             is_snapshot || self.pgs.get(op.pg).and_then(|pg| self.sealed_copy(env, pg, asked)).is_some();
+        // A shard says which state it has read, so that must not have changed.
+        let is_shard = op.version != Version::default();
+        let holds = holds && (!is_shard || op.version == self.shared.state_of_stack(op.at, asked));
         if let Some(Gathered::Answer(status, data, referral)) = gathered.filter(|_| holds) {
             self.shared.refer(key, referral);
             let metrics = &self.shared.metrics;
-            (if is_snapshot { &metrics.snapshot_copy_reads } else { &metrics.near_reads }).add(1);
+            match (is_snapshot, is_shard) {
+                (true, _) => metrics.snapshot_copy_reads.add(1),
+                (false, true) => metrics.shard_reads.add(1),
+                (false, false) => metrics.near_reads.add(1),
+            }
             self.shared.answer(env, key, status, data);
         } else {
             self.shared.metrics.copy_reads_refused.add(1);

@@ -18,6 +18,7 @@ use crate::msg::CoreMsg;
 use crate::op::{Obj, Op};
 use crate::peer::Peer;
 use crate::planted::Bug;
+use crate::primary::coded::Rows;
 use crate::primary::fetch::Fetch;
 use crate::primary::recovery::Repair;
 use crate::primary::scrub::Check;
@@ -27,6 +28,7 @@ use crate::session::{Conn, Sessions};
 use crate::share::{Share, Turn};
 use crate::slab::{Key, Slab};
 use crate::slices::SliceState;
+use crate::stripe::Coders;
 use placement::Settings;
 use reactor::{ConnId, Env, Mono, Token};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -59,6 +61,8 @@ pub(crate) struct Shared {
     pub(crate) fetches: Slab<Fetch>,
     pub(crate) checks: Slab<Check>,
     pub(crate) gathers: Slab<Gather>,
+    pub(crate) rows: Slab<Rows>,
+    pub(crate) coders: Coders,
     pub(crate) compactor: Compactor,
     pub(crate) share: Share,
     pub(crate) rounds: Rounds,
@@ -116,6 +120,8 @@ impl Shared {
             fetches: Slab::with_capacity(DECISIONS_PARALLEL),
             checks: Slab::with_capacity(SCRUB_PARALLEL),
             gathers: Slab::with_capacity(0),
+            rows: Slab::with_capacity(0),
+            coders: Coders::default(),
             compactor: Compactor::new(),
             share: Share::new(),
             rounds: Rounds::default(),

@@ -1,6 +1,6 @@
 //! Lists in payloads: entries of a fixed size, little-endian, one behind the other.
 
-use crate::{Epoch, ImageId, ObjectId, PoolId, Version};
+use crate::{Epoch, ImageId, ObjectId, PoolId, SliceId, Version};
 
 /// One object in a `ListReply`'s payload: 40 bytes each.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -101,6 +101,50 @@ impl OriginEntry {
             index: u64_at(entry, 8),
             origin: u64_at(entry, 16),
             version: version_at(entry, 24),
+        })
+    }
+}
+
+/// A version that all members in sync have, in the payload of `SubStable`: 56 bytes each.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct StableEntry {
+    /// The member that is told.
+    pub slice: SliceId,
+    /// The PG, within the object's pool.
+    pub pg: u32,
+    /// Its epoch, as the primary knows it.
+    pub epoch: Epoch,
+    /// The object.
+    pub object: ObjectId,
+    /// The version.
+    pub version: Version,
+}
+
+impl StableEntry {
+    /// Encoded size.
+    pub const BYTES: usize = 56;
+
+    /// Appends the encoded entry.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        let pg = u64::from(self.object.pool.0) | u64::from(self.pg) << 32;
+        for word in [self.slice.0, pg, self.epoch.0, self.object.image.0, self.object.index] {
+            out.extend_from_slice(&word.to_le_bytes());
+        }
+        put_version(self.version, out);
+    }
+
+    /// Decodes all entries of a payload; `None` when its length is not a whole number of them.
+    pub fn decode_all(bytes: &[u8]) -> Option<impl Iterator<Item = Self> + '_> {
+        entries(bytes, |entry: &[u8; Self::BYTES]| Self {
+            slice: SliceId(u64_at(entry, 0)),
+            pg: u32_at(entry, 12),
+            epoch: Epoch(u64_at(entry, 16)),
+            object: ObjectId {
+                pool: PoolId(u32_at(entry, 8)),
+                image: ImageId(u64_at(entry, 24)),
+                index: u64_at(entry, 32),
+            },
+            version: version_at(entry, 40),
         })
     }
 }

@@ -102,7 +102,8 @@ kinds! {
     /// Its answer: `ListEntry`s in the payload; `blocks` = 1 when more follow, from the cursor in `block` on;
     /// the version's counter repeats the cursor asked for.
     ListReply = 31,
-    /// Primary to member: read a whole object's present blocks (repair from a good copy).
+    /// Primary to member: read a whole object's present blocks, or with `blocks` = 1 those of the mask in `block`. In a coded pool
+    /// these are the shard's own blocks, at exactly `version`.
     SubRead = 32,
     /// Its answer, laid out as `SubPush`.
     SubReadReply = 33,
@@ -112,14 +113,14 @@ kinds! {
     SubPurgeReply = 35,
     /// Primary to member: what the primary knows of changes made (`OriginEntry`s in the payload). With
     /// `FLAG_RECOVERY`: of `object` only, to be kept once the push or deletion of the object that follows is
-    /// applied. Without: of the whole PG, in place of whatever the member knew.
+    /// applied. With `FLAG_PART`: further origins of the change that follows. Else: of the whole PG, in place of whatever the member knew.
     SubOrigins = 36,
     /// Its answer.
     SubOriginsReply = 37,
     /// Primary to member (scrub): what do you hold of `object`? With `blocks` = 1 after reading the blocks of the
-    /// mask in `block` and comparing each with its checksum.
+    /// mask in `block` and comparing each with its checksum. In a coded pool `origin` is the seed of the weights for its sums.
     SubVerify = 38,
-    /// Its answer: one `VerifyEntry` in the payload; the status says `Corrupt` or `Io` when a block is bad.
+    /// Its answer: one `VerifyEntry` in the payload, then the sum of each row of a shard; the status says `Corrupt` or `Io` when a block is bad.
     SubVerifyReply = 39,
     /// Liveness of a connection.
     Ping = 40,
@@ -127,7 +128,7 @@ kinds! {
     Pong = 41,
     /// Primary to member: tell the digests of the PG.
     SubDigests = 42,
-    /// Its answer: one 64-bit digest per bucket in the payload.
+    /// Its answer: one 64-bit digest per bucket in the payload. `blocks` = 1: they say nothing, and all has to be listed.
     SubDigestsReply = 43,
     /// Primary to member: what do you hold of these objects? `LookupEntry`s in the payload; `block` numbers
     /// the question.
@@ -147,7 +148,7 @@ kinds! {
     SubShard = 50,
     /// Its answer.
     SubShardReply = 51,
-    /// Primary to member of a coded pool: which states of `object` do you hold, of the shard in `blocks`?
+    /// Primary to member of a coded pool: which states of `object` do you hold?
     SubStates = 52,
     /// Its answer: two `shard::Stripe`s in the payload, the stable one and the newest, then the object's `OriginEntry`s.
     SubStatesReply = 53,

@@ -18,7 +18,7 @@ pub mod shard;
 pub mod status;
 
 pub use crc::{BlockCrcs, block_crc};
-pub use entry::{Holds, ListEntry, LookupEntry, OriginEntry, VerifyEntry};
+pub use entry::{Holds, ListEntry, LookupEntry, OriginEntry, StableEntry, VerifyEntry};
 pub use frame::{FrameKind, HEADER_BYTES, Header, HeaderError};
 pub use id::*;
 pub use status::Status;

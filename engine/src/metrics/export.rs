@@ -123,6 +123,18 @@ const CORE_COUNTERS: &[(&str, &str, CoreNumber)] = &[
     ("near_reads_total", "Reads of images answered as a member, for clients on this host.", |m| {
         m.near_reads.get()
     }),
+    ("shard_reads_total", "Reads of images in coded pools answered from the own shard.", |m| {
+        m.shard_reads.get()
+    }),
+    ("decoded_blocks_total", "Blocks computed from parity, because their shard was away or bad.", |m| {
+        m.decoded_blocks.get()
+    }),
+    ("joined_writes_total", "Writes in coded pools that became one version with an earlier one.", |m| {
+        m.joined_writes.get()
+    }),
+    ("undone_changes_total", "Changes in coded pools that were undone because a member had no room.", |m| {
+        m.undone_changes.get()
+    }),
     ("copy_reads_refused_total", "Reads that a member has left to the primary.", |m| {
         m.copy_reads_refused.get()
     }),

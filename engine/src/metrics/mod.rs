@@ -286,6 +286,14 @@ pub struct CoreMetrics {
     pub snapshot_copy_reads: Cell64,
     /// Reads of images answered as a member.
     pub near_reads: Cell64,
+    /// Reads of images in coded pools answered from the own shard.
+    pub shard_reads: Cell64,
+    /// Blocks computed from parity.
+    pub decoded_blocks: Cell64,
+    /// Writes that became one version with an earlier one.
+    pub joined_writes: Cell64,
+    /// Changes that were undone because a member had no room.
+    pub undone_changes: Cell64,
     /// Reads of either kind that a member has left to the primary.
     pub copy_reads_refused: Cell64,
     /// Tombstones purged.

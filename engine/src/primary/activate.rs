@@ -151,7 +151,7 @@ impl Primary {
             }
             let Some(op) = cx.shared.ops.get(at) else { continue };
             // What it lacks as a whole, recovery brings.
-            if self.lacking(op.object()) & bit != 0 && !op.replaces() {
+            if self.recovery_brings(op.object()) & bit != 0 && !op.replaces() {
                 lacked.push(op.obj);
             } else {
                 cx.shared.metrics.resent.add(1);
@@ -162,6 +162,7 @@ impl Primary {
             self.repair_for_inflight(cx, obj);
         }
         self.resend_repairs(cx, index);
+        self.ask_others(cx, index);
         self.resend_fetches(cx, index);
         self.resend_checks(cx, index);
     }
@@ -170,11 +171,11 @@ impl Primary {
     /// bring it there, as it would have if it had begun now.
     fn want_copies(&mut self, cx: &mut Context, key: Key) {
         let Some(op) = cx.shared.ops.get(key) else { return };
-        if op.kind.is_own() {
+        if op.kind.is_own() || op.is_refused() {
             // Recovery brings nothing before it ends, and nobody relies on its copies.
             return;
         }
-        let lacking = self.lacking(op.object());
+        let lacking = self.recovery_brings(op.object());
         if !self.is_enough_without(cx, op.object(), lacking)
             && let Some(op) = cx.shared.ops.get_mut(key)
         {
@@ -184,6 +185,9 @@ impl Primary {
 
     fn become_active(&mut self, cx: &mut Context) {
         self.settle_origins(cx);
+        if !self.served {
+            self.settle_agreed(cx);
+        }
         self.phase = Phase::Active;
         self.served = true;
         (self.own, self.hints) = (OwnList::default(), None);

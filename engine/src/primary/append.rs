@@ -1,8 +1,8 @@
 //! Client operations on the primary: order per object, and the start of a change.
 //!
 //! A change starts when nothing on its object keeps it waiting: it gets the object's next version, goes to
-//! the own store, and at once to every other acting member. Several changes of one object may be in flight;
-//! stores and connections keep their order.
+//! the own store, and at once to every other acting member. Several changes of one object may be in flight,
+//! unless it is coded; stores and connections keep their order.
 
 use super::{Context, Link, Primary};
 use crate::config::*;
@@ -104,6 +104,7 @@ impl Primary {
                 if op.kind == OpKind::Delete && obj.exclusive == Exclusive::Free {
                     blocked = false;
                 }
+                blocked |= self.is_coded() && !obj.inflight.is_empty() && !cx.bug(Bug::TwoInFlight);
                 (first || obj.waiting.is_empty()) && !blocked
             }
         }
@@ -125,7 +126,7 @@ impl Primary {
 
     /// Whether a change of an object has enough copies beside the members that lack it.
     pub(super) fn is_enough_without(&self, cx: &Context, object: ObjectId, lacking: u32) -> bool {
-        let copies = 1 + (self.all_members() & !lacking).count_ones();
+        let copies = self.count(cx, !lacking);
         // Members get an object with lost blocks late: meanwhile the pool's own minimum has to do.
         let lost = self.damage.lost_since(object).is_some();
         copies >= if lost { u32::from(cx.update.pool.min_copies) } else { copies_wanted(cx.update) }
@@ -207,6 +208,9 @@ impl Primary {
         if empties && let Some(op) = cx.shared.ops.get_mut(key) {
             (kind, op.kind, op.mask) = (OpKind::Delete, OpKind::Delete, u32::MAX);
         }
+        if self.is_coded() && kind != OpKind::Purge && !self.encode(cx, key, obj_key) {
+            return;
+        }
         let version = match (kind, presence) {
             (OpKind::Purge, Presence::Tombstone(version)) => version,
             (OpKind::Purge, _) => return self.fail(cx, key, Status::NotFound),
@@ -246,6 +250,9 @@ impl Primary {
         }
         cx.local.dedup.record(object, origin, version);
         cx.local.inflight += 1;
+        if self.is_coded() {
+            self.join(cx, key, obj_key);
+        }
         for index in (0..self.members.len()).filter(|index| members >> index & 1 == 1) {
             self.send_change(cx, key, index);
         }
@@ -259,6 +266,9 @@ impl Primary {
         let slice = cx.shared.slices.get_mut(self.at).ok_or(StoreError::NotOpen)?;
         slice.metrics.writes.add(u64::from(slice.life == SliceLife::Open));
         let store = slice.open_store()?;
+        if let Some((encoding, shard)) = op.coded.as_ref().zip(self.shard) {
+            return encoding.store(store, cx.env, ticket, (object, version), shard);
+        }
         match op.kind {
             OpKind::Write => {
                 let data = op.payload.as_slice();
@@ -313,8 +323,17 @@ impl Primary {
             header.flags = op.header.flags;
             header.origin = digest_of(header.object, Presence::Live(op.before));
         }
-        header.payload_len = op.payload.as_ref().map_or(0, IoBuf::len) as u32;
-        let frame = Frame { header, crcs: op.crcs.clone(), payload: op.payload.clone() };
+        let frame = if let Some((encoding, shard)) =
+            op.coded.as_ref().and_then(|coded| Some((coded, self.shard_of(index)?)))
+        {
+            header.flags |= if encoding.is_undo { FLAG_RECOVERY } else { 0 };
+            let frame = encoding.frame(header, shard);
+            self.send_joined(cx, key, header, peer);
+            frame
+        } else {
+            header.payload_len = op.payload.as_ref().map_or(0, IoBuf::len) as u32;
+            Frame { header, crcs: op.crcs.clone(), payload: op.payload.clone() }
+        };
         if header.flags & FLAG_RECOVERY != 0 {
             self.send_object_origins(cx, index, header.object, header.version);
         }

@@ -19,7 +19,11 @@ impl Primary {
     /// A member's answer to a change.
     pub(super) fn sub_reply(&mut self, cx: &mut Context, key: Key, header: &Header) {
         let Some(op) = cx.shared.ops.get(key).filter(|op| op.is_in_flight()) else { return };
-        let (object, replaces) = (op.object(), op.replaces());
+        let (object, obj, replaces) = (op.object(), op.obj, op.replaces());
+        // The answer to what has been undone since.
+        if self.is_coded() && header.version != op.version {
+            return;
+        }
         let Some(index) = self.member_index(header.slice) else { return };
         match header.status {
             Status::Ok => {
@@ -35,6 +39,9 @@ impl Primary {
                     self.check_in_sync(cx);
                 }
                 self.bits_done(cx, key, 1 << index);
+                if self.is_coded() {
+                    self.repair_after_local(cx, obj);
+                }
             }
             // Unless it shows a newer epoch, the change is sent again when the member has activated this one.
             Status::StaleEpoch => self.supersede(header.epoch),
@@ -42,9 +49,11 @@ impl Primary {
             Status::ShuttingDown => {}
             Status::NoSpace => {
                 // Others have applied it, so it stays in flight (readers wait) until a new epoch has
-                // taken the full member out of the in-sync set. The client hears the reason now.
-                cx.answer(key, Status::NoSpace, None);
-                self.desync(cx, index, false);
+                // taken the full member out of the in-sync set, or it is undone. The client hears the reason now.
+                self.answer_change(cx, key, Status::NoSpace);
+                if !self.undo_later(cx, key, index) {
+                    self.desync(cx, index, false);
+                }
             }
             Status::OutOfSync => self.desync(cx, index, false),
             status => {
@@ -80,14 +89,21 @@ impl Primary {
             self.finish(cx, key);
         } else if cx.bug(Bug::AckBeforeAllMembers) && pending & HOLD == 0 {
             cx.answer(key, Status::Ok, None);
+        } else if cx.bug(Bug::StableWithEnough)
+            && self.count(cx, !pending) as usize >= cx.update.pool.scheme().needed()
+        {
+            self.stands(cx, key);
         }
     }
 
     /// Every copy has the change.
-    fn finish(&mut self, cx: &mut Context, key: Key) {
+    pub(super) fn finish(&mut self, cx: &mut Context, key: Key) {
+        if self.is_coded() && !self.stands(cx, key) {
+            return;
+        }
         // The copies are there, but a primary whose lease is over no longer speaks for them.
         let status = if cx.lease_holds() { Status::Ok } else { Status::Unknown };
-        cx.answer(key, status, None);
+        self.answer_change(cx, key, status);
         let Some(op) = cx.shared.ops.get(key) else { return };
         let (kind, object, mask, obj_key) = (op.kind, op.object(), op.mask, op.obj);
         self.take_out(cx, key);
@@ -114,6 +130,9 @@ impl Primary {
     /// Takes a change out of its object's queue of changes in flight.
     pub(super) fn take_out(&mut self, cx: &mut Context, key: Key) {
         let Some(&Op { obj, next, .. }) = cx.shared.ops.get(key) else { return };
+        if self.is_coded() {
+            self.end_joined(cx, key);
+        }
         self.ops.discard(&mut cx.shared.ops, key);
         if let Some(obj) = cx.shared.objs.get_mut(obj) {
             obj.inflight.unlink(&mut cx.shared.ops, key, next);

@@ -3,6 +3,7 @@
 //! No view can tell any of them, and each begins when all members have the one before, so a failover at any point is harmless.
 //! Nothing is locked: a client's change in between makes the stack be planned anew.
 
+use super::coded::{Decoded, Encoding};
 use super::fetch::State;
 use super::{Context, Primary};
 use crate::compaction::{PAUSE_MAX_MS, Progress};
@@ -96,6 +97,32 @@ impl Primary {
         {
             return None;
         }
+        let change = match step {
+            Some(Compaction::Trim(layer, blocks)) => {
+                Some((layer, blocks & cx.store_ref()?.data_mask(object.in_layer(layer))))
+            }
+            Some(Compaction::Move { from, to }) => {
+                Some((to, cx.store_ref()?.written_mask(object.in_layer(from))))
+            }
+            _ => None,
+        };
+        // In a coded pool the blocks for the new parity come first: the change itself must start at once, or not at all.
+        let mut coded = None;
+        if let Some((target, changed)) = change.map(|(layer, changed)| (object.in_layer(layer), changed))
+            && let needed @ 1.. = self.others_of(cx, target, changed)
+            && !matches!(progress, Progress::Read(_, Err(_)))
+        {
+            let stripe = Self::stripe_of(cx, target);
+            let job = cx.shared.compactor.jobs.get_mut(key)?;
+            let is_fit =
+                |others: &Decoded| (others.object, others.stripe, others.wanted) == (target, stripe, needed);
+            let Some(others) = job.others.clone().filter(is_fit) else {
+                job.object = target;
+                self.read_newest(cx, key.tagged(ticket::COMPACT_OTHERS), target, needed);
+                return stamp(cx).map(Progress::Reading);
+            };
+            coded = Some(Encoding::with(None, Some(others)));
+        }
         match (step, progress) {
             (None, _) => return Some(Progress::Done),
             (Some(Compaction::Delete(layer)), _) => self.own_change(
@@ -108,7 +135,7 @@ impl Primary {
                 cx,
                 object.in_layer(layer),
                 FrameKind::SubZero,
-                State { blocks, sound: blocks, ..State::default() },
+                State { blocks, sound: blocks, coded, ..State::default() },
             )?,
             (_, Progress::Read(_, Err(error))) => {
                 let obj = self.make(cx, object)?;
@@ -125,6 +152,7 @@ impl Primary {
                     crcs: read.crcs,
                     payload: read.data,
                     back_to: None,
+                    coded,
                 };
                 self.own_change(cx, object.in_layer(to), FrameKind::SubPush, state)?;
                 cx.shared.metrics.compacted_bytes.add(u64::from(read.mask.count_ones()) * BLOCK_BYTES as u64);
@@ -136,7 +164,10 @@ impl Primary {
                 if self.damage.lost_since(source).is_some() {
                     return None;
                 }
-                cx.store().ok()?.read_object(key.tagged(ticket::COMPACT), source).ok()?;
+                match self.is_coded() {
+                    true => self.read_newest(cx, key.tagged(ticket::COMPACT), source, u32::MAX),
+                    false => cx.store().ok()?.read_object(key.tagged(ticket::COMPACT), source).ok()?,
+                }
                 cx.shared.compactor.jobs.get_mut(key)?.object = source;
                 cx.shared.share.spend(
                     cx.env.now(),

@@ -159,6 +159,18 @@ impl Primary {
         self.report_later(cx);
     }
 
+    /// These blocks are good nowhere.
+    pub(super) fn note_lost(&mut self, cx: &mut Context, object: ObjectId, blocks: u32) {
+        tracing::error!(%object, blocks = format!("{blocks:#x}"), "no copy of these blocks is good");
+        self.damage.note_lost(&mut cx.shared.rounds.damaged, cx.env.now(), object, blocks);
+        self.report_later(cx);
+    }
+
+    /// Whether blocks of an object have been lost for long enough to give them up.
+    pub(super) fn has_waited(&self, cx: &Context, object: ObjectId) -> bool {
+        self.damage.lost_since(object).is_some() && !self.damage.is_postponed(object, cx.now())
+    }
+
     /// The object was mended: the next read or scrub of it tells whether all is well.
     pub(super) fn forget_damage(&mut self, cx: &mut Context, object: ObjectId) {
         self.damage.forget_loss(&mut cx.shared.rounds.damaged, object);

@@ -1,6 +1,7 @@
 //! What a new record does to a primary: it goes on under the same epoch or the next, or steps down. `config_change`
 //! decides which.
 
+use super::newest::Contest;
 use super::own_list::OwnList;
 use super::{Context, Link, Listing, MemberState, Phase, Primary};
 use crate::config::SUPERSEDED_TICKS_MAX;
@@ -37,6 +38,7 @@ impl Primary {
     pub(super) fn contiguous(&mut self, cx: &mut Context, mut members: Vec<MemberState>) {
         self.abandon_repairs(cx);
         self.abandon_scrubs(cx);
+        self.contests.values_mut().for_each(Contest::hurry);
         let mut old = std::mem::take(&mut self.members);
         // Bit of the old numbering for each new member; 0 = it has to be listed.
         let mut kept = Vec::with_capacity(members.len());
@@ -128,7 +130,7 @@ impl Primary {
         self.abandon_scrubs(cx);
         for key in self.ops.keys(&cx.shared.ops) {
             let Some(op) = cx.shared.ops.get(key) else { continue };
-            let (kind, in_flight) = (op.kind, op.is_in_flight());
+            let (kind, in_flight) = (op.kind, op.is_in_flight() || op.stage == Stage::Joined);
             cx.answer(key, if in_flight { Status::Unknown } else { waiting }, None);
             self.end_own(cx, kind);
             if let Some(op) = cx.shared.ops.get_mut(key).filter(|op| op.pending & LOCAL != 0) {
@@ -138,6 +140,7 @@ impl Primary {
             }
         }
         self.drop_objects(cx);
+        self.rows.keys(&cx.shared.rows).into_iter().for_each(|key| self.hand_over(cx, key));
         self.damage.clear(&mut cx.shared.rounds.damaged);
         self.members.drain(..).for_each(|member| cx.shared.rounds.discarded.add(member.missing));
         cx.shared.rounds.reports_due = true;

@@ -22,15 +22,17 @@
 //! object has changed meanwhile: then it gets the mark like the others. If the only good copy holds an unacknowledged write,
 //! that write wins; sent again, it may take effect a second time.
 
+use super::coded::{Encoding, Rebuild};
 use super::damage::Damage;
 use super::newest::Contest;
 use super::{Context, Link, Listing, Primary};
-use crate::config::{DECISION_RETRY_MS, LOST_AFTER_MS, LOST_LOOK_MS, RECOVERY_RETRY_MS};
+use crate::config::{DECISION_RETRY_MS, LOST_LOOK_MS, RECOVERY_RETRY_MS};
 use crate::core::ticket;
 use crate::op::{Exclusive, Op, OpKind};
 use crate::peer::request;
 use crate::planted::Bug;
 use crate::slab::Key;
+use crate::stripe::ZEROES;
 use reactor::{Frame, IoBuf};
 use store::{ObjectData, Presence, StoreError};
 use wire::crc::{LOST_BLOCK_CRC, ZERO_BLOCK_CRC};
@@ -48,12 +50,14 @@ pub(crate) struct State {
     pub(crate) payload: Option<IoBuf>,
     /// Changes behind this version may be gone: they are carried out when they are sent again.
     pub(crate) back_to: Option<Version>,
+    /// In a coded pool: its base, and the blocks that its parity needs.
+    pub(crate) coded: Option<Box<Encoding>>,
 }
 
 /// A good state of an object on its way to the primary.
 pub(crate) struct Fetch {
     pub(crate) pg: Key,
-    obj: Key,
+    pub(crate) obj: Key,
     pub(crate) object: ObjectId,
     version: Version,
     /// Copies that have blocks of it, `None` is the own one. The first `holders` are in its very state. What others that are
@@ -70,6 +74,8 @@ pub(crate) struct Fetch {
     is_recheck: bool,
     /// Block by block.
     pub(crate) pieces: Option<Pieces>,
+    /// A coded object has no good copy to fetch, and is put together from shards.
+    pub(crate) rebuild: Option<Box<Rebuild>>,
 }
 
 impl Fetch {
@@ -93,6 +99,7 @@ impl Fetch {
             away: false,
             is_recheck: false,
             pieces: None,
+            rebuild: None,
         }
     }
 
@@ -130,7 +137,6 @@ pub(crate) struct Pieces {
 impl Pieces {
     /// Goes on to the next block. `None`: this one is good nowhere.
     fn keep(&mut self, found: Option<(&[u8], &[u32])>) {
-        static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
         let (bytes, crcs) = match found {
             // Not there in an older state, and in the own one bad: only a whole object takes blocks away.
             Some(([], _)) if self.mended >> self.block & 1 == 1 => (&ZEROES[..], &[ZERO_BLOCK_CRC][..]),
@@ -170,6 +176,9 @@ impl Primary {
 
     /// Starts a repair, or only a `Fetch::is_recheck`.
     pub(super) fn read_by_blocks(&mut self, cx: &mut Context, obj_key: Key, is_recheck: bool) -> bool {
+        if self.is_coded() {
+            return self.rewrite(cx, obj_key, false);
+        }
         let Some(obj) = cx.shared.objs.get_mut(obj_key) else { return false };
         let object = obj.id;
         if !self.serves() || self.awaits(object) || obj.exclusive != Exclusive::Free {
@@ -192,6 +201,9 @@ impl Primary {
         }
         self.give_back(cx, obj_key);
         let Some(obj) = cx.shared.objs.get(obj_key).filter(|obj| obj.inflight.is_empty()) else { return };
+        if self.is_coded() {
+            return self.begin_rewrite(cx, key, obj.id);
+        }
         let Presence::Live(version) = obj.presence else { return self.end_fetch(cx, key, 0) };
         let Some(fetch) = cx.shared.fetches.get_mut(key) else { return };
         let is_recheck = fetch.is_recheck;
@@ -209,11 +221,14 @@ impl Primary {
     /// So they end here, as in a failover: their clients send them again, and they are known or carried out anew.
     fn give_back(&mut self, cx: &mut Context, obj_key: Key) {
         let Some(obj) = cx.shared.objs.get(obj_key) else { return };
-        let lacking = self.lacking(obj.id);
-        let waiting = obj.inflight.iter(&cx.shared.ops).filter(|(_, op)| op.pending & !lacking == 0);
+        let lacking = self.recovery_brings(obj.id);
+        let waiting = obj
+            .inflight
+            .iter(&cx.shared.ops)
+            .filter(|(_, op)| op.pending & !lacking == 0 && !op.is_refused());
         let waiting: Vec<Key> = waiting.map(|(key, _)| key).collect();
         for key in waiting {
-            cx.answer(key, Status::Unknown, None);
+            self.answer_change(cx, key, Status::Unknown);
             self.take_out(cx, key);
         }
     }
@@ -307,7 +322,8 @@ impl Primary {
             Status::Ok if will_do && is_whole => {
                 let Some(pieces) = &mut fetch.pieces else {
                     let (crcs, payload) = (frame.crcs, frame.payload);
-                    let state = State { blocks: header.block, sound: u32::MAX, crcs, payload, back_to: None };
+                    let state =
+                        State { blocks: header.block, sound: u32::MAX, crcs, payload, ..State::default() };
                     return self.take_over(cx, key, FLAG_RECOVERY, state);
                 };
                 if mends {
@@ -370,7 +386,6 @@ impl Primary {
 
     /// Every block is found or lost.
     fn put_together(&mut self, cx: &mut Context, key: Key) {
-        let now = cx.now();
         let Some(fetch) = cx.shared.fetches.get_mut(key) else { return };
         let (obj, object) = (fetch.obj, fetch.object);
         let (version, mends) = (fetch.version, fetch.mends());
@@ -382,13 +397,10 @@ impl Primary {
         }
         let mut is_settled = true;
         if lost != 0 {
-            tracing::error!(%object, blocks = format!("{lost:#x}"), "no copy of these blocks is good");
-            self.damage.note_lost(&mut cx.shared.rounds.damaged, now, object, lost);
-            self.report_later(cx);
+            self.note_lost(cx, object, lost);
             // The mark might take the place of the last good block.
-            let since = self.damage.lost_since(object).unwrap_or(now);
-            is_settled = now.since(since) >= LOST_AFTER_MS * 1_000_000
-                || lost & pieces.unread == 0 && self.is_needed_now(cx, obj);
+            is_settled =
+                self.has_waited(cx, object) || lost & pieces.unread == 0 && self.is_needed_now(cx, obj);
         }
         // What is bad only here comes first, and has not to wait.
         let is_lacked = || self.lacking(object) != 0;
@@ -412,11 +424,16 @@ impl Primary {
             let presence = Presence::Live(version);
             return self.pass_on(cx, obj, ObjectData { presence, mask: blocks, data: payload, crcs });
         }
-        self.take_over(cx, key, flags, State { blocks, sound, crcs, payload, back_to: pieces.back_to });
+        self.take_over(
+            cx,
+            key,
+            flags,
+            State { blocks, sound, crcs, payload, back_to: pieces.back_to, coded: None },
+        );
     }
 
     /// Whether clients wait for members that lack an object, or for the primary to have it.
-    fn is_needed_now(&self, cx: &Context, obj: Key) -> bool {
+    pub(super) fn is_needed_now(&self, cx: &Context, obj: Key) -> bool {
         let Some(obj) = cx.shared.objs.get(obj) else { return false };
         let lacking = self.lacking(obj.id);
         // Nobody can read or change what one in sync lacks.
@@ -426,10 +443,14 @@ impl Primary {
     }
 
     /// What was found becomes everybody's.
-    fn take_over(&mut self, cx: &mut Context, key: Key, flags: u8, state: State) {
+    pub(super) fn take_over(&mut self, cx: &mut Context, key: Key, flags: u8, state: State) {
+        self.take_over_as(cx, key, Header { flags, ..Header::new(FrameKind::SubPush, 0) }, state);
+    }
+
+    /// The same with any kind of change.
+    pub(super) fn take_over_as(&mut self, cx: &mut Context, key: Key, push: Header, state: State) {
         let Some(fetch) = cx.shared.fetches.get(key) else { return };
-        let (obj, mends) = (fetch.obj, fetch.mends());
-        let push = Header { flags, ..Header::new(FrameKind::SubPush, 0) };
+        let (obj, mends) = (fetch.obj, fetch.mends() && !(self.is_coded() && self.awaits(fetch.object)));
         if !self.carry_out(cx, obj, push, state) {
             return self.end_fetch(cx, key, DECISION_RETRY_MS);
         }
@@ -456,7 +477,7 @@ impl Primary {
         let before = self.remember_as(cx, object, memory, state.back_to);
         self.recognise_anew(cx, obj_key);
         let mut op = Op::own(OpKind::Decide, self.key, obj_key, header, cx.now());
-        (op.mask, op.crcs, op.payload) = (state.sound, state.crcs, state.payload);
+        (op.mask, op.crcs, op.payload, op.coded) = (state.sound, state.crcs, state.payload, state.coded);
         let op = self.ops.insert(&mut cx.shared.ops, op);
         cx.shared.rounds.deciding += 1;
         self.start_change(cx, op, obj_key);
@@ -484,7 +505,7 @@ impl Primary {
         let lacking = self.lacking(fetch.object);
         self.pause_targets(cx, lacking);
         self.set_exclusive(cx, fetch.obj, Exclusive::Free);
-        self.turn_away(cx, fetch.obj, Status::NotActive);
+        self.turn_away(cx, fetch.obj, self.excuse(fetch.object));
         self.drop_idle(cx, fetch.obj);
         self.want_recovery(cx);
     }
@@ -494,6 +515,11 @@ impl Primary {
         let Some(slice) = self.members.get(index).map(|member| member.slice) else { return };
         for key in self.fetches.select(&cx.shared.fetches, |fetch| fetch.asks(slice)) {
             self.ask_holder(cx, key);
+        }
+        let waits =
+            |fetch: &Fetch| fetch.rebuild.as_ref().is_some_and(|rebuild| rebuild.waiting >> index & 1 == 1);
+        for key in self.fetches.select(&cx.shared.fetches, waits) {
+            self.try_again(cx, key);
         }
     }
 

@@ -9,8 +9,9 @@ use crate::compaction::PAUSE_MAX_MS;
 use crate::gather::Gathered;
 use crate::layers::Layered;
 use crate::msg::PgUpdate;
-use crate::op::{Obj, Op, OpKind, Stage};
+use crate::op::{Obj, Op, OpKind, Stage, range_mask};
 use crate::planted::Bug;
+use crate::sealed::Seal;
 use crate::shared::Shared;
 use crate::slab::Key;
 use placement::layers::{Layers, Lineage};
@@ -56,7 +57,7 @@ impl Primary {
                 return self.paused.push(key);
             }
             Ok(Route::Read) => {
-                return match cx.shared.gather(cx.env, key) {
+                return match cx.shared.gather(cx.env, key, self.is_coded()) {
                     Ok(None) => (),
                     Ok(Some(gathered)) => self.gathered(cx, key, gathered),
                     Err(status) => self.fail(cx, key, status),
@@ -249,7 +250,7 @@ impl Primary {
                 && past_end.contains(&op.object())
         };
         let may_be_undone = may_be_undone || end > 0 && !self.ops.select(&shared.ops, hides).is_empty();
-        self.awaited() == 0 && (!may_be_undone || shared.bug(Bug::SurveyShowsUnconfirmed))
+        !self.awaits_any_of(&image) && (!may_be_undone || shared.bug(Bug::SurveyShowsUnconfirmed))
     }
 
     /// Whether every copy has durably deleted what this one has of the layers that rollbacks have cut out of an image.
@@ -270,6 +271,13 @@ impl Primary {
             Gathered::Answer(status, data, referral) => {
                 cx.shared.refer(key, referral);
                 self.answer_read(cx, key, status, data);
+            }
+            Gathered::Coded(id) => {
+                for (ticket, object, block, length) in
+                    cx.shared.gathers.get(id).map(|gather| gather.runs(id)).into_iter().flatten()
+                {
+                    self.read_newest(cx, ticket, object, range_mask(block, length));
+                }
             }
             Gathered::Moved => self.route(cx, key, Key::NONE),
             Gathered::Failed(object, error) => {
@@ -310,6 +318,9 @@ impl Primary {
             |member: &MemberState| member.sealed != settled || covers_images && member.quiet_at != Some(seq);
         if !self.members.iter().any(is_due) || may_be_undone() {
             return;
+        }
+        if self.is_coded() {
+            cx.local.seal = Seal::own(self.epoch, settled);
         }
         let in_flight = self.ops.select(&cx.shared.ops, Op::is_in_flight);
         let oldest = in_flight.into_iter().filter_map(|key| Some(cx.shared.ops.get(key)?.seq)).min();

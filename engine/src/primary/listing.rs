@@ -105,13 +105,10 @@ impl Primary {
             _ => None,
         });
         let Some((index, part, mask)) = sweeping else { return };
-        if let Some(unseen) = self.own.unseen(part, index) {
-            for object in unseen.filter(|object| is_in(*object, mask)) {
-                let own = cx.store_ref().map_or(Presence::Absent, |store| store.lookup(object));
-                let in_flight = self.changes_in_flight(cx, object);
-                let Some(member) = self.members.get_mut(index) else { return };
-                member.compare(object, own, Presence::Absent, in_flight);
-                member.lags = true;
+        let unseen = self.own.unseen(part, index).map(|unseen| unseen.filter(|object| is_in(*object, mask)));
+        if let Some(unseen) = unseen.map(Vec::from_iter) {
+            for object in unseen {
+                self.compare(cx, index, object, Presence::Absent);
             }
             if let Some(member) = self.members.get_mut(index) {
                 member.listing = Listing::Sweeping { part: part + 1 };

@@ -65,6 +65,8 @@ pub(crate) struct MemberState {
     /// Index into the core's peers.
     pub(crate) peer: usize,
     pub(crate) in_sync: bool,
+    /// In a coded pool.
+    pub(crate) position: wire::shard::Position,
     pub(crate) link: Link,
     pub(crate) listing: Listing,
     /// While comparing: its digests XOR the primary's, without what is known to be missing.

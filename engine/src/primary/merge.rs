@@ -52,7 +52,7 @@ impl Primary {
         let Some(op) = cx.shared.ops.get_mut(key) else { return };
         (op.stage, op.obj, op.header.object) = (Stage::Merging, obj_key, op.object().in_layer(source));
         let (object, block) = (op.object(), op.header.block);
-        let read = cx.store().and_then(|store| store.read(key.tagged(ticket::OP), object, block, 1));
+        let read = self.read_range(cx, key.tagged(ticket::OP), object, block, 1);
         if let Err(error) = read {
             let status = if error == StoreError::Busy { Status::Busy } else { Status::NotActive };
             return self.fail(cx, key, status);

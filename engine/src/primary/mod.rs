@@ -6,7 +6,7 @@
 //!
 //! Read `objects`, `append`, `commit`, `read` and `layered` (the data path), then `epoch`, `activate`, `peering` and `listing` (from
 //! record to serving), `newest` (who wins where copies differ), and `recovery`, `push`, `fetch`, `priority`, `purge` and
-//! `scrub` (the background).
+//! `scrub` (the background). `coded` has what erasure codes add to all of that.
 //!
 //! The phases of a PG on its primary:
 //!
@@ -22,6 +22,7 @@
 
 mod activate;
 mod append;
+pub(crate) mod coded;
 mod commit;
 mod compact;
 mod context;
@@ -50,6 +51,7 @@ pub(crate) mod scrub;
 use crate::op::{MEMBERS_MAX, Obj, Op};
 use crate::pg::{LocalMember, Pg};
 use crate::slab::{Key, Owned};
+use coded::Rows;
 pub(crate) use context::{Context, Outcome};
 use damage::DamageList;
 pub(crate) use event::{Job, PgEvent};
@@ -64,6 +66,7 @@ use report::Reported;
 use scrub::{Check, Run};
 use std::collections::{BTreeMap, VecDeque};
 use store::Group;
+use wire::shard::Shard;
 use wire::{Epoch, FrameKind, Header, ObjectId, PgId, SliceId};
 
 /// How far a primary is under its record.
@@ -97,6 +100,13 @@ pub(crate) struct Primary {
     repairs: Owned<Repair>,
     fetches: Owned<Fetch>,
     checks: Owned<Check>,
+    /// What its own slice holds, in a coded pool.
+    shard: Option<Shard>,
+    rows: Owned<Rows>,
+    /// Objects with a bad shard, each with the positions that a scrub has found wrong.
+    rewrites: BTreeMap<ObjectId, u32>,
+    /// Contests whose winner the own store is taking, in order.
+    completing: VecDeque<Key>,
     /// Changes started so far.
     seq: u64,
     /// Scrubs asked for, the one that runs or is next first.
@@ -151,9 +161,9 @@ pub(crate) struct Primary {
 impl Primary {
     /// A primary on the slice `pg.locals[local]` that knows nothing of its members yet.
     pub(crate) fn new(key: Key, pg: &Pg, local: usize, members: Vec<MemberState>) -> Option<Self> {
-        let LocalMember { at, slice, .. } = *pg.locals.get(local)?;
+        let LocalMember { at, slice, shard, .. } = *pg.locals.get(local)?;
         let epoch = pg.update.as_ref()?.record.epoch;
-        Some(Self { id: pg.id, key, local, at, slice, epoch, members, ..Self::default() })
+        Some(Self { id: pg.id, key, local, at, slice, shard, epoch, members, ..Self::default() })
     }
 
     /// Whether operations may start.
@@ -198,6 +208,20 @@ impl Primary {
         let possible = |(_, member): &(usize, &MemberState)| member.in_sync || member.vouched_for;
         let in_sync = self.members.iter().enumerate().filter(possible);
         in_sync.fold(0, |found, (at, _)| found | 1 << at) & bits
+    }
+
+    /// Of the members that lack an object, those that get a change of it in flight only by recovery. In a coded pool those in
+    /// sync get the change itself, or leave: it must not become stable on fewer.
+    fn recovery_brings(&self, object: ObjectId) -> u32 {
+        let lacking = self.lacking(object);
+        if self.is_coded() { lacking & !self.in_sync_of(lacking) } else { lacking }
+    }
+
+    /// How many copies, or distinct shards, the primary and these members have.
+    fn count(&self, cx: &Context, bits: u32) -> u32 {
+        let members = self.members.iter().enumerate().filter(|(index, _)| bits >> index & 1 == 1);
+        let slices = members.map(|(_, member)| member.slice).chain([self.slice]);
+        cx.update.pool.scheme().count(&cx.update.record, slices) as u32
     }
 
     /// Object copies still to be recovered.

@@ -28,6 +28,7 @@ use crate::planted::{Bug, Planted};
 use crate::slab::Key;
 use reactor::Mono;
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use store::Presence;
 use wire::frame::{FLAG_PART, FLAG_RECOVERY};
 use wire::{Epoch, FrameKind, Header, ObjectId, OriginEntry, SliceId, Status, Version};
@@ -53,6 +54,8 @@ pub(crate) struct Contest {
     exists: bool,
     /// Not tried again before then.
     retry_at: Mono,
+    /// No version of a coded object can be read: what its clients hear.
+    damaged: Option<Status>,
 }
 
 #[derive(Debug)]
@@ -68,33 +71,54 @@ impl Contest {
     pub(crate) fn memory(&self) -> Option<Vec<OriginEntry>> {
         self.winner.as_ref().map(|winner| winner.memory.clone())
     }
+
+    /// There are other members now: it may be tried at once.
+    pub(crate) fn hurry(&mut self) {
+        if self.damaged.is_some() {
+            self.retry_at = Mono::default();
+        }
+    }
 }
 
 impl Primary {
     /// What a member has of an object beside the primary's own.
     pub(crate) fn compare(&mut self, cx: &Context, index: usize, object: ObjectId, theirs: Presence) {
-        let own = cx.store_ref().map_or(Presence::Absent, |store| store.lookup(object));
-        let in_flight = self.changes_in_flight(cx, object);
-        let served = self.served;
+        let own = cx.shared.comparable(self.at, self.shard, object);
+        let (served, is_coded) = (self.served, self.is_coded());
+        let in_flight = match self.changes_in_flight(cx, object) {
+            // Whether the member has the base of such a change, or of the winner, shows when it is sent.
+            in_flight if is_coded && (in_flight > 0 || self.awaits(object)) => u64::MAX,
+            in_flight => in_flight,
+        };
         let Some(member) = self.members.get_mut(index) else { return };
         member.compare(object, own, theirs, in_flight);
         member.lags |= is_newer(own, theirs);
         let version = theirs.version().unwrap_or_default();
         self.stamped = self.stamped.max(version.epoch);
-        if !is_newer(theirs, own) {
+        let record = &cx.update.record;
+        let is_merged = record.merging.contains(&member.slice);
+        let lags = is_coded
+            && !served
+            && own != theirs
+            && (member.in_sync || is_merged)
+            && !cx.bug(Bug::NoContestWhenNewest);
+        if !is_newer(theirs, own) && !lags {
             return;
         }
         let contest = self.contests.entry(object).or_default();
         contest.exists |= [own, theirs].iter().any(|presence| matches!(presence, Presence::Live(_)));
         contest.counter = contest.counter.max(version.counter);
-        let record = &cx.update.record;
         let was_purged =
             own == Presence::Absent && record.whole_at.is_some_and(|whole| version.epoch < whole);
-        let competes = member.in_sync || record.merging.contains(&member.slice) && !was_purged;
+        let competes = member.in_sync || is_merged && !was_purged;
         if served || !competes && !cx.bug(Bug::OutOfSyncCompetes) {
             return;
         }
         match &mut contest.winner {
+            // Who wins is asked later (`coded::contest`).
+            winner if is_coded => {
+                *winner = Some(Winner { presence: theirs, holders: Vec::new(), memory: Vec::new() })
+            }
             Some(winner) if winner.presence == theirs => {
                 if !winner.holders.contains(&member.slice) {
                     winner.holders.push(member.slice);
@@ -110,6 +134,34 @@ impl Primary {
     /// Whether an object's winner has yet to get here: nobody may read or change it.
     pub(crate) fn awaits(&self, object: ObjectId) -> bool {
         !self.contests.is_empty() && self.contests.get(&object).is_some_and(|c| c.winner.is_some())
+    }
+
+    /// Whether the index may be wrong about some of these objects. What is damaged does not keep the others from being surveyed.
+    pub(crate) fn awaits_any_of(&self, objects: &RangeInclusive<ObjectId>) -> bool {
+        self.contests
+            .range(objects.clone())
+            .any(|(_, contest)| contest.winner.is_some() && contest.damaged.is_none())
+    }
+
+    /// The winner of a coded object's contest is known, with the highest counter that was met.
+    pub(super) fn name_winner(&mut self, object: ObjectId, counter: u64, memory: Vec<OriginEntry>) {
+        if let Some(contest) = self.contests.get_mut(&object) {
+            contest.counter = contest.counter.max(counter);
+            contest.winner.iter_mut().for_each(|winner| winner.memory.clone_from(&memory));
+        }
+    }
+
+    pub(super) fn memory_of(&self, object: ObjectId) -> Option<Vec<OriginEntry>> {
+        self.contests.get(&object).and_then(Contest::memory)
+    }
+
+    pub(super) fn mark_damaged(&mut self, object: ObjectId, status: Status) {
+        self.contests.entry(object).and_modify(|contest| contest.damaged = Some(status));
+    }
+
+    /// What those hear who cannot go on without an object that does not get here now.
+    pub(super) fn excuse(&self, object: ObjectId) -> Status {
+        self.contests.get(&object).and_then(|contest| contest.damaged).unwrap_or(Status::NotActive)
     }
 
     /// Whether it has to be decided first which state of an object members get.
@@ -196,7 +248,11 @@ impl Primary {
     /// it still takes over what they have, nobody would know that it lacks something.
     fn steps_aside(&mut self, cx: &mut Context) -> bool {
         let has_all = |member: &MemberState| member.in_sync && !member.lags;
-        if self.served || self.awaited() <= BEHIND_OBJECTS_MAX || !self.members.iter().any(has_all) {
+        if self.served
+            || self.is_coded()
+            || self.awaited() <= BEHIND_OBJECTS_MAX
+            || !self.members.iter().any(has_all)
+        {
             return false;
         }
         let (pg, epoch, slice, objects) = (self.id, self.epoch, self.slice, self.awaited());
@@ -223,7 +279,8 @@ impl Primary {
 
     /// Puts a PG in the round of contests if it awaits a winner.
     pub(super) fn want_contests(&mut self, cx: &mut Context) {
-        let waits = || self.contests.values().any(|contest| contest.winner.is_some());
+        let waits =
+            || !self.rewrites.is_empty() || self.contests.values().any(|contest| contest.winner.is_some());
         if self.phase == Phase::Active && !self.in_contests && waits() {
             self.in_contests = true;
             cx.shared.rounds.contested.push_back(self.key);
@@ -237,7 +294,8 @@ impl Primary {
         let mut contests = self.contests.iter();
         let due = contests
             .find(|(object, contest)| contest.winner.is_some() && contest.retry_at <= now && is_free(object));
-        due.map(|(object, _)| *object)
+        let bad = || self.rewrites.keys().find(|object| !self.awaits(**object) && is_free(object));
+        due.map(|(object, _)| object).or_else(bad).copied()
     }
 
     /// Lets the winner of an object's contest take the place of all other states. False when that cannot begin now.
@@ -249,11 +307,12 @@ impl Primary {
         }
         let Some(contest) = self.contests.get(&object) else { return false };
         if cx.now() < contest.retry_at {
-            self.turn_away(cx, obj_key, Status::NotActive);
+            self.turn_away(cx, obj_key, self.excuse(object));
             return false;
         }
         let state = contest.winner.as_ref().map_or(own, |winner| winner.presence);
         match (&contest.winner, state) {
+            (Some(_), _) if self.is_coded() => self.ask_states(cx, obj_key, object),
             (Some(winner), Presence::Live(version)) => {
                 let in_sync = self.members.iter().filter(|member| member.in_sync).map(|member| member.slice);
                 let others = in_sync.filter(|slice| !winner.holders.contains(slice)).map(Some);
@@ -307,7 +366,7 @@ impl Primary {
         self.in_contests = false;
         let Some(object) = self.next_contested(cx, cx.now()) else { return };
         let Some(obj) = self.make(cx, object) else { return };
-        if self.decide(cx, obj) {
+        if if self.awaits(object) { self.decide(cx, obj) } else { self.repair(cx, obj) } {
             self.want_contests(cx);
         }
         self.drop_idle(cx, obj);

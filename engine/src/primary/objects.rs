@@ -86,6 +86,14 @@ impl Primary {
         }
     }
 
+    /// The own store has got another state of a held object.
+    pub(super) fn look_again(&self, cx: &mut Context, object: ObjectId) {
+        let presence = cx.store_ref().map(|store| store.lookup(object));
+        if let Some((obj, presence)) = self.find(cx, object).and_then(|(key, _)| Some((key, presence?))) {
+            cx.shared.objs.get_mut(obj).into_iter().for_each(|obj| obj.presence = presence);
+        }
+    }
+
     /// Changes of an object that have a version and are not yet everywhere.
     pub(super) fn changes_in_flight(&self, cx: &Context, object: ObjectId) -> u64 {
         self.find(cx, object).map_or(0, |(_, obj)| obj.inflight.iter(&cx.shared.ops).count() as u64)

@@ -84,6 +84,7 @@ impl Primary {
             if member.listing == Listing::Needed {
                 cx.shared.rounds.discarded.add(std::mem::take(&mut member.missing));
                 (member.listing, member.lost, member.lags) = (Listing::Digests, false, false);
+                member.diff.clear();
                 start.push(index);
             }
         }
@@ -164,6 +165,11 @@ impl Primary {
         let Some(own) = self.held(cx).map(|group| group.digests) else { return };
         // Equal digests say nothing of epochs that the metadata has forgotten.
         self.stamped = self.stamped.max(frame.header.version.epoch);
+        let is_blind = frame.header.blocks == 1
+            || self.held(cx).is_some_and(|group| cx.shared.has_strays(group, self.shard));
+        if is_blind {
+            return self.list_buckets(cx, index, u64::MAX);
+        }
         // A member without any object: the history would name them all one by one.
         let empty = theirs.iter().all(|digest| *digest == 0);
         if own != theirs && !empty && self.hints.is_none() {
@@ -208,9 +214,14 @@ impl Primary {
         if cx.bug(Bug::TrustHistory) {
             return self.compared(cx, index);
         }
+        let buckets = self.members.get(index).map_or(0, MemberState::unexplained);
+        self.list_buckets(cx, index, buckets);
+    }
+
+    fn list_buckets(&mut self, cx: &mut Context, index: usize, buckets: u64) {
         let Some(member) = self.members.get_mut(index) else { return };
         member.asked = Vec::new();
-        member.mask = member.unexplained();
+        member.mask = buckets;
         member.listing = Listing::Differs;
         cx.shared.metrics.compared_by_list.add(1);
         self.advance(cx);
@@ -254,7 +265,15 @@ impl Primary {
         // Lacking it and yet a possible primary: the answer must wait until recovery has brought it. An own change has
         // no answer, and recovery could not bring anything before it ends.
         let settled = |op: &Op| !in_sync || op.kind.is_own() || !member.missing.contains_key(&op.object());
-        for at in self.ops.select(&cx.shared.ops, |op| op.pending & bit != 0 && settled(op)) {
+        // A shard cannot be computed before enough members have it: the change itself is sent again.
+        let is_due = |op: &Op| in_sync && op.coded.is_some() && member.missing.contains_key(&op.object());
+        let done = self.ops.select(&cx.shared.ops, |op| op.pending & bit != 0 && settled(op) && !is_due(op));
+        let due = self.ops.select(&cx.shared.ops, |op| op.pending & bit != 0 && is_due(op));
+        due.iter()
+            .filter_map(|at| cx.shared.ops.get(*at))
+            .for_each(|op| _ = member.missing.remove(&op.object()));
+        due.into_iter().for_each(|at| self.send_change(cx, at, index));
+        for at in done {
             self.bits_done(cx, at, bit);
         }
         if lost {

@@ -36,7 +36,9 @@ impl Primary {
             return None;
         }
         let in_sync = self.members.iter().filter(|m| m.in_sync && m.desynced.is_none());
-        let enough = 1 + in_sync.clone().count() >= usize::from(cx.update.pool.copies);
+        let slices = in_sync.clone().map(|member| member.slice).chain([self.slice]);
+        let enough =
+            cx.update.pool.scheme().count(&cx.update.record, slices) >= usize::from(cx.update.pool.copies);
         let whole = in_sync.clone().all(|member| member.missing.is_empty());
         Some(if enough && whole { Urgency::Misplaced } else { Urgency::Degraded })
     }
@@ -90,7 +92,7 @@ impl Primary {
         for (at, kind, pending) in waiting {
             // Others may still get it.
             if kind == OpKind::Write && !self.is_enough_without(cx, object, lacking & !pending) {
-                cx.answer(at, Status::NoSpace, None);
+                self.answer_change(cx, at, Status::NoSpace);
             }
             self.bits_done(cx, at, bit);
         }

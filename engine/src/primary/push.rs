@@ -3,14 +3,18 @@
 //! All written blocks, or only those changed since the state in which the member has it (`store::changed_since`). The
 //! member looks whether it still has that state, and refuses a part that does not fit.
 
+use super::coded::{Decoded, shard_frame};
 use super::recovery::Step;
 use super::{Context, Link, Primary, StateHash};
 use crate::peer::request;
 use crate::planted::Bug;
 use crate::slab::Key;
+use crate::stripe::Piece;
 use reactor::{Frame, IoBuf};
-use store::Presence;
+use store::{Presence, StoreError};
 use wire::frame::{FLAG_BACKGROUND, FLAG_PART, FLAG_RECOVERY};
+use wire::layers::blocks;
+use wire::shard::{Base, Marks, Shard, ShardNote};
 use wire::{BlockCrcs, FrameKind, ObjectId};
 
 /// How much of an object is sent.
@@ -58,6 +62,51 @@ impl Primary {
         }
     }
 
+    /// Whether one of these members holds parity.
+    fn wants_parity(&self, targets: u32) -> bool {
+        blocks(targets).filter_map(|index| self.shard_of(index)).any(Shard::is_parity)
+    }
+
+    /// Reads what these members need of an object.
+    pub(super) fn read_for_push(
+        &mut self,
+        cx: &mut Context,
+        ticket: u64,
+        object: ObjectId,
+        push: Push,
+        targets: u32,
+    ) -> Result<(), StoreError> {
+        let Some(code) = self.shard.map(Shard::code) else {
+            return cx.store()?.read_blocks(ticket, object, push.blocks());
+        };
+        let runs = blocks(targets)
+            .filter_map(|index| self.shard_of(index))
+            .fold(0, |runs, shard| runs | shard.run());
+        let wanted = match self.wants_parity(targets) {
+            true => code.blocks_in(code.rows_of(push.blocks())),
+            false => push.blocks() & runs,
+        };
+        self.read_newest(cx, ticket, object, wanted);
+        Ok(())
+    }
+
+    /// Makes their shards of it.
+    pub(super) fn shards_for_push(
+        &self,
+        cx: &mut Context,
+        found: &Decoded,
+        push: Push,
+        targets: u32,
+    ) -> Result<(Marks, Vec<Piece>), StoreError> {
+        let (code, mut marks) = (self.shard.ok_or(StoreError::Invalid)?.code(), found.marks());
+        if cx.bug(Bug::MarksFromBytes) {
+            marks.whiteouts = 0;
+        }
+        let blocks = [push.blocks() & found.wanted, marks.data];
+        let pieces = found.blocks.cut(cx.env, cx.shared.coders.of(code), blocks, self.wants_parity(targets));
+        Ok((marks, pieces.ok_or(StoreError::Busy)?))
+    }
+
     pub(super) fn send_to_all(&mut self, cx: &mut Context, key: Key) {
         for index in 0..self.members.len() {
             self.send_push(cx, key, index);
@@ -86,16 +135,24 @@ impl Primary {
             header.flags |= FLAG_PART;
             header.origin = member.missing.get(&repair.object).copied().unwrap_or(StateHash::NOTHING).0;
         }
-        let (mut crcs, mut payload) = (BlockCrcs::default(), None);
+        let mut frame = Frame { header, crcs: BlockCrcs::default(), payload: None };
         if let Some(data) = &repair.data {
-            header.block = data.mask;
-            header.blocks = data.mask.count_ones() as u16;
-            crcs = data.crcs.clone();
-            payload = data.data.clone();
+            header.payload_len = data.data.as_ref().map_or(0, IoBuf::len) as u32;
+            (header.block, header.blocks) = (data.mask, data.mask.count_ones() as u16);
+            frame = Frame { header, crcs: data.crcs.clone(), payload: data.data.clone() };
+        } else if let Some(((marks, pieces), shard)) = repair.shards.as_ref().zip(self.shard_of(index)) {
+            let base = if repair.push == Push::Whole { Base::Keeps } else { Base::Changes }(header.version);
+            let note = ShardNote {
+                shard,
+                base,
+                marks: Some(*marks),
+                changed: repair.push.blocks(),
+                is_stable: true,
+            };
+            frame = shard_frame(header, note, pieces);
         }
-        header.payload_len = payload.as_ref().map_or(0, IoBuf::len) as u32;
-        cx.shared.metrics.recovered_bytes.add(u64::from(header.payload_len));
+        cx.shared.metrics.recovered_bytes.add(u64::from(frame.header.payload_len));
         self.send_object_origins(cx, index, header.object, header.version);
-        cx.send_peer(peer, Frame { header, crcs, payload });
+        cx.send_peer(peer, frame);
     }
 }

@@ -27,9 +27,12 @@ impl Primary {
         }
     }
 
-    pub(super) fn peer_down(&mut self, peer: usize) {
-        for member in self.members.iter_mut().filter(|member| member.peer == peer) {
-            member.link = Link::Down;
+    pub(super) fn peer_down(&mut self, cx: &mut Context, peer: usize) {
+        for index in 0..self.members.len() {
+            if let Some(member) = self.members.get_mut(index).filter(|member| member.peer == peer) {
+                member.link = Link::Down;
+                self.ask_others(cx, index);
+            }
         }
     }
 
@@ -46,12 +49,14 @@ impl Primary {
     }
 
     fn remedy(&self, cx: &Context) -> Option<Remedy> {
-        let lost = self.members.iter().filter(|member| !cx.shared.reaches(member.peer)).count();
-        if lost == 0 {
+        let reached = self.members.iter().enumerate().filter(|(_, member)| cx.shared.reaches(member.peer));
+        let reached = reached.fold(0, |bits, (index, _)| bits | 1 << index);
+        if reached == self.all_members() {
             return None;
         }
-        let minimum = usize::from(cx.update.pool.min_copies.max(1));
-        if self.members.len() + 1 - lost >= minimum {
+        let (scheme, minimum) = (cx.update.pool.scheme(), usize::from(cx.update.pool.min_copies.max(1)));
+        let in_sync = self.count(cx, self.in_sync_of(reached)) as usize;
+        if self.count(cx, reached) as usize >= minimum && in_sync >= scheme.needed() {
             return Some(Remedy::LeaveOut);
         }
         let record = &cx.update.record;
@@ -62,7 +67,11 @@ impl Primary {
         let up = cx.update.members.iter().filter(|member| member.session.is_some());
         let others: Vec<&Member> = up.filter(wanted).collect();
         let acts = |member: &&&Member| record.acting.contains(&member.slice);
-        if others.len() < minimum || !others.iter().filter(acts).any(|m| record.in_sync.contains(&m.slice)) {
+        let in_sync =
+            others.iter().filter(acts).map(|m| m.slice).filter(|slice| record.in_sync.contains(slice));
+        if scheme.count(record, others.iter().map(|m| m.slice)) < minimum
+            || scheme.count(record, in_sync) < scheme.needed()
+        {
             return Some(Remedy::Wait);
         }
         let may_join = |m: &&Member| {

@@ -23,7 +23,7 @@ impl Primary {
         let Some(op) = cx.shared.ops.get_mut(key) else { return };
         op.stage = Stage::Started;
         op.obj = Key::NONE;
-        let (object, block, blocks) = (op.object(), op.header.block, u32::from(op.header.blocks));
+        let (object, block, blocks) = (op.object(), op.header.block, op.header.blocks);
         // What is left of it is zeroes, or a base layer long overwritten.
         if op.header.flags & FLAG_LAYERS != 0 && cx.shared.cluster_settings.images.was_removed(object.image) {
             return self.fail(cx, key, Status::NotFound);
@@ -31,10 +31,8 @@ impl Primary {
         if blocks == 0 {
             return self.tell_written(cx, key);
         }
-        let result = cx.shared.slices.get_mut(self.at).ok_or(StoreError::NotOpen).and_then(|slice| {
-            slice.metrics.reads.add(1);
-            slice.open_store()?.read(key.tagged(ticket::OP), object, block, blocks)
-        });
+        cx.shared.slices.get(self.at).into_iter().for_each(|slice| slice.metrics.reads.add(1));
+        let result = self.read_range(cx, key.tagged(ticket::OP), object, block, blocks);
         if let Err(error) = result {
             let status = match error {
                 // The slice is on its way out: a new record is due.
@@ -52,7 +50,9 @@ impl Primary {
     /// Answers which blocks of an object are written, those included that are being written.
     fn tell_written(&mut self, cx: &mut Context, key: Key) {
         let Some(object) = cx.shared.ops.get(key).map(|op| op.object()) else { return };
-        let in_flight = self.find(cx, object).map_or(0, |(_, obj)| obj.inflight_mask);
+        let in_flight =
+            self.find(cx, object).into_iter().flat_map(|(_, obj)| obj.inflight.iter(&cx.shared.ops));
+        let in_flight = in_flight.fold(0, |mask, (_, op)| mask | op.mask);
         let written = cx.store_ref().map_or(u32::MAX, |store| store.written_mask(object));
         if let Some(op) = cx.shared.ops.get_mut(key) {
             op.header.origin = u64::from(written | in_flight);

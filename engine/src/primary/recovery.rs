@@ -9,6 +9,7 @@
 //! member cannot become primary. *Limits:* changes of an object wait while it is recovered; with fewer copies beside the
 //! member, a write brings the object first.
 
+use super::coded::Decoded;
 use super::priority::Urgency;
 use super::push::Push;
 use super::{Context, Link, Primary, StateHash};
@@ -16,10 +17,12 @@ use crate::config::*;
 use crate::core::ticket;
 use crate::op::{Exclusive, LOCAL, Obj};
 use crate::slab::Key;
+use crate::stripe::Piece;
 use reactor::Mono;
 use std::ops::Bound;
 use store::{ObjectData, Presence, StoreError};
 use wire::crc::LOST_BLOCK_CRC;
+use wire::shard::Marks;
 use wire::{Header, ObjectId, Status};
 
 /// How far a repair is.
@@ -46,6 +49,8 @@ pub(crate) struct Repair {
     pub(crate) push: Push,
     pub(crate) presence: Presence,
     pub(crate) data: Option<ObjectData>,
+    /// In its place for a coded object: the marks, and what each position gets.
+    pub(crate) shards: Option<(Marks, Vec<Piece>)>,
 }
 
 impl Primary {
@@ -83,6 +88,7 @@ impl Primary {
             push: Push::Whole,
             presence: Presence::Absent,
             data: None,
+            shards: None,
         };
         let key = self.repairs.insert(&mut cx.shared.repairs, repair);
         obj.exclusive = Exclusive::Repair(key);
@@ -102,7 +108,7 @@ impl Primary {
     /// Changes in flight that a possible primary lacks wait for recovery to bring them.
     pub(super) fn repair_for_inflight(&mut self, cx: &mut Context, obj_key: Key) {
         let Some(obj) = cx.shared.objs.get(obj_key) else { return };
-        let lacking = self.lacking(obj.id);
+        let lacking = self.recovery_brings(obj.id);
         if obj.inflight.iter(&cx.shared.ops).any(|(_, op)| op.pending & lacking != 0) {
             self.start_repair(cx, obj_key, false);
         }
@@ -123,14 +129,17 @@ impl Primary {
         };
         let Some(obj) = cx.shared.objs.get(repair.obj) else { return };
         let (object, presence) = (repair.object, obj.presence);
-        if obj.inflight.iter(&cx.shared.ops).any(|(_, op)| op.pending & LOCAL != 0) {
+        // Shards are computed from those of the other members, so these must have the change, too.
+        let sources = if self.is_coded() { !self.recovery_brings(object) } else { LOCAL };
+        if obj.inflight.iter(&cx.shared.ops).any(|(_, op)| op.pending & sources != 0 || op.is_refused()) {
             return;
         }
-        let push = self.plan_push(cx, object, repair.targets);
+        let targets = repair.targets;
+        let push = self.plan_push(cx, object, targets);
         let mut step = Step::Sending;
         if matches!(presence, Presence::Live(_)) {
             let ticket = key.tagged(ticket::REPAIR_READ);
-            match cx.store().and_then(|store| store.read_blocks(ticket, object, push.blocks())) {
+            match self.read_for_push(cx, ticket, object, push, targets) {
                 Ok(()) => step = Step::Reading,
                 Err(StoreError::Busy) => return cx.shared.rounds.repairs_parked.push((self.key, key)),
                 Err(error) => return self.end_repair(cx, key, error.status()),
@@ -171,6 +180,23 @@ impl Primary {
                 }
             }
             Err(error) => self.end_repair(cx, key, error.status()),
+        }
+    }
+
+    /// The blocks of a coded object are here.
+    pub(super) fn repair_decoded(&mut self, cx: &mut Context, key: Key, found: Result<Decoded, StoreError>) {
+        let Some(repair) = cx.shared.repairs.get(key).filter(|repair| repair.step == Step::Reading) else {
+            return;
+        };
+        let (push, targets) = (repair.push, repair.targets);
+        match found.and_then(|found| self.shards_for_push(cx, &found, push, targets)) {
+            Ok(shards) => {
+                if let Some(repair) = cx.shared.repairs.get_mut(key) {
+                    (repair.step, repair.shards) = (Step::Sending, Some(shards));
+                }
+                self.send_to_all(cx, key);
+            }
+            Err(error) => self.repair_read_done(cx, key, Err(error)),
         }
     }
 
@@ -258,7 +284,9 @@ impl Primary {
     /// Lets the object go. After a failure, whoever still cannot start hears the reason.
     fn end_repair(&mut self, cx: &mut Context, key: Key, status: Status) {
         let Some(repair) = self.release(cx, key) else { return };
-        let has_marks = repair.data.is_some_and(|data| data.crcs.as_slice().contains(&LOST_BLOCK_CRC));
+        let has_marks = repair.data.is_some_and(|data| data.crcs.as_slice().contains(&LOST_BLOCK_CRC))
+            // A shard can be whole although other blocks of its object are not.
+            || self.is_coded() && self.damage.is_lost(repair.object);
         if status == Status::Ok && !has_marks {
             self.forget_damage(cx, repair.object);
         } else if repair.background {
@@ -292,6 +320,7 @@ impl Primary {
     /// The PG's configuration changes: repairs start over under the next one, if at all.
     pub(super) fn abandon_repairs(&mut self, cx: &mut Context) {
         self.abandon_fetches(cx);
+        self.abandon_rows(cx);
         for key in self.repairs.keys(&cx.shared.repairs) {
             self.release(cx, key);
         }
@@ -344,6 +373,9 @@ impl Primary {
         self.want_recovery(cx);
         self.count_whole(cx);
         self.want_purge(cx);
+        for key in self.ops.select(&cx.shared.ops, |op| op.is_refused() && op.pending == 0) {
+            self.finish(cx, key);
+        }
         // What a repair that failed was to bring is still waited for, and a repair may wait for less than it did.
         let is_held_up = |obj: &Obj| obj.exclusive != Exclusive::Free || self.lacking(obj.id) != 0;
         for obj in self.objs.select(&cx.shared.objs, |obj| !obj.inflight.is_empty() && is_held_up(obj)) {

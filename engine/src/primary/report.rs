@@ -29,7 +29,7 @@ impl Reported {
 
 impl Primary {
     pub(crate) fn state_of(&self, cx: &Context) -> PgState {
-        let copies = self.members.len() + 1;
+        let copies = self.count(cx, self.all_members()) as usize;
         let all = usize::from(cx.update.pool.copies);
         let in_sync = cx.update.is_in_sync();
         if copies < usize::from(cx.update.pool.min_copies) {
@@ -79,7 +79,8 @@ impl Primary {
 
     /// Tells the control core of members that have caught up.
     pub(super) fn check_in_sync(&mut self, cx: &mut Context) {
-        if self.phase != Phase::Active {
+        // In a coded pool a member that equals the primary may lack a winner just as the primary does.
+        if self.phase != Phase::Active || self.is_coded() && self.awaited() > 0 {
             return;
         }
         let mut caught_up = false;

@@ -4,7 +4,7 @@
 //! A light run compares versions and which blocks are written, which is in memory; a deep one has every copy read,
 //! piece by piece, and compared with its checksums, and the checksums compared with each other. A `Check` holds its
 //! object for one piece: changes wait, reads go on. What differs is given to recovery: a bad own copy is fetched from another member, any other is
-//! made equal to the primary's.
+//! made equal to the primary's. Shards differ by design: in place of checksums their sums are compared (`coded::rewrite`).
 //!
 //! The control core says which PG is due (`CoreMsg::Scrub`) and hears how it went. A run ends with its epoch,
 //! unreported: the control core asks the next primary.
@@ -12,6 +12,7 @@
 //! *Limits:* a deep check of an object holds up its writers for as long as the slowest copy takes to read 32 KiB; a run that
 //! an epoch's end interrupts begins anew; checkpoints and logs at rest are read when a slice opens, not by scrub.
 
+use super::coded::OWN;
 use super::damage::Damage;
 use super::{Context, Link, Listing, MemberState, Primary, StateHash};
 use crate::config::*;
@@ -22,11 +23,13 @@ use crate::payload::bytes_of;
 use crate::peer::request;
 use crate::planted::Bug;
 use crate::share::Turn;
+use crate::shared::Shared;
 use crate::slab::Key;
 use placement::ScrubDepth;
 use reactor::Frame;
 use std::collections::VecDeque;
 use store::{ObjectData, Presence, StoreError};
+use wire::shard::Shard;
 use wire::{BLOCK_BYTES, FrameKind, Holds, ListEntry, ObjectId, Status, VerifyEntry, block_crc};
 
 /// What a light check costs of the rate: a message to each member.
@@ -75,34 +78,50 @@ pub(crate) struct Check {
     unread: bool,
     own: Result<VerifyEntry, Bad>,
     members: Vec<(usize, Result<VerifyEntry, Bad>)>,
+    /// In a coded pool: the seed of the weights, and the sums of those who have read their shards.
+    seed: u64,
+    sums: Vec<(usize, Vec<u8>)>,
 }
 
 /// A copy cannot be read, or is not what was written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Bad(Status);
 
-/// Blocks of the piece that begins with block `from`.
-fn piece(from: u32) -> u32 {
-    (u32::MAX >> (32 - SCRUB_PIECE_BLOCKS)).checked_shl(from).unwrap_or(0)
-}
-
-/// What was read of an object, of which the blocks of `written` exist, for comparing.
-pub(crate) fn verified(data: &ObjectData, written: u32) -> VerifyEntry {
-    let mut bytes = Vec::with_capacity(data.crcs.len() * size_of::<u32>());
-    for crc in data.crcs.as_slice() {
-        bytes.extend_from_slice(&crc.to_le_bytes());
+impl Shared {
+    /// What a slice holds of an object, for comparing, with what was read of it. For a shard that was read also its sums.
+    pub(crate) fn verified(
+        &self,
+        at: usize,
+        shard: Option<Shard>,
+        object: ObjectId,
+        read: Option<ObjectData>,
+        seed: u64,
+    ) -> (VerifyEntry, Vec<u8>) {
+        let Some(store) = self.store_ref(at) else { return Default::default() };
+        let presence = match &read {
+            Some(read) if shard.is_none() => read.presence,
+            _ => self.comparable(at, shard, object),
+        };
+        let holds = match presence {
+            Presence::Absent => Holds::Nothing,
+            Presence::Live(_) => Holds::Object,
+            Presence::Tombstone(_) => Holds::Tombstone,
+        };
+        let digest_of =
+            |words: &[u32]| block_crc(&words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<u8>>());
+        let (digest, sums) = match (shard, read) {
+            (None, read) => (read.map_or(0, |read| digest_of(read.crcs.as_slice())), Vec::new()),
+            (Some(shard), read) => {
+                let marks = store.shard_states(object).newest().stripe.marks.unwrap_or_default();
+                (
+                    digest_of(&marks.to_words()),
+                    read.map_or_else(Vec::new, |read| crate::shards::sums(shard, read, seed)),
+                )
+            }
+        };
+        let version = presence.version().unwrap_or_default();
+        (VerifyEntry { holds, version, mask: store.written_mask(object), digest }, sums)
     }
-    VerifyEntry { digest: block_crc(&bytes), ..known(data.presence, written) }
-}
-
-/// What is known of an object without reading it.
-pub(crate) fn known(presence: Presence, written: u32) -> VerifyEntry {
-    let holds = match presence {
-        Presence::Absent => Holds::Nothing,
-        Presence::Live(_) => Holds::Object,
-        Presence::Tombstone(_) => Holds::Tombstone,
-    };
-    VerifyEntry { holds, version: presence.version().unwrap_or_default(), mask: written, digest: 0 }
 }
 
 /// A member whose copy counts, as far as is known: it follows, and recovery has nothing to do there.
@@ -114,6 +133,15 @@ fn is_comparable(member: &MemberState, object: ObjectId) -> bool {
 }
 
 impl Primary {
+    /// Blocks of the piece that begins with block `from`. A shard is one piece.
+    fn piece(&self, from: u32) -> u32 {
+        match (self.is_coded(), from) {
+            (true, 0) => u32::MAX,
+            (true, _) => 0,
+            (false, _) => (u32::MAX >> (32 - SCRUB_PIECE_BLOCKS)).checked_shl(from).unwrap_or(0),
+        }
+    }
+
     /// The control core wants a PG scrubbed.
     pub(super) fn scrub(&mut self, cx: &mut Context, depth: ScrubDepth) {
         let known = self.scrubs.iter().any(|run| run.depth == depth);
@@ -234,6 +262,11 @@ impl Primary {
     /// Begins the check of a piece of an object; false when recovery or a purge has it.
     fn start_check(&mut self, cx: &mut Context, object: ObjectId, from: u32) -> bool {
         let Some(depth) = self.scrubs.front().map(|run| run.depth) else { return true };
+        // Its contest says what is wrong with it.
+        if self.is_coded() && self.awaits(object) {
+            self.scrubs.front_mut().into_iter().for_each(|run| run.errors += 1);
+            return true;
+        }
         let lacked = self.lacking(object) != 0;
         let Some(obj_key) = self.make(cx, object) else { return true };
         let Some(obj) = cx.shared.objs.get_mut(obj_key) else { return true };
@@ -243,7 +276,9 @@ impl Primary {
         }
         let (pg, asked, waiting, unread) = (self.key, false, 0, false);
         let (own, members) = (Ok(VerifyEntry::default()), Vec::new());
-        let check = Check { pg, obj: obj_key, object, depth, from, asked, waiting, unread, own, members };
+        let (seed, sums) = (if self.is_coded() { cx.env.random() } else { 0 }, Vec::new());
+        let check =
+            Check { pg, obj: obj_key, object, depth, from, asked, waiting, unread, own, members, seed, sums };
         let key = self.checks.insert(&mut cx.shared.checks, check);
         obj.exclusive = Exclusive::Scrub(key);
         self.step_check(cx, key);
@@ -265,7 +300,7 @@ impl Primary {
             return;
         }
         let (object, depth, presence) = (check.object, check.depth, obj.presence);
-        let blocks = piece(check.from);
+        let blocks = self.piece(check.from);
         let mut waiting = 0;
         for (index, member) in self.members.iter().enumerate() {
             if is_comparable(member, object) {
@@ -282,15 +317,17 @@ impl Primary {
                 return self.drop_check(cx, key);
             }
             waiting |= LOCAL;
-            cost += u64::from((written & blocks).count_ones()) * BLOCK_BYTES as u64;
+            let read = self.shard.map_or(written & blocks, |shard| shard.code().rows_of(written));
+            cost += u64::from(read.count_ones()) * BLOCK_BYTES as u64;
         }
         cx.shared.share.spend(cx.env.now(), cost);
         let pause_ns = cost.saturating_mul(1_000_000_000) / cx.shared.config.scrub_bytes_per_second.max(1);
         cx.shared.rounds.scrub_at = cx.shared.rounds.scrub_at.max(cx.now()).plus_ns(pause_ns);
+        let (known, _) = cx.shared.verified(self.at, self.shard, object, None, 0);
         if let Some(check) = cx.shared.checks.get_mut(key) {
             check.asked = true;
             check.waiting = waiting;
-            check.own = Ok(known(presence, written));
+            check.own = Ok(known);
         }
         for index in 0..self.members.len() {
             self.send_verify(cx, key, index);
@@ -308,9 +345,9 @@ impl Primary {
         let request = key.tagged(request::VERIFY);
         let question = self.question(index, FrameKind::SubVerify, request);
         let Some((peer, mut header)) = question.filter(|_| up == Some(Link::Up)) else { return };
-        header.object = check.object;
+        (header.object, header.origin) = (check.object, check.seed);
         header.blocks = u16::from(check.depth == ScrubDepth::Deep);
-        header.block = piece(check.from);
+        header.block = self.piece(check.from);
         cx.send_peer_header(peer, header);
     }
 
@@ -334,12 +371,16 @@ impl Primary {
         key: Key,
         result: Result<ObjectData, StoreError>,
     ) {
+        let Some(&Check { object, seed, .. }) = cx.shared.checks.get(key) else { return };
+        let result = result.map(|read| cx.shared.verified(self.at, self.shard, object, Some(read), seed));
         let Some(check) = cx.shared.checks.get_mut(key) else { return };
-        check.own = match (result, check.own) {
-            (Ok(data), Ok(known)) => Ok(verified(&data, known.mask)),
-            (Ok(_), Err(bad)) => Err(bad),
-            (Err(error), _) if error.is_bad_block() => Err(Bad(error.status())),
-            (Err(_), _) => return self.drop_check(cx, key),
+        check.own = match result {
+            Ok((entry, sums)) => {
+                check.sums.push((OWN, sums));
+                Ok(entry)
+            }
+            Err(error) if error.is_bad_block() => Err(Bad(error.status())),
+            Err(_) => return self.drop_check(cx, key),
         };
         check.waiting &= !LOCAL;
         if check.waiting == 0 {
@@ -358,7 +399,13 @@ impl Primary {
         match header.status {
             Status::Ok => {
                 // One that is damaged or no entry says nothing of the copy.
-                if let Some(entry) = bytes_of(frame).and_then(VerifyEntry::decode) {
+                if let Some((entry, sums)) =
+                    bytes_of(frame).and_then(|bytes| bytes.split_at_checked(VerifyEntry::BYTES))
+                    && let Some(entry) = VerifyEntry::decode(entry)
+                {
+                    check.sums.extend(
+                        (check.own.ok().is_none_or(|own| own == entry)).then(|| (index, sums.to_vec())),
+                    );
                     check.members.push((index, Ok(entry)));
                 }
             }
@@ -387,14 +434,15 @@ impl Primary {
             self.queue_next_piece(&check);
         }
         self.set_exclusive(cx, obj, Exclusive::Free);
-        if check.depth == ScrubDepth::Deep && check.own.is_ok() {
-            self.found_sound(cx, object, piece(check.from));
+        if check.depth == ScrubDepth::Deep && check.own.is_ok() && !self.is_coded() {
+            self.found_sound(cx, object, self.piece(check.from));
         }
         let mut wrong = 0;
         for (index, found) in &check.members {
             let same = match (&check.own, found) {
                 (_, Err(Bad(status))) => {
-                    tracing::error!(%object, member = index, %status, "scrub: bad copy");
+                    let slice = self.members.get(*index).map(|member| member.slice.0);
+                    tracing::error!(%object, member = index, slice, %status, "scrub: bad copy");
                     false
                 }
                 (Ok(own), Ok(found)) if own != found => {
@@ -403,10 +451,15 @@ impl Primary {
                 }
                 _ => true,
             };
-            if !same {
-                wrong += 1;
+            wrong += u64::from(!same);
+            // A shard with a bad block is still needed for its other rows.
+            if !same && (found.is_ok() || !self.is_coded()) {
                 self.lacks(cx, *index, object);
             }
+        }
+        if self.is_coded() {
+            let is_bad = check.own.is_err() || check.members.iter().any(|(_, found)| found.is_err());
+            wrong += self.judge_shards(cx, object, is_bad, &check.sums);
         }
         if let Err(Bad(status)) = check.own {
             tracing::error!(%object, %status, "scrub: bad own copy");
@@ -454,11 +507,11 @@ impl Primary {
             return;
         }
         let mut from = check.from + SCRUB_PIECE_BLOCKS;
-        while piece(from) != 0 && own.mask & piece(from) == 0 {
+        while self.piece(from) != 0 && own.mask & self.piece(from) == 0 {
             from += SCRUB_PIECE_BLOCKS;
         }
-        if let Some(run) = self.scrubs.front_mut()
-            && piece(from) != 0
+        if self.piece(from) != 0
+            && let Some(run) = self.scrubs.front_mut()
         {
             run.queue.push_front((check.object, from));
         }

@@ -1,0 +1,162 @@
+//! Bad shards: the object is read from the others, and written to all members again as a change of the primary's own.
+//!
+//! Nobody waits for that, since reads go round a bad block anyway. A block whose row has too few good shards is *unfound*. It is
+//! marked as lost only when something has to go on, a write to its row or the recovery of a member, and only after `LOST_AFTER_MS`
+//! unless every position was asked and could read: the mark takes the place of what a returning member might have supplied.
+
+use super::contest::{Rebuild, Step};
+use super::{Decoded, Encoding};
+use crate::config::{LOST_LOOK_MS, RECOVERY_RETRY_MS};
+use crate::core::ticket;
+use crate::op::{Exclusive, Obj, OpKind};
+use crate::planted::Bug;
+use crate::primary::damage::Damage;
+use crate::primary::fetch::State;
+use crate::primary::{Context, Primary};
+use crate::slab::Key;
+use erasure::SUM_BYTES;
+use wire::ObjectId;
+use wire::frame::FLAG_RECOVERY;
+use wire::layers::blocks;
+use wire::shard::{Marks, Position};
+
+/// Objects that wait for it in one PG. Further ones are found again by the next read or scrub.
+const REWRITES_MAX: usize = 1024;
+
+impl Primary {
+    /// An object has a bad shard. Those of the positions in `wrong` have good checksums and the wrong content.
+    pub(crate) fn want_rewrite(&mut self, cx: &mut Context, object: ObjectId, wrong: u32) {
+        if self.rewrites.len() < REWRITES_MAX || self.rewrites.contains_key(&object) {
+            *self.rewrites.entry(object).or_default() |= wrong;
+        }
+        self.note_damage(cx, object, Damage::Inconsistent);
+        self.want_contests(cx);
+    }
+
+    /// Holds an object, and looks what can be read of it. `is_needed`: a change has failed for it.
+    pub(crate) fn rewrite(&mut self, cx: &mut Context, obj_key: Key, is_needed: bool) -> bool {
+        let Some(obj) = cx.shared.objs.get(obj_key) else { return false };
+        if !self.serves() || self.awaits(obj.id) || obj.exclusive != Exclusive::Free {
+            return false;
+        }
+        self.hold_for(cx, obj_key, Rebuild { is_needed, ..Rebuild::default() });
+        self.begin_repair(cx, obj_key);
+        true
+    }
+
+    /// No change of the object is in flight any more.
+    pub(crate) fn begin_rewrite(&mut self, cx: &mut Context, key: Key, object: ObjectId) {
+        let Some(rebuild) = Self::rebuild(cx, key).filter(|rebuild| rebuild.step == Step::Draining) else {
+            return;
+        };
+        let wrong = self.rewrites.remove(&object);
+        (rebuild.step, rebuild.has_bad_shard) = (Step::Rewriting, wrong.is_some());
+        let wrong = blocks(wrong.unwrap_or(0))
+            .fold(0, |bits, position| bits | self.holders_of(Position(position as u8)));
+        let found =
+            Decoded { object, stripe: Self::stripe_of(cx, object), wanted: u32::MAX, ..Decoded::default() };
+        self.read_rows(cx, key.tagged(ticket::FETCH), found, self.lacking(object) | wrong);
+    }
+
+    /// All that can be read of the object is here.
+    pub(super) fn end_rewrite(&mut self, cx: &mut Context, key: Key, obj: Key, found: Decoded) {
+        let Some(&mut Rebuild { is_needed, has_bad_shard, .. }) = Self::rebuild(cx, key) else { return };
+        let (object, unfound) = (found.object, found.unfound());
+        let lost = unfound | found.marks().lost;
+        if lost != 0 {
+            self.note_lost(cx, object, lost);
+        } else if !has_bad_shard || found.stripe.marks.is_none() {
+            self.forget_damage(cx, object);
+            return self.end_fetch(cx, key, 0);
+        }
+        let has_failed = |obj: &Obj| {
+            obj.waiting.iter(&cx.shared.ops).any(|(_, op)| op.kind != OpKind::Read && op.retries > 0)
+        };
+        let is_needed = is_needed || cx.shared.objs.get(obj).is_some_and(has_failed);
+        let is_certain = self.has_all_positions(cx) && !found.unread;
+        let is_settled = match self.has_waited(cx, object) {
+            true => is_needed || self.lacking(object) != 0,
+            false => is_certain && (is_needed || self.is_needed_now(cx, obj)),
+        };
+        if if unfound == 0 { has_bad_shard } else { is_settled } {
+            self.write_whole(cx, key, &found);
+        } else {
+            self.end_fetch(cx, key, LOST_LOOK_MS);
+        }
+    }
+
+    /// What was found becomes the object, with marks for what was not.
+    pub(super) fn write_whole(&mut self, cx: &mut Context, key: Key, found: &Decoded) {
+        let lost = found.unfound() | found.marks().lost;
+        let mut found = found.clone();
+        if cx.bug(Bug::LostBecomesZeroes) {
+            found.stripe.marks = found.stripe.marks.map(|marks: Marks| marks.without(lost));
+        }
+        let Ok(read) = found.to_object(cx.env) else { return self.end_fetch(cx, key, RECOVERY_RETRY_MS) };
+        let coded = Some(Encoding::with(Some(found.stripe), None));
+        let state = State {
+            blocks: read.mask,
+            sound: !lost,
+            crcs: read.crcs,
+            payload: read.data,
+            coded,
+            back_to: None,
+        };
+        self.take_over(cx, key, FLAG_RECOVERY, state);
+    }
+
+    /// What a scrub has found of a coded object: whether a shard `is_bad`, and the sums (`erasure::Weights`) of those that were read.
+    /// Returns the errors beside bad shards. Where a row's shards do not fit together and the wrong one cannot be told, data wins.
+    pub(crate) fn judge_shards(
+        &mut self,
+        cx: &mut Context,
+        object: ObjectId,
+        is_bad: bool,
+        sums: &[(usize, Vec<u8>)],
+    ) -> u64 {
+        let Some(code) = self.shard.map(|shard| shard.code()) else { return 0 };
+        // The old and the new holder of a position are each compared with all the others.
+        let (mut wrong, mut differ) = (0, false);
+        for order in
+            [false, true].into_iter().take(if self.members.len() < code.width().into() { 1 } else { 2 })
+        {
+            for row in 0..code.rows() as usize {
+                let of_row = |(index, sums): &(usize, Vec<u8>)| {
+                    Some((self.shard_of(*index)?.position(), *sums.as_chunks::<SUM_BYTES>().0.get(row)?))
+                };
+                let mut row_sums: Vec<_> = sums.iter().filter_map(of_row).collect();
+                if order {
+                    row_sums.reverse();
+                }
+                row_sums.sort_by_key(|(position, _)| *position);
+                row_sums.dedup_by_key(|(position, _)| *position);
+                match cx.shared.coders.of(code).check(&row_sums) {
+                    erasure::Verdict::Agree => continue,
+                    erasure::Verdict::Wrong(position) => {
+                        let slices = self.slices_of(self.holders_of(position));
+                        tracing::error!(%object, row, position = position.0, ?slices, "scrub: wrong shard");
+                        wrong |= 1 << position.0;
+                    }
+                    _ => {
+                        tracing::error!(%object, row, "scrub: parity does not fit the data, and is computed again")
+                    }
+                }
+                differ = true;
+            }
+        }
+        if (differ || is_bad) && !cx.bug(Bug::ScrubRepairsNothing) {
+            self.want_rewrite(cx, object, wrong);
+        }
+        let lost = Self::stripe_of(cx, object).marks.unwrap_or_default().lost;
+        if lost != 0 {
+            self.note_lost(cx, object, lost);
+        }
+        u64::from(differ) + u64::from(lost != 0)
+    }
+
+    fn slices_of(&self, bits: u32) -> Vec<u64> {
+        blocks(bits)
+            .map(|index| self.members.get(index).map_or(self.slice, |member| member.slice).0)
+            .collect()
+    }
+}

@@ -1,0 +1,188 @@
+//! The blocks of a coded object in memory, and their way into shards and back (`wire::shard`).
+
+use erasure::Coder;
+use reactor::{Env, IoBuf};
+use wire::crc::ZERO_BLOCK_CRC;
+use wire::layers::blocks;
+use wire::shard::{Code, Position, Shard, WIDTH_MAX};
+use wire::{BLOCK_BYTES, BlockCrcs, block_crc};
+
+pub(crate) static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+
+/// The blocks of a mask, one behind the other.
+#[derive(Clone, Default)]
+pub(crate) struct Piece {
+    pub(crate) mask: u32,
+    pub(crate) data: Option<IoBuf>,
+    pub(crate) crcs: BlockCrcs,
+}
+
+impl Piece {
+    fn place_of(&self, block: usize) -> usize {
+        (self.mask & ((1 << block) - 1)).count_ones() as usize
+    }
+
+    /// A block and its checksum.
+    pub(crate) fn get(&self, block: usize) -> Option<(&[u8], u32)> {
+        let at = (self.mask >> block & 1 == 1).then(|| self.place_of(block))?;
+        let bytes = self.data.as_ref()?.as_slice().get(at * BLOCK_BYTES..(at + 1) * BLOCK_BYTES)?;
+        Some((bytes, *self.crcs.as_slice().get(at)?))
+    }
+
+    /// Whether it is as long as its mask says, and has its checksums.
+    pub(crate) fn is_sound(&self) -> bool {
+        let bytes = self.data.as_ref().map_or(&[][..], IoBuf::as_slice);
+        bytes.len() == self.mask.count_ones() as usize * BLOCK_BYTES && self.crcs.matches(bytes)
+    }
+}
+
+/// Work that clients wait for must not stall when the arena is exhausted. What it takes is bounded by their operations.
+pub(crate) fn buffer(env: &mut dyn Env, len: usize) -> Option<IoBuf> {
+    env.alloc(len).or_else(|_| IoBuf::heap(len)).ok()
+}
+
+/// Blocks under their numbers. Of two pieces with one block, the later counts.
+#[derive(Clone, Default)]
+pub(crate) struct Blocks {
+    mask: u32,
+    pieces: Vec<Piece>,
+}
+
+impl Blocks {
+    pub(crate) fn mask(&self) -> u32 {
+        self.mask
+    }
+
+    pub(crate) fn add(&mut self, piece: Piece) {
+        self.mask |= piece.mask;
+        self.pieces.extend((piece.mask != 0).then_some(piece));
+    }
+
+    /// A block and its checksum; zeroes unless it is here.
+    fn get(&self, block: usize) -> (&[u8], u32) {
+        self.pieces.iter().rev().find_map(|piece| piece.get(block)).unwrap_or((&ZEROES, ZERO_BLOCK_CRC))
+    }
+
+    /// The block of a data shard in a row, as the code sees it: zeroes unless it is among those with `data`.
+    fn in_row(&self, shard: Shard, row: usize, data: u32) -> (&[u8], u32) {
+        match 1 << row << shard.first() & shard.run() & data {
+            0 => (&ZEROES, ZERO_BLOCK_CRC),
+            block => self.get(block.trailing_zeros() as usize),
+        }
+    }
+
+    /// Some blocks in one buffer; without a copy where they lie side by side. `None`: there is no memory.
+    pub(crate) fn pack(&self, env: &mut dyn Env, mask: u32) -> Option<Piece> {
+        if mask == 0 {
+            return Some(Piece::default());
+        }
+        let (first, count) = (mask.trailing_zeros() as usize, mask.count_ones() as usize);
+        let span = u32::MAX >> mask.leading_zeros() >> first << first;
+        let last = self.pieces.iter().rfind(|piece| piece.mask & mask != 0);
+        if let Some(piece) = last.filter(|piece| piece.mask & span == mask) {
+            let at = piece.place_of(first);
+            let data = piece.data.as_ref()?.slice(at * BLOCK_BYTES, count * BLOCK_BYTES);
+            return Some(Piece { mask, data: Some(data), crcs: piece.crcs.range(at, count) });
+        }
+        let mut data = buffer(env, count * BLOCK_BYTES)?;
+        let copy = |(place, block): (&mut [u8], usize)| {
+            let (bytes, crc) = self.get(block);
+            place.copy_from_slice(bytes);
+            crc
+        };
+        let crcs = data.as_mut_slice()?.chunks_exact_mut(BLOCK_BYTES).zip(blocks(mask)).map(copy).collect();
+        Some(Piece { mask, data: Some(data), crcs })
+    }
+
+    /// What each shard gets when some blocks have changed, by position. `data` are those that the object has data in afterwards.
+    /// With `parity`, all of them that share a row with a changed one have to be here.
+    pub(crate) fn cut(
+        &self,
+        env: &mut dyn Env,
+        coder: &Coder,
+        [changed, data]: [u32; 2],
+        parity: bool,
+    ) -> Option<Vec<Piece>> {
+        let code = coder.code();
+        let mut pieces = Vec::with_capacity(code.width().into());
+        for shard in code.data_shards() {
+            pieces.push(self.pack(env, shard.part_of(changed & data))?);
+        }
+        let rows = code.rows_of(changed) & code.rows_of(data);
+        if rows == 0 || !parity {
+            return Some(pieces);
+        }
+        let (sources, sinks) = (usize::from(code.data()), usize::from(code.parity()));
+        for _ in 0..sinks {
+            let data = buffer(env, rows.count_ones() as usize * BLOCK_BYTES)?;
+            pieces.push(Piece { mask: rows, data: Some(data), crcs: BlockCrcs::default() });
+        }
+        let parities = pieces.get_mut(sources..)?;
+        for (at, row) in blocks(rows).enumerate() {
+            let mut from: [&[u8]; WIDTH_MAX] = Default::default();
+            // The first parity is XOR, and so is its checksum but for a constant: the member's store thus checks the encoding.
+            let mut first_crc = if sources.is_multiple_of(2) { ZERO_BLOCK_CRC } else { 0 };
+            for (from, shard) in from.iter_mut().zip(code.data_shards()) {
+                let (bytes, crc) = self.in_row(shard, row, data);
+                (*from, first_crc) = (bytes, first_crc ^ crc);
+            }
+            let mut to: [&mut [u8]; WIDTH_MAX] = Default::default();
+            for (to, piece) in to.iter_mut().zip(parities.iter_mut()) {
+                *to =
+                    piece.data.as_mut()?.as_mut_slice()?.get_mut(at * BLOCK_BYTES..(at + 1) * BLOCK_BYTES)?;
+            }
+            coder.encode(from.get(..sources)?, to.get_mut(..sinks)?).ok()?;
+            for (nth, piece) in parities.iter_mut().enumerate() {
+                let bytes = piece.data.as_ref()?.as_slice().get(at * BLOCK_BYTES..(at + 1) * BLOCK_BYTES)?;
+                piece.crcs.push(if nth == 0 { first_crc } else { block_crc(bytes) });
+            }
+        }
+        Some(pieces)
+    }
+
+    /// Those blocks of a data shard in `wanted` that are not here and can be computed from the others and from `parity`.
+    pub(crate) fn decode(
+        &self,
+        env: &mut dyn Env,
+        coder: &mut Coder,
+        shard: Shard,
+        [wanted, data]: [u32; 2],
+        parity: &[(Position, Piece)],
+    ) -> Option<Piece> {
+        let (code, absent) = (coder.code(), data & !self.mask);
+        let sources_of = |block: usize| {
+            let row = block - shard.first() as usize;
+            let is_known = move |other: &Shard| 1 << row << other.first() & other.run() & absent == 0;
+            let known = code.data_shards().filter(is_known);
+            let parity =
+                parity.iter().filter_map(move |(position, piece)| Some((*position, piece.get(row)?.0)));
+            known.map(move |other| (other.position(), self.in_row(other, row, data).0)).chain(parity)
+        };
+        let needed = usize::from(code.data());
+        let possible =
+            blocks(shard.part_of(wanted & absent)).filter(|block| sources_of(*block).count() >= needed);
+        let mask = possible.fold(0u32, |mask, block| mask | 1 << block);
+        if mask == 0 {
+            return Some(Piece::default());
+        }
+        let (mut out, mut crcs) =
+            (buffer(env, mask.count_ones() as usize * BLOCK_BYTES)?, BlockCrcs::default());
+        for (place, block) in out.as_mut_slice()?.chunks_exact_mut(BLOCK_BYTES).zip(blocks(mask)) {
+            let mut sources = [(Position(0), &[][..]); WIDTH_MAX];
+            sources.iter_mut().zip(sources_of(block)).for_each(|(to, source)| *to = source);
+            coder.decode(sources.get(..needed)?, shard.position(), place).ok()?;
+            crcs.push(block_crc(place));
+        }
+        Some(Piece { mask, data: Some(out), crcs })
+    }
+}
+
+/// One coder for each code that a core has met: there are 28.
+#[derive(Default)]
+pub(crate) struct Coders(std::collections::BTreeMap<Code, Coder>);
+
+impl Coders {
+    pub(crate) fn of(&mut self, code: Code) -> &mut Coder {
+        self.0.entry(code).or_insert_with(|| Coder::new(code))
+    }
+}
