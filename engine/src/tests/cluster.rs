@@ -76,6 +76,9 @@ pub(super) struct Cluster {
     /// Of the pool.
     pub(super) copies: u8,
     pub(super) min_copies: u8,
+    pub(super) code: Option<shard::Code>,
+    /// Of each node, in a coded pool.
+    pub(super) positions: Vec<u8>,
 }
 
 /// Time that this thread has been on a processor.
@@ -124,6 +127,8 @@ impl Cluster {
             news_ns: 0,
             copies: 3,
             min_copies: 1,
+            code: None,
+            positions: Vec::new(),
         };
         for node in 0..3 {
             cluster.prepare(node);
@@ -224,13 +229,13 @@ impl Cluster {
             name: "p".into(),
             copies: self.copies,
             min_copies: self.min_copies,
-            code: None,
+            code: self.code,
             pg_count: 1,
             failure_domain: Default::default(),
             removing: false,
             scrub: Default::default(),
         };
-        let members = (0..3)
+        let members = (0..self.positions.len().max(3))
             .map(|node| Member {
                 slice: slice(node),
                 node: NodeId(node as u64 + 1),
@@ -262,7 +267,13 @@ impl Cluster {
     pub(super) fn next_record(&self, primary: usize, acting: &[usize], in_sync: &[usize]) -> PgRecord {
         PgRecord {
             epoch: Epoch(self.record.epoch.0 + 1),
-            target: (0..3).map(slice).collect(),
+            target: (0..self.code.map_or(3, |code| code.width().into())).map(slice).collect(),
+            positions: self
+                .positions
+                .iter()
+                .enumerate()
+                .map(|(node, at)| (slice(node), shard::Position(*at)))
+                .collect(),
             acting: acting.iter().map(|n| slice(*n)).collect(),
             primary: Some(slice(primary)),
             primary_session: self.sessions.get(&primary).copied(),

@@ -41,7 +41,7 @@ fn change(
 const VERSION: Version = Version { epoch: Epoch(1), counter: 1 };
 
 /// Fills a slice to its end.
-fn stuff(c: &mut Cluster, node: usize) {
+pub(super) fn stuff(c: &mut Cluster, node: usize) {
     let ticket = Key::NONE.tagged(ticket::NONE);
     let mut next = 0;
     // Whole objects first, then what still fits; checkpoints give back what the log took meanwhile.

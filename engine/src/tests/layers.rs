@@ -18,14 +18,14 @@ fn tell_all(c: &mut Cluster, msg: impl Fn() -> CoreMsg) {
     c.pass(20);
 }
 
-fn tell_layers(c: &mut Cluster, revision: u64, changes: &[LayerChange]) {
+pub(super) fn tell_layers(c: &mut Cluster, revision: u64, changes: &[LayerChange]) {
     tell_all(c, || CoreMsg::Layers {
         revision: Revision(revision),
         changes: changes.iter().map(|change| (IMAGE, change.clone())).collect(),
     });
 }
 
-fn settle(c: &mut Cluster, revision: u64) {
+pub(super) fn settle(c: &mut Cluster, revision: u64) {
     tell_all(c, || CoreMsg::Settled(Revision(revision)));
 }
 
@@ -37,7 +37,7 @@ fn head(parent: Option<Parent>) -> LayerChange {
     )))
 }
 
-fn snapshot() -> [LayerChange; 2] {
+pub(super) fn snapshot() -> [LayerChange; 2] {
     [head(None), LayerChange::Snapshot(Layer::BASE, Record::Is(Lineage::default()))]
 }
 
@@ -46,14 +46,19 @@ fn written() -> (Cluster, ConnId) {
     written_with(Planted::none())
 }
 
-fn written_with(planted: Planted) -> (Cluster, ConnId) {
-    let mut c = Cluster::with(1, planted);
-    c.decide(0, &[0, 1, 2], &[0, 1, 2]);
-    tell_all(&mut c, || CoreMsg::Image {
+/// The cores hear of the image.
+pub(super) fn register(c: &mut Cluster) {
+    tell_all(c, || CoreMsg::Image {
         image: IMAGE,
         end: Some(ImageEnd { size_bytes: 1 << 30, revision: Revision(10) }),
     });
-    tell_all(&mut c, || CoreMsg::AllImages { below: ImageId(2) });
+    tell_all(c, || CoreMsg::AllImages { below: ImageId(2) });
+}
+
+fn written_with(planted: Planted) -> (Cluster, ConnId) {
+    let mut c = Cluster::with(1, planted);
+    c.decide(0, &[0, 1, 2], &[0, 1, 2]);
+    register(&mut c);
     let conn = c.dial(0, 1);
     (0..4).for_each(|block| c.put(conn, 0, block, 1));
     (c, conn)
@@ -71,7 +76,7 @@ fn overwritten() -> (Cluster, ConnId) {
     (c, conn)
 }
 
-fn read_snapshot(c: &mut Cluster, conn: ConnId, slice: SliceId) -> Result<u8, Status> {
+pub(super) fn read_snapshot(c: &mut Cluster, conn: ConnId, slice: SliceId) -> Result<u8, Status> {
     let header = Header {
         object: object(0),
         blocks: 1,

@@ -2,6 +2,7 @@
 
 mod bad_copies;
 mod cluster;
+mod coded;
 mod data;
 mod dedup;
 mod differing;

@@ -16,7 +16,7 @@ const ALL: [usize; 3] = [0, 1, 2];
 pub(super) const ALL_CASES: [fn(Planted); 5] =
     [out_of_sync, forgotten_recovery, taken_over_and_sent_again, deleted, epochs_used_before];
 
-fn contents(c: &mut Cluster, node: usize) -> DiskMem {
+pub(super) fn contents(c: &mut Cluster, node: usize) -> DiskMem {
     let mut copy = DiskMem::default();
     c.disk(node, |disk| {
         copy = DiskMem { blocks: disk.blocks.clone(), bytes: disk.bytes, ..DiskMem::default() }

@@ -27,7 +27,7 @@ fn ready_with(seed: u64, planted: Planted) -> (Cluster, ConnId) {
 }
 
 /// Scrubs and waits for what is said of it.
-fn scrub(c: &mut Cluster, depth: ScrubDepth) -> ScrubReport {
+pub(super) fn scrub(c: &mut Cluster, depth: ScrubDepth) -> ScrubReport {
     c.world.borrow_mut().told.clear();
     c.tell(0, CoreMsg::Scrub { pg: PG, depth });
     c.wait("a scrub's report", |c| report(c).is_some());
