@@ -1,21 +1,15 @@
 //! Offline check of a disk: walks everything, says what it finds, and what may safely be repaired.
 //!
-//! It shares the decoders with the store and nothing else: what the store believes is worked out a second
-//! time here. Safe to repair are superblock copies only, because each has a twin; everything else is
-//! repaired from other replicas, by the cluster.
-
-use std::collections::BTreeMap;
+//! Safe to repair are superblock copies only, because each has a twin; everything else is repaired from other replicas or shards,
+//! by the cluster.
 
 use thiserror::Error;
-use wire::crc::is_as_written;
-use wire::{BLOCK_BYTES, ClusterId, OBJECT_BLOCKS, ObjectId, SliceId, Version, block_crc};
+use wire::shard::{Marks, Shard};
+use wire::{BLOCK_BYTES, ClusterId, OBJECT_BLOCKS, ObjectId, SliceId, Version};
 
-use crate::alloc::{Bitmap, Run};
-use crate::commit::{CommitHeader, Expect, Record, RecordKind, Records};
-use crate::page::{
-    BlockRef, NODE_ENTRIES, SLOTS_PER_PAGE, Slot, SlotState, check_node, check_page, node_entry, tree_shape,
-};
+use crate::page::BlockRef;
 use crate::superblock::{DiskSuper, SliceEntry, SliceSuper, SuperError};
+use crate::walk::walk;
 
 /// A disk or its image.
 pub trait ReadAt {
@@ -165,6 +159,14 @@ pub enum Finding {
         /// The object.
         object: ObjectId,
     },
+    /// A shard has other blocks than its marks call for.
+    #[error("slice {slice}: object {object}: the shard's blocks are not those that its marks name")]
+    Marks {
+        /// The slice.
+        slice: SliceId,
+        /// The object.
+        object: ObjectId,
+    },
     /// A block of data does not match its checksum.
     #[error("slice {slice}: object {object}: block {index} (at block {block}) does not match its checksum")]
     Data {
@@ -212,7 +214,11 @@ pub struct SliceReport {
     pub objects: u64,
     /// Tombstones among them.
     pub tombstones: u64,
-    /// Blocks of client data.
+    /// Live shards of coded objects among them.
+    pub shards: u64,
+    /// Those that have a tentative state.
+    pub tentative: u64,
+    /// Blocks of client data, or of its parity.
     pub data_blocks: u64,
     /// The runs that they lie in, counted for each object: 8 for a MiB at best, 256 at worst.
     pub pieces: u64,
@@ -233,6 +239,23 @@ impl SliceReport {
     pub fn pieces_per_mib(&self) -> Option<u64> {
         (self.pieces * ((1 << 20) / BLOCK_BYTES as u64) + self.data_blocks / 2).checked_div(self.data_blocks)
     }
+}
+
+/// A replicated object, or one state of a shard, tentative or stable.
+#[derive(Clone, Copy, Debug)]
+pub struct State {
+    /// The object.
+    pub object: ObjectId,
+    /// Its version.
+    pub version: Version,
+    /// It is no tombstone.
+    pub is_live: bool,
+    /// Which shard it is and the whole object's marks, if it is a live shard.
+    pub shard: Option<(Shard, Marks)>,
+    /// The byte of the disk from which the addresses of its blocks count.
+    pub slice_offset: u64,
+    /// Its own blocks.
+    pub blocks: [BlockRef; OBJECT_BLOCKS],
 }
 
 /// The result.
@@ -257,6 +280,16 @@ impl CheckReport {
 
 /// Checks a disk of `disk_bytes` bytes that no node has open.
 pub fn check(device: &dyn ReadAt, disk_bytes: u64, options: CheckOptions) -> CheckReport {
+    check_with(device, disk_bytes, options, &mut |_| {})
+}
+
+/// The same, and `visit` sees all that the disk holds.
+pub fn check_with(
+    device: &dyn ReadAt,
+    disk_bytes: u64,
+    options: CheckOptions,
+    visit: &mut dyn FnMut(&State),
+) -> CheckReport {
     let mut report = CheckReport::default();
     let copies = DiskSuper::offsets().map(|offset| read(device, offset, BLOCK_BYTES, &mut report.findings));
     let decoded = copies.each_ref().map(|copy| DiskSuper::decode(copy, disk_bytes, options.cluster));
@@ -276,14 +309,20 @@ pub fn check(device: &dyn ReadAt, disk_bytes: u64, options: CheckOptions) -> Che
         }
     }
     for entry in &disk.slices {
-        check_slice(device, entry, options, &mut report);
+        check_slice(device, entry, options, &mut report, visit);
     }
     report.disk = Some(disk);
     report
 }
 
 /// Checks one slice, adding to the report.
-pub fn check_slice(device: &dyn ReadAt, entry: &SliceEntry, options: CheckOptions, report: &mut CheckReport) {
+fn check_slice(
+    device: &dyn ReadAt,
+    entry: &SliceEntry,
+    options: CheckOptions,
+    report: &mut CheckReport,
+    visit: &mut dyn FnMut(&State),
+) {
     let block = BLOCK_BYTES as u64;
     let offsets = [entry.offset, entry.offset + block];
     let copies = offsets.map(|offset| read(device, offset, BLOCK_BYTES, &mut report.findings));
@@ -315,252 +354,15 @@ pub fn check_slice(device: &dyn ReadAt, entry: &SliceEntry, options: CheckOption
             what: format!("slice {}, superblock copy {copy}", entry.slice),
         });
     }
-    let mut walk = Walk {
-        device,
-        offset: entry.offset,
-        found,
-        options,
-        space: Bitmap::new(found.blocks, 2),
-        changed: BTreeMap::new(),
-        objects: Vec::new(),
-        report: SliceReport { slice: entry.slice, ..SliceReport::default() },
-        findings: Vec::new(),
-    };
-    walk.log();
-    walk.tree();
-    walk.end();
-    report.slices.push(walk.report);
-    report.findings.append(&mut walk.findings);
+    let (slice, mut findings) = walk(device, entry.offset, found, options, visit);
+    report.slices.push(slice);
+    report.findings.append(&mut findings);
 }
 
-fn read(device: &dyn ReadAt, offset: u64, len: usize, findings: &mut Vec<Finding>) -> Vec<u8> {
+pub(crate) fn read(device: &dyn ReadAt, offset: u64, len: usize, findings: &mut Vec<Finding>) -> Vec<u8> {
     let mut bytes = vec![0; len];
     if let Err(why) = device.read_at(offset, &mut bytes) {
         findings.push(Finding::Unreadable { offset, why: why.to_string() });
     }
     bytes
-}
-
-/// An object as the log leaves it.
-struct Changed {
-    object: ObjectId,
-    state: SlotState,
-    version: Version,
-    blocks: [Option<BlockRef>; OBJECT_BLOCKS],
-}
-
-struct Walk<'a> {
-    device: &'a dyn ReadAt,
-    offset: u64,
-    found: SliceSuper,
-    options: CheckOptions,
-    space: Bitmap,
-    changed: BTreeMap<u32, Changed>,
-    objects: Vec<ObjectId>,
-    report: SliceReport,
-    findings: Vec<Finding>,
-}
-
-impl Walk<'_> {
-    fn slice(&self) -> SliceId {
-        self.found.slice
-    }
-
-    fn read(&mut self, block: u64, blocks: usize) -> Vec<u8> {
-        let offset = self.offset + block * BLOCK_BYTES as u64;
-        read(self.device, offset, blocks * BLOCK_BYTES, &mut self.findings)
-    }
-
-    fn use_block(&mut self, block: u64) {
-        if !self.space.mark(Run { start: block, len: 1 }) {
-            self.findings.push(Finding::DoubleUse { slice: self.slice(), block });
-        }
-    }
-
-    fn log(&mut self) {
-        let found = self.found;
-        let mut expect = Expect {
-            slice: found.slice,
-            number: found.checkpoint + 1,
-            incarnation: found.incarnation,
-            cut: found.cut,
-            blocks: found.blocks,
-        };
-        let mut commits: Vec<(CommitHeader, u64, Vec<Record>)> = Vec::new();
-        let (mut at, mut durable) = (found.log, found.checkpoint.max(found.cut));
-        loop {
-            let block = self.read(at, 1);
-            let Some(header) = expect.accepts(&block) else { break };
-            let records: Option<Vec<Record>> = Records::new(&block, &header, found.blocks).collect();
-            let Some(records) = records else { break };
-            durable = durable.max(header.durable);
-            commits.push((header, at, records));
-            at = header.next;
-            expect.number += 1;
-        }
-        if expect.number <= found.cut {
-            let (slice, number, last) = (self.slice(), expect.number, found.cut);
-            self.findings.push(Finding::LogBroken { slice, number, block: at, last });
-        }
-        let whole = |walk: &mut Self, records: &[Record]| {
-            let mut ok = true;
-            for record in records {
-                record.as_ref().each_block(|_, addr, crc| {
-                    ok = ok
-                        && (addr == crate::page::WHITEOUT
-                            || is_as_written(block_crc(&walk.read(addr, 1)), crc));
-                });
-            }
-            ok
-        };
-        let mut next = found.log;
-        let total = commits.len();
-        for (i, (header, at, records)) in commits.into_iter().enumerate() {
-            if header.number > durable && !whole(self, &records) {
-                let (slice, number) = (self.slice(), header.number);
-                self.findings.push(Finding::LogEnd { slice, number, cut: total - i });
-                break;
-            }
-            self.use_block(at);
-            for record in &records {
-                self.replay(record, at);
-            }
-            self.report.commits += 1;
-            next = header.next;
-        }
-        // The place of the next commit is held by the chain.
-        self.use_block(next);
-    }
-
-    fn replay(&mut self, record: &Record, at: u64) {
-        let entry = self.changed.entry(record.slot).or_insert_with(|| Changed {
-            object: record.object,
-            state: SlotState::Live,
-            version: record.version,
-            blocks: [None; OBJECT_BLOCKS],
-        });
-        if entry.object != record.object || entry.state == SlotState::Free {
-            let slice = self.found.slice;
-            self.findings.push(Finding::Record { slice, block: at, object: record.object });
-            return;
-        }
-        let (state, emptied) = match record.kind {
-            RecordKind::Write => (SlotState::Live, 0),
-            RecordKind::Zero => (SlotState::Live, record.mask),
-            RecordKind::Replace => (SlotState::Live, !record.mask),
-            RecordKind::Delete => (SlotState::Tombstone, u32::MAX),
-            RecordKind::Purge => (SlotState::Free, u32::MAX),
-        };
-        entry.state = state;
-        entry.version = record.version;
-        for (i, block) in entry.blocks.iter_mut().enumerate() {
-            if emptied >> i & 1 == 1 {
-                *block = Some(BlockRef::default());
-            }
-        }
-        record.as_ref().each_block(|i, addr, crc| {
-            if let Some(to) = entry.blocks.get_mut(i) {
-                *to = Some(BlockRef { addr, crc });
-            }
-        });
-    }
-
-    /// The page map from the root down, then every page.
-    fn tree(&mut self) {
-        let (maps, tops) = tree_shape(self.found.pages);
-        let mut above = vec![BlockRef { addr: self.found.root, crc: self.found.root_crc }];
-        for (level, below) in [(2u8, tops), (1, maps), (0, self.found.pages as usize)] {
-            let mut children = Vec::new();
-            for (number, at) in above.iter().enumerate() {
-                if at.addr == 0 {
-                    children.resize((number + 1) * NODE_ENTRIES, BlockRef::default());
-                    continue;
-                }
-                self.use_block(at.addr);
-                let bytes = if at.addr < self.found.blocks { self.read(at.addr, 1) } else { Vec::new() };
-                if check_node(&bytes, self.slice(), level, number as u64, at.crc).is_err() {
-                    let (slice, block) = (self.slice(), at.addr);
-                    self.findings.push(Finding::Node { slice, level, number, block });
-                    children.resize((number + 1) * NODE_ENTRIES, BlockRef::default());
-                    continue;
-                }
-                children.extend((0..NODE_ENTRIES).map(|i| node_entry(&bytes, i)));
-            }
-            children.truncate(below);
-            above = children;
-        }
-        for (page, at) in above.into_iter().enumerate() {
-            if at.addr != 0 {
-                self.page(page as u32, at);
-            }
-        }
-    }
-
-    fn page(&mut self, page: u32, at: BlockRef) {
-        self.use_block(at.addr);
-        let bytes = if at.addr < self.found.blocks { self.read(at.addr, 1) } else { Vec::new() };
-        self.report.pages += 1;
-        if check_page(&bytes, self.slice(), page, at.crc).is_err() {
-            self.findings.push(Finding::Page { slice: self.slice(), page, block: at.addr });
-            return;
-        }
-        for i in 0..SLOTS_PER_PAGE {
-            let slot = Slot::of(&bytes, i);
-            let mut blocks = [BlockRef::default(); OBJECT_BLOCKS];
-            for (i, to) in blocks.iter_mut().enumerate() {
-                *to = slot.block(i);
-            }
-            let number = page * SLOTS_PER_PAGE as u32 + i as u32;
-            let state = slot.state();
-            match self.changed.get_mut(&number) {
-                Some(changed) if state == Some(SlotState::Free) || changed.object == slot.object() => {
-                    for (to, under) in changed.blocks.iter_mut().zip(blocks) {
-                        to.get_or_insert(under);
-                    }
-                }
-                None if state == Some(SlotState::Free) => {}
-                None if state.is_some() => {
-                    self.object(slot.object(), state == Some(SlotState::Tombstone), &blocks)
-                }
-                _ => self.findings.push(Finding::Page { slice: self.slice(), page, block: at.addr }),
-            }
-        }
-    }
-
-    fn object(&mut self, object: ObjectId, tombstone: bool, blocks: &[BlockRef; OBJECT_BLOCKS]) {
-        self.objects.push(object);
-        self.report.objects += 1;
-        self.report.tombstones += u64::from(tombstone);
-        self.report.pieces += u64::from(crate::moves::pieces_of(blocks));
-        for (index, at) in blocks.iter().enumerate().filter(|(_, at)| at.addr > crate::page::WHITEOUT) {
-            self.report.data_blocks += 1;
-            self.use_block(at.addr);
-            if !self.options.verify_data || at.addr >= self.found.blocks {
-                continue;
-            }
-            self.report.verified_blocks += 1;
-            if block_crc(&self.read(at.addr, 1)) != at.crc {
-                let (slice, block) = (self.slice(), at.addr);
-                self.findings.push(Finding::Data { slice, object, index, block });
-            }
-        }
-    }
-
-    fn end(&mut self) {
-        for (_, changed) in std::mem::take(&mut self.changed) {
-            if changed.state != SlotState::Free {
-                let blocks = changed.blocks.map(Option::unwrap_or_default);
-                self.object(changed.object, changed.state == SlotState::Tombstone, &blocks);
-            }
-        }
-        self.objects.sort_unstable();
-        let slice = self.slice();
-        let twice = self.objects.windows(2).filter_map(|w| match w {
-            [a, b] if a == b => Some(*a),
-            _ => None,
-        });
-        self.findings.extend(twice.map(|object| Finding::Duplicate { slice, object }));
-        self.report.free_blocks = self.space.free_blocks();
-        self.report.used_blocks = self.found.blocks - self.report.free_blocks;
-    }
 }

@@ -9,21 +9,22 @@
 //! A page is made from its block map and the index, so it is read only where the map is not in memory.
 //!
 //! The pages hold exactly the state at the checkpoint's last commit, not a newer one: what follows may
-//! never become durable. Work is done in bounded pieces, driven by the completions of its own writes.
+//! never become durable. Of shards they hold the stable state; tentative ones are logged again behind that commit (`undecided`). Work is done in bounded pieces, driven by the completions of its own writes.
 
 use reactor::{DiskError, DiskOp, Env, IoBuf};
 use wire::BLOCK_BYTES;
 
 use crate::alloc::Run;
+use crate::commit::SHARD_RECORDS_MIN;
 use crate::generation;
-use crate::overlay::{Head, Overlay};
+use crate::overlay::Overlay;
 use crate::page::{
     BlockRef, NODE_ENTRIES, SLOTS_PER_PAGE, SlotMut, SlotState, seal_node, seal_page, set_node_entry,
     tree_shape,
 };
 use crate::planted::Bug;
 use crate::store::{Life, OpKind, SliceStore};
-use crate::superblock::{FEATURES_REQUIRED, SliceSuper};
+use crate::superblock::{FEATURE_SHARDS, FEATURES_OF_LAYERS, SliceSuper};
 use crate::types::{Presence, StoreError};
 use crate::unread::Unread;
 
@@ -79,6 +80,8 @@ pub(crate) struct Checkpoint {
     /// The last commit it contains, and where the next one is.
     commit: u64,
     log: u64,
+    /// The last commit that it waits for: behind its own come those that repeat the tentative records.
+    awaited: u64,
     /// Next page or node to look at.
     cursor: u32,
     /// Pages that are merged next, or written, and whether their maps are pinned.
@@ -101,6 +104,7 @@ impl Checkpoint {
             phase: Phase::Idle,
             commit: 0,
             log: 0,
+            awaited: 0,
             cursor: 0,
             batch: Vec::with_capacity(BATCH),
             writes: 0,
@@ -140,21 +144,31 @@ impl Checkpoint {
 }
 
 impl SliceStore {
-    /// Blocks that checkpointing one overlay may take before it gives any back.
-    fn need_of(&self, overlay: &Overlay) -> u64 {
-        let pages = u64::from(overlay.page_count());
+    /// Blocks that checkpointing this many pages may take before it gives any back.
+    fn need_of(&self, pages: u32) -> u64 {
+        let pages = u64::from(pages);
         let (maps, tops) = tree_shape(self.table.len());
         pages + pages.min(maps as u64) + pages.min(tops as u64) + NEED_AT_REST
     }
 
     pub(crate) fn checkpoint_need(&self) -> u64 {
-        let frozen = if self.checkpoint.is_idle() { 0 } else { self.need_of(&self.frozen) };
-        self.need_of(&self.active) + frozen
+        let frozen = if self.checkpoint.is_idle() { 0 } else { self.need_of(self.frozen.page_count()) };
+        self.need_with(self.active.page_count(), self.undecided.len()) + frozen
+    }
+
+    /// The same with some tentative states. Each may change a page without asking for room, and be logged twice more.
+    #[inline]
+    fn need_with(&self, pages: u32, tentative: usize) -> u64 {
+        if tentative == 0 {
+            return self.need_of(pages);
+        }
+        let commits = tentative.div_ceil(SHARD_RECORDS_MIN) as u64 + 1;
+        self.need_of((pages + tentative as u32).min(self.table.len())) + commits
     }
 
     /// The part of `checkpoint_need` that ends with the checkpoints.
     pub(crate) fn passing_need(&self) -> u64 {
-        self.checkpoint_need() - NEED_AT_REST
+        self.checkpoint_need() - self.need_with(0, self.undecided.open())
     }
 
     fn changes_room(&self) -> u64 {
@@ -210,7 +224,7 @@ impl SliceStore {
     }
 
     /// Starts a checkpoint when there is reason to.
-    pub(crate) fn maybe_start_checkpoint(&mut self) {
+    pub(crate) fn maybe_start_checkpoint(&mut self, env: &mut dyn Env) {
         if self.closes_without_checkpoint() {
             return self.name_last_commit();
         }
@@ -226,11 +240,11 @@ impl SliceStore {
         let recycle = self.is_short_of_space() && debt >= self.reserve() / 8;
         let asked = self.log.want_space && log + self.active.unsettled > 0;
         if due || recycle || asked || self.life == Life::Closing {
-            self.start_checkpoint();
+            self.start_checkpoint(env);
         }
     }
 
-    fn start_checkpoint(&mut self) {
+    fn start_checkpoint(&mut self, env: &mut dyn Env) {
         self.seal_commit();
         if !self.is_running() {
             return;
@@ -242,6 +256,8 @@ impl SliceStore {
         c.cursor = 0;
         c.log_released = 0;
         std::mem::swap(&mut self.active, &mut self.frozen);
+        self.repeat_tentative(env);
+        self.checkpoint.awaited = self.log.next_number - 1;
     }
 
     /// Does what can be done now without waiting for the device.
@@ -252,7 +268,7 @@ impl SliceStore {
         match self.checkpoint.phase {
             Phase::Idle | Phase::Flush | Phase::SuperFirst | Phase::SuperSecond => {}
             Phase::WaitDurable => {
-                if self.log.durable >= self.checkpoint.commit || self.bug(Bug::CheckpointTooEarly) {
+                if self.log.durable >= self.checkpoint.awaited || self.bug(Bug::CheckpointTooEarly) {
                     self.checkpoint.phase = Phase::Pages;
                     self.step_pages(env);
                 }
@@ -373,10 +389,20 @@ impl SliceStore {
                 }
                 record.set_block(change.block, change.to);
             }
-            let presence = self.active.head(slot).map_or_else(|| self.index.presence(slot), Head::before);
+            let (presence, shard) = match self.active.head(slot) {
+                Some(head) => (head.before(), self.undecided.at_cut.get(&slot).copied()),
+                None if self.index.is_coded(slot) => {
+                    let stable = self.logged_stable(slot);
+                    (stable.presence(), stable.live())
+                }
+                None => (self.index.presence(slot), None),
+            };
             match self.index.object(slot).zip(presence.version()) {
                 Some((object, version)) => record.set_head(object, version, SlotState::of(presence)),
                 None => record.clear(),
+            }
+            if let Some((shard, marks)) = shard {
+                record.set_shard(shard, marks);
             }
             has_objects |= presence != Presence::Absent;
         }
@@ -502,11 +528,21 @@ impl SliceStore {
 
     /// Whether the slice may hold layers. If not, it begins to say so in both superblocks: older programs must not open it then.
     pub fn enable_layers(&mut self, env: &mut dyn Env) -> bool {
-        let enabled = self.superblock.features == FEATURES_REQUIRED;
+        self.enable(env, FEATURES_OF_LAYERS)
+    }
+
+    /// The same for shards.
+    pub fn enable_shards(&mut self, env: &mut dyn Env) -> bool {
+        self.enable(env, FEATURE_SHARDS)
+    }
+
+    #[inline]
+    pub(crate) fn enable(&mut self, env: &mut dyn Env, features: u64) -> bool {
+        let enabled = self.superblock.features & features == features;
         if !enabled && self.life == Life::Running && self.checkpoint.is_idle() {
             self.set_next_super(SliceSuper {
                 number: self.superblock.number + 1,
-                features: FEATURES_REQUIRED,
+                features: self.superblock.features | features,
                 ..self.superblock
             });
             self.checkpoint.phase = Phase::SuperFirst;
@@ -593,6 +629,7 @@ impl SliceStore {
             self.frozen = Overlay::new();
         }
         self.frozen.clear();
+        self.undecided.at_cut.clear();
         for bits in &mut self.checkpoint.dirty {
             bits.fill(0);
         }

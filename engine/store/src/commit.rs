@@ -8,7 +8,7 @@
 //!
 //! Data of a commit is verified on replay only when its number is above the highest `durable` named by any
 //! valid commit (or the checkpoint): older data may have been superseded and its blocks reused. The other
-//! half of that rule is in `write`: a superseded block is reused only when a durable commit names the
+//! half of that rule is in `log`: a superseded block is reused only when a durable commit names the
 //! superseding one as durable.
 //!
 //! Block, 4096 bytes:
@@ -31,15 +31,16 @@
 //!
 //! | at | bytes | field |
 //! |---|---|---|
-//! | 0 | 1 | kind: 1 write, 2 zero, 3 replace, 4 delete, 5 purge |
+//! | 0 | 1 | kind: 1 write, 2 zero, 3 replace, 4 delete, 5 purge, 6 shard, 7 stable |
 //! | 1 | 1 | runs |
-//! | 2 | 2 | zero |
+//! | 2 | 2 | zero; in a shard record N, K and position (4 bits each, from bit 8 down; 0: a tombstone), and the flags of `ShardPart` |
 //! | 4 | 4 | slot |
 //! | 8 | 20 | object: pool (4), image (8), index (8) |
 //! | 28 | 16 | version: epoch, counter |
 //! | 44 | 4 | mask: the blocks written, zeroed, or present |
-//! | 48 | 4 each | checksums of the data, one per bit of the mask (write, replace) |
+//! | 48 | 4 each | checksums of the data, one per bit of the mask (write, replace, shard) |
 //! | | 6 each | runs: first block (5; 1 for a run of whiteouts), blocks (1); together one block per bit of the mask |
+//! | | 16 | shard: the marks (8), the object's blocks that change (4), the base's own blocks that go (4) |
 //!
 //! While two small commits are in flight the next one fills instead of following them. Replay verifies the data of every
 //! commit not yet known durable when a later one was issued, so no order among device writes is assumed, and no atomicity
@@ -47,15 +48,21 @@
 //! durable: a block that decays at rest is then found by its checksum, and not taken for a torn commit.
 
 use crate::bytes::*;
-use crate::page::nth_of_run;
+use crate::page::{WHITEOUT, nth_of_run};
+use crate::tentative::Held;
+use wire::shard::{Marks, Shard, Stripe};
 use wire::{BLOCK_BYTES, Epoch, ImageId, OBJECT_BLOCKS, ObjectId, PoolId, SliceId, Version, block_crc};
 
 const MAGIC: u32 = u32::from_le_bytes(*b"DRYC");
 /// Bytes before the first record.
 pub const HEADER: usize = 128;
 const RECORD_FIXED: usize = 48;
+const SHARD_PART: usize = 16;
 /// The longest record: 32 blocks in 32 runs.
 pub const RECORD_BYTES_MAX: usize = RECORD_FIXED + OBJECT_BLOCKS * (4 + 6);
+/// A commit has room for at least this many of the longest shard records, each with the record that makes it stable.
+pub(crate) const SHARD_RECORDS_MIN: usize =
+    (BLOCK_BYTES - HEADER - RECORD_BYTES_MAX) / (2 * RECORD_FIXED + SHARD_PART + OBJECT_BLOCKS / 2 * (4 + 6));
 
 /// What a commit block says of itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -174,6 +181,10 @@ pub enum RecordKind {
     Delete = 4,
     /// The tombstone goes.
     Purge = 5,
+    /// A new state of a coded object: these blocks, and those of its base that it keeps.
+    Shard = 6,
+    /// The tentative state of this version becomes the stable one.
+    Stable = 7,
 }
 
 impl RecordKind {
@@ -184,13 +195,63 @@ impl RecordKind {
             3 => Self::Replace,
             4 => Self::Delete,
             5 => Self::Purge,
+            6 => Self::Shard,
+            7 => Self::Stable,
             _ => return None,
         })
     }
 
     /// Whether the record brings data.
     pub fn has_data(self) -> bool {
-        matches!(self, Self::Write | Self::Replace)
+        matches!(self, Self::Write | Self::Replace | Self::Shard)
+    }
+}
+
+/// What a shard record says beside its blocks. Replay needs nothing else: it does not know what the pages hold.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ShardPart {
+    /// Which shard the new state is, and the whole object; `None`: a tombstone.
+    pub live: Option<(Shard, Marks)>,
+    /// The object's blocks that differ from the base.
+    pub changed: u32,
+    /// The base's own blocks that the new state has no counterpart of.
+    pub gone: u32,
+    /// Bit 12: the base is the state that was tentative, and becomes stable. Else it is the stable one, and a tentative one goes.
+    pub settles: bool,
+    /// Bit 13: the new state is stable at once.
+    pub is_stable: bool,
+    /// Bit 14: a checkpoint repeats the record. Its data was durable before, and is not verified.
+    pub is_repeated: bool,
+}
+
+impl ShardPart {
+    /// The new state.
+    pub fn held(&self, version: Version) -> Held {
+        let (shard, marks) = self.live.unzip();
+        Held { stripe: Stripe { version, marks }, shard }
+    }
+
+    fn encode(&self, record: &mut [u8], at: usize) {
+        let (shard, marks) = self.live.unzip();
+        let flags =
+            u16::from(self.settles) | u16::from(self.is_stable) << 1 | u16::from(self.is_repeated) << 2;
+        put_u16(record, 2, shard.map_or(0, Shard::to_bits) | flags << 12);
+        let [first, second] = marks.unwrap_or_default().to_words();
+        for (nth, word) in [first, second, self.changed, self.gone].into_iter().enumerate() {
+            put_u32(record, at + 4 * nth, word);
+        }
+    }
+
+    fn decode(record: &[u8], at: usize) -> Option<Self> {
+        let head = get_u16(record, 2);
+        let [first, second, changed, gone] = [0, 4, 8, 12].map(|word| get_u32(record, at + word));
+        let live = match head & 0xfff {
+            0 => None,
+            bits => Some((Shard::from_bits(bits)?, Marks::from_words([first, second]))),
+        };
+        let [settles, is_stable, is_repeated, unknown] = [12, 13, 14, 15].map(|bit| head >> bit & 1 == 1);
+        let is_whole = at + SHARD_PART <= record.len() && !unknown;
+        is_whole.then_some(Self { live, changed, gone, settles, is_stable, is_repeated })
     }
 }
 
@@ -254,6 +315,8 @@ pub struct Record {
     pub crcs: [u32; OBJECT_BLOCKS],
     /// Where the data lies, in block order.
     pub runs: Runs,
+    /// What a shard record says beside that.
+    pub shard: Option<ShardPart>,
 }
 
 /// A record that lies in parts: what is written, without gathering it first.
@@ -273,13 +336,15 @@ pub struct RecordRef<'a> {
     pub crcs: &'a [u32],
     /// Where the data lies, in block order.
     pub runs: &'a Runs,
+    /// What a shard record says beside that.
+    pub shard: Option<&'a ShardPart>,
 }
 
 impl RecordRef<'_> {
     /// Bytes on disk.
     pub fn encoded_len(&self) -> usize {
         let data = if self.kind.has_data() { self.mask.count_ones() as usize * 4 } else { 0 };
-        RECORD_FIXED + data + self.runs.as_slice().len() * 6
+        RECORD_FIXED + data + self.runs.as_slice().len() * 6 + self.shard.map_or(0, |_| SHARD_PART)
     }
 
     /// Writes it at `at`; returns its length, 0 when it does not fit.
@@ -308,6 +373,9 @@ impl RecordRef<'_> {
             put_u8(to, at + 5, *blocks);
             at += 6;
         }
+        if let Some(shard) = self.shard {
+            shard.encode(to, at);
+        }
         len
     }
 
@@ -334,7 +402,12 @@ impl Record {
         let Self { kind, slot, object, version, mask, .. } = *self;
         let count = if kind.has_data() { mask.count_ones() as usize } else { 0 };
         let crcs = self.crcs.get(..count).unwrap_or(&[]);
-        RecordRef { kind, slot, object, version, mask, crcs, runs: &self.runs }
+        RecordRef { kind, slot, object, version, mask, crcs, runs: &self.runs, shard: self.shard.as_ref() }
+    }
+
+    /// Whether a checkpoint has logged it again.
+    pub fn is_repeated(&self) -> bool {
+        self.shard.is_some_and(|shard| shard.is_repeated)
     }
 
     /// Reads the record at the start of `bytes`, checking that it makes sense in a slice of `blocks` blocks.
@@ -354,6 +427,7 @@ impl Record {
             mask: get_u32(bytes, 44),
             crcs: [0; OBJECT_BLOCKS],
             runs: Runs::default(),
+            shard: None,
         };
         if u64::from(record.slot) / crate::page::SLOTS_PER_PAGE as u64 >= crate::page::PAGES_MAX {
             return None;
@@ -376,6 +450,15 @@ impl Record {
             }
             record.runs.push(start, n);
             at += 6;
+        }
+        if record.kind == RecordKind::Shard {
+            let shard = ShardPart::decode(bytes, at)?;
+            let stored = shard.held(record.version).stored();
+            let has_whiteouts = record.runs.as_slice().iter().any(|(start, _)| *start == WHITEOUT);
+            if record.mask & !stored != 0 || shard.gone & stored != 0 || has_whiteouts {
+                return None;
+            }
+            (record.shard, at) = (Some(shard), at + SHARD_PART);
         }
         let want = if record.kind.has_data() { record.mask.count_ones() } else { 0 };
         (record.runs.blocks() == want).then_some((record, at))

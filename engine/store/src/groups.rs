@@ -12,6 +12,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use wire::shard::Shard;
 use wire::{Epoch, Layer, ObjectId, PoolId};
 
 use crate::index::mix;
@@ -40,7 +41,7 @@ pub struct Group {
     pub digests: Digests,
     /// Objects that exist.
     pub objects: u64,
-    /// Their blocks of data.
+    /// Their blocks of data: of coded objects those of the whole, not of the shard.
     pub blocks: u64,
     /// Those of the base layer that have no block. Releases before 0.4.0 leave them behind a discard.
     pub empty: u64,
@@ -65,6 +66,15 @@ impl Group {
             tombstones: BTreeSet::new(),
             stamped: Epoch(0),
             notes: Notes::new(),
+        }
+    }
+
+    fn change_shard(&mut self, [before, after]: [Option<Shard>; 2]) {
+        for (shard, step) in [(before, -1), (after, 1)] {
+            if let Some(count) = shard.and_then(|shard| self.shards.get_mut(usize::from(shard.position().0)))
+            {
+                *count = count.saturating_add_signed(step);
+            }
         }
     }
 
@@ -139,12 +149,6 @@ struct TrackedPool {
 }
 
 impl TrackedPool {
-    fn change(&mut self, group: u32, object: ObjectId, before: Presence, after: Presence, masks: [u32; 2]) {
-        if let Some(entry) = self.entry(group) {
-            entry.change(object, before, after, masks);
-        }
-    }
-
     fn entry(&mut self, group: u32) -> Option<&mut Group> {
         let entry = self.groups.get_mut(group as usize)?;
         Some(entry.get_or_insert_with(|| Box::new(Group::new())))
@@ -212,6 +216,14 @@ impl Groups {
         self.remember(slot, group);
     }
 
+    /// An object in `slot` was one shard, or none, and is another.
+    pub(crate) fn shard_changed(&mut self, slot: u32, object: ObjectId, shards: [Option<Shard>; 2]) {
+        let pool = self.pools.iter_mut().find(|tracked| tracked.pool == object.pool && slot < tracked.cursor);
+        if let Some(entry) = pool.and_then(|pool| pool.entry((pool.of)(object, pool.count))) {
+            entry.change_shard(shards);
+        }
+    }
+
     /// Goes on with these pools only.
     fn retain(&mut self, wanted: impl Fn(PoolId) -> bool) {
         self.pools.retain(|tracked| wanted(tracked.pool));
@@ -275,14 +287,15 @@ impl SliceStore {
             let presence = self.index.presence(slot);
             if presence != Presence::Absent
                 && let Some(object) = self.index.object(slot).filter(|object| object.pool == pool.pool)
+                && let Some(entry) = pool.entry((pool.of)(object, pool.count))
             {
-                pool.change(
-                    (pool.of)(object, pool.count),
+                entry.change(
                     object,
                     Presence::Absent,
                     presence,
-                    [0, self.index.mask(slot) & !self.stacks.whiteouts_of(object)],
+                    [0, self.stacks.data_of(&self.index, object, slot)],
                 );
+                entry.change_shard([None, self.index.tags.shard(slot)]);
             }
         }
         pool.cursor = if end < self.index.slots() { end } else { u32::MAX };

@@ -51,7 +51,7 @@ impl SliceStore {
         o.expect.cut = found.cut;
         // What the cut named was verified then, and flushed.
         o.durable = found.checkpoint.max(found.cut);
-        o.last = found.checkpoint;
+        (o.last, o.last_change) = (found.checkpoint, found.checkpoint);
         o.at = found.log;
         o.next = found.log;
         self.make_place(env, o);
@@ -59,7 +59,7 @@ impl SliceStore {
     }
 
     pub(crate) fn open_incarnation(&mut self, env: &mut dyn Env, o: &Opening) {
-        let has_changed = o.last > self.superblock.cut;
+        let has_changed = o.last_change > self.superblock.cut;
         let next = SliceSuper {
             number: self.superblock.number + 1,
             incarnation: self.superblock.incarnation + 1,

@@ -2,7 +2,8 @@
 //! otherwise, and 54 for one that is alone in its 4 MiB.
 //!
 //! Thirty-two neighbouring objects of an image are a *row*; they are in one placement group, so on one slice. A row holds what its
-//! objects have in common and where their slots are. A slot holds the written blocks and the version.
+//! objects have in common and where their slots are. A slot holds the written blocks and the version: of a shard those
+//! of the whole object, in its newer state. The rest of what a shard is takes two bytes more (`tags`).
 //!
 //! Hash tables find rows. There are many small ones, so that growing one moves some thousand entries and not millions.
 //! A new object takes the lowest free slot, which keeps pages dense. A chunk of free slots takes no memory.
@@ -10,11 +11,14 @@
 use std::collections::BTreeMap;
 
 use hashbrown::HashTable;
+use wire::shard::{Marks, Stripe};
 use wire::{Epoch, ImageId, ObjectId, PoolId, Version};
 
 use crate::lists::Lists;
 use crate::page::{PAGES_MAX, SLOTS_PER_PAGE, SlotState};
 use crate::seg::Places;
+use crate::tags::Tags;
+use crate::tentative::Held;
 use crate::types::Presence;
 
 /// Objects of a full slice for each hash table. If every object has one block and its own row, a table has 26,000 entries, and
@@ -114,6 +118,9 @@ pub(crate) struct Index {
     objects: u64,
     tombstones: u64,
     data_blocks: u64,
+    pub(crate) tags: Tags,
+    /// The part of `data_blocks` that is of coded objects.
+    coded_blocks: u64,
 }
 
 /// Finaliser of splitmix64: every input bit reaches every output bit. A fixed function: the order of
@@ -138,6 +145,8 @@ impl Index {
             objects: 0,
             tombstones: 0,
             data_blocks: 0,
+            tags: Tags::new(),
+            coded_blocks: 0,
         }
     }
 
@@ -151,8 +160,9 @@ impl Index {
     pub(crate) fn tombstones(&self) -> u64 {
         self.tombstones
     }
+    /// Written blocks of replicated objects.
     pub(crate) fn data_blocks(&self) -> u64 {
-        self.data_blocks
+        self.data_blocks - self.coded_blocks
     }
 
     /// Bytes allocated.
@@ -162,6 +172,7 @@ impl Index {
             + self.lists.bytes()
             + self.shards.iter().map(|s| s.allocation_size() + size_of::<HashTable<u32>>()).sum::<usize>()
             + self.wide.len() * WIDE_BYTES
+            + self.tags.bytes()
     }
 
     fn shard_of(&self, hash: u64) -> usize {
@@ -195,6 +206,7 @@ impl Index {
     #[inline]
     pub(crate) fn prefetch(&self, slot: u32) {
         self.slots.get(slot).map(reactor::prefetch);
+        self.tags.prefetch(slot);
     }
 
     /// The object a slot holds or (purged) held; `None` for a free one.
@@ -223,6 +235,34 @@ impl Index {
     #[inline]
     pub(crate) fn mask(&self, slot: u32) -> u32 {
         self.slots.get(slot).map_or(0, |m| m.mask)
+    }
+
+    /// Whether a slot has a live shard, or a tentative state. A stable tombstone is the same in every pool.
+    #[inline]
+    pub(crate) fn is_coded(&self, slot: u32) -> bool {
+        self.tags.has(slot)
+    }
+
+    /// The newer state of a slot.
+    #[inline]
+    pub(crate) fn held(&self, slot: u32) -> Held {
+        let (presence, [whiteouts, lost]) = (self.presence(slot), self.tags.unstored(slot));
+        let marks = Marks { data: self.mask(slot) & !(whiteouts | lost), whiteouts, lost };
+        let marks = matches!(presence, Presence::Live(_)).then_some(marks);
+        Held {
+            stripe: Stripe { version: presence.version().unwrap_or_default(), marks },
+            shard: self.tags.shard(slot),
+        }
+    }
+
+    /// Sets it, for a coded object.
+    pub(crate) fn set_held(&mut self, slot: u32, held: Held, is_tentative: bool) {
+        let had = self.tags.shard(slot).map_or(0, |_| self.mask(slot));
+        let has = held.stripe.marks.unwrap_or_default().present();
+        self.coded_blocks = self.coded_blocks + u64::from(has.count_ones()) - u64::from(had.count_ones());
+        let state = if held.shard.is_some() { SlotState::Live } else { SlotState::Tombstone };
+        self.set(slot, state, held.stripe.version, has);
+        self.tags.set(slot, held.live(), is_tentative);
     }
 
     /// Takes a slot for a new object: a free one, else a new one. `None` when there can be no more.

@@ -6,7 +6,7 @@
 //! holds its record and its data is; a *checkpoint* moves what the log says into object pages.
 //!
 //! It may know `wire` and `reactor`'s traits. Start reading at `types` (what callers see), then `write`
-//! (commits), `overlay` (what the log says that pages do not yet say), `checkpoint`, `open`; `memory` is what a read finds
+//! and `log` (commits), `tentative` (shards), `overlay` (what the log says that pages do not yet say), `checkpoint`, `open`; `memory` is what a read finds
 //! its blocks by, `placing` and `moves` keep them in order, and `groups` is what copies are compared by. The bytes on disk are owned by `superblock`, `page` and `commit`; `docs/disk-format.md`
 //! tells the same to people.
 
@@ -24,6 +24,7 @@ mod groups;
 mod incarnation;
 mod index;
 mod lists;
+mod log;
 mod maps;
 mod memory;
 mod moves;
@@ -37,16 +38,20 @@ pub mod planted;
 mod prefetch;
 mod read;
 mod replay;
+mod room;
 mod seg;
 mod since;
 mod stacks;
 mod store;
 pub mod superblock;
 mod table;
+mod tags;
 mod tentative;
 mod trimmed;
 mod types;
+mod undecided;
 mod unread;
+mod walk;
 mod write;
 
 pub use catalog::{CATALOG_BYTES_MAX, CATALOG_GAP_BYTES, CATALOG_OFFSETS, Catalog};

@@ -4,6 +4,7 @@
 //! whose map is not in memory reads the page first. A write never does: the checkpoint finds out what it has superseded.
 
 use reactor::{DiskError, DiskOp, Env, IoBuf};
+use wire::shard::Shard;
 use wire::{BLOCK_BYTES, OBJECT_BLOCKS, ObjectId};
 
 use crate::overlay::Overlay;
@@ -42,6 +43,7 @@ impl SliceStore {
             let unused =
                 [&mut self.active, &mut self.frozen].into_iter().filter(|overlay| overlay.is_empty());
             unused.for_each(|overlay| *overlay = Overlay::new());
+            self.undecided.shrink();
         }
         self.allow_maps();
         self.maps.sweep(SHRINK_CHUNKS);
@@ -62,7 +64,7 @@ impl SliceStore {
     }
 
     pub(crate) fn overlay_bytes(&self) -> usize {
-        self.active.bytes() + self.frozen.bytes()
+        self.active.bytes() + self.frozen.bytes() + self.undecided.bytes()
     }
 
     /// Where a block is that the active overlay does not have; `None` when that is not in memory.
@@ -73,11 +75,12 @@ impl SliceStore {
         frozen.or_else(|| Some(self.maps.get(page)?.record(record).block(block)))
     }
 
-    /// Where all blocks of an object are, changes not yet durable included; `None` when that is not in memory.
+    /// Where all blocks of an object are, changes not yet durable included; `None` when that is not in memory. Of a shard, the
+    /// stable state.
     pub(crate) fn blocks_of(&self, slot: u32) -> Option<[BlockRef; OBJECT_BLOCKS]> {
         let (page, record) = page_of(slot);
         let stored = self.maps.get(page).map(|map| map.record(record).blocks());
-        let mut missing = if stored.is_some() { 0 } else { self.index.mask(slot) };
+        let mut missing = if stored.is_some() { 0 } else { self.own_mask(slot) };
         let mut blocks = stored.unwrap_or_default();
         for change in self.frozen.changes(slot, u32::MAX).chain(self.active.changes(slot, u32::MAX)) {
             *blocks.get_mut(change.block)? = change.to;
@@ -135,7 +138,8 @@ impl SliceStore {
         object: ObjectId,
         mask: u32,
     ) -> Result<(), StoreError> {
-        if mask & 1 == 1 {
+        let shard = self.index.find(object).and_then(|slot| self.index.tags.shard(slot));
+        if mask >> shard.map_or(0, Shard::first) & 1 == 1 {
             self.check_pages(env);
         }
         self.read_blocks(ticket, object, mask)

@@ -4,6 +4,8 @@
 //! with the same version and checksums, for those blocks that are still where they were. That is an ordinary copy-on-write, so every
 //! rule of the format holds. No commit waits for a move's data, and a move that is cut off leaves nothing.
 //!
+//! A shard is not moved while it has a tentative state.
+//!
 //! There are two reasons to move. What is *read in order and found scattered* is written again in order. And when long runs are
 //! wanted and too few are left, a stretch of the slice is *cleared*: its stray blocks go into holes elsewhere.
 //!
@@ -199,8 +201,9 @@ impl SliceStore {
     }
 
     fn put_in_order(&mut self, slot: u32) -> Option<u64> {
-        let object = self.index.object(slot)?;
+        let object = self.index.object(slot).filter(|_| !self.index.tags.is_tentative(slot))?;
         let mask = self.data_mask(object);
+        let mask = if self.index.is_coded(slot) { self.own_mask(slot) } else { mask };
         // Without its map in memory, the read that has found it scattered is believed.
         let pieces = self.blocks_of(slot).map_or(mask.count_ones(), |blocks| pieces_of(&blocks));
         is_scattered(mask.count_ones(), pieces).then(|| self.begin_move(object, mask, true, pieces + 1))?
@@ -236,7 +239,7 @@ impl SliceStore {
 
     /// The blocks of an object that lie in the stretch and not in its home, if there are any.
     fn strays(&self, slot: u32) -> Option<u32> {
-        let found = self.blocks_of(slot)?;
+        let found = self.blocks_of(slot).filter(|_| !self.index.tags.is_tentative(slot))?;
         let is_inside =
             |block: &BlockRef| block.addr > WHITEOUT && self.space.keep_clear.contains(&block.addr);
         let home = found.iter().any(is_inside).then(|| home_of(&found).unwrap_or_default())?;

@@ -10,16 +10,20 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use reactor::{DiskError, DiskOp, Env, IoBuf};
-use wire::{BLOCK_BYTES, OBJECT_BLOCKS};
+use wire::{BLOCK_BYTES, OBJECT_BLOCKS, Version};
 
 use crate::alloc::Run;
-use crate::commit::{Expect, Record};
+use crate::commit::{Expect, Record, ShardPart};
+use crate::memory::page_of;
 use crate::page::{
     BlockRef, NODE_ENTRIES, SLOTS_PER_PAGE, Slot, SlotState, check_node, check_page, node_entry, tree_shape,
 };
+use crate::planted::Bug;
 use crate::replay::{Pending, WINDOW_BLOCKS};
 use crate::store::{Life, OpKind, SliceStore};
+use crate::tentative::Held;
 use crate::types::*;
+use crate::undecided::Tentative;
 
 /// Pages read at a time. All of one read are taken in with one event: some 200 objects, a third of a millisecond
 /// where they are many blocks in many places.
@@ -77,6 +81,8 @@ pub(crate) struct Opening {
     /// Where the log goes on.
     pub(crate) next: u64,
     pub(crate) last: u64,
+    /// The last commit that does more than repeat tentative records.
+    pub(crate) last_change: u64,
     pub(crate) superblocks: u8,
 }
 
@@ -102,6 +108,7 @@ impl SliceStore {
             report: OpenReport::default(),
             next: 0,
             last: 0,
+            last_change: 0,
             superblocks: 0,
         }));
         self.open_read(env, SUPER, 0, 0, 2);
@@ -374,7 +381,8 @@ impl SliceStore {
                 Some(record) => record.state().ok_or(damaged.clone())?,
                 None => SlotState::Free,
             };
-            let logged = self.active.head(slot).map(|_| self.index.presence(slot));
+            let is_logged = self.active.head(slot).is_some() || self.undecided.get(slot).is_some();
+            let logged = is_logged.then(|| self.index.presence(slot));
             if state == SlotState::Free && logged.is_none() {
                 self.index.add_free(slot);
                 continue;
@@ -387,7 +395,7 @@ impl SliceStore {
                         if self.index.find(object).is_some() {
                             return Err(OpenError::Duplicate { object });
                         }
-                        self.index.place(slot, object).ok_or(damaged)?;
+                        self.index.place(slot, object).ok_or(damaged.clone())?;
                     }
                     _ => return Err(damaged),
                 }
@@ -404,6 +412,23 @@ impl SliceStore {
                 }
             }
             let (mask, whiteouts) = self.use_blocks(&blocks)?;
+            let shard = record.map_or(Ok(None), |record| record.shard()).map_err(|_| damaged.clone())?;
+            if self.index.is_coded(slot)
+                || shard.is_some() && !is_logged
+                || self.undecided.get(slot).is_some()
+            {
+                let version = record.filter(|_| state != SlotState::Free).map(|record| record.version());
+                let paged =
+                    ShardPart { live: shard, ..ShardPart::default() }.held(version.unwrap_or_default());
+                // A slot that only tentative records have named has no version yet.
+                let is_known = logged.is_some_and(|logged| logged != Presence::Live(Version::default()));
+                let stable = if is_known { self.index.held(slot) } else { paged };
+                if stable.stored() != mask || whiteouts != 0 {
+                    return Err(damaged);
+                }
+                self.open_shard(slot, stable)?;
+                continue;
+            }
             let (state, version) = match (logged, &record) {
                 (Some(logged), _) => (SlotState::of(logged), logged.version().unwrap_or_default()),
                 (None, Some(record)) => (state, record.version()),
@@ -418,6 +443,29 @@ impl SliceStore {
                 }
             }
         }
+        Ok(())
+    }
+
+    /// Puts a tentative state, if there is one, over the stable one.
+    fn open_shard(&mut self, slot: u32, stable: Held) -> Result<(), OpenError> {
+        let damaged = OpenError::Damaged { block: self.table.get(page_of(slot).0).addr };
+        let object = self.index.object(slot).ok_or(damaged.clone())?;
+        self.undecided.stable_blocks += u64::from(stable.stored().count_ones());
+        let Some(state) = self.undecided.take(slot) else {
+            self.show(slot, object, stable, false);
+            return Ok(());
+        };
+        if (stable.stored() & !state.part.gone | state.mask) != state.held().stored() {
+            return Err(damaged);
+        }
+        let own: Vec<_> = state.blocks(&self.undecided.lists).collect();
+        for (_, at) in own {
+            if !self.bug(Bug::OpeningFreesTentative) {
+                self.use_block(at.addr)?;
+            }
+        }
+        self.show(slot, object, state.held(), true);
+        self.undecided.insert(Tentative { stable, ..state });
         Ok(())
     }
 
@@ -457,6 +505,9 @@ impl SliceStore {
         if until < self.active.log_blocks.len() {
             self.pause(env, END);
             return Ok(());
+        }
+        for block in self.undecided.log_blocks.clone() {
+            self.use_block(block)?;
         }
         self.allow_maps();
         self.use_block(o.next)?;

@@ -288,6 +288,13 @@ impl Overlay {
         Some(was)
     }
 
+    /// Sets a block on replay, when nothing is to be released.
+    pub(crate) fn lay(&mut self, head: u32, block: usize, to: BlockRef) {
+        if self.replace(head, block, to).is_none() {
+            self.add(head, block, to, true);
+        }
+    }
+
     /// Adds a block that is not in the overlay.
     pub(crate) fn add(&mut self, head: u32, block: usize, to: BlockRef, settled: bool) {
         let Some(head) = self.heads.get_mut(head as usize) else { return };
@@ -357,6 +364,7 @@ mod tests {
                     mask: 0,
                     crcs: &[],
                     runs: &runs,
+                    shard: None,
                 };
                 let head = overlay.touch(&record, Presence::Absent, 1, 0, 1 << block);
                 let was = overlay.replace(head, block, to).map(|was| (was.addr, was.crc));

@@ -27,7 +27,9 @@
 //! | 20 | 8 | version: epoch |
 //! | 28 | 8 | version: counter |
 //! | 36 | 1 | state: 0 free, 1 live, 2 tombstone |
-//! | 37 | 11 | zero |
+//! | 37 | 2 | of a live shard N, K and position (4 bits each, from bit 8 down), else zero |
+//! | 39 | 1 | zero |
+//! | 40 | 8 | of a live shard the marks of the whole object, else zero |
 //! | 48 | 160 | 32 block addresses of 40 bits, 0 = unwritten, 1 = whiteout |
 //! | 208 | 128 | 32 checksums |
 //!
@@ -37,6 +39,7 @@
 
 use crate::bytes::*;
 use crate::types::Presence;
+use wire::shard::{Marks, Shard};
 use wire::{BLOCK_BYTES, Epoch, ImageId, OBJECT_BLOCKS, ObjectId, PoolId, SliceId, Version, block_crc};
 
 /// The address of a block that is written, reads as zeroes and takes no space. Block 1 is a superblock, so no data has it.
@@ -169,6 +172,15 @@ impl<'a> Slot<'a> {
     pub fn state(&self) -> Option<SlotState> {
         SlotState::from_u8(get_u8(self.0, 36))
     }
+    /// Which shard it is and the whole object's marks, if it is a live shard.
+    pub fn shard(&self) -> Result<Option<(Shard, Marks)>, Damaged> {
+        let marks = Marks::from_words([get_u32(self.0, 40), get_u32(self.0, 44)]);
+        match get_u16(self.0, 37) {
+            0 => Ok(None),
+            _ if self.state() != Some(SlotState::Live) => Err(Damaged),
+            bits => Shard::from_bits(bits).map(|shard| Some((shard, marks))).ok_or(Damaged),
+        }
+    }
     /// Address and checksum of a block.
     pub fn block(&self, i: usize) -> BlockRef {
         if i >= OBJECT_BLOCKS {
@@ -205,6 +217,13 @@ impl<'a> SlotMut<'a> {
         put_u64(self.0, 20, version.epoch.0);
         put_u64(self.0, 28, version.counter);
         put_u8(self.0, 36, state as u8);
+    }
+    /// Makes it a shard.
+    pub fn set_shard(&mut self, shard: Shard, marks: Marks) {
+        let [first, second] = marks.to_words();
+        put_u16(self.0, 37, shard.to_bits());
+        put_u32(self.0, 40, first);
+        put_u32(self.0, 44, second);
     }
     /// Makes it free.
     pub fn clear(&mut self) {

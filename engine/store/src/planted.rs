@@ -33,10 +33,28 @@ pub enum Bug {
     MoveIgnoresChanges,
     /// A move does not check what it has read, and computes new checksums.
     MoveTrustsBytes,
+    /// A checkpoint does not log the tentative records again.
+    CheckpointForgetsTentative,
+    /// Opening takes the blocks of tentative states for free.
+    OpeningFreesTentative,
+    /// The blocks of the former state are reused once the next one is stable in memory.
+    FreeWhenStableInMemory,
+    /// Blocks that only the fate of a tentative state frees count as soon free.
+    TentativeIsSoonFree,
 }
 
 impl Bug {
-    /// All of them.
+    /// Those that only shards show.
+    pub fn of_shards() -> &'static [Bug] {
+        &[
+            Self::CheckpointForgetsTentative,
+            Self::OpeningFreesTentative,
+            Self::FreeWhenStableInMemory,
+            Self::TentativeIsSoonFree,
+        ]
+    }
+
+    /// All others.
     pub fn all() -> &'static [Bug] {
         &[
             Self::ApplyRecordTwice,
@@ -73,6 +91,10 @@ impl Bug {
             Self::MoveLoggedTooEarly => "store-move-logged-too-early",
             Self::MoveIgnoresChanges => "store-move-ignores-changes",
             Self::MoveTrustsBytes => "store-move-trusts-bytes",
+            Self::CheckpointForgetsTentative => "coded-checkpoint-forgets-tentative",
+            Self::OpeningFreesTentative => "coded-opening-frees-tentative",
+            Self::FreeWhenStableInMemory => "coded-free-when-stable-in-memory",
+            Self::TentativeIsSoonFree => "coded-tentative-is-soon-free",
         }
     }
 }

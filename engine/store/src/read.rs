@@ -7,7 +7,8 @@
 
 use reactor::{DiskError, Env, IoBuf, prefetch};
 use wire::crc::{LOST_BLOCK_CRC, ZERO_BLOCK_CRC};
-use wire::{BLOCK_BYTES, BlockCrcs, OBJECT_BLOCKS, ObjectId, block_crc};
+use wire::shard::Shard;
+use wire::{BLOCK_BYTES, BlockCrcs, OBJECT_BLOCKS, ObjectId, Version, block_crc};
 
 use crate::memory::page_of;
 use crate::page::{BlockRef, WHITEOUT};
@@ -42,6 +43,8 @@ enum Kind {
     Object,
     /// The same for a move, whose number is the ticket.
     Move,
+    /// The same of one version of a shard: `Read::exactly`.
+    Shard,
 }
 
 struct Read {
@@ -51,6 +54,7 @@ struct Read {
     kind: Kind,
     /// Wanted blocks.
     mask: u32,
+    exactly: Option<(Shard, Version)>,
     /// What it was resolved to.
     found: Box<Found>,
     resolved: ResolvedAt,
@@ -73,6 +77,7 @@ impl Read {
             object: ObjectId::default(),
             kind: Kind::Range,
             mask: 0,
+            exactly: None,
             found: Box::default(),
             resolved: ResolvedAt::Start,
             outstanding: 0,
@@ -100,8 +105,8 @@ impl Read {
 enum Resolved {
     Known,
     NotBefore(Awaited),
-    /// There is no memory to read its page into.
-    NoBuffer,
+    /// There is no memory to read its page into, or the shard does not have what it wants.
+    Never(StoreError),
 }
 
 /// What a read was resolved to.
@@ -204,7 +209,7 @@ impl Reads {
 
 impl SliceStore {
     /// Reads `blocks` blocks from `first_block` on; `StoreEvent::Read` brings them. Unwritten blocks, absent
-    /// and deleted objects read as zeroes.
+    /// and deleted objects read as zeroes. Of a shard it reads the newer state; `StoreError::OtherVersion` where another shard has the data.
     pub fn read(
         &mut self,
         ticket: u64,
@@ -231,10 +236,36 @@ impl SliceStore {
         self.begin_read(id, object, mask, Kind::Move)
     }
 
+    /// Reads those of a shard's own blocks in `mask` that it stores, at exactly this version, tentative or stable. Ends with
+    /// `StoreEvent::Object`. `StoreError::OtherVersion`, now or in the event: that shard of that version is not here.
+    pub fn read_shard(
+        &mut self,
+        ticket: u64,
+        object: ObjectId,
+        shard: Shard,
+        version: Version,
+        mask: u32,
+    ) -> Result<(), StoreError> {
+        self.state()?;
+        self.shard_states(object).find(shard, version).ok_or(StoreError::OtherVersion)?;
+        self.begin_read(ticket, object, mask, Kind::Shard)?;
+        let id = self.reads.fresh.last().map(|(id, _)| *id as usize);
+        if let Some(read) = id.and_then(|id| self.reads.table.get_mut(id)) {
+            read.exactly = Some((shard, version));
+        }
+        Ok(())
+    }
+
     /// The checksum that was noted for a written block of an object, which tells what a bad block was. `None` where it is
     /// not in memory: it is there after the block was read.
     pub fn noted_crc(&self, object: ObjectId, block: usize) -> Option<u32> {
         let slot = self.index.find(object)?;
+        if let Some(state) = self.undecided.get(slot) {
+            let own = state.blocks(&self.undecided.lists).find(|(own, _)| *own == block);
+            if own.is_some() || state.part.gone >> block & 1 == 1 {
+                return own.map(|(_, at)| at.crc);
+            }
+        }
         let changed = self.active.block(slot, block).map(|change| change.to);
         let noted = changed.or_else(|| self.block_beneath(slot, block))?;
         (noted.addr != 0).then_some(noted.crc)
@@ -331,14 +362,15 @@ impl SliceStore {
         let (whole, mask) = (read.kind != Kind::Range, read.mask);
         // Boxed, and exchanged with the read's own: nothing here moves half a kilobyte for one block.
         let mut to = self.reads.scratch.take().unwrap_or_default();
-        let resolved = self.resolve(env, slot, whole, mask, &mut to);
+        let resolved = self.resolve(env, id, slot, whole, mask, &mut to);
         let Some(read) = self.reads.table.get_mut(id as usize) else { return };
         if resolved != Resolved::Known {
             self.reads.scratch = Some(to);
             read.resolved = ResolvedAt::Later;
             return match resolved {
                 Resolved::NotBefore(awaited) => self.reads.park(id, awaited),
-                _ => self.finish_read(env, id, Err(StoreError::Busy)),
+                Resolved::Never(error) => self.finish_read(env, id, Err(error)),
+                Resolved::Known => {}
             };
         }
         if let (Some(slot), false, 0) = (slot, whole, read.retries) {
@@ -360,6 +392,7 @@ impl SliceStore {
     fn resolve(
         &mut self,
         env: &mut dyn Env,
+        id: u32,
         slot: Option<u32>,
         whole: bool,
         mask: u32,
@@ -373,16 +406,24 @@ impl SliceStore {
         if let Some(commit) = self.awaited_commit(slot, whole, mask) {
             return Resolved::NotBefore(Awaited::Commit(commit));
         }
-        let presence = self.index.presence(slot);
-        let written = self.index.mask(slot) & mask;
-        if written == 0 {
-            found.set_empty(presence, nothing);
+        let mut missing = if self.index.is_coded(slot) {
+            match self.resolve_shard(id, slot, found) {
+                Ok(missing) => missing,
+                Err(error) => return Resolved::Never(error),
+            }
+        } else {
+            let written = self.index.mask(slot) & mask;
+            found.set_empty(
+                self.index.presence(slot),
+                if whole { written } else { mask }.count_ones() as usize,
+            );
+            found.written = written;
+            written
+        };
+        if missing == 0 {
             return Resolved::Known;
         }
-        let wanted = if whole { written } else { mask };
-        found.set_empty(presence, wanted.count_ones() as usize);
-        found.written = written;
-        let mut missing = written;
+        let wanted = if whole { found.written } else { mask };
         for overlay in [&self.active, &self.frozen] {
             for change in overlay.changes(slot, missing) {
                 found.put(wanted, change.block, change.to);
@@ -396,7 +437,11 @@ impl SliceStore {
         self.maps.touch(page);
         let Some(record) = self.maps.get(page).map(|map| map.record(record)) else {
             let loads = self.load_page(env, page).is_ok();
-            return if loads { Resolved::NotBefore(Awaited::Page(page)) } else { Resolved::NoBuffer };
+            return if loads {
+                Resolved::NotBefore(Awaited::Page(page))
+            } else {
+                Resolved::Never(StoreError::Busy)
+            };
         };
         self.counters.page_hits += 1;
         if missing.is_power_of_two() {
@@ -409,6 +454,39 @@ impl SliceStore {
                 .for_each(|(block, at)| found.put(wanted, block, at));
         }
         Resolved::Known
+    }
+
+    /// Chooses the state of a shard that a read wants, and finds the blocks that a tentative one has brought. Returns those that are
+    /// left to find.
+    #[inline(never)]
+    fn resolve_shard(&self, id: u32, slot: u32, found: &mut Found) -> Result<u32, StoreError> {
+        let read = self.reads.table.get(id as usize).ok_or(StoreError::Invalid)?;
+        let mut held = self.index.held(slot);
+        let mut tentative = self.index.tags.is_tentative(slot).then(|| self.undecided.get(slot)).flatten();
+        if let (Kind::Shard, Some((shard, version))) = (read.kind, read.exactly)
+            && !held.is(shard, version)
+        {
+            let stable = tentative.take().map(|state| state.stable);
+            held = stable.filter(|stable| stable.is(shard, version)).ok_or(StoreError::OtherVersion)?;
+        }
+        if let (Kind::Range, Some((shard, marks))) = (read.kind, held.live()) {
+            if marks.lost & read.mask != 0 {
+                return Err(StoreError::Lost);
+            }
+            if marks.data & read.mask & !shard.run() != 0 {
+                return Err(StoreError::OtherVersion);
+            }
+        }
+        let is_range = read.kind == Kind::Range;
+        let stored = if is_range { held.stripe.marks.unwrap_or_default().data } else { held.stored() };
+        let written = stored & read.mask;
+        let wanted = if is_range { read.mask } else { written };
+        found.set_empty(held.presence(), wanted.count_ones() as usize);
+        found.written = written;
+        let Some(state) = tentative else { return Ok(written) };
+        let own = state.blocks(&self.undecided.lists).filter(|(block, _)| written >> block & 1 == 1);
+        own.for_each(|(block, at)| found.put(wanted, block, at));
+        Ok(written & !state.mask)
     }
 
     /// Gives a resolved read its buffer and its parts; `submit_parts` follows.
@@ -505,7 +583,14 @@ impl SliceStore {
                 self.events.extend(bad.map(|error| StoreEvent::BadBlock { object, error }));
                 return self.end_move(ticket as usize);
             }
-            Kind::Object => StoreEvent::Object {
+            // The object has become a tombstone meanwhile, or has gone.
+            Kind::Shard
+                if read.exactly.map(|(_, version)| version)
+                    != Some(presence.version().unwrap_or_default()) =>
+            {
+                StoreEvent::Object { ticket, result: result.and(Err(StoreError::OtherVersion)) }
+            }
+            Kind::Object | Kind::Shard => StoreEvent::Object {
                 ticket,
                 result: result.map(|()| ObjectData { presence, mask, data, crcs }),
             },

@@ -6,6 +6,7 @@
 
 use reactor::{DiskError, Env, IoBuf};
 use wire::crc::is_as_written;
+use wire::layers::blocks;
 use wire::{BLOCK_BYTES, OBJECT_BLOCKS, block_crc};
 
 use crate::commit::{CommitHeader, Record, RecordKind, Records};
@@ -13,7 +14,9 @@ use crate::open::{LOG, Opening, TAIL, WALK};
 use crate::page::{BlockRef, SLOTS_PER_PAGE, SlotState, WHITEOUT};
 use crate::planted::Bug;
 use crate::store::SliceStore;
+use crate::tentative::Held;
 use crate::types::*;
+use crate::undecided::Tentative;
 
 /// Blocks of the log read at a time: one read of 256 KiB, as each waits for the one before.
 pub(crate) const WINDOW_BLOCKS: u64 = 64;
@@ -84,7 +87,9 @@ impl SliceStore {
         let count = pending.header.records;
         let lost = self.bug(Bug::LoseLastRecord) && count > 1;
         let records = Records::new(pending.block.as_slice(), &pending.header, self.blocks);
+        let mut repeats = count > 0;
         for (i, record) in records.flatten().enumerate() {
+            repeats &= record.is_repeated();
             if i == 0 {
                 o.twice = Some(record);
             }
@@ -102,7 +107,14 @@ impl SliceStore {
         o.report.commits += 1;
         o.last = pending.header.number;
         o.next = pending.header.next;
-        self.active.log_blocks.push(pending.addr);
+        if !repeats {
+            o.last_change = o.last;
+        }
+        if repeats && self.active.is_empty() {
+            self.undecided.log_blocks.push(pending.addr);
+        } else {
+            self.active.log_blocks.push(pending.addr);
+        }
         Ok(())
     }
 
@@ -136,14 +148,21 @@ impl SliceStore {
             RecordKind::Replace => (SlotState::Live, !record.mask),
             RecordKind::Delete => (SlotState::Tombstone, u32::MAX),
             RecordKind::Purge => (SlotState::Free, u32::MAX),
-        };
-        // No checkpoint is in flight that would ask what it was before.
-        let head = self.active.touch(&record.as_ref(), Presence::Absent, number, number, 0);
-        let mut lay = |block: usize, to: BlockRef| {
-            if self.active.replace(head, block, to).is_none() {
-                self.active.add(head, block, to, true);
+            RecordKind::Shard | RecordKind::Stable => {
+                return self.replay_shard(record, number).map_or(damaged, Ok);
             }
         };
+        if self.undecided.take(slot).map(|state| self.undecided.forget(&state)).is_some()
+            || self.index.is_coded(slot)
+        {
+            if state == SlotState::Live {
+                return damaged;
+            }
+            self.index.set_held(slot, Held::default(), false);
+        }
+        // No checkpoint is in flight that would ask what it was before.
+        let head = self.active.touch(&record.as_ref(), Presence::Absent, number, number, 0);
+        let mut lay = |block: usize, to: BlockRef| self.active.lay(head, block, to);
         record.as_ref().each_block(|block, addr, crc| lay(block, BlockRef { addr, crc }));
         for block in (0..OBJECT_BLOCKS).filter(|b| emptied >> b & 1 == 1) {
             lay(block, BlockRef::default());
@@ -158,12 +177,44 @@ impl SliceStore {
         Ok(())
     }
 
+    /// The same for a shard. Until its page is read, the index has its stable state as far as the log tells it.
+    fn replay_shard(&mut self, record: &Record, number: u64) -> Option<()> {
+        let (record, former) = (record.as_ref(), self.undecided.take(record.slot));
+        let settle = |store: &mut Self, state: &Tentative| {
+            let head = store.active.touch(&record, Presence::Absent, number, number, 0);
+            state.blocks(&store.undecided.lists).for_each(|(block, to)| store.active.lay(head, block, to));
+            blocks(state.part.gone).for_each(|block| store.active.lay(head, block, BlockRef::default()));
+            store.active.has_removals |= state.part.live.is_none();
+            store.index.set_held(record.slot, state.held(), false);
+            store.undecided.forget(state);
+        };
+        let Some(part) = record.shard else {
+            settle(self, &former.filter(|state| state.version == record.version)?);
+            return Some(());
+        };
+        match former {
+            _ if part.settles => settle(self, &former?),
+            Some(former) => self.undecided.forget(&former),
+            None => {}
+        }
+        let state = self.undecided.make(&record, part, Held::default());
+        if part.is_stable {
+            settle(self, &state);
+            return Some(());
+        }
+        if !part.is_repeated {
+            self.active.touch(&record, Presence::Absent, number, number, 0);
+        }
+        self.undecided.insert(state);
+        Some(())
+    }
+
     /// The chain has ended. Commits that nothing names as durable count if their data is whole.
     fn next_tail(&mut self, env: &mut dyn Env, o: &mut Opening) -> Result<(), OpenError> {
         while let Some(pending) = o.pending.front() {
             if !self.bug(Bug::AcceptTornCommit) {
                 let records = Records::new(pending.block.as_slice(), &pending.header, self.blocks);
-                for record in records.flatten() {
+                for record in records.flatten().filter(|record| !record.is_repeated()) {
                     record.as_ref().each_block(|_, addr, crc| {
                         o.verify.extend((addr != WHITEOUT).then_some((addr, crc)))
                     });

@@ -3,6 +3,7 @@
 //! There a block of zeroes is kept as a *whiteout*: it counts as written, hides what lower layers have, and takes no space.
 //! Recovery and scrub need not know that: they read zeroes, and the store that gets those makes whiteouts of them again.
 
+use crate::index::Index;
 use crate::store::SliceStore;
 use crate::types::Presence;
 use std::collections::BTreeMap;
@@ -18,7 +19,7 @@ pub(crate) struct Stacks {
     objects: BTreeMap<ObjectId, (u32, u32)>,
     /// How many of them each layer of an image has, if any.
     layers: BTreeMap<(ImageId, Layer), u64>,
-    /// Whiteouts in all.
+    /// Whiteouts of replicated objects, in all.
     pub(crate) whiteouts: u64,
 }
 
@@ -31,6 +32,13 @@ impl Stacks {
         self.objects.get(&object).map_or(0, |(_, whiteouts)| *whiteouts)
     }
 
+    /// The written blocks of a whole object that are no whiteouts.
+    #[inline]
+    pub(crate) fn data_of(&self, index: &Index, object: ObjectId, slot: u32) -> u32 {
+        let [of_shard, _] = index.tags.unstored(slot);
+        index.mask(slot) & !(self.whiteouts_of(object) | of_shard)
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         (self.objects.len() + self.layers.len()) * ENTRY_BYTES
     }
@@ -39,6 +47,14 @@ impl Stacks {
 impl SliceStore {
     /// Follows the index, after a change of an object above the base layer.
     pub(crate) fn restack(&mut self, object: ObjectId, slot: u32, whiteouts: u32) {
+        let before = self.put_in_stack(object, slot, whiteouts);
+        self.stacks.whiteouts += u64::from(whiteouts.count_ones());
+        self.stacks.whiteouts -= u64::from(before.count_ones());
+    }
+
+    /// The same for a shard, whose whiteouts are not counted. Returns those that the object had.
+    #[inline]
+    pub(crate) fn put_in_stack(&mut self, object: ObjectId, slot: u32, whiteouts: u32) -> u32 {
         let is_live = matches!(self.index.presence(slot), Presence::Live(_));
         let before = match is_live {
             true => self.stacks.objects.insert(object, (self.index.mask(slot), whiteouts)),
@@ -52,8 +68,7 @@ impl SliceStore {
                 self.stacks.layers.remove(&layer);
             }
         }
-        self.stacks.whiteouts += u64::from(whiteouts.count_ones());
-        self.stacks.whiteouts -= u64::from(before.map_or(0, |(_, whiteouts)| whiteouts.count_ones()));
+        before.map_or(0, |(_, whiteouts)| whiteouts)
     }
 
     /// The live objects of a stack, from this one's layer downwards; mutations not yet durable included.
@@ -76,7 +91,8 @@ impl SliceStore {
                 .index
                 .find(base)
                 .filter(|slot| matches!(self.index.presence(*slot), Presence::Live(_)))?;
-            Some(Level { layer: Layer::BASE, present: self.index.mask(slot), data: self.index.mask(slot) })
+            let (present, [whiteouts, _]) = (self.index.mask(slot), self.index.tags.unstored(slot));
+            Some(Level { layer: Layer::BASE, present, data: present & !whiteouts })
         }))
     }
 
@@ -92,8 +108,8 @@ impl SliceStore {
         layers.next_back().is_some_and(|(highest, _)| *highest > (image, below))
     }
 
-    /// Which blocks of an object take space.
+    /// Which blocks of an object take space; of a coded one, on whichever member.
     pub fn data_mask(&self, object: ObjectId) -> u32 {
-        self.written_mask(object) & !self.stacks.whiteouts_of(object)
+        self.index.find(object).map_or(0, |slot| self.stacks.data_of(&self.index, object, slot))
     }
 }

@@ -11,6 +11,7 @@ use crate::discard::Discards;
 use crate::fetch::Fetches;
 use crate::groups::Groups;
 use crate::index::Index;
+use crate::log::Log;
 use crate::maps::Maps;
 use crate::memory::PageCheck;
 use crate::moves::Moves;
@@ -22,7 +23,7 @@ use crate::stacks::Stacks;
 use crate::superblock::SliceSuper;
 use crate::table::PageTable;
 use crate::types::*;
-use crate::write::Log;
+use crate::undecided::Undecided;
 
 /// Buffers a fresh vector has room for: a usual batch, so that vectors stop growing early.
 const VEC_BUFS: usize = 64;
@@ -119,6 +120,7 @@ pub struct SliceStore {
     pub(crate) stacks: Stacks,
     pub(crate) active: Overlay,
     pub(crate) frozen: Overlay,
+    pub(crate) undecided: Undecided,
     pub(crate) table: PageTable,
     pub(crate) maps: Maps,
     pub(crate) page_check: PageCheck,
@@ -184,6 +186,7 @@ impl SliceStore {
             stacks: Stacks::default(),
             active: Overlay::new(),
             frozen: Overlay::new(),
+            undecided: Undecided::new(),
             table: PageTable::new(),
             maps: Maps::new(blocks),
             page_check: PageCheck::default(),
@@ -291,7 +294,8 @@ impl SliceStore {
             if self.life == Life::Closing {
                 self.finish_release();
             }
-            self.maybe_start_checkpoint();
+            self.log_settled(env);
+            self.maybe_start_checkpoint(env);
             self.submit_commits(env);
             self.step_checkpoint(env);
             self.finish_closing();
@@ -396,7 +400,7 @@ impl SliceStore {
         StoreStats {
             objects: self.index.objects(),
             tombstones: self.index.tombstones(),
-            data_blocks: self.index.data_blocks() - self.stacks.whiteouts,
+            data_blocks: self.index.data_blocks() - self.stacks.whiteouts + self.undecided.shard_blocks(),
             used_bytes: (self.blocks * block).saturating_sub(free_bytes),
             superseded_bytes: self.superseded() * block,
             free_bytes,
@@ -426,7 +430,9 @@ impl SliceStore {
             ordered_pieces: self.moves.ordered_pieces,
             scattered_objects: self.moves.waiting(),
             moved_bytes: self.moves.moved_blocks * block,
-            log_blocks: (self.active.log_blocks.len() + self.frozen.log_blocks.len()) as u64,
+            log_blocks: (self.active.log_blocks.len()
+                + self.frozen.log_blocks.len()
+                + self.undecided.log_blocks.len()) as u64,
         }
     }
 
@@ -455,7 +461,10 @@ impl SliceStore {
     fn reuses_eagerly(&self) -> bool {
         #[cfg(feature = "planted")]
         return self.options.eager_reuse
-            || matches!(self.options.planted, Some(Bug::ReuseTooEarly | Bug::ReuseWhenDurable));
+            || matches!(
+                self.options.planted,
+                Some(Bug::ReuseTooEarly | Bug::ReuseWhenDurable | Bug::FreeWhenStableInMemory)
+            );
         #[cfg(not(feature = "planted"))]
         false
     }

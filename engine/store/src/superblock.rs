@@ -65,8 +65,12 @@ pub const FORMAT_VERSION: u32 = 1;
 pub const FEATURE_LAYERS: u64 = 1;
 /// Of a slice: block address 1 is a whiteout.
 pub const FEATURE_WHITEOUTS: u64 = 2;
-/// Feature bits this code knows and that a reader must know. A slice gets them with the cluster's first snapshot.
-pub const FEATURES_REQUIRED: u64 = FEATURE_LAYERS | FEATURE_WHITEOUTS;
+/// Of a slice: it may hold shards of coded objects, and tentative records. It gets that with its first shard.
+pub const FEATURE_SHARDS: u64 = 4;
+/// What a slice gets with the cluster's first snapshot.
+pub const FEATURES_OF_LAYERS: u64 = FEATURE_LAYERS | FEATURE_WHITEOUTS;
+/// Feature bits this code knows and that a reader must know.
+pub const FEATURES_REQUIRED: u64 = FEATURES_OF_LAYERS | FEATURE_SHARDS;
 /// Where the second copy of the disk superblock lies: past what a stray partition table overwrites.
 pub const DISK_SUPER_B_BYTES: u64 = 512 << 10;
 /// Where the first slice begins: 1 MiB, a multiple of every erase block and stripe in use.

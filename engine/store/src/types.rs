@@ -47,6 +47,10 @@ pub const COMMITS_IN_FLIGHT_MAX: usize = 8;
 /// Commits closed and waiting for submission; beyond it `StoreError::Busy`.
 pub const COMMITS_SEALED_MAX: usize = 64;
 
+/// Objects of one store that have a tentative state, some 150 bytes of memory each; beyond it `StoreError::Busy`. That is many
+/// times what the primaries of a cluster have in flight for one slice.
+pub const TENTATIVE_MAX: usize = 32_768;
+
 /// Moves of blocks in flight in one store: a megabyte.
 pub const MOVES_MAX: usize = 8;
 

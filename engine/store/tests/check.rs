@@ -53,7 +53,7 @@ fn whiteouts_are_no_data_in_the_log_or_in_pages() {
         let slice = report.slices[0];
         assert_eq!((slice.objects, slice.data_blocks, slice.verified_blocks), (501, 1001, 1001));
     }
-    assert_eq!(features(&env), [superblock::FEATURES_REQUIRED; 2]);
+    assert_eq!(features(&env), [superblock::FEATURES_OF_LAYERS; 2]);
 }
 
 #[test]

@@ -16,4 +16,5 @@ mod large;
 mod memory;
 mod order;
 mod planted;
+mod shards;
 mod unreadable;

@@ -102,3 +102,29 @@ fn a_move_that_trusts_its_bytes_hides_damage() {
     let options = StoreOptions { planted: Some(Bug::MoveTrustsBytes), ..StoreOptions::default() };
     assert_eq!(crate::order::after_moving_a_bad_block(options), Ok(()));
 }
+
+#[test]
+fn every_planted_bug_of_shards_is_noticed() {
+    let shape = |planted| {
+        let shape = crate::shards::shape();
+        Shape {
+            options: StoreOptions { planted, eager_reuse: true, ..shape.options },
+            closes: false,
+            ..shape
+        }
+    };
+    let noticed = |bug, seeds| {
+        (1..=seeds).find_map(|seed| coded::run(seed, shape(bug), &mut coded::Seen::default()).err())
+    };
+    assert_eq!(noticed(None, 20), None);
+    for bug in Bug::of_shards().iter().filter(|bug| **bug != Bug::TentativeIsSoonFree) {
+        let why = noticed(Some(*bug), SEEDS).unwrap_or_else(|| panic!("not noticed: {}", bug.name()));
+        println!("{}: {why:.150}", bug.name());
+    }
+}
+
+#[test]
+fn a_slice_that_counts_on_tentative_states_is_busy_for_ever() {
+    let options = StoreOptions { planted: Some(Bug::TentativeIsSoonFree), ..StoreOptions::default() };
+    assert_eq!(crate::shards::Slice::new(17 << 20, options).fill().2, store::StoreError::Busy);
+}

@@ -82,7 +82,7 @@ pub struct Shape {
 }
 
 impl Shape {
-    fn id(&self, o: usize) -> ObjectId {
+    pub fn id(&self, o: usize) -> ObjectId {
         let stack = (o / self.layers) as u64;
         object(stack % 3, stack).in_layer(Layer((o % self.layers) as u32))
     }
@@ -277,7 +277,7 @@ impl Run {
             Op::Purge => store.purge(env, ticket, id, presence.version().unwrap()),
         };
         match result {
-            Ok(()) if hides && features(&self.env) != [superblock::FEATURES_REQUIRED; 2] => {
+            Ok(()) if hides && features(&self.env) != [superblock::FEATURES_OF_LAYERS; 2] => {
                 return Err("a layer was accepted before both superblocks said so".into());
             }
             Ok(()) => self.ops.push((o, op, at)),

@@ -1,0 +1,82 @@
+//! What the index knows of a shard beyond what it knows of every object: two bytes for each slot, and none on a slice without shards.
+
+use std::collections::BTreeMap;
+
+use wire::shard::{Marks, Shard};
+
+use crate::seg::Seg;
+
+/// `Shard::to_bits` of the newer state, if that is live.
+const SHARD: u16 = 0xfff;
+/// It has whiteouts or lost blocks.
+const UNSTORED: u16 = 1 << 12;
+/// The log says that it is tentative.
+const TENTATIVE: u16 = 1 << 13;
+/// What whiteouts and lost blocks take, with their share of the map.
+const UNSTORED_BYTES: usize = 24;
+
+pub(crate) struct Tags {
+    tags: Seg<u16>,
+    unstored: BTreeMap<u32, [u32; 2]>,
+}
+
+impl Tags {
+    pub(crate) fn new() -> Self {
+        Self { tags: Seg::new(), unstored: BTreeMap::new() }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.tags.bytes() + self.unstored.len() * UNSTORED_BYTES
+    }
+
+    #[inline]
+    fn get(&self, slot: u32) -> u16 {
+        self.tags.get(slot as usize).copied().unwrap_or(0)
+    }
+
+    #[inline]
+    pub(crate) fn prefetch(&self, slot: u32) {
+        self.tags.get(slot as usize).map(reactor::prefetch);
+    }
+
+    #[inline]
+    pub(crate) fn has(&self, slot: u32) -> bool {
+        self.get(slot) != 0
+    }
+
+    #[inline]
+    pub(crate) fn shard(&self, slot: u32) -> Option<Shard> {
+        Shard::from_bits(self.get(slot) & SHARD)
+    }
+
+    #[inline]
+    pub(crate) fn is_tentative(&self, slot: u32) -> bool {
+        self.get(slot) & TENTATIVE != 0
+    }
+
+    /// The whiteouts and the lost blocks of the whole object.
+    #[inline]
+    pub(crate) fn unstored(&self, slot: u32) -> [u32; 2] {
+        if self.get(slot) & UNSTORED == 0 {
+            [0; 2]
+        } else {
+            self.unstored.get(&slot).copied().unwrap_or_default()
+        }
+    }
+
+    pub(crate) fn set(&mut self, slot: u32, live: Option<(Shard, Marks)>, is_tentative: bool) {
+        let mut tag = live.map_or(0, |(shard, _)| shard.to_bits()) | if is_tentative { TENTATIVE } else { 0 };
+        if let Some((_, marks)) = live.filter(|(_, marks)| marks.whiteouts | marks.lost != 0) {
+            self.unstored.insert(slot, [marks.whiteouts, marks.lost]);
+            tag |= UNSTORED;
+        } else if self.get(slot) & UNSTORED != 0 {
+            self.unstored.remove(&slot);
+        }
+        self.tags.grow(slot as usize + 1);
+        self.tags.get_mut(slot as usize).into_iter().for_each(|to| *to = tag);
+    }
+
+    pub(crate) fn set_stable(&mut self, slot: u32) {
+        self.tags.get_mut(slot as usize).into_iter().for_each(|tag| *tag &= !TENTATIVE);
+    }
+}

@@ -1,0 +1,359 @@
+//! The table of tentative states, and how they leave it.
+//!
+//! The table says what the log says. `make_stable` only marks a state as *settled*; its blocks enter the overlay when a record says
+//! so, and those of the former state are superseded by that record's commit, like any others.
+//!
+//! A checkpoint frees the log up to its cut, and pages hold no tentative state. So it repeats all tentative records right behind the
+//! cut, before anything else can speak of them.
+
+use std::collections::BTreeMap;
+
+use hashbrown::HashTable;
+use reactor::Env;
+use wire::layers::blocks;
+use wire::shard::{Marks, Shard};
+use wire::{BlockCrcs, Layer, ObjectId, Version};
+
+use crate::commit::{RecordKind, RecordRef, Runs, ShardPart};
+use crate::index::mix;
+use crate::lists::{Entry, Lists};
+use crate::page::BlockRef;
+use crate::planted::Bug;
+use crate::store::{Life, SliceStore};
+use crate::tentative::Held;
+use crate::write::Target;
+
+/// What an entry of one of the maps takes, with its share of the map.
+const MAPPED_BYTES: usize = 48;
+
+/// A state that is not in the overlay.
+#[derive(Clone, Copy)]
+pub(crate) struct Tentative {
+    pub(crate) slot: u32,
+    pub(crate) object: ObjectId,
+    pub(crate) version: Version,
+    pub(crate) part: ShardPart,
+    /// The blocks that it has brought, and where their list is.
+    pub(crate) mask: u32,
+    pub(crate) list: u32,
+    /// The state beneath it.
+    pub(crate) stable: Held,
+    /// It is stable, and no record says so yet.
+    pub(crate) is_settled: bool,
+}
+
+impl Tentative {
+    pub(crate) fn held(&self) -> Held {
+        self.part.held(self.version)
+    }
+
+    /// The blocks that it has brought.
+    pub(crate) fn blocks<'a>(
+        &self,
+        lists: &'a Lists<Entry>,
+    ) -> impl Iterator<Item = (usize, BlockRef)> + use<'a> {
+        blocks(self.mask).zip(lists.get(self.list, self.mask.count_ones()).iter().map(Entry::to))
+    }
+
+    /// The blocks of the stable state that it supersedes.
+    fn former(&self) -> u32 {
+        if self.mask == 0 { self.part.gone } else { self.stable.stored() & self.mask | self.part.gone }
+    }
+}
+
+pub(crate) struct Undecided {
+    states: HashTable<Tentative>,
+    pub(crate) lists: Lists<Entry>,
+    /// The slots of those above the base layer, so that a stack's are found with one look-up.
+    layered: BTreeMap<ObjectId, u32>,
+    /// Slots that were settled since the last time that this was logged, and how many still are.
+    settling: Vec<u32>,
+    settled: usize,
+    /// That is to be logged even if it takes a commit of its own.
+    is_urgent: bool,
+    /// Blocks of stable shards, and those among them that settled states supersede.
+    pub(crate) stable_blocks: u64,
+    pub(crate) settled_blocks: u64,
+    /// Blocks that the states here have brought.
+    own_blocks: u64,
+    /// The commits in which the last checkpoint has repeated tentative records. They are no reason for another one, which would
+    /// only write them again; so no overlay has them.
+    pub(crate) log_blocks: Vec<u64>,
+    /// While a checkpoint runs: what the shards that have changed since were at its cut.
+    pub(crate) at_cut: BTreeMap<u32, (Shard, Marks)>,
+}
+
+impl Undecided {
+    pub(crate) fn new() -> Self {
+        Self {
+            states: HashTable::new(),
+            lists: Lists::new(),
+            layered: BTreeMap::new(),
+            settling: Vec::new(),
+            settled: 0,
+            is_urgent: false,
+            stable_blocks: 0,
+            settled_blocks: 0,
+            own_blocks: 0,
+            log_blocks: Vec::new(),
+            at_cut: BTreeMap::new(),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn len(&self) -> usize {
+        self.states.len()
+    }
+
+    /// States whose fate is open.
+    #[inline]
+    pub(crate) fn open(&self) -> usize {
+        self.states.len() - self.settled
+    }
+
+    /// Blocks of all states of all shards.
+    pub(crate) fn shard_blocks(&self) -> u64 {
+        self.stable_blocks + self.own_blocks - self.settled_blocks
+    }
+
+    /// Blocks that would be superseded if all states were stable (for a planted bug).
+    pub(crate) fn former_blocks(&self) -> u64 {
+        self.states.iter().map(|state| u64::from(state.former().count_ones())).sum()
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.states.allocation_size()
+            + self.lists.bytes()
+            + self.settling.capacity() * size_of::<u32>()
+            + (self.layered.len() + self.at_cut.len()) * MAPPED_BYTES
+    }
+
+    /// Gives its memory back if it is empty.
+    pub(crate) fn shrink(&mut self) {
+        if self.states.is_empty() {
+            (self.states, self.lists, self.settling) = (HashTable::new(), Lists::new(), Vec::new());
+        }
+    }
+
+    /// What is settled does not wait for a commit any longer.
+    pub(crate) fn hurry(&mut self) {
+        self.is_urgent = self.settled > 0;
+    }
+
+    #[inline]
+    pub(crate) fn get(&self, slot: u32) -> Option<&Tentative> {
+        if self.states.is_empty() {
+            None
+        } else {
+            self.states.find(mix(slot.into()), |state| state.slot == slot)
+        }
+    }
+
+    /// The slots of all states, in order.
+    pub(crate) fn slots(&self) -> Vec<u32> {
+        let mut slots: Vec<u32> = self.states.iter().map(|state| state.slot).collect();
+        slots.sort_unstable();
+        slots
+    }
+
+    /// Those of this object's stack, but for the base layer.
+    pub(crate) fn above_base(&self, object: ObjectId) -> impl Iterator<Item = u32> + '_ {
+        self.layered.range(object.in_layer(Layer::BASE)..=object.in_layer(Layer::MAX)).map(|(_, slot)| *slot)
+    }
+
+    /// The state that a record brings. It has a list of blocks until `forget`.
+    pub(crate) fn make(&mut self, record: &RecordRef<'_>, part: &ShardPart, stable: Held) -> Tentative {
+        let RecordRef { slot, object, version, mask, .. } = *record;
+        let (mut list, mut len) = (0, 0);
+        record.each_block(|_, addr, crc| {
+            list = self.lists.insert(list, len, len as usize, Entry::new(BlockRef { addr, crc }, true));
+            len += 1;
+        });
+        self.own_blocks += u64::from(len);
+        Tentative { slot, object, version, part: *part, mask, list, stable, is_settled: false }
+    }
+
+    pub(crate) fn forget(&mut self, state: &Tentative) {
+        if state.mask != 0 {
+            self.lists.remove(state.list, state.mask.count_ones());
+            self.own_blocks -= u64::from(state.mask.count_ones());
+        }
+    }
+
+    pub(crate) fn insert(&mut self, state: Tentative) {
+        if state.object.layer() != Layer::BASE {
+            self.layered.insert(state.object, state.slot);
+        }
+        self.states.insert_unique(mix(state.slot.into()), state, |other| mix(other.slot.into()));
+    }
+
+    pub(crate) fn take(&mut self, slot: u32) -> Option<Tentative> {
+        let (state, _) = self.states.find_entry(mix(slot.into()), |state| state.slot == slot).ok()?.remove();
+        if state.object.layer() != Layer::BASE {
+            self.layered.remove(&state.object);
+        }
+        if state.is_settled {
+            self.settled -= 1;
+            self.settled_blocks -= u64::from(state.former().count_ones());
+        }
+        Some(state)
+    }
+
+    /// Marks a state as settled if it is open and of this version. Returns the blocks that it supersedes.
+    pub(crate) fn settle(&mut self, slot: u32, version: Version) -> Option<u32> {
+        let state = self.states.find_mut(mix(slot.into()), |state| state.slot == slot);
+        let state = state.filter(|state| state.version == version && !state.is_settled)?;
+        let former = state.former();
+        state.is_settled = true;
+        self.settling.push(slot);
+        self.settled += 1;
+        self.settled_blocks += u64::from(former.count_ones());
+        Some(former)
+    }
+}
+
+impl SliceStore {
+    #[inline]
+    pub(crate) fn tentative_of(&self, slot: u32) -> Option<&Tentative> {
+        if self.index.tags.is_tentative(slot) { self.undecided.get(slot) } else { None }
+    }
+
+    /// The state of a coded object that the overlays and its page hold.
+    #[inline]
+    pub(crate) fn logged_stable(&self, slot: u32) -> Held {
+        self.tentative_of(slot).map_or_else(|| self.index.held(slot), |state| state.stable)
+    }
+
+    /// Writes the record of a new state, and changes table and overlay as it says. `stable` is `logged_stable`; reads of the blocks of
+    /// `pending` wait for the commit.
+    pub(crate) fn note_shard(
+        &mut self,
+        record: &RecordRef<'_>,
+        part: &ShardPart,
+        ticket: Option<u64>,
+        mut stable: Held,
+        pending: u32,
+    ) {
+        self.log_record(record, ticket);
+        let commit = self.log.next_number - 1;
+        let head = self.touch_shard(record, stable, commit, pending);
+        if self.index.tags.is_tentative(record.slot)
+            && let Some(former) = self.undecided.take(record.slot)
+        {
+            if part.settles {
+                stable = former.held();
+                self.enter(head, &former);
+            } else {
+                self.log
+                    .released
+                    .extend(former.blocks(&self.undecided.lists).map(|(_, at)| (commit, at.addr)));
+                self.undecided.forget(&former);
+            }
+        }
+        let state = self.undecided.make(record, part, stable);
+        if part.is_stable {
+            self.enter(head, &state);
+        } else {
+            self.undecided.insert(state);
+        }
+    }
+
+    fn touch_shard(&mut self, record: &RecordRef<'_>, stable: Held, commit: u64, pending: u32) -> u32 {
+        if !self.checkpoint.is_idle()
+            && let Some(live) = stable.live()
+            && self.active.head(record.slot).is_none()
+        {
+            self.undecided.at_cut.insert(record.slot, live);
+        }
+        self.active.touch(record, stable.presence(), commit, self.log.durable, pending)
+    }
+
+    /// A state enters the overlay, by a record of the commit being built.
+    fn enter(&mut self, head: u32, state: &Tentative) {
+        self.active.has_removals |= state.part.live.is_none();
+        if state.mask | state.part.gone == 0 {
+            return;
+        }
+        let (target, released) =
+            (Target { head, slot: state.slot, had: state.stable.stored() }, self.log.released.len());
+        for (nth, block) in blocks(state.mask).enumerate() {
+            let to = self.undecided.lists.get(state.list, state.mask.count_ones()).get(nth).map(Entry::to);
+            self.change_block(target, block, to.unwrap_or_default());
+        }
+        blocks(state.part.gone).for_each(|block| self.change_block(target, block, BlockRef::default()));
+        if state.is_settled && self.bug(Bug::FreeWhenStableInMemory) {
+            self.log.released.truncate(released);
+        }
+        let former = target.had & (state.mask | state.part.gone);
+        self.undecided.stable_blocks += u64::from(state.mask.count_ones());
+        self.undecided.stable_blocks -= u64::from(former.count_ones());
+        self.undecided.forget(state);
+    }
+
+    /// Logs what is settled, if a commit is being built or there is a reason to begin one.
+    #[inline]
+    pub(crate) fn log_settled(&mut self, env: &mut dyn Env) {
+        if !self.undecided.settling.is_empty()
+            && (self.log.is_building()
+                || self.undecided.is_urgent
+                || self.log.want_space
+                || self.life == Life::Closing)
+        {
+            self.log_all_settled(env);
+        }
+    }
+
+    fn log_all_settled(&mut self, env: &mut dyn Env) {
+        self.undecided.is_urgent = false;
+        let mut runs = self.runs.take().unwrap_or_default();
+        runs.clear();
+        while let Some(slot) = self.undecided.settling.pop() {
+            let Some(state) = self.undecided.get(slot).filter(|state| state.is_settled).copied() else {
+                continue;
+            };
+            let Tentative { object, version, .. } = state;
+            let (kind, runs) = (RecordKind::Stable, &*runs);
+            let record = RecordRef { kind, slot, object, version, mask: 0, crcs: &[], runs, shard: None };
+            if self.log_rider(env, &record).is_err() {
+                break;
+            }
+            // No read waits for this record.
+            let awaited = self.active.head(slot).map_or(0, |head| head.commit);
+            let head = self.touch_shard(&record, state.stable, awaited, 0);
+            self.undecided.take(slot);
+            self.index.tags.set_stable(slot);
+            self.enter(head, &state);
+            if state.former() != 0 {
+                self.log.last_data = self.log.next_number - 1;
+            }
+        }
+        self.runs = Some(runs);
+    }
+
+    /// A checkpoint has just made its cut: all tentative records follow it, in commits of their own.
+    pub(crate) fn repeat_tentative(&mut self, env: &mut dyn Env) {
+        self.frozen.log_blocks.append(&mut self.undecided.log_blocks);
+        if self.bug(Bug::CheckpointForgetsTentative) {
+            return;
+        }
+        for slot in self.undecided.slots() {
+            let Some(state) = self.undecided.get(slot).copied() else { continue };
+            let (mut crcs, mut runs) = (BlockCrcs::default(), Runs::default());
+            for (_, at) in state.blocks(&self.undecided.lists) {
+                crcs.push(at.crc);
+                runs.push(at.addr, 1);
+            }
+            let Tentative { object, version, mask, .. } = state;
+            let part = ShardPart { settles: false, is_repeated: true, ..state.part };
+            let (kind, crcs, runs, shard) = (RecordKind::Shard, crcs.as_slice(), &runs, Some(&part));
+            if self
+                .log_rider(env, &RecordRef { kind, slot, object, version, mask, crcs, runs, shard })
+                .is_err()
+            {
+                return;
+            }
+        }
+        self.seal_commit();
+        self.undecided.log_blocks.append(&mut self.active.log_blocks);
+    }
+}

@@ -1,0 +1,346 @@
+//! A walk through a slice that no node has open: log, page map, pages. It finds every object with its blocks, and what is damaged.
+//!
+//! It shares the decoders with the store and nothing else: what the store believes is worked out a second time here.
+
+use std::collections::BTreeMap;
+
+use wire::crc::is_as_written;
+use wire::shard::{Marks, Shard};
+use wire::{BLOCK_BYTES, OBJECT_BLOCKS, ObjectId, SliceId, Version, block_crc};
+
+use crate::alloc::{Bitmap, Run};
+use crate::check::{CheckOptions, Finding, ReadAt, SliceReport, State, read};
+use crate::commit::{CommitHeader, Expect, Record, RecordKind, Records};
+use crate::page::{
+    BlockRef, NODE_ENTRIES, SLOTS_PER_PAGE, Slot, SlotState, WHITEOUT, check_node, check_page, node_entry,
+    tree_shape,
+};
+use crate::superblock::SliceSuper;
+
+/// Walks the slice that begins at byte `offset`, and shows every state of every object to `visit`.
+pub(crate) fn walk(
+    device: &dyn ReadAt,
+    offset: u64,
+    found: SliceSuper,
+    options: CheckOptions,
+    visit: &mut dyn FnMut(&State),
+) -> (SliceReport, Vec<Finding>) {
+    let mut walk = Walk {
+        device,
+        offset,
+        found,
+        options,
+        visit,
+        space: Bitmap::new(found.blocks, 2),
+        changed: BTreeMap::new(),
+        objects: Vec::new(),
+        report: SliceReport { slice: found.slice, ..SliceReport::default() },
+        findings: Vec::new(),
+    };
+    walk.log();
+    walk.tree();
+    walk.end();
+    (walk.report, walk.findings)
+}
+
+/// What a state is, but for its blocks.
+#[derive(Clone, Copy)]
+struct Head {
+    state: SlotState,
+    version: Version,
+    shard: Option<(Shard, Marks)>,
+}
+
+impl Head {
+    fn of_shard(record: &Record) -> Self {
+        let shard = record.shard.and_then(|part| part.live);
+        let state = if shard.is_some() { SlotState::Live } else { SlotState::Tombstone };
+        Self { state, version: record.version, shard }
+    }
+}
+
+/// An object as the log leaves it.
+struct Changed {
+    object: ObjectId,
+    /// The stable state; `None` where only its page knows it.
+    head: Option<Head>,
+    blocks: [Option<BlockRef>; OBJECT_BLOCKS],
+    tentative: Option<Box<Record>>,
+}
+
+impl Changed {
+    /// A record changes the stable state.
+    fn lay(&mut self, record: &Record, head: Head, emptied: u32) {
+        self.head = Some(head);
+        for (i, block) in self.blocks.iter_mut().enumerate() {
+            if emptied >> i & 1 == 1 {
+                *block = Some(BlockRef::default());
+            }
+        }
+        record.as_ref().each_block(|i, addr, crc| {
+            if let Some(to) = self.blocks.get_mut(i) {
+                *to = Some(BlockRef { addr, crc });
+            }
+        });
+    }
+
+    fn lay_shard(&mut self, record: &Record) {
+        self.lay(record, Head::of_shard(record), record.shard.map_or(0, |part| part.gone));
+    }
+
+    /// `None` for a record that makes no sense here.
+    fn replay(&mut self, record: &Record) -> Option<()> {
+        if self.object != record.object || self.head.is_some_and(|head| head.state == SlotState::Free) {
+            return None;
+        }
+        let tentative = self.tentative.take();
+        let (state, emptied) = match (record.kind, record.shard) {
+            (RecordKind::Write, _) => (SlotState::Live, 0),
+            (RecordKind::Zero, _) => (SlotState::Live, record.mask),
+            (RecordKind::Replace, _) => (SlotState::Live, !record.mask),
+            (RecordKind::Delete, _) => (SlotState::Tombstone, u32::MAX),
+            (RecordKind::Purge, _) => (SlotState::Free, u32::MAX),
+            (RecordKind::Stable, _) => {
+                return tentative
+                    .filter(|other| other.version == record.version)
+                    .map(|other| self.lay_shard(&other));
+            }
+            (RecordKind::Shard, part) => {
+                if part?.settles {
+                    self.lay_shard(&*tentative?);
+                }
+                if part?.is_stable {
+                    self.lay_shard(record);
+                } else {
+                    self.tentative = Some(Box::new(*record));
+                }
+                return Some(());
+            }
+        };
+        self.lay(record, Head { state, version: record.version, shard: None }, emptied);
+        Some(())
+    }
+}
+
+struct Walk<'a> {
+    device: &'a dyn ReadAt,
+    offset: u64,
+    found: SliceSuper,
+    options: CheckOptions,
+    visit: &'a mut dyn FnMut(&State),
+    space: Bitmap,
+    changed: BTreeMap<u32, Changed>,
+    objects: Vec<ObjectId>,
+    report: SliceReport,
+    findings: Vec<Finding>,
+}
+
+impl Walk<'_> {
+    fn slice(&self) -> SliceId {
+        self.found.slice
+    }
+
+    fn read(&mut self, block: u64, blocks: usize) -> Vec<u8> {
+        let offset = self.offset + block * BLOCK_BYTES as u64;
+        read(self.device, offset, blocks * BLOCK_BYTES, &mut self.findings)
+    }
+
+    fn use_block(&mut self, block: u64) {
+        if !self.space.mark(Run { start: block, len: 1 }) {
+            self.findings.push(Finding::DoubleUse { slice: self.slice(), block });
+        }
+    }
+
+    fn log(&mut self) {
+        let found = self.found;
+        let mut expect = Expect {
+            slice: found.slice,
+            number: found.checkpoint + 1,
+            incarnation: found.incarnation,
+            cut: found.cut,
+            blocks: found.blocks,
+        };
+        let mut commits: Vec<(CommitHeader, u64, Vec<Record>)> = Vec::new();
+        let (mut at, mut durable) = (found.log, found.checkpoint.max(found.cut));
+        loop {
+            let block = self.read(at, 1);
+            let Some(header) = expect.accepts(&block) else { break };
+            let records: Option<Vec<Record>> = Records::new(&block, &header, found.blocks).collect();
+            let Some(records) = records else { break };
+            durable = durable.max(header.durable);
+            commits.push((header, at, records));
+            at = header.next;
+            expect.number += 1;
+        }
+        if expect.number <= found.cut {
+            let (slice, number, last) = (self.slice(), expect.number, found.cut);
+            self.findings.push(Finding::LogBroken { slice, number, block: at, last });
+        }
+        let whole = |walk: &mut Self, records: &[Record]| {
+            let mut ok = true;
+            for record in records.iter().filter(|record| !record.is_repeated()) {
+                record.as_ref().each_block(|_, addr, crc| {
+                    ok = ok && (addr == WHITEOUT || is_as_written(block_crc(&walk.read(addr, 1)), crc));
+                });
+            }
+            ok
+        };
+        let mut next = found.log;
+        let total = commits.len();
+        for (i, (header, at, records)) in commits.into_iter().enumerate() {
+            if header.number > durable && !whole(self, &records) {
+                let (slice, number) = (self.slice(), header.number);
+                self.findings.push(Finding::LogEnd { slice, number, cut: total - i });
+                break;
+            }
+            self.use_block(at);
+            for record in &records {
+                self.replay(record, at);
+            }
+            self.report.commits += 1;
+            next = header.next;
+        }
+        // The place of the next commit is held by the chain.
+        self.use_block(next);
+    }
+
+    fn replay(&mut self, record: &Record, at: u64) {
+        let entry = self.changed.entry(record.slot).or_insert_with(|| Changed {
+            object: record.object,
+            head: None,
+            blocks: [None; OBJECT_BLOCKS],
+            tentative: None,
+        });
+        if entry.replay(record).is_none() {
+            self.findings.push(Finding::Record { slice: self.found.slice, block: at, object: record.object });
+        }
+    }
+
+    /// The page map from the root down, then every page.
+    fn tree(&mut self) {
+        let (maps, tops) = tree_shape(self.found.pages);
+        let mut above = vec![BlockRef { addr: self.found.root, crc: self.found.root_crc }];
+        for (level, below) in [(2u8, tops), (1, maps), (0, self.found.pages as usize)] {
+            let mut children = Vec::new();
+            for (number, at) in above.iter().enumerate() {
+                if at.addr == 0 {
+                    children.resize((number + 1) * NODE_ENTRIES, BlockRef::default());
+                    continue;
+                }
+                self.use_block(at.addr);
+                let bytes = if at.addr < self.found.blocks { self.read(at.addr, 1) } else { Vec::new() };
+                if check_node(&bytes, self.slice(), level, number as u64, at.crc).is_err() {
+                    let (slice, block) = (self.slice(), at.addr);
+                    self.findings.push(Finding::Node { slice, level, number, block });
+                    children.resize((number + 1) * NODE_ENTRIES, BlockRef::default());
+                    continue;
+                }
+                children.extend((0..NODE_ENTRIES).map(|i| node_entry(&bytes, i)));
+            }
+            children.truncate(below);
+            above = children;
+        }
+        for (page, at) in above.into_iter().enumerate() {
+            if at.addr != 0 {
+                self.page(page as u32, at);
+            }
+        }
+    }
+
+    fn page(&mut self, page: u32, at: BlockRef) {
+        self.use_block(at.addr);
+        let bytes = if at.addr < self.found.blocks { self.read(at.addr, 1) } else { Vec::new() };
+        self.report.pages += 1;
+        if check_page(&bytes, self.slice(), page, at.crc).is_err() {
+            self.findings.push(Finding::Page { slice: self.slice(), page, block: at.addr });
+            return;
+        }
+        for i in 0..SLOTS_PER_PAGE {
+            let slot = Slot::of(&bytes, i);
+            let mut blocks = [BlockRef::default(); OBJECT_BLOCKS];
+            for (i, to) in blocks.iter_mut().enumerate() {
+                *to = slot.block(i);
+            }
+            let number = page * SLOTS_PER_PAGE as u32 + i as u32;
+            let head = slot.state().zip(slot.shard().ok());
+            let head = head.map(|(state, shard)| Head { state, version: slot.version(), shard });
+            match (self.changed.get_mut(&number), head) {
+                (_, Some(head)) if head.state == SlotState::Free => {}
+                (Some(changed), Some(head)) if changed.object == slot.object() => {
+                    changed.head.get_or_insert(head);
+                    for (to, under) in changed.blocks.iter_mut().zip(blocks) {
+                        to.get_or_insert(under);
+                    }
+                }
+                (None, Some(head)) => self.object(slot.object(), Some(head), blocks, None),
+                _ => self.findings.push(Finding::Page { slice: self.slice(), page, block: at.addr }),
+            }
+        }
+    }
+
+    /// An object with its stable state, its tentative one, or both.
+    fn object(
+        &mut self,
+        object: ObjectId,
+        stable: Option<Head>,
+        mut blocks: [BlockRef; OBJECT_BLOCKS],
+        tentative: Option<&Record>,
+    ) {
+        let Some(newest) = tentative.map(Head::of_shard).or(stable) else { return };
+        self.objects.push(object);
+        self.report.objects += 1;
+        self.report.tombstones += u64::from(newest.state == SlotState::Tombstone);
+        self.report.shards += u64::from(newest.shard.is_some());
+        self.report.pieces += u64::from(crate::moves::pieces_of(&blocks));
+        if let Some(head) = stable {
+            self.state(object, head, &blocks, u32::MAX);
+        }
+        if let Some(record) = tentative {
+            let over = &mut Changed { object, head: None, blocks: blocks.map(Some), tentative: None };
+            over.lay_shard(record);
+            blocks = over.blocks.map(Option::unwrap_or_default);
+            self.report.tentative += 1;
+            self.report.pieces += record.runs.as_slice().len() as u64;
+            self.state(object, newest, &blocks, record.mask);
+        }
+    }
+
+    /// One state. It shares with another the blocks that are not in `own`.
+    fn state(&mut self, object: ObjectId, head: Head, blocks: &[BlockRef; OBJECT_BLOCKS], own: u32) {
+        let (slice, Head { state, version, shard }) = (self.slice(), head);
+        let stored = blocks.iter().rev().fold(0, |mask, at| mask << 1 | u32::from(at.addr != 0));
+        if shard.is_some_and(|(shard, marks)| shard.part_of(marks.data) != stored) {
+            self.findings.push(Finding::Marks { slice, object });
+        }
+        let is_live = state == SlotState::Live;
+        (self.visit)(&State { object, version, is_live, shard, slice_offset: self.offset, blocks: *blocks });
+        for (index, at) in blocks.iter().enumerate().filter(|(i, at)| at.addr > WHITEOUT && own >> i & 1 == 1)
+        {
+            self.report.data_blocks += 1;
+            self.use_block(at.addr);
+            if !self.options.verify_data || at.addr >= self.found.blocks {
+                continue;
+            }
+            self.report.verified_blocks += 1;
+            if block_crc(&self.read(at.addr, 1)) != at.crc {
+                self.findings.push(Finding::Data { slice, object, index, block: at.addr });
+            }
+        }
+    }
+
+    fn end(&mut self) {
+        for (_, Changed { object, head, blocks, tentative }) in std::mem::take(&mut self.changed) {
+            let stable = head.filter(|head| head.state != SlotState::Free);
+            self.object(object, stable, blocks.map(Option::unwrap_or_default), tentative.as_deref());
+        }
+        self.objects.sort_unstable();
+        let slice = self.slice();
+        let twice = self.objects.windows(2).filter_map(|w| match w {
+            [a, b] if a == b => Some(*a),
+            _ => None,
+        });
+        self.findings.extend(twice.map(|object| Finding::Duplicate { slice, object }));
+        self.report.free_blocks = self.space.free_blocks();
+        self.report.used_blocks = self.found.blocks - self.report.free_blocks;
+    }
+}
