@@ -116,7 +116,7 @@ impl Options {
             faults.kill = faults.kill.max(6);
         }
         if !faults.nobody_dies() && rng.chance(700_000) {
-            faults.ambush = faults.kill + faults.power + 4;
+            faults.ambush += faults.kill + faults.power + 4;
         }
     }
 }

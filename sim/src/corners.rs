@@ -44,6 +44,8 @@ pub enum Focus {
     Dropped,
     /// Changes that some members get late, while clients on their hosts read from them.
     Uneven,
+    /// Primaries of a coded pool that die in the middle of a change, and their successors too.
+    Contests,
     /// Operations across the shards of one object, some of whose members hear late of changes.
     Shards,
     /// Metadata voters that die between two votes.
@@ -143,6 +145,12 @@ impl Options {
                 (options.fault_every_ns, options.fault_for_ns, options.safety_ns) =
                     (50 * MS, 50 * MS, 6 * SEC);
                 FaultWeights { clog: 20, ..FaultWeights::default() }
+            }
+            Focus::Contests => {
+                // Some objects are left alone for a while after a contest.
+                (options.image_bytes, options.hot_ppm, options.zero_ppm) = (4096 * 160, 400_000, 50_000);
+                (options.think_ns, options.fault_for_ns) = (12 * MS, 700 * MS);
+                FaultWeights { ambush: 20, kill: 1, client_kill: 4, ..FaultWeights::default() }
             }
             Focus::Shards => {
                 (options.op_blocks_max, options.hot_ppm, options.read_ppm) = (32, 0, 800_000);

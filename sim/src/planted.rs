@@ -18,9 +18,21 @@ const LAYERS: &str = "layers-";
 /// What the names of bugs contain that take a coded pool.
 const CODED: [&str; 2] = ["coded-", "shard-"];
 
-/// Where those are looked for, and with which code. The others: among nodes that die in quick succession, with any.
-const CODED_PLACES: [(&str, Scenario, Focus, &str); 2] = [
+/// Where those are looked for, and with which code. The others: in contests, with any.
+const CODED_PLACES: &[(&str, Scenario, Focus, &str)] = &[
+    ("coded-stable-at-once", Scenario::Cluster, Focus::Contests, "4+2"),
+    ("coded-stable-with-enough", Scenario::Cluster, Focus::Contests, "4+2"),
+    ("coded-two-in-flight", Scenario::Cluster, Focus::Contests, "4+2"),
+    ("coded-roll-back-unless-all-have-it", Scenario::Cluster, Focus::Past, "2+2"),
+    ("coded-strays-count", Scenario::Cluster, Focus::Moves, "2+1"),
     ("coded-members-counted", Scenario::Cluster, Focus::Moves, "2+2"),
+    ("coded-shard-reads-tentative", Scenario::Cluster, Focus::Shards, "2+1"),
+    ("coded-trim-leaves-parity", Scenario::Layers, Focus::None, "2+1"),
+    ("coded-lost-becomes-zeroes", Scenario::Beyond, Focus::None, "2+1"),
+    ("coded-payload-unchecked", Scenario::Cluster, Focus::Breaks, "2+1"),
+    ("coded-layers-marks-from-bytes", Scenario::Layers, Focus::Churn, "2+1"),
+    ("coded-layers-no-check-after-rows", Scenario::Layers, Focus::None, "4+2"),
+    ("coded-full-stable-behind-parked", Scenario::Full, Focus::None, "2+1"),
     ("client-shard-versions-ignored", Scenario::Cluster, Focus::Shards, "4+2"),
 ];
 
@@ -256,7 +268,7 @@ pub fn cases() -> Vec<Case> {
     for case in cases.iter_mut().filter(|case| CODED.iter().any(|word| case.name.contains(word))) {
         let known = CODED_PLACES.iter().find(|place| place.0 == case.name);
         let (_, scenario, focus, code) =
-            known.copied().unwrap_or(("", Scenario::Cluster, Focus::Churn, "any"));
+            known.copied().unwrap_or(("", Scenario::Cluster, Focus::Contests, "any"));
         (case.scenario, case.focus, case.coded) = (scenario, focus, code.parse().ok());
     }
     cases
