@@ -59,6 +59,9 @@ struct Args {
     /// Go on until so many seeds have noticed each planted bug: how often seeds meet it.
     #[arg(long, value_name = "COUNT", requires = "planted", default_value_t = 1)]
     catches: u64,
+    /// Give up on a planted bug after so many seeds.
+    #[arg(long, value_name = "COUNT", requires = "planted")]
+    seeds_max: Option<u64>,
     /// Only planted bugs whose name contains this.
     #[arg(long, value_name = "TEXT", requires = "planted")]
     bug: Option<String>,
@@ -300,6 +303,7 @@ fn run_planted(args: &Args) -> ExitCode {
     } else {
         (planted::SEEDS_MAX, planted::CONTROL_SEEDS.1)
     };
+    let seeds_max = args.seeds_max.unwrap_or(seeds_max);
     let hunt = Hunt { first_seed, seeds_max, catches: args.catches };
     let wanted = args.bug.clone().unwrap_or_default();
     let cases = planted::cases().into_iter().filter(|case| case.name.contains(&wanted));
@@ -308,6 +312,8 @@ fn run_planted(args: &Args) -> ExitCode {
         cases.into_iter().partition(|case| args.bug.is_some() || case.left_out.is_none());
     // The long hunts first, so that no core is left with one at the end.
     cases.sort_by_key(|case| !case.rare);
+    let places: Vec<_> =
+        cases.iter().map(|case| (Some(case.scenario), case.focus, case.coded.is_some())).collect();
     let (all, mut missed) = (cases.len(), Vec::new());
     println!("{:<40} {:>5} {:>7}  noticed by", "bug", "seeds", "seconds");
     let clock = || began.elapsed();
@@ -324,7 +330,11 @@ fn run_planted(args: &Args) -> ExitCode {
         }
     });
     let mut red = 0;
-    let control = planted::control_runs(first_seed, control_seeds);
+    // Who asks for some bugs does not wait for all corners.
+    let mut control = planted::control_runs(first_seed, control_seeds);
+    control.retain(|(_, how)| {
+        args.bug.is_none() || places.contains(&(how.scenario, how.focus, how.coded.is_some()))
+    });
     in_parallel(
         workers(args),
         control,

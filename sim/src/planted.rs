@@ -33,6 +33,7 @@ const CODED_PLACES: &[(&str, Scenario, Focus, &str)] = &[
     ("coded-layers-marks-from-bytes", Scenario::Layers, Focus::Churn, "2+1"),
     ("coded-layers-no-check-after-rows", Scenario::Layers, Focus::None, "4+2"),
     ("coded-full-stable-behind-parked", Scenario::Full, Focus::None, "2+1"),
+    ("coded-tentative-is-soon-free", Scenario::Full, Focus::None, "2+1"),
     ("client-shard-versions-ignored", Scenario::Cluster, Focus::Shards, "4+2"),
 ];
 
@@ -262,6 +263,9 @@ pub fn cases() -> Vec<Case> {
     ] {
         cases.push(cluster(name, Planted::Consensus(bug)));
     }
+    for &bug in store::Bug::of_shards() {
+        cases.push(cluster(bug.name(), Planted::Store(bug)));
+    }
     for (bug, name) in client::planted::Bug::ALL {
         cases.push(cluster(&format!("client-{name}"), Planted::Client(bug)));
     }
@@ -346,7 +350,9 @@ pub fn control_runs(first_seed: u64, seeds: u64) -> Vec<(u64, How)> {
     let others = others.into_iter().chain([Scenario::WaysBack]).map(|scenario| (scenario, Focus::None));
     let places = corners.into_iter().chain(others).chain(meta);
     let how = |(scenario, focus)| How { scenario: Some(scenario), focus, ..How::default() };
-    places.flat_map(|place| (0..seeds).map(move |nth| (first_seed + nth, how(place)))).collect()
+    let coded = [Focus::Contests, Focus::Shards, Focus::Past, Focus::Moves, Focus::Breaks]
+        .map(|focus| How { coded: Some(Coded::Any), ..how((Scenario::Cluster, focus)) });
+    places.map(how).chain(coded).flat_map(|how| (0..seeds).map(move |nth| (first_seed + nth, how))).collect()
 }
 
 #[cfg(test)]

@@ -252,7 +252,15 @@ impl Year<'_> {
         // Who is away while all voters that it knows are taken away cannot find the cluster again.
         let all_up = hosts.iter().all(|node| view.live().contains_key(node));
         let free = self.empty.iter().copied().find(|node| !roster.has(*node) && hosts.contains(node));
-        if let Some(node) = free.filter(|_| all_up && hosts.len() > 1 && self.rng.coin()) {
+        // A code cannot be made narrower, so a host that it needs has to be replaced.
+        let can_replace = self.installed < self.world.cluster.nodes.len();
+        let hosts_min = self
+            .world
+            .cluster
+            .options
+            .code
+            .map_or(1, |code| usize::from(code.width() - u8::from(can_replace)));
+        if let Some(node) = free.filter(|_| all_up && hosts.len() > hosts_min && self.rng.coin()) {
             self.take_away("host given back", node);
         } else if self.rng.chance(250_000) {
             self.install(&roster)?;
@@ -336,6 +344,9 @@ impl Year<'_> {
                     view.emptied().into_iter().find(|node| hosts.contains(node)).map(Command::Undrain);
                 let fewer =
                     (hosts.len() < usize::from(pool.copies)).then_some(Command::Copies(hosts.len() as u8));
+                if pool.code.is_some() && fewer.is_some() {
+                    self.install(&roster)?;
+                }
                 self.give(undrain.or(fewer).into_iter().collect())?;
             }
             match self.lack(&view, &roster, &hosts) {
