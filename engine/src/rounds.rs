@@ -107,6 +107,10 @@ impl DataCore {
             let Some(slice) = self.shared.slices.get_mut(local.at) else { continue };
             let open = slice.life == crate::slices::SliceLife::Open;
             let Some(store) = slice.store.as_deref_mut().filter(|_| open) else { continue };
+            // Ahead of the first shard, which would have to wait for it.
+            if local.shard.is_some() {
+                store.enable_shards(env);
+            }
             let started = store.track(pool, count, group_of);
             // Before the first change of this epoch: what is away has missed none.
             store.note_changes(pool, pg.id.index, !whole);

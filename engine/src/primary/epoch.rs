@@ -43,7 +43,7 @@ impl Primary {
         // Bit of the old numbering for each new member; 0 = it has to be listed.
         let mut kept = Vec::with_capacity(members.len());
         for member in &mut members {
-            let was = old.iter().position(|o| o.slice == member.slice);
+            let was = old.iter().position(|o| (o.slice, o.position) == (member.slice, member.position));
             let mut bit = 0;
             if let Some(was) = was
                 && let Some(known) = old.get_mut(was)

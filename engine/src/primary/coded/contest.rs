@@ -25,7 +25,7 @@ use store::StoreError;
 use wire::frame::{FLAG_PART, FLAG_RECOVERY};
 use wire::layers::blocks;
 use wire::shard::{Base, Shard, ShardNote, Stripe};
-use wire::{FrameKind, Header, ObjectId, OriginEntry, Status, Version};
+use wire::{Epoch, FrameKind, Header, ObjectId, OriginEntry, Status, Version};
 
 /// What a member has of an object.
 pub(super) struct Holding {
@@ -101,6 +101,15 @@ impl Rebuild {
             .filter(|state| state.version > floor.version && below.is_none_or(|below| state.version < below));
         let possible = open.filter(|state| state.marks.is_none() || self.holders(*state).1 >= needed);
         possible.max_by_key(|state| state.version).unwrap_or(floor)
+    }
+
+    /// Whether the floor is on a disk that went back to before a deletion whose tombstone is purged: enough others had it when the PG
+    /// was last whole, and have nothing now. `members`: those that were in sync then.
+    fn was_purged(&self, needed: u32, whole_at: Option<Epoch>, members: u32) -> bool {
+        let (floor, (without, _)) = (self.floor(), self.holders(Stripe::default()));
+        whole_at.is_some_and(|whole| floor.version.epoch < whole)
+            && self.holders(floor).1 < needed
+            && (without & members).count_ones() >= needed
     }
 
     /// What the winner's holders know of the changes that made it.
@@ -207,8 +216,15 @@ impl Primary {
             true => self.count(cx, self.all_members()),
         };
         let (keeps_losers, is_hasty) = (cx.bug(Bug::OriginsSurviveUndo), cx.bug(Bug::StampBeforeCompleting));
+        let (whole_at, lapsed) = (cx.update.record.whole_at, &cx.update.record.lapsed);
+        let former = lapsed
+            .iter()
+            .filter_map(|slice| self.member_index(*slice))
+            .fold(in_sync, |bits, at| bits | 1 << at);
         let Some(rebuild) = Self::rebuild(cx, key) else { return };
-        let winner = if is_removed { Stripe::default() } else { rebuild.choose(needed, below) };
+        let winner = rebuild.choose(needed, below);
+        let is_gone = is_removed || winner == rebuild.floor() && rebuild.was_purged(needed, whole_at, former);
+        let winner = if is_gone { Stripe::default() } else { winner };
         (rebuild.winner, rebuild.step) = (winner, Step::Reading);
         let counter = rebuild
             .holdings

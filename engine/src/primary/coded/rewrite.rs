@@ -8,7 +8,7 @@ use super::contest::{Rebuild, Step};
 use super::{Decoded, Encoding};
 use crate::config::{LOST_LOOK_MS, RECOVERY_RETRY_MS};
 use crate::core::ticket;
-use crate::op::{Exclusive, Obj, OpKind};
+use crate::op::Exclusive;
 use crate::planted::Bug;
 use crate::primary::damage::Damage;
 use crate::primary::fetch::State;
@@ -69,10 +69,6 @@ impl Primary {
             self.forget_damage(cx, object);
             return self.end_fetch(cx, key, 0);
         }
-        let has_failed = |obj: &Obj| {
-            obj.waiting.iter(&cx.shared.ops).any(|(_, op)| op.kind != OpKind::Read && op.retries > 0)
-        };
-        let is_needed = is_needed || cx.shared.objs.get(obj).is_some_and(has_failed);
         let is_certain = self.has_all_positions(cx) && !found.unread;
         let is_settled = match self.has_waited(cx, object) {
             true => is_needed || self.lacking(object) != 0,

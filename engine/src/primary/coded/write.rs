@@ -208,14 +208,14 @@ impl Primary {
         match failure {
             _ if !is_wanted => self.ops.discard(&mut cx.shared.ops, key),
             None if may_start => self.start_change(cx, key, obj),
-            Some(error) if was_merged && error.is_bad_block() => {
+            // The client asks again until the other blocks are back, or given up.
+            Some(error) if error.is_bad_block() => {
                 self.fail(cx, key, Status::NotActive);
                 self.rewrite(cx, obj, true);
             }
-            _ if was_merged => self.fail(cx, key, Status::Busy),
-            Some(error) => self.blocks_read(cx, key, Err(error)),
-            None if is_routed => self.wait(cx, key, obj, true),
-            None => self.route(cx, key, obj),
+            _ if was_merged || failure.is_some() => self.fail(cx, key, Status::Busy),
+            _ if is_routed => self.wait(cx, key, obj, true),
+            _ => self.route(cx, key, obj),
         }
         self.progress(cx, obj);
     }

@@ -208,22 +208,26 @@ fn compaction_keeps_the_parity_right() {
 
 #[test]
 fn a_change_that_a_member_has_no_room_for_is_undone_and_discards_go_on() {
-    let (mut c, conn) = Cluster::coded(2, 1, Planted::none());
-    let mut fills = [0; 32];
-    [1, 17].into_iter().for_each(|block| fills[block] = block as u8);
-    [1, 17].into_iter().for_each(|block| c.put(conn, 0, block, block as u8));
-    crate::tests::full::stuff(&mut c, 2);
-    for (index, origin) in [(0, 71), (1, 72)] {
-        let write = c.send(conn, index, 0, &pattern(1), origin, 0);
-        assert_eq!(c.status(write), Status::NoSpace);
-        c.pass(20);
-        let again = c.send(conn, index, 0, &pattern(1), origin, FLAG_RESENT);
-        assert_eq!(c.status(again), Status::NoSpace, "it was not made");
+    // Object 0 grows, object 1 is new.
+    for index in [0, 1] {
+        let (mut c, conn) = Cluster::coded(2, 1, Planted::none());
+        let mut fills = [0; 32];
+        [1, 17].into_iter().for_each(|block| fills[block] = block as u8);
+        [1, 17].into_iter().for_each(|block| c.put(conn, 0, block, block as u8));
+        crate::tests::full::stuff(&mut c, 2);
+        for flags in [0, FLAG_RESENT] {
+            let write = c.send(conn, index, 0, &pattern(1), 71, flags);
+            assert_eq!(c.status(write), Status::NoSpace);
+            c.pass(20);
+        }
+        assert_eq!(
+            (c.whole(conn, 0), c.whole(conn, 1), c.metrics(0).undone_changes.get()),
+            (fills, [0; 32], 1)
+        );
+        let discard = c.zero(conn, 0, 17, 1);
+        assert_eq!(c.status(discard), Status::Ok);
+        fills[17] = 0;
+        assert!(!c.told().iter().any(|(_, msg)| matches!(msg, CoreMsg::OutOfSync { .. })));
+        c.assert_decodes(&c.all(), &[(0, fills), (1, [0; 32])]);
     }
-    assert_eq!((c.whole(conn, 0), c.whole(conn, 1), c.metrics(0).undone_changes.get()), (fills, [0; 32], 4));
-    let discard = c.zero(conn, 0, 17, 1);
-    assert_eq!(c.status(discard), Status::Ok);
-    fills[17] = 0;
-    assert!(!c.told().iter().any(|(_, msg)| matches!(msg, CoreMsg::OutOfSync { .. })));
-    c.assert_decodes(&c.all(), &[(0, fills)]);
 }

@@ -64,11 +64,10 @@ pub(super) fn too_many_bad_blocks(planted: Planted) {
     assert_eq!((damage(&c, 0, 0xfd), damage(&c, 1, 0xfe)), (1, 1));
     assert_eq!((c.fetch(conn, 0, 3, 1), c.fetch(conn, 0, 4, 1)), (Err(Status::Corrupt), Ok(vec![fills[4]])));
     // Writing one of them gives the other up.
-    while let write = c.write(conn, 0, 3, 5)
-        && c.status(write) != Status::Ok
-    {
-        c.pass(20);
-    }
+    let write = c.write(conn, 0, 3, 5);
+    assert_eq!(c.status(write), Status::NotActive);
+    c.pass(20);
+    c.put(conn, 0, 3, 5);
     let conn = c.lead(&[2, 0]);
     assert_eq!((c.fetch(conn, 0, 3, 1), c.fetch(conn, 0, 19, 1)), (Ok(vec![5]), Err(Status::Corrupt)));
     let conn = c.lead(&c.all());
