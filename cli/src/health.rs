@@ -100,8 +100,11 @@ pub struct PoolStatus {
     pub id: PoolId,
     /// Its name.
     pub name: String,
-    /// Copies of each object.
+    /// Copies of each object, or its shards.
     pub copies: u8,
+    /// Its erasure code, if it has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub code: Option<wire::shard::Code>,
     /// Placement groups it has.
     pub pgs: u32,
     /// Those that serve.
@@ -232,6 +235,7 @@ impl ClusterStatus {
                 id: pool.id,
                 name: pool.name.clone(),
                 copies: pool.copies,
+                code: pool.code,
                 pgs: pool.pg_count,
                 images: survey.images.iter().filter(|image| image.pool == pool.id).count(),
                 space: spaces.get(&pool.id).copied().unwrap_or_default(),
@@ -249,8 +253,8 @@ impl ClusterStatus {
                 status.inconsistent += u32::from(has("inconsistent"));
                 status.unfound += u32::from(has("unfound"));
                 // A primary counts only what its members lack, not the members that it lacks.
-                status.missing +=
-                    missing + objects * u64::from(pool.copies).saturating_sub(record.acting.len() as u64);
+                let acting = pool.scheme().count(record, record.acting.iter().copied());
+                status.missing += missing + objects * u64::from(pool.copies).saturating_sub(acting as u64);
                 pgs.objects += objects;
                 *pgs.by_state.entry(survey.state(pg, record).to_owned()).or_default() += 1;
             }
@@ -473,6 +477,10 @@ fn judge(
     }
     let room = survey.view.room();
     for pool in pools {
+        let (copies, none_good) = match pool.code {
+            Some(_) => ("shards", "too few shards are good"),
+            None => ("copies", "no copy is good"),
+        };
         if pool.too_full > 0 {
             let problem = format!(
                 "pool {}: recovery of {} PG(s) waits for space on slices that are too full for it",
@@ -486,7 +494,7 @@ fn judge(
         };
         if let unlisted @ 1.. = survey.records().filter(is_unlisted).count() {
             let problem = format!(
-                "pool {}: {unlisted} PG(s) have blocks of which no copy is good, and not all are listed by image; \
+                "pool {}: {unlisted} PG(s) have blocks of which {none_good}, and not all are listed by image; \
                  `drystone pg scrub --deep --pool {}` looks for them again",
                 pool.name,
                 quoted(&pool.name)
@@ -495,7 +503,7 @@ fn judge(
         }
         if pool.inconsistent > 0 {
             let problem = format!(
-                "pool {}: {} PG(s) have bad copies that are being mended",
+                "pool {}: {} PG(s) have bad {copies} that are being mended",
                 pool.name, pool.inconsistent
             );
             found(Health::Warning, problem);
@@ -513,12 +521,12 @@ fn judge(
             (0, 0, left) => found(
                 Health::Warning,
                 format!(
-                    "pool {name}: {left} PG(s) are being moved or compared, {missing} object copies to go"
+                    "pool {name}: {left} PG(s) are being moved or compared, {missing} object {copies} to go"
                 ),
             ),
             (0, left, _) => found(
                 Health::Warning,
-                format!("pool {name}: {left} PG(s) lack copies, {missing} object copies to recover"),
+                format!("pool {name}: {left} PG(s) lack {copies}, {missing} object {copies} to recover"),
             ),
             (stopped, ..) => found(Health::Error, format!("pool {name}: {stopped} PG(s) do not serve")),
         }

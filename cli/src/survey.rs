@@ -9,6 +9,7 @@ use control::admin::nodes::{OutWaits, out_waits};
 use control::admin::votes::{self, Roster};
 use control::admin::{Keys, reads_map, some_of};
 use control::clock::Reading;
+use control::director::decide::may_serve;
 use control::director::fits;
 use control::problems::{self, ImageProblem};
 use control::view::View;
@@ -127,10 +128,22 @@ impl Survey {
         self.state(pg, record).split('+').any(|part| part == flag)
     }
 
-    /// How many complete copies a placement group lacks.
+    /// How many complete copies or shards a placement group lacks.
     pub fn lacks(&self, pg: PgId, record: &PgRecord) -> usize {
         let wanted = self.view.pools().get(&pg.pool).map_or(0, |pool| usize::from(pool.copies));
-        wanted.saturating_sub(record.in_sync.iter().filter(|slice| self.view.serves(**slice)).count())
+        let up = record.in_sync.iter().copied().filter(|slice| self.view.serves(*slice));
+        wanted.saturating_sub(self.view.scheme(pg.pool).count(record, up))
+    }
+
+    /// The disks that are out of reach, not retired, and may have shards of a placement group.
+    pub fn absent_suppliers(&self, record: &PgRecord) -> Vec<String> {
+        let is_absent = |slice: &&SliceId| !self.view.serves(**slice) && !self.view.gone().has(**slice);
+        record.positions.keys().filter(is_absent).map(|slice| self.slice_name(*slice)).collect()
+    }
+
+    /// Whether some blocks of a placement group cannot be read.
+    pub fn has_unfound(&self, pg: PgId, record: &PgRecord) -> bool {
+        self.is(pg, record, "unfound") || self.view.troubles().lost(pg).is_some()
     }
 
     /// Whether it serves with all copies. Its primary may not have heard yet that the pool wants more, or that one is gone.
@@ -174,16 +187,25 @@ impl Survey {
         }
         let rest = view.room().without(&[node].into());
         let mut pools = view.pools().values().filter(|pool| pgs.iter().any(|pg| pg.pool == pool.id));
-        let is_last = |record: &PgRecord| {
+        let is_last = |(pg, record): &(PgId, &PgRecord)| {
             record.in_sync.iter().any(|slice| self.is_on(*slice, node))
-                && !record.in_sync.iter().any(|slice| view.serves(*slice))
+                && !view.scheme(pg.pool).suffice(record, |slice| view.serves(slice))
         };
-        let last = self.records().filter(|(_, record)| is_last(record)).count();
-        if last > 0 {
-            return format!("{last} PG(s) have no other complete copy that is up, and wait for it");
+        let last: Vec<PgId> = self.records().filter(is_last).map(|(pg, _)| pg).collect();
+        if !last.is_empty() {
+            let is_coded = last.iter().any(|pg| view.scheme(pg.pool).code().is_some());
+            let shards = if is_coded { ", or too few other shards" } else { "" };
+            return format!(
+                "{} PG(s) have no other complete copy that is up{shards}, and wait for it",
+                last.len()
+            );
         }
         if let Some(pool) = pools.find(|pool| fits(&rest, pool).is_err()) {
-            return format!("pool {} has no other place for its copies: start it, or add a host", pool.name);
+            let copies = pool.scheme().worded("copies");
+            return format!(
+                "pool {} has no other place for its {copies}: start it, or add a host",
+                pool.name
+            );
         }
         match (view.grace_s(node), out_waits(view)) {
             _ if view.out().contains(&node) => {
@@ -239,14 +261,10 @@ impl Survey {
     /// Why a node must not be stopped now, if so.
     pub fn needed_for(&self, node: NodeId) -> Vec<String> {
         let stops = |(pg, record): &(PgId, &PgRecord)| {
-            let minimum = self.view.pools().get(&pg.pool).map_or(1, |pool| usize::from(pool.min_copies));
-            let others = || {
-                record.acting.iter().filter(|slice| self.view.serves(**slice) && !self.is_on(**slice, node))
-            };
+            let stays = |slice: &SliceId| self.view.serves(*slice) && !self.is_on(*slice, node);
+            let others: Vec<SliceId> = record.acting.iter().copied().filter(stays).collect();
             record.acting.iter().any(|slice| self.is_on(*slice, node))
-                && (record.merging.iter().any(|slice| self.is_on(*slice, node))
-                    || others().count() < minimum
-                    || !others().any(|slice| record.in_sync.contains(slice)))
+                && self.view.pools().get(&pg.pool).is_some_and(|pool| !may_serve(&others, record, pool))
         };
         let mut reasons = Vec::new();
         if self.is_up(node) {

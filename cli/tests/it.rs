@@ -9,6 +9,7 @@ mod backup_tools;
 mod bad_input;
 mod broken_disks;
 mod capacity;
+mod coded;
 mod common;
 mod demo;
 mod discard;

@@ -29,6 +29,7 @@ impl Identity {
             refused: 0,
         };
         let mut frame = message(FrameKind::Hello, &hello.encode())?;
+        frame.header.flags = wire::frame::FLAG_CODES;
         frame.header = frame.header.with_group(self.group);
         Some(frame)
     }

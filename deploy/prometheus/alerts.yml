@@ -103,14 +103,14 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} Drystone placement groups have had bad copies for an hour"
+          summary: "{{ $value }} Drystone placement groups have had bad copies or shards for an hour"
           description: "Recovery mends them by itself: is it paused, or a slice full?"
       - alert: DrystoneDegraded
         expr: sum(drystone_missing_objects) > 0
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} Drystone object copies have been missing for half an hour"
+          summary: "{{ $value }} Drystone object copies or shards have been missing for half an hour"
           description: "Recovery does not finish: is a node down, or a slice full?"
       - alert: DrystoneSliceNearlyFull
         expr: drystone_slice_used_bytes / drystone_slice_size_bytes >= on(instance) group_left() drystone_threshold_ratio{threshold="nearfull"}
@@ -169,12 +169,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Drystone slice {{ $labels.slice }} on {{ $labels.instance }} met device errors or bad checksums"
-          description: "Answers came from other copies. Consider replacing the disk."
+          description: "Answers came from other copies or shards. Consider replacing the disk."
       - alert: DrystoneScrubErrors
         expr: increase(drystone_scrub_errors_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Scrubs led by {{ $labels.instance }} found {{ $value | humanize }} bad or different copies"
+          summary: "Scrubs led by {{ $labels.instance }} found {{ $value | humanize }} bad or different copies or shards"
           description: "They are mended from good ones; the log names objects and members. `drystone pg ls` shows the placement groups."
       - alert: DrystoneUnknownEpochs
         expr: increase(drystone_unknown_epochs_total[10m]) > 0
@@ -188,7 +188,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A Drystone pool cannot be placed on the present nodes"
-          description: "Too few hosts (or disks) with free space for its number of copies."
+          description: "Too few hosts (or disks) with free space for its number of copies or shards."
       - alert: DrystoneLoopStalls
         expr: rate(drystone_loop_stalls_total[5m]) > 1
         for: 5m

@@ -12,7 +12,8 @@ use placement::pg_of;
 use reactor::Env;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use store::{ListCursor, ListEntry, SliceStore};
-use wire::{Epoch, ImageId, Layer, PoolId, SliceId};
+use wire::shard::{Code, WIDTH_MAX};
+use wire::{Epoch, ImageId, Layer, PgId, PoolId, SliceId};
 
 /// What a slice holds.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -21,6 +22,10 @@ pub struct Stock {
     pub epoch: Epoch,
     /// The placement groups of which it holds something, for every pool that was asked about.
     pub pgs: BTreeMap<PoolId, BTreeSet<u32>>,
+    /// The code of every pool of which it holds shards.
+    pub codes: BTreeMap<PoolId, Code>,
+    /// Those shards by position, for the pools that were asked about.
+    pub shards: BTreeMap<PgId, [u64; WIDTH_MAX]>,
     /// Objects of each image, up to its last one.
     pub images: BTreeMap<(PoolId, ImageId), u64>,
     /// The same, up to the last one that has data and no object above it: a shrink leaves whiteouts past the end.
@@ -38,6 +43,16 @@ impl Stock {
         // A deletion counts, too: it may be the newest there is of its object.
         if let Some(pg_count) = pools.get(&object.pool) {
             self.pgs.entry(object.pool).or_default().insert(pg_of(object, *pg_count).index);
+        }
+        let states = store.shard_states(object);
+        if let Some(shard) = states.newest().shard.or(states.stable.shard) {
+            self.codes.insert(object.pool, shard.code());
+            let counts = pools
+                .get(&object.pool)
+                .map(|pg_count| self.shards.entry(pg_of(object, *pg_count)).or_default());
+            if let Some(count) = counts.and_then(|counts| counts.get_mut(usize::from(shard.position().0))) {
+                *count += 1;
+            }
         }
         if !entry.tombstone {
             let objects = self.images.entry((object.pool, object.image)).or_default();

@@ -59,6 +59,16 @@ pub enum PlacementError {
         /// More advice.
         hint: &'static str,
     },
+    /// The same for the shards of a pool that exists.
+    #[error("{code} shards need {} different {kind}s with usable slices, the cluster has {have}: add {kind}s", code.width())]
+    TooFewForCode {
+        /// The pool's code.
+        code: Code,
+        /// `host` or `disk`.
+        kind: &'static str,
+        /// Domains that exist.
+        have: usize,
+    },
     /// The number of copies makes no sense.
     #[error("{0} copies asked for, from 1 to {COPIES_MAX} are possible")]
     Copies(u8),
@@ -124,7 +134,7 @@ impl Assigner {
         mut self,
         code: Code,
         all: &Topology,
-        records: impl Iterator<Item = Option<&'a PgRecord>>,
+        records: impl Iterator<Item = &'a PgRecord>,
     ) -> Self {
         self.state.dealer = Some(Dealer::new(code, self.state.rule, self.state.spots().len(), all, records));
         self

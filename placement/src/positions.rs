@@ -42,7 +42,7 @@ impl Dealer {
         rule: Rule,
         spots: usize,
         all: &Topology,
-        records: impl Iterator<Item = Option<&'a PgRecord>>,
+        records: impl Iterator<Item = &'a PgRecord>,
     ) -> Self {
         let holders = |record: &PgRecord| {
             let holder = |(&slice, &position): (&SliceId, &Position)| Holder {
@@ -56,7 +56,7 @@ impl Dealer {
         Self {
             code,
             rule,
-            holders: records.map(|record| record.map(holders).unwrap_or_default()).collect(),
+            holders: records.map(holders).collect(),
             dealt: vec![Vec::new(); rule.pg_count as usize],
             counts: vec![[0; WIDTH_MAX]; spots],
         }
@@ -181,13 +181,22 @@ impl Aim {
         let mut aim = Self { target: wanted.to_vec(), positions: record.positions.clone(), clash: None };
         let Some(code) = code else { return Some(aim) };
         let mut taken: BTreeMap<Position, SliceId> = BTreeMap::new();
-        for (slice, position) in wanted.iter().filter_map(|slice| record.positions.get_key_value(slice)) {
-            if let Some(other) = taken.insert(*position, *slice) {
-                return Some(Self { clash: Some([other, *slice]), ..Self::of(record) });
+        let (staying, coming): (Vec<SliceId>, _) =
+            wanted.iter().partition(|slice| record.target.contains(slice));
+        for slice in staying.into_iter().chain(coming) {
+            let Some(position) = record.positions.get(&slice) else { continue };
+            match *taken.entry(*position).or_insert(slice) {
+                other if other == slice => {}
+                // What was only found on disks is no record yet, and may have no whole target to stay with.
+                _ if record.target.len() < code.width().into() => drop(aim.positions.remove(&slice)),
+                other => return Some(Self { clash: Some([other, slice]), ..Self::of(record) }),
             }
         }
         let all = || (0..code.width()).map(Position);
-        for slice in wanted.iter().filter(|slice| !record.positions.contains_key(slice)) {
+        for slice in wanted {
+            if aim.positions.contains_key(slice) {
+                continue;
+            }
             let mut choice = dealt.get(slice).copied().into_iter().chain(all());
             let position = choice.find(|position| !taken.contains_key(position))?;
             taken.insert(position, *slice);

@@ -9,6 +9,7 @@
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
+use wire::shard::{Code, Position};
 use wire::{Epoch, GroupId, ImageId, NodeId, PgId, PoolId, Revision, SliceId};
 
 /// Key of [`Restored`].
@@ -202,7 +203,10 @@ pub struct Held {
     pub epoch: Epoch,
     /// Placement groups of which it holds something, for every restored pool.
     pub pgs: BTreeMap<PoolId, PgSet>,
-    /// Pools that no record knows.
+    /// The pools of which it holds shards.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub shards: BTreeMap<PoolId, HeldShards>,
+    /// Replicated pools that no record knows.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub pools: BTreeSet<PoolId>,
     /// Images that no record knows, or that are larger here than there.
@@ -221,6 +225,21 @@ impl Held {
     pub fn has(&self, pg: PgId) -> bool {
         self.pgs.get(&pg.pool).is_some_and(|pgs| pgs.0.contains(&pg.index))
     }
+
+    /// Which shard of a placement group it holds. Deletions alone do not tell.
+    pub fn position(&self, pg: PgId) -> Option<Position> {
+        let mut positions = self.shards.get(&pg.pool)?.pgs.iter();
+        positions.find(|(_, pgs)| pgs.0.contains(&pg.index)).map(|(position, _)| *position)
+    }
+}
+
+/// A pool as the shards on one slice show it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct HeldShards {
+    /// Its code.
+    pub code: Code,
+    /// The placement groups by the position of most of their shards here; none while the pool has no record.
+    pub pgs: BTreeMap<Position, PgSet>,
 }
 
 /// An image as its objects show it.

@@ -1,8 +1,8 @@
 //! What the members of a pool's PGs hold, and how many of them are enough. Replication is the case in which one is.
 
 use crate::{PgRecord, Pool};
-use wire::SliceId;
-use wire::shard::{Code, Shard};
+use wire::shard::{Code, Position, Shard};
+use wire::{OBJECT_BLOCKS, SliceId};
 
 /// How a pool keeps its objects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -12,6 +12,11 @@ impl Pool {
     /// How it keeps its objects.
     pub fn scheme(&self) -> Scheme {
         Scheme(self.code)
+    }
+
+    /// The same for people: `3 copies`, `4+2 shards`.
+    pub fn kept(&self) -> String {
+        self.code.map_or_else(|| format!("{} copies", self.copies), |code| format!("{code} shards"))
     }
 }
 
@@ -43,6 +48,17 @@ impl Scheme {
     /// Whether those members in sync that pass a test give every object back.
     pub fn suffice(self, record: &PgRecord, counts: impl Fn(SliceId) -> bool) -> bool {
         self.count(record, record.in_sync.iter().copied().filter(|slice| counts(*slice))) >= self.needed()
+    }
+
+    /// How many blocks a member stores of a full object.
+    pub fn blocks(self, position: Option<Position>) -> u64 {
+        let shard = self.0.zip(position).and_then(|(code, position)| code.shard(position));
+        shard.map_or(OBJECT_BLOCKS as u64, |shard| shard.part_of(u32::MAX).count_ones().into())
+    }
+
+    /// A fixed text about copies, as it is said of this pool.
+    pub fn worded(self, text: &str) -> String {
+        self.0.map_or_else(|| text.to_owned(), |_| text.replace("copies", "shards").replace("copy", "shard"))
     }
 
     /// Whether a member holds parity.

@@ -432,7 +432,7 @@ fn a_node_that_leads_nothing_keeps_its_copies_and_the_others_share_its_primaries
 fn place_coded(all: &Topology, room: &Topology, code: Code, pgs: u32, before: &[PgRecord]) -> Vec<PgRecord> {
     let lists = before.iter().map(|record| record.target.clone()).collect();
     let assigner = Assigner::new(Arc::new(room.clone()), rule(code.width(), pgs), lists).unwrap();
-    let mut assigner = assigner.coded(code, all, before.iter().map(Some));
+    let mut assigner = assigner.coded(code, all, before.iter());
     let (lists, dealt) = (assigner.finish(), assigner.positions());
     check_valid(room, &rule(code.width(), pgs), &lists);
     check_balance(room, &rule(code.width(), pgs), &lists);

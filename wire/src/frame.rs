@@ -235,6 +235,8 @@ pub const FLAG_BACKGROUND: u8 = 8;
 pub const FLAG_PART: u8 = 16;
 /// A client's request or a node's `Hello`: the sender knows snapshots and clones.
 pub const FLAG_LAYERS: u8 = 32;
+/// `Hello`: the sender knows erasure-coded pools.
+pub const FLAG_CODES: u8 = 1;
 /// `Write`, `Zero`: the client has followed a referral. A write is made only while its block is still inherited.
 pub const FLAG_OVER_PARENT: u8 = 64;
 /// A member's answer to a change: its slice has reached the threshold `full`.

@@ -43,7 +43,8 @@ pub fn awaited(cluster: &mut Cluster) -> Result<Option<Awaited>, CliError> {
     let unheld = keys.images_in(&view, &pending.unheld)?;
     if !unheld.is_empty() {
         warnings.push(format!(
-            "WARNING: parts of image(s) {} may lie on the missing disks alone, and read as zeroes without them",
+            "WARNING: parts of image(s) {} may lie on the missing disks alone, and read as zeroes without them, or fail to read in an \
+             erasure-coded pool",
             some_of(&unheld)
         ));
     }
@@ -66,7 +67,9 @@ impl Awaited {
                     "{restored}; its placement groups wait until nodes {nodes} have said what their disks hold"
                 );
             }
-            Some(obstacle @ (NotYet::Taking(_) | NotYet::Late(_))) => format!("{restored}; {obstacle}"),
+            Some(obstacle @ (NotYet::Taking(_) | NotYet::Late(_) | NotYet::NoPool(_))) => {
+                format!("{restored}; {obstacle}")
+            }
             Some(NotYet::Forming) | None => {
                 format!("{restored}: nothing is erased until `drystone meta confirm`")
             }

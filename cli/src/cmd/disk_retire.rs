@@ -288,9 +288,15 @@ fn loss(survey: &Survey, lost: &[PgId]) -> Result<Option<String>, CliError> {
     let images = survey.keys.images_in(&survey.view, lost)?;
     let images = if images.is_empty() { "no image".to_owned() } else { images.join(", ") };
     let pgs: Vec<String> = lost.iter().map(PgId::to_string).collect();
+    let coded = match lost.iter().any(|pg| survey.view.scheme(pg.pool).code().is_some()) {
+        true => {
+            " In an erasure-coded pool, blocks that no data shard has left fail to read until they are written again."
+        }
+        false => "",
+    };
     Ok(Some(format!(
         "LOST with it: what it alone held of placement group(s) {}. Images with parts there: {images}. They read as the newest \
-         of the other copies has them, or as zeroes.",
+         of the other copies has them, or as zeroes.{coded}",
         pgs.join(", ")
     )))
 }

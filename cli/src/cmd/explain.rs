@@ -163,7 +163,8 @@ impl Explanation {
         record: &PgRecord,
     ) -> BTreeSet<String> {
         let (view, is) = (&survey.view, |flag| survey.is(pg, record, flag));
-        let has_source = record.in_sync.iter().any(|slice| view.serves(*slice));
+        let (scheme, is_coded) = (pool.scheme(), pool.code.is_some());
+        let has_source = scheme.suffice(record, |slice| view.serves(slice));
         let (up, away): (Vec<SliceId>, Vec<SliceId>) =
             record.slices().into_iter().partition(|slice| view.serves(*slice));
         if is("unfound") && view.troubles().lost(pg).is_none_or(|lost| lost.more) {
@@ -175,19 +176,30 @@ impl Explanation {
             .iter()
             .map(|slice| self.absence(survey, *slice, !has_source && record.in_sync.contains(slice)))
             .collect();
+        if is_coded && survey.has_unfound(pg, record) {
+            let absent = survey.absent_suppliers(record);
+            if !absent.is_empty() {
+                causes.insert(format!("{} may still have what is missing", some_of(&absent)));
+                self.advise(format!("bring back {} before anything is given up", some_of(&absent)));
+            }
+            self.advise(format!(
+                "if no disk can supply them, give up the blocks that cannot be decoded: `drystone pg accept {pg} --accept-data-loss`"
+            ));
+        }
         let fills = is("active") && record.acting.iter().any(|slice| !record.in_sync.contains(slice));
         let (lacks, Settings { norecover, norebalance, .. }) =
             (survey.lacks(pg, record) > 0, *view.settings());
-        let too_few = has_source && up.len() < usize::from(pool.min_copies);
+        let too_few = has_source && scheme.count(record, up.iter().copied()) < usize::from(pool.min_copies);
         let unreached = is("active")
             && record.target.iter().any(|slice| up.contains(slice) && !record.acting.contains(slice));
+        let lower = format!(
+            "to serve with fewer, at the risk of new writes: `drystone pool set POOL --min-copies {}`",
+            scheme.needed()
+        );
         let table = [
-            (!has_source, "NOT SERVING: no complete copy is up", ""),
-            (
-                too_few,
-                "NOT SERVING: fewer copies are up than the pool's minimum",
-                "to serve with fewer, at the risk of new writes: `drystone pool set POOL --min-copies 1`",
-            ),
+            (!has_source && !is_coded, "NOT SERVING: no complete copy is up", ""),
+            (!has_source && is_coded, "NOT SERVING: too few complete shards are up to decode it", ""),
+            (too_few, "NOT SERVING: fewer copies are up than the pool's minimum", &lower),
             (has_source && !too_few && !is("active"), "a primary is taking over, which takes a moment", ""),
             (
                 unreached,
@@ -197,7 +209,11 @@ impl Explanation {
             (
                 fits(room, pool).is_err(),
                 "the pool has too few hosts or disks for its copies",
-                "add or undrain a node, or lower `drystone pool set POOL --copies`",
+                if is_coded {
+                    "add or undrain a node"
+                } else {
+                    "add or undrain a node, or lower `drystone pool set POOL --copies`"
+                },
             ),
             (fills && lacks && norecover, "recovery is paused", "`drystone unset norecover`"),
             (fills && !lacks && norebalance, "rebalancing is paused", "`drystone unset norebalance`"),
@@ -209,16 +225,24 @@ impl Explanation {
                 "make room: `drystone explain full`",
             ),
             (is("inconsistent"), "a scrub has found bad copies, which are being mended", ""),
-            (is("unfound"), "some blocks have no good copy, and reading them fails", ""),
+            (is("unfound") && !is_coded, "some blocks have no good copy, and reading them fails", ""),
+            (is("unfound") && is_coded, "some blocks have too few good shards, and reading them fails", ""),
         ];
         for (_, cause, step) in table.into_iter().filter(|(holds, ..)| *holds) {
-            causes.insert(cause.to_owned());
+            causes.insert(scheme.worded(cause));
             if !step.is_empty() {
                 self.advise(step.replace("POOL", &crate::formats::quoted(&pool.name)));
             }
         }
         if causes.is_empty() {
-            causes.insert("copies are being compared and made equal".to_owned());
+            causes.insert(
+                if is_coded {
+                    "shards are being compared"
+                } else {
+                    "copies are being compared and made equal"
+                }
+                .to_owned(),
+            );
         }
         causes
     }
@@ -233,6 +257,7 @@ impl Explanation {
             if survey.is_clean(pg, record)
                 && survey.state(pg, record) == "active+clean"
                 && record.is_whole(pool.copies)
+                && !(pool.code.is_some() && survey.has_unfound(pg, record))
             {
                 clean += 1;
                 continue;
@@ -262,13 +287,22 @@ impl Explanation {
         let found = survey.view.pgs().get(&pg).zip(survey.view.pools().get(&pg.pool));
         let (entry, pool) =
             found.ok_or_else(|| CliError::NotFound { kind: "placement group", name: pg.to_string() })?;
-        let (record, Pool { name, copies, min_copies, .. }) = (&entry.record, pool);
+        let (record, Pool { name, min_copies, .. }) = (&entry.record, pool);
         self.say(format!(
-            "PG {pg} of pool {name} is {}. It wants {copies} copies, and serves with {min_copies}:",
-            survey.state(pg, record)
+            "PG {pg} of pool {name} is {}. It wants {}, and serves with {min_copies}:",
+            survey.state(pg, record),
+            pool.kept()
         ));
         for slice in record.slices() {
+            let shard = pool.scheme().shard(record, slice).map(|shard| {
+                format!(
+                    "shard {} ({})",
+                    shard.position().0,
+                    if shard.is_parity() { "parity" } else { "data" }
+                )
+            });
             let words = [
+                (shard.is_some(), shard.as_deref().unwrap_or_default()),
                 (record.primary == Some(slice), "primary"),
                 (true, if record.in_sync.contains(&slice) { "complete" } else { "incomplete" }),
                 (!survey.view.serves(slice), "not up"),
@@ -298,8 +332,8 @@ impl Explanation {
             image.state(),
         );
         self.say(format!(
-            "image {name} ({size}, {state}) has {} copies, in {} PG(s) of pool {}:",
-            pool.copies,
+            "image {name} ({size}, {state}) has {}, in {} PG(s) of pool {}:",
+            pool.kept(),
             pgs.len(),
             pool.name
         ));
@@ -308,7 +342,8 @@ impl Explanation {
                 pgs.contains(pg) && record.in_sync.iter().any(|slice| survey.is_on(*slice, *node))
             };
             if let count @ 1.. = survey.records().filter(has).count() {
-                self.say(format!("  {} has a complete copy of {count} of them", survey.node_name(*node)));
+                let copy = pool.scheme().worded("copy");
+                self.say(format!("  {} has a complete {copy} of {count} of them", survey.node_name(*node)));
             }
         }
         self.pgs(survey, &pgs);

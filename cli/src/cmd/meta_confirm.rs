@@ -49,6 +49,7 @@ pub fn run(global: &Global, args: &ConfirmArgs) -> Result<(), CliError> {
         Some(NotYet::Unheard(nodes)) => {
             Some(format!("if nodes {nodes} ran longer than all others, what was changed and written in that time is missing"))
         }
+        Some(NotYet::NoPool(pools)) => Some(format!("WARNING: all images of pool(s) number {pools} are erased")),
         Some(NotYet::Late(nodes)) => Some(format!("WARNING: what only nodes {nodes} know or hold is destroyed")),
         _ => None,
     });

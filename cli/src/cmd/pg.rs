@@ -2,11 +2,14 @@
 
 use super::Global;
 use crate::cluster::{Cluster, decode};
+use crate::consent::{Consent, Plan};
 use crate::deadline::Deadline;
 use crate::error::CliError;
 use crate::output::{self, Table};
 use crate::survey::Survey;
 use clap::{Args, Subcommand};
+use control::admin::disks::{accept_pg, reads_accept_pg};
+use control::admin::some_of;
 use indicatif::{ProgressBar, ProgressStyle};
 use placement::{PgRecord, PgStat, ScrubDepth, ScrubRecord, key};
 use serde::Serialize;
@@ -26,7 +29,7 @@ const HAND_OVER_LIMIT: Duration = Duration::from_secs(5);
 /// What to do with placement groups.
 #[derive(Subcommand, Debug)]
 pub enum PgCommand {
-    /// List placement groups: where their copies are, and when these were compared last
+    /// List placement groups: where their copies or shards (as POSITION=SLICE) are, and when these were compared last
     Ls {
         /// Only those of this pool
         #[arg(long)]
@@ -51,6 +54,22 @@ pub enum PgCommand {
         /// Which
         #[command(flatten)]
         which: Which,
+    },
+    /// Give up what a placement group of an erasure-coded pool cannot decode
+    ///
+    /// Such objects go on with their data shards as they are. Blocks that none of these has fail to read until they are written
+    /// again. Bring back every disk that may have shards first: `drystone explain pg PG` names them.
+    #[command(after_help = "Example:
+  drystone pg accept 2.7 --accept-data-loss")]
+    Accept {
+        /// As POOL.INDEX
+        pg: PgArg,
+        /// Although data is lost for good then
+        #[arg(long)]
+        accept_data_loss: bool,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -103,13 +122,61 @@ pub fn run(global: &Global, command: PgCommand) -> Result<(), CliError> {
             let found = scrub(global, &mut cluster, &pgs, depth)?;
             // A copy that has come or gone meanwhile was not compared in full.
             let missing = before.into_iter().chain(lacking(&mut cluster, &pgs)?).collect();
-            report(global, &found, &missing, depth)
+            report(global, &found, &missing, depth, is_coded(&mut cluster, &pgs)?)
         }
         PgCommand::Repair { which } => {
             let pgs = resolve(&mut cluster, &which)?;
             repair(global, &mut cluster, &pgs)
         }
+        PgCommand::Accept { pg, accept_data_loss, consent } => {
+            accept(global, &mut cluster, pg.0, accept_data_loss, consent)
+        }
     }
+}
+
+fn accept(
+    global: &Global,
+    cluster: &mut Cluster,
+    pg: PgId,
+    is_meant: bool,
+    consent: Consent,
+) -> Result<(), CliError> {
+    let survey = Survey::with_problems(cluster)?;
+    accept_pg(&survey.keys, pg)?;
+    let what = format!("give up what placement group {pg} cannot decode");
+    let record = survey.view.pgs().get(&pg).map(|entry| &entry.record);
+    let Some(record) = record.filter(|record| survey.has_unfound(pg, record)) else {
+        return Err(CliError::Refused {
+            what,
+            why: "it reports no such blocks: nothing has to be accepted".into(),
+        });
+    };
+    let mut effects = vec![format!(
+        "LOST: the blocks that too few shards are left of. Others of the same objects may go back to older contents. Images with \
+         parts there: {}",
+        some_of(&survey.keys.images_in(&survey.view, &[pg])?)
+    )];
+    let absent = survey.absent_suppliers(record);
+    if !absent.is_empty() {
+        effects.push(format!(
+            "WARNING: {} may still have what is missing, and cannot supply it afterwards",
+            some_of(&absent)
+        ));
+    }
+    if !is_meant && !consent.dry_run {
+        return Err(CliError::Refused {
+            what,
+            why: format!("{}. --accept-data-loss gives that up", effects.join(". ")),
+        });
+    }
+    if !consent.given(global, &Plan { what, effects, forecast: None })? {
+        return Ok(());
+    }
+    cluster.change("the placement group", &reads_accept_pg(pg), |keys| Ok(((), accept_pg(keys, pg)?)))?;
+    output::done(
+        global,
+        &format!("placement group {pg} goes on with what is left; `drystone status` names the lost blocks"),
+    )
 }
 
 fn pool_id(cluster: &mut Cluster, name: &str) -> Result<PoolId, CliError> {
@@ -165,7 +232,11 @@ fn list(global: &Global, cluster: &mut Cluster, pool: Option<&str>) -> Result<()
     let mut table = Table::new(&headings);
     for line in &lines {
         let stat = line.stat.clone().unwrap_or_default();
-        let acting: Vec<String> = line.record.acting.iter().map(|slice| survey.slice_name(*slice)).collect();
+        let name = |slice: &wire::SliceId| {
+            let position = line.record.positions.get(slice).map(|position| format!("{}=", position.0));
+            position.unwrap_or_default() + &survey.slice_name(*slice)
+        };
+        let acting: Vec<String> = line.record.acting.iter().map(name).collect();
         table.row([
             line.pg.to_string(),
             if stat.state.is_empty() { "unknown".into() } else { stat.state },
@@ -255,10 +326,29 @@ fn lacking(cluster: &mut Cluster, pgs: &[PgId]) -> Result<BTreeMap<PgId, usize>,
     Ok(pgs.iter().filter_map(lacks).filter(|(_, copies)| *copies > 0).collect())
 }
 
+/// Whether all of these placement groups are of erasure-coded pools.
+fn is_coded(cluster: &mut Cluster, pgs: &[PgId]) -> Result<bool, CliError> {
+    let pools = cluster.pools()?;
+    Ok(pgs.iter().all(|pg| pools.iter().any(|pool| pool.id == pg.pool && pool.code.is_some())))
+}
+
+/// A result in the words for shards, which are consistent where copies are equal.
+fn worded(is_coded: bool, text: &str) -> String {
+    let words = [
+        ("what has none", "what has too few"),
+        ("copies", "shards"),
+        ("copy", "shard"),
+        ("equal", "consistent"),
+    ];
+    words
+        .iter()
+        .filter(|_| is_coded)
+        .fold(text.to_owned(), |text, (copies, shards)| text.replace(copies, shards))
+}
+
 /// What a scrub could not look at.
 fn not_compared(missing: &BTreeMap<PgId, usize>) -> String {
-    let (copies, pgs) =
-        (missing.values().sum::<usize>(), control::admin::some_of(&missing.keys().collect::<Vec<_>>()));
+    let (copies, pgs) = (missing.values().sum::<usize>(), some_of(&missing.keys().collect::<Vec<_>>()));
     format!(
         "{copies} copies are missing and were not compared, of placement group(s) {pgs}: see `drystone explain pg`"
     )
@@ -277,6 +367,7 @@ fn report(
     found: &BTreeMap<PgId, ScrubRecord>,
     missing: &BTreeMap<PgId, usize>,
     depth: ScrubDepth,
+    is_coded: bool,
 ) -> Result<(), CliError> {
     if global.json {
         let by_name: BTreeMap<String, Scrubbed> = found
@@ -294,7 +385,8 @@ fn report(
     table.print()?;
     let (objects, bad) =
         found.values().fold((0, 0), |(objects, bad), record| (objects + record.objects, bad + record.errors));
-    output::line(&match bad {
+    let line = |text: &str| output::line(&worded(is_coded, text));
+    line(&match bad {
         0 if missing.is_empty() => format!("{objects} objects compared: all copies are there and equal"),
         0 if depth == ScrubDepth::Deep => {
             format!("{objects} objects compared block by block: the copies that are up are equal")
@@ -306,11 +398,11 @@ fn report(
             )
         }
     })?;
-    if missing.is_empty() { Ok(()) } else { output::line(&not_compared(missing)) }
+    if missing.is_empty() { Ok(()) } else { line(&not_compared(missing)) }
 }
 
 fn repair(global: &Global, cluster: &mut Cluster, pgs: &[PgId]) -> Result<(), CliError> {
-    let mut bad = 0;
+    let (mut bad, is_coded) = (0, is_coded(cluster, pgs)?);
     for round in 0..REPAIR_ROUNDS {
         let found = scrub(global, cluster, pgs, ScrubDepth::Deep)?;
         let now: u64 = found.values().map(|record| record.errors).sum();
@@ -318,21 +410,27 @@ fn repair(global: &Global, cluster: &mut Cluster, pgs: &[PgId]) -> Result<(), Cl
             let missing = lacking(cluster, pgs)?;
             return output::done(
                 global,
-                &match (round, bad) {
-                    _ if !missing.is_empty() => {
-                        format!("{bad} objects were repaired; {}", not_compared(&missing))
-                    }
-                    (0, _) => "nothing to repair: all copies are there and equal".to_string(),
-                    (_, bad) => {
-                        format!("{bad} objects had a bad or different copy; all copies are equal now")
-                    }
-                },
+                &worded(
+                    is_coded,
+                    &match (round, bad) {
+                        _ if !missing.is_empty() => {
+                            format!("{bad} objects were repaired; {}", not_compared(&missing))
+                        }
+                        (0, _) => "nothing to repair: all copies are there and equal".to_string(),
+                        (_, bad) => {
+                            format!("{bad} objects had a bad or different copy; all copies are equal now")
+                        }
+                    },
+                ),
             );
         }
         bad = bad.max(now);
     }
     Err(CliError::Refused {
         what: "repair every object".into(),
-        why: format!("{bad} still have a bad copy; `drystone status` names the images that have lost blocks"),
+        why: worded(
+            is_coded,
+            &format!("{bad} still have a bad copy; `drystone status` names the images that have lost blocks"),
+        ),
     })
 }

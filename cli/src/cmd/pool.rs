@@ -1,4 +1,4 @@
-//! `drystone pool`: sets of images that share how many copies are kept and what the copies may not share.
+//! `drystone pool`: sets of images that share their copies or their erasure code, and their failure domain.
 
 use super::Global;
 use crate::cluster::Cluster;
@@ -9,12 +9,16 @@ use crate::survey::Survey;
 use crate::units::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
 use control::admin::change::{PoolChange, change_pool};
+use control::admin::codes::{self, Protection};
 use control::admin::{self, PoolSpec};
 use control::space::PoolSpace;
 use placement::{FailureDomain, PlacementError, Pool, ScrubPlan};
+use wire::shard::Code;
 
 /// Most copies of an object: beyond this, more copies add cost and no safety.
 const COPIES_MAX: i64 = 7;
+/// Highest minimum: all shards of the widest code.
+const MINIMUM_MAX: i64 = placement::COPIES_MAX as i64;
 /// Longest time between two scrubs: ten years.
 const HOURS_MAX: u64 = 10 * 365 * 24;
 /// Most placement groups of a pool: their records are read by every node.
@@ -26,6 +30,7 @@ pub enum PoolCommand {
     /// Create a pool
     #[command(after_help = "Examples:
   drystone pool create ssd --copies 3 --pgs 64
+  drystone pool create cold --ec 4+2
   drystone pool create scratch --copies 2 --failure-domain disk")]
     Create(CreateArgs),
     /// Change a pool in use: copies, minimum, scrubs, name
@@ -57,13 +62,20 @@ pub struct CreateArgs {
     /// Copies of each object
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=COPIES_MAX))]
     pub copies: u8,
-    /// Live copies below which a placement group stops serving [default: more than half of the copies]
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=COPIES_MAX))]
+    /// An erasure code in place of copies: N data shards (2 to 8) and K parity shards (1 to 4), of which any K may be lost
+    #[arg(long, value_name = "N+K", conflicts_with = "copies")]
+    pub ec: Option<String>,
+    /// The rest of a code that was typed with spaces
+    #[arg(hide = true)]
+    pub rest: Vec<String>,
+    /// Live copies or shards below which a placement group stops serving [default: more than half of the copies; N+1 shards, or N
+    /// if K is 1]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=MINIMUM_MAX))]
     pub min_copies: Option<u8>,
     /// Placement groups [default: by the number of slices]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=PGS_MAX))]
     pub pgs: Option<u32>,
-    /// What two copies may not share
+    /// What two copies or shards may not share
     #[arg(long, value_enum, default_value_t = Domain::Host)]
     pub failure_domain: Domain,
     /// Hours between two light scrubs of a placement group (versions and presence of all copies); 0: none
@@ -84,8 +96,11 @@ pub struct Changes {
     /// Copies of each object
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=COPIES_MAX))]
     pub copies: Option<u8>,
-    /// Live copies below which a placement group stops serving [default with --copies: more than half of them]
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=COPIES_MAX))]
+    /// Only to say why it cannot be changed
+    #[arg(long, value_name = "N+K", hide = true)]
+    pub ec: Option<String>,
+    /// Live copies or shards below which a placement group stops serving [default with --copies: more than half of them]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=MINIMUM_MAX))]
     pub min_copies: Option<u8>,
     /// What two copies may not share
     #[arg(long, value_enum)]
@@ -150,21 +165,35 @@ pub fn run(global: &Global, command: PoolCommand) -> Result<(), CliError> {
     }
 }
 
+fn code(text: &str) -> Result<Code, CliError> {
+    Ok(codes::parse(text).map_err(admin::AdminError::from)?)
+}
+
 fn create(global: &Global, cluster: &mut Cluster, args: &CreateArgs) -> Result<(), CliError> {
+    if let (None, Some(word)) = (&args.ec, args.rest.first()) {
+        return Err(CliError::Refused {
+            what: format!("create pool {}", args.name),
+            why: format!(
+                "{word:?} is one word too many: the kind of pool is chosen with `--copies 3` or `--ec 4+2`"
+            ),
+        });
+    }
+    let typed = args.ec.as_ref().map(|first| [std::slice::from_ref(first), &args.rest].concat().join(" "));
     let pool = cluster.create_pool(&PoolSpec {
         name: args.name.clone(),
         copies: args.copies,
         min_copies: args.min_copies,
-        code: None,
+        code: typed.as_deref().map(code).transpose()?,
         pg_count: args.pgs,
         failure_domain: args.failure_domain.into(),
         scrub: ScrubPlan { light_secs: args.light_scrub * 3600, deep_secs: args.deep_scrub * 3600 },
     });
     let survey = Survey::read(cluster).unwrap_or_default();
     if let (
-        Err(CliError::Plan(admin::AdminError::Placement(
-            why @ PlacementError::NotEnoughDomains { kind: "host", .. },
-        ))),
+        Err(CliError::Plan(
+            why @ (admin::AdminError::Placement(PlacementError::NotEnoughDomains { kind: "host", .. })
+            | admin::AdminError::Code(codes::CodeRefusal::TooWide { kind: "host", .. })),
+        )),
         Some(shared),
     ) = (&pool, survey.shared_host())
     {
@@ -175,13 +204,27 @@ fn create(global: &Global, cluster: &mut Cluster, args: &CreateArgs) -> Result<(
     }
     let pool = pool?;
     if global.json {
-        return output::json(&pool);
+        return output::json(&Listed { pool: &pool, protection: Protection::of(&pool), space: None });
     }
     output::line(&format!(
-        "pool {} created: number {}, {} copies, {} placement groups",
-        pool.name, pool.id, pool.copies, pool.pg_count
+        "pool {} created: number {}, {}, {} placement groups",
+        pool.name,
+        pool.id,
+        pool.kept(),
+        pool.pg_count
     ))?;
     output::aside(&tolerance(&pool));
+    let voters = survey.roster.voters.len();
+    if pool.code.is_some()
+        && pool.failure_domain == FailureDomain::Host
+        && voters > 1
+        && usize::from(Protection::of(&pool).failures_served) >= voters.div_ceil(2)
+    {
+        output::aside(&format!(
+            "Nothing serves while {} of the {voters} metadata voters are down.",
+            voters.div_ceil(2)
+        ));
+    }
     if let ([only], FailureDomain::Host, 2..) =
         (survey.roster.voters.as_slice(), pool.failure_domain, pool.copies)
     {
@@ -198,6 +241,25 @@ fn tolerance(pool: &Pool) -> String {
     let (kind, name) =
         (format!("{:?}", pool.failure_domain).to_lowercase(), super::image::last_word(&pool.name));
     let Pool { copies, min_copies, .. } = *pool;
+    if let Some(code) = pool.code {
+        let Protection { usable_ratio, failures_served, failures_survived } = Protection::of(pool);
+        let more = if min_copies == code.data() {
+            format!(
+                "While {failures_served} {kind}(s) are down, writes are unprotected: one more failure loses them. To stop I/O \
+                 instead: drystone pool set --min-copies {} {name}",
+                min_copies + 1
+            )
+        } else {
+            format!(
+                "The minimum is {min_copies} of {copies} shards: `drystone pool set --min-copies` changes it."
+            )
+        };
+        return format!(
+            "{:.0}% of the disks' space is usable. {failures_served} {kind}(s) may fail with writes going on, and \
+             {failures_survived} without loss of data.\n{more}",
+            usable_ratio * 100.0
+        );
+    }
     match copies.saturating_sub(min_copies) {
         _ if copies == 1 => format!(
             "Data is lost when any disk fails. With three {kind}s: drystone pool set --copies 3 {name}"
@@ -220,7 +282,9 @@ struct Listed<'a> {
     #[serde(flatten)]
     pool: &'a Pool,
     #[serde(flatten)]
-    space: PoolSpace,
+    protection: Protection,
+    #[serde(flatten)]
+    space: Option<PoolSpace>,
 }
 
 fn set(global: &Global, cluster: &mut Cluster, args: &SetArgs) -> Result<(), CliError> {
@@ -235,11 +299,12 @@ fn set(global: &Global, cluster: &mut Cluster, args: &SetArgs) -> Result<(), Cli
         deep_scrub_secs: changes.deep_scrub.map(secs),
     };
     let survey = Survey::read(cluster)?;
+    if let Some(text) = &changes.ec {
+        codes::check_unchanged(&survey.keys, &args.pool, code(text)?)?;
+    }
     let (pool, request) = change_pool(&survey.keys, &args.pool, &change)?;
-    let what = format!(
-        "keep {} copies in pool {}, and serve with at least {}",
-        pool.copies, pool.name, pool.min_copies
-    );
+    let what =
+        format!("keep {} in pool {}, and serve with at least {}", pool.kept(), pool.name, pool.min_copies);
     let (mut plan, _) = Plan::of(what, &survey, &request)?;
     let before = survey.view.pools().get(&pool.id).map_or(0, |before| before.copies);
     if pool.copies < before {
@@ -247,6 +312,11 @@ fn set(global: &Global, cluster: &mut Cluster, args: &SetArgs) -> Result<(), Cli
     }
     if pool.min_copies == 1 {
         plan.effects.push("WARNING: a write may be acknowledged by a single disk, and lost with it".into());
+    }
+    if pool.code.is_some_and(|code| code.data() == pool.min_copies) {
+        plan.effects.push(
+            "WARNING: a write may be acknowledged without a shard to spare, and lost with one disk".into(),
+        );
     }
     let matters = change.copies.is_some() || change.min_copies.is_some() || change.failure_domain.is_some();
     if (matters || args.consent.dry_run) && !args.consent.given(global, &plan)? {
@@ -257,9 +327,9 @@ fn set(global: &Global, cluster: &mut Cluster, args: &SetArgs) -> Result<(), Cli
         return output::json(&pool);
     }
     output::line(&format!(
-        "pool {}: {} copies, at least {}; scrubs {} light, {} deep",
+        "pool {}: {}, at least {}; scrubs {} light, {} deep",
         pool.name,
-        pool.copies,
+        pool.kept(),
         pool.min_copies,
         interval(pool.scrub.light_secs),
         interval(pool.scrub.deep_secs)
@@ -277,8 +347,13 @@ fn interval(secs: u64) -> String {
 fn list(global: &Global, cluster: &mut Cluster) -> Result<(), CliError> {
     let survey = Survey::read(cluster)?;
     let spaces = PoolSpace::of_all(&survey.view, &survey.reports).into_values();
-    let pools: Vec<Listed> =
-        survey.view.pools().values().zip(spaces).map(|(pool, space)| Listed { pool, space }).collect();
+    let pools: Vec<Listed> = survey
+        .view
+        .pools()
+        .values()
+        .zip(spaces)
+        .map(|(pool, space)| Listed { pool, protection: Protection::of(pool), space: Some(space) })
+        .collect();
     if global.json {
         return output::json(&pools);
     }
@@ -296,11 +371,12 @@ fn list(global: &Global, cluster: &mut Cluster) -> Result<(), CliError> {
         ">PROMISED",
         "STATE",
     ]);
-    for Listed { pool, space } in &pools {
+    for Listed { pool, space, .. } in &pools {
+        let space = space.unwrap_or_default();
         table.row([
             pool.name.clone(),
             pool.id.to_string(),
-            pool.copies.to_string(),
+            pool.code.map_or_else(|| pool.copies.to_string(), |code| code.to_string()),
             pool.min_copies.to_string(),
             pool.pg_count.to_string(),
             format!("{:?}", pool.failure_domain).to_lowercase(),

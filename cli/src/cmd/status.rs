@@ -126,7 +126,7 @@ fn print(status: &ClusterStatus) -> Result<(), CliError> {
     for pool in &status.pools {
         pools.row([
             pool.name.clone(),
-            pool.copies.to_string(),
+            pool.code.map_or_else(|| pool.copies.to_string(), |code| code.to_string()),
             pool.pgs.to_string(),
             pool.active.to_string(),
             pool.clean.to_string(),

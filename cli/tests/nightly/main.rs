@@ -5,6 +5,7 @@
 mod admin;
 mod attach;
 mod black_hole;
+mod coded;
 #[path = "../common/mod.rs"]
 mod common;
 mod demo;

@@ -123,7 +123,10 @@ fn of_metrics(program: &str, page: &str, lines: &mut Lines) {
 const SCENE: &str = "
     pool create: q --copies 1 --pgs 8
     pool set: q --deep-scrub 24
+    pool create: coded --ec 2+1 --pgs 1
+    pool set: coded --deep-scrub 24
     pool ls:
+    pool rm: coded
     pool rm: q --dry-run
     pool rm: q
     image create: a --pool p --size 8M --label k=v

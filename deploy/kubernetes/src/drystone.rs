@@ -69,8 +69,15 @@ pub struct Snapshot {
 pub struct Pool {
     pub name: String,
     pub copies: u8,
+    pub code: Option<Code>,
     pub min_copies: u8,
     pub failure_domain: String,
+}
+
+#[derive(Deserialize)]
+pub struct Code {
+    pub data: u8,
+    pub parity: u8,
 }
 
 /// What `drystone status` says.

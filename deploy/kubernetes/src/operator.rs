@@ -354,12 +354,15 @@ impl Round<'_> {
         let Some(health) = health else { return waiting("its cluster does not answer") };
         let (name, spec) = (pool.name_any(), &pool.spec);
         let pools: Vec<drystone::Pool> = self.drystone.ask(&["pool", "ls"]).await?;
-        let min_copies = spec.min_copies.unwrap_or(spec.copies / 2 + 1);
-        let mut flags = vec![
-            format!("--copies={}", spec.copies),
-            format!("--min-copies={min_copies}"),
-            format!("--failure-domain={}", spec.failure_domain),
-        ];
+        let min_copies = spec.min_copies.or(spec.code.is_none().then_some(spec.copies / 2 + 1));
+        let kind =
+            spec.code.as_ref().map_or(format!("--copies={}", spec.copies), |code| format!("--ec={code}"));
+        let mut flags = vec![kind.clone(), format!("--failure-domain={}", spec.failure_domain)];
+        flags.extend(min_copies.map(|min_copies| format!("--min-copies={min_copies}")));
+        let kind_of = |pool: &drystone::Pool| match &pool.code {
+            Some(code) => format!("--ec={}+{}", code.data, code.parity),
+            None => format!("--copies={}", pool.copies),
+        };
         let verb = match pools.iter().find(|found| found.name == name) {
             None if is_deleted(pool) => return Ok(()),
             Some(_) if is_deleted(pool) => return Ok(self.drystone.run(&["pool", "rm", &name]).await?),
@@ -372,8 +375,8 @@ impl Round<'_> {
                 "create"
             }
             Some(now)
-                if (now.copies, now.min_copies, &now.failure_domain)
-                    != (spec.copies, min_copies, &spec.failure_domain) =>
+                if (&kind_of(now), &now.failure_domain) != (&kind, &spec.failure_domain)
+                    || min_copies.is_some_and(|wanted| wanted != now.min_copies) =>
             {
                 "set"
             }

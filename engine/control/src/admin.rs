@@ -131,7 +131,7 @@ pub enum AdminError {
     },
     /// Data would be lost.
     #[error(
-        "placement group(s) {} have no other complete copy that is up. Images with parts there: {}. --accept-data-loss gives that up",
+        "placement group(s) {} have no other complete copy that is up, or too few other shards. Images with parts there: {}. --accept-data-loss gives that up",
         some_of(.pgs), some_of(.images)
     )]
     LastCopy {

@@ -151,6 +151,7 @@ impl ControlCore {
             belongs: self.belongs_to(),
             waits: self.belongs.waits_long(now),
             has_layers: !self.view.layers.images.is_empty(),
+            has_codes: self.view.pools().values().any(|pool| pool.code.is_some()),
         }
     }
 

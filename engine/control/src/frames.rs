@@ -45,7 +45,10 @@ pub fn control(msg: &ControlMsg) -> Option<Frame> {
 /// A hello of somebody who belongs to this metadata group as a frame.
 pub fn hello(msg: &Hello, group: Option<GroupId>) -> Option<Frame> {
     let mut frame = frame(FrameKind::Hello, &msg.encode())?;
-    frame.header = Header { flags: wire::frame::FLAG_LAYERS, ..frame.header.with_group(group) };
+    frame.header = Header {
+        flags: wire::frame::FLAG_LAYERS | wire::frame::FLAG_CODES,
+        ..frame.header.with_group(group)
+    };
     Some(frame)
 }
 

@@ -179,7 +179,7 @@ impl Link {
                     };
                 }
                 if me.is_too_old(frame) {
-                    tracing::error!(voter = %self.peer, "this voter's version knows no snapshots: it stays out until it is upgraded");
+                    tracing::error!(voter = %self.peer, "this voter's version knows no snapshots or no erasure-coded pools: it stays out until it is upgraded");
                     self.drop_connection(env);
                     self.backoff_ms = STRANGER_PAUSE_MS;
                     return Linked::Nothing;

@@ -5,6 +5,7 @@
 
 mod users;
 
+use crate::admin::codes;
 use crate::config::*;
 use crate::frames::{self, Received};
 use crate::mirror::Mirror;
@@ -15,7 +16,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use users::Uses;
 use wire::control::{Change, ControlMsg, Hello, KeyValue, MetaReply, MetaRequest, Role};
-use wire::frame::CONTROL_PAYLOAD_BYTES_MAX;
+use wire::frame::{CONTROL_PAYLOAD_BYTES_MAX, FLAG_CODES, FLAG_LAYERS};
 use wire::{ClusterId, GroupId, NodeId, Revision, SessionId, Status};
 
 /// What a peer asked for that the server cannot do by itself.
@@ -58,12 +59,16 @@ pub struct Me {
     pub waits: bool,
     /// The cluster has snapshots or clones.
     pub has_layers: bool,
+    /// It has an erasure-coded pool.
+    pub has_codes: bool,
 }
 
 impl Me {
-    /// Whether the node that sent this greeting must stay out: it would serve the base layer as if it were the image.
+    /// Whether the node that sent this greeting must stay out: it would serve the base layer as if it were the image,
+    /// or a shard as if it were a copy.
     pub fn is_too_old(&self, hello: &Frame) -> bool {
-        self.has_layers && hello.header.flags & wire::frame::FLAG_LAYERS == 0
+        self.has_layers && hello.header.flags & FLAG_LAYERS == 0
+            || self.has_codes && hello.header.flags & FLAG_CODES == 0
     }
 
     /// Whether a peer of this group is none of ours. Programs that know no groups say none.
@@ -81,6 +86,7 @@ enum Out {
 struct Session {
     since: Mono,
     role: Option<Role>,
+    knows_codes: bool,
     requests: usize,
     prefixes: Rc<Vec<String>>,
     subscribed: bool,
@@ -150,6 +156,7 @@ impl Server {
         let session = Session {
             since: env.now(),
             role: None,
+            knows_codes: false,
             requests: 0,
             prefixes: Rc::new(Vec::new()),
             subscribed: false,
@@ -196,14 +203,25 @@ impl Server {
         conn: ConnId,
         frame: &Frame,
     ) -> Option<Asked> {
-        let session = self.sessions.get(&conn)?;
+        let session = self.sessions.get_mut(&conn)?;
         if session.closing {
             return None;
         }
-        let role = session.role;
+        let (role, misreads) = (session.role, me.has_codes && !session.knows_codes);
         match (frames::decode(frame), role) {
             (Ok(Received::Hello(hello, group)), None) => {
+                session.knows_codes = frame.header.flags & FLAG_CODES != 0;
                 self.on_hello(env, me, conn, hello, group, me.is_too_old(frame));
+                None
+            }
+            (Ok(Received::Control(ControlMsg::Meta { ticket, request })), Some(_))
+                if misreads && codes::is_at_stake(&request, mirror) =>
+            {
+                tracing::warn!(
+                    "refused: a program that knows no erasure-coded pools may not change them or give up disks"
+                );
+                let reply = MetaReply::failed(Status::WrongVersion);
+                self.send_msg(conn, &ControlMsg::MetaReply { ticket, reply });
                 None
             }
             (Ok(Received::Control(msg)), Some(role)) => {

@@ -12,12 +12,12 @@ use prometheus::{GaugeVec, Opts, Registry};
 use serde::Serialize;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use wire::{PgId, PoolId, SliceId};
+use wire::{OBJECT_BLOCKS, PgId, PoolId, SliceId};
 
 /// Reports that one scrape parses. In a larger cluster they take turns.
 const PARSED_MAX: usize = 8;
 
-/// In bytes of images: copies are not counted.
+/// In bytes of images: copies and parity are not counted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct PoolSpace {
     /// What fits in all: the next two together.
@@ -72,13 +72,18 @@ pub fn available_below<'a>(
     slices: impl Iterator<Item = (SliceId, &'a SliceStat)>,
 ) -> Option<u64> {
     let until_full = |(slice, stat): (SliceId, &SliceStat)| {
-        let stays = |pg: &PgId| {
-            pg.pool == pool.id && view.pgs().get(pg).is_some_and(|entry| entry.record.target.contains(&slice))
+        let blocks = |pg: PgId| {
+            let record = &view.pgs().get(&pg).filter(|_| pg.pool == pool.id)?.record;
+            record
+                .target
+                .contains(&slice)
+                .then(|| pool.scheme().blocks(record.positions.get(&slice).copied()))
         };
         let limit = stat.size_bytes / 100 * u64::from(percent);
         let per_pg = limit
             .saturating_sub(stat.used_bytes)
-            .checked_div(view.pgs_of_slice(slice).filter(stays).count() as u64)?;
+            .saturating_mul(OBJECT_BLOCKS as u64)
+            .checked_div(view.pgs_of_slice(slice).filter_map(blocks).sum())?;
         Some(per_pg.saturating_mul(pool.pg_count.into()))
     };
     slices.filter(|(_, stat)| stat.is_open()).filter_map(until_full).min()

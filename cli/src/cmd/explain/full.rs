@@ -6,12 +6,23 @@ use crate::cmd::image::last_word;
 use crate::survey::Survey;
 use crate::units::{ByteSize, Seconds};
 use crate::usage::{self, Standing, Used};
+use control::admin::codes::Protection;
 use placement::{Pool, Settings};
 
 /// How long the nodes may take to count a pool.
 const COUNT_LIMIT: Seconds = Seconds(30);
 /// Snapshots, trash or removed parents are worth advice from this share of a pool's data on, in percent.
 const NOTABLE_PERCENT: u64 = 10;
+
+/// How much space a pool's data takes on the disks.
+fn times(pool: &Pool) -> String {
+    match pool.code {
+        Some(code) => {
+            format!("{:.2} times or more with the code {code}", 1.0 / Protection::of(pool).usable_ratio)
+        }
+        None => format!("{} times", pool.copies),
+    }
+}
 
 impl Explanation {
     pub(super) fn full(&mut self, cluster: &mut Cluster, survey: &Survey) {
@@ -42,10 +53,7 @@ impl Explanation {
                         .pgs_of_pool(pool.id)
                         .filter_map(|(pg, _)| Some(survey.reports.latest(*pg)?.objects));
                     let used = ByteSize(objects.sum::<u64>() * survey.reports.object_bytes());
-                    self.say(format!(
-                        "pool {} holds about {used}, {} times; {error}",
-                        pool.name, pool.copies
-                    ));
+                    self.say(format!("pool {} holds about {used}, {}; {error}", pool.name, times(pool)));
                 }
             }
         }
@@ -68,7 +76,7 @@ impl Explanation {
         all.retain(|used| used.used_bytes > 0);
         all.sort_by_key(|used| std::cmp::Reverse(used.used_bytes));
         let total: u64 = all.iter().map(|used| used.used_bytes).sum();
-        self.say(format!("pool {} holds {}, {} times", pool.name, ByteSize(total), pool.copies));
+        self.say(format!("pool {} holds {}, {}", pool.name, ByteSize(total), times(pool)));
         for used in all.iter().take(NAMED_MAX) {
             let snapshots = (used.snapshot_bytes > 0)
                 .then(|| format!("{} of it in single snapshots", ByteSize(used.snapshot_bytes)));

@@ -105,16 +105,17 @@ fn warn_of_fewer_copies(cluster: &mut Cluster, clone: &Image) -> Result<(), CliE
     let (pools, ancestors) = (cluster.pools()?, cluster.ancestors(clone.id)?);
     let own = pools.iter().find(|pool| pool.id == clone.pool);
     let inherited = pools.iter().filter(|pool| ancestors.iter().any(|parent| parent.pool == pool.id));
-    if let Some((own, weakest)) = own.zip(inherited.min_by_key(|pool| pool.copies))
-        && weakest.copies < own.copies
+    let survived = |pool: &Pool| control::admin::codes::Protection::of(pool).failures_survived;
+    if let Some((own, weakest)) = own.zip(inherited.min_by_key(|pool| survived(pool)))
+        && survived(weakest) < survived(own)
     {
         output::aside(&format!(
-            "warning: pool {} keeps {} copies, but what the clone inherits stays in pool {}, which keeps {}. \
+            "warning: pool {} keeps {}, but what the clone inherits stays in pool {}, which keeps {}. \
              `drystone image flatten {}` copies it over",
             own.name,
-            own.copies,
+            own.kept(),
             weakest.name,
-            weakest.copies,
+            weakest.kept(),
             last_word(&clone.name)
         ));
     }

@@ -23,10 +23,13 @@ spec:
             spec:
               type: object
               required: [cluster]
-              x-kubernetes-validations: [{rule: "!has(self.minCopies) || self.minCopies <= self.copies", message: minCopies exceeds copies}]
+              x-kubernetes-validations:
+                - {rule: "!has(self.minCopies) || has(self.code) || self.minCopies <= self.copies", message: minCopies exceeds copies}
+                - {rule: "has(self.code) == has(oldSelf.code)", message: code cannot be changed}
               properties:
                 cluster: {type: string, x-kubernetes-validations: [&fixed {rule: self == oldSelf, message: cannot be changed}]}
                 copies: {type: integer, minimum: 1, maximum: 255, default: 3}
-                minCopies: {description: Without it a majority., type: integer, minimum: 1}
+                code: {description: An erasure code such as 4+2. Then copies does not count., type: string, maxLength: 3, pattern: "^[2-8][+][1-4]$", x-kubernetes-validations: [*fixed]}
+                minCopies: {description: Without it a majority of copies or the usual minimum of shards., type: integer, minimum: 1}
                 failureDomain: {type: string, enum: [host, disk], default: host}
                 pgs: {description: Without it chosen by the disks., type: integer, minimum: 1, maximum: 65536, x-kubernetes-validations: [*fixed]}

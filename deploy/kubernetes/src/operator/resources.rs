@@ -54,6 +54,7 @@ impl NodeSpec {
 pub struct PoolSpec {
     pub cluster: String,
     pub copies: u8,
+    pub code: Option<String>,
     pub min_copies: Option<u8>,
     pub failure_domain: String,
     pub pgs: Option<u32>,

@@ -35,8 +35,8 @@ pub fn change_pool(keys: &Keys, name: &str, change: &PoolChange) -> Result<(Pool
     if before.removing {
         return Err(AdminError::Removing { kind: "pool", name: before.name });
     }
-    if let Some(code) = before.code.filter(|_| change.copies.is_some_and(|copies| copies != before.copies)) {
-        return Err(CodeRefusal::Fixed { pool: before.name, kind: format!("has the code {code}") }.into());
+    if before.code.is_some() && change.copies.is_some() {
+        return Err(CodeRefusal::Fixed { kept: before.kept(), pool: before.name }.into());
     }
     let mut pool = before.clone();
     pool.copies = change.copies.unwrap_or(pool.copies);

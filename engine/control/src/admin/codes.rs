@@ -1,10 +1,14 @@
 //! The rules of erasure-coded pools: what people type for a code, and when they cannot have it.
 
-use super::{AdminError, Keys};
+use super::{AdminError, Keys, find_pool};
+use crate::mirror::Mirror;
+use crate::view::parse as value_of;
 use placement::{FailureDomain, Node, Pool, Topology, key};
+use serde::Serialize;
 use thiserror::Error;
+use wire::control::{MetaRequest, Write};
 use wire::shard::{Code, CodeError, DATA_SHARDS, PARITY_SHARDS};
-use wire::{NodeId, PgId};
+use wire::{NodeId, OBJECT_BLOCKS, PgId};
 
 /// Why a code cannot be had, or stands in the way.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -46,14 +50,14 @@ pub enum CodeRefusal {
     },
     /// How a pool keeps its data is decided once.
     #[error(
-        "pool {pool:?} {kind}, and that cannot be changed. Create another pool, and move each image there with `drystone image \
+        "pool {pool:?} keeps {kept}, and that cannot be changed. Create another pool, and move each image there with `drystone image \
          copy IMAGE NEW --pool POOL`"
     )]
     Fixed {
         /// The pool.
         pool: String,
-        /// What it is.
-        kind: String,
+        /// Its copies or its code.
+        kept: String,
     },
     /// A node would take shards for copies.
     #[error("node {0} runs version {1}, which knows no erasure-coded pools: upgrade and restart it first")]
@@ -88,6 +92,56 @@ pub fn parse(text: &str) -> Result<Code, CodeRefusal> {
         (1, parity) if PARITY_SHARDS.contains(&parity) => Err(CodeRefusal::Copies(parity)),
         (data, parity) => Code::new(data, parity).map_err(CodeRefusal::Range),
     }
+}
+
+/// What a pool costs, and what it survives. Failures are of its failure domains.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize)]
+pub struct Protection {
+    /// The share of the disks that holds data, where objects are written in full.
+    pub usable_ratio: f64,
+    /// This many may fail with reads and writes going on.
+    pub failures_served: u8,
+    /// This many may fail without loss.
+    pub failures_survived: u8,
+}
+
+impl Protection {
+    /// Of a pool.
+    pub fn of(pool: &Pool) -> Self {
+        let whole = OBJECT_BLOCKS as u32;
+        let stored = pool
+            .code
+            .map_or(whole * u32::from(pool.copies), |code| whole + u32::from(code.parity()) * code.rows());
+        Self {
+            usable_ratio: f64::from(whole) / f64::from(stored.max(1)),
+            failures_served: pool.copies.saturating_sub(pool.min_copies),
+            failures_survived: pool.copies.saturating_sub(pool.scheme().needed() as u8),
+        }
+    }
+}
+
+/// Refuses to give a pool a code that it does not have. Reads `key::POOLS`.
+pub fn check_unchanged(keys: &Keys, name: &str, code: Code) -> Result<(), AdminError> {
+    let pool = find_pool(keys, name)?;
+    if pool.code == Some(code) {
+        Ok(())
+    } else {
+        Err(CodeRefusal::Fixed { kept: pool.kept(), pool: pool.name }.into())
+    }
+}
+
+/// Whether a request must not come from a program that knows no codes. It would write a coded pool's record back without the
+/// code, and take one shard for a complete copy when it gives up a disk or a node.
+pub(crate) fn is_at_stake(request: &MetaRequest, mirror: &Mirror) -> bool {
+    let MetaRequest::Txn { writes, .. } = request else { return false };
+    let is_coded =
+        |name: &str| mirror.get(name).and_then(value_of::<Pool>).is_some_and(|pool| pool.code.is_some());
+    writes.iter().any(|write| match write {
+        Write::Put { key: name, .. } if name.starts_with(key::POOLS) => is_coded(name),
+        Write::Put { key: name, .. } => name.starts_with(key::DISKS) || name.starts_with(key::PGS),
+        Write::Delete { key: name } => name.starts_with(key::NODES),
+        Write::DeletePrefix { .. } => false,
+    })
 }
 
 /// Refuses a coded pool while a node would not know it for one.

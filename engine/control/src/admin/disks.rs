@@ -2,7 +2,7 @@
 
 use super::{AdminError, Keys, put};
 use crate::view::View;
-use placement::{Disk, DiskRecord, PgRecord, Retired, Scheme, key};
+use placement::{Disk, DiskRecord, PgRecord, Retired, key};
 use std::collections::BTreeSet;
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{DiskUuid, Epoch, PgId, SliceId};
@@ -40,20 +40,18 @@ impl Risk {
             return Err(AdminError::Unheard);
         }
         let is_other = |slice: &&SliceId| view.serves(**slice) && !slices.contains(slice);
-        let others = |scheme: Scheme, record: &PgRecord| match may_have_newest(view, scheme, record, slices) {
+        let others = |pg: PgId, record: &PgRecord| match may_have_newest(view, pg, record, slices) {
             true => Some(0),
             false if record.in_sync.iter().any(|slice| slices.contains(slice)) => {
+                let scheme = view.scheme(pg.pool);
                 let others = scheme.count(record, record.in_sync.iter().filter(is_other).copied());
                 Some((others + 1).saturating_sub(scheme.needed()))
             }
             // A copy that is moving there may be the only one by the time of the transaction.
             false => slices.iter().any(|slice| record.names(*slice)).then_some(usize::MAX),
         };
-        let mut held: Vec<(usize, PgId)> = view
-            .pgs()
-            .iter()
-            .filter_map(|(pg, entry)| Some((others(view.scheme(pg.pool), &entry.record)?, *pg)))
-            .collect();
+        let mut held: Vec<(usize, PgId)> =
+            view.pgs().iter().filter_map(|(pg, entry)| Some((others(*pg, &entry.record)?, *pg))).collect();
         held.sort_unstable();
         let endangered: Vec<PgId> =
             held.iter().filter(|(others, _)| *others == 0).map(|(_, pg)| *pg).collect();
@@ -66,12 +64,14 @@ impl Risk {
     }
 }
 
-/// Whether one of these slices is out of sync and may yet hold the newest that is left of a PG.
-fn may_have_newest(view: &View, scheme: Scheme, record: &PgRecord, slices: &BTreeSet<SliceId>) -> bool {
+/// Whether one of these slices is out of sync and may yet hold the newest that is left of a PG, or a shard that it lacks.
+fn may_have_newest(view: &View, pg: PgId, record: &PgRecord, slices: &BTreeSet<SliceId>) -> bool {
     let has_failed = |slice: &SliceId| view.live().values().any(|live| live.failed.contains(slice));
+    let scheme = view.scheme(pg.pool);
+    let lacks_shards = scheme.code().is_some() && view.troubles().lost(pg).is_some();
     record.merging.iter().any(|slice| slices.contains(slice))
         || record.lapsed.iter().any(|slice| slices.contains(slice))
-            && !scheme.suffice(record, |slice| !has_failed(&slice))
+            && (lacks_shards || !scheme.suffice(record, |slice| !has_failed(&slice)))
 }
 
 /// Lets an older copy of a disk serve when its node next starts, merged with all other copies (`director::salvage`). Reads
@@ -177,11 +177,8 @@ pub(super) fn retire(
         risk.compares.push(keys.unchanged(key::disk(disk)));
         writes.push(put(key::disk(disk), &DiskRecord { retired, ..record.clone() })?);
     }
-    let loses = |pg: &&PgId| {
-        view.pgs()
-            .get(pg)
-            .is_some_and(|entry| may_have_newest(view, view.scheme(pg.pool), &entry.record, &own))
-    };
+    let loses =
+        |pg: &&PgId| view.pgs().get(pg).is_some_and(|entry| may_have_newest(view, **pg, &entry.record, &own));
     lost.extend(risk.endangered.iter().filter(loses));
     lost.sort_unstable();
     lost.dedup();

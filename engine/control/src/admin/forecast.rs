@@ -1,13 +1,14 @@
 //! What a transaction would set in motion: placement, run on the map as it would be.
 
 use super::{AdminError, Keys};
-use crate::director::{rule_of, targets_of};
+use crate::director::{assigner_of, fits};
 use crate::view::View;
-use placement::{NodeStats, PgRecord, PgStat, SliceStat, assign, key};
+use placement::{NodeStats, PgRecord, PgStat, SliceStat, key};
 use serde::Serialize;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use wire::control::MetaRequest;
-use wire::{DiskUuid, NodeId, OBJECT_BYTES, PgId, SliceId};
+use wire::{DiskUuid, NodeId, OBJECT_BLOCKS, OBJECT_BYTES, PgId, SliceId};
 
 /// How fast a disk is assumed to be filled beside clients. Drives and networks differ tenfold: durations are rough.
 pub const FILL_BYTES_PER_SECOND: u64 = 100 << 20;
@@ -57,7 +58,7 @@ impl Reports {
 /// What is to be done until all copies are where placement wants them, moves that are under way included.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Forecast {
-    /// Copies of PGs that are to be made.
+    /// Copies or shards of PGs that are to be made.
     pub copies: usize,
     /// Further ones that wait for a node that is down: their place, or their only source.
     pub waiting: usize,
@@ -81,26 +82,31 @@ impl Forecast {
 
     /// For a map as it is.
     pub fn now(view: &View, reports: &Reports) -> Self {
-        let (room, object_bytes) = (view.room(), reports.object_bytes());
+        let (room, object_bytes) = (Arc::new(view.room()), reports.object_bytes());
         let mut forecast = Self::default();
         let mut gains: BTreeMap<SliceId, u64> = BTreeMap::new();
         for pool in view.pools().values().filter(|pool| !pool.removing) {
-            let targets = assign(&room, &rule_of(pool), &targets_of(view, pool)).unwrap_or_else(|error| {
-                forecast.unplaced.push((pool.name.clone(), error.to_string()));
-                Vec::new()
-            });
+            forecast
+                .unplaced
+                .extend(fits(&room, pool).err().map(|error| (pool.name.clone(), error.to_string())));
+            let placed = assigner_of(view, pool, room.clone())
+                .map(|mut assigner| (assigner.finish(), assigner.positions()));
+            let (scheme, (targets, positions)) = (pool.scheme(), placed.unwrap_or_default());
             for (pg, entry) in view.pgs_of_pool(pool.id) {
                 let in_sync = &entry.record.in_sync;
-                let complete = in_sync.iter().filter(|slice| view.serves(**slice)).count();
+                let complete =
+                    scheme.count(&entry.record, in_sync.iter().copied().filter(|slice| view.serves(*slice)));
                 forecast.below_minimum += usize::from(complete < usize::from(pool.min_copies));
                 let bytes =
                     reports.latest(*pg).map_or(0, |stat| stat.bytes.unwrap_or(stat.objects * object_bytes));
                 let target = targets.get(pg.index as usize).into_iter().flatten();
                 for slice in target.filter(|slice| !in_sync.contains(slice)) {
-                    if complete == 0 || !view.serves(*slice) {
+                    if complete < scheme.needed() || !view.serves(*slice) {
                         forecast.waiting += 1;
                         continue;
                     }
+                    let position = positions.get(pg.index as usize).and_then(|dealt| dealt.get(slice));
+                    let bytes = bytes.saturating_mul(scheme.blocks(position.copied())) / OBJECT_BLOCKS as u64;
                     forecast.copies += 1;
                     forecast.bytes += bytes;
                     *gains.entry(*slice).or_default() += bytes;

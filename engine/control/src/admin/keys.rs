@@ -33,6 +33,7 @@ pub fn reads_map() -> Vec<String> {
         placement::layers::SEEN,
         placement::restored::RESTORED,
         placement::restored::HELD,
+        placement::trouble::LOST,
         super::disks::LOSSES,
         LIVE,
         STATS,

@@ -175,7 +175,8 @@ impl Situation<'_> {
             let (is_up, in_sync) = (self.up(*slice), old.in_sync.contains(slice));
             (in_sync && is_up, in_sync, former == Some(*slice), is_up, old.lapsed.contains(slice))
         };
-        let mut both = self.aim.clash.filter(|_| !self.settling)?;
+        let mut both =
+            self.aim.clash.filter(|_| !self.settling && !self.view.holdings().are_hints_for(self.pool.id))?;
         both.sort_by_key(worth);
         let [goes, stays] = both;
         if former == Some(goes) || old.merging.contains(&goes) {

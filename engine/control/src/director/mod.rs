@@ -23,7 +23,7 @@ use bundle::Bundle;
 use decide::{Situation, begin_hand_over};
 use handover::{Halfway, HandOvers, Why};
 use hold::Holds;
-use placement::{Aim, Assigner, PgRecord, PlacementError, Positions, Topology, key};
+use placement::{Aim, Assigner, PgRecord, PlacementError, Pool, Positions, Topology, key};
 use reactor::Mono;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -234,6 +234,12 @@ impl Director {
                 }
             }
             Touched::Restored => {
+                // Coded PGs that are still to be made stay where their shards lie.
+                let is_unmade = |pool: &&Pool| view.pgs_of_pool(pool.id).count() < pool.pg_count as usize;
+                for pool in view.pools().values().filter(|pool| pool.code.is_some()).filter(is_unmade) {
+                    leading.targets.remove(&pool.id);
+                    leading.retarget.insert(pool.id);
+                }
                 leading.dirty_pools.extend(view.pools().keys());
                 leading.dirty.extend(view.pgs().keys());
             }
@@ -421,9 +427,9 @@ impl Leading {
             |slice: &SliceId| view.home(*slice).is_some_and(|home| self.emptied.contains(&home.node));
         let placed = placed.filter(|target| !target.iter().any(is_emptied));
         let entry = view.pgs().get(&pg);
-        let none = PgRecord::default();
-        let dealt = targets.and_then(|(_, dealt)| dealt.get(pg.index as usize)).unwrap_or(&none.positions);
-        let record = entry.map_or(&none, |entry| &entry.record);
+        let none = Positions::new();
+        let dealt = targets.and_then(|(_, dealt)| dealt.get(pg.index as usize)).unwrap_or(&none);
+        let record = &*view.record_or_found(pool, pg);
         let aim = placed.and_then(|wanted| Aim::new(pool.code, record, wanted, dealt));
         let aim = aim.or_else(|| Some(Aim::of(&entry?.record)))?;
         let mut held = self.holds.of(pg, entry.map(|entry| &entry.record), now);

@@ -2,7 +2,8 @@
 
 use super::Leading;
 use crate::view::View;
-use placement::{Assigner, LOOKS_PER_STEP, Node, PlacementError, Pool, Rule, Topology};
+use placement::{Assigner, LOOKS_PER_STEP, Node, PgRecord, PlacementError, Pool, Rule, Topology};
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::{NodeId, PgId, PoolId, SliceId};
@@ -89,6 +90,9 @@ impl Leading {
                 self.dirty.insert(PgId { pool: *id, index });
             }
         }
+        if view.holdings().are_hints_for(*id) {
+            self.dirty_pools.insert(*id);
+        }
         self.targets.insert(*id, (targets, assigner.positions()));
         self.placing = None;
     }
@@ -137,9 +141,11 @@ impl Leading {
 pub fn assigner_of(view: &View, pool: &Pool, room: Arc<Topology>) -> Result<Assigner, PlacementError> {
     let Some(code) = pool.code else { return Assigner::new(room, rule_of(pool), targets_of(view, pool)) };
     let copies = room.domains(pool.failure_domain).clamp(1, pool.copies.max(1).into()) as u8;
-    let record = |index| Some(&view.pgs().get(&PgId { pool: pool.id, index })?.record);
-    let assigner = Assigner::new(room, Rule { copies, ..rule_of(pool) }, targets_of(view, pool))?;
-    Ok(assigner.coded(code, &view.topology(), (0..pool.pg_count).map(record)))
+    let record = |index| view.record_or_found(pool, PgId { pool: pool.id, index });
+    let records: Vec<Cow<'_, PgRecord>> = (0..pool.pg_count).map(record).collect();
+    let previous = records.iter().map(|record| record.target.clone()).collect();
+    let assigner = Assigner::new(room, Rule { copies, ..rule_of(pool) }, previous)?;
+    Ok(assigner.coded(code, &view.topology(), records.iter().map(|record| &**record)))
 }
 
 /// Where the records want a pool's copies, by PG.
@@ -152,7 +158,15 @@ pub fn targets_of(view: &View, pool: &Pool) -> Vec<Vec<SliceId>> {
 
 /// Whether these slices have enough failure domains for a pool.
 pub fn fits(room: &Topology, pool: &Pool) -> Result<(), PlacementError> {
-    Assigner::new(Arc::new(room.clone()), Rule { pg_count: 1, ..rule_of(pool) }, Vec::new()).map(drop)
+    match (
+        Assigner::new(Arc::new(room.clone()), Rule { pg_count: 1, ..rule_of(pool) }, Vec::new()),
+        pool.code,
+    ) {
+        (Err(PlacementError::NotEnoughDomains { kind, have, .. }), Some(code)) => {
+            Err(PlacementError::TooFewForCode { code, kind, have })
+        }
+        (placed, _) => placed.map(drop),
+    }
 }
 
 /// A pool's rule, for those who want to know beforehand whether it can be placed.

@@ -60,9 +60,9 @@ pub fn salvage(
     let knows_deletions = if scheme.code().is_some() {
         // The former primary's process may live, and stays named. Only what is about to be given up waits for all suppliers.
         new.epoch = Epoch(old.epoch.0 + 2);
-        if is_accepted {
-            new.accepted_at = Some(new.epoch);
-        } else {
+        // What a person accepted earlier does not cover this loss.
+        new.accepted_at = is_accepted.then_some(new.epoch);
+        if !is_accepted {
             new.merging.retain(|slice| old.merging.contains(slice));
         }
         let was_complete = |slice: &SliceId| old.in_sync.contains(slice) || old.lapsed.contains(slice);

@@ -69,9 +69,19 @@ fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<Image
     if is_in_head {
         advice.insert(0, "write the blocks of the image again from a backup".to_owned());
     }
+    let pool = view
+        .image_records()
+        .get(&image)
+        .map(|record| record.pool)
+        .or(layers.of(image).map(|record| record.pool));
+    let is_coded = pool.is_some_and(|pool| view.scheme(pool).code().is_some());
+    if is_coded {
+        advice.insert(0, "`drystone explain pg` says which disks could still supply them".to_owned());
+    }
     let what = format!(
-        "has {} block(s) of which no copy is good, at byte {}: reading them fails in {}",
+        "has {} block(s) of which {}, at byte {}: reading them fails in {}",
         offsets.len(),
+        if is_coded { "too few shards are good" } else { "no copy is good" },
         some_of(&offsets),
         readers.join(", and in ")
     );

@@ -88,7 +88,10 @@ pub fn wait_of(view: &View, image: &Image, job: Job) -> Option<Wait> {
 fn down(view: &View) -> BTreeSet<PgId> {
     let is_down = |pg: &PgId, record: &PgRecord| {
         let min_copies = view.pools().get(&pg.pool).map_or(0, |pool| usize::from(pool.min_copies));
-        record.primary.is_none() && (record.primary_session.is_none() || record.acting.len() < min_copies)
+        let scheme = view.scheme(pg.pool);
+        let too_few = scheme.count(record, record.acting.iter().copied()) < min_copies
+            || scheme.code().is_some() && !scheme.suffice(record, |slice| record.acting.contains(&slice));
+        record.primary.is_none() && (record.primary_session.is_none() || too_few)
     };
     view.pgs().iter().filter(|(pg, entry)| is_down(pg, &entry.record)).map(|(pg, _)| *pg).collect()
 }

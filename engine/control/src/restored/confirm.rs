@@ -50,6 +50,13 @@ pub enum NotYet {
          to give that up, confirm with --without-missing"
     )]
     Late(String),
+    /// Shards were found that nothing can put together.
+    #[error(
+        "the disks hold shards of erasure-coded pool(s) number {0}, of which no record is left: their images cannot be read. To \
+         bring them back, stop all nodes and restore a metadata backup that has the pool, or see `drystone disk rescue --help`; to \
+         erase them, confirm with --without-missing"
+    )]
+    NoPool(String),
     /// It is only a matter of time.
     #[error("its placement groups are still being put together: repeat it in a moment")]
     Forming,
@@ -77,7 +84,8 @@ fn pgs_of(pool: &Pool) -> impl Iterator<Item = PgId> {
     (0..pool.pg_count).map(|index| PgId { pool: pool.id, index })
 }
 
-/// The placement groups of which no slice that was heard holds anything, while the `missing` ones could hold all copies.
+/// The placement groups of which the slices that were heard hold nothing or too few shards, while the `missing` ones could hold
+/// what is needed.
 pub(super) fn unheld(view: &View, restored: &Restored, missing: &BTreeSet<SliceId>) -> Vec<PgId> {
     let is_missing = |disk: &&placement::Disk| disk.slices.iter().any(|slice| missing.contains(&slice.id));
     let disks: Vec<usize> =
@@ -87,10 +95,22 @@ pub(super) fn unheld(view: &View, restored: &Restored, missing: &BTreeSet<SliceI
             FailureDomain::Host => disks.iter().filter(|count| **count > 0).count(),
             FailureDomain::Disk => disks.iter().sum(),
         };
-        domains >= usize::from(pool.copies)
+        domains + pool.scheme().needed() > usize::from(pool.copies)
     };
-    let pgs = restored_pools(view, restored).filter(is_at_risk).flat_map(pgs_of);
-    pgs.filter(|pg| !view.holdings().all().any(|(_, held)| held.has(*pg))).collect()
+    let is_unheld = |pg: &PgId| {
+        let holders = view.holdings().all().filter(|(_, held)| held.has(*pg));
+        holders.map(|(_, held)| held.position(*pg)).collect::<BTreeSet<_>>().len()
+            < view.scheme(pg.pool).needed()
+    };
+    restored_pools(view, restored).filter(is_at_risk).flat_map(pgs_of).filter(is_unheld).collect()
+}
+
+/// The coded pools of which there are shards and no record.
+fn without_record(view: &View) -> Option<String> {
+    let pools = view.holdings().all().flat_map(|(_, held)| held.shards.keys());
+    let pools =
+        Vec::from_iter(pools.filter(|pool| !view.pools().contains_key(pool)).collect::<BTreeSet<_>>());
+    (!pools.is_empty()).then(|| some_of(&pools))
 }
 
 impl Pending {
@@ -123,7 +143,8 @@ impl Pending {
         let obstacle = (names(view, taking).map(NotYet::Taking))
             .or_else(|| names(view, awaited.iter().map(|(node, _)| *node)).map(NotYet::Unheard))
             .or(is_forming.then_some(NotYet::Forming))
-            .or_else(|| names(view, late().map(|(_, held)| held.node)).map(NotYet::Late));
+            .or_else(|| names(view, late().map(|(_, held)| held.node)).map(NotYet::Late))
+            .or_else(|| without_record(view).map(NotYet::NoPool));
         Some(Self { obstacle, unheard, unheld })
     }
 }
@@ -143,7 +164,9 @@ pub fn confirm(view: &View, without_missing: bool) -> Result<Option<MetaRequest>
                 lease: None,
             }]
         }
-        Some(obstacle) if !(without_missing && matches!(obstacle, NotYet::Late(_))) => return Err(obstacle),
+        Some(obstacle) if !(without_missing && matches!(obstacle, NotYet::Late(_) | NotYet::NoPool(_))) => {
+            return Err(obstacle);
+        }
         _ => {
             let [held, left_out] =
                 [HELD, LEFT_OUT].map(|prefix| Write::DeletePrefix { prefix: prefix.into() });

@@ -9,7 +9,8 @@
 //! 3. When every slice has been heard, the leader's node makes records for pools and images that only their objects
 //!    know, and says above which epoch everything begins (`settle`, `/restored`).
 //! 4. The director makes the placement groups: members in sync are all slices that hold something of them (`Holdings`).
-//!    The newest state of each object wins among these when the group comes up, as always.
+//!    The newest state of each object wins among these when the group comes up, as always. In a coded pool the shards tell
+//!    each member's position, and placement begins with where they lie.
 //! 5. None of them is let go, and nothing is erased as an orphan, until `/restored` is gone (`confirm`). A slice that comes
 //!    late, and may have what nobody else has, does not serve until then.
 
@@ -40,7 +41,9 @@ use crate::problems::{ImageProblem, Kind};
 use crate::view::View;
 use placement::restored::{Damage, Held, Restored};
 use placement::{PgRecord, Pool};
+use std::borrow::Cow;
 use std::collections::BTreeMap;
+use wire::shard::{Code, Position};
 use wire::{Epoch, NodeId, PgId, PoolId, Revision, SliceId};
 
 /// Members that a placement group begins with at most: more slices than that hold something of it only where copies were
@@ -114,9 +117,12 @@ impl Holdings {
             return situation.first();
         };
         let epoch = Epoch(restored.begin_above?.0 + 1);
-        let holders = self.holders(pg, &situation.aim.target);
+        let holders = self.holders(pg, &situation.aim.target, HOLDERS_MAX);
         if holders.is_empty() {
             return situation.first().map(|record| PgRecord { epoch, ..record });
+        }
+        if let Some(code) = situation.pool.code {
+            return Some(PgRecord { epoch, ..coded_first(situation, self.found(code, pg)) });
         }
         Some(PgRecord {
             epoch,
@@ -129,15 +135,64 @@ impl Holdings {
         })
     }
 
-    /// The slices that hold something of a placement group, those where placement wants it first.
-    fn holders(&self, pg: PgId, target: &[SliceId]) -> Vec<SliceId> {
+    /// A coded placement group as the slices show it. Its target has the newest holder of each position that has one.
+    fn found(&self, code: Code, pg: PgId) -> PgRecord {
+        let holders = self.holders(pg, &[], 2 * usize::from(code.width()));
+        let known = |slice: &SliceId| Some((*slice, self.of(*slice)?.position(pg)?));
+        let mut record =
+            PgRecord { positions: holders.iter().filter_map(known).collect(), ..PgRecord::default() };
+        for slice in holders {
+            // One with deletions alone serves any position.
+            let vacant =
+                (0..code.width()).map(Position).find(|p| !record.positions.values().any(|own| own == p));
+            let Some(position) = record.positions.get(&slice).copied().or(vacant) else { continue };
+            record.positions.insert(slice, position);
+            if !record.target.iter().any(|other| record.positions.get(other) == Some(&position)) {
+                record.target.push(slice);
+            }
+            record.in_sync.push(slice);
+        }
+        record
+    }
+
+    /// Up to `most` slices that hold something of a placement group, those where placement wants it first.
+    fn holders(&self, pg: PgId, target: &[SliceId], most: usize) -> Vec<SliceId> {
         let mut holders: Vec<(SliceId, &Held)> =
             self.held.iter().filter(|(_, held)| held.has(pg)).map(|(slice, held)| (*slice, held)).collect();
         holders.sort_by_key(|(_, held)| std::cmp::Reverse(held.epoch));
-        holders.truncate(HOLDERS_MAX);
+        holders.truncate(most);
         let place = |slice: SliceId| target.iter().position(|wanted| *wanted == slice).unwrap_or(usize::MAX);
         holders.sort_by_key(|(slice, _)| place(*slice));
         holders.into_iter().map(|(slice, _)| slice).collect()
+    }
+}
+
+/// The first record of a coded placement group. Where too few positions were found, empty slices fill them up: the primary then
+/// reports what it cannot decode.
+fn coded_first(situation: &Situation<'_>, found: PgRecord) -> PgRecord {
+    let (aim, scheme) = (situation.aim, situation.pool.scheme());
+    let stays = |slice: &SliceId| aim.positions.get(slice) == found.positions.get(slice);
+    let in_sync = found.in_sync.iter().copied().filter(stays).collect();
+    let mut record =
+        PgRecord { target: aim.target.clone(), positions: aim.positions.clone(), in_sync, ..found };
+    let mut spares = aim.target.clone();
+    spares.sort_by_key(|slice| situation.view.up(*slice).is_none());
+    for slice in spares {
+        let before = scheme.count(&record, record.in_sync.iter().copied());
+        if before < scheme.needed()
+            && scheme.count(&record, record.in_sync.iter().copied().chain([slice])) > before
+        {
+            record.in_sync.push(slice);
+        }
+    }
+    PgRecord { acting: record.in_sync.clone(), ..record }
+}
+
+impl View {
+    /// A placement group's record. Before it has one: what slices hold of a restored coded pool, or nothing.
+    pub(crate) fn record_or_found(&self, pool: &Pool, pg: PgId) -> Cow<'_, PgRecord> {
+        let found = || pool.code.map(|code| self.holdings().found(code, pg)).unwrap_or_default();
+        self.pgs().get(&pg).map_or_else(|| Cow::Owned(found()), |entry| Cow::Borrowed(&entry.record))
     }
 }
 

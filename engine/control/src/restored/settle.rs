@@ -10,6 +10,7 @@ use placement::{FailureDomain, Image, NextId, Pool, key};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Compare, KeyValue, MetaRequest, Write};
+use wire::shard::Code;
 use wire::{Epoch, ImageId, Layer, NodeId, PoolId, Revision};
 
 /// How far above the highest epoch on any disk that was heard placement groups begin: above what is on disks that were
@@ -17,7 +18,8 @@ use wire::{Epoch, ImageId, Layer, NodeId, PoolId, Revision};
 const EPOCH_GAP: u64 = 1 << 20;
 /// Images in one transaction: some 300 bytes each with their names.
 const IMAGES_PER_TXN: usize = 200;
-/// Placement groups of a pool that only its objects know.
+/// Placement groups of a replicated pool that only its objects know. A coded one cannot do with a guess: shards that belong
+/// together would count as of different positions (`NotYet::NoPool`).
 const RECOVERED_PGS: u32 = 32;
 
 /// The next transaction; `read` gives a key as it is. Nothing before every slice has been heard: the one
@@ -36,6 +38,15 @@ pub fn settle<'m>(view: &View, read: impl Fn(&str) -> Option<&'m KeyValue>) -> O
     }
     for pool in lost_pools.into_iter().filter(|pool| !view.pools().contains_key(pool)) {
         plan.pool(view, pool)?;
+    }
+    // An older version drops the code from a record that it restores.
+    let shards = view.holdings().all().flat_map(|(_, held)| &held.shards);
+    let codes: BTreeMap<PoolId, Code> = shards.map(|(pool, shards)| (*pool, shards.code)).collect();
+    for pool in view.pools().values().filter(|pool| pool.code.is_none()) {
+        if let Some(code) = codes.get(&pool.id).filter(|code| code.width() == pool.copies) {
+            let min_copies = pool.min_copies.max(code.data());
+            plan.change(key::pool(pool.id), &Pool { code: Some(*code), min_copies, ..pool.clone() })?;
+        }
     }
     if plan.writes.is_empty() {
         if unheard(view, restored).next().is_some() {

@@ -10,12 +10,13 @@ use crate::planted::Bug;
 use crate::view::View;
 use engine::CoreMsg;
 use engine::msg::Stock;
-use placement::restored::{DOUBTS_MAX, Held, HeldImage, PgSet, RESTORED, Restored, held_key};
+use placement::restored::{DOUBTS_MAX, Held, HeldImage, HeldShards, PgSet, RESTORED, Restored, held_key};
 use placement::{Image, key};
 use reactor::{Env, Mono};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use wire::control::{Compare, KeyValue, MetaRequest, Write};
+use wire::shard::{Code, Position};
 use wire::{CoreId, ImageId, Layer, NodeId, OBJECT_BYTES, PoolId, Revision, SliceId};
 
 /// Time between two looks, in milliseconds: each goes over all that was counted.
@@ -94,6 +95,17 @@ fn unexplained(
     (has_grown || layer > top).then_some(HeldImage { pool, image, bytes: if has_grown { bytes } else { 0 } })
 }
 
+/// What a slice holds of a coded pool. Shards of another position than most have are left from an earlier time.
+fn shards(stock: &Stock, pool: PoolId, code: Code) -> HeldShards {
+    let mut pgs: BTreeMap<Position, PgSet> = BTreeMap::new();
+    for (pg, counts) in stock.shards.iter().filter(|(pg, _)| pg.pool == pool) {
+        if let Some((position, _)) = (0..code.width()).zip(counts).max_by_key(|(_, count)| **count) {
+            pgs.entry(Position(position)).or_default().0.insert(pg.index);
+        }
+    }
+    HeldShards { code, pgs }
+}
+
 /// What others have to know of a slice's stock. `catalogue` is that of its node.
 pub(super) fn held(
     node: NodeId,
@@ -106,6 +118,11 @@ pub(super) fn held(
     let has_record = |pool: PoolId| view.pools().contains_key(&pool);
     let unknown =
         stock.images.keys().map(|(pool, _)| *pool).filter(|pool| is_new(*pool) && !has_record(*pool));
+    let unknown = unknown.filter(|pool| !stock.codes.contains_key(pool));
+    let coded = stock
+        .codes
+        .iter()
+        .filter(|(pool, _)| is_new(**pool) || **pool < restored.new_pools && has_record(**pool));
     let layers = stock.images.keys().filter(|(pool, _)| *pool < restored.new_pools && has_record(*pool));
     let mut images: Vec<HeldImage> =
         layers.filter_map(|layer| unexplained(view, restored, (stock, catalogue), *layer)).collect();
@@ -120,6 +137,7 @@ pub(super) fn held(
         node,
         epoch: stock.epoch,
         pgs: stock.pgs.iter().map(|(pool, pgs)| (*pool, PgSet(pgs.clone()))).collect(),
+        shards: coded.map(|(pool, code)| (*pool, shards(stock, *pool, *code))).collect(),
         pools: unknown.collect(),
         images,
         forked: forked.map(|(image, _)| *image).take(DOUBTS_MAX).collect(),

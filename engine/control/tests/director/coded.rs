@@ -6,6 +6,7 @@ use control::Planted;
 use control::admin::{AdminError, disks};
 use control::claims::OldCopies;
 use control::director::decide::PgRequest;
+use placement::trouble::{LostBlocks, lost_key};
 use placement::{DrainScope, PgRecord, Retired, key};
 use wire::control::MetaRequest;
 use wire::{DiskUuid, Epoch, NodeId, PgId, Revision, SliceId};
@@ -193,6 +194,9 @@ fn giving_up_a_needed_shard_takes_consent_and_waits_for_those_that_could_supply_
     assert!(
         matches!(retire(&world, lost, false), Err(AdminError::LastCopy { pgs, .. }) if pgs.contains(&PG))
     );
+    assert!(retire(&world, lapsed, false).is_ok(), "it has nothing that is needed");
+    world.put(&lost_key(PG), &LostBlocks { more: true, ..LostBlocks::default() });
+    assert!(retire(&world, lapsed, false).is_err(), "it may have what cannot be decoded");
     assert!(retire(&world, lost, true).unwrap().0.contains(&PG));
     world.stop(lost);
     let before = world.record(PG).epoch;

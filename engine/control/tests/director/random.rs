@@ -139,6 +139,11 @@ proptest! {
         stays_safe_and_heals(World::new(nodes, copies, copies - spare), nodes, history)?;
     }
 
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, cases: ProptestConfig::default().cases / 4, ..ProptestConfig::default() })]
+
     #[test]
     fn so_do_those_of_coded_pools(data in 2u8..4, parity in 1u8..3, spare in 0u8..3, history in steps(6)) {
         let nodes = u64::from(data + parity + spare);

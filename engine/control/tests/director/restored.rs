@@ -1,16 +1,20 @@
 //! Metadata that was restored is older than the disks.
 
 use super::*;
-use control::restored::{settle, unheard};
-use placement::restored::{Held, HeldImage, Known, PgSet, RESTORED, Restored, held_key};
+use control::restored::{NotYet, confirm, settle, unheard};
+use placement::restored::{Held, HeldImage, HeldShards, Known, PgSet, RESTORED, Restored, held_key};
 use placement::{Image, NextId};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{KeyValue, MetaReply, Write};
+use wire::shard::{Code, Position};
 use wire::{Epoch, ImageId, PoolId, Revision};
 
 /// Four nodes with a pool of two copies, restored: the records of its placement groups are not there.
 fn restored() -> World {
-    let mut world = World::new(4, 2, 1);
+    restore(World::new(4, 2, 1))
+}
+
+fn restore(mut world: World) -> World {
     let next = PoolId(POOL.0 + 10);
     let known_below = Known { pool: PoolId(POOL.0 + 1), image: ImageId(5) };
     world.put(key::NEXT_ID, &NextId { pool: next, image: ImageId(100) });
@@ -166,4 +170,57 @@ fn what_only_objects_know_gets_a_record() {
     }
     settle_all(&mut world);
     assert!(world.view.pgs().len() > PGS as usize);
+}
+
+/// The slices say what they hold: those that are named have a shard of 2+1 of every placement group of `pool`.
+fn hear_shards(world: &mut World, pool: PoolId, holders: &[(u64, u8)]) {
+    for slice in slices() {
+        let position = holders.iter().find(|(id, _)| *id == slice.0).map(|(_, position)| Position(*position));
+        let shards = position.map(|position| {
+            let pgs = [(position, PgSet((0..PGS).collect()))].into();
+            (pool, HeldShards { code: Code::new(2, 1).unwrap(), pgs })
+        });
+        let pgs = if position.is_some() && pool == POOL { 0..PGS } else { 0..0 };
+        world.put(&held_key(slice), &Held { shards: shards.into_iter().collect(), ..held(slice, 7, pgs) });
+    }
+    settle_all(world);
+}
+
+#[test]
+fn positions_come_from_the_shards() {
+    // In turn: all three; an old and a new holder of one; one position lost; two lost, of which the other has two holders.
+    let cases: [&[(u64, u8)]; 4] = [
+        &[(11, 2), (20, 0), (41, 1)],
+        &[(11, 2), (20, 0), (30, 0), (41, 1)],
+        &[(11, 2), (41, 1)],
+        &[(11, 2), (20, 2)],
+    ];
+    for (holders, has_code) in cases.into_iter().flat_map(|holders| [(holders, true), (holders, false)]) {
+        // An older version has restored the pool's record without its code.
+        let mut world = restore(if has_code { World::coded(4, 2, 1) } else { World::new(4, 3, 2) });
+        hear_shards(&mut world, POOL, holders);
+        assert_eq!(world.view.pools()[&POOL].code, Code::new(2, 1).ok());
+        assert_eq!(world.view.pgs().len(), PGS as usize);
+        for record in world.records().values().map(|entry| &entry.record) {
+            let is_kept = |(id, position): &&(u64, u8)| {
+                record.in_sync.contains(&SliceId(*id))
+                    && record.positions[&SliceId(*id)] == Position(*position)
+            };
+            let kept: BTreeSet<u8> = holders.iter().filter(is_kept).map(|(_, position)| *position).collect();
+            assert_eq!(kept, holders.iter().map(|(_, position)| *position).collect(), "{record:?}");
+            assert!(record.primary.is_some() && record.accepted_at.is_none(), "{record:?}");
+        }
+        world.write(vec![Write::Delete { key: RESTORED.into() }]);
+        world.live_on(5_000);
+        assert!(world.records().values().all(|entry| entry.record.is_whole(3)), "{holders:?}");
+    }
+}
+
+#[test]
+fn shards_without_a_record_of_their_pool_are_not_guessed_at_and_not_erased_unasked() {
+    let mut world = restored();
+    hear_shards(&mut world, PoolId(3), &[(10, 0), (20, 1), (30, 2)]);
+    assert_eq!((world.view.pools().len(), world.view.pgs().len()), (1, PGS as usize));
+    assert_eq!(confirm(&world.view, false), Err(NotYet::NoPool("3".into())));
+    assert!(matches!(confirm(&world.view, true), Ok(Some(_))));
 }
