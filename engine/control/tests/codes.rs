@@ -54,7 +54,7 @@ fn an_older_client_cannot_change_a_coded_pool_or_give_up_disks() {
 
 #[test]
 fn an_older_node_prevents_a_coded_pool_and_stays_out_once_there_is_one() {
-    let (mut rig, _, keys) = with_a_coded_pool();
+    let (mut rig, client, keys) = with_a_coded_pool();
     let view = keys.view().unwrap();
     let old = Node { version: "0.3.0".into(), ..view.nodes()[&NodeId(2)].clone() };
     let writes =
@@ -64,7 +64,7 @@ fn an_older_node_prevents_a_coded_pool_and_stays_out_once_there_is_one() {
     assert!(matches!(refused, Err(AdminError::Code(CodeRefusal::OldNode(NodeId(2), _)))), "{refused:?}");
 
     for (flags, status) in [(FLAG_LAYERS, Status::WrongVersion), (FLAG_LAYERS | FLAG_CODES, Status::Ok)] {
-        let (cluster, role) = (view.cluster().map(|cluster| cluster.id), Role::Node(NodeId(9)));
+        let (cluster, role) = (client.hellos(&rig)[0].cluster, Role::Node(NodeId(9)));
         let hello = Hello { cluster, role, session: SessionId(9), incarnation: 1, refused: 0 };
         let (mut node, mut greeting) = (rig.client(), frame(FrameKind::Hello, &hello.encode()));
         greeting.header.flags = flags;
