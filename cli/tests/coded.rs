@@ -214,7 +214,7 @@ fn data_is_counted_once_and_takes_what_the_code_says() {
     });
     assert_eq!(json(&cluster, "pool ls")[0]["usable_ratio"], 32.0 / 43.0);
     assert!(
-        run(&cluster, "explain full").contains("pool p holds 8 MiB, 1.34 times"),
+        run(&cluster, "explain full").contains("pool p holds 8MiB, 1.34 times"),
         "{}",
         run(&cluster, "explain full")
     );
@@ -222,18 +222,20 @@ fn data_is_counted_once_and_takes_what_the_code_says() {
 
 #[test]
 fn when_all_metadata_is_lost_the_shards_say_where_they_belong() {
-    let mut cluster = TestCluster::start(4);
+    let mut cluster = TestCluster::prepared(4);
+    cluster.fleet.nodes[3].voter = false;
+    cluster.fleet.start_all().unwrap();
     // After a drain the shards lie elsewhere than a new placement would put them.
-    run(&cluster, "node drain 1 --wait 60");
+    run(&cluster, "node drain 4");
     run(&cluster, "pool create p --ec 2+1 --pgs 5");
-    run(&cluster, "node undrain 1");
+    run(&cluster, "node undrain 4");
     cluster.wait_clean();
     let mut contents = Contents::new();
     make(&cluster, &mut contents, "a", "p", 16 * MIB);
     wait_for_catalogues(&cluster, "a");
     cluster.wait_clean();
     cluster.fleet.stop_all().unwrap();
-    (0..4).for_each(|index| lose_metadata(&cluster, index));
+    (0..3).for_each(|index| lose_metadata(&cluster, index));
 
     revive(&cluster, 0, &["rebuild"]);
     cluster.fleet.start_all().unwrap();

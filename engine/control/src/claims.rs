@@ -269,7 +269,8 @@ fn is_recovering(view: &View, disk: &Disk) -> bool {
     let on_disk = |slice: &SliceId| disk.slices.iter().any(|own| own.id == *slice);
     view.pgs().values().any(|PgEntry { record, .. }| {
         record.lapsed.iter().chain(&record.merging).any(on_disk)
-            || !record.merging.is_empty() && record.in_sync.iter().any(on_disk)
+            || (!record.merging.is_empty() || !record.positions.is_empty() && record.whole_at.is_some())
+                && record.in_sync.iter().any(on_disk)
     })
 }
 

@@ -64,7 +64,7 @@ pub enum CodeRefusal {
     OldNode(NodeId, String),
     /// Only coded PGs have objects that cannot be decoded.
     #[error(
-        "pool {pool:?} is replicated, and `pg accept` is for erasure-coded pools: `drystone explain {pg}` says what this \
+        "pool {pool:?} is replicated, and `pg accept` is for erasure-coded pools: `drystone explain pg {pg}` says what this \
          placement group needs"
     )]
     NotCoded {

@@ -66,7 +66,9 @@ pub fn salvage(
             new.merging.retain(|slice| old.merging.contains(slice));
         }
         let was_complete = |slice: &SliceId| old.in_sync.contains(slice) || old.lapsed.contains(slice);
-        new.in_sync.iter().all(|slice| is_intact(&slice) && was_complete(slice))
+        // N members that lack an old object prove its deletion, as long as one of any N is intact.
+        let gone_back = old.in_sync.iter().chain(&old.lapsed).filter(|slice| has_gone_back(slice));
+        new.in_sync.iter().all(was_complete) && gone_back.count() < scheme.needed()
     } else {
         (new.epoch, new.primary_session, new.acting) = (Epoch(old.epoch.0 + 1), None, old.acting.clone());
         intact.is_some()

@@ -250,3 +250,18 @@ fn accepting_a_pg_skips_an_epoch_and_is_for_coded_pools_only() {
     let replicated = with_disks(World::new(3, 3, 2));
     assert!(matches!(disks::accept_pg(&replicated.keys(), PG), Err(AdminError::Code(_))));
 }
+
+#[test]
+fn deletions_stay_known_while_fewer_disks_have_gone_back_than_decode() {
+    let mut world = cluster(3, 2, 1);
+    let [away, first, second] = world.record(PG).target[..] else { panic!("three members") };
+    let whole = world.record(PG).epoch;
+    world.stop(away);
+    world.put_back(host(first));
+    assert_eq!(world.record(PG).whole_at, Some(whole));
+    let disk = DiskUuid(host(first).into());
+    let known = placement::DiskRecord { gone_back: true, ..world.view.disk(disk).unwrap().0.clone() };
+    world.put(&key::disk(disk), &known);
+    world.put_back(host(second));
+    assert_eq!(world.record(PG).whole_at, None);
+}
