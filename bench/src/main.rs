@@ -6,13 +6,14 @@
 //! minute, is the yardstick R; what the machine's sockets cost is measured beside it (`echo`). `rows` says what
 //! is measured and what is to be reached, `setting` makes the cluster and pins everything, `report` prints and
 //! writes. `attached` and `front` measure the ways through `drystone attach`, `layers` and `storm` snapshots and clones,
-//! `aged` real size and age.
+//! `aged` real size and age, `coded` erasure-coded pools.
 //! `compare` runs another revision, or Ceph, in turn with this one.
 //!
 //! This room may know the client, and the parts of `cli` that start nodes and fio. Start reading at `run`.
 
 mod aged;
 mod attached;
+mod coded;
 mod compare;
 mod echo;
 mod front;
@@ -132,6 +133,7 @@ fn run(args: &Args) -> Result<(), CliError> {
     report.add_tails();
     aged::measure(&mut report, &wanted, [&args.dir, &args.large_dir], effort)?;
     layers::measure(&mut report, &wanted, &args.dir, effort)?;
+    coded::measure(&mut report, &wanted, args)?;
     storm::count(&mut report, &wanted)?;
     report.print()?;
     report.write()

@@ -48,6 +48,11 @@ impl Measured {
             allocations_per_op: counted.allocations / ops,
         }
     }
+
+    /// The same where the counters were of another number of nodes.
+    pub fn among(self, nodes: u64) -> Self {
+        Self { enters_per_op: self.enters_per_op * NODES / nodes as f64, ..self }
+    }
 }
 
 struct Entry {
@@ -237,6 +242,7 @@ impl Report {
         output::line("R: plain fio; for attach-… fio with our engine. LOAD: fio, or our own front end")?;
         output::line(crate::aged::YARDSTICKS)?;
         output::line(crate::layers::YARDSTICKS)?;
+        output::line(crate::coded::YARDSTICKS)?;
         output::line("parts: round trips, drive and checksums that the figure cannot do without here")?;
         Ok(())
     }

@@ -14,6 +14,7 @@ use placement::FailureDomain;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use wire::shard::Code;
 
 const NODES: u64 = 3;
 const SLICES: u32 = 4;
@@ -66,7 +67,7 @@ pub fn cpu_of(pids: &[u32]) -> Result<Duration, CliError> {
     pids.iter().map(|pid| Ok(procfs::cpu_time(*pid).map_err(io("read a server's CPU time"))?.own)).sum()
 }
 
-/// A cluster with one image, which has a copy on every node.
+/// A cluster with one image, which has a copy on every node, or three.
 #[derive(Clone, Copy)]
 pub struct Shape {
     pub nodes: u64,
@@ -86,7 +87,7 @@ fn fleet(
     dir: &Path,
     Shape { nodes, slices, disk_bytes, .. }: Shape,
 ) -> Result<Fleet, CliError> {
-    Fleet::prepare(FleetPlan {
+    let mut fleet = Fleet::prepare(FleetPlan {
         binary: build.file("drystone")?,
         dir: dir.to_path_buf(),
         nodes,
@@ -94,15 +95,25 @@ fn fleet(
         slices,
         flags: ["--cores", "1", "--cpus", "none"].map(String::from).to_vec(),
         log: "warn".into(),
-    })
+    })?;
+    fleet.nodes.iter_mut().skip(NODES as usize).for_each(|node| node.voter = false);
+    Ok(fleet)
 }
 
 pub fn make_pool(cluster: &mut Cluster, name: &str, copies: u64) -> Result<(), CliError> {
+    make_pool_of(cluster, name, copies as u8, None)
+}
+
+pub fn make_coded_pool(cluster: &mut Cluster, name: &str, code: Code) -> Result<(), CliError> {
+    make_pool_of(cluster, name, code.width(), Some(code))
+}
+
+fn make_pool_of(cluster: &mut Cluster, name: &str, copies: u8, code: Option<Code>) -> Result<(), CliError> {
     cluster.create_pool(&PoolSpec {
         name: name.into(),
-        copies: copies as u8,
+        copies,
         min_copies: None,
-        code: None,
+        code,
         pg_count: None,
         failure_domain: FailureDomain::Host,
         scrub: Default::default(),
@@ -181,7 +192,7 @@ impl Setting {
         let mut fleet = fleet(build, dir.path(), shape)?;
         fleet.start_all()?;
         let mut cluster = Cluster::at(&fleet.controls())?;
-        make_pool(&mut cluster, POOL, shape.nodes)?;
+        make_pool(&mut cluster, POOL, shape.nodes.min(NODES))?;
         cluster.create_image(IMAGE, POOL, image_bytes)?;
         let engine = build.file("libdrystone_fio.so")?;
         Ok(Self {
