@@ -5,6 +5,7 @@
 //! values that clean up when they are dropped, and children end with this process whatever happens to it.
 
 mod cloned;
+mod coded;
 mod served;
 
 use crate::children::{Addresses, Fleet, FleetPlan, last_lines};
@@ -371,6 +372,7 @@ impl<'a> Demo<'a> {
 
     /// The longest operation while it died.
     fn death_of_a_node(&mut self) -> Result<Duration, CliError> {
+        let coded = self.begin_coded_writes()?;
         let victim = self.fleet.nodes.get(VICTIM).map_or(0, |node| node.id.0);
         self.say(&format!(
             "fio: verified random writes; node {victim} will be killed in the middle of them"
@@ -414,9 +416,11 @@ impl<'a> Demo<'a> {
             result.ios,
             result.longest.as_secs_f64() * 1e3
         ))?;
+        self.end_coded_writes(coded)?;
         let watch = Stopwatch::start();
         let status = self.wait_clean("every PG to be clean again")?;
         self.say(&format!("clean again {:.1} s later: {}", watch.elapsed().as_secs_f64(), status.summary()))?;
+        self.verify_coded_writes()?;
         Ok(result.longest)
     }
 

@@ -58,7 +58,7 @@ impl Demo<'_> {
         Ok(())
     }
 
-    fn aim_at(&mut self, name: &str) {
+    pub(super) fn aim_at(&mut self, name: &str) {
         match &mut self.target {
             Target::Image { image, .. } => name.clone_into(image),
             other => *other = nbd_target(name),
