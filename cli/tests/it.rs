@@ -10,6 +10,7 @@ mod bad_input;
 mod broken_disks;
 mod capacity;
 mod coded;
+mod coded_attach;
 mod common;
 mod demo;
 mod discard;
