@@ -1,14 +1,14 @@
 //! The client: first it fills every block once, then it keeps some operations under way until `count` are
 //! done.
 
-use reactor::{ConnId, Env, Event, Frame, Framing, IoBuf, Service};
+use reactor::{ConnId, Env, Event, Frame, Framing, IoBuf, Service, Token};
 use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use wire::control::{Hello, Role};
 use wire::{
     BLOCK_BYTES, BlockCrcs, Epoch, FrameKind, Header, ImageId, OBJECT_BLOCKS, ObjectId, PgId, SessionId,
-    Status, block_crc,
+    SliceId, Status, block_crc,
 };
 
 /// Operations under way: enough that commits are shared, as at depth 128 of a benchmark with three cores.
@@ -16,6 +16,8 @@ const DEPTH: u64 = 32;
 /// Objects in use: their pages fit the cache, and no block is in use twice at a time.
 const OBJECTS: u64 = 16;
 const BLOCKS: u64 = OBJECTS * OBJECT_BLOCKS as u64;
+/// By then what was filled is stable, and members answer reads.
+const SEALED_MS: u64 = 3000;
 
 /// What is counted.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -24,6 +26,8 @@ pub enum Work {
     Write,
     /// Reads of 4 KiB.
     Read,
+    /// Reads of 4 KiB from the slice with the first shard of 2+1.
+    ReadShard(SliceId),
 }
 
 /// How far it is.
@@ -87,6 +91,9 @@ impl Client {
             ObjectId { pool: self.pg.pool, image: ImageId(1), index: block / OBJECT_BLOCKS as u64 };
         header.block = (block % OBJECT_BLOCKS as u64) as u32;
         header.blocks = 1;
+        if let (Work::ReadShard(slice), false) = (self.work, write) {
+            (header.slice, header.block) = (slice, header.block % (OBJECT_BLOCKS as u32 / 2));
+        }
         let frame = if write {
             header.payload_len = BLOCK_BYTES as u32;
             if self.data.is_none() {
@@ -134,8 +141,12 @@ impl Service for Client {
                 progress.done = self.answered.saturating_sub(BLOCKS);
                 progress.failed |= frame.header.status != Status::Ok;
                 drop(progress);
+                if self.answered == BLOCKS && matches!(self.work, Work::ReadShard(_)) {
+                    return env.set_timer(env.now().plus_ms(SEALED_MS), Token(0));
+                }
                 self.pump(env);
             }
+            Event::Timer { .. } => self.pump(env),
             Event::Closed { .. } => self.progress.borrow_mut().failed = true,
             _ => {}
         }

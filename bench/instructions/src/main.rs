@@ -25,6 +25,7 @@ use std::process::ExitCode;
 use std::rc::Rc;
 use std::sync::Arc;
 use store::{DiskPlan, PrepareError, StoreOptions};
+use wire::shard::{Code, Position};
 use wire::{
     BLOCK_BYTES, CONTROL_CORE, ClusterId, CoreId, DiskUuid, Epoch, NodeId, PgId, PoolId, Revision, SessionId,
     SliceId,
@@ -42,7 +43,7 @@ const LIMIT_NS: u64 = 600 * SEC;
 /// Why nothing could be counted.
 #[derive(Debug, thiserror::Error)]
 enum Failed {
-    #[error("usage: instructions write|read OPERATIONS [two-slices|two-cores]")]
+    #[error("usage: instructions write|read OPERATIONS [two-slices|two-cores|coded]")]
     Usage,
     #[error("prepare a disk: {0}")]
     Prepare(#[from] PrepareError),
@@ -81,6 +82,8 @@ fn ip(node: u64) -> Ipv4Addr {
 struct Lane {
     pool: PoolId,
     core: CoreId,
+    /// In place of three copies.
+    code: Option<Code>,
 }
 
 impl Lane {
@@ -172,7 +175,7 @@ fn update(lane: Lane) -> PgUpdate {
         name: "p".into(),
         copies: 3,
         min_copies: 2,
-        code: None,
+        code: lane.code,
         pg_count: 1,
         failure_domain: Default::default(),
         removing: false,
@@ -184,6 +187,7 @@ fn update(lane: Lane) -> PgUpdate {
         acting: slices.clone(),
         primary: Some(slice(1)),
         primary_session: Some(SessionId(1)),
+        positions: slices.iter().copied().zip((0..).map(Position)).filter(|_| lane.code.is_some()).collect(),
         in_sync: slices,
         ..PgRecord::default()
     };
@@ -222,11 +226,12 @@ fn run() -> Result<(), Failed> {
     };
     let count: u64 = arguments.next().and_then(|count| count.parse().ok()).ok_or(Failed::Usage)?;
 
-    let lane = |pool, core| Lane { pool: PoolId(pool), core: CoreId(core) };
+    let lane = |pool, core| Lane { pool: PoolId(pool), core: CoreId(core), code: None };
     let lanes = match arguments.next().as_deref() {
         None => vec![lane(1, 0)],
         Some("two-slices") => vec![lane(1, 0), lane(2, 0)],
         Some("two-cores") => vec![lane(1, 0), lane(2, 1)],
+        Some("coded") => vec![Lane { code: Code::new(2, 1).ok(), ..lane(1, 0) }],
         Some(_) => return Err(Failed::Usage),
     };
     let count = count / lanes.len() as u64;
@@ -244,6 +249,10 @@ fn run() -> Result<(), Failed> {
         for (core, lane) in cores.iter().zip(&lanes) {
             universe.tell(*core, CONTROL_CORE, CoreMsg::Identity { session: SessionId(node) }.into_mesh());
             universe.tell(*core, CONTROL_CORE, CoreMsg::Lease { until: Mono(2 * LIMIT_NS) }.into_mesh());
+            if lane.code.is_some() {
+                let records = CoreMsg::Records { revision: Revision(1), is_awaited: true };
+                universe.tell(*core, CONTROL_CORE, records.into_mesh());
+            }
             universe.tell(*core, CONTROL_CORE, CoreMsg::Pg(update(*lane)).into_mesh());
         }
     }
@@ -255,6 +264,8 @@ fn run() -> Result<(), Failed> {
     let host = universe.add_host(ip(NODES + 1), NodeClock::default());
     let mut clients = Vec::new();
     for (lane, id) in lanes.iter().zip((0..).map(CoreId)) {
+        let work =
+            if work == Work::Read && lane.code.is_some() { Work::ReadShard(lane.slice(1)) } else { work };
         let (client, progress) = Client::new(addr(1, lane.core), lane.pg(), work, count);
         universe.spawn(
             host,
