@@ -41,7 +41,9 @@ const CLONES: usize = 6;
 const DATA: u8 = 0xb5;
 /// Writes in flight, which have to fit between `full` and the reserve, and other operations.
 const DEPTH: (usize, usize) = (3, 16);
-/// For one list of operations, and for space to return.
+/// Operations that have `LIMIT_NS` together.
+const BATCH: usize = 2000;
+/// For those, and for space to return.
 const LIMIT_NS: u64 = 120 * SEC;
 
 /// What a seed decides about the ballast.
@@ -120,6 +122,10 @@ struct Porter {
 }
 
 impl Jobs {
+    fn left(&self) -> usize {
+        self.waiting.len() + self.in_flight.len()
+    }
+
     fn end(&mut self, done: &IoDone) {
         let Some((action, extent)) = self.in_flight.remove(&done.user) else { return };
         let mut bytes = done.buf.iter().flat_map(|buf| buf.as_slice());
@@ -234,10 +240,15 @@ impl Script<'_> {
         self.rng.shuffle(&mut all);
         let jobs = self.jobs.clone();
         jobs.borrow_mut().waiting.extend(all.into_iter().map(|extent| (action, extent)));
-        self.world.until(LIMIT_NS, "the ballast's operations", |_| {
-            let jobs = jobs.borrow();
-            jobs.in_flight.values().next().or(jobs.waiting.front()).map(|job| format!("{job:?}"))
-        })?;
+        // Thousands of them take their time on a bad network.
+        let count = || jobs.borrow().left();
+        while let left @ 1.. = count() {
+            self.world.until(LIMIT_NS, "the ballast's operations", |_| {
+                let jobs = jobs.borrow();
+                let next = jobs.in_flight.values().next().or(jobs.waiting.front());
+                next.filter(|_| jobs.left() + BATCH > left).map(|job| format!("{job:?}"))
+            })?;
+        }
         let Jobs { outcome, wrong, .. } = jobs.take();
         *self.world.nemesis.counts.entry("ballast refused").or_default() += outcome.refused.len() as u64;
         self.demand(wrong.is_empty(), wrong.first().map_or("", String::as_str))?;
