@@ -46,6 +46,8 @@ pub enum Focus {
     Uneven,
     /// Primaries of a coded pool that die in the middle of a change, and their successors too.
     Contests,
+    /// Nodes that die while positions of a coded pool have two holders.
+    Positions,
     /// Operations across the shards of one object, some of whose members hear late of changes.
     Shards,
     /// Metadata voters that die between two votes.
@@ -151,6 +153,13 @@ impl Options {
                 (options.image_bytes, options.hot_ppm, options.zero_ppm) = (4096 * 160, 400_000, 50_000);
                 (options.think_ns, options.fault_for_ns) = (12 * MS, 700 * MS);
                 FaultWeights { ambush: 20, kill: 1, client_kill: 4, ..FaultWeights::default() }
+            }
+            Focus::Positions => {
+                (options.nodes, options.min_copies, options.pg_count) = (5, 2, 8);
+                // Moves last while recovery is forbidden.
+                (options.move_every_ns, options.flags_every_ns, options.think_ns) = (SEC, SEC, 20 * MS);
+                (options.image_bytes, options.fault_for_ns) = (4096 * 2048, 1_500 * MS);
+                FaultWeights { kill: 20, ..FaultWeights::default() }
             }
             Focus::Shards => {
                 (options.op_blocks_max, options.hot_ppm, options.read_ppm) = (32, 0, 800_000);

@@ -23,15 +23,16 @@ const CODED_PLACES: &[(&str, Scenario, Focus, &str)] = &[
     ("coded-stable-at-once", Scenario::Cluster, Focus::Contests, "4+2"),
     ("coded-stable-with-enough", Scenario::Cluster, Focus::Contests, "4+2"),
     ("coded-two-in-flight", Scenario::Cluster, Focus::Contests, "4+2"),
+    ("coded-completing-drops-base", Scenario::Cluster, Focus::Contests, "4+2"),
     ("coded-roll-back-unless-all-have-it", Scenario::Cluster, Focus::Past, "2+2"),
     ("coded-strays-count", Scenario::Cluster, Focus::Moves, "2+1"),
-    ("coded-members-counted", Scenario::Cluster, Focus::Moves, "2+2"),
-    ("coded-shard-reads-tentative", Scenario::Cluster, Focus::Shards, "2+1"),
+    ("coded-members-counted", Scenario::Cluster, Focus::Positions, "4+2"),
+    ("coded-shard-reads-tentative", Scenario::Cluster, Focus::Contests, "4+2"),
     ("coded-trim-leaves-parity", Scenario::Layers, Focus::None, "2+1"),
     ("coded-lost-becomes-zeroes", Scenario::Beyond, Focus::None, "2+1"),
     ("coded-payload-unchecked", Scenario::Cluster, Focus::Breaks, "2+1"),
     ("coded-layers-marks-from-bytes", Scenario::Layers, Focus::Churn, "2+1"),
-    ("coded-layers-no-check-after-rows", Scenario::Layers, Focus::None, "4+2"),
+    ("coded-layers-no-check-after-rows", Scenario::Layers, Focus::Shards, "2+1"),
     ("coded-full-stable-behind-parked", Scenario::Full, Focus::None, "2+1"),
     ("coded-tentative-is-soon-free", Scenario::Full, Focus::None, "2+1"),
     ("client-shard-versions-ignored", Scenario::Cluster, Focus::Shards, "4+2"),
@@ -350,7 +351,7 @@ pub fn control_runs(first_seed: u64, seeds: u64) -> Vec<(u64, How)> {
     let others = others.into_iter().chain([Scenario::WaysBack]).map(|scenario| (scenario, Focus::None));
     let places = corners.into_iter().chain(others).chain(meta);
     let how = |(scenario, focus)| How { scenario: Some(scenario), focus, ..How::default() };
-    let coded = [Focus::Contests, Focus::Shards, Focus::Past, Focus::Moves, Focus::Breaks]
+    let coded = [Focus::Contests, Focus::Positions, Focus::Shards, Focus::Past, Focus::Moves, Focus::Breaks]
         .map(|focus| How { coded: Some(Coded::Any), ..how((Scenario::Cluster, focus)) });
     places.map(how).chain(coded).flat_map(|how| (0..seeds).map(move |nth| (first_seed + nth, how))).collect()
 }
