@@ -262,13 +262,13 @@ impl Run<'_> {
         self.work([whole(0)], false)?;
 
         self.expect("write of a whole object", whole(0), [2, 0, 1])?;
+        self.expect("read of a whole object", whole(0), [1, 1, 0])?;
         self.expect("write into an empty row", row_one(1, own), [2, 0, 1])?;
         self.expect("write beside the primary's block", row_one(1, other), [2, 1, 1])?;
         self.expect("write beside a member's block", row_one(0, own), [3, 1, 1])?;
         for &(_, shard) in &data {
             self.expect("read", row_one(0, shard), [1, 1, 0])?;
         }
-        self.expect("read of a whole object", whole(0), [1, 1, 0])?;
 
         // Into new objects, then over them.
         let log = 2 * OBJECT..OBJECTS * OBJECT;
