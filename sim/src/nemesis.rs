@@ -321,6 +321,9 @@ impl Nemesis {
         self.say(cluster, "blackout");
         self.wounds.retain(|(_, wound)| !matches!(wound, Wound::Node(_)));
         for index in 0..cluster.nodes.len() {
+            if cluster.nodes[index].state == NodeState::Absent {
+                continue;
+            }
             cluster.power_off(index);
             let late = self.rng.below(SEC);
             self.wounds.push((until + late, Wound::Node(index)));
