@@ -112,7 +112,11 @@ impl Situation<'_> {
         let scheme = self.scheme();
         if scheme.code().is_some() && scheme.count(record, record.in_sync.iter().copied()) <= scheme.needed()
         {
-            let supplies = |slice: &&SliceId| self.up(**slice) && !self.view.gone().has(**slice);
+            // Somebody may take an emptied node away at any time.
+            let emptied = self.view.emptied();
+            let stays = |slice| self.view.home(slice).is_some_and(|home| !emptied.contains(&home.node));
+            let supplies =
+                |slice: &&SliceId| self.up(**slice) && !self.view.gone().has(**slice) && stays(**slice);
             let lapsed: Vec<SliceId> = record
                 .lapsed
                 .iter()
