@@ -139,7 +139,10 @@ impl Service for Client {
                 self.answered += 1;
                 let mut progress = self.progress.borrow_mut();
                 progress.done = self.answered.saturating_sub(BLOCKS);
-                progress.failed |= frame.header.status != Status::Ok;
+                if frame.header.status != Status::Ok {
+                    eprintln!("instructions: answer {} is {:?}", self.answered, frame.header);
+                    progress.failed = true;
+                }
                 drop(progress);
                 if self.answered == BLOCKS && matches!(self.work, Work::ReadShard(_)) {
                     return env.set_timer(env.now().plus_ms(SEALED_MS), Token(0));
