@@ -104,9 +104,12 @@ impl Rebuild {
     }
 
     /// Whether the floor is on a disk that went back to before a deletion whose tombstone is purged: enough others had it when the PG
-    /// was last whole, and have nothing now. `members`: those that were in sync then.
+    /// was last whole, and have nothing now, or still the tombstone. `members`: those that were in sync then.
     fn was_purged(&self, needed: u32, whole_at: Option<Epoch>, members: u32) -> bool {
-        let (floor, (without, _)) = (self.floor(), self.holders(Stripe::default()));
+        let floor = self.floor();
+        let is_deleted = |state: Stripe| state.marks.is_none() && state.version > floor.version;
+        let deleted = self.holdings.iter().filter(|holding| is_deleted(holding.newest));
+        let without = deleted.fold(self.holders(Stripe::default()).0, |bits, holding| bits | 1 << holding.at);
         whole_at.is_some_and(|whole| floor.version.epoch < whole)
             && self.holders(floor).1 < needed
             && (without & members).count_ones() >= needed
