@@ -122,6 +122,14 @@ sim: everything
 	$(BUILT)/sim --scenario full --from 5000 --seeds 6
 	$(BUILT)/sim --scenario clocks --from 5000 --seeds 12
 	$(BUILT)/sim --scenario ways-back --from 1 --seeds 8
+	$(BUILT)/sim --coded --twice --from 1 --seeds 4
+	$(BUILT)/sim --coded --from 5000 --seeds 30
+	$(BUILT)/sim --coded --over-tolerance --from 1 --seeds 10
+	$(BUILT)/sim --coded --scenario layers --from 1 --seeds 10
+	$(BUILT)/sim --coded=2+1 --scenario full --from 1 --seeds 2
+	$(BUILT)/sim --coded --scenario clocks --from 1 --seeds 2
+	$(BUILT)/sim --coded --scenario ways-back --from 1 --seeds 8
+	$(BUILT)/sim --scenario trips --from 1 --seeds 8
 	$(BUILT)/sim --planted --quick
 	$(BUILT)/sim --for $(FRESH)
 
@@ -158,7 +166,7 @@ guest: everything
 	$(BUILT)/guest shell
 
 ## make nightly [PART=guest]: what takes too long for every change, or depends on the machine; each part at most an hour.
-NIGHTLY := seeds planted fuzz faults year chaos failover counts guest attach install platforms kubernetes
+NIGHTLY := seeds coded planted fuzz faults year chaos failover counts guest attach install platforms kubernetes
 .PHONY: nightly $(NIGHTLY:%=nightly-%)
 nightly:
 	$(if $(filter-out $(NIGHTLY),$(PART)),$(error there is no part '$(PART)', only: $(NIGHTLY)))
@@ -170,6 +178,18 @@ nightly-seeds: conformance
 	$(BUILT)/sim --scenario layers --for 600
 	$(BUILT)/sim --scenario full --for 300
 	$(BUILT)/sim --scenario ways-back --seeds 200
+nightly-coded: tools-chaos everything
+	$(BUILT)/sim --coded --for 900
+	$(BUILT)/sim --coded --scenario cluster --focus contests --for 240
+	$(BUILT)/sim --coded --scenario cluster --focus positions --for 120
+	$(BUILT)/sim --coded --over-tolerance --for 240
+	$(BUILT)/sim --coded --scenario layers --for 300
+	$(BUILT)/sim --coded --scenario full --for 180
+	$(BUILT)/sim --coded --scenario ways-back --seeds 200
+	$(BUILT)/sim --coded --scenario year --seeds 100
+	$(BUILT)/sim --coded --scenario clocks --seeds 100
+	$(BUILT)/chaos run --short --ec 2+1
+	$(BUILT)/chaos run --short --ec 4+2
 nightly-planted: everything
 	$(BUILT)/sim --planted
 nightly-fuzz: tools-nightly

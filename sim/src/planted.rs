@@ -40,7 +40,11 @@ const CODED_PLACES: &[(&str, Scenario, Focus, &str)] = &[
 
 /// Bugs that fewer than one seed in fifteen meets (`sim --planted --catches 10` counts). Any change of the code gives all
 /// seeds another history, so a quick hunt would miss one of these now and then.
-const RARE: [&str; 29] = [
+const RARE: [&str; 33] = [
+    "coded-free-when-stable-in-memory",
+    "coded-payload-unchecked",
+    "coded-rows-of-another-version",
+    "coded-stable-with-enough",
     "near-read-unfenced",
     "near-read-unsealed",
     "layers-lower-layers-not-awaited",
@@ -159,6 +163,19 @@ fn left_out(bug: Planted) -> Option<&'static str> {
         ),
         Planted::Engine(engine::planted::Bug::SurveyShowsUnconfirmed) => Some(
             "a change would have to outlast a snapshot and its survey, and then be undone; engine's directed test sees it",
+        ),
+        Planted::Engine(engine::planted::Bug::CompletingDropsBase) => Some(
+            "a second failover has to meet the completing of a winner, with too few holders left; engine's directed test sees it",
+        ),
+        Planted::Engine(engine::planted::Bug::ShardReadsTentative) => Some(
+            "a block would have to be read from a member just before its change is undone; engine's directed test sees it",
+        ),
+        Planted::Engine(engine::planted::Bug::NoCheckAfterRows) => {
+            Some("reading a row would have to outlast a whole snapshot; engine's directed test sees it")
+        }
+        Planted::Engine(engine::planted::Bug::StableBehindParked)
+        | Planted::Store(store::Bug::TentativeIsSoonFree) => Some(
+            "two stores would have to be full to the last block, and the thresholds keep them from that; directed tests see it",
         ),
         Planted::Store(store::Bug::MoveTrustsBytes) => Some(
             "it takes some 400 seeds: a block has to be reused while a move reads it; the store's directed test sees it",

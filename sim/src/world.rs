@@ -469,7 +469,9 @@ impl World {
             let request = match build(&self.keys()) {
                 Ok(request) => request,
                 // Its answer was lost, and the watch shows that it was done.
-                Err(admin::AdminError::Exists { .. }) if in_doubt => return Ok(()),
+                Err(admin::AdminError::Exists { .. } | admin::AdminError::NotFound { .. }) if in_doubt => {
+                    return Ok(());
+                }
                 Err(error) => {
                     self.violations.push(format!("creating the {what}: {error}"));
                     return Err(Over);

@@ -237,7 +237,8 @@ impl Run<'_> {
                 self.take_away(away)?;
                 self.retire(last)?;
             }
-            2 => {
+            // With only N members left, whatever they write after the copy would be on too few.
+            2 if self.world.cluster.options.code.is_none_or(|code| code.parity() > 1) => {
                 self.take_away(away)?;
                 self.work(Command::ALL)?;
                 let late = self.copy_disk(last);
