@@ -175,7 +175,7 @@ fn left_out(bug: Planted) -> Option<&'static str> {
         }
         Planted::Engine(engine::planted::Bug::StableBehindParked)
         | Planted::Store(store::Bug::TentativeIsSoonFree) => Some(
-            "two stores would have to be full to the last block, and the thresholds keep them from that; directed tests see it",
+            "two stores would have to be full to the last block, and the thresholds keep them from that; only the store's half has a directed test",
         ),
         Planted::Store(store::Bug::MoveTrustsBytes) => Some(
             "it takes some 400 seeds: a block has to be reused while a move reads it; the store's directed test sees it",

@@ -304,10 +304,11 @@ enum Act {
         is_live: bool,
         keeps: bool,
     },
+    EnableShards,
     Close,
 }
 
-const ACTS: [Act; 19] = [
+const ACTS: [Act; 20] = [
     Act::Write { object: 0, first: 0, blocks: 1 },
     Act::Write { object: 1, first: 3, blocks: 2 },
     Act::Write { object: 0, first: 0, blocks: 1 },
@@ -321,6 +322,7 @@ const ACTS: [Act; 19] = [
     Act::Delete { object: 2 },
     Act::Write { object: 2, first: 0, blocks: 1 },
     Act::Write { object: 5, first: 0, blocks: 1 },
+    Act::EnableShards,
     Act::Shard { object: 6, is_live: true, keeps: false },
     Act::Shard { object: 6, is_live: true, keeps: false },
     Act::Shard { object: 7, is_live: true, keeps: true },
@@ -384,6 +386,11 @@ impl Script {
                     ShardChange { object: coded(number), version, note, mask: is_live.into(), data, crcs };
                 store.change_shard(env, 1, change)
             }),
+            Act::EnableShards => {
+                store.enable_shards(env);
+                env.set_timer(env.now().plus_ms(PAUSE_MS), Token(0));
+                Ok(())
+            }
             Act::Close => {
                 store.close(env);
                 Ok(())
