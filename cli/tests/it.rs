@@ -37,6 +37,7 @@ mod near;
 mod put_back;
 mod recount;
 mod released;
+mod rescue;
 mod scrub;
 mod settings;
 mod single_node;

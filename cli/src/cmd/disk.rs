@@ -4,6 +4,7 @@ use super::Global;
 use super::disk_accept::{self, AcceptArgs};
 use super::disk_add::{self, AddArgs};
 use super::disk_note::{self, NoteArgs};
+use super::disk_rescue::{self, RescueArgs};
 use super::disk_retire::{self, ReplaceArgs, RetireArgs};
 use crate::config::ConfigFile;
 use crate::disks::{self, Existing, Prepared};
@@ -50,6 +51,14 @@ The cluster's identity comes from --cluster-id, else from --config, else from /e
   drystone disk check /dev/nvme0n1
   drystone disk check /dev/nvme0n1 --data           also verify every block's checksum")]
     Check(CheckArgs),
+    /// Read an image straight from disks, without a cluster; or list the images on them
+    ///
+    /// The disks are only read, and no node may have them open. What cannot be brought back is named byte by byte, and the
+    /// exit code is 1. docs/rescue.md says more.
+    #[command(after_help = "Examples:
+  drystone disk rescue /dev/sdb /dev/sdc /dev/sdd   what is there, and whether it is whole
+  drystone disk rescue /dev/sdb /dev/sdc /dev/sdd --image vm1 --to vm1.raw")]
+    Rescue(RescueArgs),
     /// List the disks of the cluster: where they are, what state they are in
     #[command(visible_alias = "list")]
     Ls,
@@ -164,6 +173,7 @@ pub fn run(global: &Global, command: DiskCommand) -> Result<(), CliError> {
         DiskCommand::Prepare(args) => prepare(global, &args),
         DiskCommand::Info { disks } => info(global, &disks),
         DiskCommand::Check(args) => checkup::run(global, &args.disk, args.data, args.repair),
+        DiskCommand::Rescue(args) => disk_rescue::run(global, &args),
         DiskCommand::Ls => disk_retire::list(global),
         DiskCommand::Add(args) => disk_add::add(global, &args),
         DiskCommand::Retire(args) => disk_retire::retire(global, &args),

@@ -7,6 +7,7 @@ pub mod disk;
 mod disk_accept;
 pub(crate) mod disk_add;
 pub mod disk_note;
+pub mod disk_rescue;
 pub mod disk_retire;
 pub mod doctor;
 pub mod explain;

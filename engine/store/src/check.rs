@@ -250,12 +250,16 @@ pub struct State {
     pub version: Version,
     /// It is no tombstone.
     pub is_live: bool,
+    /// It may yet be undone.
+    pub is_tentative: bool,
     /// Which shard it is and the whole object's marks, if it is a live shard.
     pub shard: Option<(Shard, Marks)>,
     /// The byte of the disk from which the addresses of its blocks count.
     pub slice_offset: u64,
     /// Its own blocks.
     pub blocks: [BlockRef; OBJECT_BLOCKS],
+    /// Those of which only a damaged page knows whether and where they are.
+    pub unknown: u32,
 }
 
 /// The result.

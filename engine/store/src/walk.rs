@@ -3,6 +3,7 @@
 //! It shares the decoders with the store and nothing else: what the store believes is worked out a second time here.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use wire::crc::is_as_written;
 use wire::shard::{Marks, Shard};
@@ -33,6 +34,7 @@ pub(crate) fn walk(
         visit,
         space: Bitmap::new(found.blocks, 2),
         changed: BTreeMap::new(),
+        lost_pages: Vec::new(),
         objects: Vec::new(),
         report: SliceReport { slice: found.slice, ..SliceReport::default() },
         findings: Vec::new(),
@@ -130,6 +132,8 @@ struct Walk<'a> {
     visit: &'a mut dyn FnMut(&State),
     space: Bitmap,
     changed: BTreeMap<u32, Changed>,
+    /// Pages that are damaged, or lie beneath a damaged node.
+    lost_pages: Vec<Range<u64>>,
     objects: Vec<ObjectId>,
     report: SliceReport,
     findings: Vec<Finding>,
@@ -232,6 +236,8 @@ impl Walk<'_> {
                 if check_node(&bytes, self.slice(), level, number as u64, at.crc).is_err() {
                     let (slice, block) = (self.slice(), at.addr);
                     self.findings.push(Finding::Node { slice, level, number, block });
+                    let pages = (NODE_ENTRIES as u64).pow(u32::from(level) + 1);
+                    self.lost_pages.push(number as u64 * pages..(number as u64 + 1) * pages);
                     children.resize((number + 1) * NODE_ENTRIES, BlockRef::default());
                     continue;
                 }
@@ -253,6 +259,7 @@ impl Walk<'_> {
         self.report.pages += 1;
         if check_page(&bytes, self.slice(), page, at.crc).is_err() {
             self.findings.push(Finding::Page { slice: self.slice(), page, block: at.addr });
+            self.lost_pages.push(page.into()..u64::from(page) + 1);
             return;
         }
         for i in 0..SLOTS_PER_PAGE {
@@ -272,18 +279,18 @@ impl Walk<'_> {
                         to.get_or_insert(under);
                     }
                 }
-                (None, Some(head)) => self.object(slot.object(), Some(head), blocks, None),
+                (None, Some(head)) => self.object(slot.object(), Some(head), blocks.map(Some), None),
                 _ => self.findings.push(Finding::Page { slice: self.slice(), page, block: at.addr }),
             }
         }
     }
 
-    /// An object with its stable state, its tentative one, or both.
+    /// An object with its stable state, its tentative one, or both. A block is `None` where nothing is known of it.
     fn object(
         &mut self,
         object: ObjectId,
         stable: Option<Head>,
-        mut blocks: [BlockRef; OBJECT_BLOCKS],
+        blocks: [Option<BlockRef>; OBJECT_BLOCKS],
         tentative: Option<&Record>,
     ) {
         let Some(newest) = tentative.map(Head::of_shard).or(stable) else { return };
@@ -291,29 +298,37 @@ impl Walk<'_> {
         self.report.objects += 1;
         self.report.tombstones += u64::from(newest.state == SlotState::Tombstone);
         self.report.shards += u64::from(newest.shard.is_some());
-        self.report.pieces += u64::from(crate::moves::pieces_of(&blocks));
+        self.report.pieces += u64::from(crate::moves::pieces_of(&blocks.map(Option::unwrap_or_default)));
         if let Some(head) = stable {
-            self.state(object, head, &blocks, u32::MAX);
+            self.state(object, head, &blocks, None);
         }
         if let Some(record) = tentative {
-            let over = &mut Changed { object, head: None, blocks: blocks.map(Some), tentative: None };
+            let over = &mut Changed { object, head: None, blocks, tentative: None };
             over.lay_shard(record);
-            blocks = over.blocks.map(Option::unwrap_or_default);
             self.report.tentative += 1;
             self.report.pieces += record.runs.as_slice().len() as u64;
-            self.state(object, newest, &blocks, record.mask);
+            self.state(object, newest, &over.blocks, Some(record.mask));
         }
     }
 
-    /// One state. It shares with another the blocks that are not in `own`.
-    fn state(&mut self, object: ObjectId, head: Head, blocks: &[BlockRef; OBJECT_BLOCKS], own: u32) {
+    /// One state. A tentative one has `brought` some blocks, and shares the others.
+    fn state(
+        &mut self,
+        object: ObjectId,
+        head: Head,
+        blocks: &[Option<BlockRef>; OBJECT_BLOCKS],
+        brought: Option<u32>,
+    ) {
+        let unknown = blocks.iter().rev().fold(0, |mask, at| mask << 1 | u32::from(at.is_none()));
+        let (blocks, own) = (blocks.map(Option::unwrap_or_default), brought.unwrap_or(u32::MAX));
         let (slice, Head { state, version, shard }) = (self.slice(), head);
         let stored = blocks.iter().rev().fold(0, |mask, at| mask << 1 | u32::from(at.addr != 0));
-        if shard.is_some_and(|(shard, marks)| shard.part_of(marks.data) != stored) {
+        if shard.is_some_and(|(shard, marks)| shard.part_of(marks.data) & !unknown != stored) {
             self.findings.push(Finding::Marks { slice, object });
         }
-        let is_live = state == SlotState::Live;
-        (self.visit)(&State { object, version, is_live, shard, slice_offset: self.offset, blocks: *blocks });
+        let (is_live, is_tentative, slice_offset) =
+            (state == SlotState::Live, brought.is_some(), self.offset);
+        (self.visit)(&State { object, version, is_live, is_tentative, shard, slice_offset, blocks, unknown });
         for (index, at) in blocks.iter().enumerate().filter(|(i, at)| at.addr > WHITEOUT && own >> i & 1 == 1)
         {
             self.report.data_blocks += 1;
@@ -329,9 +344,12 @@ impl Walk<'_> {
     }
 
     fn end(&mut self) {
-        for (_, Changed { object, head, blocks, tentative }) in std::mem::take(&mut self.changed) {
+        for (slot, Changed { object, head, blocks, tentative }) in std::mem::take(&mut self.changed) {
             let stable = head.filter(|head| head.state != SlotState::Free);
-            self.object(object, stable, blocks.map(Option::unwrap_or_default), tentative.as_deref());
+            let page = u64::from(slot) / SLOTS_PER_PAGE as u64;
+            let is_lost = self.lost_pages.iter().any(|pages| pages.contains(&page));
+            let blocks = blocks.map(|at| at.or((!is_lost).then(BlockRef::default)));
+            self.object(object, stable, blocks, tentative.as_deref());
         }
         self.objects.sort_unstable();
         let slice = self.slice();

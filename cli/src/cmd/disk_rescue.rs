@@ -1,0 +1,156 @@
+//! `drystone disk rescue`: opens the files for the crate `rescue`, and prints what it finds.
+
+use super::Global;
+use crate::backup::{Backup, read_disk};
+use crate::disks::problem;
+use crate::error::CliError;
+use crate::output::{self, Table};
+use crate::units::ByteSize;
+use clap::Args;
+use control::restored::newest_of;
+use placement::layers::{self, Layers, Snapshot};
+use placement::{Image, Pool, key};
+use reactor::backend::DiskOpenError;
+use rescue::{Disk, Outcome, Records};
+use rustix::fs::OFlags;
+use std::fs::{File, OpenOptions, TryLockError};
+use std::io::{ErrorKind, Seek, SeekFrom};
+use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+/// A rescue.
+#[derive(Args, Debug)]
+pub struct RescueArgs {
+    /// Block devices or files: all that are left of the cluster
+    #[arg(required = true)]
+    pub disks: Vec<PathBuf>,
+    /// The image or snapshot to bring back; its number where the disks know no names
+    #[arg(long, value_name = "NAME[@SNAPSHOT]", requires = "to")]
+    pub image: Option<String>,
+    /// A new file for its bytes
+    #[arg(long, value_name = "FILE", requires = "image")]
+    pub to: Option<PathBuf>,
+}
+
+/// A disk that is open for reading only, and that no node can open meanwhile.
+struct Locked {
+    name: String,
+    file: File,
+    bytes: u64,
+}
+
+impl store::ReadAt for Locked {
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()> {
+        self.file.read_exact_at(buf, offset)
+    }
+}
+
+impl Locked {
+    fn open(path: &Path) -> Result<Self, CliError> {
+        let failed = |error: std::io::Error| match error.kind() {
+            ErrorKind::NotFound => DiskOpenError::Missing(path.into()).into(),
+            ErrorKind::WouldBlock | ErrorKind::ResourceBusy => DiskOpenError::InUse(path.into()).into(),
+            _ => problem(path, error),
+        };
+        let kind = std::fs::metadata(path).map_err(failed)?.file_type();
+        if !kind.is_file() && !kind.is_block_device() {
+            return Err(DiskOpenError::WrongKind(path.into()).into());
+        }
+        let flags = if kind.is_block_device() { OFlags::EXCL } else { OFlags::empty() };
+        let mut file =
+            OpenOptions::new().read(true).custom_flags(flags.bits() as i32).open(path).map_err(failed)?;
+        file.try_lock_shared().map_err(|error: TryLockError| failed(error.into()))?;
+        let bytes = file.seek(SeekFrom::End(0)).map_err(failed)?;
+        Ok(Self { name: path.display().to_string(), file, bytes })
+    }
+}
+
+fn records_of(backup: Backup) -> Records {
+    let disks = backup.below(key::DISKS).filter_map(|(name, _)| key::parse_disk(name).zip(backup.get(name)));
+    let snapshots = backup.all::<Snapshot>(layers::SNAPSHOTS).into_iter();
+    Records {
+        pools: backup.all::<Pool>(key::POOLS).into_iter().map(|pool| (pool.id, pool)).collect(),
+        images: backup.all::<Image>(key::IMAGES).into_iter().map(|image| (image.id, image)).collect(),
+        layers: backup.all::<Layers>(layers::LAYERS).into_iter().map(|it| (it.image, it)).collect(),
+        snapshots: snapshots.map(|it| ((it.image, it.lineage.layer), it)).collect(),
+        disks: disks.collect(),
+    }
+}
+
+/// Lists or exports; anything that is lost of an export is an error.
+pub fn run(global: &Global, args: &RescueArgs) -> Result<(), CliError> {
+    let locked = args.disks.iter().map(|path| Locked::open(path)).collect::<Result<Vec<_>, _>>()?;
+    let disks: Vec<Disk<'_>> =
+        locked.iter().map(|it| Disk { name: &it.name, device: it, bytes: it.bytes }).collect();
+    let backups = args.disks.iter().filter_map(|path| read_disk(path).ok().flatten());
+    let records = newest_of(backups).map(records_of).unwrap_or_default();
+    let Some((image, to)) = args.image.as_ref().zip(args.to.as_ref()) else {
+        return list(global, &disks, &records);
+    };
+    let outcome = export(&disks, &records, image, to)?;
+    if global.json {
+        output::json(&outcome)?;
+    } else {
+        print_notes(&outcome.notes)?;
+        for range in &outcome.lost {
+            output::line(&format!("lost: bytes {} to {}", range.start, range.end - 1))?;
+        }
+        let (size, to) = (ByteSize(outcome.size_bytes), to.display());
+        output::line(&match outcome.lost_bytes {
+            0 => format!("{image}: all {size} are in {to}"),
+            lost => format!(
+                "{image}: {} of {size} could not be brought back, and are zeroes in {to}",
+                ByteSize(lost)
+            ),
+        })?;
+    }
+    if outcome.lost.is_empty() { Ok(()) } else { Err(CliError::Reported) }
+}
+
+fn refused(error: rescue::Error) -> CliError {
+    CliError::Refused { what: "rescue".into(), why: error.to_string() }
+}
+
+fn export(disks: &[Disk<'_>], records: &Records, image: &str, to: &Path) -> Result<Outcome, CliError> {
+    let failed = |source| CliError::Io { what: format!("write {}", to.display()), source };
+    // Never over anything: it may be one of the disks.
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(to).map_err(failed)?;
+    let outcome = match rescue::export(disks, records, image, |offset, bytes| {
+        file.write_all_at(bytes, offset)
+    }) {
+        Ok(outcome) => {
+            file.set_len(outcome.size_bytes).and_then(|()| file.sync_all()).map(|()| outcome).map_err(failed)
+        }
+        Err(rescue::Error::Write(source)) => Err(failed(source)),
+        Err(error) => Err(refused(error)),
+    };
+    outcome.inspect_err(|_| drop(std::fs::remove_file(to)))
+}
+
+fn list(global: &Global, disks: &[Disk<'_>], records: &Records) -> Result<(), CliError> {
+    let (images, notes) = rescue::list(disks, records).map_err(refused)?;
+    if global.json {
+        return output::json(&serde_json::json!({ "images": images, "notes": notes }));
+    }
+    let mut table = Table::new(&["IMAGE", ">NUMBER", "POOL", ">SIZE", "STATE"]);
+    for image in images {
+        let state = if image.lost_bytes == 0 {
+            "whole".into()
+        } else {
+            format!("lacks {}", ByteSize(image.lost_bytes))
+        };
+        table.row([
+            image.name,
+            image.id.to_string(),
+            image.pool,
+            ByteSize(image.size_bytes).to_string(),
+            state,
+        ]);
+    }
+    table.print()?;
+    print_notes(&notes)
+}
+
+fn print_notes(notes: &[String]) -> Result<(), CliError> {
+    notes.iter().try_for_each(|note| output::line(&format!("note: {note}")))
+}

@@ -1,0 +1,231 @@
+//! An image from its objects: what is whole, and its bytes.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use placement::PG_STRIPE_OBJECTS;
+use placement::tree::sources;
+use serde::Serialize;
+use wire::layers::{blocks, runs};
+use wire::{BLOCK_BYTES, ImageId, Layer, OBJECT_BYTES, ObjectId};
+
+use crate::object::{Chosen, Reader, choose};
+use crate::scan::{Found, Part};
+use crate::views::{Generation, View};
+use crate::{Disk, Error, Records};
+
+/// Ranges that are told apart. The last one takes in all further ones, and what lies between them.
+pub const RANGES_MAX: usize = 1 << 20;
+
+/// What became of an image.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct Outcome {
+    /// Its length.
+    pub size_bytes: u64,
+    /// Bytes that could not be brought back.
+    pub lost_bytes: u64,
+    /// Where they are, in order.
+    pub lost: Vec<Range<u64>>,
+    /// What a person should know beside that.
+    pub notes: Vec<String>,
+}
+
+/// An image or a snapshot on the disks.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct Entry {
+    /// What `export` knows it by.
+    pub name: String,
+    /// The image's number.
+    pub id: ImageId,
+    /// Its pool's name, or number.
+    pub pool: String,
+    /// Its length.
+    pub size_bytes: u64,
+    /// Bytes that these disks lack. Bad blocks are not looked for.
+    pub lost_bytes: u64,
+}
+
+/// One generation of a view, as it is gone through in order.
+struct Cursor<'a> {
+    generation: &'a Generation,
+    /// What lies ahead.
+    parts: &'a [Part],
+    missing: Option<usize>,
+    may_lack_groups: bool,
+}
+
+impl<'a> Cursor<'a> {
+    /// The objects at an index, the highest layer first.
+    fn stack(&mut self, index: u64) -> Vec<Chosen<'a>> {
+        self.parts = self.parts.split_at(self.parts.partition_point(|part| part.object.index < index)).1;
+        let stack = self.parts.split_at(self.parts.partition_point(|part| part.object.index == index)).0;
+        stack.chunk_by(|a, b| a.object == b.object).rev().map(|parts| choose(parts, self.missing)).collect()
+    }
+
+    /// The first index from this one on at which it has something to say.
+    fn next(&self, found: &Found<'_>, from: u64, before: u64) -> Option<u64> {
+        let Generation { pool, image, ref lineage, objects } = *self.generation;
+        let part = self.parts.get(self.parts.partition_point(|part| part.object.index < from));
+        let next = part.map_or(u64::MAX, |part| part.object.index).min(before).min(objects);
+        let is_unknown =
+            |index: &u64| lineage.is_none() || !found.knows_group_of(ObjectId { pool, image, index: *index });
+        let stretches = std::iter::successors(Some(from), |index| {
+            (index + 1).checked_next_multiple_of(PG_STRIPE_OBJECTS)
+        });
+        let unknown = (self.may_lack_groups || lineage.is_none())
+            .then(|| stretches.take_while(|index| *index < next).find(is_unknown))
+            .flatten();
+        unknown.or((next < objects).then_some(next))
+    }
+}
+
+impl Outcome {
+    fn lose(&mut self, index: u64, mask: u32) {
+        for (first, run) in runs(mask) {
+            let byte = |block: u32| {
+                (index * OBJECT_BYTES as u64 + u64::from(block) * BLOCK_BYTES as u64).min(self.size_bytes)
+            };
+            let (range, is_full) =
+                (byte(first)..byte(first + run.count_ones()), self.lost.len() == RANGES_MAX);
+            self.lost_bytes += range.end - range.start;
+            match self.lost.last_mut() {
+                _ if range.is_empty() => {}
+                Some(last) if last.end == range.start || is_full => last.end = range.end,
+                _ => self.lost.push(range),
+            }
+        }
+    }
+}
+
+/// Goes through a view. `take` gets each object with the index and the blocks of data that are read from it, and returns those that it
+/// cannot have.
+fn go_through(
+    found: &Found<'_>,
+    view: &View,
+    mut take: impl FnMut(u64, &Chosen<'_>, u32) -> Result<u32, Error>,
+) -> Result<Outcome, Error> {
+    let cursor = |generation| {
+        let &Generation { pool, image, .. } = generation;
+        let (missing, may_lack_groups) = (found.missing_members(pool), found.may_lack_groups(pool));
+        Cursor { generation, parts: found.of_image(pool, image), missing, may_lack_groups }
+    };
+    let mut cursors: Vec<Cursor<'_>> = view.generations.iter().map(cursor).collect();
+    let mut outcome = Outcome { size_bytes: view.bytes, notes: view.notes.clone(), ..Outcome::default() };
+    let (end, mut from, mut doubtful) = (view.bytes.div_ceil(OBJECT_BYTES as u64), 0, 0);
+    while let index = cursors.iter().fold(end, |best, cursor| cursor.next(found, from, best).unwrap_or(best))
+        && index < end
+    {
+        let left =
+            (view.bytes - index * OBJECT_BYTES as u64).min(OBJECT_BYTES as u64).div_ceil(BLOCK_BYTES as u64);
+        let (mut wanted, mut lost) = (((1u64 << left) - 1) as u32, 0);
+        for cursor in cursors.iter_mut().take_while(|cursor| index < cursor.generation.objects) {
+            let Generation { pool, image, ref lineage, .. } = *cursor.generation;
+            let Some(lineage) = lineage else {
+                lost |= wanted;
+                break;
+            };
+            let stack = cursor.stack(index);
+            doubtful += u64::from(wanted != 0 && stack.iter().any(|chosen| chosen.is_doubtful));
+            // Where objects may be missing, any of them may lie above one that is here.
+            let is_known = !cursor.may_lack_groups || found.knows_group_of(ObjectId { pool, image, index });
+            let levels = stack
+                .iter()
+                .filter_map(Chosen::level)
+                .filter(|level| is_known || level.layer == lineage.layer);
+            for level in sources(lineage, levels, wanted) {
+                let chosen =
+                    stack.iter().find(|chosen| chosen.level().is_some_and(|own| own.layer == level.layer));
+                lost |= chosen.map_or(Ok(level.data), |chosen| take(index, chosen, level.data))?;
+                wanted &= !level.present;
+            }
+            if !is_known && (lineage.layer != Layer::BASE || stack.is_empty()) {
+                lost |= std::mem::take(&mut wanted);
+            }
+        }
+        outcome.lose(index, lost);
+        from = index + 1;
+    }
+    if doubtful > 0 {
+        outcome.notes.push(format!("{doubtful} object(s) have a newer change that too few of these disks hold; it may have been acknowledged"));
+    }
+    let least =
+        found.records.pools.get(&view.pool).filter(|pool| pool.code.is_none()).map(|pool| pool.min_copies);
+    if least.zip(found.missing_members(view.pool)).is_some_and(|(least, missing)| missing >= least.into()) {
+        outcome.notes.push(
+            "if these copies were out of sync, the missing disks have writes that they lack".to_owned(),
+        );
+    }
+    Ok(outcome)
+}
+
+/// The images and snapshots that the disks or the records know, and what a person should know. It reads no data.
+pub fn list(disks: &[Disk<'_>], records: &Records) -> Result<(Vec<Entry>, Vec<String>), Error> {
+    let found = Found::scan(disks, records, None)?;
+    let live = found.parts.iter().filter(|part| part.marks.is_some()).map(|part| part.object);
+    let mut images: BTreeMap<_, _> = records.images.values().map(|image| (image.id, image.pool)).collect();
+    images.extend(live.map(|object| (object.image.base(), object.pool)));
+    // Then no snapshot of it needs a look of its own.
+    let is_whole: BTreeMap<ImageId, bool> = images
+        .iter()
+        .map(|(&image, &pool)| {
+            let objects = found.of_image(pool, image).chunk_by(|a, b| a.object == b.object);
+            let mut chosen = objects.map(|parts| choose(parts, found.missing_members(pool)));
+            let lacks =
+                chosen.any(|chosen| chosen.level().is_some_and(|level| chosen.lacking(level.data) != 0));
+            (image, !lacks && !found.may_lack_groups(pool))
+        })
+        .collect();
+    let mut entries = Vec::new();
+    for (id, pool) in images {
+        let name = records.images.get(&id).map_or_else(|| id.to_string(), |image| image.name.clone());
+        let snapshots =
+            records.snapshots_of(id).map(|it| (format!("{name}@{}", it.name), Some(it.lineage.layer)));
+        for (name, snapshot) in [(name.clone(), None)].into_iter().chain(snapshots) {
+            let Some(view) = found.view(Some(pool), id, snapshot) else { continue };
+            let has_all = |it: &Generation| it.lineage.is_some() && is_whole.get(&it.image) == Some(&true);
+            let lost_bytes = match view.generations.iter().all(has_all) {
+                true => 0,
+                false => {
+                    go_through(&found, &view, |_, chosen, blocks| Ok(chosen.lacking(blocks)))?.lost_bytes
+                }
+            };
+            let pool = records.pools.get(&pool).map_or_else(|| pool.to_string(), |pool| pool.name.clone());
+            entries.push(Entry { name, id, pool, size_bytes: view.bytes, lost_bytes });
+        }
+    }
+    Ok((entries, found.notes))
+}
+
+/// Reads `NAME[@SNAPSHOT]`. `write` gets its bytes with their offsets, but none that are zeroes or lost.
+pub fn export(
+    disks: &[Disk<'_>],
+    records: &Records,
+    name: &str,
+    mut write: impl FnMut(u64, &[u8]) -> std::io::Result<()>,
+) -> Result<Outcome, Error> {
+    let not_found = || Error::NotFound(name.to_owned());
+    let (image, snapshot) = records.find(name).ok_or_else(not_found)?;
+    let found = Found::scan(disks, records, Some(&records.family(image)))?;
+    let view = found.view(None, image, snapshot).ok_or_else(not_found)?;
+    let (mut reader, mut bytes) = (Reader::default(), vec![[0; BLOCK_BYTES]; wire::OBJECT_BLOCKS]);
+    let mut outcome = go_through(&found, &view, |index, chosen, wanted| {
+        let (mut lost, mut filled) = (0, 0);
+        for block in blocks(wanted) {
+            let Some(to) = bytes.get_mut(block) else { continue };
+            match reader.read(&found, chosen, block, to) {
+                true => filled |= u32::from(*to != [0; BLOCK_BYTES]) << block,
+                false => lost |= 1 << block,
+            }
+        }
+        for (first, run) in runs(filled) {
+            let (from, len) = (first as usize * BLOCK_BYTES, run.count_ones() as usize * BLOCK_BYTES);
+            let offset = index * OBJECT_BYTES as u64 + from as u64;
+            let len = (view.bytes - offset).min(len as u64) as usize;
+            write(offset, bytes.as_flattened().get(from..from + len).unwrap_or_default())
+                .map_err(Error::Write)?;
+        }
+        Ok(lost)
+    })?;
+    outcome.notes.splice(..0, found.notes);
+    Ok(outcome)
+}

@@ -1,0 +1,221 @@
+//! What the disks hold of each object, and what their silence means.
+//!
+//! An object that no disk has was never written, or lay on disks that are missing. Every member of a placement group has a record of
+//! every object, so one undamaged disk with anything of the group tells which it is.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use placement::{FailureDomain, PG_STRIPE_OBJECTS, pg_of};
+use store::check::{State, check_with};
+use store::page::WHITEOUT;
+use store::{CheckOptions, Finding, ReadAt, Severity};
+use wire::crc::LOST_BLOCK_CRC;
+use wire::shard::{Marks, Shard};
+use wire::{BLOCK_BYTES, DiskUuid, ImageId, Layer, ObjectId, PgId, PoolId, Version, block_crc};
+
+use crate::{Error, Records};
+
+/// A disk that no node has open.
+#[derive(Clone, Copy)]
+pub struct Disk<'a> {
+    /// What people call it.
+    pub name: &'a str,
+    /// Its bytes.
+    pub device: &'a dyn ReadAt,
+    /// How many there are.
+    pub bytes: u64,
+}
+
+/// A copy of an object, or one state of a shard.
+#[derive(Clone, Copy)]
+pub(crate) struct Part {
+    pub(crate) object: ObjectId,
+    pub(crate) version: Version,
+    /// Of the whole object; `None`: a tombstone.
+    pub(crate) marks: Option<Marks>,
+    pub(crate) shard: Option<Shard>,
+    pub(crate) is_tentative: bool,
+    pub(crate) disk: u32,
+    /// Its own blocks whose place is known, and the first of these in `Found::places`.
+    pub(crate) stored: u32,
+    first: usize,
+}
+
+/// A block on a disk, and its checksum.
+#[derive(Clone, Copy)]
+#[repr(C, packed(4))]
+struct Place {
+    offset: u64,
+    crc: u32,
+}
+
+/// All that was found.
+pub(crate) struct Found<'a> {
+    disks: &'a [Disk<'a>],
+    pub(crate) records: &'a Records,
+    /// By object; of each the newest first.
+    pub(crate) parts: Vec<Part>,
+    places: Vec<Place>,
+    /// The groups that an undamaged disk has something of.
+    groups: BTreeSet<PgId>,
+    /// The same for the stretches of images whose pool has no record: each lies in one group.
+    stretches: BTreeSet<(ImageId, u64)>,
+    /// Disks and hosts that are missing or damaged, if the records tell.
+    missing: Option<(usize, usize)>,
+    has_damage: bool,
+    /// What a person should know.
+    pub(crate) notes: Vec<String>,
+}
+
+/// Whether objects may be missing from what a walk has shown.
+fn hides_objects(finding: &Finding) -> bool {
+    finding.severity() == Severity::Damage
+        && !matches!(finding, Finding::Marks { .. } | Finding::DoubleUse { .. })
+}
+
+fn stretch_of(object: ObjectId) -> (ImageId, u64) {
+    (object.image.base(), object.index / PG_STRIPE_OBJECTS)
+}
+
+impl<'a> Found<'a> {
+    /// Walks the disks. With `wanted` it keeps only these images, and the places of their blocks.
+    pub(crate) fn scan(
+        disks: &'a [Disk<'a>],
+        records: &'a Records,
+        wanted: Option<&BTreeSet<ImageId>>,
+    ) -> Result<Self, Error> {
+        let (parts, places, groups, stretches, notes) = Default::default();
+        let mut found = Self {
+            disks,
+            records,
+            parts,
+            places,
+            groups,
+            stretches,
+            missing: None,
+            has_damage: false,
+            notes,
+        };
+        let (mut cluster, mut whole) = (None, BTreeSet::new());
+        for (number, disk) in (0..).zip(disks) {
+            let (mut groups, mut stretches) = (BTreeSet::new(), BTreeSet::new());
+            let report = check_with(disk.device, disk.bytes, CheckOptions::default(), &mut |state| {
+                let is_wanted = wanted.is_none_or(|wanted| wanted.contains(&state.object.image.base()));
+                match records.pools.get(&state.object.pool) {
+                    Some(pool) => groups.insert(pg_of(state.object, pool.pg_count)),
+                    None => is_wanted && stretches.insert(stretch_of(state.object)),
+                };
+                if is_wanted {
+                    found.add(number, state, wanted.is_some());
+                }
+            });
+            let name = disk.name.to_owned();
+            let Some(superblock) = &report.disk else {
+                let why = report.findings.last().map(Finding::to_string).unwrap_or_default();
+                return Err(Error::NoDisk { disk: name, why });
+            };
+            if *cluster.get_or_insert(superblock.cluster) != superblock.cluster {
+                return Err(Error::OtherCluster { disk: name, cluster: superblock.cluster });
+            }
+            if let Some(finding) = report.findings.iter().find(|finding| hides_objects(finding)) {
+                found.notes.push(format!("{name} is damaged, and objects of it may be missing: {finding}"));
+                found.has_damage = true;
+            } else if records.disks.get(&superblock.disk).is_some_and(|record| record.retired.is_some()) {
+                found.notes.push(format!("{name} was retired: it may bring back what was deleted since"));
+            } else {
+                whole.insert(superblock.disk);
+                found.groups.append(&mut groups);
+                found.stretches.append(&mut stretches);
+            }
+        }
+        found
+            .parts
+            .sort_unstable_by(|a, b| (a.object, b.version, a.disk).cmp(&(b.object, a.version, b.disk)));
+        found.count_missing(&whole);
+        Ok(found)
+    }
+
+    fn add(&mut self, disk: u32, state: &State, with_places: bool) {
+        let State { object, version, is_live, is_tentative, shard, .. } = *state;
+        let (mut own, first) = (Marks { lost: state.unknown, ..Marks::default() }, self.places.len());
+        for (block, at) in state.blocks.iter().enumerate().filter(|(_, at)| at.addr != 0) {
+            match at.addr {
+                WHITEOUT => own.whiteouts |= 1 << block,
+                _ if at.crc == LOST_BLOCK_CRC && shard.is_none() => own.lost |= 1 << block,
+                addr => {
+                    own.data |= 1 << block;
+                    let offset = state.slice_offset + addr * BLOCK_BYTES as u64;
+                    self.places.extend(with_places.then_some(Place { offset, crc: at.crc }));
+                }
+            }
+        }
+        let (shard, marks) = shard.unzip();
+        let marks = is_live.then_some(marks.unwrap_or(own));
+        self.parts.push(Part { object, version, marks, shard, is_tentative, disk, stored: own.data, first });
+    }
+
+    fn count_missing(&mut self, whole: &BTreeSet<DiskUuid>) {
+        let known = &self.records.disks;
+        if known.is_empty() {
+            let note = "no disk has a catalogue: images go by their numbers, and what lay only on disks that are missing reads as zeroes";
+            return self.notes.push(note.to_owned());
+        }
+        let mut hosts: BTreeMap<_, Vec<String>> = BTreeMap::new();
+        for (disk, record) in
+            known.iter().filter(|(disk, record)| record.retired.is_none() && !whole.contains(disk))
+        {
+            hosts.entry(record.node).or_default().push(disk.to_string());
+        }
+        self.missing = Some((hosts.values().map(Vec::len).sum(), hosts.len()));
+        let notes = hosts
+            .iter()
+            .map(|(node, disks)| format!("missing or damaged, of node {node}: disk {}", disks.join(", ")));
+        self.notes.extend(notes);
+    }
+
+    /// How many members of a group may be missing at most; `None` when that is not known.
+    pub(crate) fn missing_members(&self, pool: PoolId) -> Option<usize> {
+        let (pool, (disks, hosts)) = self.records.pools.get(&pool).zip(self.missing)?;
+        Some(if pool.failure_domain == FailureDomain::Host { hosts } else { disks })
+    }
+
+    /// Whether there may be groups of a pool of which nothing is known.
+    pub(crate) fn may_lack_groups(&self, pool: PoolId) -> bool {
+        match self.records.pools.get(&pool).zip(self.missing_members(pool)) {
+            Some((record, missing)) => {
+                let known = self.groups.range(PgId { pool, index: 0 }..=PgId { pool, index: u32::MAX });
+                missing >= record.copies.into() && known.count() < record.pg_count as usize
+            }
+            None => self.has_damage,
+        }
+    }
+
+    /// Whether an undamaged disk has something of an object's group.
+    pub(crate) fn knows_group_of(&self, object: ObjectId) -> bool {
+        match self.records.pools.get(&object.pool) {
+            Some(pool) => self.groups.contains(&pg_of(object, pool.pg_count)),
+            None => self.stretches.contains(&stretch_of(object)),
+        }
+    }
+
+    /// The parts of an image, in all its layers.
+    pub(crate) fn of_image(&self, pool: PoolId, image: ImageId) -> &[Part] {
+        let key = |part: &Part| (part.object.pool, part.object.image.base());
+        let rest = self.parts.split_at(self.parts.partition_point(|part| key(part) < (pool, image))).1;
+        rest.split_at(rest.partition_point(|part| key(part) == (pool, image))).0
+    }
+
+    /// The highest layer that an image has anything in.
+    pub(crate) fn top_of(&self, pool: PoolId, image: ImageId) -> Layer {
+        self.of_image(pool, image).iter().map(|part| part.object.layer()).max().unwrap_or(Layer::BASE)
+    }
+
+    /// Reads one of a part's own blocks; whether it is there and matches its checksum.
+    pub(crate) fn read(&self, part: &Part, block: usize, to: &mut [u8]) -> bool {
+        let before = (part.stored & !(u32::MAX << block)).count_ones() as usize;
+        let place = self.places.get(part.first + before).filter(|_| part.stored >> block & 1 == 1);
+        place.zip(self.disks.get(part.disk as usize)).is_some_and(|(&Place { offset, crc }, disk)| {
+            disk.device.read_at(offset, to).is_ok() && block_crc(to) == crc
+        })
+    }
+}
