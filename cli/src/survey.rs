@@ -141,6 +141,11 @@ impl Survey {
         record.positions.keys().filter(is_absent).map(|slice| self.slice_name(*slice)).collect()
     }
 
+    /// Whether objects of a coded placement group wait for a disk, or for `pg accept`.
+    pub fn awaits_consent(&self, pg: PgId) -> bool {
+        self.view.troubles().lost(pg).is_some_and(|lost| lost.undecided)
+    }
+
     /// Whether some blocks of a placement group cannot be read.
     pub fn has_unfound(&self, pg: PgId, record: &PgRecord) -> bool {
         self.is(pg, record, "unfound") || self.view.troubles().lost(pg).is_some()

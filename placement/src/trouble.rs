@@ -41,6 +41,9 @@ pub struct LostBlocks {
     /// Further objects have some. A deep scrub finds those again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub more: bool,
+    /// In a coded pool, some of the objects have no version with enough shards: they wait for a disk, or for a person's consent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub undecided: bool,
 }
 
 /// An object with lost blocks.

@@ -182,6 +182,8 @@ impl Explanation {
                 causes.insert(format!("{} may still have what is missing", some_of(&absent)));
                 self.advise(format!("bring back {} before anything is given up", some_of(&absent)));
             }
+        }
+        if survey.awaits_consent(pg) {
             self.advise(format!(
                 "if no disk can supply them, give up the blocks that cannot be decoded: `drystone pg accept {pg} --accept-data-loss`"
             ));

@@ -145,10 +145,10 @@ fn accept(
     accept_pg(&survey.keys, pg)?;
     let what = format!("give up what placement group {pg} cannot decode");
     let record = survey.view.pgs().get(&pg).map(|entry| &entry.record);
-    let Some(record) = record.filter(|record| survey.has_unfound(pg, record)) else {
+    let Some(record) = record.filter(|_| survey.awaits_consent(pg)) else {
         return Err(CliError::Refused {
             what,
-            why: "it reports no such blocks: nothing has to be accepted".into(),
+            why: "no object waits for that, so nothing has to be accepted. Blocks that are lost already only need to be written again".into(),
         });
     };
     let mut effects = vec![format!(

@@ -7,7 +7,8 @@
 //! slices that go on from there, or takes them out of every in-sync set in the same transaction (`OldCopies`): what they
 //! lack is recovered like that of a disk which was away. Only where nobody else is in sync is such a disk refused, for a
 //! person to decide; then it is merged with what other disks have (`director::salvage`). A coded PG that cannot spare the
-//! disk keeps it in sync, and compares all objects. How far a slice has come is recorded about once a minute and at a clean stop (`Marks`). An older copy
+//! disk keeps it in sync, and compares all objects; that needs another one in sync which has not gone back, to say what is newest.
+//! How far a slice has come is recorded about once a minute and at a clean stop (`Marks`). An older copy
 //! stays one, however often it is opened (`engine::msg::generation`).
 //!
 //! Retired disks stay known for good. A copy that is younger than the last record is found when its PGs are compared.
@@ -152,8 +153,12 @@ pub struct OldCopies {
     salvaged: BTreeMap<PgId, PgRecord>,
     /// the coded ones that have too few others in sync,
     short: BTreeSet<PgId>,
+    /// the slices of disks that went back earlier and have not been recovered from that,
+    gone_back: BTreeSet<SliceId>,
     /// as the map says at this revision.
     seen: Revision,
+    /// Where a PG is short: holds until another node's disk is taken back, too.
+    guard: Option<Compare>,
 }
 
 impl OldCopies {
@@ -172,9 +177,13 @@ impl OldCopies {
             scheme.code().is_some() && !scheme.suffice(&entry.record, is_other)
         };
         self.short = self.records.iter().filter(is_short).map(|(pg, _)| *pg).collect();
-        let marks = view.disks().filter(|disk| disk.may_be_old).flat_map(|disk| &disk.slices);
+        let slices_of = |is: fn(&&DiskRecord) -> bool| {
+            view.disks().filter(is).flat_map(|disk| &disk.slices).map(|mark| mark.slice)
+        };
         let accepted: BTreeSet<SliceId> =
-            marks.map(|mark| mark.slice).filter(|s| slices.contains(s)).collect();
+            slices_of(|disk| disk.may_be_old).filter(|s| slices.contains(s)).collect();
+        self.gone_back = slices_of(|disk| disk.gone_back).collect();
+        self.guard = (!self.short.is_empty()).then(|| view.guard());
         let salvaged = |(pg, PgEntry { record, .. }): (&PgId, &PgEntry)| {
             let is_short = self.short.contains(pg);
             let is_alone = is_short || record.in_sync.iter().all(|slice| slices.contains(slice));
@@ -199,10 +208,19 @@ impl OldCopies {
 
     /// Whether others have everything that the records count on a disk for.
     pub fn may_leave(&self, disk: &Disk) -> bool {
-        let is_left = |record: &PgRecord| record.in_sync.iter().any(|slice| !self.slices.contains(slice));
+        let is_left = |pg: &PgId, record: &PgRecord| {
+            let is_old = |slice: &SliceId| self.short.contains(pg) && self.gone_back.contains(slice);
+            record.in_sync.iter().any(|slice| !self.slices.contains(slice) && !is_old(slice))
+        };
         let on_disk = |slice: &SliceId| disk.slices.iter().any(|own| own.id == *slice);
-        let mut counted = self.records.values().filter(|entry| entry.record.in_sync.iter().any(on_disk));
-        counted.all(|entry| is_left(&entry.record))
+        let mut counted = self.records.iter().filter(|(_, entry)| entry.record.in_sync.iter().any(on_disk));
+        counted.all(|(pg, entry)| is_left(pg, &entry.record))
+    }
+
+    /// What keeps two nodes from each taking the other's disk for the one that has not gone back.
+    pub fn guard(&self) -> Option<(Compare, Write)> {
+        let write = || Write::Put { key: key::GUARD.to_owned(), value: true.to_string(), lease: None };
+        self.guard.clone().map(|compare| (compare, write()))
     }
 
     /// The records that do not count on these disks any more, and whether that is all of them. Where nobody else is in sync

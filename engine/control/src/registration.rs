@@ -155,8 +155,9 @@ impl Registrar {
                     MetaRequest::Txn { compares: unchanged, writes: without },
                 ));
             }
-            compares.extend(unchanged);
-            writes.extend(without);
+            let (is_first, guard) = self.old.guard().unzip();
+            compares.extend(unchanged.into_iter().chain(is_first));
+            writes.extend(without.into_iter().chain(guard));
         }
         Some(Do::Submit(Ask::Register(sent), MetaRequest::Txn { compares, writes }))
     }

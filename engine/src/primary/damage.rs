@@ -273,7 +273,11 @@ impl Primary {
         };
         let DamageList { listed, lost, unlisted, .. } = &self.damage;
         let more = *unlisted || lost.keys().any(|object| !listed.contains_key(object));
-        let lost = LostBlocks { objects: listed.iter().map(describe).collect(), more };
+        let lost = LostBlocks {
+            objects: listed.iter().map(describe).collect(),
+            more,
+            undecided: self.has_damaged(),
+        };
         if lost != cx.update.lost {
             cx.tell(CoreMsg::Lost { pg: self.id, epoch: self.epoch, lost });
         }

@@ -159,6 +159,10 @@ impl Primary {
         self.contests.entry(object).and_modify(|contest| contest.damaged = Some(status));
     }
 
+    pub(super) fn has_damaged(&self) -> bool {
+        self.contests.values().any(|contest| contest.damaged.is_some())
+    }
+
     /// What those hear who cannot go on without an object that does not get here now.
     pub(super) fn excuse(&self, object: ObjectId) -> Status {
         self.contests.get(&object).and_then(|contest| contest.damaged).unwrap_or(Status::NotActive)

@@ -76,7 +76,7 @@ fn lost_in(view: &View, image: ImageId, objects: &[&LostObject]) -> Option<Image
         .or(layers.of(image).map(|record| record.pool));
     let is_coded = pool.is_some_and(|pool| view.scheme(pool).code().is_some());
     if is_coded {
-        advice.insert(0, "`drystone explain pg` says which disks could still supply them".to_owned());
+        advice.insert(0, "first bring back any disk of the pool that is down".to_owned());
     }
     let what = format!(
         "has {} block(s) of which {}, at byte {}: reading them fails in {}",

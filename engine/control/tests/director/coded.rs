@@ -41,6 +41,13 @@ impl World {
         self.records().values().all(|entry| entry.record.primary.is_some())
     }
 
+    /// The registration has also said so in the disk's record.
+    fn note_gone_back(&mut self, id: u64) {
+        let disk = DiskUuid(id.into());
+        let known = placement::DiskRecord { gone_back: true, ..self.view.disk(disk).unwrap().0.clone() };
+        self.put(&key::disk(disk), &known);
+    }
+
     /// What a node's registration writes when its disk has gone back in time; whether it may without a person.
     fn put_back(&mut self, id: u64) -> bool {
         let (mut old, disk) = (OldCopies::default(), node(id).disks.remove(0));
@@ -241,6 +248,22 @@ fn a_disk_that_went_back_is_a_lost_shard_and_nothing_is_given_up_without_consent
 }
 
 #[test]
+fn the_last_disk_that_went_back_is_refused_since_nobody_knows_what_was_newest() {
+    let mut world = cluster(3, 2, 1);
+    let [away, first, second] = world.record(PG).target[..] else { panic!("three members") };
+    world.stop(away);
+    let look = |world: &World| {
+        let mut old = OldCopies::default();
+        old.look(&world.view, Revision(0), node(host(second)).slices().collect());
+        (old.may_leave(&node(host(second)).disks[0]), old.guard().is_some())
+    };
+    assert_eq!(look(&world), (true, true));
+    assert!(world.put_back(host(first)));
+    world.note_gone_back(host(first));
+    assert_eq!(look(&world), (false, true));
+}
+
+#[test]
 fn accepting_a_pg_skips_an_epoch_and_is_for_coded_pools_only() {
     let mut world = cluster(3, 2, 1);
     let before = world.record(PG).clone();
@@ -259,9 +282,7 @@ fn deletions_stay_known_while_fewer_disks_have_gone_back_than_decode() {
     world.stop(away);
     world.put_back(host(first));
     assert_eq!(world.record(PG).whole_at, Some(whole));
-    let disk = DiskUuid(host(first).into());
-    let known = placement::DiskRecord { gone_back: true, ..world.view.disk(disk).unwrap().0.clone() };
-    world.put(&key::disk(disk), &known);
+    world.note_gone_back(host(first));
     world.put_back(host(second));
     assert_eq!(world.record(PG).whole_at, None);
 }
