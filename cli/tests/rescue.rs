@@ -1,12 +1,16 @@
 //! `disk rescue` on the disks of a cluster that was killed.
 
 use crate::common::restoring::{lose_metadata, run, wait_for_catalogues_of};
-use crate::common::{TestCluster, pattern, said};
+use crate::common::{TestCluster, pattern};
 use drystone::OpenMode;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::process::Output;
 
 const MIB: usize = 1 << 20;
+
+fn said(output: &Output) -> String {
+    String::from_utf8_lossy(&[&output.stdout[..], &output.stderr[..]].concat()).into_owned()
+}
 
 /// `disk rescue` on some disks, without a cluster.
 fn rescue(cluster: &TestCluster, nodes: &[usize], args: &[&str]) -> Output {

@@ -17,6 +17,11 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{ErrorKind, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// A disk that is locked for two seconds is in use.
+const LOCK_TRIES: u32 = 100;
+const LOCK_PAUSE: Duration = Duration::from_millis(20);
 
 /// A rescue.
 #[derive(Args, Debug)]
@@ -45,6 +50,18 @@ impl store::ReadAt for Locked {
     }
 }
 
+/// The kernel holds the lock of a node that was killed for a moment longer.
+#[allow(clippy::disallowed_methods, reason = "nothing tells when a lock is given up")]
+fn lock(file: &File) -> std::io::Result<()> {
+    for _ in 0..LOCK_TRIES {
+        match file.try_lock_shared() {
+            Err(TryLockError::WouldBlock) => std::thread::sleep(LOCK_PAUSE),
+            done => return done.map_err(std::io::Error::from),
+        }
+    }
+    Err(ErrorKind::WouldBlock.into())
+}
+
 impl Locked {
     fn open(path: &Path) -> Result<Self, CliError> {
         let failed = |error: std::io::Error| match error.kind() {
@@ -59,7 +76,7 @@ impl Locked {
         let flags = if kind.is_block_device() { OFlags::EXCL } else { OFlags::empty() };
         let mut file =
             OpenOptions::new().read(true).custom_flags(flags.bits() as i32).open(path).map_err(failed)?;
-        file.try_lock_shared().map_err(|error: TryLockError| failed(error.into()))?;
+        lock(&file).map_err(failed)?;
         let bytes = file.seek(SeekFrom::End(0)).map_err(failed)?;
         Ok(Self { name: path.display().to_string(), file, bytes })
     }
