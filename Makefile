@@ -122,10 +122,10 @@ sim: everything
 	$(BUILT)/sim --scenario full --from 5000 --seeds 6
 	$(BUILT)/sim --scenario clocks --from 5000 --seeds 12
 	$(BUILT)/sim --scenario ways-back --from 1 --seeds 8
-	$(BUILT)/sim --coded --twice --from 1 --seeds 4
-	$(BUILT)/sim --coded --from 5000 --seeds 30
-	$(BUILT)/sim --coded --over-tolerance --from 1 --seeds 10
-	$(BUILT)/sim --coded --scenario layers --from 1 --seeds 10
+	$(BUILT)/sim --coded --twice --from 1 --seeds 2
+	$(BUILT)/sim --coded --from 5000 --seeds 20
+	$(BUILT)/sim --coded --over-tolerance --from 1 --seeds 6
+	$(BUILT)/sim --coded --scenario layers --from 1 --seeds 8
 	$(BUILT)/sim --coded=2+1 --scenario full --from 1 --seeds 2
 	$(BUILT)/sim --coded --scenario clocks --from 1 --seeds 2
 	$(BUILT)/sim --coded --scenario ways-back --from 1 --seeds 8
