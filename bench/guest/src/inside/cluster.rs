@@ -41,6 +41,8 @@ const POLLED: &str = "drystone_loop_disk_operations_polled_total";
 pub struct Nodes {
     fleet: Fleet,
     drystone: PathBuf,
+    /// The flag of `pool create` that says what kind of pool it makes.
+    pub kind: [&'static str; 2],
 }
 
 impl Nodes {
@@ -88,7 +90,7 @@ impl Nodes {
                 node.more_disks = more.to_vec();
             }
         }
-        let mut nodes = Self { fleet, drystone };
+        let mut nodes = Self { fleet, drystone, kind: ["--copies", COPIES] };
         // All at once: each needs the others to be ready.
         (0..disks.len()).try_for_each(|index| nodes.start(index))?;
         (0..disks.len()).try_for_each(|index| nodes.wait_ready(index))?;
@@ -112,7 +114,7 @@ impl Nodes {
     }
 
     fn make_pool_of(&self, pgs: &str) -> Result<(), GuestError> {
-        self.command(&["pool", "create", POOL, "--copies", COPIES, "--pgs", pgs])?;
+        self.command(&["pool", "create", POOL, self.kind[0], self.kind[1], "--pgs", pgs])?;
         self.wait_clean().map(|_| ())
     }
 

@@ -111,8 +111,19 @@ pub fn net_rdma_works_where_there_is_only_ipv6(context: &Context) -> Result<(), 
 /// Verified I/O, small and large, between devices on both ends of a link, and a node that is killed in the middle and comes
 /// back.
 pub fn three_nodes_serve_over_rdma_and_one_dies(context: &Context) -> Result<(), GuestError> {
+    serve_and_die(context, None)
+}
+
+/// The same with the code 2+1.
+pub fn a_coded_pool_is_served_over_rdma(context: &Context) -> Result<(), GuestError> {
+    serve_and_die(context, Some("2+1"))
+}
+
+fn serve_and_die(context: &Context, code: Option<&'static str>) -> Result<(), GuestError> {
     let (devices, addresses) = rdma::make_both()?;
-    let (mut fabric, mut load) = Fabric::start_at(context, "rdma", &addresses)?.loaded()?;
+    let mut fabric = Fabric::start_at(context, "rdma", &addresses)?;
+    fabric.nodes.kind = code.map_or(fabric.nodes.kind, |code| ["--ec", code]);
+    let (mut fabric, mut load) = fabric.loaded()?;
     fabric.nodes.round_trip("large", Path::new("/dev/shm"))?;
     verify_with_fio(context, &fabric.nodes)?;
     demand(fabric.sum(SWITCHES)? >= 6.0, || "no node has used RDMA".into())?;

@@ -251,6 +251,12 @@ pub const TESTS: &[Test] = &[
         run: fabric::three_nodes_serve_over_rdma_and_one_dies,
     },
     Test {
+        name: "a_coded_pool_is_served_over_rdma",
+        about: "the same with the code 2+1",
+        phases: ORDINARY,
+        run: fabric::a_coded_pool_is_served_over_rdma,
+    },
+    Test {
         name: "a_paused_node_is_replaced_and_wakes_over_rdma",
         about: "a stopped process is replaced; what it finds in its queues when it wakes does no harm",
         phases: ORDINARY,
