@@ -270,10 +270,12 @@ pub fn record(
         marks.filter(|mark| mark.slice == slice).map(|mark| mark.generation).max().unwrap_or(0)
     };
     let mut gone_back = known.is_some_and(|known| known.gone_back);
+    // A process that registers again names the generations that it began with.
+    let is_new = known.is_none_or(|known| known.process != process);
     let slices = disk.slices.iter().map(|slice| {
         let (found, before) = (generations.get(&slice.id).copied(), remembered(slice.id));
         // One that has gone back goes on from where it is: its own digits tell it from the disk as it was.
-        let is_old = found.is_some_and(|found| generation::is_older(found, before));
+        let is_old = is_new && found.is_some_and(|found| generation::is_older(found, before));
         gone_back |= is_old;
         let generation = if is_old { found } else { found.max(Some(before)) };
         SliceMark { slice: slice.id, generation: generation.unwrap_or(0) }
