@@ -128,7 +128,6 @@ pub enum LayerChange {
 
 /// Mesh messages of a node.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "the mesh boxes each message")]
 pub enum CoreMsg {
     // Control core to data cores.
     /// A PG changed. Newer revisions replace older ones.

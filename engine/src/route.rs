@@ -99,7 +99,8 @@ impl DataCore {
                 (owner(ticket::FETCH), PgEvent::RebuildReply(key, &frame))
             }
             (FrameKind::SubReadReply, request::ROWS) => (owner(ticket::ROWS), PgEvent::RowsReply(key, frame)),
-            (FrameKind::Pong | FrameKind::Hello, _) => return,
+            // Origins that go ahead of a change are answered only when refused, and then so is the change.
+            (FrameKind::Pong | FrameKind::Hello | FrameKind::SubOriginsReply, _) => return,
             _ => return self.shared.unasked(env, at, &frame.header),
         };
         self.step(env, pg, event);
