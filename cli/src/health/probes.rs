@@ -79,13 +79,19 @@ pub fn unreachable(nodes: &[Node]) -> Vec<String> {
 pub fn of_cluster(status: &ClusterStatus, nodes: &[Node]) -> Vec<String> {
     let is_up = |node: &Node| status.nodes.iter().any(|known| known.id == node.id && known.up);
     let listening = links::listening(nodes);
+    let too_old = match status.pools.iter().any(|pool| pool.code.is_some()) {
+        true => {
+            ". If it runs a release before 0.4.0, upgrade it: those are refused while there is an erasure-coded pool"
+        }
+        false => "",
+    };
     ask_all(nodes, |node| {
         let name = format!("node {} ({})", node.id, node.host);
         if !is_up(node) {
             return node
                 .http
                 .and_then(awaited)
-                .map(|why| format!("{name} runs, and is {why}"))
+                .map(|why| format!("{name} runs, and is {why}{too_old}"))
                 .into_iter()
                 .collect();
         }

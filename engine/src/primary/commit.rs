@@ -5,7 +5,7 @@ use crate::msg::CoreMsg;
 use crate::op::{Exclusive, HOLD, LOCAL, Op, OpKind};
 use crate::planted::Bug;
 use crate::slab::Key;
-use wire::frame::FLAG_FULL;
+use wire::frame::{FLAG_BACKGROUND, FLAG_FULL};
 use wire::{Header, Status};
 
 impl Primary {
@@ -151,6 +151,14 @@ impl Primary {
             let abandoned = op.client.is_none() && op.kind != OpKind::Purge;
             if !abandoned && self.may_start(cx, at, obj_key, true) {
                 self.launch(cx, at, obj_key);
+                continue;
+            }
+            // Who takes an image asks each PG for an object's blocks. Of a damaged one, any may be written.
+            let asks =
+                op.kind == OpKind::Read && op.header.blocks == 0 && op.header.flags & FLAG_BACKGROUND == 0;
+            if asks && self.is_damaged(op.object()) {
+                cx.shared.ops.get_mut(at).into_iter().for_each(|op| op.header.origin = u32::MAX.into());
+                self.answer_read(cx, at, Status::Ok, None);
                 continue;
             }
             // Only who wants to write is told that there is no space: the others are helped by the next record.

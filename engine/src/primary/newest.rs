@@ -159,6 +159,10 @@ impl Primary {
         self.contests.entry(object).and_modify(|contest| contest.damaged = Some(status));
     }
 
+    pub(super) fn is_damaged(&self, object: ObjectId) -> bool {
+        self.contests.get(&object).is_some_and(|contest| contest.damaged.is_some())
+    }
+
     pub(super) fn has_damaged(&self) -> bool {
         self.contests.values().any(|contest| contest.damaged.is_some())
     }

@@ -18,7 +18,6 @@ use crate::core::ticket;
 use crate::op::{Exclusive, LOCAL, Obj};
 use crate::slab::Key;
 use crate::stripe::Piece;
-use reactor::Mono;
 use std::ops::Bound;
 use store::{ObjectData, Presence, StoreError};
 use wire::crc::LOST_BLOCK_CRC;
@@ -336,8 +335,15 @@ impl Primary {
     }
 
     /// The next object to recover on some reachable member of a PG, going round.
-    fn next_missing(&mut self, now: Mono) -> Option<ObjectId> {
-        let due = |(object, _): &(&ObjectId, &StateHash)| !self.damage.is_postponed(**object, now);
+    fn next_missing(&mut self, cx: &Context) -> Option<ObjectId> {
+        let (now, is_coded) = (cx.now(), self.is_coded());
+        // What is marked as lost does not turn up any more.
+        let is_final = |object: ObjectId| {
+            is_coded && Self::stripe_of(cx, object).marks.is_some_and(|marks| marks.lost != 0)
+        };
+        let due = |(object, _): &(&ObjectId, &StateHash)| {
+            !self.damage.is_postponed(**object, now) || is_final(**object)
+        };
         for member in &mut self.members {
             if member.link != Link::Up || member.missing.is_empty() || now < member.retry_at {
                 continue;
@@ -358,7 +364,7 @@ impl Primary {
         if self.in_recovery.take_if(|queue| *queue == urgency).is_none() {
             return;
         }
-        let Some(object) = self.next_missing(cx.now()) else { return };
+        let Some(object) = self.next_missing(cx) else { return };
         let Some(obj) = self.make(cx, object) else { return };
         if self.start_repair(cx, obj, true) {
             self.charge_repair(cx, object);

@@ -84,6 +84,9 @@ impl Primary {
     /// What was found becomes the object, with marks for what was not.
     pub(super) fn write_whole(&mut self, cx: &mut Context, key: Key, found: &Decoded) {
         let lost = found.unfound() | found.marks().lost;
+        if lost == 0 {
+            self.forget_damage(cx, found.object);
+        }
         let mut found = found.clone();
         if cx.bug(Bug::LostBecomesZeroes) {
             found.stripe.marks = found.stripe.marks.map(|marks: Marks| marks.without(lost));

@@ -183,10 +183,12 @@ fn two_disks_went_back() -> (Cluster, ConnId) {
 fn an_object_that_too_few_have_is_damaged_until_a_person_accepts_its_data_shards() {
     let (mut c, conn) = two_disks_went_back();
     assert_eq!((c.fetch(conn, 0, 0, 32), c.whole(conn, 1)), (Err(Status::Corrupt), pattern(1)));
+    let written = c.request(conn, Header { object: object(0), ..Header::new(FrameKind::Read, 0) }, None);
+    assert_eq!((c.status(written), c.replies[&written].header.origin), (Status::Ok, u32::MAX.into()));
     c.wait("it is reported", |c| {
         c.told()
             .iter()
-            .any(|(_, msg)| matches!(msg, crate::CoreMsg::Lost { lost, .. } if lost.objects.len() == 1))
+            .any(|(_, msg)| matches!(msg, crate::CoreMsg::Lost { lost, .. } if lost.objects.len() == 1 && lost.undecided))
     });
     c.record = placement::PgRecord {
         accepted_at: Some(Epoch(c.record.epoch.0 + 1)),
@@ -215,4 +217,21 @@ fn a_member_out_of_sync_supplies_the_version_that_too_few_in_sync_have() {
     assert_eq!(c.whole(conn, 0), pattern(2));
     c.recover(0);
     c.assert_decodes(&c.all(), &[(0, pattern(2))]);
+}
+
+#[test]
+fn after_a_loss_is_accepted_members_are_recovered_at_once() {
+    let (mut c, conn) = Cluster::coded(2, 1, Planted::none());
+    c.store(conn, 0, 0, &pattern(1));
+    c.pass(10);
+    [1, 2].into_iter().for_each(|position| c.add(position));
+    c.record.epoch.0 += 1;
+    let (acting, accepted_at) = ([0, 3, 4], Some(Epoch(c.record.epoch.0 + 1)));
+    c.record = placement::PgRecord { accepted_at, ..c.next_record(0, &acting, &[0, 3]) };
+    c.announce();
+    c.wait("recovered", |c| c.presence(4, 0) != store::Presence::Absent && c.equal(&acting));
+    assert_eq!(
+        (c.fetch(conn, 0, 0, 16), c.fetch(conn, 0, 16, 1)),
+        (Ok(pattern(1)[..16].to_vec()), Err(Status::Corrupt))
+    );
 }
