@@ -447,6 +447,10 @@ impl DataCore {
     ) {
         let Some(sub) = self.subs.remove(key) else { return };
         if sub.header.kind == FrameKind::SubVerify {
+            // Sums were asked for, and under a later record the slice may have another position, or none.
+            if let (1.., Err((status, promised))) = (sub.header.origin, self.obeys(&sub.header)) {
+                return self.refuse_sub(env, sub.conn, &sub.header, status, promised);
+            }
             let status = result.as_ref().map_or_else(|error| error.status(), |_| Status::Ok);
             self.shared.metrics.op(OpClass::SubRead).done(status, 0, sub.arrived, env.now());
             return match result {

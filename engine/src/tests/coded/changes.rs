@@ -231,3 +231,22 @@ fn a_change_that_a_member_has_no_room_for_is_undone_and_discards_go_on() {
         c.assert_decodes(&c.all(), &[(0, fills), (1, [0; 32])]);
     }
 }
+
+pub(super) fn stable_beside_parked(planted: Planted) {
+    let (mut c, conn) = Cluster::coded(2, 1, planted);
+    c.store(conn, 0, 0, &pattern(1));
+    assert_eq!(c.tentative(2), 1);
+    let (mut bytes, version) = (Vec::new(), c.presence(2, 0).version().unwrap());
+    StableEntry { slice: slice(2), pg: 0, epoch: c.record.epoch, object: object(0), version }
+        .encode(&mut bytes);
+    let frame = || crate::payload::attach(Header::new(FrameKind::SubStable, 0), &bytes).unwrap();
+    let Node { core, env } = c.nodes.get_mut(&2).unwrap();
+    core.shared.slices[0].parked.push_back((conn, frame()));
+    core.sub_frame(env, conn, frame());
+    assert_eq!(c.tentative(2), 0);
+}
+
+#[test]
+fn a_member_hears_what_is_stable_while_changes_wait_for_room() {
+    stable_beside_parked(Planted::none());
+}

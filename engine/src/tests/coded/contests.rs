@@ -72,8 +72,7 @@ fn a_second_failover_at_any_step_of_a_contest_finds_one_of_the_two_contents() {
 pub(super) fn holders_die_while_completing(planted: Planted) {
     let mut c = Cluster::dies_writing(2, 3, &[1, 2], planted);
     c.decide(1, &[1, 2, 3, 4], &[1, 2, 3, 4]);
-    let asked =
-        |c: &Cluster| c.world.borrow().sent.iter().any(|sent| *sent == (4, FrameKind::SubStatesReply));
+    let asked = |c: &Cluster| c.world.borrow().sent.contains(&(4, FrameKind::SubStatesReply));
     c.wait("node 4 says what it has", |c| asked(c));
     c.world.borrow_mut().hold(1, 4);
     c.pass(20);

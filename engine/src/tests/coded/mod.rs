@@ -127,7 +127,7 @@ impl Cluster {
 #[test]
 fn each_planted_bug_is_seen_by_its_case() {
     use crate::planted::Bug::*;
-    let cases: [(_, fn(Planted)); 19] = [
+    let cases: [(_, fn(Planted)); 20] = [
         (StableAtOnce, contests::primary_dies),
         (StableWithEnough, contests::primary_dies),
         (TwoInFlight, contests::primary_dies),
@@ -143,6 +143,7 @@ fn each_planted_bug_is_seen_by_its_case() {
         (TrimLeavesParity, changes::all_kinds_of_change),
         (PayloadUnchecked, changes::damaged_payload),
         (NoCheckAfterRows, changes::snapshot_between),
+        (StableBehindParked, changes::stable_beside_parked),
         (StraysCount, shards::another_position),
         (ShardReadsTentative, shards::direct_reads),
         (MarksFromBytes, shards::whiteouts_recovered),
