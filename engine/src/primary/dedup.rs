@@ -67,10 +67,18 @@ impl Primary {
         if cx.local.dedup.complete || !in_sync {
             return;
         }
-        // Both are in sync: up to the own version of an object, their histories are one.
-        cx.local.dedup.learn(&entries, |entry| {
+        // Both are in sync: up to the own version of an object, their histories are one. Not so in a coded pool, where the own
+        // version may have undone the member's.
+        match self.members.get_mut(index).filter(|_| self.shard.is_some()) {
+            Some(member) => member.origins = entries,
+            None => self.learn(cx, &entries, |_| true),
+        }
+    }
+
+    fn learn(&self, cx: &mut Context, entries: &[OriginEntry], counts: impl Fn(&ObjectId) -> bool) {
+        cx.local.dedup.learn(entries, |entry| {
             let object = ObjectId { pool: self.id.pool, image: entry.image, index: entry.index };
-            cx.shared.store_ref(self.at)?.lookup(object).version()
+            cx.shared.store_ref(self.at)?.lookup(object).version().filter(|_| counts(&object))
         });
     }
 
@@ -79,6 +87,10 @@ impl Primary {
         if std::mem::replace(&mut cx.local.dedup.complete, true) {
             return;
         }
+        for member in &self.members {
+            self.learn(cx, &member.origins, |object| !member.missing.contains_key(object));
+        }
+        self.members.iter_mut().for_each(|member| member.origins = Vec::new());
         let objects = self.held(cx).map_or(0, |group| group.objects);
         let told = |m: &MemberState| m.in_sync && m.taught == Taught::Yes && m.missing.is_empty();
         if !self.members.iter().any(told) {

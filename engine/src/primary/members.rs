@@ -103,6 +103,8 @@ pub(crate) struct MemberState {
     /// The same at any time under this epoch: the record may name it in sync before this core hears of it.
     pub(crate) vouched_for: bool,
     pub(crate) taught: Taught,
+    /// In a coded pool, the changes that it knows, until it has been compared.
+    pub(crate) origins: Vec<wire::OriginEntry>,
     /// Up to which revision it has been sealed since its last promise.
     pub(crate) sealed: wire::Revision,
     /// Changes that had begun by that promise, or by the last seal that said which have ended.

@@ -115,6 +115,13 @@ impl Rebuild {
             && (without & members).count_ones() >= needed
     }
 
+    /// Few shards can give a sparse object back. But if others in sync have nothing, they may have purged its tombstone.
+    fn may_be_deleted(&self, state: Stripe) -> bool {
+        let has_nothing = |holding: &Holding| holding.competes && holding.newest == Stripe::default();
+        let is_rare = |holding: &Holding| self.holders(state).1 < holding.shard.code().data().into();
+        self.holdings.iter().any(|holding| has_nothing(holding) && is_rare(holding))
+    }
+
     /// What the winner's holders know of the changes that made it.
     fn memory(&self, keeps_losers: bool) -> Vec<OriginEntry> {
         let holders = self.holdings.iter().filter(|holding| keeps_losers || holding.has(self.winner));
@@ -259,7 +266,9 @@ impl Primary {
                 rebuild.salvaged.0.blocks.add(piece);
                 self.salvage(cx, key);
             }
-            (_, Ok(found)) if found.unfound() == 0 => self.complete(cx, key, &found),
+            (_, Ok(found)) if found.unfound() == 0 && !rebuild.may_be_deleted(found.stripe) => {
+                self.complete(cx, key, &found)
+            }
             (_, Ok(found)) if found.stripe != rebuild.floor() => {
                 self.choose(cx, key, Some(found.stripe.version))
             }
@@ -346,7 +355,9 @@ impl Primary {
     /// The newest state that has been everywhere cannot be read as a whole.
     fn found_damaged(&mut self, cx: &mut Context, key: Key, found: Decoded) {
         let (object, needed) = (found.object, cx.update.pool.scheme().needed() as u32);
-        self.note_lost(cx, object, found.unfound() | found.marks().lost);
+        let lost =
+            if found.unfound() == 0 { found.marks().present() } else { found.unfound() | found.marks().lost };
+        self.note_lost(cx, object, lost);
         let is_accepted =
             cx.update.record.accepted_at.is_some_and(|epoch| found.stripe.version.epoch < epoch);
         let (is_certain, has_waited) = (self.has_all_positions(cx), self.has_waited(cx, object));

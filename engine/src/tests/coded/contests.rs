@@ -234,3 +234,18 @@ fn after_a_loss_is_accepted_members_are_recovered_at_once() {
         (Ok(pattern(1)[..16].to_vec()), Err(Status::Corrupt))
     );
 }
+
+#[test]
+fn a_restarted_primary_does_not_learn_the_origin_of_a_write_that_it_has_undone() {
+    let mut c = Cluster::dies_writing(2, 3, &[4], Planted::none());
+    c.decide(1, &[1, 2, 3, 4], &[1, 2, 3, 4]);
+    c.wait("node 4 says what it has", |c| c.world.borrow().sent.contains(&(4, FrameKind::SubStatesReply)));
+    c.world.borrow_mut().hold(1, 4);
+    c.pass(20);
+    c.crash(1);
+    c.world.borrow_mut().lose(1, 4);
+    c.start(1);
+    let conn = c.lead(&[1, 2, 3, 4]);
+    let again = c.send(conn, 0, 0, &pattern(2), ORIGIN, FLAG_RESENT);
+    assert_eq!((c.status(again), c.whole(conn, 0)), (Status::Ok, pattern(2)));
+}
