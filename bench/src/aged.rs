@@ -5,9 +5,9 @@ use crate::layers::Effort;
 use crate::report::Report;
 use crate::rows::Reach;
 use crate::setting::{Build, IMAGE_BYTES, LIMIT, Setting, Shape};
-use cli::deadline::Deadline;
-use cli::error::CliError;
-use cli::fio::{FioJob, Target};
+use admin::Error;
+use admin::deadline::Deadline;
+use demo::fio::{FioJob, Target};
 use std::path::Path;
 use std::time::Duration;
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
@@ -29,8 +29,8 @@ struct Cost {
     device_ops: f64,
 }
 
-fn cost(setting: &mut Setting, job: &FioJob) -> Result<Cost, CliError> {
-    let counted = |setting: &mut Setting| -> Result<Vec<f64>, CliError> {
+fn cost(setting: &mut Setting, job: &FioJob) -> Result<Cost, Error> {
+    let counted = |setting: &mut Setting| -> Result<Vec<f64>, Error> {
         setting.cluster.pause(COUNTED)?;
         let count = |name: &str| setting.counter(&format!("drystone_slice_device_{name}_total"));
         ["read_bytes", "written_bytes", "operations"].into_iter().map(count).collect()
@@ -57,7 +57,7 @@ fn pass(rw: &'static str) -> FioJob {
 }
 
 /// Overwrites every block of the image once, in random order.
-fn age(setting: &Setting, image_bytes: u64) -> Result<(), CliError> {
+fn age(setting: &Setting, image_bytes: u64) -> Result<(), Error> {
     setting.run(&small("randwrite", image_bytes / BLOCK_BYTES as u64, &[]), &setting.image_target()).map(drop)
 }
 
@@ -67,7 +67,7 @@ pub fn measure(
     wanted: &dyn Fn(&str) -> bool,
     [tmpfs, roomy]: [&Path; 2],
     effort: Effort,
-) -> Result<(), CliError> {
+) -> Result<(), Error> {
     let image_bytes = if effort.quick { IMAGE_BYTES / 4 } else { IMAGE_BYTES };
     if wanted("aged-read-1m") {
         crate::progress("aged-read-1m");
@@ -103,7 +103,7 @@ pub fn measure(
 
 /// Random reads and writes on one slice on which one block in each object stands for this many GiB. The one run of writes is long
 /// enough for two checkpoints.
-fn large(dir: &Path, gib: u64, runs: usize) -> Result<(Vec<Cost>, Vec<Cost>), CliError> {
+fn large(dir: &Path, gib: u64, runs: usize) -> Result<(Vec<Cost>, Vec<Cost>), Error> {
     let shape = Shape { nodes: 1, slices: 1, image_bytes: gib * GIB, disk_bytes: 600 * GIB };
     let (mut setting, objects) = (Setting::of(&Build::own()?, dir, shape)?, gib * GIB / OBJECT_BYTES as u64);
     setting.run(&small("write:124k", objects, &[]), &setting.image_target())?;
@@ -115,7 +115,7 @@ fn large(dir: &Path, gib: u64, runs: usize) -> Result<(Vec<Cost>, Vec<Cost>), Cl
 }
 
 /// CPU microseconds of plain fio for each MiB of a file.
-fn plain_us(setting: &Setting, rw: &'static str, bs: &'static str) -> Result<f64, CliError> {
+fn plain_us(setting: &Setting, rw: &'static str, bs: &'static str) -> Result<f64, Error> {
     let batches =
         ["--iodepth_batch_submit=128", "--iodepth_batch_complete_max=128", "--norandommap", "--loops=2"];
     let job = FioJob { name: "plain".into(), rw, bs, depth: 128, extra: batches.map(String::from).to_vec() };
@@ -125,7 +125,7 @@ fn plain_us(setting: &Setting, rw: &'static str, bs: &'static str) -> Result<f64
 
 /// An image is read fresh, aged, and again when the nodes have nothing left to put in order. The floor of the aged pass is the
 /// fresh one with plain fio's 256 reads for each MiB in place of its 8.
-fn reads(report: &mut Report, dir: &Path, image_bytes: u64, runs: usize) -> Result<(), CliError> {
+fn reads(report: &mut Report, dir: &Path, image_bytes: u64, runs: usize) -> Result<(), Error> {
     let mut setting = Setting::of(&Build::own()?, dir, Shape::usual(image_bytes))?;
     setting.fill()?;
     let mut floor = Vec::new();
@@ -160,8 +160,8 @@ fn reads(report: &mut Report, dir: &Path, image_bytes: u64, runs: usize) -> Resu
 }
 
 /// The first pass of large writes over an aged image that fills 85 % of its disks, in turn with one on disks that have room.
-fn writes(report: &mut Report, dir: &Path, image_bytes: u64, runs: usize) -> Result<(), CliError> {
-    let start = |disk_bytes| -> Result<Setting, CliError> {
+fn writes(report: &mut Report, dir: &Path, image_bytes: u64, runs: usize) -> Result<(), Error> {
+    let start = |disk_bytes| -> Result<Setting, Error> {
         let setting =
             Setting::of(&Build::own()?, dir, Shape { slices: 1, disk_bytes, ..Shape::usual(image_bytes) })?;
         setting.overwrite(&setting.image_target()).map(|()| setting)
@@ -180,14 +180,14 @@ fn writes(report: &mut Report, dir: &Path, image_bytes: u64, runs: usize) -> Res
 }
 
 /// Random reads of a client on the first host, and the share of them that other hosts have answered.
-fn near(report: &mut Report, dir: &Path, image_bytes: u64, runs: usize) -> Result<(), CliError> {
+fn near(report: &mut Report, dir: &Path, image_bytes: u64, runs: usize) -> Result<(), Error> {
     let mut setting = Setting::of(&Build::own()?, dir, Shape::usual(image_bytes))?;
     setting.overwrite(&setting.image_target())?;
     // Copies answer once they know that the writes of another client have ended.
     setting.cluster.pause(3 * COUNTED)?;
     let (mut cpu, mut elsewhere) = (Vec::new(), Vec::new());
     for _ in 0..runs {
-        let mut run = |host| -> Result<(f64, f64), CliError> {
+        let mut run = |host| -> Result<(f64, f64), Error> {
             let reads = |setting: &Setting| setting.counter_of_each("drystone_slice_reads_total");
             let before = reads(&setting)?;
             setting.read_host = host;

@@ -3,10 +3,10 @@
 use crate::front;
 use crate::rows::{Row, Way};
 use crate::setting::{Build, IMAGE, LIMIT, Setting, io};
-use cli::deadline::{Deadline, Stopwatch};
-use cli::error::CliError;
-use cli::fio::{FioResult, Target};
-use cli::procfs;
+use admin::Error;
+use admin::deadline::{Deadline, Stopwatch};
+use admin::system::procfs;
+use demo::fio::{FioResult, Target};
 use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener;
@@ -32,7 +32,7 @@ struct Service {
 }
 
 impl Service {
-    fn start(setting: &Setting) -> Result<Self, CliError> {
+    fn start(setting: &Setting) -> Result<Self, Error> {
         let nbd = setting.path("nbd.sock");
         let listener = UnixListener::bind(&nbd).map_err(io("listen for the service"))?;
         let mut command = Command::new("sh");
@@ -55,7 +55,7 @@ impl Service {
     }
 
     /// Ends it when it has given the image back, and returns its CPU time.
-    fn end(self, setting: &mut Setting) -> Result<Duration, CliError> {
+    fn end(self, setting: &mut Setting) -> Result<Duration, Error> {
         let free = || {
             if setting.is_held().map_err(io::Error::other)? {
                 Err(ErrorKind::ResourceBusy.into())
@@ -86,7 +86,7 @@ pub fn retry<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
 }
 
 /// One run of a row, and the service's CPU time.
-pub fn run(setting: &mut Setting, row: &Row, seconds: u32) -> Result<(FioResult, Duration), CliError> {
+pub fn run(setting: &mut Setting, row: &Row, seconds: u32) -> Result<(FioResult, Duration), Error> {
     let service = Service::start(setting)?;
     let (writes, length) = (row.rw.ends_with("write"), Duration::from_secs(seconds.into()));
     let result = match row.way {
@@ -101,7 +101,7 @@ pub fn run(setting: &mut Setting, row: &Row, seconds: u32) -> Result<(FioResult,
 }
 
 /// The longest write while the service crashes so many times.
-pub fn longest_pause(setting: &mut Setting, way: Way, crashes: usize) -> Result<Duration, CliError> {
+pub fn longest_pause(setting: &mut Setting, way: Way, crashes: usize) -> Result<Duration, Error> {
     let mut service = Service::start(setting)?;
     let (nbd, vhost_user) = (service.nbd.clone(), service.vhost_user.clone());
     let length = (CALM + RESTART) * (crashes as u32 + 1);

@@ -7,8 +7,8 @@ use crate::report::{Measured, Report};
 use crate::rows::{Reach, Row, Value, row};
 use crate::setting::{Build, IMAGE_BYTES, Setting, Shape, make_coded_pool};
 use crate::{Args, progress};
-use cli::deadline::Stopwatch;
-use cli::error::CliError;
+use admin::Error;
+use admin::deadline::Stopwatch;
 use isal_sys as _;
 use std::ffi::c_int;
 use std::hint::black_box;
@@ -37,7 +37,7 @@ const WORK: [(&str, &str, &str, u32, [f64; 2]); 7] = [
     ("write-4k-in-order-d32", "write", "4k", 32, [1.5, 3.0]),
 ];
 
-pub fn measure(report: &mut Report, wanted: &dyn Fn(&str) -> bool, args: &Args) -> Result<(), CliError> {
+pub fn measure(report: &mut Report, wanted: &dyn Fn(&str) -> bool, args: &Args) -> Result<(), Error> {
     let (runs, seconds, image_bytes) =
         if args.quick { (1, 1, IMAGE_BYTES / 16) } else { (RUNS, SECONDS, IMAGE_BYTES / 2) };
     let (runs, seconds) = (args.runs.unwrap_or(runs).max(1), args.seconds.unwrap_or(seconds));
@@ -78,7 +78,7 @@ pub fn measure(report: &mut Report, wanted: &dyn Fn(&str) -> bool, args: &Args) 
                     let (counters, cpu) = (setting.counters()?, setting.nodes_cpu()?);
                     let result = setting.fio(row, target, seconds)?;
                     let cpu = setting.nodes_cpu()?.saturating_sub(cpu) + result.cpu;
-                    Ok::<_, CliError>(
+                    Ok::<_, Error>(
                         Measured::of(row, &result, cpu, Some(setting.counters()?.since(&counters)))
                             .among(nodes),
                     )

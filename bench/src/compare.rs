@@ -4,9 +4,9 @@ use crate::report::{Measured, median};
 use crate::rows::Row;
 use crate::setting::{Build, IMAGE, IMAGE_BYTES, Setting, Shape, cpu_of};
 use crate::{Args, progress};
-use cli::error::CliError;
-use cli::fio::Target;
+use admin::Error;
 use cli::output::{self, Table};
+use demo::fio::Target;
 use serde_json::{Map, Value, json};
 
 /// Two clusters share the memory that one has otherwise.
@@ -22,12 +22,9 @@ const FIGURES: [(&str, Figure); 4] = [
 ];
 
 /// Measures and prints; returns the same for programs.
-pub fn run(args: &Args, rows: &[&Row], runs: usize, seconds: u32) -> Result<Map<String, Value>, CliError> {
+pub fn run(args: &Args, rows: &[&Row], runs: usize, seconds: u32) -> Result<Map<String, Value>, Error> {
     if rows.is_empty() {
-        return Err(CliError::NotFound {
-            kind: "row to compare",
-            name: args.only.clone().unwrap_or_default(),
-        });
+        return Err(Error::NotFound { kind: "row to compare", name: args.only.clone().unwrap_or_default() });
     }
     let start = |build| Setting::of(&build, &args.dir, Shape::usual(EACH_IMAGE_BYTES));
     let former = args.against.clone().map(Build).map(start).transpose()?;
@@ -79,7 +76,7 @@ impl Summary {
     }
 }
 
-fn tabulate(rows: &[&Row], measured: &[Vec<[Measured; 2]>]) -> Result<Map<String, Value>, CliError> {
+fn tabulate(rows: &[&Row], measured: &[Vec<[Measured; 2]>]) -> Result<Map<String, Value>, Error> {
     let mut table = Table::new(&["FIGURE", "WORK", ">OTHER", ">THIS", ">RATIO", ">LOWEST", ">HIGHEST"]);
     let mut root = Map::new();
     for (name, figure) in FIGURES {

@@ -4,8 +4,8 @@
 
 #![allow(clippy::disallowed_methods, reason = "the yardstick is plain sockets, without the environment")]
 
-use cli::deadline::Stopwatch;
-use cli::error::CliError;
+use admin::Error;
+use admin::deadline::Stopwatch;
 use std::hint::black_box;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -76,13 +76,13 @@ pub const YARDSTICKS: [Yardstick; 4] = [
 /// The hidden argument that makes this program the other end.
 pub const FLAG: &str = "answer-to";
 
-fn io(what: &str) -> impl FnOnce(std::io::Error) -> CliError {
+fn io(what: &str) -> impl FnOnce(std::io::Error) -> Error {
     let what = what.to_string();
-    move |source| CliError::Io { what, source }
+    move |source| Error::Io { what, source }
 }
 
 /// Mean microseconds.
-pub fn measure_us(yardstick: &Yardstick) -> Result<f64, CliError> {
+pub fn measure_us(yardstick: &Yardstick) -> Result<f64, Error> {
     match yardstick.task {
         Task::RoundTrip(answer_bytes) => round_trip_us(answer_bytes, yardstick.rounds),
         Task::Checksums(bytes) => Ok(checksums_us(bytes, yardstick.rounds)),
@@ -100,7 +100,7 @@ fn checksums_us(bytes: usize, rounds: u32) -> f64 {
     watch.elapsed().as_secs_f64() * 1e6 / f64::from(rounds)
 }
 
-fn round_trip_us(answer_bytes: usize, rounds: u32) -> Result<f64, CliError> {
+fn round_trip_us(answer_bytes: usize, rounds: u32) -> Result<f64, Error> {
     let listener = TcpListener::bind(("127.0.0.1", 0)).map_err(io("listen for the round trips"))?;
     let address = listener.local_addr().map_err(io("learn the listener's address"))?;
     let program = std::env::current_exe().map_err(io("find this program"))?;
@@ -130,7 +130,7 @@ fn ask(listener: &TcpListener, answer_bytes: usize, rounds: u32) -> std::io::Res
 }
 
 /// The other end: answers until the connection is closed.
-pub fn answer(to: SocketAddr) -> Result<(), CliError> {
+pub fn answer(to: SocketAddr) -> Result<(), Error> {
     let serve = || {
         let mut stream = TcpStream::connect(to)?;
         stream.set_nodelay(true)?;

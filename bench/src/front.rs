@@ -2,11 +2,11 @@
 
 use crate::attached::retry;
 use crate::setting::{IMAGE, IMAGE_BYTES};
+use admin::deadline::Stopwatch;
+use admin::system::procfs;
 use attach::proto::{Fields, REQUEST_MAGIC, SIMPLE_REPLY_MAGIC};
-use cli::cmd::map::export;
-use cli::deadline::Stopwatch;
-use cli::fio::FioResult;
-use cli::procfs;
+use demo::fio::FioResult;
+use host::map::export;
 use local::vhost::front::{DEPTH, Front, Signal};
 use std::io::{self, BufReader, Read, Write};
 use std::path::Path;

@@ -3,10 +3,10 @@
 use crate::report::{Measured, Report};
 use crate::rows::{Reach, Row, Value, row};
 use crate::setting::{LIMIT, POOL, Setting, io, make_pool};
-use cli::deadline::{Deadline, Stopwatch};
-use cli::error::CliError;
-use cli::fio::FioJob;
+use admin::Error;
+use admin::deadline::{Deadline, Stopwatch};
 use control::admin::clones::{self, NewClone};
+use demo::fio::FioJob;
 use placement::layers::{SEEN, Seen, Snapshot};
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -22,7 +22,7 @@ const SNAPSHOTS: usize = 10;
 const WARM_UP: Duration = Duration::from_secs(1);
 const LOOK: Duration = Duration::from_millis(100);
 
-type Measure = fn(&mut Bench<'_>) -> Result<(), CliError>;
+type Measure = fn(&mut Bench<'_>) -> Result<(), Error>;
 
 const ROWS: [(&str, Measure); 7] = [
     ("layers-snapshot-1m-objects", |bench| bench.snapshot_time()),
@@ -49,7 +49,7 @@ pub fn measure(
     wanted: &dyn Fn(&str) -> bool,
     dir: &Path,
     effort: Effort,
-) -> Result<(), CliError> {
+) -> Result<(), Error> {
     for (name, measure) in ROWS.into_iter().filter(|(name, _)| wanted(name)) {
         crate::progress(name);
         let mut bench = Bench {
@@ -97,12 +97,12 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    fn create(&mut self, image: &str, pool: &str) -> Result<(), CliError> {
+    fn create(&mut self, image: &str, pool: &str) -> Result<(), Error> {
         self.setting.cluster.create_image(image, pool, (self.objects * OBJECT_BYTES) as u64).map(drop)
     }
 
     /// Writes this block of every object.
-    fn write(&self, image: &str, block: usize) -> Result<(), CliError> {
+    fn write(&self, image: &str, block: usize) -> Result<(), Error> {
         let extra = vec![
             format!("--offset={}", block * BLOCK_BYTES),
             format!("--io_size={}", self.objects * BLOCK_BYTES),
@@ -112,18 +112,18 @@ impl Bench<'_> {
     }
 
     /// A full image of one layer, written in the same order as those of many.
-    fn flat(&mut self) -> Result<&'static str, CliError> {
+    fn flat(&mut self) -> Result<&'static str, Error> {
         self.create("flat", POOL)?;
         (0..OBJECT_BLOCKS).try_for_each(|block| self.write("flat", block)).map(|()| "flat")
     }
 
-    fn snapshot(&mut self, image: &str, number: usize) -> Result<Snapshot, CliError> {
+    fn snapshot(&mut self, image: &str, number: usize) -> Result<Snapshot, Error> {
         let id = self.setting.cluster.image(image)?.id;
         Ok(self.setting.cluster.take_snapshots(&[(id, &number.to_string())])?.pop().unwrap_or_default())
     }
 
     /// The last of nested clones. Its ancestors have equal shares of every object.
-    fn nested(&mut self, depth: usize) -> Result<String, CliError> {
+    fn nested(&mut self, depth: usize) -> Result<String, Error> {
         self.create("0", POOL)?;
         for level in 0..depth {
             let parent = level.to_string();
@@ -153,8 +153,8 @@ impl Bench<'_> {
         &mut self,
         image: &str,
         rw: &'static str,
-        act: impl FnOnce(&mut Self, Duration) -> Result<T, CliError>,
-    ) -> Result<(T, Log), CliError> {
+        act: impl FnOnce(&mut Self, Duration) -> Result<T, Error>,
+    ) -> Result<(T, Log), Error> {
         let mut job = Self::job(rw, self.effort.seconds + 2 * WARM_UP.as_secs() as u32);
         job.extra.extend(
             ["--write_lat_log=load", "--log_unix_epoch=1", "--log_entries=1000000"].map(String::from),
@@ -175,7 +175,7 @@ impl Bench<'_> {
     }
 
     /// From asking for the image's name until every node acts on the snapshot.
-    fn snapshot_time(&mut self) -> Result<(), CliError> {
+    fn snapshot_time(&mut self) -> Result<(), Error> {
         make_pool(&mut self.setting.cluster, "single", 1)?;
         let images = [("large", if self.effort.quick { 20_000 } else { 1_000_000 }), ("small", 1_000)];
         for (image, objects) in images {
@@ -198,7 +198,7 @@ impl Bench<'_> {
     }
 
     /// The slowest write during a run's snapshots, in multiples of the p99 between them.
-    fn stall(&mut self) -> Result<(), CliError> {
+    fn stall(&mut self) -> Result<(), Error> {
         let (image, mut pairs) = (self.flat()?, Vec::new());
         for run in 0..self.effort.runs {
             let (mut during, mut control, mut between) = (Vec::new(), Vec::new(), Vec::new());
@@ -217,7 +217,7 @@ impl Bench<'_> {
                         .pause(pause.max(Duration::from_millis(3 * (end - start))))
                         .map(|()| snapshot)
                 };
-                (0..SNAPSHOTS).map(take).collect::<Result<Vec<_>, CliError>>()
+                (0..SNAPSHOTS).map(take).collect::<Result<Vec<_>, Error>>()
             })?;
             pairs.push(
                 [during, control].map(|windows| log.percentile(100, &windows) / log.percentile(99, &between)),
@@ -229,7 +229,7 @@ impl Bench<'_> {
     }
 
     /// Every object has a block in each of the layers.
-    fn read_snapshots(&mut self) -> Result<(), CliError> {
+    fn read_snapshots(&mut self) -> Result<(), Error> {
         self.create("chain", POOL)?;
         for block in 0..OBJECT_BLOCKS {
             self.write("chain", block)?;
@@ -239,15 +239,15 @@ impl Bench<'_> {
     }
 
     /// Each ancestor may cost as much as a whole read.
-    fn read_clones(&mut self, depth: usize) -> Result<(), CliError> {
+    fn read_clones(&mut self, depth: usize) -> Result<(), Error> {
         let image = self.nested(depth)?;
         self.read(&image, Reach::TimesPlain(depth as f64 + 1.0))
     }
 
-    fn read(&mut self, image: &str, reach: Reach) -> Result<(), CliError> {
+    fn read(&mut self, image: &str, reach: Reach) -> Result<(), Error> {
         let (flat, row): (&str, Row) = (self.flat()?, row(self.name, "randread", Value::CpuPerOp, reach));
         let (setting, job) = (&self.setting, Self::job(row.rw, self.effort.seconds));
-        let run = |image: &str| -> Result<Measured, CliError> {
+        let run = |image: &str| -> Result<Measured, Error> {
             let (counters, cpu, result) =
                 (setting.counters()?, setting.nodes_cpu()?, setting.run(&job, &setting.target(image))?);
             let cpu = setting.nodes_cpu()?.saturating_sub(cpu) + result.cpu;
@@ -260,7 +260,7 @@ impl Bench<'_> {
     }
 
     /// Reads of the last clone before it is flattened, and meanwhile.
-    fn flatten(&mut self) -> Result<(), CliError> {
+    fn flatten(&mut self) -> Result<(), Error> {
         let image = self.nested(OBJECT_BLOCKS)?;
         let id = self.setting.cluster.image(&image)?.id;
         let p99 = |bench: &mut Self, flattens: bool| {
@@ -286,7 +286,7 @@ impl Bench<'_> {
     }
 
     /// The older of two snapshots goes; an eighth of each object differs.
-    fn remove(&mut self) -> Result<(), CliError> {
+    fn remove(&mut self) -> Result<(), Error> {
         let (image, blocks) = (self.flat()?, OBJECT_BLOCKS / 8);
         let older = self.snapshot(image, 0)?;
         (0..blocks).try_for_each(|block| self.write(image, block))?;
@@ -302,7 +302,7 @@ impl Bench<'_> {
     }
 
     /// Removes snapshots and waits until compaction has come and gone. Returns the bytes that it has moved.
-    fn remove_all(&mut self, snapshots: &[Snapshot]) -> Result<f64, CliError> {
+    fn remove_all(&mut self, snapshots: &[Snapshot]) -> Result<f64, Error> {
         let compacted = |setting: &Setting| setting.counter("drystone_compacted_bytes_total");
         let before = compacted(&self.setting)?;
         snapshots.iter().try_for_each(|snapshot| self.setting.cluster.remove_snapshot(snapshot))?;
@@ -317,12 +317,12 @@ impl Bench<'_> {
     fn wait_until(
         &mut self,
         what: &str,
-        mut holds: impl FnMut(&mut Setting) -> Result<bool, CliError>,
-    ) -> Result<(), CliError> {
+        mut holds: impl FnMut(&mut Setting) -> Result<bool, Error>,
+    ) -> Result<(), Error> {
         let deadline = Deadline::after(LIMIT);
         while !holds(&mut self.setting)? {
             if deadline.passed() {
-                return Err(CliError::TimedOut { what: what.into(), seconds: LIMIT.as_secs() });
+                return Err(Error::TimedOut { what: what.into(), seconds: LIMIT.as_secs() });
             }
             self.setting.cluster.pause(WARM_UP)?;
         }

@@ -23,10 +23,10 @@ mod rows;
 mod setting;
 mod storm;
 
+use admin::Error;
+use admin::scrape::Counters;
 use clap::Parser;
-use cli::error::CliError;
-use cli::fio::{FioResult, Target};
-use cli::scrape::Counters;
+use demo::fio::{FioResult, Target};
 use report::{Measured, Report};
 use rows::{PAUSES, ROWS, Row, Way};
 use setting::Setting;
@@ -84,14 +84,14 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(args: &Args) -> Result<(), CliError> {
+fn run(args: &Args) -> Result<(), Error> {
     if let Some(to) = args.answer_to {
         return echo::answer(to);
     }
     let runs = args.runs.unwrap_or(if args.quick { 1 } else { 5 }).max(1);
     let seconds = args.seconds.unwrap_or(if args.quick { 1 } else { 4 });
     let wanted = |name: &str| args.only.as_ref().is_none_or(|part| name.contains(part.as_str()));
-    cli::fio::check()?;
+    demo::fio::check()?;
     let cpu = setting::pin(args.cpu)?;
     let mut report = Report::new(cpu, runs, seconds);
 
@@ -140,7 +140,7 @@ fn run(args: &Args) -> Result<(), CliError> {
 }
 
 /// One run of a row: its yardstick first, then itself, on the same core.
-fn measure(setting: &mut Setting, report: &mut Report, row: &Row, seconds: u32) -> Result<(), CliError> {
+fn measure(setting: &mut Setting, report: &mut Report, row: &Row, seconds: u32) -> Result<(), Error> {
     let plain = if row.way == Way::Engine {
         let plain = setting.fio(row, &Target::File(setting.plain_file.clone()), seconds)?;
         Measured::of(row, &plain, plain.cpu, None)
@@ -151,7 +151,7 @@ fn measure(setting: &mut Setting, report: &mut Report, row: &Row, seconds: u32) 
     Ok(())
 }
 
-fn on_cluster(setting: &mut Setting, row: &Row, seconds: u32) -> Result<Measured, CliError> {
+fn on_cluster(setting: &mut Setting, row: &Row, seconds: u32) -> Result<Measured, Error> {
     let counters = setting.counters()?;
     let cpu = setting.nodes_cpu()?;
     let (result, service_cpu): (FioResult, Duration) = match row.way {

@@ -2,10 +2,10 @@
 
 use crate::echo::Yardstick;
 use crate::rows::{Reach, Row, Value};
-use cli::error::CliError;
-use cli::fio::FioResult;
+use admin::Error;
+use admin::scrape::Counters;
 use cli::output::{self, Table};
-use cli::scrape::Counters;
+use demo::fio::FioResult;
 use serde_json::{Map, json};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -188,7 +188,7 @@ impl Report {
     }
 
     /// Prints the table.
-    pub fn print(&self) -> Result<(), CliError> {
+    pub fn print(&self) -> Result<(), Error> {
         let headings = [
             "FIGURE",
             ">VALUE",
@@ -248,7 +248,7 @@ impl Report {
     }
 
     /// Writes `target/bench/results.json`.
-    pub fn write(&self) -> Result<(), CliError> {
+    pub fn write(&self) -> Result<(), Error> {
         let mut root = Map::new();
         let mut plain = Map::new();
         for entry in &self.entries {
@@ -281,15 +281,15 @@ impl Report {
     }
 
     /// Writes figures to a file in `target/bench`, with a description of the machine.
-    pub fn write_as(&self, file: &str, mut root: Map<String, serde_json::Value>) -> Result<(), CliError> {
+    pub fn write_as(&self, file: &str, mut root: Map<String, serde_json::Value>) -> Result<(), Error> {
         root.insert("machine".into(), self.machine());
-        let text = serde_json::to_string_pretty(&root).map_err(|error| CliError::Json(error.to_string()))?;
+        let text = serde_json::to_string_pretty(&root).map_err(|error| Error::Json(error.to_string()))?;
         let target =
             std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| PathBuf::from("target"), PathBuf::from);
         let path = target.join("bench").join(file);
         let written =
             std::fs::create_dir_all(target.join("bench")).and_then(|()| std::fs::write(&path, text));
-        written.map_err(|source| CliError::Io { what: format!("write {}", path.display()), source })?;
+        written.map_err(|source| Error::Io { what: format!("write {}", path.display()), source })?;
         output::line(&format!("written to {}", path.display()))
     }
 
@@ -305,7 +305,7 @@ impl Report {
             "cpus": read("/proc/cpuinfo").lines().filter(|line| line.starts_with("processor")).count(),
             "memory": field(&read("/proc/meminfo"), "MemTotal"),
             "kernel": read("/proc/sys/kernel/osrelease").trim(),
-            "fio": cli::fio::version().ok(),
+            "fio": demo::fio::version().ok(),
             "pinned_to_cpu": self.cpu,
             "runs": self.runs,
             "seconds_per_run": self.seconds,

@@ -1,15 +1,16 @@
 //! The setting: one core, tmpfs, three nodes, one image, one plain file.
 
 use crate::rows::Row;
-use cli::children::{Fleet, FleetPlan};
-use cli::cluster::Cluster;
-use cli::deadline::{Deadline, Stopwatch};
-use cli::error::CliError;
-use cli::fio::{FioJob, FioResult, Target};
-use cli::health::ClusterStatus;
-use cli::procfs;
-use cli::scrape::{Counters, data_core_sum, fleet_counters, scrape};
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::deadline::{Deadline, Stopwatch};
+use admin::health::ClusterStatus;
+use admin::scrape::{Counters, data_core_sum, scrape};
+use admin::system::procfs;
 use control::admin::PoolSpec;
+use demo::fio::{FioJob, FioResult, Target};
+use demo::fleet::fleet_counters;
+use demo::fleet::{Fleet, FleetPlan};
 use placement::FailureDomain;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::path::{Path, PathBuf};
@@ -30,13 +31,13 @@ const IDLE_DISK_BYTES: u64 = 10 << 30;
 /// Longest wait for anything.
 pub const LIMIT: Duration = Duration::from_secs(600);
 
-pub fn io(what: &str) -> impl FnOnce(std::io::Error) -> CliError {
+pub fn io(what: &str) -> impl FnOnce(std::io::Error) -> Error {
     let what = what.to_string();
-    move |source| CliError::Io { what, source }
+    move |source| Error::Io { what, source }
 }
 
 /// Confines this process and everything it starts to one CPU, and says which.
-pub fn pin(wanted: Option<usize>) -> Result<usize, CliError> {
+pub fn pin(wanted: Option<usize>) -> Result<usize, Error> {
     let failed = |error: rustix::io::Errno| io("pin to a CPU")(error.into());
     let allowed = sched_getaffinity(None).map_err(failed)?;
     let last = (0..CpuSet::MAX_CPU).rev().find(|cpu| allowed.is_set(*cpu)).unwrap_or(0);
@@ -52,18 +53,18 @@ pub struct Build(pub PathBuf);
 
 impl Build {
     /// The one that this program belongs to.
-    pub fn own() -> Result<Self, CliError> {
+    pub fn own() -> Result<Self, Error> {
         Ok(Self(std::env::current_exe().map_err(io("find this program"))?.with_file_name("")))
     }
 
-    pub fn file(&self, name: &str) -> Result<PathBuf, CliError> {
+    pub fn file(&self, name: &str) -> Result<PathBuf, Error> {
         let path = self.0.join(name);
         path.canonicalize().map_err(io(&format!("find {} (make bench builds it)", path.display())))
     }
 }
 
 /// CPU time of these processes so far, the kernel's threads that work for them included.
-pub fn cpu_of(pids: &[u32]) -> Result<Duration, CliError> {
+pub fn cpu_of(pids: &[u32]) -> Result<Duration, Error> {
     pids.iter().map(|pid| Ok(procfs::cpu_time(*pid).map_err(io("read a server's CPU time"))?.own)).sum()
 }
 
@@ -82,11 +83,7 @@ impl Shape {
     }
 }
 
-fn fleet(
-    build: &Build,
-    dir: &Path,
-    Shape { nodes, slices, disk_bytes, .. }: Shape,
-) -> Result<Fleet, CliError> {
+fn fleet(build: &Build, dir: &Path, Shape { nodes, slices, disk_bytes, .. }: Shape) -> Result<Fleet, Error> {
     let mut fleet = Fleet::prepare(FleetPlan {
         binary: build.file("drystone")?,
         dir: dir.to_path_buf(),
@@ -100,15 +97,15 @@ fn fleet(
     Ok(fleet)
 }
 
-pub fn make_pool(cluster: &mut Cluster, name: &str, copies: u64) -> Result<(), CliError> {
+pub fn make_pool(cluster: &mut Cluster, name: &str, copies: u64) -> Result<(), Error> {
     make_pool_of(cluster, name, copies as u8, None)
 }
 
-pub fn make_coded_pool(cluster: &mut Cluster, name: &str, code: Code) -> Result<(), CliError> {
+pub fn make_coded_pool(cluster: &mut Cluster, name: &str, code: Code) -> Result<(), Error> {
     make_pool_of(cluster, name, code.width(), Some(code))
 }
 
-fn make_pool_of(cluster: &mut Cluster, name: &str, copies: u8, code: Option<Code>) -> Result<(), CliError> {
+fn make_pool_of(cluster: &mut Cluster, name: &str, copies: u8, code: Option<Code>) -> Result<(), Error> {
     cluster.create_pool(&PoolSpec {
         name: name.into(),
         copies,
@@ -121,7 +118,7 @@ fn make_pool_of(cluster: &mut Cluster, name: &str, copies: u8, code: Option<Code
     ClusterStatus::wait_for(cluster, "the new pool", LIMIT, ClusterStatus::is_clean).map(|_| ())
 }
 
-fn temp_dir(base: &Path) -> Result<tempfile::TempDir, CliError> {
+fn temp_dir(base: &Path) -> Result<tempfile::TempDir, Error> {
     let dir = tempfile::Builder::new().prefix("drystone-bench-").tempdir_in(base);
     dir.map_err(io(&format!("make a directory in {}", base.display())))
 }
@@ -135,7 +132,7 @@ pub struct Idle {
 }
 
 /// Starts a cluster that has a pool and no data, several times.
-pub fn start_and_idle(base: &Path, runs: usize) -> Result<Idle, CliError> {
+pub fn start_and_idle(base: &Path, runs: usize) -> Result<Idle, Error> {
     let dir = temp_dir(base)?;
     let mut fleet =
         fleet(&Build::own()?, dir.path(), Shape { disk_bytes: IDLE_DISK_BYTES, ..Shape::usual(0) })?;
@@ -182,12 +179,12 @@ pub struct Setting {
 
 impl Setting {
     /// Starts the nodes and makes the image.
-    pub fn new(base: &Path) -> Result<Self, CliError> {
+    pub fn new(base: &Path) -> Result<Self, Error> {
         Self::of(&Build::own()?, base, Shape::usual(IMAGE_BYTES))
     }
 
     /// The same for any build and size.
-    pub fn of(build: &Build, base: &Path, shape: Shape) -> Result<Self, CliError> {
+    pub fn of(build: &Build, base: &Path, shape: Shape) -> Result<Self, Error> {
         let (dir, image_bytes) = (temp_dir(base)?, shape.image_bytes);
         let mut fleet = fleet(build, dir.path(), shape)?;
         fleet.start_all()?;
@@ -228,13 +225,13 @@ impl Setting {
     }
 
     /// Whether a service holds the image.
-    pub fn is_held(&mut self) -> Result<bool, CliError> {
+    pub fn is_held(&mut self) -> Result<bool, Error> {
         let image = self.cluster.image(IMAGE)?.id;
         Ok(!self.cluster.range(&placement::key::holder_alive(image))?.is_empty())
     }
 
     /// Writes the image and the plain file.
-    pub fn fill(&mut self) -> Result<(), CliError> {
+    pub fn fill(&mut self) -> Result<(), Error> {
         self.overwrite(&self.image_target())?;
         self.overwrite(&Target::File(self.plain_file.clone()))?;
         ClusterStatus::wait_for(&mut self.cluster, "a clean cluster", LIMIT, ClusterStatus::is_clean)
@@ -244,13 +241,13 @@ impl Setting {
     /// Writes a target from front to end, since reads must find data, and repeats that until every byte of the disks has been
     /// written: a file on tmpfs gets its memory when a page is first touched, which costs as much as a whole write and which
     /// no drive has.
-    pub fn overwrite(&self, target: &Target) -> Result<(), CliError> {
+    pub fn overwrite(&self, target: &Target) -> Result<(), Error> {
         let extra = vec![format!("--size={}", self.image_bytes), format!("--loops={}", DISK_IMAGES + 1)];
         self.run(&FioJob { name: "fill".into(), rw: "write", bs: "1m", depth: 16, extra }, target).map(|_| ())
     }
 
     /// Runs a row on a target.
-    pub fn fio(&self, row: &Row, target: &Target, seconds: u32) -> Result<FioResult, CliError> {
+    pub fn fio(&self, row: &Row, target: &Target, seconds: u32) -> Result<FioResult, Error> {
         let job = FioJob {
             name: row.name.into(),
             rw: row.rw,
@@ -269,9 +266,9 @@ impl Setting {
     }
 
     /// Runs fio to its end.
-    pub fn run(&self, job: &FioJob, target: &Target) -> Result<FioResult, CliError> {
+    pub fn run(&self, job: &FioJob, target: &Target) -> Result<FioResult, Error> {
         let mut run = job.spawn_with(target, self.dir.path(), &[("DRYSTONE_READ_HOST", self.read_host)])?;
-        run.wait_until(Deadline::after(LIMIT))?.ok_or_else(|| CliError::TimedOut {
+        run.wait_until(Deadline::after(LIMIT))?.ok_or_else(|| Error::TimedOut {
             what: format!("fio run {}", job.name),
             seconds: LIMIT.as_secs(),
         })
@@ -283,28 +280,28 @@ impl Setting {
     }
 
     /// CPU time of all nodes so far.
-    pub fn nodes_cpu(&self) -> Result<Duration, CliError> {
+    pub fn nodes_cpu(&self) -> Result<Duration, Error> {
         cpu_of(&self.pids())
     }
 
     /// The nodes' own counters.
-    pub fn counters(&self) -> Result<Counters, CliError> {
+    pub fn counters(&self) -> Result<Counters, Error> {
         fleet_counters(&self.fleet)
     }
 
     /// The sum of one metric over all nodes.
-    pub fn counter(&self, family: &str) -> Result<f64, CliError> {
+    pub fn counter(&self, family: &str) -> Result<f64, Error> {
         self.counter_of_each(family).map(|each| each.iter().sum())
     }
 
     /// The same for each node.
-    pub fn counter_of_each(&self, family: &str) -> Result<Vec<f64>, CliError> {
+    pub fn counter_of_each(&self, family: &str) -> Result<Vec<f64>, Error> {
         let serving = self.fleet.nodes.iter().filter_map(|node| node.addresses.as_ref());
         serving.map(|at| Ok(data_core_sum(&scrape(at.http)?, family))).collect()
     }
 
     /// Stops the nodes cleanly.
-    pub fn end(mut self) -> Result<(), CliError> {
+    pub fn end(mut self) -> Result<(), Error> {
         self.fleet.stop_all()
     }
 }

@@ -5,7 +5,7 @@
 
 use crate::report::Report;
 use crate::rows::Reach;
-use cli::error::CliError;
+use admin::Error;
 use control::admin::{AdminError, DEFAULT_PGS, PGS_PER_SLICE};
 use placement::{Disk, FailureDomain, Node, PG_STRIPE_OBJECTS, Rule, Slice, Topology, assign, pg_of};
 use std::collections::BTreeMap;
@@ -60,7 +60,7 @@ fn busiest(lists: &[Vec<SliceId>], writes: bool, stripes: u64, own_groups: bool)
 }
 
 /// Adds the rows that are wanted.
-pub fn count(report: &mut Report, wanted: &dyn Fn(&str) -> bool) -> Result<(), CliError> {
+pub fn count(report: &mut Report, wanted: &dyn Fn(&str) -> bool) -> Result<(), Error> {
     for (hosts, (load, writes, stripes)) in
         [10, 100].into_iter().flat_map(|hosts| LOADS.map(|load| (hosts, load)))
     {

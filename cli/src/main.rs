@@ -15,10 +15,7 @@ fn main() -> ExitCode {
     match cli::cmd::run(cli) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            cli::output::report(&error);
-            if json && !matches!(error, cli::error::CliError::Reported) {
-                cli::output::aside(&cli::failure::json(&error).to_string());
-            }
+            error.report(json);
             ExitCode::FAILURE
         }
     }

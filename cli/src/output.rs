@@ -1,29 +1,28 @@
 //! Printing: tables for people, JSON for programs, errors for both.
 
-use crate::cmd::Global;
-use crate::error::CliError;
+use admin::{Error, Failure};
 use serde::Serialize;
 use std::io::Write;
 
 /// Prints a value as JSON on standard output.
-pub fn json<T: Serialize>(value: &T) -> Result<(), CliError> {
-    let text = serde_json::to_string_pretty(value).map_err(|error| CliError::Json(error.to_string()))?;
+pub fn json<T: Serialize>(value: &T) -> Result<(), Error> {
+    let text = serde_json::to_string_pretty(value).map_err(|error| Error::Json(error.to_string()))?;
     line(&text)
 }
 
 /// Prints a value as one line of JSON, for streams.
-pub fn json_line<T: Serialize>(value: &T) -> Result<(), CliError> {
-    let text = serde_json::to_string(value).map_err(|error| CliError::Json(error.to_string()))?;
+pub fn json_line<T: Serialize>(value: &T) -> Result<(), Error> {
+    let text = serde_json::to_string(value).map_err(|error| Error::Json(error.to_string()))?;
     line(&text)
 }
 
 /// Prints a line on standard output. A reader that has gone (`drystone … | head`) ends the command,
 /// without a message.
-pub fn line(text: &str) -> Result<(), CliError> {
+pub fn line(text: &str) -> Result<(), Error> {
     let mut out = std::io::stdout().lock();
     writeln!(out, "{text}").and_then(|()| out.flush()).map_err(|source| match source.kind() {
-        std::io::ErrorKind::BrokenPipe => CliError::Reported,
-        _ => CliError::Io { what: "print to standard output".into(), source },
+        std::io::ErrorKind::BrokenPipe => Error::Reported,
+        _ => Error::io("print to standard output", source),
     })
 }
 
@@ -32,21 +31,15 @@ pub fn aside(text: &str) {
     let _ = writeln!(std::io::stderr().lock(), "{text}");
 }
 
-/// Confirms what was done: a sentence, or `{"done": sentence}`.
-pub fn done(global: &Global, sentence: &str) -> Result<(), CliError> {
-    either(global, &serde_json::json!({ "done": sentence }), sentence)
-}
-
-/// Prints a value for programs, or a text for people.
-pub fn either<T: Serialize>(global: &Global, value: &T, text: &str) -> Result<(), CliError> {
-    if global.json { json(value) } else { line(text) }
+/// As `failure`, unless that has been said already.
+pub fn report(error: &Error) {
+    if !matches!(error, Error::Reported) {
+        failure(error);
+    }
 }
 
 /// Says on standard error what failed, why, and what can be done.
-pub fn report(error: &CliError) {
-    if matches!(error, CliError::Reported) {
-        return;
-    }
+pub fn failure(error: &dyn Failure) {
     let mut out = std::io::stderr().lock();
     let _ = writeln!(out, "error: {error}");
     if let Some(hint) = error.hint() {
@@ -101,7 +94,7 @@ impl Table {
     }
 
     /// Prints it.
-    pub fn print(&self) -> Result<(), CliError> {
+    pub fn print(&self) -> Result<(), Error> {
         line(&self.text())
     }
 }

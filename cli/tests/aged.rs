@@ -1,7 +1,7 @@
 //! An image that was overwritten at random, and a node's budget of memory.
 
 use crate::common::{TestCluster, pattern, wait_until};
-use cli::scrape::data_core_sum;
+use admin::scrape::data_core_sum;
 use drystone::OpenMode;
 use serde_json::Value;
 

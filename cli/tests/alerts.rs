@@ -2,7 +2,7 @@
 
 use crate::common::clients::Clients;
 use crate::common::{TestCluster, wait_until};
-use cli::deadline::Deadline;
+use admin::deadline::Deadline;
 use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

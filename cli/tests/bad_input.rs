@@ -2,7 +2,7 @@
 //! Each time: a clear error, no panic, nothing lost, and the others go on.
 
 use crate::common::{TestCluster, failure, pattern, temp_dir, wait_until};
-use cli::children::free_ports;
+use demo::fleet::free_ports;
 use drystone::OpenMode;
 use std::fs::OpenOptions;
 use std::io::{Read, Write};
@@ -209,7 +209,7 @@ fn a_voter_that_answers_garbage_is_left_for_another(cluster: &TestCluster) {
         .stdout(std::process::Stdio::null())
         .stderr(crate::common::disk_rig::log_file(&cluster.dir.path().join("log4")));
     let mut child = node.spawn().unwrap();
-    let up = || cli::health::ClusterStatus::read(&mut cluster.admin()).unwrap().nodes_up();
+    let up = || admin::health::ClusterStatus::read(&mut cluster.admin()).unwrap().nodes_up();
     let count = |one: &Babbler| one.answered.load(std::sync::atomic::Ordering::Relaxed);
     let answered = || count(&babbler) + count(&other);
     wait_until("the node to be served by the good voter", || up() == 4);

@@ -3,7 +3,7 @@
 use crate::common::clients::{Clients, verify};
 use crate::common::restoring::*;
 use crate::common::{DISK_BYTES, LIMIT, TestCluster, pattern, said, wait_until};
-use cli::health::ClusterStatus;
+use admin::health::ClusterStatus;
 use serde_json::Value;
 
 const MIB: usize = 1 << 20;

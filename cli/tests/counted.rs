@@ -5,9 +5,10 @@
 
 mod common;
 
-use cli::deadline::Stopwatch;
-use cli::scrape::{Counters, fleet_counters};
+use admin::deadline::Stopwatch;
+use admin::scrape::Counters;
 use common::{TestCluster, pattern};
+use demo::fleet::fleet_counters;
 use drystone::{AdminDone, Client, ImageHandle, IoBuf, Op, OpenMode, Options};
 use std::time::Duration;
 

@@ -2,8 +2,8 @@
 //! with all its figures is what `make demo` shows in every CI run.)
 
 use crate::common::{LIMIT, binary, temp_dir, wait_until};
-use cli::children::{wait_for_end, wait_readable};
-use cli::deadline::Deadline;
+use admin::deadline::Deadline;
+use admin::system::process::{wait_for_end, wait_readable};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;

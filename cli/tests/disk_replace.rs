@@ -2,7 +2,7 @@
 
 use crate::common::disk_rig::*;
 use crate::common::{DISK_BYTES, TestCluster, failure, wait_until};
-use cli::children::free_ports;
+use demo::fleet::free_ports;
 use std::path::Path;
 use std::process::Command;
 
@@ -132,7 +132,7 @@ fn a_good_disk_can_be_retired_by_force_but_never_the_only_copy() {
     assert!(cluster.fails(&["disk", "retire", &path]).contains("it serves; --force"));
     assert!(cluster.fails(&["disk", "retire", &path, "--force"]).contains("no other complete copy"));
     cluster.ok(&["pool", "rm", "alone"]);
-    let total = || cli::health::ClusterStatus::read(&mut cluster.admin()).unwrap().pgs.total;
+    let total = || admin::health::ClusterStatus::read(&mut cluster.admin()).unwrap().pgs.total;
     wait_until("the pool to be gone", || total() == 8);
     let id = identity(&cluster, &disk);
     assert!(cluster.fails(&["disk", "retire", "nowhere"]).contains("no disk named 'nowhere'"));
@@ -239,7 +239,7 @@ fn a_copied_disk_started_beside_its_original_is_refused_and_the_original_goes_on
     let mut child = Ended(child.spawn().unwrap());
     cluster.make_image(IMAGE_BYTES);
     let up =
-        |cluster: &TestCluster| cli::health::ClusterStatus::read(&mut cluster.admin()).unwrap().nodes_up();
+        |cluster: &TestCluster| admin::health::ClusterStatus::read(&mut cluster.admin()).unwrap().nodes_up();
     wait_until("four nodes", || up(&cluster) == 4);
     let load = Load::start(&cluster);
     load.more(100);
@@ -276,7 +276,7 @@ fn one_prepared_disk_copied_for_two_nodes_serves_the_first_only() {
     let mut fourth = stranger(&cluster, &data(4), 4, "host4", &first);
     let quiet = fourth.stdin(std::process::Stdio::null()).stdout(std::process::Stdio::null());
     let _fourth = Ended(quiet.stderr(std::process::Stdio::null()).spawn().unwrap());
-    let up = || cli::health::ClusterStatus::read(&mut cluster.admin()).unwrap().nodes_up();
+    let up = || admin::health::ClusterStatus::read(&mut cluster.admin()).unwrap().nodes_up();
     wait_until("four nodes", || up() == 4);
     let said = failure(stranger(&cluster, &data(5), 5, "host5", &second));
     assert!(said.contains("belongs to node 4: it must not be used by two nodes"), "{said}");

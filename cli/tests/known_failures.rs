@@ -2,7 +2,7 @@
 
 use crate::common::clients::{Clients, verify};
 use crate::common::{LIMIT, TestCluster, failure, pattern, wait_until};
-use cli::scrape::scrape;
+use admin::scrape::scrape;
 use drystone::OpenMode;
 use serde_json::Value;
 use std::process::Stdio;
@@ -121,7 +121,7 @@ fn a_removed_image_leaves_nothing_in_the_statistics() {
 
 /// The node that directs the cluster.
 fn director(cluster: &TestCluster) -> Option<usize> {
-    let leads = |node: &cli::children::FleetNode| {
+    let leads = |node: &demo::fleet::FleetNode| {
         let page = node.addresses.as_ref().and_then(|at| scrape(at.http).ok()).unwrap_or_default();
         page.lines().any(|line| line == "drystone_raft_leader 1")
     };

@@ -2,7 +2,7 @@
 
 use crate::common::{TestCluster, pattern, temp_dir, wait_until};
 use crate::nbd::{Attached, Raw, serving};
-use cli::scrape::data_core_sum;
+use admin::scrape::data_core_sum;
 use drystone::OpenMode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 

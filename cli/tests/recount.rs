@@ -48,7 +48,7 @@ fn image(cluster: &TestCluster, name: &str, objects: u64) {
 fn wait_for(cluster: &TestCluster, objects: u64) {
     let mut last = String::new();
     wait_until("the statistics to be right", || {
-        let status = cli::health::ClusterStatus::read(&mut cluster.admin()).unwrap();
+        let status = admin::health::ClusterStatus::read(&mut cluster.admin()).unwrap();
         let copies: u64 = reported(cluster).values().map(|(objects, _)| objects).sum();
         let now = format!(
             "{}: {} objects, {} missing, {copies} copies",
@@ -83,7 +83,7 @@ fn what_is_reported_is_what_is_there_after_removals_while_recovery_was_paused() 
     cluster.fleet.spawn(2).unwrap();
     cluster.fleet.wait_ready(2).unwrap();
     wait_until("copies to be missed", || {
-        cli::health::ClusterStatus::read(&mut cluster.admin()).unwrap().pgs.missing > 0
+        admin::health::ClusterStatus::read(&mut cluster.admin()).unwrap().pgs.missing > 0
     });
     // Recovery begins and is stopped again, copies come and go, and an image goes while it does.
     for command in ["unset", "set", "unset", "set"] {

@@ -2,7 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "the peers of a core, outside any loop")]
 
 use crate::common::wait_until;
-use cli::deadline::Deadline;
+use admin::deadline::Deadline;
 use control::Http;
 use net_tcp::TcpTransport;
 use reactor::backend::{CoreOptions, ForeignCore};

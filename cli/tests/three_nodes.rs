@@ -2,7 +2,7 @@
 
 use crate::common::clients::{self, Clients};
 use crate::common::{LIMIT, TestCluster, pattern, wait_until};
-use cli::deadline::Stopwatch;
+use admin::deadline::Stopwatch;
 use drystone::OpenMode;
 use rustix::process::Signal;
 use std::collections::{BTreeMap, BTreeSet};
@@ -117,14 +117,14 @@ fn a_clean_stop_is_hardly_noticed() {
 }
 
 /// The slice that is primary of each PG; a PG without one is left out.
-fn primaries(admin: &mut cli::cluster::Cluster) -> BTreeMap<String, SliceId> {
+fn primaries(admin: &mut admin::cluster::Cluster) -> BTreeMap<String, SliceId> {
     let records = admin.range(placement::key::PGS).unwrap();
     let primary = |json: &str| serde_json::from_str::<placement::PgRecord>(json).unwrap().primary;
     records.iter().filter_map(|item| Some((item.key.clone(), primary(&item.value)?))).collect()
 }
 
 /// A node's slices.
-fn slices_of(admin: &mut cli::cluster::Cluster, node: NodeId) -> BTreeSet<SliceId> {
+fn slices_of(admin: &mut admin::cluster::Cluster, node: NodeId) -> BTreeSet<SliceId> {
     let (node, _) = admin.get::<placement::Node>(&placement::key::node(node)).unwrap().unwrap();
     node.disks.iter().flat_map(|disk| disk.slices.iter().map(|slice| slice.id)).collect()
 }

@@ -2,7 +2,7 @@
 
 use crate::common::disk_rig::Load;
 use crate::common::{TestCluster, wait_until};
-use cli::children::free_ports;
+use demo::fleet::free_ports;
 use wire::control::VoterRole;
 
 const IMAGE_BYTES: u64 = 32 << 20;
@@ -79,7 +79,7 @@ fn a_living_voter_that_is_replaced_goes_on_as_an_ordinary_node() {
     assert!(!voters(&cluster).contains(&leader.0));
     load.more(50);
     let up =
-        |cluster: &TestCluster| cli::health::ClusterStatus::read(&mut cluster.admin()).unwrap().nodes_up();
+        |cluster: &TestCluster| admin::health::ClusterStatus::read(&mut cluster.admin()).unwrap().nodes_up();
     wait_until("four nodes", || up(&cluster) == 4);
     let index = leader.0 as usize - 1;
     // It takes part under its old command line, and can be taken back.

@@ -8,12 +8,12 @@ use crate::error::ChaosError;
 use crate::isolate::Isolation;
 use crate::rig::{POOL, Programs, Rig, RigPlan};
 use crate::verdict::{Comparison, LIMIT, Round, Verdict, median};
-use cli::deadline::{Deadline, Stopwatch};
-use cli::error::CliError;
-use cli::fio::{FioJob, FioResult};
-use cli::health::ClusterStatus;
+use admin::Error;
+use admin::context::Stop;
+use admin::deadline::{Deadline, Stopwatch};
+use admin::health::ClusterStatus;
 use cli::output::Table;
-use cli::stop::Stop;
+use demo::fio::{FioJob, FioResult};
 use serde_json::json;
 use std::fmt;
 use std::path::Path;
@@ -124,7 +124,7 @@ impl Bench {
     fn fio(&mut self, job: &FioJob) -> Result<FioResult, ChaosError> {
         let mut run = job.spawn(&self.rig.fio_target(IMAGE), self.rig.dir())?;
         let deadline = Deadline::after(Duration::from_secs(self.seconds.into()) + RUN_LIMIT);
-        let slow = || CliError::TimedOut { what: "a run of fio to end".into(), seconds: RUN_LIMIT.as_secs() };
+        let slow = || Error::TimedOut { what: "a run of fio to end".into(), seconds: RUN_LIMIT.as_secs() };
         Ok(run.wait_until(deadline)?.ok_or_else(slow)?)
     }
 
@@ -236,7 +236,7 @@ impl Measured {
     }
 
     /// Prints what follows for recovery, job by job; returns whether its limit is kept in all of them.
-    pub fn judge(&self) -> Result<bool, CliError> {
+    pub fn judge(&self) -> Result<bool, Error> {
         let mut table = Table::new(&["CLIENTS", ">DEPTH", ">RECOVERY/REST", ">REST/REST", ">LIMIT", ""]);
         let mut kept = true;
         for job in JOBS {
@@ -258,7 +258,7 @@ impl Measured {
     }
 
     /// Prints medians.
-    pub fn print(&self) -> Result<(), CliError> {
+    pub fn print(&self) -> Result<(), Error> {
         let headings =
             ["CLIENTS", ">DEPTH", "BESIDE", ">IOPS", ">p50 us", ">p99 us", ">p99 ratio", ">MB/s", ""];
         let mut table = Table::new(&headings);
@@ -320,7 +320,7 @@ impl Measured {
             "judged": judged.collect::<Vec<_>>(),
             "recovery_alone_bytes_per_second": self.alone,
         });
-        let text = serde_json::to_string_pretty(&root).map_err(|error| CliError::Json(error.to_string()))?;
+        let text = serde_json::to_string_pretty(&root).map_err(|error| Error::Json(error.to_string()))?;
         std::fs::write(path, text).map_err(ChaosError::io(format!("write {}", path.display())))
     }
 }

@@ -1,7 +1,7 @@
 //! What ends a run: a part that does not work, a demand that was not met, or a history that cannot be.
 
 use crate::history::Violation;
-use cli::error::CliError;
+use admin::Error;
 use thiserror::Error;
 
 /// Why a run failed.
@@ -9,7 +9,7 @@ use thiserror::Error;
 pub enum ChaosError {
     /// A node, a program, the cluster or a file.
     #[error(transparent)]
-    Cli(#[from] CliError),
+    Cli(#[from] Error),
     /// A read returned what no order of the operations explains.
     #[error("history: {0}")]
     History(#[from] Violation),
@@ -25,11 +25,11 @@ impl ChaosError {
     /// A file or stream that failed.
     pub fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {
         let what = what.into();
-        move |source| Self::Cli(CliError::Io { what, source })
+        move |source| Self::Cli(Error::Io { what, source })
     }
 
     /// Whether it was Ctrl-C.
     pub fn interrupted(&self) -> bool {
-        matches!(self, Self::Cli(CliError::Interrupted))
+        matches!(self, Self::Cli(Error::Interrupted))
     }
 }

@@ -12,8 +12,8 @@ use crate::rig::{POOL, Programs, Rig, RigPlan};
 use crate::rng::Rng;
 use crate::trials::{Kind, Trial, Trials};
 use crate::writer::{BLOCK, Writer};
-use cli::deadline::Stopwatch;
-use cli::stop::Stop;
+use admin::context::Stop;
+use admin::deadline::Stopwatch;
 use std::time::Duration;
 
 /// The writer's image: all placement groups of the pool.

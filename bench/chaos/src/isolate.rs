@@ -5,8 +5,8 @@
 //! and named.
 
 use crate::error::ChaosError;
-use cli::children::run_to_end;
-use cli::error::CliError;
+use admin::Error;
+use admin::system::process::run_to_end;
 use rustix::process::geteuid;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -63,7 +63,7 @@ pub fn enter(loopback: bool) -> Result<Isolation, ChaosError> {
         .args(std::env::args_os().skip(1))
         .env(INSIDE, "1")
         .exec();
-    Err(ChaosError::Cli(CliError::Program { program: "unshare".into(), why: error.to_string() }))
+    Err(ChaosError::Cli(Error::Program { program: "unshare".into(), why: error.to_string() }))
 }
 
 /// Runs `ip` with these words.

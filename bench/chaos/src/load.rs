@@ -6,9 +6,9 @@
 use crate::error::ChaosError;
 use crate::history::{Access, BLANK, Event, Stamp, UNKNOWN};
 use crate::rng::Rng;
-use cli::cluster::{Cluster, OpenImage};
-use cli::deadline::{Deadline, Stopwatch};
-use cli::error::CliError;
+use admin::Error;
+use admin::cluster::{Cluster, OpenImage};
+use admin::deadline::{Deadline, Stopwatch};
 use client::{IoDone, IoError, Op, OpenMode, Options};
 use reactor::IoBuf;
 use std::collections::BTreeMap;
@@ -228,7 +228,7 @@ fn options() -> Options {
 }
 
 fn buffer(bytes: u64) -> Result<IoBuf, ChaosError> {
-    IoBuf::heap(bytes as usize).map_err(|error| CliError::Client(error.to_string()).into())
+    IoBuf::heap(bytes as usize).map_err(|error| Error::Client(error.to_string()).into())
 }
 
 impl Worker {

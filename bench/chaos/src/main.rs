@@ -27,12 +27,12 @@ mod verdict;
 mod verify;
 mod writer;
 
+use admin::Error;
+use admin::context::Stop;
+use admin::deadline::Stopwatch;
 use background::BackgroundPlan;
 use clap::{Args, Parser, Subcommand};
-use cli::deadline::Stopwatch;
-use cli::error::CliError;
 use cli::output::{self, Table};
-use cli::stop::Stop;
 use error::ChaosError;
 use failover::FailoverPlan;
 use harm::Harm;
@@ -176,7 +176,7 @@ impl Common {
         if let Isolation::Shared { why } = &isolation {
             eprintln!("chaos: nodes share this machine's loopback, nothing is cut or slowed down: {why}");
         }
-        let stop = Stop::on_signals().map_err(ChaosError::io("catch signals"))?;
+        let stop = cli::global::stop_on_signals().map_err(ChaosError::io("catch signals"))?;
         let target = std::env::var_os("CARGO_TARGET_DIR").map_or("target".into(), PathBuf::from);
         let out = self.out.clone().unwrap_or_else(|| target.join("chaos"));
         std::fs::create_dir_all(&out).map_err(ChaosError::io(format!("make {}", out.display())))?;
@@ -217,7 +217,7 @@ fn run(args: &RunArgs) -> Result<bool, ChaosError> {
         return Err(ChaosError::Demand(format!("there is no scenario '{unknown}'; `chaos ls` lists them")));
     }
     let (isolation, programs, stop, out) = args.common.prepare()?;
-    cli::fio::check()?;
+    demo::fio::check()?;
     let first_seed = args.common.seed()?;
     let seconds = if args.short { OVERSUBSCRIBED_SECONDS.0 } else { OVERSUBSCRIBED_SECONDS.1 };
     let oversubscribed = Duration::from_secs(args.oversubscribed.unwrap_or(seconds));
@@ -250,7 +250,7 @@ fn run(args: &RunArgs) -> Result<bool, ChaosError> {
             match outcome {
                 Err(error) if error.interrupted() => {
                     table.print()?;
-                    return Err(CliError::Interrupted.into());
+                    return Err(Error::Interrupted.into());
                 }
                 Err(ChaosError::Impossible(why)) => eprintln!("  skipped: {why}"),
                 Err(error) => {
@@ -311,7 +311,7 @@ fn failover(args: &FailoverArgs) -> Result<bool, ChaosError> {
 
 fn background(args: &BackgroundArgs) -> Result<bool, ChaosError> {
     let (isolation, programs, stop, out) = args.common.prepare()?;
-    cli::fio::check()?;
+    demo::fio::check()?;
     let plan = BackgroundPlan { rounds: args.rounds, seconds: args.seconds };
     let measured = background::measure(&plan, &isolation, &programs, &stop)?;
     measured.print()?;

@@ -7,8 +7,9 @@
 
 use crate::error::ChaosError;
 use crate::isolate::{BRIDGE, Isolation, ip};
-use cli::children::{free_ports, run_to_end};
-use cli::error::CliError;
+use admin::Error;
+use admin::system::process::run_to_end;
+use demo::fleet::free_ports;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -111,7 +112,7 @@ impl Net {
             let space = self.connect(index, &link)?;
             End { space: Some(space), link, control: SocketAddr::new(IpAddr::V4(address(index)), PORT) }
         } else {
-            let control = free_ports(1)?.first().copied().ok_or(CliError::NoCluster)?;
+            let control = free_ports(1)?.first().copied().ok_or(Error::NoCluster)?;
             End { space: None, link: String::new(), control }
         };
         let control = end.control;

@@ -9,15 +9,16 @@ use crate::harm::Harm;
 use crate::isolate::{self, Isolation};
 use crate::net::Net;
 use crate::rng::Rng;
-use cli::children::{Fleet, FleetPlan, last_lines, run_to_end};
-use cli::cluster::{Cluster, decode};
-use cli::deadline::Deadline;
-use cli::error::CliError;
-use cli::fio::Target;
-use cli::health::ClusterStatus;
-use cli::scrape::scrape;
-use cli::stop::Stop;
+use admin::Error;
+use admin::cluster::{Cluster, decode};
+use admin::context::Stop;
+use admin::deadline::Deadline;
+use admin::health::ClusterStatus;
+use admin::scrape::scrape;
+use admin::system::process::{last_lines, run_to_end};
 use control::admin::PoolSpec;
+use demo::fio::Target;
+use demo::fleet::{Fleet, FleetPlan};
 use disks::{Mount, add_faulty};
 use placement::{FailureDomain, Node, PgRecord, key};
 use rustix::process::Signal;
@@ -279,7 +280,7 @@ impl Rig {
 
     /// A node's metadata region.
     pub fn meta(&self, index: usize) -> Result<PathBuf, ChaosError> {
-        let node = self.fleet.nodes.get(index).ok_or(CliError::NoCluster)?;
+        let node = self.fleet.nodes.get(index).ok_or(Error::NoCluster)?;
         Ok(node.dir.join("meta"))
     }
 
@@ -347,7 +348,7 @@ impl Rig {
             }
             if deadline.passed() {
                 let what = format!("every placement group to be clean ({})", status.summary());
-                return Err(CliError::TimedOut { what, seconds: LIMIT.as_secs() }.into());
+                return Err(Error::TimedOut { what, seconds: LIMIT.as_secs() }.into());
             }
             self.admin.wait_for_change()?;
         }

@@ -9,10 +9,10 @@ use crate::rig::{LIMIT, POOL, Programs, Rig, RigPlan};
 use crate::rng::Rng;
 use crate::scenario::Scenario;
 use crate::verify::{self, Verify};
-use cli::deadline::{Deadline, Stopwatch};
-use cli::error::CliError;
-use cli::fio::{FioJob, FioResult};
-use cli::stop::Stop;
+use admin::Error;
+use admin::context::Stop;
+use admin::deadline::{Deadline, Stopwatch};
+use demo::fio::{FioJob, FioResult};
 use std::fmt::Write as _;
 use std::path::Path;
 use std::sync::Arc;
@@ -272,7 +272,7 @@ impl Stage {
             self.check()?;
             if deadline.passed() {
                 let (what, seconds) = (format!("fio's {} of image {image}", job.rw), FIO_LIMIT.as_secs());
-                return Err(CliError::TimedOut { what, seconds }.into());
+                return Err(Error::TimedOut { what, seconds }.into());
             }
         }
     }

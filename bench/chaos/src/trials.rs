@@ -1,8 +1,8 @@
 //! What failover trials measured: percentiles, what was demanded, and the file for programs.
 
 use crate::error::ChaosError;
+use admin::Error;
 use clap::ValueEnum;
-use cli::error::CliError;
 use cli::output::Table;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -118,7 +118,7 @@ impl Trials {
     }
 
     /// Prints a table.
-    pub fn print(&self) -> Result<(), CliError> {
+    pub fn print(&self) -> Result<(), Error> {
         let headings =
             ["KIND", ">TRIALS", ">p50 ms", ">p99 ms", ">max ms", ">limit ms", ">errors", ">back max ms", ""];
         let mut table = Table::new(&headings);
@@ -170,7 +170,7 @@ impl Trials {
         let skipped: BTreeMap<String, &String> =
             self.skipped.iter().map(|(kind, why)| (kind.to_string(), why)).collect();
         let root = json!({ "seed": self.seed, "trials": self.wanted, "kinds": kinds, "skipped": skipped });
-        let text = serde_json::to_string_pretty(&root).map_err(|error| CliError::Json(error.to_string()))?;
+        let text = serde_json::to_string_pretty(&root).map_err(|error| Error::Json(error.to_string()))?;
         std::fs::write(path, text).map_err(ChaosError::io(format!("write {}", path.display())))
     }
 }

@@ -2,9 +2,9 @@
 //! back and verifies itself.
 
 use crate::error::ChaosError;
-use cli::deadline::{Deadline, Stopwatch};
-use cli::error::CliError;
-use cli::fio::{FioJob, Target};
+use admin::Error;
+use admin::deadline::{Deadline, Stopwatch};
+use demo::fio::{FioJob, Target};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,7 +26,7 @@ pub struct Verify {
     /// Stop in the middle of a pass.
     give_up: Arc<AtomicBool>,
     passes: Arc<AtomicU64>,
-    thread: Option<JoinHandle<Result<(), CliError>>>,
+    thread: Option<JoinHandle<Result<(), Error>>>,
 }
 
 impl Verify {
@@ -90,7 +90,7 @@ impl Drop for Verify {
     }
 }
 
-fn pass(target: &Target, dir: &Path, give_up: &AtomicBool) -> Result<(), CliError> {
+fn pass(target: &Target, dir: &Path, give_up: &AtomicBool) -> Result<(), Error> {
     let job = FioJob {
         name: "verify".into(),
         rw: "randwrite",
@@ -110,7 +110,7 @@ fn pass(target: &Target, dir: &Path, give_up: &AtomicBool) -> Result<(), CliErro
             return Ok(()); // dropping the run ends fio
         }
         if watch.elapsed() > PASS_LIMIT {
-            return Err(CliError::TimedOut { what: "fio's pass".into(), seconds: PASS_LIMIT.as_secs() });
+            return Err(Error::TimedOut { what: "fio's pass".into(), seconds: PASS_LIMIT.as_secs() });
         }
     }
     Ok(())

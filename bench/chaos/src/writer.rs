@@ -3,8 +3,8 @@
 
 use crate::error::ChaosError;
 use crate::rng::Rng;
-use cli::cluster::Cluster;
-use cli::deadline::{Deadline, Stopwatch};
+use admin::cluster::Cluster;
+use admin::deadline::{Deadline, Stopwatch};
 use client::{Op, OpenMode, Options};
 use reactor::IoBuf;
 use std::net::SocketAddr;

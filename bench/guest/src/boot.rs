@@ -3,8 +3,8 @@
 use crate::drives::{self, Drive};
 use crate::error::GuestError;
 use crate::prepare::Tools;
-use cli::children::wait_for_end;
-use cli::deadline::Deadline;
+use admin::deadline::Deadline;
+use admin::system::process::wait_for_end;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use std::ffi::OsString;
 use std::fs::File;

@@ -1,6 +1,6 @@
 //! What ends a run: a part that does not work, or a demand that was not met.
 
-use cli::error::CliError;
+use admin::Error;
 use std::path::PathBuf;
 use std::process::ExitStatus;
 use thiserror::Error;
@@ -10,7 +10,7 @@ use thiserror::Error;
 pub enum GuestError {
     /// A node, the cluster or the command.
     #[error(transparent)]
-    Cli(#[from] CliError),
+    Cli(#[from] Error),
     /// A file or stream.
     #[error("{what}: {source}")]
     Io {

@@ -6,7 +6,7 @@ use crate::error::{GuestError, demand};
 use crate::inside::pattern::Rng;
 use crate::machine::{IMAGE, Machine, Setting, make_initrd, wait_for};
 use crate::prepare::Tools;
-use cli::deadline::Stopwatch;
+use admin::deadline::Stopwatch;
 use cli::output;
 use serde_json::{Value, json};
 use std::path::Path;

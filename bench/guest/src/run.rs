@@ -10,9 +10,9 @@ use crate::inside;
 use crate::manifest::{ACKED, Ack, EXIT, LOG, Manifest, Phase, TestProgram};
 use crate::prepare::{Tools, anew, install};
 use crate::programs::{self, Built};
-use cli::deadline::{Deadline, Stopwatch};
+use admin::context::Stop;
+use admin::deadline::{Deadline, Stopwatch};
 use cli::output;
-use cli::stop::Stop;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -151,7 +151,7 @@ impl<'a> Run<'a> {
             test_programs: built.tests(&tests_of(None, wanted), &bin)?,
             wanted,
             deadline: Deadline::after(RUN_LIMIT),
-            stop: Stop::on_signals().map_err(GuestError::io("catch signals"))?,
+            stop: cli::global::stop_on_signals().map_err(GuestError::io("catch signals"))?,
             passed: 0,
             failed: Vec::new(),
         })

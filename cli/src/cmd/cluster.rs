@@ -1,40 +1,19 @@
-//! `drystone cluster`: makes this host a node. `draft` works out its configuration, `setup` carries that out.
-//!
-//! Nothing is changed until everything has been checked, and the configuration file gets its name last: a command that is cut off
-//! leaves no node, and can be repeated. On a host that is a node already, both commands apply what their flags name.
-
-mod draft;
-mod setup;
+//! `drystone cluster`: makes this host a node.
 
 use super::Global;
-use super::disk_add::cluster_id;
-use crate::cluster::{Cluster, addresses, wall_ms};
-use crate::config::{self, ConfigFile, DEFAULT_CONTROL_PORT, Voter};
-use crate::deadline::Deadline;
-use crate::error::CliError;
-use crate::health::probes;
-use crate::survey::Survey;
-use crate::units::{End, Seconds};
-use crate::{disks, output};
+use crate::consent::Consent;
+use crate::output;
+use admin::units::End;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use clap::{Args, Subcommand};
-use control::admin::join::{self, Applicant, Grant, Token};
-use control::admin::{Keys, some_of, votes};
-use control::clock::OFF_MAX_MS;
+use clap::{Args, Subcommand, value_parser};
+use control::admin::join::Token;
+use control::admin::some_of;
 use control::date::date;
-pub use draft::HostArgs;
-use placement::{Node, key};
-use setup::Setup;
-use std::net::SocketAddr;
-use std::time::Duration;
+use node::setup::{self, Options, Setup};
+use node::{Error, config};
+use std::net::IpAddr;
+use std::path::PathBuf;
 use wire::{ClusterId, NodeId};
-
-/// How long a token lasts unless a flag says it.
-const TOKEN_TTL: Seconds = Seconds(24 * 3600);
-/// How long a running node may take to answer, in milliseconds.
-const ANSWER_MS: u64 = 3_000;
-/// How long `join` waits for the voters to change.
-const VOTERS_LIMIT: Duration = Duration::from_secs(20);
 
 /// What to do.
 #[derive(Subcommand, Debug)]
@@ -87,203 +66,131 @@ pub struct JoinArgs {
     host: HostArgs,
 }
 
+/// What `create` and `join` share.
+#[derive(Args, Debug)]
+pub struct HostArgs {
+    /// Blank disks to use. Names in /dev/disk/by-id mean the same disk after each boot
+    #[arg(long = "disk", value_name = "PATH", num_args = 1..)]
+    disks: Vec<PathBuf>,
+    /// This host's address in the storage network [default: its only one, or the one that leads to the cluster]
+    #[arg(long, value_name = "IP", value_parser = config::ip_address)]
+    address: Option<IpAddr>,
+    /// Its name as a failure domain [default: its host name]
+    #[arg(long, value_name = "NAME", value_parser = host_name)]
+    host: Option<String>,
+    /// Its node's number [default: the next free one]
+    #[arg(long, value_name = "NUMBER")]
+    id: Option<NodeId>,
+    /// Slices of each new disk [default: 8, fewer below 2GiB]
+    #[arg(long, value_parser = value_parser!(u32).range(1..=1024))]
+    slices: Option<u32>,
+    /// Port for metadata [default: 7700]
+    #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1..))]
+    control_port: Option<u16>,
+    /// First port for data; each core takes one [default: 7710]
+    #[arg(long, value_name = "PORT")]
+    data_port: Option<u16>,
+    /// Port for /metrics [default: 7780]
+    #[arg(long, value_name = "PORT")]
+    http_port: Option<u16>,
+    /// Further keys of [node], like 'cores = 4'. They replace all further keys that the file has
+    #[arg(long, value_name = "TOML")]
+    set: Vec<String>,
+    /// Directory of the node's own files [default: /var/lib/drystone]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// The file to write [default: /etc/drystone/node.toml]
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Destroy what is on the disks, unless they are this node's own
+    #[arg(long)]
+    force: bool,
+    /// Do not enable and start the systemd unit
+    #[arg(long)]
+    no_start: bool,
+    /// Do not wait until the node serves
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+/// Longest host name, as in DNS.
+const NAME_BYTES_MAX: usize = 253;
+
+fn host_name(text: &str) -> Result<String, String> {
+    let name = text.trim();
+    match (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control) {
+        true => Ok(name.to_owned()),
+        false => Err(format!("a name has 1 to {NAME_BYTES_MAX} bytes and no control characters")),
+    }
+}
+
+impl HostArgs {
+    fn options(self) -> Options {
+        let Self { disks, address, host, id, slices, control_port, data_port, http_port, set, .. } = self;
+        let Self { data_dir, config, force, no_start, no_wait, consent: Consent { dry_run, .. }, .. } = self;
+        Options {
+            disks,
+            address,
+            host,
+            id,
+            slices,
+            control_port,
+            data_port,
+            http_port,
+            set,
+            data_dir,
+            config,
+            force,
+            no_start,
+            no_wait,
+            dry_run,
+        }
+    }
+}
+
+/// Shows the plan; whether it is to be carried out.
+fn agrees(global: &Global, consent: Consent, setup: &Setup<'_>) -> Result<bool, admin::Error> {
+    if consent.dry_run && global.json {
+        return output::json(&setup.summary()).map(|()| false);
+    }
+    setup.plan().map_or(Ok(true), |plan| consent.given(global, &plan))
+}
+
 /// Runs the command.
-pub fn run(global: &Global, command: ClusterCommand) -> Result<(), CliError> {
+pub fn run(global: &Global, command: ClusterCommand) -> Result<(), Error> {
     match command {
-        ClusterCommand::Create(args) => create(global, &args),
-        ClusterCommand::Join(args) => join(global, &args),
+        ClusterCommand::Create(CreateArgs { voters, cluster_id, host }) => {
+            let (consent, host) = (host.consent, host.options());
+            if let Some(done) =
+                setup::create(&host, cluster_id, voters, &|setup| agrees(global, consent, setup))?
+            {
+                global.either(&done.summary(), &done.text())?;
+            }
+        }
+        ClusterCommand::Join(JoinArgs { contact, token, host }) => {
+            let (consent, host) = (host.consent, host.options());
+            let joined =
+                setup::join(&host, &contact, token, global, &|setup| agrees(global, consent, setup))?;
+            let Some((done, roster)) = joined else { return Ok(()) };
+            let voters = roster.map(|roster| match roster.is_changing() {
+                true => "\nthe voters are still being changed: `drystone status` says why".to_owned(),
+                false => format!("\nmetadata voters: {}", some_of(&roster.voters)),
+            });
+            global.either(&done.summary(), &(done.text() + &voters.unwrap_or_default()))?;
+        }
         ClusterCommand::Token { ttl, uses } => {
-            let mut cluster = Cluster::connect(global)?;
-            let (token, expires_ms) = issue(&mut cluster, ttl, uses)?;
-            let contact = live_nodes(&Survey::read(&mut cluster)?).first().map(|node| node.control);
-            let line = join_line(contact.ok_or_else(|| refused("no node is up"))?, token);
+            let (token, expires_ms, line) = setup::invite(&mut global.connect()?, ttl, uses)?;
             let shown =
                 serde_json::json!({ "token": token.to_string(), "join": line, "expires_ms": expires_ms });
-            output::either(global, &shown, &line)?;
+            global.either(&shown, &line)?;
             if !global.json {
                 let end =
                     expires_ms.map_or("never expires".into(), |ms| format!("is valid until {}", date(ms)));
                 output::aside(&format!("the token {end}"));
             }
-            Ok(())
         }
     }
-}
-
-fn refused(why: impl Into<String>) -> CliError {
-    CliError::Refused { what: "set this host up".into(), why: why.into() }
-}
-
-/// A client of nodes that may well be down.
-fn impatient(nodes: &[SocketAddr]) -> Result<Cluster, CliError> {
-    Cluster::with_options(nodes, client::Options { admin_timeout_ms: ANSWER_MS, ..Default::default() })
-}
-
-fn live_nodes(survey: &Survey) -> Vec<Node> {
-    survey.nodes().into_iter().filter(|node| survey.is_up(node.id)).collect()
-}
-
-fn join_line(contact: SocketAddr, token: Token) -> String {
-    let contact =
-        if contact.port() == DEFAULT_CONTROL_PORT { contact.ip().to_string() } else { contact.to_string() };
-    format!("drystone cluster join {contact} --token {token} --disk /dev/disk/by-id/DISK")
-}
-
-fn new_token(cluster: ClusterId) -> Result<Token, CliError> {
-    Ok(Token::new(cluster, disks::random_u128()? as u64))
-}
-
-/// A new token, and when it expires.
-fn issue(
-    cluster: &mut Cluster,
-    ttl: Option<End>,
-    uses_left: Option<u32>,
-) -> Result<(Token, Option<u64>), CliError> {
-    let (token, now) = (new_token(cluster_id(cluster)?)?, cluster.clock()?);
-    let (since_ms, expires_ms) = ttl.unwrap_or(End::After(TOKEN_TTL.0)).span(now)?;
-    let lasts_ms = expires_ms.filter(|_| now.counts_down).map(|ms| ms - since_ms);
-    let grant = Grant { expires_ms: expires_ms.unwrap_or(u64::MAX), lasts_ms, uses_left };
-    cluster.apply("the tokens", &[key::JOIN_TOKENS.to_owned()], |keys| join::issue(keys, token, grant))?;
-    Ok((token, expires_ms))
-}
-
-fn create(global: &Global, args: &CreateArgs) -> Result<(), CliError> {
-    let host = &args.host;
-    if host.file().exists() {
-        let mut setup = Setup::again(host, |cluster| args.cluster_id.is_none_or(|id| id == cluster))?;
-        if setup.is_agreed(global)? {
-            setup.carry_out(None)?;
-            setup.token = setup
-                .own_node()
-                .and_then(|mut node| issue(&mut node, None, None))
-                .ok()
-                .map(|(token, _)| token);
-            setup.report(global)?;
-        }
-        return Ok(());
-    }
-    let cut_off = ConfigFile::read(&host.pending_file()).ok().and_then(|file| file.cluster.id);
-    let cluster = args.cluster_id.or(cut_off).unwrap_or(ClusterId(disks::random_u128()?));
-    let (node, identity) = (host.id.unwrap_or(NodeId(1)), host.identity(None)?);
-    let document = host.draft(cluster, node, &identity, &[Voter { node, address: identity.control }])?;
-    let mut setup = Setup::first(host, document, true)?;
-    if !setup.is_agreed(global)? {
-        return Ok(());
-    }
-    let (token, lasts_ms) = (new_token(cluster)?, TOKEN_TTL.0 * 1000);
-    let grant = Grant { expires_ms: wall_ms() + lasts_ms, lasts_ms: Some(lasts_ms), uses_left: None };
-    let keys = vec![
-        (token.key(), serde_json::json!(grant).to_string()),
-        (key::VOTERS_WANTED.to_owned(), args.voters.to_string()),
-    ];
-    setup.carry_out(Some(keys))?;
-    setup.token = Some(token);
-    setup.report(global)
-}
-
-fn join(global: &Global, args: &JoinArgs) -> Result<(), CliError> {
-    let host = &args.host;
-    if host.file().exists() {
-        let theirs = || cluster_id(&mut impatient(&addresses(&args.contact)?)?);
-        let setup = Setup::again(host, |own| match args.token {
-            Some(token) => token.is_of(own),
-            None => theirs().ok().is_none_or(|theirs| theirs == own),
-        })?;
-        return match setup.is_agreed(global)? {
-            true => setup.carry_out(None).and_then(|()| setup.report(global)),
-            false => Ok(()),
-        };
-    }
-    let token = args.token.ok_or_else(|| {
-        refused("it needs --token: `drystone cluster token` on a host of the cluster prints one")
-    })?;
-    let mut cluster = Cluster::at(&addresses(&args.contact)?)?;
-    let (id, survey) = (founded(&mut cluster)?, settled(&mut cluster)?);
-    let voters = voters(&mut cluster, &survey)?;
-    let own_disks = host
-        .disks
-        .iter()
-        .filter(|path| disks::size_of(path).is_some())
-        .filter_map(|path| disks::peek(path).ok());
-    let applicant = Applicant {
-        identity: host.identity(voters.first().map(|voter| voter.address))?,
-        token,
-        number: host.id,
-        disk_owners: own_disks.filter(|disk| disk.cluster == id).filter_map(|disk| disk.node).collect(),
-    };
-    let cluster_ms = cluster.clock()?.date_ms;
-    let off_ms = cluster_ms.abs_diff(wall_ms());
-    let admit = |keys: &Keys| join::admit(keys, &survey.roster, &applicant, cluster_ms);
-    let setup_as = |node| Setup::first(host, host.draft(id, node, &applicant.identity, &voters)?, false);
-    let reads = join::reads_admit(token);
-
-    let mut setup = setup_as(admit(&cluster.keys(&reads)?)?.0)?;
-    setup.warnings.extend(probes::unreachable(&live_nodes(&survey)));
-    setup.warnings.extend((off_ms > OFF_MAX_MS).then(|| {
-        format!(
-            "this host's clock differs from the cluster's by {} (harmless to data)",
-            Seconds(off_ms / 1000)
-        )
-    }));
-    if !setup.is_agreed(global)? {
-        return Ok(());
-    }
-    // Another host may have taken the number meanwhile.
-    let setup = setup_as(cluster.change("the list of nodes", &reads, admit)?)?;
-    setup.carry_out(None)?;
-    let now = host.waits().then(|| settled(&mut cluster).ok()).flatten();
-    setup.report(global)?;
-    match now.filter(|_| !global.json) {
-        Some(now) if now.roster.is_changing() => {
-            output::line("the voters are still being changed: `drystone status` says why")
-        }
-        Some(now) => output::line(&format!("metadata voters: {}", some_of(&now.roster.voters))),
-        None => Ok(()),
-    }
-}
-
-/// The cluster's identity. A founder answers a moment before it has written that and has registered itself.
-fn founded(cluster: &mut Cluster) -> Result<ClusterId, CliError> {
-    let (deadline, mut told) = (Deadline::after(VOTERS_LIMIT), false);
-    while !deadline.passed()
-        && (cluster.range(key::CLUSTER)?.is_empty() || cluster.range(key::NODES)?.is_empty())
-    {
-        if !std::mem::replace(&mut told, true) {
-            output::aside("waiting for the cluster's first node to finish starting");
-        }
-        cluster.wait_for_change()?;
-    }
-    cluster_id(cluster)
-}
-
-/// The cluster, when no change of the voters is under way or due, or after `VOTERS_LIMIT`.
-fn settled(cluster: &mut Cluster) -> Result<Survey, CliError> {
-    let deadline = Deadline::after(VOTERS_LIMIT);
-    loop {
-        let survey = Survey::read(cluster)?;
-        let is_due = votes::next_change(&survey.view, &survey.roster, &Default::default()).is_some();
-        if deadline.passed() || !is_due && !survey.roster.is_changing() {
-            return Ok(survey);
-        }
-        cluster.wait_for_change()?;
-    }
-}
-
-/// The voters, at the addresses under which they registered last.
-fn voters(cluster: &mut Cluster, survey: &Survey) -> Result<Vec<Voter>, CliError> {
-    let members = cluster.voters()?.members;
-    let voter = |&node: &NodeId| {
-        let stored =
-            || config::socket_address(&members.iter().find(|member| member.node == node)?.address).ok();
-        Some(Voter {
-            node,
-            address: survey.view.nodes().get(&node).map(|record| record.control).or_else(stored)?,
-        })
-    };
-    let mut voters: Vec<Voter> = survey.roster.voters.iter().filter_map(voter).collect();
-    // A forgotten voter may have no address left. For a new node the list only says whom to ask, but its length must be odd.
-    voters.sort_by_key(|voter| !survey.is_up(voter.node));
-    voters.truncate(voters.len().saturating_sub(1) | 1);
-    voters.sort_by_key(|voter| voter.node);
-    Ok(voters)
+    Ok(())
 }

@@ -1,9 +1,13 @@
 //! `drystone demo`: what Drystone does, shown on this machine in two minutes.
 
 use super::Global;
-use crate::error::CliError;
-use crate::units::ByteSize;
+use crate::output::{self, Table};
+use admin::Error;
+use admin::context::Context;
+use admin::units::ByteSize;
 use clap::Args;
+use demo::story::{self, Audience, Report, Run, Settings};
+use indicatif::{ProgressBar, ProgressStyle};
 use std::path::PathBuf;
 
 /// The demonstration.
@@ -32,7 +36,76 @@ pub struct DemoArgs {
     pub engine: Option<PathBuf>,
 }
 
-/// Runs the command.
-pub fn run(global: &Global, args: &DemoArgs) -> Result<(), CliError> {
-    crate::demo::run(global, args)
+/// The terminal. With `--json`, standard output is for the data alone.
+struct Screen {
+    json: bool,
+    bar: ProgressBar,
+}
+
+impl Screen {
+    fn print(&self, text: &str) -> Result<(), Error> {
+        if self.json {
+            output::aside(text);
+            return Ok(());
+        }
+        output::line(text)
+    }
+}
+
+impl Audience for Screen {
+    fn line(&self, text: &str) -> Result<(), Error> {
+        if self.bar.is_finished() { self.print(text) } else { self.bar.suspend(|| self.print(text)) }
+    }
+
+    fn busy(&self, doing: Option<String>) {
+        doing.into_iter().for_each(|doing| self.bar.set_message(doing));
+        self.bar.tick();
+    }
+
+    fn idle(&self) {
+        self.bar.finish_and_clear();
+    }
+
+    fn measured(&self, runs: &[Run]) -> Result<(), Error> {
+        let mut table = Table::new(&["RUN", ">IOPS", ">MB/s", ">p50 us", ">p99 us", ">CPU us/op"]);
+        for run in runs {
+            let whole = [run.iops, run.bytes_per_second / 1e6, run.p50_us, run.p99_us]
+                .map(|figure| format!("{figure:.0}"));
+            table.row(
+                [run.run.to_owned()]
+                    .into_iter()
+                    .chain(whole)
+                    .chain([format!("{:.1}", run.cpu_us_per_operation)]),
+            );
+        }
+        self.line(&format!("\n{}\n", table.text()))
+    }
+
+    fn kept(&self, report: &Report) -> Result<(), Error> {
+        if self.json { output::json(report) } else { Ok(()) }
+    }
+}
+
+/// Runs the command. Its last line says how it ended, after everything that is said of an error.
+pub fn run(
+    global: &Global,
+    DemoArgs { keep, dir, image_size, seconds, engine }: DemoArgs,
+) -> Result<(), Error> {
+    let style = ProgressStyle::with_template("{spinner} {msg} {elapsed}")
+        .unwrap_or_else(|_| ProgressStyle::default_spinner());
+    let screen = Screen { json: global.json, bar: ProgressBar::no_length().with_style(style) };
+    let (settings, mut report) = (Settings { keep, dir, image_size, seconds, engine }, Report::default());
+    let outcome = global.stop().and_then(|stop| story::run(&settings, &screen, stop, &mut report));
+    if let Err(error) = &outcome {
+        output::report(error);
+        report.error = Some(error.to_string().lines().next().unwrap_or("?").to_owned());
+    }
+    // One document: that of a cluster which is kept has been printed when it was ready.
+    if global.json && report.cluster.is_none() {
+        output::json(&report)?;
+    }
+    match report.error {
+        None => screen.print("demo: ok"),
+        Some(why) => screen.print(&format!("demo: FAILED: {why}")).and(Err(Error::Reported)),
+    }
 }

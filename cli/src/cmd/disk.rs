@@ -6,15 +6,17 @@ use super::disk_add::{self, AddArgs};
 use super::disk_note::{self, NoteArgs};
 use super::disk_rescue::{self, RescueArgs};
 use super::disk_retire::{self, ReplaceArgs, RetireArgs};
-use crate::config::ConfigFile;
-use crate::disks::{self, Existing, Prepared};
-use crate::error::{CliError, shell_word};
-use crate::node::take_space;
+use crate::cmd::disk_check;
 use crate::output::{self, Table};
-use crate::signatures::{Signature, listed};
-use crate::units::ByteSize;
-use crate::{checkup, config, disk_status};
+use admin::disk_status;
+use admin::units::ByteSize;
+use admin::words::shell_word;
 use clap::{Args, Subcommand};
+use node::Error;
+use node::config::{self, ConfigFile};
+use node::disks::{self, Existing, Prepared};
+use node::run::take_space;
+use node::signatures::{Signature, listed};
 use reactor::backend::{Device, DiskFile};
 use serde::Serialize;
 use std::fs::OpenOptions;
@@ -141,7 +143,7 @@ impl FileArgs {
     }
 
     /// Makes the file if that was asked and it is not there.
-    pub(super) fn make(&self, path: &Path) -> Result<(), CliError> {
+    pub(super) fn make(&self, path: &Path) -> Result<(), Error> {
         let Some(ByteSize(bytes)) = self.create.filter(|_| !path.exists()) else { return Ok(()) };
         let file = OpenOptions::new().write(true).create_new(true).open(path);
         let made = file.and_then(|file| {
@@ -150,7 +152,7 @@ impl FileArgs {
             // A file without its space would be taken for a finished one next time.
             filled.inspect_err(|_| drop(std::fs::remove_file(path)))
         });
-        made.map_err(|source| CliError::Io { what: format!("create {}", path.display()), source })
+        made.map_err(|source| Error::io(format!("create {}", path.display()), source))
     }
 }
 
@@ -168,17 +170,17 @@ pub struct CheckArgs {
 }
 
 /// Runs the command.
-pub fn run(global: &Global, command: DiskCommand) -> Result<(), CliError> {
+pub fn run(global: &Global, command: DiskCommand) -> Result<(), Error> {
     match command {
         DiskCommand::Prepare(args) => prepare(global, &args),
         DiskCommand::Info { disks } => info(global, &disks),
-        DiskCommand::Check(args) => checkup::run(global, &args.disk, args.data, args.repair),
+        DiskCommand::Check(args) => disk_check::run(global, &args.disk, args.data, args.repair),
         DiskCommand::Rescue(args) => disk_rescue::run(global, &args),
         DiskCommand::Ls => disk_retire::list(global),
         DiskCommand::Add(args) => disk_add::add(global, &args),
         DiskCommand::Retire(args) => disk_retire::retire(global, &args),
         DiskCommand::Replace(args) => disk_retire::replace(global, &args),
-        DiskCommand::Accept(args) => disk_accept::run(global, &args),
+        DiskCommand::Accept(args) => Ok(disk_accept::run(global, &args)?),
         DiskCommand::Note(args) => disk_note::run(&args),
     }
 }
@@ -281,16 +283,18 @@ fn unused_bytes(path: &Path, superblock: &DiskSuper) -> u64 {
 }
 
 /// The cluster that disks are prepared for.
-fn cluster_of(args: &PrepareArgs) -> Result<ClusterId, CliError> {
+fn cluster_of(args: &PrepareArgs) -> Result<ClusterId, Error> {
     if let Some(id) = args.cluster_id {
         return Ok(id);
     }
-    let path = config::find(args.config.as_deref()).ok_or_else(|| CliError::Refused {
-        what: "prepare a disk".into(),
-        why: format!(
-            "for which cluster? Give --cluster-id or --config, or write {}",
-            config::default_path().display()
-        ),
+    let path = config::find(args.config.as_deref()).ok_or_else(|| {
+        Error::refused(
+            "prepare a disk",
+            format!(
+                "for which cluster? Give --cluster-id or --config, or write {}",
+                config::default_path().display()
+            ),
+        )
     })?;
     ConfigFile::read(&path)?.cluster.id.ok_or_else(|| {
         config::ConfigError::Missing { key: "cluster.id", meaning: format!("look into {}", path.display()) }
@@ -298,7 +302,7 @@ fn cluster_of(args: &PrepareArgs) -> Result<ClusterId, CliError> {
     })
 }
 
-fn prepare(global: &Global, args: &PrepareArgs) -> Result<(), CliError> {
+fn prepare(global: &Global, args: &PrepareArgs) -> Result<(), Error> {
     let cluster = cluster_of(args)?;
     let existing = if args.force { Existing::Overwrite } else { Existing::Keep };
     let mut done = Vec::new();
@@ -334,7 +338,7 @@ fn prepare(global: &Global, args: &PrepareArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-fn info(global: &Global, paths: &[PathBuf]) -> Result<(), CliError> {
+fn info(global: &Global, paths: &[PathBuf]) -> Result<(), Error> {
     let mut found = Vec::new();
     for path in paths {
         let device = DiskFile::device_at(path)?.map(DeviceView::from);
@@ -350,7 +354,7 @@ fn info(global: &Global, paths: &[PathBuf]) -> Result<(), CliError> {
                 DiskView { device: device.take(), leftovers: std::mem::take(leftovers), ..view }
             })
             .collect();
-        return output::json(&views);
+        return Ok(output::json(&views)?);
     }
     for (path, superblock, device, leftovers) in &found {
         let node = superblock.node.map_or("none yet".to_string(), |node| node.to_string());

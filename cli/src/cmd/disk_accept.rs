@@ -2,11 +2,10 @@
 
 use super::Global;
 use super::disk_retire::find;
-use crate::cluster::Cluster;
-use crate::consent::{Consent, Plan};
-use crate::error::CliError;
-use crate::survey::Survey;
-use crate::{output, salvage};
+use crate::consent::Consent;
+use admin::plan::Plan;
+use admin::survey::Survey;
+use admin::{Error, salvage};
 use clap::Args;
 use control::admin::disks::{accept_disk, slices_of};
 use control::admin::{reads_map, some_of};
@@ -26,13 +25,13 @@ pub struct AcceptArgs {
 }
 
 /// Runs the command.
-pub fn run(global: &Global, args: &AcceptArgs) -> Result<(), CliError> {
-    let mut cluster = Cluster::connect(global)?;
+pub fn run(global: &Global, args: &AcceptArgs) -> Result<(), Error> {
+    let mut cluster = global.connect()?;
     let survey = Survey::read(&mut cluster)?;
     let found = find(&survey, &args.disk, args.node)?;
     let (disk, what) = (found.disk.uuid, format!("accept {}", found.name()));
     if found.good {
-        return Err(CliError::Refused { what, why: "it serves: nothing has to be accepted".into() });
+        return Err(Error::refused(what, "it serves: nothing has to be accepted"));
     }
     let (alone, _) = accept_disk(&survey.keys, disk)?;
     let mut effects = vec![match alone.is_empty() {
@@ -56,5 +55,5 @@ pub fn run(global: &Global, args: &AcceptArgs) -> Result<(), CliError> {
         found.name(),
         found.node
     );
-    output::done(global, &done)
+    global.done(&done)
 }

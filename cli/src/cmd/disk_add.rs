@@ -2,26 +2,22 @@
 
 use super::Global;
 use super::disk::FileArgs;
-use crate::cluster::Cluster;
-use crate::config::{self, ConfigFile, edit};
-use crate::consent::{Consent, Plan};
-use crate::deadline::Deadline;
-use crate::disks::{self, Existing, Prepared};
-use crate::error::{CliError, DiskProblem};
-use crate::output;
-use crate::survey::Survey;
+use crate::consent::Consent;
+use admin::cluster::Cluster;
+use admin::plan::Plan;
+use admin::survey::Survey;
+use admin::system::paths::absolute;
 use clap::Args;
 use consensus::{GROUP_KEY, Group};
-use placement::{Disk, Live, NewDisk, Node, Slice, key};
+use node::Error;
+use node::config::{self, ConfigFile, edit};
+use node::disks::{self, Existing, Prepared};
+use node::error::DiskProblem;
+use placement::{Disk, Live, Node, Slice, key};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 use store::DiskSuper;
 use wire::control::{MetaRequest, Write};
 use wire::{ClusterId, DiskUuid, NodeId, Revision, SliceId};
-
-/// How long a node may take to open an empty disk: some reads and writes of each slice, and two transactions. One that
-/// has data needs longer, and is taken all the same when this is over.
-const TAKE_LIMIT: Duration = Duration::from_secs(60);
 
 /// Which disk, and whose it is to be.
 #[derive(Args, Debug)]
@@ -55,14 +51,14 @@ impl AddArgs {
 }
 
 /// `disk add`.
-pub fn add(global: &Global, args: &AddArgs) -> Result<(), CliError> {
-    let mut cluster = Cluster::connect(global)?;
+pub fn add(global: &Global, args: &AddArgs) -> Result<(), Error> {
+    let mut cluster = global.connect()?;
     let path = absolute(&args.disk)?;
     let what = || format!("add {}", path.display());
     let node = node_of(args)?;
     if !is_up(&mut cluster, node)? {
         let why = format!("node {node} is not up: put the disk into its node.disks and start it");
-        return Err(CliError::Refused { what: what(), why });
+        return Err(Error::refused(what(), why));
     }
     let survey = Survey::read(&mut cluster)?;
     let (mut plan, _) =
@@ -71,18 +67,15 @@ pub fn add(global: &Global, args: &AddArgs) -> Result<(), CliError> {
     if !args.consent.given(global, &plan)? {
         return Ok(());
     }
-    let id = cluster_id(&mut cluster)?;
+    let id = cluster.id()?;
     let superblock = ready_disk(&mut cluster, &path, args, id, node)?;
-    take_up(&mut cluster, node, superblock.disk, &path)?;
-    output::done(
-        global,
-        &format!(
-            "disk {} on {} serves on node {node} and is being filled. {}",
-            superblock.disk,
-            path.display(),
-            record(args.config.as_deref(), id, node, None, Some(&path))
-        ),
-    )
+    cluster.take_up(node, superblock.disk, &path)?;
+    Ok(global.done(&format!(
+        "disk {} on {} serves on node {node} and is being filled. {}",
+        superblock.disk,
+        path.display(),
+        record(args.config.as_deref(), id, node, None, Some(&path))
+    ))?)
 }
 
 /// For a forecast only: the transaction that gives a node a disk like this one. Whether the disk can be used shows when it is prepared.
@@ -92,44 +85,33 @@ pub(super) fn pretend(
     path: &Path,
     file: &FileArgs,
     slices: usize,
-) -> Result<MetaRequest, CliError> {
+) -> Result<MetaRequest, Error> {
     const SLICES_MAX: usize = 256;
     let record = survey.view.nodes().get(&node).cloned();
-    let mut record = record.ok_or_else(|| CliError::NotFound { kind: "node", name: node.to_string() })?;
+    let mut record = record
+        .ok_or_else(|| Error::Admin(admin::Error::NotFound { kind: "node", name: node.to_string() }))?;
     let (bytes, slices) = (file.bytes(path), slices.min(SLICES_MAX) as u64);
     let slices = (0..slices)
         .map(|at| Slice { id: SliceId(u64::MAX - at), core: 0, size_bytes: bytes / slices })
         .collect();
     record.disks.push(Disk { uuid: DiskUuid(0), path: String::new(), slices });
-    let value = serde_json::to_string(&record).map_err(|error| CliError::Json(error.to_string()))?;
+    let value = serde_json::to_string(&record)
+        .map_err(|error| Error::Admin(admin::Error::Json(error.to_string())))?;
     Ok(MetaRequest::Txn {
         compares: Vec::new(),
         writes: vec![Write::Put { key: key::node(node), value, lease: None }],
     })
 }
 
-/// The cluster's identity.
-pub(crate) fn cluster_id(cluster: &mut Cluster) -> Result<ClusterId, CliError> {
-    let found = cluster.get::<placement::Cluster>(key::CLUSTER)?.map(|(found, _)| found.id);
-    found.ok_or(CliError::NotFound { kind: "key", name: key::CLUSTER.into() })
-}
-
-/// A path as the node's process understands it.
-pub(super) fn absolute(path: &Path) -> Result<PathBuf, CliError> {
-    std::path::absolute(path)
-        .map_err(|source| CliError::Io { what: format!("find {}", path.display()), source })
-}
-
-fn node_of(args: &AddArgs) -> Result<NodeId, CliError> {
+fn node_of(args: &AddArgs) -> Result<NodeId, Error> {
     let configured = || ConfigFile::read(&config::find(args.config.as_deref())?).ok()?.node.id;
-    args.node.or_else(configured).ok_or_else(|| CliError::Refused {
-        what: format!("add {}", args.disk.display()),
-        why: "to which node? Give --node or --config".into(),
+    args.node.or_else(configured).ok_or_else(|| {
+        Error::refused(format!("add {}", args.disk.display()), "to which node? Give --node or --config")
     })
 }
 
 /// Whether the node's process is there to be told.
-pub(super) fn is_up(cluster: &mut Cluster, node: NodeId) -> Result<bool, CliError> {
+pub(super) fn is_up(cluster: &mut Cluster, node: NodeId) -> Result<bool, Error> {
     Ok(cluster.get::<Live>(&key::live(node))?.is_some())
 }
 
@@ -140,8 +122,8 @@ fn ready_disk(
     args: &AddArgs,
     id: ClusterId,
     node: NodeId,
-) -> Result<DiskSuper, CliError> {
-    let problem = |problem| CliError::Disk { path: path.into(), problem };
+) -> Result<DiskSuper, Error> {
+    let problem = |problem| Error::Disk { path: path.into(), problem };
     args.file.make(path)?;
     let existing = if args.overwrite { Existing::Overwrite } else { Existing::Keep };
     if existing == Existing::Keep
@@ -168,7 +150,7 @@ fn ready_disk(
                      --overwrite makes a new one of a copy",
                     found.disk, same.path
                 );
-                Err(CliError::Refused { what: format!("add {}", path.display()), why })
+                Err(Error::refused(format!("add {}", path.display()), why))
             }
             _ => Ok(found),
         };
@@ -176,53 +158,6 @@ fn ready_disk(
     let (Prepared::Fresh(made) | Prepared::Already(made)) =
         disks::prepare(path, id, Some(node), args.slices(), existing)?;
     Ok(made)
-}
-
-/// Has a running node take a prepared disk, and waits until it has or has refused it.
-pub(crate) fn take_up(
-    cluster: &mut Cluster,
-    node: NodeId,
-    disk: DiskUuid,
-    path: &Path,
-) -> Result<(), CliError> {
-    let name = key::new_disk(node, disk);
-    let new = NewDisk { path: path.display().to_string(), refused: None };
-    let value = serde_json::to_string(&new).map_err(|error| CliError::Json(error.to_string()))?;
-    let request = MetaRequest::Txn {
-        compares: Vec::new(),
-        writes: vec![Write::Put { key: name.clone(), value, lease: None }],
-    };
-    cluster.change("the new disk", &[], |_| Ok(((), request.clone())))?;
-    let forget = |cluster: &mut Cluster| cluster.txn(vec![], vec![Write::Delete { key: name.clone() }]);
-    let deadline = Deadline::after(TAKE_LIMIT);
-    let what = format!("have node {node} take {}", path.display());
-    loop {
-        match cluster.get::<NewDisk>(&name)? {
-            Some((NewDisk { refused: Some(why), .. }, _)) => {
-                forget(cluster)?;
-                return Err(CliError::Refused { what, why });
-            }
-            Some(_) => {}
-            None => {
-                let has = |(record, _): (Node, Revision)| record.disks.iter().any(|one| one.uuid == disk);
-                return match cluster.get(&key::node(node))?.is_some_and(has) {
-                    true => Ok(()),
-                    false => Err(CliError::Refused {
-                        what,
-                        why: "somebody withdrew the request: repeat it".into(),
-                    }),
-                };
-            }
-        }
-        if deadline.passed() {
-            // It goes on opening a disk with data; only a node that does not even begin is not waited for.
-            return Err(CliError::TimedOut {
-                what: format!("node {node} to take {} (it goes on trying)", path.display()),
-                seconds: TAKE_LIMIT.as_secs(),
-            });
-        }
-        cluster.wait_for_change()?;
-    }
 }
 
 /// Enters a change of disks into the node's configuration, if that is on this host. Returns what was done, or is left to do.

@@ -1,13 +1,13 @@
 //! `drystone disk rescue`: opens the files for the crate `rescue`, and prints what it finds.
 
 use super::Global;
-use crate::backup::{Backup, read_disk};
-use crate::disks::problem;
-use crate::error::CliError;
 use crate::output::{self, Table};
-use crate::units::ByteSize;
+use admin::units::ByteSize;
 use clap::Args;
 use control::restored::newest_of;
+use node::Error;
+use node::backup::{Backup, read_disk};
+use node::disks::problem;
 use placement::layers::{self, Layers, Snapshot};
 use placement::{Image, Pool, key};
 use reactor::backend::DiskOpenError;
@@ -63,7 +63,7 @@ fn lock(file: &File) -> std::io::Result<()> {
 }
 
 impl Locked {
-    fn open(path: &Path) -> Result<Self, CliError> {
+    fn open(path: &Path) -> Result<Self, Error> {
         let failed = |error: std::io::Error| match error.kind() {
             ErrorKind::NotFound => DiskOpenError::Missing(path.into()).into(),
             ErrorKind::WouldBlock | ErrorKind::ResourceBusy => DiskOpenError::InUse(path.into()).into(),
@@ -95,7 +95,7 @@ fn records_of(backup: Backup) -> Records {
 }
 
 /// Lists or exports; anything that is lost of an export is an error.
-pub fn run(global: &Global, args: &RescueArgs) -> Result<(), CliError> {
+pub fn run(global: &Global, args: &RescueArgs) -> Result<(), Error> {
     let locked = args.disks.iter().map(|path| Locked::open(path)).collect::<Result<Vec<_>, _>>()?;
     let disks: Vec<Disk<'_>> =
         locked.iter().map(|it| Disk { name: &it.name, device: it, bytes: it.bytes }).collect();
@@ -121,15 +121,15 @@ pub fn run(global: &Global, args: &RescueArgs) -> Result<(), CliError> {
             ),
         })?;
     }
-    if outcome.lost.is_empty() { Ok(()) } else { Err(CliError::Reported) }
+    if outcome.lost.is_empty() { Ok(()) } else { Err(Error::Admin(admin::Error::Reported)) }
 }
 
-fn refused(error: rescue::Error) -> CliError {
-    CliError::Refused { what: "rescue".into(), why: error.to_string() }
+fn refused(error: rescue::Error) -> Error {
+    Error::refused("rescue", error.to_string())
 }
 
-fn export(disks: &[Disk<'_>], records: &Records, image: &str, to: &Path) -> Result<Outcome, CliError> {
-    let failed = |source| CliError::Io { what: format!("write {}", to.display()), source };
+fn export(disks: &[Disk<'_>], records: &Records, image: &str, to: &Path) -> Result<Outcome, Error> {
+    let failed = |source| Error::io(format!("write {}", to.display()), source);
     // Never over anything: it may be one of the disks.
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(to).map_err(failed)?;
     let outcome = match rescue::export(disks, records, image, |offset, bytes| {
@@ -144,10 +144,10 @@ fn export(disks: &[Disk<'_>], records: &Records, image: &str, to: &Path) -> Resu
     outcome.inspect_err(|_| drop(std::fs::remove_file(to)))
 }
 
-fn list(global: &Global, disks: &[Disk<'_>], records: &Records) -> Result<(), CliError> {
+fn list(global: &Global, disks: &[Disk<'_>], records: &Records) -> Result<(), Error> {
     let (images, notes) = rescue::list(disks, records).map_err(refused)?;
     if global.json {
-        return output::json(&serde_json::json!({ "images": images, "notes": notes }));
+        return Ok(output::json(&serde_json::json!({ "images": images, "notes": notes }))?);
     }
     let mut table = Table::new(&["IMAGE", ">NUMBER", "POOL", ">SIZE", "STATE"]);
     for image in images {
@@ -168,6 +168,6 @@ fn list(global: &Global, disks: &[Disk<'_>], records: &Records) -> Result<(), Cl
     print_notes(&notes)
 }
 
-fn print_notes(notes: &[String]) -> Result<(), CliError> {
-    notes.iter().try_for_each(|note| output::line(&format!("note: {note}")))
+fn print_notes(notes: &[String]) -> Result<(), Error> {
+    Ok(notes.iter().try_for_each(|note| output::line(&format!("note: {note}")))?)
 }

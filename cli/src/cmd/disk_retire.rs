@@ -2,22 +2,23 @@
 
 use super::disk::FileArgs;
 use super::{Global, disk_add};
-use crate::cluster::{Cluster, wall_ms};
-use crate::config::{ConfigFile, is_same_path};
-use crate::consent::{Consent, Plan};
-use crate::deadline::Deadline;
-use crate::disk_status::{DiskStatus, millis};
-use crate::disks::{self, Existing, Prepared};
-use crate::error::CliError;
-use crate::health::ClusterStatus;
+use crate::consent::Consent;
 use crate::output::{self, Table};
-use crate::salvage;
-use crate::survey::Survey;
-use crate::units::ByteSize;
+use admin::cluster::Cluster;
+use admin::deadline::{Deadline, wall_ms};
+use admin::disk_status::{DiskStatus, millis};
+use admin::health::ClusterStatus;
+use admin::plan::Plan;
+use admin::salvage;
+use admin::survey::Survey;
+use admin::units::ByteSize;
 use clap::Args;
 use control::admin::disks::{is_retired, retire_disk, unlist_retired};
 use control::admin::{reads_map, some_of};
 use control::claims::OLD_COPY;
+use node::Error;
+use node::config::{ConfigFile, is_same_path};
+use node::disks::{self, Existing, Prepared};
 use placement::{Disk, Retired, Slice};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -71,11 +72,11 @@ pub struct ReplaceArgs {
 }
 
 /// `disk ls`.
-pub fn list(global: &Global) -> Result<(), CliError> {
-    let mut cluster = Cluster::connect(global)?;
+pub fn list(global: &Global) -> Result<(), Error> {
+    let mut cluster = global.connect()?;
     let status = ClusterStatus::read(&mut cluster)?;
     if global.json {
-        return output::json(&status.disks);
+        return Ok(output::json(&status.disks)?);
     }
     let mut table =
         Table::new(&["NODE", "HOST", "DISK", "PATH", ">SLICES", ">USED", ">SIZE", ">PER OP", "STATE"]);
@@ -92,12 +93,12 @@ pub fn list(global: &Global) -> Result<(), CliError> {
             disk.state(),
         ]);
     }
-    table.print()
+    Ok(table.print()?)
 }
 
 /// `disk retire`.
-pub fn retire(global: &Global, args: &RetireArgs) -> Result<(), CliError> {
-    let mut cluster = Cluster::connect(global)?;
+pub fn retire(global: &Global, args: &RetireArgs) -> Result<(), Error> {
+    let mut cluster = global.connect()?;
     let survey = Survey::read(&mut cluster)?;
     let old = find(&survey, &args.disk, args.node)?;
     if !args.consent.given(global, &plan(&survey, &old, args)?)? {
@@ -105,14 +106,13 @@ pub fn retire(global: &Global, args: &RetireArgs) -> Result<(), CliError> {
     }
     let lost = take_out(&mut cluster, &old, args, None)?;
     let loss = loss_of(&mut cluster, &lost)?;
-    let edit =
-        disk_add::record(None, disk_add::cluster_id(&mut cluster)?, old.node, old.own_path(&survey), None);
-    output::done(global, &format!("{} is retired. {edit}{loss}", old.name()))
+    let edit = disk_add::record(None, cluster.id()?, old.node, old.own_path(&survey), None);
+    Ok(global.done(&format!("{} is retired. {edit}{loss}", old.name()))?)
 }
 
 /// `disk replace`.
-pub fn replace(global: &Global, args: &ReplaceArgs) -> Result<(), CliError> {
-    let mut cluster = Cluster::connect(global)?;
+pub fn replace(global: &Global, args: &ReplaceArgs) -> Result<(), Error> {
+    let mut cluster = global.connect()?;
     let survey = Survey::read(&mut cluster)?;
     let old = find(&survey, &args.old.disk, args.old.node)?;
     let slices = args.slices.map_or(old.disk.slices.len(), |slices| slices as usize);
@@ -121,8 +121,8 @@ pub fn replace(global: &Global, args: &ReplaceArgs) -> Result<(), CliError> {
     plan.what = format!("replace {} by {}", old.name(), args.new.display());
     plan.effects
         .extend(args.overwrite.then(|| format!("whatever is on {} is destroyed", args.new.display())));
-    let id = disk_add::cluster_id(&mut cluster)?;
-    let new_path = disk_add::absolute(&args.new)?;
+    let id = cluster.id()?;
+    let new_path = admin::system::paths::absolute(&args.new)?;
     if let Some(config) = &args.config {
         // Found out before anything is changed.
         let (named, old) = (ConfigFile::read(config)?.node.disks.unwrap_or_default(), &old.disk.path);
@@ -147,7 +147,7 @@ pub fn replace(global: &Global, args: &ReplaceArgs) -> Result<(), CliError> {
     let lost = take_out(&mut cluster, &old, &args.old, Some(new.disk))?;
     let (node, path) = (old.node, args.new.display());
     let up = disk_add::is_up(&mut cluster, node)?;
-    let taken = if up { disk_add::take_up(&mut cluster, node, new.disk, &new_path) } else { Ok(()) };
+    let taken = if up { cluster.take_up(node, new.disk, &new_path) } else { Ok(()) };
     let edit = disk_add::record(args.config.as_deref(), id, node, old.own_path(&survey), Some(&new_path));
     let (name, disk, loss) = (old.name(), new.disk, loss_of(&mut cluster, &lost)?);
     if let Err(error) = taken {
@@ -162,14 +162,12 @@ pub fn replace(global: &Global, args: &ReplaceArgs) -> Result<(), CliError> {
         true => "and is being filled",
         false => "when its node starts",
     };
-    output::done(
-        global,
-        &format!("{name} is retired, disk {disk} on {path} takes its place {when}. {edit}{loss}"),
-    )
+    Ok(global
+        .done(&format!("{name} is retired, disk {disk} on {path} takes its place {when}. {edit}{loss}"))?)
 }
 
-fn refused(what: &str, why: String) -> CliError {
-    CliError::Refused { what: what.into(), why }
+fn refused(what: &str, why: String) -> Error {
+    Error::refused(what, why)
 }
 
 /// A disk of the cluster.
@@ -199,7 +197,7 @@ impl Found {
 }
 
 /// By identity or path. One that is off the map, retired or with a forgotten node, is found by its identity.
-pub(super) fn find(survey: &Survey, name: &str, node: Option<NodeId>) -> Result<Found, CliError> {
+pub(super) fn find(survey: &Survey, name: &str, node: Option<NodeId>) -> Result<Found, admin::Error> {
     let uuid: Option<DiskUuid> = name.to_lowercase().parse().ok();
     let wanted = |disk: &DiskStatus| {
         (Some(disk.disk) == uuid || disk.path == name) && node.is_none_or(|node| node == disk.node)
@@ -208,7 +206,7 @@ pub(super) fn find(survey: &Survey, name: &str, node: Option<NodeId>) -> Result<
     let (status, None) = (listed.next(), listed.next()) else {
         let line = |disk: DiskStatus| format!("\n  {} on node {}: {}", disk.disk, disk.node, disk.state());
         let all: String = survey.disks().into_iter().filter(wanted).map(line).collect();
-        return Err(refused(
+        return Err(admin::Error::refused(
             "choose a disk",
             format!("several disks have the path {name}: name one by its identity, or with --node{all}"),
         ));
@@ -216,7 +214,8 @@ pub(super) fn find(survey: &Survey, name: &str, node: Option<NodeId>) -> Result<
     let uuid = status.as_ref().map(|status| status.disk).or(uuid);
     let known = uuid.and_then(|uuid| Some((uuid, survey.view.disk(uuid)?.0)));
     let known = known.filter(|(_, record)| node.is_none_or(|node| node == record.node));
-    let (uuid, record) = known.ok_or_else(|| CliError::NotFound { kind: "disk", name: name.to_owned() })?;
+    let (uuid, record) =
+        known.ok_or_else(|| admin::Error::NotFound { kind: "disk", name: name.to_owned() })?;
     let serves = status
         .as_ref()
         .is_some_and(|status| status.up && status.slices_failed == 0 && status.failing.is_none());
@@ -232,7 +231,7 @@ fn retirement(args: &RetireArgs, replaced_by: Option<DiskUuid>) -> Retired {
 }
 
 /// Refuses what would cost more than was said.
-fn plan(survey: &Survey, old: &Found, args: &RetireArgs) -> Result<Plan, CliError> {
+fn plan(survey: &Survey, old: &Found, args: &RetireArgs) -> Result<Plan, Error> {
     let what = format!("retire {}", old.name());
     if old.good && !args.force {
         return Err(refused(&what, "it serves; --force gives up its copies although they are good".into()));
@@ -255,7 +254,7 @@ fn take_out(
     old: &Found,
     args: &RetireArgs,
     replaced_by: Option<DiskUuid>,
-) -> Result<Vec<PgId>, CliError> {
+) -> Result<Vec<PgId>, Error> {
     let (disk, how) = (old.disk.uuid, retirement(args, replaced_by));
     let lost = cluster.change("the disk", &reads_map(), |keys| retire_disk(keys, disk, &how))?;
     let deadline = Deadline::after(LEAVE_LIMIT);
@@ -266,7 +265,7 @@ fn take_out(
         }
         if deadline.passed() {
             let what = format!("placement groups to go on without {}", old.name());
-            return Err(CliError::TimedOut { what, seconds: LEAVE_LIMIT.as_secs() });
+            return Err(Error::Admin(admin::Error::TimedOut { what, seconds: LEAVE_LIMIT.as_secs() }));
         }
         match unlist_retired(&view) {
             Some(request) => cluster.attempt(request)?,
@@ -276,12 +275,12 @@ fn take_out(
 }
 
 /// Lines of a plan that loses these placement groups. `after` is the cluster as the plan leaves it.
-pub(super) fn planned_loss(after: &Survey, lost: &[PgId]) -> Result<Vec<String>, CliError> {
+pub(super) fn planned_loss(after: &Survey, lost: &[PgId]) -> Result<Vec<String>, admin::Error> {
     Ok(loss(after, lost)?.into_iter().chain(salvage::plan(after, lost, &Default::default())).collect())
 }
 
 /// What the loss of these placement groups means, if there are any.
-fn loss(survey: &Survey, lost: &[PgId]) -> Result<Option<String>, CliError> {
+fn loss(survey: &Survey, lost: &[PgId]) -> Result<Option<String>, admin::Error> {
     if lost.is_empty() {
         return Ok(None);
     }
@@ -302,7 +301,7 @@ fn loss(survey: &Survey, lost: &[PgId]) -> Result<Option<String>, CliError> {
 }
 
 /// Waits until placement groups that have lost everything go on, and says what that means; nothing when none has.
-pub(super) fn loss_of(cluster: &mut Cluster, lost: &[PgId]) -> Result<String, CliError> {
+pub(super) fn loss_of(cluster: &mut Cluster, lost: &[PgId]) -> Result<String, admin::Error> {
     let deadline = Deadline::after(GO_ON_LIMIT);
     while !lost.is_empty() {
         let survey = Survey::read(cluster)?;

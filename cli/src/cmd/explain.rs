@@ -4,12 +4,11 @@ mod full;
 
 use super::Global;
 use super::pg::PgArg;
-use crate::cluster::Cluster;
-use crate::disk_status::{DiskStatus, millis};
-use crate::error::CliError;
-use crate::survey::{Holds, Survey, moves};
-use crate::units::ByteSize;
-use crate::{links, output};
+use crate::output;
+use admin::disk_status::{DiskStatus, millis};
+use admin::survey::{Holds, Survey, moves};
+use admin::units::ByteSize;
+use admin::{Error, links};
 use clap::Subcommand;
 use control::admin::{pgs_of_image, some_of, votes};
 use control::director::fits;
@@ -55,8 +54,8 @@ struct Explanation {
 }
 
 /// Runs the command.
-pub fn run(global: &Global, subject: &Subject) -> Result<(), CliError> {
-    let mut cluster = Cluster::connect(global)?;
+pub fn run(global: &Global, subject: &Subject) -> Result<(), Error> {
+    let mut cluster = global.connect()?;
     let survey = &Survey::with_problems(&mut cluster)?;
     let mut said = Explanation::default();
     match subject {
@@ -74,7 +73,7 @@ pub fn run(global: &Global, subject: &Subject) -> Result<(), CliError> {
                 .filter(|node| node.id.to_string() == *name || node.host == *name)
                 .for_each(|node| said.node(survey, node.id));
             if said.findings.is_empty() {
-                return Err(CliError::NotFound { kind: "node", name: name.clone() });
+                return Err(Error::NotFound { kind: "node", name: name.clone() });
             }
         }
         Subject::Slow => said.slow(survey, &links::read(&mut cluster, None)?),
@@ -233,7 +232,7 @@ impl Explanation {
         for (_, cause, step) in table.into_iter().filter(|(holds, ..)| *holds) {
             causes.insert(scheme.worded(cause));
             if !step.is_empty() {
-                self.advise(step.replace("POOL", &crate::formats::quoted(&pool.name)));
+                self.advise(step.replace("POOL", &admin::formats::quoted(&pool.name)));
             }
         }
         if causes.is_empty() {
@@ -285,10 +284,10 @@ impl Explanation {
             .for_each(|node| self.say(format!("{}: {}", survey.node_name(node), survey.fate(node))));
     }
 
-    fn pg(&mut self, survey: &Survey, pg: PgId) -> Result<(), CliError> {
+    fn pg(&mut self, survey: &Survey, pg: PgId) -> Result<(), Error> {
         let found = survey.view.pgs().get(&pg).zip(survey.view.pools().get(&pg.pool));
         let (entry, pool) =
-            found.ok_or_else(|| CliError::NotFound { kind: "placement group", name: pg.to_string() })?;
+            found.ok_or_else(|| Error::NotFound { kind: "placement group", name: pg.to_string() })?;
         let (record, Pool { name, min_copies, .. }) = (&entry.record, pool);
         self.say(format!(
             "PG {pg} of pool {name} is {}. It wants {}, and serves with {min_copies}:",
@@ -323,11 +322,10 @@ impl Explanation {
         Ok(())
     }
 
-    fn image(&mut self, survey: &Survey, name: &str) -> Result<(), CliError> {
+    fn image(&mut self, survey: &Survey, name: &str) -> Result<(), Error> {
         let image = survey.images.iter().find(|image| image.name == name);
         let found = image.and_then(|image| Some((image, survey.view.pools().get(&image.pool)?)));
-        let (image, pool) =
-            found.ok_or_else(|| CliError::NotFound { kind: "image", name: name.to_owned() })?;
+        let (image, pool) = found.ok_or_else(|| Error::NotFound { kind: "image", name: name.to_owned() })?;
         let (pgs, size, state) = (
             BTreeSet::from_iter(pgs_of_image(&survey.view, image)),
             ByteSize(image.size_bytes),

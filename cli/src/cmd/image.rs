@@ -10,23 +10,22 @@ mod labels;
 pub(super) mod remove;
 mod send;
 mod show;
-mod space;
 
 use super::Global;
-use crate::cluster::{Cluster, wall_ms};
 use crate::consent::Consent;
-use crate::error::CliError;
-use crate::family::ShownImage;
 use crate::output;
-use crate::stop::Stop;
-use crate::transfer::{Moved, Pace};
-use crate::units::ByteSize;
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::context::{Bar, Stop};
+use admin::data::transfer::{Moved, Pace};
+use admin::deadline::wall_ms;
+use admin::family::ShownImage;
+use admin::units::ByteSize;
 use clap::Subcommand;
+use control::admin::images;
 pub(crate) use control::admin::last_word;
-use control::admin::{self, images};
 use export::ExportArgs;
 use import::ImportArgs;
-use indicatif::{ProgressBar, ProgressStyle};
 use labels::NewLabels;
 use placement::Limits;
 use remove::{Shrink, erase, remove, resize};
@@ -218,19 +217,19 @@ only when all of it is there.")]
 }
 
 /// Runs the command.
-pub fn run(global: &Global, command: ImageCommand) -> Result<(), CliError> {
+pub fn run(global: &Global, command: ImageCommand) -> Result<(), Error> {
     match command {
         ImageCommand::Verify { source } => return import::verify(global, &source),
-        ImageCommand::Receive => return crate::stream::receiver::serve(global, &stop()?),
+        ImageCommand::Receive => return send::receive(global),
         _ => {}
     }
-    let mut cluster = Cluster::connect(global)?;
+    let mut cluster = global.connect()?;
     let cluster = &mut cluster;
     match command {
         ImageCommand::Verify { .. } | ImageCommand::Receive => Ok(()),
         ImageCommand::Send(args) => send::run(global, cluster, &args),
         ImageCommand::Create { name, pool, size, labels } => {
-            let (pool, name) = crate::names::new_image(&name, pool.as_deref())?;
+            let (pool, name) = admin::cluster::names::new_image(&name, pool.as_deref())?;
             let pool = pool.ok_or_else(|| {
                 crate::cmd::usage_error("image create", "give --pool, or name the image POOL/NAME")
             })?;
@@ -251,7 +250,7 @@ pub fn run(global: &Global, command: ImageCommand) -> Result<(), CliError> {
         ImageCommand::Rename { name, new_name, force } => {
             let image = cluster.image(&name)?;
             if !force {
-                crate::users::check_unused(global, cluster, &image, &format!("rename image {name}"))?;
+                admin::users::check_unused(cluster, &image, &format!("rename image {name}"))?;
             }
             let (id, new_name) = (image.id, cluster.name_in_pool_of(&image, &new_name)?);
             cluster.apply("the image", &images::reads_rename(id, new_name), |keys| {
@@ -271,7 +270,7 @@ pub fn run(global: &Global, command: ImageCommand) -> Result<(), CliError> {
                 burst_s: burst.unwrap_or(was.burst_s),
             };
             let image = cluster.limit_image(&name, limits)?;
-            output::done(global, &format!("image {name}: {}", in_words(&image.limits)))
+            global.done(&format!("image {name}: {}", in_words(&image.limits)))
         }
         ImageCommand::Rm { name, force, consent } => remove(global, cluster, &name, force, consent),
         ImageCommand::Import(args) => import::run(global, cluster, &args),
@@ -303,10 +302,10 @@ fn create(
     pool: &str,
     size: ByteSize,
     labels: &NewLabels,
-) -> Result<(), CliError> {
+) -> Result<(), Error> {
     let size = size.for_image();
-    let id = cluster.change("the list of images", &admin::reads_create_image(name), |keys| {
-        let (image, creation) = admin::create_image(keys, pool, name, size.0, wall_ms())?;
+    let id = cluster.change("the list of images", &control::admin::reads_create_image(name), |keys| {
+        let (image, creation) = control::admin::create_image(keys, pool, name, size.0, wall_ms())?;
         Ok((image.id, labels.add_to(keys, image.id, creation)?))
     })?;
     report(global, cluster, id, &format!("image {name} created: number {id}, {}", size.exact()))
@@ -318,34 +317,18 @@ pub(super) fn report(
     cluster: &mut Cluster,
     image: ImageId,
     sentence: &str,
-) -> Result<(), CliError> {
+) -> Result<(), Error> {
     if global.json { output::json(&ShownImage::one(cluster, image)?) } else { output::line(sentence) }
 }
 
-fn pace<'a>(bar: &'a ProgressBar, stop: &'a Stop) -> Pace<'a> {
+fn pace<'a>(bar: &'a Bar, stop: &'a Stop) -> Pace<'a> {
     Pace { depth: DEFAULT_DEPTH.into(), bar, stop, patience: None }
 }
 
-fn moved_line(global: &Global, what: &str, moved: Moved) -> Result<(), CliError> {
+fn moved_line(global: &Global, what: &str, moved: Moved) -> Result<(), Error> {
     if global.json {
         return output::json(&moved);
     }
     let (data, total) = (ByteSize(moved.data_bytes), ByteSize(moved.total_bytes));
     output::line(&format!("{what}: {total}, of which {data} are not zero"))
-}
-
-fn stop() -> Result<Stop, CliError> {
-    Stop::on_signals().map_err(|source| CliError::Io { what: "catch signals".into(), source })
-}
-
-/// A bar on standard error; indicatif hides it where that is no terminal.
-fn progress(global: &Global, bytes: u64, verb: &'static str) -> ProgressBar {
-    if global.json {
-        return ProgressBar::hidden();
-    }
-    let style = ProgressStyle::with_template(
-        "{msg} {bar:32} {bytes}/{total_bytes} {binary_bytes_per_sec} {eta} left",
-    )
-    .unwrap_or_else(|_| ProgressStyle::default_bar());
-    ProgressBar::new(bytes).with_style(style).with_message(verb)
 }

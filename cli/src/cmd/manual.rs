@@ -1,20 +1,20 @@
 //! `drystone completion` and `man`: both are made from the definition of the command line.
 
 use super::{Cli, Global};
-use crate::error::CliError;
 use crate::output;
+use admin::Error;
 use clap::CommandFactory;
 use std::path::Path;
 
-pub(super) fn completion(shell: clap_complete::Shell) -> Result<(), CliError> {
+pub(super) fn completion(shell: clap_complete::Shell) -> Result<(), Error> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "drystone", &mut script);
     output::line(String::from_utf8_lossy(&script).trim_end())
 }
 
-pub(super) fn man(global: &Global, dir: &Path) -> Result<(), CliError> {
+pub(super) fn man(global: &Global, dir: &Path) -> Result<(), Error> {
     std::fs::create_dir_all(dir)
         .and_then(|()| clap_mangen::generate_to(Cli::command(), dir))
-        .map_err(|source| CliError::Io { what: format!("write man pages to {}", dir.display()), source })?;
-    output::done(global, &format!("man pages written to {}", dir.display()))
+        .map_err(|source| Error::io(format!("write man pages to {}", dir.display()), source))?;
+    global.done(&format!("man pages written to {}", dir.display()))
 }

@@ -4,12 +4,13 @@ use super::Global;
 use super::found::{self, FoundArgs};
 use super::meta_backup::{self, BackupArgs};
 use super::meta_confirm::{self, ConfirmArgs};
-use super::meta_revive::{self, Here, RestoreArgs};
+use super::meta_restore::{self, Here, RestoreArgs};
 use super::voters::{self, VotersCommand};
-use crate::cluster::Cluster;
-use crate::consent::{Consent, Plan};
-use crate::error::CliError;
+use crate::consent::Consent;
 use crate::output;
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::plan::Plan;
 use clap::Subcommand;
 use serde::Serialize;
 use serde_json::Value;
@@ -139,25 +140,25 @@ fn value_of(text: &str) -> Value {
 }
 
 /// Runs the command.
-pub fn run(global: &Global, command: MetaCommand) -> Result<(), CliError> {
-    let connect = || Cluster::connect(global);
+pub fn run(global: &Global, command: MetaCommand) -> Result<(), node::Error> {
+    let connect = || global.connect();
     match command {
-        MetaCommand::Found(args) => found::run(global, &args),
-        MetaCommand::Backup(args) => meta_backup::run(global, &args),
-        MetaCommand::Restore(args) => meta_revive::restore(global, &args),
-        MetaCommand::Rebuild(on) => meta_revive::rebuild(global, &on),
-        MetaCommand::SetAside(on) => meta_revive::set_aside(global, &on),
-        MetaCommand::Confirm(args) => meta_confirm::run(global, &args),
-        MetaCommand::Voters(command) => voters::run(global, command),
-        MetaCommand::Get { prefix, exact, keys } => get(global, &mut connect()?, &prefix, exact, keys),
+        MetaCommand::Found(args) => found::run(global, &args)?,
+        MetaCommand::Backup(args) => meta_backup::run(global, &args)?,
+        MetaCommand::Restore(args) => meta_restore::restore(global, Some(&args.file), &args.on)?,
+        MetaCommand::Rebuild(on) => meta_restore::restore(global, None, &on)?,
+        MetaCommand::SetAside(on) => meta_restore::set_aside(global, &on)?,
+        MetaCommand::Confirm(args) => meta_confirm::run(global, &args)?,
+        MetaCommand::Voters(command) => voters::run(global, command)?,
+        MetaCommand::Get { prefix, exact, keys } => get(global, &mut connect()?, &prefix, exact, keys)?,
         MetaCommand::Put { key, value, if_revision } => {
             serde_json::from_str::<Value>(&value)
-                .map_err(|error| CliError::NotJson { text: value.clone(), problem: error.to_string() })?;
+                .map_err(|error| Error::NotJson { text: value.clone(), problem: error.to_string() })?;
             let compares = if_revision
                 .map(|revision| Compare::ModRevision { key: key.clone(), revision: Revision(revision) })
                 .into_iter()
                 .collect();
-            change(global, &mut connect()?, compares, Write::Put { key, value, lease: None })
+            change(global, &mut connect()?, compares, Write::Put { key, value, lease: None })?;
         }
         MetaCommand::Del { key, prefix, consent } => {
             let mut cluster = connect()?;
@@ -171,23 +172,18 @@ pub fn run(global: &Global, command: MetaCommand) -> Result<(), CliError> {
                 return Ok(());
             }
             let write = if prefix { Write::DeletePrefix { prefix: key } } else { Write::Delete { key } };
-            change(global, &mut cluster, Vec::new(), write)
+            change(global, &mut cluster, Vec::new(), write)?;
         }
-        MetaCommand::Watch { prefix, events } => watch(global, &mut connect()?, &prefix, events),
+        MetaCommand::Watch { prefix, events } => watch(global, &mut connect()?, &prefix, events)?,
     }
+    Ok(())
 }
 
-fn get(
-    global: &Global,
-    cluster: &mut Cluster,
-    prefix: &str,
-    exact: bool,
-    keys: bool,
-) -> Result<(), CliError> {
+fn get(global: &Global, cluster: &mut Cluster, prefix: &str, exact: bool, keys: bool) -> Result<(), Error> {
     let mut items = cluster.range(prefix)?;
     items.retain(|item| !exact || item.key == prefix);
     if exact && items.is_empty() {
-        return Err(CliError::NotFound { kind: "key", name: prefix.to_string() });
+        return Err(Error::NotFound { kind: "key", name: prefix.to_string() });
     }
     if global.json {
         return output::json(&items.iter().map(Item::of).collect::<Vec<_>>());
@@ -198,22 +194,17 @@ fn get(
     Ok(())
 }
 
-fn change(
-    global: &Global,
-    cluster: &mut Cluster,
-    compares: Vec<Compare>,
-    write: Write,
-) -> Result<(), CliError> {
+fn change(global: &Global, cluster: &mut Cluster, compares: Vec<Compare>, write: Write) -> Result<(), Error> {
     match cluster.txn(compares, vec![write])? {
         MetaReply::Applied { revision } if global.json => {
             output::json(&serde_json::json!({ "revision": revision }))
         }
         MetaReply::Applied { revision } => output::line(&format!("revision {revision}")),
-        _ => Err(CliError::Changed { what: "the key".into() }),
+        _ => Err(Error::Changed { what: "the key".into() }),
     }
 }
 
-fn watch(global: &Global, cluster: &mut Cluster, prefix: &str, events: Option<u64>) -> Result<(), CliError> {
+fn watch(global: &Global, cluster: &mut Cluster, prefix: &str, events: Option<u64>) -> Result<(), Error> {
     let mut left = events.unwrap_or(u64::MAX);
     cluster.watch(prefix, |revision, changes| {
         print_event(global, revision, changes)?;
@@ -223,7 +214,7 @@ fn watch(global: &Global, cluster: &mut Cluster, prefix: &str, events: Option<u6
 }
 
 /// One event: one line of JSON, or one line per changed key.
-fn print_event(global: &Global, revision: Revision, changes: &[Change]) -> Result<(), CliError> {
+fn print_event(global: &Global, revision: Revision, changes: &[Change]) -> Result<(), Error> {
     if global.json {
         let changes: Vec<Value> = changes
             .iter()

@@ -1,11 +1,11 @@
 //! `drystone meta backup`: the metadata as a file.
 
 use super::Global;
-use crate::backup::{Backup, date, write_private};
-use crate::cluster::{Cluster, wall_ms};
-use crate::error::CliError;
-use crate::output;
+use admin::deadline::wall_ms;
 use control::MetaCopy;
+use control::date::date;
+use node::Error;
+use node::backup::{Backup, write_private};
 use placement::key;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -19,8 +19,8 @@ pub struct BackupArgs {
 }
 
 /// Runs the command.
-pub fn run(global: &Global, args: &BackupArgs) -> Result<(), CliError> {
-    let mut cluster = Cluster::connect(global)?;
+pub fn run(global: &Global, args: &BackupArgs) -> Result<(), Error> {
+    let mut cluster = global.connect()?;
     let mut copy = None;
     cluster.watch("/", |revision, changes| {
         let put = |change: &Change| match change {
@@ -30,7 +30,7 @@ pub fn run(global: &Global, args: &BackupArgs) -> Result<(), CliError> {
         copy = Some(MetaCopy { revision, items: changes.iter().filter_map(put).collect() });
         Ok(false)
     })?;
-    let missing = || CliError::NotFound { kind: "key", name: key::CLUSTER.into() };
+    let missing = || admin::Error::NotFound { kind: "key", name: key::CLUSTER.into() };
     let backup = copy.and_then(|copy| Backup::of(&copy, wall_ms())).ok_or_else(missing)?;
     let text = backup.encode();
     if args.file == Path::new("-") {
@@ -38,9 +38,9 @@ pub fn run(global: &Global, args: &BackupArgs) -> Result<(), CliError> {
         return out
             .write_all(text.as_bytes())
             .and_then(|()| out.flush())
-            .map_err(|source| CliError::Io { what: "print to standard output".into(), source });
+            .map_err(|source| Error::io("print to standard output", source));
     }
     write_private(&args.file, &text)?;
     let (keys, revision, made) = (backup.keys.len(), backup.revision, date(backup.at_ms));
-    output::done(global, &format!("{}: {keys} keys, revision {revision}, {made}", args.file.display()))
+    Ok(global.done(&format!("{}: {keys} keys, revision {revision}, {made}", args.file.display()))?)
 }

@@ -1,11 +1,10 @@
 //! `drystone meta confirm`: ends the caution after a restore.
 
 use super::Global;
-use crate::backup::awaited;
-use crate::cluster::Cluster;
-use crate::consent::{Consent, Plan};
-use crate::error::CliError;
-use crate::output;
+use crate::consent::Consent;
+use admin::Error;
+use admin::plan::Plan;
+use admin::restored::awaited;
 use control::admin::{disks, some_of};
 use control::restored::{NotYet, confirm};
 use wire::control::{MetaReply, MetaRequest};
@@ -22,17 +21,15 @@ pub struct ConfirmArgs {
 }
 
 /// Runs the command.
-pub fn run(global: &Global, args: &ConfirmArgs) -> Result<(), CliError> {
-    let mut cluster = Cluster::connect(global)?;
+pub fn run(global: &Global, args: &ConfirmArgs) -> Result<(), Error> {
+    let mut cluster = global.connect()?;
     let Some(now) = awaited(&mut cluster)? else {
-        return output::done(
-            global,
-            "nothing to confirm: the metadata was not restored, or that was confirmed already",
-        );
+        return global
+            .done("nothing to confirm: the metadata was not restored, or that was confirmed already");
     };
     let what = "confirm the restored metadata";
-    let step = confirm(&now.view, args.without_missing)
-        .map_err(|why| CliError::Refused { what: what.into(), why: why.to_string() })?;
+    let step =
+        confirm(&now.view, args.without_missing).map_err(|why| Error::refused(what, why.to_string()))?;
     let Some(MetaRequest::Txn { compares, mut writes }) = step else { return Ok(()) };
     if args.without_missing {
         writes.push(disks::count_loss(&cluster.keys(&[disks::LOSSES.to_owned()])?)?);
@@ -63,7 +60,7 @@ pub fn run(global: &Global, args: &ConfirmArgs) -> Result<(), CliError> {
         return Ok(());
     }
     match cluster.txn(compares, writes)? {
-        MetaReply::Applied { .. } => output::done(global, done),
-        _ => Err(CliError::Changed { what: "the restored metadata".into() }),
+        MetaReply::Applied { .. } => global.done(done),
+        _ => Err(Error::Changed { what: "the restored metadata".into() }),
     }
 }

@@ -5,7 +5,8 @@ pub mod cluster;
 pub mod demo;
 pub mod disk;
 mod disk_accept;
-pub(crate) mod disk_add;
+mod disk_add;
+mod disk_check;
 pub mod disk_note;
 pub mod disk_rescue;
 pub mod disk_retire;
@@ -18,9 +19,10 @@ pub mod map;
 pub mod meta;
 mod meta_backup;
 pub mod meta_confirm;
-mod meta_revive;
+mod meta_restore;
 pub mod node;
 pub mod nodes;
+mod periods;
 pub mod pg;
 pub mod pool;
 pub mod settings;
@@ -30,9 +32,10 @@ pub mod tasks;
 pub mod trash;
 pub mod voters;
 
-use crate::config::{self, ConfigFile};
-use crate::error::CliError;
-use clap::{Args, Parser, Subcommand};
+use crate::error::Error;
+use crate::global::Global;
+use ::node::config::{self, ConfigFile};
+use clap::{Parser, Subcommand};
 
 /// What `--version` says. Whoever has a build that was made together with the simulator should know.
 const VERSION: &str = if reactor::BUGS_CAN_BE_PLANTED {
@@ -56,23 +59,6 @@ pub struct Cli {
     /// What to do.
     #[command(subcommand)]
     pub command: Command,
-}
-
-/// Flags of every command.
-#[derive(Args, Debug, Clone)]
-pub struct Global {
-    /// Control address of any node, or several separated by commas [default: those in /etc/drystone/node.toml]
-    #[arg(long, env = "DRYSTONE_CLUSTER", value_name = "HOST:PORT[,…]", global = true)]
-    pub cluster: Option<String>,
-    /// How nodes are reached: auto, rdma or tcp. For `drystone node`: how it is reached [node.transport]
-    #[arg(long, env = "DRYSTONE_TRANSPORT", value_name = "NAME", global = true)]
-    pub transport: Option<net_rdma::Choice>,
-    /// Print data as JSON
-    #[arg(long, global = true)]
-    pub json: bool,
-    /// Log more: -v what happens, -vv how, -vvv everything
-    #[arg(short, long, action = clap::ArgAction::Count, global = true)]
-    pub verbose: u8,
 }
 
 /// The commands.
@@ -118,7 +104,7 @@ pub enum Command {
     /// Make images block devices of this host, list those
     Map(map::MapArgs),
     /// Give the block device of an image back
-    Unmap(map::unmap::UnmapArgs),
+    Unmap(map::UnmapArgs),
     /// Prepare disks for a cluster, look at them, check them, replace them
     #[command(subcommand)]
     Disk(disk::DiskCommand),
@@ -145,7 +131,7 @@ fn local_cluster(command: &Command) -> Option<String> {
         Command::Attach(attach::AttachArgs { command: Some(_), .. })
         | Command::Map(_)
         | Command::Unmap(_)
-            if map::record::Store::of_host().service_cluster().is_some() =>
+            if host::record::Store::of_host().service_cluster().is_some() =>
         {
             return None;
         }
@@ -157,42 +143,46 @@ fn local_cluster(command: &Command) -> Option<String> {
 }
 
 /// Ends the program as the parser does, for wrong usage that it cannot see.
-fn usage_error(command: &str, why: &str) -> CliError {
+fn usage_error(command: &str, why: &str) -> admin::Error {
     let message = format!("{why}\n\nFor more information, try `drystone {command} --help`.\n");
     clap::Error::raw(clap::error::ErrorKind::MissingRequiredArgument, message).exit()
 }
 
 /// Runs the command.
-pub fn run(cli: Cli) -> Result<(), CliError> {
+pub fn run(cli: Cli) -> Result<(), Error> {
     let Cli { mut global, command } = cli;
     global.cluster = global.cluster.or_else(|| local_cluster(&command));
-    dispatch(global.clone(), command).map_err(|error| crate::names::look_in_trash(&global, error))
+    dispatch(global.clone(), command).map_err(|error| match error {
+        Error::Admin(error) => admin::cluster::names::look_in_trash(&global.contact(), error).into(),
+        other => other,
+    })
 }
 
-fn dispatch(global: Global, command: Command) -> Result<(), CliError> {
+fn dispatch(global: Global, command: Command) -> Result<(), Error> {
     match command {
-        Command::Cluster(command) => cluster::run(&global, command),
-        Command::Node(args) => node::run(&global, *args),
-        Command::Demo(args) => demo::run(&global, &args),
-        Command::Doctor(args) => doctor::run(&global, &args),
-        Command::Status(args) => status::run(&global, &args),
-        Command::Explain(subject) => explain::run(&global, &subject),
-        Command::Tasks => tasks::run(&global),
-        Command::Set(args) => settings::set(&global, &args),
-        Command::Unset(args) => settings::unset(&global, &args),
-        Command::Pool(command) => pool::run(&global, command),
-        Command::Pg(command) => pg::run(&global, command),
-        Command::Image(command) => image::run(&global, command),
-        Command::Snap(command) => snap::run(&global, command),
-        Command::Trash(command) => trash::run(&global, command),
-        Command::Attach(args) => attach::run(&global, &args),
-        Command::Map(args) => map::run(&global, &args),
-        Command::Unmap(args) => map::unmap::run(&global, &args),
-        Command::Disk(command) => disk::run(&global, command),
-        Command::Meta(command) => meta::run(&global, command),
-        Command::Completion { shell } => manual::completion(shell),
-        Command::Man { dir } => manual::man(&global, &dir),
+        Command::Cluster(command) => cluster::run(&global, command)?,
+        Command::Node(args) => node::run(&global, *args)?,
+        Command::Demo(args) => demo::run(&global, args)?,
+        Command::Doctor(args) => doctor::run(&global, &args)?,
+        Command::Status(args) => status::run(&global, &args)?,
+        Command::Explain(subject) => explain::run(&global, &subject)?,
+        Command::Tasks => tasks::run(&global)?,
+        Command::Set(args) => settings::set(&global, &args)?,
+        Command::Unset(args) => settings::unset(&global, &args)?,
+        Command::Pool(command) => pool::run(&global, command)?,
+        Command::Pg(command) => pg::run(&global, command)?,
+        Command::Image(command) => image::run(&global, command)?,
+        Command::Snap(command) => snap::run(&global, command)?,
+        Command::Trash(command) => trash::run(&global, command)?,
+        Command::Attach(args) => attach::run(&global, &args)?,
+        Command::Map(args) => map::run(&global, &args)?,
+        Command::Unmap(args) => map::unmap(&global, &args)?,
+        Command::Disk(command) => disk::run(&global, command)?,
+        Command::Meta(command) => meta::run(&global, command)?,
+        Command::Completion { shell } => manual::completion(shell)?,
+        Command::Man { dir } => manual::man(&global, &dir)?,
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -3,11 +3,14 @@
 use super::Global;
 use super::found::LocalNode;
 use super::nodes::{self, NodeCommand};
-use crate::config::{ConfigFile, NodeSection, Nvme, Poll, reference, socket_address, starter};
-use crate::error::CliError;
-use crate::units::ByteSize;
-use crate::{disks, node, output};
+use crate::output;
+use admin::units::ByteSize;
 use clap::Args;
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use node::Error;
+use node::config::{ConfigFile, NodeSection, Nvme, Poll, reference, socket_address, starter};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use wire::ClusterId;
@@ -71,10 +74,11 @@ pub struct NodeArgs {
     #[arg(long, value_name = "SECONDS")]
     pub disk_probe: Option<u32>,
     /// Whether drives are polled [node.poll]
-    #[arg(long, value_name = "WHEN")]
+    #[arg(long, value_name = "WHEN", value_parser = one_of::<Poll>([("auto", "Those that have queues for it"), ("never", "None")]))]
     pub poll: Option<Poll>,
     /// Without effect: drives are used through the kernel's block layer [node.nvme]
     #[arg(long, value_name = "HOW")]
+    #[arg(value_parser = one_of::<Nvme>([("block", "Through the block layer"), ("passthrough", "The same since there is no other way")]))]
     pub nvme: Option<Nvme>,
     /// Whether disks are told what is free [node.discard]
     #[arg(long, value_name = "BOOL")]
@@ -108,6 +112,15 @@ fn cpu_list(text: &str) -> Result<Cpus, String> {
     text.split(',').map(one).collect::<Result<_, _>>().map(Cpus)
 }
 
+/// One of the words that the file takes for a key, each given with its help.
+fn one_of<T>(words: [(&'static str, &'static str); 2]) -> impl TypedValueParser<Value = T>
+where
+    T: serde::de::DeserializeOwned + Clone + Send + Sync + 'static,
+{
+    PossibleValuesParser::new(words.map(|(word, help)| PossibleValue::new(word).help(help)))
+        .try_map(|word| serde_json::from_value(word.into()))
+}
+
 impl NodeArgs {
     /// The flags in the form of a file.
     fn as_file(&self, transport: Option<net_rdma::Choice>) -> ConfigFile {
@@ -139,36 +152,47 @@ impl NodeArgs {
 }
 
 /// Runs the command.
-pub fn run(global: &Global, mut args: NodeArgs) -> Result<(), CliError> {
+pub fn run(global: &Global, mut args: NodeArgs) -> Result<(), Error> {
     if let Some(command) = args.command {
-        return nodes::run(global, command);
+        return Ok(nodes::run(global, command)?);
     }
     if args.print_config_reference {
-        return output::line(reference().trim_end());
+        return Ok(output::line(reference().trim_end())?);
     }
     if args.new_config {
-        let cluster = ClusterId(disks::random_u128()?);
-        return output::line(starter(cluster, IpAddr::from([127, 0, 0, 1])).trim_end());
+        let cluster = ClusterId(admin::system::random_u128()?);
+        return Ok(output::line(starter(cluster, IpAddr::from([127, 0, 0, 1])).trim_end())?);
     }
     if args.die_with_parent {
-        node::die_with_parent()?;
+        node::run::die_with_parent()?;
     }
     if args.check && args.local.id.is_none() {
-        args.local.config.get_or_insert_with(crate::config::default_path);
+        args.local.config.get_or_insert_with(node::config::default_path);
     }
     let config = args.local.resolve_with(args.as_file(global.transport))?;
     if args.check {
         let problems = node::check::all(&config);
-        problems.iter().for_each(output::report);
+        problems.iter().for_each(|problem| output::failure(problem));
         return match problems.is_empty() {
-            true => output::done(
-                global,
-                &format!("node {} can run on this host with {} disk(s)", config.id, config.disks.len()),
-            ),
-            false => Err(CliError::Reported),
+            true => Ok(global.done(&format!(
+                "node {} can run on this host with {} disk(s)",
+                config.id,
+                config.disks.len()
+            ))?),
+            false => Err(Error::Admin(admin::Error::Reported)),
         };
     }
-    node::run(&config, args.port_file.as_deref())
+    // Before any thread is started: signals that arrive early must not kill half a node.
+    let mut signals =
+        Signals::new([SIGHUP, SIGINT, SIGTERM]).map_err(|source| Error::io("catch signals", source))?;
+    node::run::run(&config, args.port_file.as_deref(), global, &mut || {
+        let told: Vec<i32> = signals.pending().collect();
+        if told.contains(&SIGHUP) {
+            // Programs that rotate logs send it, and terminals that are closed.
+            tracing::info!(node = %config.id, "SIGHUP means nothing to a node: it goes on");
+        }
+        told.iter().any(|signal| *signal != SIGHUP)
+    })
 }
 
 #[cfg(test)]

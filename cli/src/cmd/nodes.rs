@@ -1,13 +1,14 @@
 //! `drystone node ls|drain|undrain|rm`: the nodes of a cluster, and taking one out of service gently.
 
 use super::{Global, disk_retire, voters};
-use crate::cluster::{Cluster, wall_ms};
-use crate::consent::{Consent, Plan};
-use crate::deadline::Deadline;
-use crate::error::CliError;
+use crate::consent::Consent;
 use crate::output::{self, Table};
-use crate::survey::{Holds, Survey};
-use crate::units::{ByteSize, Seconds};
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::deadline::{Deadline, wall_ms};
+use admin::plan::Plan;
+use admin::survey::{Holds, Survey};
+use admin::units::{ByteSize, Seconds};
 use clap::{Args, Subcommand};
 use control::admin::{AdminError, nodes, reads_map};
 use placement::{Drain, DrainScope, Node, Retired};
@@ -89,8 +90,8 @@ struct NodeLine {
 }
 
 /// Runs the command.
-pub fn run(global: &Global, command: NodeCommand) -> Result<(), CliError> {
-    let mut cluster = Cluster::connect(global)?;
+pub fn run(global: &Global, command: NodeCommand) -> Result<(), Error> {
+    let mut cluster = global.connect()?;
     let survey = Survey::read(&mut cluster)?;
     match command {
         NodeCommand::Ls => list(global, &survey),
@@ -102,7 +103,7 @@ pub fn run(global: &Global, command: NodeCommand) -> Result<(), CliError> {
                 return Ok(());
             }
             cluster.undrain_node(node)?;
-            output::done(global, &format!("node {node} is in service"))
+            global.done(&format!("node {node} is in service"))
         }
         NodeCommand::Rm { node, accept_data_loss, consent } => {
             let how = Retired { at_ms: wall_ms(), replaced_by: None, loss_accepted: accept_data_loss };
@@ -118,12 +119,12 @@ pub fn run(global: &Global, command: NodeCommand) -> Result<(), CliError> {
                 cluster.change("the node", &reads_map(), |keys| nodes::forget_node(keys, node, &how))?;
             let vote = voters::relieve(&mut cluster, node, survey.roster.has(node))?;
             let loss = disk_retire::loss_of(&mut cluster, &lost)?;
-            output::done(global, &format!("node {node} is forgotten{vote}{loss}"))
+            global.done(&format!("node {node} is forgotten{vote}{loss}"))
         }
     }
 }
 
-fn drain(global: &Global, cluster: &mut Cluster, survey: &Survey, args: &DrainArgs) -> Result<(), CliError> {
+fn drain(global: &Global, cluster: &mut Cluster, survey: &Survey, args: &DrainArgs) -> Result<(), Error> {
     let node = args.node;
     let (scope, what) = match args.primaries_only {
         true => (DrainScope::Primaries, "its primaries"),
@@ -174,7 +175,7 @@ fn drain(global: &Global, cluster: &mut Cluster, survey: &Survey, args: &DrainAr
         (_, DrainScope::Primaries) => "is primary of nothing",
         (_, DrainScope::Everything) => "holds nothing any more",
     };
-    output::done(global, &format!("node {node} {state}{vote}"))
+    global.done(&format!("node {node} {state}{vote}"))
 }
 
 fn wait_until_drained(
@@ -182,14 +183,14 @@ fn wait_until_drained(
     node: NodeId,
     scope: DrainScope,
     seconds: u64,
-) -> Result<(), CliError> {
+) -> Result<(), Error> {
     let deadline = Deadline::after(Duration::from_secs(seconds));
     let keeps_copies = scope == DrainScope::Primaries;
     loop {
         let survey = Survey::read(cluster)?;
         if !survey.view.drains().get(&node).is_some_and(|drain| keeps_copies || drain.scope == scope) {
-            let why = "somebody has undrained or forgotten it meanwhile".into();
-            return Err(CliError::Refused { what: format!("finish the drain of node {node}"), why });
+            let why = "somebody has undrained or forgotten it meanwhile";
+            return Err(Error::refused(format!("finish the drain of node {node}"), why));
         }
         let Holds { primaries, copies } = survey.holds(node);
         if primaries == 0 && (keeps_copies || copies == 0) {
@@ -206,15 +207,15 @@ fn wait_until_drained(
         }
         if deadline.passed() {
             let what = format!("node {node} to be drained: it has {primaries} primaries, {copies} copies");
-            return Err(CliError::TimedOut { what, seconds });
+            return Err(Error::TimedOut { what, seconds });
         }
         cluster.wait_for_change()?;
     }
 }
 
-fn list(global: &Global, survey: &Survey) -> Result<(), CliError> {
+fn list(global: &Global, survey: &Survey) -> Result<(), Error> {
     let line = |node: &Node| {
-        let status = crate::health::node_status(survey, node);
+        let status = admin::health::node_status(survey, node);
         NodeLine {
             node: node.clone(),
             up: status.up,

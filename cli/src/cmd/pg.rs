@@ -1,12 +1,13 @@
 //! `drystone pg`: placement groups, and having their copies compared.
 
 use super::Global;
-use crate::cluster::{Cluster, decode};
-use crate::consent::{Consent, Plan};
-use crate::deadline::Deadline;
-use crate::error::CliError;
+use crate::consent::Consent;
 use crate::output::{self, Table};
-use crate::survey::Survey;
+use admin::Error;
+use admin::cluster::{Cluster, decode};
+use admin::deadline::Deadline;
+use admin::plan::Plan;
+use admin::survey::Survey;
 use clap::{Args, Subcommand};
 use control::admin::disks::{accept_pg, reads_accept_pg};
 use control::admin::some_of;
@@ -111,8 +112,8 @@ struct PgLine {
 }
 
 /// Runs the command.
-pub fn run(global: &Global, command: PgCommand) -> Result<(), CliError> {
-    let mut cluster = Cluster::connect(global)?;
+pub fn run(global: &Global, command: PgCommand) -> Result<(), Error> {
+    let mut cluster = global.connect()?;
     match command {
         PgCommand::Ls { pool } => list(global, &mut cluster, pool.as_deref()),
         PgCommand::Scrub { which, deep } => {
@@ -140,16 +141,16 @@ fn accept(
     pg: PgId,
     is_meant: bool,
     consent: Consent,
-) -> Result<(), CliError> {
+) -> Result<(), Error> {
     let survey = Survey::with_problems(cluster)?;
     accept_pg(&survey.keys, pg)?;
     let what = format!("give up what placement group {pg} cannot decode");
     let record = survey.view.pgs().get(&pg).map(|entry| &entry.record);
     let Some(record) = record.filter(|_| survey.awaits_consent(pg)) else {
-        return Err(CliError::Refused {
+        return Err(Error::refused(
             what,
-            why: "no object waits for that, so nothing has to be accepted. Blocks that are lost already only need to be written again".into(),
-        });
+            "no object waits for that, so nothing has to be accepted. Blocks that are lost already only need to be written again",
+        ));
     };
     let mut effects = vec![format!(
         "LOST: the blocks that too few shards are left of. Others of the same objects may go back to older contents. Images with \
@@ -164,26 +165,25 @@ fn accept(
         ));
     }
     if !is_meant && !consent.dry_run {
-        return Err(CliError::Refused {
+        return Err(Error::refused(
             what,
-            why: format!("{}. --accept-data-loss gives that up", effects.join(". ")),
-        });
+            format!("{}. --accept-data-loss gives that up", effects.join(". ")),
+        ));
     }
     if !consent.given(global, &Plan { what, effects, forecast: None })? {
         return Ok(());
     }
     cluster.change("the placement group", &reads_accept_pg(pg), |keys| Ok(((), accept_pg(keys, pg)?)))?;
-    output::done(
-        global,
-        &format!("placement group {pg} goes on with what is left; `drystone status` names the lost blocks"),
-    )
+    global.done(&format!(
+        "placement group {pg} goes on with what is left; `drystone status` names the lost blocks"
+    ))
 }
 
-fn pool_id(cluster: &mut Cluster, name: &str) -> Result<PoolId, CliError> {
+fn pool_id(cluster: &mut Cluster, name: &str) -> Result<PoolId, Error> {
     cluster.pool(name).map(|pool| pool.id)
 }
 
-fn records(cluster: &mut Cluster) -> Result<BTreeMap<PgId, PgRecord>, CliError> {
+fn records(cluster: &mut Cluster) -> Result<BTreeMap<PgId, PgRecord>, Error> {
     let items = cluster.range(key::PGS)?;
     items
         .iter()
@@ -192,7 +192,7 @@ fn records(cluster: &mut Cluster) -> Result<BTreeMap<PgId, PgRecord>, CliError> 
         .collect()
 }
 
-fn scrubs(cluster: &mut Cluster) -> Result<BTreeMap<PgId, ScrubRecord>, CliError> {
+fn scrubs(cluster: &mut Cluster) -> Result<BTreeMap<PgId, ScrubRecord>, Error> {
     let items = cluster.range(key::SCRUBS)?;
     items
         .iter()
@@ -201,7 +201,7 @@ fn scrubs(cluster: &mut Cluster) -> Result<BTreeMap<PgId, ScrubRecord>, CliError
         .collect()
 }
 
-fn resolve(cluster: &mut Cluster, which: &Which) -> Result<Vec<PgId>, CliError> {
+fn resolve(cluster: &mut Cluster, which: &Which) -> Result<Vec<PgId>, Error> {
     match &which.pool {
         Some(name) => {
             let pool = pool_id(cluster, name)?;
@@ -211,9 +211,9 @@ fn resolve(cluster: &mut Cluster, which: &Which) -> Result<Vec<PgId>, CliError> 
     }
 }
 
-fn list(global: &Global, cluster: &mut Cluster, pool: Option<&str>) -> Result<(), CliError> {
+fn list(global: &Global, cluster: &mut Cluster, pool: Option<&str>) -> Result<(), Error> {
     let pool = pool.map(|name| pool_id(cluster, name)).transpose()?;
-    let survey = crate::survey::Survey::read(cluster)?;
+    let survey = admin::survey::Survey::read(cluster)?;
     let mut scrubs = scrubs(cluster)?;
     let lines: Vec<PgLine> = survey
         .records()
@@ -257,12 +257,7 @@ fn ago(at_ms: u64) -> String {
     if at_ms == 0 {
         return "never".into();
     }
-    match crate::cluster::wall_ms().saturating_sub(at_ms) / 1000 {
-        secs @ 0..120 => format!("{secs} s ago"),
-        secs @ 120..7200 => format!("{} min ago", secs / 60),
-        secs @ 7200..172_800 => format!("{} h ago", secs / 3600),
-        secs => format!("{} d ago", secs / 86_400),
-    }
+    format!("{} ago", admin::units::rounded(admin::deadline::wall_ms().saturating_sub(at_ms) / 1000, "d"))
 }
 
 /// Asks for scrubs and waits until all have been made.
@@ -271,7 +266,7 @@ fn scrub(
     cluster: &mut Cluster,
     pgs: &[PgId],
     depth: ScrubDepth,
-) -> Result<BTreeMap<PgId, ScrubRecord>, CliError> {
+) -> Result<BTreeMap<PgId, ScrubRecord>, Error> {
     let deadline = Deadline::after(HAND_OVER_LIMIT);
     loop {
         let records = records(cluster)?;
@@ -279,10 +274,10 @@ fn scrub(
         match pgs.iter().find(lacks) {
             None => break,
             Some(pg) if deadline.passed() => {
-                return Err(CliError::Refused {
-                    what: format!("compare the copies of placement group {pg}"),
-                    why: "it has no primary now; see `drystone status`".into(),
-                });
+                return Err(Error::refused(
+                    format!("compare the copies of placement group {pg}"),
+                    "it has no primary now; see `drystone status`",
+                ));
             }
             Some(_) => cluster.wait_for_change()?,
         }
@@ -320,14 +315,14 @@ fn progress(global: &Global, pgs: usize) -> ProgressBar {
 }
 
 /// Those of these placement groups that lack complete copies, and how many.
-fn lacking(cluster: &mut Cluster, pgs: &[PgId]) -> Result<BTreeMap<PgId, usize>, CliError> {
+fn lacking(cluster: &mut Cluster, pgs: &[PgId]) -> Result<BTreeMap<PgId, usize>, Error> {
     let survey = Survey::read(cluster)?;
     let lacks = |pg: &PgId| Some((*pg, survey.lacks(*pg, &survey.view.pgs().get(pg)?.record)));
     Ok(pgs.iter().filter_map(lacks).filter(|(_, copies)| *copies > 0).collect())
 }
 
 /// Whether all of these placement groups are of erasure-coded pools.
-fn is_coded(cluster: &mut Cluster, pgs: &[PgId]) -> Result<bool, CliError> {
+fn is_coded(cluster: &mut Cluster, pgs: &[PgId]) -> Result<bool, Error> {
     let pools = cluster.pools()?;
     Ok(pgs.iter().all(|pg| pools.iter().any(|pool| pool.id == pg.pool && pool.code.is_some())))
 }
@@ -368,7 +363,7 @@ fn report(
     missing: &BTreeMap<PgId, usize>,
     depth: ScrubDepth,
     is_coded: bool,
-) -> Result<(), CliError> {
+) -> Result<(), Error> {
     if global.json {
         let by_name: BTreeMap<String, Scrubbed> = found
             .iter()
@@ -401,36 +396,33 @@ fn report(
     if missing.is_empty() { Ok(()) } else { line(&not_compared(missing)) }
 }
 
-fn repair(global: &Global, cluster: &mut Cluster, pgs: &[PgId]) -> Result<(), CliError> {
+fn repair(global: &Global, cluster: &mut Cluster, pgs: &[PgId]) -> Result<(), Error> {
     let (mut bad, is_coded) = (0, is_coded(cluster, pgs)?);
     for round in 0..REPAIR_ROUNDS {
         let found = scrub(global, cluster, pgs, ScrubDepth::Deep)?;
         let now: u64 = found.values().map(|record| record.errors).sum();
         if now == 0 {
             let missing = lacking(cluster, pgs)?;
-            return output::done(
-                global,
-                &worded(
-                    is_coded,
-                    &match (round, bad) {
-                        _ if !missing.is_empty() => {
-                            format!("{bad} objects were repaired; {}", not_compared(&missing))
-                        }
-                        (0, _) => "nothing to repair: all copies are there and equal".to_string(),
-                        (_, bad) => {
-                            format!("{bad} objects had a bad or different copy; all copies are equal now")
-                        }
-                    },
-                ),
-            );
+            return global.done(&worded(
+                is_coded,
+                &match (round, bad) {
+                    _ if !missing.is_empty() => {
+                        format!("{bad} objects were repaired; {}", not_compared(&missing))
+                    }
+                    (0, _) => "nothing to repair: all copies are there and equal".to_string(),
+                    (_, bad) => {
+                        format!("{bad} objects had a bad or different copy; all copies are equal now")
+                    }
+                },
+            ));
         }
         bad = bad.max(now);
     }
-    Err(CliError::Refused {
-        what: "repair every object".into(),
-        why: worded(
+    Err(Error::refused(
+        "repair every object",
+        worded(
             is_coded,
             &format!("{bad} still have a bad copy; `drystone status` names the images that have lost blocks"),
         ),
-    })
+    ))
 }

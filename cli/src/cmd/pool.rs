@@ -1,16 +1,17 @@
 //! `drystone pool`: sets of images that share their copies or their erasure code, and their failure domain.
 
 use super::Global;
-use crate::cluster::Cluster;
-use crate::consent::{Consent, Plan};
-use crate::error::CliError;
+use crate::consent::Consent;
 use crate::output::{self, Table};
-use crate::survey::Survey;
-use crate::units::ByteSize;
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::plan::Plan;
+use admin::survey::Survey;
+use admin::units::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
+use control::admin::PoolSpec;
 use control::admin::change::{PoolChange, change_pool};
 use control::admin::codes::{self, Protection};
-use control::admin::{self, PoolSpec};
 use control::space::PoolSpace;
 use placement::{FailureDomain, PlacementError, Pool, ScrubPlan};
 use wire::shard::Code;
@@ -145,14 +146,14 @@ impl From<Domain> for FailureDomain {
 }
 
 /// Runs the command.
-pub fn run(global: &Global, command: PoolCommand) -> Result<(), CliError> {
-    let mut cluster = Cluster::connect(global)?;
+pub fn run(global: &Global, command: PoolCommand) -> Result<(), Error> {
+    let mut cluster = global.connect()?;
     match command {
         PoolCommand::Create(args) => create(global, &mut cluster, &args),
         PoolCommand::Set(args) => set(global, &mut cluster, &args),
         PoolCommand::Ls => list(global, &mut cluster),
         PoolCommand::Rm { name, consent } => {
-            admin::remove_pool(&cluster.keys(&admin::reads_remove_pool())?, &name)?;
+            control::admin::remove_pool(&cluster.keys(&control::admin::reads_remove_pool())?, &name)?;
             if !consent.given(
                 global,
                 &Plan::new(format!("remove pool {name}"), "it has no images: no data is lost".into()),
@@ -160,23 +161,23 @@ pub fn run(global: &Global, command: PoolCommand) -> Result<(), CliError> {
                 return Ok(());
             }
             cluster.remove_pool(&name)?;
-            output::done(global, &format!("pool {name} is being removed"))
+            global.done(&format!("pool {name} is being removed"))
         }
     }
 }
 
-fn code(text: &str) -> Result<Code, CliError> {
-    Ok(codes::parse(text).map_err(admin::AdminError::from)?)
+fn code(text: &str) -> Result<Code, Error> {
+    Ok(codes::parse(text).map_err(control::admin::AdminError::from)?)
 }
 
-fn create(global: &Global, cluster: &mut Cluster, args: &CreateArgs) -> Result<(), CliError> {
+fn create(global: &Global, cluster: &mut Cluster, args: &CreateArgs) -> Result<(), Error> {
     if let (None, Some(word)) = (&args.ec, args.rest.first()) {
-        return Err(CliError::Refused {
-            what: format!("create pool {}", args.name),
-            why: format!(
+        return Err(Error::refused(
+            format!("create pool {}", args.name),
+            format!(
                 "{word:?} is one word too many: the kind of pool is chosen with `--copies 3` or `--ec 4+2`"
             ),
-        });
+        ));
     }
     let typed = args.ec.as_ref().map(|first| [std::slice::from_ref(first), &args.rest].concat().join(" "));
     let pool = cluster.create_pool(&PoolSpec {
@@ -190,17 +191,17 @@ fn create(global: &Global, cluster: &mut Cluster, args: &CreateArgs) -> Result<(
     });
     let survey = Survey::read(cluster).unwrap_or_default();
     if let (
-        Err(CliError::Plan(
-            why @ (admin::AdminError::Placement(PlacementError::NotEnoughDomains { kind: "host", .. })
-            | admin::AdminError::Code(codes::CodeRefusal::TooWide { kind: "host", .. })),
+        Err(Error::Plan(
+            why @ (control::admin::AdminError::Placement(PlacementError::NotEnoughDomains {
+                kind: "host",
+                ..
+            })
+            | control::admin::AdminError::Code(codes::CodeRefusal::TooWide { kind: "host", .. })),
         )),
         Some(shared),
     ) = (&pool, survey.shared_host())
     {
-        return Err(CliError::Refused {
-            what: format!("create pool {}", args.name),
-            why: format!("{why}\n  {shared}"),
-        });
+        return Err(Error::refused(format!("create pool {}", args.name), format!("{why}\n  {shared}")));
     }
     let pool = pool?;
     if global.json {
@@ -287,7 +288,7 @@ struct Listed<'a> {
     space: Option<PoolSpace>,
 }
 
-fn set(global: &Global, cluster: &mut Cluster, args: &SetArgs) -> Result<(), CliError> {
+fn set(global: &Global, cluster: &mut Cluster, args: &SetArgs) -> Result<(), Error> {
     let changes = &args.changes;
     let secs = |hours: u64| hours * 3600;
     let change = PoolChange {
@@ -344,7 +345,7 @@ fn interval(secs: u64) -> String {
     }
 }
 
-fn list(global: &Global, cluster: &mut Cluster) -> Result<(), CliError> {
+fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
     let survey = Survey::read(cluster)?;
     let spaces = PoolSpace::of_all(&survey.view, &survey.reports).into_values();
     let pools: Vec<Listed> = survey

@@ -1,10 +1,9 @@
 //! `drystone set` and `unset`: flags and thresholds of the whole cluster.
 
 use super::Global;
-use crate::cluster::Cluster;
-use crate::error::CliError;
 use crate::output::{self, Table};
-use crate::units::Seconds;
+use admin::Error;
+use admin::units::Seconds;
 use clap::{Args, ValueEnum};
 use placement::Settings;
 
@@ -120,13 +119,12 @@ fn percent(text: &str) -> Result<u8, String> {
 }
 
 /// Runs `set`.
-pub fn set(global: &Global, args: &SetArgs) -> Result<(), CliError> {
+pub fn set(global: &Global, args: &SetArgs) -> Result<(), Error> {
     let Some(name) = args.name else {
-        let settings = Cluster::connect(global)?.settings()?;
+        let settings = global.connect()?.settings()?;
         return if global.json { output::json(&settings) } else { show(&settings) };
     };
-    let refused =
-        |why: &str| Err(CliError::Refused { what: format!("set {}", name.text()), why: why.to_owned() });
+    let refused = |why: &str| Err(Error::refused(format!("set {}", name.text()), why.to_owned()));
     let mut wanted = Settings::default();
     match (name.place(&mut wanted), args.value.as_deref()) {
         (Place::Flag(on), None) => *on = true,
@@ -145,13 +143,13 @@ fn usable<T>(parsed: Result<T, String>) -> T {
 }
 
 /// Runs `unset`.
-pub fn unset(global: &Global, args: &UnsetArgs) -> Result<(), CliError> {
+pub fn unset(global: &Global, args: &UnsetArgs) -> Result<(), Error> {
     take_from(global, args.name, Settings::default())
 }
 
 /// Gives one setting the value that it has in `wanted`.
-fn take_from(global: &Global, name: Name, wanted: Settings) -> Result<(), CliError> {
-    let settings = Cluster::connect(global)?.change_settings(|settings| {
+fn take_from(global: &Global, name: Name, wanted: Settings) -> Result<(), Error> {
+    let settings = global.connect()?.change_settings(|settings| {
         match (name.place(settings), name.place(&mut wanted.clone())) {
             (Place::Flag(on), Place::Flag(new)) => *on = *new,
             (Place::Percent(percent), Place::Percent(new)) => *percent = *new,
@@ -159,10 +157,10 @@ fn take_from(global: &Global, name: Name, wanted: Settings) -> Result<(), CliErr
             _ => {}
         }
     })?;
-    output::done(global, &format!("{} is {}", name.text(), name.value(&settings)))
+    global.done(&format!("{} is {}", name.text(), name.value(&settings)))
 }
 
-fn show(settings: &Settings) -> Result<(), CliError> {
+fn show(settings: &Settings) -> Result<(), Error> {
     let mut table = Table::new(&["SETTING", "VALUE"]);
     for name in NAMES {
         table.row([name.text(), name.value(settings)]);

@@ -7,11 +7,11 @@ mod tree;
 
 use super::Global;
 use super::image::remove::report_removal;
-use crate::cluster::Cluster;
-use crate::consent::{Consent, Plan};
-use crate::error::CliError;
-use crate::family::{Family, ShownSnapshot};
-use crate::{layers, output, users};
+use crate::consent::Consent;
+use admin::cluster::{Cluster, layers};
+use admin::family::{Family, ShownSnapshot};
+use admin::plan::Plan;
+use admin::{Error, users};
 use clap::Subcommand;
 use control::admin::snapshots::{self, LayerError};
 use control::admin::some_of;
@@ -112,8 +112,8 @@ The images may be in use. A snapshot is what a power cut would have left at that
 }
 
 /// Runs the command.
-pub fn run(global: &Global, command: SnapCommand) -> Result<(), CliError> {
-    let cluster = &mut Cluster::connect(global)?;
+pub fn run(global: &Global, command: SnapCommand) -> Result<(), Error> {
+    let cluster = &mut global.connect()?;
     match command {
         SnapCommand::Diff(args) => diff::run(global, cluster, &args),
         SnapCommand::Create { snapshots } => create(global, cluster, &snapshots),
@@ -124,7 +124,7 @@ pub fn run(global: &Global, command: SnapCommand) -> Result<(), CliError> {
             let found = snapshots
                 .iter()
                 .map(|spec| Ok(cluster.snapshot(spec)?.1))
-                .collect::<Result<Vec<_>, CliError>>()?;
+                .collect::<Result<Vec<_>, Error>>()?;
             remove(global, cluster, &format!("snapshot {}", some_of(&snapshots)), &found, force, consent)
         }
         SnapCommand::Purge { image, force, consent } => {
@@ -151,7 +151,7 @@ pub fn run(global: &Global, command: SnapCommand) -> Result<(), CliError> {
     }
 }
 
-fn create(global: &Global, cluster: &mut Cluster, specs: &[String]) -> Result<(), CliError> {
+fn create(global: &Global, cluster: &mut Cluster, specs: &[String]) -> Result<(), Error> {
     let (mut group, mut images) = (Vec::new(), Vec::new());
     for spec in specs {
         let (image, name) = layers::split(spec)?;
@@ -161,7 +161,7 @@ fn create(global: &Global, cluster: &mut Cluster, specs: &[String]) -> Result<()
     let taken = cluster.take_snapshots(&group)?;
     let shown: Vec<_> =
         images.into_iter().zip(&taken).map(|(image, snapshot)| Family::show_alone(image, snapshot)).collect();
-    output::either(global, &shown, &format!("snapshot {} created", specs.join(", ")))
+    global.either(&shown, &format!("snapshot {} created", specs.join(", ")))
 }
 
 fn remove(
@@ -171,7 +171,7 @@ fn remove(
     going: &[Snapshot],
     force: bool,
     consent: Consent,
-) -> Result<(), CliError> {
+) -> Result<(), Error> {
     let family = Family::read(cluster)?;
     // An import that is under way needs them to go on, or to be undone.
     let mut images = going.iter().filter_map(|snapshot| family.images.get(&snapshot.image));
@@ -179,14 +179,14 @@ fn remove(
         return Err(control::admin::AdminError::Importing { name: image.name.clone() }.into());
     }
     if let Some(protected) = going.iter().find(|snapshot| snapshot.protected) {
-        return Err(CliError::Plan(LayerError::Protected(family.show(protected).spec()).into()));
+        return Err(Error::Plan(LayerError::Protected(family.show(protected).spec()).into()));
     }
     let mut plan = Plan::new(
         format!("remove {what}"),
         "data that nothing else has is destroyed; that cannot be undone".into(),
     );
     if !force {
-        users::check_unread(global, cluster, going, &plan.what)?;
+        users::check_unread(cluster, going, &plan.what)?;
     }
     plan.effects.extend(family.staying(going).iter().map(ShownSnapshot::stays));
     if !consent.given(global, &plan)? {
@@ -195,28 +195,17 @@ fn remove(
     for snapshot in going {
         match cluster.remove_snapshot(snapshot) {
             // The schedule was faster.
-            Err(CliError::Plan(control::admin::AdminError::NotFound { .. })) => {}
+            Err(Error::Plan(control::admin::AdminError::NotFound { .. })) => {}
             result => result?,
         }
     }
     report_removal(global, &format!("{what} removed"), &Family::read(cluster)?.staying(going))
 }
 
-fn rename(
-    global: &Global,
-    cluster: &mut Cluster,
-    spec: &str,
-    new: &str,
-    force: bool,
-) -> Result<(), CliError> {
+fn rename(global: &Global, cluster: &mut Cluster, spec: &str, new: &str, force: bool) -> Result<(), Error> {
     let (image, snapshot) = cluster.snapshot(spec)?;
     if !force {
-        users::check_unread(
-            global,
-            cluster,
-            std::slice::from_ref(&snapshot),
-            &format!("rename snapshot {spec}"),
-        )?;
+        users::check_unread(cluster, std::slice::from_ref(&snapshot), &format!("rename snapshot {spec}"))?;
     }
     let (id, layer, name) = (image.id, snapshot.lineage.layer, cluster.snapshot_name_in(&image, new)?);
     let renamed = cluster.change("the snapshot", &snapshots::reads_rename(id, layer, name), |keys| {
@@ -224,15 +213,15 @@ fn rename(
     })?;
     let shown = Family::read(cluster)?.show(&renamed);
     let kept = if snapshot.period_s.is_some() { "; its schedule will not remove it" } else { "" };
-    output::either(global, &shown, &format!("snapshot {spec} is now {}{kept}", shown.spec()))
+    global.either(&shown, &format!("snapshot {spec} is now {}{kept}", shown.spec()))
 }
 
-fn protect(global: &Global, cluster: &mut Cluster, spec: &str, protected: bool) -> Result<(), CliError> {
+fn protect(global: &Global, cluster: &mut Cluster, spec: &str, protected: bool) -> Result<(), Error> {
     let snapshot = Snapshot { protected, ..cluster.snapshot(spec)?.1 };
     let (image, layer) = (snapshot.image, snapshot.lineage.layer);
     cluster.apply("the snapshot", &snapshots::reads(image, layer), |keys| {
         snapshots::protect(keys, image, layer, protected)
     })?;
     let state = if protected { "protected" } else { "not protected" };
-    output::either(global, &Family::read(cluster)?.show(&snapshot), &format!("snapshot {spec} is {state}"))
+    global.either(&Family::read(cluster)?.show(&snapshot), &format!("snapshot {spec} is {state}"))
 }

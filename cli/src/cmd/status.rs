@@ -1,12 +1,12 @@
 //! `drystone status`: is the cluster well, and if not, what is wrong; over what its nodes are connected.
 
 use super::Global;
-use crate::cluster::{Cluster, addresses};
-use crate::error::CliError;
-use crate::health::{ClusterStatus, Health, probes};
-use crate::links::{self, NodeLinks};
 use crate::output::{self, Table};
-use crate::units::ByteSize;
+use admin::Error;
+use admin::cluster::addresses;
+use admin::health::{ClusterStatus, Health, probes};
+use admin::links::{self, NodeLinks};
+use admin::units::ByteSize;
 use clap::Args;
 use std::time::Duration;
 use wire::NodeId;
@@ -35,16 +35,16 @@ pub struct StatusArgs {
 }
 
 /// Runs the command.
-pub fn run(global: &Global, args: &StatusArgs) -> Result<(), CliError> {
+pub fn run(global: &Global, args: &StatusArgs) -> Result<(), Error> {
     match show(global, args) {
         // The reader has seen enough: `drystone status | head`.
-        Err(CliError::Reported) => Ok(()),
+        Err(Error::Reported) => Ok(()),
         result => result,
     }
 }
 
-fn show(global: &Global, args: &StatusArgs) -> Result<(), CliError> {
-    let mut cluster = Cluster::connect(global)?;
+fn show(global: &Global, args: &StatusArgs) -> Result<(), Error> {
+    let mut cluster = global.connect()?;
     if args.links {
         let nodes = links::read(&mut cluster, args.node)?;
         return if global.json { output::json(&nodes) } else { print_links(&nodes) };
@@ -59,9 +59,9 @@ fn show(global: &Global, args: &StatusArgs) -> Result<(), CliError> {
         None => ClusterStatus::watched(&mut cluster, SERVE_PATIENCE),
     };
     let mut status = match status {
-        Err(error @ CliError::Admin { .. }) => {
+        Err(error @ Error::Admin { .. }) => {
             let contacts = addresses(global.cluster.as_deref().unwrap_or_default())?;
-            probes::of_silent(&contacts).iter().for_each(|why| output::aside(why));
+            node::check::why_silent(&contacts).iter().for_each(|why| output::aside(why));
             return Err(error);
         }
         status => status?,
@@ -73,7 +73,7 @@ fn show(global: &Global, args: &StatusArgs) -> Result<(), CliError> {
     if global.json { output::json(&status) } else { print(&status) }
 }
 
-fn print(status: &ClusterStatus) -> Result<(), CliError> {
+fn print(status: &ClusterStatus) -> Result<(), Error> {
     let health = match &status.health {
         Health::Ok => "ok".to_string(),
         Health::Warning => "warning".to_string(),
@@ -144,7 +144,7 @@ fn print(status: &ClusterStatus) -> Result<(), CliError> {
     Ok(())
 }
 
-fn print_links(nodes: &[NodeLinks]) -> Result<(), CliError> {
+fn print_links(nodes: &[NodeLinks]) -> Result<(), Error> {
     let mut table = Table::new(&[
         "NODE",
         "CORE",

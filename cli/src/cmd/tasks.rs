@@ -1,12 +1,12 @@
 //! `drystone tasks`: what goes on in the background. There is no list of tasks to keep true: each follows from the map.
 
 use super::Global;
-use crate::cluster::{Cluster, decode};
-use crate::error::CliError;
-use crate::family::{Progress, name_of};
 use crate::output::{self, Table};
-use crate::survey::{Holds, Survey, moves};
-use crate::units::ByteSize;
+use admin::Error;
+use admin::cluster::{Cluster, decode};
+use admin::family::{Progress, name_of};
+use admin::survey::{Holds, Survey, moves};
+use admin::units::ByteSize;
 use control::admin::disks::is_retired;
 use control::admin::{last_word, some_of};
 use control::problems::wait_of;
@@ -30,7 +30,7 @@ fn state_of(survey: &Survey, image: &Image, job: Job, doing: &str) -> String {
 }
 
 /// Flattening and compaction.
-fn of_layers(cluster: &mut Cluster, survey: &Survey) -> Result<Vec<Task>, CliError> {
+fn of_layers(cluster: &mut Cluster, survey: &Survey) -> Result<Vec<Task>, Error> {
     let keys = &survey.keys;
     let mut tasks = Vec::new();
     let mut add = |kind, name: &str, progress: Progress, what: &str| {
@@ -69,8 +69,8 @@ fn of_layers(cluster: &mut Cluster, survey: &Survey) -> Result<Vec<Task>, CliErr
 }
 
 /// Runs the command.
-pub fn run(global: &Global) -> Result<(), CliError> {
-    let mut cluster = Cluster::connect(global)?;
+pub fn run(global: &Global) -> Result<(), Error> {
+    let mut cluster = global.connect()?;
     let survey = Survey::with_problems(&mut cluster)?;
     let (view, roster) = (&survey.view, &survey.roster);
     let mut tasks = Vec::new();

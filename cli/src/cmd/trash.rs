@@ -2,15 +2,15 @@
 
 use super::Global;
 use super::image::{remove, report};
-use crate::backup::date;
-use crate::cluster::Cluster;
-use crate::consent::{Consent, Plan};
-use crate::error::CliError;
-use crate::family::{Family, ShownImage};
-use crate::output::{self, Table};
-use crate::units::{ByteSize, End};
-use crate::users;
+use crate::consent::Consent;
+use crate::output::Table;
+use admin::cluster::Cluster;
+use admin::family::{Family, ShownImage};
+use admin::plan::Plan;
+use admin::units::{ByteSize, End};
+use admin::{Error, users};
 use control::admin::{images, some_of};
+use control::date::date;
 use control::expiry;
 use placement::ImageState;
 use placement::layers::TRASH;
@@ -62,13 +62,13 @@ pub enum TrashCommand {
 }
 
 /// Runs the command.
-pub fn run(global: &Global, command: TrashCommand) -> Result<(), CliError> {
-    let cluster = &mut Cluster::connect(global)?;
+pub fn run(global: &Global, command: TrashCommand) -> Result<(), Error> {
+    let cluster = &mut global.connect()?;
     match command {
         TrashCommand::Move { name, expires, force } => {
             let image = cluster.image(&name)?;
             if !force {
-                users::check_unused(global, cluster, &image, &format!("move image {name} to the trash"))?;
+                users::check_unused(cluster, &image, &format!("move image {name} to the trash"))?;
             }
             let (id, (since_ms, expires_ms)) = (image.id, expires.span(cluster.clock()?)?);
             cluster.apply("the image", &images::reads_remove(id), |keys| {
@@ -103,7 +103,7 @@ pub fn run(global: &Global, command: TrashCommand) -> Result<(), CliError> {
     }
 }
 
-fn entries(cluster: &mut Cluster) -> Result<Vec<ShownImage>, CliError> {
+fn entries(cluster: &mut Cluster) -> Result<Vec<ShownImage>, Error> {
     Ok(ShownImage::all(cluster)?
         .into_iter()
         .filter(|shown| shown.image.state() == ImageState::Trashed)
@@ -127,20 +127,20 @@ fn names(entries: &[ShownImage]) -> String {
     )
 }
 
-fn find(cluster: &mut Cluster, name: &str) -> Result<ShownImage, CliError> {
+fn find(cluster: &mut Cluster, name: &str) -> Result<ShownImage, Error> {
     let mut found = entries(cluster)?;
     let in_pool = |entry: &ShownImage| format!("{}/{}", entry.pool_name, former_name(entry));
     found.retain(|entry| entry.image.name == name || former_name(entry) == name || in_pool(entry) == name);
     if found.len() > 1 {
-        return Err(CliError::Refused {
-            what: format!("tell which {name} is meant"),
-            why: format!("name one of {}", names(&found)),
-        });
+        return Err(Error::refused(
+            format!("tell which {name} is meant"),
+            format!("name one of {}", names(&found)),
+        ));
     }
-    found.pop().ok_or_else(|| CliError::NotFound { kind: "trash entry", name: name.to_owned() })
+    found.pop().ok_or_else(|| Error::NotFound { kind: "trash entry", name: name.to_owned() })
 }
 
-fn list(global: &Global, cluster: &mut Cluster) -> Result<(), CliError> {
+fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
     let (entries, keys) = (entries(cluster)?, cluster.keys(&expiry::reads_trash())?);
     let mut table = Table::new(&["ENTRY", "WAS", "POOL", ">SIZE", ">SNAPSHOTS", "SINCE", "EXPIRES"]);
     for entry in &entries {
@@ -155,10 +155,10 @@ fn list(global: &Global, cluster: &mut Cluster) -> Result<(), CliError> {
                 .map_or("never".into(), |ms| date(expiry::trash_ends_ms(&keys, entry.image.id, ms))),
         ]);
     }
-    output::either(global, &entries, &table.text())
+    global.either(&entries, &table.text())
 }
 
-fn purge(global: &Global, cluster: &mut Cluster, all: bool, consent: Consent) -> Result<(), CliError> {
+fn purge(global: &Global, cluster: &mut Cluster, all: bool, consent: Consent) -> Result<(), Error> {
     // Only the leader knows when an entry has expired, and removes it then.
     let (going, kept): (Vec<_>, Vec<_>) =
         entries(cluster)?.into_iter().partition(|entry| all || expires_ms(entry).is_none());

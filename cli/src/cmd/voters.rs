@@ -1,12 +1,14 @@
 //! `drystone meta voters`: the nodes that keep the metadata, and changing which they are.
 
 use super::Global;
-use crate::cluster::{Cluster, Members};
-use crate::consent::{Consent, Plan};
-use crate::deadline::Deadline;
-use crate::error::{CliError, VotersProblem};
+use crate::consent::Consent;
 use crate::output::{self, Table};
-use crate::survey::Survey;
+use admin::Error;
+use admin::cluster::{Cluster, Members};
+use admin::deadline::Deadline;
+use admin::error::VotersProblem;
+use admin::plan::Plan;
+use admin::survey::Survey;
 use clap::Subcommand;
 use control::admin::votes::{self, Roster};
 use placement::{Node, key};
@@ -108,8 +110,8 @@ impl Line {
 }
 
 /// Runs the command.
-pub fn run(global: &Global, command: VotersCommand) -> Result<(), CliError> {
-    let mut cluster = Cluster::connect(global)?;
+pub fn run(global: &Global, command: VotersCommand) -> Result<(), Error> {
+    let mut cluster = global.connect()?;
     match command {
         VotersCommand::Ls => ls(global, &mut cluster),
         VotersCommand::Replace { old, new, wait, consent } => {
@@ -124,12 +126,12 @@ pub fn run(global: &Global, command: VotersCommand) -> Result<(), CliError> {
         VotersCommand::Cancel => {
             let done = cluster.change_voters("give up the change", MetaRequest::CancelVoters)?;
             done.map_err(|status| refusal("give up the change", status, true))?;
-            output::done(global, "the change is given up; the voters are those they were")
+            global.done("the change is given up; the voters are those they were")
         }
     }
 }
 
-fn ls(global: &Global, cluster: &mut Cluster) -> Result<(), CliError> {
+fn ls(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
     let now = cluster.voters()?;
     let nodes: Vec<Node> = cluster.list(key::NODES)?;
     let lines: Vec<Line> = now.members.iter().map(|member| Line::of(member, &nodes)).collect();
@@ -161,7 +163,7 @@ fn list(nodes: &[NodeId]) -> String {
     nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
 }
 
-fn refusal(what: &str, status: Status, cancels: bool) -> CliError {
+fn refusal(what: &str, status: Status, cancels: bool) -> Error {
     let problem = match status {
         Status::ChangeUnderWay if cancels => VotersProblem::TooLate,
         Status::NotFound if cancels => VotersProblem::NothingToCancel,
@@ -172,7 +174,7 @@ fn refusal(what: &str, status: Status, cancels: bool) -> CliError {
         Status::NotFound => VotersProblem::NoVoter,
         other => VotersProblem::Other(other),
     };
-    CliError::Voters { what: what.to_owned(), problem }
+    Error::Voters { what: what.to_owned(), problem }
 }
 
 /// Where a node that is to vote is reached; it must be up, and stay.
@@ -189,11 +191,11 @@ fn address(survey: &Survey, node: NodeId) -> Result<VoterAddress, VotersProblem>
 fn patiently<T>(
     cluster: &mut Cluster,
     deadline: Deadline,
-    ask: impl Fn(&mut Cluster) -> Result<T, CliError>,
-) -> Result<T, CliError> {
+    ask: impl Fn(&mut Cluster) -> Result<T, Error>,
+) -> Result<T, Error> {
     loop {
         match ask(cluster) {
-            Err(CliError::Admin { .. }) if !deadline.passed() => cluster.pause(LOOK_PAUSE)?,
+            Err(Error::Admin { .. }) if !deadline.passed() => cluster.pause(LOOK_PAUSE)?,
             result => return result,
         }
     }
@@ -201,7 +203,7 @@ fn patiently<T>(
 
 /// Waits until a node that was emptied or forgotten has given its vote away, or cannot; what is to be said of that. It takes the
 /// steward's steps itself, for a leader of an older version has none.
-pub(super) fn relieve(cluster: &mut Cluster, node: NodeId, voted: bool) -> Result<String, CliError> {
+pub(super) fn relieve(cluster: &mut Cluster, node: NodeId, voted: bool) -> Result<String, Error> {
     let deadline = Deadline::after(Duration::from_secs(WAIT_SECS));
     loop {
         let keys = patiently(cluster, deadline, |cluster| cluster.keys(&control::admin::reads_map()))?;
@@ -226,7 +228,7 @@ pub(super) fn relieve(cluster: &mut Cluster, node: NodeId, voted: bool) -> Resul
             }
         }
         if deadline.passed() {
-            return Err(CliError::TimedOut {
+            return Err(Error::TimedOut {
                 what: format!("the vote of node {node} to move"),
                 seconds: WAIT_SECS,
             });
@@ -242,7 +244,7 @@ fn change(
     remove: &[NodeId],
     wait: u64,
     consent: Consent,
-) -> Result<(), CliError> {
+) -> Result<(), Error> {
     let what = match (add, remove) {
         ([new], [old]) => format!("replace voter {old} by node {new}"),
         (_, []) => format!("let nodes {} vote", list(add)),
@@ -255,13 +257,13 @@ fn change(
     };
     let now = cluster.voters()?;
     if now.settled && is_done(&now) {
-        return output::done(global, "nothing to do: these are the voters already");
+        return global.done("nothing to do: these are the voters already");
     }
     let has_begun = |now: &Members| is_done(now) || !now.target.is_empty() && same_change(now, add, remove);
     if !now.target.is_empty() && !has_begun(&now) {
         return Err(refusal(&what, Status::ChangeUnderWay, false));
     }
-    let failed = |problem| CliError::Voters { what: what.clone(), problem };
+    let failed = |problem| Error::Voters { what: what.clone(), problem };
     let mut survey = Survey::read(cluster)?;
     let new = add.iter().filter(|_| !has_begun(&now)).map(|node| address(&survey, *node));
     let request = MetaRequest::ChangeVoters {
@@ -316,10 +318,10 @@ fn change(
         let now = patiently(cluster, deadline, Cluster::voters)?;
         if now.settled && is_done(&now) {
             let voters: Vec<NodeId> = now.members.iter().map(|member| member.node).collect();
-            return output::done(global, &format!("nodes {} keep the metadata now", list(&voters)));
+            return global.done(&format!("nodes {} keep the metadata now", list(&voters)));
         }
         if now.target.is_empty() && !is_done(&now) {
-            return Err(CliError::Voters { what, problem: VotersProblem::GivenUp });
+            return Err(Error::Voters { what, problem: VotersProblem::GivenUp });
         }
         if deadline.passed() {
             let lags = now.members.iter().find(|member| member.role == VoterRole::Learner);
@@ -327,7 +329,7 @@ fn change(
                 seconds: wait,
                 learner: lags.map(|member| (member.node, member.behind, member.heard)),
             };
-            return Err(CliError::Voters { what, problem });
+            return Err(Error::Voters { what, problem });
         }
         cluster.wait_for_change()?;
     }

@@ -1,7 +1,7 @@
 //! Clients that write and read back all the time, so that a test can disturb the cluster and see what they noticed.
 
 use super::{pattern, wait_until};
-use cli::deadline::Stopwatch;
+use admin::deadline::Stopwatch;
 use drystone::OpenMode;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

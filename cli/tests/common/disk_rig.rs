@@ -3,8 +3,8 @@
 #![allow(clippy::disallowed_methods, reason = "a client of its own thread beside the test")]
 
 use super::{LIMIT, TestCluster, pattern};
-use cli::deadline::Deadline;
-use cli::health::ClusterStatus;
+use admin::deadline::Deadline;
+use admin::health::ClusterStatus;
 use drystone::OpenMode;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

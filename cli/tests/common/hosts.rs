@@ -1,7 +1,7 @@
 //! Hosts as `drystone cluster` sets them up: a directory and an address each, with the default ports, in a network of their own.
 
 use super::{binary, failure, said, temp_dir, wait_until};
-use cli::config::ConfigFile;
+use node::config::ConfigFile;
 use serde_json::Value;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -176,8 +176,7 @@ impl Host {
     pub fn kill(&mut self) {
         let mut node = self.node.take().unwrap();
         node.kill().and_then(|()| node.wait()).unwrap();
-        let is_free =
-            |port| cli::node::check::port(format!("{}:{port}", self.address).parse().unwrap()).is_ok();
+        let is_free = |port| node::check::port(format!("{}:{port}", self.address).parse().unwrap()).is_ok();
         wait_until("free ports", || [7700, 7710, 7780].into_iter().all(is_free));
     }
 }

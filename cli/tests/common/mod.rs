@@ -11,10 +11,11 @@ pub mod hosts;
 pub mod restoring;
 pub mod trees;
 
-use cli::children::{Fleet, FleetPlan, wait_for_end};
-use cli::cluster::Cluster;
-use cli::deadline::Deadline;
-use cli::health::ClusterStatus;
+use admin::cluster::Cluster;
+use admin::deadline::Deadline;
+use admin::health::ClusterStatus;
+use admin::system::process::wait_for_end;
+use demo::fleet::{Fleet, FleetPlan};
 use drystone::blocking;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -86,7 +87,7 @@ impl TestCluster {
 
     /// What a node's metrics page says.
     pub fn metrics(&self, index: usize) -> String {
-        cli::scrape::scrape(self.fleet.nodes[index].addresses.as_ref().unwrap().http).unwrap()
+        admin::scrape::scrape(self.fleet.nodes[index].addresses.as_ref().unwrap().http).unwrap()
     }
 
     /// Starts a cluster and waits until every node serves.

@@ -3,9 +3,9 @@
 #![allow(dead_code, reason = "each test program uses its own part")]
 
 use crate::common::{LIMIT, TestCluster, binary, said, temp_dir, wait_until};
+use admin::deadline::Deadline;
+use admin::system::process::wait_for_end;
 use attach::proto;
-use cli::children::wait_for_end;
-use cli::deadline::Deadline;
 use local::vhost::front::{Connection, Front, Signal as Told};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -94,7 +94,7 @@ impl Attached {
     pub fn metric(&self, series: &str) -> Option<f64> {
         let pages = UnixStream::connect(self.socket.with_extension("sock.http")).unwrap();
         let (page, series) =
-            (cli::scrape::ask(pages, "x", "/metrics").unwrap(), format!("drystone_attached_{series} "));
+            (admin::scrape::ask(pages, "x", "/metrics").unwrap(), format!("drystone_attached_{series} "));
         page.lines().find_map(|line| line.strip_prefix(&series)?.parse().ok())
     }
 

@@ -3,7 +3,7 @@
 #![allow(dead_code, reason = "each test program uses its own part")]
 
 use crate::common::TestCluster;
-use cli::children::run_to_end;
+use admin::system::process::run_to_end;
 use drystone::OpenMode;
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -1,8 +1,8 @@
 //! Clusters that lose their metadata, and what was on them.
 
 use super::{TestCluster, failure, pattern, said, wait_until};
-use cli::backup::{Backup, read_disk};
 use drystone::OpenMode;
+use node::backup::{Backup, read_disk};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::process::Command;

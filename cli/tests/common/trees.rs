@@ -1,7 +1,7 @@
 //! Trees of snapshots and clones: short ways to make them, and a model of their contents and space.
 
 use super::{LIMIT, TestCluster, pattern, said, wait_until};
-use cli::deadline::Deadline;
+use admin::deadline::Deadline;
 use drystone::OpenMode;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};

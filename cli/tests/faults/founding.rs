@@ -1,7 +1,7 @@
 //! Who founds a metadata group, who joins one, and who waits.
 
 use crate::common::{TestCluster, failure, pattern, temp_dir, wait_until};
-use cli::children::{Fleet, FleetPlan, free_ports};
+use demo::fleet::{Fleet, FleetPlan, free_ports};
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -106,7 +106,7 @@ fn two_clusters_with_one_identity_are_told_apart_by_clients_and_disks() {
         assert!(said.contains("founded apart") && said.contains(&a) && said.contains(&b), "{said}");
     }
     let disk = other.nodes[0].disk.clone();
-    let is_stamped = || cli::disks::peek(&disk).unwrap().belongs.is_some();
+    let is_stamped = || node::disks::peek(&disk).unwrap().belongs.is_some();
     wait_until("the disk to know its metadata", is_stamped);
     other.kill(0).unwrap();
     let mut add = Command::new(crate::common::binary());

@@ -2,9 +2,9 @@
 
 use crate::common::disk_rig::wait_for_problem;
 use crate::common::{LIMIT, TestCluster, pattern, wait_until};
-use cli::children::wait_for_end;
-use cli::deadline::Deadline;
-use cli::health::ClusterStatus;
+use admin::deadline::Deadline;
+use admin::health::ClusterStatus;
+use admin::system::process::wait_for_end;
 use drystone::OpenMode;
 use rustix::process::{Pid, Signal, kill_process};
 use std::os::unix::net::UnixDatagram;

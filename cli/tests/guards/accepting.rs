@@ -3,8 +3,8 @@
 use crate::common::disk_rig::Mount;
 use crate::common::{LIMIT, TestCluster, failure, pattern, wait_until};
 use crate::put_back::{IMAGE_BYTES, Part, back_up, fill, others, put_back};
-use cli::children::run_to_end;
-use cli::health::{ClusterStatus, Health};
+use admin::health::{ClusterStatus, Health};
+use admin::system::process::run_to_end;
 use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::{File, OpenOptions};
 use std::path::PathBuf;

@@ -116,7 +116,7 @@ impl Clocks {
     }
 
     fn wait_for_log(&self, words: &str) {
-        let log = |node: &cli::children::FleetNode| std::fs::read_to_string(node.dir.join("log")).unwrap();
+        let log = |node: &demo::fleet::FleetNode| std::fs::read_to_string(node.dir.join("log")).unwrap();
         wait_until(words, || self.cluster.fleet.nodes.iter().any(|node| log(node).contains(words)));
     }
 

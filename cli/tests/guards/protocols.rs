@@ -2,7 +2,7 @@
 
 use crate::common::{LIMIT, TestCluster, binary, failure, pattern, said, wait_until};
 use crate::nbd::{Attached, Raw, answer, run};
-use cli::deadline::Deadline;
+use admin::deadline::Deadline;
 use drystone::OpenMode;
 use local::vhost::front::{Connection, DEPTH, Front};
 use placement::key;

@@ -2,8 +2,8 @@
 
 use crate::common::trees::{BLOCK, MIB, becomes};
 use crate::common::{TestCluster, binary, pattern, temp_dir, wait_until};
-use cli::children::{Fleet, FleetPlan};
 use control::admin::snapshots;
+use demo::fleet::{Fleet, FleetPlan};
 use drystone::{IoError, OpenMode, blocking};
 use placement::gaps::GAPS_KEPT;
 use serde_json::json;

@@ -2,7 +2,7 @@
 
 use crate::common::disk_rig::wait_for_problem;
 use crate::common::{TestCluster, binary, pattern, said, wait_until};
-use cli::health::{ClusterStatus, Health};
+use admin::health::{ClusterStatus, Health};
 use drystone::OpenMode;
 use std::process::{Command, Stdio};
 use wire::NodeId;
@@ -104,7 +104,7 @@ fn the_successor_of_a_forgotten_voter_takes_its_vote() {
     has(&run(&cluster, "node rm 3"), "no node can take its vote");
     wait_for_problem(&cluster, &["voter is missing, node 3"]);
     let disk = cluster.fleet.next_dir().join("disk");
-    let index = cluster.fleet.add(cli::children::free_ports(1).unwrap()[0], disk, false).unwrap();
+    let index = cluster.fleet.add(demo::fleet::free_ports(1).unwrap()[0], disk, false).unwrap();
     cluster.start_node(index);
     wait_for_voters(&cluster, &[1, 2, 4]);
     wait_until("health", || status(&cluster).health == Health::Ok);
@@ -135,7 +135,7 @@ fn a_refused_disk_of_another_cluster_is_not_written_on() {
     own.fleet.stop_all().unwrap();
     other.fleet.stop_all().unwrap();
     own.fleet.nodes[0].more_disks.push(other.fleet.nodes[0].disk.clone());
-    let belongs = || cli::disks::peek(&other.fleet.nodes[0].disk).unwrap().belongs;
+    let belongs = || node::disks::peek(&other.fleet.nodes[0].disk).unwrap().belongs;
     let before = belongs();
     own.start_node(0);
     own.wait_clean();
@@ -237,7 +237,7 @@ fn a_dry_run_changes_nothing_and_a_terminal_is_asked() {
             &format!("{} node drain 4 --primaries-only {flag}", binary().display()),
             "/dev/null",
         ]);
-        let result = cli::children::run_with_input(
+        let result = admin::system::process::run_with_input(
             terminal.env("DRYSTONE_CLUSTER", cluster.fleet.cluster_flag()),
             answer.as_bytes(),
         );

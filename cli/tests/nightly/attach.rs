@@ -2,7 +2,7 @@
 
 use crate::common::{LIMIT, TestCluster, pattern, said, wait_until};
 use crate::nbd::{Attached, Raw, answer, run, spawn};
-use cli::deadline::{Deadline, Stopwatch};
+use admin::deadline::{Deadline, Stopwatch};
 use local::vhost::front::{DEPTH, Front};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Write};

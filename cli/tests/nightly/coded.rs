@@ -2,7 +2,7 @@
 
 use crate::common::restoring::{Contents, compare, fill, make, run};
 use crate::common::{LIMIT, TestCluster, said};
-use cli::health::ClusterStatus;
+use admin::health::ClusterStatus;
 
 /// No multiple of an object, so that the last one has short shards.
 const IMAGE_BYTES: usize = (1 << 20) + 12_288;

@@ -1,7 +1,7 @@
 //! Who founds a metadata group, who joins one, and who waits: what takes longer.
 
 use crate::common::{TestCluster, wait_until};
-use cli::children::free_ports;
+use demo::fleet::free_ports;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -91,7 +91,7 @@ fn the_first_voter_of_a_grown_cluster_waits_for_the_others() {
     cluster.ok(&["meta", "put", "/notes/a", "1"]);
     let before = group(&cluster);
     let disk = cluster.fleet.nodes[0].disk.clone();
-    let remembers = || cli::disks::peek(&disk).unwrap().belongs.is_some_and(|known| known.voters.len() == 3);
+    let remembers = || node::disks::peek(&disk).unwrap().belongs.is_some_and(|known| known.voters.len() == 3);
     wait_until("the disk to know three voters", remembers);
     kill(&mut cluster, &[0, 1, 2]);
     std::fs::remove_file(region(&cluster, 0)).unwrap();

@@ -1,8 +1,8 @@
 //! Images that are in use, or half imported.
 
 use crate::common::{LIMIT, TestCluster, binary, failure, pattern, said, temp_dir, wait_until};
-use cli::children::wait_for_end;
-use cli::deadline::Deadline;
+use admin::deadline::Deadline;
+use admin::system::process::wait_for_end;
 use drystone::{IoError, OpenMode, Options, SubmitError, blocking};
 use rustix::fs::{FileType, Mode};
 use rustix::process::{Pid, Signal, kill_process};

@@ -5,8 +5,8 @@ use crate::common::hosts::assert_says;
 use crate::common::restoring::{lose_metadata, revive, wait_for_catalogues};
 use crate::common::trees::{BLOCK, MIB, becomes, grow_and_fell};
 use crate::common::{LIMIT, TestCluster, binary, pattern, said, temp_dir, wait_until};
-use cli::deadline::Deadline;
-use cli::fio::{FioJob, Target};
+use admin::deadline::Deadline;
+use demo::fio::{FioJob, Target};
 use drystone::OpenMode;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -143,7 +143,7 @@ fn a_lost_record_of_layers_is_an_error_also_after_a_restart() {
     cluster.run(&format!("meta del {key}"));
     for _ in 0..2 {
         wait_until("health to say so", || {
-            cli::health::ClusterStatus::read(&mut cluster.admin())
+            admin::health::ClusterStatus::read(&mut cluster.admin())
                 .is_ok_and(|status| status.problems.concat().contains("image c cannot be read"))
         });
         cluster.fleet.stop(0).unwrap();

@@ -2,7 +2,7 @@
 
 use crate::common::disk_rig::{Load, Mount, may_mount, wait_for_problem};
 use crate::common::{DISK_BYTES, TestCluster, temp_dir, wait_until};
-use cli::health::ClusterStatus;
+use admin::health::ClusterStatus;
 use std::path::Path;
 
 const IMAGE_BYTES: u64 = 32 << 20;

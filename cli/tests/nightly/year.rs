@@ -5,10 +5,10 @@
 
 use crate::common::clients::{Clients, verify};
 use crate::common::{TestCluster, pattern, said, wait_until};
-use cli::children::wait_for_end;
-use cli::deadline::Deadline;
-use cli::health::{ClusterStatus, Health};
-use cli::survey::Survey;
+use admin::deadline::Deadline;
+use admin::health::{ClusterStatus, Health};
+use admin::survey::Survey;
+use admin::system::process::wait_for_end;
 use control::admin::disks::is_retired;
 use placement::key;
 use std::path::PathBuf;

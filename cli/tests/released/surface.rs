@@ -5,7 +5,7 @@
 use crate::common::{TestCluster, said};
 use crate::nbd::{Attached, Raw};
 use clap::CommandFactory;
-use cli::config::{ClusterSection, NodeSection};
+use node::config::{ClusterSection, NodeSection};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::os::unix::net::UnixStream;
@@ -244,9 +244,9 @@ fn json_exit_codes_metrics_and_routes_stay() {
     }
     for route in ["/metrics", "/links", "/images", "/healthz"] {
         let nodes = cluster.fleet.nodes.iter().map(|node| node.addresses.as_ref().unwrap().http);
-        let of_nodes = nodes.map(|http| ("node", cli::scrape::page(http, route).ok()));
+        let of_nodes = nodes.map(|http| ("node", admin::scrape::page(http, route).ok()));
         let pages = UnixStream::connect(attached.socket.with_extension("sock.http")).unwrap();
-        for (program, page) in of_nodes.chain([("attach", cli::scrape::ask(pages, "x", route).ok())]) {
+        for (program, page) in of_nodes.chain([("attach", admin::scrape::ask(pages, "x", route).ok())]) {
             let Some(page) = page else { continue };
             found.insert(format!("route {program} {route}"));
             match serde_json::from_str(&page) {

@@ -5,8 +5,8 @@ use super::Rig;
 use crate::error::ChaosError;
 use crate::faulty::FaultyDisk;
 use crate::isolate;
-use cli::children::Fleet;
-use cli::error::CliError;
+use admin::Error;
+use demo::fleet::Fleet;
 use placement::{Node, key};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ impl Drop for Mount {
 impl Rig {
     /// Where a node's disk is, and how large its own file system is.
     pub fn disk(&self, index: usize) -> Result<PathBuf, ChaosError> {
-        let node = self.fleet.nodes.get(index).ok_or(CliError::NoCluster)?;
+        let node = self.fleet.nodes.get(index).ok_or(Error::NoCluster)?;
         Ok(node.disk.clone())
     }
 
@@ -110,7 +110,7 @@ impl Rig {
 
 /// Gives a node that does not run a second disk, which can be made to fail.
 pub(super) fn add_faulty(fleet: &mut Fleet, index: usize, bytes: u64) -> Result<FaultyDisk, ChaosError> {
-    let dir = fleet.nodes.get(index).ok_or(CliError::NoCluster)?.dir.clone();
+    let dir = fleet.nodes.get(index).ok_or(Error::NoCluster)?.dir.clone();
     let disk = FaultyDisk::mount(&dir.join("faulty"), &dir.join("faulty-bytes"), bytes)?;
     fleet.add_disk(index, disk.path.clone())?;
     Ok(disk)

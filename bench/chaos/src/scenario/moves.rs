@@ -5,7 +5,7 @@ use super::{Scenario, usual};
 use crate::error::ChaosError;
 use crate::rig::POOL;
 use crate::stage::{Form, Setting, Stage};
-use cli::fio::FioJob;
+use demo::fio::FioJob;
 use placement::{NodeStats, key};
 use wire::{NodeId, SliceId};
 

@@ -4,7 +4,7 @@ use super::{Scenario, usual};
 use crate::error::ChaosError;
 use crate::net::SlowBy;
 use crate::stage::{IMAGE, Stage};
-use cli::cluster::Cluster;
+use admin::cluster::Cluster;
 use client::OpenMode;
 
 /// New clients during each cut: each begins with any node.

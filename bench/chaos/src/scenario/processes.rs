@@ -5,7 +5,7 @@ use crate::error::ChaosError;
 use crate::load::Sharing;
 use crate::rig::POOL;
 use crate::stage::{Form, Setting, Stage};
-use cli::deadline::Deadline;
+use admin::deadline::Deadline;
 use std::time::Duration;
 
 /// Longest time for the metadata group to take a change while one voter is down.

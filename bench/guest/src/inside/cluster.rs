@@ -4,12 +4,13 @@ use super::system::LIMIT;
 use super::{Context, system::utf8};
 use crate::error::{GuestError, demand};
 use crate::program;
-use cli::children::{Fleet, FleetPlan, last_lines};
-use cli::cluster::Cluster;
-use cli::deadline::Deadline;
-use cli::error::CliError;
-use cli::health::ClusterStatus;
-use cli::scrape::scrape;
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::deadline::Deadline;
+use admin::health::ClusterStatus;
+use admin::scrape::scrape;
+use admin::system::process::last_lines;
+use demo::fleet::{Fleet, FleetPlan};
 use rustix::process::Signal;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -187,7 +188,7 @@ impl Nodes {
     /// CPU time of all nodes that run.
     pub fn cpu_time(&self) -> Result<Duration, GuestError> {
         let pids = (0..self.fleet.nodes.len()).filter_map(|index| self.fleet.pid(index));
-        let times = pids.map(|pid| cli::procfs::cpu_time(pid).map(|time| time.total()));
+        let times = pids.map(|pid| admin::system::procfs::cpu_time(pid).map(|time| time.total()));
         times.sum::<Result<Duration, _>>().map_err(GuestError::io("read the nodes' CPU time"))
     }
 
@@ -224,7 +225,7 @@ impl Nodes {
         let deadline = Deadline::after(LIMIT);
         loop {
             match self.fleet.wait_ready(index) {
-                Err(CliError::TimedOut { .. }) if !deadline.passed() => {}
+                Err(Error::TimedOut { .. }) if !deadline.passed() => {}
                 outcome => return Ok(outcome.map(|_| ())?),
             }
         }

@@ -9,9 +9,9 @@ use super::fabric::{Fabric, SWITCHES};
 use super::system::LIMIT;
 use super::{Context, rdma};
 use crate::error::{GuestError, demand};
-use cli::deadline::{Deadline, Stopwatch};
-use cli::fio::{FioJob, Target};
-use cli::procfs;
+use admin::deadline::{Deadline, Stopwatch};
+use admin::system::procfs;
+use demo::fio::{FioJob, Target};
 use std::path::Path;
 use std::time::Duration;
 
@@ -127,7 +127,7 @@ struct Counts {
 impl Counts {
     fn of(nodes: &Nodes) -> Result<Self, GuestError> {
         let pages = nodes.metrics()?;
-        let sum = |name| pages.iter().map(|page| cli::scrape::data_core_sum(page, name)).sum();
+        let sum = |name| pages.iter().map(|page| admin::scrape::data_core_sum(page, name)).sum();
         let [turns, enters, parks, work, doorbells, copies, allocations] = COUNTED.map(sum);
         Ok(Self { turns, enters, parks, work, doorbells, copies, allocations })
     }

@@ -7,7 +7,7 @@ use super::system::{LIMIT, wait_until};
 use super::{Context, compare, offers, pattern, rdma};
 use crate::error::{GuestError, demand};
 use crate::program;
-use cli::deadline::Deadline;
+use admin::deadline::Deadline;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Command;

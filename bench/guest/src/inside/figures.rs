@@ -7,8 +7,8 @@ use super::mapping::{Host, NBD, UBLK};
 use super::system::LIMIT;
 use super::{Context, say};
 use crate::error::GuestError;
-use cli::deadline::Deadline;
-use cli::fio::{FioJob, FioResult, FioRun, Target};
+use admin::deadline::Deadline;
+use demo::fio::{FioJob, FioResult, FioRun, Target};
 use std::time::Duration;
 
 const OPERATIONS: [&str; 2] = ["randwrite", "randread"];
@@ -40,7 +40,7 @@ fn end(mut run: FioRun) -> Result<FioResult, GuestError> {
 
 /// CPU microseconds per operation and operations per second, of writes and of reads.
 fn costs(host: &Host, target: &Target) -> Result<Vec<(f64, f64)>, GuestError> {
-    let busy = || cli::procfs::busy_time().map_err(GuestError::io("read the machine's CPU time"));
+    let busy = || admin::system::procfs::busy_time().map_err(GuestError::io("read the machine's CPU time"));
     let run = |rw, count: u32| -> Result<(Duration, FioResult), GuestError> {
         let before = busy()?;
         let result = end(start(host, target, rw, "4k", &format!("--norandommap --io_size={}k", 4 * count))?)?;

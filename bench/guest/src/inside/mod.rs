@@ -37,7 +37,7 @@ mod system;
 
 use crate::error::{GuestError, demand};
 use crate::manifest::{EXIT, LOG, Manifest, Phase};
-use cli::deadline::Stopwatch;
+use admin::deadline::Stopwatch;
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::{Path, PathBuf};

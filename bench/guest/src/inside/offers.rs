@@ -1,7 +1,7 @@
 //! A peer of the negotiation for RDMA that does not keep to it, over a plain TCP connection.
 
 use crate::error::{GuestError, demand};
-use cli::deadline::Deadline;
+use admin::deadline::Deadline;
 use net_rdma::{Gid, Offer};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream};

@@ -4,7 +4,7 @@
 use super::compare::{Cost, Row};
 use super::{Context, say};
 use crate::error::GuestError;
-use cli::procfs;
+use admin::system::procfs;
 use net_rdma::plain::{PlainPeer, Size};
 use net_rdma::{Offer, RdmaError};
 use rustix::thread::{CpuSet, sched_setaffinity};

@@ -4,7 +4,7 @@ use super::Context;
 use super::drive::Drive;
 use super::system::LIMIT;
 use crate::error::{GuestError, demand};
-use cli::deadline::{Deadline, Stopwatch};
+use admin::deadline::{Deadline, Stopwatch};
 use reactor::backend::{CoreOptions, CoreStats, DiskFile, ForeignCore, NoTransport, Polling, Transport};
 use reactor::conformance::{Disks, Host, Kind, run};
 use reactor::{DiskError, DiskIndex, DiskOp, Env, Event, IoBuf, Service, Token};
@@ -163,8 +163,10 @@ pub fn ways_to_a_drive_are_compared(context: &Context) -> Result<(), GuestError>
                 let mut bench = Bench::start(&part, polling, Load::of(write, BLOCK, 32 << 20), depth)?;
                 bench.turn_until("operations before measuring", |load| load.done >= 4 * depth)?;
                 let watch = Stopwatch::start();
-                let own =
-                    || cli::procfs::cpu_time(std::process::id()).map_err(GuestError::io("read CPU time"));
+                let own = || {
+                    admin::system::procfs::cpu_time(std::process::id())
+                        .map_err(GuestError::io("read CPU time"))
+                };
                 let (before, cpu) = (bench.core.service().done, own()?.total());
                 let enters = bench.stats.enters.get();
                 let deadline = Deadline::after(MEASURED);

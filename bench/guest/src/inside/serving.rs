@@ -7,8 +7,8 @@ use super::load::Load;
 use super::pattern;
 use super::system::{LIMIT, Mount, utf8};
 use crate::error::{GuestError, demand};
-use cli::deadline::Deadline;
-use cli::fio::{FioJob, Target};
+use admin::deadline::Deadline;
+use demo::fio::{FioJob, Target};
 use placement::PG_STRIPE_OBJECTS;
 use std::path::Path;
 

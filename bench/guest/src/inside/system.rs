@@ -2,7 +2,7 @@
 
 use crate::error::GuestError;
 use crate::program;
-use cli::deadline::Deadline;
+use admin::deadline::Deadline;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;

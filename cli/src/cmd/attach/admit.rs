@@ -1,9 +1,7 @@
 //! `drystone attach admit`: live migration. The destination may attach an image beside its holder, and has it with its first write.
 
-use crate::cluster::Cluster;
 use crate::cmd::Global;
-use crate::error::CliError;
-use crate::output;
+use admin::Error;
 use clap::Args;
 use placement::{Hold, Successor, key};
 use wire::control::Write;
@@ -29,9 +27,9 @@ pub struct AdmitArgs {
 }
 
 /// Runs the command.
-pub fn run(global: &Global, args: &AdmitArgs) -> Result<(), CliError> {
-    let host = args.host.clone().unwrap_or_else(|| super::this_program().host);
-    let mut cluster = Cluster::connect(global)?;
+pub fn run(global: &Global, args: &AdmitArgs) -> Result<(), Error> {
+    let host = args.host.clone().unwrap_or_else(admin::system::host_name);
+    let mut cluster = global.connect()?;
     let image = cluster.image(&args.image)?;
     let holder = cluster.get::<Hold>(&key::hold(image.id))?.map(|(hold, _)| hold).filter(|hold| !hold.free);
     // Also without a holder: a source that has not written since its own migration holds nothing yet.
@@ -41,15 +39,12 @@ pub fn run(global: &Global, args: &AdmitArgs) -> Result<(), CliError> {
         until_ms: now.date_ms + lasts_ms,
         lasts_ms: now.counts_down.then_some(lasts_ms),
     };
-    let value = serde_json::to_string(&successor).map_err(|error| CliError::Json(error.to_string()))?;
+    let value = serde_json::to_string(&successor).map_err(|error| Error::Json(error.to_string()))?;
     let write = Write::Put { key: key::successor(image.id), value, lease: None };
     cluster.txn(Vec::new(), vec![write])?;
     let Some(holder) = holder else {
-        return output::done(global, &format!("{}: nobody has it, so any host can attach it", image.name));
+        return global.done(&format!("{}: nobody has it, so any host can attach it", image.name));
     };
     let (image, now) = (image.name, holder.program.host);
-    output::done(
-        global,
-        &format!("{image}: host {host} has it with its first write there, and until then {now}"),
-    )
+    global.done(&format!("{image}: host {host} has it with its first write there, and until then {now}"))
 }

@@ -2,22 +2,18 @@
 //! so such a client has to bring that knowledge itself.
 
 use super::show::{ASK_MS, Program, ShowArgs};
-use crate::cluster::{Cluster, addresses};
 use crate::cmd::Global;
-use crate::cmd::disk_add::cluster_id;
-use crate::error::CliError;
 use crate::output;
+use admin::Error;
+use admin::cluster::Cluster;
 use client::{Options, Pin};
 use placement::key;
 
 /// The export name that `attach show` prints.
-pub fn export(global: &Global, args: &ShowArgs) -> Result<String, CliError> {
+pub fn export(global: &Global, args: &ShowArgs) -> Result<String, Error> {
     let reconnects = args.tcp.is_some() && matches!(args.program, Program::Qemu | Program::Libvirt);
     match args.pin {
-        Some(true) if args.program == Program::VhostUser => Err(CliError::Refused {
-            what: format!("pin {}", args.image),
-            why: "vhost-user has no export names; the service recognises its machines without".into(),
-        }),
+        Some(true) if args.program == Program::VhostUser => Err(Error::refused(format!("pin {}", args.image), "vhost-user has no export names; the service recognises its machines without")),
         Some(true) => pinned(global, &args.image),
         None if reconnects => pinned(global, &args.image).or_else(|error| {
             output::aside(&format!(
@@ -29,12 +25,12 @@ pub fn export(global: &Global, args: &ShowArgs) -> Result<String, CliError> {
     }
 }
 
-fn pinned(global: &Global, name: &str) -> Result<String, CliError> {
-    let addresses = addresses(global.cluster.as_deref().ok_or(CliError::NoCluster)?)?;
+fn pinned(global: &Global, name: &str) -> Result<String, Error> {
+    let addresses = global.contact().addresses()?;
     let cluster =
         &mut Cluster::with_options(&addresses, Options { admin_timeout_ms: ASK_MS, ..Options::default() })?;
     let (image, snapshot) = cluster.resolve(name)?;
     let generation = cluster.get(&key::generation(image.id))?.map_or(0, |(generation, _)| generation);
     let layer = snapshot.map(|snapshot| snapshot.lineage.layer);
-    Ok(format!("{name}/{}", Pin::new(cluster_id(cluster)?, image.id, layer, generation)))
+    Ok(format!("{name}/{}", Pin::new(cluster.id()?, image.id, layer, generation)))
 }

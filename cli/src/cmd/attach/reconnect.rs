@@ -1,11 +1,10 @@
 //! `drystone attach reconnect`: NBD tells an image's size only to new connections, so a running QEMU is made to connect again.
 
-use super::SOCKET;
 use crate::cmd::Global;
-use crate::error::CliError;
-use crate::output;
+use admin::Error;
 use attach::proto::{self, Fields, answer, option};
 use clap::Args;
+use host::service::SOCKET;
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -34,11 +33,11 @@ pub struct ReconnectArgs {
 }
 
 /// Runs the command.
-pub fn run(global: &Global, ReconnectArgs { image, socket }: &ReconnectArgs) -> Result<(), CliError> {
+pub fn run(global: &Global, ReconnectArgs { image, socket }: &ReconnectArgs) -> Result<(), Error> {
     let why = match ask(socket, image) {
         Ok(Some(answer::ACK)) => {
             let done = format!("{image}: clients that have an older size reconnect with their next request");
-            return output::done(global, &done);
+            return global.done(&done);
         }
         Ok(Some(answer::ERR_UNKNOWN)) => {
             "no NBD client of this host has it open. Mapped devices and vhost-user get a new size by themselves".into()
@@ -51,7 +50,7 @@ pub fn run(global: &Global, ReconnectArgs { image, socket }: &ReconnectArgs) -> 
             format!("{}: {error}; does the service run? systemctl status drystone-attach", socket.display())
         }
     };
-    Err(CliError::Refused { what: format!("make the clients of {image} reconnect"), why })
+    Err(Error::refused(format!("make the clients of {image} reconnect"), why))
 }
 
 /// The kind of the service's answer.

@@ -1,14 +1,13 @@
 //! `drystone attach show`: what to paste so that a program uses an image.
 
-use super::machines::{SERIAL_LABEL, SOCKET_PATH_MAX, socket_of};
-use super::{MACHINES, SOCKET};
-use crate::cluster::{Cluster, addresses};
 use crate::cmd::Global;
-use crate::error::CliError;
-use crate::formats::quoted;
 use crate::output;
+use admin::Error;
+use admin::cluster::{Cluster, addresses};
+use admin::formats::quoted;
 use clap::{Args, ValueEnum};
 use client::{Options, Pin};
+use host::service::{MACHINES, SERIAL_LABEL, SOCKET, SOCKET_PATH_MAX, socket_of};
 use local::vhost::{QUEUES, SERIAL_BYTES};
 use placement::{Image, key};
 use serde::Serialize;
@@ -108,9 +107,9 @@ enum Server {
 }
 
 /// Runs the command.
-pub fn run(global: &Global, args: &ShowArgs) -> Result<(), CliError> {
+pub fn run(global: &Global, args: &ShowArgs) -> Result<(), Error> {
     let image = match args.image.contains('/') {
-        true => Cluster::connect(global)?.without_pool(&args.image)?,
+        true => global.connect()?.without_pool(&args.image)?,
         false => args.image.clone(),
     };
     let args = &ShowArgs { image, ..args.clone() };
@@ -137,16 +136,16 @@ pub fn run(global: &Global, args: &ShowArgs) -> Result<(), CliError> {
 }
 
 /// Refuses a name that the cluster does not know. Without a cluster, or if it does not answer, the name is believed.
-fn check(global: &Global, image: &str, program: Program) -> Result<(), CliError> {
+fn check(global: &Global, image: &str, program: Program) -> Result<(), Error> {
     let Some(cluster) = &global.cluster else { return Ok(()) };
     let options = Options { admin_timeout_ms: ASK_MS, ..Options::default() };
     let mut cluster = Cluster::with_options(&addresses(cluster)?, options)?;
     match cluster.resolve(image) {
         Ok((_, Some(snapshot))) if program == Program::VhostUser && !snapshot.protected => {
-            Err(CliError::Refused {
-                what: format!("serve {image} by vhost-user"),
-                why: "only protected snapshots have a socket: see `drystone snap protect`".into(),
-            })
+            Err(Error::refused(
+                format!("serve {image} by vhost-user"),
+                "only protected snapshots have a socket: see `drystone snap protect`",
+            ))
         }
         Ok((image, _)) if program == Program::VhostUser => {
             if let Some(other) = with_same_serial(&mut cluster, &image) {
@@ -160,7 +159,7 @@ fn check(global: &Global, image: &str, program: Program) -> Result<(), CliError>
             }
             Ok(())
         }
-        Err(error @ CliError::NotFound { .. }) => Err(error),
+        Err(error @ Error::NotFound { .. }) => Err(error),
         _ => Ok(()),
     }
 }
@@ -180,13 +179,12 @@ fn with_same_serial(cluster: &mut Cluster, image: &Image) -> Option<String> {
 }
 
 /// Other programs are in other folders.
-fn absolute(path: &std::path::Path) -> Result<String, CliError> {
-    let path = std::path::absolute(path)
-        .map_err(|source| CliError::Io { what: format!("find {}", path.display()), source })?;
-    path.into_os_string().into_string().map_err(|path| CliError::Refused {
-        what: format!("name {}", path.display()),
-        why: "it is no text".to_owned(),
-    })
+fn absolute(path: &std::path::Path) -> Result<String, Error> {
+    let path =
+        std::path::absolute(path).map_err(|source| Error::io(format!("find {}", path.display()), source))?;
+    path.into_os_string()
+        .into_string()
+        .map_err(|path| Error::refused(format!("name {}", path.display()), "it is no text"))
 }
 
 /// The bytes that a part of an address may have as they are; all others are written as numbers.
@@ -238,7 +236,7 @@ struct Blockdev<'a> {
     read_only: bool,
 }
 
-fn qemu(image: &str, server: &Server) -> Result<String, CliError> {
+fn qemu(image: &str, server: &Server) -> Result<String, Error> {
     let node_name = &node_name(Pin::split(image).0);
     let blockdev = Blockdev {
         driver: "nbd",
@@ -250,20 +248,20 @@ fn qemu(image: &str, server: &Server) -> Result<String, CliError> {
         discard: "unmap",
         read_only: image.contains('@'),
     };
-    let json = serde_json::to_string(&blockdev).map_err(|error| CliError::Json(error.to_string()))?;
+    let json = serde_json::to_string(&blockdev).map_err(|error| Error::Json(error.to_string()))?;
     Ok(format!("-blockdev {} -device virtio-blk-pci,drive={node_name}", quoted(&json)))
 }
 
 /// QEMU splits these values at commas; a doubled one is a comma.
-fn vhost_user(image: &str, dir: &std::path::Path, qemu: Option<(u32, u32)>) -> Result<String, CliError> {
+fn vhost_user(image: &str, dir: &std::path::Path, qemu: Option<(u32, u32)>) -> Result<String, Error> {
     let (path, id) = (absolute(&socket_of(dir, image))?, node_name(image));
     if path.len() > SOCKET_PATH_MAX {
-        return Err(CliError::Refused {
-            what: format!("serve {image} by vhost-user"),
-            why: format!(
+        return Err(Error::refused(
+            format!("serve {image} by vhost-user"),
+            format!(
                 "{path} is longer than the {SOCKET_PATH_MAX} bytes of a socket's path: use a shorter folder"
             ),
-        });
+        ));
     }
     let is_old = qemu.is_some_and(|version| version < RECONNECT_MS_SINCE);
     let reconnect = if is_old { "reconnect=1" } else { "reconnect-ms=1000" };

@@ -1,14 +1,13 @@
 //! `drystone attach top`: what is done with the images of this host, again and again.
 
-use super::{SOCKET, pages_socket};
 use crate::cmd::Global;
-use crate::deadline::Stopwatch;
-use crate::error::CliError;
 use crate::output::{self, Table};
-use crate::scrape;
-use crate::units::ByteSize;
+use admin::deadline::Stopwatch;
+use admin::units::ByteSize;
+use admin::{Error, scrape};
 use clap::Args;
 use client::{ImageUsage, Work};
+use host::service::{SOCKET, pages_socket};
 use serde::Serialize;
 use std::io::IsTerminal;
 use std::os::unix::net::UnixStream;
@@ -91,15 +90,17 @@ fn lines(now: &[ImageUsage], before: &[ImageUsage], seconds: f64) -> Vec<Line> {
 }
 
 /// Runs the command.
-pub fn run(global: &Global, args: &TopArgs) -> Result<(), CliError> {
-    let look = || -> Result<Vec<ImageUsage>, CliError> {
+pub fn run(global: &Global, args: &TopArgs) -> Result<(), Error> {
+    let look = || -> Result<Vec<ImageUsage>, Error> {
         let path = pages_socket(&args.socket);
         let page = UnixStream::connect(&path).and_then(|stream| scrape::ask(stream, "drystone", "/images"));
-        let page = page.map_err(|source| CliError::Refused {
-            what: format!("ask `drystone attach` at {}", path.display()),
-            why: format!("{source}; does it run? systemctl status drystone-attach"),
+        let page = page.map_err(|source| {
+            Error::refused(
+                format!("ask `drystone attach` at {}", path.display()),
+                format!("{source}; does it run? systemctl status drystone-attach"),
+            )
         })?;
-        serde_json::from_str(&page).map_err(|error| CliError::Json(error.to_string()))
+        serde_json::from_str(&page).map_err(|error| Error::Json(error.to_string()))
     };
     let clears = !global.json && std::io::stdout().is_terminal();
     let (mut before, mut since) = (look()?, Stopwatch::start());

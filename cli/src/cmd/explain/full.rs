@@ -1,11 +1,11 @@
 //! `drystone explain full`: the fullest slices, and the images, snapshots and trash that take the space.
 
 use super::{Explanation, NAMED_MAX};
-use crate::cluster::Cluster;
 use crate::cmd::image::last_word;
-use crate::survey::Survey;
-use crate::units::{ByteSize, Seconds};
-use crate::usage::{self, Standing, Used};
+use admin::cluster::Cluster;
+use admin::survey::Survey;
+use admin::units::{ByteSize, Seconds};
+use admin::usage::{self, Standing, Used};
 use control::admin::codes::Protection;
 use placement::{Pool, Settings};
 

@@ -1,10 +1,10 @@
 //! `drystone image children`: who depends on an image.
 
-use crate::cluster::Cluster;
 use crate::cmd::Global;
-use crate::error::CliError;
-use crate::family::{Family, ShownImage};
-use crate::output::{self, Table};
+use crate::output::Table;
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::family::{Family, ShownImage};
 use std::collections::BTreeSet;
 
 /// Whose clones.
@@ -18,7 +18,7 @@ pub struct ChildrenArgs {
     descendants: bool,
 }
 
-pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ChildrenArgs) -> Result<(), CliError> {
+pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ChildrenArgs) -> Result<(), Error> {
     let (image, snapshot) = cluster.resolve(&args.name)?;
     let layer = snapshot.map(|snapshot| snapshot.lineage.layer);
     let children = BTreeSet::from_iter(Family::read(cluster)?.children(image.id, layer, args.descendants));
@@ -29,5 +29,5 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ChildrenArgs) -
         let parent = parent.as_ref().map_or("-".into(), ToString::to_string);
         table.row([image.name.clone(), pool_name.clone(), image.state().to_string(), parent]);
     }
-    output::either(global, &shown, &table.text())
+    global.either(&shown, &table.text())
 }

@@ -3,20 +3,21 @@
 
 use super::cost::Cost;
 use super::labels::NewLabels;
-use super::{last_word, progress, report};
-use crate::cluster::{Cluster, wall_ms};
+use super::{last_word, report};
 use crate::cmd::Global;
 use crate::consent::Consent;
-use crate::deadline::Deadline;
-use crate::error::CliError;
-use crate::family::Progress;
-use crate::layers::and_then;
-use crate::names::new_image;
-use crate::survey::Survey;
-use crate::units::ByteSize;
-use crate::{output, users};
+use crate::output;
+use admin::cluster::Cluster;
+use admin::cluster::layers::and_then;
+use admin::cluster::names::new_image;
+use admin::context::{Context, Step};
+use admin::deadline::{Deadline, wall_ms};
+use admin::family::Progress;
+use admin::survey::Survey;
+use admin::units::ByteSize;
+use admin::{Error, users};
 use control::admin::clones::{self, NewClone};
-use control::admin::{self, AdminError, Keys, snapshots};
+use control::admin::{AdminError, Keys, snapshots};
 use control::problems::{Wait, wait_of};
 use placement::layers::Snapshot;
 use placement::trouble::{Job, Stall};
@@ -48,12 +49,12 @@ pub struct Destination {
 }
 
 impl Destination {
-    fn pool(&self, cluster: &mut Cluster, source: &Image) -> Result<String, CliError> {
+    fn pool(&self, cluster: &mut Cluster, source: &Image) -> Result<String, Error> {
         let (pool, _) = new_image(&self.name, self.pool.as_deref())?;
         pool.map_or_else(|| Ok(pool_of(cluster, source)?.name), |pool| Ok(pool.to_owned()))
     }
 
-    fn name(&self) -> Result<&str, CliError> {
+    fn name(&self) -> Result<&str, Error> {
         Ok(new_image(&self.name, self.pool.as_deref())?.1)
     }
 
@@ -64,7 +65,7 @@ impl Destination {
         pool: String,
         snapshot: &Snapshot,
         extend: impl Fn(&Keys, ImageId, MetaRequest) -> Result<MetaRequest, AdminError>,
-    ) -> Result<Image, CliError> {
+    ) -> Result<Image, Error> {
         let size_bytes = self.size.map(|size| size.for_image().0);
         let new = NewClone {
             image: snapshot.image,
@@ -86,7 +87,7 @@ pub(super) fn clone(
     cluster: &mut Cluster,
     spec: &str,
     to: &Destination,
-) -> Result<(), CliError> {
+) -> Result<(), Error> {
     let (source, snapshot) = cluster.snapshot(spec)?;
     let pool = to.pool(cluster, &source)?;
     let image = to.create(cluster, pool, &snapshot, |_, _, creation| Ok(creation))?;
@@ -101,7 +102,7 @@ pub(super) fn clone(
 }
 
 /// What a clone inherits is only as safe as the pool that it lies in.
-fn warn_of_fewer_copies(cluster: &mut Cluster, clone: &Image) -> Result<(), CliError> {
+fn warn_of_fewer_copies(cluster: &mut Cluster, clone: &Image) -> Result<(), Error> {
     let (pools, ancestors) = (cluster.pools()?, cluster.ancestors(clone.id)?);
     let own = pools.iter().find(|pool| pool.id == clone.pool);
     let inherited = pools.iter().filter(|pool| ancestors.iter().any(|parent| parent.pool == pool.id));
@@ -122,9 +123,9 @@ fn warn_of_fewer_copies(cluster: &mut Cluster, clone: &Image) -> Result<(), CliE
     Ok(())
 }
 
-fn pool_of(cluster: &mut Cluster, image: &Image) -> Result<Pool, CliError> {
+fn pool_of(cluster: &mut Cluster, image: &Image) -> Result<Pool, Error> {
     let pool = cluster.get::<Pool>(&key::pool(image.pool))?.map(|(pool, _)| pool);
-    pool.ok_or_else(|| CliError::NotFound { kind: "pool", name: image.pool.to_string() })
+    pool.ok_or_else(|| Error::NotFound { kind: "pool", name: image.pool.to_string() })
 }
 
 pub(super) fn copy(
@@ -134,12 +135,12 @@ pub(super) fn copy(
     to: &Destination,
     wait: bool,
     consent: Consent,
-) -> Result<(), CliError> {
+) -> Result<(), Error> {
     let (source, named) = cluster.resolve(spec)?;
     let pool = to.pool(cluster, &source)?;
     // A wrong name or pool is refused before the source gets a snapshot.
-    let (planned, _) = admin::create_image(
-        &cluster.keys(&admin::reads_create_image(to.name()?))?,
+    let (planned, _) = control::admin::create_image(
+        &cluster.keys(&control::admin::reads_create_image(to.name()?))?,
         &pool,
         to.name()?,
         source.size_bytes,
@@ -150,7 +151,7 @@ pub(super) fn copy(
     let target = pool_of(cluster, &planned)?;
     let cost = Cost::of(cluster, what.clone(), &source, &target, |scan| scan.readable(&source, layer))?;
     if let Some(why) = cost.lacks().filter(|_| wait && !consent.dry_run) {
-        return Err(CliError::NoRoom { what, why });
+        return Err(Error::NoRoom { what, why });
     }
     if !cost.accepted(global, consent)? {
         return Ok(());
@@ -158,7 +159,7 @@ pub(super) fn copy(
     let is_temporary = named.is_none();
     let snapshot = match named {
         Some(snapshot) => snapshot,
-        None => crate::stream::source::take_temporary(cluster, source.id, "copy")?,
+        None => admin::data::stream::source::take_temporary(cluster, source.id, "copy")?,
     };
     let created = to.create(cluster, pool, &snapshot, |keys, image, mut request| {
         if is_temporary {
@@ -176,10 +177,9 @@ pub(super) fn copy(
     let image = created?;
     if wait {
         match wait_until_flat(global, cluster, &image, "copying") {
-            Err(CliError::Full { .. }) => {
-                let why =
-                    format!("the pool is full up to backfillfull; {}", give_up(global, cluster, &image)?);
-                return Err(CliError::NoRoom { what, why });
+            Err(Error::Full { .. }) => {
+                let why = format!("the pool is full up to backfillfull; {}", give_up(cluster, &image)?);
+                return Err(Error::NoRoom { what, why });
             }
             waited => waited?,
         }
@@ -189,17 +189,17 @@ pub(super) fn copy(
 }
 
 /// Ends a copy that does not fit, and says what is left of it. One that somebody has begun to use stays, as a clone.
-fn give_up(global: &Global, cluster: &mut Cluster, image: &Image) -> Result<String, CliError> {
+fn give_up(cluster: &mut Cluster, image: &Image) -> Result<String, Error> {
     stop_flattening(cluster, image.id)?;
     let is_untouched = cluster.image_by_id(image.id)? == *image && cluster.snapshots(image.id)?.is_empty();
-    if is_untouched && users::check_unused(global, cluster, image, "remove the copy").is_ok() {
+    if is_untouched && users::check_unused(cluster, image, "remove the copy").is_ok() {
         return cluster.forget_image(image).map(|()| "the copy was removed again".to_owned());
     }
     Ok(format!("copying has stopped, and image {} stays as a clone because it is in use", image.name))
 }
 
 /// Whether the image was being flattened.
-fn stop_flattening(cluster: &mut Cluster, image: ImageId) -> Result<bool, CliError> {
+fn stop_flattening(cluster: &mut Cluster, image: ImageId) -> Result<bool, Error> {
     let has_old_node = cluster.list::<Node>(key::NODES)?.iter().any(|node| !node.is_at_least(0, 4));
     let mut was_asked = false;
     while cluster
@@ -214,7 +214,7 @@ fn stop_flattening(cluster: &mut Cluster, image: ImageId) -> Result<bool, CliErr
     Ok(was_asked)
 }
 
-pub(super) fn cancel(global: &Global, cluster: &mut Cluster, name: &str) -> Result<(), CliError> {
+pub(super) fn cancel(global: &Global, cluster: &mut Cluster, name: &str) -> Result<(), Error> {
     let image = cluster.image(name)?;
     let state = match stop_flattening(cluster, image.id)? {
         true => "stays a clone: flattening is cancelled, and what was copied keeps its space",
@@ -229,12 +229,12 @@ pub(super) fn flatten(
     name: &str,
     wait: bool,
     consent: Consent,
-) -> Result<(), CliError> {
+) -> Result<(), Error> {
     let image = cluster.image(name)?;
     let is_clone = cluster.layers(image.id)?.is_some_and(|record| record.parent.is_some());
     // The cluster would begin only after that.
     if wait && is_clone && !cluster.range(placement::restored::RESTORED)?.is_empty() {
-        return Err(CliError::Plan(snapshots::LayerError::Restored.into()));
+        return Err(Error::Plan(snapshots::LayerError::Restored.into()));
     }
     // Programs are shown no plan unless they ask for it.
     if consent.dry_run || is_clone && !global.json {
@@ -259,8 +259,8 @@ fn wait_until_flat(
     cluster: &mut Cluster,
     image: &Image,
     verb: &'static str,
-) -> Result<(), CliError> {
-    let bar = progress(global, image.size_bytes, verb);
+) -> Result<(), Error> {
+    let bar = global.bar(verb, Some(image.size_bytes));
     let (mut said, mut why_look) = (None, Deadline::after(WHY_LOOK));
     loop {
         let now = Progress::of_flattening(&cluster.keys(&clones::reads_flatten(image.id))?, image.id)?;
@@ -269,10 +269,10 @@ fn wait_until_flat(
         if why_look.passed() {
             let wait = wait_of(&Survey::with_problems(cluster)?.view, image, Job::Flatten);
             match &wait {
-                Some(Wait::Stall(Stall::Full)) => return Err(CliError::Full { image: image.name.clone() }),
+                Some(Wait::Stall(Stall::Full)) => return Err(Error::Full { image: image.name.clone() }),
                 Some(lost @ Wait::Stall(Stall::Lost { offset, .. })) => {
                     let why = format!("{lost}. Image {} stays a clone; {}", image.name, lost.advice());
-                    return Err(CliError::ImageIo {
+                    return Err(Error::ImageIo {
                         what: "flatten the image",
                         offset: *offset,
                         why,
@@ -280,19 +280,19 @@ fn wait_until_flat(
                     });
                 }
                 Some(why) if wait != said => {
-                    bar.suspend(|| output::aside(&format!("waiting: {why}; {}", why.advice())))
+                    bar.tell(Step::Note(&format!("waiting: {why}; {}", why.advice())))
                 }
                 _ => {}
             }
             (said, why_look) = (wait, Deadline::after(WHY_LOOK));
         }
-        bar.set_length(now.total_bytes);
-        bar.set_position(now.done_bytes);
+        bar.tell(Step::Length(now.total_bytes));
+        bar.tell(Step::Position(now.done_bytes));
         cluster.pause(LOOK)?;
     }
-    bar.finish_and_clear();
+    bar.tell(Step::End);
     match cluster.layers(image.id)?.and_then(|record| record.parent) {
-        Some(_) => Err(CliError::Changed { what: format!("the request to flatten image {}", image.name) }),
+        Some(_) => Err(Error::Changed { what: format!("the request to flatten image {}", image.name) }),
         None => Ok(()),
     }
 }

@@ -1,14 +1,15 @@
 //! What flattening or copying an image costs, said before it begins.
 
-use crate::cluster::Cluster;
 use crate::cmd::Global;
-use crate::consent::{Consent, Plan};
-use crate::error::CliError;
-use crate::footprint::{Masks, Scan, bytes_of};
+use crate::consent::Consent;
 use crate::output;
-use crate::stop::Stop;
-use crate::survey::Survey;
-use crate::units::ByteSize;
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::context::Stop;
+use admin::data::footprint::{Masks, Scan, bytes_of};
+use admin::plan::Plan;
+use admin::survey::Survey;
+use admin::units::ByteSize;
 use client::{IoError, OpenMode};
 use control::space::available_below;
 use placement::{Image, Pool};
@@ -36,13 +37,13 @@ impl Cost {
         what: String,
         source: &Image,
         pool: &Pool,
-        count: impl FnOnce(&mut Scan<'_>) -> Result<Option<Masks>, CliError>,
-    ) -> Result<Self, CliError> {
+        count: impl FnOnce(&mut Scan<'_>) -> Result<Option<Masks>, Error>,
+    ) -> Result<Self, Error> {
         let (via, stop) = (cluster.open_exactly(source, OpenMode::Maintenance)?, Stop::never());
         let counted =
             count(&mut Scan { cluster, via, patience: Some(COUNT_LIMIT), stop: &stop, rest_factor: 0 });
         let copy_bytes = match counted {
-            Err(CliError::Survey(IoError::TimedOut | IoError::NotFound | IoError::Invalid)) => None,
+            Err(Error::Survey(IoError::TimedOut | IoError::NotFound | IoError::Invalid)) => None,
             masks => masks?.map(|masks| masks.into_values().map(bytes_of).sum::<u64>()),
         };
         let Survey { view, reports, .. } = &Survey::with_problems(cluster)?;
@@ -88,7 +89,7 @@ impl Cost {
     }
 
     /// Shows it; whether to go on.
-    pub(super) fn accepted(&self, global: &Global, consent: Consent) -> Result<bool, CliError> {
+    pub(super) fn accepted(&self, global: &Global, consent: Consent) -> Result<bool, Error> {
         if consent.dry_run && global.json {
             return output::json(self).map(|()| false);
         }

@@ -1,12 +1,12 @@
 //! `drystone image du`: where the space has gone.
 
 use super::show::{self, AskArgs};
-use crate::cluster::Cluster;
 use crate::cmd::Global;
-use crate::error::CliError;
-use crate::output::{self, Table};
-use crate::units::{ByteSize, Seconds};
-use crate::usage::{self, Used};
+use crate::output::Table;
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::units::{ByteSize, Seconds};
+use admin::usage::{self, Used};
 
 /// How long the nodes may take to count all images.
 const LIMIT: Seconds = Seconds(300);
@@ -24,7 +24,7 @@ pub struct DuArgs {
     ask: AskArgs,
 }
 
-pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &DuArgs) -> Result<(), CliError> {
+pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &DuArgs) -> Result<(), Error> {
     let pools = match (&args.name, &args.pool) {
         (Some(name), _) => return show::info(global, cluster, name, &args.ask),
         (None, Some(pool)) => vec![cluster.pool(pool)?],
@@ -53,5 +53,5 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &DuArgs) -> Resu
     };
     all.iter().for_each(|used| add(&used.name, &used.pool_name, std::slice::from_ref(used), used.note()));
     add("(total)", "", &all, None);
-    output::either(global, &all, &table.text())
+    global.either(&all, &table.text())
 }

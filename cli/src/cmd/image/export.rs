@@ -1,16 +1,18 @@
 //! `drystone image export`: an image becomes a file again, or a stream.
 
-use super::{DEFAULT_DEPTH, DEPTH_MAX, moved_line, progress, stop};
-use crate::cluster::Cluster;
+use super::{DEFAULT_DEPTH, DEPTH_MAX, moved_line};
 use crate::cmd::Global;
-use crate::error::CliError;
-use crate::paths::{directory_of, open_directory_of};
-use crate::stream::send::{Estimate, Outgoing, base_of};
-use crate::stream::source::Source;
-use crate::transfer::{self, Moved, Pace, Sink, write_failed};
-use crate::units::ByteSize;
-use crate::{output, signatures};
+use crate::output;
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::context::{Context, Step};
+use admin::data::stream::send::{Estimate, Outgoing, base_of};
+use admin::data::stream::source::Source;
+use admin::data::transfer::{self, Moved, Pace, Sink, write_failed};
+use admin::system::paths::{directory_of, open_directory_of};
+use admin::units::ByteSize;
 use clap::Args;
+use node::signatures;
 use rustix::fs::OFlags;
 use serde::Serialize;
 use std::fs::{File, OpenOptions, Permissions};
@@ -49,8 +51,8 @@ pub struct ExportArgs {
     pub depth: u16,
 }
 
-pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ExportArgs) -> Result<(), CliError> {
-    let stop = stop()?;
+pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ExportArgs) -> Result<(), Error> {
+    let stop = global.stop()?;
     let (image, named) = cluster.resolve(&args.name)?;
     let base = args.since.as_deref().map(|since| base_of(cluster, &image, since)).transpose()?;
     let (base, is_stream) = (base.as_ref(), args.stream || args.since.is_some());
@@ -63,7 +65,7 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ExportArgs) -> 
         target.check_room(named.as_ref().map_or(image.disk_bytes(), |snapshot| snapshot.disk_bytes))?;
     }
     let source = match (&named, &target) {
-        (Some(snapshot), _) => Source::of_snapshot(global, cluster, &image, snapshot, base)?,
+        (Some(snapshot), _) => Source::of_snapshot(cluster, &image, snapshot, base)?,
         (None, Some(_)) => Source::of_image(global, cluster, &image, base)?,
         (None, None) => Source::unguarded(cluster, &image)?,
     };
@@ -72,7 +74,7 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ExportArgs) -> 
         return estimate(global, &args.name, &source.close(global, cluster, found)?.0, is_stream);
     };
     let check_room = |bytes| device.as_ref().map_or(Ok(()), |device| device.check_room(bytes));
-    let bar = progress(global, source.open.size_bytes, "exporting");
+    let bar = global.bar("exporting", Some(source.open.size_bytes));
     let pace = Pace { depth: args.depth.into(), bar: &bar, stop: &stop, patience: None };
     let moved = if is_stream {
         Outgoing::find(cluster, &source, base, from, &stop).and_then(|stream| {
@@ -89,7 +91,7 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ExportArgs) -> 
         check_room(cluster.disk_bytes(source.open))
             .and_then(|()| transfer::export(cluster, source.open, sink, pace))
     };
-    bar.finish_and_clear();
+    bar.tell(Step::End);
     let (moved, one_instant) = source.close(global, cluster, moved)?;
     device.map_or(Ok(()), |device| device.file.sync_all()).map_err(write_failed)?;
     beside.map_or(Ok(()), Beside::take_its_place)?;
@@ -111,7 +113,7 @@ struct Exported {
     one_instant: bool,
 }
 
-fn estimate(global: &Global, name: &str, stream: &Outgoing, is_stream: bool) -> Result<(), CliError> {
+fn estimate(global: &Global, name: &str, stream: &Outgoing, is_stream: bool) -> Result<(), Error> {
     let Estimate { stream_bytes, data_bytes } = stream.estimate();
     let (what, output_bytes) =
         if is_stream { ("stream", stream_bytes) } else { ("raw disk", stream.header.disk_bytes) };
@@ -120,11 +122,7 @@ fn estimate(global: &Global, name: &str, stream: &Outgoing, is_stream: bool) -> 
         ByteSize(output_bytes),
         ByteSize(data_bytes)
     );
-    output::either(
-        global,
-        &serde_json::json!({ "output_bytes": output_bytes, "data_bytes": data_bytes }),
-        &text,
-    )
+    global.either(&serde_json::json!({ "output_bytes": output_bytes, "data_bytes": data_bytes }), &text)
 }
 
 /// Where an export goes.
@@ -149,7 +147,7 @@ impl Device {
         Ok(Self { file, path: path.to_owned(), room_bytes: end.saturating_sub(at) })
     }
 
-    fn check_room(&self, bytes: u64) -> Result<(), CliError> {
+    fn check_room(&self, bytes: u64) -> Result<(), Error> {
         if bytes <= self.room_bytes {
             return Ok(());
         }
@@ -163,7 +161,7 @@ impl Device {
 
 impl Target {
     /// A regular file is written beside its place; devices and pipes are written as they are.
-    fn open(path: &Path, force: bool) -> Result<Self, CliError> {
+    fn open(path: &Path, force: bool) -> Result<Self, Error> {
         let failed = |source| failure(path, source);
         let file = match std::fs::metadata(path) {
             _ if path.as_os_str() == "-" => {
@@ -175,21 +173,21 @@ impl Target {
             _ => return open_file(path, force).map(|(sink, beside)| Self { sink, beside, device: None }),
         };
         if file.is_terminal() {
-            let why = "it is binary data: name a file, or redirect the output".into();
-            return Err(CliError::Refused { what: "export to a terminal".into(), why });
+            let why = "it is binary data: name a file, or redirect the output";
+            return Err(Error::refused("export to a terminal", why));
         }
         let is_device = file.metadata().map_err(failed)?.file_type().is_block_device();
         let device = is_device.then(|| Device::of(file.try_clone()?, path)).transpose().map_err(failed)?;
         Ok(Self { sink: Sink::Stream(Box::new(file)), beside: None, device })
     }
 
-    fn check_room(&self, bytes: u64) -> Result<(), CliError> {
+    fn check_room(&self, bytes: u64) -> Result<(), Error> {
         self.device.as_ref().map_or(Ok(()), |device| device.check_room(bytes))
     }
 }
 
 /// Opens a block device exclusively: not one that is mounted, or that LVM, RAID or a node has.
-fn open_device(path: &Path, force: bool) -> Result<File, CliError> {
+fn open_device(path: &Path, force: bool) -> Result<File, Error> {
     // Without --force it is only looked at: closing a device that was open for writing makes udev probe it.
     let opened =
         OpenOptions::new().read(!force).write(force).custom_flags(OFlags::EXCL.bits() as i32).open(path);
@@ -208,8 +206,8 @@ fn open_device(path: &Path, force: bool) -> Result<File, CliError> {
     Err(refused(path, &format!("it is a block device{holds}: --force overwrites it")))
 }
 
-fn refused(target: &Path, why: &str) -> CliError {
-    CliError::Refused { what: format!("export to {}", target.display()), why: why.to_owned() }
+fn refused(target: &Path, why: &str) -> Error {
+    Error::refused(format!("export to {}", target.display()), why.to_owned())
 }
 
 /// A file that gets its name when it is complete; dropped earlier, it is removed.
@@ -235,7 +233,7 @@ impl Beside {
     }
 
     /// Its data is on disk; now it gets its name, at once and whole.
-    fn take_its_place(self) -> Result<(), CliError> {
+    fn take_its_place(self) -> Result<(), Error> {
         let Self { file, target, force } = self;
         let persisted = if force { file.persist(&target) } else { file.persist_noclobber(&target) };
         persisted.map_err(|error| failure(&target, error.error))?;
@@ -245,14 +243,14 @@ impl Beside {
     }
 }
 
-fn failure(target: &Path, source: std::io::Error) -> CliError {
+fn failure(target: &Path, source: std::io::Error) -> Error {
     if source.kind() == ErrorKind::AlreadyExists {
         return refused(target, "the file exists: --force overwrites it");
     }
-    CliError::Io { what: format!("write {}", target.display()), source }
+    Error::io(format!("write {}", target.display()), source)
 }
 
-fn open_file(path: &Path, force: bool) -> Result<(Sink, Option<Beside>), CliError> {
+fn open_file(path: &Path, force: bool) -> Result<(Sink, Option<Beside>), Error> {
     let failed = |source| failure(path, source);
     // Through a symbolic link the file is replaced to which it leads.
     let target = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());

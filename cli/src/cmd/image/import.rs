@@ -1,21 +1,19 @@
 //! `drystone image import`: a disk's bytes become an image, or a stream becomes a snapshot.
 
-use super::{DEFAULT_DEPTH, DEPTH_MAX, erase, last_word, moved_line, progress, stop};
-use crate::cluster::Cluster;
+use super::{DEFAULT_DEPTH, DEPTH_MAX, erase, last_word, moved_line};
 use crate::cmd::Global;
-use crate::error::CliError;
-use crate::formats::{Format, HEAD_BYTES, VHD_FOOTER_BYTES};
 use crate::output;
-use crate::stop::Stop;
-use crate::stream::format::{self, Reader, Summary, is_stream};
-use crate::stream::receive::{self, Target};
-use crate::transfer::{self, Beyond, Import, Moved, Pace, Polled, Source, read_full};
-use crate::units::ByteSize;
-use crate::users;
+use admin::cluster::Cluster;
+use admin::context::{Bar, Context, Step, Stop};
+use admin::data::stream::format::{self, Reader, Summary, is_stream};
+use admin::data::stream::receive::{self, Target};
+use admin::data::transfer::{self, Beyond, Import, Moved, Pace, Polled, Source, read_full};
+use admin::formats::{Format, HEAD_BYTES, VHD_FOOTER_BYTES};
+use admin::units::ByteSize;
+use admin::{Error, users};
 use clap::Args;
 use clap::builder::ArgPredicate;
 use client::OpenMode;
-use indicatif::{ProgressBar, ProgressStyle};
 use placement::{Image, ImageState};
 use std::fs::{File, OpenOptions};
 use std::io::{Cursor, Read, Seek, SeekFrom};
@@ -74,19 +72,19 @@ pub struct ImportArgs {
     pub depth: u16,
 }
 
-pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ImportArgs) -> Result<(), CliError> {
+pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ImportArgs) -> Result<(), Error> {
     if let Some(name) = &args.resume_point {
         return output::json(&receive::resume_point(cluster, name)?);
     }
     if let Some(name) = &args.abort {
-        receive::abort(global, cluster, name)?;
-        return output::done(global, &format!("import into image {name} given up"));
+        receive::abort(cluster, name)?;
+        return global.done(&format!("import into image {name} given up"));
     }
-    let (pool, name) = crate::names::new_image(&args.name, args.pool.as_deref())?;
+    let (pool, name) = admin::cluster::names::new_image(&args.name, args.pool.as_deref())?;
     // Refuses an image of that name in another pool.
     receive::existing(cluster, &args.name)?;
     let args = &ImportArgs { name: name.to_owned(), pool: pool.map(str::to_owned), ..args.clone() };
-    let stop = stop()?;
+    let stop = global.stop()?;
     let opened = open_source(&args.source, &stop)?;
     match &args.pool {
         Some(pool) if args.raw || !(args.stream || is_stream(&opened.head)) => {
@@ -97,8 +95,8 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ImportArgs) -> 
 }
 
 /// `drystone image verify`, which needs no cluster.
-pub(super) fn verify(global: &Global, path: &Path) -> Result<(), CliError> {
-    let stop = stop()?;
+pub(super) fn verify(global: &Global, path: &Path) -> Result<(), Error> {
+    let stop = global.stop()?;
     let mut source: Box<dyn Read> = match open_source(path, &stop)?.source {
         Source::Stream(pipe) => pipe,
         Source::Sparse(file) => Box::new(file),
@@ -115,7 +113,7 @@ pub(super) fn verify(global: &Global, path: &Path) -> Result<(), CliError> {
     ];
     lines.extend((header.from > 0).then(|| format!("resumes    at byte {} of the image", header.from)));
     lines.push(format!("all {stream_bytes} bytes match their checksums"));
-    output::either(global, &summary, &lines.join("\n"))
+    global.either(&summary, &lines.join("\n"))
 }
 
 fn import_stream(
@@ -124,32 +122,29 @@ fn import_stream(
     args: &ImportArgs,
     source: Source,
     stop: &Stop,
-) -> Result<(), CliError> {
+) -> Result<(), Error> {
     let idle = &mut || stop.check();
     let mut source: Box<dyn Read> = match source {
         Source::Stream(pipe) => pipe,
         // A file can be verified before anything is written.
         Source::Sparse(mut file) => {
             format::verify(&mut file, idle)?;
-            file.rewind().map_err(|source| CliError::Io { what: "read the stream".into(), source })?;
+            file.rewind().map_err(|source| Error::io("read the stream", source))?;
             Box::new(file)
         }
     };
     let mut reader = Reader::new(&mut source, idle)?;
     if args.size.or(args.expect).is_some() {
-        return Err(CliError::Refused {
-            what: "import a stream".into(),
-            why: "it has its own size: leave out --size and --expect".into(),
-        });
+        return Err(Error::refused("import a stream", "it has its own size: leave out --size and --expect"));
     }
     if args.again {
         remove_leftover(global, cluster, &args.name, stop)?;
     }
-    let bar = progress(global, reader.header.size_bytes(), "importing");
+    let bar = global.bar("importing", Some(reader.header.size_bytes()));
     let pace = Pace { depth: args.depth.into(), bar: &bar, stop, patience: None };
     let target = Target { name: &args.name, pool: args.pool.as_deref(), sent: None };
     let moved = receive::receive(global, cluster, &mut reader, target, pace).map(|received| received.moved);
-    bar.finish_and_clear();
+    bar.tell(Step::End);
     moved_line(global, &format!("snapshot {}@{} imported", args.name, reader.header.snapshot.name), moved?)
 }
 
@@ -160,23 +155,23 @@ fn import_disk(
     pool: &str,
     opened: Opened,
     stop: Stop,
-) -> Result<(), CliError> {
+) -> Result<(), Error> {
     if !args.raw {
         check_raw(&opened, args, pool)?;
     }
     let expect = match (args.expect, opened.length) {
         (Some(ByteSize(expect)), Some(length)) if expect != length => {
             let (got, expect) = (ByteSize(length).exact(), ByteSize(expect).exact());
-            return Err(CliError::Length { got, expect });
+            return Err(Error::Length { got, expect });
         }
         (expect, length) => length.or(expect.map(|size| size.0)),
     };
     let size = match (args.size, expect) {
         (Some(size), Some(length)) if size.0 < length => {
-            return Err(CliError::Refused {
-                what: format!("import {}", args.source.display()),
-                why: format!("it has {length} bytes, more than --size {size}: give more, or leave it out"),
-            });
+            return Err(Error::refused(
+                format!("import {}", args.source.display()),
+                format!("it has {length} bytes, more than --size {size}: give more, or leave it out"),
+            ));
         }
         (size, length) => size.or(length.map(ByteSize)).map(|size| size.for_image().0),
     };
@@ -186,14 +181,14 @@ fn import_disk(
     // A pipe does not say how much will come: the image grows with it.
     let image = begin(cluster, args, pool, size.unwrap_or(PIPE_SIZE_FIRST_BYTES))?;
     let bar = match expect.or(size) {
-        Some(bytes) => progress(global, bytes, "importing"),
-        None => progress_of_pipe(global, "importing"),
+        Some(bytes) => global.bar("importing", Some(bytes)),
+        None => global.bar("importing", None),
     };
     let beyond = if size.is_some() { Beyond::Refuse } else { Beyond::Grow(&image) };
     let import = Import { source: opened.source, expect, beyond };
     let pace = Pace { depth: args.depth.into(), bar: &bar, stop: &stop, patience: None };
     let imported = fill(cluster, &image, import, size, pace);
-    bar.finish_and_clear();
+    bar.tell(Step::End);
     match imported {
         Ok(moved) => {
             moved_line(global, &format!("image {} imported", args.name), moved)?;
@@ -224,19 +219,16 @@ fn import_disk(
 }
 
 /// Creates the image. Where what was cut off has the name, the error says how to go on.
-fn begin(cluster: &mut Cluster, args: &ImportArgs, pool: &str, size_bytes: u64) -> Result<Image, CliError> {
+fn begin(cluster: &mut Cluster, args: &ImportArgs, pool: &str, size_bytes: u64) -> Result<Image, Error> {
     let exists = match cluster.begin_import(&args.name, pool, size_bytes) {
-        Err(CliError::Plan(exists @ control::admin::AdminError::Exists { .. })) => exists,
+        Err(Error::Plan(exists @ control::admin::AdminError::Exists { .. })) => exists,
         result => return result,
     };
     match cluster.image(&args.name) {
-        Ok(image) if image.state() != ImageState::Ready => Err(CliError::Refused {
-            what: format!("import image {}", args.name),
-            why: format!(
-                "there is one that is {}: --again removes it first if that was cut off",
-                image.state()
-            ),
-        }),
+        Ok(image) if image.state() != ImageState::Ready => Err(Error::refused(
+            format!("import image {}", args.name),
+            format!("there is one that is {}: --again removes it first if that was cut off", image.state()),
+        )),
         _ => Err(exists.into()),
     }
 }
@@ -247,7 +239,7 @@ fn fill(
     import: Import<'_>,
     size: Option<u64>,
     pace: Pace<'_>,
-) -> Result<Moved, CliError> {
+) -> Result<Moved, Error> {
     let open = cluster.open(&image.name, OpenMode::Import)?;
     let moved = transfer::import(cluster, open, import, pace)?;
     // Nothing was written behind the end of a pipe: the record alone becomes smaller.
@@ -257,34 +249,34 @@ fn fill(
 }
 
 /// Removes what an import left that was cut off, and nothing else.
-fn remove_leftover(global: &Global, cluster: &mut Cluster, name: &str, stop: &Stop) -> Result<(), CliError> {
+fn remove_leftover(global: &Global, cluster: &mut Cluster, name: &str, stop: &Stop) -> Result<(), Error> {
     if receive::unfinished(cluster, name)?.is_some() {
-        return receive::abort(global, cluster, name);
+        return receive::abort(cluster, name);
     }
     let image = match cluster.image(name) {
         Ok(image) if image.state() != ImageState::Ready => image,
-        Ok(_) | Err(CliError::NotFound { .. }) => return Ok(()),
+        Ok(_) | Err(Error::NotFound { .. }) => return Ok(()),
         Err(error) => return Err(error),
     };
     if image.state() == ImageState::Importing {
-        users::check_importable(global, cluster, &image)?;
+        users::check_importable(cluster, &image)?;
     }
-    let bar = progress(global, image.size_bytes, "removing what was left");
+    let bar = global.bar("removing what was left", Some(image.size_bytes));
     // By a client of its own: deletions that are left under way must not be taken for the import's operations.
-    erase(&mut Cluster::connect(global)?, &image, super::pace(&bar, stop))?;
-    bar.finish_and_clear();
+    erase(&mut global.connect()?, &image, super::pace(&bar, stop))?;
+    bar.tell(Step::End);
     Ok(())
 }
 
-fn remove_failed(cluster: &mut Cluster, image: &Image) -> Result<(), CliError> {
+fn remove_failed(cluster: &mut Cluster, image: &Image) -> Result<(), Error> {
     if cluster.is_busy() {
         // The cluster does not serve now, and erases the data when it does.
         return cluster.forget_image(image);
     }
-    let (bar, keep_going) = (ProgressBar::hidden(), Stop::never());
+    let (bar, keep_going) = (Bar::hidden(), Stop::never());
     match erase(cluster, image, super::pace(&bar, &keep_going)) {
         // Somebody was faster.
-        Ok(_) | Err(CliError::NotFound { .. }) => Ok(()),
+        Ok(_) | Err(Error::NotFound { .. }) => Ok(()),
         Err(error) => Err(error),
     }
 }
@@ -300,27 +292,27 @@ struct Opened {
     tail: Vec<u8>,
 }
 
-fn check_raw(opened: &Opened, args: &ImportArgs, pool: &str) -> Result<(), CliError> {
+fn check_raw(opened: &Opened, args: &ImportArgs, pool: &str) -> Result<(), Error> {
     let Some(format) = Format::of(&opened.head).or(Format::of_tail(&opened.tail)) else { return Ok(()) };
     let pipe = args.source.as_os_str() == "-";
-    Err(CliError::NotRaw {
+    Err(Error::NotRaw {
         file: if pipe { "what comes from the pipe".to_owned() } else { args.source.display().to_string() },
         format,
         convert: format.convert((!pipe).then_some(&args.source), &args.name, pool),
     })
 }
 
-fn open_source(path: &Path, stop: &Stop) -> Result<Opened, CliError> {
+fn open_source(path: &Path, stop: &Stop) -> Result<Opened, Error> {
     if path.as_os_str() == "-" {
-        let failed = |source| CliError::Io { what: "read standard input".into(), source };
+        let failed = |source| Error::io("read standard input", source);
         let pipe = std::io::stdin().as_fd().try_clone_to_owned().map_err(failed)?;
         return open_stream(pipe.into(), None, stop);
     }
-    let failed = |source| CliError::Io { what: format!("open {}", path.display()), source };
+    let failed = |source| Error::io(format!("open {}", path.display()), source);
     let mut file = OpenOptions::new().read(true).open(path).map_err(failed)?;
     let meta = file.metadata().map_err(failed)?;
     if meta.is_file() {
-        let part = |at: u64, len: usize| -> Result<Vec<u8>, CliError> {
+        let part = |at: u64, len: usize| -> Result<Vec<u8>, Error> {
             let mut bytes = vec![0; len];
             let got = file.read_at(&mut bytes, at).map_err(failed)?;
             bytes.truncate(got);
@@ -342,21 +334,11 @@ fn open_source(path: &Path, stop: &Stop) -> Result<Opened, CliError> {
 }
 
 /// Looks at the start of a stream, which is then read as if nobody had.
-fn open_stream(file: File, length: Option<u64>, stop: &Stop) -> Result<Opened, CliError> {
+fn open_stream(file: File, length: Option<u64>, stop: &Stop) -> Result<Opened, Error> {
     let mut stream = Polled(file);
     let mut head = vec![0; HEAD_BYTES];
     let got = read_full(&mut stream, &mut head, stop)?;
     head.truncate(got);
     let source = Source::Stream(Box::new(Cursor::new(head.clone()).chain(stream)));
     Ok(Opened { source, length, head, tail: Vec::new() })
-}
-
-/// Bytes and speed, where the end is not known.
-fn progress_of_pipe(global: &Global, verb: &'static str) -> ProgressBar {
-    if global.json {
-        return ProgressBar::hidden();
-    }
-    let style = ProgressStyle::with_template("{msg} {bytes} {binary_bytes_per_sec}")
-        .unwrap_or_else(|_| ProgressStyle::default_spinner());
-    ProgressBar::new_spinner().with_style(style).with_message(verb)
 }

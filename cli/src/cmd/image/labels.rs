@@ -1,10 +1,10 @@
 //! `drystone image label`, and labels that an image has from its first moment.
 
-use crate::cluster::Cluster;
 use crate::cmd::Global;
-use crate::error::CliError;
-use crate::layers::and_then;
 use crate::output;
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::cluster::layers::and_then;
 use control::admin::{AdminError, Keys, images};
 use std::collections::BTreeMap;
 use wire::ImageId;
@@ -61,7 +61,7 @@ pub struct LabelArgs {
     remove: Vec<String>,
 }
 
-pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &LabelArgs) -> Result<(), CliError> {
+pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &LabelArgs) -> Result<(), Error> {
     let image = cluster.image(&args.name)?.id;
     let options = match args.set.is_empty() && args.remove.is_empty() {
         true => cluster.options(image)?,

@@ -1,18 +1,20 @@
 //! `drystone image rm` and `resize`: the record changes first, so that primaries refuse late writes; then the data is erased.
 
-use super::{pace, progress, stop};
-use crate::cluster::Cluster;
+use super::pace;
 use crate::cmd::Global;
-use crate::consent::{Consent, Plan};
-use crate::deadline::Deadline;
-use crate::error::CliError;
-use crate::family::{Family, ShownSnapshot};
-use crate::survey::Survey;
-use crate::transfer::{self, Pace};
-use crate::units::{ByteSize, SizeError};
-use crate::{output, users};
+use crate::consent::Consent;
+use crate::output;
+use admin::cluster::Cluster;
+use admin::context::{Bar, Context, Step};
+use admin::data::transfer::{self, Pace};
+use admin::deadline::Deadline;
+use admin::family::{Family, ShownSnapshot};
+use admin::plan::Plan;
+use admin::survey::Survey;
+use admin::units::{ByteSize, SizeError};
+use admin::{Error, users};
 use client::OpenMode;
-use control::admin::{self, images};
+use control::admin::images;
 use placement::{Image, ImageState, key};
 use std::str::FromStr;
 use std::time::Duration;
@@ -46,7 +48,7 @@ impl FromStr for NewSize {
 }
 
 impl NewSize {
-    fn of(self, image: &Image) -> Result<ByteSize, CliError> {
+    fn of(self, image: &Image) -> Result<ByteSize, Error> {
         let now = ByteSize(image.disk_bytes());
         let bytes = match self {
             Self::Exactly(size) => size.0,
@@ -54,10 +56,7 @@ impl NewSize {
             Self::Less(less) if less < now => now.0 - less.0,
             Self::Less(less) => {
                 let what = format!("make image {} smaller by {less}", image.name);
-                return Err(CliError::Refused {
-                    what,
-                    why: format!("it has {now}, and nothing would be left"),
-                });
+                return Err(Error::refused(what, format!("it has {now}, and nothing would be left")));
             }
         };
         Ok(ByteSize(bytes).for_image())
@@ -79,18 +78,21 @@ pub(super) fn resize(
     size: NewSize,
     shrink: Shrink,
     consent: Consent,
-) -> Result<(), CliError> {
+) -> Result<(), Error> {
     let image = cluster.image(name)?;
     let (name, size) = (image.name.as_str(), size.of(&image)?);
     let reads = [key::image_name(name), key::image(image.id), key::generation(image.id)];
-    let change = |keys: &admin::Keys| {
-        let (resized, request) = admin::resize_image(keys, name, size.0, shrink.allowed)?;
+    let change = |keys: &control::admin::Keys| {
+        let (resized, request) = control::admin::resize_image(keys, name, size.0, shrink.allowed)?;
         // With --force its users are meant to go on.
         let fences = resized.size_bytes < image.size_bytes && !shrink.force;
-        Ok((resized, if fences { admin::generations::raise(keys, image.id, request)? } else { request }))
+        Ok((
+            resized,
+            if fences { control::admin::generations::raise(keys, image.id, request)? } else { request },
+        ))
     };
     match change(&cluster.keys(&reads)?) {
-        Ok(_) | Err(admin::AdminError::Shrinking { .. }) => {}
+        Ok(_) | Err(control::admin::AdminError::Shrinking { .. }) => {}
         Err(error) => return Err(error.into()),
     }
     let cut = ByteSize(image.size_bytes.saturating_sub(size.in_blocks().0));
@@ -102,7 +104,7 @@ pub(super) fn resize(
         let given = consent.given(global, &plan)?;
         // After the question, which may take long; in a dry run, too.
         if cut.0 > 0 && !shrink.force {
-            users::check_unused(global, cluster, &image, &format!("make image {name} smaller"))?;
+            users::check_unused(cluster, &image, &format!("make image {name} smaller"))?;
         }
         if !given {
             return Ok(());
@@ -112,7 +114,7 @@ pub(super) fn resize(
     let size = ByteSize(cluster.change("the image", &reads, change)?.disk_bytes());
     finish_shrink(global, cluster, &image)?;
     if size.0 > image.disk_bytes() && !global.json {
-        tell_users_of_growth(global, cluster, &image);
+        tell_users_of_growth(cluster, &image);
     }
     let done = format!("image {name} now has {}", size.exact());
     let hold = cluster.get::<placement::Hold>(&key::hold(image.id)).ok().flatten().map(|(hold, _)| hold);
@@ -122,37 +124,37 @@ pub(super) fn resize(
             "note: if a QEMU on {host} uses it over NBD, `drystone attach reconnect --help` says how it gets the new size"
         ));
     }
-    output::either(global, &serde_json::json!({ "done": done, "disk_bytes": size }), &done)
+    global.either(&serde_json::json!({ "done": done, "disk_bytes": size }), &done)
 }
 
 /// Says what those who have a grown image open need. The image has grown, so nothing here may fail the command.
-fn tell_users_of_growth(global: &Global, cluster: &mut Cluster, image: &Image) {
-    let Ok(users) = users::ask(global, cluster, Some(image.id), users::Asked::Live) else { return };
+fn tell_users_of_growth(cluster: &mut Cluster, image: &Image) {
+    let Ok(users) = users::ask(cluster, Some(image.id), users::Asked::Live) else { return };
     if let Some(user) = users.of(image.id).next() {
         output::aside(&format!(
             "note: the image is open: {}. A running QEMU on NBD has to reconnect, and then needs block_resize \
              (virsh blockresize) to see the new size: see \"Grow a disk that is in use\" in docs/attach.md",
-            users::Described(user)
+            admin::error::Described(user)
         ));
     }
 }
 
 /// Erases what lies past the end of an image that was made smaller, by this command or by another.
-fn finish_shrink(global: &Global, cluster: &mut Cluster, image: &Image) -> Result<(), CliError> {
+fn finish_shrink(global: &Global, cluster: &mut Cluster, image: &Image) -> Result<(), Error> {
     if cluster.image_by_id(image.id)?.shrinking_from.is_none() {
         return Ok(());
     }
-    let bar = progress(global, 0, "wiping");
-    let finished = crate::shrink::finish(cluster, image.id, pace(&bar, &stop()?));
-    bar.finish_and_clear();
+    let bar = global.bar("wiping", Some(0));
+    let finished = admin::data::shrink::finish(cluster, image.id, pace(&bar, &global.stop()?));
+    bar.tell(Step::End);
     finished.inspect_err(|_| output::aside("the cluster erases the rest: see `drystone tasks`"))
 }
 
 /// Confirms a removal, and says what stays for clones.
-pub(crate) fn report_removal(global: &Global, done: &str, hidden: &[ShownSnapshot]) -> Result<(), CliError> {
+pub(crate) fn report_removal(global: &Global, done: &str, hidden: &[ShownSnapshot]) -> Result<(), Error> {
     let lines: Vec<String> =
         std::iter::once(done.to_owned()).chain(hidden.iter().map(ShownSnapshot::stays)).collect();
-    output::either(global, &serde_json::json!({ "done": done, "hidden": hidden }), &lines.join("\n"))
+    global.either(&serde_json::json!({ "done": done, "hidden": hidden }), &lines.join("\n"))
 }
 
 pub(crate) fn remove(
@@ -161,7 +163,7 @@ pub(crate) fn remove(
     name: &str,
     force: bool,
     consent: Consent,
-) -> Result<(), CliError> {
+) -> Result<(), Error> {
     let image = cluster.image(name)?;
     let effect =
         format!("all of its {} are destroyed at once; that cannot be undone", ByteSize(image.size_bytes));
@@ -178,14 +180,14 @@ pub(crate) fn remove(
     let given = consent.given(global, &plan)?;
     // Of an image whose removal has begun its users know already.
     if !force && image.state() != ImageState::Removing {
-        users::check_unused(global, cluster, &image, &plan.what)?;
+        users::check_unused(cluster, &image, &plan.what)?;
     }
     if !given {
         return Ok(());
     }
-    let bar = progress(global, image.size_bytes, "removing");
-    let is_erased = erase(cluster, &image, pace(&bar, &stop()?))?;
-    bar.finish_and_clear();
+    let bar = global.bar("removing", Some(image.size_bytes));
+    let is_erased = erase(cluster, &image, pace(&bar, &global.stop()?))?;
+    bar.tell(Step::End);
     if !is_erased && !global.json {
         output::aside("its space is freed in the background: see `drystone tasks`");
     }
@@ -193,7 +195,7 @@ pub(crate) fn remove(
 }
 
 /// Removes an image; whether all of its data is erased already.
-pub(super) fn erase(cluster: &mut Cluster, image: &Image, pace: Pace<'_>) -> Result<bool, CliError> {
+pub(super) fn erase(cluster: &mut Cluster, image: &Image, pace: Pace<'_>) -> Result<bool, Error> {
     if image.state() == ImageState::Damaged {
         return cluster.forget_image(image).map(|()| false);
     }
@@ -206,10 +208,10 @@ pub(super) fn erase(cluster: &mut Cluster, image: &Image, pace: Pace<'_>) -> Res
     {
         return Ok(false);
     }
-    let (deadline, bar) = (Deadline::after(ERASE_LIMIT), indicatif::ProgressBar::hidden());
+    let (deadline, bar) = (Deadline::after(ERASE_LIMIT), Bar::hidden());
     let step = Pace { patience: Some(ERASE_LIMIT), bar: &bar, ..pace };
     Ok((0..open.size_bytes).step_by(ERASE_STEP_BYTES as usize).all(|from| {
-        pace.bar.set_position(from);
+        pace.bar.tell(Step::Position(from));
         !deadline.passed()
             && transfer::wipe(cluster, open, from, open.size_bytes.min(from + ERASE_STEP_BYTES), step).is_ok()
     }))

@@ -1,17 +1,22 @@
 //! `drystone image send`: an image's copy on another cluster is brought up to date.
 
-use super::{DEFAULT_DEPTH, DEPTH_MAX, progress, stop};
-use crate::cluster::Cluster;
+use super::{DEFAULT_DEPTH, DEPTH_MAX};
 use crate::cmd::Global;
-use crate::error::CliError;
+use crate::cmd::periods::PeriodArgs;
 use crate::output;
-use crate::stream::keep::Keep;
-use crate::stream::remote::Route;
-use crate::stream::replicate::{Job, Report, Transfer, replicate};
-use crate::transfer::Pace;
-use crate::units::{ByteSize, PeriodArgs, Seconds};
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::context::{Context, Step};
+use admin::data::stream::keep::Keep;
+use admin::data::stream::receiver;
+use admin::data::stream::remote::Route;
+use admin::data::stream::replicate::{Job, Report, Transfer, replicate};
+use admin::data::transfer::Pace;
+use admin::units::{ByteSize, Seconds};
 use clap::builder::Resettable;
 use control::admin::some_of;
+use std::fs::File;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
 /// A run of `image send`.
@@ -55,10 +60,13 @@ pub struct SendArgs {
     depth: u16,
 }
 
-pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &SendArgs) -> Result<(), CliError> {
+pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &SendArgs) -> Result<(), Error> {
     let last = args.periods.keep.filter(|_| args.periods.every.is_none()).unwrap_or(0);
-    let named =
-        args.name.as_deref().map(|name| crate::names::new_image(name, args.pool.as_deref())).transpose()?;
+    let named = args
+        .name
+        .as_deref()
+        .map(|name| admin::cluster::names::new_image(name, args.pool.as_deref()))
+        .transpose()?;
     let job = Job {
         spec: &args.image,
         route: args.via.as_deref().map_or(Route::To(args.to.as_deref().unwrap_or_default()), Route::Via),
@@ -68,17 +76,13 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &SendArgs) -> Re
         timeout: Duration::from_secs(args.timeout.0),
         dry_run: args.dry_run,
     };
-    let (stop, bar) = (stop()?, progress(global, 0, "sending"));
-    let report = replicate(
-        global,
-        cluster,
-        &job,
-        Pace { depth: args.depth.into(), bar: &bar, stop: &stop, patience: None },
-    );
-    bar.finish_and_clear();
+    let (stop, bar) = (global.stop()?, global.bar("sending", Some(0)));
+    let report =
+        replicate(cluster, &job, Pace { depth: args.depth.into(), bar: &bar, stop: &stop, patience: None });
+    bar.tell(Step::End);
     let report = report?;
     report.warnings.iter().for_each(|warning| output::aside(&format!("warning: {warning}")));
-    output::either(global, &report, &in_words(&report))
+    global.either(&report, &in_words(&report))
 }
 
 fn in_words(report: &Report) -> String {
@@ -102,4 +106,15 @@ fn in_words(report: &Report) -> String {
     }
     lines.extend(report.dry_run.then(|| "dry run: nothing was changed".to_owned()));
     lines.join("\n")
+}
+
+/// `drystone image receive`.
+pub(super) fn receive(global: &Global) -> Result<(), Error> {
+    let own = |fd: BorrowedFd<'_>| {
+        fd.try_clone_to_owned()
+            .map(File::from)
+            .map_err(|source| Error::io("use standard input and output", source))
+    };
+    let stop = global.stop()?;
+    receiver::serve(&global.contact(), own(std::io::stdin().as_fd())?, own(std::io::stdout().as_fd())?, &stop)
 }

@@ -1,17 +1,17 @@
 //! `drystone image ls` and `info`.
 
-use super::space::ImageSpace;
 use super::{in_words, labels, last_word};
-use crate::backup::date;
-use crate::cluster::Cluster;
 use crate::cmd::Global;
-use crate::error::CliError;
-use crate::family::{Family, Period, ShownImage, ShownSnapshot};
 use crate::output::{self, Table};
-use crate::units::{ByteSize, Seconds};
-use crate::usage;
-use crate::users::{self, Asked, Described, Silence, Silent, Users};
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::error::{Described, Silence, Silent};
+use admin::family::{Family, Period, ShownImage, ShownSnapshot};
+use admin::units::{ByteSize, Seconds};
+use admin::usage::{self, ImageSpace};
+use admin::users::{self, Asked, Users};
 use control::admin::some_of;
+use control::date::date;
 use placement::layers::Snapshot;
 use placement::{ImageState, ImageUser};
 use serde::Serialize;
@@ -114,7 +114,7 @@ fn asides(users: &Users, shown: &[Shown]) {
     shown.iter().filter_map(Shown::advice).for_each(|advice| output::aside(&advice));
 }
 
-pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> Result<(), CliError> {
+pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> Result<(), Error> {
     let mut images = ShownImage::all(cluster)?;
     if let Some(name) = &args.pool {
         cluster.pool(name)?;
@@ -123,7 +123,7 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> R
     images.retain(|about| args.label.iter().all(|wanted| labels::has(&about.labels, wanted)));
     let trashed =
         images.extract_if(.., |about| !args.all && about.image.state() == ImageState::Trashed).count();
-    let users = users::ask(global, cluster, None, asked(args.no_users))?;
+    let users = users::ask(cluster, None, asked(args.no_users))?;
     let shown: Vec<Shown> = images.into_iter().map(|about| Shown::new(about, &users)).collect();
     if global.json {
         return output::json(&shown);
@@ -184,17 +184,12 @@ struct Counted {
     frees_bytes: Option<u64>,
 }
 
-pub(super) fn info(
-    global: &Global,
-    cluster: &mut Cluster,
-    name: &str,
-    args: &AskArgs,
-) -> Result<(), CliError> {
+pub(super) fn info(global: &Global, cluster: &mut Cluster, name: &str, args: &AskArgs) -> Result<(), Error> {
     let (image, named) = cluster.resolve(name)?;
     let about = ShownImage::one(cluster, image.id)?;
     let all = if named.is_some() { Vec::new() } else { cluster.snapshots(image.id)? };
     let family = (named.is_some() || !all.is_empty()).then(|| Family::read(cluster)).transpose()?;
-    let users = users::ask(global, cluster, Some(image.id), asked(args.no_users))?;
+    let users = users::ask(cluster, Some(image.id), asked(args.no_users))?;
     let counted = (!args.no_space)
         .then(|| ImageSpace::count(cluster, &image, named.as_ref(), args.timeout.unwrap_or(INFO_LIMIT)))
         .transpose();
@@ -208,7 +203,7 @@ pub(super) fn info(
     };
     let (snapshot, snapshots) = (named.as_ref().and_then(count), all.iter().filter_map(count).collect());
     let info = Info { shown: Shown::new(about, &users), space, space_error, snapshot, snapshots };
-    output::either(global, &info, &info.text(name, named.as_ref()))?;
+    global.either(&info, &info.text(name, named.as_ref()))?;
     if !global.json {
         asides(&users, &[info.shown]);
     }

@@ -1,13 +1,12 @@
 //! `drystone snap diff`: what has changed since a snapshot.
 
-use crate::cluster::Cluster;
 use crate::cmd::Global;
-use crate::error::CliError;
-use crate::layers;
 use crate::output::{self, Table};
-use crate::stop::Stop;
-use crate::stream::changes::{Changes, Extent, Subject};
-use crate::stream::send::base_of;
+use admin::Error;
+use admin::cluster::{Cluster, layers};
+use admin::context::Stop;
+use admin::data::stream::changes::{Changes, Extent, Subject};
+use admin::data::stream::send::base_of;
 use clap::Args;
 use client::OpenMode;
 
@@ -27,7 +26,7 @@ pub struct DiffArgs {
     pub until: Option<String>,
 }
 
-pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &DiffArgs) -> Result<(), CliError> {
+pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &DiffArgs) -> Result<(), Error> {
     let of = layers::split(&args.since)?.0;
     let until = &match args.until.as_deref().unwrap_or(of) {
         name if name == of => name.to_owned(),

@@ -1,13 +1,14 @@
 //! `drystone snap rollback`: who prevents it, and who is fenced by it.
 
-use crate::backup::date;
-use crate::cluster::Cluster;
 use crate::cmd::{Global, image};
-use crate::consent::{Consent, Plan};
-use crate::error::CliError;
-use crate::units::ByteSize;
-use crate::users::{self, InUse};
+use crate::consent::Consent;
+use admin::cluster::Cluster;
+use admin::error::InUse;
+use admin::plan::Plan;
+use admin::units::ByteSize;
+use admin::{Error, users};
 use control::admin::{generations, snapshots};
+use control::date::date;
 use placement::{Hold, key};
 use wire::ImageId;
 
@@ -17,7 +18,7 @@ pub(super) fn run(
     spec: &str,
     force: bool,
     consent: Consent,
-) -> Result<(), CliError> {
+) -> Result<(), Error> {
     let (image, snapshot) = cluster.snapshot(spec)?;
     let effect = format!(
         "it becomes what it was at {}; data that no snapshot has is destroyed",
@@ -29,8 +30,8 @@ pub(super) fn run(
     plan.effects.extend(force.then(|| "whoever has it open gets errors from then on".to_owned()));
     let given = consent.given(global, &plan)?;
     if !force {
-        match users::check_unused(global, cluster, &image, &plan.what) {
-            Err(CliError::InUse { why, .. }) if only_a_silent_holder(cluster, image.id, &why)? => {}
+        match users::check_unused(cluster, &image, &plan.what) {
+            Err(Error::InUse { why, .. }) if only_a_silent_holder(cluster, image.id, &why)? => {}
             checked => checked?,
         }
     }
@@ -46,7 +47,7 @@ pub(super) fn run(
 }
 
 /// Whether the only user is a holder that has stopped renewing its lease. Any host could take the image from it, too.
-fn only_a_silent_holder(cluster: &mut Cluster, id: ImageId, why: &InUse) -> Result<bool, CliError> {
+fn only_a_silent_holder(cluster: &mut Cluster, id: ImageId, why: &InUse) -> Result<bool, Error> {
     let Some((hold, _)) = cluster.get::<Hold>(&key::hold(id))?.filter(|(hold, _)| !hold.free) else {
         return Ok(false);
     };

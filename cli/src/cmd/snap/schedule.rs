@@ -1,11 +1,11 @@
 //! `drystone snap schedule`: snapshots that the cluster takes and removes by itself.
 
-use crate::cluster::Cluster;
 use crate::cmd::Global;
-use crate::error::CliError;
-use crate::family::Period;
-use crate::output;
-use crate::units::{PeriodArgs, TimeOfDay};
+use crate::cmd::periods::PeriodArgs;
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::family::Period;
+use admin::units::TimeOfDay;
 
 /// A change of a schedule.
 #[derive(clap::Args, Debug)]
@@ -28,7 +28,7 @@ pub struct ScheduleArgs {
     off: bool,
 }
 
-pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ScheduleArgs) -> Result<(), CliError> {
+pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ScheduleArgs) -> Result<(), Error> {
     let (image, named) = (cluster.image(&args.image)?, args.periods.named());
     let options = match named.is_empty() && args.at.is_none() {
         _ if args.off => cluster.change_options(image.id, |options| options.schedule.clear())?,
@@ -39,9 +39,9 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ScheduleArgs) -
         })?,
     };
     if args.at.is_some() && options.schedule.is_empty() {
-        let why = "it has no schedule: add a period, like --daily 7".into();
-        return Err(CliError::Refused { what: format!("set a time of day for image {}", image.name), why });
+        let why = "it has no schedule: add a period, like --daily 7";
+        return Err(Error::refused(format!("set a time of day for image {}", image.name), why));
     }
     let schedule = Period::all(&options);
-    output::either(global, &schedule, &format!("image {}: {}", image.name, Period::in_words(&schedule)))
+    global.either(&schedule, &format!("image {}: {}", image.name, Period::in_words(&schedule)))
 }

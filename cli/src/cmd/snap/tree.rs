@@ -1,17 +1,17 @@
 //! `drystone snap ls`: everything that depends on an image, hidden or not.
 
-use crate::backup::date;
-use crate::cluster::Cluster;
 use crate::cmd::Global;
-use crate::error::CliError;
-use crate::family::Family;
 use crate::output::{self, Table};
-use crate::units::ByteSize;
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::family::Family;
+use admin::units::ByteSize;
+use control::date::date;
 use placement::layers::{self, Lineage, Snapshot};
 use std::collections::BTreeSet;
 use wire::ImageId;
 
-pub(super) fn run(global: &Global, cluster: &mut Cluster, name: Option<&str>) -> Result<(), CliError> {
+pub(super) fn run(global: &Global, cluster: &mut Cluster, name: Option<&str>) -> Result<(), Error> {
     let only = name.map(|name| cluster.image(name)).transpose()?.map(|image| image.id);
     let family = Family::read(cluster)?;
     if global.json {
@@ -51,7 +51,7 @@ fn rolled_back(lineage: &Lineage, earlier: &[Snapshot]) -> Option<String> {
 }
 
 impl Tree<'_> {
-    fn draw(&mut self, id: ImageId, [lead, indent]: [String; 2]) -> Result<(), CliError> {
+    fn draw(&mut self, id: ImageId, [lead, indent]: [String; 2]) -> Result<(), Error> {
         if !self.drawn.insert(id) {
             return Ok(());
         }

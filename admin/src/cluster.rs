@@ -1,0 +1,692 @@
+//! A connection to a cluster: metadata requests answered before they return, images opened,
+//! and the changes of pools and images as transactions on the keys of `placement::map`.
+//!
+//! The client lives in this thread; waiting means letting it work until the answer is there.
+
+mod clock;
+mod disks;
+pub mod layers;
+pub mod names;
+
+use crate::Error;
+use crate::deadline::{Deadline, wall_ms};
+use client::{
+    AdminDone, AdminError, Findings, ImageHandle, IoDone, IoError, Op, OpenMode, Options, SubmitError, Survey,
+};
+use control::admin::change::{self, PoolChange};
+use control::admin::snapshots::LayerError;
+use control::admin::{self, Keys, PoolSpec, images, import, nodes};
+use drystone::{Client, Hosting};
+use placement::{DrainScope, Image, ImageState, Limits, Pool, ScrubDepth, Settings, key};
+use serde::de::DeserializeOwned;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::time::Duration;
+use wire::control::{Change, Compare, KeyValue, MetaReply, MetaRequest, VoterInfo, Write};
+use wire::{ClusterId, ImageId, NodeId, PgId, PoolId, Revision};
+
+/// Port of the control core when the configuration names none.
+pub const DEFAULT_CONTROL_PORT: u16 = 7700;
+/// Keys asked for in one request: an answer of this many small records fits a control frame.
+const RANGE_ITEMS: u32 = 1000;
+/// How often a compare-and-swap is tried: a platform may create hundreds of images at once.
+const SWAP_TRIES: u32 = 50;
+/// The pause before the next try is random, and up to this much longer each time.
+const SWAP_BACKOFF: Duration = Duration::from_millis(20);
+/// One sleep of the client while waiting; it wakes earlier when something comes.
+const TURN: Duration = Duration::from_millis(200);
+/// Longest wait for a change: also notices what changes without a key being written.
+const CHANGE_WAIT: Duration = Duration::from_millis(100);
+
+/// How long a client's picture of an image may lag behind a change: longer than it takes to find another node.
+const FOLLOW_LIMIT: Duration = Duration::from_secs(30);
+
+/// Parses an IP address.
+pub fn ip_address(text: &str) -> Result<IpAddr, String> {
+    let is_name = text.contains(|c: char| c.is_ascii_alphabetic())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c));
+    text.trim_matches(['[', ']']).parse().map_err(|_| match is_name {
+        true => {
+            format!("'{text}' is a host name, and nodes need IP addresses: `getent hosts {text}` shows it")
+        }
+        false => format!("'{text}' is not an IP address"),
+    })
+}
+
+/// How a cluster is reached.
+#[derive(Clone, Debug, Default)]
+pub struct Contact {
+    /// Control addresses of any of its nodes, as `addresses` takes them.
+    pub cluster: Option<String>,
+    /// The transport, unless the environment chooses it.
+    pub transport: Option<net_rdma::Choice>,
+}
+
+impl Contact {
+    /// The control addresses, resolved.
+    pub fn addresses(&self) -> Result<Vec<SocketAddr>, Error> {
+        addresses(self.cluster.as_deref().ok_or(Error::NoCluster)?)
+    }
+
+    /// A client. Connecting happens with the first request.
+    pub fn connect(&self) -> Result<Cluster, Error> {
+        self.client_of(&self.addresses()?, Options::default())
+    }
+
+    /// A client of one node, for what only that node knows.
+    pub fn of_node(&self, control: SocketAddr, limit: Duration) -> Result<Cluster, Error> {
+        self.client_of(
+            &[control],
+            Options { admin_timeout_ms: limit.as_millis() as u64, ..Options::default() },
+        )
+    }
+
+    fn client_of(&self, addresses: &[SocketAddr], options: Options) -> Result<Cluster, Error> {
+        let mut hosting = Hosting::default();
+        hosting.transport = self.transport.unwrap_or(hosting.transport);
+        let client =
+            Client::hosted(addresses, options, hosting).map_err(|error| Error::Client(error.to_string()))?;
+        Ok(Cluster { contact: self.clone(), client, watching: false, committed: Revision(0) })
+    }
+}
+
+/// A connection to a cluster.
+pub struct Cluster {
+    /// For further clients of the same cluster.
+    pub contact: Contact,
+    client: Client,
+    /// A watch on everything that a status is made of, once somebody waited for a change.
+    watching: bool,
+    committed: Revision,
+}
+
+/// Resolves `HOST[:PORT][,…]`.
+pub fn addresses(text: &str) -> Result<Vec<SocketAddr>, Error> {
+    let mut all = Vec::new();
+    for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
+        let found = match ip_address(part) {
+            Ok(ip) => Ok(vec![SocketAddr::new(ip, DEFAULT_CONTROL_PORT)].into_iter()),
+            Err(_) if part.contains(':') => part.to_socket_addrs(),
+            Err(_) => (part, DEFAULT_CONTROL_PORT).to_socket_addrs(),
+        };
+        let found =
+            found.map_err(|error| Error::Address { text: part.to_string(), why: error.to_string() })?;
+        all.extend(found);
+    }
+    if all.is_empty() { Err(Error::NoCluster) } else { Ok(all) }
+}
+
+/// Who keeps the metadata, as the leader sees it.
+#[derive(Clone, Debug)]
+pub struct Members {
+    /// All members, by number.
+    pub members: Vec<VoterInfo>,
+    /// Who is to vote when the change under way is complete; empty without one.
+    pub target: Vec<NodeId>,
+    /// No change is under way, and every voter that can be heard knows so.
+    pub settled: bool,
+}
+
+/// An image that is open.
+#[derive(Clone, Copy, Debug)]
+pub struct OpenImage {
+    /// For operations.
+    pub handle: ImageHandle,
+    /// Its size in bytes when it was opened.
+    pub size_bytes: u64,
+}
+
+impl Cluster {
+    /// A client of the cluster with these control addresses.
+    pub fn at(addresses: &[SocketAddr]) -> Result<Self, Error> {
+        Self::with_options(addresses, Options::default())
+    }
+
+    /// As `at`, with other options.
+    pub fn with_options(addresses: &[SocketAddr], options: Options) -> Result<Self, Error> {
+        let all: Vec<String> = addresses.iter().map(SocketAddr::to_string).collect();
+        Contact { cluster: Some(all.join(",")), transport: None }.client_of(addresses, options)
+    }
+
+    /// The cluster's identity.
+    pub fn id(&mut self) -> Result<ClusterId, Error> {
+        let found = self.get::<placement::Cluster>(key::CLUSTER)?.map(|(found, _)| found.id);
+        found.ok_or(Error::NotFound { kind: "key", name: key::CLUSTER.into() })
+    }
+
+    fn turn(&mut self, wait: Duration) -> Result<(), Error> {
+        self.client.poll(Some(wait)).map(|_| ()).map_err(|error| Error::Client(error.to_string()))
+    }
+
+    fn admin(&mut self) -> Result<AdminDone, Error> {
+        loop {
+            if let Some(done) = self.client.next_admin() {
+                return Ok(done);
+            }
+            self.turn(TURN)?;
+        }
+    }
+
+    fn meta(&mut self, what: &str, request: MetaRequest) -> Result<MetaReply, Error> {
+        // No key is that long. Whoever wants such a name is told what is wrong with it.
+        if matches!(&request, MetaRequest::Range { prefix, .. } if prefix.len() > consensus::bounds::KEY_BYTES_MAX)
+        {
+            return Ok(MetaReply::Range { revision: Revision(0), items: Vec::new(), more: false });
+        }
+        match self.ask(what, request)? {
+            MetaReply::Failed { status } => {
+                let source = AdminError::NoAnswer { last: wire::Status::from_u8(status) };
+                Err(Error::Admin { what: what.to_string(), source })
+            }
+            reply => Ok(reply),
+        }
+    }
+
+    fn ask(&mut self, what: &str, request: MetaRequest) -> Result<MetaReply, Error> {
+        let failed = |source| Error::Admin { what: what.to_string(), source };
+        let ticket = self.client.meta(request);
+        loop {
+            match self.admin()? {
+                AdminDone::Meta { ticket: done, result } if done == ticket => {
+                    return result.map_err(failed);
+                }
+                _ => continue,
+            }
+        }
+    }
+
+    /// All keys with a prefix.
+    pub fn range(&mut self, prefix: &str) -> Result<Vec<KeyValue>, Error> {
+        let what = format!("read metadata below {prefix}");
+        let request = MetaRequest::Range { prefix: prefix.to_string(), limit: RANGE_ITEMS };
+        match self.meta(&what, request)? {
+            MetaReply::Range { items, more: false, .. } => Ok(items),
+            // More than one answer holds: a subscription's snapshot comes in as many parts as it takes.
+            MetaReply::Range { revision, .. } => self.long_range(prefix, revision),
+            _ => Err(malformed(&what, prefix)),
+        }
+    }
+
+    /// What one answer holds of the keys with a prefix, and whether there is more.
+    pub fn range_part(&mut self, prefix: &str) -> Result<(Vec<KeyValue>, bool), Error> {
+        let what = format!("read metadata below {prefix}");
+        match self.meta(&what, MetaRequest::Range { prefix: prefix.to_string(), limit: u32::MAX })? {
+            MetaReply::Range { items, more, .. } => Ok((items, more)),
+            _ => Err(malformed(&what, prefix)),
+        }
+    }
+
+    /// From the node's own copy, once that has reached a revision.
+    fn long_range(&mut self, prefix: &str, wanted: Revision) -> Result<Vec<KeyValue>, Error> {
+        let deadline = Deadline::after(FOLLOW_LIMIT);
+        self.watching = false;
+        while !deadline.passed() {
+            let mut all = None;
+            self.watch(prefix, |revision, changes| {
+                let items = changes.iter().filter_map(|change| match change {
+                    Change::Put(item) => Some(item.clone()),
+                    Change::Delete { .. } => None,
+                });
+                all = (revision >= wanted).then(|| items.collect());
+                Ok(false)
+            })?;
+            self.client.watch(&[]);
+            match all {
+                Some(all) => return Ok(all),
+                None => self.pause(SWAP_BACKOFF)?,
+            }
+        }
+        Err(Error::TimedOut { what: format!("the metadata below {prefix}"), seconds: FOLLOW_LIMIT.as_secs() })
+    }
+
+    /// Who keeps the metadata.
+    pub fn voters(&mut self) -> Result<Members, Error> {
+        match self.meta("ask for the metadata voters", MetaRequest::Voters)? {
+            MetaReply::Voters { members, target, settled } => Ok(Members { members, target, settled }),
+            _ => Err(malformed("ask for the metadata voters", "")),
+        }
+    }
+
+    /// Asks for a change of them; the inner error is the leader's refusal.
+    pub fn change_voters(
+        &mut self,
+        what: &str,
+        request: MetaRequest,
+    ) -> Result<Result<(), wire::Status>, Error> {
+        match self.ask(what, request)? {
+            MetaReply::Applied { .. } => Ok(Ok(())),
+            MetaReply::Failed { status } => Ok(Err(wire::Status::from_u8(status))),
+            _ => Err(malformed(what, "")),
+        }
+    }
+
+    /// A transaction: `Applied` or `CompareFailed`.
+    pub fn txn(&mut self, compares: Vec<Compare>, writes: Vec<Write>) -> Result<MetaReply, Error> {
+        match self.meta("change metadata", MetaRequest::Txn { compares, writes })? {
+            reply @ (MetaReply::Applied { .. } | MetaReply::CompareFailed { .. }) => Ok(reply),
+            _ => Err(malformed("change metadata", "")),
+        }
+    }
+
+    /// Hands `news` the current values of a prefix and then every change, until it says `false`.
+    pub fn watch(
+        &mut self,
+        prefix: &str,
+        mut news: impl FnMut(Revision, &[Change]) -> Result<bool, Error>,
+    ) -> Result<(), Error> {
+        let ticket = self.client.watch(&[prefix]);
+        loop {
+            if let AdminDone::Watch { ticket: of, revision, changes } = self.admin()?
+                && of == ticket
+                && !news(revision, &changes)?
+            {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Sleeps until the state of nodes or placement groups changes, or a moment has passed: the next read
+    /// may show something new.
+    pub fn wait_for_change(&mut self) -> Result<(), Error> {
+        if !self.watching {
+            self.watching = true;
+            self.client.watch(&[key::LIVE, key::STATS, key::PGS]);
+        }
+        while self.client.next_admin().is_some() {}
+        self.turn(CHANGE_WAIT)?;
+        Ok(())
+    }
+
+    /// A key's value, decoded, and its revision; `None` when it does not exist.
+    pub fn get<T: DeserializeOwned>(&mut self, key: &str) -> Result<Option<(T, Revision)>, Error> {
+        self.item(key)?.map(|item| Ok((decode(&item)?, item.mod_revision))).transpose()
+    }
+
+    /// A key is the first of its prefix.
+    fn item(&mut self, key: &str) -> Result<Option<KeyValue>, Error> {
+        let what = format!("read metadata below {key}");
+        match self.meta(&what, MetaRequest::Range { prefix: key.to_owned(), limit: 1 })? {
+            MetaReply::Range { items, .. } => Ok(items.into_iter().find(|item| item.key == key)),
+            _ => Err(malformed(&what, key)),
+        }
+    }
+
+    /// All values with a prefix, decoded.
+    pub fn list<T: DeserializeOwned>(&mut self, prefix: &str) -> Result<Vec<T>, Error> {
+        self.range(prefix)?.iter().map(decode).collect()
+    }
+
+    /// All pools.
+    pub fn pools(&mut self) -> Result<Vec<Pool>, Error> {
+        self.list(key::POOLS)
+    }
+
+    /// Creates a pool, if the registered nodes can hold it.
+    pub fn create_pool(&mut self, spec: &PoolSpec) -> Result<Pool, Error> {
+        self.change("the list of pools", &admin::reads_create_pool(), |keys| admin::create_pool(keys, spec))
+    }
+
+    /// Begins the removal of a pool without images; the director finishes it.
+    pub fn remove_pool(&mut self, name: &str) -> Result<(), Error> {
+        self.apply("the pool", &admin::reads_remove_pool(), |keys| admin::remove_pool(keys, name))
+    }
+
+    /// Changes a pool.
+    pub fn change_pool(&mut self, name: &str, how: &PoolChange) -> Result<Pool, Error> {
+        self.change("the pool", &change::reads_change_pool(), |keys| change::change_pool(keys, name, how))
+    }
+
+    /// What is set for the whole cluster.
+    pub fn settings(&mut self) -> Result<Settings, Error> {
+        Ok(self.get(key::SETTINGS)?.map(|(settings, _)| settings).unwrap_or_default())
+    }
+
+    /// Changes what is set for the whole cluster.
+    pub fn change_settings(&mut self, how: impl Fn(&mut Settings)) -> Result<Settings, Error> {
+        self.change("the settings", &change::reads_settings(), |keys| change::change_settings(keys, &how))
+    }
+
+    /// Begins a node's drain.
+    pub fn drain_node(&mut self, node: NodeId, scope: DrainScope) -> Result<(), Error> {
+        self.apply("the node", &nodes::reads_drain(), |keys| nodes::drain_node(keys, node, scope, wall_ms()))
+    }
+
+    /// Ends a node's drain.
+    pub fn undrain_node(&mut self, node: NodeId) -> Result<(), Error> {
+        self.apply("the node", &nodes::reads_drain(), |keys| nodes::undrain_node(keys, node))
+    }
+
+    /// Forgets a node that is gone.
+    pub fn remove_node(&mut self, node: NodeId) -> Result<(), Error> {
+        self.apply("the node", &nodes::reads_remove_node(node), |keys| nodes::remove_node(keys, node))
+    }
+
+    /// Asks the primary of a placement group to compare its copies now.
+    pub fn want_scrub(&mut self, pg: PgId, depth: ScrubDepth) -> Result<(), Error> {
+        self.apply("the placement group", &admin::reads_want_scrub(pg), |keys| {
+            admin::want_scrub(keys, pg, depth)
+        })
+    }
+
+    /// All images.
+    pub fn images(&mut self) -> Result<Vec<Image>, Error> {
+        self.list(key::IMAGES)
+    }
+
+    /// An image by number.
+    pub fn image_by_id(&mut self, id: ImageId) -> Result<Image, Error> {
+        let image = self.get(&key::image(id))?.map(|(image, _)| image);
+        image.ok_or_else(|| Error::NotFound { kind: "image", name: format!("number {id}") })
+    }
+
+    /// Whether a pool lies on a slice that takes no more data.
+    pub fn is_full(&mut self, pool: PoolId) -> Result<bool, Error> {
+        let full = self.keys(&[key::LIVE.to_owned()])?.view()?.full();
+        let is_hit = |record: &placement::PgRecord| record.acting.iter().any(|slice| full.contains(slice));
+        Ok(!full.is_empty() && self.list(&key::pgs_of(pool))?.iter().any(is_hit))
+    }
+
+    /// Creates an image of zeroes.
+    pub fn create_image(&mut self, name: &str, pool: &str, size_bytes: u64) -> Result<Image, Error> {
+        self.change("the list of images", &admin::reads_create_image(name), |keys| {
+            admin::create_image(keys, pool, name, size_bytes, wall_ms())
+        })
+    }
+
+    /// Creates an image that is to be filled; nobody else can open it before `finish_import`.
+    pub fn begin_import(&mut self, name: &str, pool: &str, size_bytes: u64) -> Result<Image, Error> {
+        self.change("the list of images", &admin::reads_create_image(name), |keys| {
+            import::begin_import(keys, pool, name, size_bytes, wall_ms())
+        })
+    }
+
+    /// Makes an image larger while it is being filled, and has the open one follow.
+    pub fn grow_import(&mut self, image: &Image, open: &mut OpenImage, size_bytes: u64) -> Result<(), Error> {
+        self.change("the image", &import::reads_import(image), |keys| {
+            import::grow_import(keys, image, size_bytes)
+        })?;
+        let deadline = Deadline::after(FOLLOW_LIMIT);
+        loop {
+            match self.client.info(open.handle) {
+                Some(info) if info.removed => break,
+                Some(info) if info.size_bytes >= size_bytes => {
+                    open.size_bytes = info.size_bytes;
+                    return Ok(());
+                }
+                Some(_) if !deadline.passed() => self.turn(TURN.min(deadline.left()))?,
+                _ => break,
+            }
+        }
+        Err(Error::Changed { what: format!("image {}", image.name) })
+    }
+
+    /// All data is there: the image gets its size, and everybody may open it.
+    pub fn finish_import(&mut self, image: &Image, size_bytes: u64) -> Result<Image, Error> {
+        self.change("the image", &import::reads_import(image), |keys| {
+            import::finish_import(keys, image, size_bytes)
+        })
+    }
+
+    /// Sets an image's recorded size.
+    pub fn set_image_size(&mut self, name: &str, size_bytes: u64, may_shrink: bool) -> Result<(), Error> {
+        self.change_image(name, |keys, name| admin::resize_image(keys, name, size_bytes, may_shrink))
+            .map(|_| ())
+    }
+
+    /// Sets how much each client may do with an image.
+    pub fn limit_image(&mut self, name: &str, limits: Limits) -> Result<Image, Error> {
+        self.change_image(name, |keys, name| admin::limit_image(keys, name, limits))
+    }
+
+    /// Forgets an image with its snapshots; primaries erase what no clone needs.
+    pub fn forget_image(&mut self, image: &Image) -> Result<(), Error> {
+        let removal = self.apply("the image", &images::reads_remove(image.id), |keys| {
+            match keys.get::<Image>(&key::image(image.id))? {
+                Some(now) if image.state() == ImageState::Trashed && now.state() != ImageState::Trashed => {
+                    Err(LayerError::NotTrashed(now.name).into())
+                }
+                _ => images::remove(keys, image.id),
+            }
+        });
+        match removal {
+            // Somebody else has finished the same removal.
+            Err(Error::Plan(admin::AdminError::NotFound { .. })) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// A change of one image's record.
+    fn change_image<T>(
+        &mut self,
+        name: &str,
+        plan: impl Fn(&Keys, &str) -> Result<(T, MetaRequest), admin::AdminError>,
+    ) -> Result<T, Error> {
+        let image = self.image(name)?;
+        let mut reads = admin::reads_image_id(&image.name);
+        reads.push(key::image(image.id));
+        self.change("the image", &reads, |keys| plan(keys, &image.name))
+    }
+
+    /// The keys below these prefixes, read in their order.
+    pub fn keys(&mut self, prefixes: &[String]) -> Result<Keys, Error> {
+        let mut keys = Keys::default();
+        for prefix in prefixes {
+            let items = self.range(prefix)?;
+            keys.add(MetaReply::Range { revision: Revision(0), items, more: false })?;
+        }
+        Ok(keys)
+    }
+
+    /// Whether a transaction was applied. An answer is lost when the node that was asked gives its vote away: then the keys tell.
+    fn commit(&mut self, request: MetaRequest) -> Result<bool, Error> {
+        let MetaRequest::Txn { compares, writes } = request else {
+            return Err(malformed("change metadata", ""));
+        };
+        match self.txn(compares, writes.clone()) {
+            Err(Error::Admin { source: AdminError::OutcomeUnknown, .. }) => {}
+            Ok(MetaReply::Applied { revision }) => {
+                self.committed = revision;
+                return Ok(true);
+            }
+            reply => return reply.map(|_| false),
+        }
+        for write in writes {
+            let is_made = match write {
+                Write::Put { key, value, .. } => {
+                    let made = self.item(&key)?.filter(|item| item.value == value);
+                    made.inspect(|item| self.committed = item.mod_revision).is_some()
+                }
+                Write::Delete { key } => self.item(&key)?.is_none(),
+                Write::DeletePrefix { prefix } => self.range(&prefix)?.is_empty(),
+            };
+            if !is_made {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Makes a request that may come to nothing: the caller reads what has become of it.
+    pub fn attempt(&mut self, request: MetaRequest) -> Result<(), Error> {
+        match self.ask("change metadata", request) {
+            Err(Error::Admin { source: AdminError::OutcomeUnknown, .. }) => Ok(()),
+            reply => reply.map(drop),
+        }
+    }
+
+    /// Lets the client work for so long.
+    pub fn pause(&mut self, time: Duration) -> Result<(), Error> {
+        let deadline = Deadline::after(time);
+        while !deadline.passed() {
+            self.turn(deadline.left())?;
+        }
+        Ok(())
+    }
+
+    /// Reads, plans a transaction from what was read, and commits it; again when somebody else was faster.
+    pub fn change<T>(
+        &mut self,
+        what: &str,
+        reads: &[String],
+        plan: impl Fn(&Keys) -> Result<(T, MetaRequest), admin::AdminError>,
+    ) -> Result<T, Error> {
+        for tried in 0..SWAP_TRIES {
+            let (value, request) = plan(&self.keys(reads)?)?;
+            if self.commit(request)? {
+                return Ok(value);
+            }
+            let share = f64::from(crate::system::random_u128()? as u8) / 256.0;
+            self.pause((SWAP_BACKOFF * tried).mul_f64(share))?;
+        }
+        Err(Error::Changed { what: what.to_string() })
+    }
+
+    /// As `change`, of a transaction without a result.
+    pub fn apply(
+        &mut self,
+        what: &str,
+        reads: &[String],
+        plan: impl Fn(&Keys) -> Result<MetaRequest, admin::AdminError>,
+    ) -> Result<(), Error> {
+        self.change(what, reads, |keys| plan(keys).map(|request| ((), request)))
+    }
+
+    /// The revision of the last `change`.
+    pub fn committed(&self) -> Revision {
+        self.committed
+    }
+
+    /// Asks all primaries about one image's own layers, by way of any open image. Nothing else may be under way. It waits for
+    /// PGs that are down until `gives_up`; after that this connection is good for metadata and surveys only.
+    pub fn survey(
+        &mut self,
+        via: OpenImage,
+        survey: Survey,
+        gives_up: impl Fn() -> bool,
+    ) -> Result<Findings, Error> {
+        let ticket = self.client.survey(via.handle, survey, 0).map_err(|error| match error {
+            SubmitError::ImageRemoved => Error::Survey(IoError::ImageRemoved),
+            error => Error::Client(error.to_string()),
+        })?;
+        while !gives_up() {
+            if let Some(done) = self.next_io_until(Deadline::after(TURN))? {
+                let findings = self.client.findings(&done);
+                if done.ticket == ticket {
+                    return findings.map_err(Error::Survey);
+                }
+            }
+        }
+        Err(Error::Survey(IoError::TimedOut))
+    }
+
+    /// Opens an image or snapshot. One in the trash can only be read.
+    pub fn open(&mut self, name: &str, mode: OpenMode) -> Result<OpenImage, Error> {
+        let name = &self.without_pool(name)?;
+        let mode = match mode {
+            OpenMode::Removal | OpenMode::Maintenance => mode,
+            _ if !name.starts_with(placement::layers::TRASH) => mode,
+            OpenMode::ReadOnly => OpenMode::Maintenance,
+            _ => return Err(Error::Plan(LayerError::Trashed(name.clone()).into())),
+        };
+        let ticket = self.client.open(name, mode);
+        loop {
+            match self.admin()? {
+                AdminDone::Opened { ticket: done, result } if done == ticket => {
+                    let handle = result.map_err(|source| match source {
+                        AdminError::NotFound => Error::NotFound { kind: "image", name: name.into() },
+                        source => Error::Admin { what: format!("open image {name}"), source },
+                    })?;
+                    let size_bytes = self.client.info(handle).map_or(0, |info| info.size_bytes);
+                    return Ok(OpenImage { handle, size_bytes });
+                }
+                _ => continue,
+            }
+        }
+    }
+
+    /// Opens this very image: another one may have its name by now.
+    pub fn open_exactly(&mut self, image: &Image, mode: OpenMode) -> Result<OpenImage, Error> {
+        let open = self.open(&image.name, mode)?;
+        match self.id_of(open) == Some(image.id) {
+            true => Ok(open),
+            false => Err(Error::NotFound {
+                kind: "image",
+                name: format!("{} with number {}", image.name, image.id),
+            }),
+        }
+    }
+
+    /// Closes an image.
+    pub fn close(&mut self, image: OpenImage) {
+        self.client.close(image.handle);
+    }
+
+    /// The number of an open image: its name may be another one's by now.
+    pub fn id_of(&self, image: OpenImage) -> Option<ImageId> {
+        self.client.info(image.handle).map(|info| info.id)
+    }
+
+    /// The length of an open image as a disk.
+    pub fn disk_bytes(&self, image: OpenImage) -> u64 {
+        let info = self.client.info(image.handle).filter(|info| info.size_bytes == image.size_bytes);
+        info.map_or(image.size_bytes, |info| info.disk_bytes)
+    }
+
+    /// Whether operations are under way.
+    pub fn is_busy(&self) -> bool {
+        self.client.is_busy()
+    }
+
+    /// Submits an operation.
+    pub fn submit(&mut self, image: OpenImage, op: Op, user: u64) -> Result<(), (SubmitError, Op)> {
+        self.client.submit(image.handle, op, user).map(|_| ())
+    }
+
+    /// The next completed operation, waiting for it at most until the deadline.
+    pub fn next_io_until(&mut self, deadline: Deadline) -> Result<Option<IoDone>, Error> {
+        loop {
+            match self.client.next_io() {
+                Some(done) => return Ok(Some(done)),
+                None if deadline.passed() => return Ok(None),
+                None => self.turn(TURN.min(deadline.left()))?,
+            }
+        }
+    }
+
+    /// The next completed operation; waits when there is none.
+    pub fn next_io(&mut self) -> Result<IoDone, Error> {
+        loop {
+            if let Some(done) = self.client.next_io() {
+                return Ok(done);
+            }
+            self.turn(TURN)?;
+        }
+    }
+}
+
+fn malformed(what: &str, key: &str) -> Error {
+    Error::Admin { what: what.to_string(), source: AdminError::Malformed { key: key.to_string() } }
+}
+
+/// Decodes a key's value.
+pub fn decode<T: DeserializeOwned>(item: &KeyValue) -> Result<T, Error> {
+    serde_json::from_str(&item.value)
+        .map_err(|error| Error::Schema { key: item.key.clone(), problem: error.to_string() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_resolved_or_named_in_the_error() {
+        let two = addresses("127.0.0.1:7700, localhost:7701").unwrap();
+        assert!(two.contains(&"127.0.0.1:7700".parse().unwrap()) && two.len() >= 2);
+        assert_eq!(
+            addresses("10.0.0.1,fd00::1").unwrap(),
+            addresses("10.0.0.1:7700,[fd00::1]:7700").unwrap()
+        );
+        assert!(matches!(addresses(""), Err(Error::NoCluster)));
+        let error = addresses("127.0.0.1:7700,nonsense:x").unwrap_err();
+        assert!(error.to_string().contains("nonsense"), "{error}");
+    }
+}

@@ -1,0 +1,81 @@
+//! What the name of an image means. Names are unique in a cluster, so `pool/image` only adds a check of the pool.
+
+use crate::Error;
+use crate::cluster::{Cluster, Contact};
+use placement::layers::{self, ImageOptions, TRASH};
+use placement::{Image, Pool, key};
+use wire::ImageId;
+
+/// The pool and the name of an image that is to be made, from its name and the flag for its pool.
+pub fn new_image<'a>(name: &'a str, flag: Option<&'a str>) -> Result<(Option<&'a str>, &'a str), Error> {
+    match (name.split_once('/'), flag) {
+        (Some((pool, _)), Some(flag)) if pool != flag => Err(Error::refused(
+            format!("make image {name} in pool {flag}"),
+            "before a '/' stands the pool, and an image's own name has none",
+        )),
+        (Some((pool, name)), _) => Ok((Some(pool), name)),
+        (None, _) => Ok((flag, name)),
+    }
+}
+
+/// Says so if the image that was not found is in the trash.
+pub fn look_in_trash(contact: &Contact, error: Error) -> Error {
+    let Error::NotFound { kind: "image", name } = &error else { return error };
+    let name = name.split('@').next().and_then(|image| image.rsplit('/').next()).unwrap_or(name);
+    let all = contact.connect().and_then(|mut cluster| cluster.list::<ImageOptions>(layers::OPTIONS));
+    let had_it =
+        |options: &&ImageOptions| options.trashed.as_ref().is_some_and(|trashed| trashed.name == name);
+    match all.iter().flatten().rfind(had_it) {
+        Some(options) => Error::InTrash { name: name.to_owned(), entry: format!("{TRASH}{}", options.image) },
+        None => error,
+    }
+}
+
+impl Cluster {
+    /// A pool by name.
+    pub fn pool(&mut self, name: &str) -> Result<Pool, Error> {
+        let found = self.pools()?.into_iter().find(|pool| pool.name == name);
+        found.ok_or_else(|| Error::NotFound { kind: "pool", name: name.to_owned() })
+    }
+
+    /// An image by `name`, `pool/name` or `trash/number`.
+    pub fn image(&mut self, name: &str) -> Result<Image, Error> {
+        if name.contains('@') {
+            let why = "it names a snapshot: see `drystone snap --help`";
+            return Err(Error::refused(format!("use '{name}' as an image"), why));
+        }
+        let missing = || Error::NotFound { kind: "image", name: name.to_owned() };
+        if let Some((id, _)) = self.get::<ImageId>(&key::image_name(name))? {
+            return self.get(&key::image(id))?.map(|(image, _)| image).ok_or_else(missing);
+        }
+        let (pool, own) = name.split_once('/').filter(|(_, own)| !own.contains('/')).ok_or_else(missing)?;
+        let image = self
+            .image(own)
+            .map_err(|error| if matches!(error, Error::NotFound { .. }) { missing() } else { error })?;
+        self.check_pool(&image, pool, name).map(|()| image)
+    }
+
+    fn check_pool(&mut self, image: &Image, pool: &str, name: &str) -> Result<(), Error> {
+        match self.get::<Pool>(&key::pool(image.pool))? {
+            Some((own, _)) if own.name != pool => Err(Error::refused(
+                format!("use '{name}'"),
+                format!("image {} is in pool {}", image.name, own.name),
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// `image` or `image@snapshot`, as clients name it.
+    pub fn without_pool(&mut self, spec: &str) -> Result<String, Error> {
+        let (image, snapshot) = spec.split_at(spec.find('@').unwrap_or(spec.len()));
+        Ok(if image.contains('/') { self.image(image)?.name + snapshot } else { spec.to_owned() })
+    }
+
+    /// A new name for an image, which stays in its pool.
+    pub fn name_in_pool_of<'a>(&mut self, image: &Image, name: &'a str) -> Result<&'a str, Error> {
+        match name.split_once('/') {
+            Some((pool, own)) if self.pool(pool).is_ok() => self.check_pool(image, pool, name).map(|()| own),
+            _ => Ok(name),
+        }
+    }
+}

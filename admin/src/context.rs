@@ -1,0 +1,97 @@
+//! What work needs of its caller: a place for progress and notes, and a way to be cancelled.
+
+use crate::Error;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The caller. Each method does nothing unless the caller provides it.
+pub trait Context {
+    /// From now on the work ends in order when it is cancelled. Before this call it may be cut off at any point.
+    fn stop(&self) -> Result<Stop, Error> {
+        Ok(Stop::never())
+    }
+
+    /// Work on this many bytes begins, if their number is known.
+    fn bar(&self, _verb: &'static str, _total_bytes: Option<u64>) -> Bar {
+        Bar::hidden()
+    }
+
+    /// Something unusual that is no failure.
+    fn note(&self, _text: &str) {}
+
+    /// A line that a service gives to whoever has started it.
+    fn announce(&self, _line: &str) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+/// The context of work that nobody watches.
+pub struct Unattended;
+
+impl Context for Unattended {}
+
+/// What a [`Bar`] is told.
+#[derive(Clone, Copy, Debug)]
+pub enum Step<'a> {
+    /// There are this many bytes in all.
+    Length(u64),
+    /// This many are done.
+    Position(u64),
+    /// It begins again.
+    Restart,
+    /// Why it stands still.
+    Note(&'a str),
+    /// It is over.
+    End,
+}
+
+/// Progress of one piece of work.
+pub struct Bar(Box<dyn Fn(Step<'_>)>);
+
+impl Bar {
+    /// One whose steps go to this function.
+    pub fn new(show: impl Fn(Step<'_>) + 'static) -> Self {
+        Self(Box::new(show))
+    }
+
+    /// One that nobody sees.
+    pub fn hidden() -> Self {
+        Self::new(|_| {})
+    }
+
+    /// Reports a step.
+    pub fn tell(&self, step: Step<'_>) {
+        (self.0)(step);
+    }
+}
+
+/// Whether work was asked to stop. Clones see the same flag.
+#[derive(Clone, Debug)]
+pub struct Stop(Arc<AtomicBool>);
+
+impl Stop {
+    /// One that is asked for by setting this flag.
+    pub fn by(flag: Arc<AtomicBool>) -> Self {
+        Self(flag)
+    }
+
+    /// Only `ask` asks for it.
+    pub fn never() -> Self {
+        Self(Arc::new(AtomicBool::new(false)))
+    }
+
+    /// Asks for it from within the process.
+    pub fn ask(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether it was asked for.
+    pub fn asked(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// An error once it was asked for.
+    pub fn check(&self) -> Result<(), Error> {
+        if self.asked() { Err(Error::Interrupted) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,110 @@
+//! Which blocks an image stores or inherits, from the primaries' indexes. The cost follows what is stored, not the image's size.
+
+use crate::Error;
+use crate::cluster::{Cluster, OpenImage};
+use crate::context::Stop;
+use crate::deadline::{Deadline, Stopwatch};
+use client::{Findings, IoError, Survey};
+use placement::Image;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use wire::layers::Question;
+use wire::{BLOCK_BYTES, ImageId, Layer, PoolId};
+
+/// Images that store more, with their ancestors, are not listed: the list takes 1/4096 of that as memory.
+const LISTED_BYTES_MAX: u64 = 512 << 30;
+
+/// By an object's index, the mask of its blocks that hold data. An object stays listed when all its data is covered.
+pub type Masks = BTreeMap<u64, u32>;
+
+/// The bytes of such blocks.
+pub fn bytes_of(mask: u32) -> u64 {
+    u64::from(mask.count_ones()) * BLOCK_BYTES as u64
+}
+
+/// Asks for an image's blocks. Each answer is `None` if they are too many to list.
+pub struct Scan<'a> {
+    /// Nothing else may be in flight on it.
+    pub cluster: &'a mut Cluster,
+    /// Any open image.
+    pub via: OpenImage,
+    /// Longest wait for one answer; `None` waits until the cluster serves again.
+    pub patience: Option<Duration>,
+    /// Ends it early.
+    pub stop: &'a Stop,
+    /// Nodes answer at full speed. After each answer the scan rests this many times as long as that took.
+    pub rest_factor: u32,
+}
+
+impl Scan<'_> {
+    /// What an image or one of its snapshots reads, inherited or not.
+    pub fn readable(&mut self, image: &Image, snapshot: Option<Layer>) -> Result<Option<Masks>, Error> {
+        let mut budget = LISTED_BYTES_MAX;
+        let Some(mut masks) = self.inherited(image.id, &mut budget)? else { return Ok(None) };
+        let own = self.blocks(image.pool, image.id, snapshot, u64::MAX, &mut budget)?;
+        Ok(own.map(|own| {
+            overlay(&mut masks, &own);
+            masks
+        }))
+    }
+
+    /// What flattening a clone has to copy: the inherited blocks that its oldest snapshot, or else the clone itself, lacks.
+    pub fn left_to_flatten(&mut self, image: &Image) -> Result<Option<Masks>, Error> {
+        let mut budget = LISTED_BYTES_MAX;
+        let Some(mut masks) = self.inherited(image.id, &mut budget)? else { return Ok(None) };
+        let oldest = self.cluster.snapshots(image.id)?.first().map(|snapshot| snapshot.lineage.layer);
+        let own = self.blocks(image.pool, image.id, oldest, u64::MAX, &mut budget)?;
+        for (index, present, _) in own.iter().flat_map(Findings::blocks) {
+            masks.entry(index).and_modify(|mask| *mask &= !present);
+        }
+        Ok(Some(masks))
+    }
+
+    fn inherited(&mut self, image: ImageId, budget: &mut u64) -> Result<Option<Masks>, Error> {
+        let mut masks = Masks::new();
+        // The oldest first: when an ancestor is flattened meanwhile, data moves to one that is yet to be asked.
+        for parent in self.cluster.ancestors(image)?.iter().rev() {
+            match self.blocks(parent.pool, parent.image, Some(parent.layer), parent.size_bytes, budget)? {
+                Some(found) => overlay(&mut masks, &found),
+                None => return Ok(None),
+            }
+        }
+        Ok(Some(masks))
+    }
+
+    /// The blocks of one view, which has at most `size_bytes`, unless they exceed the budget.
+    fn blocks(
+        &mut self,
+        pool: PoolId,
+        image: ImageId,
+        snapshot: Option<Layer>,
+        size_bytes: u64,
+        budget: &mut u64,
+    ) -> Result<Option<Findings>, Error> {
+        let stored_bytes = self.ask(Survey { pool, image, question: Question::Space })?.space().used_bytes();
+        let Some(left) = budget.checked_sub(stored_bytes.min(size_bytes)) else { return Ok(None) };
+        *budget = left;
+        match self.ask(Survey { pool, image, question: Question::Blocks { snapshot, since: None } }) {
+            Err(Error::Survey(IoError::TOO_MANY_FINDINGS)) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    fn ask(&mut self, survey: Survey) -> Result<Findings, Error> {
+        let (deadline, watch, stop) = (self.patience.map(Deadline::after), Stopwatch::start(), self.stop);
+        let gives_up = || stop.asked() || deadline.is_some_and(|deadline| deadline.passed());
+        let found = self.cluster.survey(self.via, survey, gives_up);
+        stop.check()?;
+        let found = found?;
+        self.cluster.pause(watch.elapsed() * self.rest_factor).map(|()| found)
+    }
+}
+
+fn overlay(masks: &mut Masks, above: &Findings) {
+    for (index, present, data) in above.blocks() {
+        if data != 0 || masks.contains_key(&index) {
+            let mask = masks.entry(index).or_default();
+            *mask = *mask & !present | data;
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Who has an image open, and which nodes could not be asked, in words.
+
+use crate::deadline::wall_ms;
+use crate::units::rounded;
+use placement::ImageUser;
+use serde::Serialize;
+use std::fmt;
+use wire::NodeId;
+
+/// Why a node did not say who has images open there.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Silence {
+    /// Its lease has ended, and nothing listens there: its clients have found another node.
+    Gone,
+    /// Its lease has ended, and it does not answer: its clients find another node within `MOVING_LIMIT`.
+    Down,
+    /// It is up and does not answer from here.
+    Unreachable,
+    /// Its version does not know the question.
+    Old,
+    /// The caller did not want to know.
+    Skipped,
+}
+
+/// A node that did not say it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+pub struct Silent {
+    /// The node.
+    pub node: NodeId,
+    /// Why.
+    pub why: Silence,
+}
+
+impl Silent {
+    /// Whether clients may stay connected to the node that nobody else sees.
+    pub fn may_hide_users(&self) -> bool {
+        matches!(self.why, Silence::Unreachable | Silence::Old | Silence::Skipped)
+    }
+}
+
+impl fmt::Display for Silent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let why = match self.why {
+            Silence::Gone => "is down",
+            Silence::Skipped => "was not asked",
+            Silence::Down => "is down and could not be asked",
+            Silence::Unreachable => "could not be asked: it does not answer",
+            Silence::Old => "could not be asked: its version does not know who has images open",
+        };
+        write!(f, "node {} {why}", self.node)
+    }
+}
+
+/// A user in words.
+pub struct Described<'a>(pub &'a ImageUser);
+
+impl fmt::Display for Described<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let user = self.0;
+        match &user.program {
+            Some(program) => write!(
+                f,
+                "{} (process {} on {}, {})",
+                program.program,
+                program.pid,
+                program.host,
+                user.address.ip()
+            )?,
+            None => write!(f, "a client at {}", user.address)?,
+        }
+        write!(f, ", for {}", rounded(wall_ms().saturating_sub(user.since_ms) / 1000, "days"))
+    }
+}
+
+/// Why a command that would pull an image away from its users is refused.
+#[derive(Clone, Debug)]
+pub struct InUse {
+    /// The image.
+    pub image: String,
+    /// Who has it open.
+    pub users: Vec<ImageUser>,
+    /// Nodes whose clients are not known.
+    pub silent: Vec<Silent>,
+    /// The command has `--force`.
+    pub may_force: bool,
+}
+
+/// Users named in a message; more are counted.
+const NAMED_MAX: usize = 5;
+
+impl fmt::Display for InUse {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let named: Vec<String> =
+            self.users.iter().take(NAMED_MAX).map(|user| Described(user).to_string()).collect();
+        if !named.is_empty() {
+            write!(f, "it is open: {}", named.join("; "))?;
+        }
+        if self.users.len() > NAMED_MAX {
+            write!(f, "; and {} more", self.users.len() - NAMED_MAX)?;
+        }
+        let silent: Vec<String> = self.silent.iter().map(Silent::to_string).collect();
+        if !silent.is_empty() {
+            let between = if named.is_empty() { "it may be open: " } else { "; " };
+            write!(f, "{between}{}", silent.join("; "))?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use wire::{ImageId, SessionId};
+
+    fn user(program: Option<placement::Program>) -> ImageUser {
+        ImageUser {
+            image: ImageId(7),
+            session: SessionId(1),
+            address: "10.0.0.7:41234".parse().unwrap(),
+            node: NodeId(2),
+            since_ms: wall_ms() - 180_000,
+            access: None,
+            snapshots: Vec::new(),
+            program,
+        }
+    }
+
+    #[test]
+    fn users_are_named_as_well_as_they_are_known() {
+        let program = placement::Program { host: "vmhost7".into(), pid: 4711, program: "qemu".into() };
+        let known = Described(&user(Some(program))).to_string();
+        assert_eq!(known, "qemu (process 4711 on vmhost7, 10.0.0.7), for 3 min");
+        assert_eq!(Described(&user(None)).to_string(), "a client at 10.0.0.7:41234, for 3 min");
+    }
+
+    #[test]
+    fn a_node_that_says_nothing_is_named_with_the_users_and_without() {
+        let silent = vec![Silent { node: NodeId(3), why: Silence::Unreachable }];
+        let mut why = InUse { image: "a".into(), users: vec![user(None); 7], silent, may_force: true };
+        let text = why.to_string();
+        assert!(text.contains("; and 2 more; node 3 could not be asked"), "{text}");
+        why.users.clear();
+        assert!(why.to_string().starts_with("it may be open: node 3 could not"), "{why}");
+    }
+}

@@ -1,0 +1,77 @@
+//! Why something failed, for programs.
+
+use super::Error;
+use client::{AdminError as Asking, IoError};
+use control::admin::AdminError as Planning;
+use control::admin::snapshots::LayerError;
+use serde::{Deserialize, Serialize};
+
+/// What a program can act on. docs/snapshots.md says what each means.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[allow(missing_docs, reason = "the manual has the table")]
+#[non_exhaustive]
+pub enum Kind {
+    NotFound,
+    Exists,
+    InUse,
+    Protected,
+    Unreachable,
+    Full,
+    Busy,
+    OldNode,
+    Invalid,
+    #[serde(other)]
+    Failed,
+}
+
+pub(super) fn of(error: &Error) -> Kind {
+    match error {
+        Error::NotFound { .. }
+        | Error::InTrash { .. }
+        | Error::Survey(IoError::ImageRemoved | IoError::NotFound) => Kind::NotFound,
+        Error::InUse { .. } => Kind::InUse,
+        Error::TimedOut { .. } | Error::Survey(IoError::TimedOut) => Kind::Unreachable,
+        Error::Full { .. } | Error::NoRoom { .. } => Kind::Full,
+        Error::ImageIo { cause: Some(IoError::NoSpace), .. } => Kind::Full,
+        Error::Changed { .. } => Kind::Busy,
+        Error::Stream(problem) => problem.kind(),
+        Error::Refused { .. }
+        | Error::Length { .. }
+        | Error::NotRaw { .. }
+        | Error::NoCluster
+        | Error::Address { .. } => Kind::Invalid,
+        Error::Admin { source, .. } => match source {
+            Asking::NotFound => Kind::NotFound,
+            Asking::Held { .. } | Asking::Fenced => Kind::InUse,
+            Asking::NoAnswer { last: wire::Status::NoSpace } => Kind::Full,
+            Asking::NoAnswer { last: wire::Status::Invalid } => Kind::Invalid,
+            Asking::Unreachable { .. }
+            | Asking::NoAnswer { .. }
+            | Asking::OutcomeUnknown
+            | Asking::Refused { .. } => Kind::Unreachable,
+            Asking::Removing | Asking::Importing => Kind::Busy,
+            Asking::CannotHold => Kind::OldNode,
+            Asking::ReadOnly | Asking::TooLarge => Kind::Invalid,
+            _ => Kind::Failed,
+        },
+        Error::Plan(refusal) => match refusal {
+            Planning::NotFound { .. } => Kind::NotFound,
+            Planning::Exists { .. } => Kind::Exists,
+            Planning::NotEmpty { .. }
+            | Planning::Layers(LayerError::InUse(_) | LayerError::PoolOfParent { .. }) => Kind::InUse,
+            Planning::Layers(LayerError::Protected(_)) => Kind::Protected,
+            Planning::TooFull { .. } | Planning::Layers(LayerError::TooManySnapshots(_)) => Kind::Full,
+            Planning::Removing { .. }
+            | Planning::Importing { .. }
+            | Planning::Shrinking { .. }
+            | Planning::Layers(LayerError::Shrinking(_) | LayerError::Restored) => Kind::Busy,
+            Planning::Layers(LayerError::OldNode(..) | LayerError::OldSchedules(..)) => Kind::OldNode,
+            Planning::Code(control::admin::codes::CodeRefusal::OldNode(..)) => Kind::OldNode,
+            Planning::Store(_) => Kind::Unreachable,
+            Planning::Damaged(_) => Kind::Failed,
+            _ => Kind::Invalid,
+        },
+        _ => Kind::Failed,
+    }
+}

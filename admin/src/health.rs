@@ -1,0 +1,719 @@
+//! The cluster's condition, put together from the metadata: what `status` shows, and what the
+//! demonstration and tests wait for.
+
+pub(crate) mod clocks;
+pub mod probes;
+
+use crate::Error;
+use crate::cluster::Cluster;
+use crate::deadline::Deadline;
+use crate::disk_status::DiskStatus;
+use crate::restored::{Awaited, awaited};
+use crate::survey::Survey;
+use crate::units::{ByteSize, Seconds};
+use control::admin::{quoted, some_of, votes};
+use control::director::fits;
+use control::problems::ImageProblem;
+use control::space::PoolSpace;
+use placement::{DiskRecord, DrainScope, Memory, Node, PgRecord, Pool, Settings};
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+use wire::{ClusterId, NodeId, PgId, PoolId, SliceId};
+
+/// Problems shown by name; the rest is counted.
+const PROBLEMS_MAX: usize = 20;
+/// Damaged images that come first. The others, and all other problems of images, must not hide those of nodes and pools.
+const DAMAGED_FIRST_MAX: usize = 5;
+
+/// Whether somebody has to act.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Health {
+    /// Everything is served with all copies.
+    Ok,
+    /// Everything is served, with less redundancy than wanted.
+    Warning,
+    /// Some data cannot be read or written.
+    Error,
+}
+
+/// A node.
+#[derive(Debug, Serialize)]
+pub struct NodeStatus {
+    /// Its number.
+    pub id: NodeId,
+    /// Its host.
+    pub host: String,
+    /// Its control address.
+    pub control: SocketAddr,
+    /// Whether it is live.
+    pub up: bool,
+    /// Whether placement does without it, because it has been down for long.
+    pub out: bool,
+    /// What it is drained of.
+    pub drain: Option<DrainScope>,
+    /// Its software.
+    pub version: String,
+    /// Its data cores.
+    pub cores: usize,
+    /// Its slices.
+    pub slices: usize,
+    /// Those that can serve.
+    pub slices_open: usize,
+    /// Bytes its slices can hold.
+    pub size_bytes: u64,
+    /// Bytes in use.
+    pub used_bytes: u64,
+    /// What its index and block maps need, and their budget; nothing where it does not say.
+    pub memory: Option<Memory>,
+}
+
+impl NodeStatus {
+    /// What to say of a budget that is too small.
+    fn short_of_memory(&self, survey: &Survey) -> Option<String> {
+        let memory = self.memory.filter(|memory| memory.percent() < 100)?;
+        let (budget, index) = (ByteSize(memory.budget_bytes), ByteSize(memory.index_bytes));
+        let what = match memory.is_exceeded() {
+            true => format!("its index alone takes {index}, and next to no block map fits"),
+            false => format!(
+                "{}% of its block maps fit, and reads of the rest read the drive twice",
+                memory.percent()
+            ),
+        };
+        let (name, all) = (survey.node_name(self.id), ByteSize(memory.needed_bytes()));
+        Some(format!(
+            "{name} has {budget} of memory for its data: {what}; all would take {all} (node.memory)"
+        ))
+    }
+
+    fn exceeds_its_memory(&self) -> bool {
+        self.memory.is_some_and(|memory| memory.is_exceeded())
+    }
+}
+
+/// A pool.
+#[derive(Debug, Default, Serialize)]
+pub struct PoolStatus {
+    /// Its number.
+    pub id: PoolId,
+    /// Its name.
+    pub name: String,
+    /// Copies of each object, or its shards.
+    pub copies: u8,
+    /// Its erasure code, if it has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub code: Option<wire::shard::Code>,
+    /// Placement groups it has.
+    pub pgs: u32,
+    /// Those that serve.
+    pub active: u32,
+    /// Those that have every copy.
+    pub clean: u32,
+    /// Those that served a moment ago, and are between two epochs.
+    pub changing: u32,
+    /// Those with fewer complete copies up than the pool wants.
+    pub degraded: u32,
+    /// Those whose recovery waits for space.
+    pub too_full: u32,
+    /// PGs with bad or different copies that are not mended yet.
+    pub inconsistent: u32,
+    /// PGs with blocks of which no copy is good.
+    pub unfound: u32,
+    /// Object copies still to be recovered.
+    pub missing: u64,
+    /// Images in it.
+    pub images: usize,
+    /// What fits, is used, is promised.
+    #[serde(flatten)]
+    pub space: PoolSpace,
+}
+
+/// Placement groups of all pools.
+#[derive(Debug, Default, Serialize)]
+pub struct PgSummary {
+    /// As many as the pools have.
+    pub total: u32,
+    /// Those that serve.
+    pub active: u32,
+    /// Those that have every copy.
+    pub clean: u32,
+    /// Objects in them.
+    pub objects: u64,
+    /// Object copies still to be recovered.
+    pub missing: u64,
+    /// How many are in which state.
+    pub by_state: BTreeMap<String, u32>,
+}
+
+/// Everything `status` knows.
+#[derive(Debug, Serialize)]
+pub struct ClusterStatus {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// Its health.
+    pub health: Health,
+    /// Why it is not `ok`.
+    pub problems: Vec<String>,
+    /// Those of them that concern images, all of them and with their parts apart.
+    pub image_problems: Vec<ImageProblem>,
+    /// What is worth knowing, and no fault.
+    pub notes: Vec<String>,
+    /// Its nodes.
+    pub nodes: Vec<NodeStatus>,
+    /// The nodes that keep its metadata.
+    pub voters: Vec<NodeId>,
+    /// Its disks.
+    pub disks: Vec<DiskStatus>,
+    /// Its pools.
+    pub pools: Vec<PoolStatus>,
+    /// Its placement groups.
+    pub pgs: PgSummary,
+    /// Its images.
+    pub images: usize,
+}
+
+/// A node as `status` shows it.
+pub fn node_status(survey: &Survey, node: &Node) -> NodeStatus {
+    let stats = || survey.reports.0.get(&node.id).into_iter().flat_map(|stats| stats.slices.values());
+    NodeStatus {
+        id: node.id,
+        host: node.host.clone(),
+        control: node.control,
+        up: survey.is_up(node.id),
+        out: survey.view.out().contains(&node.id),
+        drain: survey.view.drains().get(&node.id).map(|drain| drain.scope),
+        version: node.version.clone(),
+        cores: node.cores.len(),
+        slices: node.slices().count(),
+        slices_open: stats().filter(|stat| stat.is_open()).count(),
+        size_bytes: node.disks.iter().flat_map(|disk| &disk.slices).map(|slice| slice.size_bytes).sum(),
+        used_bytes: stats().map(|stat| stat.used_bytes).sum(),
+        memory: Some(stats().filter_map(|stat| stat.memory).sum())
+            .filter(|sum: &Memory| sum.budget_bytes > 0),
+    }
+}
+
+/// The placement groups that serve.
+fn active(survey: &Survey) -> BTreeSet<PgId> {
+    survey.records().filter(|(pg, record)| survey.is(*pg, record, "active")).map(|(pg, _)| pg).collect()
+}
+
+impl ClusterStatus {
+    /// Reads it.
+    pub fn read(cluster: &mut Cluster) -> Result<Self, Error> {
+        Self::watched(cluster, Duration::ZERO)
+    }
+
+    /// Reads it for a person. A placement group pauses for milliseconds with each new epoch, and is reported up to a second
+    /// later: it counts as not serving only if it is not seen to serve within `patience`.
+    pub fn watched(cluster: &mut Cluster, patience: Duration) -> Result<Self, Error> {
+        let id = cluster.id()?;
+        let deadline = Deadline::after(patience);
+        let mut served = BTreeSet::new();
+        loop {
+            let survey = Survey::with_problems(cluster)?;
+            served.extend(active(&survey));
+            let has_served = |pool: &Pool| {
+                pool.removing
+                    || (0..pool.pg_count).all(|index| served.contains(&PgId { pool: pool.id, index }))
+            };
+            if deadline.passed() || survey.view.pools().values().all(has_served) {
+                return Ok(Self::of(id, &survey, awaited(cluster)?.as_ref(), &served));
+            }
+            cluster.wait_for_change()?;
+        }
+    }
+
+    fn of(cluster: ClusterId, survey: &Survey, restored: Option<&Awaited>, served: &BTreeSet<PgId>) -> Self {
+        let mut pgs = PgSummary::default();
+        let mut pools: Vec<PoolStatus> = Vec::new();
+        let spaces = PoolSpace::of_all(&survey.view, &survey.reports);
+        for pool in survey.view.pools().values() {
+            let mut status = PoolStatus {
+                id: pool.id,
+                name: pool.name.clone(),
+                copies: pool.copies,
+                code: pool.code,
+                pgs: pool.pg_count,
+                images: survey.images.iter().filter(|image| image.pool == pool.id).count(),
+                space: spaces.get(&pool.id).copied().unwrap_or_default(),
+                ..PoolStatus::default()
+            };
+            for (pg, record) in survey.records().filter(|(pg, _)| pg.pool == pool.id) {
+                let has = |flag: &str| survey.is(pg, record, flag);
+                let (objects, missing) =
+                    survey.reports.pg(pg, record).map_or((0, 0), |stat| (stat.objects, stat.missing));
+                status.active += u32::from(has("active"));
+                status.changing += u32::from(!has("active") && served.contains(&pg));
+                status.clean += u32::from(survey.is_clean(pg, record));
+                status.degraded += u32::from(survey.lacks(pg, record) > 0);
+                status.too_full += u32::from(has("toofull"));
+                status.inconsistent += u32::from(has("inconsistent"));
+                status.unfound += u32::from(has("unfound"));
+                // A primary counts only what its members lack, not the members that it lacks.
+                let acting = pool.scheme().count(record, record.acting.iter().copied());
+                status.missing += missing + objects * u64::from(pool.copies).saturating_sub(acting as u64);
+                pgs.objects += objects;
+                *pgs.by_state.entry(survey.state(pg, record).to_owned()).or_default() += 1;
+            }
+            pgs.total += status.pgs;
+            pgs.active += status.active;
+            pgs.clean += status.clean;
+            pgs.missing += status.missing;
+            pools.push(status);
+        }
+        let nodes: Vec<NodeStatus> =
+            survey.view.nodes().values().map(|node| node_status(survey, node)).collect();
+        let mut disks = survey.disks();
+        // The few operations of an empty cluster say nothing of a disk's speed.
+        disks.iter_mut().filter(|_| pgs.objects == 0).for_each(|disk| disk.slow_beside_us = None);
+        let image_problems = survey.problems();
+        let (health, problems) = judge(&nodes, &disks, &pools, &image_problems, survey, restored);
+        let voters = survey.roster.voters.clone();
+        let mut notes = notes(survey, &pools);
+        notes.extend(
+            nodes
+                .iter()
+                .filter(|node| !node.exceeds_its_memory())
+                .filter_map(|node| node.short_of_memory(survey)),
+        );
+        notes.extend(disks.iter().filter_map(DiskStatus::note));
+        Self {
+            cluster,
+            health,
+            problems,
+            image_problems,
+            notes,
+            nodes,
+            voters,
+            disks,
+            pools,
+            pgs,
+            images: survey.images.len(),
+        }
+    }
+
+    /// Whether every placement group of every pool serves.
+    pub fn is_active(&self) -> bool {
+        self.pgs.total > 0 && self.pgs.active == self.pgs.total
+    }
+
+    /// Whether every placement group of every pool has all copies.
+    pub fn is_clean(&self) -> bool {
+        self.pgs.total > 0 && self.pgs.clean == self.pgs.total
+    }
+
+    /// Nodes that are live.
+    pub fn nodes_up(&self) -> usize {
+        self.nodes.iter().filter(|node| node.up).count()
+    }
+
+    /// Reads the status again at every change of the metadata until `good` holds.
+    pub fn wait_for(
+        cluster: &mut Cluster,
+        what: &str,
+        limit: Duration,
+        good: impl Fn(&Self) -> bool,
+    ) -> Result<Self, Error> {
+        let deadline = Deadline::after(limit);
+        loop {
+            let status = Self::read(cluster)?;
+            if good(&status) {
+                return Ok(status);
+            }
+            if deadline.passed() {
+                return Err(Error::TimedOut {
+                    what: format!("{what} ({})", status.summary()),
+                    seconds: limit.as_secs(),
+                });
+            }
+            cluster.wait_for_change()?;
+        }
+    }
+
+    /// One line.
+    pub fn summary(&self) -> String {
+        let states: Vec<String> =
+            self.pgs.by_state.iter().map(|(state, count)| format!("{count} {state}")).collect();
+        format!(
+            "{}/{} nodes up, {}/{} PGs clean: {}",
+            self.nodes_up(),
+            self.nodes.len(),
+            self.pgs.clean,
+            self.pgs.total,
+            if states.is_empty() { "none".to_string() } else { states.join(", ") }
+        )
+    }
+}
+
+fn notes(survey: &Survey, pools: &[PoolStatus]) -> Vec<String> {
+    let mut notes = Vec::new();
+    let mut versions: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    survey.view.nodes().values().for_each(|node| versions.entry(&node.version).or_default().push(&node.host));
+    if versions.len() > 1 {
+        let each: Vec<String> =
+            versions.iter().map(|(version, hosts)| format!("{version} on {}", some_of(hosts))).collect();
+        notes.push(format!(
+            "versions are mixed ({}): some features wait until every node is upgraded and restarted",
+            each.join("; ")
+        ));
+    }
+    if let ([only], 2..) = (survey.roster.voters.as_slice(), survey.view.nodes().len()) {
+        let way = match survey.view.voters_wanted() {
+            Some(_) => "with a third host, which needs no disk, three do",
+            None => "see `drystone meta voters add`",
+        };
+        notes.push(format!(
+            "only {} keeps the metadata, and nothing serves without it: {way}",
+            survey.node_name(*only)
+        ));
+    }
+    for PoolStatus { name, space, .. } in pools.iter().filter(|pool| pool.active == pool.pgs) {
+        let (promised, fit) = (ByteSize(space.provisioned_bytes), ByteSize(space.capacity_bytes));
+        if promised > fit {
+            notes.push(format!(
+                "pool {name} is overcommitted: its images may grow to {promised}, and {fit} fit: {} too much",
+                ByteSize(space.overcommitted_bytes)
+            ));
+        }
+    }
+    notes
+}
+
+fn judge(
+    nodes: &[NodeStatus],
+    disks: &[DiskStatus],
+    pools: &[PoolStatus],
+    of_images: &[ImageProblem],
+    survey: &Survey,
+    restored: Option<&Awaited>,
+) -> (Health, Vec<String>) {
+    let mut problems = Vec::new();
+    let mut health = Health::Ok;
+    let mut found = |worse: Health, problem: String| {
+        health = match (health, worse) {
+            (Health::Error, _) | (_, Health::Error) => Health::Error,
+            (Health::Warning, _) | (_, Health::Warning) => Health::Warning,
+            _ => Health::Ok,
+        };
+        problems.push(problem);
+    };
+    let damaged = of_images.iter().take(DAMAGED_FIRST_MAX).filter(|problem| problem.kind.is_damage()).count();
+    let (first, last) = of_images.split_at(damaged);
+    for problem in first {
+        found(Health::Error, problem.to_string());
+    }
+    for voter in survey.roster.voters.iter().copied() {
+        let (name, spare) = (survey.node_name(voter), survey.spare_voters());
+        if !survey.is_up(voter) {
+            let risk = if spare == 0 {
+                "the next voter that fails stops the cluster".to_owned()
+            } else {
+                format!("{spare} more may fail")
+            };
+            found(
+                Health::Warning,
+                format!("a metadata voter is missing, {name}: {risk}; {}", survey.vote_fate(voter)),
+            );
+        } else if let Some(why) = survey.cannot_vote(voter) {
+            let way = "free space in the file system of its data_dir, or repair that";
+            found(
+                Health::Warning,
+                format!(
+                    "{name} serves its disks but cannot vote, {why}; {spare} more voter(s) may fail: {way}"
+                ),
+            );
+        } else if votes::is_dismissed(&survey.view, voter) {
+            found(Health::Warning, format!("{name} is still a metadata voter; {}", survey.vote_fate(voter)));
+        }
+    }
+    for node in &survey.roster.joining {
+        found(
+            Health::Warning,
+            format!("{} is to vote, and has not received the metadata yet", survey.node_name(*node)),
+        );
+    }
+    for node in nodes.iter().filter(|node| !node.up) {
+        found(Health::Warning, format!("{} is down; {}", survey.node_name(node.id), survey.fate(node.id)));
+    }
+    for node in nodes.iter().filter(|node| node.exceeds_its_memory()) {
+        found(Health::Warning, node.short_of_memory(survey).unwrap_or_default());
+    }
+    for (node, drain) in survey.view.drains() {
+        let what = match drain.scope {
+            DrainScope::Primaries => "its primaries",
+            DrainScope::Everything => "its primaries and copies",
+        };
+        let planned = drain
+            .downtime_s
+            .map(|seconds| format!(", for maintenance of up to {}", Seconds(seconds)))
+            .unwrap_or_default();
+        found(Health::Warning, format!("{} is drained of {what}{planned}", survey.node_name(*node)));
+    }
+    for problem in clocks::wrong(&survey.nodes(), &survey.reports.0) {
+        found(Health::Warning, problem);
+    }
+    if let Some(restored) = restored {
+        found(Health::Warning, restored.sentence());
+    }
+    for (flag, _) in survey.view.settings().flags().into_iter().filter(|(_, set)| *set) {
+        found(Health::Warning, format!("{flag} is set"));
+    }
+    for (health, problem) in fullness(survey) {
+        found(health, problem);
+    }
+    for problem in disks.iter().filter_map(DiskStatus::problem) {
+        found(Health::Warning, problem);
+    }
+    for problem in gone_back(survey).into_iter().chain(crate::salvage::awaited(survey)) {
+        found(Health::Warning, problem);
+    }
+    for node in survey.view.nodes().values() {
+        for problem in &node.problems {
+            found(Health::Warning, format!("node {} ({}) has a problem: {problem}", node.id, node.host));
+        }
+    }
+    let room = survey.view.room();
+    for pool in pools {
+        let (copies, none_good) = match pool.code {
+            Some(_) => ("shards", "too few shards are good"),
+            None => ("copies", "no copy is good"),
+        };
+        if pool.too_full > 0 {
+            let problem = format!(
+                "pool {}: recovery of {} PG(s) waits for space on slices that are too full for it",
+                pool.name, pool.too_full
+            );
+            found(Health::Warning, problem);
+        }
+        let is_unlisted = |(pg, record): &(PgId, &PgRecord)| {
+            let lost = survey.view.troubles().lost(*pg);
+            pg.pool == pool.id && lost.map_or_else(|| survey.is(*pg, record, "unfound"), |lost| lost.more)
+        };
+        if let unlisted @ 1.. = survey.records().filter(is_unlisted).count() {
+            let problem = format!(
+                "pool {}: {unlisted} PG(s) have blocks of which {none_good}, and not all are listed by image; \
+                 `drystone pg scrub --deep --pool {}` looks for them again",
+                pool.name,
+                quoted(&pool.name)
+            );
+            found(Health::Error, problem);
+        }
+        if pool.inconsistent > 0 {
+            let problem = format!(
+                "pool {}: {} PG(s) have bad {copies} that are being mended",
+                pool.name, pool.inconsistent
+            );
+            found(Health::Warning, problem);
+        }
+        let Some(record) = survey.view.pools().get(&pool.id).filter(|record| !record.removing) else {
+            continue;
+        };
+        let PoolStatus { name, missing, .. } = pool;
+        match (
+            pool.pgs.saturating_sub(pool.active + pool.changing),
+            pool.degraded,
+            pool.pgs.saturating_sub(pool.clean),
+        ) {
+            (0, 0, 0) => {}
+            (0, 0, left) => found(
+                Health::Warning,
+                format!(
+                    "pool {name}: {left} PG(s) are being moved or compared, {missing} object {copies} to go"
+                ),
+            ),
+            (0, left, _) => found(
+                Health::Warning,
+                format!("pool {name}: {left} PG(s) lack {copies}, {missing} object {copies} to recover"),
+            ),
+            (stopped, ..) => found(Health::Error, format!("pool {name}: {stopped} PG(s) do not serve")),
+        }
+        if let Err(why) = fits(&room, record) {
+            found(
+                Health::Warning,
+                format!(
+                    "pool {name} cannot be placed without the nodes and disks that are drained, out or failed: {why}"
+                ),
+            );
+            survey.shared_host().into_iter().for_each(|shared| found(Health::Warning, shared));
+        }
+    }
+    for problem in last {
+        found(if problem.kind.is_damage() { Health::Error } else { Health::Warning }, problem.to_string());
+    }
+    let total = problems.len();
+    if total > PROBLEMS_MAX {
+        problems.truncate(PROBLEMS_MAX);
+        problems.push(format!("and {} more", total - PROBLEMS_MAX));
+    }
+    (health, problems)
+}
+
+/// Disks that have gone back in time, until others have brought them what they lack.
+fn gone_back(survey: &Survey) -> Vec<String> {
+    let old = survey.view.disks().filter(|disk| disk.gone_back && disk.retired.is_none());
+    let of = |disk: &DiskRecord| {
+        let on_disk = |slice: &SliceId| disk.slices.iter().any(|mark| mark.slice == *slice);
+        let lacks = |(_, record): &(PgId, &PgRecord)| {
+            record.target.iter().any(|slice| on_disk(slice) && !record.in_sync.contains(slice))
+        };
+        let left = survey.records().filter(lacks).count();
+        let disks = survey.view.nodes().get(&disk.node).into_iter().flat_map(|node| &node.disks);
+        let path = disks.filter(|own| own.slices.iter().any(|slice| on_disk(&slice.id))).map(|own| &own.path);
+        let path = path.into_iter().next().map_or("a disk", String::as_str);
+        (left > 0).then(|| {
+            format!(
+                "node {}: {path} has gone back in time (a backup put back, or a drive that forgot): {left} PG(s) are being \
+                 recovered to it",
+                disk.node
+            )
+        })
+    };
+    old.filter_map(of).collect()
+}
+
+/// What is to be said of slices above a threshold: a line for each threshold, and an error only for the last.
+fn fullness(survey: &Survey) -> Vec<(Health, String)> {
+    let Settings { nearfull_percent, backfillfull_percent, full_percent, .. } = *survey.view.settings();
+    let levels = [
+        (full_percent, Health::Error, "full: writes that need more space fail"),
+        (backfillfull_percent, Health::Warning, "too full for recovery in the background"),
+        (nearfull_percent, Health::Warning, "nearly full"),
+    ];
+    let mut found: Vec<Vec<String>> = vec![Vec::new(); levels.len()];
+    for stats in survey.reports.0.values() {
+        for (slice, stat) in &stats.slices {
+            let reached =
+                levels.iter().position(|level| Settings::reaches(stat.used_bytes, stat.size_bytes, level.0));
+            if let Some(names) = reached.and_then(|level| found.get_mut(level)) {
+                let percent = u128::from(stat.used_bytes) * 100 / u128::from(stat.size_bytes.max(1));
+                let name = slice.parse().map_or_else(|_| slice.clone(), |slice| survey.slice_name(slice));
+                names.push(format!("{name} ({percent}%)"));
+            }
+        }
+    }
+    let line = |((percent, health, what), names): ((u8, Health, &str), &Vec<String>)| {
+        let first = names.first()?;
+        let others = names.len() - 1;
+        let more = if others > 0 { format!(" and {others} more") } else { String::new() };
+        Some((health, format!("slice {first}{more} reached {percent}%, {what}")))
+    };
+    levels.into_iter().zip(&found).filter_map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use control::admin::Keys;
+    use placement::key;
+    use serde_json::{Value, json};
+    use wire::control::{MetaRequest, Write};
+
+    const PG: PgId = PgId { pool: PoolId(1), index: 0 };
+
+    fn with(keys: &Keys, key: impl Into<String>, value: &Value) -> Keys {
+        let writes = vec![Write::Put { key: key.into(), value: value.to_string(), lease: None }];
+        keys.after(&MetaRequest::Txn { compares: Vec::new(), writes })
+    }
+
+    /// Three nodes, and a pool of three copies whose one placement group has no record.
+    fn pool() -> Keys {
+        let pool = json!({"id": 1, "name": "p", "copies": 3, "min_copies": 2, "pg_count": 1});
+        (1..=3).fold(with(&Keys::default(), key::pool(PG.pool), &pool), |keys, n| {
+            let disk = json!({"uuid": wire::DiskUuid(n.into()), "path": "/dev/sdb", "slices": [{"id": SliceId(n), "core": 0, "size_bytes": 100}]});
+            let node = json!({"id": n, "host": format!("h{n}"), "control": "127.0.0.1:1", "cores": [], "disks": [disk]});
+            with(&with(&keys, key::node(NodeId(n)), &node), key::live(NodeId(n)), &json!({"session": wire::SessionId(n)}))
+        })
+    }
+
+    /// With so many members acting and in sync under epoch 3. The report is a further piece of node 1's.
+    fn keys(state: &str, epoch: u64, acting: u64, in_sync: u64) -> Keys {
+        let first = |count| (1..=count).map(SliceId).collect::<Vec<_>>();
+        let record = json!({"epoch": 3, "target": first(3), "acting": first(acting), "primary": SliceId(1), "in_sync": first(in_sync)});
+        let stat = json!({"state": state, "epoch": epoch, "objects": 5, "missing": 2 * (acting - in_sync)});
+        let stats = json!({"slices": {}, "pgs": {"1.0": stat}});
+        let keys = with(&pool(), key::stats(NodeId(1)), &json!({"slices": {}, "pgs": {}}));
+        with(&with(&keys, key::pg(PG), &record), key::stats_part(NodeId(1), 1), &stats)
+    }
+
+    fn status(keys: Keys, served: &[PgId]) -> ClusterStatus {
+        let survey = Survey::of(keys, Default::default()).unwrap();
+        ClusterStatus::of(ClusterId(1), &survey, None, &served.iter().copied().collect())
+    }
+
+    #[test]
+    fn only_a_report_of_the_present_epoch_counts() {
+        let now = status(keys("active+clean", 3, 3, 3), &[]);
+        assert!(now.is_clean() && now.health == Health::Ok, "{now:?}");
+        let old = status(keys("active+clean", 2, 3, 3), &[]);
+        assert!(!old.is_active() && old.health == Health::Error, "{old:?}");
+        assert_eq!(old.pgs.by_state.get("starting"), Some(&1));
+    }
+
+    #[test]
+    fn a_placement_group_between_two_epochs_is_no_error() {
+        assert_eq!(status(keys("active+clean", 2, 3, 3), &[PG]).health, Health::Warning);
+    }
+
+    #[test]
+    fn degraded_is_active_and_not_clean_and_an_absent_copy_is_to_be_recovered() {
+        for (state, acting, missing) in
+            [("active+degraded", 3, 2), ("active+degraded", 2, 5), ("active+clean", 2, 5)]
+        {
+            let status = status(keys(state, 3, acting, 2), &[]);
+            assert!(status.is_active() && !status.is_clean());
+            assert_eq!((status.health, status.pgs.missing), (Health::Warning, missing));
+        }
+    }
+
+    #[test]
+    fn too_little_memory_is_a_note_and_less_than_the_index_a_warning() {
+        let with_budget = |mib: u64| {
+            let memory = json!({"index_bytes": 8 << 20, "maps_bytes": 40 << 20, "budget_bytes": mib << 20});
+            let slice =
+                json!({"size_bytes": 100, "used_bytes": 1, "objects": 0, "state": "open", "memory": memory});
+            let stats = json!({"pgs": {}, "slices": {"1": slice, "2": slice}});
+            let status = status(with(&keys("active+clean", 3, 3, 3), key::stats(NodeId(1)), &stats), &[]);
+            let of_memory = |lines: Vec<String>| lines.into_iter().find(|line| line.contains("node.memory"));
+            [status.notes, status.problems].map(|lines| of_memory(lines).unwrap_or_default())
+        };
+        assert_eq!(with_budget(48), ["", ""]);
+        let [note, warning] = with_budget(18);
+        assert!(
+            note.contains("25% of its block maps fit") && note.contains("all would take 96MiB"),
+            "{note}"
+        );
+        assert!(warning.is_empty() && with_budget(4)[1].contains("its index alone takes 16MiB"));
+    }
+
+    #[test]
+    fn flags_and_full_slices_are_told() {
+        let slice = |used: u64| json!({"size_bytes": 100, "used_bytes": used, "objects": 0, "state": "open"});
+        let stats =
+            json!({"pgs": {}, "slices": {"1": slice(92), "2": slice(86), "3": slice(87), "4": slice(84)}});
+        let keys = with(&keys("active+recovering+toofull", 3, 3, 2), key::stats(NodeId(1)), &stats);
+        let warned = status(with(&keys, key::SETTINGS, &json!({"norecover": true})), &[]);
+        assert_eq!(warned.health, Health::Warning);
+        assert_eq!(
+            warned.problems,
+            [
+                "norecover is set",
+                "slice h1:sdb/0 (92%) reached 90%, too full for recovery in the background",
+                "slice h2:sdb/0 (86%) and 1 more reached 85%, nearly full",
+                "pool p: recovery of 1 PG(s) waits for space on slices that are too full for it",
+                "pool p: 1 PG(s) lack copies, 2 object copies to recover",
+            ]
+        );
+        assert_eq!(
+            status(with(&keys, key::SETTINGS, &json!({"full_percent": 92})), &[]).health,
+            Health::Error
+        );
+    }
+
+    #[test]
+    fn a_pool_without_records_is_not_clean() {
+        assert!(!status(pool(), &[]).is_clean());
+    }
+}

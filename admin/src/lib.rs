@@ -1,0 +1,28 @@
+//! Administration of a cluster, as a library. The command line, nodes and the services of a host are built on it.
+//!
+//! Nothing here prints, asks or catches signals: a [`context::Context`] takes progress and notes, and cancels. Every failure has
+//! a [`Kind`]. Start reading at `cluster`, the connection. `survey` and `health` say how a cluster is, `data` moves the
+//! contents of images, and `system` has what programs need of the operating system.
+
+pub mod cluster;
+pub mod context;
+pub mod data;
+pub mod deadline;
+pub mod disk_status;
+pub mod error;
+pub mod family;
+pub mod formats;
+pub mod health;
+pub mod links;
+pub mod plan;
+pub mod restored;
+pub mod salvage;
+pub mod scrape;
+pub mod survey;
+pub mod system;
+pub mod units;
+pub mod usage;
+pub mod users;
+pub mod words;
+
+pub use error::{Error, Failure, Kind};

@@ -1,0 +1,60 @@
+//! What an operation is about to do, said before it does.
+
+use crate::Error;
+use crate::survey::{Survey, moves};
+use control::admin::forecast::Forecast;
+use serde::Serialize;
+use wire::control::MetaRequest;
+
+/// See the module.
+#[derive(Debug, Serialize)]
+pub struct Plan {
+    /// In a few words.
+    pub what: String,
+    /// What follows from it, a sentence each.
+    pub effects: Vec<String>,
+    /// The same in numbers, where placement is concerned.
+    pub forecast: Option<Forecast>,
+}
+
+impl Plan {
+    /// One that moves no copies.
+    pub fn new(what: String, effect: String) -> Self {
+        Self { what, effects: vec![effect], forecast: None }
+    }
+
+    /// That of a transaction, and the cluster as it leaves it.
+    pub fn of(what: String, now: &Survey, request: &MetaRequest) -> Result<(Self, Survey), Error> {
+        let after = Survey::of(now.keys.after(request), now.roster.clone())?;
+        let forecast = after.forecast();
+        let minimum = match forecast.below_minimum {
+            0 => "no PG falls below its minimum of copies".to_owned(),
+            count => format!(
+                "WARNING: {count} PG(s) have fewer complete copies than their minimum until new ones are made"
+            ),
+        };
+        let mut effects = vec![moves(&forecast), minimum];
+        effects.extend(
+            forecast
+                .unplaced
+                .iter()
+                .map(|(pool, why)| format!("WARNING: pool {pool} cannot get all its copies: {why}")),
+        );
+        effects.extend(forecast.too_full.map(|(node, percent)| {
+            format!("WARNING: a slice of node {node} would be {percent}% full: copying stops at backfillfull")
+        }));
+        if forecast.waiting > 0 {
+            effects.push(format!(
+                "WARNING: {} copies of PGs cannot be made now: their place or their source is down",
+                forecast.waiting
+            ));
+        }
+        let settings = after.view.settings();
+        if forecast.copies > 0 && (settings.norecover || settings.norebalance) {
+            effects.push(
+                "WARNING: norecover or norebalance is set: copying may wait until it is unset".to_owned(),
+            );
+        }
+        Ok((Self { what, effects, forecast: Some(forecast) }, after))
+    }
+}

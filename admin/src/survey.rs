@@ -1,0 +1,323 @@
+//! The whole cluster as a command sees it at one moment, and the sentences that several commands say of it.
+
+use crate::Error;
+use crate::cluster::Cluster;
+use crate::disk_status::{self, DiskStatus};
+use crate::units::{ByteSize, Seconds};
+use control::admin::forecast::{FILL_BYTES_PER_SECOND, Forecast, Reports};
+use control::admin::nodes::{OutWaits, out_waits};
+use control::admin::votes::{self, Roster};
+use control::admin::{Keys, reads_map, some_of};
+use control::clock::Reading;
+use control::director::decide::may_serve;
+use control::director::fits;
+use control::problems::{self, ImageProblem};
+use control::view::View;
+use placement::{Image, Node, PgRecord, key};
+use serde::Serialize;
+use std::collections::BTreeSet;
+use wire::{NodeId, PgId, SliceId};
+
+/// See the module.
+#[derive(Default)]
+pub struct Survey {
+    /// As read.
+    pub keys: Keys,
+    /// The map.
+    pub view: View,
+    /// What nodes report.
+    pub reports: Reports,
+    /// All images.
+    pub images: Vec<Image>,
+    /// Who keeps the metadata.
+    pub roster: Roster,
+}
+
+/// What the records say that a node has.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize)]
+pub struct Holds {
+    /// Placement groups it is primary of, or is about to hand over.
+    pub primaries: usize,
+    /// Placement groups that it has, or is to have, a copy of.
+    pub copies: usize,
+}
+
+impl Survey {
+    /// Reads it.
+    pub fn read(cluster: &mut Cluster) -> Result<Self, Error> {
+        Self::with(cluster, Vec::new())
+    }
+
+    /// Reads it together with all that `problems` needs.
+    pub fn with_problems(cluster: &mut Cluster) -> Result<Self, Error> {
+        Self::with(cluster, problems::reads())
+    }
+
+    fn with(cluster: &mut Cluster, more: Vec<String>) -> Result<Self, Error> {
+        let keys = cluster.keys(&[reads_map(), more].concat())?;
+        Self::of(keys, Roster::of(&cluster.voters()?.members))
+    }
+
+    /// What is wrong with images. Needs `with_problems`.
+    pub fn problems(&self) -> Vec<ImageProblem> {
+        // Without the cluster's time no schedule is overdue.
+        let time = Reading::of(&self.keys, crate::deadline::wall_ms());
+        problems::list(&self.view, time.map_or(0, |time| time.date_ms))
+    }
+
+    /// From keys that were read.
+    pub fn of(keys: Keys, roster: Roster) -> Result<Self, Error> {
+        Ok(Self {
+            view: keys.view()?,
+            reports: Reports::of(&keys)?,
+            images: keys.all(key::IMAGES)?,
+            roster,
+            keys,
+        })
+    }
+
+    /// All nodes.
+    pub fn nodes(&self) -> Vec<Node> {
+        self.view.nodes().values().cloned().collect()
+    }
+
+    /// All disks on the map.
+    pub fn disks(&self) -> Vec<DiskStatus> {
+        disk_status::disks(&self.nodes(), self.view.live(), &self.reports.0)
+    }
+
+    /// All records of placement groups.
+    pub fn records(&self) -> impl Iterator<Item = (PgId, &PgRecord)> {
+        self.view.pgs().iter().map(|(pg, entry)| (*pg, &entry.record))
+    }
+
+    /// Whether a node is up.
+    pub fn is_up(&self, node: NodeId) -> bool {
+        self.view.live().contains_key(&node)
+    }
+
+    /// Whether a slice is a node's.
+    pub fn is_on(&self, slice: SliceId, node: NodeId) -> bool {
+        self.view.home(slice).is_some_and(|home| home.node == node)
+    }
+
+    /// What a node has.
+    pub fn holds(&self, node: NodeId) -> Holds {
+        let leader = |record: &PgRecord| {
+            record.primary.or_else(|| record.primary_session.and(record.acting.first().copied()))
+        };
+        let primaries = self
+            .records()
+            .filter_map(|(_, record)| leader(record))
+            .filter(|slice| self.is_on(*slice, node))
+            .count();
+        Holds { primaries, copies: self.view.pgs_of_node(node).len() }
+    }
+
+    /// A placement group's state: `active+clean` and so on.
+    pub fn state(&self, pg: PgId, record: &PgRecord) -> &str {
+        match (self.reports.pg(pg, record), record.primary) {
+            (Some(stat), _) => &stat.state,
+            (None, Some(_)) => "starting",
+            (None, None) => "inactive",
+        }
+    }
+
+    /// Whether a word is a part of that state.
+    pub fn is(&self, pg: PgId, record: &PgRecord, flag: &str) -> bool {
+        self.state(pg, record).split('+').any(|part| part == flag)
+    }
+
+    /// How many complete copies or shards a placement group lacks.
+    pub fn lacks(&self, pg: PgId, record: &PgRecord) -> usize {
+        let wanted = self.view.pools().get(&pg.pool).map_or(0, |pool| usize::from(pool.copies));
+        let up = record.in_sync.iter().copied().filter(|slice| self.view.serves(*slice));
+        wanted.saturating_sub(self.view.scheme(pg.pool).count(record, up))
+    }
+
+    /// The disks that are out of reach, not retired, and may have shards of a placement group.
+    pub fn absent_suppliers(&self, record: &PgRecord) -> Vec<String> {
+        let is_absent = |slice: &&SliceId| !self.view.serves(**slice) && !self.view.gone().has(**slice);
+        record.positions.keys().filter(is_absent).map(|slice| self.slice_name(*slice)).collect()
+    }
+
+    /// Whether objects of a coded placement group wait for a disk, or for `pg accept`.
+    pub fn awaits_consent(&self, pg: PgId) -> bool {
+        self.view.troubles().lost(pg).is_some_and(|lost| lost.undecided)
+    }
+
+    /// Whether some blocks of a placement group cannot be read.
+    pub fn has_unfound(&self, pg: PgId, record: &PgRecord) -> bool {
+        self.is(pg, record, "unfound") || self.view.troubles().lost(pg).is_some()
+    }
+
+    /// Whether it serves with all copies. Its primary may not have heard yet that the pool wants more, or that one is gone.
+    pub fn is_clean(&self, pg: PgId, record: &PgRecord) -> bool {
+        self.is(pg, record, "active") && self.is(pg, record, "clean") && self.lacks(pg, record) == 0
+    }
+
+    /// `node 2 (host2)`.
+    pub fn node_name(&self, node: NodeId) -> String {
+        format!(
+            "node {node} ({})",
+            self.view.nodes().get(&node).map_or("not in the cluster", |node| &node.host)
+        )
+    }
+
+    /// `host2:nvme0n1/3`.
+    pub fn slice_name(&self, slice: SliceId) -> String {
+        let node = self.view.home(slice).and_then(|home| self.view.nodes().get(&home.node));
+        let listed = node.and_then(|node| {
+            node.disks.iter().find_map(|disk| {
+                let at = disk.slices.iter().position(|one| one.id == slice)?;
+                let short = disk.path.rsplit('/').next()?;
+                let is_unique =
+                    node.disks.iter().filter(|other| other.path.rsplit('/').next() == Some(short)).count()
+                        == 1;
+                Some(format!("{}:{}/{at}", node.host, if is_unique { short } else { &disk.path }))
+            })
+        });
+        let former = || {
+            let disk = self.view.disks().find(|disk| disk.slices.iter().any(|mark| mark.slice == slice))?;
+            Some(format!("a former disk of {}", self.node_name(disk.node)))
+        };
+        listed.or_else(former).unwrap_or_else(|| format!("slice {slice}"))
+    }
+
+    /// What becomes of the copies of a node that is down.
+    pub fn fate(&self, node: NodeId) -> String {
+        let (view, pgs) = (&self.view, self.view.pgs_of_node(node));
+        if view.holdings().unsettled().is_some() {
+            return "the metadata was restored, and does not know yet what it holds".to_owned();
+        }
+        let rest = view.room().without(&[node].into());
+        let mut pools = view.pools().values().filter(|pool| pgs.iter().any(|pg| pg.pool == pool.id));
+        let is_last = |(pg, record): &(PgId, &PgRecord)| {
+            record.in_sync.iter().any(|slice| self.is_on(*slice, node))
+                && !view.scheme(pg.pool).suffice(record, |slice| view.serves(slice))
+        };
+        let last: Vec<PgId> = self.records().filter(is_last).map(|(pg, _)| pg).collect();
+        if !last.is_empty() {
+            let is_coded = last.iter().any(|pg| view.scheme(pg.pool).code().is_some());
+            let shards = if is_coded { ", or too few other shards" } else { "" };
+            return format!(
+                "{} PG(s) have no other complete copy that is up{shards}, and wait for it",
+                last.len()
+            );
+        }
+        if let Some(pool) = pools.find(|pool| fits(&rest, pool).is_err()) {
+            let copies = pool.scheme().worded("copies");
+            return format!(
+                "pool {} has no other place for its {copies}: start it, or add a host",
+                pool.name
+            );
+        }
+        match (view.grace_s(node), out_waits(view)) {
+            _ if view.out().contains(&node) => {
+                format!("it is out, and others have taken its place: start it, or `drystone node rm {node}`")
+            }
+            _ if pgs.is_empty() => "it holds nothing".to_owned(),
+            (None, _) => "its copies are not made anew while noout is set".to_owned(),
+            (_, Some(OutWaits::ManyDown)) => {
+                "its copies are not made anew while half of the hosts are down".to_owned()
+            }
+            (Some(grace), waits) => {
+                let queue = if waits.is_some() { ", and the recovery under way has ended" } else { "" };
+                format!("its copies are made anew once it has been down for {}{queue}", Seconds(grace))
+            }
+        }
+    }
+
+    /// Why a node that is up cannot vote, if so.
+    pub fn cannot_vote(&self, node: NodeId) -> Option<&str> {
+        self.view.live().get(&node)?.cannot_vote.as_deref()
+    }
+
+    /// How many voters may still fail before nothing answers.
+    pub fn spare_voters(&self) -> usize {
+        let voters = &self.roster.voters;
+        let votes = |node: &&NodeId| self.is_up(**node) && self.cannot_vote(**node).is_none();
+        voters.iter().filter(votes).count().saturating_sub(voters.len() / 2 + 1)
+    }
+
+    /// What becomes of the vote of a node that is down, emptied or forgotten.
+    pub fn vote_fate(&self, node: NodeId) -> String {
+        let (view, roster) = (&self.view, &self.roster);
+        let when = match view.grace_s(node) {
+            _ if votes::is_dismissed(view, node) => String::new(),
+            Some(grace) => format!(" once it has been down for {}", Seconds(grace)),
+            None => " once noout is unset".to_owned(),
+        };
+        match votes::next_change(view, roster, &BTreeSet::from([node])) {
+            _ if roster.is_changing() => "the voters are being changed".to_owned(),
+            Some((add, remove)) if remove.contains(&node) => match add.first() {
+                Some(new) => format!("its vote goes to node {}{when}", new.node),
+                None => format!(
+                    "no node can take its vote: nodes {} stop voting, until there are nodes for both votes",
+                    some_of(&remove)
+                ),
+            },
+            Some(_) => format!("its vote moves after that of another node{when}"),
+            None => "no node can take its vote: add one (it needs no disk), or see `drystone meta voters rm`"
+                .to_owned(),
+        }
+    }
+
+    /// Why a node must not be stopped now, if so.
+    pub fn needed_for(&self, node: NodeId) -> Vec<String> {
+        let stops = |(pg, record): &(PgId, &PgRecord)| {
+            let stays = |slice: &SliceId| self.view.serves(*slice) && !self.is_on(*slice, node);
+            let others: Vec<SliceId> = record.acting.iter().copied().filter(stays).collect();
+            record.acting.iter().any(|slice| self.is_on(*slice, node))
+                && self.view.pools().get(&pg.pool).is_some_and(|pool| !may_serve(&others, record, pool))
+        };
+        let mut reasons = Vec::new();
+        if self.is_up(node) {
+            if let count @ 1.. = self.records().filter(stops).count() {
+                reasons.push(format!("WARNING: while node {node} is stopped, {count} PG(s) are below their minimum and do not serve"));
+            }
+            if self.roster.voters.contains(&node)
+                && self.cannot_vote(node).is_none()
+                && self.spare_voters() == 0
+            {
+                reasons.push(format!(
+                    "WARNING: while node {node} is stopped, the metadata has no majority and nothing serves"
+                ));
+            }
+        }
+        reasons
+    }
+
+    /// Names the nodes with disks that count as one host.
+    pub fn shared_host(&self) -> Option<String> {
+        let nodes = || self.view.nodes().values().filter(|node| !node.disks.is_empty());
+        nodes().find_map(|Node { host, .. }| {
+            let same: Vec<NodeId> = nodes().filter(|node| node.host == *host).map(|node| node.id).collect();
+            (same.len() > 1).then(|| {
+                format!(
+                    "nodes {} have the same host name, {host}, and count as one host: if they are different machines, set \
+                     node.host on each and restart it",
+                    some_of(&same)
+                )
+            })
+        })
+    }
+
+    /// What is to be moved.
+    pub fn forecast(&self) -> Forecast {
+        Forecast::now(&self.view, &self.reports)
+    }
+}
+
+/// How much is moved, and how long that takes.
+pub fn moves(forecast: &Forecast) -> String {
+    if forecast.copies == 0 {
+        return "no data moves".to_owned();
+    }
+    let (time, rate) = (Seconds(forecast.seconds.max(1)), ByteSize(FILL_BYTES_PER_SECOND));
+    format!(
+        "{} copies of PGs are to be made, about {}: roughly {time} at {rate}/s per disk",
+        forecast.copies,
+        ByteSize(forecast.bytes)
+    )
+}

@@ -1,0 +1,22 @@
+//! What programs need of the operating system.
+
+pub mod kernel;
+pub mod notify;
+pub mod paths;
+pub mod process;
+pub mod procfs;
+
+use crate::Error;
+
+/// 128 random bits.
+pub fn random_u128() -> Result<u128, Error> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes)
+        .map_err(|error| Error::io("draw random numbers", std::io::Error::other(error.to_string())))?;
+    Ok(u128::from_le_bytes(bytes))
+}
+
+/// This machine's name, as its clients give it.
+pub fn host_name() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
+}

@@ -1,0 +1,52 @@
+//! Paths, and files that are replaced atomically.
+
+use crate::Error;
+use std::fs::{File, OpenOptions, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+/// The directory that holds a file.
+pub fn directory_of(path: &Path) -> &Path {
+    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// Opens it, to sync or lock it.
+pub fn open_directory_of(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).open(directory_of(path))
+}
+
+/// A path as the node's process understands it.
+pub fn absolute(path: &Path) -> Result<PathBuf, Error> {
+    std::path::absolute(path).map_err(|source| Error::io(format!("find {}", path.display()), source))
+}
+
+/// A path with something appended to its last part.
+pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut path = path.as_os_str().to_owned();
+    path.push(suffix);
+    path.into()
+}
+
+/// Writes a file so that a reader sees all of it or nothing. It need not survive a power cut.
+pub fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let part = with_suffix(path, ".part");
+    std::fs::write(&part, bytes).and_then(|()| std::fs::rename(&part, path))
+}
+
+/// Replaces a file atomically and durably. The umask applies to `mode`; `prepare` may set owner and mode after that.
+pub fn write_durably(
+    path: &Path,
+    bytes: &[u8],
+    mode: u32,
+    prepare: impl FnOnce(&File) -> io::Result<()>,
+) -> io::Result<()> {
+    let mode = Permissions::from_mode(mode);
+    let mut file =
+        tempfile::Builder::new().prefix(".new").permissions(mode).tempfile_in(directory_of(path))?;
+    prepare(file.as_file())?;
+    file.as_file_mut().write_all(bytes)?;
+    file.as_file().sync_all()?;
+    file.persist(path)?;
+    open_directory_of(path)?.sync_all()
+}

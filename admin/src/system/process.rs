@@ -1,0 +1,80 @@
+//! Child processes and threads.
+
+use crate::Error;
+use crate::deadline::Deadline;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::Pid;
+use std::io::Write;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+/// Waits for a child's end without a busy loop: its pidfd becomes readable then.
+pub fn wait_for_end(
+    child: &mut Child,
+    deadline: Deadline,
+) -> std::io::Result<Option<std::process::ExitStatus>> {
+    let pid = Pid::from_raw(child.id() as i32).ok_or(std::io::ErrorKind::NotFound)?;
+    let fd = rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty())?;
+    loop {
+        if let Some(status) = child.try_wait()? {
+            return Ok(Some(status));
+        }
+        if deadline.passed() {
+            return Ok(None);
+        }
+        wait_readable(&fd, deadline.left())?;
+    }
+}
+
+/// Sleeps until a descriptor is readable or the time is over. A signal ends it early.
+pub fn wait_readable(fd: &impl std::os::fd::AsFd, limit: Duration) -> std::io::Result<()> {
+    let timeout = Timespec { tv_sec: limit.as_secs() as i64, tv_nsec: i64::from(limit.subsec_nanos()) };
+    match poll(&mut [PollFd::new(fd, PollFlags::IN)], Some(&timeout)) {
+        Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Runs a program to its end; a failure carries what it said.
+pub fn run_to_end(command: &mut Command) -> Result<Vec<u8>, Error> {
+    run_with_input(command, &[])
+}
+
+/// The same with something to read, which the program takes before it says anything long.
+pub fn run_with_input(command: &mut Command, input: &[u8]) -> Result<Vec<u8>, Error> {
+    let program = Path::new(command.get_program()).display().to_string();
+    let failed = |error: std::io::Error| Error::Program {
+        program: program.clone(),
+        why: format!("cannot be started: {error}"),
+    };
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().map_err(failed)?;
+    if let Some(mut stdin) = child.stdin.take() {
+        // One that has ended already says why below.
+        let _ = stdin.write_all(input);
+    }
+    let output = child.wait_with_output().map_err(failed)?;
+    if output.status.success() {
+        return Ok(output.stdout);
+    }
+    let said = String::from_utf8_lossy(&output.stderr);
+    Err(Error::Program { program, why: format!("ended with {}: {}", output.status, said.trim()) })
+}
+
+/// The end of a log, for error messages.
+pub fn last_lines(path: &Path) -> String {
+    const LINES: usize = 12;
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    let lines: Vec<&str> = text.lines().collect();
+    lines.get(lines.len().saturating_sub(LINES)..).unwrap_or(&[]).join("\n")
+}
+
+/// Starts a thread beside the cores; a failure is logged.
+pub fn beside<T: Send + 'static>(
+    name: &str,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<std::thread::JoinHandle<T>> {
+    let thread = std::thread::Builder::new().name(name.into()).spawn(work);
+    thread.inspect_err(|error| tracing::error!(%error, name, "a thread cannot be started")).ok()
+}

@@ -1,0 +1,14 @@
+//! The services of a host that uses images.
+//!
+//! `service` serves them by NBD and vhost-user. `map` makes block devices of them, of which `device` knows what the kernel shows
+//! and `record` the names and links. Nothing here prints, asks or catches signals.
+
+pub mod device;
+pub mod error;
+pub mod map;
+mod own_image;
+mod process;
+pub mod record;
+pub mod service;
+
+pub use error::Error;

@@ -1,0 +1,144 @@
+//! The service behind `drystone attach`: images for programs that speak NBD, and in `machines` for vhost-user. `pages` is what it
+//! says of itself. `socket`, `tenures` and `stored` are how one service follows another.
+
+mod machines;
+mod pages;
+mod socket;
+mod stored;
+mod tenures;
+
+pub use machines::{SERIAL_LABEL, SOCKET_PATH_MAX, socket_of};
+
+use crate::{Error, own_image, process};
+use admin::cluster::Contact;
+use admin::context::Context;
+use admin::deadline::Deadline;
+use admin::system::notify::{self, Notifier};
+use attach::limits::ARENA_BYTES;
+use attach::{Attach, LISTENER};
+use client::{OpenMode, Options, Program};
+use drystone::Hosting;
+use machines::Machines;
+use net_rdma::Plan;
+use net_tcp::TcpTransport;
+use pages::{Front, PAGES};
+use reactor::backend::{CoreError, CoreOptions, ForeignCore};
+use reactor::{Framing, Service};
+use socket::Claimed;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Where clients look for the service.
+pub const SOCKET: &str = "/run/drystone/nbd.sock";
+/// Where virtual machines look for images' sockets.
+pub const MACHINES: &str = "/run/drystone/vhost-user";
+/// The loop's longest sleep: how long a signal may go unseen.
+const TURN: Duration = Duration::from_millis(200);
+/// How long requests under way may take when the service is told to stop. Clients send again what was not answered.
+const STOP_LIMIT: Duration = Duration::from_secs(10);
+
+/// Where and how images are served.
+#[derive(Debug)]
+pub struct Settings {
+    /// The unix socket at which clients connect.
+    pub socket: PathBuf,
+    /// Where it also listens on TCP.
+    pub listen: Option<SocketAddr>,
+    /// The folder for the sockets of vhost-user-blk.
+    pub vhost_user: Option<PathBuf>,
+    /// Where metrics are served.
+    pub metrics: Option<SocketAddr>,
+    /// How images are opened.
+    pub mode: OpenMode,
+    /// Take the place of the service that runs at this socket.
+    pub replace: bool,
+}
+
+fn failed(error: &CoreError) -> Error {
+    admin::Error::Client(error.to_string()).into()
+}
+
+/// This process, for people who ask who has an image open.
+fn this_program() -> Program {
+    Program {
+        host: admin::system::host_name(),
+        pid: std::process::id(),
+        program: "drystone attach".to_owned(),
+    }
+}
+
+/// Where the pages of the service at a socket are: beside it.
+pub fn pages_socket(socket: &Path) -> PathBuf {
+    admin::system::paths::with_suffix(socket, ".http")
+}
+
+/// Serves until the context stops it.
+pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Result<(), Error> {
+    let inherited = stored::take();
+    // Only mapped images need it, and anybody may serve virtual machines.
+    process::become_io_flusher().unwrap_or_else(|why| tracing::info!("{why}"));
+    let cluster = contact.addresses()?;
+    let stop = context.stop()?;
+
+    let mut service = Attach::new(cluster.clone(), Options::default(), args.mode);
+    service.set_program(this_program());
+    service.set_host(drystone::this_host());
+    service.set_former(own_image::has_ended());
+    let tenures = tenures::TenureFiles::beside(&args.socket);
+    service.set_tenures(tenures.clone());
+    let choice = contact.transport.unwrap_or_else(net_rdma::Choice::from_environment);
+    let transport = Plan { choice, ..Plan::default() }
+        .transport(TcpTransport::boxed, TcpTransport::beneath)
+        .map_err(|error| admin::Error::Client(error.to_string()))?;
+    let options = CoreOptions { arena_bytes: ARENA_BYTES, registered_bytes_max: 0, ..CoreOptions::default() };
+    let mut core =
+        ForeignCore::new(options, transport, Front::new(service)).map_err(|error| failed(&error))?;
+
+    // Found by its pages, which no other program's socket has beside it.
+    if let Some(former) = args.replace.then(|| socket::owner(&pages_socket(&args.socket))).flatten() {
+        process::replace(former)?;
+    }
+    let inherited = inherited.and_then(|listener| Claimed::inherit(&args.socket, listener));
+    let (listener, socket) = inherited.map_or_else(|| Claimed::new(&args.socket), Ok)?;
+    stored::keep(&listener);
+    // Images are served without it, too.
+    let pages =
+        Claimed::new(&pages_socket(&args.socket)).inspect_err(|error| tracing::warn!("no pages: {error}"));
+    let (pages, pages_socket) = pages.ok().unzip();
+    let refused =
+        |at: String, error: reactor::NetError| Error::refused(format!("listen at {at}"), error.to_string());
+    core.adopt_listener(listener.into(), Framing::Raw, LISTENER)
+        .map_err(|error| refused(args.socket.display().to_string(), error))?;
+    if let Some(pages) = pages {
+        core.adopt_listener(pages.into(), Framing::Raw, PAGES)
+            .map_err(|error| refused("the socket of its pages".to_owned(), error))?;
+    }
+    if let Some(at) = args.metrics {
+        core.with(|_, env| env.listen(at, Framing::Raw, PAGES))
+            .map_err(|error| refused(at.to_string(), error))?;
+    }
+    let mut places = vec![args.socket.display().to_string()];
+    if let Some(at) = args.listen {
+        let bound = core.with(|front, env| front.attach.listen(env, at));
+        places.push(bound.map_err(|error| refused(at.to_string(), error))?.to_string());
+    }
+    let hosting = Hosting { transport: choice, ..Hosting::default() };
+    let machines =
+        args.vhost_user.clone().map(|dir| Machines::start(dir, cluster, hosting, tenures)).transpose()?;
+    Notifier::default().serves(&[]);
+    context.announce(&format!("serving images at {}", places.join(" and ")))?;
+
+    while !stop.asked() {
+        core.poll(Some(TURN)).map_err(|error| failed(&error))?;
+    }
+    notify::stopping();
+    drop((socket, pages_socket));
+    machines.into_iter().for_each(Machines::stop);
+    core.with(|front, env| front.attach.stop(env));
+    let deadline = Deadline::after(STOP_LIMIT);
+    while !core.service().finished() && !deadline.passed() {
+        core.poll(Some(TURN)).map_err(|error| failed(&error))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,51 @@
+//! The tenures of the service's users: a file for each, in a folder beside the socket. They need not outlast a reboot.
+
+use crate::own_image::is_over;
+use admin::system::paths::{with_suffix, write_whole};
+use attach::tenures::{Tenures, User};
+use client::Tenure;
+use rustix::process::Pid;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+#[derive(Clone)]
+pub struct TenureFiles(PathBuf);
+
+impl TenureFiles {
+    pub fn beside(socket: &Path) -> Self {
+        Self(with_suffix(socket, ".users"))
+    }
+
+    /// An image's name may be too long for a file's.
+    fn path(&self, user: &User) -> PathBuf {
+        self.0.join(format!("{}-{:08x}", user.pid, wire::block_crc(user.image.as_bytes())))
+    }
+
+    /// Also removes the files of processes that have ended.
+    fn write(&self, user: &User, tenure: Tenure) -> io::Result<()> {
+        fs::create_dir_all(&self.0)?;
+        let pid = |file: &fs::DirEntry| {
+            Pid::from_raw(file.file_name().to_str()?.split_once('-')?.0.parse::<u32>().ok()?.try_into().ok()?)
+        };
+        for file in fs::read_dir(&self.0)?.flatten().filter(|file| pid(file).is_some_and(is_over)) {
+            let _ = fs::remove_file(file.path());
+        }
+        write_whole(&self.path(user), &serde_json::to_vec(&tenure)?)
+    }
+}
+
+impl Tenures for TenureFiles {
+    fn get(&self, user: &User) -> Option<Tenure> {
+        serde_json::from_slice(&fs::read(self.path(user)).ok()?).ok()
+    }
+
+    fn keep(&self, user: &User, tenure: Tenure) {
+        if let Err(error) = self.write(user, tenure) {
+            tracing::warn!(?user, %error, folder = %self.0.display(), "fencing will not outlast a restart");
+        }
+    }
+
+    fn forget(&self, user: &User) {
+        let _ = fs::remove_file(self.path(user));
+    }
+}

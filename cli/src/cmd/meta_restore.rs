@@ -1,0 +1,57 @@
+//! `drystone meta restore`, `rebuild` and `set-aside`: the way back when all voters of the metadata are lost.
+
+use super::Global;
+use super::found::LocalNode;
+use crate::output;
+use clap::Args;
+use node::{Error, restore};
+use std::path::{Path, PathBuf};
+
+/// What a restore works on.
+#[derive(Args, Debug)]
+pub struct RestoreArgs {
+    /// What `drystone meta backup` wrote, or a node kept
+    pub file: PathBuf,
+    #[command(flatten)]
+    pub on: Here,
+}
+
+/// The node, and whether to do it.
+#[derive(Args, Debug)]
+pub struct Here {
+    #[command(flatten)]
+    node: LocalNode,
+    /// Do it; without this flag the command only says what it would do
+    #[arg(long)]
+    yes: bool,
+    /// The same as leaving --yes out
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+}
+
+/// Runs `meta restore`, or without a file `meta rebuild`.
+pub fn restore(global: &Global, file: Option<&Path>, on: &Here) -> Result<(), Error> {
+    let config = on.node.resolve()?;
+    let found =
+        file.map_or_else(|| restore::from_disks(&config), |file| restore::from_file(&config, file))?;
+    if !global.json {
+        output::line(&found.plan)?;
+    }
+    if !on.yes {
+        let why = "nothing was changed. If no other host has done it yet, repeat the command with --yes";
+        return Err(Error::refused("bring the metadata back", why));
+    }
+    Ok(global.done(&restore::apply(&config, found, global)?)?)
+}
+
+/// Runs `meta set-aside`.
+pub fn set_aside(global: &Global, on: &Here) -> Result<(), Error> {
+    let config = on.node.resolve()?;
+    if !on.yes {
+        let what = format!("set {} aside", config.data_dir.join("meta").display());
+        let why = "nothing was changed. The node then forgets the metadata that it has, and is filled by the voters that \
+                   are up; repeat with --yes";
+        return Err(Error::refused(what, why));
+    }
+    Ok(global.done(&restore::set_aside(&config)?)?)
+}

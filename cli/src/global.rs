@@ -1,0 +1,98 @@
+//! The flags of every command, and the terminal as the context of its work.
+
+use crate::output;
+use admin::Error;
+use admin::cluster::{Cluster, Contact};
+use admin::context::{Bar, Context, Step, Stop};
+use clap::Args;
+use indicatif::{ProgressBar, ProgressStyle};
+use serde::Serialize;
+use signal_hook::consts::{SIGINT, SIGTERM};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+/// Flags of every command.
+#[derive(Args, Debug, Clone)]
+pub struct Global {
+    /// Control address of any node, or several separated by commas [default: those in /etc/drystone/node.toml]
+    #[arg(long, env = "DRYSTONE_CLUSTER", value_name = "HOST:PORT[,…]", global = true)]
+    pub cluster: Option<String>,
+    /// How nodes are reached: auto, rdma or tcp. For `drystone node`: how it is reached [node.transport]
+    #[arg(long, env = "DRYSTONE_TRANSPORT", value_name = "NAME", global = true)]
+    pub transport: Option<net_rdma::Choice>,
+    /// Print data as JSON
+    #[arg(long, global = true)]
+    pub json: bool,
+    /// Log more: -v what happens, -vv how, -vvv everything
+    #[arg(short, long, action = clap::ArgAction::Count, global = true)]
+    pub verbose: u8,
+}
+
+impl Global {
+    /// How the cluster is reached.
+    pub fn contact(&self) -> Contact {
+        Contact { cluster: self.cluster.clone(), transport: self.transport }
+    }
+
+    /// A client of it.
+    pub fn connect(&self) -> Result<Cluster, Error> {
+        self.contact().connect()
+    }
+
+    /// Confirms what was done: a sentence, or `{"done": sentence}`.
+    pub fn done(&self, sentence: &str) -> Result<(), Error> {
+        self.either(&serde_json::json!({ "done": sentence }), sentence)
+    }
+
+    /// Prints a value for programs, or a text for people.
+    pub fn either<T: Serialize>(&self, value: &T, text: &str) -> Result<(), Error> {
+        if self.json { output::json(value) } else { output::line(text) }
+    }
+}
+
+/// Catches SIGINT and SIGTERM from now on. A second one ends the process at once, the default way: a person who insists is not
+/// kept waiting.
+pub fn stop_on_signals() -> std::io::Result<Stop> {
+    let flag = Arc::new(AtomicBool::new(false));
+    for signal in [SIGINT, SIGTERM] {
+        // Order matters: on the first signal the flag is still false when the first handler looks.
+        signal_hook::flag::register_conditional_default(signal, flag.clone())?;
+        signal_hook::flag::register(signal, flag.clone())?;
+    }
+    Ok(Stop::by(flag))
+}
+
+impl Context for Global {
+    fn stop(&self) -> Result<Stop, Error> {
+        stop_on_signals().map_err(|source| Error::io("catch signals", source))
+    }
+
+    /// On standard error; indicatif hides it where that is no terminal.
+    fn bar(&self, verb: &'static str, total_bytes: Option<u64>) -> Bar {
+        let (bar, template) = match total_bytes {
+            _ if self.json => (ProgressBar::hidden(), ""),
+            Some(bytes) => (
+                ProgressBar::new(bytes),
+                "{msg} {bar:32} {bytes}/{total_bytes} {binary_bytes_per_sec} {eta} left",
+            ),
+            None => (ProgressBar::new_spinner(), "{msg} {bytes} {binary_bytes_per_sec}"),
+        };
+        let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
+        let bar = bar.with_style(style).with_message(verb);
+        Bar::new(move |step| match step {
+            Step::Length(bytes) => bar.set_length(bytes),
+            Step::Position(bytes) => bar.set_position(bytes),
+            Step::Restart => bar.reset(),
+            Step::Note(text) => bar.suspend(|| output::aside(text)),
+            Step::End => bar.finish_and_clear(),
+        })
+    }
+
+    fn note(&self, text: &str) {
+        output::aside(text);
+    }
+
+    fn announce(&self, line: &str) -> Result<(), Error> {
+        output::line(line)
+    }
+}

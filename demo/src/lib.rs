@@ -1,0 +1,8 @@
+//! Clusters on one machine: for the demonstration, the benchmark and the process tests.
+//!
+//! `fleet` starts nodes as child processes, `fio` runs fio on images, and `story` is what `drystone demo` shows. They fail as
+//! administration does, with an [`admin::Error`].
+
+pub mod fio;
+pub mod fleet;
+pub mod story;

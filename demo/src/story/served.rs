@@ -1,0 +1,103 @@
+//! A scene of the demonstration: an image for programs that know nothing of Drystone, here QEMU's own tools over NBD.
+
+use super::{Demo, POOL, REFRESH, STEP_LIMIT, io};
+use admin::Error;
+use admin::deadline::{Deadline, Stopwatch};
+use admin::system::process::{last_lines, wait_for_end};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+const IMAGE: &str = "disk2";
+pub(super) const SOCKET: &str = "nbd.sock";
+/// How much of this program is copied.
+const SAMPLE_BYTES: usize = 8 << 20;
+
+/// `drystone attach`, until this is dropped.
+pub(super) struct Service {
+    pub child: Child,
+    socket: PathBuf,
+}
+
+impl Drop for Service {
+    fn drop(&mut self) {
+        let _ = self.child.kill().and_then(|()| self.child.wait());
+    }
+}
+
+/// What a program said, if it did what it should.
+fn said(command: &mut Command) -> Result<String, Error> {
+    let what = command.get_program().to_string_lossy().into_owned();
+    let output = command.stdin(Stdio::null()).output().map_err(io(&format!("start {what}")))?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
+    }
+    let words = [output.stdout, output.stderr].concat();
+    let why = String::from_utf8_lossy(&words).trim().to_owned();
+    Err(Error::refused(format!("use an image with {what}"), why))
+}
+
+impl Demo<'_> {
+    /// Copies a file into an image and compares the two.
+    pub(super) fn serve(&mut self) -> Result<(), Error> {
+        if Command::new("qemu-img").arg("--version").output().is_err() {
+            return self.say("left out: an image over NBD, as there is no qemu-img (apt install qemu-utils)");
+        }
+        self.say("an image over NBD: qemu-img copies a file into it and compares the two")?;
+        let file = self.dir.path().join("sample");
+        let mut sample = std::fs::read(&self.binary).map_err(io("read this program"))?;
+        sample.truncate(SAMPLE_BYTES);
+        sample.resize(sample.len().next_multiple_of(4096), 0);
+        std::fs::write(&file, &sample).map_err(io("make a file"))?;
+        self.cluster.create_image(IMAGE, POOL, sample.len() as u64)?;
+        let (stays, socket) = (self.service.is_some(), self.socket()?);
+        let mut show = Command::new(&self.binary);
+        show.args(["attach", "show", IMAGE, "--for", "nbd", "--socket"]).arg(socket);
+        let address = said(&mut show)?;
+        let raw = ["-f", "raw"];
+        said(
+            Command::new("qemu-img").args(["convert", "-n", "-O", "raw"]).args(raw).arg(&file).arg(&address),
+        )?;
+        let verdict =
+            said(Command::new("qemu-img").args(["compare", "-F", "raw"]).args(raw).arg(&file).arg(&address))?;
+        self.service.take_if(|_| !stays);
+        self.say(&format!("      qemu-img compare: {verdict}"))
+    }
+
+    /// The socket of the service, which is started unless it runs.
+    pub(super) fn socket(&mut self) -> Result<PathBuf, Error> {
+        let service = self.service.take().map_or_else(|| self.start_service(), Ok)?;
+        Ok(self.service.insert(service).socket.clone())
+    }
+
+    fn start_service(&self) -> Result<Service, Error> {
+        let (socket, log) = (self.dir.path().join(SOCKET), self.dir.path().join("attach.log"));
+        let errors = std::fs::OpenOptions::new().create(true).append(true).open(&log);
+        let errors = errors.map_err(io("make a log"))?;
+        // setpriv (util-linux) makes the kernel end it with this process, whatever happens to that.
+        let mut command = Command::new("setpriv");
+        command
+            .args(["--pdeathsig", "KILL", "--"])
+            .arg(&self.binary)
+            .args(["attach", "--socket"])
+            .arg(&socket);
+        command.env("DRYSTONE_CLUSTER", self.fleet.cluster_flag()).stdin(Stdio::null());
+        let child =
+            command.stdout(Stdio::null()).stderr(errors).spawn().map_err(io("start drystone attach"))?;
+        let mut service = Service { child, socket };
+        let watch = Stopwatch::start();
+        while !is_served(&service.socket) {
+            self.stop.check()?;
+            let ended = wait_for_end(&mut service.child, Deadline::after(REFRESH)).map_err(io("wait"))?;
+            if ended.is_some() || watch.elapsed() > STEP_LIMIT {
+                let why = format!("it does not serve:\n{}", last_lines(&log));
+                return Err(Error::refused("start drystone attach", why));
+            }
+        }
+        Ok(service)
+    }
+}
+
+fn is_served(socket: &Path) -> bool {
+    UnixStream::connect(socket).is_ok()
+}

@@ -1,0 +1,279 @@
+//! Backups on the node's disks, in the catalogue beside the superblocks: what a rebuild needs, seconds after it has changed.
+//!
+//! Left out is what follows from the slices (placement groups, dates of scrubs) and the keys of names, which repeat the
+//! records. What is left is compressed: some 15,000 images with ordinary names fit. Beyond that snapshots are left out,
+//! then labels, then the newest images; the copies in the node's directory have all of them.
+
+use super::Backup;
+use crate::Error;
+use crate::disks::{open_as, peek, problem};
+use consensus::GROUP_KEY;
+use control::ControlStatus;
+use control::restored::{LEFT_OUT, spares, without};
+use placement::{key, layers, restored};
+use rustix::fs::OFlags;
+use std::fs::OpenOptions;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+use store::{CATALOG_BYTES_MAX, CATALOG_GAP_BYTES, CATALOG_OFFSETS, Catalog};
+use wire::{DiskUuid, ImageId};
+
+/// What needs no room on disks.
+const ELSEWHERE: [&str; 7] = [
+    key::PGS,
+    key::SCRUBS,
+    key::NEW_DISKS,
+    key::POOL_NAMES,
+    key::IMAGE_NAMES,
+    layers::SNAPSHOT_NAMES,
+    restored::HELD,
+];
+/// What a rebuild cannot do without, images apart.
+const NEEDED: [&str; 6] = [key::CLUSTER, GROUP_KEY, key::NEXT_ID, key::POOLS, key::NODES, key::DISKS];
+/// Largest text that is unpacked: far more than the metadata store can hold.
+const TEXT_BYTES_MAX: usize = 1 << 30;
+/// How hard to compress: what makes it smaller costs more than it is worth.
+const LEVEL: u8 = 6;
+
+/// The part that disks are to remember, packed so that it fits. The number of images that did not is in it.
+pub fn pack(backup: &Backup) -> Vec<u8> {
+    let mut part = backup.clone();
+    part.keys.retain(|key, _| !ELSEWHERE.iter().any(|prefix| key.starts_with(prefix)));
+    // They tell an image whose record was destroyed by hand from one that was removed and erased.
+    part.keys.extend(backup.names_without_record().into_iter().map(|(id, name)| (name, id.to_string())));
+    let whole = compress(&part);
+    if whole.len() <= CATALOG_BYTES_MAX {
+        return whole;
+    }
+    let spares = spares(&part);
+    if let Some(packed) = fit(spares.len(), |keep| without(&part, spares.split_at(keep).1)) {
+        return packed;
+    }
+    part = without(&part, &spares);
+    let images: Vec<ImageId> = part
+        .keys
+        .keys()
+        .filter(|name| name.starts_with(key::IMAGES))
+        .filter_map(|name| image_of(name))
+        .collect();
+    let with_images = |keep: usize| {
+        let mut less = Backup { left_out: part.left_out + (images.len() - keep) as u64, ..part.clone() };
+        less.keys
+            .retain(|name, _| image_of(name).zip(images.get(keep)).is_none_or(|(image, end)| image < *end));
+        less
+    };
+    fit(images.len(), with_images).unwrap_or_else(|| {
+        // Only keys of a person's own can take so much: none of them is needed for a rebuild.
+        let mut least = with_images(0);
+        least.keys.retain(|name, _| NEEDED.iter().any(|prefix| name.starts_with(prefix)));
+        compress(&least)
+    })
+}
+
+/// The image that a key is about.
+fn image_of(name: &str) -> Option<ImageId> {
+    let prefixes = [key::IMAGES, layers::LAYERS, layers::SNAPSHOTS, layers::FLATTENING, LEFT_OUT];
+    prefixes.iter().find_map(|prefix| name.strip_prefix(prefix))?.split('/').next()?.parse().ok()
+}
+
+fn compress(backup: &Backup) -> Vec<u8> {
+    miniz_oxide::deflate::compress_to_vec(backup.encode().as_bytes(), LEVEL)
+}
+
+/// Packs a backup with nearly as many of `count` things as fit; `None` if it is too large without any.
+fn fit(mut count: usize, with: impl Fn(usize) -> Backup) -> Option<Vec<u8>> {
+    let least = compress(&with(0)).len();
+    let room = CATALOG_BYTES_MAX.checked_sub(least)?;
+    loop {
+        let packed = compress(&with(count));
+        if packed.len() <= CATALOG_BYTES_MAX {
+            return Some(packed);
+        }
+        // A little less than the share that would just fit: names compress unevenly.
+        count = count * (room - room / 32) / (packed.len() - least);
+    }
+}
+
+/// What `pack` has made; `None` for anything else.
+pub fn unpack(packed: &[u8]) -> Option<Backup> {
+    let text = miniz_oxide::inflate::decompress_to_vec_with_limit(packed, TEXT_BYTES_MAX).ok()?;
+    Backup::decode(&String::from_utf8(text).ok()?).ok()
+}
+
+fn catalogs(path: &Path, disk: DiskUuid) -> Result<[Option<Catalog>; 2], Error> {
+    let file = open_as(path, OpenOptions::new().read(true))?;
+    let read = |at: u64| {
+        let mut bytes = vec![0; CATALOG_GAP_BYTES];
+        file.read_exact_at(&mut bytes, at).map(|()| Catalog::decode(&bytes, disk))
+    };
+    let [first, second] = CATALOG_OFFSETS.map(read);
+    Ok([first.map_err(|error| problem(path, error))?, second.map_err(|error| problem(path, error))?])
+}
+
+/// The newest backup on a disk, whoever uses it.
+pub fn read(path: &Path) -> Result<Option<Backup>, Error> {
+    let mut found: Vec<Catalog> = catalogs(path, peek(path)?.disk)?.into_iter().flatten().collect();
+    found.sort_by_key(|catalog| std::cmp::Reverse(catalog.number));
+    Ok(found.iter().find_map(|catalog| unpack(&catalog.contents)))
+}
+
+/// Hands a disk's newest backup to the control core, which needs it if the metadata was restored.
+pub fn offer(path: &Path, status: &ControlStatus) {
+    match read(path) {
+        Ok(found) => found.into_iter().for_each(|backup| status.offer_catalogue(backup)),
+        Err(error) => tracing::warn!(%error, "a disk's copy of the metadata cannot be read"),
+    }
+}
+
+/// Puts a packed backup on a disk, in place of the older of the two there. The disk must still be the one that is meant: the
+/// path may lead to another by now.
+pub fn write(path: &Path, disk: DiskUuid, packed: &[u8]) -> Result<(), Error> {
+    if peek(path)?.disk != disk {
+        return Ok(());
+    }
+    let [first, second] = catalogs(path, disk)?.map(|known| known.map_or(0, |catalog| catalog.number));
+    let number = first.max(second) + 1;
+    let [at_first, at_second] = CATALOG_OFFSETS;
+    let offset = if first <= second { at_first } else { at_second };
+    let catalog = Catalog { number, disk, contents: packed.to_vec() };
+    let Some(bytes) = catalog.encode() else { return Ok(()) };
+    // Durable by itself: flushing everything would wait for what others write.
+    let durable = OFlags::DSYNC.bits() as i32;
+    let file = open_as(path, OpenOptions::new().write(true).custom_flags(durable))?;
+    file.write_all_at(&bytes, offset).map_err(|error| problem(path, error))
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use consensus::Group;
+    use control::restored::{LeftOut, revive};
+    use placement::layers::{Layers, Lineage, Parent, Snapshot, key_of};
+    use std::collections::BTreeSet;
+    use wire::{ClusterId, GroupId, Layer, PoolId, Revision};
+
+    fn text(value: &impl serde::Serialize) -> String {
+        serde_json::to_string(value).unwrap()
+    }
+
+    pub fn sample() -> Backup {
+        let keys = [
+            ("/cluster", r#"{"created_ms":5,"id":"00000000000000000000000000000007"}"#),
+            ("/group", r#"{"identity":"0000000000000000000000000000001f","succeeds":[]}"#),
+            ("/notes/a", r#""two\nlines""#),
+        ];
+        Backup {
+            cluster: ClusterId(7),
+            group: Some(Group::new(GroupId(0x1f))),
+            revision: Revision(44),
+            at_ms: 1_766_318_121_000,
+            left_out: 0,
+            keys: keys.into_iter().map(|(key, value)| (key.into(), value.into())).collect(),
+        }
+    }
+
+    pub fn with_images(count: u64) -> Backup {
+        let mut backup = sample();
+        backup.keys.insert(key::NEXT_ID.into(), format!(r#"{{"pool":5,"image":{}}}"#, count + 1));
+        for id in 1..=count {
+            // Sizes and dates differ from image to image, names have a pattern: as in life.
+            let (size, made) = ((id * 7919 % 4096 + 1) << 28, 1_700_000_000_000 + id * 86_413_577);
+            let value = format!(
+                r#"{{"created_ms":{made},"id":{id},"name":"vm-{:05}-disk{}","pool":{},"removing":false,"size_bytes":{size}}}"#,
+                id * 7 % 99_991,
+                id % 3,
+                id % 4 + 1
+            );
+            backup.keys.insert(format!("{}{id:020}", key::IMAGES), value);
+        }
+        backup.keys.insert("/pg/0000000001/00000000".into(), "{}".into());
+        backup
+    }
+
+    #[test]
+    fn disks_remember_what_slices_do_not_say() {
+        let found = unpack(&pack(&with_images(100))).unwrap();
+        assert_eq!((found.keys.len(), found.left_out), (104, 0));
+        assert!(!found.keys.contains_key("/pg/0000000001/00000000"));
+        assert_eq!(unpack(b"something else"), None);
+    }
+
+    #[test]
+    fn beyond_the_bound_the_newest_images_are_left_out_and_counted() {
+        let whole = unpack(&pack(&with_images(15_000))).unwrap();
+        assert_eq!(whole.left_out, 0, "as many as the documentation promises");
+        let packed = pack(&with_images(60_000));
+        assert!(packed.len() <= CATALOG_BYTES_MAX);
+        let found = unpack(&packed).unwrap();
+        let kept = found.keys.keys().filter(|key| key.starts_with(key::IMAGES)).count() as u64;
+        assert_eq!(kept + found.left_out, 60_000);
+        assert!(kept > 15_000, "{kept}");
+        assert!(found.keys.contains_key(&format!("{}{:020}", key::IMAGES, 1)));
+    }
+
+    const GOLDEN: ImageId = ImageId(1);
+
+    /// Image 2 is a clone of the first snapshot of image 1.
+    fn state(revision: u64, images: u64, snapshots: impl Iterator<Item = u32>) -> Backup {
+        let mut backup = Backup { revision: Revision(revision), ..with_images(images) };
+        let lineage = |layer| Lineage { layer: Layer(layer), gaps: Vec::new() };
+        for layer in snapshots {
+            let name =
+                format!("{:032x}", u128::from(layer).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835));
+            let snapshot = Snapshot {
+                image: GOLDEN,
+                lineage: lineage(layer),
+                name,
+                created_ms: layer.into(),
+                ..Snapshot::default()
+            };
+            backup.keys.insert(layers::snapshot_name_key(GOLDEN, &snapshot.name), text(&layer));
+            backup.keys.insert(snapshot.key(), text(&snapshot));
+        }
+        let parent = Parent { pool: PoolId(1), image: GOLDEN, layer: Layer(0), size_bytes: 4096 };
+        for (image, parent) in [(GOLDEN, None), (ImageId(2), Some(parent))] {
+            let record = Layers { image, parent, head: lineage(20_000), ..Layers::default() };
+            backup.keys.insert(key_of(layers::LAYERS, image), text(&record));
+        }
+        backup
+    }
+
+    /// The restored state, the layers of its snapshots, and the warning.
+    fn restored(base: &Backup, newer: Option<&Backup>) -> (Backup, Vec<u32>, Option<String>) {
+        let revived = revive(GroupId(5), Some(base), newer, &BTreeSet::new(), String::new(), 7).unwrap();
+        let state =
+            Backup { revision: revived.revision, keys: revived.keys.into_iter().collect(), ..base.clone() };
+        let found: Vec<u32> = state
+            .all::<Snapshot>(layers::SNAPSHOTS)
+            .iter()
+            .map(|snapshot| snapshot.lineage.layer.0)
+            .collect();
+        assert!(BTreeSet::<u32>::from_iter(state.all(layers::SNAPSHOT_NAMES)).iter().eq(&found));
+        assert_eq!(state.all::<Layers>(layers::LAYERS)[0].snapshots as usize, found.len());
+        (state, found, LeftOut::warning(&revived.left_out))
+    }
+
+    #[test]
+    fn a_removed_snapshot_does_not_come_back_from_an_older_file() {
+        let disks = unpack(&pack(&state(20, 2, [0, 2, 3].into_iter()))).unwrap();
+        let (_, found, warning) = restored(&state(10, 2, 0..3), Some(&disks));
+        assert_eq!((found, warning), (vec![0, 2, 3], None));
+    }
+
+    #[test]
+    fn snapshots_give_way_to_images_and_a_file_brings_them_back() {
+        let wanted = (0..10_000).filter(|layer| *layer != 7);
+        let packed = pack(&state(20, 15_000, wanted.clone()));
+        assert!(packed.len() <= store::CATALOG_BYTES_MAX);
+        let (rebuilt, found, warning) = restored(&unpack(&packed).unwrap(), None);
+        assert_eq!(rebuilt.all::<placement::Image>(key::IMAGES).len(), 15_000);
+        assert!(
+            found[0] == 0 && found[1] > 7 && found.ends_with(&[9_998, 9_999]),
+            "the parent and the newest stay"
+        );
+        assert!(warning.unwrap().contains(&format!(" {} snapshot(s) ", 9_999 - found.len())));
+
+        let (_, found, warning) = restored(&state(10, 2, 0..10_000), unpack(&pack(&rebuilt)).as_ref());
+        assert!(found.into_iter().eq(wanted) && warning.is_none());
+    }
+}

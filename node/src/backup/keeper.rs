@@ -1,0 +1,187 @@
+//! What a running node keeps of the metadata outside the metadata region: the newest state on each of its disks, and a file a
+//! day in its directory. Written beside the loops, with a thread for each disk, because a drive may hang.
+
+use super::Backup;
+use crate::Error;
+use crate::note::{self, Note};
+use admin::deadline::wall_ms;
+use admin::system::paths::{directory_of, with_suffix};
+use admin::system::process::beside;
+use control::{ControlStatus, MetaCopy};
+use placement::{Disk as OwnDisk, Node, key};
+use std::collections::BTreeMap;
+use std::fs::OpenOptions;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use wire::{DiskUuid, NodeId, SliceId};
+
+/// Age of the newest file when the next one is due.
+const EVERY_MS: u64 = 24 * 3600 * 1000;
+
+/// Where a node with this directory keeps its daily copies.
+pub fn kept_in(data_dir: &Path) -> PathBuf {
+    data_dir.join("backups")
+}
+
+/// A packed backup for the node's disks.
+struct Packed {
+    bytes: Vec<u8>,
+    /// Each with its slices.
+    disks: Vec<(DiskUuid, PathBuf, Vec<SliceId>)>,
+}
+
+#[derive(Default)]
+struct Disk {
+    writing: Option<JoinHandle<()>>,
+    /// The last of the packed backups that it was given.
+    given: u64,
+}
+
+/// See the module.
+pub struct Keeper {
+    node: NodeId,
+    dir: PathBuf,
+    packing: Option<JoinHandle<Option<Packed>>>,
+    packed: Option<Arc<Packed>>,
+    /// Backups packed so far.
+    count: u64,
+    disks: BTreeMap<DiskUuid, Disk>,
+}
+
+impl Keeper {
+    /// For a node with this directory.
+    pub fn new(node: NodeId, data_dir: &Path) -> Self {
+        let dir = kept_in(data_dir);
+        Self { node, dir, packing: None, packed: None, count: 0, disks: BTreeMap::new() }
+    }
+
+    /// Takes what the control core has handed out, and goes on with what is to be written.
+    pub fn look(&mut self, status: &ControlStatus) {
+        if self.packing.as_ref().is_none_or(JoinHandle::is_finished) {
+            if let Some(packed) = self.packing.take().and_then(|thread| thread.join().ok()).flatten() {
+                self.count += 1;
+                self.packed = Some(Arc::new(packed));
+            }
+            if let Some(copy) = status.take_copy() {
+                let (node, dir) = (self.node, self.dir.clone());
+                self.packing = beside("keep-metadata", move || keep(node, &dir, &copy));
+            }
+        }
+        let Some(packed) = &self.packed else { return };
+        let is_due = |uuid| self.disks.get(uuid).is_none_or(|disk| disk.given != self.count);
+        if !packed.disks.iter().any(|(uuid, ..)| is_due(uuid)) {
+            return;
+        }
+        let failed: Vec<SliceId> = status.get().failed_slices.iter().map(|(slice, _)| *slice).collect();
+        for (uuid, path, slices) in &packed.disks {
+            let disk = self.disks.entry(*uuid).or_default();
+            let busy = disk.writing.as_ref().is_some_and(|thread| !thread.is_finished());
+            if busy || disk.given == self.count || slices.iter().any(|slice| failed.contains(slice)) {
+                continue;
+            }
+            disk.given = self.count;
+            let (uuid, path, packed) = (*uuid, path.clone(), packed.clone());
+            disk.writing = beside("keep-on-disk", move || {
+                if let Err(error) = note::write(&path, Note::Backup(uuid, &packed.bytes)) {
+                    tracing::warn!(%error, "a disk has no new copy of the metadata");
+                }
+            });
+        }
+    }
+}
+
+fn keep(node: NodeId, dir: &Path, copy: &MetaCopy) -> Option<Packed> {
+    let backup = Backup::of(copy, wall_ms())?;
+    match keep_file(dir, &backup) {
+        Ok(Some(path)) => {
+            tracing::info!(path = %path.display(), revision = %backup.revision, "today's copy of the metadata");
+        }
+        Ok(None) => {}
+        Err(error) => tracing::error!(%error, "no copy of the metadata could be kept"),
+    }
+    let own: Node = serde_json::from_str(backup.keys.get(&key::node(node))?).ok()?;
+    let slices = |disk: &OwnDisk| disk.slices.iter().map(|slice| slice.id).collect();
+    let disks = own.disks.iter().map(|disk| (disk.uuid, PathBuf::from(&disk.path), slices(disk))).collect();
+    Some(Packed { bytes: super::pack(&backup), disks })
+}
+
+/// The files kept, the oldest first: their names say when each was made.
+fn files(dir: &Path) -> Vec<(u64, PathBuf)> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let made = |path: &Path| {
+        path.file_name()?.to_str()?.strip_prefix("metadata-")?.strip_suffix(".json")?.parse().ok()
+    };
+    let mut files: Vec<(u64, PathBuf)> = entries.filter_map(|path| Some((made(&path)?, path))).collect();
+    files.sort();
+    files
+}
+
+/// Writes today's file, if there is none yet, and removes the oldest beyond the bound.
+fn keep_file(dir: &Path, backup: &Backup) -> Result<Option<PathBuf>, Error> {
+    let failed = |source| Error::io(format!("keep a copy in {}", dir.display()), source);
+    let known = files(dir);
+    // A date in the future is that of a wrong clock.
+    let recent = |made: u64| made <= backup.at_ms && backup.at_ms - made < EVERY_MS;
+    if known.iter().any(|(made, _)| recent(*made)) {
+        return Ok(None);
+    }
+    std::fs::create_dir_all(dir).map_err(failed)?;
+    let path = dir.join(format!("metadata-{}.json", backup.at_ms));
+    write_private(&path, &backup.encode())?;
+    for old in super::rotation::surplus(known, backup) {
+        std::fs::remove_file(&old).map_err(failed)?;
+        tracing::info!(target: control::expiry::LOG, "removed {}: newer copies replace it", old.display());
+    }
+    Ok(Some(path))
+}
+
+/// Makes new names in a directory durable.
+pub fn sync_dir(dir: &Path) -> std::io::Result<()> {
+    OpenOptions::new().read(true).open(dir)?.sync_all()
+}
+
+/// Writes a file that only its owner can read, so that it is there whole or not at all.
+pub fn write_private(path: &Path, text: &str) -> Result<(), Error> {
+    let part = with_suffix(path, ".part");
+    let write = || -> std::io::Result<()> {
+        // One that was left behind may have other permissions.
+        match std::fs::remove_file(&part) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&part)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        std::fs::rename(&part, path)?;
+        sync_dir(directory_of(path))
+    };
+    let written = write().inspect_err(|_| drop(std::fs::remove_file(&part)));
+    written.map_err(|source| Error::io(format!("write {}", path.display()), source))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::disks::tests::sample;
+    use crate::backup::rotation::FILES_KEPT;
+    use std::os::unix::fs::PermissionsExt;
+
+    #[test]
+    fn there_is_one_file_a_day_and_two_weeks_of_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let kept = kept_in(dir.path());
+        let at = |hours: u64| Backup { at_ms: hours * 3_600_000, ..sample() };
+        let first = keep_file(&kept, &at(1_000)).unwrap().unwrap();
+        assert_eq!(first.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(Backup::decode(&std::fs::read_to_string(&first).unwrap()), Ok(at(1_000)));
+        assert_eq!(keep_file(&kept, &at(1_023)).unwrap(), None);
+        for day in 1..=FILES_KEPT as u64 {
+            assert!(keep_file(&kept, &at(1_000 + 24 * day)).unwrap().is_some());
+        }
+        let names = files(&kept);
+        assert_eq!((names.len(), names[0].0), (FILES_KEPT, 1_024 * 3_600_000));
+    }
+}

@@ -1,0 +1,759 @@
+//! A node's configuration: one TOML file, or the same values as flags of `drystone node`.
+//!
+//! Two tables keep apart what must be equal on every node (`[cluster]`) and what belongs to this process
+//! alone (`[node]`). Each key is documented exactly once, here, at the field that receives it; the
+//! `section!` macro keeps that text, and `docs/config.md` is printed from it (`reference`). Unknown keys
+//! are refused: a misspelt key that is silently ignored is the worst kind of setting.
+
+pub mod edit;
+
+pub use crate::error::ConfigError;
+pub use admin::cluster::{DEFAULT_CONTROL_PORT, ip_address};
+
+use admin::units::ByteSize;
+use net_rdma::{Choice, ChoiceError};
+use serde::{Deserialize, Serialize};
+use std::fmt::Write as _;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use wire::{ClusterId, NodeId};
+
+/// Port of the first data core when the configuration names none.
+pub const DEFAULT_DATA_PORT: u16 = 7710;
+/// Port of the metrics page when the configuration names none.
+pub const DEFAULT_HTTP_PORT: u16 = 7780;
+/// Registered buffers of one data core: a client connection at full depth needs about 16 MiB, recovery
+/// as much again.
+pub const DEFAULT_BUFFER_BYTES: ByteSize = ByteSize(64 << 20);
+/// Log and snapshots of the metadata group on a voter.
+pub const DEFAULT_META_BYTES: ByteSize = ByteSize(consensus::bounds::REGION_BYTES_DEFAULT);
+/// How long a loop polls after its last completion before it sleeps, microseconds.
+pub const DEFAULT_SPIN_US: u32 = 50;
+/// Smallest and largest buffer memory of one core that makes sense.
+pub const BUFFER_BYTES_RANGE: std::ops::RangeInclusive<u64> = 8 << 20..=64 << 30;
+/// Smallest and largest metadata region.
+pub const META_BYTES_RANGE: std::ops::RangeInclusive<u64> = consensus::bounds::REGION_BYTES_MIN..=64 << 30;
+/// Reading of scrubs, per node and second.
+pub const DEFAULT_SCRUB_RATE: ByteSize = ByteSize(engine::SCRUB_BYTES_PER_SECOND);
+/// Slowest and fastest scrubs: slower ones would not get through a disk in its life.
+pub const SCRUB_RATE_RANGE: std::ops::RangeInclusive<u64> = 1 << 20..=64 << 30;
+/// Shortest and longest time until a hanging disk is given up, in seconds: it is looked at once per second, and
+/// a healthy drive may pause for one.
+pub const DISK_TIMEOUT_RANGE: std::ops::RangeInclusive<u64> = 2..=600;
+/// Longest time until an idle disk is asked whether it is there, in seconds: a day. 0: never.
+pub const DISK_PROBE_RANGE: std::ops::RangeInclusive<u64> = 0..=86_400;
+/// Data cores of one node: core numbers are 16 bits, and no machine here has more CPUs than this.
+pub const CORES_MAX: u16 = 1024;
+
+/// The configuration of this host's node: `DRYSTONE_CONFIG`, or `/etc/drystone/node.toml`.
+pub fn default_path() -> PathBuf {
+    std::env::var_os("DRYSTONE_CONFIG").map_or_else(|| "/etc/drystone/node.toml".into(), PathBuf::from)
+}
+
+/// The file that a flag names, or else the default one if it exists.
+pub fn find(given: Option<&Path>) -> Option<PathBuf> {
+    given.map(Path::to_path_buf).or_else(|| Some(default_path()).filter(|path| path.exists()))
+}
+
+/// Parses `IP:PORT`. Nodes take no host names: the name server may be a guest on this very cluster.
+pub fn socket_address(text: &str) -> Result<SocketAddr, String> {
+    text.parse().map_err(|_| match text.parse::<IpAddr>() {
+        Ok(ip) => {
+            format!("'{text}' lacks a port: write it like {}", SocketAddr::new(ip, DEFAULT_CONTROL_PORT))
+        }
+        Err(_) => match ip_address(text.rsplit_once(':').map_or(text, |(host, _)| host)) {
+            Err(why) => why,
+            Ok(_) => format!("'{text}' is not an IP:PORT address, like 10.0.0.1:7700 or [fd00::1]:7700"),
+        },
+    })
+}
+
+/// Whether two paths lead to one file.
+pub fn is_same_path(one: &Path, other: &Path) -> bool {
+    one == other || one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
+}
+
+/// Refuses a `~` that no shell has expanded. A directory of that name that exists may hold data, and is used.
+pub fn check_tilde(key: &'static str, path: &Path) -> Result<(), ConfigError> {
+    match path.to_string_lossy().starts_with('~') && !path.exists() {
+        true => {
+            Err(bad(key, format!("names {}: only a shell expands ~, write the full path", path.display())))
+        }
+        false => Ok(()),
+    }
+}
+
+/// One documented key.
+pub struct KeyDoc {
+    /// As written in the file.
+    pub key: &'static str,
+    /// What the value looks like.
+    pub example: &'static str,
+    /// What happens without it.
+    pub default: &'static str,
+    /// What it means: the field's own doc comment.
+    pub doc: &'static [&'static str],
+}
+
+macro_rules! section {
+    (
+        $(#[doc = $about:literal])+
+        $name:ident {
+            $(
+                $(#[doc = $doc:literal])+
+                #[example = $example:literal]
+                #[default = $default:literal]
+                $key:ident: $type:ty,
+            )+
+        }
+    ) => {
+        $(#[doc = $about])+
+        #[derive(Clone, Debug, Default, Deserialize)]
+        #[serde(deny_unknown_fields)]
+        pub struct $name {
+            $($(#[doc = $doc])+ pub $key: Option<$type>,)+
+        }
+
+        impl $name {
+            /// What the table is for.
+            pub const ABOUT: &'static [&'static str] = &[$($about),+];
+            /// Its keys, in the order of definition.
+            pub const KEYS: &'static [KeyDoc] = &[$(KeyDoc {
+                key: stringify!($key),
+                example: $example,
+                default: $default,
+                doc: &[$($doc),+],
+            }),+];
+
+            /// Takes from `other` every key it sets.
+            pub fn merge(&mut self, other: Self) {
+                $(if other.$key.is_some() { self.$key = other.$key; })+
+            }
+        }
+    };
+}
+
+section! {
+    /// What every node of the cluster must agree on. Copy this table to all hosts unchanged.
+    ClusterSection {
+        /// The cluster's identity: 32 hexadecimal digits, drawn once (`drystone node --new-config` prints a
+        /// fresh one). It is written into every disk; a disk or node of another cluster is refused.
+        #[example = "\"9f1c0a3e5b7d42689f1c0a3e5b7d4268\""]
+        #[default = "none: it must be given"]
+        id: ClusterId,
+        /// The nodes that keep the metadata when the cluster is new (1, 3, 5 or 7 of them) and where their control
+        /// cores are reached. Later changes (`drystone meta voters`) are kept with the metadata and win; a node that
+        /// is not named here asks these. Never name a new node here before it votes. In a file that `drystone cluster`
+        /// has written, the running node keeps the list up to date.
+        #[example = "[{ node = 1, address = \"10.0.0.1:7700\" }, { node = 2, address = \"10.0.0.2:7700\" }, { node = 3, address = \"10.0.0.3:7700\" }]"]
+        #[default = "none: it must be given"]
+        voters: Vec<Voter>,
+    }
+}
+
+section! {
+    /// What belongs to this process alone.
+    NodeSection {
+        /// The node's number: chosen by you, unique in the cluster, never used again for another machine.
+        #[example = "1"]
+        #[default = "none: it must be given"]
+        id: NodeId,
+        /// Name of the host, the failure domain: two copies of an object never share it.
+        #[example = "\"rack2-host1\""]
+        #[default = "the machine's host name"]
+        host: String,
+        /// Where the control core listens, for nodes, clients and tools. Port 0 lets the kernel choose
+        /// (only for nodes that are not voters, or the single voter of a cluster).
+        #[example = "\"10.0.0.1:7700\""]
+        #[default = "the address given for this node under `voters`"]
+        control: SocketAddr,
+        /// Where the data cores listen, for clients and other nodes: the first at this address, the next
+        /// at the next port, and so on, leaving out the node's other two ports. Port 0 lets the kernel choose for each.
+        #[example = "\"10.0.0.1:7710\""]
+        #[default = "the control address's IP, from port 7710 on; ports chosen by the kernel if the control port is not 7700 or those are taken"]
+        data: SocketAddr,
+        /// Where `/metrics` and `/links` are served over HTTP. Port 0 lets the kernel choose.
+        #[example = "\"10.0.0.1:7780\""]
+        #[default = "the control address's IP, port 7780"]
+        http: SocketAddr,
+        /// Directory of the node's own files: the metadata region (`meta`), empty on a node that is no voter. Made
+        /// when missing.
+        #[example = "\"/var/lib/drystone\""]
+        #[default = "none: it must be given"]
+        data_dir: PathBuf,
+        /// Disks prepared with `drystone disk prepare`: block devices or files. May be empty on a node
+        /// that only votes. One of several that is not there when the node starts is taken when it comes, also under another name in `/dev`. Names in
+        /// `/dev/disk/by-id` mean the same disk after each boot, `/dev/sdb` may mean another one.
+        #[example = "[\"/dev/disk/by-id/nvme-SERIAL1\", \"/dev/disk/by-id/nvme-SERIAL2\"]"]
+        #[default = "no disks"]
+        disks: Vec<PathBuf>,
+        /// Data cores. Slices are dealt out to them evenly; the number may change at any restart.
+        #[example = "4"]
+        #[default = "the CPUs this process may use, at most one per slice"]
+        cores: u16,
+        /// CPUs to pin the data cores to, one number per core; the control core is never pinned. An empty list
+        /// leaves the choice to the kernel.
+        #[example = "[2, 3, 4, 5]"]
+        #[default = "the first CPUs this process may use, when there are enough of them"]
+        cpus: Vec<u16>,
+        /// How long a core polls after the last completion before it sleeps, in microseconds. Longer costs
+        /// CPU when nearly idle and saves wake-ups.
+        #[example = "50"]
+        #[default = "50"]
+        spin_us: u32,
+        /// Memory for I/O buffers of each data core. Registered with the kernel where the memlock limit
+        /// allows it; a log line says where it does not.
+        #[example = "\"64MiB\""]
+        #[default = "64MiB"]
+        buffer_bytes: ByteSize,
+        /// Memory for the index and the block maps of all disks, taken as data is stored: 1.4 GB for a TB that lies in order, up
+        /// to 2.4 GB when scattered. With less, some reads read the drive twice, and `drystone status` says how many
+        /// ([memory](memory.md)). Buffers come on top. At least 16MiB; the node takes no more than its host and cgroup have room for.
+        #[example = "\"32GiB\""]
+        #[default = "half of what the host or the cgroup has beside the buffers"]
+        memory: ByteSize,
+        /// Size of the metadata region in `data_dir`, fixed when the node first starts. Its space is taken then, so that the
+        /// node still votes when the file system is full; btrfs and ZFS cannot do that ([a full root disk](metadata.md#a-region-that-cannot-be-written)).
+        /// The same on every voter: the smallest bounds what all can keep.
+        #[example = "\"64MiB\""]
+        #[default = "64MiB"]
+        meta_bytes: ByteSize,
+        /// Bytes that scrubs on this node may read from its own disks per second; the other copies' nodes read as
+        /// much each. How often a pool is scrubbed is set with the pool.
+        #[example = "\"100MiB\""]
+        #[default = "48MiB"]
+        scrub_rate: ByteSize,
+        /// How data travels between this node, others and clients: `auto` takes RDMA where both ends reach each other
+        /// by it and TCP otherwise, `rdma` does not start without a device, `tcp` is TCP only.
+        #[example = "\"rdma\""]
+        #[default = "auto"]
+        transport: String,
+        /// The RDMA device.
+        #[example = "\"mlx5_0\""]
+        #[default = "the one that has the address of `data`, or else the first that works"]
+        rdma_device: String,
+        /// Seconds after which the cluster goes on without a disk that ends none of its operations: placement groups go on
+        /// with other copies, and take the disk back when it answers. Until then writes wait; where nobody else has the data,
+        /// until it answers. 2 to 600.
+        #[example = "30"]
+        #[default = "10"]
+        disk_timeout: u32,
+        /// Seconds without anything to do after which a disk is asked whether it is still there, by reading 4 KiB of
+        /// it: otherwise nobody would notice that an idle disk is gone. It keeps drives with moving parts awake: where
+        /// they are to sleep, set 0, which means never, and a `disk_timeout` longer than they need to wake. 0 to 86400.
+        #[example = "600"]
+        #[default = "60"]
+        disk_probe: u32,
+        /// Whether drives are polled for completions instead of interrupting: `auto` polls NVMe drives whose driver
+        /// has queues for that (`nvme.poll_queues=N` on the kernel's command line, one for each core), `never` none.
+        /// It saves each operation its interrupt, and keeps a core busy while one is under way.
+        #[example = "\"never\""]
+        #[default = "auto"]
+        poll: Poll,
+        /// Without effect, and accepted so that older files go on working: all drives are used through the kernel's block
+        /// layer (`block`). For `passthrough` the node's log says so.
+        #[example = "\"block\""]
+        #[default = "block"]
+        nvme: Nvme,
+        /// Send discards (TRIM) for freed space, so that SSDs stay fast and disks that are files give it back to
+        /// their host. It is done in the background, in pieces of 64 KiB to 16 MiB, and begins anew with each start. Drives
+        /// need Linux 6.12 or later for it. Off by default: a disk that hangs while it is told keeps the node's process
+        /// from ending until it answers, some drives stall on discards (TRIM), and writing into the holes of a file costs
+        /// its host a little more.
+        #[example = "true"]
+        #[default = "false"]
+        discard: bool,
+    }
+}
+
+/// What `node.nvme` may say.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Nvme {
+    /// Through the block layer.
+    #[default]
+    Block,
+    /// The same since there is no other way.
+    Passthrough,
+}
+
+/// Whether drives are polled.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Poll {
+    /// Those that have queues for it.
+    #[default]
+    Auto,
+    /// None.
+    Never,
+}
+
+/// A member of the metadata group.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Voter {
+    /// Its node number.
+    pub node: NodeId,
+    /// Its control core's address.
+    pub address: SocketAddr,
+}
+
+impl std::str::FromStr for Voter {
+    type Err = String;
+
+    /// `1@10.0.0.1:7700`, as on the command line.
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (node, address) = text.split_once('@').ok_or("write NODE@IP:PORT, like 1@10.0.0.1:7700")?;
+        Ok(Self {
+            node: node.parse().map_err(|_| format!("'{node}' is not a node number"))?,
+            address: socket_address(address)?,
+        })
+    }
+}
+
+/// The file as a whole, nothing required yet: flags may add what it leaves out.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ConfigFile {
+    /// Shared by all nodes.
+    #[serde(default)]
+    pub cluster: ClusterSection,
+    /// This process.
+    #[serde(default)]
+    pub node: NodeSection,
+}
+
+/// A complete, checked configuration.
+#[derive(Clone, PartialEq, Debug)]
+pub struct NodeConfig {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The metadata group.
+    pub voters: Vec<Voter>,
+    /// This node.
+    pub id: NodeId,
+    /// Failure domain.
+    pub host: String,
+    /// Control core's listener.
+    pub control: SocketAddr,
+    /// Data cores' listeners: port 0, or the first of consecutive ports.
+    pub data: SocketAddr,
+    /// Nobody has chosen `data`: the node takes the default ports if it can.
+    pub data_by_default: bool,
+    /// The file that this came from.
+    pub file: Option<PathBuf>,
+    /// Metrics listener.
+    pub http: SocketAddr,
+    /// The node's own files.
+    pub data_dir: PathBuf,
+    /// Its disks.
+    pub disks: Vec<PathBuf>,
+    /// Wanted data cores, if said.
+    pub cores: Option<u16>,
+    /// CPUs to pin to, if said.
+    pub cpus: Option<Vec<u16>>,
+    /// Polling window.
+    pub spin_us: u32,
+    /// Buffers per core.
+    pub buffer_bytes: u64,
+    /// Memory for index and block maps, if said.
+    pub memory: Option<u64>,
+    /// Metadata region.
+    pub meta_bytes: u64,
+    /// Bytes per second for scrubs.
+    pub scrub_rate: u64,
+    /// How data travels.
+    pub transport: Choice,
+    /// The RDMA device, if said.
+    pub rdma_device: Option<String>,
+    /// Seconds until a disk that hangs is given up.
+    pub disk_timeout: u32,
+    /// Seconds after which an idle disk is asked whether it is there.
+    pub disk_probe: u32,
+    /// Whether drives are polled.
+    pub poll: Poll,
+    /// Whether disks are told what is free.
+    pub discard: bool,
+}
+
+/// Names what a word processor or a web page has put into the line with this byte, as nobody can see it there.
+fn strange_character(text: &str, at: usize) -> Option<String> {
+    let line = text.get(text.get(..at)?.rfind('\n').map_or(0, |end| end + 1)..)?.lines().next()?;
+    line.split('#').next()?.chars().find_map(|c| {
+        let (what, instead) = match c {
+            '\u{a0}' | '\u{202f}' => ("a no-break space", "type an ordinary space"),
+            '\u{200b}'..='\u{200f}' | '\u{feff}' => ("an invisible character", "delete it"),
+            '\u{2018}'..='\u{201f}' => ("a typographic quotation mark", "type \""),
+            _ if c.is_whitespace() && !c.is_ascii() => ("a special space", "type an ordinary one"),
+            _ => return None,
+        };
+        Some(format!("this line has {what} (U+{:04X}): {instead}", u32::from(c)))
+    })
+}
+
+impl ConfigFile {
+    /// Reads a file.
+    pub fn read(path: &Path) -> Result<Self, ConfigError> {
+        let text = std::fs::read_to_string(path)
+            .map_err(|source| ConfigError::Read { path: path.into(), source })?;
+        Self::parse(&text).map_err(|message| ConfigError::Parse { path: path.into(), message })
+    }
+
+    /// The configuration in a file, with `flags` in the place of what they name.
+    pub fn load(path: &Path, flags: Self) -> Result<NodeConfig, ConfigError> {
+        let mut file = Self::read(path)?;
+        file.cluster.merge(flags.cluster);
+        file.node.merge(flags.node);
+        let is_blank = |text: String| text.parse::<toml::Table>().is_ok_and(|table| table.is_empty());
+        match file.resolve() {
+            Err(ConfigError::Missing { .. }) if std::fs::read_to_string(path).is_ok_and(is_blank) => {
+                Err(ConfigError::Empty(path.into()))
+            }
+            config => Ok(NodeConfig { file: Some(path.into()), ..config? }),
+        }
+    }
+
+    /// Parses the text; the error is for a person.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        toml::from_str(text).map_err(|error| {
+            let value = error
+                .span()
+                .and_then(|span| text.get(span))
+                .filter(|_| error.message().contains("socket address"));
+            let why = value.and_then(|value| socket_address(value.trim_matches(['"', '\''])).err());
+            let why = why.or_else(|| strange_character(text, error.span()?.start));
+            format!("{error}{}", why.unwrap_or_default()).trim_end().to_string()
+        })
+    }
+
+    /// The control addresses that it names, as `--cluster` takes them.
+    pub fn contacts(&self) -> Option<String> {
+        let voters = self.cluster.voters.iter().flatten().map(|voter| voter.address);
+        let all =
+            self.node.control.into_iter().chain(voters.filter(|address| Some(*address) != self.node.control));
+        let all: Vec<String> =
+            all.filter(|address| address.port() != 0).map(|address| address.to_string()).collect();
+        (!all.is_empty()).then(|| all.join(","))
+    }
+
+    /// Checks that it is complete and makes sense.
+    pub fn resolve(self) -> Result<NodeConfig, ConfigError> {
+        let Self { cluster, node } = self;
+        let id = node.id.ok_or_else(|| missing("node.id", NodeSection::KEYS))?;
+        let voters = cluster.voters.ok_or_else(|| missing("cluster.voters", ClusterSection::KEYS))?;
+        check_voters(&voters)?;
+        let own = voters.iter().find(|voter| voter.node == id).map(|voter| voter.address);
+        let control = match (node.control, own) {
+            (Some(control), _) => control,
+            (None, Some(own)) => own,
+            (None, None) => return Err(missing("node.control", NodeSection::KEYS)),
+        };
+        if control.port() == 0 && own.is_some() && voters.len() > 1 {
+            return Err(bad(
+                "node.control",
+                "is port 0, but this node is a voter: the others must know its port",
+            ));
+        }
+        let config = NodeConfig {
+            cluster: cluster.id.ok_or_else(|| missing("cluster.id", ClusterSection::KEYS))?,
+            voters,
+            id,
+            host: match node.host {
+                Some(host) => host,
+                None => host_name()?,
+            },
+            control,
+            data: node.data.unwrap_or_else(|| SocketAddr::new(control.ip(), 0)),
+            data_by_default: node.data.is_none(),
+            file: None,
+            http: node.http.unwrap_or_else(|| SocketAddr::new(control.ip(), DEFAULT_HTTP_PORT)),
+            data_dir: node.data_dir.ok_or_else(|| missing("node.data_dir", NodeSection::KEYS))?,
+            disks: node.disks.unwrap_or_default(),
+            cores: node.cores,
+            cpus: node.cpus,
+            spin_us: node.spin_us.unwrap_or(DEFAULT_SPIN_US),
+            buffer_bytes: node.buffer_bytes.unwrap_or(DEFAULT_BUFFER_BYTES).0,
+            memory: node.memory.map(|size| size.0),
+            meta_bytes: node.meta_bytes.unwrap_or(DEFAULT_META_BYTES).0,
+            scrub_rate: node.scrub_rate.unwrap_or(DEFAULT_SCRUB_RATE).0,
+            transport: match node.transport {
+                Some(name) => {
+                    name.parse().map_err(|error: ChoiceError| bad("node.transport", format!("is {error}")))?
+                }
+                None => Choice::Auto,
+            },
+            rdma_device: node.rdma_device,
+            disk_timeout: node.disk_timeout.unwrap_or(engine::DISK_TIMEOUT_S),
+            disk_probe: node.disk_probe.unwrap_or(engine::DISK_PROBE_S),
+            poll: node.poll.unwrap_or_default(),
+            discard: node.discard.unwrap_or(false),
+        };
+        config.check()?;
+        if node.nvme == Some(Nvme::Passthrough) {
+            tracing::warn!(
+                "node.nvme = \"passthrough\" has no effect: drives are used through the kernel's block layer, which takes \
+                 discards from Linux 6.12 on"
+            );
+        }
+        Ok(config)
+    }
+}
+
+impl NodeConfig {
+    /// Where each data core listens, from this port on. A host with many cores reaches the HTTP port.
+    pub fn data_addresses(&self, first: u16) -> impl Iterator<Item = SocketAddr> {
+        let ports = (0..=u16::MAX).map(move |core| if first == 0 { 0 } else { first.saturating_add(core) });
+        ports
+            .map(|port| SocketAddr::new(self.data.ip(), port))
+            .filter(|data| !collide(*data, self.control) && !collide(*data, self.http))
+    }
+
+    fn check(&self) -> Result<(), ConfigError> {
+        if self.id == NodeId(0) {
+            return Err(bad("node.id", "is 0: node numbers start at 1"));
+        }
+        if self.cluster == ClusterId(0) {
+            return Err(bad("cluster.id", "is all zeroes: draw one with `drystone node --new-config`"));
+        }
+        if self.host.is_empty() {
+            return Err(bad("node.host", "is empty"));
+        }
+        for (key, address) in [("node.control", self.control), ("node.data", self.data)] {
+            if address.ip().is_unspecified() {
+                let problem = format!(
+                    "is {}: other hosts are told this address, so it must be one of this host's own",
+                    address.ip()
+                );
+                return Err(bad(key, problem));
+            }
+        }
+        if collide(self.control, self.http) {
+            return Err(bad("node.http", "has the same port as node.control"));
+        }
+        if self.cores.is_some_and(|cores| cores == 0 || cores > CORES_MAX) {
+            return Err(bad("node.cores", format!("must be between 1 and {CORES_MAX}")));
+        }
+        if let (Some(cores), Some(cpus)) = (self.cores, &self.cpus)
+            && !cpus.is_empty()
+            && cpus.len() != usize::from(cores)
+        {
+            let problem = format!("names {} CPUs for {cores} cores: one each", cpus.len());
+            return Err(bad("node.cpus", problem));
+        }
+        in_range("node.buffer_bytes", self.buffer_bytes, BUFFER_BYTES_RANGE)?;
+        if let Some(memory) = self.memory.filter(|memory| *memory < placement::MEMORY_BYTES_MIN) {
+            let (memory, least) = (ByteSize(memory), ByteSize(placement::MEMORY_BYTES_MIN));
+            return Err(bad("node.memory", format!("is {memory}, and a node needs at least {least}")));
+        }
+        in_range("node.meta_bytes", self.meta_bytes, META_BYTES_RANGE)?;
+        in_range("node.scrub_rate", self.scrub_rate, SCRUB_RATE_RANGE)?;
+        in_range("node.disk_timeout", u64::from(self.disk_timeout), DISK_TIMEOUT_RANGE)?;
+        in_range("node.disk_probe", u64::from(self.disk_probe), DISK_PROBE_RANGE)?;
+        if !self.meta_bytes.is_multiple_of(wire::BLOCK_BYTES as u64) {
+            return Err(bad("node.meta_bytes", "must be a multiple of 4096"));
+        }
+        check_tilde("node.data_dir", &self.data_dir)?;
+        for (index, disk) in self.disks.iter().enumerate() {
+            if self.disks.iter().take(index).any(|earlier| earlier == disk) {
+                return Err(bad("node.disks", format!("names {} twice", disk.display())));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn collide(own: SocketAddr, other: SocketAddr) -> bool {
+    own.port() != 0 && own.port() == other.port() && (own.ip() == other.ip() || other.ip().is_unspecified())
+}
+
+fn check_voters(voters: &[Voter]) -> Result<(), ConfigError> {
+    if !matches!(voters.len(), 1 | 3 | 5 | 7) {
+        let problem = format!("names {} nodes: a metadata group has 1, 3, 5 or 7", voters.len());
+        return Err(bad("cluster.voters", problem));
+    }
+    for (index, voter) in voters.iter().enumerate() {
+        let earlier = || voters.iter().take(index);
+        if earlier().any(|other| other.node == voter.node) {
+            return Err(bad("cluster.voters", format!("names node {} twice", voter.node)));
+        }
+        if earlier().any(|other| other.address == voter.address) {
+            return Err(bad("cluster.voters", format!("names address {} twice", voter.address)));
+        }
+        if voter.address.port() == 0 && voters.len() > 1 {
+            return Err(bad("cluster.voters", format!("gives port 0 for node {}", voter.node)));
+        }
+    }
+    Ok(())
+}
+
+fn in_range(key: &'static str, value: u64, range: std::ops::RangeInclusive<u64>) -> Result<(), ConfigError> {
+    if range.contains(&value) {
+        return Ok(());
+    }
+    let (low, high) = (ByteSize(*range.start()), ByteSize(*range.end()));
+    Err(bad(key, format!("is {}: it must be between {low} and {high}", ByteSize(value))))
+}
+
+pub(crate) fn bad(key: &'static str, problem: impl Into<String>) -> ConfigError {
+    ConfigError::Bad { key, problem: problem.into() }
+}
+
+fn missing(key: &'static str, keys: &[KeyDoc]) -> ConfigError {
+    let name = key.split_once('.').map_or(key, |(_, name)| name);
+    let meaning = keys.iter().find(|doc| doc.key == name).map_or(String::new(), |doc| text_of(doc.doc));
+    ConfigError::Missing { key, meaning }
+}
+
+/// Bytes this process may lock in memory; `None` without a limit.
+pub fn host_allows_locking() -> Option<u64> {
+    rustix::process::getrlimit(rustix::process::Resource::Memlock).current
+}
+
+pub(crate) fn host_name() -> Result<String, ConfigError> {
+    std::fs::read_to_string("/proc/sys/kernel/hostname").map(|name| name.trim().to_string()).map_err(
+        |error| bad("node.host", format!("is not set and the machine has no readable name: {error}")),
+    )
+}
+
+/// A doc comment's lines as one paragraph.
+fn text_of(lines: &[&str]) -> String {
+    lines.iter().map(|line| line.trim()).collect::<Vec<_>>().join(" ")
+}
+
+/// `docs/config.md`.
+pub fn reference() -> String {
+    let mut out = String::from(
+        "# Node configuration\n\n\
+         Printed by `drystone node --print-config-reference` from the definitions in `node/src/config.rs`; do\n\
+         not edit here.\n\n\
+         `drystone node --config FILE` reads one TOML file. Every key can also be given as a flag of\n\
+         `drystone node` (`drystone node --help`), and a flag wins over the file. Unknown keys, wrong types\n\
+         and missing keys are errors that name the key. Sizes are numbers of bytes or text such as `\"64MiB\"`.\n\
+         `drystone node --new-config` prints a file to start from, and `drystone node --config FILE --check` tries one.\n\n\
+         Other commands find the cluster in `/etc/drystone/node.toml`, or in the file that `DRYSTONE_CONFIG` names.\n",
+    );
+    for (table, about, keys) in [
+        ("cluster", ClusterSection::ABOUT, ClusterSection::KEYS),
+        ("node", NodeSection::ABOUT, NodeSection::KEYS),
+    ] {
+        let _ = write!(out, "\n## `[{table}]`\n\n{}\n", text_of(about));
+        for key in keys {
+            let _ = write!(
+                out,
+                "\n### `{}`\n\n{}\n\n- Default: {}.\n- Example: `{} = {}`\n",
+                key.key,
+                text_of(key.doc),
+                key.default,
+                key.key,
+                key.example
+            );
+        }
+    }
+    out
+}
+
+/// A file to start from: one node that is also the only voter, everything else as comments.
+pub fn starter(cluster: ClusterId, ip: IpAddr) -> String {
+    let mut out = String::from("# Drystone node. The keys are explained in docs/config.md.\n");
+    for (table, about, keys) in [
+        ("cluster", ClusterSection::ABOUT, ClusterSection::KEYS),
+        ("node", NodeSection::ABOUT, NodeSection::KEYS),
+    ] {
+        let _ = write!(out, "\n# {}\n[{table}]\n", text_of(about));
+        for key in keys {
+            let set = match (table, key.key) {
+                ("cluster", "id") => format!("id = \"{cluster}\""),
+                ("cluster", "voters") => {
+                    format!(
+                        "voters = [{{ node = 1, address = \"{}\" }}]",
+                        SocketAddr::new(ip, DEFAULT_CONTROL_PORT)
+                    )
+                }
+                ("node", "id") => "id = 1".to_string(),
+                ("node", "data_dir") => "data_dir = \"/var/lib/drystone\"".to_string(),
+                ("node", "disks") => "disks = []".to_string(),
+                _ => format!("# {} = {}", key.key, key.example),
+            };
+            let _ = writeln!(out, "{set}");
+        }
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GOOD: &str = r#"
+        [cluster]
+        id = "9f1c0a3e5b7d42689f1c0a3e5b7d4268"
+        voters = [{ node = 1, address = "127.0.0.1:7700" }]
+        [node]
+        id = 1
+        data_dir = "/tmp/x"
+        buffer_bytes = "16MiB"
+    "#;
+
+    fn resolve(text: &str) -> Result<NodeConfig, String> {
+        ConfigFile::parse(text)?.resolve().map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_complete_file_is_read_and_defaults_follow_from_it() {
+        let config = resolve(GOOD).unwrap();
+        assert_eq!(config.control.to_string(), "127.0.0.1:7700");
+        assert_eq!(config.data.to_string(), "127.0.0.1:0");
+        assert_eq!(config.buffer_bytes, 16 << 20);
+    }
+
+    #[test]
+    fn every_mistake_names_its_key() {
+        for (from, to, named) in [
+            ("id = 1\n", "id = 1\ncolour = 3\n", "colour"),
+            ("[cluster]", "[clutser]", "clutser"),
+            ("id = 1\n", "id = \"one\"\n", "id = \"one\""),
+            ("id = 1\n", "", "node.id is not set"),
+            ("data_dir = \"/tmp/x\"", "", "node.data_dir is not set"),
+            ("\"9f1c0a3e5b7d42689f1c0a3e5b7d4268\"", "\"xyz\"", "id = \"xyz\""),
+            ("id = \"9f1c0a3e5b7d42689f1c0a3e5b7d4268\"", "", "cluster.id is not set"),
+            (
+                "voters = [{ node = 1, address = \"127.0.0.1:7700\" }]",
+                "voters = []",
+                "cluster.voters names 0",
+            ),
+            ("127.0.0.1:7700", "127.0.0.1", "lacks a port"),
+            ("127.0.0.1:7700", "host1:7700", "`getent hosts host1`"),
+            ("/tmp/x", "~/x", "node.data_dir names ~/x"),
+            ("127.0.0.1:7700", "0.0.0.0:7700", "node.control is 0.0.0.0"),
+            ("\"16MiB\"", "\"16Mx\"", "buffer_bytes"),
+            ("\"16MiB\"", "1", "node.buffer_bytes is 1B"),
+            ("\"16MiB\"", "\"16M", "buffer_bytes"),
+        ] {
+            let text = GOOD.replacen(from, to, 1);
+            assert_ne!(text, GOOD, "{from}");
+            let error = resolve(&text).unwrap_err();
+            assert!(error.contains(named), "{to}: {error}");
+        }
+    }
+
+    #[test]
+    fn the_starter_file_is_valid_and_shows_every_key() {
+        let text = starter(ClusterId(7), IpAddr::from([10, 0, 0, 1]));
+        let config = resolve(&text).unwrap();
+        assert_eq!(config.cluster, ClusterId(7));
+        let uncommented: String = text
+            .lines()
+            .map(|l| l.strip_prefix("# ").filter(|l| l.contains(" = ")).unwrap_or(l))
+            .fold(String::new(), |all, line| all + line + "\n");
+        let mut all = ConfigFile::parse(&uncommented).unwrap();
+        all.node.cores = Some(4);
+        assert_eq!(all.resolve().unwrap().cpus, Some(vec![2, 3, 4, 5]));
+    }
+
+    #[test]
+    fn the_reference_page_is_up_to_date() {
+        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/config.md");
+        let stored = std::fs::read_to_string(page).unwrap();
+        assert_eq!(stored, reference(), "run: drystone node --print-config-reference > docs/config.md");
+    }
+}

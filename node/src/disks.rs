@@ -1,0 +1,420 @@
+//! Disks outside a running loop: preparing them, reading their superblocks, claiming them for a node.
+//!
+//! Every function here holds the lock that a running node holds (`DiskFile`), so a disk in use is never
+//! touched. Superblocks are read and written through a second, ordinary file handle.
+
+use crate::Error;
+use crate::error::{DiskProblem, Preparation};
+use crate::signatures::{Disk, Signature};
+use admin::system::random_u128;
+use reactor::backend::DiskFile;
+use rustix::fs::{Advice, fadvise};
+use std::fs::{File, OpenOptions};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::Arc;
+use store::superblock::FIRST_SLICE_BYTES;
+use store::{Belonging, DiskPlan, DiskSuper, SliceSuper, SuperError};
+use wire::{BLOCK_BYTES, ClusterId, DiskUuid, NodeId, SliceId};
+
+/// Slices of a disk: for most hosts the disk's share of all cores they may ever have.
+pub const DEFAULT_SLICES: usize = 8;
+/// Smaller slices lose too much to their reserve, and fill too unevenly.
+const DEFAULT_SLICE_BYTES_MIN: u64 = 256 << 20;
+
+/// An open, locked disk with its superblock.
+pub struct OwnDisk {
+    /// The lock, and what the loops do I/O through.
+    pub file: Arc<DiskFile>,
+    /// Its superblock.
+    pub superblock: DiskSuper,
+}
+
+/// The error of a disk.
+pub fn problem(path: &Path, problem: impl Into<DiskProblem>) -> Error {
+    Error::Disk { path: path.into(), problem: problem.into() }
+}
+
+fn open(path: &Path, write: bool) -> Result<File, Error> {
+    open_as(path, OpenOptions::new().read(true).write(write))
+}
+
+/// Opens a disk that a node may be using. Nothing is read ahead: the kernel would lock pages of slices for as long as a drive
+/// hangs, and a loop's direct writes there would wait for them, past the end of its process.
+pub(crate) fn open_as(path: &Path, options: &OpenOptions) -> Result<File, Error> {
+    let open = || {
+        let file = options.open(path)?;
+        fadvise(&file, 0, None, Advice::Random)?;
+        Ok(file)
+    };
+    open().map_err(|error: std::io::Error| problem(path, error))
+}
+
+/// The two copies of the superblock as they are on the disk; short reads are filled with zeroes.
+fn read_copies(path: &Path) -> Result<[Vec<u8>; 2], Error> {
+    let file = open(path, false)?;
+    let mut copies = [Vec::new(), Vec::new()];
+    for (copy, at) in copies.iter_mut().zip(DiskSuper::offsets()) {
+        copy.resize(BLOCK_BYTES, 0);
+        let mut got = 0;
+        while let Some(rest) = copy.get_mut(got..).filter(|rest| !rest.is_empty()) {
+            match file.read_at(rest, at + got as u64) {
+                Ok(0) => break,
+                Ok(bytes) => got += bytes,
+                Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(problem(path, error)),
+            }
+        }
+    }
+    Ok(copies)
+}
+
+/// Reads the superblock of a locked disk, whatever cluster it belongs to.
+pub fn read_super(file: &DiskFile) -> Result<DiskSuper, Error> {
+    choose(file.path(), file.info().size_bytes)
+}
+
+fn signatures(
+    path: &Path,
+    look: impl FnOnce(&Disk<'_>) -> std::io::Result<Vec<Signature>>,
+) -> Result<Vec<Signature>, Error> {
+    let file = open(path, false)?;
+    Disk::new(&file).and_then(|disk| look(&disk)).map_err(|error| problem(path, error))
+}
+
+/// What others have left on a prepared disk, outside its slices. Whoever knows it by that may take the disk for theirs.
+pub fn leftovers(path: &Path, superblock: &DiskSuper) -> Result<Vec<Signature>, Error> {
+    signatures(path, |disk| disk.beside(superblock))
+}
+
+fn choose(path: &Path, bytes: u64) -> Result<DiskSuper, Error> {
+    let [first, second] = read_copies(path)?;
+    let found = DiskSuper::choose(&first, &second, bytes, None);
+    // The second copy stands in for a first one that a stray partition table has overwritten. A file system or a volume in
+    // its place may be in use: then the disk has changed hands since.
+    if let (Ok(own), Err(SuperError::Blank | SuperError::NotOurs)) =
+        (&found, DiskSuper::decode(&first, bytes, None))
+    {
+        let mut others = signatures(path, |disk| disk.known())?;
+        others.retain(|other| other.at < FIRST_SLICE_BYTES && !other.is_partition_table());
+        if !others.is_empty() {
+            return Err(problem(path, DiskProblem::Overwritten { disk: own.disk, found: others }));
+        }
+    }
+    // Disks of others may begin with zeroes, too.
+    if let Err(SuperError::Blank | SuperError::NotOurs) = found {
+        let others = signatures(path, |disk| disk.foreign())?;
+        return Err(problem(
+            path,
+            match others.is_empty() {
+                true => DiskProblem::Blank,
+                false => DiskProblem::Foreign { found: others, asked: None },
+            },
+        ));
+    }
+    found.map_err(|error| {
+        let copy = |block: &[u8]| match DiskSuper::decode(block, bytes, None) {
+            Ok(_) => "good".to_string(),
+            Err(error) => error.to_string(),
+        };
+        let what = match error {
+            SuperError::Truncated => DiskProblem::Truncated { now: bytes },
+            SuperError::BadVersion(version) => DiskProblem::Version(version),
+            _ => DiskProblem::Superblock { first: copy(&first), second: copy(&second) },
+        };
+        problem(path, what)
+    })
+}
+
+/// Locks a disk and reads its superblock.
+pub fn open_disk(path: &Path) -> Result<OwnDisk, Error> {
+    let file = DiskFile::open(path)?;
+    let superblock = read_super(&file)?;
+    Ok(OwnDisk { file, superblock })
+}
+
+/// Reads the superblock of a disk that a node may be using: without the lock, and writing nothing.
+pub fn peek(path: &Path) -> Result<DiskSuper, Error> {
+    use std::io::{Seek, SeekFrom};
+    let bytes = open(path, false)?.seek(SeekFrom::End(0)).map_err(|error| problem(path, error))?;
+    choose(path, bytes)
+}
+
+/// Locks a disk for a node: it must be of the node's cluster, and the node's own or nobody's yet. A disk
+/// that is nobody's is claimed.
+pub fn open_for_node(path: &Path, cluster: ClusterId, node: NodeId) -> Result<OwnDisk, Error> {
+    let mut disk = open_disk(path)?;
+    let found = &mut disk.superblock;
+    check_owner(path, found, cluster, node)?;
+    if found.node.replace(node).is_none() {
+        write_super(path, found)?;
+    }
+    Ok(disk)
+}
+
+/// Refuses a disk of another cluster or node.
+pub fn check_owner(path: &Path, found: &DiskSuper, cluster: ClusterId, node: NodeId) -> Result<(), Error> {
+    match found.node {
+        _ if found.cluster != cluster => {
+            Err(problem(path, DiskProblem::OtherCluster { found: found.cluster, ours: cluster }))
+        }
+        Some(owner) if owner != node => {
+            Err(problem(path, DiskProblem::OtherNode { found: owner, ours: node }))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The size of a file or block device.
+pub fn size_of(path: &Path) -> Option<u64> {
+    let file = rustix::fs::open(path, rustix::fs::OFlags::NONBLOCK, rustix::fs::Mode::empty());
+    file.and_then(|file| rustix::fs::seek(file, rustix::fs::SeekFrom::End(0))).ok()
+}
+
+/// How many slices a disk gets: those asked for, or `DEFAULT_SLICES` if it is large enough.
+pub fn slices_for(asked: Option<u32>, disk_bytes: u64) -> usize {
+    let fit = 1 << (disk_bytes / DEFAULT_SLICE_BYTES_MIN).clamp(1, DEFAULT_SLICES as u64).ilog2();
+    asked.map_or(fit, |asked| asked as usize)
+}
+
+/// Why a disk belongs to some metadata already; `None` when it is new.
+pub fn in_use(path: &Path) -> Result<Option<String>, Error> {
+    let superblock = peek(path)?;
+    if let Some(belongs) = superblock.belongs {
+        return Ok(Some(format!("belongs to metadata group {}", belongs.group)));
+    }
+    let file = open(path, false)?;
+    for entry in &superblock.slices {
+        let read = |block: u64| {
+            let mut bytes = vec![0; BLOCK_BYTES];
+            let at = entry.offset + block * BLOCK_BYTES as u64;
+            file.read_exact_at(&mut bytes, at).map(|()| bytes).map_err(|error| problem(path, error))
+        };
+        let known = SliceSuper::choose(&read(0)?, &read(1)?);
+        let held = match known {
+            // Behind the last checkpoint there may be changes that no opening has counted yet.
+            Ok(known) => {
+                store::generation::has_held(known.generation) || read(known.log)?.starts_with(b"DRYC")
+            }
+            Err(_) => true,
+        };
+        if held {
+            return Ok(Some("holds data".into()));
+        }
+    }
+    Ok(None)
+}
+
+/// Writes on a disk of a running node whose it is; its loops never touch the superblock.
+pub fn stamp(path: &Path, belongs: &Belonging) -> Result<(), Error> {
+    let mut superblock = peek(path)?;
+    if superblock.belongs.as_ref() != Some(belongs) {
+        superblock.belongs = Some(belongs.clone());
+        write_super(path, &superblock)?;
+    }
+    Ok(())
+}
+
+/// Writes both copies, the second only when the first is durable: a torn write leaves one good copy.
+fn write_super(path: &Path, superblock: &DiskSuper) -> Result<(), Error> {
+    let file = open(path, true)?;
+    let block = superblock.encode();
+    let [first, second] = DiskSuper::offsets();
+    for at in [second, first] {
+        file.write_all_at(&block, at).and_then(|()| file.sync_all()).map_err(|error| problem(path, error))?;
+    }
+    Ok(())
+}
+
+/// What `prepare` should do with a disk that holds something.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Existing {
+    /// Refuse.
+    Keep,
+    /// Destroy it.
+    Overwrite,
+}
+
+/// What became of `prepare`.
+pub enum Prepared {
+    /// The disk is ready and empty.
+    Fresh(DiskSuper),
+    /// It was prepared for this cluster already; nothing was changed.
+    Already(DiskSuper),
+}
+
+/// Prepares a disk for a cluster. Doing it again changes nothing, so that configuration management can
+/// call it at every run.
+pub fn prepare(
+    path: &Path,
+    cluster: ClusterId,
+    node: Option<NodeId>,
+    slices: usize,
+    existing: Existing,
+) -> Result<Prepared, Error> {
+    let file = DiskFile::open(path)?;
+    if existing == Existing::Keep {
+        match read_super(&file) {
+            Ok(found) if found.cluster == cluster && found.slices.len() == slices => {
+                return Ok(Prepared::Already(found));
+            }
+            Ok(found) if found.cluster != cluster => {
+                return Err(problem(path, DiskProblem::OtherCluster { found: found.cluster, ours: cluster }));
+            }
+            Ok(found) => {
+                let (disk, slices) = (found.disk, found.slices.len());
+                return Err(problem(path, DiskProblem::Prepared { disk, cluster, slices }));
+            }
+            Err(Error::Disk { problem: DiskProblem::Blank, .. }) => {}
+            Err(Error::Disk { problem: DiskProblem::Foreign { found, .. }, .. }) => {
+                let asked = Some(Preparation { cluster, slices });
+                return Err(problem(path, DiskProblem::Foreign { found, asked }));
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    let (plan, superblock) = plan(&file, cluster, node, slices)?;
+    let handle = open(path, true)?;
+    let io = |error| problem(path, DiskProblem::Io(error));
+    // Others know their disks by what would be left here. And while slices are laid out the disk must read as blank, so
+    // that a run cut short is repeated.
+    Disk::new(&handle).and_then(|disk| disk.erase()).map_err(io)?;
+    let writes = plan.writes().map_err(|error| problem(path, DiskProblem::Layout(error.to_string())))?;
+    let last_two = writes.len().saturating_sub(2);
+    for (index, (at, bytes)) in writes.iter().enumerate() {
+        if index >= last_two {
+            handle.sync_all().map_err(io)?;
+        }
+        handle.write_all_at(bytes, *at).map_err(io)?;
+    }
+    handle.sync_all().map_err(io)?;
+    Ok(Prepared::Fresh(superblock))
+}
+
+/// Lays a disk out, without writing to it.
+pub(crate) fn plan(
+    file: &DiskFile,
+    cluster: ClusterId,
+    node: Option<NodeId>,
+    slices: usize,
+) -> Result<(DiskPlan, DiskSuper), Error> {
+    let plan = DiskPlan {
+        cluster,
+        disk: DiskUuid(random_u128()?),
+        node,
+        disk_bytes: file.info().size_bytes,
+        slices: (0..slices).map(|_| random_slice()).collect::<Result<_, _>>()?,
+    };
+    let superblock =
+        plan.layout().map_err(|error| problem(file.path(), DiskProblem::Layout(error.to_string())))?;
+    Ok((plan, superblock))
+}
+
+/// A slice's identity: 63 random bits, never zero.
+fn random_slice() -> Result<SliceId, Error> {
+    let bits = random_u128()? as u64;
+    Ok(SliceId((bits >> 1).max(1)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use admin::Failure;
+    use std::path::PathBuf;
+
+    const CLUSTER: ClusterId = ClusterId(7);
+
+    fn blank(dir: &tempfile::TempDir, name: &str, bytes: u64) -> PathBuf {
+        let path = dir.path().join(name);
+        #[allow(clippy::disallowed_methods, reason = "a test makes its own disk")]
+        File::create(&path).unwrap().set_len(bytes).unwrap();
+        path
+    }
+
+    fn problem_of(error: Error) -> DiskProblem {
+        match error {
+            Error::Disk { problem, .. } => problem,
+            other => panic!("{other}"),
+        }
+    }
+
+    #[test]
+    fn preparing_twice_changes_nothing_and_force_makes_it_new() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = blank(&dir, "d", 256 << 20);
+        let Prepared::Fresh(first) = prepare(&path, CLUSTER, None, 4, Existing::Keep).unwrap() else {
+            panic!("was not blank")
+        };
+        let Prepared::Already(again) = prepare(&path, CLUSTER, None, 4, Existing::Keep).unwrap() else {
+            panic!("was prepared anew")
+        };
+        assert_eq!(first, again);
+        let error = problem_of(prepare(&path, CLUSTER, None, 8, Existing::Keep).err().unwrap());
+        assert!(matches!(error, DiskProblem::Prepared { slices: 4, .. }), "{error}");
+        let Prepared::Fresh(new) = prepare(&path, CLUSTER, None, 8, Existing::Overwrite).unwrap() else {
+            panic!("was not prepared anew")
+        };
+        assert_ne!(new.disk, first.disk);
+        assert_eq!(new.slices.len(), 8);
+    }
+
+    #[test]
+    fn what_cannot_be_a_nodes_disk_is_told_apart() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = blank(&dir, "d", 256 << 20);
+        let open = |cluster, node| open_for_node(&path, cluster, NodeId(node)).map(|_| ());
+        assert!(matches!(problem_of(open(CLUSTER, 1).unwrap_err()), DiskProblem::Blank));
+
+        prepare(&path, CLUSTER, None, 4, Existing::Keep).unwrap();
+        let error = problem_of(open(ClusterId(8), 1).unwrap_err());
+        assert!(matches!(error, DiskProblem::OtherCluster { found: CLUSTER, .. }), "{error}");
+        open(CLUSTER, 1).unwrap();
+        let error = problem_of(open(CLUSTER, 2).unwrap_err());
+        assert!(matches!(error, DiskProblem::OtherNode { found: NodeId(1), .. }), "{error}");
+
+        let held = open_disk(&path).unwrap();
+        let error = open(CLUSTER, 1).unwrap_err();
+        assert!(matches!(error, Error::DiskOpen(reactor::backend::DiskOpenError::InUse(_))), "{error}");
+        drop(held);
+
+        let file = OpenOptions::new().write(true).open(&path).unwrap();
+        file.set_len(64 << 20).unwrap();
+        let error = problem_of(open(CLUSTER, 1).unwrap_err());
+        assert!(matches!(error, DiskProblem::Truncated { .. }), "{error}");
+        file.set_len(256 << 20).unwrap();
+
+        // One bad copy is survived, two are not.
+        file.write_all_at(&[0xff], 100).unwrap();
+        open(CLUSTER, 1).unwrap();
+        file.write_all_at(&[0xff], store::superblock::DISK_SUPER_B_BYTES + 100).unwrap();
+        let error = problem_of(open(CLUSTER, 1).unwrap_err());
+        assert!(matches!(error, DiskProblem::Superblock { .. }), "{error}");
+
+        file.write_all_at(&[0x55; 1 << 20], 0).unwrap();
+        assert!(matches!(problem_of(open(CLUSTER, 1).unwrap_err()), DiskProblem::Foreign { .. }));
+    }
+
+    #[test]
+    fn a_disk_that_was_given_to_something_else_is_not_taken_back_by_the_second_superblock() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = blank(&dir, "d", 256 << 20);
+        prepare(&path, CLUSTER, None, 4, Existing::Keep).unwrap();
+        let file = OpenOptions::new().write(true).open(&path).unwrap();
+        let first = |block: [u8; BLOCK_BYTES]| file.write_all_at(&block, 0).unwrap();
+        let mut table = [0; BLOCK_BYTES];
+        table[510..512].copy_from_slice(b"\x55\xaa");
+        first(table);
+        open_disk(&path).unwrap();
+        let mut ext4 = [0; BLOCK_BYTES];
+        ext4[1080..1082].copy_from_slice(b"\x53\xef");
+        first(ext4);
+        for error in [
+            open_disk(&path).map(|_| ()).unwrap_err(),
+            prepare(&path, CLUSTER, None, 4, Existing::Keep).map(|_| ()).unwrap_err(),
+        ] {
+            let hint = error.hint().unwrap();
+            assert!(error.to_string().contains("ext4 at byte 1080"), "{error}");
+            assert!(hint.contains("disk check --repair") && hint.contains("--force"), "{hint}");
+        }
+    }
+}

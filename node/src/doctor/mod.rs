@@ -1,0 +1,219 @@
+//! Is this host set up for Drystone and for RDMA? Each check reads what the kernel shows in `/proc` and `/sys` and
+//! says what it found; nothing is changed.
+//!
+//! A check is a function of a `Host`: a directory that is `/` but in tests, and what cannot be read from files.
+//! `kernel`, `memory` and `drives` are about every node, `attach` about hosts that use images, `rdma` about hosts with a device for it,
+//! which it describes.
+
+mod attach;
+mod drives;
+mod kernel;
+mod memory;
+mod network;
+mod rdma;
+#[cfg(test)]
+mod tree;
+
+use crate::config::{ConfigFile, host_allows_locking};
+use crate::systemd;
+use admin::Failure;
+use admin::system::kernel::text;
+use reactor::backend::allowed_cpus;
+use rustix::fs::{Access, access};
+use serde::Serialize;
+use std::path::{Path, PathBuf};
+
+/// Entries of one directory that are looked at: more than any host has devices, fewer than would take a second.
+const ENTRIES_MAX: usize = 4096;
+
+/// How bad it is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Verdict {
+    /// As it should be.
+    Ok,
+    /// It works, and could be better; or a person has to look.
+    Note,
+    /// It does not work, or not as this host is meant to.
+    Problem,
+}
+
+/// What a check found.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct Finding {
+    /// What was looked at.
+    pub check: &'static str,
+    /// How bad it is.
+    pub verdict: Verdict,
+    /// What there is.
+    pub found: String,
+    /// Why that matters; nothing where all is well.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub why: Option<&'static str>,
+    /// What to do about it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fix: Option<String>,
+}
+
+impl Finding {
+    fn ok(check: &'static str, found: impl Into<String>) -> Self {
+        Self { check, verdict: Verdict::Ok, found: found.into(), why: None, fix: None }
+    }
+
+    fn note(
+        check: &'static str,
+        found: impl Into<String>,
+        why: &'static str,
+        fix: impl Into<String>,
+    ) -> Self {
+        Self { check, verdict: Verdict::Note, found: found.into(), why: Some(why), fix: Some(fix.into()) }
+    }
+
+    fn problem(
+        check: &'static str,
+        found: impl Into<String>,
+        why: &'static str,
+        fix: impl Into<String>,
+    ) -> Self {
+        Self { verdict: Verdict::Problem, ..Self::note(check, found, why, fix) }
+    }
+}
+
+/// The host that is looked at.
+#[derive(Clone, Debug)]
+pub struct Host {
+    /// Where `/proc`, `/sys`, `/dev`, `/etc` and `/usr` are.
+    pub root: PathBuf,
+    /// Memory that a process may lock; `None`: any amount.
+    pub memlock: Option<u64>,
+    /// Data cores that the node will have.
+    pub cores: u16,
+    /// Buffers of each.
+    pub buffer_bytes: u64,
+    /// `node.memory`, if it is set.
+    pub memory: Option<u64>,
+    /// What systemd lets the node's service have, if that is limited.
+    pub memory_max: Option<u64>,
+    /// The node's disks.
+    pub disks: Vec<PathBuf>,
+    /// Whether this program can use RDMA at all.
+    pub rdma_built: bool,
+    /// Whether this user may read and write a file.
+    pub may_use: fn(&Path) -> bool,
+}
+
+impl Host {
+    fn path(&self, path: &str) -> PathBuf {
+        self.root.join(path)
+    }
+
+    /// A file's text, without the newline; nothing where it cannot be read.
+    fn text(&self, path: &str) -> Option<String> {
+        text(&self.root, path)
+    }
+
+    fn exists(&self, path: &str) -> bool {
+        self.path(path).exists()
+    }
+
+    /// The names in a directory, in order; none where there is no such directory.
+    fn names(&self, path: &str) -> Vec<String> {
+        let entries = std::fs::read_dir(self.path(path)).into_iter().flatten().take(ENTRIES_MAX);
+        let mut names: Vec<String> =
+            entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
+        names.sort();
+        names
+    }
+}
+
+/// Everything that is looked at.
+pub fn examine(host: &Host) -> Vec<Finding> {
+    let devices = rdma::devices(host);
+    let mut findings = vec![
+        kernel::version(host),
+        kernel::io_uring(host),
+        kernel::memlock(host, !devices.is_empty(), drives::any_polls(host)),
+        kernel::governor(host),
+        kernel::clock(host),
+        kernel::time_service(host),
+        drives::poll_queues(host),
+        drives::discards(host, kernel::release(host)),
+        drives::leftovers(host),
+    ];
+    findings.extend(memory::examine(host));
+    findings.extend(attach::examine(host));
+    findings.extend(network::mtu(host));
+    findings.extend(rdma::examine(host, &devices));
+    findings
+}
+
+/// Whether the node's configuration fits this host.
+pub fn configuration(path: &Path) -> Vec<Finding> {
+    const CHECK: &str = "configuration";
+    let errors = match ConfigFile::load(path, ConfigFile::default()) {
+        Ok(config) => crate::check::all(&config),
+        Err(error) => vec![error.into()],
+    };
+    // Notes, as the node's flags may complete the file, and this user may not be the node's.
+    let note = |error: &crate::Error| {
+        let fix = error.hint().unwrap_or_else(|| format!("see {}", path.display()));
+        Finding::note(
+            CHECK,
+            error.to_string().replace('\n', " "),
+            "the node does not serve with all its disks",
+            fix,
+        )
+    };
+    if errors.is_empty() {
+        vec![Finding::ok(CHECK, path.display().to_string())]
+    } else {
+        errors.iter().map(note).collect()
+    }
+}
+
+/// The findings that are problems.
+pub fn problems(findings: &[Finding]) -> usize {
+    findings.iter().filter(|finding| finding.verdict == Verdict::Problem).count()
+}
+
+/// This host, for a node like that.
+pub fn host(cores: Option<u16>, buffer_bytes: u64, disks: Vec<PathBuf>) -> Host {
+    let cpus = u16::try_from(allowed_cpus().len().max(1)).unwrap_or(u16::MAX);
+    Host {
+        root: "/".into(),
+        memlock: systemd::property("LimitMEMLOCK")
+            .map_or_else(host_allows_locking, |limit| limit.parse().ok()),
+        cores: cores.unwrap_or(cpus),
+        buffer_bytes,
+        memory: None,
+        memory_max: systemd::property("MemoryMax").and_then(|limit| limit.parse().ok()),
+        disks,
+        rdma_built: cfg!(feature = "rdma"),
+        may_use,
+    }
+}
+
+fn may_use(path: &Path) -> bool {
+    access(path, Access::READ_OK | Access::WRITE_OK).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::tree::Tree;
+    use super::*;
+
+    #[test]
+    fn a_host_of_which_nothing_is_known_has_findings_and_no_panic() {
+        let tree = Tree::new();
+        let findings = examine(&tree.host());
+        assert!(findings.len() >= 7, "{findings:?}");
+        // Without a kernel version nobody can tell; without RDMA devices that is no problem.
+        assert_eq!(problems(&findings), 0, "{findings:?}");
+    }
+
+    #[test]
+    fn this_very_host_can_be_examined() {
+        let host = Host { root: "/".into(), ..Tree::new().host() };
+        assert!(!examine(&host).is_empty());
+    }
+}

@@ -1,0 +1,278 @@
+//! What can go wrong with a node's configuration, disks and files.
+
+use crate::signatures::{Signature, listed};
+use admin::words::shell_word;
+use admin::{Failure, Kind};
+use std::path::PathBuf;
+use thiserror::Error;
+
+/// Why a node, or work on its files, failed.
+#[derive(Debug, Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The cluster, a file or a program.
+    #[error(transparent)]
+    Admin(#[from] admin::Error),
+    /// Configuration.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// A disk cannot be opened.
+    #[error(transparent)]
+    DiskOpen(#[from] reactor::backend::DiskOpenError),
+    /// A disk's superblock.
+    #[error("{path}: {problem}")]
+    Disk {
+        /// The disk.
+        path: PathBuf,
+        /// What is wrong with it.
+        problem: DiskProblem,
+    },
+    /// A file is no backup of the metadata, or not a whole one.
+    #[error("cannot restore {path}: {problem}")]
+    Backup {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        problem: control::restored::BackupError,
+    },
+    /// `disk check` found damage; it has been printed.
+    #[error("{path} is damaged: {findings} finding(s)")]
+    Damaged {
+        /// The disk.
+        path: PathBuf,
+        /// How many.
+        findings: usize,
+    },
+    /// `doctor` found what keeps a node from working as it should; it has been printed.
+    #[error("this host has {problems} problem(s)")]
+    Unfit {
+        /// How many.
+        problems: usize,
+    },
+}
+
+impl From<control::admin::AdminError> for Error {
+    fn from(error: control::admin::AdminError) -> Self {
+        Self::Admin(error.into())
+    }
+}
+
+impl Error {
+    /// See [`admin::Error::Refused`].
+    pub fn refused(what: impl Into<String>, why: impl Into<String>) -> Self {
+        admin::Error::refused(what, why).into()
+    }
+
+    /// See [`admin::Error::Io`].
+    pub fn io(what: impl Into<String>, source: std::io::Error) -> Self {
+        admin::Error::io(what, source).into()
+    }
+
+    /// See [`admin::Error::Node`].
+    pub fn cannot_run(node: wire::NodeId, why: impl Into<String>) -> Self {
+        admin::Error::Node { node, why: why.into() }.into()
+    }
+}
+
+impl Failure for Error {
+    fn kind(&self) -> Kind {
+        if let Self::Admin(error) = self { error.kind() } else { Kind::Failed }
+    }
+
+    fn hint(&self) -> Option<String> {
+        Some(match self {
+            Self::Admin(error) => error.hint()?,
+            Self::Config(_) => "docs/config.md explains every key; `drystone node --new-config` prints a file".into(),
+            Self::DiskOpen(reactor::backend::DiskOpenError::InUse(_)) => {
+                "another node or a mounted file system has it: `fuser -v DISK` says who".into()
+            }
+            Self::Backup { .. } => {
+                "each node keeps copies of its own in `backups`, in its data_dir; `drystone meta rebuild` needs none".into()
+            }
+            Self::Disk { path, problem } => problem.hint(&shell_word(path))?,
+            Self::Damaged { .. } => {
+                "the other copies hold the data: with the node stopped, `drystone disk check --repair` repairs \
+                 what is safe to repair"
+                    .into()
+            }
+            _ => return None,
+        })
+    }
+}
+
+/// Why a configuration cannot be used. Every message names the key.
+#[derive(Debug, Error)]
+pub enum ConfigError {
+    /// The file could not be read.
+    #[error("cannot read configuration file {path}: {source}")]
+    Read {
+        /// The file.
+        path: PathBuf,
+        /// Why.
+        source: std::io::Error,
+    },
+    /// Not TOML, an unknown key, or a wrong type; the parser's message shows the line.
+    #[error("configuration file {path} is not valid:\n{message}")]
+    Parse {
+        /// The file.
+        path: PathBuf,
+        /// Line, column, key and what was expected.
+        message: String,
+    },
+    /// The file has nothing but white space and comments.
+    #[error("configuration file {0} is empty: it sets no key")]
+    Empty(PathBuf),
+    /// A key that has no default is not set.
+    #[error("{key} is not set: {meaning}")]
+    Missing {
+        /// `table.key`.
+        key: &'static str,
+        /// What it means.
+        meaning: String,
+    },
+    /// A value that cannot be.
+    #[error("{key} {problem}")]
+    Bad {
+        /// `table.key`.
+        key: &'static str,
+        /// What is wrong with it.
+        problem: String,
+    },
+}
+
+/// What a node's start or a disk command finds wrong with a disk.
+#[derive(Debug, Error)]
+pub enum DiskProblem {
+    /// Never prepared.
+    #[error("the disk is blank: it was never prepared")]
+    Blank,
+    /// Prepared already, and not as asked for.
+    #[error("the disk is prepared already: Drystone disk {disk} of cluster {cluster}, {slices} slices")]
+    Prepared {
+        /// Its identity.
+        disk: wire::DiskUuid,
+        /// Its cluster.
+        cluster: wire::ClusterId,
+        /// Its slices.
+        slices: usize,
+    },
+    /// Something else lives there.
+    #[error("the disk holds data that is not Drystone's: {}", listed(.found))]
+    Foreign {
+        /// What, and where.
+        found: Vec<Signature>,
+        /// What it was to be prepared for, if that is what was asked.
+        asked: Option<Preparation>,
+    },
+    /// It was prepared once, and something else has taken its beginning since.
+    #[error("the disk was Drystone disk {disk}, and now holds something else: {}", listed(.found))]
+    Overwritten {
+        /// Its former identity.
+        disk: wire::DiskUuid,
+        /// What is there now, and where.
+        found: Vec<Signature>,
+    },
+    /// Belongs to another cluster.
+    #[error("the disk belongs to cluster {found}, this is cluster {ours}")]
+    OtherCluster {
+        /// Its cluster.
+        found: wire::ClusterId,
+        /// The configured one.
+        ours: wire::ClusterId,
+    },
+    /// Belongs to a cluster with this one's identity that was founded apart from it.
+    #[error(
+        "the disk belongs to metadata group {found}, a cluster that was founded apart from this one ({ours})"
+    )]
+    OtherGroup {
+        /// Its group.
+        found: wire::GroupId,
+        /// The cluster's.
+        ours: wire::GroupId,
+    },
+    /// Belongs to another node.
+    #[error("the disk belongs to node {found}, this is node {ours}")]
+    OtherNode {
+        /// Its node.
+        found: wire::NodeId,
+        /// This one.
+        ours: wire::NodeId,
+    },
+    /// The same disk under another path too.
+    #[error("the disk is the same as {other}: one of the two is a copy")]
+    Twice {
+        /// The other path.
+        other: PathBuf,
+    },
+    /// Both copies of the superblock are unusable.
+    #[error("the superblock is unusable ({first}; second copy: {second})")]
+    Superblock {
+        /// Why the first copy is.
+        first: String,
+        /// Why the second is.
+        second: String,
+    },
+    /// The disk is smaller than it was when it was prepared.
+    #[error("the disk is truncated: with {now} bytes it is smaller than its superblock says")]
+    Truncated {
+        /// Bytes now.
+        now: u64,
+    },
+    /// Written by another version of Drystone.
+    #[error("the disk has format version {0}, which this version cannot read")]
+    Version(u32),
+    /// It cannot be divided as asked.
+    #[error("{0}")]
+    Layout(String),
+    /// Reading or writing failed.
+    #[error("{0}")]
+    Io(#[from] std::io::Error),
+}
+
+/// What a disk was to be prepared for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Preparation {
+    /// The cluster.
+    pub cluster: wire::ClusterId,
+    /// How many slices it was to have.
+    pub slices: usize,
+}
+
+impl DiskProblem {
+    /// `path` is a shell's word.
+    fn hint(&self, path: &str) -> Option<String> {
+        Some(match self {
+            Self::Blank => format!("prepare it: drystone disk prepare {path}"),
+            Self::Prepared { .. } => "--force prepares it anew and destroys what is on it".into(),
+            Self::Foreign { asked, .. } => {
+                let flags = asked.map_or(String::new(), |Preparation { cluster, slices }| {
+                    format!(" --slices {slices} --cluster-id {cluster}")
+                });
+                format!(
+                    "`wipefs {path}` and `lsblk -f` say more. If it is the right disk, this destroys what is on it: \
+                     drystone disk prepare --force{flags} {path}"
+                )
+            }
+            Self::Overwritten { .. } => format!(
+                "if that came by mistake and the disk is still Drystone's: drystone disk check --repair {path}; if nobody \
+                 needs what is on it: drystone disk prepare --force {path}"
+            ),
+            Self::OtherCluster { .. } | Self::OtherGroup { .. } => format!(
+                "move the disk back, or check cluster.id in the configuration. If nobody needs what is on it: drystone \
+                 disk prepare --force {path}"
+            ),
+            Self::OtherNode { .. } => {
+                "move the disk back, or check node.id and node.disks in the configuration".into()
+            }
+            Self::Twice { .. } => {
+                "take the copy out of the configuration; if you do not know which it is, the \
+                one that the cluster refuses as an older copy"
+                    .into()
+            }
+            Self::Superblock { .. } => format!("see what is left of it: drystone disk check {path}"),
+            Self::Truncated { .. } => "is the partition table, or the file, what it was?".into(),
+            Self::Version(_) => "use the version of Drystone that wrote it".into(),
+            Self::Layout(_) | Self::Io(_) => return None,
+        })
+    }
+}

@@ -1,0 +1,91 @@
+//! The first state of a stopped node's metadata region.
+
+use crate::config::{NodeConfig, Voter};
+use crate::run::meta_file;
+use crate::{Error, disks};
+use consensus::region::Beginning;
+use consensus::{GROUP_KEY, Group};
+use std::fs::OpenOptions;
+use std::os::unix::fs::FileExt;
+use wire::control::VoterAddress;
+use wire::{GroupId, Revision};
+
+/// A new, random identity of a metadata group.
+pub(crate) fn new_group() -> Result<GroupId, Error> {
+    Ok(GroupId(admin::system::random_u128()?))
+}
+
+/// The node's part in a group that begins with these keys: it serves at once, and takes the other voters in when they are up.
+pub(crate) fn beginning(config: &NodeConfig, revision: Revision, keys: Vec<(String, String)>) -> Beginning {
+    let voter = |voter: &Voter| VoterAddress { node: voter.node, address: voter.address.to_string() };
+    Beginning {
+        cluster: config.cluster,
+        node: config.id,
+        voters: config.voters.iter().map(voter).collect(),
+        revision,
+        keys,
+        serves_alone: true,
+    }
+}
+
+/// Writes a first state into the region of a node that is stopped. A region that holds a state is refused, unless it is to be
+/// `replaced`.
+pub(crate) fn write_region(config: &NodeConfig, beginning: &Beginning, replaced: bool) -> Result<(), Error> {
+    // Held until the end: a running node holds the same lock.
+    let file = meta_file(config)?;
+    let refused = |why: String| Error::refused(format!("write {}", file.path().display()), why);
+    let log_id = admin::system::random_u128()? as u64;
+    let writes =
+        beginning.writes(file.info().size_bytes, log_id).map_err(|error| refused(error.to_string()))?;
+    let io = |source| Error::io(format!("write {}", file.path().display()), source);
+    let region = OpenOptions::new().read(true).write(true).open(file.path()).map_err(io)?;
+    let mut first = vec![0; 2 * wire::BLOCK_BYTES];
+    region.read_exact_at(&mut first, 0).map_err(io)?;
+    if !replaced && first.iter().any(|byte| *byte != 0) {
+        return Err(refused("it holds metadata already: start the node, it goes on from there".into()));
+    }
+    for (offset, bytes) in writes {
+        region.write_all_at(&bytes, offset).and_then(|()| region.sync_data()).map_err(io)?;
+    }
+    Ok(())
+}
+
+/// Says what it means that this node founds a cluster without the other voters, or refuses that.
+pub fn plan(config: &NodeConfig) -> Result<String, Error> {
+    let what = || format!("found a cluster with node {}", config.id);
+    let refused = |why: String| Error::refused(what(), why);
+    if !config.voters.iter().any(|voter| voter.node == config.id) {
+        return Err(refused("it is none of cluster.voters".into()));
+    }
+    for path in &config.disks {
+        if let Some(why) = disks::in_use(path)? {
+            return Err(refused(format!(
+                "{} {why}. To give its data up, prepare it anew (`drystone disk prepare --force`); to get its metadata back, \
+                 see `drystone meta restore` and `drystone meta rebuild`",
+                path.display()
+            )));
+        }
+    }
+    let others: Vec<String> =
+        config.voters.iter().filter(|v| v.node != config.id).map(|v| v.node.to_string()).collect();
+    let others = match others.is_empty() {
+        true => String::new(),
+        false => format!(
+            " Voters {} are taken in when they are up; until then its metadata is on this node alone.",
+            others.join(", ")
+        ),
+    };
+    Ok(format!(
+        "Node {} founds a new, empty cluster {} by itself, in {}.{others}",
+        config.id,
+        config.cluster,
+        config.data_dir.display()
+    ))
+}
+
+/// Founds a cluster that begins with these keys. A region that holds a state is refused, unless it is to be `replaced`.
+pub fn apply(config: &NodeConfig, mut keys: Vec<(String, String)>, replaced: bool) -> Result<(), Error> {
+    keys.push((GROUP_KEY.to_owned(), Group::new(new_group()?).json()));
+    keys.sort();
+    write_region(config, &beginning(config, Revision(1), keys), replaced)
+}

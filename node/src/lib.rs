@@ -1,0 +1,21 @@
+//! A storage node and the files of its host.
+//!
+//! `run` puts a node together from reactor, transports, engine and control core. `config` is its configuration, `disks` and
+//! `backup` are its disks and its copies of the metadata. `setup` makes a host a node, `doctor` and `check` examine one, and
+//! `found` and `restore` give a stopped node its first metadata. Nothing here prints, asks or catches signals.
+
+pub mod backup;
+pub mod check;
+pub mod config;
+pub mod disks;
+pub mod doctor;
+pub mod error;
+pub mod found;
+pub mod note;
+pub mod restore;
+pub mod run;
+pub mod setup;
+pub mod signatures;
+mod systemd;
+
+pub use error::Error;

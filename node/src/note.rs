@@ -1,0 +1,72 @@
+//! What a running node writes on its disks outside its loops. A process of its own does it, `drystone disk note`: one that
+//! waits for a drive that hangs cannot be ended, and as a thread it would keep the whole node with it.
+
+use crate::Error;
+use admin::system::process::run_with_input;
+use std::path::Path;
+use std::process::Command;
+use store::{Belonging, DiskSuper};
+use wire::{ClusterId, DiskUuid, GroupId, NodeId};
+
+/// This program, also when a newer one has taken its place since it was started.
+const THIS_PROGRAM: &str = "/proc/self/exe";
+
+/// What is to be written.
+#[derive(Clone, Copy)]
+pub enum Note<'a> {
+    /// Whose the disk is, unless it is somebody else's.
+    Belonging(&'a Belonging, &'a Owner),
+    /// A packed copy of the metadata, if the path still leads to this disk.
+    Backup(DiskUuid, &'a [u8]),
+}
+
+/// Who writes a belonging. A path of a node's configuration may lead to a disk that the node has refused.
+#[derive(Clone, Debug)]
+pub struct Owner {
+    /// Its cluster
+    pub of_cluster: Option<ClusterId>,
+    /// Its number
+    pub of_node: Option<NodeId>,
+    /// The groups whose disks its group has inherited
+    pub succeeds: Vec<GroupId>,
+}
+
+impl Owner {
+    /// Whether it may write on this disk for this group.
+    pub fn owns(&self, group: GroupId, disk: &DiskSuper) -> bool {
+        self.of_cluster.is_none_or(|cluster| cluster == disk.cluster)
+            && self.of_node.zip(disk.node).is_none_or(|(own, theirs)| own == theirs)
+            && disk
+                .belongs
+                .as_ref()
+                .is_none_or(|theirs| theirs.group == group || self.succeeds.contains(&theirs.group))
+    }
+}
+
+/// Has a process write it, and waits for its end.
+pub fn write(disk: &Path, note: Note<'_>) -> Result<(), Error> {
+    let mut command = Command::new(THIS_PROGRAM);
+    command.args(["disk", "note"]);
+    let input = match note {
+        Note::Belonging(belongs, owner) => {
+            command.args(owner.of_cluster.map(|cluster| format!("--of-cluster={cluster}")));
+            command.args(owner.of_node.map(|node| format!("--of-node={node}")));
+            command.args(owner.succeeds.iter().map(|group| format!("--succeeds={group}")));
+            command.args([
+                "--group",
+                &belongs.group.to_string(),
+                "--revision",
+                &belongs.revision.to_string(),
+            ]);
+            for (node, addr) in &belongs.voters {
+                command.args(["--voter", &format!("{node}@{addr}")]);
+            }
+            &[]
+        }
+        Note::Backup(uuid, packed) => {
+            command.args(["--backup-for", &uuid.to_string()]);
+            packed
+        }
+    };
+    Ok(run_with_input(command.arg("--").arg(disk), input).map(drop)?)
+}

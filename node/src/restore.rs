@@ -1,0 +1,241 @@
+//! The way back when all voters of the metadata are lost. It works on the files of one stopped node and asks nobody.
+
+use crate::backup::{self, Backup, sync_dir};
+use crate::config::NodeConfig;
+use crate::disks::{self, peek};
+use crate::{Error, found};
+use admin::context::Context;
+use admin::deadline::wall_ms;
+use control::date::date;
+use control::restored::{LeftOut, Revived, newest_of, revive};
+use placement::restored::{RESTORED, Restored};
+use reactor::backend::DiskFile;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::OpenOptions;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use store::Belonging;
+use wire::{BLOCK_BYTES, GroupId, Revision};
+
+/// Names shown of many.
+const NAMES_MAX: usize = 12;
+
+/// What the disks of this node say of themselves.
+#[derive(Default)]
+struct Found {
+    /// The newest state of the metadata on any of them.
+    newest: Option<Backup>,
+    /// The metadata groups that they belong to.
+    belongs: BTreeSet<GroupId>,
+    /// Disks that could not be read, and why.
+    unread: Vec<String>,
+}
+
+/// Reads the disks. One that is broken does not keep the others from speaking; one of another cluster is a mistake.
+fn look(config: &NodeConfig) -> Result<Found, Error> {
+    let mut found = Found::default();
+    let mut states = Vec::new();
+    for path in &config.disks {
+        // Locked as by a running node, which must not be there.
+        let read = DiskFile::open(path).map_err(Error::from).and_then(|_held| {
+            let superblock = peek(path)?;
+            Ok((superblock, backup::read_disk(path)?))
+        });
+        match read {
+            Ok((superblock, _)) if superblock.cluster != config.cluster => {
+                let (theirs, ours) = (superblock.cluster, config.cluster);
+                let why = format!("{} belongs to cluster {theirs}, this is cluster {ours}", path.display());
+                return Err(Error::refused("bring the metadata back", why));
+            }
+            Ok((superblock, state)) => {
+                found.belongs.extend(superblock.belongs.map(|belongs| belongs.group));
+                states.extend(state.filter(|state| state.cluster == config.cluster));
+            }
+            Err(error @ Error::DiskOpen(reactor::backend::DiskOpenError::InUse(_))) => return Err(error),
+            Err(error) => found.unread.push(error.to_string()),
+        }
+    }
+    found.newest = newest_of(states);
+    Ok(found)
+}
+
+/// Reads a backup's file.
+fn read_file(path: &Path) -> Result<Backup, Error> {
+    let text = std::fs::read_to_string(path)
+        .map_err(|source| Error::io(format!("read {}", path.display()), source))?;
+    Backup::decode(&text).map_err(|problem| Error::Backup { path: path.into(), problem })
+}
+
+/// Metadata that is ready to begin again.
+pub struct Restore {
+    state: Revived,
+    /// What it holds and what happens, for a person.
+    pub plan: String,
+}
+
+/// From a backup's file, and from the disks.
+pub fn from_file(config: &NodeConfig, file: &Path) -> Result<Restore, Error> {
+    let base = read_file(file)?;
+    if base.cluster != config.cluster {
+        let why = format!("it is of cluster {}, this is cluster {}", base.cluster, config.cluster);
+        return Err(Error::refused(format!("restore {}", file.display()), why));
+    }
+    let from = format!("{} of {}", file.display(), date(base.at_ms));
+    let found = look(config)?;
+    plan(config, Some(&base), &found, from)
+}
+
+/// From the disks alone.
+pub fn from_disks(config: &NodeConfig) -> Result<Restore, Error> {
+    let found = look(config)?;
+    let made_ms = found.newest.as_ref().map_or(0, |newest| newest.at_ms);
+    let from = format!("the disks of node {}, as of {}", config.id, date(made_ms));
+    plan(config, None, &found, from)
+}
+
+fn plan(config: &NodeConfig, file: Option<&Backup>, found: &Found, from: String) -> Result<Restore, Error> {
+    if !config.voters.iter().any(|voter| voter.node == config.id) {
+        let voters: Vec<String> = config.voters.iter().map(|voter| voter.node.to_string()).collect();
+        let why =
+            format!("node {} does not vote: run this on one of the nodes {}", config.id, voters.join(", "));
+        return Err(Error::refused("bring the metadata back", why));
+    }
+    let identity = found::new_group()?;
+    let Some(state) = revive(identity, file, found.newest.as_ref(), &found.belongs, from.clone(), wall_ms())
+    else {
+        let why = match found.unread.is_empty() {
+            true => "no disk of this node has a copy of it: run this on a host whose disks have one, or use \
+                     `drystone meta restore` with a file"
+                .to_owned(),
+            false => found.unread.join("; "),
+        };
+        return Err(Error::refused("rebuild the metadata", why));
+    };
+    Ok(Restore { plan: in_words(config, &state, found, &from), state })
+}
+
+/// Founds the group, and says what is to be done next.
+pub fn apply(
+    config: &NodeConfig,
+    Restore { state, .. }: Restore,
+    context: &dyn Context,
+) -> Result<String, Error> {
+    let aside = set_region_aside(config)?;
+    let Revived { revision, keys, .. } = state;
+    let aside = aside.map_or(String::new(), |path| format!(" The old region is now {}.", path.display()));
+    found::write_region(config, &found::beginning(config, revision, keys), false).inspect_err(|_| {
+        context.note(&format!("The node has no metadata until this command succeeds.{aside}"))
+    })?;
+    Ok(format!(
+        "The metadata begins again on node {}.{aside} Next:\n\
+             1. start this node\n\
+             2. on every other host: `drystone meta set-aside --yes`, then start its node\n\
+             3. `drystone status` says what is still awaited; when all images are right: `drystone meta confirm`",
+        config.id
+    ))
+}
+
+fn names<'a>(all: impl Iterator<Item = &'a str>) -> String {
+    let all: Vec<&str> = all.collect();
+    let more = all.len().saturating_sub(NAMES_MAX);
+    let shown = all.into_iter().take(NAMES_MAX).collect::<Vec<_>>().join(", ");
+    if more > 0 { format!("{shown} and {more} more") } else { shown }
+}
+
+fn in_words(config: &NodeConfig, state: &Revived, found: &Found, from: &str) -> String {
+    let mut lines = vec![format!("From {from}:")];
+    let (pools, images) = (&state.pools, &state.images);
+    lines.push(format!("  {} pools: {}", pools.len(), names(pools.iter().map(|pool| pool.name.as_str()))));
+    lines.push(format!(
+        "  {} images: {}",
+        images.len(),
+        names(images.iter().map(|image| image.name.as_str()))
+    ));
+    if let count @ 1.. =
+        state.keys.iter().filter(|(key, _)| key.starts_with(placement::layers::SNAPSHOTS)).count()
+    {
+        lines.push(format!("  {count} snapshots"));
+    }
+    let mut damaged: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for (image, why) in images.iter().filter_map(|image| Some((image, image.damaged?))) {
+        damaged.entry(why.to_string()).or_default().push(&image.name);
+    }
+    for (why, all) in damaged {
+        lines.push(format!("  WARNING: damaged, and cannot be read: {} ({why})", names(all.into_iter())));
+    }
+    if let Some(warning) = LeftOut::warning(&state.left_out) {
+        lines.push(format!("  {warning}"));
+    }
+    let nodes: Vec<String> = state.nodes.iter().map(|node| format!("{} ({})", node.id, node.host)).collect();
+    lines.push(format!("  nodes that have to say what their disks hold: {}", nodes.join(", ")));
+    for problem in &found.unread {
+        lines.push(format!("  not read: {problem}"));
+    }
+    lines.push(format!(
+        "A new metadata group begins on node {} alone, in {}; the other voters join it when they are up.\n\
+         If the disks of another host know a later state, that one is taken when its node starts.",
+        config.id,
+        config.data_dir.display()
+    ));
+    lines.join("\n")
+}
+
+/// Renames a region that holds something; nothing when it is blank or missing.
+fn set_region_aside(config: &NodeConfig) -> Result<Option<PathBuf>, Error> {
+    let path = config.data_dir.join("meta");
+    let io = |source| Error::io(format!("set {} aside", path.display()), source);
+    if !path.exists() {
+        return Ok(None);
+    }
+    // A running node holds the same lock.
+    let _held = DiskFile::open(&path)?;
+    let mut first = vec![0; 2 * BLOCK_BYTES];
+    OpenOptions::new()
+        .read(true)
+        .open(&path)
+        .and_then(|mut region| region.read_exact(&mut first))
+        .map_err(io)?;
+    if first.iter().all(|byte| *byte == 0) {
+        return Ok(None);
+    }
+    let aside = (1..)
+        .map(|count| config.data_dir.join(format!("meta.set-aside-{count}")))
+        .find(|aside| !aside.exists())
+        .unwrap_or_default();
+    std::fs::rename(&path, &aside).and_then(|()| sync_dir(&config.data_dir)).map_err(io)?;
+    Ok(Some(aside))
+}
+
+/// Gives the node's disks back to the group that they belonged to before this one, if this one has served nothing yet:
+/// the metadata was restored on two hosts, and the other one's group takes them.
+fn give_back(config: &NodeConfig) -> Result<(), Error> {
+    for path in &config.disks {
+        let (Some(belongs), Some(state)) = (peek(path)?.belongs, backup::read_disk(path)?) else { continue };
+        let Some(known) = &state.group else { continue };
+        // A group replaces the catalogue of its predecessor when its placement groups begin, and not before.
+        let before = match state.get::<Restored>(RESTORED) {
+            _ if !known.owns(belongs.group) => Some(known.identity),
+            Some(Restored { begin_above: None, .. }) if known.identity == belongs.group => {
+                known.succeeds.first().copied()
+            }
+            _ => None,
+        };
+        if let Some(group) = before {
+            // Revisions of the group that is given up say nothing about the other one's.
+            disks::stamp(path, &Belonging { group, revision: Revision(0), ..belongs })?;
+        }
+    }
+    Ok(())
+}
+
+/// Has a node forget its metadata, so that the other voters fill it; says what was done.
+pub fn set_aside(config: &NodeConfig) -> Result<String, Error> {
+    let path = config.data_dir.join("meta");
+
+    let aside = set_region_aside(config)?;
+    give_back(config)?;
+    Ok(match aside {
+        Some(aside) => format!("{} is now {}; start the node", path.display(), aside.display()),
+        None => format!("there is no metadata in {}; start the node", config.data_dir.display()),
+    })
+}

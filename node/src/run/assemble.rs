@@ -1,0 +1,397 @@
+//! From a configuration to the plans of a node's cores.
+
+use super::late::LatePlan;
+use super::memo::Memo;
+use super::memory::Memory;
+use super::metrics::{DataCollector, LoopCollector};
+use super::{layout, region};
+use crate::Error;
+use crate::check::{self, network};
+use crate::config::{NodeConfig, Poll, check_tilde, host_allows_locking};
+use crate::disks::{self, DEFAULT_SLICES, OwnDisk};
+use crate::error::DiskProblem;
+use admin::links;
+use admin::system::{notify, procfs};
+use control::{Belonging, ControlConfig, ControlCore, ControlStatus, LinksPage, MetaRegion, Problem, Voter};
+use engine::metrics::CoreMetrics;
+use engine::{DataCore, DataCoreConfig, Planted, SliceConfig};
+use net_rdma::Plan;
+use net_tcp::TcpTransport;
+use placement::{Disk, Slice};
+use prometheus::Registry;
+use reactor::DiskIndex;
+use reactor::backend::{
+    CoreOptions, CorePlan, CoreStats, Cpu, DiskFile, DiskOpenError, LateDisks, Polling, Transport,
+    allowed_cpus,
+};
+use std::fs::OpenOptions;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
+use store::StoreOptions;
+use wire::{CONTROL_CORE, CoreId, SliceId};
+
+/// Buffers of the control core: connections of tools and nodes with messages of up to 1 MiB.
+const CONTROL_BUFFER_BYTES: usize = 32 << 20;
+/// What glommio locks for each core's executor, which counts against the same limit as our buffers.
+const EXECUTOR_LOCKED_BYTES: u64 = 512 << 10;
+/// What a ring itself may lock.
+const RING_LOCKED_BYTES: u64 = 256 << 10;
+
+/// A node that is ready to be launched.
+pub struct Assembled {
+    /// Its cores.
+    pub plans: Vec<CorePlan>,
+    /// What becomes of it.
+    pub status: Arc<ControlStatus>,
+    /// How it takes further disks.
+    pub late: LatePlan,
+    /// The disks that it starts with.
+    pub disks: Vec<OwnDisk>,
+    /// Disks of the configuration that are not there.
+    pub missing: Vec<PathBuf>,
+    /// Its budget of memory.
+    pub memory: Memory,
+}
+
+/// Opens and checks everything that a node needs and plans its cores.
+pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
+    let failed = |why: String| Error::cannot_run(config.id, why);
+    check::kernel(config)?;
+    let memo = Memo::of(config).read();
+    let Found { disks, problems, missing } = open_disks(config, memo.is_some())?;
+    let belongings: Vec<Belonging> = disks.iter().filter_map(belonging).collect();
+    let remembered = belongings.iter().chain(&memo).flat_map(|known| &known.voters).map(|voter| voter.node);
+    let is_only_voter =
+        config.voters.iter().map(|voter| voter.node).chain(remembered).all(|node| node == config.id);
+    let (meta, lack) = region::open(config, is_only_voter)?;
+
+    let allowed = allowed_cpus();
+    let slices: usize = disks.iter().map(|disk| disk.superblock.slices.len()).sum();
+    // Disks that may still come count as much as the others.
+    let expected = slices + missing.len() * slices.checked_div(disks.len()).unwrap_or(DEFAULT_SLICES);
+    let cores = layout::core_count(config.cores, allowed.len(), expected);
+    check::cpus(config.cpus.iter().flatten().copied().take(cores.into()))?;
+    let config = &NodeConfig { data: check::data_address(config, cores), ..config.clone() };
+    let hands = layout::deal(&disks, cores);
+    let cpus = layout::cpus(config.cpus.as_deref(), &allowed, cores);
+    let polling = match config.poll {
+        Poll::Auto => Polling::Auto,
+        Poll::Never => Polling::Never,
+    };
+    let rings = match disks.iter().any(|disk| disk.file.is_polled(polling)) {
+        true => 2,
+        false => 1,
+    };
+    let registered = registered_bytes(config, cores, rings);
+    tracing::info!(
+        node = %config.id, cores, slices, ?cpus, registered_bytes_per_core = registered, "node starts"
+    );
+
+    let memory = Memory::new(config, cores);
+    let registry = Registry::new();
+    let status = Arc::new(ControlStatus::default());
+    disks.iter().for_each(|disk| crate::backup::offer(disk.file.path(), &status));
+    let mut plans = Vec::new();
+    let mut loops = Vec::new();
+    let mut data = Vec::new();
+    let files: Vec<Arc<DiskFile>> = disks.iter().map(|disk| disk.file.clone()).collect();
+    let late = LatePlan {
+        disks: LateDisks::behind(files.len()),
+        cluster: config.cluster,
+        node: config.id,
+        cores: hands.len() as u16,
+        dealt: Arc::new(AtomicUsize::new(slices)),
+        status: status.clone(),
+    };
+    for (index, (hand, cpu)) in hands.iter().zip(cpus).enumerate() {
+        let core = CoreId(index as u16);
+        let stats = Arc::<CoreStats>::default();
+        loops.push((core, stats.clone()));
+        let ids: Vec<SliceId> = hand.iter().map(|slice| slice.geometry.slice).collect();
+        let metrics = Arc::new(CoreMetrics::new(&ids));
+        data.push((core, metrics.clone()));
+        let options = CoreOptions {
+            disks: files.clone(),
+            late_disks: late.disks.clone(),
+            disk_patience: Duration::from_secs(u64::from(config.disk_timeout)),
+            arena_bytes: config.buffer_bytes as usize,
+            registered_bytes_max: registered,
+            polling,
+            spin: Duration::from_micros(u64::from(config.spin_us)),
+            stats,
+            ..CoreOptions::default()
+        };
+        let scrub_rate = (config.scrub_rate / hands.len() as u64).max(1);
+        let service = data_config(config, core, hand.clone(), metrics, scrub_rate, &memory);
+        let network = network(config);
+        plans.push(CorePlan {
+            core,
+            cpu,
+            options,
+            transport: Box::new(move || data_transport(&network)),
+            service: Box::new(move || Box::new(DataCore::new(service))),
+        });
+    }
+    let stats = Arc::<CoreStats>::default();
+    loops.push((CONTROL_CORE, stats.clone()));
+    let linked = loops.clone();
+    let collector = LoopCollector::new(loops).map_err(|error| failed(error.to_string()))?;
+    registry.register(Box::new(collector)).map_err(|error| failed(error.to_string()))?;
+    let collector = DataCollector::new(data).map_err(|error| failed(error.to_string()))?;
+    registry.register(Box::new(collector)).map_err(|error| failed(error.to_string()))?;
+
+    let mut control = control_config(config, &disks, &hands, meta.as_deref(), registry, status.clone());
+    control.last_voters.extend(memo.iter().flat_map(|memo| &memo.voters));
+    // Disks that were prepared anew may be meant for a new cluster: the directory does not bind them to the old one.
+    control.belongings.extend(memo.filter(|_| disks.is_empty()));
+    control.problems = problems;
+    control.problems.extend(lack.map(|what| Problem { disk: None, what }));
+    control.links = Some(LinksPage::new(move || links::page(&linked)));
+    plans.push(control_core(control, meta, stats, config.spin_us));
+    Ok(Assembled { plans, status, late, disks, missing, memory })
+}
+
+/// The disks of the configuration, as a start finds them.
+#[derive(Default)]
+struct Found {
+    disks: Vec<OwnDisk>,
+    /// What is wrong with those that the node has to do without.
+    problems: Vec<Problem>,
+    /// Those of them that are not there.
+    missing: Vec<PathBuf>,
+}
+
+/// Opens the node's disks. A broken one must take neither the others nor the node's vote with it. Only a node that has never been a
+/// member fails when it can use none, and one whose disks another process has.
+fn open_disks(config: &NodeConfig, is_member: bool) -> Result<Found, Error> {
+    let Found { mut disks, mut problems, mut missing } = Found::default();
+    let mut first = None;
+    for (at, path) in config.disks.iter().enumerate() {
+        notify::opening(at, config.disks.len());
+        let names: Vec<PathBuf> =
+            disks.iter().map(|disk| disk.file.path().into()).chain([path.clone()]).collect();
+        let named =
+            check_tilde("node.disks", path).and_then(|()| check::distinct(&names)).map_err(Error::from);
+        match named.and_then(|()| disks::open_for_node(path, config.cluster, config.id)) {
+            Ok(disk) => {
+                let same = disks.iter().find(|other| other.superblock.disk == disk.superblock.disk);
+                if let Some(other) = same {
+                    let problem = DiskProblem::Twice { other: other.file.path().into() };
+                    return Err(Error::Disk { path: path.clone(), problem });
+                }
+                disks.push(disk);
+            }
+            Err(error) => {
+                tracing::error!(path = %path.display(), %error, "the node starts without a disk");
+                problems.push(Problem { disk: Some(path.display().to_string()), what: error.to_string() });
+                // A name in /dev may have gone to another drive.
+                if matches!(error, Error::DiskOpen(DiskOpenError::Missing(_)))
+                    || super::missing::is_drive_name(path)
+                {
+                    missing.push(path.clone());
+                }
+                first = first.or(Some(error));
+            }
+        }
+    }
+    match first {
+        Some(error)
+            if disks.is_empty()
+                && (!is_member || matches!(error, Error::DiskOpen(DiskOpenError::InUse(_)))) =>
+        {
+            Err(error)
+        }
+        _ => Ok(Found { disks, problems, missing }),
+    }
+}
+
+fn data_config(
+    config: &NodeConfig,
+    core: CoreId,
+    slices: Vec<SliceConfig>,
+    metrics: Arc<CoreMetrics>,
+    scrub_bytes_per_second: u64,
+    memory: &Memory,
+) -> DataCoreConfig {
+    DataCoreConfig {
+        cluster: config.cluster,
+        node: config.id,
+        listen: config.data_addresses(config.data.port()).nth(core.0.into()).unwrap_or(config.data),
+        slices,
+        metrics,
+        store: StoreOptions {
+            cluster: Some(config.cluster),
+            discard: config.discard,
+            ..StoreOptions::default()
+        },
+        memory: Some(memory.budget.clone()),
+        scrub_bytes_per_second,
+        disk_timeout_s: config.disk_timeout,
+        disk_probe_s: config.disk_probe,
+        tombstones_s: engine::TOMBSTONES_S,
+        planted: Planted::default(),
+    }
+}
+
+/// A data core's transport. That the device is there was checked when the node started.
+fn data_transport(plan: &Plan) -> Box<dyn Transport> {
+    plan.transport(TcpTransport::boxed, TcpTransport::beneath).unwrap_or_else(|error| {
+        tracing::error!(%error, "RDMA cannot be used; this core uses TCP");
+        TcpTransport::boxed()
+    })
+}
+
+fn control_config(
+    config: &NodeConfig,
+    disks: &[OwnDisk],
+    hands: &[Vec<SliceConfig>],
+    meta: Option<&DiskFile>,
+    registry: Registry,
+    status: Arc<ControlStatus>,
+) -> ControlConfig {
+    let published = |disk: &OwnDisk| Disk {
+        uuid: disk.superblock.disk,
+        path: disk.file.path().display().to_string(),
+        slices: disk
+            .superblock
+            .slices
+            .iter()
+            .map(|entry| Slice {
+                id: entry.slice,
+                core: layout::owner(hands, entry.slice),
+                size_bytes: entry.len,
+            })
+            .collect(),
+    };
+    ControlConfig {
+        node: config.id,
+        host: config.host.clone(),
+        cluster: config.cluster,
+        control_listen: config.control,
+        advertise: config.control.ip(),
+        http_listen: Some(config.http),
+        links: None,
+        voters: config.voters.iter().map(|v| Voter { node: v.node, addr: v.address }).collect(),
+        meta: meta.map(|meta| MetaRegion { disk: DiskIndex(0), offset: 0, len: meta.info().size_bytes }),
+        data_cores: hands.len() as u16,
+        disks: disks.iter().map(published).collect(),
+        last_voters: Vec::new(),
+        belongings: disks.iter().filter_map(belonging).collect(),
+        problems: Vec::new(),
+        session: None,
+        lease_ttl_ms: control::LEASE_TTL_MS,
+        lease_renew_ms: control::LEASE_RENEW_MS,
+        registry,
+        status,
+        version: env!("CARGO_PKG_VERSION").to_string(),
+        planted: Default::default(),
+        meta_planted: Default::default(),
+    }
+}
+
+/// What a disk remembers of its metadata.
+fn belonging(disk: &OwnDisk) -> Option<Belonging> {
+    let known = disk.superblock.belongs.as_ref()?;
+    let voters = known.voters.iter().map(|(node, addr)| Voter { node: *node, addr: *addr }).collect();
+    Some(Belonging { disk: disk.superblock.disk, group: known.group, revision: known.revision, voters })
+}
+
+fn control_core(
+    config: ControlConfig,
+    meta: Option<Arc<DiskFile>>,
+    stats: Arc<CoreStats>,
+    spin_us: u32,
+) -> CorePlan {
+    let options = CoreOptions {
+        disks: meta.into_iter().collect(),
+        arena_bytes: CONTROL_BUFFER_BYTES,
+        // Metadata writes are few: the locked memory is better spent on data.
+        registered_bytes_max: 0,
+        spin: Duration::from_micros(u64::from(spin_us)),
+        stats,
+        ..CoreOptions::default()
+    };
+    CorePlan {
+        core: CONTROL_CORE,
+        cpu: Cpu::Floating,
+        options,
+        transport: Box::new(TcpTransport::boxed),
+        service: Box::new(move || Box::new(ControlCore::new(config))),
+    }
+}
+
+/// The metadata region: a file in the node's directory, made with its full size when the node first
+/// starts, and locked like a disk. A node that does not vote has one, too, without contents: it may become a voter.
+pub fn meta_file(config: &NodeConfig) -> Result<Arc<DiskFile>, Error> {
+    let failed = |what: &str, path: &Path, source| Error::io(format!("{what} {}", path.display()), source);
+    let dir = &config.data_dir;
+    std::fs::create_dir_all(dir).map_err(|error| failed("make directory", dir, error))?;
+    let path = dir.join("meta");
+    if !path.exists() {
+        // Made under another name first: a file under the final one always has its full size.
+        let part = dir.join("meta.part");
+        OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(&part)
+            .and_then(|file| file.set_len(config.meta_bytes).and_then(|()| file.sync_all()))
+            .and_then(|()| std::fs::rename(&part, &path))
+            .and_then(|()| sync_names(dir))
+            .map_err(|error| failed("make", &path, error))?;
+    }
+    let file = DiskFile::open(&path)?;
+    if file.info().size_bytes != config.meta_bytes {
+        tracing::warn!(
+            path = %path.display(),
+            has = file.info().size_bytes,
+            configured = config.meta_bytes,
+            "the metadata region keeps the size it was made with"
+        );
+    }
+    Ok(file)
+}
+
+/// Makes the names on the way to a new file durable: without them a power cut takes the file, whatever was written to it.
+fn sync_names(dir: &Path) -> std::io::Result<()> {
+    let open = |dir: &Path| OpenOptions::new().read(true).open(dir);
+    open(dir)?.sync_all()?;
+    // A directory that this user may not read was there before.
+    let above = dir.canonicalize()?;
+    above.ancestors().skip(1).filter_map(|dir| open(dir).ok()).try_for_each(|dir| dir.sync_all())
+}
+
+/// Locked memory of a node with so many data cores, its buffers apart.
+pub fn locked_besides_buffers(cores: u16, rings: u64) -> u64 {
+    (u64::from(cores) + 1) * (EXECUTOR_LOCKED_BYTES + rings * RING_LOCKED_BYTES)
+}
+
+/// At most so much of a data core's buffers is registered. It is resident from the start, used or not, and buffers are
+/// given out from there first: what lies beyond is for bursts of large operations.
+const REGISTERED_BYTES_MAX: u64 = 16 << 20;
+
+/// How much of each data core's buffers to register: all of that where the memlock limit allows, else nothing. All
+/// processes of a user share the limit: what a node took of a low one would be missing where other nodes, tools and
+/// clients make their rings, and without a ring they cannot run at all. The ring says so in the log when others have
+/// taken what this one counts on.
+///
+/// A core that polls has two rings, and the kernel counts what is registered for each.
+fn registered_bytes(config: &NodeConfig, cores: u16, rings: u64) -> usize {
+    let wanted = config.buffer_bytes.min(REGISTERED_BYTES_MAX);
+    let limit = if procfs::locks_without_limit() { None } else { host_allows_locking() };
+    let Some(limit) = limit else { return wanted as usize };
+    let share =
+        limit.saturating_sub(locked_besides_buffers(cores, rings)) / (u64::from(cores.max(1)) * rings);
+    let fits = share >= wanted;
+    if !fits {
+        tracing::info!(
+            limit_bytes = limit,
+            wanted_bytes_per_core = wanted,
+            "the memlock limit is too low to register buffers: they work without, a little slower \
+             (LimitMEMLOCK= in systemd, or ulimit -l)"
+        );
+    }
+    if fits { wanted as usize } else { 0 }
+}

@@ -1,0 +1,42 @@
+//! What happens to a disk behind the node's back, for the control core. A file that somebody deletes goes on working and is lost
+//! with the process, so its copies have to be made elsewhere before that. A disk that is made larger has space that nobody uses.
+
+use crate::disks::OwnDisk;
+use admin::disk_status::unused_bytes;
+use engine::CoreMsg;
+use reactor::backend::Poster;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Pause between two looks.
+const LOOK_PAUSE: Duration = Duration::from_secs(1);
+
+/// Watches a disk in a thread of its own, because a file system may hang.
+#[allow(clippy::disallowed_methods, reason = "the process around the cores, outside the seam")]
+pub fn watch(own: &OwnDisk, control: Poster) {
+    let (disk, prepared_bytes) = (own.superblock.disk, own.superblock.disk_bytes);
+    let (path, file) = (own.file.path().display().to_string(), Arc::downgrade(&own.file));
+    let mut told = 0;
+    let look = move || {
+        while let Some(file) = file.upgrade() {
+            let is_deleted = file.device().is_none() && file.is_deleted();
+            if is_deleted && control.post(CoreMsg::DiskDeleted { disk }.into_mesh()).is_ok() {
+                return tracing::error!(
+                    path,
+                    "a disk's file was deleted: what it holds is lost when this process ends"
+                );
+            }
+            let unused_bytes = file.current_bytes().map_or(told, |bytes| unused_bytes(prepared_bytes, bytes));
+            if unused_bytes != told
+                && control.post(CoreMsg::DiskGrown { disk, unused_bytes }.into_mesh()).is_ok()
+            {
+                told = unused_bytes;
+            }
+            drop(file);
+            std::thread::sleep(LOOK_PAUSE);
+        }
+    };
+    if let Err(error) = std::thread::Builder::new().name("watch-disk".into()).spawn(look) {
+        tracing::error!(%error, "no thread to watch a disk");
+    }
+}

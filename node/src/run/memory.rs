@@ -1,0 +1,57 @@
+//! Keeps the node's budget of memory within what its host and its cgroup allow, which may change while it runs.
+
+use crate::config::NodeConfig;
+use admin::deadline::Deadline;
+use admin::units::ByteSize;
+use engine::MemoryBudget;
+use reactor::backend::{available_memory, release_free_memory};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+const LOOK: Duration = Duration::from_secs(1);
+/// Looks after the budget has fallen during which freed memory is given to the kernel: a slice frees 32 MiB for each.
+const SHRINKING_LOOKS: u32 = 120;
+
+pub struct Memory {
+    pub budget: Arc<MemoryBudget>,
+    asked: Option<u64>,
+    buffers: u64,
+    next: Deadline,
+    shrinking: u32,
+}
+
+impl Memory {
+    pub fn new(config: &NodeConfig, cores: u16) -> Self {
+        let buffers = config.buffer_bytes * u64::from(cores);
+        let next = Deadline::after(Duration::ZERO);
+        let mut memory = Self { budget: Arc::default(), asked: config.memory, buffers, next, shrinking: 0 };
+        memory.look();
+        memory
+    }
+
+    pub fn look(&mut self) {
+        let before = self.budget.get().budget_bytes;
+        if before > 0 && !self.next.passed() {
+            return;
+        }
+        self.next = Deadline::after(LOOK);
+        // Where the kernel does not say, the configuration is believed.
+        let available = available_memory(Path::new("/")).unwrap_or(self.asked.map_or(4 << 30, |_| u64::MAX));
+        let bytes = placement::memory_budget(self.asked, available, self.buffers);
+        if bytes != before {
+            let (budget, available) = (ByteSize(bytes), ByteSize(available));
+            match self.asked.filter(|asked| *asked > bytes).map(ByteSize) {
+                Some(asked) => {
+                    tracing::warn!(%asked, %available, %budget, "node.memory is more than the host or the cgroup has room for")
+                }
+                None => tracing::info!(%available, %budget, "memory for index and block maps"),
+            }
+            self.budget.set(bytes);
+        }
+        self.shrinking = if bytes < before { SHRINKING_LOOKS } else { self.shrinking.saturating_sub(1) };
+        if self.shrinking > 0 {
+            release_free_memory();
+        }
+    }
+}

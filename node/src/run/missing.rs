@@ -1,0 +1,137 @@
+//! Disks of the configuration that were not there when the node started: kernels find drives in their own time. The node
+//! takes each when it comes, in the way of `disk add`: under its configured path, or by its identity under any name in `/dev`.
+
+use crate::error::DiskProblem;
+use crate::{Error, disks};
+use admin::cluster::Cluster;
+use placement::{Live, Node, key};
+use rustix::fs::{major, minor};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use wire::{DiskUuid, NodeId};
+
+/// Pause before a disk is looked for again.
+const LOOK_PAUSE: Duration = Duration::from_secs(1);
+/// Pause between two searches through all drives.
+const SCAN_PAUSE: Duration = Duration::from_secs(3);
+/// Entries of `/dev` that are looked at.
+const DEV_ENTRIES_MAX: usize = 16_384;
+
+/// Looks for each disk until it is there, in a thread of its own, because a drive may hang. `control` is the node's own
+/// address.
+#[allow(clippy::disallowed_methods, reason = "the process around the cores, outside the seam")]
+pub fn look_for(disks: impl IntoIterator<Item = PathBuf>, node: NodeId, control: SocketAddr) {
+    let spawn = |look: Box<dyn FnOnce() + Send>| {
+        if let Err(error) = std::thread::Builder::new().name("find-disk".into()).spawn(look) {
+            tracing::error!(%error, "no thread to look for a missing disk");
+        }
+    };
+    let disks: Vec<PathBuf> = disks.into_iter().collect();
+    if disks.iter().any(|path| is_drive_name(path)) {
+        spawn(Box::new(move || {
+            let mut drives = Drives::default();
+            while !matches!(drives.take_renamed(node, control), Ok(0)) {
+                std::thread::sleep(SCAN_PAUSE);
+            }
+        }));
+    }
+    for path in disks {
+        let look = move || {
+            while let Err(error) = take(&path, node, control) {
+                if !may_pass(&error) {
+                    tracing::error!(%error, "a disk that was missing at the start is there, but does not serve");
+                    return;
+                }
+                std::thread::sleep(LOOK_PAUSE);
+            }
+        };
+        spawn(Box::new(look));
+    }
+}
+
+/// Whether a path is one that the kernel or udev gives to drives.
+pub fn is_drive_name(path: &Path) -> bool {
+    path.starts_with("/dev") && !path.starts_with("/dev/shm")
+}
+
+/// The host's block devices by path and `diskseq`, with the Drystone disk on each. Each is read once, so that drives may sleep.
+#[derive(Default)]
+struct Drives(BTreeMap<(PathBuf, String), Option<DiskUuid>>);
+
+impl Drives {
+    /// Takes disks of the node's record that it runs without; returns how many those were.
+    fn take_renamed(&mut self, node: NodeId, control: SocketAddr) -> Result<usize, Error> {
+        let mut cluster = Cluster::at(&[control])?;
+        let records = (cluster.get::<Node>(&key::node(node))?, cluster.get::<Live>(&key::live(node))?);
+        let (Some((Node { mut disks, problems, .. }, _)), Some((live, _))) = records else {
+            return Err(Error::Admin(admin::Error::NotFound { kind: "node", name: node.to_string() }));
+        };
+        // Once every configured disk is there, the others were taken out on purpose.
+        disks.retain(|disk| {
+            !problems.is_empty() && disk.slices.iter().all(|slice| live.failed.contains(&slice.id))
+        });
+        let before = std::mem::take(&mut self.0);
+        for drive in unclaimed_drives() {
+            let read = || match disks::peek(&drive.0) {
+                Err(error) if may_pass(&error) => None,
+                found => Some(found.ok().map(|found| found.disk)),
+            };
+            self.0.extend(before.get(&drive).copied().or_else(read).map(|disk| (drive, disk)));
+        }
+        for disk in &disks {
+            let mut found = self.0.iter_mut().filter(|(_, uuid)| **uuid == Some(disk.uuid));
+            // Of two, one is a copy or a second path. One that has just come may yet be claimed by multipath or RAID.
+            if let (Some((drive, uuid)), None) = (found.next(), found.next())
+                && before.contains_key(drive)
+            {
+                match take(&drive.0, node, control) {
+                    Ok(()) => tracing::warn!(
+                        "{} is {} now: names in /dev/disk/by-id do not change",
+                        disk.path,
+                        drive.0.display()
+                    ),
+                    Err(error) if may_pass(&error) => continue,
+                    Err(error) => {
+                        tracing::error!(%error, "a disk was found under another name, but does not serve")
+                    }
+                }
+                *uuid = None;
+            }
+        }
+        Ok(disks.len())
+    }
+}
+
+/// Block devices that are no part of another one, and no mapped image: guests decide what those hold.
+fn unclaimed_drives() -> impl Iterator<Item = (PathBuf, String)> {
+    std::fs::read_dir("/dev").into_iter().flatten().flatten().take(DEV_ENTRIES_MAX).filter_map(|entry| {
+        let number = entry.metadata().ok().filter(|meta| meta.file_type().is_block_device())?.rdev();
+        let sys = PathBuf::from(format!("/sys/dev/block/{}:{}", major(number), minor(number)));
+        let text = |name| std::fs::read_to_string(sys.join(name)).unwrap_or_default();
+        let is_held =
+            std::fs::read_dir(sys.join("holders")).is_ok_and(|mut holders| holders.next().is_some());
+        let is_image = ["nbd", "ublk", "rbd", "zd"]
+            .iter()
+            .any(|kind| entry.file_name().to_string_lossy().starts_with(kind));
+        (!is_held && !is_image && text("size").trim() != "0").then(|| (entry.path(), text("diskseq")))
+    })
+}
+
+fn take(path: &Path, node: NodeId, control: SocketAddr) -> Result<(), Error> {
+    let disk = disks::peek(path)?.disk;
+    tracing::info!(path = %path.display(), %disk, "a disk that was missing at the start is there");
+    Ok(Cluster::at(&[control])?.take_up(node, disk, path)?)
+}
+
+/// Whether it is worth trying again: the disk is not there or not readable yet, or the metadata does not answer.
+fn may_pass(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Disk { problem: DiskProblem::Io(_), .. }
+            | Error::Admin(admin::Error::Admin { .. })
+            | Error::Admin(admin::Error::Client(_))
+    )
+}

@@ -1,0 +1,109 @@
+//! Has the node's disks, directory and configuration remember whose they are, whenever that changes. A drive may hang, so each has a thread
+//! of its own.
+
+use super::memo::Memo;
+use crate::Error;
+use crate::config::edit::{self, Document};
+use crate::config::{self, NodeConfig};
+use crate::note::{self, Note, Owner};
+use control::{Phase, StatusInner, Voter};
+use std::path::PathBuf;
+use std::thread::JoinHandle;
+use store::Belonging;
+use wire::{ClusterId, GroupId, NodeId, Revision};
+
+/// What the control core says of the node's metadata.
+type Said = (GroupId, Revision, Vec<Voter>);
+
+#[derive(Clone)]
+enum Place {
+    Disk(PathBuf),
+    Directory(Memo),
+    Config(PathBuf),
+}
+
+struct Stamp {
+    place: Place,
+    /// What was written last.
+    written: Option<Said>,
+    writing: Option<JoinHandle<()>>,
+}
+
+/// Writes it on disks.
+pub struct Stamper {
+    stamps: Vec<Stamp>,
+    cluster: ClusterId,
+    node: NodeId,
+}
+
+impl Stamper {
+    /// For the disks and the directory of this configuration.
+    pub fn new(config: &NodeConfig) -> Self {
+        let places =
+            config.disks.iter().cloned().map(Place::Disk).chain([Place::Directory(Memo::of(config))]);
+        let places = places.chain(config.file.clone().map(Place::Config));
+        let stamps = places.map(|place| Stamp { place, written: None, writing: None }).collect();
+        Self { stamps, cluster: config.cluster, node: config.id }
+    }
+
+    /// Looks at what is said now.
+    pub fn look(&mut self, status: &StatusInner) {
+        let Some(now) = &status.belonging else { return };
+        let owner = || Owner {
+            of_cluster: Some(self.cluster),
+            of_node: Some(self.node),
+            succeeds: status.succeeds.clone(),
+        };
+        for stamp in &mut self.stamps {
+            let busy = stamp.writing.as_ref().is_some_and(|thread| !thread.is_finished());
+            // One that comes late is written on then.
+            if !busy
+                && stamp.written.as_ref() != Some(now)
+                && !matches!(&stamp.place, Place::Disk(path) if !path.exists())
+                && (status.phase == Phase::Registered || !matches!(stamp.place, Place::Config(_)))
+            {
+                stamp.written = Some(now.clone());
+                stamp.writing = write(stamp.place.clone(), owner(), now.clone());
+            }
+        }
+    }
+}
+
+#[allow(clippy::disallowed_methods, reason = "the process around the cores, outside the seam")]
+fn write(place: Place, owner: Owner, (group, revision, voters): Said) -> Option<JoinHandle<()>> {
+    let voters = voters.into_iter().map(|voter| (voter.node, voter.addr)).collect();
+    let belongs = Belonging { group, revision, voters };
+    let thread = std::thread::Builder::new().name("stamp".into()).spawn(move || match place {
+        Place::Directory(memo) => memo.write(belongs),
+        Place::Config(path) => {
+            if Document::read(&path).is_ok_and(|document| document.follows_voters())
+                && let Err(error) = edit::change(&path, |document| name_voters(document, &belongs))
+            {
+                tracing::warn!(%error, "the configuration does not name the present voters");
+            }
+        }
+        Place::Disk(path) => {
+            if let Err(error) = note::write(&path, Note::Belonging(&belongs, &owner)) {
+                tracing::warn!(%error, "a disk does not remember where its metadata is");
+            }
+        }
+    });
+    thread.inspect_err(|error| tracing::error!(%error, "no thread to write on a disk whose it is")).ok()
+}
+
+/// Addresses in the file stay: after a move they are newer than the metadata's. A list of several never becomes one of a single
+/// voter, who would found a cluster alone if it lost its state.
+fn name_voters(document: &mut Document, now: &Belonging) -> Result<(), Error> {
+    let named = document.values()?.cluster.voters.unwrap_or_default();
+    let voter = |&(node, address)| {
+        named.iter().find(|voter| voter.node == node).cloned().unwrap_or(config::Voter { node, address })
+    };
+    let voters: Vec<config::Voter> = now.voters.iter().map(voter).collect();
+    let mut changed = document.clone();
+    changed.set_voters(&voters);
+    // Midway through a change their number may be even.
+    if voters != named && (voters.len() > 1 || named.len() == 1) && changed.values()?.resolve().is_ok() {
+        *document = changed;
+    }
+    Ok(())
+}

@@ -1,0 +1,223 @@
+//! Makes this host a node. `draft` works out its configuration, `steps` carries that out.
+//!
+//! Nothing is changed until everything has been checked, and the configuration file gets its name last: a command that is cut off
+//! leaves no node, and can be repeated. On a host that is a node already, both commands apply what their flags name.
+
+mod draft;
+mod steps;
+
+use crate::config::{self, ConfigFile, DEFAULT_CONTROL_PORT, Voter};
+use crate::{Error, disks};
+use admin::cluster::{Cluster, addresses};
+use admin::context::Context;
+use admin::deadline::{Deadline, wall_ms};
+use admin::health::probes;
+use admin::survey::Survey;
+use admin::units::{End, Seconds};
+use control::admin::Keys;
+use control::admin::join::{self, Applicant, Grant, Token};
+use control::admin::votes::{self, Roster};
+use control::clock::OFF_MAX_MS;
+pub use draft::Options;
+use placement::{Node, key};
+use std::net::SocketAddr;
+use std::time::Duration;
+pub use steps::Setup;
+use wire::{ClusterId, NodeId};
+
+/// How long a token lasts unless a flag says it.
+const TOKEN_TTL: Seconds = Seconds(24 * 3600);
+/// How long a running node may take to answer, in milliseconds.
+const ANSWER_MS: u64 = 3_000;
+/// How long `join` waits for the voters to change.
+const VOTERS_LIMIT: Duration = Duration::from_secs(20);
+
+fn refused(why: impl Into<String>) -> Error {
+    Error::refused("set this host up", why)
+}
+
+/// A client of nodes that may well be down.
+fn impatient(nodes: &[SocketAddr]) -> Result<Cluster, Error> {
+    Ok(Cluster::with_options(nodes, client::Options { admin_timeout_ms: ANSWER_MS, ..Default::default() })?)
+}
+
+fn live_nodes(survey: &Survey) -> Vec<Node> {
+    survey.nodes().into_iter().filter(|node| survey.is_up(node.id)).collect()
+}
+
+fn join_line(contact: SocketAddr, token: Token) -> String {
+    let contact =
+        if contact.port() == DEFAULT_CONTROL_PORT { contact.ip().to_string() } else { contact.to_string() };
+    format!("drystone cluster join {contact} --token {token} --disk /dev/disk/by-id/DISK")
+}
+
+fn new_token(cluster: ClusterId) -> Result<Token, Error> {
+    Ok(Token::new(cluster, admin::system::random_u128()? as u64))
+}
+
+/// A new token, and when it expires.
+fn issue(
+    cluster: &mut Cluster,
+    ttl: Option<End>,
+    uses_left: Option<u32>,
+) -> Result<(Token, Option<u64>), Error> {
+    let (token, now) = (new_token(cluster.id()?)?, cluster.clock()?);
+    let (since_ms, expires_ms) = ttl.unwrap_or(End::After(TOKEN_TTL.0)).span(now)?;
+    let lasts_ms = expires_ms.filter(|_| now.counts_down).map(|ms| ms - since_ms);
+    let grant = Grant { expires_ms: expires_ms.unwrap_or(u64::MAX), lasts_ms, uses_left };
+    cluster.apply("the tokens", &[key::JOIN_TOKENS.to_owned()], |keys| join::issue(keys, token, grant))?;
+    Ok((token, expires_ms))
+}
+
+/// Shows what is about to be done, and says whether to go on.
+pub type Agree<'a> = &'a dyn Fn(&Setup<'_>) -> Result<bool, admin::Error>;
+
+/// A new token, when it expires, and the command with which a host joins.
+pub fn invite(
+    cluster: &mut Cluster,
+    ttl: Option<End>,
+    uses: Option<u32>,
+) -> Result<(Token, Option<u64>, String), Error> {
+    let (token, expires_ms) = issue(cluster, ttl, uses)?;
+    let contact = live_nodes(&Survey::read(cluster)?).first().map(|node| node.control);
+    Ok((token, expires_ms, join_line(contact.ok_or_else(|| refused("no node is up"))?, token)))
+}
+
+/// Begins a cluster that is to have this many voters. Returns what was done, if it was agreed to.
+pub fn create<'a>(
+    host: &'a Options,
+    cluster_id: Option<ClusterId>,
+    voters: u8,
+    agree: Agree<'_>,
+) -> Result<Option<Setup<'a>>, Error> {
+    if host.file().exists() {
+        let mut setup = Setup::again(host, |cluster| cluster_id.is_none_or(|id| id == cluster))?;
+        if !agree(&setup)? {
+            return Ok(None);
+        }
+        setup.carry_out(None)?;
+        setup.token =
+            setup.own_node().and_then(|mut node| issue(&mut node, None, None)).ok().map(|(token, _)| token);
+        return Ok(Some(setup));
+    }
+    let cut_off = ConfigFile::read(&host.pending_file()).ok().and_then(|file| file.cluster.id);
+    let cluster = cluster_id.or(cut_off).unwrap_or(ClusterId(admin::system::random_u128()?));
+    let (node, identity) = (host.id.unwrap_or(NodeId(1)), host.identity(None)?);
+    let document = host.draft(cluster, node, &identity, &[Voter { node, address: identity.control }])?;
+    let mut setup = Setup::first(host, document, true)?;
+    if !agree(&setup)? {
+        return Ok(None);
+    }
+    let (token, lasts_ms) = (new_token(cluster)?, TOKEN_TTL.0 * 1000);
+    let grant = Grant { expires_ms: wall_ms() + lasts_ms, lasts_ms: Some(lasts_ms), uses_left: None };
+    let keys = vec![
+        (token.key(), serde_json::json!(grant).to_string()),
+        (key::VOTERS_WANTED.to_owned(), voters.to_string()),
+    ];
+    setup.carry_out(Some(keys))?;
+    setup.token = Some(token);
+    Ok(Some(setup))
+}
+
+/// Joins the cluster of the node at `contact`. Returns what was done, if it was agreed to, and who votes, if that was awaited.
+pub fn join<'a>(
+    host: &'a Options,
+    contact: &str,
+    token: Option<Token>,
+    context: &dyn Context,
+    agree: Agree<'_>,
+) -> Result<Option<(Setup<'a>, Option<Roster>)>, Error> {
+    if host.file().exists() {
+        let theirs = || Ok::<_, Error>(impatient(&addresses(contact)?)?.id()?);
+        let setup = Setup::again(host, |own| match token {
+            Some(token) => token.is_of(own),
+            None => theirs().ok().is_none_or(|theirs| theirs == own),
+        })?;
+        return agree(&setup)?.then(|| setup.carry_out(None).map(|()| (setup, None))).transpose();
+    }
+    let token = token.ok_or_else(|| {
+        refused("it needs --token: `drystone cluster token` on a host of the cluster prints one")
+    })?;
+    let mut cluster = Cluster::at(&addresses(contact)?)?;
+    let (id, survey) = (founded(&mut cluster, context)?, settled(&mut cluster)?);
+    let voters = voters(&mut cluster, &survey)?;
+    let own_disks = host
+        .disks
+        .iter()
+        .filter(|path| disks::size_of(path).is_some())
+        .filter_map(|path| disks::peek(path).ok());
+    let applicant = Applicant {
+        identity: host.identity(voters.first().map(|voter| voter.address))?,
+        token,
+        number: host.id,
+        disk_owners: own_disks.filter(|disk| disk.cluster == id).filter_map(|disk| disk.node).collect(),
+    };
+    let cluster_ms = cluster.clock()?.date_ms;
+    let off_ms = cluster_ms.abs_diff(wall_ms());
+    let admit = |keys: &Keys| join::admit(keys, &survey.roster, &applicant, cluster_ms);
+    let setup_as = |node| Setup::first(host, host.draft(id, node, &applicant.identity, &voters)?, false);
+    let reads = join::reads_admit(token);
+
+    let mut setup = setup_as(admit(&cluster.keys(&reads)?)?.0)?;
+    setup.warnings.extend(probes::unreachable(&live_nodes(&survey)));
+    setup.warnings.extend((off_ms > OFF_MAX_MS).then(|| {
+        format!(
+            "this host's clock differs from the cluster's by {} (harmless to data)",
+            Seconds(off_ms / 1000)
+        )
+    }));
+    if !agree(&setup)? {
+        return Ok(None);
+    }
+    // Another host may have taken the number meanwhile.
+    let setup = setup_as(cluster.change("the list of nodes", &reads, admit)?)?;
+    setup.carry_out(None)?;
+    let now = host.waits().then(|| settled(&mut cluster).ok()).flatten();
+    Ok(Some((setup, now.map(|now| now.roster))))
+}
+
+/// The cluster's identity. A founder answers a moment before it has written that and has registered itself.
+fn founded(cluster: &mut Cluster, context: &dyn Context) -> Result<ClusterId, Error> {
+    let (deadline, mut told) = (Deadline::after(VOTERS_LIMIT), false);
+    while !deadline.passed()
+        && (cluster.range(key::CLUSTER)?.is_empty() || cluster.range(key::NODES)?.is_empty())
+    {
+        if !std::mem::replace(&mut told, true) {
+            context.note("waiting for the cluster's first node to finish starting");
+        }
+        cluster.wait_for_change()?;
+    }
+    Ok(cluster.id()?)
+}
+
+/// The cluster, when no change of the voters is under way or due, or after `VOTERS_LIMIT`.
+fn settled(cluster: &mut Cluster) -> Result<Survey, Error> {
+    let deadline = Deadline::after(VOTERS_LIMIT);
+    loop {
+        let survey = Survey::read(cluster)?;
+        let is_due = votes::next_change(&survey.view, &survey.roster, &Default::default()).is_some();
+        if deadline.passed() || !is_due && !survey.roster.is_changing() {
+            return Ok(survey);
+        }
+        cluster.wait_for_change()?;
+    }
+}
+
+/// The voters, at the addresses under which they registered last.
+fn voters(cluster: &mut Cluster, survey: &Survey) -> Result<Vec<Voter>, Error> {
+    let members = cluster.voters()?.members;
+    let voter = |&node: &NodeId| {
+        let stored =
+            || config::socket_address(&members.iter().find(|member| member.node == node)?.address).ok();
+        Some(Voter {
+            node,
+            address: survey.view.nodes().get(&node).map(|record| record.control).or_else(stored)?,
+        })
+    };
+    let mut voters: Vec<Voter> = survey.roster.voters.iter().filter_map(voter).collect();
+    // A forgotten voter may have no address left. For a new node the list only says whom to ask, but its length must be odd.
+    voters.sort_by_key(|voter| !survey.is_up(voter.node));
+    voters.truncate(voters.len().saturating_sub(1) | 1);
+    voters.sort_by_key(|voter| voter.node);
+    Ok(voters)
+}

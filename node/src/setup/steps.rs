@@ -1,0 +1,391 @@
+//! Checks a drafted configuration against the host, and carries it out.
+
+use super::{Options, TOKEN_TTL, join_line, refused};
+use crate::config::edit::{self, Document};
+use crate::config::{self, NodeConfig};
+use crate::disks::{self, Existing};
+use crate::doctor::{self, Verdict};
+use crate::error::DiskProblem;
+use crate::run::memo::Memo;
+use crate::{Error, check, found, systemd};
+use admin::cluster::Cluster;
+use admin::deadline::Deadline;
+use admin::plan::Plan;
+use admin::system::paths::{absolute, directory_of};
+use admin::units::ByteSize;
+use admin::words::shell_word;
+use control::admin::join::Token;
+use placement::{Node, key};
+use reactor::backend::DiskFile;
+use rustix::fs::{Access, access, statvfs};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use wire::ClusterId;
+
+/// How long the node may take to serve.
+const SERVE_LIMIT: Duration = Duration::from_secs(120);
+/// Pause between two looks at the unit.
+const LOOK_PAUSE: Duration = Duration::from_millis(200);
+/// Free space that small files need.
+const SLACK_BYTES: u64 = 1 << 20;
+
+/// A disk that a flag names.
+struct Disk {
+    path: PathBuf,
+    /// With how many slices it is prepared; `None` if it stays as it is.
+    prepare: Option<usize>,
+    /// What is on it and what becomes of it.
+    sentence: String,
+}
+
+/// The setup of a host.
+pub struct Setup<'a> {
+    args: &'a Options,
+    document: Document,
+    config: NodeConfig,
+    /// The file of a host that is a node already.
+    before: Option<Document>,
+    disks: Vec<Disk>,
+    changed: bool,
+    restart_needed: bool,
+    pub(super) warnings: Vec<String>,
+    pub(super) token: Option<Token>,
+}
+
+fn failed(what: &str, path: &Path) -> impl FnOnce(io::Error) -> Error {
+    let what = format!("{what} {}", path.display());
+    |source| Error::io(what, source)
+}
+
+/// Whether so much can be written into a directory, which need not exist yet.
+fn check_room(dir: &Path, bytes: u64) -> Result<(), Error> {
+    let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
+    let room = access(existing, Access::WRITE_OK).and_then(|()| statvfs(existing));
+    let room = room.map_err(|error| failed("write to", dir)(error.into()))?;
+    let (free, needed) = (ByteSize(room.f_bavail.saturating_mul(room.f_frsize)), ByteSize(bytes));
+    match free < needed {
+        true => Err(refused(format!(
+            "the file system of {} is full: {needed} are needed, {free} are free",
+            dir.display()
+        ))),
+        false => Ok(()),
+    }
+}
+
+impl Disk {
+    fn inspect(path: &Path, args: &Options, config: &NodeConfig, founds: bool) -> Result<Self, Error> {
+        let bytes = disks::size_of(path)
+            .map_or_else(|| DiskFile::open(path).map(|file| file.info().size_bytes), Ok)?;
+        let disk = |prepare, what| Self {
+            path: path.into(),
+            prepare,
+            sentence: format!("{} ({}): {what}", path.display(), ByteSize(bytes)),
+        };
+        let contents = match disks::peek(path)
+            .and_then(|found| disks::check_owner(path, &found, config.cluster, config.id))
+        {
+            Ok(()) => match founds.then(|| disks::in_use(path)).transpose()?.flatten() {
+                None => return Ok(disk(None, "prepared for this node already, and kept".to_owned())),
+                Some(why) => Some(format!("the disk {why}")),
+            },
+            Err(Error::Disk { problem: DiskProblem::Blank, .. }) => None,
+            Err(Error::Disk { problem, .. }) if !matches!(problem, DiskProblem::Io(_)) => {
+                Some(problem.to_string())
+            }
+            Err(error) => return Err(error),
+        };
+        let slices = disks::slices_for(args.slices, bytes);
+        disks::plan(&*DiskFile::open(path)?, config.cluster, None, slices)?;
+        match contents {
+            None => Ok(disk(Some(slices), format!("blank, gets {slices} slices"))),
+            Some(contents) if args.force => {
+                Ok(disk(Some(slices), format!("WARNING: {contents}. That is DESTROYED")))
+            }
+            Some(contents) => {
+                let rescue = match founds && disks::peek(path).is_ok() {
+                    true => {
+                        " To keep its data, use `drystone cluster join` if its cluster runs, and `drystone meta rebuild` if not."
+                    }
+                    false => "",
+                };
+                Err(refused(format!(
+                    "{}: {contents}.{rescue} Nothing was changed; --force destroys what is on it",
+                    path.display()
+                )))
+            }
+        }
+    }
+}
+
+impl<'a> Setup<'a> {
+    /// For a host that is no node yet.
+    pub(super) fn first(args: &'a Options, document: Document, founds: bool) -> Result<Self, Error> {
+        let config = document.values()?.resolve()?;
+        let dir = &config.data_dir;
+        let is_own = if founds {
+            args.pending_file().exists() && !Memo::of(&config).exists()
+        } else {
+            Memo::of(&config).read().is_some()
+        };
+        if dir.join("meta").exists() && !is_own {
+            let (dir, file) = (dir.display(), args.file());
+            return Err(refused(format!(
+                "{dir} holds the metadata of an earlier node: put its {} back, or move the directory away",
+                file.display()
+            )));
+        }
+        check_room(directory_of(&args.file()), SLACK_BYTES)?;
+        check_room(dir, config.meta_bytes + SLACK_BYTES)?;
+        for address in [config.control, config.data, config.http] {
+            check::port(address).map_err(|source| Error::io(format!("listen on {address}"), source))?;
+        }
+        let mut setup = Self::new(args, document, None, founds)?;
+        let findings =
+            doctor::examine(&doctor::host(config.cores, config.buffer_bytes, Vec::new())).into_iter();
+        let urgent =
+            findings.filter(|finding| finding.verdict == Verdict::Problem || finding.check == "time service");
+        setup.warnings.extend(
+            urgent.filter_map(|finding| {
+                Some(format!("{} ({}): {}", finding.found, finding.why?, finding.fix?))
+            }),
+        );
+        Ok(setup)
+    }
+
+    /// For a host that has a configuration; `is_meant` says whether the command is about its cluster.
+    pub(super) fn again(args: &'a Options, is_meant: impl Fn(ClusterId) -> bool) -> Result<Self, Error> {
+        let before = Document::read(&args.file())?;
+        let old = before.values()?.resolve()?;
+        if !is_meant(old.cluster) {
+            return Err(refused(format!(
+                "it is node {} of another cluster, {}. To give that up: `systemctl stop drystone`, remove {} and {}, and repeat \
+                 this with --force",
+                old.id,
+                old.cluster,
+                shell_word(&args.file()),
+                shell_word(&old.data_dir)
+            )));
+        }
+        let mut document = before.clone();
+        args.apply(&mut document)?;
+        if document.text() != before.text() {
+            check_room(directory_of(&args.file()), SLACK_BYTES)?;
+        }
+        let mut setup = Self::new(args, document, Some(before), false)?;
+        if setup.config.control != old.control && old.voters.iter().any(|voter| voter.node == old.id) {
+            setup.warnings.push(
+                "a voter's address changes: correct cluster.voters on every other host, and restart them"
+                    .into(),
+            );
+        }
+        setup.restart_needed = setup.config != NodeConfig { disks: setup.config.disks.clone(), ..old };
+        Ok(setup)
+    }
+
+    fn new(
+        args: &'a Options,
+        document: Document,
+        before: Option<Document>,
+        founds: bool,
+    ) -> Result<Self, Error> {
+        let config = document.values()?.resolve()?;
+        check::host(&config)?;
+        let file = absolute(&args.file())?.display().to_string();
+        if !args.no_start
+            && !args.dry_run
+            && !systemd::property("ExecStart").is_some_and(|line| line.contains(&file))
+        {
+            return Err(refused(format!(
+                "it has no unit drystone.service that reads {file}: install the package, or give --no-start and run the node yourself"
+            )));
+        }
+        let is_named = |path: &&PathBuf| {
+            args.disks
+                .iter()
+                .any(|named| absolute(named).is_ok_and(|named| config::is_same_path(&named, path)))
+        };
+        let disks =
+            config.disks.iter().filter(is_named).map(|path| Disk::inspect(path, args, &config, founds));
+        let disks: Vec<Disk> = disks.collect::<Result<_, _>>()?;
+        let changed = before.as_ref().is_none_or(|before| before.text() != document.text())
+            || disks.iter().any(|disk| disk.prepare.is_some())
+            || !args.no_start && !systemd::runs();
+        Ok(Self {
+            args,
+            document,
+            config,
+            before,
+            disks,
+            changed,
+            restart_needed: false,
+            warnings: Vec::new(),
+            token: None,
+        })
+    }
+
+    fn name(&self) -> String {
+        let NodeConfig { id, host, cluster, control, .. } = &self.config;
+        format!("node {id} ({host}) of cluster {cluster} at {control}")
+    }
+
+    /// What is about to be done; `None` if nothing changes and this is no dry run.
+    pub fn plan(&self) -> Option<Plan> {
+        let mut effects: Vec<String> = self.disks.iter().map(|disk| disk.sentence.clone()).collect();
+        effects.extend(
+            self.config.disks.is_empty().then(|| "no --disk: it stores no data, and can vote".to_owned()),
+        );
+        effects.push(match (self.changed, self.args.no_start) {
+            (false, _) if !self.args.dry_run => return None,
+            (false, _) => "it is that already".to_owned(),
+            (true, true) => format!("{} is written", self.args.file().display()),
+            (true, false) => format!(
+                "{} is written, and drystone.service runs now and at boot",
+                self.args.file().display()
+            ),
+        });
+        effects.extend(self.warnings.iter().map(|warning| format!("WARNING: {warning}")));
+        Some(Plan { what: format!("make this host {}", self.name()), effects, forecast: None })
+    }
+
+    /// `founding` has the first keys of a new cluster.
+    pub(super) fn carry_out(&self, founding: Option<Vec<(String, String)>>) -> Result<(), Error> {
+        let (file, config) = (self.args.file(), &self.config);
+        std::fs::create_dir_all(directory_of(&file)).map_err(failed("make the directory of", &file))?;
+        let lock = edit::lock(&file)?;
+        // The node may have written the voters meanwhile, or another command the whole file.
+        let mut document = self.document.clone();
+        match (&self.before, file.exists()) {
+            (None, false) => {}
+            (Some(_), true) => {
+                document = Document::read(&file)?;
+                self.args.apply(&mut document)?;
+            }
+            _ => return Err(Error::Admin(admin::Error::Changed { what: file.display().to_string() })),
+        }
+        if founding.is_some() {
+            document.write(&self.args.pending_file())?;
+        }
+        let existing = if self.args.force { Existing::Overwrite } else { Existing::Keep };
+        for (path, slices) in self.disks.iter().filter_map(|disk| Some((&disk.path, disk.prepare?))) {
+            disks::prepare(path, config.cluster, None, slices, existing)?;
+        }
+        if let Some(keys) = founding {
+            found::apply(config, keys, true)?;
+        }
+        if self.before.as_ref().is_none_or(|before| before.text() != document.text()) {
+            document.write(&file)?;
+        }
+        let _ = std::fs::remove_file(self.args.pending_file());
+        self.give_to_the_unit()?;
+        drop(lock);
+
+        let ran = self.before.is_some() && check::port(config.control).is_err();
+        if !self.args.no_start {
+            systemd::start()?;
+        }
+        if self.args.waits() {
+            self.wait_until_it_serves()?;
+        }
+        if ran { self.hand_over_disks() } else { Ok(()) }
+    }
+
+    /// The node writes to its directory and its configuration. Only directories that bear its name become its own.
+    fn give_to_the_unit(&self) -> Result<(), Error> {
+        let Some((user, group)) = systemd::owner().filter(|_| rustix::process::geteuid().is_root()) else {
+            return Ok(());
+        };
+        let disk_files = self.disks.iter().map(|disk| disk.path.clone());
+        for file in [self.args.file(), self.config.data_dir.join("meta")].into_iter().chain(disk_files) {
+            let dir = directory_of(&file);
+            for path in [dir, &file].into_iter().filter(|_| dir.ends_with("drystone") && file.is_file()) {
+                std::os::unix::fs::lchown(path, Some(user), Some(group))
+                    .map_err(failed("give user drystone", path))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn wait_until_it_serves(&self) -> Result<(), Error> {
+        let (deadline, restarts) =
+            (Deadline::after(SERVE_LIMIT), || systemd::property("NRestarts")?.parse::<u64>().ok());
+        let at_first = restarts();
+        loop {
+            let status = systemd::property("StatusText").unwrap_or_default();
+            // Nodes of version 0.1.0 have no status.
+            if systemd::property("ActiveState").as_deref() == Some("active")
+                && (status.is_empty() || status.starts_with("serving"))
+            {
+                return Ok(());
+            }
+            if deadline.passed() || restarts() > at_first.map(|count| count + 1) {
+                let why = format!(
+                    "the host is set up, and systemd goes on trying ({status}). Its log:\n{}",
+                    systemd::last_words()
+                );
+                return Err(Error::cannot_run(self.config.id, why));
+            }
+            std::thread::park_timeout(LOOK_PAUSE);
+        }
+    }
+
+    /// A client of this host's node.
+    pub(super) fn own_node(&self) -> Result<Cluster, Error> {
+        super::impatient(&[self.config.control])
+    }
+
+    /// Has the running node take the disks that no process has open.
+    fn hand_over_disks(&self) -> Result<(), Error> {
+        for disk in self.disks.iter().filter(|disk| DiskFile::open(&disk.path).is_ok()) {
+            let (mut cluster, uuid) = (self.own_node()?, disks::peek(&disk.path)?.disk);
+            let record = cluster.get::<Node>(&key::node(self.config.id))?;
+            // The node looks by itself for a disk that it has had under this path.
+            let is_known = record.is_some_and(|(node, _)| node.disks.iter().any(|known| known.uuid == uuid))
+                && !self.changed;
+            if !is_known {
+                cluster.take_up(self.config.id, uuid, &disk.path)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The result, for programs.
+    pub fn summary(&self) -> serde_json::Value {
+        let config = &self.config;
+        let prepares = self
+            .disks
+            .iter()
+            .filter(|disk| disk.prepare.is_some())
+            .map(|disk| disk.path.display().to_string());
+        serde_json::json!({
+                "cluster": config.cluster,
+                "node": config.id,
+                "control": config.control,
+                "changed": self.changed,
+                "restart_needed": self.restart_needed,
+                "prepares": prepares.collect::<Vec<_>>(),
+                "warnings": self.warnings,
+                "token": self.token.map(|token| token.to_string()),
+        })
+    }
+
+    /// The result, for a person.
+    pub fn text(&self) -> String {
+        let state = match &self.before {
+            Some(_) if self.restart_needed => {
+                "has new settings, which apply after: systemctl restart drystone".to_owned()
+            }
+            Some(_) if !self.changed => "is set up already".to_owned(),
+            None if self.args.no_start => {
+                format!("is set up. To run it: drystone node --config {}", shell_word(&self.args.file()))
+            }
+            _ if self.args.waits() => "serves".to_owned(),
+            _ => "is set up".to_owned(),
+        };
+        let (hours, control) = (TOKEN_TTL.0 / 3600, self.config.control);
+        let next = |token| {
+            format!("\n\nOn each further host, within {hours} hours:\n\n    {}", join_line(control, token))
+        };
+        format!("{} {state}{}", self.name(), self.token.map(next).unwrap_or_default())
+    }
+}
