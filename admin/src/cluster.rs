@@ -13,11 +13,10 @@ use crate::deadline::{Deadline, wall_ms};
 use client::{
     AdminDone, AdminError, Findings, ImageHandle, IoDone, IoError, Op, OpenMode, Options, SubmitError, Survey,
 };
-use control::admin::change::{self, PoolChange};
 use control::admin::snapshots::LayerError;
-use control::admin::{self, Keys, PoolSpec, images, import, nodes};
+use control::admin::{self, Keys, PoolSpec, change, images, import};
 use drystone::{Client, Hosting};
-use placement::{DrainScope, Image, ImageState, Limits, Pool, ScrubDepth, Settings, key};
+use placement::{Image, ImageState, Pool, ScrubDepth, Settings, key};
 use serde::de::DeserializeOwned;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::time::Duration;
@@ -26,6 +25,8 @@ use wire::{ClusterId, ImageId, NodeId, PgId, PoolId, Revision};
 
 /// Port of the control core when the configuration names none.
 pub const DEFAULT_CONTROL_PORT: u16 = 7700;
+/// Most copies of an object: beyond this, more copies add cost and no safety.
+pub const COPIES_MAX: u8 = 7;
 /// Keys asked for in one request: an answer of this many small records fits a control frame.
 const RANGE_ITEMS: u32 = 1000;
 /// How often a compare-and-swap is tried: a platform may create hundreds of images at once.
@@ -322,17 +323,10 @@ impl Cluster {
 
     /// Creates a pool, if the registered nodes can hold it.
     pub fn create_pool(&mut self, spec: &PoolSpec) -> Result<Pool, Error> {
+        if spec.code.is_none() {
+            check_copies(spec.copies)?;
+        }
         self.change("the list of pools", &admin::reads_create_pool(), |keys| admin::create_pool(keys, spec))
-    }
-
-    /// Begins the removal of a pool without images; the director finishes it.
-    pub fn remove_pool(&mut self, name: &str) -> Result<(), Error> {
-        self.apply("the pool", &admin::reads_remove_pool(), |keys| admin::remove_pool(keys, name))
-    }
-
-    /// Changes a pool.
-    pub fn change_pool(&mut self, name: &str, how: &PoolChange) -> Result<Pool, Error> {
-        self.change("the pool", &change::reads_change_pool(), |keys| change::change_pool(keys, name, how))
     }
 
     /// What is set for the whole cluster.
@@ -343,21 +337,6 @@ impl Cluster {
     /// Changes what is set for the whole cluster.
     pub fn change_settings(&mut self, how: impl Fn(&mut Settings)) -> Result<Settings, Error> {
         self.change("the settings", &change::reads_settings(), |keys| change::change_settings(keys, &how))
-    }
-
-    /// Begins a node's drain.
-    pub fn drain_node(&mut self, node: NodeId, scope: DrainScope) -> Result<(), Error> {
-        self.apply("the node", &nodes::reads_drain(), |keys| nodes::drain_node(keys, node, scope, wall_ms()))
-    }
-
-    /// Ends a node's drain.
-    pub fn undrain_node(&mut self, node: NodeId) -> Result<(), Error> {
-        self.apply("the node", &nodes::reads_drain(), |keys| nodes::undrain_node(keys, node))
-    }
-
-    /// Forgets a node that is gone.
-    pub fn remove_node(&mut self, node: NodeId) -> Result<(), Error> {
-        self.apply("the node", &nodes::reads_remove_node(node), |keys| nodes::remove_node(keys, node))
     }
 
     /// Asks the primary of a placement group to compare its copies now.
@@ -428,13 +407,10 @@ impl Cluster {
 
     /// Sets an image's recorded size.
     pub fn set_image_size(&mut self, name: &str, size_bytes: u64, may_shrink: bool) -> Result<(), Error> {
-        self.change_image(name, |keys, name| admin::resize_image(keys, name, size_bytes, may_shrink))
-            .map(|_| ())
-    }
-
-    /// Sets how much each client may do with an image.
-    pub fn limit_image(&mut self, name: &str, limits: Limits) -> Result<Image, Error> {
-        self.change_image(name, |keys, name| admin::limit_image(keys, name, limits))
+        let Image { id, name, .. } = self.image(name)?;
+        let reads = [key::image_name(&name), key::image(id)];
+        self.change("the image", &reads, |keys| admin::resize_image(keys, &name, size_bytes, may_shrink))
+            .map(drop)
     }
 
     /// Forgets an image with its snapshots; primaries erase what no clone needs.
@@ -452,18 +428,6 @@ impl Cluster {
             Err(Error::Plan(admin::AdminError::NotFound { .. })) => Ok(()),
             result => result,
         }
-    }
-
-    /// A change of one image's record.
-    fn change_image<T>(
-        &mut self,
-        name: &str,
-        plan: impl Fn(&Keys, &str) -> Result<(T, MetaRequest), admin::AdminError>,
-    ) -> Result<T, Error> {
-        let image = self.image(name)?;
-        let mut reads = admin::reads_image_id(&image.name);
-        reads.push(key::image(image.id));
-        self.change("the image", &reads, |keys| plan(keys, &image.name))
     }
 
     /// The keys below these prefixes, read in their order.
@@ -661,6 +625,12 @@ impl Cluster {
             self.turn(TURN)?;
         }
     }
+}
+
+pub(crate) fn check_copies(copies: u8) -> Result<(), Error> {
+    let refusal =
+        || Error::refused(format!("keep {copies} copies"), format!("a pool has at most {COPIES_MAX}"));
+    if copies > COPIES_MAX { Err(refusal()) } else { Ok(()) }
 }
 
 fn malformed(what: &str, key: &str) -> Error {

@@ -1,11 +1,32 @@
 //! What work needs of its caller: a place for progress and notes, and a way to be cancelled.
 
 use crate::Error;
+use crate::plan::Plan;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The caller. Each method does nothing unless the caller provides it.
+/// The caller. By default it agrees to everything, and hears nothing.
 pub trait Context {
+    /// Whether a plan is to be carried out.
+    fn agrees(&self, _plan: &Plan) -> Result<bool, Error> {
+        Ok(!self.is_dry_run())
+    }
+
+    /// Whether only the plan is wanted.
+    fn is_dry_run(&self) -> bool {
+        false
+    }
+
+    /// Whether a person reads along. Advice that takes time to find is for a person only.
+    fn has_reader(&self) -> bool {
+        false
+    }
+
+    /// The source that a request calls `-`.
+    fn input(&self) -> std::io::Result<std::fs::File> {
+        Err(std::io::ErrorKind::Unsupported.into())
+    }
+
     /// From now on the work ends in order when it is cancelled. Before this call it may be cut off at any point.
     fn stop(&self) -> Result<Stop, Error> {
         Ok(Stop::never())

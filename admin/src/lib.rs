@@ -1,8 +1,8 @@
 //! Administration of a cluster, as a library. The command line, nodes and the services of a host are built on it.
 //!
 //! Nothing here prints, asks or catches signals: a [`context::Context`] takes progress and notes, and cancels. Every failure has
-//! a [`Kind`]. Start reading at `cluster`, the connection. `survey` and `health` say how a cluster is, `data` moves the
-//! contents of images, and `system` has what programs need of the operating system.
+//! a [`Kind`]. Start reading at `operations`, the list of changes. `cluster` is the connection; `survey`, `health`, `explain` and
+//! `tasks` say how a cluster is; `data` moves the contents of images; `system` has what programs need of the operating system.
 
 pub mod cluster;
 pub mod context;
@@ -10,16 +10,20 @@ pub mod data;
 pub mod deadline;
 pub mod disk_status;
 pub mod error;
+pub mod explain;
 pub mod family;
 pub mod formats;
 pub mod health;
 pub mod links;
+pub mod operations;
 pub mod plan;
 pub mod restored;
+pub mod retirement;
 pub mod salvage;
 pub mod scrape;
 pub mod survey;
 pub mod system;
+pub mod tasks;
 pub mod units;
 pub mod usage;
 pub mod users;

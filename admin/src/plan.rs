@@ -8,6 +8,7 @@ use wire::control::MetaRequest;
 
 /// See the module.
 #[derive(Debug, Serialize)]
+#[non_exhaustive]
 pub struct Plan {
     /// In a few words.
     pub what: String,
@@ -15,12 +16,30 @@ pub struct Plan {
     pub effects: Vec<String>,
     /// The same in numbers, where placement is concerned.
     pub forecast: Option<Forecast>,
+    /// The same, where an image's data is copied.
+    #[serde(flatten)]
+    pub cost: Option<Cost>,
+}
+
+/// What is copied, in bytes of images: copies are not counted.
+#[derive(Clone, Copy, Debug, Serialize)]
+#[non_exhaustive]
+pub struct Cost {
+    /// `None` if they could not be counted.
+    pub copy_bytes: Option<u64>,
+    /// What the pool takes below `backfillfull`; `None` if none of its slices is up.
+    pub fits_bytes: Option<u64>,
 }
 
 impl Plan {
     /// One that moves no copies.
     pub fn new(what: String, effect: String) -> Self {
-        Self { what, effects: vec![effect], forecast: None }
+        Self::with(what, vec![effect])
+    }
+
+    /// The same with several effects.
+    pub fn with(what: String, effects: Vec<String>) -> Self {
+        Self { what, effects, forecast: None, cost: None }
     }
 
     /// That of a transaction, and the cluster as it leaves it.
@@ -55,6 +74,6 @@ impl Plan {
                 "WARNING: norecover or norebalance is set: copying may wait until it is unset".to_owned(),
             );
         }
-        Ok((Self { what, effects, forecast: Some(forecast) }, after))
+        Ok((Self { what, effects, forecast: Some(forecast), cost: None }, after))
     }
 }

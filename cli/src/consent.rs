@@ -1,6 +1,5 @@
 //! A command that moves or removes something says beforehand what it will do, and asks.
 
-use crate::global::Global;
 use crate::output;
 use admin::Error;
 use admin::plan::Plan;
@@ -20,18 +19,18 @@ pub struct Consent {
 
 impl Consent {
     /// Shows the plan; whether it is to be carried out. Standard output is left to the command's result.
-    pub fn given(self, global: &Global, plan: &Plan) -> Result<bool, Error> {
+    pub fn given(self, json: bool, plan: &Plan) -> Result<bool, Error> {
         let effects: String = plan.effects.iter().map(|effect| format!("\n  - {effect}")).collect();
         let text = format!("plan: {}{effects}", plan.what);
         if self.dry_run {
-            if global.json {
+            if json {
                 output::json(plan)
             } else {
                 output::line(&format!("{text}\ndry run: nothing was changed"))
             }?;
             return Ok(false);
         }
-        if global.json {
+        if json {
             return Ok(true);
         }
         output::aside(&text);

@@ -1,13 +1,18 @@
 //! The flags of every command, and the terminal as the context of its work.
 
+use crate::consent::Consent;
 use crate::output;
 use admin::Error;
 use admin::cluster::{Cluster, Contact};
 use admin::context::{Bar, Context, Step, Stop};
+use admin::operations::{Outcome, Request};
+use admin::plan::Plan;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use signal_hook::consts::{SIGINT, SIGTERM};
+use std::fs::File;
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -26,6 +31,9 @@ pub struct Global {
     /// Log more: -v what happens, -vv how, -vvv everything
     #[arg(short, long, action = clap::ArgAction::Count, global = true)]
     pub verbose: u8,
+    /// That of the command which runs.
+    #[arg(skip)]
+    consent: Consent,
 }
 
 impl Global {
@@ -37,6 +45,26 @@ impl Global {
     /// A client of it.
     pub fn connect(&self) -> Result<Cluster, Error> {
         self.contact().connect()
+    }
+
+    /// The context of a command with these flags.
+    pub fn asking(&self, consent: Consent) -> Self {
+        Self { consent, ..self.clone() }
+    }
+
+    /// Runs an operation, and prints what it has done.
+    pub fn perform(&self, cluster: &mut Cluster, request: impl Into<Request>) -> Result<(), Error> {
+        match request.into().run(cluster, self)? {
+            None => Ok(()),
+            Some(outcome) if self.json => output::json(&outcome.reply),
+            Some(Outcome { text, notes, .. }) => {
+                if !text.is_empty() {
+                    output::line(&text)?;
+                }
+                notes.iter().for_each(|note| output::aside(note));
+                Ok(())
+            }
+        }
     }
 
     /// Confirms what was done: a sentence, or `{"done": sentence}`.
@@ -63,6 +91,22 @@ pub fn stop_on_signals() -> std::io::Result<Stop> {
 }
 
 impl Context for Global {
+    fn agrees(&self, plan: &Plan) -> Result<bool, Error> {
+        self.consent.given(self.json, plan)
+    }
+
+    fn is_dry_run(&self) -> bool {
+        self.consent.dry_run
+    }
+
+    fn has_reader(&self) -> bool {
+        !self.json
+    }
+
+    fn input(&self) -> std::io::Result<File> {
+        std::io::stdin().as_fd().try_clone_to_owned().map(File::from)
+    }
+
     fn stop(&self) -> Result<Stop, Error> {
         stop_on_signals().map_err(|source| Error::io("catch signals", source))
     }

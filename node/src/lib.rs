@@ -9,6 +9,7 @@ pub mod check;
 pub mod config;
 pub mod disks;
 pub mod doctor;
+pub mod drives;
 pub mod error;
 pub mod found;
 pub mod note;

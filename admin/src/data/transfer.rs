@@ -20,6 +20,8 @@ use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
 /// Bytes moved by one request: eight objects, enough for streaming and little enough for a progress bar.
 pub const CHUNK_BYTES: u64 = 8 * OBJECT_BYTES as u64;
+/// Requests of 1 MiB that a transfer keeps under way.
+pub const DEFAULT_DEPTH: u16 = 16;
 /// How long a failed transfer waits for what it has under way.
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);
 /// Objects removed by one request: as many as the client takes at once.
@@ -57,7 +59,14 @@ pub struct Pace<'a> {
     pub patience: Option<Duration>,
 }
 
-/// Requests under way, and the buffers that wait for the next ones.
+impl<'a> Pace<'a> {
+    /// The usual one.
+    pub fn new(bar: &'a Bar, stop: &'a Stop) -> Self {
+        Self { depth: DEFAULT_DEPTH.into(), bar, stop, patience: None }
+    }
+}
+
+/// Requests in flight, and the buffers that wait for the next ones.
 pub(crate) struct Pipeline<'a> {
     pub cluster: &'a mut Cluster,
     pub image: OpenImage,
@@ -213,6 +222,13 @@ pub struct Moved {
     pub total_bytes: u64,
     /// Bytes that were not zero and were moved.
     pub data_bytes: u64,
+}
+
+impl Moved {
+    /// For a person.
+    pub fn sentence(self, what: &str) -> String {
+        format!("{what}: {}, of which {} are not zero", ByteSize(self.total_bytes), ByteSize(self.data_bytes))
+    }
 }
 
 /// What to do when the source goes on behind the image's end.

@@ -85,7 +85,9 @@ pub fn tell(text: &str, files: &[BorrowedFd<'_>]) -> io::Result<()> {
     };
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut beside = SendAncillaryBuffer::new(&mut space);
-    beside.push(SendAncillaryMessage::ScmRights(files));
+    if !files.is_empty() {
+        beside.push(SendAncillaryMessage::ScmRights(files));
+    }
     sendmsg_addr(
         UnixDatagram::unbound()?,
         &to,

@@ -155,7 +155,7 @@ fn agrees(global: &Global, consent: Consent, setup: &Setup<'_>) -> Result<bool, 
     if consent.dry_run && global.json {
         return output::json(&setup.summary()).map(|()| false);
     }
-    setup.plan().map_or(Ok(true), |plan| consent.given(global, &plan))
+    setup.plan().map_or(Ok(true), |plan| consent.given(global.json, &plan))
 }
 
 /// Runs the command.

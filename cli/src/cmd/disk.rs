@@ -1,25 +1,23 @@
-//! `drystone disk`: disks before and beside a running node. (Those of a running cluster: `disk_retire`.)
+//! `drystone disk`: disks before and beside a running node. (Those of a running cluster: `disk_change`.)
 
 use super::Global;
-use super::disk_accept::{self, AcceptArgs};
-use super::disk_add::{self, AddArgs};
+use super::disk_change::{self, AcceptArgs, AddArgs, ReplaceArgs, RetireArgs};
 use super::disk_note::{self, NoteArgs};
 use super::disk_rescue::{self, RescueArgs};
-use super::disk_retire::{self, ReplaceArgs, RetireArgs};
 use crate::cmd::disk_check;
 use crate::output::{self, Table};
 use admin::disk_status;
+use admin::operations::repair::AcceptDisk;
 use admin::units::ByteSize;
 use admin::words::shell_word;
 use clap::{Args, Subcommand};
 use node::Error;
 use node::config::{self, ConfigFile};
 use node::disks::{self, Existing, Prepared};
-use node::run::take_space;
+use node::drives::{NewDisk, NewFile};
 use node::signatures::{Signature, listed};
 use reactor::backend::{Device, DiskFile};
 use serde::Serialize;
-use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 use store::DiskSuper;
 use wire::{ClusterId, DiskUuid, NodeId, SliceId};
@@ -136,23 +134,9 @@ pub struct FileArgs {
     pub allocate: bool,
 }
 
-impl FileArgs {
-    /// The size that the disk has, or will have.
-    pub(super) fn bytes(&self, path: &Path) -> u64 {
-        disks::size_of(path).or(self.create.map(|size| size.0)).unwrap_or(0)
-    }
-
-    /// Makes the file if that was asked and it is not there.
-    pub(super) fn make(&self, path: &Path) -> Result<(), Error> {
-        let Some(ByteSize(bytes)) = self.create.filter(|_| !path.exists()) else { return Ok(()) };
-        let file = OpenOptions::new().write(true).create_new(true).open(path);
-        let made = file.and_then(|file| {
-            let sized = file.set_len(bytes);
-            let filled = sized.and_then(|()| if self.allocate { take_space(&file, bytes) } else { Ok(()) });
-            // A file without its space would be taken for a finished one next time.
-            filled.inspect_err(|_| drop(std::fs::remove_file(path)))
-        });
-        made.map_err(|source| Error::io(format!("create {}", path.display()), source))
+impl From<FileArgs> for NewFile {
+    fn from(FileArgs { create, allocate }: FileArgs) -> Self {
+        Self { create, allocate }
     }
 }
 
@@ -176,11 +160,19 @@ pub fn run(global: &Global, command: DiskCommand) -> Result<(), Error> {
         DiskCommand::Info { disks } => info(global, &disks),
         DiskCommand::Check(args) => disk_check::run(global, &args.disk, args.data, args.repair),
         DiskCommand::Rescue(args) => disk_rescue::run(global, &args),
-        DiskCommand::Ls => disk_retire::list(global),
-        DiskCommand::Add(args) => disk_add::add(global, &args),
-        DiskCommand::Retire(args) => disk_retire::retire(global, &args),
-        DiskCommand::Replace(args) => disk_retire::replace(global, &args),
-        DiskCommand::Accept(args) => Ok(disk_accept::run(global, &args)?),
+        DiskCommand::Ls => disk_change::list(global),
+        DiskCommand::Add(args) => disk_change::add(global, args),
+        DiskCommand::Retire(args) => disk_change::retire(global, args, None),
+        DiskCommand::Replace(ReplaceArgs { old, new, slices, file, overwrite, config }) => {
+            disk_change::retire(
+                global,
+                old,
+                Some(NewDisk { disk: new, slices, file: file.into(), overwrite, config }),
+            )
+        }
+        DiskCommand::Accept(AcceptArgs { disk, node, consent }) => {
+            Ok(global.asking(consent).perform(&mut global.connect()?, AcceptDisk { disk, node })?)
+        }
         DiskCommand::Note(args) => disk_note::run(&args),
     }
 }
@@ -307,7 +299,7 @@ fn prepare(global: &Global, args: &PrepareArgs) -> Result<(), Error> {
     let existing = if args.force { Existing::Overwrite } else { Existing::Keep };
     let mut done = Vec::new();
     for path in &args.disks {
-        args.file.make(path)?;
+        NewFile::from(args.file).make(path)?;
         // Without the flag a prepared disk is right with the slices that it has.
         let bytes = disks::size_of(path);
         let has = || {

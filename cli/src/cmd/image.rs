@@ -1,38 +1,24 @@
 //! `drystone image`: virtual disks.
 
 mod children;
-mod clone;
-mod cost;
 mod du;
 mod export;
 mod import;
 mod labels;
-pub(super) mod remove;
 mod send;
 mod show;
 
 use super::Global;
 use crate::consent::Consent;
-use crate::output;
 use admin::Error;
-use admin::cluster::Cluster;
-use admin::context::{Bar, Stop};
-use admin::data::transfer::{Moved, Pace};
-use admin::deadline::wall_ms;
-use admin::family::ShownImage;
+use admin::operations::resize::{NewSize, Resize};
+use admin::operations::{clone, image};
 use admin::units::ByteSize;
 use clap::Subcommand;
-use control::admin::images;
-pub(crate) use control::admin::last_word;
 use export::ExportArgs;
 use import::ImportArgs;
-use labels::NewLabels;
-use placement::Limits;
-use remove::{Shrink, erase, remove, resize};
-use wire::ImageId;
+use labels::{LabelArgs, NewLabels};
 
-/// Requests of 1 MiB that a transfer keeps under way.
-const DEFAULT_DEPTH: u16 = 16;
 /// More would only fill the client's own bounds.
 const DEPTH_MAX: i64 = 256;
 
@@ -82,7 +68,7 @@ pub enum ImageCommand {
         snapshot: String,
         /// The clone
         #[command(flatten)]
-        to: clone::Destination,
+        to: Destination,
     },
     /// Make a clone independent of its parent, in the background; it may be in use
     Flatten {
@@ -106,7 +92,7 @@ pub enum ImageCommand {
         source: String,
         /// The copy
         #[command(flatten)]
-        to: clone::Destination,
+        to: Destination,
         /// Return at once: the copy is usable, and a clone until all its data has followed
         #[arg(long)]
         no_wait: bool,
@@ -126,7 +112,7 @@ pub enum ImageCommand {
         force: bool,
     },
     /// Set, remove or show an image's labels
-    Label(labels::LabelArgs),
+    Label(LabelArgs),
     /// Make an image larger, or smaller with --shrink
     #[command(after_help = "Examples:
   drystone image resize vm1 --size 200GiB
@@ -137,7 +123,7 @@ pub enum ImageCommand {
         name: String,
         /// Its new size; with + or - in front, by how much it changes
         #[arg(short, long, allow_hyphen_values = true)]
-        size: remove::NewSize,
+        size: NewSize,
         /// Allow a smaller size: it is rounded up to 4096 bytes, and what lies behind it is destroyed
         #[arg(long, alias = "allow-shrink")]
         shrink: bool,
@@ -216,6 +202,27 @@ only when all of it is there.")]
     Receive,
 }
 
+/// The image that a clone or copy is to be.
+#[derive(clap::Args, Debug)]
+pub struct Destination {
+    /// Name of the new image, or POOL/NAME
+    name: String,
+    /// The pool it lives in [default: that of the source]
+    #[arg(short, long, alias = "dest-pool")]
+    pool: Option<String>,
+    /// Its size, if it is to be larger than the source
+    #[arg(short, long)]
+    size: Option<ByteSize>,
+    #[command(flatten)]
+    labels: NewLabels,
+}
+
+impl Destination {
+    fn into_request(self) -> clone::Destination {
+        clone::Destination { name: self.name, pool: self.pool, size: self.size, labels: self.labels.label }
+    }
+}
+
 /// Runs the command.
 pub fn run(global: &Global, command: ImageCommand) -> Result<(), Error> {
     match command {
@@ -223,8 +230,7 @@ pub fn run(global: &Global, command: ImageCommand) -> Result<(), Error> {
         ImageCommand::Receive => return send::receive(global),
         _ => {}
     }
-    let mut cluster = global.connect()?;
-    let cluster = &mut cluster;
+    let cluster = &mut global.connect()?;
     match command {
         ImageCommand::Verify { .. } | ImageCommand::Receive => Ok(()),
         ImageCommand::Send(args) => send::run(global, cluster, &args),
@@ -233,102 +239,43 @@ pub fn run(global: &Global, command: ImageCommand) -> Result<(), Error> {
             let pool = pool.ok_or_else(|| {
                 crate::cmd::usage_error("image create", "give --pool, or name the image POOL/NAME")
             })?;
-            create(global, cluster, name, pool, size, &labels)
+            global.perform(
+                cluster,
+                image::Create { name: name.into(), pool: pool.into(), size, labels: labels.label },
+            )
         }
         ImageCommand::Ls(args) => show::list(global, cluster, &args),
         ImageCommand::Info { name, ask } => show::info(global, cluster, &name, &ask),
         ImageCommand::Du(args) => du::run(global, cluster, &args),
         ImageCommand::Children(args) => children::run(global, cluster, &args),
-        ImageCommand::Clone { snapshot, to } => clone::clone(global, cluster, &snapshot, &to),
-        ImageCommand::Flatten { name, cancel: true, .. } => clone::cancel(global, cluster, &name),
+        ImageCommand::Clone { snapshot, to } => {
+            global.perform(cluster, clone::Create { snapshot, to: to.into_request() })
+        }
+        ImageCommand::Flatten { name, cancel: true, .. } => {
+            global.perform(cluster, clone::CancelFlatten { name })
+        }
         ImageCommand::Flatten { name, wait, consent, .. } => {
-            clone::flatten(global, cluster, &name, wait, consent)
+            global.asking(consent).perform(cluster, clone::Flatten { name, wait })
         }
-        ImageCommand::Copy { source, to, no_wait, consent } => {
-            clone::copy(global, cluster, &source, &to, !no_wait, consent)
-        }
+        ImageCommand::Copy { source, to, no_wait, consent } => global
+            .asking(consent)
+            .perform(cluster, clone::Duplicate { source, to: to.into_request(), wait: !no_wait }),
         ImageCommand::Rename { name, new_name, force } => {
-            let image = cluster.image(&name)?;
-            if !force {
-                admin::users::check_unused(cluster, &image, &format!("rename image {name}"))?;
-            }
-            let (id, new_name) = (image.id, cluster.name_in_pool_of(&image, &new_name)?);
-            cluster.apply("the image", &images::reads_rename(id, new_name), |keys| {
-                images::rename(keys, id, new_name)
-            })?;
-            report(global, cluster, id, &format!("image {name} is now {new_name}"))
+            global.perform(cluster, image::Rename { name, new_name, force })
         }
-        ImageCommand::Label(args) => labels::run(global, cluster, &args),
+        ImageCommand::Label(LabelArgs { name, set, remove }) => {
+            global.perform(cluster, image::Label { name, set, remove })
+        }
         ImageCommand::Resize { name, size, shrink, force, consent } => {
-            resize(global, cluster, &name, size, Shrink { allowed: shrink, force }, consent)
+            global.asking(consent).perform(cluster, Resize { name, size, shrink, force })
         }
         ImageCommand::Set { name, iops, bandwidth, burst } => {
-            let was = cluster.image(&name)?.limits;
-            let limits = Limits {
-                iops: iops.unwrap_or(was.iops),
-                bytes_per_second: bandwidth.map_or(was.bytes_per_second, |bandwidth| bandwidth.0),
-                burst_s: burst.unwrap_or(was.burst_s),
-            };
-            let image = cluster.limit_image(&name, limits)?;
-            global.done(&format!("image {name}: {}", in_words(&image.limits)))
+            global.perform(cluster, image::Limit { name, iops, bandwidth, burst })
         }
-        ImageCommand::Rm { name, force, consent } => remove(global, cluster, &name, force, consent),
-        ImageCommand::Import(args) => import::run(global, cluster, &args),
+        ImageCommand::Rm { name, force, consent } => {
+            global.asking(consent).perform(cluster, image::Remove { name, force })
+        }
+        ImageCommand::Import(args) => import::run(global, cluster, args),
         ImageCommand::Export(args) => export::run(global, cluster, &args),
     }
-}
-
-/// What limits say, for a person.
-pub(super) fn in_words(limits: &Limits) -> String {
-    let mut words = Vec::new();
-    if limits.iops > 0 {
-        words.push(format!("{} operations/s", limits.iops));
-    }
-    if limits.bytes_per_second > 0 {
-        words.push(format!("{}/s", ByteSize(limits.bytes_per_second)));
-    }
-    match limits.burst_s.max(1) {
-        _ if words.is_empty() => return "no limits".to_owned(),
-        1 => {}
-        seconds => words.push(format!("bursts of {seconds} s")),
-    }
-    words.join(", ")
-}
-
-fn create(
-    global: &Global,
-    cluster: &mut Cluster,
-    name: &str,
-    pool: &str,
-    size: ByteSize,
-    labels: &NewLabels,
-) -> Result<(), Error> {
-    let size = size.for_image();
-    let id = cluster.change("the list of images", &control::admin::reads_create_image(name), |keys| {
-        let (image, creation) = control::admin::create_image(keys, pool, name, size.0, wall_ms())?;
-        Ok((image.id, labels.add_to(keys, image.id, creation)?))
-    })?;
-    report(global, cluster, id, &format!("image {name} created: number {id}, {}", size.exact()))
-}
-
-/// Confirms what was done to an image: a sentence, or the image as it is now.
-pub(super) fn report(
-    global: &Global,
-    cluster: &mut Cluster,
-    image: ImageId,
-    sentence: &str,
-) -> Result<(), Error> {
-    if global.json { output::json(&ShownImage::one(cluster, image)?) } else { output::line(sentence) }
-}
-
-fn pace<'a>(bar: &'a Bar, stop: &'a Stop) -> Pace<'a> {
-    Pace { depth: DEFAULT_DEPTH.into(), bar, stop, patience: None }
-}
-
-fn moved_line(global: &Global, what: &str, moved: Moved) -> Result<(), Error> {
-    if global.json {
-        return output::json(&moved);
-    }
-    let (data, total) = (ByteSize(moved.data_bytes), ByteSize(moved.total_bytes));
-    output::line(&format!("{what}: {total}, of which {data} are not zero"))
 }

@@ -3,13 +3,13 @@
 use super::Global;
 use super::found::{self, FoundArgs};
 use super::meta_backup::{self, BackupArgs};
-use super::meta_confirm::{self, ConfirmArgs};
 use super::meta_restore::{self, Here, RestoreArgs};
 use super::voters::{self, VotersCommand};
 use crate::consent::Consent;
 use crate::output;
 use admin::Error;
 use admin::cluster::Cluster;
+use admin::operations::repair::ConfirmRestore;
 use admin::plan::Plan;
 use clap::Subcommand;
 use serde::Serialize;
@@ -139,6 +139,17 @@ fn value_of(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|_| Value::String(text.to_string()))
 }
 
+/// What to confirm.
+#[derive(clap::Args, Debug)]
+pub struct ConfirmArgs {
+    /// Go on without the disks that have not said what they hold, or came too late: what only they have is lost
+    #[arg(long)]
+    pub without_missing: bool,
+    /// Whether to ask
+    #[command(flatten)]
+    pub consent: Consent,
+}
+
 /// Runs the command.
 pub fn run(global: &Global, command: MetaCommand) -> Result<(), node::Error> {
     let connect = || global.connect();
@@ -148,7 +159,9 @@ pub fn run(global: &Global, command: MetaCommand) -> Result<(), node::Error> {
         MetaCommand::Restore(args) => meta_restore::restore(global, Some(&args.file), &args.on)?,
         MetaCommand::Rebuild(on) => meta_restore::restore(global, None, &on)?,
         MetaCommand::SetAside(on) => meta_restore::set_aside(global, &on)?,
-        MetaCommand::Confirm(args) => meta_confirm::run(global, &args)?,
+        MetaCommand::Confirm(ConfirmArgs { without_missing, consent }) => {
+            global.asking(consent).perform(&mut connect()?, ConfirmRestore { without_missing })?
+        }
         MetaCommand::Voters(command) => voters::run(global, command)?,
         MetaCommand::Get { prefix, exact, keys } => get(global, &mut connect()?, &prefix, exact, keys)?,
         MetaCommand::Put { key, value, if_revision } => {
@@ -168,7 +181,7 @@ pub fn run(global: &Global, command: MetaCommand) -> Result<(), node::Error> {
                 format!("delete {} key(s), without any check", found.len()),
                 control::admin::some_of(&found),
             );
-            if !consent.given(global, &plan)? {
+            if !consent.given(global.json, &plan)? {
                 return Ok(());
             }
             let write = if prefix { Write::DeletePrefix { prefix: key } } else { Write::Delete { key } };

@@ -4,12 +4,10 @@ pub mod attach;
 pub mod cluster;
 pub mod demo;
 pub mod disk;
-mod disk_accept;
-mod disk_add;
+pub mod disk_change;
 mod disk_check;
 pub mod disk_note;
 pub mod disk_rescue;
-pub mod disk_retire;
 pub mod doctor;
 pub mod explain;
 pub mod found;
@@ -18,7 +16,6 @@ mod manual;
 pub mod map;
 pub mod meta;
 mod meta_backup;
-pub mod meta_confirm;
 mod meta_restore;
 pub mod node;
 pub mod nodes;
@@ -165,7 +162,7 @@ fn dispatch(global: Global, command: Command) -> Result<(), Error> {
         Command::Demo(args) => demo::run(&global, args)?,
         Command::Doctor(args) => doctor::run(&global, &args)?,
         Command::Status(args) => status::run(&global, &args)?,
-        Command::Explain(subject) => explain::run(&global, &subject)?,
+        Command::Explain(subject) => explain::run(&global, subject)?,
         Command::Tasks => tasks::run(&global)?,
         Command::Set(args) => settings::set(&global, &args)?,
         Command::Unset(args) => settings::unset(&global, &args)?,

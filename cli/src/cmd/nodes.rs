@@ -1,19 +1,15 @@
 //! `drystone node ls|drain|undrain|rm`: the nodes of a cluster, and taking one out of service gently.
 
-use super::{Global, disk_retire, voters};
+use super::Global;
 use crate::consent::Consent;
 use crate::output::{self, Table};
 use admin::Error;
-use admin::cluster::Cluster;
-use admin::deadline::{Deadline, wall_ms};
-use admin::plan::Plan;
+use admin::operations::node;
 use admin::survey::{Holds, Survey};
 use admin::units::{ByteSize, Seconds};
 use clap::{Args, Subcommand};
-use control::admin::{AdminError, nodes, reads_map};
-use placement::{Drain, DrainScope, Node, Retired};
+use placement::{Drain, DrainScope, Node};
 use serde::Serialize;
-use std::time::Duration;
 use wire::NodeId;
 
 /// How long `--wait` waits when nothing is said: a week, more than any disk takes.
@@ -91,125 +87,18 @@ struct NodeLine {
 
 /// Runs the command.
 pub fn run(global: &Global, command: NodeCommand) -> Result<(), Error> {
-    let mut cluster = global.connect()?;
-    let survey = Survey::read(&mut cluster)?;
+    let cluster = &mut global.connect()?;
     match command {
-        NodeCommand::Ls => list(global, &survey),
-        NodeCommand::Drain(args) => drain(global, &mut cluster, &survey, &args),
+        NodeCommand::Ls => list(global, &Survey::read(cluster)?),
+        NodeCommand::Drain(DrainArgs { node, primaries_only, wait, downtime, consent }) => {
+            global.asking(consent).perform(cluster, node::Drain { node, primaries_only, wait, downtime })
+        }
         NodeCommand::Undrain { node, consent } => {
-            let request = nodes::undrain_node(&survey.keys, node)?;
-            let (plan, _) = Plan::of(format!("undrain {}", survey.node_name(node)), &survey, &request)?;
-            if !consent.given(global, &plan)? {
-                return Ok(());
-            }
-            cluster.undrain_node(node)?;
-            global.done(&format!("node {node} is in service"))
+            global.asking(consent).perform(cluster, node::Undrain { node })
         }
         NodeCommand::Rm { node, accept_data_loss, consent } => {
-            let how = Retired { at_ms: wall_ms(), replaced_by: None, loss_accepted: accept_data_loss };
-            let (lost, request) = nodes::forget_node(&survey.keys, node, &how)?;
-            let (mut plan, after) =
-                Plan::of(format!("forget {}", survey.node_name(node)), &survey, &request)?;
-            plan.effects.extend(disk_retire::planned_loss(&after, &lost)?);
-            plan.effects.extend(after.roster.has(node).then(|| after.vote_fate(node)));
-            if !consent.given(global, &plan)? {
-                return Ok(());
-            }
-            let lost =
-                cluster.change("the node", &reads_map(), |keys| nodes::forget_node(keys, node, &how))?;
-            let vote = voters::relieve(&mut cluster, node, survey.roster.has(node))?;
-            let loss = disk_retire::loss_of(&mut cluster, &lost)?;
-            global.done(&format!("node {node} is forgotten{vote}{loss}"))
+            global.asking(consent).perform(cluster, node::Remove { node, accept_data_loss })
         }
-    }
-}
-
-fn drain(global: &Global, cluster: &mut Cluster, survey: &Survey, args: &DrainArgs) -> Result<(), Error> {
-    let node = args.node;
-    let (scope, what) = match args.primaries_only {
-        true => (DrainScope::Primaries, "its primaries"),
-        false => (DrainScope::Everything, "its primaries and copies"),
-    };
-    let drain = Drain { scope, since_ms: wall_ms(), downtime_s: args.downtime.map(|time| time.0) };
-    // Scripts drain before a restart, also where copies have nowhere to go. Only `--wait` asks for an empty node.
-    let lack = nodes::drain(&survey.keys, node, &drain).err();
-    let lack = lack.filter(|why| {
-        args.wait.is_none() && matches!(why, AdminError::NoRoom { .. } | AdminError::TooFull { .. })
-    });
-    if let Some(why) = &lack {
-        output::aside(&format!(
-            "WARNING: {why}\nWARNING: node {node} will not become empty, and must not be taken away"
-        ));
-        if nodes::pools_that_need(&survey.view, node).len() == survey.view.pools().len() {
-            return self::drain(global, cluster, survey, &DrainArgs { primaries_only: true, ..*args });
-        }
-    }
-    let transaction = if lack.is_some() { nodes::drain_what_fits } else { nodes::drain };
-    let request = transaction(&survey.keys, node, &drain)?;
-    let (mut plan, after) =
-        Plan::of(format!("drain {} of {what}", survey.node_name(node)), survey, &request)?;
-    let voted = survey.roster.has(node);
-    if !args.primaries_only {
-        plan.effects.extend(voted.then(|| after.vote_fate(node)));
-    } else if after.view.emptied().contains(&node) {
-        plan.effects.push("it stays drained of its copies, too, until `drystone node undrain`".into());
-    } else {
-        plan.effects.extend(
-            after
-                .view
-                .grace_s(node)
-                .map(|grace| format!("it may be down for {} before it is marked out", Seconds(grace))),
-        );
-        plan.effects.extend(after.needed_for(node));
-    }
-    if !args.consent.given(global, &plan)? {
-        return Ok(());
-    }
-    cluster.change("the node", &reads_map(), |keys| Ok(((), transaction(keys, node, &drain)?)))?;
-    if let Some(seconds) = args.wait {
-        wait_until_drained(cluster, node, scope, seconds)?;
-    }
-    let vote = if args.primaries_only { String::new() } else { voters::relieve(cluster, node, voted)? };
-    let state = match (args.wait, scope) {
-        (None, _) => &format!("is giving away {what}"),
-        (_, DrainScope::Primaries) => "is primary of nothing",
-        (_, DrainScope::Everything) => "holds nothing any more",
-    };
-    global.done(&format!("node {node} {state}{vote}"))
-}
-
-fn wait_until_drained(
-    cluster: &mut Cluster,
-    node: NodeId,
-    scope: DrainScope,
-    seconds: u64,
-) -> Result<(), Error> {
-    let deadline = Deadline::after(Duration::from_secs(seconds));
-    let keeps_copies = scope == DrainScope::Primaries;
-    loop {
-        let survey = Survey::read(cluster)?;
-        if !survey.view.drains().get(&node).is_some_and(|drain| keeps_copies || drain.scope == scope) {
-            let why = "somebody has undrained or forgotten it meanwhile";
-            return Err(Error::refused(format!("finish the drain of node {node}"), why));
-        }
-        let Holds { primaries, copies } = survey.holds(node);
-        if primaries == 0 && (keeps_copies || copies == 0) {
-            return Ok(());
-        }
-        let stays = |pool| {
-            survey.records().any(|(pg, record)| {
-                pg.pool == pool && record.target.iter().any(|slice| survey.is_on(*slice, node))
-            })
-        };
-        let mut stuck = nodes::pools_that_need(&survey.view, node).into_iter();
-        if let Some((_, why)) = stuck.find(|(pool, _)| !keeps_copies && stays(*pool)) {
-            return Err(why.into());
-        }
-        if deadline.passed() {
-            let what = format!("node {node} to be drained: it has {primaries} primaries, {copies} copies");
-            return Err(Error::TimedOut { what, seconds });
-        }
-        cluster.wait_for_change()?;
     }
 }
 

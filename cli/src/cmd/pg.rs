@@ -6,10 +6,9 @@ use crate::output::{self, Table};
 use admin::Error;
 use admin::cluster::{Cluster, decode};
 use admin::deadline::Deadline;
-use admin::plan::Plan;
+use admin::operations::repair::AcceptPg;
 use admin::survey::Survey;
 use clap::{Args, Subcommand};
-use control::admin::disks::{accept_pg, reads_accept_pg};
 use control::admin::some_of;
 use indicatif::{ProgressBar, ProgressStyle};
 use placement::{PgRecord, PgStat, ScrubDepth, ScrubRecord, key};
@@ -130,53 +129,9 @@ pub fn run(global: &Global, command: PgCommand) -> Result<(), Error> {
             repair(global, &mut cluster, &pgs)
         }
         PgCommand::Accept { pg, accept_data_loss, consent } => {
-            accept(global, &mut cluster, pg.0, accept_data_loss, consent)
+            global.asking(consent).perform(&mut cluster, AcceptPg { pg: pg.0, accept_data_loss })
         }
     }
-}
-
-fn accept(
-    global: &Global,
-    cluster: &mut Cluster,
-    pg: PgId,
-    is_meant: bool,
-    consent: Consent,
-) -> Result<(), Error> {
-    let survey = Survey::with_problems(cluster)?;
-    accept_pg(&survey.keys, pg)?;
-    let what = format!("give up what placement group {pg} cannot decode");
-    let record = survey.view.pgs().get(&pg).map(|entry| &entry.record);
-    let Some(record) = record.filter(|_| survey.awaits_consent(pg)) else {
-        return Err(Error::refused(
-            what,
-            "no object waits for that, so nothing has to be accepted. Blocks that are lost already only need to be written again",
-        ));
-    };
-    let mut effects = vec![format!(
-        "LOST: the blocks that too few shards are left of. Others of the same objects may go back to older contents. Images with \
-         parts there: {}",
-        some_of(&survey.keys.images_in(&survey.view, &[pg])?)
-    )];
-    let absent = survey.absent_suppliers(record);
-    if !absent.is_empty() {
-        effects.push(format!(
-            "WARNING: {} may still have what is missing, and cannot supply it afterwards",
-            some_of(&absent)
-        ));
-    }
-    if !is_meant && !consent.dry_run {
-        return Err(Error::refused(
-            what,
-            format!("{}. --accept-data-loss gives that up", effects.join(". ")),
-        ));
-    }
-    if !consent.given(global, &Plan { what, effects, forecast: None })? {
-        return Ok(());
-    }
-    cluster.change("the placement group", &reads_accept_pg(pg), |keys| Ok(((), accept_pg(keys, pg)?)))?;
-    global.done(&format!(
-        "placement group {pg} goes on with what is left; `drystone status` names the lost blocks"
-    ))
 }
 
 fn pool_id(cluster: &mut Cluster, name: &str) -> Result<PoolId, Error> {

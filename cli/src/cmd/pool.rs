@@ -4,20 +4,15 @@ use super::Global;
 use crate::consent::Consent;
 use crate::output::{self, Table};
 use admin::Error;
-use admin::cluster::Cluster;
-use admin::plan::Plan;
-use admin::survey::Survey;
+use admin::cluster::{COPIES_MAX, Cluster};
+use admin::operations::pool::{self, Change, Create, Listed, Remove, interval};
 use admin::units::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
-use control::admin::PoolSpec;
-use control::admin::change::{PoolChange, change_pool};
-use control::admin::codes::{self, Protection};
-use control::space::PoolSpace;
-use placement::{FailureDomain, PlacementError, Pool, ScrubPlan};
+use control::admin::change::PoolChange;
+use control::admin::{PoolSpec, codes};
+use placement::{FailureDomain, ScrubPlan};
 use wire::shard::Code;
 
-/// Most copies of an object: beyond this, more copies add cost and no safety.
-const COPIES_MAX: i64 = 7;
 /// Highest minimum: all shards of the widest code.
 const MINIMUM_MAX: i64 = placement::COPIES_MAX as i64;
 /// Longest time between two scrubs: ten years.
@@ -61,7 +56,7 @@ pub struct CreateArgs {
     /// Its name
     pub name: String,
     /// Copies of each object
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=COPIES_MAX))]
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=i64::from(COPIES_MAX)))]
     pub copies: u8,
     /// An erasure code in place of copies: N data shards (2 to 8) and K parity shards (1 to 4), of which any K may be lost
     #[arg(long, value_name = "N+K", conflicts_with = "copies")]
@@ -95,7 +90,7 @@ pub struct Changes {
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
     /// Copies of each object
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=COPIES_MAX))]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=i64::from(COPIES_MAX)))]
     pub copies: Option<u8>,
     /// Only to say why it cannot be changed
     #[arg(long, value_name = "N+K", hide = true)]
@@ -152,17 +147,7 @@ pub fn run(global: &Global, command: PoolCommand) -> Result<(), Error> {
         PoolCommand::Create(args) => create(global, &mut cluster, &args),
         PoolCommand::Set(args) => set(global, &mut cluster, &args),
         PoolCommand::Ls => list(global, &mut cluster),
-        PoolCommand::Rm { name, consent } => {
-            control::admin::remove_pool(&cluster.keys(&control::admin::reads_remove_pool())?, &name)?;
-            if !consent.given(
-                global,
-                &Plan::new(format!("remove pool {name}"), "it has no images: no data is lost".into()),
-            )? {
-                return Ok(());
-            }
-            cluster.remove_pool(&name)?;
-            global.done(&format!("pool {name} is being removed"))
-        }
+        PoolCommand::Rm { name, consent } => global.asking(consent).perform(&mut cluster, Remove { name }),
     }
 }
 
@@ -180,112 +165,18 @@ fn create(global: &Global, cluster: &mut Cluster, args: &CreateArgs) -> Result<(
         ));
     }
     let typed = args.ec.as_ref().map(|first| [std::slice::from_ref(first), &args.rest].concat().join(" "));
-    let pool = cluster.create_pool(&PoolSpec {
-        name: args.name.clone(),
-        copies: args.copies,
-        min_copies: args.min_copies,
-        code: typed.as_deref().map(code).transpose()?,
-        pg_count: args.pgs,
-        failure_domain: args.failure_domain.into(),
-        scrub: ScrubPlan { light_secs: args.light_scrub * 3600, deep_secs: args.deep_scrub * 3600 },
-    });
-    let survey = Survey::read(cluster).unwrap_or_default();
-    if let (
-        Err(Error::Plan(
-            why @ (control::admin::AdminError::Placement(PlacementError::NotEnoughDomains {
-                kind: "host",
-                ..
-            })
-            | control::admin::AdminError::Code(codes::CodeRefusal::TooWide { kind: "host", .. })),
-        )),
-        Some(shared),
-    ) = (&pool, survey.shared_host())
-    {
-        return Err(Error::refused(format!("create pool {}", args.name), format!("{why}\n  {shared}")));
-    }
-    let pool = pool?;
-    if global.json {
-        return output::json(&Listed { pool: &pool, protection: Protection::of(&pool), space: None });
-    }
-    output::line(&format!(
-        "pool {} created: number {}, {}, {} placement groups",
-        pool.name,
-        pool.id,
-        pool.kept(),
-        pool.pg_count
-    ))?;
-    output::aside(&tolerance(&pool));
-    let voters = survey.roster.voters.len();
-    if pool.code.is_some()
-        && pool.failure_domain == FailureDomain::Host
-        && voters > 1
-        && usize::from(Protection::of(&pool).failures_served) >= voters.div_ceil(2)
-    {
-        output::aside(&format!(
-            "Nothing serves while {} of the {voters} metadata voters are down.",
-            voters.div_ceil(2)
-        ));
-    }
-    if let ([only], FailureDomain::Host, 2..) =
-        (survey.roster.voters.as_slice(), pool.failure_domain, pool.copies)
-    {
-        output::aside(&format!(
-            "Nothing serves while {}, the only metadata voter, is down.",
-            survey.node_name(*only)
-        ));
-    }
-    Ok(())
-}
-
-/// What may fail while writes go on, and how to change that.
-fn tolerance(pool: &Pool) -> String {
-    let (kind, name) =
-        (format!("{:?}", pool.failure_domain).to_lowercase(), super::image::last_word(&pool.name));
-    let Pool { copies, min_copies, .. } = *pool;
-    if let Some(code) = pool.code {
-        let Protection { usable_ratio, failures_served, failures_survived } = Protection::of(pool);
-        let more = if min_copies == code.data() {
-            format!(
-                "While {failures_served} {kind}(s) are down, writes are unprotected: one more failure loses them. To stop I/O \
-                 instead: drystone pool set --min-copies {} {name}",
-                min_copies + 1
-            )
-        } else {
-            format!(
-                "The minimum is {min_copies} of {copies} shards: `drystone pool set --min-copies` changes it."
-            )
-        };
-        return format!(
-            "{:.0}% of the disks' space is usable. {failures_served} {kind}(s) may fail with writes going on, and \
-             {failures_survived} without loss of data.\n{more}",
-            usable_ratio * 100.0
-        );
-    }
-    match copies.saturating_sub(min_copies) {
-        _ if copies == 1 => format!(
-            "Data is lost when any disk fails. With three {kind}s: drystone pool set --copies 3 {name}"
-        ),
-        0 => format!(
-            "I/O stops while one {kind} is down, as the minimum is all {copies} copies. To go on then, with fewer copies of new \
-             writes: drystone pool set --min-copies {} {name}",
-            copies - 1
-        ),
-        spare => format!(
-            "I/O goes on while {spare} {kind}(s) are down: the minimum is {min_copies} of {copies} copies. `drystone pool set` \
-             changes both."
-        ),
-    }
-}
-
-/// A pool as `ls` shows it.
-#[derive(serde::Serialize)]
-struct Listed<'a> {
-    #[serde(flatten)]
-    pool: &'a Pool,
-    #[serde(flatten)]
-    protection: Protection,
-    #[serde(flatten)]
-    space: Option<PoolSpace>,
+    global.perform(
+        cluster,
+        Create(PoolSpec {
+            name: args.name.clone(),
+            copies: args.copies,
+            min_copies: args.min_copies,
+            code: typed.as_deref().map(code).transpose()?,
+            pg_count: args.pgs,
+            failure_domain: args.failure_domain.into(),
+            scrub: ScrubPlan { light_secs: args.light_scrub * 3600, deep_secs: args.deep_scrub * 3600 },
+        }),
+    )
 }
 
 fn set(global: &Global, cluster: &mut Cluster, args: &SetArgs) -> Result<(), Error> {
@@ -299,62 +190,12 @@ fn set(global: &Global, cluster: &mut Cluster, args: &SetArgs) -> Result<(), Err
         light_scrub_secs: changes.light_scrub.map(secs),
         deep_scrub_secs: changes.deep_scrub.map(secs),
     };
-    let survey = Survey::read(cluster)?;
-    if let Some(text) = &changes.ec {
-        codes::check_unchanged(&survey.keys, &args.pool, code(text)?)?;
-    }
-    let (pool, request) = change_pool(&survey.keys, &args.pool, &change)?;
-    let what =
-        format!("keep {} in pool {}, and serve with at least {}", pool.kept(), pool.name, pool.min_copies);
-    let (mut plan, _) = Plan::of(what, &survey, &request)?;
-    let before = survey.view.pools().get(&pool.id).map_or(0, |before| before.copies);
-    if pool.copies < before {
-        plan.effects.push(format!("{} of {before} copies of everything are erased", before - pool.copies));
-    }
-    if pool.min_copies == 1 {
-        plan.effects.push("WARNING: a write may be acknowledged by a single disk, and lost with it".into());
-    }
-    if pool.code.is_some_and(|code| code.data() == pool.min_copies) {
-        plan.effects.push(
-            "WARNING: a write may be acknowledged without a shard to spare, and lost with one disk".into(),
-        );
-    }
-    let matters = change.copies.is_some() || change.min_copies.is_some() || change.failure_domain.is_some();
-    if (matters || args.consent.dry_run) && !args.consent.given(global, &plan)? {
-        return Ok(());
-    }
-    let pool = cluster.change_pool(&args.pool, &change)?;
-    if global.json {
-        return output::json(&pool);
-    }
-    output::line(&format!(
-        "pool {}: {}, at least {}; scrubs {} light, {} deep",
-        pool.name,
-        pool.kept(),
-        pool.min_copies,
-        interval(pool.scrub.light_secs),
-        interval(pool.scrub.deep_secs)
-    ))
-}
-
-/// A scrub's interval, for people.
-fn interval(secs: u64) -> String {
-    match secs {
-        0 => "never".to_owned(),
-        secs => format!("every {} h", secs.div_ceil(3600)),
-    }
+    let code = changes.ec.as_deref().map(code).transpose()?;
+    global.asking(args.consent).perform(cluster, Change { pool: args.pool.clone(), change, code })
 }
 
 fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
-    let survey = Survey::read(cluster)?;
-    let spaces = PoolSpace::of_all(&survey.view, &survey.reports).into_values();
-    let pools: Vec<Listed> = survey
-        .view
-        .pools()
-        .values()
-        .zip(spaces)
-        .map(|(pool, space)| Listed { pool, protection: Protection::of(pool), space: Some(space) })
-        .collect();
+    let pools = pool::list(cluster)?;
     if global.json {
         return output::json(&pools);
     }

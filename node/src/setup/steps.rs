@@ -245,7 +245,7 @@ impl<'a> Setup<'a> {
             ),
         });
         effects.extend(self.warnings.iter().map(|warning| format!("WARNING: {warning}")));
-        Some(Plan { what: format!("make this host {}", self.name()), effects, forecast: None })
+        Some(Plan::with(format!("make this host {}", self.name()), effects))
     }
 
     /// `founding` has the first keys of a new cluster.

@@ -2,9 +2,8 @@
 
 use crate::cmd::Global;
 use admin::Error;
+use admin::operations::image::Admit;
 use clap::Args;
-use placement::{Hold, Successor, key};
-use wire::control::Write;
 
 /// Which image, and where it goes.
 #[derive(Args, Debug)]
@@ -29,22 +28,5 @@ pub struct AdmitArgs {
 /// Runs the command.
 pub fn run(global: &Global, args: &AdmitArgs) -> Result<(), Error> {
     let host = args.host.clone().unwrap_or_else(admin::system::host_name);
-    let mut cluster = global.connect()?;
-    let image = cluster.image(&args.image)?;
-    let holder = cluster.get::<Hold>(&key::hold(image.id))?.map(|(hold, _)| hold).filter(|hold| !hold.free);
-    // Also without a holder: a source that has not written since its own migration holds nothing yet.
-    let (now, lasts_ms) = (cluster.clock()?, args.minutes * 60_000);
-    let successor = Successor {
-        host: host.clone(),
-        until_ms: now.date_ms + lasts_ms,
-        lasts_ms: now.counts_down.then_some(lasts_ms),
-    };
-    let value = serde_json::to_string(&successor).map_err(|error| Error::Json(error.to_string()))?;
-    let write = Write::Put { key: key::successor(image.id), value, lease: None };
-    cluster.txn(Vec::new(), vec![write])?;
-    let Some(holder) = holder else {
-        return global.done(&format!("{}: nobody has it, so any host can attach it", image.name));
-    };
-    let (image, now) = (image.name, holder.program.host);
-    global.done(&format!("{image}: host {host} has it with its first write there, and until then {now}"))
+    global.perform(&mut global.connect()?, Admit { name: args.image.clone(), host, minutes: args.minutes })
 }

@@ -1,6 +1,6 @@
 //! `drystone image export`: an image becomes a file again, or a stream.
 
-use super::{DEFAULT_DEPTH, DEPTH_MAX, moved_line};
+use super::DEPTH_MAX;
 use crate::cmd::Global;
 use crate::output;
 use admin::Error;
@@ -8,7 +8,7 @@ use admin::cluster::Cluster;
 use admin::context::{Context, Step};
 use admin::data::stream::send::{Estimate, Outgoing, base_of};
 use admin::data::stream::source::Source;
-use admin::data::transfer::{self, Moved, Pace, Sink, write_failed};
+use admin::data::transfer::{self, DEFAULT_DEPTH, Moved, Pace, Sink, write_failed};
 use admin::system::paths::{directory_of, open_directory_of};
 use admin::units::ByteSize;
 use clap::Args;
@@ -101,8 +101,10 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ExportArgs) -> 
     match path {
         // Standard output belongs to the data.
         Some(path) if path.as_os_str() == "-" => Ok(()),
-        _ if global.json => output::json(&Exported { moved, one_instant }),
-        _ => moved_line(global, &format!("image {} exported", args.name), moved),
+        _ => global.either(
+            &Exported { moved, one_instant },
+            &moved.sentence(&format!("image {} exported", args.name)),
+        ),
     }
 }
 

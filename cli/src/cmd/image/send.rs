@@ -1,6 +1,6 @@
 //! `drystone image send`: an image's copy on another cluster is brought up to date.
 
-use super::{DEFAULT_DEPTH, DEPTH_MAX};
+use super::DEPTH_MAX;
 use crate::cmd::Global;
 use crate::cmd::periods::PeriodArgs;
 use crate::output;
@@ -11,12 +11,11 @@ use admin::data::stream::keep::Keep;
 use admin::data::stream::receiver;
 use admin::data::stream::remote::Route;
 use admin::data::stream::replicate::{Job, Report, Transfer, replicate};
-use admin::data::transfer::Pace;
+use admin::data::transfer::{DEFAULT_DEPTH, Pace};
 use admin::units::{ByteSize, Seconds};
 use clap::builder::Resettable;
 use control::admin::some_of;
-use std::fs::File;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::AsFd;
 use std::time::Duration;
 
 /// A run of `image send`.
@@ -110,11 +109,8 @@ fn in_words(report: &Report) -> String {
 
 /// `drystone image receive`.
 pub(super) fn receive(global: &Global) -> Result<(), Error> {
-    let own = |fd: BorrowedFd<'_>| {
-        fd.try_clone_to_owned()
-            .map(File::from)
-            .map_err(|source| Error::io("use standard input and output", source))
-    };
-    let stop = global.stop()?;
-    receiver::serve(&global.contact(), own(std::io::stdin().as_fd())?, own(std::io::stdout().as_fd())?, &stop)
+    let failed = |source| Error::io("use standard input and output", source);
+    let (stop, input) = (global.stop()?, global.input().map_err(failed)?);
+    let output = std::io::stdout().as_fd().try_clone_to_owned().map_err(failed)?;
+    receiver::serve(&global.contact(), input, output.into(), &stop)
 }

@@ -1,16 +1,17 @@
 //! `drystone image ls` and `info`.
 
-use super::{in_words, labels, last_word};
+use super::labels;
 use crate::cmd::Global;
 use crate::output::{self, Table};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::error::{Described, Silence, Silent};
 use admin::family::{Family, Period, ShownImage, ShownSnapshot};
+use admin::operations::image::in_words;
 use admin::units::{ByteSize, Seconds};
 use admin::usage::{self, ImageSpace};
 use admin::users::{self, Asked, Users};
-use control::admin::some_of;
+use control::admin::{last_word, some_of};
 use control::date::date;
 use placement::layers::Snapshot;
 use placement::{ImageState, ImageUser};

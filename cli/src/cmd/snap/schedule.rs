@@ -4,7 +4,7 @@ use crate::cmd::Global;
 use crate::cmd::periods::PeriodArgs;
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::family::Period;
+use admin::operations::snapshot::Schedule;
 use admin::units::TimeOfDay;
 
 /// A change of a schedule.
@@ -29,19 +29,6 @@ pub struct ScheduleArgs {
 }
 
 pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ScheduleArgs) -> Result<(), Error> {
-    let (image, named) = (cluster.image(&args.image)?, args.periods.named());
-    let options = match named.is_empty() && args.at.is_none() {
-        _ if args.off => cluster.change_options(image.id, |options| options.schedule.clear())?,
-        true => cluster.options(image.id)?,
-        false => cluster.change_options(image.id, |options| {
-            options.schedule.extend(&named);
-            options.at_s = args.at.map(|at| at.0).or(options.at_s);
-        })?,
-    };
-    if args.at.is_some() && options.schedule.is_empty() {
-        let why = "it has no schedule: add a period, like --daily 7";
-        return Err(Error::refused(format!("set a time of day for image {}", image.name), why));
-    }
-    let schedule = Period::all(&options);
-    global.either(&schedule, &format!("image {}: {}", image.name, Period::in_words(&schedule)))
+    let ScheduleArgs { at, off, .. } = *args;
+    global.perform(cluster, Schedule { image: args.image.clone(), periods: args.periods.named(), at, off })
 }

@@ -1,12 +1,12 @@
-//! `drystone explain full`: the fullest slices, and the images, snapshots and trash that take the space.
+//! The fullest slices, and the images, snapshots and trash that take the space.
 
 use super::{Explanation, NAMED_MAX};
-use crate::cmd::image::last_word;
-use admin::cluster::Cluster;
-use admin::survey::Survey;
-use admin::units::{ByteSize, Seconds};
-use admin::usage::{self, Standing, Used};
+use crate::cluster::Cluster;
+use crate::survey::Survey;
+use crate::units::{ByteSize, Seconds};
+use crate::usage::{self, Standing, Used};
 use control::admin::codes::Protection;
+use control::admin::last_word;
 use placement::{Pool, Settings};
 
 /// How long the nodes may take to count a pool.

@@ -1,0 +1,435 @@
+//! The map and the nodes' reports in plain words, and what to do.
+
+mod full;
+
+use crate::cluster::Cluster;
+use crate::disk_status::{DiskStatus, millis};
+use crate::operations::image::in_words;
+use crate::survey::{Holds, Survey, moves};
+use crate::units::ByteSize;
+use crate::{Error, links};
+use control::admin::{pgs_of_image, some_of, votes};
+use control::director::fits;
+use control::problems::{ImageProblem, Kind};
+use placement::{PgRecord, Pool, Settings, Topology};
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use wire::{NodeId, PgId, SliceId};
+
+/// Slices and connections that are named.
+const NAMED_MAX: usize = 5;
+/// A round trip between two hosts that is worth a word, in microseconds: ten times that of an ordinary network.
+const SLOW_LINK_US: u64 = 2_000;
+
+/// What to explain.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Subject {
+    /// Where a placement group has its copies, or why any are not clean.
+    Pg(Option<PgId>),
+    /// Where an image lives, and what is wrong with it.
+    Image(String),
+    /// What a node holds, by its number or its host's name.
+    Node(String),
+    /// What may keep clients waiting.
+    Slow,
+    /// What takes the space.
+    Full,
+}
+
+/// Sentences for a person.
+#[derive(Default, Serialize)]
+#[non_exhaustive]
+pub struct Explanation {
+    /// What is the case.
+    pub findings: Vec<String>,
+    /// What to do.
+    pub advice: Vec<String>,
+}
+
+/// Explains something.
+pub fn explain(cluster: &mut Cluster, subject: &Subject) -> Result<Explanation, Error> {
+    let survey = &Survey::with_problems(cluster)?;
+    let mut said = Explanation::default();
+    match subject {
+        Subject::Pg(None) => {
+            let pools = survey.view.pools().values().filter(|pool| !pool.removing);
+            let wanted = pools.flat_map(|pool| (0..pool.pg_count).map(|index| PgId { pool: pool.id, index }));
+            said.pgs(survey, &wanted.chain(survey.view.pgs().keys().copied()).collect());
+            said.lost_in(survey, survey.view.pgs().keys());
+        }
+        Subject::Pg(Some(pg)) => said.pg(survey, *pg)?,
+        Subject::Image(name) => said.image(survey, &cluster.image(name)?.name)?,
+        Subject::Node(name) => {
+            let nodes = survey.view.nodes().values();
+            nodes
+                .filter(|node| node.id.to_string() == *name || node.host == *name)
+                .for_each(|node| said.node(survey, node.id));
+            if said.findings.is_empty() {
+                return Err(Error::NotFound { kind: "node", name: name.clone() });
+            }
+        }
+        Subject::Slow => said.slow(survey, &links::read(cluster, None)?),
+        Subject::Full => said.full(cluster, survey),
+    }
+    Ok(said)
+}
+
+impl Explanation {
+    fn say(&mut self, finding: impl Into<String>) {
+        self.findings.push(finding.into());
+    }
+
+    fn advise(&mut self, step: impl Into<String>) {
+        let step = step.into();
+        if !self.advice.contains(&step) {
+            self.advice.push(step);
+        }
+    }
+
+    /// Those problems of images that matter here.
+    fn problems(&mut self, survey: &Survey, matters: impl Fn(&ImageProblem) -> bool) {
+        for problem in survey.problems().into_iter().filter(matters) {
+            self.say(problem.sentence);
+            self.advise(problem.advice);
+        }
+    }
+
+    /// The images that have lost blocks in some of these placement groups.
+    fn lost_in<'a>(&mut self, survey: &Survey, pgs: impl Iterator<Item = &'a PgId>) {
+        let objects = pgs.filter_map(|pg| survey.view.troubles().lost(*pg)).flat_map(|lost| &lost.objects);
+        let images: BTreeSet<_> = objects.map(|object| object.image).collect();
+        self.problems(survey, |problem| {
+            problem.kind == Kind::LostBlocks && images.contains(&problem.image_id)
+        });
+    }
+
+    /// Why a copy does not serve.
+    fn absence(&mut self, survey: &Survey, slice: SliceId, is_last: bool) -> String {
+        let view = &survey.view;
+        let owner = view
+            .disks()
+            .find(|disk| disk.slices.iter().any(|mark| mark.slice == slice))
+            .map(|disk| disk.node);
+        let Some(node) = view.home(slice).map(|home| home.node).or(owner) else {
+            return format!("slice {slice} is unknown");
+        };
+        let flag = if is_last { " --accept-data-loss" } else { "" };
+        let disk = view
+            .disks_of(node)
+            .find(|disk| control::admin::disks::slices_of(view, *disk).any(|own| own == slice));
+        let disk = disk.map(|disk| disk.to_string()).unwrap_or_default();
+        if view.gone().has(slice) {
+            if is_last {
+                self.advise(format!("if no other copy comes back: `drystone disk retire {disk}{flag}`"));
+            }
+            format!("a disk of {} was retired", survey.node_name(node))
+        } else if survey.is_up(node) {
+            self.advise(format!(
+                "put disk {disk} of node {node} back, or there: `drystone disk replace {disk} NEW{flag}`"
+            ));
+            format!("a disk of {} does not serve", survey.node_name(node))
+        } else {
+            if is_last || view.nodes().contains_key(&node) {
+                self.advise(format!(
+                    "start node {node}; if it is lost for good: `drystone node rm {node}{flag}`"
+                ));
+            }
+            format!("{} is down", survey.node_name(node))
+        }
+    }
+
+    /// Why a placement group is not clean.
+    fn causes(
+        &mut self,
+        survey: &Survey,
+        room: &Topology,
+        pool: &Pool,
+        pg: PgId,
+        record: &PgRecord,
+    ) -> BTreeSet<String> {
+        let (view, is) = (&survey.view, |flag| survey.is(pg, record, flag));
+        let (scheme, is_coded) = (pool.scheme(), pool.code.is_some());
+        let has_source = scheme.suffice(record, |slice| view.serves(slice));
+        let (up, away): (Vec<SliceId>, Vec<SliceId>) =
+            record.slices().into_iter().partition(|slice| view.serves(*slice));
+        if is("unfound") && view.troubles().lost(pg).is_none_or(|lost| lost.more) {
+            self.advise(format!(
+                "`drystone pg scrub --deep {pg}` finds its lost blocks; its primary's log names them all"
+            ));
+        }
+        let mut causes: BTreeSet<String> = away
+            .iter()
+            .map(|slice| self.absence(survey, *slice, !has_source && record.in_sync.contains(slice)))
+            .collect();
+        if is_coded && survey.has_unfound(pg, record) {
+            let absent = survey.absent_suppliers(record);
+            if !absent.is_empty() {
+                causes.insert(format!("{} may still have what is missing", some_of(&absent)));
+                self.advise(format!("bring back {} before anything is given up", some_of(&absent)));
+            }
+        }
+        if survey.awaits_consent(pg) {
+            self.advise(format!(
+                "if no disk can supply them, give up the blocks that cannot be decoded: `drystone pg accept {pg} --accept-data-loss`"
+            ));
+        }
+        let fills = is("active") && record.acting.iter().any(|slice| !record.in_sync.contains(slice));
+        let (lacks, Settings { norecover, norebalance, .. }) =
+            (survey.lacks(pg, record) > 0, *view.settings());
+        let too_few = has_source && scheme.count(record, up.iter().copied()) < usize::from(pool.min_copies);
+        let unreached = is("active")
+            && record.target.iter().any(|slice| up.contains(slice) && !record.acting.contains(slice));
+        let lower = format!(
+            "to serve with fewer, at the risk of new writes: `drystone pool set POOL --min-copies {}`",
+            scheme.needed()
+        );
+        let table = [
+            (!has_source && !is_coded, "NOT SERVING: no complete copy is up", ""),
+            (!has_source && is_coded, "NOT SERVING: too few complete shards are up to decode it", ""),
+            (too_few, "NOT SERVING: fewer copies are up than the pool's minimum", &lower),
+            (has_source && !too_few && !is("active"), "a primary is taking over, which takes a moment", ""),
+            (
+                unreached,
+                "the primary has not reached a copy that is up",
+                "look at the network: `drystone status --links`",
+            ),
+            (
+                fits(room, pool).is_err(),
+                "the pool has too few hosts or disks for its copies",
+                if is_coded {
+                    "add or undrain a node"
+                } else {
+                    "add or undrain a node, or lower `drystone pool set POOL --copies`"
+                },
+            ),
+            (fills && lacks && norecover, "recovery is paused", "`drystone unset norecover`"),
+            (fills && !lacks && norebalance, "rebalancing is paused", "`drystone unset norebalance`"),
+            (fills && lacks && !norecover, "a missing copy is being made", ""),
+            (fills && !lacks && !norebalance, "all copies are there, and one is being moved", ""),
+            (
+                is("toofull"),
+                "the slice for a new copy has reached backfillfull",
+                "make room: `drystone explain full`",
+            ),
+            (is("inconsistent"), "a scrub has found bad copies, which are being mended", ""),
+            (is("unfound") && !is_coded, "some blocks have no good copy, and reading them fails", ""),
+            (is("unfound") && is_coded, "some blocks have too few good shards, and reading them fails", ""),
+        ];
+        for (_, cause, step) in table.into_iter().filter(|(holds, ..)| *holds) {
+            causes.insert(scheme.worded(cause));
+            if !step.is_empty() {
+                self.advise(step.replace("POOL", &crate::formats::quoted(&pool.name)));
+            }
+        }
+        if causes.is_empty() {
+            causes.insert(
+                if is_coded {
+                    "shards are being compared"
+                } else {
+                    "copies are being compared and made equal"
+                }
+                .to_owned(),
+            );
+        }
+        causes
+    }
+
+    /// Placement groups, by the causes that they share.
+    fn pgs(&mut self, survey: &Survey, which: &BTreeSet<PgId>) {
+        let room = survey.view.room();
+        let mut by_cause: BTreeMap<String, Vec<PgId>> = BTreeMap::new();
+        let (mut clean, mut down) = (0, BTreeSet::new());
+        for (pg, record) in survey.records().filter(|(pg, _)| which.contains(pg)) {
+            let Some(pool) = survey.view.pools().get(&pg.pool) else { continue };
+            if survey.is_clean(pg, record)
+                && survey.state(pg, record) == "active+clean"
+                && record.is_whole(pool.copies)
+                && !(pool.code.is_some() && survey.has_unfound(pg, record))
+            {
+                clean += 1;
+                continue;
+            }
+            for cause in self.causes(survey, &room, pool, pg, record) {
+                by_cause.entry(cause).or_default().push(pg);
+            }
+            let nodes = record.slices().into_iter().filter_map(|slice| Some(survey.view.home(slice)?.node));
+            down.extend(nodes.filter(|node| !survey.is_up(*node)));
+        }
+        let unplaced: Vec<PgId> =
+            which.iter().copied().filter(|pg| !survey.view.pgs().contains_key(pg)).collect();
+        if !unplaced.is_empty() {
+            by_cause.insert("NOT SERVING: they have not been placed yet".to_owned(), unplaced);
+            self.advise("`drystone status` says what the cluster waits for");
+        }
+        self.say(format!(
+            "{clean} of {} PG(s) are clean: they serve, with all copies in their places",
+            which.len()
+        ));
+        by_cause.iter().for_each(|(cause, pgs)| self.say(format!("{cause}: PG {}", some_of(pgs))));
+        down.into_iter()
+            .for_each(|node| self.say(format!("{}: {}", survey.node_name(node), survey.fate(node))));
+    }
+
+    fn pg(&mut self, survey: &Survey, pg: PgId) -> Result<(), Error> {
+        let found = survey.view.pgs().get(&pg).zip(survey.view.pools().get(&pg.pool));
+        let (entry, pool) =
+            found.ok_or_else(|| Error::NotFound { kind: "placement group", name: pg.to_string() })?;
+        let (record, Pool { name, min_copies, .. }) = (&entry.record, pool);
+        self.say(format!(
+            "PG {pg} of pool {name} is {}. It wants {}, and serves with {min_copies}:",
+            survey.state(pg, record),
+            pool.kept()
+        ));
+        for slice in record.slices() {
+            let shard = pool.scheme().shard(record, slice).map(|shard| {
+                format!(
+                    "shard {} ({})",
+                    shard.position().0,
+                    if shard.is_parity() { "parity" } else { "data" }
+                )
+            });
+            let words = [
+                (shard.is_some(), shard.as_deref().unwrap_or_default()),
+                (record.primary == Some(slice), "primary"),
+                (true, if record.in_sync.contains(&slice) { "complete" } else { "incomplete" }),
+                (!survey.view.serves(slice), "not up"),
+                (!record.target.contains(&slice), "to be replaced"),
+            ];
+            let words: Vec<&str> =
+                words.into_iter().filter_map(|(holds, word)| holds.then_some(word)).collect();
+            self.say(format!("  {}: {}", survey.slice_name(slice), words.join(", ")));
+        }
+        self.say(format!(
+            "images with parts there: {}",
+            some_of(&survey.keys.images_in(&survey.view, &[pg])?)
+        ));
+        self.pgs(survey, &[pg].into());
+        self.lost_in(survey, [pg].iter());
+        Ok(())
+    }
+
+    fn image(&mut self, survey: &Survey, name: &str) -> Result<(), Error> {
+        let image = survey.images.iter().find(|image| image.name == name);
+        let found = image.and_then(|image| Some((image, survey.view.pools().get(&image.pool)?)));
+        let (image, pool) = found.ok_or_else(|| Error::NotFound { kind: "image", name: name.to_owned() })?;
+        let (pgs, size, state) = (
+            BTreeSet::from_iter(pgs_of_image(&survey.view, image)),
+            ByteSize(image.size_bytes),
+            image.state(),
+        );
+        self.say(format!(
+            "image {name} ({size}, {state}) has {}, in {} PG(s) of pool {}:",
+            pool.kept(),
+            pgs.len(),
+            pool.name
+        ));
+        for node in survey.view.nodes().keys() {
+            let has = |(pg, record): &(PgId, &PgRecord)| {
+                pgs.contains(pg) && record.in_sync.iter().any(|slice| survey.is_on(*slice, *node))
+            };
+            if let count @ 1.. = survey.records().filter(has).count() {
+                let copy = pool.scheme().worded("copy");
+                self.say(format!("  {} has a complete {copy} of {count} of them", survey.node_name(*node)));
+            }
+        }
+        self.pgs(survey, &pgs);
+        self.problems(survey, |problem| problem.affects(image.id, name));
+        Ok(())
+    }
+
+    fn node(&mut self, survey: &Survey, node: NodeId) {
+        let (Holds { primaries, copies }, up) = (survey.holds(node), survey.is_up(node));
+        let state = if up { "up".to_owned() } else { format!("down; {}", survey.fate(node)) };
+        self.say(format!("{} is {state}", survey.node_name(node)));
+        self.say(format!("it has a place in {copies} PG(s), and is primary of {primaries}"));
+        for disk in survey.disks().iter().filter(|disk| disk.node == node) {
+            self.say(format!(
+                "  {}, {}: {}",
+                disk.path,
+                ByteSize(disk.size_bytes),
+                disk.state().split(':').next().unwrap_or_default()
+            ));
+            self.mend(disk);
+        }
+        self.say(match survey.roster.has(node) {
+            false => "it is no metadata voter".to_owned(),
+            true if up && !votes::is_dismissed(&survey.view, node) => "it is a metadata voter".to_owned(),
+            true => format!("it is a metadata voter; {}", survey.vote_fate(node)),
+        });
+        if survey.view.drains().contains_key(&node) {
+            self.advise(format!("it is drained: `drystone node undrain {node}` puts it back into service"));
+        }
+        match survey.needed_for(node) {
+            _ if !up => self.advise(format!("start it; if it is lost for good: `drystone node rm {node}`")),
+            risks if risks.is_empty() => self.say("it can be stopped now without stopping any client"),
+            risks => {
+                self.findings.extend(risks);
+                self.advise("leave it running, or drain it before it is stopped");
+            }
+        }
+    }
+
+    fn mend(&mut self, disk: &DiskStatus) {
+        if let Some(problem) = disk.problem() {
+            self.say(problem);
+            self.advise(format!(
+                "check {} on {}; `drystone disk replace {} NEW` replaces it",
+                disk.path, disk.host, disk.disk
+            ));
+        }
+    }
+
+    fn slow(&mut self, survey: &Survey, nodes: &[links::NodeLinks]) {
+        let stopped: BTreeSet<PgId> = survey
+            .records()
+            .filter(|(pg, record)| !survey.is(*pg, record, "active"))
+            .map(|(pg, _)| pg)
+            .collect();
+        if !stopped.is_empty() {
+            self.say(format!("clients wait for {} PG(s) that do not serve", stopped.len()));
+            self.pgs(survey, &stopped);
+        }
+        let disks = survey.disks();
+        disks.iter().for_each(|disk| self.mend(disk));
+        let forecast = survey.forecast();
+        if forecast.copies > 0 {
+            self.say(format!("recovery takes its share beside clients: {}", moves(&forecast)));
+            self.advise("wait for it; `drystone set norebalance` pauses moves that add no redundancy");
+        }
+        // The best connection between two nodes tells: delayed acknowledgements make an idle one look slow.
+        let mut pairs: BTreeMap<(NodeId, NodeId), (Option<u64>, u32)> = BTreeMap::new();
+        for (node, link) in nodes.iter().flat_map(|node| node.links.iter().map(|link| (node.node, link))) {
+            let Some(peer) = link.peer_node else { continue };
+            let (best, failures) = pairs.entry((node.min(peer), node.max(peer))).or_default();
+            *best = best.iter().copied().chain(link.row.round_trip_us).min();
+            *failures += link.row.failures;
+        }
+        let poor =
+            pairs.into_iter().filter(|(_, (best, failures))| *best >= Some(SLOW_LINK_US) || *failures > 0);
+        for ((node, peer), (best, failures)) in poor.take(NAMED_MAX) {
+            let time = best.map_or_else(|| "unknown".to_owned(), millis);
+            self.say(format!(
+                "between nodes {node} and {peer}: best round trip {time}, {failures} RDMA failures"
+            ));
+            self.advise("look at the network and at the hosts' load: `drystone status --links`");
+        }
+        for image in survey.images.iter().filter(|image| !image.limits.is_none()) {
+            self.say(format!("image {} is limited to {}", image.name, in_words(&image.limits)));
+            self.advise("`drystone image set` changes limits");
+        }
+        if self.findings.is_empty() {
+            self.say("all PGs serve, nothing is recovered or limited, and no disk or connection stands out");
+        }
+        if let Some(disk) = disks.iter().filter(|disk| disk.service_us > 0).max_by_key(|disk| disk.service_us)
+        {
+            self.say(format!(
+                "a write waits for its slowest copy; the slowest disk is {} of node {}, {} per operation",
+                disk.path,
+                disk.node,
+                millis(disk.service_us)
+            ));
+        }
+        self.say("`drystone attach top` on a client's host shows the latency of each image");
+    }
+}

@@ -1,0 +1,197 @@
+//! The operations that change a cluster, each a request with its reply.
+//!
+//! An operation first *plans*: it finds what the request names, refuses what cannot be, and says what would follow. The caller's
+//! context agrees to that, or not. Then it *applies* the plan to the very things that it has found. [`Request::run`] is the only way
+//! in, so the rules hold for every caller. What the metadata can tell is checked in the transaction; who has an image open is
+//! asked of the nodes.
+
+pub mod clone;
+pub mod image;
+pub mod import;
+pub mod node;
+pub mod pool;
+pub mod repair;
+pub mod resize;
+pub mod snapshot;
+pub mod trash;
+pub mod voters;
+
+use crate::Error;
+use crate::cluster::Cluster;
+use crate::context::Context;
+use crate::data::transfer::Moved;
+use crate::family::{Period, ShownImage, ShownSnapshot};
+use crate::plan::Plan;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use wire::ImageId;
+
+macro_rules! operations {
+    ($($name:ident($request:ty) -> $reply:ty;)*) => {
+        /// Any operation.
+        #[derive(Debug)]
+        #[allow(missing_docs, reason = "each is its type")]
+        #[non_exhaustive]
+        pub enum Request {
+            $($name($request),)*
+        }
+
+        /// Its reply, which serializes to the JSON that programs rely on.
+        #[derive(Serialize)]
+        #[serde(untagged)]
+        #[allow(missing_docs, reason = "each is its type")]
+        #[non_exhaustive]
+        pub enum Reply {
+            $($name($reply),)*
+            /// There was nothing to do.
+            Nothing(Done),
+        }
+
+        $(impl From<$request> for Request {
+            fn from(request: $request) -> Self {
+                Self::$name(request)
+            }
+        })*
+
+        impl Request {
+            /// Plans it, and applies it unless this is a dry run or the context does not agree.
+            pub fn run(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<Option<Outcome<Reply>>, Error> {
+                match self {
+                    $(Self::$name(request) => run(request, cluster, context, Reply::$name),)*
+                }
+            }
+        }
+    };
+}
+
+operations! {
+    CreatePool(pool::Create) -> pool::Listed;
+    ChangePool(pool::Change) -> placement::Pool;
+    RemovePool(pool::Remove) -> Done;
+    CreateImage(image::Create) -> ShownImage;
+    RenameImage(image::Rename) -> ShownImage;
+    LabelImage(image::Label) -> BTreeMap<String, String>;
+    LimitImage(image::Limit) -> Done;
+    AdmitHost(image::Admit) -> Done;
+    RemoveImage(image::Remove) -> Removal;
+    ResizeImage(resize::Resize) -> resize::Resized;
+    CloneImage(clone::Create) -> ShownImage;
+    CopyImage(clone::Duplicate) -> ShownImage;
+    Flatten(clone::Flatten) -> ShownImage;
+    CancelFlatten(clone::CancelFlatten) -> ShownImage;
+    Import(import::Import) -> Moved;
+    AbortImport(import::Abort) -> Done;
+    CreateSnapshots(snapshot::Create) -> Vec<ShownSnapshot>;
+    RemoveSnapshots(snapshot::Remove) -> Removal;
+    RenameSnapshot(snapshot::Rename) -> ShownSnapshot;
+    ProtectSnapshot(snapshot::Protect) -> ShownSnapshot;
+    RollBack(snapshot::RollBack) -> ShownImage;
+    Schedule(snapshot::Schedule) -> Vec<Period>;
+    MoveToTrash(trash::Move) -> ShownImage;
+    RestoreFromTrash(trash::Restore) -> ShownImage;
+    PurgeTrash(trash::Purge) -> Removal;
+    DrainNode(node::Drain) -> Done;
+    UndrainNode(node::Undrain) -> Done;
+    RemoveNode(node::Remove) -> Done;
+    ChangeVoters(voters::Change) -> Done;
+    CancelVoters(voters::Cancel) -> Done;
+    AcceptDisk(repair::AcceptDisk) -> Done;
+    AcceptPg(repair::AcceptPg) -> Done;
+    ConfirmRestore(repair::ConfirmRestore) -> Done;
+}
+
+trait Operation {
+    type Reply;
+    /// What the plan has found.
+    type Subject;
+
+    /// Changes nothing.
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self>;
+
+    /// Refuses what is in use. It comes after the question, which may take long, and in a dry run, too.
+    fn check(&self, _: &mut Cluster, _: &Self::Subject) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, subject: Self::Subject) -> Applied<Self>;
+}
+
+type Planned<O> = Result<Next<<O as Operation>::Subject>, Error>;
+type Applied<O> = Result<Outcome<<O as Operation>::Reply>, Error>;
+
+/// What follows on planning.
+enum Next<S> {
+    Apply(S),
+    /// The context has to agree first.
+    Ask(S, Plan),
+    /// There is nothing to do, for this reason.
+    Nothing(&'static str),
+}
+
+fn run<O: Operation>(
+    request: &O,
+    cluster: &mut Cluster,
+    context: &dyn Context,
+    wrap: fn(O::Reply) -> Reply,
+) -> Result<Option<Outcome<Reply>>, Error> {
+    let (subject, is_agreed) = match request.plan(cluster, context)? {
+        Next::Apply(subject) => (subject, true),
+        Next::Ask(subject, plan) => (subject, context.agrees(&plan)?),
+        Next::Nothing(why) => return Ok(Some(Outcome::new(Reply::Nothing(Done { done: why.into() }), why))),
+    };
+    request.check(cluster, &subject)?;
+    if !is_agreed || context.is_dry_run() {
+        return Ok(None);
+    }
+    let Outcome { reply, text, notes } = request.apply(cluster, context, subject)?;
+    Ok(Some(Outcome { reply: wrap(reply), text, notes }))
+}
+
+/// What an operation has done.
+#[non_exhaustive]
+pub struct Outcome<R> {
+    /// For programs.
+    pub reply: R,
+    /// For a person; it may be empty.
+    pub text: String,
+    /// What else a person should know.
+    pub notes: Vec<String>,
+}
+
+impl<R> Outcome<R> {
+    fn new(reply: R, text: impl Into<String>) -> Self {
+        Self { reply, text: text.into(), notes: Vec::new() }
+    }
+}
+
+/// The reply that is only a sentence.
+#[derive(Serialize)]
+#[non_exhaustive]
+pub struct Done {
+    /// The sentence.
+    pub done: String,
+}
+
+fn done(done: String) -> Result<Outcome<Done>, Error> {
+    Ok(Outcome::new(Done { done: done.clone() }, done))
+}
+
+/// The reply to a removal.
+#[derive(Serialize)]
+#[non_exhaustive]
+pub struct Removal {
+    /// What was removed.
+    pub done: String,
+    /// The snapshots that stay for their clones.
+    pub hidden: Vec<ShownSnapshot>,
+}
+
+fn removed(done: String, hidden: Vec<ShownSnapshot>) -> Result<Outcome<Removal>, Error> {
+    let stays: String = hidden.iter().map(|snapshot| format!("\n{}", snapshot.stays())).collect();
+    Ok(Outcome::new(Removal { done: done.clone(), hidden }, done + &stays))
+}
+
+/// The image as it is now.
+fn shown(cluster: &mut Cluster, image: ImageId, text: String) -> Result<Outcome<ShownImage>, Error> {
+    Ok(Outcome::new(ShownImage::one(cluster, image)?, text))
+}

@@ -1,0 +1,343 @@
+//! Clones, flattening and copies. A copy is a clone that is flattened: it is consistent, usable at once, and finished by the
+//! cluster if its caller is cut off.
+
+mod cost;
+
+use super::image::with_labels;
+use super::{Applied, Next, Operation, Planned, shown};
+use crate::cluster::Cluster;
+use crate::cluster::layers::and_then;
+use crate::cluster::names::new_image;
+use crate::context::{Context, Step};
+use crate::deadline::{Deadline, wall_ms};
+use crate::family::{Progress, ShownImage};
+use crate::survey::Survey;
+use crate::units::ByteSize;
+use crate::{Error, users};
+use control::admin::clones::{self, NewClone};
+use control::admin::{AdminError, Keys, create_image, last_word, reads_create_image, snapshots};
+use control::problems::{Wait, wait_of};
+use placement::layers::Snapshot;
+use placement::trouble::{Job, Stall};
+use placement::{Image, Node, Pool, key};
+use std::time::Duration;
+use wire::ImageId;
+use wire::control::MetaRequest;
+
+/// Pause between two looks at a clone that is being flattened.
+const LOOK: Duration = Duration::from_millis(100);
+/// Pause between two looks at why it may stand still, which take the whole map.
+const WHY_LOOK: Duration = Duration::from_secs(1);
+/// How long a leader of version 0.3.0 may go on recording progress, which asks for flattening again.
+const OLD_LEADER_LAG: Duration = Duration::from_secs(2);
+
+/// The image that a clone or copy is to be.
+#[derive(Debug)]
+pub struct Destination {
+    /// Its name, or `pool/name`.
+    pub name: String,
+    /// Its pool, unless that is the source's.
+    pub pool: Option<String>,
+    /// Its size, if it is to be larger than the source.
+    pub size: Option<ByteSize>,
+    /// Its labels.
+    pub labels: Vec<(String, String)>,
+}
+
+impl Destination {
+    fn pool(&self, cluster: &mut Cluster, source: &Image) -> Result<String, Error> {
+        let (pool, _) = new_image(&self.name, self.pool.as_deref())?;
+        pool.map_or_else(|| Ok(pool_of(cluster, source)?.name), |pool| Ok(pool.to_owned()))
+    }
+
+    fn name(&self) -> Result<&str, Error> {
+        Ok(new_image(&self.name, self.pool.as_deref())?.1)
+    }
+
+    /// Makes the clone. `extend` adds to its transaction.
+    fn create(
+        &self,
+        cluster: &mut Cluster,
+        pool: String,
+        snapshot: &Snapshot,
+        extend: impl Fn(&Keys, ImageId, MetaRequest) -> Result<MetaRequest, AdminError>,
+    ) -> Result<Image, Error> {
+        let size_bytes = self.size.map(|size| size.for_image().0);
+        let new = NewClone {
+            image: snapshot.image,
+            layer: snapshot.lineage.layer,
+            name: self.name()?.to_owned(),
+            pool,
+            size_bytes,
+        };
+        cluster.change("the list of images", &clones::reads_create(&new), |keys| {
+            let (image, creation) = clones::create(keys, &new, wall_ms())?;
+            extend(keys, image.id, with_labels(keys, image.id, &self.labels, creation)?)
+                .map(|request| (image, request))
+        })
+    }
+}
+
+/// Makes a clone.
+#[derive(Debug)]
+pub struct Create {
+    /// Of this `image@snapshot`.
+    pub snapshot: String,
+    /// The clone.
+    pub to: Destination,
+}
+
+impl Operation for Create {
+    type Reply = ShownImage;
+    type Subject = (Snapshot, String);
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        let (source, snapshot) = cluster.snapshot(&self.snapshot)?;
+        Ok(Next::Apply((snapshot, self.to.pool(cluster, &source)?)))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, subject: Self::Subject) -> Applied<Self> {
+        let (snapshot, pool) = subject;
+        let image = self.to.create(cluster, pool, &snapshot, |_, _, creation| Ok(creation))?;
+        warn_of_fewer_copies(context, cluster, &image)?;
+        let (spec, size) = (&self.snapshot, ByteSize(image.disk_bytes()).exact());
+        shown(
+            cluster,
+            image.id,
+            format!("image {} cloned from {spec}: number {}, {size}", image.name, image.id),
+        )
+    }
+}
+
+/// Copies a snapshot, or an image as it is now, to an independent image.
+#[derive(Debug)]
+pub struct Duplicate {
+    /// `image` or `image@snapshot`.
+    pub source: String,
+    /// The copy.
+    pub to: Destination,
+    /// Reply only when all data is there. Then a copy that does not fit is refused, or removed again.
+    pub wait: bool,
+}
+
+impl Duplicate {
+    fn what(&self) -> String {
+        format!("copy {} to {}", self.source, self.to.name)
+    }
+}
+
+impl Operation for Duplicate {
+    type Reply = ShownImage;
+    type Subject = (Image, Option<Snapshot>, String);
+
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
+        let (source, named) = cluster.resolve(&self.source)?;
+        let (pool, name) = (self.to.pool(cluster, &source)?, self.to.name()?);
+        // A wrong name or pool is refused before the source gets a snapshot.
+        let (planned, _) =
+            create_image(&cluster.keys(&reads_create_image(name))?, &pool, name, source.size_bytes, 0)?;
+        let (target, layer) = (pool_of(cluster, &planned)?, named.as_ref().map(|named| named.lineage.layer));
+        let plan = cost::plan(cluster, self.what(), &source, &target, |scan| scan.readable(&source, layer))?;
+        if let Some(why) = plan.cost.and_then(cost::lacks).filter(|_| self.wait && !context.is_dry_run()) {
+            return Err(Error::NoRoom { what: plan.what, why });
+        }
+        Ok(Next::Ask((source, named, pool), plan))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, subject: Self::Subject) -> Applied<Self> {
+        let ((source, named, pool), Self { source: spec, to, wait }) = (subject, self);
+        let is_temporary = named.is_none();
+        let snapshot = match named {
+            Some(snapshot) => snapshot,
+            None => crate::data::stream::source::take_temporary(cluster, source.id, "copy")?,
+        };
+        let created = to.create(cluster, pool, &snapshot, |keys, image, mut request| {
+            if is_temporary {
+                request = and_then(keys, request, |keys| {
+                    snapshots::remove(keys, source.id, snapshot.lineage.layer)
+                })?;
+            }
+            and_then(keys, request, |keys| Ok(clones::flatten(keys, image, 0)?.1))
+        });
+        if created.is_err()
+            && is_temporary
+            && let Err(error) = cluster.remove_snapshot(&snapshot)
+        {
+            tracing::warn!("snapshot {spec}@{} may be left: {error}", snapshot.name);
+        }
+        let image = created?;
+        if *wait {
+            match wait_until_flat(context, cluster, &image, "copying") {
+                Err(Error::Full { .. }) => {
+                    let why = format!("the pool is full up to backfillfull; {}", give_up(cluster, &image)?);
+                    return Err(Error::NoRoom { what: self.what(), why });
+                }
+                waited => waited?,
+            }
+        }
+        let rest = if *wait { "" } else { "; it is usable now, and its data follows: see `drystone tasks`" };
+        shown(cluster, image.id, format!("image {} copied from {spec}{rest}", image.name))
+    }
+}
+
+/// Has the cluster make a clone independent of its parent.
+#[derive(Debug)]
+pub struct Flatten {
+    /// The clone.
+    pub name: String,
+    /// Reply only when that is done.
+    pub wait: bool,
+}
+
+impl Operation for Flatten {
+    type Reply = ShownImage;
+    type Subject = Image;
+
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
+        let image = cluster.image(&self.name)?;
+        let is_clone = cluster.layers(image.id)?.is_some_and(|record| record.parent.is_some());
+        // The cluster would begin only after that.
+        if self.wait && is_clone && !cluster.range(placement::restored::RESTORED)?.is_empty() {
+            return Err(Error::Plan(snapshots::LayerError::Restored.into()));
+        }
+        // Programs get no plan unless they ask for it.
+        if context.is_dry_run() || is_clone && context.has_reader() {
+            let (what, pool) = (format!("flatten image {}", self.name), pool_of(cluster, &image)?);
+            let plan = cost::plan(cluster, what, &image, &pool, |scan| scan.left_to_flatten(&image))?;
+            return Ok(Next::Ask(image, plan));
+        }
+        Ok(Next::Apply(image))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, image: Image) -> Applied<Self> {
+        let state = match cluster.flatten(image.id, 0)? {
+            true => "has no parent",
+            false if self.wait => {
+                wait_until_flat(context, cluster, &image, "flattening").map(|()| "is flattened")?
+            }
+            false => "is being flattened: see `drystone tasks`",
+        };
+        shown(cluster, image.id, format!("image {} {state}", self.name))
+    }
+}
+
+/// Stops flattening a clone, or copying to it.
+#[derive(Debug)]
+pub struct CancelFlatten {
+    /// The clone.
+    pub name: String,
+}
+
+impl Operation for CancelFlatten {
+    type Reply = ShownImage;
+    type Subject = Image;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        cluster.image(&self.name).map(Next::Apply)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
+        let state = match stop_flattening(cluster, image.id)? {
+            true => "stays a clone: flattening is cancelled, and what was copied keeps its space",
+            false => "is not being flattened",
+        };
+        shown(cluster, image.id, format!("image {} {state}", self.name))
+    }
+}
+
+/// What a clone inherits is only as safe as the pool that it lies in.
+fn warn_of_fewer_copies(context: &dyn Context, cluster: &mut Cluster, clone: &Image) -> Result<(), Error> {
+    let (pools, ancestors) = (cluster.pools()?, cluster.ancestors(clone.id)?);
+    let own = pools.iter().find(|pool| pool.id == clone.pool);
+    let inherited = pools.iter().filter(|pool| ancestors.iter().any(|parent| parent.pool == pool.id));
+    let survived = |pool: &Pool| control::admin::codes::Protection::of(pool).failures_survived;
+    if let Some((own, weakest)) = own.zip(inherited.min_by_key(|pool| survived(pool)))
+        && survived(weakest) < survived(own)
+    {
+        context.note(&format!(
+            "warning: pool {} keeps {}, but what the clone inherits stays in pool {}, which keeps {}. \
+             `drystone image flatten {}` copies it over",
+            own.name,
+            own.kept(),
+            weakest.name,
+            weakest.kept(),
+            last_word(&clone.name)
+        ));
+    }
+    Ok(())
+}
+
+fn pool_of(cluster: &mut Cluster, image: &Image) -> Result<Pool, Error> {
+    let pool = cluster.get::<Pool>(&key::pool(image.pool))?.map(|(pool, _)| pool);
+    pool.ok_or_else(|| Error::NotFound { kind: "pool", name: image.pool.to_string() })
+}
+
+/// Ends a copy that does not fit, and says what is left of it. One that somebody has begun to use stays, as a clone.
+fn give_up(cluster: &mut Cluster, image: &Image) -> Result<String, Error> {
+    stop_flattening(cluster, image.id)?;
+    let is_untouched = cluster.image_by_id(image.id)? == *image && cluster.snapshots(image.id)?.is_empty();
+    if is_untouched && users::check_unused(cluster, image, "remove the copy").is_ok() {
+        return cluster.forget_image(image).map(|()| "the copy was removed again".to_owned());
+    }
+    Ok(format!("copying has stopped, and image {} stays as a clone because it is in use", image.name))
+}
+
+/// Whether the image was being flattened.
+fn stop_flattening(cluster: &mut Cluster, image: ImageId) -> Result<bool, Error> {
+    let has_old_node = cluster.list::<Node>(key::NODES)?.iter().any(|node| !node.is_at_least(0, 4));
+    let mut was_asked = false;
+    while cluster
+        .change("the image", &clones::reads_flatten(image), |keys| Ok(clones::cancel_flatten(keys, image)))?
+    {
+        was_asked = true;
+        if !has_old_node {
+            break;
+        }
+        cluster.pause(OLD_LEADER_LAG)?;
+    }
+    Ok(was_asked)
+}
+
+/// Fails where a person has to act: for a full pool and for lost blocks. Other reasons to wait are said, and waited out.
+fn wait_until_flat(
+    context: &dyn Context,
+    cluster: &mut Cluster,
+    image: &Image,
+    verb: &'static str,
+) -> Result<(), Error> {
+    let bar = context.bar(verb, Some(image.size_bytes));
+    let (mut said, mut why_look) = (None, Deadline::after(WHY_LOOK));
+    loop {
+        let now = Progress::of_flattening(&cluster.keys(&clones::reads_flatten(image.id))?, image.id)?;
+        cluster.image_by_id(image.id)?;
+        let Some(now) = now else { break };
+        if why_look.passed() {
+            let wait = wait_of(&Survey::with_problems(cluster)?.view, image, Job::Flatten);
+            match &wait {
+                Some(Wait::Stall(Stall::Full)) => return Err(Error::Full { image: image.name.clone() }),
+                Some(lost @ Wait::Stall(Stall::Lost { offset, .. })) => {
+                    let why = format!("{lost}. Image {} stays a clone; {}", image.name, lost.advice());
+                    return Err(Error::ImageIo {
+                        what: "flatten the image",
+                        offset: *offset,
+                        why,
+                        cause: None,
+                    });
+                }
+                Some(why) if wait != said => {
+                    bar.tell(Step::Note(&format!("waiting: {why}; {}", why.advice())))
+                }
+                _ => {}
+            }
+            (said, why_look) = (wait, Deadline::after(WHY_LOOK));
+        }
+        bar.tell(Step::Length(now.total_bytes));
+        bar.tell(Step::Position(now.done_bytes));
+        cluster.pause(LOOK)?;
+    }
+    bar.tell(Step::End);
+    match cluster.layers(image.id)?.and_then(|record| record.parent) {
+        Some(_) => Err(Error::Changed { what: format!("the request to flatten image {}", image.name) }),
+        None => Ok(()),
+    }
+}

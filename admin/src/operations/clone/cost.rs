@@ -1,0 +1,63 @@
+//! What flattening or copying an image costs, said before it begins.
+
+use crate::Error;
+use crate::cluster::Cluster;
+use crate::context::Stop;
+use crate::data::footprint::{Masks, Scan, bytes_of};
+use crate::plan::{Cost, Plan};
+use crate::survey::Survey;
+use crate::units::ByteSize;
+use client::{IoError, OpenMode};
+use control::space::available_below;
+use placement::{Image, Pool};
+use std::time::Duration;
+
+/// How long the nodes may take over one question. A plan does without the number rather than wait for a PG that is down.
+const COUNT_LIMIT: Duration = Duration::from_secs(3);
+
+/// The plan of copying into `pool` the blocks of `source` that `count` finds.
+pub(super) fn plan(
+    cluster: &mut Cluster,
+    what: String,
+    source: &Image,
+    pool: &Pool,
+    count: impl FnOnce(&mut Scan<'_>) -> Result<Option<Masks>, Error>,
+) -> Result<Plan, Error> {
+    let (via, stop) = (cluster.open_exactly(source, OpenMode::Maintenance)?, Stop::never());
+    let counted = count(&mut Scan { cluster, via, patience: Some(COUNT_LIMIT), stop: &stop, rest_factor: 0 });
+    let copy_bytes = match counted {
+        Err(Error::Survey(IoError::TimedOut | IoError::NotFound | IoError::Invalid)) => None,
+        masks => masks?.map(|masks| masks.into_values().map(bytes_of).sum::<u64>()),
+    };
+    let Survey { view, reports, .. } = &Survey::with_problems(cluster)?;
+    let slices = reports.0.values().flat_map(|stats| &stats.slices);
+    let slices = slices.filter_map(|(slice, stat)| Some((slice.parse().ok()?, stat)));
+    let fits_bytes = available_below(view.settings().backfillfull_percent, view, pool, slices);
+
+    let copied = copy_bytes.map_or_else(
+        || format!("up to {} are copied: the nodes could not count them now", ByteSize(source.size_bytes)),
+        |bytes| format!("about {} are copied", ByteSize(bytes)),
+    );
+    let (cost, name, mut effects) = (Cost { copy_bytes, fits_bytes }, &pool.name, vec![copied]);
+    effects
+        .extend(fits_bytes.map(|bytes| format!("pool {name} takes {} below backfillfull", ByteSize(bytes))));
+    let others = view.troubles().flattening().iter().filter(|image| **image != source.id);
+    if let others @ 1.. =
+        others.filter_map(|image| view.layers().of(*image)).filter(|of| of.pool == pool.id).count()
+    {
+        effects.push(format!("{others} other clone(s) are being flattened into the same room"));
+    }
+    if lacks(cost).is_some() {
+        effects
+            .push("WARNING: it does not fit: copying stops at backfillfull until there is room".to_owned());
+    }
+    Ok(Plan { cost: Some(cost), ..Plan::with(what, effects) })
+}
+
+/// Why it does not fit, if so.
+pub(super) fn lacks(cost: Cost) -> Option<String> {
+    let (copy, fits) = (ByteSize(cost.copy_bytes?), ByteSize(cost.fits_bytes?));
+    (copy > fits).then(|| {
+        format!("the pool is full before it ends: it needs {copy}, and {fits} fit below backfillfull")
+    })
+}

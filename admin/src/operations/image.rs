@@ -1,0 +1,305 @@
+//! Images are made, named, labelled, limited and removed.
+
+use super::{Applied, Done, Next, Operation, Outcome, Planned, Removal, done, removed, shown};
+use crate::cluster::Cluster;
+use crate::cluster::layers::and_then;
+use crate::context::{Bar, Context, Step};
+use crate::data::transfer::{self, Pace};
+use crate::deadline::{Deadline, wall_ms};
+use crate::family::{Family, ShownImage, ShownSnapshot};
+use crate::plan::Plan;
+use crate::survey::Survey;
+use crate::units::ByteSize;
+use crate::{Error, users};
+use client::OpenMode;
+use control::admin::{self, AdminError, Keys, images};
+use placement::{Hold, Image, ImageState, Limits, Successor, key};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use wire::ImageId;
+use wire::control::{MetaRequest, Write};
+
+/// How long `rm` erases by itself, so that the space of an ordinary image is free when it returns. The cluster does the rest.
+const ERASE_LIMIT: Duration = Duration::from_secs(5);
+/// What it erases between two looks at the clock.
+const ERASE_STEP_BYTES: u64 = 1 << 30;
+
+/// Makes an image of zeroes.
+#[derive(Debug)]
+pub struct Create {
+    /// Its name.
+    pub name: String,
+    /// Its pool.
+    pub pool: String,
+    /// Its size, which may be rounded up.
+    pub size: ByteSize,
+    /// Its labels.
+    pub labels: Vec<(String, String)>,
+}
+
+impl Operation for Create {
+    type Reply = ShownImage;
+    type Subject = ();
+
+    fn plan(&self, _: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        Ok(Next::Apply(()))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
+        let (name, size) = (&self.name, self.size.for_image());
+        let id = cluster.change("the list of images", &admin::reads_create_image(name), |keys| {
+            let (image, creation) = admin::create_image(keys, &self.pool, name, size.0, wall_ms())?;
+            Ok((image.id, with_labels(keys, image.id, &self.labels, creation)?))
+        })?;
+        shown(cluster, id, format!("image {name} created: number {id}, {}", size.exact()))
+    }
+}
+
+/// Adds labels to the transaction that creates an image.
+pub(super) fn with_labels(
+    keys: &Keys,
+    image: ImageId,
+    labels: &[(String, String)],
+    creation: MetaRequest,
+) -> Result<MetaRequest, AdminError> {
+    if labels.is_empty() {
+        return Ok(creation);
+    }
+    and_then(keys, creation, |keys| {
+        Ok(images::change_options(keys, image, |options| options.labels.extend(labels.to_vec()))?.1)
+    })
+}
+
+/// Gives an image another name.
+#[derive(Debug)]
+pub struct Rename {
+    /// Its name.
+    pub name: String,
+    /// Its new name.
+    pub new_name: String,
+    /// Also while it is open.
+    pub force: bool,
+}
+
+impl Operation for Rename {
+    type Reply = ShownImage;
+    type Subject = Image;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        cluster.image(&self.name).map(Next::Apply)
+    }
+
+    fn check(&self, cluster: &mut Cluster, image: &Self::Subject) -> Result<(), Error> {
+        let what = format!("rename image {}", self.name);
+        if self.force { Ok(()) } else { users::check_unused(cluster, image, &what) }
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
+        let (id, new_name) = (image.id, cluster.name_in_pool_of(&image, &self.new_name)?);
+        cluster.apply("the image", &images::reads_rename(id, new_name), |keys| {
+            images::rename(keys, id, new_name)
+        })?;
+        shown(cluster, id, format!("image {} is now {new_name}", self.name))
+    }
+}
+
+/// Sets and removes labels, and replies with all of them.
+#[derive(Debug)]
+pub struct Label {
+    /// The image.
+    pub name: String,
+    /// Keys and values to set.
+    pub set: Vec<(String, String)>,
+    /// Keys to remove.
+    pub remove: Vec<String>,
+}
+
+impl Operation for Label {
+    type Reply = BTreeMap<String, String>;
+    type Subject = Image;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        cluster.image(&self.name).map(Next::Apply)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
+        let options = match self.set.is_empty() && self.remove.is_empty() {
+            true => cluster.options(image.id)?,
+            false => cluster.change_options(image.id, |options| {
+                options.labels.retain(|key, _| !self.remove.contains(key));
+                options.labels.extend(self.set.clone());
+            })?,
+        };
+        let lines: Vec<String> = options.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        Ok(Outcome::new(options.labels, lines.join("\n")))
+    }
+}
+
+/// Limits what each client may do with an image. `None` leaves a limit as it is, and 0 removes it.
+#[derive(Debug)]
+pub struct Limit {
+    /// The image.
+    pub name: String,
+    /// Operations per second.
+    pub iops: Option<u64>,
+    /// Bytes per second.
+    pub bandwidth: Option<ByteSize>,
+    /// Seconds' worth of both that may be used at once.
+    pub burst: Option<u32>,
+}
+
+impl Operation for Limit {
+    type Reply = Done;
+    type Subject = Image;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        cluster.image(&self.name).map(Next::Apply)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
+        let image =
+            cluster.change("the image", &[key::image_name(&image.name), key::image(image.id)], |keys| {
+                let was = keys.get::<Image>(&key::image(image.id))?.map_or(image.limits, |now| now.limits);
+                let limits = Limits {
+                    iops: self.iops.unwrap_or(was.iops),
+                    bytes_per_second: self.bandwidth.map_or(was.bytes_per_second, |bandwidth| bandwidth.0),
+                    burst_s: self.burst.unwrap_or(was.burst_s),
+                };
+                admin::limit_image(keys, &image.name, limits)
+            })?;
+        done(format!("image {}: {}", self.name, in_words(&image.limits)))
+    }
+}
+
+/// What limits say, for a person.
+pub fn in_words(limits: &Limits) -> String {
+    let mut words = Vec::new();
+    if limits.iops > 0 {
+        words.push(format!("{} operations/s", limits.iops));
+    }
+    if limits.bytes_per_second > 0 {
+        words.push(format!("{}/s", ByteSize(limits.bytes_per_second)));
+    }
+    match limits.burst_s.max(1) {
+        _ if words.is_empty() => return "no limits".to_owned(),
+        1 => {}
+        seconds => words.push(format!("bursts of {seconds} s")),
+    }
+    words.join(", ")
+}
+
+/// Lets a host attach an image beside its holder, for a live migration. It has the image with its first write.
+#[derive(Debug)]
+pub struct Admit {
+    /// The image.
+    pub name: String,
+    /// The destination's host name.
+    pub host: String,
+    /// How long the migration may take to begin writing there.
+    pub minutes: u64,
+}
+
+impl Operation for Admit {
+    type Reply = Done;
+    type Subject = Image;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        cluster.image(&self.name).map(Next::Apply)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
+        let host = &self.host;
+        let holder =
+            cluster.get::<Hold>(&key::hold(image.id))?.map(|(hold, _)| hold).filter(|hold| !hold.free);
+        // Also without a holder: a source that has not written since its own migration holds nothing yet.
+        let (now, lasts_ms) = (cluster.clock()?, self.minutes.saturating_mul(60_000));
+        let successor = Successor {
+            host: host.clone(),
+            until_ms: now.date_ms.saturating_add(lasts_ms),
+            lasts_ms: now.counts_down.then_some(lasts_ms),
+        };
+        let value = serde_json::to_string(&successor).map_err(|error| Error::Json(error.to_string()))?;
+        let write = Write::Put { key: key::successor(image.id), value, lease: None };
+        cluster.txn(Vec::new(), vec![write])?;
+        done(match holder.map(|holder| holder.program.host) {
+            Some(now) => {
+                format!("{}: host {host} has it with its first write there, and until then {now}", image.name)
+            }
+            None => format!("{}: nobody has it, so any host can attach it", image.name),
+        })
+    }
+}
+
+/// Removes an image with its snapshots. The record goes first, so that primaries refuse late writes; then the data is erased.
+#[derive(Debug)]
+pub struct Remove {
+    /// Its name.
+    pub name: String,
+    /// Also while it is open.
+    pub force: bool,
+}
+
+impl Operation for Remove {
+    type Reply = Removal;
+    type Subject = (Image, Vec<ShownSnapshot>);
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        let name = &self.name;
+        let image = cluster.image(name)?;
+        let effect =
+            format!("all of its {} are destroyed at once; that cannot be undone", ByteSize(image.size_bytes));
+        let mut plan = Plan::new(format!("remove image {name}"), effect);
+        let keys = cluster.keys(&images::reads_remove(image.id))?;
+        // What would be refused is not asked about.
+        images::remove(&keys, image.id)?;
+        let (snapshots, mut hidden) = (keys.all(placement::layers::SNAPSHOTS)?, Vec::new());
+        if !snapshots.is_empty() {
+            hidden = Family::read(cluster)?.staying(&snapshots);
+            plan.effects.push(format!("its {} snapshot(s) go with it", snapshots.len()));
+            plan.effects.extend(hidden.iter().map(ShownSnapshot::stays));
+        }
+        Ok(Next::Ask((image, hidden), plan))
+    }
+
+    fn check(&self, cluster: &mut Cluster, (image, _): &Self::Subject) -> Result<(), Error> {
+        // Of an image whose removal has begun its users know already.
+        if self.force || image.state() == ImageState::Removing {
+            return Ok(());
+        }
+        users::check_unused(cluster, image, &format!("remove image {}", self.name))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, subject: Self::Subject) -> Applied<Self> {
+        let (image, hidden) = subject;
+        let bar = context.bar("removing", Some(image.size_bytes));
+        let is_erased = erase(cluster, &image, Pace::new(&bar, &context.stop()?))?;
+        bar.tell(Step::End);
+        if !is_erased && context.has_reader() {
+            context.note("its space is freed in the background: see `drystone tasks`");
+        }
+        removed(format!("image {} removed", self.name), hidden)
+    }
+}
+
+/// Removes an image; whether all of its data is erased already.
+pub(super) fn erase(cluster: &mut Cluster, image: &Image, pace: Pace<'_>) -> Result<bool, Error> {
+    if image.state() == ImageState::Damaged {
+        return cluster.forget_image(image).map(|()| false);
+    }
+    let open = cluster.open_exactly(image, OpenMode::Removal)?;
+    let survey = Survey::read(cluster)?;
+    cluster.forget_image(image)?;
+    // Only now can it get no more snapshots. Which layers clones need is for the primaries to say.
+    if cluster.layers(image.id)?.is_some()
+        || survey.records().any(|(pg, record)| pg.pool == image.pool && record.primary_session.is_none())
+    {
+        return Ok(false);
+    }
+    let (deadline, bar) = (Deadline::after(ERASE_LIMIT), Bar::hidden());
+    let step = Pace { patience: Some(ERASE_LIMIT), bar: &bar, ..pace };
+    Ok((0..open.size_bytes).step_by(ERASE_STEP_BYTES as usize).all(|from| {
+        pace.bar.tell(Step::Position(from));
+        !deadline.passed()
+            && transfer::wipe(cluster, open, from, open.size_bytes.min(from + ERASE_STEP_BYTES), step).is_ok()
+    }))
+}

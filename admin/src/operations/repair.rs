@@ -1,0 +1,167 @@
+//! What only a person may decide after a loss: the cluster goes on with what is left.
+
+use super::{Applied, Done, Next, Operation, Planned, done};
+use crate::cluster::Cluster;
+use crate::context::Context;
+use crate::plan::Plan;
+use crate::restored::awaited;
+use crate::retirement::{Found, find};
+use crate::survey::Survey;
+use crate::{Error, salvage};
+use control::admin::disks::{self, accept_disk, accept_pg, reads_accept_pg, slices_of};
+use control::admin::{reads_map, some_of};
+use control::restored::{NotYet, confirm};
+use wire::control::{Compare, MetaReply, MetaRequest, Write};
+use wire::{NodeId, PgId};
+
+/// Lets an older copy of a disk serve, merged with the other copies.
+#[derive(Debug)]
+pub struct AcceptDisk {
+    /// Its identity, or its path on its node.
+    pub disk: String,
+    /// Its node, when a path alone says too little.
+    pub node: Option<NodeId>,
+}
+
+impl Operation for AcceptDisk {
+    type Reply = Done;
+    type Subject = Found;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        let survey = Survey::read(cluster)?;
+        let found = find(&survey, &self.disk, self.node)?;
+        let (disk, what) = (found.disk.uuid, format!("accept {}", found.name()));
+        if found.good {
+            return Err(Error::refused(what, "it serves: nothing has to be accepted"));
+        }
+        let (alone, _) = accept_disk(&survey.keys, disk)?;
+        let mut effects = vec![match alone.is_empty() {
+            true => "every PG has a complete copy on another disk, and this one is recovered from those"
+                .to_owned(),
+            false => format!(
+                "no other disk has a complete copy of PG(s) {}. Images with parts there: {}. LOST: writes that only this disk \
+             had, and that the older copy lacks. If the disk as it was still exists, start the node with that instead",
+                some_of(&alone),
+                some_of(&survey.keys.images_in(&survey.view, &alone)?)
+            ),
+        }];
+        effects.extend(salvage::plan(&survey, &alone, &slices_of(&survey.view, disk).collect()));
+        Ok(Next::Ask(found, Plan::with(what, effects)))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, found: Found) -> Applied<Self> {
+        cluster.change("the disk", &reads_map(), |keys| accept_disk(keys, found.disk.uuid))?;
+        let (name, node) = (found.name(), found.node);
+        done(format!("{name} is accepted. Restart node {node}: then it is merged with the other copies"))
+    }
+}
+
+/// Gives up what a placement group of an erasure-coded pool cannot decode.
+#[derive(Debug)]
+pub struct AcceptPg {
+    /// The placement group.
+    pub pg: PgId,
+    /// Without this it is refused.
+    pub accept_data_loss: bool,
+}
+
+impl Operation for AcceptPg {
+    type Reply = Done;
+    type Subject = PgId;
+
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
+        let pg = self.pg;
+        let survey = Survey::with_problems(cluster)?;
+        accept_pg(&survey.keys, pg)?;
+        let what = format!("give up what placement group {pg} cannot decode");
+        let record = survey.view.pgs().get(&pg).map(|entry| &entry.record);
+        let Some(record) = record.filter(|_| survey.awaits_consent(pg)) else {
+            return Err(Error::refused(
+                what,
+                "no object waits for that, so nothing has to be accepted. Blocks that are lost already only need to be written again",
+            ));
+        };
+        let mut effects = vec![format!(
+            "LOST: the blocks that too few shards are left of. Others of the same objects may go back to older contents. Images with \
+         parts there: {}",
+            some_of(&survey.keys.images_in(&survey.view, &[pg])?)
+        )];
+        let absent = survey.absent_suppliers(record);
+        if !absent.is_empty() {
+            effects.push(format!(
+                "WARNING: {} may still have what is missing, and cannot supply it afterwards",
+                some_of(&absent)
+            ));
+        }
+        if !self.accept_data_loss && !context.is_dry_run() {
+            return Err(Error::refused(
+                what,
+                format!("{}. --accept-data-loss gives that up", effects.join(". ")),
+            ));
+        }
+        Ok(Next::Ask(pg, Plan::with(what, effects)))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, pg: PgId) -> Applied<Self> {
+        cluster.apply("the placement group", &reads_accept_pg(pg), |keys| accept_pg(keys, pg))?;
+        done(format!(
+            "placement group {pg} goes on with what is left; `drystone status` names the lost blocks"
+        ))
+    }
+}
+
+/// Ends the caution after the metadata was restored.
+#[derive(Debug)]
+pub struct ConfirmRestore {
+    /// Go on without the disks that have not said what they hold, or came too late.
+    pub without_missing: bool,
+}
+
+impl Operation for ConfirmRestore {
+    type Reply = Done;
+    type Subject = (Vec<Compare>, Vec<Write>, &'static str);
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        let nothing =
+            Next::Nothing("nothing to confirm: the metadata was not restored, or that was confirmed already");
+        let Some(now) = awaited(cluster)? else { return Ok(nothing) };
+        let what = "confirm the restored metadata";
+        let step =
+            confirm(&now.view, self.without_missing).map_err(|why| Error::refused(what, why.to_string()))?;
+        let Some(MetaRequest::Txn { compares, mut writes }) = step else { return Ok(nothing) };
+        if self.without_missing {
+            writes.push(disks::count_loss(&cluster.keys(&[disks::LOSSES.to_owned()])?)?);
+        }
+        let then = match now.obstacle {
+            Some(NotYet::Unheard(_)) => {
+                "the placement groups begin without what is missing; when all images are right, confirm once more"
+            }
+            _ => "confirmed: what no record claims may be erased from now on",
+        };
+        let mut plan = Plan::new(what.into(), then.trim_start_matches("confirmed: ").to_owned());
+        plan.effects.push(format!("the metadata was restored from {}", now.from));
+        plan.effects.extend(match &now.obstacle {
+        Some(NotYet::Unheard(nodes)) => {
+            Some(format!("if nodes {nodes} ran longer than all others, what was changed and written in that time is missing"))
+        }
+        Some(NotYet::NoPool(pools)) => Some(format!("WARNING: all images of pool(s) number {pools} are erased")),
+        Some(NotYet::Late(nodes)) => Some(format!("WARNING: what only nodes {nodes} know or hold is destroyed")),
+        _ => None,
+    });
+        plan.effects.extend(now.warnings);
+        let damaged = now.view.image_records().values().filter(|image| image.damaged.is_some());
+        let damaged: Vec<&str> = damaged.map(|image| image.name.as_str()).collect();
+        if !damaged.is_empty() {
+            plan.effects.push(format!("image(s) {} stay damaged until they are removed", some_of(&damaged)));
+        }
+        Ok(Next::Ask((compares, writes, then), plan))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> Applied<Self> {
+        let (compares, writes, then) = subject;
+        match cluster.txn(compares, writes)? {
+            MetaReply::Applied { .. } => done(then.into()),
+            _ => Err(Error::Changed { what: "the restored metadata".into() }),
+        }
+    }
+}

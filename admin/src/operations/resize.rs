@@ -1,0 +1,170 @@
+//! An image's size changes. When it shrinks, the record changes first, so that primaries refuse late writes.
+
+use super::{Applied, Next, Operation, Outcome, Planned};
+use crate::cluster::Cluster;
+use crate::context::{Context, Step};
+use crate::data::transfer::Pace;
+use crate::plan::Plan;
+use crate::units::{ByteSize, SizeError};
+use crate::{Error, users};
+use control::admin::{self, AdminError, Keys};
+use placement::{Hold, Image, key};
+use serde::Serialize;
+use std::str::FromStr;
+use wire::control::MetaRequest;
+
+/// A size, or a change of one.
+#[derive(Clone, Copy, Debug)]
+pub enum NewSize {
+    /// `10G`.
+    Exactly(ByteSize),
+    /// `+10G`.
+    More(ByteSize),
+    /// `-10G`.
+    Less(ByteSize),
+}
+
+impl FromStr for NewSize {
+    type Err = SizeError;
+
+    fn from_str(text: &str) -> Result<Self, SizeError> {
+        match text.trim().split_at_checked(1) {
+            Some(("+", bytes)) => bytes.parse().map(Self::More),
+            Some(("-", bytes)) => bytes.parse().map(Self::Less),
+            _ => text.parse().map(Self::Exactly),
+        }
+    }
+}
+
+impl NewSize {
+    fn of(self, image: &Image) -> Result<ByteSize, Error> {
+        let now = ByteSize(image.disk_bytes());
+        let bytes = match self {
+            Self::Exactly(size) => size.0,
+            Self::More(more) => now.0.saturating_add(more.0),
+            Self::Less(less) if less < now => now.0 - less.0,
+            Self::Less(less) => {
+                let what = format!("make image {} smaller by {less}", image.name);
+                return Err(Error::refused(what, format!("it has {now}, and nothing would be left")));
+            }
+        };
+        Ok(ByteSize(bytes).for_image())
+    }
+}
+
+/// Gives an image another size.
+#[derive(Debug)]
+pub struct Resize {
+    /// The image.
+    pub name: String,
+    /// Its new size.
+    pub size: NewSize,
+    /// That may be smaller.
+    pub shrink: bool,
+    /// Also while it is open.
+    pub force: bool,
+}
+
+/// The reply.
+#[derive(Serialize)]
+#[non_exhaustive]
+pub struct Resized {
+    /// The new size.
+    pub disk_bytes: ByteSize,
+    /// The same in a sentence.
+    pub done: String,
+}
+
+fn reads(image: &Image) -> [String; 3] {
+    [key::image_name(&image.name), key::image(image.id), key::generation(image.id)]
+}
+
+/// What is destroyed.
+fn cut(image: &Image, size: ByteSize) -> ByteSize {
+    ByteSize(image.size_bytes.saturating_sub(size.in_blocks().0))
+}
+
+impl Resize {
+    fn transaction(
+        &self,
+        keys: &Keys,
+        image: &Image,
+        size: ByteSize,
+    ) -> Result<(Image, MetaRequest), AdminError> {
+        let (resized, request) = admin::resize_image(keys, &image.name, size.0, self.shrink)?;
+        // With `force` its users are meant to go on.
+        let fences = resized.size_bytes < image.size_bytes && !self.force;
+        Ok((resized, if fences { admin::generations::raise(keys, image.id, request)? } else { request }))
+    }
+}
+
+impl Operation for Resize {
+    type Reply = Resized;
+    type Subject = (Image, ByteSize);
+
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
+        let image = cluster.image(&self.name)?;
+        let size = self.size.of(&image)?;
+        match self.transaction(&cluster.keys(&reads(&image))?, &image, size) {
+            Ok(_) | Err(AdminError::Shrinking { .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+        let effect = match cut(&image, size) {
+            ByteSize(0) if !context.is_dry_run() => return Ok(Next::Apply((image, size))),
+            ByteSize(0) => "no data is lost".to_owned(),
+            cut => format!("its last {cut} are destroyed"),
+        };
+        let what = format!("resize image {} from {} to {size}", image.name, ByteSize(image.size_bytes));
+        Ok(Next::Ask((image, size), Plan::new(what, effect)))
+    }
+
+    fn check(&self, cluster: &mut Cluster, (image, size): &Self::Subject) -> Result<(), Error> {
+        if self.force || cut(image, *size).0 == 0 {
+            return Ok(());
+        }
+        users::check_unused(cluster, image, &format!("make image {} smaller", image.name))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, subject: Self::Subject) -> Applied<Self> {
+        let (image, size) = subject;
+        finish_shrink(context, cluster, &image)?;
+        let resized =
+            cluster.change("the image", &reads(&image), |keys| self.transaction(keys, &image, size))?;
+        finish_shrink(context, cluster, &image)?;
+        let disk_bytes = ByteSize(resized.disk_bytes());
+        if disk_bytes.0 > image.disk_bytes() && context.has_reader() {
+            tell_users_of_growth(context, cluster, &image);
+            if let Ok(Some((Hold { free: false, program, .. }, _))) = cluster.get(&key::hold(image.id)) {
+                let host = program.host;
+                context.note(&format!(
+            "note: if a QEMU on {host} uses it over NBD, `drystone attach reconnect --help` says how it gets the new size"
+        ));
+            }
+        }
+        let done = format!("image {} now has {}", image.name, disk_bytes.exact());
+        Ok(Outcome::new(Resized { disk_bytes, done: done.clone() }, done))
+    }
+}
+
+/// Says what those who have a grown image open need. The image has grown, so nothing here may fail the command.
+fn tell_users_of_growth(context: &dyn Context, cluster: &mut Cluster, image: &Image) {
+    let Ok(users) = users::ask(cluster, Some(image.id), users::Asked::Live) else { return };
+    if let Some(user) = users.of(image.id).next() {
+        context.note(&format!(
+            "note: the image is open: {}. A running QEMU on NBD has to reconnect, and then needs block_resize \
+             (virsh blockresize) to see the new size: see \"Grow a disk that is in use\" in docs/attach.md",
+            crate::error::Described(user)
+        ));
+    }
+}
+
+/// Erases what lies past the end of an image that was made smaller, by this command or by another.
+fn finish_shrink(context: &dyn Context, cluster: &mut Cluster, image: &Image) -> Result<(), Error> {
+    if cluster.image_by_id(image.id)?.shrinking_from.is_none() {
+        return Ok(());
+    }
+    let bar = context.bar("wiping", Some(0));
+    let finished = crate::data::shrink::finish(cluster, image.id, Pace::new(&bar, &context.stop()?));
+    bar.tell(Step::End);
+    finished.inspect_err(|_| context.note("the cluster erases the rest: see `drystone tasks`"))
+}

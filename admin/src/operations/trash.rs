@@ -1,0 +1,152 @@
+//! The trash: removals that can be taken back.
+
+use super::{Applied, Next, Operation, Planned, Removal, removed, shown};
+use crate::cluster::Cluster;
+use crate::context::Context;
+use crate::family::{Family, ShownImage};
+use crate::plan::Plan;
+use crate::units::End;
+use crate::{Error, users};
+use control::admin::{images, some_of};
+use control::date::date;
+use placement::layers::TRASH;
+use placement::{Image, ImageState};
+
+/// Moves an image to the trash.
+#[derive(Debug)]
+pub struct Move {
+    /// The image.
+    pub name: String,
+    /// When the cluster removes it.
+    pub expires: End,
+    /// Also while it is open.
+    pub force: bool,
+}
+
+impl Operation for Move {
+    type Reply = ShownImage;
+    type Subject = Image;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        cluster.image(&self.name).map(Next::Apply)
+    }
+
+    fn check(&self, cluster: &mut Cluster, image: &Self::Subject) -> Result<(), Error> {
+        let what = format!("move image {} to the trash", self.name);
+        if self.force { Ok(()) } else { users::check_unused(cluster, image, &what) }
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
+        let (name, id, (since_ms, expires_ms)) = (&self.name, image.id, self.expires.span(cluster.clock()?)?);
+        cluster.apply("the image", &images::reads_remove(id), |keys| {
+            images::trash(keys, id, since_ms, expires_ms)
+        })?;
+        let until = expires_ms.map(|ms| format!(" until {}", date(ms))).unwrap_or_default();
+        let text = format!(
+            "image {name} is in the trash{until}: `drystone trash restore {TRASH}{id}` brings it back"
+        );
+        shown(cluster, id, text)
+    }
+}
+
+/// Takes an image out of the trash.
+#[derive(Debug)]
+pub struct Restore {
+    /// Its former name, or `trash/number`.
+    pub entry: String,
+    /// Its new name, unless it is the former one.
+    pub name: Option<String>,
+}
+
+impl Operation for Restore {
+    type Reply = ShownImage;
+    type Subject = ShownImage;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        find(cluster, &self.entry).map(Next::Apply)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, entry: ShownImage) -> Applied<Self> {
+        let (id, name) = (entry.image.id, self.name.as_deref().unwrap_or(former_name(&entry)));
+        let name = cluster.name_in_pool_of(&entry.image, name)?;
+        cluster
+            .apply("the image", &images::reads_rename(id, name), |keys| images::restore(keys, id, name))?;
+        shown(cluster, id, format!("image {name} restored"))
+    }
+}
+
+/// Removes the images in the trash for good.
+#[derive(Debug)]
+pub struct Purge {
+    /// Also those whose expiry is still to come.
+    pub all: bool,
+}
+
+impl Operation for Purge {
+    type Reply = Removal;
+    type Subject = (Vec<ShownImage>, usize);
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        // Only the leader knows when an entry has expired, and removes it then.
+        let (going, kept): (Vec<_>, Vec<_>) =
+            entries(cluster)?.into_iter().partition(|entry| self.all || expires_ms(entry).is_none());
+        let effect =
+            format!("these are destroyed with their snapshots; that cannot be undone: {}", names(&going));
+        Ok(Next::Ask((going, kept.len()), Plan::new("empty the trash".into(), effect)))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> Applied<Self> {
+        let (going, kept) = subject;
+        let mut snapshots = Vec::new();
+        for entry in &going {
+            snapshots.extend(cluster.snapshots(entry.image.id)?);
+            cluster.forget_image(&entry.image)?;
+        }
+        let mut done = format!("{} image(s) removed", going.len());
+        if kept > 0 {
+            done += &format!("; {kept} not expired yet: --all removes those, too");
+        }
+        removed(done, Family::read(cluster)?.staying(&snapshots))
+    }
+}
+
+/// The images in the trash.
+pub fn entries(cluster: &mut Cluster) -> Result<Vec<ShownImage>, Error> {
+    Ok(ShownImage::all(cluster)?
+        .into_iter()
+        .filter(|shown| shown.image.state() == ImageState::Trashed)
+        .collect())
+}
+
+/// The name that an entry had.
+pub fn former_name(entry: &ShownImage) -> &str {
+    entry.trashed.as_ref().map_or(&entry.image.name, |trashed| &trashed.name)
+}
+
+/// When the cluster removes an entry.
+pub fn expires_ms(entry: &ShownImage) -> Option<u64> {
+    entry.trashed.as_ref()?.expires_ms
+}
+
+/// An entry by its name, or by the one that it had.
+pub fn find(cluster: &mut Cluster, name: &str) -> Result<ShownImage, Error> {
+    let mut found = entries(cluster)?;
+    let in_pool = |entry: &ShownImage| format!("{}/{}", entry.pool_name, former_name(entry));
+    found.retain(|entry| entry.image.name == name || former_name(entry) == name || in_pool(entry) == name);
+    if found.len() > 1 {
+        return Err(Error::refused(
+            format!("tell which {name} is meant"),
+            format!("name one of {}", names(&found)),
+        ));
+    }
+    found.pop().ok_or_else(|| Error::NotFound { kind: "trash entry", name: name.to_owned() })
+}
+
+fn names(entries: &[ShownImage]) -> String {
+    some_of(
+        &entries
+            .iter()
+            .map(|entry| format!("{} ({})", entry.image.name, former_name(entry)))
+            .collect::<Vec<_>>(),
+    )
+}

@@ -1,0 +1,179 @@
+//! A disk leaves the cluster for good, and what is lost with it.
+
+use crate::cluster::Cluster;
+use crate::deadline::{Deadline, wall_ms};
+use crate::disk_status::DiskStatus;
+use crate::plan::Plan;
+use crate::survey::Survey;
+use crate::{Error, salvage};
+use control::admin::disks::{is_retired, retire_disk, unlist_retired};
+use control::admin::{reads_map, some_of};
+use control::claims::OLD_COPY;
+use placement::{Disk, Retired, Slice};
+use std::time::Duration;
+use wire::{DiskUuid, NodeId, PgId};
+
+/// How long placement groups may take to go on without a disk: a lease, and a transaction for each.
+const LEAVE_LIMIT: Duration = Duration::from_secs(60);
+/// How long those that have lost everything may take to go on with something else, before the command ends without: a
+/// new leader settles within seconds, and where no disk is left to go on with, nothing comes of waiting.
+const GO_ON_LIMIT: Duration = Duration::from_secs(10);
+
+/// Which disk is retired, and how much may be lost with it.
+#[derive(Debug)]
+pub struct Retirement {
+    /// Its identity, or its path on its node.
+    pub disk: String,
+    /// Its node, when a path alone says too little.
+    pub node: Option<NodeId>,
+    /// Also if nothing is wrong with it.
+    pub force: bool,
+    /// Also if it has the only copy of something.
+    pub accept_data_loss: bool,
+}
+
+/// A disk of the cluster.
+pub struct Found {
+    /// Its record.
+    pub disk: Disk,
+    /// Its node.
+    pub node: NodeId,
+    /// Nothing is wrong with it.
+    pub good: bool,
+    /// Its node refuses it as an older copy of itself.
+    is_put_back: bool,
+}
+
+impl Found {
+    /// For a person.
+    pub fn name(&self) -> String {
+        let path = if self.disk.path.is_empty() { "off the map" } else { &self.disk.path };
+        format!("disk {} ({path}) of node {}", self.disk.uuid, self.node)
+    }
+}
+
+/// By identity or path. One that is off the map, retired or with a forgotten node, is found by its identity.
+pub fn find(survey: &Survey, name: &str, node: Option<NodeId>) -> Result<Found, Error> {
+    let uuid: Option<DiskUuid> = name.to_lowercase().parse().ok();
+    let wanted = |disk: &DiskStatus| {
+        (Some(disk.disk) == uuid || disk.path == name) && node.is_none_or(|node| node == disk.node)
+    };
+    let mut listed = survey.disks().into_iter().filter(wanted);
+    let (status, None) = (listed.next(), listed.next()) else {
+        let line = |disk: DiskStatus| format!("\n  {} on node {}: {}", disk.disk, disk.node, disk.state());
+        let all: String = survey.disks().into_iter().filter(wanted).map(line).collect();
+        return Err(Error::refused(
+            "choose a disk",
+            format!("several disks have the path {name}: name one by its identity, or with --node{all}"),
+        ));
+    };
+    let uuid = status.as_ref().map(|status| status.disk).or(uuid);
+    let known = uuid.and_then(|uuid| Some((uuid, survey.view.disk(uuid)?.0)));
+    let known = known.filter(|(_, record)| node.is_none_or(|node| node == record.node));
+    let (uuid, record) = known.ok_or_else(|| Error::NotFound { kind: "disk", name: name.to_owned() })?;
+    let serves = status
+        .as_ref()
+        .is_some_and(|status| status.up && status.slices_failed == 0 && status.failing.is_none());
+    let reason = status.as_ref().and_then(|status| status.reason.as_ref());
+    let is_put_back = reason.is_some_and(|why| why.contains(OLD_COPY));
+    let slices = record.slices.iter().map(|mark| Slice { id: mark.slice, core: 0, size_bytes: 0 }).collect();
+    let disk = Disk { uuid, path: status.map(|status| status.path).unwrap_or_default(), slices };
+    Ok(Found { disk, node: record.node, good: serves && !is_retired(&survey.view, uuid), is_put_back })
+}
+
+fn retirement(args: &Retirement, replaced_by: Option<DiskUuid>) -> Retired {
+    Retired { at_ms: wall_ms(), replaced_by, loss_accepted: args.accept_data_loss }
+}
+
+/// Refuses what would cost more than was said.
+pub fn plan(survey: &Survey, old: &Found, args: &Retirement) -> Result<Plan, Error> {
+    let what = format!("retire {}", old.name());
+    if old.good && !args.force {
+        return Err(Error::refused(what, "it serves; --force gives up its copies although they are good"));
+    }
+    let (lost, request) = retire_disk(&survey.keys, old.disk.uuid, &retirement(args, None))?;
+    let (mut plan, after) = Plan::of(what, survey, &request)?;
+    plan.effects.extend(planned_loss(&after, &lost)?);
+    if old.is_put_back && !lost.is_empty() {
+        let accept = format!("drystone disk accept {} --dry-run", old.disk.uuid);
+        plan.effects
+            .push(format!("WARNING: this older copy may still have more than the others: see `{accept}`"));
+    }
+    Ok(plan)
+}
+
+/// Retires the disk, and waits until it is off the map. Returns the placement groups of which nobody else has everything: their
+/// loss has been accepted.
+pub fn take_out(
+    cluster: &mut Cluster,
+    old: &Found,
+    args: &Retirement,
+    replaced_by: Option<DiskUuid>,
+) -> Result<Vec<PgId>, Error> {
+    let (disk, how) = (old.disk.uuid, retirement(args, replaced_by));
+    let lost = cluster.change("the disk", &reads_map(), |keys| retire_disk(keys, disk, &how))?;
+    let deadline = Deadline::after(LEAVE_LIMIT);
+    loop {
+        let view = cluster.keys(&reads_map())?.view()?;
+        if !view.nodes().values().flat_map(|node| &node.disks).any(|listed| listed.uuid == disk) {
+            return Ok(lost);
+        }
+        if deadline.passed() {
+            let what = format!("placement groups to go on without {}", old.name());
+            return Err(Error::TimedOut { what, seconds: LEAVE_LIMIT.as_secs() });
+        }
+        match unlist_retired(&view) {
+            Some(request) => cluster.attempt(request)?,
+            None => cluster.wait_for_change()?,
+        }
+    }
+}
+
+/// Lines of a plan that loses these placement groups. `after` is the cluster as the plan leaves it.
+pub fn planned_loss(after: &Survey, lost: &[PgId]) -> Result<Vec<String>, Error> {
+    Ok(loss(after, lost)?.into_iter().chain(salvage::plan(after, lost, &Default::default())).collect())
+}
+
+/// What the loss of these placement groups means, if there are any.
+fn loss(survey: &Survey, lost: &[PgId]) -> Result<Option<String>, Error> {
+    if lost.is_empty() {
+        return Ok(None);
+    }
+    let images = survey.keys.images_in(&survey.view, lost)?;
+    let images = if images.is_empty() { "no image".to_owned() } else { images.join(", ") };
+    let pgs: Vec<String> = lost.iter().map(PgId::to_string).collect();
+    let coded = match lost.iter().any(|pg| survey.view.scheme(pg.pool).code().is_some()) {
+        true => {
+            " In an erasure-coded pool, blocks that no data shard has left fail to read until they are written again."
+        }
+        false => "",
+    };
+    Ok(Some(format!(
+        "LOST with it: what it alone held of placement group(s) {}. Images with parts there: {images}. They read as the newest \
+         of the other copies has them, or as zeroes.{coded}",
+        pgs.join(", ")
+    )))
+}
+
+/// Waits until placement groups that have lost everything go on, and says what that means; nothing when none has.
+pub fn loss_of(cluster: &mut Cluster, lost: &[PgId]) -> Result<String, Error> {
+    let deadline = Deadline::after(GO_ON_LIMIT);
+    while !lost.is_empty() {
+        let survey = Survey::read(cluster)?;
+        let waiting = survey.records().filter(|(pg, record)| lost.contains(pg) && record.primary.is_none());
+        let waiting: Vec<PgId> = waiting.map(|(pg, _)| pg).collect();
+        let text = loss(&survey, lost)?.unwrap_or_default();
+        if waiting.is_empty() {
+            return Ok(format!("\n{text}"));
+        }
+        if deadline.passed() {
+            return Ok(format!(
+                "\n{text}\nNot to be used yet: placement group(s) {}. A disk with another copy is not up (start it, or \
+                 retire it, too), or too few disks are left: `drystone status` says which.",
+                some_of(&waiting)
+            ));
+        }
+        cluster.wait_for_change()?;
+    }
+    Ok(String::new())
+}

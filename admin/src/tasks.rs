@@ -1,0 +1,162 @@
+//! What goes on in the background. There is no list of tasks to keep true: each follows from the map.
+
+use crate::Error;
+use crate::cluster::{Cluster, decode};
+use crate::family::{Progress, name_of};
+use crate::survey::{Holds, Survey, moves};
+use crate::units::ByteSize;
+use control::admin::disks::is_retired;
+use control::admin::{last_word, some_of};
+use control::problems::wait_of;
+use placement::layers::{self, Seen};
+use placement::trouble::Job;
+use placement::{DrainScope, Image, ImageState, NewDisk, ScrubRecord, key};
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+/// Work in the background.
+#[derive(Serialize)]
+#[non_exhaustive]
+pub struct Task {
+    /// What is done.
+    pub kind: &'static str,
+    /// To what.
+    pub subject: String,
+    /// How it goes, or what it waits for.
+    pub state: String,
+    progress: Option<Progress>,
+}
+
+/// Why a job stands still, or else what it does.
+fn state_of(survey: &Survey, image: &Image, job: Job, doing: &str) -> String {
+    wait_of(&survey.view, image, job).map_or_else(|| doing.to_owned(), |wait| format!("waits: {wait}"))
+}
+
+/// Flattening and compaction.
+fn of_layers(cluster: &mut Cluster, survey: &Survey) -> Result<Vec<Task>, Error> {
+    let keys = &survey.keys;
+    let mut tasks = Vec::new();
+    let mut add = |kind, name: &str, progress: Progress, what: &str| {
+        tasks.push(Task {
+            kind,
+            subject: format!("image {name}"),
+            state: format!("{progress}: {what}"),
+            progress: Some(progress),
+        });
+    };
+    for image in &survey.images {
+        if let Some(progress) = Progress::of_flattening(keys, image.id)? {
+            let what = &state_of(survey, image, Job::Flatten, "inherited data is being copied");
+            add("flatten", &image.name, progress, what);
+        }
+    }
+    let mut slowest = BTreeMap::new();
+    for (image, reached) in keys.all::<Seen>(layers::SEEN)?.into_iter().flat_map(|seen| seen.compacting) {
+        slowest.entry(image).and_modify(|known| *known = reached.min(*known)).or_insert(reached);
+    }
+    for (id, done_bytes) in slowest {
+        let image = survey.images.iter().find(|image| image.id == id);
+        let total_bytes = match image {
+            Some(image) => image.size_bytes,
+            None => cluster.snapshots(id)?.iter().map(|snapshot| snapshot.size_bytes()).max().unwrap_or(0),
+        };
+        let progress = Progress { done_bytes, total_bytes: total_bytes.max(done_bytes) };
+        add(
+            "compact",
+            &name_of(id, image, survey.view.layers().of(id)),
+            progress,
+            "removed layers are being freed and merged",
+        );
+    }
+    Ok(tasks)
+}
+
+/// All of them.
+pub fn list(cluster: &mut Cluster) -> Result<Vec<Task>, Error> {
+    let survey = Survey::with_problems(cluster)?;
+    let (view, roster) = (&survey.view, &survey.roster);
+    let mut tasks = Vec::new();
+    let mut add =
+        |kind, subject: String, state: String| tasks.push(Task { kind, subject, state, progress: None });
+    for (node, drain) in view.drains() {
+        let Holds { primaries, copies } = survey.holds(*node);
+        let state = match (primaries, if drain.scope == DrainScope::Everything { copies } else { 0 }) {
+            (0, 0) if drain.scope == DrainScope::Everything && roster.has(*node) => survey.vote_fate(*node),
+            (0, 0) => "done".to_owned(),
+            (primaries, copies) => format!("{primaries} primaries and {copies} copies to go"),
+        };
+        add("drain", survey.node_name(*node), format!("{state}; `drystone node undrain {node}` ends it"));
+    }
+    for node in view.nodes().values() {
+        if !survey.is_up(node.id) {
+            add("down", survey.node_name(node.id), survey.fate(node.id));
+        }
+        for disk in node.disks.iter().filter(|disk| is_retired(view, disk.uuid)) {
+            add("retire", format!("{} of node {}", disk.path, node.id), "its PGs are leaving it".into());
+        }
+        if node.slices().any(|slice| survey.reports.slice(node.id, slice).is_some_and(|stat| stat.erasing)) {
+            add("erase", survey.node_name(node.id), "objects of removed images are being erased".into());
+        }
+    }
+    let forecast = survey.forecast();
+    if forecast.copies > 0 {
+        add("recovery", "all pools".into(), format!("{}; see `drystone explain pg`", moves(&forecast)));
+    }
+    if roster.is_changing() {
+        add(
+            "voters",
+            "metadata".into(),
+            format!("joining: {}; leaving: {}", some_of(&roster.joining), some_of(&roster.leaving)),
+        );
+    } else if let Some(wanted) = view.voters_wanted() {
+        add(
+            "voters",
+            "metadata".into(),
+            format!("{} voters become {wanted} again when there are nodes for that", roster.voters.len()),
+        );
+    }
+    for pool in view.pools().values().filter(|pool| pool.removing) {
+        add(
+            "remove",
+            format!("pool {}", pool.name),
+            format!("{} PGs to go", view.pgs_of_pool(pool.id).count()),
+        );
+    }
+    for image in &survey.images {
+        let (subject, name) = (format!("image {}", image.name), last_word(&image.name));
+        match (image.state(), image.shrinking_from) {
+            (ImageState::Ready, None) | (ImageState::Trashed | ImageState::Damaged, _) => {}
+            (ImageState::Ready, Some(former)) => {
+                let state = state_of(&survey, image, Job::Shrink, "what lies past the end is being erased");
+                add("shrink", subject, format!("from {}; {state}", ByteSize(former)));
+            }
+            (ImageState::Importing, _) => {
+                let again = match cluster.options(image.id)?.receiving {
+                    Some(_) => "repeat it, or undo it with --abort",
+                    None => "repeat it with --again",
+                };
+                let state =
+                    wait_of(view, image, Job::Import).map_or("if it was cut off,", |_| "it was cut off:");
+                add("import", subject, format!("{state} {again}"))
+            }
+            (ImageState::Removing, _) => {
+                add("remove", subject, format!("if it was cut off, `drystone image rm {name}` finishes it"))
+            }
+        }
+    }
+    for item in cluster.range(key::NEW_DISKS)? {
+        let NewDisk { path, refused } = decode(&item)?;
+        add(
+            "add",
+            path,
+            refused.map_or_else(|| "its node is to open it".into(), |why| format!("refused: {why}")),
+        );
+    }
+    if let wanted @ 1.. =
+        cluster.list::<ScrubRecord>(key::SCRUBS)?.iter().filter(|scrub| scrub.wanted.is_some()).count()
+    {
+        add("scrub", "asked for".into(), format!("{wanted} PGs to go; `drystone pg ls` shows the results"));
+    }
+    tasks.extend(of_layers(cluster, &survey)?);
+    Ok(tasks)
+}

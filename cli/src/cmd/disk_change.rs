@@ -1,0 +1,141 @@
+//! `drystone disk ls`, `add`, `retire`, `replace`, `accept`: the disks of a running cluster.
+
+use super::Global;
+use super::disk::FileArgs;
+use crate::consent::Consent;
+use crate::output::{self, Table};
+use admin::disk_status::millis;
+use admin::health::ClusterStatus;
+use admin::retirement::Retirement;
+use admin::units::ByteSize;
+use clap::Args;
+use node::Error;
+use node::drives::{self, NewDisk};
+use std::path::PathBuf;
+use wire::NodeId;
+
+/// Which disk, and whose it is to be.
+#[derive(Args, Debug)]
+pub struct AddArgs {
+    /// A block device or file on this host
+    pub disk: PathBuf,
+    /// The node that is to take it; the one of the configuration when not given
+    #[arg(long, value_name = "ID")]
+    pub node: Option<NodeId>,
+    /// Slices of a disk that is not prepared yet [default: 8, fewer below 2GiB]
+    #[arg(long)]
+    pub slices: Option<u32>,
+    /// The file, if it is one and not there yet
+    #[command(flatten)]
+    pub file: FileArgs,
+    /// Destroy whatever is on the disk
+    #[arg(long)]
+    pub overwrite: bool,
+    /// The node's configuration file
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// Whether to ask
+    #[command(flatten)]
+    pub consent: Consent,
+}
+
+/// Which disk.
+#[derive(Args, Debug)]
+pub struct AcceptArgs {
+    /// The disk: its identity, or its path on its node, as `disk ls` shows them
+    pub disk: String,
+    /// The disk's node, when a path alone says too little
+    #[arg(long, value_name = "ID")]
+    pub node: Option<NodeId>,
+    /// Whether to ask
+    #[command(flatten)]
+    pub consent: Consent,
+}
+
+/// Which disk, and how much may be lost with it.
+#[derive(Args, Debug)]
+pub struct RetireArgs {
+    /// The disk: its identity, or its path on its node, as `disk ls` shows them
+    pub disk: String,
+    /// The disk's node, when a path alone says too little
+    #[arg(long, value_name = "ID")]
+    pub node: Option<NodeId>,
+    /// Although nothing is wrong with it: gives up one good copy of all that it holds
+    #[arg(long)]
+    pub force: bool,
+    /// Although it holds the only copy of something, which is lost then
+    #[arg(long)]
+    pub accept_data_loss: bool,
+    /// Whether to ask
+    #[command(flatten)]
+    pub consent: Consent,
+}
+
+/// The same, and what takes its place.
+#[derive(Args, Debug)]
+pub struct ReplaceArgs {
+    /// The disk that goes
+    #[command(flatten)]
+    pub old: RetireArgs,
+    /// The disk that takes its place: a block device or file on this host
+    pub new: PathBuf,
+    /// Slices of the new disk; as many as the old one has when not given
+    #[arg(long)]
+    pub slices: Option<u32>,
+    /// The file, if it is one and not there yet
+    #[command(flatten)]
+    pub file: FileArgs,
+    /// Destroy whatever is on the new disk
+    #[arg(long)]
+    pub overwrite: bool,
+    /// Put the new path in the old one's place in this configuration file [default: that of this host's node]
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+}
+
+/// `disk ls`.
+pub fn list(global: &Global) -> Result<(), Error> {
+    let mut cluster = global.connect()?;
+    let status = ClusterStatus::read(&mut cluster)?;
+    if global.json {
+        return Ok(output::json(&status.disks)?);
+    }
+    let mut table =
+        Table::new(&["NODE", "HOST", "DISK", "PATH", ">SLICES", ">USED", ">SIZE", ">PER OP", "STATE"]);
+    for disk in &status.disks {
+        table.row([
+            disk.node.to_string(),
+            disk.host.clone(),
+            disk.disk.to_string(),
+            disk.path.clone(),
+            format!("{}/{}", disk.slices - disk.slices_failed, disk.slices),
+            ByteSize(disk.used_bytes).to_string(),
+            ByteSize(disk.size_bytes).to_string(),
+            if disk.service_us == 0 { "-".to_owned() } else { millis(disk.service_us) },
+            disk.state(),
+        ]);
+    }
+    Ok(table.print()?)
+}
+
+fn finish(global: &Global, done: Option<String>) -> Result<(), Error> {
+    Ok(done.map_or(Ok(()), |done| global.done(&done))?)
+}
+
+/// `disk add`.
+pub fn add(global: &Global, args: AddArgs) -> Result<(), Error> {
+    let AddArgs { disk, node, slices, file, overwrite, config, consent } = args;
+    let new = NewDisk { disk, slices, file: file.into(), overwrite, config };
+    finish(global, drives::add(&mut global.connect()?, &global.asking(consent), node, &new)?)
+}
+
+/// `disk retire`, and with a new disk `disk replace`.
+pub fn retire(global: &Global, args: RetireArgs, new: Option<NewDisk>) -> Result<(), Error> {
+    let RetireArgs { disk, node, force, accept_data_loss, consent } = args;
+    let (old, context) = (Retirement { disk, node, force, accept_data_loss }, global.asking(consent));
+    let done = match new {
+        Some(new) => drives::replace(&mut global.connect()?, &context, &old, &new)?,
+        None => drives::retire(&mut global.connect()?, &context, &old)?,
+    };
+    finish(global, done)
+}

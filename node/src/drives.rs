@@ -1,0 +1,311 @@
+//! Disks are added to a running node, retired and replaced. That changes the cluster, and on the node's host its configuration.
+//!
+//! Each function says what it has done, or returns `None` if the context did not agree.
+
+use crate::Error;
+use crate::config::{self, ConfigFile, edit, is_same_path};
+use crate::disks::{self, Existing, Prepared};
+use crate::error::DiskProblem;
+use crate::run::take_space;
+use admin::cluster::Cluster;
+use admin::context::Context;
+use admin::disk_status::DiskStatus;
+use admin::plan::Plan;
+use admin::retirement::{self, Found, Retirement, loss_of, take_out};
+use admin::survey::Survey;
+use admin::system::paths::absolute;
+use admin::units::ByteSize;
+use consensus::{GROUP_KEY, Group};
+use placement::{Disk, Live, Node, Slice, key};
+use std::fs::OpenOptions;
+use std::path::{Path, PathBuf};
+use store::DiskSuper;
+use wire::control::{MetaRequest, Write};
+use wire::{ClusterId, DiskUuid, NodeId, Revision, SliceId};
+
+/// A file that is to be a disk.
+#[derive(Debug)]
+pub struct NewFile {
+    /// It is made this large and sparse, if it does not exist.
+    pub create: Option<ByteSize>,
+    /// All its space is taken then.
+    pub allocate: bool,
+}
+
+impl NewFile {
+    /// The size that the disk has, or will have.
+    fn bytes(&self, path: &Path) -> u64 {
+        disks::size_of(path).or(self.create.map(|size| size.0)).unwrap_or(0)
+    }
+
+    /// Makes the file if that was asked and it is not there.
+    pub fn make(&self, path: &Path) -> Result<(), Error> {
+        let Some(ByteSize(bytes)) = self.create.filter(|_| !path.exists()) else { return Ok(()) };
+        let file = OpenOptions::new().write(true).create_new(true).open(path);
+        let made = file.and_then(|file| {
+            let sized = file.set_len(bytes);
+            let filled = sized.and_then(|()| if self.allocate { take_space(&file, bytes) } else { Ok(()) });
+            // A file without its space would be taken for a finished one next time.
+            filled.inspect_err(|_| drop(std::fs::remove_file(path)))
+        });
+        made.map_err(|source| Error::io(format!("create {}", path.display()), source))
+    }
+}
+
+/// A disk of this host that is to serve.
+#[derive(Debug)]
+pub struct NewDisk {
+    /// A block device or file.
+    pub disk: PathBuf,
+    /// Its slices, if it is not prepared yet.
+    pub slices: Option<u32>,
+    /// The file, if it is one and not there yet.
+    pub file: NewFile,
+    /// Destroy whatever is on it.
+    pub overwrite: bool,
+    /// The node's configuration file, unless it is this host's.
+    pub config: Option<PathBuf>,
+}
+
+impl NewDisk {
+    fn slices(&self) -> usize {
+        disks::slices_for(self.slices, self.file.bytes(&self.disk))
+    }
+}
+
+/// Gives a disk to a node, by default that of the configuration.
+pub fn add(
+    cluster: &mut Cluster,
+    context: &dyn Context,
+    node: Option<NodeId>,
+    args: &NewDisk,
+) -> Result<Option<String>, Error> {
+    let path = absolute(&args.disk)?;
+    let what = || format!("add {}", path.display());
+    let node = node.map_or_else(|| node_of(args), Ok)?;
+    if !is_up(cluster, node)? {
+        let why = format!("node {node} is not up: put the disk into its node.disks and start it");
+        return Err(Error::refused(what(), why));
+    }
+    let survey = Survey::read(cluster)?;
+    let (mut plan, _) =
+        Plan::of(what(), &survey, &pretend(&survey, node, &path, &args.file, args.slices())?)?;
+    plan.effects.extend(args.overwrite.then(|| "whatever is on the disk is destroyed".to_owned()));
+    if !context.agrees(&plan)? {
+        return Ok(None);
+    }
+    let id = cluster.id()?;
+    let superblock = ready_disk(cluster, &path, args, id, node)?;
+    cluster.take_up(node, superblock.disk, &path)?;
+    Ok(Some(format!(
+        "disk {} on {} serves on node {node} and is being filled. {}",
+        superblock.disk,
+        path.display(),
+        record(args.config.as_deref(), id, node, None, Some(&path))
+    )))
+}
+
+/// Takes a disk out of the cluster for good.
+pub fn retire(
+    cluster: &mut Cluster,
+    context: &dyn Context,
+    args: &Retirement,
+) -> Result<Option<String>, Error> {
+    let survey = Survey::read(cluster)?;
+    let old = retirement::find(&survey, &args.disk, args.node)?;
+    if !context.agrees(&retirement::plan(&survey, &old, args)?)? {
+        return Ok(None);
+    }
+    let lost = take_out(cluster, &old, args, None)?;
+    let loss = loss_of(cluster, &lost)?;
+    let edit = record(None, cluster.id()?, old.node, own_path(&old, &survey), None);
+    Ok(Some(format!("{} is retired. {edit}{loss}", old.name())))
+}
+
+/// Retires a disk, and puts another one in its place.
+pub fn replace(
+    cluster: &mut Cluster,
+    context: &dyn Context,
+    going: &Retirement,
+    args: &NewDisk,
+) -> Result<Option<String>, Error> {
+    let survey = Survey::read(cluster)?;
+    let old = retirement::find(&survey, &going.disk, going.node)?;
+    let slices = args.slices.map_or(old.disk.slices.len(), |slices| slices as usize);
+    let with_new = pretend(&survey, old.node, &args.disk, &args.file, slices)?;
+    let mut plan =
+        retirement::plan(&Survey::of(survey.keys.after(&with_new), survey.roster.clone())?, &old, going)?;
+    plan.what = format!("replace {} by {}", old.name(), args.disk.display());
+    plan.effects
+        .extend(args.overwrite.then(|| format!("whatever is on {} is destroyed", args.disk.display())));
+    let id = cluster.id()?;
+    let new_path = absolute(&args.disk)?;
+    if let Some(config) = &args.config {
+        // Found out before anything is changed.
+        let (named, old) = (ConfigFile::read(config)?.node.disks.unwrap_or_default(), &old.disk.path);
+        if !named.iter().any(|disk| is_same_path(disk, old.as_ref())) {
+            let why = format!(
+                "{} does not name {old}: leave --config out, and change it by hand",
+                config.display()
+            );
+            return Err(Error::refused("change the configuration", why));
+        }
+    }
+    if !context.agrees(&plan)? {
+        return Ok(None);
+    }
+    args.file.make(&args.disk)?;
+    let existing = if args.overwrite { Existing::Overwrite } else { Existing::Keep };
+    let (Prepared::Fresh(new) | Prepared::Already(new)) =
+        disks::prepare(&args.disk, id, Some(old.node), slices, existing)?;
+    if new.disk == old.disk.uuid {
+        return Err(Error::refused("replace a disk by itself", "--overwrite prepares it anew"));
+    }
+    let lost = take_out(cluster, &old, going, Some(new.disk))?;
+    let (node, path) = (old.node, args.disk.display());
+    let up = is_up(cluster, node)?;
+    let taken = if up { cluster.take_up(node, new.disk, &new_path) } else { Ok(()) };
+    let edit = record(args.config.as_deref(), id, node, own_path(&old, &survey), Some(&new_path));
+    let (name, disk, loss) = (old.name(), new.disk, loss_of(cluster, &lost)?);
+    if let Err(error) = taken {
+        let why =
+            format!("{error}. {edit} It is taken with the next start of node {node}, or by `disk add`{loss}");
+        return Err(Error::refused(
+            format!("put disk {disk} at once into the place of {name}, which is retired"),
+            why,
+        ));
+    }
+    let when = match up {
+        true => "and is being filled",
+        false => "when its node starts",
+    };
+    Ok(Some(format!("{name} is retired, disk {disk} on {path} takes its place {when}. {edit}{loss}")))
+}
+
+/// A disk's path, unless another disk of its node has that by now.
+fn own_path<'a>(old: &'a Found, survey: &Survey) -> Option<&'a Path> {
+    let path = Path::new(&old.disk.path);
+    let shares = |other: &DiskStatus| {
+        other.node == old.node && other.disk != old.disk.uuid && is_same_path(other.path.as_ref(), path)
+    };
+    (!old.disk.path.is_empty() && !survey.disks().iter().any(shares)).then_some(path)
+}
+
+/// For a forecast only: the transaction that gives a node a disk like this one. Whether the disk can be used shows when it is prepared.
+fn pretend(
+    survey: &Survey,
+    node: NodeId,
+    path: &Path,
+    file: &NewFile,
+    slices: usize,
+) -> Result<MetaRequest, Error> {
+    const SLICES_MAX: usize = 256;
+    let record = survey.view.nodes().get(&node).cloned();
+    let mut record = record
+        .ok_or_else(|| Error::Admin(admin::Error::NotFound { kind: "node", name: node.to_string() }))?;
+    let (bytes, slices) = (file.bytes(path), slices.min(SLICES_MAX) as u64);
+    let slices = (0..slices)
+        .map(|at| Slice { id: SliceId(u64::MAX - at), core: 0, size_bytes: bytes / slices })
+        .collect();
+    record.disks.push(Disk { uuid: DiskUuid(0), path: String::new(), slices });
+    let value = serde_json::to_string(&record)
+        .map_err(|error| Error::Admin(admin::Error::Json(error.to_string())))?;
+    Ok(MetaRequest::Txn {
+        compares: Vec::new(),
+        writes: vec![Write::Put { key: key::node(node), value, lease: None }],
+    })
+}
+
+fn node_of(args: &NewDisk) -> Result<NodeId, Error> {
+    let configured = || ConfigFile::read(&config::find(args.config.as_deref())?).ok()?.node.id;
+    configured().ok_or_else(|| {
+        Error::refused(format!("add {}", args.disk.display()), "to which node? Give --node or --config")
+    })
+}
+
+/// Whether the node's process is there to be told.
+fn is_up(cluster: &mut Cluster, node: NodeId) -> Result<bool, Error> {
+    Ok(cluster.get::<Live>(&key::live(node))?.is_some())
+}
+
+/// The disk's superblock, made if it is blank. What is sure to be refused is refused here, before anything is written.
+fn ready_disk(
+    cluster: &mut Cluster,
+    path: &Path,
+    args: &NewDisk,
+    id: ClusterId,
+    node: NodeId,
+) -> Result<DiskSuper, Error> {
+    let problem = |problem| Error::Disk { path: path.into(), problem };
+    args.file.make(path)?;
+    let existing = if args.overwrite { Existing::Overwrite } else { Existing::Keep };
+    if existing == Existing::Keep
+        && let Ok(found) = disks::peek(path)
+    {
+        disks::check_owner(path, &found, id, node)?;
+        let group: Option<(Group, Revision)> = cluster.get(GROUP_KEY)?;
+        if let (Some((group, _)), Some(belongs)) = (group, &found.belongs)
+            && !group.owns(belongs.group)
+        {
+            return Err(problem(DiskProblem::OtherGroup { found: belongs.group, ours: group.identity }));
+        }
+        let nodes: Vec<Node> = cluster.list(key::NODES)?;
+        let all = nodes.iter().flat_map(|node| node.disks.iter().map(move |disk| (node.id, disk)));
+        let live = cluster.get::<Live>(&key::live(node))?.map(|(live, _)| live.failed).unwrap_or_default();
+        // One that the node was started without may come back: the node sees whether it is the same.
+        let missing = |owner: NodeId, disk: &Disk| {
+            owner == node && disk.slices.iter().all(|slice| live.contains(&slice.id))
+        };
+        return match all.into_iter().find(|(_, disk)| disk.uuid == found.disk) {
+            Some((owner, same)) if !missing(owner, same) => {
+                let why = format!(
+                    "node {owner} has disk {} already ({}): this is the same disk again, or a copy of it; \
+                     --overwrite makes a new one of a copy",
+                    found.disk, same.path
+                );
+                Err(Error::refused(format!("add {}", path.display()), why))
+            }
+            _ => Ok(found),
+        };
+    }
+    let (Prepared::Fresh(made) | Prepared::Already(made)) =
+        disks::prepare(path, id, Some(node), args.slices(), existing)?;
+    Ok(made)
+}
+
+/// Enters a change of disks into the node's configuration, if that is on this host. Returns what was done, or is left to do.
+fn record(
+    config: Option<&Path>,
+    cluster: ClusterId,
+    node: NodeId,
+    old: Option<&Path>,
+    new: Option<&Path>,
+) -> String {
+    let by_hand = match (old.map(Path::display), new.map(Path::display)) {
+        (Some(from), Some(to)) if old != new => {
+            format!("Put {to} in the place of {from} in node.disks of node {node}.")
+        }
+        (None, Some(new)) => {
+            format!("Add \"{new}\" to node.disks of node {node}, or it starts without it next time.")
+        }
+        (Some(old), None) => format!("Take {old} out of node.disks of node {node}."),
+        _ => return "The configuration need not change.".to_owned(),
+    };
+    // A file that a flag names may leave the identities to the node's flags.
+    let is_own = |file: &PathBuf| {
+        ConfigFile::read(file).is_ok_and(|found| {
+            found.node.id.map_or(config.is_some(), |id| id == node)
+                && found.cluster.id.map_or(config.is_some(), |id| id == cluster)
+        })
+    };
+    let Some(file) = config::find(config).filter(is_own) else { return by_hand };
+    let changed = edit::change(&file, |document| {
+        document.swap_disk(old, new);
+        Ok(())
+    });
+    match (changed, new) {
+        (Ok(()), Some(_)) => format!("{} names it now.", file.display()),
+        (Ok(()), None) => format!("{} no longer names it.", file.display()),
+        (Err(error), _) => format!("WARNING: {error}. {by_hand}"),
+    }
+}
