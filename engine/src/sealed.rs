@@ -164,10 +164,12 @@ impl DataCore {
     /// Whether a sealed member has the image of a read as its primary would show it.
     fn is_current(&self, local: &LocalMember, read: &Header) -> bool {
         let (settings, image) = (&self.shared.cluster_settings, read.object.image);
+        // A change that has not come here yet may be in a snapshot, and then the image must show it, too.
+        let sealed_up_to = local.seal.revision.min(settings.layers.settled);
         settings.is_awaited
             && read.blocks != 0
             && !settings.images.was_removed(image)
-            && settings.layers.of(image).is_none_or(|layered| layered.changed <= settings.layers.settled)
+            && settings.layers.of(image).is_none_or(|layered| layered.changed <= sealed_up_to)
             && match local.shard {
                 None => local.unconfirmed.are_own(read) || self.shared.bug(Bug::NearReadUnconfirmed),
                 Some(_) => {

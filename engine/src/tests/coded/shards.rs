@@ -158,27 +158,48 @@ fn a_recovered_member_knows_whiteouts_from_holes() {
     whiteouts_recovered(Planted::none());
 }
 
-pub(super) fn direct_reads(planted: Planted) {
+/// A 2+1 PG with one object, whose data members may answer reads, and connections to those.
+fn sealed(planted: Planted) -> (Cluster, [ConnId; 2]) {
     let (mut c, primary) = Cluster::coded(2, 1, planted);
-    let fills = pattern(1);
-    c.store(primary, 0, 0, &fills);
+    register(&mut c);
+    c.store(primary, 0, 0, &pattern(1));
     for node in [0, 1] {
         c.lease(node, 60_000);
         c.tell(node, CoreMsg::Records { revision: Revision(1), is_awaited: true });
     }
     c.pass(1_100);
     let conns = [primary, c.connect(1)];
-    let read = |c: &mut Cluster, node: usize, block: u32| {
-        let header = Header {
-            object: object(0),
-            block,
-            blocks: 1,
-            slice: slice(node),
-            ..Header::new(FrameKind::Read, 0)
-        };
-        let read = c.request(conns[node], header, None);
-        (c.status(read) == Status::Ok).then(|| (c.byte_of(read), c.replies[&read].header.version))
-    };
+    (c, conns)
+}
+
+/// What fills a block and the state that it is of, if the member answers.
+fn read_shard(c: &mut Cluster, conn: ConnId, node: usize, block: u32) -> Option<(u8, Version)> {
+    let header =
+        Header { object: object(0), block, blocks: 1, slice: slice(node), ..Header::new(FrameKind::Read, 0) };
+    let read = c.request(conn, header, None);
+    (c.status(read) == Status::Ok).then(|| (c.byte_of(read), c.replies[&read].header.version))
+}
+
+#[test]
+fn a_member_that_lacks_a_write_which_a_snapshot_may_hold_answers_no_read() {
+    let (mut c, [primary, member]) = sealed(Planted::none());
+    c.world.borrow_mut().hold(0, 1);
+    let write = c.write(primary, 0, 20, 9);
+    c.pass(20);
+    assert_eq!(read_shard(&mut c, member, 1, 20).map(|read| read.0), Some(pattern(1)[20]));
+    tell_layers(&mut c, 20, &snapshot());
+    settle(&mut c, 20);
+    assert_eq!(read_shard(&mut c, member, 1, 20), None);
+    c.world.borrow_mut().release(0, 1);
+    assert_eq!(c.status(write), Status::Ok);
+    c.pass(1_100);
+    assert_eq!(read_shard(&mut c, member, 1, 20).map(|read| read.0), Some(9));
+}
+
+pub(super) fn direct_reads(planted: Planted) {
+    let ((mut c, conns), fills) = (sealed(planted), pattern(1));
+    let primary = conns[0];
+    let read = |c: &mut Cluster, node: usize, block: u32| read_shard(c, conns[node], node, block);
     let (first, second) = (read(&mut c, 0, 3).unwrap(), read(&mut c, 1, 20).unwrap());
     assert_eq!((first, second.0, read(&mut c, 1, 3)), ((fills[3], second.1), fills[20], None));
     c.world.borrow_mut().hold(0, 2);
