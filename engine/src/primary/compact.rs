@@ -106,6 +106,11 @@ impl Primary {
             }
             _ => None,
         };
+        // The new version would be on N shards only: one more failure would lose old data that the absent member still protects.
+        let in_sync = || self.count(cx, self.in_sync_of(u32::MAX)) as usize;
+        if change.is_some() && self.is_coded() && in_sync() <= cx.update.pool.scheme().needed() {
+            return None;
+        }
         // In a coded pool the blocks for the new parity come first: the change itself must start at once, or not at all.
         let mut coded = None;
         if let Some((target, changed)) = change.map(|(layer, changed)| (object.in_layer(layer), changed))

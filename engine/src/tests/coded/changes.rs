@@ -186,7 +186,7 @@ fn a_write_whose_rows_are_read_while_a_snapshot_is_taken_stays_out_of_it() {
 }
 
 #[test]
-fn compaction_keeps_the_parity_right() {
+fn compaction_waits_for_a_shard_to_spare_and_keeps_the_parity_right() {
     let (mut c, conn) = Cluster::coded(2, 1, Planted::none());
     register(&mut c);
     let mut fills = pattern(1);
@@ -196,13 +196,16 @@ fn compaction_keeps_the_parity_right() {
     (fills[1], fills[18], fills[19]) = (3, 4, 0);
     [1, 18, 19].into_iter().for_each(|block| c.put(conn, 0, block, fills[block as usize]));
     assert_eq!(c.whole(conn, 0), fills);
+    c.lead(&[0, 2]);
     tell_layers(&mut c, 21, &[crate::msg::LayerChange::Snapshot(Layer::BASE, crate::msg::Record::Gone)]);
     settle(&mut c, 21);
-    c.pass(3_000);
-    assert_eq!(
-        c.nodes[&2].core.shared.store_ref(0).unwrap().stack(object(0).in_layer(Layer::MAX)).count(),
-        1
-    );
+    let layers = |c: &mut Cluster| {
+        c.pass(12_000);
+        c.nodes[&2].core.shared.store_ref(0).unwrap().stack(object(0).in_layer(Layer::MAX)).count()
+    };
+    assert_eq!(layers(&mut c), 2);
+    c.lead(&c.all());
+    assert_eq!(layers(&mut c), 1);
     c.assert_decodes(&c.all(), &[(0, fills)]);
 }
 
