@@ -32,7 +32,7 @@ pub enum CliError {
         source: client::AdminError,
     },
     /// Reading or writing image data failed.
-    #[error("cannot {what} at byte {offset}: {why}")]
+    #[error("cannot {what} at or after byte {offset}: {why}")]
     ImageIo {
         /// What was tried.
         what: &'static str,

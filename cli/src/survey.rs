@@ -141,6 +141,13 @@ impl Survey {
         record.positions.keys().filter(is_absent).map(|slice| self.slice_name(*slice)).collect()
     }
 
+    /// Complete copies or shards that are away, of placement groups that have too few others.
+    pub fn needed_and_away(&self) -> BTreeSet<SliceId> {
+        let serves = |slice| self.view.serves(slice);
+        let short = self.records().filter(|(pg, record)| !self.view.scheme(pg.pool).suffice(record, serves));
+        short.flat_map(|(_, record)| &record.in_sync).copied().filter(|slice| !serves(*slice)).collect()
+    }
+
     /// Whether objects of a coded placement group wait for a disk, or for `pg accept`.
     pub fn awaits_consent(&self, pg: PgId) -> bool {
         self.view.troubles().lost(pg).is_some_and(|lost| lost.undecided)

@@ -3,6 +3,8 @@
 use crate::common::clients::{Clients, verify};
 use crate::common::restoring::*;
 use crate::common::{DISK_BYTES, LIMIT, TestCluster, pattern, said, wait_until};
+use crate::nbd::{Attached, Raw};
+use crate::put_back::{self, Part, back_up, cut_power};
 use cli::health::ClusterStatus;
 use serde_json::Value;
 
@@ -279,4 +281,55 @@ fn what_a_rebuild_cannot_decode_is_reported_until_a_person_gives_it_up() {
     run(&cluster, accept);
     write(&cluster, "i", 0, &bytes);
     assert!(cluster.export("i") == bytes);
+}
+
+/// A 2+1 pool whose image was written twice, and of which the first `disks` are put back to the time between.
+fn with_disks_put_back(disks: usize) -> TestCluster {
+    let mut cluster = coded(3, "2+1");
+    run(&cluster, &format!("image create i --pool p --size {}", put_back::IMAGE_BYTES));
+    put_back::fill(&cluster, 1);
+    cluster.fleet.stop_all().unwrap();
+    let backups: Vec<_> = (0..disks).map(|node| back_up(&cluster, node, Part::Disk)).collect();
+    cluster.fleet.start_all().unwrap();
+    cluster.wait_clean();
+    put_back::fill(&cluster, 2);
+    // How far disks have come is recorded when a node stops.
+    cluster.fleet.stop_all().unwrap();
+    cluster.fleet.start_all().unwrap();
+    cut_power(&mut cluster);
+    backups.iter().for_each(|backup| put_back::put_back(&cluster, backup));
+    cluster.fleet.start_all().unwrap();
+    cluster
+}
+
+#[test]
+fn with_two_of_three_disks_put_back_the_image_opens_and_gives_no_old_data() {
+    let cluster = with_disks_put_back(2);
+    wait_until("the cause to be named", || run(&cluster, "explain pg").contains("gone back in time"));
+    let served = Attached::start(&cluster);
+    let mut disk = Raw::connect(&served.socket, "i");
+    for stripe in 0..put_back::IMAGE_BYTES >> 22 {
+        assert_ne!(disk.read(stripe << 22, 128 << 10).map(|bytes| bytes.contains(&1)), Ok(true));
+    }
+}
+
+#[test]
+fn with_all_disks_put_back_one_is_refused_until_a_person_accepts_it() {
+    let cluster = with_disks_put_back(3);
+    wait_until("a disk to be refused", || run(&cluster, "disk ls").contains("drystone disk accept"));
+    wait_for(&cluster, "no service", |status| status.pgs.active == 0);
+}
+
+#[test]
+fn a_node_that_cannot_be_spared_gets_one_hint_with_the_flag_that_it_takes() {
+    let mut cluster = coded(3, "2+1");
+    (1..3).for_each(|index| cluster.fleet.kill(index).unwrap());
+    wait_for(&cluster, "service to stop", |status| status.nodes_up() == 1 && status.pgs.active == 0);
+    for node in [2, 3] {
+        let hint = format!("`drystone node rm {node}");
+        let is_needed = run(&cluster, "explain pg").contains(&format!("{hint} --accept-data-loss`"));
+        assert_eq!(run(&cluster, "explain pg").matches(&hint).count(), 1);
+        assert_eq!(run(&cluster, &format!("explain node {node}")).contains("--accept-data-loss"), is_needed);
+    }
+    assert!(run(&cluster, "explain pg").contains("--accept-data-loss"));
 }

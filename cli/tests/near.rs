@@ -7,6 +7,8 @@ use drystone::OpenMode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 const OBJECTS: u64 = 64;
+/// Each in a stripe of its own: the host is then a member of some of their PGs, and not the primary of all.
+const APART: u64 = 4 << 20;
 
 #[test]
 fn with_three_hosts_a_holder_reads_on_its_own_and_goes_on_without_it() {
@@ -14,7 +16,7 @@ fn with_three_hosts_a_holder_reads_on_its_own_and_goes_on_without_it() {
     let machine = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
     cluster.fleet.nodes[0].host = machine.trim().to_owned();
     cluster.fleet.start_all().unwrap();
-    cluster.make_image(OBJECTS << 17);
+    cluster.make_image(OBJECTS * APART);
     let client = cluster.client();
     let image = client.open("i", OpenMode::Exclusive).unwrap();
     let rounds = AtomicU64::new(0);
@@ -22,8 +24,8 @@ fn with_three_hosts_a_holder_reads_on_its_own_and_goes_on_without_it() {
         let (round, mut read) = (rounds.load(Relaxed), [0; 4096]);
         for object in 0..OBJECTS {
             let block = pattern(round * OBJECTS + object + 1, 4096);
-            image.write_at(object << 17, &block).unwrap();
-            image.read_at(object << 17, &mut read).unwrap();
+            image.write_at(object * APART, &block).unwrap();
+            image.read_at(object * APART, &mut read).unwrap();
             assert!(read[..] == block[..], "object {object} in round {round}");
         }
         rounds.fetch_add(1, Relaxed);

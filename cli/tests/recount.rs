@@ -44,7 +44,18 @@ fn image(cluster: &TestCluster, name: &str, objects: u64) {
     image.write_at(0, &pattern(objects, (objects * OBJECT_BYTES) as usize)).unwrap();
 }
 
-/// Waits until the cluster says that the pool has so many objects, with all their copies, and nothing else.
+/// Whether each slice reports the objects of the PGs that it has now. A node's total can be right while its report is old.
+fn is_up_to_date(cluster: &TestCluster) -> bool {
+    let survey = cli::survey::Survey::read(&mut cluster.admin()).unwrap();
+    let mut due: BTreeMap<String, u64> = BTreeMap::new();
+    for (pg, record) in survey.records() {
+        let objects = survey.reports.pg(pg, record).map_or(0, |stat| stat.objects);
+        record.target.iter().for_each(|slice| *due.entry(slice.to_string()).or_default() += objects);
+    }
+    reported(cluster).iter().all(|(slice, (objects, _))| due.get(slice).unwrap_or(&0) == objects)
+}
+
+/// Waits until the cluster says that the pool has this many objects, with all their copies, and nothing else.
 fn wait_for(cluster: &TestCluster, objects: u64) {
     let mut last = String::new();
     wait_until("the statistics to be right", || {
@@ -60,7 +71,11 @@ fn wait_for(cluster: &TestCluster, objects: u64) {
             println!("{now}; {objects} wanted");
             last = now;
         }
-        status.is_clean() && status.pgs.objects == objects && status.pgs.missing == 0 && copies == 3 * objects
+        status.is_clean()
+            && status.pgs.objects == objects
+            && status.pgs.missing == 0
+            && copies == 3 * objects
+            && is_up_to_date(cluster)
     });
 }
 

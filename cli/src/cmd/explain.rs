@@ -11,6 +11,7 @@ use crate::survey::{Holds, Survey, moves};
 use crate::units::ByteSize;
 use crate::{links, output};
 use clap::Subcommand;
+use control::admin::disks::slices_of;
 use control::admin::{pgs_of_image, some_of, votes};
 use control::director::fits;
 use control::problems::{ImageProblem, Kind};
@@ -52,13 +53,16 @@ pub enum Subject {
 struct Explanation {
     findings: Vec<String>,
     advice: Vec<String>,
+    /// Slices that are away and that a placement group cannot do without: to give one up loses data.
+    #[serde(skip)]
+    needed: BTreeSet<SliceId>,
 }
 
 /// Runs the command.
 pub fn run(global: &Global, subject: &Subject) -> Result<(), CliError> {
     let mut cluster = Cluster::connect(global)?;
     let survey = &Survey::with_problems(&mut cluster)?;
-    let mut said = Explanation::default();
+    let mut said = Explanation { needed: survey.needed_and_away(), ..Explanation::default() };
     match subject {
         Subject::Pg { pg: None } => {
             let pools = survey.view.pools().values().filter(|pool| !pool.removing);
@@ -118,9 +122,18 @@ impl Explanation {
         });
     }
 
+    /// The flag that it takes to give these slices up.
+    fn flag_for(&self, mut slices: impl Iterator<Item = SliceId>) -> &'static str {
+        if slices.any(|slice| self.needed.contains(&slice)) { " --accept-data-loss" } else { "" }
+    }
+
+    fn flag_for_node(&self, survey: &Survey, node: NodeId) -> &'static str {
+        self.flag_for(survey.view.disks_of(node).flat_map(|disk| slices_of(&survey.view, disk)))
+    }
+
     /// Why a copy does not serve.
-    fn absence(&mut self, survey: &Survey, slice: SliceId, is_last: bool) -> String {
-        let view = &survey.view;
+    fn absence(&mut self, survey: &Survey, slice: SliceId) -> String {
+        let (view, is_last) = (&survey.view, self.needed.contains(&slice));
         let owner = view
             .disks()
             .find(|disk| disk.slices.iter().any(|mark| mark.slice == slice))
@@ -128,10 +141,8 @@ impl Explanation {
         let Some(node) = view.home(slice).map(|home| home.node).or(owner) else {
             return format!("slice {slice} is unknown");
         };
-        let flag = if is_last { " --accept-data-loss" } else { "" };
-        let disk = view
-            .disks_of(node)
-            .find(|disk| control::admin::disks::slices_of(view, *disk).any(|own| own == slice));
+        let disk = view.disks_of(node).find(|disk| slices_of(view, *disk).any(|own| own == slice));
+        let flag = self.flag_for(disk.into_iter().flat_map(|disk| slices_of(view, disk)).chain([slice]));
         let disk = disk.map(|disk| disk.to_string()).unwrap_or_default();
         if view.gone().has(slice) {
             if is_last {
@@ -145,6 +156,7 @@ impl Explanation {
             format!("a disk of {} does not serve", survey.node_name(node))
         } else {
             if is_last || view.nodes().contains_key(&node) {
+                let flag = if is_last { flag } else { self.flag_for_node(survey, node) };
                 self.advise(format!(
                     "start node {node}; if it is lost for good: `drystone node rm {node}{flag}`"
                 ));
@@ -172,10 +184,7 @@ impl Explanation {
                 "`drystone pg scrub --deep {pg}` finds its lost blocks; its primary's log names them all"
             ));
         }
-        let mut causes: BTreeSet<String> = away
-            .iter()
-            .map(|slice| self.absence(survey, *slice, !has_source && record.in_sync.contains(slice)))
-            .collect();
+        let mut causes: BTreeSet<String> = away.iter().map(|slice| self.absence(survey, *slice)).collect();
         if is_coded && survey.has_unfound(pg, record) {
             let absent = survey.absent_suppliers(record);
             if !absent.is_empty() {
@@ -184,6 +193,11 @@ impl Explanation {
             }
         }
         if survey.awaits_consent(pg) {
+            causes.insert(
+                "too few disks have the same version of some objects: disks were lost, or have gone back in time (a backup put \
+                 back, or a drive that forgot)"
+                    .to_owned(),
+            );
             self.advise(format!(
                 "if no disk can supply them, give up the blocks that cannot be decoded: `drystone pg accept {pg} --accept-data-loss`"
             ));
@@ -376,7 +390,10 @@ impl Explanation {
             self.advise(format!("it is drained: `drystone node undrain {node}` puts it back into service"));
         }
         match survey.needed_for(node) {
-            _ if !up => self.advise(format!("start it; if it is lost for good: `drystone node rm {node}`")),
+            _ if !up => {
+                let flag = self.flag_for_node(survey, node);
+                self.advise(format!("start it; if it is lost for good: `drystone node rm {node}{flag}`"));
+            }
             risks if risks.is_empty() => self.say("it can be stopped now without stopping any client"),
             risks => {
                 self.findings.extend(risks);
