@@ -19,9 +19,9 @@ pub const YARDSTICKS: &str =
     "R of coded-…: three copies on the same nodes; of coded-…-encode: ISA-L called directly";
 /// The pool and its image.
 const CODED: &str = "coded";
-/// Each row runs four times in a round, so there are fewer and shorter runs than of others.
-const RUNS: usize = 3;
-const SECONDS: u32 = 2;
+/// The two pools take short turns, so that a change in the machine's speed hits both.
+const RUNS: usize = 7;
+const SECONDS: u32 = 1;
 /// Objects that are encoded in one run.
 const ENCODINGS: u32 = 10_000;
 

@@ -43,7 +43,7 @@ impl DataCore {
                         }
                         _ => {}
                     }
-                    if matches!(header.kind, FrameKind::Write | FrameKind::SubWrite)
+                    if matches!(header.kind, FrameKind::Write | FrameKind::SubWrite | FrameKind::SubShard)
                         && let Some(local) = pg.locals.first()
                         && let Some(store) = self.shared.store_ref(local.at)
                     {

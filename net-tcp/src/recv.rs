@@ -265,7 +265,10 @@ impl Receiver {
             None => arena.alloc(lengths.payload).map_err(|_| Parsed::Starved)?,
         };
         payload.truncate(lengths.payload);
-        self.large = lengths.payload >= LARGE_PAYLOAD_BYTES;
+        // This one travels between shards of any size.
+        if header.kind != FrameKind::SubStable {
+            self.large = lengths.payload >= LARGE_PAYLOAD_BYTES;
+        }
         let here = bytes.get(head..).unwrap_or(&[]);
         let here = here.get(..lengths.payload).unwrap_or(here);
         if let Some(into) = payload.as_mut_slice().and_then(|into| into.get_mut(..here.len())) {

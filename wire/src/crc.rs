@@ -177,9 +177,13 @@ impl FromIterator<u32> for BlockCrcs {
     #[inline]
     fn from_iter<I: IntoIterator<Item = u32>>(crcs: I) -> Self {
         let (mut out, mut crcs) = (Self::default(), crcs.into_iter());
-        crcs.by_ref().take(FEW + 1).for_each(|crc| out.push(crc));
-        if let Some(many) = &mut out.many {
-            for (slot, crc) in Arc::make_mut(many).iter_mut().skip(FEW + 1).zip(crcs) {
+        crcs.by_ref().take(FEW).for_each(|crc| out.push(crc));
+        if out.len() == FEW
+            && let Some(next) = crcs.next()
+        {
+            let many = Arc::make_mut(out.many.insert(spare()));
+            many[..FEW].copy_from_slice(&out.few);
+            for (slot, crc) in many[FEW..].iter_mut().zip([next].into_iter().chain(crcs)) {
                 *slot = crc;
                 out.len += 1;
             }

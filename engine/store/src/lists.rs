@@ -118,9 +118,14 @@ impl<T: Element> Lists<T> {
         to
     }
 
+    /// A new list of `len` entries, which have yet to be set.
+    pub(crate) fn make(&mut self, len: u32) -> u32 {
+        self.take(class_of(len))
+    }
+
     /// A new list of these entries.
     pub(crate) fn add(&mut self, entries: &[T]) -> u32 {
-        let list = self.take(class_of(entries.len() as u32));
+        let list = self.make(entries.len() as u32);
         self.get_mut(list, entries.len() as u32).iter_mut().zip(entries).for_each(|(to, from)| *to = *from);
         list
     }

@@ -3,7 +3,7 @@
 //! One write follows a chain of cache misses: index, overlay, page. Taking each link for all writes before the next link
 //! lets the misses overlap.
 
-use wire::Header;
+use wire::{FrameKind, Header};
 
 use crate::memory::page_of;
 use crate::store::SliceStore;
@@ -50,7 +50,9 @@ impl<'a> ComingWrites<'a> {
             || writes.iter().flatten().filter_map(|write| Some((write.store, write.header, write.slot?)));
         found().for_each(|(store, _, slot)| store.prefetch_slot(slot));
         for (store, header, slot) in found() {
-            store.prefetch_block(slot, header.block);
+            // The frames of shards have a mask there.
+            let is_mask = matches!(header.kind, FrameKind::SubShard | FrameKind::SubRead);
+            store.prefetch_block(slot, if is_mask { header.block.trailing_zeros() } else { header.block });
             if let Some(group) = store.group(header.pg.pool, header.pg.index) {
                 reactor::prefetch(&group.objects);
                 group.digests.get(crate::groups::bucket_of(header.object)).map(reactor::prefetch);
@@ -60,6 +62,16 @@ impl<'a> ComingWrites<'a> {
 }
 
 impl SliceStore {
+    /// Prefetches what it takes to enter settled states into the overlay.
+    pub(crate) fn prefetch_settled(&self, slots: &[u32]) {
+        let slots = || slots.iter().rev().take(WRITES_MAX).copied();
+        slots().for_each(|slot| self.prefetch_slot(slot));
+        for state in slots().filter_map(|slot| self.undecided.get(slot)).filter(|state| state.mask != 0) {
+            self.undecided.lists.get(state.list, 1).first().map(reactor::prefetch);
+            self.prefetch_block(state.slot, state.mask.trailing_zeros());
+        }
+    }
+
     /// Prefetches what is known of an object, and the beginning of its page's map.
     #[inline]
     pub(crate) fn prefetch_slot(&self, slot: u32) {

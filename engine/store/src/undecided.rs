@@ -164,10 +164,11 @@ impl Undecided {
     /// The state that a record brings. It has a list of blocks until `forget`.
     pub(crate) fn make(&mut self, record: &RecordRef<'_>, part: &ShardPart, stable: Held) -> Tentative {
         let RecordRef { slot, object, version, mask, .. } = *record;
-        let (mut list, mut len) = (0, 0);
+        let len = mask.count_ones();
+        let list = if len == 0 { 0 } else { self.lists.make(len) };
+        let mut entries = self.lists.get_mut(list, len).iter_mut();
         record.each_block(|_, addr, crc| {
-            list = self.lists.insert(list, len, len as usize, Entry::new(BlockRef { addr, crc }, true));
-            len += 1;
+            entries.next().into_iter().for_each(|entry| *entry = Entry::new(BlockRef { addr, crc }, true));
         });
         self.own_blocks += u64::from(len);
         Tentative { slot, object, version, part: *part, mask, list, stable, is_settled: false }
@@ -305,6 +306,7 @@ impl SliceStore {
 
     fn log_all_settled(&mut self, env: &mut dyn Env) {
         self.undecided.is_urgent = false;
+        self.prefetch_settled(&self.undecided.settling);
         let mut runs = self.runs.take().unwrap_or_default();
         runs.clear();
         while let Some(slot) = self.undecided.settling.pop() {

@@ -44,7 +44,7 @@ const BATCH_NS: u64 = 1_000_000;
 /// See `BATCH_NS`.
 const LOOK_EVENTS: usize = 4;
 /// Further system calls that a turn makes for what is ready already, and the time after which it makes none, in nanoseconds.
-const GATHER_CALLS: usize = 4;
+const GATHER_CALLS: usize = 16;
 const GATHER_NS: u64 = 250_000;
 /// Longest sleep: a safety net, not a clock; everything that matters wakes the ring.
 const PARK_MAX: Duration = Duration::from_secs(1);
