@@ -49,7 +49,7 @@ pub enum Error {
         source: client::AdminError,
     },
     /// Reading or writing image data failed.
-    #[error("cannot {what} at byte {offset}: {why}")]
+    #[error("cannot {what} at or after byte {offset}: {why}")]
     ImageIo {
         /// What was tried.
         what: &'static str,
