@@ -23,7 +23,7 @@ demo: tools-demo
 ## make package: target/drystone_VERSION_ARCH.deb, with RDMA. Built on Debian 12, it installs on 12 and 13.
 .PHONY: package
 package: tools-package
-	CARGO=$(CARGO) deploy/package/optimise $(SHIPPED) --locked -p cli -p drystone_fio --features cli/rdma,drystone_fio/rdma
+	CARGO=$(CARGO) deploy/package/optimise $(SHIPPED) --locked -p cli -p drystone -p drystone_fio --features cli/rdma,drystone_fio/rdma
 	deploy/package/build $(TARGET)/release $(TARGET)
 
 ## make install-test [PARTS="package role"] [PROGRAMS=DIR] [OLD_PROGRAMS=DIR]: the task pages, on hosts with systemd. Needs root.

@@ -39,6 +39,13 @@ fn calls_from_many_threads_are_done_when_they_return() {
 }
 
 #[test]
+fn the_rust_example_writes_the_first_block() {
+    let cluster = TestCluster::with_image(1, MIB);
+    let read = super::first_block::write_and_read(&cluster.fleet.cluster_flag(), "i").unwrap();
+    assert!(read == [b'R'; 4096] && cluster.export("i").starts_with(&read));
+}
+
+#[test]
 fn administration_and_watching() {
     let nodes = TestCluster::start(3);
     let cluster = nodes.client();

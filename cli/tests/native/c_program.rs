@@ -26,12 +26,19 @@ const RELEASED: &str = "tests/released/27a3a16";
 
 /// Compiles `smoke.c`; to be run with these arguments.
 fn smoke(dir: &Path, header: &str, args: &[&str]) -> Command {
+    compile(dir, &format!("{RELEASED}/smoke.c"), header, args)
+}
+
+/// The same for any source file, named from this crate's folder.
+fn compile(dir: &Path, file: &str, header: &str, args: &[&str]) -> Command {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let program = dir.join("smoke");
+    let program = dir.join("program");
     let library = library_dir();
+    // The loader looks for the SONAME, and cargo makes no file of that name.
+    std::os::unix::fs::symlink(library.join("libdrystone.so"), dir.join("libdrystone.so.1")).unwrap();
     // In its own folder it would find the released header first.
     let source = program.with_extension("c");
-    std::fs::copy(root.join(RELEASED).join("smoke.c"), &source).unwrap();
+    std::fs::copy(root.join(file), &source).unwrap();
     let compiled = Command::new("cc")
         .args(["-std=c11", "-D_GNU_SOURCE", "-Wall", "-Wextra", "-Werror", "-O1", "-pthread", "-o"])
         .arg(&program)
@@ -41,13 +48,12 @@ fn smoke(dir: &Path, header: &str, args: &[&str]) -> Command {
         .arg("-L")
         .arg(&library)
         .arg("-ldrystone")
-        .arg(format!("-Wl,-rpath,{}", library.display()))
         .output()
         .expect("a C compiler");
     assert!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
     let mut run = Command::new(&program);
-    // Cargo's own search path wins over the program's, and may name another build of the library.
-    run.env("LD_LIBRARY_PATH", &library).args(args);
+    // Only there: the program does not start if the library has another SONAME, or none.
+    run.env("LD_LIBRARY_PATH", dir).args(args);
     run
 }
 
@@ -59,6 +65,18 @@ fn a_c_program_opens_an_image_and_does_io() {
 #[test]
 fn a_c_program_with_a_released_header_works_with_this_library() {
     does_io(RELEASED);
+}
+
+#[test]
+fn the_c_example_writes_the_first_block() {
+    let dir = temp_dir();
+    let cluster = TestCluster::with_image(1, MIB);
+    let address = cluster.fleet.cluster_flag();
+    let args = [address.as_str(), "i"];
+    let mut example = compile(dir.path(), "../client/native/examples/first_block.c", HEADER_OF_TODAY, &args);
+    let ran = example.output().unwrap();
+    assert_eq!(ran.stdout, b"read CCCC\n", "{}", String::from_utf8_lossy(&ran.stderr));
+    assert!(cluster.export("i").starts_with(&[b'C'; 4096]));
 }
 
 fn does_io(header: &str) {
