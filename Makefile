@@ -53,12 +53,13 @@ test: everything
 .PHONY: check
 check: tools-test
 	$(if $(ROOM),,$(error which? ROOM=engine/store, or another folder with a crate))
-	$(LINTED) $(CARGO) test --manifest-path $(ROOM)/Cargo.toml
+	$(LINTED) $(CARGO) test --manifest-path $(ROOM)/Cargo.toml -- $(SKIP)
 
-## make lint: shellcheck, format, and clippy with warnings denied.
+## make lint: shellcheck, ansible-lint, format, and clippy with warnings denied.
 .PHONY: lint lint-scripts
 lint-scripts: tools-lint
-	grep -rlE '^#!.*[/ ](ba)?sh$$' .ci deploy bench/against bench/ceph | xargs shellcheck --external-sources --source-path=SCRIPTDIR
+	git grep -lIE '^#!.*[/ ](ba|da)?sh( |$$)' -- ':!*.md' ':!*.rs' ':!*.py' | xargs shellcheck --external-sources --source-path=SCRIPTDIR
+	cd deploy/ansible && LC_ALL=C.UTF-8 ansible-lint --offline --strict --nocolor site.yml </dev/null
 lint: lint-scripts
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy $(EVERYTHING) -- -D warnings

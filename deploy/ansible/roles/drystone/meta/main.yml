@@ -1,10 +1,10 @@
 galaxy_info:
   role_name: drystone
   author: Drystone
-  description: Installs and runs a Drystone storage node
+  description: Installs and runs a Drystone storage node, on Debian 12 or 13
   license: Apache-2.0
   min_ansible_version: "2.12"
   platforms:
     - name: Debian
-      versions: [bookworm, trixie]
+      versions: [all]
 dependencies: []

@@ -21,8 +21,9 @@
   ansible.builtin.include_tasks: clean.yml
   when: drystone_state.stale and drystone_state.serves
 
-# Not blocking: the node may need hosts that come after it.
-- name: Restart a node whose program, unit or settings have changed
+# Not blocking: the node may need hosts that come after it. The systemd module would take two tasks, and a run that is cut off
+# between them would leave the node stopped.
+- name: Restart a node whose program, unit or settings have changed # noqa: command-instead-of-module
   ansible.builtin.shell: systemctl stop drystone; systemctl start --no-block drystone
   changed_when: true
   when: drystone_state.stale

@@ -1,4 +1,5 @@
-- name: Wait until the node serves
+# This only reads two properties of the unit; the systemd module is for changing it.
+- name: Wait until the node serves # noqa: command-instead-of-module
   ansible.builtin.command: systemctl show --property ActiveState,StatusText drystone
   delegate_to: "{{ item }}"
   loop: "{{ drystone_awaited | default([inventory_hostname]) }}"

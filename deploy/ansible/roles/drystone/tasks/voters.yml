@@ -28,7 +28,7 @@
       ansible.builtin.command: "{{ drystone_cli }} meta voters {{ item | flatten | join(' ') }}"
       loop: >-
         {{ ['replace'] | product(drystone_going | zip(drystone_coming)) | list
-        + ['add'] | product(drystone_coming[drystone_going | length:] | batch(2)) | list
-        + ['rm'] | product(drystone_going[drystone_coming | length:] | batch(2)) | list }}
+        + ['add'] | product(drystone_coming[(drystone_going | length) :] | batch(2)) | list
+        + ['rm'] | product(drystone_going[(drystone_coming | length) :] | batch(2)) | list }}
       changed_when: true
       when: drystone_ready
