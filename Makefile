@@ -10,6 +10,15 @@ SHIPPED := --release --config .cargo/shipped.toml
 # The same tests. Without `--all-targets`, which would run examples, too.
 TESTS := --workspace --all-features --lib --bins --tests
 
+# Tests that fail on a machine without root and loop devices, or without time namespaces. There they are skipped by name, and
+# the summary counts them. `SKIP=` skips none.
+NEED_MOUNTS := disks_on_loop_devices a_disk_that_vanishes_goes_out_and_its_node a_disk_whose_file_system_is_full_goes_out \
+	a_disk_that_hangs_goes_out_and_its_node a_block_device_is_written_only_if a_node_goes_on_when_the_file_system_of \
+	disks_that_are_frozen_one_after all_disks_may_be_frozen_at_once the_only_copy_is_waited_for_and_named
+SKIP = $(addprefix --skip ,$(shell \
+	[ $$(id -u) = 0 ] && [ -e /dev/loop-control ] || echo $(NEED_MOUNTS); \
+	unshare $$([ $$(id -u) = 0 ] || echo --map-root-user) --time --fork true 2>/dev/null || echo time_passes_while_the_machine_sleeps))
+
 # Clippy looks at our crates while they are compiled, instead of reading all of them and their dependencies once more:
 # `cargo clippy` sets the same variables.
 LINTED := RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings
@@ -39,14 +48,14 @@ install-test: tools-package tools-hosts $(if $(PROGRAMS),,package)
 everything: tools-test tools-rdma
 	$(CARGO) build $(EVERYTHING)
 
-## make test: every test (cargo-nextest when present). Two for each processor: many wait for processes and clocks.
+## make test: the unit and process tests (cargo-nextest when present). Two for each processor: many wait for processes and clocks.
 .PHONY: test
 test: export PROPTEST_RNG_SEED ?= 1
 test: everything
 	@if $(CARGO) nextest --version >/dev/null 2>&1; then \
-		$(CARGO) nextest run $(TESTS) --no-fail-fast --test-threads $$((2 * $$(nproc))); \
+		$(CARGO) nextest run $(TESTS) --no-fail-fast --test-threads $$((2 * $$(nproc))) -- $(SKIP); \
 	else \
-		$(CARGO) test $(TESTS); \
+		$(CARGO) test $(TESTS) -- $(SKIP); \
 	fi
 
 ## make check ROOM=engine/store: clippy and the tests of one folder's crate.
@@ -137,7 +146,7 @@ sim: everything
 ## make conformance: the environment conformance suite over the simulated environment, with many seeds.
 .PHONY: conformance
 conformance: everything
-	CONFORMANCE_SEEDS=200 $(CARGO) test --workspace --all-features --test conformance
+	CONFORMANCE_SEEDS=200 $(CARGO) test --workspace --all-features --test conformance -- $(SKIP)
 
 ## make chaos [SHORT=1]: nodes are killed, paused, cut off and filled up while clients' every read is checked.
 .PHONY: chaos
@@ -167,7 +176,7 @@ guest: everything
 	$(BUILT)/guest shell
 
 ## make nightly [PART=guest]: what takes too long for every change, or depends on the machine; each part at most an hour.
-NIGHTLY := seeds coded planted fuzz faults year chaos failover counts guest attach install platforms kubernetes
+NIGHTLY := seeds coded planted fuzz faults year chaos failover counts guest attach upgrade install platforms kubernetes
 .PHONY: nightly $(NIGHTLY:%=nightly-%)
 nightly:
 	$(if $(filter-out $(NIGHTLY),$(PART)),$(error there is no part '$(PART)', only: $(NIGHTLY)))
@@ -196,7 +205,7 @@ nightly-planted: everything
 nightly-fuzz: tools-nightly
 	FUZZ_OPT_LEVEL=3 sim/fuzz/run 300
 nightly-faults: tools-nightly everything
-	$(CARGO) test --workspace --all-features --test nightly
+	$(CARGO) test --workspace --all-features --test nightly -- $(SKIP)
 nightly-year: everything
 	$(BUILT)/sim --scenario year --seeds 200
 	DRYSTONE_YEAR_SECONDS=3000 DRYSTONE_YEAR_SEED=$$(date +%s) $(CARGO) test --workspace --all-features --test nightly year::
@@ -211,9 +220,21 @@ nightly-attach: everything
 	$(BUILT)/guest run --filter postgres_endures_by_nbd
 	$(BUILT)/guest run --filter postgres_endures_by_ublk
 	$(BUILT)/guest debian
+nightly-upgrade: upgrade-test
 nightly-install: install-test
 nightly-platforms: platform-test
 nightly-kubernetes: kubernetes-test
+
+## make upgrade-test [OLD_PROGRAMS=DIR]: nodes and clients of 0.2.0 beside this build. Without DIR they are built from the history.
+.PHONY: upgrade-test
+COMMIT_OF_0.2.0 := 875a3d2
+OLD := $(TARGET)/0.2.0
+upgrade-test: everything
+ifndef OLD_PROGRAMS
+	mkdir -p $(OLD) && git archive $(COMMIT_OF_0.2.0) | tar -x -C $(OLD)
+	CARGO_PROFILE_DEV_DEBUG=false $(CARGO) build --locked -p cli -p drystone_fio --manifest-path $(OLD)/Cargo.toml --target-dir $(OLD)/target
+endif
+	OLD_PROGRAMS=$(abspath $(or $(OLD_PROGRAMS),$(OLD)/target/debug)) $(CARGO) test --workspace --all-features --test nightly -- --ignored
 
 ## make kubernetes-test [PARTS="lint csi host operator guest"] [PROGRAMS=DIR]: the CSI driver, the chart and the operator.
 .PHONY: kubernetes-test

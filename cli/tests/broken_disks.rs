@@ -76,9 +76,7 @@ fn a_disk_that_is_cut_short_goes_out_and_its_node_serves_from_the_other() {
 
 #[test]
 fn a_disk_that_vanishes_goes_out_and_its_node_serves_from_the_other() {
-    if !may_mount() {
-        return;
-    }
+    need_mounts();
     let dir = crate::common::temp_dir();
     let device = Loop::new(&dir.path().join("backing"), DISK_BYTES);
     let cluster =
@@ -103,9 +101,7 @@ fn an_idle_disk_that_is_cut_short_is_noticed_although_nobody_uses_it() {
 
 #[test]
 fn a_disk_whose_file_system_is_full_goes_out_and_its_node_serves_from_the_other() {
-    if !may_mount() {
-        return;
-    }
+    need_mounts();
     let dir = crate::common::temp_dir();
     // Far less than the disk claims to have, and less than the client will write.
     let small = Mount::tmpfs(&dir.path().join("small"), 4 << 20);
@@ -117,9 +113,7 @@ fn a_disk_whose_file_system_is_full_goes_out_and_its_node_serves_from_the_other(
 
 #[test]
 fn a_disk_that_hangs_goes_out_and_its_node_serves_from_the_other_and_stops_in_order() {
-    if !may_mount() {
-        return;
-    }
+    need_mounts();
     let dir = crate::common::temp_dir();
     let mut under = Mount::ext4(&dir.path().join("mnt"), &dir.path().join("ext4"), 256 << 20);
     let device = Loop::new(&under.at.join("backing"), DISK_BYTES);

@@ -29,10 +29,8 @@ fn disks_on_loop_devices() {
     let dir = tempfile::tempdir_in("/dev/shm").unwrap();
     let path = dir.path().join("probe");
     std::fs::write(&path, vec![0; 1 << 20]).unwrap();
-    // Says why on standard error where the machine has none.
-    if LoopDevice::over(&path).is_some() {
-        check(Host::Launched, Disks::Loop, is_disk);
-    }
+    assert!(LoopDevice::over(&path).is_some(), "this test needs root and loop devices");
+    check(Host::Launched, Disks::Loop, is_disk);
 }
 
 #[test]

@@ -20,14 +20,14 @@ pub fn tool(program: &str, args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
-/// Whether this machine lets us make loop devices and mount them. Where it does not, tests that need them
-/// say so and end.
+/// Whether this machine lets us make loop devices and mount them.
 pub fn may_mount() -> bool {
-    let may = rustix::process::geteuid().is_root() && Path::new("/dev/loop-control").exists();
-    if !may {
-        eprintln!("not run: loop devices and mounts need root");
-    }
-    may
+    rustix::process::geteuid().is_root() && Path::new("/dev/loop-control").exists()
+}
+
+/// Fails the test where it does not. The Makefile has such tests skipped there by name (`NEED_MOUNTS`).
+pub fn need_mounts() {
+    assert!(may_mount(), "this test needs root and loop devices");
 }
 
 /// A loop device over a file, detached when dropped.

@@ -3,7 +3,7 @@
 #[path = "../common/sending.rs"]
 mod sending;
 
-use crate::common::disk_rig::{Loop, may_mount};
+use crate::common::disk_rig::{Loop, need_mounts};
 use crate::common::{TestCluster, binary, failure, pattern, said, wait_until};
 use crate::nbd::{Attached, Raw, run};
 use drystone::OpenMode;
@@ -193,9 +193,7 @@ fn the_manuals_recipe_heals_after_the_transfer_of_another_snapshot_was_cut() {
 
 #[test]
 fn a_block_device_is_written_only_if_it_is_free_large_enough_and_given_up() {
-    if !may_mount() {
-        return;
-    }
+    need_mounts();
     let cluster = &filled(8 * MIB);
     let [small, large] =
         [4, 16].map(|mib| Loop::new(&cluster.dir.path().join(format!("device{mib}")), mib * MIB));

@@ -1,6 +1,6 @@
 //! Disks that belong to something else, made by the tools of those who own them; and what else others do to a node's files.
 
-use super::common::disk_rig::{Loop, Mount, may_mount, tool};
+use super::common::disk_rig::{Loop, Mount, may_mount, need_mounts, tool};
 use super::common::{DISK_BYTES, TestCluster, binary, failure, temp_dir};
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
@@ -116,9 +116,7 @@ fn a_running_node_is_given_no_disk_of_others() {
 
 #[test]
 fn a_node_goes_on_when_the_file_system_of_its_metadata_is_full() {
-    if !may_mount() {
-        return;
-    }
+    need_mounts();
     let mut cluster = TestCluster::prepared(0);
     let at = cluster.fleet.next_dir();
     // The region has 16 MiB.

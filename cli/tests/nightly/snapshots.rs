@@ -90,7 +90,7 @@ fn scheduled_snapshots_go_unnoticed_by_fio() {
 }
 
 #[test]
-#[ignore = "needs OLD_PROGRAMS: a directory with drystone and libdrystone_fio.so of 0.2.0"]
+#[ignore = "needs the programs of 0.2.0 in OLD_PROGRAMS: `make upgrade-test` builds them and runs it"]
 fn old_nodes_prevent_snapshots_and_old_clients_go_on_through_them() {
     let (old, dir) = (PathBuf::from(std::env::var_os("OLD_PROGRAMS").unwrap()).join("drystone"), temp_dir());
     let installed = dir.path().join("drystone");

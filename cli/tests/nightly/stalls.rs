@@ -1,6 +1,6 @@
 //! Disks, addresses and peers that come late or answer nothing for a while.
 
-use crate::common::disk_rig::{Load, Mount, may_mount, wait_for_problem};
+use crate::common::disk_rig::{Load, Mount, need_mounts, wait_for_problem};
 use crate::common::{DISK_BYTES, TestCluster, temp_dir, wait_until};
 use cli::health::ClusterStatus;
 use std::path::Path;
@@ -36,9 +36,7 @@ fn wait_well(cluster: &TestCluster) {
 
 #[test]
 fn disks_that_are_frozen_one_after_the_other_are_bridged_and_taken_back() {
-    if !may_mount() {
-        return;
-    }
+    need_mounts();
     let dir = temp_dir();
     let (mut cluster, mut grounds) = on_frozen_ground(dir.path(), 3, 3);
     let load = Load::start(&cluster);
@@ -56,9 +54,7 @@ fn disks_that_are_frozen_one_after_the_other_are_bridged_and_taken_back() {
 
 #[test]
 fn all_disks_may_be_frozen_at_once() {
-    if !may_mount() {
-        return;
-    }
+    need_mounts();
     let dir = temp_dir();
     let (mut cluster, mut grounds) = on_frozen_ground(dir.path(), 3, 3);
     let load = Load::start(&cluster);
@@ -75,9 +71,7 @@ fn all_disks_may_be_frozen_at_once() {
 
 #[test]
 fn the_only_copy_is_waited_for_and_named() {
-    if !may_mount() {
-        return;
-    }
+    need_mounts();
     let dir = temp_dir();
     let (cluster, mut grounds) = on_frozen_ground(dir.path(), 1, 1);
     let load = Load::start(&cluster);

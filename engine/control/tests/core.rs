@@ -198,20 +198,17 @@ fn metrics_please_promtool_and_http_survives_strangers() {
     promtool(body);
 }
 
-/// Debian's package prometheus brings it; without it the text has only been looked at above.
+/// Debian's package prometheus brings it.
 fn promtool(text: &str) {
     use std::io::Write;
     use std::process::{Command, Stdio};
-    let started = Command::new("promtool")
+    let mut child = Command::new("promtool")
         .args(["check", "metrics"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
-        .spawn();
-    let Ok(mut child) = started else {
-        eprintln!("promtool is not installed");
-        return;
-    };
+        .spawn()
+        .unwrap_or_else(|error| panic!("promtool, which `deploy/install-tools test` installs: {error}"));
     child.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
     let output = child.wait_with_output().unwrap();
     let said =

@@ -42,19 +42,20 @@ mod tests {
             assert!(now >= awake + SLEPT_S, "{now} s, {awake} s of them awake");
             return;
         }
-        let slept = |program: &std::ffi::OsStr, args: &[&str]| {
-            let slept = format!("--boottime={SLEPT_S}");
-            let namespace = ["--user", "--map-root-user", "--time", "--fork", &slept, "--"];
-            Command::new("unshare").args(namespace).arg(program).args(args).env(INSIDE, "1").output()
-        };
-        if !slept("true".as_ref(), &[]).is_ok_and(|out| out.status.success()) {
-            eprintln!("skipped: this user may make no time namespace");
-            return;
-        }
         let name = concat!(module_path!(), "::time_passes_while_the_machine_sleeps");
         let name = name.split_once("::").unwrap().1;
-        let out = slept(std::env::current_exe().unwrap().as_os_str(), &["--exact", name]).unwrap();
+        // SAFETY: `geteuid` takes no argument and cannot fail.
+        let is_root = unsafe { libc::geteuid() } == 0;
+        let user: &[&str] = if is_root { &[] } else { &["--user", "--map-root-user"] };
+        let out = Command::new("unshare")
+            .args(user)
+            .args(["--time", "--fork", &format!("--boottime={SLEPT_S}"), "--"])
+            .arg(std::env::current_exe().unwrap())
+            .args(["--exact", name])
+            .env(INSIDE, "1")
+            .output()
+            .unwrap();
         let text = String::from_utf8_lossy(&out.stdout);
-        assert!(out.status.success() && text.contains("1 passed"), "{text}");
+        assert!(out.status.success() && text.contains("1 passed"), "{out:?}");
     }
 }
