@@ -27,6 +27,7 @@ mod holds;
 mod joining;
 mod known_failures;
 mod links;
+mod manual;
 mod memlock;
 mod messages;
 mod native;
