@@ -182,6 +182,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} was sent frames with an epoch that no record knows"
           description: "They were refused. The log names who claimed to be primary: a process with a state that the cluster does not have, or somebody who forges frames."
+      - alert: DrystoneBug
+        expr: increase(drystone_broken_invariants_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has met a state that cannot be"
+          description: "It has left one step out and goes on. Please report the log's line. Restart the node if operations hang."
       - alert: DrystoneUnplacedPool
         expr: max(drystone_director_unplaced_pools) > 0
         for: 5m

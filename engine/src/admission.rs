@@ -2,6 +2,7 @@
 
 use crate::config::{CLIENT_BUFFER_PARTS, CLIENT_OP_COST_BYTES, CLIENT_OPS_MAX, CONN_OPS_MAX};
 use crate::core::{DataCore, Life};
+use crate::invariant::OrBug;
 use crate::metrics::OpClass;
 use crate::op::{Client, Op, OpKind, Stage, range_mask};
 use crate::pg::Pg;
@@ -233,7 +234,7 @@ impl DataCore {
         let count = self.pgs.get(key).map_or(0, |pg| pg.queue.len());
         for _ in 0..count {
             let Some(at) = self.pgs.get_mut(key).and_then(|pg| pg.queue.pop_front()) else { return };
-            let Some(op) = self.shared.ops.get(at) else { continue };
+            let Some(op) = self.shared.ops.get(at).or_bug() else { continue };
             if op.client.is_none() {
                 self.shared.ops.remove(at);
                 continue;

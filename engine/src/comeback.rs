@@ -15,6 +15,7 @@
 
 use crate::core::{DataCore, Life};
 use crate::disk_health::{Fault, Watch};
+use crate::invariant::OrBug;
 use crate::planted::Bug;
 use reactor::Env;
 use store::SliceStore;
@@ -89,7 +90,7 @@ impl DataCore {
     pub(crate) fn open_again(&mut self, env: &mut dyn Env, at: usize) {
         let (is_spared, is_hasty) = (self.can_spare(at), self.shared.bug(Bug::ReopenTooSoon));
         let runs = self.shared.life == Life::Running;
-        let Some(slice) = self.shared.slices.get_mut(at) else { return };
+        let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
         let is_quiet = slice.store.as_deref().is_none_or(SliceStore::is_quiet);
         if !slice.comeback.is_due(is_spared) || !runs || !is_quiet && !is_hasty {
             return;

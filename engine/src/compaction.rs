@@ -6,6 +6,7 @@
 
 use crate::config::ERASE_COST_BYTES;
 use crate::core::{DataCore, Life, ticket};
+use crate::invariant::OrBug;
 use crate::primary::PgEvent;
 use crate::primary::coded::Decoded;
 use crate::share::Turn;
@@ -237,7 +238,7 @@ impl DataCore {
     }
 
     fn step_job(&mut self, env: &mut dyn Env, pass: &mut Pass, key: Key) {
-        let Some(pg) = self.shared.compactor.jobs.get(key).map(|job| job.pg) else { return };
+        let Some(pg) = self.shared.compactor.jobs.get(key).or_bug().map(|job| job.pg) else { return };
         if !self.step(env, pg, PgEvent::Compact(key))
             && let Some(job) = self.shared.compactor.jobs.remove(key)
         {

@@ -7,6 +7,7 @@
 
 use crate::config::PGS_MAX;
 use crate::core::DataCore;
+use crate::invariant::OrBug;
 use crate::msg::{CoreMsg, PgReport, PgUpdate};
 use crate::op::MEMBERS_MAX;
 use crate::pg::{LocalMember, Pg};
@@ -40,7 +41,7 @@ impl DataCore {
             .iter()
             .filter_map(|member| Some((self.shared.slice_at(member.slice)?, member.slice)))
             .collect();
-        let Some(pg) = self.pgs.get_mut(key) else { return };
+        let Some(pg) = self.pgs.get_mut(key).or_bug() else { return };
         if pg.update.as_ref().is_some_and(|known| update.revision < known.revision) {
             return;
         }
@@ -145,7 +146,7 @@ impl DataCore {
 
     /// Brings this core's part in a PG in line with its record.
     fn reconsider(&mut self, env: &mut dyn Env, key: Key) {
-        let Some(pg) = self.pgs.get(key) else { return };
+        let Some(pg) = self.pgs.get(key).or_bug() else { return };
         let Some(update) = pg.update.clone() else { return };
         let record = &update.record;
         let before = pg.primary.as_ref().map(|p| (p.slice, p.epoch, p.served));

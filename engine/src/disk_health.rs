@@ -23,6 +23,7 @@
 //! some time, with an error if need be. What is given up may come back (`comeback`).
 
 use crate::core::DataCore;
+use crate::invariant::OrBug;
 use crate::msg::CoreMsg;
 use crate::slices::SliceLife;
 use placement::PgRecord;
@@ -222,7 +223,7 @@ impl DataCore {
     pub(crate) fn watch_disks(&mut self, env: &mut dyn Env) {
         for at in 0..self.shared.slices.len() {
             let (timeout, probe) = (self.shared.config.disk_timeout_s, self.shared.config.disk_probe_s);
-            let Some(slice) = self.shared.slices.get_mut(at) else { continue };
+            let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { continue };
             if matches!(slice.life, SliceLife::Failed(_)) {
                 self.open_again(env, at);
                 continue;
@@ -261,7 +262,7 @@ impl DataCore {
 
     /// A slice stays, whatever is `wrong` with its disk: it holds the only copy of something.
     fn keep_slice(&mut self, at: usize, wrong: Option<(Fault, String)>) {
-        let Some(slice) = self.shared.slices.get_mut(at) else { return };
+        let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
         let fault = |wrong: &Option<(Fault, String)>| wrong.as_ref().map(|(fault, _)| *fault);
         // Said once, in the words of that moment.
         if fault(&wrong) == fault(&slice.kept_despite) {
@@ -286,7 +287,7 @@ impl DataCore {
         if stuck && self.can_spare(at) && !(takes_changes && self.is_member(at)) {
             return self.give_up(env, at, NO_CHECKPOINTS.to_owned(), Fault::Slice);
         }
-        let Some(slice) = self.shared.slices.get_mut(at) else { return };
+        let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
         slice.readable_ticks = if stuck { 0 } else { slice.readable_ticks.saturating_add(1) };
         let failing = stuck || slice.failing && slice.readable_ticks < READABLE_TICKS;
         if std::mem::replace(&mut slice.failing, failing) == failing {
@@ -302,7 +303,7 @@ impl DataCore {
     /// Whether every PG has another member that is here and holds everything. A process that has just started may not
     /// know of its PGs yet.
     pub(crate) fn can_spare(&self, at: usize) -> bool {
-        let Some(slice) = self.shared.slices.get(at) else { return false };
+        let Some(slice) = self.shared.slices.get(at).or_bug() else { return false };
         let (id, opening) = (slice.id, slice.life == SliceLife::Opening);
         let other = |record: &PgRecord| {
             record.in_sync.iter().any(|slice| *slice != id && record.acting.contains(slice))
@@ -313,7 +314,7 @@ impl DataCore {
 
     /// Whether a PG is still served with it. The director takes out one after the other of several that fail.
     fn is_member(&self, at: usize) -> bool {
-        let Some(slice) = self.shared.slices.get(at).map(|slice| slice.id) else { return false };
+        let Some(slice) = self.shared.slices.get(at).or_bug().map(|slice| slice.id) else { return false };
         self.records().any(|record| record.acting.contains(&slice))
     }
 
@@ -361,7 +362,7 @@ impl DataCore {
 
     /// Goes on without a slice: whoever waits for its store gets an answer now, its PGs get other members.
     pub(crate) fn give_up(&mut self, env: &mut dyn Env, at: usize, why: String, fault: Fault) {
-        let Some(slice) = self.shared.slices.get_mut(at) else { return };
+        let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
         let goes = match &slice.life {
             SliceLife::Open | SliceLife::Opening => true,
             // It might come back.

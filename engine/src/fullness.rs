@@ -4,6 +4,7 @@
 //! its full slices in `/live/N`, but that takes a second or two, in which clients can write more than is left. So a core also
 //! looks at its own slices after every batch, and a member's answer to each change says whether its slice is full.
 
+use crate::invariant::OrBug;
 use crate::shared::Shared;
 use placement::Settings;
 use reactor::Mono;
@@ -51,7 +52,7 @@ impl Shared {
     /// Looks at how full a slice of this core is.
     #[inline]
     pub(crate) fn measure_slice(&mut self, at: usize, now: impl FnOnce() -> Mono) {
-        let Some(slice) = self.slices.get(at) else { return };
+        let Some(slice) = self.slices.get(at).or_bug() else { return };
         let Some(store) = slice.store.as_deref() else { return };
         let percent = self.cluster_settings.settings.full_percent;
         self.just_full.note(slice.id, Settings::reaches(store.space().0, store.usable_bytes(), percent), now);

@@ -4,6 +4,7 @@
 //! a late run counts only if all its objects still have their versions.
 
 use crate::core::{DataCore, ticket};
+use crate::invariant::OrBug;
 use crate::op::Stage;
 use crate::planted::Bug;
 use crate::primary::PgEvent;
@@ -232,7 +233,7 @@ impl DataCore {
         result: Result<ReadData, StoreError>,
     ) {
         let Some((key, gathered)) = self.shared.run_read(class, id, result) else { return };
-        let Some(op) = self.shared.ops.get(key) else { return };
+        let Some(op) = self.shared.ops.get(key).or_bug() else { return };
         if op.on_copy {
             self.end_copy_read(env, key, Some(gathered));
         } else if let Some((primary, mut cx)) = self.enter(env, op.pg) {

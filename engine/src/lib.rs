@@ -27,6 +27,7 @@ mod gather;
 mod hash;
 mod holds;
 mod images;
+mod invariant;
 mod layers;
 mod member;
 mod memory;

@@ -10,6 +10,7 @@
 use crate::config::*;
 use crate::core::{DataCore, Life, ticket};
 use crate::dedup::ORIGINS_PER_PG_MAX;
+use crate::invariant::OrBug;
 use crate::metrics::OpClass;
 use crate::op::range_mask;
 use crate::payload::bytes_of;
@@ -156,6 +157,11 @@ impl DataCore {
             Err((status, promised)) => return self.refuse_sub(env, conn, &header, status, promised),
         };
         match header.kind {
+            FrameKind::List | FrameKind::SubDigests | FrameKind::SubLookup | FrameKind::SubStates
+                if self.has_failed(at) =>
+            {
+                return self.shared.answer_status(env, conn, &header, Status::NotActive);
+            }
             FrameKind::List => return self.list(env, conn, at, &header),
             FrameKind::SubRead => return self.sub_read(env, conn, at, pg, frame),
             FrameKind::SubVerify => return self.sub_verify(env, conn, at, pg, &header),
@@ -175,6 +181,9 @@ impl DataCore {
         };
         match verdict {
             Verdict::Refuse(status) => self.shared.answer_status(env, conn, &header, status),
+            Verdict::Repeated if self.has_failed(at) => {
+                self.shared.answer_status(env, conn, &header, Status::Io);
+            }
             Verdict::Repeated => {
                 if header.flags & FLAG_RECOVERY != 0
                     && let Some(dedup) = self.dedup_mut(pg, at)
@@ -188,6 +197,11 @@ impl DataCore {
             }
             Verdict::Apply => self.apply(env, conn, at, pg, presence, frame),
         }
+    }
+
+    /// A store that has failed remembers changes which its disk never made: a primary must not take them for confirmed.
+    fn has_failed(&self, at: usize) -> bool {
+        self.shared.store_ref(at).is_some_and(|store| store.failure().is_some())
     }
 
     /// Whether the sender is the primary that this member obeys now.
@@ -384,7 +398,7 @@ impl DataCore {
 
     /// The store has finished a sub-operation.
     pub(crate) fn sub_done(&mut self, env: &mut dyn Env, key: Key, result: Result<(), StoreError>) {
-        let Some(sub) = self.subs.remove(key) else { return };
+        let Some(sub) = self.subs.remove(key).or_bug() else { return };
         let status = result.map_or_else(StoreError::status, |()| Status::Ok);
         let bytes = u64::from(sub.header.payload_len);
         let now = env.now();
@@ -410,11 +424,11 @@ impl DataCore {
             if count == 0 {
                 continue;
             }
-            let Some(slice) = self.shared.slices.get_mut(at) else { continue };
+            let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { continue };
             let mut waiting = std::mem::take(&mut slice.parked);
             while let Some((conn, frame)) = waiting.pop_front() {
                 self.sub_op(env, conn, at, frame);
-                let Some(slice) = self.shared.slices.get_mut(at) else { break };
+                let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { break };
                 if !slice.parked.is_empty() {
                     // No room yet: this one is in front again, the others stay behind it.
                     slice.parked.append(&mut waiting);
@@ -445,7 +459,7 @@ impl DataCore {
         key: Key,
         result: Result<ObjectData, StoreError>,
     ) {
-        let Some(sub) = self.subs.remove(key) else { return };
+        let Some(sub) = self.subs.remove(key).or_bug() else { return };
         if sub.header.kind == FrameKind::SubVerify {
             // Sums were asked for, and under a later record the slice may have another position, or none.
             if let (1.., Err((status, promised))) = (sub.header.origin, self.obeys(&sub.header)) {
@@ -523,7 +537,7 @@ impl DataCore {
         };
         let open =
             self.shared.slices.get(at).is_some_and(|slice| slice.life == crate::slices::SliceLife::Open);
-        let Some(pg) = self.pgs.get_mut(key) else { return };
+        let Some(pg) = self.pgs.get_mut(key).or_bug() else { return };
         if header.epoch < pg.promised && !self.shared.config.planted.has(Bug::SkipEpochCheck) {
             let promised = pg.promised;
             return self.refuse_sub(env, conn, &header, Status::StaleEpoch, promised);
@@ -555,7 +569,7 @@ impl DataCore {
     /// not remember what it promised before, and its control core's first word is younger than that), and
     /// once everything done before is durable and counted.
     pub(crate) fn answer_activate(&mut self, env: &mut dyn Env, key: Key, at: usize) {
-        let Some(pg) = self.pgs.get_mut(key) else { return };
+        let Some(pg) = self.pgs.get_mut(key).or_bug() else { return };
         let known = pg.update.as_ref().map(|update| update.record.epoch);
         let Some(local) = pg.locals.iter_mut().find(|local| local.at == at) else { return };
         let Some((conn, header)) = local.activating else { return };
@@ -566,7 +580,7 @@ impl DataCore {
         if self.primary(key).is_some_and(|primary| primary.epoch < header.epoch) {
             self.step_down(env, key, Status::StaleEpoch);
         }
-        let Some(pg) = self.pgs.get(key) else { return };
+        let Some(pg) = self.pgs.get(key).or_bug() else { return };
         let (promised, primary, id) = (pg.promised, pg.promised_primary, pg.id);
         // The primary will want to know what the slice holds of the PG.
         if self.shared.group(at, id).is_none() {

@@ -19,6 +19,7 @@ use crate::config::{
     ORPHANS_RETRY_MS, SCAN_SLOTS_PER_STEP,
 };
 use crate::core::{DataCore, Life, ticket};
+use crate::invariant::OrBug;
 use crate::msg::CoreMsg;
 use crate::planted::Bug;
 use crate::primary::PgEvent;
@@ -210,7 +211,7 @@ impl DataCore {
 
     /// False when one of the objects has to wait.
     fn deal_with(&mut self, env: &mut dyn Env, pass: &mut Pass, found: &[ListEntry]) -> bool {
-        let Some(slice) = self.shared.slices.get(pass.at).map(|slice| slice.id) else { return true };
+        let Some(slice) = self.shared.slices.get(pass.at).or_bug().map(|slice| slice.id) else { return true };
         for entry in found {
             let (settings, image) = (&mut self.shared.cluster_settings, entry.object.image);
             if image != image.base() && !entry.tombstone && settings.images.size_of(image.base()) > 0 {

@@ -17,6 +17,7 @@
 
 use crate::config::*;
 use crate::core::{DataCore, Life};
+use crate::invariant::OrBug;
 use crate::msg::CoreMsg;
 use crate::peer::{Peer, PeerState};
 use crate::primary::PgEvent;
@@ -101,7 +102,7 @@ impl DataCore {
     /// Ends this core's time as primary of a PG for good as far as its present epoch goes, and says so: others may take
     /// over as soon as that is heard.
     pub(crate) fn give_away(&mut self, env: &mut dyn Env, key: Key, why: &str) {
-        let Some(pg) = self.pgs.get_mut(key) else { return };
+        let Some(pg) = self.pgs.get_mut(key).or_bug() else { return };
         let Some((epoch, slice)) = pg.primary.as_deref().map(|primary| (primary.epoch, primary.slice)) else {
             return;
         };

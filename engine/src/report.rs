@@ -6,6 +6,7 @@
 //! `inconsistent` (a scrub's finding is not mended yet) or `unfound` (no copy of some block is good).
 
 use crate::core::DataCore;
+use crate::invariant::OrBug;
 use crate::msg::CoreMsg;
 use crate::op::Stage;
 use crate::primary::damage::PG_FLAGS;
@@ -76,7 +77,7 @@ impl DataCore {
     pub(crate) fn repeat_reports(&mut self, env: &mut dyn Env) {
         let keys: Vec<Key> = self.pgs.iter().map(|(key, _)| key).collect();
         for key in keys {
-            let Some(pg) = self.pgs.get_mut(key) else { continue };
+            let Some(pg) = self.pgs.get_mut(key).or_bug() else { continue };
             if pg.primary.is_some() {
                 self.step(env, key, PgEvent::Repeat);
                 continue;

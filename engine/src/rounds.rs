@@ -6,6 +6,7 @@ use crate::config::{
     SCAN_STEPS_PER_EVENT,
 };
 use crate::core::{DataCore, Life};
+use crate::invariant::OrBug;
 use crate::pg::Pg;
 use crate::primary::damage::{DAMAGED_OBJECTS_MAX, DamageCount};
 use crate::primary::own_list::Discarded;
@@ -99,12 +100,12 @@ impl Shared {
 impl DataCore {
     /// Begins to keep account of a PG's pool on those of its slices that are open.
     pub(crate) fn track_groups(&mut self, env: &mut dyn Env, key: Key) {
-        let Some(pg) = self.pgs.get(key) else { return };
+        let Some(pg) = self.pgs.get(key).or_bug() else { return };
         let Some(update) = &pg.update else { return };
         let (pool, count) = (pg.id.pool, update.pool.pg_count);
         let whole = update.record.acting.len() >= usize::from(update.pool.copies) && update.is_in_sync();
         for local in &pg.locals {
-            let Some(slice) = self.shared.slices.get_mut(local.at) else { continue };
+            let Some(slice) = self.shared.slices.get_mut(local.at).or_bug() else { continue };
             let open = slice.life == crate::slices::SliceLife::Open;
             let Some(store) = slice.store.as_deref_mut().filter(|_| open) else { continue };
             // Ahead of the first shard, which would have to wait for it.

@@ -1,6 +1,7 @@
 //! From the core to its primaries: whose a reply or a completion is, and what follows from a step.
 
 use crate::core::{DataCore, ticket};
+use crate::invariant::OrBug;
 use crate::op::{LOCAL, Stage};
 use crate::peer::request;
 use crate::primary::{Context, Outcome, PgEvent, Phase, Primary};
@@ -178,7 +179,7 @@ impl DataCore {
 
     /// The own store has made a change durable, or failed to.
     fn local_done(&mut self, env: &mut dyn Env, key: Key, result: Result<(), StoreError>) {
-        let Some(op) = self.shared.ops.get(key) else { return };
+        let Some(op) = self.shared.ops.get(key).or_bug() else { return };
         let (pg, stage, object, at) = (op.pg, op.stage, op.header.object, op.at);
         if let Some(slice) = self.shared.slices.get(at) {
             slice.metrics.change_latency.record(env.now().since(op.arrived));
@@ -224,8 +225,8 @@ impl DataCore {
 
     /// A slice has finished a change of a PG. Promises and a new primary wait for the last one.
     pub(crate) fn change_ended(&mut self, env: &mut dyn Env, key: Key, at: usize) {
-        let Some(pg) = self.pgs.get_mut(key) else { return };
-        let Some(local) = pg.locals.iter_mut().find(|local| local.at == at) else { return };
+        let Some(pg) = self.pgs.get_mut(key).or_bug() else { return };
+        let Some(local) = pg.locals.iter_mut().find(|local| local.at == at).or_bug() else { return };
         local.inflight = local.inflight.saturating_sub(1);
         if local.inflight > 0 {
             return;

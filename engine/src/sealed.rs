@@ -15,6 +15,7 @@
 use crate::core::{DataCore, ticket};
 use crate::gather::{Gathered, stamp_of};
 use crate::hash::Table;
+use crate::invariant::OrBug;
 use crate::op::{Stage, range_mask};
 use crate::pg::{LocalMember, Pg};
 use crate::planted::Bug;
@@ -184,7 +185,7 @@ impl DataCore {
     }
 
     pub(crate) fn start_copy_read(&mut self, env: &mut dyn Env, key: Key, at: usize) {
-        let Some(op) = self.shared.ops.get_mut(key) else { return };
+        let Some(op) = self.shared.ops.get_mut(key).or_bug() else { return };
         (op.at, op.on_copy, op.stage) = (at, true, Stage::Started);
         let header = op.header;
         let is_shard = self
@@ -233,7 +234,7 @@ impl DataCore {
     /// Whatever has gone wrong, the client asks the primary. The store may have looked late, and seen a later change: so all
     /// that let the read of an image begin has to hold still.
     pub(crate) fn end_copy_read(&mut self, env: &mut dyn Env, key: Key, gathered: Option<Gathered>) {
-        let Some(op) = self.shared.ops.get(key) else { return };
+        let Some(op) = self.shared.ops.get(key).or_bug() else { return };
         let (is_snapshot, asked) = (op.header.snapshot().is_some(), &op.header);
         let holds =
             is_snapshot || self.pgs.get(op.pg).and_then(|pg| self.sealed_copy(env, pg, asked)).is_some();

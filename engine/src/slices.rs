@@ -4,6 +4,7 @@ use crate::comeback::Comeback;
 use crate::config::{DataCoreConfig, SLICES_MAX, SliceConfig};
 use crate::core::{DataCore, Life, TOKEN_SLICES};
 use crate::disk_health::{Fault, NO_CHECKPOINTS, Watch};
+use crate::invariant::OrBug;
 use crate::metrics::SliceMetrics;
 use crate::msg::{CoreMsg, Opened};
 use crate::planted::Bug;
@@ -225,7 +226,7 @@ impl Shared {
     pub(crate) fn slice_stats(&mut self) {
         for at in 0..self.slices.len() {
             let drops = self.is_told_too_much();
-            let Some(slice) = self.slices.get_mut(at) else { continue };
+            let Some(slice) = self.slices.get_mut(at).or_bug() else { continue };
             let memory = slice.stats();
             let share = self.config.memory.as_ref().map(|budget| budget.share_out(slice, &memory));
             if let Some(store) = slice.store.as_deref_mut() {
@@ -289,7 +290,7 @@ impl DataCore {
         if let Err(error @ (DiskError::Gone | DiskError::Truncated)) = result {
             self.give_up(env, at, error.to_string(), Fault::Disk);
         }
-        let Some(slice) = self.shared.slices.get_mut(at) else { return };
+        let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
         let Some(store) = slice.store.as_deref_mut() else { return };
         store.on_event(env, token, result, op);
         slice.has_unflushed = true;
@@ -311,7 +312,7 @@ impl DataCore {
             store.locate_fresh();
         }
         for at in 0..self.shared.slices.len() {
-            let Some(slice) = self.shared.slices.get_mut(at) else { continue };
+            let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { continue };
             if !slice.wants_flush() {
                 continue;
             }
@@ -362,7 +363,7 @@ impl DataCore {
         result: Result<store::OpenReport, store::OpenError>,
     ) {
         let runs = self.shared.life == Life::Running;
-        let Some(slice) = self.shared.slices.get_mut(at) else { return };
+        let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
         let is_back = slice.comeback.ends() && runs;
         if slice.life != SliceLife::Opening && !is_back {
             return;

@@ -7,6 +7,7 @@
 //! tentative when it promises, and makes that stable with the first seal which says that all changes before have ended.
 
 use crate::core::DataCore;
+use crate::invariant::OrBug;
 use crate::msg::PgUpdate;
 use crate::payload::bytes_of;
 use crate::shared::Shared;
@@ -30,7 +31,7 @@ pub(crate) struct Untold {
 
 impl Shared {
     pub(crate) fn tell_stable(&mut self, env: &mut dyn Env, peer: usize, entry: &StableEntry) {
-        let Some(untold) = self.peers.get_mut(peer).map(|peer| &mut peer.untold) else { return };
+        let Some(untold) = self.peers.get_mut(peer).or_bug().map(|peer| &mut peer.untold) else { return };
         let is_first = untold.entries.is_empty();
         entry.encode(&mut untold.entries);
         if is_first {

@@ -7,6 +7,7 @@
 
 use super::own_list::OwnList;
 use super::{Context, Link, Listing, Phase, Primary};
+use crate::invariant::OrBug;
 use crate::op::HOLD;
 use crate::peer::{PeerState, request};
 use crate::planted::Bug;
@@ -63,7 +64,7 @@ impl Primary {
         if self.phase == Phase::Settling {
             return;
         }
-        let Some(member) = self.members.get_mut(index) else { return };
+        let Some(member) = self.members.get_mut(index).or_bug() else { return };
         let up = matches!(cx.shared.peers.get(member.peer).map(|peer| peer.state), Some(PeerState::Up(_)));
         if member.link != Link::Down || !up {
             return;
@@ -82,7 +83,7 @@ impl Primary {
         let believed = cx.bug(Bug::BelieveRestarted);
         let slice = header.slice;
         let Some(index) = self.member_index(slice) else { return };
-        let Some(member) = self.members.get_mut(index) else { return };
+        let Some(member) = self.members.get_mut(index).or_bug() else { return };
         if header.status == Status::StaleEpoch {
             return self.supersede(header.epoch);
         }
@@ -149,7 +150,7 @@ impl Primary {
                 self.bits_done(cx, at, bit);
                 continue;
             }
-            let Some(op) = cx.shared.ops.get(at) else { continue };
+            let Some(op) = cx.shared.ops.get(at).or_bug() else { continue };
             // What it lacks as a whole, recovery brings.
             if self.recovery_brings(op.object()) & bit != 0 && !op.replaces() {
                 lacked.push(op.obj);
@@ -170,7 +171,7 @@ impl Primary {
     /// A change that left out whoever lacked its object may have lost other copies since: then it waits for recovery to
     /// bring it there, as it would have if it had begun now.
     fn want_copies(&mut self, cx: &mut Context, key: Key) {
-        let Some(op) = cx.shared.ops.get(key) else { return };
+        let Some(op) = cx.shared.ops.get(key).or_bug() else { return };
         if op.kind.is_own() || op.is_refused() {
             // Recovery brings nothing before it ends, and nobody relies on its copies.
             return;

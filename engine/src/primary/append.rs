@@ -8,6 +8,7 @@ use super::{Context, Link, Primary};
 use crate::config::*;
 use crate::core::ticket;
 use crate::holds::hear_hold;
+use crate::invariant::OrBug;
 use crate::msg::PgUpdate;
 use crate::op::{Exclusive, LOCAL, Obj, Op, OpKind, Stage};
 use crate::peer::request;
@@ -28,7 +29,7 @@ fn copies_wanted(update: &PgUpdate) -> u32 {
 impl Primary {
     /// An admitted operation: start it, or put it in its object's waiting list.
     pub(super) fn begin(&mut self, cx: &mut Context, key: Key) {
-        let Some(op) = self.ops.adopt(&mut cx.shared.ops, key) else { return };
+        let Some(op) = self.ops.adopt(&mut cx.shared.ops, key).or_bug() else { return };
         op.at = self.at;
         let (kind, object, origin) = (op.kind, op.object(), op.header.origin);
         hear_hold(&mut cx.shared.cluster_settings.holds, &op.header);
@@ -63,7 +64,10 @@ impl Primary {
 
     /// Whether an operation may start now. `first`: it is at the head of the waiting list.
     pub(super) fn may_start(&self, cx: &Context, key: Key, obj: Key, first: bool) -> bool {
-        let (Some(op), Some(obj)) = (cx.shared.ops.get(key), cx.shared.objs.get(obj)) else { return false };
+        let (Some(op), Some(obj)) = (cx.shared.ops.get(key).or_bug(), cx.shared.objs.get(obj).or_bug())
+        else {
+            return false;
+        };
         if !self.serves() || self.awaits(op.object()) {
             return false;
         }
@@ -134,10 +138,10 @@ impl Primary {
 
     /// Starts an operation that may.
     pub(super) fn launch(&mut self, cx: &mut Context, key: Key, obj: Key) {
-        match cx.shared.ops.get(key) {
-            Some(op) if op.client.is_some() && !cx.shared.cluster_settings.is_plain(&op.header) => {
-                self.route(cx, key, obj)
-            }
+        // An image that was removed meanwhile looks plain, but whoever waited as a reader may not change the object.
+        let is_routed = |op: &Op| op.as_reader || !cx.shared.cluster_settings.is_plain(&op.header);
+        match cx.shared.ops.get(key).or_bug() {
+            Some(op) if op.client.is_some() && is_routed(op) => self.route(cx, key, obj),
             Some(op) if op.kind == OpKind::Read => self.start_read(cx, key),
             Some(op) if op.is_piece() && !op.done_before => self.start_merge(cx, key, obj, Layer::BASE),
             Some(_) => self.start_change(cx, key, obj),
@@ -171,7 +175,10 @@ impl Primary {
     }
 
     pub(super) fn start_change(&mut self, cx: &mut Context, key: Key, obj_key: Key) {
-        let (Some(op), Some(obj)) = (cx.shared.ops.get(key), cx.shared.objs.get(obj_key)) else { return };
+        let (Some(op), Some(obj)) = (cx.shared.ops.get(key).or_bug(), cx.shared.objs.get(obj_key).or_bug())
+        else {
+            return;
+        };
         let (mut kind, object, presence) = (op.kind, op.object(), obj.presence);
         if let Some(status) = cx.shared.refusal(op) {
             return self.fail(cx, key, status);
@@ -227,8 +234,8 @@ impl Primary {
             Self::compact_if_empty(cx, object);
         }
         self.seq += 1;
-        let Some(op) = cx.shared.ops.get_mut(key) else { return };
-        let Some(obj) = cx.shared.objs.get_mut(obj_key) else { return };
+        let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
+        let Some(obj) = cx.shared.objs.get_mut(obj_key).or_bug() else { return };
         op.stage = Stage::Started;
         op.obj = obj_key;
         op.version = version;
@@ -260,7 +267,7 @@ impl Primary {
 
     /// Hands a change to the own store.
     fn store_change(&mut self, cx: &mut Context, key: Key, version: Version) -> Result<(), StoreError> {
-        let Some(op) = cx.shared.ops.get(key) else { return Err(StoreError::Invalid) };
+        let Some(op) = cx.shared.ops.get(key).or_bug() else { return Err(StoreError::Invalid) };
         let ticket = key.tagged(ticket::OP);
         let (object, block, blocks) = (op.object(), op.header.block, u32::from(op.header.blocks));
         let slice = cx.shared.slices.get_mut(self.at).ok_or(StoreError::NotOpen)?;
@@ -296,7 +303,7 @@ impl Primary {
 
     /// Sends a change to a member, now if it can be reached, else when it can.
     pub(super) fn send_change(&mut self, cx: &mut Context, key: Key, index: usize) {
-        let Some(op) = cx.shared.ops.get(key) else { return };
+        let Some(op) = cx.shared.ops.get(key).or_bug() else { return };
         let Some(member) = self.members.get(index).filter(|member| member.link == Link::Up) else { return };
         let kind = match op.kind {
             OpKind::Write => FrameKind::SubWrite,

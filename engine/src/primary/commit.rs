@@ -1,6 +1,7 @@
 //! The end of changes: counting confirmations, answering, and letting go what waited.
 
 use super::{Context, Primary};
+use crate::invariant::OrBug;
 use crate::msg::CoreMsg;
 use crate::op::{Exclusive, HOLD, LOCAL, Op, OpKind};
 use crate::planted::Bug;
@@ -11,7 +12,7 @@ use wire::{Header, Status};
 impl Primary {
     /// The own store has made a change durable.
     pub(super) fn stored(&mut self, cx: &mut Context, key: Key) {
-        let Some(obj) = cx.shared.ops.get(key).map(|op| op.obj) else { return };
+        let Some(obj) = cx.shared.ops.get(key).or_bug().map(|op| op.obj) else { return };
         self.bits_done(cx, key, LOCAL);
         self.repair_after_local(cx, obj);
     }
@@ -66,7 +67,7 @@ impl Primary {
     /// A member cannot follow: the control core is asked for an epoch without it.
     pub(super) fn desync(&mut self, cx: &mut Context, index: usize, failed: bool) {
         let epoch = self.epoch;
-        let Some(member) = self.members.get_mut(index) else { return };
+        let Some(member) = self.members.get_mut(index).or_bug() else { return };
         if member.desynced.is_some_and(|before| before || !failed) {
             return;
         }
@@ -79,7 +80,7 @@ impl Primary {
 
     /// Some copies of a change are durable. With the last of them the change ends.
     pub(super) fn bits_done(&mut self, cx: &mut Context, key: Key, bits: u32) {
-        let Some(op) = cx.shared.ops.get_mut(key) else { return };
+        let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
         if op.pending & bits == 0 {
             return;
         }
@@ -104,7 +105,7 @@ impl Primary {
         // The copies are there, but a primary whose lease is over no longer speaks for them.
         let status = if cx.lease_holds() { Status::Ok } else { Status::Unknown };
         self.answer_change(cx, key, status);
-        let Some(op) = cx.shared.ops.get(key) else { return };
+        let Some(op) = cx.shared.ops.get(key).or_bug() else { return };
         let (kind, object, mask, obj_key) = (op.kind, op.object(), op.mask, op.obj);
         self.take_out(cx, key);
         self.mend_damage(cx, object, mask);
@@ -129,7 +130,7 @@ impl Primary {
 
     /// Takes a change out of its object's queue of changes in flight.
     pub(super) fn take_out(&mut self, cx: &mut Context, key: Key) {
-        let Some(&Op { obj, next, .. }) = cx.shared.ops.get(key) else { return };
+        let Some(&Op { obj, next, .. }) = cx.shared.ops.get(key).or_bug() else { return };
         if self.is_coded() {
             self.end_joined(cx, key);
         }
@@ -146,7 +147,7 @@ impl Primary {
             cx.shared.objs.get_mut(obj_key).and_then(|obj| obj.waiting.pop(&mut cx.shared.ops))
         {
             let tried_first = cx.shared.objs.get(obj_key).is_some_and(|obj| !obj.inflight.is_empty());
-            let Some(op) = cx.shared.ops.get(at) else { continue };
+            let Some(op) = cx.shared.ops.get(at).or_bug() else { continue };
             // Nobody waits for it: its client has sent it again, or given it up.
             let abandoned = op.client.is_none() && op.kind != OpKind::Purge;
             if !abandoned && self.may_start(cx, at, obj_key, true) {

@@ -3,6 +3,7 @@
 
 use super::{Context, Link, Listing, MemberState, Phase, Primary, Taught};
 use crate::dedup::{DedupLog, entries_of};
+use crate::invariant::OrBug;
 use crate::op::{Op, OpKind};
 use crate::payload::attach;
 use crate::peer::request;
@@ -40,7 +41,7 @@ impl Primary {
 
     /// An object's own copy is in another state: changes sent again that wait may have been undone by that, or made.
     pub(super) fn recognise_anew(&mut self, cx: &mut Context, obj: Key) {
-        let Some(obj) = cx.shared.objs.get(obj) else { return };
+        let Some(obj) = cx.shared.objs.get(obj).or_bug() else { return };
         let is_resent = |op: &Op| op.header.flags & FLAG_RESENT != 0 && op.kind != OpKind::Read;
         let waiting = obj.waiting.iter(&cx.shared.ops).filter(|(_, op)| is_resent(op));
         let found: Vec<(Key, bool)> =
@@ -54,7 +55,7 @@ impl Primary {
 
     /// A member has promised: what does it know?
     pub(super) fn hear_origins(&mut self, cx: &mut Context, index: usize, frame: &Frame) {
-        let Some(member) = self.members.get_mut(index) else { return };
+        let Some(member) = self.members.get_mut(index).or_bug() else { return };
         member.taught = if frame.header.blocks == 1 { Taught::Yes } else { Taught::No };
         let (in_sync, recalled) = (member.in_sync, member.recalled);
         if recalled && member.taught == Taught::No && self.awaited() > 0 {

@@ -5,6 +5,7 @@ use super::newest::Contest;
 use super::own_list::OwnList;
 use super::{Context, Link, Listing, MemberState, Phase, Primary};
 use crate::config::SUPERSEDED_TICKS_MAX;
+use crate::invariant::OrBug;
 use crate::op::{HOLD, LOCAL, Stage};
 use crate::slab::Key;
 use wire::{Epoch, Status};
@@ -15,7 +16,7 @@ impl Primary {
         let mut moved = Vec::new();
         for member in &cx.update.members {
             let Some(index) = self.member_index(member.slice) else { continue };
-            let Some(state) = self.members.get_mut(index) else { continue };
+            let Some(state) = self.members.get_mut(index).or_bug() else { continue };
             let peer = cx.shared.peer_at(cx.env, member);
             state.in_sync = cx.update.record.in_sync.contains(&member.slice);
             state.node = member.node;
@@ -75,7 +76,7 @@ impl Primary {
     /// Operations under way follow their PG into the next epoch, or through another comparison.
     pub(super) fn carry_over(&mut self, cx: &mut Context, before: Epoch, after: Epoch, kept: &[u32]) {
         for key in self.ops.keys(&cx.shared.ops) {
-            let Some(op) = cx.shared.ops.get_mut(key) else { continue };
+            let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { continue };
             // Nobody else was primary in between: what was admitted stays admitted.
             if op.header.epoch == before {
                 op.header.epoch = after;
@@ -129,7 +130,7 @@ impl Primary {
         self.abandon_repairs(cx);
         self.abandon_scrubs(cx);
         for key in self.ops.keys(&cx.shared.ops) {
-            let Some(op) = cx.shared.ops.get(key) else { continue };
+            let Some(op) = cx.shared.ops.get(key).or_bug() else { continue };
             let (kind, in_flight) = (op.kind, op.is_in_flight() || op.stage == Stage::Joined);
             cx.answer(key, if in_flight { Status::Unknown } else { waiting }, None);
             self.end_own(cx, kind);

@@ -28,6 +28,7 @@ use super::newest::Contest;
 use super::{Context, Link, Listing, Primary};
 use crate::config::{DECISION_RETRY_MS, LOST_LOOK_MS, RECOVERY_RETRY_MS};
 use crate::core::ticket;
+use crate::invariant::OrBug;
 use crate::op::{Exclusive, Op, OpKind};
 use crate::peer::request;
 use crate::planted::Bug;
@@ -179,7 +180,7 @@ impl Primary {
         if self.is_coded() {
             return self.rewrite(cx, obj_key, false);
         }
-        let Some(obj) = cx.shared.objs.get_mut(obj_key) else { return false };
+        let Some(obj) = cx.shared.objs.get_mut(obj_key).or_bug() else { return false };
         let object = obj.id;
         if !self.serves() || self.awaits(object) || obj.exclusive != Exclusive::Free {
             return false;
@@ -205,7 +206,7 @@ impl Primary {
             return self.begin_rewrite(cx, key, obj.id);
         }
         let Presence::Live(version) = obj.presence else { return self.end_fetch(cx, key, 0) };
-        let Some(fetch) = cx.shared.fetches.get_mut(key) else { return };
+        let Some(fetch) = cx.shared.fetches.get_mut(key).or_bug() else { return };
         let is_recheck = fetch.is_recheck;
         let members = || self.members.iter().filter(move |_| !is_recheck);
         let equal = members().filter(|member| !member.missing.contains_key(&obj.id));
@@ -220,7 +221,7 @@ impl Primary {
     /// Changes in flight that only wait for members to get the object would wait for its repair, and the repair for them.
     /// So they end here, as in a failover: their clients send them again, and they are known or carried out anew.
     fn give_back(&mut self, cx: &mut Context, obj_key: Key) {
-        let Some(obj) = cx.shared.objs.get(obj_key) else { return };
+        let Some(obj) = cx.shared.objs.get(obj_key).or_bug() else { return };
         let lacking = self.recovery_brings(obj.id);
         let waiting = obj
             .inflight
@@ -236,7 +237,7 @@ impl Primary {
     /// Asks the next holder for the object, or for the next block of it.
     pub(super) fn ask_holder(&mut self, cx: &mut Context, key: Key) {
         loop {
-            let Some(fetch) = cx.shared.fetches.get_mut(key) else { return };
+            let Some(fetch) = cx.shared.fetches.get_mut(key).or_bug() else { return };
             let piece = fetch.pieces.as_ref().map(|pieces| 1 << pieces.block);
             let object = fetch.object;
             let source = fetch.sources.get(fetch.asked).copied();
@@ -289,8 +290,8 @@ impl Primary {
 
     /// A block was found: on to the next one.
     fn found(&mut self, cx: &mut Context, key: Key, bytes: &[u8], crcs: &[u32]) {
-        let Some(fetch) = cx.shared.fetches.get_mut(key) else { return };
-        let Some(pieces) = &mut fetch.pieces else { return };
+        let Some(fetch) = cx.shared.fetches.get_mut(key).or_bug() else { return };
+        let Some(pieces) = fetch.pieces.as_mut().or_bug() else { return };
         pieces.keep(Some((bytes, crcs)));
         fetch.asked = 0;
         if pieces.block as usize >= OBJECT_BLOCKS {
@@ -386,10 +387,10 @@ impl Primary {
 
     /// Every block is found or lost.
     fn put_together(&mut self, cx: &mut Context, key: Key) {
-        let Some(fetch) = cx.shared.fetches.get_mut(key) else { return };
+        let Some(fetch) = cx.shared.fetches.get_mut(key).or_bug() else { return };
         let (obj, object) = (fetch.obj, fetch.object);
         let (version, mends) = (fetch.version, fetch.mends());
-        let Some(pieces) = fetch.pieces.take() else { return };
+        let Some(pieces) = fetch.pieces.take().or_bug() else { return };
         let lost = pieces.lost;
         if fetch.is_recheck {
             self.found_sound(cx, object, !lost);
@@ -434,7 +435,7 @@ impl Primary {
 
     /// Whether clients wait for members that lack an object, or for the primary to have it.
     pub(super) fn is_needed_now(&self, cx: &Context, obj: Key) -> bool {
-        let Some(obj) = cx.shared.objs.get(obj) else { return false };
+        let Some(obj) = cx.shared.objs.get(obj).or_bug() else { return false };
         let lacking = self.lacking(obj.id);
         // Nobody can read or change what one in sync lacks.
         let all_wait = self.awaits(obj.id) || self.in_sync_of(lacking) != 0;
@@ -449,7 +450,7 @@ impl Primary {
 
     /// The same with any kind of change.
     pub(super) fn take_over_as(&mut self, cx: &mut Context, key: Key, push: Header, state: State) {
-        let Some(fetch) = cx.shared.fetches.get(key) else { return };
+        let Some(fetch) = cx.shared.fetches.get(key).or_bug() else { return };
         let (obj, mends) = (fetch.obj, fetch.mends() && !(self.is_coded() && self.awaits(fetch.object)));
         if !self.carry_out(cx, obj, push, state) {
             return self.end_fetch(cx, key, DECISION_RETRY_MS);
@@ -467,7 +468,7 @@ impl Primary {
         mut header: Header,
         state: State,
     ) -> bool {
-        let Some(obj) = cx.shared.objs.get(obj_key) else { return false };
+        let Some(obj) = cx.shared.objs.get(obj_key).or_bug() else { return false };
         let object = obj.id;
         let contest = self.contests.get(&object);
         (header.pg, header.object) = (self.id, object);
@@ -495,7 +496,7 @@ impl Primary {
 
     /// The object does not get here now: whoever cannot go on without it hears so, and it is tried again later.
     pub(super) fn end_fetch(&mut self, cx: &mut Context, key: Key, retry_ms: u64) {
-        let Some(fetch) = self.fetches.remove(&mut cx.shared.fetches, key) else { return };
+        let Some(fetch) = self.fetches.remove(&mut cx.shared.fetches, key).or_bug() else { return };
         let retry_at = cx.now().plus_ms(retry_ms);
         let awaited = self.put_off(fetch.object, retry_at);
         if awaited && fetch.away {
@@ -512,7 +513,7 @@ impl Primary {
 
     /// A member is reachable again: it is asked again what it was being asked.
     pub(super) fn resend_fetches(&mut self, cx: &mut Context, index: usize) {
-        let Some(slice) = self.members.get(index).map(|member| member.slice) else { return };
+        let Some(slice) = self.members.get(index).or_bug().map(|member| member.slice) else { return };
         for key in self.fetches.select(&cx.shared.fetches, |fetch| fetch.asks(slice)) {
             self.ask_holder(cx, key);
         }

@@ -7,6 +7,7 @@
 use super::{Context, Link, MemberState, Primary};
 use crate::compaction::PAUSE_MAX_MS;
 use crate::gather::Gathered;
+use crate::invariant::OrBug;
 use crate::layers::Layered;
 use crate::msg::PgUpdate;
 use crate::op::{Obj, Op, OpKind, Stage, range_mask};
@@ -40,12 +41,12 @@ pub(super) enum Route {
 impl Primary {
     /// Takes an operation to its next step. It has just been the first in the waiting list of `from`, if of any.
     pub(super) fn route(&mut self, cx: &mut Context, key: Key, from: Key) {
-        let Some(op) = cx.shared.ops.get_mut(key) else { return };
+        let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
         if op.kind == OpKind::Read && op.header.blocks == 0 {
             op.mask = u32::MAX;
         }
         let route = self.route_of(cx, key);
-        let Some(op) = cx.shared.ops.get_mut(key) else { return };
+        let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
         let (layer, source) = match route {
             Err(status) => return self.fail(cx, key, status),
             Ok(Route::Done) => return self.gathered(cx, key, Gathered::Answer(Status::Ok, None, None)),

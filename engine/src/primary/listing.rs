@@ -4,6 +4,7 @@
 use super::peering::{is_in, presence_of};
 use super::{Context, Link, Listing, Phase, Primary};
 use crate::config::SCAN_SLOTS_PER_STEP;
+use crate::invariant::OrBug;
 use crate::peer::request;
 use placement::pg_of;
 use reactor::Frame;
@@ -59,7 +60,7 @@ impl Primary {
 
     /// Asks a member for the next page.
     pub(super) fn send_list(&mut self, cx: &mut Context, index: usize) {
-        let Some(member) = self.members.get(index) else { return };
+        let Some(member) = self.members.get(index).or_bug() else { return };
         if let (Listing::Running { cursor }, Link::Up) = (member.listing, member.link) {
             let buckets = member.mask;
             self.ask_page(cx, index, request::LIST, cursor, buckets);
@@ -87,7 +88,7 @@ impl Primary {
             self.compare(cx, index, entry.object, presence_of(&entry));
             self.own.see(entry.object, index);
         }
-        let Some(member) = self.members.get_mut(index) else { return };
+        let Some(member) = self.members.get_mut(index).or_bug() else { return };
         if header.blocks == 1 {
             member.listing = Listing::Running { cursor: header.block };
             self.send_list(cx, index);
@@ -124,7 +125,7 @@ impl Primary {
 
     /// After everything has been compared, what is missing must account for all that the digests said.
     fn check_explained(&self, cx: &Context, index: usize) {
-        let Some(member) = self.members.get(index) else { return };
+        let Some(member) = self.members.get(index).or_bug() else { return };
         if member.unexplained() != 0 {
             tracing::error!(slice = %member.slice, "digests differ by more than the lists");
             cx.shared.metrics.digest_mismatches.add(1);

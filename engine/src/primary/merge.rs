@@ -9,6 +9,7 @@
 use super::layered::Route;
 use super::{Context, Primary};
 use crate::core::ticket;
+use crate::invariant::OrBug;
 use crate::op::{Exclusive, Op, OpKind, Stage};
 use crate::planted::Bug;
 use crate::slab::Key;
@@ -49,7 +50,7 @@ impl Op {
 impl Primary {
     /// Reads the block that a piece belongs into, from the layer that has it. Nothing that changes the object starts meanwhile.
     pub(super) fn start_merge(&mut self, cx: &mut Context, key: Key, obj_key: Key, source: Layer) {
-        let Some(op) = cx.shared.ops.get_mut(key) else { return };
+        let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
         (op.stage, op.obj, op.header.object) = (Stage::Merging, obj_key, op.object().in_layer(source));
         let (object, block) = (op.object(), op.header.block);
         let read = self.read_range(cx, key.tagged(ticket::OP), object, block, 1);
@@ -69,7 +70,10 @@ impl Primary {
 
     /// Starts the write of the whole block, if it still may. If not it waits, and is merged into what is there then.
     pub(super) fn merge_into(&mut self, cx: &mut Context, key: Key, obj: Key, block: ReadData) {
-        let (Some(op), Some(entry)) = (cx.shared.ops.get_mut(key), cx.shared.objs.get(obj)) else { return };
+        let (Some(op), Some(entry)) = (cx.shared.ops.get_mut(key).or_bug(), cx.shared.objs.get(obj).or_bug())
+        else {
+            return;
+        };
         let planned = Route::Change(entry.id.layer(), op.object().layer());
         op.header.object = entry.id;
         if !cx.shared.cluster_settings.is_plain(&op.header) && self.route_of(cx, key) != Ok(planned) {
@@ -78,7 +82,7 @@ impl Primary {
         if !self.may_start(cx, key, obj, true) && !cx.bug(Bug::MergeWithoutHold) {
             return self.wait(cx, key, obj, true);
         }
-        let Some(op) = cx.shared.ops.get_mut(key) else { return };
+        let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
         // Nobody waits for it any more.
         let Some(piece) = op.payload.take().filter(|_| op.client.is_some()) else {
             self.ops.discard(&mut cx.shared.ops, key);

@@ -22,6 +22,7 @@
 use super::fetch::{Fetch, State};
 use super::{Context, Link, MemberState, Phase, Primary};
 use crate::config::{BEHIND_OBJECTS_MAX, EPOCHS_SKIPPED};
+use crate::invariant::OrBug;
 use crate::msg::CoreMsg;
 use crate::op::Exclusive;
 use crate::planted::{Bug, Planted};
@@ -90,7 +91,7 @@ impl Primary {
             in_flight if is_coded && (in_flight > 0 || self.awaits(object)) => u64::MAX,
             in_flight => in_flight,
         };
-        let Some(member) = self.members.get_mut(index) else { return };
+        let Some(member) = self.members.get_mut(index).or_bug() else { return };
         member.compare(object, own, theirs, in_flight);
         member.lags |= is_newer(own, theirs);
         let version = theirs.version().unwrap_or_default();
@@ -308,7 +309,7 @@ impl Primary {
 
     /// Lets the winner of an object's contest take the place of all other states. False when that cannot begin now.
     pub(super) fn decide(&mut self, cx: &mut Context, obj_key: Key) -> bool {
-        let Some(obj) = cx.shared.objs.get(obj_key) else { return false };
+        let Some(obj) = cx.shared.objs.get(obj_key).or_bug() else { return false };
         let (object, own) = (obj.id, obj.presence);
         if obj.exclusive != Exclusive::Free || !obj.inflight.is_empty() {
             return false;
@@ -346,7 +347,7 @@ impl Primary {
 
     /// A holder has another state than when it was compared: its disk went back since.
     pub(super) fn has_lost_it(&mut self, cx: &mut Context, key: Key, slice: SliceId) {
-        let Some(object) = cx.shared.fetches.get(key).map(|fetch| fetch.object) else { return };
+        let Some(object) = cx.shared.fetches.get(key).or_bug().map(|fetch| fetch.object) else { return };
         if let Some(contest) = self.contests.get_mut(&object)
             && let Some(winner) = &mut contest.winner
         {

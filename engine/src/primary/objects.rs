@@ -2,6 +2,7 @@
 //! entry of each stack.
 
 use super::{Context, Primary};
+use crate::invariant::OrBug;
 use crate::op::{Exclusive, Obj, Queue, Stage};
 use crate::slab::Key;
 use crate::slab::Slab;
@@ -58,7 +59,7 @@ impl Primary {
 
     #[inline]
     fn drop_entry(&mut self, cx: &mut Context, key: Key) {
-        let Some(&Obj { id, sibling, .. }) = cx.shared.objs.get(key) else { return };
+        let Some(&Obj { id, sibling, .. }) = cx.shared.objs.get(key).or_bug() else { return };
         let stack = id.in_layer(Layer::BASE);
         let first = cx.shared.obj_index.remove(&stack).filter(|first| *first != key).unwrap_or(sibling);
         if !first.is_none() {
@@ -108,7 +109,7 @@ impl Primary {
     }
 
     pub(super) fn wait(&mut self, cx: &mut Context, key: Key, obj: Key, front: bool) {
-        let Some(entry) = cx.shared.objs.get_mut(obj) else { return };
+        let Some(entry) = cx.shared.objs.get_mut(obj).or_bug() else { return };
         if let Some(op) = cx.shared.ops.get_mut(key) {
             op.stage = Stage::Waiting;
             op.obj = obj;

@@ -20,6 +20,7 @@
 use super::own_list::OwnList;
 use super::{Context, Link, Listing, MemberState, Phase, Primary, StateHash};
 use crate::config::LOOKUP_OBJECTS;
+use crate::invariant::OrBug;
 use crate::op::Op;
 use crate::payload::{attach, bytes_of};
 use crate::peer::request;
@@ -175,7 +176,7 @@ impl Primary {
         if own != theirs && !empty && self.hints.is_none() {
             self.hints = cx.store_ref().map(|store| store.history(self.id.pool, self.id.index));
         }
-        let Some(member) = self.members.get_mut(index) else { return };
+        let Some(member) = self.members.get_mut(index).or_bug() else { return };
         member.diff = own.iter().zip(&theirs).map(|(own, theirs)| own ^ theirs).collect();
         if own == theirs {
             cx.shared.metrics.compared_by_digest.add(1);
@@ -190,7 +191,7 @@ impl Primary {
     /// Asks a member for the next objects of the history in buckets that differ, from hint `from` on.
     fn look_up(&mut self, cx: &mut Context, index: usize, from: usize) {
         let hints = self.hints.as_deref().unwrap_or(&[]);
-        let Some(member) = self.members.get_mut(index) else { return };
+        let Some(member) = self.members.get_mut(index).or_bug() else { return };
         let unexplained = member.unexplained();
         member.asked.clear();
         let mut at = from;
@@ -219,7 +220,7 @@ impl Primary {
     }
 
     fn list_buckets(&mut self, cx: &mut Context, index: usize, buckets: u64) {
-        let Some(member) = self.members.get_mut(index) else { return };
+        let Some(member) = self.members.get_mut(index).or_bug() else { return };
         member.asked = Vec::new();
         member.mask = buckets;
         member.listing = Listing::Differs;
@@ -234,12 +235,12 @@ impl Primary {
         let Some(entries) = ListEntry::decode_all(bytes) else { return self.resync_link(cx, index) };
         let theirs: BTreeMap<ObjectId, Presence> =
             entries.map(|entry| (entry.object, presence_of(&entry))).collect();
-        let Some(member) = self.members.get_mut(index) else { return };
+        let Some(member) = self.members.get_mut(index).or_bug() else { return };
         for object in std::mem::take(&mut member.asked) {
             let theirs = theirs.get(&object).copied().unwrap_or(Presence::Absent);
             self.compare(cx, index, object, theirs);
         }
-        let Some(member) = self.members.get(index) else { return };
+        let Some(member) = self.members.get(index).or_bug() else { return };
         if member.unexplained() == 0 {
             cx.shared.metrics.compared_by_history.add(1);
             self.compared(cx, index);
@@ -251,7 +252,7 @@ impl Primary {
     /// A member is compared: its changes in flight are now either confirmed by it or missing.
     pub(super) fn compared(&mut self, cx: &mut Context, index: usize) {
         let bit = 1u32 << index;
-        let Some(member) = self.members.get_mut(index) else { return };
+        let Some(member) = self.members.get_mut(index).or_bug() else { return };
         member.listing = Listing::Done;
         (member.diff, member.asked) = Default::default();
         if !member.missing.is_empty() {
@@ -284,7 +285,7 @@ impl Primary {
 
     /// Starts over with a member: activate, and list if it was being listed.
     pub(super) fn resync_link(&mut self, cx: &mut Context, index: usize) {
-        let Some(member) = self.members.get_mut(index) else { return };
+        let Some(member) = self.members.get_mut(index).or_bug() else { return };
         member.link = Link::Down;
         if matches!(member.listing, Listing::Digests | Listing::Looking { .. } | Listing::Running { .. }) {
             member.listing = Listing::Needed;

@@ -14,6 +14,7 @@
 //! full pool empties. *Limit:* until then what was zeroed is on as few copies as the rest of its object.
 
 use super::{Context, Phase, Primary};
+use crate::invariant::OrBug;
 use crate::op::OpKind;
 use crate::planted::Bug;
 use crate::slab::Key;
@@ -83,7 +84,7 @@ impl Primary {
         if let Some(member) = self.members.get_mut(index) {
             member.no_room = true;
         }
-        let Some(entry) = cx.shared.objs.get(obj) else { return };
+        let Some(entry) = cx.shared.objs.get(obj).or_bug() else { return };
         let object = entry.id;
         let lacking = self.lacking(object);
         let waiting = entry.inflight.iter(&cx.shared.ops).filter(|(_, op)| op.pending & bit != 0);
@@ -100,7 +101,7 @@ impl Primary {
 
     /// A member has taken an object, or has no room for it.
     pub(super) fn note_room(&mut self, cx: &mut Context, index: usize, status: Status) {
-        let Some(member) = self.members.get_mut(index) else { return };
+        let Some(member) = self.members.get_mut(index).or_bug() else { return };
         let too_full = status == Status::NoSpace;
         member.no_room &= too_full;
         if member.too_full != too_full {

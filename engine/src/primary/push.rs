@@ -6,6 +6,7 @@
 use super::coded::{Decoded, shard_frame};
 use super::recovery::Step;
 use super::{Context, Link, Primary, StateHash};
+use crate::invariant::OrBug;
 use crate::peer::request;
 use crate::planted::Bug;
 use crate::slab::Key;
@@ -114,8 +115,8 @@ impl Primary {
     }
 
     pub(super) fn send_push(&mut self, cx: &mut Context, key: Key, index: usize) {
-        let Some(repair) = cx.shared.repairs.get(key) else { return };
-        let Some(member) = self.members.get(index) else { return };
+        let Some(repair) = cx.shared.repairs.get(key).or_bug() else { return };
+        let Some(member) = self.members.get(index).or_bug() else { return };
         if repair.step != Step::Sending || repair.targets >> index & 1 == 0 || member.link != Link::Up {
             return;
         }

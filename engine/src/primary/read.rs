@@ -7,6 +7,7 @@
 
 use super::{Context, Primary};
 use crate::core::ticket;
+use crate::invariant::OrBug;
 use crate::op::{Op, Stage};
 use crate::planted::Bug;
 use crate::slab::Key;
@@ -20,7 +21,7 @@ const REPAIRS_MAX: u8 = 2;
 
 impl Primary {
     pub(super) fn start_read(&mut self, cx: &mut Context, key: Key) {
-        let Some(op) = cx.shared.ops.get_mut(key) else { return };
+        let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
         op.stage = Stage::Started;
         op.obj = Key::NONE;
         let (object, block, blocks) = (op.object(), op.header.block, op.header.blocks);
@@ -49,7 +50,7 @@ impl Primary {
 
     /// Answers which blocks of an object are written, those included that are being written.
     fn tell_written(&mut self, cx: &mut Context, key: Key) {
-        let Some(object) = cx.shared.ops.get(key).map(|op| op.object()) else { return };
+        let Some(object) = cx.shared.ops.get(key).or_bug().map(|op| op.object()) else { return };
         let in_flight =
             self.find(cx, object).into_iter().flat_map(|(_, obj)| obj.inflight.iter(&cx.shared.ops));
         let in_flight = in_flight.fold(0, |mask, (_, op)| mask | op.mask);
@@ -83,7 +84,7 @@ impl Primary {
             // Dropped: what it holds of a change in flight may still be lost.
             return self.read_again_later(cx, key);
         }
-        let Some(op) = cx.shared.ops.get_mut(key) else { return };
+        let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return };
         match result {
             Ok(read) => {
                 op.version = read.presence.version().unwrap_or_default();
@@ -129,7 +130,7 @@ impl Primary {
 
     /// Whether a change that others have yet to confirm is in flight over what a read wants.
     fn may_hold_unconfirmed(&self, cx: &Context, key: Key) -> bool {
-        let Some(op) = cx.shared.ops.get(key) else { return false };
+        let Some(op) = cx.shared.ops.get(key).or_bug() else { return false };
         self.find(cx, op.object()).is_some_and(|(_, obj)| obj.inflight_mask & op.mask != 0)
             && !cx.bug(Bug::ReadOverlappingInflight)
     }
@@ -143,7 +144,7 @@ impl Primary {
 
     /// Waits for a repair of the own copy, ahead of everything else that waits.
     fn read_again_repaired(&mut self, cx: &mut Context, key: Key) {
-        let Some(object) = cx.shared.ops.get(key).map(Op::object) else { return };
+        let Some(object) = cx.shared.ops.get(key).map(Op::object).or_bug() else { return };
         let Some(obj) = self.make(cx, object) else { return self.fail(cx, key, Status::NotActive) };
         tracing::warn!(%object, "bad local copy: repairing it from another member");
         self.wait(cx, key, obj, true);

@@ -15,6 +15,7 @@ use super::push::Push;
 use super::{Context, Link, Primary, StateHash};
 use crate::config::*;
 use crate::core::ticket;
+use crate::invariant::OrBug;
 use crate::op::{Exclusive, LOCAL, Obj};
 use crate::slab::Key;
 use crate::stripe::Piece;
@@ -55,7 +56,7 @@ pub(crate) struct Repair {
 impl Primary {
     /// Begins a repair of an object that nothing holds. False when there is nothing to do.
     pub(super) fn start_repair(&mut self, cx: &mut Context, obj_key: Key, background: bool) -> bool {
-        let Some(obj) = cx.shared.objs.get(obj_key) else { return false };
+        let Some(obj) = cx.shared.objs.get(obj_key).or_bug() else { return false };
         let (object, free) = (obj.id, obj.exclusive == Exclusive::Free);
         let targets = self.lacking(object);
         if !free || !self.serves() {
@@ -106,7 +107,7 @@ impl Primary {
 
     /// Changes in flight that a possible primary lacks wait for recovery to bring them.
     pub(super) fn repair_for_inflight(&mut self, cx: &mut Context, obj_key: Key) {
-        let Some(obj) = cx.shared.objs.get(obj_key) else { return };
+        let Some(obj) = cx.shared.objs.get(obj_key).or_bug() else { return };
         let lacking = self.recovery_brings(obj.id);
         if obj.inflight.iter(&cx.shared.ops).any(|(_, op)| op.pending & lacking != 0) {
             self.start_repair(cx, obj_key, false);
@@ -126,7 +127,7 @@ impl Primary {
         let Some(repair) = cx.shared.repairs.get(key).filter(|repair| repair.step == Step::Draining) else {
             return;
         };
-        let Some(obj) = cx.shared.objs.get(repair.obj) else { return };
+        let Some(obj) = cx.shared.objs.get(repair.obj).or_bug() else { return };
         let (object, presence) = (repair.object, obj.presence);
         // Shards are computed from those of the other members, so these must have the change, too.
         let sources = if self.is_coded() { !self.recovery_brings(object) } else { LOCAL };
@@ -212,7 +213,7 @@ impl Primary {
         let Some(repair) = cx.shared.repairs.get_mut(key) else { return };
         let (obj, object) = (repair.obj, repair.object);
         let Some(index) = self.member_index(header.slice) else { return };
-        let Some(member) = self.members.get_mut(index) else { return };
+        let Some(member) = self.members.get_mut(index).or_bug() else { return };
         member.quiet_at = None;
         let bit = 1u32 << index;
         if repair.step != Step::Sending || repair.targets & bit == 0 {
@@ -282,7 +283,7 @@ impl Primary {
 
     /// Lets the object go. After a failure, whoever still cannot start hears the reason.
     fn end_repair(&mut self, cx: &mut Context, key: Key, status: Status) {
-        let Some(repair) = self.release(cx, key) else { return };
+        let Some(repair) = self.release(cx, key).or_bug() else { return };
         let has_marks = repair.data.is_some_and(|data| data.crcs.as_slice().contains(&LOST_BLOCK_CRC))
             // A shard can be whole although other blocks of its object are not.
             || self.is_coded() && self.damage.is_lost(repair.object);

@@ -17,6 +17,7 @@ use super::damage::Damage;
 use super::{Context, Link, Listing, MemberState, Primary, StateHash};
 use crate::config::*;
 use crate::core::{Life, ticket};
+use crate::invariant::OrBug;
 use crate::msg::{CoreMsg, ScrubReport};
 use crate::op::{Exclusive, LOCAL};
 use crate::payload::bytes_of;
@@ -189,7 +190,7 @@ impl Primary {
     }
 
     fn end_scrub(&mut self, cx: &mut Context) {
-        let Some(run) = self.scrubs.pop_front() else { return };
+        let Some(run) = self.scrubs.pop_front().or_bug() else { return };
         cx.shared.rounds.scrubbing.pop_front();
         cx.shared.metrics.scrubs.add(1);
         let (depth, objects, errors) = (run.depth, run.objects, run.errors);
@@ -269,7 +270,7 @@ impl Primary {
         }
         let lacked = self.lacking(object) != 0;
         let Some(obj_key) = self.make(cx, object) else { return true };
-        let Some(obj) = cx.shared.objs.get_mut(obj_key) else { return true };
+        let Some(obj) = cx.shared.objs.get_mut(obj_key).or_bug() else { return true };
         // A change in flight that a member lacks ends with a repair, which needs the object for itself.
         if obj.exclusive != Exclusive::Free || lacked && !obj.inflight.is_empty() {
             return false;
@@ -294,8 +295,8 @@ impl Primary {
 
     /// Asks for all copies once nothing is in flight.
     fn step_check(&mut self, cx: &mut Context, key: Key) {
-        let Some(check) = cx.shared.checks.get(key) else { return };
-        let Some(obj) = cx.shared.objs.get(check.obj) else { return };
+        let Some(check) = cx.shared.checks.get(key).or_bug() else { return };
+        let Some(obj) = cx.shared.objs.get(check.obj).or_bug() else { return };
         if check.asked || !obj.inflight.is_empty() {
             return;
         }
@@ -373,7 +374,7 @@ impl Primary {
     ) {
         let Some(&Check { object, seed, .. }) = cx.shared.checks.get(key) else { return };
         let result = result.map(|read| cx.shared.verified(self.at, self.shard, object, Some(read), seed));
-        let Some(check) = cx.shared.checks.get_mut(key) else { return };
+        let Some(check) = cx.shared.checks.get_mut(key).or_bug() else { return };
         check.own = match result {
             Ok((entry, sums)) => {
                 check.sums.push((OWN, sums));
@@ -425,7 +426,7 @@ impl Primary {
 
     /// Everybody has answered: what is bad or different goes to recovery.
     fn judge(&mut self, cx: &mut Context, key: Key) {
-        let Some(check) = self.checks.remove(&mut cx.shared.checks, key) else { return };
+        let Some(check) = self.checks.remove(&mut cx.shared.checks, key).or_bug() else { return };
         let (obj, object) = (check.obj, check.object);
         if check.unread {
             self.queue_again(cx, &check);
@@ -531,7 +532,7 @@ impl Primary {
 
     /// Gives a check up without a judgement: the own store has no room, or is on its way out, and the epoch with it.
     fn drop_check(&mut self, cx: &mut Context, key: Key) {
-        let Some(check) = self.checks.remove(&mut cx.shared.checks, key) else { return };
+        let Some(check) = self.checks.remove(&mut cx.shared.checks, key).or_bug() else { return };
         self.queue_again(cx, &check);
         self.set_exclusive(cx, check.obj, Exclusive::Free);
         self.progress(cx, check.obj);

@@ -189,3 +189,34 @@ fn a_slice_whose_disk_has_failed_comes_back_only_where_nobody_else_has_its_data(
         }
     }
 }
+
+/// Its memory has the changes that its disk has never made.
+#[test]
+fn a_member_whose_store_has_failed_confirms_nothing_by_comparison() {
+    let (mut cluster, conn) = serving(1, &[0, 1, 2], Planted::none());
+    hang(&mut cluster, 1);
+    cluster.write(conn, 0, 1, 9);
+    cluster.pass(20);
+    cluster.decide(2, &[0, 1, 2], &[0, 1, 2]);
+    cluster.wait("its slice to go", |c| c.slice_failed(1).is_some());
+    let conn = cluster.dial(2, 2);
+    let read = cluster.read(conn, 0, 1);
+    cluster.pass(500);
+    assert!(cluster.replies.get(&read).is_none_or(|reply| reply.header.status != Status::Ok));
+    cluster.decide(2, &[0, 2], &[0, 2]);
+    assert_eq!(cluster.get(conn, 0, 1), 9);
+}
+
+#[test]
+fn a_member_whose_store_has_failed_confirms_nothing_that_is_sent_again() {
+    let (mut cluster, conn) = serving(1, &[0, 1, 2], Planted::none());
+    hang(&mut cluster, 1);
+    let write = cluster.write(conn, 0, 1, 9);
+    cluster.pass(20);
+    cluster.world.borrow_mut().break_between(0, 1);
+    cluster.wait("its slice to go", |c| c.slice_failed(1).is_some());
+    cluster.pass(2_000);
+    assert!(!cluster.replies.contains_key(&write));
+    cluster.decide(0, &[0, 2], &[0, 2]);
+    assert_eq!(cluster.status(write), Status::Ok);
+}

@@ -12,6 +12,7 @@
 use super::{Decoded, Encoding, OWN, shard_frame, store_shard};
 use crate::config::{DECISION_RETRY_MS, LOST_LOOK_MS, RECOVERY_RETRY_MS};
 use crate::core::ticket;
+use crate::invariant::OrBug;
 use crate::op::{Exclusive, LOCAL};
 use crate::payload::bytes_of;
 use crate::peer::request;
@@ -202,7 +203,7 @@ impl Primary {
     }
 
     fn answered(&mut self, cx: &mut Context, key: Key, at: usize) {
-        let Some(rebuild) = Self::rebuild(cx, key) else { return };
+        let Some(rebuild) = Self::rebuild(cx, key).or_bug() else { return };
         rebuild.waiting &= !(1 << at);
         match (rebuild.waiting, rebuild.step) {
             (0, Step::Asking) => self.choose(cx, key, None),
@@ -218,7 +219,7 @@ impl Primary {
     }
 
     fn choose(&mut self, cx: &mut Context, key: Key, below: Option<Version>) {
-        let Some(object) = cx.shared.fetches.get(key).map(|fetch| fetch.object) else { return };
+        let Some(object) = cx.shared.fetches.get(key).or_bug().map(|fetch| fetch.object) else { return };
         let (in_sync, is_removed) =
             (LOCAL | self.in_sync_of(u32::MAX), cx.shared.is_of_removed_image(object));
         let needed = match cx.bug(Bug::RollBackUnlessAllHaveIt) {
@@ -231,7 +232,7 @@ impl Primary {
             .iter()
             .filter_map(|slice| self.member_index(*slice))
             .fold(in_sync, |bits, at| bits | 1 << at);
-        let Some(rebuild) = Self::rebuild(cx, key) else { return };
+        let Some(rebuild) = Self::rebuild(cx, key).or_bug() else { return };
         let winner = rebuild.choose(needed, below);
         let is_gone = is_removed || winner == rebuild.floor() && rebuild.was_purged(needed, whole_at, former);
         let winner = if is_gone { Stripe::default() } else { winner };
@@ -279,7 +280,9 @@ impl Primary {
     /// Gives the winner to those in sync that lack it.
     fn complete(&mut self, cx: &mut Context, key: Key, found: &Decoded) {
         let (in_sync, forgets_base) = (LOCAL | self.in_sync_of(u32::MAX), cx.bug(Bug::CompletingDropsBase));
-        let (Some(own), Some(rebuild)) = (self.shard, Self::rebuild(cx, key)) else { return };
+        let (Some(own), Some(rebuild)) = (self.shard.or_bug(), Self::rebuild(cx, key).or_bug()) else {
+            return;
+        };
         let (object, winner) = (found.object, found.stripe);
         let bases =
             rebuild.holdings.iter().filter(|holding| holding.newest == winner && holding.stable != winner);
@@ -326,7 +329,9 @@ impl Primary {
     /// All members in sync have the winner.
     fn stamp(&mut self, cx: &mut Context, key: Key) {
         let is_hasty = cx.bug(Bug::StampBeforeCompleting);
-        let Some(Fetch { object, rebuild: Some(rebuild), .. }) = cx.shared.fetches.get(key) else { return };
+        let Some(Fetch { object, rebuild: Some(rebuild), .. }) = cx.shared.fetches.get(key).or_bug() else {
+            return;
+        };
         let (object, winner) = (*object, rebuild.winner);
         self.leave_out_others(object, if is_hasty { rebuild.holders(winner).0 } else { u32::MAX });
         self.forget_damage(cx, object);
@@ -361,7 +366,7 @@ impl Primary {
         let is_accepted =
             cx.update.record.accepted_at.is_some_and(|epoch| found.stripe.version.epoch < epoch);
         let (is_certain, has_waited) = (self.has_all_positions(cx), self.has_waited(cx, object));
-        let Some(rebuild) = Self::rebuild(cx, key) else { return };
+        let Some(rebuild) = Self::rebuild(cx, key).or_bug() else { return };
         // With enough holders it is a matter of bad blocks, as in `rewrite`; then nothing older takes their place.
         let has_bad_blocks = rebuild.holders(found.stripe).1 >= needed;
         if is_accepted || has_bad_blocks && (has_waited || is_certain && !found.unread) {
@@ -375,7 +380,7 @@ impl Primary {
 
     /// Reads the next older data shard that has unfound blocks; after the last, the object goes on with what there is.
     fn salvage(&mut self, cx: &mut Context, key: Key) {
-        let Some(rebuild) = Self::rebuild(cx, key) else { return };
+        let Some(rebuild) = Self::rebuild(cx, key).or_bug() else { return };
         let (found, asked) = &mut rebuild.salvaged;
         let offer = |holding: &Holding| {
             holding.shard.run() & holding.newest.marks.unwrap_or_default().data & found.unfound() & !*asked

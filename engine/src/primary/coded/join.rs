@@ -5,6 +5,7 @@
 
 use super::write::Edit;
 use crate::dedup::DedupLog;
+use crate::invariant::OrBug;
 use crate::op::{Op, OpKind, Stage};
 use crate::payload::attach;
 use crate::primary::layered::Route;
@@ -76,11 +77,11 @@ impl Primary {
 
     /// A change has its version: those that join it leave the waiting list.
     pub(crate) fn join(&mut self, cx: &mut Context, key: Key, obj: Key) {
-        let Some(version) = cx.shared.ops.get(key).map(|op| op.version) else { return };
+        let Some(version) = cx.shared.ops.get(key).or_bug().map(|op| op.version) else { return };
         let mut mask = 0;
         for joined in joined_of(cx, key) {
             cx.shared.objs.get_mut(obj).map(|obj| obj.waiting.pop(&mut cx.shared.ops));
-            let Some(op) = cx.shared.ops.get_mut(joined) else { continue };
+            let Some(op) = cx.shared.ops.get_mut(joined).or_bug() else { continue };
             (op.stage, op.version, mask) = (Stage::Joined, version, mask | op.mask);
             cx.local.dedup.record(op.object(), op.header.origin, version);
             cx.shared.metrics.joined_writes.add(1);

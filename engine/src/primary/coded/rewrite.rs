@@ -8,6 +8,7 @@ use super::contest::{Rebuild, Step};
 use super::{Decoded, Encoding};
 use crate::config::{LOST_LOOK_MS, RECOVERY_RETRY_MS};
 use crate::core::ticket;
+use crate::invariant::OrBug;
 use crate::op::Exclusive;
 use crate::planted::Bug;
 use crate::primary::damage::Damage;
@@ -35,7 +36,7 @@ impl Primary {
 
     /// Holds an object, and looks what can be read of it. `is_needed`: a change has failed for it.
     pub(crate) fn rewrite(&mut self, cx: &mut Context, obj_key: Key, is_needed: bool) -> bool {
-        let Some(obj) = cx.shared.objs.get(obj_key) else { return false };
+        let Some(obj) = cx.shared.objs.get(obj_key).or_bug() else { return false };
         if !self.serves() || self.awaits(obj.id) || obj.exclusive != Exclusive::Free {
             return false;
         }
@@ -60,7 +61,9 @@ impl Primary {
 
     /// All that can be read of the object is here.
     pub(super) fn end_rewrite(&mut self, cx: &mut Context, key: Key, obj: Key, found: Decoded) {
-        let Some(&mut Rebuild { is_needed, has_bad_shard, .. }) = Self::rebuild(cx, key) else { return };
+        let Some(&mut Rebuild { is_needed, has_bad_shard, .. }) = Self::rebuild(cx, key).or_bug() else {
+            return;
+        };
         let (object, unfound) = (found.object, found.unfound());
         let lost = unfound | found.marks().lost;
         if lost != 0 {
@@ -113,7 +116,7 @@ impl Primary {
         is_bad: bool,
         sums: &[(usize, Vec<u8>)],
     ) -> u64 {
-        let Some(code) = self.shard.map(|shard| shard.code()) else { return 0 };
+        let Some(code) = self.shard.or_bug().map(|shard| shard.code()) else { return 0 };
         // The old and the new holder of a position are each compared with all the others.
         let (mut wrong, mut differ) = (0, false);
         for order in

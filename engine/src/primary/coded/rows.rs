@@ -8,6 +8,7 @@
 
 use super::OWN;
 use crate::core::ticket;
+use crate::invariant::OrBug;
 use crate::peer::request;
 use crate::planted::Bug;
 use crate::primary::{Context, Link, Primary};
@@ -174,7 +175,7 @@ impl Primary {
 
     /// When all have answered: asks for what is still needed, or ends.
     fn ask_rows(&mut self, cx: &mut Context, key: Key) {
-        let Some(code) = self.shard.map(Shard::code) else { return };
+        let Some(code) = self.shard.map(Shard::code).or_bug() else { return };
         let down = self.members.iter().enumerate().filter(|(_, member)| member.link != Link::Up);
         let down = down.fold(0, |bits, (index, _)| bits | 1 << index);
         while let Some(rows) = cx.shared.rows.get_mut(key).filter(|rows| rows.waiting == 0 && !rows.is_over) {

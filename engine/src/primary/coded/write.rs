@@ -9,6 +9,7 @@
 
 use super::{Decoded, shard_frame, store_shard};
 use crate::core::ticket;
+use crate::invariant::OrBug;
 use crate::op::{Exclusive, LOCAL, Op, OpKind, Stage};
 use crate::planted::Bug;
 use crate::primary::layered::Route;
@@ -141,13 +142,15 @@ impl Primary {
 
     /// Makes the shards of a change that may start. False when it has failed, or other blocks are read first.
     pub(crate) fn encode(&mut self, cx: &mut Context, key: Key, obj: Key) -> bool {
-        let (Some(op), Some(shard)) = (cx.shared.ops.get_mut(key), self.shard) else { return false };
+        let (Some(op), Some(shard)) = (cx.shared.ops.get_mut(key).or_bug(), self.shard.or_bug()) else {
+            return false;
+        };
         let mut encoding = op.coded.take().unwrap_or_default();
         let (object, code, deletes, is_whole) = (op.object(), shard.code(), op.deletes(), op.replaces());
         let base = encoding.base.unwrap_or_else(|| Self::stripe_of(cx, object));
         let is_current = |others: &Decoded| others.stripe == base || cx.bug(Bug::RowsOfAnotherVersion);
         let others = encoding.others.take().filter(|others| others.object == object && is_current(others));
-        let Some(op) = cx.shared.ops.get(key) else { return false };
+        let Some(op) = cx.shared.ops.get(key).or_bug() else { return false };
         let first = Edit::of(base.marks.filter(|_| !is_whole).unwrap_or_default());
         let first = if deletes { first } else { first.then(op) };
         let have = others.as_ref().map(|others| others.blocks.mask());
@@ -222,7 +225,7 @@ impl Primary {
 
     /// A member has no room for a change. False when undoing that would not help.
     pub(crate) fn undo_later(&mut self, cx: &mut Context, key: Key, index: usize) -> bool {
-        let Some(op) = cx.shared.ops.get_mut(key) else { return false };
+        let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return false };
         let left_out = self.recovery_brings(op.object());
         let brings_data = |encoding: &&mut Box<Encoding>| encoding.changed != 0 && encoding.marks.is_some();
         let Some(encoding) = op.coded.as_mut().filter(brings_data) else { return false };
@@ -233,7 +236,7 @@ impl Primary {
 
     /// A change has ended on all members. True when it stands; else it is in flight again, to be undone.
     pub(crate) fn stands(&mut self, cx: &mut Context, key: Key) -> bool {
-        let Some(op) = cx.shared.ops.get_mut(key) else { return false };
+        let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { return false };
         let (object, version, obj) = (op.object(), op.version, op.obj);
         let Some(encoding) = op.coded.as_deref_mut().filter(|encoding| encoding.is_refused) else {
             self.declare_stable(cx, object, version);
@@ -248,7 +251,7 @@ impl Primary {
             ..Encoding::default()
         };
         let version = Version { epoch: self.epoch, counter: version.counter + 1 };
-        let Some(shard) = self.shard else { return false };
+        let Some(shard) = self.shard.or_bug() else { return false };
         let store = cx.shared.store(self.at);
         // A store that is busy is asked again with the next tick.
         if store
@@ -261,7 +264,9 @@ impl Primary {
         self.remember_as(cx, object, None, Some(base.version).filter(|_| !cx.bug(Bug::OriginsSurviveUndo)));
         self.recognise_anew(cx, obj);
         let members = self.all_members() & !self.recovery_brings(object);
-        let (Some(op), Some(obj)) = (cx.shared.ops.get_mut(key), cx.shared.objs.get_mut(obj)) else {
+        let (Some(op), Some(obj)) =
+            (cx.shared.ops.get_mut(key).or_bug(), cx.shared.objs.get_mut(obj).or_bug())
+        else {
             return false;
         };
         obj.presence =
