@@ -13,9 +13,9 @@ use crate::deadline::{Deadline, wall_ms};
 use client::{
     AdminDone, AdminError, Findings, ImageHandle, IoDone, IoError, Op, OpenMode, Options, SubmitError, Survey,
 };
-use control::admin::snapshots::LayerError;
-use control::admin::{self, Keys, PoolSpec, change, images, import};
 use drystone::{Client, Hosting};
+use meta::admin::snapshots::LayerError;
+use meta::admin::{self, Keys, PoolSpec, change, images, import};
 use placement::{Image, ImageState, Pool, ScrubDepth, Settings, key};
 use serde::de::DeserializeOwned;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};

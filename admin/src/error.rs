@@ -137,7 +137,7 @@ pub enum Error {
     },
     /// What was asked of pools or images cannot be.
     #[error(transparent)]
-    Plan(#[from] control::admin::AdminError),
+    Plan(#[from] meta::admin::AdminError),
     /// A compare-and-swap lost too often, or the given revision is not the present one.
     #[error("{what} was changed by somebody else meanwhile")]
     Changed {
@@ -223,7 +223,7 @@ impl Error {
 
     /// What sort of thing is missing, or exists already.
     pub fn subject(&self) -> Option<&'static str> {
-        use control::admin::AdminError::{Exists, NotFound};
+        use meta::admin::AdminError::{Exists, NotFound};
         match self {
             Self::NotFound { kind, .. } | Self::Plan(NotFound { kind, .. } | Exists { kind, .. }) => {
                 Some(kind)
@@ -272,7 +272,7 @@ impl Failure for Error {
                 "`drystone image rm` again finishes the removal".into()
             }
             Self::Admin { source: client::AdminError::Importing, .. }
-            | Self::Plan(control::admin::AdminError::Importing { .. }) => {
+            | Self::Plan(meta::admin::AdminError::Importing { .. }) => {
                 "`drystone image ls` shows whether the import goes on, and what to do if it does not".into()
             }
             Self::InUse { why, .. } if !why.may_force => {
@@ -287,13 +287,13 @@ impl Failure for Error {
                     .into()
             }
             Self::NotRaw { convert, .. } => format!("{convert}   # or --raw: byte by byte all the same"),
-            Self::NotFound { kind, .. } | Self::Plan(control::admin::AdminError::NotFound { kind, .. }) => {
+            Self::NotFound { kind, .. } | Self::Plan(meta::admin::AdminError::NotFound { kind, .. }) => {
                 format!("`{}` shows what there is", listing_of(kind)?)
             }
             Self::InTrash { entry, .. } => {
                 format!("`drystone trash restore {entry}` brings it back; as {entry} it can also be exported or cloned")
             }
-            Self::Plan(control::admin::AdminError::NotEmpty { .. }) => "`drystone image ls --all` shows them, with those in the trash".into(),
+            Self::Plan(meta::admin::AdminError::NotEmpty { .. }) => "`drystone image ls --all` shows them, with those in the trash".into(),
             Self::NoRoom { .. } => "see `drystone explain full`".into(),
             Self::Full { .. } => "see `drystone explain full`; the cluster goes on when there is room".into(),
             Self::ImageIo { cause: Some(cause), .. } | Self::Survey(cause) => image_hint(*cause)?.into(),
@@ -304,10 +304,10 @@ impl Failure for Error {
                 "`drystone doctor` checks this host; the node's log says more (`journalctl -u drystone`)".into()
             }
             Self::Io { source, .. } => io_hint(source.kind())?.into(),
-            Self::Plan(control::admin::AdminError::NoRoom { .. } | control::admin::AdminError::TooFull { .. }) => {
+            Self::Plan(meta::admin::AdminError::NoRoom { .. } | meta::admin::AdminError::TooFull { .. }) => {
                 "undrain another node or add one; --primaries-only is enough for maintenance".into()
             }
-            Self::Plan(control::admin::AdminError::LastCopy { .. }) => {
+            Self::Plan(meta::admin::AdminError::LastCopy { .. }) => {
                 "nothing was changed. `drystone explain pg` says where the copies are".into()
             }
             Self::Voters { problem, .. } => problem.hint()?.into(),

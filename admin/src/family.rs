@@ -2,7 +2,7 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
-use control::admin::{Keys, clones, images, some_of};
+use meta::admin::{Keys, clones, images, some_of};
 use placement::layers::{self, Layers, Snapshot, Trashed, key_of};
 use placement::{Image, Pool, key};
 use serde::Serialize;

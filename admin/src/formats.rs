@@ -110,7 +110,7 @@ impl fmt::Display for Format {
     }
 }
 
-pub use control::admin::quoted;
+pub use meta::admin::quoted;
 
 #[cfg(test)]
 mod tests {

@@ -11,10 +11,10 @@ use crate::disk_status::DiskStatus;
 use crate::restored::{Awaited, awaited};
 use crate::survey::Survey;
 use crate::units::{ByteSize, Seconds};
-use control::admin::{quoted, some_of, votes};
-use control::director::fits;
-use control::problems::ImageProblem;
-use control::space::PoolSpace;
+use meta::admin::{quoted, some_of, votes};
+use meta::placing::fits;
+use meta::problems::ImageProblem;
+use meta::space::PoolSpace;
 use placement::{DiskRecord, DrainScope, Memory, Node, PgRecord, Pool, Settings};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -606,7 +606,7 @@ fn fullness(survey: &Survey) -> Vec<(Health, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use control::admin::Keys;
+    use meta::admin::Keys;
     use placement::key;
     use serde_json::{Value, json};
     use wire::control::{MetaRequest, Write};

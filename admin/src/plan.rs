@@ -2,7 +2,7 @@
 
 use crate::Error;
 use crate::survey::{Survey, moves};
-use control::admin::forecast::Forecast;
+use meta::admin::forecast::Forecast;
 use serde::Serialize;
 use wire::control::MetaRequest;
 

@@ -2,9 +2,9 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
-use control::admin::some_of;
-use control::restored::{LEFT_OUT, LeftOut, NotYet, Pending, reads_confirm};
-use control::view::View;
+use meta::admin::some_of;
+use meta::restored::{LEFT_OUT, LeftOut, NotYet, Pending, reads_confirm};
+use meta::view::View;
 use placement::restored::{Doubt, RESTORED, Restored};
 use std::collections::BTreeMap;
 
@@ -50,11 +50,7 @@ pub fn awaited(cluster: &mut Cluster) -> Result<Option<Awaited>, Error> {
     }
     let from = match restored.source.as_ref().and_then(|source| source.file) {
         Some(_) => {
-            format!(
-                "{}, with images and snapshots as of {}",
-                restored.from,
-                control::date::date(restored.of_ms)
-            )
+            format!("{}, with images and snapshots as of {}", restored.from, meta::date::date(restored.of_ms))
         }
         None => restored.from.clone(),
     };

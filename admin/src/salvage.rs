@@ -1,9 +1,9 @@
-//! What people are told of placement groups that have no complete copy left (`control::director::salvage`).
+//! What people are told of placement groups that have no complete copy left (`meta::salvage`).
 
 use crate::disk_status::DiskStatus;
 use crate::survey::Survey;
-use control::admin::disks::slices_of;
-use control::director::salvage::salvage;
+use meta::admin::disks::slices_of;
+use meta::salvage::salvage;
 use placement::PgRecord;
 use std::collections::BTreeSet;
 use wire::{PgId, SliceId};

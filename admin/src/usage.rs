@@ -10,7 +10,7 @@ use crate::deadline::Deadline;
 use crate::family::Family;
 use crate::units::Seconds;
 use client::{Findings, IoError, OpenMode, Survey};
-use control::admin::some_of;
+use meta::admin::some_of;
 use placement::layers::{self, ALL_IMAGES, ImageOptions};
 use placement::{Image, ImageState, Node, PgRecord, key};
 use serde::Serialize;

@@ -11,7 +11,7 @@ pub fn shell_word(path: &Path) -> String {
 
 /// The first of `send-20310405-060000`, `send-20310405-060000-2` and so on that is free.
 pub fn dated_name(prefix: &str, ms: u64, is_taken: impl Fn(&str) -> bool) -> String {
-    let date = control::date::date(ms);
+    let date = meta::date::date(ms);
     let mut parts = date.split(' ').map(|part| part.replace(['-', ':'], ""));
     let first = format!("{prefix}-{}-{}", parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     let others = (2..).map(|count| format!("{first}-{count}"));

@@ -5,8 +5,10 @@ use crate::near::Host;
 use crate::peer::Peers;
 use crate::slab::NIL;
 use crate::spread::Holders;
+use placement::key::Key;
 use placement::layers::{self, Snapshot};
 use placement::{Hold, Image, Live, Node, PgRecord, Pool, key};
+use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::control::{Change, KeyValue};
@@ -79,8 +81,18 @@ pub(crate) struct ClusterMap {
     dirty: Vec<PgId>,
 }
 
-fn parse_tail<T: std::str::FromStr>(key: &str) -> Option<T> {
-    key.rsplit_once('/')?.1.parse().ok()
+/// A value that cannot be parsed changes nothing: a newer cluster may write what this client does not know.
+fn set<K: Ord, T: DeserializeOwned, V>(
+    map: &mut BTreeMap<K, V>,
+    key: K,
+    item: Option<&KeyValue>,
+    keep: impl FnOnce(T, Revision) -> V,
+) {
+    match item.map(|item| (serde_json::from_str(&item.value), item.mod_revision)) {
+        Some((Ok(value), revision)) => drop(map.insert(key, keep(value, revision))),
+        Some((Err(_), _)) => {}
+        None => drop(map.remove(&key)),
+    }
 }
 
 impl ClusterMap {
@@ -163,7 +175,7 @@ impl ClusterMap {
             pgs.iter_mut().for_each(|entry| entry.seen = false);
         }
         for item in items {
-            self.put(item);
+            self.take(&item.key, Some(item));
         }
         for pgs in self.pgs.values_mut() {
             pgs.iter_mut().filter(|entry| !entry.seen).for_each(|entry| *entry = NO_PG);
@@ -171,21 +183,15 @@ impl ClusterMap {
         Touched { nodes: true, images: true }
     }
 
-    /// Applies one revision's changes. Values that cannot be parsed count as absent: a newer cluster may
-    /// write what this client does not know.
+    /// Applies one revision's changes.
     pub(crate) fn apply(&mut self, changes: &[Change]) -> Touched {
         let mut touched = Touched::default();
         for change in changes {
-            let key = match change {
-                Change::Put(item) => {
-                    self.put(item);
-                    &item.key
-                }
-                Change::Delete { key } => {
-                    self.delete(key);
-                    key
-                }
+            let (key, item) = match change {
+                Change::Put(item) => (&item.key, Some(item)),
+                Change::Delete { key } => (key, None),
             };
+            self.take(key, item);
             touched.nodes |= key.starts_with(key::NODES) || key.starts_with(key::LIVE);
             touched.images |= [key::IMAGES, key::POOLS, key::HOLDS, layers::SNAPSHOTS]
                 .iter()
@@ -194,81 +200,36 @@ impl ClusterMap {
         touched
     }
 
-    fn put(&mut self, item: &KeyValue) {
-        let (key, value) = (item.key.as_str(), item.value.as_str());
-        if key.starts_with(key::PGS) {
-            let Some(pg) = key::parse_pg(key) else { return };
-            match serde_json::from_str::<PgRecord>(value) {
-                Ok(mut record) => {
-                    self.set_pg(pg, record.epoch, record.primary);
-                    record.acting.retain(|slice| record.in_sync.contains(slice));
-                    if record.positions.is_empty() {
-                        self.copies.insert(pg, record.acting);
-                    } else {
-                        let shard = |slice: &SliceId| Some((*slice, *record.positions.get(slice)?));
-                        self.shards.insert(pg, record.acting.iter().filter_map(shard).collect());
+    /// Takes over a key's value, or without one its deletion.
+    fn take(&mut self, key: &str, item: Option<&KeyValue>) {
+        match Key::of(key) {
+            Some(Key::Pg(pg)) => {
+                match item.and_then(|item| serde_json::from_str::<PgRecord>(&item.value).ok()) {
+                    Some(mut record) => {
+                        self.set_pg(pg, record.epoch, record.primary);
+                        record.acting.retain(|slice| record.in_sync.contains(slice));
+                        if record.positions.is_empty() {
+                            self.copies.insert(pg, record.acting);
+                        } else {
+                            let shard = |slice: &SliceId| Some((*slice, *record.positions.get(slice)?));
+                            self.shards.insert(pg, record.acting.iter().filter_map(shard).collect());
+                        }
                     }
+                    None => self.set_pg(pg, Epoch(0), None),
                 }
-                Err(_) => self.set_pg(pg, Epoch(0), None),
             }
-        } else if key.starts_with(key::LIVE) {
-            if let (Some(node), Ok(live)) = (key::parse_node(key), serde_json::from_str::<Live>(value)) {
-                self.live.insert(node, live);
+            Some(Key::Live(node)) => set(&mut self.live, node, item, |live, _| live),
+            Some(Key::Node(id)) => set(&mut self.nodes, id, item, |node, _| node),
+            Some(Key::Pool(id)) => set(&mut self.pools, id, item, |pool, _| pool),
+            Some(Key::Image(id)) => set(&mut self.images, id, item, |image, revision| (image, revision)),
+            Some(Key::Hold(image)) => set(&mut self.holds, image, item, |hold, revision| (hold, revision)),
+            Some(Key::Generation(image)) => set(&mut self.generations, image, item, |count, _| count),
+            Some(Key::Snapshot(image, layer)) => {
+                set(&mut self.snapshots, (image, layer), item, |snapshot, _| snapshot)
             }
-        } else if key.starts_with(key::NODES) {
-            if let Ok(node) = serde_json::from_str::<Node>(value) {
-                self.nodes.insert(node.id, node);
-            }
-        } else if key.starts_with(key::POOLS) {
-            if let Ok(pool) = serde_json::from_str::<Pool>(value) {
-                self.pools.insert(pool.id, pool);
-            }
-        } else if let Some(image) = key::parse_alive(key) {
-            self.alive.insert(image);
-        } else if let Some(image) = key::parse_generation(key) {
-            self.generations.extend(value.parse().map(|generation| (image, generation)));
-        } else if let Some(id) = layers::parse_snapshot_key(key) {
-            self.snapshots.extend(serde_json::from_str(value).map(|snapshot| (id, snapshot)));
-        } else if let Some(image) = key::parse_hold(key) {
-            if let Ok(hold) = serde_json::from_str::<Hold>(value) {
-                self.holds.insert(image, (hold, item.mod_revision));
-            }
-        } else if key.starts_with(key::IMAGES)
-            && let Ok(image) = serde_json::from_str::<Image>(value)
-        {
-            self.images.insert(image.id, (image, item.mod_revision));
-        }
-    }
-
-    fn delete(&mut self, key: &str) {
-        if key.starts_with(key::PGS) {
-            if let Some(pg) = key::parse_pg(key) {
-                self.set_pg(pg, Epoch(0), None);
-            }
-        } else if key.starts_with(key::LIVE) {
-            if let Some(node) = key::parse_node(key) {
-                self.live.remove(&node);
-            }
-        } else if key.starts_with(key::NODES) {
-            if let Some(node) = key::parse_node(key) {
-                self.nodes.remove(&node);
-            }
-        } else if key.starts_with(key::POOLS) {
-            if let Some(pool) = parse_tail::<PoolId>(key) {
-                self.pools.remove(&pool);
-            }
-        } else if let Some(image) = key::parse_alive(key) {
-            self.alive.remove(&image);
-        } else if let Some(image) = key::parse_generation(key) {
-            self.generations.remove(&image);
-        } else if let Some(id) = layers::parse_snapshot_key(key) {
-            self.snapshots.remove(&id);
-        } else if let Some(image) = key::parse_hold(key) {
-            self.holds.remove(&image);
-        } else if key.starts_with(key::IMAGES)
-            && let Some(image) = parse_tail::<ImageId>(key)
-        {
-            self.images.remove(&image);
+            Some(Key::HolderAlive(image)) if item.is_some() => drop(self.alive.insert(image)),
+            Some(Key::HolderAlive(image)) => drop(self.alive.remove(&image)),
+            _ => {}
         }
     }
 

@@ -19,7 +19,7 @@ use admin::scrape::Addresses;
 use admin::system::process::last_lines;
 use admin::system::procfs;
 use admin::units::ByteSize;
-use control::admin::PoolSpec;
+use meta::admin::PoolSpec;
 use placement::FailureDomain;
 use serde::Serialize;
 use std::path::{Path, PathBuf};

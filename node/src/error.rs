@@ -51,8 +51,8 @@ pub enum Error {
     },
 }
 
-impl From<control::admin::AdminError> for Error {
-    fn from(error: control::admin::AdminError) -> Self {
+impl From<meta::admin::AdminError> for Error {
+    fn from(error: meta::admin::AdminError) -> Self {
         Self::Admin(error.into())
     }
 }

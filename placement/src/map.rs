@@ -202,6 +202,50 @@ pub mod key {
     pub fn parse_node(key: &str) -> Option<NodeId> {
         key.rsplit_once('/')?.1.parse().ok()
     }
+
+    /// What a key of the map is about. Nodes and clients both take changes apart with it.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    #[non_exhaustive]
+    pub enum Key {
+        /// A PG's record.
+        Pg(PgId),
+        /// A node that is up.
+        Live(NodeId),
+        /// A node.
+        Node(NodeId),
+        /// A pool.
+        Pool(PoolId),
+        /// An image.
+        Image(ImageId),
+        /// Who holds an image.
+        Hold(ImageId),
+        /// That holder lives.
+        HolderAlive(ImageId),
+        /// How often an image's contents were replaced.
+        Generation(ImageId),
+        /// A snapshot.
+        Snapshot(ImageId, wire::Layer),
+    }
+
+    impl Key {
+        /// `None` for all other keys. The most frequent ones are tried first.
+        pub fn of(key: &str) -> Option<Self> {
+            fn number<T: std::str::FromStr>(prefix: &str, key: &str) -> Option<T> {
+                key.strip_prefix(prefix)?.parse().ok()
+            }
+            (parse_pg(key).map(Self::Pg))
+                .or_else(|| number(LIVE, key).map(Self::Live))
+                .or_else(|| number(NODES, key).map(Self::Node))
+                .or_else(|| number(POOLS, key).map(Self::Pool))
+                .or_else(|| number(IMAGES, key).map(Self::Image))
+                .or_else(|| parse_hold(key).map(Self::Hold))
+                .or_else(|| parse_alive(key).map(Self::HolderAlive))
+                .or_else(|| parse_generation(key).map(Self::Generation))
+                .or_else(|| {
+                    crate::layers::parse_snapshot_key(key).map(|(image, layer)| Self::Snapshot(image, layer))
+                })
+        }
+    }
 }
 
 /// The cluster as a whole.

@@ -4,8 +4,8 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::deadline::wall_ms;
 use crate::units::End;
-use control::clock::Reading;
-use control::date::{date, later};
+use meta::clock::Reading;
+use meta::date::{date, later};
 
 impl Cluster {
     /// The cluster's time.

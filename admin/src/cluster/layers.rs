@@ -1,11 +1,11 @@
-//! Snapshots and clones as the commands see them: `image@snap`, the transactions of `control::admin`, and the wait that
+//! Snapshots and clones as the commands see them: `image@snap`, the transactions of `meta::admin`, and the wait that
 //! completes them.
 
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::deadline::{Deadline, wall_ms};
-use control::admin::snapshots::{self, NewSnapshot};
-use control::admin::{AdminError, Keys, clones, images};
+use meta::admin::snapshots::{self, NewSnapshot};
+use meta::admin::{AdminError, Keys, clones, images};
 use placement::Image;
 use placement::layers::{self, ImageOptions, Layers, Parent, Snapshot, key_of};
 use std::time::Duration;

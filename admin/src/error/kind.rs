@@ -2,8 +2,8 @@
 
 use super::Error;
 use client::{AdminError as Asking, IoError};
-use control::admin::AdminError as Planning;
-use control::admin::snapshots::LayerError;
+use meta::admin::AdminError as Planning;
+use meta::admin::snapshots::LayerError;
 use serde::{Deserialize, Serialize};
 
 /// What a program can act on. docs/snapshots.md says what each means.
@@ -67,7 +67,7 @@ pub(super) fn of(error: &Error) -> Kind {
             | Planning::Shrinking { .. }
             | Planning::Layers(LayerError::Shrinking(_) | LayerError::Restored) => Kind::Busy,
             Planning::Layers(LayerError::OldNode(..) | LayerError::OldSchedules(..)) => Kind::OldNode,
-            Planning::Code(control::admin::codes::CodeRefusal::OldNode(..)) => Kind::OldNode,
+            Planning::Code(meta::admin::codes::CodeRefusal::OldNode(..)) => Kind::OldNode,
             Planning::Store(_) => Kind::Unreachable,
             Planning::Damaged(_) => Kind::Failed,
             _ => Kind::Invalid,

@@ -104,7 +104,7 @@ impl StreamError {
             }
             Self::Diverged { image, snapshot } => {
                 let kept = dated_name("changed", crate::deadline::wall_ms(), |_| false);
-                let [kept, base] = [&kept, snapshot].map(|name| control::admin::last_word(&format!("{image}@{name}")));
+                let [kept, base] = [&kept, snapshot].map(|name| meta::admin::last_word(&format!("{image}@{name}")));
                 format!(
                     "`drystone snap create {kept}` keeps those changes. After that, `drystone snap rollback {base}`, and repeat the command"
                 )

@@ -5,8 +5,8 @@ use crate::cluster::Cluster;
 use crate::survey::Survey;
 use crate::units::{ByteSize, Seconds};
 use crate::usage::{self, Standing, Used};
-use control::admin::codes::Protection;
-use control::admin::last_word;
+use meta::admin::codes::Protection;
+use meta::admin::last_word;
 use placement::{Pool, Settings};
 
 /// How long the nodes may take to count a pool.

@@ -1,7 +1,7 @@
-//! Nodes whose wall clock is wrong. Nothing expires early by such a clock (`control::clock`). But people compare logs by it, scrubs
+//! Nodes whose wall clock is wrong. Nothing expires early by such a clock (`meta::clock`). But people compare logs by it, scrubs
 //! are dated by it, and certificates and backups around the cluster may depend on it.
 
-use control::clock::OFF_MAX_MS;
+use meta::clock::OFF_MAX_MS;
 use placement::{Node, NodeStats};
 use std::collections::BTreeMap;
 use wire::NodeId;

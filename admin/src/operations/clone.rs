@@ -14,9 +14,9 @@ use crate::family::{Progress, ShownImage};
 use crate::survey::Survey;
 use crate::units::ByteSize;
 use crate::{Error, users};
-use control::admin::clones::{self, NewClone};
-use control::admin::{AdminError, Keys, create_image, last_word, reads_create_image, snapshots};
-use control::problems::{Wait, wait_of};
+use meta::admin::clones::{self, NewClone};
+use meta::admin::{AdminError, Keys, create_image, last_word, reads_create_image, snapshots};
+use meta::problems::{Wait, wait_of};
 use placement::layers::Snapshot;
 use placement::trouble::{Job, Stall};
 use placement::{Image, Node, Pool, key};
@@ -250,7 +250,7 @@ fn warn_of_fewer_copies(context: &dyn Context, cluster: &mut Cluster, clone: &Im
     let (pools, ancestors) = (cluster.pools()?, cluster.ancestors(clone.id)?);
     let own = pools.iter().find(|pool| pool.id == clone.pool);
     let inherited = pools.iter().filter(|pool| ancestors.iter().any(|parent| parent.pool == pool.id));
-    let survived = |pool: &Pool| control::admin::codes::Protection::of(pool).failures_survived;
+    let survived = |pool: &Pool| meta::admin::codes::Protection::of(pool).failures_survived;
     if let Some((own, weakest)) = own.zip(inherited.min_by_key(|pool| survived(pool)))
         && survived(weakest) < survived(own)
     {

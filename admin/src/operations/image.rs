@@ -12,7 +12,7 @@ use crate::survey::Survey;
 use crate::units::ByteSize;
 use crate::{Error, users};
 use client::OpenMode;
-use control::admin::{self, AdminError, Keys, images};
+use meta::admin::{self, AdminError, Keys, images};
 use placement::{Hold, Image, ImageState, Limits, Successor, key};
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -12,7 +12,7 @@ use crate::formats::{Format, HEAD_BYTES, VHD_FOOTER_BYTES};
 use crate::units::ByteSize;
 use crate::{Error, users};
 use client::OpenMode;
-use control::admin::last_word;
+use meta::admin::last_word;
 use placement::{Image, ImageState};
 use std::fs::{File, OpenOptions};
 use std::io::{Cursor, Read, Seek, SeekFrom};
@@ -193,7 +193,7 @@ fn import_disk(
 /// Creates the image. Where what was cut off has the name, the error says how to go on.
 fn begin(cluster: &mut Cluster, args: &Import, pool: &str, size_bytes: u64) -> Result<Image, Error> {
     let exists = match cluster.begin_import(&args.name, pool, size_bytes) {
-        Err(Error::Plan(exists @ control::admin::AdminError::Exists { .. })) => exists,
+        Err(Error::Plan(exists @ meta::admin::AdminError::Exists { .. })) => exists,
         result => return result,
     };
     match cluster.image(&args.name) {

@@ -10,7 +10,7 @@ use crate::plan::Plan;
 use crate::retirement::{loss_of, planned_loss};
 use crate::survey::{Holds, Survey};
 use crate::units::Seconds;
-use control::admin::{AdminError, Keys, nodes, reads_map};
+use meta::admin::{AdminError, Keys, nodes, reads_map};
 use placement::{DrainScope, Retired};
 use std::time::Duration;
 use wire::NodeId;

@@ -8,9 +8,9 @@ use crate::restored::awaited;
 use crate::retirement::{Found, find};
 use crate::survey::Survey;
 use crate::{Error, salvage};
-use control::admin::disks::{self, accept_disk, accept_pg, reads_accept_pg, slices_of};
-use control::admin::{reads_map, some_of};
-use control::restored::{NotYet, confirm};
+use meta::admin::disks::{self, accept_disk, accept_pg, reads_accept_pg, slices_of};
+use meta::admin::{reads_map, some_of};
+use meta::restored::{NotYet, confirm};
 use wire::control::{Compare, MetaReply, MetaRequest, Write};
 use wire::{NodeId, PgId};
 

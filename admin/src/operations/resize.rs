@@ -7,7 +7,7 @@ use crate::data::transfer::Pace;
 use crate::plan::Plan;
 use crate::units::{ByteSize, SizeError};
 use crate::{Error, users};
-use control::admin::{self, AdminError, Keys};
+use meta::admin::{self, AdminError, Keys};
 use placement::{Hold, Image, key};
 use serde::Serialize;
 use std::str::FromStr;

@@ -7,8 +7,8 @@ use crate::family::{Family, ShownImage};
 use crate::plan::Plan;
 use crate::units::End;
 use crate::{Error, users};
-use control::admin::{images, some_of};
-use control::date::date;
+use meta::admin::{images, some_of};
+use meta::date::date;
 use placement::layers::TRASH;
 use placement::{Image, ImageState};
 

@@ -8,7 +8,7 @@ use crate::deadline::Deadline;
 use crate::error::VotersProblem;
 use crate::plan::Plan;
 use crate::survey::Survey;
-use control::admin::votes::{self, Roster};
+use meta::admin::votes::{self, Roster};
 use placement::key;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -215,7 +215,7 @@ fn patiently<T>(
 pub(super) fn transfer_vote(cluster: &mut Cluster, node: NodeId, voted: bool) -> Result<String, Error> {
     let deadline = Deadline::after(Duration::from_secs(WAIT_SECS));
     loop {
-        let keys = patiently(cluster, deadline, |cluster| cluster.keys(&control::admin::reads_map()))?;
+        let keys = patiently(cluster, deadline, |cluster| cluster.keys(&meta::admin::reads_map()))?;
         let now = patiently(cluster, deadline, Cluster::voters)?;
         let survey = Survey::of(keys, Roster::of(&now.members))?;
         match (survey.roster.has(node), votes::next_step(&survey.view, &survey.roster, &BTreeSet::new())) {

@@ -3,7 +3,7 @@
 //! [`Seconds`] is for waits, where a wrong reading does no harm. [`Lifetime`] is for times after which data is destroyed: it refuses
 //! what could mean something longer.
 
-use control::date::{self, DAY_S, HOUR_S, MONTH_S, WEEK_S, YEAR_S};
+use meta::date::{self, DAY_S, HOUR_S, MONTH_S, WEEK_S, YEAR_S};
 use std::fmt;
 use std::str::FromStr;
 

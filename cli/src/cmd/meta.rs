@@ -179,7 +179,7 @@ pub fn run(global: &Global, command: MetaCommand) -> Result<(), node::Error> {
             let found: Vec<String> = found.filter(|name| prefix || *name == key).collect();
             let plan = Plan::new(
                 format!("delete {} key(s), without any check", found.len()),
-                control::admin::some_of(&found),
+                meta::admin::some_of(&found),
             );
             if !consent.given(global.json, &plan)? {
                 return Ok(());

@@ -3,7 +3,7 @@
 use super::Global;
 use admin::deadline::wall_ms;
 use control::MetaCopy;
-use control::date::date;
+use meta::date::date;
 use node::Error;
 use node::backup::{Backup, write_private};
 use placement::key;

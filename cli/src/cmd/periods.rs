@@ -1,7 +1,7 @@
 //! The flags that say how many snapshots of which periods are kept.
 
 use admin::units::Lifetime;
-use control::date::{DAY_S, HOUR_S, MONTH_S, WEEK_S};
+use meta::date::{DAY_S, HOUR_S, MONTH_S, WEEK_S};
 use std::collections::BTreeMap;
 
 /// See the module. Other flags can conflict with all of them as the group `periods`.
@@ -29,7 +29,7 @@ pub struct PeriodArgs {
 }
 
 impl PeriodArgs {
-    /// The periods that were named, as `control::date::Period::seconds`, each with its number to keep.
+    /// The periods that were named, as `meta::date::Period::seconds`, each with its number to keep.
     pub fn named(&self) -> BTreeMap<u64, u32> {
         let fixed =
             [(HOUR_S, self.hourly), (DAY_S, self.daily), (WEEK_S, self.weekly), (MONTH_S, self.monthly)];

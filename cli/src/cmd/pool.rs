@@ -8,8 +8,8 @@ use admin::cluster::{COPIES_MAX, Cluster};
 use admin::operations::pool::{self, Change, Create, Listed, Remove, interval};
 use admin::units::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
-use control::admin::change::PoolChange;
-use control::admin::{PoolSpec, codes};
+use meta::admin::change::PoolChange;
+use meta::admin::{PoolSpec, codes};
 use placement::{FailureDomain, ScrubPlan};
 use wire::shard::Code;
 
@@ -152,7 +152,7 @@ pub fn run(global: &Global, command: PoolCommand) -> Result<(), Error> {
 }
 
 fn code(text: &str) -> Result<Code, Error> {
-    Ok(codes::parse(text).map_err(control::admin::AdminError::from)?)
+    Ok(codes::parse(text).map_err(meta::admin::AdminError::from)?)
 }
 
 fn create(global: &Global, cluster: &mut Cluster, args: &CreateArgs) -> Result<(), Error> {

@@ -8,8 +8,8 @@ use admin::cluster::Cluster;
 use admin::operations::image::Remove;
 use admin::operations::trash::{Move, Purge, Restore, entries, expires_ms, find, former_name};
 use admin::units::{ByteSize, End};
-use control::date::date;
 use control::expiry;
+use meta::date::date;
 
 /// What to do with the trash.
 #[derive(clap::Subcommand, Debug)]

@@ -4,7 +4,7 @@ use super::{Demo, POOL, nbd_target};
 use crate::fio::{FioJob, Target};
 use admin::Error;
 use admin::deadline::{Stopwatch, wall_ms};
-use control::admin::clones::{self, NewClone};
+use meta::admin::clones::{self, NewClone};
 use std::time::Duration;
 
 const IMAGE: &str = "vm1";

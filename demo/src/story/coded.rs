@@ -4,7 +4,7 @@ use super::{Demo, PGS, STEP_LIMIT};
 use crate::fio::{FioJob, FioRun};
 use admin::Error;
 use admin::deadline::Deadline;
-use control::admin::PoolSpec;
+use meta::admin::PoolSpec;
 use placement::FailureDomain;
 use wire::shard::Code;
 

@@ -8,8 +8,10 @@
 //! *Limit:* a node that fails at that moment makes the pause as long as the rest of its lease.
 
 use crate::feed::Feed;
+use crate::view::LayerChange;
 use crate::view::View;
 use engine::CoreMsg;
+use engine::msg::{self, Record};
 use placement::gaps::EmptyGaps;
 use placement::key;
 use placement::layers::{Seen, seen_key};
@@ -55,7 +57,8 @@ impl Barrier {
             view.layers.seen.values().map(|seen| seen.revision).max().unwrap_or_default().min(revision);
         if !changes.is_empty() || awaited > self.told {
             self.told = if changes.is_empty() { awaited } else { revision };
-            let changes = Arc::from(changes);
+            let changes: Arc<[_]> =
+                changes.into_iter().map(|(image, change)| (image, message(change))).collect();
             feed.broadcast(|| CoreMsg::Layers { revision: self.told, changes: Arc::clone(&changes) });
             self.sum_up();
         }
@@ -112,5 +115,15 @@ impl Barrier {
             compares,
             writes: vec![Write::Put { key: seen_key(node), value, lease: Some(session.0) }],
         })
+    }
+}
+
+fn message(change: LayerChange) -> msg::LayerChange {
+    fn record<T>(value: Option<Option<T>>) -> Record<T> {
+        value.map_or(Record::Gone, |parsed| parsed.map_or(Record::Damaged, Record::Is))
+    }
+    match change {
+        LayerChange::Head(head) => msg::LayerChange::Head(record(head)),
+        LayerChange::Snapshot(layer, lineage) => msg::LayerChange::Snapshot(layer, record(lineage)),
     }
 }

@@ -19,6 +19,7 @@ use crate::director::salvage::salvage;
 use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, View};
 use engine::msg::generation;
+use meta::admin::disks::OLD_COPY;
 use placement::{Disk, DiskRecord, PgRecord, SliceMark, key};
 use reactor::Mono;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,9 +38,6 @@ const DISKS_PER_TXN: usize = 16;
 const LEAVES_MAX: usize = 400;
 /// The same in bytes: records of coded pools are longer.
 const LEAVES_BYTES_MAX: usize = 160 << 10;
-
-/// The words by which a disk's published reason is known for `Refusal::OldCopy`.
-pub const OLD_COPY: &str = "is an older copy of itself";
 
 /// Generations of this node's slices, as their stores say.
 pub type Generations = BTreeMap<SliceId, u64>;

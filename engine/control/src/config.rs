@@ -60,10 +60,6 @@ pub const RECONNECT_MAX_MS: u64 = 200;
 pub const TICK_MS: u64 = consensus::META_TICK_MS;
 /// Shortest time between two writes of a statistics key, in milliseconds.
 pub const STATS_INTERVAL_MS: u64 = 200;
-/// Longest time between two writes of a node's first statistics key, in milliseconds: its wall clock stands there, and who
-/// compares it with others' does not know when it was written. A larger one would hide larger errors, a smaller one would
-/// only cost.
-pub const CLOCK_INTERVAL_MS: u64 = 60_000;
 /// PGs in one statistics key: some 110 bytes each, below a value's bound.
 pub const STATS_PGS_PER_KEY: usize = 800;
 /// PG maps resolved in one step: some microseconds each.

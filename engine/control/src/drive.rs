@@ -9,6 +9,7 @@ use crate::links::{Uplink, UplinkOut};
 use crate::stop::Stop;
 use crate::view::Touched;
 use consensus::{MetaNode, MetaOutput};
+use engine::msg::ImageEnd;
 use reactor::{ConnId, Env};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -214,7 +215,7 @@ impl ControlCore {
         for change in part {
             let touched = self.view.apply(change);
             if let Some((image, end)) = self.view.changed_image() {
-                self.feed.image(image, end);
+                self.feed.image(image, end.map(|(size_bytes, revision)| ImageEnd { size_bytes, revision }));
             }
             self.touched(env, touched);
         }
@@ -325,7 +326,7 @@ impl ControlCore {
             let (roster, leads) = (self.roster(), self.director.is_leading());
             self.barrier.own.read = crate::readers::to_list(&self.view.layers, self.server.open_snapshots());
             let settled = self.view.settled();
-            self.view.readers.look(&self.view.layers, &self.mirror, settled, leads, now);
+            self.steward.readers.look(&self.view.layers, &self.mirror, settled, leads, now);
             let requests = self.steward.plan(&self.view, &roster, leads, now);
             let steps = self.steward.plan_retention(&self.view, &self.mirror, now, env.wall());
             for (step, request) in steps.into_iter().enumerate() {

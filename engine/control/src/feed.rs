@@ -4,7 +4,7 @@ use crate::config::{FEED_BACKLOG, FEEDS_PER_STEP};
 use crate::fence::Fence;
 use crate::view::{PgEntry, View};
 use engine::CoreMsg;
-use engine::msg::{ImageEnd, PgUpdate};
+use engine::msg::{ImageEnd, Member, PgUpdate};
 use placement::Settings;
 use reactor::{Env, Mono};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -234,9 +234,17 @@ impl Feed {
             pool: view.pools().get(&pg.pool)?.clone(),
             record: entry.record.clone(),
             revision: entry.revision,
-            members: entry.record.slices().into_iter().filter_map(|slice| view.member(slice)).collect(),
+            members: entry.record.slices().into_iter().filter_map(|slice| member(view, slice)).collect(),
             lost: view.troubles().lost(pg).cloned().unwrap_or_default(),
             awaits_dropped: self.fence.holds_back(pg),
         })
     }
+}
+
+/// How a slice is reached.
+fn member(view: &View, slice: SliceId) -> Option<Member> {
+    let home = view.home(slice)?;
+    let addr = *view.nodes().get(&home.node)?.cores.get(usize::from(home.core))?;
+    let session = view.live().get(&home.node).map(|live| live.session);
+    Some(Member { slice, node: home.node, session, addr })
 }

@@ -7,23 +7,20 @@
 //! Start reading at `core`: the events, and who handles them. `lease` is how a node comes to have
 //! authority; `director::decide` is what a PG's next configuration is: everything that keeps data safe
 //! across failures is in these two, and in `claims`, which keeps out disks that are not what they were.
-//! `server` and `http` face strangers, `pages` is what `http` shows. `admin` builds the transactions
-//! of administrators and is used by the command line as well. `steward` makes up for nodes that are gone.
+//! `server` and `http` face strangers, `pages` is what `http` shows. The parsed map and the
+//! transactions of administrators are the package `meta`. `steward` makes up for nodes that are gone.
 //! `voters` follows changes of who keeps the metadata,
 //! `belonging` says whose the node is and what happens while it has no metadata, `awaited` what a start waits for.
 //!
 //! The package knows the environment's traits only; the simulator runs this very code.
 
-pub mod admin;
 mod awaited;
 mod barrier;
 mod belonging;
 pub mod claims;
-pub mod clock;
 mod config;
 mod copies;
 mod core;
-pub mod date;
 pub mod director;
 mod drive;
 pub mod expiry;
@@ -33,7 +30,6 @@ mod frames;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz;
 mod http;
-pub mod layer_map;
 mod lease;
 mod links;
 mod metrics;
@@ -43,8 +39,7 @@ mod orphans;
 mod own_slices;
 mod pages;
 mod pg_requests;
-pub mod planted;
-pub mod problems;
+mod problem_metrics;
 mod readers;
 mod registration;
 pub mod restored;
@@ -52,21 +47,32 @@ mod retention;
 mod scrubs;
 mod server;
 mod slow_disks;
-pub mod space;
+mod space_metrics;
 mod stats;
 pub mod steward;
 mod stop;
-pub mod view;
 mod voters;
 
 pub use awaited::Awaited;
+pub use clock::CLOCK_INTERVAL_MS;
 pub use config::{
-    Belonging, CLOCK_INTERVAL_MS, ControlConfig, ControlError, ControlStatus, DRIFT_MARGIN_PERCENT,
-    LEASE_RENEW_MS, LEASE_TTL_MS, LinksPage, MetaRegion, Phase, Problem, StatusInner, Voter,
+    Belonging, ControlConfig, ControlError, ControlStatus, DRIFT_MARGIN_PERCENT, LEASE_RENEW_MS,
+    LEASE_TTL_MS, LinksPage, MetaRegion, Phase, Problem, StatusInner, Voter,
 };
 pub use copies::MetaCopy;
 pub use core::ControlCore;
 pub use http::{Http, Wanted};
+pub use meta::{admin, clock, date, planted, problems, space, view};
 pub use metrics::ControlMetrics;
 pub use new_disks::{NEW_DISKS_MAX, NewDiskError};
 pub use planted::Planted;
+
+impl admin::Source for mirror::Mirror {
+    fn item(&self, key: &str) -> Option<&wire::control::KeyValue> {
+        self.get(key)
+    }
+
+    fn below<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a wire::control::KeyValue> {
+        self.range(prefix).map(|item| &**item)
+    }
+}

@@ -50,8 +50,8 @@ pub struct ControlMetrics {
     pub(crate) flags: IntGaugeVec,
     pub(crate) thresholds: GaugeVec,
     pub(crate) failed_slices: IntGaugeVec,
-    pub(crate) space: crate::space::SpaceMetrics,
-    pub(crate) problems: crate::problems::ProblemMetrics,
+    pub(crate) space: crate::space_metrics::SpaceMetrics,
+    pub(crate) problems: crate::problem_metrics::ProblemMetrics,
     registry: Registry,
 }
 
@@ -147,8 +147,8 @@ impl ControlMetrics {
                 registry.register(Box::new(gauge.clone()))?;
                 gauge
             },
-            space: crate::space::SpaceMetrics::new(registry)?,
-            problems: crate::problems::ProblemMetrics::new(registry)?,
+            space: crate::space_metrics::SpaceMetrics::new(registry)?,
+            problems: crate::problem_metrics::ProblemMetrics::new(registry)?,
             registry: registry.clone(),
         };
         labelled("drystone_build_info", "Software version; always 1.", "version")?

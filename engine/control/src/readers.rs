@@ -5,8 +5,8 @@
 //! the command that took it is gone.
 
 use crate::admin::{Keys, snapshots};
-use crate::layer_map::LayerMap;
 use crate::mirror::Mirror;
+use crate::view::LayerMap;
 use crate::view::View;
 use placement::layers::Snapshot;
 use reactor::Mono;

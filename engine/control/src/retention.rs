@@ -7,6 +7,7 @@ use crate::clock::Time;
 use crate::date::{Period, date};
 use crate::mirror::Mirror;
 use crate::planted::{Bug, Planted};
+use crate::readers::Readers;
 use crate::steward::Step;
 use crate::view::View;
 use placement::layers::{self, ImageOptions, Layers, Snapshot, key_of};
@@ -21,15 +22,21 @@ const REQUESTS_MAX: usize = 32;
 const DELETED_MAX: usize = 400;
 
 /// The transactions that are due.
-pub(crate) fn plan(view: &View, mirror: &Mirror, time: Time, planted: Planted) -> Vec<Step> {
+pub(crate) fn plan(
+    view: &View,
+    mirror: &Mirror,
+    readers: &Readers,
+    time: Time,
+    planted: Planted,
+) -> Vec<Step> {
     let map = view.layers();
     let mut requests: Vec<Step> = map
         .options
         .values()
-        .filter_map(|options| follow(view, mirror, options, time))
+        .filter_map(|options| follow(view, mirror, readers, options, time))
         .take(REQUESTS_MAX)
         .collect();
-    requests.extend(view.readers.abandoned(view, mirror).into_iter().map(Step::from));
+    requests.extend(readers.abandoned(view, mirror).into_iter().map(Step::from));
     // A damaged record may be that of a clone.
     if map.images.values().all(Option::is_some) {
         let parents =
@@ -82,7 +89,13 @@ fn collect(
 }
 
 /// The next step that an image's options ask for.
-fn follow(view: &View, mirror: &Mirror, options: &ImageOptions, time: Time) -> Option<Step> {
+fn follow(
+    view: &View,
+    mirror: &Mirror,
+    readers: &Readers,
+    options: &ImageOptions,
+    time: Time,
+) -> Option<Step> {
     let image = options.image;
     if view.is_gone(image) {
         let writes = vec![Write::Delete { key: key_of(layers::OPTIONS, image) }];
@@ -106,7 +119,7 @@ fn follow(view: &View, mirror: &Mirror, options: &ImageOptions, time: Time) -> O
         };
         let surplus =
             own.clone().filter(|snapshot| !snapshot.protected).skip(keep as usize).filter(has_served);
-        if let Some(surplus) = surplus.filter(|snapshot| !view.readers.hold(mirror, snapshot)).last() {
+        if let Some(surplus) = surplus.filter(|snapshot| !readers.hold(mirror, snapshot)).last() {
             return remove(mirror, surplus, keep);
         }
         // One that is much older than a period was taken while the date was ahead, and does not stand for this period.

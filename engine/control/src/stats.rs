@@ -2,8 +2,8 @@
 //! (`slow_disks`). Written seldom, in bounded pieces, bound to
 //! the node's lease.
 
-use crate::clock::OFF_MAX_MS;
-use crate::config::{CLOCK_INTERVAL_MS, STATS_INTERVAL_MS, STATS_PGS_PER_KEY};
+use crate::clock::{CLOCK_INTERVAL_MS, OFF_MAX_MS};
+use crate::config::{STATS_INTERVAL_MS, STATS_PGS_PER_KEY};
 use engine::msg::PgReport;
 use placement::{NodeStats, PgStat, Settings, SliceStat, key};
 use reactor::{Mono, WallMs};

@@ -10,6 +10,7 @@ use crate::admin::{disks, nodes};
 use crate::clock::Clock;
 use crate::mirror::Mirror;
 use crate::planted::{Bug, Planted};
+use crate::readers::Readers;
 use crate::view::View;
 use crate::{expiry, retention};
 use reactor::{Mono, WallMs};
@@ -45,6 +46,7 @@ pub struct Steward {
     leads_since: Option<Mono>,
     in_flight: usize,
     clock: Clock,
+    pub(crate) readers: Readers,
     /// Of the steps of the last look.
     expiries: Vec<Option<String>>,
 }
@@ -80,7 +82,7 @@ impl Steward {
         let Some(time) = self.clock.read(view, mirror, now, wall.0, self.planted) else { return Vec::new() };
         let mut steps = Vec::new();
         if self.clock.is_own() {
-            steps.extend(retention::plan(view, mirror, time, self.planted));
+            steps.extend(retention::plan(view, mirror, &self.readers, time, self.planted));
             steps.extend(expiry::plan(view, mirror, time));
         }
         let stored = self.clock.store(time, now, !steps.is_empty()).map(Step::from);

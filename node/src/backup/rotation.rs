@@ -1,9 +1,9 @@
-//! Which of a node's daily copies of the metadata go. Their age is the cluster's running time (`control::clock`): a wall clock that
+//! Which of a node's daily copies of the metadata go. Their age is the cluster's running time (`meta::clock`): a wall clock that
 //! jumps makes further copies, but pushes none out.
 
 use super::Backup;
-use control::clock::{CLOCK, Time};
-use control::date::DAY_S;
+use meta::clock::{CLOCK, Time};
+use meta::date::DAY_S;
 use std::path::PathBuf;
 
 /// Files kept in a node's directory: two weeks.

@@ -9,7 +9,7 @@ use admin::data::footprint::{Scan, bytes_of};
 use admin::deadline::Deadline;
 use admin::family::Progress;
 use client::{IoError, Op, OpenMode};
-use control::admin::clones;
+use meta::admin::clones;
 use placement::Image;
 use placement::trouble::Stall;
 use std::collections::BTreeMap;

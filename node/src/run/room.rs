@@ -6,7 +6,7 @@
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::deadline::Stopwatch;
-use control::admin::forecast::Reports;
+use meta::admin::forecast::Reports;
 use placement::{Image, Settings, key, pg_of};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -6,8 +6,8 @@ use crate::config::{self, DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT, DEFAULT_HTTP_
 use crate::systemd::output_of;
 use crate::{Error, check};
 use admin::system::paths::absolute;
-use control::admin::join::Identity;
-use control::admin::some_of;
+use meta::admin::join::Identity;
+use meta::admin::some_of;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use wire::{ClusterId, NodeId};

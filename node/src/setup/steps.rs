@@ -14,7 +14,7 @@ use admin::plan::Plan;
 use admin::system::paths::{absolute, directory_of};
 use admin::units::ByteSize;
 use admin::words::shell_word;
-use control::admin::join::Token;
+use meta::admin::join::Token;
 use placement::{Node, key};
 use reactor::backend::DiskFile;
 use rustix::fs::{Access, access, statvfs};

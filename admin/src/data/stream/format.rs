@@ -3,7 +3,7 @@
 use crate::Error;
 use crate::error::StreamError;
 use attach::proto::Fields;
-use control::admin::IMAGE_BYTES_MAX;
+use meta::admin::IMAGE_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind, Read, Write};
 use wire::{BLOCK_BYTES, block_crc};

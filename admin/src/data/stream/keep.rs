@@ -1,6 +1,6 @@
 //! Which backups `image send` keeps. Backups are counted, never aged: nights that fail cost none of the older ones.
 
-use control::date::Period;
+use meta::date::Period;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What is to be kept. Without any rule, that is everything.
@@ -49,7 +49,7 @@ impl Keep {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use control::date::{DAY_S, MONTH_S, WEEK_S};
+    use meta::date::{DAY_S, MONTH_S, WEEK_S};
 
     /// The days, counted from 1970, whose backups are left after a run and its pruning on each of these.
     fn left(keep: &Keep, nights: impl Iterator<Item = (u64, Option<u64>)>) -> Vec<u64> {

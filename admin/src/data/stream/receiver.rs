@@ -13,7 +13,7 @@ use crate::data::transfer::Pace;
 use crate::error::StreamError;
 use crate::{Error, Failure as _, Kind, users};
 use client::OpenMode;
-use control::admin::backups;
+use meta::admin::backups;
 use placement::ImageState;
 use placement::layers::{Receiving, Snapshot, Stage};
 use serde::{Deserialize, Serialize};
@@ -98,7 +98,7 @@ pub(super) struct Backup {
 
 /// How often a cluster has given data up.
 pub(super) fn losses_of(cluster: &mut Cluster) -> Result<u64, Error> {
-    Ok(cluster.get(control::admin::disks::LOSSES)?.map_or(0, |(count, _)| count))
+    Ok(cluster.get(meta::admin::disks::LOSSES)?.map_or(0, |(count, _)| count))
 }
 
 /// Serves one sender. A failure is told to the sender.

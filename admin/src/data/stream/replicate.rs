@@ -20,7 +20,7 @@ use crate::error::StreamError;
 use crate::system::random_u128;
 use crate::words::dated_name;
 use crate::{Error, users};
-use control::admin::AdminError;
+use meta::admin::AdminError;
 use placement::layers::{Snapshot, key_of};
 use placement::{Image, Pool, key};
 use serde::Serialize;
@@ -293,7 +293,7 @@ impl<'a> Run<'a> {
     fn take_snapshot(&mut self) -> Result<Snapshot, Error> {
         let undated = self.now_ms.abs_diff(self.there.now_ms) > CLOCKS_APART_MAX_MS;
         if undated {
-            let [here, there] = [self.now_ms, self.there.now_ms].map(control::date::date);
+            let [here, there] = [self.now_ms, self.there.now_ms].map(meta::date::date);
             self.report.warnings.push(format!(
                 "the source's time is {here} and the target's {there}: this backup counts for no period"
             ));

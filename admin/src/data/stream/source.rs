@@ -14,7 +14,7 @@ use crate::system::random_u128;
 use crate::users::{self, Asked};
 use crate::words::dated_name;
 use client::OpenMode;
-use control::admin::snapshots::{self, NewSnapshot};
+use meta::admin::snapshots::{self, NewSnapshot};
 use placement::layers::{self, Snapshot};
 use placement::{Access, Hold, Image, key};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -148,7 +148,7 @@ impl Source {
             if let Some(ms) = trashed.expires_ms {
                 context.note(&format!(
                     "note: it is removed at {}, also during this export: `drystone trash restore {name}` keeps it",
-                    control::date::date(ms)
+                    meta::date::date(ms)
                 ));
             }
             return Ok(live);
@@ -172,7 +172,7 @@ impl Source {
                     cluster.close(live.open);
                     return opened.map(|source| Self { is_own: true, ..source });
                 }
-                Err(Error::Plan(control::admin::AdminError::Layers(why))) => why.to_string(),
+                Err(Error::Plan(meta::admin::AdminError::Layers(why))) => why.to_string(),
                 Err(
                     error @ Error::Admin {
                         source: client::AdminError::NoAnswer { last: wire::Status::NoSpace },

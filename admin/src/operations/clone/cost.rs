@@ -8,7 +8,7 @@ use crate::plan::{Cost, Plan};
 use crate::survey::Survey;
 use crate::units::ByteSize;
 use client::{IoError, OpenMode};
-use control::space::available_below;
+use meta::space::available_below;
 use placement::{Image, Pool};
 use std::time::Duration;
 

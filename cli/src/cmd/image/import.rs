@@ -83,7 +83,7 @@ pub(super) fn verify(global: &Global, path: &Path) -> Result<(), Error> {
     let summary = format::verify(&mut source, &mut || stop.check())?;
     let Summary { header, stream_bytes, data_bytes, zero_bytes } = &summary;
     let mut lines = vec![
-        format!("snapshot   {:?}, taken {}", header.snapshot.name, control::date::date(header.created_ms)),
+        format!("snapshot   {:?}, taken {}", header.snapshot.name, meta::date::date(header.created_ms)),
         header.base.as_ref().map_or("builds on  nothing: it is a full stream".into(), |base| {
             format!("builds on  {:?}", base.name)
         }),

@@ -14,7 +14,7 @@ use admin::data::stream::replicate::{Job, Report, Transfer, replicate};
 use admin::data::transfer::{DEFAULT_DEPTH, Pace};
 use admin::units::{ByteSize, Seconds};
 use clap::builder::Resettable;
-use control::admin::some_of;
+use meta::admin::some_of;
 use std::os::fd::AsFd;
 use std::time::Duration;
 

@@ -43,7 +43,7 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &DiffArgs) -> Re
     let subject = Subject { image: &image, snapshot: snapshot.map(|snapshot| snapshot.lineage.layer), open };
     let changes =
         Changes::find(cluster, subject, Some(since), &stop)?.with_inherited(cluster, subject, &stop)?;
-    let extents = changes.extents(0..cluster.disk_bytes(open), control::admin::IMAGE_BYTES_MAX);
+    let extents = changes.extents(0..cluster.disk_bytes(open), meta::admin::IMAGE_BYTES_MAX);
     if global.json {
         return output::json(&extents.collect::<Vec<Extent>>());
     }

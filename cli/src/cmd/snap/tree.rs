@@ -6,7 +6,7 @@ use admin::Error;
 use admin::cluster::Cluster;
 use admin::family::Family;
 use admin::units::ByteSize;
-use control::date::date;
+use meta::date::date;
 use placement::layers::{self, Lineage, Snapshot};
 use std::collections::BTreeSet;
 use wire::ImageId;

@@ -20,6 +20,8 @@ use super::gone::Gone;
 use super::salvage::{salvage, without_given_up};
 use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, View};
+use meta::pg::has_minimum;
+pub use meta::pg::{begin_hand_over, may_serve};
 use placement::{Aim, PgRecord, Pool, Scheme};
 use std::collections::BTreeSet;
 use wire::{Epoch, NodeId, SessionId, SliceId};
@@ -342,29 +344,6 @@ impl Situation<'_> {
             && self.aim.target.iter().all(ready)
             && self.fence(record) == record.primary.map_or(Fence::Nobody, Fence::Only)
     }
-}
-
-/// Whether a PG may serve with these members.
-pub fn may_serve(acting: &[SliceId], record: &PgRecord, pool: &Pool) -> bool {
-    has_minimum(acting, record, pool, pool.scheme())
-        && pool.scheme().suffice(record, |slice| acting.contains(&slice))
-}
-
-/// Whether a write would reach enough members, and none is absent that is being merged.
-fn has_minimum(acting: &[SliceId], record: &PgRecord, pool: &Pool, scheme: Scheme) -> bool {
-    scheme.count(record, acting.iter().copied()) >= usize::from(pool.min_copies.max(1))
-        && record.merging.iter().all(|slice| acting.contains(slice))
-}
-
-/// The first half of a hand-over: nobody is primary until the present one consents.
-pub fn begin_hand_over(record: &PgRecord) -> PgRecord {
-    let mut new = record.clone();
-    if let Some(former) = new.primary.take() {
-        new.acting.retain(|slice| *slice != former);
-        new.acting.insert(0, former);
-        new.epoch = Epoch(new.epoch.0 + 1);
-    }
-    new
 }
 
 /// The second half, written by the node that gives the primary away, once its core has said that it

@@ -8,16 +8,17 @@
 
 mod bundle;
 pub mod decide;
-pub mod gone;
+
 pub mod handover;
 pub mod hold;
 mod placing;
-pub mod salvage;
 
 use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, Touched, View};
 pub use bundle::put_record;
-pub use placing::{assigner_of, fits, rule_of, targets_of};
+pub use meta::placing::{assigner_of, fits, rule_of, targets_of};
+pub use meta::salvage;
+pub use meta::view::gone;
 
 use bundle::Bundle;
 use decide::{Situation, begin_hand_over};
@@ -459,7 +460,7 @@ impl Leading {
         };
         let record = match entry {
             Some(entry) => self.next_or_hand_over(&situation, pg, entry, now),
-            None => view.holdings().first(&situation, pg),
+            None => crate::restored::first(view.holdings(), &situation, pg),
         };
         self.lost = lost;
         if record.is_none() && self.settled {

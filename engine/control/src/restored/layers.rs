@@ -3,26 +3,15 @@
 //! A snapshot that was removed must not come back from an older backup, as its blocks may be gone. So the disks note which ones
 //! they have left out, and only those are taken from an older file.
 
-use super::Backup;
 use super::merge::text;
+use super::{Backup, LEFT_OUT, LeftOut};
 use placement::layers::{self, ImageOptions, Layers, Snapshot, key_of};
-use serde::{Deserialize, Serialize};
+
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, Layer};
 
-/// Prefix of [`LeftOut`] keys: on disks, and in restored metadata until it is confirmed.
-pub const LEFT_OUT: &str = "/left-out/";
 /// Layers in one key of restored metadata, whose values are bounded.
 const PAGE_LAYERS: u32 = 4096;
-
-/// Records of an image that found no room on the disks.
-#[derive(Clone, Default, Debug, Serialize, Deserialize)]
-pub struct LeftOut {
-    image: ImageId,
-    /// The layers of snapshots, each as its distance from the one before: that compresses to almost nothing.
-    snapshots: Vec<u32>,
-    options: bool,
-}
 
 /// A record that an image can be read without: a snapshot, or with `None` its labels and schedule.
 pub type Spare = (ImageId, Option<Layer>);
@@ -31,54 +20,38 @@ fn key_of_spare((image, layer): Spare) -> String {
     layer.map_or_else(|| key_of(layers::OPTIONS, image), |layer| layers::snapshot_key(image, layer))
 }
 
-impl LeftOut {
-    /// What a person should know, if anything is missing.
-    pub fn warning(all: &[Self]) -> Option<String> {
-        let snapshots: usize = all.iter().map(|one| one.snapshots.len()).sum();
-        let options = match all.iter().filter(|one| one.options).count() {
-            0 => String::new(),
-            images => format!(" and the labels and schedules of {images} image(s)"),
-        };
-        (!all.is_empty()).then(|| format!(
-            "WARNING: {snapshots} snapshot(s){options} are not in the disks' copy of the metadata, and are lost with `drystone meta confirm`; \
-             `drystone meta restore` with a recent file brings them back"
-        ))
+/// The records that a state lacks although they were not removed. Snapshots whose records cannot be read are among them.
+pub(super) fn left_out(backup: &Backup) -> BTreeSet<Spare> {
+    let unreadable = backup.below(layers::SNAPSHOTS).filter(|(key, _)| backup.get::<Snapshot>(key).is_none());
+    let unreadable = unreadable.filter_map(|(key, _)| layers::parse_snapshot_key(key));
+    let mut all: BTreeSet<Spare> = unreadable.map(|(image, layer)| (image, Some(layer))).collect();
+    for LeftOut { image, snapshots, options } in backup.all(LEFT_OUT) {
+        all.extend(options.then_some((image, None)));
+        all.extend(snapshots.into_iter().scan(0, |layer: &mut u32, step| {
+            *layer = layer.checked_add(step)?;
+            Some((image, Some(Layer(*layer))))
+        }));
     }
+    all
+}
 
-    /// The records that a state lacks although they were not removed. Snapshots whose records cannot be read are among them.
-    pub(super) fn read(backup: &Backup) -> BTreeSet<Spare> {
-        let unreadable =
-            backup.below(layers::SNAPSHOTS).filter(|(key, _)| backup.get::<Snapshot>(key).is_none());
-        let unreadable = unreadable.filter_map(|(key, _)| layers::parse_snapshot_key(key));
-        let mut all: BTreeSet<Spare> = unreadable.map(|(image, layer)| (image, Some(layer))).collect();
-        for Self { image, snapshots, options } in backup.all(LEFT_OUT) {
-            all.extend(options.then_some((image, None)));
-            all.extend(snapshots.into_iter().scan(0, |layer: &mut u32, step| {
-                *layer = layer.checked_add(step)?;
-                Some((image, Some(Layer(*layer))))
-            }));
-        }
-        all
-    }
+/// Notes in `keys` what they still lack of the records that `source` lacks.
+pub(super) fn carry_over(source: &Backup, keys: &mut BTreeMap<String, String>) -> Vec<LeftOut> {
+    let mut missing = left_out(source);
+    missing.retain(|spare| !keys.contains_key(&key_of_spare(*spare)));
+    write_left_out(missing, keys)
+}
 
-    /// Notes in `keys` what they still lack of the records that `source` lacks.
-    pub(super) fn carry_over(source: &Backup, keys: &mut BTreeMap<String, String>) -> Vec<Self> {
-        let mut missing = Self::read(source);
-        missing.retain(|spare| !keys.contains_key(&key_of_spare(*spare)));
-        Self::write(missing, keys)
+fn write_left_out(missing: BTreeSet<Spare>, keys: &mut BTreeMap<String, String>) -> Vec<LeftOut> {
+    let mut pages: BTreeMap<String, (LeftOut, u32)> = BTreeMap::new();
+    for (image, layer) in missing {
+        let key = format!("{}/{}", key_of(LEFT_OUT, image), layer.unwrap_or_default().0 / PAGE_LAYERS);
+        let (page, last) = pages.entry(key).or_insert((LeftOut { image, ..LeftOut::default() }, 0));
+        page.options |= layer.is_none();
+        page.snapshots.extend(layer.map(|layer| layer.0 - std::mem::replace(last, layer.0)));
     }
-
-    fn write(missing: BTreeSet<Spare>, keys: &mut BTreeMap<String, String>) -> Vec<Self> {
-        let mut pages: BTreeMap<String, (Self, u32)> = BTreeMap::new();
-        for (image, layer) in missing {
-            let key = format!("{}/{}", key_of(LEFT_OUT, image), layer.unwrap_or_default().0 / PAGE_LAYERS);
-            let (page, last) = pages.entry(key).or_insert((Self { image, ..Self::default() }, 0));
-            page.options |= layer.is_none();
-            page.snapshots.extend(layer.map(|layer| layer.0 - std::mem::replace(last, layer.0)));
-        }
-        keys.extend(pages.iter().map(|(key, (page, _))| (key.clone(), text(page))));
-        pages.into_values().map(|(page, _)| page).collect()
-    }
+    keys.extend(pages.iter().map(|(key, (page, _))| (key.clone(), text(page))));
+    pages.into_values().map(|(page, _)| page).collect()
 }
 
 /// The records that may be left out, the most valuable first.
@@ -113,11 +86,11 @@ pub fn spares(backup: &Backup) -> Vec<Spare> {
 
 /// Without these records, and with a note of them.
 pub fn without(backup: &Backup, spares: &[Spare]) -> Backup {
-    let (mut part, mut missing) = (backup.clone(), LeftOut::read(backup));
+    let (mut part, mut missing) = (backup.clone(), left_out(backup));
     for spare in spares {
         part.keys.remove(&key_of_spare(*spare));
         missing.insert(*spare);
     }
-    LeftOut::write(missing, &mut part.keys);
+    write_left_out(missing, &mut part.keys);
     part
 }

@@ -4,12 +4,14 @@
 //! cannot know: records that found no room in a catalogue, or that somebody has deleted or overwritten by hand. An image that
 //! was removed between the two has been erased. It comes back only where a person's file asks for it, and then as damaged.
 
-use super::layers::{LeftOut, Spare};
+use super::LeftOut;
+use super::layers::{Spare, carry_over, left_out};
 use super::{Backup, LEFT_OUT};
+pub(super) use meta::restored::text;
 use placement::layers::{self, ImageOptions, Layers, Lineage, Snapshot, Stage, key_of};
 use placement::restored::{Damage, Doubt, Known};
 use placement::{Image, ImageState, Pool, key};
-use serde::Serialize;
+
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, Layer};
 
@@ -35,11 +37,6 @@ pub(super) struct Merged {
     pub images: Vec<Image>,
     pub left_out: Vec<LeftOut>,
     pub doubts: BTreeMap<ImageId, Doubt>,
-}
-
-pub(super) fn text<T: Serialize>(value: &T) -> String {
-    // Records of numbers, texts and lists: nothing that could fail.
-    serde_json::to_string(value).unwrap_or_default()
 }
 
 /// The names for a pool or image that has none, or whose name is taken: `recovered-7`, `recovered-7-2`…
@@ -256,7 +253,7 @@ fn pools(newer: &Backup, older: Option<&Backup>, wanted: Known) -> Vec<Pool> {
 /// Adds to `all`, the records of `newer`, what `older` has to add.
 fn add_older(all: &mut BTreeMap<ImageId, Records>, newer: &Backup, older: &Backup, wanted: Known) {
     let (horizon, unheard) = (newer.horizon(), unheard_from(newer, older));
-    let (missing, named) = (LeftOut::read(newer), newer.names_without_record());
+    let (missing, named) = (left_out(newer), newer.names_without_record());
     let older_records = Records::read(older);
     let unknown = older_records.iter().filter(|(id, _)| !horizon.has_image(**id)).map(|(_, old)| old);
     let parents = all.values().chain(unknown).filter_map(|own| own.layers.as_ref()?.parent);
@@ -328,6 +325,6 @@ pub(super) fn merge(newer: &Backup, older: Option<&Backup>, wanted: Known) -> Me
         }
         own.write(id, &mut merged);
     }
-    merged.left_out = LeftOut::carry_over(newer, &mut merged.keys);
+    merged.left_out = carry_over(newer, &mut merged.keys);
     merged
 }

@@ -1,6 +1,5 @@
 //! The node's part: its slices are gone over by their cores, and what they hold is written down for everybody.
 
-use super::confirm::unheld;
 use super::merge::text;
 use super::{Catalogue, restored_pools};
 use crate::MetaCopy;
@@ -10,6 +9,7 @@ use crate::planted::Bug;
 use crate::view::View;
 use engine::CoreMsg;
 use engine::msg::Stock;
+use meta::restored::unheld;
 use placement::restored::{DOUBTS_MAX, Held, HeldImage, HeldShards, PgSet, RESTORED, Restored, held_key};
 use placement::{Image, key};
 use reactor::{Env, Mono};

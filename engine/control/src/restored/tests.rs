@@ -6,15 +6,18 @@ use super::stock::held;
 use super::text::tests::sample;
 use super::*;
 use crate::MetaCopy;
+use crate::view::View;
 use consensus::{GROUP_KEY, Group};
 use engine::msg::Stock;
 use placement::layers::{self, ImageOptions, Layers, Snapshot, key_of};
 use placement::restored::{Doubt, Known, RESTORED, held_key};
 use placement::{Image, ImageState, NextId, key};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use wire::control::{Change, KeyValue, MetaReply, MetaRequest, Write};
 use wire::{GroupId, ImageId, Layer, OBJECT_BYTES};
+use wire::{NodeId, PoolId, Revision};
 
 const OBJECT: u64 = OBJECT_BYTES as u64;
 const POOL: PoolId = PoolId(1);

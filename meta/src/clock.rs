@@ -5,9 +5,8 @@
 //! The *running time* is counted by monotonic clocks, so no wall clock moves it. The leader stores it, the other nodes count on from
 //! what it stored, and it stands still while the cluster is down. It is never ahead of the time that has really passed.
 
+use crate::admin::Source;
 use crate::admin::{AdminError, Keys, put};
-use crate::config::CLOCK_INTERVAL_MS;
-use crate::mirror::Mirror;
 use crate::planted::{Bug, Planted};
 use crate::view::View;
 use placement::{Node, key};
@@ -18,6 +17,11 @@ use wire::control::{Compare, MetaRequest};
 
 /// Key of the [`Time`] that the leader stored last.
 pub const CLOCK: &str = "/clock";
+/// Longest time between two writes of a node's first statistics key, in milliseconds: its wall clock stands there, and who
+/// compares it with others' does not know when it was written. A larger one would hide larger errors, a smaller one would
+/// only cost.
+pub const CLOCK_INTERVAL_MS: u64 = 60_000;
+
 /// Clocks that differ by no more than this agree, in milliseconds. What nodes have reported is up to [`CLOCK_INTERVAL_MS`] old, and
 /// older while the metadata has no leader.
 pub const OFF_MAX_MS: u64 = 5 * 60_000;
@@ -90,7 +94,7 @@ impl Reading {
 
 /// The cluster's time as a node keeps it.
 #[derive(Default)]
-pub(crate) struct Clock {
+pub struct Clock {
     /// A time, and the moment from which it is counted on.
     base: Option<(Time, Mono)>,
     /// Of the stored time.
@@ -103,8 +107,8 @@ pub(crate) struct Clock {
 
 impl Clock {
     /// Takes over what another leader has stored.
-    pub(crate) fn follow(&mut self, mirror: &Mirror, now: Mono) {
-        let Some(item) = mirror.get(CLOCK) else {
+    pub fn follow(&mut self, mirror: &impl Source, now: Mono) {
+        let Some(item) = mirror.item(CLOCK) else {
             return (self.revision, self.is_own) = (Revision(0), false);
         };
         if std::mem::replace(&mut self.revision, item.mod_revision) != item.mod_revision {
@@ -118,21 +122,21 @@ impl Clock {
 
     /// Whether the stored time is this node's. Until then it must not act: another node may have counted further, and would find
     /// what this one has dated older than it is.
-    pub(crate) fn is_own(&self) -> bool {
+    pub fn is_own(&self) -> bool {
         self.is_own
     }
 
     /// The time, for the leader; `None` until a node has reported its clock.
-    pub(crate) fn read(
+    pub fn read(
         &mut self,
         view: &View,
-        mirror: &Mirror,
+        mirror: &impl Source,
         now: Mono,
         own_ms: u64,
         planted: Planted,
     ) -> Option<Time> {
         let report =
-            |node| serde_json::from_str::<Report>(&mirror.get(&key::stats(node))?.value).ok()?.wall_ms;
+            |node| serde_json::from_str::<Report>(&mirror.item(&key::stats(node))?.value).ok()?.wall_ms;
         let mut reports: Vec<u64> =
             view.live().keys().copied().filter_map(report).take(COMPARED_MAX).collect();
         reports.first()?;
@@ -153,7 +157,7 @@ impl Clock {
 
     /// The transaction that stores the time, if one is due. It is whenever the leader `acts`, so that a restart does not take the
     /// running time back behind what was dated by it.
-    pub(crate) fn store(&mut self, time: Time, now: Mono, acts: bool) -> Option<MetaRequest> {
+    pub fn store(&mut self, time: Time, now: Mono, acts: bool) -> Option<MetaRequest> {
         if self.is_own && !acts && now < self.write_due {
             return None;
         }

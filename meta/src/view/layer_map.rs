@@ -1,34 +1,34 @@
 //! The records of `placement::layers`, parsed: a part of the `View`.
 
-use crate::view::{Touched, parse};
-use engine::msg::{LayerChange, Record};
+use super::{Touched, parse, set};
 use placement::key;
-use placement::layers::{self, ImageOptions, Layers, Seen, Snapshot};
+use placement::layers::{self, ImageOptions, Layers, Lineage, Seen, Snapshot};
 use std::collections::BTreeMap;
 use wire::control::KeyValue;
-use wire::{ImageId, Layer, NodeId};
+use wire::{ImageId, Layer, NodeId, Revision};
 
 /// See the module.
 #[derive(Debug, Default)]
 pub struct LayerMap {
     /// The images that have layers; `None` for a damaged record.
-    pub(crate) images: BTreeMap<ImageId, Option<Layers>>,
-    pub(crate) snapshots: BTreeMap<(ImageId, Layer), Snapshot>,
-    pub(crate) options: BTreeMap<ImageId, ImageOptions>,
-    pub(crate) seen: BTreeMap<NodeId, Seen>,
+    pub images: BTreeMap<ImageId, Option<Layers>>,
+    /// All snapshots, hidden ones too.
+    pub snapshots: BTreeMap<(ImageId, Layer), Snapshot>,
+    /// Labels, schedules and the trash.
+    pub options: BTreeMap<ImageId, ImageOptions>,
+    /// How far each node has come.
+    pub seen: BTreeMap<NodeId, Seen>,
     /// What the data cores have yet to be told.
-    pub(crate) changes: Vec<(ImageId, LayerChange)>,
+    pub changes: Vec<(ImageId, LayerChange)>,
 }
 
-fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
-    match value {
-        Some(value) => map.insert(key, value),
-        None => map.remove(&key),
-    };
-}
-
-fn record<T>(item: Option<&KeyValue>, parsed: Option<T>) -> Record<T> {
-    parsed.map_or(if item.is_some() { Record::Damaged } else { Record::Gone }, Record::Is)
+/// A change of an image's layers. Its record is `None` when it was deleted, and `Some(None)` when it cannot be read.
+#[derive(Debug)]
+pub enum LayerChange {
+    /// Of its own record, written at this revision.
+    Head(Option<Option<(Layers, Revision)>>),
+    /// Of a snapshot's.
+    Snapshot(Layer, Option<Option<Lineage>>),
 }
 
 impl LayerMap {
@@ -38,14 +38,14 @@ impl LayerMap {
         if let Some(image) = image_below(layers::LAYERS) {
             let parsed = item.and_then(parse::<Layers>).filter(|layers| layers.image == image);
             let head = parsed.clone().zip(item.map(|item| item.mod_revision));
-            self.changes.push((image, LayerChange::Head(record(item, head))));
+            self.changes.push((image, LayerChange::Head(item.map(|_| head))));
             let pool = self.of(image).map(|before| before.pool);
             set(&mut self.images, image, item.map(|_| parsed));
             return pool.map_or(Touched::Layers, Touched::Image);
         } else if let Some((image, layer)) = layers::parse_snapshot_key(name) {
             let parsed = item.and_then(parse::<Snapshot>).filter(|snapshot| snapshot.key() == name);
             let lineage = parsed.as_ref().map(|snapshot| snapshot.lineage.clone());
-            self.changes.push((image, LayerChange::Snapshot(layer, record(item, lineage))));
+            self.changes.push((image, LayerChange::Snapshot(layer, item.map(|_| lineage))));
             set(&mut self.snapshots, (image, layer), parsed);
         } else if let Some(image) = image_below(layers::OPTIONS) {
             set(&mut self.options, image, item.and_then(parse));

@@ -4,7 +4,7 @@
 //! them were on retired disks, and an administrator has accepted that loss, it goes on with what others have of it
 //! (`salvage`). In a coded pool, N shards in sync at different positions stand for that one copy.
 
-use crate::view::View;
+use super::View;
 use placement::{DiskRecord, PgRecord, Scheme};
 use std::collections::BTreeSet;
 use wire::SliceId;

@@ -1,15 +1,43 @@
 //! `meta confirm`: what restored metadata still waits for, what a person gives up, and the transaction that does it.
 
-use super::merge::text;
-use super::{LEFT_OUT, restored_pools, unheard};
 use crate::admin::some_of;
 use crate::view::View;
-use placement::restored::{HELD, RESTORED, Restored};
+use placement::restored::{HELD, Held, RESTORED, Restored};
 use placement::{FailureDomain, Node, Pool, key, layers};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use thiserror::Error;
 use wire::control::{Compare, MetaRequest, Write};
-use wire::{NodeId, PgId, SliceId};
+use wire::{ImageId, NodeId, PgId, SliceId};
+
+/// Prefix of [`LeftOut`] keys: on disks, and in restored metadata until it is confirmed.
+pub const LEFT_OUT: &str = "/left-out/";
+
+/// Records of an image that found no room on the disks.
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
+pub struct LeftOut {
+    /// The image.
+    pub image: ImageId,
+    /// The layers of snapshots, each as its distance from the one before: that compresses to almost nothing.
+    pub snapshots: Vec<u32>,
+    /// Whether its labels and schedule are among them.
+    pub options: bool,
+}
+
+impl LeftOut {
+    /// What a person should know, if anything is missing.
+    pub fn warning(all: &[Self]) -> Option<String> {
+        let snapshots: usize = all.iter().map(|one| one.snapshots.len()).sum();
+        let options = match all.iter().filter(|one| one.options).count() {
+            0 => String::new(),
+            images => format!(" and the labels and schedules of {images} image(s)"),
+        };
+        (!all.is_empty()).then(|| format!(
+            "WARNING: {snapshots} snapshot(s){options} are not in the disks' copy of the metadata, and are lost with `drystone meta confirm`; \
+             `drystone meta restore` with a recent file brings them back"
+        ))
+    }
+}
 
 /// What `Pending::of` and `confirm` need to know.
 pub fn reads_confirm() -> Vec<String> {
@@ -86,7 +114,7 @@ fn pgs_of(pool: &Pool) -> impl Iterator<Item = PgId> {
 
 /// The placement groups of which the slices that were heard hold nothing or too few shards, while the `missing` ones could hold
 /// what is needed.
-pub(super) fn unheld(view: &View, restored: &Restored, missing: &BTreeSet<SliceId>) -> Vec<PgId> {
+pub fn unheld(view: &View, restored: &Restored, missing: &BTreeSet<SliceId>) -> Vec<PgId> {
     let is_missing = |disk: &&placement::Disk| disk.slices.iter().any(|slice| missing.contains(&slice.id));
     let disks: Vec<usize> =
         view.nodes().values().map(|node| node.disks.iter().filter(is_missing).count()).collect();
@@ -175,4 +203,29 @@ pub fn confirm(view: &View, without_missing: bool) -> Result<Option<MetaRequest>
     };
     let compares = vec![Compare::ModRevision { key: RESTORED.into(), revision: *revision }];
     Ok(Some(MetaRequest::Txn { compares, writes }))
+}
+
+/// The pools that were restored: what there is of them is on the disks.
+pub fn restored_pools<'a>(view: &'a View, restored: &Restored) -> impl Iterator<Item = &'a Pool> {
+    view.pools().range(..restored.new_pools).map(|(_, pool)| pool).filter(|pool| !pool.removing)
+}
+
+/// The slices that have not said what they hold, for every pool.
+pub fn unheard<'a>(view: &'a View, restored: &'a Restored) -> impl Iterator<Item = (NodeId, SliceId)> + 'a {
+    let serves =
+        |disk: &placement::Disk| view.disk(disk.uuid).is_none_or(|(known, _)| known.retired.is_none());
+    let disks = view.nodes().values().flat_map(|node| node.disks.iter().map(|disk| (node.id, disk)));
+    let slices = disks
+        .filter(move |(_, disk)| serves(disk))
+        .flat_map(|(node, disk)| disk.slices.iter().map(move |slice| (node, slice.id)));
+    slices.filter(move |(_, slice)| {
+        let covers = |held: &Held| restored_pools(view, restored).all(|pool| held.pgs.contains_key(&pool.id));
+        !restored.without.contains(slice) && !view.holdings().of(*slice).is_some_and(covers)
+    })
+}
+
+/// A record as it is stored.
+pub fn text<T: Serialize>(value: &T) -> String {
+    // Records of numbers, texts and lists: nothing that could fail.
+    serde_json::to_string(value).unwrap_or_default()
 }

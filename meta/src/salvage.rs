@@ -9,7 +9,7 @@
 //! empty slices, and the primary takes of each object the newest version that N members have. Objects without one are reported
 //! and wait; only a person's consent (`PgRecord::accepted_at`) gives them up. So a disk that went back needs no consent here.
 
-use super::decide::begin_hand_over;
+use crate::pg::begin_hand_over;
 use crate::view::View;
 use placement::{PgRecord, Scheme};
 use std::collections::BTreeSet;
@@ -77,7 +77,7 @@ pub fn salvage(
 }
 
 /// The record without copies that were to be merged and have been given up. Such a PG has stopped by then.
-pub(super) fn without_given_up(view: &View, old: &PgRecord) -> Option<PgRecord> {
+pub fn without_given_up(view: &View, old: &PgRecord) -> Option<PgRecord> {
     let stays = |slice: &SliceId| may_return(view, *slice);
     (old.primary.is_none() && !old.merging.iter().all(stays))
         .then(|| PgRecord { merging: old.merging.iter().copied().filter(stays).collect(), ..old.clone() })

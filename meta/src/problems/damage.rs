@@ -4,6 +4,7 @@ use super::{ImageProblem, Kind};
 use crate::admin::{quoted, some_of};
 use crate::view::View;
 use placement::layers::{Lineage, Snapshot};
+use placement::restored::Damage;
 use placement::trouble::LostObject;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::layers::blocks;
@@ -101,4 +102,23 @@ fn descendants(view: &View, image: ImageId, snapshots: &BTreeSet<Layer>) -> Vec<
         }
     }
     found.iter().filter_map(|clone| Some(view.image_records().get(clone)?.name.clone())).collect()
+}
+
+/// The images that a restore could not bring back.
+pub(super) fn damaged(view: &View) -> impl Iterator<Item = ImageProblem> {
+    view.image_records().values().filter_map(|image| {
+        let damage = image.damaged?;
+        let visible = view.layers().snapshots_of(image.id).filter(|snapshot| !snapshot.hidden);
+        let snapshots: Vec<String> = visible.map(|snapshot| snapshot.name.clone()).collect();
+        let specs: Vec<String> = snapshots.iter().map(|name| format!("{}@{name}", image.name)).collect();
+        let also = if specs.is_empty() { String::new() } else { format!(", nor can {}", some_of(&specs)) };
+        let advice = match damage {
+            Damage::Erased => "remove it, and import a backup of its data if it is still needed",
+            Damage::NoParent | Damage::NoRecords => {
+                "a metadata backup with its records may bring it back: see `drystone meta restore --help`; otherwise remove it"
+            }
+        };
+        let what = format!("is damaged and cannot be read{also}: {damage}");
+        Some(ImageProblem { snapshots, ..ImageProblem::new(view, Kind::Unreadable, image.id, &what, advice.to_owned()) })
+    })
 }

@@ -4,20 +4,16 @@
 //! A new kind is a variant of [`Kind`] and a function in `damage` or `work` that `list` calls.
 
 mod damage;
-mod metrics;
+
 mod work;
 
-pub(crate) use metrics::ProblemMetrics;
-pub(crate) use work::jobs;
-pub use work::{Jobs, Wait, wait_of};
+pub use work::{Jobs, Wait, jobs, wait_of};
 
-use crate::view::{View, parse};
+use crate::view::View;
 use placement::layers::{self, FLATTENING};
-use placement::trouble::{self, Job, LostBlocks, Stall};
+use placement::trouble;
 use serde::{Serialize, Serializer};
-use std::collections::{BTreeMap, BTreeSet};
-use wire::control::KeyValue;
-use wire::{ImageId, PgId};
+use wire::ImageId;
 
 /// What kind of problem an image has. The worst come first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -125,7 +121,7 @@ pub fn reads() -> Vec<String> {
 /// All problems, the worst first. `now_ms` is the cluster's time.
 pub fn list(view: &View, now_ms: u64) -> Vec<ImageProblem> {
     let mut all = damage::unreadable(view);
-    all.extend(crate::restored::damaged(view));
+    all.extend(damage::damaged(view));
     all.extend(damage::lost_blocks(view));
     all.extend(work::overdue_schedules(view, now_ms));
     all.extend(work::stalled(view));
@@ -136,43 +132,6 @@ pub fn list(view: &View, now_ms: u64) -> Vec<ImageProblem> {
 fn name_of(view: &View, image: ImageId) -> String {
     let name = view.image_records().get(&image).map(|record| record.name.clone());
     name.or_else(|| view.layers().of(image)?.former_name.clone()).unwrap_or_else(|| format!("number {image}"))
-}
-
-/// The records of `placement::trouble` and the clones that are being flattened, parsed: a part of the `View`.
-#[derive(Debug, Default)]
-pub struct Troubles {
-    lost: BTreeMap<PgId, LostBlocks>,
-    stalls: BTreeMap<(ImageId, Job), Stall>,
-    flattening: BTreeSet<ImageId>,
-}
-
-impl Troubles {
-    /// Takes over the change of a key, if it is one of these. Returns the PG if its lost blocks have changed.
-    pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) -> Option<PgId> {
-        if let Some(pg) = trouble::parse_lost_key(name) {
-            self.lost.remove(&pg);
-            self.lost.extend(item.and_then(parse).map(|lost| (pg, lost)));
-            return Some(pg);
-        }
-        if let Some(job) = Job::parse_stall_key(name) {
-            self.stalls.remove(&job);
-            self.stalls.extend(item.and_then(parse).map(|stall| (job, stall)));
-        } else if let Some(image) = name.strip_prefix(FLATTENING).and_then(|number| number.parse().ok()) {
-            self.flattening.remove(&image);
-            self.flattening.extend(item.map(|_| image));
-        }
-        None
-    }
-
-    /// A PG's lost blocks, if it has any.
-    pub fn lost(&self, pg: PgId) -> Option<&LostBlocks> {
-        self.lost.get(&pg)
-    }
-
-    /// The clones that are being flattened.
-    pub fn flattening(&self) -> &BTreeSet<ImageId> {
-        &self.flattening
-    }
 }
 
 #[cfg(test)]

@@ -43,6 +43,14 @@ pub fn reads_map() -> Vec<String> {
     .to_vec()
 }
 
+/// A node's own copy of all keys.
+pub trait Source {
+    /// One key.
+    fn item(&self, key: &str) -> Option<&KeyValue>;
+    /// All keys with a prefix, in order.
+    fn below<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a KeyValue>;
+}
+
 /// What was read, by key.
 #[derive(Clone, Debug, Default)]
 pub struct Keys {
@@ -53,11 +61,11 @@ pub struct Keys {
 
 impl Keys {
     /// What a node's own copy has below these prefixes.
-    pub(crate) fn of(mirror: &crate::mirror::Mirror, prefixes: &[String]) -> Self {
+    pub fn of(mirror: &impl Source, prefixes: &[String]) -> Self {
         let items = prefixes
             .iter()
-            .flat_map(|prefix| mirror.range(prefix))
-            .map(|item| (item.key.clone(), KeyValue::clone(item)));
+            .flat_map(|prefix| mirror.below(prefix))
+            .map(|item| (item.key.clone(), item.clone()));
         Self { items: items.collect(), planted: Planted::default() }
     }
 
@@ -145,7 +153,7 @@ impl Keys {
     }
 
     /// The comparison that holds while nobody else writes the key.
-    pub(crate) fn unchanged(&self, key: String) -> Compare {
+    pub fn unchanged(&self, key: String) -> Compare {
         let revision = self.items.get(&key).map_or(Revision(0), |item| item.mod_revision);
         Compare::ModRevision { key, revision }
     }

@@ -17,7 +17,7 @@ const SCHEDULE_SLACK_MS: u64 = 60_000;
 pub type Jobs = BTreeMap<(ImageId, Job), bool>;
 
 /// The jobs that the records ask for. One that is over and has left a `Stall` is among them: its last step deletes that.
-pub(crate) fn jobs(view: &View) -> Jobs {
+pub fn jobs(view: &View) -> Jobs {
     let mut jobs: Jobs = due(view).map(|(image, job)| ((image.id, job), false)).collect();
     jobs.extend(view.troubles().stalls.keys().map(|job| (*job, true)));
     jobs

@@ -1,6 +1,6 @@
 //! The list of problems for Prometheus. Every node shows all of it.
 
-use super::{ImageProblem, Kind};
+use crate::problems::{ImageProblem, Kind};
 use prometheus::{IntGaugeVec, Opts, Registry};
 
 /// Images that are named for each kind. The count has all.

@@ -1,10 +1,16 @@
 //! The cluster map, parsed. Every change is parsed once; nothing is ever read again from text.
 
-use crate::director::gone::Gone;
-use crate::layer_map::LayerMap;
-use crate::problems::Troubles;
-use crate::restored::Holdings;
-use engine::msg::{ImageEnd, Member};
+pub mod gone;
+mod holdings;
+mod layer_map;
+mod troubles;
+
+pub use holdings::Holdings;
+pub use layer_map::{LayerChange, LayerMap};
+pub use troubles::Troubles;
+
+use gone::Gone;
+use placement::key::Key;
 use placement::{
     Cluster, DiskRecord, Drain, DrainScope, Hold, Image, Live, NextId, Node, PgRecord, Pool, Scheme,
     ScrubRecord, Settings, Topology, key, restored,
@@ -92,7 +98,7 @@ pub struct View {
     live: BTreeMap<NodeId, Live>,
     disks: BTreeMap<DiskUuid, (DiskRecord, Revision)>,
     pools: BTreeMap<PoolId, Pool>,
-    images: BTreeMap<ImageId, (PoolId, ImageEnd)>,
+    images: BTreeMap<ImageId, (PoolId, u64, Revision)>,
     image_records: BTreeMap<ImageId, Image>,
     troubles: Troubles,
     image_names: BTreeMap<String, ImageId>,
@@ -110,8 +116,8 @@ pub struct View {
     settings: Settings,
     next_id: NextId,
     holdings: Holdings,
-    pub(crate) layers: LayerMap,
-    pub(crate) readers: crate::readers::Readers,
+    /// Snapshots and clones.
+    pub layers: LayerMap,
     homes: BTreeMap<SliceId, Home>,
     pgs_of_slice: BTreeMap<SliceId, BTreeSet<PgId>>,
     dropped: Vec<SliceId>,
@@ -119,14 +125,18 @@ pub struct View {
     former_epoch: Epoch,
 }
 
-pub(crate) fn parse<T: DeserializeOwned>(item: &KeyValue) -> Option<T> {
+/// A key's value; one that cannot be read is logged.
+pub fn parse<T: DeserializeOwned>(item: &KeyValue) -> Option<T> {
     serde_json::from_str(&item.value)
         .inspect_err(|error| tracing::error!(key = item.key, %error, "metadata value cannot be read"))
         .ok()
 }
 
-fn number(key: &str) -> Option<u64> {
-    key.rsplit_once('/')?.1.parse().ok()
+fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
+    match value {
+        Some(value) => map.insert(key, value),
+        None => map.remove(&key),
+    };
 }
 
 impl View {
@@ -137,30 +147,35 @@ impl View {
             Change::Delete { key } => (key.as_str(), None),
         };
         self.changed_image = None;
-        if name.starts_with(key::PGS) {
-            self.apply_pg(name, item)
-        } else if name.starts_with(key::SCRUBS) {
-            self.apply_scrub(name, item)
-        } else if name.starts_with(key::LIVE) {
-            self.apply_live(name, item)
+        match Key::of(name) {
+            Some(Key::Pg(pg)) => self.apply_pg(pg, item),
+            Some(Key::Live(node)) => self.apply_live(node, item),
+            Some(Key::Node(node)) => self.apply_node(node, item),
+            Some(Key::Pool(pool)) => {
+                set(&mut self.pools, pool, item.and_then(parse));
+                Touched::Pool(pool)
+            }
+            Some(Key::Image(image)) => self.apply_image(image, item),
+            Some(Key::Hold(image)) => {
+                set(&mut self.holds, image, item.and_then(parse).map(|hold: Hold| (hold.number, hold.free)));
+                Touched::Hold(image)
+            }
+            _ => self.apply_unshared(name, item),
+        }
+    }
+
+    /// The keys that clients do not follow, and layers.
+    fn apply_unshared(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
+        if let Some(pg) = key::parse_scrub(name) {
+            set(&mut self.scrubs, pg, item.and_then(|item| Some((parse(item)?, item.mod_revision))));
+            Touched::Scrub(pg)
         } else if name.starts_with(key::DISKS) {
             self.apply_disk(name, item)
-        } else if name.starts_with(key::NODES) {
-            self.apply_node(name, item)
-        } else if name.starts_with(key::POOLS) {
-            self.apply_pool(name, item)
-        } else if name.starts_with(key::IMAGES) {
-            self.apply_image(name, item)
         } else if name.starts_with(key::IMAGE_NAMES) {
             self.apply_image_name(name, item)
-        } else if let Some(image) = key::parse_hold(name) {
-            self.holds.remove(&image);
-            if let Some(hold) = item.and_then(parse::<Hold>) {
-                self.holds.insert(image, (hold.number, hold.free));
-            }
-            Touched::Hold(image)
-        } else if name.starts_with(key::DRAINS) {
-            self.apply_drain(name, item)
+        } else if let Some(node) = key::parse_node(name).filter(|_| name.starts_with(key::DRAINS)) {
+            set(&mut self.drains, node, item.and_then(parse));
+            Touched::Drain(node)
         } else if let Some(node) = key::parse_node(name).filter(|_| name.starts_with(key::OUT)) {
             self.out.remove(&node);
             self.out.extend(item.map(|_| node));
@@ -193,8 +208,7 @@ impl View {
         }
     }
 
-    fn apply_pg(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
-        let Some(pg) = key::parse_pg(name) else { return Touched::Other };
+    fn apply_pg(&mut self, pg: PgId, item: Option<&KeyValue>) -> Touched {
         self.dropped.clear();
         (self.former_primary, self.former_epoch) = (None, Epoch(0));
         if let Some(old) = self.pgs.remove(&pg) {
@@ -221,28 +235,7 @@ impl View {
         Touched::Pg(pg)
     }
 
-    fn apply_scrub(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
-        let Some(pg) = key::parse_scrub(name) else { return Touched::Other };
-        self.scrubs.remove(&pg);
-        if let Some(item) = item
-            && let Some(record) = parse::<ScrubRecord>(item)
-        {
-            self.scrubs.insert(pg, (record, item.mod_revision));
-        }
-        Touched::Scrub(pg)
-    }
-
-    fn apply_drain(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
-        let Some(node) = key::parse_node(name) else { return Touched::Other };
-        self.drains.remove(&node);
-        if let Some(drain) = item.and_then(parse::<Drain>) {
-            self.drains.insert(node, drain);
-        }
-        Touched::Drain(node)
-    }
-
-    fn apply_live(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
-        let Some(node) = key::parse_node(name) else { return Touched::Other };
+    fn apply_live(&mut self, node: NodeId, item: Option<&KeyValue>) -> Touched {
         let before = self.live.remove(&node).map(|live| live.session);
         if let Some(live) = item.and_then(parse) {
             self.live.insert(node, live);
@@ -260,8 +253,7 @@ impl View {
         Touched::Disk(disk)
     }
 
-    fn apply_node(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
-        let Some(id) = key::parse_node(name) else { return Touched::Other };
+    fn apply_node(&mut self, id: NodeId, item: Option<&KeyValue>) -> Touched {
         self.nodes.remove(&id);
         self.node_revisions.remove(&id);
         self.node_revisions.extend(item.map(|item| (id, item.mod_revision)));
@@ -278,21 +270,9 @@ impl View {
         Touched::Node(id)
     }
 
-    fn apply_pool(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
-        let Some(id) = number(name).and_then(|n| u32::try_from(n).ok()).map(PoolId) else {
-            return Touched::Other;
-        };
-        self.pools.remove(&id);
-        if let Some(pool) = item.and_then(parse::<Pool>) {
-            self.pools.insert(id, pool);
-        }
-        Touched::Pool(id)
-    }
-
-    fn apply_image(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
-        let Some(id) = number(name).map(ImageId) else { return Touched::Other };
+    fn apply_image(&mut self, id: ImageId, item: Option<&KeyValue>) -> Touched {
         let old = self.images.remove(&id);
-        if let Some(count) = old.and_then(|(pool, _)| self.images_in.get_mut(&pool)) {
+        if let Some(count) = old.and_then(|(pool, ..)| self.images_in.get_mut(&pool)) {
             *count = count.saturating_sub(1);
         }
         self.changed_image = Some(id);
@@ -300,13 +280,13 @@ impl View {
         let new = item.and_then(|item| {
             let image @ Image { pool, size_bytes, .. } = parse(item)?;
             self.image_records.insert(id, image);
-            Some((pool, ImageEnd { size_bytes, revision: item.mod_revision }))
+            Some((pool, size_bytes, item.mod_revision))
         });
-        if let Some((pool, end)) = new {
-            self.images.insert(id, (pool, end));
+        if let Some(image @ (pool, ..)) = new {
+            self.images.insert(id, image);
             *self.images_in.entry(pool).or_default() += 1;
         }
-        old.or(new).map_or(Touched::Other, |(pool, _)| Touched::Image(pool))
+        old.or(new).map_or(Touched::Other, |(pool, ..)| Touched::Image(pool))
     }
 
     fn apply_image_name(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
@@ -322,15 +302,15 @@ impl View {
         Touched::Other
     }
 
-    /// The image that the last change was about, and its end unless it was removed. One that still has its name was not: a
-    /// record that somebody damages or deletes by hand must not cost the data.
-    pub fn changed_image(&self) -> Option<(ImageId, Option<ImageEnd>)> {
+    /// The image that the last change was about, and its size and revision unless it was removed. One that still has its name was
+    /// not: a record that somebody damages or deletes by hand must not cost the data.
+    pub fn changed_image(&self) -> Option<(ImageId, Option<(u64, Revision)>)> {
         let image = self.changed_image?;
-        let endless = self
-            .named_images
-            .contains(&image)
-            .then_some(ImageEnd { size_bytes: u64::MAX, revision: Revision(0) });
-        Some((image, self.images.get(&image).map(|(_, end)| *end).or(endless)))
+        let endless = self.named_images.contains(&image).then_some((u64::MAX, Revision(0)));
+        Some((
+            image,
+            self.images.get(&image).map(|&(_, size_bytes, revision)| (size_bytes, revision)).or(endless),
+        ))
     }
 
     /// Images below this number are known, or were removed. Restored records vouch for none until a person confirms them.
@@ -432,15 +412,15 @@ impl View {
     /// The sum of the sizes of each pool's images.
     pub fn provisioned(&self) -> BTreeMap<PoolId, u64> {
         let mut sums: BTreeMap<PoolId, u64> = BTreeMap::new();
-        for (pool, end) in self.images.values() {
+        for (pool, size_bytes, _) in self.images.values() {
             let sum = sums.entry(*pool).or_default();
-            *sum = sum.saturating_add(end.size_bytes);
+            *sum = sum.saturating_add(*size_bytes);
         }
         sums
     }
     /// An image's size, if there is such an image.
     pub fn image_bytes(&self, image: ImageId) -> Option<u64> {
-        self.images.get(&image).map(|(_, end)| end.size_bytes)
+        self.images.get(&image).map(|(_, size_bytes, _)| *size_bytes)
     }
     /// Who may change an image: the holder's number, and whether others may, too.
     pub fn hold(&self, image: ImageId) -> Option<(HoldNumber, bool)> {
@@ -571,13 +551,5 @@ impl View {
     /// The node whose running process this is.
     pub fn node_of_session(&self, session: SessionId) -> Option<NodeId> {
         self.live.iter().find(|(_, live)| live.session == session).map(|(node, _)| *node)
-    }
-
-    /// How a slice is reached.
-    pub fn member(&self, slice: SliceId) -> Option<Member> {
-        let home = self.home(slice)?;
-        let addr = *self.nodes.get(&home.node)?.cores.get(usize::from(home.core))?;
-        let session = self.live.get(&home.node).map(|live| live.session);
-        Some(Member { slice, node: home.node, session, addr })
     }
 }

@@ -1,8 +1,9 @@
 use super::*;
 use placement::key;
+use placement::trouble::Job;
 use serde_json::{Value, json};
-use wire::control::Change;
-use wire::{Layer, PoolId, Revision};
+use wire::control::{Change, KeyValue};
+use wire::{Layer, PgId, PoolId, Revision};
 
 const PG: PgId = PgId { pool: PoolId(1), index: 0 };
 const HOUR_MS: u64 = 3_600_000;

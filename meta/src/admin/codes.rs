@@ -1,7 +1,7 @@
 //! The rules of erasure-coded pools: what people type for a code, and when they cannot have it.
 
+use super::Source;
 use super::{AdminError, Keys, find_pool};
-use crate::mirror::Mirror;
 use crate::view::parse as value_of;
 use placement::{FailureDomain, Node, Pool, Topology, key};
 use serde::Serialize;
@@ -132,10 +132,10 @@ pub fn check_unchanged(keys: &Keys, name: &str, code: Code) -> Result<(), AdminE
 
 /// Whether a request must not come from a program that knows no codes. It would write a coded pool's record back without the
 /// code, and take one shard for a complete copy when it gives up a disk or a node.
-pub(crate) fn is_at_stake(request: &MetaRequest, mirror: &Mirror) -> bool {
+pub fn is_at_stake(request: &MetaRequest, mirror: &impl Source) -> bool {
     let MetaRequest::Txn { writes, .. } = request else { return false };
     let is_coded =
-        |name: &str| mirror.get(name).and_then(value_of::<Pool>).is_some_and(|pool| pool.code.is_some());
+        |name: &str| mirror.item(name).and_then(value_of::<Pool>).is_some_and(|pool| pool.code.is_some());
     writes.iter().any(|write| match write {
         Write::Put { key: name, .. } if name.starts_with(key::POOLS) => is_coded(name),
         Write::Put { key: name, .. } => name.starts_with(key::DISKS) || name.starts_with(key::PGS),

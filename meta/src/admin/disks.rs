@@ -207,3 +207,6 @@ pub fn unlist_retired(view: &View) -> Option<MetaRequest> {
         writes: vec![put(key::node(node.id), &node).ok()?],
     })
 }
+
+/// The words by which a disk's published reason is known for `Refusal::OldCopy`.
+pub const OLD_COPY: &str = "is an older copy of itself";

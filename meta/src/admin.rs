@@ -21,9 +21,9 @@ pub mod nodes;
 pub mod snapshots;
 pub mod votes;
 
-pub use keys::{Keys, pgs_of_image, reads_map};
+pub use keys::{Keys, Source, pgs_of_image, reads_map};
 
-use crate::director::rule_of;
+use crate::placing::rule_of;
 use placement::layers::{self, Layers};
 use placement::{
     FailureDomain, Image, ImageState, Limits, NextId, PG_COUNT_MAX, PlacementError, Pool, ScrubDepth,
@@ -233,7 +233,8 @@ pub fn last_word(name: &str) -> String {
     format!("{dash}{}", quoted(name))
 }
 
-pub(crate) fn put<T: Serialize>(key: String, value: &T) -> Result<Write, AdminError> {
+/// The write that gives a key this value.
+pub fn put<T: Serialize>(key: String, value: &T) -> Result<Write, AdminError> {
     let value = serde_json::to_string(value).map_err(|_| AdminError::Damaged(key.clone()))?;
     Ok(Write::Put { key, value, lease: None })
 }

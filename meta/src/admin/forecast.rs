@@ -1,7 +1,7 @@
 //! What a transaction would set in motion: placement, run on the map as it would be.
 
 use super::{AdminError, Keys};
-use crate::director::{assigner_of, fits};
+use crate::placing::{assigner_of, fits};
 use crate::view::View;
 use placement::{NodeStats, PgRecord, PgStat, SliceStat, key};
 use serde::Serialize;

@@ -4,7 +4,7 @@ use super::disks::{self, Risk};
 use super::forecast::Forecast;
 use super::votes::Roster;
 use super::{AdminError, Keys, put, reads_map};
-use crate::director::fits;
+use crate::placing::fits;
 use crate::view::View;
 use placement::{Drain, DrainScope, Node, Retired, Topology, key};
 use std::collections::BTreeSet;
