@@ -4,7 +4,7 @@
 //! The client lives in this thread; waiting means letting it work until the answer is there.
 
 mod clock;
-mod disks;
+
 pub mod layers;
 pub mod names;
 
@@ -15,9 +15,10 @@ use client::{
 };
 use drystone::{Client, Hosting};
 use meta::admin::snapshots::LayerError;
-use meta::admin::{self, Keys, PoolSpec, change, images, import};
-use placement::{Image, ImageState, Pool, ScrubDepth, Settings, key};
+use meta::admin::{self, Keys, PoolSpec, images, import};
+use placement::{Image, ImageState, Pool, Settings, key};
 use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 use wire::control::{Change, Compare, KeyValue, MetaReply, MetaRequest, VoterInfo, Write};
@@ -25,8 +26,6 @@ use wire::{ClusterId, ImageId, NodeId, PgId, PoolId, Revision};
 
 /// Port of the control core when the configuration names none.
 pub const DEFAULT_CONTROL_PORT: u16 = 7700;
-/// Most copies of an object: beyond this, more copies add cost and no safety.
-pub const COPIES_MAX: u8 = 7;
 /// Keys asked for in one request: an answer of this many small records fits a control frame.
 const RANGE_ITEMS: u32 = 1000;
 /// How often a compare-and-swap is tried: a platform may create hundreds of images at once.
@@ -316,6 +315,20 @@ impl Cluster {
         self.range(prefix)?.iter().map(decode).collect()
     }
 
+    /// The same of keys that name placement groups.
+    pub fn by_pg<T: DeserializeOwned>(
+        &mut self,
+        prefix: &str,
+        pg_of: fn(&str) -> Option<PgId>,
+    ) -> Result<BTreeMap<PgId, T>, Error> {
+        let items = self.range(prefix)?;
+        items
+            .iter()
+            .filter_map(|item| Some((pg_of(&item.key)?, item)))
+            .map(|(pg, item)| Ok((pg, decode(item)?)))
+            .collect()
+    }
+
     /// All pools.
     pub fn pools(&mut self) -> Result<Vec<Pool>, Error> {
         self.list(key::POOLS)
@@ -323,27 +336,12 @@ impl Cluster {
 
     /// Creates a pool, if the registered nodes can hold it.
     pub fn create_pool(&mut self, spec: &PoolSpec) -> Result<Pool, Error> {
-        if spec.code.is_none() {
-            check_copies(spec.copies)?;
-        }
         self.change("the list of pools", &admin::reads_create_pool(), |keys| admin::create_pool(keys, spec))
     }
 
     /// What is set for the whole cluster.
     pub fn settings(&mut self) -> Result<Settings, Error> {
         Ok(self.get(key::SETTINGS)?.map(|(settings, _)| settings).unwrap_or_default())
-    }
-
-    /// Changes what is set for the whole cluster.
-    pub fn change_settings(&mut self, how: impl Fn(&mut Settings)) -> Result<Settings, Error> {
-        self.change("the settings", &change::reads_settings(), |keys| change::change_settings(keys, &how))
-    }
-
-    /// Asks the primary of a placement group to compare its copies now.
-    pub fn want_scrub(&mut self, pg: PgId, depth: ScrubDepth) -> Result<(), Error> {
-        self.apply("the placement group", &admin::reads_want_scrub(pg), |keys| {
-            admin::want_scrub(keys, pg, depth)
-        })
     }
 
     /// All images.
@@ -372,14 +370,19 @@ impl Cluster {
     }
 
     /// Creates an image that is to be filled; nobody else can open it before `finish_import`.
-    pub fn begin_import(&mut self, name: &str, pool: &str, size_bytes: u64) -> Result<Image, Error> {
+    pub(crate) fn begin_import(&mut self, name: &str, pool: &str, size_bytes: u64) -> Result<Image, Error> {
         self.change("the list of images", &admin::reads_create_image(name), |keys| {
             import::begin_import(keys, pool, name, size_bytes, wall_ms())
         })
     }
 
     /// Makes an image larger while it is being filled, and has the open one follow.
-    pub fn grow_import(&mut self, image: &Image, open: &mut OpenImage, size_bytes: u64) -> Result<(), Error> {
+    pub(crate) fn grow_import(
+        &mut self,
+        image: &Image,
+        open: &mut OpenImage,
+        size_bytes: u64,
+    ) -> Result<(), Error> {
         self.change("the image", &import::reads_import(image), |keys| {
             import::grow_import(keys, image, size_bytes)
         })?;
@@ -399,7 +402,7 @@ impl Cluster {
     }
 
     /// All data is there: the image gets its size, and everybody may open it.
-    pub fn finish_import(&mut self, image: &Image, size_bytes: u64) -> Result<Image, Error> {
+    pub(crate) fn finish_import(&mut self, image: &Image, size_bytes: u64) -> Result<Image, Error> {
         self.change("the image", &import::reads_import(image), |keys| {
             import::finish_import(keys, image, size_bytes)
         })
@@ -414,7 +417,7 @@ impl Cluster {
     }
 
     /// Forgets an image with its snapshots; primaries erase what no clone needs.
-    pub fn forget_image(&mut self, image: &Image) -> Result<(), Error> {
+    pub(crate) fn forget_image(&mut self, image: &Image) -> Result<(), Error> {
         let removal = self.apply("the image", &images::reads_remove(image.id), |keys| {
             match keys.get::<Image>(&key::image(image.id))? {
                 Some(now) if image.state() == ImageState::Trashed && now.state() != ImageState::Trashed => {
@@ -625,12 +628,6 @@ impl Cluster {
             self.turn(TURN)?;
         }
     }
-}
-
-pub(crate) fn check_copies(copies: u8) -> Result<(), Error> {
-    let refusal =
-        || Error::refused(format!("keep {copies} copies"), format!("a pool has at most {COPIES_MAX}"));
-    if copies > COPIES_MAX { Err(refusal()) } else { Ok(()) }
 }
 
 fn malformed(what: &str, key: &str) -> Error {

@@ -27,6 +27,11 @@ pub trait Context {
         Err(std::io::ErrorKind::Unsupported.into())
     }
 
+    /// The target that a request calls `-`.
+    fn output(&self) -> std::io::Result<std::fs::File> {
+        Err(std::io::ErrorKind::Unsupported.into())
+    }
+
     /// From now on the work ends in order when it is cancelled. Before this call it may be cut off at any point.
     fn stop(&self) -> Result<Stop, Error> {
         Ok(Stop::never())
@@ -34,6 +39,11 @@ pub trait Context {
 
     /// Work on this many bytes begins, if their number is known.
     fn bar(&self, _verb: &'static str, _total_bytes: Option<u64>) -> Bar {
+        Bar::hidden()
+    }
+
+    /// Work on this many placement groups begins. Its steps count those.
+    fn pg_bar(&self, _verb: &'static str, _pgs: u64) -> Bar {
         Bar::hidden()
     }
 

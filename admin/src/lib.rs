@@ -4,6 +4,8 @@
 //! a [`Kind`]. Start reading at `operations`, the list of changes. `cluster` is the connection; `survey`, `health`, `explain` and
 //! `tasks` say how a cluster is; `data` moves the contents of images; `system` has what programs need of the operating system.
 
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
 pub mod cluster;
 pub mod context;
 pub mod data;

@@ -1,17 +1,24 @@
 //! The operations that change a cluster, each a request with its reply.
 //!
 //! An operation first *plans*: it finds what the request names, refuses what cannot be, and says what would follow. The caller's
-//! context agrees to that, or not. Then it *applies* the plan to the very things that it has found. [`Request::run`] is the only way
-//! in, so the rules hold for every caller. What the metadata can tell is checked in the transaction; who has an image open is
+//! context agrees to that, or not. Then it *applies* the plan to the very things that it has found. [`Request::run`], or `run` of one
+//! request, is the only way in, so the rules hold for every caller. What the metadata can tell is checked in the transaction; who has an image open is
 //! asked of the nodes.
 
 pub mod clone;
+pub mod disk;
+pub mod export;
 pub mod image;
 pub mod import;
+pub mod join;
 pub mod node;
 pub mod pool;
+pub mod raw;
 pub mod repair;
 pub mod resize;
+pub mod scrub;
+pub mod send;
+pub mod settings;
 pub mod snapshot;
 pub mod trash;
 pub mod voters;
@@ -43,13 +50,23 @@ macro_rules! operations {
         #[non_exhaustive]
         pub enum Reply {
             $($name($reply),)*
-            /// There was nothing to do.
-            Nothing(Done),
+
         }
 
         $(impl From<$request> for Request {
             fn from(request: $request) -> Self {
                 Self::$name(request)
+            }
+        }
+
+        impl Replies for $request {
+            type Reply = $reply;
+        }
+
+        impl $request {
+            /// As [`Request::run`], with its own reply.
+            pub fn run(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<Option<Outcome<$reply>>, Error> {
+                run(self, cluster, context)
             }
         })*
 
@@ -57,7 +74,7 @@ macro_rules! operations {
             /// Plans it, and applies it unless this is a dry run or the context does not agree.
             pub fn run(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<Option<Outcome<Reply>>, Error> {
                 match self {
-                    $(Self::$name(request) => run(request, cluster, context, Reply::$name),)*
+                    $(Self::$name(request) => Ok(request.run(cluster, context)?.map(|outcome| outcome.map(Reply::$name))),)*
                 }
             }
         }
@@ -81,6 +98,8 @@ operations! {
     CancelFlatten(clone::CancelFlatten) -> ShownImage;
     Import(import::Import) -> Moved;
     AbortImport(import::Abort) -> Done;
+    Export(export::Export) -> export::Exported;
+    SendImage(send::SendImage) -> crate::data::stream::replicate::Report;
     CreateSnapshots(snapshot::Create) -> Vec<ShownSnapshot>;
     RemoveSnapshots(snapshot::Remove) -> Removal;
     RenameSnapshot(snapshot::Rename) -> ShownSnapshot;
@@ -95,13 +114,24 @@ operations! {
     RemoveNode(node::Remove) -> Done;
     ChangeVoters(voters::Change) -> Done;
     CancelVoters(voters::Cancel) -> Done;
+    IssueToken(join::IssueToken) -> join::Invitation;
+    AddDisk(disk::Add) -> Done;
+    RetireDisk(disk::Retire) -> disk::Retired;
+    Scrub(scrub::Scrub) -> BTreeMap<String, scrub::Scrubbed>;
+    RepairPgs(scrub::Repair) -> Done;
     AcceptDisk(repair::AcceptDisk) -> Done;
     AcceptPg(repair::AcceptPg) -> Done;
     ConfirmRestore(repair::ConfirmRestore) -> Done;
+    Set(settings::Set) -> Done;
+    PutKey(raw::Put) -> raw::Written;
+    DeleteKeys(raw::Delete) -> raw::Written;
 }
 
-trait Operation {
+trait Replies {
     type Reply;
+}
+
+trait Operation: Replies {
     /// What the plan has found.
     type Subject;
 
@@ -116,35 +146,33 @@ trait Operation {
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, subject: Self::Subject) -> Applied<Self>;
 }
 
-type Planned<O> = Result<Next<<O as Operation>::Subject>, Error>;
-type Applied<O> = Result<Outcome<<O as Operation>::Reply>, Error>;
+type Planned<O> = Result<Next<<O as Operation>::Subject, <O as Replies>::Reply>, Error>;
+type Applied<O> = Result<Outcome<<O as Replies>::Reply>, Error>;
 
 /// What follows on planning.
-enum Next<S> {
+enum Next<S, R> {
     Apply(S),
     /// The context has to agree first.
     Ask(S, Plan),
-    /// There is nothing to do, for this reason.
-    Nothing(&'static str),
+    /// There is nothing to do.
+    Nothing(Outcome<R>),
 }
 
 fn run<O: Operation>(
     request: &O,
     cluster: &mut Cluster,
     context: &dyn Context,
-    wrap: fn(O::Reply) -> Reply,
-) -> Result<Option<Outcome<Reply>>, Error> {
+) -> Result<Option<Outcome<O::Reply>>, Error> {
     let (subject, is_agreed) = match request.plan(cluster, context)? {
         Next::Apply(subject) => (subject, true),
         Next::Ask(subject, plan) => (subject, context.agrees(&plan)?),
-        Next::Nothing(why) => return Ok(Some(Outcome::new(Reply::Nothing(Done { done: why.into() }), why))),
+        Next::Nothing(outcome) => return Ok(Some(outcome)),
     };
     request.check(cluster, &subject)?;
     if !is_agreed || context.is_dry_run() {
         return Ok(None);
     }
-    let Outcome { reply, text, notes } = request.apply(cluster, context, subject)?;
-    Ok(Some(Outcome { reply: wrap(reply), text, notes }))
+    request.apply(cluster, context, subject).map(Some)
 }
 
 /// What an operation has done.
@@ -161,6 +189,10 @@ pub struct Outcome<R> {
 impl<R> Outcome<R> {
     fn new(reply: R, text: impl Into<String>) -> Self {
         Self { reply, text: text.into(), notes: Vec::new() }
+    }
+
+    fn map<T>(self, wrap: fn(R) -> T) -> Outcome<T> {
+        Outcome { reply: wrap(self.reply), text: self.text, notes: self.notes }
     }
 }
 

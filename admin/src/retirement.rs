@@ -1,36 +1,19 @@
 //! A disk leaves the cluster for good, and what is lost with it.
 
 use crate::cluster::Cluster;
-use crate::deadline::{Deadline, wall_ms};
+use crate::deadline::Deadline;
 use crate::disk_status::DiskStatus;
-use crate::plan::Plan;
 use crate::survey::Survey;
 use crate::{Error, salvage};
-use meta::admin::disks::OLD_COPY;
-use meta::admin::disks::{is_retired, retire_disk, unlist_retired};
-use meta::admin::{reads_map, some_of};
-use placement::{Disk, Retired, Slice};
+use meta::admin::disks::{OLD_COPY, is_retired};
+use meta::admin::some_of;
+use placement::{Disk, Slice};
 use std::time::Duration;
 use wire::{DiskUuid, NodeId, PgId};
 
-/// How long placement groups may take to go on without a disk: a lease, and a transaction for each.
-const LEAVE_LIMIT: Duration = Duration::from_secs(60);
 /// How long those that have lost everything may take to go on with something else, before the command ends without: a
 /// new leader settles within seconds, and where no disk is left to go on with, nothing comes of waiting.
 const GO_ON_LIMIT: Duration = Duration::from_secs(10);
-
-/// Which disk is retired, and how much may be lost with it.
-#[derive(Debug)]
-pub struct Retirement {
-    /// Its identity, or its path on its node.
-    pub disk: String,
-    /// Its node, when a path alone says too little.
-    pub node: Option<NodeId>,
-    /// Also if nothing is wrong with it.
-    pub force: bool,
-    /// Also if it has the only copy of something.
-    pub accept_data_loss: bool,
-}
 
 /// A disk of the cluster.
 pub struct Found {
@@ -41,7 +24,7 @@ pub struct Found {
     /// Nothing is wrong with it.
     pub good: bool,
     /// Its node refuses it as an older copy of itself.
-    is_put_back: bool,
+    pub(crate) is_put_back: bool,
 }
 
 impl Found {
@@ -79,54 +62,6 @@ pub fn find(survey: &Survey, name: &str, node: Option<NodeId>) -> Result<Found, 
     let slices = record.slices.iter().map(|mark| Slice { id: mark.slice, core: 0, size_bytes: 0 }).collect();
     let disk = Disk { uuid, path: status.map(|status| status.path).unwrap_or_default(), slices };
     Ok(Found { disk, node: record.node, good: serves && !is_retired(&survey.view, uuid), is_put_back })
-}
-
-fn retirement(args: &Retirement, replaced_by: Option<DiskUuid>) -> Retired {
-    Retired { at_ms: wall_ms(), replaced_by, loss_accepted: args.accept_data_loss }
-}
-
-/// Refuses what would cost more than was said.
-pub fn plan(survey: &Survey, old: &Found, args: &Retirement) -> Result<Plan, Error> {
-    let what = format!("retire {}", old.name());
-    if old.good && !args.force {
-        return Err(Error::refused(what, "it serves; --force gives up its copies although they are good"));
-    }
-    let (lost, request) = retire_disk(&survey.keys, old.disk.uuid, &retirement(args, None))?;
-    let (mut plan, after) = Plan::of(what, survey, &request)?;
-    plan.effects.extend(planned_loss(&after, &lost)?);
-    if old.is_put_back && !lost.is_empty() {
-        let accept = format!("drystone disk accept {} --dry-run", old.disk.uuid);
-        plan.effects
-            .push(format!("WARNING: this older copy may still have more than the others: see `{accept}`"));
-    }
-    Ok(plan)
-}
-
-/// Retires the disk, and waits until it is off the map. Returns the placement groups of which nobody else has everything: their
-/// loss has been accepted.
-pub fn take_out(
-    cluster: &mut Cluster,
-    old: &Found,
-    args: &Retirement,
-    replaced_by: Option<DiskUuid>,
-) -> Result<Vec<PgId>, Error> {
-    let (disk, how) = (old.disk.uuid, retirement(args, replaced_by));
-    let lost = cluster.change("the disk", &reads_map(), |keys| retire_disk(keys, disk, &how))?;
-    let deadline = Deadline::after(LEAVE_LIMIT);
-    loop {
-        let view = cluster.keys(&reads_map())?.view()?;
-        if !view.nodes().values().flat_map(|node| &node.disks).any(|listed| listed.uuid == disk) {
-            return Ok(lost);
-        }
-        if deadline.passed() {
-            let what = format!("placement groups to go on without {}", old.name());
-            return Err(Error::TimedOut { what, seconds: LEAVE_LIMIT.as_secs() });
-        }
-        match unlist_retired(&view) {
-            Some(request) => cluster.attempt(request)?,
-            None => cluster.wait_for_change()?,
-        }
-    }
 }
 
 /// Lines of a plan that loses these placement groups. `after` is the cluster as the plan leaves it.

@@ -5,6 +5,7 @@ pub mod notify;
 pub mod paths;
 pub mod process;
 pub mod procfs;
+pub mod signatures;
 
 use crate::Error;
 

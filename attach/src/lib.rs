@@ -10,6 +10,8 @@
 //! This room may know `wire`, `placement`, `client` and the traits of `reactor`; `cli` puts it on sockets. Start reading at
 //! `service`.
 
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
 pub mod bitmaps;
 mod block_status;
 mod extents;

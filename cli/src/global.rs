@@ -67,6 +67,29 @@ impl Global {
         }
     }
 
+    /// A bar on standard error; indicatif hides it where that is no terminal.
+    fn progress(&self, verb: &'static str, total: Option<u64>, template: &str) -> Bar {
+        if self.json {
+            return Bar::new(|step| {
+                if let Step::Note(text) = step {
+                    output::aside(text)
+                }
+            });
+        }
+        let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
+        let bar = total
+            .map_or_else(ProgressBar::new_spinner, ProgressBar::new)
+            .with_style(style)
+            .with_message(verb);
+        Bar::new(move |step| match step {
+            Step::Length(bytes) => bar.set_length(bytes),
+            Step::Position(bytes) => bar.set_position(bytes),
+            Step::Restart => bar.reset(),
+            Step::Note(text) => bar.suspend(|| output::aside(text)),
+            Step::End => bar.finish_and_clear(),
+        })
+    }
+
     /// Confirms what was done: a sentence, or `{"done": sentence}`.
     pub fn done(&self, sentence: &str) -> Result<(), Error> {
         self.either(&serde_json::json!({ "done": sentence }), sentence)
@@ -107,29 +130,24 @@ impl Context for Global {
         std::io::stdin().as_fd().try_clone_to_owned().map(File::from)
     }
 
+    fn output(&self) -> std::io::Result<File> {
+        std::io::stdout().as_fd().try_clone_to_owned().map(File::from)
+    }
+
     fn stop(&self) -> Result<Stop, Error> {
         stop_on_signals().map_err(|source| Error::io("catch signals", source))
     }
 
-    /// On standard error; indicatif hides it where that is no terminal.
     fn bar(&self, verb: &'static str, total_bytes: Option<u64>) -> Bar {
-        let (bar, template) = match total_bytes {
-            _ if self.json => (ProgressBar::hidden(), ""),
-            Some(bytes) => (
-                ProgressBar::new(bytes),
-                "{msg} {bar:32} {bytes}/{total_bytes} {binary_bytes_per_sec} {eta} left",
-            ),
-            None => (ProgressBar::new_spinner(), "{msg} {bytes} {binary_bytes_per_sec}"),
+        let template = match total_bytes {
+            Some(_) => "{msg} {bar:32} {bytes}/{total_bytes} {binary_bytes_per_sec} {eta} left",
+            None => "{msg} {bytes} {binary_bytes_per_sec}",
         };
-        let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
-        let bar = bar.with_style(style).with_message(verb);
-        Bar::new(move |step| match step {
-            Step::Length(bytes) => bar.set_length(bytes),
-            Step::Position(bytes) => bar.set_position(bytes),
-            Step::Restart => bar.reset(),
-            Step::Note(text) => bar.suspend(|| output::aside(text)),
-            Step::End => bar.finish_and_clear(),
-        })
+        self.progress(verb, total_bytes, template)
+    }
+
+    fn pg_bar(&self, verb: &'static str, pgs: u64) -> Bar {
+        self.progress(verb, Some(pgs), "  {msg} [{wide_bar}] {pos}/{len} placement groups  {elapsed}")
     }
 
     fn note(&self, text: &str) {

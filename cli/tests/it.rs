@@ -34,11 +34,13 @@ mod native;
 #[path = "common/nbd.rs"]
 mod nbd;
 mod near;
+mod operations;
 #[path = "common/put_back.rs"]
 mod put_back;
 mod recount;
 mod released;
 mod rescue;
+mod rooms;
 mod scrub;
 mod settings;
 mod single_node;

@@ -3,6 +3,8 @@
 //! `fleet` starts nodes as child processes, `fio` runs fio on images, and `story` is what `drystone demo` shows. They fail as
 //! administration does, with an [`admin::Error`].
 
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
 pub mod fio;
 pub mod fleet;
 pub mod story;

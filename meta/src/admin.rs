@@ -38,6 +38,8 @@ use wire::{BLOCK_BYTES, ImageId, NodeId, PgId, PoolId, Revision, SECTOR_BYTES, S
 pub const NAME_BYTES_MAX: usize = 480;
 /// Largest image: 2^52 blocks are beyond any cluster and leave room for arithmetic.
 pub const IMAGE_BYTES_MAX: u64 = 1 << 62;
+/// Most copies of an object: beyond this, more copies add cost and no safety.
+pub const COPIES_MAX: u8 = 7;
 /// PGs per slice and copy that a new pool gets when nothing is said: enough for an even spread.
 pub const PGS_PER_SLICE: u64 = 16;
 /// PGs of a new pool when nothing is said, at least and at most.
@@ -86,6 +88,9 @@ pub enum AdminError {
     /// The pool cannot be placed on the nodes that are registered.
     #[error("{0}")]
     Placement(#[from] PlacementError),
+    /// See [`COPIES_MAX`].
+    #[error("cannot keep {0} copies: a pool has at most {COPIES_MAX}")]
+    TooManyCopies(u8),
     /// Minimum beyond the number of copies.
     #[error("min copies must be from 1 to the number of copies ({copies}), not {min_copies}")]
     MinCopies {
@@ -303,7 +308,7 @@ pub fn create_pool(keys: &Keys, spec: &PoolSpec) -> Result<(Pool, MetaRequest), 
         removing: false,
         scrub: spec.scrub,
     };
-    check_minimum(&pool)?;
+    check_copies(&pool)?;
     codes::check_nodes(keys, &pool)?;
     check_room(&topology, &pool)?;
     let name_key = key::pool_name(&pool.name);
@@ -317,9 +322,10 @@ pub fn create_pool(keys: &Keys, spec: &PoolSpec) -> Result<(Pool, MetaRequest), 
     Ok((pool, keys.guarded(compares, writes)))
 }
 
-fn check_minimum(pool: &Pool) -> Result<(), AdminError> {
+fn check_copies(pool: &Pool) -> Result<(), AdminError> {
     let Pool { copies, min_copies, .. } = *pool;
     match pool.code {
+        None if copies > COPIES_MAX => Err(AdminError::TooManyCopies(copies)),
         _ if (pool.scheme().needed()..=copies.into()).contains(&min_copies.into()) => Ok(()),
         Some(code) => Err(codes::CodeRefusal::Minimum { code, asked: min_copies }.into()),
         None => Err(AdminError::MinCopies { copies, min_copies }),

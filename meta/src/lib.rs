@@ -4,6 +4,8 @@
 //! where copies belong (`placing`), how much room there is (`space`), what is wrong with images (`problems`), and the ways back
 //! from a loss (`salvage`, `restored`). The control core and administration share all of it, and neither needs the other.
 
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
 pub mod admin;
 pub mod clock;
 pub mod date;

@@ -5,8 +5,8 @@
 
 use crate::Error;
 use crate::error::{DiskProblem, Preparation};
-use crate::signatures::{Disk, Signature};
 use admin::system::random_u128;
+use admin::system::signatures::{Disk, EDGE_BYTES, Signature};
 use reactor::backend::DiskFile;
 use rustix::fs::{Advice, fadvise};
 use std::fs::{File, OpenOptions};
@@ -82,9 +82,21 @@ fn signatures(
     Disk::new(&file).and_then(|disk| look(&disk)).map_err(|error| problem(path, error))
 }
 
+/// Known signatures beside what Drystone itself keeps on a prepared disk.
+pub fn beside(disk: &Disk<'_>, own: &DiskSuper) -> std::io::Result<Vec<Signature>> {
+    let is_own = |at: u64| {
+        let within = |start: u64, len: u64| (start..start.saturating_add(len)).contains(&at);
+        DiskSuper::offsets().iter().any(|start| within(*start, BLOCK_BYTES as u64))
+            || own.slices.iter().any(|slice| within(slice.offset, slice.len))
+    };
+    Ok(disk.known()?.into_iter().filter(|signature| !is_own(signature.at)).collect())
+}
+
+const _: () = assert!(EDGE_BYTES == FIRST_SLICE_BYTES, "what lies before the first slice is an edge");
+
 /// What others have left on a prepared disk, outside its slices. Whoever knows it by that may take the disk for theirs.
 pub fn leftovers(path: &Path, superblock: &DiskSuper) -> Result<Vec<Signature>, Error> {
-    signatures(path, |disk| disk.beside(superblock))
+    signatures(path, |disk| beside(disk, superblock))
 }
 
 fn choose(path: &Path, bytes: u64) -> Result<DiskSuper, Error> {

@@ -8,10 +8,11 @@ use crate::disks::{self, Existing, Prepared};
 use crate::error::DiskProblem;
 use crate::run::take_space;
 use admin::cluster::Cluster;
-use admin::context::Context;
+use admin::context::{Context, Unattended};
 use admin::disk_status::DiskStatus;
+use admin::operations::disk::{Add, Retire};
 use admin::plan::Plan;
-use admin::retirement::{self, Found, Retirement, loss_of, take_out};
+use admin::retirement::{self, Found, loss_of};
 use admin::survey::Survey;
 use admin::system::paths::absolute;
 use admin::units::ByteSize;
@@ -96,7 +97,7 @@ pub fn add(
     }
     let id = cluster.id()?;
     let superblock = ready_disk(cluster, &path, args, id, node)?;
-    cluster.take_up(node, superblock.disk, &path)?;
+    take_up(cluster, node, superblock.disk, &path)?;
     Ok(Some(format!(
         "disk {} on {} serves on node {node} and is being filled. {}",
         superblock.disk,
@@ -106,35 +107,27 @@ pub fn add(
 }
 
 /// Takes a disk out of the cluster for good.
-pub fn retire(
-    cluster: &mut Cluster,
-    context: &dyn Context,
-    args: &Retirement,
-) -> Result<Option<String>, Error> {
+pub fn retire(cluster: &mut Cluster, context: &dyn Context, args: &Retire) -> Result<Option<String>, Error> {
     let survey = Survey::read(cluster)?;
     let old = retirement::find(&survey, &args.disk, args.node)?;
-    if !context.agrees(&retirement::plan(&survey, &old, args)?)? {
-        return Ok(None);
-    }
-    let lost = take_out(cluster, &old, args, None)?;
-    let loss = loss_of(cluster, &lost)?;
+    let Some(outcome) = exactly(args, &old, None).run(cluster, context)? else { return Ok(None) };
+    let loss = loss_of(cluster, &outcome.reply.lost)?;
     let edit = record(None, cluster.id()?, old.node, own_path(&old, &survey), None);
-    Ok(Some(format!("{} is retired. {edit}{loss}", old.name())))
+    Ok(Some(format!("{}. {edit}{loss}", outcome.text)))
 }
 
 /// Retires a disk, and puts another one in its place.
 pub fn replace(
     cluster: &mut Cluster,
     context: &dyn Context,
-    going: &Retirement,
+    going: &Retire,
     args: &NewDisk,
 ) -> Result<Option<String>, Error> {
     let survey = Survey::read(cluster)?;
     let old = retirement::find(&survey, &going.disk, going.node)?;
     let slices = args.slices.map_or(old.disk.slices.len(), |slices| slices as usize);
     let with_new = pretend(&survey, old.node, &args.disk, &args.file, slices)?;
-    let mut plan =
-        retirement::plan(&Survey::of(survey.keys.after(&with_new), survey.roster.clone())?, &old, going)?;
+    let mut plan = going.plan_on(&Survey::of(survey.keys.after(&with_new), survey.roster.clone())?, &old)?;
     plan.what = format!("replace {} by {}", old.name(), args.disk.display());
     plan.effects
         .extend(args.overwrite.then(|| format!("whatever is on {} is destroyed", args.disk.display())));
@@ -161,10 +154,11 @@ pub fn replace(
     if new.disk == old.disk.uuid {
         return Err(Error::refused("replace a disk by itself", "--overwrite prepares it anew"));
     }
-    let lost = take_out(cluster, &old, going, Some(new.disk))?;
+    let retired = exactly(going, &old, Some(new.disk)).run(cluster, &Unattended)?;
+    let lost = retired.map(|outcome| outcome.reply.lost).unwrap_or_default();
     let (node, path) = (old.node, args.disk.display());
     let up = is_up(cluster, node)?;
-    let taken = if up { cluster.take_up(node, new.disk, &new_path) } else { Ok(()) };
+    let taken = if up { take_up(cluster, node, new.disk, &new_path) } else { Ok(()) };
     let edit = record(args.config.as_deref(), id, node, own_path(&old, &survey), Some(&new_path));
     let (name, disk, loss) = (old.name(), new.disk, loss_of(cluster, &lost)?);
     if let Err(error) = taken {
@@ -180,6 +174,21 @@ pub fn replace(
         false => "when its node starts",
     };
     Ok(Some(format!("{name} is retired, disk {disk} on {path} takes its place {when}. {edit}{loss}")))
+}
+
+/// The request for the very disk that was found: its path may lead to another one by then.
+fn exactly(request: &Retire, old: &Found, replaced_by: Option<DiskUuid>) -> Retire {
+    Retire { disk: old.disk.uuid.to_string(), replaced_by, ..*request }
+}
+
+/// Has a running node take a prepared disk.
+pub(crate) fn take_up(
+    cluster: &mut Cluster,
+    node: NodeId,
+    disk: DiskUuid,
+    path: &Path,
+) -> Result<(), admin::Error> {
+    Add { node, disk, path: path.to_owned() }.run(cluster, &Unattended).map(drop)
 }
 
 /// A disk's path, unless another disk of its node has that by now.

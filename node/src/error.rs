@@ -1,6 +1,6 @@
 //! What can go wrong with a node's configuration, disks and files.
 
-use crate::signatures::{Signature, listed};
+use admin::system::signatures::{Signature, listed};
 use admin::words::shell_word;
 use admin::{Failure, Kind};
 use std::path::PathBuf;

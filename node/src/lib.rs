@@ -4,6 +4,8 @@
 //! `backup` are its disks and its copies of the metadata. `setup` makes a host a node, `doctor` and `check` examine one, and
 //! `found` and `restore` give a stopped node its first metadata. Nothing here prints, asks or catches signals.
 
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
 pub mod backup;
 pub mod check;
 pub mod config;
@@ -16,7 +18,7 @@ pub mod note;
 pub mod restore;
 pub mod run;
 pub mod setup;
-pub mod signatures;
+
 mod systemd;
 
 pub use error::Error;

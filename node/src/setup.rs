@@ -6,14 +6,15 @@
 mod draft;
 mod steps;
 
-use crate::config::{self, ConfigFile, DEFAULT_CONTROL_PORT, Voter};
+use crate::config::{self, ConfigFile, Voter};
 use crate::{Error, disks};
 use admin::cluster::{Cluster, addresses};
-use admin::context::Context;
+use admin::context::{Context, Unattended};
 use admin::deadline::{Deadline, wall_ms};
 use admin::health::probes;
+use admin::operations::join::{IssueToken, TOKEN_TTL, join_line, new_token};
 use admin::survey::Survey;
-use admin::units::{End, Seconds};
+use admin::units::Seconds;
 pub use draft::Options;
 use meta::admin::Keys;
 use meta::admin::join::{self, Applicant, Grant, Token};
@@ -25,8 +26,6 @@ use std::time::Duration;
 pub use steps::Setup;
 use wire::{ClusterId, NodeId};
 
-/// How long a token lasts unless a flag says it.
-const TOKEN_TTL: Seconds = Seconds(24 * 3600);
 /// How long a running node may take to answer, in milliseconds.
 const ANSWER_MS: u64 = 3_000;
 /// How long `join` waits for the voters to change.
@@ -45,43 +44,8 @@ fn live_nodes(survey: &Survey) -> Vec<Node> {
     survey.nodes().into_iter().filter(|node| survey.is_up(node.id)).collect()
 }
 
-fn join_line(contact: SocketAddr, token: Token) -> String {
-    let contact =
-        if contact.port() == DEFAULT_CONTROL_PORT { contact.ip().to_string() } else { contact.to_string() };
-    format!("drystone cluster join {contact} --token {token} --disk /dev/disk/by-id/DISK")
-}
-
-fn new_token(cluster: ClusterId) -> Result<Token, Error> {
-    Ok(Token::new(cluster, admin::system::random_u128()? as u64))
-}
-
-/// A new token, and when it expires.
-fn issue(
-    cluster: &mut Cluster,
-    ttl: Option<End>,
-    uses_left: Option<u32>,
-) -> Result<(Token, Option<u64>), Error> {
-    let (token, now) = (new_token(cluster.id()?)?, cluster.clock()?);
-    let (since_ms, expires_ms) = ttl.unwrap_or(End::After(TOKEN_TTL.0)).span(now)?;
-    let lasts_ms = expires_ms.filter(|_| now.counts_down).map(|ms| ms - since_ms);
-    let grant = Grant { expires_ms: expires_ms.unwrap_or(u64::MAX), lasts_ms, uses_left };
-    cluster.apply("the tokens", &[key::JOIN_TOKENS.to_owned()], |keys| join::issue(keys, token, grant))?;
-    Ok((token, expires_ms))
-}
-
 /// Shows what is about to be done, and says whether to go on.
 pub type Agree<'a> = &'a dyn Fn(&Setup<'_>) -> Result<bool, admin::Error>;
-
-/// A new token, when it expires, and the command with which a host joins.
-pub fn invite(
-    cluster: &mut Cluster,
-    ttl: Option<End>,
-    uses: Option<u32>,
-) -> Result<(Token, Option<u64>, String), Error> {
-    let (token, expires_ms) = issue(cluster, ttl, uses)?;
-    let contact = live_nodes(&Survey::read(cluster)?).first().map(|node| node.control);
-    Ok((token, expires_ms, join_line(contact.ok_or_else(|| refused("no node is up"))?, token)))
-}
 
 /// Begins a cluster that is to have this many voters. Returns what was done, if it was agreed to.
 pub fn create<'a>(
@@ -96,8 +60,9 @@ pub fn create<'a>(
             return Ok(None);
         }
         setup.carry_out(None)?;
-        setup.token =
-            setup.own_node().and_then(|mut node| issue(&mut node, None, None)).ok().map(|(token, _)| token);
+        let issued =
+            setup.own_node().and_then(|mut node| Ok(IssueToken::default().run(&mut node, &Unattended)?));
+        setup.token = issued.ok().flatten().map(|outcome| outcome.reply.token);
         return Ok(Some(setup));
     }
     let cut_off = ConfigFile::read(&host.pending_file()).ok().and_then(|file| file.cluster.id);

@@ -139,7 +139,7 @@ impl Cluster {
     }
 
     /// Changes them.
-    pub fn change_options(
+    pub(crate) fn change_options(
         &mut self,
         image: ImageId,
         how: impl Fn(&mut ImageOptions),

@@ -10,7 +10,7 @@ use crate::cluster::layers::and_then;
 use crate::cluster::names::new_image;
 use crate::context::{Context, Step};
 use crate::deadline::{Deadline, wall_ms};
-use crate::family::{Progress, ShownImage};
+use crate::family::Progress;
 use crate::survey::Survey;
 use crate::units::ByteSize;
 use crate::{Error, users};
@@ -88,7 +88,6 @@ pub struct Create {
 }
 
 impl Operation for Create {
-    type Reply = ShownImage;
     type Subject = (Snapshot, String);
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -127,7 +126,6 @@ impl Duplicate {
 }
 
 impl Operation for Duplicate {
-    type Reply = ShownImage;
     type Subject = (Image, Option<Snapshot>, String);
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
@@ -190,7 +188,6 @@ pub struct Flatten {
 }
 
 impl Operation for Flatten {
-    type Reply = ShownImage;
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
@@ -229,7 +226,6 @@ pub struct CancelFlatten {
 }
 
 impl Operation for CancelFlatten {
-    type Reply = ShownImage;
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {

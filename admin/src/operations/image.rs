@@ -1,12 +1,12 @@
 //! Images are made, named, labelled, limited and removed.
 
-use super::{Applied, Done, Next, Operation, Outcome, Planned, Removal, done, removed, shown};
+use super::{Applied, Next, Operation, Outcome, Planned, done, removed, shown};
 use crate::cluster::Cluster;
 use crate::cluster::layers::and_then;
 use crate::context::{Bar, Context, Step};
 use crate::data::transfer::{self, Pace};
 use crate::deadline::{Deadline, wall_ms};
-use crate::family::{Family, ShownImage, ShownSnapshot};
+use crate::family::{Family, ShownSnapshot};
 use crate::plan::Plan;
 use crate::survey::Survey;
 use crate::units::ByteSize;
@@ -14,7 +14,6 @@ use crate::{Error, users};
 use client::OpenMode;
 use meta::admin::{self, AdminError, Keys, images};
 use placement::{Hold, Image, ImageState, Limits, Successor, key};
-use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::ImageId;
 use wire::control::{MetaRequest, Write};
@@ -38,7 +37,6 @@ pub struct Create {
 }
 
 impl Operation for Create {
-    type Reply = ShownImage;
     type Subject = ();
 
     fn plan(&self, _: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -82,7 +80,6 @@ pub struct Rename {
 }
 
 impl Operation for Rename {
-    type Reply = ShownImage;
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -115,7 +112,6 @@ pub struct Label {
 }
 
 impl Operation for Label {
-    type Reply = BTreeMap<String, String>;
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -149,7 +145,6 @@ pub struct Limit {
 }
 
 impl Operation for Limit {
-    type Reply = Done;
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -200,7 +195,6 @@ pub struct Admit {
 }
 
 impl Operation for Admit {
-    type Reply = Done;
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -240,7 +234,6 @@ pub struct Remove {
 }
 
 impl Operation for Remove {
-    type Reply = Removal;
     type Subject = (Image, Vec<ShownSnapshot>);
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {

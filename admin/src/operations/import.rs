@@ -1,7 +1,7 @@
 //! A disk's bytes become an image, or a stream becomes a snapshot.
 
 use super::image::erase;
-use super::{Applied, Done, Next, Operation, Outcome, Planned, done};
+use super::{Applied, Next, Operation, Outcome, Planned, done};
 use crate::cluster::Cluster;
 use crate::cluster::names::new_image;
 use crate::context::{Bar, Context, Step, Stop};
@@ -47,7 +47,6 @@ pub struct Import {
 }
 
 impl Operation for Import {
-    type Reply = Moved;
     type Subject = Self;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -77,7 +76,6 @@ pub struct Abort {
 }
 
 impl Operation for Abort {
-    type Reply = Done;
     type Subject = ();
 
     fn plan(&self, _: &mut Cluster, _: &dyn Context) -> Planned<Self> {

@@ -1,7 +1,7 @@
 //! Nodes are drained, put back in service, and forgotten.
 
 use super::voters::transfer_vote;
-use super::{Applied, Done, Next, Operation, Planned, done};
+use super::{Applied, Next, Operation, Planned, done};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
@@ -77,7 +77,6 @@ impl Drain {
 }
 
 impl Operation for Drain {
-    type Reply = Done;
     type Subject = (placement::Drain, Transaction, bool);
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
@@ -147,7 +146,6 @@ pub struct Undrain {
 }
 
 impl Operation for Undrain {
-    type Reply = Done;
     type Subject = ();
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -172,7 +170,6 @@ pub struct Remove {
 }
 
 impl Operation for Remove {
-    type Reply = Done;
     type Subject = (Retired, bool);
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {

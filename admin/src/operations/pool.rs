@@ -1,8 +1,8 @@
 //! Pools are made, changed and removed.
 
-use super::{Applied, Done, Next, Operation, Outcome, Planned, done};
+use super::{Applied, Next, Operation, Outcome, Planned, done};
 use crate::Error;
-use crate::cluster::{Cluster, check_copies};
+use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::plan::Plan;
 use crate::survey::Survey;
@@ -42,7 +42,6 @@ pub fn list(cluster: &mut Cluster) -> Result<Vec<Listed>, Error> {
 pub struct Create(pub PoolSpec);
 
 impl Operation for Create {
-    type Reply = Listed;
     type Subject = ();
 
     fn plan(&self, _: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -142,12 +141,11 @@ pub struct Change {
 }
 
 impl Operation for Change {
-    type Reply = Pool;
     type Subject = ();
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
         let (survey, change) = (Survey::read(cluster)?, &self.change);
-        change.copies.map_or(Ok(()), check_copies)?;
+
         if let Some(code) = self.code {
             codes::check_unchanged(&survey.keys, &self.pool, code)?;
         }
@@ -209,7 +207,6 @@ pub struct Remove {
 }
 
 impl Operation for Remove {
-    type Reply = Done;
     type Subject = ();
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {

@@ -1,6 +1,6 @@
 //! What only a person may decide after a loss: the cluster goes on with what is left.
 
-use super::{Applied, Done, Next, Operation, Planned, done};
+use super::{Applied, Next, Operation, Planned, done};
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::plan::Plan;
@@ -24,7 +24,6 @@ pub struct AcceptDisk {
 }
 
 impl Operation for AcceptDisk {
-    type Reply = Done;
     type Subject = Found;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -66,7 +65,6 @@ pub struct AcceptPg {
 }
 
 impl Operation for AcceptPg {
-    type Reply = Done;
     type Subject = PgId;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
@@ -118,17 +116,18 @@ pub struct ConfirmRestore {
 }
 
 impl Operation for ConfirmRestore {
-    type Reply = Done;
     type Subject = (Vec<Compare>, Vec<Write>, &'static str);
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        let nothing =
-            Next::Nothing("nothing to confirm: the metadata was not restored, or that was confirmed already");
-        let Some(now) = awaited(cluster)? else { return Ok(nothing) };
+        let nothing = || {
+            done("nothing to confirm: the metadata was not restored, or that was confirmed already".into())
+                .map(Next::Nothing)
+        };
+        let Some(now) = awaited(cluster)? else { return nothing() };
         let what = "confirm the restored metadata";
         let step =
             confirm(&now.view, self.without_missing).map_err(|why| Error::refused(what, why.to_string()))?;
-        let Some(MetaRequest::Txn { compares, mut writes }) = step else { return Ok(nothing) };
+        let Some(MetaRequest::Txn { compares, mut writes }) = step else { return nothing() };
         if self.without_missing {
             writes.push(disks::count_loss(&cluster.keys(&[disks::LOSSES.to_owned()])?)?);
         }

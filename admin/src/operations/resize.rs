@@ -99,7 +99,6 @@ impl Resize {
 }
 
 impl Operation for Resize {
-    type Reply = Resized;
     type Subject = (Image, ByteSize);
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {

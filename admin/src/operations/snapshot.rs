@@ -1,10 +1,10 @@
 //! Snapshots are taken, named, protected, scheduled and removed, and images are rolled back to them.
 
-use super::{Applied, Next, Operation, Outcome, Planned, Removal, removed, shown};
+use super::{Applied, Next, Operation, Outcome, Planned, removed, shown};
 use crate::cluster::{Cluster, layers};
 use crate::context::Context;
 use crate::error::InUse;
-use crate::family::{Family, Period, ShownImage, ShownSnapshot};
+use crate::family::{Family, Period, ShownSnapshot};
 use crate::plan::Plan;
 use crate::units::{ByteSize, TimeOfDay};
 use crate::{Error, users};
@@ -24,7 +24,6 @@ pub struct Create {
 }
 
 impl Operation for Create {
-    type Reply = Vec<ShownSnapshot>;
     type Subject = ();
 
     fn plan(&self, _: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -87,7 +86,6 @@ pub struct Remove {
 }
 
 impl Operation for Remove {
-    type Reply = Removal;
     type Subject = (Vec<Snapshot>, String);
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -137,7 +135,6 @@ pub struct Rename {
 }
 
 impl Operation for Rename {
-    type Reply = ShownSnapshot;
     type Subject = (Image, Snapshot);
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -173,7 +170,6 @@ pub struct Protect {
 }
 
 impl Operation for Protect {
-    type Reply = ShownSnapshot;
     type Subject = Snapshot;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -204,7 +200,6 @@ pub struct RollBack {
 }
 
 impl Operation for RollBack {
-    type Reply = ShownImage;
     type Subject = (Image, Snapshot);
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -269,7 +264,6 @@ pub struct Schedule {
 }
 
 impl Operation for Schedule {
-    type Reply = Vec<Period>;
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {

@@ -1,6 +1,6 @@
 //! The trash: removals that can be taken back.
 
-use super::{Applied, Next, Operation, Planned, Removal, removed, shown};
+use super::{Applied, Next, Operation, Planned, removed, shown};
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::family::{Family, ShownImage};
@@ -24,7 +24,6 @@ pub struct Move {
 }
 
 impl Operation for Move {
-    type Reply = ShownImage;
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -59,7 +58,6 @@ pub struct Restore {
 }
 
 impl Operation for Restore {
-    type Reply = ShownImage;
     type Subject = ShownImage;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -83,7 +81,6 @@ pub struct Purge {
 }
 
 impl Operation for Purge {
-    type Reply = Removal;
     type Subject = (Vec<ShownImage>, usize);
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {

@@ -1,6 +1,6 @@
 //! The nodes that keep the metadata change.
 
-use super::{Applied, Done, Next, Operation, Planned, done};
+use super::{Applied, Next, Operation, Planned, done};
 use crate::Error;
 use crate::cluster::{Cluster, Members};
 use crate::context::Context;
@@ -58,14 +58,13 @@ impl Change {
 }
 
 impl Operation for Change {
-    type Reply = Done;
     type Subject = (Members, MetaRequest, bool);
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
         let (what, add, remove) = (self.what(), &self.add, &self.remove);
         let now = cluster.voters()?;
         if now.settled && self.is_done(&now) {
-            return Ok(Next::Nothing("nothing to do: these are the voters already"));
+            return done("nothing to do: these are the voters already".into()).map(Next::Nothing);
         }
         if !now.target.is_empty() && !self.has_begun(&now) {
             return Err(refusal(&what, Status::ChangeUnderWay, false));
@@ -153,7 +152,6 @@ impl Operation for Change {
 pub struct Cancel;
 
 impl Operation for Cancel {
-    type Reply = Done;
     type Subject = ();
 
     fn plan(&self, _: &mut Cluster, _: &dyn Context) -> Planned<Self> {

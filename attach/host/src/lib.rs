@@ -3,6 +3,8 @@
 //! `service` serves them by NBD and vhost-user. `map` makes block devices of them, of which `device` knows what the kernel shows
 //! and `record` the names and links. Nothing here prints, asks or catches signals.
 
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
 pub mod device;
 pub mod error;
 pub mod map;

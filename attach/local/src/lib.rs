@@ -7,6 +7,8 @@
 //! This room may know `drystone`, and `attach` for the changes that wait while the pool is full.
 //! Start reading at `ublk`, or at `vhost`.
 
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
 mod memory;
 pub mod ublk;
 mod usage;

@@ -3,12 +3,12 @@
 use super::Global;
 use crate::consent::Consent;
 use crate::output;
+use admin::operations::join::IssueToken;
 use admin::units::End;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand, value_parser};
 use meta::admin::join::Token;
 use meta::admin::some_of;
-use meta::date::date;
 use node::setup::{self, Options, Setup};
 use node::{Error, config};
 use std::net::IpAddr;
@@ -181,15 +181,7 @@ pub fn run(global: &Global, command: ClusterCommand) -> Result<(), Error> {
             global.either(&done.summary(), &(done.text() + &voters.unwrap_or_default()))?;
         }
         ClusterCommand::Token { ttl, uses } => {
-            let (token, expires_ms, line) = setup::invite(&mut global.connect()?, ttl, uses)?;
-            let shown =
-                serde_json::json!({ "token": token.to_string(), "join": line, "expires_ms": expires_ms });
-            global.either(&shown, &line)?;
-            if !global.json {
-                let end =
-                    expires_ms.map_or("never expires".into(), |ms| format!("is valid until {}", date(ms)));
-                output::aside(&format!("the token {end}"));
-            }
+            global.perform(&mut global.connect()?, IssueToken { ttl, uses })?
         }
     }
     Ok(())

@@ -6,7 +6,7 @@ use crate::consent::Consent;
 use crate::output::{self, Table};
 use admin::disk_status::millis;
 use admin::health::ClusterStatus;
-use admin::retirement::Retirement;
+use admin::operations::disk::Retire;
 use admin::units::ByteSize;
 use clap::Args;
 use node::Error;
@@ -132,7 +132,8 @@ pub fn add(global: &Global, args: AddArgs) -> Result<(), Error> {
 /// `disk retire`, and with a new disk `disk replace`.
 pub fn retire(global: &Global, args: RetireArgs, new: Option<NewDisk>) -> Result<(), Error> {
     let RetireArgs { disk, node, force, accept_data_loss, consent } = args;
-    let (old, context) = (Retirement { disk, node, force, accept_data_loss }, global.asking(consent));
+    let (old, context) =
+        (Retire { disk, node, force, accept_data_loss, replaced_by: None }, global.asking(consent));
     let done = match new {
         Some(new) => drives::replace(&mut global.connect()?, &context, &old, &new)?,
         None => drives::retire(&mut global.connect()?, &context, &old)?,

@@ -2,10 +2,10 @@
 
 use crate::cmd::Global;
 use crate::output::{self, Table};
+use admin::system::signatures::{Disk, Signature};
 use admin::units::ByteSize;
 use node::Error;
 use node::error::DiskProblem;
-use node::signatures::{Disk, Signature};
 use reactor::backend::DiskFile;
 use serde_json::json;
 use std::fs::{File, OpenOptions};
@@ -31,7 +31,8 @@ pub fn run(global: &Global, path: &Path, data: bool, repair: bool) -> Result<(),
     let device = Device(OpenOptions::new().read(true).write(repair).open(path).map_err(problem)?);
     let report = check(&device, lock.info().size_bytes, CheckOptions { cluster: None, verify_data: data });
     let signatures = Disk::new(&device.0).map_err(problem)?;
-    let leftovers = report.disk.as_ref().map_or(Ok(Vec::new()), |disk| signatures.beside(disk));
+    let leftovers =
+        report.disk.as_ref().map_or(Ok(Vec::new()), |disk| node::disks::beside(&signatures, disk));
     let leftovers = leftovers.map_err(problem)?;
     let mut repaired = 0;
     if repair {

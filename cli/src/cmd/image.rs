@@ -233,7 +233,7 @@ pub fn run(global: &Global, command: ImageCommand) -> Result<(), Error> {
     let cluster = &mut global.connect()?;
     match command {
         ImageCommand::Verify { .. } | ImageCommand::Receive => Ok(()),
-        ImageCommand::Send(args) => send::run(global, cluster, &args),
+        ImageCommand::Send(args) => send::run(global, cluster, args),
         ImageCommand::Create { name, pool, size, labels } => {
             let (pool, name) = admin::cluster::names::new_image(&name, pool.as_deref())?;
             let pool = pool.ok_or_else(|| {
@@ -276,6 +276,6 @@ pub fn run(global: &Global, command: ImageCommand) -> Result<(), Error> {
             global.asking(consent).perform(cluster, image::Remove { name, force })
         }
         ImageCommand::Import(args) => import::run(global, cluster, args),
-        ImageCommand::Export(args) => export::run(global, cluster, &args),
+        ImageCommand::Export(args) => export::run(global, cluster, args),
     }
 }

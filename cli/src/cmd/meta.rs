@@ -9,13 +9,13 @@ use crate::consent::Consent;
 use crate::output;
 use admin::Error;
 use admin::cluster::Cluster;
+use admin::operations::raw::{Delete, Put};
 use admin::operations::repair::ConfirmRestore;
-use admin::plan::Plan;
 use clap::Subcommand;
 use serde::Serialize;
 use serde_json::Value;
 use wire::Revision;
-use wire::control::{Change, Compare, KeyValue, MetaReply, Write};
+use wire::control::{Change, KeyValue};
 
 /// What to do with the metadata.
 #[derive(Subcommand, Debug)]
@@ -165,27 +165,10 @@ pub fn run(global: &Global, command: MetaCommand) -> Result<(), node::Error> {
         MetaCommand::Voters(command) => voters::run(global, command)?,
         MetaCommand::Get { prefix, exact, keys } => get(global, &mut connect()?, &prefix, exact, keys)?,
         MetaCommand::Put { key, value, if_revision } => {
-            serde_json::from_str::<Value>(&value)
-                .map_err(|error| Error::NotJson { text: value.clone(), problem: error.to_string() })?;
-            let compares = if_revision
-                .map(|revision| Compare::ModRevision { key: key.clone(), revision: Revision(revision) })
-                .into_iter()
-                .collect();
-            change(global, &mut connect()?, compares, Write::Put { key, value, lease: None })?;
+            global.perform(&mut connect()?, Put { key, value, if_revision })?
         }
         MetaCommand::Del { key, prefix, consent } => {
-            let mut cluster = connect()?;
-            let found = cluster.range(&key)?.into_iter().map(|item| item.key);
-            let found: Vec<String> = found.filter(|name| prefix || *name == key).collect();
-            let plan = Plan::new(
-                format!("delete {} key(s), without any check", found.len()),
-                meta::admin::some_of(&found),
-            );
-            if !consent.given(global.json, &plan)? {
-                return Ok(());
-            }
-            let write = if prefix { Write::DeletePrefix { prefix: key } } else { Write::Delete { key } };
-            change(global, &mut cluster, Vec::new(), write)?;
+            global.asking(consent).perform(&mut connect()?, Delete { key, prefix })?
         }
         MetaCommand::Watch { prefix, events } => watch(global, &mut connect()?, &prefix, events)?,
     }
@@ -205,16 +188,6 @@ fn get(global: &Global, cluster: &mut Cluster, prefix: &str, exact: bool, keys: 
         output::line(&if keys { item.key.clone() } else { format!("{} {}", item.key, item.value) })?;
     }
     Ok(())
-}
-
-fn change(global: &Global, cluster: &mut Cluster, compares: Vec<Compare>, write: Write) -> Result<(), Error> {
-    match cluster.txn(compares, vec![write])? {
-        MetaReply::Applied { revision } if global.json => {
-            output::json(&serde_json::json!({ "revision": revision }))
-        }
-        MetaReply::Applied { revision } => output::line(&format!("revision {revision}")),
-        _ => Err(Error::Changed { what: "the key".into() }),
-    }
 }
 
 fn watch(global: &Global, cluster: &mut Cluster, prefix: &str, events: Option<u64>) -> Result<(), Error> {

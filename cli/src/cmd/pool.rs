@@ -4,12 +4,12 @@ use super::Global;
 use crate::consent::Consent;
 use crate::output::{self, Table};
 use admin::Error;
-use admin::cluster::{COPIES_MAX, Cluster};
+use admin::cluster::Cluster;
 use admin::operations::pool::{self, Change, Create, Listed, Remove, interval};
 use admin::units::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
 use meta::admin::change::PoolChange;
-use meta::admin::{PoolSpec, codes};
+use meta::admin::{COPIES_MAX, PoolSpec, codes};
 use placement::{FailureDomain, ScrubPlan};
 use wire::shard::Code;
 

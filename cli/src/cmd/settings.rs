@@ -1,11 +1,11 @@
 //! `drystone set` and `unset`: flags and thresholds of the whole cluster.
 
 use super::Global;
-use crate::output::{self, Table};
+use crate::output::Table;
 use admin::Error;
-use admin::units::Seconds;
+
+use admin::operations::settings::{Set, Value, default_of, values};
 use clap::{Args, ValueEnum};
-use placement::Settings;
 
 /// A setting on the command line.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,49 +29,9 @@ pub enum Name {
     Full,
 }
 
-/// All of them, as `set` without arguments shows them.
-const NAMES: [Name; 8] = [
-    Name::Norecover,
-    Name::Norebalance,
-    Name::Noscrub,
-    Name::Nearfull,
-    Name::Backfillfull,
-    Name::Full,
-    Name::Noout,
-    Name::OutAfter,
-];
-
-/// Where in the settings something is.
-enum Place<'a> {
-    Flag(&'a mut bool),
-    Percent(&'a mut u8),
-    Time(&'a mut u64),
-}
-
 impl Name {
-    fn place(self, settings: &mut Settings) -> Place<'_> {
-        match self {
-            Self::Norecover => Place::Flag(&mut settings.norecover),
-            Self::Norebalance => Place::Flag(&mut settings.norebalance),
-            Self::Noscrub => Place::Flag(&mut settings.noscrub),
-            Self::Noout => Place::Flag(&mut settings.noout),
-            Self::OutAfter => Place::Time(&mut settings.out_after_s),
-            Self::Nearfull => Place::Percent(&mut settings.nearfull_percent),
-            Self::Backfillfull => Place::Percent(&mut settings.backfillfull_percent),
-            Self::Full => Place::Percent(&mut settings.full_percent),
-        }
-    }
-
     fn text(self) -> String {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
-    }
-
-    fn value(self, settings: &Settings) -> String {
-        match self.place(&mut settings.clone()) {
-            Place::Flag(on) => if *on { "on" } else { "off" }.to_owned(),
-            Place::Percent(percent) => format!("{percent}%"),
-            Place::Time(seconds) => Seconds(*seconds).to_string(),
-        }
     }
 }
 
@@ -122,19 +82,21 @@ fn percent(text: &str) -> Result<u8, String> {
 pub fn set(global: &Global, args: &SetArgs) -> Result<(), Error> {
     let Some(name) = args.name else {
         let settings = global.connect()?.settings()?;
-        return if global.json { output::json(&settings) } else { show(&settings) };
+        let mut table = Table::new(&["SETTING", "VALUE"]);
+        values(&settings).iter().for_each(|(name, value)| table.row([name.to_string(), value.to_string()]));
+        return global.either(&settings, &table.text());
     };
-    let refused = |why: &str| Err(Error::refused(format!("set {}", name.text()), why.to_owned()));
-    let mut wanted = Settings::default();
-    match (name.place(&mut wanted), args.value.as_deref()) {
-        (Place::Flag(on), None) => *on = true,
-        (Place::Percent(value), Some(text)) => *value = usable(percent(text)),
-        (Place::Time(value), Some(text)) => *value = usable(text.parse::<Seconds>()).0,
-        (Place::Flag(_), Some(_)) => return refused("a flag has no value; `drystone unset` clears it"),
-        (Place::Percent(_), None) => return refused("a threshold needs a value, like 85%"),
-        (Place::Time(_), None) => return refused("it needs a time, like 10m"),
-    }
-    take_from(global, name, wanted)
+    let name = name.text();
+    let refused = |why: &str| Err(Error::refused(format!("set {name}"), why));
+    let value = match (default_of(&name)?, args.value.as_deref()) {
+        (Value::Percent(_), Some(text)) => Value::Percent(usable(percent(text))),
+        (Value::Percent(_), None) => return refused("a threshold needs a value, like 85%"),
+        (Value::Time(_), Some(text)) => Value::Time(usable(text.parse())),
+        (Value::Time(_), None) => return refused("it needs a time, like 10m"),
+        (_, Some(_)) => return refused("a flag has no value; `drystone unset` clears it"),
+        (_, None) => Value::Flag(true),
+    };
+    global.perform(&mut global.connect()?, Set { name, value })
 }
 
 /// A value that cannot be read is wrong usage, as with any other argument.
@@ -144,28 +106,8 @@ fn usable<T>(parsed: Result<T, String>) -> T {
 
 /// Runs `unset`.
 pub fn unset(global: &Global, args: &UnsetArgs) -> Result<(), Error> {
-    take_from(global, args.name, Settings::default())
-}
-
-/// Gives one setting the value that it has in `wanted`.
-fn take_from(global: &Global, name: Name, wanted: Settings) -> Result<(), Error> {
-    let settings = global.connect()?.change_settings(|settings| {
-        match (name.place(settings), name.place(&mut wanted.clone())) {
-            (Place::Flag(on), Place::Flag(new)) => *on = *new,
-            (Place::Percent(percent), Place::Percent(new)) => *percent = *new,
-            (Place::Time(seconds), Place::Time(new)) => *seconds = *new,
-            _ => {}
-        }
-    })?;
-    global.done(&format!("{} is {}", name.text(), name.value(&settings)))
-}
-
-fn show(settings: &Settings) -> Result<(), Error> {
-    let mut table = Table::new(&["SETTING", "VALUE"]);
-    for name in NAMES {
-        table.row([name.text(), name.value(settings)]);
-    }
-    table.print()
+    let name = args.name.text();
+    global.perform(&mut global.connect()?, Set { value: default_of(&name)?, name })
 }
 
 #[cfg(test)]
@@ -180,20 +122,6 @@ mod tests {
         );
         for bad in ["85", "101%", "-1%", "1.01", "0.855", "NaN", "inf", "", "%", "8 5%"] {
             assert!(percent(bad).is_err(), "{bad:?} is taken");
-        }
-    }
-
-    #[test]
-    fn every_setting_has_its_own_place() {
-        for name in NAMES {
-            let mut settings = Settings::default();
-            match name.place(&mut settings) {
-                Place::Flag(on) => *on = true,
-                Place::Percent(percent) => *percent += 1,
-                Place::Time(seconds) => *seconds += 1,
-            }
-            let changed = |other: &Name| other.value(&settings) != other.value(&Settings::default());
-            assert_eq!(NAMES.into_iter().filter(changed).collect::<Vec<_>>(), [name]);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Transactions that change what exists: pools, and the settings of the whole cluster.
 
 use super::codes::CodeRefusal;
-use super::{AdminError, Keys, check_minimum, check_name, check_room, find_pool, put};
+use super::{AdminError, Keys, check_copies, check_name, check_room, find_pool, put};
 use placement::{FailureDomain, Pool, Settings, key};
 use wire::Revision;
 use wire::control::{Compare, MetaRequest, Write};
@@ -45,7 +45,7 @@ pub fn change_pool(keys: &Keys, name: &str, change: &PoolChange) -> Result<(Pool
     pool.failure_domain = change.failure_domain.unwrap_or(pool.failure_domain);
     pool.scrub.light_secs = change.light_scrub_secs.unwrap_or(pool.scrub.light_secs);
     pool.scrub.deep_secs = change.deep_scrub_secs.unwrap_or(pool.scrub.deep_secs);
-    check_minimum(&pool)?;
+    check_copies(&pool)?;
     if (pool.copies, pool.failure_domain) != (before.copies, before.failure_domain) {
         check_room(&keys.topology()?, &pool)?;
     }

@@ -2,7 +2,7 @@
 
 use super::{Finding, Host};
 use crate::disks;
-use crate::signatures::listed;
+use admin::system::signatures::listed;
 use admin::words::shell_word;
 
 const CHECK: &str = "NVMe poll queues";

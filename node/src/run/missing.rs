@@ -4,6 +4,8 @@
 use crate::error::DiskProblem;
 use crate::{Error, disks};
 use admin::cluster::Cluster;
+use admin::context::Unattended;
+use admin::operations::disk::Add;
 use placement::{Live, Node, key};
 use rustix::fs::{major, minor};
 use std::collections::BTreeMap;
@@ -123,7 +125,7 @@ fn unclaimed_drives() -> impl Iterator<Item = (PathBuf, String)> {
 fn take(path: &Path, node: NodeId, control: SocketAddr) -> Result<(), Error> {
     let disk = disks::peek(path)?.disk;
     tracing::info!(path = %path.display(), %disk, "a disk that was missing at the start is there");
-    Ok(Cluster::at(&[control])?.take_up(node, disk, path)?)
+    Ok(Add { node, disk, path: path.to_owned() }.run(&mut Cluster::at(&[control])?, &Unattended).map(drop)?)
 }
 
 /// Whether it is worth trying again: the disk is not there or not readable yet, or the metadata does not answer.

@@ -343,7 +343,7 @@ impl<'a> Setup<'a> {
             let is_known = record.is_some_and(|(node, _)| node.disks.iter().any(|known| known.uuid == uuid))
                 && !self.changed;
             if !is_known {
-                cluster.take_up(self.config.id, uuid, &disk.path)?;
+                crate::drives::take_up(&mut cluster, self.config.id, uuid, &disk.path)?;
             }
         }
         Ok(())

@@ -22,16 +22,16 @@ const ENDING_LIMIT: Duration = Duration::from_secs(15);
 const STATUS_LIMIT: Duration = Duration::from_secs(1);
 
 /// How the target is reached.
-#[derive(Clone, Copy, Debug)]
-pub enum Route<'a> {
+#[derive(Clone, Debug)]
+pub enum Route {
     /// From this host, at these control addresses.
-    To(&'a str),
+    To(String),
     /// Through a shell command, to which the receiver's command is appended.
-    Via(&'a str),
+    Via(String),
 }
 
-impl Route<'_> {
-    fn command(self, contact: &Contact) -> std::io::Result<Command> {
+impl Route {
+    fn command(&self, contact: &Contact) -> std::io::Result<Command> {
         Ok(match self {
             Self::To(addresses) => {
                 let mut command = Command::new(std::env::current_exe()?);
@@ -74,7 +74,7 @@ pub(super) struct Remote {
 }
 
 impl Remote {
-    pub fn start(contact: &Contact, route: Route<'_>, timeout: Duration, stop: &Stop) -> Result<Self, Error> {
+    pub fn start(contact: &Contact, route: &Route, timeout: Duration, stop: &Stop) -> Result<Self, Error> {
         let spawn = || {
             let mut child = route.command(contact)?.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
             let pipes = child.stdout.take().map(OwnedFd::from).zip(child.stdin.take().map(OwnedFd::from));

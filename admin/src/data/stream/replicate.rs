@@ -39,21 +39,24 @@ const LEASE_MS: u64 = 3_000;
 const TURN_LIMIT: Duration = Duration::from_millis(2 * LEASE_MS);
 
 /// What a run is to do.
-pub struct Job<'a> {
+#[derive(Clone, Debug)]
+pub struct Job {
     /// The image, or the snapshot to send in place of a new one.
-    pub spec: &'a str,
+    pub spec: String,
     /// Where to.
-    pub route: Route<'a>,
+    pub route: Route,
     /// The image's name there, if it is another.
-    pub name: Option<&'a str>,
+    pub name: Option<String>,
     /// The pool of a new image there.
-    pub pool: Option<&'a str>,
+    pub pool: Option<String>,
     /// Which backups stay there.
     pub keep: Keep,
     /// How long nothing may pass the line.
     pub timeout: Duration,
     /// Change nothing, and report what would be done.
     pub dry_run: bool,
+    /// Requests in flight.
+    pub depth: u16,
 }
 
 /// One stream of a run.
@@ -89,9 +92,9 @@ pub struct Report {
 }
 
 /// Brings the target up to date.
-pub fn replicate(cluster: &mut Cluster, job: &Job<'_>, pace: Pace<'_>) -> Result<Report, Error> {
-    let (image, named) = cluster.resolve(job.spec)?;
-    let mut remote = Remote::start(&cluster.contact, job.route, job.timeout, pace.stop)?;
+pub(crate) fn replicate(cluster: &mut Cluster, job: &Job, pace: Pace<'_>) -> Result<Report, Error> {
+    let (image, named) = cluster.resolve(&job.spec)?;
+    let mut remote = Remote::start(&cluster.contact, &job.route, job.timeout, pace.stop)?;
     let report = Run::begin(cluster, &mut remote, job, image, pace).and_then(|run| run.all(named));
     report.map_err(|error| remote.fail(error))
 }
@@ -145,7 +148,7 @@ struct Step {
 struct Run<'a> {
     cluster: &'a mut Cluster,
     remote: &'a mut Remote,
-    job: &'a Job<'a>,
+    job: &'a Job,
     pace: Pace<'a>,
     image: Image,
     own: ClusterId,
@@ -163,16 +166,16 @@ impl<'a> Run<'a> {
     fn begin(
         cluster: &'a mut Cluster,
         remote: &'a mut Remote,
-        job: &'a Job<'a>,
+        job: &'a Job,
         image: Image,
         pace: Pace<'a>,
     ) -> Result<Self, Error> {
-        let (own, name) = (cluster.id()?, job.name.unwrap_or(&image.name).to_owned());
+        let (own, name) = (cluster.id()?, job.name.as_ref().unwrap_or(&image.name).clone());
         let other: String = remote.ask(&Hello {
             version: VERSION,
             name: name.clone(),
             source: format!("{own}:{}:{}", image.id, image.created_ms),
-            pool: job.pool.map(str::to_owned),
+            pool: job.pool.clone(),
             source_pool: cluster
                 .get::<Pool>(&key::pool(image.pool))?
                 .map(|(pool, _)| pool.name)

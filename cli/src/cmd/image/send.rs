@@ -3,19 +3,18 @@
 use super::DEPTH_MAX;
 use crate::cmd::Global;
 use crate::cmd::periods::PeriodArgs;
-use crate::output;
+
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::context::{Context, Step};
+use admin::context::Context;
 use admin::data::stream::keep::Keep;
 use admin::data::stream::receiver;
 use admin::data::stream::remote::Route;
-use admin::data::stream::replicate::{Job, Report, Transfer, replicate};
-use admin::data::transfer::{DEFAULT_DEPTH, Pace};
-use admin::units::{ByteSize, Seconds};
+use admin::data::transfer::DEFAULT_DEPTH;
+use admin::operations::send::SendImage;
+use admin::units::Seconds;
 use clap::builder::Resettable;
-use meta::admin::some_of;
-use std::os::fd::AsFd;
+
 use std::time::Duration;
 
 /// A run of `image send`.
@@ -59,58 +58,21 @@ pub struct SendArgs {
     depth: u16,
 }
 
-pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &SendArgs) -> Result<(), Error> {
-    let last = args.periods.keep.filter(|_| args.periods.every.is_none()).unwrap_or(0);
-    let named = args
-        .name
-        .as_deref()
-        .map(|name| admin::cluster::names::new_image(name, args.pool.as_deref()))
-        .transpose()?;
-    let job = Job {
-        spec: &args.image,
-        route: args.via.as_deref().map_or(Route::To(args.to.as_deref().unwrap_or_default()), Route::Via),
-        name: named.map(|(_, name)| name),
-        pool: named.map_or(args.pool.as_deref(), |(pool, _)| pool),
-        keep: Keep { last, periods: args.periods.named() },
-        timeout: Duration::from_secs(args.timeout.0),
-        dry_run: args.dry_run,
+pub(super) fn run(global: &Global, cluster: &mut Cluster, args: SendArgs) -> Result<(), Error> {
+    let SendArgs { image: spec, to, via, name, pool, periods, timeout, dry_run, depth } = args;
+    let keep = Keep {
+        last: periods.keep.filter(|_| periods.every.is_none()).unwrap_or(0),
+        periods: periods.named(),
     };
-    let (stop, bar) = (global.stop()?, global.bar("sending", Some(0)));
-    let report =
-        replicate(cluster, &job, Pace { depth: args.depth.into(), bar: &bar, stop: &stop, patience: None });
-    bar.tell(Step::End);
-    let report = report?;
-    report.warnings.iter().for_each(|warning| output::aside(&format!("warning: {warning}")));
-    global.either(&report, &in_words(&report))
-}
-
-fn in_words(report: &Report) -> String {
-    let (send, at_most, remove) =
-        if report.dry_run { ("would send", "at most ", "would remove") } else { ("sent", "", "removed") };
-    let mut lines = Vec::new();
-    for Transfer { snapshot, base, resumed_bytes, data_bytes } in &report.transfers {
-        let rest = if *resumed_bytes > 0 { "the rest of " } else { "" };
-        let since = base.as_ref().map_or("in full".to_owned(), |base| format!("since {base}"));
-        lines.push(format!(
-            "{send} {rest}{}@{snapshot} {since}: {at_most}{}",
-            report.image,
-            ByteSize(*data_bytes)
-        ));
-    }
-    if lines.is_empty() {
-        lines.push("the target has that snapshot already".to_owned());
-    }
-    for (side, names) in [("source", &report.pruned_source), ("target", &report.pruned_target)] {
-        lines.extend((!names.is_empty()).then(|| format!("{remove} from the {side}: {}", some_of(names))));
-    }
-    lines.extend(report.dry_run.then(|| "dry run: nothing was changed".to_owned()));
-    lines.join("\n")
+    let (route, timeout) =
+        (via.map_or(Route::To(to.unwrap_or_default()), Route::Via), Duration::from_secs(timeout.0));
+    global.perform(cluster, SendImage { spec, route, name, pool, keep, timeout, dry_run, depth })
 }
 
 /// `drystone image receive`.
 pub(super) fn receive(global: &Global) -> Result<(), Error> {
     let failed = |source| Error::io("use standard input and output", source);
     let (stop, input) = (global.stop()?, global.input().map_err(failed)?);
-    let output = std::io::stdout().as_fd().try_clone_to_owned().map_err(failed)?;
-    receiver::serve(&global.contact(), input, output.into(), &stop)
+
+    receiver::serve(&global.contact(), input, global.output().map_err(failed)?, &stop)
 }

@@ -8,12 +8,11 @@ use serde::Serialize;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::{fmt, io};
-use store::DiskSuper;
-use store::superblock::FIRST_SLICE_BYTES;
+
 use wire::BLOCK_BYTES;
 
 /// Bytes at either end of a disk that must be zero in one that is blank.
-const EDGE_BYTES: u64 = 1 << 20;
+pub const EDGE_BYTES: u64 = 1 << 20;
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 
@@ -169,16 +168,6 @@ impl<'a> Disk<'a> {
         Ok(found)
     }
 
-    /// Known signatures beside what Drystone itself keeps on a prepared disk.
-    pub fn beside(&self, own: &DiskSuper) -> io::Result<Vec<Signature>> {
-        let is_own = |at: u64| {
-            let within = |start: u64, len: u64| (start..start.saturating_add(len)).contains(&at);
-            DiskSuper::offsets().iter().any(|start| within(*start, BLOCK_BYTES as u64))
-                || own.slices.iter().any(|slice| within(slice.offset, slice.len))
-        };
-        Ok(self.known()?.into_iter().filter(|signature| !is_own(signature.at)).collect())
-    }
-
     /// Makes the disk blank: zeroes over every known signature and over the first and last MiB.
     pub fn erase(&self) -> io::Result<()> {
         self.forget(&self.known()?)?;
@@ -255,8 +244,6 @@ impl<'a> Disk<'a> {
         Ok(bytes)
     }
 }
-
-const _: () = assert!(EDGE_BYTES == FIRST_SLICE_BYTES, "what lies before the first slice is an edge");
 
 #[cfg(test)]
 mod tests {

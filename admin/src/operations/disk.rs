@@ -1,0 +1,171 @@
+//! A running node takes a disk, or a disk leaves the cluster. What has to be done on the disk's host is in `node::drives`.
+
+use super::{Applied, Next, Operation, Outcome, Planned, done};
+use crate::Error;
+use crate::cluster::Cluster;
+use crate::context::Context;
+use crate::deadline::{Deadline, wall_ms};
+use crate::plan::Plan;
+use crate::retirement::{Found, find, planned_loss};
+use crate::survey::Survey;
+use meta::admin::disks::{retire_disk, unlist_retired};
+use meta::admin::reads_map;
+use placement::{NewDisk, Node, key};
+use serde::Serialize;
+use std::path::PathBuf;
+use std::time::Duration;
+use wire::control::{MetaRequest, Write};
+use wire::{DiskUuid, NodeId, PgId, Revision};
+
+/// How long a node may take to open an empty disk: some reads and writes of each slice, and two transactions. One that
+/// has data needs longer, and is taken all the same when this is over.
+const TAKE_LIMIT: Duration = Duration::from_secs(60);
+/// How long placement groups may take to go on without a disk: a lease, and a transaction for each.
+const LEAVE_LIMIT: Duration = Duration::from_secs(60);
+
+/// Has a running node take a prepared disk, and replies when it has.
+#[derive(Debug)]
+pub struct Add {
+    /// The node.
+    pub node: NodeId,
+    /// The disk's identity.
+    pub disk: DiskUuid,
+    /// Where the node finds it.
+    pub path: PathBuf,
+}
+
+impl Operation for Add {
+    type Subject = ();
+
+    fn plan(&self, _: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        Ok(Next::Apply(()))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
+        let Self { node, disk, ref path } = *self;
+        let name = key::new_disk(node, disk);
+        let new = NewDisk { path: path.display().to_string(), refused: None };
+        let value = serde_json::to_string(&new).map_err(|error| Error::Json(error.to_string()))?;
+        let request = MetaRequest::Txn {
+            compares: Vec::new(),
+            writes: vec![Write::Put { key: name.clone(), value, lease: None }],
+        };
+        cluster.change("the new disk", &[], |_| Ok(((), request.clone())))?;
+        let forget = |cluster: &mut Cluster| cluster.txn(vec![], vec![Write::Delete { key: name.clone() }]);
+        let deadline = Deadline::after(TAKE_LIMIT);
+        let what = format!("have node {node} take {}", path.display());
+        loop {
+            match cluster.get::<NewDisk>(&name)? {
+                Some((NewDisk { refused: Some(why), .. }, _)) => {
+                    forget(cluster)?;
+                    return Err(Error::refused(what, why));
+                }
+                Some(_) => {}
+                None => {
+                    let has = |(record, _): (Node, Revision)| record.disks.iter().any(|one| one.uuid == disk);
+                    return match cluster.get(&key::node(node))?.is_some_and(has) {
+                        true => done(format!(
+                            "disk {disk} on {} serves on node {node} and is being filled",
+                            path.display()
+                        )),
+                        false => Err(Error::refused(what, "somebody withdrew the request: repeat it")),
+                    };
+                }
+            }
+            if deadline.passed() {
+                // It goes on opening a disk with data; only a node that does not even begin is not waited for.
+                return Err(Error::TimedOut {
+                    what: format!("node {node} to take {} (it goes on trying)", path.display()),
+                    seconds: TAKE_LIMIT.as_secs(),
+                });
+            }
+            cluster.wait_for_change()?;
+        }
+    }
+}
+
+/// Takes a disk out of the cluster for good, and replies when it is off the map.
+#[derive(Debug)]
+pub struct Retire {
+    /// Its identity, or its path on its node.
+    pub disk: String,
+    /// Its node, when a path alone says too little.
+    pub node: Option<NodeId>,
+    /// Also if nothing is wrong with it.
+    pub force: bool,
+    /// Also if it has the only copy of something.
+    pub accept_data_loss: bool,
+    /// The disk that takes its place.
+    pub replaced_by: Option<DiskUuid>,
+}
+
+/// The reply.
+#[derive(Serialize)]
+#[non_exhaustive]
+pub struct Retired {
+    /// The disk.
+    pub disk: DiskUuid,
+    /// The placement groups of which nobody else has everything. Their loss has been accepted.
+    pub lost: Vec<PgId>,
+}
+
+impl Retire {
+    fn record(&self) -> placement::Retired {
+        placement::Retired {
+            at_ms: wall_ms(),
+            replaced_by: self.replaced_by,
+            loss_accepted: self.accept_data_loss,
+        }
+    }
+
+    /// The plan in a cluster like this. Refuses what would cost more than was said.
+    pub fn plan_on(&self, survey: &Survey, old: &Found) -> Result<Plan, Error> {
+        let what = format!("retire {}", old.name());
+        if old.good && !self.force {
+            return Err(Error::refused(
+                what,
+                "it serves; --force gives up its copies although they are good",
+            ));
+        }
+        let (lost, request) = retire_disk(&survey.keys, old.disk.uuid, &self.record())?;
+        let (mut plan, after) = Plan::of(what, survey, &request)?;
+        plan.effects.extend(planned_loss(&after, &lost)?);
+        if old.is_put_back && !lost.is_empty() {
+            let accept = format!("drystone disk accept {} --dry-run", old.disk.uuid);
+            plan.effects.push(format!(
+                "WARNING: this older copy may still have more than the others: see `{accept}`"
+            ));
+        }
+        Ok(plan)
+    }
+}
+
+impl Operation for Retire {
+    type Subject = Found;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        let survey = Survey::read(cluster)?;
+        let old = find(&survey, &self.disk, self.node)?;
+        self.plan_on(&survey, &old).map(|plan| Next::Ask(old, plan))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, old: Found) -> Applied<Self> {
+        let (disk, how) = (old.disk.uuid, self.record());
+        let lost = cluster.change("the disk", &reads_map(), |keys| retire_disk(keys, disk, &how))?;
+        let deadline = Deadline::after(LEAVE_LIMIT);
+        loop {
+            let view = cluster.keys(&reads_map())?.view()?;
+            if !view.nodes().values().flat_map(|node| &node.disks).any(|listed| listed.uuid == disk) {
+                return Ok(Outcome::new(Retired { disk, lost }, format!("{} is retired", old.name())));
+            }
+            if deadline.passed() {
+                let what = format!("placement groups to go on without {}", old.name());
+                return Err(Error::TimedOut { what, seconds: LEAVE_LIMIT.as_secs() });
+            }
+            match unlist_retired(&view) {
+                Some(request) => cluster.attempt(request)?,
+                None => cluster.wait_for_change()?,
+            }
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! The file, device or pipe that an export is written to.
+
+use crate::Error;
+use crate::context::Context;
+use crate::data::transfer::Sink;
+use crate::system::paths::{directory_of, open_directory_of};
+use crate::system::signatures;
+use crate::units::ByteSize;
+use rustix::fs::OFlags;
+use std::fs::{File, OpenOptions, Permissions};
+use std::io::{ErrorKind, IsTerminal, Seek, SeekFrom};
+use std::os::unix::fs::{FileTypeExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use tempfile::NamedTempFile;
+
+/// Where an export goes.
+pub(super) struct Target {
+    pub sink: Sink,
+    pub beside: Option<Beside>,
+    pub device: Option<Device>,
+}
+
+/// A block device that is written.
+pub(super) struct Device {
+    pub file: File,
+    path: PathBuf,
+    room_bytes: u64,
+}
+
+impl Device {
+    /// Leaves the position where it is.
+    fn of(mut file: File, path: &Path) -> std::io::Result<Self> {
+        let (at, end) = (file.stream_position()?, file.seek(SeekFrom::End(0))?);
+        file.seek(SeekFrom::Start(at))?;
+        Ok(Self { file, path: path.to_owned(), room_bytes: end.saturating_sub(at) })
+    }
+
+    pub fn check_room(&self, bytes: u64) -> Result<(), Error> {
+        if bytes <= self.room_bytes {
+            return Ok(());
+        }
+        let (room, needed) = (ByteSize(self.room_bytes).exact(), ByteSize(bytes).exact());
+        Err(refused(
+            &self.path,
+            &format!("the device has {room}, and {needed} are needed; nothing was written"),
+        ))
+    }
+}
+
+impl Target {
+    /// A regular file is written beside its place; devices and pipes are written as they are.
+    pub fn open(context: &dyn Context, path: &Path, force: bool) -> Result<Self, Error> {
+        let failed = |source| failure(path, source);
+        let file = match std::fs::metadata(path) {
+            _ if path.as_os_str() == "-" => context.output().map_err(failed)?,
+            Ok(meta) if meta.file_type().is_block_device() => open_device(path, force)?,
+            Ok(meta) if !meta.is_file() => OpenOptions::new().write(true).open(path).map_err(failed)?,
+            Ok(_) if !force => return Err(failed(ErrorKind::AlreadyExists.into())),
+            _ => return open_file(path, force).map(|(sink, beside)| Self { sink, beside, device: None }),
+        };
+        if file.is_terminal() {
+            let why = "it is binary data: name a file, or redirect the output";
+            return Err(Error::refused("export to a terminal", why));
+        }
+        let is_device = file.metadata().map_err(failed)?.file_type().is_block_device();
+        let device = is_device.then(|| Device::of(file.try_clone()?, path)).transpose().map_err(failed)?;
+        Ok(Self { sink: Sink::Stream(Box::new(file)), beside: None, device })
+    }
+
+    pub fn check_room(&self, bytes: u64) -> Result<(), Error> {
+        self.device.as_ref().map_or(Ok(()), |device| device.check_room(bytes))
+    }
+}
+
+/// Opens a block device exclusively: not one that is mounted, or that LVM, RAID or a node has.
+fn open_device(path: &Path, force: bool) -> Result<File, Error> {
+    // Without --force it is only looked at: closing a device that was open for writing makes udev probe it.
+    let opened =
+        OpenOptions::new().read(!force).write(force).custom_flags(OFlags::EXCL.bits() as i32).open(path);
+    let file = opened.map_err(|error| match error.kind() {
+        ErrorKind::ResourceBusy => {
+            refused(path, "the device is in use: it is mounted, or another program has it")
+        }
+        _ => failure(path, error),
+    })?;
+    if force {
+        return Ok(file);
+    }
+    let found = signatures::Disk::new(&file).and_then(|disk| disk.known()).unwrap_or_default();
+    let holds =
+        if found.is_empty() { String::new() } else { format!(" that holds {}", signatures::listed(&found)) };
+    Err(refused(path, &format!("it is a block device{holds}: --force overwrites it")))
+}
+
+fn refused(target: &Path, why: &str) -> Error {
+    Error::refused(format!("export to {}", target.display()), why.to_owned())
+}
+
+/// A file that gets its name when it is complete; dropped earlier, it is removed.
+pub(super) struct Beside {
+    file: NamedTempFile,
+    target: PathBuf,
+    force: bool,
+}
+
+impl Beside {
+    /// In the target's directory, under a name that says what it is if nobody is left to remove it.
+    fn create(target: PathBuf, force: bool) -> std::io::Result<Self> {
+        let mut prefix = target.file_name().unwrap_or_default().to_os_string();
+        prefix.push(".");
+        // What it replaces was for certain people; a new file is for those that the umask leaves.
+        let mode = std::fs::metadata(&target).map_or(0o666, |meta| meta.permissions().mode() & 0o777);
+        let file = tempfile::Builder::new()
+            .prefix(&prefix)
+            .suffix(".partial")
+            .permissions(Permissions::from_mode(mode))
+            .tempfile_in(directory_of(&target))?;
+        Ok(Self { file, target, force })
+    }
+
+    /// Its data is on disk; now it gets its name, at once and whole.
+    pub fn take_its_place(self) -> Result<(), Error> {
+        let Self { file, target, force } = self;
+        let persisted = if force { file.persist(&target) } else { file.persist_noclobber(&target) };
+        persisted.map_err(|error| failure(&target, error.error))?;
+        // The name itself is to survive a power cut, too. Not every file system can do it.
+        let _ = open_directory_of(&target).and_then(|directory| directory.sync_all());
+        Ok(())
+    }
+}
+
+fn failure(target: &Path, source: std::io::Error) -> Error {
+    if source.kind() == ErrorKind::AlreadyExists {
+        return refused(target, "the file exists: --force overwrites it");
+    }
+    Error::io(format!("write {}", target.display()), source)
+}
+
+fn open_file(path: &Path, force: bool) -> Result<(Sink, Option<Beside>), Error> {
+    let failed = |source| failure(path, source);
+    // Through a symbolic link the file is replaced to which it leads.
+    let target = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
+    match Beside::create(target, force) {
+        Ok(beside) => {
+            let file = beside.file.as_file().try_clone().map_err(failed)?;
+            Ok((Sink::Sparse(file), Some(beside)))
+        }
+        // A file that may be written in a directory that may not.
+        Err(error) if force && error.kind() == ErrorKind::PermissionDenied && path.exists() => {
+            let file = OpenOptions::new().write(true).truncate(true).open(path).map_err(failed)?;
+            tracing::warn!(
+                "{} is written in place: until this ends, a part of it is missing",
+                path.display()
+            );
+            Ok((Sink::Sparse(file), None))
+        }
+        Err(error) => Err(failed(error)),
+    }
+}

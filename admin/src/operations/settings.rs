@@ -1,0 +1,117 @@
+//! Flags and thresholds of the whole cluster.
+
+use super::{Applied, Next, Operation, Planned, done};
+use crate::Error;
+use crate::cluster::Cluster;
+use crate::context::Context;
+use crate::units::Seconds;
+use meta::admin::change::{change_settings, reads_settings};
+use placement::Settings;
+use std::fmt;
+
+/// The value of a setting.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Value {
+    /// On or off.
+    Flag(bool),
+    /// A threshold.
+    Percent(u8),
+    /// A length of time.
+    Time(Seconds),
+}
+
+impl fmt::Display for Value {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Flag(on) => f.write_str(if *on { "on" } else { "off" }),
+            Self::Percent(percent) => write!(f, "{percent}%"),
+            Self::Time(time) => write!(f, "{time}"),
+        }
+    }
+}
+
+/// All settings by name.
+pub fn values(settings: &Settings) -> [(&'static str, Value); 8] {
+    [
+        ("norecover", Value::Flag(settings.norecover)),
+        ("norebalance", Value::Flag(settings.norebalance)),
+        ("noscrub", Value::Flag(settings.noscrub)),
+        ("nearfull", Value::Percent(settings.nearfull_percent)),
+        ("backfillfull", Value::Percent(settings.backfillfull_percent)),
+        ("full", Value::Percent(settings.full_percent)),
+        ("noout", Value::Flag(settings.noout)),
+        ("out_after", Value::Time(Seconds(settings.out_after_s))),
+    ]
+}
+
+/// A setting's value in a new cluster.
+pub fn default_of(name: &str) -> Result<Value, Error> {
+    let found = values(&Settings::default()).into_iter().find(|(known, _)| *known == name);
+    found.map(|(_, value)| value).ok_or_else(|| Error::NotFound { kind: "setting", name: name.to_owned() })
+}
+
+/// Gives one setting a value.
+#[derive(Debug)]
+pub struct Set {
+    /// One of the names in [`values`].
+    pub name: String,
+    /// Its new value.
+    pub value: Value,
+}
+
+impl Set {
+    /// `None` unless there is such a setting with this kind of value.
+    fn store(&self, settings: &mut Settings) -> Option<()> {
+        match (self.name.as_str(), self.value) {
+            ("norecover", Value::Flag(on)) => settings.norecover = on,
+            ("norebalance", Value::Flag(on)) => settings.norebalance = on,
+            ("noscrub", Value::Flag(on)) => settings.noscrub = on,
+            ("nearfull", Value::Percent(percent)) => settings.nearfull_percent = percent,
+            ("backfillfull", Value::Percent(percent)) => settings.backfillfull_percent = percent,
+            ("full", Value::Percent(percent)) => settings.full_percent = percent,
+            ("noout", Value::Flag(on)) => settings.noout = on,
+            ("out_after", Value::Time(time)) => settings.out_after_s = time.0,
+            _ => return None,
+        }
+        Some(())
+    }
+}
+
+impl Operation for Set {
+    type Subject = ();
+
+    fn plan(&self, _: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        let usual = default_of(&self.name)?;
+        let refusal =
+            || Error::refused(format!("set {}", self.name), format!("it needs a value like {usual}"));
+        self.store(&mut Settings::default()).map(Next::Apply).ok_or_else(refusal)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
+        let store = |settings: &mut Settings| _ = self.store(settings);
+        cluster.change("the settings", &reads_settings(), |keys| change_settings(keys, store))?;
+        done(format!("{} is {}", self.name, self.value))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_setting_has_its_own_place() {
+        let usual = values(&Settings::default());
+        for (name, value) in usual {
+            let value = match value {
+                Value::Flag(on) => Value::Flag(!on),
+                Value::Percent(percent) => Value::Percent(percent + 1),
+                Value::Time(time) => Value::Time(Seconds(time.0 + 1)),
+            };
+            let mut settings = Settings::default();
+            Set { name: name.into(), value }.store(&mut settings).unwrap();
+            let changed = values(&settings).into_iter().filter(|one| !usual.contains(one));
+            assert_eq!(changed.collect::<Vec<_>>(), [(name, value)]);
+        }
+    }
+}

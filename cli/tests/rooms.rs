@@ -1,0 +1,83 @@
+//! Knowledge runs one way: between the files and folders of a crate, and from administration to the engine not at all.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+type Graph = BTreeMap<String, BTreeSet<String>>;
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
+}
+
+fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path())
+}
+
+/// The code of a file or of all files in a folder, without comments and tests.
+fn code(path: &Path) -> String {
+    if path.is_dir() {
+        return entries(path).filter(|path| !path.ends_with("tests.rs")).map(|path| code(&path)).collect();
+    }
+    let text = std::fs::read_to_string(path).unwrap();
+    let shipped = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+    shipped.lines().map(|line| line.split("//").next().unwrap().to_owned() + "\n").collect()
+}
+
+/// The first word of each path that begins with `crate::`. What a crate exports at its top comes from `error`.
+fn imports(code: &str) -> BTreeSet<String> {
+    let first = |path: &str| {
+        let word = path.trim().split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap();
+        if word.starts_with(char::is_uppercase) { "error" } else { word }.to_owned()
+    };
+    let paths = code.split("crate::").skip(1).flat_map(|rest| match rest.strip_prefix('{') {
+        Some(list) => list.split('}').next().unwrap().split(',').collect(),
+        None => vec![rest],
+    });
+    paths.map(first).collect()
+}
+
+fn reachable(graph: &Graph, from: &str) -> BTreeSet<String> {
+    let (mut found, mut open) = (BTreeSet::new(), vec![from]);
+    while let Some(next) = open.pop() {
+        open.extend(
+            graph
+                .get(next)
+                .into_iter()
+                .flatten()
+                .filter(|to| found.insert(to.to_string()))
+                .map(String::as_str),
+        );
+    }
+    found
+}
+
+#[test]
+fn no_import_cycle_runs_through_the_folders_of_a_crate() {
+    for room in ["cli", "admin", "node", "attach/host", "demo", "meta"] {
+        let mut graph = Graph::new();
+        for path in entries(&root().join(room).join("src")) {
+            let module = path.file_stem().unwrap().to_str().unwrap().to_owned();
+            let others = imports(&code(&path)).into_iter().filter(|other| *other != module);
+            graph.entry(module.clone()).or_default().extend(others);
+        }
+        assert!(graph.values().any(|others| !others.is_empty()), "no import of {room} was found");
+        let cyclic: Graph = graph
+            .clone()
+            .into_iter()
+            .filter(|(module, _)| reachable(&graph, module).contains(module))
+            .collect();
+        assert!(cyclic.is_empty(), "in {room} these import each other: {cyclic:#?}");
+    }
+}
+
+#[test]
+fn administration_does_not_link_the_engine() {
+    let lock = std::fs::read_to_string(root().join("Cargo.lock")).unwrap();
+    let package = |text: &str| {
+        let needed = text.lines().filter_map(|line| line.strip_prefix(" \"")?.split(['"', ' ']).next());
+        (text.split('"').nth(1).unwrap().to_owned(), needed.map(str::to_owned).collect())
+    };
+    let needed = reachable(&lock.split("[[package]]").skip(1).map(package).collect(), "admin");
+    assert!(needed.contains("meta"));
+    assert!(["engine", "store", "control"].iter().all(|name| !needed.contains(*name)), "{needed:?}");
+}
