@@ -149,8 +149,8 @@ impl Cluster {
 
     /// The cluster's identity.
     pub fn id(&mut self) -> Result<ClusterId, Error> {
-        let found = self.get::<placement::Cluster>(key::CLUSTER)?.map(|(found, _)| found.id);
-        found.ok_or(Error::NotFound { kind: "key", name: key::CLUSTER.into() })
+        let found = self.value::<placement::Cluster>(key::CLUSTER)?.map(|found| found.id);
+        found.ok_or(Error::not_found("key", key::CLUSTER))
     }
 
     fn turn(&mut self, wait: Duration) -> Result<(), Error> {
@@ -167,11 +167,6 @@ impl Cluster {
     }
 
     fn meta(&mut self, what: &str, request: MetaRequest) -> Result<MetaReply, Error> {
-        // No key is that long. Whoever wants such a name is told what is wrong with it.
-        if matches!(&request, MetaRequest::Range { prefix, .. } if prefix.len() > consensus::bounds::KEY_BYTES_MAX)
-        {
-            return Ok(MetaReply::Range { revision: Revision(0), items: Vec::new(), more: false });
-        }
         match self.ask(what, request)? {
             MetaReply::Failed { status } => {
                 let source = AdminError::NoAnswer { last: wire::Status::from_u8(status) };
@@ -196,46 +191,55 @@ impl Cluster {
 
     /// All keys with a prefix.
     pub fn range(&mut self, prefix: &str) -> Result<Vec<KeyValue>, Error> {
-        let what = format!("read metadata below {prefix}");
-        let request = MetaRequest::Range { prefix: prefix.to_string(), limit: RANGE_ITEMS };
-        match self.meta(&what, request)? {
-            MetaReply::Range { items, more: false, .. } => Ok(items),
+        match self.first_keys(prefix, RANGE_ITEMS)? {
+            (_, items, false) => Ok(items),
             // More than one answer holds: a subscription's snapshot comes in as many parts as it takes.
-            MetaReply::Range { revision, .. } => self.long_range(prefix, revision),
+            (revision, ..) => self.long_range(prefix, revision),
+        }
+    }
+
+    /// The revision, the first keys with a prefix, and whether there are more.
+    fn first_keys(&mut self, prefix: &str, limit: u32) -> Result<(Revision, Vec<KeyValue>, bool), Error> {
+        // No key is that long. Whoever wants such a name is told what is wrong with it.
+        if prefix.len() > consensus::bounds::KEY_BYTES_MAX {
+            return Ok((Revision(0), Vec::new(), false));
+        }
+        let what = format!("read metadata below {prefix}");
+        match self.meta(&what, MetaRequest::Range { prefix: prefix.to_owned(), limit })? {
+            MetaReply::Range { revision, items, more } => Ok((revision, items, more)),
             _ => Err(malformed(&what, prefix)),
         }
     }
 
+    /// All keys with a prefix as of one revision, from the copy of the node that is asked.
+    pub fn copy_of(&mut self, prefix: &str) -> Result<(Revision, Vec<KeyValue>), Error> {
+        let mut copy = Default::default();
+        self.watching = false;
+        self.watch(prefix, |revision, changes| {
+            let put =
+                |change: &Change| if let Change::Put(item) = change { Some(item.clone()) } else { None };
+            copy = (revision, changes.iter().filter_map(put).collect());
+            Ok(false)
+        })?;
+        self.client.watch(&[]);
+        Ok(copy)
+    }
+
     /// What one answer holds of the keys with a prefix, and whether there is more.
     pub fn range_part(&mut self, prefix: &str) -> Result<(Vec<KeyValue>, bool), Error> {
-        let what = format!("read metadata below {prefix}");
-        match self.meta(&what, MetaRequest::Range { prefix: prefix.to_string(), limit: u32::MAX })? {
-            MetaReply::Range { items, more, .. } => Ok((items, more)),
-            _ => Err(malformed(&what, prefix)),
-        }
+        self.first_keys(prefix, u32::MAX).map(|(_, items, more)| (items, more))
     }
 
     /// From the node's own copy, once that has reached a revision.
     fn long_range(&mut self, prefix: &str, wanted: Revision) -> Result<Vec<KeyValue>, Error> {
         let deadline = Deadline::after(FOLLOW_LIMIT);
-        self.watching = false;
         while !deadline.passed() {
-            let mut all = None;
-            self.watch(prefix, |revision, changes| {
-                let items = changes.iter().filter_map(|change| match change {
-                    Change::Put(item) => Some(item.clone()),
-                    Change::Delete { .. } => None,
-                });
-                all = (revision >= wanted).then(|| items.collect());
-                Ok(false)
-            })?;
-            self.client.watch(&[]);
-            match all {
-                Some(all) => return Ok(all),
-                None => self.pause(SWAP_BACKOFF)?,
+            match self.copy_of(prefix)? {
+                (revision, items) if revision >= wanted => return Ok(items),
+                _ => self.pause(SWAP_BACKOFF)?,
             }
         }
-        Err(Error::TimedOut { what: format!("the metadata below {prefix}"), seconds: FOLLOW_LIMIT.as_secs() })
+        Err(Error::timed_out(format!("the metadata below {prefix}"), FOLLOW_LIMIT))
     }
 
     /// Who keeps the metadata.
@@ -296,18 +300,34 @@ impl Cluster {
         Ok(())
     }
 
+    /// Looks again after each change until `look` has a result. `look` is told whether `limit` is over, and then has to end it.
+    pub fn wait_until<T>(
+        &mut self,
+        limit: Duration,
+        mut look: impl FnMut(&mut Self, bool) -> Result<Option<T>, Error>,
+    ) -> Result<T, Error> {
+        let deadline = Deadline::after(limit);
+        loop {
+            match look(self, deadline.passed())? {
+                Some(found) => return Ok(found),
+                None => self.wait_for_change()?,
+            }
+        }
+    }
+
     /// A key's value, decoded, and its revision; `None` when it does not exist.
     pub fn get<T: DeserializeOwned>(&mut self, key: &str) -> Result<Option<(T, Revision)>, Error> {
         self.item(key)?.map(|item| Ok((decode(&item)?, item.mod_revision))).transpose()
     }
 
+    /// The same without the revision.
+    pub fn value<T: DeserializeOwned>(&mut self, key: &str) -> Result<Option<T>, Error> {
+        self.item(key)?.as_ref().map(decode).transpose()
+    }
+
     /// A key is the first of its prefix.
     fn item(&mut self, key: &str) -> Result<Option<KeyValue>, Error> {
-        let what = format!("read metadata below {key}");
-        match self.meta(&what, MetaRequest::Range { prefix: key.to_owned(), limit: 1 })? {
-            MetaReply::Range { items, .. } => Ok(items.into_iter().find(|item| item.key == key)),
-            _ => Err(malformed(&what, key)),
-        }
+        Ok(self.first_keys(key, 1)?.1.into_iter().find(|item| item.key == key))
     }
 
     /// All values with a prefix, decoded.
@@ -341,7 +361,7 @@ impl Cluster {
 
     /// What is set for the whole cluster.
     pub fn settings(&mut self) -> Result<Settings, Error> {
-        Ok(self.get(key::SETTINGS)?.map(|(settings, _)| settings).unwrap_or_default())
+        Ok(self.value(key::SETTINGS)?.unwrap_or_default())
     }
 
     /// All images.
@@ -351,8 +371,8 @@ impl Cluster {
 
     /// An image by number.
     pub fn image_by_id(&mut self, id: ImageId) -> Result<Image, Error> {
-        let image = self.get(&key::image(id))?.map(|(image, _)| image);
-        image.ok_or_else(|| Error::NotFound { kind: "image", name: format!("number {id}") })
+        let image = self.value(&key::image(id))?;
+        image.ok_or_else(|| Error::not_found("image", format!("number {id}")))
     }
 
     /// Whether a pool lies on a slice that takes no more data.
@@ -406,14 +426,6 @@ impl Cluster {
         self.change("the image", &import::reads_import(image), |keys| {
             import::finish_import(keys, image, size_bytes)
         })
-    }
-
-    /// Sets an image's recorded size.
-    pub fn set_image_size(&mut self, name: &str, size_bytes: u64, may_shrink: bool) -> Result<(), Error> {
-        let Image { id, name, .. } = self.image(name)?;
-        let reads = [key::image_name(&name), key::image(id)];
-        self.change("the image", &reads, |keys| admin::resize_image(keys, &name, size_bytes, may_shrink))
-            .map(drop)
     }
 
     /// Forgets an image with its snapshots; primaries erase what no clone needs.
@@ -559,7 +571,7 @@ impl Cluster {
             match self.admin()? {
                 AdminDone::Opened { ticket: done, result } if done == ticket => {
                     let handle = result.map_err(|source| match source {
-                        AdminError::NotFound => Error::NotFound { kind: "image", name: name.into() },
+                        AdminError::NotFound => Error::not_found("image", name),
                         source => Error::Admin { what: format!("open image {name}"), source },
                     })?;
                     let size_bytes = self.client.info(handle).map_or(0, |info| info.size_bytes);
@@ -575,10 +587,7 @@ impl Cluster {
         let open = self.open(&image.name, mode)?;
         match self.id_of(open) == Some(image.id) {
             true => Ok(open),
-            false => Err(Error::NotFound {
-                kind: "image",
-                name: format!("{} with number {}", image.name, image.id),
-            }),
+            false => Err(Error::not_found("image", format!("{} with number {}", image.name, image.id))),
         }
     }
 

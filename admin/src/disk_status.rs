@@ -1,6 +1,6 @@
 //! The disks of a cluster: which serve, which have failed and why, which are slower than the others.
 
-use crate::units::ByteSize;
+use crate::units::{ByteSize, millis};
 use crate::words::shell_word;
 use placement::{Disk, Live, Node, NodeStats, SliceStat};
 use serde::Serialize;
@@ -119,11 +119,6 @@ pub fn grown(unused_bytes: u64, path: &Path, node: Option<NodeId>) -> String {
         }
     };
     format!("has grown, and {unused} of it are unused: {way}")
-}
-
-/// Microseconds as milliseconds.
-pub fn millis(us: u64) -> String {
-    if us >= 10_000 { format!("{} ms", us / 1000) } else { format!("{:.1} ms", us as f64 / 1000.0) }
 }
 
 /// All disks that the nodes have registered.

@@ -221,6 +221,16 @@ impl Error {
         Self::Io { what: what.into(), source }
     }
 
+    /// See [`Error::NotFound`].
+    pub fn not_found(kind: &'static str, name: impl ToString) -> Self {
+        Self::NotFound { kind, name: name.to_string() }
+    }
+
+    /// See [`Error::TimedOut`].
+    pub fn timed_out(what: impl Into<String>, limit: std::time::Duration) -> Self {
+        Self::TimedOut { what: what.into(), seconds: limit.as_secs() }
+    }
+
     /// What sort of thing is missing, or exists already.
     pub fn subject(&self) -> Option<&'static str> {
         use meta::admin::AdminError::{Exists, NotFound};
@@ -243,6 +253,22 @@ impl Error {
         let cause = (error == client::SubmitError::ImageRemoved).then_some(client::IoError::ImageRemoved);
         Self::ImageIo { what, offset, why: error.to_string(), cause }
     }
+}
+
+impl From<serde_json::Error> for Error {
+    fn from(error: serde_json::Error) -> Self {
+        Self::Json(error.to_string())
+    }
+}
+
+/// For `map_err`: the system has failed at this.
+pub fn doing(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Error {
+    |source| Error::io(what, source)
+}
+
+/// The same of a file: `at("write", path)`.
+pub fn at<'a>(verb: &'a str, path: &'a std::path::Path) -> impl Fn(std::io::Error) -> Error + Copy + 'a {
+    move |source| Error::io(format!("{verb} {}", path.display()), source)
 }
 
 impl Failure for Error {

@@ -3,10 +3,10 @@
 mod full;
 
 use crate::cluster::Cluster;
-use crate::disk_status::{DiskStatus, millis};
+use crate::disk_status::DiskStatus;
 use crate::operations::image::in_words;
 use crate::survey::{Holds, Survey, moves};
-use crate::units::ByteSize;
+use crate::units::{ByteSize, millis};
 use crate::{Error, links};
 use meta::admin::disks::slices_of;
 use meta::admin::{pgs_of_image, some_of, votes};
@@ -70,7 +70,7 @@ pub fn explain(cluster: &mut Cluster, subject: &Subject) -> Result<Explanation, 
                 .filter(|node| node.id.to_string() == *name || node.host == *name)
                 .for_each(|node| said.node(survey, node.id));
             if said.findings.is_empty() {
-                return Err(Error::NotFound { kind: "node", name: name.clone() });
+                return Err(Error::not_found("node", name.clone()));
             }
         }
         Subject::Slow => said.slow(survey, &links::read(cluster, None)?),
@@ -233,7 +233,7 @@ impl Explanation {
         for (_, cause, step) in table.into_iter().filter(|(holds, ..)| *holds) {
             causes.insert(scheme.worded(cause));
             if !step.is_empty() {
-                self.advise(step.replace("POOL", &crate::formats::quoted(&pool.name)));
+                self.advise(step.replace("POOL", &meta::admin::quoted(&pool.name)));
             }
         }
         if causes.is_empty() {
@@ -287,8 +287,7 @@ impl Explanation {
 
     fn pg(&mut self, survey: &Survey, pg: PgId) -> Result<(), Error> {
         let found = survey.view.pgs().get(&pg).zip(survey.view.pools().get(&pg.pool));
-        let (entry, pool) =
-            found.ok_or_else(|| Error::NotFound { kind: "placement group", name: pg.to_string() })?;
+        let (entry, pool) = found.ok_or_else(|| Error::not_found("placement group", pg))?;
         let (record, Pool { name, min_copies, .. }) = (&entry.record, pool);
         self.say(format!(
             "PG {pg} of pool {name} is {}. It wants {}, and serves with {min_copies}:",
@@ -326,7 +325,7 @@ impl Explanation {
     fn image(&mut self, survey: &Survey, name: &str) -> Result<(), Error> {
         let image = survey.images.iter().find(|image| image.name == name);
         let found = image.and_then(|image| Some((image, survey.view.pools().get(&image.pool)?)));
-        let (image, pool) = found.ok_or_else(|| Error::NotFound { kind: "image", name: name.to_owned() })?;
+        let (image, pool) = found.ok_or_else(|| Error::not_found("image", name))?;
         let (pgs, size, state) = (
             BTreeSet::from_iter(pgs_of_image(&survey.view, image)),
             ByteSize(image.size_bytes),

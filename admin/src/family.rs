@@ -272,7 +272,7 @@ impl ShownImage {
     /// Of one image.
     pub fn one(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
         let found = Self::read(cluster, |prefix| key_of(prefix, image))?.pop();
-        found.ok_or_else(|| Error::NotFound { kind: "image", name: format!("number {image}") })
+        found.ok_or_else(|| Error::not_found("image", format!("number {image}")))
     }
 
     /// Of all.
@@ -318,7 +318,7 @@ impl ShownImage {
 }
 
 fn show_parent(cluster: &mut Cluster, (image_id, id): (ImageId, Layer)) -> Result<ShownParent, Error> {
-    let image = cluster.get::<Image>(&key::image(image_id))?.map(|(image, _)| image);
+    let image = cluster.value::<Image>(&key::image(image_id))?;
     let (name, hidden) = cluster
         .snapshot_at(image_id, id)?
         .map_or_else(|| (format!("number {id}"), true), |found| (found.name, found.hidden));

@@ -6,7 +6,6 @@ pub mod probes;
 
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::deadline::Deadline;
 use crate::disk_status::DiskStatus;
 use crate::restored::{Awaited, awaited};
 use crate::survey::Survey;
@@ -210,20 +209,17 @@ impl ClusterStatus {
     /// later: it counts as not serving only if it is not seen to serve within `patience`.
     pub fn watched(cluster: &mut Cluster, patience: Duration) -> Result<Self, Error> {
         let id = cluster.id()?;
-        let deadline = Deadline::after(patience);
         let mut served = BTreeSet::new();
-        loop {
+        let survey = cluster.wait_until(patience, |cluster, is_late| {
             let survey = Survey::with_problems(cluster)?;
             served.extend(active(&survey));
             let has_served = |pool: &Pool| {
                 pool.removing
                     || (0..pool.pg_count).all(|index| served.contains(&PgId { pool: pool.id, index }))
             };
-            if deadline.passed() || survey.view.pools().values().all(has_served) {
-                return Ok(Self::of(id, &survey, awaited(cluster)?.as_ref(), &served));
-            }
-            cluster.wait_for_change()?;
-        }
+            Ok((is_late || survey.view.pools().values().all(has_served)).then_some(survey))
+        })?;
+        Ok(Self::of(id, &survey, awaited(cluster)?.as_ref(), &served))
     }
 
     fn of(cluster: ClusterId, survey: &Survey, restored: Option<&Awaited>, served: &BTreeSet<PgId>) -> Self {
@@ -317,20 +313,11 @@ impl ClusterStatus {
         limit: Duration,
         good: impl Fn(&Self) -> bool,
     ) -> Result<Self, Error> {
-        let deadline = Deadline::after(limit);
-        loop {
-            let status = Self::read(cluster)?;
-            if good(&status) {
-                return Ok(status);
-            }
-            if deadline.passed() {
-                return Err(Error::TimedOut {
-                    what: format!("{what} ({})", status.summary()),
-                    seconds: limit.as_secs(),
-                });
-            }
-            cluster.wait_for_change()?;
-        }
+        cluster.wait_until(limit, |cluster, is_late| match Self::read(cluster)? {
+            status if good(&status) => Ok(Some(status)),
+            status if is_late => Err(Error::timed_out(format!("{what} ({})", status.summary()), limit)),
+            _ => Ok(None),
+        })
     }
 
     /// One line.

@@ -1,6 +1,7 @@
 //! The connections of nodes: the page `/links` that each shows, and all nodes' pages together.
 
 use crate::cluster::Cluster;
+use crate::system::process::ask_each;
 use crate::{Error, scrape};
 use placement::{Node, key};
 use reactor::backend::{CoreStats, Link};
@@ -112,11 +113,9 @@ pub fn read(cluster: &mut Cluster, only: Option<NodeId>) -> Result<Vec<NodeLinks
     let nodes: Vec<Node> = cluster.list(key::NODES)?;
     let listening = listening(&nodes);
     if let Some(id) = only.filter(|id| nodes.iter().all(|node| node.id != *id)) {
-        return Err(Error::NotFound { kind: "node", name: id.to_string() });
+        return Err(Error::not_found("node", id));
     }
-    let asked: Vec<&Node> = nodes.iter().collect();
-    let mut answers: Vec<NodeLinks> =
-        asked.chunks(NODES_AT_ONCE).flat_map(|some| ask(some, &listening)).collect();
+    let mut answers = ask_each(&nodes, NODES_AT_ONCE, |node| seen(node, fetch(node.http), &listening));
     name_callers(&mut answers);
     answers.retain(|node| only.is_none_or(|id| id == node.node));
     Ok(answers)
@@ -173,22 +172,6 @@ pub(crate) fn listening(nodes: &[Node]) -> BTreeMap<SocketAddr, NodeId> {
         .iter()
         .flat_map(|node| node.cores.iter().chain([&node.control]).map(|address| (*address, node.id)))
         .collect()
-}
-
-/// Asks these nodes at the same time: one that does not answer must not make the others wait.
-fn ask(nodes: &[&Node], listening: &BTreeMap<SocketAddr, NodeId>) -> Vec<NodeLinks> {
-    std::thread::scope(|scope| {
-        let start = |node: &Node| {
-            let http = node.http;
-            std::thread::Builder::new().spawn_scoped(scope, move || fetch(http))
-        };
-        let asked: Vec<_> = nodes.iter().map(|node| (*node, start(node))).collect();
-        let answer = |asked: std::io::Result<std::thread::ScopedJoinHandle<'_, _>>| match asked {
-            Ok(thread) => thread.join().unwrap_or_else(|_| Err("asking it failed".to_owned())),
-            Err(error) => Err(format!("no thread to ask it: {error}")),
-        };
-        asked.into_iter().map(|(node, asked)| seen(node, answer(asked), listening)).collect()
-    })
 }
 
 fn fetch(http: Option<SocketAddr>) -> Result<Vec<LinkRow>, String> {
@@ -289,8 +272,8 @@ mod tests {
     #[test]
     fn a_node_without_a_page_is_named_with_the_reason() {
         let node = node(3, vec![at(7710)]);
-        let answers = ask(&[&node], &listening(std::slice::from_ref(&node)));
-        assert!(answers[0].problem.as_ref().unwrap().contains("no HTTP port"), "{answers:?}");
+        let answer = seen(&node, fetch(node.http), &listening(std::slice::from_ref(&node)));
+        assert!(answer.problem.as_ref().unwrap().contains("no HTTP port"), "{answer:?}");
     }
 
     #[test]

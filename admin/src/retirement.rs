@@ -1,7 +1,6 @@
 //! A disk leaves the cluster for good, and what is lost with it.
 
 use crate::cluster::Cluster;
-use crate::deadline::Deadline;
 use crate::disk_status::DiskStatus;
 use crate::survey::Survey;
 use crate::{Error, salvage};
@@ -53,7 +52,7 @@ pub fn find(survey: &Survey, name: &str, node: Option<NodeId>) -> Result<Found, 
     let uuid = status.as_ref().map(|status| status.disk).or(uuid);
     let known = uuid.and_then(|uuid| Some((uuid, survey.view.disk(uuid)?.0)));
     let known = known.filter(|(_, record)| node.is_none_or(|node| node == record.node));
-    let (uuid, record) = known.ok_or_else(|| Error::NotFound { kind: "disk", name: name.to_owned() })?;
+    let (uuid, record) = known.ok_or_else(|| Error::not_found("disk", name))?;
     let serves = status
         .as_ref()
         .is_some_and(|status| status.up && status.slices_failed == 0 && status.failing.is_none());
@@ -92,23 +91,21 @@ fn loss(survey: &Survey, lost: &[PgId]) -> Result<Option<String>, Error> {
 
 /// Waits until placement groups that have lost everything go on, and says what that means; nothing when none has.
 pub fn loss_of(cluster: &mut Cluster, lost: &[PgId]) -> Result<String, Error> {
-    let deadline = Deadline::after(GO_ON_LIMIT);
-    while !lost.is_empty() {
+    if lost.is_empty() {
+        return Ok(String::new());
+    }
+    cluster.wait_until(GO_ON_LIMIT, |cluster, is_late| {
         let survey = Survey::read(cluster)?;
         let waiting = survey.records().filter(|(pg, record)| lost.contains(pg) && record.primary.is_none());
         let waiting: Vec<PgId> = waiting.map(|(pg, _)| pg).collect();
         let text = loss(&survey, lost)?.unwrap_or_default();
-        if waiting.is_empty() {
-            return Ok(format!("\n{text}"));
-        }
-        if deadline.passed() {
-            return Ok(format!(
+        if waiting.is_empty() { return Ok(Some(format!("\n{text}"))); }
+Ok(is_late.then(|| {
+            format!(
                 "\n{text}\nNot to be used yet: placement group(s) {}. A disk with another copy is not up (start it, or \
                  retire it, too), or too few disks are left: `drystone status` says which.",
                 some_of(&waiting)
-            ));
-        }
-        cluster.wait_for_change()?;
-    }
-    Ok(String::new())
+            )
+}))
+})
 }

@@ -4,7 +4,7 @@
 
 mod time;
 
-pub use time::{End, Lifetime, Seconds, TimeOfDay, rounded};
+pub use time::{End, Lifetime, Seconds, TimeOfDay, millis, rounded};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;

@@ -4,12 +4,12 @@ use crate::Error;
 use crate::cluster::{Cluster, Contact, decode};
 use crate::deadline::Stopwatch;
 use crate::error::{InUse, Silence, Silent};
+use crate::system::process::ask_each;
 use client::AdminError;
 use placement::layers::Snapshot;
 use placement::{Access, Image, ImageUser, Node, USERS, key, users_of};
 use reactor::CloseReason;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use wire::{ImageId, NodeId, SessionId};
 
@@ -69,7 +69,9 @@ pub fn ask(cluster: &mut Cluster, image: Option<ImageId>, asked: Asked) -> Resul
     }
     let contact = &cluster.contact;
     let limit = |node: &Node| if live.contains(&node.id) { NODE_LIMIT } else { DOWN_LIMIT };
-    for (node, answer) in ask_each(&to_ask, |node| ask_node(contact, node, &prefix, limit(node))) {
+    for (node, answer) in
+        ask_each(&to_ask, THREADS_MAX, |node| (node.id, ask_node(contact, node, &prefix, limit(node))))
+    {
         match answer {
             Ok(found) => found.into_iter().for_each(|user| users.add(user)),
             // What refuses connections to a node that is up is not the node.
@@ -84,27 +86,6 @@ pub fn ask(cluster: &mut Cluster, image: Option<ImageId>, asked: Asked) -> Resul
     }
     users.silent.sort_by_key(|silent| silent.node);
     Ok(users)
-}
-
-type Answer = (NodeId, Result<Vec<ImageUser>, Silence>);
-
-/// Asks many nodes at a time, so that one that does not answer costs its own time only.
-fn ask_each(nodes: &[Node], ask: impl Fn(&Node) -> Result<Vec<ImageUser>, Silence> + Sync) -> Vec<Answer> {
-    let (left, answers) = (Mutex::new(nodes.iter()), Mutex::new(Vec::new()));
-    let work = || {
-        loop {
-            let next = left.lock().unwrap_or_else(PoisonError::into_inner).next();
-            let Some(node) = next else { break };
-            let answer = (node.id, ask(node));
-            answers.lock().unwrap_or_else(PoisonError::into_inner).push(answer);
-        }
-    };
-    std::thread::scope(|scope| {
-        for _ in 0..nodes.len().min(THREADS_MAX) {
-            scope.spawn(work);
-        }
-    });
-    answers.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn ask_node(
@@ -183,17 +164,13 @@ fn readers(cluster: &mut Cluster, snapshots: &[Snapshot]) -> Result<Vec<ImageUse
     let wanted: BTreeSet<_> =
         snapshots.iter().map(|snapshot| (snapshot.image, snapshot.lineage.layer)).collect();
     let (Some((first, _)), Some((last, _))) = (wanted.first(), wanted.last()) else { return Ok(Vec::new()) };
-    let watch = Stopwatch::start();
-    loop {
+    cluster.wait_until(CLOSING_LIMIT, |cluster, is_late| {
         let found = ask(cluster, (first == last).then_some(*first), Asked::Live)?;
         let mut users: Vec<ImageUser> =
             found.by_image.into_values().flat_map(BTreeMap::into_values).collect();
         users.retain(|user| user.snapshots.iter().any(|layer| wanted.contains(&(user.image, *layer))));
-        if users.is_empty() || watch.elapsed() >= CLOSING_LIMIT {
-            return Ok(users);
-        }
-        cluster.wait_for_change()?;
-    }
+        Ok((users.is_empty() || is_late).then_some(users))
+    })
 }
 
 /// Those of these snapshots that nobody is known to read.

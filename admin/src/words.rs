@@ -4,9 +4,7 @@ use std::path::Path;
 
 /// A path as a shell wants it.
 pub fn shell_word(path: &Path) -> String {
-    let text = path.display().to_string();
-    let plain = |c: char| c.is_alphanumeric() || "/._-+:,@%=".contains(c);
-    if text.chars().all(plain) { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
+    meta::admin::quoted(&path.to_string_lossy())
 }
 
 /// The first of `send-20310405-060000`, `send-20310405-060000-2` and so on that is free.

@@ -2,18 +2,17 @@
 
 use admin::{Error, Failure};
 use serde::Serialize;
+use std::fmt::Display;
 use std::io::Write;
 
 /// Prints a value as JSON on standard output.
 pub fn json<T: Serialize>(value: &T) -> Result<(), Error> {
-    let text = serde_json::to_string_pretty(value).map_err(|error| Error::Json(error.to_string()))?;
-    line(&text)
+    line(&serde_json::to_string_pretty(value)?)
 }
 
 /// Prints a value as one line of JSON, for streams.
 pub fn json_line<T: Serialize>(value: &T) -> Result<(), Error> {
-    let text = serde_json::to_string(value).map_err(|error| Error::Json(error.to_string()))?;
-    line(&text)
+    line(&serde_json::to_string(value)?)
 }
 
 /// Prints a line on standard output. A reader that has gone (`drystone … | head`) ends the command,
@@ -62,9 +61,19 @@ impl Table {
         }
     }
 
+    /// A table with a row for each item, and no columns yet.
+    pub fn of<T>(items: &[T]) -> Columns<'_, T> {
+        Columns { items, table: Self { right: Vec::new(), rows: vec![Vec::new(); items.len() + 1] } }
+    }
+
     /// Adds a row.
     pub fn row(&mut self, cells: impl IntoIterator<Item = String>) {
         self.rows.push(cells.into_iter().collect());
+    }
+
+    /// Prints the table to standard output.
+    pub fn print(&self) -> Result<(), Error> {
+        line(&self.text())
     }
 
     /// The table as text, without a newline at the end.
@@ -92,11 +101,38 @@ impl Table {
             .collect();
         lines.join("\n")
     }
+}
 
-    /// Prints it.
-    pub fn print(&self) -> Result<(), Error> {
-        line(&self.text())
+/// A table that is made column by column.
+pub struct Columns<'a, T> {
+    items: &'a [T],
+    table: Table,
+}
+
+impl<'a, T> Columns<'a, T> {
+    /// Adds a column.
+    pub fn with<D: Display>(mut self, heading: &str, cell: impl Fn(&'a T) -> D) -> Self {
+        self.table.right.push(heading.starts_with('>'));
+        let cells = self.items.iter().map(|item| cell(item).to_string());
+        let column = [heading.trim_start_matches('>').to_owned()].into_iter().chain(cells);
+        self.table.rows.iter_mut().zip(column).for_each(|(row, cell)| row.push(cell));
+        self
     }
+
+    /// See [`Table::text`].
+    pub fn text(&self) -> String {
+        self.table.text()
+    }
+}
+
+/// A cell that may be empty.
+pub fn or_dash(value: Option<impl Display>) -> String {
+    value.map_or("-".into(), |value| value.to_string())
+}
+
+/// A cell that is true or false.
+pub fn yes_no(holds: bool) -> &'static str {
+    if holds { "yes" } else { "no" }
 }
 
 #[cfg(test)]

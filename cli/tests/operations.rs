@@ -7,28 +7,15 @@ use admin::{Error, Failure, Kind};
 use client::OpenMode;
 use meta::admin::change::PoolChange;
 use meta::admin::{AdminError, PoolSpec};
-use placement::FailureDomain;
 
 fn refusal(cluster: &TestCluster, request: impl Into<Request>) -> Error {
     request.into().run(&mut cluster.admin(), &Unattended).err().expect("it was carried out")
 }
 
-fn spec(copies: u8) -> PoolSpec {
-    PoolSpec {
-        name: "p".into(),
-        copies,
-        min_copies: None,
-        code: None,
-        pg_count: Some(4),
-        failure_domain: FailureDomain::Host,
-        scrub: Default::default(),
-    }
-}
-
 /// One node, with the image `i` in a pool of one copy.
 fn with_image() -> TestCluster {
     let cluster = TestCluster::start(1);
-    pool::Create(spec(1)).run(&mut cluster.admin(), &Unattended).unwrap();
+    pool::Create(PoolSpec::new("p", 1)).run(&mut cluster.admin(), &Unattended).unwrap();
     cluster.wait_clean();
     cluster.admin().create_image("i", "p", 1 << 20).unwrap();
     cluster
@@ -39,7 +26,7 @@ fn limits_hold_in_the_transaction() {
     let cluster = with_image();
     let change = PoolChange { copies: Some(8), ..PoolChange::default() };
     for error in [
-        refusal(&cluster, pool::Create(PoolSpec { name: "q".into(), ..spec(8) })),
+        refusal(&cluster, pool::Create(PoolSpec::new("q", 8))),
         refusal(&cluster, pool::Change { pool: "p".into(), change, code: None }),
     ] {
         assert!(matches!(error, Error::Plan(AdminError::TooManyCopies(8))), "{error}");

@@ -7,6 +7,7 @@
 
 use admin::Error;
 use admin::deadline::Deadline;
+use admin::error::{at, doing};
 use admin::scrape::{Addresses, Counters, scrape};
 use admin::system::process::{last_lines, run_to_end, wait_for_end, wait_readable};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -76,11 +77,6 @@ pub struct Fleet {
     plan: FleetPlan,
 }
 
-fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Error {
-    let what = what.into();
-    move |source| Error::io(what, source)
-}
-
 /// Where ports for nodes are looked for: below those that the kernel gives to outgoing connections (32768 and up by
 /// default), so that none of these takes a port between its choice and the node's start, or while a node is down.
 const NODE_PORTS: std::ops::Range<u16> = 16_000..32_000;
@@ -109,7 +105,7 @@ pub fn free_ports(count: usize) -> Result<Vec<SocketAddr>, Error> {
     }
     *next = Some(at);
     if free.len() < count {
-        return Err(io("reserve a port")(std::io::ErrorKind::AddrInUse.into()));
+        return Err(doing("reserve a port")(std::io::ErrorKind::AddrInUse.into()));
     }
     Ok(free)
 }
@@ -118,7 +114,7 @@ impl Fleet {
     /// Makes directories and prepares disks; starts nothing.
     pub fn prepare(plan: FleetPlan) -> Result<Self, Error> {
         let controls = free_ports(plan.nodes as usize)?;
-        let mut fleet = Self { cluster: ClusterId(admin::system::random_u128()?), nodes: Vec::new(), plan };
+        let mut fleet = Self::empty(plan)?;
         for control in controls {
             let disk = fleet.next_dir().join("disk");
             fleet.add(control, disk, true)?;
@@ -140,7 +136,7 @@ impl Fleet {
     /// the first node is started.
     pub fn add(&mut self, control: SocketAddr, disk: PathBuf, voter: bool) -> Result<usize, Error> {
         let (index, dir) = (self.nodes.len(), self.next_dir());
-        std::fs::create_dir_all(&dir).map_err(io(format!("make {}", dir.display())))?;
+        std::fs::create_dir_all(&dir).map_err(at("make", &dir))?;
         let id = NodeId(index as u64 + 1);
         let (host, more_disks) = (format!("host{id}"), Vec::new());
         let node =
@@ -241,10 +237,10 @@ impl Fleet {
             .create(true)
             .append(true)
             .open(&log_path)
-            .map_err(io(format!("open {}", log_path.display())))?;
+            .map_err(at("open", &log_path))?;
         let mut command = self.command(node);
         command.stdout(Stdio::piped()).stderr(log);
-        let child = command.spawn().map_err(io(format!("start {}", self.plan.binary.display())))?;
+        let child = command.spawn().map_err(at("start", &self.plan.binary))?;
         let node = self.node(index)?;
         node.addresses = None;
         node.child = Some(child);
@@ -257,16 +253,16 @@ impl Fleet {
         let failed = |why: String| Error::Node { node: node.id, why };
         let stdout = node.child.as_mut().and_then(|child| child.stdout.as_mut());
         let stdout = stdout.ok_or_else(|| failed("it was not started".into()))?;
-        match ready_line(stdout, Deadline::after(READY_LIMIT)).map_err(io("read a node's output"))? {
+        match ready_line(stdout, Deadline::after(READY_LIMIT)).map_err(doing("read a node's output"))? {
             Ready::Yes(addresses) => Ok(node.addresses.insert(addresses)),
             Ready::Ended => {
                 let log = last_lines(&node.dir.join("log"));
                 Err(Error::Node { node: node.id, why: format!("it ended before it was ready:\n{log}") })
             }
-            Ready::TooLate => Err(Error::TimedOut {
-                what: format!("node {} to be ready:\n{}", node.id, last_lines(&node.dir.join("log"))),
-                seconds: READY_LIMIT.as_secs(),
-            }),
+            Ready::TooLate => Err(Error::timed_out(
+                format!("node {} to be ready:\n{}", node.id, last_lines(&node.dir.join("log"))),
+                READY_LIMIT,
+            )),
         }
     }
 
@@ -284,7 +280,7 @@ impl Fleet {
     pub fn kill(&mut self, index: usize) -> Result<(), Error> {
         let node = self.node(index)?;
         if let Some(mut child) = node.child.take() {
-            child.kill().and_then(|()| child.wait()).map_err(io(format!("kill node {}", node.id)))?;
+            child.kill().and_then(|()| child.wait()).map_err(doing(format!("kill node {}", node.id)))?;
         }
         Ok(())
     }
@@ -293,7 +289,7 @@ impl Fleet {
     pub fn signal(&self, index: usize, signal: Signal) -> Result<(), Error> {
         let pid = self.pid(index).and_then(|pid| Pid::from_raw(pid as i32));
         let pid = pid.ok_or(Error::refused("signal a node", "it is not running"))?;
-        kill_process(pid, signal).map_err(|error| io("signal a node")(error.into()))
+        kill_process(pid, signal).map_err(|error| doing("signal a node")(error.into()))
     }
 
     /// SIGTERM, and waits for a clean end; an unclean one is an error.
@@ -309,13 +305,10 @@ impl Fleet {
         let id = node.id;
         let Some(mut child) = node.child.take() else { return Ok(()) };
         let Some(status) =
-            wait_for_end(&mut child, Deadline::after(STOP_LIMIT)).map_err(io("wait for a node"))?
+            wait_for_end(&mut child, Deadline::after(STOP_LIMIT)).map_err(doing("wait for a node"))?
         else {
             let _ = child.kill().and_then(|()| child.wait());
-            return Err(Error::TimedOut {
-                what: format!("node {id} to stop"),
-                seconds: STOP_LIMIT.as_secs(),
-            });
+            return Err(Error::timed_out(format!("node {id} to stop"), STOP_LIMIT));
         };
         if status.success() {
             return Ok(());
@@ -344,15 +337,16 @@ impl Fleet {
     pub fn run_expecting_failure(&mut self, index: usize) -> Result<(i32, String), Error> {
         let node = self.nodes.get(index).ok_or(Error::NoCluster)?;
         let child = self.command(node).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-        let mut child = child.map_err(io("start a node"))?;
-        let status = wait_for_end(&mut child, Deadline::after(READY_LIMIT)).map_err(io("wait for a node"))?;
+        let mut child = child.map_err(doing("start a node"))?;
+        let status =
+            wait_for_end(&mut child, Deadline::after(READY_LIMIT)).map_err(doing("wait for a node"))?;
         let Some(status) = status else {
             let _ = child.kill().and_then(|()| child.wait());
-            return Err(Error::TimedOut { what: "a node to fail".into(), seconds: READY_LIMIT.as_secs() });
+            return Err(Error::timed_out("a node to fail", READY_LIMIT));
         };
         let mut said = String::new();
         if let Some(stderr) = child.stderr.as_mut() {
-            stderr.read_to_string(&mut said).map_err(io("read a node's errors"))?;
+            stderr.read_to_string(&mut said).map_err(doing("read a node's errors"))?;
         }
         Ok((status.code().unwrap_or(-1), said))
     }

@@ -14,13 +14,13 @@ use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Stop;
 use admin::deadline::{Deadline, Stopwatch};
+use admin::error::{at, doing};
 use admin::health::ClusterStatus;
 use admin::scrape::Addresses;
 use admin::system::process::last_lines;
 use admin::system::procfs;
 use admin::units::ByteSize;
 use meta::admin::PoolSpec;
-use placement::FailureDomain;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -134,9 +134,11 @@ struct Demo<'a> {
     clock: Stopwatch,
 }
 
-fn io(what: &str) -> impl FnOnce(std::io::Error) -> Error {
-    let what = what.to_string();
-    move |source| Error::io(what, source)
+/// Random writes of 4 KiB to this many bytes, which are read back and verified.
+fn verified(name: &str, depth: u32, bytes: u64, flags: &[&str]) -> FioJob {
+    let size = format!("--size={bytes}");
+    let extra = [&size, "--verify=crc32c", "--verify_fatal=1"].into_iter().chain(flags.iter().copied());
+    FioJob { name: name.into(), rw: "randwrite", bs: "4k", depth, extra: extra.map(String::from).collect() }
 }
 
 /// fio runs in the socket's directory.
@@ -149,7 +151,7 @@ fn find_engine(args: &Settings, binary: &Path) -> Result<Option<PathBuf>, Error>
     // fio resolves a relative path from its own directory.
     if let Some(path) = &args.engine {
         fio::check()?;
-        return path.canonicalize().map(Some).map_err(io(&format!("find the fio engine {}", path.display())));
+        return path.canonicalize().map(Some).map_err(at("find the fio engine", path));
     }
     fio::version()?;
     let places = ["libdrystone_fio.so", "../lib/drystone/libdrystone_fio.so"];
@@ -168,11 +170,11 @@ impl<'a> Demo<'a> {
                 format!("--image-size must be at least {}", ByteSize(small.0 + CRASH_REGION.0)),
             ));
         }
-        let binary = std::env::current_exe().map_err(io("find this program"))?;
+        let binary = std::env::current_exe().map_err(doing("find this program"))?;
         let engine = find_engine(args, &binary)?;
         let base = args.dir.clone().unwrap_or_else(std::env::temp_dir);
         let dir = tempfile::Builder::new().prefix("drystone-demo-").tempdir_in(&base);
-        let dir = dir.map_err(io(&format!("make a directory in {}", base.display())))?;
+        let dir = dir.map_err(at("make a directory in", &base))?;
         let fleet = Fleet::prepare(FleetPlan {
             binary: binary.clone(),
             dir: dir.path().to_path_buf(),
@@ -235,15 +237,7 @@ impl<'a> Demo<'a> {
         self.say(&format!("starting {NODES} nodes in {}", self.dir.path().display()))?;
         let watch = Stopwatch::start();
         self.fleet.start_all()?;
-        self.cluster.create_pool(&PoolSpec {
-            name: POOL.into(),
-            copies: NODES as u8,
-            min_copies: None,
-            code: None,
-            pg_count: Some(PGS),
-            failure_domain: FailureDomain::Host,
-            scrub: Default::default(),
-        })?;
+        self.cluster.create_pool(&PoolSpec { pg_count: Some(PGS), ..PoolSpec::new(POOL, NODES as u8) })?;
         self.wait_clean("the pool's placement groups")?;
         self.cluster.create_image(IMAGE, POOL, self.args.image_size.0)?;
         self.say(&format!(
@@ -288,10 +282,7 @@ impl<'a> Demo<'a> {
                 return Ok(result);
             }
             if elapsed > STEP_LIMIT {
-                return Err(Error::TimedOut {
-                    what: format!("fio run {}", job.name),
-                    seconds: STEP_LIMIT.as_secs(),
-                });
+                return Err(Error::timed_out(format!("fio run {}", job.name), STEP_LIMIT));
             }
             meanwhile(self, elapsed)?;
         }
@@ -299,17 +290,7 @@ impl<'a> Demo<'a> {
 
     fn verified_writes(&mut self) -> Result<(), Error> {
         self.say("fio: random writes of 4 KiB, then everything is read back and verified (crc32c)")?;
-        let job = FioJob {
-            name: "verify".into(),
-            rw: "randwrite",
-            bs: "4k",
-            depth: 64,
-            extra: vec![
-                format!("--size={}", self.small.0),
-                "--verify=crc32c".into(),
-                "--verify_fatal=1".into(),
-            ],
-        };
+        let job = verified("verify", 64, self.small.0, &[]);
         let result = self.fio(&job, |_, _| Ok(()))?;
         self.say(&format!("      {} operations, every block verified", result.ios))
     }
@@ -361,19 +342,8 @@ impl<'a> Demo<'a> {
         self.say(&format!(
             "fio: verified random writes; node {victim} will be killed in the middle of them"
         ))?;
-        let job = FioJob {
-            name: "crash".into(),
-            rw: "randwrite",
-            bs: "4k",
-            depth: 32,
-            extra: vec![
-                format!("--offset={}", self.small.0),
-                format!("--size={}", CRASH_REGION.0),
-                format!("--rate_iops={CRASH_RATE}"),
-                "--verify=crc32c".into(),
-                "--verify_fatal=1".into(),
-            ],
-        };
+        let flags = [&format!("--offset={}", self.small.0), &format!("--rate_iops={CRASH_RATE}")];
+        let job = verified("crash", 32, CRASH_REGION.0, &flags.map(String::as_str));
         let (mut killed, mut restarted) = (false, false);
         let result = self.fio(&job, |demo, elapsed| {
             if !killed && elapsed >= KILL_AFTER {

@@ -207,16 +207,26 @@ pub enum AdminError {
     Join(#[from] join::JoinError),
 }
 
+impl AdminError {
+    /// See [`AdminError::NotFound`]; no others are named.
+    pub fn not_found(kind: &'static str, name: impl ToString) -> Self {
+        Self::NotFound { kind, name: name.to_string(), known: Vec::new() }
+    }
+}
+
 fn hint(known: &[String]) -> String {
     if known.is_empty() { String::new() } else { format!("; there is {}", known.join(", ")) }
 }
 
 /// The first few of some names, and how many more there are.
 pub fn some_of<T: ToString>(all: &[T]) -> String {
-    const NAMED_MAX: usize = 8;
-    let names: Vec<String> = all.iter().take(NAMED_MAX).map(T::to_string).collect();
+    if all.is_empty() { "none".to_owned() } else { first_of(all, 8) }
+}
+
+/// The same with up to `most` names, and nothing if there are none.
+pub fn first_of<T: ToString>(all: &[T], most: usize) -> String {
+    let names: Vec<String> = all.iter().take(most).map(T::to_string).collect();
     match all.len() - names.len() {
-        _ if all.is_empty() => "none".to_owned(),
         0 => names.join(", "),
         more => format!("{} and {more} more", names.join(", ")),
     }
@@ -274,6 +284,21 @@ pub struct PoolSpec {
     pub failure_domain: FailureDomain,
     /// How often its PGs are scrubbed.
     pub scrub: ScrubPlan,
+}
+
+impl PoolSpec {
+    /// A pool with copies on different hosts, and the defaults.
+    pub fn new(name: &str, copies: u8) -> Self {
+        Self {
+            name: name.to_owned(),
+            copies,
+            min_copies: None,
+            code: None,
+            pg_count: None,
+            failure_domain: FailureDomain::Host,
+            scrub: ScrubPlan::default(),
+        }
+    }
 }
 
 /// What `create_pool` needs to know.
@@ -451,23 +476,19 @@ pub fn reads_image_id(name: &str) -> Vec<String> {
 
 /// The number of an image.
 pub fn image_id(keys: &Keys, name: &str) -> Result<ImageId, AdminError> {
-    let missing = || AdminError::NotFound { kind: "image", name: name.to_owned(), known: Vec::new() };
+    let missing = || AdminError::not_found("image", name);
     keys.get(&key::image_name(name))?.ok_or_else(missing)
 }
 
 fn find_image(keys: &Keys, name: &str) -> Result<Image, AdminError> {
     let id = image_id(keys, name)?;
-    let missing = || AdminError::NotFound { kind: "image", name: name.to_owned(), known: Vec::new() };
+    let missing = || AdminError::not_found("image", name);
     keys.get(&key::image(id))?.ok_or_else(missing)
 }
 
 /// An image by its number, in any state.
 fn image_of(keys: &Keys, id: ImageId) -> Result<Image, AdminError> {
-    keys.get(&key::image(id))?.ok_or_else(|| AdminError::NotFound {
-        kind: "image",
-        name: format!("number {id}"),
-        known: Vec::new(),
-    })
+    keys.get(&key::image(id))?.ok_or_else(|| AdminError::not_found("image", format!("number {id}")))
 }
 
 /// The image, if it can be opened.
@@ -572,17 +593,7 @@ pub fn limit_image(keys: &Keys, name: &str, limits: Limits) -> Result<(Image, Me
     Ok((image, MetaRequest::Txn { compares, writes }))
 }
 
-/// First half of a removal: from now on the image cannot be opened. Its objects are to be deleted next.
-/// Fine to repeat.
-pub fn begin_remove_image(keys: &Keys, name: &str) -> Result<(Image, MetaRequest), AdminError> {
-    let image = find_image(keys, name)?;
-    let compares = vec![keys.unchanged(key::image(image.id))];
-    let image = Image { removing: true, importing: false, ..image };
-    let writes = vec![put(key::image(image.id), &image)?];
-    Ok((image, MetaRequest::Txn { compares, writes }))
-}
-
-/// Second half, and enough by itself: primaries erase the objects that are left.
+/// Removes an image's records. Primaries erase the objects that are left.
 pub fn finish_remove_image(image: &Image) -> MetaRequest {
     let compares = vec![Compare::Exists { key: key::image(image.id) }];
     let writes = vec![
@@ -600,7 +611,7 @@ pub fn reads_want_scrub(pg: PgId) -> Vec<String> {
 
 /// Asks the PG's primary to scrub it now. A deep one that is wanted already stays wanted.
 pub fn want_scrub(keys: &Keys, pg: PgId, depth: ScrubDepth) -> Result<MetaRequest, AdminError> {
-    let missing = AdminError::NotFound { kind: "placement group", name: pg.to_string(), known: Vec::new() };
+    let missing = AdminError::not_found("placement group", pg);
     keys.get::<placement::PgRecord>(&key::pg(pg))?.ok_or(missing)?;
     let record: ScrubRecord = keys.get(&key::scrub(pg))?.unwrap_or_default();
     let wanted = Some(record.wanted.map_or(depth, |before| before.max(depth)));

@@ -21,7 +21,7 @@ use placement::{Disk, Live, Node, Slice, key};
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 use store::DiskSuper;
-use wire::control::{MetaRequest, Write};
+use wire::control::MetaRequest;
 use wire::{ClusterId, DiskUuid, NodeId, Revision, SliceId};
 
 /// A file that is to be a disk.
@@ -210,19 +210,13 @@ fn pretend(
 ) -> Result<MetaRequest, Error> {
     const SLICES_MAX: usize = 256;
     let record = survey.view.nodes().get(&node).cloned();
-    let mut record = record
-        .ok_or_else(|| Error::Admin(admin::Error::NotFound { kind: "node", name: node.to_string() }))?;
+    let mut record = record.ok_or_else(|| Error::Admin(admin::Error::not_found("node", node)))?;
     let (bytes, slices) = (file.bytes(path), slices.min(SLICES_MAX) as u64);
     let slices = (0..slices)
         .map(|at| Slice { id: SliceId(u64::MAX - at), core: 0, size_bytes: bytes / slices })
         .collect();
     record.disks.push(Disk { uuid: DiskUuid(0), path: String::new(), slices });
-    let value = serde_json::to_string(&record)
-        .map_err(|error| Error::Admin(admin::Error::Json(error.to_string())))?;
-    Ok(MetaRequest::Txn {
-        compares: Vec::new(),
-        writes: vec![Write::Put { key: key::node(node), value, lease: None }],
-    })
+    Ok(MetaRequest::Txn { compares: Vec::new(), writes: vec![meta::admin::put(key::node(node), &record)?] })
 }
 
 fn node_of(args: &NewDisk) -> Result<NodeId, Error> {
@@ -260,7 +254,7 @@ fn ready_disk(
         }
         let nodes: Vec<Node> = cluster.list(key::NODES)?;
         let all = nodes.iter().flat_map(|node| node.disks.iter().map(move |disk| (node.id, disk)));
-        let live = cluster.get::<Live>(&key::live(node))?.map(|(live, _)| live.failed).unwrap_or_default();
+        let live = cluster.value::<Live>(&key::live(node))?.map(|live| live.failed).unwrap_or_default();
         // One that the node was started without may come back: the node sees whether it is the same.
         let missing = |owner: NodeId, disk: &Disk| {
             owner == node && disk.slices.iter().all(|slice| live.contains(&slice.id))

@@ -1,11 +1,12 @@
 //! The way back when all voters of the metadata are lost. It works on the files of one stopped node and asks nobody.
 
-use crate::backup::{self, Backup, sync_dir};
+use crate::backup::{self, Backup};
 use crate::config::NodeConfig;
 use crate::disks::{self, peek};
 use crate::{Error, found};
 use admin::context::Context;
 use admin::deadline::wall_ms;
+use admin::system::paths::open_directory_of;
 use control::restored::{LeftOut, Revived, newest_of, revive};
 use meta::date::date;
 use placement::restored::{RESTORED, Restored};
@@ -136,10 +137,7 @@ pub fn apply(
 }
 
 fn names<'a>(all: impl Iterator<Item = &'a str>) -> String {
-    let all: Vec<&str> = all.collect();
-    let more = all.len().saturating_sub(NAMES_MAX);
-    let shown = all.into_iter().take(NAMES_MAX).collect::<Vec<_>>().join(", ");
-    if more > 0 { format!("{shown} and {more} more") } else { shown }
+    meta::admin::first_of(&Vec::from_iter(all), NAMES_MAX)
 }
 
 fn in_words(config: &NodeConfig, state: &Revived, found: &Found, from: &str) -> String {
@@ -202,7 +200,7 @@ fn set_region_aside(config: &NodeConfig) -> Result<Option<PathBuf>, Error> {
         .map(|count| config.data_dir.join(format!("meta.set-aside-{count}")))
         .find(|aside| !aside.exists())
         .unwrap_or_default();
-    std::fs::rename(&path, &aside).and_then(|()| sync_dir(&config.data_dir)).map_err(io)?;
+    std::fs::rename(&path, &aside).and_then(|()| open_directory_of(&aside)?.sync_all()).map_err(io)?;
     Ok(Some(aside))
 }
 

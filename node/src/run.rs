@@ -167,8 +167,7 @@ fn announce(
         control: now.control.unwrap_or(config.control),
         http: now.http.unwrap_or(config.http),
     };
-    let text = serde_json::to_string(&addresses)
-        .map_err(|error| Error::Admin(admin::Error::Json(error.to_string())))?;
+    let text = serde_json::to_string(&addresses).map_err(admin::Error::from)?;
     if let Some(path) = port_file {
         write_whole(path, text.as_bytes())
             .map_err(|source| Error::io(format!("write {}", path.display()), source))?;

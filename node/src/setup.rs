@@ -157,15 +157,11 @@ fn founded(cluster: &mut Cluster, context: &dyn Context) -> Result<ClusterId, Er
 
 /// The cluster, when no change of the voters is under way or due, or after `VOTERS_LIMIT`.
 fn settled(cluster: &mut Cluster) -> Result<Survey, Error> {
-    let deadline = Deadline::after(VOTERS_LIMIT);
-    loop {
+    Ok(cluster.wait_until(VOTERS_LIMIT, |cluster, is_late| {
         let survey = Survey::read(cluster)?;
         let is_due = votes::next_change(&survey.view, &survey.roster, &Default::default()).is_some();
-        if deadline.passed() || !is_due && !survey.roster.is_changing() {
-            return Ok(survey);
-        }
-        cluster.wait_for_change()?;
-    }
+        Ok((is_late || !is_due && !survey.roster.is_changing()).then_some(survey))
+    })?)
 }
 
 /// The voters, at the addresses under which they registered last.

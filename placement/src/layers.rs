@@ -195,11 +195,6 @@ impl Snapshot {
     pub fn key(&self) -> String {
         snapshot_key(self.image, self.lineage.layer)
     }
-
-    /// Whether this image is a clone of it.
-    pub fn is_parent_of(&self, clone: &Layers) -> bool {
-        clone.parent.is_some_and(|parent| (parent.image, parent.layer) == (self.image, self.lineage.layer))
-    }
 }
 
 /// What administrators have set for an image.

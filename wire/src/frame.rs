@@ -221,8 +221,6 @@ pub struct Header {
     pub origin: u64,
 }
 
-/// `Zero`: the blocks must stay allocated (write-zeroes without unmap). Reserved, not used yet.
-pub const FLAG_KEEP_ALLOCATED: u8 = 1;
 /// Sub-operation that belongs to recovery, not to a client.
 pub const FLAG_RECOVERY: u8 = 2;
 /// `Write`, `Zero`, `Delete`: an earlier try of this change may have reached a primary.

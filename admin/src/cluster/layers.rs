@@ -52,7 +52,7 @@ impl Cluster {
         let (image, name) = split(spec)?;
         let image = self.image(image)?;
         let snapshot = self.snapshot_named(image.id, name)?;
-        Ok((image, snapshot.ok_or_else(|| Error::NotFound { kind: "snapshot", name: spec.to_owned() })?))
+        Ok((image, snapshot.ok_or_else(|| Error::not_found("snapshot", spec))?))
     }
 
     /// The name in `name`, `@name` or `image@name`, where the image is known already.
@@ -78,7 +78,7 @@ impl Cluster {
 
     /// A snapshot by its top layer, also a hidden one.
     pub fn snapshot_at(&mut self, image: ImageId, layer: Layer) -> Result<Option<Snapshot>, Error> {
-        Ok(self.get(&layers::snapshot_key(image, layer))?.map(|(snapshot, _)| snapshot))
+        self.value(&layers::snapshot_key(image, layer))
     }
 
     /// An image's snapshots, hidden ones too, the oldest first.
@@ -88,7 +88,7 @@ impl Cluster {
 
     /// An image's layers, if it is a clone or ever had a snapshot.
     pub fn layers(&mut self, image: ImageId) -> Result<Option<Layers>, Error> {
-        Ok(self.get(&key_of(layers::LAYERS, image))?.map(|(record, _)| record))
+        self.value(&key_of(layers::LAYERS, image))
     }
 
     /// An image's parent, that one's parent, and so on.
@@ -154,8 +154,8 @@ impl Cluster {
         let (deadline, (mut pause, longest)) = (Deadline::after(SETTLE_LIMIT), SETTLE_PAUSES);
         while self.keys(&snapshots::reads_settled())?.view()?.settled() < revision {
             if deadline.passed() {
-                let what = "all nodes to confirm the change, which is recorded".into();
-                return Err(Error::TimedOut { what, seconds: SETTLE_LIMIT.as_secs() });
+                let what = "all nodes to confirm the change, which is recorded";
+                return Err(Error::timed_out(what, SETTLE_LIMIT));
             }
             self.pause(pause)?;
             pause = longest.min(pause * 5 / 4);

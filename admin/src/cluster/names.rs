@@ -35,7 +35,12 @@ impl Cluster {
     /// A pool by name.
     pub fn pool(&mut self, name: &str) -> Result<Pool, Error> {
         let found = self.pools()?.into_iter().find(|pool| pool.name == name);
-        found.ok_or_else(|| Error::NotFound { kind: "pool", name: name.to_owned() })
+        found.ok_or_else(|| Error::not_found("pool", name))
+    }
+
+    /// The pool of an image.
+    pub fn pool_of(&mut self, image: &Image) -> Result<Pool, Error> {
+        self.value(&key::pool(image.pool))?.ok_or_else(|| Error::not_found("pool", image.pool))
     }
 
     /// An image by `name`, `pool/name` or `trash/number`.
@@ -44,9 +49,9 @@ impl Cluster {
             let why = "it names a snapshot: see `drystone snap --help`";
             return Err(Error::refused(format!("use '{name}' as an image"), why));
         }
-        let missing = || Error::NotFound { kind: "image", name: name.to_owned() };
+        let missing = || Error::not_found("image", name);
         if let Some((id, _)) = self.get::<ImageId>(&key::image_name(name))? {
-            return self.get(&key::image(id))?.map(|(image, _)| image).ok_or_else(missing);
+            return self.value(&key::image(id))?.ok_or_else(missing);
         }
         let (pool, own) = name.split_once('/').filter(|(_, own)| !own.contains('/')).ok_or_else(missing)?;
         let image = self

@@ -100,7 +100,8 @@ impl Scan<'_> {
     }
 }
 
-fn overlay(masks: &mut Masks, above: &Findings) {
+/// Lays the blocks of a higher layer over them.
+pub(crate) fn overlay(masks: &mut Masks, above: &Findings) {
     for (index, present, data) in above.blocks() {
         if data != 0 || masks.contains_key(&index) {
             let mask = masks.entry(index).or_default();

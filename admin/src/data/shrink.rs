@@ -56,7 +56,7 @@ fn erase(
     if former.saturating_sub(end) > BLIND_BYTES_MAX {
         transfer::wipe(cluster, open, end, whole.start * OBJECT, pace)?;
         // A primary that has carried out one deletion takes no more writes past the end, so the scan misses none.
-        let pg_count = cluster.get::<Pool>(&key::pool(image.pool))?.map_or(1, |(pool, _)| pool.pg_count);
+        let pg_count = cluster.value::<Pool>(&key::pool(image.pool))?.map_or(1, |pool| pool.pg_count);
         delete(cluster, open, one_in_each_pg(image, whole.clone(), pg_count), pace)?;
         let mut scan = Scan { cluster, via: open, patience: pace.patience, stop: pace.stop, rest_factor: 0 };
         if let Some(stored) = scan.readable(image, None)? {
@@ -80,13 +80,11 @@ fn delete(
     mut objects: impl Iterator<Item = u64>,
     pace: Pace<'_>,
 ) -> Result<(), Error> {
-    let mut pipeline =
-        Pipeline::new(cluster, open, "remove data of the image", Pace { depth: DEPTH, ..pace });
     let mut done = |_: u64, _: client::IoDone| Ok(None);
-    let deleted = objects
-        .try_for_each(|first| {
+    Pipeline::new(cluster, open, "remove data of the image", Pace { depth: DEPTH, ..pace }).run(|pipeline| {
+        objects.try_for_each(|first| {
             pipeline.submit(Op::DeleteObjects { first, count: 1 }, first * OBJECT, &mut done)
-        })
-        .and_then(|()| pipeline.drain(&mut done));
-    pipeline.settle().and(deleted)
+        })?;
+        pipeline.drain(&mut done)
+    })
 }

@@ -82,6 +82,12 @@ impl<'a> Pipeline<'a> {
         Self { cluster, image, pace, in_flight: 0, spare: Vec::new(), what }
     }
 
+    /// Does the work, and then waits for what a failure has left in flight.
+    pub fn run<T>(mut self, work: impl FnOnce(&mut Self) -> Result<T, Error>) -> Result<T, Error> {
+        let result = work(&mut self);
+        self.settle().and(result)
+    }
+
     fn buffer(&mut self, len: u64) -> Result<IoBuf, Error> {
         match self.spare.pop_if(|_| len == CHUNK_BYTES) {
             Some(buf) => Ok(buf),
@@ -128,7 +134,7 @@ impl<'a> Pipeline<'a> {
             self.pace.stop.check()?;
             if let Some((limit, _)) = patience.filter(|(_, deadline)| deadline.passed()) {
                 let what = "the cluster to serve the image".to_owned();
-                return Err(Error::TimedOut { what, seconds: limit.as_secs() });
+                return Err(Error::timed_out(what, limit));
             }
         }
     }
@@ -257,10 +263,7 @@ pub fn import(
     import: Import<'_>,
     pace: Pace<'_>,
 ) -> Result<Moved, Error> {
-    let mut pipeline = Pipeline::new(cluster, image, "write the image", pace);
-    let moved = import_through(&mut pipeline, import);
-    pipeline.settle()?;
-    moved
+    Pipeline::new(cluster, image, "write the image", pace).run(|pipeline| import_through(pipeline, import))
 }
 
 /// Makes the image so large that `need` bytes fit, and at least twice as large as it was: few changes of its
@@ -359,10 +362,7 @@ pub enum Sink {
 
 /// Copies a whole image to a sink.
 pub fn export(cluster: &mut Cluster, image: OpenImage, sink: Sink, pace: Pace<'_>) -> Result<Moved, Error> {
-    let mut pipeline = Pipeline::new(cluster, image, "read the image", pace);
-    let moved = export_through(&mut pipeline, sink);
-    pipeline.settle()?;
-    moved
+    Pipeline::new(cluster, image, "read the image", pace).run(|pipeline| export_through(pipeline, sink))
 }
 
 fn export_through(pipeline: &mut Pipeline<'_>, mut sink: Sink) -> Result<Moved, Error> {
@@ -397,10 +397,8 @@ pub fn wipe(
     to: u64,
     pace: Pace<'_>,
 ) -> Result<(), Error> {
-    let mut pipeline = Pipeline::new(cluster, image, "remove data of the image", pace);
-    let wiped = wipe_through(&mut pipeline, from, to);
-    pipeline.settle()?;
-    wiped
+    Pipeline::new(cluster, image, "remove data of the image", pace)
+        .run(|pipeline| wipe_through(pipeline, from, to))
 }
 
 fn wipe_through(pipeline: &mut Pipeline<'_>, from: u64, to: u64) -> Result<(), Error> {

@@ -1,8 +1,8 @@
 //! Why a stream cannot be made, or is refused.
 
 use super::Kind;
-use crate::formats::quoted;
 use crate::words::dated_name;
+use meta::admin::quoted;
 use thiserror::Error;
 
 /// See the module.

@@ -3,6 +3,7 @@
 use super::ClusterStatus;
 use crate::links::{self, LinkRow};
 use crate::scrape;
+use crate::system::process::ask_each;
 use placement::Node;
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
@@ -18,13 +19,8 @@ const BLOCKED: [&str; 4] = ["no answer", "timed out", "errno 101", "errno 113"];
 
 /// Asks many at once, and returns the first sentences.
 pub fn ask_all<T: Sync>(all: &[T], ask: impl Fn(&T) -> Vec<String> + Sync) -> Vec<String> {
-    std::thread::scope(|scope| {
-        let ask = &ask;
-        let start =
-            |one| std::thread::Builder::new().name("probe".into()).spawn_scoped(scope, move || ask(one)).ok();
-        let asked: Vec<_> = all.iter().take(ASKED_MAX).filter_map(start).collect();
-        asked.into_iter().flat_map(|thread| thread.join().unwrap_or_default()).take(FINDINGS_MAX).collect()
-    })
+    let asked = all.get(..ASKED_MAX).unwrap_or(all);
+    ask_each(asked, ASKED_MAX, ask).into_iter().flatten().take(FINDINGS_MAX).collect()
 }
 
 /// What the node behind this HTTP address waits for.

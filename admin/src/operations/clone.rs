@@ -47,7 +47,7 @@ pub struct Destination {
 impl Destination {
     fn pool(&self, cluster: &mut Cluster, source: &Image) -> Result<String, Error> {
         let (pool, _) = new_image(&self.name, self.pool.as_deref())?;
-        pool.map_or_else(|| Ok(pool_of(cluster, source)?.name), |pool| Ok(pool.to_owned()))
+        pool.map_or_else(|| Ok(cluster.pool_of(source)?.name), |pool| Ok(pool.to_owned()))
     }
 
     fn name(&self) -> Result<&str, Error> {
@@ -134,7 +134,7 @@ impl Operation for Duplicate {
         // A wrong name or pool is refused before the source gets a snapshot.
         let (planned, _) =
             create_image(&cluster.keys(&reads_create_image(name))?, &pool, name, source.size_bytes, 0)?;
-        let (target, layer) = (pool_of(cluster, &planned)?, named.as_ref().map(|named| named.lineage.layer));
+        let (target, layer) = (cluster.pool_of(&planned)?, named.as_ref().map(|named| named.lineage.layer));
         let plan = cost::plan(cluster, self.what(), &source, &target, |scan| scan.readable(&source, layer))?;
         if let Some(why) = plan.cost.and_then(cost::lacks).filter(|_| self.wait && !context.is_dry_run()) {
             return Err(Error::NoRoom { what: plan.what, why });
@@ -199,7 +199,7 @@ impl Operation for Flatten {
         }
         // Programs get no plan unless they ask for it.
         if context.is_dry_run() || is_clone && context.has_reader() {
-            let (what, pool) = (format!("flatten image {}", self.name), pool_of(cluster, &image)?);
+            let (what, pool) = (format!("flatten image {}", self.name), cluster.pool_of(&image)?);
             let plan = cost::plan(cluster, what, &image, &pool, |scan| scan.left_to_flatten(&image))?;
             return Ok(Next::Ask(image, plan));
         }
@@ -261,11 +261,6 @@ fn warn_of_fewer_copies(context: &dyn Context, cluster: &mut Cluster, clone: &Im
         ));
     }
     Ok(())
-}
-
-fn pool_of(cluster: &mut Cluster, image: &Image) -> Result<Pool, Error> {
-    let pool = cluster.get::<Pool>(&key::pool(image.pool))?.map(|(pool, _)| pool);
-    pool.ok_or_else(|| Error::NotFound { kind: "pool", name: image.pool.to_string() })
 }
 
 /// Ends a copy that does not fit, and says what is left of it. One that somebody has begun to use stays, as a clone.

@@ -9,13 +9,13 @@ use crate::plan::Plan;
 use crate::retirement::{Found, find, planned_loss};
 use crate::survey::Survey;
 use meta::admin::disks::{retire_disk, unlist_retired};
-use meta::admin::reads_map;
+use meta::admin::{put, reads_map};
 use placement::{NewDisk, Node, key};
 use serde::Serialize;
 use std::path::PathBuf;
 use std::time::Duration;
 use wire::control::{MetaRequest, Write};
-use wire::{DiskUuid, NodeId, PgId, Revision};
+use wire::{DiskUuid, NodeId, PgId};
 
 /// How long a node may take to open an empty disk: some reads and writes of each slice, and two transactions. One that
 /// has data needs longer, and is taken all the same when this is over.
@@ -45,41 +45,25 @@ impl Operation for Add {
         let Self { node, disk, ref path } = *self;
         let name = key::new_disk(node, disk);
         let new = NewDisk { path: path.display().to_string(), refused: None };
-        let value = serde_json::to_string(&new).map_err(|error| Error::Json(error.to_string()))?;
-        let request = MetaRequest::Txn {
-            compares: Vec::new(),
-            writes: vec![Write::Put { key: name.clone(), value, lease: None }],
-        };
-        cluster.change("the new disk", &[], |_| Ok(((), request.clone())))?;
-        let forget = |cluster: &mut Cluster| cluster.txn(vec![], vec![Write::Delete { key: name.clone() }]);
-        let deadline = Deadline::after(TAKE_LIMIT);
-        let what = format!("have node {node} take {}", path.display());
-        loop {
-            match cluster.get::<NewDisk>(&name)? {
-                Some((NewDisk { refused: Some(why), .. }, _)) => {
-                    forget(cluster)?;
-                    return Err(Error::refused(what, why));
-                }
-                Some(_) => {}
-                None => {
-                    let has = |(record, _): (Node, Revision)| record.disks.iter().any(|one| one.uuid == disk);
-                    return match cluster.get(&key::node(node))?.is_some_and(has) {
-                        true => done(format!(
-                            "disk {disk} on {} serves on node {node} and is being filled",
-                            path.display()
-                        )),
-                        false => Err(Error::refused(what, "somebody withdrew the request: repeat it")),
-                    };
-                }
+        cluster.apply("the new disk", &[], |_| {
+            Ok(MetaRequest::Txn { compares: Vec::new(), writes: vec![put(name.clone(), &new)?] })
+        })?;
+        let (path, what) = (path.display(), format!("have node {node} take {}", path.display()));
+        cluster.wait_until(TAKE_LIMIT, |cluster, is_late| match cluster.value::<NewDisk>(&name)? {
+            Some(NewDisk { refused: Some(why), .. }) => {
+                cluster.txn(Vec::new(), vec![Write::Delete { key: name.clone() }])?;
+                Err(Error::refused(&what, why))
             }
-            if deadline.passed() {
-                // It goes on opening a disk with data; only a node that does not even begin is not waited for.
-                return Err(Error::TimedOut {
-                    what: format!("node {node} to take {} (it goes on trying)", path.display()),
-                    seconds: TAKE_LIMIT.as_secs(),
-                });
+            // It goes on opening a disk with data; only a node that does not even begin is not waited for.
+            Some(_) if is_late => {
+                Err(Error::timed_out(format!("node {node} to take {path} (it goes on trying)"), TAKE_LIMIT))
             }
-            cluster.wait_for_change()?;
+            waiting => Ok(waiting.is_none().then_some(())),
+        })?;
+        let has = |record: Node| record.disks.iter().any(|one| one.uuid == disk);
+        match cluster.value(&key::node(node))?.is_some_and(has) {
+            true => done(format!("disk {disk} on {path} serves on node {node} and is being filled")),
+            false => Err(Error::refused(what, "the request was withdrawn: repeat it")),
         }
     }
 }
@@ -160,7 +144,7 @@ impl Operation for Retire {
             }
             if deadline.passed() {
                 let what = format!("placement groups to go on without {}", old.name());
-                return Err(Error::TimedOut { what, seconds: LEAVE_LIMIT.as_secs() });
+                return Err(Error::timed_out(what, LEAVE_LIMIT));
             }
             match unlist_retired(&view) {
                 Some(request) => cluster.attempt(request)?,

@@ -16,7 +16,7 @@ use meta::admin::{self, AdminError, Keys, images};
 use placement::{Hold, Image, ImageState, Limits, Successor, key};
 use std::time::Duration;
 use wire::ImageId;
-use wire::control::{MetaRequest, Write};
+use wire::control::MetaRequest;
 
 /// How long `rm` erases by itself, so that the space of an ordinary image is free when it returns. The cluster does the rest.
 const ERASE_LIMIT: Duration = Duration::from_secs(5);
@@ -203,8 +203,7 @@ impl Operation for Admit {
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
         let host = &self.host;
-        let holder =
-            cluster.get::<Hold>(&key::hold(image.id))?.map(|(hold, _)| hold).filter(|hold| !hold.free);
+        let holder = cluster.value::<Hold>(&key::hold(image.id))?.filter(|hold| !hold.free);
         // Also without a holder: a source that has not written since its own migration holds nothing yet.
         let (now, lasts_ms) = (cluster.clock()?, self.minutes.saturating_mul(60_000));
         let successor = Successor {
@@ -212,9 +211,7 @@ impl Operation for Admit {
             until_ms: now.date_ms.saturating_add(lasts_ms),
             lasts_ms: now.counts_down.then_some(lasts_ms),
         };
-        let value = serde_json::to_string(&successor).map_err(|error| Error::Json(error.to_string()))?;
-        let write = Write::Put { key: key::successor(image.id), value, lease: None };
-        cluster.txn(Vec::new(), vec![write])?;
+        cluster.txn(Vec::new(), vec![admin::put(key::successor(image.id), &successor)?])?;
         done(match holder.map(|holder| holder.program.host) {
             Some(now) => {
                 format!("{}: host {host} has it with its first write there, and until then {now}", image.name)

@@ -5,7 +5,7 @@ use super::{Applied, Next, Operation, Planned, done};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
-use crate::deadline::{Deadline, wall_ms};
+use crate::deadline::wall_ms;
 use crate::plan::Plan;
 use crate::retirement::{loss_of, planned_loss};
 use crate::survey::{Holds, Survey};
@@ -109,9 +109,8 @@ fn wait_until_drained(
     scope: DrainScope,
     seconds: u64,
 ) -> Result<(), Error> {
-    let deadline = Deadline::after(Duration::from_secs(seconds));
     let keeps_copies = scope == DrainScope::Primaries;
-    loop {
+    cluster.wait_until(Duration::from_secs(seconds), |cluster, is_late| {
         let survey = Survey::read(cluster)?;
         if !survey.view.drains().get(&node).is_some_and(|drain| keeps_copies || drain.scope == scope) {
             let why = "somebody has undrained or forgotten it meanwhile";
@@ -119,7 +118,7 @@ fn wait_until_drained(
         }
         let Holds { primaries, copies } = survey.holds(node);
         if primaries == 0 && (keeps_copies || copies == 0) {
-            return Ok(());
+            return Ok(Some(()));
         }
         let stays = |pool| {
             survey.records().any(|(pg, record)| {
@@ -130,12 +129,12 @@ fn wait_until_drained(
         if let Some((_, why)) = stuck.find(|(pool, _)| !keeps_copies && stays(*pool)) {
             return Err(why.into());
         }
-        if deadline.passed() {
+        if is_late {
             let what = format!("node {node} to be drained: it has {primaries} primaries, {copies} copies");
             return Err(Error::TimedOut { what, seconds });
         }
-        cluster.wait_for_change()?;
-    }
+        Ok(None)
+    })
 }
 
 /// Ends a drain.

@@ -4,7 +4,6 @@ use super::{Applied, Next, Operation, Outcome, Planned, done};
 use crate::Error;
 use crate::cluster::{Cluster, decode};
 use crate::context::{Context, Step};
-use crate::deadline::Deadline;
 use crate::survey::Survey;
 use meta::admin::{reads_want_scrub, some_of, want_scrub};
 use placement::{PgRecord, ScrubDepth, ScrubRecord, key};
@@ -154,20 +153,14 @@ fn scrub(
     pgs: &[PgId],
     depth: ScrubDepth,
 ) -> Result<BTreeMap<PgId, ScrubRecord>, Error> {
-    let deadline = Deadline::after(HAND_OVER_LIMIT);
-    loop {
+    let leaderless = cluster.wait_until(HAND_OVER_LIMIT, |cluster, is_late| {
         let records = cluster.by_pg::<PgRecord>(key::PGS, key::parse_pg)?;
-        let lacks = |pg: &&PgId| records.get(pg).is_some_and(|record| record.primary.is_none());
-        match pgs.iter().find(lacks) {
-            None => break,
-            Some(pg) if deadline.passed() => {
-                return Err(Error::refused(
-                    format!("compare the copies of placement group {pg}"),
-                    "it has no primary now; see `drystone status`",
-                ));
-            }
-            Some(_) => cluster.wait_for_change()?,
-        }
+        let first = pgs.iter().find(|pg| records.get(pg).is_some_and(|record| record.primary.is_none()));
+        Ok((is_late || first.is_none()).then_some(first))
+    })?;
+    if let Some(pg) = leaderless {
+        let what = format!("compare the copies of placement group {pg}");
+        return Err(Error::refused(what, "it has no primary now; see `drystone status`"));
     }
     for pg in pgs {
         cluster.apply("the placement group", &reads_want_scrub(*pg), |keys| want_scrub(keys, *pg, depth))?;

@@ -48,7 +48,7 @@ pub fn values(settings: &Settings) -> [(&'static str, Value); 8] {
 /// A setting's value in a new cluster.
 pub fn default_of(name: &str) -> Result<Value, Error> {
     let found = values(&Settings::default()).into_iter().find(|(known, _)| *known == name);
-    found.map(|(_, value)| value).ok_or_else(|| Error::NotFound { kind: "setting", name: name.to_owned() })
+    found.map(|(_, value)| value).ok_or_else(|| Error::not_found("setting", name))
 }
 
 /// Gives one setting a value.

@@ -136,7 +136,7 @@ pub fn find(cluster: &mut Cluster, name: &str) -> Result<ShownImage, Error> {
             format!("name one of {}", names(&found)),
         ));
     }
-    found.pop().ok_or_else(|| Error::NotFound { kind: "trash entry", name: name.to_owned() })
+    found.pop().ok_or_else(|| Error::not_found("trash entry", name))
 }
 
 fn names(entries: &[ShownImage]) -> String {

@@ -2,11 +2,15 @@
 
 use crate::Error;
 use crate::deadline::Deadline;
+use crate::error::doing;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::Pid;
 use std::io::Write;
+use std::panic::resume_unwind;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
 /// Waits for a child's end without a busy loop: its pidfd becomes readable then.
@@ -70,11 +74,40 @@ pub fn last_lines(path: &Path) -> String {
     lines.get(lines.len().saturating_sub(LINES)..).unwrap_or(&[]).join("\n")
 }
 
-/// Starts a thread beside the cores; a failure is logged.
+/// Starts a thread.
+pub fn thread<T: Send + 'static>(
+    name: &str,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<JoinHandle<T>, Error> {
+    Builder::new().name(name.into()).spawn(work).map_err(doing(format!("start thread {name}")))
+}
+
+/// The same, but a failure is only logged.
 pub fn beside<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
-) -> Option<std::thread::JoinHandle<T>> {
-    let thread = std::thread::Builder::new().name(name.into()).spawn(work);
-    thread.inspect_err(|error| tracing::error!(%error, name, "a thread cannot be started")).ok()
+) -> Option<JoinHandle<T>> {
+    thread(name, work).inspect_err(|error| tracing::error!("{error}")).ok()
+}
+
+/// Asks up to `at_once` of these at the same time, so that one that does not answer costs its own time only. The answers keep
+/// their order.
+pub fn ask_each<T: Sync, A: Send>(all: &[T], at_once: usize, ask: impl Fn(&T) -> A + Sync) -> Vec<A> {
+    let next = AtomicUsize::new(0);
+    let work = || {
+        let taken = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+        Vec::from_iter(taken.map_while(|at| Some((at, ask(all.get(at)?)))))
+    };
+    let mut answers = std::thread::scope(|scope| {
+        // This thread takes part, so all are asked even if no other can be started.
+        let start = |_| Builder::new().name("ask".into()).spawn_scoped(scope, work).ok();
+        let others: Vec<_> = (1..all.len().min(at_once)).filter_map(start).collect();
+        let mut answers = work();
+        answers.extend(
+            others.into_iter().flat_map(|other| other.join().unwrap_or_else(|panic| resume_unwind(panic))),
+        );
+        answers
+    });
+    answers.sort_by_key(|(at, _)| *at);
+    answers.into_iter().map(|(_, answer)| answer).collect()
 }

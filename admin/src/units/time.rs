@@ -217,6 +217,11 @@ pub fn rounded(seconds: u64, days: &str) -> String {
     }
 }
 
+/// Microseconds as milliseconds.
+pub fn millis(us: u64) -> String {
+    if us >= 10_000 { format!("{} ms", us / 1000) } else { format!("{:.1} ms", us as f64 / 1000.0) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -2,6 +2,7 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
+use crate::data::footprint::{Masks, overlay};
 use crate::units::{ByteSize, Seconds};
 use crate::usage::Counter;
 use client::Survey;
@@ -46,13 +47,10 @@ impl ImageSpace {
         let mut ask = |pool, image, question| counter.ask(cluster, Survey { pool, image, question });
         let space = ask(image.pool, image.id, Question::Space)?.space();
         let provisioned_bytes = snapshot.map_or(image.disk_bytes(), |snapshot| snapshot.disk_bytes);
-        let mut inherited: BTreeMap<u64, u32> = BTreeMap::new();
+        let mut inherited = Masks::new();
         for parent in ancestors.iter().rev() {
             let question = Question::Blocks { snapshot: Some(parent.layer), since: None };
-            for (index, present, data) in ask(parent.pool, parent.image, question)?.blocks() {
-                let mask = inherited.entry(index).or_default();
-                *mask = *mask & !present | data;
-            }
+            overlay(&mut inherited, &ask(parent.pool, parent.image, question)?);
         }
         if !inherited.is_empty() {
             let question =

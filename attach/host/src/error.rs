@@ -118,7 +118,7 @@ pub enum MapError {
     #[error("{0} is not a device of Drystone")]
     Foreign(String),
     /// It would be pulled away from under its users.
-    #[error("'{image}' is in use: {device} is {}", listed(.users))]
+    #[error("'{image}' is in use: {device} is {}", meta::admin::first_of(.users, NAMED_MAX))]
     InUse {
         /// The image's name.
         image: String,
@@ -145,14 +145,7 @@ pub enum MapError {
 }
 
 /// Users named in one sentence; the others are counted.
-fn listed(users: &[User]) -> String {
-    const NAMED: usize = 4;
-    let mut text = users.iter().take(NAMED).map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    if users.len() > NAMED {
-        text.push_str(&format!(" and {} more", users.len() - NAMED));
-    }
-    text
-}
+const NAMED_MAX: usize = 4;
 
 impl MapError {
     /// What the person can do about it.

@@ -116,13 +116,7 @@ impl Directory {
     /// Records an image, and what is to make a device of it.
     fn describe(&mut self, name: &str, socket: &Path, driver: Driver) -> Result<(Backend, Record), Error> {
         let (image, backend) = self.find(name)?;
-        let pools = self.cluster.pools()?;
-        let pool = pools.into_iter().find(|pool| pool.id == image.pool);
-        let pool = pool
-            .ok_or_else(|| {
-                Error::Admin(admin::Error::NotFound { kind: "pool", name: image.pool.to_string() })
-            })?
-            .name;
+        let pool = self.cluster.pool_of(&image)?.name;
         let record = Record { image: name.to_owned(), pool, socket: socket.to_owned(), driver };
         Ok((backend, record))
     }

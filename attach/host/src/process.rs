@@ -5,18 +5,11 @@ use crate::own_image::is_over;
 use admin::deadline::Deadline;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, configure_io_flusher_behavior, kill_process};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// How long a process that is replaced may take to end after each signal: what its unit allows.
 const END_LIMIT: Duration = Duration::from_secs(15);
 const LOOK: Duration = Duration::from_millis(5);
-
-/// Starts a thread.
-pub fn thread(name: &str, run: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>, Error> {
-    let thread = std::thread::Builder::new().name(name.into()).spawn(run);
-    thread.map_err(|source| Error::io("start a thread", source))
-}
 
 /// Keeps this thread, and those that it starts, from waiting for the disks that they serve when they ask for memory.
 pub fn become_io_flusher() -> Result<(), String> {

@@ -67,17 +67,13 @@ impl Audience for Screen {
     }
 
     fn measured(&self, runs: &[Run]) -> Result<(), Error> {
-        let mut table = Table::new(&["RUN", ">IOPS", ">MB/s", ">p50 us", ">p99 us", ">CPU us/op"]);
-        for run in runs {
-            let whole = [run.iops, run.bytes_per_second / 1e6, run.p50_us, run.p99_us]
-                .map(|figure| format!("{figure:.0}"));
-            table.row(
-                [run.run.to_owned()]
-                    .into_iter()
-                    .chain(whole)
-                    .chain([format!("{:.1}", run.cpu_us_per_operation)]),
-            );
-        }
+        let table = Table::of(runs)
+            .with("RUN", |run| run.run)
+            .with(">IOPS", |run| format!("{:.0}", run.iops))
+            .with(">MB/s", |run| format!("{:.0}", run.bytes_per_second / 1e6))
+            .with(">p50 us", |run| format!("{:.0}", run.p50_us))
+            .with(">p99 us", |run| format!("{:.0}", run.p99_us))
+            .with(">CPU us/op", |run| format!("{:.1}", run.cpu_us_per_operation));
         self.line(&format!("\n{}\n", table.text()))
     }
 

@@ -259,7 +259,7 @@ impl<'a> DiskView<'a> {
             cluster: superblock.cluster,
             node: superblock.node,
             size_bytes: superblock.disk_bytes,
-            unused_bytes: unused_bytes(path, superblock),
+            unused_bytes: disk_status::unused_bytes(superblock.disk_bytes, disks::size_of(path).unwrap_or(0)),
             slices: slices
                 .map(|entry| SliceView { slice: entry.slice, offset: entry.offset, size_bytes: entry.len })
                 .collect(),
@@ -268,10 +268,33 @@ impl<'a> DiskView<'a> {
             leftovers: Vec::new(),
         }
     }
-}
 
-fn unused_bytes(path: &Path, superblock: &DiskSuper) -> u64 {
-    disk_status::unused_bytes(superblock.disk_bytes, disks::size_of(path).unwrap_or(0))
+    fn text(&self) -> String {
+        let Self { path, disk, cluster, node, unused_bytes, .. } = *self;
+        let (owner, size) =
+            (node.map_or("none yet".to_string(), |node| node.to_string()), ByteSize(self.size_bytes));
+        let mut lines = vec![format!(
+            "{}\n  disk     {disk}\n  cluster  {cluster}\n  node     {owner}\n  size     {size}",
+            path.display()
+        )];
+        lines.extend(
+            (unused_bytes > 0)
+                .then(|| format!("  note     it {}", disk_status::grown(unused_bytes, path, node))),
+        );
+        lines.extend(self.device.iter().map(|device| format!("  device   {}", device.sentence())));
+        if !self.leftovers.is_empty() {
+            let (left, word) = (listed(&self.leftovers), shell_word(path));
+            lines.push(format!(
+                "  warning  left of an earlier use, and others may take the disk for theirs: {left}\n           \
+                 with its node stopped: drystone disk check --repair {word}"
+));
+        }
+        let table = Table::of(&self.slices)
+            .with("  SLICE", |one| format!("  {}", one.slice))
+            .with(">OFFSET", |one| one.offset)
+            .with(">SIZE", |one| ByteSize(one.size_bytes));
+        format!("{}\n{}", lines.join("\n"), table.text())
+    }
 }
 
 /// The cluster that disks are prepared for.
@@ -318,14 +341,10 @@ fn prepare(global: &Global, args: &PrepareArgs) -> Result<(), Error> {
             let (count, disk) = (superblock.slices.len(), superblock.disk);
             output::line(&format!("{}: {what}: disk {disk}, {count} slices", path.display()))?;
         }
-        done.push((path, superblock, fresh));
+        done.push(DiskView::of(path, &superblock, Some(fresh)));
     }
     if global.json {
-        let views: Vec<DiskView<'_>> = done
-            .iter()
-            .map(|(path, superblock, fresh)| DiskView::of(path, superblock, Some(*fresh)))
-            .collect();
-        output::json(&views)?;
+        output::json(&done)?;
     }
     Ok(())
 }
@@ -336,47 +355,7 @@ fn info(global: &Global, paths: &[PathBuf]) -> Result<(), Error> {
         let device = DiskFile::device_at(path)?.map(DeviceView::from);
         let superblock = disks::peek(path)?;
         let leftovers = disks::leftovers(path, &superblock)?;
-        found.push((path, superblock, device, leftovers));
+        found.push(DiskView { device, leftovers, ..DiskView::of(path, &superblock, None) });
     }
-    if global.json {
-        let views: Vec<DiskView<'_>> = found
-            .iter_mut()
-            .map(|(path, superblock, device, leftovers)| {
-                let view = DiskView::of(path, superblock, None);
-                DiskView { device: device.take(), leftovers: std::mem::take(leftovers), ..view }
-            })
-            .collect();
-        return Ok(output::json(&views)?);
-    }
-    for (path, superblock, device, leftovers) in &found {
-        let node = superblock.node.map_or("none yet".to_string(), |node| node.to_string());
-        output::line(&format!(
-            "{}\n  disk     {}\n  cluster  {}\n  node     {node}\n  size     {}",
-            path.display(),
-            superblock.disk,
-            superblock.cluster,
-            ByteSize(superblock.disk_bytes),
-        ))?;
-        if let unused @ 1.. = unused_bytes(path, superblock) {
-            output::line(&format!("  note     it {}", disk_status::grown(unused, path, superblock.node)))?;
-        }
-        if let Some(device) = device {
-            output::line(&format!("  device   {}", device.sentence()))?;
-        }
-        if !leftovers.is_empty() {
-            let (left, word) = (listed(leftovers), shell_word(path));
-            output::line(&format!(
-                "  warning  left of an earlier use, and others may take the disk for theirs: {left}\n           \
-                 with its node stopped: drystone disk check --repair {word}"
-            ))?;
-        }
-        let mut table = Table::new(&["  SLICE", ">OFFSET", ">SIZE"]);
-        for entry in &superblock.slices {
-            let cells =
-                [format!("  {}", entry.slice), entry.offset.to_string(), ByteSize(entry.len).to_string()];
-            table.row(cells);
-        }
-        table.print()?;
-    }
-    Ok(())
+    Ok(global.either(&found, &found.iter().map(DiskView::text).collect::<Vec<_>>().join("\n"))?)
 }

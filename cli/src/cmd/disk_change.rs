@@ -3,11 +3,11 @@
 use super::Global;
 use super::disk::FileArgs;
 use crate::consent::Consent;
-use crate::output::{self, Table};
-use admin::disk_status::millis;
+use crate::output::{Table, or_dash};
+
 use admin::health::ClusterStatus;
 use admin::operations::disk::Retire;
-use admin::units::ByteSize;
+use admin::units::{ByteSize, millis};
 use clap::Args;
 use node::Error;
 use node::drives::{self, NewDisk};
@@ -95,27 +95,18 @@ pub struct ReplaceArgs {
 
 /// `disk ls`.
 pub fn list(global: &Global) -> Result<(), Error> {
-    let mut cluster = global.connect()?;
-    let status = ClusterStatus::read(&mut cluster)?;
-    if global.json {
-        return Ok(output::json(&status.disks)?);
-    }
-    let mut table =
-        Table::new(&["NODE", "HOST", "DISK", "PATH", ">SLICES", ">USED", ">SIZE", ">PER OP", "STATE"]);
-    for disk in &status.disks {
-        table.row([
-            disk.node.to_string(),
-            disk.host.clone(),
-            disk.disk.to_string(),
-            disk.path.clone(),
-            format!("{}/{}", disk.slices - disk.slices_failed, disk.slices),
-            ByteSize(disk.used_bytes).to_string(),
-            ByteSize(disk.size_bytes).to_string(),
-            if disk.service_us == 0 { "-".to_owned() } else { millis(disk.service_us) },
-            disk.state(),
-        ]);
-    }
-    Ok(table.print()?)
+    let disks = ClusterStatus::read(&mut global.connect()?)?.disks;
+    let table = Table::of(&disks)
+        .with("NODE", |disk| disk.node)
+        .with("HOST", |disk| &disk.host)
+        .with("DISK", |disk| disk.disk)
+        .with("PATH", |disk| &disk.path)
+        .with(">SLICES", |disk| format!("{}/{}", disk.slices - disk.slices_failed, disk.slices))
+        .with(">USED", |disk| ByteSize(disk.used_bytes))
+        .with(">SIZE", |disk| ByteSize(disk.size_bytes))
+        .with(">PER OP", |disk| or_dash((disk.service_us > 0).then(|| millis(disk.service_us))))
+        .with("STATE", |disk| disk.state());
+    Ok(global.either(&disks, &table.text())?)
 }
 
 fn finish(global: &Global, done: Option<String>) -> Result<(), Error> {

@@ -1,7 +1,7 @@
 //! `drystone disk check`: runs the store's offline check on a disk and tells a person what it found.
 
 use crate::cmd::Global;
-use crate::output::{self, Table};
+use crate::output::{self, Table, or_dash};
 use admin::system::signatures::{Disk, Signature};
 use admin::units::ByteSize;
 use node::Error;
@@ -74,33 +74,18 @@ fn severity(finding: &Finding) -> &'static str {
 fn print(path: &Path, report: &CheckReport, repaired: usize) -> Result<(), Error> {
     if let Some(disk) = &report.disk {
         output::line(&format!("{}: disk {} of cluster {}", path.display(), disk.disk, disk.cluster))?;
-        let headings = [
-            "SLICE",
-            ">OBJECTS",
-            ">TOMBSTONES",
-            ">DATA",
-            ">USED",
-            ">FREE",
-            ">COMMITS",
-            ">VERIFIED",
-            ">PIECES/MIB",
-        ];
-        let mut table = Table::new(&headings);
-        let size = |blocks: u64| ByteSize(blocks.saturating_mul(BLOCK_BYTES as u64)).to_string();
-        for slice in &report.slices {
-            table.row([
-                slice.slice.to_string(),
-                slice.objects.to_string(),
-                slice.tombstones.to_string(),
-                size(slice.data_blocks),
-                size(slice.used_blocks),
-                size(slice.free_blocks),
-                slice.commits.to_string(),
-                size(slice.verified_blocks),
-                slice.pieces_per_mib().map_or("-".into(), |pieces| pieces.to_string()),
-            ]);
-        }
-        table.print()?;
+        let size = |blocks: u64| ByteSize(blocks.saturating_mul(BLOCK_BYTES as u64));
+        let table = Table::of(&report.slices)
+            .with("SLICE", |slice| slice.slice)
+            .with(">OBJECTS", |slice| slice.objects)
+            .with(">TOMBSTONES", |slice| slice.tombstones)
+            .with(">DATA", |slice| size(slice.data_blocks))
+            .with(">USED", |slice| size(slice.used_blocks))
+            .with(">FREE", |slice| size(slice.free_blocks))
+            .with(">COMMITS", |slice| slice.commits)
+            .with(">VERIFIED", |slice| size(slice.verified_blocks))
+            .with(">PIECES/MIB", |slice| or_dash(slice.pieces_per_mib()));
+        output::line(&table.text())?;
     }
     for finding in &report.findings {
         output::line(&format!("{}: {finding}", severity(finding)))?;

@@ -149,22 +149,16 @@ fn list(global: &Global, disks: &[Disk<'_>], records: &Records) -> Result<(), Er
     if global.json {
         return Ok(output::json(&serde_json::json!({ "images": images, "notes": notes }))?);
     }
-    let mut table = Table::new(&["IMAGE", ">NUMBER", "POOL", ">SIZE", "STATE"]);
-    for image in images {
-        let state = if image.lost_bytes == 0 {
-            "whole".into()
-        } else {
-            format!("lacks {}", ByteSize(image.lost_bytes))
-        };
-        table.row([
-            image.name,
-            image.id.to_string(),
-            image.pool,
-            ByteSize(image.size_bytes).to_string(),
-            state,
-        ]);
-    }
-    table.print()?;
+    let table = Table::of(&images)
+        .with("IMAGE", |image| &image.name)
+        .with(">NUMBER", |image| image.id)
+        .with("POOL", |image| &image.pool)
+        .with(">SIZE", |image| ByteSize(image.size_bytes))
+        .with("STATE", |image| match image.lost_bytes {
+            0 => "whole".into(),
+            lost => format!("lacks {}", ByteSize(lost)),
+        });
+    output::line(&table.text())?;
     print_notes(&notes)
 }
 

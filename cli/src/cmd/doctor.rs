@@ -66,16 +66,16 @@ fn node(config: Option<&Path>) -> Result<NodeSection, Error> {
 
 /// One line for each finding, and below those that are not as they should be why it matters and what to do.
 fn print(findings: &[Finding]) -> Result<(), Error> {
-    let mut table = Table::new(&["", "CHECK", "FOUND"]);
-    for finding in findings {
-        let verdict = match finding.verdict {
-            Verdict::Ok => "ok",
-            Verdict::Note => "note",
-            Verdict::Problem => "PROBLEM",
-        };
-        table.row([verdict.to_owned(), finding.check.to_owned(), finding.found.clone()]);
-    }
-    let text = table.text();
+    let verdict = |finding: &Finding| match finding.verdict {
+        Verdict::Ok => "ok",
+        Verdict::Note => "note",
+        Verdict::Problem => "PROBLEM",
+    };
+    let text = Table::of(findings)
+        .with("", verdict)
+        .with("CHECK", |one| one.check)
+        .with("FOUND", |one| &one.found)
+        .text();
     // The first line is the headings.
     for (line, finding) in text.lines().skip(1).zip(findings) {
         output::line(line)?;

@@ -67,21 +67,21 @@ impl LocalNode {
     }
 }
 
-/// What to do.
+/// The node, and whether to do it.
 #[derive(Args, Debug)]
-pub struct FoundArgs {
+pub struct Here {
     #[command(flatten)]
-    node: LocalNode,
+    pub(super) node: LocalNode,
     /// Do it; without this flag the command only says what it would do
     #[arg(long)]
-    yes: bool,
+    pub(super) yes: bool,
     /// The same as leaving --yes out
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
 }
 
 /// Runs `meta found`.
-pub fn run(global: &Global, args: &FoundArgs) -> Result<(), Error> {
+pub fn run(global: &Global, args: &Here) -> Result<(), Error> {
     let config = args.node.resolve()?;
 
     let would = found::plan(&config)?;

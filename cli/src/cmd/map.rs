@@ -1,7 +1,7 @@
 //! `drystone map` and `unmap`: images as block devices of this host.
 
 use super::Global;
-use crate::output::{self, Table};
+use crate::output::{Table, or_dash, yes_no};
 use admin::units::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
 use host::Error;
@@ -83,7 +83,8 @@ pub struct UnmapArgs {
 pub fn run(global: &Global, args: &MapArgs) -> Result<(), Error> {
     match (&args.command, &args.image) {
         (Some(MapCommand::Ls { image, no_users }), _) => {
-            Ok(print(global, map::list(image.as_deref(), *no_users))?)
+            let lines = map::list(image.as_deref(), *no_users);
+            Ok(global.either(&lines, &table(&lines))?)
         }
         (Some(MapCommand::Watch { replace }), _) => map::watch::run(&global.contact(), *replace, global),
         (None, Some(image)) => {
@@ -108,21 +109,14 @@ pub fn unmap(global: &Global, args: &UnmapArgs) -> Result<(), Error> {
     Ok(global.done(&map::unmap::run(&args.image, args.force)?)?)
 }
 
-fn print(global: &Global, lines: Vec<Line>) -> Result<(), admin::Error> {
-    if global.json {
-        return output::json(&lines);
-    }
-    let mut table = Table::new(&["IMAGE", "PATH", "DEVICE", ">SIZE", "PERSIST", "USED"]);
-    for line in lines {
-        let path = line.path.map_or_else(|| "-".into(), |path| path.display().to_string());
-        let device = line.device.map_or_else(|| "not mapped".into(), |device| device.to_string());
-        let persist = if line.persist { "yes" } else { "no" }.to_owned();
-        let used = match line.used {
-            None => "-".to_owned(),
-            Some(used) if used.is_empty() => "no".to_owned(),
-            Some(used) => used.join(", "),
-        };
-        table.row([line.image, path, device, ByteSize(line.size_bytes).to_string(), persist, used]);
-    }
-    table.print()
+fn table(lines: &[Line]) -> String {
+    let in_words = |users: &Vec<String>| if users.is_empty() { "no".to_owned() } else { users.join(", ") };
+    Table::of(lines)
+        .with("IMAGE", |line| &line.image)
+        .with("PATH", |line| or_dash(line.path.as_ref().map(|path| path.display())))
+        .with("DEVICE", |line| line.device.map_or("not mapped".into(), |device| device.to_string()))
+        .with(">SIZE", |line| ByteSize(line.size_bytes))
+        .with("PERSIST", |line| yes_no(line.persist))
+        .with("USED", |line| or_dash(line.used.as_ref().map(in_words)))
+        .text()
 }

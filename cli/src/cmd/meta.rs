@@ -1,9 +1,9 @@
 //! `drystone meta`: the metadata store, shown to a person.
 
 use super::Global;
-use super::found::{self, FoundArgs};
+use super::found::{self, Here};
 use super::meta_backup::{self, BackupArgs};
-use super::meta_restore::{self, Here, RestoreArgs};
+use super::meta_restore::{self, RestoreArgs};
 use super::voters::{self, VotersCommand};
 use crate::consent::Consent;
 use crate::output;
@@ -83,7 +83,7 @@ pub enum MetaCommand {
     #[command(after_help = "Examples:
   drystone meta found --config /etc/drystone/node.toml          says what it would do
   drystone meta found --config /etc/drystone/node.toml --yes")]
-    Found(Box<FoundArgs>),
+    Found(Box<Here>),
     /// Write the metadata to a file, as a backup
     ///
     /// Nodes also keep copies by themselves: one a day in `backups` in their data_dir, and the newest on every disk.
@@ -179,7 +179,7 @@ fn get(global: &Global, cluster: &mut Cluster, prefix: &str, exact: bool, keys: 
     let mut items = cluster.range(prefix)?;
     items.retain(|item| !exact || item.key == prefix);
     if exact && items.is_empty() {
-        return Err(Error::NotFound { kind: "key", name: prefix.to_string() });
+        return Err(Error::not_found("key", prefix));
     }
     if global.json {
         return output::json(&items.iter().map(Item::of).collect::<Vec<_>>());

@@ -9,7 +9,6 @@ use node::backup::{Backup, write_private};
 use placement::key;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use wire::control::Change;
 
 /// Where to.
 #[derive(clap::Args, Debug)]
@@ -20,18 +19,9 @@ pub struct BackupArgs {
 
 /// Runs the command.
 pub fn run(global: &Global, args: &BackupArgs) -> Result<(), Error> {
-    let mut cluster = global.connect()?;
-    let mut copy = None;
-    cluster.watch("/", |revision, changes| {
-        let put = |change: &Change| match change {
-            Change::Put(item) => Some(item.clone()),
-            Change::Delete { .. } => None,
-        };
-        copy = Some(MetaCopy { revision, items: changes.iter().filter_map(put).collect() });
-        Ok(false)
-    })?;
-    let missing = || admin::Error::NotFound { kind: "key", name: key::CLUSTER.into() };
-    let backup = copy.and_then(|copy| Backup::of(&copy, wall_ms())).ok_or_else(missing)?;
+    let (revision, items) = global.connect()?.copy_of("/")?;
+    let missing = || admin::Error::not_found("key", key::CLUSTER);
+    let backup = Backup::of(&MetaCopy { revision, items }, wall_ms()).ok_or_else(missing)?;
     let text = backup.encode();
     if args.file == Path::new("-") {
         let mut out = std::io::stdout().lock();

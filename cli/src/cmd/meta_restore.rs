@@ -1,7 +1,7 @@
 //! `drystone meta restore`, `rebuild` and `set-aside`: the way back when all voters of the metadata are lost.
 
 use super::Global;
-use super::found::LocalNode;
+use super::found::Here;
 use crate::output;
 use clap::Args;
 use node::{Error, restore};
@@ -14,19 +14,6 @@ pub struct RestoreArgs {
     pub file: PathBuf,
     #[command(flatten)]
     pub on: Here,
-}
-
-/// The node, and whether to do it.
-#[derive(Args, Debug)]
-pub struct Here {
-    #[command(flatten)]
-    node: LocalNode,
-    /// Do it; without this flag the command only says what it would do
-    #[arg(long)]
-    yes: bool,
-    /// The same as leaving --yes out
-    #[arg(long, conflicts_with = "yes")]
-    dry_run: bool,
 }
 
 /// Runs `meta restore`, or without a file `meta rebuild`.

@@ -2,7 +2,7 @@
 
 use super::Global;
 use crate::consent::Consent;
-use crate::output::{self, Table};
+use crate::output::Table;
 use admin::Error;
 use admin::operations::node;
 use admin::survey::{Holds, Survey};
@@ -117,30 +117,20 @@ fn list(global: &Global, survey: &Survey) -> Result<(), Error> {
         }
     };
     let lines: Vec<NodeLine> = survey.view.nodes().values().map(line).collect();
-    if global.json {
-        return output::json(&lines);
-    }
-    let headings =
-        ["NODE", "HOST", "ADDRESS", "STATE", "DRAINED", ">PRIMARIES", ">COPIES", ">USED", ">SIZE", "VERSION"];
-    let mut table = Table::new(&headings);
-    for line in &lines {
-        let drained = match line.drain.as_ref().map(|drain| drain.scope) {
+    let table = Table::of(&lines)
+        .with("NODE", |line| line.node.id)
+        .with("HOST", |line| &line.node.host)
+        .with("ADDRESS", |line| line.node.control)
+        .with("STATE", |line| if line.up { "up" } else { "DOWN" })
+        .with("DRAINED", |line| match line.drain.as_ref().map(|drain| drain.scope) {
             None => "-",
             Some(DrainScope::Primaries) => "of primaries",
             Some(DrainScope::Everything) => "of everything",
-        };
-        table.row([
-            line.node.id.to_string(),
-            line.node.host.clone(),
-            line.node.control.to_string(),
-            if line.up { "up" } else { "DOWN" }.to_string(),
-            drained.to_string(),
-            line.holds.primaries.to_string(),
-            line.holds.copies.to_string(),
-            ByteSize(line.used_bytes).to_string(),
-            ByteSize(line.size_bytes).to_string(),
-            line.node.version.clone(),
-        ]);
-    }
-    table.print()
+        })
+        .with(">PRIMARIES", |line| line.holds.primaries)
+        .with(">COPIES", |line| line.holds.copies)
+        .with(">USED", |line| ByteSize(line.used_bytes))
+        .with(">SIZE", |line| ByteSize(line.size_bytes))
+        .with("VERSION", |line| &line.node.version);
+    global.either(&lines, &table.text())
 }

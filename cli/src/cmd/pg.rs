@@ -2,7 +2,7 @@
 
 use super::Global;
 use crate::consent::Consent;
-use crate::output::{self, Table};
+use crate::output::Table;
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::operations::repair::AcceptPg;
@@ -118,14 +118,10 @@ pub fn run(global: &Global, command: PgCommand) -> Result<(), Error> {
             };
             let mut found = Vec::from_iter(outcome.reply.values());
             found.sort_by_key(|one| one.pg);
-            let mut table = Table::new(&["PG", ">OBJECTS", ">BAD"]);
-            for one in found {
-                table.row([
-                    one.pg.to_string(),
-                    one.record.objects.to_string(),
-                    one.record.errors.to_string(),
-                ]);
-            }
+            let table = Table::of(&found)
+                .with("PG", |one| one.pg)
+                .with(">OBJECTS", |one| one.record.objects)
+                .with(">BAD", |one| one.record.errors);
             global.either(&outcome.reply, &format!("{}\n{}", table.text(), outcome.text))
         }
         PgCommand::Repair { which } => global.perform(&mut cluster, Repair(which.into())),
@@ -149,31 +145,27 @@ fn list(global: &Global, cluster: &mut Cluster, pool: Option<&str>) -> Result<()
             scrub: scrubs.remove(&pg).unwrap_or_default(),
         })
         .collect();
-    if global.json {
-        return output::json(&lines);
-    }
-    let headings = ["PG", "STATE", ">EPOCH", "ACTING", ">OBJECTS", ">MISSING", "SCRUBBED", "DEEPLY", ">BAD"];
-    let mut table = Table::new(&headings);
-    for line in &lines {
-        let stat = line.stat.clone().unwrap_or_default();
+    let acting = |record: &PgRecord| {
         let name = |slice: &wire::SliceId| {
-            let position = line.record.positions.get(slice).map(|position| format!("{}=", position.0));
+            let position = record.positions.get(slice).map(|position| format!("{}=", position.0));
             position.unwrap_or_default() + &survey.slice_name(*slice)
         };
-        let acting: Vec<String> = line.record.acting.iter().map(name).collect();
-        table.row([
-            line.pg.to_string(),
-            if stat.state.is_empty() { "unknown".into() } else { stat.state },
-            line.record.epoch.to_string(),
-            acting.join(","),
-            stat.objects.to_string(),
-            stat.missing.to_string(),
-            ago(line.scrub.light_ms),
-            ago(line.scrub.deep_ms),
-            line.scrub.errors.to_string(),
-        ]);
-    }
-    table.print()
+        record.acting.iter().map(name).collect::<Vec<_>>().join(",")
+    };
+    let stat = |line: &PgLine| line.stat.clone().unwrap_or_default();
+    let table = Table::of(&lines)
+        .with("PG", |line| line.pg)
+        .with("STATE", |line| {
+            Some(stat(line).state).filter(|state| !state.is_empty()).unwrap_or("unknown".into())
+        })
+        .with(">EPOCH", |line| line.record.epoch)
+        .with("ACTING", |line| acting(&line.record))
+        .with(">OBJECTS", |line| stat(line).objects)
+        .with(">MISSING", |line| stat(line).missing)
+        .with("SCRUBBED", |line| ago(line.scrub.light_ms))
+        .with("DEEPLY", |line| ago(line.scrub.deep_ms))
+        .with(">BAD", |line| line.scrub.errors);
+    global.either(&lines, &table.text())
 }
 
 /// How long ago something was, for people.

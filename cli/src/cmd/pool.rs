@@ -2,10 +2,10 @@
 
 use super::Global;
 use crate::consent::Consent;
-use crate::output::{self, Table};
+use crate::output::Table;
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::operations::pool::{self, Change, Create, Listed, Remove, interval};
+use admin::operations::pool::{self, Change, Create, Remove, interval};
 use admin::units::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
 use meta::admin::change::PoolChange;
@@ -196,39 +196,18 @@ fn set(global: &Global, cluster: &mut Cluster, args: &SetArgs) -> Result<(), Err
 
 fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
     let pools = pool::list(cluster)?;
-    if global.json {
-        return output::json(&pools);
-    }
-    let mut table = Table::new(&[
-        "NAME",
-        ">NUMBER",
-        ">COPIES",
-        ">MIN",
-        ">PGS",
-        "DOMAIN",
-        "LIGHT SCRUB",
-        "DEEP SCRUB",
-        ">USED",
-        ">FITS",
-        ">PROMISED",
-        "STATE",
-    ]);
-    for Listed { pool, space, .. } in &pools {
-        let space = space.unwrap_or_default();
-        table.row([
-            pool.name.clone(),
-            pool.id.to_string(),
-            pool.code.map_or_else(|| pool.copies.to_string(), |code| code.to_string()),
-            pool.min_copies.to_string(),
-            pool.pg_count.to_string(),
-            format!("{:?}", pool.failure_domain).to_lowercase(),
-            interval(pool.scrub.light_secs),
-            interval(pool.scrub.deep_secs),
-            ByteSize(space.used_bytes).to_string(),
-            ByteSize(space.capacity_bytes).to_string(),
-            ByteSize(space.provisioned_bytes).to_string(),
-            if pool.removing { "removing" } else { "ready" }.to_string(),
-        ]);
-    }
-    table.print()
+    let table = Table::of(&pools)
+        .with("NAME", |one| &one.pool.name)
+        .with(">NUMBER", |one| one.pool.id)
+        .with(">COPIES", |one| one.pool.code.map_or(one.pool.copies.to_string(), |code| code.to_string()))
+        .with(">MIN", |one| one.pool.min_copies)
+        .with(">PGS", |one| one.pool.pg_count)
+        .with("DOMAIN", |one| format!("{:?}", one.pool.failure_domain).to_lowercase())
+        .with("LIGHT SCRUB", |one| interval(one.pool.scrub.light_secs))
+        .with("DEEP SCRUB", |one| interval(one.pool.scrub.deep_secs))
+        .with(">USED", |one| ByteSize(one.space.unwrap_or_default().used_bytes))
+        .with(">FITS", |one| ByteSize(one.space.unwrap_or_default().capacity_bytes))
+        .with(">PROMISED", |one| ByteSize(one.space.unwrap_or_default().provisioned_bytes))
+        .with("STATE", |one| if one.pool.removing { "removing" } else { "ready" });
+    global.either(&pools, &table.text())
 }

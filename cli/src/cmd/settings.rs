@@ -82,8 +82,8 @@ fn percent(text: &str) -> Result<u8, String> {
 pub fn set(global: &Global, args: &SetArgs) -> Result<(), Error> {
     let Some(name) = args.name else {
         let settings = global.connect()?.settings()?;
-        let mut table = Table::new(&["SETTING", "VALUE"]);
-        values(&settings).iter().for_each(|(name, value)| table.row([name.to_string(), value.to_string()]));
+        let all = values(&settings);
+        let table = Table::of(&all).with("SETTING", |(name, _)| name).with("VALUE", |(_, value)| value);
         return global.either(&settings, &table.text());
     };
     let name = name.text();

@@ -1,7 +1,7 @@
 //! `drystone status`: is the cluster well, and if not, what is wrong; over what its nodes are connected.
 
 use super::Global;
-use crate::output::{self, Table};
+use crate::output::{self, Table, or_dash};
 use admin::Error;
 use admin::cluster::addresses;
 use admin::health::{ClusterStatus, Health, probes};
@@ -47,7 +47,7 @@ fn show(global: &Global, args: &StatusArgs) -> Result<(), Error> {
     let mut cluster = global.connect()?;
     if args.links {
         let nodes = links::read(&mut cluster, args.node)?;
-        return if global.json { output::json(&nodes) } else { print_links(&nodes) };
+        return global.either(&nodes, &links_text(&nodes));
     }
     let status = match args.wait_clean {
         Some(seconds) => ClusterStatus::wait_for(
@@ -70,123 +70,71 @@ fn show(global: &Global, args: &StatusArgs) -> Result<(), Error> {
         let more = probes::of_cluster(&status, &cluster.list(placement::key::NODES)?);
         status.problems.extend(more);
     }
-    if global.json { output::json(&status) } else { print(&status) }
+    global.either(&status, &text(&status))
 }
 
-fn print(status: &ClusterStatus) -> Result<(), Error> {
+fn text(status: &ClusterStatus) -> String {
     let health = match &status.health {
-        Health::Ok => "ok".to_string(),
-        Health::Warning => "warning".to_string(),
-        Health::Error => "ERROR".to_string(),
+        Health::Ok => "ok",
+        Health::Warning => "warning",
+        Health::Error => "ERROR",
     };
-    output::line(&format!("cluster {}  health {health}", status.cluster))?;
-    for problem in &status.problems {
-        output::line(&format!("  - {problem}"))?;
-    }
-    for note in &status.notes {
-        output::line(&format!("  note: {note}"))?;
-    }
-    output::line("")?;
-    let mut nodes =
-        Table::new(&["NODE", "HOST", "ADDRESS", "STATE", ">CORES", ">SLICES", ">USED", ">SIZE", ">MEMORY"]);
-    for node in &status.nodes {
-        nodes.row([
-            node.id.to_string(),
-            node.host.clone(),
-            node.control.to_string(),
-            match (node.up, node.drain) {
-                (true, None) => "up",
-                (true, Some(_)) => "up, drained",
-                (false, _) => "DOWN",
-            }
-            .to_string(),
-            node.cores.to_string(),
-            format!("{}/{}", node.slices_open, node.slices),
-            ByteSize(node.used_bytes).to_string(),
-            ByteSize(node.size_bytes).to_string(),
-            node.memory.map_or("-".into(), |m| {
-                format!("{}/{}", ByteSize(m.needed_bytes()), ByteSize(m.budget_bytes))
-            }),
-        ]);
-    }
-    nodes.print()?;
-    output::line("")?;
-    let mut pools = Table::new(&[
-        "POOL",
-        ">COPIES",
-        ">PGS",
-        ">ACTIVE",
-        ">CLEAN",
-        ">TO RECOVER",
-        ">IMAGES",
-        ">USED",
-        ">FITS",
-        ">PROMISED",
-    ]);
-    for pool in &status.pools {
-        pools.row([
-            pool.name.clone(),
-            pool.code.map_or_else(|| pool.copies.to_string(), |code| code.to_string()),
-            pool.pgs.to_string(),
-            pool.active.to_string(),
-            pool.clean.to_string(),
-            pool.missing.to_string(),
-            pool.images.to_string(),
-            ByteSize(pool.space.used_bytes).to_string(),
-            ByteSize(pool.space.capacity_bytes).to_string(),
-            ByteSize(pool.space.provisioned_bytes).to_string(),
-        ]);
-    }
-    pools.print()?;
-    for (state, count) in &status.pgs.by_state {
-        output::line(&format!("  {count} {state}"))?;
-    }
-    Ok(())
+    let nodes = Table::of(&status.nodes)
+        .with("NODE", |node| node.id)
+        .with("HOST", |node| &node.host)
+        .with("ADDRESS", |node| node.control)
+        .with("STATE", |node| match (node.up, node.drain) {
+            (true, None) => "up",
+            (true, Some(_)) => "up, drained",
+            (false, _) => "DOWN",
+        })
+        .with(">CORES", |node| node.cores)
+        .with(">SLICES", |node| format!("{}/{}", node.slices_open, node.slices))
+        .with(">USED", |node| ByteSize(node.used_bytes))
+        .with(">SIZE", |node| ByteSize(node.size_bytes))
+        .with(">MEMORY", |node| {
+            or_dash(
+                node.memory.map(|m| format!("{}/{}", ByteSize(m.needed_bytes()), ByteSize(m.budget_bytes))),
+            )
+        });
+    let pools = Table::of(&status.pools)
+        .with("POOL", |pool| &pool.name)
+        .with(">COPIES", |pool| pool.code.map_or(pool.copies.to_string(), |code| code.to_string()))
+        .with(">PGS", |pool| pool.pgs)
+        .with(">ACTIVE", |pool| pool.active)
+        .with(">CLEAN", |pool| pool.clean)
+        .with(">TO RECOVER", |pool| pool.missing)
+        .with(">IMAGES", |pool| pool.images)
+        .with(">USED", |pool| ByteSize(pool.space.used_bytes))
+        .with(">FITS", |pool| ByteSize(pool.space.capacity_bytes))
+        .with(">PROMISED", |pool| ByteSize(pool.space.provisioned_bytes));
+    let mut lines = vec![format!("cluster {}  health {health}", status.cluster)];
+    lines.extend(status.problems.iter().map(|problem| format!("  - {problem}")));
+    lines.extend(status.notes.iter().map(|note| format!("  note: {note}")));
+    lines.push(format!("\n{}\n\n{}", nodes.text(), pools.text()));
+    lines.extend(status.pgs.by_state.iter().map(|(state, count)| format!("  {count} {state}")));
+    lines.join("\n")
 }
 
-fn print_links(nodes: &[NodeLinks]) -> Result<(), Error> {
-    let mut table = Table::new(&[
-        "NODE",
-        "CORE",
-        "PEER",
-        "ADDRESS",
-        "DIRECTION",
-        "TRANSPORT",
-        "STATE",
-        ">ROUND TRIP",
-        ">LOST",
-        "LAST LOSS",
-        ">RDMA FAILURES",
-        "LAST RDMA FAILURE",
-    ]);
-    for node in nodes {
-        for link in &node.links {
-            let row = &link.row;
-            table.row([
-                node.node.to_string(),
-                row.core.clone(),
-                link.peer_node.map_or("-".to_string(), |peer| format!("node {peer}")),
-                row.peer.to_string(),
-                if row.outgoing { "out" } else { "in" }.to_string(),
-                row.transport.clone(),
-                row.state.clone(),
-                row.round_trip_us.map_or("-".to_string(), |us| format!("{us} us")),
-                row.lost.to_string(),
-                row.last_loss.clone().unwrap_or_else(|| "-".to_string()),
-                row.failures.to_string(),
-                row.last_failure.clone().unwrap_or_else(|| "-".to_string()),
-            ]);
-        }
+fn links_text(nodes: &[NodeLinks]) -> String {
+    let links = Vec::from_iter(nodes.iter().flat_map(|node| node.links.iter().map(|link| (node.node, link))));
+    let table = Table::of(&links)
+        .with("NODE", |(node, _)| node)
+        .with("CORE", |(_, link)| &link.row.core)
+        .with("PEER", |(_, link)| or_dash(link.peer_node.map(|peer| format!("node {peer}"))))
+        .with("ADDRESS", |(_, link)| link.row.peer)
+        .with("DIRECTION", |(_, link)| if link.row.outgoing { "out" } else { "in" })
+        .with("TRANSPORT", |(_, link)| &link.row.transport)
+        .with("STATE", |(_, link)| &link.row.state)
+        .with(">ROUND TRIP", |(_, link)| or_dash(link.row.round_trip_us.map(|us| format!("{us} us"))))
+        .with(">LOST", |(_, link)| link.row.lost)
+        .with("LAST LOSS", |(_, link)| or_dash(link.row.last_loss.as_ref()))
+        .with(">RDMA FAILURES", |(_, link)| link.row.failures)
+        .with("LAST RDMA FAILURE", |(_, link)| or_dash(link.row.last_failure.as_ref()));
+    let mut lines = vec![table.text()];
+    for NodeLinks { node, host, problem, more, links } in nodes {
+        lines.extend(problem.iter().map(|why| format!("node {node} ({host})  no answer: {why}")));
+        lines.extend(more.then(|| format!("node {node} ({host})  shows {} and may have more", links.len())));
     }
-    table.print()?;
-    for node in nodes {
-        if let Some(why) = &node.problem {
-            output::line(&format!("node {} ({})  no answer: {why}", node.node, node.host))?;
-        }
-        if node.more {
-            let shown = node.links.len();
-            output::line(&format!("node {} ({})  shows {shown} and may have more", node.node, node.host))?;
-        }
-    }
-    Ok(())
+    lines.join("\n")
 }

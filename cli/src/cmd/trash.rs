@@ -74,18 +74,16 @@ pub fn run(global: &Global, command: TrashCommand) -> Result<(), Error> {
 
 fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
     let (entries, keys) = (entries(cluster)?, cluster.keys(&expiry::reads_trash())?);
-    let mut table = Table::new(&["ENTRY", "WAS", "POOL", ">SIZE", ">SNAPSHOTS", "SINCE", "EXPIRES"]);
-    for entry in &entries {
-        table.row([
-            entry.image.name.clone(),
-            former_name(entry).to_owned(),
-            entry.pool_name.clone(),
-            ByteSize(entry.image.disk_bytes()).to_string(),
-            entry.snapshot_count.to_string(),
-            entry.trashed.as_ref().map_or("?".into(), |trashed| date(trashed.since_ms)),
+    let table = Table::of(&entries)
+        .with("ENTRY", |entry| &entry.image.name)
+        .with("WAS", former_name)
+        .with("POOL", |entry| &entry.pool_name)
+        .with(">SIZE", |entry| ByteSize(entry.image.disk_bytes()))
+        .with(">SNAPSHOTS", |entry| entry.snapshot_count)
+        .with("SINCE", |entry| entry.trashed.as_ref().map_or("?".into(), |trashed| date(trashed.since_ms)))
+        .with("EXPIRES", |entry| {
             expires_ms(entry)
-                .map_or("never".into(), |ms| date(expiry::trash_ends_ms(&keys, entry.image.id, ms))),
-        ]);
-    }
+                .map_or("never".into(), |ms| date(expiry::trash_ends_ms(&keys, entry.image.id, ms)))
+        });
     global.either(&entries, &table.text())
 }

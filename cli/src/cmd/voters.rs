@@ -2,7 +2,7 @@
 
 use super::Global;
 use crate::consent::Consent;
-use crate::output::{self, Table};
+use crate::output::{Table, yes_no};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::operations::voters::{Cancel, Change, WAIT_SECS, list};
@@ -28,12 +28,9 @@ gives the change up. Clients notice nothing. A removed voter that comes back goe
         old: NodeId,
         /// The node that is to vote
         new: NodeId,
-        /// Fail when it takes longer than this; the change goes on all the same
-        #[arg(long, value_name = "SECONDS", default_value_t = WAIT_SECS)]
-        wait: u64,
-        /// Whether to ask
+        /// How long to wait, and whether to ask
         #[command(flatten)]
-        consent: Consent,
+        how: How,
     },
     /// Have more nodes vote: two at a time, so that 1 voter becomes 3, or 3 become 5
     #[command(after_help = "Example:
@@ -42,27 +39,31 @@ gives the change up. Clients notice nothing. A removed voter that comes back goe
         /// The nodes
         #[arg(required = true)]
         nodes: Vec<NodeId>,
-        /// Fail when it takes longer than this; the change goes on all the same
-        #[arg(long, value_name = "SECONDS", default_value_t = WAIT_SECS)]
-        wait: u64,
-        /// Whether to ask
+        /// How long to wait, and whether to ask
         #[command(flatten)]
-        consent: Consent,
+        how: How,
     },
     /// Have fewer nodes vote: two at a time, so that 5 voters become 3, or 3 become 1
     Rm {
         /// The voters
         #[arg(required = true)]
         nodes: Vec<NodeId>,
-        /// Fail when it takes longer than this; the change goes on all the same
-        #[arg(long, value_name = "SECONDS", default_value_t = WAIT_SECS)]
-        wait: u64,
-        /// Whether to ask
+        /// How long to wait, and whether to ask
         #[command(flatten)]
-        consent: Consent,
+        how: How,
     },
     /// Give up a change whose new voters do not vote yet
     Cancel,
+}
+
+/// Flags of every change.
+#[derive(clap::Args, Debug)]
+pub struct How {
+    /// Fail when it takes longer than this; the change goes on all the same
+    #[arg(long, value_name = "SECONDS", default_value_t = WAIT_SECS)]
+    wait: u64,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 /// A member, for people and programs.
@@ -98,12 +99,12 @@ impl Line {
 /// Runs the command.
 pub fn run(global: &Global, command: VotersCommand) -> Result<(), Error> {
     let mut cluster = global.connect()?;
-    let (add, remove, wait_s, consent) = match command {
+    let (add, remove, How { wait: wait_s, consent }) = match command {
         VotersCommand::Ls => return ls(global, &mut cluster),
         VotersCommand::Cancel => return global.perform(&mut cluster, Cancel),
-        VotersCommand::Replace { old, new, wait, consent } => (vec![new], vec![old], wait, consent),
-        VotersCommand::Add { nodes, wait, consent } => (nodes, Vec::new(), wait, consent),
-        VotersCommand::Rm { nodes, wait, consent } => (Vec::new(), nodes, wait, consent),
+        VotersCommand::Replace { old, new, how } => (vec![new], vec![old], how),
+        VotersCommand::Add { nodes, how } => (nodes, Vec::new(), how),
+        VotersCommand::Rm { nodes, how } => (Vec::new(), nodes, how),
     };
     global.asking(consent).perform(&mut cluster, Change { add, remove, wait_s })
 }
@@ -112,26 +113,14 @@ fn ls(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
     let now = cluster.voters()?;
     let nodes: Vec<Node> = cluster.list(key::NODES)?;
     let lines: Vec<Line> = now.members.iter().map(|member| Line::of(member, &nodes)).collect();
-    if global.json {
-        let change = (!now.target.is_empty()).then_some(&now.target);
-        return output::json(
-            &serde_json::json!({ "members": lines, "changing_to": change, "settled": now.settled }),
-        );
-    }
-    let mut table = Table::new(&["NODE", "ROLE", "ADDRESS", "BEHIND", "HEARD"]);
-    for line in lines {
-        let heard = if line.heard { "yes" } else { "no" };
-        table.row([
-            line.node.to_string(),
-            line.role.to_owned(),
-            line.address.unwrap_or_else(|| "?".to_owned()),
-            line.behind.to_string(),
-            heard.to_owned(),
-        ]);
-    }
-    table.print()?;
-    if !now.target.is_empty() {
-        output::line(&format!("a change is under way: nodes {} are to vote", list(&now.target)))?;
-    }
-    Ok(())
+    let table = Table::of(&lines)
+        .with("NODE", |line| line.node)
+        .with("ROLE", |line| line.role)
+        .with("ADDRESS", |line| line.address.as_deref().unwrap_or("?"))
+        .with("BEHIND", |line| line.behind)
+        .with("HEARD", |line| yes_no(line.heard));
+    let change = (!now.target.is_empty()).then_some(&now.target);
+    let note = change.map(|target| format!("\na change is under way: nodes {} are to vote", list(target)));
+    let shown = serde_json::json!({ "members": lines, "changing_to": change, "settled": now.settled });
+    global.either(&shown, &(table.text() + &note.unwrap_or_default()))
 }

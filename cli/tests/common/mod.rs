@@ -131,6 +131,15 @@ impl TestCluster {
         Cluster::at(&self.fleet.controls()).unwrap()
     }
 
+    /// Makes an image smaller in its record, and erases nothing: as a command that is cut off.
+    pub fn begin_shrink(&self, name: &str, size_bytes: u64) {
+        let mut admin = self.admin();
+        let reads = [placement::key::image_name(name), placement::key::image(admin.image(name).unwrap().id)];
+        admin
+            .change("the image", &reads, |keys| meta::admin::resize_image(keys, name, size_bytes, true))
+            .unwrap();
+    }
+
     /// Waits until every placement group has every copy.
     pub fn wait_clean(&self) -> ClusterStatus {
         let mut admin = self.admin();

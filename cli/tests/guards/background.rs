@@ -104,7 +104,7 @@ fn a_copy_says_which_pgs_it_waits_for_and_is_removed_when_the_pool_fills() {
     cluster.wait_clean();
     cluster.run("image create small -p q -s 64M");
     cluster.fleet.stop(2).unwrap();
-    cluster.admin().set_image_size("small", MIB as u64, true).unwrap();
+    cluster.begin_shrink("small", MIB as u64);
     let mut copy =
         cluster.command(&["image", "copy", "i", "x", "-p", "q"]).stderr(Stdio::piped()).spawn().unwrap();
     let (mut errors, mut said) = (BufReader::new(copy.stderr.take().unwrap()), String::new());

@@ -142,7 +142,7 @@ fn the_cluster_finishes_a_shrink_that_was_cut_off_at_the_cost_of_what_is_stored(
     cluster.run("image clone i@s c");
     own.iter().for_each(|at| cluster.write("c", *at, &pattern(2, BLOCK)));
     // All that a command has done when it is killed.
-    cluster.admin().set_image_size("c", END as u64, true).unwrap();
+    cluster.begin_shrink("c", END as u64);
     cluster.run("snap schedule c --every 1h --keep 2");
     wait_until("a scheduled snapshot", || cluster.data("image info c --no-space")["snapshot_count"] == 1);
 

@@ -185,7 +185,7 @@ fn behind_a_former_end_is_zero_also_under_a_holder_and_after_a_shrink_that_was_c
     for is_cut_off in [false, true] {
         wait_until("the client to see the size", || image.write_at(END as u64, &[7; 4096]).is_ok());
         if is_cut_off {
-            cluster.admin().set_image_size("i", END as u64, true).unwrap();
+            cluster.begin_shrink("i", END as u64);
             wait_until("the cluster to finish it", || !run(&cluster, "tasks").contains("shrink"));
         } else {
             let mut shrink = cluster

@@ -5,7 +5,6 @@ use crate::fio::{FioJob, FioRun};
 use admin::Error;
 use admin::deadline::Deadline;
 use meta::admin::PoolSpec;
-use placement::FailureDomain;
 use wire::shard::Code;
 
 const POOL: &str = "cold";
@@ -15,28 +14,16 @@ const IMAGE_BYTES: u64 = 32 << 20;
 const RATE: u64 = 1024;
 
 fn job(name: &str, flags: &[&str]) -> FioJob {
-    let size = format!("--size={IMAGE_BYTES}");
-    let extra = [&size, "--verify=crc32c", "--verify_fatal=1"].into_iter().chain(flags.iter().copied());
-    FioJob {
-        name: name.into(),
-        rw: "randwrite",
-        bs: "4k",
-        depth: 32,
-        extra: extra.map(String::from).collect(),
-    }
+    super::verified(name, 32, IMAGE_BYTES, flags)
 }
 
 impl Demo<'_> {
     /// Makes the pool, and starts the writes. Blocks are read back as they go, so that some are decoded.
     pub(super) fn begin_coded_writes(&mut self) -> Result<FioRun, Error> {
         self.cluster.create_pool(&PoolSpec {
-            name: POOL.into(),
-            copies: 3,
-            min_copies: None,
             code: Code::new(2, 1).ok(),
             pg_count: Some(PGS),
-            failure_domain: FailureDomain::Host,
-            scrub: Default::default(),
+            ..PoolSpec::new(POOL, 3)
         })?;
         self.wait_clean("the coded pool's placement groups")?;
         self.cluster.create_image(IMAGE, POOL, IMAGE_BYTES)?;
@@ -56,10 +43,7 @@ impl Demo<'_> {
             match run.wait_until(Deadline::after(super::REFRESH))? {
                 Some(result) => break result,
                 None if deadline.passed() => {
-                    return Err(Error::TimedOut {
-                        what: "fio run coded".into(),
-                        seconds: STEP_LIMIT.as_secs(),
-                    });
+                    return Err(Error::timed_out("fio run coded", STEP_LIMIT));
                 }
                 None => self.audience.busy(None),
             }

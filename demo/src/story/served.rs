@@ -1,8 +1,9 @@
 //! A scene of the demonstration: an image for programs that know nothing of Drystone, here QEMU's own tools over NBD.
 
-use super::{Demo, POOL, REFRESH, STEP_LIMIT, io};
+use super::{Demo, POOL, REFRESH, STEP_LIMIT};
 use admin::Error;
 use admin::deadline::{Deadline, Stopwatch};
+use admin::error::doing;
 use admin::system::process::{last_lines, wait_for_end};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -28,7 +29,7 @@ impl Drop for Service {
 /// What a program said, if it did what it should.
 fn said(command: &mut Command) -> Result<String, Error> {
     let what = command.get_program().to_string_lossy().into_owned();
-    let output = command.stdin(Stdio::null()).output().map_err(io(&format!("start {what}")))?;
+    let output = command.stdin(Stdio::null()).output().map_err(doing(format!("start {what}")))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
     }
@@ -45,10 +46,10 @@ impl Demo<'_> {
         }
         self.say("an image over NBD: qemu-img copies a file into it and compares the two")?;
         let file = self.dir.path().join("sample");
-        let mut sample = std::fs::read(&self.binary).map_err(io("read this program"))?;
+        let mut sample = std::fs::read(&self.binary).map_err(doing("read this program"))?;
         sample.truncate(SAMPLE_BYTES);
         sample.resize(sample.len().next_multiple_of(4096), 0);
-        std::fs::write(&file, &sample).map_err(io("make a file"))?;
+        std::fs::write(&file, &sample).map_err(doing("make a file"))?;
         self.cluster.create_image(IMAGE, POOL, sample.len() as u64)?;
         let (stays, socket) = (self.service.is_some(), self.socket()?);
         let mut show = Command::new(&self.binary);
@@ -73,7 +74,7 @@ impl Demo<'_> {
     fn start_service(&self) -> Result<Service, Error> {
         let (socket, log) = (self.dir.path().join(SOCKET), self.dir.path().join("attach.log"));
         let errors = std::fs::OpenOptions::new().create(true).append(true).open(&log);
-        let errors = errors.map_err(io("make a log"))?;
+        let errors = errors.map_err(doing("make a log"))?;
         // setpriv (util-linux) makes the kernel end it with this process, whatever happens to that.
         let mut command = Command::new("setpriv");
         command
@@ -83,12 +84,12 @@ impl Demo<'_> {
             .arg(&socket);
         command.env("DRYSTONE_CLUSTER", self.fleet.cluster_flag()).stdin(Stdio::null());
         let child =
-            command.stdout(Stdio::null()).stderr(errors).spawn().map_err(io("start drystone attach"))?;
+            command.stdout(Stdio::null()).stderr(errors).spawn().map_err(doing("start drystone attach"))?;
         let mut service = Service { child, socket };
         let watch = Stopwatch::start();
         while !is_served(&service.socket) {
             self.stop.check()?;
-            let ended = wait_for_end(&mut service.child, Deadline::after(REFRESH)).map_err(io("wait"))?;
+            let ended = wait_for_end(&mut service.child, Deadline::after(REFRESH)).map_err(doing("wait"))?;
             if ended.is_some() || watch.elapsed() > STEP_LIMIT {
                 let why = format!("it does not serve:\n{}", last_lines(&log));
                 return Err(Error::refused("start drystone attach", why));

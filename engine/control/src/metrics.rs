@@ -1,6 +1,7 @@
 //! Metrics of the control core, in the node's registry.
 
 use placement::Settings;
+use prometheus::core::Collector;
 use prometheus::proto::{Counter, Metric, MetricFamily, MetricType};
 use prometheus::{Gauge, GaugeVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
 
@@ -58,20 +59,10 @@ pub struct ControlMetrics {
 impl ControlMetrics {
     /// Creates and registers them.
     pub fn new(registry: &Registry, version: &str) -> Result<Self, prometheus::Error> {
-        let int = |name: &str, help: &str| {
-            let gauge = IntGauge::with_opts(Opts::new(name, help))?;
-            registry.register(Box::new(gauge.clone()))?;
-            Ok::<_, prometheus::Error>(gauge)
-        };
-        let float = |name: &str, help: &str| {
-            let gauge = Gauge::with_opts(Opts::new(name, help))?;
-            registry.register(Box::new(gauge.clone()))?;
-            Ok::<_, prometheus::Error>(gauge)
-        };
+        let int = |name: &str, help: &str| registered(registry, IntGauge::with_opts(Opts::new(name, help))?);
+        let float = |name: &str, help: &str| registered(registry, Gauge::with_opts(Opts::new(name, help))?);
         let labelled = |name: &str, help: &str, label: &str| {
-            let gauge = IntGaugeVec::new(Opts::new(name, help), &[label])?;
-            registry.register(Box::new(gauge.clone()))?;
-            Ok::<_, prometheus::Error>(gauge)
+            registered(registry, IntGaugeVec::new(Opts::new(name, help), &[label])?)
         };
         let this = Self {
             term: int("drystone_raft_term", "Raft term of this node's metadata voter, 0 when it is none.")?,
@@ -136,16 +127,15 @@ impl ControlMetrics {
             flags: labelled("drystone_flag", "Whether this flag is set for the cluster.", "flag")?,
             thresholds: {
                 let help = "How full a slice may be until this threshold is reached, from 0 to 1.";
-                let gauge = GaugeVec::new(Opts::new("drystone_threshold_ratio", help), &["threshold"])?;
-                registry.register(Box::new(gauge.clone()))?;
-                gauge
+                registered(
+                    registry,
+                    GaugeVec::new(Opts::new("drystone_threshold_ratio", help), &["threshold"])?,
+                )?
             },
             failed_slices: {
                 let opts =
                     Opts::new("drystone_slice_failed", "Slices of this node that do not serve; always 1.");
-                let gauge = IntGaugeVec::new(opts, &["slice", "disk", "path", "reason"])?;
-                registry.register(Box::new(gauge.clone()))?;
-                gauge
+                registered(registry, IntGaugeVec::new(opts, &["slice", "disk", "path", "reason"])?)?
             },
             space: crate::space_metrics::SpaceMetrics::new(registry)?,
             problems: crate::problem_metrics::ProblemMetrics::new(registry)?,
@@ -178,6 +168,14 @@ impl ControlMetrics {
         families.extend(totals.map(as_counters).collect::<Vec<_>>());
         TextEncoder::new().encode_to_string(&families)
     }
+}
+
+/// Registers a metric, and returns it.
+pub(crate) fn registered<C: Collector + Clone + 'static>(
+    registry: &Registry,
+    metric: C,
+) -> Result<C, prometheus::Error> {
+    registry.register(Box::new(metric.clone())).map(|()| metric)
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The list of problems for Prometheus. Every node shows all of it.
 
+use crate::metrics::registered;
 use crate::problems::{ImageProblem, Kind};
 use prometheus::{IntGaugeVec, Opts, Registry};
 
@@ -15,8 +16,7 @@ pub(crate) struct ProblemMetrics {
 impl ProblemMetrics {
     pub(crate) fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
         let gauge = |name: &str, help: &str, labels: &[&str]| {
-            let gauge = IntGaugeVec::new(Opts::new(name, help), labels)?;
-            registry.register(Box::new(gauge.clone())).map(|()| gauge)
+            registered(registry, IntGaugeVec::new(Opts::new(name, help), labels)?)
         };
         Ok(Self {
             counts: gauge(

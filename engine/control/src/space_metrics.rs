@@ -1,5 +1,6 @@
 //! The space of pools, for Prometheus.
 
+use crate::metrics::registered;
 use crate::mirror::Mirror;
 use crate::space::available;
 use crate::stats::Stats;
@@ -37,10 +38,8 @@ pub(crate) struct SpaceMetrics {
 
 impl SpaceMetrics {
     pub(crate) fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let gauge = |name: &str, help: &str| {
-            let gauge = GaugeVec::new(Opts::new(name, help), &["pool"])?;
-            registry.register(Box::new(gauge.clone())).map(|()| gauge)
-        };
+        let gauge =
+            |name: &str, help: &str| registered(registry, GaugeVec::new(Opts::new(name, help), &["pool"])?);
         let gauges = [
             gauge(
                 "drystone_pool_used_bytes",

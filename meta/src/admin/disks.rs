@@ -101,8 +101,7 @@ pub fn reads_accept_pg(pg: PgId) -> Vec<String> {
 
 /// Gives up what a coded PG cannot decode: such objects go on with their data shards as they are (`PgRecord::accepted_at`).
 pub fn accept_pg(keys: &Keys, pg: PgId) -> Result<MetaRequest, AdminError> {
-    let missing =
-        || AdminError::NotFound { kind: "placement group", name: pg.to_string(), known: Vec::new() };
+    let missing = || AdminError::not_found("placement group", pg);
     let record: PgRecord = keys.get(&key::pg(pg))?.ok_or_else(missing)?;
     let pool: placement::Pool = keys.get(&key::pool(pg.pool))?.ok_or_else(missing)?;
     if pool.code.is_none() {
@@ -115,7 +114,7 @@ pub fn accept_pg(keys: &Keys, pg: PgId) -> Result<MetaRequest, AdminError> {
 }
 
 fn unknown(disk: DiskUuid) -> AdminError {
-    AdminError::NotFound { kind: "disk", name: disk.to_string(), known: Vec::new() }
+    AdminError::not_found("disk", disk)
 }
 
 /// Retires a disk: it never serves again. Fine to repeat. `how.loss_accepted` allows it although the disk has the last copy of

@@ -98,11 +98,6 @@ pub fn undrain_node(keys: &Keys, node: NodeId) -> Result<MetaRequest, AdminError
     Ok(MetaRequest::Txn { compares: vec![keys.known(node)?], writes })
 }
 
-/// What `remove_node` and `forget_node` need to know.
-pub fn reads_remove_node(_node: NodeId) -> Vec<String> {
-    reads_map()
-}
-
 /// `forget_node` where nothing may be lost.
 pub fn remove_node(keys: &Keys, node: NodeId) -> Result<MetaRequest, AdminError> {
     forget_node(keys, node, &Retired::default()).map(|(_, request)| request)

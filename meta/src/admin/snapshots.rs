@@ -208,8 +208,7 @@ pub fn reads(image: ImageId, layer: Layer) -> Vec<String> {
 }
 
 pub(super) fn find(keys: &Keys, image: ImageId, layer: Layer) -> Result<Snapshot, AdminError> {
-    let missing =
-        || AdminError::NotFound { kind: "snapshot", name: format!("number {layer}"), known: Vec::new() };
+    let missing = || AdminError::not_found("snapshot", format!("number {layer}"));
     keys.get::<Snapshot>(&layers::snapshot_key(image, layer))?
         .filter(|snapshot| !snapshot.hidden)
         .ok_or_else(missing)

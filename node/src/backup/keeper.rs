@@ -5,14 +5,12 @@ use super::Backup;
 use crate::Error;
 use crate::note::{self, Note};
 use admin::deadline::wall_ms;
-use admin::system::paths::{directory_of, with_suffix};
+use admin::error::at;
+use admin::system::paths::write_durably;
 use admin::system::process::beside;
 use control::{ControlStatus, MetaCopy};
 use placement::{Disk as OwnDisk, Node, key};
 use std::collections::BTreeMap;
-use std::fs::OpenOptions;
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -138,28 +136,9 @@ fn keep_file(dir: &Path, backup: &Backup) -> Result<Option<PathBuf>, Error> {
     Ok(Some(path))
 }
 
-/// Makes new names in a directory durable.
-pub fn sync_dir(dir: &Path) -> std::io::Result<()> {
-    OpenOptions::new().read(true).open(dir)?.sync_all()
-}
-
 /// Writes a file that only its owner can read, so that it is there whole or not at all.
 pub fn write_private(path: &Path, text: &str) -> Result<(), Error> {
-    let part = with_suffix(path, ".part");
-    let write = || -> std::io::Result<()> {
-        // One that was left behind may have other permissions.
-        match std::fs::remove_file(&part) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&part)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        std::fs::rename(&part, path)?;
-        sync_dir(directory_of(path))
-    };
-    let written = write().inspect_err(|_| drop(std::fs::remove_file(&part)));
-    written.map_err(|source| Error::io(format!("write {}", path.display()), source))
+    Ok(write_durably(path, text.as_bytes(), 0o600, |_| Ok(())).map_err(at("write", path))?)
 }
 
 #[cfg(test)]

@@ -10,7 +10,9 @@ use crate::check::{self, network};
 use crate::config::{NodeConfig, Poll, check_tilde, host_allows_locking};
 use crate::disks::{self, DEFAULT_SLICES, OwnDisk};
 use crate::error::DiskProblem;
+use admin::error::at;
 use admin::links;
+use admin::system::paths::write_durably;
 use admin::system::{notify, procfs};
 use control::{Belonging, ControlConfig, ControlCore, ControlStatus, LinksPage, MetaRegion, Problem, Voter};
 use engine::metrics::CoreMetrics;
@@ -325,22 +327,14 @@ fn control_core(
 /// The metadata region: a file in the node's directory, made with its full size when the node first
 /// starts, and locked like a disk. A node that does not vote has one, too, without contents: it may become a voter.
 pub fn meta_file(config: &NodeConfig) -> Result<Arc<DiskFile>, Error> {
-    let failed = |what: &str, path: &Path, source| Error::io(format!("{what} {}", path.display()), source);
     let dir = &config.data_dir;
-    std::fs::create_dir_all(dir).map_err(|error| failed("make directory", dir, error))?;
+    std::fs::create_dir_all(dir).map_err(at("make directory", dir))?;
     let path = dir.join("meta");
     if !path.exists() {
-        // Made under another name first: a file under the final one always has its full size.
-        let part = dir.join("meta.part");
-        OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .open(&part)
-            .and_then(|file| file.set_len(config.meta_bytes).and_then(|()| file.sync_all()))
-            .and_then(|()| std::fs::rename(&part, &path))
+        // A file under this name always has its full size.
+        write_durably(&path, &[], 0o666, |file| file.set_len(config.meta_bytes))
             .and_then(|()| sync_names(dir))
-            .map_err(|error| failed("make", &path, error))?;
+            .map_err(at("make", &path))?;
     }
     let file = DiskFile::open(&path)?;
     if file.info().size_bytes != config.meta_bytes {
@@ -357,7 +351,7 @@ pub fn meta_file(config: &NodeConfig) -> Result<Arc<DiskFile>, Error> {
 /// Makes the names on the way to a new file durable: without them a power cut takes the file, whatever was written to it.
 fn sync_names(dir: &Path) -> std::io::Result<()> {
     let open = |dir: &Path| OpenOptions::new().read(true).open(dir);
-    open(dir)?.sync_all()?;
+
     // A directory that this user may not read was there before.
     let above = dir.canonicalize()?;
     above.ancestors().skip(1).filter_map(|dir| open(dir).ok()).try_for_each(|dir| dir.sync_all())

@@ -3,6 +3,7 @@
 
 use crate::disks::OwnDisk;
 use admin::disk_status::unused_bytes;
+use admin::system::process::beside;
 use engine::CoreMsg;
 use reactor::backend::Poster;
 use std::sync::Arc;
@@ -36,7 +37,5 @@ pub fn watch(own: &OwnDisk, control: Poster) {
             std::thread::sleep(LOOK_PAUSE);
         }
     };
-    if let Err(error) = std::thread::Builder::new().name("watch-disk".into()).spawn(look) {
-        tracing::error!(%error, "no thread to watch a disk");
-    }
+    beside("watch-disk", look);
 }

@@ -118,8 +118,8 @@ impl Work {
         }
         tracing::info!(image = %self.image, job = self.job.name(), ?stall, "what the job waits for has changed");
         let key = self.job.stall_key(self.image);
-        let write = match stall.and_then(|stall| serde_json::to_string(&stall).ok()) {
-            Some(value) => Write::Put { key, value, lease: None },
+        let write = match stall {
+            Some(stall) => meta::admin::put(key, &stall)?,
             None => Write::Delete { key },
         };
         cluster.txn(Vec::new(), vec![write]).map(drop)

@@ -1,6 +1,7 @@
 //! Disks that the node takes while it runs: opened here, outside its loops, because that may wait for the drive.
 
 use crate::{Error, disks};
+use admin::system::process::beside;
 use engine::msg::OpenedDisk;
 use engine::{CoreMsg, SliceConfig};
 use placement::{Disk, Slice};
@@ -76,7 +77,6 @@ impl Opener {
     }
 
     /// Looks at what is wanted now; each wish is heard once.
-    #[allow(clippy::disallowed_methods, reason = "the process around the cores, outside the seam")]
     pub fn look(&mut self, wanted: &[(u64, String)]) {
         for (ticket, path) in wanted {
             if *ticket <= self.heard {
@@ -89,16 +89,13 @@ impl Opener {
             self.heard = *ticket;
             let (plan, control, ticket, path) =
                 (self.plan.clone(), self.control.clone(), *ticket, PathBuf::from(path));
-            let thread = std::thread::Builder::new().name("open-disk".into()).spawn(move || {
+            let thread = beside("open-disk", move || {
                 let result = plan.open(&path, control.clone()).map_err(|error| error.to_string());
                 if control.post(CoreMsg::DiskOpened { ticket, result }.into_mesh()).is_err() {
                     tracing::error!(path = %path.display(), "the control core does not hear of a new disk");
                 }
             });
-            match thread {
-                Ok(thread) => self.threads.push(thread),
-                Err(error) => tracing::error!(%error, "no thread to open a new disk"),
-            }
+            self.threads.extend(thread);
         }
     }
 }

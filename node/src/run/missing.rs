@@ -6,6 +6,7 @@ use crate::{Error, disks};
 use admin::cluster::Cluster;
 use admin::context::Unattended;
 use admin::operations::disk::Add;
+use admin::system::process::beside;
 use placement::{Live, Node, key};
 use rustix::fs::{major, minor};
 use std::collections::BTreeMap;
@@ -26,19 +27,14 @@ const DEV_ENTRIES_MAX: usize = 16_384;
 /// address.
 #[allow(clippy::disallowed_methods, reason = "the process around the cores, outside the seam")]
 pub fn look_for(disks: impl IntoIterator<Item = PathBuf>, node: NodeId, control: SocketAddr) {
-    let spawn = |look: Box<dyn FnOnce() + Send>| {
-        if let Err(error) = std::thread::Builder::new().name("find-disk".into()).spawn(look) {
-            tracing::error!(%error, "no thread to look for a missing disk");
-        }
-    };
     let disks: Vec<PathBuf> = disks.into_iter().collect();
     if disks.iter().any(|path| is_drive_name(path)) {
-        spawn(Box::new(move || {
+        beside("find-disk", move || {
             let mut drives = Drives::default();
             while !matches!(drives.take_renamed(node, control), Ok(0)) {
                 std::thread::sleep(SCAN_PAUSE);
             }
-        }));
+        });
     }
     for path in disks {
         let look = move || {
@@ -50,7 +46,7 @@ pub fn look_for(disks: impl IntoIterator<Item = PathBuf>, node: NodeId, control:
                 std::thread::sleep(LOOK_PAUSE);
             }
         };
-        spawn(Box::new(look));
+        beside("find-disk", look);
     }
 }
 
@@ -69,7 +65,7 @@ impl Drives {
         let mut cluster = Cluster::at(&[control])?;
         let records = (cluster.get::<Node>(&key::node(node))?, cluster.get::<Live>(&key::live(node))?);
         let (Some((Node { mut disks, problems, .. }, _)), Some((live, _))) = records else {
-            return Err(Error::Admin(admin::Error::NotFound { kind: "node", name: node.to_string() }));
+            return Err(Error::Admin(admin::Error::not_found("node", node)));
         };
         // Once every configured disk is there, the others were taken out on purpose.
         disks.retain(|disk| {

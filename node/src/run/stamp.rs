@@ -6,6 +6,7 @@ use crate::Error;
 use crate::config::edit::{self, Document};
 use crate::config::{self, NodeConfig};
 use crate::note::{self, Note, Owner};
+use admin::system::process::beside;
 use control::{Phase, StatusInner, Voter};
 use std::path::PathBuf;
 use std::thread::JoinHandle;
@@ -69,11 +70,10 @@ impl Stamper {
     }
 }
 
-#[allow(clippy::disallowed_methods, reason = "the process around the cores, outside the seam")]
 fn write(place: Place, owner: Owner, (group, revision, voters): Said) -> Option<JoinHandle<()>> {
     let voters = voters.into_iter().map(|voter| (voter.node, voter.addr)).collect();
     let belongs = Belonging { group, revision, voters };
-    let thread = std::thread::Builder::new().name("stamp".into()).spawn(move || match place {
+    beside("stamp", move || match place {
         Place::Directory(memo) => memo.write(belongs),
         Place::Config(path) => {
             if Document::read(&path).is_ok_and(|document| document.follows_voters())
@@ -87,8 +87,7 @@ fn write(place: Place, owner: Owner, (group, revision, voters): Said) -> Option<
                 tracing::warn!(%error, "a disk does not remember where its metadata is");
             }
         }
-    });
-    thread.inspect_err(|error| tracing::error!(%error, "no thread to write on a disk whose it is")).ok()
+    })
 }
 
 /// Addresses in the file stay: after a move they are newer than the metadata's. A list of several never becomes one of a single

@@ -10,6 +10,7 @@ use crate::run::memo::Memo;
 use crate::{Error, check, found, systemd};
 use admin::cluster::Cluster;
 use admin::deadline::Deadline;
+use admin::error::at;
 use admin::plan::Plan;
 use admin::system::paths::{absolute, directory_of};
 use admin::units::ByteSize;
@@ -18,7 +19,6 @@ use meta::admin::join::Token;
 use placement::{Node, key};
 use reactor::backend::DiskFile;
 use rustix::fs::{Access, access, statvfs};
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use wire::ClusterId;
@@ -53,16 +53,11 @@ pub struct Setup<'a> {
     pub(super) token: Option<Token>,
 }
 
-fn failed(what: &str, path: &Path) -> impl FnOnce(io::Error) -> Error {
-    let what = format!("{what} {}", path.display());
-    |source| Error::io(what, source)
-}
-
 /// Whether so much can be written into a directory, which need not exist yet.
 fn check_room(dir: &Path, bytes: u64) -> Result<(), Error> {
     let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
     let room = access(existing, Access::WRITE_OK).and_then(|()| statvfs(existing));
-    let room = room.map_err(|error| failed("write to", dir)(error.into()))?;
+    let room = room.map_err(|error| at("write to", dir)(error.into()))?;
     let (free, needed) = (ByteSize(room.f_bavail.saturating_mul(room.f_frsize)), ByteSize(bytes));
     match free < needed {
         true => Err(refused(format!(
@@ -251,7 +246,7 @@ impl<'a> Setup<'a> {
     /// `founding` has the first keys of a new cluster.
     pub(super) fn carry_out(&self, founding: Option<Vec<(String, String)>>) -> Result<(), Error> {
         let (file, config) = (self.args.file(), &self.config);
-        std::fs::create_dir_all(directory_of(&file)).map_err(failed("make the directory of", &file))?;
+        std::fs::create_dir_all(directory_of(&file)).map_err(at("make the directory of", &file))?;
         let lock = edit::lock(&file)?;
         // The node may have written the voters meanwhile, or another command the whole file.
         let mut document = self.document.clone();
@@ -300,7 +295,7 @@ impl<'a> Setup<'a> {
             let dir = directory_of(&file);
             for path in [dir, &file].into_iter().filter(|_| dir.ends_with("drystone") && file.is_file()) {
                 std::os::unix::fs::lchown(path, Some(user), Some(group))
-                    .map_err(failed("give user drystone", path))?;
+                    .map_err(at("give user drystone", path))?;
             }
         }
         Ok(())

@@ -1,6 +1,7 @@
 //! What has to go on while a transfer is blocked in a slow pipe.
 
 use crate::Error;
+use crate::system::process::thread;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -29,10 +30,10 @@ impl Background {
             }
             Err(error) => drop(tell.send(Err(error))),
         };
-        let failed = |source| Error::io(format!("start thread {name}"), source);
-        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(work).map_err(failed)?;
-        let this = Self { end: Some(end), thread: Some(thread) };
-        told.recv().map_err(|gone| failed(std::io::Error::other(gone)))?.map(|()| this)
+        let this = Self { end: Some(end), thread: Some(thread(name, work)?) };
+        told.recv()
+            .map_err(|gone| Error::io(format!("start thread {name}"), std::io::Error::other(gone)))?
+            .map(|()| this)
     }
 }
 

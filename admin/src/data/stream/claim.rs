@@ -48,17 +48,12 @@ impl Steps {
 
     /// Amends a record that an earlier step has written.
     fn amend(&mut self, key: String, value: &impl Serialize) -> Result<(), AdminError> {
-        let value = serde_json::to_string(value).map_err(|_| AdminError::Damaged(key.clone()))?;
-        self.then(MetaRequest::Txn {
-            compares: Vec::new(),
-            writes: vec![Write::Put { key, value, lease: None }],
-        });
+        self.then(MetaRequest::Txn { compares: Vec::new(), writes: vec![admin::put(key, value)?] });
         Ok(())
     }
 
     fn image(&self) -> Result<Image, AdminError> {
-        let missing =
-            || AdminError::NotFound { kind: "image", name: format!("number {}", self.id), known: Vec::new() };
+        let missing = || AdminError::not_found("image", format!("number {}", self.id));
         self.keys.get(&key::image(self.id))?.ok_or_else(missing)
     }
 
@@ -230,11 +225,7 @@ impl Claim {
         let record = images::options_of(keys, self.image.id)?
             .receiving
             .filter(|record| record.owner == self.record.owner);
-        record.ok_or_else(|| AdminError::NotFound {
-            kind: "claim of this import on image",
-            name: self.image.name.clone(),
-            known: Vec::new(),
-        })
+        record.ok_or_else(|| AdminError::not_found("claim of this import on image", self.image.name.clone()))
     }
 
     /// Waits until all nodes act on the image's last snapshot or rollback.

@@ -78,7 +78,7 @@ impl Line {
     pub fn cause(&self, error: Error) -> Error {
         match (&self.watchdog, self.stop.check()) {
             (Some((_, limit)), _) if self.has_timed_out() => {
-                Error::TimedOut { what: "the transfer to make progress".into(), seconds: limit.as_secs() }
+                Error::timed_out("the transfer to make progress", *limit)
             }
             (_, stopped) => stopped.err().unwrap_or(error),
         }

@@ -11,9 +11,9 @@ use crate::context::{Context, Step, Stop};
 use crate::data::transfer::{Moved, Pace, Pipeline};
 use crate::deadline::{Deadline, wall_ms};
 use crate::error::StreamError;
-use crate::formats::quoted;
 use crate::words::dated_name;
 use client::{MAX_IO_BYTES, Op, OpenMode};
+use meta::admin::quoted;
 use placement::layers::{CopyOf, Receiving, Snapshot, Stage};
 use placement::{Image, Pool, key};
 use reactor::IoBuf;
@@ -114,7 +114,7 @@ fn claim(cluster: &mut Cluster, header: &Header, target: Target<'_>) -> Result<C
         if !is_outdated {
             return Ok(claim);
         }
-        pool = pool.or(cluster.get::<Pool>(&key::pool(image.pool))?.map(|(pool, _)| pool.name));
+        pool = pool.or(cluster.value::<Pool>(&key::pool(image.pool))?.map(|pool| pool.name));
         claim.abandon(cluster)?;
     } else if let Some(base) = &header.base {
         return Err(StreamError::NoBase(base.name.clone()).into());

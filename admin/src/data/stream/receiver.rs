@@ -98,7 +98,7 @@ pub(super) struct Backup {
 
 /// How often a cluster has given data up.
 pub(super) fn losses_of(cluster: &mut Cluster) -> Result<u64, Error> {
-    Ok(cluster.get(meta::admin::disks::LOSSES)?.map_or(0, |(count, _)| count))
+    Ok(cluster.value(meta::admin::disks::LOSSES)?.unwrap_or(0))
 }
 
 /// Serves one sender. A failure is told to the sender.
@@ -158,7 +158,7 @@ impl Receiver<'_> {
         let wanted = self.hello.pool.as_ref().unwrap_or(&self.hello.source_pool);
         match (&self.hello.pool, &pools[..]) {
             _ if pools.contains(wanted) => Ok(wanted.clone()),
-            (Some(_), _) => Err(Error::NotFound { kind: "pool", name: wanted.clone() }),
+            (Some(_), _) => Err(Error::not_found("pool", wanted.clone())),
             (None, [only]) => Ok(only.clone()),
             (None, _) => Err(StreamError::NoPool.into()),
         }

@@ -21,8 +21,8 @@ use crate::system::random_u128;
 use crate::words::dated_name;
 use crate::{Error, users};
 use meta::admin::AdminError;
+use placement::Image;
 use placement::layers::{Snapshot, key_of};
-use placement::{Image, Pool, key};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -176,10 +176,7 @@ impl<'a> Run<'a> {
             name: name.clone(),
             source: format!("{own}:{}:{}", image.id, image.created_ms),
             pool: job.pool.clone(),
-            source_pool: cluster
-                .get::<Pool>(&key::pool(image.pool))?
-                .map(|(pool, _)| pool.name)
-                .unwrap_or_default(),
+            source_pool: cluster.pool_of(&image)?.name,
             losses: super::receiver::losses_of(cluster)?,
             timeout_s: job.timeout.as_secs(),
             depth: pace.depth,

@@ -10,9 +10,9 @@ use super::export::Export;
 use crate::Error;
 use crate::device::{self, Backend, Device};
 use crate::error::MapError;
-use crate::process::thread;
 use crate::record::Store;
 use admin::system::host_name;
+use admin::system::process::thread;
 use attach::problem::Problem;
 use attach::proto::{self, Command, Request};
 use client::{Formers, IoError};
@@ -25,7 +25,7 @@ impl Directory {
     /// Who holds an image, or did so last.
     pub(super) fn hold(&mut self, backend: &Backend) -> Result<Option<Hold>, Error> {
         let Some(image) = backend.image() else { return Ok(None) };
-        Ok(self.cluster.get(&key::hold(image))?.map(|(hold, _)| hold))
+        Ok(self.cluster.value(&key::hold(image))?)
     }
 
     /// What to note for a device whose image has just been opened. The destination of a migration has yet to get its number.
@@ -39,7 +39,7 @@ impl Directory {
     /// How often an image's contents were replaced. Those of a snapshot never are.
     fn generation(&mut self, backend: &Backend) -> Result<u64, Error> {
         let Some(image) = backend.image() else { return Ok(0) };
-        Ok(self.cluster.get(&key::generation(image))?.map_or(0, |(generation, _)| generation))
+        Ok(self.cluster.value(&key::generation(image))?.unwrap_or(0))
     }
 
     /// The generation to note for a device whose image has just been opened: the one that it has shown so far, if any.

@@ -3,11 +3,11 @@
 
 use crate::Error;
 use crate::device::Backend;
-use crate::process::thread;
 use crate::record::Store;
 use admin::cluster::addresses;
 use admin::context::Stop;
 use admin::deadline::Deadline;
+use admin::system::process::thread;
 use drystone::{AdminDone, Change, Client, Options};
 use placement::{Image, ImageState, key};
 use std::collections::BTreeMap;

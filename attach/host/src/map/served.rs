@@ -11,6 +11,7 @@ use crate::record::{Record, Store};
 use crate::{Error, own_image};
 use admin::cluster::Cluster;
 use admin::deadline::Deadline;
+use admin::system::process::thread;
 use drystone::{Client, Hosting, ImageHandle, OpenMode};
 use local::ublk::{Control, DEPTH, Served, State, UblkError};
 use std::collections::BTreeMap;
@@ -113,8 +114,7 @@ impl Servers {
             addresses,
         };
         let shared = served.clone();
-        let thread = std::thread::Builder::new().name("image".into()).spawn(move || order.carry_out(&shared));
-        let thread = thread.map_err(|source| Error::io("start a thread", source))?;
+        let thread = thread("image", move || order.carry_out(&shared))?;
         self.running.insert(backend.clone(), Server { served, thread, told_bytes: 0 });
         Ok(())
     }

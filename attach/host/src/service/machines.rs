@@ -3,10 +3,10 @@
 
 use super::socket::Claimed;
 use super::tenures::TenureFiles;
-use crate::process::thread;
 use crate::record::escaped;
 use crate::{Error, own_image};
 use admin::deadline::Deadline;
+use admin::system::process::thread;
 use attach::tenures::{Tenures, User};
 use drystone::{AdminDone, Change, Client, Hosting, ImageHandle, OpenMode, Options};
 use local::vhost;

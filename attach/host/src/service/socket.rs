@@ -2,8 +2,9 @@
 
 use crate::Error;
 use admin::deadline::Deadline;
+use admin::system::paths::{directory_of, open_directory_of};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{FileType, FlockOperation, Mode, OFlags, flock, lstat, open};
+use rustix::fs::{FileType, FlockOperation, Mode, flock, lstat};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 use rustix::process::{Pid, umask};
@@ -68,9 +69,8 @@ fn look(path: &Path) -> io::Result<Found> {
 
 /// The folder, locked against others who look for a place there.
 fn lock_folder(path: &Path) -> io::Result<OwnedFd> {
-    let folder = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    std::fs::create_dir_all(folder)?;
-    let folder = open(folder, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+    std::fs::create_dir_all(directory_of(path))?;
+    let folder = open_directory_of(path)?.into();
     flock(&folder, FlockOperation::LockExclusive)?;
     Ok(folder)
 }

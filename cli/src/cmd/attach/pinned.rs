@@ -30,7 +30,7 @@ fn pinned(global: &Global, name: &str) -> Result<String, Error> {
     let cluster =
         &mut Cluster::with_options(&addresses, Options { admin_timeout_ms: ASK_MS, ..Options::default() })?;
     let (image, snapshot) = cluster.resolve(name)?;
-    let generation = cluster.get(&key::generation(image.id))?.map_or(0, |(generation, _)| generation);
+    let generation = cluster.value(&key::generation(image.id))?.unwrap_or(0);
     let layer = snapshot.map(|snapshot| snapshot.lineage.layer);
     Ok(format!("{name}/{}", Pin::new(cluster.id()?, image.id, layer, generation)))
 }

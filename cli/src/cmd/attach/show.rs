@@ -4,11 +4,11 @@ use crate::cmd::Global;
 use crate::output;
 use admin::Error;
 use admin::cluster::{Cluster, addresses};
-use admin::formats::quoted;
 use clap::{Args, ValueEnum};
 use client::{Options, Pin};
 use host::service::{MACHINES, SERIAL_LABEL, SOCKET, SOCKET_PATH_MAX, socket_of};
 use local::vhost::{QUEUES, SERIAL_BYTES};
+use meta::admin::quoted;
 use placement::{Image, key};
 use serde::Serialize;
 use std::fmt::Write;
@@ -132,7 +132,7 @@ pub fn run(global: &Global, args: &ShowArgs) -> Result<(), Error> {
             vhost_user(&args.image, &args.vhost_user, args.qemu_version.or_else(installed_qemu))?
         }
     };
-    if global.json { output::json(&text) } else { output::line(&text) }
+    global.either(&text, &text)
 }
 
 /// Refuses a name that the cluster does not know. Without a cluster, or if it does not answer, the name is believed.
@@ -180,8 +180,7 @@ fn with_same_serial(cluster: &mut Cluster, image: &Image) -> Option<String> {
 
 /// Other programs are in other folders.
 fn absolute(path: &std::path::Path) -> Result<String, Error> {
-    let path =
-        std::path::absolute(path).map_err(|source| Error::io(format!("find {}", path.display()), source))?;
+    let path = admin::system::paths::absolute(path)?;
     path.into_os_string()
         .into_string()
         .map_err(|path| Error::refused(format!("name {}", path.display()), "it is no text"))
@@ -248,7 +247,7 @@ fn qemu(image: &str, server: &Server) -> Result<String, Error> {
         discard: "unmap",
         read_only: image.contains('@'),
     };
-    let json = serde_json::to_string(&blockdev).map_err(|error| Error::Json(error.to_string()))?;
+    let json = serde_json::to_string(&blockdev)?;
     Ok(format!("-blockdev {} -device virtio-blk-pci,drive={node_name}", quoted(&json)))
 }
 

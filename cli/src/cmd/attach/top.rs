@@ -1,7 +1,7 @@
 //! `drystone attach top`: what is done with the images of this host, again and again.
 
 use crate::cmd::Global;
-use crate::output::{self, Table};
+use crate::output::{self, Table, or_dash};
 use admin::deadline::Stopwatch;
 use admin::units::ByteSize;
 use admin::{Error, scrape};
@@ -100,7 +100,7 @@ pub fn run(global: &Global, args: &TopArgs) -> Result<(), Error> {
                 format!("{source}; does it run? systemctl status drystone-attach"),
             )
         })?;
-        serde_json::from_str(&page).map_err(|error| Error::Json(error.to_string()))
+        Ok(serde_json::from_str(&page)?)
     };
     let clears = !global.json && std::io::stdout().is_terminal();
     let (mut before, mut since) = (look()?, Stopwatch::start());
@@ -123,33 +123,20 @@ fn table(lines: &[Line]) -> String {
     if lines.is_empty() {
         return "no image is in use".to_owned();
     }
-    let mut table = Table::new(&[
-        "IMAGE",
-        ">CONN",
-        ">READS/S",
-        ">BYTES/S",
-        ">P99",
-        ">WRITES/S",
-        ">BYTES/S",
-        ">P99",
-        ">FAILED",
-        ">UNDER WAY",
-        ">OLDEST",
-    ]);
     let ms = |ms: f64| if ms < 10.0 { format!("{ms:.2}ms") } else { format!("{ms:.0}ms") };
-    for line in lines {
-        let rate = |rate: &Rate| {
-            let p99 = match rate.p99_ms {
-                Some(p99) => ms(p99),
-                None => "-".to_owned(),
-            };
-            [format!("{:.0}", rate.operations), ByteSize(rate.bytes as u64).to_string(), p99]
-        };
-        let head = [line.image.clone(), line.connections.to_string()];
-        let tail = [line.failures.to_string(), line.under_way.to_string(), ms(line.oldest_ms)];
-        table.row(head.into_iter().chain(rate(&line.reads)).chain(rate(&line.writes)).chain(tail));
-    }
-    table.text()
+    Table::of(lines)
+        .with("IMAGE", |line| &line.image)
+        .with(">CONN", |line| line.connections)
+        .with(">READS/S", |line| format!("{:.0}", line.reads.operations))
+        .with(">BYTES/S", |line| ByteSize(line.reads.bytes as u64))
+        .with(">P99", |line| or_dash(line.reads.p99_ms.map(ms)))
+        .with(">WRITES/S", |line| format!("{:.0}", line.writes.operations))
+        .with(">BYTES/S", |line| ByteSize(line.writes.bytes as u64))
+        .with(">P99", |line| or_dash(line.writes.p99_ms.map(ms)))
+        .with(">FAILED", |line| line.failures)
+        .with(">UNDER WAY", |line| line.under_way)
+        .with(">OLDEST", |line| ms(line.oldest_ms))
+        .text()
 }
 
 #[cfg(test)]

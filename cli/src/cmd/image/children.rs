@@ -1,7 +1,7 @@
 //! `drystone image children`: who depends on an image.
 
 use crate::cmd::Global;
-use crate::output::Table;
+use crate::output::{Table, or_dash};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::family::{Family, ShownImage};
@@ -24,10 +24,10 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &ChildrenArgs) -
     let children = BTreeSet::from_iter(Family::read(cluster)?.children(image.id, layer, args.descendants));
     let mut shown = ShownImage::all(cluster)?;
     shown.retain(|about| children.contains(&about.image.id));
-    let mut table = Table::new(&["NAME", "POOL", "STATE", "PARENT"]);
-    for ShownImage { image, pool_name, parent, .. } in &shown {
-        let parent = parent.as_ref().map_or("-".into(), ToString::to_string);
-        table.row([image.name.clone(), pool_name.clone(), image.state().to_string(), parent]);
-    }
+    let table = Table::of(&shown)
+        .with("NAME", |child| &child.image.name)
+        .with("POOL", |child| &child.pool_name)
+        .with("STATE", |child| child.image.state())
+        .with("PARENT", |child| or_dash(child.parent.as_ref()));
     global.either(&shown, &table.text())
 }

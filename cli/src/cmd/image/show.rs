@@ -2,7 +2,7 @@
 
 use super::labels;
 use crate::cmd::Global;
-use crate::output::{self, Table};
+use crate::output::{self, Table, or_dash};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::error::{Described, Silence, Silent};
@@ -131,27 +131,18 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> R
     }
     let pools = shown.iter().map(|line| line.about.image.pool).collect();
     let counted = (!args.no_users).then(|| usage::count(cluster, &pools, LIST_LIMIT));
-    let used: Option<BTreeMap<ImageId, u64>> = match &counted {
-        Some(Ok(all)) => Some(all.iter().map(|used| (used.id, used.used_bytes)).collect()),
-        _ => None,
-    };
-    let mut table = Table::new(&["NAME", ">NUMBER", "POOL", ">SIZE", "OPEN BY", "STATE", ">USED", "PARENT"]);
-    for line in &shown {
-        let ShownImage { image, pool_name, parent, .. } = &line.about;
-        table.row([
-            image.name.clone(),
-            image.id.to_string(),
-            pool_name.clone(),
-            ByteSize(image.disk_bytes()).to_string(),
-            line.users_in_short(),
-            image.state().to_string(),
-            used.as_ref()
-                .and_then(|used| used.get(&image.id))
-                .map_or("?".into(), |bytes| ByteSize(*bytes).to_string()),
-            parent.as_ref().map_or("-".into(), ToString::to_string),
-        ]);
-    }
-    table.print()?;
+    let used: BTreeMap<ImageId, ByteSize> =
+        counted.iter().flatten().flatten().map(|used| (used.id, ByteSize(used.used_bytes))).collect();
+    let table = Table::of(&shown)
+        .with("NAME", |line| &line.about.image.name)
+        .with(">NUMBER", |line| line.about.image.id)
+        .with("POOL", |line| &line.about.pool_name)
+        .with(">SIZE", |line| ByteSize(line.about.image.disk_bytes()))
+        .with("OPEN BY", |line| line.users_in_short())
+        .with("STATE", |line| line.about.image.state())
+        .with(">USED", |line| used.get(&line.about.image.id).map_or("?".into(), ByteSize::to_string))
+        .with("PARENT", |line| or_dash(line.about.parent.as_ref()));
+    output::line(&table.text())?;
     if let Some(Err(_)) = counted {
         output::aside("the space could not be counted at once: see `drystone image du`");
     }

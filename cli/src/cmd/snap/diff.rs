@@ -5,7 +5,7 @@ use crate::output::{self, Table};
 use admin::Error;
 use admin::cluster::{Cluster, layers};
 use admin::context::Stop;
-use admin::data::stream::changes::{Changes, Extent, Subject};
+use admin::data::stream::changes::{Changes, Subject};
 use admin::data::stream::send::base_of;
 use clap::Args;
 use client::OpenMode;
@@ -43,13 +43,13 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &DiffArgs) -> Re
     let subject = Subject { image: &image, snapshot: snapshot.map(|snapshot| snapshot.lineage.layer), open };
     let changes =
         Changes::find(cluster, subject, Some(since), &stop)?.with_inherited(cluster, subject, &stop)?;
-    let extents = changes.extents(0..cluster.disk_bytes(open), meta::admin::IMAGE_BYTES_MAX);
+    let extents = Vec::from_iter(changes.extents(0..cluster.disk_bytes(open), meta::admin::IMAGE_BYTES_MAX));
     if global.json {
-        return output::json(&extents.collect::<Vec<Extent>>());
+        return output::json(&extents);
     }
-    let mut table = Table::new(&[">OFFSET", ">LENGTH", "TYPE"]);
-    for Extent { offset, length, data } in extents {
-        table.row([offset.to_string(), length.to_string(), if data { "data" } else { "zero" }.to_owned()]);
-    }
-    table.print()
+    let table = Table::of(&extents)
+        .with(">OFFSET", |extent| extent.offset)
+        .with(">LENGTH", |extent| extent.length)
+        .with("TYPE", |extent| if extent.data { "data" } else { "zero" });
+    output::line(&table.text())
 }

@@ -27,7 +27,7 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, name: Option<&str>) ->
     let table = Table::new(&["NAME", ">SIZE", "CREATED", "NOTES"]);
     let mut tree = Tree { cluster, family: &family, table, drawn: BTreeSet::new() };
     roots.into_iter().try_for_each(|root| tree.draw(root, Default::default()))?;
-    tree.table.print()
+    output::line(&tree.table.text())
 }
 
 struct Tree<'a> {
