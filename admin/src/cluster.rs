@@ -120,9 +120,9 @@ pub fn addresses(text: &str) -> Result<Vec<SocketAddr>, Error> {
 pub struct Members {
     /// All members, by number.
     pub members: Vec<VoterInfo>,
-    /// Who is to vote when the change under way is complete; empty without one.
+    /// Who is to vote when the change in progress is complete; empty without one.
     pub target: Vec<NodeId>,
-    /// No change is under way, and every voter that can be heard knows so.
+    /// No change is in progress, and every voter that can be heard knows so.
     pub settled: bool,
 }
 
@@ -492,7 +492,7 @@ impl Cluster {
         }
     }
 
-    /// Lets the client work for so long.
+    /// Lets the client work for this long.
     pub fn pause(&mut self, time: Duration) -> Result<(), Error> {
         let deadline = Deadline::after(time);
         while !deadline.passed() {
@@ -534,27 +534,27 @@ impl Cluster {
         self.committed
     }
 
-    /// Asks all primaries about one image's own layers, by way of any open image. Nothing else may be under way. It waits for
-    /// PGs that are down until `gives_up`; after that this connection is good for metadata and surveys only.
-    pub fn survey(
+    /// Asks all primaries about one image's own layers, through any open image. Nothing else may be in flight. It waits for
+    /// PGs that are down until `gives_up`; after that this connection is good for metadata and scans only.
+    pub fn scan(
         &mut self,
         via: OpenImage,
-        survey: Survey,
+        scan: Survey,
         gives_up: impl Fn() -> bool,
     ) -> Result<Findings, Error> {
-        let ticket = self.client.survey(via.handle, survey, 0).map_err(|error| match error {
-            SubmitError::ImageRemoved => Error::Survey(IoError::ImageRemoved),
+        let ticket = self.client.survey(via.handle, scan, 0).map_err(|error| match error {
+            SubmitError::ImageRemoved => Error::Scan(IoError::ImageRemoved),
             error => Error::Client(error.to_string()),
         })?;
         while !gives_up() {
             if let Some(done) = self.next_io_until(Deadline::after(TURN))? {
                 let findings = self.client.findings(&done);
                 if done.ticket == ticket {
-                    return findings.map_err(Error::Survey);
+                    return findings.map_err(Error::Scan);
                 }
             }
         }
-        Err(Error::Survey(IoError::TimedOut))
+        Err(Error::Scan(IoError::TimedOut))
     }
 
     /// Opens an image or snapshot. One in the trash can only be read.
@@ -607,7 +607,7 @@ impl Cluster {
         info.map_or(image.size_bytes, |info| info.disk_bytes)
     }
 
-    /// Whether operations are under way.
+    /// Whether operations are in flight.
     pub fn is_busy(&self) -> bool {
         self.client.is_busy()
     }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 pub struct Deadline(Instant);
 
 impl Deadline {
-    /// So long from now.
+    /// This long from now.
     pub fn after(limit: Duration) -> Self {
         Self(Instant::now() + limit)
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use wire::{DiskUuid, NodeId};
 
-/// A disk that needs so many times as long per operation as the cluster's median disk is reported. Service
+/// A disk that needs this many times as long per operation as the cluster's median disk is reported. Service
 /// times are powers of two, so that less than four times would be within their error.
 const SLOW_TIMES: u64 = 8;
 /// A disk faster than this is never reported, in microseconds: half of what a disk with moving parts may

@@ -76,7 +76,7 @@ pub enum Error {
     },
     /// The primaries did not say what an image holds.
     #[error("cannot ask the nodes what the image holds: {0}")]
-    Survey(client::IoError),
+    Scan(client::IoError),
     /// Something of that name does not exist.
     #[error("no {kind} named '{name}'")]
     NotFound {
@@ -93,7 +93,7 @@ pub enum Error {
         /// Its name there.
         entry: String,
     },
-    /// A request that makes no sense or would do harm. The reason says what can be asked instead.
+    /// A request that is invalid or would do harm. The reason says what can be asked instead.
     #[error("cannot {what}: {why}")]
     Refused {
         /// What was asked.
@@ -292,14 +292,14 @@ impl Failure for Error {
             Self::Admin {
                 source: client::AdminError::Refused { status: wire::Status::NoMetadata, .. }, ..
             } => "start the voters that are missing; where all have lost their metadata, `drystone meta rebuild` makes \
-                  it anew from the disks"
+                  it again from the disks"
                 .into(),
             Self::Admin { source: client::AdminError::Removing, .. } => {
                 "`drystone image rm` again finishes the removal".into()
             }
             Self::Admin { source: client::AdminError::Importing, .. }
             | Self::Plan(meta::admin::AdminError::Importing { .. }) => {
-                "`drystone image ls` shows whether the import goes on, and what to do if it does not".into()
+                "`drystone image ls` shows whether the import continues, and what to do if it does not".into()
             }
             Self::InUse { why, .. } if !why.may_force => {
                 "close it there first (a machine that has died is forgotten within 10 s)".into()
@@ -321,8 +321,8 @@ impl Failure for Error {
             }
             Self::Plan(meta::admin::AdminError::NotEmpty { .. }) => "`drystone image ls --all` shows them, with those in the trash".into(),
             Self::NoRoom { .. } => "see `drystone explain full`".into(),
-            Self::Full { .. } => "see `drystone explain full`; the cluster goes on when there is room".into(),
-            Self::ImageIo { cause: Some(cause), .. } | Self::Survey(cause) => image_hint(*cause)?.into(),
+            Self::Full { .. } => "see `drystone explain full`; the cluster continues when there is room".into(),
+            Self::ImageIo { cause: Some(cause), .. } | Self::Scan(cause) => image_hint(*cause)?.into(),
             Self::TimedOut { .. } => {
                 "`drystone status` shows how far things are; a busy machine may only need longer: try again".into()
             }

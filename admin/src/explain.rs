@@ -5,7 +5,7 @@ mod full;
 use crate::cluster::Cluster;
 use crate::disk_status::DiskStatus;
 use crate::operations::image::in_words;
-use crate::survey::{Holds, Survey, moves};
+use crate::state::{ClusterState, PgCounts, moves};
 use crate::units::{ByteSize, millis};
 use crate::{Error, links};
 use meta::admin::disks::slices_of;
@@ -53,28 +53,28 @@ pub struct Explanation {
 
 /// Explains something.
 pub fn explain(cluster: &mut Cluster, subject: &Subject) -> Result<Explanation, Error> {
-    let survey = &Survey::with_problems(cluster)?;
-    let mut said = Explanation { needed: survey.needed_and_away(), ..Explanation::default() };
+    let current = &ClusterState::with_problems(cluster)?;
+    let mut said = Explanation { needed: current.needed_and_away(), ..Explanation::default() };
     match subject {
         Subject::Pg(None) => {
-            let pools = survey.view.pools().values().filter(|pool| !pool.removing);
+            let pools = current.view.pools().values().filter(|pool| !pool.removing);
             let wanted = pools.flat_map(|pool| (0..pool.pg_count).map(|index| PgId { pool: pool.id, index }));
-            said.pgs(survey, &wanted.chain(survey.view.pgs().keys().copied()).collect());
-            said.lost_in(survey, survey.view.pgs().keys());
+            said.pgs(current, &wanted.chain(current.view.pgs().keys().copied()).collect());
+            said.lost_in(current, current.view.pgs().keys());
         }
-        Subject::Pg(Some(pg)) => said.pg(survey, *pg)?,
-        Subject::Image(name) => said.image(survey, &cluster.image(name)?.name)?,
+        Subject::Pg(Some(pg)) => said.pg(current, *pg)?,
+        Subject::Image(name) => said.image(current, &cluster.image(name)?.name)?,
         Subject::Node(name) => {
-            let nodes = survey.view.nodes().values();
+            let nodes = current.view.nodes().values();
             nodes
                 .filter(|node| node.id.to_string() == *name || node.host == *name)
-                .for_each(|node| said.node(survey, node.id));
+                .for_each(|node| said.node(current, node.id));
             if said.findings.is_empty() {
                 return Err(Error::not_found("node", name.clone()));
             }
         }
-        Subject::Slow => said.slow(survey, &links::read(cluster, None)?),
-        Subject::Full => said.full(cluster, survey),
+        Subject::Slow => said.slow(current, &links::read(cluster, None)?),
+        Subject::Full => said.full(cluster, current),
     }
     Ok(said)
 }
@@ -92,18 +92,18 @@ impl Explanation {
     }
 
     /// Those problems of images that matter here.
-    fn problems(&mut self, survey: &Survey, matters: impl Fn(&ImageProblem) -> bool) {
-        for problem in survey.problems().into_iter().filter(matters) {
+    fn problems(&mut self, current: &ClusterState, matters: impl Fn(&ImageProblem) -> bool) {
+        for problem in current.problems().into_iter().filter(matters) {
             self.say(problem.sentence);
             self.advise(problem.advice);
         }
     }
 
     /// The images that have lost blocks in some of these placement groups.
-    fn lost_in<'a>(&mut self, survey: &Survey, pgs: impl Iterator<Item = &'a PgId>) {
-        let objects = pgs.filter_map(|pg| survey.view.troubles().lost(*pg)).flat_map(|lost| &lost.objects);
+    fn lost_in<'a>(&mut self, current: &ClusterState, pgs: impl Iterator<Item = &'a PgId>) {
+        let objects = pgs.filter_map(|pg| current.view.troubles().lost(*pg)).flat_map(|lost| &lost.objects);
         let images: BTreeSet<_> = objects.map(|object| object.image).collect();
-        self.problems(survey, |problem| {
+        self.problems(current, |problem| {
             problem.kind == Kind::LostBlocks && images.contains(&problem.image_id)
         });
     }
@@ -113,13 +113,13 @@ impl Explanation {
         if slices.any(|slice| self.needed.contains(&slice)) { " --accept-data-loss" } else { "" }
     }
 
-    fn flag_for_node(&self, survey: &Survey, node: NodeId) -> &'static str {
-        self.flag_for(survey.view.disks_of(node).flat_map(|disk| slices_of(&survey.view, disk)))
+    fn flag_for_node(&self, current: &ClusterState, node: NodeId) -> &'static str {
+        self.flag_for(current.view.disks_of(node).flat_map(|disk| slices_of(&current.view, disk)))
     }
 
     /// Why a copy does not serve.
-    fn absence(&mut self, survey: &Survey, slice: SliceId) -> String {
-        let (view, is_last) = (&survey.view, self.needed.contains(&slice));
+    fn absence(&mut self, current: &ClusterState, slice: SliceId) -> String {
+        let (view, is_last) = (&current.view, self.needed.contains(&slice));
         let owner = view
             .disks()
             .find(|disk| disk.slices.iter().any(|mark| mark.slice == slice))
@@ -134,33 +134,33 @@ impl Explanation {
             if is_last {
                 self.advise(format!("if no other copy comes back: `drystone disk retire {disk}{flag}`"));
             }
-            format!("a disk of {} was retired", survey.node_name(node))
-        } else if survey.is_up(node) {
+            format!("a disk of {} was retired", current.node_name(node))
+        } else if current.is_up(node) {
             self.advise(format!(
                 "put disk {disk} of node {node} back, or there: `drystone disk replace {disk} NEW{flag}`"
             ));
-            format!("a disk of {} does not serve", survey.node_name(node))
+            format!("a disk of {} does not serve", current.node_name(node))
         } else {
             if is_last || view.nodes().contains_key(&node) {
-                let flag = if is_last { flag } else { self.flag_for_node(survey, node) };
+                let flag = if is_last { flag } else { self.flag_for_node(current, node) };
                 self.advise(format!(
                     "start node {node}; if it is lost for good: `drystone node rm {node}{flag}`"
                 ));
             }
-            format!("{} is down", survey.node_name(node))
+            format!("{} is down", current.node_name(node))
         }
     }
 
     /// Why a placement group is not clean.
     fn causes(
         &mut self,
-        survey: &Survey,
+        current: &ClusterState,
         room: &Topology,
         pool: &Pool,
         pg: PgId,
         record: &PgRecord,
     ) -> BTreeSet<String> {
-        let (view, is) = (&survey.view, |flag| survey.is(pg, record, flag));
+        let (view, is) = (&current.view, |flag| current.is(pg, record, flag));
         let (scheme, is_coded) = (pool.scheme(), pool.code.is_some());
         let has_source = scheme.suffice(record, |slice| view.serves(slice));
         let (up, away): (Vec<SliceId>, Vec<SliceId>) =
@@ -170,15 +170,15 @@ impl Explanation {
                 "`drystone pg scrub --deep {pg}` finds its lost blocks; its primary's log names them all"
             ));
         }
-        let mut causes: BTreeSet<String> = away.iter().map(|slice| self.absence(survey, *slice)).collect();
-        if is_coded && survey.has_unfound(pg, record) {
-            let absent = survey.absent_suppliers(record);
+        let mut causes: BTreeSet<String> = away.iter().map(|slice| self.absence(current, *slice)).collect();
+        if is_coded && current.has_unfound(pg, record) {
+            let absent = current.absent_suppliers(record);
             if !absent.is_empty() {
                 causes.insert(format!("{} may still have what is missing", some_of(&absent)));
                 self.advise(format!("bring back {} before anything is given up", some_of(&absent)));
             }
         }
-        if survey.awaits_consent(pg) {
+        if current.awaits_consent(pg) {
             causes.insert(
                 "too few disks have the same version of some objects: disks were lost, or have gone back in time (a backup put \
                  back, or a drive that forgot)"
@@ -190,7 +190,7 @@ impl Explanation {
         }
         let fills = is("active") && record.acting.iter().any(|slice| !record.in_sync.contains(slice));
         let (lacks, Settings { norecover, norebalance, .. }) =
-            (survey.lacks(pg, record) > 0, *view.settings());
+            (current.lacks(pg, record) > 0, *view.settings());
         let too_few = has_source && scheme.count(record, up.iter().copied()) < usize::from(pool.min_copies);
         let unreached = is("active")
             && record.target.iter().any(|slice| up.contains(slice) && !record.acting.contains(slice));
@@ -226,7 +226,7 @@ impl Explanation {
                 "the slice for a new copy has reached backfillfull",
                 "make room: `drystone explain full`",
             ),
-            (is("inconsistent"), "a scrub has found bad copies, which are being mended", ""),
+            (is("inconsistent"), "a scrub has found bad copies, which are being repaired", ""),
             (is("unfound") && !is_coded, "some blocks have no good copy, and reading them fails", ""),
             (is("unfound") && is_coded, "some blocks have too few good shards, and reading them fails", ""),
         ];
@@ -250,28 +250,28 @@ impl Explanation {
     }
 
     /// Placement groups, by the causes that they share.
-    fn pgs(&mut self, survey: &Survey, which: &BTreeSet<PgId>) {
-        let room = survey.view.room();
+    fn pgs(&mut self, current: &ClusterState, which: &BTreeSet<PgId>) {
+        let room = current.view.room();
         let mut by_cause: BTreeMap<String, Vec<PgId>> = BTreeMap::new();
         let (mut clean, mut down) = (0, BTreeSet::new());
-        for (pg, record) in survey.records().filter(|(pg, _)| which.contains(pg)) {
-            let Some(pool) = survey.view.pools().get(&pg.pool) else { continue };
-            if survey.is_clean(pg, record)
-                && survey.state(pg, record) == "active+clean"
+        for (pg, record) in current.records().filter(|(pg, _)| which.contains(pg)) {
+            let Some(pool) = current.view.pools().get(&pg.pool) else { continue };
+            if current.is_clean(pg, record)
+                && current.state(pg, record) == "active+clean"
                 && record.is_whole(pool.copies)
-                && !(pool.code.is_some() && survey.has_unfound(pg, record))
+                && !(pool.code.is_some() && current.has_unfound(pg, record))
             {
                 clean += 1;
                 continue;
             }
-            for cause in self.causes(survey, &room, pool, pg, record) {
+            for cause in self.causes(current, &room, pool, pg, record) {
                 by_cause.entry(cause).or_default().push(pg);
             }
-            let nodes = record.slices().into_iter().filter_map(|slice| Some(survey.view.home(slice)?.node));
-            down.extend(nodes.filter(|node| !survey.is_up(*node)));
+            let nodes = record.slices().into_iter().filter_map(|slice| Some(current.view.home(slice)?.node));
+            down.extend(nodes.filter(|node| !current.is_up(*node)));
         }
         let unplaced: Vec<PgId> =
-            which.iter().copied().filter(|pg| !survey.view.pgs().contains_key(pg)).collect();
+            which.iter().copied().filter(|pg| !current.view.pgs().contains_key(pg)).collect();
         if !unplaced.is_empty() {
             by_cause.insert("NOT SERVING: they have not been placed yet".to_owned(), unplaced);
             self.advise("`drystone status` says what the cluster waits for");
@@ -282,16 +282,16 @@ impl Explanation {
         ));
         by_cause.iter().for_each(|(cause, pgs)| self.say(format!("{cause}: PG {}", some_of(pgs))));
         down.into_iter()
-            .for_each(|node| self.say(format!("{}: {}", survey.node_name(node), survey.fate(node))));
+            .for_each(|node| self.say(format!("{}: {}", current.node_name(node), current.fate(node))));
     }
 
-    fn pg(&mut self, survey: &Survey, pg: PgId) -> Result<(), Error> {
-        let found = survey.view.pgs().get(&pg).zip(survey.view.pools().get(&pg.pool));
+    fn pg(&mut self, current: &ClusterState, pg: PgId) -> Result<(), Error> {
+        let found = current.view.pgs().get(&pg).zip(current.view.pools().get(&pg.pool));
         let (entry, pool) = found.ok_or_else(|| Error::not_found("placement group", pg))?;
         let (record, Pool { name, min_copies, .. }) = (&entry.record, pool);
         self.say(format!(
             "PG {pg} of pool {name} is {}. It wants {}, and serves with {min_copies}:",
-            survey.state(pg, record),
+            current.state(pg, record),
             pool.kept()
         ));
         for slice in record.slices() {
@@ -306,28 +306,28 @@ impl Explanation {
                 (shard.is_some(), shard.as_deref().unwrap_or_default()),
                 (record.primary == Some(slice), "primary"),
                 (true, if record.in_sync.contains(&slice) { "complete" } else { "incomplete" }),
-                (!survey.view.serves(slice), "not up"),
+                (!current.view.serves(slice), "not up"),
                 (!record.target.contains(&slice), "to be replaced"),
             ];
             let words: Vec<&str> =
                 words.into_iter().filter_map(|(holds, word)| holds.then_some(word)).collect();
-            self.say(format!("  {}: {}", survey.slice_name(slice), words.join(", ")));
+            self.say(format!("  {}: {}", current.slice_name(slice), words.join(", ")));
         }
         self.say(format!(
             "images with parts there: {}",
-            some_of(&survey.keys.images_in(&survey.view, &[pg])?)
+            some_of(&current.keys.images_in(&current.view, &[pg])?)
         ));
-        self.pgs(survey, &[pg].into());
-        self.lost_in(survey, [pg].iter());
+        self.pgs(current, &[pg].into());
+        self.lost_in(current, [pg].iter());
         Ok(())
     }
 
-    fn image(&mut self, survey: &Survey, name: &str) -> Result<(), Error> {
-        let image = survey.images.iter().find(|image| image.name == name);
-        let found = image.and_then(|image| Some((image, survey.view.pools().get(&image.pool)?)));
+    fn image(&mut self, current: &ClusterState, name: &str) -> Result<(), Error> {
+        let image = current.images.iter().find(|image| image.name == name);
+        let found = image.and_then(|image| Some((image, current.view.pools().get(&image.pool)?)));
         let (image, pool) = found.ok_or_else(|| Error::not_found("image", name))?;
         let (pgs, size, state) = (
-            BTreeSet::from_iter(pgs_of_image(&survey.view, image)),
+            BTreeSet::from_iter(pgs_of_image(&current.view, image)),
             ByteSize(image.size_bytes),
             image.state(),
         );
@@ -337,45 +337,45 @@ impl Explanation {
             pgs.len(),
             pool.name
         ));
-        for node in survey.view.nodes().keys() {
+        for node in current.view.nodes().keys() {
             let has = |(pg, record): &(PgId, &PgRecord)| {
-                pgs.contains(pg) && record.in_sync.iter().any(|slice| survey.is_on(*slice, *node))
+                pgs.contains(pg) && record.in_sync.iter().any(|slice| current.is_on(*slice, *node))
             };
-            if let count @ 1.. = survey.records().filter(has).count() {
+            if let count @ 1.. = current.records().filter(has).count() {
                 let copy = pool.scheme().worded("copy");
-                self.say(format!("  {} has a complete {copy} of {count} of them", survey.node_name(*node)));
+                self.say(format!("  {} has a complete {copy} of {count} of them", current.node_name(*node)));
             }
         }
-        self.pgs(survey, &pgs);
-        self.problems(survey, |problem| problem.affects(image.id, name));
+        self.pgs(current, &pgs);
+        self.problems(current, |problem| problem.affects(image.id, name));
         Ok(())
     }
 
-    fn node(&mut self, survey: &Survey, node: NodeId) {
-        let (Holds { primaries, copies }, up) = (survey.holds(node), survey.is_up(node));
-        let state = if up { "up".to_owned() } else { format!("down; {}", survey.fate(node)) };
-        self.say(format!("{} is {state}", survey.node_name(node)));
+    fn node(&mut self, current: &ClusterState, node: NodeId) {
+        let (PgCounts { primaries, copies }, up) = (current.pg_counts(node), current.is_up(node));
+        let state = if up { "up".to_owned() } else { format!("down; {}", current.fate(node)) };
+        self.say(format!("{} is {state}", current.node_name(node)));
         self.say(format!("it has a place in {copies} PG(s), and is primary of {primaries}"));
-        for disk in survey.disks().iter().filter(|disk| disk.node == node) {
+        for disk in current.disks().iter().filter(|disk| disk.node == node) {
             self.say(format!(
                 "  {}, {}: {}",
                 disk.path,
                 ByteSize(disk.size_bytes),
                 disk.state().split(':').next().unwrap_or_default()
             ));
-            self.mend(disk);
+            self.advise_on(disk);
         }
-        self.say(match survey.roster.has(node) {
+        self.say(match current.roster.has(node) {
             false => "it is no metadata voter".to_owned(),
-            true if up && !votes::is_dismissed(&survey.view, node) => "it is a metadata voter".to_owned(),
-            true => format!("it is a metadata voter; {}", survey.vote_fate(node)),
+            true if up && !votes::is_dismissed(&current.view, node) => "it is a metadata voter".to_owned(),
+            true => format!("it is a metadata voter; {}", current.vote_fate(node)),
         });
-        if survey.view.drains().contains_key(&node) {
+        if current.view.drains().contains_key(&node) {
             self.advise(format!("it is drained: `drystone node undrain {node}` puts it back into service"));
         }
-        match survey.needed_for(node) {
+        match current.needed_for(node) {
             _ if !up => {
-                let flag = self.flag_for_node(survey, node);
+                let flag = self.flag_for_node(current, node);
                 self.advise(format!("start it; if it is lost for good: `drystone node rm {node}{flag}`"));
             }
             risks if risks.is_empty() => self.say("it can be stopped now without stopping any client"),
@@ -386,7 +386,7 @@ impl Explanation {
         }
     }
 
-    fn mend(&mut self, disk: &DiskStatus) {
+    fn advise_on(&mut self, disk: &DiskStatus) {
         if let Some(problem) = disk.problem() {
             self.say(problem);
             self.advise(format!(
@@ -396,19 +396,19 @@ impl Explanation {
         }
     }
 
-    fn slow(&mut self, survey: &Survey, nodes: &[links::NodeLinks]) {
-        let stopped: BTreeSet<PgId> = survey
+    fn slow(&mut self, current: &ClusterState, nodes: &[links::NodeLinks]) {
+        let stopped: BTreeSet<PgId> = current
             .records()
-            .filter(|(pg, record)| !survey.is(*pg, record, "active"))
+            .filter(|(pg, record)| !current.is(*pg, record, "active"))
             .map(|(pg, _)| pg)
             .collect();
         if !stopped.is_empty() {
             self.say(format!("clients wait for {} PG(s) that do not serve", stopped.len()));
-            self.pgs(survey, &stopped);
+            self.pgs(current, &stopped);
         }
-        let disks = survey.disks();
-        disks.iter().for_each(|disk| self.mend(disk));
-        let forecast = survey.forecast();
+        let disks = current.disks();
+        disks.iter().for_each(|disk| self.advise_on(disk));
+        let forecast = current.forecast();
         if forecast.copies > 0 {
             self.say(format!("recovery takes its share beside clients: {}", moves(&forecast)));
             self.advise("wait for it; `drystone set norebalance` pauses moves that add no redundancy");
@@ -430,7 +430,7 @@ impl Explanation {
             ));
             self.advise("look at the network and at the hosts' load: `drystone status --links`");
         }
-        for image in survey.images.iter().filter(|image| !image.limits.is_none()) {
+        for image in current.images.iter().filter(|image| !image.limits.is_none()) {
             self.say(format!("image {} is limited to {}", image.name, in_words(&image.limits)));
             self.advise("`drystone image set` changes limits");
         }

@@ -24,7 +24,7 @@ pub struct ShownSnapshot {
     /// Its image's name, or the last one that it had.
     pub image: String,
     image_id: ImageId,
-    /// The part behind the `@`.
+    /// The part after the `@`.
     pub name: String,
     /// Never given twice within an image.
     pub id: Layer,
@@ -169,7 +169,7 @@ pub struct ShownParent {
     /// Its image's name, or the last one that it had.
     pub image: String,
     image_id: ImageId,
-    /// The part behind the `@`.
+    /// The part after the `@`.
     pub name: String,
     id: Layer,
     /// It or its image was removed.

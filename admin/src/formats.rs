@@ -7,7 +7,7 @@ use std::path::Path;
 
 /// Bytes from the start that `Format::of` wants to see.
 pub const HEAD_BYTES: usize = 4096;
-/// A fixed VHD is a raw image with this many bytes behind it.
+/// A fixed VHD is a raw image with this many bytes after it.
 pub const VHD_FOOTER_BYTES: u64 = 512;
 const VHD: &[u8] = b"conectix";
 

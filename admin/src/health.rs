@@ -8,7 +8,7 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::disk_status::DiskStatus;
 use crate::restored::{Awaited, awaited};
-use crate::survey::Survey;
+use crate::state::ClusterState;
 use crate::units::{ByteSize, Seconds};
 use meta::admin::{quoted, some_of, votes};
 use meta::placing::fits;
@@ -71,7 +71,7 @@ pub struct NodeStatus {
 
 impl NodeStatus {
     /// What to say of a budget that is too small.
-    fn short_of_memory(&self, survey: &Survey) -> Option<String> {
+    fn short_of_memory(&self, current: &ClusterState) -> Option<String> {
         let memory = self.memory.filter(|memory| memory.percent() < 100)?;
         let (budget, index) = (ByteSize(memory.budget_bytes), ByteSize(memory.index_bytes));
         let what = match memory.is_exceeded() {
@@ -81,7 +81,7 @@ impl NodeStatus {
                 memory.percent()
             ),
         };
-        let (name, all) = (survey.node_name(self.id), ByteSize(memory.needed_bytes()));
+        let (name, all) = (current.node_name(self.id), ByteSize(memory.needed_bytes()));
         Some(format!(
             "{name} has {budget} of memory for its data: {what}; all would take {all} (node.memory)"
         ))
@@ -116,7 +116,7 @@ pub struct PoolStatus {
     pub degraded: u32,
     /// Those whose recovery waits for space.
     pub too_full: u32,
-    /// PGs with bad or different copies that are not mended yet.
+    /// PGs with bad or different copies that are not repaired yet.
     pub inconsistent: u32,
     /// PGs with blocks of which no copy is good.
     pub unfound: u32,
@@ -124,7 +124,7 @@ pub struct PoolStatus {
     pub missing: u64,
     /// Images in it.
     pub images: usize,
-    /// What fits, is used, is promised.
+    /// Its capacity, and what is used and provisioned.
     #[serde(flatten)]
     pub space: PoolSpace,
 }
@@ -174,15 +174,15 @@ pub struct ClusterStatus {
 }
 
 /// A node as `status` shows it.
-pub fn node_status(survey: &Survey, node: &Node) -> NodeStatus {
-    let stats = || survey.reports.0.get(&node.id).into_iter().flat_map(|stats| stats.slices.values());
+pub fn node_status(current: &ClusterState, node: &Node) -> NodeStatus {
+    let stats = || current.reports.0.get(&node.id).into_iter().flat_map(|stats| stats.slices.values());
     NodeStatus {
         id: node.id,
         host: node.host.clone(),
         control: node.control,
-        up: survey.is_up(node.id),
-        out: survey.view.out().contains(&node.id),
-        drain: survey.view.drains().get(&node.id).map(|drain| drain.scope),
+        up: current.is_up(node.id),
+        out: current.view.out().contains(&node.id),
+        drain: current.view.drains().get(&node.id).map(|drain| drain.scope),
         version: node.version.clone(),
         cores: node.cores.len(),
         slices: node.slices().count(),
@@ -195,8 +195,8 @@ pub fn node_status(survey: &Survey, node: &Node) -> NodeStatus {
 }
 
 /// The placement groups that serve.
-fn active(survey: &Survey) -> BTreeSet<PgId> {
-    survey.records().filter(|(pg, record)| survey.is(*pg, record, "active")).map(|(pg, _)| pg).collect()
+fn active(current: &ClusterState) -> BTreeSet<PgId> {
+    current.records().filter(|(pg, record)| current.is(*pg, record, "active")).map(|(pg, _)| pg).collect()
 }
 
 impl ClusterStatus {
@@ -210,41 +210,46 @@ impl ClusterStatus {
     pub fn watched(cluster: &mut Cluster, patience: Duration) -> Result<Self, Error> {
         let id = cluster.id()?;
         let mut served = BTreeSet::new();
-        let survey = cluster.wait_until(patience, |cluster, is_late| {
-            let survey = Survey::with_problems(cluster)?;
-            served.extend(active(&survey));
+        let current = cluster.wait_until(patience, |cluster, is_late| {
+            let current = ClusterState::with_problems(cluster)?;
+            served.extend(active(&current));
             let has_served = |pool: &Pool| {
                 pool.removing
                     || (0..pool.pg_count).all(|index| served.contains(&PgId { pool: pool.id, index }))
             };
-            Ok((is_late || survey.view.pools().values().all(has_served)).then_some(survey))
+            Ok((is_late || current.view.pools().values().all(has_served)).then_some(current))
         })?;
-        Ok(Self::of(id, &survey, awaited(cluster)?.as_ref(), &served))
+        Ok(Self::of(id, &current, awaited(cluster)?.as_ref(), &served))
     }
 
-    fn of(cluster: ClusterId, survey: &Survey, restored: Option<&Awaited>, served: &BTreeSet<PgId>) -> Self {
+    fn of(
+        cluster: ClusterId,
+        current: &ClusterState,
+        restored: Option<&Awaited>,
+        served: &BTreeSet<PgId>,
+    ) -> Self {
         let mut pgs = PgSummary::default();
         let mut pools: Vec<PoolStatus> = Vec::new();
-        let spaces = PoolSpace::of_all(&survey.view, &survey.reports);
-        for pool in survey.view.pools().values() {
+        let spaces = PoolSpace::of_all(&current.view, &current.reports);
+        for pool in current.view.pools().values() {
             let mut status = PoolStatus {
                 id: pool.id,
                 name: pool.name.clone(),
                 copies: pool.copies,
                 code: pool.code,
                 pgs: pool.pg_count,
-                images: survey.images.iter().filter(|image| image.pool == pool.id).count(),
+                images: current.images.iter().filter(|image| image.pool == pool.id).count(),
                 space: spaces.get(&pool.id).copied().unwrap_or_default(),
                 ..PoolStatus::default()
             };
-            for (pg, record) in survey.records().filter(|(pg, _)| pg.pool == pool.id) {
-                let has = |flag: &str| survey.is(pg, record, flag);
+            for (pg, record) in current.records().filter(|(pg, _)| pg.pool == pool.id) {
+                let has = |flag: &str| current.is(pg, record, flag);
                 let (objects, missing) =
-                    survey.reports.pg(pg, record).map_or((0, 0), |stat| (stat.objects, stat.missing));
+                    current.reports.pg(pg, record).map_or((0, 0), |stat| (stat.objects, stat.missing));
                 status.active += u32::from(has("active"));
                 status.changing += u32::from(!has("active") && served.contains(&pg));
-                status.clean += u32::from(survey.is_clean(pg, record));
-                status.degraded += u32::from(survey.lacks(pg, record) > 0);
+                status.clean += u32::from(current.is_clean(pg, record));
+                status.degraded += u32::from(current.lacks(pg, record) > 0);
                 status.too_full += u32::from(has("toofull"));
                 status.inconsistent += u32::from(has("inconsistent"));
                 status.unfound += u32::from(has("unfound"));
@@ -252,7 +257,7 @@ impl ClusterStatus {
                 let acting = pool.scheme().count(record, record.acting.iter().copied());
                 status.missing += missing + objects * u64::from(pool.copies).saturating_sub(acting as u64);
                 pgs.objects += objects;
-                *pgs.by_state.entry(survey.state(pg, record).to_owned()).or_default() += 1;
+                *pgs.by_state.entry(current.state(pg, record).to_owned()).or_default() += 1;
             }
             pgs.total += status.pgs;
             pgs.active += status.active;
@@ -261,19 +266,19 @@ impl ClusterStatus {
             pools.push(status);
         }
         let nodes: Vec<NodeStatus> =
-            survey.view.nodes().values().map(|node| node_status(survey, node)).collect();
-        let mut disks = survey.disks();
+            current.view.nodes().values().map(|node| node_status(current, node)).collect();
+        let mut disks = current.disks();
         // The few operations of an empty cluster say nothing of a disk's speed.
         disks.iter_mut().filter(|_| pgs.objects == 0).for_each(|disk| disk.slow_beside_us = None);
-        let image_problems = survey.problems();
-        let (health, problems) = judge(&nodes, &disks, &pools, &image_problems, survey, restored);
-        let voters = survey.roster.voters.clone();
-        let mut notes = notes(survey, &pools);
+        let image_problems = current.problems();
+        let (health, problems) = judge(&nodes, &disks, &pools, &image_problems, current, restored);
+        let voters = current.roster.voters.clone();
+        let mut notes = notes(current, &pools);
         notes.extend(
             nodes
                 .iter()
                 .filter(|node| !node.exceeds_its_memory())
-                .filter_map(|node| node.short_of_memory(survey)),
+                .filter_map(|node| node.short_of_memory(current)),
         );
         notes.extend(disks.iter().filter_map(DiskStatus::note));
         Self {
@@ -287,7 +292,7 @@ impl ClusterStatus {
             disks,
             pools,
             pgs,
-            images: survey.images.len(),
+            images: current.images.len(),
         }
     }
 
@@ -335,10 +340,14 @@ impl ClusterStatus {
     }
 }
 
-fn notes(survey: &Survey, pools: &[PoolStatus]) -> Vec<String> {
+fn notes(current: &ClusterState, pools: &[PoolStatus]) -> Vec<String> {
     let mut notes = Vec::new();
     let mut versions: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    survey.view.nodes().values().for_each(|node| versions.entry(&node.version).or_default().push(&node.host));
+    current
+        .view
+        .nodes()
+        .values()
+        .for_each(|node| versions.entry(&node.version).or_default().push(&node.host));
     if versions.len() > 1 {
         let each: Vec<String> =
             versions.iter().map(|(version, hosts)| format!("{version} on {}", some_of(hosts))).collect();
@@ -347,21 +356,21 @@ fn notes(survey: &Survey, pools: &[PoolStatus]) -> Vec<String> {
             each.join("; ")
         ));
     }
-    if let ([only], 2..) = (survey.roster.voters.as_slice(), survey.view.nodes().len()) {
-        let way = match survey.view.voters_wanted() {
+    if let ([only], 2..) = (current.roster.voters.as_slice(), current.view.nodes().len()) {
+        let way = match current.view.voters_wanted() {
             Some(_) => "with a third host, which needs no disk, three do",
             None => "see `drystone meta voters add`",
         };
         notes.push(format!(
             "only {} keeps the metadata, and nothing serves without it: {way}",
-            survey.node_name(*only)
+            current.node_name(*only)
         ));
     }
     for PoolStatus { name, space, .. } in pools.iter().filter(|pool| pool.active == pool.pgs) {
-        let (promised, fit) = (ByteSize(space.provisioned_bytes), ByteSize(space.capacity_bytes));
-        if promised > fit {
+        let (provisioned, fit) = (ByteSize(space.provisioned_bytes), ByteSize(space.capacity_bytes));
+        if provisioned > fit {
             notes.push(format!(
-                "pool {name} is overcommitted: its images may grow to {promised}, and {fit} fit: {} too much",
+                "pool {name} is overcommitted: its images may grow to {provisioned}, and {fit} fit: {} too much",
                 ByteSize(space.overcommitted_bytes)
             ));
         }
@@ -374,7 +383,7 @@ fn judge(
     disks: &[DiskStatus],
     pools: &[PoolStatus],
     of_images: &[ImageProblem],
-    survey: &Survey,
+    current: &ClusterState,
     restored: Option<&Awaited>,
 ) -> (Health, Vec<String>) {
     let mut problems = Vec::new();
@@ -392,9 +401,9 @@ fn judge(
     for problem in first {
         found(Health::Error, problem.to_string());
     }
-    for voter in survey.roster.voters.iter().copied() {
-        let (name, spare) = (survey.node_name(voter), survey.spare_voters());
-        if !survey.is_up(voter) {
+    for voter in current.roster.voters.iter().copied() {
+        let (name, spare) = (current.node_name(voter), current.spare_voters());
+        if !current.is_up(voter) {
             let risk = if spare == 0 {
                 "the next voter that fails stops the cluster".to_owned()
             } else {
@@ -402,9 +411,9 @@ fn judge(
             };
             found(
                 Health::Warning,
-                format!("a metadata voter is missing, {name}: {risk}; {}", survey.vote_fate(voter)),
+                format!("a metadata voter is missing, {name}: {risk}; {}", current.vote_fate(voter)),
             );
-        } else if let Some(why) = survey.cannot_vote(voter) {
+        } else if let Some(why) = current.cannot_vote(voter) {
             let way = "free space in the file system of its data_dir, or repair that";
             found(
                 Health::Warning,
@@ -412,23 +421,23 @@ fn judge(
                     "{name} serves its disks but cannot vote, {why}; {spare} more voter(s) may fail: {way}"
                 ),
             );
-        } else if votes::is_dismissed(&survey.view, voter) {
-            found(Health::Warning, format!("{name} is still a metadata voter; {}", survey.vote_fate(voter)));
+        } else if votes::is_dismissed(&current.view, voter) {
+            found(Health::Warning, format!("{name} is still a metadata voter; {}", current.vote_fate(voter)));
         }
     }
-    for node in &survey.roster.joining {
+    for node in &current.roster.joining {
         found(
             Health::Warning,
-            format!("{} is to vote, and has not received the metadata yet", survey.node_name(*node)),
+            format!("{} is to vote, and has not received the metadata yet", current.node_name(*node)),
         );
     }
     for node in nodes.iter().filter(|node| !node.up) {
-        found(Health::Warning, format!("{} is down; {}", survey.node_name(node.id), survey.fate(node.id)));
+        found(Health::Warning, format!("{} is down; {}", current.node_name(node.id), current.fate(node.id)));
     }
     for node in nodes.iter().filter(|node| node.exceeds_its_memory()) {
-        found(Health::Warning, node.short_of_memory(survey).unwrap_or_default());
+        found(Health::Warning, node.short_of_memory(current).unwrap_or_default());
     }
-    for (node, drain) in survey.view.drains() {
+    for (node, drain) in current.view.drains() {
         let what = match drain.scope {
             DrainScope::Primaries => "its primaries",
             DrainScope::Everything => "its primaries and copies",
@@ -437,32 +446,32 @@ fn judge(
             .downtime_s
             .map(|seconds| format!(", for maintenance of up to {}", Seconds(seconds)))
             .unwrap_or_default();
-        found(Health::Warning, format!("{} is drained of {what}{planned}", survey.node_name(*node)));
+        found(Health::Warning, format!("{} is drained of {what}{planned}", current.node_name(*node)));
     }
-    for problem in clocks::wrong(&survey.nodes(), &survey.reports.0) {
+    for problem in clocks::wrong(&current.nodes(), &current.reports.0) {
         found(Health::Warning, problem);
     }
     if let Some(restored) = restored {
         found(Health::Warning, restored.sentence());
     }
-    for (flag, _) in survey.view.settings().flags().into_iter().filter(|(_, set)| *set) {
+    for (flag, _) in current.view.settings().flags().into_iter().filter(|(_, set)| *set) {
         found(Health::Warning, format!("{flag} is set"));
     }
-    for (health, problem) in fullness(survey) {
+    for (health, problem) in fullness(current) {
         found(health, problem);
     }
     for problem in disks.iter().filter_map(DiskStatus::problem) {
         found(Health::Warning, problem);
     }
-    for problem in gone_back(survey).into_iter().chain(crate::salvage::awaited(survey)) {
+    for problem in gone_back(current).into_iter().chain(crate::salvage::awaited(current)) {
         found(Health::Warning, problem);
     }
-    for node in survey.view.nodes().values() {
+    for node in current.view.nodes().values() {
         for problem in &node.problems {
             found(Health::Warning, format!("node {} ({}) has a problem: {problem}", node.id, node.host));
         }
     }
-    let room = survey.view.room();
+    let room = current.view.room();
     for pool in pools {
         let (copies, none_good) = match pool.code {
             Some(_) => ("shards", "too few shards are good"),
@@ -476,10 +485,10 @@ fn judge(
             found(Health::Warning, problem);
         }
         let is_unlisted = |(pg, record): &(PgId, &PgRecord)| {
-            let lost = survey.view.troubles().lost(*pg);
-            pg.pool == pool.id && lost.map_or_else(|| survey.is(*pg, record, "unfound"), |lost| lost.more)
+            let lost = current.view.troubles().lost(*pg);
+            pg.pool == pool.id && lost.map_or_else(|| current.is(*pg, record, "unfound"), |lost| lost.more)
         };
-        if let unlisted @ 1.. = survey.records().filter(is_unlisted).count() {
+        if let unlisted @ 1.. = current.records().filter(is_unlisted).count() {
             let problem = format!(
                 "pool {}: {unlisted} PG(s) have blocks of which {none_good}, and not all are listed by image; \
                  `drystone pg scrub --deep --pool {}` looks for them again",
@@ -490,12 +499,12 @@ fn judge(
         }
         if pool.inconsistent > 0 {
             let problem = format!(
-                "pool {}: {} PG(s) have bad {copies} that are being mended",
+                "pool {}: {} PG(s) have bad {copies} that are being repaired",
                 pool.name, pool.inconsistent
             );
             found(Health::Warning, problem);
         }
-        let Some(record) = survey.view.pools().get(&pool.id).filter(|record| !record.removing) else {
+        let Some(record) = current.view.pools().get(&pool.id).filter(|record| !record.removing) else {
             continue;
         };
         let PoolStatus { name, missing, .. } = pool;
@@ -524,7 +533,7 @@ fn judge(
                     "pool {name} cannot be placed without the nodes and disks that are drained, out or failed: {why}"
                 ),
             );
-            survey.shared_host().into_iter().for_each(|shared| found(Health::Warning, shared));
+            current.shared_host().into_iter().for_each(|shared| found(Health::Warning, shared));
         }
     }
     for problem in last {
@@ -539,15 +548,15 @@ fn judge(
 }
 
 /// Disks that have gone back in time, until others have brought them what they lack.
-fn gone_back(survey: &Survey) -> Vec<String> {
-    let old = survey.view.disks().filter(|disk| disk.gone_back && disk.retired.is_none());
+fn gone_back(current: &ClusterState) -> Vec<String> {
+    let old = current.view.disks().filter(|disk| disk.gone_back && disk.retired.is_none());
     let of = |disk: &DiskRecord| {
         let on_disk = |slice: &SliceId| disk.slices.iter().any(|mark| mark.slice == *slice);
         let lacks = |(_, record): &(PgId, &PgRecord)| {
             record.target.iter().any(|slice| on_disk(slice) && !record.in_sync.contains(slice))
         };
-        let left = survey.records().filter(lacks).count();
-        let disks = survey.view.nodes().get(&disk.node).into_iter().flat_map(|node| &node.disks);
+        let left = current.records().filter(lacks).count();
+        let disks = current.view.nodes().get(&disk.node).into_iter().flat_map(|node| &node.disks);
         let path = disks.filter(|own| own.slices.iter().any(|slice| on_disk(&slice.id))).map(|own| &own.path);
         let path = path.into_iter().next().map_or("a disk", String::as_str);
         (left > 0).then(|| {
@@ -562,21 +571,21 @@ fn gone_back(survey: &Survey) -> Vec<String> {
 }
 
 /// What is to be said of slices above a threshold: a line for each threshold, and an error only for the last.
-fn fullness(survey: &Survey) -> Vec<(Health, String)> {
-    let Settings { nearfull_percent, backfillfull_percent, full_percent, .. } = *survey.view.settings();
+fn fullness(current: &ClusterState) -> Vec<(Health, String)> {
+    let Settings { nearfull_percent, backfillfull_percent, full_percent, .. } = *current.view.settings();
     let levels = [
         (full_percent, Health::Error, "full: writes that need more space fail"),
         (backfillfull_percent, Health::Warning, "too full for recovery in the background"),
         (nearfull_percent, Health::Warning, "nearly full"),
     ];
     let mut found: Vec<Vec<String>> = vec![Vec::new(); levels.len()];
-    for stats in survey.reports.0.values() {
+    for stats in current.reports.0.values() {
         for (slice, stat) in &stats.slices {
             let reached =
                 levels.iter().position(|level| Settings::reaches(stat.used_bytes, stat.size_bytes, level.0));
             if let Some(names) = reached.and_then(|level| found.get_mut(level)) {
                 let percent = u128::from(stat.used_bytes) * 100 / u128::from(stat.size_bytes.max(1));
-                let name = slice.parse().map_or_else(|_| slice.clone(), |slice| survey.slice_name(slice));
+                let name = slice.parse().map_or_else(|_| slice.clone(), |slice| current.slice_name(slice));
                 names.push(format!("{name} ({percent}%)"));
             }
         }
@@ -615,7 +624,7 @@ mod tests {
         })
     }
 
-    /// With so many members acting and in sync under epoch 3. The report is a further piece of node 1's.
+    /// With this many members acting and in sync under epoch 3. The report is a further piece of node 1's.
     fn keys(state: &str, epoch: u64, acting: u64, in_sync: u64) -> Keys {
         let first = |count| (1..=count).map(SliceId).collect::<Vec<_>>();
         let record = json!({"epoch": 3, "target": first(3), "acting": first(acting), "primary": SliceId(1), "in_sync": first(in_sync)});
@@ -626,8 +635,8 @@ mod tests {
     }
 
     fn status(keys: Keys, served: &[PgId]) -> ClusterStatus {
-        let survey = Survey::of(keys, Default::default()).unwrap();
-        ClusterStatus::of(ClusterId(1), &survey, None, &served.iter().copied().collect())
+        let current = ClusterState::of(keys, Default::default()).unwrap();
+        ClusterStatus::of(ClusterId(1), &current, None, &served.iter().copied().collect())
     }
 
     #[test]

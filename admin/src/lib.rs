@@ -1,7 +1,7 @@
 //! Administration of a cluster, as a library. The command line, nodes and the services of a host are built on it.
 //!
 //! Nothing here prints, asks or catches signals: a [`context::Context`] takes progress and notes, and cancels. Every failure has
-//! a [`Kind`]. Start reading at `operations`, the list of changes. `cluster` is the connection; `survey`, `health`, `explain` and
+//! a [`Kind`]. Start reading at `operations`, the list of changes. `cluster` is the connection; `state`, `health`, `explain` and
 //! `tasks` say how a cluster is; `data` moves the contents of images; `system` has what programs need of the operating system.
 
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -23,7 +23,7 @@ pub mod restored;
 pub mod retirement;
 pub mod salvage;
 pub mod scrape;
-pub mod survey;
+pub mod state;
 pub mod system;
 pub mod tasks;
 pub mod units;

@@ -29,7 +29,7 @@ pub struct LinkRow {
     /// This side's address, where there is a connection.
     #[serde(default)]
     pub local: Option<SocketAddr>,
-    /// `tcp` or `rdma`: what this node sends over; `none` where the peer is tried in vain.
+    /// `tcp` or `rdma`: what this node sends over; `none` where connecting to the peer fails.
     pub transport: String,
     /// `tcp`, `negotiating`, `rdma` or `down`.
     pub state: String,
@@ -41,7 +41,7 @@ pub struct LinkRow {
     /// Why the last one did, or why there is none.
     #[serde(default)]
     pub last_loss: Option<String>,
-    /// How often RDMA was tried in vain or broke: on it and, where this node made it, on those before it to the peer.
+    /// How often RDMA failed to connect or broke: on it and, where this node made it, on those before it to the peer.
     pub failures: u32,
     /// Why it did so last.
     #[serde(default)]
@@ -179,7 +179,7 @@ fn fetch(http: Option<SocketAddr>) -> Result<Vec<LinkRow>, String> {
         return Err("its record names no HTTP port: an older version registered it".to_owned());
     };
     let text = scrape::page(http, "/links").map_err(|error| error.to_string())?;
-    serde_json::from_str(&text).map_err(|error| format!("http://{http}/links makes no sense: {error}"))
+    serde_json::from_str(&text).map_err(|error| format!("http://{http}/links is not valid: {error}"))
 }
 
 pub(crate) fn seen(

@@ -1,7 +1,7 @@
 //! What an operation is about to do, said before it does.
 
 use crate::Error;
-use crate::survey::{Survey, moves};
+use crate::state::{ClusterState, moves};
 use meta::admin::forecast::Forecast;
 use serde::Serialize;
 use wire::control::MetaRequest;
@@ -43,8 +43,12 @@ impl Plan {
     }
 
     /// That of a transaction, and the cluster as it leaves it.
-    pub fn of(what: String, now: &Survey, request: &MetaRequest) -> Result<(Self, Survey), Error> {
-        let after = Survey::of(now.keys.after(request), now.roster.clone())?;
+    pub fn of(
+        what: String,
+        now: &ClusterState,
+        request: &MetaRequest,
+    ) -> Result<(Self, ClusterState), Error> {
+        let after = ClusterState::of(now.keys.after(request), now.roster.clone())?;
         let forecast = after.forecast();
         let minimum = match forecast.below_minimum {
             0 => "no PG falls below its minimum of copies".to_owned(),

@@ -2,7 +2,7 @@
 
 use crate::cluster::Cluster;
 use crate::disk_status::DiskStatus;
-use crate::survey::Survey;
+use crate::state::ClusterState;
 use crate::{Error, salvage};
 use meta::admin::disks::{OLD_COPY, is_retired};
 use meta::admin::some_of;
@@ -10,8 +10,8 @@ use placement::{Disk, Slice};
 use std::time::Duration;
 use wire::{DiskUuid, NodeId, PgId};
 
-/// How long those that have lost everything may take to go on with something else, before the command ends without: a
-/// new leader settles within seconds, and where no disk is left to go on with, nothing comes of waiting.
+/// How long those that have lost everything may take to continue with something else, before the command ends without: a
+/// new leader settles within seconds, and where no disk is left to continue with, nothing comes of waiting.
 const GO_ON_LIMIT: Duration = Duration::from_secs(10);
 
 /// A disk of the cluster.
@@ -35,22 +35,22 @@ impl Found {
 }
 
 /// By identity or path. One that is off the map, retired or with a forgotten node, is found by its identity.
-pub fn find(survey: &Survey, name: &str, node: Option<NodeId>) -> Result<Found, Error> {
+pub fn find(current: &ClusterState, name: &str, node: Option<NodeId>) -> Result<Found, Error> {
     let uuid: Option<DiskUuid> = name.to_lowercase().parse().ok();
     let wanted = |disk: &DiskStatus| {
         (Some(disk.disk) == uuid || disk.path == name) && node.is_none_or(|node| node == disk.node)
     };
-    let mut listed = survey.disks().into_iter().filter(wanted);
+    let mut listed = current.disks().into_iter().filter(wanted);
     let (status, None) = (listed.next(), listed.next()) else {
         let line = |disk: DiskStatus| format!("\n  {} on node {}: {}", disk.disk, disk.node, disk.state());
-        let all: String = survey.disks().into_iter().filter(wanted).map(line).collect();
+        let all: String = current.disks().into_iter().filter(wanted).map(line).collect();
         return Err(Error::refused(
             "choose a disk",
             format!("several disks have the path {name}: name one by its identity, or with --node{all}"),
         ));
     };
     let uuid = status.as_ref().map(|status| status.disk).or(uuid);
-    let known = uuid.and_then(|uuid| Some((uuid, survey.view.disk(uuid)?.0)));
+    let known = uuid.and_then(|uuid| Some((uuid, current.view.disk(uuid)?.0)));
     let known = known.filter(|(_, record)| node.is_none_or(|node| node == record.node));
     let (uuid, record) = known.ok_or_else(|| Error::not_found("disk", name))?;
     let serves = status
@@ -60,23 +60,23 @@ pub fn find(survey: &Survey, name: &str, node: Option<NodeId>) -> Result<Found, 
     let is_put_back = reason.is_some_and(|why| why.contains(OLD_COPY));
     let slices = record.slices.iter().map(|mark| Slice { id: mark.slice, core: 0, size_bytes: 0 }).collect();
     let disk = Disk { uuid, path: status.map(|status| status.path).unwrap_or_default(), slices };
-    Ok(Found { disk, node: record.node, good: serves && !is_retired(&survey.view, uuid), is_put_back })
+    Ok(Found { disk, node: record.node, good: serves && !is_retired(&current.view, uuid), is_put_back })
 }
 
 /// Lines of a plan that loses these placement groups. `after` is the cluster as the plan leaves it.
-pub fn planned_loss(after: &Survey, lost: &[PgId]) -> Result<Vec<String>, Error> {
+pub fn planned_loss(after: &ClusterState, lost: &[PgId]) -> Result<Vec<String>, Error> {
     Ok(loss(after, lost)?.into_iter().chain(salvage::plan(after, lost, &Default::default())).collect())
 }
 
 /// What the loss of these placement groups means, if there are any.
-fn loss(survey: &Survey, lost: &[PgId]) -> Result<Option<String>, Error> {
+fn loss(current: &ClusterState, lost: &[PgId]) -> Result<Option<String>, Error> {
     if lost.is_empty() {
         return Ok(None);
     }
-    let images = survey.keys.images_in(&survey.view, lost)?;
+    let images = current.keys.images_in(&current.view, lost)?;
     let images = if images.is_empty() { "no image".to_owned() } else { images.join(", ") };
     let pgs: Vec<String> = lost.iter().map(PgId::to_string).collect();
-    let coded = match lost.iter().any(|pg| survey.view.scheme(pg.pool).code().is_some()) {
+    let coded = match lost.iter().any(|pg| current.view.scheme(pg.pool).code().is_some()) {
         true => {
             " In an erasure-coded pool, blocks that no data shard has left fail to read until they are written again."
         }
@@ -89,16 +89,16 @@ fn loss(survey: &Survey, lost: &[PgId]) -> Result<Option<String>, Error> {
     )))
 }
 
-/// Waits until placement groups that have lost everything go on, and says what that means; nothing when none has.
+/// Waits until placement groups that have lost everything continue, and says what that means; nothing when none has.
 pub fn loss_of(cluster: &mut Cluster, lost: &[PgId]) -> Result<String, Error> {
     if lost.is_empty() {
         return Ok(String::new());
     }
     cluster.wait_until(GO_ON_LIMIT, |cluster, is_late| {
-        let survey = Survey::read(cluster)?;
-        let waiting = survey.records().filter(|(pg, record)| lost.contains(pg) && record.primary.is_none());
+        let current = ClusterState::read(cluster)?;
+        let waiting = current.records().filter(|(pg, record)| lost.contains(pg) && record.primary.is_none());
         let waiting: Vec<PgId> = waiting.map(|(pg, _)| pg).collect();
-        let text = loss(&survey, lost)?.unwrap_or_default();
+        let text = loss(&current, lost)?.unwrap_or_default();
         if waiting.is_empty() { return Ok(Some(format!("\n{text}"))); }
 Ok(is_late.then(|| {
             format!(

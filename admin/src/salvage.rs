@@ -1,7 +1,7 @@
 //! What people are told of placement groups that have no complete copy left (`meta::salvage`).
 
 use crate::disk_status::DiskStatus;
-use crate::survey::Survey;
+use crate::state::ClusterState;
 use meta::admin::disks::slices_of;
 use meta::salvage::salvage;
 use placement::PgRecord;
@@ -10,16 +10,20 @@ use wire::{PgId, SliceId};
 
 /// The disks with copies that these records merge, other than `own`, each with the number of placement groups and whether
 /// all those copies are up.
-fn sources(survey: &Survey, records: &[PgRecord], own: &BTreeSet<SliceId>) -> Vec<(DiskStatus, usize, bool)> {
+fn sources(
+    current: &ClusterState,
+    records: &[PgRecord],
+    own: &BTreeSet<SliceId>,
+) -> Vec<(DiskStatus, usize, bool)> {
     let of = |disk: DiskStatus| {
         let slices: BTreeSet<SliceId> =
-            slices_of(&survey.view, disk.disk).filter(|slice| !own.contains(slice)).collect();
+            slices_of(&current.view, disk.disk).filter(|slice| !own.contains(slice)).collect();
         let merged = records.iter().flat_map(|record| record.in_sync.iter().chain(&record.merging));
         let copies: Vec<&SliceId> = merged.filter(|slice| slices.contains(slice)).collect();
-        let is_up = copies.iter().all(|slice| survey.view.serves(**slice));
+        let is_up = copies.iter().all(|slice| current.view.serves(**slice));
         (!copies.is_empty()).then_some((disk, copies.len(), is_up))
     };
-    survey.disks().into_iter().filter_map(of).collect()
+    current.disks().into_iter().filter_map(of).collect()
 }
 
 fn waits(disk: &DiskStatus, count: usize) -> String {
@@ -31,12 +35,12 @@ fn waits(disk: &DiskStatus, count: usize) -> String {
     )
 }
 
-/// Lines of a plan: what these placement groups go on with. `put_back` are the slices of an older copy that is accepted.
-pub fn plan(survey: &Survey, pgs: &[PgId], put_back: &BTreeSet<SliceId>) -> Vec<String> {
+/// Lines of a plan: what these placement groups continue with. `put_back` are the slices of an older copy that is accepted.
+pub fn plan(current: &ClusterState, pgs: &[PgId], put_back: &BTreeSet<SliceId>) -> Vec<String> {
     let old =
-        pgs.iter().filter_map(|pg| Some((survey.view.scheme(pg.pool), &survey.view.pgs().get(pg)?.record)));
+        pgs.iter().filter_map(|pg| Some((current.view.scheme(pg.pool), &current.view.pgs().get(pg)?.record)));
     let new: Vec<PgRecord> =
-        old.filter_map(|(scheme, record)| salvage(&survey.view, scheme, record, put_back, true)).collect();
+        old.filter_map(|(scheme, record)| salvage(&current.view, scheme, record, put_back, true)).collect();
     let line = |(disk, count, is_up): (DiskStatus, usize, bool)| match is_up {
         true => format!(
             "what {} has of {count} PG(s) is compared: the newest state of each object wins",
@@ -44,7 +48,7 @@ pub fn plan(survey: &Survey, pgs: &[PgId], put_back: &BTreeSet<SliceId>) -> Vec<
         ),
         false => format!("WARNING: {}", waits(&disk, count)),
     };
-    let mut lines: Vec<String> = sources(survey, &new, put_back).into_iter().map(line).collect();
+    let mut lines: Vec<String> = sources(current, &new, put_back).into_iter().map(line).collect();
     if lines.is_empty() && !pgs.is_empty() {
         lines.push("no other disk has anything of them".to_owned());
     }
@@ -52,10 +56,10 @@ pub fn plan(survey: &Survey, pgs: &[PgId], put_back: &BTreeSet<SliceId>) -> Vec<
 }
 
 /// Problems for `status`: the disks that merges wait for.
-pub fn awaited(survey: &Survey) -> Vec<String> {
+pub fn awaited(current: &ClusterState) -> Vec<String> {
     let stopped =
-        survey.records().filter(|(_, record)| record.primary.is_none() && !record.merging.is_empty());
+        current.records().filter(|(_, record)| record.primary.is_none() && !record.merging.is_empty());
     let stopped: Vec<PgRecord> = stopped.map(|(_, record)| record.clone()).collect();
-    let sources = sources(survey, &stopped, &BTreeSet::new());
+    let sources = sources(current, &stopped, &BTreeSet::new());
     sources.iter().filter(|(.., is_up)| !is_up).map(|(disk, count, _)| waits(disk, *count)).collect()
 }

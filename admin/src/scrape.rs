@@ -77,7 +77,7 @@ fn exchange(mut stream: impl Read + Write, host: &str, path: &str) -> std::io::R
     stream.take(PAGE_BYTES_MAX).read_to_string(&mut answer).map(|_| answer)
 }
 
-/// What comes behind the head of an answer, if the answer is a page.
+/// What comes after the head of an answer, if the answer is a page.
 fn body(answer: &str) -> Result<&str, String> {
     let (head, body) = answer.split_once("\r\n\r\n").ok_or("the answer is no HTTP")?;
     let status = head.lines().next().and_then(|line| line.split_once(' ')).map_or("", |(_, status)| status);

@@ -1,9 +1,9 @@
-//! What goes on in the background. There is no list of tasks to keep true: each follows from the map.
+//! What runs in the background. There is no list of tasks to keep true: each follows from the map.
 
 use crate::Error;
 use crate::cluster::{Cluster, decode};
 use crate::family::{Progress, name_of};
-use crate::survey::{Holds, Survey, moves};
+use crate::state::{ClusterState, PgCounts, moves};
 use crate::units::ByteSize;
 use meta::admin::disks::is_retired;
 use meta::admin::{last_word, some_of};
@@ -28,13 +28,13 @@ pub struct Task {
 }
 
 /// Why a job stands still, or else what it does.
-fn state_of(survey: &Survey, image: &Image, job: Job, doing: &str) -> String {
-    wait_of(&survey.view, image, job).map_or_else(|| doing.to_owned(), |wait| format!("waits: {wait}"))
+fn state_of(current: &ClusterState, image: &Image, job: Job, doing: &str) -> String {
+    wait_of(&current.view, image, job).map_or_else(|| doing.to_owned(), |wait| format!("waits: {wait}"))
 }
 
 /// Flattening and compaction.
-fn of_layers(cluster: &mut Cluster, survey: &Survey) -> Result<Vec<Task>, Error> {
-    let keys = &survey.keys;
+fn of_layers(cluster: &mut Cluster, current: &ClusterState) -> Result<Vec<Task>, Error> {
+    let keys = &current.keys;
     let mut tasks = Vec::new();
     let mut add = |kind, name: &str, progress: Progress, what: &str| {
         tasks.push(Task {
@@ -44,9 +44,9 @@ fn of_layers(cluster: &mut Cluster, survey: &Survey) -> Result<Vec<Task>, Error>
             progress: Some(progress),
         });
     };
-    for image in &survey.images {
+    for image in &current.images {
         if let Some(progress) = Progress::of_flattening(keys, image.id)? {
-            let what = &state_of(survey, image, Job::Flatten, "inherited data is being copied");
+            let what = &state_of(current, image, Job::Flatten, "inherited data is being copied");
             add("flatten", &image.name, progress, what);
         }
     }
@@ -55,7 +55,7 @@ fn of_layers(cluster: &mut Cluster, survey: &Survey) -> Result<Vec<Task>, Error>
         slowest.entry(image).and_modify(|known| *known = reached.min(*known)).or_insert(reached);
     }
     for (id, done_bytes) in slowest {
-        let image = survey.images.iter().find(|image| image.id == id);
+        let image = current.images.iter().find(|image| image.id == id);
         let total_bytes = match image {
             Some(image) => image.size_bytes,
             None => cluster.snapshots(id)?.iter().map(|snapshot| snapshot.size_bytes()).max().unwrap_or(0),
@@ -63,7 +63,7 @@ fn of_layers(cluster: &mut Cluster, survey: &Survey) -> Result<Vec<Task>, Error>
         let progress = Progress { done_bytes, total_bytes: total_bytes.max(done_bytes) };
         add(
             "compact",
-            &name_of(id, image, survey.view.layers().of(id)),
+            &name_of(id, image, current.view.layers().of(id)),
             progress,
             "removed layers are being freed and merged",
         );
@@ -73,32 +73,32 @@ fn of_layers(cluster: &mut Cluster, survey: &Survey) -> Result<Vec<Task>, Error>
 
 /// All of them.
 pub fn list(cluster: &mut Cluster) -> Result<Vec<Task>, Error> {
-    let survey = Survey::with_problems(cluster)?;
-    let (view, roster) = (&survey.view, &survey.roster);
+    let current = ClusterState::with_problems(cluster)?;
+    let (view, roster) = (&current.view, &current.roster);
     let mut tasks = Vec::new();
     let mut add =
         |kind, subject: String, state: String| tasks.push(Task { kind, subject, state, progress: None });
     for (node, drain) in view.drains() {
-        let Holds { primaries, copies } = survey.holds(*node);
+        let PgCounts { primaries, copies } = current.pg_counts(*node);
         let state = match (primaries, if drain.scope == DrainScope::Everything { copies } else { 0 }) {
-            (0, 0) if drain.scope == DrainScope::Everything && roster.has(*node) => survey.vote_fate(*node),
+            (0, 0) if drain.scope == DrainScope::Everything && roster.has(*node) => current.vote_fate(*node),
             (0, 0) => "done".to_owned(),
             (primaries, copies) => format!("{primaries} primaries and {copies} copies to go"),
         };
-        add("drain", survey.node_name(*node), format!("{state}; `drystone node undrain {node}` ends it"));
+        add("drain", current.node_name(*node), format!("{state}; `drystone node undrain {node}` ends it"));
     }
     for node in view.nodes().values() {
-        if !survey.is_up(node.id) {
-            add("down", survey.node_name(node.id), survey.fate(node.id));
+        if !current.is_up(node.id) {
+            add("down", current.node_name(node.id), current.fate(node.id));
         }
         for disk in node.disks.iter().filter(|disk| is_retired(view, disk.uuid)) {
             add("retire", format!("{} of node {}", disk.path, node.id), "its PGs are leaving it".into());
         }
-        if node.slices().any(|slice| survey.reports.slice(node.id, slice).is_some_and(|stat| stat.erasing)) {
-            add("erase", survey.node_name(node.id), "objects of removed images are being erased".into());
+        if node.slices().any(|slice| current.reports.slice(node.id, slice).is_some_and(|stat| stat.erasing)) {
+            add("erase", current.node_name(node.id), "objects of removed images are being erased".into());
         }
     }
-    let forecast = survey.forecast();
+    let forecast = current.forecast();
     if forecast.copies > 0 {
         add("recovery", "all pools".into(), format!("{}; see `drystone explain pg`", moves(&forecast)));
     }
@@ -122,12 +122,12 @@ pub fn list(cluster: &mut Cluster) -> Result<Vec<Task>, Error> {
             format!("{} PGs to go", view.pgs_of_pool(pool.id).count()),
         );
     }
-    for image in &survey.images {
+    for image in &current.images {
         let (subject, name) = (format!("image {}", image.name), last_word(&image.name));
         match (image.state(), image.shrinking_from) {
             (ImageState::Ready, None) | (ImageState::Trashed | ImageState::Damaged, _) => {}
             (ImageState::Ready, Some(former)) => {
-                let state = state_of(&survey, image, Job::Shrink, "what lies past the end is being erased");
+                let state = state_of(&current, image, Job::Shrink, "what lies past the end is being erased");
                 add("shrink", subject, format!("from {}; {state}", ByteSize(former)));
             }
             (ImageState::Importing, _) => {
@@ -157,6 +157,6 @@ pub fn list(cluster: &mut Cluster) -> Result<Vec<Task>, Error> {
     {
         add("scrub", "asked for".into(), format!("{wanted} PGs to go; `drystone pg ls` shows the results"));
     }
-    tasks.extend(of_layers(cluster, &survey)?);
+    tasks.extend(of_layers(cluster, &current)?);
     Ok(tasks)
 }

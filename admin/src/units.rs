@@ -93,7 +93,7 @@ impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (unit, shift) = UNITS.iter().find(|(_, shift)| self.0 >> shift > 0).copied().unwrap_or(("B", 0));
         let whole = self.0 >> shift;
-        // Two digits behind the point, rounded down, so that nothing is shown larger than it is.
+        // Two digits after the point, rounded down, so that nothing is shown larger than it is.
         let rest = self.0 - (whole << shift);
         let hundredths = ((u128::from(rest) * 100) >> shift) as u64;
         match hundredths {

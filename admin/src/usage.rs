@@ -19,7 +19,7 @@ use std::time::Duration;
 use wire::layers::Question;
 use wire::{ImageId, PoolId};
 
-/// Asks surveys until a deadline.
+/// Asks scans until a deadline.
 pub struct Counter {
     via: OpenImage,
     deadline: Deadline,
@@ -31,7 +31,7 @@ fn unknown(why: String) -> Error {
 }
 
 impl Counter {
-    /// Refuses where the map shows that waiting for an answer is in vain. `knows` says whether a node can answer.
+    /// Refuses where the map shows that no answer will come. `knows` says whether a node can answer.
     pub fn start(
         cluster: &mut Cluster,
         via: &Image,
@@ -55,10 +55,10 @@ impl Counter {
         Ok(Self { via, deadline: Deadline::after(Duration::from_secs(limit.0)), limit })
     }
 
-    /// One survey.
-    pub fn ask(&self, cluster: &mut Cluster, survey: Survey) -> Result<Findings, Error> {
-        match cluster.survey(self.via, survey, || self.deadline.passed()) {
-            Err(Error::Survey(IoError::TimedOut)) => Err(unknown(format!("no answer within {}", self.limit))),
+    /// One scan.
+    pub fn ask(&self, cluster: &mut Cluster, scan: Survey) -> Result<Findings, Error> {
+        match cluster.scan(self.via, scan, || self.deadline.passed()) {
+            Err(Error::Scan(IoError::TimedOut)) => Err(unknown(format!("no answer within {}", self.limit))),
             answer => answer,
         }
     }
@@ -117,7 +117,7 @@ impl Used {
     }
 }
 
-/// Counts all images of these pools, with one survey of each pool.
+/// Counts all images of these pools, with one scan of each pool.
 pub fn count(cluster: &mut Cluster, pools: &BTreeSet<PoolId>, limit: Seconds) -> Result<Vec<Used>, Error> {
     let family = Family::read(cluster)?;
     let Some(via) = family.images.values().next() else { return Ok(Vec::new()) };

@@ -144,7 +144,7 @@ const MOVING_LIMIT: Duration = Duration::from_secs(8);
 /// How long a node that has just died may still be taken for one that is up.
 const LEASE_LIMIT: Duration = Duration::from_secs(10);
 
-/// Refuses to go on with `what` while somebody has the image open, or may have.
+/// Refuses to continue with `what` while somebody has the image open, or may have.
 pub fn check_unused(cluster: &mut Cluster, image: &Image, what: &str) -> Result<(), Error> {
     check_users(cluster, image, what, |_| true)
 }
@@ -181,7 +181,7 @@ pub fn unread(cluster: &mut Cluster, mut snapshots: Vec<Snapshot>) -> Result<Vec
     Ok(snapshots)
 }
 
-/// Refuses to go on with `what` while somebody is known to read one of these snapshots.
+/// Refuses to continue with `what` while somebody is known to read one of these snapshots.
 pub fn check_unread(cluster: &mut Cluster, snapshots: &[Snapshot], what: &str) -> Result<(), Error> {
     let users = readers(cluster, snapshots)?;
     let Some(first) = users.first() else { return Ok(()) };

@@ -188,7 +188,7 @@ impl Handshake {
                     self.state = State::Head;
                     None
                 }
-                // Clients wait for the answer before they go on.
+                // Clients wait for the answer before they continue.
                 State::Opening { .. } | State::Listing | State::Finding { .. } => return Next::Bytes,
             };
             if let Some(next) = next {

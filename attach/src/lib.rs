@@ -24,7 +24,7 @@ pub mod problem;
 pub mod proto;
 mod service;
 pub mod space_wait;
-pub mod tenures;
+pub mod tokens;
 pub mod transmission;
 
 pub use service::{Attach, LISTENER};

@@ -11,14 +11,14 @@ pub const PAYLOAD_BYTES_MAX: u32 = MAX_IO_BYTES as u32;
 
 /// Connections at once: a host's virtual machines with a few disks each. Further ones are closed when they come.
 pub const CONNECTIONS_MAX: usize = 512;
-/// Requests of one connection under way; a client that sends more is not read on until some are answered.
+/// Requests of one connection in flight; a client that sends more is not read on until some are answered.
 pub const REQUESTS_MAX: usize = 256;
-/// Bytes of one connection's reads and writes that are under way or wait for the client to take them. One request may always
+/// Bytes of one connection's reads and writes that are in flight or wait for the client to take them. One request may always
 /// go, however long it is.
 pub const CONNECTION_BYTES_MAX: usize = 8 << 20;
-/// Reads and writes are handled in pieces of at most so many bytes: the largest buffer that an arena has.
+/// Reads and writes are handled in pieces of at most this many bytes: the largest buffer that an arena has.
 pub const PIECE_BYTES: usize = reactor::buf::ARENA_BUF_BYTES_MAX;
-/// Pieces of one long trim or write-zeroes that are under way: the others' requests need places, too.
+/// Pieces of one long trim or write-zeroes that are in flight: the others' requests need places, too.
 pub const ZERO_PIECES_MAX: u32 = 4;
 /// The same for a block status request.
 pub const STATUS_PIECES_MAX: usize = 4;

@@ -2,7 +2,7 @@
 
 use reactor::{ConnId, Env, Full, IoBuf};
 
-/// Payloads up to so many bytes are copied behind their header: cheaper than one more piece to send.
+/// Payloads up to this many bytes are copied after their header: cheaper than one more piece to send.
 const COPY_BYTES_MAX: usize = 16 << 10;
 
 /// Bytes to be sent with the end of this turn.

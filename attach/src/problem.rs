@@ -22,15 +22,15 @@ pub enum Problem {
     /// The same of a read by a client that understands more than one error for it.
     #[error("longer than {PAYLOAD_BYTES_MAX} bytes")]
     Overflow,
-    /// A change of what lies behind the end.
+    /// A change of what lies past the end.
     #[error("the image ends at {size_bytes}")]
-    WriteBehindEnd {
+    WritePastEnd {
         /// Its size now.
         size_bytes: u64,
     },
-    /// Any other request for what lies behind the end.
+    /// Any other request for what lies past the end.
     #[error("the image ends at {size_bytes}")]
-    BehindEnd {
+    PastEnd {
         /// Its size now.
         size_bytes: u64,
     },
@@ -74,12 +74,12 @@ impl Problem {
             Self::Unaligned
             | Self::Empty
             | Self::TooLong
-            | Self::BehindEnd { .. }
+            | Self::PastEnd { .. }
             | Self::Unknown
             | Self::Flags
             | Self::NoContext => EINVAL,
             Self::Overflow => EOVERFLOW,
-            Self::WriteBehindEnd { .. } | Self::NoSpace => ENOSPC,
+            Self::WritePastEnd { .. } | Self::NoSpace => ENOSPC,
             Self::Removed | Self::SnapshotRemoved => ESHUTDOWN,
             Self::Io(_) | Self::Submit(_) => EIO,
         }
@@ -100,7 +100,7 @@ impl From<SubmitError> for Problem {
     fn from(error: SubmitError) -> Self {
         match error {
             SubmitError::ImageRemoved => Self::Removed,
-            SubmitError::OutOfRange { size_bytes } => Self::BehindEnd { size_bytes },
+            SubmitError::OutOfRange { size_bytes } => Self::PastEnd { size_bytes },
             SubmitError::NotAllowed => Self::ReadOnly,
             other => Self::Submit(other),
         }

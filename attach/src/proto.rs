@@ -17,7 +17,7 @@ pub const CHUNK_MAGIC: u32 = 0x668e_33ef;
 
 /// Both sides' flags of the handshake: more than one option, with answers.
 pub const FIXED_NEWSTYLE: u32 = 1;
-/// No padding behind the answer to `EXPORT_NAME`.
+/// No padding after the answer to `EXPORT_NAME`.
 pub const NO_ZEROES: u32 = 2;
 
 /// Options.
@@ -187,7 +187,7 @@ impl<'a> Fields<'a> {
     pub fn u64(&mut self) -> Option<u64> {
         self.array().map(u64::from_be_bytes)
     }
-    /// A length of 32 bits and so much text.
+    /// A length of 32 bits and this much text.
     pub fn string(&mut self) -> Option<&'a str> {
         let len = self.u32()? as usize;
         std::str::from_utf8(self.bytes(len)?).ok()

@@ -9,7 +9,7 @@ use crate::limits::{CONNECTION_BYTES_MAX, CONNECTIONS_MAX, HANDSHAKE_MS, PIECE_B
 use crate::listing::Listing;
 use crate::outbox::Outbox;
 use crate::problem::Problem;
-use crate::tenures::{Tenures, User, why_refused};
+use crate::tokens::{TokenStore, User, why_refused};
 use crate::transmission::{Declined, Piece, Progress, Storage, Transmission};
 use client::{
     AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, Op, OpenMode, Options, Pin, Program,
@@ -56,7 +56,7 @@ struct Peer {
     lookup: Option<Lookup>,
     /// The list of images that it waits for.
     listing: Option<Listing>,
-    /// Whose tenure ends when the client closes this connection.
+    /// Whose fencing token ends when the client closes this connection.
     user: Option<User>,
 }
 
@@ -74,7 +74,7 @@ pub struct Attach {
     stalled: Vec<u16>,
     armed: Option<Mono>,
     stopping: bool,
-    tenures: Option<Box<dyn Tenures>>,
+    tokens: Option<Box<dyn TokenStore>>,
 }
 
 /// One connection's image, as its requests see it.
@@ -108,10 +108,10 @@ impl Storage for Attached<'_> {
         self.env.now().0
     }
 
-    fn has_room(&self, len: usize, under_way: usize) -> bool {
-        let own = under_way + self.env.unsent(self.conn);
+    fn has_room(&self, len: usize, in_flight: usize) -> bool {
+        let own = in_flight + self.env.unsent(self.conn);
         let (used, all) = self.env.arena().usage();
-        // Whoever has nothing under way gets a little, however much the others have.
+        // Whoever has nothing in flight gets a little, however much the others have.
         let among_all = used + len <= all / 2 || (own == 0 && len <= PIECE_BYTES);
         among_all && (own == 0 || own + len <= CONNECTION_BYTES_MAX)
     }
@@ -145,7 +145,7 @@ impl Attach {
             stalled: Vec::new(),
             armed: None,
             stopping: false,
-            tenures: None,
+            tokens: None,
         }
     }
 
@@ -165,8 +165,8 @@ impl Attach {
     }
 
     /// Keeps fenced clients fenced through restarts of the service.
-    pub fn set_tenures(&mut self, tenures: impl Tenures + 'static) {
-        self.tenures = Some(Box::new(tenures));
+    pub fn set_token_store(&mut self, tokens: impl TokenStore + 'static) {
+        self.tokens = Some(Box::new(tokens));
     }
 
     /// Takes clients at an address, too. Sockets that are listening already are adopted with the token `LISTENER`.
@@ -174,7 +174,7 @@ impl Attach {
         env.listen(at, Framing::Raw, LISTENER)
     }
 
-    /// Takes no more requests, answers those under way, and closes the connections. `finished` says when that is done.
+    /// Takes no more requests, answers those in flight, and closes the connections. `finished` says when that is done.
     /// Clients that connect again somewhere else send again what was not answered.
     pub fn stop(&mut self, env: &mut dyn Env) {
         self.stopping = true;
@@ -236,9 +236,9 @@ impl Attach {
             && !self.stopping
             && reason != CloseReason::TimedOut
             && self.peers.iter().flatten().all(|peer| peer.user.as_ref() != Some(&user))
-            && let Some(tenures) = &self.tenures
+            && let Some(tokens) = &self.tokens
         {
-            tenures.forget(&user);
+            tokens.forget(&user);
         }
         if let Some(peer) = self.peer(place) {
             peer.connected = false;
@@ -250,7 +250,7 @@ impl Attach {
         }
     }
 
-    /// Passes on what the client library has completed, and goes on wherever something has happened.
+    /// Passes on what the client library has completed, and continues wherever something has happened.
     fn work(&mut self, env: &mut dyn Env) {
         self.dirty.extend(self.stalled.drain(..));
         loop {
@@ -329,7 +329,7 @@ impl Attach {
         let read_only = self.mode == OpenMode::ReadOnly
             || result.as_ref().is_ok_and(|image| self.client.snapshot_of(*image).is_some());
         let mut unused = result.as_ref().ok().copied();
-        let (tenure, mut begun) = (unused.and_then(|image| self.client.fencing_token(image)), None);
+        let (token, mut begun) = (unused.and_then(|image| self.client.fencing_token(image)), None);
         let place = self.asked.remove(&ticket).and_then(|conn| self.places.get(&conn).copied());
         if let Some(place) = place
             && let Some(Some(peer)) = self.peers.get_mut(usize::from(place))
@@ -339,7 +339,7 @@ impl Attach {
             let name = handshake.chosen().map_or("", |(name, _)| name);
             let stale = result.as_ref().err().and_then(|error| match Pin::split(name) {
                 (_, Some(_)) => why_refused(error).map(|why| format!("{why}{NEW_PIN}")),
-                (_, None) => self.tenures.as_ref()?.get(user.as_ref()?).and(why_refused(error)),
+                (_, None) => self.tokens.as_ref()?.get(user.as_ref()?).and(why_refused(error)),
             });
             let export = match (&result, info, stale) {
                 (_, _, Some(why)) => {
@@ -363,7 +363,7 @@ impl Attach {
                     peer.phase = Phase::Using { image, read_only, transmission: Transmission::new(agreed) };
                     unused = None;
                     peer.user.clone_from(&user);
-                    begun = user.zip(tenure);
+                    begun = user.zip(token);
                 }
                 (Next::Refuse(why), _) => {
                     tracing::info!(why, "a client is refused");
@@ -374,8 +374,8 @@ impl Attach {
             }
             self.dirty.push_back(place);
         }
-        if let (Some((user, tenure)), Some(tenures)) = (begun, &self.tenures) {
-            tenures.keep(&user, tenure);
+        if let (Some((user, token)), Some(tokens)) = (begun, &self.tokens) {
+            tokens.keep(&user, token);
         }
         if let Some(image) = unused {
             self.client.close(env, image);
@@ -404,9 +404,9 @@ impl Attach {
                 Next::Open(name) => {
                     let uses = handshake.chosen().is_some_and(|(_, uses)| uses);
                     let mode = if uses { self.mode.for_name(&name) } else { OpenMode::ReadOnly };
-                    let tenure =
-                        user_of(env, conn, handshake).and_then(|user| self.tenures.as_ref()?.get(&user));
-                    let ticket = self.client.reopen(env, &name, mode, tenure);
+                    let token =
+                        user_of(env, conn, handshake).and_then(|user| self.tokens.as_ref()?.get(&user));
+                    let ticket = self.client.reopen(env, &name, mode, token);
                     self.asked.insert(ticket, conn);
                 }
                 Next::List => return self.list(env, place, Ok(Listing::new())),
@@ -463,7 +463,7 @@ impl Attach {
         }
     }
 
-    /// Has the timer come in so many milliseconds, or earlier.
+    /// Has the timer come in this many milliseconds, or earlier.
     fn arm(&mut self, env: &mut dyn Env, ms: u64) {
         let at = env.now().plus_ms(ms);
         if self.armed.is_none_or(|armed| at < armed) {

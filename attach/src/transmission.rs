@@ -33,8 +33,8 @@ pub trait Storage {
     }
     /// The time, in nanoseconds.
     fn now_ns(&self) -> u64;
-    /// Whether there is room for one more read or write of `len` bytes of a client that has `under_way` already.
-    fn has_room(&self, len: usize, under_way: usize) -> bool;
+    /// Whether there is room for one more read or write of `len` bytes of a client that has `in_flight` already.
+    fn has_room(&self, len: usize, in_flight: usize) -> bool;
     /// A buffer; `None` when there is none at present.
     fn buffer(&mut self, len: usize) -> Option<IoBuf>;
     /// Starts an operation. `Transmission::done` follows with the same piece.
@@ -44,7 +44,7 @@ pub trait Storage {
 /// Why an operation was not started.
 #[derive(Debug)]
 pub enum Declined {
-    /// Too much is under way: try again later.
+    /// Too much is in flight: try again later.
     Busy(Op),
     /// It cannot be.
     Failed(Problem),
@@ -71,7 +71,7 @@ pub enum Progress {
 }
 
 /// A request that is being performed.
-struct UnderWay {
+struct Pending {
     command: Command,
     cookie: Cookie,
     offset: u64,
@@ -82,7 +82,7 @@ struct UnderWay {
     problem: Option<Problem>,
     /// Parts that have been submitted; for block status, in this round.
     parts: u16,
-    /// A read's buffers. Those of parts under way are with the storage.
+    /// A read's buffers. Those of parts in flight are with the storage.
     data: Vec<Option<IoBuf>>,
     status: Option<BlockStatus>,
     /// What it counts for in `Transmission::bytes`.
@@ -91,7 +91,7 @@ struct UnderWay {
     mute: bool,
 }
 
-impl UnderWay {
+impl Pending {
     /// No more parts are to be submitted.
     fn is_fed(&self) -> bool {
         // A write has its data to skip, and block status its round to end.
@@ -147,7 +147,7 @@ enum State {
     Begin(Request),
     /// A read whose parts are being submitted.
     Reading { request: u16 },
-    /// A write whose data is to come. `filling` is the part at `UnderWay::next`, with so many bytes filled.
+    /// A write whose data is to come. `filling` is the part at `Pending::next`, with this many bytes filled.
     Writing { request: u16, filling: Option<(IoBuf, usize)> },
     /// The data of a write that has failed is thrown away before it is answered.
     Skipping { cookie: Cookie, left: usize, problem: Problem },
@@ -160,11 +160,11 @@ pub struct Transmission {
     agreed: Agreed,
     state: State,
     gathered: Vec<u8>,
-    requests: Vec<Option<UnderWay>>,
+    requests: Vec<Option<Pending>>,
     free: Vec<u16>,
     /// Trims, write-zeroes and block status requests that have parts to submit.
     feeding: VecDeque<u16>,
-    /// Bytes of reads and writes under way.
+    /// Bytes of reads and writes in flight.
     bytes: usize,
     on_full: OnFull,
     /// Parts that wait for space, with the data of writes, and the bytes of that. They count as in flight.
@@ -229,8 +229,8 @@ impl Transmission {
             _ => None,
         };
         for request in self.feeding.drain(..).chain(unfinished) {
-            if let Some(Some(under_way)) = self.requests.get_mut(usize::from(request)) {
-                under_way.mute = true;
+            if let Some(Some(pending)) = self.requests.get_mut(usize::from(request)) {
+                pending.mute = true;
             }
         }
         self.stop_waiting(OnFull::Forget, &mut Outbox::default());
@@ -335,7 +335,7 @@ impl Transmission {
         }
         if request.offset.checked_add(request.len.into()).is_none_or(|end| end > size_bytes) {
             let grows = matches!(request.command, Command::Write | Command::WriteZeroes);
-            let (write, other) = (Problem::WriteBehindEnd { size_bytes }, Problem::BehindEnd { size_bytes });
+            let (write, other) = (Problem::WritePastEnd { size_bytes }, Problem::PastEnd { size_bytes });
             return Err(if grows { write } else { other });
         }
         Ok(())
@@ -390,7 +390,7 @@ impl Transmission {
         }
         let bytes = if has_data { len } else { 0 };
         self.bytes += bytes;
-        let under_way = UnderWay {
+        let pending = Pending {
             command: request.command,
             cookie: request.cookie,
             offset,
@@ -413,7 +413,7 @@ impl Transmission {
             }
         };
         if let Some(free) = self.requests.get_mut(usize::from(place)) {
-            *free = Some(under_way);
+            *free = Some(pending);
         }
         self.state = match request.command {
             Command::Read => State::Reading { request: place },
@@ -548,19 +548,19 @@ impl Transmission {
 
     /// A part has ended.
     pub fn done(&mut self, piece: Piece, result: Result<(), Problem>, buf: Option<IoBuf>, out: &mut Outbox) {
-        let Some(Some(under_way)) = self.requests.get_mut(usize::from(piece.request)) else { return };
-        if result == Err(Problem::NoSpace) && under_way.command.changes() {
+        let Some(Some(pending)) = self.requests.get_mut(usize::from(piece.request)) else { return };
+        if result == Err(Problem::NoSpace) && pending.command.changes() {
             match self.on_full {
                 OnFull::Fail => {}
                 OnFull::Wait => return self.wait_for_space(piece, buf),
-                OnFull::Forget => under_way.mute = true,
+                OnFull::Forget => pending.mute = true,
             }
         }
-        under_way.in_flight = under_way.in_flight.saturating_sub(1);
-        under_way.problem = under_way.problem.or(result.err());
-        if let Some(status) = &mut under_way.status {
+        pending.in_flight = pending.in_flight.saturating_sub(1);
+        pending.problem = pending.problem.or(result.err());
+        if let Some(status) = &mut pending.status {
             status.part_done(piece.part, buf.filter(|_| result.is_ok()));
-        } else if let Some(place) = under_way.data.get_mut(usize::from(piece.part)) {
+        } else if let Some(place) = pending.data.get_mut(usize::from(piece.part)) {
             *place = buf;
         }
         self.settle(piece.request, out);
@@ -569,7 +569,7 @@ impl Transmission {
     /// Answers a request whose parts have all ended.
     fn settle(&mut self, request: u16, out: &mut Outbox) {
         let Some(place) = self.requests.get_mut(usize::from(request)) else { return };
-        let Some(done) = place.take_if(|under_way| under_way.is_fed() && under_way.in_flight == 0) else {
+        let Some(done) = place.take_if(|pending| pending.is_fed() && pending.in_flight == 0) else {
             return;
         };
         self.free.push(request);

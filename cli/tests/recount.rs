@@ -46,7 +46,7 @@ fn image(cluster: &TestCluster, name: &str, objects: u64) {
 
 /// Whether each slice reports the objects of the PGs that it has now. A node's total can be right while its report is old.
 fn is_up_to_date(cluster: &TestCluster) -> bool {
-    let survey = admin::survey::Survey::read(&mut cluster.admin()).unwrap();
+    let survey = admin::state::ClusterState::read(&mut cluster.admin()).unwrap();
     let mut due: BTreeMap<String, u64> = BTreeMap::new();
     for (pg, record) in survey.records() {
         let objects = survey.reports.pg(pg, record).map_or(0, |stat| stat.objects);

@@ -34,7 +34,7 @@ fn a_lost_voter_is_replaced_and_then_another_one_may_be_lost() {
         assert!(said.contains(says) && said.contains("cannot replace voter"), "{said}");
     }
     assert!(cluster.fails(&["meta", "voters", "add", "4"]).contains("1, 3, 5 or 7"));
-    assert!(cluster.fails(&["meta", "voters", "cancel"]).contains("no change is under way"));
+    assert!(cluster.fails(&["meta", "voters", "cancel"]).contains("no change is in progress"));
 
     cluster.fleet.kill(2).unwrap();
     load.more(50);

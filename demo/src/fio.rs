@@ -45,7 +45,7 @@ pub struct FioJob {
     pub rw: &'static str,
     /// Bytes of one operation, as fio writes it.
     pub bs: &'static str,
-    /// Operations under way.
+    /// Operations in flight.
     pub depth: u32,
     /// Further flags.
     pub extra: Vec<String>,
@@ -72,7 +72,7 @@ pub struct FioResult {
     pub cpu: Duration,
 }
 
-/// A run under way.
+/// A run in flight.
 pub struct FioRun {
     child: Child,
     name: String,

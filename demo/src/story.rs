@@ -38,7 +38,7 @@ const DISK_BYTES: u64 = 8 << 30;
 /// measured.
 const SMALL_REGION: ByteSize = ByteSize(512 << 20);
 const UNMEASURED_REGION: ByteSize = ByteSize(64 << 20);
-/// Region that is being written while the node dies, behind the first.
+/// Region that is being written while the node dies, after the first.
 const CRASH_REGION: ByteSize = ByteSize(256 << 20);
 /// Writes per second while the node dies: makes the run last long enough for the death to fall into it.
 const CRASH_RATE: u64 = 8192;
@@ -70,7 +70,7 @@ pub struct Settings {
 pub trait Audience {
     /// A line that stays.
     fn line(&self, text: &str) -> Result<(), Error>;
-    /// Work goes on: this, or the same as before.
+    /// Work continues: this, or the same as before.
     fn busy(&self, doing: Option<String>);
     /// No more work follows.
     fn idle(&self);
@@ -428,7 +428,7 @@ impl<'a> Demo<'a> {
         first
     }
 
-    /// Says so when a node has ended: the inner error is for the end, since the others go on.
+    /// Says so when a node has ended: the inner error is for the end, since the others continue.
     fn look_after(&mut self, index: usize) -> Result<Result<(), Error>, Error> {
         let Some(status) = self.fleet.ended(index) else { return Ok(Ok(())) };
         // Its process is gone: the end must not signal whoever has its number by then.
@@ -436,7 +436,7 @@ impl<'a> Demo<'a> {
         let Some(node) = self.fleet.nodes.get(index) else { return Ok(Ok(())) };
         let why = format!("it has ended by itself with {status}");
         let log = last_lines(&node.dir.join("log"));
-        self.say(&format!("node {}: {why}; the others go on. Its last words:\n{log}", node.id))?;
+        self.say(&format!("node {}: {why}; the others continue. Its last words:\n{log}", node.id))?;
         Ok(Err(Error::Node { node: node.id, why }))
     }
 }

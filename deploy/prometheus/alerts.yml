@@ -104,7 +104,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} Drystone placement groups have had bad copies or shards for an hour"
-          description: "Recovery mends them by itself: is it paused, or a slice full?"
+          description: "Recovery repairs them by itself: is it paused, or a slice full?"
       - alert: DrystoneDegraded
         expr: sum(drystone_missing_objects) > 0
         for: 30m
@@ -152,7 +152,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Disk {{ $labels.path }} on {{ $labels.instance }} has failed: {{ $labels.reason }}"
-          description: "Its data is being copied anew on other disks. `drystone disk replace` on that host puts another disk in its place."
+          description: "Its data is being re-replicated on other disks. `drystone disk replace` on that host puts another disk in its place."
       - alert: DrystoneDiskSlow
         expr: |
           (rate(drystone_slice_device_busy_seconds_total[10m]) / rate(drystone_slice_device_operations_total[10m])) > 0.016
@@ -175,7 +175,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Scrubs led by {{ $labels.instance }} found {{ $value | humanize }} bad or different copies or shards"
-          description: "They are mended from good ones; the log names objects and members. `drystone pg ls` shows the placement groups."
+          description: "They are repaired from good ones; the log names objects and members. `drystone pg ls` shows the placement groups."
       - alert: DrystoneUnknownEpochs
         expr: increase(drystone_unknown_epochs_total[10m]) > 0
         labels: {severity: warning}

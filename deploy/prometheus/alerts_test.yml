@@ -107,7 +107,7 @@ tests:
           - exp_labels: {severity: critical, instance: a, slice: "7", disk: d, path: /dev/x, reason: gone}
             exp_annotations:
               summary: "Disk /dev/x on a has failed: gone"
-              description: "Its data is being copied anew on other disks. `drystone disk replace` on that host puts another disk in its place."
+              description: "Its data is being re-replicated on other disks. `drystone disk replace` on that host puts another disk in its place."
       - alertname: DrystoneSliceClosed
         eval_time: 2m
         exp_alerts:

@@ -156,8 +156,8 @@ pub enum AdminError {
          the missing nodes, or see `drystone meta confirm --without-missing --dry-run`"
     )]
     Unheard,
-    /// Old data still lies behind its end.
-    #[error("image {name:?} cannot grow before the data behind its end is erased: repeat the command")]
+    /// Old data still lies past its end.
+    #[error("image {name:?} cannot grow before the data past its end is erased: repeat the command")]
     Shrinking {
         /// The image.
         name: String,
@@ -274,7 +274,7 @@ pub struct PoolSpec {
     pub name: String,
     /// Copies of each object.
     pub copies: u8,
-    /// Below so many live copies nothing is served; by default a majority.
+    /// Below this many live copies nothing is served; by default a majority.
     pub min_copies: Option<u8>,
     /// An erasure code in place of copies: `copies` is then not looked at.
     pub code: Option<wire::shard::Code>,
@@ -549,7 +549,7 @@ impl<'a> Draft<'a> {
     }
 }
 
-/// Changes an image's size. Making it smaller must be asked for; then the data behind the new end is to be erased, and
+/// Changes an image's size. Making it smaller must be asked for; then the data past the new end is to be erased, and
 /// `finish_shrink` called.
 pub fn resize_image(
     keys: &Keys,
@@ -576,7 +576,7 @@ pub fn resize_image(
     Ok((image, MetaRequest::Txn { compares, writes }))
 }
 
-/// Says that nothing lies behind the image's end. `image` and `revision` are its record as it was before the erasing began.
+/// Says that nothing lies past the image's end. `image` and `revision` are its record as it was before the erasing began.
 pub fn finish_shrink(image: &Image, revision: Revision) -> Result<MetaRequest, AdminError> {
     let writes = vec![put(key::image(image.id), &Image { shrinking_from: None, ..image.clone() })?];
     Ok(MetaRequest::Txn {

@@ -12,7 +12,7 @@ pub enum Bug {
     LeaseWithoutMargin,
     /// A node whose lease was lost registers again under its old session.
     KeepSessionAfterLostLease,
-    /// A disk that has gone back in time joins, and the records go on calling it in sync.
+    /// A disk that has gone back in time joins, and the records keep calling it in sync.
     OldCopyStaysInSync,
     /// An older copy of a disk that a person has accepted wins over newer copies that are out of sync.
     AcceptedCopyWins,

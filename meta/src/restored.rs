@@ -61,7 +61,7 @@ pub fn reads_confirm() -> Vec<String> {
 pub enum NotYet {
     /// Slices have not been heard.
     #[error(
-        "nodes {0} have not said yet what their disks hold. Start them; if they are lost, --without-missing goes on \
+        "nodes {0} have not said yet what their disks hold. Start them; if they are lost, --without-missing continues \
          without them, and what only they have is lost"
     )]
     Unheard(String),

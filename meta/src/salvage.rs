@@ -1,4 +1,4 @@
-//! A PG that has lost every complete copy goes on with all that is left of it, once a person has accepted the loss.
+//! A PG that has lost every complete copy continues with all that is left of it, once a person has accepted the loss.
 //!
 //! That happens when the complete copies were retired, or came back as older copies of themselves. No single one of the
 //! others is known to be the best: one that missed writes may have been half recovered since, and one that was complete last
@@ -24,7 +24,7 @@ pub fn may_return(view: &View, slice: SliceId) -> bool {
     !view.gone().has(slice) && view.home(slice).is_some()
 }
 
-/// The record with which a PG goes on; `None` while there are too few slices to go on with. `put_back` are slices that have gone
+/// The record with which a PG continues; `None` while there are too few slices to continue with. `put_back` are slices that have gone
 /// back in time and whose disks' records do not say so yet. `is_accepted`: a person has agreed to the loss.
 pub fn salvage(
     view: &View,

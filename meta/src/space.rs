@@ -1,4 +1,4 @@
-//! How much a pool holds, has promised, and can still take.
+//! How much of a pool is used, provisioned and still available.
 //!
 //! Writes spread evenly over a pool's PGs, and fail once one slice is full. So what fits is bounded by the slice that fills first,
 //! not by the sum of all.

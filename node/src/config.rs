@@ -158,7 +158,7 @@ section! {
         #[example = "1"]
         #[default = "none: it must be given"]
         id: NodeId,
-        /// Name of the host, the failure domain: two copies of an object never share it.
+        /// Name of the host, the failure domain: two copies of an object never share it, unless the pool's failure domain is `disk`.
         #[example = "\"rack2-host1\""]
         #[default = "the machine's host name"]
         host: String,
@@ -232,7 +232,7 @@ section! {
         #[example = "\"mlx5_0\""]
         #[default = "the one that has the address of `data`, or else the first that works"]
         rdma_device: String,
-        /// Seconds after which the cluster goes on without a disk that ends none of its operations: placement groups go on
+        /// Seconds after which the cluster continues without a disk that ends none of its operations: placement groups continue
         /// with other copies, and take the disk back when it answers. Until then writes wait; where nobody else has the data,
         /// until it answers. 2 to 600.
         #[example = "30"]
@@ -246,17 +246,17 @@ section! {
         disk_probe: u32,
         /// Whether drives are polled for completions instead of interrupting: `auto` polls NVMe drives whose driver
         /// has queues for that (`nvme.poll_queues=N` on the kernel's command line, one for each core), `never` none.
-        /// It saves each operation its interrupt, and keeps a core busy while one is under way.
+        /// It saves each operation its interrupt, and keeps a core busy while one is in flight.
         #[example = "\"never\""]
         #[default = "auto"]
         poll: Poll,
-        /// Without effect, and accepted so that older files go on working: all drives are used through the kernel's block
+        /// Without effect, and accepted so that older files keep working: all drives are used through the kernel's block
         /// layer (`block`). For `passthrough` the node's log says so.
         #[example = "\"block\""]
         #[default = "block"]
         nvme: Nvme,
         /// Send discards (TRIM) for freed space, so that SSDs stay fast and disks that are files give it back to
-        /// their host. It is done in the background, in pieces of 64 KiB to 16 MiB, and begins anew with each start. Drives
+        /// their host. It is done in the background, in pieces of 64 KiB to 16 MiB, and starts over with each start. Drives
         /// need Linux 6.12 or later for it. Off by default: a disk that hangs while it is told keeps the node's process
         /// from ending until it answers, some drives stall on discards (TRIM), and writing into the holes of a file costs
         /// its host a little more.

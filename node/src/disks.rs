@@ -204,7 +204,7 @@ pub fn in_use(path: &Path) -> Result<Option<String>, Error> {
         };
         let known = SliceSuper::choose(&read(0)?, &read(1)?);
         let held = match known {
-            // Behind the last checkpoint there may be changes that no opening has counted yet.
+            // After the last checkpoint there may be changes that no opening has counted yet.
             Ok(known) => {
                 store::generation::has_held(known.generation) || read(known.log)?.starts_with(b"DRYC")
             }
@@ -358,13 +358,13 @@ mod tests {
             panic!("was not blank")
         };
         let Prepared::Already(again) = prepare(&path, CLUSTER, None, 4, Existing::Keep).unwrap() else {
-            panic!("was prepared anew")
+            panic!("was prepared again")
         };
         assert_eq!(first, again);
         let error = problem_of(prepare(&path, CLUSTER, None, 8, Existing::Keep).err().unwrap());
         assert!(matches!(error, DiskProblem::Prepared { slices: 4, .. }), "{error}");
         let Prepared::Fresh(new) = prepare(&path, CLUSTER, None, 8, Existing::Overwrite).unwrap() else {
-            panic!("was not prepared anew")
+            panic!("was not prepared again")
         };
         assert_ne!(new.disk, first.disk);
         assert_eq!(new.slices.len(), 8);

@@ -13,7 +13,7 @@ use admin::disk_status::DiskStatus;
 use admin::operations::disk::{Add, Retire};
 use admin::plan::Plan;
 use admin::retirement::{self, Found, loss_of};
-use admin::survey::Survey;
+use admin::state::ClusterState;
 use admin::system::paths::absolute;
 use admin::units::ByteSize;
 use consensus::{GROUP_KEY, Group};
@@ -88,9 +88,9 @@ pub fn add(
         let why = format!("node {node} is not up: put the disk into its node.disks and start it");
         return Err(Error::refused(what(), why));
     }
-    let survey = Survey::read(cluster)?;
+    let current = ClusterState::read(cluster)?;
     let (mut plan, _) =
-        Plan::of(what(), &survey, &pretend(&survey, node, &path, &args.file, args.slices())?)?;
+        Plan::of(what(), &current, &pretend(&current, node, &path, &args.file, args.slices())?)?;
     plan.effects.extend(args.overwrite.then(|| "whatever is on the disk is destroyed".to_owned()));
     if !context.agrees(&plan)? {
         return Ok(None);
@@ -108,11 +108,11 @@ pub fn add(
 
 /// Takes a disk out of the cluster for good.
 pub fn retire(cluster: &mut Cluster, context: &dyn Context, args: &Retire) -> Result<Option<String>, Error> {
-    let survey = Survey::read(cluster)?;
-    let old = retirement::find(&survey, &args.disk, args.node)?;
+    let current = ClusterState::read(cluster)?;
+    let old = retirement::find(&current, &args.disk, args.node)?;
     let Some(outcome) = exactly(args, &old, None).run(cluster, context)? else { return Ok(None) };
     let loss = loss_of(cluster, &outcome.reply.lost)?;
-    let edit = record(None, cluster.id()?, old.node, own_path(&old, &survey), None);
+    let edit = record(None, cluster.id()?, old.node, own_path(&old, &current), None);
     Ok(Some(format!("{}. {edit}{loss}", outcome.text)))
 }
 
@@ -123,11 +123,12 @@ pub fn replace(
     going: &Retire,
     args: &NewDisk,
 ) -> Result<Option<String>, Error> {
-    let survey = Survey::read(cluster)?;
-    let old = retirement::find(&survey, &going.disk, going.node)?;
+    let current = ClusterState::read(cluster)?;
+    let old = retirement::find(&current, &going.disk, going.node)?;
     let slices = args.slices.map_or(old.disk.slices.len(), |slices| slices as usize);
-    let with_new = pretend(&survey, old.node, &args.disk, &args.file, slices)?;
-    let mut plan = going.plan_on(&Survey::of(survey.keys.after(&with_new), survey.roster.clone())?, &old)?;
+    let with_new = pretend(&current, old.node, &args.disk, &args.file, slices)?;
+    let mut plan =
+        going.plan_on(&ClusterState::of(current.keys.after(&with_new), current.roster.clone())?, &old)?;
     plan.what = format!("replace {} by {}", old.name(), args.disk.display());
     plan.effects
         .extend(args.overwrite.then(|| format!("whatever is on {} is destroyed", args.disk.display())));
@@ -152,14 +153,14 @@ pub fn replace(
     let (Prepared::Fresh(new) | Prepared::Already(new)) =
         disks::prepare(&args.disk, id, Some(old.node), slices, existing)?;
     if new.disk == old.disk.uuid {
-        return Err(Error::refused("replace a disk by itself", "--overwrite prepares it anew"));
+        return Err(Error::refused("replace a disk by itself", "--overwrite prepares it again"));
     }
     let retired = exactly(going, &old, Some(new.disk)).run(cluster, &Unattended)?;
     let lost = retired.map(|outcome| outcome.reply.lost).unwrap_or_default();
     let (node, path) = (old.node, args.disk.display());
     let up = is_up(cluster, node)?;
     let taken = if up { take_up(cluster, node, new.disk, &new_path) } else { Ok(()) };
-    let edit = record(args.config.as_deref(), id, node, own_path(&old, &survey), Some(&new_path));
+    let edit = record(args.config.as_deref(), id, node, own_path(&old, &current), Some(&new_path));
     let (name, disk, loss) = (old.name(), new.disk, loss_of(cluster, &lost)?);
     if let Err(error) = taken {
         let why =
@@ -192,24 +193,24 @@ pub(crate) fn take_up(
 }
 
 /// A disk's path, unless another disk of its node has that by now.
-fn own_path<'a>(old: &'a Found, survey: &Survey) -> Option<&'a Path> {
+fn own_path<'a>(old: &'a Found, current: &ClusterState) -> Option<&'a Path> {
     let path = Path::new(&old.disk.path);
     let shares = |other: &DiskStatus| {
         other.node == old.node && other.disk != old.disk.uuid && is_same_path(other.path.as_ref(), path)
     };
-    (!old.disk.path.is_empty() && !survey.disks().iter().any(shares)).then_some(path)
+    (!old.disk.path.is_empty() && !current.disks().iter().any(shares)).then_some(path)
 }
 
 /// For a forecast only: the transaction that gives a node a disk like this one. Whether the disk can be used shows when it is prepared.
 fn pretend(
-    survey: &Survey,
+    current: &ClusterState,
     node: NodeId,
     path: &Path,
     file: &NewFile,
     slices: usize,
 ) -> Result<MetaRequest, Error> {
     const SLICES_MAX: usize = 256;
-    let record = survey.view.nodes().get(&node).cloned();
+    let record = current.view.nodes().get(&node).cloned();
     let mut record = record.ok_or_else(|| Error::Admin(admin::Error::not_found("node", node)))?;
     let (bytes, slices) = (file.bytes(path), slices.min(SLICES_MAX) as u64);
     let slices = (0..slices)

@@ -243,7 +243,7 @@ impl DiskProblem {
     fn hint(&self, path: &str) -> Option<String> {
         Some(match self {
             Self::Blank => format!("prepare it: drystone disk prepare {path}"),
-            Self::Prepared { .. } => "--force prepares it anew and destroys what is on it".into(),
+            Self::Prepared { .. } => "--force prepares it again and destroys what is on it".into(),
             Self::Foreign { asked, .. } => {
                 let flags = asked.map_or(String::new(), |Preparation { cluster, slices }| {
                     format!(" --slices {slices} --cluster-id {cluster}")

@@ -42,7 +42,7 @@ pub(crate) fn write_region(config: &NodeConfig, beginning: &Beginning, replaced:
     let mut first = vec![0; 2 * wire::BLOCK_BYTES];
     region.read_exact_at(&mut first, 0).map_err(io)?;
     if !replaced && first.iter().any(|byte| *byte != 0) {
-        return Err(refused("it holds metadata already: start the node, it goes on from there".into()));
+        return Err(refused("it holds metadata already: start the node, it continues from there".into()));
     }
     for (offset, bytes) in writes {
         region.write_all_at(&bytes, offset).and_then(|()| region.sync_data()).map_err(io)?;
@@ -60,7 +60,7 @@ pub fn plan(config: &NodeConfig) -> Result<String, Error> {
     for path in &config.disks {
         if let Some(why) = disks::in_use(path)? {
             return Err(refused(format!(
-                "{} {why}. To give its data up, prepare it anew (`drystone disk prepare --force`); to get its metadata back, \
+                "{} {why}. To give its data up, prepare it again (`drystone disk prepare --force`); to get its metadata back, \
                  see `drystone meta restore` and `drystone meta rebuild`",
                 path.display()
             )));

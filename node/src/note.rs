@@ -15,12 +15,12 @@ const THIS_PROGRAM: &str = "/proc/self/exe";
 #[derive(Clone, Copy)]
 pub enum Note<'a> {
     /// Whose the disk is, unless it is somebody else's.
-    Belonging(&'a Belonging, &'a Owner),
+    Label(&'a Belonging, &'a Owner),
     /// A packed copy of the metadata, if the path still leads to this disk.
     Backup(DiskUuid, &'a [u8]),
 }
 
-/// Who writes a belonging. A path of a node's configuration may lead to a disk that the node has refused.
+/// Who writes a label. A path of a node's configuration may lead to a disk that the node has refused.
 #[derive(Clone, Debug)]
 pub struct Owner {
     /// Its cluster
@@ -48,7 +48,7 @@ pub fn write(disk: &Path, note: Note<'_>) -> Result<(), Error> {
     let mut command = Command::new(THIS_PROGRAM);
     command.args(["disk", "note"]);
     let input = match note {
-        Note::Belonging(belongs, owner) => {
+        Note::Label(belongs, owner) => {
             command.args(owner.of_cluster.map(|cluster| format!("--of-cluster={cluster}")));
             command.args(owner.of_node.map(|node| format!("--of-node={node}")));
             command.args(owner.succeeds.iter().map(|group| format!("--succeeds={group}")));

@@ -7,7 +7,7 @@ use crate::{Error, found};
 use admin::context::Context;
 use admin::deadline::wall_ms;
 use admin::system::paths::open_directory_of;
-use control::restored::{LeftOut, Revived, newest_of, revive};
+use control::restored::{LeftOut, RestoredState, newest_of, restore};
 use meta::date::date;
 use placement::restored::{RESTORED, Restored};
 use reactor::backend::DiskFile;
@@ -69,7 +69,7 @@ fn read_file(path: &Path) -> Result<Backup, Error> {
 
 /// Metadata that is ready to begin again.
 pub struct Restore {
-    state: Revived,
+    state: RestoredState,
     /// What it holds and what happens, for a person.
     pub plan: String,
 }
@@ -102,7 +102,7 @@ fn plan(config: &NodeConfig, file: Option<&Backup>, found: &Found, from: String)
         return Err(Error::refused("bring the metadata back", why));
     }
     let identity = found::new_group()?;
-    let Some(state) = revive(identity, file, found.newest.as_ref(), &found.belongs, from.clone(), wall_ms())
+    let Some(state) = restore(identity, file, found.newest.as_ref(), &found.belongs, from.clone(), wall_ms())
     else {
         let why = match found.unread.is_empty() {
             true => "no disk of this node has a copy of it: run this on a host whose disks have one, or use \
@@ -122,7 +122,7 @@ pub fn apply(
     context: &dyn Context,
 ) -> Result<String, Error> {
     let aside = set_region_aside(config)?;
-    let Revived { revision, keys, .. } = state;
+    let RestoredState { revision, keys, .. } = state;
     let aside = aside.map_or(String::new(), |path| format!(" The old region is now {}.", path.display()));
     found::write_region(config, &found::beginning(config, revision, keys), false).inspect_err(|_| {
         context.note(&format!("The node has no metadata until this command succeeds.{aside}"))
@@ -140,7 +140,7 @@ fn names<'a>(all: impl Iterator<Item = &'a str>) -> String {
     meta::admin::first_of(&Vec::from_iter(all), NAMES_MAX)
 }
 
-fn in_words(config: &NodeConfig, state: &Revived, found: &Found, from: &str) -> String {
+fn in_words(config: &NodeConfig, state: &RestoredState, found: &Found, from: &str) -> String {
     let mut lines = vec![format!("From {from}:")];
     let (pools, images) = (&state.pools, &state.images);
     lines.push(format!("  {} pools: {}", pools.len(), names(pools.iter().map(|pool| pool.name.as_str()))));

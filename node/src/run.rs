@@ -73,7 +73,7 @@ fn watch_cores(mut running: Running) -> std::io::Result<Receiver<Ended>> {
     Ok(ended)
 }
 
-/// Runs a node until it is told to stop or cannot go on. `is_told_to_stop` says so once for each time.
+/// Runs a node until it is told to stop or cannot continue. `is_told_to_stop` says so once for each time.
 pub fn run(
     config: &NodeConfig,
     port_file: Option<&Path>,

@@ -13,7 +13,7 @@ use admin::context::{Context, Unattended};
 use admin::deadline::{Deadline, wall_ms};
 use admin::health::probes;
 use admin::operations::join::{IssueToken, TOKEN_TTL, join_line, new_token};
-use admin::survey::Survey;
+use admin::state::ClusterState;
 use admin::units::Seconds;
 pub use draft::Options;
 use meta::admin::Keys;
@@ -40,11 +40,11 @@ fn impatient(nodes: &[SocketAddr]) -> Result<Cluster, Error> {
     Ok(Cluster::with_options(nodes, client::Options { admin_timeout_ms: ANSWER_MS, ..Default::default() })?)
 }
 
-fn live_nodes(survey: &Survey) -> Vec<Node> {
-    survey.nodes().into_iter().filter(|node| survey.is_up(node.id)).collect()
+fn live_nodes(current: &ClusterState) -> Vec<Node> {
+    current.nodes().into_iter().filter(|node| current.is_up(node.id)).collect()
 }
 
-/// Shows what is about to be done, and says whether to go on.
+/// Shows what is about to be done, and says whether to continue.
 pub type Agree<'a> = &'a dyn Fn(&Setup<'_>) -> Result<bool, admin::Error>;
 
 /// Begins a cluster that is to have this many voters. Returns what was done, if it was agreed to.
@@ -104,8 +104,8 @@ pub fn join<'a>(
         refused("it needs --token: `drystone cluster token` on a host of the cluster prints one")
     })?;
     let mut cluster = Cluster::at(&addresses(contact)?)?;
-    let (id, survey) = (founded(&mut cluster, context)?, settled(&mut cluster)?);
-    let voters = voters(&mut cluster, &survey)?;
+    let (id, current) = (founded(&mut cluster, context)?, settled(&mut cluster)?);
+    let voters = voters(&mut cluster, &current)?;
     let own_disks = host
         .disks
         .iter()
@@ -119,12 +119,12 @@ pub fn join<'a>(
     };
     let cluster_ms = cluster.clock()?.date_ms;
     let off_ms = cluster_ms.abs_diff(wall_ms());
-    let admit = |keys: &Keys| join::admit(keys, &survey.roster, &applicant, cluster_ms);
+    let admit = |keys: &Keys| join::admit(keys, &current.roster, &applicant, cluster_ms);
     let setup_as = |node| Setup::first(host, host.draft(id, node, &applicant.identity, &voters)?, false);
     let reads = join::reads_admit(token);
 
     let mut setup = setup_as(admit(&cluster.keys(&reads)?)?.0)?;
-    setup.warnings.extend(probes::unreachable(&live_nodes(&survey)));
+    setup.warnings.extend(probes::unreachable(&live_nodes(&current)));
     setup.warnings.extend((off_ms > OFF_MAX_MS).then(|| {
         format!(
             "this host's clock differs from the cluster's by {} (harmless to data)",
@@ -155,29 +155,29 @@ fn founded(cluster: &mut Cluster, context: &dyn Context) -> Result<ClusterId, Er
     Ok(cluster.id()?)
 }
 
-/// The cluster, when no change of the voters is under way or due, or after `VOTERS_LIMIT`.
-fn settled(cluster: &mut Cluster) -> Result<Survey, Error> {
+/// The cluster, when no change of the voters is in progress or due, or after `VOTERS_LIMIT`.
+fn settled(cluster: &mut Cluster) -> Result<ClusterState, Error> {
     Ok(cluster.wait_until(VOTERS_LIMIT, |cluster, is_late| {
-        let survey = Survey::read(cluster)?;
-        let is_due = votes::next_change(&survey.view, &survey.roster, &Default::default()).is_some();
-        Ok((is_late || !is_due && !survey.roster.is_changing()).then_some(survey))
+        let current = ClusterState::read(cluster)?;
+        let is_due = votes::next_change(&current.view, &current.roster, &Default::default()).is_some();
+        Ok((is_late || !is_due && !current.roster.is_changing()).then_some(current))
     })?)
 }
 
 /// The voters, at the addresses under which they registered last.
-fn voters(cluster: &mut Cluster, survey: &Survey) -> Result<Vec<Voter>, Error> {
+fn voters(cluster: &mut Cluster, current: &ClusterState) -> Result<Vec<Voter>, Error> {
     let members = cluster.voters()?.members;
     let voter = |&node: &NodeId| {
         let stored =
             || config::socket_address(&members.iter().find(|member| member.node == node)?.address).ok();
         Some(Voter {
             node,
-            address: survey.view.nodes().get(&node).map(|record| record.control).or_else(stored)?,
+            address: current.view.nodes().get(&node).map(|record| record.control).or_else(stored)?,
         })
     };
-    let mut voters: Vec<Voter> = survey.roster.voters.iter().filter_map(voter).collect();
+    let mut voters: Vec<Voter> = current.roster.voters.iter().filter_map(voter).collect();
     // A forgotten voter may have no address left. For a new node the list only says whom to ask, but its length must be odd.
-    voters.sort_by_key(|voter| !survey.is_up(voter.node));
+    voters.sort_by_key(|voter| !current.is_up(voter.node));
     voters.truncate(voters.len().saturating_sub(1) | 1);
     voters.sort_by_key(|voter| voter.node);
     Ok(voters)

@@ -18,8 +18,8 @@
 //! | `/pg/POOL/INDEX` | [`PgRecord`] | the director; the primary for `in_sync` |
 //! | `/scrub/POOL/INDEX` | [`ScrubRecord`] | the primary's node after a scrub; whoever wants one |
 //! | `/drain/ID` | [`Drain`] | `node drain`; gone with `node undrain` |
-//! | `/out/ID` | `true` | the steward, when a node has been down for too long; `node rm` |
-//! | `/voters-wanted` | a number | `cluster create`; the steward, before it reduces the voters for lack of nodes |
+//! | `/out/ID` | `true` | the reconciler, when a node has been down for too long; `node rm` |
+//! | `/voters-wanted` | a number | `cluster create`; the reconciler, before it reduces the voters for lack of nodes |
 //! | `/join-tokens/SECRET` | expiry and uses left | `cluster create` / `token` / `join` |
 //! | `/joined/ID` | host and address | `cluster join`; gone with `node rm` |
 //! | `/last-node` | the highest number given out | `cluster join`, `node rm` |

@@ -14,7 +14,7 @@ use wire::{ImageId, Layer, Revision};
 
 /// How long all nodes may take to hear of a snapshot: several leases.
 const SETTLE_LIMIT: Duration = Duration::from_secs(60);
-/// The first and the longest pause between two looks at them.
+/// The first and the longest pause between two polls of them.
 const SETTLE_PAUSES: (Duration, Duration) = (Duration::from_micros(500), Duration::from_millis(100));
 
 /// The two halves of `image@snap`.

@@ -85,15 +85,15 @@ impl Scan<'_> {
         let Some(left) = budget.checked_sub(stored_bytes.min(size_bytes)) else { return Ok(None) };
         *budget = left;
         match self.ask(Survey { pool, image, question: Question::Blocks { snapshot, since: None } }) {
-            Err(Error::Survey(IoError::TOO_MANY_FINDINGS)) => Ok(None),
+            Err(Error::Scan(IoError::TOO_MANY_FINDINGS)) => Ok(None),
             found => found.map(Some),
         }
     }
 
-    fn ask(&mut self, survey: Survey) -> Result<Findings, Error> {
+    fn ask(&mut self, scan: Survey) -> Result<Findings, Error> {
         let (deadline, watch, stop) = (self.patience.map(Deadline::after), Stopwatch::start(), self.stop);
         let gives_up = || stop.asked() || deadline.is_some_and(|deadline| deadline.passed());
-        let found = self.cluster.survey(self.via, survey, gives_up);
+        let found = self.cluster.scan(self.via, scan, gives_up);
         stop.check()?;
         let found = found?;
         self.cluster.pause(watch.elapsed() * self.rest_factor).map(|()| found)

@@ -33,7 +33,7 @@ pub fn finish(cluster: &mut Cluster, id: ImageId, pace: Pace<'_>) -> Result<(), 
         match erased {
             Some(Ok(())) => cluster.attempt(admin::finish_shrink(&image, revision)?)?,
             // An ancestor has gone because the image was flattened.
-            None | Some(Err(Error::Survey(IoError::NotFound))) => cluster.wait_for_change()?,
+            None | Some(Err(Error::Scan(IoError::NotFound))) => cluster.wait_for_change()?,
             Some(Err(error)) => {
                 // Somebody else may have finished it, and made the image larger again.
                 let now = cluster.get::<Image>(&key::image(id))?;

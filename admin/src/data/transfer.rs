@@ -1,5 +1,5 @@
 //! Bulk movement of image data: from a file or pipe into an image, out of an image into a file or pipe,
-//! and wiping. Many requests are kept under way; zeroes are neither sent nor written.
+//! and wiping. Many requests are kept in flight; zeroes are neither sent nor written.
 
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
@@ -20,9 +20,9 @@ use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
 /// Bytes moved by one request: eight objects, enough for streaming and little enough for a progress bar.
 pub const CHUNK_BYTES: u64 = 8 * OBJECT_BYTES as u64;
-/// Requests of 1 MiB that a transfer keeps under way.
+/// Requests of 1 MiB that a transfer keeps in flight.
 pub const DEFAULT_DEPTH: u16 = 16;
-/// How long a failed transfer waits for what it has under way.
+/// How long a failed transfer waits for what it has in flight.
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);
 /// Objects removed by one request: as many as the client takes at once.
 const DELETE_OBJECTS: u64 = client::MAX_IO_BYTES / OBJECT_BYTES as u64;
@@ -34,7 +34,7 @@ const STOP_LOOK: Duration = Duration::from_millis(200);
 pub(crate) const STOP_POLL: Timespec = Timespec { tv_sec: 0, tv_nsec: STOP_LOOK.subsec_nanos() as _ };
 
 /// Reads from a file or pipe, and interrupts each long wait, so that the reader can look whether it is to stop: after a signal
-/// the system goes on with a read by itself.
+/// the system continues with a read by itself.
 pub struct Polled(pub File);
 
 impl Read for Polled {
@@ -49,7 +49,7 @@ impl Read for Polled {
 /// How a transfer runs.
 #[derive(Clone, Copy)]
 pub struct Pace<'a> {
-    /// Requests under way.
+    /// Requests in flight.
     pub depth: usize,
     /// Shows how far it is.
     pub bar: &'a Bar,
@@ -155,7 +155,7 @@ impl<'a> Pipeline<'a> {
         Ok(())
     }
 
-    /// After a failure: lets what is under way end, so that it cannot be taken for a later transfer's.
+    /// After a failure: lets what is in flight end, so that it cannot be taken for a later transfer's.
     /// Bounded, because operations are tried for ever while the cluster cannot serve.
     pub fn settle(&mut self) -> Result<(), Error> {
         let deadline = Deadline::after(SETTLE_LIMIT);
@@ -182,7 +182,7 @@ impl<'a> Pipeline<'a> {
         mut write: impl FnMut(u64, &[u8]) -> std::io::Result<()>,
     ) -> Result<(), Error> {
         let Pace { depth, bar, .. } = self.pace;
-        // Reads complete in any order. Those under way and those that wait for their turn are `depth` at most.
+        // Reads complete in any order. Those in flight and those that wait for their turn are `depth` at most.
         let window: RefCell<BTreeMap<u64, Option<IoBuf>>> = RefCell::default();
         let mut place = |offset: u64, io: IoDone| {
             let (mut window, mut free) = (window.borrow_mut(), None);
@@ -237,7 +237,7 @@ impl Moved {
     }
 }
 
-/// What to do when the source goes on behind the image's end.
+/// What to do when the source continues past the image's end.
 #[derive(Clone, Copy, Debug)]
 pub enum Beyond<'a> {
     /// It is an error: the size was given, or is the source's.
@@ -421,7 +421,7 @@ fn wipe_through(pipeline: &mut Pipeline<'_>, from: u64, to: u64) -> Result<(), E
     pipeline.drain(&mut count)
 }
 
-/// The first byte at or behind `at` that is not in a hole, or `None` behind the last data.
+/// The first byte at or after `at` that is not in a hole, or `None` after the last data.
 fn next_data(file: &File, at: u64) -> std::io::Result<Option<u64>> {
     match rustix::fs::seek(file, rustix::fs::SeekFrom::Data(at)) {
         Ok(data) => Ok(Some(data)),

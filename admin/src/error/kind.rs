@@ -6,7 +6,7 @@ use meta::admin::AdminError as Planning;
 use meta::admin::snapshots::LayerError;
 use serde::{Deserialize, Serialize};
 
-/// What a program can act on. docs/snapshots.md says what each means.
+/// What a program can act on. docs/errors.md says what each means.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[allow(missing_docs, reason = "the manual has the table")]
@@ -29,9 +29,9 @@ pub(super) fn of(error: &Error) -> Kind {
     match error {
         Error::NotFound { .. }
         | Error::InTrash { .. }
-        | Error::Survey(IoError::ImageRemoved | IoError::NotFound) => Kind::NotFound,
+        | Error::Scan(IoError::ImageRemoved | IoError::NotFound) => Kind::NotFound,
         Error::InUse { .. } => Kind::InUse,
-        Error::TimedOut { .. } | Error::Survey(IoError::TimedOut) => Kind::Unreachable,
+        Error::TimedOut { .. } | Error::Scan(IoError::TimedOut) => Kind::Unreachable,
         Error::Full { .. } | Error::NoRoom { .. } => Kind::Full,
         Error::ImageIo { cause: Some(IoError::NoSpace), .. } => Kind::Full,
         Error::Changed { .. } => Kind::Busy,

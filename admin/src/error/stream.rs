@@ -24,7 +24,7 @@ pub enum StreamError {
     #[error("the stream has an invalid record before byte {0}")]
     Invalid(u64),
     /// More follows.
-    #[error("the source goes on after the stream's end at byte {0}: import one stream at a time")]
+    #[error("the source continues after the stream's end at byte {0}: import one stream at a time")]
     Trailing(u64),
     /// The target lacks this snapshot.
     #[error(
@@ -123,7 +123,7 @@ impl StreamError {
             }
             Self::Running(_) => "wait for that run to end".into(),
             Self::Line(_) => {
-                "repeat the command, which goes on where it stopped. --via must reach drystone 0.4.0 or later"
+                "repeat the command, which continues where it stopped. --via must reach drystone 0.4.0 or later"
                     .into()
             }
             Self::Target { hint, .. } => format!("on the target: {}", hint.as_ref()?),

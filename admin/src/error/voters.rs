@@ -6,13 +6,13 @@ use thiserror::Error;
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum VotersProblem {
     /// One change at a time.
-    #[error("another change of the voters is under way")]
-    UnderWay,
+    #[error("another change of the voters is in progress")]
+    InProgress,
     /// Its new voters vote.
     #[error("the new voters vote already: it can only be completed, which takes a moment")]
     TooLate,
     /// There is none.
-    #[error("no change is under way")]
+    #[error("no change is in progress")]
     NothingToCancel,
     /// An even number, none, or too many.
     #[error("a metadata group has 1, 3, 5 or 7 voters, no other number")]
@@ -36,9 +36,9 @@ pub enum VotersProblem {
     #[error("node {0} is drained of everything")]
     NodeDrained(wire::NodeId),
     /// Somebody has cancelled it.
-    #[error("somebody has given the change up meanwhile")]
-    GivenUp,
-    /// It goes on.
+    #[error("the change was cancelled")]
+    Cancelled,
+    /// It continues.
     #[error("it is not complete after {seconds} s{}", learner_text(.learner))]
     TakesLong {
         /// How long was waited.
@@ -63,8 +63,8 @@ impl VotersProblem {
     pub(super) fn hint(&self) -> Option<&'static str> {
         Some(match self {
             Self::NodeDrained(_) => "choose another node, or `drystone node undrain` it first",
-            Self::UnderWay => "`drystone meta voters ls` shows how far it is, `cancel` gives it up",
-            Self::TooLate | Self::NothingToCancel | Self::AlreadyVoter | Self::NoVoter | Self::GivenUp => {
+            Self::InProgress => "`drystone meta voters ls` shows how far it is, `cancel` cancels it",
+            Self::TooLate | Self::NothingToCancel | Self::AlreadyVoter | Self::NoVoter | Self::Cancelled => {
                 "`drystone meta voters ls` shows who votes"
             }
             Self::Count => "replace a voter, or add and remove two at a time",
@@ -72,7 +72,7 @@ impl VotersProblem {
             Self::UnknownNode(_) => "start it (`drystone node`); `drystone node ls` shows what there is",
             Self::NodeDown(_) => "start it first: it must be filled before it can vote",
             Self::TakesLong { .. } => {
-                "it goes on: repeat the command to wait on, or give it up with `drystone meta voters cancel`"
+                "it continues: repeat the command to keep waiting, or cancel it with `drystone meta voters cancel`"
             }
             Self::Other(_) => return None,
         })

@@ -2,7 +2,7 @@
 
 use super::{Explanation, NAMED_MAX};
 use crate::cluster::Cluster;
-use crate::survey::Survey;
+use crate::state::ClusterState;
 use crate::units::{ByteSize, Seconds};
 use crate::usage::{self, Standing, Used};
 use meta::admin::codes::Protection;
@@ -25,34 +25,38 @@ fn times(pool: &Pool) -> String {
 }
 
 impl Explanation {
-    pub(super) fn full(&mut self, cluster: &mut Cluster, survey: &Survey) {
-        let Settings { nearfull_percent, backfillfull_percent, full_percent, .. } = *survey.view.settings();
+    pub(super) fn full(&mut self, cluster: &mut Cluster, current: &ClusterState) {
+        let Settings { nearfull_percent, backfillfull_percent, full_percent, .. } = *current.view.settings();
         self.say(format!(
             "the fullest slice decides: status warns at {nearfull_percent}%, background work stops at {backfillfull_percent}%, writes \
              that need space fail at {full_percent}%"
         ));
-        let topology = survey.view.topology();
+        let topology = current.view.topology();
         let stats = topology
             .spots()
             .iter()
-            .filter_map(|spot| Some((spot.slice, survey.reports.slice(spot.node, spot.slice)?)));
+            .filter_map(|spot| Some((spot.slice, current.reports.slice(spot.node, spot.slice)?)));
         let mut slices: Vec<_> = stats
             .map(|(slice, stat)| (stat.used_bytes.saturating_mul(100) / stat.size_bytes.max(1), slice, stat))
             .collect();
         slices.sort_by_key(|(percent, ..)| std::cmp::Reverse(*percent));
         for (percent, slice, stat) in slices.iter().take(NAMED_MAX) {
-            self.say(format!("  {}: {percent}% of {}", survey.slice_name(*slice), ByteSize(stat.size_bytes)));
+            self.say(format!(
+                "  {}: {percent}% of {}",
+                current.slice_name(*slice),
+                ByteSize(stat.size_bytes)
+            ));
         }
         let is_short = slices.first().is_some_and(|(percent, ..)| *percent >= nearfull_percent.into());
-        for pool in survey.view.pools().values() {
+        for pool in current.view.pools().values() {
             match usage::count(cluster, &[pool.id].into(), COUNT_LIMIT) {
                 Ok(all) => self.pool(pool, all, is_short),
                 Err(error) => {
-                    let objects = survey
+                    let objects = current
                         .view
                         .pgs_of_pool(pool.id)
-                        .filter_map(|(pg, _)| Some(survey.reports.latest(*pg)?.objects));
-                    let used = ByteSize(objects.sum::<u64>() * survey.reports.object_bytes());
+                        .filter_map(|(pg, _)| Some(current.reports.latest(*pg)?.objects));
+                    let used = ByteSize(objects.sum::<u64>() * current.reports.object_bytes());
                     self.say(format!("pool {} holds about {used}, {}; {error}", pool.name, times(pool)));
                 }
             }
@@ -63,10 +67,10 @@ impl Explanation {
         if is_short {
             self.advise("add disks (`drystone disk add`), or remove images: `drystone image du` lists what each takes");
             self.advise("run fstrim in the guests; it frees what no snapshot or parent has");
-            for node in survey.view.emptied().union(survey.view.out()) {
+            for node in current.view.emptied().union(current.view.out()) {
                 self.advise(format!(
                     "put {} back into service: its space is not used",
-                    survey.node_name(*node)
+                    current.node_name(*node)
                 ));
             }
         }

@@ -45,7 +45,7 @@ mod tests {
     const NOW: u64 = 1_700_000_000_000;
     const MINUTE: i64 = 60_000;
 
-    /// What is said of nodes whose clocks are off by so many minutes.
+    /// What is said of nodes whose clocks are off by this many minutes.
     fn said(off: &[i64]) -> Vec<String> {
         let stats = |off: &i64| NodeStats {
             wall_ms: Some(NOW.saturating_add_signed(off * MINUTE)),

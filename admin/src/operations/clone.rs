@@ -11,7 +11,7 @@ use crate::cluster::names::new_image;
 use crate::context::{Context, Step};
 use crate::deadline::{Deadline, wall_ms};
 use crate::family::Progress;
-use crate::survey::Survey;
+use crate::state::ClusterState;
 use crate::units::ByteSize;
 use crate::{Error, users};
 use meta::admin::clones::{self, NewClone};
@@ -24,11 +24,11 @@ use std::time::Duration;
 use wire::ImageId;
 use wire::control::MetaRequest;
 
-/// Pause between two looks at a clone that is being flattened.
+/// Pause between two polls of a clone that is being flattened.
 const LOOK: Duration = Duration::from_millis(100);
-/// Pause between two looks at why it may stand still, which take the whole map.
+/// Pause between two checks of why it may be stalled, which take the whole map.
 const WHY_LOOK: Duration = Duration::from_secs(1);
-/// How long a leader of version 0.3.0 may go on recording progress, which asks for flattening again.
+/// How long a leader of version 0.3.0 may keep recording progress, which asks for flattening again.
 const OLD_LEADER_LAG: Duration = Duration::from_secs(2);
 
 /// The image that a clone or copy is to be.
@@ -303,7 +303,7 @@ fn wait_until_flat(
         cluster.image_by_id(image.id)?;
         let Some(now) = now else { break };
         if why_look.passed() {
-            let wait = wait_of(&Survey::with_problems(cluster)?.view, image, Job::Flatten);
+            let wait = wait_of(&ClusterState::with_problems(cluster)?.view, image, Job::Flatten);
             match &wait {
                 Some(Wait::Stall(Stall::Full)) => return Err(Error::Full { image: image.name.clone() }),
                 Some(lost @ Wait::Stall(Stall::Lost { offset, .. })) => {

@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::deadline::{Deadline, wall_ms};
 use crate::plan::Plan;
 use crate::retirement::{Found, find, planned_loss};
-use crate::survey::Survey;
+use crate::state::ClusterState;
 use meta::admin::disks::{retire_disk, unlist_retired};
 use meta::admin::{put, reads_map};
 use placement::{NewDisk, Node, key};
@@ -20,7 +20,7 @@ use wire::{DiskUuid, NodeId, PgId};
 /// How long a node may take to open an empty disk: some reads and writes of each slice, and two transactions. One that
 /// has data needs longer, and is taken all the same when this is over.
 const TAKE_LIMIT: Duration = Duration::from_secs(60);
-/// How long placement groups may take to go on without a disk: a lease, and a transaction for each.
+/// How long placement groups may take to continue without a disk: a lease, and a transaction for each.
 const LEAVE_LIMIT: Duration = Duration::from_secs(60);
 
 /// Has a running node take a prepared disk, and replies when it has.
@@ -54,9 +54,9 @@ impl Operation for Add {
                 cluster.txn(Vec::new(), vec![Write::Delete { key: name.clone() }])?;
                 Err(Error::refused(&what, why))
             }
-            // It goes on opening a disk with data; only a node that does not even begin is not waited for.
+            // It keeps opening a disk with data; only a node that does not even begin is not waited for.
             Some(_) if is_late => {
-                Err(Error::timed_out(format!("node {node} to take {path} (it goes on trying)"), TAKE_LIMIT))
+                Err(Error::timed_out(format!("node {node} to take {path} (it keeps trying)"), TAKE_LIMIT))
             }
             waiting => Ok(waiting.is_none().then_some(())),
         })?;
@@ -103,7 +103,7 @@ impl Retire {
     }
 
     /// The plan in a cluster like this. Refuses what would cost more than was said.
-    pub fn plan_on(&self, survey: &Survey, old: &Found) -> Result<Plan, Error> {
+    pub fn plan_on(&self, current: &ClusterState, old: &Found) -> Result<Plan, Error> {
         let what = format!("retire {}", old.name());
         if old.good && !self.force {
             return Err(Error::refused(
@@ -111,8 +111,8 @@ impl Retire {
                 "it serves; --force gives up its copies although they are good",
             ));
         }
-        let (lost, request) = retire_disk(&survey.keys, old.disk.uuid, &self.record())?;
-        let (mut plan, after) = Plan::of(what, survey, &request)?;
+        let (lost, request) = retire_disk(&current.keys, old.disk.uuid, &self.record())?;
+        let (mut plan, after) = Plan::of(what, current, &request)?;
         plan.effects.extend(planned_loss(&after, &lost)?);
         if old.is_put_back && !lost.is_empty() {
             let accept = format!("drystone disk accept {} --dry-run", old.disk.uuid);
@@ -128,9 +128,9 @@ impl Operation for Retire {
     type Subject = Found;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        let survey = Survey::read(cluster)?;
-        let old = find(&survey, &self.disk, self.node)?;
-        self.plan_on(&survey, &old).map(|plan| Next::Ask(old, plan))
+        let current = ClusterState::read(cluster)?;
+        let old = find(&current, &self.disk, self.node)?;
+        self.plan_on(&current, &old).map(|plan| Next::Ask(old, plan))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, old: Found) -> Applied<Self> {
@@ -143,7 +143,7 @@ impl Operation for Retire {
                 return Ok(Outcome::new(Retired { disk, lost }, format!("{} is retired", old.name())));
             }
             if deadline.passed() {
-                let what = format!("placement groups to go on without {}", old.name());
+                let what = format!("placement groups to continue without {}", old.name());
                 return Err(Error::timed_out(what, LEAVE_LIMIT));
             }
             match unlist_retired(&view) {

@@ -24,7 +24,7 @@ pub struct Export {
     pub stream: bool,
     /// A stream of what differs from this snapshot.
     pub since: Option<String>,
-    /// The byte of the image at which a stream goes on.
+    /// The byte of the image at which a stream continues.
     pub resume: Option<u64>,
     /// Overwrite a file that exists, or a block device.
     pub force: bool,

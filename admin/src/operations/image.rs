@@ -8,7 +8,7 @@ use crate::data::transfer::{self, Pace};
 use crate::deadline::{Deadline, wall_ms};
 use crate::family::{Family, ShownSnapshot};
 use crate::plan::Plan;
-use crate::survey::Survey;
+use crate::state::ClusterState;
 use crate::units::ByteSize;
 use crate::{Error, users};
 use client::OpenMode;
@@ -20,7 +20,7 @@ use wire::control::MetaRequest;
 
 /// How long `rm` erases by itself, so that the space of an ordinary image is free when it returns. The cluster does the rest.
 const ERASE_LIMIT: Duration = Duration::from_secs(5);
-/// What it erases between two looks at the clock.
+/// What it erases between two checks of the clock.
 const ERASE_STEP_BYTES: u64 = 1 << 30;
 
 /// Makes an image of zeroes.
@@ -277,11 +277,11 @@ pub(super) fn erase(cluster: &mut Cluster, image: &Image, pace: Pace<'_>) -> Res
         return cluster.forget_image(image).map(|()| false);
     }
     let open = cluster.open_exactly(image, OpenMode::Removal)?;
-    let survey = Survey::read(cluster)?;
+    let current = ClusterState::read(cluster)?;
     cluster.forget_image(image)?;
     // Only now can it get no more snapshots. Which layers clones need is for the primaries to say.
     if cluster.layers(image.id)?.is_some()
-        || survey.records().any(|(pg, record)| pg.pool == image.pool && record.primary_session.is_none())
+        || current.records().any(|(pg, record)| pg.pool == image.pool && record.primary_session.is_none())
     {
         return Ok(false);
     }

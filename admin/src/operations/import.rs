@@ -188,7 +188,7 @@ fn import_disk(
     }
 }
 
-/// Creates the image. Where what was cut off has the name, the error says how to go on.
+/// Creates the image. Where what was cut off has the name, the error says how to continue.
 fn begin(cluster: &mut Cluster, args: &Import, pool: &str, size_bytes: u64) -> Result<Image, Error> {
     let exists = match cluster.begin_import(&args.name, pool, size_bytes) {
         Err(Error::Plan(exists @ meta::admin::AdminError::Exists { .. })) => exists,
@@ -212,7 +212,7 @@ fn fill(
 ) -> Result<Moved, Error> {
     let open = cluster.open(&image.name, OpenMode::Import)?;
     let moved = transfer::import(cluster, open, import, pace)?;
-    // Nothing was written behind the end of a pipe: the record alone becomes smaller.
+    // Nothing was written past the end of a pipe: the record alone becomes smaller.
     let size = ByteSize(moved.total_bytes.max(size.unwrap_or(1))).for_image().0;
     cluster.finish_import(image, size)?;
     Ok(moved)
@@ -237,7 +237,7 @@ fn remove_leftover(
         users::check_importable(cluster, &image)?;
     }
     let bar = context.bar("removing what was left", Some(image.size_bytes));
-    // By a client of its own: deletions that are left under way must not be taken for the import's operations.
+    // By a client of its own: deletions that are left in flight must not be taken for the import's operations.
     erase(&mut cluster.contact.connect()?, &image, Pace::new(&bar, stop))?;
     bar.tell(Step::End);
     Ok(())

@@ -4,7 +4,7 @@ use super::{Applied, Next, Operation, Outcome, Planned};
 use crate::Error;
 use crate::cluster::{Cluster, DEFAULT_CONTROL_PORT};
 use crate::context::Context;
-use crate::survey::Survey;
+use crate::state::ClusterState;
 use crate::units::{End, Seconds};
 use meta::admin::join::{self, Grant, Token};
 use meta::date::date;
@@ -59,8 +59,8 @@ impl Operation for IssueToken {
     type Subject = SocketAddr;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        let survey = Survey::read(cluster)?;
-        let live = survey.view.nodes().values().find(|node| survey.is_up(node.id));
+        let current = ClusterState::read(cluster)?;
+        let live = current.view.nodes().values().find(|node| current.is_up(node.id));
         Ok(Next::Apply(live.ok_or_else(|| Error::refused("set this host up", "no node is up"))?.control))
     }
 

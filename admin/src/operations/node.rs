@@ -8,7 +8,7 @@ use crate::context::Context;
 use crate::deadline::wall_ms;
 use crate::plan::Plan;
 use crate::retirement::{loss_of, planned_loss};
-use crate::survey::{Holds, Survey};
+use crate::state::{ClusterState, PgCounts};
 use crate::units::Seconds;
 use meta::admin::{AdminError, Keys, nodes, reads_map};
 use placement::{DrainScope, Retired};
@@ -36,13 +36,13 @@ fn given_away(scope: DrainScope) -> &'static str {
 }
 
 impl Drain {
-    fn plan_with(&self, survey: &Survey, context: &dyn Context) -> Planned<Self> {
+    fn plan_with(&self, current: &ClusterState, context: &dyn Context) -> Planned<Self> {
         let node = self.node;
         let scope = if self.primaries_only { DrainScope::Primaries } else { DrainScope::Everything };
         let drain =
             placement::Drain { scope, since_ms: wall_ms(), downtime_s: self.downtime.map(|time| time.0) };
         // Scripts drain before a restart, also where copies have nowhere to go. Only `--wait` asks for an empty node.
-        let lack = nodes::drain(&survey.keys, node, &drain).err();
+        let lack = nodes::drain(&current.keys, node, &drain).err();
         let lack = lack.filter(|why| {
             self.wait.is_none() && matches!(why, AdminError::NoRoom { .. } | AdminError::TooFull { .. })
         });
@@ -50,15 +50,18 @@ impl Drain {
             context.note(&format!(
                 "WARNING: {why}\nWARNING: node {node} will not become empty, and must not be taken away"
             ));
-            if nodes::pools_that_need(&survey.view, node).len() == survey.view.pools().len() {
-                return Self { primaries_only: true, ..*self }.plan_with(survey, context);
+            if nodes::pools_that_need(&current.view, node).len() == current.view.pools().len() {
+                return Self { primaries_only: true, ..*self }.plan_with(current, context);
             }
         }
         let transaction: Transaction = if lack.is_some() { nodes::drain_what_fits } else { nodes::drain };
-        let request = transaction(&survey.keys, node, &drain)?;
-        let (mut plan, after) =
-            Plan::of(format!("drain {} of {}", survey.node_name(node), given_away(scope)), survey, &request)?;
-        let voted = survey.roster.has(node);
+        let request = transaction(&current.keys, node, &drain)?;
+        let (mut plan, after) = Plan::of(
+            format!("drain {} of {}", current.node_name(node), given_away(scope)),
+            current,
+            &request,
+        )?;
+        let voted = current.roster.has(node);
         if !self.primaries_only {
             plan.effects.extend(voted.then(|| after.vote_fate(node)));
         } else if after.view.emptied().contains(&node) {
@@ -80,7 +83,7 @@ impl Operation for Drain {
     type Subject = (placement::Drain, Transaction, bool);
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
-        self.plan_with(&Survey::read(cluster)?, context)
+        self.plan_with(&ClusterState::read(cluster)?, context)
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> Applied<Self> {
@@ -111,21 +114,21 @@ fn wait_until_drained(
 ) -> Result<(), Error> {
     let keeps_copies = scope == DrainScope::Primaries;
     cluster.wait_until(Duration::from_secs(seconds), |cluster, is_late| {
-        let survey = Survey::read(cluster)?;
-        if !survey.view.drains().get(&node).is_some_and(|drain| keeps_copies || drain.scope == scope) {
-            let why = "somebody has undrained or forgotten it meanwhile";
+        let current = ClusterState::read(cluster)?;
+        if !current.view.drains().get(&node).is_some_and(|drain| keeps_copies || drain.scope == scope) {
+            let why = "it was undrained or removed in the meantime";
             return Err(Error::refused(format!("finish the drain of node {node}"), why));
         }
-        let Holds { primaries, copies } = survey.holds(node);
+        let PgCounts { primaries, copies } = current.pg_counts(node);
         if primaries == 0 && (keeps_copies || copies == 0) {
             return Ok(Some(()));
         }
         let stays = |pool| {
-            survey.records().any(|(pg, record)| {
-                pg.pool == pool && record.target.iter().any(|slice| survey.is_on(*slice, node))
+            current.records().any(|(pg, record)| {
+                pg.pool == pool && record.target.iter().any(|slice| current.is_on(*slice, node))
             })
         };
-        let mut stuck = nodes::pools_that_need(&survey.view, node).into_iter();
+        let mut stuck = nodes::pools_that_need(&current.view, node).into_iter();
         if let Some((_, why)) = stuck.find(|(pool, _)| !keeps_copies && stays(*pool)) {
             return Err(why.into());
         }
@@ -148,9 +151,12 @@ impl Operation for Undrain {
     type Subject = ();
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        let survey = Survey::read(cluster)?;
-        let request = nodes::undrain_node(&survey.keys, self.node)?;
-        Ok(Next::Ask((), Plan::of(format!("undrain {}", survey.node_name(self.node)), &survey, &request)?.0))
+        let current = ClusterState::read(cluster)?;
+        let request = nodes::undrain_node(&current.keys, self.node)?;
+        Ok(Next::Ask(
+            (),
+            Plan::of(format!("undrain {}", current.node_name(self.node)), &current, &request)?.0,
+        ))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
@@ -173,13 +179,13 @@ impl Operation for Remove {
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
         let Self { node, accept_data_loss } = *self;
-        let survey = Survey::read(cluster)?;
+        let current = ClusterState::read(cluster)?;
         let how = Retired { at_ms: wall_ms(), replaced_by: None, loss_accepted: accept_data_loss };
-        let (lost, request) = nodes::forget_node(&survey.keys, node, &how)?;
-        let (mut plan, after) = Plan::of(format!("forget {}", survey.node_name(node)), &survey, &request)?;
+        let (lost, request) = nodes::forget_node(&current.keys, node, &how)?;
+        let (mut plan, after) = Plan::of(format!("forget {}", current.node_name(node)), &current, &request)?;
         plan.effects.extend(planned_loss(&after, &lost)?);
         plan.effects.extend(after.roster.has(node).then(|| after.vote_fate(node)));
-        Ok(Next::Ask((how, survey.roster.has(node)), plan))
+        Ok(Next::Ask((how, current.roster.has(node)), plan))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> Applied<Self> {

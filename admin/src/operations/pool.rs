@@ -5,7 +5,7 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::plan::Plan;
-use crate::survey::Survey;
+use crate::state::ClusterState;
 use meta::admin::change::{PoolChange, change_pool, reads_change_pool};
 use meta::admin::codes::{self, Protection};
 use meta::admin::{self, PoolSpec, last_word};
@@ -30,7 +30,7 @@ pub struct Listed {
 
 /// All pools.
 pub fn list(cluster: &mut Cluster) -> Result<Vec<Listed>, Error> {
-    let Survey { view, reports, .. } = Survey::read(cluster)?;
+    let ClusterState { view, reports, .. } = ClusterState::read(cluster)?;
     let all = view.pools().values().cloned().zip(PoolSpace::of_all(&view, &reports).into_values());
     Ok(all
         .map(|(pool, space)| Listed { protection: Protection::of(&pool), pool, space: Some(space) })
@@ -50,7 +50,7 @@ impl Operation for Create {
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
         let pool = cluster.create_pool(&self.0);
-        let survey = Survey::read(cluster).unwrap_or_default();
+        let current = ClusterState::read(cluster).unwrap_or_default();
         if let (
             Err(Error::Plan(
                 why @ (admin::AdminError::Placement(PlacementError::NotEnoughDomains {
@@ -59,7 +59,7 @@ impl Operation for Create {
                 | admin::AdminError::Code(codes::CodeRefusal::TooWide { kind: "host", .. })),
             )),
             Some(shared),
-        ) = (&pool, survey.shared_host())
+        ) = (&pool, current.shared_host())
         {
             return Err(Error::refused(format!("create pool {}", self.0.name), format!("{why}\n  {shared}")));
         }
@@ -67,7 +67,7 @@ impl Operation for Create {
         let Pool { name, id, pg_count, .. } = &pool;
         let text = format!("pool {name} created: number {id}, {}, {pg_count} placement groups", pool.kept());
         let mut notes = vec![tolerance(&pool)];
-        let voters = survey.roster.voters.len();
+        let voters = current.roster.voters.len();
         if pool.code.is_some()
             && pool.failure_domain == FailureDomain::Host
             && voters > 1
@@ -79,18 +79,18 @@ impl Operation for Create {
             ));
         }
         if let ([only], FailureDomain::Host, 2..) =
-            (survey.roster.voters.as_slice(), pool.failure_domain, pool.copies)
+            (current.roster.voters.as_slice(), pool.failure_domain, pool.copies)
         {
             notes.push(format!(
                 "Nothing serves while {}, the only metadata voter, is down.",
-                survey.node_name(*only)
+                current.node_name(*only)
             ));
         }
         Ok(Outcome { reply: Listed { protection: Protection::of(&pool), pool, space: None }, text, notes })
     }
 }
 
-/// What may fail while writes go on, and how to change that.
+/// What may fail while writes continue, and how to change that.
 fn tolerance(pool: &Pool) -> String {
     let (kind, name) = (format!("{:?}", pool.failure_domain).to_lowercase(), last_word(&pool.name));
     let Pool { copies, min_copies, .. } = *pool;
@@ -118,12 +118,12 @@ fn tolerance(pool: &Pool) -> String {
             "Data is lost when any disk fails. With three {kind}s: drystone pool set --copies 3 {name}"
         ),
         0 => format!(
-            "I/O stops while one {kind} is down, as the minimum is all {copies} copies. To go on then, with fewer copies of new \
+            "I/O stops while one {kind} is down, as the minimum is all {copies} copies. To continue then, with fewer copies of new \
              writes: drystone pool set --min-copies {} {name}",
             copies - 1
         ),
         spare => format!(
-            "I/O goes on while {spare} {kind}(s) are down: the minimum is {min_copies} of {copies} copies. `drystone pool set` \
+            "I/O continues while {spare} {kind}(s) are down: the minimum is {min_copies} of {copies} copies. `drystone pool set` \
              changes both."
         ),
     }
@@ -144,20 +144,20 @@ impl Operation for Change {
     type Subject = ();
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
-        let (survey, change) = (Survey::read(cluster)?, &self.change);
+        let (current, change) = (ClusterState::read(cluster)?, &self.change);
 
         if let Some(code) = self.code {
-            codes::check_unchanged(&survey.keys, &self.pool, code)?;
+            codes::check_unchanged(&current.keys, &self.pool, code)?;
         }
-        let (pool, request) = change_pool(&survey.keys, &self.pool, change)?;
+        let (pool, request) = change_pool(&current.keys, &self.pool, change)?;
         let what = format!(
             "keep {} in pool {}, and serve with at least {}",
             pool.kept(),
             pool.name,
             pool.min_copies
         );
-        let (mut plan, _) = Plan::of(what, &survey, &request)?;
-        let before = survey.view.pools().get(&pool.id).map_or(0, |before| before.copies);
+        let (mut plan, _) = Plan::of(what, &current, &request)?;
+        let before = current.view.pools().get(&pool.id).map_or(0, |before| before.copies);
         if pool.copies < before {
             plan.effects
                 .push(format!("{} of {before} copies of everything are erased", before - pool.copies));

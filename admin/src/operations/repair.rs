@@ -1,4 +1,4 @@
-//! What only a person may decide after a loss: the cluster goes on with what is left.
+//! What only a person may decide after a loss: the cluster continues with what is left.
 
 use super::{Applied, Next, Operation, Planned, done};
 use crate::cluster::Cluster;
@@ -6,7 +6,7 @@ use crate::context::Context;
 use crate::plan::Plan;
 use crate::restored::awaited;
 use crate::retirement::{Found, find};
-use crate::survey::Survey;
+use crate::state::ClusterState;
 use crate::{Error, salvage};
 use meta::admin::disks::{self, accept_disk, accept_pg, reads_accept_pg, slices_of};
 use meta::admin::{reads_map, some_of};
@@ -27,13 +27,13 @@ impl Operation for AcceptDisk {
     type Subject = Found;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        let survey = Survey::read(cluster)?;
-        let found = find(&survey, &self.disk, self.node)?;
+        let current = ClusterState::read(cluster)?;
+        let found = find(&current, &self.disk, self.node)?;
         let (disk, what) = (found.disk.uuid, format!("accept {}", found.name()));
         if found.good {
             return Err(Error::refused(what, "it serves: nothing has to be accepted"));
         }
-        let (alone, _) = accept_disk(&survey.keys, disk)?;
+        let (alone, _) = accept_disk(&current.keys, disk)?;
         let mut effects = vec![match alone.is_empty() {
             true => "every PG has a complete copy on another disk, and this one is recovered from those"
                 .to_owned(),
@@ -41,10 +41,10 @@ impl Operation for AcceptDisk {
                 "no other disk has a complete copy of PG(s) {}. Images with parts there: {}. LOST: writes that only this disk \
              had, and that the older copy lacks. If the disk as it was still exists, start the node with that instead",
                 some_of(&alone),
-                some_of(&survey.keys.images_in(&survey.view, &alone)?)
+                some_of(&current.keys.images_in(&current.view, &alone)?)
             ),
         }];
-        effects.extend(salvage::plan(&survey, &alone, &slices_of(&survey.view, disk).collect()));
+        effects.extend(salvage::plan(&current, &alone, &slices_of(&current.view, disk).collect()));
         Ok(Next::Ask(found, Plan::with(what, effects)))
     }
 
@@ -69,11 +69,11 @@ impl Operation for AcceptPg {
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
         let pg = self.pg;
-        let survey = Survey::with_problems(cluster)?;
-        accept_pg(&survey.keys, pg)?;
+        let current = ClusterState::with_problems(cluster)?;
+        accept_pg(&current.keys, pg)?;
         let what = format!("give up what placement group {pg} cannot decode");
-        let record = survey.view.pgs().get(&pg).map(|entry| &entry.record);
-        let Some(record) = record.filter(|_| survey.awaits_consent(pg)) else {
+        let record = current.view.pgs().get(&pg).map(|entry| &entry.record);
+        let Some(record) = record.filter(|_| current.awaits_consent(pg)) else {
             return Err(Error::refused(
                 what,
                 "no object waits for that, so nothing has to be accepted. Blocks that are lost already only need to be written again",
@@ -82,9 +82,9 @@ impl Operation for AcceptPg {
         let mut effects = vec![format!(
             "LOST: the blocks that too few shards are left of. Others of the same objects may go back to older contents. Images with \
          parts there: {}",
-            some_of(&survey.keys.images_in(&survey.view, &[pg])?)
+            some_of(&current.keys.images_in(&current.view, &[pg])?)
         )];
-        let absent = survey.absent_suppliers(record);
+        let absent = current.absent_suppliers(record);
         if !absent.is_empty() {
             effects.push(format!(
                 "WARNING: {} may still have what is missing, and cannot supply it afterwards",
@@ -103,7 +103,7 @@ impl Operation for AcceptPg {
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, pg: PgId) -> Applied<Self> {
         cluster.apply("the placement group", &reads_accept_pg(pg), |keys| accept_pg(keys, pg))?;
         done(format!(
-            "placement group {pg} goes on with what is left; `drystone status` names the lost blocks"
+            "placement group {pg} continues with what is left; `drystone status` names the lost blocks"
         ))
     }
 }

@@ -92,7 +92,7 @@ impl Resize {
         size: ByteSize,
     ) -> Result<(Image, MetaRequest), AdminError> {
         let (resized, request) = admin::resize_image(keys, &image.name, size.0, self.shrink)?;
-        // With `force` its users are meant to go on.
+        // With `force` its users are meant to continue.
         let fences = resized.size_bytes < image.size_bytes && !self.force;
         Ok((resized, if fences { admin::generations::raise(keys, image.id, request)? } else { request }))
     }

@@ -4,7 +4,7 @@ use super::{Applied, Next, Operation, Outcome, Planned, done};
 use crate::Error;
 use crate::cluster::{Cluster, decode};
 use crate::context::{Context, Step};
-use crate::survey::Survey;
+use crate::state::ClusterState;
 use meta::admin::{reads_want_scrub, some_of, want_scrub};
 use placement::{PgRecord, ScrubDepth, ScrubRecord, key};
 use serde::Serialize;
@@ -187,8 +187,8 @@ fn scrub(
 
 /// Those of these placement groups that lack complete copies, and how many.
 fn lacking(cluster: &mut Cluster, pgs: &[PgId]) -> Result<BTreeMap<PgId, usize>, Error> {
-    let survey = Survey::read(cluster)?;
-    let lacks = |pg: &PgId| Some((*pg, survey.lacks(*pg, &survey.view.pgs().get(pg)?.record)));
+    let current = ClusterState::read(cluster)?;
+    let lacks = |pg: &PgId| Some((*pg, current.lacks(*pg, &current.view.pgs().get(pg)?.record)));
     Ok(pgs.iter().filter_map(lacks).filter(|(_, copies)| *copies > 0).collect())
 }
 

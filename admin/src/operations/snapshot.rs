@@ -91,7 +91,7 @@ impl Operation for Remove {
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
         let (going, what) = self.which.find(cluster)?;
         let family = Family::read(cluster)?;
-        // An import that is under way needs them to go on, or to be undone.
+        // An import that is in progress needs them to continue, or to be undone.
         let mut images = going.iter().filter_map(|snapshot| family.images.get(&snapshot.image));
         if let Some(image) = images.find(|image| image.state() == placement::ImageState::Importing) {
             return Err(AdminError::Importing { name: image.name.clone() }.into());

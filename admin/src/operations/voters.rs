@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::deadline::Deadline;
 use crate::error::VotersProblem;
 use crate::plan::Plan;
-use crate::survey::Survey;
+use crate::state::ClusterState;
 use meta::admin::votes::{self, Roster};
 use placement::key;
 use std::collections::BTreeSet;
@@ -19,10 +19,10 @@ use wire::{NodeId, Status};
 pub const WAIT_SECS: u64 = 120;
 /// How long a refusal for voters that were not heard is tried again: the leader forgets whom it has heard twice a second.
 const HEARD_LIMIT: Duration = Duration::from_secs(2);
-/// Pause between two looks at a change.
+/// Pause between two polls of a change.
 const LOOK_PAUSE: Duration = Duration::from_millis(50);
 
-/// Adds and removes voters in one step. The request may be repeated while that goes on.
+/// Adds and removes voters in one step. The request may be repeated while that continues.
 #[derive(Debug)]
 pub struct Change {
     /// Nodes that are to vote.
@@ -70,13 +70,13 @@ impl Operation for Change {
             return Err(refusal(&what, Status::ChangeUnderWay, false));
         }
         let failed = |problem| Error::Voters { what: what.clone(), problem };
-        let mut survey = Survey::read(cluster)?;
-        let new = add.iter().filter(|_| !self.has_begun(&now)).map(|node| address(&survey, *node));
+        let mut current = ClusterState::read(cluster)?;
+        let new = add.iter().filter(|_| !self.has_begun(&now)).map(|node| address(&current, *node));
         let request = MetaRequest::ChangeVoters {
             add: new.collect::<Result<_, _>>().map_err(failed)?,
             remove: remove.to_vec(),
         };
-        let voters = &mut survey.roster.voters;
+        let voters = &mut current.roster.voters;
         if !self.has_begun(&now) && add.iter().any(|node| voters.contains(node)) {
             return Err(failed(VotersProblem::AlreadyVoter));
         }
@@ -93,10 +93,10 @@ impl Operation for Change {
         let effect = format!(
             "within seconds nodes {} keep the metadata; {} of them may fail then",
             list(voters),
-            survey.spare_voters()
+            current.spare_voters()
         );
         // The number is the administrator's from now on.
-        let forgets_number = add.len() != remove.len() && survey.view.voters_wanted().is_some();
+        let forgets_number = add.len() != remove.len() && current.view.voters_wanted().is_some();
         Ok(Next::Ask((now, request, forgets_number), Plan::new(what, effect)))
     }
 
@@ -132,7 +132,7 @@ impl Operation for Change {
                 return done(format!("nodes {} keep the metadata now", list(&voters)));
             }
             if now.target.is_empty() && !self.is_done(&now) {
-                return Err(Error::Voters { what, problem: VotersProblem::GivenUp });
+                return Err(Error::Voters { what, problem: VotersProblem::Cancelled });
             }
             if deadline.passed() {
                 let lags = now.members.iter().find(|member| member.role == VoterRole::Learner);
@@ -174,7 +174,7 @@ fn refusal(what: &str, status: Status, cancels: bool) -> Error {
     let problem = match status {
         Status::ChangeUnderWay if cancels => VotersProblem::TooLate,
         Status::NotFound if cancels => VotersProblem::NothingToCancel,
-        Status::ChangeUnderWay => VotersProblem::UnderWay,
+        Status::ChangeUnderWay => VotersProblem::InProgress,
         Status::VoterCount => VotersProblem::Count,
         Status::QuorumAtRisk => VotersProblem::Quorum,
         Status::Exists => VotersProblem::AlreadyVoter,
@@ -185,11 +185,11 @@ fn refusal(what: &str, status: Status, cancels: bool) -> Error {
 }
 
 /// Where a node that is to vote is reached; it must be up, and stay.
-fn address(survey: &Survey, node: NodeId) -> Result<VoterAddress, VotersProblem> {
-    match survey.view.nodes().get(&node) {
+fn address(current: &ClusterState, node: NodeId) -> Result<VoterAddress, VotersProblem> {
+    match current.view.nodes().get(&node) {
         None => Err(VotersProblem::UnknownNode(node)),
-        Some(_) if !survey.is_up(node) => Err(VotersProblem::NodeDown(node)),
-        Some(_) if votes::is_dismissed(&survey.view, node) => Err(VotersProblem::NodeDrained(node)),
+        Some(_) if !current.is_up(node) => Err(VotersProblem::NodeDown(node)),
+        Some(_) if votes::is_dismissed(&current.view, node) => Err(VotersProblem::NodeDrained(node)),
         Some(record) => Ok(VoterAddress { node, address: record.control.to_string() }),
     }
 }
@@ -215,22 +215,22 @@ pub(super) fn transfer_vote(cluster: &mut Cluster, node: NodeId, voted: bool) ->
     loop {
         let keys = patiently(cluster, deadline, |cluster| cluster.keys(&meta::admin::reads_map()))?;
         let now = patiently(cluster, deadline, Cluster::voters)?;
-        let survey = Survey::of(keys, Roster::of(&now.members))?;
-        match (survey.roster.has(node), votes::next_step(&survey.view, &survey.roster, &BTreeSet::new())) {
+        let current = ClusterState::of(keys, Roster::of(&now.members))?;
+        match (current.roster.has(node), votes::next_step(&current.view, &current.roster, &BTreeSet::new())) {
             (false, _) if !voted => return Ok(String::new()),
             _ if !now.settled => {}
             (false, _) => {
                 return Ok(format!(
                     "\nit has given its vote away: nodes {} keep the metadata",
-                    list(&survey.roster.voters)
+                    list(&current.roster.voters)
                 ));
             }
             (true, Some(step)) => drop(cluster.attempt(step)),
             (true, None) => {
-                let risks: String = survey.needed_for(node).iter().map(|risk| format!("\n{risk}")).collect();
+                let risks: String = current.needed_for(node).iter().map(|risk| format!("\n{risk}")).collect();
                 return Ok(format!(
                     "\nWARNING: it still counts as a metadata voter; {}{risks}",
-                    survey.vote_fate(node)
+                    current.vote_fate(node)
                 ));
             }
         }

@@ -17,7 +17,7 @@ const LOG_AFTER: Duration = Duration::from_secs(5);
 /// Pause before a wait is logged again.
 const LOG_AGAIN: Duration = Duration::from_secs(60);
 
-/// Says how many disks are open, and that the start goes on.
+/// Says how many disks are open, and that the start continues.
 pub fn opening(open: usize, all: usize) {
     extend(&format!("opening disks: {open} of {all} are open"));
 }

@@ -41,10 +41,10 @@ pub fn cpu_time(pid: u32) -> io::Result<CpuTime> {
 }
 
 fn parse_stat(text: &str) -> Option<CpuTime> {
-    // The name, in parentheses, may contain anything: fields are counted behind the last one.
+    // The name, in parentheses, may contain anything: fields are counted after the last one.
     let fields: Vec<u64> =
         text.rsplit_once(')')?.1.split_whitespace().skip(1).map(|f| f.parse().unwrap_or(0)).collect();
-    // Behind the state (field 3): utime, stime, cutime, cstime are fields 14 to 17.
+    // After the state (field 3): utime, stime, cutime, cstime are fields 14 to 17.
     let ticks = |field: usize| fields.get(field - 4).copied();
     let time = |ticks: u64| Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND);
     Some(CpuTime { own: time(ticks(14)? + ticks(15)?), children: time(ticks(16)? + ticks(17)?) })
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_counted_behind_the_name() {
+    fn fields_are_counted_after_the_name() {
         let text = "77 (a ) b) S 1 77 77 0 -1 4194304 1 0 0 0 150 50 30 20 20 0 9 0 1 2 3";
         let time = parse_stat(text).unwrap();
         assert_eq!((time.own, time.children), (Duration::from_secs(2), Duration::from_millis(500)));

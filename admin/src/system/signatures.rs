@@ -19,9 +19,9 @@ const MIB: u64 = 1 << 20;
 /// Where a magic number lies.
 #[derive(Clone, Copy)]
 enum Place {
-    /// So many bytes from the disk's start.
+    /// This many bytes from the disk's start.
     Start(u64),
-    /// So many bytes before the last multiple of `align` on the disk.
+    /// This many bytes before the last multiple of `align` on the disk.
     End { align: u64, back: u64 },
 }
 

@@ -163,8 +163,8 @@ pub fn size_bytes(device: Device) -> u64 {
 /// What a device's requests do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Progress {
-    /// Requests under way.
-    pub under_way: u64,
+    /// Requests in flight.
+    pub in_flight: u64,
     /// Requests that have ended.
     pub done: u64,
 }
@@ -178,10 +178,10 @@ fn parse_progress(stat: &str) -> Option<Progress> {
     let numbers: Vec<u64> = stat.split_whitespace().filter_map(|number| number.parse().ok()).collect();
     // Reads, writes, discards and flushes; older kernels do not count the last two.
     let done = [0, 4, 11, 15].iter().filter_map(|at| numbers.get(*at)).sum();
-    Some(Progress { under_way: *numbers.get(8)?, done })
+    Some(Progress { in_flight: *numbers.get(8)?, done })
 }
 
-/// Changes a setting of the device's queue in the block layer. That may wait for requests under way.
+/// Changes a setting of the device's queue in the block layer. That may wait for requests in flight.
 pub fn tune(device: Device, setting: &str, value: impl fmt::Display) -> std::io::Result<()> {
     std::fs::write(device.dir().join("queue").join(setting), value.to_string())
 }
@@ -395,7 +395,7 @@ mod tests {
     #[test]
     fn progress_counts_every_kind_of_request() {
         let stat = "  10 0 80 5  20 0 160 9  3 14 14  1 0 8 0  2 1";
-        assert_eq!(parse_progress(stat), Some(Progress { under_way: 3, done: 33 }));
+        assert_eq!(parse_progress(stat), Some(Progress { in_flight: 3, done: 33 }));
         assert_eq!(parse_progress("1 2 3"), None);
     }
 }

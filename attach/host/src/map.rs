@@ -40,7 +40,7 @@ fn only_root(what: &'static str) -> Result<(), MapError> {
     if rustix::process::geteuid().is_root() { Ok(()) } else { Err(MapError::NotRoot(what)) }
 }
 
-/// Makes an image a device, by way of the service at `socket`. With `persist`, also after each restart of this host.
+/// Makes an image a device, through the service at `socket`. With `persist`, also after each restart of this host.
 pub fn map(
     contact: &Contact,
     image: &str,

@@ -2,7 +2,7 @@
 
 use crate::Error;
 use admin::system::host_name;
-use attach::tenures::why_refused;
+use attach::tokens::why_refused;
 use drystone::{AdminDone, Client, Hosting, ImageHandle, OpenMode, Options, Tenure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
@@ -34,7 +34,7 @@ pub fn open(
     hosting: Hosting,
     name: &str,
     mode: OpenMode,
-    tenure: Option<Tenure>,
+    token: Option<Tenure>,
     is_former: impl Fn(&str, u32) -> bool + 'static,
     stop: &AtomicBool,
 ) -> Result<(Client, ImageHandle), Error> {
@@ -42,11 +42,11 @@ pub fn open(
     let refused = |why: String| Error::refused(format!("use image '{name}'"), why);
     let mut client = Client::hosted(addresses, Options::default(), hosting).map_err(failed)?;
     client.set_former(is_former);
-    client.reopen(name, mode.for_name(name), tenure);
+    client.reopen(name, mode.for_name(name), token);
     loop {
         client.poll(Some(TURN)).map_err(failed)?;
         if let Some(AdminDone::Opened { result, .. }) = client.next_admin() {
-            let words = |error| tenure.and(why_refused(&error)).unwrap_or_else(|| error.to_string());
+            let words = |error| token.and(why_refused(&error)).unwrap_or_else(|| error.to_string());
             return result.map(|image| (client, image)).map_err(|error| refused(words(error)));
         }
         if stop.load(Ordering::Relaxed) {

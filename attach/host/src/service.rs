@@ -1,11 +1,11 @@
 //! The service behind `drystone attach`: images for programs that speak NBD, and in `machines` for vhost-user. `pages` is what it
-//! says of itself. `socket`, `tenures` and `stored` are how one service follows another.
+//! says of itself. `socket`, `tokens` and `stored` are how one service follows another.
 
 mod machines;
 mod pages;
 mod socket;
 mod stored;
-mod tenures;
+mod tokens;
 
 pub use machines::{SERIAL_LABEL, SOCKET_PATH_MAX, socket_of};
 
@@ -35,7 +35,7 @@ pub const SOCKET: &str = "/run/drystone/nbd.sock";
 pub const MACHINES: &str = "/run/drystone/vhost-user";
 /// The loop's longest sleep: how long a signal may go unseen.
 const TURN: Duration = Duration::from_millis(200);
-/// How long requests under way may take when the service is told to stop. Clients send again what was not answered.
+/// How long requests in flight may take when the service is told to stop. Clients send again what was not answered.
 const STOP_LIMIT: Duration = Duration::from_secs(10);
 
 /// Where and how images are served.
@@ -85,8 +85,8 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
     service.set_program(this_program());
     service.set_host(drystone::this_host());
     service.set_former(own_image::has_ended());
-    let tenures = tenures::TenureFiles::beside(&args.socket);
-    service.set_tenures(tenures.clone());
+    let tokens = tokens::TokenFiles::beside(&args.socket);
+    service.set_token_store(tokens.clone());
     let choice = contact.transport.unwrap_or_else(net_rdma::Choice::from_environment);
     let transport = Plan { choice, ..Plan::default() }
         .transport(TcpTransport::boxed, TcpTransport::beneath)
@@ -125,7 +125,7 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
     }
     let hosting = Hosting { transport: choice, ..Hosting::default() };
     let machines =
-        args.vhost_user.clone().map(|dir| Machines::start(dir, cluster, hosting, tenures)).transpose()?;
+        args.vhost_user.clone().map(|dir| Machines::start(dir, cluster, hosting, tokens)).transpose()?;
     Notifier::default().serves(&[]);
     context.announce(&format!("serving images at {}", places.join(" and ")))?;
 

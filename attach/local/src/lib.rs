@@ -26,7 +26,7 @@ const TURN: Duration = Duration::from_millis(50);
 /// How often it is waited for them when this program ends, and for others to be able to use an image: some seconds.
 const LAST_TURNS_MAX: u32 = 100;
 
-/// Lets what is under way come to its end. When the device has gone, its image is given back, however long that takes; else the
+/// Lets what is in flight complete. When the device has gone, its image is given back, however long that takes; else the
 /// program ends, the next one gets what has no answer, and a cluster that does not answer is not waited for.
 fn end(
     client: &mut Client,

@@ -54,7 +54,7 @@ fn serve(handshake: &mut Handshake, inbox: &mut Inbox, out: &mut Vec<u8>) -> Nex
     }
 }
 
-/// Sends a stream in cuts of these lengths. What came back behind the greeting, and how it ended.
+/// Sends a stream in cuts of these lengths. What came back after the greeting, and how it ended.
 fn talk(stream: &[u8], cuts: &[usize]) -> (Vec<u8>, Next) {
     let (mut inbox, mut out) = (Inbox::default(), Vec::new());
     let mut handshake = Handshake::new(&mut out);

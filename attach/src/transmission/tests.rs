@@ -40,8 +40,8 @@ impl Storage for Memory {
     fn now_ns(&self) -> u64 {
         0
     }
-    fn has_room(&self, _: usize, under_way: usize) -> bool {
-        under_way < IMAGE_BYTES
+    fn has_room(&self, _: usize, in_flight: usize) -> bool {
+        in_flight < IMAGE_BYTES
     }
     fn buffer(&mut self, len: usize) -> Option<IoBuf> {
         if self.refuses() { None } else { IoBuf::heap(len).ok() }
@@ -139,7 +139,7 @@ fn talk(memory: &mut Memory, agreed: Agreed, stream: &[u8], cuts: &[usize]) -> V
     let (mut rest, mut cuts) = (stream, cuts.iter().cycle());
     let mut all = Vec::new();
     for turn in 0.. {
-        assert!(turn < 1_000_000, "it does not go on");
+        assert!(turn < 1_000_000, "it does not continue");
         let progress = transmission.step(&mut inbox, memory, &mut out);
         all.extend(collect(&mut out));
         match progress {
@@ -304,7 +304,7 @@ fn a_client_that_sends_without_end_is_not_read_on() {
     assert!(memory.done.len() == REQUESTS_MAX && !inbox.is_empty());
 }
 
-/// A large image that takes so many operations, and remembers where it was to be zeroed.
+/// A large image that takes this many operations, and remembers where it was to be zeroed.
 #[derive(Default)]
 struct Crowded {
     room: u32,

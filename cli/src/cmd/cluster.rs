@@ -27,7 +27,7 @@ pub enum ClusterCommand {
   drystone cluster join 10.0.0.1 --token TOKEN --disk /dev/disk/by-id/nvme-SERIAL
   drystone cluster join 10.0.0.1 --token TOKEN          a host that only votes
 
-A host that was installed anew and brings its old disks becomes the node that it was.")]
+A host that was reinstalled and brings its old disks becomes the node that it was.")]
     Join(JoinArgs),
     /// Print the command with which a host joins, with a new token
     Token {
@@ -43,7 +43,7 @@ A host that was installed anew and brings its old disks becomes the node that it
 /// A new cluster.
 #[derive(Args, Debug)]
 pub struct CreateArgs {
-    /// How many nodes keep the metadata, once there are so many
+    /// How many nodes keep the metadata, once there are this many
     #[arg(long, default_value = "3", value_parser = PossibleValuesParser::new(["1", "3", "5", "7"]).try_map(|text| text.parse::<u8>()))]
     voters: u8,
     /// The cluster's identity [default: a random one]

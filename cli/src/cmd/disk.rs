@@ -71,7 +71,7 @@ The cluster's identity comes from --cluster-id, else from --config, else from /e
     Add(AddArgs),
     /// Take a disk out of the cluster for good; it is refused should it come back
     ///
-    /// Its placement groups go on with other copies, which are made on other disks. A disk whose slices all
+    /// Its placement groups continue with other copies, which are made on other disks. A disk whose slices all
     /// serve is refused without --force.
     #[command(after_help = "Examples:
   drystone disk retire 5d0c…                        a disk that has failed, by its identity

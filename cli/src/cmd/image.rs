@@ -107,7 +107,7 @@ pub enum ImageCommand {
         name: String,
         /// Its new name
         new_name: String,
-        /// Rename it even while it is open: its users go on, but one that reconnects asks for the old name
+        /// Rename it even while it is open: its users continue, but one that reconnects asks for the old name
         #[arg(long)]
         force: bool,
     },
@@ -124,7 +124,7 @@ pub enum ImageCommand {
         /// Its new size; with + or - in front, by how much it changes
         #[arg(short, long, allow_hyphen_values = true)]
         size: NewSize,
-        /// Allow a smaller size: it is rounded up to 4096 bytes, and what lies behind it is destroyed
+        /// Allow a smaller size: it is rounded up to 4096 bytes, and what lies past it is destroyed
         #[arg(long, alias = "allow-shrink")]
         shrink: bool,
         /// Make it smaller even while somebody has it open
@@ -179,7 +179,7 @@ ends, the cluster erases in the background.")]
   drystone image import tuesday.stream vm2
 
 Holes and zeroes are not sent and take no space. Nobody can open the image before all of it is there. What an import
-leaves that is cut off shows in `drystone image ls`; the same command with --again removes that and begins anew.")]
+leaves that is cut off shows in `drystone image ls`; the same command with --again removes that and starts over.")]
     Import(ImportArgs),
     /// Copy an image to a file or a pipe
     #[command(after_help = "Examples:

@@ -91,14 +91,14 @@ pub enum MetaCommand {
   drystone meta backup /srv/backup/drystone.json
   drystone meta backup - | gzip > drystone.json.gz")]
     Backup(BackupArgs),
-    /// All voters have lost the metadata: begin anew from a backup. To be run on one host, its node stopped
+    /// All voters have lost the metadata: start over from a backup. To be run on one host, its node stopped
     ///
     /// What the disks know of images, pools and sizes since then is added. docs/restore.md has the whole way.
     #[command(after_help = "Examples:
   drystone meta restore drystone.json --config /etc/drystone/node.toml          says what it would do
   drystone meta restore drystone.json --config /etc/drystone/node.toml --yes")]
     Restore(Box<RestoreArgs>),
-    /// All voters have lost the metadata: begin anew from what the disks say. To be run on one host, its node stopped
+    /// All voters have lost the metadata: start over from what the disks say. To be run on one host, its node stopped
     ///
     /// docs/restore.md has the whole way.
     #[command(after_help = "Examples:
@@ -112,7 +112,7 @@ pub enum MetaCommand {
     /// After a restore: all images are right, so what nobody claims may be erased again
     #[command(after_help = "Examples:
   drystone meta confirm
-  drystone meta confirm --without-missing          a host is lost, too: go on with what the others have")]
+  drystone meta confirm --without-missing          a host is lost, too: continue with what the others have")]
     Confirm(ConfirmArgs),
     /// List the nodes that keep the metadata, replace one that is lost, add and remove some
     #[command(subcommand)]

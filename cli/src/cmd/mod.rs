@@ -75,7 +75,7 @@ pub enum Command {
     /// Say in plain words why something is not clean, where an image lives, what is slow or full, and what to do
     #[command(subcommand)]
     Explain(explain::Subject),
-    /// List what goes on in the background, and what was cut off
+    /// List what runs in the background, and what was cut off
     Tasks,
     /// Show what is set for the whole cluster, or set it: flags and thresholds
     Set(settings::SetArgs),

@@ -189,7 +189,7 @@ pub fn run(global: &Global, mut args: NodeArgs) -> Result<(), Error> {
         let told: Vec<i32> = signals.pending().collect();
         if told.contains(&SIGHUP) {
             // Programs that rotate logs send it, and terminals that are closed.
-            tracing::info!(node = %config.id, "SIGHUP means nothing to a node: it goes on");
+            tracing::info!(node = %config.id, "SIGHUP means nothing to a node: it continues");
         }
         told.iter().any(|signal| *signal != SIGHUP)
     })

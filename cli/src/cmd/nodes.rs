@@ -5,7 +5,7 @@ use crate::consent::Consent;
 use crate::output::Table;
 use admin::Error;
 use admin::operations::node;
-use admin::survey::{Holds, Survey};
+use admin::state::{ClusterState, PgCounts};
 use admin::units::{ByteSize, Seconds};
 use clap::{Args, Subcommand};
 use placement::{Drain, DrainScope, Node};
@@ -20,14 +20,14 @@ const WAIT_SECS: &str = "604800";
 pub enum NodeCommand {
     /// List nodes: what they have, and whether they are drained
     Ls,
-    /// Have a node give away its primaries and copies, while it goes on working
+    /// Have a node give away its primaries and copies, while it keeps working
     #[command(after_help = "Examples:
   drystone node drain 3 --primaries-only --wait      before a restart or an upgrade
   drystone node drain 3 --primaries-only --for 4h    before a repair that takes longer than out_after
   drystone node drain 3 --wait                       before it is taken away for good
 
 Clients notice nothing. A drain of everything also moves the node's vote. Where the other nodes have no room
-it is refused with --wait, and moves what fits without. A drain goes on without this command: `drystone tasks`
+it is refused with --wait, and moves what fits without. A drain continues without this command: `drystone tasks`
 shows it, `drystone node undrain` ends it.")]
     Drain(DrainArgs),
     /// End a drain: the node gets its share of primaries and copies again
@@ -80,7 +80,7 @@ struct NodeLine {
     voter: bool,
     drain: Option<Drain>,
     #[serde(flatten)]
-    holds: Holds,
+    holds: PgCounts,
     size_bytes: u64,
     used_bytes: u64,
 }
@@ -89,7 +89,7 @@ struct NodeLine {
 pub fn run(global: &Global, command: NodeCommand) -> Result<(), Error> {
     let cluster = &mut global.connect()?;
     match command {
-        NodeCommand::Ls => list(global, &Survey::read(cluster)?),
+        NodeCommand::Ls => list(global, &ClusterState::read(cluster)?),
         NodeCommand::Drain(DrainArgs { node, primaries_only, wait, downtime, consent }) => {
             global.asking(consent).perform(cluster, node::Drain { node, primaries_only, wait, downtime })
         }
@@ -102,21 +102,21 @@ pub fn run(global: &Global, command: NodeCommand) -> Result<(), Error> {
     }
 }
 
-fn list(global: &Global, survey: &Survey) -> Result<(), Error> {
+fn list(global: &Global, current: &ClusterState) -> Result<(), Error> {
     let line = |node: &Node| {
-        let status = admin::health::node_status(survey, node);
+        let status = admin::health::node_status(current, node);
         NodeLine {
             node: node.clone(),
             up: status.up,
             out: status.out,
-            voter: survey.roster.voters.contains(&node.id),
-            drain: survey.view.drains().get(&node.id).cloned(),
-            holds: survey.holds(node.id),
+            voter: current.roster.voters.contains(&node.id),
+            drain: current.view.drains().get(&node.id).cloned(),
+            holds: current.pg_counts(node.id),
             size_bytes: status.size_bytes,
             used_bytes: status.used_bytes,
         }
     };
-    let lines: Vec<NodeLine> = survey.view.nodes().values().map(line).collect();
+    let lines: Vec<NodeLine> = current.view.nodes().values().map(line).collect();
     let table = Table::of(&lines)
         .with("NODE", |line| line.node.id)
         .with("HOST", |line| &line.node.host)

@@ -7,7 +7,7 @@ use admin::Error;
 use admin::cluster::Cluster;
 use admin::operations::repair::AcceptPg;
 use admin::operations::scrub::{self, Repair, Scrub};
-use admin::survey::Survey;
+use admin::state::ClusterState;
 use clap::{Args, Subcommand};
 
 use placement::{PgRecord, PgStat, ScrubRecord, key};
@@ -26,7 +26,7 @@ pub enum PgCommand {
         #[arg(long)]
         pool: Option<String>,
     },
-    /// Compare all copies now, wait, and say what was found; what is bad is mended from a good copy
+    /// Compare all copies now, wait, and say what was found; what is bad is repaired from a good copy
     #[command(after_help = "Examples:
   drystone pg scrub 1.7 --deep
   drystone pg scrub --pool ssd")]
@@ -38,7 +38,7 @@ pub enum PgCommand {
         #[arg(long)]
         deep: bool,
     },
-    /// Compare all copies deeply until nothing bad is left; fail when something cannot be mended
+    /// Compare all copies deeply until nothing bad is left; fail when something cannot be repaired
     #[command(after_help = "Example:
   drystone pg repair 1.7")]
     Repair {
@@ -48,7 +48,7 @@ pub enum PgCommand {
     },
     /// Give up what a placement group of an erasure-coded pool cannot decode
     ///
-    /// Such objects go on with their data shards as they are. Blocks that none of these has fail to read until they are written
+    /// Such objects continue with their data shards as they are. Blocks that none of these has fail to read until they are written
     /// again. Bring back every disk that may have shards first: `drystone explain pg PG` names them.
     #[command(after_help = "Example:
   drystone pg accept 2.7 --accept-data-loss")]
@@ -133,22 +133,22 @@ pub fn run(global: &Global, command: PgCommand) -> Result<(), Error> {
 
 fn list(global: &Global, cluster: &mut Cluster, pool: Option<&str>) -> Result<(), Error> {
     let pool = pool.map(|name| cluster.pool(name)).transpose()?.map(|pool| pool.id);
-    let survey = Survey::read(cluster)?;
+    let current = ClusterState::read(cluster)?;
     let mut scrubs = cluster.by_pg(key::SCRUBS, key::parse_scrub)?;
-    let lines: Vec<PgLine> = survey
+    let lines: Vec<PgLine> = current
         .records()
         .filter(|(pg, _)| pool.is_none_or(|pool| pg.pool == pool))
         .map(|(pg, record)| PgLine {
             pg,
             record: record.clone(),
-            stat: survey.reports.latest(pg).cloned(),
+            stat: current.reports.latest(pg).cloned(),
             scrub: scrubs.remove(&pg).unwrap_or_default(),
         })
         .collect();
     let acting = |record: &PgRecord| {
         let name = |slice: &wire::SliceId| {
             let position = record.positions.get(slice).map(|position| format!("{}=", position.0));
-            position.unwrap_or_default() + &survey.slice_name(*slice)
+            position.unwrap_or_default() + &current.slice_name(*slice)
         };
         record.acting.iter().map(name).collect::<Vec<_>>().join(",")
     };

@@ -206,8 +206,8 @@ fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
         .with("LIGHT SCRUB", |one| interval(one.pool.scrub.light_secs))
         .with("DEEP SCRUB", |one| interval(one.pool.scrub.deep_secs))
         .with(">USED", |one| ByteSize(one.space.unwrap_or_default().used_bytes))
-        .with(">FITS", |one| ByteSize(one.space.unwrap_or_default().capacity_bytes))
-        .with(">PROMISED", |one| ByteSize(one.space.unwrap_or_default().provisioned_bytes))
+        .with(">CAPACITY", |one| ByteSize(one.space.unwrap_or_default().capacity_bytes))
+        .with(">PROVISIONED", |one| ByteSize(one.space.unwrap_or_default().provisioned_bytes))
         .with("STATE", |one| if one.pool.removing { "removing" } else { "ready" });
     global.either(&pools, &table.text())
 }

@@ -72,7 +72,7 @@ The images may be in use. A snapshot is what a power cut would have left at that
         /// Its new name
         #[arg(value_name = "[IMAGE@]NAME")]
         new_name: String,
-        /// Rename it even while it is read: its readers go on, but one that reconnects asks for the old name
+        /// Rename it even while it is read: its readers continue, but one that reconnects asks for the old name
         #[arg(long)]
         force: bool,
     },

@@ -106,8 +106,8 @@ fn text(status: &ClusterStatus) -> String {
         .with(">TO RECOVER", |pool| pool.missing)
         .with(">IMAGES", |pool| pool.images)
         .with(">USED", |pool| ByteSize(pool.space.used_bytes))
-        .with(">FITS", |pool| ByteSize(pool.space.capacity_bytes))
-        .with(">PROMISED", |pool| ByteSize(pool.space.provisioned_bytes));
+        .with(">CAPACITY", |pool| ByteSize(pool.space.capacity_bytes))
+        .with(">PROVISIONED", |pool| ByteSize(pool.space.provisioned_bytes));
     let mut lines = vec![format!("cluster {}  health {health}", status.cluster)];
     lines.extend(status.problems.iter().map(|problem| format!("  - {problem}")));
     lines.extend(status.notes.iter().map(|note| format!("  note: {note}")));

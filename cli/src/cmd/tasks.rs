@@ -1,4 +1,4 @@
-//! `drystone tasks`: what goes on in the background.
+//! `drystone tasks`: what runs in the background.
 
 use super::Global;
 use crate::output::Table;
@@ -11,5 +11,5 @@ pub fn run(global: &Global) -> Result<(), Error> {
         .with("TASK", |task| task.kind)
         .with("OF", |task| &task.subject)
         .with("STATE", |task| &task.state);
-    global.either(&tasks, &if tasks.is_empty() { "nothing is under way".into() } else { table.text() })
+    global.either(&tasks, &if tasks.is_empty() { "nothing is in progress".into() } else { table.text() })
 }

@@ -22,7 +22,7 @@ pub enum VotersCommand {
   drystone meta voters replace 3 4     node 3 is lost for good; node 4 votes from now on
 
 The new node is filled first and votes when it has caught up. Until then nothing changes, and `cancel`
-gives the change up. Clients notice nothing. A removed voter that comes back goes on as an ordinary node.")]
+cancels the change. Clients notice nothing. A removed voter that comes back continues as an ordinary node.")]
     Replace {
         /// The voter that is to go
         old: NodeId,
@@ -120,7 +120,7 @@ fn ls(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
         .with("BEHIND", |line| line.behind)
         .with("HEARD", |line| yes_no(line.heard));
     let change = (!now.target.is_empty()).then_some(&now.target);
-    let note = change.map(|target| format!("\na change is under way: nodes {} are to vote", list(target)));
+    let note = change.map(|target| format!("\na change is in progress: nodes {} are to vote", list(target)));
     let shown = serde_json::json!({ "members": lines, "changing_to": change, "settled": now.settled });
     global.either(&shown, &(table.text() + &note.unwrap_or_default()))
 }

@@ -254,7 +254,7 @@ fn a_drain_is_found_by_others_and_whoever_waits_hears_of_an_undrain() {
     wait_until("the task", || run(&cluster, "tasks").contains("copies to go"));
     wait_until("an explanation", || run(&cluster, "explain pg").contains("drystone unset norebalance"));
     run(&cluster, "node undrain 3");
-    has(&said(&waits.wait_with_output().unwrap()), "somebody has undrained");
+    has(&said(&waits.wait_with_output().unwrap()), "it was undrained");
 }
 
 #[test]

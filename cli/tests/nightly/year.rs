@@ -7,7 +7,7 @@ use crate::common::clients::{Clients, verify};
 use crate::common::{TestCluster, pattern, said, wait_until};
 use admin::deadline::Deadline;
 use admin::health::{ClusterStatus, Health};
-use admin::survey::Survey;
+use admin::state::ClusterState;
 use admin::system::process::wait_for_end;
 use control::admin::disks::is_retired;
 use placement::key;
@@ -47,10 +47,10 @@ impl Year {
         of.get(self.below(of.len().max(1))).copied().unwrap_or(1)
     }
 
-    fn survey(&self) -> Survey {
+    fn survey(&self) -> ClusterState {
         let mut survey = None;
         wait_until("the metadata to answer", || {
-            survey = Survey::read(&mut self.cluster.admin()).ok();
+            survey = ClusterState::read(&mut self.cluster.admin()).ok();
             survey.is_some()
         });
         survey.unwrap()
@@ -61,7 +61,7 @@ impl Year {
         format!("{}/new{} --create 1G --slices 2", self.cluster.dir.path().display(), self.disks_made)
     }
 
-    fn draw(&mut self, kind: usize, survey: &Survey) -> String {
+    fn draw(&mut self, kind: usize, survey: &ClusterState) -> String {
         let (view, hosts) = (&survey.view, self.hosts.clone());
         let (voters, others): (Vec<u64>, Vec<u64>) =
             hosts.iter().partition(|node| survey.roster.has(NodeId(**node)));
@@ -131,7 +131,7 @@ impl Year {
         });
         let mut survey = self.survey();
         for node in self.hosts.clone() {
-            let paths = |survey: &Survey| -> Vec<PathBuf> {
+            let paths = |survey: &ClusterState| -> Vec<PathBuf> {
                 let disks = survey.view.nodes()[&NodeId(node)].disks.iter();
                 disks
                     .filter(|disk| !is_retired(&survey.view, disk.uuid))
@@ -194,7 +194,7 @@ impl Year {
     }
 
     /// Ends all drains, waits until the cluster has done the rest by itself, and compares `status` with the truth.
-    fn make_whole(&mut self) -> Survey {
+    fn make_whole(&mut self) -> ClusterState {
         let survey = self.survey();
         for node in survey.view.drains().keys() {
             self.cluster.ok(&["node", "undrain", &node.to_string()]);

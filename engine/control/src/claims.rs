@@ -4,7 +4,7 @@
 //! its disk is not the one that held them: an older copy of it (a snapshot brought back, a clone started
 //! instead of the original), or a disk that had been replaced and comes back. So the cluster remembers, per
 //! slice, the highest generation that it has heard of (`Opened::generation`), and a process registers with
-//! slices that go on from there, or takes them out of every in-sync set in the same transaction (`OldCopies`): what they
+//! slices that continue from there, or takes them out of every in-sync set in the same transaction (`OldCopies`): what they
 //! lack is recovered like that of a disk which was away. Only where nobody else is in sync is such a disk refused, for a
 //! person to decide; then it is merged with what other disks have (`director::salvage`). A coded PG that cannot spare the
 //! disk keeps it in sync, and compares all objects; that needs another one in sync which has not gone back, to say what is newest.
@@ -30,7 +30,7 @@ use wire::{DiskUuid, Epoch, GroupId, NodeId, PgId, Revision, SessionId, SliceId}
 /// Time between two records of generations, in milliseconds. A copy that a disk is exchanged for goes
 /// unnoticed only when it is younger than this.
 pub const MARK_MS: u64 = 60_000;
-/// Time between two looks while there is nothing to record, in milliseconds.
+/// Time between two polls while there is nothing to record, in milliseconds.
 const LOOK_MS: u64 = 250;
 /// Disks in one transaction: some kilobytes each where there are many slices.
 const DISKS_PER_TXN: usize = 16;
@@ -46,7 +46,7 @@ pub type Generations = BTreeMap<SliceId, u64>;
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum Refusal {
     /// An administrator has taken it out for good.
-    #[error("disk {disk} has been retired: prepare it anew to use it again (`disk prepare --force`)")]
+    #[error("disk {disk} has been retired: prepare it again to reuse it (`disk prepare --force`)")]
     Retired {
         /// The disk.
         disk: DiskUuid,
@@ -272,7 +272,7 @@ pub fn record(
     let is_new = known.is_none_or(|known| known.process != process);
     let slices = disk.slices.iter().map(|slice| {
         let (found, before) = (generations.get(&slice.id).copied(), remembered(slice.id));
-        // One that has gone back goes on from where it is: its own digits tell it from the disk as it was.
+        // One that has gone back continues from where it is: its own digits tell it from the disk as it was.
         let is_old = is_new && found.is_some_and(|found| generation::is_older(found, before));
         gone_back |= is_old;
         let generation = if is_old { found } else { found.max(Some(before)) };
@@ -384,7 +384,7 @@ mod tests {
         Disk { uuid: DiskUuid(7), path: "/dev/x".into(), slices: slices.collect() }
     }
 
-    /// So many checkpoints, and the mark of an opening.
+    /// This many checkpoints, and the mark of an opening.
     fn generation(count: u64, mark: u64) -> u64 {
         count << 32 | mark << 16
     }

@@ -12,7 +12,7 @@ use thiserror::Error;
 use wire::{ClusterId, DiskUuid, GroupId, NodeId, Revision, SessionId, SliceId};
 
 /// Time to live of a node's lease, in milliseconds. A dead node is replaced after at most this, an election where it
-/// led the metadata, and one transaction, and clients have to go on within a second. A shorter one would put out nodes
+/// led the metadata, and one transaction, and clients have to continue within a second. A shorter one would put out nodes
 /// that are only late: a virtual machine that is moved stands still for a few hundred milliseconds.
 pub const LEASE_TTL_MS: u64 = 800;
 /// Time between two renewals, in milliseconds: two in a row may be lost without a gap in authority.
@@ -20,7 +20,7 @@ pub const LEASE_RENEW_MS: u64 = 200;
 /// Part of a lease that authority leaves out, in percent: clocks of two nodes may differ in rate by so
 /// much. chrony slews a clock by up to a twelfth, so a slowed one may run at 11/13 of the rate of a hastened one.
 pub const DRIFT_MARGIN_PERCENT: u64 = 16;
-/// Connections of clients and nodes: bounds the memory of strangers.
+/// Connections of clients and nodes: bounds the memory that untrusted peers can take.
 pub const CONNS_MAX: usize = 4_096;
 /// HTTP connections: a few scrapers.
 pub const HTTP_CONNS_MAX: usize = 64;
@@ -30,9 +30,9 @@ pub const HTTP_REQUEST_BYTES_MAX: usize = 8 * 1024;
 pub const HTTP_HEADERS_MAX: usize = 64;
 /// How long a connection may take to say hello or to send its HTTP request, in milliseconds.
 pub const HELLO_TIMEOUT_MS: u64 = 5_000;
-/// Metadata requests of one connection under way.
+/// Metadata requests of one connection in flight.
 pub const CONN_REQUESTS_MAX: usize = 64;
-/// Metadata requests of all connections under way: the voter takes 256, the node's own need room.
+/// Metadata requests of all connections in flight: the voter takes 256, the node's own need room.
 pub const CLIENT_REQUESTS_MAX: usize = 192;
 /// Prefixes of one subscription.
 pub const PREFIXES_MAX: usize = 64;
@@ -102,7 +102,7 @@ pub struct Voter {
 
 /// What a disk remembers of the metadata that speaks of it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Belonging {
+pub struct DiskLabel {
     /// The disk.
     pub disk: DiskUuid,
     /// The metadata group.
@@ -166,7 +166,7 @@ pub struct ControlConfig {
     /// The node's disks; the slices' sizes are replaced by what their stores say.
     pub disks: Vec<Disk>,
     /// What those of them remember that have belonged to a metadata group.
-    pub belongings: Vec<Belonging>,
+    pub belongings: Vec<DiskLabel>,
     /// The voters that it heard of last, also if all its disks are new: addresses to try, and no more.
     pub last_voters: Vec<Voter>,
     /// What is wrong with the node since its start, for people; published with its record.
@@ -189,7 +189,7 @@ pub struct ControlConfig {
     pub meta_planted: consensus::planted::Planted,
 }
 
-/// Why a node cannot go on.
+/// Why a node cannot continue.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ControlError {
     /// An address cannot be listened on.
@@ -227,7 +227,7 @@ pub enum ControlError {
     /// All of the node's disks belong to others.
     #[error("none of the disks that this node was started with are its own: {0}")]
     Disks(String),
-    /// The configuration makes no sense.
+    /// The configuration is invalid.
     #[error("bad configuration: {0}")]
     Config(&'static str),
     /// The metadata voter has stopped.
@@ -246,7 +246,7 @@ pub enum Phase {
     Stopping,
     /// Stopped cleanly.
     Stopped,
-    /// Cannot go on.
+    /// Cannot continue.
     Failed(ControlError),
 }
 

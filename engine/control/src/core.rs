@@ -1,7 +1,6 @@
 //! The control core: what it is made of, and which event goes where.
 
 use crate::barrier::Barrier;
-use crate::belonging::Belongs;
 use crate::claims::Marks;
 use crate::config::*;
 use crate::copies::Copies;
@@ -16,13 +15,14 @@ use crate::metrics::ControlMetrics;
 use crate::mirror::Mirror;
 use crate::new_disks::NewDisks;
 use crate::orphans;
+use crate::own_group::OwnGroup;
 use crate::pg_requests::PgRequests;
-use crate::restored::Stocks;
+use crate::reconciler::Reconciler;
+use crate::restored::Inventories;
 use crate::scrubs::Scrubs;
 use crate::server::{Asked, Me, Server};
 use crate::slow_disks::SlowDisks;
 use crate::stats::Stats;
-use crate::steward::Steward;
 use crate::stop::Stop;
 use crate::view::View;
 use consensus::MetaNode;
@@ -53,7 +53,7 @@ pub struct ControlCore {
     pub(crate) voters_seen: Revision,
     /// It is time to look for others.
     pub(crate) voters_due: bool,
-    pub(crate) belongs: Belongs,
+    pub(crate) belongs: OwnGroup,
     pub(crate) links: Vec<Link>,
     pub(crate) server: Server,
     pub(crate) http: Http,
@@ -61,7 +61,7 @@ pub struct ControlCore {
     pub(crate) view: View,
     pub(crate) incoming: VecDeque<Incoming>,
     pub(crate) director: Director,
-    pub(crate) steward: Steward,
+    pub(crate) reconciler: Reconciler,
     pub(crate) feed: Feed,
     pub(crate) barrier: Barrier,
     pub(crate) pg_requests: PgRequests,
@@ -71,7 +71,7 @@ pub struct ControlCore {
     pub(crate) registrar: Registrar,
     pub(crate) marks: Marks,
     pub(crate) new_disks: NewDisks,
-    pub(crate) stocks: Stocks,
+    pub(crate) inventories: Inventories,
     pub(crate) copies: Copies,
     pub(crate) authority: Mono,
     /// Drawn in advance, for the day the lease is lost.
@@ -98,17 +98,17 @@ impl ControlCore {
             feed: Feed::new(config.node, config.data_cores),
             barrier: Barrier::new(config.data_cores),
             director: Director::new(config.planted),
-            steward: Steward::new(config.planted),
+            reconciler: Reconciler::new(config.planted),
             registrar: Registrar::new(session),
             marks: Marks::default(),
             new_disks: NewDisks::default(),
-            stocks: Stocks::default(),
+            inventories: Inventories::default(),
             copies: Copies::default(),
             meta: Meta::None,
             spare: None,
             voters_seen: Revision(0),
             voters_due: false,
-            belongs: Belongs::default(),
+            belongs: OwnGroup::default(),
             links: Vec::new(),
             server: Server::default(),
             http: Http::default(),
@@ -156,7 +156,7 @@ impl ControlCore {
     }
 
     pub(crate) fn fail(&mut self, error: ControlError) {
-        tracing::error!(node = %self.config.node, %error, "the node cannot go on");
+        tracing::error!(node = %self.config.node, %error, "the node cannot continue");
         self.config.status.set(|status| status.phase = Phase::Failed(error));
         self.feed.stop();
         self.stop = Stop::Done;
@@ -399,7 +399,7 @@ impl ControlCore {
                 let leavings = orphans::orphan_scope(&self.view, node, session, slice, pool);
                 self.feed.order(from, CoreMsg::Leavings { slice, pool, leavings });
             }
-            CoreMsg::Stock { slice, stock } => self.stocks.counted(slice, stock),
+            CoreMsg::Stock { slice, stock } => self.inventories.counted(slice, stock),
             CoreMsg::Seen(seen) => self.barrier.heard(from, seen),
             CoreMsg::RecordsSeen(revision) => self.feed.fence.heard(from, revision),
             CoreMsg::Stopped => self.core_stopped(env, from),

@@ -1,4 +1,4 @@
-//! What happens between events: the metadata store is heard and asked, and everybody who lives from it
+//! What happens between events: the metadata store is heard and asked, and everybody who depends on it
 //! gets the turn.
 
 use crate::awaited::Awaited;
@@ -46,8 +46,8 @@ pub enum Asker {
     Registrar(Ask),
     /// The director's transaction.
     Director(u64),
-    /// The steward's request.
-    Steward,
+    /// The reconciler's request.
+    Reconciler,
     /// One of its steps for snapshots and for what expires.
     Retention(usize),
     /// A transaction of primaries' requests.
@@ -63,7 +63,7 @@ pub enum Asker {
     /// A disk that the running node takes.
     NewDisk(DiskUuid),
     /// What a slice holds, or what follows from that, after metadata was restored.
-    Stock,
+    Inventory,
 }
 
 /// Changes that are being taken over.
@@ -203,7 +203,7 @@ impl ControlCore {
         }
     }
 
-    /// Parses at most so many changes; how many more may be parsed.
+    /// Parses at most this many changes; how many more may be parsed.
     fn take_over_some(&mut self, env: &mut dyn Env, budget: usize) -> usize {
         let Some(incoming) = self.incoming.front_mut() else { return budget };
         let (revision, changes) = (incoming.revision, incoming.changes.clone());
@@ -322,18 +322,18 @@ impl ControlCore {
         for plan in plans {
             self.ask(env, Asker::Director(plan.batch), plan.request);
         }
-        if self.steward.is_due(now) && self.mirror.is_ready() {
+        if self.reconciler.is_due(now) && self.mirror.is_ready() {
             let (roster, leads) = (self.roster(), self.director.is_leading());
             self.barrier.own.read = crate::readers::to_list(&self.view.layers, self.server.open_snapshots());
             let settled = self.view.settled();
-            self.steward.readers.look(&self.view.layers, &self.mirror, settled, leads, now);
-            let requests = self.steward.plan(&self.view, &roster, leads, now);
-            let steps = self.steward.plan_retention(&self.view, &self.mirror, now, env.wall());
+            self.reconciler.readers.look(&self.view.layers, &self.mirror, settled, leads, now);
+            let requests = self.reconciler.plan(&self.view, &roster, leads, now);
+            let steps = self.reconciler.plan_retention(&self.view, &self.mirror, now, env.wall());
             for (step, request) in steps.into_iter().enumerate() {
                 self.ask(env, Asker::Retention(step), request);
             }
             for request in requests {
-                self.ask(env, Asker::Steward, request);
+                self.ask(env, Asker::Reconciler, request);
             }
             let works = leads && !self.view.holdings().are_hints();
             let jobs = if works { crate::problems::jobs(&self.view) } else { Default::default() };
@@ -353,7 +353,7 @@ impl ControlCore {
                 self.ask(env, Asker::Stats(session), request);
             }
             if self.stop == Stop::No {
-                self.plan_stock(env);
+                self.plan_inventory(env);
                 self.plan_scrubs(env);
                 let own = &self.config.disks;
                 for (core, msg) in self.slow_disks.look(&self.mirror, &self.view, own, now) {
@@ -428,12 +428,12 @@ impl ControlCore {
             Asker::Director(batch) => self.director.on_reply(batch, &reply, now),
             Asker::PgRequests(batch) => self.pg_requests.on_reply(&self.view, batch, &reply),
             Asker::Scrubs => self.scrubs.on_reply(&reply, now),
-            Asker::Steward => self.steward.on_reply(),
-            Asker::Retention(step) => self.steward.on_retention_reply(step, &reply),
+            Asker::Reconciler => self.reconciler.on_reply(),
+            Asker::Retention(step) => self.reconciler.on_retention_reply(step, &reply),
             Asker::Barrier => self.barrier.in_flight = false,
             Asker::Marks => self.marks.on_reply(),
             Asker::NewDisk(disk) => self.new_disks.on_reply(disk, &reply, now),
-            Asker::Stock => self.stocks.on_reply(now),
+            Asker::Inventory => self.inventories.on_reply(now),
             Asker::Stats(session) => {
                 if session == self.registrar.session() {
                     self.stats.on_reply(matches!(reply, MetaReply::Applied { .. }));

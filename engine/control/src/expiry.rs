@@ -9,7 +9,7 @@ use crate::admin::{Keys, images, put};
 use crate::clock::{CLOCK, OFF_MAX_MS, Time};
 use crate::date::date;
 use crate::mirror::Mirror;
-use crate::steward::Step;
+use crate::reconciler::Step;
 use crate::view::View;
 use placement::layers::{OPTIONS, TRASH, key_of};
 use placement::{Successor, key};

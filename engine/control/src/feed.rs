@@ -103,7 +103,7 @@ impl Feed {
         self.broadcast(|| CoreMsg::Hold { image, hold });
     }
 
-    /// Where an image ends. Told by `all_images`, behind the layers of its revision and ahead of its PGs.
+    /// Where an image ends. Told by `all_images`, after the layers of its revision and ahead of its PGs.
     pub fn image(&mut self, image: ImageId, end: Option<ImageEnd>) {
         self.images.insert(image, end);
     }
@@ -118,7 +118,7 @@ impl Feed {
         }
     }
 
-    /// A message to one core, behind what waits for it.
+    /// A message to one core, after what waits for it.
     pub fn send(&mut self, core: CoreId, msg: CoreMsg) {
         if let Some(core) = self.cores.get_mut(usize::from(core.0))
             && core.backlog.len() < FEED_BACKLOG

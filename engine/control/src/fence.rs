@@ -1,4 +1,4 @@
-//! An epoch serves nothing while a member that it goes on without may still answer reads (`engine::sealed`).
+//! An epoch serves nothing while a member that it continues without may still answer reads (`engine::sealed`).
 //!
 //! Each node says in `/seen/N` up to which revision all its data cores know the records of placement groups. A primary waits until
 //! the nodes of dropped members have said so of its record, or are no longer live. Where this node has not seen every epoch, it does
@@ -84,7 +84,7 @@ impl Fence {
         lifted
     }
 
-    /// What the data cores are to be told, behind all records of the view. One question at a time.
+    /// What the data cores are to be told, after all records of the view. One question at a time.
     pub(crate) fn ask(
         &mut self,
         view: &View,

@@ -1,4 +1,4 @@
-//! What strangers can send to the control core's page for people, for the fuzzer.
+//! What untrusted peers can send to the control core's page for people, for the fuzzer.
 
 use crate::http::{Parsed, parse};
 

@@ -7,7 +7,7 @@
 //! ```
 //! Authority is counted from the moment a renewal was sent, less a margin for drift, and only when a
 //! linearizable read after the renewal still finds `/live/N` with this session: a lease that had run out
-//! and was created anew by the renewal itself gives none, because the key went with the old one.
+//! and was created again by the renewal itself gives none, because the key went with the old one.
 
 use crate::claims::{Answers, Generations, OldCopies, Refusal};
 use crate::config::{ControlConfig, ControlError, DRIFT_MARGIN_PERCENT};
@@ -67,7 +67,7 @@ pub enum Do {
     Authority(Mono),
     /// These slices must not serve, and why.
     Refuse(Vec<(SliceId, String)>),
-    /// The node cannot go on.
+    /// The node cannot continue.
     Fail(ControlError),
     /// The lease is revoked, or could not be.
     Revoked,

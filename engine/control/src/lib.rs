@@ -7,16 +7,15 @@
 //! Start reading at `core`: the events, and who handles them. `lease` is how a node comes to have
 //! authority; `director::decide` is what a PG's next configuration is: everything that keeps data safe
 //! across failures is in these two, and in `claims`, which keeps out disks that are not what they were.
-//! `server` and `http` face strangers, `pages` is what `http` shows. The parsed map and the
-//! transactions of administrators are the package `meta`. `steward` makes up for nodes that are gone.
+//! `server` and `http` face untrusted peers, `pages` is what `http` shows. The parsed map and the
+//! transactions of administrators are the package `meta`. `reconciler` has the data of dead nodes re-replicated.
 //! `voters` follows changes of who keeps the metadata,
-//! `belonging` says whose the node is and what happens while it has no metadata, `awaited` what a start waits for.
+//! `own_group` says whose the node is and what happens while it has no metadata, `awaited` what a start waits for.
 //!
 //! The package knows the environment's traits only; the simulator runs this very code.
 
 mod awaited;
 mod barrier;
-mod belonging;
 pub mod claims;
 mod config;
 mod copies;
@@ -36,11 +35,13 @@ mod metrics;
 mod mirror;
 mod new_disks;
 mod orphans;
+mod own_group;
 mod own_slices;
 mod pages;
 mod pg_requests;
 mod problem_metrics;
 mod readers;
+pub mod reconciler;
 mod registration;
 pub mod restored;
 mod retention;
@@ -49,14 +50,13 @@ mod server;
 mod slow_disks;
 mod space_metrics;
 mod stats;
-pub mod steward;
 mod stop;
 mod voters;
 
 pub use awaited::Awaited;
 pub use clock::CLOCK_INTERVAL_MS;
 pub use config::{
-    Belonging, ControlConfig, ControlError, ControlStatus, DRIFT_MARGIN_PERCENT, LEASE_RENEW_MS,
+    ControlConfig, ControlError, ControlStatus, DRIFT_MARGIN_PERCENT, DiskLabel, LEASE_RENEW_MS,
     LEASE_TTL_MS, LinksPage, MetaRegion, Phase, Problem, StatusInner, Voter,
 };
 pub use copies::MetaCopy;

@@ -76,7 +76,7 @@ impl ControlMetrics {
                  this node is no voter.",
             )?,
             revision: int("drystone_meta_revision", "Metadata revision that this node has seen.")?,
-            meta_requests: int("drystone_meta_requests", "Metadata requests of this node under way.")?,
+            meta_requests: int("drystone_meta_requests", "Metadata requests of this node in flight.")?,
             lease: float(
                 "drystone_lease_remaining_seconds",
                 "How long this node's primaries may still serve without another renewal.",

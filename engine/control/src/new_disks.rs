@@ -9,7 +9,7 @@
 //!
 //! A slice that the process had before is refused: what it was given up for is known for as long as the process. Once a
 //! retired disk is off the map its node reports nothing more of it: no failure, no used space, no metrics. *Limits:* 64 disks
-//! per process; 128 operations under way on each; a late drive is not polled; a disk that was refused after it had been
+//! per process; 128 operations in flight on each; a late drive is not polled; a disk that was refused after it had been
 //! opened stays locked until its node starts again.
 
 use crate::claims::{self, Generations, Refusal};

@@ -1,7 +1,7 @@
 //! The node's own slices: open, failed, or not allowed to serve.
 //!
 //! The failed slice stands in `/live/N`, so the director chooses other primaries without waiting for a lease, but not without
-//! the word of the slice's core that it serves no longer. Placement leaves the slice out: copies are made anew on what is
+//! the word of the slice's core that it serves no longer. Placement leaves the slice out: copies are re-replicated on what is
 //! left, of the same host where it has room. A node starts without the disks that it cannot use; at its first start it needs
 //! one.
 //!

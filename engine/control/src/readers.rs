@@ -1,7 +1,7 @@
 //! A snapshot that the cluster would remove by itself stays while it is read.
 //!
 //! Each node lists in `Seen::read` those that its clients have open. The leader remembers them for a while after that, by its
-//! monotonic clock, so a reader can move to another node. A temporary snapshot that nobody has read for so long is removed:
+//! monotonic clock, so a reader can move to another node. A temporary snapshot that nobody has read for this long is removed:
 //! the command that took it is gone.
 
 use crate::admin::{Keys, snapshots};

@@ -56,7 +56,7 @@ impl Registrar {
     /// A disk that was part of a group founded apart from this one holds what other metadata speaks of.
     fn is_strange(&self, config: &ControlConfig, disk: &Disk) -> Option<Refusal> {
         let group = self.group.as_ref()?.as_ref()?;
-        let theirs = config.belongings.iter().find(|belonging| belonging.disk == disk.uuid)?.group;
+        let theirs = config.belongings.iter().find(|label| label.disk == disk.uuid)?.group;
         (!group.owns(theirs)).then_some(Refusal::OtherGroup { disk: disk.uuid, theirs })
     }
 
@@ -105,7 +105,7 @@ impl Registrar {
     pub(crate) fn register(&mut self, config: &ControlConfig, sent: Mono) -> Option<Do> {
         let refused = self.refused(config);
         if !refused.iter().map(|(disk, _)| disk.uuid).eq(self.refused.iter().copied()) {
-            return None; // judged anew: the map has changed
+            return None; // judged again: the map has changed
         }
         let mut record = self.record.clone()?;
         record.disks.retain(|disk| {

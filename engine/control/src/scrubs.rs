@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 use wire::control::{Compare, MetaReply, MetaRequest, Write};
 use wire::{CoreId, NodeId, PgId, Revision, SessionId};
 
-/// Time between two looks at the schedule when nothing has happened, in milliseconds. A scrub under way is asked for
+/// Time between two polls of the schedule when nothing has happened, in milliseconds. A scrub in progress is asked for
 /// again as often: the core forgets it when it is not, or not yet, primary.
 const LOOK_MS: u64 = 5_000;
 /// Longest time until PGs that have just changed are looked at, in milliseconds: many change together.
@@ -97,7 +97,7 @@ impl Scrubs {
         self.next_look = Mono(0);
     }
 
-    /// The PG's record has changed: a scrub of it under way has ended with its epoch.
+    /// The PG's record has changed: a scrub of it in progress has ended with its epoch.
     pub fn pg_touched(&mut self, pg: PgId) {
         self.running.retain(|_, (running, _)| *running != pg);
         self.next_look = self.next_look.min(self.now.plus_ms(SOON_MS));

@@ -16,13 +16,13 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use wire::{CoreId, DiskUuid, NodeId, SliceId};
 
-/// Time between two looks, in milliseconds: as often as data cores look at their disks.
+/// Time between two polls, in milliseconds: as often as data cores look at their disks.
 const LOOK_MS: u64 = 1_000;
 /// Nodes whose statistics are read in one look: each may be 100 KiB of text, most of which is skipped.
 const NODES_PER_LOOK: usize = 8;
 /// Fewest other disks that make a rule.
 const OTHERS_MIN: usize = 3;
-/// A disk that needs so many times as long as the median of the others is an outlier. Disks of one kind differ by
+/// A disk that needs this many times as long as the median of the others is an outlier. Disks of one kind differ by
 /// far less; `status` names a disk from half of that on.
 const OUT_TIMES: u64 = 16;
 /// No disk is an outlier that is faster than this, in microseconds: some three times what a disk with moving parts

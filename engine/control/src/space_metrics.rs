@@ -86,11 +86,10 @@ impl SpaceMetrics {
         let knows_all = self.refresh(view, mirror);
         let provisioned = view.provisioned();
         for pool in view.pools().values() {
-            let promised = provisioned.get(&pool.id).copied().unwrap_or(0);
-            let beyond =
-                self.capacity(pool.id).filter(|_| knows_all).map(|fits| promised.saturating_sub(fits));
+            let sizes = provisioned.get(&pool.id).copied().unwrap_or(0);
+            let beyond = self.capacity(pool.id).filter(|_| knows_all).map(|fits| sizes.saturating_sub(fits));
             let values =
-                [Some(own.pool_bytes(pool.id)), available(view, pool, own.slices()), Some(promised), beyond];
+                [Some(own.pool_bytes(pool.id)), available(view, pool, own.slices()), Some(sizes), beyond];
             for (gauge, bytes) in
                 self.gauges.iter().zip(values).filter_map(|(gauge, bytes)| Some((gauge, bytes?)))
             {

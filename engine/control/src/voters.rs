@@ -2,7 +2,7 @@
 //! the voters follow.
 //!
 //! A node that has room for the metadata holds a `MetaNode` whether it votes or not. Until it votes, `spare` waits
-//! with a blank region or is being filled, and the node lives from a voter as any other; when it votes and is
+//! with a blank region or is being filled, and the node follows a voter as any non-voter does; when it votes and is
 //! as far as what this node has seen, it becomes the way to the store. A voter that was removed goes the other way,
 //! and so does one whose region cannot be written, until it can: the node's disks serve all the same.
 
@@ -44,14 +44,14 @@ pub(crate) struct KnownVoter {
 
 fn meta_config(config: &ControlConfig) -> Option<MetaConfig> {
     let region = config.meta?;
-    let remembered = config.belongings.iter().flat_map(|belonging| &belonging.voters);
-    let newest = config.belongings.iter().max_by_key(|belonging| belonging.revision);
+    let remembered = config.belongings.iter().flat_map(|label| &label.voters);
+    let newest = config.belongings.iter().max_by_key(|label| label.revision);
     let address = |voter: &Voter| VoterAddress { node: voter.node, address: voter.addr.to_string() };
     Some(MetaConfig {
         node: config.node,
         voters: config.voters.iter().map(|voter| voter.node).collect(),
         remembered: remembered.map(|voter| voter.node).collect(),
-        seen: newest.map(|belonging| (belonging.group, belonging.revision)),
+        seen: newest.map(|label| (label.group, label.revision)),
         addresses: config.voters.iter().map(address).collect(),
         cluster: config.cluster,
         disk: region.disk,
@@ -130,7 +130,7 @@ impl ControlCore {
             known.iter().find(|voter| voter.node == node)?.address.as_ref()?.parse().ok()
         };
         let remembered = || {
-            let mut all = self.config.belongings.iter().flat_map(|belonging| &belonging.voters);
+            let mut all = self.config.belongings.iter().flat_map(|label| &label.voters);
             all.find(|voter| voter.node == node).map(|voter| voter.addr)
         };
         configured.or_else(registered).or_else(replicated).or_else(published).or_else(remembered)
@@ -192,7 +192,7 @@ impl ControlCore {
         present
     }
 
-    /// Whom this node can live from, the present voters first, and how many those are. Behind them come those in its
+    /// Whom this node can follow, the present voters first, and how many those are. After them come those in its
     /// own region and those it was started with: each may be one no more, but knows later ones. Who has nobody asks
     /// any other node.
     pub(crate) fn others(&self) -> (Vec<Voter>, usize) {
@@ -202,7 +202,7 @@ impl ControlCore {
         let members = own.map(|own| own.members()).unwrap_or_default();
         all.extend(members.into_iter().filter_map(|node| Some(Voter { node, addr: self.address_of(node)? })));
         all.extend(self.config.voters.iter().chain(&self.config.last_voters));
-        all.extend(self.config.belongings.iter().flat_map(|belonging| &belonging.voters));
+        all.extend(self.config.belongings.iter().flat_map(|label| &label.voters));
         all.retain(|voter| voter.node != self.config.node);
         if all.is_empty() {
             let nodes = self.view.nodes().values().filter(|node| node.id != self.config.node);

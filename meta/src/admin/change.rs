@@ -14,7 +14,7 @@ pub struct PoolChange {
     /// Copies of each object. The director adds or removes them PG by PG; no acknowledged write is ever on fewer
     /// copies than before until all of the new ones hold it.
     pub copies: Option<u8>,
-    /// Below so many live copies nothing is served. A majority when only the number of copies changes.
+    /// Below this many live copies nothing is served. A majority when only the number of copies changes.
     pub min_copies: Option<u8>,
     /// What copies may not share.
     pub failure_domain: Option<FailureDomain>,

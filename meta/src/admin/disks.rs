@@ -99,7 +99,7 @@ pub fn reads_accept_pg(pg: PgId) -> Vec<String> {
     vec![key::GUARD.to_owned(), key::pg(pg), key::pool(pg.pool), LOSSES.to_owned()]
 }
 
-/// Gives up what a coded PG cannot decode: such objects go on with their data shards as they are (`PgRecord::accepted_at`).
+/// Gives up what a coded PG cannot decode: such objects continue with their data shards as they are (`PgRecord::accepted_at`).
 pub fn accept_pg(keys: &Keys, pg: PgId) -> Result<MetaRequest, AdminError> {
     let missing = || AdminError::not_found("placement group", pg);
     let record: PgRecord = keys.get(&key::pg(pg))?.ok_or_else(missing)?;

@@ -55,7 +55,7 @@ impl Reports {
     }
 }
 
-/// What is to be done until all copies are where placement wants them, moves that are under way included.
+/// What is to be done until all copies are where placement wants them, moves that are in progress included.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Forecast {
     /// Copies or shards of PGs that are to be made.

@@ -1,4 +1,4 @@
-//! Replacing an image's contents so that none of its earlier users goes on with them.
+//! Replacing an image's contents so that none of its earlier users continues with them.
 //!
 //! A user whose service is down looks like no user at all, and comes back later with its caches. So each replacement raises the
 //! image's *generation*. Clients compare it when they open the image again, and while they have it open.

@@ -79,7 +79,7 @@ fn renamed(keys: &Keys, image: Image, name: String) -> Result<Draft<'_>, AdminEr
     Ok(draft)
 }
 
-/// Gives an image another name. Whoever has it open goes on.
+/// Gives an image another name. Whoever has it open continues.
 pub fn rename(keys: &Keys, image: ImageId, name: &str) -> Result<MetaRequest, AdminError> {
     check_name(name)?;
     Ok(renamed(keys, ready(image_of(keys, image)?)?, name.to_owned())?.finish())

@@ -163,7 +163,7 @@ pub(super) fn spend_number(keys: &Keys, node: NodeId) -> Result<Write, AdminErro
 }
 
 /// Gives a host its number. It gets a known one when it repeats a join that was cut off, or when it is a node that is down and was
-/// installed anew: it then brings that node's disks, or its name and number.
+/// reinstalled: it then brings that node's disks, or its name and number.
 pub fn admit(
     keys: &Keys,
     roster: &Roster,

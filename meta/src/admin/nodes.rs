@@ -77,7 +77,7 @@ pub fn pools_that_need(view: &View, node: NodeId) -> Vec<(PoolId, AdminError)> {
         .collect()
 }
 
-/// `drain` without the refusal: pools that need the node keep their copies there. A drain under way keeps its date, and only an
+/// `drain` without the refusal: pools that need the node keep their copies there. A drain in progress keeps its date, and only an
 /// undrain lets copies back to an emptied node.
 pub fn drain_what_fits(keys: &Keys, node: NodeId, wanted: &Drain) -> Result<MetaRequest, AdminError> {
     let view = keys.view()?;
@@ -166,7 +166,7 @@ pub fn out_waits(view: &View) -> Option<OutWaits> {
 pub fn mark_out(view: &View, dead: &BTreeSet<NodeId>) -> Option<MetaRequest> {
     let nodes = || dead.difference(view.out()).filter_map(|node| view.nodes().get(node));
     let host = &nodes().next().filter(|_| out_waits(view).is_none())?.host;
-    tracing::warn!(host, "a host has been down for too long: its copies are made anew elsewhere");
+    tracing::warn!(host, "a host has been down for too long: its data is re-replicated");
     let marks = nodes()
         .filter(|node| node.host == *host)
         .filter_map(|node| Some((is_down(node.id), put(key::out(node.id), &true).ok()?)));

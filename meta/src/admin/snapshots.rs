@@ -41,12 +41,12 @@ pub enum LayerError {
     #[error("image {0:?} has {SNAPSHOTS_MAX} snapshots, and that is the most: remove some")]
     TooManySnapshots(String),
     /// This image has no layer numbers or gaps left.
-    #[error("image {0:?} has had {max} snapshots or {GAPS_MAX} nested rollbacks: remove the snapshots that those skipped and wait for `drystone status --wait-clean 600`, or go on with a clone or a copy", max = Layer::MAX)]
+    #[error("image {0:?} has had {max} snapshots or {GAPS_MAX} nested rollbacks: remove the snapshots that those skipped and wait for `drystone status --wait-clean 600`, or continue with a clone or a copy", max = Layer::MAX)]
     Exhausted(String),
     /// This image has too many ancestors for a clone.
     #[error("image {0:?} has {ANCESTORS_MAX} ancestors, and that is the most: flatten it first")]
     TooDeep(String),
-    /// This image still has data behind its end.
+    /// This image still has data past its end.
     #[error("image {0:?} is being made smaller: wait for that, or repeat `drystone image resize`")]
     Shrinking(String),
     /// This snapshot is protected.
@@ -64,7 +64,7 @@ pub enum LayerError {
     /// A restore could not bring this image back.
     #[error("image {0:?} is damaged: see `drystone status`")]
     Damaged(String),
-    /// A clone cannot be smaller than its parent, which has so many bytes.
+    /// A clone cannot be smaller than its parent, which has this many bytes.
     #[error("a clone is at least as large as its snapshot: {0} bytes")]
     SmallClone(u64),
     /// A pool cannot be removed.
@@ -291,7 +291,7 @@ pub fn roll_back(keys: &Keys, id: ImageId, layer: Layer) -> Result<MetaRequest, 
     let (mut draft, (size_bytes, exact_bytes)) = (Draft::new(keys), sizes(snapshot.disk_bytes)?);
     draft.rely_on(snapshot.key());
     draft.rely_on(key::holder_alive(id));
-    // A holder that has only lost its lease must not go on writing.
+    // A holder that has only lost its lease must not keep writing.
     if let Some(hold) = keys.get::<placement::Hold>(&key::hold(id))?.filter(|hold| !hold.free) {
         draft.put(
             key::hold(id),

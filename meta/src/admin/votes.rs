@@ -13,7 +13,7 @@ pub struct Roster {
     pub voters: Vec<NodeId>,
     /// Those that are being filled.
     pub joining: Vec<NodeId>,
-    /// Those that vote until the change under way is complete.
+    /// Those that vote until the change in progress is complete.
     pub leaving: Vec<NodeId>,
 }
 

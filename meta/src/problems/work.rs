@@ -51,9 +51,9 @@ impl Wait {
     /// What to do about it.
     pub fn advice(&self) -> &'static str {
         match self {
-            Self::Restored => "`drystone meta confirm --help` says how to go on",
+            Self::Restored => "`drystone meta confirm --help` says how to continue",
             Self::Down(_) => "see `drystone explain pg`",
-            Self::Stall(Stall::Full) => "it goes on when there is room: see `drystone explain full`",
+            Self::Stall(Stall::Full) => "it continues when there is room: see `drystone explain full`",
             Self::Stall(Stall::Lost { .. }) => {
                 "it ends once the lost blocks are written again in the clone, and its older snapshots are removed"
             }
@@ -140,7 +140,7 @@ pub(super) fn stalled(view: &View) -> Vec<ImageProblem> {
             }
             Job::Shrink => (Kind::ShrinkStalled, "waits for its shrink to finish", String::new()),
             Job::Import if is_receiving(view, image.id) => {
-                (Kind::ImportStalled, "has an unfinished import", ", or give it up with --abort".to_owned())
+                (Kind::ImportStalled, "has an unfinished import", ", or cancel it with --abort".to_owned())
             }
             Job::Import => (Kind::ImportStalled, "has an unfinished import", " with --again".to_owned()),
         };

@@ -1,7 +1,7 @@
 //! Disks that are gone for good, and the PGs that lose their last complete copy with them.
 //!
 //! While one complete copy lies on a disk that may come back, its PG waits for it, for ever if need be. Only when all of
-//! them were on retired disks, and an administrator has accepted that loss, it goes on with what others have of it
+//! them were on retired disks, and an administrator has accepted that loss, it continues with what others have of it
 //! (`salvage`). In a coded pool, N shards in sync at different positions stand for that one copy.
 
 use super::View;
@@ -49,7 +49,7 @@ impl Gone {
         self.has_all_of(scheme, new) && !self.has_all_of(scheme, old)
     }
 
-    /// No complete copy can come back, and an administrator has said that the PG is to go on without them.
+    /// No complete copy can come back, and an administrator has said that the PG is to continue without them.
     pub fn may_go_on_without(&self, scheme: Scheme, record: &PgRecord) -> bool {
         self.has_all_of(scheme, record) && record.in_sync.iter().any(|slice| self.given_up.contains(slice))
     }

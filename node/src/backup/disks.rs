@@ -147,7 +147,7 @@ pub fn write(path: &Path, disk: DiskUuid, packed: &[u8]) -> Result<(), Error> {
 pub(super) mod tests {
     use super::*;
     use consensus::Group;
-    use control::restored::{LeftOut, revive};
+    use control::restored::{LeftOut, restore};
     use placement::layers::{Layers, Lineage, Parent, Snapshot, key_of};
     use std::collections::BTreeSet;
     use wire::{ClusterId, GroupId, Layer, PoolId, Revision};
@@ -240,9 +240,9 @@ pub(super) mod tests {
 
     /// The restored state, the layers of its snapshots, and the warning.
     fn restored(base: &Backup, newer: Option<&Backup>) -> (Backup, Vec<u32>, Option<String>) {
-        let revived = revive(GroupId(5), Some(base), newer, &BTreeSet::new(), String::new(), 7).unwrap();
+        let outcome = restore(GroupId(5), Some(base), newer, &BTreeSet::new(), String::new(), 7).unwrap();
         let state =
-            Backup { revision: revived.revision, keys: revived.keys.into_iter().collect(), ..base.clone() };
+            Backup { revision: outcome.revision, keys: outcome.keys.into_iter().collect(), ..base.clone() };
         let found: Vec<u32> = state
             .all::<Snapshot>(layers::SNAPSHOTS)
             .iter()
@@ -250,7 +250,7 @@ pub(super) mod tests {
             .collect();
         assert!(BTreeSet::<u32>::from_iter(state.all(layers::SNAPSHOT_NAMES)).iter().eq(&found));
         assert_eq!(state.all::<Layers>(layers::LAYERS)[0].snapshots as usize, found.len());
-        (state, found, LeftOut::warning(&revived.left_out))
+        (state, found, LeftOut::warning(&outcome.left_out))
     }
 
     #[test]

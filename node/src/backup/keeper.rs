@@ -56,7 +56,7 @@ impl Keeper {
         Self { node, dir, packing: None, packed: None, count: 0, disks: BTreeMap::new() }
     }
 
-    /// Takes what the control core has handed out, and goes on with what is to be written.
+    /// Takes what the control core has handed out, and continues with what is to be written.
     pub fn look(&mut self, status: &ControlStatus) {
         if self.packing.as_ref().is_none_or(JoinHandle::is_finished) {
             if let Some(packed) = self.packing.take().and_then(|thread| thread.join().ok()).flatten() {

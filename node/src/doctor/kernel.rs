@@ -147,11 +147,11 @@ pub(super) fn time_service(host: &Host) -> Finding {
     }
 }
 
-/// Whether the clock goes on while the hypervisor lets the machine stand still.
+/// Whether the clock continues while the hypervisor lets the machine stand still.
 pub(super) fn clock(host: &Host) -> Finding {
     const CHECK: &str = "clock";
     const CLOCKS: &str = "sys/devices/system/clocksource/clocksource0";
-    const WHY: &str = "the clock of a guest stops while the guest is paused: a node then goes on with a lease that has \
+    const WHY: &str = "the clock of a guest stops while the guest is paused: a node then continues with a lease that has \
                        ended, and answers reads with old data for up to 0.7 s";
     const CHOOSE: &str = "echo tsc > /sys/devices/system/clocksource/clocksource0/current_clocksource, and \
                           clocksource=tsc on the kernel's command line for the next boot";

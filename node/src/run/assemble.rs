@@ -14,7 +14,7 @@ use admin::error::at;
 use admin::links;
 use admin::system::paths::write_durably;
 use admin::system::{notify, procfs};
-use control::{Belonging, ControlConfig, ControlCore, ControlStatus, LinksPage, MetaRegion, Problem, Voter};
+use control::{ControlConfig, ControlCore, ControlStatus, DiskLabel, LinksPage, MetaRegion, Problem, Voter};
 use engine::metrics::CoreMetrics;
 use engine::{DataCore, DataCoreConfig, Planted, SliceConfig};
 use net_rdma::Plan;
@@ -63,8 +63,8 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     check::kernel(config)?;
     let memo = Memo::of(config).read();
     let Found { disks, problems, missing } = open_disks(config, memo.is_some())?;
-    let belongings: Vec<Belonging> = disks.iter().filter_map(belonging).collect();
-    let remembered = belongings.iter().chain(&memo).flat_map(|known| &known.voters).map(|voter| voter.node);
+    let labels: Vec<DiskLabel> = disks.iter().filter_map(label_of).collect();
+    let remembered = labels.iter().chain(&memo).flat_map(|known| &known.voters).map(|voter| voter.node);
     let is_only_voter =
         config.voters.iter().map(|voter| voter.node).chain(remembered).all(|node| node == config.id);
     let (meta, lack) = region::open(config, is_only_voter)?;
@@ -146,7 +146,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
 
     let mut control = control_config(config, &disks, &hands, meta.as_deref(), registry, status.clone());
     control.last_voters.extend(memo.iter().flat_map(|memo| &memo.voters));
-    // Disks that were prepared anew may be meant for a new cluster: the directory does not bind them to the old one.
+    // Disks that were prepared again may be meant for a new cluster: the directory does not bind them to the old one.
     control.belongings.extend(memo.filter(|_| disks.is_empty()));
     control.problems = problems;
     control.problems.extend(lack.map(|what| Problem { disk: None, what }));
@@ -280,7 +280,7 @@ fn control_config(
         data_cores: hands.len() as u16,
         disks: disks.iter().map(published).collect(),
         last_voters: Vec::new(),
-        belongings: disks.iter().filter_map(belonging).collect(),
+        belongings: disks.iter().filter_map(label_of).collect(),
         problems: Vec::new(),
         session: None,
         lease_ttl_ms: control::LEASE_TTL_MS,
@@ -294,10 +294,10 @@ fn control_config(
 }
 
 /// What a disk remembers of its metadata.
-fn belonging(disk: &OwnDisk) -> Option<Belonging> {
+fn label_of(disk: &OwnDisk) -> Option<DiskLabel> {
     let known = disk.superblock.belongs.as_ref()?;
     let voters = known.voters.iter().map(|(node, addr)| Voter { node: *node, addr: *addr }).collect();
-    Some(Belonging { disk: disk.superblock.disk, group: known.group, revision: known.revision, voters })
+    Some(DiskLabel { disk: disk.superblock.disk, group: known.group, revision: known.revision, voters })
 }
 
 fn control_core(
@@ -357,12 +357,12 @@ fn sync_names(dir: &Path) -> std::io::Result<()> {
     above.ancestors().skip(1).filter_map(|dir| open(dir).ok()).try_for_each(|dir| dir.sync_all())
 }
 
-/// Locked memory of a node with so many data cores, its buffers apart.
+/// Locked memory of a node with this many data cores, its buffers apart.
 pub fn locked_besides_buffers(cores: u16, rings: u64) -> u64 {
     (u64::from(cores) + 1) * (EXECUTOR_LOCKED_BYTES + rings * RING_LOCKED_BYTES)
 }
 
-/// At most so much of a data core's buffers is registered. It is resident from the start, used or not, and buffers are
+/// At most this much of a data core's buffers is registered. It is resident from the start, used or not, and buffers are
 /// given out from there first: what lies beyond is for bursts of large operations.
 const REGISTERED_BYTES_MAX: u64 = 16 << 20;
 

@@ -1,4 +1,4 @@
-//! What happens to a disk behind the node's back, for the control core. A file that somebody deletes goes on working and is lost
+//! What happens to a disk behind the node's back, for the control core. A file that somebody deletes keeps working and is lost
 //! with the process, so its copies have to be made elsewhere before that. A disk that is made larger has space that nobody uses.
 
 use crate::disks::OwnDisk;
@@ -9,7 +9,7 @@ use reactor::backend::Poster;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Pause between two looks.
+/// Pause between two polls.
 const LOOK_PAUSE: Duration = Duration::from_secs(1);
 
 /// Watches a disk in a thread of its own, because a file system may hang.

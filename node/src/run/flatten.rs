@@ -1,5 +1,5 @@
 //! The job that flattens a clone. It copies object by object while there is room below `backfillfull`. An object with a lost block
-//! is left out, and the recorded progress stays before it: the clone keeps its parent, so reading that block goes on failing.
+//! is left out, and the recorded progress stays before it: the clone keeps its parent, so reading that block keeps failing.
 
 use super::jobs::Work;
 use super::room::{Answer, Grant, Room};

@@ -1,6 +1,6 @@
 //! The metadata leader does the jobs of images (`placement::trouble::Job`) as a client of its own cluster. Each job has a thread
-//! and a client while it is worked on. One that cannot go on records why, gives its place to the next, and is tried again later.
-//! Progress is in the metadata, so a new leader goes on from there.
+//! and a client while it is worked on. One that cannot continue records why, gives its place to the next, and is tried again later.
+//! Progress is in the metadata, so a new leader continues from there.
 
 use super::flatten;
 use super::room::Ledger;
@@ -111,7 +111,7 @@ impl Work {
         Ok(value.and_then(|(value, _)| serde_json::from_value(value).ok()))
     }
 
-    /// Records why the job cannot go on, or that it can.
+    /// Records why the job cannot continue, or that it can.
     pub(super) fn record(&self, cluster: &mut Cluster, stall: Option<Stall>) -> Result<(), Error> {
         if self.stall(cluster)? == stall {
             return Ok(());

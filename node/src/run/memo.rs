@@ -2,7 +2,7 @@
 
 use crate::backup::write_private;
 use crate::config::NodeConfig;
-use control::{Belonging, Voter};
+use control::{DiskLabel, Voter};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -43,11 +43,11 @@ impl Memo {
     }
 
     /// What it says, as a disk would; nothing if it is another node's.
-    pub fn read(&self) -> Option<Belonging> {
+    pub fn read(&self) -> Option<DiskLabel> {
         let Contents { cluster, node, group, revision, voters } =
             serde_json::from_str(&std::fs::read_to_string(&self.path).ok()?).ok()?;
         let voters = voters.into_iter().map(|(node, addr)| Voter { node, addr }).collect();
-        ((cluster, node) == (self.cluster, self.node)).then_some(Belonging {
+        ((cluster, node) == (self.cluster, self.node)).then_some(DiskLabel {
             disk: DiskUuid(0),
             group,
             revision,

@@ -55,7 +55,7 @@ const FAMILIES: &[Family] = &[
     counter("drystone_loop_disk_operations_polled_total", "Those found by polling the drive.", |s| {
         &s.polled_ops
     }),
-    gauge("drystone_loop_disk_in_flight", "Disk operations under way.", |s| &s.disk_in_flight),
+    gauge("drystone_loop_disk_in_flight", "Disk operations in flight.", |s| &s.disk_in_flight),
     gauge("drystone_loop_buffer_used_bytes", "Buffers in use when the loop last slept.", |s| {
         &s.arena_used_bytes
     }),
@@ -112,7 +112,7 @@ const FAMILIES: &[Family] = &[
 /// The loops' counters, read when they are asked for.
 pub struct LoopCollector {
     cores: Vec<(CoreId, Arc<CoreStats>)>,
-    // A collector must describe its families once; the values come from these anew at each collection.
+    // A collector must describe its families once; the values come from these again at each collection.
     descs: Vec<Desc>,
 }
 

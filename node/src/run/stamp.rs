@@ -83,7 +83,7 @@ fn write(place: Place, owner: Owner, (group, revision, voters): Said) -> Option<
             }
         }
         Place::Disk(path) => {
-            if let Err(error) = note::write(&path, Note::Belonging(&belongs, &owner)) {
+            if let Err(error) = note::write(&path, Note::Label(&belongs, &owner)) {
                 tracing::warn!(%error, "a disk does not remember where its metadata is");
             }
         }

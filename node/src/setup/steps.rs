@@ -25,7 +25,7 @@ use wire::ClusterId;
 
 /// How long the node may take to serve.
 const SERVE_LIMIT: Duration = Duration::from_secs(120);
-/// Pause between two looks at the unit.
+/// Pause between two polls of the unit.
 const LOOK_PAUSE: Duration = Duration::from_millis(200);
 /// Free space that small files need.
 const SLACK_BYTES: u64 = 1 << 20;
@@ -53,7 +53,7 @@ pub struct Setup<'a> {
     pub(super) token: Option<Token>,
 }
 
-/// Whether so much can be written into a directory, which need not exist yet.
+/// Whether this much can be written into a directory, which need not exist yet.
 fn check_room(dir: &Path, bytes: u64) -> Result<(), Error> {
     let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
     let room = access(existing, Access::WRITE_OK).and_then(|()| statvfs(existing));
@@ -315,7 +315,7 @@ impl<'a> Setup<'a> {
             }
             if deadline.passed() || restarts() > at_first.map(|count| count + 1) {
                 let why = format!(
-                    "the host is set up, and systemd goes on trying ({status}). Its log:\n{}",
+                    "the host is set up, and systemd keeps trying ({status}). Its log:\n{}",
                     systemd::last_words()
                 );
                 return Err(Error::cannot_run(self.config.id, why));

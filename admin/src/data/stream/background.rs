@@ -1,4 +1,4 @@
-//! What has to go on while a transfer is blocked in a slow pipe.
+//! What has to continue while a transfer is blocked in a slow pipe.
 
 use crate::Error;
 use crate::system::process::thread;

@@ -50,7 +50,7 @@ impl Changes {
         let inherited = ancestors.iter().rev().map(|parent| (parent.pool, parent.image, Some(parent.layer)));
         let mut changes = Self::default();
         for (pool, image, snapshot) in inherited.chain([(image.pool, image.id, snapshot)]) {
-            let found = cluster.survey(
+            let found = cluster.scan(
                 open,
                 Survey { pool, image, question: Question::Blocks { snapshot, since } },
                 || stop.asked(),

@@ -1,5 +1,5 @@
 //! The target of a stream in the metadata. While a command has its claim the image is `importing`, so nobody else can open it,
-//! and that outlasts a kill. Each step is one transaction, after which `Receiving` says how to go on or back.
+//! and that survives a kill. Each step is one transaction, after which `Receiving` says how to continue or undo.
 
 use super::format::Header;
 use super::receive::{Sent, Start};
@@ -307,7 +307,7 @@ impl Claim {
         })
     }
 
-    /// Parks what has come of an increment, and makes the image what it was. No write may be under way.
+    /// Parks what has come of an increment, and makes the image what it was. No write may be in flight.
     pub fn rewind(&mut self, cluster: &mut Cluster) -> Result<(), Error> {
         let Stage::Changing(undo) = self.record.stage else { return Ok(()) };
         self.step(cluster, &[], |steps, record| {

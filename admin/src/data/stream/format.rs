@@ -9,7 +9,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use wire::{BLOCK_BYTES, block_crc};
 
 const MAGIC: &[u8; 16] = b"\x89DRYSTONESTREAM\n";
-/// So many bytes of the magic may be wrong in what is refused as a damaged stream, not taken for a raw disk.
+/// This many bytes of the magic may be wrong in what is refused as a damaged stream, not taken for a raw disk.
 const MAGIC_FLAWS_MAX: usize = 4;
 const VERSION: u64 = 1;
 /// Kind, length, offset, the payload's checksum, its own.

@@ -82,7 +82,7 @@ pub fn unfinished(cluster: &mut Cluster, name: &str) -> Result<Option<Receiving>
     Ok(Some(Receiving { reached_bytes: if is_kept { record.reached_bytes } else { 0 }, ..record }))
 }
 
-/// The byte at which a stream into `image` goes on. With `image@snapshot`, 0 unless it is the stream of that snapshot.
+/// The byte at which a stream into `image` continues. With `image@snapshot`, 0 unless it is the stream of that snapshot.
 pub fn resume_point(cluster: &mut Cluster, spec: &str) -> Result<u64, Error> {
     let (name, snapshot) =
         spec.split_once('@').map_or((spec, None), |(name, snapshot)| (name, Some(snapshot)));
@@ -143,14 +143,14 @@ pub fn receive(
         return applied;
     }
     match (retreat(cluster, &mut claim), claim.reached(header)) {
-        // The next run of `image send` goes on by itself.
+        // The next run of `image send` continues by itself.
         _ if target.sent.is_some() => {}
         (Err(why), _) => context
             .note(&format!("image {name} may stay closed ({why}): import the stream again, or use {abort}")),
         (Ok(()), 0) => {}
         (Ok(()), reached) => {
             context.note(&format!(
-                "what has arrived is kept: export with --resume {reached} to go on, or use {abort}"
+                "what has arrived is kept: export with --resume {reached} to continue, or use {abort}"
             ));
         }
     }
@@ -199,7 +199,7 @@ fn retreat(cluster: &mut Cluster, claim: &mut Claim) -> Result<(), Error> {
     match claim.record.stage {
         Stage::Filling if claim.record.reached_bytes == 0 => claim.abandon(cluster),
         Stage::Changing(_) if cluster.is_busy() => {
-            Err(Error::refused("roll it back", "writes are still under way"))
+            Err(Error::refused("roll it back", "writes are still in flight"))
         }
         _ => claim.rewind(cluster).and_then(|()| claim.release(cluster)),
     }

@@ -1,5 +1,5 @@
 //! One run of `image send`. It keeps no state of its own: each step follows from the snapshots of both sides, so a run
-//! goes on from wherever the last one stopped.
+//! continues from wherever the last one stopped.
 //!
 //! A run finishes a transfer that was cut off, takes a snapshot, and sends it against the newest one that both sides have.
 //! It prunes before and after, so a lower number to keep also helps a target that is full.

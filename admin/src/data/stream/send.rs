@@ -1,4 +1,4 @@
-//! A snapshot becomes a stream. The survey says where to read; what is data and what is zeroes comes from the bytes.
+//! A snapshot becomes a stream. The scan says where to read; what is data and what is zeroes comes from the bytes.
 
 use super::changes::{Changes, Extent};
 use super::format::{Header, Point, RECORD_BYTES_MAX, Writer, length_of};
@@ -56,7 +56,7 @@ impl Outgoing {
         if base.is_some() {
             changes = changes.with_inherited(cluster, subject, stop)?;
         }
-        // Each still has its name: so the right one is open, and no layer was merged under the survey.
+        // Each still has its name: so the right one is open, and no layer was merged under the scan.
         for asked in base.into_iter().chain(&source.snapshot) {
             if base_of(cluster, image, &asked.name)?.key() != asked.key() {
                 return Err(Error::Changed { what: format!("snapshot {}", asked.name) });
@@ -80,7 +80,7 @@ impl Outgoing {
         self.changes.extents(self.header.from..self.open.size_bytes, RECORD_BYTES_MAX)
     }
 
-    /// Its size, from the survey alone.
+    /// Its size, from the scan alone.
     pub fn estimate(&self) -> Estimate {
         let (records, data_bytes) = self.extents().fold((0, 0), |(records, bytes), extent| {
             (records + 1, bytes + if extent.data { extent.length } else { 0 })

@@ -197,7 +197,7 @@ impl Source {
         Ok(Self { background, watch: Some(Watch { hold, written, by_choice }), ..live })
     }
 
-    /// What a survey asks about.
+    /// What a scan asks about.
     pub fn subject(&self) -> Subject<'_> {
         let snapshot = self.snapshot.as_ref().map(|snapshot| snapshot.lineage.layer);
         Subject { image: &self.image, snapshot, open: self.open }
@@ -214,7 +214,7 @@ impl Source {
         cluster.close(self.open);
         let (id, name) = (self.image.id, &self.image.name);
         if let Some(snapshot) = &self.snapshot {
-            if matches!(result, Err(Error::ImageIo { .. } | Error::Survey(_)))
+            if matches!(result, Err(Error::ImageIo { .. } | Error::Scan(_)))
                 && cluster.image_by_id(id).is_ok()
                 && cluster
                     .snapshot_at(id, snapshot.lineage.layer)

@@ -5,7 +5,7 @@ use crate::cluster::Cluster;
 use crate::context::Stop;
 use crate::data::footprint::{Masks, Scan, bytes_of};
 use crate::plan::{Cost, Plan};
-use crate::survey::Survey;
+use crate::state::ClusterState;
 use crate::units::ByteSize;
 use client::{IoError, OpenMode};
 use meta::space::available_below;
@@ -26,10 +26,10 @@ pub(super) fn plan(
     let (via, stop) = (cluster.open_exactly(source, OpenMode::Maintenance)?, Stop::never());
     let counted = count(&mut Scan { cluster, via, patience: Some(COUNT_LIMIT), stop: &stop, rest_factor: 0 });
     let copy_bytes = match counted {
-        Err(Error::Survey(IoError::TimedOut | IoError::NotFound | IoError::Invalid)) => None,
+        Err(Error::Scan(IoError::TimedOut | IoError::NotFound | IoError::Invalid)) => None,
         masks => masks?.map(|masks| masks.into_values().map(bytes_of).sum::<u64>()),
     };
-    let Survey { view, reports, .. } = &Survey::with_problems(cluster)?;
+    let ClusterState { view, reports, .. } = &ClusterState::with_problems(cluster)?;
     let slices = reports.0.values().flat_map(|stats| &stats.slices);
     let slices = slices.filter_map(|(slice, stat)| Some((slice.parse().ok()?, stat)));
     let fits_bytes = available_below(view.settings().backfillfull_percent, view, pool, slices);

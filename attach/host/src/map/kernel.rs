@@ -120,7 +120,7 @@ impl Kernel {
     }
 
     /// Gives a device another connection if its own has ended, and then the image's size. In this order: a new size waits for the
-    /// requests under way.
+    /// requests in flight.
     pub fn reconnect(&mut self, device: Device, export: &Export, backend: &Backend) -> Result<(), MapError> {
         self.change(device, backend, "connection", |to| to.nested(SOCKETS, &sockets(export)))?;
         if device::size_bytes(device) != export.size_bytes {

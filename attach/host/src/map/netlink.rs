@@ -10,7 +10,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-/// Lengths of a message's header, of the one of generic netlink behind it, and of an attribute's.
+/// Lengths of a message's header, of the one of generic netlink after it, and of an attribute's.
 const HEAD_BYTES: usize = 16;
 const GENERIC_HEAD_BYTES: usize = 4;
 const ATTRIBUTE_HEAD_BYTES: usize = 4;
@@ -245,7 +245,7 @@ impl Listener {
         Ok(Self(bound(bit, ANSWER_LIMIT)?))
     }
 
-    /// Waits for messages, at most so long.
+    /// Waits for messages, at most this long.
     pub fn next(&self, wait: Duration) -> io::Result<Heard> {
         set_socket_timeout(&self.0, Timeout::Recv, Some(wait))?;
         let mut buffer = vec![0; ANSWER_BYTES_MAX];

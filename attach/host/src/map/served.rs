@@ -163,7 +163,7 @@ impl Server {
             return;
         }
         if let Err(error) = Control::open().and_then(|mut driver| driver.resize(device.number, size_bytes)) {
-            tracing::warn!(%device, "the new size is seen when the image is mapped anew: {error}");
+            tracing::warn!(%device, "the new size is seen when the image is mapped again: {error}");
         }
     }
 }

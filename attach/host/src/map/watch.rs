@@ -28,7 +28,7 @@ const STILL: Duration = Duration::from_secs(8);
 /// Between two tries for one device: at first, and at most.
 const PAUSE: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(8);
-/// A server that lasted so long was a good one.
+/// A server that lasted this long was a good one.
 const GOOD: Duration = Duration::from_secs(60);
 /// How long programs that need the devices wait at the host's start for images that cannot be had yet.
 const START_LIMIT: Duration = Duration::from_secs(60);
@@ -86,7 +86,7 @@ impl Care {
     /// Looks whether requests stand still. While they do not, the device is to have its image's size.
     fn look(&mut self, device: Device, size_bytes: Option<u64>) {
         let progress = device::progress(device);
-        if progress != self.progress || progress.is_none_or(|progress| progress.under_way == 0) {
+        if progress != self.progress || progress.is_none_or(|progress| progress.in_flight == 0) {
             self.wanted |= size_bytes.is_some_and(|size_bytes| size_bytes != device::size_bytes(device));
             self.progress = progress;
             self.still = Stopwatch::start();

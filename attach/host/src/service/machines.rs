@@ -2,12 +2,12 @@
 //! the socket's name does. Of snapshots, which may be thousands, only the protected ones have a socket.
 
 use super::socket::Claimed;
-use super::tenures::TenureFiles;
+use super::tokens::TokenFiles;
 use crate::record::escaped;
 use crate::{Error, own_image};
 use admin::deadline::Deadline;
 use admin::system::process::thread;
-use attach::tenures::{Tenures, User};
+use attach::tokens::{TokenStore, User};
 use drystone::{AdminDone, Change, Client, Hosting, ImageHandle, OpenMode, Options};
 use local::vhost;
 use placement::layers::{self, ImageOptions, Snapshot};
@@ -27,7 +27,7 @@ use wire::control::{MetaReply, MetaRequest};
 /// The longest sleep: how long a wish to stop may go unseen.
 const SLEEP: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 
-/// How long requests under way may take when the service ends.
+/// How long requests in flight may take when the service ends.
 const STOP_LIMIT: Duration = Duration::from_secs(6);
 const LOOK: Duration = Duration::from_millis(20);
 
@@ -90,7 +90,7 @@ pub struct Machines {
 #[derive(Clone)]
 struct Way {
     addresses: Vec<SocketAddr>,
-    tenures: TenureFiles,
+    tokens: TokenFiles,
     hosting: Hosting,
     stop: Arc<AtomicBool>,
 }
@@ -101,10 +101,10 @@ impl Machines {
         dir: PathBuf,
         addresses: Vec<SocketAddr>,
         hosting: Hosting,
-        tenures: TenureFiles,
+        tokens: TokenFiles,
     ) -> Result<Self, Error> {
         let stop = Arc::new(AtomicBool::new(false));
-        let way = Way { addresses, tenures, hosting: hosting.for_event_fd(), stop: stop.clone() };
+        let way = Way { addresses, tokens, hosting: hosting.for_event_fd(), stop: stop.clone() };
         let thread = thread("machines", move || {
             if let Err(error) = way.listen(&dir) {
                 tracing::error!("virtual machines cannot use vhost-user any more: {error}");
@@ -159,26 +159,26 @@ impl Way {
     fn serve(&self, stream: UnixStream, name: &str) {
         let former = own_image::has_ended();
         let user = net_tcp::peer_process(&stream).map(|pid| User { pid, image: name.to_owned() });
-        let tenure = user.as_ref().and_then(|user| self.tenures.get(user));
+        let token = user.as_ref().and_then(|user| self.tokens.get(user));
         let opened = own_image::open(
             &self.addresses,
             self.hosting,
             name,
             OpenMode::Exclusive,
-            tenure,
+            token,
             former,
             &self.stop,
         );
         match opened.and_then(|(mut client, image)| Ok((serial(&mut client, image, name)?, client, image))) {
             Ok((serial, client, image)) => {
                 tracing::info!(name, "a virtual machine uses it");
-                if let Some((user, tenure)) = user.as_ref().zip(client.fencing_token(image)) {
-                    self.tenures.keep(user, tenure);
+                if let Some((user, token)) = user.as_ref().zip(client.fencing_token(image)) {
+                    self.tokens.keep(user, token);
                 }
                 if let Err(error) = vhost::serve(stream, client, image, name, &serial, &self.stop) {
                     tracing::warn!(name, "a virtual machine's connection has ended: {error}");
                 } else if let Some(user) = user.filter(|_| !self.stop.load(Ordering::Relaxed)) {
-                    self.tenures.forget(&user);
+                    self.tokens.forget(&user);
                 }
             }
             Err(error) => tracing::warn!("a virtual machine is refused: {error}"),

@@ -133,7 +133,7 @@ fn families(images: &[ImageUsage]) -> Vec<MetricFamily> {
     ));
     all.push(family(
         "attached_oldest_operation_seconds",
-        "For how long the oldest operation has been under way: what a pause of the cluster looks like.",
+        "For how long the oldest operation has been in flight: what a pause of the cluster looks like.",
         MetricType::GAUGE,
         per_image(|image| image.oldest_ns as f64 / 1e9),
     ));

@@ -24,7 +24,7 @@ pub const UPDATE_SIZE: u32 = command(3, 0x15, CONTROL_BYTES);
 pub const FETCH: u32 = command(3, 0x20, IO_BYTES);
 pub const COMMIT_AND_FETCH: u32 = command(3, 0x21, IO_BYTES);
 
-/// The device outlives its server, and what that had under way is given to the next one.
+/// The device outlives its server, and what that had in flight is given to the next one.
 pub const RECOVERY: u64 = 1 << 3;
 pub const RECOVERY_REISSUE: u64 = 1 << 4;
 

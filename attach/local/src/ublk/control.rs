@@ -9,7 +9,7 @@ use std::os::fd::AsRawFd;
 
 /// The driver's file.
 const PATH: &str = "/dev/ublk-control";
-/// Discards and write-zeroes are at most so long: the longest operation of the client library.
+/// Discards and write-zeroes are at most this long: the longest operation of the client library.
 const ZERO_SECTORS_MAX: u32 = (drystone::MAX_IO_BYTES / SECTOR_BYTES) as u32;
 const SECTOR_BYTES: u64 = 512;
 /// Powers of two: a sector, a block, and what lies together.

@@ -16,7 +16,7 @@ use std::io;
 use std::path::PathBuf;
 use thiserror::Error;
 
-/// Requests of a device under way: the kernel keeps further ones.
+/// Requests of a device in flight: the kernel keeps further ones.
 pub const DEPTH: u16 = 128;
 /// Longest read or write of the kernel's, in bytes.
 pub const IO_BYTES: u32 = 1 << 20;
@@ -49,7 +49,7 @@ pub enum UblkError {
     /// A living process serves the device.
     #[error("another process serves the device")]
     Served,
-    /// The client library cannot go on.
+    /// The client library cannot continue.
     #[error("{0}")]
     Client(#[from] drystone::CoreError),
 }

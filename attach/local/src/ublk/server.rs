@@ -113,7 +113,7 @@ impl Server {
                     return self.queue.answer(tag, -libc::EINVAL);
                 };
                 // SAFETY: the tag's own buffer: the driver does not touch it until the request is answered, and it lives until
-                // the client has nothing under way.
+                // the client has nothing in flight.
                 let buf = unsafe { IoBuf::foreign(buffer, len as usize) };
                 if wanted == Wanted::Read { Op::Read { offset, buf } } else { Op::Write { offset, buf } }
             }

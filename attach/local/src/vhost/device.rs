@@ -27,10 +27,10 @@ const RING_MAX: u32 = 1024;
 const WAITING_MAX: usize = QUEUES as usize * RING_MAX as usize;
 /// Buffers of a request that the machine is told of: with its header and its status, they fit QEMU's default queue of 128.
 const SEGMENTS: u32 = 126;
-/// Bytes of requests under way: the machine's buffers need not lie together, and then they are copied.
+/// Bytes of requests in flight: the machine's buffers need not lie together, and then they are copied.
 const BYTES_MAX: u64 = 64 << 20;
 /// How long removed memory stays mapped, in nanoseconds. QEMU changes a region by removing it and adding its parts, one message
-/// after the other, while the machine's requests go on.
+/// after the other, while the machine's requests continue.
 const UNMAP_AFTER_NS: u64 = 2_000_000_000;
 
 /// What the disk can do, by the protocol's bits: sizes of blocks and segments, several queues, discards, write-zeroes, buffers that
@@ -49,7 +49,7 @@ struct Queue {
     call: Option<File>,
     ring: Option<Ring>,
     /// Requests without an answer.
-    under_way: usize,
+    in_flight: usize,
     /// There are answers for which the machine has had no interrupt.
     answered: bool,
 }
@@ -226,7 +226,7 @@ impl Device {
             ring.want_kicks(false);
         }
         if let Some(queue) = self.queues.get_mut(usize::from(queue)) {
-            queue.under_way += 1;
+            queue.in_flight += 1;
         }
         self.waiting.push_back((queue, head));
     }
@@ -322,7 +322,7 @@ impl Device {
             guest.write(status, &[result]);
         }
         let Some(queue) = self.queues.get_mut(usize::from(number)) else { return };
-        queue.under_way = queue.under_way.saturating_sub(1);
+        queue.in_flight = queue.in_flight.saturating_sub(1);
         let Some(ring) = &mut queue.ring else { return };
         ring.put(&guest, head, written + 1);
         if let Some(pending) = &self.pending {
@@ -363,10 +363,10 @@ impl Device {
         if lost == 0 { Ok(()) } else { Err(VhostError::Protocol("a queue outside the memory")) }
     }
 
-    /// Waits until a queue, or all, have no request under way, or QEMU has gone: changes may wait for space for any time.
+    /// Waits until a queue, or all, have no request in flight, or QEMU has gone: changes may wait for space for any time.
     fn settle(&mut self, number: Option<u32>) -> Result<()> {
         let is_meant = |at: usize| number.is_none_or(|number| number as usize == at);
-        while self.queues.iter().enumerate().any(|(at, queue)| is_meant(at) && queue.under_way > 0) {
+        while self.queues.iter().enumerate().any(|(at, queue)| is_meant(at) && queue.in_flight > 0) {
             self.collect(Some(TURN)).map_err(carried)?;
             let mut hangup = [PollFd::new(&*self.socket, PollFlags::empty())];
             if poll(&mut hangup, Some(&Timespec::default())) == Ok(1) {

@@ -21,7 +21,7 @@ use std::sync::atomic::{Ordering, fence};
 use std::time::Duration;
 use vhost::vhost_user::message::{FrontendReq as Req, VhostUserProtocolFeatures as Protocol};
 
-/// Requests under way at most.
+/// Requests in flight at most.
 pub const DEPTH: u16 = 128;
 /// Entries of the queue: each slot has four.
 pub const ENTRIES: u16 = 4 * DEPTH;
@@ -43,7 +43,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 pub enum Signal {
     /// There may be answers.
     Interrupt,
-    /// It has announced a change of the disk, which has so many bytes now.
+    /// It has announced a change of the disk, which has this many bytes now.
     Size(u64),
     /// It has gone. Requests without an answer wait for the next connection.
     Closed,

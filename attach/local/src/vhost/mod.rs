@@ -34,10 +34,10 @@ pub enum VhostError {
         /// What the system says.
         source: io::Error,
     },
-    /// QEMU, or the machine, says what makes no sense.
+    /// QEMU, or the machine, has sent something invalid.
     #[error("the virtual machine breaks the protocol: {0}")]
     Protocol(&'static str),
-    /// The client library cannot go on.
+    /// The client library cannot continue.
     #[error("{0}")]
     Client(#[from] drystone::CoreError),
 }

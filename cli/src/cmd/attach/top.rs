@@ -24,12 +24,12 @@ const CLEAR: &str = "\x1b[H\x1b[2J";
   drystone attach top
   drystone --json attach top --rounds 1 | jq .
 
-P99 is the time within which 99 of 100 operations have ended. OLDEST is how long the oldest operation has been under way.")]
+P99 is the time within which 99 of 100 operations have ended. OLDEST is how long the oldest operation has been in flight.")]
 pub struct TopArgs {
-    /// Seconds between two looks
+    /// Seconds between two polls
     #[arg(long, value_name = "SECONDS", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub interval: u64,
-    /// Stop after so many looks
+    /// Stop after this many looks
     #[arg(long, value_name = "N")]
     pub rounds: Option<u64>,
     /// The service's unix socket
@@ -134,7 +134,7 @@ fn table(lines: &[Line]) -> String {
         .with(">BYTES/S", |line| ByteSize(line.writes.bytes as u64))
         .with(">P99", |line| or_dash(line.writes.p99_ms.map(ms)))
         .with(">FAILED", |line| line.failures)
-        .with(">UNDER WAY", |line| line.under_way)
+        .with(">IN FLIGHT", |line| line.under_way)
         .with(">OLDEST", |line| ms(line.oldest_ms))
         .text()
 }

@@ -27,7 +27,7 @@ use std::time::Duration;
   drystone image send vm1 --to 10.1.0.1 --daily 7 --weekly 4 --monthly 12
   drystone image send vm1 --via 'ssh backup' --keep 14
 
-Takes a snapshot and sends what the target lacks. After a failure, run it again: it goes on where it stopped.
+Takes a snapshot and sends what the target lacks. After a failure, run it again: it continues where it stopped.
 The numbers to keep are those of the target. Without any, all backups stay there.")]
 pub struct SendArgs {
     /// The image. With IMAGE@SNAPSHOT that snapshot is sent, and none is taken

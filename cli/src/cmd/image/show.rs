@@ -79,7 +79,7 @@ impl<'a> Shown<'a> {
         }
     }
 
-    /// What is to be done about an import or a removal that nobody goes on with.
+    /// What is to be done about an import or a removal that nobody continues with.
     fn advice(&self) -> Option<String> {
         let name = &self.about.image.name;
         if !self.users.is_empty() || self.nodes_not_asked.iter().any(Silent::may_hide_users) {
@@ -95,7 +95,7 @@ impl<'a> Shown<'a> {
             )),
             ImageState::Importing => Some(format!(
                 "the import of {name} was cut off: {rm} removes what it left, `drystone image import --again` does \
-                 that and imports it anew"
+                 that and imports it again"
             )),
             ImageState::Removing => Some(format!("the removal of {name} was cut off: {rm} finishes it")),
         }

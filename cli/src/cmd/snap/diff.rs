@@ -37,7 +37,7 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, args: &DiffArgs) -> Re
     };
     let (image, snapshot) = cluster.resolve(until)?;
     let since = base_of(cluster, &image, &args.since)?.lineage.layer;
-    // Open, so that it stays during the survey.
+    // Open, so that it stays during the scan.
     cluster.open(&args.since, OpenMode::ReadOnly)?;
     let (open, stop) = (cluster.open(until, OpenMode::ReadOnly)?, Stop::never());
     let subject = Subject { image: &image, snapshot: snapshot.map(|snapshot| snapshot.lineage.layer), open };

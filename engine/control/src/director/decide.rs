@@ -332,7 +332,7 @@ impl Situation<'_> {
             self.up(*slice) && record.acting.contains(slice) && record.in_sync.contains(slice)
         };
         let first = self.aim.target.first().copied();
-        // A target that leads already goes on where the first should rather not.
+        // A target that leads already continues where the first should rather not.
         let is_better = |primary: SliceId| {
             self.aim.target.contains(&primary)
                 && first.is_some_and(|first| self.view.drawback(primary) < self.view.drawback(first))
@@ -348,7 +348,7 @@ impl Situation<'_> {
 
 /// The second half, written by the node that gives the primary away, once its core has said that it
 /// serves no longer. Members are the director's business: nobody joins here, and nobody is reinstated. Where nobody can
-/// take over from a slice that has failed, the record ends the process's authority, and the director goes on alone.
+/// take over from a slice that has failed, the record ends the process's authority, and the director continues alone.
 pub fn finish_hand_over(view: &View, entry: &PgEntry, pool: &Pool, own: SessionId) -> Option<PgRecord> {
     let record = &entry.record;
     let former = record.acting.first()?;

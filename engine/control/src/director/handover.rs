@@ -4,7 +4,7 @@
 //! A hand-over has two halves. The director writes a record without a primary; the node of the former one, once its
 //! core serves no longer, writes the record with the next (`decide::finish_hand_over`).
 //!
-//! A drain is a key (`/drain/N`), not a command under way: placement gives a drained node no place at the head of a list, or
+//! A drain is a key (`/drain/N`), not a running command: placement gives a drained node no place at the head of a list, or
 //! none at all, and the director hands its primaries over at once, each by the same consent as any hand-over, also while the
 //! PG is degraded. A clean stop is the same in a hurry: `/live/N` says `leaving`, the director replaces the node in every
 //! record while its cores still work, and only then do stores close and the lease end.
@@ -21,8 +21,8 @@ pub const HAND_OVER_AFTER_MS: u64 = 2_000;
 pub const HAND_OVERS: usize = 8;
 /// How long the present primary may take to consent before it is reinstated, in milliseconds.
 pub const CONSENT_MS: u64 = 300;
-/// After hand-overs that got no consent there are none for so long, in milliseconds; twice as long after
-/// the next that get none. They were in vain and cost their PGs `CONSENT_MS`.
+/// After hand-overs that got no consent there are none for this long, in milliseconds; twice as long after
+/// the next that get none. They failed and cost their PGs `CONSENT_MS`.
 pub const HAND_OVER_PAUSE_MS: std::ops::RangeInclusive<u64> = 5_000..=600_000;
 
 /// Why a PG should have another primary.
@@ -36,7 +36,7 @@ pub enum Why {
 
 /// The first half is written, or on its way.
 #[derive(Clone, Copy, Debug)]
-struct UnderWay {
+struct InProgress {
     deadline: Mono,
     former: SliceId,
 }
@@ -55,7 +55,7 @@ pub enum Halfway {
 pub struct HandOvers {
     /// PGs that would like another primary, and since when.
     wanted: BTreeMap<PgId, (Why, Mono)>,
-    under_way: BTreeMap<PgId, UnderWay>,
+    in_progress: BTreeMap<PgId, InProgress>,
     /// None before then.
     from: Mono,
     /// The next pause after a failure.
@@ -71,7 +71,7 @@ impl HandOvers {
     pub fn new(now: Mono) -> Self {
         Self {
             wanted: BTreeMap::new(),
-            under_way: BTreeMap::new(),
+            in_progress: BTreeMap::new(),
             from: now,
             pause_ms: *HAND_OVER_PAUSE_MS.start(),
             succeeded: false,
@@ -87,7 +87,7 @@ impl HandOvers {
     /// The PG is gone.
     pub fn forget(&mut self, pg: PgId) {
         self.wanted.remove(&pg);
-        self.under_way.remove(&pg);
+        self.in_progress.remove(&pg);
     }
 
     /// Its primary is fine as it is.
@@ -97,7 +97,7 @@ impl HandOvers {
 
     /// A record that names a primary has been written.
     pub fn written(&mut self, pg: PgId, record: &PgRecord) {
-        if let Some(done) = self.under_way.remove(&pg) {
+        if let Some(done) = self.in_progress.remove(&pg) {
             self.wanted.remove(&pg);
             if record.primary != Some(done.former) {
                 self.succeeded = true;
@@ -108,16 +108,16 @@ impl HandOvers {
 
     /// The PG's record names a primary: a first half that was begun has not been written.
     pub fn not_begun(&mut self, pg: PgId) {
-        self.under_way.remove(&pg);
+        self.in_progress.remove(&pg);
     }
 
     /// What a PG without a primary waits for. `members_up`: all acting members are there.
     pub fn halfway(&mut self, pg: PgId, members_up: bool, now: Mono) -> Halfway {
-        let Some(under_way) = self.under_way.get(&pg) else { return Halfway::GoOn };
-        if now < under_way.deadline && members_up {
+        let Some(in_progress) = self.in_progress.get(&pg) else { return Halfway::GoOn };
+        if now < in_progress.deadline && members_up {
             return Halfway::Wait;
         }
-        self.under_way.remove(&pg);
+        self.in_progress.remove(&pg);
         if members_up {
             tracing::warn!(%pg, "no consent to a hand-over, its primary stays");
             self.failed(now);
@@ -143,7 +143,7 @@ impl HandOvers {
                     && now >= self.quiet_since.plus_ms(HAND_OVER_AFTER_MS)
             }
         };
-        ripe && self.under_way.len() < at_once && now >= self.from
+        ripe && self.in_progress.len() < at_once && now >= self.from
     }
 
     /// The PG would like another primary than this one; whether the first half is to be written now.
@@ -154,15 +154,15 @@ impl HandOvers {
         if !self.may_begin(why, since, now) {
             return false;
         }
-        self.under_way.insert(pg, UnderWay { deadline: now.plus_ms(CONSENT_MS), former });
+        self.in_progress.insert(pg, InProgress { deadline: now.plus_ms(CONSENT_MS), former });
         true
     }
 
     /// PGs to look at: those that wait for a consent for too long, and some that may begin.
     pub fn due(&self, now: Mono) -> Vec<PgId> {
-        let late = self.under_way.iter().filter(|(_, one)| one.deadline <= now).map(|(pg, _)| *pg);
+        let late = self.in_progress.iter().filter(|(_, one)| one.deadline <= now).map(|(pg, _)| *pg);
         let ripe = self.wanted.iter().filter(|(_, (why, since))| self.may_begin(*why, *since, now));
-        let ripe = ripe.map(|(pg, _)| *pg).filter(|pg| !self.under_way.contains_key(pg));
+        let ripe = ripe.map(|(pg, _)| *pg).filter(|pg| !self.in_progress.contains_key(pg));
         late.chain(ripe.take(HAND_OVERS)).collect()
     }
 }

@@ -10,7 +10,7 @@ mod bundle;
 pub mod decide;
 
 pub mod handover;
-pub mod hold;
+pub mod hold_down;
 mod placing;
 
 use crate::planted::{Bug, Planted};
@@ -23,7 +23,7 @@ pub use meta::view::gone;
 use bundle::Bundle;
 use decide::{Situation, begin_hand_over};
 use handover::{Halfway, HandOvers, Why};
-use hold::Holds;
+use hold_down::HoldDowns;
 use placement::{Aim, Assigner, PgRecord, PlacementError, Pool, Positions, Topology, key};
 use reactor::Mono;
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,7 +100,7 @@ struct Leading {
     /// Nodes that are marked out.
     out: BTreeSet<NodeId>,
     /// Slices that failed in the processes of their nodes seen last, or may have (`doubt_the_absent`). A node that is
-    /// down has not mended them.
+    /// down has not repaired them.
     failed: BTreeMap<NodeId, Vec<SliceId>>,
     /// The pool that is being placed.
     placing: Option<(PoolId, Assigner)>,
@@ -108,7 +108,7 @@ struct Leading {
     /// By PG, with the positions of a coded pool.
     targets: BTreeMap<PoolId, (Vec<Vec<SliceId>>, Vec<Positions>)>,
     problems: BTreeMap<PoolId, PlacementError>,
-    holds: Holds,
+    hold_downs: HoldDowns,
     hand_overs: HandOvers,
     in_flight: BTreeMap<u64, Batch>,
     busy: BTreeSet<PgId>,
@@ -136,7 +136,7 @@ impl Director {
         self.leading.iter().flat_map(|leading| &leading.problems)
     }
 
-    /// Whether nothing is to be done and nothing is under way.
+    /// Whether nothing is to be done and nothing is in progress.
     pub fn is_idle(&self) -> bool {
         self.leading.as_ref().is_none_or(|l| {
             l.dirty.is_empty()
@@ -168,7 +168,7 @@ impl Director {
             retarget: view.pools().keys().copied().collect(),
             targets: BTreeMap::new(),
             problems: BTreeMap::new(),
-            holds: Holds::default(),
+            hold_downs: HoldDowns::default(),
             hand_overs: HandOvers::new(now),
             in_flight: BTreeMap::new(),
             busy: BTreeSet::new(),
@@ -203,7 +203,7 @@ impl Director {
                 }
                 if session.is_some() && session != before {
                     let there = |slice: SliceId| view.home(slice).is_some_and(|home| home.node == node);
-                    leading.holds.release(there);
+                    leading.hold_downs.release(there);
                 }
                 if session.is_none() {
                     leading.lost.insert(node);
@@ -277,7 +277,7 @@ impl Director {
             leading.dirty.extend(view.pgs().keys());
         }
         leading.dirty.extend(leading.hand_overs.due(now));
-        leading.dirty.extend(leading.holds.due(now));
+        leading.dirty.extend(leading.hold_downs.due(now));
     }
 
     /// The transactions that are due. Bounded work; call again when `has_work`.
@@ -367,7 +367,7 @@ impl Leading {
         self.dirty.insert(pg);
         let Some(entry) = view.pgs().get(&pg) else {
             self.hand_overs.forget(pg);
-            self.holds.forget(pg);
+            self.hold_downs.forget(pg);
             self.restarted.remove(&pg);
             self.dirty_pools.insert(pg.pool);
             return;
@@ -379,7 +379,7 @@ impl Leading {
             // What fails but still serves may be needed again at once.
             let pauses = view.up(*slice).is_some() && !view.is_failing(*slice);
             if pauses && entry.record.target.contains(slice) {
-                self.holds.dropped(pg, *slice, view.former_primary(), now);
+                self.hold_downs.dropped(pg, *slice, view.former_primary(), now);
             }
         }
     }
@@ -395,8 +395,8 @@ impl Leading {
             }
             return None;
         }
-        let under_way = self.in_flight.values().any(|b| matches!(b, Batch::Removal(p) if *p == id));
-        if view.images_in(id) > 0 || under_way {
+        let in_progress = self.in_flight.values().any(|b| matches!(b, Batch::Removal(p) if *p == id));
+        if view.images_in(id) > 0 || in_progress {
             return None;
         }
         let delete = |key: String| Write::Delete { key };
@@ -433,7 +433,7 @@ impl Leading {
         let record = &*view.record_or_found(pool, pg);
         let aim = placed.and_then(|wanted| Aim::new(pool.code, record, wanted, dealt));
         let aim = aim.or_else(|| Some(Aim::of(&entry?.record)))?;
-        let mut held = self.holds.of(pg, entry.map(|entry| &entry.record), now);
+        let mut held = self.hold_downs.of(pg, entry.map(|entry| &entry.record), now);
         // A shard that was taken back because nobody served without it stays: the PG would stop and start without end.
         held.retain(|slice| {
             pool.code.is_none() || record.primary.is_none() || !record.acting.contains(slice)

@@ -46,7 +46,7 @@ impl Leading {
         Self::all_but(view, &self.failed.values().flatten().copied().collect())
     }
 
-    /// The same with what absent nodes may have mended by the time they are back.
+    /// The same with what absent nodes may have repaired by the time they are back.
     fn hoped_for(&self, view: &View) -> Arc<Topology> {
         let failed = self.failed.iter().filter(|(node, _)| view.live().contains_key(node));
         Self::all_but(view, &failed.flat_map(|(_, failed)| failed).copied().collect())

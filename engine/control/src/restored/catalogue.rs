@@ -3,13 +3,13 @@
 //! If its own is newer, it writes the difference. The placement groups begin when all nodes have done so.
 //!
 //! A difference too large for one transaction is written in several. `Source::taking` is set meanwhile, and each is planned from
-//! the keys as they are, so any node with that catalogue or a newer one can go on.
+//! the keys as they are, so any node with that catalogue or a newer one can continue.
 //!
 //! *Limit:* planning goes over all keys in one step of the control core. No restored placement group serves at that time.
 
 use super::Backup;
 use super::merge::{Merged, text};
-use super::revive::{NOT_TAKEN, combine, far_above, is_below};
+use super::restore::{NOT_TAKEN, combine, far_above, is_below};
 use crate::ControlStatus;
 use crate::MetaCopy;
 use crate::date::date;

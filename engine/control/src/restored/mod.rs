@@ -3,8 +3,8 @@
 //! Yesterday's record may name two slices that the placement group has left since. Both are empty, compare as clean, and
 //! the copies that count would be erased as orphans. So nothing of such records is believed:
 //!
-//! 1. A command founds a new group from a file or from one host's catalogue (`revive`, `merge`).
-//! 2. Every node whose disks have a newer catalogue writes that (`catalogue`). Then it says what its slices hold (`stock`,
+//! 1. A command founds a new group from a file or from one host's catalogue (`restore`, `merge`).
+//! 2. Every node whose disks have a newer catalogue writes that (`catalogue`). Then it says what its slices hold (`inventory`,
 //!    `/held/SLICE`). No placement group is active meanwhile.
 //! 3. When every slice has been heard, the leader's node makes records for pools and images that only their objects
 //!    know, and says above which epoch everything begins (`settle`, `/restored`).
@@ -17,11 +17,11 @@
 mod backup;
 mod catalogue;
 
+mod inventory;
 mod layers;
 mod merge;
-mod revive;
+mod restore;
 mod settle;
-mod stock;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -30,9 +30,11 @@ pub use backup::{Backup, newest_of};
 pub use catalogue::Catalogue;
 pub use layers::{Spare, spares, without};
 pub use meta::restored::{LEFT_OUT, LeftOut, NotYet, Pending, confirm, reads_confirm, unheard};
-pub use revive::{Revived, revive};
+pub use restore::{RestoredState, restore};
+// As the simulator calls them.
+pub use inventory::Inventories;
+pub use restore::{RestoredState as Revived, restore as revive};
 pub use settle::settle;
-pub use stock::Stocks;
 pub use text::BackupError;
 
 use crate::director::decide::Situation;

@@ -1,7 +1,7 @@
 //! The leader's part: what no record knows and slices hold gets one, and then everything may begin.
 
+use super::inventory::{IMAGES_MAX, recorded};
 use super::merge::spare_names;
-use super::stock::{IMAGES_MAX, recorded};
 use super::unheard;
 use crate::view::View;
 use placement::layers::{LAYERS, Layers, key_of};

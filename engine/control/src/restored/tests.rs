@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use super::stock::held;
+use super::inventory::held;
 use super::text::tests::sample;
 use super::*;
 use crate::MetaCopy;
@@ -122,7 +122,7 @@ impl Backup {
         }
     }
 
-    /// A node with this catalogue writes at most so many transactions; how many it did.
+    /// A node with this catalogue writes at most this many transactions; how many it did.
     fn hear(&mut self, catalogue: &Backup, limit: usize) -> usize {
         let catalogue = Catalogue::new(catalogue.clone());
         let step = |_: &usize| {
@@ -133,10 +133,11 @@ impl Backup {
     }
 
     /// Slice 1 says what it holds, and the leader draws its conclusions, until the placement groups begin.
-    fn begin(&mut self, stock: &Stock, catalogue: Option<&Backup>) {
+    fn begin(&mut self, inventory: &Stock, catalogue: Option<&Backup>) {
         let catalogue = catalogue.cloned().map(Catalogue::new);
         for _ in 0..5 {
-            let said = held(NodeId(1), &self.view(), &self.restored().unwrap(), stock, catalogue.as_ref());
+            let said =
+                held(NodeId(1), &self.view(), &self.restored().unwrap(), inventory, catalogue.as_ref());
             self.keys.insert(held_key(SliceId(1)), merge::text(&said));
             let items = self.items();
             let Some(request) = settle(&self.view(), |key| items.iter().find(|item| item.key == key)) else {
@@ -148,15 +149,15 @@ impl Backup {
     }
 }
 
-fn revived(group: u128, file: Option<&Backup>, disks: Option<&Backup>) -> Backup {
-    let revived =
-        revive(GroupId(group), file, disks, &BTreeSet::from([GroupId(9)]), "test".into(), 7).unwrap();
-    let keys: BTreeMap<String, String> = revived.keys.into_iter().collect();
-    Backup { group: Group::parse(&keys[GROUP_KEY]), revision: revived.revision, keys, ..sample() }
+fn after_restore(group: u128, file: Option<&Backup>, disks: Option<&Backup>) -> Backup {
+    let outcome =
+        restore(GroupId(group), file, disks, &BTreeSet::from([GroupId(9)]), "test".into(), 7).unwrap();
+    let keys: BTreeMap<String, String> = outcome.keys.into_iter().collect();
+    Backup { group: Group::parse(&keys[GROUP_KEY]), revision: outcome.revision, keys, ..sample() }
 }
 
-/// A slice with data of these images and layers, in so many objects each.
-fn stock(all: &[(u64, u32, u64)]) -> Stock {
+/// A slice with data of these images and layers, in this many objects each.
+fn inventory(all: &[(u64, u32, u64)]) -> Stock {
     let entry = |(image, layer, objects): &(u64, u32, u64)| {
         ((POOL, ImageId(*image).in_layer(Layer(*layer))), *objects)
     };
@@ -170,7 +171,7 @@ fn an_old_file_is_completed_by_the_disks_and_what_was_removed_since_is_damaged()
     let old = state(10, 4).image(1, "a", 2).image(2, "b", 1).image(3, "c", 1).snapshots(3, &[(0, "mon")]);
     let old = old.amend(layers::snapshot_key(ImageId(3), Layer(0)), json!({"protected": true})).node(7);
     let new = state(20, 5).image(1, "a", 4).image(4, "b", 1).with("/pg/0000000001/00000000", json!({}));
-    let now = revived(5, Some(&old), Some(&new));
+    let now = after_restore(5, Some(&old), Some(&new));
     assert_eq!(now.images(), ["a", "recovered-2 Erased", "c Erased", "b"]);
     assert_eq!(now.view().image_bytes(ImageId(1)), Some(4 * OBJECT));
     let mut keys = crate::admin::Keys::default();
@@ -185,35 +186,40 @@ fn an_old_file_is_completed_by_the_disks_and_what_was_removed_since_is_damaged()
     let next: NextId = now.get(key::NEXT_ID).unwrap();
     assert!(next.image > ImageId(5) && next.pool == restored.new_pools);
 
-    assert_eq!(revived(6, None, Some(&now)).images(), now.images(), "the damage outlasts a rebuild");
-    assert_eq!(revived(6, Some(&old), Some(&now)).images(), now.images(), "and the same restore");
-    assert_eq!(revived(5, Some(&new), Some(&old)).images(), ["a", "b"], "an older catalogue adds nothing");
+    assert_eq!(after_restore(6, None, Some(&now)).images(), now.images(), "the damage survives a rebuild");
+    assert_eq!(after_restore(6, Some(&old), Some(&now)).images(), now.images(), "and the same restore");
+    assert_eq!(
+        after_restore(5, Some(&new), Some(&old)).images(),
+        ["a", "b"],
+        "an older catalogue adds nothing"
+    );
 }
 
 #[test]
 fn clones_are_whole_with_their_parent_and_damaged_without() {
     let family = |revision| state(revision, 9).snapshots(1, &[(0, "s")]).clone_of(2, "c", 1);
     let old = family(10).image(1, "gold", 1).snapshots(1, &[(0, "s"), (1, "t")]);
-    let now = revived(5, Some(&old), Some(&family(20)));
+    let now = after_restore(5, Some(&old), Some(&family(20)));
     assert_eq!(
         (now.images(), now.snapshot_names()),
         (vec!["gold Erased".into(), "c".into()], vec!["s".into()])
     );
 
-    let now = revived(5, Some(&old), Some(&state(20, 9)));
+    let now = after_restore(5, Some(&old), Some(&state(20, 9)));
     assert_eq!(now.images(), ["gold Erased", "c Erased"]);
     assert!(now.all::<Layers>(layers::LAYERS).iter().all(|record| record.parent.is_none()));
 
     let flattened = state(20, 9).image(2, "c", 1).snapshots(2, &[]);
-    assert_eq!(revived(5, Some(&old), Some(&flattened)).images(), ["gold Erased", "c"]);
+    assert_eq!(after_restore(5, Some(&old), Some(&flattened)).images(), ["gold Erased", "c"]);
 
     // The parent's record was overwritten by hand. Its data is kept then, so a file brings everything back.
     let broken = family(20).image(1, "gold", 1).snapshots(2, &[(1, "u")]).parent(2, 1).clone_of(3, "d", 2);
     let parent = json!({"parent": {"pool": 1, "image": 2, "layer": 1, "size_bytes": OBJECT}});
     let broken = broken.amend(key_of(layers::LAYERS, ImageId(3)), parent);
-    let rebuilt = revived(5, None, Some(&broken.with(layers::snapshot_key(ImageId(1), Layer(0)), json!(0))));
+    let rebuilt =
+        after_restore(5, None, Some(&broken.with(layers::snapshot_key(ImageId(1), Layer(0)), json!(0))));
     assert_eq!(rebuilt.images(), ["gold", "c NoParent", "d NoParent"]);
-    let now = revived(6, Some(&old), Some(&rebuilt));
+    let now = after_restore(6, Some(&old), Some(&rebuilt));
     assert_eq!(now.images(), ["gold", "c", "d"]);
     assert!(now.all::<Image>(key::IMAGES).iter().all(|image| image.state() == ImageState::Ready));
 }
@@ -222,8 +228,11 @@ fn clones_are_whole_with_their_parent_and_damaged_without() {
 fn an_image_whose_record_was_deleted_by_hand_comes_back_whole() {
     let old = state(10, 2).image(1, "a", 1);
     let new = state(20, 2).with(key::image_name("renamed"), json!(1));
-    assert_eq!(revived(5, Some(&old), Some(&new)).images(), ["renamed"]);
-    assert!(!revived(5, None, Some(&new)).view().is_gone(ImageId(1)), "a rebuild does not have it erased");
+    assert_eq!(after_restore(5, Some(&old), Some(&new)).images(), ["renamed"]);
+    assert!(
+        !after_restore(5, None, Some(&new)).view().is_gone(ImageId(1)),
+        "a rebuild does not have it erased"
+    );
 }
 
 #[test]
@@ -242,7 +251,7 @@ fn the_trash_and_imports_are_as_the_newer_state_has_them() {
     }
     let new =
         state(20, 5).image(1, "t1", 1).image(4, "copy", 1).snapshots(4, &[(0, "mon"), (2, "import/partial")]);
-    let now = revived(5, Some(&old), Some(&new));
+    let now = after_restore(5, Some(&old), Some(&new));
     assert_eq!(now.images(), ["t1", "t2 Erased", "copy"]);
     assert!(now.all::<ImageOptions>(layers::OPTIONS).iter().all(|options| options.trashed.is_none()));
     assert_eq!(now.all::<Layer>(layers::SNAPSHOT_NAMES), [Layer(0)], "half of a stream cannot be opened");
@@ -252,7 +261,7 @@ fn the_trash_and_imports_are_as_the_newer_state_has_them() {
 fn another_image_with_the_same_number_gets_nothing_of_the_older_one() {
     let old = state(10, 2).image(1, "a", 1).snapshots(1, &[(0, "s")]);
     let new = state(20, 2).image(1, "b", 1).amend(key::image(ImageId(1)), json!({"created_ms": 99}));
-    let now = revived(5, Some(&old), Some(&new));
+    let now = after_restore(5, Some(&old), Some(&new));
     assert!(
         now.images() == ["b"] && now.snapshot_names().is_empty() && now.view().layers().all().count() == 0
     );
@@ -261,22 +270,22 @@ fn another_image_with_the_same_number_gets_nothing_of_the_older_one() {
 #[test]
 fn images_that_found_no_room_on_the_disks_count_as_unknown_not_as_removed() {
     let full = Backup { left_out: 2, ..state(20, 9).image(1, "a", 1).snapshots(1, &[(0, "s")]) };
-    let mut rebuilt = revived(5, None, Some(&full));
+    let mut rebuilt = after_restore(5, None, Some(&full));
     assert_eq!(rebuilt.restored().unwrap().known_below.image, ImageId(2));
     let file = state(10, 9).image(1, "a", 1).snapshots(1, &[(0, "s")]).image(5, "e", 1).clone_of(6, "f", 1);
-    assert_eq!(revived(6, Some(&file), Some(&rebuilt)).images(), ["a", "e", "f"]);
+    assert_eq!(after_restore(6, Some(&file), Some(&rebuilt)).images(), ["a", "e", "f"]);
 
-    rebuilt.begin(&stock(&[(5, 0, 1), (5, 1, 1), (6, 1, 1)]), None);
+    rebuilt.begin(&inventory(&[(5, 0, 1), (5, 1, 1), (6, 1, 1)]), None);
     assert_eq!(rebuilt.images(), ["a", "recovered-5", "recovered-6 NoRecords"]);
     assert_eq!(rebuilt.restored().unwrap().doubts[&ImageId(5)], Doubt::UnknownLayers);
-    let now = revived(6, Some(&file), Some(&rebuilt));
+    let now = after_restore(6, Some(&file), Some(&rebuilt));
     assert_eq!(now.images(), ["a", "e", "f"]);
     assert_eq!(now.restored().unwrap().doubts[&ImageId(6)], Doubt::OlderRecords);
 }
 
 /// All keys but those that a restore adds.
 fn records(state: &Backup) -> Vec<(&String, Value)> {
-    let keys = state.keys.keys().filter(|key| !super::revive::is_below(&super::revive::NOT_TAKEN, key));
+    let keys = state.keys.keys().filter(|key| !super::restore::is_below(&super::restore::NOT_TAKEN, key));
     keys.map(|key| (key, state.get(key).unwrap())).collect()
 }
 
@@ -288,9 +297,9 @@ fn the_result_is_the_same_on_whichever_host_it_begins() {
     let middle = state(15, 9).image(1, "b", 4).image(5, "short-lived", 1).with("/drain/0000000001", json!(1));
     let newest = state(20, 9).image(1, "b", 2).snapshots(1, &[(3, "t")]).image(7, "a", 1).node(4);
     for file in [None, Some(&file)] {
-        let expected = revived(5, file, Some(&newest));
+        let expected = after_restore(5, file, Some(&newest));
         for others in [[&middle, &newest], [&newest, &middle]] {
-            let mut now = revived(5, file, Some(&stale));
+            let mut now = after_restore(5, file, Some(&stale));
             others.into_iter().for_each(|catalogue| assert!(now.hear(catalogue, 9) <= 1));
             assert_eq!(records(&now), records(&expected));
             assert_eq!(now.restored().unwrap().known_below.image, ImageId(9));
@@ -304,7 +313,7 @@ fn a_large_difference_is_written_in_parts_and_what_was_created_meanwhile_stays()
         (1..=700).fold(state(revision, 701), |state, id| state.image(id, &format!("{name}{id}"), 1))
     };
     let (middle, newest) = (many(15, "m"), many(20, "n"));
-    let rebuilt = revived(5, None, Some(&many(10, "o")));
+    let rebuilt = after_restore(5, None, Some(&many(10, "o")));
     let id = rebuilt.next().image.0;
     let mut now = rebuilt.image(id, "fresh", 1).with(key::NEXT_ID, json!({"pool": 70_000, "image": id + 1}));
     assert_eq!(now.hear(&newest, 1), 1);
@@ -318,15 +327,15 @@ fn a_large_difference_is_written_in_parts_and_what_was_created_meanwhile_stays()
 #[test]
 fn restored_metadata_is_as_old_as_its_source_until_it_is_confirmed() {
     let (stale, newest) = (state(10, 2).image(1, "a", 1), state(5_000_000, 2).image(1, "b", 1));
-    let mut first = revived(5, None, Some(&stale));
-    first.begin(&stock(&[]), None);
+    let mut first = after_restore(5, None, Some(&stale));
+    first.begin(&inventory(&[]), None);
     assert_eq!(newest_of([first.clone(), newest.clone()]).as_ref(), Some(&newest));
 
     // The second rebuild takes the newest state, and names what was written after the first.
-    let mut second = revived(6, None, Some(&first));
+    let mut second = after_restore(6, None, Some(&first));
     assert_eq!((second.hear(&newest, 9), second.hear(&first, 9)), (1, 1));
     let written = Epoch(first.restored().unwrap().begin_above.unwrap().0 + 1);
-    second.begin(&Stock { epochs: [(ImageId(1), written)].into(), ..stock(&[]) }, None);
+    second.begin(&Stock { epochs: [(ImageId(1), written)].into(), ..inventory(&[]) }, None);
     assert_eq!(second.images(), ["b"]);
     assert_eq!(second.restored().unwrap().doubts, [(ImageId(1), Doubt::Forked)].into());
 
@@ -336,12 +345,12 @@ fn restored_metadata_is_as_old_as_its_source_until_it_is_confirmed() {
 
 #[test]
 fn only_data_written_since_the_record_makes_an_image_grow() {
-    let size_with = |record: &Backup, stock: &Stock, catalogue: Option<&Backup>| {
-        let mut now = revived(5, None, Some(record));
-        now.begin(stock, catalogue);
+    let size_with = |record: &Backup, inventory: &Stock, catalogue: Option<&Backup>| {
+        let mut now = after_restore(5, None, Some(record));
+        now.begin(inventory, catalogue);
         now.view().image_bytes(ImageId(1)).unwrap() / OBJECT
     };
-    let (small, data) = (state(20, 2).image(1, "a", 2), stock(&[(1, 0, 8)]));
+    let (small, data) = (state(20, 2).image(1, "a", 2), inventory(&[(1, 0, 8)]));
     assert_eq!(size_with(&small, &data, Some(&small)), 8);
     assert_eq!(size_with(&small, &Stock { data: BTreeMap::new(), ..data.clone() }, None), 2, "whiteouts");
     assert_eq!(
@@ -353,12 +362,12 @@ fn only_data_written_since_the_record_makes_an_image_grow() {
     assert_eq!(size_with(&shrinking, &data, None), 2, "the shrink was cut off");
     let head = json!({"head": {"layer": 2, "gaps": [[0, 2]]}});
     let rolled_back = small.clone().snapshots(1, &[(0, "s")]).amend(key_of(layers::LAYERS, ImageId(1)), head);
-    assert_eq!(size_with(&rolled_back, &stock(&[(1, 1, 8)]), None), 2, "a rollback has left it behind");
+    assert_eq!(size_with(&rolled_back, &inventory(&[(1, 1, 8)]), None), 2, "a rollback has left it behind");
 }
 
 #[test]
 fn going_on_without_a_host_names_the_placement_groups_that_only_it_may_hold() {
-    let mut now = revived(5, None, Some(&state(10, 2).image(1, "a", 1).node(1).node(2)));
+    let mut now = after_restore(5, None, Some(&state(10, 2).image(1, "a", 1).node(1).node(2)));
     now.keys.insert(held_key(SliceId(1)), json!({"node": 1, "epoch": 1, "pgs": {"1": ""}}).to_string());
     assert_eq!(confirm(&now.view(), false), Err(NotYet::Unheard("2 (h)".into())));
     assert_eq!(Pending::of(&now.view()).unwrap().unheld, [PgId { pool: POOL, index: 0 }]);

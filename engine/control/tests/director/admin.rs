@@ -1,10 +1,10 @@
-//! Administrators who act at the same time, and the steward.
+//! Administrators who act at the same time, and the reconciler.
 
 use super::world::*;
 use control::admin::change::{PoolChange, change_pool};
 use control::admin::votes::{Roster, next_change};
 use control::admin::{self, AdminError, Keys, disks, nodes};
-use control::steward::Steward;
+use control::reconciler::Reconciler;
 use placement::{DiskRecord, Drain, DrainScope, Retired, Settings, SliceMark, key};
 use wire::control::{KeyValue, MetaReply, MetaRequest, Write};
 use wire::{DiskUuid, NodeId, Revision, SessionId, SliceId};
@@ -57,13 +57,13 @@ impl World {
         matches!(self.submit(request), MetaReply::Applied { .. })
     }
 
-    /// Lets the steward and the director work, and nobody recover; who is out then.
-    fn out_after(&mut self, steward: &mut Steward, seconds: u64) -> Vec<u64> {
+    /// Lets the reconciler and the director work, and nobody recover; who is out then.
+    fn out_after(&mut self, reconciler: &mut Reconciler, seconds: u64) -> Vec<u64> {
         for _ in 0..seconds {
             self.advance(1000);
-            for request in steward.plan(&self.view, &Roster::default(), true, self.now) {
+            for request in reconciler.plan(&self.view, &Roster::default(), true, self.now) {
                 assert!(self.applies(&request));
-                steward.on_reply();
+                reconciler.on_reply();
             }
             self.direct(false);
         }
@@ -155,36 +155,36 @@ fn a_drain_past_backfillfull_is_refused() {
 
 #[test]
 fn dead_hosts_go_out_one_after_the_other_and_come_in_when_they_return() {
-    let (mut world, steward) = (cluster(6, 3, 2), &mut Steward::default());
+    let (mut world, reconciler) = (cluster(6, 3, 2), &mut Reconciler::default());
     world.expire(5);
     world.expire(6);
-    assert_eq!(world.out_after(steward, 595), [0; 0]);
-    assert_eq!(world.out_after(steward, 100), [5], "until its copies are made");
+    assert_eq!(world.out_after(reconciler, 595), [0; 0]);
+    assert_eq!(world.out_after(reconciler, 100), [5], "until its copies are made");
     world.live_on(10_000);
-    assert_eq!(world.out_after(steward, 2), [5, 6]);
+    assert_eq!(world.out_after(reconciler, 2), [5, 6]);
     world.live_on(20_000);
     assert!(world.records().values().all(|entry| entry.record.is_whole(3)));
     world.register(5);
-    assert_eq!(world.out_after(steward, 2), [6]);
+    assert_eq!(world.out_after(reconciler, 2), [6]);
     assert!(world.copies_of(5) > 0);
 }
 
 #[test]
 fn nobody_goes_out_under_noout_in_maintenance_or_with_half_of_the_hosts() {
-    let (mut world, steward) = (cluster(4, 2, 1), &mut Steward::default());
+    let (mut world, reconciler) = (cluster(4, 2, 1), &mut Reconciler::default());
     world.expire(3);
     world.expire(4);
-    assert_eq!(world.out_after(steward, 700), [0; 0]);
+    assert_eq!(world.out_after(reconciler, 700), [0; 0]);
     world.register(3);
     world.put(key::SETTINGS, &Settings { noout: true, ..Settings::default() });
-    assert_eq!(world.out_after(steward, 100), [0; 0]);
+    assert_eq!(world.out_after(reconciler, 100), [0; 0]);
     world.put(
         &key::drain(NodeId(4)),
         &Drain { scope: DrainScope::Primaries, since_ms: 0, downtime_s: Some(900) },
     );
     world.put(key::SETTINGS, &Settings::default());
-    assert_eq!(world.out_after(steward, 95), [0; 0]);
-    assert_eq!(world.out_after(steward, 10), [4]);
+    assert_eq!(world.out_after(reconciler, 95), [0; 0]);
+    assert_eq!(world.out_after(reconciler, 10), [4]);
 }
 
 #[test]

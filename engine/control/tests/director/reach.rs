@@ -2,7 +2,7 @@
 
 use super::world::*;
 use control::director::decide::{PgRequest, fulfil};
-use control::director::hold::{CALM_MS, HOLD_MS};
+use control::director::hold_down::{CALM_MS, HOLD_MS};
 use placement::PgRecord;
 use std::collections::BTreeSet;
 use wire::{PgId, SliceId};

@@ -18,9 +18,9 @@ use serde::Serialize;
 use std::collections::BTreeSet;
 use wire::{NodeId, PgId, SliceId};
 
-/// See the module.
+/// The state of a cluster, read at one moment.
 #[derive(Default)]
-pub struct Survey {
+pub struct ClusterState {
     /// As read.
     pub keys: Keys,
     /// The map.
@@ -33,16 +33,16 @@ pub struct Survey {
     pub roster: Roster,
 }
 
-/// What the records say that a node has.
+/// A node's placement groups, counted from the records.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize)]
-pub struct Holds {
+pub struct PgCounts {
     /// Placement groups it is primary of, or is about to hand over.
     pub primaries: usize,
     /// Placement groups that it has, or is to have, a copy of.
     pub copies: usize,
 }
 
-impl Survey {
+impl ClusterState {
     /// Reads it.
     pub fn read(cluster: &mut Cluster) -> Result<Self, Error> {
         Self::with(cluster, Vec::new())
@@ -102,7 +102,7 @@ impl Survey {
     }
 
     /// What a node has.
-    pub fn holds(&self, node: NodeId) -> Holds {
+    pub fn pg_counts(&self, node: NodeId) -> PgCounts {
         let leader = |record: &PgRecord| {
             record.primary.or_else(|| record.primary_session.and(record.acting.first().copied()))
         };
@@ -111,7 +111,7 @@ impl Survey {
             .filter_map(|(_, record)| leader(record))
             .filter(|slice| self.is_on(*slice, node))
             .count();
-        Holds { primaries, copies: self.view.pgs_of_node(node).len() }
+        PgCounts { primaries, copies: self.view.pgs_of_node(node).len() }
     }
 
     /// A placement group's state: `active+clean` and so on.
@@ -224,13 +224,13 @@ impl Survey {
                 format!("it is out, and others have taken its place: start it, or `drystone node rm {node}`")
             }
             _ if pgs.is_empty() => "it holds nothing".to_owned(),
-            (None, _) => "its copies are not made anew while noout is set".to_owned(),
+            (None, _) => "its data is not re-replicated while noout is set".to_owned(),
             (_, Some(OutWaits::ManyDown)) => {
-                "its copies are not made anew while half of the hosts are down".to_owned()
+                "its data is not re-replicated while half of the hosts are down".to_owned()
             }
             (Some(grace), waits) => {
-                let queue = if waits.is_some() { ", and the recovery under way has ended" } else { "" };
-                format!("its copies are made anew once it has been down for {}{queue}", Seconds(grace))
+                let queue = if waits.is_some() { ", and the recovery in progress has ended" } else { "" };
+                format!("its data is re-replicated once it has been down for {}{queue}", Seconds(grace))
             }
         }
     }

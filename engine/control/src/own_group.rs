@@ -18,7 +18,7 @@ const SAY_AGAIN_MS: u64 = 60_000;
 
 /// What is known of the node's group.
 #[derive(Default)]
-pub struct Belongs {
+pub struct OwnGroup {
     /// As the metadata says.
     pub group: Option<Rc<Group>>,
     /// Revisions of the keys that the disks were told of.
@@ -26,11 +26,11 @@ pub struct Belongs {
     /// Since when the node has no metadata, and why.
     waits: Option<(Mono, Lack)>,
     say_at: Mono,
-    /// When a stranger may be named again.
-    strangers_at: Mono,
+    /// When a node of another group may be logged again.
+    log_foreign_at: Mono,
 }
 
-impl Belongs {
+impl OwnGroup {
     /// Whether the node has been without metadata for longer than is usual.
     pub fn waits_long(&self, now: Mono) -> bool {
         self.waits.as_ref().is_some_and(|(since, _)| now > since.plus_ms(SAY_AFTER_MS))
@@ -155,7 +155,7 @@ impl ControlCore {
                 %node,
                 "this node's disks belong to metadata that is not here: {lost}. Nothing is founded over them. {others} Is \
                  data_dir mounted, and the right one? If the metadata is lost on all voters: `drystone meta restore FILE` \
-                 brings back a copy, `drystone meta rebuild` makes it anew from the disks"
+                 brings back a copy, `drystone meta rebuild` makes it again from the disks"
             );
         }
         self.belongs.say_at = now.plus_ms(SAY_AGAIN_MS);
@@ -163,10 +163,10 @@ impl ControlCore {
 
     /// A voter belongs to another group of the same cluster identity.
     pub(crate) fn other_group(&mut self, now: Mono, voter: NodeId, theirs: Option<GroupId>) {
-        if now < self.belongs.strangers_at {
+        if now < self.belongs.log_foreign_at {
             return;
         }
-        self.belongs.strangers_at = now.plus_ms(SAY_AGAIN_MS);
+        self.belongs.log_foreign_at = now.plus_ms(SAY_AGAIN_MS);
         let (node, own) = (self.config.node, self.belongs_to().unwrap_or_default());
         let theirs = theirs.map_or_else(|| "another one".to_owned(), |theirs| theirs.to_string());
         tracing::error!(

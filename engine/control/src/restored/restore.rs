@@ -26,7 +26,7 @@ const OF_THE_NEWEST: [&str; 7] =
 
 /// The state that a new group begins with.
 #[derive(Clone, Debug)]
-pub struct Revived {
+pub struct RestoredState {
     /// Revision of the keys.
     pub revision: Revision,
     /// Keys and values, sorted.
@@ -66,14 +66,14 @@ pub(super) fn far_above(next: Known) -> NextId {
 
 /// The first state of a group with this identity: of `meta restore` with a `file`, else of `meta rebuild`. `disks` is the newest
 /// catalogue on the disks of the host, `belongs` are the groups that they name. `None` without any source.
-pub fn revive(
+pub fn restore(
     identity: GroupId,
     file: Option<&Backup>,
     disks: Option<&Backup>,
     belongs: &BTreeSet<GroupId>,
     from: String,
     at_ms: u64,
-) -> Option<Revived> {
+) -> Option<RestoredState> {
     let (settings, of_file) = (file.or(disks)?, file.map(Backup::next));
     let (newer, older, wanted) = match file.zip(disks) {
         Some((file, disks)) if disks.age().is_newer_than(&file.age()) => (disks, Some(file), file.next()),
@@ -101,7 +101,7 @@ pub fn revive(
 
     let revision = Revision(sources().map(|backup| backup.revision.0).max().unwrap_or(0) + REVISIONS_GAP);
     let keys = keys.into_iter().collect();
-    Some(Revived { revision, keys, pools, images, nodes: newer.all(key::NODES), left_out })
+    Some(RestoredState { revision, keys, pools, images, nodes: newer.all(key::NODES), left_out })
 }
 
 fn predecessors<'a>(belongs: &BTreeSet<GroupId>, sources: impl Iterator<Item = &'a Backup>) -> Vec<GroupId> {

@@ -1,4 +1,4 @@
-//! Fencing that outlasts the service. A restarted service is a new client, and would get an image once it is free again, also
+//! Fencing that survives the service. A restarted service is a new client, and would get an image once it is free again, also
 //! for a virtual machine that was fenced, or whose disk has been replaced meanwhile. So it needs to know who had which disk
 //! before, and since when.
 
@@ -25,12 +25,12 @@ pub fn why_refused(error: &AdminError) -> Option<String> {
     Some(format!("{why}; to use what has the name now, stop the program and start it again"))
 }
 
-/// Where the next service finds the tenures of this one's users.
-pub trait Tenures {
+/// Where the next service finds the fencing tokens of this one's users.
+pub trait TokenStore {
     /// What was kept for a user.
     fn get(&self, user: &User) -> Option<Tenure>;
     /// The user has opened the image.
-    fn keep(&self, user: &User, tenure: Tenure);
+    fn keep(&self, user: &User, token: Tenure);
     /// The user has closed it.
     fn forget(&self, user: &User);
 }

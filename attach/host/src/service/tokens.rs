@@ -1,17 +1,17 @@
-//! The tenures of the service's users: a file for each, in a folder beside the socket. They need not outlast a reboot.
+//! The fencing tokens of the service's users: a file for each, in a folder beside the socket. They need not survive a reboot.
 
 use crate::own_image::is_over;
 use admin::system::paths::{with_suffix, write_whole};
-use attach::tenures::{Tenures, User};
+use attach::tokens::{TokenStore, User};
 use client::Tenure;
 use rustix::process::Pid;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 #[derive(Clone)]
-pub struct TenureFiles(PathBuf);
+pub struct TokenFiles(PathBuf);
 
-impl TenureFiles {
+impl TokenFiles {
     pub fn beside(socket: &Path) -> Self {
         Self(with_suffix(socket, ".users"))
     }
@@ -22,7 +22,7 @@ impl TenureFiles {
     }
 
     /// Also removes the files of processes that have ended.
-    fn write(&self, user: &User, tenure: Tenure) -> io::Result<()> {
+    fn write(&self, user: &User, token: Tenure) -> io::Result<()> {
         fs::create_dir_all(&self.0)?;
         let pid = |file: &fs::DirEntry| {
             Pid::from_raw(file.file_name().to_str()?.split_once('-')?.0.parse::<u32>().ok()?.try_into().ok()?)
@@ -30,18 +30,18 @@ impl TenureFiles {
         for file in fs::read_dir(&self.0)?.flatten().filter(|file| pid(file).is_some_and(is_over)) {
             let _ = fs::remove_file(file.path());
         }
-        write_whole(&self.path(user), &serde_json::to_vec(&tenure)?)
+        write_whole(&self.path(user), &serde_json::to_vec(&token)?)
     }
 }
 
-impl Tenures for TenureFiles {
+impl TokenStore for TokenFiles {
     fn get(&self, user: &User) -> Option<Tenure> {
         serde_json::from_slice(&fs::read(self.path(user)).ok()?).ok()
     }
 
-    fn keep(&self, user: &User, tenure: Tenure) {
-        if let Err(error) = self.write(user, tenure) {
-            tracing::warn!(?user, %error, folder = %self.0.display(), "fencing will not outlast a restart");
+    fn keep(&self, user: &User, token: Tenure) {
+        if let Err(error) = self.write(user, token) {
+            tracing::warn!(?user, %error, folder = %self.0.display(), "fencing will not survive a restart");
         }
     }
 

@@ -1,6 +1,6 @@
-//! The steward makes up for what is gone, and finishes what a command has begun: it marks dead nodes out and returning ones in,
-//! moves votes (`admin::votes`), and takes retired disks off the map. `retention` is its part for snapshots, and
-//! `expiry` that for the trash.
+//! The reconciler has the data of dead nodes re-replicated, and finishes what a command has begun: it marks dead nodes
+//! out and returning ones in, moves votes (`admin::votes`), and takes retired disks off the map. `retention` is its part
+//! for snapshots, and `expiry` that for the trash.
 //!
 //! Every node counts by its own clock for how long the others have been down, so a change of leader loses no time. Only the leader
 //! acts.
@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use wire::NodeId;
 use wire::control::{MetaReply, MetaRequest};
 
-/// Pause between two looks, in milliseconds.
+/// Pause between two polls, in milliseconds.
 const LOOK_MS: u64 = 500;
 /// How long a new leader waits before it takes anybody for dead, unless `out_after` is shorter: without a leader nobody could
 /// register. Also how long a change of the voters waits for a new one that is down.
@@ -39,7 +39,7 @@ impl From<MetaRequest> for Step {
 
 /// See the module.
 #[derive(Default)]
-pub struct Steward {
+pub struct Reconciler {
     planted: Planted,
     next: Mono,
     down_since: BTreeMap<NodeId, Mono>,
@@ -51,7 +51,7 @@ pub struct Steward {
     expiries: Vec<Option<String>>,
 }
 
-impl Steward {
+impl Reconciler {
     /// One that has seen nobody down yet.
     pub fn new(planted: Planted) -> Self {
         Self { planted, ..Self::default() }
@@ -132,7 +132,7 @@ impl Steward {
         let requests: Vec<MetaRequest> =
             [vote, mark, disks::unlist_retired(view)].into_iter().flatten().collect();
         for request in &requests {
-            tracing::info!(?dead, ?request, "the steward asks for a change");
+            tracing::info!(?dead, ?request, "the reconciler asks for a change");
         }
         self.in_flight = requests.len();
         requests

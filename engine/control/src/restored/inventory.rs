@@ -19,7 +19,7 @@ use wire::control::{Compare, KeyValue, MetaRequest, Write};
 use wire::shard::{Code, Position};
 use wire::{CoreId, ImageId, Layer, NodeId, OBJECT_BYTES, PoolId, Revision, SliceId};
 
-/// Time between two looks, in milliseconds: each goes over all that was counted.
+/// Time between two polls, in milliseconds: each goes over all that was counted.
 const LOOK_MS: u64 = 100;
 /// Time after which a core that has not answered is asked again, in milliseconds.
 const ASK_AGAIN_MS: u64 = 5_000;
@@ -28,7 +28,7 @@ pub(super) const IMAGES_MAX: usize = 1_000;
 
 /// See the module.
 #[derive(Default)]
-pub struct Stocks {
+pub struct Inventories {
     counted: BTreeMap<SliceId, Stock>,
     asked: BTreeMap<SliceId, Mono>,
     /// The pools that were asked about, with their numbers of placement groups.
@@ -38,11 +38,11 @@ pub struct Stocks {
     next_look: Mono,
 }
 
-impl Stocks {
+impl Inventories {
     /// A core has gone over a slice.
-    pub(crate) fn counted(&mut self, slice: SliceId, stock: Stock) {
+    pub(crate) fn counted(&mut self, slice: SliceId, inventory: Stock) {
         self.asked.remove(&slice);
-        self.counted.insert(slice, stock);
+        self.counted.insert(slice, inventory);
         self.next_look = Mono(0);
     }
 
@@ -70,7 +70,7 @@ pub(super) fn recorded(view: &View, image: ImageId) -> Option<(u64, Layer)> {
 fn unexplained(
     view: &View,
     restored: &Restored,
-    (stock, catalogue): (&Stock, Option<&Catalogue>),
+    (inventory, catalogue): (&Stock, Option<&Catalogue>),
     (pool, image): (PoolId, ImageId),
 ) -> Option<HeldImage> {
     let (id, layer) = (image.base(), image.layer());
@@ -80,11 +80,11 @@ fn unexplained(
         return (id >= restored.known_below.image).then(|| HeldImage {
             pool,
             image,
-            bytes: end_of(&stock.images),
+            bytes: end_of(&inventory.images),
         });
     };
     // Data past the end shows growth, unless it is from before a rollback or a shrink. This node may have missed the shrink.
-    let bytes = end_of(&stock.data);
+    let bytes = end_of(&inventory.data);
     let covers = |record: &Image| {
         record.shrinking_from.unwrap_or(record.size_bytes).next_multiple_of(OBJECT_BYTES as u64) >= bytes
     };
@@ -96,9 +96,9 @@ fn unexplained(
 }
 
 /// What a slice holds of a coded pool. Shards of another position than most have are left from an earlier time.
-fn shards(stock: &Stock, pool: PoolId, code: Code) -> HeldShards {
+fn shards(inventory: &Stock, pool: PoolId, code: Code) -> HeldShards {
     let mut pgs: BTreeMap<Position, PgSet> = BTreeMap::new();
-    for (pg, counts) in stock.shards.iter().filter(|(pg, _)| pg.pool == pool) {
+    for (pg, counts) in inventory.shards.iter().filter(|(pg, _)| pg.pool == pool) {
         if let Some((position, _)) = (0..code.width()).zip(counts).max_by_key(|(_, count)| **count) {
             pgs.entry(Position(position)).or_default().0.insert(pg.index);
         }
@@ -106,38 +106,38 @@ fn shards(stock: &Stock, pool: PoolId, code: Code) -> HeldShards {
     HeldShards { code, pgs }
 }
 
-/// What others have to know of a slice's stock. `catalogue` is that of its node.
+/// What others have to know of a slice's inventory. `catalogue` is that of its node.
 pub(super) fn held(
     node: NodeId,
     view: &View,
     restored: &Restored,
-    stock: &Stock,
+    inventory: &Stock,
     catalogue: Option<&Catalogue>,
 ) -> Held {
     let is_new = |pool: PoolId| pool >= restored.known_below.pool && pool < restored.new_pools;
     let has_record = |pool: PoolId| view.pools().contains_key(&pool);
     let unknown =
-        stock.images.keys().map(|(pool, _)| *pool).filter(|pool| is_new(*pool) && !has_record(*pool));
-    let unknown = unknown.filter(|pool| !stock.codes.contains_key(pool));
-    let coded = stock
+        inventory.images.keys().map(|(pool, _)| *pool).filter(|pool| is_new(*pool) && !has_record(*pool));
+    let unknown = unknown.filter(|pool| !inventory.codes.contains_key(pool));
+    let coded = inventory
         .codes
         .iter()
         .filter(|(pool, _)| is_new(**pool) || **pool < restored.new_pools && has_record(**pool));
-    let layers = stock.images.keys().filter(|(pool, _)| *pool < restored.new_pools && has_record(*pool));
+    let layers = inventory.images.keys().filter(|(pool, _)| *pool < restored.new_pools && has_record(*pool));
     let mut images: Vec<HeldImage> =
-        layers.filter_map(|layer| unexplained(view, restored, (stock, catalogue), *layer)).collect();
+        layers.filter_map(|layer| unexplained(view, restored, (inventory, catalogue), *layer)).collect();
     // Base layers first: `settle` tells a clone by its having none.
     images.sort_by_key(|shown| shown.image);
     images.truncate(IMAGES_MAX);
     let fork = restored.source.as_ref().and_then(|source| source.forked_above);
-    let forked = stock.epochs.iter().filter(|(image, epoch)| {
+    let forked = inventory.epochs.iter().filter(|(image, epoch)| {
         **image < restored.known_below.image && fork.is_some_and(|fork| **epoch > fork)
     });
     Held {
         node,
-        epoch: stock.epoch,
-        pgs: stock.pgs.iter().map(|(pool, pgs)| (*pool, PgSet(pgs.clone()))).collect(),
-        shards: coded.map(|(pool, code)| (*pool, shards(stock, *pool, *code))).collect(),
+        epoch: inventory.epoch,
+        pgs: inventory.pgs.iter().map(|(pool, pgs)| (*pool, PgSet(pgs.clone()))).collect(),
+        shards: coded.map(|(pool, code)| (*pool, shards(inventory, *pool, *code))).collect(),
         pools: unknown.collect(),
         images,
         forked: forked.map(|(image, _)| *image).take(DOUBTS_MAX).collect(),
@@ -150,12 +150,12 @@ impl ControlCore {
     fn catalogue(&self) -> Option<&Catalogue> {
         let group =
             self.belongs.group.as_ref().filter(|_| !self.config.planted.has(Bug::OlderStateBelieved))?;
-        self.stocks.catalogue.as_deref().filter(|catalogue| catalogue.precedes(group))
+        self.inventories.catalogue.as_deref().filter(|catalogue| catalogue.precedes(group))
     }
 
     fn hear_catalogue(&mut self) {
         if let Some(offered) = self.config.status.take_catalogue() {
-            self.stocks.catalogue = Some(Catalogue::newer(self.stocks.catalogue.take(), offered));
+            self.inventories.catalogue = Some(Catalogue::newer(self.inventories.catalogue.take(), offered));
         }
     }
 
@@ -178,45 +178,48 @@ impl ControlCore {
     }
 
     /// Does what is due of this node's part, and of the leader's.
-    pub(crate) fn plan_stock(&mut self, env: &mut dyn Env) {
+    pub(crate) fn plan_inventory(&mut self, env: &mut dyn Env) {
         let now = env.now();
-        if now < self.stocks.next_look || !self.mirror.is_ready() || self.belongs.group.is_none() {
+        if now < self.inventories.next_look || !self.mirror.is_ready() || self.belongs.group.is_none() {
             return;
         }
-        self.stocks.next_look = now.plus_ms(LOOK_MS);
+        self.inventories.next_look = now.plus_ms(LOOK_MS);
         self.hear_catalogue();
         if !self.view.holdings().are_hints() {
-            self.stocks = Stocks { next_look: self.stocks.next_look, ..Stocks::default() };
+            self.inventories =
+                Inventories { next_look: self.inventories.next_look, ..Inventories::default() };
             return;
         }
         self.ask_cores(now);
-        if !self.stocks.in_flight
+        if !self.inventories.in_flight
             && let Some(request) = self.next_request()
         {
-            self.stocks.in_flight = true;
-            self.ask(env, Asker::Stock, request);
+            self.inventories.in_flight = true;
+            self.ask(env, Asker::Inventory, request);
         }
     }
 
     /// Has the slices gone over that were not yet, or for other pools.
     fn ask_cores(&mut self, now: Mono) {
         let Some((restored, _)) = self.view.holdings().unsettled() else {
-            return self.stocks.counted.clear();
+            return self.inventories.counted.clear();
         };
         let pools: BTreeMap<PoolId, u32> =
             restored_pools(&self.view, restored).map(|pool| (pool.id, pool.pg_count)).collect();
-        if pools != self.stocks.pools {
-            self.stocks.pools.clone_from(&pools);
-            self.stocks.counted.clear();
-            self.stocks.asked.clear();
+        if pools != self.inventories.pools {
+            self.inventories.pools.clone_from(&pools);
+            self.inventories.counted.clear();
+            self.inventories.asked.clear();
         }
         let own = self.config.disks.iter().flat_map(|disk| &disk.slices);
         for slice in own.filter(|slice| matches!(self.opened.get(&slice.id), Some(Ok(_)))) {
-            let counted = self.stocks.counted.get(&slice.id);
-            let covers = counted.is_some_and(|stock| pools.keys().all(|pool| stock.pgs.contains_key(pool)));
-            let asked = self.stocks.asked.get(&slice.id).is_some_and(|at| now < at.plus_ms(ASK_AGAIN_MS));
+            let counted = self.inventories.counted.get(&slice.id);
+            let covers =
+                counted.is_some_and(|inventory| pools.keys().all(|pool| inventory.pgs.contains_key(pool)));
+            let asked =
+                self.inventories.asked.get(&slice.id).is_some_and(|at| now < at.plus_ms(ASK_AGAIN_MS));
             if !covers && !asked {
-                self.stocks.asked.insert(slice.id, now);
+                self.inventories.asked.insert(slice.id, now);
                 let msg = CoreMsg::TakeStock { slice: slice.id, pools: pools.clone() };
                 self.feed.order(CoreId(slice.core), msg);
             }
@@ -243,9 +246,9 @@ impl ControlCore {
 
     /// The first slice of which something else is written down than what it holds. A retired disk holds nothing that counts.
     fn next_held(&self, restored: &Restored, revision: Revision) -> Option<MetaRequest> {
-        let mut counted = self.stocks.counted.iter().filter(|(slice, _)| !self.view.gone().has(**slice));
-        counted.find_map(|(slice, stock)| {
-            let held = held(self.config.node, &self.view, restored, stock, self.catalogue());
+        let mut counted = self.inventories.counted.iter().filter(|(slice, _)| !self.view.gone().has(**slice));
+        counted.find_map(|(slice, inventory)| {
+            let held = held(self.config.node, &self.view, restored, inventory, self.catalogue());
             (self.view.holdings().of(*slice) != Some(&held)).then(|| self.say_held(*slice, &held, revision))
         })
     }

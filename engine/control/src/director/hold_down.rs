@@ -1,7 +1,7 @@
-//! Live members that a primary has thrown out stay out for a while: taken back at once, they would be thrown out
+//! Live members that a primary has dropped stay out for a while: taken back at once, they would be dropped
 //! again at once, and each time stops the PG's I/O.
 //!
-//! A member that is thrown out again soon after it was taken back stays out for twice as long. A member that its
+//! A member that is dropped again soon after it was taken back stays out for twice as long. A member that its
 //! primary could not reach may be fine for another one: what one primary held against it does not bind the next. Where
 //! nobody serves there is nothing to stop, and the pause stays short.
 
@@ -10,14 +10,14 @@ use reactor::Mono;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{PgId, SliceId};
 
-/// How long a live member that a primary has thrown out stays out, in milliseconds: at first, and at most. The trial at
-/// the end stops I/O for half a second if it is in vain: a hundredth of the time in the long run.
+/// How long a live member that a primary has dropped stays out, in milliseconds: at first, and at most. The trial at
+/// the end stops I/O for half a second if it fails: a hundredth of the time in the long run.
 pub const HOLD_MS: std::ops::RangeInclusive<u64> = 5_000..=60_000;
-/// A member that was not thrown out again for so long, in milliseconds, starts anew.
+/// A member that was not dropped again for this long, in milliseconds, starts over.
 pub const CALM_MS: u64 = 60_000;
 
 #[derive(Clone, Copy, Debug)]
-struct Hold {
+struct HoldDown {
     /// While nobody serves the PG.
     first: Mono,
     until: Mono,
@@ -26,7 +26,7 @@ struct Hold {
     by: Option<SliceId>,
 }
 
-impl Hold {
+impl HoldDown {
     fn binds(&self, record: Option<&PgRecord>, now: Mono) -> bool {
         let Some(record) = record else { return now < self.until };
         let nobody = record.primary.is_none() && record.primary_session.is_none();
@@ -37,13 +37,13 @@ impl Hold {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct Holds {
-    holds: BTreeMap<(PgId, SliceId), Hold>,
+pub struct HoldDowns {
+    holds: BTreeMap<(PgId, SliceId), HoldDown>,
     /// When something about a hold changes.
     looks: BTreeSet<(Mono, PgId, SliceId)>,
 }
 
-impl Holds {
+impl HoldDowns {
     /// A live member has left the acting set of a PG whose primary was `primary`.
     pub fn dropped(&mut self, pg: PgId, slice: SliceId, primary: Option<SliceId>, now: Mono) {
         let by = primary.filter(|primary| *primary != slice);
@@ -53,7 +53,7 @@ impl Holds {
         }
         let (first, most) = (*HOLD_MS.start(), *HOLD_MS.end());
         let pause_ms = before.map_or(first, |hold| (hold.pause_ms * 2).min(most));
-        let hold = Hold { first: now.plus_ms(first), until: now.plus_ms(pause_ms), pause_ms, by };
+        let hold = HoldDown { first: now.plus_ms(first), until: now.plus_ms(pause_ms), pause_ms, by };
         self.holds.insert((pg, slice), hold);
         self.looks.insert((hold.first, pg, slice));
     }
@@ -62,7 +62,7 @@ impl Holds {
     pub fn of(&self, pg: PgId, record: Option<&PgRecord>, now: Mono) -> BTreeSet<SliceId> {
         let holds = self.holds.range((pg, SliceId(0))..=(pg, SliceId(u64::MAX)));
         let bound = holds.filter(|(_, hold)| hold.binds(record, now)).map(|((_, slice), _)| *slice);
-        // One that has been taken back and serves is not thrown out by what was held against it as a member: it
+        // One that has been taken back and serves is not dropped by what was held against it as a member: it
         // would be taken back at once, because nobody serves then, and so on without end.
         bound.filter(|slice| record.is_none_or(|record| record.primary != Some(*slice))).collect()
     }
@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn nobody_is_held_out_of_what_it_serves() {
         let (pg, slice, now) = (PgId { pool: PoolId(1), index: 0 }, SliceId(3), Mono(0));
-        let mut holds = Holds::default();
+        let mut holds = HoldDowns::default();
         holds.dropped(pg, slice, None, now);
         let again = now.plus_ms(*HOLD_MS.start() + 1);
         holds.dropped(pg, slice, None, again);
@@ -126,7 +126,7 @@ mod tests {
         assert_eq!(
             holds.of(pg, Some(&record(Some(3))), later),
             [].into(),
-            "taken back, it is not thrown out again"
+            "taken back, it is not dropped again"
         );
     }
 }
