@@ -4,7 +4,7 @@
 //! The client lives in this thread; waiting means letting it work until the answer is there.
 
 mod clock;
-mod disks;
+
 pub mod layers;
 pub mod names;
 
@@ -13,11 +13,12 @@ use crate::deadline::{Deadline, wall_ms};
 use client::{
     AdminDone, AdminError, Findings, ImageHandle, IoDone, IoError, Op, OpenMode, Options, SubmitError, Survey,
 };
-use control::admin::snapshots::LayerError;
-use control::admin::{self, Keys, PoolSpec, change, images, import};
 use drystone::{Client, Hosting};
-use placement::{Image, ImageState, Pool, ScrubDepth, Settings, key};
+use meta::admin::snapshots::LayerError;
+use meta::admin::{self, Keys, PoolSpec, images, import};
+use placement::{Image, ImageState, Pool, Settings, key};
 use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 use wire::control::{Change, Compare, KeyValue, MetaReply, MetaRequest, VoterInfo, Write};
@@ -25,8 +26,6 @@ use wire::{ClusterId, ImageId, NodeId, PgId, PoolId, Revision};
 
 /// Port of the control core when the configuration names none.
 pub const DEFAULT_CONTROL_PORT: u16 = 7700;
-/// Most copies of an object: beyond this, more copies add cost and no safety.
-pub const COPIES_MAX: u8 = 7;
 /// Keys asked for in one request: an answer of this many small records fits a control frame.
 const RANGE_ITEMS: u32 = 1000;
 /// How often a compare-and-swap is tried: a platform may create hundreds of images at once.
@@ -121,9 +120,9 @@ pub fn addresses(text: &str) -> Result<Vec<SocketAddr>, Error> {
 pub struct Members {
     /// All members, by number.
     pub members: Vec<VoterInfo>,
-    /// Who is to vote when the change under way is complete; empty without one.
+    /// Who is to vote when the change in progress is complete; empty without one.
     pub target: Vec<NodeId>,
-    /// No change is under way, and every voter that can be heard knows so.
+    /// No change is in progress, and every voter that can be heard knows so.
     pub settled: bool,
 }
 
@@ -150,8 +149,8 @@ impl Cluster {
 
     /// The cluster's identity.
     pub fn id(&mut self) -> Result<ClusterId, Error> {
-        let found = self.get::<placement::Cluster>(key::CLUSTER)?.map(|(found, _)| found.id);
-        found.ok_or(Error::NotFound { kind: "key", name: key::CLUSTER.into() })
+        let found = self.value::<placement::Cluster>(key::CLUSTER)?.map(|found| found.id);
+        found.ok_or(Error::not_found("key", key::CLUSTER))
     }
 
     fn turn(&mut self, wait: Duration) -> Result<(), Error> {
@@ -168,11 +167,6 @@ impl Cluster {
     }
 
     fn meta(&mut self, what: &str, request: MetaRequest) -> Result<MetaReply, Error> {
-        // No key is that long. Whoever wants such a name is told what is wrong with it.
-        if matches!(&request, MetaRequest::Range { prefix, .. } if prefix.len() > consensus::bounds::KEY_BYTES_MAX)
-        {
-            return Ok(MetaReply::Range { revision: Revision(0), items: Vec::new(), more: false });
-        }
         match self.ask(what, request)? {
             MetaReply::Failed { status } => {
                 let source = AdminError::NoAnswer { last: wire::Status::from_u8(status) };
@@ -197,46 +191,55 @@ impl Cluster {
 
     /// All keys with a prefix.
     pub fn range(&mut self, prefix: &str) -> Result<Vec<KeyValue>, Error> {
-        let what = format!("read metadata below {prefix}");
-        let request = MetaRequest::Range { prefix: prefix.to_string(), limit: RANGE_ITEMS };
-        match self.meta(&what, request)? {
-            MetaReply::Range { items, more: false, .. } => Ok(items),
+        match self.first_keys(prefix, RANGE_ITEMS)? {
+            (_, items, false) => Ok(items),
             // More than one answer holds: a subscription's snapshot comes in as many parts as it takes.
-            MetaReply::Range { revision, .. } => self.long_range(prefix, revision),
+            (revision, ..) => self.long_range(prefix, revision),
+        }
+    }
+
+    /// The revision, the first keys with a prefix, and whether there are more.
+    fn first_keys(&mut self, prefix: &str, limit: u32) -> Result<(Revision, Vec<KeyValue>, bool), Error> {
+        // No key is that long. Whoever wants such a name is told what is wrong with it.
+        if prefix.len() > consensus::bounds::KEY_BYTES_MAX {
+            return Ok((Revision(0), Vec::new(), false));
+        }
+        let what = format!("read metadata below {prefix}");
+        match self.meta(&what, MetaRequest::Range { prefix: prefix.to_owned(), limit })? {
+            MetaReply::Range { revision, items, more } => Ok((revision, items, more)),
             _ => Err(malformed(&what, prefix)),
         }
     }
 
+    /// All keys with a prefix as of one revision, from the copy of the node that is asked.
+    pub fn copy_of(&mut self, prefix: &str) -> Result<(Revision, Vec<KeyValue>), Error> {
+        let mut copy = Default::default();
+        self.watching = false;
+        self.watch(prefix, |revision, changes| {
+            let put =
+                |change: &Change| if let Change::Put(item) = change { Some(item.clone()) } else { None };
+            copy = (revision, changes.iter().filter_map(put).collect());
+            Ok(false)
+        })?;
+        self.client.watch(&[]);
+        Ok(copy)
+    }
+
     /// What one answer holds of the keys with a prefix, and whether there is more.
     pub fn range_part(&mut self, prefix: &str) -> Result<(Vec<KeyValue>, bool), Error> {
-        let what = format!("read metadata below {prefix}");
-        match self.meta(&what, MetaRequest::Range { prefix: prefix.to_string(), limit: u32::MAX })? {
-            MetaReply::Range { items, more, .. } => Ok((items, more)),
-            _ => Err(malformed(&what, prefix)),
-        }
+        self.first_keys(prefix, u32::MAX).map(|(_, items, more)| (items, more))
     }
 
     /// From the node's own copy, once that has reached a revision.
     fn long_range(&mut self, prefix: &str, wanted: Revision) -> Result<Vec<KeyValue>, Error> {
         let deadline = Deadline::after(FOLLOW_LIMIT);
-        self.watching = false;
         while !deadline.passed() {
-            let mut all = None;
-            self.watch(prefix, |revision, changes| {
-                let items = changes.iter().filter_map(|change| match change {
-                    Change::Put(item) => Some(item.clone()),
-                    Change::Delete { .. } => None,
-                });
-                all = (revision >= wanted).then(|| items.collect());
-                Ok(false)
-            })?;
-            self.client.watch(&[]);
-            match all {
-                Some(all) => return Ok(all),
-                None => self.pause(SWAP_BACKOFF)?,
+            match self.copy_of(prefix)? {
+                (revision, items) if revision >= wanted => return Ok(items),
+                _ => self.pause(SWAP_BACKOFF)?,
             }
         }
-        Err(Error::TimedOut { what: format!("the metadata below {prefix}"), seconds: FOLLOW_LIMIT.as_secs() })
+        Err(Error::timed_out(format!("the metadata below {prefix}"), FOLLOW_LIMIT))
     }
 
     /// Who keeps the metadata.
@@ -297,23 +300,53 @@ impl Cluster {
         Ok(())
     }
 
+    /// Looks again after each change until `look` has a result. `look` is told whether `limit` is over, and then has to end it.
+    pub fn wait_until<T>(
+        &mut self,
+        limit: Duration,
+        mut look: impl FnMut(&mut Self, bool) -> Result<Option<T>, Error>,
+    ) -> Result<T, Error> {
+        let deadline = Deadline::after(limit);
+        loop {
+            match look(self, deadline.passed())? {
+                Some(found) => return Ok(found),
+                None => self.wait_for_change()?,
+            }
+        }
+    }
+
     /// A key's value, decoded, and its revision; `None` when it does not exist.
     pub fn get<T: DeserializeOwned>(&mut self, key: &str) -> Result<Option<(T, Revision)>, Error> {
         self.item(key)?.map(|item| Ok((decode(&item)?, item.mod_revision))).transpose()
     }
 
+    /// The same without the revision.
+    pub fn value<T: DeserializeOwned>(&mut self, key: &str) -> Result<Option<T>, Error> {
+        self.item(key)?.as_ref().map(decode).transpose()
+    }
+
     /// A key is the first of its prefix.
     fn item(&mut self, key: &str) -> Result<Option<KeyValue>, Error> {
-        let what = format!("read metadata below {key}");
-        match self.meta(&what, MetaRequest::Range { prefix: key.to_owned(), limit: 1 })? {
-            MetaReply::Range { items, .. } => Ok(items.into_iter().find(|item| item.key == key)),
-            _ => Err(malformed(&what, key)),
-        }
+        Ok(self.first_keys(key, 1)?.1.into_iter().find(|item| item.key == key))
     }
 
     /// All values with a prefix, decoded.
     pub fn list<T: DeserializeOwned>(&mut self, prefix: &str) -> Result<Vec<T>, Error> {
         self.range(prefix)?.iter().map(decode).collect()
+    }
+
+    /// The same of keys that name placement groups.
+    pub fn by_pg<T: DeserializeOwned>(
+        &mut self,
+        prefix: &str,
+        pg_of: fn(&str) -> Option<PgId>,
+    ) -> Result<BTreeMap<PgId, T>, Error> {
+        let items = self.range(prefix)?;
+        items
+            .iter()
+            .filter_map(|item| Some((pg_of(&item.key)?, item)))
+            .map(|(pg, item)| Ok((pg, decode(item)?)))
+            .collect()
     }
 
     /// All pools.
@@ -323,27 +356,12 @@ impl Cluster {
 
     /// Creates a pool, if the registered nodes can hold it.
     pub fn create_pool(&mut self, spec: &PoolSpec) -> Result<Pool, Error> {
-        if spec.code.is_none() {
-            check_copies(spec.copies)?;
-        }
         self.change("the list of pools", &admin::reads_create_pool(), |keys| admin::create_pool(keys, spec))
     }
 
     /// What is set for the whole cluster.
     pub fn settings(&mut self) -> Result<Settings, Error> {
-        Ok(self.get(key::SETTINGS)?.map(|(settings, _)| settings).unwrap_or_default())
-    }
-
-    /// Changes what is set for the whole cluster.
-    pub fn change_settings(&mut self, how: impl Fn(&mut Settings)) -> Result<Settings, Error> {
-        self.change("the settings", &change::reads_settings(), |keys| change::change_settings(keys, &how))
-    }
-
-    /// Asks the primary of a placement group to compare its copies now.
-    pub fn want_scrub(&mut self, pg: PgId, depth: ScrubDepth) -> Result<(), Error> {
-        self.apply("the placement group", &admin::reads_want_scrub(pg), |keys| {
-            admin::want_scrub(keys, pg, depth)
-        })
+        Ok(self.value(key::SETTINGS)?.unwrap_or_default())
     }
 
     /// All images.
@@ -353,8 +371,8 @@ impl Cluster {
 
     /// An image by number.
     pub fn image_by_id(&mut self, id: ImageId) -> Result<Image, Error> {
-        let image = self.get(&key::image(id))?.map(|(image, _)| image);
-        image.ok_or_else(|| Error::NotFound { kind: "image", name: format!("number {id}") })
+        let image = self.value(&key::image(id))?;
+        image.ok_or_else(|| Error::not_found("image", format!("number {id}")))
     }
 
     /// Whether a pool lies on a slice that takes no more data.
@@ -372,14 +390,19 @@ impl Cluster {
     }
 
     /// Creates an image that is to be filled; nobody else can open it before `finish_import`.
-    pub fn begin_import(&mut self, name: &str, pool: &str, size_bytes: u64) -> Result<Image, Error> {
+    pub(crate) fn begin_import(&mut self, name: &str, pool: &str, size_bytes: u64) -> Result<Image, Error> {
         self.change("the list of images", &admin::reads_create_image(name), |keys| {
             import::begin_import(keys, pool, name, size_bytes, wall_ms())
         })
     }
 
     /// Makes an image larger while it is being filled, and has the open one follow.
-    pub fn grow_import(&mut self, image: &Image, open: &mut OpenImage, size_bytes: u64) -> Result<(), Error> {
+    pub(crate) fn grow_import(
+        &mut self,
+        image: &Image,
+        open: &mut OpenImage,
+        size_bytes: u64,
+    ) -> Result<(), Error> {
         self.change("the image", &import::reads_import(image), |keys| {
             import::grow_import(keys, image, size_bytes)
         })?;
@@ -399,22 +422,14 @@ impl Cluster {
     }
 
     /// All data is there: the image gets its size, and everybody may open it.
-    pub fn finish_import(&mut self, image: &Image, size_bytes: u64) -> Result<Image, Error> {
+    pub(crate) fn finish_import(&mut self, image: &Image, size_bytes: u64) -> Result<Image, Error> {
         self.change("the image", &import::reads_import(image), |keys| {
             import::finish_import(keys, image, size_bytes)
         })
     }
 
-    /// Sets an image's recorded size.
-    pub fn set_image_size(&mut self, name: &str, size_bytes: u64, may_shrink: bool) -> Result<(), Error> {
-        let Image { id, name, .. } = self.image(name)?;
-        let reads = [key::image_name(&name), key::image(id)];
-        self.change("the image", &reads, |keys| admin::resize_image(keys, &name, size_bytes, may_shrink))
-            .map(drop)
-    }
-
     /// Forgets an image with its snapshots; primaries erase what no clone needs.
-    pub fn forget_image(&mut self, image: &Image) -> Result<(), Error> {
+    pub(crate) fn forget_image(&mut self, image: &Image) -> Result<(), Error> {
         let removal = self.apply("the image", &images::reads_remove(image.id), |keys| {
             match keys.get::<Image>(&key::image(image.id))? {
                 Some(now) if image.state() == ImageState::Trashed && now.state() != ImageState::Trashed => {
@@ -477,7 +492,7 @@ impl Cluster {
         }
     }
 
-    /// Lets the client work for so long.
+    /// Lets the client work for this long.
     pub fn pause(&mut self, time: Duration) -> Result<(), Error> {
         let deadline = Deadline::after(time);
         while !deadline.passed() {
@@ -519,27 +534,27 @@ impl Cluster {
         self.committed
     }
 
-    /// Asks all primaries about one image's own layers, by way of any open image. Nothing else may be under way. It waits for
-    /// PGs that are down until `gives_up`; after that this connection is good for metadata and surveys only.
-    pub fn survey(
+    /// Asks all primaries about one image's own layers, through any open image. Nothing else may be in flight. It waits for
+    /// PGs that are down until `gives_up`; after that this connection is good for metadata and scans only.
+    pub fn scan(
         &mut self,
         via: OpenImage,
-        survey: Survey,
+        scan: Survey,
         gives_up: impl Fn() -> bool,
     ) -> Result<Findings, Error> {
-        let ticket = self.client.survey(via.handle, survey, 0).map_err(|error| match error {
-            SubmitError::ImageRemoved => Error::Survey(IoError::ImageRemoved),
+        let ticket = self.client.survey(via.handle, scan, 0).map_err(|error| match error {
+            SubmitError::ImageRemoved => Error::Scan(IoError::ImageRemoved),
             error => Error::Client(error.to_string()),
         })?;
         while !gives_up() {
             if let Some(done) = self.next_io_until(Deadline::after(TURN))? {
                 let findings = self.client.findings(&done);
                 if done.ticket == ticket {
-                    return findings.map_err(Error::Survey);
+                    return findings.map_err(Error::Scan);
                 }
             }
         }
-        Err(Error::Survey(IoError::TimedOut))
+        Err(Error::Scan(IoError::TimedOut))
     }
 
     /// Opens an image or snapshot. One in the trash can only be read.
@@ -556,7 +571,7 @@ impl Cluster {
             match self.admin()? {
                 AdminDone::Opened { ticket: done, result } if done == ticket => {
                     let handle = result.map_err(|source| match source {
-                        AdminError::NotFound => Error::NotFound { kind: "image", name: name.into() },
+                        AdminError::NotFound => Error::not_found("image", name),
                         source => Error::Admin { what: format!("open image {name}"), source },
                     })?;
                     let size_bytes = self.client.info(handle).map_or(0, |info| info.size_bytes);
@@ -572,10 +587,7 @@ impl Cluster {
         let open = self.open(&image.name, mode)?;
         match self.id_of(open) == Some(image.id) {
             true => Ok(open),
-            false => Err(Error::NotFound {
-                kind: "image",
-                name: format!("{} with number {}", image.name, image.id),
-            }),
+            false => Err(Error::not_found("image", format!("{} with number {}", image.name, image.id))),
         }
     }
 
@@ -595,7 +607,7 @@ impl Cluster {
         info.map_or(image.size_bytes, |info| info.disk_bytes)
     }
 
-    /// Whether operations are under way.
+    /// Whether operations are in flight.
     pub fn is_busy(&self) -> bool {
         self.client.is_busy()
     }
@@ -625,12 +637,6 @@ impl Cluster {
             self.turn(TURN)?;
         }
     }
-}
-
-pub(crate) fn check_copies(copies: u8) -> Result<(), Error> {
-    let refusal =
-        || Error::refused(format!("keep {copies} copies"), format!("a pool has at most {COPIES_MAX}"));
-    if copies > COPIES_MAX { Err(refusal()) } else { Ok(()) }
 }
 
 fn malformed(what: &str, key: &str) -> Error {

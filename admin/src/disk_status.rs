@@ -1,6 +1,6 @@
 //! The disks of a cluster: which serve, which have failed and why, which are slower than the others.
 
-use crate::units::ByteSize;
+use crate::units::{ByteSize, millis};
 use crate::words::shell_word;
 use placement::{Disk, Live, Node, NodeStats, SliceStat};
 use serde::Serialize;
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use wire::{DiskUuid, NodeId};
 
-/// A disk that needs so many times as long per operation as the cluster's median disk is reported. Service
+/// A disk that needs this many times as long per operation as the cluster's median disk is reported. Service
 /// times are powers of two, so that less than four times would be within their error.
 const SLOW_TIMES: u64 = 8;
 /// A disk faster than this is never reported, in microseconds: half of what a disk with moving parts may
@@ -119,11 +119,6 @@ pub fn grown(unused_bytes: u64, path: &Path, node: Option<NodeId>) -> String {
         }
     };
     format!("has grown, and {unused} of it are unused: {way}")
-}
-
-/// Microseconds as milliseconds.
-pub fn millis(us: u64) -> String {
-    if us >= 10_000 { format!("{} ms", us / 1000) } else { format!("{:.1} ms", us as f64 / 1000.0) }
 }
 
 /// All disks that the nodes have registered.

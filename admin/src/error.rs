@@ -76,7 +76,7 @@ pub enum Error {
     },
     /// The primaries did not say what an image holds.
     #[error("cannot ask the nodes what the image holds: {0}")]
-    Survey(client::IoError),
+    Scan(client::IoError),
     /// Something of that name does not exist.
     #[error("no {kind} named '{name}'")]
     NotFound {
@@ -93,7 +93,7 @@ pub enum Error {
         /// Its name there.
         entry: String,
     },
-    /// A request that makes no sense or would do harm. The reason says what can be asked instead.
+    /// A request that is invalid or would do harm. The reason says what can be asked instead.
     #[error("cannot {what}: {why}")]
     Refused {
         /// What was asked.
@@ -137,7 +137,7 @@ pub enum Error {
     },
     /// What was asked of pools or images cannot be.
     #[error(transparent)]
-    Plan(#[from] control::admin::AdminError),
+    Plan(#[from] meta::admin::AdminError),
     /// A compare-and-swap lost too often, or the given revision is not the present one.
     #[error("{what} was changed by somebody else meanwhile")]
     Changed {
@@ -221,9 +221,19 @@ impl Error {
         Self::Io { what: what.into(), source }
     }
 
+    /// See [`Error::NotFound`].
+    pub fn not_found(kind: &'static str, name: impl ToString) -> Self {
+        Self::NotFound { kind, name: name.to_string() }
+    }
+
+    /// See [`Error::TimedOut`].
+    pub fn timed_out(what: impl Into<String>, limit: std::time::Duration) -> Self {
+        Self::TimedOut { what: what.into(), seconds: limit.as_secs() }
+    }
+
     /// What sort of thing is missing, or exists already.
     pub fn subject(&self) -> Option<&'static str> {
-        use control::admin::AdminError::{Exists, NotFound};
+        use meta::admin::AdminError::{Exists, NotFound};
         match self {
             Self::NotFound { kind, .. } | Self::Plan(NotFound { kind, .. } | Exists { kind, .. }) => {
                 Some(kind)
@@ -243,6 +253,22 @@ impl Error {
         let cause = (error == client::SubmitError::ImageRemoved).then_some(client::IoError::ImageRemoved);
         Self::ImageIo { what, offset, why: error.to_string(), cause }
     }
+}
+
+impl From<serde_json::Error> for Error {
+    fn from(error: serde_json::Error) -> Self {
+        Self::Json(error.to_string())
+    }
+}
+
+/// For `map_err`: the system has failed at this.
+pub fn doing(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Error {
+    |source| Error::io(what, source)
+}
+
+/// The same of a file: `at("write", path)`.
+pub fn at<'a>(verb: &'a str, path: &'a std::path::Path) -> impl Fn(std::io::Error) -> Error + Copy + 'a {
+    move |source| Error::io(format!("{verb} {}", path.display()), source)
 }
 
 impl Failure for Error {
@@ -266,14 +292,14 @@ impl Failure for Error {
             Self::Admin {
                 source: client::AdminError::Refused { status: wire::Status::NoMetadata, .. }, ..
             } => "start the voters that are missing; where all have lost their metadata, `drystone meta rebuild` makes \
-                  it anew from the disks"
+                  it again from the disks"
                 .into(),
             Self::Admin { source: client::AdminError::Removing, .. } => {
                 "`drystone image rm` again finishes the removal".into()
             }
             Self::Admin { source: client::AdminError::Importing, .. }
-            | Self::Plan(control::admin::AdminError::Importing { .. }) => {
-                "`drystone image ls` shows whether the import goes on, and what to do if it does not".into()
+            | Self::Plan(meta::admin::AdminError::Importing { .. }) => {
+                "`drystone image ls` shows whether the import continues, and what to do if it does not".into()
             }
             Self::InUse { why, .. } if !why.may_force => {
                 "close it there first (a machine that has died is forgotten within 10 s)".into()
@@ -287,16 +313,16 @@ impl Failure for Error {
                     .into()
             }
             Self::NotRaw { convert, .. } => format!("{convert}   # or --raw: byte by byte all the same"),
-            Self::NotFound { kind, .. } | Self::Plan(control::admin::AdminError::NotFound { kind, .. }) => {
+            Self::NotFound { kind, .. } | Self::Plan(meta::admin::AdminError::NotFound { kind, .. }) => {
                 format!("`{}` shows what there is", listing_of(kind)?)
             }
             Self::InTrash { entry, .. } => {
                 format!("`drystone trash restore {entry}` brings it back; as {entry} it can also be exported or cloned")
             }
-            Self::Plan(control::admin::AdminError::NotEmpty { .. }) => "`drystone image ls --all` shows them, with those in the trash".into(),
+            Self::Plan(meta::admin::AdminError::NotEmpty { .. }) => "`drystone image ls --all` shows them, with those in the trash".into(),
             Self::NoRoom { .. } => "see `drystone explain full`".into(),
-            Self::Full { .. } => "see `drystone explain full`; the cluster goes on when there is room".into(),
-            Self::ImageIo { cause: Some(cause), .. } | Self::Survey(cause) => image_hint(*cause)?.into(),
+            Self::Full { .. } => "see `drystone explain full`; the cluster continues when there is room".into(),
+            Self::ImageIo { cause: Some(cause), .. } | Self::Scan(cause) => image_hint(*cause)?.into(),
             Self::TimedOut { .. } => {
                 "`drystone status` shows how far things are; a busy machine may only need longer: try again".into()
             }
@@ -304,10 +330,10 @@ impl Failure for Error {
                 "`drystone doctor` checks this host; the node's log says more (`journalctl -u drystone`)".into()
             }
             Self::Io { source, .. } => io_hint(source.kind())?.into(),
-            Self::Plan(control::admin::AdminError::NoRoom { .. } | control::admin::AdminError::TooFull { .. }) => {
+            Self::Plan(meta::admin::AdminError::NoRoom { .. } | meta::admin::AdminError::TooFull { .. }) => {
                 "undrain another node or add one; --primaries-only is enough for maintenance".into()
             }
-            Self::Plan(control::admin::AdminError::LastCopy { .. }) => {
+            Self::Plan(meta::admin::AdminError::LastCopy { .. }) => {
                 "nothing was changed. `drystone explain pg` says where the copies are".into()
             }
             Self::Voters { problem, .. } => problem.hint()?.into(),

@@ -2,7 +2,7 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
-use control::admin::{Keys, clones, images, some_of};
+use meta::admin::{Keys, clones, images, some_of};
 use placement::layers::{self, Layers, Snapshot, Trashed, key_of};
 use placement::{Image, Pool, key};
 use serde::Serialize;
@@ -24,7 +24,7 @@ pub struct ShownSnapshot {
     /// Its image's name, or the last one that it had.
     pub image: String,
     image_id: ImageId,
-    /// The part behind the `@`.
+    /// The part after the `@`.
     pub name: String,
     /// Never given twice within an image.
     pub id: Layer,
@@ -169,7 +169,7 @@ pub struct ShownParent {
     /// Its image's name, or the last one that it had.
     pub image: String,
     image_id: ImageId,
-    /// The part behind the `@`.
+    /// The part after the `@`.
     pub name: String,
     id: Layer,
     /// It or its image was removed.
@@ -272,7 +272,7 @@ impl ShownImage {
     /// Of one image.
     pub fn one(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
         let found = Self::read(cluster, |prefix| key_of(prefix, image))?.pop();
-        found.ok_or_else(|| Error::NotFound { kind: "image", name: format!("number {image}") })
+        found.ok_or_else(|| Error::not_found("image", format!("number {image}")))
     }
 
     /// Of all.
@@ -318,7 +318,7 @@ impl ShownImage {
 }
 
 fn show_parent(cluster: &mut Cluster, (image_id, id): (ImageId, Layer)) -> Result<ShownParent, Error> {
-    let image = cluster.get::<Image>(&key::image(image_id))?.map(|(image, _)| image);
+    let image = cluster.value::<Image>(&key::image(image_id))?;
     let (name, hidden) = cluster
         .snapshot_at(image_id, id)?
         .map_or_else(|| (format!("number {id}"), true), |found| (found.name, found.hidden));

@@ -1,12 +1,13 @@
 //! Disk images that are not the plain bytes of a disk, recognised by how they begin. Taken for raw, each would become a
 //! disk on which nothing can be found.
 
+use meta::admin::quoted;
 use std::fmt;
 use std::path::Path;
 
 /// Bytes from the start that `Format::of` wants to see.
 pub const HEAD_BYTES: usize = 4096;
-/// A fixed VHD is a raw image with this many bytes behind it.
+/// A fixed VHD is a raw image with this many bytes after it.
 pub const VHD_FOOTER_BYTES: u64 = 512;
 const VHD: &[u8] = b"conectix";
 
@@ -109,8 +110,6 @@ impl fmt::Display for Format {
         }
     }
 }
-
-pub use control::admin::quoted;
 
 #[cfg(test)]
 mod tests {

@@ -4,14 +4,12 @@ use std::path::Path;
 
 /// A path as a shell wants it.
 pub fn shell_word(path: &Path) -> String {
-    let text = path.display().to_string();
-    let plain = |c: char| c.is_alphanumeric() || "/._-+:,@%=".contains(c);
-    if text.chars().all(plain) { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
+    meta::admin::quoted(&path.to_string_lossy())
 }
 
 /// The first of `send-20310405-060000`, `send-20310405-060000-2` and so on that is free.
 pub fn dated_name(prefix: &str, ms: u64, is_taken: impl Fn(&str) -> bool) -> String {
-    let date = control::date::date(ms);
+    let date = meta::date::date(ms);
     let mut parts = date.split(' ').map(|part| part.replace(['-', ':'], ""));
     let first = format!("{prefix}-{}-{}", parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     let others = (2..).map(|count| format!("{first}-{count}"));

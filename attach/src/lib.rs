@@ -10,6 +10,8 @@
 //! This room may know `wire`, `placement`, `client` and the traits of `reactor`; `cli` puts it on sockets. Start reading at
 //! `service`.
 
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
 pub mod bitmaps;
 mod block_status;
 mod extents;
@@ -22,7 +24,7 @@ pub mod problem;
 pub mod proto;
 mod service;
 pub mod space_wait;
-pub mod tenures;
+pub mod tokens;
 pub mod transmission;
 
 pub use service::{Attach, LISTENER};

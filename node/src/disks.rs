@@ -5,8 +5,8 @@
 
 use crate::Error;
 use crate::error::{DiskProblem, Preparation};
-use crate::signatures::{Disk, Signature};
 use admin::system::random_u128;
+use admin::system::signatures::{Disk, EDGE_BYTES, Signature};
 use reactor::backend::DiskFile;
 use rustix::fs::{Advice, fadvise};
 use std::fs::{File, OpenOptions};
@@ -82,9 +82,21 @@ fn signatures(
     Disk::new(&file).and_then(|disk| look(&disk)).map_err(|error| problem(path, error))
 }
 
+/// Known signatures beside what Drystone itself keeps on a prepared disk.
+pub fn beside(disk: &Disk<'_>, own: &DiskSuper) -> std::io::Result<Vec<Signature>> {
+    let is_own = |at: u64| {
+        let within = |start: u64, len: u64| (start..start.saturating_add(len)).contains(&at);
+        DiskSuper::offsets().iter().any(|start| within(*start, BLOCK_BYTES as u64))
+            || own.slices.iter().any(|slice| within(slice.offset, slice.len))
+    };
+    Ok(disk.known()?.into_iter().filter(|signature| !is_own(signature.at)).collect())
+}
+
+const _: () = assert!(EDGE_BYTES == FIRST_SLICE_BYTES, "what lies before the first slice is an edge");
+
 /// What others have left on a prepared disk, outside its slices. Whoever knows it by that may take the disk for theirs.
 pub fn leftovers(path: &Path, superblock: &DiskSuper) -> Result<Vec<Signature>, Error> {
-    signatures(path, |disk| disk.beside(superblock))
+    signatures(path, |disk| beside(disk, superblock))
 }
 
 fn choose(path: &Path, bytes: u64) -> Result<DiskSuper, Error> {
@@ -192,7 +204,7 @@ pub fn in_use(path: &Path) -> Result<Option<String>, Error> {
         };
         let known = SliceSuper::choose(&read(0)?, &read(1)?);
         let held = match known {
-            // Behind the last checkpoint there may be changes that no opening has counted yet.
+            // After the last checkpoint there may be changes that no opening has counted yet.
             Ok(known) => {
                 store::generation::has_held(known.generation) || read(known.log)?.starts_with(b"DRYC")
             }
@@ -346,13 +358,13 @@ mod tests {
             panic!("was not blank")
         };
         let Prepared::Already(again) = prepare(&path, CLUSTER, None, 4, Existing::Keep).unwrap() else {
-            panic!("was prepared anew")
+            panic!("was prepared again")
         };
         assert_eq!(first, again);
         let error = problem_of(prepare(&path, CLUSTER, None, 8, Existing::Keep).err().unwrap());
         assert!(matches!(error, DiskProblem::Prepared { slices: 4, .. }), "{error}");
         let Prepared::Fresh(new) = prepare(&path, CLUSTER, None, 8, Existing::Overwrite).unwrap() else {
-            panic!("was not prepared anew")
+            panic!("was not prepared again")
         };
         assert_ne!(new.disk, first.disk);
         assert_eq!(new.slices.len(), 8);

@@ -8,11 +8,12 @@ use crate::disks::{self, Existing, Prepared};
 use crate::error::DiskProblem;
 use crate::run::take_space;
 use admin::cluster::Cluster;
-use admin::context::Context;
+use admin::context::{Context, Unattended};
 use admin::disk_status::DiskStatus;
+use admin::operations::disk::{Add, Retire};
 use admin::plan::Plan;
-use admin::retirement::{self, Found, Retirement, loss_of, take_out};
-use admin::survey::Survey;
+use admin::retirement::{self, Found, loss_of};
+use admin::state::ClusterState;
 use admin::system::paths::absolute;
 use admin::units::ByteSize;
 use consensus::{GROUP_KEY, Group};
@@ -20,7 +21,7 @@ use placement::{Disk, Live, Node, Slice, key};
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 use store::DiskSuper;
-use wire::control::{MetaRequest, Write};
+use wire::control::MetaRequest;
 use wire::{ClusterId, DiskUuid, NodeId, Revision, SliceId};
 
 /// A file that is to be a disk.
@@ -87,16 +88,16 @@ pub fn add(
         let why = format!("node {node} is not up: put the disk into its node.disks and start it");
         return Err(Error::refused(what(), why));
     }
-    let survey = Survey::read(cluster)?;
+    let current = ClusterState::read(cluster)?;
     let (mut plan, _) =
-        Plan::of(what(), &survey, &pretend(&survey, node, &path, &args.file, args.slices())?)?;
+        Plan::of(what(), &current, &pretend(&current, node, &path, &args.file, args.slices())?)?;
     plan.effects.extend(args.overwrite.then(|| "whatever is on the disk is destroyed".to_owned()));
     if !context.agrees(&plan)? {
         return Ok(None);
     }
     let id = cluster.id()?;
     let superblock = ready_disk(cluster, &path, args, id, node)?;
-    cluster.take_up(node, superblock.disk, &path)?;
+    take_up(cluster, node, superblock.disk, &path)?;
     Ok(Some(format!(
         "disk {} on {} serves on node {node} and is being filled. {}",
         superblock.disk,
@@ -106,35 +107,28 @@ pub fn add(
 }
 
 /// Takes a disk out of the cluster for good.
-pub fn retire(
-    cluster: &mut Cluster,
-    context: &dyn Context,
-    args: &Retirement,
-) -> Result<Option<String>, Error> {
-    let survey = Survey::read(cluster)?;
-    let old = retirement::find(&survey, &args.disk, args.node)?;
-    if !context.agrees(&retirement::plan(&survey, &old, args)?)? {
-        return Ok(None);
-    }
-    let lost = take_out(cluster, &old, args, None)?;
-    let loss = loss_of(cluster, &lost)?;
-    let edit = record(None, cluster.id()?, old.node, own_path(&old, &survey), None);
-    Ok(Some(format!("{} is retired. {edit}{loss}", old.name())))
+pub fn retire(cluster: &mut Cluster, context: &dyn Context, args: &Retire) -> Result<Option<String>, Error> {
+    let current = ClusterState::read(cluster)?;
+    let old = retirement::find(&current, &args.disk, args.node)?;
+    let Some(outcome) = exactly(args, &old, None).run(cluster, context)? else { return Ok(None) };
+    let loss = loss_of(cluster, &outcome.reply.lost)?;
+    let edit = record(None, cluster.id()?, old.node, own_path(&old, &current), None);
+    Ok(Some(format!("{}. {edit}{loss}", outcome.text)))
 }
 
 /// Retires a disk, and puts another one in its place.
 pub fn replace(
     cluster: &mut Cluster,
     context: &dyn Context,
-    going: &Retirement,
+    going: &Retire,
     args: &NewDisk,
 ) -> Result<Option<String>, Error> {
-    let survey = Survey::read(cluster)?;
-    let old = retirement::find(&survey, &going.disk, going.node)?;
+    let current = ClusterState::read(cluster)?;
+    let old = retirement::find(&current, &going.disk, going.node)?;
     let slices = args.slices.map_or(old.disk.slices.len(), |slices| slices as usize);
-    let with_new = pretend(&survey, old.node, &args.disk, &args.file, slices)?;
+    let with_new = pretend(&current, old.node, &args.disk, &args.file, slices)?;
     let mut plan =
-        retirement::plan(&Survey::of(survey.keys.after(&with_new), survey.roster.clone())?, &old, going)?;
+        going.plan_on(&ClusterState::of(current.keys.after(&with_new), current.roster.clone())?, &old)?;
     plan.what = format!("replace {} by {}", old.name(), args.disk.display());
     plan.effects
         .extend(args.overwrite.then(|| format!("whatever is on {} is destroyed", args.disk.display())));
@@ -159,13 +153,14 @@ pub fn replace(
     let (Prepared::Fresh(new) | Prepared::Already(new)) =
         disks::prepare(&args.disk, id, Some(old.node), slices, existing)?;
     if new.disk == old.disk.uuid {
-        return Err(Error::refused("replace a disk by itself", "--overwrite prepares it anew"));
+        return Err(Error::refused("replace a disk by itself", "--overwrite prepares it again"));
     }
-    let lost = take_out(cluster, &old, going, Some(new.disk))?;
+    let retired = exactly(going, &old, Some(new.disk)).run(cluster, &Unattended)?;
+    let lost = retired.map(|outcome| outcome.reply.lost).unwrap_or_default();
     let (node, path) = (old.node, args.disk.display());
     let up = is_up(cluster, node)?;
-    let taken = if up { cluster.take_up(node, new.disk, &new_path) } else { Ok(()) };
-    let edit = record(args.config.as_deref(), id, node, own_path(&old, &survey), Some(&new_path));
+    let taken = if up { take_up(cluster, node, new.disk, &new_path) } else { Ok(()) };
+    let edit = record(args.config.as_deref(), id, node, own_path(&old, &current), Some(&new_path));
     let (name, disk, loss) = (old.name(), new.disk, loss_of(cluster, &lost)?);
     if let Err(error) = taken {
         let why =
@@ -182,38 +177,47 @@ pub fn replace(
     Ok(Some(format!("{name} is retired, disk {disk} on {path} takes its place {when}. {edit}{loss}")))
 }
 
+/// The request for the very disk that was found: its path may lead to another one by then.
+fn exactly(request: &Retire, old: &Found, replaced_by: Option<DiskUuid>) -> Retire {
+    Retire { disk: old.disk.uuid.to_string(), replaced_by, ..*request }
+}
+
+/// Has a running node take a prepared disk.
+pub(crate) fn take_up(
+    cluster: &mut Cluster,
+    node: NodeId,
+    disk: DiskUuid,
+    path: &Path,
+) -> Result<(), admin::Error> {
+    Add { node, disk, path: path.to_owned() }.run(cluster, &Unattended).map(drop)
+}
+
 /// A disk's path, unless another disk of its node has that by now.
-fn own_path<'a>(old: &'a Found, survey: &Survey) -> Option<&'a Path> {
+fn own_path<'a>(old: &'a Found, current: &ClusterState) -> Option<&'a Path> {
     let path = Path::new(&old.disk.path);
     let shares = |other: &DiskStatus| {
         other.node == old.node && other.disk != old.disk.uuid && is_same_path(other.path.as_ref(), path)
     };
-    (!old.disk.path.is_empty() && !survey.disks().iter().any(shares)).then_some(path)
+    (!old.disk.path.is_empty() && !current.disks().iter().any(shares)).then_some(path)
 }
 
 /// For a forecast only: the transaction that gives a node a disk like this one. Whether the disk can be used shows when it is prepared.
 fn pretend(
-    survey: &Survey,
+    current: &ClusterState,
     node: NodeId,
     path: &Path,
     file: &NewFile,
     slices: usize,
 ) -> Result<MetaRequest, Error> {
     const SLICES_MAX: usize = 256;
-    let record = survey.view.nodes().get(&node).cloned();
-    let mut record = record
-        .ok_or_else(|| Error::Admin(admin::Error::NotFound { kind: "node", name: node.to_string() }))?;
+    let record = current.view.nodes().get(&node).cloned();
+    let mut record = record.ok_or_else(|| Error::Admin(admin::Error::not_found("node", node)))?;
     let (bytes, slices) = (file.bytes(path), slices.min(SLICES_MAX) as u64);
     let slices = (0..slices)
         .map(|at| Slice { id: SliceId(u64::MAX - at), core: 0, size_bytes: bytes / slices })
         .collect();
     record.disks.push(Disk { uuid: DiskUuid(0), path: String::new(), slices });
-    let value = serde_json::to_string(&record)
-        .map_err(|error| Error::Admin(admin::Error::Json(error.to_string())))?;
-    Ok(MetaRequest::Txn {
-        compares: Vec::new(),
-        writes: vec![Write::Put { key: key::node(node), value, lease: None }],
-    })
+    Ok(MetaRequest::Txn { compares: Vec::new(), writes: vec![meta::admin::put(key::node(node), &record)?] })
 }
 
 fn node_of(args: &NewDisk) -> Result<NodeId, Error> {
@@ -251,7 +255,7 @@ fn ready_disk(
         }
         let nodes: Vec<Node> = cluster.list(key::NODES)?;
         let all = nodes.iter().flat_map(|node| node.disks.iter().map(move |disk| (node.id, disk)));
-        let live = cluster.get::<Live>(&key::live(node))?.map(|(live, _)| live.failed).unwrap_or_default();
+        let live = cluster.value::<Live>(&key::live(node))?.map(|live| live.failed).unwrap_or_default();
         // One that the node was started without may come back: the node sees whether it is the same.
         let missing = |owner: NodeId, disk: &Disk| {
             owner == node && disk.slices.iter().all(|slice| live.contains(&slice.id))

@@ -1,6 +1,6 @@
 //! What can go wrong with a node's configuration, disks and files.
 
-use crate::signatures::{Signature, listed};
+use admin::system::signatures::{Signature, listed};
 use admin::words::shell_word;
 use admin::{Failure, Kind};
 use std::path::PathBuf;
@@ -51,8 +51,8 @@ pub enum Error {
     },
 }
 
-impl From<control::admin::AdminError> for Error {
-    fn from(error: control::admin::AdminError) -> Self {
+impl From<meta::admin::AdminError> for Error {
+    fn from(error: meta::admin::AdminError) -> Self {
         Self::Admin(error.into())
     }
 }
@@ -243,7 +243,7 @@ impl DiskProblem {
     fn hint(&self, path: &str) -> Option<String> {
         Some(match self {
             Self::Blank => format!("prepare it: drystone disk prepare {path}"),
-            Self::Prepared { .. } => "--force prepares it anew and destroys what is on it".into(),
+            Self::Prepared { .. } => "--force prepares it again and destroys what is on it".into(),
             Self::Foreign { asked, .. } => {
                 let flags = asked.map_or(String::new(), |Preparation { cluster, slices }| {
                     format!(" --slices {slices} --cluster-id {cluster}")

@@ -1,13 +1,14 @@
 //! The way back when all voters of the metadata are lost. It works on the files of one stopped node and asks nobody.
 
-use crate::backup::{self, Backup, sync_dir};
+use crate::backup::{self, Backup};
 use crate::config::NodeConfig;
 use crate::disks::{self, peek};
 use crate::{Error, found};
 use admin::context::Context;
 use admin::deadline::wall_ms;
-use control::date::date;
-use control::restored::{LeftOut, Revived, newest_of, revive};
+use admin::system::paths::open_directory_of;
+use control::restored::{LeftOut, RestoredState, newest_of, restore};
+use meta::date::date;
 use placement::restored::{RESTORED, Restored};
 use reactor::backend::DiskFile;
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,7 +69,7 @@ fn read_file(path: &Path) -> Result<Backup, Error> {
 
 /// Metadata that is ready to begin again.
 pub struct Restore {
-    state: Revived,
+    state: RestoredState,
     /// What it holds and what happens, for a person.
     pub plan: String,
 }
@@ -101,7 +102,7 @@ fn plan(config: &NodeConfig, file: Option<&Backup>, found: &Found, from: String)
         return Err(Error::refused("bring the metadata back", why));
     }
     let identity = found::new_group()?;
-    let Some(state) = revive(identity, file, found.newest.as_ref(), &found.belongs, from.clone(), wall_ms())
+    let Some(state) = restore(identity, file, found.newest.as_ref(), &found.belongs, from.clone(), wall_ms())
     else {
         let why = match found.unread.is_empty() {
             true => "no disk of this node has a copy of it: run this on a host whose disks have one, or use \
@@ -121,7 +122,7 @@ pub fn apply(
     context: &dyn Context,
 ) -> Result<String, Error> {
     let aside = set_region_aside(config)?;
-    let Revived { revision, keys, .. } = state;
+    let RestoredState { revision, keys, .. } = state;
     let aside = aside.map_or(String::new(), |path| format!(" The old region is now {}.", path.display()));
     found::write_region(config, &found::beginning(config, revision, keys), false).inspect_err(|_| {
         context.note(&format!("The node has no metadata until this command succeeds.{aside}"))
@@ -136,13 +137,10 @@ pub fn apply(
 }
 
 fn names<'a>(all: impl Iterator<Item = &'a str>) -> String {
-    let all: Vec<&str> = all.collect();
-    let more = all.len().saturating_sub(NAMES_MAX);
-    let shown = all.into_iter().take(NAMES_MAX).collect::<Vec<_>>().join(", ");
-    if more > 0 { format!("{shown} and {more} more") } else { shown }
+    meta::admin::first_of(&Vec::from_iter(all), NAMES_MAX)
 }
 
-fn in_words(config: &NodeConfig, state: &Revived, found: &Found, from: &str) -> String {
+fn in_words(config: &NodeConfig, state: &RestoredState, found: &Found, from: &str) -> String {
     let mut lines = vec![format!("From {from}:")];
     let (pools, images) = (&state.pools, &state.images);
     lines.push(format!("  {} pools: {}", pools.len(), names(pools.iter().map(|pool| pool.name.as_str()))));
@@ -202,7 +200,7 @@ fn set_region_aside(config: &NodeConfig) -> Result<Option<PathBuf>, Error> {
         .map(|count| config.data_dir.join(format!("meta.set-aside-{count}")))
         .find(|aside| !aside.exists())
         .unwrap_or_default();
-    std::fs::rename(&path, &aside).and_then(|()| sync_dir(&config.data_dir)).map_err(io)?;
+    std::fs::rename(&path, &aside).and_then(|()| open_directory_of(&aside)?.sync_all()).map_err(io)?;
     Ok(Some(aside))
 }
 

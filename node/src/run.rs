@@ -73,7 +73,7 @@ fn watch_cores(mut running: Running) -> std::io::Result<Receiver<Ended>> {
     Ok(ended)
 }
 
-/// Runs a node until it is told to stop or cannot go on. `is_told_to_stop` says so once for each time.
+/// Runs a node until it is told to stop or cannot continue. `is_told_to_stop` says so once for each time.
 pub fn run(
     config: &NodeConfig,
     port_file: Option<&Path>,
@@ -167,8 +167,7 @@ fn announce(
         control: now.control.unwrap_or(config.control),
         http: now.http.unwrap_or(config.http),
     };
-    let text = serde_json::to_string(&addresses)
-        .map_err(|error| Error::Admin(admin::Error::Json(error.to_string())))?;
+    let text = serde_json::to_string(&addresses).map_err(admin::Error::from)?;
     if let Some(path) = port_file {
         write_whole(path, text.as_bytes())
             .map_err(|source| Error::io(format!("write {}", path.display()), source))?;

@@ -6,27 +6,26 @@
 mod draft;
 mod steps;
 
-use crate::config::{self, ConfigFile, DEFAULT_CONTROL_PORT, Voter};
+use crate::config::{self, ConfigFile, Voter};
 use crate::{Error, disks};
 use admin::cluster::{Cluster, addresses};
-use admin::context::Context;
+use admin::context::{Context, Unattended};
 use admin::deadline::{Deadline, wall_ms};
 use admin::health::probes;
-use admin::survey::Survey;
-use admin::units::{End, Seconds};
-use control::admin::Keys;
-use control::admin::join::{self, Applicant, Grant, Token};
-use control::admin::votes::{self, Roster};
-use control::clock::OFF_MAX_MS;
+use admin::operations::join::{IssueToken, TOKEN_TTL, join_line, new_token};
+use admin::state::ClusterState;
+use admin::units::Seconds;
 pub use draft::Options;
+use meta::admin::Keys;
+use meta::admin::join::{self, Applicant, Grant, Token};
+use meta::admin::votes::{self, Roster};
+use meta::clock::OFF_MAX_MS;
 use placement::{Node, key};
 use std::net::SocketAddr;
 use std::time::Duration;
 pub use steps::Setup;
 use wire::{ClusterId, NodeId};
 
-/// How long a token lasts unless a flag says it.
-const TOKEN_TTL: Seconds = Seconds(24 * 3600);
 /// How long a running node may take to answer, in milliseconds.
 const ANSWER_MS: u64 = 3_000;
 /// How long `join` waits for the voters to change.
@@ -41,47 +40,12 @@ fn impatient(nodes: &[SocketAddr]) -> Result<Cluster, Error> {
     Ok(Cluster::with_options(nodes, client::Options { admin_timeout_ms: ANSWER_MS, ..Default::default() })?)
 }
 
-fn live_nodes(survey: &Survey) -> Vec<Node> {
-    survey.nodes().into_iter().filter(|node| survey.is_up(node.id)).collect()
+fn live_nodes(current: &ClusterState) -> Vec<Node> {
+    current.nodes().into_iter().filter(|node| current.is_up(node.id)).collect()
 }
 
-fn join_line(contact: SocketAddr, token: Token) -> String {
-    let contact =
-        if contact.port() == DEFAULT_CONTROL_PORT { contact.ip().to_string() } else { contact.to_string() };
-    format!("drystone cluster join {contact} --token {token} --disk /dev/disk/by-id/DISK")
-}
-
-fn new_token(cluster: ClusterId) -> Result<Token, Error> {
-    Ok(Token::new(cluster, admin::system::random_u128()? as u64))
-}
-
-/// A new token, and when it expires.
-fn issue(
-    cluster: &mut Cluster,
-    ttl: Option<End>,
-    uses_left: Option<u32>,
-) -> Result<(Token, Option<u64>), Error> {
-    let (token, now) = (new_token(cluster.id()?)?, cluster.clock()?);
-    let (since_ms, expires_ms) = ttl.unwrap_or(End::After(TOKEN_TTL.0)).span(now)?;
-    let lasts_ms = expires_ms.filter(|_| now.counts_down).map(|ms| ms - since_ms);
-    let grant = Grant { expires_ms: expires_ms.unwrap_or(u64::MAX), lasts_ms, uses_left };
-    cluster.apply("the tokens", &[key::JOIN_TOKENS.to_owned()], |keys| join::issue(keys, token, grant))?;
-    Ok((token, expires_ms))
-}
-
-/// Shows what is about to be done, and says whether to go on.
+/// Shows what is about to be done, and says whether to continue.
 pub type Agree<'a> = &'a dyn Fn(&Setup<'_>) -> Result<bool, admin::Error>;
-
-/// A new token, when it expires, and the command with which a host joins.
-pub fn invite(
-    cluster: &mut Cluster,
-    ttl: Option<End>,
-    uses: Option<u32>,
-) -> Result<(Token, Option<u64>, String), Error> {
-    let (token, expires_ms) = issue(cluster, ttl, uses)?;
-    let contact = live_nodes(&Survey::read(cluster)?).first().map(|node| node.control);
-    Ok((token, expires_ms, join_line(contact.ok_or_else(|| refused("no node is up"))?, token)))
-}
 
 /// Begins a cluster that is to have this many voters. Returns what was done, if it was agreed to.
 pub fn create<'a>(
@@ -96,8 +60,9 @@ pub fn create<'a>(
             return Ok(None);
         }
         setup.carry_out(None)?;
-        setup.token =
-            setup.own_node().and_then(|mut node| issue(&mut node, None, None)).ok().map(|(token, _)| token);
+        let issued =
+            setup.own_node().and_then(|mut node| Ok(IssueToken::default().run(&mut node, &Unattended)?));
+        setup.token = issued.ok().flatten().map(|outcome| outcome.reply.token);
         return Ok(Some(setup));
     }
     let cut_off = ConfigFile::read(&host.pending_file()).ok().and_then(|file| file.cluster.id);
@@ -139,8 +104,8 @@ pub fn join<'a>(
         refused("it needs --token: `drystone cluster token` on a host of the cluster prints one")
     })?;
     let mut cluster = Cluster::at(&addresses(contact)?)?;
-    let (id, survey) = (founded(&mut cluster, context)?, settled(&mut cluster)?);
-    let voters = voters(&mut cluster, &survey)?;
+    let (id, current) = (founded(&mut cluster, context)?, settled(&mut cluster)?);
+    let voters = voters(&mut cluster, &current)?;
     let own_disks = host
         .disks
         .iter()
@@ -154,12 +119,12 @@ pub fn join<'a>(
     };
     let cluster_ms = cluster.clock()?.date_ms;
     let off_ms = cluster_ms.abs_diff(wall_ms());
-    let admit = |keys: &Keys| join::admit(keys, &survey.roster, &applicant, cluster_ms);
+    let admit = |keys: &Keys| join::admit(keys, &current.roster, &applicant, cluster_ms);
     let setup_as = |node| Setup::first(host, host.draft(id, node, &applicant.identity, &voters)?, false);
     let reads = join::reads_admit(token);
 
     let mut setup = setup_as(admit(&cluster.keys(&reads)?)?.0)?;
-    setup.warnings.extend(probes::unreachable(&live_nodes(&survey)));
+    setup.warnings.extend(probes::unreachable(&live_nodes(&current)));
     setup.warnings.extend((off_ms > OFF_MAX_MS).then(|| {
         format!(
             "this host's clock differs from the cluster's by {} (harmless to data)",
@@ -190,33 +155,29 @@ fn founded(cluster: &mut Cluster, context: &dyn Context) -> Result<ClusterId, Er
     Ok(cluster.id()?)
 }
 
-/// The cluster, when no change of the voters is under way or due, or after `VOTERS_LIMIT`.
-fn settled(cluster: &mut Cluster) -> Result<Survey, Error> {
-    let deadline = Deadline::after(VOTERS_LIMIT);
-    loop {
-        let survey = Survey::read(cluster)?;
-        let is_due = votes::next_change(&survey.view, &survey.roster, &Default::default()).is_some();
-        if deadline.passed() || !is_due && !survey.roster.is_changing() {
-            return Ok(survey);
-        }
-        cluster.wait_for_change()?;
-    }
+/// The cluster, when no change of the voters is in progress or due, or after `VOTERS_LIMIT`.
+fn settled(cluster: &mut Cluster) -> Result<ClusterState, Error> {
+    Ok(cluster.wait_until(VOTERS_LIMIT, |cluster, is_late| {
+        let current = ClusterState::read(cluster)?;
+        let is_due = votes::next_change(&current.view, &current.roster, &Default::default()).is_some();
+        Ok((is_late || !is_due && !current.roster.is_changing()).then_some(current))
+    })?)
 }
 
 /// The voters, at the addresses under which they registered last.
-fn voters(cluster: &mut Cluster, survey: &Survey) -> Result<Vec<Voter>, Error> {
+fn voters(cluster: &mut Cluster, current: &ClusterState) -> Result<Vec<Voter>, Error> {
     let members = cluster.voters()?.members;
     let voter = |&node: &NodeId| {
         let stored =
             || config::socket_address(&members.iter().find(|member| member.node == node)?.address).ok();
         Some(Voter {
             node,
-            address: survey.view.nodes().get(&node).map(|record| record.control).or_else(stored)?,
+            address: current.view.nodes().get(&node).map(|record| record.control).or_else(stored)?,
         })
     };
-    let mut voters: Vec<Voter> = survey.roster.voters.iter().filter_map(voter).collect();
+    let mut voters: Vec<Voter> = current.roster.voters.iter().filter_map(voter).collect();
     // A forgotten voter may have no address left. For a new node the list only says whom to ask, but its length must be odd.
-    voters.sort_by_key(|voter| !survey.is_up(voter.node));
+    voters.sort_by_key(|voter| !current.is_up(voter.node));
     voters.truncate(voters.len().saturating_sub(1) | 1);
     voters.sort_by_key(|voter| voter.node);
     Ok(voters)

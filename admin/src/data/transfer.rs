@@ -1,5 +1,5 @@
 //! Bulk movement of image data: from a file or pipe into an image, out of an image into a file or pipe,
-//! and wiping. Many requests are kept under way; zeroes are neither sent nor written.
+//! and wiping. Many requests are kept in flight; zeroes are neither sent nor written.
 
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
@@ -20,9 +20,9 @@ use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
 /// Bytes moved by one request: eight objects, enough for streaming and little enough for a progress bar.
 pub const CHUNK_BYTES: u64 = 8 * OBJECT_BYTES as u64;
-/// Requests of 1 MiB that a transfer keeps under way.
+/// Requests of 1 MiB that a transfer keeps in flight.
 pub const DEFAULT_DEPTH: u16 = 16;
-/// How long a failed transfer waits for what it has under way.
+/// How long a failed transfer waits for what it has in flight.
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);
 /// Objects removed by one request: as many as the client takes at once.
 const DELETE_OBJECTS: u64 = client::MAX_IO_BYTES / OBJECT_BYTES as u64;
@@ -34,7 +34,7 @@ const STOP_LOOK: Duration = Duration::from_millis(200);
 pub(crate) const STOP_POLL: Timespec = Timespec { tv_sec: 0, tv_nsec: STOP_LOOK.subsec_nanos() as _ };
 
 /// Reads from a file or pipe, and interrupts each long wait, so that the reader can look whether it is to stop: after a signal
-/// the system goes on with a read by itself.
+/// the system continues with a read by itself.
 pub struct Polled(pub File);
 
 impl Read for Polled {
@@ -49,7 +49,7 @@ impl Read for Polled {
 /// How a transfer runs.
 #[derive(Clone, Copy)]
 pub struct Pace<'a> {
-    /// Requests under way.
+    /// Requests in flight.
     pub depth: usize,
     /// Shows how far it is.
     pub bar: &'a Bar,
@@ -80,6 +80,12 @@ impl<'a> Pipeline<'a> {
     pub fn new(cluster: &'a mut Cluster, image: OpenImage, what: &'static str, pace: Pace<'a>) -> Self {
         let pace = Pace { depth: pace.depth.max(1), ..pace };
         Self { cluster, image, pace, in_flight: 0, spare: Vec::new(), what }
+    }
+
+    /// Does the work, and then waits for what a failure has left in flight.
+    pub fn run<T>(mut self, work: impl FnOnce(&mut Self) -> Result<T, Error>) -> Result<T, Error> {
+        let result = work(&mut self);
+        self.settle().and(result)
     }
 
     fn buffer(&mut self, len: u64) -> Result<IoBuf, Error> {
@@ -128,7 +134,7 @@ impl<'a> Pipeline<'a> {
             self.pace.stop.check()?;
             if let Some((limit, _)) = patience.filter(|(_, deadline)| deadline.passed()) {
                 let what = "the cluster to serve the image".to_owned();
-                return Err(Error::TimedOut { what, seconds: limit.as_secs() });
+                return Err(Error::timed_out(what, limit));
             }
         }
     }
@@ -149,7 +155,7 @@ impl<'a> Pipeline<'a> {
         Ok(())
     }
 
-    /// After a failure: lets what is under way end, so that it cannot be taken for a later transfer's.
+    /// After a failure: lets what is in flight end, so that it cannot be taken for a later transfer's.
     /// Bounded, because operations are tried for ever while the cluster cannot serve.
     pub fn settle(&mut self) -> Result<(), Error> {
         let deadline = Deadline::after(SETTLE_LIMIT);
@@ -176,7 +182,7 @@ impl<'a> Pipeline<'a> {
         mut write: impl FnMut(u64, &[u8]) -> std::io::Result<()>,
     ) -> Result<(), Error> {
         let Pace { depth, bar, .. } = self.pace;
-        // Reads complete in any order. Those under way and those that wait for their turn are `depth` at most.
+        // Reads complete in any order. Those in flight and those that wait for their turn are `depth` at most.
         let window: RefCell<BTreeMap<u64, Option<IoBuf>>> = RefCell::default();
         let mut place = |offset: u64, io: IoDone| {
             let (mut window, mut free) = (window.borrow_mut(), None);
@@ -231,7 +237,7 @@ impl Moved {
     }
 }
 
-/// What to do when the source goes on behind the image's end.
+/// What to do when the source continues past the image's end.
 #[derive(Clone, Copy, Debug)]
 pub enum Beyond<'a> {
     /// It is an error: the size was given, or is the source's.
@@ -257,10 +263,7 @@ pub fn import(
     import: Import<'_>,
     pace: Pace<'_>,
 ) -> Result<Moved, Error> {
-    let mut pipeline = Pipeline::new(cluster, image, "write the image", pace);
-    let moved = import_through(&mut pipeline, import);
-    pipeline.settle()?;
-    moved
+    Pipeline::new(cluster, image, "write the image", pace).run(|pipeline| import_through(pipeline, import))
 }
 
 /// Makes the image so large that `need` bytes fit, and at least twice as large as it was: few changes of its
@@ -359,10 +362,7 @@ pub enum Sink {
 
 /// Copies a whole image to a sink.
 pub fn export(cluster: &mut Cluster, image: OpenImage, sink: Sink, pace: Pace<'_>) -> Result<Moved, Error> {
-    let mut pipeline = Pipeline::new(cluster, image, "read the image", pace);
-    let moved = export_through(&mut pipeline, sink);
-    pipeline.settle()?;
-    moved
+    Pipeline::new(cluster, image, "read the image", pace).run(|pipeline| export_through(pipeline, sink))
 }
 
 fn export_through(pipeline: &mut Pipeline<'_>, mut sink: Sink) -> Result<Moved, Error> {
@@ -397,10 +397,8 @@ pub fn wipe(
     to: u64,
     pace: Pace<'_>,
 ) -> Result<(), Error> {
-    let mut pipeline = Pipeline::new(cluster, image, "remove data of the image", pace);
-    let wiped = wipe_through(&mut pipeline, from, to);
-    pipeline.settle()?;
-    wiped
+    Pipeline::new(cluster, image, "remove data of the image", pace)
+        .run(|pipeline| wipe_through(pipeline, from, to))
 }
 
 fn wipe_through(pipeline: &mut Pipeline<'_>, from: u64, to: u64) -> Result<(), Error> {
@@ -423,7 +421,7 @@ fn wipe_through(pipeline: &mut Pipeline<'_>, from: u64, to: u64) -> Result<(), E
     pipeline.drain(&mut count)
 }
 
-/// The first byte at or behind `at` that is not in a hole, or `None` behind the last data.
+/// The first byte at or after `at` that is not in a hole, or `None` after the last data.
 fn next_data(file: &File, at: u64) -> std::io::Result<Option<u64>> {
     match rustix::fs::seek(file, rustix::fs::SeekFrom::Data(at)) {
         Ok(data) => Ok(Some(data)),

@@ -1,8 +1,8 @@
 //! Why a stream cannot be made, or is refused.
 
 use super::Kind;
-use crate::formats::quoted;
 use crate::words::dated_name;
+use meta::admin::quoted;
 use thiserror::Error;
 
 /// See the module.
@@ -24,7 +24,7 @@ pub enum StreamError {
     #[error("the stream has an invalid record before byte {0}")]
     Invalid(u64),
     /// More follows.
-    #[error("the source goes on after the stream's end at byte {0}: import one stream at a time")]
+    #[error("the source continues after the stream's end at byte {0}: import one stream at a time")]
     Trailing(u64),
     /// The target lacks this snapshot.
     #[error(
@@ -104,7 +104,7 @@ impl StreamError {
             }
             Self::Diverged { image, snapshot } => {
                 let kept = dated_name("changed", crate::deadline::wall_ms(), |_| false);
-                let [kept, base] = [&kept, snapshot].map(|name| control::admin::last_word(&format!("{image}@{name}")));
+                let [kept, base] = [&kept, snapshot].map(|name| meta::admin::last_word(&format!("{image}@{name}")));
                 format!(
                     "`drystone snap create {kept}` keeps those changes. After that, `drystone snap rollback {base}`, and repeat the command"
                 )
@@ -123,7 +123,7 @@ impl StreamError {
             }
             Self::Running(_) => "wait for that run to end".into(),
             Self::Line(_) => {
-                "repeat the command, which goes on where it stopped. --via must reach drystone 0.4.0 or later"
+                "repeat the command, which continues where it stopped. --via must reach drystone 0.4.0 or later"
                     .into()
             }
             Self::Target { hint, .. } => format!("on the target: {}", hint.as_ref()?),

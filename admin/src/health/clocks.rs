@@ -1,7 +1,7 @@
-//! Nodes whose wall clock is wrong. Nothing expires early by such a clock (`control::clock`). But people compare logs by it, scrubs
+//! Nodes whose wall clock is wrong. Nothing expires early by such a clock (`meta::clock`). But people compare logs by it, scrubs
 //! are dated by it, and certificates and backups around the cluster may depend on it.
 
-use control::clock::OFF_MAX_MS;
+use meta::clock::OFF_MAX_MS;
 use placement::{Node, NodeStats};
 use std::collections::BTreeMap;
 use wire::NodeId;
@@ -45,7 +45,7 @@ mod tests {
     const NOW: u64 = 1_700_000_000_000;
     const MINUTE: i64 = 60_000;
 
-    /// What is said of nodes whose clocks are off by so many minutes.
+    /// What is said of nodes whose clocks are off by this many minutes.
     fn said(off: &[i64]) -> Vec<String> {
         let stats = |off: &i64| NodeStats {
             wall_ms: Some(NOW.saturating_add_signed(off * MINUTE)),

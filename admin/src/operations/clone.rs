@@ -10,13 +10,13 @@ use crate::cluster::layers::and_then;
 use crate::cluster::names::new_image;
 use crate::context::{Context, Step};
 use crate::deadline::{Deadline, wall_ms};
-use crate::family::{Progress, ShownImage};
-use crate::survey::Survey;
+use crate::family::Progress;
+use crate::state::ClusterState;
 use crate::units::ByteSize;
 use crate::{Error, users};
-use control::admin::clones::{self, NewClone};
-use control::admin::{AdminError, Keys, create_image, last_word, reads_create_image, snapshots};
-use control::problems::{Wait, wait_of};
+use meta::admin::clones::{self, NewClone};
+use meta::admin::{AdminError, Keys, create_image, last_word, reads_create_image, snapshots};
+use meta::problems::{Wait, wait_of};
 use placement::layers::Snapshot;
 use placement::trouble::{Job, Stall};
 use placement::{Image, Node, Pool, key};
@@ -24,11 +24,11 @@ use std::time::Duration;
 use wire::ImageId;
 use wire::control::MetaRequest;
 
-/// Pause between two looks at a clone that is being flattened.
+/// Pause between two polls of a clone that is being flattened.
 const LOOK: Duration = Duration::from_millis(100);
-/// Pause between two looks at why it may stand still, which take the whole map.
+/// Pause between two checks of why it may be stalled, which take the whole map.
 const WHY_LOOK: Duration = Duration::from_secs(1);
-/// How long a leader of version 0.3.0 may go on recording progress, which asks for flattening again.
+/// How long a leader of version 0.3.0 may keep recording progress, which asks for flattening again.
 const OLD_LEADER_LAG: Duration = Duration::from_secs(2);
 
 /// The image that a clone or copy is to be.
@@ -47,7 +47,7 @@ pub struct Destination {
 impl Destination {
     fn pool(&self, cluster: &mut Cluster, source: &Image) -> Result<String, Error> {
         let (pool, _) = new_image(&self.name, self.pool.as_deref())?;
-        pool.map_or_else(|| Ok(pool_of(cluster, source)?.name), |pool| Ok(pool.to_owned()))
+        pool.map_or_else(|| Ok(cluster.pool_of(source)?.name), |pool| Ok(pool.to_owned()))
     }
 
     fn name(&self) -> Result<&str, Error> {
@@ -88,7 +88,6 @@ pub struct Create {
 }
 
 impl Operation for Create {
-    type Reply = ShownImage;
     type Subject = (Snapshot, String);
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -127,7 +126,6 @@ impl Duplicate {
 }
 
 impl Operation for Duplicate {
-    type Reply = ShownImage;
     type Subject = (Image, Option<Snapshot>, String);
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
@@ -136,7 +134,7 @@ impl Operation for Duplicate {
         // A wrong name or pool is refused before the source gets a snapshot.
         let (planned, _) =
             create_image(&cluster.keys(&reads_create_image(name))?, &pool, name, source.size_bytes, 0)?;
-        let (target, layer) = (pool_of(cluster, &planned)?, named.as_ref().map(|named| named.lineage.layer));
+        let (target, layer) = (cluster.pool_of(&planned)?, named.as_ref().map(|named| named.lineage.layer));
         let plan = cost::plan(cluster, self.what(), &source, &target, |scan| scan.readable(&source, layer))?;
         if let Some(why) = plan.cost.and_then(cost::lacks).filter(|_| self.wait && !context.is_dry_run()) {
             return Err(Error::NoRoom { what: plan.what, why });
@@ -190,7 +188,6 @@ pub struct Flatten {
 }
 
 impl Operation for Flatten {
-    type Reply = ShownImage;
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
@@ -202,7 +199,7 @@ impl Operation for Flatten {
         }
         // Programs get no plan unless they ask for it.
         if context.is_dry_run() || is_clone && context.has_reader() {
-            let (what, pool) = (format!("flatten image {}", self.name), pool_of(cluster, &image)?);
+            let (what, pool) = (format!("flatten image {}", self.name), cluster.pool_of(&image)?);
             let plan = cost::plan(cluster, what, &image, &pool, |scan| scan.left_to_flatten(&image))?;
             return Ok(Next::Ask(image, plan));
         }
@@ -229,7 +226,6 @@ pub struct CancelFlatten {
 }
 
 impl Operation for CancelFlatten {
-    type Reply = ShownImage;
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -250,7 +246,7 @@ fn warn_of_fewer_copies(context: &dyn Context, cluster: &mut Cluster, clone: &Im
     let (pools, ancestors) = (cluster.pools()?, cluster.ancestors(clone.id)?);
     let own = pools.iter().find(|pool| pool.id == clone.pool);
     let inherited = pools.iter().filter(|pool| ancestors.iter().any(|parent| parent.pool == pool.id));
-    let survived = |pool: &Pool| control::admin::codes::Protection::of(pool).failures_survived;
+    let survived = |pool: &Pool| meta::admin::codes::Protection::of(pool).failures_survived;
     if let Some((own, weakest)) = own.zip(inherited.min_by_key(|pool| survived(pool)))
         && survived(weakest) < survived(own)
     {
@@ -265,11 +261,6 @@ fn warn_of_fewer_copies(context: &dyn Context, cluster: &mut Cluster, clone: &Im
         ));
     }
     Ok(())
-}
-
-fn pool_of(cluster: &mut Cluster, image: &Image) -> Result<Pool, Error> {
-    let pool = cluster.get::<Pool>(&key::pool(image.pool))?.map(|(pool, _)| pool);
-    pool.ok_or_else(|| Error::NotFound { kind: "pool", name: image.pool.to_string() })
 }
 
 /// Ends a copy that does not fit, and says what is left of it. One that somebody has begun to use stays, as a clone.
@@ -312,7 +303,7 @@ fn wait_until_flat(
         cluster.image_by_id(image.id)?;
         let Some(now) = now else { break };
         if why_look.passed() {
-            let wait = wait_of(&Survey::with_problems(cluster)?.view, image, Job::Flatten);
+            let wait = wait_of(&ClusterState::with_problems(cluster)?.view, image, Job::Flatten);
             match &wait {
                 Some(Wait::Stall(Stall::Full)) => return Err(Error::Full { image: image.name.clone() }),
                 Some(lost @ Wait::Stall(Stall::Lost { offset, .. })) => {

@@ -1,27 +1,26 @@
 //! Images are made, named, labelled, limited and removed.
 
-use super::{Applied, Done, Next, Operation, Outcome, Planned, Removal, done, removed, shown};
+use super::{Applied, Next, Operation, Outcome, Planned, done, removed, shown};
 use crate::cluster::Cluster;
 use crate::cluster::layers::and_then;
 use crate::context::{Bar, Context, Step};
 use crate::data::transfer::{self, Pace};
 use crate::deadline::{Deadline, wall_ms};
-use crate::family::{Family, ShownImage, ShownSnapshot};
+use crate::family::{Family, ShownSnapshot};
 use crate::plan::Plan;
-use crate::survey::Survey;
+use crate::state::ClusterState;
 use crate::units::ByteSize;
 use crate::{Error, users};
 use client::OpenMode;
-use control::admin::{self, AdminError, Keys, images};
+use meta::admin::{self, AdminError, Keys, images};
 use placement::{Hold, Image, ImageState, Limits, Successor, key};
-use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::ImageId;
-use wire::control::{MetaRequest, Write};
+use wire::control::MetaRequest;
 
 /// How long `rm` erases by itself, so that the space of an ordinary image is free when it returns. The cluster does the rest.
 const ERASE_LIMIT: Duration = Duration::from_secs(5);
-/// What it erases between two looks at the clock.
+/// What it erases between two checks of the clock.
 const ERASE_STEP_BYTES: u64 = 1 << 30;
 
 /// Makes an image of zeroes.
@@ -38,7 +37,6 @@ pub struct Create {
 }
 
 impl Operation for Create {
-    type Reply = ShownImage;
     type Subject = ();
 
     fn plan(&self, _: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -82,7 +80,6 @@ pub struct Rename {
 }
 
 impl Operation for Rename {
-    type Reply = ShownImage;
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -115,7 +112,6 @@ pub struct Label {
 }
 
 impl Operation for Label {
-    type Reply = BTreeMap<String, String>;
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -149,7 +145,6 @@ pub struct Limit {
 }
 
 impl Operation for Limit {
-    type Reply = Done;
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -200,7 +195,6 @@ pub struct Admit {
 }
 
 impl Operation for Admit {
-    type Reply = Done;
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -209,8 +203,7 @@ impl Operation for Admit {
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
         let host = &self.host;
-        let holder =
-            cluster.get::<Hold>(&key::hold(image.id))?.map(|(hold, _)| hold).filter(|hold| !hold.free);
+        let holder = cluster.value::<Hold>(&key::hold(image.id))?.filter(|hold| !hold.free);
         // Also without a holder: a source that has not written since its own migration holds nothing yet.
         let (now, lasts_ms) = (cluster.clock()?, self.minutes.saturating_mul(60_000));
         let successor = Successor {
@@ -218,9 +211,7 @@ impl Operation for Admit {
             until_ms: now.date_ms.saturating_add(lasts_ms),
             lasts_ms: now.counts_down.then_some(lasts_ms),
         };
-        let value = serde_json::to_string(&successor).map_err(|error| Error::Json(error.to_string()))?;
-        let write = Write::Put { key: key::successor(image.id), value, lease: None };
-        cluster.txn(Vec::new(), vec![write])?;
+        cluster.txn(Vec::new(), vec![admin::put(key::successor(image.id), &successor)?])?;
         done(match holder.map(|holder| holder.program.host) {
             Some(now) => {
                 format!("{}: host {host} has it with its first write there, and until then {now}", image.name)
@@ -240,7 +231,6 @@ pub struct Remove {
 }
 
 impl Operation for Remove {
-    type Reply = Removal;
     type Subject = (Image, Vec<ShownSnapshot>);
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -287,11 +277,11 @@ pub(super) fn erase(cluster: &mut Cluster, image: &Image, pace: Pace<'_>) -> Res
         return cluster.forget_image(image).map(|()| false);
     }
     let open = cluster.open_exactly(image, OpenMode::Removal)?;
-    let survey = Survey::read(cluster)?;
+    let current = ClusterState::read(cluster)?;
     cluster.forget_image(image)?;
     // Only now can it get no more snapshots. Which layers clones need is for the primaries to say.
     if cluster.layers(image.id)?.is_some()
-        || survey.records().any(|(pg, record)| pg.pool == image.pool && record.primary_session.is_none())
+        || current.records().any(|(pg, record)| pg.pool == image.pool && record.primary_session.is_none())
     {
         return Ok(false);
     }

@@ -1,7 +1,7 @@
 //! A disk's bytes become an image, or a stream becomes a snapshot.
 
 use super::image::erase;
-use super::{Applied, Done, Next, Operation, Outcome, Planned, done};
+use super::{Applied, Next, Operation, Outcome, Planned, done};
 use crate::cluster::Cluster;
 use crate::cluster::names::new_image;
 use crate::context::{Bar, Context, Step, Stop};
@@ -12,7 +12,7 @@ use crate::formats::{Format, HEAD_BYTES, VHD_FOOTER_BYTES};
 use crate::units::ByteSize;
 use crate::{Error, users};
 use client::OpenMode;
-use control::admin::last_word;
+use meta::admin::last_word;
 use placement::{Image, ImageState};
 use std::fs::{File, OpenOptions};
 use std::io::{Cursor, Read, Seek, SeekFrom};
@@ -47,7 +47,6 @@ pub struct Import {
 }
 
 impl Operation for Import {
-    type Reply = Moved;
     type Subject = Self;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -77,7 +76,6 @@ pub struct Abort {
 }
 
 impl Operation for Abort {
-    type Reply = Done;
     type Subject = ();
 
     fn plan(&self, _: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -190,10 +188,10 @@ fn import_disk(
     }
 }
 
-/// Creates the image. Where what was cut off has the name, the error says how to go on.
+/// Creates the image. Where what was cut off has the name, the error says how to continue.
 fn begin(cluster: &mut Cluster, args: &Import, pool: &str, size_bytes: u64) -> Result<Image, Error> {
     let exists = match cluster.begin_import(&args.name, pool, size_bytes) {
-        Err(Error::Plan(exists @ control::admin::AdminError::Exists { .. })) => exists,
+        Err(Error::Plan(exists @ meta::admin::AdminError::Exists { .. })) => exists,
         result => return result,
     };
     match cluster.image(&args.name) {
@@ -214,7 +212,7 @@ fn fill(
 ) -> Result<Moved, Error> {
     let open = cluster.open(&image.name, OpenMode::Import)?;
     let moved = transfer::import(cluster, open, import, pace)?;
-    // Nothing was written behind the end of a pipe: the record alone becomes smaller.
+    // Nothing was written past the end of a pipe: the record alone becomes smaller.
     let size = ByteSize(moved.total_bytes.max(size.unwrap_or(1))).for_image().0;
     cluster.finish_import(image, size)?;
     Ok(moved)
@@ -239,7 +237,7 @@ fn remove_leftover(
         users::check_importable(cluster, &image)?;
     }
     let bar = context.bar("removing what was left", Some(image.size_bytes));
-    // By a client of its own: deletions that are left under way must not be taken for the import's operations.
+    // By a client of its own: deletions that are left in flight must not be taken for the import's operations.
     erase(&mut cluster.contact.connect()?, &image, Pace::new(&bar, stop))?;
     bar.tell(Step::End);
     Ok(())

@@ -7,7 +7,7 @@ use crate::data::transfer::Pace;
 use crate::plan::Plan;
 use crate::units::{ByteSize, SizeError};
 use crate::{Error, users};
-use control::admin::{self, AdminError, Keys};
+use meta::admin::{self, AdminError, Keys};
 use placement::{Hold, Image, key};
 use serde::Serialize;
 use std::str::FromStr;
@@ -92,14 +92,13 @@ impl Resize {
         size: ByteSize,
     ) -> Result<(Image, MetaRequest), AdminError> {
         let (resized, request) = admin::resize_image(keys, &image.name, size.0, self.shrink)?;
-        // With `force` its users are meant to go on.
+        // With `force` its users are meant to continue.
         let fences = resized.size_bytes < image.size_bytes && !self.force;
         Ok((resized, if fences { admin::generations::raise(keys, image.id, request)? } else { request }))
     }
 }
 
 impl Operation for Resize {
-    type Reply = Resized;
     type Subject = (Image, ByteSize);
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {

@@ -1,14 +1,14 @@
 //! The trash: removals that can be taken back.
 
-use super::{Applied, Next, Operation, Planned, Removal, removed, shown};
+use super::{Applied, Next, Operation, Planned, removed, shown};
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::family::{Family, ShownImage};
 use crate::plan::Plan;
 use crate::units::End;
 use crate::{Error, users};
-use control::admin::{images, some_of};
-use control::date::date;
+use meta::admin::{images, some_of};
+use meta::date::date;
 use placement::layers::TRASH;
 use placement::{Image, ImageState};
 
@@ -24,7 +24,6 @@ pub struct Move {
 }
 
 impl Operation for Move {
-    type Reply = ShownImage;
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -59,7 +58,6 @@ pub struct Restore {
 }
 
 impl Operation for Restore {
-    type Reply = ShownImage;
     type Subject = ShownImage;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -83,7 +81,6 @@ pub struct Purge {
 }
 
 impl Operation for Purge {
-    type Reply = Removal;
     type Subject = (Vec<ShownImage>, usize);
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
@@ -139,7 +136,7 @@ pub fn find(cluster: &mut Cluster, name: &str) -> Result<ShownImage, Error> {
             format!("name one of {}", names(&found)),
         ));
     }
-    found.pop().ok_or_else(|| Error::NotFound { kind: "trash entry", name: name.to_owned() })
+    found.pop().ok_or_else(|| Error::not_found("trash entry", name))
 }
 
 fn names(entries: &[ShownImage]) -> String {

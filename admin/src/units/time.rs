@@ -3,7 +3,7 @@
 //! [`Seconds`] is for waits, where a wrong reading does no harm. [`Lifetime`] is for times after which data is destroyed: it refuses
 //! what could mean something longer.
 
-use control::date::{self, DAY_S, HOUR_S, MONTH_S, WEEK_S, YEAR_S};
+use meta::date::{self, DAY_S, HOUR_S, MONTH_S, WEEK_S, YEAR_S};
 use std::fmt;
 use std::str::FromStr;
 
@@ -215,6 +215,11 @@ pub fn rounded(seconds: u64, days: &str) -> String {
         7200..172_800 => format!("{} h", seconds / HOUR_S),
         _ => format!("{} {days}", seconds / DAY_S),
     }
+}
+
+/// Microseconds as milliseconds.
+pub fn millis(us: u64) -> String {
+    if us >= 10_000 { format!("{} ms", us / 1000) } else { format!("{:.1} ms", us as f64 / 1000.0) }
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ fn only_root(what: &'static str) -> Result<(), MapError> {
     if rustix::process::geteuid().is_root() { Ok(()) } else { Err(MapError::NotRoot(what)) }
 }
 
-/// Makes an image a device, by way of the service at `socket`. With `persist`, also after each restart of this host.
+/// Makes an image a device, through the service at `socket`. With `persist`, also after each restart of this host.
 pub fn map(
     contact: &Contact,
     image: &str,
@@ -116,13 +116,7 @@ impl Directory {
     /// Records an image, and what is to make a device of it.
     fn describe(&mut self, name: &str, socket: &Path, driver: Driver) -> Result<(Backend, Record), Error> {
         let (image, backend) = self.find(name)?;
-        let pools = self.cluster.pools()?;
-        let pool = pools.into_iter().find(|pool| pool.id == image.pool);
-        let pool = pool
-            .ok_or_else(|| {
-                Error::Admin(admin::Error::NotFound { kind: "pool", name: image.pool.to_string() })
-            })?
-            .name;
+        let pool = self.cluster.pool_of(&image)?.name;
         let record = Record { image: name.to_owned(), pool, socket: socket.to_owned(), driver };
         Ok((backend, record))
     }

@@ -3,12 +3,12 @@
 use super::Global;
 use crate::consent::Consent;
 use crate::output;
+use admin::operations::join::IssueToken;
 use admin::units::End;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand, value_parser};
-use control::admin::join::Token;
-use control::admin::some_of;
-use control::date::date;
+use meta::admin::join::Token;
+use meta::admin::some_of;
 use node::setup::{self, Options, Setup};
 use node::{Error, config};
 use std::net::IpAddr;
@@ -27,7 +27,7 @@ pub enum ClusterCommand {
   drystone cluster join 10.0.0.1 --token TOKEN --disk /dev/disk/by-id/nvme-SERIAL
   drystone cluster join 10.0.0.1 --token TOKEN          a host that only votes
 
-A host that was installed anew and brings its old disks becomes the node that it was.")]
+A host that was reinstalled and brings its old disks becomes the node that it was.")]
     Join(JoinArgs),
     /// Print the command with which a host joins, with a new token
     Token {
@@ -43,7 +43,7 @@ A host that was installed anew and brings its old disks becomes the node that it
 /// A new cluster.
 #[derive(Args, Debug)]
 pub struct CreateArgs {
-    /// How many nodes keep the metadata, once there are so many
+    /// How many nodes keep the metadata, once there are this many
     #[arg(long, default_value = "3", value_parser = PossibleValuesParser::new(["1", "3", "5", "7"]).try_map(|text| text.parse::<u8>()))]
     voters: u8,
     /// The cluster's identity [default: a random one]
@@ -181,15 +181,7 @@ pub fn run(global: &Global, command: ClusterCommand) -> Result<(), Error> {
             global.either(&done.summary(), &(done.text() + &voters.unwrap_or_default()))?;
         }
         ClusterCommand::Token { ttl, uses } => {
-            let (token, expires_ms, line) = setup::invite(&mut global.connect()?, ttl, uses)?;
-            let shown =
-                serde_json::json!({ "token": token.to_string(), "join": line, "expires_ms": expires_ms });
-            global.either(&shown, &line)?;
-            if !global.json {
-                let end =
-                    expires_ms.map_or("never expires".into(), |ms| format!("is valid until {}", date(ms)));
-                output::aside(&format!("the token {end}"));
-            }
+            global.perform(&mut global.connect()?, IssueToken { ttl, uses })?
         }
     }
     Ok(())

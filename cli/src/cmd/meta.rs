@@ -1,21 +1,21 @@
 //! `drystone meta`: the metadata store, shown to a person.
 
 use super::Global;
-use super::found::{self, FoundArgs};
+use super::found::{self, Here};
 use super::meta_backup::{self, BackupArgs};
-use super::meta_restore::{self, Here, RestoreArgs};
+use super::meta_restore::{self, RestoreArgs};
 use super::voters::{self, VotersCommand};
 use crate::consent::Consent;
 use crate::output;
 use admin::Error;
 use admin::cluster::Cluster;
+use admin::operations::raw::{Delete, Put};
 use admin::operations::repair::ConfirmRestore;
-use admin::plan::Plan;
 use clap::Subcommand;
 use serde::Serialize;
 use serde_json::Value;
 use wire::Revision;
-use wire::control::{Change, Compare, KeyValue, MetaReply, Write};
+use wire::control::{Change, KeyValue};
 
 /// What to do with the metadata.
 #[derive(Subcommand, Debug)]
@@ -83,7 +83,7 @@ pub enum MetaCommand {
     #[command(after_help = "Examples:
   drystone meta found --config /etc/drystone/node.toml          says what it would do
   drystone meta found --config /etc/drystone/node.toml --yes")]
-    Found(Box<FoundArgs>),
+    Found(Box<Here>),
     /// Write the metadata to a file, as a backup
     ///
     /// Nodes also keep copies by themselves: one a day in `backups` in their data_dir, and the newest on every disk.
@@ -91,14 +91,14 @@ pub enum MetaCommand {
   drystone meta backup /srv/backup/drystone.json
   drystone meta backup - | gzip > drystone.json.gz")]
     Backup(BackupArgs),
-    /// All voters have lost the metadata: begin anew from a backup. To be run on one host, its node stopped
+    /// All voters have lost the metadata: start over from a backup. To be run on one host, its node stopped
     ///
     /// What the disks know of images, pools and sizes since then is added. docs/restore.md has the whole way.
     #[command(after_help = "Examples:
   drystone meta restore drystone.json --config /etc/drystone/node.toml          says what it would do
   drystone meta restore drystone.json --config /etc/drystone/node.toml --yes")]
     Restore(Box<RestoreArgs>),
-    /// All voters have lost the metadata: begin anew from what the disks say. To be run on one host, its node stopped
+    /// All voters have lost the metadata: start over from what the disks say. To be run on one host, its node stopped
     ///
     /// docs/restore.md has the whole way.
     #[command(after_help = "Examples:
@@ -112,7 +112,7 @@ pub enum MetaCommand {
     /// After a restore: all images are right, so what nobody claims may be erased again
     #[command(after_help = "Examples:
   drystone meta confirm
-  drystone meta confirm --without-missing          a host is lost, too: go on with what the others have")]
+  drystone meta confirm --without-missing          a host is lost, too: continue with what the others have")]
     Confirm(ConfirmArgs),
     /// List the nodes that keep the metadata, replace one that is lost, add and remove some
     #[command(subcommand)]
@@ -165,27 +165,10 @@ pub fn run(global: &Global, command: MetaCommand) -> Result<(), node::Error> {
         MetaCommand::Voters(command) => voters::run(global, command)?,
         MetaCommand::Get { prefix, exact, keys } => get(global, &mut connect()?, &prefix, exact, keys)?,
         MetaCommand::Put { key, value, if_revision } => {
-            serde_json::from_str::<Value>(&value)
-                .map_err(|error| Error::NotJson { text: value.clone(), problem: error.to_string() })?;
-            let compares = if_revision
-                .map(|revision| Compare::ModRevision { key: key.clone(), revision: Revision(revision) })
-                .into_iter()
-                .collect();
-            change(global, &mut connect()?, compares, Write::Put { key, value, lease: None })?;
+            global.perform(&mut connect()?, Put { key, value, if_revision })?
         }
         MetaCommand::Del { key, prefix, consent } => {
-            let mut cluster = connect()?;
-            let found = cluster.range(&key)?.into_iter().map(|item| item.key);
-            let found: Vec<String> = found.filter(|name| prefix || *name == key).collect();
-            let plan = Plan::new(
-                format!("delete {} key(s), without any check", found.len()),
-                control::admin::some_of(&found),
-            );
-            if !consent.given(global.json, &plan)? {
-                return Ok(());
-            }
-            let write = if prefix { Write::DeletePrefix { prefix: key } } else { Write::Delete { key } };
-            change(global, &mut cluster, Vec::new(), write)?;
+            global.asking(consent).perform(&mut connect()?, Delete { key, prefix })?
         }
         MetaCommand::Watch { prefix, events } => watch(global, &mut connect()?, &prefix, events)?,
     }
@@ -196,7 +179,7 @@ fn get(global: &Global, cluster: &mut Cluster, prefix: &str, exact: bool, keys: 
     let mut items = cluster.range(prefix)?;
     items.retain(|item| !exact || item.key == prefix);
     if exact && items.is_empty() {
-        return Err(Error::NotFound { kind: "key", name: prefix.to_string() });
+        return Err(Error::not_found("key", prefix));
     }
     if global.json {
         return output::json(&items.iter().map(Item::of).collect::<Vec<_>>());
@@ -205,16 +188,6 @@ fn get(global: &Global, cluster: &mut Cluster, prefix: &str, exact: bool, keys: 
         output::line(&if keys { item.key.clone() } else { format!("{} {}", item.key, item.value) })?;
     }
     Ok(())
-}
-
-fn change(global: &Global, cluster: &mut Cluster, compares: Vec<Compare>, write: Write) -> Result<(), Error> {
-    match cluster.txn(compares, vec![write])? {
-        MetaReply::Applied { revision } if global.json => {
-            output::json(&serde_json::json!({ "revision": revision }))
-        }
-        MetaReply::Applied { revision } => output::line(&format!("revision {revision}")),
-        _ => Err(Error::Changed { what: "the key".into() }),
-    }
 }
 
 fn watch(global: &Global, cluster: &mut Cluster, prefix: &str, events: Option<u64>) -> Result<(), Error> {

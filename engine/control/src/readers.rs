@@ -1,12 +1,12 @@
 //! A snapshot that the cluster would remove by itself stays while it is read.
 //!
 //! Each node lists in `Seen::read` those that its clients have open. The leader remembers them for a while after that, by its
-//! monotonic clock, so a reader can move to another node. A temporary snapshot that nobody has read for so long is removed:
+//! monotonic clock, so a reader can move to another node. A temporary snapshot that nobody has read for this long is removed:
 //! the command that took it is gone.
 
 use crate::admin::{Keys, snapshots};
-use crate::layer_map::LayerMap;
 use crate::mirror::Mirror;
+use crate::view::LayerMap;
 use crate::view::View;
 use placement::layers::Snapshot;
 use reactor::Mono;

@@ -1,14 +1,15 @@
-//! What happens to a disk behind the node's back, for the control core. A file that somebody deletes goes on working and is lost
+//! What happens to a disk behind the node's back, for the control core. A file that somebody deletes keeps working and is lost
 //! with the process, so its copies have to be made elsewhere before that. A disk that is made larger has space that nobody uses.
 
 use crate::disks::OwnDisk;
 use admin::disk_status::unused_bytes;
+use admin::system::process::beside;
 use engine::CoreMsg;
 use reactor::backend::Poster;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Pause between two looks.
+/// Pause between two polls.
 const LOOK_PAUSE: Duration = Duration::from_secs(1);
 
 /// Watches a disk in a thread of its own, because a file system may hang.
@@ -36,7 +37,5 @@ pub fn watch(own: &OwnDisk, control: Poster) {
             std::thread::sleep(LOOK_PAUSE);
         }
     };
-    if let Err(error) = std::thread::Builder::new().name("watch-disk".into()).spawn(look) {
-        tracing::error!(%error, "no thread to watch a disk");
-    }
+    beside("watch-disk", look);
 }

@@ -1,5 +1,5 @@
 //! The job that flattens a clone. It copies object by object while there is room below `backfillfull`. An object with a lost block
-//! is left out, and the recorded progress stays before it: the clone keeps its parent, so reading that block goes on failing.
+//! is left out, and the recorded progress stays before it: the clone keeps its parent, so reading that block keeps failing.
 
 use super::jobs::Work;
 use super::room::{Answer, Grant, Room};
@@ -9,7 +9,7 @@ use admin::data::footprint::{Scan, bytes_of};
 use admin::deadline::Deadline;
 use admin::family::Progress;
 use client::{IoError, Op, OpenMode};
-use control::admin::clones;
+use meta::admin::clones;
 use placement::Image;
 use placement::trouble::Stall;
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
 //! The metadata leader does the jobs of images (`placement::trouble::Job`) as a client of its own cluster. Each job has a thread
-//! and a client while it is worked on. One that cannot go on records why, gives its place to the next, and is tried again later.
-//! Progress is in the metadata, so a new leader goes on from there.
+//! and a client while it is worked on. One that cannot continue records why, gives its place to the next, and is tried again later.
+//! Progress is in the metadata, so a new leader continues from there.
 
 use super::flatten;
 use super::room::Ledger;
@@ -111,15 +111,15 @@ impl Work {
         Ok(value.and_then(|(value, _)| serde_json::from_value(value).ok()))
     }
 
-    /// Records why the job cannot go on, or that it can.
+    /// Records why the job cannot continue, or that it can.
     pub(super) fn record(&self, cluster: &mut Cluster, stall: Option<Stall>) -> Result<(), Error> {
         if self.stall(cluster)? == stall {
             return Ok(());
         }
         tracing::info!(image = %self.image, job = self.job.name(), ?stall, "what the job waits for has changed");
         let key = self.job.stall_key(self.image);
-        let write = match stall.and_then(|stall| serde_json::to_string(&stall).ok()) {
-            Some(value) => Write::Put { key, value, lease: None },
+        let write = match stall {
+            Some(stall) => meta::admin::put(key, &stall)?,
             None => Write::Delete { key },
         };
         cluster.txn(Vec::new(), vec![write]).map(drop)

@@ -1,5 +1,5 @@
 //! The target of a stream in the metadata. While a command has its claim the image is `importing`, so nobody else can open it,
-//! and that outlasts a kill. Each step is one transaction, after which `Receiving` says how to go on or back.
+//! and that survives a kill. Each step is one transaction, after which `Receiving` says how to continue or undo.
 
 use super::format::Header;
 use super::receive::{Sent, Start};
@@ -9,8 +9,8 @@ use crate::cluster::Cluster;
 use crate::deadline::wall_ms;
 use crate::system::random_u128;
 use crate::users::check_importable;
-use control::admin::snapshots::{self, NewSnapshot};
-use control::admin::{self, AdminError, Keys, backups, images, import};
+use meta::admin::snapshots::{self, NewSnapshot};
+use meta::admin::{self, AdminError, Keys, backups, images, import};
 use placement::layers::{self, CopyOf, Layers, Receiving, Snapshot, Stage, key_of};
 use placement::{Image, ImageState, key};
 use serde::Serialize;
@@ -48,17 +48,12 @@ impl Steps {
 
     /// Amends a record that an earlier step has written.
     fn amend(&mut self, key: String, value: &impl Serialize) -> Result<(), AdminError> {
-        let value = serde_json::to_string(value).map_err(|_| AdminError::Damaged(key.clone()))?;
-        self.then(MetaRequest::Txn {
-            compares: Vec::new(),
-            writes: vec![Write::Put { key, value, lease: None }],
-        });
+        self.then(MetaRequest::Txn { compares: Vec::new(), writes: vec![admin::put(key, value)?] });
         Ok(())
     }
 
     fn image(&self) -> Result<Image, AdminError> {
-        let missing =
-            || AdminError::NotFound { kind: "image", name: format!("number {}", self.id), known: Vec::new() };
+        let missing = || AdminError::not_found("image", format!("number {}", self.id));
         self.keys.get(&key::image(self.id))?.ok_or_else(missing)
     }
 
@@ -230,11 +225,7 @@ impl Claim {
         let record = images::options_of(keys, self.image.id)?
             .receiving
             .filter(|record| record.owner == self.record.owner);
-        record.ok_or_else(|| AdminError::NotFound {
-            kind: "claim of this import on image",
-            name: self.image.name.clone(),
-            known: Vec::new(),
-        })
+        record.ok_or_else(|| AdminError::not_found("claim of this import on image", self.image.name.clone()))
     }
 
     /// Waits until all nodes act on the image's last snapshot or rollback.
@@ -316,7 +307,7 @@ impl Claim {
         })
     }
 
-    /// Parks what has come of an increment, and makes the image what it was. No write may be under way.
+    /// Parks what has come of an increment, and makes the image what it was. No write may be in flight.
     pub fn rewind(&mut self, cluster: &mut Cluster) -> Result<(), Error> {
         let Stage::Changing(undo) = self.record.stage else { return Ok(()) };
         self.step(cluster, &[], |steps, record| {

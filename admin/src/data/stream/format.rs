@@ -3,13 +3,13 @@
 use crate::Error;
 use crate::error::StreamError;
 use attach::proto::Fields;
-use control::admin::IMAGE_BYTES_MAX;
+use meta::admin::IMAGE_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind, Read, Write};
 use wire::{BLOCK_BYTES, block_crc};
 
 const MAGIC: &[u8; 16] = b"\x89DRYSTONESTREAM\n";
-/// So many bytes of the magic may be wrong in what is refused as a damaged stream, not taken for a raw disk.
+/// This many bytes of the magic may be wrong in what is refused as a damaged stream, not taken for a raw disk.
 const MAGIC_FLAWS_MAX: usize = 4;
 const VERSION: u64 = 1;
 /// Kind, length, offset, the payload's checksum, its own.

@@ -1,5 +1,5 @@
 //! One run of `image send`. It keeps no state of its own: each step follows from the snapshots of both sides, so a run
-//! goes on from wherever the last one stopped.
+//! continues from wherever the last one stopped.
 //!
 //! A run finishes a transfer that was cut off, takes a snapshot, and sends it against the newest one that both sides have.
 //! It prunes before and after, so a lower number to keep also helps a target that is full.
@@ -20,9 +20,9 @@ use crate::error::StreamError;
 use crate::system::random_u128;
 use crate::words::dated_name;
 use crate::{Error, users};
-use control::admin::AdminError;
+use meta::admin::AdminError;
+use placement::Image;
 use placement::layers::{Snapshot, key_of};
-use placement::{Image, Pool, key};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -39,21 +39,24 @@ const LEASE_MS: u64 = 3_000;
 const TURN_LIMIT: Duration = Duration::from_millis(2 * LEASE_MS);
 
 /// What a run is to do.
-pub struct Job<'a> {
+#[derive(Clone, Debug)]
+pub struct Job {
     /// The image, or the snapshot to send in place of a new one.
-    pub spec: &'a str,
+    pub spec: String,
     /// Where to.
-    pub route: Route<'a>,
+    pub route: Route,
     /// The image's name there, if it is another.
-    pub name: Option<&'a str>,
+    pub name: Option<String>,
     /// The pool of a new image there.
-    pub pool: Option<&'a str>,
+    pub pool: Option<String>,
     /// Which backups stay there.
     pub keep: Keep,
     /// How long nothing may pass the line.
     pub timeout: Duration,
     /// Change nothing, and report what would be done.
     pub dry_run: bool,
+    /// Requests in flight.
+    pub depth: u16,
 }
 
 /// One stream of a run.
@@ -89,9 +92,9 @@ pub struct Report {
 }
 
 /// Brings the target up to date.
-pub fn replicate(cluster: &mut Cluster, job: &Job<'_>, pace: Pace<'_>) -> Result<Report, Error> {
-    let (image, named) = cluster.resolve(job.spec)?;
-    let mut remote = Remote::start(&cluster.contact, job.route, job.timeout, pace.stop)?;
+pub(crate) fn replicate(cluster: &mut Cluster, job: &Job, pace: Pace<'_>) -> Result<Report, Error> {
+    let (image, named) = cluster.resolve(&job.spec)?;
+    let mut remote = Remote::start(&cluster.contact, &job.route, job.timeout, pace.stop)?;
     let report = Run::begin(cluster, &mut remote, job, image, pace).and_then(|run| run.all(named));
     report.map_err(|error| remote.fail(error))
 }
@@ -145,7 +148,7 @@ struct Step {
 struct Run<'a> {
     cluster: &'a mut Cluster,
     remote: &'a mut Remote,
-    job: &'a Job<'a>,
+    job: &'a Job,
     pace: Pace<'a>,
     image: Image,
     own: ClusterId,
@@ -163,20 +166,17 @@ impl<'a> Run<'a> {
     fn begin(
         cluster: &'a mut Cluster,
         remote: &'a mut Remote,
-        job: &'a Job<'a>,
+        job: &'a Job,
         image: Image,
         pace: Pace<'a>,
     ) -> Result<Self, Error> {
-        let (own, name) = (cluster.id()?, job.name.unwrap_or(&image.name).to_owned());
+        let (own, name) = (cluster.id()?, job.name.as_ref().unwrap_or(&image.name).clone());
         let other: String = remote.ask(&Hello {
             version: VERSION,
             name: name.clone(),
             source: format!("{own}:{}:{}", image.id, image.created_ms),
-            pool: job.pool.map(str::to_owned),
-            source_pool: cluster
-                .get::<Pool>(&key::pool(image.pool))?
-                .map(|(pool, _)| pool.name)
-                .unwrap_or_default(),
+            pool: job.pool.clone(),
+            source_pool: cluster.pool_of(&image)?.name,
             losses: super::receiver::losses_of(cluster)?,
             timeout_s: job.timeout.as_secs(),
             depth: pace.depth,
@@ -293,7 +293,7 @@ impl<'a> Run<'a> {
     fn take_snapshot(&mut self) -> Result<Snapshot, Error> {
         let undated = self.now_ms.abs_diff(self.there.now_ms) > CLOCKS_APART_MAX_MS;
         if undated {
-            let [here, there] = [self.now_ms, self.there.now_ms].map(control::date::date);
+            let [here, there] = [self.now_ms, self.there.now_ms].map(meta::date::date);
             self.report.warnings.push(format!(
                 "the source's time is {here} and the target's {there}: this backup counts for no period"
             ));

@@ -14,7 +14,7 @@ use crate::system::random_u128;
 use crate::users::{self, Asked};
 use crate::words::dated_name;
 use client::OpenMode;
-use control::admin::snapshots::{self, NewSnapshot};
+use meta::admin::snapshots::{self, NewSnapshot};
 use placement::layers::{self, Snapshot};
 use placement::{Access, Hold, Image, key};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -52,7 +52,7 @@ pub(super) fn temporary_name(purpose: &str) -> Result<String, Error> {
 
 /// The number under which an image was last held. Attaching it for writing raises that.
 pub(super) fn hold_number(cluster: &mut Cluster, image: ImageId) -> Result<HoldNumber, Error> {
-    Ok(cluster.get::<Hold>(&key::hold(image))?.map_or(HoldNumber(0), |(hold, _)| hold.number))
+    Ok(cluster.value::<Hold>(&key::hold(image))?.map_or(HoldNumber(0), |hold| hold.number))
 }
 
 /// Whether somebody has an image open for writing.
@@ -148,7 +148,7 @@ impl Source {
             if let Some(ms) = trashed.expires_ms {
                 context.note(&format!(
                     "note: it is removed at {}, also during this export: `drystone trash restore {name}` keeps it",
-                    control::date::date(ms)
+                    meta::date::date(ms)
                 ));
             }
             return Ok(live);
@@ -172,7 +172,7 @@ impl Source {
                     cluster.close(live.open);
                     return opened.map(|source| Self { is_own: true, ..source });
                 }
-                Err(Error::Plan(control::admin::AdminError::Layers(why))) => why.to_string(),
+                Err(Error::Plan(meta::admin::AdminError::Layers(why))) => why.to_string(),
                 Err(
                     error @ Error::Admin {
                         source: client::AdminError::NoAnswer { last: wire::Status::NoSpace },
@@ -197,7 +197,7 @@ impl Source {
         Ok(Self { background, watch: Some(Watch { hold, written, by_choice }), ..live })
     }
 
-    /// What a survey asks about.
+    /// What a scan asks about.
     pub fn subject(&self) -> Subject<'_> {
         let snapshot = self.snapshot.as_ref().map(|snapshot| snapshot.lineage.layer);
         Subject { image: &self.image, snapshot, open: self.open }
@@ -214,7 +214,7 @@ impl Source {
         cluster.close(self.open);
         let (id, name) = (self.image.id, &self.image.name);
         if let Some(snapshot) = &self.snapshot {
-            if matches!(result, Err(Error::ImageIo { .. } | Error::Survey(_)))
+            if matches!(result, Err(Error::ImageIo { .. } | Error::Scan(_)))
                 && cluster.image_by_id(id).is_ok()
                 && cluster
                     .snapshot_at(id, snapshot.lineage.layer)

@@ -11,6 +11,7 @@ use crate::record::{Record, Store};
 use crate::{Error, own_image};
 use admin::cluster::Cluster;
 use admin::deadline::Deadline;
+use admin::system::process::thread;
 use drystone::{Client, Hosting, ImageHandle, OpenMode};
 use local::ublk::{Control, DEPTH, Served, State, UblkError};
 use std::collections::BTreeMap;
@@ -113,8 +114,7 @@ impl Servers {
             addresses,
         };
         let shared = served.clone();
-        let thread = std::thread::Builder::new().name("image".into()).spawn(move || order.carry_out(&shared));
-        let thread = thread.map_err(|source| Error::io("start a thread", source))?;
+        let thread = thread("image", move || order.carry_out(&shared))?;
         self.running.insert(backend.clone(), Server { served, thread, told_bytes: 0 });
         Ok(())
     }
@@ -163,7 +163,7 @@ impl Server {
             return;
         }
         if let Err(error) = Control::open().and_then(|mut driver| driver.resize(device.number, size_bytes)) {
-            tracing::warn!(%device, "the new size is seen when the image is mapped anew: {error}");
+            tracing::warn!(%device, "the new size is seen when the image is mapped again: {error}");
         }
     }
 }

@@ -6,7 +6,7 @@ use admin::Error;
 use admin::cluster::Cluster;
 use admin::family::Family;
 use admin::units::ByteSize;
-use control::date::date;
+use meta::date::date;
 use placement::layers::{self, Lineage, Snapshot};
 use std::collections::BTreeSet;
 use wire::ImageId;
@@ -27,7 +27,7 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, name: Option<&str>) ->
     let table = Table::new(&["NAME", ">SIZE", "CREATED", "NOTES"]);
     let mut tree = Tree { cluster, family: &family, table, drawn: BTreeSet::new() };
     roots.into_iter().try_for_each(|root| tree.draw(root, Default::default()))?;
-    tree.table.print()
+    output::line(&tree.table.text())
 }
 
 struct Tree<'a> {

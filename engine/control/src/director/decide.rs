@@ -20,6 +20,8 @@ use super::gone::Gone;
 use super::salvage::{salvage, without_given_up};
 use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, View};
+use meta::pg::has_minimum;
+pub use meta::pg::{begin_hand_over, may_serve};
 use placement::{Aim, PgRecord, Pool, Scheme};
 use std::collections::BTreeSet;
 use wire::{Epoch, NodeId, SessionId, SliceId};
@@ -330,7 +332,7 @@ impl Situation<'_> {
             self.up(*slice) && record.acting.contains(slice) && record.in_sync.contains(slice)
         };
         let first = self.aim.target.first().copied();
-        // A target that leads already goes on where the first should rather not.
+        // A target that leads already continues where the first should rather not.
         let is_better = |primary: SliceId| {
             self.aim.target.contains(&primary)
                 && first.is_some_and(|first| self.view.drawback(primary) < self.view.drawback(first))
@@ -344,32 +346,9 @@ impl Situation<'_> {
     }
 }
 
-/// Whether a PG may serve with these members.
-pub fn may_serve(acting: &[SliceId], record: &PgRecord, pool: &Pool) -> bool {
-    has_minimum(acting, record, pool, pool.scheme())
-        && pool.scheme().suffice(record, |slice| acting.contains(&slice))
-}
-
-/// Whether a write would reach enough members, and none is absent that is being merged.
-fn has_minimum(acting: &[SliceId], record: &PgRecord, pool: &Pool, scheme: Scheme) -> bool {
-    scheme.count(record, acting.iter().copied()) >= usize::from(pool.min_copies.max(1))
-        && record.merging.iter().all(|slice| acting.contains(slice))
-}
-
-/// The first half of a hand-over: nobody is primary until the present one consents.
-pub fn begin_hand_over(record: &PgRecord) -> PgRecord {
-    let mut new = record.clone();
-    if let Some(former) = new.primary.take() {
-        new.acting.retain(|slice| *slice != former);
-        new.acting.insert(0, former);
-        new.epoch = Epoch(new.epoch.0 + 1);
-    }
-    new
-}
-
 /// The second half, written by the node that gives the primary away, once its core has said that it
 /// serves no longer. Members are the director's business: nobody joins here, and nobody is reinstated. Where nobody can
-/// take over from a slice that has failed, the record ends the process's authority, and the director goes on alone.
+/// take over from a slice that has failed, the record ends the process's authority, and the director continues alone.
 pub fn finish_hand_over(view: &View, entry: &PgEntry, pool: &Pool, own: SessionId) -> Option<PgRecord> {
     let record = &entry.record;
     let former = record.acting.first()?;

@@ -1,0 +1,36 @@
+//! Fencing that survives the service. A restarted service is a new client, and would get an image once it is free again, also
+//! for a virtual machine that was fenced, or whose disk has been replaced meanwhile. So it needs to know who had which disk
+//! before, and since when.
+
+use client::{AdminError, Tenure};
+
+/// A process of this host, and an image that it uses.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct User {
+    /// The process.
+    pub pid: u32,
+    /// The image's name.
+    pub image: String,
+}
+
+/// Why a program that has had a disk under a name does not get what the name leads to now, if that is what an error means.
+pub fn why_refused(error: &AdminError) -> Option<String> {
+    let why = match error {
+        AdminError::NotFound => {
+            "the disk that this program had under this name was renamed or removed".to_owned()
+        }
+        AdminError::Fenced => error.to_string(),
+        _ => return None,
+    };
+    Some(format!("{why}; to use what has the name now, stop the program and start it again"))
+}
+
+/// Where the next service finds the fencing tokens of this one's users.
+pub trait TokenStore {
+    /// What was kept for a user.
+    fn get(&self, user: &User) -> Option<Tenure>;
+    /// The user has opened the image.
+    fn keep(&self, user: &User, token: Tenure);
+    /// The user has closed it.
+    fn forget(&self, user: &User);
+}

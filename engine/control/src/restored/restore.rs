@@ -1,0 +1,116 @@
+//! From a file, a catalogue or both to the first state of a new metadata group.
+//!
+//! What follows from the disks themselves is left out: the nodes say it when they are up (`placement::restored`).
+
+use super::merge::{MERGED, Merged, merge, text};
+use super::{Backup, LeftOut};
+use consensus::{GROUP_KEY, Group, VOTERS_KEY};
+use placement::restored::{HELD, Known, RESTORED, Restored, Source};
+use placement::{Image, NextId, Node, Pool, key, trouble};
+use std::collections::BTreeSet;
+use wire::{GroupId, ImageId, PoolId, Revision};
+
+/// How far above the numbers in any backup new ones begin, so that nothing gets a number that a disk knows which no backup
+/// has seen.
+const NUMBERS_GAP: u32 = 1 << 16;
+/// The same for revisions: nobody who has watched the metadata before shall take it for older.
+const REVISIONS_GAP: u64 = 1 << 20;
+/// Former groups that a group remembers as its own: as many as it was restored times.
+const SUCCEEDS_MAX: usize = 64;
+/// Keys that no backup supplies: they follow from the disks, or belong to the group that has them.
+pub(super) const NOT_TAKEN: [&str; 8] =
+    [key::PGS, key::SCRUBS, key::NEW_DISKS, key::NEXT_ID, HELD, RESTORED, VOTERS_KEY, GROUP_KEY];
+/// Only the newest state knows which hosts and disks there are, which blocks are lost, and how long the cluster has run.
+const OF_THE_NEWEST: [&str; 7] =
+    [key::NODES, key::DISKS, key::OUT, key::JOINED, key::LAST_NODE, trouble::LOST, crate::clock::CLOCK];
+
+/// The state that a new group begins with.
+#[derive(Clone, Debug)]
+pub struct RestoredState {
+    /// Revision of the keys.
+    pub revision: Revision,
+    /// Keys and values, sorted.
+    pub keys: Vec<(String, String)>,
+    /// What is in it.
+    pub pools: Vec<Pool>,
+    /// Likewise.
+    pub images: Vec<Image>,
+    /// The nodes whose disks are expected.
+    pub nodes: Vec<Node>,
+    /// What is missing from it.
+    pub left_out: Vec<LeftOut>,
+}
+
+pub(super) fn is_below(prefixes: &[&str], key: &str) -> bool {
+    prefixes.iter().any(|prefix| key.starts_with(prefix))
+}
+
+/// All keys but `NOT_TAKEN`: pools and images as `merge` has them, hosts from `newer`, and the rest from `settings`.
+pub(super) fn combine(newer: &Backup, older: Option<&Backup>, settings: &Backup, wanted: Known) -> Merged {
+    let mut merged = merge(newer, older, wanted);
+    let is_setting =
+        |key: &str| ![&NOT_TAKEN[..], &MERGED, &OF_THE_NEWEST].iter().any(|all| is_below(all, key));
+    let hosts = OF_THE_NEWEST.iter().flat_map(|prefix| newer.below(prefix));
+    let rest = settings.keys.iter().filter(|(key, _)| is_setting(key)).chain(hosts);
+    merged.keys.extend(rest.map(|(key, value)| (key.clone(), value.clone())));
+    merged
+}
+
+/// Where new numbers begin after a state that has reached these.
+pub(super) fn far_above(next: Known) -> NextId {
+    NextId {
+        pool: PoolId(next.pool.0.saturating_add(NUMBERS_GAP)),
+        image: ImageId(next.image.0.saturating_add(u64::from(NUMBERS_GAP))),
+    }
+}
+
+/// The first state of a group with this identity: of `meta restore` with a `file`, else of `meta rebuild`. `disks` is the newest
+/// catalogue on the disks of the host, `belongs` are the groups that they name. `None` without any source.
+pub fn restore(
+    identity: GroupId,
+    file: Option<&Backup>,
+    disks: Option<&Backup>,
+    belongs: &BTreeSet<GroupId>,
+    from: String,
+    at_ms: u64,
+) -> Option<RestoredState> {
+    let (settings, of_file) = (file.or(disks)?, file.map(Backup::next));
+    let (newer, older, wanted) = match file.zip(disks) {
+        Some((file, disks)) if disks.age().is_newer_than(&file.age()) => (disks, Some(file), file.next()),
+        both => (settings, both.map(|(_, disks)| disks), Known::default()),
+    };
+    let sources = || std::iter::once(newer).chain(older);
+    let Merged { mut keys, pools, images, left_out, doubts } = combine(newer, older, settings, wanted);
+
+    let next = far_above(sources().map(Backup::next).fold(Known::default(), Known::max));
+    keys.insert(key::NEXT_ID.into(), text(&next));
+    let source =
+        Source { age: newer.age(), new_images: next.image, file: of_file, taking: None, forked_above: None };
+    let mut restored = Restored {
+        at_ms,
+        from,
+        of_ms: newer.at_ms,
+        known_below: newer.horizon().known_below,
+        new_pools: next.pool,
+        source: Some(source),
+        ..Restored::default()
+    };
+    restored.add_doubts(doubts);
+    keys.insert(RESTORED.into(), text(&restored));
+    keys.insert(GROUP_KEY.into(), Group { identity, succeeds: predecessors(belongs, sources()) }.json());
+
+    let revision = Revision(sources().map(|backup| backup.revision.0).max().unwrap_or(0) + REVISIONS_GAP);
+    let keys = keys.into_iter().collect();
+    Some(RestoredState { revision, keys, pools, images, nodes: newer.all(key::NODES), left_out })
+}
+
+fn predecessors<'a>(belongs: &BTreeSet<GroupId>, sources: impl Iterator<Item = &'a Backup>) -> Vec<GroupId> {
+    let mut succeeds: Vec<GroupId> = belongs.iter().copied().collect();
+    for group in sources.filter_map(|backup| backup.group.as_ref()) {
+        succeeds.extend(std::iter::once(group.identity).chain(group.succeeds.iter().copied()));
+    }
+    let mut seen = BTreeSet::new();
+    succeeds.retain(|group| seen.insert(*group));
+    succeeds.truncate(SUCCEEDS_MAX);
+    succeeds
+}

@@ -1,0 +1,138 @@
+//! What is wrong with images: damage, overdue schedules, and work that stands still. `status`, `explain`, `tasks` and the metrics
+//! all show this one list. It follows from the metadata alone, so no restart makes an entry go away.
+//!
+//! A new kind is a variant of [`Kind`] and a function in `damage` or `work` that `list` calls.
+
+mod damage;
+
+mod work;
+
+pub use work::{Jobs, Wait, jobs, wait_of};
+
+use crate::view::View;
+use placement::layers::{self, FLATTENING};
+use placement::trouble;
+use serde::{Serialize, Serializer};
+use wire::ImageId;
+
+/// What kind of problem an image has. The worst come first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Kind {
+    /// A record of its layers is missing or damaged, or a restore could not bring it back.
+    Unreadable,
+    /// It or one of its snapshots has blocks of which no copy is good.
+    LostBlocks,
+    /// Its schedule takes no snapshots.
+    ScheduleOverdue,
+    /// Flattening waits.
+    FlattenStalled,
+    /// What lies past its end is not being erased.
+    ShrinkStalled,
+    /// Its import was cut off.
+    ImportStalled,
+    /// Its removal was cut off.
+    RemovalStalled,
+}
+
+impl Kind {
+    /// All of them.
+    pub const ALL: &[Self] = &[
+        Self::Unreadable,
+        Self::LostBlocks,
+        Self::ScheduleOverdue,
+        Self::FlattenStalled,
+        Self::ShrinkStalled,
+        Self::ImportStalled,
+        Self::RemovalStalled,
+    ];
+
+    /// Its name in JSON and metrics. The alerts go by it.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Unreadable => "unreadable",
+            Self::LostBlocks => "lost_blocks",
+            Self::ScheduleOverdue => "schedule_overdue",
+            Self::FlattenStalled => "flatten_stalled",
+            Self::ShrinkStalled => "shrink_stalled",
+            Self::ImportStalled => "import_stalled",
+            Self::RemovalStalled => "removal_stalled",
+        }
+    }
+
+    /// Whether data cannot be read. That is an error; the other kinds are warnings.
+    pub fn is_damage(self) -> bool {
+        self < Self::ScheduleOverdue
+    }
+}
+
+impl Serialize for Kind {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.name())
+    }
+}
+
+/// One entry of the list.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct ImageProblem {
+    /// Its kind.
+    pub kind: Kind,
+    /// The image.
+    pub image_id: ImageId,
+    /// Its name, or the last one that it had.
+    pub image: String,
+    /// The snapshots of it that are affected, by name.
+    pub snapshots: Vec<String>,
+    /// The clones that may be affected, by name.
+    pub clones: Vec<String>,
+    /// What is wrong. It names the image.
+    pub sentence: String,
+    /// What to do. No command in it destroys anything.
+    pub advice: String,
+}
+
+impl ImageProblem {
+    /// One that affects no snapshots or clones. `what` follows "image NAME".
+    pub fn new(view: &View, kind: Kind, image_id: ImageId, what: &str, advice: String) -> Self {
+        let image = name_of(view, image_id);
+        let removed = if view.is_gone(image_id) { "removed " } else { "" };
+        let sentence = format!("{removed}image {image} {what}");
+        Self { kind, image_id, image, snapshots: Vec::new(), clones: Vec::new(), sentence, advice }
+    }
+
+    /// Whether it affects the image of this name.
+    pub fn affects(&self, image: ImageId, name: &str) -> bool {
+        self.image_id == image || self.clones.iter().any(|clone| clone == name)
+    }
+}
+
+impl std::fmt::Display for ImageProblem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}; {}", self.sentence, self.advice)
+    }
+}
+
+/// What `list` needs to know beside `admin::reads_map`.
+pub fn reads() -> Vec<String> {
+    [crate::clock::CLOCK, trouble::LOST, trouble::STALLED, FLATTENING, layers::OPTIONS, layers::SNAPSHOTS]
+        .map(str::to_owned)
+        .to_vec()
+}
+
+/// All problems, the worst first. `now_ms` is the cluster's time.
+pub fn list(view: &View, now_ms: u64) -> Vec<ImageProblem> {
+    let mut all = damage::unreadable(view);
+    all.extend(damage::damaged(view));
+    all.extend(damage::lost_blocks(view));
+    all.extend(work::overdue_schedules(view, now_ms));
+    all.extend(work::stalled(view));
+    all.sort_by_key(|problem| (problem.kind, problem.image_id));
+    all
+}
+
+fn name_of(view: &View, image: ImageId) -> String {
+    let name = view.image_records().get(&image).map(|record| record.name.clone());
+    name.or_else(|| view.layers().of(image)?.former_name.clone()).unwrap_or_else(|| format!("number {image}"))
+}
+
+#[cfg(test)]
+mod tests;
