@@ -3,32 +3,26 @@
 //! Addresses are tried in turn, starting at a random one. A subscription is replaced only after the
 //! snapshot of the last one is complete, so that parts of two snapshots never mix.
 
+mod cluster_id_check;
 mod quorum_probe;
-mod strangers;
 
 use crate::error::AdminError;
-use crate::frames::{self, Identity};
-use crate::wait::Wait;
+use cluster_id_check::ClusterIdCheck;
 use placement::{Handle, Introduction, Program, key};
 use quorum_probe::QuorumProbe;
-use reactor::{CloseReason, ConnId, Env, Frame, Framing, Mono};
+use reactor::session::{Backoff, Identity, Link, Patience, Refusal, Stage, Wait};
+use reactor::{CloseReason, ConnId, Env, Frame, Mono, frames};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use strangers::Strangers;
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
-use wire::{ClusterId, FrameKind, HeaderError, Revision, Status};
+use wire::{HeaderError, Revision, Status};
 
-/// Longest pause after every address was tried once; doubles with each round, up to `ROUND_PAUSE_MAX_MS`.
-const ROUND_PAUSE_MIN_MS: u64 = 20;
-/// Longest pause between rounds: how long a cluster's return goes unnoticed.
-const ROUND_PAUSE_MAX_MS: u64 = 500;
-/// Silence after which the node is asked for a sign of life, with operations under way and without.
-const PING_AFTER_BUSY_MS: u64 = 250;
-const PING_AFTER_IDLE_MS: u64 = 1000;
-/// How long a ping may go unanswered, with operations under way and without. While operations are under
-/// way the map must be fresh within the failover time of two seconds, even if the node it comes from hangs.
-const SILENT_BUSY_MS: u64 = 1000;
-const SILENT_IDLE_MS: u64 = 5000;
+/// The pause after every address was tried once. The longest is how long a cluster's return goes unnoticed.
+const ROUND_PAUSE: Backoff = Backoff { min_ms: 20, max_ms: 500 };
+/// While operations are in flight the map must be fresh within the failover time of two seconds, even if the node it
+/// comes from hangs.
+const PATIENCE_BUSY: Patience = Patience { ping_after_ms: 250, answer_ms: 1000 };
+const PATIENCE_IDLE: Patience = Patience { ping_after_ms: 1000, answer_ms: 5000 };
 /// Pause before a metadata request is repeated that the store could not take just now.
 const META_RETRY_MS: u64 = 50;
 /// Most entries of a snapshot: a million keys is ten times the largest cluster in mind.
@@ -43,15 +37,6 @@ fn shortest(mut prefixes: Vec<String>) -> Vec<String> {
     // What begins with a prefix follows it.
     prefixes.dedup_by(|prefix, shorter| prefix.starts_with(shorter.as_str()));
     prefixes
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Link {
-    Down { retry_at: Mono },
-    Connecting(ConnId),
-    Greeting(ConnId),
-    Up(ConnId),
-    Closing(ConnId),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -99,12 +84,8 @@ pub(crate) struct Control {
     /// Learned from the map.
     learned: Vec<SocketAddr>,
     cursor: usize,
-    /// Tries since the last success.
-    failures: u32,
-    link: Link,
+    pub(crate) link: Link,
     at: Option<SocketAddr>,
-    last_heard: Mono,
-    pinged: Option<Wait>,
     last_close: Option<CloseReason>,
     /// Prefixes wanted, sorted, none covering another.
     wanted: Vec<String>,
@@ -122,7 +103,7 @@ pub(crate) struct Control {
     calls: BTreeMap<u64, Call>,
     next_ticket: u64,
     quorum_probe: QuorumProbe,
-    strangers: Strangers,
+    id_check: ClusterIdCheck,
     /// The address that refused us last, and how: said instead of what others come to that are merely not there.
     refusal: Option<(SocketAddr, AdminError)>,
     /// When `tick` is wanted, at the latest.
@@ -135,11 +116,8 @@ impl Control {
             addrs,
             learned: Vec::new(),
             cursor: 0,
-            failures: 0,
-            link: Link::Down { retry_at: Mono(0) },
+            link: Link::default(),
             at: None,
-            last_heard: Mono(0),
-            pinged: None,
             last_close: None,
             wanted: Vec::new(),
             subscribed: Vec::new(),
@@ -151,7 +129,7 @@ impl Control {
             calls: BTreeMap::new(),
             next_ticket: 1,
             quorum_probe: QuorumProbe::default(),
-            strangers: Strangers::default(),
+            id_check: ClusterIdCheck::default(),
             refusal: None,
             wake_at: None,
         }
@@ -163,16 +141,9 @@ impl Control {
         self.connect(env);
     }
 
-    pub(crate) fn conn(&self) -> Option<ConnId> {
-        match self.link {
-            Link::Down { .. } => None,
-            Link::Connecting(c) | Link::Greeting(c) | Link::Up(c) | Link::Closing(c) => Some(c),
-        }
-    }
-
     /// The node that serves the map now.
     pub(crate) fn connected_to(&self) -> Option<SocketAddr> {
-        self.at.filter(|_| matches!(self.link, Link::Up(_)))
+        self.at.filter(|_| self.is_up())
     }
 
     /// Addresses of live nodes, tried after the given ones.
@@ -182,7 +153,7 @@ impl Control {
     }
 
     fn connect(&mut self, env: &mut dyn Env) {
-        if self.strangers.found.is_some() {
+        if self.id_check.found.is_some() {
             return;
         }
         let known = self.addrs.len() + self.learned.len();
@@ -190,30 +161,7 @@ impl Control {
         let addr = self.addrs.get(place).or_else(|| self.learned.get(place - self.addrs.len().min(place)));
         let Some(addr) = addr.copied() else { return };
         self.at = Some(addr);
-        self.last_heard = env.now();
-        self.link = Link::Connecting(env.connect(addr, Framing::Frames));
-    }
-
-    pub(crate) fn connected(&mut self, env: &mut dyn Env, me: &mut Identity) {
-        let Link::Connecting(conn) = self.link else { return };
-        self.heard(env.now());
-        self.link = Link::Greeting(conn);
-        if me.hello().is_none_or(|hello| env.send(conn, hello).is_err()) {
-            self.drop_link(env);
-        }
-    }
-
-    fn heard(&mut self, now: Mono) {
-        self.last_heard = now;
-        self.pinged = None;
-    }
-
-    /// Gives the connection up; the next address follows when it is closed.
-    fn drop_link(&mut self, env: &mut dyn Env) {
-        if let Some(conn) = self.conn().filter(|_| !matches!(self.link, Link::Closing(_))) {
-            env.close(conn, false);
-            self.link = Link::Closing(conn);
-        }
+        self.link.connect(env, addr);
     }
 
     pub(crate) fn closed(&mut self, env: &mut dyn Env, reason: CloseReason) -> Vec<News> {
@@ -225,16 +173,10 @@ impl Control {
         self.staged = Vec::new();
         self.cursor = self.cursor.wrapping_add(1);
         let known = (self.addrs.len() + self.learned.len()).max(1) as u32;
-        self.failures = self.failures.saturating_add(1);
-        let rounds = self.failures / known;
-        let pause = match self.failures % known {
-            // Another address: at once.
-            rest if rest != 0 => 0,
-            _ => ROUND_PAUSE_MIN_MS.saturating_mul(1 << rounds.min(10)).min(ROUND_PAUSE_MAX_MS),
-        };
-        self.pinged = None;
-        let retry_at = env.now().plus_ns(env.shortened_ns(pause));
-        self.link = Link::Down { retry_at };
+        let failures = self.link.failures.saturating_add(1);
+        // Within a round, the next address is tried at once.
+        let pause = if failures.is_multiple_of(known) { ROUND_PAUSE.pause_ms(failures / known) } else { 0 };
+        let retry_at = self.link.back_off(env, pause);
         self.wake_by(retry_at);
         if pause == 0 {
             self.connect(env);
@@ -273,48 +215,49 @@ impl Control {
 
     /// The greeting was answered.
     pub(crate) fn hello(&mut self, env: &mut dyn Env, frame: &Frame, me: &mut Identity) {
-        let Link::Greeting(conn) = self.link else { return };
-        self.heard(env.now());
-        let Some(hello) = frames::decode_hello(frame) else { return self.drop_link(env) };
-        let other: Option<ClusterId> = hello.cluster.filter(|c| me.cluster.is_some_and(|mine| mine != *c));
-        let group = frame.header.group();
-        let stranger = me.group.is_some_and(|own| group.is_some_and(|theirs| theirs != own));
-        let status = match Status::from_u8(hello.refused) {
-            _ if other.is_some() => Status::WrongCluster,
-            _ if stranger => Status::OtherGroup,
-            status => status,
+        let answer = match self.link.answered(env, me, None, frame) {
+            None => return,
+            Some(Ok(answer)) => answer,
+            Some(Err(refusal)) => {
+                let status = match refusal {
+                    Refusal::OtherCluster(_) => Status::WrongCluster,
+                    Refusal::OtherGroup(_) => Status::OtherGroup,
+                    Refusal::Refused(status) => status,
+                    Refusal::Malformed | Refusal::TooOld | Refusal::OtherNode(_) => return,
+                };
+                self.refusal = self.at.map(|at| (at, AdminError::Refused { at: at.to_string(), status }));
+                return;
+            }
         };
-        if status != Status::Ok {
-            self.refusal = self.at.map(|at| (at, AdminError::Refused { at: at.to_string(), status }));
-            return self.drop_link(env);
-        }
-        me.cluster = me.cluster.or(hello.cluster);
+        let group = answer.header.group();
+        me.cluster = me.cluster.or(answer.hello.cluster);
         me.group = me.group.or(group);
-        self.link = Link::Up(conn);
-        self.failures = 0;
+        self.link.failures = 0;
         self.refusal = None;
         if let Some(group) = group {
-            self.look_for_strangers(env, group);
+            self.start_id_check(env, group);
         }
         self.subscribe(env);
         self.send_calls(env);
     }
 
+    /// The connection, if requests may be sent on it.
+    fn usable(&self) -> Option<ConnId> {
+        self.link.ready().filter(|_| !self.id_check.blocks())
+    }
+
     /// Subscribes to what is wanted, unless that is the case or a snapshot is still coming.
     fn subscribe(&mut self, env: &mut dyn Env) {
-        let Link::Up(conn) = self.link else { return };
-        if self.strangers.holds() {
-            return;
-        }
+        let Some(conn) = self.usable() else { return };
         if !self.introduce(env, conn) {
-            return self.drop_link(env);
+            return self.link.close(env);
         }
         if self.subscription == Subscription::Pending || self.wanted == self.subscribed {
             return;
         }
         let msg = ControlMsg::Subscribe { prefixes: self.wanted.clone() };
         if frames::control(&msg).is_none_or(|frame| env.send(conn, frame).is_err()) {
-            return self.drop_link(env);
+            return self.link.close(env);
         }
         self.subscribed = self.wanted.clone();
         self.subscription = Subscription::Pending;
@@ -385,7 +328,7 @@ impl Control {
         request: MetaRequest,
         timeout_ms: u64,
     ) -> Result<u64, AdminError> {
-        if let Some(error) = &self.strangers.found {
+        if let Some(error) = &self.id_check.found {
             return Err(error.clone());
         }
         let ticket = self.next_ticket;
@@ -402,10 +345,7 @@ impl Control {
     }
 
     fn send_calls(&mut self, env: &mut dyn Env) {
-        let Link::Up(conn) = self.link else { return };
-        if self.strangers.holds() {
-            return;
-        }
+        let Some(conn) = self.usable() else { return };
         let now = env.now();
         for (ticket, call) in &mut self.calls {
             if call.sent || call.retry_at > now {
@@ -417,18 +357,18 @@ impl Control {
                 return;
             }
             call.sent = true;
-            call.asked.get_or_insert(Wait::from(now));
+            call.asked.get_or_insert(Wait::new(now));
         }
     }
 
     /// Takes a control message.
     pub(crate) fn message(&mut self, env: &mut dyn Env, frame: &Frame) -> Option<News> {
-        self.heard(env.now());
-        if !matches!(self.link, Link::Up(_)) {
+        self.link.heard(env.now());
+        if !self.is_up() {
             return None;
         }
-        let Some(msg) = frames::checked(frame).and_then(|bytes| ControlMsg::decode(bytes).ok()) else {
-            self.drop_link(env);
+        let Some(msg) = frames::bytes_of(frame).and_then(|bytes| ControlMsg::decode(bytes).ok()) else {
+            self.link.close(env);
             return None;
         };
         match msg {
@@ -440,7 +380,7 @@ impl Control {
                 Some(News::Changes { revision, changes })
             }
             ControlMsg::Error { .. } => {
-                self.drop_link(env);
+                self.link.close(env);
                 None
             }
             ControlMsg::Meta { .. }
@@ -463,7 +403,7 @@ impl Control {
         }
         self.staged.extend(items);
         if self.staged.len() > SNAPSHOT_ITEMS_MAX {
-            self.drop_link(env);
+            self.link.close(env);
             return None;
         }
         if more {
@@ -471,8 +411,8 @@ impl Control {
         }
         if revision < self.newest {
             // Not the next address at once: it may be that none has caught up yet.
-            self.failures = (self.addrs.len() + self.learned.len()).saturating_sub(1) as u32;
-            self.drop_link(env);
+            self.link.failures = (self.addrs.len() + self.learned.len()).saturating_sub(1) as u32;
+            self.link.close(env);
             return None;
         }
         self.newest = revision;
@@ -505,7 +445,7 @@ impl Control {
 
     /// Why nothing was heard, as the caller of a request should be told.
     pub(crate) fn unreachable(&self) -> AdminError {
-        if let Some(error) = self.strangers.found.as_ref().or(self.refusal.as_ref().map(|(_, error)| error)) {
+        if let Some(error) = self.id_check.found.as_ref().or(self.refusal.as_ref().map(|(_, error)| error)) {
             return error.clone();
         }
         let tried: Vec<String> = self.addrs.iter().map(SocketAddr::to_string).collect();
@@ -514,7 +454,7 @@ impl Control {
 
     /// Whether a node answers at present.
     pub(crate) fn is_up(&self) -> bool {
-        matches!(self.link, Link::Up(_))
+        self.link.ready().is_some()
     }
 
     /// When `tick` is wanted, at the latest; `None` when the usual housekeeping is soon enough.
@@ -531,16 +471,16 @@ impl Control {
         let now = env.now();
         let mut news = Vec::new();
         self.wake_at = None;
-        self.give_up_strangers(env);
-        if let Some(error) = self.strangers.found.clone() {
+        self.expire_id_check(env);
+        if let Some(error) = self.id_check.found.clone() {
             let all: Vec<u64> = self.calls.keys().copied().collect();
             return all.into_iter().filter_map(|ticket| self.end_call(ticket, Err(error.clone()))).collect();
         }
-        match self.link {
-            Link::Down { retry_at } if retry_at <= now => self.connect(env),
-            Link::Down { retry_at } => self.wake_by(retry_at),
-            Link::Greeting(conn) | Link::Up(conn) => self.watch(env, conn, busy, late),
-            Link::Connecting(_) | Link::Closing(_) => {}
+        match self.link.stage() {
+            Stage::Down { retry_at } if retry_at <= now => self.connect(env),
+            Stage::Down { retry_at } => self.wake_by(retry_at),
+            Stage::Up(_) if !busy => self.link.watch(env, PATIENCE_IDLE, late),
+            _ => self.link.watch(env, PATIENCE_BUSY, late),
         }
         let expired: Vec<u64> =
             self.calls.iter().filter(|(_, call)| call.deadline <= now).map(|(ticket, _)| *ticket).collect();
@@ -569,28 +509,5 @@ impl Control {
             self.unreachable()
         };
         self.end_call(ticket, Err(error))
-    }
-
-    fn watch(&mut self, env: &mut dyn Env, conn: ConnId, busy: bool, late: bool) {
-        let now = env.now();
-        let (ping_after, silent) = if busy || self.link == Link::Greeting(conn) {
-            (PING_AFTER_BUSY_MS, SILENT_BUSY_MS)
-        } else {
-            (PING_AFTER_IDLE_MS, SILENT_IDLE_MS)
-        };
-        match self.pinged.as_mut().map(|wait| wait.is_over(now, silent, late)) {
-            Some(true) => self.drop_link(env),
-            Some(false) => {}
-            None if now.since(self.last_heard) >= ping_after * 1_000_000 => {
-                self.pinged = Some(Wait::from(now));
-                let _ = env.send(conn, frames::bare(FrameKind::Ping, 0));
-            }
-            None => {}
-        }
-    }
-
-    /// A sign of life without content.
-    pub(crate) fn pong(&mut self, now: Mono) {
-        self.heard(now);
     }
 }

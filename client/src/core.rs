@@ -2,10 +2,10 @@
 
 use crate::control::{Control, News};
 use crate::error::{AdminError, SubmitError};
-use crate::frames::{self, Identity};
 use crate::hold::{Taking, Tenure};
 use crate::io::{Counters, Io};
 use crate::map::ClusterMap;
+use crate::me::Me;
 use crate::near::Host;
 use crate::op::{AdminDone, AdminTicket, ImageHandle, ImageInfo, IoDone, Op, Ticket};
 use crate::open::Opening;
@@ -14,11 +14,11 @@ use crate::survey::{Findings, Survey};
 use crate::usage::ImageUsage;
 use crate::watch::Watch;
 use placement::Program;
-use reactor::{CloseReason, ConnId, Env, Event, Frame, Mono, Service, Token};
+use reactor::{CloseReason, ConnId, Env, Event, Frame, Mono, Service, Token, frames};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use wire::control::MetaRequest;
-use wire::{ClusterId, FrameKind, HoldNumber, ImageId, Layer, SessionId, Status};
+use wire::{ClusterId, FrameKind, Header, HoldNumber, ImageId, Layer, SessionId, Status};
 
 /// The only timer: the client shares its core with nobody.
 const TICK: Token = Token(0xc1 << 56);
@@ -55,7 +55,7 @@ type IsFormer = Box<dyn Fn(&str, u32) -> bool>;
 /// environment, and take results with `poll` and `poll_admin`. Nothing blocks. Results come in any order.
 pub struct ClientCore {
     pub(crate) options: Options,
-    me: Identity,
+    me: Me,
     pub(crate) control: Control,
     pub(crate) map: ClusterMap,
     pub(crate) io: Io,
@@ -78,7 +78,7 @@ impl ClientCore {
     pub fn new(addrs: Vec<SocketAddr>, options: Options) -> Self {
         Self {
             options,
-            me: Identity::default(),
+            me: Me::new(),
             control: Control::new(addrs),
             map: ClusterMap::default(),
             io: Io::new(options),
@@ -151,7 +151,7 @@ impl ClientCore {
     }
 
     pub(crate) fn session(&self) -> SessionId {
-        self.me.session
+        self.me.identity.session
     }
 
     /// Size and state of an open image, following the cluster's changes.
@@ -254,7 +254,7 @@ impl ClientCore {
 
     /// The cluster, once a node has answered.
     pub fn cluster(&self) -> Option<ClusterId> {
-        self.me.cluster
+        self.me.identity.cluster
     }
 
     /// The node that serves the map and metadata requests at present.
@@ -370,29 +370,23 @@ impl ClientCore {
             | FrameKind::ListReply => {
                 self.io.reply(env, &self.map, conn, frame);
             }
-            FrameKind::Control if self.control.conn() == Some(conn) => {
+            FrameKind::Control if self.control.link.conn() == Some(conn) => {
                 if let Some(news) = self.control.message(env, frame) {
                     self.news(env, news);
                 }
             }
-            FrameKind::Hello if self.control.conn() == Some(conn) => {
-                self.control.hello(env, frame, &mut self.me);
+            FrameKind::Hello if self.control.link.conn() == Some(conn) => {
+                self.control.hello(env, frame, &mut self.me.identity);
             }
-            FrameKind::Hello => {
-                let welcome = frames::decode_hello(frame).is_some_and(|hello| {
-                    Status::from_u8(hello.refused) == Status::Ok
-                        && (hello.cluster.is_none() || hello.cluster == self.me.cluster)
-                });
-                self.io.peer_up(env, conn, welcome);
-            }
+            FrameKind::Hello => self.io.peer_hello(env, conn, &self.me.identity, frame),
             FrameKind::Ping => {
                 // Refused when the queue is full: then the frames in it are sign of life enough.
-                let _ = env.send(conn, frames::bare(FrameKind::Pong, frame.header.request));
+                let _ = env.send(conn, frames::bare(Header::new(FrameKind::Pong, frame.header.request)));
             }
-            FrameKind::Pong if self.control.conn() == Some(conn) => self.control.pong(env.now()),
+            FrameKind::Pong if self.control.link.conn() == Some(conn) => self.control.link.heard(env.now()),
             FrameKind::Pong => {
                 if let Some((_, peer)) = self.io.peers.by_conn(conn) {
-                    peer.heard(env.now());
+                    peer.link.heard(env.now());
                 }
             }
             _ => {}
@@ -400,7 +394,7 @@ impl ClientCore {
     }
 
     fn closed(&mut self, env: &mut dyn Env, conn: ConnId, reason: CloseReason) {
-        if self.control.conn() == Some(conn) {
+        if self.control.link.conn() == Some(conn) {
             for news in self.control.closed(env, reason) {
                 self.news(env, news);
             }
@@ -421,26 +415,28 @@ impl ClientCore {
 
 impl Service for ClientCore {
     fn start(&mut self, env: &mut dyn Env) {
-        self.me.session = SessionId(env.random());
-        (self.io.last_origin, self.io.last_failed) = (self.me.session.0, self.me.session.0);
-        self.io.session = self.me.session;
+        let session = SessionId(env.random());
+        (self.me.identity.session, self.io.session) = (session, session);
+        (self.io.last_origin, self.io.last_failed) = (session.0, session.0);
         self.control.start(env);
         self.settle(env);
     }
 
     fn event(&mut self, env: &mut dyn Env, event: Event) {
         self.io.now = env.now();
-        if self.control.strangers_event(env, &event, &mut self.me) {
+        if self.control.id_check_event(env, &event, &mut self.me) {
             return;
         }
         match event {
             Event::Frame { conn, frame } => self.frame(env, conn, &frame),
             Event::Timer { token: TICK } => self.timer(env),
-            Event::Connected { conn } if self.control.conn() == Some(conn) => {
-                self.control.connected(env, &mut self.me);
+            Event::Connected { conn } if self.control.link.conn() == Some(conn) => {
+                self.me.greet(env, &mut self.control.link);
             }
             Event::Connected { conn } => {
-                self.io.peer_connected(env, conn, &mut self.me);
+                if let Some((_, peer)) = self.io.peers.by_conn(conn) {
+                    self.me.greet(env, &mut peer.link);
+                }
             }
             Event::Closed { conn, reason } => self.closed(env, conn, reason),
             Event::Timer { .. }

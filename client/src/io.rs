@@ -607,7 +607,7 @@ impl Io {
             match part.state {
                 PartState::InFlight { .. } => {
                     if abort && let Some(peer) = self.peers.get_mut(part.peer) {
-                        peer.close(env);
+                        peer.link.close(env);
                     }
                 }
                 PartState::Spread => {}

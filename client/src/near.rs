@@ -5,8 +5,8 @@
 use crate::io::Io;
 use crate::map::ClusterMap;
 use crate::part::Part;
-use crate::peer::Link;
 use placement::Node;
+use reactor::session::Stage;
 use reactor::{ConnId, Env, Mono};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -85,10 +85,10 @@ impl Io {
     /// The connection to a copy. Nobody waits for it: where there is none, one is made for later reads.
     #[inline]
     pub(crate) fn reach(&mut self, env: &mut dyn Env, map: &ClusterMap, peer: u32) -> Option<ConnId> {
-        let (link, node) = self.peers.get_mut(peer).map(|peer| (peer.link, peer.node))?;
-        match link {
-            Link::Up(conn) => return Some(conn),
-            Link::Down { retry_at } if env.now() >= retry_at => {
+        let (stage, node) = self.peers.get_mut(peer).map(|peer| (peer.link.stage(), peer.node))?;
+        match stage {
+            Stage::Up(conn) => return Some(conn),
+            Stage::Down { retry_at } if env.now() >= retry_at => {
                 self.peers.connect(env, peer, map.session_of(node))
             }
             _ => {}

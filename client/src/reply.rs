@@ -6,7 +6,7 @@ use crate::map::{ClusterMap, Reads};
 use crate::options::{FAULT_TRIES_MAX, OnNoSpace};
 use crate::part::{IoKind, PartState};
 use crate::peer::is_sent_as;
-use crate::send::backoff_ms;
+use crate::send::RETRY;
 use crate::slab::NIL;
 use crate::{near, spread};
 use reactor::{CloseReason, ConnId, Env, Frame, IoBuf};
@@ -57,8 +57,8 @@ impl Io {
         if peer.link.conn() != Some(conn) {
             return;
         }
-        peer.heard(env.now());
-        peer.failures = 0;
+        peer.link.heard(env.now());
+        peer.link.failures = 0;
         peer.unlink_sent(&mut self.parts, index);
         self.in_flight -= 1;
         if !peer.waiting.is_empty() {
@@ -96,7 +96,7 @@ impl Io {
                 if faults >= FAULT_TRIES_MAX {
                     self.finish(index, Err(error));
                 } else {
-                    self.again_after(env, index, backoff_ms(u32::from(faults)));
+                    self.again_after(env, index, RETRY.pause_ms(u32::from(faults)));
                 }
             }
         }
@@ -202,7 +202,7 @@ impl Io {
         if (entry.epoch, entry.peer) != (part.epoch, part.peer) {
             self.again_after(env, index, 0);
         } else {
-            let pause = backoff_ms(part.retries);
+            let pause = RETRY.pause_ms(part.retries);
             part.retries = part.retries.saturating_add(1);
             self.again_after(env, index, pause);
         }

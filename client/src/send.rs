@@ -1,27 +1,20 @@
 //! From ready to sent: finding the primary's connection, building the frame, waiting when there is none.
 
 use crate::error::IoError;
-use crate::frames::Identity;
 use crate::io::Io;
 use crate::map::{ClusterMap, Reads};
 use crate::op::Ticket;
 use crate::options::IN_FLIGHT_MAX;
 use crate::part::{IoKind, PartState};
-use crate::peer::Link;
 use crate::slab::NIL;
+use reactor::session::{Backoff, Identity, Stage};
 use reactor::{ConnId, Env, Frame, Mono};
 use wire::frame::{FLAG_LAYERS, FLAG_RESENT};
 use wire::{BlockCrcs, FrameKind, Header, HoldNumber};
 
-/// First pause of a part that was refused; doubles with each refusal.
-const BACKOFF_MIN_MS: u64 = 2;
-/// Longest such pause: how long a PG's readiness can go unnoticed when no map change announces it.
-const BACKOFF_MAX_MS: u64 = 100;
-
-/// The pause after so many fruitless tries.
-pub(crate) fn backoff_ms(retries: u32) -> u64 {
-    BACKOFF_MIN_MS.saturating_mul(1 << retries.min(10)).min(BACKOFF_MAX_MS)
-}
+/// The pause of a part that was refused. The longest is how long a PG's readiness can go unnoticed when no map change
+/// announces it.
+pub(crate) const RETRY: Backoff = Backoff { min_ms: 2, max_ms: 100 };
 
 impl Io {
     /// Sends what may be sent.
@@ -66,18 +59,18 @@ impl Io {
         (part.epoch, part.peer) = (entry.epoch, entry.peer);
         let Some(peer) = self.peers.get_mut(entry.peer) else {
             if part.state != PartState::Spread {
-                self.park(index, env.now().plus_ms(BACKOFF_MAX_MS));
+                self.park(index, env.now().plus_ms(RETRY.max_ms));
             }
             return;
         };
-        match peer.link {
-            Link::Up(conn) => return self.transmit(env, conn, index),
-            Link::Down { retry_at } if env.now() >= retry_at => {
+        match peer.link.stage() {
+            Stage::Up(conn) => return self.transmit(env, conn, index),
+            Stage::Down { retry_at } if env.now() >= retry_at => {
                 let session = map.session_of(peer.node);
                 self.peers.connect(env, entry.peer, session);
             }
-            Link::Down { retry_at } => self.wake_by(retry_at),
-            Link::Connecting(_) | Link::Greeting(_) | Link::Closing(_) => {}
+            Stage::Down { retry_at } => self.wake_by(retry_at),
+            Stage::Connecting(_) | Stage::Greeting(_) | Stage::Closing(_) => {}
         }
         self.wait(index);
     }
@@ -170,7 +163,7 @@ impl Io {
         if let Some(peer) = self.peers.get_mut(peer) {
             if peer.sent == 0 {
                 // Silence counts from here: nothing was due before.
-                peer.heard(env.now());
+                peer.link.heard(env.now());
             }
             peer.link_sent(&mut self.parts, index);
         }
@@ -232,12 +225,12 @@ impl Io {
         }
         for index in 0..self.peers.len() {
             let Some(peer) = self.peers.get_mut(index) else { continue };
-            peer.watch(env, now, late);
+            peer.watch(env, late);
             if !peer.waiting.is_empty() {
-                match peer.link {
-                    Link::Down { retry_at } if retry_at > now => self.wake_by(retry_at),
-                    Link::Down { .. } | Link::Up(_) => self.reconsider_waiting(index),
-                    Link::Connecting(_) | Link::Greeting(_) | Link::Closing(_) => {}
+                match peer.link.stage() {
+                    Stage::Down { retry_at } if retry_at > now => self.wake_by(retry_at),
+                    Stage::Down { .. } | Stage::Up(_) => self.reconsider_waiting(index),
+                    Stage::Connecting(_) | Stage::Greeting(_) | Stage::Closing(_) => {}
                 }
             }
         }
@@ -250,8 +243,8 @@ impl Io {
     pub(crate) fn map_changed(&mut self, env: &mut dyn Env, map: &ClusterMap, nodes: bool) {
         if nodes {
             for (_, peer) in self.peers.iter_mut() {
-                if !matches!(peer.link, Link::Down { .. }) && peer.session != map.session_of(peer.node) {
-                    peer.close(env);
+                if peer.link.conn().is_some() && peer.session != map.session_of(peer.node) {
+                    peer.link.close(env);
                 }
             }
             self.peers.sweep(env, |index| map.refers_to(index));
@@ -279,23 +272,12 @@ impl Io {
         }
     }
 
-    /// The greeting was answered.
-    pub(crate) fn peer_up(&mut self, env: &mut dyn Env, conn: ConnId, welcome: bool) -> bool {
-        let Some((index, peer)) = self.peers.by_conn(conn) else { return false };
-        peer.heard(env.now());
-        if peer.link == Link::Greeting(conn) {
-            if welcome {
-                peer.link = Link::Up(conn);
-                self.reconsider_waiting(index);
-            } else {
-                peer.close(env);
-            }
+    /// A peer has answered the hello.
+    pub(crate) fn peer_hello(&mut self, env: &mut dyn Env, conn: ConnId, me: &Identity, frame: &Frame) {
+        if let Some((index, peer)) = self.peers.by_conn(conn)
+            && let Some(Ok(_)) = peer.link.answered(env, me, None, frame)
+        {
+            self.reconsider_waiting(index);
         }
-        true
-    }
-
-    /// The transport is connected.
-    pub(crate) fn peer_connected(&mut self, env: &mut dyn Env, conn: ConnId, me: &mut Identity) -> bool {
-        self.peers.connected(env, conn, me)
     }
 }

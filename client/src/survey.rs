@@ -8,7 +8,7 @@ use crate::map::ClusterMap;
 use crate::op::{ImageHandle, Ticket};
 use crate::part::{IoKind, OpState, Part, Piece};
 use crate::reply::Verdict;
-use reactor::{Frame, IoBuf, Mono};
+use reactor::{Frame, Mono, frames};
 use std::collections::BTreeMap;
 use wire::layers::{Question, SpaceKey};
 use wire::{BLOCK_BYTES, Epoch, Header, ImageId, Layer, ObjectId, PgId, PoolId, Status};
@@ -164,9 +164,7 @@ impl Io {
     /// Takes a page. `None`: the answer means what it does for any part.
     pub(crate) fn judge_page(&mut self, map: &ClusterMap, index: u32, frame: &Frame) -> Option<Verdict> {
         let part = self.parts.get_mut(index).filter(|_| frame.header.status == Status::Ok)?;
-        let bytes = frame.payload.as_ref().map_or(&[][..], IoBuf::as_slice);
-        let pairs = wire::entry::decode_pairs(bytes)
-            .filter(|_| bytes.is_empty() || crate::frames::checked(frame).is_some());
+        let pairs = frames::bytes_of(frame).and_then(wire::entry::decode_pairs);
         let Some(pairs) = pairs else { return Some(Verdict::Fault(IoError::Corrupt)) };
         let Some(pool) = map.pool(part.pg.pool) else { return Some(Verdict::Again) };
         let survey = self.surveys.get_mut(&Ticket(self.ops.key(part.op)))?;

@@ -71,8 +71,6 @@ pub const CONNS_MAX: usize = 16_384;
 pub const SESSIONS_MAX: usize = 32_768;
 /// PGs one core takes part in: thousands are normal, more is a broken map.
 pub const PGS_MAX: usize = 65_536;
-/// How long an accepted connection may take to say hello, in milliseconds.
-pub const HELLO_TIMEOUT_MS: u64 = 5_000;
 /// First pause before a peer is connected again, in milliseconds.
 pub const RECONNECT_MIN_MS: u64 = 10;
 /// Longest pause before a peer is connected again: a returning node is found within a quarter of the

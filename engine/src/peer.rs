@@ -1,18 +1,18 @@
 //! Connections that this core opens: one to every core that owns a member of a PG whose primary is here.
 //!
 //! A lost connection is opened again after a short, growing pause for as long as a PG needs it. What was
-//! under way is sent again once the member has confirmed the epoch (`activate`).
+//! in flight is sent again once the member has confirmed the epoch (`activate`).
 
 use crate::config::*;
 use crate::core::DataCore;
 use crate::msg::{CoreMsg, Member};
 use crate::primary::PgEvent;
-use crate::session::{Conn, hello_frame, parse_hello};
+use crate::session::Conn;
 use crate::shared::Shared;
 use crate::stable::Untold;
-use reactor::{CloseReason, ConnId, Env, Frame, Framing, Mono};
+use reactor::session::{Backoff, Link, Refusal, Stage};
+use reactor::{CloseReason, ConnId, Env, Frame, Mono};
 use std::net::SocketAddr;
-use wire::control::{Hello, Role};
 use wire::{FrameKind, Header, NodeId, SessionId, Status};
 
 /// Classes of request numbers (top byte).
@@ -37,17 +37,7 @@ pub(crate) mod request {
     pub(crate) const ROWS: u8 = 9;
 }
 
-/// How far a connection to a peer is.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum PeerState {
-    /// Not connected; next attempt then.
-    Down(Mono),
-    /// Transport connecting, or hello sent and not answered.
-    Opening(ConnId),
-    Up(ConnId),
-    /// No PG needs it any more.
-    Forgotten,
-}
+const RECONNECT: Backoff = Backoff { min_ms: RECONNECT_MIN_MS, max_ms: RECONNECT_MAX_MS };
 
 /// A core of another node, or of this one.
 pub(crate) struct Peer {
@@ -55,10 +45,11 @@ pub(crate) struct Peer {
     pub(crate) node: NodeId,
     /// Its process, as far as the control core knows.
     process: Option<SessionId>,
-    pub(crate) state: PeerState,
+    pub(crate) link: Link,
+    /// By some PG. Otherwise the link is down and stays so.
+    pub(crate) needed: bool,
     /// Counts the connections, so that the peer can refuse what an older one still delivers.
     incarnation: u64,
-    pause_ms: u64,
     /// Looks since something came from it (`reach`).
     pub(crate) quiet_ticks: u32,
     /// Looks since the last attempt to connect.
@@ -76,16 +67,15 @@ impl Shared {
                 peer.node = member.node;
                 let before = peer.process;
                 peer.process = member.session.or(before);
-                match peer.state {
-                    PeerState::Forgotten => {
-                        peer.quiet_ticks = peer.quiet_ticks.min(UNREACHABLE_TICKS - REJOIN_TICKS);
-                        self.connect_peer(env, at);
-                    }
+                if !peer.needed {
+                    peer.quiet_ticks = peer.quiet_ticks.min(UNREACHABLE_TICKS - REJOIN_TICKS);
+                    self.connect_peer(env, at);
+                } else if let Some(conn) = peer.link.ready()
+                    && before.is_some()
+                    && peer.process != before
+                {
                     // Its process is another one: a host that vanished does not say goodbye.
-                    PeerState::Up(conn) if before.is_some() && peer.process != before => {
-                        env.close(conn, false)
-                    }
-                    _ => {}
+                    env.close(conn, false);
                 }
             }
             return at;
@@ -95,9 +85,9 @@ impl Shared {
             addr: member.addr,
             node: member.node,
             process: member.session,
-            state: PeerState::Down(Mono(0)),
+            link: Link::default(),
+            needed: true,
             incarnation: 0,
-            pause_ms: RECONNECT_MIN_MS,
             quiet_ticks: 0,
             state_ticks: 0,
             pings: 0,
@@ -111,8 +101,8 @@ impl Shared {
     fn connect_peer(&mut self, env: &mut dyn Env, at: usize) {
         let Some(peer) = self.peers.get_mut(at) else { return };
         peer.incarnation += 1;
-        let conn = env.connect(peer.addr, Framing::Frames);
-        peer.state = PeerState::Opening(conn);
+        let conn = peer.link.connect(env, peer.addr);
+        peer.needed = true;
         peer.state_ticks = 0;
         peer.pings = 0;
         self.conns.insert(conn, Conn::Peer(at));
@@ -120,20 +110,13 @@ impl Shared {
     }
 
     pub(crate) fn connected(&mut self, env: &mut dyn Env, conn: ConnId) {
-        let Some(Conn::Peer(at)) = self.conns.get(&conn) else { return };
-        let Some(peer) = self.peers.get(*at) else { return };
-        if peer.state != PeerState::Opening(conn) {
-            return; // given up meanwhile: it must not pass for the newest
-        }
-        let hello = Hello {
-            cluster: Some(self.config.cluster),
-            role: Role::Node(self.config.node),
-            session: self.session,
-            incarnation: peer.incarnation,
-            refused: 0,
-        };
-        if let Some(frame) = hello_frame(&hello, 0) {
-            self.send(env, conn, frame);
+        let me = self.identity();
+        if let Some(Conn::Peer(at)) = self.conns.get(&conn)
+            && let Some(peer) = self.peers.get_mut(*at)
+            // One that was released meanwhile must not pass for the newest.
+            && peer.link.conn() == Some(conn)
+        {
+            peer.link.connected(env, &me, peer.incarnation);
         }
     }
 
@@ -142,7 +125,8 @@ impl Shared {
         let now = env.now();
         let mut next = Mono(u64::MAX);
         for at in 0..self.peers.len() {
-            if let Some(PeerState::Down(due)) = self.peers.get(at).map(|peer| peer.state) {
+            let needed = self.peers.get(at).filter(|peer| peer.needed);
+            if let Some(Stage::Down { retry_at: due }) = needed.map(|peer| peer.link.stage()) {
                 if due <= now {
                     self.connect_peer(env, at);
                 } else {
@@ -155,16 +139,18 @@ impl Shared {
 
     /// Sends a frame to a member's core if it is connected.
     pub(crate) fn send_peer(&mut self, env: &mut dyn Env, peer: usize, frame: Frame) {
-        if let Some(Peer { state: PeerState::Up(conn), untold, .. }) = self.peers.get_mut(peer) {
-            let conn = *conn;
-            untold.has_company = true;
+        if let Some(peer) = self.peers.get_mut(peer)
+            && let Some(conn) = peer.link.ready()
+        {
+            peer.untold.has_company = true;
             self.send(env, conn, frame);
         }
     }
 
     /// A peer's frame that answers nothing.
     pub(crate) fn unasked(&mut self, env: &mut dyn Env, at: usize, header: &Header) {
-        let Some(&Peer { state: PeerState::Up(conn), node, addr, .. }) = self.peers.get(at) else { return };
+        let Some(Peer { link, node, addr, .. }) = self.peers.get(at) else { return };
+        let Some(conn) = link.ready() else { return };
         if header.kind == FrameKind::Ping {
             return self.answer_status(env, conn, header, Status::Ok);
         }
@@ -176,53 +162,42 @@ impl Shared {
 impl DataCore {
     pub(crate) fn peer_frame(&mut self, env: &mut dyn Env, at: usize, from: ConnId, frame: Frame) {
         let Some(peer) = self.shared.peers.get_mut(at) else { return };
-        if peer.state == PeerState::Up(from) {
-            peer.quiet_ticks = 0;
-        }
-        match (peer.state, frame.header.kind) {
-            (PeerState::Opening(conn), FrameKind::Hello) if conn == from => {
-                self.peer_hello(env, at, conn, &frame)
+        match peer.link.stage() {
+            Stage::Up(conn) if conn == from => {
+                peer.quiet_ticks = 0;
+                self.peer_reply(env, at, frame);
             }
-            (PeerState::Up(conn), _) if conn == from => self.peer_reply(env, at, frame),
-            (PeerState::Opening(conn), _) if conn == from => env.close(conn, false),
-            // An older connection that we gave up: what it still says no longer counts.
+            Stage::Greeting(conn) if conn == from => self.peer_hello(env, at, &frame),
+            // A connection that we gave up: what it still says no longer counts.
             _ => {}
         }
     }
 
-    fn peer_hello(&mut self, env: &mut dyn Env, at: usize, conn: ConnId, frame: &Frame) {
+    fn peer_hello(&mut self, env: &mut dyn Env, at: usize, frame: &Frame) {
+        let me = self.shared.identity();
         let Some(peer) = self.shared.peers.get_mut(at) else { return };
-        let cluster = self.shared.config.cluster;
-        let welcome = parse_hello(frame).is_some_and(|hello| {
-            let known = hello.cluster == Some(cluster) && hello.role == Role::Node(peer.node);
-            if !known || hello.refused != 0 {
-                tracing::warn!(addr = %peer.addr, node = %peer.node, refused = hello.refused, "peer does not welcome us");
+        match peer.link.answered(env, &me, Some(peer.node), frame) {
+            None | Some(Err(Refusal::Malformed)) => return,
+            Some(Err(why)) => {
+                return tracing::warn!(addr = %peer.addr, node = %peer.node, %why, "peer does not welcome us");
             }
-            known && hello.refused == 0
-        });
-        if !welcome {
-            return env.close(conn, false);
+            Some(Ok(_)) => (peer.quiet_ticks, peer.link.failures) = (0, 0),
         }
-        peer.state = PeerState::Up(conn);
-        peer.quiet_ticks = 0;
-        peer.pause_ms = RECONNECT_MIN_MS;
         self.shared.metrics.peers_up.add(1);
         self.step_all(env, |primary| primary.uses_peer(at), || PgEvent::PeerUp(at));
     }
 
     pub(crate) fn peer_closed(&mut self, env: &mut dyn Env, at: usize, conn: ConnId, reason: CloseReason) {
         let jitter = env.random() % RECONNECT_MIN_MS;
-        let now = env.now();
-        let Some(peer) = self.shared.peers.get_mut(at) else { return };
-        match peer.state {
-            PeerState::Up(current) if current == conn => self.shared.metrics.peers_up.sub(1),
-            PeerState::Opening(current) if current == conn => {}
-            _ => return,
+        let Some(peer) = self.shared.peers.get_mut(at).filter(|peer| peer.link.conn() == Some(conn)) else {
+            return;
+        };
+        if peer.link.ready().is_some() {
+            self.shared.metrics.peers_up.sub(1);
         }
         let node = peer.node;
-        let retry = now.plus_ms(peer.pause_ms + jitter);
-        peer.pause_ms = (peer.pause_ms * 2).min(RECONNECT_MAX_MS);
-        peer.state = PeerState::Down(retry);
+        let retry = env.now().plus_ms(RECONNECT.pause_ms(peer.link.failures) + jitter);
+        peer.link.closed(retry);
         self.shared.wake_at(env, retry);
         self.step_all(env, |primary| primary.uses_peer(at), || PgEvent::PeerDown(at));
         if reason == CloseReason::Refused {
@@ -244,19 +219,11 @@ impl DataCore {
             if needed {
                 continue;
             }
-            match peer.state {
-                PeerState::Up(conn) => {
-                    self.shared.metrics.peers_up.sub(1);
-                    peer.state = PeerState::Forgotten;
-                    env.close(conn, true);
-                }
-                PeerState::Opening(conn) => {
-                    peer.state = PeerState::Forgotten;
-                    env.close(conn, false);
-                }
-                PeerState::Down(_) => peer.state = PeerState::Forgotten,
-                PeerState::Forgotten => {}
+            if peer.link.ready().is_some() {
+                self.shared.metrics.peers_up.sub(1);
             }
+            peer.link.release(env);
+            peer.needed = false;
         }
     }
 }

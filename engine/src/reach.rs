@@ -18,10 +18,11 @@
 use crate::config::*;
 use crate::core::{DataCore, Life};
 use crate::msg::CoreMsg;
-use crate::peer::{Peer, PeerState};
+use crate::peer::Peer;
 use crate::primary::PgEvent;
 use crate::shared::Shared;
 use crate::slab::Key;
+use reactor::session::Stage;
 use reactor::{Env, Frame, IoBuf};
 use wire::{BLOCK_BYTES, BlockCrcs, FrameKind, Header, Status, block_crc};
 
@@ -54,7 +55,7 @@ impl Peer {
 impl Shared {
     /// Whether there is a peer to look after.
     pub(crate) fn watches_peers(&self) -> bool {
-        self.peers.iter().any(|peer| peer.state != PeerState::Forgotten)
+        self.peers.iter().any(|peer| peer.needed)
     }
 
     pub(crate) fn reaches(&self, peer: usize) -> bool {
@@ -67,22 +68,24 @@ impl DataCore {
     pub(crate) fn watch_peers(&mut self, env: &mut dyn Env) {
         let mut idle = Vec::new();
         for (at, peer) in self.shared.peers.iter_mut().enumerate() {
-            if peer.state == PeerState::Forgotten {
+            if !peer.needed {
                 continue;
             }
             peer.quiet_ticks = peer.quiet_ticks.saturating_add(1);
             peer.state_ticks = peer.state_ticks.saturating_add(1);
-            match peer.state {
+            match peer.link.stage() {
                 // `Closed` follows and does the rest.
-                PeerState::Up(conn) if peer.out_of_reach() => {
+                Stage::Up(conn) if peer.out_of_reach() => {
                     tracing::warn!(node = %peer.node, addr = %peer.addr, "connection given up: the peer is silent");
                     env.close(conn, false);
                 }
-                PeerState::Up(_) if peer.quiet_ticks.is_multiple_of(PING_TICKS) => {
+                Stage::Up(_) if peer.quiet_ticks.is_multiple_of(PING_TICKS) => {
                     idle.push((at, ping(peer.pings)));
                     peer.pings = peer.pings.wrapping_add(1);
                 }
-                PeerState::Opening(conn) if peer.state_ticks >= OPENING_TICKS => env.close(conn, false),
+                Stage::Connecting(_) | Stage::Greeting(_) if peer.state_ticks >= OPENING_TICKS => {
+                    peer.link.close(env)
+                }
                 _ => {}
             }
         }

@@ -10,12 +10,12 @@ use crate::core::{DataCore, Life};
 use crate::hash::Table;
 use crate::metrics::OpClass;
 use crate::op::{OpKind, Stage};
-use crate::payload::{attach, bytes_of};
 use crate::planted::Bug;
 use crate::read_quota::Reads;
 use crate::shared::Shared;
 use crate::slab::Key;
-use reactor::{CloseReason, ConnId, Env, Frame, IoBuf, Mono};
+use reactor::session::{Accepted, Identity};
+use reactor::{CloseReason, ConnId, Env, Frame, IoBuf};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use wire::control::{Hello, Role};
@@ -31,11 +31,8 @@ pub(crate) enum Conn {
 
 /// What is known of a connection that somebody opened.
 pub(crate) struct Inbound {
-    /// `None` until its hello.
-    pub(crate) role: Option<Role>,
-    session: SessionId,
-    since: Mono,
-    /// Its client operations under way.
+    accepted: Accepted,
+    /// Its client operations in flight.
     pub(crate) ops: u32,
     pub(crate) reads: Reads,
 }
@@ -68,57 +65,41 @@ impl Sessions {
     }
 }
 
-/// Encodes a hello frame.
-pub(crate) fn hello_frame(hello: &Hello, kind_request: u64) -> Option<Frame> {
-    let bytes = hello.encode();
-    attach(Header::new(FrameKind::Hello, kind_request), &bytes)
-}
-
-/// Decodes and verifies a hello frame.
-pub(crate) fn parse_hello(frame: &Frame) -> Option<Hello> {
-    Hello::decode(bytes_of(frame)?).ok()
-}
-
 impl Shared {
+    /// Who this core is, in its hellos.
+    pub(crate) fn identity(&self) -> Identity<'static> {
+        Identity::new(Some(self.config.cluster), Role::Node(self.config.node), self.session)
+    }
+
     pub(crate) fn accepted(&mut self, env: &mut dyn Env, conn: ConnId, from: SocketAddr) {
         if self.conns.len() >= CONNS_MAX || !matches!(self.life, Life::Running | Life::Draining(_)) {
             tracing::debug!(%from, "connection refused: too many, or stopping");
             env.close(conn, false);
             return;
         }
-        let reads = Reads::default();
-        let inbound = Inbound { role: None, session: SessionId(0), since: env.now(), ops: 0, reads };
+        let inbound = Inbound { accepted: Accepted::new(env.now()), ops: 0, reads: Reads::default() };
         self.conns.insert(conn, Conn::Inbound(inbound));
         self.metrics.connections.add(1);
     }
 
     fn hello(&mut self, env: &mut dyn Env, conn: ConnId, frame: Frame) {
-        let hello = match (frame.header.kind, parse_hello(&frame)) {
-            (FrameKind::Hello, Some(hello)) => hello,
-            _ => return self.drop_inbound(env, conn, false),
+        let me = self.identity();
+        let Some((caller, status)) = me.check_caller(&frame) else {
+            return self.drop_inbound(env, conn, false);
         };
-        let foreign = match (hello.cluster, hello.role) {
-            (Some(cluster), _) => cluster != self.config.cluster,
-            (None, Role::Client) => false,
-            (None, Role::Node(_)) => true,
+        let status = match status {
+            Status::Ok if self.life != Life::Running => Status::ShuttingDown,
+            Status::Ok if !self.fence(env, conn, &caller.hello) => Status::StaleEpoch,
+            status => status,
         };
-        if foreign {
-            self.answer_hello(env, conn, frame.header.request, Status::WrongCluster);
-            return self.drop_inbound(env, conn, true);
+        if let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn)
+            && let Some(answer) = inbound.accepted.answer(&me, &caller, 0, status)
+        {
+            self.send(env, conn, answer);
         }
-        if self.life != Life::Running {
-            self.answer_hello(env, conn, frame.header.request, Status::ShuttingDown);
-            return self.drop_inbound(env, conn, true);
+        if status != Status::Ok {
+            self.drop_inbound(env, conn, true);
         }
-        if !self.fence(env, conn, &hello) {
-            self.answer_hello(env, conn, frame.header.request, Status::StaleEpoch);
-            return self.drop_inbound(env, conn, true);
-        }
-        if let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn) {
-            inbound.role = Some(hello.role);
-            inbound.session = hello.session;
-        }
-        self.answer_hello(env, conn, frame.header.request, Status::Ok);
     }
 
     /// Closes the session's older connection. False when this one is not the newest.
@@ -151,19 +132,6 @@ impl Shared {
         true
     }
 
-    fn answer_hello(&mut self, env: &mut dyn Env, conn: ConnId, request: u64, refused: Status) {
-        let hello = Hello {
-            cluster: Some(self.config.cluster),
-            role: Role::Node(self.config.node),
-            session: self.session,
-            incarnation: 0,
-            refused: refused as u8,
-        };
-        if let Some(frame) = hello_frame(&hello, request) {
-            self.send(env, conn, frame);
-        }
-    }
-
     /// Forgets a connection and everything that waits on its behalf, then closes it.
     pub(crate) fn drop_inbound(&mut self, env: &mut dyn Env, conn: ConnId, after_flush: bool) {
         self.forget_inbound(conn);
@@ -176,7 +144,7 @@ impl Shared {
         self.metrics.connections.sub(1);
         self.read_quota.forget(&inbound.reads);
         self.forget_parked(conn);
-        if let Some(entry) = self.sessions.entries.get_mut(&inbound.session)
+        if let Some(entry) = self.sessions.entries.get_mut(&inbound.accepted.session())
             && entry.conn == Some(conn)
         {
             entry.conn = None;
@@ -194,13 +162,11 @@ impl Shared {
     }
 
     pub(crate) fn expire_hellos(&mut self, env: &mut dyn Env) {
-        let limit = HELLO_TIMEOUT_MS * 1_000_000;
         let now = env.now();
-        let mut silent: Vec<ConnId> = self.conns
+        let mut silent: Vec<ConnId> = self
+            .conns
             .iter()
-            .filter(|(_, conn)| {
-                matches!(conn, Conn::Inbound(inbound) if inbound.role.is_none() && now.since(inbound.since) > limit)
-            })
+            .filter(|(_, conn)| matches!(conn, Conn::Inbound(inbound) if inbound.accepted.is_overdue(now)))
             .map(|(id, _)| *id)
             .collect();
         silent.sort_unstable();
@@ -288,7 +254,7 @@ impl DataCore {
         match self.shared.conns.get(&conn) {
             None => {} // fenced or closed: whatever still arrives is refused by silence
             Some(Conn::Peer(peer)) => self.peer_frame(env, *peer, conn, frame),
-            Some(Conn::Inbound(inbound)) => match inbound.role {
+            Some(Conn::Inbound(inbound)) => match inbound.accepted.role() {
                 Some(Role::Client) => self.client_frame(env, conn, frame),
                 Some(Role::Node(_)) => self.sub_frame(env, conn, frame),
                 None => self.shared.hello(env, conn, frame),

@@ -4,6 +4,7 @@
 //! events that come back; `buf` the reference-counted buffers of the per-core arena. Engine, consensus
 //! and client see nothing else of the world. `backend` is the production side: one loop per core on a
 //! thread pinned by glommio, with its own io_uring. The simulator implements the same traits in `sim/`.
+//! `session` opens and accepts connections for all of them, `frames` builds frames that carry no blocks.
 //! `planted` is the switch for deliberate bugs.
 //!
 //! This room may know `wire` only. Start reading at `env`.
@@ -13,8 +14,10 @@ pub mod buf;
 #[cfg(feature = "conformance")]
 pub mod conformance;
 pub mod env;
+pub mod frames;
 mod planted;
 mod prefetch;
+pub mod session;
 
 pub use buf::{Arena, IoBuf, NoBuffers};
 pub use env::*;

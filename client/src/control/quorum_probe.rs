@@ -58,7 +58,7 @@ impl Control {
         // What becomes of a transaction on its way would not be known.
         if unanswered && !self.calls.values().any(|call| call.sent && call.is_change()) {
             self.quorum_probe.left += 1;
-            self.drop_link(env);
+            self.link.close(env);
         }
     }
 }

@@ -28,8 +28,8 @@ pub const HTTP_CONNS_MAX: usize = 64;
 pub const HTTP_REQUEST_BYTES_MAX: usize = 8 * 1024;
 /// Header lines of an HTTP request.
 pub const HTTP_HEADERS_MAX: usize = 64;
-/// How long a connection may take to say hello or to send its HTTP request, in milliseconds.
-pub const HELLO_TIMEOUT_MS: u64 = 5_000;
+/// How long a connection may take to send its HTTP request, in milliseconds.
+pub const HTTP_TIMEOUT_MS: u64 = 5_000;
 /// Metadata requests of one connection under way.
 pub const CONN_REQUESTS_MAX: usize = 64;
 /// Metadata requests of all connections under way: the voter takes 256, the node's own need room.

@@ -28,6 +28,7 @@ use crate::view::View;
 use consensus::MetaNode;
 use engine::CoreMsg;
 use engine::msg::{Fault, Opened};
+use reactor::session::Refusal;
 use reactor::{CloseReason, ConnId, Env, Event, Frame, Framing, Mono, Service, Token};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -247,7 +248,7 @@ impl ControlCore {
         self.server.closed(conn);
         self.http.closed(conn);
         if let Some(link) = self.links.iter_mut().find(|link| link.owns(conn)) {
-            let gone = matches!(link.closed(env, reason), Linked::Gone);
+            let gone = link.closed(env, reason);
             let peer = link.peer();
             if gone && let Some(node) = self.member() {
                 node.on_peer_gone(env, peer);
@@ -263,13 +264,13 @@ impl ControlCore {
         let me = self.me(env.now());
         if let Some(link) = self.links.iter_mut().find(|link| link.owns(conn)) {
             match link.frame(env, &me, frame) {
-                Linked::Refused(status) => {
+                Linked::Refused(Refusal::Refused(status)) => {
                     tracing::error!(voter = %link.peer(), %status, "a voter refuses this node");
                 }
-                Linked::OtherCluster(theirs) => {
+                Linked::Refused(Refusal::OtherCluster(theirs)) => {
                     tracing::error!(voter = %link.peer(), %theirs, "a voter belongs to another cluster");
                 }
-                Linked::OtherGroup(theirs) => {
+                Linked::Refused(Refusal::OtherGroup(theirs)) => {
                     let voter = link.peer();
                     self.other_group(env.now(), voter, theirs);
                 }

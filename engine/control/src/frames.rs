@@ -1,9 +1,8 @@
 //! Control messages as frames, and back.
 
-use reactor::{Frame, IoBuf};
-use wire::control::{ControlMsg, Hello, MetaReply};
-use wire::frame::CONTROL_PAYLOAD_BYTES_MAX;
-use wire::{BlockCrcs, FrameKind, GroupId, Header, block_crc};
+use reactor::{Frame, frames};
+use wire::control::{ControlMsg, MetaReply};
+use wire::{FrameKind, Header};
 
 /// Why a frame is not what it should be. The connection that brought it is closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -14,24 +13,14 @@ pub enum BadFrame {
     /// The payload is no such message.
     #[error("malformed message")]
     Malformed,
-    /// A kind that has no place on a control connection.
+    /// A kind that has no place on a control connection after the hello.
     #[error("unexpected frame kind")]
     Kind,
 }
 
-/// A frame around encoded bytes; `None` when they are too long or memory is short.
-fn frame(kind: FrameKind, bytes: &[u8]) -> Option<Frame> {
-    if bytes.is_empty() || bytes.len() > CONTROL_PAYLOAD_BYTES_MAX {
-        return None;
-    }
-    let header = Header { payload_len: bytes.len() as u32, ..Header::new(kind, 0) };
-    let payload = IoBuf::copy_of(bytes).ok()?;
-    Some(Frame { header, crcs: BlockCrcs::one(block_crc(bytes)), payload: Some(payload) })
-}
-
 /// A control message as a frame. A `Range` answer that does not fit is cut, and says that there is more.
 pub fn control(msg: &ControlMsg) -> Option<Frame> {
-    if let Some(frame) = frame(FrameKind::Control, &msg.encode()) {
+    if let Some(frame) = frames::control(msg) {
         return Some(frame);
     }
     let ControlMsg::MetaReply { ticket, reply: MetaReply::Range { revision, items, .. } } = msg else {
@@ -42,22 +31,10 @@ pub fn control(msg: &ControlMsg) -> Option<Frame> {
     control(&ControlMsg::MetaReply { ticket: *ticket, reply })
 }
 
-/// A hello of somebody who belongs to this metadata group as a frame.
-pub fn hello(msg: &Hello, group: Option<GroupId>) -> Option<Frame> {
-    let mut frame = frame(FrameKind::Hello, &msg.encode())?;
-    frame.header = Header {
-        flags: wire::frame::FLAG_LAYERS | wire::frame::FLAG_CODES,
-        ..frame.header.with_group(group)
-    };
-    Some(frame)
-}
-
 /// A received frame.
 #[derive(Debug)]
 pub enum Received {
-    /// The first one, and the sender's metadata group.
-    Hello(Hello, Option<GroupId>),
-    /// Any later one.
+    /// A message.
     Control(ControlMsg),
     /// Wants a `Pong`.
     Ping(Header),
@@ -67,18 +44,10 @@ pub enum Received {
 
 /// Checks and decodes a frame.
 pub fn decode(frame: &Frame) -> Result<Received, BadFrame> {
-    let bytes = frame.payload.as_ref().map_or(&[][..], IoBuf::as_slice);
-    let checked = || match frame.crcs.as_slice() {
-        [crc] if *crc == block_crc(bytes) => Ok(bytes),
-        _ => Err(BadFrame::Checksum),
-    };
     match frame.header.kind {
-        FrameKind::Hello => {
-            let hello = Hello::decode(checked()?).map_err(|_| BadFrame::Malformed)?;
-            Ok(Received::Hello(hello, frame.header.group()))
-        }
         FrameKind::Control => {
-            Ok(Received::Control(ControlMsg::decode(checked()?).map_err(|_| BadFrame::Malformed)?))
+            let bytes = frames::bytes_of(frame).ok_or(BadFrame::Checksum)?;
+            ControlMsg::decode(bytes).map(Received::Control).map_err(|_| BadFrame::Malformed)
         }
         FrameKind::Ping => Ok(Received::Ping(frame.header)),
         FrameKind::Pong => Ok(Received::Pong),
@@ -88,8 +57,7 @@ pub fn decode(frame: &Frame) -> Result<Received, BadFrame> {
 
 /// The answer to a ping.
 pub fn pong(ping: &Header) -> Frame {
-    let header = ping.reply(FrameKind::Pong, wire::Status::Ok);
-    Frame { header, crcs: BlockCrcs::default(), payload: None }
+    frames::bare(ping.reply(FrameKind::Pong, wire::Status::Ok))
 }
 
 #[cfg(test)]

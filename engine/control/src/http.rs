@@ -1,6 +1,6 @@
 //! HTTP for people and Prometheus: `GET` or `HEAD` of `/metrics`, `/links`, `/images` and `/healthz`, one request per connection.
 
-use crate::config::{HELLO_TIMEOUT_MS, HTTP_CONNS_MAX, HTTP_HEADERS_MAX, HTTP_REQUEST_BYTES_MAX};
+use crate::config::{HTTP_CONNS_MAX, HTTP_HEADERS_MAX, HTTP_REQUEST_BYTES_MAX, HTTP_TIMEOUT_MS};
 use reactor::{ConnId, Env, IoBuf, Mono};
 use std::collections::BTreeMap;
 
@@ -108,7 +108,7 @@ impl Http {
     /// Ends connections whose request has not come in time. How long an answer may take is up to the transport.
     pub fn on_tick(&mut self, env: &mut dyn Env) {
         let now = env.now();
-        let late = |s: &Session| !s.answered && now > s.since.plus_ms(HELLO_TIMEOUT_MS);
+        let late = |s: &Session| !s.answered && now > s.since.plus_ms(HTTP_TIMEOUT_MS);
         let conns: Vec<ConnId> = self.sessions.iter().filter(|(_, s)| late(s)).map(|(c, _)| *c).collect();
         for conn in conns {
             // Once is enough: only `Closed` is awaited after this.

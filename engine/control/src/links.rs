@@ -4,78 +4,64 @@
 use crate::config::{RECONNECT_MAX_MS, RECONNECT_MIN_MS, Voter};
 use crate::frames::{self, Received};
 use crate::server::Me;
-use reactor::{CloseReason, ConnId, Env, Frame, Framing, Mono};
-use std::net::SocketAddr;
-use wire::control::{ControlMsg, Hello, Role};
-use wire::{ClusterId, GroupId, NodeId, Status};
+use reactor::session::{self, Backoff, Refusal, Stage};
+use reactor::{CloseReason, ConnId, Env, Frame, Mono};
+use wire::control::ControlMsg;
+use wire::{GroupId, NodeId};
 
 mod uplink;
 
 pub use uplink::{Uplink, UplinkOut};
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum State {
-    Down(Mono),
-    Connecting(ConnId),
-    Greeting(ConnId, Mono),
-    Up(ConnId),
-    /// Given up: what it still brings no longer counts, as something before it is missing.
-    Closing(ConnId),
-}
-
 /// How long a voter may take to answer a hello, in milliseconds.
 const GREETING_MS: u64 = 1_000;
 
-/// Pause before somebody of another metadata group is asked again, in milliseconds: only a person can change that.
-const STRANGER_PAUSE_MS: u64 = 5_000;
+const RECONNECT: Backoff = Backoff { min_ms: RECONNECT_MIN_MS, max_ms: RECONNECT_MAX_MS };
 
-/// One outgoing connection with its backoff.
+/// Pause before a voter of another metadata group or of too old a version is tried again, in milliseconds: only a person
+/// can change that.
+const MISMATCH_PAUSE_MS: u64 = 5_000;
+
+/// The connection to one voter.
 #[derive(Debug)]
 pub struct Link {
-    peer: NodeId,
-    addr: SocketAddr,
-    state: State,
-    backoff_ms: u64,
+    voter: Voter,
+    session: session::Link,
+    /// The next pause is `MISMATCH_PAUSE_MS`.
+    mismatch: bool,
     incarnation: u64,
     /// The metadata group that this node said it belongs to.
     greeted_as: Option<GroupId>,
 }
 
-/// What became of a link.
+/// What a frame has brought.
 #[derive(Debug)]
 pub enum Linked {
     /// Nothing to tell.
     Nothing,
-    /// It can be used from now on.
+    /// The link can be used from now on.
     Up,
-    /// It ended; the host says that nothing listens there, or that the process has gone.
-    Gone,
-    /// It ended.
-    Down,
     /// A message.
     Message(ControlMsg),
-    /// The peer refuses us.
-    Refused(Status),
-    /// The peer belongs to this other cluster.
-    OtherCluster(ClusterId),
-    /// The peer belongs to another metadata group of the same cluster identity, when it says which.
-    OtherGroup(Option<GroupId>),
+    /// The hello has failed.
+    Refused(Refusal),
 }
 
 impl Link {
     /// Not connected.
     pub fn new(voter: Voter) -> Self {
-        Self {
-            peer: voter.node,
-            addr: voter.addr,
-            state: State::Down(Mono(0)),
-            backoff_ms: RECONNECT_MIN_MS,
-            incarnation: 0,
-            greeted_as: None,
-        }
+        Self { voter, session: session::Link::default(), mismatch: false, incarnation: 0, greeted_as: None }
     }
 
-    /// This node has learned its metadata group: who was greeted without it is greeted again, or could be a stranger.
+    /// After `closed`: the next connection is to another voter, at this time.
+    fn move_to(&mut self, voter: Voter, at: Mono) {
+        let failures = self.session.failures;
+        *self = Self::new(voter);
+        self.session.closed(at);
+        self.session.failures = failures;
+    }
+
+    /// This node has learned its metadata group: a voter that was greeted without it could be of another, and is greeted again.
     pub fn greet_as(&mut self, env: &mut dyn Env, group: GroupId) {
         if self.greeted_as != Some(group) {
             self.drop_connection(env);
@@ -84,141 +70,101 @@ impl Link {
 
     /// The voter.
     pub fn peer(&self) -> NodeId {
-        self.peer
+        self.voter.node
     }
 
     /// The voter and where it is.
     pub fn voter(&self) -> Voter {
-        Voter { node: self.peer, addr: self.addr }
-    }
-
-    fn conn(&self) -> Option<ConnId> {
-        match self.state {
-            State::Down(_) => None,
-            State::Connecting(conn) | State::Greeting(conn, _) | State::Up(conn) | State::Closing(conn) => {
-                Some(conn)
-            }
-        }
+        self.voter
     }
 
     /// Whether this connection is the link's.
     pub fn owns(&self, conn: ConnId) -> bool {
-        self.conn() == Some(conn)
+        self.session.conn() == Some(conn)
     }
 
     /// Whether messages can be sent.
     pub fn is_up(&self) -> bool {
-        matches!(self.state, State::Up(_))
+        self.session.ready().is_some()
     }
 
     /// Connects when it is time, and gives up on a peer that does not greet.
     pub fn on_tick(&mut self, env: &mut dyn Env) {
-        match self.state {
-            State::Down(until) if env.now() >= until => {
-                let conn = env.connect(self.addr, Framing::Frames);
-                self.state = State::Connecting(conn);
-            }
-            State::Greeting(_, until) if env.now() > until => self.drop_connection(env),
-            _ => {}
+        if matches!(self.session.stage(), Stage::Down { retry_at } if env.now() >= retry_at) {
+            self.session.connect(env, self.voter.addr);
         }
+        self.session.expire_hello(env, GREETING_MS);
     }
 
     /// The connection is established.
     pub fn connected(&mut self, env: &mut dyn Env, me: &Me) {
-        let State::Connecting(conn) = self.state else { return };
-        self.incarnation += 1;
-        let hello = Hello {
-            cluster: Some(me.cluster),
-            role: Role::Node(me.node),
-            session: me.session,
-            incarnation: self.incarnation,
-            refused: 0,
-        };
-        self.state = State::Greeting(conn, env.now().plus_ms(GREETING_MS));
-        self.greeted_as = me.belongs;
-        if frames::hello(&hello, me.belongs).is_none_or(|frame| env.send(conn, frame).is_err()) {
-            self.drop_connection(env);
+        if self.session.connected(env, &me.identity(), self.incarnation + 1) {
+            self.incarnation += 1;
+            self.greeted_as = me.belongs;
         }
     }
 
-    /// The connection has ended.
-    pub fn closed(&mut self, env: &mut dyn Env, reason: CloseReason) -> Linked {
+    /// The connection has ended. True when the host says that nothing listens there, or that the process has gone.
+    pub fn closed(&mut self, env: &mut dyn Env, reason: CloseReason) -> bool {
+        let mismatch = std::mem::take(&mut self.mismatch);
+        let pause_ms = if mismatch { MISMATCH_PAUSE_MS } else { RECONNECT.pause_ms(self.session.failures) };
         // While the pause still grows: once it has not helped a few times, saying it again will not either.
         if let CloseReason::Protocol(error) = reason
-            && self.backoff_ms < RECONNECT_MAX_MS
+            && pause_ms < RECONNECT.max_ms
         {
-            tracing::error!(voter = %self.peer, addr = %self.addr, %error, "a voter does not speak our protocol");
+            tracing::error!(voter = %self.peer(), addr = %self.voter.addr, %error, "a voter does not speak our protocol");
         }
-        // Each in its own time: all voters lose another in the same moment.
-        let pause_ns = env.shortened_ns(self.backoff_ms);
-        self.state = State::Down(env.now().plus_ns(pause_ns));
-        self.backoff_ms = (self.backoff_ms * 2).min(RECONNECT_MAX_MS);
-        match reason {
-            CloseReason::Refused | CloseReason::Peer | CloseReason::Broken(_) => Linked::Gone,
-            _ => Linked::Down,
-        }
+        self.session.back_off(env, pause_ms);
+        matches!(reason, CloseReason::Refused | CloseReason::Peer | CloseReason::Broken(_))
     }
 
     /// A frame arrived.
     pub fn frame(&mut self, env: &mut dyn Env, me: &Me, frame: &Frame) -> Linked {
-        let Some(conn) = self.conn() else { return Linked::Nothing };
-        match (self.state, frames::decode(frame)) {
-            (State::Greeting(..), Ok(Received::Hello(hello, group))) => {
-                let refused = Status::from_u8(hello.refused);
-                if refused == Status::OtherGroup || hello.refused == 0 && me.is_stranger(group) {
-                    self.drop_connection(env);
-                    self.backoff_ms = STRANGER_PAUSE_MS;
-                    return Linked::OtherGroup(group);
-                }
-                if hello.refused != 0 || hello.cluster != Some(me.cluster) {
-                    self.drop_connection(env);
-                    return match hello.cluster {
-                        Some(theirs) if theirs != me.cluster => Linked::OtherCluster(theirs),
-                        Some(_) => Linked::Refused(refused),
-                        None => Linked::Refused(Status::WrongCluster),
-                    };
-                }
-                if me.is_too_old(frame) {
-                    tracing::error!(voter = %self.peer, "this voter's version knows no snapshots or no erasure-coded pools: it stays out until it is upgraded");
-                    self.drop_connection(env);
-                    self.backoff_ms = STRANGER_PAUSE_MS;
-                    return Linked::Nothing;
-                }
-                if hello.role != Role::Node(self.peer) {
-                    tracing::error!(addr = %self.addr, expected = %self.peer, found = ?hello.role,
-                        "another node answers at a voter's address");
-                    self.drop_connection(env);
-                    return Linked::Nothing;
-                }
-                self.state = State::Up(conn);
-                self.backoff_ms = RECONNECT_MIN_MS;
-                Linked::Up
-            }
-            (State::Up(_), Ok(Received::Control(msg))) => Linked::Message(msg),
-            (State::Up(_), Ok(Received::Pong)) => Linked::Nothing,
-            (State::Up(_), Ok(Received::Ping(header))) => {
+        let Some(conn) = self.session.ready() else { return self.answered(env, me, frame) };
+        match frames::decode(frame) {
+            Ok(Received::Control(msg)) => return Linked::Message(msg),
+            Ok(Received::Pong) => {}
+            Ok(Received::Ping(header)) => {
                 let _ = env.send(conn, frames::pong(&header));
-                Linked::Nothing
             }
-            (State::Closing(_), _) => Linked::Nothing,
-            _ => {
-                self.drop_connection(env);
-                Linked::Nothing
-            }
+            Err(_) => self.drop_connection(env),
         }
+        Linked::Nothing
+    }
+
+    fn answered(&mut self, env: &mut dyn Env, me: &Me, frame: &Frame) -> Linked {
+        let Voter { node, addr } = self.voter;
+        let Some(answer) = self.session.answered(env, &me.identity(), Some(node), frame) else {
+            return Linked::Nothing;
+        };
+        let Err(refusal) = answer else {
+            self.session.failures = 0;
+            return Linked::Up;
+        };
+        match refusal {
+            Refusal::TooOld => {
+                tracing::error!(voter = %node, "this voter's version knows no snapshots or no erasure-coded pools: it stays out until it is upgraded");
+            }
+            Refusal::OtherNode(found) => {
+                tracing::error!(%addr, expected = %node, ?found, "another node answers at a voter's address");
+            }
+            _ => {}
+        }
+        if matches!(refusal, Refusal::OtherGroup(_) | Refusal::TooOld) {
+            // The pauses after that one are the longest of `RECONNECT`.
+            (self.mismatch, self.session.failures) = (true, u32::MAX);
+        }
+        Linked::Refused(refusal)
     }
 
     /// Sends, if that is possible now.
     pub fn send(&self, env: &mut dyn Env, msg: &ControlMsg) -> bool {
-        let State::Up(conn) = self.state else { return false };
+        let Some(conn) = self.session.ready() else { return false };
         frames::control(msg).is_some_and(|frame| env.send(conn, frame).is_ok())
     }
 
-    /// Ends the connection; it will be made anew.
+    /// Ends the connection; it will be made again.
     pub fn drop_connection(&mut self, env: &mut dyn Env) {
-        if let Some(conn) = self.conn().filter(|conn| self.state != State::Closing(*conn)) {
-            env.close(conn, false);
-            self.state = State::Closing(conn);
-        }
+        self.session.close(env);
     }
 }

@@ -10,12 +10,13 @@ use crate::config::*;
 use crate::frames::{self, Received};
 use crate::mirror::Mirror;
 use consensus::Group;
-use reactor::{ConnId, Env, Frame, IoBuf, Mono, Net};
+use reactor::session::{Accepted, Identity};
+use reactor::{ConnId, Env, Frame, IoBuf, Net};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use users::Uses;
-use wire::control::{Change, ControlMsg, Hello, KeyValue, MetaReply, MetaRequest, Role};
+use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest, Role};
 use wire::frame::{CONTROL_PAYLOAD_BYTES_MAX, FLAG_CODES, FLAG_LAYERS};
 use wire::{ClusterId, GroupId, NodeId, Revision, SessionId, Status};
 
@@ -51,7 +52,7 @@ pub struct Me {
     pub node: NodeId,
     /// The running session.
     pub session: SessionId,
-    /// Its metadata group, as the metadata says: strangers are refused.
+    /// Its metadata group, as the metadata says: peers of other groups are refused.
     pub group: Option<Rc<Group>>,
     /// The same, or while it has no metadata the group that its disks belong to.
     pub belongs: Option<GroupId>,
@@ -64,17 +65,17 @@ pub struct Me {
 }
 
 impl Me {
-    /// Whether the node that sent this greeting must stay out: it would serve the base layer as if it were the image,
-    /// or a shard as if it were a copy.
-    pub fn is_too_old(&self, hello: &Frame) -> bool {
-        self.has_layers && hello.header.flags & FLAG_LAYERS == 0
-            || self.has_codes && hello.header.flags & FLAG_CODES == 0
-    }
-
-    /// Whether a peer of this group is none of ours. Programs that know no groups say none.
-    pub fn is_stranger(&self, theirs: Option<GroupId>) -> bool {
-        let own = self.group.as_ref();
-        theirs.is_some_and(|theirs| own.is_some_and(|own| !own.owns(theirs)))
+    /// What it says in hellos, and requires of peers. A node that lacks a feature in use stays out: it would serve the
+    /// base layer as if it were the image, or a shard as if it were a copy.
+    pub fn identity(&self) -> Identity<'_> {
+        let flag = |in_use, flag| if in_use { flag } else { 0 };
+        Identity {
+            group: self.belongs,
+            predecessors: self.group.as_ref().map(|group| group.succeeds.as_slice()),
+            features: FLAG_LAYERS | FLAG_CODES,
+            required: flag(self.has_layers, FLAG_LAYERS) | flag(self.has_codes, FLAG_CODES),
+            ..Identity::new(Some(self.cluster), Role::Node(self.node), self.session)
+        }
     }
 }
 
@@ -84,9 +85,7 @@ enum Out {
 }
 
 struct Session {
-    since: Mono,
-    role: Option<Role>,
-    knows_codes: bool,
+    accepted: Accepted,
     requests: usize,
     prefixes: Rc<Vec<String>>,
     subscribed: bool,
@@ -136,9 +135,9 @@ impl Server {
         (self.sessions.len(), self.sessions.values().filter(|s| s.subscribed).count())
     }
 
-    /// Whether this node lives from us.
+    /// Whether this node follows us.
     pub fn feeds(&self, node: NodeId) -> bool {
-        self.sessions.values().any(|s| s.subscribed && s.role == Some(Role::Node(node)))
+        self.sessions.values().any(|s| s.subscribed && s.accepted.role() == Some(Role::Node(node)))
     }
 
     /// Counters.
@@ -154,9 +153,7 @@ impl Server {
             return;
         }
         let session = Session {
-            since: env.now(),
-            role: None,
-            knows_codes: false,
+            accepted: Accepted::new(env.now()),
             requests: 0,
             prefixes: Rc::new(Vec::new()),
             subscribed: false,
@@ -207,14 +204,13 @@ impl Server {
         if session.closing {
             return None;
         }
-        let (role, misreads) = (session.role, me.has_codes && !session.knows_codes);
-        match (frames::decode(frame), role) {
-            (Ok(Received::Hello(hello, group)), None) => {
-                session.knows_codes = frame.header.flags & FLAG_CODES != 0;
-                self.on_hello(env, me, conn, hello, group, me.is_too_old(frame));
-                None
-            }
-            (Ok(Received::Control(ControlMsg::Meta { ticket, request })), Some(_))
+        let Some(role) = session.accepted.role() else {
+            self.on_hello(env, me, conn, frame);
+            return None;
+        };
+        let misreads = me.has_codes && !session.accepted.knows(FLAG_CODES);
+        match frames::decode(frame) {
+            Ok(Received::Control(ControlMsg::Meta { ticket, request }))
                 if misreads && codes::is_at_stake(&request, mirror) =>
             {
                 tracing::warn!(
@@ -224,66 +220,47 @@ impl Server {
                 self.send_msg(conn, &ControlMsg::MetaReply { ticket, reply });
                 None
             }
-            (Ok(Received::Control(msg)), Some(role)) => {
+            Ok(Received::Control(msg)) => {
                 if let Some(reply) = self.users_asked(me.node, mirror, &msg) {
                     self.send_msg(conn, &reply);
                     return None;
                 }
                 self.on_control(env, mirror, conn, role, msg)
             }
-            (Ok(Received::Ping(header)), Some(_)) => {
+            Ok(Received::Ping(header)) => {
                 self.send(conn, frames::pong(&header));
                 None
             }
-            (Ok(Received::Pong), Some(_)) => None,
-            (Ok(_), _) => {
-                self.garbage(env, conn, &"out of order");
-                None
-            }
-            (Err(error), _) => {
+            Ok(Received::Pong) => None,
+            Err(error) => {
                 self.garbage(env, conn, &error);
                 None
             }
         }
     }
 
-    fn on_hello(
-        &mut self,
-        env: &mut dyn Env,
-        me: &Me,
-        conn: ConnId,
-        hello: Hello,
-        group: Option<GroupId>,
-        is_old: bool,
-    ) {
-        let refused = match (hello.cluster, hello.role) {
-            (Some(cluster), _) if cluster != me.cluster => Status::WrongCluster,
-            (None, Role::Node(_)) => Status::WrongCluster,
-            (_, Role::Node(node)) if node == me.node => Status::Invalid,
-            _ if me.is_stranger(group) => Status::OtherGroup,
-            (_, Role::Node(_)) if is_old => Status::WrongVersion,
-            (_, Role::Client) if me.waits => Status::NoMetadata,
-            _ => Status::Ok,
+    fn on_hello(&mut self, env: &mut dyn Env, me: &Me, conn: ConnId, frame: &Frame) {
+        let identity = me.identity();
+        let Some((caller, status)) = identity.check_caller(frame) else {
+            return self.garbage(env, conn, &"no hello");
         };
-        let answer = Hello {
-            cluster: Some(me.cluster),
-            role: Role::Node(me.node),
-            session: me.session,
-            incarnation: hello.incarnation,
-            refused: refused as u8,
+        let status = match caller.hello.role {
+            role if role == identity.role && status != Status::WrongCluster => Status::Invalid,
+            Role::Client if me.waits && status == Status::Ok => Status::NoMetadata,
+            _ => status,
         };
-        let Some(frame) = frames::hello(&answer, me.belongs) else { return };
-        if refused != Status::Ok {
+        let Some(session) = self.sessions.get_mut(&conn) else { return };
+        let Some(answer) = session.accepted.answer(&identity, &caller, caller.hello.incarnation, status)
+        else {
+            return self.close(env, conn, false);
+        };
+        if status != Status::Ok {
             self.counters.refused += 1;
-            let sent = env.send(conn, frame).is_ok();
-            self.close(env, conn, sent);
-            return;
+            let sent = env.send(conn, answer).is_ok();
+            return self.close(env, conn, sent);
         }
-        if let Some(session) = self.sessions.get_mut(&conn) {
-            session.role = Some(hello.role);
-            session.uses.greeted(hello.session);
-        }
-        self.send(conn, frame);
+        session.uses.greeted(caller.hello.session);
+        self.send(conn, answer);
     }
 
     fn on_control(
@@ -427,7 +404,7 @@ impl Server {
 
     /// Sends a message of the metadata group back over a connection on which its member sends its own.
     pub fn carry(&self, env: &mut dyn Env, to: NodeId, msg: &ControlMsg) {
-        let its = |s: &Session| s.carries && !s.closing && s.role == Some(Role::Node(to));
+        let its = |s: &Session| s.carries && !s.closing && s.accepted.role() == Some(Role::Node(to));
         if let Some((conn, _)) = self.sessions.iter().rev().find(|(_, session)| its(session))
             && let Some(frame) = frames::control(msg)
         {
@@ -477,7 +454,7 @@ impl Server {
     /// Ends connections that have not said hello in time.
     pub fn on_tick(&mut self, env: &mut dyn Env) {
         let now = env.now();
-        let late = |s: &Session| s.role.is_none() && !s.closing && now > s.since.plus_ms(HELLO_TIMEOUT_MS);
+        let late = |s: &Session| !s.closing && s.accepted.is_overdue(now);
         let conns: Vec<ConnId> = self.sessions.iter().filter(|(_, s)| late(s)).map(|(c, _)| *c).collect();
         for conn in conns {
             self.garbage(env, conn, &"no hello");

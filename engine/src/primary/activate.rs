@@ -8,7 +8,7 @@
 use super::own_list::OwnList;
 use super::{Context, Link, Listing, Phase, Primary};
 use crate::op::HOLD;
-use crate::peer::{PeerState, request};
+use crate::peer::request;
 use crate::planted::Bug;
 use crate::slab::Key;
 use reactor::Frame;
@@ -64,7 +64,7 @@ impl Primary {
             return;
         }
         let Some(member) = self.members.get_mut(index) else { return };
-        let up = matches!(cx.shared.peers.get(member.peer).map(|peer| peer.state), Some(PeerState::Up(_)));
+        let up = cx.shared.peers.get(member.peer).is_some_and(|peer| peer.link.ready().is_some());
         if member.link != Link::Down || !up {
             return;
         }

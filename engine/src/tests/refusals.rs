@@ -174,7 +174,7 @@ fn dial_as_node(c: &mut Cluster, to: usize) -> reactor::ConnId {
         incarnation: 1,
         refused: 0,
     };
-    c.client_env.send(conn, crate::session::hello_frame(&hello, 0).unwrap()).unwrap();
+    c.client_env.send(conn, reactor::session::hello_frame(&hello, 0).unwrap()).unwrap();
     c.wait("welcome", |c| c.welcomed.contains_key(&conn));
     conn
 }
@@ -305,7 +305,7 @@ fn answer_garbage(
                 incarnation: 1,
                 refused: 0,
             };
-            c.client_env.send(conn, crate::session::hello_frame(&hello, 0).unwrap()).unwrap();
+            c.client_env.send(conn, reactor::session::hello_frame(&hello, 0).unwrap()).unwrap();
             welcomed.insert(conn);
         }
     }

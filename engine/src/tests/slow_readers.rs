@@ -1,7 +1,7 @@
 //! Clients that ask for more than they take.
 
 use super::cluster::{CLIENT, CLUSTER, Cluster, PG, addr, object};
-use crate::session::hello_frame;
+use reactor::session::hello_frame;
 use reactor::{ConnId, Framing, Net};
 use wire::control::{Hello, Role};
 use wire::{FrameKind, Header, OBJECT_BLOCKS, SessionId, Status};

@@ -1,9 +1,10 @@
 //! The way of a node that is no voter to the metadata: one voter at a time, and another beside it while that one keeps
 //! the node waiting.
 
-use super::{Link, Linked, State};
+use super::{Link, Linked};
 use crate::config::{LEASE_TTL_MS, RECONNECT_MIN_MS, Voter};
 use crate::server::Me;
+use reactor::session::Refusal;
 use reactor::{CloseReason, ConnId, Env, Frame, Mono};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
@@ -288,13 +289,10 @@ impl Uplink {
         if self.beside.as_ref().is_some_and(|beside| beside.link.is_up()) {
             return self.change_over(env);
         }
-        let backoff = self.link.backoff_ms;
         self.at = (self.at + 1) % self.voters.len().max(1);
         if let Some(voter) = self.voters.get(self.at) {
-            self.link = Link::new(*voter);
-            self.link.backoff_ms = backoff;
             // Shorter than a tick, and each process has its own ticks: nodes do not come in step here.
-            self.link.state = State::Down(env.now().plus_ms(RECONNECT_MIN_MS));
+            self.link.move_to(*voter, env.now().plus_ms(RECONNECT_MIN_MS));
         }
         self.forget(env.now(), &BTreeSet::new());
     }
@@ -348,8 +346,8 @@ impl Uplink {
         match self.link.frame(env, me, frame) {
             Linked::Up => self.begin(env),
             Linked::Message(msg) => self.on_message(env, msg),
-            Linked::OtherCluster(theirs) => self.out.push(UplinkOut::OtherCluster(theirs)),
-            Linked::OtherGroup(theirs) => {
+            Linked::Refused(Refusal::OtherCluster(theirs)) => self.out.push(UplinkOut::OtherCluster(theirs)),
+            Linked::Refused(Refusal::OtherGroup(theirs)) => {
                 self.out.push(UplinkOut::OtherGroup(self.link.peer(), theirs));
             }
             _ => {}

@@ -107,7 +107,8 @@ impl Uses {
 
 impl Server {
     fn clients(&self) -> impl Iterator<Item = &Uses> {
-        let is_client = |session: &&Session| session.role == Some(Role::Client) && !session.closing;
+        let is_client =
+            |session: &&Session| session.accepted.role() == Some(Role::Client) && !session.closing;
         self.sessions.values().filter(is_client).map(|session| &session.uses)
     }
 
