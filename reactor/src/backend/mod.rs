@@ -27,7 +27,6 @@ mod mesh;
 mod polled;
 mod ring;
 mod rng;
-mod spsc;
 mod stats;
 mod timers;
 mod transport;
