@@ -49,7 +49,7 @@ enum Subscription {
     Complete,
 }
 
-/// A metadata request under way.
+/// A metadata request in flight.
 struct Call {
     request: MetaRequest,
     deadline: Mono,

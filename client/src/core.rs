@@ -2,7 +2,7 @@
 
 use crate::control::{Control, News};
 use crate::error::{AdminError, SubmitError};
-use crate::hold::{Taking, Tenure};
+use crate::hold::{FencingToken, Taking};
 use crate::io::{Counters, Io};
 use crate::map::ClusterMap;
 use crate::me::Me;
@@ -10,7 +10,7 @@ use crate::near::Host;
 use crate::op::{AdminDone, AdminTicket, ImageHandle, ImageInfo, IoDone, Op, Ticket};
 use crate::open::Opening;
 use crate::options::{OpenMode, Options};
-use crate::survey::{Findings, Survey};
+use crate::scan::{ImageScan, ScanResult};
 use crate::usage::ImageUsage;
 use crate::watch::Watch;
 use placement::Program;
@@ -22,7 +22,7 @@ use wire::{ClusterId, FrameKind, Header, HoldNumber, ImageId, Layer, SessionId, 
 
 /// The only timer: the client shares its core with nobody.
 const TICK: Token = Token(0xc1 << 56);
-/// Housekeeping with operations under way: half of the shortest patience (`control`).
+/// Housekeeping with operations in flight: half of the shortest patience (`control`).
 const TICK_BUSY_MS: u64 = 125;
 /// Housekeeping without: an idle client wakes twice a second.
 const TICK_IDLE_MS: u64 = 500;
@@ -124,14 +124,14 @@ impl ClientCore {
         env: &mut dyn Env,
         name: &str,
         mode: OpenMode,
-        tenure: Option<Tenure>,
+        token: Option<FencingToken>,
     ) -> AdminTicket {
-        let ticket = self.start_opening(env, name, mode, tenure);
+        let ticket = self.start_opening(env, name, mode, token);
         self.settle(env);
         ticket
     }
 
-    /// Takes no more operations for an image. Those under way complete and are reported.
+    /// Takes no more operations for an image. Those in flight complete and are reported.
     pub fn close(&mut self, env: &mut dyn Env, image: ImageHandle) {
         self.forget_image(env, image);
         self.settle(env);
@@ -173,23 +173,23 @@ impl ClientCore {
         Ok(ticket)
     }
 
-    /// Starts a survey, by way of any open image. An `IoDone` follows; whatever it says, `findings` is to be called then.
+    /// Starts a scan, by way of any open image. An `IoDone` follows; whatever it says, `findings` is to be called then.
     pub fn survey(
         &mut self,
         env: &mut dyn Env,
         image: ImageHandle,
-        survey: Survey,
+        scan: ImageScan,
         user: u64,
     ) -> Result<Ticket, SubmitError> {
-        let ticket = self.io.survey(env.now(), image, survey, user)?;
+        let ticket = self.io.scan(env.now(), image, scan, user)?;
         self.settle(env);
         Ok(ticket)
     }
 
-    /// Takes the answer of a survey that has ended.
-    pub fn findings(&mut self, done: &IoDone) -> Result<Findings, crate::IoError> {
-        let survey = self.io.surveys.remove(&done.ticket);
-        done.result.and(survey.map(|survey| survey.findings).ok_or(crate::IoError::Invalid))
+    /// Takes the answer of a scan that has ended.
+    pub fn findings(&mut self, done: &IoDone) -> Result<ScanResult, crate::IoError> {
+        let scan = self.io.scans.remove(&done.ticket);
+        done.result.and(scan.map(|scan| scan.result).ok_or(crate::IoError::Invalid))
     }
 
     /// Which snapshot of its image a handle is for, if any.
@@ -237,7 +237,7 @@ impl ClientCore {
         self.admin_done.pop_front()
     }
 
-    /// Whether any operation is under way.
+    /// Whether any operation is in flight.
     pub fn is_busy(&self) -> bool {
         self.io.is_busy()
     }

@@ -9,8 +9,8 @@ use wire::frame::PROTOCOL_VERSION;
 /// Why an operation was not accepted. Nothing has happened; the operation comes back to the caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum SubmitError {
-    /// Too much is under way already: poll completions, then submit again.
-    #[error("too many operations under way")]
+    /// Too much is in flight already: poll completions, then submit again.
+    #[error("too many operations in flight")]
     Busy,
     /// Offset or length is no multiple of 512.
     #[error("offset and length must be multiples of 512")]
@@ -21,8 +21,8 @@ pub enum SubmitError {
     /// Longer than `MAX_IO_BYTES`.
     #[error("longer than {max} bytes", max = crate::MAX_IO_BYTES)]
     TooLong,
-    /// The range ends behind the end of the image.
-    #[error("range ends behind the end of the image ({size_bytes} bytes)")]
+    /// The range ends past the end of the image.
+    #[error("range ends past the end of the image ({size_bytes} bytes)")]
     OutOfRange {
         /// The image's size now.
         size_bytes: u64,
@@ -71,7 +71,7 @@ pub enum IoError {
 }
 
 impl IoError {
-    /// A survey has found more objects than it has room for: 4 TiB of an image.
+    /// A scan has found more objects than it has room for: 4 TiB of an image.
     pub const TOO_MANY_FINDINGS: Self = Self::Refused(Status::NoSpace);
     /// Another client has taken the image: this one can only read it. Reads fail, too, if its contents were replaced.
     pub const FENCED: Self = Self::Refused(Status::Fenced);

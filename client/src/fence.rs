@@ -55,7 +55,7 @@ impl Io {
         part.kind.changes() && image.is_some_and(|image| image.fenced)
     }
 
-    /// Whether an image is open, or closed with operations under way.
+    /// Whether an image is open, or closed with operations in flight.
     pub(crate) fn is_there(&self, image: ImageHandle) -> bool {
         self.images.index_of(image.0).is_some()
     }
@@ -111,7 +111,7 @@ impl Io {
         }
     }
 
-    /// Ends what is under way and would change these images.
+    /// Ends what is in flight and would change these images.
     pub(crate) fn end_changes(&mut self, env: &mut dyn Env, images: &[u32], error: IoError) {
         let ends = |op: &OpState| images.contains(&op.image) && op.kind.changes();
         let doomed: Vec<u32> = self.ops.iter().filter(|(_, op)| ends(op)).map(|(index, _)| index).collect();

@@ -20,14 +20,14 @@ const LEASE_MS: u64 = 6_000;
 /// Placement groups whose primaries are told at once.
 const TOLD_MAX: usize = 512;
 /// Former hosts that are remembered of an image.
-const FORMERS_MAX: usize = 32;
+const PREVIOUS_HOLDERS_MAX: usize = 32;
 
 /// The hosts from which an image has passed to another, each with the last number that it had; the latest first. A service that
 /// restarts learns from this that its device was fenced. It has a key of its own, as older clients rewrite the hold's record.
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
-pub struct Formers(Vec<(String, HoldNumber)>);
+pub struct PreviousHolders(Vec<(String, HoldNumber)>);
 
-impl Formers {
+impl PreviousHolders {
     /// It sorts behind the three keys that older clients read.
     pub fn key(id: ImageId) -> String {
         format!("{}/was", key::hold(id))
@@ -49,14 +49,14 @@ impl Formers {
         let (key, Self(mut all)) = (Self::key(id), Self::among(items, id));
         all.retain(|(host, _)| *host != hold.program.host);
         all.insert(0, (hold.program.host.clone(), hold.number));
-        all.truncate(FORMERS_MAX);
+        all.truncate(PREVIOUS_HOLDERS_MAX);
         Write::Put { key, value: serde_json::to_string(&Self(all)).unwrap_or_default(), lease: None }
     }
 }
 
 /// Which disk a user has had, and since when. A service keeps this through its own restarts, for `ClientCore::reopen`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
-pub struct Tenure {
+pub struct FencingToken {
     image: ImageId,
     /// The first number that can have been the user's. 0: it does not hold the image.
     first: HoldNumber,
@@ -65,7 +65,7 @@ pub struct Tenure {
     pin: Option<Pin>,
 }
 
-impl Tenure {
+impl FencingToken {
     /// Whether the user may go on with what its name leads to now.
     pub(crate) fn admits(&self, image: ImageId, now: Pin, is_snapshot: bool) -> Result<(), AdminError> {
         match self.pin {
@@ -154,19 +154,19 @@ fn alive(id: ImageId, session: SessionId) -> Write {
 }
 
 impl ClientCore {
-    /// The tenure of an image that has just been opened exclusively. The destination of a migration has yet to get its number.
-    pub fn tenure_of(&self, handle: ImageHandle) -> Option<Tenure> {
-        self.fencing_token(handle).filter(|tenure| tenure.first > HoldNumber(0))
+    /// The fencing token of an image that has just been opened exclusively. The destination of a migration has yet to get its number.
+    pub fn tenure_of(&self, handle: ImageHandle) -> Option<FencingToken> {
+        self.fencing_token(handle).filter(|token| token.first > HoldNumber(0))
     }
 
     /// The same of an image or snapshot that has just been opened in any mode.
-    pub fn fencing_token(&self, handle: ImageHandle) -> Option<Tenure> {
+    pub fn fencing_token(&self, handle: ImageHandle) -> Option<FencingToken> {
         let state = self.io.images.get(self.io.images.index_of(handle.0)?)?;
         let first = match state.succession {
             Some(_) => HoldNumber(self.map.hold(state.id).map_or(0, |(hold, _)| hold.number.0) + 1),
             None => state.held.number,
         };
-        Some(Tenure { image: state.id, first, pin: self.pin_of(handle) })
+        Some(FencingToken { image: state.id, first, pin: self.pin_of(handle) })
     }
 
     /// Why an image that was opened without being held cannot be changed yet, if so.
@@ -185,11 +185,11 @@ impl ClientCore {
         (id, handle): (ImageId, ImageHandle),
         aim: Aim,
         deadline: Mono,
-        tenure: Option<Tenure>,
+        token: Option<FencingToken>,
     ) {
-        let unbroken_since = tenure.map(|tenure| tenure.first).filter(|first| *first > HoldNumber(0));
+        let unbroken_since = token.map(|token| token.first).filter(|first| *first > HoldNumber(0));
 
-        // Another handle of this client's may have it, also one that is closed and has operations under way.
+        // Another handle of this client's may have it, also one that is closed and has operations in flight.
         let is_sure =
             aim != Aim::Free && unbroken_since.is_none() && self.takings.iter().all(|taking| taking.id != id);
         let held = self.io.held().find(|(image, _)| is_sure && *image == id);
@@ -291,7 +291,7 @@ impl ClientCore {
             return;
         };
         if let Some(first) = self.taking(ticket).and_then(|taking| taking.unbroken_since)
-            && Formers::among(items, id).has_lost(&self.control.program().host, first)
+            && PreviousHolders::among(items, id).has_lost(&self.control.program().host, first)
         {
             return self.end_taking(env, ticket, Err(AdminError::Fenced));
         }
@@ -314,7 +314,7 @@ impl ClientCore {
         let last = known.as_ref().and_then(|(hold, _)| hold.as_ref().ok());
         let former = last
             .filter(|hold| hold.program.host != self.control.program().host)
-            .map(|hold| Formers::add(items, id, hold));
+            .map(|hold| PreviousHolders::add(items, id, hold));
         let (revision, number) = match known {
             None => (Revision(0), HoldNumber(1)),
             Some((Err(_), _)) => {

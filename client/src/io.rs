@@ -1,19 +1,19 @@
-//! Operations under way: acceptance, splitting, order, completion. `send` moves their parts to the peers,
+//! Operations in flight: acceptance, splitting, order, completion. `send` moves their parts to the peers,
 //! `reply` takes the answers.
 
-use crate::detour::Detour;
 use crate::error::{IoError, SubmitError};
 use crate::hold::Held;
 use crate::map::ClusterMap;
 use crate::op::{ImageHandle, ImageInfo, IoDone, Op, Ticket};
 use crate::options::{IMAGES_MAX, IN_FLIGHT_MAX, MAX_IO_BYTES, OPS_MAX, OpenMode, Options, PARTS_MAX};
 use crate::order::OrderTable;
+use crate::parent_read::ParentRead;
 use crate::part::{IoKind, OpState, Part, PartState, Piece, object, pieces, split};
 use crate::peer::Peers;
+use crate::scan::Scanning;
 use crate::slab::{NIL, Slab};
 use crate::spread::Spread;
 use crate::successor::Succession;
-use crate::survey::Surveying;
 use crate::throttle::Throttle;
 use crate::usage::Usage;
 use crate::window::Window;
@@ -56,9 +56,9 @@ pub(crate) struct ImageState {
     pub removed: bool,
     /// The caller closed it; it goes with its last operation.
     closing: bool,
-    /// Operations under way.
+    /// Operations in flight.
     pub outstanding: u32,
-    /// Changes and flushes under way, in order of submission.
+    /// Changes and flushes in flight, in order of submission.
     head: u32,
     tail: u32,
 }
@@ -114,8 +114,8 @@ pub(crate) struct Io {
     pub(crate) keys_changed: bool,
     /// Pools in which ancestors of open images were met.
     pub(crate) other_pools: BTreeSet<PoolId>,
-    /// Until their findings are taken.
-    pub(crate) surveys: BTreeMap<Ticket, Surveying>,
+    /// Until their results are taken.
+    pub(crate) scans: BTreeMap<Ticket, Scanning>,
     pub(crate) session: SessionId,
     done: VecDeque<IoDone>,
     released: Vec<u32>,
@@ -154,7 +154,7 @@ impl Io {
             now: Mono(0),
             keys_changed: false,
             other_pools: BTreeSet::new(),
-            surveys: BTreeMap::new(),
+            scans: BTreeMap::new(),
             session: SessionId(0),
             zeroes: IoBuf::heap(BLOCK_BYTES).ok(),
             done: VecDeque::with_capacity(IN_FLIGHT_MAX),
@@ -168,7 +168,7 @@ impl Io {
         self.ops.len() > 0
     }
 
-    /// Whether an operation has been under way for so long that the map may be to blame.
+    /// Whether an operation has been in flight for so long that the map may be to blame.
     pub(crate) fn waits_long(&self, now: Mono) -> bool {
         self.ops.iter().any(|(_, op)| now >= op.accepted.max(op.not_before).plus_ms(LONG_MS))
     }
@@ -229,7 +229,7 @@ impl Io {
         Some(ImageHandle(self.images.key(index)))
     }
 
-    /// Takes no more operations for an image; those under way complete.
+    /// Takes no more operations for an image; those in flight complete.
     pub(crate) fn close(&mut self, handle: ImageHandle) {
         let Some(index) = self.images.index_of(handle.0) else { return };
         if let Some(image) = self.images.get_mut(index) {
@@ -268,7 +268,7 @@ impl Io {
             }
         };
         let allowed = match kind {
-            IoKind::Read | IoKind::Written | IoKind::Survey | IoKind::Tell | IoKind::Flush => true,
+            IoKind::Read | IoKind::Written | IoKind::Scan | IoKind::Tell | IoKind::Flush => true,
             IoKind::Flatten => image.mode == OpenMode::Maintenance && image.snapshot.is_none(),
             IoKind::Write | IoKind::Zero => image.mode.writes(),
             IoKind::Delete => image.mode == OpenMode::Removal,
@@ -287,7 +287,7 @@ impl Io {
             if len > MAX_IO_BYTES {
                 return Err(SubmitError::TooLong);
             }
-            // Objects behind the end are what a shrunk image leaves behind: removal may name them.
+            // Objects past the end are what a shrunk image leaves behind: removal may name them.
             let truncates = kind == IoKind::Zero
                 && image.end.is_some_and(|(end, _)| offset >= end)
                 && (offset | len).is_multiple_of(BLOCK_BYTES as u64);
@@ -395,7 +395,7 @@ impl Io {
         self.last_origin = self.last_origin.wrapping_add(1).max(1);
         let mut part = Part::new(op, kind, object, pg_of(object, pg_count), piece, self.last_origin);
         if snapshot.is_some() || kind == IoKind::Flatten {
-            part.detour = Some(Detour::new(&part, snapshot));
+            part.parent_read = Some(ParentRead::new(&part, snapshot));
         }
         self.add_part(part)
     }

@@ -13,7 +13,6 @@
 
 mod control;
 mod core;
-mod detour;
 mod error;
 mod fence;
 mod hold;
@@ -25,17 +24,18 @@ mod op;
 mod open;
 mod options;
 mod order;
+mod parent_read;
 mod part;
 mod peer;
 mod pin;
 #[cfg(feature = "planted")]
 pub mod planted;
 mod reply;
+mod scan;
 mod send;
 mod slab;
 mod spread;
 mod successor;
-mod survey;
 mod throttle;
 mod usage;
 mod watch;
@@ -43,7 +43,7 @@ mod window;
 
 pub use self::core::ClientCore;
 pub use error::{AdminError, IoError, SubmitError};
-pub use hold::{Formers, Tenure};
+pub use hold::{FencingToken, PreviousHolders};
 pub use io::Counters;
 pub use near::Host;
 pub use op::{AdminDone, AdminTicket, ImageHandle, ImageInfo, IoDone, Op, Ticket};
@@ -53,6 +53,9 @@ pub use options::{
 };
 pub use pin::Pin;
 pub use placement::Program;
-pub use survey::{Findings, Space, Survey};
+pub use scan::{ImageScan, ScanResult, Space};
 pub use usage::{CLASSES, ImageUsage, Usage, Work, class_end_ns};
 pub use wire::layers::Question;
+
+// The names that these had before.
+pub use {FencingToken as Tenure, ImageScan as Survey, PreviousHolders as Formers, ScanResult as Findings};

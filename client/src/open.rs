@@ -2,7 +2,7 @@
 
 use crate::core::{Asker, ClientCore};
 use crate::error::AdminError;
-use crate::hold::{Aim, Tenure};
+use crate::hold::{Aim, FencingToken};
 use crate::op::{AdminDone, AdminTicket, ImageHandle};
 use crate::options::OpenMode;
 use crate::pin::Pin;
@@ -32,7 +32,7 @@ pub(crate) struct Opening {
     mode: OpenMode,
     deadline: Mono,
     stage: Stage,
-    tenure: Option<Tenure>,
+    token: Option<FencingToken>,
     /// What the name ended with.
     pin: Option<Pin>,
 }
@@ -57,7 +57,7 @@ impl ClientCore {
         env: &mut dyn Env,
         name: &str,
         mode: OpenMode,
-        tenure: Option<Tenure>,
+        token: Option<FencingToken>,
     ) -> AdminTicket {
         let ticket = self.admin_ticket();
         let deadline = env.now().plus_ms(self.options.admin_timeout_ms);
@@ -74,7 +74,7 @@ impl ClientCore {
             snapshot: None,
             deadline,
             stage: Stage::Name,
-            tenure,
+            token,
             pin,
         });
         self.ask(env, ticket, key);
@@ -217,18 +217,18 @@ impl ClientCore {
                 continue;
             }
             let (id, keys) = (*id, keys.clone());
-            let Opening { ticket, mode, deadline, snapshot, tenure, pin, .. } = self.openings.swap_remove(at);
+            let Opening { ticket, mode, deadline, snapshot, token, pin, .. } = self.openings.swap_remove(at);
             // Before the image is taken: it may be somebody else's.
             let now = Pin::new(self.cluster().unwrap_or_default(), id, snapshot, self.map.generation(id));
             let result = pin
                 .map_or(Ok(()), |pin| pin.admits(now, snapshot.is_some()))
-                .and(tenure.map_or(Ok(()), |tenure| tenure.admits(id, now, snapshot.is_some())))
+                .and(token.map_or(Ok(()), |token| token.admits(id, now, snapshot.is_some())))
                 .and_then(|()| self.usable(id, snapshot, mode));
             let opened = result.as_ref().ok().map(|(handle, aim)| (*handle, *aim));
             if let Some((handle, aim)) = opened {
                 self.open_keys.insert(handle, (used(id, snapshot, mode), keys));
                 if let Some(aim) = aim {
-                    self.start_taking(env, ticket, (id, handle), aim, deadline, tenure);
+                    self.start_taking(env, ticket, (id, handle), aim, deadline, token);
                     continue;
                 }
             } else {

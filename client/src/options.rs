@@ -49,7 +49,7 @@ pub enum OpenMode {
     Removal,
     /// As `ReadWrite`, also while the image is being imported: for the import itself.
     Import,
-    /// As `ReadOnly`, in any state and without counting as a user: for surveys and flattening.
+    /// As `ReadOnly`, in any state and without counting as a user: for scans and flattening.
     Maintenance,
 }
 

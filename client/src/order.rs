@@ -1,6 +1,6 @@
 //! The ordering rule: overlapping operations are performed in the order of their submission.
 //!
-//! Every part under way is a member of one bucket, chosen by its object, in order of submission. A new part
+//! Every part in flight is a member of one bucket, chosen by its object, in order of submission. A new part
 //! counts the members before it that it conflicts with and is held back until as many have finished. Two
 //! reads never conflict. Nothing allocates: the lists run through the parts themselves.
 

@@ -1,7 +1,7 @@
-//! Operations under way and the parts they are split into: one part per object touched.
+//! Operations in flight and the parts they are split into: one part per object touched.
 
-use crate::detour::Detour;
 use crate::error::IoError;
+use crate::parent_read::ParentRead;
 use crate::slab::NIL;
 use reactor::{IoBuf, Mono};
 use wire::{
@@ -20,7 +20,7 @@ pub(crate) enum IoKind {
     /// Tells primaries who holds the image.
     Tell,
     Flatten,
-    Survey,
+    Scan,
     Flush,
 }
 
@@ -43,7 +43,7 @@ impl IoKind {
     /// The frames that ask for it and answer it; a flush sends nothing.
     pub(crate) fn frames(self) -> Option<(FrameKind, FrameKind)> {
         match self {
-            Self::Survey => Some((FrameKind::List, FrameKind::ListReply)),
+            Self::Scan => Some((FrameKind::List, FrameKind::ListReply)),
             Self::Read | Self::Written | Self::Tell | Self::Flatten => {
                 Some((FrameKind::Read, FrameKind::ReadReply))
             }
@@ -55,7 +55,7 @@ impl IoKind {
     }
 }
 
-/// An operation under way.
+/// An operation in flight.
 pub(crate) struct OpState {
     pub kind: IoKind,
     pub image: u32,
@@ -159,7 +159,7 @@ pub(crate) struct Part {
     pub any_copy: bool,
     /// Its image's window has let it through.
     pub in_window: bool,
-    pub detour: Option<Detour>,
+    pub parent_read: Option<ParentRead>,
     /// Of a helper, where its answer is noted (`spread`); else `NIL`.
     pub spread: u32,
 }
@@ -199,7 +199,7 @@ impl Part {
             copy: None,
             any_copy: true,
             in_window: false,
-            detour: None,
+            parent_read: None,
             spread: NIL,
         }
     }

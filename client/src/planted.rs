@@ -8,7 +8,7 @@ pub enum Bug {
     WriteNotRetriedReportedOk,
     /// Overlapping operations are sent at once instead of one after the other.
     OverlapOrderIgnored,
-    /// What was under way on a queue pair that broke is taken for not done, and asked for anew: the device said that it
+    /// What was in flight on a queue pair that broke is taken for not done, and asked for again: the device said that it
     /// failed. Only RDMA ends connections so.
     FlushedTakenForFailed,
     /// Read replies are delivered without comparing them with their checksums.

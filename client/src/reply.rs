@@ -106,7 +106,7 @@ impl Io {
     pub(crate) fn judge(&mut self, map: &ClusterMap, index: u32, frame: &Frame) -> Verdict {
         let Some(part) = self.parts.get(index) else { return Verdict::Done };
         let header = &frame.header;
-        let ours = part.detour.is_some()
+        let ours = part.parent_read.is_some()
             || part.frames().is_some_and(|(_, reply)| reply == header.kind)
                 && header.object == part.object
                 && header.block == u32::from(part.block);
@@ -115,10 +115,10 @@ impl Io {
             return Verdict::Fault(IoError::Corrupt);
         }
         let kind = part.kind;
-        if part.detour.is_some() || header.status == Status::Inherited {
+        if part.parent_read.is_some() || header.status == Status::Inherited {
             let verdict = match kind {
-                IoKind::Survey => self.judge_page(map, index, frame),
-                _ => self.judge_detour(index, frame),
+                IoKind::Scan => self.judge_page(map, index, frame),
+                _ => self.judge_parent_read(index, frame),
             };
             if let Some(verdict) = verdict {
                 return verdict;
@@ -178,7 +178,7 @@ impl Io {
         let skip = usize::from(part.skip);
         let payload = payload.get(skip..skip + part.len_bytes()).unwrap_or(&[]);
         let Some(buf) = op.buf.as_mut() else { return Verdict::Done };
-        self.counters.copied += u64::from(crate::detour::put(buf, at, payload));
+        self.counters.copied += u64::from(crate::parent_read::put(buf, at, payload));
         Verdict::Done
     }
 

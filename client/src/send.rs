@@ -45,7 +45,7 @@ impl Io {
         let Some(part) = self.parts.get_mut(index) else { return };
         part.copy = None;
         let steered = match part.kind {
-            _ if part.detour.is_some() => self.steer(env, map, index),
+            _ if part.parent_read.is_some() => self.steer(env, map, index),
             IoKind::Read => match map.pg(part.pg).reads {
                 Reads::Primary => None,
                 Reads::Near(slice, peer) => self.try_copy(env, map, index, (slice, peer)),
@@ -111,7 +111,7 @@ impl Io {
                 header = header.with_truncation(revision);
             }
         }
-        if let Some(slice) = part.copy.filter(|_| part.detour.is_none()) {
+        if let Some(slice) = part.copy.filter(|_| part.parent_read.is_none()) {
             header = crate::near::for_copy(header, slice, self.last_failed, self.last_origin);
         }
         let at = (part.image_offset() - op.offset.min(part.image_offset())) as usize;
@@ -123,7 +123,7 @@ impl Io {
             IoKind::Written
             | IoKind::Tell
             | IoKind::Flatten
-            | IoKind::Survey
+            | IoKind::Scan
             | IoKind::Delete
             | IoKind::Flush => None,
         };
@@ -140,10 +140,10 @@ impl Io {
             frame.header.payload_len = data.len() as u32;
             frame.payload = Some(data.clone());
         }
-        if let Some(detour) = &part.detour {
-            match self.surveys.get_mut(&Ticket(self.ops.key(part.op))) {
-                Some(survey) => frame.header = survey.ask(frame.header),
-                None => detour.reframe(part, &mut frame),
+        if let Some(parent_read) = &part.parent_read {
+            match self.scans.get_mut(&Ticket(self.ops.key(part.op))) {
+                Some(scan) => frame.header = scan.ask(frame.header),
+                None => parent_read.reframe(part, &mut frame),
             }
         }
         if env.send(conn, frame).is_err() {
@@ -153,7 +153,7 @@ impl Io {
         if part.kind == IoKind::Read
             && in_place
             && !part.is_fraction()
-            && part.detour.as_ref().is_none_or(|detour| detour.wants_all_of(part))
+            && part.parent_read.as_ref().is_none_or(|parent_read| parent_read.wants_all_of(part))
             && let Some(into) = data.filter(reactor::IoBuf::is_foreign)
         {
             env.expect(conn, request, into);

@@ -5,9 +5,9 @@
 //! if all are good and of one version, which keeps the read atomic. Otherwise the part asks the primary for all of it, and only
 //! when every helper has ended: until then the transport may write to the caller's buffer.
 
-use crate::detour::Detour;
 use crate::io::Io;
 use crate::map::ClusterMap;
+use crate::parent_read::ParentRead;
 use crate::part::{IoKind, Part, PartState, Piece};
 use crate::reply::Verdict;
 use crate::slab::NIL;
@@ -29,7 +29,7 @@ pub(crate) struct Spread {
     in_flight: u8,
     version: Option<Version>,
     /// Where the blocks are that the members have referred to a parent.
-    next: Option<Detour>,
+    next: Option<ParentRead>,
     failed: bool,
 }
 
@@ -46,7 +46,7 @@ impl Io {
     ) -> Option<u32> {
         let part = self.parts.get(index)?;
         let (holders, mask, is_read) = (map.holders(part.pg)?, part.mask, part.kind == IoKind::Read);
-        let wanted = part.detour.as_ref().map_or(mask, |detour| detour.wanted_data(part));
+        let wanted = part.parent_read.as_ref().map_or(mask, |parent_read| parent_read.wanted_data(part));
         let runs = code.data_shards().map(|shard| shard.run() & mask).zip(holders);
         let runs = runs.filter(|(run, _)| run & wanted != 0);
         let (first, holder) = runs.clone().next()?;
@@ -110,7 +110,7 @@ impl Io {
             peer,
             copy: Some(slice),
             epoch: map.pg(part.pg).epoch,
-            detour: part.detour.as_ref().map(|detour| detour.within(run)),
+            parent_read: part.parent_read.as_ref().map(|parent_read| parent_read.within(run)),
             ..Part::new(part.op, part.kind, part.object, part.pg, piece, 0)
         };
         let index = self.parts.insert(helper)?;
@@ -143,11 +143,11 @@ impl Io {
         }
         spread.failed |=
             std::mem::replace(&mut spread.version, version).is_some_and(|other| Some(other) != version);
-        spread.failed |= match (verdict, helper.detour, &mut spread.next) {
+        spread.failed |= match (verdict, helper.parent_read, &mut spread.next) {
             (Some(Verdict::Done), ..) => false,
-            (Some(Verdict::Next), Some(detour), Some(next)) => !next.join(&detour),
-            (Some(Verdict::Next), detour @ Some(_), next) => {
-                *next = detour;
+            (Some(Verdict::Next), Some(parent_read), Some(next)) => !next.join(&parent_read),
+            (Some(Verdict::Next), parent_read @ Some(_), next) => {
+                *next = parent_read;
                 false
             }
             _ => true,
@@ -164,7 +164,7 @@ impl Io {
         } else if next.is_some()
             && let Some(part) = self.parts.get_mut(index)
         {
-            (part.detour, part.any_copy) = (next, true);
+            (part.parent_read, part.any_copy) = (next, true);
         } else {
             return self.finish(index, Ok(()));
         }

@@ -64,7 +64,7 @@ impl ClientCore {
         }
     }
 
-    /// The image is this client's now, or another's, or nobody could say: then the next look begins anew.
+    /// The image is this client's now, or another's, or nobody could say: then the next look begins again.
     pub(crate) fn end_succession(
         &mut self,
         env: &mut dyn Env,

@@ -30,7 +30,7 @@ impl Throttle {
         changed
     }
 
-    /// When an operation of so many bytes may start.
+    /// When an operation of this many bytes may start.
     pub(crate) fn admit(&mut self, now: Mono, bytes: u64) -> Mono {
         let Limits { iops, bytes_per_second, burst_s } = self.limits;
         let earliest = Mono(now.0.saturating_sub(u64::from(burst_s.max(1)) * SECOND_NS));

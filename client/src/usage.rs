@@ -99,7 +99,7 @@ impl Usage {
             | IoKind::Written
             | IoKind::Tell
             | IoKind::Flatten
-            | IoKind::Survey
+            | IoKind::Scan
             | IoKind::Flush => return,
         };
         work.count(bytes, took_ns, done);
@@ -124,7 +124,7 @@ pub struct ImageUsage {
     pub handles: u32,
     /// What was done.
     pub usage: Usage,
-    /// Operations under way.
+    /// Operations in flight.
     pub under_way: u32,
     /// For how long the oldest of them has been, in nanoseconds.
     pub oldest_ns: u64,

@@ -92,7 +92,7 @@ pub struct DiskInfo {
     /// Completed writes survive a power cut without a flush (power-loss protection, or written through), by what the
     /// device said when it was opened. For people: a cache may come on later, so nothing is left out on the ground of this.
     pub write_through: bool,
-    /// It wants to know what is free, in pieces of at least so many bytes that begin at multiples of them; 0: it does not.
+    /// It wants to know what is free, in pieces of at least this many bytes that begin at multiples of them; 0: it does not.
     pub discard_bytes: u32,
 }
 

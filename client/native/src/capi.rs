@@ -621,10 +621,10 @@ pub unsafe extern "C" fn drystone_last_error(client: *const drystone_client) -> 
 #[unsafe(no_mangle)]
 pub extern "C" fn drystone_strerror(result: c_int) -> *const c_char {
     let text = match result.saturating_neg() {
-        libc::EAGAIN => c"too many operations under way",
+        libc::EAGAIN => c"too many operations in flight",
         libc::EINVAL => c"invalid argument (offset and length must be multiples of 512)",
         libc::E2BIG => c"longer than 32 MiB",
-        libc::ERANGE => c"range ends behind the end of the image",
+        libc::ERANGE => c"range ends past the end of the image",
         libc::EBADF => c"image is not open",
         libc::ESTALE => c"the image or snapshot was removed",
         libc::EBUSY => c"image is in use by another client, or its import has not ended",

@@ -13,10 +13,12 @@ mod errno;
 mod nonblocking;
 
 pub use client::{
-    AdminDone, AdminError, AdminTicket, Counters, Findings, IMAGES_MAX, ImageHandle, ImageInfo, ImageUsage,
-    IoDone, IoError, MAX_IO_BYTES, OPS_MAX, OnNoSpace, Op, OpenMode, Options, Question, Space, SubmitError,
-    Survey, Tenure, Ticket, Usage, Work,
+    AdminDone, AdminError, AdminTicket, Counters, FencingToken, IMAGES_MAX, ImageHandle, ImageInfo,
+    ImageScan, ImageUsage, IoDone, IoError, MAX_IO_BYTES, OPS_MAX, OnNoSpace, Op, OpenMode, Options,
+    Question, ScanResult, Space, SubmitError, Ticket, Usage, Work,
 };
+// The names that these had in earlier releases.
+pub use client::{FencingToken as Tenure, ImageScan as Survey, ScanResult as Findings};
 pub use net_rdma::{Choice as TransportChoice, ChoiceError as TransportChoiceError};
 pub use nonblocking::{Client, Hosting, this_host};
 pub use reactor::IoBuf;

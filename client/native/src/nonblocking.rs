@@ -1,8 +1,8 @@
 //! The client in the caller's thread.
 
 use client::{
-    AdminDone, AdminTicket, ClientCore, Counters, Findings, Host, ImageHandle, ImageInfo, ImageUsage, IoDone,
-    IoError, Op, OpenMode, Options, Program, SubmitError, Survey, Tenure, Ticket,
+    AdminDone, AdminTicket, ClientCore, Counters, FencingToken, Host, ImageHandle, ImageInfo, ImageScan,
+    ImageUsage, IoDone, IoError, Op, OpenMode, Options, Program, ScanResult, SubmitError, Ticket,
 };
 use net_rdma::{Choice, Plan};
 use net_tcp::TcpTransport;
@@ -128,17 +128,17 @@ impl Client {
     }
 
     /// See `ClientCore::reopen`.
-    pub fn reopen(&mut self, name: &str, mode: OpenMode, tenure: Option<Tenure>) -> AdminTicket {
-        self.core.with(|client, env| client.reopen(env, name, mode, tenure))
+    pub fn reopen(&mut self, name: &str, mode: OpenMode, token: Option<FencingToken>) -> AdminTicket {
+        self.core.with(|client, env| client.reopen(env, name, mode, token))
     }
 
     /// See `ClientCore::tenure_of`.
-    pub fn tenure_of(&self, image: ImageHandle) -> Option<Tenure> {
+    pub fn tenure_of(&self, image: ImageHandle) -> Option<FencingToken> {
         self.core.service().tenure_of(image)
     }
 
     /// See `ClientCore::fencing_token`.
-    pub fn fencing_token(&self, image: ImageHandle) -> Option<Tenure> {
+    pub fn fencing_token(&self, image: ImageHandle) -> Option<FencingToken> {
         self.core.service().fencing_token(image)
     }
 
@@ -180,12 +180,17 @@ impl Client {
     }
 
     /// See `ClientCore::survey`.
-    pub fn survey(&mut self, image: ImageHandle, survey: Survey, user: u64) -> Result<Ticket, SubmitError> {
+    pub fn survey(
+        &mut self,
+        image: ImageHandle,
+        survey: ImageScan,
+        user: u64,
+    ) -> Result<Ticket, SubmitError> {
         self.core.with(|client, env| client.survey(env, image, survey, user))
     }
 
     /// See `ClientCore::findings`.
-    pub fn findings(&mut self, done: &IoDone) -> Result<Findings, IoError> {
+    pub fn findings(&mut self, done: &IoDone) -> Result<ScanResult, IoError> {
         self.core.service_mut().findings(done)
     }
 

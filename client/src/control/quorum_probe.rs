@@ -1,7 +1,7 @@
 //! Whether the node at the other end is a way to the metadata store.
 //!
 //! A node that does not hear the other voters, or that they do not hear, answers every ping, and its map stays what it
-//! was. Only a read of the store shows that: one that is under way anyway, or one that is made for this alone when
+//! was. Only a read of the store shows that: one that is in flight anyway, or one that is made for this alone when
 //! operations wait for long. A node that does not answer it is left for the next one.
 
 use super::Control;

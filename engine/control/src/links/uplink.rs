@@ -34,7 +34,7 @@ pub struct UplinkEnd {
     pub replies: Vec<(u64, MetaReply)>,
 }
 
-/// Another voter, asked as well while the one that a node lives from does not answer. It is not watched.
+/// Another voter, asked as well while the one that a node follows does not answer. It is not watched.
 #[derive(Debug)]
 struct Beside {
     link: Link,
@@ -95,7 +95,7 @@ const LATE_MS: u64 = 250;
 /// then, and what follows from that is not to be heard late.
 const OUTDONE_MS: u64 = LEASE_TTL_MS;
 /// A voter that brings nothing of the snapshot for so long, in milliseconds, has none: it may be a voter no more, and
-/// live from this very node.
+/// follow this very node.
 const SNAPSHOT_MS: u64 = 3_000;
 /// How long after its snapshot a node that votes no more is kept, in milliseconds; voters are tried again then.
 const ASTRAY_MS: u64 = 1_000;
@@ -124,7 +124,7 @@ impl Uplink {
         })
     }
 
-    /// From now on this node can live from these, of whom the first `present` vote.
+    /// From now on this node can follow these, of whom the first `present` vote.
     pub fn set_voters(&mut self, voters: Vec<Voter>, present: usize) {
         if voters.is_empty() || voters == self.voters && present == self.present {
             return;
@@ -138,14 +138,14 @@ impl Uplink {
         self.present = present;
     }
 
-    /// Whether this node lives from one that votes no more, although voters are known. Such nodes could otherwise
-    /// live from each other, in a circle of any length, and none of them would hear of anything again.
+    /// Whether this node follows one that votes no more, although voters are known. Such nodes could otherwise
+    /// follow each other, in a circle of any length, and none of them would hear of anything again.
     fn is_astray(&self) -> bool {
         let mut present = self.voters.iter().take(self.present);
         self.present > 0 && present.all(|voter| voter.node != self.link.peer())
     }
 
-    /// Whom this node lives from.
+    /// Whom this node follows.
     pub fn peer(&self) -> NodeId {
         self.link.peer()
     }
@@ -223,7 +223,7 @@ impl Uplink {
         self.owed.iter().any(|(ticket, sent)| now > sent.plus_ms(LATE_MS) && !needs_disk(ticket))
     }
 
-    /// A node's lease must not end with the voter over which it renews it: hundreds of nodes may live from one. So what
+    /// A node's lease must not end with the voter over which it renews it: hundreds of nodes may follow one. So what
     /// may be done twice is asked of another as well, until the first answers again or is given up.
     fn look_beside(&mut self, env: &mut dyn Env) {
         let now = env.now();
@@ -247,7 +247,7 @@ impl Uplink {
         }
     }
 
-    /// The voter behind `after` that is not the one this node lives from. Only those that are known to vote: others
+    /// The voter that comes after `after` and is not the one this node follows. Only those that are known to vote: others
     /// would pass the request on, in the worst case to this very node.
     fn another(&self, after: NodeId) -> Option<Voter> {
         let known = if self.present > 0 { self.present } else { self.voters.len() };
@@ -297,7 +297,7 @@ impl Uplink {
         self.forget(env.now(), &BTreeSet::new());
     }
 
-    /// From now on this node lives from the voter that was asked beside the other.
+    /// From now on this node follows the voter that was asked beside the other.
     fn change_over(&mut self, env: &mut dyn Env) {
         let Some(beside) = self.beside.take() else { return };
         self.link.drop_connection(env);

@@ -34,7 +34,7 @@ enum Leg {
 }
 
 /// How far such a part has come.
-pub(crate) struct Detour {
+pub(crate) struct ParentRead {
     leg: Leg,
     /// Blocks yet to be found; on the return, to be written.
     left: u32,
@@ -45,7 +45,7 @@ pub(crate) struct Detour {
     buf: Option<IoBuf>,
 }
 
-impl Detour {
+impl ParentRead {
     /// Of a part at its start, for a snapshot or for the image as it is now.
     pub(crate) fn new(part: &Part, snapshot: Option<Layer>) -> Self {
         let leg = snapshot.map_or(Leg::Start, |layer| Leg::Snapshot(part.object.in_layer(layer)));
@@ -120,8 +120,8 @@ impl Io {
     /// or if it has been spread.
     pub(crate) fn steer(&mut self, env: &mut dyn Env, map: &ClusterMap, index: u32) -> Option<u32> {
         let part = self.parts.get_mut(index)?;
-        let detour = part.detour.as_mut()?;
-        let object = match detour.leg {
+        let parent_read = part.parent_read.as_mut()?;
+        let object = match parent_read.leg {
             Leg::Snapshot(object) => object,
             Leg::Start | Leg::Return => part.object,
         };
@@ -133,11 +133,11 @@ impl Io {
             self.start_over(index);
             return Some(NIL);
         };
-        if part.kind == IoKind::Survey {
+        if part.kind == IoKind::Scan {
             return None;
         }
         part.pg = pg_of(object, pool.pg_count);
-        if !matches!(detour.leg, Leg::Snapshot(_)) {
+        if !matches!(parent_read.leg, Leg::Snapshot(_)) {
             return None;
         }
         if let Reads::Shards(code) = map.pg(part.pg).reads {
@@ -152,22 +152,24 @@ impl Io {
     fn start_over(&mut self, index: u32) {
         let Some(part) = self.parts.get_mut(index) else { return };
         let image = self.ops.get(part.op).and_then(|op| self.images.get(op.image));
-        let snapshot = image.and_then(|image| image.snapshot).filter(|_| part.kind != IoKind::Survey);
-        part.detour = Some(Detour::new(part, snapshot));
+        let snapshot = image.and_then(|image| image.snapshot).filter(|_| part.kind != IoKind::Scan);
+        part.parent_read = Some(ParentRead::new(part, snapshot));
     }
 
-    /// Takes a referral, or an answer on a detour. `None`: it means what it does for any part.
-    pub(crate) fn judge_detour(&mut self, index: u32, frame: &Frame) -> Option<Verdict> {
+    /// Takes a referral, or an answer to a parent read. `None`: it means what it does for any part.
+    pub(crate) fn judge_parent_read(&mut self, index: u32, frame: &Frame) -> Option<Verdict> {
         let part = self.parts.get_mut(index)?;
-        let mut detour = part.detour.take().unwrap_or_else(|| Detour::new(part, None));
+        let mut parent_read = part.parent_read.take().unwrap_or_else(|| ParentRead::new(part, None));
         let status = frame.header.status;
-        let verdict = match (status, detour.leg) {
+        let verdict = match (status, parent_read.leg) {
             (Status::Inherited, _) if part.kind == IoKind::Tell => Some(Verdict::Done),
             (Status::Ok, Leg::Return) if part.kind == IoKind::Flatten => {
-                detour.left &= !runs(detour.left).next().unwrap_or_default().1;
-                Some(if detour.left == 0 { Verdict::Done } else { Verdict::Next })
+                parent_read.left &= !runs(parent_read.left).next().unwrap_or_default().1;
+                Some(if parent_read.left == 0 { Verdict::Done } else { Verdict::Next })
             }
-            (Status::Inherited, _) | (Status::Ok, Leg::Snapshot(_)) => self.follow(index, &mut detour, frame),
+            (Status::Inherited, _) | (Status::Ok, Leg::Snapshot(_)) => {
+                self.follow(index, &mut parent_read, frame)
+            }
             (Status::Exists, Leg::Return) | (Status::NotFound, Leg::Snapshot(_)) => {
                 self.start_over(index);
                 return Some(if status == Status::Exists {
@@ -178,22 +180,22 @@ impl Io {
             }
             _ => None,
         };
-        self.parts.get_mut(index)?.detour = Some(detour);
+        self.parts.get_mut(index)?.parent_read = Some(parent_read);
         verdict
     }
 
     /// Keeps what an answer brings, and chooses the next leg.
-    fn follow(&mut self, index: u32, detour: &mut Detour, frame: &Frame) -> Option<Verdict> {
+    fn follow(&mut self, index: u32, parent_read: &mut ParentRead, frame: &Frame) -> Option<Verdict> {
         let part = self.parts.get(index)?;
         let referral = match frame.header.status {
             Status::Inherited => frame.header.referral(),
             _ => Referral::default(),
         };
-        let answered = detour.left & !referral.blocks;
+        let answered = parent_read.left & !referral.blocks;
         let op = self.ops.get_mut(part.op)?;
         let at = (part.image_offset() - op.offset) as usize;
         let (skip, len) = (usize::from(part.skip), part.len_bytes().min(BLOCK_BYTES));
-        if detour.brings_data(part) {
+        if parent_read.brings_data(part) {
             let whole = usize::from(part.blocks) * BLOCK_BYTES;
             let payload = frame.payload.as_ref().map_or(&[][..], IoBuf::as_slice);
             let is_hole = payload.is_empty() && frame.header.status == Status::Inherited;
@@ -208,37 +210,37 @@ impl Io {
                 if part.kind == IoKind::Read {
                     put(op.buf.as_mut()?, at + from, bytes.get(skip..skip + len)?);
                 } else if part.is_fraction() || bytes != ZEROES {
-                    detour.buf = detour.buf.take().or_else(|| IoBuf::heap(whole).ok());
-                    let Some(buf) = &mut detour.buf else { return Some(Verdict::Again) };
+                    parent_read.buf = parent_read.buf.take().or_else(|| IoBuf::heap(whole).ok());
+                    let Some(buf) = &mut parent_read.buf else { return Some(Verdict::Again) };
                     put(buf, from, bytes);
-                    detour.found |= 1 << block;
+                    parent_read.found |= 1 << block;
                 }
             }
-        } else if detour.leg != Leg::Start || part.kind == IoKind::Written {
-            detour.found |= frame.header.origin as u32 & answered;
+        } else if parent_read.leg != Leg::Start || part.kind == IoKind::Written {
+            parent_read.found |= frame.header.origin as u32 & answered;
         }
-        detour.left &= referral.blocks;
-        if detour.left != 0 {
-            (detour.leg, detour.hops) = (Leg::Snapshot(referral.parent), detour.hops + 1);
+        parent_read.left &= referral.blocks;
+        if parent_read.left != 0 {
+            (parent_read.leg, parent_read.hops) = (Leg::Snapshot(referral.parent), parent_read.hops + 1);
             self.parts.get_mut(index)?.any_copy = true;
-            return Some(if usize::from(detour.hops) > ANCESTORS_MAX {
+            return Some(if usize::from(parent_read.hops) > ANCESTORS_MAX {
                 Verdict::Failed(IoError::Invalid)
             } else {
                 Verdict::Next
             });
         }
         if part.kind == IoKind::Written {
-            return Some(self.note_written(index, detour.found.into()));
+            return Some(self.note_written(index, parent_read.found.into()));
         }
-        if let Some(block) = detour.buf.as_mut().filter(|_| part.is_fraction()) {
+        if let Some(block) = parent_read.buf.as_mut().filter(|_| part.is_fraction()) {
             put(
                 block,
                 skip,
                 op.buf.as_ref().map_or(ZEROES.get(..len), |own| own.as_slice().get(at..at + len))?,
             );
         }
-        (detour.leg, detour.left) = (Leg::Return, detour.found);
-        Some(if detour.found == 0 { Verdict::Done } else { Verdict::Next })
+        (parent_read.leg, parent_read.left) = (Leg::Return, parent_read.found);
+        Some(if parent_read.found == 0 { Verdict::Done } else { Verdict::Next })
     }
 }
 

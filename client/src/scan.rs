@@ -1,11 +1,11 @@
 //! Questions about a whole image: its space, and which blocks differ between two snapshots. Every primary of the pool goes over
 //! its index, so the cost follows what is stored, not the image's size.
 
-use crate::detour::Detour;
 use crate::error::{IoError, SubmitError};
 use crate::io::Io;
 use crate::map::ClusterMap;
 use crate::op::{ImageHandle, Ticket};
+use crate::parent_read::ParentRead;
 use crate::part::{IoKind, OpState, Part, Piece};
 use crate::reply::Verdict;
 use reactor::{Frame, Mono, frames};
@@ -13,14 +13,14 @@ use std::collections::BTreeMap;
 use wire::layers::{Question, SpaceKey};
 use wire::{BLOCK_BYTES, Epoch, Header, ImageId, Layer, ObjectId, PgId, PoolId, Status};
 
-/// Placement groups that one survey asks at once.
+/// Placement groups that one scan asks at once.
 const LANES: u32 = 16;
-/// Objects in the findings of one: 4 TiB of an image, and about a GiB of memory.
-const FINDINGS_MAX: usize = 1 << 25;
+/// Objects in the result of one: 4 TiB of an image, and about a GiB of memory.
+const OBJECTS_MAX: usize = 1 << 25;
 
 /// What to ask, and about which image: any, also one that only its clones keep.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Survey {
+pub struct ImageScan {
     /// Its pool.
     pub pool: PoolId,
     /// The image.
@@ -31,7 +31,7 @@ pub struct Survey {
 
 /// The answer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Findings(BTreeMap<u64, u64>);
+pub struct ScanResult(BTreeMap<u64, u64>);
 
 /// The bytes that an image stores, copies not counted. Each is in exactly one field.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -62,7 +62,7 @@ impl Space {
     }
 }
 
-impl Findings {
+impl ScanResult {
     /// Of `Question::Space`.
     pub fn space(&self) -> Space {
         let mut space = Space::default();
@@ -93,10 +93,10 @@ impl Findings {
     }
 }
 
-/// A survey under way.
-pub(crate) struct Surveying {
+/// A scan in flight.
+pub(crate) struct Scanning {
     question: Question,
-    pub(crate) findings: Findings,
+    pub(crate) result: ScanResult,
     /// The PGs that are being asked, by index.
     lanes: BTreeMap<u32, Lane>,
     next_pg: u32,
@@ -107,10 +107,10 @@ struct Lane {
     /// The cursor is a place on the primary of this epoch.
     epoch: Epoch,
     cursor: u32,
-    findings: Findings,
+    result: ScanResult,
 }
 
-impl Surveying {
+impl Scanning {
     /// A part's next question.
     pub(crate) fn ask(&mut self, header: Header) -> Header {
         let lane = self.lanes.entry(header.pg.index).or_default();
@@ -122,29 +122,29 @@ impl Surveying {
 }
 
 impl Io {
-    pub(crate) fn survey(
+    pub(crate) fn scan(
         &mut self,
         now: Mono,
         handle: ImageHandle,
-        survey: Survey,
+        scan: ImageScan,
         user: u64,
     ) -> Result<Ticket, SubmitError> {
         let image = self.images.index_of(handle.0).ok_or(SubmitError::NotOpen)?;
         let state =
             self.images.get_mut(image).filter(|image| !image.removed).ok_or(SubmitError::ImageRemoved)?;
-        if self.parts.room() == 0 || self.surveys.len() >= crate::OPS_MAX {
+        if self.parts.room() == 0 || self.scans.len() >= crate::OPS_MAX {
             return Err(SubmitError::Busy);
         }
         let deadline = self.options.io_timeout_ms.map(|ms| now.plus_ms(ms));
         let op = self
             .ops
-            .insert(OpState { user, deadline, ..OpState::new(IoKind::Survey, image, now) })
+            .insert(OpState { user, deadline, ..OpState::new(IoKind::Scan, image, now) })
             .ok_or(SubmitError::Busy)?;
         state.outstanding += 1;
-        let (ticket, Survey { pool, image, question }) = (Ticket(self.ops.key(op)), survey);
-        self.surveys.insert(
+        let (ticket, ImageScan { pool, image, question }) = (Ticket(self.ops.key(op)), scan);
+        self.scans.insert(
             ticket,
-            Surveying { question, findings: Findings::default(), lanes: BTreeMap::new(), next_pg: 1 },
+            Scanning { question, result: ScanResult::default(), lanes: BTreeMap::new(), next_pg: 1 },
         );
         self.add_lane(op, ObjectId { pool, image, index: 0 }, 0);
         Ok(ticket)
@@ -152,8 +152,8 @@ impl Io {
 
     fn add_lane(&mut self, op: u32, object: ObjectId, pg: u32) {
         let piece = Piece { index: 0, block: 0, blocks: 0, skip: 0, bytes: 0 };
-        let mut part = Part::new(op, IoKind::Survey, object, PgId { pool: object.pool, index: pg }, piece, 0);
-        part.detour = Some(Detour::new(&part, None));
+        let mut part = Part::new(op, IoKind::Scan, object, PgId { pool: object.pool, index: pg }, piece, 0);
+        part.parent_read = Some(ParentRead::new(&part, None));
         if self.add_part(part)
             && let Some(op) = self.ops.get_mut(op)
         {
@@ -167,26 +167,26 @@ impl Io {
         let pairs = frames::bytes_of(frame).and_then(wire::entry::decode_pairs);
         let Some(pairs) = pairs else { return Some(Verdict::Fault(IoError::Corrupt)) };
         let Some(pool) = map.pool(part.pg.pool) else { return Some(Verdict::Again) };
-        let survey = self.surveys.get_mut(&Ticket(self.ops.key(part.op)))?;
-        let lane = survey.lanes.get_mut(&part.pg.index)?;
-        lane.findings.add(survey.question, pairs);
-        if lane.findings.0.len() + survey.findings.0.len() > FINDINGS_MAX {
+        let scan = self.scans.get_mut(&Ticket(self.ops.key(part.op)))?;
+        let lane = scan.lanes.get_mut(&part.pg.index)?;
+        lane.result.add(scan.question, pairs);
+        if lane.result.0.len() + scan.result.0.len() > OBJECTS_MAX {
             return Some(Verdict::Failed(IoError::TOO_MANY_FINDINGS));
         }
         if frame.header.blocks == 1 {
             lane.cursor = frame.header.block;
             return Some(Verdict::Next);
         }
-        survey.findings.add(survey.question, survey.lanes.remove(&part.pg.index)?.findings.0);
-        let (first, op, object) = (survey.next_pg, part.op, part.object);
+        scan.result.add(scan.question, scan.lanes.remove(&part.pg.index)?.result.0);
+        let (first, op, object) = (scan.next_pg, part.op, part.object);
         if first >= pool.pg_count {
             return Some(Verdict::Done);
         }
         part.pg.index = first;
         // With the first PG the pool is known, and the other lanes begin.
         let lanes = if first == 1 { LANES.min(self.parts.room() as u32 + 1) } else { 1 };
-        survey.next_pg = pool.pg_count.min(first + lanes);
-        (first + 1..survey.next_pg).for_each(|pg| self.add_lane(op, object, pg));
+        scan.next_pg = pool.pg_count.min(first + lanes);
+        (first + 1..scan.next_pg).for_each(|pg| self.add_lane(op, object, pg));
         Some(Verdict::Next)
     }
 }
