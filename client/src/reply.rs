@@ -6,7 +6,7 @@ use crate::map::{ClusterMap, Reads};
 use crate::options::{FAULT_TRIES_MAX, OnNoSpace};
 use crate::part::{IoKind, PartState};
 use crate::peer::is_sent_as;
-use crate::send::backoff_ms;
+use crate::send::RETRY;
 use crate::slab::NIL;
 use crate::{near, spread};
 use reactor::{CloseReason, ConnId, Env, Frame, IoBuf};
@@ -57,8 +57,8 @@ impl Io {
         if peer.link.conn() != Some(conn) {
             return;
         }
-        peer.heard(env.now());
-        peer.failures = 0;
+        peer.link.heard(env.now());
+        peer.link.failures = 0;
         peer.unlink_sent(&mut self.parts, index);
         self.in_flight -= 1;
         if !peer.waiting.is_empty() {
@@ -96,7 +96,7 @@ impl Io {
                 if faults >= FAULT_TRIES_MAX {
                     self.finish(index, Err(error));
                 } else {
-                    self.again_after(env, index, backoff_ms(u32::from(faults)));
+                    self.again_after(env, index, RETRY.pause_ms(u32::from(faults)));
                 }
             }
         }
@@ -106,7 +106,7 @@ impl Io {
     pub(crate) fn judge(&mut self, map: &ClusterMap, index: u32, frame: &Frame) -> Verdict {
         let Some(part) = self.parts.get(index) else { return Verdict::Done };
         let header = &frame.header;
-        let ours = part.detour.is_some()
+        let ours = part.parent_read.is_some()
             || part.frames().is_some_and(|(_, reply)| reply == header.kind)
                 && header.object == part.object
                 && header.block == u32::from(part.block);
@@ -115,10 +115,10 @@ impl Io {
             return Verdict::Fault(IoError::Corrupt);
         }
         let kind = part.kind;
-        if part.detour.is_some() || header.status == Status::Inherited {
+        if part.parent_read.is_some() || header.status == Status::Inherited {
             let verdict = match kind {
-                IoKind::Survey => self.judge_page(map, index, frame),
-                _ => self.judge_detour(index, frame),
+                IoKind::Scan => self.judge_page(map, index, frame),
+                _ => self.judge_parent_read(index, frame),
             };
             if let Some(verdict) = verdict {
                 return verdict;
@@ -178,7 +178,7 @@ impl Io {
         let skip = usize::from(part.skip);
         let payload = payload.get(skip..skip + part.len_bytes()).unwrap_or(&[]);
         let Some(buf) = op.buf.as_mut() else { return Verdict::Done };
-        self.counters.copied += u64::from(crate::detour::put(buf, at, payload));
+        self.counters.copied += u64::from(crate::parent_read::put(buf, at, payload));
         Verdict::Done
     }
 
@@ -202,7 +202,7 @@ impl Io {
         if (entry.epoch, entry.peer) != (part.epoch, part.peer) {
             self.again_after(env, index, 0);
         } else {
-            let pause = backoff_ms(part.retries);
+            let pause = RETRY.pause_ms(part.retries);
             part.retries = part.retries.saturating_add(1);
             self.again_after(env, index, pause);
         }
