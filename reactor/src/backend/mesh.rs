@@ -3,8 +3,8 @@
 //! A sender pushes and then marks the receiver's `Waker`. Only when the receiver is parked does it pay for
 //! a write to the receiver's eventfd, which the receiver keeps armed in its io_uring.
 
+use super::spsc::{self, Consumer, Producer};
 use crate::env::{Full, MESH_RING_MESSAGES, MeshMsg};
-use crossbeam_queue::ArrayQueue;
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
@@ -119,8 +119,8 @@ impl Poster {
 
 struct Peer {
     core: CoreId,
-    to: Arc<ArrayQueue<MeshMsg>>,
-    from: Arc<ArrayQueue<MeshMsg>>,
+    to: Producer<MeshMsg>,
+    from: Consumer<MeshMsg>,
     waker: Arc<Waker>,
 }
 
@@ -147,8 +147,8 @@ impl MeshEnd {
             let (left, right) = ends.split_at_mut(a + 1);
             let Some(one) = left.last_mut() else { continue };
             for two in right {
-                let [to_two, to_one] = [(); 2].map(|()| Arc::new(ArrayQueue::new(MESH_RING_MESSAGES)));
-                let (from_one, from_two) = (to_two.clone(), to_one.clone());
+                let (to_two, from_one) = spsc::ring(MESH_RING_MESSAGES);
+                let (to_one, from_two) = spsc::ring(MESH_RING_MESSAGES);
                 one.peers.push(Peer { core: two.core, to: to_two, from: from_two, waker: two.waker.clone() });
                 two.peers.push(Peer { core: one.core, to: to_one, from: from_one, waker: one.waker.clone() });
             }

@@ -27,6 +27,7 @@ mod mesh;
 mod polled;
 mod ring;
 mod rng;
+mod spsc;
 mod stats;
 mod timers;
 mod transport;
