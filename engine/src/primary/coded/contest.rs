@@ -203,7 +203,7 @@ impl Primary {
     }
 
     fn answered(&mut self, cx: &mut Context, key: Key, at: usize) {
-        let Some(rebuild) = Self::rebuild(cx, key).or_bug() else { return };
+        let Some(rebuild) = Self::rebuild(cx, key) else { return };
         rebuild.waiting &= !(1 << at);
         match (rebuild.waiting, rebuild.step) {
             (0, Step::Asking) => self.choose(cx, key, None),
