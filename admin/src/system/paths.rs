@@ -1,9 +1,9 @@
 //! Paths, and files that are replaced atomically.
 
 use crate::Error;
-use std::fs::{File, OpenOptions, Permissions};
+use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 /// The directory that holds a file.
@@ -41,9 +41,9 @@ pub fn write_durably(
     mode: u32,
     prepare: impl FnOnce(&File) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mode = Permissions::from_mode(mode);
-    let mut file =
-        tempfile::Builder::new().prefix(".new").permissions(mode).tempfile_in(directory_of(path))?;
+    // Opened here, since the library would hide the error's number, which callers match on.
+    let create = |name: &Path| OpenOptions::new().write(true).create_new(true).mode(mode).open(name);
+    let mut file = tempfile::Builder::new().prefix(".new").make_in(directory_of(path), create)?;
     prepare(file.as_file())?;
     file.as_file_mut().write_all(bytes)?;
     file.as_file().sync_all()?;
