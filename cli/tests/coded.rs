@@ -333,3 +333,26 @@ fn a_node_that_cannot_be_spared_gets_one_hint_with_the_flag_that_it_takes() {
     }
     assert!(run(&cluster, "explain pg").contains("--accept-data-loss"));
 }
+
+#[test]
+fn a_disk_that_has_lost_its_whole_index_gets_its_shards_back_from_the_others() {
+    let mut cluster = coded(3, "2+1");
+    let bytes = pattern(1, 8 * MIB);
+    cluster.import("i", &bytes);
+    let (disk, path) = (disk_of(&cluster, 3), cluster.fleet.nodes[2].disk.clone());
+    cluster.fleet.stop(2).unwrap();
+    let mut content = std::fs::read(&path).unwrap();
+    let is_index = |block: &&mut [u8]| block.starts_with(b"DRYO") || block.starts_with(b"DRYN");
+    assert!(content.chunks_mut(4096).filter(is_index).map(|block| block.fill(0)).count() > 0);
+    std::fs::write(&path, content).unwrap();
+    assert!(refusal(&cluster, &format!("disk check {}", path.display())).contains("is damaged"));
+    assert!(cluster.export("i") == bytes);
+
+    let new = cluster.dir.path().join("new");
+    run(&cluster, &format!("disk replace {disk} {} --create {DISK_BYTES}", new.display()));
+    cluster.fleet.nodes[2].disk = new;
+    cluster.start_node(2);
+    cluster.wait_clean();
+    cluster.fleet.kill(1).unwrap();
+    assert!(cluster.export("i") == bytes);
+}
