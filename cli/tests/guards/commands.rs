@@ -12,7 +12,9 @@ const MIB: usize = 1 << 20;
 fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
     for path in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
         let name = path.file_name().unwrap().to_str().unwrap();
-        if name.starts_with('.') || ["target", "test", "tests", "tests.rs", "bench", "sim"].contains(&name) {
+        if name.starts_with('.')
+            || ["target", "test", "tests", "tests.rs", "bench", "sim", "testbed"].contains(&name)
+        {
             continue;
         }
         if path.is_dir() {
