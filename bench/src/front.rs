@@ -7,10 +7,10 @@ use admin::system::procfs;
 use attach::proto::{Fields, REQUEST_MAGIC, SIMPLE_REPLY_MAGIC};
 use demo::fio::FioResult;
 use host::map::export;
-use local::vhost::front::{DEPTH, Front, Signal};
 use std::io::{self, BufReader, Read, Write};
 use std::path::Path;
 use std::time::Duration;
+use vhost_front::{DEPTH, Front, Signal};
 use wire::BLOCK_BYTES;
 
 /// Bytes of an NBD reply without its data.

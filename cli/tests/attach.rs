@@ -2,8 +2,8 @@
 
 use crate::common::{TestCluster, failure, pattern, said, wait_until};
 use crate::nbd::{Attached, Raw, answer, run};
-use local::vhost::front::{ENTRIES, Front, Signal};
 use rustix::process;
+use vhost_front::{ENTRIES, Front, Signal};
 
 /// All of it on one node and one service.
 #[test]

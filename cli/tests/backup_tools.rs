@@ -3,10 +3,10 @@
 use crate::common::{TestCluster, pattern, wait_until};
 use crate::nbd::{Attached, Raw, answer, run};
 use crate::streams::{export, import, script};
-use local::vhost::front::Front;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdout, Command, Stdio};
+use vhost_front::Front;
 
 /// A QEMU whose disk `disk` is served at a socket, where the test writes as the guest would. Dropping it is a crash.
 struct Qemu {

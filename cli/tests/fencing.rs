@@ -2,9 +2,9 @@
 
 use crate::common::{TestCluster, wait_until};
 use crate::nbd::{Attached, Raw, answer, run};
-use local::vhost::front::Front;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
+use vhost_front::Front;
 
 /// While the service is away another host writes to the image, and gives it back.
 fn lose_the_image(cluster: &TestCluster, served: &mut Attached) {

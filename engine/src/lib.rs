@@ -21,8 +21,6 @@ mod core;
 mod dedup;
 mod disk_health;
 mod fullness;
-#[cfg(feature = "fuzzing")]
-pub mod fuzz;
 mod gather;
 mod hash;
 mod holds;
@@ -71,4 +69,5 @@ pub use memory::MemoryBudget;
 pub use msg::CoreMsg;
 pub use planted::Planted;
 pub use primary::damage::PgFlags;
+pub use primary::peering::{decode as decode_digests, encode as encode_digests};
 pub use report::PgState;

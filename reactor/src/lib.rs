@@ -11,8 +11,6 @@
 
 pub mod backend;
 pub mod buf;
-#[cfg(feature = "conformance")]
-pub mod conformance;
 pub mod env;
 pub mod frames;
 mod planted;

@@ -14,6 +14,7 @@ pub mod ublk;
 mod usage;
 pub mod vhost;
 
+pub use memory::Mapping;
 pub use usage::usages;
 
 use drystone::{Client, CoreError, ImageHandle, IoDone, IoError};

@@ -6,12 +6,12 @@ use crate::common::{LIMIT, TestCluster, binary, said, temp_dir, wait_until};
 use admin::deadline::Deadline;
 use admin::system::process::wait_for_end;
 use attach::proto;
-use local::vhost::front::{Connection, Front, Signal as Told};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use vhost_front::{Connection, Front, Signal as Told};
 
 /// The service as a process; killed when dropped.
 pub struct Attached {

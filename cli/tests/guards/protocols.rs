@@ -4,12 +4,12 @@ use crate::common::{LIMIT, TestCluster, binary, failure, pattern, said, wait_unt
 use crate::nbd::{Attached, Raw, answer, run};
 use admin::deadline::Deadline;
 use drystone::OpenMode;
-use local::vhost::front::{Connection, DEPTH, Front};
 use placement::key;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::Shutdown;
 use std::process::{Child, Command, Stdio};
+use vhost_front::{Connection, DEPTH, Front};
 use wire::ImageId;
 
 const MIB: u64 = 1 << 20;

@@ -4,7 +4,6 @@ use crate::common::{LIMIT, TestCluster, binary, said, temp_dir, wait_until};
 use crate::nbd::{Attached, Raw, answer, run, spawn};
 use attach::proto::{self, Fields, option};
 use drystone::{IoError, OpenMode, blocking};
-use local::vhost::front::Front;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -12,6 +11,7 @@ use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use vhost_front::Front;
 
 const OTHER_PAST: &str = "rolled back, made smaller or imported into";
 const OTHER_DISK: &str = "was renamed or removed";

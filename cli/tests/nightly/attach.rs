@@ -3,10 +3,10 @@
 use crate::common::{LIMIT, TestCluster, pattern, said, wait_until};
 use crate::nbd::{Attached, Raw, answer, run, spawn};
 use admin::deadline::{Deadline, Stopwatch};
-use local::vhost::front::{DEPTH, Front};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use vhost_front::{DEPTH, Front};
 
 const MIB: usize = 1 << 20;
 /// The protocol's numbers for errors.

@@ -19,9 +19,12 @@ pub enum Wanted {
 
 /// What the bytes of a request come to so far.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Parsed {
+pub enum Parsed {
+    /// The request is not complete.
     More,
+    /// It asks for this page.
     Get(Wanted),
+    /// It is refused with this status and text.
     Error(u16, &'static str),
 }
 
@@ -120,7 +123,8 @@ impl Http {
     }
 }
 
-pub(crate) fn parse(bytes: &[u8]) -> Parsed {
+/// Parses a request, or its beginning.
+pub fn parse(bytes: &[u8]) -> Parsed {
     let mut headers = [httparse::EMPTY_HEADER; HTTP_HEADERS_MAX];
     let mut request = httparse::Request::new(&mut headers);
     match request.parse(bytes) {

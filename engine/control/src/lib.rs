@@ -26,9 +26,7 @@ pub mod expiry;
 mod feed;
 mod fence;
 mod frames;
-#[cfg(feature = "fuzzing")]
-pub mod fuzz;
-mod http;
+pub mod http;
 mod lease;
 mod links;
 mod metrics;

@@ -40,12 +40,13 @@ pub(crate) fn is_in(object: ObjectId, buckets: u64) -> bool {
     buckets >> bucket_of(object) & 1 == 1
 }
 
-pub(crate) fn encode(digests: &Digests) -> Vec<u8> {
+/// The payload of `SubDigestsReply`.
+pub fn encode(digests: &Digests) -> Vec<u8> {
     digests.iter().flat_map(|digest| digest.to_le_bytes()).collect()
 }
 
 /// `None` when it is not exactly one digest per bucket.
-pub(crate) fn decode(bytes: &[u8]) -> Option<Digests> {
+pub fn decode(bytes: &[u8]) -> Option<Digests> {
     let (words, rest) = bytes.as_chunks::<8>();
     let words: &[[u8; 8]; DIGEST_BUCKETS] = words.try_into().ok()?;
     rest.is_empty().then(|| words.map(u64::from_le_bytes))

@@ -47,7 +47,9 @@ pub fn run(bytes: &[u8]) {
     if let Some(stripe) = words.first_chunk().copied().map(Stripe::from_words) {
         assert_eq!(Stripe::from_words(stripe.to_words()), stripe, "decoding is not stable");
     }
-    engine::fuzz::digests(bytes);
+    if let Some(digests) = engine::decode_digests(bytes) {
+        assert_eq!(engine::encode_digests(&digests), bytes);
+    }
     if let Some(entry) = VerifyEntry::decode(bytes) {
         let mut again = Vec::new();
         entry.encode(&mut again);

@@ -1,6 +1,10 @@
 //! Requests to the page for people and Prometheus.
 
-/// Takes one input.
+use control::http::{Parsed, parse};
+
+/// Takes one input: the beginning of a request, and then more of it. What was decided by the beginning stays.
 pub fn run(bytes: &[u8]) {
-    control::fuzz::http(bytes);
+    let Some((cut, bytes)) = bytes.split_first() else { return };
+    let early = parse(bytes.get(..usize::from(*cut)).unwrap_or(bytes));
+    assert!(early == Parsed::More || early == parse(bytes), "more bytes change what was asked for");
 }

@@ -1,7 +1,7 @@
 //! The environment conformance suite over the simulated environment: what the simulator shows holds in
 //! production only as far as both pass it.
 
-use reactor::conformance::{CorePlan, LIMIT_MS, World, all};
+use conformance::{CorePlan, LIMIT_MS, World, all};
 use reactor::{DiskInfo, Service};
 use simenv::clock::{MS, NodeClock, US};
 use simenv::disk::DiskProfile;

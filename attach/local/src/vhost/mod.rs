@@ -5,17 +5,17 @@
 //! messages and carries out requests, whose layout `request` knows.
 //! `ring` is a queue of the machine's, `guest` its memory and the log of what is written to it
 //! during a migration, and `pending` what outlives this process: which requests have no answer yet. `channel` tells QEMU of a
-//! new size. `front` is the other side, for benchmarks and tests.
+//! new size.
 
 mod channel;
 mod device;
-pub mod front;
 mod guest;
 mod pending;
 mod request;
 mod ring;
 mod server;
 
+pub use channel::{HEADER_BYTES, header, receive};
 pub use device::QUEUES;
 pub use request::SERIAL_BYTES;
 pub use server::serve;

@@ -2,8 +2,8 @@
 
 use super::probe::{Actor, Log, check, core, run_for, same};
 use super::{Scenario, World};
-use crate::buf::IoBuf;
-use crate::env::{Env, Event, MESH_RING_MESSAGES, Mono, Token};
+use reactor::buf::IoBuf;
+use reactor::env::{Env, Event, MESH_RING_MESSAGES, Mono, Token};
 use wire::CoreId;
 
 pub(super) fn scenarios() -> Vec<Scenario> {

@@ -2,12 +2,8 @@
 //!
 //! It has one queue of `DEPTH` slots. A slot is a request: a header, one block of data, and a status.
 
-use super::channel::{HEADER_BYTES, header, receive};
-use super::device::clear;
-use super::request::{DONE, READ, WRITE};
-use super::ring::{NEXT, NO_KICK, WRITABLE};
-use crate::memory::Mapping;
-use drystone::BLOCK_BYTES;
+use local::Mapping;
+use local::vhost::{HEADER_BYTES, header, receive};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
@@ -20,6 +16,7 @@ use std::path::Path;
 use std::sync::atomic::{Ordering, fence};
 use std::time::Duration;
 use vhost::vhost_user::message::{FrontendReq as Req, VhostUserProtocolFeatures as Protocol};
+use wire::BLOCK_BYTES;
 
 /// Requests in flight at most.
 pub const DEPTH: u16 = 128;
@@ -35,6 +32,15 @@ const DATA: usize = 0x8000;
 const MEMORY_BYTES: usize = DATA + DEPTH as usize * BLOCK_BYTES;
 /// Protocol features, and virtio 1.0.
 const FEATURES: u64 = 1 << 30 | 1 << 32;
+/// From the virtio specification: kinds of requests, and the status of one that succeeded.
+const READ: u32 = 0;
+const WRITE: u32 = 1;
+const DONE: u8 = 0;
+/// Flags of an entry of the table.
+const NEXT: u16 = 1;
+const WRITABLE: u16 = 2;
+/// Flag of the used ring: the back end needs no kick.
+const NO_KICK: u16 = 1;
 /// Longest wait for the back end.
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -267,7 +273,7 @@ impl Front {
             return Err(ErrorKind::TimedOut.into());
         }
         if files[1].revents().is_empty() {
-            clear(&self.call);
+            let _ = (&self.call).read(&mut [0; 8]);
             return Ok(Signal::Interrupt);
         }
         let size = (&to.channel).read_exact(&mut [0; HEADER_BYTES]).and_then(|()| to.size_bytes());

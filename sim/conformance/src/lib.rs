@@ -15,7 +15,7 @@ mod probe;
 mod real;
 
 pub use self::real::{Disks, Host, Kind, LoopDevice, Real, run};
-use crate::env::Service;
+use reactor::env::Service;
 use std::net::SocketAddr;
 use wire::CoreId;
 

@@ -3,10 +3,10 @@
 #![allow(clippy::expect_used, reason = "a test harness fails by panicking")]
 
 use super::{CorePlan as Wanted, LIMIT_MS, Scenario, World, all};
-use crate::backend::{
+use reactor::backend::{
     CoreOptions, CorePlan, Cpu, DiskFile, ForeignCore, OUTSIDE, Polling, Poster, Running, Transport, launch,
 };
-use crate::env::{Env, Event, Service};
+use reactor::env::{Env, Event, Service};
 use std::io::{Seek, SeekFrom, Write};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};

@@ -2,8 +2,8 @@
 
 use super::probe::{Actor, Log, check, core, has_pattern, pattern, run_for, same};
 use super::{Scenario, World};
-use crate::buf::IoBuf;
-use crate::env::{DiskError, DiskIndex, DiskOp, Env, Event, Token};
+use reactor::buf::IoBuf;
+use reactor::env::{DiskError, DiskIndex, DiskOp, Env, Event, Token};
 
 pub(super) fn scenarios() -> Vec<Scenario> {
     vec![

@@ -1,7 +1,7 @@
 //! What scenarios are made of: services from plain functions, and logs that the check can read.
 
 use super::{CorePlan, World};
-use crate::env::{Env, Event, Service};
+use reactor::env::{Env, Event, Service};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use wire::CoreId;

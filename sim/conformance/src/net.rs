@@ -2,8 +2,8 @@
 
 use super::probe::{Actor, Address, Log, check, core, has_pattern, pattern, run_for, same};
 use super::{Scenario, World};
-use crate::buf::IoBuf;
-use crate::env::{CloseReason, ConnId, Env, Event, FRAME_STALL_MS, Frame, Framing, Mono, NetError, Token};
+use reactor::buf::IoBuf;
+use reactor::env::{CloseReason, ConnId, Env, Event, FRAME_STALL_MS, Frame, Framing, Mono, NetError, Token};
 use std::net::SocketAddr;
 use wire::shard::{Base, Shard, ShardNote};
 use wire::{BlockCrcs, FrameKind, Header, HeaderError, Status, Version, prelude};
