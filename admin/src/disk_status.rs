@@ -2,7 +2,7 @@
 
 use crate::units::{ByteSize, millis};
 use crate::words::shell_word;
-use placement::{Disk, Live, Node, NodeStats, SliceStat};
+use placement::{Disk, Live, Node, NodeStats, SliceCondition, SliceStat};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -158,14 +158,17 @@ fn status(node: &Node, disk: &Disk, live: Option<&Live>, stats: Option<&NodeStat
         .map(|slice| slice.id)
         .filter(|slice| {
             live.is_some_and(|live| live.failed.contains(slice))
-                || stat(*slice).is_some_and(|stat| stat.state.starts_with("failed"))
+                || stat(*slice).is_some_and(|stat| stat.state().failure().is_some())
         })
         .collect();
     let reason = failed.first().map(|_| {
-        let why = failed.iter().find_map(|slice| stat(*slice)?.state.strip_prefix("failed: "));
+        let why = failed.iter().find_map(|slice| stat(*slice)?.state().failure());
         why.unwrap_or("the node has not said why yet").to_owned()
     });
-    let failing = known.iter().find(|stat| stat.is_failing());
+    let failing = known.iter().find_map(|stat| match stat.state() {
+        SliceCondition::Failing(why) => Some(why.to_owned()),
+        _ => None,
+    });
     DiskStatus {
         disk: disk.uuid,
         path: disk.path.clone(),
@@ -175,7 +178,7 @@ fn status(node: &Node, disk: &Disk, live: Option<&Live>, stats: Option<&NodeStat
         slices: disk.slices.len(),
         slices_failed: failed.len(),
         reason,
-        failing: failing.map(|stat| stat.state.trim_start_matches("failing: ").to_owned()),
+        failing,
         size_bytes: disk.slices.iter().map(|slice| slice.size_bytes).sum(),
         used_bytes: known.iter().map(|stat| stat.used_bytes).sum(),
         unused_bytes: live.and_then(|live| live.grown.get(&disk.uuid)).copied().unwrap_or(0),

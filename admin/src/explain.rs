@@ -12,7 +12,7 @@ use meta::admin::disks::slices_of;
 use meta::admin::{pgs_of_image, some_of, votes};
 use meta::placing::fits;
 use meta::problems::{ImageProblem, Kind};
-use placement::{PgRecord, Pool, Settings, Topology};
+use placement::{PgRecord, PgWord, Pool, Settings, Topology};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{NodeId, PgId, SliceId};
@@ -165,7 +165,7 @@ impl Explanation {
         let has_source = scheme.suffice(record, |slice| view.serves(slice));
         let (up, away): (Vec<SliceId>, Vec<SliceId>) =
             record.slices().into_iter().partition(|slice| view.serves(*slice));
-        if is("unfound") && view.troubles().lost(pg).is_none_or(|lost| lost.more) {
+        if is(PgWord::Unfound) && view.troubles().lost(pg).is_none_or(|lost| lost.more) {
             self.advise(format!(
                 "`drystone pg scrub --deep {pg}` finds its lost blocks; its primary's log names them all"
             ));
@@ -188,11 +188,11 @@ impl Explanation {
                 "if no disk can supply them, give up the blocks that cannot be decoded: `drystone pg accept {pg} --accept-data-loss`"
             ));
         }
-        let fills = is("active") && record.acting.iter().any(|slice| !record.in_sync.contains(slice));
+        let fills = is(PgWord::Active) && record.acting.iter().any(|slice| !record.in_sync.contains(slice));
         let (lacks, Settings { norecover, norebalance, .. }) =
             (current.lacks(pg, record) > 0, *view.settings());
         let too_few = has_source && scheme.count(record, up.iter().copied()) < usize::from(pool.min_copies);
-        let unreached = is("active")
+        let unreached = is(PgWord::Active)
             && record.target.iter().any(|slice| up.contains(slice) && !record.acting.contains(slice));
         let lower = format!(
             "to serve with fewer, at the risk of new writes: `drystone pool set POOL --min-copies {}`",
@@ -202,7 +202,11 @@ impl Explanation {
             (!has_source && !is_coded, "NOT SERVING: no complete copy is up", ""),
             (!has_source && is_coded, "NOT SERVING: too few complete shards are up to decode it", ""),
             (too_few, "NOT SERVING: fewer copies are up than the pool's minimum", &lower),
-            (has_source && !too_few && !is("active"), "a primary is taking over, which takes a moment", ""),
+            (
+                has_source && !too_few && !is(PgWord::Active),
+                "a primary is taking over, which takes a moment",
+                "",
+            ),
             (
                 unreached,
                 "the primary has not reached a copy that is up",
@@ -222,13 +226,17 @@ impl Explanation {
             (fills && lacks && !norecover, "a missing copy is being made", ""),
             (fills && !lacks && !norebalance, "all copies are there, and one is being moved", ""),
             (
-                is("toofull"),
+                is(PgWord::TooFull),
                 "the slice for a new copy has reached backfillfull",
                 "make room: `drystone explain full`",
             ),
-            (is("inconsistent"), "a scrub has found bad copies, which are being repaired", ""),
-            (is("unfound") && !is_coded, "some blocks have no good copy, and reading them fails", ""),
-            (is("unfound") && is_coded, "some blocks have too few good shards, and reading them fails", ""),
+            (is(PgWord::Inconsistent), "a scrub has found bad copies, which are being repaired", ""),
+            (is(PgWord::Unfound) && !is_coded, "some blocks have no good copy, and reading them fails", ""),
+            (
+                is(PgWord::Unfound) && is_coded,
+                "some blocks have too few good shards, and reading them fails",
+                "",
+            ),
         ];
         for (_, cause, step) in table.into_iter().filter(|(holds, ..)| *holds) {
             causes.insert(scheme.worded(cause));
@@ -257,7 +265,7 @@ impl Explanation {
         for (pg, record) in current.records().filter(|(pg, _)| which.contains(pg)) {
             let Some(pool) = current.view.pools().get(&pg.pool) else { continue };
             if current.is_clean(pg, record)
-                && current.state(pg, record) == "active+clean"
+                && PgWord::parse(current.state(pg, record)).eq(PgWord::HEALTHY)
                 && record.is_whole(pool.copies)
                 && !(pool.code.is_some() && current.has_unfound(pg, record))
             {
@@ -399,7 +407,7 @@ impl Explanation {
     fn slow(&mut self, current: &ClusterState, nodes: &[links::NodeLinks]) {
         let stopped: BTreeSet<PgId> = current
             .records()
-            .filter(|(pg, record)| !current.is(*pg, record, "active"))
+            .filter(|(pg, record)| !current.is(*pg, record, PgWord::Active))
             .map(|(pg, _)| pg)
             .collect();
         if !stopped.is_empty() {

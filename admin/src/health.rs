@@ -14,7 +14,7 @@ use meta::admin::{quoted, some_of, votes};
 use meta::placing::fits;
 use meta::problems::ImageProblem;
 use meta::space::PoolSpace;
-use placement::{DiskRecord, DrainScope, Memory, Node, PgRecord, Pool, Settings};
+use placement::{DiskRecord, DrainScope, Memory, Node, PgRecord, PgWord, Pool, Settings};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -196,7 +196,11 @@ pub fn node_status(current: &ClusterState, node: &Node) -> NodeStatus {
 
 /// The placement groups that serve.
 fn active(current: &ClusterState) -> BTreeSet<PgId> {
-    current.records().filter(|(pg, record)| current.is(*pg, record, "active")).map(|(pg, _)| pg).collect()
+    current
+        .records()
+        .filter(|(pg, record)| current.is(*pg, record, PgWord::Active))
+        .map(|(pg, _)| pg)
+        .collect()
 }
 
 impl ClusterStatus {
@@ -243,16 +247,16 @@ impl ClusterStatus {
                 ..PoolStatus::default()
             };
             for (pg, record) in current.records().filter(|(pg, _)| pg.pool == pool.id) {
-                let has = |flag: &str| current.is(pg, record, flag);
+                let has = |word| current.is(pg, record, word);
                 let (objects, missing) =
                     current.reports.pg(pg, record).map_or((0, 0), |stat| (stat.objects, stat.missing));
-                status.active += u32::from(has("active"));
-                status.changing += u32::from(!has("active") && served.contains(&pg));
+                status.active += u32::from(has(PgWord::Active));
+                status.changing += u32::from(!has(PgWord::Active) && served.contains(&pg));
                 status.clean += u32::from(current.is_clean(pg, record));
                 status.degraded += u32::from(current.lacks(pg, record) > 0);
-                status.too_full += u32::from(has("toofull"));
-                status.inconsistent += u32::from(has("inconsistent"));
-                status.unfound += u32::from(has("unfound"));
+                status.too_full += u32::from(has(PgWord::TooFull));
+                status.inconsistent += u32::from(has(PgWord::Inconsistent));
+                status.unfound += u32::from(has(PgWord::Unfound));
                 // A primary counts only what its members lack, not the members that it lacks.
                 let acting = pool.scheme().count(record, record.acting.iter().copied());
                 status.missing += missing + objects * u64::from(pool.copies).saturating_sub(acting as u64);
@@ -486,7 +490,8 @@ fn judge(
         }
         let is_unlisted = |(pg, record): &(PgId, &PgRecord)| {
             let lost = current.view.troubles().lost(*pg);
-            pg.pool == pool.id && lost.map_or_else(|| current.is(*pg, record, "unfound"), |lost| lost.more)
+            pg.pool == pool.id
+                && lost.map_or_else(|| current.is(*pg, record, PgWord::Unfound), |lost| lost.more)
         };
         if let unlisted @ 1.. = current.records().filter(is_unlisted).count() {
             let problem = format!(

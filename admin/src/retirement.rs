@@ -4,7 +4,7 @@ use crate::cluster::Cluster;
 use crate::disk_status::DiskStatus;
 use crate::state::ClusterState;
 use crate::{Error, salvage};
-use meta::admin::disks::{OLD_COPY, is_retired};
+use meta::admin::disks::{DiskFailure, is_retired};
 use meta::admin::some_of;
 use placement::{Disk, Slice};
 use std::time::Duration;
@@ -57,7 +57,7 @@ pub fn find(current: &ClusterState, name: &str, node: Option<NodeId>) -> Result<
         .as_ref()
         .is_some_and(|status| status.up && status.slices_failed == 0 && status.failing.is_none());
     let reason = status.as_ref().and_then(|status| status.reason.as_ref());
-    let is_put_back = reason.is_some_and(|why| why.contains(OLD_COPY));
+    let is_put_back = reason.is_some_and(|why| DiskFailure::parse(why) == DiskFailure::OldCopy);
     let slices = record.slices.iter().map(|mark| Slice { id: mark.slice, core: 0, size_bytes: 0 }).collect();
     let disk = Disk { uuid, path: status.map(|status| status.path).unwrap_or_default(), slices };
     Ok(Found { disk, node: record.node, good: serves && !is_retired(&current.view, uuid), is_put_back })

@@ -13,7 +13,7 @@ use meta::pg::may_serve;
 use meta::placing::fits;
 use meta::problems::{self, ImageProblem};
 use meta::view::View;
-use placement::{Image, Node, PgRecord, key};
+use placement::{Image, Node, PgRecord, PgWord, key};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use wire::{NodeId, PgId, SliceId};
@@ -118,14 +118,14 @@ impl ClusterState {
     pub fn state(&self, pg: PgId, record: &PgRecord) -> &str {
         match (self.reports.pg(pg, record), record.primary) {
             (Some(stat), _) => &stat.state,
-            (None, Some(_)) => "starting",
-            (None, None) => "inactive",
+            (None, Some(_)) => PgWord::Starting.name(),
+            (None, None) => PgWord::Inactive.name(),
         }
     }
 
     /// Whether a word is a part of that state.
-    pub fn is(&self, pg: PgId, record: &PgRecord, flag: &str) -> bool {
-        self.state(pg, record).split('+').any(|part| part == flag)
+    pub fn is(&self, pg: PgId, record: &PgRecord, word: PgWord) -> bool {
+        PgWord::parse(self.state(pg, record)).any(|part| part == word)
     }
 
     /// How many complete copies or shards a placement group lacks.
@@ -155,12 +155,14 @@ impl ClusterState {
 
     /// Whether some blocks of a placement group cannot be read.
     pub fn has_unfound(&self, pg: PgId, record: &PgRecord) -> bool {
-        self.is(pg, record, "unfound") || self.view.troubles().lost(pg).is_some()
+        self.is(pg, record, PgWord::Unfound) || self.view.troubles().lost(pg).is_some()
     }
 
     /// Whether it serves with all copies. Its primary may not have heard yet that the pool wants more, or that one is gone.
     pub fn is_clean(&self, pg: PgId, record: &PgRecord) -> bool {
-        self.is(pg, record, "active") && self.is(pg, record, "clean") && self.lacks(pg, record) == 0
+        self.is(pg, record, PgWord::Active)
+            && self.is(pg, record, PgWord::Clean)
+            && self.lacks(pg, record) == 0
     }
 
     /// `node 2 (host2)`.

@@ -195,3 +195,10 @@ fn older(theirs: &u8) -> &'static str {
 fn why(last: &Option<CloseReason>) -> String {
     last.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default()
 }
+
+/// Reads a refusal that came only as text, as over NBD: [`AdminError::Held`] if it names the program that has this hold.
+pub fn parse_refusal(text: &str, hold: placement::Hold) -> Option<AdminError> {
+    let placement::Hold { program, since_ms, .. } = hold;
+    let held = AdminError::Held { host: program.host, pid: program.pid, program: program.program, since_ms };
+    text.contains(&held.to_string()).then_some(held)
+}

@@ -42,7 +42,7 @@ mod watch;
 mod window;
 
 pub use self::core::ClientCore;
-pub use error::{AdminError, IoError, SubmitError};
+pub use error::{AdminError, IoError, SubmitError, parse_refusal};
 pub use hold::{FencingToken, PreviousHolders};
 pub use io::Counters;
 pub use near::Host;

@@ -14,6 +14,7 @@ use crate::primary::{Job, PgEvent};
 use crate::reach::SLICE_FAILED;
 use crate::slab::Key;
 use crate::slices::SliceLife;
+use placement::PgWord;
 use reactor::{Env, Mono};
 
 /// A PG's condition.
@@ -41,24 +42,29 @@ pub enum PgState {
     Stopping,
 }
 
-/// All states and their names, in the order of the enumeration.
-pub const PG_STATES: [(PgState, &str); 10] = [
-    (PgState::Clean, "active+clean"),
-    (PgState::Degraded, "active+degraded"),
-    (PgState::Recovering, "active+recovering"),
-    (PgState::DegradedRecovering, "active+degraded+recovering"),
-    (PgState::TooFull, "active+recovering+toofull"),
-    (PgState::DegradedTooFull, "active+degraded+recovering+toofull"),
-    (PgState::Peering, "peering"),
-    (PgState::Incomplete, "incomplete"),
-    (PgState::Down, "down"),
-    (PgState::Stopping, "stopping"),
+/// All states and their words, in the order of the enumeration.
+pub const PG_STATES: [(PgState, &[PgWord]); 10] = [
+    (PgState::Clean, &[PgWord::Active, PgWord::Clean]),
+    (PgState::Degraded, &[PgWord::Active, PgWord::Degraded]),
+    (PgState::Recovering, &[PgWord::Active, PgWord::Recovering]),
+    (PgState::DegradedRecovering, &[PgWord::Active, PgWord::Degraded, PgWord::Recovering]),
+    (PgState::TooFull, &[PgWord::Active, PgWord::Recovering, PgWord::TooFull]),
+    (PgState::DegradedTooFull, &[PgWord::Active, PgWord::Degraded, PgWord::Recovering, PgWord::TooFull]),
+    (PgState::Peering, &[PgWord::Peering]),
+    (PgState::Incomplete, &[PgWord::Incomplete]),
+    (PgState::Down, &[PgWord::Down]),
+    (PgState::Stopping, &[PgWord::Stopping]),
 ];
 
 impl PgState {
-    /// The name in reports, `status` and metrics.
-    pub fn name(self) -> &'static str {
-        PG_STATES.iter().find(|(state, _)| *state == self).map_or("unknown", |(_, name)| name)
+    /// Its words in reports, `status` and metrics.
+    pub fn words(self) -> impl Iterator<Item = PgWord> {
+        PG_STATES.iter().filter(move |(state, _)| *state == self).flat_map(|(_, words)| *words).copied()
+    }
+
+    /// Those words as one name.
+    pub fn name(self) -> String {
+        PgWord::join(self.words())
     }
 }
 

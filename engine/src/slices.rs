@@ -10,7 +10,7 @@ use crate::msg::{CoreMsg, Opened};
 use crate::planted::Bug;
 use crate::shared::Shared;
 use crate::slab::{KEY_BITS, Key};
-use placement::{Memory, SliceStat};
+use placement::{Memory, SliceCondition, SliceStat};
 use reactor::{ConnId, DiskError, DiskIndex, DiskOp, Env, Frame, Token};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -157,14 +157,15 @@ impl SliceState {
             erasing: self.erasing,
             memory: Some(self.memory).filter(|memory| memory.budget_bytes > 0),
             state: match (&self.life, &self.kept_despite) {
-                (SliceLife::Opening, _) => "opening".to_owned(),
-                (SliceLife::Open, _) if self.failing => format!("failing: {NO_CHECKPOINTS}"),
+                (SliceLife::Opening, _) => SliceCondition::Opening.to_string(),
+                (SliceLife::Open, _) if self.failing => SliceCondition::Failing(NO_CHECKPOINTS).to_string(),
                 (SliceLife::Open, Some((Fault::Hang, why))) => {
-                    format!("failing: {why}, and nobody else has all that it holds")
+                    SliceCondition::Failing(&format!("{why}, and nobody else has all that it holds"))
+                        .to_string()
                 }
-                (SliceLife::Open, _) => "open".to_owned(),
-                (SliceLife::Failed(why), _) => format!("failed: {why}"),
-                (SliceLife::Closed, _) => "closed".to_owned(),
+                (SliceLife::Open, _) => SliceCondition::Open.to_string(),
+                (SliceLife::Failed(why), _) => SliceCondition::Failed(why).to_string(),
+                (SliceLife::Closed, _) => SliceCondition::Closed.to_string(),
             },
         }
     }

@@ -2,6 +2,7 @@
 //! and the rule that assigns slices to placement groups. Pure functions, no I/O, knows `wire` only.
 //!
 //! - `map`: the JSON values and their keys: the cluster's whole persistent state. Start reading there.
+//! - `state`: the words in which nodes publish the states of slices and PGs.
 //! - `restored`: keys that stand beside the map after metadata was restored.
 //! - `scheme`: what members hold, copies or shards, and how many are enough.
 //! - `positions`: which member of a coded PG holds which shard.
@@ -27,6 +28,7 @@ mod positions;
 mod primary;
 pub mod restored;
 mod scheme;
+mod state;
 mod topology;
 pub mod tree;
 pub mod trouble;
@@ -39,5 +41,6 @@ pub use map::*;
 pub use memory::{MEMORY_BYTES_MIN, Memory, memory_budget};
 pub use positions::{Aim, Positions};
 pub use scheme::Scheme;
+pub use state::{PgWord, SliceCondition};
 pub use topology::{Spot, Topology};
 pub use users::{Access, Handle, ImageUser, Introduction, Program, USERS, user_key, users_of};

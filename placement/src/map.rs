@@ -30,6 +30,7 @@
 //! `layers` has the keys of snapshots and clones.
 //! Numbers in keys are written with fixed width (`key::*`), so that key order is number order.
 
+use crate::SliceCondition;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -828,14 +829,19 @@ pub struct SliceStat {
 }
 
 impl SliceStat {
+    /// Its state, parsed.
+    pub fn state(&self) -> SliceCondition<'_> {
+        SliceCondition::parse(&self.state)
+    }
+
     /// Whether it serves, but will soon take no more changes: its copies are to be made elsewhere.
     pub fn is_failing(&self) -> bool {
-        self.state.starts_with("failing")
+        matches!(self.state(), SliceCondition::Failing(_))
     }
 
     /// Whether it serves.
     pub fn is_open(&self) -> bool {
-        self.state == "open" || self.is_failing()
+        matches!(self.state(), SliceCondition::Open | SliceCondition::Failing(_))
     }
 }
 

@@ -4,7 +4,7 @@
 use client::{AdminDone, AdminTicket, ClientCore};
 use control::admin::Keys;
 use control::admin::votes::Roster;
-use placement::{NodeStats, PgRecord, Pool, ScrubRecord, key};
+use placement::{NodeStats, PgRecord, PgWord, Pool, ScrubRecord, key};
 use reactor::{Env, Event, Service, Token};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -226,7 +226,7 @@ fn why_unclean(pg: PgId, record: &PgRecord, stats: &[(String, NodeStats)]) -> Op
     let name = pg.to_string();
     let state = stats.iter().filter_map(|(_, stats)| stats.pgs.get(&name)).find(|s| s.epoch == record.epoch);
     match state {
-        Some(stat) if stat.state == "active+clean" && stat.missing == 0 => None,
+        Some(stat) if PgWord::parse(&stat.state).eq(PgWord::HEALTHY) && stat.missing == 0 => None,
         other => Some(format!("{} is reported as {other:?}", named())),
     }
 }

@@ -5,6 +5,7 @@ use crate::links::{self, LinkRow};
 use crate::scrape;
 use crate::system::process::ask_each;
 use placement::Node;
+use reactor::backend::{LinkLoss, LinkState};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
@@ -14,8 +15,6 @@ const LIMIT: Duration = Duration::from_secs(1);
 const ASKED_MAX: usize = 128;
 /// Sentences that are returned.
 const FINDINGS_MAX: usize = 10;
-/// How connections end that a firewall drops or rejects: silence, `ENETUNREACH`, `EHOSTUNREACH`.
-const BLOCKED: [&str; 4] = ["no answer", "timed out", "errno 101", "errno 113"];
 
 /// Asks many at once, and returns the first sentences.
 pub fn ask_all<T: Sync>(all: &[T], ask: impl Fn(&T) -> Vec<String> + Sync) -> Vec<String> {
@@ -85,13 +84,14 @@ pub fn of_cluster(status: &ClusterStatus, nodes: &[Node]) -> Vec<String> {
         }
         let cut_off = |peer: &Node| {
             // Neither a connection that is no longer needed, nor one to a peer that has just restarted, is blocked.
-            let is_eaten = |why: &str| BLOCKED.iter().any(|sign| why.contains(sign));
+            let is_blocked = |why| matches!(LinkLoss::parse(why), LinkLoss::Silence | LinkLoss::Unreachable);
             let mut down = rows.iter().filter(|row| {
-                row.state == "down" && (row.peer == peer.control || peer.cores.contains(&row.peer))
+                LinkState::parse(&row.state) == Some(LinkState::Down)
+                    && (row.peer == peer.control || peer.cores.contains(&row.peer))
             });
             down.find_map(|row| {
                 let why = row.last_loss.as_deref()?;
-                (row.lost == 0 || is_eaten(why) || !from_here(peer).is_empty())
+                (row.lost == 0 || is_blocked(why) || !from_here(peer).is_empty())
                     .then(|| blocked(&name, peer, row.peer, why))
             })
         };

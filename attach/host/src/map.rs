@@ -24,7 +24,7 @@ use admin::context::Context;
 use admin::deadline::Deadline;
 use admin::system::kernel::{Fitness, fitness, stable};
 use admin::system::paths::absolute;
-use client::AdminError;
+use client::parse_refusal;
 use kernel::Kernel;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
@@ -130,12 +130,9 @@ impl Directory {
         let Error::Map(MapError::Refused { why, .. } | MapError::Served(why)) = &error else {
             return error;
         };
-        let Ok(Some(placement::Hold { program, since_ms, .. })) = self.hold(backend) else { return error };
-        let source =
-            AdminError::Held { host: program.host, pid: program.pid, program: program.program, since_ms };
-        match why.contains(&source.to_string()) {
-            true => Error::Admin(admin::Error::Admin { what: format!("use image '{name}'"), source }),
-            false => error,
+        match self.hold(backend).ok().flatten().and_then(|hold| parse_refusal(why, hold)) {
+            Some(source) => Error::Admin(admin::Error::Admin { what: format!("use image '{name}'"), source }),
+            None => error,
         }
     }
 

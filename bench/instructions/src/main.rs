@@ -14,7 +14,7 @@ use client::{Client, Work};
 use engine::metrics::CoreMetrics;
 use engine::msg::{Member, PgUpdate};
 use engine::{CoreMsg, DataCore, DataCoreConfig, Planted, SliceConfig};
-use placement::{PgRecord, Pool};
+use placement::{PgRecord, PgWord, Pool};
 use reactor::{DiskIndex, DiskInfo, Env, Event, Mono, Service};
 use simenv::clock::{NodeClock, SEC, US};
 use simenv::disk::DiskProfile;
@@ -256,7 +256,7 @@ fn run() -> Result<(), Failed> {
             universe.tell(*core, CONTROL_CORE, CoreMsg::Pg(update(*lane)).into_mesh());
         }
     }
-    let clean = |msg: &CoreMsg| matches!(msg, CoreMsg::PgReport(report) if report.state == "active+clean");
+    let clean = |msg: &CoreMsg| matches!(msg, CoreMsg::PgReport(report) if PgWord::parse(&report.state).eq(PgWord::HEALTHY));
     until(&mut universe, "the PGs are active", || {
         told.borrow().iter().filter(|msg| clean(msg)).count() >= lanes.len()
     })?;

@@ -19,7 +19,7 @@ use crate::director::salvage::salvage;
 use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, View};
 use engine::msg::generation;
-use meta::admin::disks::OLD_COPY;
+use meta::admin::disks::DiskFailure;
 use placement::{Disk, DiskRecord, PgRecord, SliceMark, key};
 use reactor::Mono;
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,10 +69,10 @@ pub enum Refusal {
     },
     /// The cluster has seen a later state of it.
     #[error(
-        "disk {disk} {OLD_COPY}, and no other has everything that it held: slice {slice} comes with \
+        "{}, and no other has everything that it held: slice {slice} comes with \
          generation {}, the cluster has seen {} (`drystone disk accept {disk} --dry-run` says what is lost if it is \
          merged with the other copies)",
-        shown(*found), shown(*known)
+        DiskFailure::old_copy_text(*disk), shown(*found), shown(*known)
     )]
     OldCopy {
         /// The disk.

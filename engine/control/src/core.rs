@@ -385,8 +385,8 @@ impl ControlCore {
             CoreMsg::PeerRefused { node } => self.refused(env, node, true),
             CoreMsg::SliceStat { slice, .. } if self.new_disks.is_strange(slice) => {}
             CoreMsg::SliceStat { slice, stat, generation } => {
-                if let Some(why) = stat.state.strip_prefix("failed") {
-                    self.slice_failed(slice, why.trim_start_matches([':', ' ']));
+                if let Some(why) = stat.state().failure() {
+                    self.slice_failed(slice, why);
                 }
                 self.marks.heard(slice, generation);
                 self.stats.slice(slice, stat);

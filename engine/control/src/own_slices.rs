@@ -16,7 +16,7 @@ use crate::config::Problem;
 use crate::core::ControlCore;
 use engine::CoreMsg;
 use engine::msg::Fault;
-use placement::{Disk, Node, SliceStat};
+use placement::{Disk, Node, SliceCondition, SliceStat};
 use std::net::SocketAddr;
 use wire::{CoreId, DiskUuid, SliceId};
 
@@ -63,7 +63,7 @@ impl ControlCore {
                 }
             }
             None => {
-                let state = format!("failed: {why}");
+                let state = SliceCondition::Failed(&why).to_string();
                 self.stats.slice(slice, SliceStat { state, ..SliceStat::default() });
             }
         }

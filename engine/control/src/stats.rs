@@ -5,7 +5,7 @@
 use crate::clock::{CLOCK_INTERVAL_MS, OFF_MAX_MS};
 use crate::config::{STATS_INTERVAL_MS, STATS_PGS_PER_KEY};
 use engine::msg::PgReport;
-use placement::{NodeStats, PgStat, Settings, SliceStat, key};
+use placement::{NodeStats, PgStat, Settings, SliceCondition, SliceStat, key};
 use reactor::{Mono, WallMs};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Compare, MetaRequest, Write};
@@ -79,7 +79,7 @@ impl Stats {
     /// A slice's counters.
     pub fn slice(&mut self, slice: SliceId, mut stat: SliceStat) {
         if stat.is_open() && self.deleted.contains(&slice) {
-            stat.state = "failing: its file was deleted".to_owned();
+            stat.state = SliceCondition::Failing("its file was deleted").to_string();
         }
         if self.slices.get(&slice) != Some(&stat) {
             self.slices.insert(slice, stat);

@@ -286,8 +286,8 @@ pub fn families(cores: &Cores) -> Vec<MetricFamily> {
 fn pg_states(cores: &Cores) -> Vec<Metric> {
     let mut all = Vec::new();
     for (core, metrics) in cores {
-        for ((_, name), cell) in PG_STATES.iter().zip(&metrics.pg_states) {
-            all.push(gauge(vec![label("core", core), label("state", name)], cell.get() as f64));
+        for ((state, _), cell) in PG_STATES.iter().zip(&metrics.pg_states) {
+            all.push(gauge(vec![label("core", core), label("state", state.name())], cell.get() as f64));
         }
     }
     all
@@ -296,8 +296,8 @@ fn pg_states(cores: &Cores) -> Vec<Metric> {
 fn pg_flags(cores: &Cores) -> Vec<Metric> {
     let mut all = Vec::new();
     for (core, metrics) in cores {
-        for (name, cell) in PG_FLAGS.iter().zip(&metrics.pg_flags) {
-            all.push(gauge(vec![label("core", core), label("flag", name)], cell.get() as f64));
+        for (flag, cell) in PG_FLAGS.iter().zip(&metrics.pg_flags) {
+            all.push(gauge(vec![label("core", core), label("flag", flag.name())], cell.get() as f64));
         }
     }
     all

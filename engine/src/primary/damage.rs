@@ -10,6 +10,7 @@ use super::priority::Urgency;
 use super::{Context, Primary};
 use crate::config::{LOST_AFTER_MS, LOST_LOOK_MS};
 use crate::msg::CoreMsg;
+use placement::PgWord;
 use placement::trouble::{COVERS_MAX, LOST_LISTED_MAX, LostBlocks, LostObject};
 use reactor::Mono;
 use std::collections::BTreeMap;
@@ -143,7 +144,7 @@ pub struct PgFlags {
 }
 
 /// The flags' names, in the order in which a state shows them.
-pub const PG_FLAGS: [&str; 3] = ["misplaced", "inconsistent", "unfound"];
+pub const PG_FLAGS: [PgWord; 3] = [PgWord::Misplaced, PgWord::Inconsistent, PgWord::Unfound];
 
 impl PgFlags {
     /// Which are set, in the order of `PG_FLAGS`.

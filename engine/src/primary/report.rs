@@ -5,6 +5,7 @@ use super::{Context, Link, Phase, Primary};
 use crate::config::REPORT_INTERVAL_MS;
 use crate::msg::{CoreMsg, PgReport};
 use crate::report::PgState;
+use placement::PgWord;
 use reactor::Mono;
 use wire::{BLOCK_BYTES, Epoch};
 
@@ -23,7 +24,7 @@ impl Reported {
     /// State and flags, as people read them: `active+clean+inconsistent`.
     fn name(&self) -> String {
         let flags = PG_FLAGS.iter().zip(self.flags.set()).filter(|(_, set)| *set);
-        flags.fold(self.state.name().to_owned(), |name, (flag, _)| name + "+" + flag)
+        PgWord::join(self.state.words().chain(flags.map(|(flag, _)| *flag)))
     }
 }
 
@@ -73,7 +74,7 @@ impl Primary {
         let (id, epoch) = (self.id, self.epoch);
         let (objects, bytes, missing) =
             self.reported.map_or((0, 0, 0), |last| (last.objects, last.bytes, last.missing));
-        let state = PgState::Stopping.name().to_owned();
+        let state = PgState::Stopping.name();
         cx.tell(CoreMsg::PgReport(PgReport { pg: id, epoch, state, objects, bytes, missing }));
     }
 

@@ -584,7 +584,7 @@ impl Cluster {
 
     /// Whether the last report has this state, and no flag.
     pub(super) fn reported(&self, node: usize, state: PgState) -> bool {
-        self.reported_as(node, state.name())
+        self.reported_as(node, &state.name())
     }
 
     /// Whether the last report has these words.
@@ -599,7 +599,7 @@ impl Cluster {
     }
 
     pub(super) fn wait_state(&mut self, node: usize, state: PgState) {
-        self.wait(state.name(), |c| c.reported(node, state));
+        self.wait(&state.name(), |c| c.reported(node, state));
     }
 
     /// Nothing of the data path is left under way on a node.

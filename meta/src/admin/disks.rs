@@ -207,5 +207,25 @@ pub fn unlist_retired(view: &View) -> Option<MetaRequest> {
     })
 }
 
-/// The words by which a disk's published reason is known for `Refusal::OldCopy`.
-pub const OLD_COPY: &str = "is an older copy of itself";
+/// Why a disk does not serve, as far as programs tell the reasons apart. Its node publishes only a sentence.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DiskFailure {
+    /// The cluster has seen a later state of the disk.
+    OldCopy,
+    /// Any other reason.
+    Other,
+}
+
+impl DiskFailure {
+    const OLD_COPY: &str = "is an older copy of itself";
+
+    /// How the sentence for `OldCopy` begins.
+    pub fn old_copy_text(disk: DiskUuid) -> String {
+        format!("disk {disk} {}", Self::OLD_COPY)
+    }
+
+    /// Reads a published reason.
+    pub fn parse(reason: &str) -> Self {
+        if reason.contains(Self::OLD_COPY) { Self::OldCopy } else { Self::Other }
+    }
+}

@@ -12,6 +12,41 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+/// How a connection was lost, as far as programs tell the ways apart. A node publishes only text.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LinkLoss {
+    /// Nothing came back, as when a firewall drops packets.
+    Silence,
+    /// `ENETUNREACH` or `EHOSTUNREACH`, as when a firewall rejects them.
+    Unreachable,
+    /// Any other way.
+    Other,
+}
+
+impl LinkLoss {
+    /// The text that is published.
+    fn text(reason: CloseReason, was_open: bool) -> String {
+        // Services do not wait for ever: what they give up they close themselves.
+        match (reason, was_open) {
+            (CloseReason::Local, true) => "given up by this side".to_owned(),
+            (CloseReason::Local, false) => "no answer".to_owned(),
+            _ => reason.to_string(),
+        }
+    }
+
+    /// Reads that text, or a transport's own account of a break.
+    pub fn parse(text: &str) -> Self {
+        let has = |signs: [&str; 2]| signs.iter().any(|sign| text.contains(sign));
+        if has(["no answer", "timed out"]) {
+            Self::Silence
+        } else if has(["errno 101", "errno 113"]) {
+            Self::Unreachable
+        } else {
+            Self::Other
+        }
+    }
+}
+
 /// What a connection goes over.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LinkState {
@@ -34,6 +69,11 @@ impl LinkState {
             Self::Rdma => "rdma",
             Self::Down => "down",
         }
+    }
+
+    /// Reads what `name` writes.
+    pub fn parse(name: &str) -> Option<Self> {
+        [Self::Tcp, Self::Negotiating, Self::Rdma, Self::Down].into_iter().find(|state| state.name() == name)
     }
 
     /// What carries the frames that we send now.
@@ -292,12 +332,7 @@ impl LinkTable {
         if !was_open && matches!(reason, CloseReason::TimedOut | CloseReason::Broken(_)) {
             rows.holes.clear(to.ip());
         }
-        // Services do not wait for ever: what they give up they close themselves.
-        let why = broken.unwrap_or_else(|| match (reason, was_open) {
-            (CloseReason::Local, true) => "given up by this side".into(),
-            (CloseReason::Local, false) => "no answer".into(),
-            _ => reason.to_string().into(),
-        });
+        let why = broken.unwrap_or_else(|| LinkLoss::text(reason, was_open).into());
         let history = rows.remember(to);
         if was_open {
             history.lost = history.lost.saturating_add(1);
@@ -321,6 +356,21 @@ impl LinkTable {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_loss_is_recognised_by_its_text() {
+        for (reason, was_open, loss) in [
+            (CloseReason::Local, false, LinkLoss::Silence),
+            (CloseReason::TimedOut, true, LinkLoss::Silence),
+            (CloseReason::Broken(libc::ENETUNREACH), false, LinkLoss::Unreachable),
+            (CloseReason::Broken(libc::EHOSTUNREACH), false, LinkLoss::Unreachable),
+            (CloseReason::Broken(libc::ECONNRESET), true, LinkLoss::Other),
+            (CloseReason::Local, true, LinkLoss::Other),
+            (CloseReason::Refused, false, LinkLoss::Other),
+        ] {
+            assert_eq!(LinkLoss::parse(&LinkLoss::text(reason, was_open)), loss, "{reason}");
+        }
+    }
 
     fn at(host: u8) -> SocketAddr {
         SocketAddr::from(([10, 0, 0, host], 7700))

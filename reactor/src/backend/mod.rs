@@ -44,7 +44,7 @@ pub use self::late_disks::{LATE_DISKS_MAX, LateDisks, TooManyDisks};
 pub use self::launch::{
     CorePlan, Cpu, LaunchError, Running, ServiceFactory, TransportFactory, allowed_cpus, launch,
 };
-pub use self::links::{Link, LinkSocket, LinkState, LinkTable, SocketRef};
+pub use self::links::{Link, LinkLoss, LinkSocket, LinkState, LinkTable, SocketRef};
 pub use self::mesh::{OUTSIDE, Poster};
 pub use self::polled::Polling;
 pub use self::ring::Ring;

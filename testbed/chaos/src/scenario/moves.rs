@@ -6,7 +6,7 @@ use crate::error::ChaosError;
 use crate::rig::POOL;
 use crate::stage::{Form, Setting, Stage};
 use demo::fio::FioJob;
-use placement::{NodeStats, key};
+use placement::{NodeStats, SliceCondition, key};
 use wire::{NodeId, SliceId};
 
 fn four_nodes(_: &Form) -> Setting {
@@ -57,7 +57,9 @@ fn objects(rig: &mut crate::rig::Rig, index: usize) -> Result<Option<u64>, Chaos
     let Some((stats, _)) = rig.admin.get::<NodeStats>(&key::stats(NodeId(index as u64 + 1)))? else {
         return Ok(None);
     };
-    let of = |slice: &SliceId| stats.slices.get(&slice.to_string()).filter(|slice| slice.state == "open");
+    let of = |slice: &SliceId| {
+        stats.slices.get(&slice.to_string()).filter(|slice| slice.state() == SliceCondition::Open)
+    };
     let objects: Vec<u64> = own.iter().filter_map(of).map(|slice| slice.objects).collect();
     Ok((objects.len() == own.len()).then(|| objects.iter().sum()))
 }
