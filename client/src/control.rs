@@ -15,6 +15,7 @@ use reactor::{CloseReason, ConnId, Env, Frame, Mono, frames};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
+use wire::subscription::{Assembled, Assembler, is_covered};
 use wire::{HeaderError, Revision, Status};
 
 /// The pause after every address was tried once. The longest is how long a cluster's return goes unnoticed.
@@ -25,8 +26,6 @@ const PATIENCE_BUSY: Patience = Patience { ping_after_ms: 250, answer_ms: 1000 }
 const PATIENCE_IDLE: Patience = Patience { ping_after_ms: 1000, answer_ms: 5000 };
 /// Pause before a metadata request is repeated that the store could not take just now.
 const META_RETRY_MS: u64 = 50;
-/// Most entries of a snapshot: a million keys is ten times the largest cluster in mind.
-const SNAPSHOT_ITEMS_MAX: usize = 1 << 20;
 
 /// Prefixes that a node takes in one subscription.
 const PREFIXES_MAX: usize = 64;
@@ -96,10 +95,7 @@ pub(crate) struct Control {
     introduction: Option<Introduction>,
     /// This connection has been told.
     introduced: bool,
-    staged: Vec<KeyValue>,
-    /// The latest revision that was passed on. A node that lags behind it (cut off, or just restarted)
-    /// must not take the map back in time.
-    newest: Revision,
+    assembler: Assembler,
     calls: BTreeMap<u64, Call>,
     next_ticket: u64,
     quorum_probe: QuorumProbe,
@@ -124,8 +120,7 @@ impl Control {
             subscription: Subscription::None,
             introduction: None,
             introduced: false,
-            staged: Vec::new(),
-            newest: Revision(0),
+            assembler: Assembler::default(),
             calls: BTreeMap::new(),
             next_ticket: 1,
             quorum_probe: QuorumProbe::default(),
@@ -170,7 +165,7 @@ impl Control {
         self.subscription = Subscription::None;
         self.introduced = false;
         self.subscribed.clear();
-        self.staged = Vec::new();
+        self.assembler.reset();
         self.cursor = self.cursor.wrapping_add(1);
         let known = (self.addrs.len() + self.learned.len()).max(1) as u32;
         let failures = self.link.failures.saturating_add(1);
@@ -261,7 +256,7 @@ impl Control {
         }
         self.subscribed = self.wanted.clone();
         self.subscription = Subscription::Pending;
-        self.staged.clear();
+        self.assembler.reset();
     }
 
     /// Says which program this is and which images it has open, if that is news; older nodes pass over it.
@@ -318,7 +313,7 @@ impl Control {
     /// Whether the map holds everything under these prefixes and follows it.
     pub(crate) fn covers(&self, prefixes: &[String]) -> bool {
         self.subscription == Subscription::Complete
-            && prefixes.iter().all(|p| self.subscribed.iter().any(|s| p.starts_with(s.as_str())))
+            && prefixes.iter().all(|prefix| is_covered(prefix, &self.subscribed))
     }
 
     /// Starts a metadata request.
@@ -376,7 +371,7 @@ impl Control {
             ControlMsg::Snapshot { revision, items, more } => self.snapshot(env, revision, items, more),
             ControlMsg::Changes { revision, changes } => {
                 // While a new snapshot is coming these still belong to the earlier subscription.
-                self.newest = self.newest.max(revision);
+                self.assembler.advance(revision);
                 Some(News::Changes { revision, changes })
             }
             ControlMsg::Error { .. } => {
@@ -401,23 +396,21 @@ impl Control {
         if self.subscription != Subscription::Pending {
             return None;
         }
-        self.staged.extend(items);
-        if self.staged.len() > SNAPSHOT_ITEMS_MAX {
-            self.link.close(env);
-            return None;
-        }
-        if more {
-            return None;
-        }
-        if revision < self.newest {
-            // Not the next address at once: it may be that none has caught up yet.
-            self.link.failures = (self.addrs.len() + self.learned.len()).saturating_sub(1) as u32;
-            self.link.close(env);
-            return None;
-        }
-        self.newest = revision;
+        let items = match self.assembler.add(revision, items, more) {
+            Assembled::Complete(items) => items,
+            Assembled::Partial => return None,
+            Assembled::TooLarge => {
+                self.link.close(env);
+                return None;
+            }
+            Assembled::Stale => {
+                // Not the next address at once: it may be that none has caught up yet.
+                self.link.failures = (self.addrs.len() + self.learned.len()).saturating_sub(1) as u32;
+                self.link.close(env);
+                return None;
+            }
+        };
         self.subscription = Subscription::Complete;
-        let items = std::mem::take(&mut self.staged);
         let prefixes = self.subscribed.clone();
         self.subscribe(env);
         Some(News::Snapshot { revision, prefixes, items })

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::control::{Change, KeyValue};
 use wire::shard::{Code, Position};
+use wire::subscription::key_and_item;
 use wire::{Epoch, ImageId, Layer, NodeId, PgId, PoolId, Revision, SessionId, SliceId};
 
 /// Most PGs of a pool that a client keeps a table for. Ten times what a thousand hosts need; a key beyond
@@ -187,10 +188,7 @@ impl ClusterMap {
     pub(crate) fn apply(&mut self, changes: &[Change]) -> Touched {
         let mut touched = Touched::default();
         for change in changes {
-            let (key, item) = match change {
-                Change::Put(item) => (&item.key, Some(item)),
-                Change::Delete { key } => (key, None),
-            };
+            let (key, item) = key_and_item(change);
             self.take(key, item);
             touched.nodes |= key.starts_with(key::NODES) || key.starts_with(key::LIVE);
             touched.images |= [key::IMAGES, key::POOLS, key::HOLDS, layers::SNAPSHOTS]

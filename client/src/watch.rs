@@ -5,6 +5,7 @@ use crate::op::AdminTicket;
 use std::collections::BTreeMap;
 use wire::Revision;
 use wire::control::{Change, KeyValue};
+use wire::subscription::{Difference, is_covered, key_and_item};
 
 pub(crate) struct Watch {
     pub ticket: AdminTicket,
@@ -20,29 +21,20 @@ impl Watch {
         Self { ticket, prefixes, mirror: None, revision: Revision(0) }
     }
 
-    fn covers(&self, key: &str) -> bool {
-        self.prefixes.iter().any(|prefix| key.starts_with(prefix.as_str()))
-    }
-
     /// Whether a snapshot of these prefixes has everything that is watched.
     pub(crate) fn is_within(&self, prefixes: &[String]) -> bool {
-        self.prefixes.iter().all(|mine| prefixes.iter().any(|p| mine.starts_with(p.as_str())))
+        self.prefixes.iter().all(|mine| is_covered(mine, prefixes))
     }
 
     /// What a snapshot changes. The first report comes even when there are no keys.
     pub(crate) fn snapshot(&mut self, revision: Revision, items: &[KeyValue]) -> Option<Vec<Change>> {
         let first = self.mirror.is_none();
-        let mut old = self.mirror.take().unwrap_or_default();
-        let mut mirror = BTreeMap::new();
-        let mut changes = Vec::new();
-        for item in items.iter().filter(|item| self.covers(&item.key)) {
-            if old.remove(&item.key) != Some(item.mod_revision) {
-                changes.push(Change::Put(item.clone()));
-            }
-            mirror.insert(item.key.clone(), item.mod_revision);
-        }
-        changes.extend(old.into_keys().map(|key| Change::Delete { key }));
-        self.mirror = Some(mirror);
+        let old = self.mirror.take().unwrap_or_default();
+        let watched = items.iter().filter(|item| is_covered(&item.key, &self.prefixes));
+        let Difference { puts: mut changes, deletes } =
+            Difference::between(&old, watched.clone(), |kept, item| *kept == item.mod_revision);
+        changes.extend(deletes);
+        self.mirror = Some(watched.map(|item| (item.key.clone(), item.mod_revision)).collect());
         self.revision = revision;
         (first || !changes.is_empty()).then_some(changes)
     }
@@ -54,10 +46,11 @@ impl Watch {
         let mut seen = Vec::new();
         // A transaction may write a key several times, at one revision: the last counts.
         let last: BTreeMap<&str, usize> =
-            changes.iter().enumerate().map(|(at, change)| (key_and_revision(change).0, at)).collect();
+            changes.iter().enumerate().map(|(at, change)| (key_and_item(change).0, at)).collect();
         for (at, change) in changes.iter().enumerate() {
-            let (key, now) = key_and_revision(change);
-            if !self.covers(key) || last.get(key) != Some(&at) {
+            let (key, item) = key_and_item(change);
+            let now = item.map(|item| item.mod_revision);
+            if !is_covered(key, &self.prefixes) || last.get(key) != Some(&at) {
                 continue;
             }
             let mirror = self.mirror.as_mut()?;
@@ -71,13 +64,6 @@ impl Watch {
         }
         self.revision = self.revision.max(revision);
         (!seen.is_empty()).then_some(seen)
-    }
-}
-
-fn key_and_revision(change: &Change) -> (&str, Option<Revision>) {
-    match change {
-        Change::Put(item) => (&item.key, Some(item.mod_revision)),
-        Change::Delete { key } => (key, None),
     }
 }
 

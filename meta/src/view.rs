@@ -18,6 +18,7 @@ use placement::{
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Change, Compare, KeyValue};
+use wire::subscription::key_and_item;
 use wire::{DiskUuid, Epoch, HoldNumber, ImageId, NodeId, PgId, PoolId, Revision, SessionId, SliceId};
 
 /// A PG's record with the revision to compare against.
@@ -142,10 +143,7 @@ fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
 impl View {
     /// Takes over one change.
     pub fn apply(&mut self, change: &Change) -> Touched {
-        let (name, item) = match change {
-            Change::Put(item) => (item.key.as_str(), Some(item)),
-            Change::Delete { key } => (key.as_str(), None),
-        };
+        let (name, item) = key_and_item(change);
         self.changed_image = None;
         match Key::of(name) {
             Some(Key::Pg(pg)) => self.apply_pg(pg, item),

@@ -2,7 +2,7 @@
 //!
 //! Here live identifiers and units (`id`), the fixed frame header of every connection (`frame`), what of it stays the
 //! same in every version (`prelude`), the lists that some carry (`entry`), block checksums (`crc`), the shards of coded objects (`shard`), the outcomes that cross the wire (`status`) and the messages of the
-//! control plane (`control`). This room knows nobody; everybody knows it. It does no I/O.
+//! control plane (`control`), with the receiving side of a `subscription`. This room knows nobody; everybody knows it. It does no I/O.
 //!
 //! Start reading at `frame`: a connection is a sequence of frames, and a frame is a 104-byte header,
 //! its checksums, and a payload. `docs/wire.md` describes the same bytes for people.
@@ -16,6 +16,7 @@ pub mod layers;
 pub mod prelude;
 pub mod shard;
 pub mod status;
+pub mod subscription;
 
 pub use crc::{BlockCrcs, block_crc};
 pub use entry::{Holds, ListEntry, LookupEntry, OriginEntry, StableEntry, VerifyEntry};

@@ -6,6 +6,7 @@ use std::ops::Bound;
 use std::rc::Rc;
 use wire::Revision;
 use wire::control::{Change, KeyValue};
+use wire::subscription::Difference;
 
 /// All keys as of one revision.
 #[derive(Debug, Default)]
@@ -64,19 +65,10 @@ impl Mirror {
 
     /// The changes that lead from what is here to `items`, the complete state at a later revision.
     pub fn difference(&self, items: &[KeyValue]) -> Vec<Change> {
-        let new: BTreeMap<&str, &KeyValue> = items.iter().map(|item| (item.key.as_str(), item)).collect();
-        let mut changes: Vec<Change> = self
-            .items
-            .keys()
-            .filter(|key| !new.contains_key(key.as_str()))
-            .map(|key| Change::Delete { key: key.clone() })
-            .collect();
-        for item in items {
-            if self.get(&item.key) != Some(item) {
-                changes.push(Change::Put(item.clone()));
-            }
-        }
-        changes
+        let Difference { puts, mut deletes } =
+            Difference::between(&self.items, items, |kept, item| **kept == *item);
+        deletes.extend(puts);
+        deletes
     }
 }
 

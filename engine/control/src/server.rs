@@ -18,6 +18,7 @@ use std::rc::Rc;
 use users::Uses;
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest, Role};
 use wire::frame::{CONTROL_PAYLOAD_BYTES_MAX, FLAG_CODES, FLAG_LAYERS};
+use wire::subscription::{is_covered, key_and_item};
 use wire::{ClusterId, GroupId, NodeId, Revision, SessionId, Status};
 
 /// What a peer asked for that the server cannot do by itself.
@@ -356,13 +357,7 @@ impl Server {
                 None => {
                     let watched: Vec<Change> = changes
                         .iter()
-                        .filter(|change| {
-                            let key = match change {
-                                Change::Put(item) => &item.key,
-                                Change::Delete { key } => key,
-                            };
-                            session.prefixes.iter().any(|prefix| key.starts_with(prefix.as_str()))
-                        })
+                        .filter(|change| is_covered(key_and_item(change).0, &session.prefixes))
                         .cloned()
                         .collect();
                     let frame = if watched.is_empty() {

@@ -8,6 +8,7 @@ use reactor::session::Refusal;
 use reactor::{CloseReason, ConnId, Env, Frame, Mono};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
+use wire::subscription::{Assembled, Assembler};
 use wire::{ClusterId, GroupId, NodeId, Revision, Status};
 
 /// What an uplink has to tell.
@@ -63,10 +64,7 @@ pub struct Uplink {
     present: usize,
     at: usize,
     link: Link,
-    /// Parts of a snapshot that is still arriving.
-    parts: Vec<KeyValue>,
-    /// The latest revision passed on: a voter that lags behind it must not take this node back in time.
-    newest: Revision,
+    snapshot: Assembler,
     watching: bool,
     /// When the voter last brought something of the snapshot, or was to begin.
     snapshot_at: Mono,
@@ -111,8 +109,7 @@ impl Uplink {
             present: 0,
             at,
             link: Link::new(*voters.get(at)?),
-            parts: Vec::new(),
-            newest,
+            snapshot: Assembler::new(newest),
             watching: false,
             snapshot_at: Mono(0),
             waiting: VecDeque::new(),
@@ -311,7 +308,7 @@ impl Uplink {
     /// Another voter takes the place of the one before. It has these requests.
     fn forget(&mut self, now: Mono, has: &BTreeSet<u64>) {
         self.tried = Some(now);
-        self.parts.clear();
+        self.snapshot.reset();
         self.watching = false;
         self.owed.clear();
         for (ticket, request) in std::mem::take(&mut self.sent) {
@@ -378,18 +375,22 @@ impl Uplink {
             }
             ControlMsg::Snapshot { revision, items, more } => {
                 self.snapshot_at = env.now();
-                self.parts.extend(items);
-                if !more && revision < self.newest {
+                match self.snapshot.add(revision, items, more) {
+                    Assembled::Partial => {}
+                    Assembled::Complete(items) => {
+                        self.watching = true;
+                        self.out.push(UplinkOut::Snapshot(revision, items));
+                    }
                     // Another voter, or this one when it has caught up.
-                    self.link.drop_connection(env);
-                } else if !more {
-                    self.newest = revision;
-                    self.watching = true;
-                    self.out.push(UplinkOut::Snapshot(revision, std::mem::take(&mut self.parts)));
+                    Assembled::Stale => self.link.drop_connection(env),
+                    Assembled::TooLarge => {
+                        tracing::warn!(voter = %self.link.peer(), "the snapshot of the metadata is too large");
+                        self.link.drop_connection(env);
+                    }
                 }
             }
             ControlMsg::Changes { revision, changes } if self.watching => {
-                self.newest = self.newest.max(revision);
+                self.snapshot.advance(revision);
                 self.out.push(UplinkOut::Changes(revision, changes));
             }
             ControlMsg::Error { .. } => {}
