@@ -119,7 +119,7 @@ counts: tools-nightly
 	$(CARGO) test --release -p instructions -p cli --test limits --test counted -- --ignored --nocapture --test-threads=1
 	$(CARGO) test --release -p store --test it -- --include-ignored --nocapture --test-threads=1 memory:: order::
 
-## make sim [FRESH=300]: seeds of the past, 300 others, and the proof that the simulator sees; then fresh seeds for so
+## make sim [FRESH=300]: seeds of the past, 300 others, and the proof that the simulator sees; then fresh seeds for this
 ## many seconds.
 .PHONY: sim
 FRESH ?= 300
@@ -242,7 +242,7 @@ kubernetes-test: $(if $(PROGRAMS),,everything)
 	@deploy/install-tools kubernetes
 	PROGRAMS=$(abspath $(or $(PROGRAMS),$(BUILT))) deploy/kubernetes/test $(PARTS)
 
-## make header: write client/native/include/drystone.h anew; a test checks that it is up to date.
+## make header: write client/native/include/drystone.h again; a test checks that it is up to date.
 .PHONY: header
 header:
 	DRYSTONE_WRITE_HEADER=1 $(CARGO) test -p drystone --test header

@@ -11,7 +11,8 @@ pub mod names;
 use crate::Error;
 use crate::deadline::{Deadline, wall_ms};
 use client::{
-    AdminDone, AdminError, Findings, ImageHandle, IoDone, IoError, Op, OpenMode, Options, SubmitError, Survey,
+    AdminDone, AdminError, ImageHandle, ImageScan, IoDone, IoError, Op, OpenMode, Options, ScanResult,
+    SubmitError,
 };
 use drystone::{Client, Hosting};
 use meta::admin::snapshots::LayerError;
@@ -539,9 +540,9 @@ impl Cluster {
     pub fn scan(
         &mut self,
         via: OpenImage,
-        scan: Survey,
+        scan: ImageScan,
         gives_up: impl Fn() -> bool,
-    ) -> Result<Findings, Error> {
+    ) -> Result<ScanResult, Error> {
         let ticket = self.client.survey(via.handle, scan, 0).map_err(|error| match error {
             SubmitError::ImageRemoved => Error::Scan(IoError::ImageRemoved),
             error => Error::Client(error.to_string()),

@@ -9,7 +9,7 @@ use crate::cluster::{Cluster, OpenImage};
 use crate::deadline::Deadline;
 use crate::family::Family;
 use crate::units::Seconds;
-use client::{Findings, IoError, OpenMode, Survey};
+use client::{ImageScan, IoError, OpenMode, ScanResult};
 use meta::admin::some_of;
 use placement::layers::{self, ALL_IMAGES, ImageOptions};
 use placement::{Image, ImageState, Node, PgRecord, key};
@@ -56,7 +56,7 @@ impl Counter {
     }
 
     /// One scan.
-    pub fn ask(&self, cluster: &mut Cluster, scan: Survey) -> Result<Findings, Error> {
+    pub fn ask(&self, cluster: &mut Cluster, scan: ImageScan) -> Result<ScanResult, Error> {
         match cluster.scan(self.via, scan, || self.deadline.passed()) {
             Err(Error::Scan(IoError::TimedOut)) => Err(unknown(format!("no answer within {}", self.limit))),
             answer => answer,
@@ -128,7 +128,7 @@ pub fn count(cluster: &mut Cluster, pools: &BTreeSet<PoolId>, limit: Seconds) ->
         (Counter::start(cluster, via, pools, |node| node.is_at_least(0, 4), limit)?, Vec::new());
     for pool in cluster.pools()?.iter().filter(|pool| pools.contains(&pool.id)) {
         let mut spaces = counter
-            .ask(cluster, Survey { pool: pool.id, image: ALL_IMAGES, question: Question::Space })?
+            .ask(cluster, ImageScan { pool: pool.id, image: ALL_IMAGES, question: Question::Space })?
             .spaces();
         for image in family.images.values().filter(|image| image.pool == pool.id) {
             spaces.entry(image.id).or_default();

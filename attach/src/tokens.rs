@@ -2,7 +2,7 @@
 //! for a virtual machine that was fenced, or whose disk has been replaced meanwhile. So it needs to know who had which disk
 //! before, and since when.
 
-use client::{AdminError, Tenure};
+use client::{AdminError, FencingToken};
 
 /// A process of this host, and an image that it uses.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -28,9 +28,9 @@ pub fn why_refused(error: &AdminError) -> Option<String> {
 /// Where the next service finds the fencing tokens of this one's users.
 pub trait TokenStore {
     /// What was kept for a user.
-    fn get(&self, user: &User) -> Option<Tenure>;
+    fn get(&self, user: &User) -> Option<FencingToken>;
     /// The user has opened the image.
-    fn keep(&self, user: &User, token: Tenure);
+    fn keep(&self, user: &User, token: FencingToken);
     /// The user has closed it.
     fn forget(&self, user: &User);
 }

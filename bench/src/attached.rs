@@ -100,7 +100,7 @@ pub fn run(setting: &mut Setting, row: &Row, seconds: u32) -> Result<(FioResult,
     Ok((result, service.end(setting)?))
 }
 
-/// The longest write while the service crashes so many times.
+/// The longest write while the service crashes this many times.
 pub fn longest_pause(setting: &mut Setting, way: Way, crashes: usize) -> Result<Duration, Error> {
     let mut service = Service::start(setting)?;
     let (nbd, vhost_user) = (service.nbd.clone(), service.vhost_user.clone());

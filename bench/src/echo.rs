@@ -31,9 +31,9 @@ pub struct Yardstick {
 
 #[derive(Clone, Copy, Debug)]
 enum Task {
-    /// A round trip with so many bytes in the answer.
+    /// A round trip with this many bytes in the answer.
     RoundTrip(usize),
-    /// Checksums of as many blocks as hold so many bytes, which the cache holds too.
+    /// Checksums of as many blocks as hold this many bytes, which the cache holds too.
     Checksums(usize),
 }
 

@@ -24,7 +24,7 @@ struct Load {
     random: u64,
     begun: Vec<Duration>,
     took: Vec<Duration>,
-    under_way: u16,
+    in_flight: u16,
 }
 
 fn own_cpu() -> io::Result<Duration> {
@@ -41,7 +41,7 @@ impl Load {
             random: 1,
             begun,
             took,
-            under_way: depth,
+            in_flight: depth,
         })
     }
 
@@ -57,7 +57,7 @@ impl Load {
         let begun = begun.ok_or_else(|| io::Error::other("a request has failed"))?;
         let now = self.clock.elapsed();
         self.took.push(now - std::mem::replace(begun, now));
-        self.under_way -= u16::from(now >= self.length);
+        self.in_flight -= u16::from(now >= self.length);
         Ok(now < self.length)
     }
 
@@ -89,7 +89,7 @@ pub fn vhost_user(socket: &Path, writes: bool, length: Duration) -> io::Result<F
     };
     let mut load = Load::begin(DEPTH, length)?;
     (0..DEPTH).for_each(|slot| submit(&mut front, &mut load, slot));
-    while load.under_way > 0 {
+    while load.in_flight > 0 {
         if front.wait(&connection)? == Signal::Closed {
             connection = retry(|| front.connect(socket))?;
         }
@@ -119,7 +119,7 @@ pub fn nbd(socket: &Path, writes: bool, depth: u16, length: Duration) -> io::Res
     let mut replies = BufReader::with_capacity(usize::from(depth) * reply.len(), &connection);
     let (mut load, mut requests) = (Load::begin(depth, length)?, Vec::new());
     (0..depth).for_each(|slot| submit(&mut requests, &mut load, slot));
-    while load.under_way > 0 {
+    while load.in_flight > 0 {
         if replies.buffer().len() < reply.len() {
             (&connection).write_all(&requests)?;
             requests.clear();

@@ -77,7 +77,7 @@ fn now_ms() -> u64 {
 struct Log(Vec<(u64, u64)>);
 
 impl Log {
-    /// A percentile, in microseconds, of the operations that were under way in any of these windows.
+    /// A percentile, in microseconds, of the operations that were in flight in any of these windows.
     fn percentile(&self, percent: usize, windows: &[Window]) -> f64 {
         let meets = |(end_ms, ns): &&(u64, u64)| {
             windows.iter().any(|window| end_ms >= window.start() && end_ms - ns / 1_000_000 <= *window.end())

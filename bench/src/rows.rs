@@ -16,14 +16,14 @@ pub enum Value {
 /// What is to be reached.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Reach {
-    /// At most so many times what the yardstick needs.
+    /// At most this many times what the yardstick needs.
     TimesPlain(f64),
     /// At most this value.
     AtMost(f64),
 }
 
 /// What an operation cannot do without in this setting, where one core does everything one after the other:
-/// so many round trips, operations of the drive and passes of checksums. Their sum, with what each costs on
+/// this many round trips, operations of the drive and passes of checksums. Their sum, with what each costs on
 /// this machine in this run, is a floor: nothing is counted for what a cluster does beside.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Parts {
@@ -70,7 +70,7 @@ pub struct Row {
     pub rw: &'static str,
     /// Bytes of one operation.
     pub bs: &'static str,
-    /// Operations under way.
+    /// Operations in flight.
     pub depth: u32,
     /// What is measured.
     pub value: Value,

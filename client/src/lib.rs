@@ -56,6 +56,3 @@ pub use placement::Program;
 pub use scan::{ImageScan, ScanResult, Space};
 pub use usage::{CLASSES, ImageUsage, Usage, Work, class_end_ns};
 pub use wire::layers::Question;
-
-// The names that these had before.
-pub use {FencingToken as Tenure, ImageScan as Survey, PreviousHolders as Formers, ScanResult as Findings};

@@ -34,9 +34,9 @@ pub const FOUND_FRESH_TICKS: u64 = 2 * WAIT_TICKS;
 /// Ticks after which a leader that does not answer a waiting node is taken for one of a version that cannot. One that cannot
 /// prove that it leads steps down earlier.
 pub const OLD_LEADER_TICKS: u64 = 60;
-/// Ticks without a word after which it counts anew: heartbeats come every second tick.
+/// Ticks without a word after which it counts again: heartbeats come every second tick.
 pub const LEADER_SILENT_TICKS: u64 = 10;
-/// Nodes that a waiting one keeps apart: voters before and after a change of all, and some in vain.
+/// Nodes that a waiting one keeps apart: voters before and after a change of all, and some that never vote.
 pub const WAITING_PEERS_MAX: usize = 4 * VOTERS_MAX;
 
 /// Longest key in bytes: paths, not documents.

@@ -59,9 +59,9 @@ impl Running {
 
     /// Answers a request about the voters at the leader; the first result is what enters the log.
     pub(crate) fn decide_members(&self, ctx: &Ctx<'_>, request: &MetaRequest) -> Result<Members, Verdict> {
-        let under_way = self.serving.as_ref().is_none_or(|serving| serving.changes_members())
+        let in_progress = self.serving.as_ref().is_none_or(|serving| serving.changes_members())
             || self.raw.raft.has_pending_conf();
-        if under_way {
+        if in_progress {
             return Err(refused(Status::ChangeUnderWay));
         }
         let members = &self.machine.members;
@@ -192,15 +192,15 @@ impl Running {
     /// A candidate that was removed and does not know it is told so, also by those who were removed later: they may be
     /// the only ones it knows. It is heard all the same: it may be this voter that lags, and then its vote may be
     /// needed.
-    pub(crate) fn answer_stranger(&mut self, ctx: &mut Ctx<'_>, from: NodeId, kind: MessageType) {
+    pub(crate) fn answer_non_member(&mut self, ctx: &mut Ctx<'_>, from: NodeId, kind: MessageType) {
         let asks = matches!(kind, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
         if asks && !self.machine.members.contains(from) {
-            self.tell_stranger(ctx, from);
+            self.tell_non_member(ctx, from);
         }
     }
 
     /// Tells a node that it is no member, and who is.
-    pub(crate) fn tell_stranger(&self, ctx: &mut Ctx<'_>, to: NodeId) {
+    pub(crate) fn tell_non_member(&self, ctx: &mut Ctx<'_>, to: NodeId) {
         if self.machine.index > 0 {
             let voters = self.voter_addresses(ctx.config);
             Self::send(ctx, to, Body::NotMember { index: self.machine.index, voters });
@@ -218,7 +218,7 @@ impl Running {
     }
 
     /// Who does not vote never stands for election, and would never hear that it was removed while it was away. So it asks
-    /// the voters that it knows. Strangers are answered (`answer_stranger`); for others this is a candidate's first
+    /// the voters that it knows. Non-members are answered (`answer_non_member`); for others this is a candidate's first
     /// question, which changes nobody's mind, and nobody counts the answers.
     pub(crate) fn seek_leader(&mut self, ctx: &mut Ctx<'_>) {
         let me = ctx.config.node;

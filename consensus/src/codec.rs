@@ -107,7 +107,7 @@ pub enum Body {
         /// The voters with whom it would found a group; none when its region or its disks know one already.
         founds: Vec<NodeId>,
     },
-    /// "I am your leader, and a majority without you has confirmed it since you asked: begin anew, and I fill you."
+    /// "I am your leader, and a majority without you has confirmed it since you asked: start over, and I fill you."
     Fill {
         /// From `Waits`.
         nonce: u64,
@@ -135,7 +135,7 @@ pub enum Body {
 impl Body {
     /// Whether it is heard from nodes that are no members. A voter that lags does not know everybody who votes;
     /// requests and what leaves this node are for members only.
-    pub fn is_for_strangers(&self) -> bool {
+    pub fn is_for_non_members(&self) -> bool {
         match self {
             Self::Raft(message) => kind_of(message.kind).is_some_and(|kind| {
                 !matches!(kind, MessageType::MsgReadIndex | MessageType::MsgAppendResponse)

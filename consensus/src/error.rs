@@ -74,7 +74,7 @@ pub enum MetaError {
 }
 
 impl MetaError {
-    /// Whether only this node's part of the metadata is lost, and a leader may fill it anew.
+    /// Whether only this node's part of the metadata is lost, and a leader may fill it again.
     pub fn can_be_filled(&self) -> bool {
         matches!(
             self,

@@ -162,7 +162,7 @@ impl Running {
     pub(crate) fn on_waits(&mut self, ctx: &mut Ctx<'_>, from: NodeId, nonce: u64) {
         self.heard_at_start(ctx, from, (0, 0));
         if !self.machine.members().contains(from) {
-            self.tell_stranger(ctx, from);
+            self.tell_non_member(ctx, from);
         } else if self.is_leader() {
             self.reads.add_fill(Fill { to: from, nonce });
         }

@@ -365,7 +365,7 @@ impl Journal {
         self.filled() > self.geometry.ring_blocks / 2
     }
 
-    /// Whether entries of so many bytes may be received.
+    /// Whether entries of this many bytes may be received.
     pub fn has_room(&self, bytes: usize) -> bool {
         let needed = (bytes / LOG_PAYLOAD_BYTES) as u64 + 1;
         self.filled() + needed + RING_RESERVE_BLOCKS <= self.geometry.ring_blocks

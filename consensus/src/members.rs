@@ -29,7 +29,7 @@ pub struct Members {
     pub outgoing: Vec<NodeId>,
     /// They get the log and do not vote yet.
     pub learners: Vec<NodeId>,
-    /// Who will vote when the change under way is complete; empty without one.
+    /// Who will vote when the change in progress is complete; empty without one.
     pub target: Vec<NodeId>,
     /// Where members are reached, as far as anybody has said.
     pub addresses: Vec<VoterAddress>,
@@ -83,7 +83,7 @@ impl Members {
         !self.outgoing.is_empty()
     }
 
-    /// Whether a change is under way.
+    /// Whether a change is in progress.
     pub fn is_changing(&self) -> bool {
         !self.target.is_empty()
     }
@@ -362,9 +362,9 @@ mod tests {
         assert_eq!(begun(&[], &[1, 2, 3]), Err(Status::VoterCount));
         assert_eq!(begun(&[4, 4, 5], &[3]), Err(Status::Invalid));
         assert_eq!(begun(&[4, 5, 6, 7, 8, 9], &[]), Err(Status::VoterCount));
-        let under_way = three().begun(&[at(4)], &nodes(&[3]), &[]).unwrap();
-        assert_eq!(under_way.begun(&[at(5)], &nodes(&[2]), &[]), Err(Status::ChangeUnderWay));
-        assert_eq!(under_way.entered().cancelled(), Err(Status::ChangeUnderWay));
+        let in_progress = three().begun(&[at(4)], &nodes(&[3]), &[]).unwrap();
+        assert_eq!(in_progress.begun(&[at(5)], &nodes(&[2]), &[]), Err(Status::ChangeUnderWay));
+        assert_eq!(in_progress.entered().cancelled(), Err(Status::ChangeUnderWay));
         assert_eq!(three().cancelled(), Err(Status::NotFound));
     }
 

@@ -438,7 +438,7 @@ impl MetaNode {
 
     fn admits(&self, from: NodeId, body: &Body) -> bool {
         match &self.phase {
-            Phase::Running(running) => running.machine.members().contains(from) || body.is_for_strangers(),
+            Phase::Running(running) => running.machine.members().contains(from) || body.is_for_non_members(),
             _ => true,
         }
     }

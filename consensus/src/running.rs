@@ -320,7 +320,7 @@ impl Running {
         if message.get_msg_type() == MessageType::MsgTimeoutNow && self.installing.is_some() {
             return Ok(()); // see `on_tick`
         }
-        self.answer_stranger(ctx, from, message.get_msg_type());
+        self.answer_non_member(ctx, from, message.get_msg_type());
         let owes = self.owes_entries();
         if owes && self.is_beyond(ctx, from, &message) {
             return Ok(());

@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_about_to_end_is_created_anew() {
+    fn a_lease_about_to_end_is_created_again() {
         let (machine, mut serving) = setup();
         assert_eq!(serving.keep(&machine, 7, 1000, Mono(0)), Ok(1000));
         assert!(serving.expired(&machine, Mono(999_999_999)).is_empty());

@@ -452,7 +452,7 @@ impl World {
         self.slots[node].paused = paused;
     }
 
-    /// Cuts or mends the way from `a` to `b`, one direction.
+    /// Cuts or restores the way from `a` to `b`, one direction.
     pub fn link(&mut self, a: usize, b: usize, up: bool) {
         if up {
             self.cut.remove(&(a, b));
@@ -469,7 +469,7 @@ impl World {
         }
     }
 
-    /// Mends all ways.
+    /// Restores all ways.
     pub fn heal(&mut self) {
         self.cut.clear();
     }
@@ -760,8 +760,8 @@ impl World {
         panic!("the voters do not settle: {}", self.describe());
     }
 
-    /// From now on there is another group, whose terms and entries begin anew.
-    pub fn begin_anew(&mut self) {
+    /// From now on there is another group, whose terms and entries start over.
+    pub fn start_over(&mut self) {
         self.leaders.clear();
         self.states.clear();
     }

@@ -99,7 +99,7 @@ impl Transfers {
         self.outgoing.get(&to).is_some_and(|out| out.whole || !whole)
     }
 
-    /// The node has begun anew: nothing that was sent before counts.
+    /// The node has started over: nothing that was sent before counts.
     pub fn forget(&mut self, to: NodeId) {
         self.outgoing.remove(&to);
     }

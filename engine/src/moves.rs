@@ -13,7 +13,7 @@ impl DataCore {
         if !stores().any(|store| store.wants_moves()) || shared.life != Life::Running {
             return;
         }
-        let mut under_way: usize = stores().map(|store| store.moves_under_way()).sum();
+        let mut under_way: usize = stores().map(|store| store.moves_in_flight()).sum();
         let (mut idle, mut steps) = (0, 0);
         while idle < shared.slices.len() {
             let bound = match shared.share.turn_after(env.now(), MOVE_IDLE_MS) {
@@ -34,9 +34,9 @@ impl DataCore {
                 slice.filter(|slice| slice.store.as_deref().is_some_and(|store| store.wants_moves()));
             idle += 1;
             if let Some(store) = wanting.and_then(|slice| slice.open_store().ok()) {
-                let before = store.moves_under_way();
+                let before = store.moves_in_flight();
                 let Some(cost) = store.move_next() else { continue };
-                under_way += store.moves_under_way() - before;
+                under_way += store.moves_in_flight() - before;
                 shared.share.spend(env.now(), cost);
                 (idle, steps) = (0, steps + 1);
             }

@@ -80,7 +80,7 @@ impl CompletionQueue {
     /// Takes up to `TAKEN_AT_ONCE` completions. False when there were none. No system call.
     pub(crate) fn take(&self, into: &mut Vec<Done>) -> bool {
         let mut taken = [const { MaybeUninit::<sys::ibv_wc>::uninit() }; TAKEN_AT_ONCE];
-        // SAFETY: the array has room for so many; the library writes the first `count` of them.
+        // SAFETY: the array has room for this many; the library writes the first `count` of them.
         let count =
             unsafe { sys::ibv_poll_cq(self.queue.as_ptr(), TAKEN_AT_ONCE as i32, taken.as_mut_ptr().cast()) };
         let count = usize::try_from(count).unwrap_or(0);
@@ -105,7 +105,7 @@ impl CompletionQueue {
         }
     }
 
-    /// Sleeps until the channel, which is armed, tells of something; false when it has not in so many milliseconds. Not for
+    /// Sleeps until the channel, which is armed, tells of something; false when it has not in this many milliseconds. Not for
     /// a core that serves others.
     pub(crate) fn sleep(&self, ms: i32) -> bool {
         let mut poll = libc::pollfd { fd: self.fd(), events: libc::POLLIN, revents: 0 };

@@ -13,7 +13,7 @@ pub(crate) enum Phase {
     Offered,
     /// Each side knows of the other's queue pair, and ours is being connected to it (`connects`).
     Connecting,
-    /// The peer has accepted; a probe is under way.
+    /// The peer has accepted; a probe is in flight.
     Probing,
     /// We have accepted the peer's offer.
     Answered,

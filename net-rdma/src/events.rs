@@ -4,7 +4,7 @@
 //! drivers, soft RoCE among them, have no word for their device's removal: the kernel takes its node away and then
 //! waits, for ever, until nobody has it open. So the node is looked for now and then.
 //!
-//! When the port goes down, connections over it end at once and begin anew on TCP; when it comes back, RDMA is offered again,
+//! When the port goes down, connections over it end at once and start over on TCP; when it comes back, RDMA is offered again,
 //! also if it was down when the process started. A dead link that the port does not see (behind a switch) shows by retries,
 //! after about half a second. The end that notices tells the one that connected, which then keeps to TCP for a while instead
 //! of trying the same path at once (`net-rdma/src/endings.rs`). Some drivers (soft RoCE) do not announce that their device is

@@ -19,7 +19,7 @@
 //! make "receiver not ready" impossible; a peer that stops giving them back is cut off after five seconds, one that sends
 //! without having any at once. The answers that wait for one peer hold at most half of a core's buffers; one that takes them
 //! in drips is cut off after thirty seconds, and after five if it holds much. Offers that nobody follows up take few places,
-//! and fewer of one address. What a broken queue pair had under way is unknown: the connection ends, and clients send again
+//! and fewer of one address. What a broken queue pair had in flight is unknown: the connection ends, and clients send again
 //! as after any lost connection.
 //!
 //! *Waking:* a core that sleeps is woken by the last message of what a peer sends in one turn, and not by the end of what it

@@ -190,7 +190,7 @@ impl RdmaTransport {
 
     /// A frame has come over TCP.
     pub(crate) fn frame_beneath(&mut self, io: &mut TransportIo<'_>, conn: ConnId, frame: Frame) {
-        // Behind the end there is nothing.
+        // Past the end there is nothing.
         if self.ending.contains_key(&conn) {
             return;
         }

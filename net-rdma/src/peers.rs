@@ -1,4 +1,4 @@
-//! Addresses to which RDMA was tried in vain: they get TCP for a while.
+//! Addresses to which RDMA failed to connect: they get TCP for a while.
 
 use reactor::Mono;
 use std::collections::BTreeMap;

@@ -8,7 +8,7 @@ use crate::{Offer, RdmaError};
 use std::io;
 use wire::{BLOCK_BYTES, HEADER_BYTES};
 
-/// The other end is gone when nothing comes for so long, in milliseconds.
+/// The other end is gone when nothing comes for this long, in milliseconds.
 const WAIT_MS: i32 = 10_000;
 
 fn broken(why: &str) -> RdmaError {
@@ -56,7 +56,7 @@ impl PlainPeer {
         self.peer.connect(to)
     }
 
-    /// Sends so many messages with one doorbell, and posts again the receives of what has come.
+    /// Sends this many messages with one doorbell, and posts again the receives of what has come.
     pub fn send(&mut self, count: usize, size: Size) -> Result<(), RdmaError> {
         let at = self.peer.out.as_ptr() as u64;
         let piece = |addr: u64, len: usize| Some(Span { addr, len: len as u32 });

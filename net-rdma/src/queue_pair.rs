@@ -259,7 +259,7 @@ impl QueuePair {
         posted("work request", done)
     }
 
-    /// A window's structure holds its present key, by which the next work request names the window to be bound anew.
+    /// A window's structure holds its present key, by which the next work request names the window to be bound again.
     fn note_keys(&mut self, batch: &Batch) {
         for work in &batch.work {
             if let Work::Bind { window, key, .. } = work

@@ -2,7 +2,7 @@
 //!
 //! The TCP connection stays: it carried the negotiation, and its end is the connection's end. So a peer whose process
 //! dies is noticed at once, by its kernel closing the socket, and a connection that never gets to use RDMA works as
-//! if there were none. What a queue pair that breaks had under way is unknown, as with TCP: the connection ends.
+//! if there were none. What a queue pair that breaks had in flight is unknown, as with TCP: the connection ends.
 
 use crate::completion::{CompletionQueue, Done, WokenBy, status_text};
 use crate::connects::{CONNECTED, Connects};
@@ -28,7 +28,7 @@ use std::rc::Rc;
 
 /// Connections of one core that use RDMA at once. Further ones use TCP.
 pub const RDMA_CONNECTIONS_MAX: usize = 256;
-/// At most one of so many parts of a core's buffers goes to connections: the rest is for what they carry.
+/// At most one of this many parts of a core's buffers goes to connections: the rest is for what they carry.
 const BUFFERS_SHARE: usize = 2;
 /// What a connection can have in the completion queue at most.
 const COMPLETIONS_OF_A_CONNECTION: u32 = RECEIVES as u32 + SENDS as u32;
@@ -229,7 +229,7 @@ impl RdmaTransport {
         self.entries.get_mut(usize::from(slot))?.as_deref_mut()
     }
 
-    /// Forgets a connection here; with its queue pair goes whatever it had under way.
+    /// Forgets a connection here; with its queue pair goes whatever it had in flight.
     pub(crate) fn remove(&mut self, slot: u16) -> Option<Box<Entry>> {
         let entry = self.entries.get_mut(usize::from(slot))?.take()?;
         self.slots.remove(&entry.conn);

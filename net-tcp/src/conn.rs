@@ -19,7 +19,7 @@ const HANGUP_EVERY_MS: u64 = 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Phase {
-    /// `connect` is under way.
+    /// `connect` is in progress.
     Connecting,
     /// Established.
     Open,
@@ -191,7 +191,7 @@ impl Conn {
         unsafe { io.ring.push_net(entry, user_data(Op::Recv, self.slot)) }
     }
 
-    /// Sends what is queued, unless a send is under way.
+    /// Sends what is queued, unless a send is in flight.
     pub(crate) fn start_send(&mut self, io: &mut TransportIo<'_>) {
         if self.sending || !matches!(self.phase, Phase::Open | Phase::Draining(_)) {
             return;

@@ -85,7 +85,7 @@ pub(crate) struct Receiver {
     /// keeps them, and so has the peer wait.
     given: Option<IoBuf>,
     expected: HashMap<u64, IoBuf, BuildHasherDefault<RequestHasher>>,
-    /// Where the receive under way puts what comes.
+    /// Where the receive in flight puts what comes.
     pieces: Vec<libc::iovec>,
     message: libc::msghdr,
 }
@@ -310,7 +310,7 @@ mod tests {
         let mut done = 0;
         for piece in &receiver.pieces {
             let n = piece.iov_len.min(from.len()).min(most - done);
-            // SAFETY: the receiver says that so many bytes may be written there, and holds the memory.
+            // SAFETY: the receiver says that this many bytes may be written there, and holds the memory.
             unsafe { std::ptr::copy_nonoverlapping(from.as_ptr(), piece.iov_base.cast(), n) };
             *from = &from[n..];
             done += n;

@@ -9,7 +9,7 @@ use std::os::fd::RawFd;
 const PIECES_MAX: usize = 128;
 /// Bytes in one send, roughly: what a socket's buffer takes before it makes us wait anyway.
 const SEND_BYTES_MAX: usize = 1 << 20;
-/// A send of at most so many bytes practically always fits a socket's buffer.
+/// A send of at most this many bytes practically always fits a socket's buffer.
 const SHORT_BYTES: usize = 32 * 1024;
 /// How long a peer may take, in milliseconds, until all has left that waited for it at one time. One that takes a little
 /// now and then keeps our memory, and acknowledges enough for the kernel to bear with it. As long as over RDMA

@@ -43,7 +43,7 @@ struct Listener {
 #[derive(Default)]
 pub struct TcpTransport {
     // Boxed, because the kernel holds pointers into them.
-    #[allow(clippy::vec_box, reason = "listeners must not move while an accept is under way")]
+    #[allow(clippy::vec_box, reason = "listeners must not move while an accept is in flight")]
     listeners: Vec<Box<Listener>>,
     conns: Vec<Option<Box<Conn>>>,
     free: Vec<u32>,

@@ -14,7 +14,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 use store::superblock::FIRST_SLICE_BYTES;
-use store::{Belonging, DiskPlan, DiskSuper, SliceSuper, SuperError};
+use store::{DiskLabel, DiskPlan, DiskSuper, SliceSuper, SuperError};
 use wire::{BLOCK_BYTES, ClusterId, DiskUuid, NodeId, SliceId};
 
 /// Slices of a disk: for most hosts the disk's share of all cores they may ever have.
@@ -218,7 +218,7 @@ pub fn in_use(path: &Path) -> Result<Option<String>, Error> {
 }
 
 /// Writes on a disk of a running node whose it is; its loops never touch the superblock.
-pub fn stamp(path: &Path, belongs: &Belonging) -> Result<(), Error> {
+pub fn stamp(path: &Path, belongs: &DiskLabel) -> Result<(), Error> {
     let mut superblock = peek(path)?;
     if superblock.belongs.as_ref() != Some(belongs) {
         superblock.belongs = Some(belongs.clone());

@@ -5,7 +5,7 @@ use crate::Error;
 use admin::system::process::run_with_input;
 use std::path::Path;
 use std::process::Command;
-use store::{Belonging, DiskSuper};
+use store::{DiskLabel, DiskSuper};
 use wire::{ClusterId, DiskUuid, GroupId, NodeId};
 
 /// This program, also when a newer one has taken its place since it was started.
@@ -15,7 +15,7 @@ const THIS_PROGRAM: &str = "/proc/self/exe";
 #[derive(Clone, Copy)]
 pub enum Note<'a> {
     /// Whose the disk is, unless it is somebody else's.
-    Label(&'a Belonging, &'a Owner),
+    Label(&'a DiskLabel, &'a Owner),
     /// A packed copy of the metadata, if the path still leads to this disk.
     Backup(DiskUuid, &'a [u8]),
 }

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::OpenOptions;
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use store::Belonging;
+use store::DiskLabel;
 use wire::{BLOCK_BYTES, GroupId, Revision};
 
 /// Names shown of many.
@@ -220,7 +220,7 @@ fn give_back(config: &NodeConfig) -> Result<(), Error> {
         };
         if let Some(group) = before {
             // Revisions of the group that is given up say nothing about the other one's.
-            disks::stamp(path, &Belonging { group, revision: Revision(0), ..belongs })?;
+            disks::stamp(path, &DiskLabel { group, revision: Revision(0), ..belongs })?;
         }
     }
     Ok(())

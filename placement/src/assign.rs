@@ -164,7 +164,7 @@ impl Assigner {
         self.state.looks.get()
     }
 
-    /// Goes on for about so many looks; the result when it is there.
+    /// Goes on for about this many looks; the result when it is there.
     pub fn step(&mut self, looks: u64) -> Option<Vec<Vec<SliceId>>> {
         let until = self.state.looks.get().saturating_add(looks);
         while self.state.looks.get() < until {

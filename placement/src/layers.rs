@@ -36,10 +36,10 @@ pub const GAPS_MAX: usize = 1_000;
 /// Ancestors of a clone. Each may cost a read a round trip.
 pub const ANCESTORS_MAX: usize = 64;
 
-/// No image has this number. A survey of its space counts all images of a pool in one pass; nodes know that from 0.4.0 on.
+/// No image has this number. An image scan of its space counts all images of a pool in one pass; nodes know that from 0.4.0 on.
 pub const ALL_IMAGES: ImageId = ImageId(0);
 
-/// A key in the answer to such a survey. Snapshots are not told apart.
+/// A key in the answer to such an image scan. Snapshots are not told apart.
 pub fn space_key(image: ImageId, key: SpaceKey) -> u64 {
     let key = if let SpaceKey::Snapshot(_) = key { SpaceKey::Snapshot(Layer::BASE) } else { key };
     image.in_layer(Layer(key.encode() as u32)).0

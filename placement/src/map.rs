@@ -312,7 +312,7 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// The minimum of a pool with so many copies, unless another one is asked for.
+    /// The minimum of a pool with this many copies, unless another one is asked for.
     pub fn majority(copies: u8) -> u8 {
         copies / 2 + 1
     }
@@ -632,7 +632,7 @@ pub struct Drain {
     /// Since when, milliseconds since 1970; for people.
     #[serde(default)]
     pub since_ms: u64,
-    /// Planned maintenance: the node may be down for so many seconds before it is marked out.
+    /// Planned maintenance: the node may be down for this many seconds before it is marked out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub downtime_s: Option<u64>,
 }
@@ -685,7 +685,7 @@ impl Settings {
         ]
     }
 
-    /// Whether so many used bytes of so many are at least `percent`. A slice of no size is not full.
+    /// Whether this many used bytes of that many are at least `percent`. A slice of no size is not full.
     pub fn reaches(used_bytes: u64, size_bytes: u64, percent: u8) -> bool {
         size_bytes > 0 && u128::from(used_bytes) * 100 >= u128::from(size_bytes) * u128::from(percent)
     }
@@ -729,7 +729,7 @@ pub struct PgRecord {
     pub accepted_at: Option<Epoch>,
 }
 
-/// Members remembered in `PgRecord::lapsed`: a PG that has left so many behind is not saved by a further one.
+/// Members remembered in `PgRecord::lapsed`: a PG that has left this many behind is not saved by a further one.
 const LAPSED_MAX: usize = 8;
 
 impl PgRecord {

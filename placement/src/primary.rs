@@ -97,7 +97,7 @@ impl Chooser {
                 None => self.stage = Stage::Heavy(0),
             },
             Stage::Heavy(spot) if *spot < state.spots().len() => {
-                if !state.relieve(*spot, members) {
+                if !state.offload(*spot, members) {
                     *spot += 1;
                 }
             }
@@ -111,7 +111,7 @@ impl Chooser {
             Stage::Light(_) => self.stage = Stage::Cores(state.cores.keys().rev().copied().collect()),
             Stage::Cores(cores) => match cores.last() {
                 Some(&core) => {
-                    if !state.relieve_core(core, members) && !state.burden_core(core, members) {
+                    if !state.offload_core(core, members) && !state.burden_core(core, members) {
                         cores.pop();
                     }
                 }
@@ -267,7 +267,7 @@ impl State {
     }
 
     /// Hands one of a slice's PGs on if it leads too many. False when it does not, or nobody can take one.
-    fn relieve(&mut self, spot: usize, members: &[Vec<usize>]) -> bool {
+    fn offload(&mut self, spot: usize, members: &[Vec<usize>]) -> bool {
         if self.load(spot) <= self.share(spot).high {
             return false;
         }
@@ -309,8 +309,8 @@ impl State {
         self.load(spot) > self.share(spot).low
     }
 
-    /// As `relieve` for a core, without taking a slice out of its bounds.
-    fn relieve_core(&mut self, core: Core, members: &[Vec<usize>]) -> bool {
+    /// As `offload` for a core, without taking a slice out of its bounds.
+    fn offload_core(&mut self, core: Core, members: &[Vec<usize>]) -> bool {
         let (share, load) = self.core_share(core);
         if load <= share.high {
             return false;

@@ -194,7 +194,7 @@ pub enum DiskError {
     /// The device is gone.
     #[error("device is gone")]
     Gone,
-    /// The disk has become smaller since it was opened: what lay behind its end is lost.
+    /// The disk has become smaller since it was opened: what lay past its end is lost.
     #[error("disk has been cut short")]
     Truncated,
 }

@@ -12,7 +12,7 @@ use wire::{FrameKind, Header, ObjectId};
 
 /// The harness's tag for the death itself.
 pub(crate) const STRIKE: u64 = 12;
-/// How long an ambush waits for a change, and for a contest.
+/// How long an ambush waits for a change, and for a divergence.
 const PATIENCE_NS: (u64, u64) = (300 * MS, 6 * SEC);
 
 /// Watches the network for the moment.
@@ -20,7 +20,7 @@ const PATIENCE_NS: (u64, u64) = (300 * MS, 6 * SEC);
 pub struct Lookout {
     /// Shards that are still let pass; `None`: nothing is awaited.
     skip: Option<u64>,
-    /// In a contest only shards of these objects count: members were asked for their states.
+    /// In a divergence only shards of these objects count: members were asked for their states.
     disputed: Option<BTreeSet<ObjectId>>,
     /// Who has sent the awaited shard, until it is dead.
     sender: Option<HostId>,
@@ -55,15 +55,15 @@ impl Lookout {
 }
 
 impl Nemesis {
-    /// Waits for a change, or for one in a contest.
-    pub(crate) fn lay_ambush(&mut self, cluster: &Cluster, in_contest: bool) {
+    /// Waits for a change, or for one that resolves a divergence.
+    pub(crate) fn lay_ambush(&mut self, cluster: &Cluster, in_divergence: bool) {
         let mut lookout = cluster.lookout.borrow_mut();
         if lookout.skip.is_some() || lookout.sender.is_some() {
             return;
         }
         lookout.skip = Some(self.rng.below(cluster.options.copies.into()));
-        lookout.disputed = in_contest.then(BTreeSet::new);
-        self.will_give_up(cluster.universe.now + if in_contest { PATIENCE_NS.1 } else { PATIENCE_NS.0 });
+        lookout.disputed = in_divergence.then(BTreeSet::new);
+        self.will_give_up(cluster.universe.now + if in_divergence { PATIENCE_NS.1 } else { PATIENCE_NS.0 });
     }
 
     /// The shard was sent. What its sender has for some of the others is held up, until it is dead.
@@ -86,7 +86,7 @@ impl Nemesis {
 
     /// The sender dies, if faults still `strike`.
     pub(crate) fn end_ambush(&mut self, cluster: &mut Cluster, strike: bool) {
-        let (sender, in_contest) = {
+        let (sender, in_divergence) = {
             let mut lookout = cluster.lookout.borrow_mut();
             (lookout.sender.take(), lookout.disputed.is_some())
         };
@@ -97,7 +97,7 @@ impl Nemesis {
         let until = cluster.universe.now + self.rng.latency(cluster.options.fault_for_ns);
         *self
             .counts
-            .entry(if in_contest { "death in a contest" } else { "death in a change" })
+            .entry(if in_divergence { "death in a divergence" } else { "death in a change" })
             .or_default() += 1;
         let with = if is_gentle { 0 } else { self.rng.weighted((5, 0), &[(2, 1), (1, 2)]) };
         if with == 2 {
@@ -114,7 +114,7 @@ impl Nemesis {
                 }
                 // The others go on without it, or meet it again.
                 let away_ns = self.rng.latency(cluster.options.fault_for_ns);
-                self.will_revive(cluster.universe.now + away_ns, node);
+                self.will_bring_back(cluster.universe.now + away_ns, node);
             }
         }
         if !is_gentle && self.rng.chance(700_000) {

@@ -59,7 +59,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// What a seed decides, for so many nodes.
+    /// What a seed decides, for this many nodes.
     pub fn draw(seed: u64, nodes: usize) -> Self {
         let mut rng = Stream::new(seed, "beyond");
         let blow = rng.weighted(
@@ -266,7 +266,7 @@ impl World {
             (HIT, Blow::Empty | Blow::OneBack | Blow::AllBack) => {
                 beyond.cut_power(&mut self.cluster);
                 for &node in &beyond.hit {
-                    self.nemesis.will_revive(now + beyond.plan.away_ns, node);
+                    self.nemesis.will_bring_back(now + beyond.plan.away_ns, node);
                 }
             }
             _ => {}
@@ -285,7 +285,7 @@ impl World {
     /// rest, say what it has lost, and answer for the rest.
     pub(crate) fn end_beyond(&mut self) -> Result<(), Over> {
         self.nemesis.heal_all_but_disks(&mut self.cluster);
-        self.revive_all();
+        self.bring_all_back();
         self.cluster.desk.mode.set(Mode::Drain);
         // The board hears of things through a node that may only just have woken.
         let heard = self.cluster.universe.now + HEARD_NS;
@@ -387,7 +387,7 @@ impl World {
     }
 
     /// Blocks may be lost for good, but not in silence. A primary that has not read them finds them in the next scrub; what
-    /// that finds good elsewhere is mended.
+    /// that finds good elsewhere is repaired.
     fn judge_losses(&mut self, pgs: &BTreeSet<PgId>) -> Result<(), Over> {
         for pg in pgs {
             self.change("wish for a scrub", |keys| admin::want_scrub(keys, *pg, ScrubDepth::Deep))?;

@@ -285,7 +285,7 @@ impl<'a> Clocks<'a> {
     fn finish(&mut self) -> Result<(), Over> {
         self.world.striking = false;
         self.world.nemesis.heal(&mut self.world.cluster);
-        self.world.revive_all();
+        self.world.bring_all_back();
         let past_ms = self.true_ms();
         self.expect_progress("with the clock still wrong", if self.is_date_true { past_ms } else { 0 })?;
         self.wrong_node.into_iter().for_each(|node| self.set_clock(node, 0));

@@ -242,7 +242,7 @@ impl Cluster {
         let Some(node) = self.nodes.get_mut(index) else { return };
         node.state = NodeState::Running;
         node.starts += 1;
-        if let Some((.., voters)) = node.status.get().belonging {
+        if let Some((.., voters)) = node.status.get().label {
             node.last_voters = voters;
         }
         let status: Arc<ControlStatus> = Arc::default();
@@ -286,7 +286,7 @@ impl Cluster {
             meta: Some(MetaRegion { disk: DiskIndex(0), offset: 0, len: META_BYTES }),
             data_cores: cores,
             disks,
-            belongings: Vec::new(),
+            disk_labels: Vec::new(),
             last_voters: node.last_voters.clone(),
             problems: Vec::new(),
             session: None,
@@ -449,7 +449,7 @@ impl Cluster {
     }
 
     /// Brings a node back, whatever had become of it.
-    pub fn revive(&mut self, index: usize) {
+    pub fn bring_back(&mut self, index: usize) {
         let Some(node) = self.nodes.get_mut(index) else { return };
         let host = node.host;
         match node.state {
@@ -550,7 +550,7 @@ impl Cluster {
         Some(former)
     }
 
-    /// Kills client process `index`: what it had under way has an unknown outcome.
+    /// Kills client process `index`: what it had in flight has an unknown outcome.
     pub fn kill_client(&mut self, index: usize) {
         if let Some(&host) = self.clients.get(index) {
             self.universe.kill(host);

@@ -87,7 +87,7 @@ impl Options {
             Focus::Power => {
                 options.fault_for_ns = 300 * MS;
                 options.write_through = false;
-                // The longer a write takes, the more of them the power cut finds under way.
+                // The longer a write takes, the more of them the power cut finds in flight.
                 options.net = draw_rdma(seed, NetOptions::default());
                 (options.disk.write_ns, options.disk.flush_ns) = (MS, 5 * MS);
                 FaultWeights { kill: 5, power: 20, blackout: 20, ..FaultWeights::default() }
@@ -149,7 +149,7 @@ impl Options {
                 FaultWeights { clog: 20, ..FaultWeights::default() }
             }
             Focus::Contests => {
-                // Some objects are left alone for a while after a contest.
+                // Some objects are left alone for a while after a divergence.
                 (options.image_bytes, options.hot_ppm, options.zero_ppm) = (4096 * 160, 400_000, 50_000);
                 (options.think_ns, options.fault_for_ns) = (12 * MS, 700 * MS);
                 FaultWeights { ambush: 20, kill: 1, client_kill: 4, ..FaultWeights::default() }

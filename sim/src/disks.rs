@@ -2,7 +2,7 @@
 //! place of an old one.
 //!
 //! A disk that hung is taken back by its process. One that failed in another way is not, where others have what it holds:
-//! somebody has to start the process anew, which happens here some time after the drive works again.
+//! somebody has to start the process again, which happens here some time after the drive works again.
 
 use crate::cluster::{Cluster, NodeState};
 use crate::nemesis::Nemesis;
@@ -94,7 +94,7 @@ impl Nemesis {
             self.blackout(cluster, until);
         } else {
             cluster.power_off(node);
-            self.will_revive(until, node);
+            self.will_bring_back(until, node);
         }
         match what {
             What::Copies(copies) => {
@@ -104,11 +104,11 @@ impl Nemesis {
             }
             What::Empty => {
                 cluster.exchange_disk(node, 0);
-                self.will_revive(until + EXCHANGE_NS, node);
+                self.will_bring_back(until + EXCHANGE_NS, node);
             }
             What::Swapped(other) | What::SwappedBack(other) => {
                 cluster.power_off(other);
-                self.will_revive(until, other);
+                self.will_bring_back(until, other);
                 cluster.swap_disks(node, other);
                 if let What::Swapped(_) = what {
                     let what = What::SwappedBack(other);
@@ -150,14 +150,14 @@ impl Nemesis {
         };
         self.say(cluster, &format!("{name}: {id} of node {}", cluster.nodes[node].id));
         if kind > 0 { &mut self.gave_up } else { &mut self.hung }.insert(node);
-        self.will_mend_disks(until.max(cluster.universe.disks[id].hangs_until), node);
+        self.will_repair_disks(until.max(cluster.universe.disks[id].hangs_until), node);
         Some(name)
     }
 
     /// The disks work again, and somebody starts the process that may have given one up.
-    pub(crate) fn mend_disks(&mut self, cluster: &mut Cluster, node: usize) {
+    pub(crate) fn repair_disks(&mut self, cluster: &mut Cluster, node: usize) {
         for id in cluster.nodes[node].disks.clone() {
-            cluster.universe.disks[id].mend();
+            cluster.universe.disks[id].repair();
         }
         if self.gave_up.remove(&node) {
             cluster.restart(node);
@@ -177,7 +177,7 @@ impl Nemesis {
         cluster.exchange_disk(node, at);
         // It takes longer than the lease of the process that had the old one: a node that is back before with other disks
         // is taken for another one with the same number.
-        self.will_revive(until.max(cluster.universe.now + EXCHANGE_NS), node);
+        self.will_bring_back(until.max(cluster.universe.now + EXCHANGE_NS), node);
         Some("new disk")
     }
 }
@@ -214,7 +214,7 @@ impl Cluster {
             self.kill_node(index);
         }
         if state == NodeState::Running {
-            self.revive(index);
+            self.bring_back(index);
         }
     }
 }

@@ -52,7 +52,7 @@ pub struct FaultWeights {
     pub late: u32,
     /// A node loses its way to another one, and to all others just before primaries go on without it. Its lease holds then.
     pub dropped: u32,
-    /// A coded pool's primary dies when only some members have a change, and perhaps its successor in the contest.
+    /// A coded pool's primary dies when only some members have a change, and perhaps its successor while it resolves the divergence.
     pub ambush: u32,
 }
 

@@ -40,7 +40,7 @@ struct Args {
     /// Run this many fresh seeds.
     #[arg(long, value_name = "COUNT", conflicts_with_all = ["replay_file", "planted"])]
     seeds: Option<u64>,
-    /// Run fresh seeds for so long; those that have begun then are finished.
+    /// Run fresh seeds for this long; those that have begun then are finished.
     #[arg(long = "for", value_name = "SECONDS", conflicts_with_all = ["seed", "seeds", "replay_file", "planted"])]
     for_secs: Option<u64>,
     /// First of the fresh seeds; drawn from the system's entropy when absent.
@@ -56,10 +56,10 @@ struct Args {
     /// Only planted bugs that a few seeds are enough for, as every change must pass.
     #[arg(long, requires = "planted")]
     quick: bool,
-    /// Go on until so many seeds have noticed each planted bug: how often seeds meet it.
+    /// Go on until this many seeds have noticed each planted bug: how often seeds meet it.
     #[arg(long, value_name = "COUNT", requires = "planted", default_value_t = 1)]
     catches: u64,
-    /// Give up on a planted bug after so many seeds.
+    /// Give up on a planted bug after this many seeds.
     #[arg(long, value_name = "COUNT", requires = "planted")]
     seeds_max: Option<u64>,
     /// Only planted bugs whose name contains this.

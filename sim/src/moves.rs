@@ -27,7 +27,7 @@ pub struct Moves {
     rng: Stream,
     next_at: u64,
     drained: Option<NodeId>,
-    under_way: Option<u64>,
+    in_flight: Option<u64>,
     /// The position that each slice had last.
     positions: BTreeMap<(PgId, SliceId), Position>,
     /// Requests made.
@@ -35,7 +35,7 @@ pub struct Moves {
     /// What is forbidden and allowed follows a stream and a clock of its own.
     flags: Stream,
     next_flag_at: u64,
-    flag_under_way: Option<u64>,
+    flag_in_flight: Option<u64>,
     /// Times that something was forbidden.
     pub forbidden: u64,
 }
@@ -47,12 +47,12 @@ impl Moves {
             rng: Stream::new(seed, "moves"),
             next_at: 0,
             drained: None,
-            under_way: None,
+            in_flight: None,
             positions: BTreeMap::new(),
             made: 0,
             flags: Stream::new(seed, "flags"),
             next_flag_at: 0,
-            flag_under_way: None,
+            flag_in_flight: None,
             forbidden: 0,
         }
     }
@@ -88,10 +88,10 @@ impl World {
             return;
         }
         let now = self.cluster.universe.now;
-        if self.moves.under_way.is_some_and(|number| !self.answered(number)) {
+        if self.moves.in_flight.is_some_and(|number| !self.answered(number)) {
             return;
         }
-        self.moves.under_way = None;
+        self.moves.in_flight = None;
         if self.moves.next_at == 0 {
             self.moves.next_at = now + self.moves.rng.latency(every_ns);
         }
@@ -101,7 +101,7 @@ impl World {
         self.moves.next_at = now + 100 * MS + self.moves.rng.latency(every_ns);
         let keys = self.keys();
         if let Some(request) = self.moves.draw(&self.cluster, &keys, pool) {
-            self.moves.under_way = Some(self.post(request));
+            self.moves.in_flight = Some(self.post(request));
             self.moves.made += 1;
             if self.cluster.options.code.is_some() {
                 self.shift_positions();
@@ -127,7 +127,7 @@ impl World {
         if may_die && self.moves.rng.coin() {
             self.nemesis.say(&self.cluster, &format!("kills node {node}, which is drained"));
             self.cluster.kill_node(at);
-            self.nemesis.will_revive(self.moves.next_at, at);
+            self.nemesis.will_bring_back(self.moves.next_at, at);
         }
     }
 
@@ -135,11 +135,11 @@ impl World {
     pub(crate) fn set_flags(&mut self) {
         let every_ns = self.cluster.options.flags_every_ns;
         let now = self.cluster.universe.now;
-        let waits = self.moves.flag_under_way.is_some_and(|number| !self.answered(number));
+        let waits = self.moves.flag_in_flight.is_some_and(|number| !self.answered(number));
         if every_ns == 0 || self.is_healing() || waits || now < self.moves.next_flag_at {
             return;
         }
-        self.moves.flag_under_way = None;
+        self.moves.flag_in_flight = None;
         self.moves.next_flag_at = now + self.moves.flags.latency(every_ns);
         let drawn = [self.moves.flags.coin(), self.moves.flags.coin(), self.moves.flags.coin()];
         let fills_up = self.cluster.options.layers.as_ref().is_some_and(|mix| mix.fills_up);
@@ -152,7 +152,7 @@ impl World {
             }
         });
         if let Ok((_, request)) = change {
-            self.moves.flag_under_way = Some(self.post(request));
+            self.moves.flag_in_flight = Some(self.post(request));
             self.moves.forbidden += u64::from(drawn.contains(&true));
         }
     }

@@ -9,7 +9,7 @@ use simenv::trace::stamp;
 use simenv::universe::HostId;
 use std::collections::BTreeSet;
 
-/// Something that was broken and will be mended.
+/// Something that was broken and will be repaired.
 #[derive(Clone, Debug)]
 enum Wound {
     Node(usize),
@@ -108,21 +108,21 @@ impl Nemesis {
         cluster.universe.now + self.rng.latency(cluster.options.fault_every_ns)
     }
 
-    /// Mends what is due.
-    pub fn mend_due(&mut self, cluster: &mut Cluster) {
+    /// Repairs what is due.
+    pub fn repair_due(&mut self, cluster: &mut Cluster) {
         let now = cluster.universe.now;
         let (due, left): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.wounds).into_iter().partition(|w| w.0 <= now);
         self.wounds = left;
         for (_, wound) in due {
-            self.mend(cluster, wound);
+            self.repair(cluster, wound);
         }
     }
 
-    fn mend(&mut self, cluster: &mut Cluster, wound: Wound) {
-        self.say(cluster, &format!("mends {wound:?}"));
+    fn repair(&mut self, cluster: &mut Cluster, wound: Wound) {
+        self.say(cluster, &format!("repairs {wound:?}"));
         match wound {
-            Wound::Node(index) => cluster.revive(index),
+            Wound::Node(index) => cluster.bring_back(index),
             Wound::Links(links) => {
                 for (from, to) in links {
                     cluster.universe.set_blocked(from, to, false);
@@ -131,20 +131,20 @@ impl Nemesis {
             Wound::Fraying(links, until) => self.cut(cluster, links, until),
             Wound::Client(index) => cluster.start_client(index),
             Wound::Former(host) => cluster.universe.resume(host),
-            Wound::Disks(index) => self.mend_disks(cluster, index),
+            Wound::Disks(index) => self.repair_disks(cluster, index),
             Wound::Past(past) => self.go_back(cluster, past),
             Wound::Ambush => cluster.lookout.borrow_mut().give_up(),
         }
     }
 
     /// Somebody else has taken a node away: it comes back then.
-    pub fn will_revive(&mut self, at: u64, node: usize) {
+    pub fn will_bring_back(&mut self, at: u64, node: usize) {
         self.wounds.retain(|(_, wound)| !matches!(wound, Wound::Node(other) if *other == node));
         self.wounds.push((at, Wound::Node(node)));
     }
 
     /// Its disks will work again then.
-    pub(crate) fn will_mend_disks(&mut self, at: u64, node: usize) {
+    pub(crate) fn will_repair_disks(&mut self, at: u64, node: usize) {
         self.wounds.push((at, Wound::Disks(node)));
     }
 
@@ -164,18 +164,18 @@ impl Nemesis {
         self.wounds.retain(|(_, wound)| !matches!(wound, Wound::Node(node) if nodes.contains(node)));
     }
 
-    /// Mends everything.
+    /// Repairs everything.
     pub fn heal(&mut self, cluster: &mut Cluster) {
         self.heal_all_but_disks(cluster);
         self.exchange_bad_disks(cluster);
     }
 
-    /// Mends everything but what is wrong on the disks.
+    /// Repairs everything but what is wrong on the disks.
     pub fn heal_all_but_disks(&mut self, cluster: &mut Cluster) {
         self.wounds.retain(|(_, wound)| !matches!(wound, Wound::Past(past) if !past.has_begun()));
         // Disks that are put right leave nodes to be started.
         while let Some((_, wound)) = self.wounds.pop() {
-            self.mend(cluster, wound);
+            self.repair(cluster, wound);
         }
         cluster.universe.heal_network();
         cluster.universe.net.options.reset_ppm = 0;
@@ -183,7 +183,7 @@ impl Nemesis {
         cluster.universe.net.options.corrupt_ppm = 0;
         cluster.universe.net.options.credits_kept_ppm = 0;
         for disk in &mut cluster.universe.disks {
-            disk.mend();
+            disk.repair();
         }
         // What hangs may do so for longer than anybody wants to wait at the end.
         self.gave_up.append(&mut self.hung);
@@ -205,7 +205,7 @@ impl Nemesis {
         }
         if cluster.nodes[self.victim].state == NodeState::Running {
             cluster.kill_node(self.victim);
-            cluster.revive(self.victim);
+            cluster.bring_back(self.victim);
         }
     }
 

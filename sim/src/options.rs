@@ -91,7 +91,7 @@ pub struct Options {
     pub images: usize,
     /// Bytes of each image.
     pub image_bytes: u64,
-    /// Operations each client keeps under way, at most.
+    /// Operations each client keeps in flight, at most.
     pub depth: usize,
     /// Largest operation in blocks.
     pub op_blocks_max: u64,
@@ -154,7 +154,7 @@ pub struct Options {
     pub apps: Option<Mix>,
     /// Clients use the metadata store and nothing else.
     pub meta: Option<meta::Mix>,
-    /// Administrators live through a year that begins with so many of the nodes; they may add the others.
+    /// Administrators live through a year that begins with this many of the nodes; they may add the others.
     pub year: Option<usize>,
     /// A wall clock jumps while images expire in the trash and a schedule runs.
     pub clocks: bool,

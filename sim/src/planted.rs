@@ -18,7 +18,7 @@ const LAYERS: &str = "layers-";
 /// What the names of bugs contain that take a coded pool.
 const CODED: [&str; 2] = ["coded-", "shard-"];
 
-/// Where those are looked for, and with which code. The others: in contests, with any.
+/// Where those are looked for, and with which code. The others: in divergences, with any.
 const CODED_PLACES: &[(&str, Scenario, Focus, &str)] = &[
     ("coded-stable-at-once", Scenario::Cluster, Focus::Contests, "4+2"),
     ("coded-stable-with-enough", Scenario::Cluster, Focus::Contests, "4+2"),
@@ -162,7 +162,7 @@ fn left_out(bug: Planted) -> Option<&'static str> {
             "a placement group has to come back within the milliseconds of a pass; engine's directed test sees it",
         ),
         Planted::Engine(engine::planted::Bug::SurveyShowsUnconfirmed) => Some(
-            "a change would have to outlast a snapshot and its survey, and then be undone; engine's directed test sees it",
+            "a change would have to outlast a snapshot and its scan, and then be undone; engine's directed test sees it",
         ),
         Planted::Engine(engine::planted::Bug::CompletingDropsBase) => Some(
             "a second failover has to meet the completing of a winner, with too few holders left; engine's directed test sees it",
@@ -343,7 +343,7 @@ impl Hunt {
     }
 }
 
-/// Runs without a bug that must be green, so many in every corner.
+/// Runs without a bug that must be green, this many in every corner.
 pub fn control_runs(first_seed: u64, seeds: u64) -> Vec<(u64, How)> {
     let cluster = [
         Focus::None,

@@ -24,7 +24,7 @@ pub enum Scenario {
     Meta,
     /// A tree of snapshots and clones that comes back after disks were put back and the metadata was lost.
     WaysBack,
-    /// A cluster that two administrators grow, shrink and mend for a year.
+    /// A cluster that two administrators grow, shrink and repair for a year.
     Year,
     /// A cluster with a trash and a schedule, in which one wall clock is wrong.
     Clocks,

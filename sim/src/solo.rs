@@ -42,7 +42,7 @@ pub struct SoloOptions {
     pub objects: u64,
     /// Largest write in blocks.
     pub write_blocks_max: u32,
-    /// Mutations under way, at most.
+    /// Mutations in flight, at most.
     pub depth: usize,
     /// Mean time between batches of mutations.
     pub pause_ns: u64,
@@ -139,7 +139,7 @@ struct Model {
     issued: u64,
     /// Highest acknowledged mutation.
     acked: u64,
-    under_way: usize,
+    in_flight: usize,
     reads: BTreeMap<u64, (u64, u64)>,
     next_value: Value,
     next_read: u64,
@@ -246,7 +246,7 @@ impl Solo {
             }
             StoreEvent::Done { ticket, result } => {
                 let mut model = self.model.borrow_mut();
-                model.under_way = model.under_way.saturating_sub(1);
+                model.in_flight = model.in_flight.saturating_sub(1);
                 match result {
                     Ok(()) => model.acked = model.acked.max(ticket),
                     Err(error) => model.fail(format!("mutation {ticket} failed: {error}")),
@@ -385,7 +385,7 @@ impl Solo {
         }
         model.issued = 0;
         model.acked = 0;
-        model.under_way = 0;
+        model.in_flight = 0;
         model.reads.clear();
         if let Some(store) = &self.store {
             let stats = store.stats();
@@ -431,7 +431,7 @@ impl Solo {
             store.discard(env);
         }
         for _ in 0..self.rng.between(1, 6) {
-            if model.under_way >= self.options.depth {
+            if model.in_flight >= self.options.depth {
                 break;
             }
             mutate(store, &mut model, env, &self.options, &mut self.rng);
@@ -487,14 +487,14 @@ fn empty(store: &mut SliceStore, model: &mut Model, env: &mut dyn Env, closing: 
         left += 1;
         match result {
             Ok(presence) => {
-                model.under_way += 1;
+                model.in_flight += 1;
                 model.record(object, number, State { presence, ..ABSENT });
             }
             Err(StoreError::Busy) => break,
             Err(error) => return model.fail(format!("deleting object {object} is refused: {error}")),
         }
     }
-    if left == 0 && model.under_way == 0 && !*closing {
+    if left == 0 && model.in_flight == 0 && !*closing {
         *closing = true;
         store.close(env);
     }
@@ -562,7 +562,7 @@ fn mutate(
     };
     match result {
         Ok(()) => {
-            model.under_way += 1;
+            model.in_flight += 1;
             model.record(object, number, after);
         }
         Err(StoreError::Busy) => {}
@@ -708,7 +708,7 @@ pub fn run(seed: u64, planted: Option<store::Bug>, trace: Option<(u64, u64)>) ->
         objects: BTreeMap::new(),
         issued: 0,
         acked: 0,
-        under_way: 0,
+        in_flight: 0,
         reads: BTreeMap::new(),
         next_value: 0,
         next_read: 1,

@@ -47,7 +47,7 @@ impl World {
         self.take_away(&away);
         self.nemesis.heal_all_but_disks(&mut self.cluster);
         for index in (0..self.cluster.nodes.len()).filter(|index| !away.contains(index)) {
-            self.cluster.revive(index);
+            self.cluster.bring_back(index);
         }
         self.allow_everything()?;
         self.cluster.desk.mode.set(Mode::Drain);
@@ -83,7 +83,7 @@ impl World {
             scheme.is_some_and(|scheme| scheme.count(record, left) < scheme.needed())
         };
         self.survivors.excused = match self.spare() < away.len() {
-            // A change of the pool was under way when they were chosen.
+            // A change of the pool was in progress when they were chosen.
             true => pgs.len(),
             false => pgs.iter().filter(lost).count(),
         };

@@ -25,7 +25,7 @@ const OBJECT: u64 = OBJECT_BLOCKS as u64;
 const OBJECTS: u64 = 16;
 /// Writes in order that are in flight.
 const DEPTH: usize = 32;
-/// So many of them make one version, at least on average.
+/// This many of them make one version, at least on average.
 const JOINED_MIN: u64 = 4;
 /// In which versions become stable and members are sealed.
 const QUIET_NS: Nanos = 1_500 * MS;
@@ -218,7 +218,7 @@ impl Run<'_> {
         Ok(self.chains.take())
     }
 
-    /// One operation must take so many round trips, device reads and device writes.
+    /// One operation must take this many round trips, device reads and device writes.
     fn expect(
         &mut self,
         case: &'static str,
@@ -293,7 +293,7 @@ impl Run<'_> {
         self.world.pass(2 * QUIET_NS)?;
         self.work([whole(0)], false)?;
         self.expect("degraded read", row_one(0, other), [2, 1, 0])?;
-        self.world.revive_all();
+        self.world.bring_all_back();
         self.world.pass(QUIET_NS)?;
         self.world.settle()
     }

@@ -36,7 +36,7 @@ pub struct Desk {
     pub now: Cell<Nanos>,
     /// Per client number: how many processes it has had. Only the last one is counted on.
     pub processes: RefCell<Vec<usize>>,
-    /// Per client number: operations under way.
+    /// Per client number: operations in flight.
     pub busy: RefCell<Vec<usize>>,
     /// Per client number: the whole image was read back.
     pub read_back: RefCell<Vec<bool>>,
@@ -46,7 +46,7 @@ pub struct Desk {
     pub tolerate: Tolerance,
     /// More is broken than redundancy survives: the two below are kept.
     pub beyond: bool,
-    /// Operations under way, by client number and its own count.
+    /// Operations in flight, by client number and its own count.
     pub open_ops: RefCell<BTreeMap<(usize, u64), (Place, u64)>>,
     /// The second workload's expectations.
     pub ledger: RefCell<Ledger>,
@@ -81,7 +81,7 @@ pub struct Tolerance {
 pub(crate) const WORK: Token = Token(0xaa << 56);
 /// Blocks read by one operation of the final read-back.
 const READ_BACK_BLOCKS: u64 = 32;
-/// Operations of the read-back under way.
+/// Operations of the read-back in flight.
 const READ_BACK_DEPTH: usize = 4;
 /// Reads begin with this in their buffer, so that a reply that fills nothing is seen.
 const POISON: u8 = 0xee;
@@ -107,7 +107,7 @@ pub struct WorkClient {
     held: HoldNumber,
     /// It has heard that another one has taken it since.
     fenced: bool,
-    under_way: BTreeMap<u64, Pending>,
+    in_flight: BTreeMap<u64, Pending>,
     next_user: u64,
     cursor: u64,
     /// Up to where the image is discarded.
@@ -147,7 +147,7 @@ impl WorkClient {
             process,
             held: HoldNumber(0),
             fenced: false,
-            under_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             next_user: 1,
             cursor: 0,
             room: 0,
@@ -169,19 +169,19 @@ impl WorkClient {
                 // A burst, so that operations overlap, and then a pause: what matters is how they meet faults
                 // and each other, not how many there are.
                 for _ in 0..std::mem::take(&mut self.burst) {
-                    if self.under_way.len() + self.flushes >= self.options.depth {
+                    if self.in_flight.len() + self.flushes >= self.options.depth {
                         break;
                     }
                     self.random_op(env);
                 }
             }
             Mode::Drain => {}
-            Mode::MakeRoom => while self.under_way.len() < READ_BACK_DEPTH && self.discard_next(env) {},
-            Mode::ReadBack => while self.under_way.len() < READ_BACK_DEPTH && self.read_next(env) {},
+            Mode::MakeRoom => while self.in_flight.len() < READ_BACK_DEPTH && self.discard_next(env) {},
+            Mode::ReadBack => while self.in_flight.len() < READ_BACK_DEPTH && self.read_next(env) {},
         }
         let mut busy = self.desk.busy.borrow_mut();
         if let Some(busy) = busy.get_mut(self.number).filter(|_| is_last) {
-            *busy = self.under_way.len() + self.flushes;
+            *busy = self.in_flight.len() + self.flushes;
         }
     }
 
@@ -289,7 +289,7 @@ impl WorkClient {
             let range = (pending.first, pending.blocks);
             self.desk.open_ops.borrow_mut().insert((self.number, user), range);
         }
-        self.under_way.insert(user, pending);
+        self.in_flight.insert(user, pending);
     }
 
     /// Starts the next read of the read-back; false when there is none.
@@ -298,7 +298,7 @@ impl WorkClient {
         let left = self.blocks().saturating_sub(self.cursor);
         let again = self.again.pop();
         if left == 0 && again.is_none() {
-            if self.under_way.is_empty()
+            if self.in_flight.is_empty()
                 && let Some(done) = self.desk.read_back.borrow_mut().get_mut(self.number)
             {
                 *done = true;
@@ -331,7 +331,7 @@ impl WorkClient {
     fn discard_next(&mut self, env: &mut dyn Env) -> bool {
         let Some(handle) = self.handle else { return false };
         if self.room >= self.blocks() * 3 / 4 {
-            if self.under_way.is_empty()
+            if self.in_flight.is_empty()
                 && let Some(made) = self.desk.made_room.borrow_mut().get_mut(self.number)
             {
                 *made = true;
@@ -359,7 +359,7 @@ impl WorkClient {
         let reading_back = self.desk.mode.get() == Mode::ReadBack;
         let is_last = self.is_last();
         let mut history = self.desk.history.borrow_mut();
-        let Some(pending) = self.under_way.remove(&done.user) else {
+        let Some(pending) = self.in_flight.remove(&done.user) else {
             self.flushes = self.flushes.saturating_sub(1);
             return;
         };

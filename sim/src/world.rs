@@ -71,14 +71,14 @@ pub struct Seen {
     pub summary: String,
 }
 
-/// A run under way.
+/// A run in progress.
 pub(crate) struct World {
     pub(crate) cluster: Cluster,
     pub(crate) nemesis: Nemesis,
     pub(crate) violations: Vec<String>,
     next_request: u64,
     pub(crate) striking: bool,
-    /// The request that makes an image grow, while it is under way.
+    /// The request that makes an image grow, while it is in progress.
     growing: Option<u64>,
     pub(crate) moves: Moves,
     /// What goes beyond what redundancy survives, if anything does.
@@ -217,7 +217,7 @@ impl World {
             self.go_on_without_some()?;
         }
         self.nemesis.heal(&mut self.cluster);
-        self.revive_all();
+        self.bring_all_back();
         self.allow_everything()?;
         if self.cluster.options.may_fill_up() {
             self.make_room()?;
@@ -249,10 +249,10 @@ impl World {
     }
 
     /// Every node that does not run is started again.
-    pub(crate) fn revive_all(&mut self) {
+    pub(crate) fn bring_all_back(&mut self) {
         for index in 0..self.cluster.nodes.len() {
             if self.cluster.nodes[index].state != NodeState::Running {
-                self.cluster.revive(index);
+                self.cluster.bring_back(index);
             }
         }
     }
@@ -279,7 +279,7 @@ impl World {
             Step::Harness(TICK) => {
                 self.cluster.universe.call_at(self.cluster.universe.now + TICK_NS, TICK);
                 self.look_at_memory();
-                self.nemesis.mend_due(&mut self.cluster);
+                self.nemesis.repair_due(&mut self.cluster);
                 self.cluster.supervise();
                 self.grow_images();
                 self.move_copies(POOL);
@@ -345,7 +345,7 @@ impl World {
         Err(Over)
     }
 
-    /// Runs until a condition holds, or for so long; then it says why it does not hold.
+    /// Runs until a condition holds, or for this long; then it says why it does not hold.
     pub(crate) fn wait(
         &mut self,
         limit_ns: u64,
@@ -571,7 +571,7 @@ impl World {
         self.wait(2 * ns, |cluster| (cluster.universe.now < end).then(String::new)).map(drop)
     }
 
-    /// Scrubs every PG deeply until a whole round finds nothing: damage at rest must be mended then.
+    /// Scrubs every PG deeply until a whole round finds nothing: damage at rest must be repaired then.
     fn scrub_all(&mut self) -> Result<(), Over> {
         let pgs: Vec<PgId> = self.cluster.board.borrow().pgs().into_iter().map(|(pg, _)| pg).collect();
         for _ in 0..SCRUB_ROUNDS {

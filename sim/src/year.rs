@@ -1,6 +1,6 @@
 //! A year of administration. Every other week two administrators give a command at the same moment, neither knowing of the other;
 //! hosts are added, given back when the cluster says they may go, and die for good. Nobody ever accepts a loss, so there must be
-//! none, and in the end everything that is gone must have been made up for.
+//! none, and in the end all copies that are gone must have been re-replicated.
 
 use crate::cluster::NodeState;
 use crate::workload::image_name;
@@ -25,7 +25,7 @@ const HOSTS_MAX: usize = 7;
 const OUT_AFTER_S: u64 = 2;
 /// How often a command is planned again after a conflict.
 const TRIES: usize = 3;
-/// In which the cluster must have made up for everything.
+/// In which the cluster must have re-replicated everything.
 const MADE_UP_LIMIT_NS: u64 = 120 * SEC;
 /// For a request's answer, or its failure.
 const ANSWER_LIMIT_NS: u64 = 30 * SEC;
@@ -276,7 +276,7 @@ impl Year<'_> {
             if node.state == NodeState::Running && disks::is_retired(view, node.layouts[0].disk) {
                 self.world.cluster.kill_node(at);
                 self.world.cluster.exchange_disk(at, 0);
-                self.world.cluster.revive(at);
+                self.world.cluster.bring_back(at);
             }
         }
     }
@@ -284,7 +284,7 @@ impl Year<'_> {
     fn take_away(&mut self, how: &'static str, node: NodeId) {
         let at = node.0 as usize - 1;
         self.note(how, node);
-        self.world.cluster.revive(at);
+        self.world.cluster.bring_back(at);
         self.world.cluster.kill_node(at);
         self.world.cluster.nodes[at].state = NodeState::Absent;
     }
@@ -351,7 +351,7 @@ impl Year<'_> {
             }
             match self.lack(&view, &roster, &hosts) {
                 Some(why) if self.world.cluster.universe.now > end => {
-                    return self.fail(format!("not made up for: {why}"));
+                    return self.fail(format!("not re-replicated: {why}"));
                 }
                 Some(_) => calm = 0,
                 None => calm += LOOK_NS,

@@ -209,9 +209,9 @@ pub enum MetaReply {
     Voters {
         /// All members, by number.
         members: Vec<VoterInfo>,
-        /// Who will vote when the change under way is complete; empty without one.
+        /// Who will vote when the change in progress is complete; empty without one.
         target: Vec<NodeId>,
-        /// No change is under way, and every voter that can be heard knows so: any majority can go on.
+        /// No change is in progress, and every voter that can be heard knows so: any majority can go on.
         settled: bool,
     },
 }

@@ -38,7 +38,7 @@ pub fn is_as_written(is: u32, said: u32) -> bool {
 
 /// Checksums that lie in the value itself: operations of up to 16 KiB, by far the most.
 const FEW: usize = 4;
-/// Spare memory for longer lists kept by a thread: as many as one core has operations under way.
+/// Spare memory for longer lists kept by a thread: as many as one core has operations in flight.
 const SPARE_MAX: usize = 1024;
 
 /// The checksums of a long operation, shared by everybody who passes them on.

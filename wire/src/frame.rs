@@ -291,7 +291,7 @@ impl Header {
         HoldNumber(self.version.epoch.0)
     }
 
-    /// A client's `Zero` or `Delete` that is valid only behind the image's end, by this revision of its record or a later one.
+    /// A client's `Zero` or `Delete` that is valid only past the image's end, by this revision of its record or a later one.
     /// The revision travels as the counter of a version.
     pub fn with_truncation(mut self, revision: crate::Revision) -> Self {
         self.version.counter = revision.0;

@@ -157,7 +157,7 @@ uuid!(
     DiskUuid
 );
 uuid!(
-    /// A metadata group; drawn when it is founded. Two groups of one `ClusterId` are strangers all the same.
+    /// A metadata group; drawn when it is founded. Two groups of one `ClusterId` are unrelated all the same.
     GroupId
 );
 

@@ -55,7 +55,7 @@ pub enum Status {
     #[error("member is out of sync")]
     OutOfSync = 15,
     /// The metadata voters are being changed already.
-    #[error("another change of the metadata voters is under way")]
+    #[error("another change of the metadata voters is in progress")]
     ChangeUnderWay = 16,
     /// A metadata group has 1, 3, 5 or 7 voters.
     #[error("a metadata group has 1, 3, 5 or 7 voters")]

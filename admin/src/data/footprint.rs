@@ -4,7 +4,7 @@ use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
 use crate::context::Stop;
 use crate::deadline::{Deadline, Stopwatch};
-use client::{Findings, IoError, Survey};
+use client::{ImageScan, IoError, ScanResult};
 use placement::Image;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -54,7 +54,7 @@ impl Scan<'_> {
         let Some(mut masks) = self.inherited(image.id, &mut budget)? else { return Ok(None) };
         let oldest = self.cluster.snapshots(image.id)?.first().map(|snapshot| snapshot.lineage.layer);
         let own = self.blocks(image.pool, image.id, oldest, u64::MAX, &mut budget)?;
-        for (index, present, _) in own.iter().flat_map(Findings::blocks) {
+        for (index, present, _) in own.iter().flat_map(ScanResult::blocks) {
             masks.entry(index).and_modify(|mask| *mask &= !present);
         }
         Ok(Some(masks))
@@ -80,17 +80,18 @@ impl Scan<'_> {
         snapshot: Option<Layer>,
         size_bytes: u64,
         budget: &mut u64,
-    ) -> Result<Option<Findings>, Error> {
-        let stored_bytes = self.ask(Survey { pool, image, question: Question::Space })?.space().used_bytes();
+    ) -> Result<Option<ScanResult>, Error> {
+        let stored_bytes =
+            self.ask(ImageScan { pool, image, question: Question::Space })?.space().used_bytes();
         let Some(left) = budget.checked_sub(stored_bytes.min(size_bytes)) else { return Ok(None) };
         *budget = left;
-        match self.ask(Survey { pool, image, question: Question::Blocks { snapshot, since: None } }) {
+        match self.ask(ImageScan { pool, image, question: Question::Blocks { snapshot, since: None } }) {
             Err(Error::Scan(IoError::TOO_MANY_FINDINGS)) => Ok(None),
             found => found.map(Some),
         }
     }
 
-    fn ask(&mut self, scan: Survey) -> Result<Findings, Error> {
+    fn ask(&mut self, scan: ImageScan) -> Result<ScanResult, Error> {
         let (deadline, watch, stop) = (self.patience.map(Deadline::after), Stopwatch::start(), self.stop);
         let gives_up = || stop.asked() || deadline.is_some_and(|deadline| deadline.passed());
         let found = self.cluster.scan(self.via, scan, gives_up);
@@ -101,7 +102,7 @@ impl Scan<'_> {
 }
 
 /// Lays the blocks of a higher layer over them.
-pub(crate) fn overlay(masks: &mut Masks, above: &Findings) {
+pub(crate) fn overlay(masks: &mut Masks, above: &ScanResult) {
     for (index, present, data) in above.blocks() {
         if data != 0 || masks.contains_key(&index) {
             let mask = masks.entry(index).or_default();

@@ -5,7 +5,7 @@ use crate::cluster::Cluster;
 use crate::data::footprint::{Masks, overlay};
 use crate::units::{ByteSize, Seconds};
 use crate::usage::Counter;
-use client::Survey;
+use client::ImageScan;
 use placement::layers::Snapshot;
 use placement::{Image, Node};
 use serde::Serialize;
@@ -44,7 +44,7 @@ impl ImageSpace {
         let ancestors = cluster.ancestors(image.id)?;
         let pools = ancestors.iter().map(|parent| parent.pool).chain([image.pool]).collect();
         let counter = Counter::start(cluster, image, &pools, Node::knows_layers, limit)?;
-        let mut ask = |pool, image, question| counter.ask(cluster, Survey { pool, image, question });
+        let mut ask = |pool, image, question| counter.ask(cluster, ImageScan { pool, image, question });
         let space = ask(image.pool, image.id, Question::Space)?.space();
         let provisioned_bytes = snapshot.map_or(image.disk_bytes(), |snapshot| snapshot.disk_bytes);
         let mut inherited = Masks::new();

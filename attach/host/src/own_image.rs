@@ -3,7 +3,7 @@
 use crate::Error;
 use admin::system::host_name;
 use attach::tokens::why_refused;
-use drystone::{AdminDone, Client, Hosting, ImageHandle, OpenMode, Options, Tenure};
+use drystone::{AdminDone, Client, FencingToken, Hosting, ImageHandle, OpenMode, Options};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -34,7 +34,7 @@ pub fn open(
     hosting: Hosting,
     name: &str,
     mode: OpenMode,
-    token: Option<Tenure>,
+    token: Option<FencingToken>,
     is_former: impl Fn(&str, u32) -> bool + 'static,
     stop: &AtomicBool,
 ) -> Result<(Client, ImageHandle), Error> {

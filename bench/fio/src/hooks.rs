@@ -330,7 +330,7 @@ unsafe extern "C" fn iomem_alloc(td: *mut ThreadData, bytes: usize) -> c_int {
     0
 }
 
-/// fio frees buffers before it calls `cleanup`, and after an error with operations under way.
+/// fio frees buffers before it calls `cleanup`, and after an error with operations in flight.
 unsafe extern "C" fn iomem_free(td: *mut ThreadData) {
     // SAFETY: as `iomem_alloc`; the mapping is taken exactly once, and nothing refers to it when it goes.
     unsafe {

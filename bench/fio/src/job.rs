@@ -1,4 +1,4 @@
-//! One fio job: a client with one open image, and the operations under way.
+//! One fio job: a client with one open image, and the operations in flight.
 
 use drystone::{
     AdminDone, AdminError, Client, CoreError, Hosting, ImageHandle, IoBuf, IoDone, IoError, OnNoSpace, Op,
@@ -27,7 +27,7 @@ pub struct Start<'a> {
 /// Why something failed.
 #[derive(Debug)]
 pub enum JobError {
-    /// Too much is under way; not an error, fio asks again.
+    /// Too much is in flight; not an error, fio asks again.
     Busy,
     /// `--cluster` makes no sense.
     Address(String),
@@ -46,7 +46,7 @@ pub enum JobError {
 impl fmt::Display for JobError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Busy => write!(f, "too much is under way"),
+            Self::Busy => write!(f, "too much is in flight"),
             Self::Address(text) => {
                 write!(f, "--cluster={text} names no usable address: write IP:PORT[,IP:PORT…]")
             }
@@ -186,7 +186,7 @@ impl Job {
         }
     }
 
-    /// Whether operations are under way.
+    /// Whether operations are in flight.
     pub fn is_busy(&self) -> bool {
         self.client.is_busy()
     }

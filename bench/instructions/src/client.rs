@@ -1,4 +1,4 @@
-//! The client: first it fills every block once, then it keeps some operations under way until `count` are
+//! The client: first it fills every block once, then it keeps some operations in flight until `count` are
 //! done.
 
 use reactor::{ConnId, Env, Event, Frame, Framing, IoBuf, Service, Token};
@@ -11,7 +11,7 @@ use wire::{
     SliceId, Status, block_crc,
 };
 
-/// Operations under way: enough that commits are shared, as at depth 128 of a benchmark with three cores.
+/// Operations in flight: enough that commits are shared, as at depth 128 of a benchmark with three cores.
 const DEPTH: u64 = 32;
 /// Objects in use: their pages fit the cache, and no block is in use twice at a time.
 const OBJECTS: u64 = 16;

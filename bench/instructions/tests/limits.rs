@@ -1,6 +1,6 @@
 //! Instructions per 4 KiB write and read must not grow unnoticed.
 //!
-//! To measure anew (after an improvement the limit should come down, too):
+//! To measure again (after an improvement the limit should come down, too):
 //! `make counts`. It prints what was counted; `MEASURED` below is the only place to change.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -6,7 +6,7 @@ use node::note::Owner;
 use node::{Error, backup, disks};
 use std::io::Read;
 use std::path::PathBuf;
-use store::Belonging;
+use store::DiskLabel;
 use wire::{ClusterId, DiskUuid, GroupId, NodeId, Revision};
 
 /// What is to be written. A backup comes on standard input.
@@ -39,7 +39,7 @@ pub fn run(args: &NoteArgs) -> Result<(), Error> {
         && owner.owns(group, &disks::peek(&args.disk)?)
     {
         let voters = args.voter.iter().map(|voter| (voter.node, voter.address)).collect();
-        disks::stamp(&args.disk, &Belonging { group, revision, voters })?;
+        disks::stamp(&args.disk, &DiskLabel { group, revision, voters })?;
     }
     if let Some(uuid) = args.backup_for {
         let mut packed = Vec::new();

@@ -339,7 +339,7 @@ fn forsaken(seed: u64, disk_us: u64) -> (World, usize, [usize; 2], crate::MetaSt
 }
 
 #[test]
-fn a_log_full_of_what_never_committed_is_written_anew() {
+fn a_log_full_of_what_never_committed_is_rewritten() {
     let (mut w, alone, others, base) = forsaken(13, 50);
     // One leader after another puts entries into this voter's log, and none lives to commit them.
     let mut taken = 0;
@@ -384,7 +384,7 @@ fn what_a_later_leader_has_replaced_does_not_come_back_from_before_a_snapshot() 
 }
 
 #[test]
-fn a_cut_while_the_log_is_written_anew_loses_nothing_acknowledged() {
+fn a_cut_while_the_log_is_rewritten_loses_nothing_acknowledged() {
     for seed in 0..8 {
         let (mut w, alone, others, base) = forsaken(seed, 5_000);
         let last = (base.last_index, base.term);

@@ -131,7 +131,7 @@ fn a_voter_that_comes_back_blank_is_filled_and_votes_again() {
     }
 }
 
-/// A voter that was away and one that was installed anew are a majority that knows nothing of what was confirmed meanwhile.
+/// A voter that was away and one that was reinstalled are a majority that knows nothing of what was confirmed meanwhile.
 #[test]
 fn a_blank_voter_does_not_elect_who_was_away() {
     for seed in 0..20 {
@@ -257,7 +257,7 @@ fn all_regions_gone_and_disks_in_use_is_for_a_person() {
         ],
         serves_alone: true,
     };
-    w.begin_anew();
+    w.start_over();
     for (offset, bytes) in begin.writes(4 << 20, 99).unwrap() {
         w.slots[1].env.write(1 << 20, offset, &bytes);
     }

@@ -198,7 +198,7 @@ fn five_voters_survive_two_crashes() {
 }
 
 #[test]
-fn strangers_and_garbage_are_counted_and_ignored() {
+fn unknown_peers_and_garbage_are_counted_and_ignored() {
     let mut w = world(9, 3);
     let leader = w.elect();
     w.put(leader, "/a", "1");
@@ -207,10 +207,10 @@ fn strangers_and_garbage_are_counted_and_ignored() {
         from: World::id((leader + 1) % 3),
         body: crate::codec::Body::WantEphemeral,
     };
-    let stranger =
+    let non_member =
         crate::codec::Packet { cluster: crate::testing::CLUSTER, from: wire::NodeId(99), ..other.clone() };
     w.with(leader, |meta, env| {
-        meta.on_message(env, stranger.from, &stranger.encode());
+        meta.on_message(env, non_member.from, &non_member.encode());
         meta.on_message(env, other.from, &[1, 2, 3]);
         meta.on_message(env, other.from, &other.encode());
     });

@@ -118,7 +118,7 @@ class Nodes:
 
     @contextmanager
     def hung(self, count: int) -> Iterator[None]:
-        """So many nodes answer nothing, which takes clients longer to notice than a refusal."""
+        """This many nodes answer nothing, which takes clients longer to notice than a refusal."""
         for process in self.processes[:count]:
             process.send_signal(signal.SIGSTOP)
         try:

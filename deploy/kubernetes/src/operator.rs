@@ -1,4 +1,4 @@
-//! The operator. Each round reads the resources and the storage cluster anew and takes the next step, so it can be killed anywhere.
+//! The operator. Each round reads the resources and the storage cluster again and takes the next step, so it can be killed anywhere.
 //! It polls, because most of what it waits for happens in Drystone, where Kubernetes has no events.
 
 mod objects;

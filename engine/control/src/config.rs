@@ -166,7 +166,7 @@ pub struct ControlConfig {
     /// The node's disks; the slices' sizes are replaced by what their stores say.
     pub disks: Vec<Disk>,
     /// What those of them remember that have belonged to a metadata group.
-    pub belongings: Vec<DiskLabel>,
+    pub disk_labels: Vec<DiskLabel>,
     /// The voters that it heard of last, also if all its disks are new: addresses to try, and no more.
     pub last_voters: Vec<Voter>,
     /// What is wrong with the node since its start, for people; published with its record.
@@ -280,7 +280,7 @@ pub struct StatusInner {
     /// The running session.
     pub session: Option<SessionId>,
     /// The metadata group, a revision of its metadata and its voters: whoever assembled the node writes them on its disks.
-    pub belonging: Option<(GroupId, Revision, Vec<Voter>)>,
+    pub label: Option<(GroupId, Revision, Vec<Voter>)>,
     /// The groups whose disks that group has inherited.
     pub succeeds: Vec<GroupId>,
     /// Slices that failed, with the reason.

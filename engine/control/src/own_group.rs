@@ -41,7 +41,7 @@ impl ControlCore {
     /// The group that this node belongs to: as its metadata says, or without any as its disks remember.
     pub(crate) fn belongs_to(&self) -> Option<GroupId> {
         let known = self.belongs.group.as_ref().map(|group| group.identity);
-        known.or_else(|| self.config.belongings.iter().max_by_key(|b| b.revision).map(|b| b.group))
+        known.or_else(|| self.config.disk_labels.iter().max_by_key(|b| b.revision).map(|b| b.group))
     }
 
     /// Takes over what the metadata says of itself: the node's disks are to remember it.
@@ -63,7 +63,7 @@ impl ControlCore {
         self.belongs.group = Some(Rc::new(group));
         self.links.iter_mut().for_each(|link| link.greet_as(env, identity));
         let voters = self.voters_to_remember();
-        self.config.status.set(|status| status.belonging = Some((identity, revision, voters)));
+        self.config.status.set(|status| status.label = Some((identity, revision, voters)));
     }
 
     fn voters_to_remember(&self) -> Vec<Voter> {
@@ -86,7 +86,7 @@ impl ControlCore {
     /// belong to one when they have ever held something.
     fn is_free(&self) -> bool {
         let mut slices = self.config.disks.iter().flat_map(|disk| &disk.slices);
-        self.config.belongings.is_empty()
+        self.config.disk_labels.is_empty()
             && slices.all(|slice| match self.opened.get(&slice.id) {
                 Some(Ok(opened)) => !generation::has_held(opened.generation),
                 _ => false,

@@ -56,7 +56,7 @@ impl Registrar {
     /// A disk that was part of a group founded apart from this one holds what other metadata speaks of.
     fn is_strange(&self, config: &ControlConfig, disk: &Disk) -> Option<Refusal> {
         let group = self.group.as_ref()?.as_ref()?;
-        let theirs = config.belongings.iter().find(|label| label.disk == disk.uuid)?.group;
+        let theirs = config.disk_labels.iter().find(|label| label.disk == disk.uuid)?.group;
         (!group.owns(theirs)).then_some(Refusal::OtherGroup { disk: disk.uuid, theirs })
     }
 

@@ -44,8 +44,8 @@ pub(crate) struct KnownVoter {
 
 fn meta_config(config: &ControlConfig) -> Option<MetaConfig> {
     let region = config.meta?;
-    let remembered = config.belongings.iter().flat_map(|label| &label.voters);
-    let newest = config.belongings.iter().max_by_key(|label| label.revision);
+    let remembered = config.disk_labels.iter().flat_map(|label| &label.voters);
+    let newest = config.disk_labels.iter().max_by_key(|label| label.revision);
     let address = |voter: &Voter| VoterAddress { node: voter.node, address: voter.addr.to_string() };
     Some(MetaConfig {
         node: config.node,
@@ -130,7 +130,7 @@ impl ControlCore {
             known.iter().find(|voter| voter.node == node)?.address.as_ref()?.parse().ok()
         };
         let remembered = || {
-            let mut all = self.config.belongings.iter().flat_map(|label| &label.voters);
+            let mut all = self.config.disk_labels.iter().flat_map(|label| &label.voters);
             all.find(|voter| voter.node == node).map(|voter| voter.addr)
         };
         configured.or_else(registered).or_else(replicated).or_else(published).or_else(remembered)
@@ -202,7 +202,7 @@ impl ControlCore {
         let members = own.map(|own| own.members()).unwrap_or_default();
         all.extend(members.into_iter().filter_map(|node| Some(Voter { node, addr: self.address_of(node)? })));
         all.extend(self.config.voters.iter().chain(&self.config.last_voters));
-        all.extend(self.config.belongings.iter().flat_map(|label| &label.voters));
+        all.extend(self.config.disk_labels.iter().flat_map(|label| &label.voters));
         all.retain(|voter| voter.node != self.config.node);
         if all.is_empty() {
             let nodes = self.view.nodes().values().filter(|node| node.id != self.config.node);

@@ -173,7 +173,7 @@ fn statistics_are_written_and_leave_with_their_pool() {
 }
 
 #[test]
-fn metrics_please_promtool_and_http_survives_strangers() {
+fn metrics_please_promtool_and_http_survives_unknown_peers() {
     let (mut rig, _) = cluster(&[1]);
     let mut get = |text: &[u8]| {
         let mut client = rig.client();
@@ -217,7 +217,7 @@ fn promtool(text: &str) {
 }
 
 #[test]
-fn strangers_are_turned_away_and_nothing_else_is_harmed() {
+fn unknown_peers_are_turned_away_and_nothing_else_is_harmed() {
     let (mut rig, nodes) = cluster(&[1]);
     let mut good = rig.client();
     good.open(&mut rig, 1);
@@ -407,7 +407,7 @@ fn a_node_that_is_no_voter_takes_part_and_changes_voters() {
     assert_eq!(rig.status(extra).session, session, "its lease ended with a voter's");
 }
 
-/// A node is cut off so long after its cluster has settled, loses its lease and returns. How long its authority went on
+/// A node is cut off this long after its cluster has settled, loses its lease and returns. How long its authority went on
 /// without the others, in ms.
 fn authority_after_a_cut(after_ms: u64, planted: Planted) -> u64 {
     let mut rig = Rig::new(&[1, 2, 3]);

@@ -199,7 +199,7 @@ fn placement_groups_leave_a_failed_slice_for_another_of_its_host() {
         records.values().all(moved)
     });
     assert!(given_up(&rig, nodes[1]).is_empty());
-    // While the node is down nothing says that its slice has been mended.
+    // While the node is down nothing says that its slice has been repaired.
     rig.kill(nodes[1]);
     rig.run(3000);
     assert!(records(&rig, nodes[0]).values().all(|record| !record.target.contains(&broken)));
@@ -282,7 +282,7 @@ fn a_disk_that_is_retired_under_a_running_node_is_given_up() {
     assert!(registered(&rig, &nodes), "the node lives, as a voter for one");
     assert_eq!(rig.status(nodes[1]).failed_slices.len(), 2, "still on the map, it has to count as failed");
     off_the_map_it_is_forgotten(&mut rig, &nodes, &mut client, disk);
-    // Started anew it has nothing to serve with, and lives all the same.
+    // After a restart it has nothing to serve with, and lives all the same.
     rig.kill(nodes[1]);
     rig.run(2000);
     let config = rig.config(2);

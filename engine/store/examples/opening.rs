@@ -36,7 +36,7 @@ enum Change {
     Delete,
 }
 
-/// A slice of so many objects, four blocks each, and so many changes since its last checkpoint.
+/// A slice of this many objects, four blocks each, and this many changes since its last checkpoint.
 fn make(objects: u64, records: u64, depth: u64, change: Change) -> (TestEnv, SliceGeometry) {
     let kind = DiskKind { reorder: false, ..DiskKind::default() };
     let mut env = TestEnv::new((objects * 6 * B as u64).next_multiple_of(1 << 30) + (8 << 30), kind, 1);

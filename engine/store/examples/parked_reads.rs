@@ -1,4 +1,4 @@
-//! What reads cost that have to wait for their object's page: one of each page, so many at a time, in a slice that has
+//! What reads cost that have to wait for their object's page: one of each page, this many at a time, in a slice that has
 //! just been opened.
 //!
 //!     cargo run --release -p store --example parked_reads -- [DEPTH...]
@@ -32,23 +32,23 @@ fn measure(env: &mut TestEnv, geometry: SliceGeometry, depth: usize) -> Duration
         let other = env.random() as usize % (i + 1);
         wanted.swap(i, other);
     }
-    let (mut done, mut under_way, mut time) = (0, 0, Duration::ZERO);
+    let (mut done, mut in_flight, mut time) = (0, 0, Duration::ZERO);
     while done < PAGES {
         let start = cpu();
-        while under_way < depth
+        while in_flight < depth
             && let Some(index) = wanted.pop()
         {
             store.read(index, object(1, index), 0, 1).unwrap();
-            under_way += 1;
+            in_flight += 1;
         }
         store.flush(env);
         time += cpu() - start;
-        let (token, result, op) = env.complete().expect("something is under way");
+        let (token, result, op) = env.complete().expect("something is in flight");
         let start = cpu();
         store.on_event(env, token, result, op);
         while let Some(event) = store.poll() {
             assert!(matches!(event, StoreEvent::Read { result: Ok(_), .. }), "{event:?}");
-            (done, under_way) = (done + 1, under_way - 1);
+            (done, in_flight) = (done + 1, in_flight - 1);
         }
         time += cpu() - start;
     }

@@ -11,7 +11,7 @@
 //! | 8 | 4 | CRC-32 of everything behind it, contents included |
 //! | 12 | 4 | version, 1 |
 //! | 16 | 8 | number: the higher of the two counts |
-//! | 24 | 16 | disk: one that was prepared anew has none of its former life |
+//! | 24 | 16 | disk: one that was prepared again has none of its former life |
 //! | 40 | 4 | bytes of the contents |
 //! | 44 | 20 | zero |
 //! | 64 | | contents: opaque here |

@@ -199,7 +199,7 @@ impl SliceStore {
         self.active.logged() < times * self.changes_room().min(u64::from(pages) * LOGGED_PER_PAGE)
     }
 
-    /// Whether mutations must wait for a checkpoint that is under way: memory and log are bounded.
+    /// Whether mutations must wait for a checkpoint that is in progress: memory and log are bounded.
     pub fn overlay_is_full(&self) -> bool {
         !self.checkpoint.is_idle() && self.has_grown(2) && !self.may_grow(2, self.frozen.page_count())
     }

@@ -44,7 +44,7 @@
 //!
 //! While two small commits are in flight the next one fills instead of following them. Replay verifies the data of every
 //! commit not yet known durable when a later one was issued, so no order among device writes is assumed, and no atomicity
-//! beyond the checksum's. A slice with nothing under way says within a second, in an empty commit, that its last one is
+//! beyond the checksum's. A slice with nothing in flight says within a second, in an empty commit, that its last one is
 //! durable: a block that decays at rest is then found by its checksum, and not taken for a torn commit.
 
 use crate::bytes::*;

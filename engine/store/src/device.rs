@@ -12,7 +12,7 @@ const SUPER_COPIES: u64 = 2;
 
 impl Ops {
     /// Operations that the device has, but for a discard: how long that takes says nothing of the others.
-    pub(crate) fn under_way(&self) -> usize {
+    pub(crate) fn in_flight(&self) -> usize {
         self.kinds.len() - self.free.len() - usize::from(self.discards)
     }
 }
@@ -32,7 +32,7 @@ impl SliceStore {
             return;
         }
         // This one is the only one.
-        if self.ops.under_way() == 1 {
+        if self.ops.in_flight() == 1 {
             self.ops.busy_since = now;
         }
     }
@@ -46,22 +46,22 @@ impl SliceStore {
         let started = self.ops.started.get(id).copied().unwrap_or(now);
         self.counters.device_ops += 1;
         self.counters.device_wait_ns += now.since(started);
-        if self.ops.under_way() == 0 {
+        if self.ops.in_flight() == 0 {
             self.counters.device_busy_ns += now.since(self.ops.busy_since);
         }
     }
 
-    /// Since when the oldest operation that the device has not ended is under way.
+    /// Since when the oldest operation that the device has not ended is in flight.
     pub fn oldest_operation(&self) -> Option<Mono> {
-        let under_way = |(kind, started): (&OpKind, &Mono)| {
+        let in_flight = |(kind, started): (&OpKind, &Mono)| {
             (!matches!(kind, OpKind::Idle | OpKind::Discard)).then_some(*started)
         };
-        self.ops.kinds.iter().zip(&self.ops.started).filter_map(under_way).min()
+        self.ops.kinds.iter().zip(&self.ops.started).filter_map(in_flight).min()
     }
 
-    /// Operations ended, and time in which there was one under way, until now.
+    /// Operations ended, and time in which there was one in flight, until now.
     pub fn device_use(&self, env: &dyn Env) -> (u64, u64) {
-        let running = if self.ops.under_way() > 0 { env.now().since(self.ops.busy_since) } else { 0 };
+        let running = if self.ops.in_flight() > 0 { env.now().since(self.ops.busy_since) } else { 0 };
         (self.counters.device_ops, self.counters.device_busy_ns + running)
     }
 
@@ -69,7 +69,7 @@ impl SliceStore {
     /// copy after one that could not be read: one bad sector is no dead device. Nothing is written, and nothing is done
     /// while the device has something to do anyway.
     pub fn probe(&mut self, env: &mut dyn Env) {
-        let idle = self.ops.under_way() == 0 && !self.has_backlog();
+        let idle = self.ops.in_flight() == 0 && !self.has_backlog();
         if self.life != Life::Running || !idle {
             return;
         }

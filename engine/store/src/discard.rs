@@ -51,7 +51,7 @@ pub(crate) struct Discards {
     /// Where to look next.
     cursor: u64,
     /// What the drive is working on.
-    under_way: Option<Run>,
+    in_flight: Option<Run>,
     /// Ranges left for this turn.
     left: u32,
     /// Device operations that had ended by the last turn.
@@ -71,11 +71,11 @@ enum State {
 impl Discards {
     /// Blocks that are free as soon as the drive has done its work.
     pub(crate) fn blocks(&self) -> u64 {
-        self.under_way.map_or(0, |run| run.len)
+        self.in_flight.map_or(0, |run| run.len)
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.under_way.is_none()
+        self.in_flight.is_none()
     }
 }
 
@@ -139,7 +139,7 @@ impl SliceStore {
             return;
         };
         self.discards.left -= 1;
-        self.discards.under_way = Some(run);
+        self.discards.in_flight = Some(run);
         self.submit_discard(env, run);
     }
 
@@ -158,7 +158,7 @@ impl SliceStore {
 
     /// The drive has done its work, or refuses.
     pub(crate) fn discarded(&mut self, env: &mut dyn Env, result: Result<(), DiskError>) {
-        let Some(run) = self.discards.under_way.take() else { return };
+        let Some(run) = self.discards.in_flight.take() else { return };
         self.space.release_run(run);
         match result {
             Ok(()) => {

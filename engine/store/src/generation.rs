@@ -6,7 +6,7 @@
 //! that again. So openings leave random digits in the lower half, the first one where the count rises, the others
 //! behind it: the original still has all digits that the cluster remembers, and a copy has others.
 
-/// Bits before each digit and bits in it. Where all are taken the last one stays: so many openings in a row without any
+/// Bits before each digit and bits in it. Where all are taken the last one stays: this many openings in a row without any
 /// change between them are rare, and a copy made after them is told by the next change.
 const DIGITS: [(u32, u32); 3] = [(16, 16), (8, 8), (0, 8)];
 

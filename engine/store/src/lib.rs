@@ -60,6 +60,6 @@ pub use groups::{DIGEST_BUCKETS, Digests, Group, GroupOf, HINTS_MAX, HISTORY_CHA
 pub use planted::Bug;
 pub use prefetch::ComingWrites;
 pub use store::SliceStore;
-pub use superblock::{Belonging, DiskPlan, DiskSuper, PrepareError, SliceEntry, SliceSuper, SuperError};
+pub use superblock::{DiskLabel, DiskPlan, DiskSuper, PrepareError, SliceEntry, SliceSuper, SuperError};
 pub use tentative::{Held, ShardChange, ShardStates};
 pub use types::*;

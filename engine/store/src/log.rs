@@ -24,11 +24,11 @@ const COMMIT_DATA_BLOCKS_MAX: usize = IOV_MAX - 1;
 /// lone write stays one device write. No more is asked than a commit with one object takes: where free space
 /// is in short runs, looking for a longer one each time costs more than writing in two pieces now and then.
 const EXTENT_LEFT_MAX: u64 = OBJECT_BLOCKS as u64 + 1;
-/// Small commits in flight at once. While so many are, the next one fills: each costs a block of its own, a
+/// Small commits in flight at once. While this many are, the next one fills: each costs a block of its own, a
 /// checksum over it and a device write, so under load a few large ones are cheaper than many small ones,
 /// and their own completions come often enough. A lone writer never waits.
 const COMMITS_SMALL_MAX: usize = 2;
-/// From so many records or data blocks on a commit is not small: its own block is then a small part of it.
+/// From this many records or data blocks on a commit is not small: its own block is then a small part of it.
 const COMMIT_WORTH_RECORDS: usize = 16;
 const COMMIT_WORTH_BLOCKS: usize = 16;
 
@@ -283,7 +283,7 @@ impl SliceStore {
         commit.pieces.push(Piece { addr, blocks, bufs });
     }
 
-    /// To be called once a second, before `flush`. When nothing is under way, the last commits are named as
+    /// To be called once a second, before `flush`. When nothing is in flight, the last commits are named as
     /// durable by an empty one: otherwise their data would be verified again at the next opening, and a block
     /// of it that decays meanwhile would look like a commit that a power cut has torn.
     pub fn rest(&mut self) {

@@ -33,7 +33,7 @@ const CLEAR_SLOTS_STEP: u32 = 128;
 const CLEAR_SHARE: u64 = 4;
 /// Nothing is cleared on a slice of which less than this part is free: it would move much and gain little.
 const CLEAR_FREE_SHARE: u64 = 20;
-/// Calls of `rest`, one a second, for which nothing is cleared after the whole slice was, in vain.
+/// Calls of `rest`, one a second, for which nothing is cleared after clearing the whole slice did not help.
 const CLEAR_PAUSE_RESTS: u32 = 3_600;
 /// What a device operation costs beside its bytes, and a look at a slot, in bytes that take as long to read.
 const PIECE_COST_BYTES: u64 = 12 << 10;
@@ -69,7 +69,7 @@ pub(crate) struct Moves {
     waiting: u64,
     word: usize,
     /// Empty before the first one.
-    under_way: Vec<Option<Move>>,
+    in_flight: Vec<Option<Move>>,
     running: usize,
     /// Blocks that moves have taken and no record names yet.
     taken: u64,
@@ -161,7 +161,7 @@ impl Moves {
     }
 
     fn get(&mut self, id: usize) -> Option<&mut Move> {
-        self.under_way.get_mut(id)?.as_mut()
+        self.in_flight.get_mut(id)?.as_mut()
     }
 }
 
@@ -175,7 +175,7 @@ impl SliceStore {
 
     /// Moves that have begun and not ended; `MOVES_MAX` at most.
     #[inline]
-    pub fn moves_under_way(&self) -> usize {
+    pub fn moves_in_flight(&self) -> usize {
         self.moves.running
     }
 
@@ -249,11 +249,11 @@ impl SliceStore {
     }
 
     fn begin_move(&mut self, object: ObjectId, mask: u32, in_order: bool, pieces: u32) -> Option<u64> {
-        self.moves.under_way.resize_with(MOVES_MAX, || None);
-        let id = self.moves.under_way.iter().position(Option::is_none)?;
+        self.moves.in_flight.resize_with(MOVES_MAX, || None);
+        let id = self.moves.in_flight.iter().position(Option::is_none)?;
         self.read_to_move(id as u64, object, mask).ok()?;
         let (from, to) = Default::default();
-        *self.moves.under_way.get_mut(id)? =
+        *self.moves.in_flight.get_mut(id)? =
             Some(Move { object, in_order, from, to, writes: 0, failed: false });
         self.moves.running += 1;
         Some(u64::from(pieces) * PIECE_COST_BYTES + 2 * u64::from(mask.count_ones()) * BLOCK_BYTES as u64)
@@ -348,7 +348,7 @@ impl SliceStore {
 
     /// Gives back what a move has taken and not logged.
     pub(crate) fn end_move(&mut self, id: usize) {
-        let Some(this) = self.moves.under_way.get_mut(id).and_then(Option::take) else { return };
+        let Some(this) = self.moves.in_flight.get_mut(id).and_then(Option::take) else { return };
         for start in this.to.into_iter().filter(|to| *to != 0) {
             self.space.release_run(Run { start, len: 1 });
             self.moves.taken -= 1;

@@ -4,7 +4,7 @@
 //! read once and what the overlay says is laid over it, so that exactly the blocks in use are marked, each
 //! once. The time is linear in what is stored. At the end the device is flushed (what replay has seen may
 //! have been in a volatile cache only) and both superblock copies name a new incarnation and the last valid
-//! commit: nothing left over from behind the log's end can ever be taken for valid again.
+//! commit: nothing left over from past the log's end can ever be taken for valid again.
 
 use std::collections::VecDeque;
 use std::ops::Range;

@@ -99,7 +99,7 @@ pub(crate) struct Ops {
     limit: u32,
     /// When each was given to the environment, by token.
     pub(crate) started: Vec<Mono>,
-    /// Since when there has always been one under way.
+    /// Since when there has always been one in flight.
     pub(crate) busy_since: Mono,
     /// One of them is a discard, which nobody waits for.
     pub(crate) discards: bool,
@@ -332,7 +332,7 @@ impl SliceStore {
             && self.log.is_idle()
             && self.checkpoints_are_over()
             && self.discards.is_idle()
-            && self.moves_under_way() == 0
+            && self.moves_in_flight() == 0
             && self.reads.in_progress() == 0
         {
             self.life = Life::Closed;
@@ -415,7 +415,7 @@ impl SliceStore {
             read_bytes: self.counters.read_bytes,
             page_hits: self.counters.page_hits,
             page_misses: self.counters.page_misses,
-            in_flight: (self.ops.under_way() + self.ops.backlog.len()) as u64,
+            in_flight: (self.ops.in_flight() + self.ops.backlog.len()) as u64,
             device_ops: self.counters.device_ops,
             device_wait_ns: self.counters.device_wait_ns,
             device_busy_ns: self.counters.device_busy_ns,

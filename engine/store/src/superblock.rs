@@ -142,7 +142,7 @@ impl SliceEntry {
 /// Whose a disk is, and where its metadata is to be found. A node that has lost its own part of the metadata knows by
 /// this that there is some.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Belonging {
+pub struct DiskLabel {
     /// The metadata group.
     pub group: GroupId,
     /// Revision of the metadata at which this was true: metadata that ends before it is an older state.
@@ -151,7 +151,7 @@ pub struct Belonging {
     pub voters: Vec<(NodeId, SocketAddr)>,
 }
 
-impl Belonging {
+impl DiskLabel {
     fn encode_into(&self, block: &mut [u8]) {
         put_u128(block, GROUP, self.group.0);
         put_u64(block, GROUP + 16, self.revision.0);
@@ -201,7 +201,7 @@ pub struct DiskSuper {
     /// Its slices.
     pub slices: Vec<SliceEntry>,
     /// Whose it is; `None` until its node has been part of a metadata group.
-    pub belongs: Option<Belonging>,
+    pub belongs: Option<DiskLabel>,
 }
 
 fn check_common(bytes: &[u8], magic: u64) -> Result<(), SuperError> {
@@ -275,7 +275,7 @@ impl DiskSuper {
                     }
                 })
                 .collect(),
-            belongs: Belonging::decode(bytes)?,
+            belongs: DiskLabel::decode(bytes)?,
         };
         if count > SLICES_MAX || !count.is_power_of_two() {
             return Err(SuperError::Invalid);

@@ -219,7 +219,7 @@ pub struct OpenReport {
     pub commits: u64,
     /// Records replayed.
     pub records: u64,
-    /// Commits behind the log's end that were cut off because they were incomplete: never acknowledged.
+    /// Commits past the log's end that were cut off because they were incomplete: never acknowledged.
     pub cut: u64,
 }
 
@@ -376,7 +376,7 @@ pub struct StoreStats {
     pub device_ops: u64,
     /// Time they took, each from its submission to its end.
     pub device_wait_ns: u64,
-    /// Time in which at least one was under way, up to the last moment when none was.
+    /// Time in which at least one was in flight, up to the last moment when none was.
     pub device_busy_ns: u64,
     /// Reads in progress.
     pub reads: u64,

@@ -18,7 +18,7 @@ fn a_disk_remembers_whose_it_is_and_one_that_does_not_has_zeroes_there() {
     assert!(disk.encode()[3168..].iter().all(|byte| *byte == 0));
     let voters = [(1, "10.0.0.1:7700"), (2, "[fd00::2]:7701")];
     let voters = voters.map(|(node, addr)| (NodeId(node), addr.parse().unwrap())).to_vec();
-    disk.belongs = Some(Belonging { group: GroupId(0xabc), revision: Revision(17), voters });
+    disk.belongs = Some(DiskLabel { group: GroupId(0xabc), revision: Revision(17), voters });
     let bytes = disk.encode();
     assert_eq!(DiskSuper::decode(&bytes, 1 << 34, None), Ok(disk));
     assert_eq!(

@@ -5,7 +5,7 @@ use store::{SliceStore, StoreEvent, StoreOptions};
 const OBJECTS: u64 = 400;
 const OBJECT: u64 = 32 * B as u64;
 
-/// So many seconds as a node's core spends them on a slice with nothing to do.
+/// This many seconds as a node's core spends them on a slice with nothing to do.
 fn rest(env: &mut TestEnv, store: &mut SliceStore, seconds: u32) {
     for _ in 0..seconds {
         store.rest();

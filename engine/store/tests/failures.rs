@@ -111,7 +111,7 @@ fn checksums_are_right_after_every_way_of_writing_at_every_alignment() {
     assert!(report.findings.is_empty(), "{:?}", report.findings);
 }
 
-/// A device that fails one write after so many, and all behind it: whatever that write was for.
+/// A device that fails one write after this many, and all behind it: whatever that write was for.
 #[test]
 fn whichever_device_write_fails_the_slice_opens_again_with_everything_acknowledged() {
     for error in [DiskError::Io(5), DiskError::NoSpace] {
@@ -161,7 +161,7 @@ fn on_cpu() -> u64 {
     text.split(' ').next().and_then(|ns| ns.parse().ok()).unwrap()
 }
 
-/// Opens a slice of so many objects, written in an order that nothing likes: downwards in stripes, with
+/// Opens a slice of this many objects, written in an order that nothing likes: downwards in stripes, with
 /// every third one deleted and purged so that slots are used again. Device reads, and time on the processor.
 fn opening_of(objects: u64) -> (u64, u64) {
     let kind = DiskKind { reorder: false, ..DiskKind::default() };

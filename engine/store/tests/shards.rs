@@ -330,7 +330,7 @@ fn a_scattered_shard_is_put_in_order_but_not_beside_a_tentative_state() {
         slice.store.rest();
         scan(&mut slice);
         slice.store.move_next().unwrap();
-        assert_eq!(slice.store.moves_under_way(), 1);
+        assert_eq!(slice.store.moves_in_flight(), 1);
         if moved == 0 {
             slice.write(0, [9, 10], 1).unwrap();
         }

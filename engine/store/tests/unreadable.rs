@@ -10,7 +10,7 @@ fn killed(n: u64) -> (TestEnv, SliceGeometry) {
     killed_after(n, 1)
 }
 
-/// The same with so many objects in each commit.
+/// The same with this many objects in each commit.
 fn killed_after(n: u64, each: u64) -> (TestEnv, SliceGeometry) {
     let mut env = TestEnv::new(64 << 20, DiskKind::default(), 1);
     let geometry = prepare(&mut env);
@@ -79,7 +79,7 @@ fn one_superblock_copy_that_cannot_be_read_is_replaced_by_the_other() {
         let (mut store, report) = try_default(&mut env, geometry).unwrap();
         assert_eq!(report.objects, 1100);
         assert_eq!(read_now(&mut env, &mut store, object(1, 1099), 0, 1), Ok(vec![1100]));
-        assert!(env.unreadable.is_empty(), "it was written anew");
+        assert!(env.unreadable.is_empty(), "it was rewritten");
     }
     let (mut env, geometry) = killed(1);
     let first = geometry.offset / B as u64;

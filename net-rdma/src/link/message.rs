@@ -22,15 +22,15 @@ use wire::{BLOCK_BYTES, HEADER_BYTES};
 
 /// What a message's head takes: header, all checksums that a frame can have, and a descriptor.
 pub const HEAD_BYTES: usize = 256;
-/// Payloads of up to so many bytes travel inside the message: the block that most writes and reads are.
+/// Payloads of up to this many bytes travel inside the message: the block that most writes and reads are.
 pub const SMALL_PAYLOAD_BYTES: usize = BLOCK_BYTES;
-/// Larger payloads are fetched by the receiver, so many bytes with each RDMA READ: one object's data.
+/// Larger payloads are fetched by the receiver, this many bytes with each RDMA READ: one object's data.
 pub const PART_BYTES: usize = 128 * 1024;
 
 /// Headers that fit into a message's head.
 pub(super) const HEADERS_IN_HEAD: usize = HEAD_BYTES / HEADER_BYTES;
 /// Frames without payload that travel in one message at most: answers and small requests of one turn. Each message costs
-/// packets, an acknowledgement and a receive; a receiver keeps so many frames for each of its receives at most.
+/// packets, an acknowledgement and a receive; a receiver keeps this many frames for each of its receives at most.
 pub(super) const HEADERS_MAX: usize = 16;
 const _: () = assert!((HEADERS_MAX - HEADERS_IN_HEAD) * HEADER_BYTES <= BLOCK_BYTES);
 

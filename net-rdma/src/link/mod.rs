@@ -161,7 +161,7 @@ impl Link {
         self.fetches = true;
     }
 
-    /// The peer has so many receives.
+    /// The peer has this many receives.
     pub(crate) fn grant(&mut self, receives: u16) {
         self.outgoing.grant(receives);
     }

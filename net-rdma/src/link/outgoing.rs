@@ -51,10 +51,10 @@ struct Window {
     lent: Option<u64>,
 }
 
-/// At most one of so many parts of the arena may lie in the queue to one peer that has connected to us: its answers, of
+/// At most one of this many parts of the arena may lie in the queue to one peer that has connected to us: its answers, of
 /// which it decides how many there are. The other connections have the rest.
 const ANSWERS_PART_MAX: usize = 2;
-/// From one of so many parts on the peer has to hurry (see `Patience`): more than an honest one's answers come to in the
+/// From one of this many parts on the peer has to hurry (see `Patience`): more than an honest one's answers come to in the
 /// time that it takes them.
 const QUEUED_PART_MUCH: usize = 8;
 

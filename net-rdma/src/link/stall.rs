@@ -6,7 +6,7 @@ use reactor::Mono;
 /// How often connections are looked at for whether their peer does what it owes, in milliseconds. Also the longest time
 /// for which a broken queue pair goes unnoticed on devices whose errors do not wake a core.
 pub(crate) const STALL_CHECK_MS: u64 = 500;
-/// Nothing from the peer or its device for so long, although something is owed: the connection ends, as a TCP
+/// Nothing from the peer or its device for this long, although something is owed: the connection ends, as a TCP
 /// connection does whose bytes nobody acknowledges.
 pub(crate) const STALL_MS: u64 = 5_000;
 /// How long a frame may wait, whatever the peer does meanwhile: one that takes a message now and then is not a slow one

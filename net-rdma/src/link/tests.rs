@@ -366,7 +366,7 @@ fn a_valid_header_with_lying_lengths_is_refused() {
     }
 }
 
-/// A message's head and block with so many headers, as they are sent.
+/// A message's head and block with this many headers, as they are sent.
 fn headers(count: usize) -> (Vec<u8>, Vec<u8>) {
     let (mut all, mut one) = (Vec::new(), Vec::new());
     for request in 0..count as u64 {

@@ -147,7 +147,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     let mut control = control_config(config, &disks, &hands, meta.as_deref(), registry, status.clone());
     control.last_voters.extend(memo.iter().flat_map(|memo| &memo.voters));
     // Disks that were prepared again may be meant for a new cluster: the directory does not bind them to the old one.
-    control.belongings.extend(memo.filter(|_| disks.is_empty()));
+    control.disk_labels.extend(memo.filter(|_| disks.is_empty()));
     control.problems = problems;
     control.problems.extend(lack.map(|what| Problem { disk: None, what }));
     control.links = Some(LinksPage::new(move || links::page(&linked)));
@@ -280,7 +280,7 @@ fn control_config(
         data_cores: hands.len() as u16,
         disks: disks.iter().map(published).collect(),
         last_voters: Vec::new(),
-        belongings: disks.iter().filter_map(label_of).collect(),
+        disk_labels: disks.iter().filter_map(label_of).collect(),
         problems: Vec::new(),
         session: None,
         lease_ttl_ms: control::LEASE_TTL_MS,

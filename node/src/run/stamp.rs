@@ -10,7 +10,7 @@ use admin::system::process::beside;
 use control::{Phase, StatusInner, Voter};
 use std::path::PathBuf;
 use std::thread::JoinHandle;
-use store::Belonging;
+use store::DiskLabel;
 use wire::{ClusterId, GroupId, NodeId, Revision};
 
 /// What the control core says of the node's metadata.
@@ -49,7 +49,7 @@ impl Stamper {
 
     /// Looks at what is said now.
     pub fn look(&mut self, status: &StatusInner) {
-        let Some(now) = &status.belonging else { return };
+        let Some(now) = &status.label else { return };
         let owner = || Owner {
             of_cluster: Some(self.cluster),
             of_node: Some(self.node),
@@ -72,7 +72,7 @@ impl Stamper {
 
 fn write(place: Place, owner: Owner, (group, revision, voters): Said) -> Option<JoinHandle<()>> {
     let voters = voters.into_iter().map(|voter| (voter.node, voter.addr)).collect();
-    let belongs = Belonging { group, revision, voters };
+    let belongs = DiskLabel { group, revision, voters };
     beside("stamp", move || match place {
         Place::Directory(memo) => memo.write(belongs),
         Place::Config(path) => {
@@ -92,7 +92,7 @@ fn write(place: Place, owner: Owner, (group, revision, voters): Said) -> Option<
 
 /// Addresses in the file stay: after a move they are newer than the metadata's. A list of several never becomes one of a single
 /// voter, who would found a cluster alone if it lost its state.
-fn name_voters(document: &mut Document, now: &Belonging) -> Result<(), Error> {
+fn name_voters(document: &mut Document, now: &DiskLabel) -> Result<(), Error> {
     let named = document.values()?.cluster.voters.unwrap_or_default();
     let voter = |&(node, address)| {
         named.iter().find(|voter| voter.node == node).cloned().unwrap_or(config::Voter { node, address })

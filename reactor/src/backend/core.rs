@@ -2,12 +2,12 @@
 //!
 //! `CoreEnv` is everything but the service and implements the environment's traits; `Core` joins the two
 //! and turns. A turn costs one system call, which submits and waits, and under load a few more (`gather`). Polled drives
-//! cost one more while operations are under way there (`polled`).
+//! cost one more while operations are in flight there (`polled`).
 //!
 //! The loop spins for a short window before it sleeps, and learns when spinning is useless because whoever it waits for needs
 //! the same CPU. Messages are small values: checksums of up to four blocks lie in them, longer lists are shared and their
 //! memory is reused, so that queues and tables move little. Buffers come from one arena per core that asks for large pages.
-//! Queues that run empty begin anew at their start, where the cache has them.
+//! Queues that run empty start over at their beginning, where the cache has them.
 
 use super::clock;
 use super::disk::Disks;
@@ -35,7 +35,7 @@ use wire::CoreId;
 
 /// Completions reaped in one batch: bounds the time between two submissions.
 const BATCH_COMPLETIONS: usize = 256;
-/// Events given to the service in one batch. While so many wait, nothing is taken from disks and transports: whoever sends
+/// Events given to the service in one batch. While this many wait, nothing is taken from disks and transports: whoever sends
 /// more than the service handles has to wait, and not our memory to grow.
 const BATCH_EVENTS: usize = 512;
 /// Time after which a batch ends early, in nanoseconds, and how many events lie between two looks at the clock: a few
@@ -97,7 +97,7 @@ pub struct CoreOptions {
     pub disk_patience: Duration,
     /// Size of its arena. Memory is taken when first used.
     pub arena_bytes: usize,
-    /// At most so much of the arena, from its start, is registered with the kernel, which takes that
+    /// At most this much of the arena, from its start, is registered with the kernel, which takes that
     /// memory at once.
     pub registered_bytes_max: usize,
     /// Whether drives are polled. Not for a core that is waited for through its eventfd, which polled completions

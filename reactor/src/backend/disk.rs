@@ -23,7 +23,7 @@ pub const DISK_OPS_MAX: usize = 1024;
 /// take the room of the others.
 const OPS_PER_DISK_MIN: usize = 128;
 /// How long an operation waits before it is submitted again after EAGAIN: some kernels pass on that a drive's queue is
-/// full (before 6.1.16, and others made from such), and a drive with moving parts needs about so long to end something.
+/// full (before 6.1.16, and others made from such), and a drive with moving parts needs about this long to end something.
 const PAUSE: Duration = Duration::from_millis(10);
 /// The same for the kernel.
 static PAUSE_SPEC: types::Timespec = types::Timespec::new().nsec(PAUSE.subsec_nanos());
@@ -239,7 +239,7 @@ impl Disks {
 }
 
 impl Disks {
-    /// Whether operations are under way that nobody hears of without looking.
+    /// Whether operations are in flight that nobody hears of without looking.
     pub(crate) fn is_polling(&self) -> bool {
         self.polled.is_busy()
     }
@@ -267,7 +267,7 @@ impl Disks {
     }
 }
 
-/// Slots for so many disks, and how many of them one disk may have.
+/// Slots for this many disks, and how many of them one disk may have.
 fn room(disks: usize) -> (usize, usize) {
     if disks == 0 {
         return (0, 0);

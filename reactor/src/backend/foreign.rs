@@ -11,7 +11,7 @@ use std::ptr::NonNull;
 use std::time::Duration;
 use wire::CoreId;
 
-/// A host that has not polled for so long, in milliseconds, was away: what came in time meanwhile must not be judged by
+/// A host that has not polled for this long, in milliseconds, was away: what came in time meanwhile must not be judged by
 /// when it is looked at. Shorter than any time that a transport gives somebody.
 const AWAY_MS: u64 = 100;
 /// Turns without an event after which `poll` returns to a host that may wait for the eventfd next: far more than follow
@@ -78,7 +78,7 @@ impl<S: Service> ForeignCore<S> {
         // Somebody may wait for the eventfd next: nothing may be left to do then, and whatever comes has to signal it.
         for _ in 0..SILENT_TURNS_MAX {
             // Before looking, also when there turns out to be nothing: whoever waits for it next would wake at once, again
-            // and again. What comes after this signals anew.
+            // and again. What comes after this signals again.
             self.clear_eventfd();
             if wait.is_none() && self.is_quiet() && self.core.env.arm()? {
                 return Ok(0);

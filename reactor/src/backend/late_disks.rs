@@ -26,7 +26,7 @@ pub struct LateDisks {
 }
 
 impl LateDisks {
-    /// None yet, behind so many disks that were there at the start.
+    /// None yet, behind this many disks that were there at the start.
     pub fn behind(disks: usize) -> Self {
         Self { first: u16::try_from(disks).unwrap_or(u16::MAX), files: Arc::default() }
     }

@@ -130,7 +130,7 @@ pub struct Link {
     /// How long RDMA's probe took, there and back, in microseconds; known to the side that sent it. As the loop's clock
     /// shows it, which is read once for a batch of events: no more than a hint on a busy core.
     pub probe_us: Option<u64>,
-    /// How often RDMA was tried in vain or broke: on this connection, and where we made it, on those to the same address
+    /// How often RDMA failed to connect or broke: on this connection, and where we made it, on those to the same address
     /// before.
     pub failures: u32,
     /// Why it did so last.
@@ -347,7 +347,7 @@ impl LinkTable {
         self.rows().links.get(&conn).map(|link| link.peer)
     }
 
-    /// The connections as they are now, oldest slot first, then the peers that are tried in vain.
+    /// The connections as they are now, oldest slot first, then the peers that cannot be reached.
     pub fn list(&self) -> Vec<Link> {
         self.rows().list(clock::mono())
     }

@@ -1,8 +1,8 @@
 //! A core's second ring, for drives whose driver has queues to poll.
 //!
 //! Completions of such a ring (IORING_SETUP_IOPOLL) raise no interrupt: they are found when somebody looks. The loop
-//! therefore looks in every turn while operations are under way here, and cannot sleep meanwhile; with nothing under
-//! way it parks in its ordinary ring as ever. A drive that ends nothing for a while is looked at less often: it must
+//! therefore looks in every turn while operations are in flight here, and cannot sleep meanwhile; with nothing in
+//! flight it parks in its ordinary ring as ever. A drive that ends nothing for a while is looked at less often: it must
 //! not keep the CPU busy for ever.
 //!
 //! Only reads and writes come here. Flushes and discards are the ordinary ring's, and so is whatever this one refuses.
@@ -16,7 +16,7 @@ use crate::env::{DiskOp, Mono};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long operations may be under way without any ending before the loop sleeps between two looks: longer than
+/// How long operations may be in flight without any ending before the loop sleeps between two looks: longer than
 /// any drive that is worth polling takes.
 const PATIENCE_NS: u64 = 10_000_000;
 /// Such a sleep.
@@ -100,7 +100,7 @@ impl PollRing {
         }
     }
 
-    /// Whether operations are under way here.
+    /// Whether operations are in flight here.
     pub(crate) fn is_busy(&self) -> bool {
         self.ring.as_ref().is_some_and(|ring| ring.outstanding() > 0)
     }
@@ -108,7 +108,7 @@ impl PollRing {
     /// Submits what is queued and looks once for completions. Returns how long the loop may sleep afterwards.
     pub(crate) fn look(&mut self, now: Mono) -> Result<Duration, CoreError> {
         let Some(ring) = &mut self.ring else { return Ok(Duration::ZERO) };
-        // Nothing under way but what is still queued: patience begins anew.
+        // Nothing in flight but what is still queued: patience starts over.
         if ring.outstanding() <= ring.queued() {
             self.last = now;
         }

@@ -82,7 +82,7 @@ pub struct CoreStats {
     pub rdma_work_requests: Counter,
     /// Payloads that were copied because the RDMA device cannot reach where they lie.
     pub rdma_copies: Counter,
-    /// Times RDMA was tried with a peer in vain: the connection stayed on TCP.
+    /// Times RDMA failed to connect to a peer: the connection stayed on TCP.
     pub rdma_refusals: Counter,
     /// Connections that broke while they used RDMA.
     pub rdma_breaks: Counter,

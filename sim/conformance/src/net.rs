@@ -410,7 +410,7 @@ fn garbage(world: &mut dyn World) -> Result<(), String> {
     same("frames of the good connection", good.all(), (0..FRAMES).collect())
 }
 
-/// The version of the stranger in `other_version`.
+/// The version of the unknown peer in `other_version`.
 const STRANGE: u8 = 99;
 
 /// What a peer of another version begins with: a header that is shorter than ours, and more that nobody can read.
@@ -463,11 +463,11 @@ fn other_version(world: &mut dyn World) -> Result<(), String> {
             )
         }),
     ])?;
-    run_for(world, "the stranger's end", &log, 1)?;
+    run_for(world, "the unknown peer's end", &log, 1)?;
     run_for(world, "the listener's end", &ended, 1)?;
     let mut due = Vec::new();
     prelude::farewell().encode_into(&BlockCrcs::default(), &mut due);
-    same("what the stranger saw", log.all(), vec![(due, CloseReason::Peer)])?;
+    same("what the unknown peer saw", log.all(), vec![(due, CloseReason::Peer)])?;
     same("the listener's reason", ended.all(), vec![CloseReason::Protocol(HeaderError::Protocol(STRANGE))])
 }
 

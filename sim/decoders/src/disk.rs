@@ -1,6 +1,6 @@
 //! Bytes from a disk: superblocks, commit blocks, log records, and the offline check over a whole small disk.
 //!
-//! An input is a selector and then blocks: number (u16), length (u16), so many bytes; the rest of a block and
+//! An input is a selector and then blocks: number (u16), length (u16), that many bytes; the rest of a block and
 //! all other blocks are zero. With bit 0 of the selector, checksums are made right before decoding, so that
 //! the fuzzer gets behind them. With bit 7 the input is records of the log instead.
 use std::collections::BTreeMap;

@@ -18,12 +18,12 @@ use wire::BLOCK_BYTES;
 const WORK: Token = Token(0xad << 56);
 /// Blocks read at a time when a region is looked at as a whole.
 const LOOK_BLOCKS: u64 = 32;
-/// A region that waits for its next program gets it at one tick of so many.
+/// A region that waits for its next program gets it at one tick of this many.
 const STARTS_ONE_IN: u64 = 3;
 /// Reads begin with this in their buffer, so that a reply that fills nothing is seen.
 const POISON: u8 = 0xdd;
 
-/// What an operation under way is.
+/// What an operation in flight is.
 #[derive(Clone, Copy, Debug)]
 enum What {
     /// Pages with serial numbers from here on.
@@ -90,7 +90,7 @@ pub struct AppClient {
     handles: Vec<Option<ImageHandle>>,
     opening: BTreeMap<AdminTicket, usize>,
     tasks: BTreeMap<usize, Task>,
-    under_way: BTreeMap<u64, Flight>,
+    in_flight: BTreeMap<u64, Flight>,
     next_user: u64,
     tick: bool,
     /// The final look at everything has begun.
@@ -119,7 +119,7 @@ impl AppClient {
             rng,
             opening: BTreeMap::new(),
             tasks: BTreeMap::new(),
-            under_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             next_user: 1,
             tick: false,
             looking: false,
@@ -137,7 +137,7 @@ impl AppClient {
             Mode::ReadBack => self.read_back(env),
         }
         if let Some(busy) = self.desk.busy.borrow_mut().get_mut(self.number) {
-            *busy = self.under_way.len();
+            *busy = self.in_flight.len();
         }
     }
 
@@ -294,7 +294,7 @@ impl AppClient {
         task.in_flight += 1;
         let seq = self.desk.ledger.borrow_mut().submitted();
         let flight = Flight { seq, region, at, blocks, what };
-        self.under_way.insert(user, flight);
+        self.in_flight.insert(user, flight);
         self.begin(&flight);
         true
     }
@@ -313,7 +313,7 @@ impl AppClient {
     }
 
     fn done(&mut self, done: IoDone) {
-        let Some(flight) = self.under_way.remove(&done.user) else { return };
+        let Some(flight) = self.in_flight.remove(&done.user) else { return };
         match done.result {
             Ok(()) => self.succeeded(&flight, done.buf.as_ref()),
             Err(error) => self.failed(&flight, error),

@@ -6,7 +6,7 @@
 //!
 //! - what a process has *given up* (its time limit was over) has happened or not. The client promises that it
 //!   does not happen behind the back of its process: the next change or read of the block decides.
-//! - what a process had under way when it *died*, or what another process had given up, may lie in some queue
+//! - what a process had in flight when it *died*, or what another process had given up, may lie in some queue
 //!   for a while. It stays possible until it has been seen. It happens once.
 
 use super::{Kind, Mix};
@@ -21,7 +21,7 @@ pub type Seq = u64;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fate {
-    UnderWay,
+    InFlight,
     Done,
     GivenUp,
     Orphan,
@@ -33,7 +33,7 @@ struct Change {
     value: Value,
     process: ProcessId,
     fate: Fate,
-    /// A read has found it while it was under way.
+    /// A read has found it while it was in flight.
     seen: bool,
     /// It came from outside the order: `seq` is only the latest place where it can be.
     late: bool,
@@ -57,7 +57,7 @@ struct Shadow {
 /// What may be read at a point.
 struct Expected {
     now: Value,
-    /// What `now` was before a change that is under way, if one is.
+    /// What `now` was before a change that is in flight, if one is.
     before: Option<Value>,
     /// The change that `now` comes from.
     by: Option<Seq>,
@@ -70,8 +70,8 @@ impl Shadow {
         let mut expected = Expected { now: self.base, before: None, by: None, maybe: Vec::new() };
         for change in self.changes.iter().filter(|change| change.seq < at && !change.is_loose(process)) {
             match change.fate {
-                Fate::Done | Fate::UnderWay => {
-                    expected.before = (change.fate == Fate::UnderWay).then_some(expected.now);
+                Fate::Done | Fate::InFlight => {
+                    expected.before = (change.fate == Fate::InFlight).then_some(expected.now);
                     (expected.now, expected.by) = (change.value, Some(change.seq));
                     expected.maybe.clear();
                 }
@@ -134,7 +134,7 @@ impl Shadow {
         Err(format!("holds {value} and should hold {}; it knows of {:?}", expected.now, self.changes))
     }
 
-    /// Nothing is under way: only what may still come is kept.
+    /// Nothing is in flight: only what may still come is kept.
     fn settle(&mut self, process: ProcessId) {
         let expected = self.expected(process, Seq::MAX);
         self.base = expected.now;
@@ -170,7 +170,7 @@ pub struct Ledger {
     next_process: u64,
     next_seq: Seq,
     processes: BTreeMap<usize, ProcessId>,
-    /// A part of a change may fail by itself while others are still under way.
+    /// A part of a change may fail by itself while others are still in flight.
     lenient: bool,
     /// Changes acknowledged.
     pub acked: u64,
@@ -219,7 +219,7 @@ impl Ledger {
         self.next_process
     }
 
-    /// So many serial numbers, one behind the other; the first.
+    /// This many serial numbers, one behind the other; the first.
     pub fn serials(&mut self, count: u64) -> u64 {
         self.next_serial += count;
         self.next_serial - count
@@ -242,7 +242,7 @@ impl Ledger {
             region.unsettled.insert(at);
         }
         if let Some(shadow) = self.shadow(region, at) {
-            let fate = Fate::UnderWay;
+            let fate = Fate::InFlight;
             shadow.changes.push(Change { seq, value, process, fate, seen: false, late: false });
         }
     }
@@ -259,13 +259,13 @@ impl Ledger {
     fn died(&mut self, process: ProcessId) {
         let shadows = self.regions.iter_mut().flat_map(|region| region.shadows.iter_mut());
         for change in shadows.flat_map(|shadow| shadow.changes.iter_mut()) {
-            if change.process == process && change.fate == Fate::UnderWay {
+            if change.process == process && change.fate == Fate::InFlight {
                 change.fate = if change.seen { Fate::Done } else { Fate::Orphan };
             }
         }
     }
 
-    /// The owner has nothing under way in a region.
+    /// The owner has nothing in flight in a region.
     pub fn settle(&mut self, process: ProcessId, region: usize) {
         let Some(region) = self.regions.get_mut(region) else { return };
         for at in std::mem::take(&mut region.unsettled) {
@@ -368,10 +368,10 @@ mod tests {
     }
 
     #[test]
-    fn what_a_dead_process_had_under_way_may_come_late_and_once() {
+    fn what_a_dead_process_had_in_flight_may_come_late_and_once() {
         let mut block = Block::new();
         block.submit(5);
-        assert!(!block.read(0), "what is under way comes before what is submitted later");
+        assert!(!block.read(0), "what is in flight comes before what is submitted later");
         block.1 = block.0.begin_process(0);
         block.write(6);
         let early = block.0.submitted();

@@ -43,9 +43,9 @@ pub struct Mix {
     pub batch: u64,
     /// A region changes its owner after a program, parts per million.
     pub hand_over_ppm: u32,
-    /// Operations under way in a region, at most.
+    /// Operations in flight in a region, at most.
     pub depth: usize,
-    /// The images begin with so many of their regions and grow while the work goes on.
+    /// The images begin with this many of their regions and grow while the work goes on.
     pub first_regions: usize,
 }
 

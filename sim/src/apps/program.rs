@@ -48,7 +48,7 @@ pub enum Action {
 /// Where a log stands.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LogAt {
-    /// Counts the times it has begun anew.
+    /// Counts the times it has started over.
     pub round: u64,
     /// The next block of a record; the first is 1, the head is block 0.
     pub next: u64,

@@ -84,7 +84,7 @@ impl Place {
         self.offset() / (OBJECT_BLOCKS * BLOCK_BYTES) as u64
     }
 
-    /// The place so many behind.
+    /// The place this many behind.
     pub fn nth(self, nth: u64) -> Self {
         Self { image: self.image, block: self.block + nth }
     }
@@ -128,7 +128,7 @@ pub struct OpRecord {
     pub at: u64,
 }
 
-/// An operation under way, to be ended later.
+/// An operation in flight, to be ended later.
 #[derive(Clone, Debug)]
 pub struct Pending {
     /// Which blocks.

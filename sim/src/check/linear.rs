@@ -5,7 +5,7 @@
 //! Lowe) that keeps each client's own order; that order also keeps the search small.
 //!
 //! A change takes effect once, however often its client has to send it. The one exception: the nodes recognise
-//! a change that is sent again by what their processes remember, so a change that was under way when all that
+//! a change that is sent again by what their processes remember, so a change that was in flight when all that
 //! knew it had died (or that was outlived by thousands of others) may take effect again, until it is answered
 //! (`Memory`). To the client itself this never shows: what it submits behind it waits.
 
@@ -208,7 +208,7 @@ impl<'a> Plan<'a> {
             return None;
         }
         let mut after = Vec::new();
-        let under_way = |value| candidates.iter().any(|(lane, at)| self.repeats(*lane, *at, value, horizon));
+        let in_flight = |value| candidates.iter().any(|(lane, at)| self.repeats(*lane, *at, value, horizon));
         for &(lane, at) in &candidates {
             let op = self.lanes.get(lane).and_then(|ops| ops.get(at)).filter(|op| op.start <= horizon);
             let Some(op) = op else { continue };
@@ -220,7 +220,7 @@ impl<'a> Plan<'a> {
                 Did::Write(value) => step.value = value,
                 // A read of what is there changes nothing: it may as well come at once.
                 Did::Read(value) if value == point.value => return Some(vec![step]),
-                Did::Read(value) if under_way(value) => step.value = value,
+                Did::Read(value) if in_flight(value) => step.value = value,
                 Did::Read(0) => {
                     let Some(by) = self.zeroings.get(point.zeroed).filter(|by| by.start <= horizon) else {
                         continue;

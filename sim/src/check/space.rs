@@ -1,6 +1,6 @@
 //! Space: what a store says that it uses, against what the offline check finds on its disk.
 //!
-//! The free space map of a store lives in memory and is worked out anew at every opening, so a block that is never given
+//! The free space map of a store lives in memory and is worked out again at every opening, so a block that is never given
 //! back is lost until then, and one given back too early shows as two users of it. The offline check
 //! (`store::check`) works out the same from the bytes on the disk, with code of its own.
 

@@ -7,8 +7,8 @@ use crate::check::history::{Did, History, OpRecord, Pending, Place, recognise};
 use crate::options::Options;
 use crate::workload::{Desk, Mode, SUCCESSOR, WORK, fill_all, poisoned};
 use client::{
-    AdminDone, AdminTicket, ClientCore, Findings, ImageHandle, IoDone, IoError, Op, OpenMode, Question,
-    Survey,
+    AdminDone, AdminTicket, ClientCore, ImageHandle, ImageScan, IoDone, IoError, Op, OpenMode, Question,
+    ScanResult,
 };
 use reactor::{Env, Event, IoBuf, Service};
 use simenv::rng::Stream;
@@ -20,7 +20,7 @@ use wire::{ImageId, Layer, Revision};
 
 /// Objects that one operation flattens.
 const FLATTEN_OBJECTS: u64 = 33;
-/// Operations of the read-back under way.
+/// Operations of the read-back in flight.
 const READ_BACK_DEPTH: usize = 8;
 
 /// What an image is opened for.
@@ -28,7 +28,7 @@ const READ_BACK_DEPTH: usize = 8;
 enum Purpose {
     View(Option<Layer>),
     Flatten,
-    /// To erase what lies behind the end, as of this revision.
+    /// To erase what lies past the end, as of this revision.
     Wipe(Revision),
 }
 
@@ -37,7 +37,7 @@ enum Purpose {
 enum Task {
     /// These bytes.
     Read(Range<u64>),
-    /// So many cells from this one.
+    /// This many cells from this one.
     Write(Place, u64),
     Zero(Place, u64),
     /// `Op::Changed` since a snapshot, or `Op::Written`.
@@ -90,7 +90,7 @@ pub(crate) struct TreeClient {
     handles: BTreeMap<(ImageId, Purpose), ImageHandle>,
     /// With the errand that needs it.
     opening: BTreeMap<AdminTicket, Errand>,
-    under_way: BTreeMap<u64, (Errand, Pending)>,
+    in_flight: BTreeMap<u64, (Errand, Pending)>,
     /// Operations to start now.
     burst: u64,
 }
@@ -110,7 +110,7 @@ impl TreeClient {
         if number == 0 && desk.model.borrow().command.is_some() {
             desk.model.borrow_mut().count("death in mid-command");
         }
-        let (handles, opening, under_way) = Default::default();
+        let (handles, opening, in_flight) = Default::default();
         Self {
             core,
             desk,
@@ -122,7 +122,7 @@ impl TreeClient {
             operator,
             handles,
             opening,
-            under_way,
+            in_flight,
             burst: 0,
         }
     }
@@ -152,7 +152,7 @@ impl TreeClient {
             }
         }
         if mode == Mode::Work {
-            let room = (self.options.depth + 2).saturating_sub(self.under_way.len());
+            let room = (self.options.depth + 2).saturating_sub(self.in_flight.len());
             errands.extend((0..burst).take(room).filter_map(|_| self.draw(model)));
             if rushes && model.rush.0 > 0 {
                 model.rush.0 -= 1;
@@ -162,10 +162,10 @@ impl TreeClient {
                 }));
             }
         } else if is_last && self.opening.is_empty() {
-            errands.extend((self.under_way.len()..READ_BACK_DEPTH).map_while(|_| model.errands.pop()));
+            errands.extend((self.in_flight.len()..READ_BACK_DEPTH).map_while(|_| model.errands.pop()));
         }
         errands.into_iter().for_each(|errand| self.run(env, model, history, errand));
-        let busy = self.under_way.len() + self.opening.len();
+        let busy = self.in_flight.len() + self.opening.len();
         if is_last {
             self.desk.busy.borrow_mut()[self.number] = busy;
         } else {
@@ -238,7 +238,7 @@ impl TreeClient {
                 self.mix.within(snap.bytes).into_iter().find(|window| window.clone().any(is_unread))?;
             Some(read(id, Some(layer), &window))
         });
-        let is_new = |new: &Errand| self.under_way.values().all(|(old, _)| (old.0, old.1) != (new.0, new.1));
+        let is_new = |new: &Errand| self.in_flight.values().all(|(old, _)| (old.0, old.1) != (new.0, new.1));
         let mut errand = wipe.into_iter().chain(flatten).chain(unread).find(is_new)?;
         // As a backup does, right after it has taken the snapshot.
         if let (Purpose::View(view), true) = (errand.1, self.rng.chance(300_000)) {
@@ -295,7 +295,7 @@ impl TreeClient {
         let Errand(id, purpose, _) = errand;
         if let Some(&handle) = self.handles.get(&(id, purpose)) {
             if let Some(pending) = self.submit(env, model, history, handle, &errand) {
-                self.under_way.insert(pending.start, (errand, pending));
+                self.in_flight.insert(pending.start, (errand, pending));
                 return;
             }
         } else if self.opening.values().all(|other| (other.0, other.1) != (id, purpose)) {
@@ -366,16 +366,16 @@ impl TreeClient {
             }
             Task::Blocks(since) => {
                 let question = Question::Blocks { snapshot: self.core.snapshot_of(handle), since: *since };
-                let survey = Survey { pool: info.pool, image: id, question };
-                return self.core.survey(env, handle, survey, pending.start).ok().and(Some(pending));
+                let scan = ImageScan { pool: info.pool, image: id, question };
+                return self.core.survey(env, handle, scan, pending.start).ok().and(Some(pending));
             }
             Task::Space(image) => {
-                let survey = Survey {
+                let scan = ImageScan {
                     pool: model.images[image].record.0.pool,
                     image: *image,
                     question: Question::Space,
                 };
-                return self.core.survey(env, handle, survey, pending.start).ok().and(Some(pending));
+                return self.core.survey(env, handle, scan, pending.start).ok().and(Some(pending));
             }
         };
         self.core.submit(env, handle, op, pending.start).ok().and(Some(pending))
@@ -388,7 +388,7 @@ impl TreeClient {
     }
 
     fn done(&mut self, env: &mut dyn Env, model: &mut Model, history: &mut History, done: &IoDone) {
-        let Some((errand, pending)) = self.under_way.remove(&done.user) else { return };
+        let Some((errand, pending)) = self.in_flight.remove(&done.user) else { return };
         let findings = self.core.findings(done).unwrap_or_default();
         let Errand(id, purpose, ref task) = errand;
         tracing::debug!(pending.client, pending.start, pending.value, ?errand, ?done.result);
@@ -418,7 +418,7 @@ impl TreeClient {
                 let (found, counted) = (findings.space(), model.spaces.get(image));
                 wrong = counted
                     .filter(|counted| **counted != found)
-                    .map(|counted| format!("space: the survey finds {found:?}, the recount {counted:?}"));
+                    .map(|counted| format!("space: the scan finds {found:?}, the recount {counted:?}"));
             }
             (_, Purpose::View(view), _) => {
                 let data = done.buf.as_ref().map_or(&[][..], IoBuf::as_slice);
@@ -438,7 +438,7 @@ impl TreeClient {
                         claim.blocks = blocks.clone().zip(data.iter().map(|flag| *flag != 0)).collect();
                         model.claims.push(Claim { other: since.map(|layer| (id, layer)), ..claim });
                     }
-                    Task::Blocks(since) => self.note_survey(model, claim, *since, &findings),
+                    Task::Blocks(since) => self.note_scan(model, claim, *since, &findings),
                     _ => {}
                 }
             }
@@ -480,7 +480,7 @@ impl TreeClient {
         None
     }
 
-    fn note_survey(&self, model: &mut Model, claim: Claim, since: Option<Layer>, findings: &Findings) {
+    fn note_scan(&self, model: &mut Model, claim: Claim, since: Option<Layer>, findings: &ScanResult) {
         let masks: BTreeMap<u64, [u32; 2]> =
             findings.blocks().map(|(index, own, data)| (index, [own, data])).collect();
         let found = self.mix.blocks().map(|block| {

@@ -67,7 +67,7 @@ pub(super) struct Volume {
     pub parent: Option<SnapId>,
     /// Bytes that are flattened, once somebody has asked for that.
     pub flattened: Option<u64>,
-    /// The revision for which everything behind its end was erased.
+    /// The revision for which everything past its end was erased.
     pub wiped: Revision,
     pub resets: Vec<(Span, Reset)>,
     /// The layers that rollbacks began, and the one that each lies on.
@@ -87,7 +87,7 @@ impl Volume {
     }
 }
 
-/// What a bitmap or a survey said of a view.
+/// What a bitmap or an image scan said of a view.
 pub(super) struct Claim {
     pub image: ImageId,
     pub view: Option<Layer>,
@@ -117,14 +117,14 @@ pub(crate) struct Model {
     pub(super) known: (Revision, Stamp),
     /// The command whose outcome is open.
     pub(super) command: Option<Command>,
-    /// So many writes to these images are still to follow each other closely, to straddle a snapshot.
+    /// This many writes to these images are still to follow each other closely, to straddle a snapshot.
     pub(super) rush: (u32, Vec<ImageId>),
-    /// Replaced processes, by client and process, and whether each still has something under way.
+    /// Replaced processes, by client and process, and whether each still has something in flight.
     pub(super) replaced: BTreeMap<(usize, usize), bool>,
     pub(super) goal: Option<Goal>,
     /// The read-back, for any client to take.
     pub(super) errands: Vec<Errand>,
-    /// What surveys have to find, once everything is at rest.
+    /// What image scans have to find, once everything is at rest.
     pub(super) spaces: BTreeMap<ImageId, Space>,
     pub(super) counts: Faults,
 }

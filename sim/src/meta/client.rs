@@ -25,9 +25,9 @@ const MARKS: &str = "/t/d/";
 pub const LOCKS: &str = "/t/l/";
 /// The token of the timer; the client's own begin with another byte.
 const WORK: Token = Token(0xae << 56);
-/// Calls of a client under way, at most.
+/// Calls of a client in flight, at most.
 const DEPTH: usize = 3;
-/// A list that is longer begins anew.
+/// A list that is longer starts over.
 const LIST_MAX: usize = 400;
 /// More than all keys there are.
 const LIMIT: u32 = 10_000;
@@ -329,7 +329,7 @@ impl MetaClient {
         let Some(lock) = &mut self.lock else { return };
         match (what, result) {
             (For::Grant | For::Renewal, Ok(MetaReply::Lease { ttl_ms })) if ttl_ms > 0 => {
-                // A lease that had ended is created anew, without its keys: only a grant that arrives while
+                // A lease that had ended is created again, without its keys: only a grant that arrives while
                 // the old one surely lives prolongs what is held.
                 if what == For::Renewal && now >= lock.sure {
                     self.lock = None;

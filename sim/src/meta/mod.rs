@@ -117,7 +117,7 @@ pub fn run(options: Options, planted: Option<Planted>, trace: Option<(u64, u64)>
             Step::Harness(TICK) => {
                 let now = cluster.universe.now;
                 cluster.universe.call_at(now + TICK_NS, TICK);
-                nemesis.mend_due(&mut cluster);
+                nemesis.repair_due(&mut cluster);
                 if let Some(regions) = regions.as_mut().filter(|_| healed.is_none()) {
                     regions.look(&mut cluster);
                 }
@@ -164,7 +164,7 @@ pub fn run(options: Options, planted: Option<Planted>, trace: Option<(u64, u64)>
 fn heal(cluster: &mut Cluster, nemesis: &mut Nemesis) {
     nemesis.heal_all_but_disks(cluster);
     for index in 0..cluster.nodes.len() {
-        cluster.revive(index);
+        cluster.bring_back(index);
     }
     cluster.desk.mode.set(Mode::Drain);
 }

@@ -98,7 +98,7 @@ impl Regions {
         }
         match step {
             Step::Off(node) => cluster.power_off(node),
-            Step::On(node) => cluster.revive(node),
+            Step::On(node) => cluster.bring_back(node),
             Step::Copy(node) => {
                 let copy = cluster.region(node).contents();
                 self.copies.insert(node, copy);

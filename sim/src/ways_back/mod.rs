@@ -294,7 +294,7 @@ impl Run<'_> {
         self.world.pass(ABSENCE_NS)?;
         self.tend(|run| {
             let now = run.world.cluster.universe.now;
-            due.extract_if(.., |(at, _)| *at <= now).for_each(|(_, node)| run.world.cluster.revive(node));
+            due.extract_if(.., |(at, _)| *at <= now).for_each(|(_, node)| run.world.cluster.bring_back(node));
             if may_die && due.is_empty() && run.wait_for_merge()? {
                 let node = run.rng.below(run.world.cluster.nodes.len() as u64) as usize;
                 run.note("death during a merge", node + 1);
@@ -347,7 +347,7 @@ impl Run<'_> {
             match (fails, hangs) {
                 (true, true) => region.hangs_until = now + HANG_NS,
                 (true, false) => region.transient_error_ppm = 1_000_000,
-                (false, _) => region.mend(),
+                (false, _) => region.repair(),
             }
             self.world.ask(MetaRequest::Txn { compares: Vec::new(), writes: Vec::new() }).map(drop)?;
             self.tend(|run| {
@@ -384,7 +384,7 @@ impl Run<'_> {
         let mut others: Vec<usize> = (0..nodes).filter(|node| *node != host).collect();
         self.rng.shuffle(&mut others);
         for node in [host].into_iter().chain(others) {
-            self.world.cluster.revive(node);
+            self.world.cluster.bring_back(node);
             let pause_ns = self.rng.latency(300 * MS);
             self.world.pass(pause_ns)?;
         }
@@ -425,15 +425,15 @@ impl Run<'_> {
         self.note(if file.is_some() { "meta restore" } else { "meta rebuild" }, host + 1);
         let own = &self.world.cluster.nodes[host];
         let disks = own.catalogue.as_ref().and_then(|copy| Backup::of(copy, 0));
-        let belongs = own.status.get().belonging.map(|(group, ..)| group).into_iter().collect();
+        let belongs = own.status.get().label.map(|(group, ..)| group).into_iter().collect();
         let identity = GroupId(self.rng.bits().max(1).into());
         let address = |node: &NodeId| VoterAddress {
             node: *node,
             address: format!("{}:{CONTROL_PORT}", node_ip(node.0 as usize - 1)),
         };
         let (node, voters) = (own.id, own.voters.iter().map(address).collect());
-        let state = restored::revive(identity, file.as_ref(), disks.as_ref(), &belongs, String::new(), 0);
-        let Some(restored::Revived { revision, keys, .. }) = state else {
+        let state = restored::restore(identity, file.as_ref(), disks.as_ref(), &belongs, String::new(), 0);
+        let Some(restored::RestoredState { revision, keys, .. }) = state else {
             return self.fail(format!("node {node} has no copy of the metadata"));
         };
         let beginning = Beginning { cluster: CLUSTER, node, voters, revision, keys, serves_alone: true };

@@ -27,11 +27,11 @@ const IMAGE: &str = "background";
 const IMAGE_BYTES: u64 = 1 << 30;
 /// The node that misses changes.
 const VICTIM: usize = 2;
-/// What clients do: fio's name of it, and operations under way.
+/// What clients do: fio's name of it, and operations in flight.
 const JOBS: [(&str, u32); 3] = [("randwrite", 1), ("randwrite", 16), ("randread", 16)];
 /// What is measured of each of them in a round, in this order.
 const STATES: [During; 4] = [During::Rest, During::Recovery, During::Rest, During::Scrub];
-/// Beyond its seconds a run may take so long.
+/// Beyond its seconds a run may take this long.
 const RUN_LIMIT: Duration = Duration::from_secs(300);
 
 /// What is measured.

@@ -97,7 +97,7 @@ impl Bench {
         }
     }
 
-    /// Waits until so many more writes have completed.
+    /// Waits until this many more writes have completed.
     fn go_on(&mut self, writes: u64) -> Result<(), ChaosError> {
         let until = self.writer.writes() + writes;
         let writer = &self.writer;

@@ -25,7 +25,7 @@ const NAME: &str = "disk";
 const FILE: INodeNo = INodeNo(2);
 /// Nothing but the contents ever changes.
 const VALID: Duration = Duration::from_secs(3600);
-/// Requests that the kernel hands on before earlier ones have ended: as many as a node's slices may have under way.
+/// Requests that the kernel hands on before earlier ones have ended: as many as a node's slices may have in flight.
 const REQUESTS_MAX: u16 = 8192;
 /// Bytes that fail to be read together.
 const SECTOR: u64 = 4096;
@@ -39,7 +39,7 @@ pub enum Fault {
     All,
     /// Those that change something fail with EIO.
     Writes,
-    /// They are carried out one after the other, and each takes so long.
+    /// They are carried out one after the other, and each takes this long.
     Slow(Duration),
     /// None ends. They are carried out when the fault ends.
     Hang,
@@ -280,7 +280,7 @@ pub struct FaultyDisk {
 }
 
 impl FaultyDisk {
-    /// A disk of so many bytes at `at`, a directory that is made; its bytes are kept in `backing`.
+    /// A disk of this many bytes at `at`, a directory that is made; its bytes are kept in `backing`.
     pub fn mount(at: &Path, backing: &Path, bytes: u64) -> Result<Self, ChaosError> {
         std::fs::create_dir_all(at).map_err(ChaosError::io(format!("make {}", at.display())))?;
         let made = OpenOptions::new().read(true).write(true).create_new(true).open(backing);

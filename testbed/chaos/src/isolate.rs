@@ -39,7 +39,7 @@ fn flags() -> Vec<&'static str> {
     flags
 }
 
-/// Moves this process into namespaces of its own. Call it first: the program starts anew.
+/// Moves this process into namespaces of its own. Call it first: the program starts again.
 pub fn enter(loopback: bool) -> Result<Isolation, ChaosError> {
     if std::env::var_os(INSIDE).is_some() {
         set_up()?;

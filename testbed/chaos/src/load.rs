@@ -22,7 +22,7 @@ use std::time::Duration;
 pub const BLOCK: u64 = wire::BLOCK_BYTES as u64;
 /// Blocks of the longest operation: more than an object holds, so that some touch several.
 const BLOCKS_MAX: u64 = 40;
-/// Half of all operations fall into so many blocks, so that clients meet.
+/// Half of all operations fall into this many blocks, so that clients meet.
 const HOT_BLOCKS: u64 = 96;
 /// An operation that takes longer hangs, and the run fails.
 const OP_LIMIT_MS: u64 = 120_000;
@@ -34,8 +34,8 @@ pub const MAGIC: u64 = 0x6472_7973_746f_6e65;
 pub enum Sharing {
     /// All write everywhere.
     Everywhere,
-    /// Each writes blocks of its own, all read everything. For power cuts of the whole cluster: what was under
-    /// way may then take effect twice, which only other writers of the same block could see.
+    /// Each writes blocks of its own, all read everything. For power cuts of the whole cluster: what was in
+    /// flight may then take effect twice, which only other writers of the same block could see.
     OwnBlocks,
 }
 
@@ -138,7 +138,7 @@ pub struct Load {
     /// What they share.
     pub timeline: Arc<Timeline>,
     stop: Arc<AtomicBool>,
-    /// Stop without waiting for operations under way.
+    /// Stop without waiting for operations in flight.
     give_up: Arc<AtomicBool>,
     clients: Vec<JoinHandle<Result<Vec<Event>, ChaosError>>>,
 }
@@ -175,7 +175,7 @@ impl Load {
         }
     }
 
-    /// Lets every operation under way end; returns all that happened.
+    /// Lets every operation in flight end; returns all that happened.
     pub fn finish(mut self) -> Result<Vec<Event>, ChaosError> {
         self.stop.store(true, Ordering::Relaxed);
         let mut all = Vec::new();
@@ -202,7 +202,7 @@ impl Drop for Load {
     }
 }
 
-/// An operation under way.
+/// An operation in flight.
 struct Pending {
     access: Access,
     first: u64,

@@ -104,7 +104,7 @@ struct RunArgs {
     /// Seconds for which `oversubscribed` keeps the machine busy
     #[arg(long, value_name = "SECONDS")]
     oversubscribed: Option<u64>,
-    /// Go through all scenarios so many times, with another seed each time
+    /// Go through all scenarios this many times, with another seed each time
     #[arg(long, default_value_t = 1)]
     repeat: u64,
     /// Go on with the next scenario after a failure
@@ -170,7 +170,7 @@ fn list() -> Result<bool, ChaosError> {
 }
 
 impl Common {
-    /// Namespaces, programs, signals, and the directory for results. The program starts anew inside.
+    /// Namespaces, programs, signals, and the directory for results. The program starts again inside.
     fn prepare(&self) -> Result<(Isolation, Programs, Stop, PathBuf), ChaosError> {
         let isolation = isolate::enter(self.loopback)?;
         if let Isolation::Shared { why } = &isolation {

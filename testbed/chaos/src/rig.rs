@@ -44,7 +44,7 @@ const SLICES: u32 = 2;
 pub struct RigPlan {
     /// Nodes at the start.
     pub nodes: usize,
-    /// The first so many of them keep metadata.
+    /// The first this many of them keep metadata.
     pub voters: usize,
     /// Bytes of a disk.
     pub disk_bytes: u64,
@@ -327,7 +327,7 @@ impl Rig {
         Ok(())
     }
 
-    /// Lets things run as they are for so long.
+    /// Lets things run as they are for this long.
     pub fn hold(&mut self, time: Duration) -> Result<(), ChaosError> {
         let deadline = Deadline::after(time);
         while !deadline.passed() {

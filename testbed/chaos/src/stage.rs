@@ -23,7 +23,7 @@ pub const IMAGE: &str = "shared";
 const BLOCKS: u64 = 8192;
 /// fio's image.
 const FIO_IMAGE: &str = "fio";
-/// A run of fio that takes longer hangs, and how often one under way is looked at.
+/// A run of fio that takes longer hangs, and how often one in progress is looked at.
 const FIO_LIMIT: Duration = Duration::from_secs(300);
 const FIO_LOOK: Duration = Duration::from_millis(200);
 
@@ -223,7 +223,7 @@ impl Stage {
         found.or_else(|| self.verify.as_mut().and_then(Verify::failure)).map_or(Ok(()), Err)
     }
 
-    /// Waits until clients have had so many more answers.
+    /// Waits until clients have had this many more answers.
     pub fn operations(&mut self, count: u64) -> Result<(), ChaosError> {
         let until = self.timeline.answered() + count;
         let deadline = Deadline::after(LIMIT);
@@ -253,7 +253,7 @@ impl Stage {
         Ok(())
     }
 
-    /// The mean time of so many more operations of the clients.
+    /// The mean time of this many more operations of the clients.
     pub fn mean_latency(&mut self, count: u64) -> Result<Duration, ChaosError> {
         let (operations, took) = self.timeline.total();
         self.operations(count)?;
@@ -277,7 +277,7 @@ impl Stage {
         }
     }
 
-    /// Lets things run for so long; an error if a client, fio or a node gives up meanwhile.
+    /// Lets things run for this long; an error if a client, fio or a node gives up meanwhile.
     pub fn hold(&mut self, time: Duration) -> Result<(), ChaosError> {
         self.rig.hold(time)?;
         self.check()

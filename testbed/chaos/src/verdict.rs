@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-/// At most so many times the 99th percentile at rest.
+/// At most this many times the 99th percentile at rest.
 pub const LIMIT: f64 = 1.2;
 
 /// One round of one job: 99th percentiles.

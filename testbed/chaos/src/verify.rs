@@ -17,7 +17,7 @@ pub const IMAGE_BYTES: u64 = 2 << 20;
 const RATE: u64 = 400;
 /// A pass that takes longer hangs.
 const PASS_LIMIT: Duration = Duration::from_secs(300);
-/// How often a pass under way is looked at.
+/// How often a pass in progress is looked at.
 const LOOK: Duration = Duration::from_millis(500);
 
 /// fio at work.

@@ -1,7 +1,7 @@
 //! A stock QEMU whose disk is an image, with the node and the `drystone attach` behind it.
 
 use crate::error::{GuestError, demand};
-use crate::prepare::{Tools, anew};
+use crate::prepare::{Tools, recreate_dir};
 use crate::program;
 use crate::programs::Built;
 use admin::deadline::Deadline;
@@ -94,7 +94,7 @@ pub fn make_initrd(tools: &Tools, dir: &Path, modules: &[&str], init: &str) -> R
         done
         find . | busybox cpio -o -H newc > ../initrd"#;
     let root = dir.join("initrd-files");
-    anew(&root)?;
+    recreate_dir(&root)?;
     let failed = || GuestError::io("make the guest's files");
     std::fs::write(root.join("init"), init).map_err(failed())?;
     std::fs::set_permissions(root.join("init"), PermissionsExt::from_mode(0o755)).map_err(failed())?;
@@ -103,9 +103,9 @@ pub fn make_initrd(tools: &Tools, dir: &Path, modules: &[&str], init: &str) -> R
 }
 
 impl Setting {
-    /// One node with an empty image of this size, in a directory that is made anew.
+    /// One node with an empty image of this size, in a directory that is created again.
     pub fn new(tools: &Tools, dir: &Path, size: &str, vhost_user: bool) -> Result<Self, GuestError> {
-        anew(dir)?;
+        recreate_dir(dir)?;
         let (drystone, _) = Built::all(tools)?.drystone(dir)?;
         let mut fleet = Fleet::prepare(FleetPlan {
             binary: drystone.clone(),
@@ -138,7 +138,7 @@ impl Setting {
 
     /// A service, as each host has one.
     pub fn host(&self, dir: &Path) -> Result<Host, GuestError> {
-        anew(dir)?;
+        recreate_dir(dir)?;
         Ok(Host { dir: dir.to_owned(), service: self.service(dir)? })
     }
 
@@ -159,7 +159,7 @@ impl Setting {
         Ok(service)
     }
 
-    /// A virtual machine with the image, so much memory, and further flags.
+    /// A virtual machine with the image, this much memory, and further flags.
     pub fn boot(&self, host: &Host, time: u32, memory: &str, flags: &[&str]) -> Result<Machine, GuestError> {
         let [console, monitor, log] =
             ["console", "monitor", "log"].map(|file| host.dir.join(format!("{file}{time}")));

@@ -18,7 +18,7 @@ const ROUNDS: u64 = 2;
 const WRONG: &str = "WRONG";
 const MEMORY: &str = "256M";
 
-/// The guest's only program: writes blocks of half a KiB, three apart, and reads them anew a round later.
+/// The guest's only program: writes blocks of half a KiB, three apart, and reads them again a round later.
 const WRITER: &str = r#"#!/bin/busybox sh
 /bin/busybox mount -t devtmpfs dev /dev
 /bin/busybox mount -t proc proc /proc
@@ -42,7 +42,7 @@ while :; do
 done
 "#;
 
-/// Migrates so many times. Every sixth time the destination is killed at a random moment, and every fourth time the service under
+/// Migrates this many times. Every sixth time the destination is killed at a random moment, and every fourth time the service under
 /// the machine.
 pub fn run(tools: &Tools, cache: &Path, times: u32, vhost_user: bool) -> Result<bool, GuestError> {
     let dir = cache.join("migrate");

@@ -1,6 +1,6 @@
 //! What the guest needs from elsewhere: programs of this machine, a kernel, virtme-ng. Fetched once.
 //!
-//! Each part is complete when its stamp is written, which happens last: an interrupted download is made anew.
+//! Each part is complete when its stamp is written, which happens last: an interrupted download starts over.
 
 use crate::apt::{Apt, codename};
 use crate::error::GuestError;
@@ -125,7 +125,7 @@ fn kernel(dir: &Path) -> Result<(PathBuf, String), GuestError> {
 }
 
 fn fetch_kernel(dir: &Path) -> Result<String, GuestError> {
-    anew(dir)?;
+    recreate_dir(dir)?;
     eprintln!("guest: downloading a kernel");
     let apt = Apt::with(&dir.join("apt"), &[KERNEL_SUITE])?;
     let names = apt.depends(KERNEL_META)?;
@@ -165,7 +165,7 @@ fn link_modules(modules: &Path, version: &str) -> Result<(), GuestError> {
 
 fn virtme(dir: &Path) -> Result<PathBuf, GuestError> {
     if stamp(dir).as_deref() != Some(VIRTME) {
-        anew(dir)?;
+        recreate_dir(dir)?;
         eprintln!("guest: downloading {VIRTME}");
         let mut pip = Command::new("python3");
         pip.args(["-m", "pip", "install", "--quiet", "--target"]).arg(dir).arg(VIRTME);
@@ -186,7 +186,7 @@ pub fn complete(dir: &Path, what: &str) -> Result<(), GuestError> {
 }
 
 /// An empty directory in place of whatever is there.
-pub fn anew(dir: &Path) -> Result<(), GuestError> {
+pub fn recreate_dir(dir: &Path) -> Result<(), GuestError> {
     match std::fs::remove_dir_all(dir) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             return Err(GuestError::io(format!("remove {}", dir.display()))(error));

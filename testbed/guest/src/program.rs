@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 /// Directories of programs beside those of `PATH`: administration lives there, which users do not search.
 const SYSTEM_DIRS: [&str; 2] = ["/usr/sbin", "/sbin"];
-/// So much of what a program said goes into an error.
+/// This much of what a program said goes into an error.
 const SAID_BYTES_MAX: usize = 4000;
 
 /// Where a program is.

@@ -8,7 +8,7 @@ use crate::error::GuestError;
 use crate::follow::Lines;
 use crate::inside;
 use crate::manifest::{ACKED, Ack, EXIT, LOG, Manifest, Phase, TestProgram};
-use crate::prepare::{Tools, anew, install};
+use crate::prepare::{Tools, install, recreate_dir};
 use crate::programs::{self, Built};
 use admin::context::Stop;
 use admin::deadline::{Deadline, Stopwatch};
@@ -62,7 +62,7 @@ struct CutPlan {
     name: &'static str,
     bus: Bus,
     cache: Cache,
-    /// Each cut happens after so many acknowledged writes, to nodes with these further flags.
+    /// Each cut happens after this many acknowledged writes, to nodes with these further flags.
     cuts: &'static [(u64, &'static [&'static str])],
 }
 
@@ -127,9 +127,9 @@ impl<'a> Run<'a> {
     /// Makes its directory, in place of the last run's, and builds the programs.
     pub fn new(tools: &'a Tools, cache: &Path, wanted: Wanted<'a>) -> Result<Self, GuestError> {
         let dir = cache.join("run");
-        anew(&dir)?;
+        recreate_dir(&dir)?;
         let bin = dir.join("bin");
-        anew(&bin)?;
+        recreate_dir(&bin)?;
         let built = Built::all(tools)?;
         if !tests_of(Some(Phase::Long), wanted).is_empty() {
             install(cache, &[("pg_ctlcluster", "postgresql")])?;
@@ -268,7 +268,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Boots, waits for so many acknowledged writes more than there were, and cuts the power. Returns the list of
+    /// Boots, waits for this many acknowledged writes more than there were, and cuts the power. Returns the list of
     /// all acknowledged writes.
     fn cut(&mut self, boot: &Boot<'_>, before: Vec<u8>, writes: u64) -> Result<Vec<u8>, GuestError> {
         let share = self.share(boot)?;
@@ -399,7 +399,7 @@ fn make(plans: &[DrivePlan], dir: &Path) -> Result<Vec<Drive>, GuestError> {
 /// A guest with the drives of the ordinary tests and a shell at this terminal.
 pub fn shell(tools: &Tools, cache: &Path) -> Result<(), GuestError> {
     let dir = cache.join("shell");
-    anew(&dir)?;
+    recreate_dir(&dir)?;
     let share = dir.join("share");
     std::fs::create_dir_all(&share).map_err(GuestError::io(format!("make {}", share.display())))?;
     let drives = make(&TEST_DRIVES, &dir)?;

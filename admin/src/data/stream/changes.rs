@@ -3,7 +3,7 @@
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
 use crate::context::Stop;
-use client::{Question, Survey};
+use client::{ImageScan, Question};
 use placement::Image;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -52,7 +52,7 @@ impl Changes {
         for (pool, image, snapshot) in inherited.chain([(image.pool, image.id, snapshot)]) {
             let found = cluster.scan(
                 open,
-                Survey { pool, image, question: Question::Blocks { snapshot, since } },
+                ImageScan { pool, image, question: Question::Blocks { snapshot, since } },
                 || stop.asked(),
             );
             for (index, blocks, data) in stop.check().and(found)?.blocks() {

@@ -15,7 +15,7 @@ use admin::system::host_name;
 use admin::system::process::thread;
 use attach::problem::Problem;
 use attach::proto::{self, Command, Request};
-use client::{Formers, IoError};
+use client::{IoError, PreviousHolders};
 use placement::{Hold, key};
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -72,8 +72,8 @@ impl Directory {
         let Some((image, first)) = noted.filter(|_| device::find(backend).is_some()) else {
             return Ok(false);
         };
-        let formers = self.cluster.get::<Formers>(&Formers::key(image))?;
-        Ok(formers.is_some_and(|(formers, _)| formers.has_lost(&host_name(), first)))
+        let previous = self.cluster.get::<PreviousHolders>(&PreviousHolders::key(image))?;
+        Ok(previous.is_some_and(|(previous, _)| previous.has_lost(&host_name(), first)))
     }
 }
 

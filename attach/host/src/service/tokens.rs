@@ -3,7 +3,7 @@
 use crate::own_image::is_over;
 use admin::system::paths::{with_suffix, write_whole};
 use attach::tokens::{TokenStore, User};
-use client::Tenure;
+use client::FencingToken;
 use rustix::process::Pid;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -22,7 +22,7 @@ impl TokenFiles {
     }
 
     /// Also removes the files of processes that have ended.
-    fn write(&self, user: &User, token: Tenure) -> io::Result<()> {
+    fn write(&self, user: &User, token: FencingToken) -> io::Result<()> {
         fs::create_dir_all(&self.0)?;
         let pid = |file: &fs::DirEntry| {
             Pid::from_raw(file.file_name().to_str()?.split_once('-')?.0.parse::<u32>().ok()?.try_into().ok()?)
@@ -35,11 +35,11 @@ impl TokenFiles {
 }
 
 impl TokenStore for TokenFiles {
-    fn get(&self, user: &User) -> Option<Tenure> {
+    fn get(&self, user: &User) -> Option<FencingToken> {
         serde_json::from_slice(&fs::read(self.path(user)).ok()?).ok()
     }
 
-    fn keep(&self, user: &User, token: Tenure) {
+    fn keep(&self, user: &User, token: FencingToken) {
         if let Err(error) = self.write(user, token) {
             tracing::warn!(?user, %error, folder = %self.0.display(), "fencing will not survive a restart");
         }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use tonic::{Result, Status};
 
-/// A device is blank if it begins with so many zeroes. `blkid` cannot tell blank from unreadable or unknown.
+/// A device is blank if it begins with this many zeroes. `blkid` cannot tell blank from unreadable or unknown.
 const BLANK_BYTES: u64 = 1 << 20;
 /// How the numbers of loop devices begin.
 const LOOP_MAJOR: &str = "7:";

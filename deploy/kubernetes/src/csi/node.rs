@@ -20,7 +20,7 @@ const FORMATTING: &str = "csi.formatting";
 const GROWTH_LIMIT: Duration = Duration::from_secs(30);
 const LOOK: Duration = Duration::from_millis(100);
 
-/// A queue for each volume that has work under way.
+/// A queue for each volume that has work in progress.
 #[derive(Default)]
 pub struct Turns(Mutex<HashMap<String, Weak<Mutex<()>>>>);
 

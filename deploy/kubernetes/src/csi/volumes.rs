@@ -11,7 +11,7 @@ use tonic::{Result, Status};
 const SOURCE: &str = "csi.source";
 /// Followed by a node's identifier, the label that says how the volume is published there.
 const PUBLISHED: &str = "csi.on.";
-/// A clone with so many ancestors is flattened in the background: each costs a read one round trip.
+/// A clone with this many ancestors is flattened in the background: each costs a read one round trip.
 const FLATTEN_DEPTH: usize = 8;
 
 impl Image {

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 pub use tonic::Code::*;
 
 pub const MIB: i64 = 1 << 20;
-/// Only a test that fails waits so long.
+/// Only a test that fails waits this long.
 const PATIENCE: Duration = Duration::from_secs(180);
 
 /// A message with these fields, each converted by `into`. The others are a base's, or empty.
@@ -178,7 +178,7 @@ pub fn sh(script: &str) -> String {
 pub fn until(mut holds: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !holds() {
-        assert!(begun.elapsed() < PATIENCE, "waited in vain");
+        assert!(begun.elapsed() < PATIENCE, "timed out");
         std::thread::sleep((begun.elapsed() / 2).clamp(Duration::from_millis(5), Duration::from_secs(1)));
     }
 }

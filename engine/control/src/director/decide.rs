@@ -395,9 +395,6 @@ pub enum PgRequest {
     },
 }
 
-/// The former name of [`PgRequest`].
-pub type Wish = PgRequest;
-
 /// The record after a primary's request; `None` when it does not apply (any more). `own` is the process
 /// that requests: only the primary of this very epoch may.
 pub fn fulfil(

@@ -49,7 +49,7 @@ struct Beside {
 enum Repeat {
     /// It does no harm.
     Harmless(MetaRequest),
-    /// Another one has tried in vain; nobody is asked a third time.
+    /// Another one has tried and failed; nobody is asked a third time.
     Tried,
     /// It could be carried out twice.
     Never,
@@ -83,22 +83,22 @@ pub struct Uplink {
 const WAITING_MAX: usize = 256;
 /// How long a request may wait for an uplink, in milliseconds: as long as a voter would try.
 const WAITING_MS: u64 = 5_000;
-/// A voter that leaves a request unanswered for so long, in milliseconds, hangs: another one is tried.
+/// A voter that leaves a request unanswered for this long, in milliseconds, hangs: another one is tried.
 /// Longer than an election, short enough that a lost lease is soon replaced.
 const UNANSWERED_MS: u64 = 1_500;
-/// A voter that keeps this node waiting for so long, in milliseconds, may be gone: another is asked as well. Longer than
-/// a busy one takes; with the time to the first renewal in vain still 300 ms before a lease of `LEASE_TTL_MS` ends.
+/// A voter that keeps this node waiting for this long, in milliseconds, may be gone: another is asked as well. Longer than
+/// a busy one takes; with the time to the first unanswered renewal still 300 ms before a lease of `LEASE_TTL_MS` ends.
 const LATE_MS: u64 = 250;
 /// The same for a request that another voter has answered meanwhile: if the first one is gone its own lease is over by
 /// then, and what follows from that is not to be heard late.
 const OUTDONE_MS: u64 = LEASE_TTL_MS;
-/// A voter that brings nothing of the snapshot for so long, in milliseconds, has none: it may be a voter no more, and
+/// A voter that brings nothing of the snapshot for this long, in milliseconds, has none: it may be a voter no more, and
 /// follow this very node.
 const SNAPSHOT_MS: u64 = 3_000;
 /// How long after its snapshot a node that votes no more is kept, in milliseconds; voters are tried again then.
-const ASTRAY_MS: u64 = 1_000;
+const NON_VOTER_MS: u64 = 1_000;
 /// The same while there are requests on their way to it.
-const ASTRAY_BUSY_MS: u64 = 3_000;
+const NON_VOTER_BUSY_MS: u64 = 3_000;
 
 impl Uplink {
     /// Not connected. `voters` is not empty; `start` spreads nodes over them, `newest` is what the node has seen.
@@ -137,7 +137,7 @@ impl Uplink {
 
     /// Whether this node follows one that votes no more, although voters are known. Such nodes could otherwise
     /// follow each other, in a circle of any length, and none of them would hear of anything again.
-    fn is_astray(&self) -> bool {
+    fn follows_non_voter(&self) -> bool {
         let mut present = self.voters.iter().take(self.present);
         self.present > 0 && present.all(|voter| voter.node != self.link.peer())
     }
@@ -205,8 +205,8 @@ impl Uplink {
         let silent = !self.watching && now > self.snapshot_at.plus_ms(SNAPSHOT_MS);
         // It has brought what it knew. A moment between two requests is best: the outcome of one on its way
         // would be unknown.
-        let away = self.watching && self.is_astray() && now > self.snapshot_at.plus_ms(ASTRAY_MS);
-        let idle = self.sent.is_empty() || now > self.snapshot_at.plus_ms(ASTRAY_BUSY_MS);
+        let away = self.watching && self.follows_non_voter() && now > self.snapshot_at.plus_ms(NON_VOTER_MS);
+        let idle = self.sent.is_empty() || now > self.snapshot_at.plus_ms(NON_VOTER_BUSY_MS);
         if self.link.is_up() && (silent || away && idle) {
             self.link.drop_connection(env);
         }

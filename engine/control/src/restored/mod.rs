@@ -28,12 +28,10 @@ mod text;
 
 pub use backup::{Backup, newest_of};
 pub use catalogue::Catalogue;
+pub use inventory::Inventories;
 pub use layers::{Spare, spares, without};
 pub use meta::restored::{LEFT_OUT, LeftOut, NotYet, Pending, confirm, reads_confirm, unheard};
 pub use restore::{RestoredState, restore};
-// As the simulator calls them.
-pub use inventory::Inventories;
-pub use restore::{RestoredState as Revived, restore as revive};
 pub use settle::settle;
 pub use text::BackupError;
 

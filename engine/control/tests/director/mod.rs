@@ -279,7 +279,7 @@ fn a_new_director_plans_nothing_on_slices_of_an_absent_node_that_had_been_given_
         assert_eq!(targets(&world), before);
         world.register(4);
         world.live_on(10_000);
-        assert!(targets(&world).iter().flatten().any(|slice| some.contains(slice)), "it is mended");
+        assert!(targets(&world).iter().flatten().any(|slice| some.contains(slice)), "it is repaired");
     }
 }
 

@@ -71,7 +71,7 @@ fn an_unreachable_member_leaves_the_acting_set_and_is_tried_more_and_more_seldom
     assert!(trials.len() <= 8, "{trials:?}");
     assert!(pauses.iter().all(|pause| *pause <= HOLD_MS.end() + 300), "{trials:?}");
     assert!(pauses.windows(2).all(|pair| pair[1] + 300 >= pair[0]), "{trials:?}");
-    // The link is mended: within the longest pause the member is back, and after a calm time it starts anew.
+    // The link is repaired: within the longest pause the member is back, and after a calm time it starts again.
     world.live_on(HOLD_MS.end() + 500);
     assert_eq!(record(&world).in_sync.len(), 3);
     world.live_on(CALM_MS + 500);

@@ -261,7 +261,7 @@ impl Rig {
             data_cores: 2,
             disks: vec![Disk { uuid: DiskUuid(u128::from(id)), path: String::new(), slices }],
             last_voters: Vec::new(),
-            belongings: Vec::new(),
+            disk_labels: Vec::new(),
             problems: Vec::new(),
             session: None,
             lease_ttl_ms: control::LEASE_TTL_MS,
@@ -316,7 +316,7 @@ impl Rig {
         self.start(config, None)
     }
 
-    /// Participants' wall clocks are wrong by so much from now on.
+    /// Participants' wall clocks are wrong by this much from now on.
     pub fn set_clocks(&mut self, off_ms: &[(usize, i64)]) {
         self.shared.borrow_mut().wall_off = off_ms.iter().copied().collect();
     }

@@ -54,7 +54,7 @@ pub struct TestEnv {
     rng: u64,
     pub fail_writes: bool,
     pub fail_reads: bool,
-    /// Blocks of the disk that cannot be read so many times, or until they are written again.
+    /// Blocks of the disk that cannot be read this many times, or until they are written again.
     pub unreadable: BTreeMap<u64, u32>,
     pub fail_discards: bool,
     /// Writes that still succeed, and how all later ones fail.

@@ -75,7 +75,7 @@ pub struct Shape {
     pub cuts: u64,
     /// Orderly reopenings instead of some cuts.
     pub closes: bool,
-    /// One of so many steps flushes; more means larger batches.
+    /// One of this many steps flushes; more means larger batches.
     pub flush_one_in: u64,
     /// Objects of each stack; 1 for the base layer alone.
     pub layers: usize,

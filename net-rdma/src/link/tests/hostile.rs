@@ -188,7 +188,7 @@ fn answering() -> End {
     end
 }
 
-/// For how long a peer is borne with that gives one credit whenever its time is nearly over, while so many frames of
+/// For how long a peer is borne with that gives one credit whenever its time is nearly over, while this many frames of
 /// this length wait for it.
 fn borne_with_for_ms(mut end: End, frames: u16, len: usize, pause_ms: u64) -> u64 {
     end.fill();
@@ -233,7 +233,7 @@ fn our_own_requests_do_not_shorten_the_time_of_a_peer() {
     assert!(much >= SLOW_MS, "{much} ms");
 }
 
-/// Looks as often as `transport` does, for so long, and says what it saw last.
+/// Looks as often as `transport` does, for this long, and says what it saw last.
 fn watch(patience: &mut Patience, link: &Link, now: &mut Mono, ms: u64) -> Stall {
     let looks = (0..ms / LOOK_MS).map(|_| {
         *now = now.plus_ms(LOOK_MS);

@@ -144,7 +144,7 @@ impl SimDisk {
 
     /// The drive works again as it should. What lies on it stays as it is, damage included, and what hangs ends when it
     /// would have ended.
-    pub fn mend(&mut self) {
+    pub fn repair(&mut self) {
         self.slow = (0, 1);
         (self.transient_error_ppm, self.read_error_ppm) = (0, 0);
         (self.hangs_until, self.gone) = (0, false);
@@ -154,6 +154,6 @@ impl SimDisk {
     pub fn heal(&mut self) {
         self.overlays.clear();
         self.armed = None;
-        self.mend();
+        self.repair();
     }
 }

@@ -68,7 +68,7 @@ pub struct DiskProfile {
     pub block_ns: Nanos,
     /// Operations in flight per core before `Full`.
     pub queue_depth: usize,
-    /// Writes of so many bytes, aligned to it, are never torn: 512 or 4096.
+    /// Writes of this many bytes, aligned to it, are never torn: 512 or 4096.
     pub atomic_bytes: u32,
 }
 

@@ -1,4 +1,4 @@
-//! Connections: two ends, two directions, each direction a queue of what is under way.
+//! Connections: two ends, two directions, each direction a queue of what is in flight.
 
 #![allow(clippy::result_large_err, reason = "an item comes back whole when there is no memory for it")]
 
@@ -718,7 +718,7 @@ impl Universe {
         self.net_schedule(index, end, due);
     }
 
-    /// The network resets a connection: each side receives a part of what was under way, then the end,
+    /// The network resets a connection: each side receives a part of what was in flight, then the end,
     /// each in its own time.
     pub(super) fn net_reset(&mut self, index: usize) {
         if !self.net.conns.get(&index).is_some_and(|conn| conn.connected) {

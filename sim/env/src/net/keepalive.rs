@@ -25,7 +25,7 @@ impl Universe {
     pub(super) fn net_ask(&mut self, index: usize, end: usize, missed: u32) {
         let Some(conn) = self.net.conns.get(&index).filter(|conn| conn.is_open(end)) else { return };
         let Some((here, there)) = conn.hosts(end) else { return };
-        let answer_under_way = conn.has_queued(1 - end);
+        let answer_in_flight = conn.has_queued(1 - end);
         let powered = self.hosts.get(there).is_some_and(|host| host.powered);
         if !powered || self.net.blocked(here, there) || self.net.blocked(there, here) {
             if missed >= PROBES {
@@ -34,7 +34,7 @@ impl Universe {
             let again = NetAction::KeepAlive { conn: index, end, missed: missed + 1 };
             return self.at(self.now + INTERVAL_NS, Action::Net(again));
         }
-        if !conn.is_open(1 - end) && !answer_under_way {
+        if !conn.is_open(1 - end) && !answer_in_flight {
             // "There is no such connection here."
             return self.net_break(index, end, BROKEN_RESET);
         }

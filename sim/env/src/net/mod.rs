@@ -2,7 +2,7 @@
 //!
 //! It behaves as TCP does, seen from above. Bytes of a connection arrive in order and once, or the
 //! connection ends; loss shows as delay, stall or reset, and duplication never shows (the kernel removes
-//! it). Between connections nothing is ordered: what an old connection still had under way may arrive
+//! it). Between connections nothing is ordered: what an old connection still had in flight may arrive
 //! after a new connection's first frames, and before the old one's `Closed`. A link that is blocked holds
 //! what is sent; a timeout of unacknowledged bytes ends a connection on the sender's side only, so the
 //! other side stays half-open until it sends or its keep-alive asks (`keepalive`); a rebooted host answers old

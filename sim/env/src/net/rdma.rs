@@ -11,7 +11,7 @@
 //! - **Payloads beyond a block** stay in the sender's memory until the receiver has fetched them: with a stopped
 //!   sender's help, but not from a dead one or through a broken queue pair. What was not fetched then is lost, with all
 //!   behind it. The sender has its memory back when it has heard that it was read.
-//! - **A break** takes the queue pair as a whole. What one side has under way may have landed or not, and its sender is
+//! - **A break** takes the queue pair as a whole. What one side has in flight may have landed or not, and its sender is
 //!   told the same in both cases. A path without answers breaks it after half a second, where TCP waits for long.
 //! - **A peer that owes something** and does nothing for five seconds, stopped perhaps, is given up.
 //!
@@ -37,9 +37,9 @@ const RESERVED_CREDITS: u16 = 1;
 const WINDOWS: u16 = 32;
 /// Payloads up to this travel inside their message.
 const SMALL_BYTES: usize = BLOCK_BYTES;
-/// A device that gets no acknowledgement gives up after so long.
+/// A device that gets no acknowledgement gives up after this long.
 const UNANSWERED_NS: Nanos = 470 * MS;
-/// The peer owes something and does nothing for so long: the connection ends.
+/// The peer owes something and does nothing for this long: the connection ends.
 const STALL_NS: Nanos = 5 * SEC;
 /// How often that is looked at.
 const STALL_CHECK_NS: Nanos = 500 * MS;
@@ -151,7 +151,7 @@ impl Dir {
         self.half.as_ref().is_some_and(|half| half.landed < self.queue.len() || half.windows > 0)
     }
 
-    /// Keeps so many, if they can get there without their sender. With `at_most` none there is nobody to get them.
+    /// Keeps this many, if they can get there without their sender. With `at_most` none there is nobody to get them.
     pub(super) fn cut(&mut self, keep: usize, at_most: usize) {
         let Some(half) = &mut self.half else { return self.queue.truncate(keep) };
         let on_the_wire = half.landed + usize::from(half.credits);

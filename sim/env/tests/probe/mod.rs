@@ -41,7 +41,7 @@ struct Probe {
     conn: Option<ConnId>,
     up: bool,
     next: u64,
-    /// Bytes of the payload of one in so many frames; the others have none.
+    /// Bytes of the payload of one in this many frames; the others have none.
     payload: usize,
     every: u64,
 }
@@ -130,7 +130,7 @@ pub fn probe(
     mixed(u, host, to, period_us, payload, 1)
 }
 
-/// The same with a payload in one of so many frames only.
+/// The same with a payload in one of this many frames only.
 pub fn mixed(
     u: &mut Universe,
     host: HostId,

@@ -85,7 +85,7 @@ impl Rig {
         }
     }
 
-    /// Leaves a node's disk room for so many bytes more, or for some times as many: a file system is not made smaller
+    /// Leaves a node's disk room for this many bytes more, or for some times as many: a file system is not made smaller
     /// than what it holds, and the node goes on writing until the limit is there.
     pub fn fill_disk(&self, index: usize, room: u64) -> Result<(), ChaosError> {
         let mut outcome = Ok(());

@@ -16,15 +16,15 @@ use wire::PgId;
 
 /// Busy threads beside the cluster, for each CPU.
 const BUSY_PER_CPU: usize = 4;
-/// A cluster is at rest when its placement groups' epochs have not changed for so long: primaries that are to be
+/// A cluster is at rest when its placement groups' epochs have not changed for this long: primaries that are to be
 /// handed over have been by then.
 const AT_REST: Duration = Duration::from_secs(3);
 /// The image of the load that nothing holds back: all placement groups, so that every node has its part.
 const FLOOD: &str = "flood";
 const FLOOD_BYTES: u64 = 256 << 20;
-/// Its operations under way: more than the nodes' cores ever get done.
+/// Its operations in flight: more than the nodes' cores ever get done.
 const FLOOD_DEPTH: u32 = 256;
-/// A node is saturated when its data core, with the threads that write for it, wants a CPU for at least so much of the
+/// A node is saturated when its data core, with the threads that write for it, wants a CPU for at least this much of the
 /// time, having one or waiting for it.
 const SATURATED_PERCENT: u64 = 90;
 /// How often the load is looked at.

@@ -56,7 +56,7 @@ fn impatient(form: &Form) -> Setting {
 /// Operations do not end.
 pub const HANG: Scenario = Scenario {
     name: "disk-hang",
-    about: "no operation of a disk ends: its slices go out, and come back when it answers or its node starts anew",
+    about: "no operation of a disk ends: its slices go out, and come back when it answers or its node starts again",
     needs_links: true,
     setting: impatient,
     run: |stage| rounds(stage, Fault::Hang),
@@ -171,7 +171,7 @@ fn comes_back(stage: &mut Stage, victim: usize, may_be_late: bool) -> Result<(),
 /// Some sectors cannot be read.
 pub const EIO_READS: Scenario = Scenario {
     name: "disk-eio-reads",
-    about: "sectors of a disk cannot be read: they are read from other copies, and mended",
+    about: "sectors of a disk cannot be read: they are read from other copies, and repaired",
     needs_links: true,
     setting: two_disks,
     run: eio_reads,
@@ -223,7 +223,7 @@ fn eio_reads(stage: &mut Stage) -> Result<(), ChaosError> {
 /// Data decays, and the disk knows nothing of it.
 pub const BIT_ROT: Scenario = Scenario {
     name: "bit_rot",
-    about: "bits of a disk's data flip silently: no read shows them, and a scrub mends them",
+    about: "bits of a disk's data flip silently: no read shows them, and a scrub repairs them",
     needs_links: true,
     setting: two_disks,
     run: bit_rot,

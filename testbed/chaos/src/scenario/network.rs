@@ -57,7 +57,7 @@ impl Cut {
         directions.into_iter().try_for_each(|(from, to)| stage.rig.net.lose(from, to))
     }
 
-    fn mend(self, stage: &Stage) -> Result<(), ChaosError> {
+    fn repair(self, stage: &Stage) -> Result<(), ChaosError> {
         if let Cut::Cable(index) = self {
             stage.rig.net.join(index)?;
         }
@@ -90,9 +90,9 @@ fn partition(stage: &mut Stage) -> Result<(), ChaosError> {
                 .and_then(|()| stage.operations(needed))
                 .and_then(|()| stage.hold_between(500, 3000));
             let meanwhile = stage.timeline.answered() - before;
-            cut.mend(stage)?;
+            cut.repair(stage)?;
             went_on?;
-            stage.say(&format!("mended; {meanwhile} operations were answered meanwhile"));
+            stage.say(&format!("repaired; {meanwhile} operations were answered meanwhile"));
             stage.operations(100)?;
             stage.rig.wait_clean()?;
         }

@@ -9,7 +9,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Each round has so many kills and one upgrade. A node is dead during every other one.
+/// Each round has this many kills and one upgrade. A node is dead during every other one.
 const ROUNDS: usize = 10;
 const KILLS: usize = 5;
 /// Clients of each run of pgbench, and transactions of each.

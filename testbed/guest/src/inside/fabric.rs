@@ -207,7 +207,7 @@ pub fn a_device_is_removed_and_tcp_takes_over(context: &Context) -> Result<(), G
     fabric.nodes.end(&[])
 }
 
-/// Whatever strangers offer, others do not notice: each node of a cluster under load has strangers of another kind.
+/// Whatever unknown peers offer, others do not notice: each node of a cluster under load meets another kind of them.
 pub fn offers_of_strangers_harm_nobody(context: &Context) -> Result<(), GuestError> {
     let device = rdma::make()?;
     let (fabric, mut load) = Fabric::with_load(context, "rdma")?;

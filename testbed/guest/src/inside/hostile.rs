@@ -3,7 +3,7 @@
 use super::fabric::{BREAKS, Fabric};
 use super::keys;
 use super::load::Load;
-use super::offers::{self, Stranger, encoded, hello};
+use super::offers::{self, UnknownPeer, encoded, hello};
 use super::rdma::{self, Held};
 use super::system::{LIMIT, wait_until};
 use super::{Context, say};
@@ -31,7 +31,7 @@ const SMALL_PACKETS: u8 = 1;
 const LARGE_PACKETS: u8 = 5;
 /// For how long a peer that owes credits goes on talking, in seconds: several times what it is given.
 const TALK_S: u32 = 20;
-/// Of these messages it keeps so many for that.
+/// Of these messages it keeps this many for that.
 const KEPT: u16 = TALK_S as u16;
 /// Looks at what a process has of the device, one after the other, that have to agree before it counts as settled.
 const SAME_LOOKS: u32 = 10;
@@ -41,7 +41,7 @@ const OFFERS: usize = 12;
 /// A queue pair and the connection that it was negotiated on.
 pub struct Attack {
     pub peer: HostilePeer,
-    tcp: Stranger,
+    tcp: UnknownPeer,
 }
 
 pub fn rdma_error(error: net_rdma::RdmaError) -> GuestError {
@@ -54,10 +54,10 @@ impl Attack {
         Self::begin_with(core, packets, RECEIVES)
     }
 
-    /// The same with so many receives, whatever it has promised.
+    /// The same with this many receives, whatever it has promised.
     fn begin_with(core: SocketAddr, packets: u8, receives: u16) -> Result<Self, GuestError> {
         let mut peer = HostilePeer::new(receives).map_err(rdma_error)?;
-        let mut tcp = Stranger::connect(core)?;
+        let mut tcp = UnknownPeer::connect(core)?;
         tcp.link(LINK_OFFER, &peer.offer().encode())?;
         let answer = tcp.next()?.filter(|answer| answer.header.status == Status::Ok);
         let answer = answer.ok_or_else(|| GuestError::Demand("a good offer was declined".into()))?;
@@ -187,7 +187,7 @@ fn small_packets_only(core: SocketAddr) -> Result<(), GuestError> {
 /// Goes away at each step of the negotiation.
 fn closing_amid_the_handshake(core: SocketAddr) -> Result<(), GuestError> {
     let peer = HostilePeer::new(RECEIVES).map_err(rdma_error)?;
-    Stranger::connect(core)?.link(LINK_OFFER, &peer.offer().encode())?;
+    UnknownPeer::connect(core)?.link(LINK_OFFER, &peer.offer().encode())?;
     drop(peer);
     drop(Attack::begin(core, LARGE_PACKETS)?);
     let mut probing = Attack::begin(core, LARGE_PACKETS)?;
@@ -254,14 +254,14 @@ pub fn hostile_peers_harm_nobody(context: &Context) -> Result<(), GuestError> {
 
 /// One host makes offers and leaves them open: it gets few places, is told to ask later, and others use RDMA.
 pub fn open_offers(core: SocketAddr, load: &mut Load) -> Result<(), GuestError> {
-    const STRANGER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 9));
+    const UNKNOWN_PEER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 9));
     let peer = HostilePeer::new(RECEIVES).map_err(rdma_error)?;
     let (mut open, mut answers) = (Vec::new(), Vec::new());
     for _ in 0..OFFERS {
-        let mut stranger = Stranger::connect_from(STRANGER, core)?;
-        stranger.link(LINK_OFFER, &peer.offer().encode())?;
-        answers.push(stranger.next()?.map(|answer| answer.header.status));
-        open.push(stranger);
+        let mut unknown_peer = UnknownPeer::connect_from(UNKNOWN_PEER, core)?;
+        unknown_peer.link(LINK_OFFER, &peer.offer().encode())?;
+        answers.push(unknown_peer.next()?.map(|answer| answer.header.status));
+        open.push(unknown_peer);
     }
     let count = |status| answers.iter().filter(|answer| **answer == Some(status)).count();
     let fine =

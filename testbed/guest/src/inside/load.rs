@@ -8,7 +8,7 @@ use std::sync::mpsc::channel;
 
 /// Writes in each part of a test.
 const WRITES: u64 = 120;
-/// Writes that are begun before anything happens: more than are under way at once, so that all places are taken.
+/// Writes that are begun before anything happens: more than are in flight at once, so that all places are taken.
 const BEFORE: u64 = 16;
 
 /// A client of the image and what it has written.
@@ -18,7 +18,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// A client of the image, which has so many blocks.
+    /// A client of the image, which has this many blocks.
     pub fn open(nodes: &Nodes, blocks: u64) -> Result<Self, GuestError> {
         Ok(Self { writer: Writer::open(&nodes.controls(), blocks, 1)?, acked: Vec::new() })
     }
@@ -44,7 +44,7 @@ impl Load {
         )
     }
 
-    /// Does something in another thread while as many writes as ever are under way, and goes on until it is done, and some
+    /// Does something in another thread while as many writes as ever are in flight, and goes on until it is done, and some
     /// more. What is started there must not need that thread for longer: nodes die with the thread that started them.
     pub fn through<T: Send>(
         &mut self,

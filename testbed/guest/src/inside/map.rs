@@ -83,7 +83,7 @@ fn outlives(context: &Context, driver: &str, without_service: &[&str]) -> Result
     host.nodes.end(&[])
 }
 
-/// Waits until `drystone attach top` shows at least so much.
+/// Waits until `drystone attach top` shows at least this much.
 fn top_shows(host: &Host, what: &str, least: f64) -> Result<(), GuestError> {
     wait_until(&format!("attach top to show {what}"), || {
         let top = host.nodes.command(&["--json", "attach", "top", "--rounds", "1"])?;

@@ -74,7 +74,7 @@ impl Device {
         Ok(stat.split_whitespace().step_by(4).take(2).filter_map(|count| count.parse::<u64>().ok()).sum())
     }
 
-    /// Waits until more requests have ended than can be under way at once.
+    /// Waits until more requests have ended than can be in flight at once.
     pub fn goes_on(&self) -> Result<(), GuestError> {
         let enough = self.requests()? + REQUESTS;
         wait_until("requests to go on", || Ok(self.requests()? >= enough))

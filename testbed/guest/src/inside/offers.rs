@@ -38,7 +38,7 @@ pub fn encoded(mut header: Header, payload: &[u8]) -> (Vec<u8>, BlockCrcs) {
 }
 
 /// A connection on which anything can be said.
-pub struct Stranger(TcpStream);
+pub struct UnknownPeer(TcpStream);
 
 /// A frame that has come.
 pub struct Answer {
@@ -47,8 +47,8 @@ pub struct Answer {
     pub payload: Vec<u8>,
 }
 
-impl Stranger {
-    #[allow(clippy::disallowed_methods, reason = "a stranger's connection, not one of Net")]
+impl UnknownPeer {
+    #[allow(clippy::disallowed_methods, reason = "an unknown peer's connection, not one of Net")]
     pub fn connect(to: SocketAddr) -> Result<Self, GuestError> {
         let stream = TcpStream::connect(to).map_err(GuestError::io(format!("connect to {to}")))?;
         stream.set_read_timeout(Some(super::system::LIMIT)).map_err(GuestError::io("set a limit"))?;
@@ -130,9 +130,9 @@ impl Stranger {
 
 /// What an offer with this payload is answered; `None` when the connection ends.
 pub fn answer_to(core: SocketAddr, payload: &[u8]) -> Result<Option<Status>, GuestError> {
-    let mut stranger = Stranger::connect(core)?;
-    stranger.link(LINK_OFFER, payload)?;
-    let answer = stranger.next()?.filter(|answer| answer.header.kind == FrameKind::LinkReply);
+    let mut unknown_peer = UnknownPeer::connect(core)?;
+    unknown_peer.link(LINK_OFFER, payload)?;
+    let answer = unknown_peer.next()?.filter(|answer| answer.header.kind == FrameKind::LinkReply);
     Ok(answer.map(|answer| answer.header.status))
 }
 
@@ -143,11 +143,11 @@ pub fn hello(session: SessionId) -> Vec<u8> {
 
 /// Others that are served between an offer from nowhere and its answer.
 pub fn served_beside_one_from_nowhere(core: SocketAddr) -> Result<u64, GuestError> {
-    let mut stranger = Stranger::connect(core)?;
-    stranger.link(LINK_OFFER, &from_nowhere())?;
+    let mut unknown_peer = UnknownPeer::connect(core)?;
+    unknown_peer.link(LINK_OFFER, &from_nowhere())?;
     let mut served = 0;
-    while !stranger.has_news()? {
-        let mut other = Stranger::connect(core)?;
+    while !unknown_peer.has_news()? {
+        let mut other = UnknownPeer::connect(core)?;
         other.send(Header::new(FrameKind::Hello, 1), &hello(SessionId(0x0bad_1000 + served)))?;
         let answer = other.next()?.is_some_and(|answer| answer.header.kind == FrameKind::Hello);
         demand(answer, || "a client is not answered".into())?;
@@ -158,17 +158,17 @@ pub fn served_beside_one_from_nowhere(core: SocketAddr) -> Result<u64, GuestErro
 
 /// Makes an offer from nowhere and goes on as if all were well.
 pub fn switch_without_probe(core: SocketAddr) -> Result<(), GuestError> {
-    let mut stranger = Stranger::connect(core)?;
-    stranger.link(LINK_OFFER, &from_nowhere())?;
-    stranger.next()?;
-    stranger.link(LINK_SWITCH, &[])?;
+    let mut unknown_peer = UnknownPeer::connect(core)?;
+    unknown_peer.link(LINK_OFFER, &from_nowhere())?;
+    unknown_peer.next()?;
+    unknown_peer.link(LINK_SWITCH, &[])?;
     // Its own switch, or the end: either is fine.
-    stranger.next().map(|_| ())
+    unknown_peer.next().map(|_| ())
 }
 
 /// Switches without ever having offered. True when the connection was ended.
 pub fn switch_without_offer(core: SocketAddr) -> Result<bool, GuestError> {
-    let mut stranger = Stranger::connect(core)?;
-    stranger.link(LINK_SWITCH, &[])?;
-    Ok(stranger.next()?.is_none())
+    let mut unknown_peer = UnknownPeer::connect(core)?;
+    unknown_peer.link(LINK_SWITCH, &[])?;
+    Ok(unknown_peer.next()?.is_none())
 }

@@ -24,7 +24,7 @@ const DEPTH_MAX: usize = 32;
 
 /// One end of an exchange.
 trait End {
-    /// Sends so many messages.
+    /// Sends this many messages.
     fn send(&mut self, count: usize, size: Size) -> Result<(), GuestError>;
     /// Waits for messages of this size, and returns how many have come.
     fn wait(&mut self, size: Size) -> Result<usize, GuestError>;
@@ -139,7 +139,7 @@ fn serve(make: Serve, sizes: [Size; 2], until: &Receiver<()>, all: usize) -> Res
     Ok(())
 }
 
-/// So many exchanges, `depth` at once.
+/// This many exchanges, `depth` at once.
 fn exchange(end: &mut dyn End, sizes: [Size; 2], depth: usize, all: usize) -> Result<(), GuestError> {
     let [request, answer] = sizes;
     let (mut sent, mut answered) = (depth.min(all), 0);

@@ -46,7 +46,7 @@ pub fn disks_pass_the_conformance_suite(_: &Context) -> Result<(), GuestError> {
     Ok(())
 }
 
-/// Keeps so many operations of a disk under way, each in a block of its own.
+/// Keeps this many operations of a disk in flight, each in a block of its own.
 struct Load {
     write: bool,
     /// Bytes of each, and of the disk's part that is used.
@@ -54,13 +54,13 @@ struct Load {
     span: u64,
     next: u64,
     done: u64,
-    under_way: u64,
+    in_flight: u64,
     failed: Option<DiskError>,
 }
 
 impl Load {
     fn of(write: bool, bytes: usize, span: u64) -> Self {
-        Self { write, bytes, span, next: 0, done: 0, under_way: 0, failed: None }
+        Self { write, bytes, span, next: 0, done: 0, in_flight: 0, failed: None }
     }
 
     /// Where an operation goes: never beside the one before, or the block layer would make one request of both.
@@ -72,7 +72,7 @@ impl Load {
         let offset = self.piece(self.next) * self.bytes as u64;
         let number = self.next;
         self.next += 1;
-        self.under_way += 1;
+        self.in_flight += 1;
         let op = if self.write {
             DiskOp::Write { offset, bufs: vec![buf], durable: true }
         } else {
@@ -90,7 +90,7 @@ impl Service for Load {
     fn event(&mut self, env: &mut dyn Env, event: Event) {
         let Event::DiskDone { result, op, .. } = event else { return };
         self.done += 1;
-        self.under_way -= 1;
+        self.in_flight -= 1;
         if let Err(error) = result {
             self.failed = Some(error);
             return;

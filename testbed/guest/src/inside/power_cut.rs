@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 
 /// Blocks of the image.
 const BLOCKS: u64 = 4096;
-/// Writes under way at once.
+/// Writes in flight at once.
 const DEPTH: usize = 8;
 /// Blocks that are read at once when all are compared.
 const READ_BLOCKS: u64 = 64;
@@ -28,7 +28,7 @@ const READ_BLOCKS: u64 = 64;
 const WRONG_SHOWN: usize = 8;
 /// Stamps of a boot begin at its number times this.
 const STAMPS_PER_BOOT: u64 = 1 << 32;
-/// Blocks written to the drive that nobody flushes: so many flushed, and as many not.
+/// Blocks written to the drive that nobody flushes: this many flushed, and as many not.
 const LOSSY_BLOCKS: u64 = 32;
 /// Their first stamps.
 const FLUSHED: u64 = 1_000;
@@ -60,7 +60,7 @@ pub struct Writer {
     blocks: u64,
     next_stamp: u64,
     rng: Rng,
-    /// Blocks with a write under way, and its stamp.
+    /// Blocks with a write in flight, and its stamp.
     busy: BTreeMap<u64, u64>,
 }
 

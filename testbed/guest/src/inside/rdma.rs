@@ -129,7 +129,7 @@ impl Rxe {
         NOT_READY.iter().map(|name| self.counter(name)).sum()
     }
 
-    /// It has received at least so many packets. Connections fall back to TCP, where a test would pass just as well.
+    /// It has received at least this many packets. Connections fall back to TCP, where a test would pass just as well.
     pub fn has_carried(&self, packets_min: u64) -> Result<(), GuestError> {
         let packets = self.counter("rcvd_pkts")?;
         demand(packets >= packets_min, || format!("{}: only {packets} packets went over RDMA", self.name))

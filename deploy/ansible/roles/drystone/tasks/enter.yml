@@ -1,4 +1,4 @@
-# All of the group are asked, whatever --limit says: a host that was installed anew must not found a second cluster.
+# All of the group are asked, whatever --limit says: a host that was reinstalled must not found a second cluster.
 - name: Look for the cluster on the other hosts
   ansible.builtin.command:
     argv: [sh, -c, "{{ drystone_look_script }}"]
