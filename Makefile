@@ -64,7 +64,8 @@ check: tools-test
 	$(if $(ROOM),,$(error which? ROOM=engine/store, or another folder with a crate))
 	$(LINTED) $(CARGO) test --manifest-path $(ROOM)/Cargo.toml -- $(SKIP)
 
-## make lint: shellcheck, ansible-lint, format, and clippy with warnings denied.
+## make lint: shellcheck, ansible-lint, format, and clippy with warnings denied: with all features, and with none. Only `sim`
+## turns on the planted bugs, so the second run leaves it out.
 .PHONY: lint lint-scripts
 lint-scripts: tools-lint
 	git grep -lIE '^#!.*[/ ](ba|da)?sh( |$$)' -- ':!*.md' ':!*.rs' ':!*.py' | xargs shellcheck --external-sources --source-path=SCRIPTDIR
@@ -73,6 +74,7 @@ lint: lint-scripts
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy $(EVERYTHING) -- -D warnings
 	$(CARGO) clippy --workspace --all-features --test nightly -- -D warnings
+	$(CARGO) clippy --workspace --exclude sim --all-targets -- -D warnings
 
 ## make lint-platforms: ruff, mypy, perlcritic and shellcheck on the drivers for Proxmox VE, OpenNebula, OpenStack and libvirt.
 ## make platform-test [FILTER=name] [GUEST=1] [PROGRAMS=DIR]: their tests. Needs root, and some need sources: docs/platforms.md.

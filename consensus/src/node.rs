@@ -578,7 +578,7 @@ impl MetaNode {
     }
 
     /// For whom this voter has voted in its term, 0 for nobody.
-    #[cfg(test)]
+    #[cfg(all(test, feature = "planted"))]
     pub(crate) fn vote(&self) -> u64 {
         match &self.phase {
             Phase::Running(running) => running.raw.raft.vote,

@@ -3,7 +3,7 @@
 use super::cluster::*;
 use crate::CoreMsg;
 use crate::msg::{ImageEnd, LayerChange, OrphanScope, Record};
-use crate::planted::{Bug, Planted};
+use crate::planted::Planted;
 use placement::layers::{Layers, Lineage, Parent};
 use reactor::ConnId;
 use store::Presence;
@@ -175,9 +175,12 @@ fn survey_snapshot(c: &mut Cluster, conn: ConnId) -> Result<bool, Status> {
 
 #[test]
 fn a_survey_does_not_show_a_discard_that_a_failover_undoes() {
-    for (planted, early) in
-        [(Planted::none(), Err(Status::NotActive)), (Planted::with(Bug::SurveyShowsUnconfirmed), Ok(false))]
-    {
+    let cases = [
+        (Planted::none(), Err(Status::NotActive)),
+        #[cfg(feature = "planted")]
+        (Planted::with(crate::planted::Bug::SurveyShowsUnconfirmed), Ok(false)),
+    ];
+    for (planted, early) in cases {
         let (mut c, conn) = written_with(planted);
         c.world.borrow_mut().hold(0, 2);
         c.zero(conn, 0, 0, 1);

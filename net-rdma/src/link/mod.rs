@@ -30,10 +30,7 @@ use message::SMALL_PAYLOAD_BYTES;
 pub(crate) use message::{CREDITS_MAX, Descriptor, Kind};
 pub(crate) use message::{HEAD_BYTES, PART_BYTES};
 pub(crate) use staging::Staging;
-#[cfg_attr(
-    not(any(test, feature = "rdma")),
-    allow(unused_imports, reason = "driven by the verbs transport only")
-)]
+#[cfg_attr(not(feature = "rdma"), allow(unused_imports, reason = "driven by the verbs transport only"))]
 pub(crate) use stall::{Patience, SLOW_MS, STALL_CHECK_MS, Stall};
 
 use incoming::Incoming;
