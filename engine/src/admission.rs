@@ -85,7 +85,7 @@ impl DataCore {
             FrameKind::Write => OpKind::Write,
             FrameKind::Zero => OpKind::Zero,
             FrameKind::Delete => OpKind::Delete,
-            FrameKind::List => return self.survey(env, conn, &header),
+            FrameKind::List => return self.scan_image(env, conn, &header),
             FrameKind::Ping => return self.shared.answer_status(env, conn, &header, Status::Ok),
             kind if (kind as u8).is_multiple_of(2)
                 && kind != FrameKind::Control
@@ -143,12 +143,12 @@ impl DataCore {
         }
     }
 
-    fn survey(&mut self, env: &mut dyn Env, conn: ConnId, request: &Header) {
+    fn scan_image(&mut self, env: &mut dyn Env, conn: ConnId, request: &Header) {
         let pg = self.pg_key(request.pg).and_then(|key| self.pgs.get(key));
         let serving = pg.filter(|pg| self.admission(env, pg, request.epoch) == Admission::Start);
         let page = match serving.and_then(|pg| pg.primary.as_deref().zip(pg.update.as_ref())) {
-            Some((primary, update)) if primary.may_survey(&self.shared, request) => {
-                self.shared.survey_page(primary.at, update.pool.pg_count, request)
+            Some((primary, update)) if primary.may_scan_image(&self.shared, request) => {
+                self.shared.image_scan_page(primary.at, update.pool.pg_count, request)
             }
             _ => Err(Status::NotActive),
         };

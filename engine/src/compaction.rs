@@ -29,7 +29,7 @@ pub(crate) const PAUSE_MAX_MS: u64 = 10_000;
 /// Images in a core's report.
 pub(crate) const REPORTED_MAX: usize = 16;
 
-/// How far the compaction of a stack is. Stamps are of the whole stack: after any other change the step is planned anew.
+/// How far the compaction of a stack is. Stamps are of the whole stack: after any other change the step is planned again.
 #[derive(Default)]
 pub(crate) enum Progress {
     #[default]

@@ -37,11 +37,11 @@ pub struct DataCoreConfig {
     pub memory: Option<Arc<MemoryBudget>>,
     /// Bytes that scrubs on this core may read from its own slices per second; members read as much beside.
     pub scrub_bytes_per_second: u64,
-    /// A disk that ends no operation for so long, in seconds, is given up.
+    /// A disk that ends no operation for this long, in seconds, is given up.
     pub disk_timeout_s: u32,
-    /// A disk that had nothing to do for so long, in seconds, is asked whether it is there; 0: never.
+    /// A disk that had nothing to do for this long, in seconds, is asked whether it is there; 0: never.
     pub disk_probe_s: u32,
-    /// Tombstones stay for so long, in seconds, after every copy has them.
+    /// Tombstones stay for this long, in seconds, after every copy has them.
     pub tombstones_s: u32,
     /// A deliberate bug, for the simulator's proof that it sees.
     pub planted: Planted,
@@ -49,22 +49,22 @@ pub struct DataCoreConfig {
 
 /// Slices one core may own: their store tokens are numbered by a byte.
 pub const SLICES_MAX: usize = 128;
-/// Client operations of one connection that may be under way: several times any sensible depth, and few
+/// Client operations of one connection that may be in flight: several times any sensible depth, and few
 /// enough that all answers fit the connection's send queue (`reactor::SEND_QUEUE_FRAMES`).
 pub const CONN_OPS_MAX: u32 = 1024;
-/// Client operations of one core under way. Their sub-operations, one per member, must fit one peer
+/// Client operations of one core in flight. Their sub-operations, one per member, must fit one peer
 /// connection's send queue beside recovery and peering.
 pub const CLIENT_OPS_MAX: usize = 2048;
 /// Share of the core's buffer memory up to which client writes are accepted: half. The rest is for what
 /// members are sent.
 pub const CLIENT_BUFFER_PARTS: (usize, usize) = (1, 2);
-/// Sub-operations under way on one core as a member: what several peers with full queues can send. A
+/// Sub-operations in flight on one core as a member: what several peers with full queues can send. A
 /// peer that exceeds it is disconnected and sends again later.
 pub const SUB_OPS_MAX: usize = 16_384;
 /// Repetitions of one change that a member remembers to confirm. Its primary repeats it once per connection, and recovery
 /// may; a peer that exceeds it is disconnected and sends again later.
 pub const ECHOES_MAX: usize = 64;
-/// Connections a core accepts: bounds the memory of strangers.
+/// Connections a core accepts: bounds the memory of unknown peers.
 pub const CONNS_MAX: usize = 16_384;
 /// Sessions whose last incarnation is remembered after their connection is gone: a delayed frame of an
 /// older connection must find it.
@@ -91,7 +91,7 @@ pub const REJOIN_TICKS: u32 = 5;
 /// Looks that a primary gives a member that is up to join it before it gives the PG away: 500 ms. The director needs a few
 /// milliseconds, unless it holds the member out.
 pub const JOINER_TICKS: u32 = 5;
-/// Looks after which a connection that does not come about is tried anew: 1 s. The kernel's next attempt for one whose
+/// Looks after which a connection that does not come about is tried again: 1 s. The kernel's next attempt for one whose
 /// first packets were lost would come later and later.
 pub const OPENING_TICKS: u32 = 10;
 /// Slots of a slice looked at in one step of a listing: some 10 to 20 ns each.
@@ -116,17 +116,17 @@ pub const COPIES_BESIDE_RECOVERY_MIN: u32 = 2;
 /// Part of a busy core's work that recovery, scrub and moving blocks may take together, counted as `CLIENT_OP_COST_BYTES` says.
 pub const BACKGROUND_SHARE: (u64, u64) = (1, 5);
 /// What a client operation costs a core beside its bytes, in bytes: it takes about as long as reading and
-/// checking so many.
+/// checking this many.
 pub const CLIENT_OP_COST_BYTES: u64 = 32 << 10;
 /// Credit that the background may save up, in bytes: one piece of scrub. More would come out in a burst.
 pub const BACKGROUND_CREDIT_MAX_BYTES: i64 = 32 << 10;
-/// A core that has answered no client for so long is idle, in milliseconds: longer than a slow disk's write.
+/// A core that has answered no client for this long is idle, in milliseconds: longer than a slow disk's write.
 pub const CLIENT_IDLE_MS: u64 = 20;
 /// What recovering an object costs beside its bytes, in bytes.
 pub const RECOVERY_COST_BYTES: u64 = 32 << 10;
 /// Pause before an object that could not be recovered is tried again, in milliseconds.
 pub const RECOVERY_RETRY_MS: u64 = 1_000;
-/// Blocks that are good on no copy are given up after so long, in milliseconds: longer than a controller is away that
+/// Blocks that are good on no copy are given up after this long, in milliseconds: longer than a controller is away that
 /// resets itself, and short beside the time in which the last good copy of everything else may be lost, too.
 pub const LOST_AFTER_MS: u64 = 60_000;
 /// Reads of lost blocks have them looked for no more often than this, in milliseconds.
@@ -159,7 +159,7 @@ pub const TOMBSTONES_S: u32 = 150;
 pub const DECISIONS_PARALLEL: usize = RECOVERY_PARALLEL;
 /// Pause before a decision that the own store had no room for is tried again, in milliseconds.
 pub const DECISION_RETRY_MS: u64 = 20;
-/// Objects in which a copy in sync may be older than others without having gone back in time: those with a change under way
+/// Objects in which a copy in sync may be older than others without having gone back in time: those with a change in flight
 /// when a primary dies, of which a busy PG has some dozen.
 pub const BEHIND_OBJECTS_MAX: usize = 64;
 /// Epochs left out behind the highest one on any disk when the metadata has gone back: disks that are away may know some

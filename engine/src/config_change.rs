@@ -87,7 +87,7 @@ impl DataCore {
 
     /// Turns away who waits for a record that may never come: the primary of an epoch that was over before this
     /// node heard of it, and in which it took part. One that still is primary asks again.
-    pub(crate) fn turn_away_strangers(&mut self, env: &mut dyn Env) {
+    pub(crate) fn turn_away_unknown_peers(&mut self, env: &mut dyn Env) {
         let mut waiting = Vec::new();
         for (_, pg) in self.pgs.iter_mut().filter(|(_, pg)| pg.update.is_none()) {
             waiting.extend(pg.locals.iter_mut().filter_map(|local| local.activating.take()));

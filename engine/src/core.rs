@@ -2,6 +2,7 @@
 
 use crate::config::*;
 use crate::hash::Table;
+use crate::inventory::Inventories;
 use crate::msg::CoreMsg;
 use crate::orphans::OrphanSweep;
 use crate::pg::Pg;
@@ -9,7 +10,6 @@ use crate::primary::{PgEvent, Primary};
 use crate::shared::Shared;
 use crate::slab::{Key, Slab};
 use crate::slices::SliceState;
-use crate::stock::Stocktaking;
 use reactor::{Env, Event, Framing, Mono, Service, Token};
 use std::collections::VecDeque;
 use wire::{PgId, SessionId};
@@ -47,7 +47,7 @@ pub(crate) mod ticket {
     pub(crate) const OTHERS: u8 = 9;
     /// The same for the next step of a `compaction::Job`.
     pub(crate) const COMPACT_OTHERS: u8 = 10;
-    /// The own store takes the winner of a contest. The key is the PG's.
+    /// The own store takes the winner of a divergence. The key is the PG's.
     pub(crate) const COMPLETE: u8 = 11;
     /// Plus its first block: a run of a `gather::Gather`.
     pub(crate) const GATHER: u8 = 0x20;
@@ -75,7 +75,7 @@ pub struct DataCore {
     pub(crate) pg_index: Table<PgId, Key>,
     pub(crate) subs: Slab<crate::member::SubOp>,
     pub(crate) orphans: OrphanSweep,
-    pub(crate) stocktaking: Stocktaking,
+    pub(crate) inventories: Inventories,
     /// Slices with a pass over what they hold to be made (`track_groups`), in turn.
     pub(crate) tracking: VecDeque<usize>,
     housekeeping_at: Mono,
@@ -95,7 +95,7 @@ impl DataCore {
             pg_index: Table::default(),
             subs: Slab::with_capacity(1024),
             orphans: OrphanSweep::new(),
-            stocktaking: Stocktaking::default(),
+            inventories: Inventories::default(),
             tracking: VecDeque::new(),
             housekeeping_at: Mono(0),
             reach_at: Mono(0),
@@ -154,7 +154,7 @@ impl DataCore {
         self.look_for_unknown_epochs(env);
         self.step_all(env, |_| true, || PgEvent::Tick);
         self.recheck_queues(env);
-        self.turn_away_strangers(env);
+        self.turn_away_unknown_peers(env);
         self.forget_pgs();
         self.report_layers(env);
         self.gauge(env);
@@ -186,8 +186,8 @@ impl DataCore {
                     self.step(env, key, PgEvent::Scrub(depth));
                 }
             }
-            CoreMsg::Leavings { slice, pool, leavings } => self.orphan_scope(slice, pool, leavings),
-            CoreMsg::TakeStock { slice, pools } => self.take_stock(env, slice, pools),
+            CoreMsg::OrphanScope { slice, pool, scope } => self.orphan_scope(slice, pool, scope),
+            CoreMsg::TakeInventory { slice, pools } => self.take_inventory(env, slice, pools),
             CoreMsg::OpenSlices { slices } => self.shared.take_slices(env, slices),
             CoreMsg::SlowFrom { slice, us } => self.told_slow_from(slice, us),
             CoreMsg::GiveUp { slice, why, fault } => self.told_to_give_up(env, slice, why, fault),
@@ -277,13 +277,13 @@ impl Service for DataCore {
     fn flush(&mut self, env: &mut dyn Env) {
         self.resume_reads(env);
         self.pump_scans(env);
-        self.pump_contests(env);
+        self.pump_divergences(env);
         self.pump_recovery(env);
         self.pump_purges(env);
         self.pump_scrubs(env);
         self.pump_orphans(env);
         self.pump_compaction(env);
-        self.pump_stocktaking(env);
+        self.pump_inventories(env);
         self.pump_moves(env);
         self.bound_losses(env);
         for _ in 0..FLUSH_ROUNDS {

@@ -14,7 +14,7 @@ use store::SliceStore;
 use wire::frame::{FLAG_PART, FLAG_RECOVERY};
 use wire::{BlockCrcs, FrameKind, Header, ObjectId, OriginEntry, PoolId, Status, Version};
 
-/// Changes remembered per copy of a PG. A primary has at most `CLIENT_OPS_MAX` (as many) under way when it
+/// Changes remembered per copy of a PG. A primary has at most `CLIENT_OPS_MAX` (as many) in flight when it
 /// dies, so all of them are known to the next one; a change that is sent again later than this many others
 /// of its PG is not recognised. Each takes 40 bytes, so a PG's memory is 80 KiB at most, and the list fits
 /// one frame.
@@ -178,7 +178,7 @@ impl DataCore {
         Some(&mut self.local_at(pg, at)?.dedup)
     }
 
-    /// A slice has been opened anew: changes that its former store had not finished are on its disk, or were not made.
+    /// A slice has been reopened: changes that its former store had not finished are on its disk, or were not made.
     pub(crate) fn forget_lost_origins(&mut self, at: usize) {
         for (_, pg) in self.pgs.iter_mut() {
             for local in pg.locals.iter_mut().filter(|local| local.at == at) {
@@ -202,8 +202,7 @@ impl DataCore {
         // This version knows the fence for dropped members.
         reply.block = 1;
         let slice = self.shared.slices.get(at);
-        reply.origin =
-            self.process.zip(slice).map_or(0, |(process, slice)| slice.comeback.process(process.0));
+        reply.origin = self.process.zip(slice).map_or(0, |(process, slice)| slice.reopen.process(process.0));
         let mut bytes = Vec::new();
         if let Some(dedup) = self.dedup_mut(pg, at) {
             reply.blocks = u16::from(dedup.complete);

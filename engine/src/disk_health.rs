@@ -8,7 +8,7 @@
 //! | what | then |
 //! |---|---|
 //! | an operation says that the device is gone or has been cut short | out, at once |
-//! | no operation ends for `disk_timeout_s` although some are under way | out, if other copies are there |
+//! | no operation ends for `disk_timeout_s` although some are in flight | out, if other copies are there |
 //! | one operation takes three times as long although others end | the same |
 //! | reads fail again and again (unreadable or damaged blocks) | the same |
 //! | `PROBES_MAX` probes of an idle device fail in a row | the same |
@@ -20,7 +20,7 @@
 //! and again with every tick until that works.
 //!
 //! Where nobody else has the data clients wait, for as long as the kernel does: it ends every operation of a drive at
-//! some time, with an error if need be. What is given up may come back (`comeback`).
+//! some time, with an error if need be. What is given up may come back (`reopen`).
 
 use crate::core::DataCore;
 use crate::invariant::OrBug;
@@ -34,8 +34,8 @@ use wire::{ObjectId, SliceId};
 /// Why a slice whose store is stuck (`SliceStore::is_stuck`) is of no use for long.
 pub(crate) const NO_CHECKPOINTS: &str =
     "an object page cannot be read, and without it there are no more checkpoints";
-/// Objects of a slice of which reads may fail before it goes out. Each is mended from another copy, and a drive with a
-/// handful of weak sectors is best read to its end; one with so many at a time is losing more than it shows.
+/// Objects of a slice of which reads may fail before it goes out. Each is repaired from another copy, and a drive with a
+/// handful of weak sectors is best read to its end; one with this many at a time is losing more than it shows.
 pub(crate) const READ_ERRORS_MAX: usize = 50;
 /// Probes in a row that may fail, of one copy of the superblock and of the other in turn.
 pub(crate) const PROBES_MAX: u32 = 5;
@@ -46,12 +46,12 @@ const READABLE_TICKS: u32 = 300;
 const KNOWN_TICKS: u32 = 5;
 /// Ticks after which the oldest read error is forgotten.
 const READ_ERROR_TICKS: u32 = 10;
-/// One operation may hang so many times longer than all of them: a drive with a deep queue may be unfair.
+/// One operation may hang this many times longer than all of them: a drive with a deep queue may be unfair.
 const HANGING_TIMES: u32 = 3;
-/// Time per operation, while there is always one under way, at which a device is as good as broken: a
+/// Time per operation, while there is always one in flight, at which a device is as good as broken: a
 /// hundred times what a disk with moving parts needs.
 pub(crate) const SLOW_OUT_NS: u64 = 1_000_000_000;
-/// So many slow ticks take it out; each that is twice as fast as the bound takes two back.
+/// This many slow ticks take it out; each that is twice as fast as the bound takes two back.
 pub(crate) const SLOW_OUT_TICKS: u32 = 30;
 /// Ticks without an operation after which the time per operation is not known any more. What a few operations took while
 /// the host was busy would otherwise be said of a disk until it has more to do.
@@ -76,11 +76,11 @@ pub enum Fault {
 /// What a slice's device has done up to now.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Use {
-    /// Since when the oldest operation is under way.
+    /// Since when the oldest operation is in flight.
     pub(crate) oldest: Option<Mono>,
     /// Operations ended.
     pub(crate) ended: u64,
-    /// Time in which there was one under way.
+    /// Time in which there was one in flight.
     pub(crate) busy_ns: u64,
 }
 
@@ -98,7 +98,7 @@ pub(crate) enum Verdict {
 #[derive(Default)]
 pub(crate) struct Watch {
     last: Use,
-    /// Ticks in which nothing ended although something was under way.
+    /// Ticks in which nothing ended although something was in flight.
     stuck: u32,
     /// Ticks in which the oldest operation was the same.
     hanging: u32,
@@ -108,7 +108,7 @@ pub(crate) struct Watch {
     /// Ticks in which it was one, as `slow`.
     outlier: u32,
     service_ns: u64,
-    /// Time under way since the last end of an operation.
+    /// Time in flight since the last end of an operation.
     unended_ns: u64,
     /// Objects that could not be read, the latest last.
     errors: VecDeque<ObjectId>,
@@ -143,13 +143,13 @@ impl Watch {
         if self.service_ns == 0 { 0 } else { (self.service_ns / 1000).max(1).next_power_of_two() }
     }
 
-    /// Whether the device is to be asked if it is there: after so many ticks with nothing to do, and on when it has
+    /// Whether the device is to be asked if it is there: after this many ticks with nothing to do, and on when it has
     /// `failed` to answer the last time.
     fn wants_probe(&self, after_ticks: u32, failed: u32) -> bool {
         after_ticks > 0 && (self.idle >= after_ticks || failed > 0)
     }
 
-    /// From so much time per operation on, in nanoseconds, the disk is an outlier; 0: never.
+    /// From this much time per operation on, in nanoseconds, the disk is an outlier; 0: never.
     pub(crate) fn outlier_from(&mut self, ns: u64) {
         self.outlier_ns = ns;
         if ns == 0 {
@@ -245,7 +245,7 @@ impl DataCore {
                 store.probe(env);
                 slice.has_unflushed |= store.has_backlog();
             }
-            slice.comeback.serves();
+            slice.reopen.serves();
             let wrong = match verdict {
                 Verdict::Fine => None,
                 Verdict::Stuck(why) => Some((Fault::Hang, why)),
@@ -375,7 +375,7 @@ impl DataCore {
         let (id, disk) = (slice.id, slice.disk());
         tracing::error!(slice = %id, disk = disk.0, why, "slice has failed");
         slice.life = SliceLife::Failed(why.clone());
-        slice.comeback.failed(fault);
+        slice.reopen.failed(fault);
         if let Some(store) = slice.store.as_deref_mut() {
             store.abandon();
         }

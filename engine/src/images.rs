@@ -2,9 +2,9 @@
 //! each change when it starts.
 //!
 //! The control core passes sizes on ahead of later records of placement groups. So once a primary has carried out a
-//! *truncation* (`Header::truncation`), neither it nor any successor takes a write behind that end.
+//! *truncation* (`Header::truncation`), neither it nor any successor takes a write past that end.
 //!
-//! To shrink, the record changes first and remembers the former size; the image cannot grow until the data behind its end is
+//! To shrink, the record changes first and remembers the former size; the image cannot grow until the data past its end is
 //! erased. Those deletions name the record's revision. A primary carries them out only when it knows that revision, and never
 //! inside the image, so neither a late write nor a late deletion lands.
 //!

@@ -13,7 +13,6 @@
 //! does, and when it goes). Erasure-coded pools add `primary::coded`, `shards`, `stable` and `stripe`.
 
 mod admission;
-mod comeback;
 mod compaction;
 mod config;
 mod config_change;
@@ -24,8 +23,10 @@ mod fullness;
 mod gather;
 mod hash;
 mod holds;
+mod image_scan;
 mod images;
 mod invariant;
+mod inventory;
 mod layers;
 mod member;
 mod memory;
@@ -42,6 +43,7 @@ mod prefetch;
 mod primary;
 mod reach;
 mod read_quota;
+mod reopen;
 mod report;
 mod rounds;
 mod route;
@@ -53,9 +55,7 @@ mod shared;
 mod slab;
 mod slices;
 mod stable;
-mod stock;
 mod stripe;
-mod survey;
 #[cfg(test)]
 mod tests;
 mod unknown_epochs;

@@ -624,7 +624,7 @@ impl DataCore {
         self.pgs.get(self.pg_key(header.pg)?)?.local(header.slice)?.shard
     }
 
-    /// The member's side of a contest in a coded pool.
+    /// The member's side of resolving a divergence in a coded pool.
     fn tell_states(&mut self, env: &mut dyn Env, conn: ConnId, at: usize, pg: Key, request: &Header) {
         let local = self.pgs.get(pg).and_then(|pg| pg.local(request.slice));
         let (Some(store), Some(LocalMember { shard: Some(shard), dedup, .. })) =

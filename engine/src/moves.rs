@@ -13,7 +13,7 @@ impl DataCore {
         if !stores().any(|store| store.wants_moves()) || shared.life != Life::Running {
             return;
         }
-        let mut under_way: usize = stores().map(|store| store.moves_in_flight()).sum();
+        let mut in_flight: usize = stores().map(|store| store.moves_in_flight()).sum();
         let (mut idle, mut steps) = (0, 0);
         while idle < shared.slices.len() {
             let bound = match shared.share.turn_after(env.now(), MOVE_IDLE_MS) {
@@ -22,7 +22,7 @@ impl DataCore {
                 Turn::Wait(until) => return shared.wake_at(env, until),
             };
             // The end of a move, or of a repair, brings the loop back.
-            if under_way >= bound || shared.rounds.repairs_background > 0 {
+            if in_flight >= bound || shared.rounds.repairs_background > 0 {
                 return;
             }
             if steps == MOVE_STEPS_PER_EVENT {
@@ -36,7 +36,7 @@ impl DataCore {
             if let Some(store) = wanting.and_then(|slice| slice.open_store().ok()) {
                 let before = store.moves_in_flight();
                 let Some(cost) = store.move_next() else { continue };
-                under_way += store.moves_in_flight() - before;
+                in_flight += store.moves_in_flight() - before;
                 shared.share.spend(env.now(), cost);
                 (idle, steps) = (0, steps + 1);
             }

@@ -6,10 +6,8 @@
 use crate::config::SliceConfig;
 pub use crate::disk_health::Fault;
 pub use crate::images::ImageEnd;
+pub use crate::inventory::SliceInventory;
 pub use crate::orphans::OrphanScope;
-pub use crate::stock::Stock;
-/// The former name of [`OrphanScope`].
-pub type Leavings = OrphanScope;
 use placement::layers::{Layers, Lineage, Seen};
 use placement::trouble::LostBlocks;
 use placement::{Disk, PgRecord, Pool, ScrubDepth, Settings};
@@ -111,7 +109,7 @@ pub struct Opened {
 pub enum Record<T> {
     /// It says this now.
     Is(T),
-    /// It cannot be read. Its image is left alone until somebody mends it.
+    /// It cannot be read. Its image is left alone until somebody repairs it.
     Damaged,
     /// It was deleted.
     Gone,
@@ -211,7 +209,7 @@ pub enum CoreMsg {
         /// Which.
         slice: SliceId,
     },
-    /// From so much time per operation on this slice's disk is an outlier among the cluster's.
+    /// From this much time per operation on this slice's disk is an outlier among the cluster's.
     SlowFrom {
         /// Which.
         slice: SliceId,
@@ -223,17 +221,17 @@ pub enum CoreMsg {
         /// The slices that this core is to own.
         slices: Vec<SliceConfig>,
     },
-    /// The answer to `AskLeavings`.
-    Leavings {
+    /// The answer to `AskOrphanScope`.
+    OrphanScope {
         /// The slice.
         slice: SliceId,
         /// The pool.
         pool: PoolId,
         /// What may go.
-        leavings: OrphanScope,
+        scope: OrphanScope,
     },
-    /// Metadata was restored: say what a slice holds. Answered with `Stock`, unless the slice does not serve.
-    TakeStock {
+    /// Metadata was restored: say what a slice holds. Answered with `SliceInventory`, unless the slice does not serve.
+    TakeInventory {
         /// The slice.
         slice: SliceId,
         /// The pools whose placement groups wait for that, and how many groups each has.
@@ -359,19 +357,19 @@ pub enum CoreMsg {
         /// All of them.
         lost: LostBlocks,
     },
-    /// A slice holds something of this pool: what of it may be erased? Answered with `Leavings`, always.
-    AskLeavings {
+    /// A slice holds something of this pool: what of it may be erased? Answered with `OrphanScope`, always.
+    AskOrphanScope {
         /// The slice.
         slice: SliceId,
         /// The pool.
         pool: PoolId,
     },
-    /// The answer to `TakeStock`.
-    Stock {
+    /// The answer to `TakeInventory`.
+    SliceInventory {
         /// The slice.
         slice: SliceId,
         /// What it holds.
-        stock: Stock,
+        inventory: SliceInventory,
     },
     /// How far this core is with layers; repeated now and then.
     Seen(Seen),

@@ -1,4 +1,4 @@
-//! What is under way on the primary: client operations, and per object the queues that order them.
+//! What is in flight on the primary: client operations, and per object the queues that order them.
 //!
 //! Operations of one object form two singly linked lists through the operation table: *in flight* (a
 //! version is assigned, copies are being written) and *waiting* (for an overlapping write, a recovery of
@@ -245,7 +245,7 @@ impl Queue {
     }
 }
 
-/// An object with something under way.
+/// An object with something in flight.
 pub(crate) struct Obj {
     pub(crate) id: ObjectId,
     /// The next entry of its stack.
@@ -261,13 +261,13 @@ pub(crate) struct Obj {
 }
 
 impl Obj {
-    /// Whether these blocks are being changed or mended.
+    /// Whether these blocks are being changed or repaired.
     #[inline]
     pub(crate) fn hinders_reading(&self, mask: u32) -> bool {
         self.inflight_mask & mask != 0 || matches!(self.exclusive, Exclusive::Fetch(_))
     }
 
-    /// Nothing is under way: the entry can go.
+    /// Nothing is in flight: the entry can go.
     pub(crate) fn is_idle(&self) -> bool {
         self.inflight.is_empty() && self.waiting.is_empty() && self.exclusive == Exclusive::Free
     }

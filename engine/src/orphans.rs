@@ -125,7 +125,7 @@ impl DataCore {
         }
     }
 
-    /// Goes on with the pass under way, a bounded step at a time.
+    /// Goes on with the pass in progress, a bounded step at a time.
     pub(crate) fn pump_orphans(&mut self, env: &mut dyn Env) {
         if self.shared.life != Life::Running {
             return;
@@ -221,7 +221,7 @@ impl DataCore {
                 Verdict::Keep => {}
                 Verdict::Later => pass.left = true,
                 Verdict::Ask => {
-                    self.shared.tell(CoreMsg::AskLeavings { slice, pool: entry.object.pool });
+                    self.shared.tell(CoreMsg::AskOrphanScope { slice, pool: entry.object.pool });
                     pass.asked = Some(env.now());
                     return false;
                 }
@@ -266,8 +266,8 @@ impl DataCore {
         entry: &ListEntry,
     ) -> Verdict {
         let object = entry.object;
-        let Some(leavings) = heard.get(&object.pool) else { return Verdict::Ask };
-        let (pg, may_go) = match leavings {
+        let Some(scope) = heard.get(&object.pool) else { return Verdict::Ask };
+        let (pg, may_go) = match scope {
             OrphanScope::Unknown => return Verdict::Later,
             OrphanScope::PoolRemoved => return Verdict::Erase,
             OrphanScope::Of { pg_count, settled } => {
@@ -330,14 +330,14 @@ impl DataCore {
     }
 
     /// The control core's answer.
-    pub(crate) fn orphan_scope(&mut self, slice: SliceId, pool: PoolId, leavings: OrphanScope) {
+    pub(crate) fn orphan_scope(&mut self, slice: SliceId, pool: PoolId, scope: OrphanScope) {
         let at = self.shared.slice_at(slice);
         let in_use = || self.pgs.iter().any(|(_, pg)| pg.id.pool == pool);
         // The pool's PGs are still being taken down here.
-        let too_early = leavings == OrphanScope::PoolRemoved && in_use();
+        let too_early = scope == OrphanScope::PoolRemoved && in_use();
         let Some(pass) = self.orphans.pass.as_mut().filter(|pass| Some(pass.at) == at) else { return };
         pass.asked = None;
-        pass.heard.insert(pool, if too_early { OrphanScope::Unknown } else { leavings });
+        pass.heard.insert(pool, if too_early { OrphanScope::Unknown } else { scope });
     }
 }
 
@@ -360,7 +360,7 @@ impl Pass {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Part {
     Member,
-    /// It is none any more, or not yet, and something is under way all the same.
+    /// It is none any more, or not yet, and something is in flight all the same.
     Leaving,
     None,
 }

@@ -57,7 +57,7 @@ impl LocalMember {
         }
     }
 
-    /// Nothing of the PG is under way on the slice, and nobody waits for its answer.
+    /// Nothing of the PG is in flight on the slice, and nobody waits for its answer.
     pub(crate) fn is_idle(&self) -> bool {
         self.inflight == 0 && self.activating.is_none()
     }

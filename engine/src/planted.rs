@@ -77,11 +77,11 @@ pub enum Bug {
     ReadUnsealedCopy,
     /// A read that has some of its blocks takes the parent's for zeroes.
     PartialReferralDropped,
-    /// A survey of differences leaves out what was discarded.
+    /// An image scan of differences leaves out what was discarded.
     DiffMissesDiscards,
     /// Nothing is compacted after a snapshot's removal.
     RemovalFreesNothing,
-    /// A survey of a snapshot shows changes that a failover can still undo.
+    /// An image scan of a snapshot shows changes that a failover can still undo.
     SurveyShowsUnconfirmed,
     /// A discard makes a new object of whiteouts although a copy lies on a full slice.
     WhiteoutsIgnoreFull,
@@ -109,7 +109,7 @@ pub enum Bug {
     RollBackUnlessAllHaveIt,
     /// Members that lag behind a new primary are simply recovered.
     NoContestWhenNewest,
-    /// A new primary makes its own version stable although it is contested.
+    /// A new primary makes its own version stable although it is divergent.
     StableBeforeContest,
     /// A change that was rolled back is still recognised when it is sent again.
     OriginsSurviveUndo,

@@ -12,8 +12,8 @@
 //! away. It keeps the PG while a member is joining: handing over would gain nothing and exclude this node for a while.
 //!
 //! The director takes such a member back after 5 s, then twice as long each time up to a minute; what one primary held
-//! against a member does not bind the next one. *Limits:* each trial that is in vain stops the PG for half a second, and a
-//! member may stay out for up to a minute after its link is mended; which of two nodes goes is the primary's view alone.
+//! against a member does not bind the next one. *Limits:* each trial that fails stops the PG for half a second, and a
+//! member may stay out for up to a minute after its link is repaired; which of two nodes goes is the primary's view alone.
 
 use crate::config::*;
 use crate::core::{DataCore, Life};
@@ -29,14 +29,14 @@ use wire::{BLOCK_BYTES, BlockCrcs, FrameKind, Header, Status, block_crc};
 
 /// Payload of a large ping: more than a jumbo frame, so that a path which drops those is found before a write needs it.
 static PADDING: [u8; 3 * BLOCK_BYTES] = [0; 3 * BLOCK_BYTES];
-/// The first ping of a connection is large, and then one in so many: once a minute, which doubles its idle traffic.
+/// The first ping of a connection is large, and then one in this many: once a minute, which doubles its idle traffic.
 const LARGE_PING_EVERY: u32 = 120;
 
 /// Why a primary gives its placement group away.
 pub(crate) const CUT_OFF: &str = "it is cut off from the other members";
 pub(crate) const SLICE_FAILED: &str = "its slice has failed";
 
-/// A connection's ping after so many others.
+/// A connection's ping after this many others.
 fn ping(before: u32) -> Frame {
     let payload = before.is_multiple_of(LARGE_PING_EVERY).then(|| IoBuf::copy_of(&PADDING).ok()).flatten();
     let (mut header, mut crcs) = (Header::new(FrameKind::Ping, 0), BlockCrcs::default());

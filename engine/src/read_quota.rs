@@ -16,12 +16,12 @@ use std::collections::VecDeque;
 use wire::{BLOCK_BYTES, BlockCrcs, Header, Status};
 
 /// The fraction of a core's buffers that reads may hold. Well below what keeps writes out (`CLIENT_BUFFER_PARTS`),
-/// and enough for a client with sixteen operations of 1 MiB under way on one core with 64 MiB.
+/// and enough for a client with sixteen operations of 1 MiB in flight on one core with 64 MiB.
 const PARTS: usize = 16;
 const SHARED_PARTS: usize = 5;
-/// So many more are for connections that hold nothing yet: one read each.
+/// This many more are for connections that hold nothing yet: one read each.
 const RESERVED_PARTS: usize = 1;
-/// A connection may hold so many times what it leaves to the others.
+/// A connection may hold this many times what it leaves to the others.
 const SHARE_OF_REST: usize = 8;
 /// Reads of one core that may wait, 2 MiB of headers: sixteen clients with all they can send. Further ones are refused.
 const WAITING_MAX: usize = 16_384;
@@ -32,8 +32,8 @@ const LOOK_MS: u64 = 1;
 /// A connection's reads.
 #[derive(Default)]
 pub(crate) struct Reads {
-    /// Memory of those under way.
-    under_way: usize,
+    /// Memory of those in flight.
+    in_flight: usize,
     /// The same with that of answers that have not left: as of the last look.
     held: usize,
     waiting: VecDeque<Header>,
@@ -46,7 +46,7 @@ impl Reads {
 
     /// A read has its answer, which is the transport's to count now.
     pub(crate) fn answered(&mut self, header: &Header) {
-        self.under_way = self.under_way.saturating_sub(memory_of(header));
+        self.in_flight = self.in_flight.saturating_sub(memory_of(header));
     }
 }
 
@@ -74,12 +74,12 @@ fn memory_of(header: &Header) -> usize {
 
 impl ReadQuota {
     fn look(&mut self, reads: &mut Reads, unsent: usize) {
-        let held = reads.under_way + unsent;
+        let held = reads.in_flight + unsent;
         self.held = self.held + held - reads.held;
         reads.held = held;
     }
 
-    /// Whether a connection that holds so much may have more.
+    /// Whether a connection that holds this much may have more.
     fn fits(&self, held: usize, bytes: usize, all: usize) -> bool {
         let left_of = |parts: usize| (all / PARTS * parts).checked_sub(self.held + bytes);
         self.held == 0
@@ -106,7 +106,7 @@ impl Shared {
             if !first || !read_quota.fits(reads.held, bytes, env.arena().usage().1) {
                 return self.read_later(env, conn, header);
             }
-            reads.under_way += bytes;
+            reads.in_flight += bytes;
             reads.held += bytes;
             read_quota.held += bytes;
         }

@@ -3,7 +3,7 @@
 //! The states that people see: `starting` (a primary is named and has said nothing yet), `peering`, `active`, `incomplete`
 //! (fewer copies than the pool's minimum), `down` (the node's lease is over), `stopping` (its primary has given it away). An
 //! active one is `clean` or `degraded`, and may be `recovering`, `toofull`, `misplaced` (all copies are there, some move),
-//! `inconsistent` (a scrub's finding is not mended yet) or `unfound` (no copy of some block is good).
+//! `inconsistent` (a scrub's finding is not repaired yet) or `unfound` (no copy of some block is good).
 
 use crate::core::DataCore;
 use crate::invariant::OrBug;
@@ -109,7 +109,7 @@ impl DataCore {
         for key in self.primaries(|primary| primary.at == at) {
             self.give_away(env, key, SLICE_FAILED);
         }
-        // What waits for this slice's store waits in vain.
+        // What waits for this slice's store would wait for ever.
         self.end_copy_reads(env, at);
         if let Some(slice) = self.shared.slices.get_mut(at) {
             let parked = std::mem::take(&mut slice.parked);

@@ -20,7 +20,7 @@ use reactor::{Env, Mono};
 use std::collections::VecDeque;
 use wire::ObjectId;
 
-/// PGs that wait for a turn, and what all of them have under way.
+/// PGs that wait for a turn, and what all of them have in flight.
 #[derive(Default)]
 pub(crate) struct Rounds {
     /// PGs whose own list is being read or swept.
@@ -28,7 +28,7 @@ pub(crate) struct Rounds {
     /// Stale maps of missing objects, freed in small steps.
     pub(crate) discarded: Discarded,
     /// PGs that await newest states.
-    pub(crate) contested: VecDeque<Key>,
+    pub(crate) divergent: VecDeque<Key>,
     /// Changes in flight that make such a state everybody's.
     pub(crate) deciding: usize,
     pub(crate) recovering: Round,
@@ -38,7 +38,7 @@ pub(crate) struct Rounds {
     /// PGs with tombstones to purge.
     pub(crate) purging: VecDeque<Key>,
     pub(crate) purges: usize,
-    /// Deletions of orphans under way.
+    /// Deletions of orphans in flight.
     pub(crate) deleting: Vec<Key>,
     /// Recovery has brought an object of a removed image, perhaps after the last pass.
     pub(crate) orphan_returned: bool,
@@ -91,7 +91,7 @@ fn group_of(object: ObjectId, count: u32) -> u32 {
 }
 
 impl Shared {
-    /// Whether another contest may begin in the background.
+    /// Whether another divergence may be resolved in the background.
     pub(crate) fn may_decide(&self) -> bool {
         self.fetches.len() + self.rounds.deciding < DECISIONS_PARALLEL
     }
@@ -154,20 +154,20 @@ impl DataCore {
         }
     }
 
-    /// Begins contests up to the bound, whether or not somebody waits for their objects.
-    pub(crate) fn pump_contests(&mut self, env: &mut dyn Env) {
-        if self.shared.rounds.contested.is_empty() {
+    /// Begins to resolve divergences up to the bound, whether or not somebody waits for their objects.
+    pub(crate) fn pump_divergences(&mut self, env: &mut dyn Env) {
+        if self.shared.rounds.divergent.is_empty() {
             return;
         }
         let mut paused = VecDeque::new();
         while self.shared.may_decide()
-            && let Some(key) = self.shared.rounds.contested.pop_front()
+            && let Some(key) = self.shared.rounds.divergent.pop_front()
         {
-            if self.step(env, key, PgEvent::Turn(Job::Contest)) {
+            if self.step(env, key, PgEvent::Turn(Job::Divergence)) {
                 paused.push_back(key);
             }
         }
-        self.shared.rounds.contested.append(&mut paused);
+        self.shared.rounds.divergent.append(&mut paused);
     }
 
     /// Starts background repairs up to the bound: few while clients are served, one PG after the other.

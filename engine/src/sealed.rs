@@ -140,7 +140,7 @@ impl DataCore {
     pub(crate) fn sealed_copy(&self, env: &dyn Env, pg: &Pg, header: &Header) -> Option<usize> {
         let local = pg.local(header.slice).filter(|_| header.kind == FrameKind::Read)?;
         let slice = self.shared.slices.get(local.at).filter(|slice| !slice.watch.is_slow())?;
-        let process = slice.comeback.process(self.process?.0);
+        let process = slice.reopen.process(self.process?.0);
         let leads =
             || pg.primary.as_ref().is_some_and(|primary| primary.slice == local.slice && primary.serves());
         let is_valid = local.seal.epoch == pg.promised

@@ -33,7 +33,7 @@ impl Share {
         Self { credit: 0, idle_at: Mono(0) }
     }
 
-    /// A client operation of so many bytes has ended.
+    /// A client operation of this many bytes has ended.
     #[inline]
     pub(crate) fn earn(&mut self, now: Mono, bytes: u64) {
         let (part, whole) = BACKGROUND_SHARE;
@@ -58,7 +58,7 @@ impl Share {
         }
     }
 
-    /// A piece of background work of so many bytes begins.
+    /// A piece of background work of this many bytes begins.
     pub(crate) fn spend(&mut self, now: Mono, bytes: u64) {
         if now >= self.idle_at {
             // Idle time earns no credit.

@@ -1,4 +1,4 @@
-//! What all placement groups of a core share: connections, peers, slices, the tables of what is under way, and the
+//! What all placement groups of a core share: connections, peers, slices, the tables of what is in flight, and the
 //! background's rounds. None of it needs a primary, so a client can be answered without one.
 
 use crate::compaction::Compactor;

@@ -1,6 +1,5 @@
 //! The core's slices: opening their stores, giving them their completions, hearing their events.
 
-use crate::comeback::Comeback;
 use crate::config::{DataCoreConfig, SLICES_MAX, SliceConfig};
 use crate::core::{DataCore, Life, TOKEN_SLICES};
 use crate::disk_health::{Fault, NO_CHECKPOINTS, Watch};
@@ -8,6 +7,7 @@ use crate::invariant::OrBug;
 use crate::metrics::SliceMetrics;
 use crate::msg::{CoreMsg, Opened};
 use crate::planted::Bug;
+use crate::reopen::ReopenBackoff;
 use crate::shared::Shared;
 use crate::slab::{KEY_BITS, Key};
 use placement::{Memory, SliceCondition, SliceStat};
@@ -54,7 +54,7 @@ pub(crate) struct SliceState {
     pub(crate) watch: Watch,
     /// What is wrong with a slice that stays because nobody else has what it holds.
     pub(crate) kept_despite: Option<(Fault, String)>,
-    pub(crate) comeback: Comeback,
+    pub(crate) reopen: ReopenBackoff,
     pub(crate) metrics: Arc<SliceMetrics>,
     /// What it has added to the needs of the node, and its share.
     pub(crate) memory: Memory,
@@ -79,7 +79,7 @@ impl SliceState {
             readable_ticks: 0,
             watch: Watch::default(),
             kept_despite: None,
-            comeback: Comeback::default(),
+            reopen: ReopenBackoff::default(),
             metrics: core.metrics.slice(config.geometry.slice),
             memory: Memory::default(),
             reported: None,
@@ -210,7 +210,7 @@ impl Shared {
         self.slices.get(at)?.store.as_deref()
     }
 
-    /// Lets stores with nothing under way settle what they have written last, and tells drives what is free.
+    /// Lets stores with nothing in flight settle what they have written last, and tells drives what is free.
     pub(crate) fn rest_stores(&mut self, env: &mut dyn Env) {
         for slice in &mut self.slices {
             if slice.life == SliceLife::Open
@@ -365,7 +365,7 @@ impl DataCore {
     ) {
         let runs = self.shared.life == Life::Running;
         let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
-        let is_back = slice.comeback.ends() && runs;
+        let is_back = slice.reopen.ends() && runs;
         if slice.life != SliceLife::Opening && !is_back {
             return;
         }
@@ -380,7 +380,7 @@ impl DataCore {
             Err(error) => {
                 tracing::error!(slice = %id, disk = slice.disk().0, %error, "slice does not open");
                 slice.life = SliceLife::Failed(error.to_string());
-                slice.comeback.did_not_open(matches!(error, store::OpenError::Disk(_)));
+                slice.reopen.did_not_open(matches!(error, store::OpenError::Disk(_)));
                 Err(error.to_string())
             }
         };

@@ -1,4 +1,4 @@
-//! Frames that name an epoch of which this node has no record. They are refused, or wait for the record in vain, and do
+//! Frames that name an epoch of which this node has no record. They are refused, or wait for a record that does not come, and do
 //! no harm; but somebody forges, or has a memory that the cluster has lost, and a person should hear of it.
 
 use crate::config::{SUPERSEDED_TICKS_MAX, UNKNOWN_EPOCH_QUIET_MS};

@@ -395,12 +395,12 @@ impl ControlCore {
             }
             CoreMsg::Scrubbed(report) => self.scrubs.reported(from, report),
             CoreMsg::Lost { pg, epoch, lost } => self.pg_requests.note_lost(pg, epoch, lost),
-            CoreMsg::AskLeavings { slice, pool } => {
+            CoreMsg::AskOrphanScope { slice, pool } => {
                 let (node, session) = (self.config.node, self.registrar.session());
-                let leavings = orphans::orphan_scope(&self.view, node, session, slice, pool);
-                self.feed.order(from, CoreMsg::Leavings { slice, pool, leavings });
+                let scope = orphans::orphan_scope(&self.view, node, session, slice, pool);
+                self.feed.order(from, CoreMsg::OrphanScope { slice, pool, scope });
             }
-            CoreMsg::Stock { slice, stock } => self.inventories.counted(slice, stock),
+            CoreMsg::SliceInventory { slice, inventory } => self.inventories.counted(slice, inventory),
             CoreMsg::Seen(seen) => self.barrier.heard(from, seen),
             CoreMsg::RecordsSeen(revision) => self.feed.fence.heard(from, revision),
             CoreMsg::Stopped => self.core_stopped(env, from),
@@ -418,8 +418,8 @@ impl ControlCore {
             | CoreMsg::Settled(_)
             | CoreMsg::Records { .. }
             | CoreMsg::Scrub { .. }
-            | CoreMsg::Leavings { .. }
-            | CoreMsg::TakeStock { .. }
+            | CoreMsg::OrphanScope { .. }
+            | CoreMsg::TakeInventory { .. }
             | CoreMsg::OpenSlices { .. }
             | CoreMsg::SlowFrom { .. }
             | CoreMsg::Forget { .. }

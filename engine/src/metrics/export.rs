@@ -143,13 +143,13 @@ const CORE_COUNTERS: &[(&str, &str, CoreNumber)] = &[
 ];
 
 const CORE_GAUGES: &[(&str, &str, CoreNumber)] = &[
-    ("client_operations", "Client operations under way.", |m| m.client_ops.get()),
+    ("client_operations", "Client operations in flight.", |m| m.client_ops.get()),
     (
         "client_operations_waiting",
         "Client operations waiting for another one, a recovery or an activation.",
         |m| m.client_ops_waiting.get(),
     ),
-    ("sub_operations", "Sub-operations under way as a member.", |m| m.sub_ops.get()),
+    ("sub_operations", "Sub-operations in flight as a member.", |m| m.sub_ops.get()),
     ("connections", "Connections accepted and open.", |m| m.connections.get()),
     ("peers_up", "Peers connected.", |m| m.peers_up.get()),
     ("pgs_followed", "Placement groups followed as a member.", |m| m.pgs_followed.get()),
@@ -189,7 +189,7 @@ const SLICE_TIMES: &[(&str, &str, SliceNumber)] = &[
     ("slice_device_wait_seconds_total", "Time that device operations took, each from begin to end.", |m| {
         m.device_wait_ns.get()
     }),
-    ("slice_device_busy_seconds_total", "Time in which a device operation was under way.", |m| {
+    ("slice_device_busy_seconds_total", "Time in which a device operation was in flight.", |m| {
         m.device_busy_ns.get()
     }),
 ];

@@ -59,7 +59,7 @@ impl Primary {
         }
     }
 
-    /// Asks a member to promise the epoch, unless that is under way or done.
+    /// Asks a member to promise the epoch, unless that is in progress or done.
     pub(super) fn send_activate(&mut self, cx: &mut Context, index: usize) {
         if self.phase == Phase::Settling {
             return;
@@ -126,7 +126,7 @@ impl Primary {
         // Before the primary serves, the newest state of an object may have been this member's.
         let all = !self.served;
         if all {
-            self.contests.clear();
+            self.divergences.clear();
         }
         let is_compared = |at: usize| all || at == index;
         let kept: Vec<u32> =
@@ -203,7 +203,7 @@ impl Primary {
         }
         self.teach_members(cx);
         cx.outcome.activated = true;
-        self.want_contests(cx);
+        self.want_divergences(cx);
         self.want_recovery(cx);
         self.want_purge(cx);
         self.check_in_sync(cx);

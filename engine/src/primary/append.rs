@@ -118,7 +118,7 @@ impl Primary {
     /// change in it, and until then none of them can become primary. Waiting for recovery would cost the client the
     /// reading and sending of a whole object.
     fn goes_without(&self, cx: &Context, op: &Op, obj: &Obj, lacking: u32) -> bool {
-        // A deletion on its way to such a member makes up for what it lacks: what follows must not leave it out.
+        // A deletion on its way to such a member replaces what it lacks: what follows must not leave it out.
         let awaited = obj.inflight.iter(&cx.shared.ops).any(|(_, op)| op.pending & lacking != 0);
         !awaited && (self.can_do_without(cx, obj.id, lacking) || self.makes_room_without(op.kind, lacking))
     }

@@ -108,12 +108,12 @@ impl Primary {
         let Some(op) = cx.shared.ops.get(key).or_bug() else { return };
         let (kind, object, mask, obj_key) = (op.kind, op.object(), op.mask, op.obj);
         self.take_out(cx, key);
-        self.mend_damage(cx, object, mask);
+        self.note_repaired(cx, object, mask);
         match kind {
             OpKind::Delete => self.want_purge(cx),
             OpKind::Purge => cx.shared.metrics.purged.add(1),
             OpKind::Decide => {
-                self.want_contests(cx);
+                self.want_divergences(cx);
                 self.want_recovery(cx);
                 self.want_purge(cx);
             }

@@ -1,7 +1,7 @@
 //! The steps that compact one stack (`placement::tree::Compaction`), as changes of the primary's own.
 //!
 //! No view can tell any of them, and each begins when all members have the one before, so a failover at any point is harmless.
-//! Nothing is locked: a client's change in between makes the stack be planned anew.
+//! Nothing is locked: a client's change in between makes the stack be planned again.
 
 use super::coded::{Decoded, Encoding};
 use super::fetch::State;

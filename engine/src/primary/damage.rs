@@ -1,4 +1,4 @@
-//! Objects that are known to be bad somewhere and not mended yet: what `inconsistent` and `unfound` in a PG's state say.
+//! Objects that are known to be bad somewhere and not repaired yet: what `inconsistent` and `unfound` in a PG's state say.
 //!
 //! The primary keeps them in memory. Lost blocks are also on record in the metadata (`placement::trouble`): the primary tells the
 //! control core whenever its list differs from the record, and the next primary begins with that record. It reads those objects
@@ -16,7 +16,7 @@ use reactor::Mono;
 use std::collections::BTreeMap;
 use wire::{Layer, ObjectId};
 
-/// Objects remembered by one core. Beyond them a PG may look sound that is not, until some are mended.
+/// Objects remembered by one core. Beyond them a PG may look sound that is not, until some are repaired.
 pub(crate) const DAMAGED_OBJECTS_MAX: usize = 4096;
 /// Recorded objects that one core reads again at a time.
 const RECHECKS_MAX: usize = 4;
@@ -24,7 +24,7 @@ const RECHECKS_MAX: usize = 4;
 /// What is wrong with an object.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Damage {
-    /// A scrub found a copy that is bad or differs; it has yet to be mended.
+    /// A scrub found a copy that is bad or differs; it has yet to be repaired.
     Inconsistent,
     /// No copy of some of its blocks is good.
     Unfound,
@@ -88,7 +88,7 @@ impl DamageList {
         self.lost.get(&object).map(|lost| lost.since)
     }
 
-    /// Whether some of these blocks have just been looked for in vain: asking all copies for each read would find
+    /// Whether some of these blocks have just been looked for without success: asking all copies for each read would find
     /// nothing else, and make disks look worse than they are.
     pub(super) fn is_known_lost(&self, now: Mono, object: ObjectId, blocks: u32) -> bool {
         let lost = self.lost.get(&object).filter(|lost| lost.blocks & blocks != 0);
@@ -116,7 +116,7 @@ impl DamageList {
         count.lost -= usize::from(self.lost.remove(&object).is_some());
     }
 
-    /// A deep scrub has met every object, and so many with a bad copy.
+    /// A deep scrub has met every object, and this many with a bad copy.
     pub(super) fn scrubbed(&mut self, count: &mut DamageCount, errors: u64) {
         self.unlisted = false;
         if errors == 0 {
@@ -137,9 +137,9 @@ impl DamageList {
 pub struct PgFlags {
     /// All copies that the pool asks for are there, and some are being moved to where they belong.
     pub misplaced: bool,
-    /// Some objects have a bad or different copy that is not mended yet.
+    /// Some objects have a bad or different copy that is not repaired yet.
     pub inconsistent: bool,
-    /// Some objects have blocks of which no copy is good. Reading them fails; writing them mends them.
+    /// Some objects have blocks of which no copy is good. Reading them fails; writing them repairs them.
     pub unfound: bool,
 }
 
@@ -172,7 +172,7 @@ impl Primary {
         self.damage.lost_since(object).is_some() && !self.damage.is_postponed(object, cx.now())
     }
 
-    /// The object was mended: the next read or scrub of it tells whether all is well.
+    /// The object was repaired: the next read or scrub of it tells whether all is well.
     pub(super) fn forget_damage(&mut self, cx: &mut Context, object: ObjectId) {
         self.damage.forget_loss(&mut cx.shared.rounds.damaged, object);
         let was_known = self.damage.known.remove(&object).is_some();
@@ -182,8 +182,8 @@ impl Primary {
         }
     }
 
-    /// An object was changed: lost blocks that were written anew are whole.
-    pub(super) fn mend_damage(&mut self, cx: &mut Context, object: ObjectId, blocks: u32) {
+    /// An object was changed: lost blocks that were rewritten are whole.
+    pub(super) fn note_repaired(&mut self, cx: &mut Context, object: ObjectId, blocks: u32) {
         if self.damage.is_empty() {
             return;
         }
@@ -201,7 +201,7 @@ impl Primary {
     /// These blocks of the own copy could be read: if they were taken for lost, they are not.
     pub(super) fn found_sound(&mut self, cx: &mut Context, object: ObjectId, blocks: u32) {
         if self.damage.is_lost(object) {
-            self.mend_damage(cx, object, blocks);
+            self.note_repaired(cx, object, blocks);
         }
     }
 

@@ -40,7 +40,7 @@ impl Primary {
     }
 
     /// An object's own copy is in another state: changes sent again that wait may have been undone by that, or made.
-    pub(super) fn recognise_anew(&mut self, cx: &mut Context, obj: Key) {
+    pub(super) fn recognise_again(&mut self, cx: &mut Context, obj: Key) {
         let Some(obj) = cx.shared.objs.get(obj).or_bug() else { return };
         let is_resent = |op: &Op| op.header.flags & FLAG_RESENT != 0 && op.kind != OpKind::Read;
         let waiting = obj.waiting.iter(&cx.shared.ops).filter(|(_, op)| is_resent(op));

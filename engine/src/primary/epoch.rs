@@ -1,7 +1,7 @@
 //! What a new record does to a primary: it goes on under the same epoch or the next, or steps down. `config_change`
 //! decides which.
 
-use super::newest::Contest;
+use super::newest::Divergence;
 use super::own_list::OwnList;
 use super::{Context, Link, Listing, MemberState, Phase, Primary};
 use crate::config::SUPERSEDED_TICKS_MAX;
@@ -39,7 +39,7 @@ impl Primary {
     pub(super) fn contiguous(&mut self, cx: &mut Context, mut members: Vec<MemberState>) {
         self.abandon_repairs(cx);
         self.abandon_scrubs(cx);
-        self.contests.values_mut().for_each(Contest::hurry);
+        self.divergences.values_mut().for_each(Divergence::hurry);
         let mut old = std::mem::take(&mut self.members);
         // Bit of the old numbering for each new member; 0 = it has to be listed.
         let mut kept = Vec::with_capacity(members.len());
@@ -73,7 +73,7 @@ impl Primary {
         self.report_later(cx);
     }
 
-    /// Operations under way follow their PG into the next epoch, or through another comparison.
+    /// Operations in flight follow their PG into the next epoch, or through another comparison.
     pub(super) fn carry_over(&mut self, cx: &mut Context, before: Epoch, after: Epoch, kept: &[u32]) {
         for key in self.ops.keys(&cx.shared.ops) {
             let Some(op) = cx.shared.ops.get_mut(key).or_bug() else { continue };

@@ -25,7 +25,7 @@ pub(crate) enum PgEvent<'a> {
     RowsRead(Key, Result<ObjectData, StoreError>),
     /// All that can be had of some blocks of a coded object is here.
     RowsFound(Key),
-    /// The own store has taken the winner of a coded object's contest.
+    /// The own store has taken the winner of a coded object's divergence.
     Completed,
 
     // A member has answered.
@@ -82,7 +82,7 @@ pub(crate) enum PgEvent<'a> {
 /// Work that the PGs of a core do in turn.
 pub(crate) enum Job {
     Scan,
-    Contest,
+    Divergence,
     Recovery(Urgency),
     /// A repair that a full store made wait.
     Retry(Key),
@@ -143,7 +143,7 @@ impl Primary {
             PgEvent::Scrub(depth) => self.scrub(cx, depth),
             PgEvent::Orphan(slice, object) => self.delete_orphan(cx, slice, object),
             PgEvent::Turn(Job::Scan) => self.scan_turn(cx),
-            PgEvent::Turn(Job::Contest) => self.contest_turn(cx),
+            PgEvent::Turn(Job::Divergence) => self.divergence_turn(cx),
             PgEvent::Turn(Job::Recovery(urgency)) => self.recovery_turn(cx, urgency),
             PgEvent::Turn(Job::Retry(repair)) => self.step_repair(cx, repair),
             PgEvent::Turn(Job::Purge) => self.purge_turn(cx),

@@ -1,4 +1,4 @@
-//! One way to a good state of an object: for a contest's winner (`newest`), and for an own copy that has bad blocks.
+//! One way to a good state of an object: for a divergence's winner (`newest`), and for an own copy that has bad blocks.
 //!
 //! A `Fetch` holds its object from the first question on. What it finds goes out as a change of the primary's own
 //! (`OpKind::Decide`), so that order, epochs and repetition are those of every change.
@@ -7,7 +7,7 @@
 //! together block by block, and most often nothing is lost. What is good nowhere is lost. The object must not stay with its
 //! last copies for that, or one bad sector would keep a whole placement group without redundancy: members get the rest of
 //! it, and in the place of a lost block one that fails its checksum (`LOST_BLOCK_CRC`), whoever reads it. Writing such a
-//! block mends it.
+//! block repairs it.
 //!
 //! That is final for those members, and a device that reads nothing for a moment has lost nothing. So clients' changes go
 //! on without them for `LOST_AFTER_MS`, and then the blocks are looked for once more. Members without which clients cannot
@@ -24,7 +24,7 @@
 
 use super::coded::{Encoding, Rebuild};
 use super::damage::Damage;
-use super::newest::Contest;
+use super::newest::Divergence;
 use super::{Context, Link, Listing, Primary};
 use crate::config::{DECISION_RETRY_MS, LOST_LOOK_MS, RECOVERY_RETRY_MS};
 use crate::core::ticket;
@@ -80,7 +80,7 @@ pub(crate) struct Fetch {
 }
 
 impl Fetch {
-    /// What a contest's winner is fetched with: from one of its holders, as a whole.
+    /// What a divergence's winner is fetched with: from one of its holders, as a whole.
     pub(crate) fn whole(
         pg: Key,
         obj: Key,
@@ -105,7 +105,7 @@ impl Fetch {
     }
 
     /// The own copy is in the state that is wanted: only what is bad in it is to be written.
-    fn mends(&self) -> bool {
+    fn is_repair(&self) -> bool {
         self.sources.first().is_none_or(Option::is_none)
     }
 
@@ -124,7 +124,7 @@ pub(crate) struct Pieces {
     written: u32,
     lost: u32,
     /// Those that were not good here.
-    mended: u32,
+    repaired: u32,
     /// Those that may turn up a moment later: some disk did not read them. The others fail their checksums everywhere.
     unread: u32,
     /// The checksum of the block that is being looked for, as it was here.
@@ -140,7 +140,7 @@ impl Pieces {
     fn keep(&mut self, found: Option<(&[u8], &[u32])>) {
         let (bytes, crcs) = match found {
             // Not there in an older state, and in the own one bad: only a whole object takes blocks away.
-            Some(([], _)) if self.mended >> self.block & 1 == 1 => (&ZEROES[..], &[ZERO_BLOCK_CRC][..]),
+            Some(([], _)) if self.repaired >> self.block & 1 == 1 => (&ZEROES[..], &[ZERO_BLOCK_CRC][..]),
             Some(found) => found,
             None => (&ZEROES[..], &[LOST_BLOCK_CRC][..]),
         };
@@ -219,7 +219,7 @@ impl Primary {
     }
 
     /// Changes in flight that only wait for members to get the object would wait for its repair, and the repair for them.
-    /// So they end here, as in a failover: their clients send them again, and they are known or carried out anew.
+    /// So they end here, as in a failover: their clients send them again, and they are known or carried out once more.
     fn give_back(&mut self, cx: &mut Context, obj_key: Key) {
         let Some(obj) = cx.shared.objs.get(obj_key).or_bug() else { return };
         let lacking = self.recovery_brings(obj.id);
@@ -304,7 +304,7 @@ impl Primary {
     pub(super) fn fetch_reply(&mut self, cx: &mut Context, key: Key, frame: Frame) {
         let header = frame.header;
         let Some(fetch) = cx.shared.fetches.get_mut(key) else { return };
-        let mends = fetch.mends();
+        let is_repair = fetch.is_repair();
         if !fetch.asks(header.slice) {
             return;
         }
@@ -314,7 +314,7 @@ impl Primary {
         let own_crc = fetch.pieces.as_ref().and_then(|pieces| pieces.own_crc);
         let equal = own_crc.is_some() && own_crc.as_ref() == frame.crcs.as_slice().first();
         let same = equal || is_holder && header.version == fetch.version;
-        let will_do = same || in_sync && (mends || !is_holder);
+        let will_do = same || in_sync && (is_repair || !is_holder);
         let blocks = header.block.count_ones() as usize;
         let bytes = frame.payload.as_ref().map_or(&[][..], IoBuf::as_slice);
         let is_whole = bytes.len() == blocks * BLOCK_BYTES && frame.crcs.matches(bytes);
@@ -327,8 +327,8 @@ impl Primary {
                         State { blocks: header.block, sound: u32::MAX, crcs, payload, ..State::default() };
                     return self.take_over(cx, key, FLAG_RECOVERY, state);
                 };
-                if mends {
-                    pieces.mended |= 1 << pieces.block;
+                if is_repair {
+                    pieces.repaired |= 1 << pieces.block;
                 }
                 if !same {
                     let oldest = pieces.back_to.map_or(header.version, |oldest| oldest.min(header.version));
@@ -336,8 +336,8 @@ impl Primary {
                 }
                 self.found(cx, key, bytes, frame.crcs.as_slice());
             }
-            Status::Ok if is_whole && is_holder && !mends => self.has_lost_it(cx, key, header.slice),
-            Status::NotFound if is_holder && !mends => self.has_lost_it(cx, key, header.slice),
+            Status::Ok if is_whole && is_holder && !is_repair => self.has_lost_it(cx, key, header.slice),
+            Status::NotFound if is_holder && !is_repair => self.has_lost_it(cx, key, header.slice),
             Status::Ok | Status::NotFound | Status::Corrupt | Status::Io => {
                 if let (Status::Io, Some(pieces)) = (header.status, &mut fetch.pieces) {
                     pieces.unread |= 1 << pieces.block;
@@ -362,14 +362,14 @@ impl Primary {
         result: Result<ObjectData, StoreError>,
     ) {
         let Some(fetch) = cx.shared.fetches.get_mut(key) else { return };
-        let (object, mends) = (fetch.object, fetch.mends());
+        let (object, is_repair) = (fetch.object, fetch.is_repair());
         let Some(pieces) = &mut fetch.pieces else { return };
         match result {
             Ok(read) if matches!(read.presence, Presence::Live(_)) => {
                 let bytes = read.data.as_ref().map_or(&[][..], IoBuf::as_slice);
                 return self.found(cx, key, bytes, read.crcs.as_slice());
             }
-            Err(error) if error.is_bad_block() && mends => {
+            Err(error) if error.is_bad_block() && is_repair => {
                 let store = cx.shared.slices.get(self.at).and_then(|slice| slice.store.as_deref());
                 // Asked for now, as the store may soon have it no longer in memory.
                 let noted = store.and_then(|store| store.noted_crc(object, pieces.block as usize));
@@ -389,7 +389,7 @@ impl Primary {
     fn put_together(&mut self, cx: &mut Context, key: Key) {
         let Some(fetch) = cx.shared.fetches.get_mut(key).or_bug() else { return };
         let (obj, object) = (fetch.obj, fetch.object);
-        let (version, mends) = (fetch.version, fetch.mends());
+        let (version, is_repair) = (fetch.version, fetch.is_repair());
         let Some(pieces) = fetch.pieces.take().or_bug() else { return };
         let lost = pieces.lost;
         if fetch.is_recheck {
@@ -405,9 +405,9 @@ impl Primary {
         }
         // What is bad only here comes first, and has not to wait.
         let is_lacked = || self.lacking(object) != 0;
-        let passes_on = mends && pieces.mended == 0 && lost != 0 && is_settled && is_lacked();
-        let whole = passes_on || !mends && is_settled;
-        if !whole && pieces.mended == 0 {
+        let passes_on = is_repair && pieces.repaired == 0 && lost != 0 && is_settled && is_lacked();
+        let whole = passes_on || !is_repair && is_settled;
+        if !whole && pieces.repaired == 0 {
             if lost == 0 {
                 self.forget_damage(cx, object);
             }
@@ -415,7 +415,7 @@ impl Primary {
         }
         let (blocks, sound, flags) = match whole {
             true => (pieces.written, !lost, FLAG_RECOVERY),
-            false => (pieces.mended, pieces.mended, FLAG_RECOVERY | FLAG_PART),
+            false => (pieces.repaired, pieces.repaired, FLAG_RECOVERY | FLAG_PART),
         };
         let (bytes, crcs) = pieces.blocks(blocks);
         let payload = if bytes.is_empty() { Ok(None) } else { IoBuf::copy_of(&bytes).map(Some) };
@@ -451,12 +451,13 @@ impl Primary {
     /// The same with any kind of change.
     pub(super) fn take_over_as(&mut self, cx: &mut Context, key: Key, push: Header, state: State) {
         let Some(fetch) = cx.shared.fetches.get(key).or_bug() else { return };
-        let (obj, mends) = (fetch.obj, fetch.mends() && !(self.is_coded() && self.awaits(fetch.object)));
+        let (obj, is_repair) =
+            (fetch.obj, fetch.is_repair() && !(self.is_coded() && self.awaits(fetch.object)));
         if !self.carry_out(cx, obj, push, state) {
             return self.end_fetch(cx, key, DECISION_RETRY_MS);
         }
         self.fetches.discard(&mut cx.shared.fetches, key);
-        let done = if mends { &cx.shared.metrics.repaired } else { &cx.shared.metrics.taken_over };
+        let done = if is_repair { &cx.shared.metrics.repaired } else { &cx.shared.metrics.taken_over };
         done.add(1);
     }
 
@@ -470,13 +471,13 @@ impl Primary {
     ) -> bool {
         let Some(obj) = cx.shared.objs.get(obj_key).or_bug() else { return false };
         let object = obj.id;
-        let contest = self.contests.get(&object);
+        let divergence = self.divergences.get(&object);
         (header.pg, header.object) = (self.id, object);
         (header.block, header.blocks) = (state.blocks, state.blocks.count_ones() as u16);
-        header.version.counter = contest.map_or(0, |contest| contest.counter);
-        let memory = contest.and_then(Contest::memory).filter(|_| !cx.bug(Bug::LeaveOriginsBehind));
+        header.version.counter = divergence.map_or(0, |divergence| divergence.counter);
+        let memory = divergence.and_then(Divergence::memory).filter(|_| !cx.bug(Bug::LeaveOriginsBehind));
         let before = self.remember_as(cx, object, memory, state.back_to);
-        self.recognise_anew(cx, obj_key);
+        self.recognise_again(cx, obj_key);
         let mut op = Op::own(OpKind::Decide, self.key, obj_key, header, cx.now());
         (op.mask, op.crcs, op.payload, op.coded) = (state.sound, state.crcs, state.payload, state.coded);
         let op = self.ops.insert(&mut cx.shared.ops, op);
@@ -484,12 +485,12 @@ impl Primary {
         self.start_change(cx, op, obj_key);
         let started = cx.shared.ops.get(op).is_some();
         if started {
-            self.contests.remove(&object);
+            self.divergences.remove(&object);
             cx.shared.rounds.orphan_returned |= cx.shared.is_of_removed_image(object);
         } else {
             self.remember_as(cx, object, before, None);
-            self.recognise_anew(cx, obj_key);
-            self.pause_contests(cx, DECISION_RETRY_MS);
+            self.recognise_again(cx, obj_key);
+            self.pause_divergences(cx, DECISION_RETRY_MS);
         }
         started
     }
@@ -501,7 +502,7 @@ impl Primary {
         let awaited = self.put_off(fetch.object, retry_at);
         if awaited && fetch.away {
             self.note_damage(cx, fetch.object, Damage::Unfound);
-            self.pause_contests(cx, retry_ms);
+            self.pause_divergences(cx, retry_ms);
         }
         let lacking = self.lacking(fetch.object);
         self.pause_targets(cx, lacking);

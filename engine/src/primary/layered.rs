@@ -2,7 +2,7 @@
 //! here are they a stack.
 //!
 //! An operation first waits, as a reader, at every object of its stack whose state could still be undone. Then a change goes to the
-//! highest object that no snapshot has, else to a new one in the head's layer. Whenever it has waited, all of that is decided anew.
+//! highest object that no snapshot has, else to a new one in the head's layer. Whenever it has waited, all of that is decided again.
 
 use super::{Context, Link, MemberState, Primary};
 use crate::compaction::PAUSE_MAX_MS;
@@ -223,14 +223,14 @@ impl Primary {
             .iter()
             .filter(|member| !member.missing.is_empty())
             .flat_map(move |member| member.missing.range(stack.stack()));
-        self.contests
+        self.divergences
             .range(stack.stack())
             .map(|(object, _)| *object)
             .chain(missing.map(|(object, _)| *object))
     }
 
-    /// Whether the index may answer a survey: what it says of a snapshot's blocks must not be undone by a failover.
-    pub(crate) fn may_survey(&self, shared: &Shared, request: &Header) -> bool {
+    /// Whether the index may answer an image scan: what it says of a snapshot's blocks must not be undone by a failover.
+    pub(crate) fn may_scan_image(&self, shared: &Shared, request: &Header) -> bool {
         let first = ObjectId { index: 0, ..request.object }.in_layer(Layer::BASE);
         let image = first..=ObjectId { index: u64::MAX, ..first }.in_layer(Layer::MAX);
         let is_older = |op: &Op| {

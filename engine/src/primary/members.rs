@@ -11,7 +11,7 @@ pub(crate) enum Link {
     /// Not connected, or not asked yet.
     #[default]
     Down,
-    /// `Activate` is under way.
+    /// `Activate` is in flight.
     Activating,
     /// The member obeys this epoch; sub-operations go out.
     Up,
@@ -77,7 +77,7 @@ pub(crate) struct MemberState {
     pub(crate) mask: u64,
     /// Objects in which it differs from the primary, and what it has of each.
     pub(crate) missing: BTreeMap<ObjectId, StateHash>,
-    /// It lacks changes that are not under way: it had confirmed them.
+    /// It lacks changes that are not in flight: it had confirmed them.
     pub(crate) lost: bool,
     /// Some object is older there than on the primary.
     pub(crate) lags: bool,

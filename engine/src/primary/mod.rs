@@ -1,6 +1,6 @@
 //! The primary of one placement group: a state machine that the core enters through `Primary::step`.
 //!
-//! It owns the order of its operations, its objects' entries, repairs, fetches, scrubs, contests and damage, and sees no
+//! It owns the order of its operations, its objects' entries, repairs, fetches, scrubs, divergences and damage, and sees no
 //! other PG. Effects go through its `Context` at once, with no queue in between. Its entries lie in tables of the core,
 //! so an idle PG takes no memory for them.
 //!
@@ -57,7 +57,7 @@ use damage::DamageList;
 pub(crate) use event::{Job, PgEvent};
 use fetch::Fetch;
 pub(crate) use members::{Link, Listing, MemberState, StateHash, Taught};
-use newest::Contest;
+use newest::Divergence;
 use own_list::OwnList;
 use priority::Urgency;
 use reactor::Mono;
@@ -105,7 +105,7 @@ pub(crate) struct Primary {
     rows: Owned<Rows>,
     /// Objects with a bad shard, each with the positions that a scrub has found wrong.
     rewrites: BTreeMap<ObjectId, u32>,
-    /// Contests whose winner the own store is taking, in order.
+    /// Divergences whose winner the own store is taking, in order.
     completing: VecDeque<Key>,
     /// Changes started so far.
     seq: u64,
@@ -132,11 +132,11 @@ pub(crate) struct Primary {
     /// The other acting members; their order gives the bits of `Op::pending`.
     pub(crate) members: Vec<MemberState>,
     /// Objects of which a member has, or had, a newer state than the primary.
-    contests: BTreeMap<ObjectId, Contest>,
+    divergences: BTreeMap<ObjectId, Divergence>,
     /// None of them is begun before then.
-    contests_at: Mono,
-    /// In the core's list of PGs with contests to decide.
-    in_contests: bool,
+    divergences_at: Mono,
+    /// In the core's list of PGs with divergences to resolve.
+    in_divergences: bool,
     /// The highest epoch met in any version.
     stamped: Epoch,
     /// Ticks for which every wanted copy has been there and complete under this epoch.

@@ -2,7 +2,7 @@
 //!
 //! No copy knows what was acknowledged. But whatever was is on every member in sync, except on a disk that has gone back
 //! in time: the newest state among these members is the acknowledged one, or one made of it. So a primary that begins to
-//! serve compares itself with them, and each object of which somebody has a newer state is *contested*. Its winner is
+//! serve compares itself with them, and each object of which somebody has a newer state is *divergent*. Its winner is
 //! fetched (`fetch`) and goes to all members as a change of the primary's own (`OpKind::Decide`), with a higher version than any that
 //! was met: a member that forgets it later does not win with what it had. Until then the object's clients wait; all other
 //! objects are served.
@@ -13,7 +13,7 @@
 //!
 //! What the winner's copy knows of changes sent again comes with it. *Epochs never repeat*, also when the metadata went back:
 //! a primary that meets a version with its own epoch, or a later one, asks for an epoch above it before it serves. A copy
-//! that lacks more than what can have been under way does not lead, or leaves the in-sync set, until it is recovered. After a
+//! that lacks more than what can have been in flight does not lead, or leaves the in-sync set, until it is recovered. After a
 //! start of everything a placement group waits ten seconds for copies in sync that are late. *Limits:* if all copies went
 //! back, the newest of what is left wins, or, where the cluster remembers that the disks had come further, the last one waits
 //! for a person (`drystone disk accept`); a good copy that starts later than that finds the group gone on without it, and is
@@ -46,7 +46,7 @@ fn is_newer(one: Presence, other: Presence) -> bool {
 
 /// An object of which a member has a newer state than the primary.
 #[derive(Debug, Default)]
-pub(crate) struct Contest {
+pub(crate) struct Divergence {
     /// The newest state of the members in sync; `None`: the primary's own.
     winner: Option<Winner>,
     /// The highest counter met in a version.
@@ -67,7 +67,7 @@ struct Winner {
     memory: Vec<OriginEntry>,
 }
 
-impl Contest {
+impl Divergence {
     /// What is known of the changes that made the winner.
     pub(crate) fn memory(&self) -> Option<Vec<OriginEntry>> {
         self.winner.as_ref().map(|winner| winner.memory.clone())
@@ -106,17 +106,17 @@ impl Primary {
         if !is_newer(theirs, own) && !lags {
             return;
         }
-        let contest = self.contests.entry(object).or_default();
-        contest.exists |= [own, theirs].iter().any(|presence| matches!(presence, Presence::Live(_)));
-        contest.counter = contest.counter.max(version.counter);
+        let divergence = self.divergences.entry(object).or_default();
+        divergence.exists |= [own, theirs].iter().any(|presence| matches!(presence, Presence::Live(_)));
+        divergence.counter = divergence.counter.max(version.counter);
         let was_purged =
             own == Presence::Absent && record.whole_at.is_some_and(|whole| version.epoch < whole);
         let competes = member.in_sync || is_merged && !was_purged;
         if served || !competes && !cx.bug(Bug::OutOfSyncCompetes) {
             return;
         }
-        match &mut contest.winner {
-            // Who wins is asked later (`coded::contest`).
+        match &mut divergence.winner {
+            // Who wins is asked later (`coded::divergence`).
             winner if is_coded => {
                 *winner = Some(Winner { presence: theirs, holders: Vec::new(), memory: Vec::new() })
             }
@@ -134,70 +134,71 @@ impl Primary {
 
     /// Whether an object's winner has yet to get here: nobody may read or change it.
     pub(crate) fn awaits(&self, object: ObjectId) -> bool {
-        !self.contests.is_empty() && self.contests.get(&object).is_some_and(|c| c.winner.is_some())
+        !self.divergences.is_empty() && self.divergences.get(&object).is_some_and(|c| c.winner.is_some())
     }
 
-    /// Whether the index may be wrong about some of these objects. What is damaged does not keep the others from being surveyed.
+    /// Whether the index may be wrong about some of these objects. What is damaged does not keep the others from being scanned.
     pub(crate) fn awaits_any_of(&self, objects: &RangeInclusive<ObjectId>) -> bool {
-        self.contests
+        self.divergences
             .range(objects.clone())
-            .any(|(_, contest)| contest.winner.is_some() && contest.damaged.is_none())
+            .any(|(_, divergence)| divergence.winner.is_some() && divergence.damaged.is_none())
     }
 
-    /// The winner of a coded object's contest is known, with the highest counter that was met.
+    /// The winner of a coded object's divergence is known, with the highest counter that was met.
     pub(super) fn name_winner(&mut self, object: ObjectId, counter: u64, memory: Vec<OriginEntry>) {
-        if let Some(contest) = self.contests.get_mut(&object) {
-            contest.counter = contest.counter.max(counter);
-            contest.winner.iter_mut().for_each(|winner| winner.memory.clone_from(&memory));
+        if let Some(divergence) = self.divergences.get_mut(&object) {
+            divergence.counter = divergence.counter.max(counter);
+            divergence.winner.iter_mut().for_each(|winner| winner.memory.clone_from(&memory));
         }
     }
 
     pub(super) fn memory_of(&self, object: ObjectId) -> Option<Vec<OriginEntry>> {
-        self.contests.get(&object).and_then(Contest::memory)
+        self.divergences.get(&object).and_then(Divergence::memory)
     }
 
     pub(super) fn mark_damaged(&mut self, object: ObjectId, status: Status) {
-        self.contests.entry(object).and_modify(|contest| contest.damaged = Some(status));
+        self.divergences.entry(object).and_modify(|divergence| divergence.damaged = Some(status));
     }
 
     pub(super) fn is_damaged(&self, object: ObjectId) -> bool {
-        self.contests.get(&object).is_some_and(|contest| contest.damaged.is_some())
+        self.divergences.get(&object).is_some_and(|divergence| divergence.damaged.is_some())
     }
 
     pub(super) fn has_damaged(&self) -> bool {
-        self.contests.values().any(|contest| contest.damaged.is_some())
+        self.divergences.values().any(|divergence| divergence.damaged.is_some())
     }
 
     /// What those hear who cannot go on without an object that does not get here now.
     pub(super) fn excuse(&self, object: ObjectId) -> Status {
-        self.contests.get(&object).and_then(|contest| contest.damaged).unwrap_or(Status::NotActive)
+        self.divergences.get(&object).and_then(|divergence| divergence.damaged).unwrap_or(Status::NotActive)
     }
 
     /// Whether it has to be decided first which state of an object members get.
-    pub(crate) fn is_contested(&self, object: ObjectId, planted: Planted) -> bool {
-        let contest = self.contests.get(&object);
-        contest.is_some_and(|contest| contest.winner.is_some() || !planted.has(Bug::UndoneWithoutStamp))
+    pub(crate) fn is_divergent(&self, object: ObjectId, planted: Planted) -> bool {
+        let divergence = self.divergences.get(&object);
+        divergence
+            .is_some_and(|divergence| divergence.winner.is_some() || !planted.has(Bug::UndoneWithoutStamp))
     }
 
     /// An object's winner is not tried before then. False when there is none.
     pub(crate) fn put_off(&mut self, object: ObjectId, until: Mono) -> bool {
-        let contest = self.contests.get_mut(&object).filter(|contest| contest.winner.is_some());
-        contest.map(|contest| contest.retry_at = until).is_some()
+        let divergence = self.divergences.get_mut(&object).filter(|divergence| divergence.winner.is_some());
+        divergence.map(|divergence| divergence.retry_at = until).is_some()
     }
 
     fn winner_from(&mut self, slice: SliceId, object: ObjectId) -> Option<&mut Winner> {
-        let winner = self.contests.get_mut(&object)?.winner.as_mut()?;
+        let winner = self.divergences.get_mut(&object)?.winner.as_mut()?;
         (winner.holders.first() == Some(&slice)).then_some(winner)
     }
 
     pub(crate) fn awaited(&self) -> usize {
-        self.contests.values().filter(|contest| contest.winner.is_some()).count()
+        self.divergences.values().filter(|divergence| divergence.winner.is_some()).count()
     }
 
     /// All members are compared. Whether something else has to come before the primary serves.
     pub(super) fn has_to_wait(&mut self, cx: &mut Context) -> bool {
         // An object that is gone everywhere: recovery sees to its tombstones.
-        self.contests.retain(|_, contest| contest.exists);
+        self.divergences.retain(|_, divergence| divergence.exists);
         self.wants_epoch(cx) || self.recall(cx) || self.steps_aside(cx)
     }
 
@@ -217,7 +218,7 @@ impl Primary {
 
     /// Asks those who hold winners which changes they know: with a state comes the memory of what made it.
     fn recall(&mut self, cx: &mut Context) -> bool {
-        let winners = self.contests.values().filter_map(|contest| contest.winner.as_ref());
+        let winners = self.divergences.values().filter_map(|divergence| divergence.winner.as_ref());
         let holders: BTreeSet<SliceId> =
             winners.filter_map(|winner| winner.holders.first().copied()).collect();
         let mut asked = false;
@@ -252,7 +253,7 @@ impl Primary {
         }
     }
 
-    /// A primary that lacks more than what can have been under way when the last one died has gone back in time. If some
+    /// A primary that lacks more than what can have been in flight when the last one died has gone back in time. If some
     /// member has all that it has, that one leads, and this one is recovered like any other: were the others to fail while
     /// it still takes over what they have, nobody would know that it lacks something.
     fn steps_aside(&mut self, cx: &mut Context) -> bool {
@@ -286,41 +287,44 @@ impl Primary {
         }
     }
 
-    /// Puts a PG in the round of contests if it awaits a winner.
-    pub(super) fn want_contests(&mut self, cx: &mut Context) {
-        let waits =
-            || !self.rewrites.is_empty() || self.contests.values().any(|contest| contest.winner.is_some());
-        if self.phase == Phase::Active && !self.in_contests && waits() {
-            self.in_contests = true;
-            cx.shared.rounds.contested.push_back(self.key);
+    /// Puts a PG in the round of divergences if it awaits a winner.
+    pub(super) fn want_divergences(&mut self, cx: &mut Context) {
+        let waits = || {
+            !self.rewrites.is_empty()
+                || self.divergences.values().any(|divergence| divergence.winner.is_some())
+        };
+        if self.phase == Phase::Active && !self.in_divergences && waits() {
+            self.in_divergences = true;
+            cx.shared.rounds.divergent.push_back(self.key);
         }
     }
 
-    fn next_contested(&self, cx: &Context, now: Mono) -> Option<ObjectId> {
+    fn next_divergent(&self, cx: &Context, now: Mono) -> Option<ObjectId> {
         let is_free = |object: &ObjectId| {
             self.find(cx, *object).is_none_or(|(_, obj)| obj.exclusive == Exclusive::Free)
         };
-        let mut contests = self.contests.iter();
-        let due = contests
-            .find(|(object, contest)| contest.winner.is_some() && contest.retry_at <= now && is_free(object));
+        let mut divergences = self.divergences.iter();
+        let due = divergences.find(|(object, divergence)| {
+            divergence.winner.is_some() && divergence.retry_at <= now && is_free(object)
+        });
         let bad = || self.rewrites.keys().find(|object| !self.awaits(**object) && is_free(object));
         due.map(|(object, _)| object).or_else(bad).copied()
     }
 
-    /// Lets the winner of an object's contest take the place of all other states. False when that cannot begin now.
+    /// Lets the winner of an object's divergence take the place of all other states. False when that cannot begin now.
     pub(super) fn decide(&mut self, cx: &mut Context, obj_key: Key) -> bool {
         let Some(obj) = cx.shared.objs.get(obj_key).or_bug() else { return false };
         let (object, own) = (obj.id, obj.presence);
         if obj.exclusive != Exclusive::Free || !obj.inflight.is_empty() {
             return false;
         }
-        let Some(contest) = self.contests.get(&object) else { return false };
-        if cx.now() < contest.retry_at {
+        let Some(divergence) = self.divergences.get(&object) else { return false };
+        if cx.now() < divergence.retry_at {
             self.turn_away(cx, obj_key, self.excuse(object));
             return false;
         }
-        let state = contest.winner.as_ref().map_or(own, |winner| winner.presence);
-        match (&contest.winner, state) {
+        let state = divergence.winner.as_ref().map_or(own, |winner| winner.presence);
+        match (&divergence.winner, state) {
             (Some(_), _) if self.is_coded() => self.ask_states(cx, obj_key, object),
             (Some(winner), Presence::Live(version)) => {
                 let in_sync = self.members.iter().filter(|member| member.in_sync).map(|member| member.slice);
@@ -348,35 +352,35 @@ impl Primary {
     /// A holder has another state than when it was compared: its disk went back since.
     pub(super) fn has_lost_it(&mut self, cx: &mut Context, key: Key, slice: SliceId) {
         let Some(object) = cx.shared.fetches.get(key).or_bug().map(|fetch| fetch.object) else { return };
-        if let Some(contest) = self.contests.get_mut(&object)
-            && let Some(winner) = &mut contest.winner
+        if let Some(divergence) = self.divergences.get_mut(&object)
+            && let Some(winner) = &mut divergence.winner
         {
             winner.holders.retain(|holder| *holder != slice);
             if winner.holders.is_empty() {
-                contest.winner = None;
+                divergence.winner = None;
             }
         }
         self.end_fetch(cx, key, 0);
     }
 
-    pub(super) fn pause_contests(&mut self, cx: &mut Context, ms: u64) {
+    pub(super) fn pause_divergences(&mut self, cx: &mut Context, ms: u64) {
         let until = cx.now().plus_ms(ms);
-        self.contests_at = until;
-        self.want_contests(cx);
+        self.divergences_at = until;
+        self.want_divergences(cx);
         cx.wake_at(until);
     }
 
-    /// Begins the next contest, unless contests pause.
-    pub(super) fn contest_turn(&mut self, cx: &mut Context) {
-        if cx.now() < self.contests_at {
+    /// Begins to resolve the next divergence, unless that is paused.
+    pub(super) fn divergence_turn(&mut self, cx: &mut Context) {
+        if cx.now() < self.divergences_at {
             cx.outcome.again = true;
             return;
         }
-        self.in_contests = false;
-        let Some(object) = self.next_contested(cx, cx.now()) else { return };
+        self.in_divergences = false;
+        let Some(object) = self.next_divergent(cx, cx.now()) else { return };
         let Some(obj) = self.make(cx, object) else { return };
         if if self.awaits(object) { self.decide(cx, obj) } else { self.repair(cx, obj) } {
-            self.want_contests(cx);
+            self.want_divergences(cx);
         }
         self.drop_idle(cx, obj);
     }

@@ -1,4 +1,4 @@
-//! The entries of objects with something under way. Only this module uses their index, which leads to the first
+//! The entries of objects with something in flight. Only this module uses their index, which leads to the first
 //! entry of each stack.
 
 use super::{Context, Primary};

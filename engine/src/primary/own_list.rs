@@ -27,12 +27,12 @@ struct Own {
 pub(crate) struct OwnList {
     /// A power of two of them.
     parts: Vec<Vec<Own>>,
-    /// So many of them are in order.
+    /// This many of them are in order.
     sorted: usize,
 }
 
 impl OwnList {
-    /// For about so many objects.
+    /// For about this many objects.
     pub(crate) fn for_objects(objects: u64) -> Self {
         let parts = (objects / PART_OBJECTS + 1).next_power_of_two() as usize;
         Self { parts: vec![Vec::new(); parts], sorted: 0 }

@@ -105,7 +105,7 @@ impl Primary {
         }
     }
 
-    /// Starts the deletion of an orphan or an empty object, if this slice is its primary and nothing else is under way on it.
+    /// Starts the deletion of an orphan or an empty object, if this slice is its primary and nothing else is in flight on it.
     /// Asks for another turn if the store is busy.
     pub(super) fn delete_orphan(&mut self, cx: &mut Context, slice: SliceId, object: ObjectId) {
         if slice != self.slice || self.find(cx, object).is_some() || !cx.lease_holds() {

@@ -2,7 +2,7 @@
 //!
 //! A `Repair` holds its object while it runs: changes that arrive wait, so that what is read here is what the
 //! members then have. A client's operation that cannot go on without a member that lacks its object starts one
-//! at once, ahead of the background's round. Where the own copy turns out to be bad, that is mended first (`fetch`).
+//! at once, ahead of the background's round. Where the own copy turns out to be bad, that is repaired first (`fetch`).
 //!
 //! A write to an object that a recovering member lacks does not wait for it: it goes to the others, if they are as many as
 //! the pool's minimum and two at least, and recovery brings the member the object with the write in it; until then that
@@ -63,7 +63,7 @@ impl Primary {
             return false;
         }
         // Members must not get what a newer state may take the place of. What is in flight is newer than any of them.
-        let is_open = self.is_contested(object, cx.shared.config.planted);
+        let is_open = self.is_divergent(object, cx.shared.config.planted);
         if is_open && (obj.inflight.is_empty() || self.awaits(object)) {
             return (!background || cx.shared.may_decide()) && self.decide(cx, obj_key);
         }
@@ -173,7 +173,7 @@ impl Primary {
                 repair.step = Step::Sending;
                 self.send_to_all(cx, key);
             }
-            // As many at once as contests.
+            // As many at once as divergences.
             Err(error) if error.is_bad_block() && (!repair.background || may_decide) => {
                 if let Some(repair) = self.release(cx, key) {
                     self.repair(cx, repair.obj);
@@ -376,7 +376,7 @@ impl Primary {
 
     /// Joins the rounds again: members may have paused, or their links come back.
     pub(super) fn resume_recovery(&mut self, cx: &mut Context) {
-        self.want_contests(cx);
+        self.want_divergences(cx);
         self.want_recovery(cx);
         self.count_whole(cx);
         self.want_purge(cx);

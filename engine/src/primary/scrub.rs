@@ -10,7 +10,7 @@
 //! unreported: the control core asks the next primary.
 //!
 //! *Limits:* a deep check of an object holds up its writers for as long as the slowest copy takes to read 32 KiB; a run that
-//! an epoch's end interrupts begins anew; checkpoints and logs at rest are read when a slice opens, not by scrub.
+//! an epoch's end interrupts starts over; checkpoints and logs at rest are read when a slice opens, not by scrub.
 
 use super::coded::OWN;
 use super::damage::Damage;
@@ -263,7 +263,7 @@ impl Primary {
     /// Begins the check of a piece of an object; false when recovery or a purge has it.
     fn start_check(&mut self, cx: &mut Context, object: ObjectId, from: u32) -> bool {
         let Some(depth) = self.scrubs.front().map(|run| run.depth) else { return true };
-        // Its contest says what is wrong with it.
+        // Its divergence says what is wrong with it.
         if self.is_coded() && self.awaits(object) {
             self.scrubs.front_mut().into_iter().for_each(|run| run.errors += 1);
             return true;

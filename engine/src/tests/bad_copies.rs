@@ -1,4 +1,4 @@
-//! Blocks that went bad, while the copies that could mend them are away, behind, or bad elsewhere.
+//! Blocks that went bad, while the copies that could repair them are away, behind, or bad elsewhere.
 
 use super::cluster::*;
 use super::data::damage;
@@ -63,7 +63,7 @@ fn a_block_that_is_bad_in_the_last_copy_can_be_written_and_does_not_hold_up_the_
     assert!(c.equal(&[0, 1, 2]));
 }
 
-/// What could mend the block comes back in a moment: the client waits for that, as for any failover.
+/// What could repair the block comes back in a moment: the client waits for that, as for any failover.
 #[test]
 fn a_bad_block_is_no_error_while_a_good_copy_is_only_away() {
     let mut c = Cluster::new(33);
@@ -77,7 +77,7 @@ fn a_bad_block_is_no_error_while_a_good_copy_is_only_away() {
     assert_eq!(c.status(read), Status::NotActive);
     c.start(1);
     c.decide(0, &[0, 1], &[0, 1]);
-    c.wait("mended", |c| {
+    c.wait("repaired", |c| {
         let read = c.read(conn, 1, 0);
         c.status(read) == Status::Ok && c.byte_of(read) == 0x5a
     });
@@ -85,7 +85,7 @@ fn a_bad_block_is_no_error_while_a_good_copy_is_only_away() {
 
 /// The same for a member that is back and still lacks other objects: this one it has.
 #[test]
-fn a_member_that_is_still_recovered_mends_what_it_has() {
+fn a_member_that_is_still_recovered_repairs_what_it_has() {
     let mut c = Cluster::new(34);
     c.decide(0, &[0, 1, 2], &[0, 1, 2]);
     let conn = c.dial(0, 1);
@@ -102,14 +102,14 @@ fn a_member_that_is_still_recovered_mends_what_it_has() {
     assert_eq!(damage(&c, 0, 0x5a), 1);
     let read = c.read(conn, 1, 0);
     c.pass(100);
-    // What mends it is a change, and goes on without the dead member when the record does.
+    // What repairs it is a change, and goes on without the dead member when the record does.
     c.decide(0, &[0, 1], &[0]);
     assert_eq!((c.status(read), c.byte_of(read)), (Status::Ok, 0x5a));
 }
 
 /// Three copies, each with another bad block.
 #[test]
-fn copies_that_are_bad_in_different_places_mend_each_other() {
+fn copies_that_are_bad_in_different_places_repair_each_other() {
     let mut c = Cluster::new(35);
     c.decide(0, &[0, 1, 2], &[0, 1, 2]);
     let conn = c.dial(0, 1);
@@ -305,7 +305,7 @@ pub(super) fn end_write(c: &mut Cluster, conn: ConnId, mut write: u64, (index, b
 
 /// Reads the block until it is there; nobody may call it lost meanwhile.
 pub(super) fn wait_for_block(c: &mut Cluster, conn: ConnId, fill: u8) {
-    c.wait("mended", |c| {
+    c.wait("repaired", |c| {
         let read = c.read(conn, 1, 0);
         assert_ne!(c.status(read), Status::Corrupt);
         c.status(read) == Status::Ok && c.byte_of(read) == fill
@@ -330,7 +330,7 @@ fn a_good_block_on_a_member_that_differs_and_is_away_is_not_called_lost() {
 /// Neither copy is good as a whole, and nobody knows which blocks the one is behind in: only changes that were never
 /// acknowledged, so any good block will do.
 #[test]
-fn copies_that_differ_in_what_nobody_was_told_of_mend_each_other() {
+fn copies_that_differ_in_what_nobody_was_told_of_repair_each_other() {
     let (mut c, conn) = differing_copies(45);
     assert_eq!(damage(&c, 2, 0x5b), 1);
     c.tell(1, CoreMsg::Settings(placement::Settings::default()));

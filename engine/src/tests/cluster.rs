@@ -69,7 +69,7 @@ pub(super) struct Cluster {
     disk_bytes: u64,
     /// What was told and seen to.
     obeyed: usize,
-    /// Tombstones stay for so long, in seconds.
+    /// Tombstones stay for this long, in seconds.
     pub(super) tombstones_s: u32,
     /// Processor time of the longest step of any core.
     pub(super) longest: Duration,
@@ -602,7 +602,7 @@ impl Cluster {
         self.wait(&state.name(), |c| c.reported(node, state));
     }
 
-    /// Nothing of the data path is left under way on a node.
+    /// Nothing of the data path is left in flight on a node.
     pub(super) fn assert_idle(&self, node: usize) {
         let core = &self.nodes[&node].core;
         assert_eq!(

@@ -14,7 +14,7 @@ use wire::{Epoch, Status, Version};
 /// Only the primary has a write. Its own bad block is good on the other copy, which has another one: the write stays, so
 /// it must be recognised when it is sent again.
 #[test]
-fn a_change_sent_again_undoes_no_later_one_when_copies_have_mended_each_other() {
+fn a_change_sent_again_undoes_no_later_one_when_copies_have_repaired_each_other() {
     let (mut c, conn) = differing_copies(51);
     assert_eq!(damage(&c, 2, 0x5b), 1);
     c.tell(1, CoreMsg::Settings(placement::Settings::default()));
@@ -73,7 +73,7 @@ fn a_change_is_still_known_when_the_repair_that_would_undo_it_comes_to_nothing()
     assert_eq!(c.get(conn, 1, 2), 4);
 }
 
-/// Block 0 is bad on the primary (1) and on a copy like its own (2). The third one (0) has it anew, by a write that
+/// Block 0 is bad on the primary (1) and on a copy like its own (2). The third one (0) has it again, by a write that
 /// nobody was told of.
 fn two_alike_and_bad(seed: u64) -> (Cluster, ConnId) {
     let mut c = Cluster::new(seed);

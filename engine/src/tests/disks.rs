@@ -229,7 +229,7 @@ fn a_process_that_was_stopped_does_not_take_its_absence_for_a_hanging_disk() {
     let (mut cluster, conn) = clean(11, 4);
     for _ in 0..4 {
         let request = cluster.write(conn, 0, 1, 9);
-        // The write is under way on every disk, and its process does not run for long.
+        // The write is in flight on every disk, and its process does not run for long.
         cluster.pass(0);
         cluster.paused.insert(1);
         cluster.pass(3_000 * u64::from(DISK_TIMEOUT_S));

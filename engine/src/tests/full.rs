@@ -59,7 +59,7 @@ pub(super) fn stuff(c: &mut Cluster, node: usize) {
 }
 
 /// Takes `count` of the whole objects away again.
-fn relieve(c: &mut Cluster, node: usize, count: u64) {
+fn free_space(c: &mut Cluster, node: usize, count: u64) {
     let ticket = Key::NONE.tagged(ticket::NONE);
     change(c, node, count, |node, index| {
         let store = node.core.shared.store(0).unwrap();
@@ -111,7 +111,7 @@ fn a_write_that_waits_for_a_full_member_is_refused_and_hinders_nobody() {
     c.decide(0, &[0, 1], &[0]);
     assert_eq!(c.status(writes[1]), Status::NoSpace);
     assert_eq!((c.get(conn, 3, 0), c.get(conn, 3, 1), c.get(conn, 3, 2)), (1, 2, 3));
-    relieve(&mut c, 1, 10);
+    free_space(&mut c, 1, 10);
     c.put(conn, 3, 4, 4);
     recover(&mut c);
     c.assert_idle(0);
@@ -180,7 +180,7 @@ fn a_full_member_takes_what_needs_no_more_room_than_it_has() {
 }
 
 #[test]
-fn a_discard_under_way_counts_without_a_full_member() {
+fn a_discard_in_flight_counts_without_a_full_member() {
     let (mut c, conn) = second_copy_full(4);
     let write = c.write(conn, 3, 1, 2);
     let zero = c.zero(conn, 3, 0, 1);
@@ -225,7 +225,7 @@ fn the_primary_hears_from_a_member_that_it_is_full_before_it_has_to_refuse() {
     assert_eq!(c.status(write), Status::NoSpace);
     assert_eq!(c.get(conn, 3, 1), 0);
     assert!(c.reported(0, PgState::Clean) && c.presence(0, 3) == c.presence(1, 3));
-    relieve(&mut c, 1, 100);
+    free_space(&mut c, 1, 100);
     c.pass(4_000);
     c.put(conn, 3, 1, 2);
 }

@@ -27,7 +27,7 @@ pub(super) fn former_holder(planted: Planted) {
     let first = write_as(&mut c, conn, 1, 0, 1);
     assert_eq!(c.status(first), Status::Ok);
     c.world.borrow_mut().hold(0, 2);
-    let under_way = write_as(&mut c, conn, 1, 0, 2);
+    let in_flight = write_as(&mut c, conn, 1, 0, 2);
     // It cannot start before the other has ended.
     let mut header = Header::new(FrameKind::Write, 0).with_hold(HoldNumber(1));
     (header.object, header.blocks) = (object(1), 1);
@@ -37,7 +37,7 @@ pub(super) fn former_holder(planted: Planted) {
     assert_eq!(c.status(told), Status::Ok);
     let late = write_as(&mut c, conn, 1, 1, 4);
     c.world.borrow_mut().release(0, 2);
-    assert_eq!(c.status(under_way), Status::Ok, "it was in flight already");
+    assert_eq!(c.status(in_flight), Status::Ok, "it was in flight already");
     assert_eq!((c.status(waiting), c.status(late)), (Status::Fenced, Status::Fenced));
     assert_eq!((c.get(conn, 1, 0), c.get(conn, 1, 1)), (2, 0));
     let own = write_as(&mut c, conn, 2, 1, 5);

@@ -73,10 +73,10 @@ fn a_removed_image_takes_no_writes_and_its_orphans_go_on_all_copies() {
             c.pass(1_500);
             c.tell(
                 0,
-                CoreMsg::Leavings {
+                CoreMsg::OrphanScope {
                     slice: slice(0),
                     pool: PG.pool,
-                    leavings: OrphanScope::Of { pg_count: 1, settled: [].into() },
+                    scope: OrphanScope::Of { pg_count: 1, settled: [].into() },
                 },
             );
         }

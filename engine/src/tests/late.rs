@@ -8,12 +8,12 @@ use wire::{FrameKind, Status};
 
 /// Node 0 sleeps with a frame of this kind on its way to node 2. Node 1 becomes primary.
 fn replaced(c: &mut Cluster, kind: FrameKind, in_sync: &[usize]) {
-    c.wait("the frame is under way", |c| c.world.borrow().held_kinds(0, 2).contains(&kind));
+    c.wait("the frame is in flight", |c| c.world.borrow().held_kinds(0, 2).contains(&kind));
     c.paused.insert(0);
     c.decide(1, &[1, 2], in_sync);
 }
 
-/// What was under way arrives, and changes nothing.
+/// What was in flight arrives, and changes nothing.
 fn arrives(c: &mut Cluster) {
     assert!(c.equal(&[1, 2]));
     c.world.borrow_mut().release(0, 2);

@@ -156,17 +156,17 @@ fn a_member_serves_a_snapshot_only_with_all_of_it_and_a_lease() {
     assert_eq!(read_snapshot(&mut c, member, slice(1)), Err(Status::NotPrimary));
 }
 
-/// Whether a survey finds data in the snapshot's first block.
-fn survey_snapshot(c: &mut Cluster, conn: ConnId) -> Result<bool, Status> {
+/// Whether an image scan finds data in the snapshot's first block.
+fn scan_snapshot(c: &mut Cluster, conn: ConnId) -> Result<bool, Status> {
     let header = Header { object: object(0), ..Header::new(FrameKind::List, 0) };
-    let survey = c.request(
+    let scan = c.request(
         conn,
         header.with_question(Question::Blocks { snapshot: Some(Layer::BASE), since: None }),
         None,
     );
-    match c.status(survey) {
+    match c.status(scan) {
         Status::Ok => {
-            let pairs = wire::entry::decode_pairs(c.replies[&survey].payload.as_ref().unwrap().as_slice());
+            let pairs = wire::entry::decode_pairs(c.replies[&scan].payload.as_ref().unwrap().as_slice());
             Ok(pairs.into_iter().flatten().any(|(_, masks)| masks & 1 == 1))
         }
         status => Err(status),
@@ -174,7 +174,7 @@ fn survey_snapshot(c: &mut Cluster, conn: ConnId) -> Result<bool, Status> {
 }
 
 #[test]
-fn a_survey_does_not_show_a_discard_that_a_failover_undoes() {
+fn a_scan_does_not_show_a_discard_that_a_failover_undoes() {
     let cases = [
         (Planted::none(), Err(Status::NotActive)),
         #[cfg(feature = "planted")]
@@ -187,13 +187,13 @@ fn a_survey_does_not_show_a_discard_that_a_failover_undoes() {
         c.pass(20);
         tell_layers(&mut c, 20, &snapshot());
         settle(&mut c, 20);
-        assert_eq!(survey_snapshot(&mut c, conn), early);
+        assert_eq!(scan_snapshot(&mut c, conn), early);
         c.crash(0);
         c.crash(1);
         c.decide(2, &[2], &[2]);
         let conn = c.dial(2, 1);
         assert_eq!(read_snapshot(&mut c, conn, SliceId(0)), Ok(1));
-        assert_eq!(survey_snapshot(&mut c, conn), Ok(true));
+        assert_eq!(scan_snapshot(&mut c, conn), Ok(true));
     }
 }
 
@@ -314,8 +314,8 @@ fn empty_objects_that_an_earlier_release_left_are_deleted() {
     c.put(conn, 7, 0, 1);
     for _ in 0..10 {
         c.pass(500);
-        let leavings = OrphanScope::Of { pg_count: 1, settled: Default::default() };
-        c.tell(0, CoreMsg::Leavings { slice: slice(0), pool: PG.pool, leavings });
+        let scope = OrphanScope::Of { pg_count: 1, settled: Default::default() };
+        c.tell(0, CoreMsg::OrphanScope { slice: slice(0), pool: PG.pool, scope });
     }
     (1..40).filter(|index| *index != 7).for_each(|index| await_nothing(&mut c, object(index)));
     assert_eq!(c.get(conn, 7, 0), 1);

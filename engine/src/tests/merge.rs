@@ -105,7 +105,7 @@ fn a_piece_that_does_not_fit_its_checksum_or_its_block_changes_nothing() {
 }
 
 #[test]
-fn a_bad_block_is_mended_before_a_piece_goes_into_it_and_a_lost_one_takes_none() {
+fn a_bad_block_is_repaired_before_a_piece_goes_into_it_and_a_lost_one_takes_none() {
     let mut c = Cluster::new(84);
     c.decide(0, &[0, 1, 2], &[0, 1, 2]);
     let conn = c.dial(0, 1);

@@ -229,7 +229,7 @@ fn epochs_are_not_used_twice_when_the_metadata_goes_back() {
 
 /// One object cannot be had for a moment: its clients wait, those of others do not.
 #[test]
-fn what_is_not_contested_is_served_at_once() {
+fn what_is_not_divergent_is_served_at_once() {
     let (mut c, conn) = written(9, Planted::none());
     let back = [0, 1].map(|node| (node, contents(&mut c, node)));
     c.put(conn, 1, 0, 2);
@@ -241,12 +241,12 @@ fn what_is_not_contested_is_served_at_once() {
     c.wait("active", |c| serves(c));
     c.world.borrow_mut().hold(2, 0);
     let conn = c.dial(0, 1);
-    let contested = c.read(conn, 1, 0);
+    let divergent = c.read(conn, 1, 0);
     assert_eq!(c.get(conn, 2, 0), 1);
-    assert!(!c.replies.contains_key(&contested));
+    assert!(!c.replies.contains_key(&divergent));
     c.world.borrow_mut().release(2, 0);
-    assert_eq!(c.status(contested), Status::Ok);
-    assert_eq!(c.byte_of(contested), 2);
+    assert_eq!(c.status(divergent), Status::Ok);
+    assert_eq!(c.byte_of(divergent), 2);
 }
 
 /// A copy that lacks much does not lead: what it has yet to take over would be lost with the others, and nobody would know.
@@ -281,7 +281,7 @@ fn a_member_that_lacks_much_leaves_the_set_in_sync() {
 
 /// The only newest copy has a bad block. Where the others are older nobody was told of the change, so theirs will do.
 #[test]
-fn a_newest_state_with_a_bad_block_is_mended_from_older_ones() {
+fn a_newest_state_with_a_bad_block_is_repaired_from_older_ones() {
     let (mut c, conn) = written(12, Planted::none());
     c.world.borrow_mut().hold(0, 1);
     c.write(conn, 1, 1, 0x5b);

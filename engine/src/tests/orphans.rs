@@ -33,11 +33,11 @@ fn settled() -> OrphanScope {
 
 /// Questions that node 2 has asked so far.
 fn asked(c: &Cluster) -> usize {
-    c.told().iter().filter(|(node, msg)| *node == 2 && matches!(msg, CoreMsg::AskLeavings { .. })).count()
+    c.told().iter().filter(|(node, msg)| *node == 2 && matches!(msg, CoreMsg::AskOrphanScope { .. })).count()
 }
 
-fn answer(c: &mut Cluster, leavings: OrphanScope) {
-    c.tell(2, CoreMsg::Leavings { slice: slice(2), pool: PG.pool, leavings });
+fn answer(c: &mut Cluster, scope: OrphanScope) {
+    c.tell(2, CoreMsg::OrphanScope { slice: slice(2), pool: PG.pool, scope });
 }
 
 fn here(c: &Cluster) -> usize {
@@ -122,7 +122,7 @@ fn a_removed_pool_goes_whole_once_none_of_its_pgs_is_here() {
     let mut c = left(3, Planted::none());
     next_question(&mut c);
     // Another node's core still has the PG: there it stays.
-    c.tell(0, CoreMsg::Leavings { slice: slice(0), pool: PG.pool, leavings: OrphanScope::PoolRemoved });
+    c.tell(0, CoreMsg::OrphanScope { slice: slice(0), pool: PG.pool, scope: OrphanScope::PoolRemoved });
     answer(&mut c, OrphanScope::PoolRemoved);
     c.wait("erased", |c| here(c) == 0);
     assert!(matches!(c.presence(0, 5), Presence::Live(_)));

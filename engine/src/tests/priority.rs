@@ -34,7 +34,7 @@ fn node_2_lacks(c: &mut Cluster, from: u64, to: u64) -> reactor::ConnId {
     conn
 }
 
-/// A cluster whose node 2 lacks objects 0..20, which nobody brings it; changes need so many copies.
+/// A cluster whose node 2 lacks objects 0..20, which nobody brings it; changes need this many copies.
 fn unrecovered(min_copies: u8) -> (Cluster, reactor::ConnId) {
     let mut c = Cluster::new(1);
     let conn = node_2_lacks(&mut c, 0, 20);
@@ -86,7 +86,7 @@ fn a_write_that_needs_every_copy_brings_its_object_first() {
     recover(&mut c);
 }
 
-/// Node 2 loses object 7 behind the engine's back; a scrub finds it, and nothing mends it while recovery is paused.
+/// Node 2 loses object 7 behind the engine's back; a scrub finds it, and nothing repairs it while recovery is paused.
 fn node_2_loses_object_7(c: &mut Cluster) {
     set(c, Settings { norecover: true, ..Settings::default() });
     let Presence::Live(version) = c.presence(2, 7) else { panic!("object 7 is there") };
@@ -151,7 +151,7 @@ fn a_write_waits_for_who_may_have_become_a_possible_primary_and_has_restarted() 
 
 /// Others are enough, until one of them dies.
 #[test]
-fn a_write_under_way_goes_on_when_the_own_disk_reads_again() {
+fn a_write_in_flight_goes_on_when_the_own_disk_reads_again() {
     let (mut c, conn) = unrecovered(2);
     c.world.borrow_mut().hold(0, 1);
     let write = c.write(conn, 7, 1, 2);

@@ -219,7 +219,7 @@ impl Run {
         }
     }
 
-    /// The client connects anew everywhere: nothing of before is carried out from then on.
+    /// The client connects again everywhere: nothing of before is carried out from then on.
     fn fence(&mut self) {
         for node in self.awake() {
             self.incarnation += 1;
@@ -365,7 +365,7 @@ fn decaying_blocks_show_nothing_old_in_random_schedules() {
 }
 
 /// The schedules see bugs: each of these is noticed by one of them, or by a late or lost sub-write
-/// a change sent again, damage that a scrub is to mend, or a PG that comes back.
+/// a change sent again, damage that a scrub is to repair, or a PG that comes back.
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_are_noticed() {
@@ -382,11 +382,11 @@ fn planted_bugs_are_noticed() {
         let late = std::panic::catch_unwind(|| super::failover::late_sub_write(planted)).is_err()
             || std::panic::catch_unwind(|| super::failover::lost_sub_write(planted)).is_err()
             || std::panic::catch_unwind(|| super::dedup::second_try_at_the_next_primary(planted)).is_err()
-            || std::panic::catch_unwind(|| super::scrub::damage_is_mended(planted)).is_err()
+            || std::panic::catch_unwind(|| super::scrub::damage_is_repaired(planted)).is_err()
             || std::panic::catch_unwind(|| super::orphans::returned(planted)).is_err()
             || std::panic::catch_unwind(|| super::returning::restarted_at_once(planted)).is_err()
             || std::panic::catch_unwind(|| super::stalls::back_under_the_same_record(planted)).is_err()
-            || std::panic::catch_unwind(|| super::stalls::back_with_old_operations_under_way(planted))
+            || std::panic::catch_unwind(|| super::stalls::back_with_old_operations_in_flight(planted))
                 .is_err()
             || std::panic::catch_unwind(|| super::merge::sectors_of_one_block(planted)).is_err()
             || std::panic::catch_unwind(|| super::holds::former_holder(planted)).is_err()

@@ -21,7 +21,7 @@ fn cut(c: &Cluster, directions: &[(usize, usize)]) {
     }
 }
 
-fn mend(c: &Cluster, a: usize, b: usize) {
+fn repair(c: &Cluster, a: usize, b: usize) {
     c.world.borrow_mut().lose(a, b);
     c.world.borrow_mut().lose(b, a);
 }
@@ -54,7 +54,7 @@ fn an_active_pg_goes_on_without_a_member_behind_a_cut_link() {
         assert_eq!(c.status(write), Status::Ok);
         assert_eq!(c.get(conn, 1, 0), 2);
         // The member comes back as soon as it can be reached.
-        mend(&c, 0, 2);
+        repair(&c, 0, 2);
         c.pass(3_000);
         let before = pg_requests(&c, 0).len();
         c.decide(0, &[0, 1, 2], &[0, 1]);
@@ -149,9 +149,9 @@ fn a_primary_cut_off_from_all_others_stops_and_gives_the_pg_away() {
     c.wait_state(0, PgState::Stopping);
     assert_ne!(c.status(write), Status::Ok);
     let read = c.read(conn, 1, 0);
-    // Neither a mended link nor its own epoch told again makes it serve: others may have taken over.
-    mend(&c, 0, 1);
-    mend(&c, 0, 2);
+    // Neither a repaired link nor its own epoch told again makes it serve: others may have taken over.
+    repair(&c, 0, 1);
+    repair(&c, 0, 2);
     c.announce();
     c.pass(3_000);
     let again = pg_requests(&c, 0).len();
@@ -211,7 +211,7 @@ fn a_primary_does_not_add_up_the_times_in_which_it_waited_for_others() {
     for fill in 1..5 {
         cut(&c, &[(0, 1), (1, 0)]);
         c.pass(1_800);
-        mend(&c, 0, 1);
+        repair(&c, 0, 1);
         c.put(conn, 1, 0, fill);
     }
     assert!(pg_requests(&c, 0).is_empty());
@@ -228,7 +228,7 @@ fn a_primary_waits_where_nobody_could_serve_without_it() {
     let write = c.write(conn, 1, 0, 2);
     c.pass(5_000);
     assert!(pg_requests(&c, 0).is_empty() && !c.replies.contains_key(&write));
-    mend(&c, 0, 2);
+    repair(&c, 0, 2);
     assert_eq!(c.status(write), Status::Ok);
     assert!(c.equal(&[0, 1, 2]));
 }

@@ -50,7 +50,7 @@ fn a_waiting_write_of_a_fenced_connection_is_never_applied() {
 }
 
 #[test]
-fn strangers_are_told_why() {
+fn unknown_peers_are_told_why() {
     let mut c = Cluster::new(3);
     let foreign = c.dial_as(0, Some(ClusterId(1)), 1);
     c.wait("an answer and the end", |c| c.closed.contains(&foreign));
@@ -150,7 +150,7 @@ fn nothing_is_served_without_a_lease_or_with_too_few_copies() {
 fn a_stop_finishes_what_is_in_flight_and_closes_the_slices() {
     let (mut c, conn) = ready(8);
     let writes: Vec<u64> = (0..20u32).map(|n| c.write(conn, u64::from(n), 0, 3)).collect();
-    c.wait("some are under way", |c| c.nodes[&0].core.shared.ops.len() > 5);
+    c.wait("some are in flight", |c| c.nodes[&0].core.shared.ops.len() > 5);
     c.tell(0, CoreMsg::Stop);
     c.wait("stopped", |c| c.told().iter().any(|(node, msg)| *node == 0 && matches!(msg, CoreMsg::Stopped)));
     let statuses: Vec<Status> = writes.into_iter().map(|request| c.status(request)).collect();
@@ -184,13 +184,13 @@ fn a_question_about_an_unknown_pg_is_answered_and_leaves_no_trace() {
     let mut c = Cluster::new(31);
     c.decide(0, &[0, 1, 2], &[0, 1, 2]);
     c.wait_state(0, crate::PgState::Clean);
-    let stranger = dial_as_node(&mut c, 1);
+    let unknown_peer = dial_as_node(&mut c, 1);
     let asked: Vec<u64> = (1..20)
         .map(|index| {
             let mut header = Header::new(FrameKind::Activate, 0);
             header.pg = wire::PgId { index, ..PG };
             (header.slice, header.primary, header.epoch) = (slice(1), slice(2), Epoch(5));
-            c.request(stranger, header, None)
+            c.request(unknown_peer, header, None)
         })
         .collect();
     for request in asked {
@@ -273,7 +273,7 @@ fn a_member_that_shows_an_epoch_that_no_record_knows_stops_its_primary_for_a_mom
     assert_eq!(c.get(conn, 1, 0), 2);
 }
 
-/// What ended meanwhile has let nothing start: that is made up for.
+/// What ended meanwhile has let nothing start: that is done now.
 #[test]
 fn what_waits_for_an_object_goes_on_when_an_epoch_that_no_record_knows_is_forgotten() {
     let (mut c, conn) = ready(12);

@@ -294,7 +294,7 @@ pub(super) fn restarted_at_once(planted: Planted) {
         for n in 10..30 {
             c.put(conn, n, 1, 2);
         }
-        // Under way while it restarts: most of them have to wait for it.
+        // In flight while it restarts: most of them have to wait for it.
         let writes: Vec<u64> = (0..40).map(|n| c.write(conn, n, 2, 3)).collect();
         for _ in 0..seed * 10 {
             c.step();

@@ -65,7 +65,7 @@ fn equal_copies_give_no_error_at_either_depth() {
 }
 
 #[test]
-fn silent_damage_on_one_copy_is_found_and_mended_by_a_deep_scrub_wherever_it_is() {
+fn silent_damage_on_one_copy_is_found_and_repaired_by_a_deep_scrub_wherever_it_is() {
     for node in 0..3 {
         let (mut c, conn) = ready(10 + node as u64);
         rot(&mut c, node, 7);
@@ -78,7 +78,7 @@ fn silent_damage_on_one_copy_is_found_and_mended_by_a_deep_scrub_wherever_it_is(
 }
 
 #[test]
-fn what_a_scrub_has_found_shows_until_it_is_mended() {
+fn what_a_scrub_has_found_shows_until_it_is_repaired() {
     let (mut c, _) = ready(13);
     rot(&mut c, 2, 7);
     c.tell(0, CoreMsg::Settings(Settings { norecover: true, ..Settings::default() }));
@@ -89,16 +89,16 @@ fn what_a_scrub_has_found_shows_until_it_is_mended() {
 }
 
 #[test]
-fn damage_on_two_of_three_copies_is_mended_from_the_third() {
-    damage_is_mended(Planted::none());
+fn damage_on_two_of_three_copies_is_repaired_from_the_third() {
+    damage_is_repaired(Planted::none());
 }
 
-pub(super) fn damage_is_mended(planted: Planted) {
+pub(super) fn damage_is_repaired(planted: Planted) {
     let (mut c, conn) = ready_with(20, planted);
     rot(&mut c, 0, 9);
     rot(&mut c, 1, 9);
     assert_eq!(scrub(&mut c, ScrubDepth::Deep).errors, 1);
-    c.wait("mended", scrub_is_clean);
+    c.wait("repaired", scrub_is_clean);
     assert_eq!(c.get(conn, 9, 9), 9);
 }
 
@@ -211,7 +211,7 @@ fn every_piece_of_an_object_is_read() {
             rot(&mut c, node, fill);
             let found = scrub(&mut c, ScrubDepth::Deep);
             assert_eq!((found.errors, found.objects), (1, 21), "block {block} on node {node}");
-            c.wait("mended", |c| scrub(c, ScrubDepth::Deep).errors == 0);
+            c.wait("repaired", |c| scrub(c, ScrubDepth::Deep).errors == 0);
         }
         assert_eq!((c.get(conn, 100, 3), c.get(conn, 100, block)), (200, 203));
     }

@@ -15,7 +15,7 @@ use wire::*;
 /// Events until everything must have come to an end.
 const STEPS_MAX: usize = 100_000;
 
-/// A store whose operation was refused while it had none under way hears of no completion of its own: the
+/// A store whose operation was refused while it had none in flight hears of no completion of its own: the
 /// other stores' completions have to do.
 #[test]
 fn a_store_refused_by_the_shared_disk_queue_is_flushed_again() {
@@ -28,7 +28,7 @@ fn slices_that_come_later_open_beside_the_others_and_none_comes_twice() {
     all_open_and_close(2);
 }
 
-/// A core of four slices, so many of which come when the others are open.
+/// A core of four slices, this many of which come when the others are open.
 fn all_open_and_close(later: usize) {
     const SLICES: u64 = 4;
     let plan = DiskPlan {

@@ -6,7 +6,7 @@ use reactor::{ConnId, Framing, Net};
 use wire::control::{Hello, Role};
 use wire::{FrameKind, Header, OBJECT_BLOCKS, SessionId, Status};
 
-/// A quarter of a core's buffers, as reads of whole objects: what a client with sixteen operations of 1 MiB under way
+/// A quarter of a core's buffers, as reads of whole objects: what a client with sixteen operations of 1 MiB in flight
 /// asks for of a core with 64 MiB.
 const DEEP: usize = 32;
 
@@ -84,7 +84,7 @@ fn many_slow_readers_together_leave_room_for_writes_and_for_another_reader() {
 fn a_client_at_any_sensible_depth_waits_for_nothing() {
     let (mut c, _) = ready(52);
     let reader = slow_reader(&mut c, 6);
-    // Two more than it has under way: the last ones sent may not have been told of yet.
+    // Two more than it has in flight: the last ones sent may not have been told of yet.
     read_whole(&mut c, reader, DEEP + 2);
     c.pass(20);
     assert_eq!(c.world.borrow_mut().release_answers(reader, usize::MAX), DEEP + 2);

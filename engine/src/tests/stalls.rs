@@ -95,7 +95,7 @@ fn a_primary_whose_disk_is_back_does_not_serve_under_the_epoch_in_which_it_faile
 }
 
 /// A disk ends new operations, while what the former store gave it is still on its way.
-pub(super) fn back_with_old_operations_under_way(planted: Planted) {
+pub(super) fn back_with_old_operations_in_flight(planted: Planted) {
     let (mut cluster, conn) = serving(3, &[0, 1, 2], planted);
     let before = times_open(&cluster, 1);
     hang(&mut cluster, 1);
@@ -111,7 +111,7 @@ pub(super) fn back_with_old_operations_under_way(planted: Planted) {
 
 #[test]
 fn nothing_is_opened_while_the_disk_works_on_what_the_former_store_gave_it() {
-    back_with_old_operations_under_way(Planted::none());
+    back_with_old_operations_in_flight(Planted::none());
 }
 
 #[test]

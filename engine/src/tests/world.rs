@@ -21,11 +21,11 @@ pub(super) struct DiskMem {
     pub(super) broken: Option<DiskError>,
     /// Reads fail like this.
     pub(super) unreadable: Option<DiskError>,
-    /// Of so many writes of several blocks only the first block, which tells of the others, arrives.
+    /// Of this many writes of several blocks only the first block, which tells of the others, arrives.
     pub(super) forgets: u32,
     /// Operations are taken and never end.
     pub(super) hangs: bool,
-    /// Operations take so much longer, in nanoseconds, one behind the other.
+    /// Operations take this much longer, in nanoseconds, one behind the other.
     pub(super) slow_ns: u64,
     pub(super) free_at: u64,
 }
@@ -62,7 +62,7 @@ pub(super) struct World {
     /// The same for single connections, by the sender's end.
     held_conns: BTreeMap<ConnId, Vec<Frame>>,
     pub(super) told: Vec<(usize, CoreMsg)>,
-    /// Disk operations a node may have under way.
+    /// Disk operations a node may have in flight.
     pub(super) disk_room: usize,
     /// Frames sent, by kind: for asserting what did not happen.
     pub(super) sent: Vec<(usize, wire::FrameKind)>,
@@ -214,7 +214,7 @@ impl World {
         self.break_between(from, to);
     }
 
-    /// Breaks every connection between two nodes. Frames under way may still arrive, as on a real network.
+    /// Breaks every connection between two nodes. Frames in flight may still arrive, as on a real network.
     pub(super) fn break_between(&mut self, a: usize, b: usize) {
         let broken: Vec<ConnId> = self
             .ends

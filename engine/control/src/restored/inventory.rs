@@ -8,7 +8,7 @@ use crate::drive::Asker;
 use crate::planted::Bug;
 use crate::view::View;
 use engine::CoreMsg;
-use engine::msg::Stock;
+use engine::msg::SliceInventory;
 use meta::restored::unheld;
 use placement::restored::{DOUBTS_MAX, Held, HeldImage, HeldShards, PgSet, RESTORED, Restored, held_key};
 use placement::{Image, key};
@@ -29,7 +29,7 @@ pub(super) const IMAGES_MAX: usize = 1_000;
 /// See the module.
 #[derive(Default)]
 pub struct Inventories {
-    counted: BTreeMap<SliceId, Stock>,
+    counted: BTreeMap<SliceId, SliceInventory>,
     asked: BTreeMap<SliceId, Mono>,
     /// The pools that were asked about, with their numbers of placement groups.
     pools: BTreeMap<PoolId, u32>,
@@ -40,7 +40,7 @@ pub struct Inventories {
 
 impl Inventories {
     /// A core has gone over a slice.
-    pub(crate) fn counted(&mut self, slice: SliceId, inventory: Stock) {
+    pub(crate) fn counted(&mut self, slice: SliceId, inventory: SliceInventory) {
         self.asked.remove(&slice);
         self.counted.insert(slice, inventory);
         self.next_look = Mono(0);
@@ -70,7 +70,7 @@ pub(super) fn recorded(view: &View, image: ImageId) -> Option<(u64, Layer)> {
 fn unexplained(
     view: &View,
     restored: &Restored,
-    (inventory, catalogue): (&Stock, Option<&Catalogue>),
+    (inventory, catalogue): (&SliceInventory, Option<&Catalogue>),
     (pool, image): (PoolId, ImageId),
 ) -> Option<HeldImage> {
     let (id, layer) = (image.base(), image.layer());
@@ -96,7 +96,7 @@ fn unexplained(
 }
 
 /// What a slice holds of a coded pool. Shards of another position than most have are left from an earlier time.
-fn shards(inventory: &Stock, pool: PoolId, code: Code) -> HeldShards {
+fn shards(inventory: &SliceInventory, pool: PoolId, code: Code) -> HeldShards {
     let mut pgs: BTreeMap<Position, PgSet> = BTreeMap::new();
     for (pg, counts) in inventory.shards.iter().filter(|(pg, _)| pg.pool == pool) {
         if let Some((position, _)) = (0..code.width()).zip(counts).max_by_key(|(_, count)| **count) {
@@ -111,7 +111,7 @@ pub(super) fn held(
     node: NodeId,
     view: &View,
     restored: &Restored,
-    inventory: &Stock,
+    inventory: &SliceInventory,
     catalogue: Option<&Catalogue>,
 ) -> Held {
     let is_new = |pool: PoolId| pool >= restored.known_below.pool && pool < restored.new_pools;
@@ -220,7 +220,7 @@ impl ControlCore {
                 self.inventories.asked.get(&slice.id).is_some_and(|at| now < at.plus_ms(ASK_AGAIN_MS));
             if !covers && !asked {
                 self.inventories.asked.insert(slice.id, now);
-                let msg = CoreMsg::TakeStock { slice: slice.id, pools: pools.clone() };
+                let msg = CoreMsg::TakeInventory { slice: slice.id, pools: pools.clone() };
                 self.feed.order(CoreId(slice.core), msg);
             }
         }

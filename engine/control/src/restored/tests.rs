@@ -8,7 +8,7 @@ use super::*;
 use crate::MetaCopy;
 use crate::view::View;
 use consensus::{GROUP_KEY, Group};
-use engine::msg::Stock;
+use engine::msg::SliceInventory;
 use placement::layers::{self, ImageOptions, Layers, Snapshot, key_of};
 use placement::restored::{Doubt, Known, RESTORED, held_key};
 use placement::{Image, ImageState, NextId, key};
@@ -133,7 +133,7 @@ impl Backup {
     }
 
     /// Slice 1 says what it holds, and the leader draws its conclusions, until the placement groups begin.
-    fn begin(&mut self, inventory: &Stock, catalogue: Option<&Backup>) {
+    fn begin(&mut self, inventory: &SliceInventory, catalogue: Option<&Backup>) {
         let catalogue = catalogue.cloned().map(Catalogue::new);
         for _ in 0..5 {
             let said =
@@ -157,12 +157,17 @@ fn after_restore(group: u128, file: Option<&Backup>, disks: Option<&Backup>) -> 
 }
 
 /// A slice with data of these images and layers, in this many objects each.
-fn inventory(all: &[(u64, u32, u64)]) -> Stock {
+fn inventory(all: &[(u64, u32, u64)]) -> SliceInventory {
     let entry = |(image, layer, objects): &(u64, u32, u64)| {
         ((POOL, ImageId(*image).in_layer(Layer(*layer))), *objects)
     };
     let images: BTreeMap<_, _> = all.iter().map(entry).collect();
-    Stock { pgs: [(POOL, BTreeSet::from([0]))].into(), data: images.clone(), images, ..Stock::default() }
+    SliceInventory {
+        pgs: [(POOL, BTreeSet::from([0]))].into(),
+        data: images.clone(),
+        images,
+        ..SliceInventory::default()
+    }
 }
 
 #[test]
@@ -335,7 +340,7 @@ fn restored_metadata_is_as_old_as_its_source_until_it_is_confirmed() {
     let mut second = after_restore(6, None, Some(&first));
     assert_eq!((second.hear(&newest, 9), second.hear(&first, 9)), (1, 1));
     let written = Epoch(first.restored().unwrap().begin_above.unwrap().0 + 1);
-    second.begin(&Stock { epochs: [(ImageId(1), written)].into(), ..inventory(&[]) }, None);
+    second.begin(&SliceInventory { epochs: [(ImageId(1), written)].into(), ..inventory(&[]) }, None);
     assert_eq!(second.images(), ["b"]);
     assert_eq!(second.restored().unwrap().doubts, [(ImageId(1), Doubt::Forked)].into());
 
@@ -345,14 +350,18 @@ fn restored_metadata_is_as_old_as_its_source_until_it_is_confirmed() {
 
 #[test]
 fn only_data_written_since_the_record_makes_an_image_grow() {
-    let size_with = |record: &Backup, inventory: &Stock, catalogue: Option<&Backup>| {
+    let size_with = |record: &Backup, inventory: &SliceInventory, catalogue: Option<&Backup>| {
         let mut now = after_restore(5, None, Some(record));
         now.begin(inventory, catalogue);
         now.view().image_bytes(ImageId(1)).unwrap() / OBJECT
     };
     let (small, data) = (state(20, 2).image(1, "a", 2), inventory(&[(1, 0, 8)]));
     assert_eq!(size_with(&small, &data, Some(&small)), 8);
-    assert_eq!(size_with(&small, &Stock { data: BTreeMap::new(), ..data.clone() }, None), 2, "whiteouts");
+    assert_eq!(
+        size_with(&small, &SliceInventory { data: BTreeMap::new(), ..data.clone() }, None),
+        2,
+        "whiteouts"
+    );
     assert_eq!(
         size_with(&small, &data, Some(&state(10, 2).image(1, "a", 8))),
         2,
@@ -377,7 +386,7 @@ fn going_on_without_a_host_names_the_placement_groups_that_only_it_may_hold() {
     assert_eq!(now.restored().unwrap().without, [SliceId(2)].into());
 
     // It comes late. The placement group has no record, as it belongs on that very host.
-    now.begin(&Stock { pgs: [(POOL, BTreeSet::new())].into(), ..Stock::default() }, None);
+    now.begin(&SliceInventory { pgs: [(POOL, BTreeSet::new())].into(), ..SliceInventory::default() }, None);
     let now = now.with(held_key(SliceId(2)), json!({"node": 2, "epoch": 0, "pgs": {}, "held_back": true}));
     assert_eq!(confirm(&now.view(), false), Err(NotYet::Late("2 (h)".into())));
     assert!(confirm(&now.view(), true).is_ok_and(|step| step.is_some()));

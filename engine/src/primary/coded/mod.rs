@@ -6,16 +6,16 @@
 //! **An object has one change in flight, and a member keeps at most two versions of it.** A change is *tentative* beside its
 //! base until all members in sync have it (`crate::stable`). So whenever a primary dies, enough of them have one of the two.
 //!
-//! Read `rows` (getting blocks from shards), `write` and `join` (changes), `contest` (where members differ), `rewrite` (bad
+//! Read `rows` (getting blocks from shards), `write` and `join` (changes), `divergence` (where members differ), `rewrite` (bad
 //! shards).
 
-mod contest;
+mod divergence;
 mod join;
 mod rewrite;
 mod rows;
 mod write;
 
-pub(crate) use contest::Rebuild;
+pub(crate) use divergence::Rebuild;
 pub(crate) use rows::{Decoded, Rows};
 pub(crate) use write::Encoding;
 
@@ -108,7 +108,7 @@ impl Primary {
         }
     }
 
-    /// A new primary has compared its members: what is tentative here and not contested, all of them have.
+    /// A new primary has compared its members: what is tentative here and not divergent, all of them have.
     pub(super) fn settle_agreed(&mut self, cx: &mut Context) {
         for (object, version) in cx.shared.tentative_in(self.at, cx.update) {
             if (!self.awaits(object) || cx.bug(Bug::StableBeforeContest))

@@ -4,7 +4,7 @@
 //! marked as lost only when something has to go on, a write to its row or the recovery of a member, and only after `LOST_AFTER_MS`
 //! unless every position was asked and could read: the mark takes the place of what a returning member might have supplied.
 
-use super::contest::{Rebuild, Step};
+use super::divergence::{Rebuild, Step};
 use super::{Decoded, Encoding};
 use crate::config::{LOST_LOOK_MS, RECOVERY_RETRY_MS};
 use crate::core::ticket;
@@ -31,7 +31,7 @@ impl Primary {
             *self.rewrites.entry(object).or_default() |= wrong;
         }
         self.note_damage(cx, object, Damage::Inconsistent);
-        self.want_contests(cx);
+        self.want_divergences(cx);
     }
 
     /// Holds an object, and looks what can be read of it. `is_needed`: a change has failed for it.

@@ -262,7 +262,7 @@ impl Primary {
         }
         self.end_joined(cx, key);
         self.remember_as(cx, object, None, Some(base.version).filter(|_| !cx.bug(Bug::OriginsSurviveUndo)));
-        self.recognise_anew(cx, obj);
+        self.recognise_again(cx, obj);
         let members = self.all_members() & !self.recovery_brings(object);
         let (Some(op), Some(obj)) =
             (cx.shared.ops.get_mut(key).or_bug(), cx.shared.objs.get_mut(obj).or_bug())

@@ -1,7 +1,7 @@
 //! Erasure-coded pools: node n holds position n, unless a test says otherwise.
 
 mod changes;
-mod contests;
+mod divergences;
 mod shards;
 
 use super::cluster::*;
@@ -128,16 +128,16 @@ impl Cluster {
 fn each_planted_bug_is_seen_by_its_case() {
     use crate::planted::Bug::*;
     let cases: [(_, fn(Planted)); 20] = [
-        (StableAtOnce, contests::primary_dies),
-        (StableWithEnough, contests::primary_dies),
-        (TwoInFlight, contests::primary_dies),
-        (NoContestWhenNewest, contests::primary_dies),
-        (StableBeforeContest, contests::primary_dies),
-        (OriginsSurviveUndo, contests::primary_dies),
-        (StampBeforeCompleting, contests::next_primary_dies),
-        (CompletingDropsBase, contests::holders_die_while_completing),
-        (RollBackUnlessAllHaveIt, contests::disk_goes_back),
-        (UndoneWithoutStamp, contests::loser_returns),
+        (StableAtOnce, divergences::primary_dies),
+        (StableWithEnough, divergences::primary_dies),
+        (TwoInFlight, divergences::primary_dies),
+        (NoContestWhenNewest, divergences::primary_dies),
+        (StableBeforeContest, divergences::primary_dies),
+        (OriginsSurviveUndo, divergences::primary_dies),
+        (StampBeforeCompleting, divergences::next_primary_dies),
+        (CompletingDropsBase, divergences::holders_die_while_completing),
+        (RollBackUnlessAllHaveIt, divergences::disk_goes_back),
+        (UndoneWithoutStamp, divergences::loser_returns),
         (RowsOfAnotherVersion, changes::one_row_from_two_writers),
         (AbsentShardIsZeroes, changes::degraded),
         (TrimLeavesParity, changes::all_kinds_of_change),

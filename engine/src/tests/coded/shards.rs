@@ -83,7 +83,7 @@ fn a_row_with_too_few_good_shards_fails_alone_until_it_is_written() {
     too_many_bad_blocks(Planted::none());
 }
 
-/// Gives a member other bytes for its block of row 0, with the right checksum and version: a write that went astray.
+/// Gives a member other bytes for its block of row 0, with the right checksum and version: a misdirected write.
 fn falsify(c: &mut Cluster, node: usize) {
     let shard = c.code.unwrap().shard(Position(node as u8)).unwrap();
     let Node { core, env } = c.nodes.get_mut(&node).unwrap();

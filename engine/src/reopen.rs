@@ -1,11 +1,11 @@
 //! How slices that were given up come back while their process lives.
 //!
-//! A slice comes back when its disk only hung, or when nobody else has what it holds. It is opened anew, as after a
+//! A slice comes back when its disk only hung, or when nobody else has what it holds. It is reopened, as after a
 //! restart, and three rules keep its former store from doing harm:
 //!
 //! - Nothing is opened before the device has ended everything it was given: a late write could land on newer data.
 //! - The slice leads no placement group under an epoch in which it has failed: others may have taken over by then.
-//! - Its peers take it for another process and compare it, as changes under way may have been lost.
+//! - Its peers take it for another process and compare it, as changes in flight may have been lost.
 //!
 //! Each failure doubles the pause before the next try, up to some four minutes.
 //!
@@ -28,7 +28,7 @@ const CALM_TICKS: u32 = 600;
 
 /// What a slice has failed for, and when it is tried again.
 #[derive(Default)]
-pub(crate) struct Comeback {
+pub(crate) struct ReopenBackoff {
     fault: Option<Fault>,
     /// Failures since it last served for long.
     failures: u32,
@@ -42,7 +42,7 @@ pub(crate) struct Comeback {
     lives: u64,
 }
 
-impl Comeback {
+impl ReopenBackoff {
     pub(crate) fn failed(&mut self, fault: Fault) {
         self.pause = (1 << self.failures.min(31)).min(AGAIN_TICKS_MAX);
         self.failures += 1;
@@ -86,24 +86,24 @@ impl Comeback {
 }
 
 impl DataCore {
-    /// Opens a slice anew that has failed, when it is time.
+    /// Reopens a slice that has failed, when it is time.
     pub(crate) fn open_again(&mut self, env: &mut dyn Env, at: usize) {
         let (is_spared, is_hasty) = (self.can_spare(at), self.shared.bug(Bug::ReopenTooSoon));
         let runs = self.shared.life == Life::Running;
         let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
         let is_quiet = slice.store.as_deref().is_none_or(SliceStore::is_quiet);
-        if !slice.comeback.is_due(is_spared) || !runs || !is_quiet && !is_hasty {
+        if !slice.reopen.is_due(is_spared) || !runs || !is_quiet && !is_hasty {
             return;
         }
         tracing::info!(slice = %slice.id, disk = slice.disk().0, "a slice that had failed is opened again");
-        slice.comeback.is_opening = true;
-        slice.comeback.lives += 1;
+        slice.reopen.is_opening = true;
+        slice.reopen.lives += 1;
         slice.open(env, &self.shared.config);
         let mut waiting = Vec::new();
         for (_, pg) in self.pgs.iter_mut() {
             for local in pg.locals.iter_mut().filter(|local| local.at == at) {
                 waiting.extend(local.activating.take());
-                // Its primaries ask for the promise anew.
+                // Its primaries ask for the promise again.
                 local.activated = Epoch(0);
             }
         }

@@ -65,7 +65,7 @@ pub(super) fn next_primary_dies(planted: Planted) {
 }
 
 #[test]
-fn a_second_failover_at_any_step_of_a_contest_finds_one_of_the_two_contents() {
+fn a_second_failover_at_any_step_of_a_divergence_finds_one_of_the_two_contents() {
     next_primary_dies(Planted::none());
 }
 

@@ -1,4 +1,4 @@
-//! Contests of coded objects: any difference among the members in sync opens one, since no member can serve alone.
+//! Divergences of coded objects: any difference among the members in sync is one, since no member can serve alone.
 //!
 //! 1. All members say which two states they have. **The newest version that N of them have wins.** Only those in sync name a
 //!    winner, but any may supply it. A deletion needs no shards, so one holder is enough for it.
@@ -150,7 +150,7 @@ impl Primary {
         key
     }
 
-    /// Asks all members what they have of a contested object. False when one of them cannot be asked now.
+    /// Asks all members what they have of a divergent object. False when one of them cannot be asked now.
     pub(crate) fn ask_states(&mut self, cx: &mut Context, obj: Key, object: ObjectId) -> bool {
         let (Some(store), Some(shard)) = (cx.store_ref(), self.shard) else { return false };
         if self.members.iter().any(|member| member.link != Link::Up) {
@@ -215,7 +215,7 @@ impl Primary {
     /// It begins again from the start, soon.
     pub(crate) fn try_again(&mut self, cx: &mut Context, key: Key) {
         self.end_fetch(cx, key, 0);
-        self.pause_contests(cx, DECISION_RETRY_MS);
+        self.pause_divergences(cx, DECISION_RETRY_MS);
     }
 
     fn choose(&mut self, cx: &mut Context, key: Key, below: Option<Version>) {
@@ -336,7 +336,7 @@ impl Primary {
         self.leave_out_others(object, if is_hasty { rebuild.holders(winner).0 } else { u32::MAX });
         self.forget_damage(cx, object);
         if cx.bug(Bug::UndoneWithoutStamp) && Self::stripe_of(cx, object) == winner {
-            self.contests.remove(&object);
+            self.divergences.remove(&object);
             self.members.iter_mut().for_each(|member| _ = member.missing.insert(object, StateHash::NOTHING));
             return self.end_fetch(cx, key, 0);
         }

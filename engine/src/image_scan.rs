@@ -20,7 +20,7 @@ const PAGE_BUDGET: usize = 2048;
 
 impl Shared {
     /// The reply and its payload, from the primary's slice.
-    pub(crate) fn survey_page(
+    pub(crate) fn image_scan_page(
         &self,
         at: usize,
         pg_count: u32,
@@ -50,8 +50,7 @@ impl Shared {
             cursor = store.list(from, STEP_SLOTS, belongs, &mut found);
             work += 4;
             for entry in found.drain(..).filter(|entry| !entry.tombstone) {
-                work +=
-                    self.survey_stack(store, entry.object, request.question(), of_all, &mut pairs)?.max(1);
+                work += self.scan_stack(store, entry.object, request.question(), of_all, &mut pairs)?.max(1);
             }
         }
         let mut reply = request.reply(FrameKind::ListReply, Status::Ok);
@@ -60,7 +59,7 @@ impl Shared {
     }
 
     /// Adds what an object's stack has to say, unless another object speaks for it. Returns how many were looked at.
-    fn survey_stack(
+    fn scan_stack(
         &self,
         store: &SliceStore,
         object: ObjectId,

@@ -1,4 +1,4 @@
-//! Taking stock: what a slice holds, told to the control core. After metadata was restored, the members of a placement
+//! Inventories: what a slice holds, told to the control core. After metadata was restored, the members of a placement
 //! group are those slices that hold something of it, whatever older records say.
 //!
 //! Only pools none of whose placement groups is active yet are asked about, so that what was counted stays true. A slice is
@@ -17,7 +17,7 @@ use wire::{Epoch, ImageId, Layer, PgId, PoolId, SliceId};
 
 /// What a slice holds.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Stock {
+pub struct SliceInventory {
     /// The highest epoch of a change.
     pub epoch: Epoch,
     /// The placement groups of which it holds something, for every pool that was asked about.
@@ -34,7 +34,7 @@ pub struct Stock {
     pub epochs: BTreeMap<ImageId, Epoch>,
 }
 
-impl Stock {
+impl SliceInventory {
     fn count(&mut self, store: &SliceStore, entry: &ListEntry, pools: &BTreeMap<PoolId, u32>) {
         let object = entry.object;
         self.epoch = self.epoch.max(entry.version.epoch);
@@ -71,32 +71,32 @@ struct Count {
     slice: SliceId,
     pools: BTreeMap<PoolId, u32>,
     cursor: ListCursor,
-    stock: Stock,
+    inventory: SliceInventory,
 }
 
-/// The slices that the control core has asked about, the one under way first.
+/// The slices that the control core has asked about, the one in progress first.
 #[derive(Default)]
-pub(crate) struct Stocktaking {
+pub(crate) struct Inventories {
     counts: VecDeque<Count>,
 }
 
 impl DataCore {
-    /// The control core asks what a slice holds. `pools` have so many placement groups each.
-    pub(crate) fn take_stock(&mut self, env: &mut dyn Env, slice: SliceId, pools: BTreeMap<PoolId, u32>) {
+    /// The control core asks what a slice holds. `pools` have this many placement groups each.
+    pub(crate) fn take_inventory(&mut self, env: &mut dyn Env, slice: SliceId, pools: BTreeMap<PoolId, u32>) {
         let pgs = pools.keys().map(|pool| (*pool, BTreeSet::new())).collect();
-        let stock = Stock { pgs, ..Stock::default() };
+        let inventory = SliceInventory { pgs, ..SliceInventory::default() };
         // Asked again: the earlier question is void.
-        self.stocktaking.counts.retain(|count| count.slice != slice);
-        self.stocktaking.counts.push_back(Count { slice, pools, cursor: ListCursor::default(), stock });
+        self.inventories.counts.retain(|count| count.slice != slice);
+        self.inventories.counts.push_back(Count { slice, pools, cursor: ListCursor::default(), inventory });
         self.shared.wake_in(env, 0);
     }
 
     /// Goes on by a bounded step.
-    pub(crate) fn pump_stocktaking(&mut self, env: &mut dyn Env) {
+    pub(crate) fn pump_inventories(&mut self, env: &mut dyn Env) {
         if self.shared.life != Life::Running {
             return;
         }
-        let Some(mut count) = self.stocktaking.counts.pop_front() else { return };
+        let Some(mut count) = self.inventories.counts.pop_front() else { return };
         let slice = self.shared.slice_at(count.slice).and_then(|at| self.shared.slices.get(at));
         let store =
             slice.filter(|slice| slice.life == SliceLife::Open).and_then(|slice| slice.store.as_deref());
@@ -105,17 +105,19 @@ impl DataCore {
             let mut found = std::mem::take(&mut self.shared.list_scratch);
             found.clear();
             let next = store.list(count.cursor, SCAN_SLOTS_PER_STEP as u32, |_| true, &mut found);
-            found.iter().for_each(|entry| count.stock.count(store, entry, &count.pools));
+            found.iter().for_each(|entry| count.inventory.count(store, entry, &count.pools));
             self.shared.list_scratch = found;
             match next {
                 Some(next) => {
                     count.cursor = next;
-                    self.stocktaking.counts.push_front(count);
+                    self.inventories.counts.push_front(count);
                 }
-                None => self.shared.tell(CoreMsg::Stock { slice: count.slice, stock: count.stock }),
+                None => self
+                    .shared
+                    .tell(CoreMsg::SliceInventory { slice: count.slice, inventory: count.inventory }),
             }
         }
-        if !self.stocktaking.counts.is_empty() {
+        if !self.inventories.counts.is_empty() {
             self.shared.wake_in(env, 0);
         }
     }
