@@ -438,7 +438,7 @@ impl MetaNode {
 
     fn admits(&self, from: NodeId, body: &Body) -> bool {
         match &self.phase {
-            Phase::Running(running) => running.machine.members().contains(from) || body.is_for_strangers(),
+            Phase::Running(running) => running.machine.members().contains(from) || body.is_for_non_members(),
             _ => true,
         }
     }
@@ -578,7 +578,7 @@ impl MetaNode {
     }
 
     /// For whom this voter has voted in its term, 0 for nobody.
-    #[cfg(test)]
+    #[cfg(all(test, feature = "planted"))]
     pub(crate) fn vote(&self) -> u64 {
         match &self.phase {
             Phase::Running(running) => running.raw.raft.vote,

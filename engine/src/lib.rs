@@ -13,7 +13,6 @@
 //! does, and when it goes). Erasure-coded pools add `primary::coded`, `shards`, `stable` and `stripe`.
 
 mod admission;
-mod comeback;
 mod compaction;
 mod config;
 mod config_change;
@@ -21,13 +20,13 @@ mod core;
 mod dedup;
 mod disk_health;
 mod fullness;
-#[cfg(feature = "fuzzing")]
-pub mod fuzz;
 mod gather;
 mod hash;
 mod holds;
+mod image_scan;
 mod images;
 mod invariant;
+mod inventory;
 mod layers;
 mod member;
 mod memory;
@@ -44,6 +43,7 @@ mod prefetch;
 mod primary;
 mod reach;
 mod read_quota;
+mod reopen;
 mod report;
 mod rounds;
 mod route;
@@ -55,9 +55,7 @@ mod shared;
 mod slab;
 mod slices;
 mod stable;
-mod stock;
 mod stripe;
-mod survey;
 #[cfg(test)]
 mod tests;
 mod unknown_epochs;
@@ -71,4 +69,5 @@ pub use memory::MemoryBudget;
 pub use msg::CoreMsg;
 pub use planted::Planted;
 pub use primary::damage::PgFlags;
+pub use primary::peering::{decode as decode_digests, encode as encode_digests};
 pub use report::PgState;

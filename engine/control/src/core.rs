@@ -385,8 +385,8 @@ impl ControlCore {
             CoreMsg::PeerRefused { node } => self.refused(env, node, true),
             CoreMsg::SliceStat { slice, .. } if self.new_disks.is_strange(slice) => {}
             CoreMsg::SliceStat { slice, stat, generation } => {
-                if let Some(why) = stat.state.strip_prefix("failed") {
-                    self.slice_failed(slice, why.trim_start_matches([':', ' ']));
+                if let Some(why) = stat.state().failure() {
+                    self.slice_failed(slice, why);
                 }
                 self.marks.heard(slice, generation);
                 self.stats.slice(slice, stat);
@@ -395,12 +395,12 @@ impl ControlCore {
             }
             CoreMsg::Scrubbed(report) => self.scrubs.reported(from, report),
             CoreMsg::Lost { pg, epoch, lost } => self.pg_requests.note_lost(pg, epoch, lost),
-            CoreMsg::AskLeavings { slice, pool } => {
+            CoreMsg::AskOrphanScope { slice, pool } => {
                 let (node, session) = (self.config.node, self.registrar.session());
-                let leavings = orphans::orphan_scope(&self.view, node, session, slice, pool);
-                self.feed.order(from, CoreMsg::Leavings { slice, pool, leavings });
+                let scope = orphans::orphan_scope(&self.view, node, session, slice, pool);
+                self.feed.order(from, CoreMsg::OrphanScope { slice, pool, scope });
             }
-            CoreMsg::Stock { slice, stock } => self.inventories.counted(slice, stock),
+            CoreMsg::SliceInventory { slice, inventory } => self.inventories.counted(slice, inventory),
             CoreMsg::Seen(seen) => self.barrier.heard(from, seen),
             CoreMsg::RecordsSeen(revision) => self.feed.fence.heard(from, revision),
             CoreMsg::Stopped => self.core_stopped(env, from),
@@ -418,8 +418,8 @@ impl ControlCore {
             | CoreMsg::Settled(_)
             | CoreMsg::Records { .. }
             | CoreMsg::Scrub { .. }
-            | CoreMsg::Leavings { .. }
-            | CoreMsg::TakeStock { .. }
+            | CoreMsg::OrphanScope { .. }
+            | CoreMsg::TakeInventory { .. }
             | CoreMsg::OpenSlices { .. }
             | CoreMsg::SlowFrom { .. }
             | CoreMsg::Forget { .. }

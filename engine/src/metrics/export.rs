@@ -143,13 +143,13 @@ const CORE_COUNTERS: &[(&str, &str, CoreNumber)] = &[
 ];
 
 const CORE_GAUGES: &[(&str, &str, CoreNumber)] = &[
-    ("client_operations", "Client operations under way.", |m| m.client_ops.get()),
+    ("client_operations", "Client operations in flight.", |m| m.client_ops.get()),
     (
         "client_operations_waiting",
         "Client operations waiting for another one, a recovery or an activation.",
         |m| m.client_ops_waiting.get(),
     ),
-    ("sub_operations", "Sub-operations under way as a member.", |m| m.sub_ops.get()),
+    ("sub_operations", "Sub-operations in flight as a member.", |m| m.sub_ops.get()),
     ("connections", "Connections accepted and open.", |m| m.connections.get()),
     ("peers_up", "Peers connected.", |m| m.peers_up.get()),
     ("pgs_followed", "Placement groups followed as a member.", |m| m.pgs_followed.get()),
@@ -189,7 +189,7 @@ const SLICE_TIMES: &[(&str, &str, SliceNumber)] = &[
     ("slice_device_wait_seconds_total", "Time that device operations took, each from begin to end.", |m| {
         m.device_wait_ns.get()
     }),
-    ("slice_device_busy_seconds_total", "Time in which a device operation was under way.", |m| {
+    ("slice_device_busy_seconds_total", "Time in which a device operation was in flight.", |m| {
         m.device_busy_ns.get()
     }),
 ];
@@ -286,8 +286,8 @@ pub fn families(cores: &Cores) -> Vec<MetricFamily> {
 fn pg_states(cores: &Cores) -> Vec<Metric> {
     let mut all = Vec::new();
     for (core, metrics) in cores {
-        for ((_, name), cell) in PG_STATES.iter().zip(&metrics.pg_states) {
-            all.push(gauge(vec![label("core", core), label("state", name)], cell.get() as f64));
+        for ((state, _), cell) in PG_STATES.iter().zip(&metrics.pg_states) {
+            all.push(gauge(vec![label("core", core), label("state", state.name())], cell.get() as f64));
         }
     }
     all
@@ -296,8 +296,8 @@ fn pg_states(cores: &Cores) -> Vec<Metric> {
 fn pg_flags(cores: &Cores) -> Vec<Metric> {
     let mut all = Vec::new();
     for (core, metrics) in cores {
-        for (name, cell) in PG_FLAGS.iter().zip(&metrics.pg_flags) {
-            all.push(gauge(vec![label("core", core), label("flag", name)], cell.get() as f64));
+        for (flag, cell) in PG_FLAGS.iter().zip(&metrics.pg_flags) {
+            all.push(gauge(vec![label("core", core), label("flag", flag.name())], cell.get() as f64));
         }
     }
     all

@@ -69,7 +69,7 @@ pub(super) struct Cluster {
     disk_bytes: u64,
     /// What was told and seen to.
     obeyed: usize,
-    /// Tombstones stay for so long, in seconds.
+    /// Tombstones stay for this long, in seconds.
     pub(super) tombstones_s: u32,
     /// Processor time of the longest step of any core.
     pub(super) longest: Duration,
@@ -584,7 +584,7 @@ impl Cluster {
 
     /// Whether the last report has this state, and no flag.
     pub(super) fn reported(&self, node: usize, state: PgState) -> bool {
-        self.reported_as(node, state.name())
+        self.reported_as(node, &state.name())
     }
 
     /// Whether the last report has these words.
@@ -599,10 +599,10 @@ impl Cluster {
     }
 
     pub(super) fn wait_state(&mut self, node: usize, state: PgState) {
-        self.wait(state.name(), |c| c.reported(node, state));
+        self.wait(&state.name(), |c| c.reported(node, state));
     }
 
-    /// Nothing of the data path is left under way on a node.
+    /// Nothing of the data path is left in flight on a node.
     pub(super) fn assert_idle(&self, node: usize) {
         let core = &self.nodes[&node].core;
         assert_eq!(

@@ -8,6 +8,7 @@ use reactor::session::Refusal;
 use reactor::{CloseReason, ConnId, Env, Frame, Mono};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
+use wire::subscription::{Assembled, Assembler};
 use wire::{ClusterId, GroupId, NodeId, Revision, Status};
 
 /// What an uplink has to tell.
@@ -48,7 +49,7 @@ struct Beside {
 enum Repeat {
     /// It does no harm.
     Harmless(MetaRequest),
-    /// Another one has tried in vain; nobody is asked a third time.
+    /// Another one has tried and failed; nobody is asked a third time.
     Tried,
     /// It could be carried out twice.
     Never,
@@ -63,10 +64,7 @@ pub struct Uplink {
     present: usize,
     at: usize,
     link: Link,
-    /// Parts of a snapshot that is still arriving.
-    parts: Vec<KeyValue>,
-    /// The latest revision passed on: a voter that lags behind it must not take this node back in time.
-    newest: Revision,
+    snapshot: Assembler,
     watching: bool,
     /// When the voter last brought something of the snapshot, or was to begin.
     snapshot_at: Mono,
@@ -85,22 +83,22 @@ pub struct Uplink {
 const WAITING_MAX: usize = 256;
 /// How long a request may wait for an uplink, in milliseconds: as long as a voter would try.
 const WAITING_MS: u64 = 5_000;
-/// A voter that leaves a request unanswered for so long, in milliseconds, hangs: another one is tried.
+/// A voter that leaves a request unanswered for this long, in milliseconds, hangs: another one is tried.
 /// Longer than an election, short enough that a lost lease is soon replaced.
 const UNANSWERED_MS: u64 = 1_500;
-/// A voter that keeps this node waiting for so long, in milliseconds, may be gone: another is asked as well. Longer than
-/// a busy one takes; with the time to the first renewal in vain still 300 ms before a lease of `LEASE_TTL_MS` ends.
+/// A voter that keeps this node waiting for this long, in milliseconds, may be gone: another is asked as well. Longer than
+/// a busy one takes; with the time to the first unanswered renewal still 300 ms before a lease of `LEASE_TTL_MS` ends.
 const LATE_MS: u64 = 250;
 /// The same for a request that another voter has answered meanwhile: if the first one is gone its own lease is over by
 /// then, and what follows from that is not to be heard late.
 const OUTDONE_MS: u64 = LEASE_TTL_MS;
-/// A voter that brings nothing of the snapshot for so long, in milliseconds, has none: it may be a voter no more, and
+/// A voter that brings nothing of the snapshot for this long, in milliseconds, has none: it may be a voter no more, and
 /// follow this very node.
 const SNAPSHOT_MS: u64 = 3_000;
 /// How long after its snapshot a node that votes no more is kept, in milliseconds; voters are tried again then.
-const ASTRAY_MS: u64 = 1_000;
+const NON_VOTER_MS: u64 = 1_000;
 /// The same while there are requests on their way to it.
-const ASTRAY_BUSY_MS: u64 = 3_000;
+const NON_VOTER_BUSY_MS: u64 = 3_000;
 
 impl Uplink {
     /// Not connected. `voters` is not empty; `start` spreads nodes over them, `newest` is what the node has seen.
@@ -111,8 +109,7 @@ impl Uplink {
             present: 0,
             at,
             link: Link::new(*voters.get(at)?),
-            parts: Vec::new(),
-            newest,
+            snapshot: Assembler::new(newest),
             watching: false,
             snapshot_at: Mono(0),
             waiting: VecDeque::new(),
@@ -140,7 +137,7 @@ impl Uplink {
 
     /// Whether this node follows one that votes no more, although voters are known. Such nodes could otherwise
     /// follow each other, in a circle of any length, and none of them would hear of anything again.
-    fn is_astray(&self) -> bool {
+    fn follows_non_voter(&self) -> bool {
         let mut present = self.voters.iter().take(self.present);
         self.present > 0 && present.all(|voter| voter.node != self.link.peer())
     }
@@ -208,8 +205,8 @@ impl Uplink {
         let silent = !self.watching && now > self.snapshot_at.plus_ms(SNAPSHOT_MS);
         // It has brought what it knew. A moment between two requests is best: the outcome of one on its way
         // would be unknown.
-        let away = self.watching && self.is_astray() && now > self.snapshot_at.plus_ms(ASTRAY_MS);
-        let idle = self.sent.is_empty() || now > self.snapshot_at.plus_ms(ASTRAY_BUSY_MS);
+        let away = self.watching && self.follows_non_voter() && now > self.snapshot_at.plus_ms(NON_VOTER_MS);
+        let idle = self.sent.is_empty() || now > self.snapshot_at.plus_ms(NON_VOTER_BUSY_MS);
         if self.link.is_up() && (silent || away && idle) {
             self.link.drop_connection(env);
         }
@@ -311,7 +308,7 @@ impl Uplink {
     /// Another voter takes the place of the one before. It has these requests.
     fn forget(&mut self, now: Mono, has: &BTreeSet<u64>) {
         self.tried = Some(now);
-        self.parts.clear();
+        self.snapshot.reset();
         self.watching = false;
         self.owed.clear();
         for (ticket, request) in std::mem::take(&mut self.sent) {
@@ -378,18 +375,22 @@ impl Uplink {
             }
             ControlMsg::Snapshot { revision, items, more } => {
                 self.snapshot_at = env.now();
-                self.parts.extend(items);
-                if !more && revision < self.newest {
+                match self.snapshot.add(revision, items, more) {
+                    Assembled::Partial => {}
+                    Assembled::Complete(items) => {
+                        self.watching = true;
+                        self.out.push(UplinkOut::Snapshot(revision, items));
+                    }
                     // Another voter, or this one when it has caught up.
-                    self.link.drop_connection(env);
-                } else if !more {
-                    self.newest = revision;
-                    self.watching = true;
-                    self.out.push(UplinkOut::Snapshot(revision, std::mem::take(&mut self.parts)));
+                    Assembled::Stale => self.link.drop_connection(env),
+                    Assembled::TooLarge => {
+                        tracing::warn!(voter = %self.link.peer(), "the snapshot of the metadata is too large");
+                        self.link.drop_connection(env);
+                    }
                 }
             }
             ControlMsg::Changes { revision, changes } if self.watching => {
-                self.newest = self.newest.max(revision);
+                self.snapshot.advance(revision);
                 self.out.push(UplinkOut::Changes(revision, changes));
             }
             ControlMsg::Error { .. } => {}
