@@ -27,7 +27,7 @@ fn ordinary(index: usize, cluster: &TestCluster) -> PathBuf {
     cluster.fleet.nodes[index].dir.join("disk2")
 }
 
-/// The disk is named with its reason by `status`, `disk ls` and the metrics page; every copy is made anew
+/// The disk is named with its reason by `status`, `disk ls` and the metrics page; every copy is made again
 /// elsewhere; the node lives and stops in order.
 fn goes_out(mut cluster: TestCluster, load: Load, disk: &Path, reason: &str) -> TestCluster {
     let path = disk.to_str().unwrap();
@@ -61,8 +61,8 @@ fn a_disk_that_is_cut_short_goes_out_and_its_node_serves_from_the_other() {
     load.more(300);
     let disk = cluster.fleet.nodes[1].more_disks[0].clone();
     // A file grows again when something is written behind its end: only who reads notices, and clients read from
-    // primaries. What of it is noticed first, a read behind the end or blocks that read as zeroes, is chance; and zeroes
-    // are mended, so that it takes some of them until the disk is given up: it is cut until it is.
+    // primaries. What of it is noticed first, a read past the end or blocks that read as zeroes, is chance; and zeroes
+    // are repaired, so that it takes some of them until the disk is given up: it is cut until it is.
     for _ in 0..CUTS_MAX {
         OpenOptions::new().write(true).open(&disk).unwrap().set_len(1 << 20).unwrap();
         cluster.command(&["pg", "scrub", "--deep", "--pool", "p"]).output().unwrap();
@@ -84,7 +84,7 @@ fn a_disk_that_vanishes_goes_out_and_its_node_serves_from_the_other() {
     let load = Load::start(&cluster);
     load.more(300);
     device.shrink(1 << 20);
-    // Likewise: a write behind the end of a device finds no space, a read finds nothing.
+    // Likewise: a write past the end of a device finds no space, a read finds nothing.
     goes_out(cluster, load, &device.device, "");
 }
 

@@ -48,7 +48,7 @@ impl Load {
         Self { client, image, spare: (0..DEPTH as u64).map(buffer).collect(), state: 1 }
     }
 
-    /// Performs operations on random blocks with as many under way as there are buffers.
+    /// Performs operations on random blocks with as many in flight as there are buffers.
     fn run(&mut self, count: u64, write: bool) {
         let (mut started, mut done) = (0, 0);
         while done < count {

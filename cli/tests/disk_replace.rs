@@ -104,7 +104,7 @@ fn a_failed_disk_is_replaced_while_the_cluster_serves_and_the_old_one_is_refused
     assert!(status.problems.is_empty(), "{:?}", status.problems);
     load.more(200);
 
-    // The old disk comes back, mended and in sync once.
+    // The old disk comes back, repaired and in sync once.
     cluster.fleet.stop(1).unwrap();
     std::fs::copy(&whole, &old).unwrap();
     cluster.fleet.nodes[1].disk = old;

@@ -1,4 +1,4 @@
-//! Silent damage on a disk of a running cluster: found, mended, never returned.
+//! Silent damage on a disk of a running cluster: found, repaired, never returned.
 
 use crate::common::{TestCluster, pattern, said, wait_until};
 use drystone::OpenMode;

@@ -69,7 +69,7 @@ fn a_pool_gets_more_copies_and_fewer_while_clients_work() {
     for copies in [3, 1, 2] {
         let quiet = clients.slowest();
         cluster.ok(&["pool", "set", "p", "--copies", &copies.to_string()]);
-        wait_until("all records to have so many copies", || {
+        wait_until("all records to have this many copies", || {
             let records = json(&cluster.ok(&["meta", "get", "/pg/", "--json"]));
             let fits = |record: &Value| {
                 ["target", "acting", "in_sync"]

@@ -28,7 +28,7 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// So many clients of image `i`, each with blocks of its own below `image_bytes`.
+    /// This many clients of image `i`, each with blocks of its own below `image_bytes`.
     #[allow(clippy::disallowed_methods, reason = "clients beside a cluster of processes")]
     pub fn start(addresses: &[SocketAddr], count: u64, image_bytes: u64) -> Self {
         let shared = Arc::new(Shared::default());
@@ -45,7 +45,7 @@ impl Clients {
         self.shared.pause.store(ms, Ordering::Relaxed);
     }
 
-    /// Waits for so many further operations.
+    /// Waits for this many further operations.
     pub fn more(&self, count: u64) {
         let until = self.shared.done.load(Ordering::Relaxed) + count;
         wait_until("operations to go on", || {

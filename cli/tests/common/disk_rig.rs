@@ -78,7 +78,7 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// A file system in memory that holds so many bytes.
+    /// A file system in memory that holds this many bytes.
     pub fn tmpfs(at: &Path, bytes: u64) -> Self {
         std::fs::create_dir_all(at).unwrap();
         let size = format!("size={bytes}");

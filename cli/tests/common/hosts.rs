@@ -58,7 +58,7 @@ impl Host {
         host
     }
 
-    /// A running cluster with one disk of so many MiB on each host, and its token.
+    /// A running cluster with one disk of this many MiB on each host, and its token.
     pub fn cluster<const N: usize>(mebibytes: [u64; N]) -> ([Self; N], String) {
         let mut token = String::new();
         let hosts = std::array::from_fn(|at| {

@@ -16,7 +16,7 @@ pub fn make(cluster: &TestCluster, contents: &mut Contents, name: &str, pool: &s
     fill(cluster, contents, name, bytes);
 }
 
-/// Writes an image anew, all of it.
+/// Writes an image again, all of it.
 pub fn fill(cluster: &TestCluster, contents: &mut Contents, name: &str, bytes: usize) {
     let seed = contents.values().map(|(seed, _)| *seed).max().unwrap_or(0) + 1;
     let image = cluster.client().open(name, OpenMode::ReadWrite).unwrap();

@@ -69,7 +69,7 @@ impl TestCluster {
             .collect()
     }
 
-    /// The first pool comes to store so many bytes, and a recount finds just those on each disk. Stops the nodes.
+    /// The first pool comes to store this many bytes, and a recount finds just those on each disk. Stops the nodes.
     pub fn assert_stored(&mut self, bytes: usize) {
         becomes("the pool's bytes", &json!(bytes), || self.data("pool ls")[0]["used_bytes"].take());
         becomes("the tasks", &json!([]), || self.data("tasks"));
@@ -253,7 +253,7 @@ fn bytes_of(blocks: &[Option<(u64, u64)>]) -> Vec<u8> {
         .collect()
 }
 
-/// Grows random trees and removes them in random order; every so many steps all is compared with the model and the disks.
+/// Grows random trees and removes them in random order; at intervals all is compared with the model and the disks.
 pub fn grow_and_fell(nodes: u64, seed: u64, steps: u64, every: u64) {
     let (mut cluster, mut forest) = (TestCluster::with_image(nodes, MIB as u64), Forest::new(seed));
     cluster.run("image rm i");

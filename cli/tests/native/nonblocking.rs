@@ -6,7 +6,7 @@ use drystone::{AdminDone, BLOCK_BYTES, Client, ImageHandle, IoBuf, IoDone, Op, O
 use std::time::Duration;
 
 const TURN: Duration = Duration::from_millis(100);
-/// Writes under way at once.
+/// Writes in flight at once.
 const DEPTH: u64 = 128;
 
 fn connect(cluster: &TestCluster) -> (Client, ImageHandle) {
@@ -71,7 +71,7 @@ fn a_full_queue_completes_while_nodes_die_and_return() {
             write(&mut client, image, offset(round, i), &blocks[i as usize]);
         }
         client.poll(None).unwrap();
-        // A node dies with the queue under way; it is back before the next one does.
+        // A node dies with the queue in flight; it is back before the next one does.
         let victim = (round / 4 % 3) as usize;
         match round % 4 {
             0 => cluster.fleet.kill(victim).unwrap(),

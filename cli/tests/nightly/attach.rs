@@ -403,7 +403,7 @@ fn clients_that_vanish_or_flood_leave_nothing_behind() {
         let mut flood = std::os::unix::net::UnixStream::connect(&served.socket).unwrap();
         flood.write_all(&[0, 0, 0, 3]).unwrap();
         assert!(flood.write_all(&unknown.repeat(MIB)).is_err(), "options are read without end");
-        // With a read under way, and in the middle of a write.
+        // With a read in flight, and in the middle of a write.
         let mut client = Raw::connect(&served.socket, "i");
         client.send(0, 0, 4 << 20).unwrap();
         client.send(1, 0, 8192).unwrap();

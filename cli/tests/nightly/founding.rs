@@ -124,7 +124,7 @@ fn founding_that_is_cut_off_ends_as_one_group_or_none() {
     }
 }
 
-/// Node 1 was away while something was confirmed, node 3 is installed anew; these two start first.
+/// Node 1 was away while something was confirmed, node 3 is reinstalled; these two start first.
 #[test]
 fn a_majority_that_knows_nothing_waits_for_who_knows() {
     let mut cluster = three();

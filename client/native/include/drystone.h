@@ -13,7 +13,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
-// Version of this interface: rises when a program has to be compiled anew.
+// Version of this interface: rises when a program has to be recompiled.
 #define DRYSTONE_ABI_VERSION 1
 
 // `drystone_open`: reads, writes, discards, write-zeroes and flushes.
@@ -76,7 +76,7 @@ int drystone_connect(const char *addresses,
                      const struct drystone_options *options,
                      struct drystone_client **client);
 
-// Ends a client and sets `*client` to NULL, so that a second call does nothing. Operations under way are
+// Ends a client and sets `*client` to NULL, so that a second call does nothing. Operations in flight are
 // given up: writes may have happened or not. Afterwards no buffer is touched any more.
 //
 // Called from another thread than the one that connected, without `DRYSTONE_MOVABLE`, it returns `-EPERM`, and the client
@@ -86,7 +86,7 @@ int drystone_connect(const char *addresses,
 // `client` is NULL or points to NULL or to what `drystone_connect` gave.
 int drystone_free(struct drystone_client **client);
 
-// Opens an image by name and waits for it; operations under way go on meanwhile. On success `*image` is
+// Opens an image by name and waits for it; operations in flight go on meanwhile. On success `*image` is
 // set. `mode` is `DRYSTONE_READ_WRITE` or `DRYSTONE_READ_ONLY`. Typical errors: `-ENOENT`,
 // `-EHOSTUNREACH`, `-ETIMEDOUT`; `drystone_last_error` says more. `image@snapshot` is read-only in either mode.
 //
@@ -106,7 +106,7 @@ int drystone_open_async(struct drystone_client *client,
                         uint32_t mode,
                         uint64_t user);
 
-// Takes no more operations for an image; those under way complete. A second close gives `-EBADF`.
+// Takes no more operations for an image; those in flight complete. A second close gives `-EBADF`.
 //
 // # Safety
 // `client` came from `drystone_connect`.
@@ -127,7 +127,7 @@ int drystone_register(struct drystone_client *client,
                       void *memory,
                       size_t len);
 
-// Takes back memory that was registered from this address on; afterwards it may be freed. Nothing may be under way there.
+// Takes back memory that was registered from this address on; afterwards it may be freed. Nothing may be in flight there.
 //
 // # Safety
 // `client` came from `drystone_connect`.
@@ -135,7 +135,7 @@ int drystone_unregister(struct drystone_client *client,
                         void *memory);
 
 // Starts a read of `len` bytes at `offset`, both multiples of 512, into `buffer`, which must not be
-// touched until the completion. `-EAGAIN`: too much is under way, poll first.
+// touched until the completion. `-EAGAIN`: too much is in flight, poll first.
 //
 // # Safety
 // `client` came from `drystone_connect`; `buffer` is writable for `len` bytes until the completion was
@@ -148,7 +148,7 @@ int drystone_read(struct drystone_client *client,
                   uint64_t user);
 
 // Starts a write of `len` bytes at `offset`, both multiples of 512, from `buffer`, which must not change
-// until the completion. Once completed the data is durable. `-EAGAIN`: too much is under way, poll first.
+// until the completion. Once completed the data is durable. `-EAGAIN`: too much is in flight, poll first.
 //
 // # Safety
 // `client` came from `drystone_connect`; `buffer` is readable for `len` bytes until the completion was

@@ -17,7 +17,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::ptr::NonNull;
 use std::time::Duration;
 
-/// Version of this interface: rises when a program has to be compiled anew.
+/// Version of this interface: rises when a program has to be recompiled.
 pub const DRYSTONE_ABI_VERSION: u32 = 1;
 
 /// `drystone_open`: reads, writes, discards, write-zeroes and flushes.
@@ -42,7 +42,7 @@ pub struct drystone_client {
     /// A panic or a failed ring: nothing can be relied on any more.
     dead: bool,
     error: CString,
-    /// Opens under way: their tickets and what the caller calls them; `None` for `drystone_open`.
+    /// Opens in flight: their tickets and what the caller calls them; `None` for `drystone_open`.
     opens: Vec<(AdminTicket, Option<u64>)>,
     /// Opens that are done and not yet polled.
     opened: VecDeque<drystone_completion>,
@@ -206,7 +206,7 @@ pub unsafe extern "C" fn drystone_connect(
     }
 }
 
-/// Ends a client and sets `*client` to NULL, so that a second call does nothing. Operations under way are
+/// Ends a client and sets `*client` to NULL, so that a second call does nothing. Operations in flight are
 /// given up: writes may have happened or not. Afterwards no buffer is touched any more.
 ///
 /// Called from another thread than the one that connected, without `DRYSTONE_MOVABLE`, it returns `-EPERM`, and the client
@@ -221,7 +221,7 @@ pub unsafe extern "C" fn drystone_free(client: *mut *mut drystone_client) -> c_i
     }
     // SAFETY: not null, and points to NULL or to a live client by the interface's rules.
     if unsafe { (*client).as_ref() }.is_some_and(|client| !client.client.admits_caller()) {
-        // The kernel lets only that thread end what is under way: here the memory would have to be leaked, and written to.
+        // The kernel lets only that thread end what is in flight: here the memory would have to be leaked, and written to.
         return -libc::EPERM;
     }
     // SAFETY: not null, and points to a pointer by the interface's rules.
@@ -263,7 +263,7 @@ fn turn(client: &mut drystone_client, wait: Option<Duration>) -> Result<usize, F
     Ok(events)
 }
 
-/// Opens an image by name and waits for it; operations under way go on meanwhile. On success `*image` is
+/// Opens an image by name and waits for it; operations in flight go on meanwhile. On success `*image` is
 /// set. `mode` is `DRYSTONE_READ_WRITE` or `DRYSTONE_READ_ONLY`. Typical errors: `-ENOENT`,
 /// `-EHOSTUNREACH`, `-ETIMEDOUT`; `drystone_last_error` says more. `image@snapshot` is read-only in either mode.
 ///
@@ -329,7 +329,7 @@ fn handle_of(client: &drystone_client, image: u64) -> Result<ImageHandle, Failur
     }
 }
 
-/// Takes no more operations for an image; those under way complete. A second close gives `-EBADF`.
+/// Takes no more operations for an image; those in flight complete. A second close gives `-EBADF`.
 ///
 /// # Safety
 /// `client` came from `drystone_connect`.
@@ -413,7 +413,7 @@ pub unsafe extern "C" fn drystone_register(
     unsafe { enter(client, act) }
 }
 
-/// Takes back memory that was registered from this address on; afterwards it may be freed. Nothing may be under way there.
+/// Takes back memory that was registered from this address on; afterwards it may be freed. Nothing may be in flight there.
 ///
 /// # Safety
 /// `client` came from `drystone_connect`.
@@ -428,7 +428,7 @@ pub unsafe extern "C" fn drystone_unregister(client: *mut drystone_client, memor
 }
 
 /// Starts a read of `len` bytes at `offset`, both multiples of 512, into `buffer`, which must not be
-/// touched until the completion. `-EAGAIN`: too much is under way, poll first.
+/// touched until the completion. `-EAGAIN`: too much is in flight, poll first.
 ///
 /// # Safety
 /// `client` came from `drystone_connect`; `buffer` is writable for `len` bytes until the completion was
@@ -451,7 +451,7 @@ pub unsafe extern "C" fn drystone_read(
 }
 
 /// Starts a write of `len` bytes at `offset`, both multiples of 512, from `buffer`, which must not change
-/// until the completion. Once completed the data is durable. `-EAGAIN`: too much is under way, poll first.
+/// until the completion. Once completed the data is durable. `-EAGAIN`: too much is in flight, poll first.
 ///
 /// # Safety
 /// `client` came from `drystone_connect`; `buffer` is readable for `len` bytes until the completion was

@@ -158,7 +158,7 @@ impl Client {
         self.core.service().usages()
     }
 
-    /// Takes no more operations for an image; those under way complete.
+    /// Takes no more operations for an image; those in flight complete.
     pub fn close(&mut self, image: ImageHandle) {
         self.core.with(|client, env| client.close(env, image));
     }
@@ -223,7 +223,7 @@ impl Client {
 
     /// Registers memory from which large writes go, and into which large reads come, without a copy over RDMA. Over TCP, and
     /// after an error, all works as without it. Take whole pages that hold nothing else: nodes may read a write's bytes
-    /// there while it is under way, and nothing besides.
+    /// there while it is in flight, and nothing besides.
     ///
     /// # Safety
     /// The memory stays valid until `unregister` with the same start, or until the client is dropped.
@@ -232,7 +232,7 @@ impl Client {
         unsafe { self.core.register(start, len) }
     }
 
-    /// Takes registered memory back. Best when no operation is under way there: what is would be sent again on new
+    /// Takes registered memory back. Best when no operation is in flight there: what is would be sent again on new
     /// connections, from the same memory.
     pub fn unregister(&mut self, start: NonNull<u8>) {
         self.core.unregister(start);
@@ -243,7 +243,7 @@ impl Client {
         self.stats.rdma_copies.get()
     }
 
-    /// Whether any operation is under way.
+    /// Whether any operation is in flight.
     pub fn is_busy(&self) -> bool {
         self.core.service().is_busy()
     }

@@ -111,7 +111,7 @@ fn requests_survive_what_can_be_survived() {
     assert!(matches!(meta(&mut world, txn()), Ok(MetaReply::Applied { .. })));
     world.cluster.meta_misdeeds = vec![Status::Unknown];
     assert_eq!(meta(&mut world, txn()), Err(AdminError::OutcomeUnknown));
-    // The connection ends with one of each under way.
+    // The connection ends with one of each in flight.
     world.control_answering = false;
     let read = world.client.meta(&mut world.env, range(key::POOLS));
     let write = world.client.meta(&mut world.env, txn());

@@ -219,7 +219,7 @@ fn zeroes_and_deletes_reach_the_cluster() {
     let ticket = world.client.open(&mut world.env, "disk", OpenMode::Removal);
     let removal = world.wait_open(ticket).unwrap();
     let done = world.perform(removal, Op::DeleteObjects { first: 0, count: 256 });
-    assert_eq!(done.result, Ok(()), "also behind the end");
+    assert_eq!(done.result, Ok(()), "also past the end");
     assert!(world.cluster.blocks.is_empty());
     let deletes = world.cluster.performed.iter().filter(|h| h.kind == FrameKind::Delete);
     assert_eq!(deletes.map(|h| h.object.index).max(), Some(255));
