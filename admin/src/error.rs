@@ -390,6 +390,7 @@ fn io_hint(kind: ErrorKind) -> Option<&'static str> {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge => {
             "make room there, or choose another place"
         }
+        ErrorKind::AlreadyExists => "choose another name, or remove that file first",
         ErrorKind::ReadOnlyFilesystem => "mount it writable, or choose another place",
         ErrorKind::AddrInUse => "something else listens there: `ss -ltnp` says what",
         ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset | ErrorKind::TimedOut => {
@@ -412,6 +413,7 @@ mod tests {
         for (error, next) in [
             (io(ErrorKind::PermissionDenied), "as root"),
             (io(ErrorKind::StorageFull), "make room"),
+            (io(ErrorKind::AlreadyExists), "another name"),
             (io(ErrorKind::Other), "dmesg"),
             (image_io(client::IoError::TimedOut), "what does not serve"),
             (image_io(client::IoError::Corrupt), "what is damaged"),

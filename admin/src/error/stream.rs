@@ -24,7 +24,7 @@ pub enum StreamError {
     #[error("the stream has an invalid record before byte {0}")]
     Invalid(u64),
     /// More follows.
-    #[error("the source continues after the stream's end at byte {0}: import one stream at a time")]
+    #[error("the source has more after the stream's end at byte {0}: import one stream at a time")]
     Trailing(u64),
     /// The target lacks this snapshot.
     #[error(

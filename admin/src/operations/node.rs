@@ -13,8 +13,8 @@ use crate::units::Seconds;
 use meta::admin::{AdminError, Keys, nodes, reads_map};
 use placement::{DrainScope, Retired};
 use std::time::Duration;
-use wire::NodeId;
 use wire::control::MetaRequest;
+use wire::{NodeId, SliceId};
 
 /// Has a node give away its primaries and copies.
 #[derive(Debug)]
@@ -122,6 +122,17 @@ fn wait_until_drained(
         let PgCounts { primaries, copies } = current.pg_counts(node);
         if primaries == 0 && (keeps_copies || copies == 0) {
             return Ok(Some(()));
+        }
+        let is_here = |slice: &SliceId| current.is_on(*slice, node);
+        let alone = current.records().filter(|(_, record)| {
+            record.primary.as_ref().is_some_and(is_here) && record.target.iter().all(is_here)
+        });
+        if keeps_copies && alone.count() == primaries {
+            let why = format!(
+                "{primaries} placement group(s) have no copy on another node, and stop serving while it is down. \
+                 Drain it without --primaries-only to move them"
+            );
+            return Err(Error::refused(format!("finish the drain of node {node}"), why));
         }
         let stays = |pool| {
             current.records().any(|(pg, record)| {

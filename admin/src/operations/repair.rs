@@ -76,7 +76,7 @@ impl Operation for AcceptPg {
         let Some(record) = record.filter(|_| current.awaits_consent(pg)) else {
             return Err(Error::refused(
                 what,
-                "no object waits for that, so nothing has to be accepted. Blocks that are lost already only need to be written again",
+                "all its objects can be decoded or are marked as lost, so nothing has to be accepted. Blocks that are lost already only need to be written again",
             ));
         };
         let mut effects = vec![format!(

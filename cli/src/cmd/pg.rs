@@ -48,7 +48,7 @@ pub enum PgCommand {
     },
     /// Give up what a placement group of an erasure-coded pool cannot decode
     ///
-    /// Such objects continue with their data shards as they are. Blocks that none of these has fail to read until they are written
+    /// Such objects keep what their data shards have. Blocks that none of these has fail to read until they are written
     /// again. Bring back every disk that may have shards first: `drystone explain pg PG` names them.
     #[command(after_help = "Example:
   drystone pg accept 2.7 --accept-data-loss")]

@@ -22,7 +22,7 @@ pub enum VotersCommand {
   drystone meta voters replace 3 4     node 3 is lost for good; node 4 votes from now on
 
 The new node is filled first and votes when it has caught up. Until then nothing changes, and `cancel`
-cancels the change. Clients notice nothing. A removed voter that comes back continues as an ordinary node.")]
+calls it off. Clients notice nothing. A removed voter that comes back is an ordinary node.")]
     Replace {
         /// The voter that is to go
         old: NodeId,
@@ -59,7 +59,7 @@ cancels the change. Clients notice nothing. A removed voter that comes back cont
 /// Flags of every change.
 #[derive(clap::Args, Debug)]
 pub struct How {
-    /// Fail when it takes longer than this; the change goes on all the same
+    /// Fail when it takes longer than this; the change itself continues
     #[arg(long, value_name = "SECONDS", default_value_t = WAIT_SECS)]
     wait: u64,
     #[command(flatten)]

@@ -93,7 +93,7 @@ impl Disk {
         let slices = disks::slices_for(args.slices, bytes);
         disks::plan(&*DiskFile::open(path)?, config.cluster, None, slices)?;
         match contents {
-            None => Ok(disk(Some(slices), format!("blank, gets {slices} slices"))),
+            None => Ok(disk(Some(slices), format!("blank, gets {slices} slice(s)"))),
             Some(contents) if args.force => {
                 Ok(disk(Some(slices), format!("WARNING: {contents}. That is DESTROYED")))
             }

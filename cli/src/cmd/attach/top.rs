@@ -29,7 +29,7 @@ pub struct TopArgs {
     /// Seconds between two polls
     #[arg(long, value_name = "SECONDS", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub interval: u64,
-    /// Stop after this many looks
+    /// Stop after this many polls
     #[arg(long, value_name = "N")]
     pub rounds: Option<u64>,
     /// The service's unix socket

@@ -39,7 +39,7 @@ pub struct ImportArgs {
     /// Refuse a source that is not a stream, like the empty pipe of an export that has failed
     #[arg(long, conflicts_with = "raw")]
     pub stream: bool,
-    /// Only print where a stream into this image that was cut off continues, for `export --resume`; 0 without one,
+    /// Only print where to resume an interrupted stream into this image, for `export --resume`; 0 without one,
     /// or if it was not the stream of SNAPSHOT
     #[arg(long, value_name = "IMAGE[@SNAPSHOT]", group = "cut", conflicts_with = "source")]
     pub resume_point: Option<String>,
@@ -49,7 +49,7 @@ pub struct ImportArgs {
     /// Size of the image [default: the size of what is imported]
     #[arg(long)]
     pub size: Option<ByteSize>,
-    /// Bytes that must come: a pipe that ends earlier, or continues, fails
+    /// Bytes that must come: a pipe that is shorter or longer fails
     #[arg(long, value_name = "SIZE")]
     pub expect: Option<ByteSize>,
     /// Import byte by byte what looks like a stream, or a qcow2, VMDK, VHDX or compressed file
