@@ -49,7 +49,7 @@ pub enum Error {
         source: client::AdminError,
     },
     /// Reading or writing image data failed.
-    #[error("cannot {what} at or after byte {offset}: {why}")]
+    #[error("cannot {what} in the part from byte {offset}: {why}")]
     ImageIo {
         /// What was tried.
         what: &'static str,
@@ -299,7 +299,7 @@ impl Failure for Error {
             }
             Self::Admin { source: client::AdminError::Importing, .. }
             | Self::Plan(meta::admin::AdminError::Importing { .. }) => {
-                "`drystone image ls` shows whether the import continues, and what to do if it does not".into()
+                "`drystone image ls` shows whether the import is still running, and what to do if not".into()
             }
             Self::InUse { why, .. } if !why.may_force => {
                 "close it there first (a machine that has died is forgotten within 10 s)".into()
@@ -391,6 +391,7 @@ fn io_hint(kind: ErrorKind) -> Option<&'static str> {
             "make room there, or choose another place"
         }
         ErrorKind::AlreadyExists => "choose another name, or remove that file first",
+        ErrorKind::IsADirectory => "name a file",
         ErrorKind::ReadOnlyFilesystem => "mount it writable, or choose another place",
         ErrorKind::AddrInUse => "something else listens there: `ss -ltnp` says what",
         ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset | ErrorKind::TimedOut => {
