@@ -293,9 +293,12 @@ fn with_disks_put_back(disks: usize) -> TestCluster {
     cluster.fleet.start_all().unwrap();
     cluster.wait_clean();
     put_back::fill(&cluster, 2);
-    // How far disks have come is recorded when a node stops.
-    cluster.fleet.stop_all().unwrap();
-    cluster.fleet.start_all().unwrap();
+    // How far disks have come is recorded when a node stops, if the metadata is still there: so one at a time.
+    for index in 0..3 {
+        cluster.fleet.stop(index).unwrap();
+        cluster.start_node(index);
+        cluster.wait_clean();
+    }
     cut_power(&mut cluster);
     backups.iter().for_each(|backup| put_back::put_back(&cluster, backup));
     cluster.fleet.start_all().unwrap();

@@ -286,8 +286,10 @@ pub fn record(
 fn is_recovering(view: &View, disk: &Disk) -> bool {
     let on_disk = |slice: &SliceId| disk.slices.iter().any(|own| own.id == *slice);
     view.pgs().values().any(|PgEntry { record, .. }| {
+        // A shard stays in sync where too few others are. The next disk that comes back must not take it for a good one.
+        let is_short = record.whole_at.is_some() || record.in_sync.len() < record.target.len();
         record.lapsed.iter().chain(&record.merging).any(on_disk)
-            || (!record.merging.is_empty() || !record.positions.is_empty() && record.whole_at.is_some())
+            || (!record.merging.is_empty() || !record.positions.is_empty() && is_short)
                 && record.in_sync.iter().any(on_disk)
     })
 }
