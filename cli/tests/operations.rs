@@ -39,8 +39,8 @@ fn limits_hold_in_the_transaction() {
 
 #[test]
 fn a_drain_does_not_wait_for_primaries_that_cannot_move() {
-    let cluster = TestCluster::start(2);
-    cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "8"]);
+    let cluster = TestCluster::start(3);
+    cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "12"]);
     cluster.wait_clean();
     let told = cluster.fails(&["node", "drain", "2", "--primaries-only", "--wait", "20", "--yes"]);
     assert!(told.contains("have no copy on another node"), "{told}");
