@@ -23,7 +23,7 @@ fn other_worker(rig: &Rig, id: &str, flags: &str) -> (Process, impl FnMut(u8) ->
 }
 
 #[test]
-#[ignore = "in the guest"]
+#[ignore = "needs kernel drivers: `make kubernetes-test PARTS=guest` runs it in the guest"]
 fn two_workers_write_one_raw_volume() {
     let worker = Worker::new();
     let (rig, id) = (&worker.rig, &worker.rig.create(blank("v", MIB)));
@@ -48,7 +48,7 @@ fn two_workers_write_one_raw_volume() {
 }
 
 #[test]
-#[ignore = "in the guest"]
+#[ignore = "needs kernel drivers: `make kubernetes-test PARTS=guest` runs it in the guest"]
 fn a_dead_worker_is_fenced() {
     let worker = Worker::new();
     let (rig, id) = (&worker.rig, &worker.rig.create(blank("v", MIB)));
@@ -73,7 +73,7 @@ fn a_dead_worker_is_fenced() {
 }
 
 #[test]
-#[ignore = "in the guest"]
+#[ignore = "needs kernel drivers: `make kubernetes-test PARTS=guest` runs it in the guest"]
 fn a_fenced_device_stays_fenced_when_its_service_restarts() {
     let mut worker = Worker::new();
     let write = |byte: char| {
@@ -123,7 +123,7 @@ fn a_fenced_device_stays_fenced_when_its_service_restarts() {
 }
 
 #[test]
-#[ignore = "in the guest"]
+#[ignore = "needs kernel drivers: `make kubernetes-test PARTS=guest` runs it in the guest"]
 fn a_node_serves_with_one_cpu_512_mib_and_no_privileges() {
     let mut worker = Worker::new();
     let group = &worker.rig.files.path("cgroup");

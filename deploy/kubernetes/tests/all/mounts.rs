@@ -5,7 +5,7 @@ use crate::worker::Worker;
 use std::time::Duration;
 
 #[test]
-#[ignore = "in the guest"]
+#[ignore = "needs kernel drivers: `make kubernetes-test PARTS=guest` runs it in the guest"]
 fn file_systems_grow_are_cloned_and_survive_restarts() {
     let mut worker = Worker::new();
     for (kind, bytes) in [("ext4", 16 * MIB), ("xfs", 300 * MIB)] {
@@ -43,7 +43,7 @@ fn file_systems_grow_are_cloned_and_survive_restarts() {
 }
 
 #[test]
-#[ignore = "in the guest"]
+#[ignore = "needs kernel drivers: `make kubernetes-test PARTS=guest` runs it in the guest"]
 fn cut_off_calls_format_once_and_only_what_is_blank() {
     let worker = Worker::new();
     let (rig, how) = (&worker.rig, &access("ext4", SingleNodeSingleWriter));
@@ -81,7 +81,7 @@ fn cut_off_calls_format_once_and_only_what_is_blank() {
 }
 
 #[test]
-#[ignore = "in the guest"]
+#[ignore = "needs kernel drivers: `make kubernetes-test PARTS=guest` runs it in the guest"]
 fn huge_volumes_are_staged_by_impatient_callers() {
     let worker = Worker::new();
     let bytes = 64 << 40;
