@@ -324,6 +324,25 @@ fn with_all_disks_put_back_one_is_refused_until_a_person_accepts_it() {
 }
 
 #[test]
+fn the_two_disks_that_took_a_write_are_not_both_taken_back_as_older_copies() {
+    let mut cluster = coded(3, "2+1");
+    run(&cluster, &format!("image create i --pool p --size {}", put_back::IMAGE_BYTES));
+    put_back::fill(&cluster, 1);
+    cluster.fleet.stop_all().unwrap();
+    let backups = [0, 1].map(|node| back_up(&cluster, node, Part::Disk));
+    cluster.fleet.start_all().unwrap();
+    cluster.wait_clean();
+    cluster.fleet.kill(2).unwrap();
+    put_back::fill(&cluster, 2);
+    // The voter stops last, so that both record how far their disks have come.
+    [1, 0].into_iter().for_each(|index| cluster.fleet.stop(index).unwrap());
+    backups.iter().for_each(|backup| put_back::put_back(&cluster, backup));
+    cluster.fleet.start_all().unwrap();
+    wait_until("a disk to be refused", || run(&cluster, "disk ls").contains("drystone disk accept"));
+    wait_for(&cluster, "no service", |status| status.pgs.active == 0);
+}
+
+#[test]
 fn a_node_that_cannot_be_spared_gets_one_hint_with_the_flag_that_it_takes() {
     let mut cluster = coded(3, "2+1");
     (1..3).for_each(|index| cluster.fleet.kill(index).unwrap());
