@@ -1,10 +1,12 @@
 //! The cluster map, parsed. Every change is parsed once; nothing is ever read again from text.
 
+mod access;
 pub mod gone;
 mod holdings;
 mod layer_map;
 mod troubles;
 
+pub use access::AccessMap;
 pub use holdings::Holdings;
 pub use layer_map::{LayerChange, LayerMap};
 pub use troubles::Troubles;
@@ -86,6 +88,8 @@ pub enum Touched {
     Settings,
     /// The metadata was restored, every slice has been heard since, or a person has confirmed it.
     Restored,
+    /// A key, a token, the policy, or the change of the cluster's secret.
+    Access,
     /// Nothing that this view holds.
     Other,
 }
@@ -119,6 +123,8 @@ pub struct View {
     holdings: Holdings,
     /// Snapshots and clones.
     pub layers: LayerMap,
+    /// Keys.
+    pub access: AccessMap,
     homes: BTreeMap<SliceId, Home>,
     pgs_of_slice: BTreeMap<SliceId, BTreeSet<PgId>>,
     dropped: Vec<SliceId>,
@@ -202,7 +208,7 @@ impl View {
         } else if let Some(pg) = self.troubles.apply(name, item) {
             Touched::Lost(pg)
         } else {
-            self.layers.apply(name, item)
+            self.access.apply(name, item).unwrap_or_else(|| self.layers.apply(name, item))
         }
     }
 

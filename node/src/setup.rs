@@ -74,7 +74,8 @@ pub fn create<'a>(
         return Ok(None);
     }
     let (token, lasts_ms) = (new_token(cluster)?, TOKEN_TTL.0 * 1000);
-    let grant = Grant { expires_ms: wall_ms() + lasts_ms, lasts_ms: Some(lasts_ms), uses_left: None };
+    let grant =
+        Grant { expires_ms: wall_ms() + lasts_ms, lasts_ms: Some(lasts_ms), uses_left: None, verifier: None };
     let keys = vec![
         (token.key(), serde_json::json!(grant).to_string()),
         (key::VOTERS_WANTED.to_owned(), voters.to_string()),

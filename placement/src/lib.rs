@@ -17,6 +17,7 @@
 //! - `users`: who has an image open, as the nodes say.
 //! - `primary`: which member of each PG comes first, so that slices and cores serve alike.
 
+pub mod access;
 mod assign;
 mod fair;
 pub mod gaps;

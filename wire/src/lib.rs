@@ -2,11 +2,12 @@
 //!
 //! Here live identifiers and units (`id`), the fixed frame header of every connection (`frame`), what of it stays the
 //! same in every version (`prelude`), the lists that some carry (`entry`), block checksums (`crc`), the shards of coded objects (`shard`), the outcomes that cross the wire (`status`) and the messages of the
-//! control plane (`control`), with the receiving side of a `subscription`. This room knows nobody; everybody knows it. It does no I/O.
+//! control plane (`control`), with the receiving side of a `subscription`, and keys (`access`). This room knows nobody; everybody knows it. It does no I/O.
 //!
 //! Start reading at `frame`: a connection is a sequence of frames, and a frame is a 104-byte header,
 //! its checksums, and a payload. `docs/wire.md` describes the same bytes for people.
 
+pub mod access;
 pub mod control;
 pub mod crc;
 pub mod entry;

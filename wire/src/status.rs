@@ -78,6 +78,11 @@ pub enum Status {
 }
 
 impl Status {
+    /// The caller's key does not allow the request. This enum is public and gets no new variant; no answer to a request has
+    /// had this one before.
+    #[doc(hidden)]
+    pub const DENIED: Self = Self::WrongCluster;
+
     /// Decodes the header's byte; a byte of a newer protocol reads as `Unknown`.
     pub fn from_u8(byte: u8) -> Self {
         match byte {

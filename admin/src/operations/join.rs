@@ -68,7 +68,12 @@ impl Operation for IssueToken {
         let (token, now) = (new_token(cluster.id()?)?, cluster.clock()?);
         let (since_ms, expires_ms) = self.ttl.unwrap_or(End::After(TOKEN_TTL.0)).span(now)?;
         let lasts_ms = expires_ms.filter(|_| now.counts_down).map(|ms| ms - since_ms);
-        let grant = Grant { expires_ms: expires_ms.unwrap_or(u64::MAX), lasts_ms, uses_left: self.uses };
+        let grant = Grant {
+            expires_ms: expires_ms.unwrap_or(u64::MAX),
+            lasts_ms,
+            uses_left: self.uses,
+            verifier: None,
+        };
         cluster
             .apply("the tokens", &[key::JOIN_TOKENS.to_owned()], |keys| join::issue(keys, token, grant))?;
 

@@ -53,6 +53,7 @@ impl Copies {
             | Touched::Node(_)
             | Touched::Drain(_)
             | Touched::Settings
+            | Touched::Access
             | Touched::Cluster
             | Touched::Restored => true,
             Touched::Disk(disk) => view.disk(disk).is_some_and(|(record, _)| record.retired.is_some()),

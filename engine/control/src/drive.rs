@@ -276,6 +276,7 @@ impl ControlCore {
             Touched::Disk(disk) => self.disk_touched(disk),
             Touched::Hold(image) => self.feed.hold(image, self.view.hold(image)),
             Touched::Restored
+            | Touched::Access
             | Touched::Layers
             | Touched::Drain(_)
             | Touched::Cluster

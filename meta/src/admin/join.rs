@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use thiserror::Error;
+use wire::access::Verifier;
 use wire::control::{MetaRequest, Write};
 use wire::{ClusterId, NodeId};
 
@@ -74,6 +75,9 @@ pub struct Grant {
     pub lasts_ms: Option<u64>,
     /// How many more hosts; `None`: any number.
     pub uses_left: Option<u32>,
+    /// In a cluster with a secret: what checks the token, which itself is not kept.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verifier: Option<Verifier>,
 }
 
 /// A host's name and address: no two that join may share either.

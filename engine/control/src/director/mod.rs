@@ -250,6 +250,7 @@ impl Director {
             | Touched::Settings
             | Touched::Hold(_)
             | Touched::Layers
+            | Touched::Access
             | Touched::Other => {}
         }
     }

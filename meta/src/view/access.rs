@@ -1,0 +1,84 @@
+//! The records of `placement::access`, parsed: a part of the `View`.
+
+use super::{Touched, View, parse, set};
+use crate::admin::join::Grant;
+use placement::access::{self, KeyRecord, SecretChange};
+use placement::key;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use wire::access::{Caller, NamedRights, Policy, Right, Rights, SecretId, Verifier};
+use wire::control::KeyValue;
+use wire::{ImageId, NodeId, PoolId, Revision};
+
+/// See the module.
+#[derive(Debug, Default)]
+pub struct AccessMap {
+    /// With its revision; `None` in an open cluster.
+    pub policy: Option<(Policy, Revision)>,
+    /// The latest change of the cluster's secret, with its revision.
+    pub change: Option<(SecretChange, Revision)>,
+    /// How far each node has followed it.
+    pub kept: BTreeMap<NodeId, Revision>,
+    /// By the record's key.
+    callers: BTreeMap<String, (Vec<Verifier>, Caller)>,
+}
+
+impl AccessMap {
+    /// Takes over the change of a key; `None` if it is not one of these.
+    pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) -> Option<Touched> {
+        let revision = item.map(|item| item.mod_revision);
+        if name == access::ACCESS {
+            self.policy = item.and_then(parse).zip(revision);
+        } else if name == access::SECRET_CHANGE {
+            self.change = item.and_then(parse).zip(revision);
+        } else if name.starts_with(access::SECRETS_KEPT) {
+            set(&mut self.kept, key::parse_node(name)?, item.and_then(parse));
+            return Some(Touched::Other);
+        } else if name.starts_with(access::KEYS) {
+            let key = item.and_then(parse).map(|KeyRecord { name, rights, secrets }| {
+                let verifiers = secrets.iter().map(|secret| secret.verifier).collect();
+                (verifiers, Caller::Key(Arc::new(NamedRights { name, rights })))
+            });
+            set(&mut self.callers, name.to_owned(), key);
+        } else if name.starts_with(key::JOIN_TOKENS) {
+            let token = item.and_then(parse::<Grant>).and_then(|grant| grant.verifier);
+            set(&mut self.callers, name.to_owned(), token.map(|verifier| (vec![verifier], Caller::Token)));
+        } else {
+            return None;
+        }
+        Some(Touched::Access)
+    }
+
+    /// All secrets of keys and tokens.
+    pub fn secrets(&self) -> impl Iterator<Item = (SecretId, (Verifier, Caller))> {
+        self.callers.values().flat_map(|(verifiers, caller)| {
+            verifiers.iter().map(move |verifier| (verifier.id, (*verifier, caller.clone())))
+        })
+    }
+}
+
+impl View {
+    /// The nodes that a change of the cluster's secret waits for.
+    pub fn awaited_by_secret_change(&self) -> Vec<NodeId> {
+        let Some((change, revision)) = self.access.change else { return Vec::new() };
+        let counts = |node: &NodeId| !change.without_missing || self.live.contains_key(node);
+        let lags = |node: &NodeId| self.access.kept.get(node).is_none_or(|kept| *kept < revision);
+        self.nodes.keys().copied().filter(counts).filter(lags).collect()
+    }
+
+    /// The pool, its name and the image's name that rights go by. An image in the trash keeps the name that it had, and so does
+    /// a removed one while clones need its snapshots.
+    pub fn names_of(&self, image: ImageId) -> Option<(PoolId, &str, &str)> {
+        let trashed = self.layers.options.get(&image).and_then(|options| options.trashed.as_ref());
+        let (pool, name) = match self.image_records.get(&image) {
+            Some(record) => (record.pool, trashed.map_or(&record.name, |trashed| &trashed.name)),
+            None => self.layers.of(image).and_then(|left| Some((left.pool, left.former_name.as_ref()?)))?,
+        };
+        Some((pool, &self.pools.get(&pool)?.name, name))
+    }
+
+    /// What a key may do with an image.
+    pub fn right(&self, rights: &Rights, image: ImageId) -> Right {
+        self.names_of(image).map_or(Right::None, |(_, pool, name)| rights.to_image(pool, name))
+    }
+}

@@ -1,0 +1,150 @@
+//! What a client's key allows.
+
+use serde::{Deserialize, Serialize};
+
+/// What a key is for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum KeyRole {
+    /// Everything.
+    Admin,
+    /// Some images.
+    #[default]
+    User,
+    /// Sees the cluster's state, and no image's contents. Changes nothing.
+    Monitor,
+}
+
+/// What may be done with an image. Each includes those before it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub enum Right {
+    /// Nothing: it is not even seen.
+    #[default]
+    None,
+    /// See its records, and how much space it takes.
+    See,
+    /// Read it and its snapshots.
+    Read,
+    /// Change and remove it.
+    Write,
+}
+
+/// What a key allows. All but the role is about users. A field that this version does not know might restrict the key, so
+/// such a record opens nothing.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Rights {
+    /// The role.
+    pub role: KeyRole,
+    /// The names of the pools that its images are in; none: any pool.
+    #[serde(default)]
+    pub pools: Vec<String>,
+    /// Patterns of their names, with `*` and `?`; none: any name.
+    #[serde(default)]
+    pub images: Vec<String>,
+    /// It only reads them.
+    #[serde(default)]
+    pub read_only: bool,
+    /// Further images that it may read, such as the parents of its clones: `PATTERN` in any pool, or `POOL/PATTERN`.
+    #[serde(default)]
+    pub also_read: Vec<String>,
+}
+
+/// Whether a name fits a pattern, in time that is at most the product of their lengths.
+fn fits(pattern: &str, name: &str) -> bool {
+    let (mut pattern, mut name, mut star) = (pattern.chars(), name.chars(), None);
+    loop {
+        let before = name.clone();
+        match (pattern.next(), name.next()) {
+            (Some('*'), _) => (star, name) = (Some((pattern.clone(), before.clone())), before),
+            (None, None) => return true,
+            (Some(wanted), Some(found)) if wanted == '?' || wanted == found => {}
+            // The last star takes one more character.
+            _ => match star.as_mut().and_then(|(after, from)| from.next().map(|_| (after, from))) {
+                Some((after, from)) => (pattern, name) = (after.clone(), from.clone()),
+                None => return false,
+            },
+        }
+    }
+}
+
+impl Rights {
+    /// Those of a role, with no further limit.
+    pub fn of(role: KeyRole) -> Self {
+        Self { role, ..Self::default() }
+    }
+
+    fn has_pool(&self, pool: &str) -> bool {
+        self.pools.is_empty() || self.pools.iter().any(|own| own == pool)
+    }
+
+    /// The patterns of `also_read` that hold in a pool.
+    fn also_read_in<'a>(&'a self, pool: &'a str) -> impl Iterator<Item = &'a str> {
+        self.also_read.iter().filter_map(move |text| match text.split_once('/') {
+            Some((own, pattern)) => (own == pool).then_some(pattern),
+            None => Some(text.as_str()),
+        })
+    }
+
+    /// What it may do with the image of this name in this pool.
+    pub fn to_image(&self, pool: &str, image: &str) -> Right {
+        let is_own = self.has_pool(pool)
+            && (self.images.is_empty() || self.images.iter().any(|pattern| fits(pattern, image)));
+        match self.role {
+            KeyRole::Admin => Right::Write,
+            KeyRole::Monitor => Right::See,
+            KeyRole::User if is_own && !self.read_only => Right::Write,
+            KeyRole::User if is_own || self.also_read_in(pool).any(|pattern| fits(pattern, image)) => {
+                Right::Read
+            }
+            KeyRole::User => Right::None,
+        }
+    }
+
+    /// Whether it sees every image of a pool.
+    pub fn sees_all_of(&self, pool: &str) -> bool {
+        self.role != KeyRole::User || self.images.is_empty() && self.has_pool(pool)
+    }
+
+    /// Whether an image that it may use can be in this pool.
+    pub fn sees_pool(&self, pool: &str) -> bool {
+        self.role != KeyRole::User || self.has_pool(pool) || self.also_read_in(pool).next().is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_fit_whole_names() {
+        for (pattern, name) in [("vm*", "vm"), ("vm*", "vm-1"), ("*", ""), ("v?-*-d", "vü-a-d-d"), ("a", "a")]
+        {
+            assert!(fits(pattern, name), "{pattern} {name}");
+        }
+        for (pattern, name) in [("vm*", "xvm"), ("vm", "vm1"), ("vm?", "vm"), ("*-d", "a-d-e"), ("", "a")] {
+            assert!(!fits(pattern, name), "{pattern} {name}");
+        }
+        assert!(!fits(&"*a".repeat(60), &"a".repeat(59)));
+    }
+
+    #[test]
+    fn a_user_has_its_own_images_and_reads_what_was_added() {
+        let list = |text: &str| text.split(' ').map(str::to_owned).collect();
+        let rights = Rights {
+            pools: list("ssd"),
+            images: list("vm*"),
+            also_read: list("hdd/base*"),
+            ..Rights::default()
+        };
+        assert_eq!(rights.to_image("ssd", "vm1"), Right::Write);
+        assert_eq!(rights.to_image("hdd", "base1"), Right::Read);
+        for (pool, image) in [("hdd", "vm1"), ("ssd", "db"), ("ssd", "base1")] {
+            assert_eq!(rights.to_image(pool, image), Right::None);
+        }
+        assert!(rights.sees_pool("hdd") && !rights.sees_pool("cold") && !rights.sees_all_of("ssd"));
+        assert_eq!(Rights { read_only: true, ..rights }.to_image("ssd", "vm1"), Right::Read);
+        assert_eq!(Rights::of(KeyRole::Monitor).to_image("ssd", "vm1"), Right::See);
+    }
+}
