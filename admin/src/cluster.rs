@@ -14,7 +14,7 @@ use client::{
     AdminDone, AdminError, ImageHandle, ImageScan, IoDone, IoError, Op, OpenMode, Options, ScanResult,
     SubmitError,
 };
-use drystone::{Client, Hosting};
+use drystone::{Client, Hosting, KeySource};
 use meta::admin::snapshots::LayerError;
 use meta::admin::{self, Keys, PoolSpec, images, import};
 use placement::{Image, ImageState, Pool, Settings, key};
@@ -60,6 +60,8 @@ pub struct Contact {
     pub cluster: Option<String>,
     /// The transport, unless the environment chooses it.
     pub transport: Option<net_rdma::Choice>,
+    /// The caller's key.
+    pub key: KeySource,
 }
 
 impl Contact {
@@ -81,11 +83,13 @@ impl Contact {
         )
     }
 
-    fn client_of(&self, addresses: &[SocketAddr], options: Options) -> Result<Cluster, Error> {
+    /// A client of these nodes, with this key and transport.
+    pub fn client_of(&self, addresses: &[SocketAddr], options: Options) -> Result<Cluster, Error> {
+        self.key.check().map_err(|error| Error::refused("use the key", error.to_string()))?;
         let mut hosting = Hosting::default();
         hosting.transport = self.transport.unwrap_or(hosting.transport);
-        let client =
-            Client::hosted(addresses, options, hosting).map_err(|error| Error::Client(error.to_string()))?;
+        let client = Client::with_key(addresses, options, hosting, self.key.clone())
+            .map_err(|error| Error::Client(error.to_string()))?;
         Ok(Cluster { contact: self.clone(), client, watching: false, committed: Revision(0) })
     }
 }
@@ -145,7 +149,7 @@ impl Cluster {
     /// As `at`, with other options.
     pub fn with_options(addresses: &[SocketAddr], options: Options) -> Result<Self, Error> {
         let all: Vec<String> = addresses.iter().map(SocketAddr::to_string).collect();
-        Contact { cluster: Some(all.join(",")), transport: None }.client_of(addresses, options)
+        Contact { cluster: Some(all.join(",")), ..Contact::default() }.client_of(addresses, options)
     }
 
     /// The cluster's identity.

@@ -149,6 +149,14 @@ impl Attach {
         }
     }
 
+    /// See `ClientCore::set_key`.
+    pub fn set_key(
+        &mut self,
+        key_of: impl Fn(Option<wire::ClusterId>) -> Option<wire::access::Key> + 'static,
+    ) {
+        self.client.set_key(key_of);
+    }
+
     /// See `ClientCore::set_program`.
     pub fn set_program(&mut self, program: Program) {
         self.client.set_program(program);

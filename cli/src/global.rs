@@ -25,6 +25,9 @@ pub struct Global {
     /// How nodes are reached: auto, rdma or tcp. For `drystone node`: how it is reached [node.transport]
     #[arg(long, env = "DRYSTONE_TRANSPORT", value_name = "NAME", global = true)]
     pub transport: Option<net_rdma::Choice>,
+    /// File with the key, or `none` [default: $DRYSTONE_KEY_FILE, $DRYSTONE_KEY, this node's secret, /etc/drystone/client.key]
+    #[arg(long, value_name = "FILE", global = true)]
+    pub key_file: Option<std::path::PathBuf>,
     /// Print data as JSON
     #[arg(long, global = true)]
     pub json: bool,
@@ -39,7 +42,7 @@ pub struct Global {
 impl Global {
     /// How the cluster is reached.
     pub fn contact(&self) -> Contact {
-        Contact { cluster: self.cluster.clone(), transport: self.transport }
+        Contact { cluster: self.cluster.clone(), transport: self.transport, ..Contact::default() }
     }
 
     /// A client of it.

@@ -7,13 +7,15 @@ mod cluster_id_check;
 mod quorum_probe;
 
 use crate::error::AdminError;
+use crate::me::Me;
 use cluster_id_check::ClusterIdCheck;
 use placement::{Handle, Introduction, Program, key};
 use quorum_probe::QuorumProbe;
-use reactor::session::{Backoff, Identity, Link, Patience, Refusal, Stage, Wait};
+use reactor::session::{Backoff, Link, Patience, Refusal, Stage, Wait};
 use reactor::{CloseReason, ConnId, Env, Frame, Mono, frames};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use wire::access::{Denial, Key};
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
 use wire::subscription::{Assembled, Assembler, is_covered};
 use wire::{HeaderError, Revision, Status};
@@ -26,6 +28,9 @@ const PATIENCE_BUSY: Patience = Patience { ping_after_ms: 250, answer_ms: 1000 }
 const PATIENCE_IDLE: Patience = Patience { ping_after_ms: 1000, answer_ms: 5000 };
 /// Pause before a metadata request is repeated that the store could not take just now.
 const META_RETRY_MS: u64 = 50;
+
+/// How long nodes may refuse the key before requests fail, in milliseconds: one node may hear of a new key later than another.
+const DENIED_MS: u64 = 700;
 
 /// Prefixes that a node takes in one subscription.
 const PREFIXES_MAX: usize = 64;
@@ -102,6 +107,10 @@ pub(crate) struct Control {
     id_check: ClusterIdCheck,
     /// The address that refused us last, and how: said instead of what others come to that are merely not there.
     refusal: Option<(SocketAddr, AdminError)>,
+    /// Since when every greeting that was answered has been refused for the key.
+    denied_since: Option<Mono>,
+    /// The key is less than an administrator's.
+    pub(crate) is_restricted: bool,
     /// When `tick` is wanted, at the latest.
     wake_at: Option<Mono>,
 }
@@ -126,6 +135,8 @@ impl Control {
             quorum_probe: QuorumProbe::default(),
             id_check: ClusterIdCheck::default(),
             refusal: None,
+            denied_since: None,
+            is_restricted: false,
             wake_at: None,
         }
     }
@@ -186,6 +197,11 @@ impl Control {
             CloseReason::Protocol(HeaderError::Protocol(theirs)) => {
                 self.refusal = Some((addr, AdminError::OtherVersion { at: addr.to_string(), theirs }));
             }
+            // So does a node that knows no keys.
+            CloseReason::Peer if self.link.awaits_handshake() && self.refusal.is_none() => {
+                self.refusal = Some((addr, AdminError::denied(addr, Denial::OpenCluster)));
+            }
+            CloseReason::Peer if self.link.awaits_handshake() => {}
             // Our own answer to a refusal, it may be.
             CloseReason::Local => {}
             _ => self.refusal = self.refusal.take().filter(|(by, _)| *by != addr),
@@ -209,8 +225,8 @@ impl Control {
     }
 
     /// The greeting was answered.
-    pub(crate) fn hello(&mut self, env: &mut dyn Env, frame: &Frame, me: &mut Identity) {
-        let answer = match self.link.answered(env, me, None, frame) {
+    pub(crate) fn hello(&mut self, env: &mut dyn Env, frame: &Frame, me: &mut Me) {
+        let answer = match self.link.answered(env, &me.for_control(), None, frame) {
             None => return,
             Some(Ok(answer)) => answer,
             Some(Err(refusal)) => {
@@ -218,6 +234,12 @@ impl Control {
                     Refusal::OtherCluster(_) => Status::WrongCluster,
                     Refusal::OtherGroup(_) => Status::OtherGroup,
                     Refusal::Refused(status) => status,
+                    Refusal::Denied(denial, cluster) => {
+                        me.asking = cluster.or(me.asking);
+                        self.denied_since.get_or_insert(env.now());
+                        self.refusal = self.at.map(|at| (at, AdminError::denied(at, denial)));
+                        return;
+                    }
                     Refusal::Malformed | Refusal::TooOld | Refusal::OtherNode(_) => return,
                 };
                 self.refusal = self.at.map(|at| (at, AdminError::Refused { at: at.to_string(), status }));
@@ -225,8 +247,9 @@ impl Control {
             }
         };
         let group = answer.header.group();
-        me.cluster = me.cluster.or(answer.hello.cluster);
-        me.group = me.group.or(group);
+        me.identity.cluster = me.identity.cluster.or(answer.hello.cluster);
+        me.identity.group = me.identity.group.or(group);
+        (self.denied_since, self.is_restricted) = (None, answer.restricts());
         self.link.failures = 0;
         self.refusal = None;
         if let Some(group) = group {
@@ -234,6 +257,25 @@ impl Control {
         }
         self.subscribe(env);
         self.send_calls(env);
+    }
+
+    /// Whether nodes have refused the key for this long, and still do.
+    pub(crate) fn is_denied_for(&self, now: Mono, ms: u64) -> bool {
+        self.denied_since.is_some_and(|since| now >= since.plus_ms(ms))
+            && self.refusal.as_ref().is_some_and(|(_, error)| error.denial().is_some())
+    }
+
+    /// Replaces a connection that was made with another key, unless the outcome of a transaction would be lost with it.
+    pub(crate) fn call_with(&mut self, env: &mut dyn Env, key: Option<Key>) {
+        if self.link.outdated(key).is_some() && !self.calls.values().any(|call| call.sent && call.is_change())
+        {
+            self.link.close(env);
+        }
+    }
+
+    /// The error of what the key does not allow.
+    pub(crate) fn denied(&self, denial: Denial) -> AdminError {
+        AdminError::denied(self.at.map(|at| at.to_string()).unwrap_or_default(), denial)
     }
 
     /// The connection, if requests may be sent on it.
@@ -420,6 +462,9 @@ impl Control {
         let call = self.calls.get_mut(&ticket)?;
         if let MetaReply::Failed { status } = reply {
             let status = Status::from_u8(status);
+            if status == Status::DENIED {
+                return self.end_call(ticket, Err(self.denied(Denial::NoRight)));
+            }
             if status == Status::Unknown && call.is_change() {
                 return self.end_call(ticket, Err(AdminError::OutcomeUnknown));
             }
@@ -475,8 +520,9 @@ impl Control {
             Stage::Up(_) if !busy => self.link.watch(env, PATIENCE_IDLE, late),
             _ => self.link.watch(env, PATIENCE_BUSY, late),
         }
-        let expired: Vec<u64> =
-            self.calls.iter().filter(|(_, call)| call.deadline <= now).map(|(ticket, _)| *ticket).collect();
+        let is_denied = self.is_denied_for(now, DENIED_MS);
+        let is_over = |(_, call): &(&u64, &Call)| is_denied || call.deadline <= now;
+        let expired: Vec<u64> = self.calls.iter().filter(is_over).map(|(ticket, _)| *ticket).collect();
         for ticket in expired {
             news.extend(self.expire_call(ticket));
         }

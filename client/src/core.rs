@@ -17,6 +17,7 @@ use placement::Program;
 use reactor::{CloseReason, ConnId, Env, Event, Frame, Mono, Service, Token, frames};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
+use wire::access::{Key, SessionClaim};
 use wire::control::MetaRequest;
 use wire::{ClusterId, FrameKind, Header, HoldNumber, ImageId, Layer, SessionId, Status};
 
@@ -28,6 +29,9 @@ const TICK_BUSY_MS: u64 = 125;
 const TICK_IDLE_MS: u64 = 500;
 /// A timer so much behind its time means that nobody polled this client meanwhile.
 const LATE_MS: u64 = 200;
+
+/// How long the cluster may refuse the key before operations fail, in milliseconds: time to put a new one in place.
+const DENIED_IO_MS: u64 = 10_000;
 
 /// Who asked for a metadata request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -98,6 +102,17 @@ impl ClientCore {
     /// Has nodes told which program this is, for people who ask who has an image open. To be called before the start.
     pub fn set_program(&mut self, program: Program) {
         self.control.set_program(program);
+    }
+
+    /// Has the client prove the key that this gives, for a cluster that may not have named itself yet. It is asked for each new
+    /// connection and twice a second; when the key has changed, the connections are replaced.
+    pub fn set_key(&mut self, key_of: impl Fn(Option<ClusterId>) -> Option<Key> + 'static) {
+        self.me.key_of = Box::new(key_of);
+    }
+
+    /// Whether the key is less than an administrator's, once a node has answered.
+    pub fn is_restricted(&self) -> bool {
+        self.control.is_restricted
     }
 
     /// Reads go to copies on this host; without it, to primaries. To be called before the start.
@@ -304,6 +319,7 @@ impl ClientCore {
         let Some(due) = self.armed.filter(|due| *due <= now) else { return };
         self.armed = None;
         let late = now.since(due) > LATE_MS * 1_000_000;
+        self.follow_key(env);
         self.io.tick(env, late);
         let busy = self.io.is_busy() || !self.openings.is_empty() || !self.askers.is_empty();
         let waiting = self.io.waits_long(now) || !self.openings.is_empty();
@@ -313,6 +329,23 @@ impl ClientCore {
         }
         self.expire_openings(env, now);
         self.keep_holds(env, now);
+    }
+
+    fn follow_key(&mut self, env: &mut dyn Env) {
+        self.me.look_at_key(env.now());
+        let key = self.me.identity.key;
+        self.control.call_with(env, key);
+        let mut is_let_in = false;
+        for (_, peer) in self.io.peers.iter_mut() {
+            if peer.link.outdated(key).is_some() {
+                peer.link.close(env);
+            }
+            is_let_in |= peer.link.ready().is_some();
+        }
+        if !is_let_in && self.io.is_busy() && self.control.is_denied_for(env.now(), DENIED_IO_MS) {
+            let all: Vec<u32> = self.io.ops.iter().map(|(index, _)| index).collect();
+            self.io.doom(env, &all, crate::IoError::DENIED, true);
+        }
     }
 
     fn news(&mut self, env: &mut dyn Env, news: News) {
@@ -375,10 +408,12 @@ impl ClientCore {
                     self.news(env, news);
                 }
             }
-            FrameKind::Hello if self.control.link.conn() == Some(conn) => {
-                self.control.hello(env, frame, &mut self.me.identity);
+            FrameKind::Hello | FrameKind::ProofReply if self.control.link.conn() == Some(conn) => {
+                self.control.hello(env, frame, &mut self.me);
             }
-            FrameKind::Hello => self.io.peer_hello(env, conn, &self.me.identity, frame),
+            FrameKind::Hello | FrameKind::ProofReply => {
+                self.io.peer_hello(env, conn, &self.me.identity, frame)
+            }
             FrameKind::Ping => {
                 // Refused when the queue is full: then the frames in it are sign of life enough.
                 let _ = env.send(conn, frames::bare(Header::new(FrameKind::Pong, frame.header.request)));
@@ -415,7 +450,8 @@ impl ClientCore {
 
 impl Service for ClientCore {
     fn start(&mut self, env: &mut dyn Env) {
-        let session = SessionId(env.random());
+        self.me.identity.claim = SessionClaim(env.random());
+        let session = self.me.identity.claim.session();
         (self.me.identity.session, self.io.session) = (session, session);
         (self.io.last_origin, self.io.last_failed) = (session.0, session.0);
         self.control.start(env);
@@ -431,11 +467,11 @@ impl Service for ClientCore {
             Event::Frame { conn, frame } => self.frame(env, conn, &frame),
             Event::Timer { token: TICK } => self.timer(env),
             Event::Connected { conn } if self.control.link.conn() == Some(conn) => {
-                self.me.greet(env, &mut self.control.link);
+                self.me.greet(env, &mut self.control.link, true);
             }
             Event::Connected { conn } => {
                 if let Some((_, peer)) = self.io.peers.by_conn(conn) {
-                    self.me.greet(env, &mut peer.link);
+                    self.me.greet(env, &mut peer.link, false);
                 }
             }
             Event::Closed { conn, reason } => self.closed(env, conn, reason),

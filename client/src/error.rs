@@ -4,6 +4,7 @@
 use reactor::CloseReason;
 use thiserror::Error;
 use wire::Status;
+use wire::access::Denial;
 use wire::frame::PROTOCOL_VERSION;
 
 /// Why an operation was not accepted. Nothing has happened; the operation comes back to the caller.
@@ -66,7 +67,7 @@ pub enum IoError {
     #[error("the image or snapshot was removed")]
     ImageRemoved,
     /// Any other refusal.
-    #[error("refused: {0}")]
+    #[error("{}", refused_io(*.0))]
     Refused(Status),
 }
 
@@ -75,6 +76,15 @@ impl IoError {
     pub const TOO_MANY_FINDINGS: Self = Self::Refused(Status::NoSpace);
     /// Another client has taken the image: this one can only read it. Reads fail, too, if its contents were replaced.
     pub const FENCED: Self = Self::Refused(Status::Fenced);
+    /// The client's key does not allow it, or was removed.
+    pub const DENIED: Self = Self::Refused(Status::DENIED);
+}
+
+fn refused_io(status: Status) -> String {
+    match status {
+        Status::DENIED => "permission denied: the key does not allow it, or was removed".to_owned(),
+        _ => format!("refused: {status}"),
+    }
 }
 
 /// Why opening an image or a metadata request failed.
@@ -94,8 +104,8 @@ pub enum AdminError {
         /// What it said last.
         last: Status,
     },
-    /// The node refused the connection's greeting.
-    #[error("the node at {at} refused the connection: {status}")]
+    /// The node refused the connection's greeting, or the client's key: see `denial`.
+    #[error("{}", refused(.at, *.status))]
     Refused {
         /// Who.
         at: String,
@@ -174,7 +184,51 @@ pub enum AdminError {
 /// The `key` of `AdminError::Malformed` for a damaged image. Real keys begin with a slash.
 pub(crate) const DAMAGED: &str = "damaged";
 
+/// The `status` of `AdminError::Refused` for each denial. No node refuses a greeting with any of them.
+const DENIALS: [(Denial, Status); Denial::ALL.len()] = [
+    (Denial::NoKey, Status::Fenced),
+    (Denial::UnknownKey, Status::NotFound),
+    (Denial::NoRight, Status::NotPrimary),
+    (Denial::OpenCluster, Status::OutOfSync),
+    (Denial::BadProof, Status::Corrupt),
+    (Denial::OtherCluster, Status::Exists),
+    (Denial::NoRightToParent, Status::Inherited),
+];
+
+fn denial_of(status: Status) -> Option<Denial> {
+    DENIALS.iter().find(|(_, own)| *own == status).map(|(denial, _)| *denial)
+}
+
+fn refused(at: &str, status: Status) -> String {
+    let advice = |denial| match denial {
+        Denial::NoKey => {
+            ". Be root on a node, or name the file of a key in DRYSTONE_KEY_FILE; `drystone key create` makes one"
+        }
+        Denial::OpenCluster => ". DRYSTONE_KEY_FILE=none goes without the key",
+        Denial::OtherCluster => ". Name the right one in DRYSTONE_KEY_FILE, or `none`",
+        _ => "",
+    };
+    match denial_of(status) {
+        Some(denial @ (Denial::NoRight | Denial::NoRightToParent)) => denial.to_string(),
+        Some(denial) => format!("refused at {at}: {denial}{}", advice(denial)),
+        None => format!("the node at {at} refused the connection: {status}"),
+    }
+}
+
 impl AdminError {
+    /// The node at this address has refused the client's key.
+    #[doc(hidden)]
+    pub fn denied(at: impl ToString, denial: Denial) -> Self {
+        let status =
+            DENIALS.iter().find(|(own, _)| *own == denial).map_or(Status::Fenced, |(_, status)| *status);
+        Self::Refused { at: at.to_string(), status }
+    }
+
+    /// Why the client's key was refused, if that is what happened.
+    pub fn denial(&self) -> Option<Denial> {
+        if let Self::Refused { status, .. } = self { denial_of(*status) } else { None }
+    }
+
     /// Whether the image cannot be opened because a restore of the metadata could not bring it back.
     pub fn is_damaged(&self) -> bool {
         matches!(self, Self::Malformed { key } if key == DAMAGED)

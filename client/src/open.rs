@@ -6,8 +6,10 @@ use crate::hold::{Aim, FencingToken};
 use crate::op::{AdminDone, AdminTicket, ImageHandle};
 use crate::options::OpenMode;
 use crate::pin::Pin;
+use placement::access::{ASK_IMAGE, MayOpen};
 use placement::{Handle, Image, key, layers};
 use reactor::{Env, Mono};
+use wire::access::Denial;
 use wire::control::{KeyValue, MetaReply, MetaRequest};
 use wire::{ImageId, Layer, Revision};
 
@@ -15,6 +17,8 @@ use wire::{ImageId, Layer, Revision};
 enum Stage {
     /// Asked for the name's key.
     Name,
+    /// Asked what a restricted key may do with this image.
+    Right(ImageId),
     /// Asked for the name of this image's snapshot.
     SnapshotName(ImageId),
     /// Asked for the image's key.
@@ -35,6 +39,18 @@ pub(crate) struct Opening {
     token: Option<FencingToken>,
     /// What the name ended with.
     pin: Option<Pin>,
+}
+
+impl Opening {
+    /// The name has led to this image. Returns the key to ask for next.
+    fn found(&mut self, id: ImageId) -> String {
+        let key;
+        (self.stage, key) = match &self.snapshot_name {
+            Some(name) => (Stage::SnapshotName(id), layers::snapshot_name_key(id, name)),
+            None => (Stage::Image, key::image(id)),
+        };
+        key
+    }
 }
 
 /// The item of exactly this key: a range by prefix may bring others.
@@ -132,10 +148,26 @@ impl ClientCore {
                 let item = exact(reply, &name_key).ok_or(AdminError::NotFound)?;
                 let id = serde_json::from_str::<ImageId>(&item.value)
                     .map_err(|_| AdminError::Malformed { key: name_key })?;
-                let key;
-                (opening.stage, key) = match &opening.snapshot_name {
-                    Some(name) => (Stage::SnapshotName(id), layers::snapshot_name_key(id, name)),
-                    None => (Stage::Image, key::image(id)),
+                // Nodes check each request anyway. This is for a clear refusal.
+                let key = if self.control.is_restricted && opening.mode != OpenMode::Maintenance {
+                    opening.stage = Stage::Right(id);
+                    format!("{ASK_IMAGE}{id}")
+                } else {
+                    opening.found(id)
+                };
+                self.ask(env, ticket, key);
+            }
+            Stage::Right(id) => {
+                let item = exact(reply, &format!("{ASK_IMAGE}{id}"));
+                let key = match item.and_then(|item| serde_json::from_str(&item.value).ok()) {
+                    Some(MayOpen::NotItsParent) if opening.mode != OpenMode::Removal => {
+                        return Err(self.control.denied(Denial::NoRightToParent));
+                    }
+                    Some(MayOpen::No) => return Err(self.control.denied(Denial::NoRight)),
+                    Some(MayOpen::Read) if opening.mode.writes() && opening.snapshot_name.is_none() => {
+                        return Err(self.control.denied(Denial::NoRight));
+                    }
+                    _ => opening.found(id),
                 };
                 self.ask(env, ticket, key);
             }

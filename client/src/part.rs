@@ -149,6 +149,8 @@ pub(crate) struct Part {
     pub retries: u32,
     /// Tries that ended in a checksum mismatch or a device error.
     pub faults: u8,
+    /// Tries that the key was not good for.
+    pub denials: u8,
     /// Names the change in every try: the session plus a count of parts, never 0.
     pub origin: u64,
     /// An earlier try may have reached a primary: later ones say so.
@@ -194,6 +196,7 @@ impl Part {
             epoch: Epoch(0),
             retries: 0,
             faults: 0,
+            denials: 0,
             origin,
             maybe_done: false,
             copy: None,

@@ -15,6 +15,9 @@ use wire::{BLOCK_BYTES, FrameKind, Status};
 /// Pause before trying again where there was no space: an operator or a discard has to make some.
 const NO_SPACE_PAUSE_MS: u64 = 100;
 
+/// How often a part is tried that the key is not good for, and the pause: a node may hear of an image or a right after the client.
+const DENIED_TRIES: (u8, u64) = (10, 100);
+
 /// What becomes of a part after an answer.
 pub(crate) enum Verdict {
     Done,
@@ -41,6 +44,7 @@ fn is_surely_not_done(status: Status) -> bool {
             | Status::Corrupt
             | Status::ShuttingDown
             | Status::Inherited
+            | Status::DENIED
     )
 }
 
@@ -83,6 +87,13 @@ impl Io {
             return self.send_after(env, index, 0);
         }
         match self.judge(map, index, frame) {
+            Verdict::Failed(IoError::DENIED) => match self.parts.get_mut(index) {
+                Some(part) if part.denials < DENIED_TRIES.0 => {
+                    part.denials += 1;
+                    self.again_after(env, index, DENIED_TRIES.1);
+                }
+                _ => self.finish(index, Err(IoError::DENIED)),
+            },
             Verdict::Next => self.send_after(env, index, 0),
             Verdict::Done => self.finish(index, Ok(())),
             Verdict::Failed(error) => self.finish(index, Err(error)),

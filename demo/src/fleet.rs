@@ -9,6 +9,7 @@ use admin::Error;
 use admin::deadline::Deadline;
 use admin::error::{at, doing};
 use admin::scrape::{Addresses, Counters, scrape};
+use admin::system::paths::write_durably;
 use admin::system::process::{last_lines, run_to_end, wait_for_end, wait_readable};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, kill_process};
@@ -19,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+use wire::access::{NodeSecrets, Secret};
 use wire::{ClusterId, NodeId};
 
 /// How long a node may take until it serves, on a slow machine under load.
@@ -168,6 +170,20 @@ impl Fleet {
                 .args(["--cluster-id", &self.cluster.to_string()]),
         )
         .map(|_| ())
+    }
+
+    /// Gives all nodes a secret before their first start, so that the cluster is closed. Returns a file that opens it.
+    pub fn close(&self, encrypt: bool) -> Result<PathBuf, Error> {
+        let random = [admin::system::random_u128()?, admin::system::random_u128()?].map(u128::to_le_bytes);
+        let secret = Secret::new(random.as_flattened().try_into().unwrap_or_default());
+        let mut secrets = NodeSecrets::closed(self.cluster, secret);
+        secrets.policy.encrypt = encrypt;
+        let text = serde_json::to_vec(&secrets)?;
+        let files: Vec<PathBuf> = self.nodes.iter().map(|node| node.dir.join("secret")).collect();
+        for file in &files {
+            write_durably(file, &text, 0o600, |_| Ok(())).map_err(at("write", file))?;
+        }
+        files.into_iter().next().ok_or(Error::NoCluster)
     }
 
     /// Control addresses of all nodes, as `--cluster` wants them.

@@ -43,6 +43,8 @@ pub struct DataCoreConfig {
     pub disk_probe_s: u32,
     /// Tombstones stay for this long, in seconds, after every copy has them.
     pub tombstones_s: u32,
+    /// Whom it lets in until the control core says otherwise.
+    pub keyring: Arc<wire::access::Keyring>,
     /// A deliberate bug, for the simulator's proof that it sees.
     pub planted: Planted,
 }

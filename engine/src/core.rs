@@ -144,6 +144,7 @@ impl DataCore {
 
     fn housekeeping(&mut self, env: &mut dyn Env) {
         self.shared.expire_hellos(env);
+        self.shared.tell_denials();
         self.forget_peers(env);
         self.shared.rest_stores(env);
         self.shared.just_full.expire(env.now());
@@ -170,6 +171,8 @@ impl DataCore {
                 self.reconsider_all(env);
                 self.look_for_orphans(env);
             }
+            CoreMsg::Keyring(keyring) => self.shared.told_keyring(env, keyring),
+            CoreMsg::Names(names) => self.shared.told_names(&names),
             CoreMsg::Settings(settings) => self.shared.cluster_settings.settings = settings,
             CoreMsg::Full { slices } => self.shared.cluster_settings.full = slices,
             CoreMsg::Hold { image, hold } => self.shared.told_hold(image, hold),

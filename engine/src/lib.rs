@@ -45,6 +45,7 @@ mod reach;
 mod read_quota;
 mod reopen;
 mod report;
+mod rights;
 mod rounds;
 mod route;
 mod sealed;

@@ -8,13 +8,17 @@ pub use crate::disk_health::Fault;
 pub use crate::images::ImageEnd;
 pub use crate::inventory::SliceInventory;
 pub use crate::orphans::OrphanScope;
+pub use crate::rights::ImageName;
 use placement::layers::{Layers, Lineage, Seen};
 use placement::trouble::LostBlocks;
 use placement::{Disk, PgRecord, Pool, ScrubDepth, Settings};
+use reactor::session::Denials;
 use reactor::{MeshMsg, Mono};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 pub use store::generation;
+use wire::access::Keyring;
 use wire::{CoreId, Epoch, HoldNumber, ImageId, Layer, NodeId, PgId, PoolId, Revision, SessionId, SliceId};
 
 /// Where a member of a PG is reached.
@@ -145,6 +149,10 @@ pub enum CoreMsg {
         /// This process.
         session: SessionId,
     },
+    /// Whom the node lets in.
+    Keyring(Arc<Keyring>),
+    /// The names that rights go by; `None` for an image that is gone. Sent only once there is a restricted key.
+    Names(Arc<[(ImageId, Option<Arc<ImageName>>)]>),
     /// What an administrator has set for the whole cluster. Defaults hold until this comes.
     Settings(Settings),
     /// The slices of the cluster that are so full that clients may put nothing more on them.
@@ -176,7 +184,7 @@ pub enum CoreMsg {
         /// The revision.
         revision: Revision,
         /// In order.
-        changes: std::sync::Arc<[(ImageId, LayerChange)]>,
+        changes: Arc<[(ImageId, LayerChange)]>,
     },
     /// Every core of every live node has seen the layers of this revision.
     Settled(Revision),
@@ -257,6 +265,8 @@ pub enum CoreMsg {
         /// What it has failed for: the other slices of its disk may have to go, too.
         fault: Fault,
     },
+    /// Callers that were refused since the last such message.
+    Denied(Denials),
     /// Where this core listens; sent once after start.
     Listening {
         /// The bound address.

@@ -177,7 +177,8 @@ impl DataCore {
         let me = self.shared.identity();
         let Some(peer) = self.shared.peers.get_mut(at) else { return };
         match peer.link.answered(env, &me, Some(peer.node), frame) {
-            None | Some(Err(Refusal::Malformed)) => return,
+            // The control core says when secrets differ.
+            None | Some(Err(Refusal::Malformed | Refusal::Denied(..))) => return,
             Some(Err(why)) => {
                 return tracing::warn!(addr = %peer.addr, node = %peer.node, %why, "peer does not welcome us");
             }

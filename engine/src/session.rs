@@ -9,12 +9,14 @@ use crate::config::*;
 use crate::core::{DataCore, Life};
 use crate::hash::Table;
 use crate::metrics::OpClass;
+use crate::msg::CoreMsg;
 use crate::op::{OpKind, Stage};
 use crate::planted::Bug;
 use crate::read_quota::Reads;
+use crate::rights::Scope;
 use crate::shared::Shared;
 use crate::slab::Key;
-use reactor::session::{Accepted, Identity};
+use reactor::session::{Accepted, Heard, Identity};
 use reactor::{CloseReason, ConnId, Env, Frame, IoBuf};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -31,10 +33,19 @@ pub(crate) enum Conn {
 
 /// What is known of a connection that somebody opened.
 pub(crate) struct Inbound {
-    accepted: Accepted,
+    pub(crate) accepted: Accepted,
+    /// Of a restricted caller.
+    pub(crate) scope: Option<Box<Scope>>,
     /// Its client operations in flight.
     pub(crate) ops: u32,
     pub(crate) reads: Reads,
+}
+
+impl Inbound {
+    /// Its rights are worked out again.
+    pub(crate) fn forget_rights(&mut self) {
+        self.scope = self.accepted.caller().is_restricted().then(Box::default);
+    }
 }
 
 struct Entry {
@@ -68,7 +79,8 @@ impl Sessions {
 impl Shared {
     /// Who this core is, in its hellos.
     pub(crate) fn identity(&self) -> Identity<'static> {
-        Identity::new(Some(self.config.cluster), Role::Node(self.config.node), self.session)
+        let keyless = Identity::new(Some(self.config.cluster), Role::Node(self.config.node), self.session);
+        Identity { key: self.gate.keyring.own, ..keyless }
     }
 
     pub(crate) fn accepted(&mut self, env: &mut dyn Env, conn: ConnId, from: SocketAddr) {
@@ -77,27 +89,40 @@ impl Shared {
             env.close(conn, false);
             return;
         }
-        let inbound = Inbound { accepted: Accepted::new(env.now()), ops: 0, reads: Reads::default() };
+        let (accepted, surplus) = self.gate.accept(env, conn, from);
+        let inbound = Inbound { accepted, scope: None, ops: 0, reads: Reads::default() };
         self.conns.insert(conn, Conn::Inbound(inbound));
         self.metrics.connections.add(1);
+        if let Some(surplus) = surplus {
+            self.drop_inbound(env, surplus, false);
+        }
+    }
+
+    /// The control core counts and logs refusals for the whole node.
+    pub(crate) fn tell_denials(&mut self) {
+        if self.gate.denials.last.is_some() {
+            let denials = std::mem::take(&mut self.gate.denials);
+            self.tell(CoreMsg::Denied(denials));
+        }
     }
 
     fn hello(&mut self, env: &mut dyn Env, conn: ConnId, frame: Frame) {
         let me = self.identity();
-        let Some((caller, status)) = me.check_caller(&frame) else {
-            return self.drop_inbound(env, conn, false);
+        let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn) else { return };
+        let (caller, status) = match self.gate.hear(env, &mut inbound.accepted, &me, &frame) {
+            Heard::More => return,
+            Heard::Refused => return self.drop_inbound(env, conn, true),
+            Heard::Garbage => return self.drop_inbound(env, conn, false),
+            Heard::Hello(caller, status) => (caller, status),
         };
         let status = match status {
             Status::Ok if self.life != Life::Running => Status::ShuttingDown,
             Status::Ok if !self.fence(env, conn, &caller.hello) => Status::StaleEpoch,
             status => status,
         };
-        if let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn)
-            && let Some(answer) = inbound.accepted.answer(&me, &caller, 0, status)
-        {
-            self.send(env, conn, answer);
-        }
-        if status != Status::Ok {
+        let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn) else { return };
+        inbound.forget_rights();
+        if !self.gate.answer(env, &mut inbound.accepted, &me, &caller, 0, status) {
             self.drop_inbound(env, conn, true);
         }
     }
@@ -134,13 +159,16 @@ impl Shared {
 
     /// Forgets a connection and everything that waits on its behalf, then closes it.
     pub(crate) fn drop_inbound(&mut self, env: &mut dyn Env, conn: ConnId, after_flush: bool) {
-        self.forget_inbound(conn);
+        self.forget_inbound(conn, CloseReason::Local);
         env.close(conn, after_flush);
     }
 
     /// The connection is no more: changes with a version go on, unanswered; the rest is dropped.
-    fn forget_inbound(&mut self, conn: ConnId) {
+    fn forget_inbound(&mut self, conn: ConnId, reason: CloseReason) {
         let Some(Conn::Inbound(inbound)) = self.conns.remove(&conn) else { return };
+        if let (false, CloseReason::Protocol(error)) = (self.gate.closed(&inbound.accepted, reason), reason) {
+            tracing::warn!(%error, "connection closed: the peer does not speak our protocol");
+        }
         self.metrics.connections.sub(1);
         self.read_quota.forget(&inbound.reads);
         self.forget_parked(conn);
@@ -255,11 +283,29 @@ impl DataCore {
             None => {} // fenced or closed: whatever still arrives is refused by silence
             Some(Conn::Peer(peer)) => self.peer_frame(env, *peer, conn, frame),
             Some(Conn::Inbound(inbound)) => match inbound.accepted.role() {
-                Some(Role::Client) => self.client_frame(env, conn, frame),
+                Some(Role::Client) => {
+                    if inbound.scope.as_ref().is_none_or(|scope| scope.repeats(&frame.header))
+                        || self.may_send(env, conn, &frame.header)
+                    {
+                        self.client_frame(env, conn, frame);
+                    }
+                }
                 Some(Role::Node(_)) => self.sub_frame(env, conn, frame),
                 None => self.shared.hello(env, conn, frame),
             },
         }
+    }
+
+    /// Whether a restricted key may send this. If not, it has its answer.
+    #[cold]
+    fn may_send(&mut self, env: &mut dyn Env, conn: ConnId, header: &Header) -> bool {
+        let update = self.pg_key(header.pg).and_then(|key| self.pgs.get(key)?.update.as_ref());
+        let checked = match (header.kind, update) {
+            (FrameKind::Ping, _) => Ok(()),
+            (_, Some(update)) => self.shared.check_right(conn, header, &update.pool.name),
+            (_, None) => Err(Status::NotPrimary),
+        };
+        checked.inspect_err(|status| self.shared.answer_status(env, conn, header, *status)).is_ok()
     }
 
     pub(crate) fn closed(&mut self, env: &mut dyn Env, conn: ConnId, reason: CloseReason) {
@@ -269,12 +315,7 @@ impl DataCore {
                 self.shared.conns.remove(&conn);
                 self.peer_closed(env, peer, conn, reason);
             }
-            Some(Conn::Inbound(_)) => {
-                if let CloseReason::Protocol(error) = reason {
-                    tracing::warn!(%error, "connection closed: the peer does not speak our protocol");
-                }
-                self.shared.forget_inbound(conn);
-            }
+            Some(Conn::Inbound(_)) => self.shared.forget_inbound(conn, reason),
             None => {}
         }
     }

@@ -23,6 +23,7 @@ use crate::primary::fetch::Fetch;
 use crate::primary::recovery::Repair;
 use crate::primary::scrub::Check;
 use crate::read_quota::ReadQuota;
+use crate::rights::ImageNames;
 use crate::rounds::Rounds;
 use crate::session::{Conn, Sessions};
 use crate::share::{Share, Turn};
@@ -30,6 +31,7 @@ use crate::slab::{Key, Slab};
 use crate::slices::SliceState;
 use crate::stripe::Coders;
 use placement::Settings;
+use reactor::session::Gate;
 use reactor::{ConnId, Env, Mono, Token};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -48,6 +50,7 @@ pub(crate) struct Shared {
     pub(crate) cluster_settings: ClusterSettings,
     pub(crate) just_full: JustFull,
     pub(crate) slices: Vec<SliceState>,
+    pub(crate) gate: Gate,
     pub(crate) conns: Table<ConnId, Conn>,
     pub(crate) sessions: Sessions,
     pub(crate) read_quota: ReadQuota,
@@ -81,6 +84,7 @@ pub(crate) struct ClusterSettings {
     pub(crate) holds: Holds,
     pub(crate) images: Images,
     pub(crate) layers: LayerTable,
+    pub(crate) names: ImageNames,
     /// See `CoreMsg::Records`.
     pub(crate) is_awaited: bool,
 }
@@ -108,6 +112,7 @@ impl Shared {
             cluster_settings: ClusterSettings::default(),
             just_full: JustFull::default(),
             slices: slices.map(|(at, slice)| SliceState::new(at, slice, &config)).collect(),
+            gate: Gate::new(config.keyring.clone()),
             conns: Table::default(),
             sessions: Sessions::default(),
             read_quota: ReadQuota::default(),

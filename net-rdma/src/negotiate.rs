@@ -8,6 +8,8 @@
 //! 4. The first sends `Switch`, its last frame over TCP, and from then on sends over RDMA. The other does the same
 //!    when it sees that. What comes over RDMA is delivered when the peer's `Switch` has come: frames stay in order.
 //!
+//! Where a secret is proved, none of this begins before that, and an encrypted connection stays on TCP.
+//!
 //! Until its switch each side sends over TCP as before. Without an answer in time the first gives up its queue pair and
 //! says so; both go on over TCP as if nothing had been. After a switch there is no way back: if the queue pair breaks,
 //! the connection ends, and the next one begins on TCP.
@@ -143,7 +145,11 @@ impl RdmaTransport {
 
     /// Makes an offer to the peer of a connection on TCP, if it is one that may accept.
     pub(crate) fn offer(&mut self, io: &mut TransportIo<'_>, conn: ConnId, to: SocketAddr) {
-        if !self.port_up || !self.peers.may_try(to, io.now) || self.shared(io).is_none() {
+        if !self.port_up
+            || self.held.contains(&conn)
+            || !self.peers.may_try(to, io.now)
+            || self.shared(io).is_none()
+        {
             return;
         }
         let Some(slot) = self.insert(conn, Some(to), Phase::Offered, io.now) else { return };
@@ -253,7 +259,7 @@ impl RdmaTransport {
 
     /// The other side offers RDMA.
     fn answer(&mut self, io: &mut TransportIo<'_>, conn: ConnId, frame: &Frame) {
-        if !self.port_up {
+        if !self.port_up || self.held.contains(&conn) {
             let later = frame.header.reply(FrameKind::LinkReply, Status::NotActive);
             self.tell(io, conn, later, None);
             return;

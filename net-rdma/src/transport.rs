@@ -17,8 +17,8 @@ use crate::queue_pair::{Owner, Request, Shared, meaning};
 use crate::{Device, RdmaError};
 use io_uring::{opcode, types};
 use reactor::backend::{Polled, Transport, TransportIo};
-use reactor::{CloseReason, ConnId, Event, Frame, Framing, Full, IoBuf, Mono, NetError, Token};
-use std::collections::{BTreeMap, VecDeque};
+use reactor::{CloseReason, ConnId, Event, Frame, Framing, Full, IoBuf, Mono, NetError, Protection, Token};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -78,6 +78,10 @@ pub struct RdmaTransport {
     pub(crate) connects: Connects,
     /// Connections that we made, which may use RDMA sooner or later.
     pub(crate) outgoing: BTreeMap<ConnId, SocketAddr>,
+    /// Those that have just connected. Their offer waits until the service has had its turn, as it may want a proof first.
+    connected: Vec<ConnId>,
+    /// Connections that stay on TCP: the peer has not proved its secret yet, or they are encrypted.
+    pub(crate) held: BTreeSet<ConnId>,
     /// When to look whether to offer RDMA again.
     pub(crate) offer_check: Option<Mono>,
     /// The channel is being watched by the ring.
@@ -126,6 +130,8 @@ impl RdmaTransport {
             peers: Peers::default(),
             connects: Connects::default(),
             outgoing: BTreeMap::new(),
+            connected: Vec::new(),
+            held: BTreeSet::new(),
             offer_check: None,
             watching: false,
             watching_events: false,
@@ -265,16 +271,13 @@ impl RdmaTransport {
             match event {
                 Event::Connected { conn } => {
                     io.events.push_back(event);
-                    // One that took long to connect has made its offer already (`offer_again`): a second one breaks the rules.
-                    if let Some(to) =
-                        self.outgoing.get(&conn).copied().filter(|_| !self.slots.contains_key(&conn))
-                    {
-                        self.offer(io, conn, to);
-                        self.check_offers_later(io.now);
-                    }
+                    self.connected.push(conn);
                 }
                 Event::Frame { conn, frame } => self.frame_beneath(io, conn, frame),
-                Event::Closed { conn, reason } => self.closed(io, conn, reason),
+                Event::Closed { conn, reason } => {
+                    self.held.remove(&conn);
+                    self.closed(io, conn, reason);
+                }
                 other => io.events.push_back(other),
             }
         }
@@ -474,6 +477,22 @@ impl Transport for RdmaTransport {
         self.sort(io);
     }
 
+    fn protect(&mut self, io: &mut TransportIo<'_>, conn: ConnId, protection: Protection) {
+        if matches!(protection, Protection::Clear) {
+            if self.held.remove(&conn) {
+                self.connected.push(conn);
+            }
+        } else if io.stats.links.peer(conn).is_some()
+            && self.held.insert(conn)
+            && self.slots.contains_key(&conn)
+        {
+            // An offer has come or gone before the proof. The next connection does it in order.
+            return self.close(io, conn, false);
+        }
+        self.beneath(io, |beneath, io| beneath.protect(io, conn, protection));
+        self.sort(io);
+    }
+
     fn expect(&mut self, conn: ConnId, request: u64, into: IoBuf) {
         let Some(slot) = self.slots.get(&conn).copied() else {
             return self.beneath.expect(conn, request, into);
@@ -548,6 +567,17 @@ impl Transport for RdmaTransport {
     }
 
     fn prepare(&mut self, io: &mut TransportIo<'_>) {
+        let is_unheard = |conn| {
+            io.events.iter().any(|event| matches!(event, Event::Connected { conn: of } if *of == conn))
+        };
+        let due: Vec<ConnId> = self.connected.extract_if(.., |conn| !is_unheard(*conn)).collect();
+        for conn in due {
+            // One that took long to connect has made its offer already (`offer_again`): a second one breaks the rules.
+            if let Some(to) = self.outgoing.get(&conn).copied().filter(|_| !self.slots.contains_key(&conn)) {
+                self.offer(io, conn, to);
+                self.check_offers_later(io.now);
+            }
+        }
         if self.starved_retry.is_some_and(|at| at <= io.now) || !self.starved.is_empty() {
             self.starved_retry = None;
             while let Some(slot) = self.starved.pop() {

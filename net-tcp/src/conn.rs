@@ -64,6 +64,8 @@ pub(crate) struct Conn {
     pub(crate) dirty: bool,
     /// In the transport's list of connections that wait for buffers.
     pub(crate) starved: bool,
+    /// It reads no more until the session layer has judged the peer's proof.
+    pub(crate) awaits_verdict: bool,
     /// When to look whether the peer has gone, while the service keeps us from reading on.
     pub(crate) hangup_check: Option<Mono>,
     /// When the present phase ends by itself.
@@ -100,6 +102,7 @@ impl Conn {
             sending: false,
             dirty: false,
             starved: false,
+            awaits_verdict: false,
             hangup_check: None,
             deadline: None,
             amid_frame: None,

@@ -1,7 +1,7 @@
 //! `net-tcp`: connections over kernel TCP, as a `Transport` of the reactor's production loop.
 //!
 //! `transport` holds one core's listeners and connections, `conn` one connection's life, `recv` cuts the
-//! byte stream into frames, `send` gathers queued frames into few system calls, `socket` makes sockets.
+//! byte stream into frames, `send` gathers queued frames into few system calls, `records` encrypts, `socket` makes sockets.
 //! Everything runs on the core's own ring: one receive and one send outstanding per connection.
 //!
 //! Payloads land block-aligned in the core's arena (or where `expect` said): copied once from the stream
@@ -12,6 +12,7 @@
 
 mod conn;
 mod info;
+mod records;
 mod recv;
 mod send;
 mod socket;

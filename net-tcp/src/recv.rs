@@ -5,13 +5,15 @@
 //! payload is not all there, the next receive has two targets: the rest of the payload in its own buffer, and
 //! behind it the stream buffer for what follows.
 
+use crate::records::{Forged, Reader};
 use hashbrown::HashMap;
 use io_uring::{opcode, squeue, types};
+use reactor::session::Cipher;
 use reactor::{Arena, ConnId, Event, Frame, Framing, IoBuf};
 use std::collections::VecDeque;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::os::fd::RawFd;
-use wire::frame::META_BYTES_MAX;
+use wire::frame::{META_BYTES_MAX, PROOF_HELLO, PROOF_PAYLOAD_BYTES_MAX};
 use wire::{BlockCrcs, FrameKind, HEADER_BYTES, Header, HeaderError, prelude};
 
 /// Size of a connection's stream buffer at first: some fifteen frames of 4 KiB in one receive.
@@ -62,6 +64,8 @@ pub(crate) enum Parsed {
     Hungry,
     /// No buffers left, or the last raw bytes are still with the service: go on when some have come back.
     Starved,
+    /// The last frame of a proof was delivered: what follows waits until it is known whether it is encrypted.
+    Proved,
     /// The peer does not speak our protocol.
     Refused(HeaderError),
     /// The peer asks for another transport, which we are to decline. More may be here.
@@ -88,6 +92,10 @@ pub(crate) struct Receiver {
     /// Where the receive in flight puts what comes.
     pieces: Vec<libc::iovec>,
     message: libc::msghdr,
+    /// The peer has yet to prove a secret.
+    pub(crate) unproven: bool,
+    /// With these, `start..end` is what has been decrypted.
+    records: Option<Box<Reader>>,
 }
 
 impl Receiver {
@@ -106,7 +114,15 @@ impl Receiver {
             pieces: Vec::new(),
             // SAFETY: msghdr is plain data, for which zero bytes are a valid (empty) value.
             message: unsafe { std::mem::zeroed() },
+            unproven: false,
+            records: None,
         }
+    }
+
+    /// All that was not delivered yet is encrypted. No receive may be in flight.
+    pub(crate) fn decrypt(&mut self, cipher: Cipher) {
+        self.records = Some(Box::new(Reader::new(cipher, self.start, self.end)));
+        self.end = self.start;
     }
 
     pub(crate) fn expect(&mut self, request: u64, into: IoBuf) {
@@ -117,7 +133,8 @@ impl Receiver {
 
     /// The beginning of a frame is here and its rest is not.
     pub(crate) fn is_amid_a_frame(&self) -> bool {
-        self.partial.is_some() || self.start < self.end
+        let is_amid_a_record = self.records.as_ref().is_some_and(|records| records.start < records.end);
+        self.partial.is_some() || self.start < self.end || is_amid_a_record
     }
 
     /// Lets go of what was expected. The buffer that is being filled stays until its receive has ended.
@@ -146,7 +163,7 @@ impl Receiver {
     fn place(&mut self) {
         if self.stream.is_empty() {
             self.stream = vec![0; STREAM_BYTES];
-        } else if self.filled && !self.large {
+        } else if self.filled && (!self.large || self.records.is_some()) {
             self.stream.resize(STREAM_BYTES_MAX.min(2 * self.stream.len()), 0);
         }
         // What is left is less than a header with its checksums, so moving it is cheap.
@@ -156,6 +173,13 @@ impl Receiver {
             self.start = 0;
         }
         self.pieces.clear();
+        if let Some(records) = &mut self.records {
+            self.stream.copy_within(records.start..records.end, self.end);
+            (records.start, records.end) = (self.end, self.end + records.end - records.start);
+            let into = self.stream.as_mut_ptr().wrapping_add(records.end);
+            let room = self.stream.len() - records.end;
+            return self.pieces.push(libc::iovec { iov_base: into.cast(), iov_len: room });
+        }
         if let Some(partial) = &self.partial {
             let rest = partial.payload.as_ptr().wrapping_add(partial.filled);
             let len = partial.payload.len() - partial.filled;
@@ -170,19 +194,43 @@ impl Receiver {
     /// `bytes` have come with the last receive; `more` lie in the socket.
     pub(crate) fn received(&mut self, bytes: usize, more: bool, conn: ConnId, events: &mut VecDeque<Event>) {
         self.more = more;
-        let mut bytes = bytes;
-        if let Some(partial) = &mut self.partial {
-            let into_payload = bytes.min(partial.payload.len() - partial.filled);
-            partial.filled += into_payload;
-            bytes -= into_payload;
-            if partial.filled == partial.payload.len()
-                && let Some(Partial { header, crcs, payload, .. }) = self.partial.take()
-            {
-                events
-                    .push_back(Event::Frame { conn, frame: Frame { header, crcs, payload: Some(payload) } });
-            }
+        if let Some(records) = &mut self.records {
+            records.end = (records.end + bytes).min(self.stream.len());
+            return;
         }
-        self.end = (self.end + bytes).min(self.stream.len());
+        let rest = bytes - self.fill_partial(bytes, conn, events);
+        self.end = (self.end + rest).min(self.stream.len());
+    }
+
+    /// Notes that the first of these bytes have landed in the incomplete payload, and returns how many.
+    #[inline]
+    fn fill_partial(&mut self, bytes: usize, conn: ConnId, events: &mut VecDeque<Event>) -> usize {
+        let Some(partial) = &mut self.partial else { return 0 };
+        let taken = bytes.min(partial.payload.len() - partial.filled);
+        partial.filled += taken;
+        if partial.filled == partial.payload.len()
+            && let Some(Partial { header, crcs, payload, .. }) = self.partial.take()
+        {
+            events.push_back(Event::Frame { conn, frame: Frame { header, crcs, payload: Some(payload) } });
+        }
+        taken
+    }
+
+    /// Decrypts the next record: `Ok(true)` if there was one.
+    fn open_record(&mut self, conn: ConnId, events: &mut VecDeque<Event>) -> Result<bool, Forged> {
+        let Some(records) = &mut self.records else { return Ok(false) };
+        if self.start == self.end {
+            (self.start, self.end) = (records.start, records.start);
+        }
+        let Some(len) = records.open(&mut self.stream, self.end)? else { return Ok(false) };
+        self.end += len;
+        if let Some(Partial { payload, filled, .. }) = &mut self.partial {
+            let into = payload.as_mut_slice().and_then(|all| all.get_mut(*filled..)).ok_or(Forged)?;
+            let len = len.min(into.len());
+            into[..len].copy_from_slice(&self.stream[self.start..self.start + len]);
+            self.start += self.fill_partial(len, conn, events);
+        }
+        Ok(true)
     }
 
     /// Delivers what is complete.
@@ -198,10 +246,15 @@ impl Receiver {
             Framing::Frames => loop {
                 match self.parse_frame(arena, conn, events) {
                     Ok(true) => {}
-                    Ok(false) => {
-                        self.filled = self.end == self.stream.len();
-                        return Parsed::Hungry;
-                    }
+                    Ok(false) => match self.open_record(conn, events) {
+                        Ok(true) => {}
+                        Ok(false) => {
+                            let end = self.records.as_ref().map_or(self.end, |records| records.end);
+                            self.filled = end == self.stream.len();
+                            return Parsed::Hungry;
+                        }
+                        Err(Forged) => return Parsed::Refused(HeaderError::Checksum),
+                    },
                     Err(parsed) => return parsed,
                 }
             },
@@ -246,6 +299,19 @@ impl Receiver {
             return Ok(false);
         }
         let (header, crcs) = Header::decode(bytes).map_err(Parsed::Refused)?;
+        if self.unproven {
+            let (payload, max) = (lengths.payload, PROOF_PAYLOAD_BYTES_MAX);
+            if payload > max {
+                return Err(Parsed::Refused(HeaderError::Oversized { payload, max }));
+            }
+            if matches!(header.kind, FrameKind::Proof | FrameKind::ProofReply) && header.blocks == PROOF_HELLO {
+                let Some(payload) = bytes.get(head..head + payload) else { return Ok(false) };
+                let payload = Some(IoBuf::copy_of(payload).map_err(|_| Parsed::Starved)?);
+                self.start += lengths.total();
+                events.push_back(Event::Frame { conn, frame: Frame { header, crcs, payload } });
+                return Err(Parsed::Proved);
+            }
+        }
         if header.kind == FrameKind::Link && !self.passes_offers {
             if bytes.len() < head + lengths.payload {
                 return Ok(false);

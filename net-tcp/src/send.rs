@@ -1,6 +1,8 @@
 //! Sending: frames wait in a bounded queue and leave gathered, many per system call.
 
+use crate::records::Writer;
 use io_uring::{opcode, squeue, types};
+use reactor::session::Cipher;
 use reactor::{Frame, Full, IoBuf, Mono, SEND_QUEUE_FRAMES};
 use std::collections::VecDeque;
 use std::os::fd::RawFd;
@@ -49,6 +51,8 @@ pub(crate) struct Sender {
     due: (u64, Mono),
     pieces: Vec<libc::iovec>,
     message: libc::msghdr,
+    /// Encrypts all that follows once this many items have left.
+    records: Option<(u64, Box<Writer>)>,
 }
 
 impl Sender {
@@ -65,11 +69,21 @@ impl Sender {
             pieces: Vec::with_capacity(PIECES_MAX),
             // SAFETY: msghdr is plain data, for which zero bytes are a valid (empty) value.
             message: unsafe { std::mem::zeroed() },
+            records: None,
         }
     }
 
+    /// What is queued from now on is encrypted.
+    pub(crate) fn encrypt(&mut self, cipher: Cipher) {
+        self.records = Some((self.left + self.queue.len() as u64, Box::new(Writer::new(cipher))));
+    }
+
+    fn unsent_records(&self) -> &[u8] {
+        self.records.as_ref().map_or(&[], |(_, writer)| writer.unsent())
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
-        self.queue.is_empty()
+        self.queue.is_empty() && self.unsent_records().is_empty()
     }
 
     /// Frames and runs of bytes that wait, those included that are being sent.
@@ -115,20 +129,20 @@ impl Sender {
         Ok(())
     }
 
-    /// The next send of what is queued, and whether it is short; it points into this, which must stay where
-    /// it is.
-    pub(crate) fn next(&mut self, fd: RawFd) -> Option<(squeue::Entry, bool)> {
+    /// Sets `pieces` to what is next of the first `items`, and returns their bytes.
+    #[inline]
+    fn gather(&mut self, items: usize) -> usize {
         if self.heads_start == self.heads.len() {
             self.heads_start = 0;
             self.heads.clear();
             self.heads.shrink_to(HEADS_KEPT_BYTES);
             std::mem::swap(&mut self.heads, &mut self.later_heads);
         }
-        let mut heads = self.heads.get(self.heads_start..)?;
+        let mut heads = self.heads.get(self.heads_start..).unwrap_or(&[]);
         self.pieces.clear();
         let mut skip = self.done;
         let mut bytes = 0;
-        for item in &self.queue {
+        for item in self.queue.iter().take(items) {
             if self.pieces.len() + 2 > PIECES_MAX || bytes >= SEND_BYTES_MAX {
                 break;
             }
@@ -149,6 +163,35 @@ impl Sender {
                 }
             }
         }
+        bytes
+    }
+
+    /// The same on an encrypted connection. Items have left as soon as they are in a record.
+    fn gather_records(&mut self) -> usize {
+        let clear = self.records.as_ref().map_or(0, |(from, _)| from.saturating_sub(self.left));
+        if clear > 0 {
+            return self.gather(clear as usize);
+        }
+        if self.unsent_records().is_empty() {
+            self.gather(usize::MAX);
+            // SAFETY: `gather` has just made the pieces from heads and payloads that this holds.
+            let bytes = |piece: &libc::iovec| unsafe {
+                std::slice::from_raw_parts(piece.iov_base.cast::<u8>(), piece.iov_len)
+            };
+            let taken = self.records.as_mut().map_or(0, |(_, writer)| writer.fill(self.pieces.iter().map(bytes)));
+            self.advance_items(taken);
+        }
+        let unsent = self.unsent_records();
+        let piece = libc::iovec { iov_base: unsent.as_ptr().cast_mut().cast(), iov_len: unsent.len() };
+        self.pieces.clear();
+        self.pieces.extend((piece.iov_len > 0).then_some(piece));
+        piece.iov_len
+    }
+
+    /// The next send of what is queued, and whether it is short; it points into this, which must stay where
+    /// it is.
+    pub(crate) fn next(&mut self, fd: RawFd) -> Option<(squeue::Entry, bool)> {
+        let bytes = if self.records.is_some() { self.gather_records() } else { self.gather(usize::MAX) };
         let flags = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
         let short = bytes <= SHORT_BYTES;
         let entry = match self.pieces.as_slice() {
@@ -168,6 +211,14 @@ impl Sender {
 
     /// `bytes` have left.
     pub(crate) fn advance(&mut self, bytes: usize) {
+        match &mut self.records {
+            Some((_, writer)) if !writer.unsent().is_empty() => writer.advance(bytes),
+            _ => self.advance_items(bytes),
+        }
+    }
+
+    #[inline]
+    fn advance_items(&mut self, bytes: usize) {
         self.done += bytes;
         while let Some(front) = self.queue.front() {
             let len = front.len();

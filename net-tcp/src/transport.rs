@@ -7,7 +7,7 @@ use io_uring::{cqueue, opcode, types};
 use reactor::backend::{Transport, TransportIo};
 use reactor::{
     CONNECT_TIMEOUT_MS, CloseReason, ConnId, Event, FRAME_STALL_MS, Frame, Framing, Full, IoBuf, Mono,
-    NetError, Token,
+    NetError, Protection, Token,
 };
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -267,6 +267,7 @@ impl TcpTransport {
                     self.starved.push_back(slot);
                     self.starved_retry = Some(io.now.plus_ms(STARVED_RETRY_MS));
                 }
+                Parsed::Proved => (conn.amid_frame, conn.awaits_verdict) = (None, true),
                 Parsed::Refused(error) => {
                     conn.refuse(io, error);
                     if !conn.dirty {
@@ -489,6 +490,25 @@ impl Transport for TcpTransport {
             found.begin_close(io, CloseReason::Local);
             self.settle(io, Self::slot_of(conn));
         }
+    }
+
+    fn protect(&mut self, io: &mut TransportIo<'_>, conn: ConnId, protection: Protection) {
+        let Some(found) = self.get(conn).filter(|found| found.takes()) else { return };
+        found.recv.unproven = matches!(protection, Protection::Pending);
+        let resumes = !found.recv.unproven && std::mem::take(&mut found.awaits_verdict);
+        match protection {
+            Protection::Encrypted(ciphers) if resumes => {
+                found.send.encrypt(ciphers.send);
+                found.recv.decrypt(ciphers.receive);
+            }
+            // Frames that nobody has vouched for may be on their way to the service.
+            Protection::Encrypted(_) => found.begin_close(io, CloseReason::Local),
+            Protection::Pending | Protection::Clear => {}
+        }
+        if resumes {
+            self.parse(io, Self::slot_of(conn));
+        }
+        self.settle(io, Self::slot_of(conn));
     }
 
     fn expect(&mut self, conn: ConnId, request: u64, into: IoBuf) {

@@ -1,7 +1,7 @@
 //! A storage node and the files of its host.
 //!
 //! `run` puts a node together from reactor, transports, engine and control core. `config` is its configuration, `disks` and
-//! `backup` are its disks and its copies of the metadata. `setup` makes a host a node, `doctor` and `check` examine one, and
+//! `backup` are its disks and its copies of the metadata, and `secrets` is its file of those. `setup` makes a host a node, `doctor` and `check` examine one, and
 //! `found` and `restore` give a stopped node its first metadata. Nothing here prints, asks or catches signals.
 
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -17,6 +17,7 @@ pub mod found;
 pub mod note;
 pub mod restore;
 pub mod run;
+pub mod secrets;
 pub mod setup;
 
 mod systemd;

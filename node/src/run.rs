@@ -81,7 +81,10 @@ pub fn run(
     is_told_to_stop: &mut dyn FnMut() -> bool,
 ) -> Result<(), Error> {
     let failed = |why: String| Error::cannot_run(config.id, why);
-    let Assembled { plans, status, late, disks, mut missing, mut memory } = assemble::assemble(config)?;
+    // For the work that the node does as a client of its own cluster.
+    drystone::KeySource::own_node(crate::secrets::path(&config.data_dir)).use_in_this_process();
+    let Assembled { plans, status, late, disks, mut missing, mut memory, mut secrets } =
+        assemble::assemble(config)?;
     let running = reactor::backend::launch(plans).map_err(|error| failed(error.to_string()))?;
     let poster = running.poster(CONTROL_CORE).ok_or_else(|| failed("it has no control core".into()))?;
     for disk in disks {
@@ -102,6 +105,7 @@ pub fn run(
         opener.look(&now.wanted_disks);
         stamper.look(&now);
         memory.look();
+        secrets.look(&now, &status);
         keeper.look(&status);
         workers.look(config, &now);
         match (&now.phase, end.take()) {

@@ -14,11 +14,13 @@
 //! - `now` never goes backwards within a core and differs between nodes in origin and (slightly) in rate.
 
 use crate::buf::{Arena, IoBuf, NoBuffers};
+use crate::session::Ciphers;
 use std::any::Any;
 use std::collections::VecDeque;
 use std::fmt;
 use std::net::SocketAddr;
 use thiserror::Error;
+use wire::access::SECRET_BYTES;
 use wire::{BlockCrcs, CoreId, Header};
 
 /// Monotonic time in nanoseconds since an arbitrary origin of this node.
@@ -69,6 +71,13 @@ pub trait Clock {
 pub trait Rng {
     /// 64 uniformly distributed bits.
     fn random(&mut self) -> u64;
+
+    /// Bytes for a key; `None` if there are none. Production asks the kernel. The default is for tests and the simulator, whose
+    /// runs must be repeatable.
+    fn secret_bytes(&mut self) -> Option<[u8; SECRET_BYTES]> {
+        let words: [_; SECRET_BYTES / 8] = std::array::from_fn(|_| self.random().to_le_bytes());
+        words.as_flattened().try_into().ok()
+    }
 
     /// Between half of a pause and all of it, in nanoseconds: for those who lost the same thing in the same moment and
     /// try to have it back, so that they do not come together each time.
@@ -257,6 +266,18 @@ pub enum CloseReason {
     Protocol(wire::HeaderError),
 }
 
+/// What the session layer says of a connection.
+#[derive(Debug)]
+pub enum Protection {
+    /// The peer has yet to prove a secret. Only small frames are taken, RDMA is neither offered nor accepted, and nothing is
+    /// delivered after a frame of the step `PROOF_HELLO` until one of the other two is said.
+    Pending,
+    /// It is ready, and goes on unencrypted.
+    Clear,
+    /// It is ready. All that is sent or delivered from now on is encrypted on its way, which stays on TCP.
+    Encrypted(Box<Ciphers>),
+}
+
 /// Connections.
 pub trait Net {
     /// Starts listening. Port 0 lets the kernel choose; the bound address is returned.
@@ -271,6 +292,8 @@ pub trait Net {
     /// Closes at once, dropping what is queued, or after what is queued has been sent. `Closed(Local)`
     /// follows.
     fn close(&mut self, conn: ConnId, after_flush: bool);
+    /// See `Protection`. An environment whose frames never become bytes has nothing to do.
+    fn protect(&mut self, _conn: ConnId, _protection: Protection) {}
     /// The data payload of the reply frame with this `request` on this connection may be received
     /// straight into `into`. Optional: a transport may ignore it and deliver an arena buffer.
     fn expect(&mut self, _conn: ConnId, _request: u64, _into: IoBuf) {}

@@ -336,6 +336,7 @@ impl Cluster {
                 disk_timeout_s: engine::DISK_TIMEOUT_S,
                 disk_probe_s: engine::DISK_PROBE_S,
                 tombstones_s: self.options.tombstones_s(),
+                keyring: Default::default(),
                 planted: self.planted.map(Planted::engine).unwrap_or_default(),
             };
             let arena = self.options.arena_bytes;

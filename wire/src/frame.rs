@@ -32,6 +32,12 @@ pub const LINK_ABANDON: u16 = 1;
 pub const LINK_SWITCH: u16 = 2;
 /// Largest offer of another transport.
 pub const LINK_PAYLOAD_BYTES_MAX: usize = 256;
+/// `Proof`, `ProofReply`: the two messages of the handshake.
+pub const PROOF_HANDSHAKE: u16 = 0;
+/// `Proof`, `ProofReply`: the encrypted hello. What follows it may be encrypted, too.
+pub const PROOF_HELLO: u16 = 1;
+/// Largest payload of either.
+pub const PROOF_PAYLOAD_BYTES_MAX: usize = 512;
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $value:literal),+ $(,)?) => {
@@ -154,6 +160,10 @@ kinds! {
     SubStatesReply = 53,
     /// To another core, without an answer: all members have these versions (`StableEntry`s in the payload).
     SubStable = 54,
+    /// In place of `Hello`, from a caller with a secret: a step of its proof, said by `blocks` (`reactor::session`).
+    Proof = 56,
+    /// Its answer.
+    ProofReply = 57,
 }
 
 impl FrameKind {
@@ -174,6 +184,8 @@ impl FrameKind {
                 | Self::SubStable
                 | Self::Link
                 | Self::LinkReply
+                | Self::Proof
+                | Self::ProofReply
         )
     }
 
@@ -366,6 +378,7 @@ impl Header {
         let max = match kind {
             FrameKind::Control | FrameKind::ListReply => CONTROL_PAYLOAD_BYTES_MAX,
             FrameKind::Link | FrameKind::LinkReply => LINK_PAYLOAD_BYTES_MAX,
+            FrameKind::Proof | FrameKind::ProofReply => PROOF_PAYLOAD_BYTES_MAX,
             FrameKind::SubShard => DATA_PAYLOAD_BYTES_MAX / 2,
             _ => DATA_PAYLOAD_BYTES_MAX,
         };

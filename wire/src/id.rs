@@ -278,3 +278,9 @@ impl fmt::Display for Version {
         write!(f, "{}:{}", self.epoch, self.counter)
     }
 }
+impl ClusterId {
+    /// Its first eight digits, which keys and tokens begin with.
+    pub fn tag(self) -> u32 {
+        (self.0 >> 96) as u32
+    }
+}

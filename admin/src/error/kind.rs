@@ -21,6 +21,7 @@ pub enum Kind {
     Busy,
     OldNode,
     Invalid,
+    Denied,
     #[serde(other)]
     Failed,
 }
@@ -34,6 +35,8 @@ pub(super) fn of(error: &Error) -> Kind {
         Error::TimedOut { .. } | Error::Scan(IoError::TimedOut) => Kind::Unreachable,
         Error::Full { .. } | Error::NoRoom { .. } => Kind::Full,
         Error::ImageIo { cause: Some(IoError::NoSpace), .. } => Kind::Full,
+        Error::ImageIo { cause: Some(IoError::DENIED), .. } | Error::Scan(IoError::DENIED) => Kind::Denied,
+        Error::Admin { source, .. } if source.denial().is_some() => Kind::Denied,
         Error::Changed { .. } => Kind::Busy,
         Error::Stream(problem) => problem.kind(),
         Error::Refused { .. }

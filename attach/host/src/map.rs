@@ -97,7 +97,7 @@ impl Directory {
     /// The cluster that was named, or else that of the service.
     fn connect(contact: &Contact, store: &Store) -> Result<Self, Error> {
         let cluster = contact.cluster.clone().or_else(|| store.service_cluster());
-        let mut cluster = Contact { cluster, ..*contact }.connect()?;
+        let mut cluster = Contact { cluster, ..contact.clone() }.connect()?;
         let id = cluster.id()?;
         Ok(Self { cluster, id })
     }

@@ -84,6 +84,9 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
     let mut service = Attach::new(cluster.clone(), Options::default(), args.mode);
     service.set_program(this_program());
     service.set_host(drystone::this_host());
+    let key = drystone::KeySource::default();
+    key.check().map_err(|error| admin::Error::refused("use the key", error.to_string()))?;
+    service.set_key(move |cluster| key.now(cluster));
     service.set_former(own_image::has_ended());
     let tokens = tokens::TokenFiles::beside(&args.socket);
     service.set_token_store(tokens.clone());

@@ -22,6 +22,7 @@ struct Options {
     image: *mut c_char,
     full: *mut c_char,
     transport: *mut c_char,
+    key_file: *mut c_char,
     /// Ours: null until `init`, and again after `cleanup`. fio zeroes the block when it makes it.
     job: *mut Job,
     /// Ours: the job's buffers, null when there are none.
@@ -30,7 +31,7 @@ struct Options {
 }
 
 #[repr(transparent)]
-struct OptionTable([OptionEntry; 5]);
+struct OptionTable([OptionEntry; 6]);
 
 // SAFETY: the table is never written to, and all its pointers lead to constants.
 unsafe impl Sync for OptionTable {}
@@ -59,6 +60,12 @@ static OPTIONS: OptionTable = OptionTable([
         c"Drystone transport",
         c"How nodes are reached: auto (the default, or what DRYSTONE_TRANSPORT says), rdma or tcp",
         offset_of!(Options, transport),
+    ),
+    OptionEntry::string(
+        c"key_file",
+        c"Drystone key",
+        c"File with the key (default: what DRYSTONE_KEY_FILE or DRYSTONE_KEY say, or /etc/drystone/client.key)",
+        offset_of!(Options, key_file),
     ),
     OptionEntry::END,
 ]);
@@ -174,7 +181,9 @@ unsafe fn start_of<'a>(td: *mut ThreadData) -> Result<Start<'a>, String> {
             name => Some(text("transport", name)?.parse().map_err(|error| format!("--transport: {error}"))?),
         };
         let (cluster, image) = (text("cluster", (*options).cluster)?, text("image", (*options).image)?);
-        Ok(Start { cluster, image, on_no_space, transport })
+        let key_file =
+            (!(*options).key_file.is_null()).then(|| text("key_file", (*options).key_file)).transpose()?;
+        Ok(Start { cluster, image, key_file, on_no_space, transport })
     }
 }
 

@@ -18,6 +18,8 @@ pub struct Start<'a> {
     pub cluster: &'a str,
     /// The image's name.
     pub image: &'a str,
+    /// The file of its key, unless the environment says.
+    pub key_file: Option<&'a str>,
     /// What a write does when there is no space.
     pub on_no_space: OnNoSpace,
     /// RDMA, TCP or whichever works.
@@ -69,6 +71,7 @@ impl JobError {
             Self::Submit { error: SubmitError::NotAllowed, .. } => libc::EROFS,
             Self::Address(_) | Self::Submit { .. } | Self::NoBuffer => libc::EINVAL,
             Self::Open(_, AdminError::NotFound) => libc::ENOENT,
+            Self::Open(_, error) if error.denial().is_some() => libc::EACCES,
             Self::Client(_) | Self::Open(..) => libc::EIO,
             Self::Io { error } => match error {
                 IoError::TimedOut => libc::ETIMEDOUT,
@@ -76,6 +79,7 @@ impl JobError {
                 IoError::Corrupt => libc::EILSEQ,
                 IoError::Invalid => libc::EINVAL,
                 IoError::NotFound | IoError::ImageRemoved => libc::ENOENT,
+                &IoError::DENIED => libc::EACCES,
                 IoError::Device | IoError::Refused(_) => libc::EIO,
             },
         }
@@ -119,8 +123,9 @@ impl Job {
         if let Some(transport) = start.transport {
             hosting.transport = transport;
         }
+        let key = start.key_file.map_or_else(drystone::KeySource::default, drystone::KeySource::file);
         let mut client =
-            Client::hosted(&addresses(start.cluster)?, options, hosting).map_err(JobError::Client)?;
+            Client::with_key(&addresses(start.cluster)?, options, hosting, key).map_err(JobError::Client)?;
         let ticket = client.open(start.image, OpenMode::ReadWrite.for_name(start.image));
         loop {
             match client.next_admin() {

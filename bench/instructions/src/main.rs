@@ -157,6 +157,7 @@ fn spawn(universe: &mut Universe, node: u64, lanes: &[Lane], told: &Told) -> Res
             disk_timeout_s: engine::DISK_TIMEOUT_S,
             disk_probe_s: engine::DISK_PROBE_S,
             tombstones_s: engine::TOMBSTONES_S,
+            keyring: Default::default(),
             planted: Planted::none(),
         };
         let service = Box::new(DataCore::new(config));

@@ -33,6 +33,7 @@ use crate::error::Error;
 use crate::global::Global;
 use ::node::config::{self, ConfigFile};
 use clap::{Parser, Subcommand};
+use drystone::KeySource;
 
 /// What `--version` says. Whoever has a build that was made together with the simulator should know.
 const VERSION: &str = if reactor::BUGS_CAN_BE_PLANTED {
@@ -121,8 +122,8 @@ pub enum Command {
     },
 }
 
-/// The cluster of this host's node.
-fn local_cluster(command: &Command) -> Option<String> {
+/// The configuration of this host's node, if the command is about its cluster unless it is told otherwise.
+fn local_node(command: &Command) -> Option<ConfigFile> {
     let config = match command {
         // The attach service may be a client of another cluster.
         Command::Attach(attach::AttachArgs { command: Some(_), .. })
@@ -136,7 +137,7 @@ fn local_cluster(command: &Command) -> Option<String> {
         Command::Disk(disk::DiskCommand::Replace(args)) => args.config.as_deref(),
         _ => None,
     };
-    ConfigFile::read(&config::find(config)?).ok()?.contacts()
+    ConfigFile::read(&config::find(config)?).ok()
 }
 
 /// Ends the program as the parser does, for wrong usage that it cannot see.
@@ -148,7 +149,14 @@ fn usage_error(command: &str, why: &str) -> admin::Error {
 /// Runs the command.
 pub fn run(cli: Cli) -> Result<(), Error> {
     let Cli { mut global, command } = cli;
-    global.cluster = global.cluster.or_else(|| local_cluster(&command));
+    let local = local_node(&command);
+    // A node has its own secret, whatever the environment says.
+    if !matches!(&command, Command::Node(args) if args.command.is_none()) {
+        let own = || ::node::secrets::of_host(local.as_ref()?, global.cluster.as_deref());
+        let key = global.key_file.clone().map(KeySource::file).or_else(KeySource::named).or_else(own);
+        key.into_iter().for_each(KeySource::use_in_this_process);
+    }
+    global.cluster = global.cluster.or_else(|| local?.contacts());
     dispatch(global.clone(), command).map_err(|error| match error {
         Error::Admin(error) => admin::cluster::names::look_in_trash(&global.contact(), error).into(),
         other => other,

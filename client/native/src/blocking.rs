@@ -4,7 +4,7 @@
 //! are not copied: the worker refers to the caller's memory while the caller waits, and gives that up
 //! before it answers.
 
-use crate::nonblocking::Client;
+use crate::{Client, Hosting, KeySource};
 use client::{
     AdminDone, AdminError, AdminTicket, ImageHandle, ImageInfo, IoError, MAX_IO_BYTES, Op, OpenMode, Options,
     SubmitError,
@@ -174,11 +174,20 @@ impl Cluster {
     /// A client of the cluster to which any of these control addresses belongs. An unreachable cluster
     /// shows in the first call.
     pub fn connect(addresses: &[SocketAddr], options: Options) -> Result<Self, Error> {
+        Self::connect_with_key(addresses, options, KeySource::default())
+    }
+
+    /// The same with this key, in place of the environment's.
+    pub fn connect_with_key(
+        addresses: &[SocketAddr],
+        options: Options,
+        key: KeySource,
+    ) -> Result<Self, Error> {
         let (ready, started) = channel();
         let addresses = addresses.to_vec();
         let commands = Commands::default();
         let queue = commands.clone();
-        let work = move || match Client::new(&addresses, options) {
+        let work = move || match Client::with_key(&addresses, options, Hosting::default(), key) {
             Ok(client) => {
                 if ready.send(Ok(client.poster())).is_ok() {
                     Worker::new(client, queue).run();

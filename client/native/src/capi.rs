@@ -5,8 +5,8 @@
 
 #![allow(non_camel_case_types, reason = "names as C programs write them")]
 
-use crate::errno;
 use crate::nonblocking::{Client, Hosting};
+use crate::{KeySource, errno};
 use client::{AdminDone, AdminTicket, ImageHandle, OnNoSpace, Op, OpenMode, Options};
 use reactor::IoBuf;
 use std::collections::VecDeque;
@@ -151,7 +151,11 @@ fn mode_of(mode: u32) -> Result<OpenMode, Failure> {
     }
 }
 
-fn connect(addresses: *const c_char, options: drystone_options) -> Result<drystone_client, Failure> {
+fn connect(
+    addresses: *const c_char,
+    key_file: *const c_char,
+    options: drystone_options,
+) -> Result<drystone_client, Failure> {
     let addresses = addresses_of(text_of(addresses, "addresses")?)?;
     if options.flags & !(DRYSTONE_MOVABLE | DRYSTONE_WAIT_FOR_SPACE) != 0 || options.reserved != 0 {
         return Err(Failure::new(libc::EINVAL, "unknown option flags"));
@@ -167,7 +171,12 @@ fn connect(addresses: *const c_char, options: drystone_options) -> Result<drysto
     if options.flags & DRYSTONE_WAIT_FOR_SPACE != 0 {
         choices.on_no_space = OnNoSpace::Wait;
     }
-    let client = Client::hosted(&addresses, choices, Hosting { movable, ..Hosting::default() })
+    let key = match key_file.is_null() {
+        true => KeySource::default(),
+        false => KeySource::file(text_of(key_file, "key_file")?),
+    };
+    key.check().map_err(|error| Failure::new(libc::ENOKEY, error.to_string()))?;
+    let client = Client::with_key(&addresses, choices, Hosting { movable, ..Hosting::default() }, key)
         .map_err(|error| Failure::new(libc::EIO, error.to_string()))?;
     Ok(drystone_client {
         client,
@@ -190,12 +199,29 @@ pub unsafe extern "C" fn drystone_connect(
     options: *const drystone_options,
     client: *mut *mut drystone_client,
 ) -> c_int {
+    // SAFETY: the caller's promise is this function's.
+    unsafe { drystone_connect_with_key(addresses, std::ptr::null(), options, client) }
+}
+
+/// The same with the key in a file, which is read again when it is replaced. NULL means what `drystone_connect` takes:
+/// `DRYSTONE_KEY_FILE`, `DRYSTONE_KEY` or `/etc/drystone/client.key`. A key that cannot be read gives `-ENOKEY` here, and one
+/// that the cluster refuses `-EACCES` later.
+///
+/// # Safety
+/// As `drystone_connect`; `key_file` is NULL or NUL-terminated.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn drystone_connect_with_key(
+    addresses: *const c_char,
+    key_file: *const c_char,
+    options: *const drystone_options,
+    client: *mut *mut drystone_client,
+) -> c_int {
     if client.is_null() {
         return -libc::EINVAL;
     }
     // SAFETY: null or valid, by the interface's rules.
     let options = unsafe { options.as_ref() }.copied().unwrap_or_default();
-    match catch_unwind(|| connect(addresses, options)) {
+    match catch_unwind(|| connect(addresses, key_file, options)) {
         Ok(Ok(made)) => {
             // SAFETY: not null, and points to a pointer by the interface's rules.
             unsafe { client.write(Box::into_raw(Box::new(made))) };

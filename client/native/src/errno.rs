@@ -26,6 +26,7 @@ pub(crate) fn of_io(error: IoError) -> i32 {
         IoError::NotFound => libc::ENOENT,
         IoError::ImageRemoved => libc::ESTALE,
         IoError::FENCED => libc::ENOLCK,
+        IoError::DENIED => libc::EACCES,
         IoError::Refused(_) => libc::EPROTO,
     }
 }
@@ -36,6 +37,7 @@ pub(crate) fn of_admin(error: &AdminError) -> i32 {
         AdminError::Unreachable { .. } => libc::EHOSTUNREACH,
         AdminError::NoAnswer { .. } => libc::ETIMEDOUT,
         AdminError::OtherVersion { .. } => libc::EPROTONOSUPPORT,
+        AdminError::Refused { .. } if error.denial().is_some() => libc::EACCES,
         AdminError::Refused { .. } => libc::ECONNREFUSED,
         AdminError::TwoClusters { .. } => libc::ENOTUNIQ,
         AdminError::NotFound => libc::ENOENT,

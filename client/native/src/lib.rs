@@ -10,6 +10,7 @@
 pub mod blocking;
 pub mod capi;
 mod errno;
+mod key;
 mod nonblocking;
 
 pub use client::{
@@ -19,9 +20,11 @@ pub use client::{
 };
 // The names that these had in earlier releases.
 pub use client::{FencingToken as Tenure, ImageScan as Survey, ScanResult as Findings};
+pub use key::{KeySource, KeySourceError};
 pub use net_rdma::{Choice as TransportChoice, ChoiceError as TransportChoiceError};
 pub use nonblocking::{Client, Hosting, this_host};
 pub use reactor::IoBuf;
 pub use reactor::backend::CoreError;
+pub use wire::access::{Denial, Key, KeyError};
 pub use wire::control::{Change, Compare, KeyValue, MetaReply, MetaRequest, Write};
 pub use wire::{BLOCK_BYTES, Layer};

@@ -1,5 +1,6 @@
 //! The client in the caller's thread.
 
+use crate::KeySource;
 use client::{
     AdminDone, AdminTicket, ClientCore, Counters, FencingToken, Host, ImageHandle, ImageInfo, ImageScan,
     ImageUsage, IoDone, IoError, Op, OpenMode, Options, Program, ScanResult, SubmitError, Ticket,
@@ -63,13 +64,24 @@ pub struct Client {
 
 impl Client {
     /// A client of the cluster to which any of these control addresses belongs. Connecting begins with
-    /// the first `poll`; an unreachable cluster shows in `open` and `meta`.
+    /// the first `poll`; an unreachable cluster shows in `open` and `meta`. Its key is `KeySource::from_environment`.
     pub fn new(addresses: &[SocketAddr], options: Options) -> Result<Self, CoreError> {
         Self::hosted(addresses, options, Hosting::default())
     }
 
     /// The same with choices about threads and memory.
     pub fn hosted(addresses: &[SocketAddr], options: Options, hosting: Hosting) -> Result<Self, CoreError> {
+        Self::with_key(addresses, options, hosting, KeySource::default())
+    }
+
+    /// The same with this key. One that cannot be read is a `CoreError::Transport` that holds a `KeySourceError`.
+    pub fn with_key(
+        addresses: &[SocketAddr],
+        options: Options,
+        hosting: Hosting,
+        key: KeySource,
+    ) -> Result<Self, CoreError> {
+        key.check().map_err(|error| CoreError::Transport(Box::new(error)))?;
         let core = CoreOptions {
             arena_bytes: hosting.arena_bytes,
             // TCP has no use for registered memory, and the memlock limit belongs to the host program.
@@ -82,6 +94,7 @@ impl Client {
         let mut service = ClientCore::new(addresses.to_vec(), options);
         service.set_program(this_program());
         service.set_host(this_host());
+        service.set_key(move |cluster| key.now(cluster));
         let plan = Plan { choice: hosting.transport, ..Plan::default() };
         let transport = plan
             .transport(TcpTransport::boxed, TcpTransport::beneath)
@@ -99,6 +112,11 @@ impl Client {
     /// Whether the calling thread may use this client: it made it, or `Hosting::movable` is set.
     pub fn admits_caller(&self) -> bool {
         self.core.admits_caller()
+    }
+
+    /// Whether the key is less than an administrator's, once a node has answered.
+    pub fn is_restricted(&self) -> bool {
+        self.core.service().is_restricted()
     }
 
     /// The time of the loop's clock, for deadlines around `poll`.

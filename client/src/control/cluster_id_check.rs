@@ -67,9 +67,11 @@ impl Control {
             return false;
         };
         match event {
-            Event::Connected { .. } => me.greet(env, link),
-            Event::Frame { frame, .. } if frame.header.kind == FrameKind::Hello => {
-                let Some(answer) = link.answered(env, &me.identity, None, frame) else { return true };
+            Event::Connected { .. } => me.greet(env, link, true),
+            Event::Frame { frame, .. }
+                if matches!(frame.header.kind, FrameKind::Hello | FrameKind::ProofReply) =>
+            {
+                let Some(answer) = link.answered(env, &me.for_control(), None, frame) else { return true };
                 link.close(env);
                 let (_, addr) = self.id_check.asked.swap_remove(place);
                 if let (Err(Refusal::OtherGroup(Some(theirs))), Some((own, at))) = (answer, self.id_check.own)

@@ -9,6 +9,7 @@ use reactor::DiskIndex;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use thiserror::Error;
+use wire::access::NodeSecrets;
 use wire::{ClusterId, DiskUuid, GroupId, NodeId, Revision, SessionId, SliceId};
 
 /// Time to live of a node's lease, in milliseconds. A dead node is replaced after at most this, an election where it
@@ -227,6 +228,12 @@ pub enum ControlError {
     /// All of the node's disks belong to others.
     #[error("none of the disks that this node was started with are its own: {0}")]
     Disks(String),
+    /// The cluster is closed, and the node has no secret.
+    #[error(
+        "the cluster is closed, and the file `secret` is missing in this node's data_dir: copy it from another node, or \
+         run `drystone cluster join HOST --token TOKEN` here"
+    )]
+    NoSecret,
     /// The configuration is invalid.
     #[error("bad configuration: {0}")]
     Config(&'static str),
@@ -290,6 +297,10 @@ pub struct StatusInner {
     pub wanted_disks: Vec<(u64, String)>,
     /// The metadata, to be kept outside: whoever assembled the node takes it (`ControlStatus::take_copy`).
     pub copy: Option<Arc<MetaCopy>>,
+    /// What the node's file of secrets is to say, until whoever assembled it has written that (`ControlStatus::kept_secrets`).
+    pub secrets: Option<NodeSecrets>,
+    /// What that file says, until the control core takes it (`ControlStatus::offer_secrets`).
+    pub offered_secrets: Option<NodeSecrets>,
     /// The newest such copy on its disks, until the control core takes it (`ControlStatus::offer_catalogue`).
     pub catalogue: Option<Arc<crate::restored::Catalogue>>,
 }

@@ -6,6 +6,7 @@
 
 use crate::mirror::Mirror;
 use crate::view::{Touched, View};
+use placement::access::SECRETS;
 use reactor::Mono;
 use std::rc::Rc;
 use wire::Revision;
@@ -76,7 +77,8 @@ impl Copies {
                 return None;
             }
             (self.due, self.last) = (Some(now.plus_ms(EVERY_MS)), Some(now));
-            let left: Vec<_> = mirror.range("/").filter(|item| item.lease.is_none()).cloned().collect();
+            let is_kept = |item: &&Rc<KeyValue>| item.lease.is_none() && !item.key.starts_with(SECRETS);
+            let left: Vec<_> = mirror.range("/").filter(is_kept).cloned().collect();
             let copy = MetaCopy { revision: mirror.revision(), items: Vec::with_capacity(left.len()) };
             self.copying = Some(Copying { left: left.into_iter(), copy });
         }

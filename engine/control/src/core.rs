@@ -20,6 +20,7 @@ use crate::pg_requests::PgRequests;
 use crate::reconciler::Reconciler;
 use crate::restored::Inventories;
 use crate::scrubs::Scrubs;
+use crate::secrets::Secrets;
 use crate::server::{Asked, Me, Server};
 use crate::slow_disks::SlowDisks;
 use crate::stats::Stats;
@@ -32,8 +33,9 @@ use reactor::session::Refusal;
 use reactor::{CloseReason, ConnId, Env, Event, Frame, Framing, Mono, Service, Token};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
+use wire::access::Denial;
 use wire::control::ControlMsg;
-use wire::{CoreId, NodeId, Revision, SessionId, SliceId};
+use wire::{CoreId, NodeId, Revision, SessionId, SliceId, Status};
 
 /// Disk operations of the metadata voter carry this in their upper half.
 pub(crate) const META_TOKENS: u64 = 0xc1 << 56;
@@ -57,6 +59,7 @@ pub struct ControlCore {
     pub(crate) belongs: OwnGroup,
     pub(crate) links: Vec<Link>,
     pub(crate) server: Server,
+    pub(crate) secrets: Secrets,
     pub(crate) http: Http,
     pub(crate) mirror: Mirror,
     pub(crate) view: View,
@@ -112,6 +115,7 @@ impl ControlCore {
             belongs: OwnGroup::default(),
             links: Vec::new(),
             server: Server::default(),
+            secrets: Secrets::default(),
             http: Http::default(),
             mirror: Mirror::default(),
             view: View::default(),
@@ -150,6 +154,7 @@ impl ControlCore {
             session: self.registrar.session(),
             group: self.belongs.group.clone(),
             belongs: self.belongs_to(),
+            key: self.server.gate.keyring.own,
             waits: self.belongs.waits_long(now),
             has_layers: !self.view.layers.images.is_empty(),
             has_codes: self.view.pools().values().any(|pool| pool.code.is_some()),
@@ -216,6 +221,8 @@ impl ControlCore {
         self.tell_awaited(now);
         self.director.on_tick(&self.view, now);
         self.server.on_tick(env);
+        self.look_at_secrets(env);
+        self.tell_denials(now);
         self.http.on_tick(env);
         self.tell_free(env);
         if self.ticks.is_multiple_of(20) {
@@ -245,7 +252,7 @@ impl ControlCore {
     }
 
     fn on_closed(&mut self, env: &mut dyn Env, conn: ConnId, reason: CloseReason) {
-        self.server.closed(conn);
+        self.server.closed(conn, reason);
         self.http.closed(conn);
         if let Some(link) = self.links.iter_mut().find(|link| link.owns(conn)) {
             let gone = link.closed(env, reason);
@@ -264,8 +271,17 @@ impl ControlCore {
         let me = self.me(env.now());
         if let Some(link) = self.links.iter_mut().find(|link| link.owns(conn)) {
             match link.frame(env, &me, frame) {
+                Linked::Refused(Refusal::Refused(Status::NoMetadata)) => {
+                    // It has not found this node's secret among its own, and cannot tell yet whether it is a key.
+                    let voter = link.peer();
+                    self.denied_by(env.now(), voter, Denial::UnknownKey);
+                }
                 Linked::Refused(Refusal::Refused(status)) => {
                     tracing::error!(voter = %link.peer(), %status, "a voter refuses this node");
+                }
+                Linked::Refused(Refusal::Denied(why, _)) => {
+                    let voter = link.peer();
+                    self.denied_by(env.now(), voter, why);
                 }
                 Linked::Refused(Refusal::OtherCluster(theirs)) => {
                     tracing::error!(voter = %link.peer(), %theirs, "a voter belongs to another cluster");
@@ -290,9 +306,9 @@ impl ControlCore {
             uplink.frame(env, &me, conn, frame);
             return;
         }
-        match self.server.frame(env, &me, &self.mirror, conn, frame) {
+        match self.server.frame(env, &me, &self.mirror, &self.view, conn, frame) {
             Some(Asked::Meta { conn, ticket, request }) => {
-                self.ask(env, Asker::Client { conn, ticket }, request);
+                self.serve(env, |server, scene| server.request(scene, conn, ticket, request));
             }
             Some(Asked::Raft { from, bytes }) => {
                 if let Some(node) = self.member() {
@@ -382,6 +398,7 @@ impl ControlCore {
             CoreMsg::GivesAway { pg, epoch, slice } => {
                 self.pg_requests.add(pg, epoch, slice, PgRequest::GivesAway)
             }
+            CoreMsg::Denied(denials) => self.server.gate.denials.merge(denials),
             CoreMsg::PeerRefused { node } => self.refused(env, node, true),
             CoreMsg::SliceStat { slice, .. } if self.new_disks.is_strange(slice) => {}
             CoreMsg::SliceStat { slice, stat, generation } => {
@@ -409,6 +426,8 @@ impl ControlCore {
             | CoreMsg::PgGone { .. }
             | CoreMsg::Lease { .. }
             | CoreMsg::Identity { .. }
+            | CoreMsg::Keyring(_)
+            | CoreMsg::Names(_)
             | CoreMsg::Settings(_)
             | CoreMsg::Full { .. }
             | CoreMsg::Hold { .. }
@@ -449,6 +468,7 @@ impl Service for ControlCore {
             Ok(metrics) => self.metrics = Some(metrics),
             Err(error) => tracing::error!(%error, "no metrics of the control core"),
         }
+        self.look_at_secrets(env);
         if let Err(error) = self.open(env) {
             self.fail(error);
         }

@@ -6,11 +6,12 @@ use crate::config::{ControlError, Phase};
 use crate::core::ControlCore;
 use crate::lease::{Ask, Do};
 use crate::links::{Uplink, UplinkOut};
+use crate::server::{Scene, Server};
 use crate::stop::Stop;
 use crate::view::Touched;
 use consensus::{MetaNode, MetaOutput};
 use engine::msg::ImageEnd;
-use reactor::{ConnId, Env};
+use reactor::Env;
 use std::rc::Rc;
 use std::sync::Arc;
 use wire::control::{Change, ControlMsg, MetaReply, MetaRequest};
@@ -36,12 +37,9 @@ pub enum Meta {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Asker {
     /// A connection's request.
-    Client {
-        /// The connection.
-        conn: ConnId,
-        /// Its ticket.
-        ticket: u64,
-    },
+    Client(u64),
+    /// A step of the cluster's secret, or a key's last use.
+    Access,
     /// The node's registration and lease.
     Registrar(Ask),
     /// The director's transaction.
@@ -86,6 +84,16 @@ impl ControlCore {
         }
     }
 
+    /// Gives the server a turn, and asks the store what it wants asked.
+    pub(crate) fn serve(&mut self, env: &mut dyn Env, turn: impl FnOnce(&mut Server, &Scene<'_>)) {
+        let (node, secrets, now, wall) =
+            (self.config.node, self.secrets.file.as_ref(), env.now(), env.wall());
+        turn(&mut self.server, &Scene { node, mirror: &self.mirror, view: &self.view, secrets, now, wall });
+        for (call, request) in self.server.take_asked() {
+            self.ask(env, Asker::Client(call), request);
+        }
+    }
+
     /// Does everything that is due; whether something is left over for the next step.
     pub(crate) fn drive(&mut self, env: &mut dyn Env) -> bool {
         if self.stop == Stop::Done {
@@ -106,6 +114,7 @@ impl ControlCore {
                 self.follow_group(env);
                 self.check_leadership(env);
                 self.plan(env, round == 0);
+                self.serve(env, Server::resume);
             }
             if !heard {
                 break;
@@ -166,6 +175,7 @@ impl ControlCore {
                     self.changed(revision, changes);
                 }
                 UplinkOut::OtherCluster(theirs) => self.other_cluster(theirs),
+                UplinkOut::Denied(voter, why) => self.denied_by(env.now(), voter, why),
                 UplinkOut::OtherGroup(voter, theirs) => self.other_group(env.now(), voter, theirs),
             }
         }
@@ -214,6 +224,7 @@ impl ControlCore {
         self.mirror.apply(part);
         for change in part {
             let touched = self.view.apply(change);
+            self.secrets.touched(change);
             if let Some((image, end)) = self.view.changed_image() {
                 self.feed.image(image, end.map(|(size_bytes, revision)| ImageEnd { size_bytes, revision }));
             }
@@ -222,12 +233,13 @@ impl ControlCore {
         if to == changes.len() {
             self.incoming.pop_front();
             self.mirror.finish(revision);
+            self.pass_on_access(env);
             self.barrier.pass_on(&mut self.view, &mut self.feed, revision);
             let lifted = self.feed.fence.lift(&self.view);
             lifted.into_iter().for_each(|pg| self.feed.touch_one(pg));
-            self.server.changes(env, revision, &changes);
+            self.server.changes(env, &self.view, revision, &changes);
             if self.incoming.is_empty() {
-                self.server.ready(&self.mirror);
+                self.server.ready(&self.mirror, &self.view);
             }
         }
         // A change without contents costs a step, too: the loop must end.
@@ -275,8 +287,8 @@ impl ControlCore {
             }
             Touched::Disk(disk) => self.disk_touched(disk),
             Touched::Hold(image) => self.feed.hold(image, self.view.hold(image)),
+            Touched::Access => self.secrets.is_stale = true,
             Touched::Restored
-            | Touched::Access
             | Touched::Layers
             | Touched::Drain(_)
             | Touched::Cluster
@@ -319,6 +331,9 @@ impl ControlCore {
             self.config.status.set(|status| status.copy = Some(Arc::new(copy)));
         }
         self.plan_new_disks(env);
+        if self.mirror.is_ready() {
+            self.plan_access(env);
+        }
         let plans = if direct { self.director.plan(&self.view, now) } else { Vec::new() };
         for plan in plans {
             self.ask(env, Asker::Director(plan.batch), plan.request);
@@ -420,7 +435,8 @@ impl ControlCore {
         let Some(asker) = self.tickets.remove(&ticket) else { return };
         let now = env.now();
         match asker {
-            Asker::Client { conn, ticket } => self.server.reply(conn, ticket, reply),
+            Asker::Client(call) => self.serve(env, |server, scene| server.reply(scene, call, reply)),
+            Asker::Access => self.access_answered(now),
             Asker::Registrar(ask) => {
                 let wall = env.wall();
                 let todo = self.registrar.on_reply(&self.config, now, wall, self.fresh, ask, reply);

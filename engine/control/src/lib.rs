@@ -7,7 +7,7 @@
 //! Start reading at `core`: the events, and who handles them. `lease` is how a node comes to have
 //! authority; `director::decide` is what a PG's next configuration is: everything that keeps data safe
 //! across failures is in these two, and in `claims`, which keeps out disks that are not what they were.
-//! `server` and `http` face untrusted peers, `pages` is what `http` shows. The parsed map and the
+//! `server` and `http` face untrusted peers, `secrets` says whom they let in, `pages` is what `http` shows. The parsed map and the
 //! transactions of administrators are the package `meta`. `reconciler` has the data of dead nodes re-replicated.
 //! `voters` follows changes of who keeps the metadata,
 //! `own_group` says whose the node is and what happens while it has no metadata, `awaited` what a start waits for.
@@ -44,6 +44,7 @@ mod registration;
 pub mod restored;
 mod retention;
 mod scrubs;
+mod secrets;
 mod server;
 mod slow_disks;
 mod space_metrics;

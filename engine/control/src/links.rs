@@ -6,6 +6,7 @@ use crate::frames::{self, Received};
 use crate::server::Me;
 use reactor::session::{self, Backoff, Refusal, Stage};
 use reactor::{CloseReason, ConnId, Env, Frame, Mono};
+use wire::access::Key;
 use wire::control::ControlMsg;
 use wire::{GroupId, NodeId};
 
@@ -64,6 +65,13 @@ impl Link {
     /// This node has learned its metadata group: a voter that was greeted without it could be of another, and is greeted again.
     pub fn greet_as(&mut self, env: &mut dyn Env, group: GroupId) {
         if self.greeted_as != Some(group) {
+            self.drop_connection(env);
+        }
+    }
+
+    /// This node calls with this secret from now on. A connection that it ends itself makes nobody take the voter for gone.
+    pub fn call_with(&mut self, env: &mut dyn Env, key: Option<Key>) {
+        if self.session.outdated(key).is_some() {
             self.drop_connection(env);
         }
     }

@@ -38,6 +38,7 @@ pub struct ControlMetrics {
     pub(crate) connections: IntGauge,
     pub(crate) subscribers: IntGauge,
     pub(crate) closed: IntGaugeVec,
+    pub(crate) denied: prometheus::IntCounterVec,
     pub(crate) loop_lag: Gauge,
     pub(crate) nodes: IntGaugeVec,
     pub(crate) director_records: IntGauge,
@@ -93,6 +94,14 @@ impl ControlMetrics {
                 "Control connections closed by this node since start, by reason.",
                 "reason",
             )?,
+            denied: {
+                let help = "Connections and requests that were refused for their key, by reason.";
+                let all = prometheus::IntCounterVec::new(Opts::new("drystone_denied_total", help), &["why"])?;
+                wire::access::Denial::ALL
+                    .iter()
+                    .for_each(|why| all.with_label_values(&[why.label()]).reset());
+                registered(registry, all)?
+            },
             loop_lag: float(
                 "drystone_control_loop_lag_seconds",
                 "Greatest lateness of the control core's tick since the last scrape.",

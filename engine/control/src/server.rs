@@ -3,28 +3,42 @@
 //! Nothing that a peer sends can do more than close its own connection. Everything that waits for a peer
 //! is bounded; a peer that does not keep up is disconnected and gets a fresh snapshot when it is back.
 
+mod key_uses;
+mod requests;
+mod sight;
 mod users;
 
 use crate::admin::codes;
 use crate::config::*;
 use crate::frames::{self, Received};
 use crate::mirror::Mirror;
+use crate::view::View;
 use consensus::Group;
-use reactor::session::{Accepted, Identity};
-use reactor::{ConnId, Env, Frame, IoBuf, Net};
+use key_uses::KeyUses;
+use reactor::session::{Accepted, Gate, Heard, Identity};
+use reactor::{CloseReason, ConnId, Env, Frame, IoBuf, Mono, Net};
+use requests::Call;
+pub use requests::Scene;
+use sight::{Shown, Sight};
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 use users::Uses;
-use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest, Role};
+use wire::access::{Key, Keyring};
+use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest, Role, Write};
 use wire::frame::{CONTROL_PAYLOAD_BYTES_MAX, FLAG_CODES, FLAG_LAYERS};
 use wire::subscription::{is_covered, key_and_item};
 use wire::{ClusterId, GroupId, NodeId, Revision, SessionId, Status};
 
+/// How often the keys of open connections count as used, in milliseconds.
+const KEY_USES_MS: u64 = 60_000;
+
 /// What a peer asked for that the server cannot do by itself.
 #[derive(Debug)]
 pub enum Asked {
-    /// A metadata request; the answer goes to `Server::reply`.
+    /// A metadata request; it goes to `Server::request`.
     Meta {
         /// The connection.
         conn: ConnId,
@@ -57,6 +71,8 @@ pub struct Me {
     pub group: Option<Rc<Group>>,
     /// The same, or while it has no metadata the group that its disks belong to.
     pub belongs: Option<GroupId>,
+    /// What it calls with.
+    pub key: Option<Key>,
     /// It has had no metadata for a while: clients are better served by others.
     pub waits: bool,
     /// The cluster has snapshots or clones.
@@ -75,6 +91,8 @@ impl Me {
             predecessors: self.group.as_ref().map(|group| group.succeeds.as_slice()),
             features: FLAG_LAYERS | FLAG_CODES,
             required: flag(self.has_layers, FLAG_LAYERS) | flag(self.has_codes, FLAG_CODES),
+            key: self.key,
+            encrypts: true,
             ..Identity::new(Some(self.cluster), Role::Node(self.node), self.session)
         }
     }
@@ -100,6 +118,7 @@ struct Session {
     /// Closed by us; only `Closed` is awaited.
     closing: bool,
     uses: Uses,
+    shown: Shown,
 }
 
 impl Session {
@@ -128,6 +147,19 @@ pub struct Server {
     counters: ServerCounters,
     /// Connections with something to send.
     pending: std::collections::BTreeSet<ConnId>,
+    pub(crate) gate: Gate,
+    pub(crate) key_uses: KeyUses,
+    key_uses_at: Mono,
+    /// Requests that the store has, by number. These and the next two count in `requests`.
+    calls: BTreeMap<u64, Call>,
+    /// Those that it is to be given.
+    asked: Vec<(u64, MetaRequest)>,
+    /// Answers that wait for this node's copy of the keys, and since when.
+    waiting: Vec<(Call, MetaReply, Mono)>,
+    last_call: u64,
+    /// Entries of the audit trail: how many were made, and those that go with no transaction.
+    entries: Cell<u64>,
+    notes: RefCell<Vec<Write>>,
 }
 
 impl Server {
@@ -153,8 +185,12 @@ impl Server {
             env.close(conn, false);
             return;
         }
+        let (accepted, surplus) = self.gate.accept(env, conn, from);
+        if let Some(surplus) = surplus {
+            self.garbage(env, surplus, &"no hello, and too many wait");
+        }
         let session = Session {
-            accepted: Accepted::new(env.now()),
+            accepted,
             requests: 0,
             prefixes: Rc::new(Vec::new()),
             subscribed: false,
@@ -165,14 +201,39 @@ impl Server {
             carries: false,
             closing: false,
             uses: Uses::new(from),
+            shown: Shown::default(),
         };
         self.sessions.insert(conn, session);
     }
 
     /// A connection has ended.
-    pub fn closed(&mut self, conn: ConnId) {
-        self.sessions.remove(&conn);
+    pub fn closed(&mut self, conn: ConnId, reason: CloseReason) {
+        if let Some(session) = self.sessions.remove(&conn) {
+            self.gate.closed(&session.accepted, reason);
+        }
         self.pending.remove(&conn);
+    }
+
+    /// Keys or the cluster's secret have changed. Who has other rights now subscribes again.
+    pub fn set_keyring(&mut self, env: &mut dyn Env, keyring: Arc<Keyring>) {
+        self.gate.keyring = keyring;
+        let mut ended = Vec::new();
+        for (conn, session) in self.sessions.iter_mut().filter(|(_, session)| !session.closing) {
+            let before = session.accepted.caller().clone();
+            if !self.gate.review(&mut session.accepted) || *session.accepted.caller() != before {
+                ended.push(*conn);
+            }
+        }
+        ended.into_iter().for_each(|conn| self.close_after_answers(env, conn));
+    }
+
+    /// The change that ends a connection may be its own, and has been answered.
+    fn close_after_answers(&mut self, env: &mut dyn Env, conn: ConnId) {
+        if let Some(session) = self.sessions.get_mut(&conn) {
+            session.out.retain(|out| matches!(out, Out::Frame(_)));
+            drain(env, conn, session);
+        }
+        self.close(env, conn, true);
     }
 
     fn garbage(&mut self, env: &mut dyn Env, conn: ConnId, why: &dyn std::fmt::Display) {
@@ -198,6 +259,7 @@ impl Server {
         env: &mut dyn Env,
         me: &Me,
         mirror: &Mirror,
+        view: &View,
         conn: ConnId,
         frame: &Frame,
     ) -> Option<Asked> {
@@ -221,13 +283,7 @@ impl Server {
                 self.send_msg(conn, &ControlMsg::MetaReply { ticket, reply });
                 None
             }
-            Ok(Received::Control(msg)) => {
-                if let Some(reply) = self.users_asked(me.node, mirror, &msg) {
-                    self.send_msg(conn, &reply);
-                    return None;
-                }
-                self.on_control(env, mirror, conn, role, msg)
-            }
+            Ok(Received::Control(msg)) => self.on_control(env, mirror, view, conn, role, msg),
             Ok(Received::Ping(header)) => {
                 self.send(conn, frames::pong(&header));
                 None
@@ -242,55 +298,51 @@ impl Server {
 
     fn on_hello(&mut self, env: &mut dyn Env, me: &Me, conn: ConnId, frame: &Frame) {
         let identity = me.identity();
-        let Some((caller, status)) = identity.check_caller(frame) else {
-            return self.garbage(env, conn, &"no hello");
+        let Some(session) = self.sessions.get_mut(&conn) else { return };
+        let (caller, status) = match self.gate.hear(env, &mut session.accepted, &identity, frame) {
+            Heard::More => return,
+            Heard::Refused => return self.close(env, conn, true),
+            Heard::Garbage => return self.garbage(env, conn, &"no hello"),
+            Heard::Hello(caller, status) => (caller, status),
         };
         let status = match caller.hello.role {
             role if role == identity.role && status != Status::WrongCluster => Status::Invalid,
             Role::Client if me.waits && status == Status::Ok => Status::NoMetadata,
             _ => status,
         };
-        let Some(session) = self.sessions.get_mut(&conn) else { return };
-        let Some(answer) = session.accepted.answer(&identity, &caller, caller.hello.incarnation, status)
-        else {
-            return self.close(env, conn, false);
-        };
-        if status != Status::Ok {
+        if !self.gate.answer(env, &mut session.accepted, &identity, &caller, caller.hello.incarnation, status)
+        {
             self.counters.refused += 1;
-            let sent = env.send(conn, answer).is_ok();
-            return self.close(env, conn, sent);
+            return self.close(env, conn, true);
         }
         session.uses.greeted(caller.hello.session);
-        self.send(conn, answer);
+        self.key_uses.saw(&session.accepted);
     }
 
     fn on_control(
         &mut self,
         env: &mut dyn Env,
         mirror: &Mirror,
+        view: &View,
         conn: ConnId,
         role: Role,
         msg: ControlMsg,
     ) -> Option<Asked> {
+        let is_restricted = self.sessions.get(&conn)?.accepted.caller().is_restricted();
         match (msg, role) {
-            (ControlMsg::Meta { ticket, request }, _) => {
-                let session = self.sessions.get_mut(&conn)?;
-                if session.requests >= CONN_REQUESTS_MAX || self.requests >= CLIENT_REQUESTS_MAX {
-                    let reply = MetaReply::failed(Status::Busy);
-                    self.send_msg(conn, &ControlMsg::MetaReply { ticket, reply });
-                    return None;
-                }
-                session.requests += 1;
-                self.requests += 1;
-                Some(Asked::Meta { conn, ticket, request })
-            }
+            (ControlMsg::Meta { ticket, request }, _) => Some(Asked::Meta { conn, ticket, request }),
             (ControlMsg::Subscribe { prefixes }, _) => {
-                self.subscribe(env, mirror, conn, prefixes);
+                self.subscribe(env, mirror, view, conn, prefixes);
                 None
             }
             (ControlMsg::Raft { bytes }, Role::Node(from)) => {
                 self.sessions.get_mut(&conn)?.carries = true;
                 Some(Asked::Raft { from, bytes })
+            }
+            (ControlMsg::Raft { .. } | ControlMsg::Refused { .. }, _) if is_restricted => {
+                self.deny(conn);
+                self.close(env, conn, false);
+                None
             }
             (ControlMsg::Refused { node }, _) => Some(Asked::Refused(node)),
             (ControlMsg::Stats { json }, Role::Client) => {
@@ -306,7 +358,14 @@ impl Server {
         }
     }
 
-    fn subscribe(&mut self, env: &mut dyn Env, mirror: &Mirror, conn: ConnId, prefixes: Vec<String>) {
+    fn subscribe(
+        &mut self,
+        env: &mut dyn Env,
+        mirror: &Mirror,
+        view: &View,
+        conn: ConnId,
+        prefixes: Vec<String>,
+    ) {
         let Some(session) = self.sessions.get_mut(&conn) else { return };
         let too_long = prefixes.iter().any(|prefix| prefix.len() > PREFIX_BYTES_MAX);
         if prefixes.len() > PREFIXES_MAX || too_long || session.snapshots >= SNAPSHOTS_MAX {
@@ -318,17 +377,22 @@ impl Server {
         session.subscribed = true;
         session.awaits_snapshot = true;
         if mirror.is_ready() {
-            self.snapshot(mirror, conn);
+            self.snapshot(mirror, view, conn);
         }
     }
 
-    fn snapshot(&mut self, mirror: &Mirror, conn: ConnId) {
+    fn snapshot(&mut self, mirror: &Mirror, view: &View, conn: ConnId) {
         let Some(session) = self.sessions.get_mut(&conn) else { return };
         // One pass in key order, so that overlapping prefixes give each key once.
         let prefixes = session.prefixes.clone();
         let mut items: BTreeMap<&str, Rc<KeyValue>> = BTreeMap::new();
         for prefix in prefixes.iter() {
             items.extend(mirror.range(prefix).map(|item| (item.key.as_str(), item.clone())));
+        }
+        items.retain(|key, _| sight::sees(&session.accepted, view, key));
+        if session.accepted.caller().is_restricted() {
+            session.shown = Shown::default();
+            items.keys().for_each(|key| session.shown.add(key));
         }
         let items = items.into_values().collect();
         session.snapshots += 1;
@@ -338,63 +402,44 @@ impl Server {
     }
 
     /// The mirror can be read: who subscribed meanwhile gets its snapshot.
-    pub fn ready(&mut self, mirror: &Mirror) {
+    pub fn ready(&mut self, mirror: &Mirror, view: &View) {
         let awaits = |s: &Session| s.subscribed && s.awaits_snapshot;
         let waiting: Vec<ConnId> =
             self.sessions.iter().filter(|(_, s)| awaits(s)).map(|(conn, _)| *conn).collect();
         for conn in waiting {
-            self.snapshot(mirror, conn);
+            self.snapshot(mirror, view, conn);
         }
     }
 
-    /// The mirror has changed; to be followed by `ready`. Subscribers with the same prefixes share one encoded message.
-    pub fn changes(&mut self, env: &mut dyn Env, revision: Revision, changes: &[Change]) {
-        let mut encoded: BTreeMap<Rc<Vec<String>>, Option<Frame>> = BTreeMap::new();
+    /// The mirror has changed; to be followed by `ready`. Subscribers that hear the same share one encoded message.
+    pub fn changes(&mut self, env: &mut dyn Env, view: &View, revision: Revision, changes: &[Change]) {
+        // `None` when there is nothing to tell, `Some(None)` when it fits no frame.
+        let encode = |changes: Vec<Change>| {
+            (!changes.is_empty()).then(|| frames::control(&ControlMsg::Changes { revision, changes }))
+        };
+        let mut encoded: BTreeMap<(Rc<Vec<String>>, Sight), Option<Option<Frame>>> = BTreeMap::new();
         let mut too_large = Vec::new();
         for (conn, session) in self.sessions.iter_mut().filter(|(_, s)| s.subscribed && !s.awaits_snapshot) {
-            let frame = match encoded.get(&session.prefixes) {
-                Some(frame) => frame.clone(),
-                None => {
-                    let watched: Vec<Change> = changes
-                        .iter()
-                        .filter(|change| is_covered(key_and_item(change).0, &session.prefixes))
-                        .cloned()
-                        .collect();
-                    let frame = if watched.is_empty() {
-                        None
-                    } else {
-                        let msg = ControlMsg::Changes { revision, changes: watched };
-                        let frame = frames::control(&msg);
-                        if frame.is_none() {
-                            too_large.push(session.prefixes.clone());
-                        }
-                        frame
-                    };
-                    encoded.insert(session.prefixes.clone(), frame.clone());
-                    frame
+            let Session { prefixes, accepted, shown, .. } = session;
+            let watched = changes.iter().filter(|change| is_covered(key_and_item(change).0, prefixes));
+            let frame = match Sight::of(accepted, view) {
+                Some(sight) => {
+                    let seen = watched.filter(|change| sight.sees(key_and_item(change).0)).cloned();
+                    encoded.entry((prefixes.clone(), sight)).or_insert_with(|| encode(seen.collect())).clone()
                 }
+                None => encode(watched.filter_map(|change| shown.pass(accepted, view, change)).collect()),
             };
-            if let Some(frame) = frame {
-                session.push(frame);
-                self.pending.insert(*conn);
+            match frame {
+                Some(Some(frame)) => {
+                    session.push(frame);
+                    self.pending.insert(*conn);
+                }
+                Some(None) => too_large.push(*conn),
+                None => {}
             }
         }
-        if !too_large.is_empty() {
-            // A change that fits no frame (a huge prefix deleted): whoever watches it starts over with a
-            // snapshot, which comes in parts.
-            let hit = |s: &Session| s.subscribed && too_large.contains(&s.prefixes);
-            let conns: Vec<ConnId> = self.sessions.iter().filter(|(_, s)| hit(s)).map(|(c, _)| *c).collect();
-            conns.into_iter().for_each(|conn| self.close(env, conn, false));
-        }
-    }
-
-    /// The answer to `Asked::Meta`. The connection may be gone.
-    pub fn reply(&mut self, conn: ConnId, ticket: u64, reply: MetaReply) {
-        self.requests = self.requests.saturating_sub(1);
-        if let Some(session) = self.sessions.get_mut(&conn) {
-            session.requests = session.requests.saturating_sub(1);
-            self.send_msg(conn, &ControlMsg::MetaReply { ticket, reply });
-        }
+        // A huge prefix was deleted: whoever watches it starts over with a snapshot, which comes in parts.
+        too_large.into_iter().for_each(|conn| self.close(env, conn, false));
     }
 
     /// Sends a message of the metadata group back over a connection on which its member sends its own.
@@ -449,6 +494,10 @@ impl Server {
     /// Ends connections that have not said hello in time.
     pub fn on_tick(&mut self, env: &mut dyn Env) {
         let now = env.now();
+        if now >= self.key_uses_at {
+            self.key_uses_at = now.plus_ms(KEY_USES_MS);
+            self.sessions.values().for_each(|session| self.key_uses.saw(&session.accepted));
+        }
         let late = |s: &Session| !s.closing && s.accepted.is_overdue(now);
         let conns: Vec<ConnId> = self.sessions.iter().filter(|(_, s)| late(s)).map(|(c, _)| *c).collect();
         for conn in conns {

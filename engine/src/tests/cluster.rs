@@ -190,6 +190,7 @@ impl Cluster {
             disk_timeout_s: crate::config::DISK_TIMEOUT_S,
             disk_probe_s: crate::config::DISK_PROBE_S,
             tombstones_s: self.tombstones_s,
+            keyring: Default::default(),
             planted: self.planted,
         };
         let mut env = CoreEnv { world: self.world.clone(), node, arena: Arena::new(16 << 20).unwrap() };

@@ -65,6 +65,7 @@ fn all_open_and_close(later: usize) {
         disk_timeout_s: crate::config::DISK_TIMEOUT_S,
         disk_probe_s: crate::config::DISK_PROBE_S,
         tombstones_s: crate::config::TOMBSTONES_S,
+        keyring: Default::default(),
         planted: Planted::none(),
     };
     let mut env = CoreEnv { world: world.clone(), node: 0, arena: Arena::new(16 << 20).unwrap() };

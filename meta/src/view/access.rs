@@ -49,6 +49,11 @@ impl AccessMap {
         Some(Touched::Access)
     }
 
+    /// Whether some key is less than an administrator's.
+    pub fn has_restricted_key(&self) -> bool {
+        self.callers.values().any(|(_, caller)| matches!(caller, Caller::Key(_)) && caller.is_restricted())
+    }
+
     /// All secrets of keys and tokens.
     pub fn secrets(&self) -> impl Iterator<Item = (SecretId, (Verifier, Caller))> {
         self.callers.values().flat_map(|(verifiers, caller)| {

@@ -10,6 +10,7 @@ use crate::check::{self, network};
 use crate::config::{NodeConfig, Poll, check_tilde, host_allows_locking};
 use crate::disks::{self, DEFAULT_SLICES, OwnDisk};
 use crate::error::DiskProblem;
+use crate::secrets::SecretFile;
 use admin::error::at;
 use admin::links;
 use admin::system::paths::write_durably;
@@ -32,6 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 use store::StoreOptions;
+use wire::access::Keyring;
 use wire::{CONTROL_CORE, CoreId, SliceId};
 
 /// Buffers of the control core: connections of tools and nodes with messages of up to 1 MiB.
@@ -55,6 +57,8 @@ pub struct Assembled {
     pub missing: Vec<PathBuf>,
     /// Its budget of memory.
     pub memory: Memory,
+    /// Its file of secrets.
+    pub secrets: SecretFile,
 }
 
 /// Opens and checks everything that a node needs and plans its cores.
@@ -95,6 +99,12 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     let registry = Registry::new();
     let status = Arc::new(ControlStatus::default());
     disks.iter().for_each(|disk| crate::backup::offer(disk.file.path(), &status));
+    let secrets = SecretFile::open(&config.data_dir, config.cluster, &status)?;
+    // Without this a node that has lost its directory would let anybody read its disks.
+    if secrets.known.is_none() && status.get().catalogue.is_some_and(|catalogue| catalogue.is_closed()) {
+        return Err(failed(control::ControlError::NoSecret.to_string()));
+    }
+    let keyring = Arc::new(Keyring::of(secrets.known.as_ref()));
     let mut plans = Vec::new();
     let mut loops = Vec::new();
     let mut data = Vec::new();
@@ -126,7 +136,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
             ..CoreOptions::default()
         };
         let scrub_rate = (config.scrub_rate / hands.len() as u64).max(1);
-        let service = data_config(config, core, hand.clone(), metrics, scrub_rate, &memory);
+        let service = data_config(config, core, hand.clone(), metrics, scrub_rate, &memory, keyring.clone());
         let network = network(config);
         plans.push(CorePlan {
             core,
@@ -152,7 +162,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     control.problems.extend(lack.map(|what| Problem { disk: None, what }));
     control.links = Some(LinksPage::new(move || links::page(&linked)));
     plans.push(control_core(control, meta, stats, config.spin_us));
-    Ok(Assembled { plans, status, late, disks, missing, memory })
+    Ok(Assembled { plans, status, late, disks, missing, memory, secrets })
 }
 
 /// The disks of the configuration, as a start finds them.
@@ -216,6 +226,7 @@ fn data_config(
     metrics: Arc<CoreMetrics>,
     scrub_bytes_per_second: u64,
     memory: &Memory,
+    keyring: Arc<Keyring>,
 ) -> DataCoreConfig {
     DataCoreConfig {
         cluster: config.cluster,
@@ -233,6 +244,7 @@ fn data_config(
         disk_timeout_s: config.disk_timeout,
         disk_probe_s: config.disk_probe,
         tombstones_s: engine::TOMBSTONES_S,
+        keyring,
         planted: Planted::default(),
     }
 }

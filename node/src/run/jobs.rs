@@ -78,7 +78,7 @@ impl Workers {
         let Some((&(image, job), tries)) = next else { return };
         (tries.count, tries.next) = (tries.count.saturating_add(1), Deadline::after(RETRY));
         let cluster = now.control.map(|own| own.to_string());
-        let contact = Contact { cluster, transport: Some(config.transport) };
+        let contact = Contact { cluster, transport: Some(config.transport), ..Contact::default() };
         let stop = Stop::never();
         let work = Work { image, job, tries: tries.count, stop: stop.clone(), ledger: self.ledger.clone() };
         let thread = beside(job.name(), move || {

@@ -536,6 +536,12 @@ impl Rng for CoreEnv {
     fn random(&mut self) -> u64 {
         self.random.next()
     }
+
+    #[allow(clippy::disallowed_methods, reason = "the stream is not fit for keys")]
+    fn secret_bytes(&mut self) -> Option<[u8; wire::access::SECRET_BYTES]> {
+        let mut bytes = [0; wire::access::SECRET_BYTES];
+        getrandom::fill(&mut bytes).ok().map(|()| bytes)
+    }
 }
 
 impl Timers for CoreEnv {
@@ -568,6 +574,9 @@ impl Net for CoreEnv {
     }
     fn close(&mut self, conn: ConnId, after_flush: bool) {
         self.net(|transport, io| transport.close(io, conn, after_flush));
+    }
+    fn protect(&mut self, conn: ConnId, protection: crate::Protection) {
+        self.net(|transport, io| transport.protect(io, conn, protection));
     }
     fn expect(&mut self, conn: ConnId, request: u64, into: IoBuf) {
         self.transport.expect(conn, request, into);

@@ -6,7 +6,7 @@
 use super::ring::Ring;
 use super::stats::CoreStats;
 use crate::buf::{Arena, IoBuf};
-use crate::env::{CloseReason, ConnId, Event, Frame, Framing, Full, Mono, NetError, Token};
+use crate::env::{CloseReason, ConnId, Event, Frame, Framing, Full, Mono, NetError, Protection, Token};
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
@@ -56,6 +56,12 @@ pub trait Transport {
     fn send_bytes(&mut self, io: &mut TransportIo<'_>, conn: ConnId, bytes: IoBuf) -> Result<(), Full>;
     /// See `Net::close`.
     fn close(&mut self, io: &mut TransportIo<'_>, conn: ConnId, after_flush: bool);
+    /// See `Net::protect`. A transport that cannot encrypt ends the connection instead.
+    fn protect(&mut self, io: &mut TransportIo<'_>, conn: ConnId, protection: Protection) {
+        if !matches!(protection, Protection::Clear) {
+            self.close(io, conn, false);
+        }
+    }
     /// See `Net::expect`.
     fn expect(&mut self, conn: ConnId, request: u64, into: IoBuf);
     /// See `Net::unsent`.

@@ -1,9 +1,11 @@
-//! The side of a session that listens.
+//! One connection on the side that listens. The core's `Gate` moves it on.
 
-use super::{Greeting, Identity};
-use crate::{Frame, Mono};
+use super::Ciphers;
+use crate::{ConnId, Mono};
+use std::net::SocketAddr;
+use wire::SessionId;
+use wire::access::{Caller, Denial, SecretId};
 use wire::control::Role;
-use wire::{SessionId, Status};
 
 /// How long an accepted connection may take to say hello, in milliseconds.
 const HELLO_TIMEOUT_MS: u64 = 5_000;
@@ -11,22 +13,60 @@ const HELLO_TIMEOUT_MS: u64 = 5_000;
 /// A connection that a peer has opened.
 #[derive(Debug)]
 pub struct Accepted {
-    since: Mono,
-    role: Option<Role>,
-    session: SessionId,
-    features: u8,
+    pub(super) conn: ConnId,
+    pub(super) from: SocketAddr,
+    pub(super) since: Mono,
+    pub(super) role: Option<Role>,
+    pub(super) session: SessionId,
+    pub(super) features: u8,
+    pub(super) caller: Caller,
+    pub(super) secret: Option<SecretId>,
+    /// From the first step of the proof until the hello is answered.
+    pub(super) ciphers: Option<Box<Ciphers>>,
+    /// One of the two sides always wants encryption on this kind of connection.
+    pub(super) needs_encryption: bool,
+    pub(super) is_encrypted: bool,
+    /// What the answer to its hello is to say.
+    pub(super) denial: Option<Denial>,
 }
 
 impl Accepted {
-    /// One that has just been accepted.
-    pub fn new(now: Mono) -> Self {
-        Self { since: now, role: None, session: SessionId(0), features: 0 }
+    pub(super) fn new(conn: ConnId, from: SocketAddr, now: Mono) -> Self {
+        Self {
+            conn,
+            from,
+            since: now,
+            role: None,
+            session: SessionId(0),
+            features: 0,
+            caller: Caller::Keyless,
+            secret: None,
+            ciphers: None,
+            needs_encryption: false,
+            is_encrypted: false,
+            denial: None,
+        }
     }
 
-    /// Who the peer is; `None` until it is let in. Until then its frames go to `Identity::check_caller`.
+    /// Who the peer is; `None` until it is let in. Until then its frames go to `Gate::hear`.
     #[inline]
     pub fn role(&self) -> Option<Role> {
         self.role
+    }
+
+    /// Where it comes from.
+    pub fn from(&self) -> SocketAddr {
+        self.from
+    }
+
+    /// What it has proved.
+    pub fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
+    /// With which secret.
+    pub fn secret(&self) -> Option<SecretId> {
+        self.secret
     }
 
     /// The peer's running instance; 0 until it is let in.
@@ -42,22 +82,5 @@ impl Accepted {
     /// Whether the peer has taken too long to say hello.
     pub fn is_overdue(&self, now: Mono) -> bool {
         self.role.is_none() && now > self.since.plus_ms(HELLO_TIMEOUT_MS)
-    }
-
-    /// The answer to a hello, for the owner to send; `None` when memory is short. `Status::Ok` lets the caller in; after
-    /// any other the owner closes the connection.
-    pub fn answer(
-        &mut self,
-        me: &Identity,
-        caller: &Greeting,
-        incarnation: u64,
-        status: Status,
-    ) -> Option<Frame> {
-        if status == Status::Ok {
-            self.role = Some(caller.hello.role);
-            self.session = caller.hello.session;
-            self.features = caller.header.flags;
-        }
-        me.hello(caller.header.request, incarnation, status)
     }
 }

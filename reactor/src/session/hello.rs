@@ -3,6 +3,7 @@
 use crate::Frame;
 use crate::frames::{attach, bytes_of};
 use thiserror::Error;
+use wire::access::{Denial, Key, SessionClaim};
 use wire::control::{Hello, Role};
 use wire::{ClusterId, FrameKind, GroupId, Header, NodeId, SessionId, Status};
 
@@ -23,6 +24,12 @@ pub struct Identity<'a> {
     pub features: u8,
     /// The features that another node must know.
     pub required: u8,
+    /// What it proves when it calls. With a key it talks to nobody who does not know that key.
+    pub key: Option<Key>,
+    /// What a client's session is derived from.
+    pub claim: SessionClaim,
+    /// This is a control connection: with a key, it is always encrypted.
+    pub encrypts: bool,
 }
 
 /// A hello as it was received.
@@ -32,6 +39,13 @@ pub struct Greeting {
     pub hello: Hello,
     /// Its header, with the sender's metadata group and features.
     pub header: Header,
+}
+
+impl Greeting {
+    /// Of an answer: whether the caller's key is less than an administrator's.
+    pub fn restricts(&self) -> bool {
+        self.header.block != 0
+    }
 }
 
 /// Why the answer to a hello does not open a session.
@@ -49,6 +63,9 @@ pub enum Refusal {
     /// The peer refuses this side.
     #[error("it refuses the connection: {0}")]
     Refused(Status),
+    /// The peer wants another key than this side has, or has not proved that it knows this one. It may name its cluster.
+    #[error("{0}")]
+    Denied(Denial, Option<ClusterId>),
     /// The peer does not know a required feature.
     #[error("its version is too old")]
     TooOld,
@@ -70,7 +87,8 @@ pub fn parse_hello(frame: &Frame) -> Option<Hello> {
 impl Identity<'_> {
     /// One that names no group and no features, and requires none.
     pub fn new(cluster: Option<ClusterId>, role: Role, session: SessionId) -> Self {
-        Self { cluster, role, session, group: None, predecessors: None, features: 0, required: 0 }
+        let (group, predecessors, features, required, key, claim, encrypts) = Default::default();
+        Self { cluster, role, session, group, predecessors, features, required, key, claim, encrypts }
     }
 
     pub(super) fn hello(&self, request: u64, incarnation: u64, status: Status) -> Option<Frame> {
@@ -91,9 +109,8 @@ impl Identity<'_> {
         header.flags & self.required != self.required
     }
 
-    /// Checks the first frame of an accepted connection: who calls, and `Status::Ok` or why it is refused. `None` when
-    /// the frame is no hello. The owner may have further reasons to refuse, and then calls `Accepted::answer`.
-    pub fn check_caller(&self, frame: &Frame) -> Option<(Greeting, Status)> {
+    /// Who calls, and `Status::Ok` or why it is refused. `None` when the frame is no hello.
+    pub(super) fn check_caller(&self, frame: &Frame) -> Option<(Greeting, Status)> {
         let (hello, header) = (parse_hello(frame)?, frame.header);
         let status = match (hello.cluster, hello.role) {
             (Some(_), _) | (None, Role::Node(_)) if hello.cluster != self.cluster => Status::WrongCluster,
@@ -108,6 +125,9 @@ impl Identity<'_> {
     pub(super) fn check_answer(&self, frame: &Frame, node: Option<NodeId>) -> Result<Greeting, Refusal> {
         let (hello, header) = (parse_hello(frame).ok_or(Refusal::Malformed)?, frame.header);
         let (status, is_client) = (Status::from_u8(hello.refused), self.role == Role::Client);
+        if let Some(denial) = Denial::from_number(header.blocks) {
+            return Err(Refusal::Denied(denial, hello.cluster));
+        }
         // A node may stop over another group, so it goes by the reason that the peer gives, if there is one.
         let other_group = self.is_other_group(&header) && (is_client || status == Status::Ok);
         Err(match (self.cluster, hello.cluster) {

@@ -1,8 +1,11 @@
 //! The side of a session that connects.
 
-use super::{Greeting, Identity, Refusal, Wait};
-use crate::{ConnId, Env, Frame, Framing, Mono, frames};
+use super::proof::{self, Sealed};
+use super::{Ciphers, Greeting, Identity, Refusal, Wait};
+use crate::{ConnId, Env, Frame, Framing, Mono, Protection, frames};
+use snow::HandshakeState;
 use std::net::SocketAddr;
+use wire::access::{Denial, Key};
 use wire::{FrameKind, Header, NodeId, Status};
 
 /// How far a link is.
@@ -15,7 +18,7 @@ pub enum Stage {
     },
     /// The transport is connecting.
     Connecting(ConnId),
-    /// The hello is sent and not answered.
+    /// The hello, or the proof before it, is sent and not answered.
     Greeting(ConnId),
     /// Ready.
     Up(ConnId),
@@ -48,6 +51,15 @@ pub struct Patience {
     pub answer_ms: u64,
 }
 
+/// How far the proof of a secret is.
+#[derive(Debug)]
+enum Proving {
+    /// The handshake has begun. The hello with this incarnation is next.
+    Handshake(Box<HandshakeState>, u64),
+    /// The hello is sent.
+    Hello(Box<Ciphers>),
+}
+
 /// An outgoing connection, and those that follow it. The owner passes on the events of `conn`.
 #[derive(Debug)]
 pub struct Link {
@@ -56,11 +68,15 @@ pub struct Link {
     pub failures: u32,
     last_heard: Mono,
     pinged: Option<Wait>,
+    /// What the connection was made with.
+    key: Option<Key>,
+    proving: Option<Proving>,
 }
 
 impl Default for Link {
     fn default() -> Self {
-        Self { stage: Stage::Down { retry_at: Mono(0) }, failures: 0, last_heard: Mono(0), pinged: None }
+        let stage = Stage::Down { retry_at: Mono(0) };
+        Self { stage, failures: 0, last_heard: Mono(0), pinged: None, key: None, proving: None }
     }
 }
 
@@ -94,19 +110,43 @@ impl Link {
         conn
     }
 
-    /// Takes `Event::Connected`, and says hello. False when the connection was closed meanwhile: it says nothing then,
+    /// Takes `Event::Connected`, and says hello or begins the proof. False when the connection was closed meanwhile: it says nothing then,
     /// and `incarnation` is unused.
     pub fn connected(&mut self, env: &mut dyn Env, me: &Identity, incarnation: u64) -> bool {
         let Stage::Connecting(conn) = self.stage else { return false };
         self.stage = Stage::Greeting(conn);
         self.heard(env.now());
-        if me.hello(0, incarnation, Status::Ok).is_none_or(|hello| env.send(conn, hello).is_err()) {
-            self.close(env);
-        }
+        (self.key, self.proving) = (me.key, None);
+        let first = match me.key {
+            None => me.hello(0, incarnation, Status::Ok),
+            Some(key) => proof::begin(env, key).map(|(first, noise)| {
+                env.protect(conn, Protection::Pending);
+                self.proving = Some(Proving::Handshake(noise, incarnation));
+                first
+            }),
+        };
+        self.send_or_close(env, conn, first);
         true
     }
 
-    /// Takes the answer to the hello, which must come from `node` if that is given. The link is then up, or closing after
+    fn send_or_close(&mut self, env: &mut dyn Env, conn: ConnId, frame: Option<Frame>) {
+        if frame.is_none_or(|frame| env.send(conn, frame).is_err()) {
+            self.close(env);
+        }
+    }
+
+    /// Whether the first step of the proof is unanswered. Nodes that know no keys close the connection then.
+    pub fn awaits_handshake(&self) -> bool {
+        matches!((self.stage, &self.proving), (Stage::Greeting(_), Some(Proving::Handshake(..))))
+    }
+
+    /// The connection, if it was made with another key than this one. The owner replaces it before nodes drop the old key.
+    pub fn outdated(&self, key: Option<Key>) -> Option<ConnId> {
+        let (Stage::Greeting(conn) | Stage::Up(conn)) = self.stage else { return None };
+        (self.key != key).then_some(conn)
+    }
+
+    /// Takes a frame of the proof or the answer to the hello, which must come from `node` if that is given. The link is then up, or closing after
     /// a refusal. `None` when the frame decides nothing.
     pub fn answered(
         &mut self,
@@ -117,7 +157,39 @@ impl Link {
     ) -> Option<Result<Greeting, Refusal>> {
         let Stage::Greeting(conn) = self.stage else { return None };
         self.heard(env.now());
-        let answer = me.check_answer(frame, node);
+        let failed = Refusal::Denied(Denial::BadProof, None);
+        let answer = match self.proving.take() {
+            None => me.check_answer(frame, node),
+            Some(_) if frame.header.kind == FrameKind::ProofReply && frame.header.status != Status::Ok => {
+                let denial = u16::try_from(frame.header.block).ok().and_then(Denial::from_number);
+                Err(denial
+                    .map_or(Refusal::Refused(frame.header.status), |denial| Refusal::Denied(denial, None)))
+            }
+            Some(Proving::Handshake(mut noise, incarnation)) => match proof::finish(&mut noise, frame) {
+                Some(mut ciphers) => {
+                    let hello = me.hello(0, incarnation, Status::Ok).and_then(|hello| {
+                        Sealed { hello, encrypts: me.encrypts, claim: me.claim }
+                            .seal(FrameKind::Proof, &mut ciphers.send)
+                    });
+                    self.proving = Some(Proving::Hello(Box::new(ciphers)));
+                    self.send_or_close(env, conn, hello);
+                    return None;
+                }
+                None => Err(failed),
+            },
+            Some(Proving::Hello(mut ciphers)) => {
+                let sealed = Sealed::open(frame, FrameKind::ProofReply, &mut ciphers.receive);
+                let sealed = sealed.filter(|sealed| sealed.encrypts || !me.encrypts).ok_or(failed);
+                sealed.and_then(|Sealed { hello, encrypts, .. }| {
+                    let greeting = me.check_answer(&hello, node)?;
+                    env.protect(
+                        conn,
+                        if encrypts { Protection::Encrypted(ciphers) } else { Protection::Clear },
+                    );
+                    Ok(greeting)
+                })
+            }
+        };
         match answer {
             Ok(_) => self.stage = Stage::Up(conn),
             Err(_) => self.close(env),
@@ -179,8 +251,10 @@ impl Link {
             Some(true) => self.close(env),
             None if now >= self.last_heard.plus_ms(patience.ping_after_ms) => {
                 self.pinged = Some(Wait::new(now));
-                // Refused when the queue is full: then the frames in it serve as well.
-                let _ = env.send(conn, frames::bare(Header::new(FrameKind::Ping, 0)));
+                // Refused when the queue is full: then the frames in it serve as well. So does a proof, which nothing may cut into.
+                if self.proving.is_none() {
+                    let _ = env.send(conn, frames::bare(Header::new(FrameKind::Ping, 0)));
+                }
             }
             Some(false) | None => {}
         }

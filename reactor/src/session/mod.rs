@@ -1,19 +1,24 @@
 //! The session layer: how a framed connection gets from "connected" to "ready", for data cores, control cores and
 //! clients alike.
 //!
-//! The side that connects has a `Link`, the side that listens an `Accepted`. Each says who it is in a hello, which the
-//! other checks against its own `Identity`. There is no other way for a link to be `Stage::Up`, or for an accepted
-//! connection to have a role. From then on the owner sends and receives by itself, and frames do not pass through here.
+//! The side that connects has a `Link`, the side that listens a `Gate` and an `Accepted`. Each says who it is in a hello, which the
+//! other checks against its own `Identity`. A caller with a secret proves it first (`proof`). There is no other way for a link to be
+//! `Stage::Up`, or for an accepted connection to have a role. From then on the owner sends and receives by itself, and frames do not pass through here.
 //!
 //! Owners decide whom to connect to, how long to wait, and what becomes of requests in flight when a connection ends.
 //! Like them, this layer knows the world only through `Env`.
 
 mod accepted;
+mod cipher;
+mod gate;
 mod hello;
 mod link;
+mod proof;
 mod wait;
 
 pub use accepted::Accepted;
+pub use cipher::{Cipher, Ciphers, MESSAGE_BYTES_MAX, TAG_BYTES};
+pub use gate::{Denials, Gate, Heard, WAITING_MAX};
 pub use hello::{Greeting, Identity, Refusal, hello_frame, parse_hello};
 pub use link::{Backoff, Link, Patience, Stage};
 pub use wait::Wait;

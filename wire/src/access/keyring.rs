@@ -41,7 +41,7 @@ pub struct NodeSecrets {
     pub admits_keyless_nodes: bool,
     /// As it was heard last.
     pub policy: Policy,
-    /// The revision of the last record that it follows. Older ones are passed over.
+    /// The revision of the last record that it follows: a copy of the metadata that is older is not believed.
     pub revision: Revision,
 }
 
@@ -62,10 +62,6 @@ impl NodeSecrets {
     pub fn key(&self) -> Option<Key> {
         let own = self.held.iter().find(|secret| Some(secret.id()) == self.calls_with);
         own.map(|secret| Key::new(self.cluster, *secret))
-    }
-
-    pub(super) fn newest(&self) -> Option<Key> {
-        self.held.last().map(|secret| Key::new(self.cluster, *secret))
     }
 }
 
@@ -168,12 +164,24 @@ pub enum Denial {
     /// Its key was made for another cluster.
     #[error("the key is of another cluster")]
     OtherCluster = 6,
+    /// The image is a clone, and its key may not read an ancestor.
+    #[error(
+        "it is a clone, and this key may not read its parent: allow that with --also-read, or flatten it"
+    )]
+    NoRightToParent = 7,
 }
 
 impl Denial {
     /// All of them, by their numbers.
-    pub const ALL: [Self; 6] =
-        [Self::NoKey, Self::UnknownKey, Self::NoRight, Self::OpenCluster, Self::BadProof, Self::OtherCluster];
+    pub const ALL: [Self; 7] = [
+        Self::NoKey,
+        Self::UnknownKey,
+        Self::NoRight,
+        Self::OpenCluster,
+        Self::BadProof,
+        Self::OtherCluster,
+        Self::NoRightToParent,
+    ];
 
     /// The one with this number.
     #[doc(hidden)]
@@ -187,7 +195,7 @@ impl Denial {
         match self {
             Self::NoKey => "no_key",
             Self::UnknownKey => "unknown_key",
-            Self::NoRight => "no_right",
+            Self::NoRight | Self::NoRightToParent => "no_right",
             Self::OpenCluster => "open_cluster",
             Self::BadProof => "bad_proof",
             Self::OtherCluster => "other_cluster",

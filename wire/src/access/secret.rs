@@ -200,7 +200,7 @@ impl Key {
     /// Of this cluster.
     #[doc(hidden)]
     pub fn new(cluster: ClusterId, secret: Secret) -> Self {
-        Self { cluster: (cluster.0 >> 96) as u32, secret }
+        Self { cluster: cluster.tag(), secret }
     }
 
     /// Of the cluster whose identity begins with these bits.
@@ -239,7 +239,7 @@ impl FromStr for Key {
     fn from_str(text: &str) -> Result<Self, KeyError> {
         let text = text.trim_start_matches('\u{feff}');
         if let Ok(node) = serde_json::from_str::<NodeSecrets>(text) {
-            return node.key().or(node.newest()).ok_or(KeyError::Empty);
+            return node.key().ok_or(KeyError::Empty);
         }
         let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
         let line = lines.next().ok_or(KeyError::Empty)?.trim_matches(['"', '\'']).to_lowercase();

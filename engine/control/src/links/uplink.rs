@@ -7,6 +7,7 @@ use crate::server::Me;
 use reactor::session::Refusal;
 use reactor::{CloseReason, ConnId, Env, Frame, Mono};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use wire::access::{Denial, Key};
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
 use wire::subscription::{Assembled, Assembler};
 use wire::{ClusterId, GroupId, NodeId, Revision, Status};
@@ -24,6 +25,8 @@ pub enum UplinkOut {
     OtherCluster(ClusterId),
     /// This voter belongs to another metadata group.
     OtherGroup(NodeId, Option<GroupId>),
+    /// This voter has another secret.
+    Denied(NodeId, Denial),
 }
 
 /// What an uplink leaves behind.
@@ -155,6 +158,12 @@ impl Uplink {
     /// Tries the next voter.
     pub fn give_up(&mut self, env: &mut dyn Env) {
         self.link.drop_connection(env);
+    }
+
+    /// See `Link::call_with`.
+    pub fn call_with(&mut self, env: &mut dyn Env, key: Option<Key>) {
+        self.link.call_with(env, key);
+        self.beside.iter_mut().for_each(|beside| beside.link.call_with(env, key));
     }
 
     /// This node needs no uplink any more.
@@ -344,6 +353,9 @@ impl Uplink {
             Linked::Up => self.begin(env),
             Linked::Message(msg) => self.on_message(env, msg),
             Linked::Refused(Refusal::OtherCluster(theirs)) => self.out.push(UplinkOut::OtherCluster(theirs)),
+            Linked::Refused(Refusal::Denied(why, _)) => {
+                self.out.push(UplinkOut::Denied(self.link.peer(), why))
+            }
             Linked::Refused(Refusal::OtherGroup(theirs)) => {
                 self.out.push(UplinkOut::OtherGroup(self.link.peer(), theirs));
             }

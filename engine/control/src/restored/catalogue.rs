@@ -19,6 +19,7 @@ use placement::restored::{Age, HELD, Known, RESTORED, Restored, Source};
 use placement::{DiskRecord, NextId, key};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use wire::access::{Clients, Policy};
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{Epoch, NodeId, Revision};
 
@@ -56,6 +57,13 @@ impl Catalogue {
 
     pub(super) fn newer(known: Option<Arc<Self>>, offered: Arc<Self>) -> Arc<Self> {
         known.filter(|known| !offered.age.is_newer_than(&known.age)).unwrap_or(offered)
+    }
+
+    /// Whether the cluster let nobody in without a key.
+    pub fn is_closed(&self) -> bool {
+        self.backup
+            .get::<Policy>(placement::access::ACCESS)
+            .is_some_and(|policy| policy.clients == Clients::Keys)
     }
 
     /// Whether it is of a time before this group, and of its own past.

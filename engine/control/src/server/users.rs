@@ -8,7 +8,7 @@ use placement::{Access, Handle, ImageUser, Introduction, Program, USERS, key, us
 use reactor::WallMs;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use wire::control::{ControlMsg, KeyValue, MetaReply, MetaRequest, Role};
+use wire::control::{KeyValue, MetaReply, Role};
 use wire::{ImageId, Layer, NodeId, Revision, SessionId};
 
 /// Bytes that a client may say of itself: the numbers of as many images as it can open, and some names.
@@ -20,7 +20,7 @@ const ANSWER_BYTES_MAX: usize = 768 << 10;
 pub(super) struct Uses {
     from: SocketAddr,
     session: SessionId,
-    program: Option<Program>,
+    pub(super) program: Option<Program>,
     /// The images that it says it has open, and since when; `None` if it says nothing.
     images: Option<BTreeMap<ImageId, WallMs>>,
     /// Keys of single images that it follows, or of their names, and since when. As bounded as subscriptions are.
@@ -117,25 +117,20 @@ impl Server {
         self.clients().flat_map(Uses::snapshots).copied()
     }
 
-    /// The answer to a message that asks for a range below `USERS`.
-    pub(super) fn users_asked(&self, me: NodeId, mirror: &Mirror, msg: &ControlMsg) -> Option<ControlMsg> {
-        match msg {
-            ControlMsg::Meta { ticket, request: MetaRequest::Range { prefix, limit } }
-                if prefix.starts_with(USERS) =>
-            {
-                let reply = self.users(me, mirror, prefix, *limit);
-                Some(ControlMsg::MetaReply { ticket: *ticket, reply })
-            }
-            _ => None,
-        }
-    }
-
-    fn users(&self, me: NodeId, mirror: &Mirror, prefix: &str, limit: u32) -> MetaReply {
+    /// The answer to a range below `USERS`.
+    pub(super) fn users(
+        &self,
+        me: NodeId,
+        mirror: &Mirror,
+        prefix: &str,
+        limit: u32,
+        sees: impl Fn(&str) -> bool,
+    ) -> MetaReply {
         let mut found = BTreeMap::new();
         for uses in self.clients() {
             for (image, since) in uses.images(mirror) {
                 let key = user_key(image, uses.session);
-                if key.starts_with(prefix) {
+                if key.starts_with(prefix) && sees(&key) {
                     let (session, address, program) = (uses.session, uses.from, uses.program.clone());
                     let open = uses.snapshots().range((image, Layer::BASE)..=(image, Layer::MAX));
                     let (access, snapshots) =

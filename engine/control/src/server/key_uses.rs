@@ -1,0 +1,46 @@
+//! When keys were last used.
+
+use crate::mirror::Mirror;
+use crate::view::parse;
+use meta::admin::put;
+use placement::access::{KEY_USE_EVERY_MS, KeyUse, key_of, use_of};
+use reactor::session::Accepted;
+use reactor::{Mono, WallMs};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use wire::access::Caller;
+use wire::control::{Compare, MetaRequest};
+
+/// See the module. Both maps are by name, and as bounded as keys are.
+#[derive(Default)]
+pub(crate) struct KeyUses {
+    unrecorded: BTreeMap<String, SocketAddr>,
+    /// This node writes no record before then, whatever other nodes' clocks make of it.
+    quiet: BTreeMap<String, Mono>,
+}
+
+impl KeyUses {
+    /// A peer has connected, or still is.
+    pub(super) fn saw(&mut self, peer: &Accepted) {
+        if let Caller::Key(key) = peer.caller() {
+            self.unrecorded.insert(key.name.clone(), peer.from());
+        }
+    }
+
+    /// The next record that is due.
+    pub(crate) fn plan(&mut self, mirror: &Mirror, now: Mono, wall: WallMs) -> Option<MetaRequest> {
+        while let Some((name, from)) = self.unrecorded.pop_first() {
+            self.quiet.retain(|_, until| now < *until);
+            let is_due = mirror.get(&use_of(&name)).and_then(parse::<KeyUse>).is_none_or(|last| {
+                last.at_ms.abs_diff(wall.0) >= KEY_USE_EVERY_MS && !self.quiet.contains_key(&name)
+            });
+            if is_due {
+                let compares = vec![Compare::Exists { key: key_of(&name) }];
+                let writes = vec![put(use_of(&name), &KeyUse { at_ms: wall.0, from }).ok()?];
+                self.quiet.insert(name, now.plus_ms(KEY_USE_EVERY_MS));
+                return Some(MetaRequest::Txn { compares, writes });
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,350 @@
+//! A peer's metadata requests, from their arrival to the answer: what its key allows, what the node answers by itself, and the
+//! entry of the audit trail that goes with a change.
+//!
+//! A restricted key sends no transaction of its own making, but for those that take and give back an image. It sends an *edit*,
+//! which this node plans from its own copy of the keys (`meta::admin::edit`).
+
+use super::sight::{Sight, sees};
+use super::{Server, Session};
+use crate::config::{CLIENT_REQUESTS_MAX, CONN_REQUESTS_MAX};
+use crate::mirror::Mirror;
+use crate::view::{View, parse};
+use meta::admin::edit;
+use meta::admin::join::Grant;
+use meta::{audit, rights};
+use placement::access::{ASK_CALLERS, ASK_EDIT, ASK_IMAGE, ASK_SECRETS, Connected};
+use placement::{USERS, key};
+use reactor::{ConnId, Mono, WallMs};
+use wire::access::{Caller, Denial, KeyRole, NodeSecrets};
+use wire::control::{ControlMsg, KeyValue, MetaReply, MetaRequest, Role, Write};
+use wire::{NodeId, Revision, Status};
+
+/// The longest lease of a restricted key, in milliseconds: longer than the one that holds images.
+const LEASE_MAX_MS: u64 = 10_000;
+/// How long an edit waits for this node's copy to reach the store's revision, which need not have changed a key, in milliseconds.
+const EDIT_WAIT_MS: u64 = 50;
+/// How long the answer to a range waits for this node's copy to have its keys, in milliseconds.
+const RANGE_WAIT_MS: u64 = 2_000;
+
+/// The node, as requests need it.
+pub struct Scene<'a> {
+    pub node: NodeId,
+    pub mirror: &'a Mirror,
+    pub view: &'a View,
+    pub secrets: Option<&'a NodeSecrets>,
+    pub now: Mono,
+    pub wall: WallMs,
+}
+
+/// What is done with the store's answer.
+enum Then {
+    /// It is passed on.
+    Pass,
+    /// The peer gets at most this many of the keys that it sees.
+    Filter(u32),
+    /// The node's copy is as new as the store: this edit is planned.
+    Plan(String),
+    /// The request has an entry of the audit trail; if that finds no room, this one is sent without. Success is told in these
+    /// words, if there are any.
+    Commit(Option<MetaRequest>, Option<MetaReply>),
+}
+
+/// A request that the store has.
+pub(super) struct Call {
+    conn: ConnId,
+    ticket: u64,
+    then: Then,
+}
+
+/// What becomes of a request.
+enum Next {
+    Answer(MetaReply),
+    Ask(MetaRequest, Then),
+    Deny,
+}
+
+fn one_item(key: &str, value: String, revision: Revision) -> MetaReply {
+    let item = KeyValue { key: key.to_owned(), value, mod_revision: revision, lease: None };
+    MetaReply::Range { revision, items: vec![item], more: false }
+}
+
+fn json(value: &impl serde::Serialize) -> String {
+    serde_json::to_string(value).unwrap_or_default()
+}
+
+impl Session {
+    fn actor(&self) -> audit::Actor {
+        let key = match self.accepted.caller() {
+            Caller::Keyless => "no key",
+            Caller::Node => "root on a node",
+            Caller::Token => "join token",
+            Caller::Key(key) => &key.name,
+        };
+        audit::Actor {
+            key: key.to_owned(),
+            address: self.accepted.from(),
+            program: self.uses.program.clone(),
+        }
+    }
+}
+
+impl Server {
+    /// Takes a request. What the store is to be asked comes out of `take_asked`.
+    pub fn request(&mut self, scene: &Scene<'_>, conn: ConnId, ticket: u64, request: MetaRequest) {
+        let Some(session) = self.sessions.get(&conn) else { return };
+        let next = match &request {
+            MetaRequest::Range { prefix, limit } if prefix.starts_with(USERS) => {
+                let is_seen = |key: &str| sees(&session.accepted, scene.view, key);
+                Next::Answer(self.users(scene.node, scene.mirror, prefix, *limit, is_seen))
+            }
+            _ if session.requests >= CONN_REQUESTS_MAX || self.requests >= CLIENT_REQUESTS_MAX => {
+                Next::Answer(MetaReply::failed(Status::Busy))
+            }
+            _ => self.judge(scene, session, request),
+        };
+        self.requests += 1;
+        self.sessions.entry(conn).and_modify(|session| session.requests += 1);
+        self.go_on(conn, ticket, next);
+    }
+
+    fn judge(&self, scene: &Scene<'_>, session: &Session, request: MetaRequest) -> Next {
+        let peer = &session.accepted;
+        let (sight, own_lease) = (Sight::of(peer, scene.view), peer.session().0);
+        let rights = if let Caller::Key(key) = peer.caller() { Some(&key.rights) } else { None };
+        let holds_images = rights.is_some_and(|rights| rights.role == KeyRole::User && !rights.read_only);
+        match (&request, sight, rights) {
+            (_, Some(Sight::Node), _) => Next::Ask(request, Then::Pass),
+            (MetaRequest::Range { prefix, .. }, ..) if prefix == ASK_SECRETS => {
+                self.give_secrets(scene, session)
+            }
+            (_, None, None) => Next::Deny,
+            (MetaRequest::Range { prefix, .. }, ..) if prefix == ASK_CALLERS => match rights {
+                Some(rights) if rights.role == KeyRole::User => Next::Deny,
+                _ => Next::Answer(self.callers(scene)),
+            },
+            (MetaRequest::Range { prefix, .. }, _, Some(rights)) if prefix.starts_with(ASK_IMAGE) => {
+                let Some(Ok(image)) = prefix.strip_prefix(ASK_IMAGE).map(str::parse) else {
+                    return Next::Deny;
+                };
+                let may = rights::may_open(scene.view, rights, image);
+                Next::Answer(one_item(prefix, json(&may), scene.mirror.revision()))
+            }
+            (MetaRequest::Range { limit, .. }, Some(_), _) => {
+                let then = Then::Filter(*limit);
+                Next::Ask(request, then)
+            }
+            // With the caller's limit, `more` would tell of keys that it does not see.
+            (MetaRequest::Range { prefix, limit }, None, _) => Next::Ask(
+                MetaRequest::Range { prefix: prefix.clone(), limit: u32::MAX },
+                Then::Filter(*limit),
+            ),
+            (MetaRequest::Txn { writes, .. }, Some(sight), _) => {
+                match writes.iter().all(|one| sight.may_write(one)) {
+                    true => self.audited(scene, session, request, None),
+                    false => Next::Deny,
+                }
+            }
+            (MetaRequest::Txn { compares, writes }, None, Some(rights)) => match writes.as_slice() {
+                [Write::Put { key, value, .. }] if key == ASK_EDIT => {
+                    let newest = MetaRequest::Range { prefix: key::CLUSTER.to_owned(), limit: 1 };
+                    Next::Ask(newest, Then::Plan(value.clone()))
+                }
+                _ if rights::may_hold(scene.view, rights, peer.session(), compares, writes) => {
+                    self.audited(scene, session, request, None)
+                }
+                _ => Next::Deny,
+            },
+            (MetaRequest::ChangeVoters { .. } | MetaRequest::CancelVoters, Some(_), _) => {
+                self.note(scene, session, "asked to change", "the metadata voters");
+                Next::Ask(request, Then::Pass)
+            }
+            (
+                MetaRequest::LeaseKeep { lease, ttl_ms: ..=LEASE_MAX_MS }
+                | MetaRequest::LeaseRevoke { lease },
+                None,
+                _,
+            ) if holds_images && *lease == own_lease => Next::Ask(request, Then::Pass),
+            (_, Some(_), _) | (MetaRequest::Voters, ..) => Next::Ask(request, Then::Pass),
+            _ => Next::Deny,
+        }
+    }
+
+    fn place(&self, scene: &Scene<'_>) -> (Revision, NodeId, u64) {
+        self.entries.set(self.entries.get() + 1);
+        (scene.mirror.revision(), scene.node, self.entries.get())
+    }
+
+    /// A transaction with its entry of the audit trail.
+    fn audited(
+        &self,
+        scene: &Scene<'_>,
+        session: &Session,
+        bare: MetaRequest,
+        done: Option<MetaReply>,
+    ) -> Next {
+        let MetaRequest::Txn { compares, writes } = &bare else { return Next::Deny };
+        match audit::entry(scene.mirror, &session.actor(), writes, scene.wall.0, self.place(scene)) {
+            Some(entry) => {
+                let writes = writes.iter().cloned().chain([entry]).collect();
+                Next::Ask(
+                    MetaRequest::Txn { compares: compares.clone(), writes },
+                    Then::Commit(Some(bare), done),
+                )
+            }
+            None => Next::Ask(bare, Then::Commit(None, done)),
+        }
+    }
+
+    /// An entry of its own, for what is no transaction.
+    fn note(&self, scene: &Scene<'_>, session: &Session, action: &str, what: &str) {
+        self.notes.borrow_mut().push(audit::note(
+            &session.actor(),
+            action,
+            what,
+            scene.wall.0,
+            self.place(scene),
+        ));
+    }
+
+    /// A host that joins gets the cluster's secret, once that is on record.
+    fn give_secrets(&self, scene: &Scene<'_>, session: &Session) -> Next {
+        let token = session.accepted.secret().filter(|_| *session.accepted.caller() == Caller::Token);
+        let record = token.map(|token| format!("{}{token}", key::JOIN_TOKENS));
+        let grant: Option<Grant> = record.and_then(|record| scene.mirror.get(&record)).and_then(parse);
+        let holds = |grant: &Grant| {
+            grant.uses_left != Some(0) && (grant.lasts_ms.is_some() || scene.wall.0 < grant.expires_ms)
+        };
+        let Some(secrets) = scene.secrets.filter(|_| grant.as_ref().is_some_and(holds)) else {
+            return Next::Deny;
+        };
+        let entry =
+            audit::note(&session.actor(), "got", "the cluster's secret", scene.wall.0, self.place(scene));
+        let done = one_item(ASK_SECRETS, json(secrets), scene.mirror.revision());
+        let txn = |writes| MetaRequest::Txn { compares: Vec::new(), writes };
+        Next::Ask(txn(vec![entry]), Then::Commit(Some(txn(Vec::new())), Some(done)))
+    }
+
+    fn callers(&self, scene: &Scene<'_>) -> MetaReply {
+        let revision = scene.mirror.revision();
+        let clients =
+            self.sessions.iter().filter(|(_, one)| one.accepted.role() == Some(Role::Client) && !one.closing);
+        let item = |(conn, Session { accepted, uses, .. }): (&ConnId, &Session)| {
+            let key = if let Caller::Key(key) = accepted.caller() { Some(key.name.clone()) } else { None };
+            let one = Connected {
+                address: accepted.from(),
+                program: uses.program.clone(),
+                key,
+                secret: accepted.secret(),
+            };
+            KeyValue {
+                key: format!("{ASK_CALLERS}/{}", conn.0),
+                value: json(&one),
+                mod_revision: revision,
+                lease: None,
+            }
+        };
+        MetaReply::Range { revision, items: clients.map(item).collect(), more: false }
+    }
+
+    fn go_on(&mut self, conn: ConnId, ticket: u64, next: Next) {
+        let reply = match next {
+            Next::Ask(request, then) => {
+                self.last_call += 1;
+                self.calls.insert(self.last_call, Call { conn, ticket, then });
+                return self.asked.push((self.last_call, request));
+            }
+            Next::Answer(reply) => reply,
+            Next::Deny => {
+                self.deny(conn);
+                MetaReply::failed(Status::DENIED)
+            }
+        };
+        self.requests = self.requests.saturating_sub(1);
+        if let Some(session) = self.sessions.get_mut(&conn) {
+            session.requests = session.requests.saturating_sub(1);
+            self.send_msg(conn, &ControlMsg::MetaReply { ticket, reply });
+        }
+    }
+
+    pub(super) fn deny(&mut self, conn: ConnId) {
+        if let Some(session) = self.sessions.get(&conn) {
+            self.gate.denials.add(Denial::NoRight, session.accepted.from());
+        }
+    }
+
+    /// What the store is to be asked, each with the number that `reply` wants.
+    pub fn take_asked(&mut self) -> Vec<(u64, MetaRequest)> {
+        let writes = self.notes.take();
+        if !writes.is_empty() {
+            self.asked.push((0, MetaRequest::Txn { compares: Vec::new(), writes }));
+        }
+        std::mem::take(&mut self.asked)
+    }
+
+    /// The store has answered. The connection may be gone.
+    pub fn reply(&mut self, scene: &Scene<'_>, number: u64, reply: MetaReply) {
+        if let Some(call) = self.calls.remove(&number) {
+            self.answered(scene, (call, reply, scene.now));
+        }
+    }
+
+    /// Goes on with the answers that have waited for this node's copy of the keys.
+    pub fn resume(&mut self, scene: &Scene<'_>) {
+        std::mem::take(&mut self.waiting).into_iter().for_each(|answer| self.answered(scene, answer));
+    }
+
+    fn answered(&mut self, scene: &Scene<'_>, (call, reply, since): (Call, MetaReply, Mono)) {
+        let Some(session) = self.sessions.get(&call.conn).filter(|session| !session.closing) else {
+            return self.go_on(call.conn, call.ticket, Next::Answer(reply));
+        };
+        let peer = &session.accepted;
+        // Rights go by the node's copy, which has to know the images that the answer speaks of.
+        let (needed, wait_ms) = match (&call.then, &reply) {
+            (Then::Filter(_), MetaReply::Range { items, .. }) if peer.caller().is_restricted() => {
+                (items.iter().map(|item| item.mod_revision).max(), RANGE_WAIT_MS)
+            }
+            (Then::Plan(_), MetaReply::Range { revision, .. }) => (Some(*revision), EDIT_WAIT_MS),
+            _ => (None, 0),
+        };
+        let lags = needed.is_some_and(|needed| scene.mirror.revision() < needed || !scene.mirror.is_ready());
+        if lags && scene.now < since.plus_ms(wait_ms) {
+            return self.waiting.push((call, reply, since));
+        }
+        let next = match (call.then, reply, peer.caller()) {
+            (Then::Plan(json), MetaReply::Range { .. }, Caller::Key(key)) if scene.mirror.is_ready() => {
+                let answer = edit::answer(scene.mirror, scene.view, &key.rights, &json, scene.wall.0);
+                let (is_denied, done) =
+                    (answer.is_denied, one_item(ASK_EDIT, answer.reply, scene.mirror.revision()));
+                let next = match answer.txn {
+                    Some(txn) => self.audited(scene, session, txn, Some(done)),
+                    None => Next::Answer(done),
+                };
+                if is_denied {
+                    self.deny(call.conn);
+                }
+                next
+            }
+            // Nothing has been done, whatever became of the read.
+            (Then::Plan(_), ..) => Next::Answer(MetaReply::failed(Status::NotActive)),
+            (Then::Filter(_), ..) if lags => Next::Answer(MetaReply::failed(Status::NotActive)),
+            (Then::Filter(limit), MetaReply::Range { revision, mut items, mut more }, caller) => {
+                items.retain(|item| sees(peer, scene.view, &item.key));
+                if caller.is_restricted() {
+                    more |= items.len() > limit as usize;
+                    items.truncate(limit as usize);
+                }
+                Next::Answer(MetaReply::Range { revision, items, more })
+            }
+            (Then::Commit(Some(bare), done), MetaReply::Failed { status }, _)
+                if matches!(Status::from_u8(status), Status::NoSpace | Status::Invalid) =>
+            {
+                Next::Ask(bare, Then::Commit(None, done))
+            }
+            (Then::Commit(_, Some(MetaReply::Range { items, .. })), MetaReply::Applied { revision }, _) => {
+                Next::Answer(MetaReply::Range { revision, items, more: false })
+            }
+            (_, reply, _) => Next::Answer(reply),
+        };
+        self.go_on(call.conn, call.ticket, next);
+    }
+}
