@@ -11,6 +11,7 @@ pub mod change;
 pub mod clones;
 pub mod codes;
 pub mod disks;
+pub mod edit;
 pub mod forecast;
 pub mod generations;
 pub mod images;
@@ -29,7 +30,7 @@ use placement::{
     FailureDomain, Image, ImageState, Limits, NextId, PG_COUNT_MAX, PlacementError, Pool, ScrubDepth,
     ScrubPlan, ScrubRecord, Topology, assign, key,
 };
-use serde::Serialize;
+use serde::{Deserialize, Deserializer, Serialize};
 use thiserror::Error;
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{BLOCK_BYTES, ImageId, NodeId, PgId, PoolId, Revision, SECTOR_BYTES, Status};
@@ -45,8 +46,20 @@ pub const PGS_PER_SLICE: u64 = 16;
 /// PGs of a new pool when nothing is said, at least and at most.
 pub const DEFAULT_PGS: std::ops::RangeInclusive<u64> = 16..=1024;
 
-/// Why an administrator's request cannot be fulfilled.
-#[derive(Clone, PartialEq, Eq, Debug, Error)]
+/// What sort of thing an error is about.
+type Noun = &'static str;
+
+/// Reads one of those that an edit can name.
+fn noun<'de, D: Deserializer<'de>>(from: D) -> Result<Noun, D::Error> {
+    let text = String::deserialize(from)?;
+    Ok(["image", "pool", "snapshot", edit::claim::NOUN]
+        .into_iter()
+        .find(|noun| *noun == text)
+        .unwrap_or("record"))
+}
+
+/// Why an administrator's request cannot be fulfilled. What an edit can meet crosses the wire.
+#[derive(Clone, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 pub enum AdminError {
     /// Not a name.
     #[error(
@@ -57,7 +70,8 @@ pub enum AdminError {
     #[error("{kind} {name:?} exists already")]
     Exists {
         /// `pool` or `image`.
-        kind: &'static str,
+        #[serde(deserialize_with = "noun")]
+        kind: Noun,
         /// The name.
         name: String,
     },
@@ -65,7 +79,8 @@ pub enum AdminError {
     #[error("there is no {kind} {name:?}{}", hint(.known))]
     NotFound {
         /// `pool` or `image`.
-        kind: &'static str,
+        #[serde(deserialize_with = "noun")]
+        kind: Noun,
         /// The name.
         name: String,
         /// Some that exist.
@@ -75,7 +90,8 @@ pub enum AdminError {
     #[error("{kind} {name:?} is being removed")]
     Removing {
         /// `pool` or `image`.
-        kind: &'static str,
+        #[serde(deserialize_with = "noun")]
+        kind: Noun,
         /// The name.
         name: String,
     },
@@ -87,6 +103,7 @@ pub enum AdminError {
     },
     /// The pool cannot be placed on the nodes that are registered.
     #[error("{0}")]
+    #[serde(skip)]
     Placement(#[from] PlacementError),
     /// See [`COPIES_MAX`].
     #[error("cannot keep {0} copies: a pool has at most {COPIES_MAX}")]
@@ -114,6 +131,7 @@ pub enum AdminError {
     StillUp(NodeId),
     /// The other nodes lack the failure domains for a drain.
     #[error("cannot drain node {node}: pool {pool} keeps its copies there: {why}")]
+    #[serde(skip)]
     NoRoom {
         /// The node.
         node: NodeId,
@@ -139,6 +157,7 @@ pub enum AdminError {
         "placement group(s) {} have no other complete copy that is up, or too few other shards. Images with parts there: {}. --accept-data-loss gives that up",
         some_of(.pgs), some_of(.images)
     )]
+    #[serde(skip)]
     LastCopy {
         /// Where.
         pgs: Vec<PgId>,
@@ -190,20 +209,29 @@ pub enum AdminError {
         /// Wanted size.
         wanted: u64,
     },
+    /// The caller's key lacks a right. The text begins with a verb.
+    #[error("this key may not {0}")]
+    Denied(String),
+    /// A node and a client do not understand each other.
+    #[error("the request or its answer cannot be read: {0}")]
+    Unreadable(String),
     /// A value in the store is not what it should be.
     #[error("the metadata under {0} cannot be read; see `drystone meta get`")]
     Damaged(String),
     /// The store did not answer.
     #[error("metadata store: {0}")]
+    #[serde(skip)]
     Store(Status),
     /// A snapshot or clone stands in the way, or cannot be made.
     #[error(transparent)]
     Layers(#[from] snapshots::LayerError),
     /// An erasure code cannot be had, or stands in the way.
     #[error(transparent)]
+    #[serde(skip)]
     Code(#[from] codes::CodeRefusal),
     /// A host is not admitted.
     #[error(transparent)]
+    #[serde(skip)]
     Join(#[from] join::JoinError),
 }
 

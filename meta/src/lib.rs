@@ -14,6 +14,7 @@ pub mod placing;
 pub mod planted;
 pub mod problems;
 pub mod restored;
+pub mod rights;
 pub mod salvage;
 pub mod space;
 pub mod view;

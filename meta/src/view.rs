@@ -110,7 +110,7 @@ pub struct View {
     named_images: BTreeSet<ImageId>,
     changed_image: Option<ImageId>,
     images_in: BTreeMap<PoolId, usize>,
-    holds: BTreeMap<ImageId, (HoldNumber, bool)>,
+    holds: BTreeMap<ImageId, ((HoldNumber, bool), Revision)>,
     pgs: BTreeMap<PgId, PgEntry>,
     scrubs: BTreeMap<PgId, (ScrubRecord, Revision)>,
     drains: BTreeMap<NodeId, Drain>,
@@ -161,7 +161,8 @@ impl View {
             }
             Some(Key::Image(image)) => self.apply_image(image, item),
             Some(Key::Hold(image)) => {
-                set(&mut self.holds, image, item.and_then(parse).map(|hold: Hold| (hold.number, hold.free)));
+                let hold = item.and_then(parse).map(|hold: Hold| (hold.number, hold.free));
+                set(&mut self.holds, image, hold.zip(item.map(|item| item.mod_revision)));
                 Touched::Hold(image)
             }
             _ => self.apply_unshared(name, item),
@@ -428,7 +429,15 @@ impl View {
     }
     /// Who may change an image: the holder's number, and whether others may, too.
     pub fn hold(&self, image: ImageId) -> Option<(HoldNumber, bool)> {
-        self.holds.get(&image).copied()
+        self.holds.get(&image).map(|(hold, _)| *hold)
+    }
+    /// When that was last written; 0 if never.
+    pub fn hold_revision(&self, image: ImageId) -> Revision {
+        self.holds.get(&image).map_or(Revision(0), |(_, revision)| *revision)
+    }
+    /// The image that the key of a name leads to.
+    pub fn image_at(&self, name_key: &str) -> Option<ImageId> {
+        self.image_names.get(name_key).copied()
     }
     /// What slices hold, while the records are hints.
     pub fn holdings(&self) -> &Holdings {

@@ -5,11 +5,12 @@ use super::{AdminError, Draft, Keys, create_image, image_of, layers_of, reads_cr
 use placement::layers::{self, ANCESTORS_MAX, Layers, Lineage, Parent, key_of};
 use placement::trouble::Job;
 use placement::{Image, key, restored};
+use serde::{Deserialize, Serialize};
 use wire::control::MetaRequest;
 use wire::{ImageId, Layer};
 
 /// A clone to be made.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NewClone {
     /// The parent's image.
     pub image: ImageId,

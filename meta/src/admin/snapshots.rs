@@ -6,6 +6,7 @@ use super::{AdminError, Draft, Keys, check_name, image_of, layers_of, ready, siz
 use crate::planted::Bug;
 use placement::layers::{self, ANCESTORS_MAX, GAPS_MAX, Layers, SNAPSHOTS_MAX, Seen, Snapshot, key_of};
 use placement::{Image, Node, key, restored};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use thiserror::Error;
 use wire::control::{MetaRequest, Write};
@@ -17,7 +18,7 @@ pub const SNAPSHOT_NAME_BYTES_MAX: usize = 255;
 pub const GROUP_MAX: usize = 128;
 
 /// Why snapshots, clones or the trash do not allow something.
-#[derive(Clone, PartialEq, Eq, Debug, Error)]
+#[derive(Clone, PartialEq, Eq, Debug, Error, Serialize, Deserialize)]
 pub enum LayerError {
     /// A node does not know layers.
     #[error("node {0} has version {1}, which knows no snapshots: upgrade or remove it first")]

@@ -1,0 +1,143 @@
+//! What a restricted key sees of the metadata, which images it opens, and the only transactions that it sends by itself. All its
+//! other changes are edits: `admin::edit`.
+
+#[cfg(test)]
+mod tests;
+
+use crate::admin::disks::LOSSES;
+use crate::admin::edit::SENDING;
+use crate::clock::CLOCK;
+use crate::view::View;
+use placement::access::{self, MayOpen};
+use placement::key::{self, Key};
+use placement::layers::{self, ANCESTORS_MAX};
+use placement::{Hold, Successor, USERS, restored, trouble};
+use serde_json::from_str;
+use wire::access::{KeyRole, Right, Rights};
+use wire::control::{Compare, Write};
+use wire::{HoldNumber, ImageId, PoolId, SessionId};
+
+/// What a monitor does not see.
+const SECRET: [&str; 4] = [access::KEYS, access::KEY_USES, key::JOIN_TOKENS, access::SECRETS];
+/// The keys that every user sees.
+const COMMON_KEYS: [&str; 7] =
+    [key::CLUSTER, key::SETTINGS, CLOCK, LOSSES, restored::RESTORED, access::ACCESS, USERS];
+/// The same of prefixes.
+const COMMON_PREFIXES: [&str; 3] = [key::NODES, key::LIVE, layers::SEEN];
+/// The prefixes after which an image's number stands.
+const OF_IMAGES: [&str; 10] = [
+    key::IMAGES,
+    key::HOLDS,
+    layers::LAYERS,
+    layers::SNAPSHOTS,
+    layers::SNAPSHOT_NAMES,
+    layers::OPTIONS,
+    layers::FLATTENING,
+    trouble::STALLED,
+    SENDING,
+    USERS,
+];
+/// Digits of that number.
+const IMAGE_DIGITS: usize = 20;
+/// Writes of one transaction on a hold: the hold, its sign of life, the former hosts, the successor.
+const HOLD_WRITES_MAX: usize = 4;
+/// Longest value of one of them, in bytes: 32 former hosts with the longest names.
+const HOLD_BYTES_MAX: usize = 10 << 10;
+/// How often an image may have changed hands without this node having heard of it.
+const HOLD_SLACK: u64 = 16;
+
+/// The image whose number a key has.
+pub(crate) fn image_of_key(key: &str) -> Option<ImageId> {
+    let (number, rest) =
+        OF_IMAGES.iter().find_map(|prefix| key.strip_prefix(prefix))?.split_at_checked(IMAGE_DIGITS)?;
+    let is_whole =
+        number.bytes().all(|byte| byte.is_ascii_digit()) && (rest.is_empty() || rest.starts_with('/'));
+    number.parse().ok().filter(|_| is_whole)
+}
+
+/// Whether a key with these rights sees a key of the metadata.
+pub fn sees(view: &View, rights: &Rights, key: &str) -> bool {
+    let is_below = |prefixes: &[&str]| prefixes.iter().any(|prefix| key.starts_with(prefix));
+    match rights.role {
+        KeyRole::Admin => return !key.starts_with(access::SECRETS),
+        KeyRole::Monitor => return !is_below(&SECRET),
+        _ => {}
+    }
+    let pool_name = |pool: PoolId| view.pools().get(&pool).map(|pool| pool.name.as_str());
+    if let Some(image) = image_of_key(key).or_else(|| view.image_at(key)) {
+        view.right(rights, image) >= Right::See
+    } else if let Some(Key::Pool(pool) | Key::Pg(wire::PgId { pool, .. })) = Key::of(key) {
+        pool_name(pool).is_some_and(|name| rights.sees_pool(name))
+    } else if let Some(name) = key.strip_prefix(key::POOL_NAMES) {
+        rights.sees_pool(name)
+    } else if let Some(pg) = trouble::parse_lost_key(key) {
+        pool_name(pg.pool).is_some_and(|name| rights.sees_all_of(name))
+    } else {
+        COMMON_KEYS.contains(&key) || is_below(&COMMON_PREFIXES)
+    }
+}
+
+/// Whether a key may read all that an image inherits.
+pub(crate) fn reads_ancestors(view: &View, rights: &Rights, mut image: ImageId) -> bool {
+    for _ in 0..=ANCESTORS_MAX {
+        let parent = match view.layers.images.get(&image) {
+            // A damaged record may hide a parent.
+            Some(None) => return false,
+            record => record.and_then(|record| record.as_ref()?.parent),
+        };
+        match parent {
+            None => return true,
+            Some(parent) if view.right(rights, parent.image) >= Right::Read => image = parent.image,
+            Some(_) => return false,
+        }
+    }
+    false
+}
+
+/// How a key may open an image.
+pub fn may_open(view: &View, rights: &Rights, image: ImageId) -> MayOpen {
+    match view.right(rights, image) {
+        Right::None | Right::See => MayOpen::No,
+        _ if !reads_ancestors(view, rights, image) => MayOpen::NotItsParent,
+        Right::Read => MayOpen::Read,
+        Right::Write => MayOpen::Write,
+    }
+}
+
+/// Whether this is a transaction by which the client library takes, renews or gives back an image that the key may change.
+pub fn may_hold(
+    view: &View,
+    rights: &Rights,
+    session: SessionId,
+    compares: &[Compare],
+    writes: &[Write],
+) -> bool {
+    let [Compare::ModRevision { key: hold_key, revision }] = compares else { return false };
+    let Some(image) = image_of_key(hold_key).filter(|image| *hold_key == key::hold(*image)) else {
+        return false;
+    };
+    let last = view.hold(image).map_or(0, |(number, _)| number.0);
+    let numbers = match revision.cmp(&view.hold_revision(image)) {
+        // Somebody was faster, and the comparison will say so.
+        std::cmp::Ordering::Less => 0..=last.saturating_add(1),
+        std::cmp::Ordering::Equal => last..=last.saturating_add(1),
+        std::cmp::Ordering::Greater => last..=last.saturating_add(1 + HOLD_SLACK),
+    };
+    let is_allowed = |write: &Write| match write {
+        Write::Put { key, value, lease } if value.len() <= HOLD_BYTES_MAX => {
+            match (key.strip_prefix(hold_key.as_str()), lease) {
+                (Some(""), None) => from_str::<Hold>(value)
+                    .is_ok_and(|hold| hold.session == session && numbers.contains(&hold.number.0)),
+                (Some("/alive"), Some(lease)) => *lease == session.0 && *value == session.to_string(),
+                (Some("/was"), None) => from_str::<Vec<(String, HoldNumber)>>(value).is_ok(),
+                (Some("/successor"), None) => from_str::<Successor>(value).is_ok(),
+                _ => false,
+            }
+        }
+        Write::Delete { key } => matches!(key.strip_prefix(hold_key.as_str()), Some("/alive" | "/successor")),
+        _ => false,
+    };
+    view.right(rights, image) == Right::Write
+        && (1..=HOLD_WRITES_MAX).contains(&writes.len())
+        && writes.iter().all(is_allowed)
+}
