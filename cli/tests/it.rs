@@ -5,6 +5,7 @@
 mod aged;
 mod alerts;
 mod attach;
+mod audit;
 mod backup_tools;
 mod bad_input;
 mod broken_disks;

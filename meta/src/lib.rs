@@ -7,6 +7,7 @@
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod admin;
+pub mod audit;
 pub mod clock;
 pub mod date;
 pub mod pg;

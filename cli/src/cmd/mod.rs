@@ -12,6 +12,7 @@ pub mod doctor;
 pub mod explain;
 pub mod found;
 pub mod image;
+mod log;
 mod manual;
 pub mod map;
 pub mod meta;
@@ -77,6 +78,8 @@ pub enum Command {
     Explain(explain::Subject),
     /// List what runs in the background, and what was cut off
     Tasks,
+    /// Show who created, removed, rolled back or changed what, and when
+    Log(log::LogArgs),
     /// Show what is set for the whole cluster, or set it: flags and thresholds
     Set(settings::SetArgs),
     /// Clear a flag, or put a threshold back to its default
@@ -164,6 +167,7 @@ fn dispatch(global: Global, command: Command) -> Result<(), Error> {
         Command::Status(args) => status::run(&global, &args)?,
         Command::Explain(subject) => explain::run(&global, subject)?,
         Command::Tasks => tasks::run(&global)?,
+        Command::Log(args) => log::run(&global, args)?,
         Command::Set(args) => settings::set(&global, &args)?,
         Command::Unset(args) => settings::unset(&global, &args)?,
         Command::Pool(command) => pool::run(&global, command)?,

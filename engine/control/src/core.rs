@@ -99,7 +99,7 @@ impl ControlCore {
             feed: Feed::new(config.node, config.data_cores),
             barrier: Barrier::new(config.data_cores),
             director: Director::new(config.planted),
-            reconciler: Reconciler::new(config.planted),
+            reconciler: Reconciler::new(config.planted, config.meta),
             registrar: Registrar::new(session),
             marks: Marks::default(),
             new_disks: NewDisks::default(),

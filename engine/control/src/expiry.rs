@@ -11,12 +11,13 @@ use crate::date::date;
 use crate::mirror::Mirror;
 use crate::reconciler::Step;
 use crate::view::View;
+use meta::audit;
 use placement::layers::{OPTIONS, TRASH, key_of};
 use placement::{Successor, key};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use wire::ImageId;
 use wire::control::{Compare, KeyValue, MetaRequest, Write};
+use wire::{ImageId, NodeId};
 
 /// The target of the log lines that say what has expired. Nodes print them by default.
 pub const LOG: &str = "expiry";
@@ -75,8 +76,8 @@ fn all<'a>(view: &'a View, mirror: &'a Mirror) -> impl Iterator<Item = Expiring<
     trashed.chain(tokens).chain(admissions)
 }
 
-/// The transactions that are due.
-pub(crate) fn plan(view: &View, mirror: &Mirror, time: Time) -> Vec<Step> {
+/// The transactions that are due. A store that `is_full` has no room for entries of the audit log.
+pub(crate) fn plan(view: &View, mirror: &Mirror, time: Time, is_full: bool) -> Vec<Step> {
     let mut unclaimed: BTreeMap<&str, &KeyValue> = mirror
         .range(COUNTDOWNS)
         .filter_map(|item| Some((item.key.strip_prefix(COUNTDOWNS)?, &**item)))
@@ -90,7 +91,7 @@ pub(crate) fn plan(view: &View, mirror: &Mirror, time: Time) -> Vec<Step> {
             Some(Countdown { expires_ms, ends_ms })
                 if expires_ms <= time.date_ms && ends_ms <= time.running_ms =>
             {
-                one.end(mirror)
+                one.end(mirror, time, is_full)
             }
             Some(_) => None,
         });
@@ -116,13 +117,19 @@ impl Expiring<'_> {
         Some(while_unchanged(self.record, write).into())
     }
 
-    fn end(&self, mirror: &Mirror) -> Option<Step> {
+    fn end(&self, mirror: &Mirror, time: Time, is_full: bool) -> Option<Step> {
         let key = self.record.key.clone();
         let (request, what) = match &self.what {
-            What::Trashed(image, name) => (
-                images::remove(&Keys::of(mirror, &images::reads_remove(*image)), *image).ok()?,
-                format!("removed image {name} ({TRASH}{image}) from the trash"),
-            ),
+            What::Trashed(image, name) => {
+                let mut request =
+                    images::remove(&Keys::of(mirror, &images::reads_remove(*image)), *image).ok()?;
+                if let (MetaRequest::Txn { writes, .. }, false) = (&mut request, is_full) {
+                    // No node has the number 0, and an image is removed once.
+                    let place = (mirror.revision(), NodeId(0), image.0);
+                    writes.extend(audit::entry_of_cluster(mirror, writes, time.date_ms, place));
+                }
+                (request, format!("removed image {name} ({TRASH}{image}) from the trash"))
+            }
             // It stays, so that whoever brings it is told that it has expired.
             What::Token(grant) => (
                 while_unchanged(

@@ -1,6 +1,6 @@
 //! The reconciler has the data of dead nodes re-replicated, and finishes what a command has begun: it marks dead nodes
 //! out and returning ones in, moves votes (`admin::votes`), and takes retired disks off the map. `retention` is its part
-//! for snapshots, and `expiry` that for the trash.
+//! for snapshots, and `expiry` that for the trash. It also trims the audit log.
 //!
 //! Every node counts by its own clock for how long the others have been down, so a change of leader loses no time. Only the leader
 //! acts.
@@ -8,15 +8,17 @@
 use crate::admin::votes::{self, Roster};
 use crate::admin::{disks, nodes};
 use crate::clock::Clock;
+use crate::config::MetaRegion;
 use crate::mirror::Mirror;
 use crate::planted::{Bug, Planted};
 use crate::readers::Readers;
 use crate::view::View;
 use crate::{expiry, retention};
+use meta::audit;
 use reactor::{Mono, WallMs};
 use std::collections::{BTreeMap, BTreeSet};
-use wire::NodeId;
 use wire::control::{MetaReply, MetaRequest};
+use wire::{NodeId, Status};
 
 /// Pause between two polls, in milliseconds.
 const LOOK_MS: u64 = 500;
@@ -49,12 +51,16 @@ pub struct Reconciler {
     pub(crate) readers: Readers,
     /// Of the steps of the last look.
     expiries: Vec<Option<String>>,
+    /// One of them found the store full. Then the next ones go without their entries for the audit log.
+    was_full: bool,
+    /// Entries of the audit log that are kept.
+    log_entries: Option<usize>,
 }
 
 impl Reconciler {
-    /// One that has seen nobody down yet.
-    pub fn new(planted: Planted) -> Self {
-        Self { planted, ..Self::default() }
+    /// One that has seen nobody down yet. Only a node with a metadata region can lead.
+    pub fn new(planted: Planted, region: Option<MetaRegion>) -> Self {
+        Self { planted, log_entries: region.map(|region| audit::entries_max(region.len)), ..Self::default() }
     }
 
     /// Whether it is time for `plan`.
@@ -67,7 +73,7 @@ impl Reconciler {
         self.in_flight = self.in_flight.saturating_sub(1);
     }
 
-    /// After `plan`: those that are due for snapshots and for what expires. Each is to be followed by `on_retention_reply`.
+    /// After `plan`: those that are due for snapshots, for what expires and for the audit log. Each is to be followed by `on_retention_reply`.
     pub(crate) fn plan_retention(
         &mut self,
         view: &View,
@@ -76,26 +82,36 @@ impl Reconciler {
         wall: WallMs,
     ) -> Vec<MetaRequest> {
         self.clock.follow(mirror, now);
-        if self.leads_since.is_none() || view.holdings().are_hints() {
+        if self.leads_since.is_none() {
+            return Vec::new();
+        }
+        let trims = self.log_entries.into_iter().flat_map(|keep| audit::trim(mirror, keep)).map(Step::from);
+        let steps = self.timed_steps(view, mirror, now, wall).into_iter().chain(trims);
+        let requests;
+        (requests, self.expiries) = steps.map(|step| (step.request, step.expiry)).unzip();
+        self.in_flight += self.expiries.len();
+        requests
+    }
+
+    fn timed_steps(&mut self, view: &View, mirror: &Mirror, now: Mono, wall: WallMs) -> Vec<Step> {
+        if view.holdings().are_hints() {
             return Vec::new();
         }
         let Some(time) = self.clock.read(view, mirror, now, wall.0, self.planted) else { return Vec::new() };
         let mut steps = Vec::new();
         if self.clock.is_own() {
             steps.extend(retention::plan(view, mirror, &self.readers, time, self.planted));
-            steps.extend(expiry::plan(view, mirror, time));
+            steps.extend(expiry::plan(view, mirror, time, std::mem::take(&mut self.was_full)));
         }
         let stored = self.clock.store(time, now, !steps.is_empty()).map(Step::from);
-        let requests;
-        (requests, self.expiries) =
-            stored.into_iter().chain(steps).map(|step| (step.request, step.expiry)).unzip();
-        self.in_flight += self.expiries.len();
-        requests
+        stored.into_iter().chain(steps).collect()
     }
 
     /// Logs what has expired by the request at this index.
     pub(crate) fn on_retention_reply(&mut self, step: usize, reply: &MetaReply) {
         self.on_reply();
+        self.was_full |=
+            matches!(reply, MetaReply::Failed { status } if Status::from_u8(*status) == Status::NoSpace);
         match (self.expiries.get_mut(step).and_then(Option::take), reply) {
             (None, _) | (_, MetaReply::CompareFailed { .. }) => {}
             (Some(what), MetaReply::Applied { .. }) => tracing::info!(target: expiry::LOG, "{what}"),

@@ -1,7 +1,7 @@
 //! Backups on the node's disks, in the catalogue beside the superblocks: what a rebuild needs, seconds after it has changed.
 //!
-//! Left out is what follows from the slices (placement groups, dates of scrubs) and the keys of names, which repeat the
-//! records. What is left is compressed: some 15,000 images with ordinary names fit. Beyond that snapshots are left out,
+//! Left out is what follows from the slices (placement groups, dates of scrubs), the keys of names, which repeat the records,
+//! and the audit log. What is left is compressed: some 15,000 images with ordinary names fit. Beyond that snapshots are left out,
 //! then labels, then the newest images; the copies in the node's directory have all of them.
 
 use super::Backup;
@@ -19,7 +19,7 @@ use store::{CATALOG_BYTES_MAX, CATALOG_GAP_BYTES, CATALOG_OFFSETS, Catalog};
 use wire::{DiskUuid, ImageId};
 
 /// What needs no room on disks.
-const ELSEWHERE: [&str; 7] = [
+const ELSEWHERE: [&str; 8] = [
     key::PGS,
     key::SCRUBS,
     key::NEW_DISKS,
@@ -27,6 +27,7 @@ const ELSEWHERE: [&str; 7] = [
     key::IMAGE_NAMES,
     layers::SNAPSHOT_NAMES,
     restored::HELD,
+    meta::audit::LOG,
 ];
 /// What a rebuild cannot do without, images apart.
 const NEEDED: [&str; 6] = [key::CLUSTER, GROUP_KEY, key::NEXT_ID, key::POOLS, key::NODES, key::DISKS];
@@ -187,6 +188,7 @@ pub(super) mod tests {
             backup.keys.insert(format!("{}{id:020}", key::IMAGES), value);
         }
         backup.keys.insert("/pg/0000000001/00000000".into(), "{}".into());
+        backup.keys.insert("/log/1".into(), "{}".into());
         backup
     }
 
@@ -194,7 +196,7 @@ pub(super) mod tests {
     fn disks_remember_what_slices_do_not_say() {
         let found = unpack(&pack(&with_images(100))).unwrap();
         assert_eq!((found.keys.len(), found.left_out), (104, 0));
-        assert!(!found.keys.contains_key("/pg/0000000001/00000000"));
+        assert!(!found.keys.contains_key("/pg/0000000001/00000000") && !found.keys.contains_key("/log/1"));
         assert_eq!(unpack(b"something else"), None);
     }
 

@@ -127,7 +127,9 @@ impl Catalogue {
 
         let revisions: BTreeMap<&str, Revision> =
             copy.items.iter().map(|item| (item.key.as_str(), item.mod_revision)).collect();
-        let gone = now.keys.keys().filter(|key| !keys.contains_key(*key) && !is_below(&NOT_TAKEN, key));
+        // No catalogue has the audit log.
+        let stays = |key: &str| is_below(&NOT_TAKEN, key) || key.starts_with(meta::audit::LOG);
+        let gone = now.keys.keys().filter(|key| !keys.contains_key(*key) && !stays(key));
         let changed = keys.iter().filter(|(key, value)| now.keys.get(*key) != Some(value));
         let changes = gone.map(|key| (key, None)).chain(changed.map(|(key, value)| (key, Some(value))));
         let mut bytes = 0;
