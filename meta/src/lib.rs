@@ -7,6 +7,7 @@
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod admin;
+pub mod audit;
 pub mod clock;
 pub mod date;
 pub mod pg;
@@ -14,6 +15,7 @@ pub mod placing;
 pub mod planted;
 pub mod problems;
 pub mod restored;
+pub mod rights;
 pub mod salvage;
 pub mod space;
 pub mod view;
