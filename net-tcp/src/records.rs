@@ -40,13 +40,16 @@ impl Writer {
             self.bytes.extend_from_slice(&[0; LENGTH_BYTES]);
             let mut room = MESSAGE_BYTES_MAX;
             while room > 0 {
-                let Some(next) = if piece.is_empty() { pieces.next() } else { Some(piece) } else { break };
+                let Some(next) = Some(piece).filter(|rest| !rest.is_empty()).or_else(|| pieces.next()) else {
+                    break;
+                };
                 let part;
                 (part, piece) = next.split_at(room.min(next.len()));
                 self.bytes.extend_from_slice(part);
                 room -= part.len();
             }
-            if room == MESSAGE_BYTES_MAX || self.cipher.seal(&mut self.bytes, record + LENGTH_BYTES).is_none() {
+            if room == MESSAGE_BYTES_MAX || self.cipher.seal(&mut self.bytes, record + LENGTH_BYTES).is_none()
+            {
                 self.bytes.truncate(record);
                 break;
             }
@@ -78,7 +81,8 @@ impl Reader {
     /// Decrypts the next record to `to`, which is not after it. Returns its length, if it is all there.
     pub(crate) fn open(&mut self, stream: &mut [u8], to: usize) -> Result<Option<usize>, Forged> {
         let here = stream.get(self.start..self.end).and_then(<[u8]>::split_first_chunk::<LENGTH_BYTES>);
-        let Some(message) = here.and_then(|(length, rest)| rest.get(..u16::from_le_bytes(*length).into())) else {
+        let Some(message) = here.and_then(|(length, rest)| rest.get(..u16::from_le_bytes(*length).into()))
+        else {
             return Ok(None);
         };
         let from = self.start + LENGTH_BYTES;

@@ -304,7 +304,8 @@ impl Receiver {
             if payload > max {
                 return Err(Parsed::Refused(HeaderError::Oversized { payload, max }));
             }
-            if matches!(header.kind, FrameKind::Proof | FrameKind::ProofReply) && header.blocks == PROOF_HELLO {
+            if matches!(header.kind, FrameKind::Proof | FrameKind::ProofReply) && header.blocks == PROOF_HELLO
+            {
                 let Some(payload) = bytes.get(head..head + payload) else { return Ok(false) };
                 let payload = Some(IoBuf::copy_of(payload).map_err(|_| Parsed::Starved)?);
                 self.start += lengths.total();

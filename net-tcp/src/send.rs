@@ -178,7 +178,8 @@ impl Sender {
             let bytes = |piece: &libc::iovec| unsafe {
                 std::slice::from_raw_parts(piece.iov_base.cast::<u8>(), piece.iov_len)
             };
-            let taken = self.records.as_mut().map_or(0, |(_, writer)| writer.fill(self.pieces.iter().map(bytes)));
+            let taken =
+                self.records.as_mut().map_or(0, |(_, writer)| writer.fill(self.pieces.iter().map(bytes)));
             self.advance_items(taken);
         }
         let unsent = self.unsent_records();

@@ -417,7 +417,7 @@ impl Server {
         let encode = |changes: Vec<Change>| {
             (!changes.is_empty()).then(|| frames::control(&ControlMsg::Changes { revision, changes }))
         };
-        let mut encoded: BTreeMap<(Rc<Vec<String>>, Sight), Option<Option<Frame>>> = BTreeMap::new();
+        let mut encoded = BTreeMap::new();
         let mut too_large = Vec::new();
         for (conn, session) in self.sessions.iter_mut().filter(|(_, s)| s.subscribed && !s.awaits_snapshot) {
             let Session { prefixes, accepted, shown, .. } = session;

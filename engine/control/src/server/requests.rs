@@ -9,12 +9,13 @@ use super::{Server, Session};
 use crate::config::{CLIENT_REQUESTS_MAX, CONN_REQUESTS_MAX};
 use crate::mirror::Mirror;
 use crate::view::{View, parse};
-use meta::admin::edit;
 use meta::admin::join::Grant;
+use meta::admin::{AdminError, edit};
 use meta::{audit, rights};
 use placement::access::{ASK_CALLERS, ASK_EDIT, ASK_IMAGE, ASK_SECRETS, Connected};
 use placement::{USERS, key};
 use reactor::{ConnId, Mono, WallMs};
+use serde::de::IgnoredAny;
 use wire::access::{Caller, Denial, KeyRole, NodeSecrets};
 use wire::control::{ControlMsg, KeyValue, MetaReply, MetaRequest, Role, Write};
 use wire::{NodeId, Revision, Status};
@@ -313,8 +314,9 @@ impl Server {
         let next = match (call.then, reply, peer.caller()) {
             (Then::Plan(json), MetaReply::Range { .. }, Caller::Key(key)) if scene.mirror.is_ready() => {
                 let answer = edit::answer(scene.mirror, scene.view, &key.rights, &json, scene.wall.0);
-                let (is_denied, done) =
-                    (answer.is_denied, one_item(ASK_EDIT, answer.reply, scene.mirror.revision()));
+                let refusal = serde_json::from_str::<Result<IgnoredAny, AdminError>>(&answer.reply);
+                let is_denied = matches!(refusal, Ok(Err(AdminError::Denied { .. })));
+                let done = one_item(ASK_EDIT, answer.reply, scene.mirror.revision());
                 let next = match answer.txn {
                     Some(txn) => self.audited(scene, session, txn, Some(done)),
                     None => Next::Answer(done),
