@@ -134,6 +134,8 @@ sim: everything
 	$(BUILT)/sim --scenario full --from 5000 --seeds 6
 	$(BUILT)/sim --scenario clocks --from 5000 --seeds 12
 	$(BUILT)/sim --scenario ways-back --from 1 --seeds 8
+	$(BUILT)/sim --scenario keys --twice --from 1 --seeds 2
+	$(BUILT)/sim --scenario keys --from 5000 --seeds 20
 	$(BUILT)/sim --coded --twice --from 1 --seeds 2
 	$(BUILT)/sim --coded --from 5000 --seeds 20
 	$(BUILT)/sim --coded --over-tolerance --from 1 --seeds 6

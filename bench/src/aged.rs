@@ -104,7 +104,7 @@ pub fn measure(
 /// Random reads and writes on one slice on which one block in each object stands for this many GiB. The one run of writes is long
 /// enough for two checkpoints.
 fn large(dir: &Path, gib: u64, runs: usize) -> Result<(Vec<Cost>, Vec<Cost>), Error> {
-    let shape = Shape { nodes: 1, slices: 1, image_bytes: gib * GIB, disk_bytes: 600 * GIB };
+    let shape = Shape { nodes: 1, slices: 1, image_bytes: gib * GIB, disk_bytes: 600 * GIB, policy: None };
     let (mut setting, objects) = (Setting::of(&Build::own()?, dir, shape)?, gib * GIB / OBJECT_BYTES as u64);
     setting.run(&small("write:124k", objects, &[]), &setting.image_target())?;
     let random = |rw, count| small(rw, count, &["--blockalign=128k", "--norandommap"]);

@@ -6,7 +6,7 @@
 //! minute, is the yardstick R; what the machine's sockets cost is measured beside it (`echo`). `rows` says what
 //! is measured and what is to be reached, `setting` makes the cluster and pins everything, `report` prints and
 //! writes. `attached` and `front` measure the ways through `drystone attach`, `layers` and `storm` snapshots and clones,
-//! `aged` real size and age, `coded` erasure-coded pools.
+//! `aged` real size and age, `coded` erasure-coded pools, `keys` closed clusters.
 //! `compare` runs another revision, or Ceph, in turn with this one.
 //!
 //! This room may know the client, and the parts of `cli` that start nodes and fio. Start reading at `run`.
@@ -17,6 +17,7 @@ mod coded;
 mod compare;
 mod echo;
 mod front;
+mod keys;
 mod layers;
 mod report;
 mod rows;
@@ -51,9 +52,9 @@ struct Args {
     /// Seconds of each fio run
     #[arg(long)]
     seconds: Option<u32>,
-    /// Only rows whose name contains this
-    #[arg(long)]
-    only: Option<String>,
+    /// Only rows whose name contains one of these
+    #[arg(long, value_delimiter = ',')]
+    only: Vec<String>,
     /// The CPU to pin everything to [default: the last one this process may use]
     #[arg(long)]
     cpu: Option<usize>,
@@ -90,7 +91,8 @@ fn run(args: &Args) -> Result<(), Error> {
     }
     let runs = args.runs.unwrap_or(if args.quick { 1 } else { 5 }).max(1);
     let seconds = args.seconds.unwrap_or(if args.quick { 1 } else { 4 });
-    let wanted = |name: &str| args.only.as_ref().is_none_or(|part| name.contains(part.as_str()));
+    let wanted =
+        |name: &str| args.only.is_empty() || args.only.iter().any(|part| name.contains(part.as_str()));
     demo::fio::check()?;
     let cpu = setting::pin(args.cpu)?;
     let mut report = Report::new(cpu, runs, seconds);
@@ -134,6 +136,7 @@ fn run(args: &Args) -> Result<(), Error> {
     aged::measure(&mut report, &wanted, [&args.dir, &args.large_dir], effort)?;
     layers::measure(&mut report, &wanted, &args.dir, effort)?;
     coded::measure(&mut report, &wanted, args)?;
+    keys::measure(&mut report, &wanted, args)?;
     storm::count(&mut report, &wanted)?;
     report.print()?;
     report.write()

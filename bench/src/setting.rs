@@ -2,19 +2,23 @@
 
 use crate::rows::Row;
 use admin::Error;
-use admin::cluster::Cluster;
+use admin::cluster::{Cluster, Contact};
 use admin::deadline::{Deadline, Stopwatch};
 use admin::health::ClusterStatus;
 use admin::scrape::{Counters, data_core_sum, scrape};
+use admin::system::process::run_to_end;
 use admin::system::procfs;
 use control::admin::PoolSpec;
 use demo::fio::{FioJob, FioResult, Target};
 use demo::fleet::fleet_counters;
 use demo::fleet::{Fleet, FleetPlan};
+use drystone::KeySource;
 use placement::FailureDomain;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
+use wire::access::Policy;
 use wire::shard::Code;
 
 const NODES: u64 = 3;
@@ -75,11 +79,19 @@ pub struct Shape {
     pub slices: u32,
     pub disk_bytes: u64,
     pub image_bytes: u64,
+    /// It is closed, and fio has a user's key.
+    pub policy: Option<Policy>,
 }
 
 impl Shape {
     pub fn usual(image_bytes: u64) -> Self {
-        Self { nodes: NODES, slices: SLICES, disk_bytes: DISK_IMAGES * image_bytes, image_bytes }
+        Self {
+            nodes: NODES,
+            slices: SLICES,
+            disk_bytes: DISK_IMAGES * image_bytes,
+            image_bytes,
+            policy: None,
+        }
     }
 }
 
@@ -174,6 +186,7 @@ pub struct Setting {
     pub plain_file: PathBuf,
     /// The host that fio takes for its own; with `none` it reads from primaries.
     pub read_host: &'static str,
+    key_file: String,
     dir: tempfile::TempDir,
 }
 
@@ -187,9 +200,20 @@ impl Setting {
     pub fn of(build: &Build, base: &Path, shape: Shape) -> Result<Self, Error> {
         let (dir, image_bytes) = (temp_dir(base)?, shape.image_bytes);
         let mut fleet = fleet(build, dir.path(), shape)?;
+        let secret = shape.policy.map(|policy| fleet.close(policy.encrypt)).transpose()?;
         fleet.start_all()?;
-        let mut cluster = Cluster::at(&fleet.controls())?;
+        let key = secret.as_ref().map_or_else(KeySource::none, KeySource::file);
+        let mut cluster = Contact { cluster: Some(fleet.cluster_flag()), key, transport: None }.connect()?;
         make_pool(&mut cluster, POOL, shape.nodes.min(NODES))?;
+        let mut key_file = "none".to_owned();
+        if let Some(secret) = secret {
+            key_file = dir.path().join("key").display().to_string();
+            let mut create = Command::new(build.file("drystone")?);
+            create.args(["key", "create", "fio", "--image", IMAGE, "--output", &key_file]);
+            run_to_end(
+                create.env("DRYSTONE_KEY_FILE", secret).env("DRYSTONE_CLUSTER", fleet.cluster_flag()),
+            )?;
+        }
         cluster.create_image(IMAGE, POOL, image_bytes)?;
         let engine = build.file("libdrystone_fio.so")?;
         Ok(Self {
@@ -199,6 +223,7 @@ impl Setting {
             image_bytes,
             plain_file: dir.path().join("plain"),
             read_host: "none",
+            key_file,
             dir,
         })
     }
@@ -267,7 +292,11 @@ impl Setting {
 
     /// Runs fio to its end.
     pub fn run(&self, job: &FioJob, target: &Target) -> Result<FioResult, Error> {
-        let mut run = job.spawn_with(target, self.dir.path(), &[("DRYSTONE_READ_HOST", self.read_host)])?;
+        let mut run = job.spawn_with(
+            target,
+            self.dir.path(),
+            &[("DRYSTONE_READ_HOST", self.read_host), ("DRYSTONE_KEY_FILE", &self.key_file)],
+        )?;
         run.wait_until(Deadline::after(LIMIT))?.ok_or_else(|| Error::TimedOut {
             what: format!("fio run {}", job.name),
             seconds: LIMIT.as_secs(),

@@ -10,6 +10,7 @@ mod backup_tools;
 mod bad_input;
 mod broken_disks;
 mod capacity;
+mod closed;
 mod coded;
 mod coded_attach;
 mod common;

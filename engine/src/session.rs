@@ -296,7 +296,7 @@ impl DataCore {
         }
     }
 
-    /// Whether a restricted key may send this. If not, it has its answer.
+    /// Whether a restricted key may send this. If not, it has its answer, or loses its connection.
     #[cold]
     fn may_send(&mut self, env: &mut dyn Env, conn: ConnId, header: &Header) -> bool {
         let update = self.pg_key(header.pg).and_then(|key| self.pgs.get(key)?.update.as_ref());
@@ -305,7 +305,14 @@ impl DataCore {
             (_, Some(update)) => self.shared.check_right(conn, header, &update.pool.name),
             (_, None) => Err(Status::NotPrimary),
         };
-        checked.inspect_err(|status| self.shared.answer_status(env, conn, header, *status)).is_ok()
+        match (checked, FrameKind::from_u8(header.kind as u8 + 1)) {
+            (Ok(()), _) => {}
+            (Err(status), Some(_)) if (header.kind as u8).is_multiple_of(2) => {
+                self.shared.answer_status(env, conn, header, status)
+            }
+            (Err(_), _) => self.shared.drop_inbound(env, conn, false),
+        }
+        checked.is_ok()
     }
 
     pub(crate) fn closed(&mut self, env: &mut dyn Env, conn: ConnId, reason: CloseReason) {

@@ -32,6 +32,10 @@ pub enum Bug {
     RollbackForgetsGaps,
     /// Members are counted, not positions: the old and the new holder of one shard pass for two.
     MembersCounted,
+    /// A change of the cluster's secret does not wait for nodes that are down.
+    SecretNotAwaited,
+    /// Data cores are not told that a key was removed.
+    RemovedKeyStays,
 }
 
 /// Which one is planted, if any.

@@ -354,6 +354,7 @@ impl Receiver {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::records::Writer;
     use proptest::prelude::*;
     use wire::block_crc;
 
@@ -385,8 +386,24 @@ mod tests {
         done
     }
 
+    /// A stream as records, and a receiver of those.
+    fn encrypted(stream: &[u8], receiver: &mut Receiver) -> Vec<u8> {
+        let (mut writer, mut records, mut rest) =
+            (Writer::new(Cipher::new(&[1; 32]).unwrap()), Vec::new(), stream);
+        receiver.decrypt(Cipher::new(&[1; 32]).unwrap());
+        for most in [100, usize::MAX, 5000].into_iter().cycle() {
+            let taken = writer.fill(rest[..rest.len().min(most)].chunks(3000));
+            if taken == 0 {
+                break;
+            }
+            records.extend_from_slice(writer.unsent());
+            rest = &rest[taken..];
+        }
+        records
+    }
+
     /// Sends the frames through a receiver in cuts of the given lengths.
-    fn pass(frames: &[(FrameKind, usize)], cuts: &[usize]) {
+    fn pass(frames: &[(FrameKind, usize)], cuts: &[usize], encrypts: bool) {
         let arena = Arena::new(8 << 20).unwrap();
         let mut receiver = Receiver::new(false);
         let (mut stream, mut sent) = (Vec::new(), Vec::new());
@@ -397,6 +414,9 @@ mod tests {
             }
             stream.extend_from_slice(&bytes);
             sent.push((*kind, at as u64, data));
+        }
+        if encrypts {
+            stream = encrypted(&stream, &mut receiver);
         }
         let (mut rest, mut got) = (stream.as_slice(), Vec::new());
         let mut cuts = cuts.iter().cycle();
@@ -431,9 +451,22 @@ mod tests {
         fn frames_arrive_whole_and_in_order_however_the_stream_is_cut(
             runs in prop::collection::vec((some_frame(), 1usize..24), 1..12),
             cuts in prop::collection::vec(prop_oneof![1usize..200, 4000usize..200_000], 1..8),
+            encrypts: bool,
         ) {
             let frames: Vec<_> = runs.into_iter().flat_map(|(frame, n)| std::iter::repeat_n(frame, n)).collect();
-            pass(&frames, &cuts);
+            pass(&frames, &cuts, encrypts);
+        }
+
+        #[test]
+        fn nothing_of_an_altered_record_is_delivered(at: prop::sample::Index, bit in 0..8) {
+            let (arena, mut receiver, mut events) = (Arena::new(1 << 20).unwrap(), Receiver::new(false), VecDeque::new());
+            let mut stream = encrypted(&frame(FrameKind::Write, 1, 4096).0, &mut receiver);
+            *at.get_mut(&mut stream) ^= 1 << bit;
+            receiver.place();
+            receiver.received(fill(&receiver, &mut stream.as_slice(), usize::MAX), false, CONN, &mut events);
+            let parsed = receiver.parse(Framing::Frames, &arena, CONN, &mut events);
+            // A longer length waits for more, until the connection stalls.
+            prop_assert!(events.is_empty() && (parsed != Parsed::Hungry || receiver.is_amid_a_frame()));
         }
     }
 
@@ -454,6 +487,27 @@ mod tests {
             }
             assert_eq!(receiver.stream.len(), size, "{framing:?} in receives of {most}");
         }
+    }
+
+    #[test]
+    fn a_frame_in_the_clear_right_behind_a_proof_is_not_delivered() {
+        let (arena, mut receiver, mut events) =
+            (Arena::new(1 << 20).unwrap(), Receiver::new(false), VecDeque::new());
+        let mut stream = Vec::new();
+        Header { blocks: PROOF_HELLO, ..Header::new(FrameKind::Proof, 0) }
+            .append_to(&BlockCrcs::default(), &mut stream);
+        stream.extend(frame(FrameKind::Write, 1, 4096).0.repeat(8));
+        receiver.unproven = true;
+        receiver.place();
+        receiver.received(fill(&receiver, &mut stream.as_slice(), usize::MAX), false, CONN, &mut events);
+        assert_eq!(receiver.parse(Framing::Frames, &arena, CONN, &mut events), Parsed::Proved);
+        receiver.unproven = false;
+        receiver.decrypt(Cipher::new(&[1; 32]).unwrap());
+        assert_eq!(
+            receiver.parse(Framing::Frames, &arena, CONN, &mut events),
+            Parsed::Refused(HeaderError::Checksum)
+        );
+        assert_eq!(events.len(), 1);
     }
 
     #[test]

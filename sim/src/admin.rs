@@ -1,6 +1,7 @@
 //! The harness's own client: sets the cluster up, follows every key of the metadata store, and checks that
 //! the watch tells the truth.
 
+use crate::keys::Files;
 use client::{AdminDone, AdminTicket, ClientCore};
 use control::admin::Keys;
 use control::admin::votes::Roster;
@@ -44,8 +45,10 @@ pub struct Admin {
 
 impl Admin {
     /// A client of these control addresses.
-    pub fn new(addrs: Vec<SocketAddr>, board: Rc<RefCell<Board>>) -> Self {
-        Self { core: ClientCore::new(addrs, client::Options::default()), board, tickets: BTreeMap::new() }
+    pub(crate) fn new(addrs: Vec<SocketAddr>, board: Rc<RefCell<Board>>, files: Rc<Files>) -> Self {
+        let mut core = ClientCore::new(addrs, client::Options::default());
+        core.set_key(move |_| files.of_root());
+        Self { core, board, tickets: BTreeMap::new() }
     }
 
     fn go(&mut self, env: &mut dyn Env) {

@@ -6,6 +6,7 @@ use crate::apps::client::AppClient;
 use crate::apps::ledger::Ledger;
 use crate::check::history::History;
 use crate::check::primaries::{Primaries, Watcher};
+use crate::keys::Files;
 use crate::layers::client::TreeClient;
 use crate::meta::client::MetaClient;
 use crate::options::Options;
@@ -29,6 +30,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 use store::{DiskPlan, DiskSuper, SliceEntry, StoreOptions};
+use wire::access::Keyring;
 use wire::{CONTROL_CORE, ClusterId, CoreId, DiskUuid, NodeId, SliceId};
 
 /// The cluster's name.
@@ -125,6 +127,7 @@ pub struct Cluster {
     /// From now on, clients that are started give up on operations after this long.
     pub patience_ms: Option<u64>,
     pub(crate) planted: Option<Planted>,
+    pub(crate) files: Rc<Files>,
     rng: Stream,
     counted: Vec<Counted>,
     /// Disks exchanged so far.
@@ -184,6 +187,7 @@ impl Cluster {
         };
         let mut cluster = Self {
             universe,
+            files: Files::new(&options),
             options,
             nodes,
             clients,
@@ -209,7 +213,10 @@ impl Cluster {
     /// Starts the harness's client, with an empty board.
     pub(crate) fn start_admin(&mut self) {
         self.board.take();
-        self.start_program(self.harness, Box::new(Admin::new(self.control_addrs(), self.board.clone())));
+        self.start_program(
+            self.harness,
+            Box::new(Admin::new(self.control_addrs(), self.board.clone(), self.files.clone())),
+        );
     }
 
     /// Starts a program on a machine that is no node, in the place of what runs there.
@@ -249,6 +256,8 @@ impl Cluster {
         if let Some(backup) = node.catalogue.as_ref().and_then(|copy| Backup::of(copy, 0)) {
             status.offer_catalogue(backup);
         }
+        let secrets = self.files.of_node(index);
+        secrets.iter().for_each(|secrets| status.offer_secrets(secrets.clone()));
         (node.status, node.ended_at) = (status.clone(), None);
         let first = node.starts == 1;
         let (id, host, meta_disk, data_disks) = (node.id, node.host, node.meta_disk, node.disks.clone());
@@ -336,7 +345,7 @@ impl Cluster {
                 disk_timeout_s: engine::DISK_TIMEOUT_S,
                 disk_probe_s: engine::DISK_PROBE_S,
                 tombstones_s: self.options.tombstones_s(),
-                keyring: Default::default(),
+                keyring: Keyring::of(secrets.as_ref()).into(),
                 planted: self.planted.map(Planted::engine).unwrap_or_default(),
             };
             let arena = self.options.arena_bytes;
@@ -475,6 +484,10 @@ impl Cluster {
     /// the init system does.
     pub fn supervise(&mut self) {
         let now = self.universe.now;
+        if self.options.keys {
+            let mut rng = self.rng.fork();
+            self.keep_secrets(&mut rng);
+        }
         for index in 0..self.nodes.len() {
             let Some(node) = self.nodes.get_mut(index) else { return };
             if node.state == NodeState::Running {
@@ -513,6 +526,8 @@ impl Cluster {
         addrs.rotate_left(first);
         let (all, desk) = (self.options.clone(), self.desk.clone());
         let mut core = client::ClientCore::new(addrs.clone(), options);
+        let files = self.files.clone();
+        core.set_key(move |_| files.of_workload());
         if let Some(node) = self.nodes.get(index % self.nodes.len().max(1)).filter(|_| self.options.near) {
             core.set_host(client::Host::named(&format!("host-{}", node.id.0)));
         }

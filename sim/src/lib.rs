@@ -18,6 +18,7 @@ pub mod corners;
 mod disks;
 pub mod faults;
 mod judge;
+mod keys;
 pub mod layers;
 pub mod meta;
 pub mod moves;

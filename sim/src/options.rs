@@ -164,6 +164,8 @@ pub struct Options {
     pub ways_back: bool,
     /// What single operations wait for is counted.
     pub trips: bool,
+    /// The cluster has keys, which change.
+    pub keys: bool,
 }
 
 impl Options {
@@ -360,6 +362,7 @@ impl Options {
             layers: None,
             ways_back: false,
             trips: false,
+            keys: false,
             tight_node: None,
             code: None,
         }

@@ -34,11 +34,13 @@ pub enum Scenario {
     Full,
     /// What operations on a coded pool wait for, on a quiet cluster.
     Trips,
+    /// A whole cluster that is closed, and whose keys and secret change.
+    Keys,
 }
 
 impl Scenario {
     /// Every one.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::Cluster,
         Self::Store,
         Self::Beyond,
@@ -50,6 +52,7 @@ impl Scenario {
         Self::Layers,
         Self::Full,
         Self::Trips,
+        Self::Keys,
     ];
 
     fn of_word(word: &str) -> Option<Self> {
@@ -178,6 +181,7 @@ fn draw(seed: u64, scenario: Scenario, how: How) -> Options {
         Scenario::Full => return Options::draw(seed).with_full_pool(),
         Scenario::WaysBack => return Options::draw_ways_back(seed),
         Scenario::Apps => Options::draw_apps(seed),
+        Scenario::Keys => Options { keys: true, ..Options::draw(seed) },
         Scenario::Meta => Options::draw_meta_for(seed, how.focus),
         _ => Options::draw_for(seed, how.focus),
     };
@@ -217,6 +221,7 @@ pub fn run(seed: u64, how: How) -> Outcome {
         | Scenario::Year
         | Scenario::Full
         | Scenario::Trips
+        | Scenario::Keys
         | Scenario::Layers => {
             let options = options_of(seed, scenario, how);
             let world = if scenario == Scenario::Meta { meta::run } else { world::run };

@@ -189,6 +189,7 @@ impl World {
         if self.cluster.options.trips {
             return self.count_trips();
         }
+        self.give_out_keys()?;
         self.look_at_memory();
         self.settled_at = self.cluster.universe.now + SEC;
         for index in 0..self.cluster.clients.len() {
@@ -204,6 +205,9 @@ impl World {
         }
         if self.cluster.options.clocks {
             self.live_with_wrong_clocks()?;
+        }
+        if self.cluster.options.keys {
+            self.live_with_keys()?;
         }
         self.fill_pool()?;
         while self.cluster.universe.now < end {

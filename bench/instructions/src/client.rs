@@ -1,14 +1,15 @@
 //! The client: first it fills every block once, then it keeps some operations in flight until `count` are
 //! done.
 
-use reactor::{ConnId, Env, Event, Frame, Framing, IoBuf, Service, Token};
+use reactor::session::{Identity, Link};
+use reactor::{ConnId, Env, Event, Frame, IoBuf, Service, Token};
 use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::rc::Rc;
-use wire::control::{Hello, Role};
+use wire::access::{Key, SessionClaim};
+use wire::control::Role;
 use wire::{
-    BLOCK_BYTES, BlockCrcs, Epoch, FrameKind, Header, ImageId, OBJECT_BLOCKS, ObjectId, PgId, SessionId,
-    SliceId, Status, block_crc,
+    BLOCK_BYTES, BlockCrcs, Epoch, FrameKind, Header, ImageId, OBJECT_BLOCKS, ObjectId, PgId, SliceId, Status,
 };
 
 /// Operations in flight: enough that commits are shared, as at depth 128 of a benchmark with three cores.
@@ -44,6 +45,8 @@ pub struct Client {
     to: SocketAddr,
     pg: PgId,
     conn: ConnId,
+    link: Link,
+    me: Identity<'static>,
     work: Work,
     count: u64,
     sent: u64,
@@ -54,29 +57,33 @@ pub struct Client {
 
 impl Client {
     /// A client of the primary at `to`, and where to see how far it is.
-    pub fn new(to: SocketAddr, pg: PgId, work: Work, count: u64) -> (Self, Rc<RefCell<Progress>>) {
+    pub fn new(
+        to: SocketAddr,
+        pg: PgId,
+        key: Option<Key>,
+        work: Work,
+        count: u64,
+    ) -> (Self, Rc<RefCell<Progress>>) {
         let progress = Rc::new(RefCell::new(Progress::default()));
         let own = progress.clone();
+        let claim = SessionClaim(pg.pool.0.into());
+        let me = Identity { key, claim, ..Identity::new(None, Role::Client, claim.session()) };
         (
-            Self { to, pg, conn: ConnId(0), work, count, sent: 0, answered: 0, data: None, progress: own },
+            Self {
+                to,
+                pg,
+                conn: ConnId(0),
+                link: Link::default(),
+                me,
+                work,
+                count,
+                sent: 0,
+                answered: 0,
+                data: None,
+                progress: own,
+            },
             progress,
         )
-    }
-
-    fn hello(&mut self, env: &mut dyn Env) -> Option<()> {
-        let hello = Hello {
-            cluster: None,
-            role: Role::Client,
-            session: SessionId(100 + u64::from(self.pg.pool.0)),
-            incarnation: 1,
-            refused: 0,
-        };
-        let bytes = hello.encode();
-        let mut header = Header::new(FrameKind::Hello, 0);
-        header.payload_len = bytes.len() as u32;
-        let payload = IoBuf::copy_of(&bytes).ok()?;
-        let frame = Frame { header, crcs: BlockCrcs::one(block_crc(&bytes)), payload: Some(payload) };
-        env.send(self.conn, frame).ok()
     }
 
     /// The next operation: a prime step through the blocks, so that neighbours in time are none in place.
@@ -125,16 +132,17 @@ impl Client {
 
 impl Service for Client {
     fn start(&mut self, env: &mut dyn Env) {
-        self.conn = env.connect(self.to, Framing::Frames);
+        self.conn = self.link.connect(env, self.to);
     }
 
     fn event(&mut self, env: &mut dyn Env, event: Event) {
         match event {
-            Event::Connected { .. } => {
-                let greeted = self.hello(env).is_some();
-                self.progress.borrow_mut().failed |= !greeted;
+            Event::Connected { .. } => drop(self.link.connected(env, &self.me, 1)),
+            Event::Frame { frame, .. } if self.link.ready().is_none() => {
+                if let Some(Ok(_)) = self.link.answered(env, &self.me, None, &frame) {
+                    self.pump(env);
+                }
             }
-            Event::Frame { frame, .. } if frame.header.kind == FrameKind::Hello => self.pump(env),
             Event::Frame { frame, .. } => {
                 self.answered += 1;
                 let mut progress = self.progress.borrow_mut();

@@ -12,7 +12,7 @@ mod client;
 
 use client::{Client, Work};
 use engine::metrics::CoreMetrics;
-use engine::msg::{Member, PgUpdate};
+use engine::msg::{ImageName, Member, PgUpdate};
 use engine::{CoreMsg, DataCore, DataCoreConfig, Planted, SliceConfig};
 use placement::{PgRecord, PgWord, Pool};
 use reactor::{DiskIndex, DiskInfo, Env, Event, Mono, Service};
@@ -25,10 +25,11 @@ use std::process::ExitCode;
 use std::rc::Rc;
 use std::sync::Arc;
 use store::{DiskPlan, PrepareError, StoreOptions};
+use wire::access::{Caller, Key, Keyring, NamedRights, NodeSecrets, Rights, Secret};
 use wire::shard::{Code, Position};
 use wire::{
-    BLOCK_BYTES, CONTROL_CORE, ClusterId, CoreId, DiskUuid, Epoch, NodeId, PgId, PoolId, Revision, SessionId,
-    SliceId,
+    BLOCK_BYTES, CONTROL_CORE, ClusterId, CoreId, DiskUuid, Epoch, ImageId, NodeId, PgId, PoolId, Revision,
+    SessionId, SliceId,
 };
 
 const CLUSTER: ClusterId = ClusterId(77);
@@ -43,7 +44,7 @@ const LIMIT_NS: u64 = 600 * SEC;
 /// Why nothing could be counted.
 #[derive(Debug, thiserror::Error)]
 enum Failed {
-    #[error("usage: instructions write|read OPERATIONS [two-slices|two-cores|coded]")]
+    #[error("usage: instructions write|read OPERATIONS [two-slices|two-cores|coded|keys]")]
     Usage,
     #[error("prepare a disk: {0}")]
     Prepare(#[from] PrepareError),
@@ -84,6 +85,8 @@ struct Lane {
     core: CoreId,
     /// In place of three copies.
     code: Option<Code>,
+    /// The cluster is closed, and the client has a user's key.
+    keys: bool,
 }
 
 impl Lane {
@@ -133,6 +136,18 @@ fn prepare(
     Ok((disk, SliceConfig { disk: index, geometry }))
 }
 
+fn user_key() -> Key {
+    Key::new(CLUSTER, Secret::new([2; 32]))
+}
+
+fn keyring() -> Keyring {
+    let mut keyring = Keyring::of(Some(&NodeSecrets::closed(CLUSTER, Secret::new([1; 32]))));
+    let rights = Rights { images: vec!["vm*".into()], ..Rights::default() };
+    let (verifier, user) = (user_key().secret().verifier(), NamedRights { name: "user".into(), rights });
+    keyring.accepted.insert(verifier.id, (verifier, Caller::Key(user.into())));
+    keyring
+}
+
 /// Starts a node; returns the core of each lane.
 fn spawn(universe: &mut Universe, node: u64, lanes: &[Lane], told: &Told) -> Result<Vec<CoreIdx>, Failed> {
     let host = universe.add_host(ip(node), NodeClock::default());
@@ -157,7 +172,7 @@ fn spawn(universe: &mut Universe, node: u64, lanes: &[Lane], told: &Told) -> Res
             disk_timeout_s: engine::DISK_TIMEOUT_S,
             disk_probe_s: engine::DISK_PROBE_S,
             tombstones_s: engine::TOMBSTONES_S,
-            keyring: Default::default(),
+            keyring: if lanes.iter().any(|lane| lane.keys) { keyring().into() } else { Default::default() },
             planted: Planted::none(),
         };
         let service = Box::new(DataCore::new(config));
@@ -227,12 +242,13 @@ fn run() -> Result<(), Failed> {
     };
     let count: u64 = arguments.next().and_then(|count| count.parse().ok()).ok_or(Failed::Usage)?;
 
-    let lane = |pool, core| Lane { pool: PoolId(pool), core: CoreId(core), code: None };
+    let lane = |pool, core| Lane { pool: PoolId(pool), core: CoreId(core), code: None, keys: false };
     let lanes = match arguments.next().as_deref() {
         None => vec![lane(1, 0)],
         Some("two-slices") => vec![lane(1, 0), lane(2, 0)],
         Some("two-cores") => vec![lane(1, 0), lane(2, 1)],
         Some("coded") => vec![Lane { code: Code::new(2, 1).ok(), ..lane(1, 0) }],
+        Some("keys") => vec![Lane { keys: true, ..lane(1, 0) }],
         Some(_) => return Err(Failed::Usage),
     };
     let count = count / lanes.len() as u64;
@@ -250,6 +266,12 @@ fn run() -> Result<(), Failed> {
         for (core, lane) in cores.iter().zip(&lanes) {
             universe.tell(*core, CONTROL_CORE, CoreMsg::Identity { session: SessionId(node) }.into_mesh());
             universe.tell(*core, CONTROL_CORE, CoreMsg::Lease { until: Mono(2 * LIMIT_NS) }.into_mesh());
+            let name = ImageName { pool: lane.pool, pool_name: "p".into(), name: "vm1".into() };
+            universe.tell(
+                *core,
+                CONTROL_CORE,
+                CoreMsg::Names([(ImageId(1), Some(name.into()))].into()).into_mesh(),
+            );
             if lane.code.is_some() {
                 let records = CoreMsg::Records { revision: Revision(1), is_awaited: true };
                 universe.tell(*core, CONTROL_CORE, records.into_mesh());
@@ -267,7 +289,8 @@ fn run() -> Result<(), Failed> {
     for (lane, id) in lanes.iter().zip((0..).map(CoreId)) {
         let work =
             if work == Work::Read && lane.code.is_some() { Work::ReadShard(lane.slice(1)) } else { work };
-        let (client, progress) = Client::new(addr(1, lane.core), lane.pg(), work, count);
+        let (client, progress) =
+            Client::new(addr(1, lane.core), lane.pg(), lane.keys.then(user_key), work, count);
         universe.spawn(
             host,
             CoreSpec { id, arena_bytes: ARENA_BYTES, disks: Vec::new(), service: Box::new(client) },

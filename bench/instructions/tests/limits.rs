@@ -92,3 +92,15 @@ fn two_plus_one_stays_within_its_share_of_three_copies() {
         assert!(coded * 100 <= copies * most_percent, "{work}: {coded} with 2+1, {copies} with three copies");
     }
 }
+
+#[test]
+#[ignore = "counts what the optimised build does: `make counts` runs it"]
+fn a_users_key_adds_at_most_one_percent() {
+    for work in ["write", "read"] {
+        let [(_, open), (_, closed)] = [None, Some("keys")].map(|layout| per_operation(work, layout));
+        println!(
+            "{work}: {closed} instructions per operation of 4 KiB with a user's key, {open} without keys"
+        );
+        assert!(closed * 100 <= open * 101, "{work}: {closed} with a key, {open} without");
+    }
+}

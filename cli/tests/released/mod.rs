@@ -15,12 +15,17 @@ use std::path::Path;
 use std::process::Command;
 
 fn opens(build: &str, state: &str) {
+    opens_after(build, state, None);
+}
+
+fn opens_after(build: &str, state: &str, script: Option<&str>) {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
     // The metadata names its voters by the addresses they had: a network of their own has these free.
     let output = Command::new("unshare")
         .args(["--map-root-user", "--net", "--pid", "--fork", "--mount-proc", "--kill-child", "bash"])
         .arg(tests.join("opens.sh"))
         .args([env!("CARGO_BIN_EXE_drystone").as_ref(), tests.join(build).as_os_str(), state.as_ref()])
+        .args(script.map(|script| tests.join(script)))
         .output()
         .unwrap();
     let said = String::from_utf8_lossy(&output.stdout);
@@ -46,6 +51,11 @@ fn a_stopped_cluster_with_layers_opens_whole() {
 #[test]
 fn a_killed_cluster_with_layers_opens_whole() {
     opens("27a3a16", "crashed");
+}
+
+#[test]
+fn a_stored_cluster_is_closed_under_load_and_stays_whole() {
+    opens_after("27a3a16", "clean", Some("closes.sh"));
 }
 
 #[test]

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# opens.sh DRYSTONE FOLDER STATE: opens what a released build stored and compares every image. Prints `whole` at last.
+# opens.sh DRYSTONE FOLDER STATE [SCRIPT]: opens what a released build stored, runs the script, and compares every image. Prints `whole` at last.
 # To be run in a network and process namespace of its own.
 set -euo pipefail
 program=$1 from=$2 state=$3
@@ -24,6 +24,8 @@ until "$program" status >/dev/null 2>&1; do
     sleep 0.2
 done
 "$program" status --wait-clean 120 >"$dir/status" 2>&1 || fail "not clean: $(cat "$dir/status")"
+# shellcheck source=/dev/null
+[ $# -lt 4 ] || . "$4"
 compared=0
 while read -r stored image sum; do
     [ "$stored" = "$state" ] || continue

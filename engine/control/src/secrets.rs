@@ -7,6 +7,7 @@ use crate::config::{ControlError, ControlStatus};
 use crate::core::ControlCore;
 use crate::drive::{Asker, Meta};
 use crate::mirror::Mirror;
+use crate::planted::{Bug, Planted};
 use crate::view::{View, parse};
 use engine::CoreMsg;
 use engine::msg::ImageName;
@@ -92,12 +93,18 @@ fn follow(
 
 /// The leader's next step of a change. Before that it records the policy of its file, if the metadata has none: the nodes were
 /// given their files by hand, or the metadata is older than they are.
-fn advance(env: &mut dyn Env, view: &View, file: Option<&NodeSecrets>) -> Option<MetaRequest> {
+fn advance(
+    env: &mut dyn Env,
+    view: &View,
+    file: Option<&NodeSecrets>,
+    planted: Planted,
+) -> Option<MetaRequest> {
     if let (None, Some(file)) = (view.access.policy, file) {
         let compares = vec![Compare::ModRevision { key: ACCESS.to_owned(), revision: Revision(0) }];
         return Some(MetaRequest::Txn { compares, writes: vec![put(ACCESS.to_owned(), &file.policy).ok()?] });
     }
     let (change, revision) = view.access.change?;
+    let is_awaited = |node| !planted.has(Bug::SecretNotAwaited) || view.live().contains_key(node);
     let step = |step| SecretChange { step, ..change };
     let (next, secret) = match change.step {
         SecretStep::Asked => {
@@ -106,7 +113,7 @@ fn advance(env: &mut dyn Env, view: &View, file: Option<&NodeSecrets>) -> Option
             (hold, Some(put(NEXT_SECRET.to_owned(), &secret).ok()?))
         }
         SecretStep::Done => return None,
-        _ if !view.awaited_by_secret_change().is_empty() => return None,
+        _ if view.awaited_by_secret_change().iter().any(is_awaited) => return None,
         SecretStep::Hold => (step(SecretStep::Call), None),
         SecretStep::Call => (step(SecretStep::Only), None),
         SecretStep::Only => {
@@ -197,7 +204,10 @@ impl ControlCore {
         keyring.is_complete =
             is_complete || !self.server.gate.keyring.is_open() && self.server.gate.keyring.is_complete;
         let (own, keyring) = (keyring.own, Arc::new(keyring));
-        self.feed.broadcast(|| CoreMsg::Keyring(keyring.clone()));
+        let has_fewer = keyring.accepted.len() < self.server.gate.keyring.accepted.len();
+        if !(has_fewer && self.config.planted.has(Bug::RemovedKeyStays)) {
+            self.feed.broadcast(|| CoreMsg::Keyring(keyring.clone()));
+        }
         self.server.set_keyring(env, keyring);
         self.links.iter_mut().for_each(|link| link.call_with(env, own));
         if let Meta::Remote(uplink) = &mut self.meta {
@@ -215,7 +225,9 @@ impl ControlCore {
         }
         let request = (self.secrets.report(self.config.node, &self.view))
             .or_else(|| {
-                self.director.is_leading().then(|| advance(env, &self.view, self.secrets.file.as_ref()))?
+                self.director
+                    .is_leading()
+                    .then(|| advance(env, &self.view, self.secrets.file.as_ref(), self.config.planted))?
             })
             .or_else(|| self.server.key_uses.plan(&self.mirror, env.now(), env.wall()));
         if let Some(request) = request {

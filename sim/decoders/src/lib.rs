@@ -9,6 +9,7 @@ pub mod disk;
 pub mod frame;
 pub mod http;
 pub mod meta;
+pub mod proof;
 pub mod raft;
 pub mod rdma;
 
@@ -16,12 +17,13 @@ pub mod rdma;
 pub type Run = fn(&[u8]);
 
 /// Every target: its name, which is that of its corpus, and what takes an input.
-pub const TARGETS: [(&str, Run); 7] = [
+pub const TARGETS: [(&str, Run); 8] = [
     ("control", control::run),
     ("disk", disk::run),
     ("frame", frame::run),
     ("http", http::run),
     ("meta", meta::run),
+    ("proof", proof::run),
     ("raft", raft::run),
     ("rdma", rdma::run),
 ];

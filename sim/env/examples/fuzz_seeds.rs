@@ -113,6 +113,15 @@ fn http() -> Seeds {
         .collect()
 }
 
+/// Each frame of a proof as it is, with another kind, step and payload, and with a longer payload; and a key.
+fn proof() -> Seeds {
+    let change = |step: u8, at: usize| [vec![step], vec![0; at], vec![1]].concat();
+    let changed = (0..4).flat_map(|step| {
+        [vec![step], change(step, 0), change(step, 68), change(step, 110), change(step, 400)]
+    });
+    changed.chain([format!("dsk1-000000ab-{}\n", "07".repeat(32)).into_bytes()]).collect()
+}
+
 /// Offers, the frames that carry them, and what a link takes: the formats of `net-rdma`, which `fuzz` there reads.
 fn rdma() -> Seeds {
     const HEAD_BYTES: usize = 256;
@@ -533,6 +542,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         ("rdma", rdma()),
         ("meta", meta()),
         ("http", http()),
+        ("proof", proof()),
     ] {
         let dir = Path::new(&to).join(target);
         std::fs::create_dir_all(&dir)?;

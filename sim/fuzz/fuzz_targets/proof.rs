@@ -1,0 +1,3 @@
+//! Fuzzes `decoders::proof`.
+#![no_main]
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| decoders::proof::run(bytes));
