@@ -188,6 +188,7 @@ nightly:
 nightly-seeds: conformance
 	$(BUILT)/sim --for 1800
 	$(BUILT)/sim --scenario clocks --seeds 300
+	$(BUILT)/sim --scenario keys --seeds 300
 	$(BUILT)/sim --over-tolerance --for 600
 	$(BUILT)/sim --scenario layers --for 600
 	$(BUILT)/sim --scenario full --for 300
