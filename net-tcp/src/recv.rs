@@ -458,10 +458,10 @@ mod tests {
         }
 
         #[test]
-        fn nothing_of_an_altered_record_is_delivered(at: prop::sample::Index, bit in 0..8) {
+        fn nothing_of_an_altered_record_is_delivered(at: prop::sample::Index, bit in 0u8..8) {
             let (arena, mut receiver, mut events) = (Arena::new(1 << 20).unwrap(), Receiver::new(false), VecDeque::new());
             let mut stream = encrypted(&frame(FrameKind::Write, 1, 4096).0, &mut receiver);
-            *at.get_mut(&mut stream) ^= 1 << bit;
+            *at.get_mut(&mut stream) ^= 1u8 << bit;
             receiver.place();
             receiver.received(fill(&receiver, &mut stream.as_slice(), usize::MAX), false, CONN, &mut events);
             let parsed = receiver.parse(Framing::Frames, &arena, CONN, &mut events);
