@@ -38,8 +38,6 @@ mod requests;
 mod running;
 mod serving;
 mod stalled;
-#[cfg(any(test, feature = "testing"))]
-pub mod testing;
 #[cfg(test)]
 mod tests;
 mod transfer;

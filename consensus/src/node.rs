@@ -568,8 +568,8 @@ impl MetaNode {
     }
 
     /// What a node without a state waits for, for a failed assertion.
-    #[cfg(any(test, feature = "testing"))]
-    pub fn waiting(&self) -> String {
+    #[cfg(test)]
+    pub(crate) fn waiting(&self) -> String {
         match &self.phase {
             Phase::Waiting(waiting) => format!("{waiting:?}"),
             Phase::Opening(_) => "opening".to_owned(),

@@ -1,12 +1,12 @@
 //! Bytes from network and disk that nobody should have written: errors, never panics.
 
+use super::world::{CLUSTER, Options, World, put};
 use crate::blocks::{Hard, Head, Record, Super, decode_log_block, encode_batch};
 use crate::codec::{Body, Chunk, Command, EntryMsg, Op, Packet, RaftMsg, RequestId, Verdict};
 use crate::image::{self, Parts};
 use crate::machine::Machine;
 use crate::members::Members;
 use crate::planted::Planted;
-use crate::testing::{CLUSTER, Options, World, put};
 use proptest::prelude::*;
 use raft::eraftpb::MessageType;
 use wire::NodeId;

@@ -1,6 +1,6 @@
 //! The durable memory: cuts, torn writes, rot, compaction, snapshots, foreign regions.
 
-use crate::testing::{Options, World, put};
+use super::world::{Options, World, put};
 use crate::{MetaError, MetaNode};
 use wire::NodeId;
 use wire::control::MetaReply;
@@ -245,7 +245,7 @@ fn foreign_damaged_and_misused_regions_are_named() {
             remembered: Vec::new(),
             seen: None,
             addresses: Vec::new(),
-            cluster: crate::testing::CLUSTER,
+            cluster: super::world::CLUSTER,
             disk: reactor::DiskIndex(0),
             region_offset: 1 << 20,
             region_len: 8 << 20,
@@ -260,7 +260,7 @@ fn foreign_damaged_and_misused_regions_are_named() {
         w.failures().remove(0).1
     };
     let other = wire::ClusterId(7);
-    assert_eq!(reopen(&mut w, &|c| c.cluster = other), MetaError::OtherCluster(crate::testing::CLUSTER));
+    assert_eq!(reopen(&mut w, &|c| c.cluster = other), MetaError::OtherCluster(super::world::CLUSTER));
     let moved = reopen(&mut w, &|c| {
         c.node = NodeId(2);
         c.voters = vec![NodeId(2)];
@@ -322,7 +322,7 @@ fn append(w: &mut World, from: usize, to: usize, term: u64, last: (u64, u64), en
         entries: (1..=entries).map(|i| EntryMsg { term, index: last.0 + i, data: data.clone() }).collect(),
     };
     let from = World::id(from);
-    let packet = Packet { cluster: crate::testing::CLUSTER, from, body: Body::Raft(message) };
+    let packet = Packet { cluster: super::world::CLUSTER, from, body: Body::Raft(message) };
     w.with(to, |meta, env| meta.on_message(env, from, &packet.encode()));
 }
 

@@ -4,9 +4,9 @@
 //! store's revision. So a history is linearizable when that order explains every answer and does not
 //! contradict real time: an operation that began after another had ended comes behind it.
 
+use super::world::{Options, World};
 use crate::Standing;
 use crate::planted::Planted;
-use crate::testing::{Options, World};
 use std::collections::BTreeMap;
 use wire::control::{Change, Compare, MetaReply, MetaRequest, Write};
 use wire::{Revision, Status};
@@ -146,7 +146,7 @@ fn run_disturbed(
     planted: Planted,
     disturb: fn(&mut World),
 ) -> Result<u64, String> {
-    let mut setup = crate::testing::Random(seed ^ 0x5eed);
+    let mut setup = super::world::Random(seed ^ 0x5eed);
     let options = Options {
         voters,
         spares,
@@ -333,12 +333,12 @@ fn a_voter_whose_region_is_full_confirms_nothing_and_returns_when_there_is_room(
     let full = w.elect();
     w.slots[full].env.failing = 1000;
     let (other, third) = ((full + 1) % 3, (full + 2) % 3);
-    w.submit(full, crate::testing::put("/a", "1"));
+    w.submit(full, super::world::put("/a", "1"));
     assert!(w.run_until(1_000, |w| w.node(full).standing() == Standing::Stalled));
     w.run_ms(2_000);
     w.put(other, "/b", "2");
     w.crash(third);
-    let reply = w.call(other, crate::testing::put("/c", "3"));
+    let reply = w.call(other, super::world::put("/c", "3"));
     assert!(matches!(reply, MetaReply::Failed { .. }), "one disk is no majority: {reply:?}");
     assert!(w.node(full).fault().is_some());
     w.slots[full].env.failing = 0;
@@ -352,7 +352,7 @@ fn a_leader_whose_region_hangs_gives_way_and_opens_it_again_when_its_write_has_e
     let mut w = World::new(2, Options::default());
     let hung = w.elect();
     w.slots[hung].env.hangs = true;
-    w.submit(hung, crate::testing::put("/a", "1"));
+    w.submit(hung, super::world::put("/a", "1"));
     assert!(w.run_until(11_000, |w| w.node(hung).standing() == Standing::Stalled));
     w.run_ms(10_000);
     assert_eq!(w.node(hung).standing(), Standing::Stalled, "its write may still land");

@@ -1,7 +1,7 @@
 //! Who founds a group, who joins it, who waits; and voters that come back without what they knew.
 
+use super::world::{Options, Region, World};
 use crate::group::{GROUP_KEY, Group};
-use crate::testing::{Options, Region, World};
 use crate::{MetaError, Standing};
 use wire::GroupId;
 use wire::control::MetaReply;
@@ -247,7 +247,7 @@ fn all_regions_gone_and_disks_in_use_is_for_a_person() {
     // A command gives the first one a state; the others are filled from it.
     w.crash(1);
     let begin = crate::region::Beginning {
-        cluster: crate::testing::CLUSTER,
+        cluster: super::world::CLUSTER,
         node: World::id(1),
         voters: (0..3).map(World::address).collect(),
         revision: wire::Revision(5_000),

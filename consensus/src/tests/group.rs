@@ -1,6 +1,6 @@
 //! Elections, replication, transactions and watches of a group.
 
-use crate::testing::{Options, World, put};
+use super::world::{Options, World, put};
 use wire::control::{Compare, MetaReply, MetaRequest, Write};
 use wire::{Revision, Status};
 
@@ -208,7 +208,7 @@ fn unknown_peers_and_garbage_are_counted_and_ignored() {
         body: crate::codec::Body::WantEphemeral,
     };
     let non_member =
-        crate::codec::Packet { cluster: crate::testing::CLUSTER, from: wire::NodeId(99), ..other.clone() };
+        crate::codec::Packet { cluster: super::world::CLUSTER, from: wire::NodeId(99), ..other.clone() };
     w.with(leader, |meta, env| {
         meta.on_message(env, non_member.from, &non_member.encode());
         meta.on_message(env, other.from, &[1, 2, 3]);

@@ -1,6 +1,6 @@
 //! Leases and ephemeral keys.
 
-use crate::testing::{Options, World, put, put_leased};
+use super::world::{Options, World, put, put_leased};
 use wire::Status;
 use wire::control::{Change, Compare, MetaReply, MetaRequest, Write};
 

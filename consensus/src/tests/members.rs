@@ -1,12 +1,12 @@
 //! Changes of the voters.
 
+use super::world::{CLUSTER, Options, World, put};
 use crate::Standing;
 use crate::codec::{Body, Command, Packet, RequestId};
 use crate::members::VOTERS_KEY;
 #[cfg(feature = "planted")]
 use crate::planted::Bug;
 use crate::planted::Planted;
-use crate::testing::{CLUSTER, Options, World, put};
 use wire::control::{MetaReply, MetaRequest, VoterRole};
 use wire::{NodeId, Status};
 

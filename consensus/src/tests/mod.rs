@@ -9,3 +9,4 @@ mod leases;
 mod members;
 #[cfg(feature = "planted")]
 mod planted;
+mod world;

@@ -1,8 +1,8 @@
 //! The checks see deliberate bugs.
 
+use super::world::{Options, World};
 use super::{faults, leases};
 use crate::planted::{Bug, Planted};
-use crate::testing::{Options, World};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// Seeds until the bug is noticed.
