@@ -54,16 +54,6 @@ impl Kv {
         self.revision
     }
 
-    /// Number of keys.
-    pub fn len(&self) -> usize {
-        self.items.len()
-    }
-
-    /// Whether there is no key.
-    pub fn is_empty(&self) -> bool {
-        self.items.is_empty()
-    }
-
     /// Bytes that the keys without a lease cost in a snapshot.
     pub fn durable_bytes(&self) -> u64 {
         self.durable_bytes
@@ -187,7 +177,7 @@ mod tests {
         );
         assert_eq!(kv.delete_lease(7), vec![Change::Delete { key: "/b".into() }]);
         kv.delete_prefix("/");
-        assert_eq!((kv.durable_bytes(), kv.ephemeral_bytes(), kv.len()), (0, 0, 0));
+        assert_eq!((kv.durable_bytes(), kv.ephemeral_bytes(), kv.items.len()), (0, 0, 0));
     }
 
     #[test]

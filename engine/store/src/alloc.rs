@@ -97,23 +97,7 @@ impl Bitmap {
 
     /// Marks a run used. `false`, changing nothing more, at the first block used already or outside.
     pub(crate) fn mark(&mut self, run: Run) -> bool {
-        let Some(end) = run.start.checked_add(run.len).filter(|end| *end <= self.blocks) else {
-            return false;
-        };
-        let mut at = run.start;
-        while at < end {
-            let bit = at % 64;
-            let n = (64 - bit).min(end - at);
-            let mask = ones(n) << bit;
-            let Some(word) = self.words.get_mut((at / 64) as usize) else { return false };
-            if *word & mask != 0 {
-                return false;
-            }
-            *word |= mask;
-            self.changed(at, -(n as i64));
-            at += n;
-        }
-        true
+        self.turn::<true>(run)
     }
 
     /// Marks a block free. `false` when it was free already or is outside.
@@ -123,6 +107,11 @@ impl Bitmap {
 
     /// Marks a run free.
     pub(crate) fn release_run(&mut self, run: Run) -> bool {
+        self.turn::<false>(run)
+    }
+
+    /// Makes a free run used, or a used one free. Stops with `false` at the first word that has a block in the new state.
+    fn turn<const USED: bool>(&mut self, run: Run) -> bool {
         let Some(end) = run.start.checked_add(run.len).filter(|end| *end <= self.blocks) else {
             return false;
         };
@@ -132,11 +121,11 @@ impl Bitmap {
             let n = (64 - bit).min(end - at);
             let mask = ones(n) << bit;
             let Some(word) = self.words.get_mut((at / 64) as usize) else { return false };
-            if *word & mask != mask {
+            if *word & mask != if USED { 0 } else { mask } {
                 return false;
             }
-            *word &= !mask;
-            self.changed(at, n as i64);
+            *word ^= mask;
+            self.changed(at, if USED { -(n as i64) } else { n as i64 });
             at += n;
         }
         true

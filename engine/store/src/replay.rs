@@ -168,9 +168,7 @@ impl SliceStore {
             lay(block, BlockRef::default());
         }
         if state == SlotState::Free {
-            let mut purged = self.active.purged;
-            self.index.remove(slot, &mut purged);
-            self.active.purged = purged;
+            self.index.remove(slot, &mut self.active.purged);
         } else {
             self.index.set(slot, state, record.version, 0);
         }

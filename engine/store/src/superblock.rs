@@ -336,7 +336,7 @@ pub(crate) fn usable(offset: u64, len: u64) -> bool {
 }
 
 /// A slice's superblock.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SliceSuper {
     /// The cluster.
     pub cluster: ClusterId,
@@ -370,6 +370,11 @@ pub struct SliceSuper {
 }
 
 impl SliceSuper {
+    /// Of a slice without a checkpoint, whose log begins after the two superblocks.
+    pub(crate) fn empty(slice: SliceId, blocks: u64) -> Self {
+        Self { slice, blocks, log: 2, ..Self::default() }
+    }
+
     /// Writes the block.
     pub fn encode_into(&self, block: &mut [u8]) {
         block.fill(0);
@@ -513,22 +518,8 @@ impl DiskPlan {
         let mut writes = Vec::new();
         for entry in &disk.slices {
             let mut block = vec![0; BLOCK_BYTES];
-            let fresh = SliceSuper {
-                features: 0,
-                cluster: self.cluster,
-                disk: self.disk,
-                slice: entry.slice,
-                blocks: entry.len / BLOCK_BYTES as u64,
-                number: 1,
-                incarnation: 0,
-                cut: 0,
-                checkpoint: 0,
-                log: 2,
-                root: 0,
-                root_crc: 0,
-                pages: 0,
-                generation: 0,
-            };
+            let empty = SliceSuper::empty(entry.slice, entry.len / BLOCK_BYTES as u64);
+            let fresh = SliceSuper { cluster: self.cluster, disk: self.disk, number: 1, ..empty };
             fresh.encode_into(&mut block);
             // Both copies, and zeroes where the first commit will be.
             let mut bytes = block.clone();

@@ -26,13 +26,6 @@ pub struct TokenRange {
     pub count: u32,
 }
 
-impl TokenRange {
-    /// Whether a completion with this token belongs to the store.
-    pub fn contains(&self, token: u64) -> bool {
-        token >= self.first && token - self.first < u64::from(self.count)
-    }
-}
-
 /// Fewest tokens a store works with: `READS_MAX` reads of 32 parts would want more, but parts wait in a
 /// queue when tokens run out; commits, pages and the checkpoint need some beside them.
 pub const TOKENS_MIN: u32 = 1024;

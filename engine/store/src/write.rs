@@ -299,9 +299,7 @@ impl SliceStore {
             self.change_block(target, block, BlockRef::default());
         }
         if record.kind == RecordKind::Purge {
-            let mut purged = self.active.purged;
-            self.index.remove(slot, &mut purged);
-            self.active.purged = purged;
+            self.index.remove(slot, &mut self.active.purged);
         } else {
             self.index.set(slot, state, record.version, mask);
         }

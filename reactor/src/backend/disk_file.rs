@@ -69,6 +69,7 @@ pub struct DiskFile {
     info: DiskInfo,
     /// What the kernel says of it, if it is a block device.
     device: Option<Device>,
+    /// Whether the page cache is bypassed.
     direct: bool,
 }
 
@@ -145,11 +146,6 @@ impl DiskFile {
     /// Whether a core with this choice polls it.
     pub fn is_polled(&self, polling: Polling) -> bool {
         polling == Polling::Auto && self.direct && self.device().is_some_and(|device| device.polls)
-    }
-
-    /// Whether the page cache is bypassed.
-    pub fn is_direct(&self) -> bool {
-        self.direct
     }
 
     /// Whether it is a file that has lost its last name: its contents end with this process. May wait for the file system.
