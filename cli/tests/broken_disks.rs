@@ -60,7 +60,7 @@ fn a_disk_that_is_cut_short_goes_out_and_its_node_serves_from_the_other() {
     let load = Load::start(&cluster);
     load.more(300);
     let disk = cluster.fleet.nodes[1].more_disks[0].clone();
-    // A file grows again when something is written behind its end: only who reads notices, and clients read from
+    // A file grows again when something is written past its end: only who reads notices, and clients read from
     // primaries. What of it is noticed first, a read past the end or blocks that read as zeroes, is chance; and zeroes
     // are repaired, so that it takes some of them until the disk is given up: it is cut until it is.
     for _ in 0..CUTS_MAX {

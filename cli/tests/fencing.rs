@@ -61,7 +61,7 @@ fn a_machine_reconnects_by_vhost_user_unless_it_was_fenced() {
     };
     // A disk that was unplugged in time may be plugged in again.
     drop(write(&served));
-    wait_until("the tenure's end", || {
+    wait_until("the hold's end", || {
         served.dir.path().join("nbd.sock.users").read_dir().map_or(0, Iterator::count) == 0
     });
     lose_the_image(&cluster, &mut served);

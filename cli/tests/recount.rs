@@ -46,10 +46,10 @@ fn image(cluster: &TestCluster, name: &str, objects: u64) {
 
 /// Whether each slice reports the objects of the PGs that it has now. A node's total can be right while its report is old.
 fn is_up_to_date(cluster: &TestCluster) -> bool {
-    let survey = admin::state::ClusterState::read(&mut cluster.admin()).unwrap();
+    let state = admin::state::ClusterState::read(&mut cluster.admin()).unwrap();
     let mut due: BTreeMap<String, u64> = BTreeMap::new();
-    for (pg, record) in survey.records() {
-        let objects = survey.reports.pg(pg, record).map_or(0, |stat| stat.objects);
+    for (pg, record) in state.records() {
+        let objects = state.reports.pg(pg, record).map_or(0, |stat| stat.objects);
         record.target.iter().for_each(|slice| *due.entry(slice.to_string()).or_default() += objects);
     }
     reported(cluster).iter().all(|(slice, (objects, _))| due.get(slice).unwrap_or(&0) == objects)

@@ -30,7 +30,7 @@ fn rot(disk: &Path, contents: &[u8]) {
 }
 
 #[test]
-fn rotten_blocks_on_two_disks_are_found_by_a_deep_scrub_and_mended() {
+fn rotten_blocks_on_two_disks_are_found_by_a_deep_scrub_and_repaired() {
     let cluster = TestCluster::with_image(3, IMAGE_BYTES);
     // New placement groups are scrubbed at once; what follows is then only what is asked for.
     wait_until("first scrubs", || {

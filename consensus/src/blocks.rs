@@ -2,7 +2,7 @@
 //! Pure encoding and decoding; `docs/metadata.md` shows the same for people.
 //!
 //! The region is cut into 4096-byte blocks: two copies of the superblock, snapshot area A, snapshot area
-//! B, and the log, a ring. Everything is little-endian and carries a CRC-32 over all of its block behind
+//! B, and the log, a ring. Everything is little-endian and carries a CRC-32 over all of its block after
 //! the CRC field, so that a block is either what was written or recognised as not.
 
 use crate::bounds::IMAGE_RESERVE_BYTES;
@@ -192,7 +192,7 @@ pub struct Head {
     pub index: u64,
     /// See `index`.
     pub term: u64,
-    /// The log block from which the log must be read behind this snapshot.
+    /// The log block from which the log must be read after this snapshot.
     pub log_start: u64,
     /// Batch sequence before that block: later batches have higher ones.
     pub batch_before: u64,
@@ -292,7 +292,7 @@ pub fn decode_log_block(block: &[u8]) -> Option<(LogHead, &[u8])> {
 pub enum Record {
     /// Hard state.
     Hard(Hard),
-    /// An entry; it also says that no entry behind it, written earlier, counts any more.
+    /// An entry; it also says that no entry after it, written earlier, counts any more.
     Entry {
         /// Index.
         index: u64,
@@ -363,7 +363,7 @@ impl Record {
     }
 }
 
-/// Cuts a batch's payload into log blocks, one behind the other.
+/// Cuts a batch's payload into log blocks, back to back.
 pub fn encode_batch(log_id: u64, first: u64, batch: u64, payload: &[u8]) -> Vec<u8> {
     let count = payload.len().div_ceil(LOG_PAYLOAD_BYTES).max(1) as u16;
     let mut out = Vec::with_capacity(usize::from(count) * BLOCK_BYTES);

@@ -113,7 +113,7 @@ pub const COMPACT_ENTRIES: u64 = 20_000;
 pub const COMPACT_RING_PARTS: u64 = 4;
 /// Blocks of the ring that received entries may not fill: room for elections.
 pub const RING_RESERVE_BLOCKS: u64 = 64;
-/// Applied entries kept in memory behind a compaction, so that a voter that is a little late needs no
+/// Applied entries kept in memory after a compaction, so that a voter that is a little late needs no
 /// snapshot.
 pub const KEEP_ENTRIES: u64 = 1_000;
 /// Bytes of such entries at most.

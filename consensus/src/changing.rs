@@ -137,7 +137,7 @@ impl Running {
         self.propose_members(RequestId::default(), next);
     }
 
-    /// Puts an entry behind the last step of a change: it takes the news that the change is complete to every disk.
+    /// Puts an entry after the last step of a change: it takes the news that the change is complete to every disk.
     /// Until then a voter that restarts would ask the old voters for their votes.
     fn confirm_members(&mut self) {
         if self.confirmed_by.is_some() || !self.machine.members.was_changed() {

@@ -40,7 +40,7 @@ impl Start {
     }
 }
 
-/// Whether the region goes back behind what this node's disks have seen of the same metadata.
+/// Whether the region is older than what this node's disks have seen of the same metadata.
 pub(crate) fn check_age(
     config: &MetaConfig,
     machine: &Machine,

@@ -11,7 +11,7 @@ use wire::control::{VoterAddress, Write};
 use wire::{BLOCK_BYTES, ClusterId, NodeId, block_crc};
 
 /// Blocks of a region, each as a length (u16) and that many bytes; the rest of a block is zero. With `sealed`, checksums
-/// are made right before decoding, so that the fuzzer gets behind them. What is a log among them is recovered, behind
+/// are made right before decoding, so that the fuzzer gets past them. What is a log among them is recovered, after
 /// the last snapshot's head.
 pub fn region(mut bytes: &[u8], sealed: bool) {
     let (mut found, mut newest) = (Found::new(), None);

@@ -3,7 +3,7 @@
 //! `append` queues records; `pump` writes all that is queued as one batch, one device write that is
 //! durable when it completes, and one at a time; whoever appended learns from `Event::Durable`. Snapshots
 //! go to the area that holds the older one: data first, then the head block. A snapshot received from the
-//! leader is a barrier in the queue: records before it are written before, records behind it after.
+//! leader is a barrier in the queue: earlier records are written before it, later ones after it.
 //!
 //! `journal_open` reads everything back.
 
@@ -259,7 +259,7 @@ impl Journal {
         self.rewrite.is_none() && self.is_crowded()
     }
 
-    /// Writes again what is needed behind the snapshot; once it is durable, `would_free` sees the rest.
+    /// Writes again what is needed after the snapshot; once it is durable, `would_free` sees the rest.
     pub fn rewrite(&mut self, records: impl Iterator<Item = Record>) -> u64 {
         let first_seq = self.next_seq + 1;
         self.append(Record::Hard(self.hard));
@@ -314,7 +314,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Writes the next piece of the snapshot, or its head behind the last.
+    /// Writes the next piece of the snapshot, or its head after the last.
     fn save_next(&mut self, env: &mut dyn Env, saving: &mut Saving) -> Result<(), MetaError> {
         let area = self.geometry.area_offset(saving.area);
         let rest = saving.image.bytes.get(saving.written..).unwrap_or(&[]);
@@ -376,7 +376,7 @@ impl Journal {
         self.geometry.ring_blocks / 4 * LOG_PAYLOAD_BYTES as u64
     }
 
-    /// Whether nothing is queued or being written, and the last batch has no seal behind it yet.
+    /// Whether nothing is queued or being written, and the last batch has no seal after it yet.
     pub fn wants_seal(&self) -> bool {
         self.needs_seal && self.writing.is_none() && self.queue.is_empty()
     }
@@ -420,7 +420,7 @@ impl Journal {
             }
             let len = payload.len() + record.encoded_len();
             // What is written again goes out at once, however much: its first entry makes all that were there before
-            // count no more, and those behind it may have been acknowledged.
+            // count no more, and those after it may have been acknowledged.
             let again = self.rewrite.as_ref().is_some_and(|rewrite| rewrite.has(*seq));
             if len > room || (!payload.is_empty() && !again && len > IO_BYTES_MAX) {
                 break;

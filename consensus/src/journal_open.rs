@@ -18,7 +18,7 @@ use wire::{BLOCK_BYTES, ClusterId, NodeId};
 pub struct Recovered {
     /// The newest snapshot: index, term and image bytes.
     pub snapshot: Option<(u64, u64, Vec<u8>)>,
-    /// The log behind it.
+    /// The log after it.
     pub log: Log,
     /// The voters the group was created with, before any change, where an older version has founded it.
     pub founders: Vec<NodeId>,

@@ -25,8 +25,8 @@ fn cost(entry: &Entry) -> u64 {
 }
 
 impl MemLog {
-    /// From what was recovered: the snapshot's index and term, hard state and entries behind,
-    /// and the members at the snapshot: the log behind it says what has become of them.
+    /// From what was recovered: the snapshot's index and term, hard state and the entries after it,
+    /// and the members at the snapshot: the log after it says what has become of them.
     pub fn new(members: &Members, before: (u64, u64), hard: Hard, entries: VecDeque<Entry>) -> Self {
         Self { entries, before, hard, conf_state: members.conf_state(), applied: before }
     }
@@ -54,8 +54,8 @@ impl MemLog {
         self.at(index).map(|entry| entry.term)
     }
 
-    /// Entries behind `index`.
-    pub fn behind(&self, index: u64) -> impl Iterator<Item = &Entry> {
+    /// Entries after `index`.
+    pub fn after(&self, index: u64) -> impl Iterator<Item = &Entry> {
         self.entries.iter().filter(move |entry| entry.index > index)
     }
 

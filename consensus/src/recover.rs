@@ -3,7 +3,7 @@
 //!
 //! One batch is written at a time, and the next begins only when the device has reported the previous
 //! one durable. So after a cut at most the last batch is incomplete, and it begins exactly where the
-//! readable log ends. A readable block of any other batch behind an unreadable one proves that the
+//! readable log ends. A readable block of any other batch after an unreadable one proves that the
 //! unreadable one had once been durable: then nothing is cut off and the node refuses to start.
 
 use crate::blocks::{Hard, Head, LogHead, Record};
@@ -29,7 +29,7 @@ pub struct BatchAt {
 pub struct Log {
     /// Hard state.
     pub hard: Hard,
-    /// Entries behind the snapshot: term and data; the first has index `snapshot + 1`.
+    /// Entries after the snapshot: term and data; the first has index `snapshot + 1`.
     pub entries: Vec<(u64, Vec<u8>)>,
     /// Batches from the snapshot's log start on.
     pub batches: Vec<BatchAt>,
@@ -69,7 +69,7 @@ fn take(log: &mut Log, snapshot: u64, records: Vec<Record>) -> Option<u64> {
             Record::Entry { index, term, data } => {
                 max_index = max_index.max(index);
                 let Some(at) = index.checked_sub(snapshot + 1) else {
-                    // Of what lies behind it only that counts which was written later.
+                    // Of what lies after it only that counts which was written later.
                     log.entries.clear();
                     continue;
                 };
@@ -85,7 +85,7 @@ fn take(log: &mut Log, snapshot: u64, records: Vec<Record>) -> Option<u64> {
     Some(max_index)
 }
 
-/// Reads the log behind `head` (or from the very start).
+/// Reads the log after `head` (or from the very start).
 pub fn recover(head: Option<&Head>, found: &Found) -> Result<Log, MetaError> {
     let snapshot = head.map_or(0, |head| head.index);
     let mut number = head.map_or(0, |head| head.log_start);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_rewritten_below_the_snapshot_takes_what_came_behind_it_along() {
+    fn an_entry_rewritten_below_the_snapshot_takes_what_came_after_it_along() {
         let found = disk(&[
             vec![entry(3, 1), entry(4, 1), entry(5, 1)],
             vec![Record::Entry { index: 3, term: 2, data: vec![9] }],

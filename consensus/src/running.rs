@@ -545,7 +545,7 @@ impl Running {
             let bytes = image::encode(&self.machine, Parts::Durable);
             return self.journal.save(ctx.env, index, self.machine.term, bytes);
         }
-        let tail = || self.raw.store().behind(index);
+        let tail = || self.raw.store().after(index);
         let bytes: usize = tail().map(|entry| data_of(entry).len() + 32).sum();
         if self.journal.wants_rewrite() && self.journal.has_room(bytes) {
             let records: Vec<Record> = tail().map(record_of).collect();

@@ -207,7 +207,7 @@ impl Transfers {
         (Some(upto), Some(received))
     }
 
-    /// Index of an ephemeral image that is arriving: nothing behind it may be applied before it is there.
+    /// Index of an ephemeral image that is arriving: nothing after it may be applied before it is there.
     pub fn ephemeral_arriving(&self) -> Option<u64> {
         self.incoming.as_ref().filter(|inc| !inc.whole).map(|inc| inc.index)
     }

@@ -108,9 +108,9 @@ pub enum Bug {
     /// A version wins only if every member has it.
     RollBackUnlessAllHaveIt,
     /// Members that lag behind a new primary are simply recovered.
-    NoContestWhenNewest,
+    NoDivergenceWhenNewest,
     /// A new primary makes its own version stable although it is divergent.
-    StableBeforeContest,
+    StableWhileDivergent,
     /// A change that was rolled back is still recognised when it is sent again.
     OriginsSurviveUndo,
     /// Other blocks are read for the parity without holding the object, and are used whatever its version.
@@ -191,8 +191,8 @@ impl Bug {
             Self::CompletingDropsBase,
             Self::StampBeforeCompleting,
             Self::RollBackUnlessAllHaveIt,
-            Self::NoContestWhenNewest,
-            Self::StableBeforeContest,
+            Self::NoDivergenceWhenNewest,
+            Self::StableWhileDivergent,
             Self::OriginsSurviveUndo,
             Self::RowsOfAnotherVersion,
             Self::AbsentShardIsZeroes,
@@ -262,8 +262,8 @@ impl Bug {
             Self::CompletingDropsBase => "coded-completing-drops-base",
             Self::StampBeforeCompleting => "coded-stamp-before-completing",
             Self::RollBackUnlessAllHaveIt => "coded-roll-back-unless-all-have-it",
-            Self::NoContestWhenNewest => "coded-no-contest-when-newest",
-            Self::StableBeforeContest => "coded-stable-before-contest",
+            Self::NoDivergenceWhenNewest => "coded-no-divergence-when-newest",
+            Self::StableWhileDivergent => "coded-stable-while-divergent",
             Self::OriginsSurviveUndo => "coded-origins-survive-undo",
             Self::RowsOfAnotherVersion => "coded-rows-of-another-version",
             Self::AbsentShardIsZeroes => "coded-absent-shard-is-zeroes",

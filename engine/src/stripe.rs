@@ -9,7 +9,7 @@ use wire::{BLOCK_BYTES, BlockCrcs, block_crc};
 
 pub(crate) static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
-/// The blocks of a mask, one behind the other.
+/// The blocks of a mask, back to back.
 #[derive(Clone, Default)]
 pub(crate) struct Piece {
     pub(crate) mask: u32,

@@ -4,7 +4,7 @@
 //! A previous first member stays first while the bounds allow it: a change of primary interrupts the PG
 //! for a moment. Slices that do not lead (their node is drained) come first only where nobody else can.
 //! In a coded pool a data position comes first where the balance allows it: it has a part of what a write must read.
-//! The order behind the first says who takes over, so it is shuffled per PG: the PGs of a
+//! The order after the first says who takes over, so it is shuffled per PG: the PGs of a
 //! lost slice get primaries all over the cluster.
 
 use crate::assign::{Rule, Step, chain, mix};
@@ -191,7 +191,7 @@ impl State {
         self.spared.get(pg as usize).is_some_and(|spared| spared.contains(&spot))
     }
 
-    /// Puts the chosen one first and the others behind: previous ones as they were, new ones shuffled.
+    /// Puts the chosen one first and the others after it: previous ones as they were, new ones shuffled.
     fn order(&self, rule: &Rule, pg: usize, list: &mut [usize], previous: &[Vec<SliceId>]) {
         let before = previous.get(pg).map_or(&[][..], Vec::as_slice);
         let chosen = self.first.get(pg).copied().flatten();

@@ -209,7 +209,7 @@ fn patiently<T>(
 }
 
 /// Waits until a node that was emptied or forgotten has given its vote away, or cannot; what is to be said of that. It takes the
-/// reconciler's steps itself, for a leader of an older version has none.
+/// reconciler's steps itself, for a leader that runs 0.1.0 has no reconciler.
 pub(super) fn transfer_vote(cluster: &mut Cluster, node: NodeId, voted: bool) -> Result<String, Error> {
     let deadline = Deadline::after(Duration::from_secs(WAIT_SECS));
     loop {

@@ -116,7 +116,7 @@ fn clients_in_several_threads_do_not_disturb_each_other() {
 }
 
 #[test]
-fn dropping_a_client_gives_up_what_is_under_way() {
+fn dropping_a_client_gives_up_what_is_in_flight() {
     let cluster = TestCluster::with_image(3, 64 * MIB);
     let (mut client, image) = connect(&cluster);
     write(&mut client, image, 0, &pattern(1, 4 * MIB as usize));

@@ -1,4 +1,4 @@
-//! No command loses data, and what is gone is made up for.
+//! No command loses data, and what is gone is re-replicated.
 
 use crate::common::disk_rig::wait_for_problem;
 use crate::common::{TestCluster, binary, pattern, said, wait_until};
@@ -54,7 +54,7 @@ fn is_whole(cluster: &TestCluster) -> bool {
 }
 
 #[test]
-fn a_dead_node_is_named_and_then_made_up_for_with_its_copies_and_its_vote() {
+fn a_dead_node_is_named_and_then_its_copies_and_its_vote_move() {
     let mut cluster = cluster(4, 3, 3);
     for line in ["set noout", "set out_after 2s", "set nearfull 1%", "set backfillfull 1%"] {
         run(&cluster, line);

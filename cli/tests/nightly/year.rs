@@ -47,13 +47,13 @@ impl Year {
         of.get(self.below(of.len().max(1))).copied().unwrap_or(1)
     }
 
-    fn survey(&self) -> ClusterState {
-        let mut survey = None;
+    fn state(&self) -> ClusterState {
+        let mut state = None;
         wait_until("the metadata to answer", || {
-            survey = ClusterState::read(&mut self.cluster.admin()).ok();
-            survey.is_some()
+            state = ClusterState::read(&mut self.cluster.admin()).ok();
+            state.is_some()
         });
-        survey.unwrap()
+        state.unwrap()
     }
 
     fn new_disk(&mut self) -> String {
@@ -61,10 +61,10 @@ impl Year {
         format!("{}/new{} --create 1G --slices 2", self.cluster.dir.path().display(), self.disks_made)
     }
 
-    fn draw(&mut self, kind: usize, survey: &ClusterState) -> String {
-        let (view, hosts) = (&survey.view, self.hosts.clone());
+    fn draw(&mut self, kind: usize, state: &ClusterState) -> String {
+        let (view, hosts) = (&state.view, self.hosts.clone());
         let (voters, others): (Vec<u64>, Vec<u64>) =
-            hosts.iter().partition(|node| survey.roster.has(NodeId(**node)));
+            hosts.iter().partition(|node| state.roster.has(NodeId(**node)));
         let node = self.any(&hosts);
         let disk = view.nodes()[&NodeId(node)].disks.first().map(|disk| disk.uuid).unwrap_or_default();
         match kind {
@@ -96,9 +96,9 @@ impl Year {
 
     /// Any of them may be refused or killed; none may crash, hang, or leave its outcome open.
     fn give_two_commands(&mut self) {
-        let (survey, first) = (self.survey(), self.below(15));
+        let (state, first) = (self.state(), self.below(15));
         let kinds = [first, if self.below(3) == 0 { first } else { self.below(15) }];
-        let lines = kinds.map(|kind| self.draw(kind, &survey));
+        let lines = kinds.map(|kind| self.draw(kind, &state));
         let start = |line: &String| {
             let mut command = self.cluster.command(&line.split(' ').collect::<Vec<_>>());
             command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap()
@@ -129,28 +129,28 @@ impl Year {
         wait_until("new disks to be taken", || {
             self.cluster.admin().range(key::NEW_DISKS).is_ok_and(|wishes| wishes.is_empty())
         });
-        let mut survey = self.survey();
+        let mut state = self.state();
         for node in self.hosts.clone() {
-            let paths = |survey: &ClusterState| -> Vec<PathBuf> {
-                let disks = survey.view.nodes()[&NodeId(node)].disks.iter();
+            let paths = |state: &ClusterState| -> Vec<PathBuf> {
+                let disks = state.view.nodes()[&NodeId(node)].disks.iter();
                 disks
-                    .filter(|disk| !is_retired(&survey.view, disk.uuid))
+                    .filter(|disk| !is_retired(&state.view, disk.uuid))
                     .map(|disk| disk.path.clone().into())
                     .collect()
             };
-            if paths(&survey).is_empty() {
+            if paths(&state).is_empty() {
                 let line = format!("disk add {} --node {node}", self.new_disk());
                 self.cluster.ok(&line.split(' ').collect::<Vec<_>>());
-                survey = self.survey();
+                state = self.state();
             }
             let host = &mut self.cluster.fleet.nodes[index(node)];
-            host.more_disks = paths(&survey);
+            host.more_disks = paths(&state);
             host.disk = host.more_disks.remove(0);
         }
     }
 
     fn install(&mut self) {
-        let roster = self.survey().roster;
+        let roster = self.state().roster;
         if self.hosts.len() < HOSTS_MAX.0 && self.installed < HOSTS_MAX.1 {
             self.cluster
                 .fleet
@@ -168,7 +168,7 @@ impl Year {
         println!("  host {node} {how}");
         self.cluster.fleet.kill(index(node)).unwrap();
         self.hosts.retain(|host| *host != node);
-        wait_until("it to be seen down", || !self.survey().is_up(NodeId(node)));
+        wait_until("it to be seen down", || !self.state().is_up(NodeId(node)));
     }
 
     /// As the manual says, and on the command's word alone.
@@ -182,11 +182,11 @@ impl Year {
     }
 
     fn lose(&mut self, node: u64) {
-        let survey = self.make_whole();
-        let copies = usize::from(survey.view.pools().values().next().unwrap().copies);
+        let state = self.make_whole();
+        let copies = usize::from(state.view.pools().values().next().unwrap().copies);
         if copies > 1
             && self.hosts.len() > copies
-            && (survey.spare_voters() > 0 || !survey.roster.has(NodeId(node)))
+            && (state.spare_voters() > 0 || !state.roster.has(NodeId(node)))
         {
             self.take_away(node, "dies for good");
             self.make_whole();
@@ -195,11 +195,11 @@ impl Year {
 
     /// Ends all drains, waits until the cluster has done the rest by itself, and compares `status` with the truth.
     fn make_whole(&mut self) -> ClusterState {
-        let survey = self.survey();
-        for node in survey.view.drains().keys() {
+        let state = self.state();
+        for node in state.view.drains().keys() {
             self.cluster.ok(&["node", "undrain", &node.to_string()]);
         }
-        if survey.view.pools().values().any(|pool| usize::from(pool.copies) > self.hosts.len()) {
+        if state.view.pools().values().any(|pool| usize::from(pool.copies) > self.hosts.len()) {
             self.cluster.ok(&["pool", "set", "p", "--copies", &self.hosts.len().to_string()]);
         }
         let exists = |node: &NodeId| self.hosts.contains(&node.0);
@@ -218,13 +218,13 @@ impl Year {
             panic!("{error}\n{}{}", self.cluster.ok(&["status"]), self.cluster.ok(&["explain", "pg"]));
         }
         wait_until("the voters to be settled", || self.cluster.admin().voters().is_ok_and(|now| now.settled));
-        let survey = self.survey();
-        for image in survey.images.iter().filter(|image| image.name != "i" && !image.removing) {
+        let state = self.state();
+        for image in state.images.iter().filter(|image| image.name != "i" && !image.removing) {
             let mut wanted = pattern(1, KEPT_BYTES);
             wanted.resize(image.size_bytes as usize, 0);
             assert!(self.cluster.export(&image.name) == wanted, "image {} has changed", image.name);
         }
-        survey
+        state
     }
 }
 
@@ -265,7 +265,7 @@ fn live(seed: u64) {
                 println!("  node {node} is killed");
                 year.cluster.fleet.kill(index(node)).unwrap();
                 year.cluster.start_node(index(node));
-                wait_until("all to be up", || year.survey().view.live().len() == year.hosts.len());
+                wait_until("all to be up", || year.state().view.live().len() == year.hosts.len());
             }
             _ => {}
         }

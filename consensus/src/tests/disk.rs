@@ -303,7 +303,7 @@ fn a_disk_queue_of_one_is_enough() {
     assert!(w.slots[0].node.as_ref().is_some_and(MetaNode::is_ready));
 }
 
-/// A leader's message to `to`: large entries behind `last` (index and term), and what is committed.
+/// A leader's message to `to`: large entries after `last` (index and term), and what is committed.
 fn append(w: &mut World, from: usize, to: usize, term: u64, last: (u64, u64), entries: u64, commit: u64) {
     use crate::codec::{Body, Command, EntryMsg, Op, Packet, RaftMsg, RequestId, Verdict};
     let writes = vec![wire::control::Write::Delete { key: "x".repeat(100_000) }];

@@ -2,7 +2,7 @@
 //!
 //! The store hands out its order itself: every write is answered with its revision, every read with the
 //! store's revision. So a history is linearizable when that order explains every answer and does not
-//! contradict real time: an operation that began after another had ended comes behind it.
+//! contradict real time: an operation that began after another had ended comes after it.
 
 use super::world::{Options, World};
 use crate::Standing;
@@ -230,7 +230,7 @@ fn check(w: &World, history: &History, last: &BTreeMap<String, Revision>) -> Res
             (What::Write { key, value, expected }, MetaReply::Applied { revision }) => {
                 match history.told.get(revision) {
                     Some((k, Some(v))) if k == key && v == value => {}
-                    // A watcher may see only the snapshot behind it; then a later write must be there.
+                    // A watcher may see only the snapshot after it; then a later write must be there.
                     None if last.get(key).is_some_and(|last| last > revision) => {}
                     other => return Err(format!("{revision} was acknowledged for {key}, it is {other:?}")),
                 }

@@ -373,7 +373,7 @@ fn members_outlive_restarts_in_the_log_and_in_snapshots() {
     }
 }
 
-/// Who votes, as a voter knows it before a restart and, alone, after it; the change lies behind its last snapshot.
+/// Who votes, as a voter knows it before a restart and, alone, after it; the change lies after its last snapshot.
 fn known_around_a_restart(planted: Planted) -> [Vec<NodeId>; 2] {
     let options = Options { spares: 1, region: 4 << 20, planted, ..Options::default() };
     let mut w = World::new(3_500, options);

@@ -156,7 +156,7 @@ impl Pieces {
         self.own_crc = None;
     }
 
-    /// The blocks of `mask`, one behind the other.
+    /// The blocks of `mask`, back to back.
     fn blocks(&self, mask: u32) -> (Vec<u8>, BlockCrcs) {
         let (mut data, mut crcs) = (Vec::new(), BlockCrcs::default());
         let numbers = (0..OBJECT_BLOCKS).filter(|block| self.written >> block & 1 == 1);

@@ -102,7 +102,7 @@ impl Primary {
             && !served
             && own != theirs
             && (member.in_sync || is_merged)
-            && !cx.bug(Bug::NoContestWhenNewest);
+            && !cx.bug(Bug::NoDivergenceWhenNewest);
         if !is_newer(theirs, own) && !lags {
             return;
         }

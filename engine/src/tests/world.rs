@@ -25,7 +25,7 @@ pub(super) struct DiskMem {
     pub(super) forgets: u32,
     /// Operations are taken and never end.
     pub(super) hangs: bool,
-    /// Operations take this much longer, in nanoseconds, one behind the other.
+    /// Operations take this much longer, in nanoseconds, one after the other.
     pub(super) slow_ns: u64,
     pub(super) free_at: u64,
 }

@@ -8,7 +8,7 @@
 //! | at | bytes | field |
 //! |---|---|---|
 //! | 0 | 8 | magic `DRYSCATA` |
-//! | 8 | 4 | CRC-32 of everything behind it, contents included |
+//! | 8 | 4 | CRC-32 of everything after it, contents included |
 //! | 12 | 4 | version, 1 |
 //! | 16 | 8 | number: the higher of the two counts |
 //! | 24 | 16 | disk: one that was prepared again has none of its former life |

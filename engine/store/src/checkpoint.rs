@@ -9,7 +9,7 @@
 //! A page is made from its block map and the index, so it is read only where the map is not in memory.
 //!
 //! The pages hold exactly the state at the checkpoint's last commit, not a newer one: what follows may
-//! never become durable. Of shards they hold the stable state; tentative ones are logged again behind that commit (`undecided`). Work is done in bounded pieces, driven by the completions of its own writes.
+//! never become durable. Of shards they hold the stable state; tentative ones are logged again after that commit (`undecided`). Work is done in bounded pieces, driven by the completions of its own writes.
 
 use reactor::{DiskError, DiskOp, Env, IoBuf};
 use wire::BLOCK_BYTES;
@@ -80,7 +80,7 @@ pub(crate) struct Checkpoint {
     /// The last commit it contains, and where the next one is.
     commit: u64,
     log: u64,
-    /// The last commit that it waits for: behind its own come those that repeat the tentative records.
+    /// The last commit that it waits for: after its own come those that repeat the tentative records.
     awaited: u64,
     /// Next page or node to look at.
     cursor: u32,

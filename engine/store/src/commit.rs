@@ -4,7 +4,7 @@
 //! the block of the next one, which is chosen before it is written. A commit counts when its block and every
 //! block of its data match their checksums, and all commits before it count. So nothing needs to be ordered
 //! on the device: whatever part of a batch a power cut leaves, the first commit that is not whole ends the
-//! log, and no commit behind it was ever acknowledged.
+//! log, and no commit after it was ever acknowledged.
 //!
 //! Data of a commit is verified on replay only when its number is above the highest `durable` named by any
 //! valid commit (or the checkpoint): older data may have been superseded and its blocks reused. The other
@@ -25,7 +25,7 @@
 //! | 48 | 2 | records |
 //! | 50 | 2 | bytes of records |
 //! | 52 | 76 | zero |
-//! | 128 | | records, one behind the other |
+//! | 128 | | records, back to back |
 //!
 //! Record:
 //!

@@ -4,7 +4,7 @@
 //! of new changes, and with every opening that finds some. A copy that is opened again and again gets no further by
 //! that: it may not serve, so nothing changes in it. But it can get as far as its original was when somebody began to use
 //! that again. So openings leave random digits in the lower half, the first one where the count rises, the others
-//! behind it: the original still has all digits that the cluster remembers, and a copy has others.
+//! after it: the original still has all digits that the cluster remembers, and a copy has others.
 
 /// Bits before each digit and bits in it. Where all are taken the last one stays: this many openings in a row without any
 /// change between them are rare, and a copy made after them is told by the next change.

@@ -43,7 +43,7 @@ pub struct Group {
     pub objects: u64,
     /// Their blocks of data: of coded objects those of the whole, not of the shard.
     pub blocks: u64,
-    /// Those of the base layer that have no block. Releases before 0.4.0 leave them behind a discard.
+    /// Those of the base layer that have no block. Releases before 0.4.0 leave them after a discard.
     pub empty: u64,
     /// Objects that were deleted and not purged yet.
     pub tombstones: BTreeSet<ObjectId>,

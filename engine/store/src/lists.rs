@@ -109,7 +109,7 @@ impl<T: Element> Lists<T> {
                 self.give(list, class_of(len));
             }
         }
-        // The free place behind the last one comes to the front of those that move on.
+        // The free place after the last one comes to the front of those that move on.
         let behind = self.get_mut(to, len + 1).get_mut(at..).unwrap_or(&mut []);
         behind.rotate_right(1);
         if let Some(place) = behind.first_mut() {

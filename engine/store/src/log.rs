@@ -1,6 +1,6 @@
 //! The log's end: commits from their first record to their acknowledgement.
 //!
-//! `flush` closes the commit being built and submits it: usually one device write, commit block first and data behind it.
+//! `flush` closes the commit being built and submits it: usually one device write, commit block first and data after it.
 //! While eight commits are in flight the next one keeps filling, so batches grow with load by themselves.
 //!
 //! Acknowledgement is by prefix: a commit counts when it and all before it are durable. A block that a
@@ -61,7 +61,7 @@ pub(crate) struct Commit {
 pub(crate) struct Log {
     /// Blocks held for the next commit and its data. Its first block is where the next commit goes.
     pub(crate) head: Run,
-    /// Behind the last block that was put away from its home (`placing`).
+    /// After the last block that was put away from its home (`placing`).
     pub(crate) away: u64,
     pub(crate) next_number: u64,
     /// All commits up to this one are durable.

@@ -1,6 +1,6 @@
 //! The block maps that are in memory (`packed`), within an allowance.
 //!
-//! Maps lie one behind the other in chunks. One that changes its length is appended again and leaves a gap. *Sweeping* a chunk
+//! Maps lie back to back in chunks. One that changes its length is appended again and leaves a gap. *Sweeping* a chunk
 //! appends what is to stay and frees the rest: that closes gaps, and beyond the allowance it drops the maps that nobody has
 //! used since the last sweep. Memory is taken and given back in whole chunks.
 
@@ -199,7 +199,7 @@ impl Maps {
         }
     }
 
-    /// Makes a place for a page's map behind all others.
+    /// Makes a place for a page's map after all others.
     fn take(&mut self, page: u32, len: usize) -> (usize, usize) {
         let has_room = |chunk: &Chunk| chunk.end + len + SLACK_BYTES <= CHUNK_BYTES;
         let tail = self.tail.filter(|tail| self.chunks.get(*tail).is_some_and(has_room));

@@ -1,6 +1,6 @@
 //! Where data goes, so that free space stays in long runs.
 //!
-//! Small writes are cheapest side by side behind their commit block. But each overwrite then takes a block of a long run and frees
+//! Small writes are cheapest side by side after their commit block. But each overwrite then takes a block of a long run and frees
 //! one in the middle of its object, until all free space is in crumbs and a large write falls into hundreds of pieces. So long runs
 //! are kept for large writes once they are *scarce*, and small ones take short runs.
 //!

@@ -1,7 +1,7 @@
 //! Replay: the log, from the checkpoint to its end, into the overlay.
 //!
-//! Commits are read in windows of neighbouring blocks, since the next one mostly lies behind the data of the one
-//! before. A commit waits until one behind it names it as durable; those that nothing names so are verified with
+//! Commits are read in windows of neighbouring blocks, since the next one mostly lies after the data of the one
+//! before. A commit waits until one after it names it as durable; those that nothing names so are verified with
 //! their data at the end.
 
 use reactor::{DiskError, Env, IoBuf};
@@ -64,7 +64,7 @@ impl SliceStore {
                 Records::new(block.as_slice(), header, self.blocks).all(|record| record.is_some())
             });
             let Some(header) = accepted else {
-                // The superblock has seen them: this is no end, and what lies behind it was acknowledged.
+                // The superblock has seen them: this is no end, and what lies after it was acknowledged.
                 if o.expect.number <= o.expect.cut {
                     return Err(OpenError::Damaged { block: o.at });
                 }

@@ -1,7 +1,7 @@
 //! Superblocks: of a disk (what slices it has) and of a slice (where its checkpoint and log are).
 //!
 //! Both exist twice, and are the only blocks ever overwritten in place: one copy at a time, the second only
-//! when the first is durable, so that a torn write leaves the other. Checksums cover the whole block behind
+//! when the first is durable, so that a torn write leaves the other. Checksums cover the whole block after
 //! the checksum field, magic and version come first so that "not ours" and "too new" are told apart from
 //! "damaged". All fields little-endian.
 //!
@@ -42,7 +42,7 @@
 //! | 88 | 8 | incarnation: +1 with every open |
 //! | 96 | 8 | cut: the last commit that was valid at that open |
 //! | 104 | 8 | checkpoint: the last commit contained in the pages |
-//! | 112 | 8 | block of the first commit behind the checkpoint |
+//! | 112 | 8 | block of the first commit after the checkpoint |
 //! | 120 | 8 | block of the page map's root, 0 = no pages |
 //! | 128 | 4 | its checksum |
 //! | 132 | 4 | object pages |
@@ -351,7 +351,7 @@ pub struct SliceSuper {
     /// Opens so far.
     pub incarnation: u64,
     /// Last valid commit when this incarnation began. Commits up to it belong to earlier incarnations,
-    /// commits behind it must belong to this one: a leftover of a cut log can never be taken again.
+    /// commits after it must belong to this one: a leftover of a cut log can never be taken again.
     pub cut: u64,
     /// Last commit contained in the pages.
     pub checkpoint: u64,

@@ -29,7 +29,7 @@ pub struct ShardChange<'a> {
     pub note: ShardNote,
     /// The shard's own blocks that it brings. Of the others it keeps those that the marks still call for.
     pub mask: u32,
-    /// These, one behind the other.
+    /// These, back to back.
     pub data: &'a [IoBuf],
     /// Their checksums.
     pub crcs: &'a [u32],

@@ -35,7 +35,7 @@ impl Trimmed {
         self.bits.capacity() * 8
     }
 
-    /// Where the first unit begins that lies behind `at`, or there.
+    /// Where the first unit begins that lies after `at`, or there.
     pub(crate) fn align(&self, at: u64) -> u64 {
         self.first + at.saturating_sub(self.first).div_ceil(self.unit) * self.unit
     }

@@ -267,7 +267,7 @@ pub struct ObjectData {
     pub presence: Presence,
     /// Bit i: block i is written and in `data`.
     pub mask: u32,
-    /// The written blocks one behind the other; `None` when there are none.
+    /// The written blocks back to back; `None` when there are none.
     pub data: Option<IoBuf>,
     /// Their checksums.
     pub crcs: BlockCrcs,

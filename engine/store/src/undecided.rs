@@ -3,7 +3,7 @@
 //! The table says what the log says. `make_stable` only marks a state as *settled*; its blocks enter the overlay when a record says
 //! so, and those of the former state are superseded by that record's commit, like any others.
 //!
-//! A checkpoint frees the log up to its cut, and pages hold no tentative state. So it repeats all tentative records right behind the
+//! A checkpoint frees the log up to its cut, and pages hold no tentative state. So it repeats all tentative records right after the
 //! cut, before anything else can speak of them.
 
 use std::collections::BTreeMap;

@@ -63,7 +63,7 @@ impl SliceStore {
         self.write_blocks(env, ticket, object, version, mask, data, crcs)
     }
 
-    /// Writes the blocks of `mask` (recovery of a part): `data` holds them one behind the other. All others stay.
+    /// Writes the blocks of `mask` (recovery of a part): `data` holds them back to back. All others stay.
     #[allow(clippy::too_many_arguments)]
     pub fn write_blocks(
         &mut self,
@@ -78,7 +78,7 @@ impl SliceStore {
         self.mutate(env, Mutation { kind: RecordKind::Write, ticket, object, version, mask, data, crcs })
     }
 
-    /// Makes the object exactly the blocks of `mask` (recovery): `data` holds them one behind the other, all
+    /// Makes the object exactly the blocks of `mask` (recovery): `data` holds them back to back, all
     /// others become unwritten. An empty mask makes an object without blocks.
     #[allow(clippy::too_many_arguments)]
     pub fn replace(

@@ -111,7 +111,7 @@ impl Primary {
     /// A new primary has compared its members: what is tentative here and not divergent, all of them have.
     pub(super) fn settle_agreed(&mut self, cx: &mut Context) {
         for (object, version) in cx.shared.tentative_in(self.at, cx.update) {
-            if (!self.awaits(object) || cx.bug(Bug::StableBeforeContest))
+            if (!self.awaits(object) || cx.bug(Bug::StableWhileDivergent))
                 && let Ok(store) = cx.shared.store(self.at)
             {
                 store.make_stable(cx.env, object, version);

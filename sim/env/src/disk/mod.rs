@@ -544,7 +544,7 @@ fn copy_block(data: Option<&[u8]>, into: &mut [u8]) {
     }
 }
 
-/// Cuts buffers that lie one behind the other into blocks.
+/// Cuts buffers that lie back to back into blocks.
 fn cells_of(first: u64, bufs: &[IoBuf], next_seq: &mut u64) -> Vec<(u64, Cell)> {
     let mut cells = Vec::new();
     let mut block = first;
