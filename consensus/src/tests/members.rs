@@ -1,12 +1,12 @@
 //! Changes of the voters.
 
+use super::world::{CLUSTER, Options, World, put};
 use crate::Standing;
 use crate::codec::{Body, Command, Packet, RequestId};
 use crate::members::VOTERS_KEY;
 #[cfg(feature = "planted")]
 use crate::planted::Bug;
 use crate::planted::Planted;
-use crate::testing::{CLUSTER, Options, World, put};
 use wire::control::{MetaReply, MetaRequest, VoterRole};
 use wire::{NodeId, Status};
 
@@ -373,7 +373,7 @@ fn members_outlive_restarts_in_the_log_and_in_snapshots() {
     }
 }
 
-/// Who votes, as a voter knows it before a restart and, alone, after it; the change lies behind its last snapshot.
+/// Who votes, as a voter knows it before a restart and, alone, after it; the change lies after its last snapshot.
 fn known_around_a_restart(planted: Planted) -> [Vec<NodeId>; 2] {
     let options = Options { spares: 1, region: 4 << 20, planted, ..Options::default() };
     let mut w = World::new(3_500, options);

@@ -1,7 +1,7 @@
 //! Superblocks: of a disk (what slices it has) and of a slice (where its checkpoint and log are).
 //!
 //! Both exist twice, and are the only blocks ever overwritten in place: one copy at a time, the second only
-//! when the first is durable, so that a torn write leaves the other. Checksums cover the whole block behind
+//! when the first is durable, so that a torn write leaves the other. Checksums cover the whole block after
 //! the checksum field, magic and version come first so that "not ours" and "too new" are told apart from
 //! "damaged". All fields little-endian.
 //!
@@ -42,7 +42,7 @@
 //! | 88 | 8 | incarnation: +1 with every open |
 //! | 96 | 8 | cut: the last commit that was valid at that open |
 //! | 104 | 8 | checkpoint: the last commit contained in the pages |
-//! | 112 | 8 | block of the first commit behind the checkpoint |
+//! | 112 | 8 | block of the first commit after the checkpoint |
 //! | 120 | 8 | block of the page map's root, 0 = no pages |
 //! | 128 | 4 | its checksum |
 //! | 132 | 4 | object pages |
@@ -336,7 +336,7 @@ pub(crate) fn usable(offset: u64, len: u64) -> bool {
 }
 
 /// A slice's superblock.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SliceSuper {
     /// The cluster.
     pub cluster: ClusterId,
@@ -351,7 +351,7 @@ pub struct SliceSuper {
     /// Opens so far.
     pub incarnation: u64,
     /// Last valid commit when this incarnation began. Commits up to it belong to earlier incarnations,
-    /// commits behind it must belong to this one: a leftover of a cut log can never be taken again.
+    /// commits after it must belong to this one: a leftover of a cut log can never be taken again.
     pub cut: u64,
     /// Last commit contained in the pages.
     pub checkpoint: u64,
@@ -370,6 +370,11 @@ pub struct SliceSuper {
 }
 
 impl SliceSuper {
+    /// Of a slice without a checkpoint, whose log begins after the two superblocks.
+    pub(crate) fn empty(slice: SliceId, blocks: u64) -> Self {
+        Self { slice, blocks, log: 2, ..Self::default() }
+    }
+
     /// Writes the block.
     pub fn encode_into(&self, block: &mut [u8]) {
         block.fill(0);
@@ -513,22 +518,8 @@ impl DiskPlan {
         let mut writes = Vec::new();
         for entry in &disk.slices {
             let mut block = vec![0; BLOCK_BYTES];
-            let fresh = SliceSuper {
-                features: 0,
-                cluster: self.cluster,
-                disk: self.disk,
-                slice: entry.slice,
-                blocks: entry.len / BLOCK_BYTES as u64,
-                number: 1,
-                incarnation: 0,
-                cut: 0,
-                checkpoint: 0,
-                log: 2,
-                root: 0,
-                root_crc: 0,
-                pages: 0,
-                generation: 0,
-            };
+            let empty = SliceSuper::empty(entry.slice, entry.len / BLOCK_BYTES as u64);
+            let fresh = SliceSuper { cluster: self.cluster, disk: self.disk, number: 1, ..empty };
             fresh.encode_into(&mut block);
             // Both copies, and zeroes where the first commit will be.
             let mut bytes = block.clone();

@@ -26,13 +26,6 @@ pub struct TokenRange {
     pub count: u32,
 }
 
-impl TokenRange {
-    /// Whether a completion with this token belongs to the store.
-    pub fn contains(&self, token: u64) -> bool {
-        token >= self.first && token - self.first < u64::from(self.count)
-    }
-}
-
 /// Fewest tokens a store works with: `READS_MAX` reads of 32 parts would want more, but parts wait in a
 /// queue when tokens run out; commits, pages and the checkpoint need some beside them.
 pub const TOKENS_MIN: u32 = 1024;
@@ -274,7 +267,7 @@ pub struct ObjectData {
     pub presence: Presence,
     /// Bit i: block i is written and in `data`.
     pub mask: u32,
-    /// The written blocks one behind the other; `None` when there are none.
+    /// The written blocks back to back; `None` when there are none.
     pub data: Option<IoBuf>,
     /// Their checksums.
     pub crcs: BlockCrcs,
