@@ -6,6 +6,7 @@ use crate::deadline::wall_ms;
 use crate::units::{ByteSize, End, Seconds, TimeOfDay};
 use meta::audit::{Deed, Entry, LOG, stands_for};
 use meta::date::date;
+use placement::access::ASK_CALLERS;
 use serde::Serialize;
 use serde_json::Value;
 use std::str::FromStr;
@@ -98,6 +99,13 @@ impl Line {
 /// The entries that fit, the oldest first.
 pub fn read(cluster: &mut Cluster, filter: &Filter) -> Result<Vec<Line>, Error> {
     let (items, now_ms) = (cluster.range(LOG)?, wall_ms());
+    if items.is_empty() {
+        // A user's key sees no entries. It is also the only one to which nodes refuse this question.
+        cluster.range_part(ASK_CALLERS).map_err(|error| match error {
+            Error::Admin { source, .. } => Error::Admin { what: "read the log".into(), source },
+            other => other,
+        })?;
+    }
     // A node of an earlier release lets clients write here. That must not hide the other entries.
     let entries = items.iter().map(|item| {
         serde_json::from_str(&item.value).unwrap_or_else(|_| {

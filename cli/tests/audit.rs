@@ -2,7 +2,9 @@
 
 use crate::common::{TestCluster, pattern, wait_until};
 use drystone::OpenMode;
-use serde_json::Value;
+use serde_json::{Value, json};
+use wire::access::{Key, Secret};
+use wire::control::Write;
 
 fn entries(cluster: &TestCluster, args: &[&str]) -> Vec<Value> {
     serde_json::from_str(&cluster.ok(&[&["log", "--json"], args].concat())).unwrap()
@@ -110,4 +112,34 @@ fn imports_and_what_expires_are_recorded_and_no_client_changes_the_log() {
     assert_eq!(entries(&cluster, &[]), before);
     let backup = cluster.ok(&["meta", "backup", "-"]);
     assert_eq!(backup.matches(r#"{"key":"/log/"#).count(), before.len());
+}
+
+#[test]
+fn entries_name_the_key_and_a_user_is_told_that_it_may_not_read_them() {
+    let cluster = TestCluster::start(1);
+    assert_eq!(cluster.ok(&["log"]).trim(), "no entries");
+    let (mut admin, dir) = (cluster.admin(), crate::common::temp_dir());
+    let put = |key: &str, value: Value| Write::Put { key: key.into(), value: value.to_string(), lease: None };
+    let mut writes =
+        vec![put("/access", json!({"clients": "both"})), put("/secret-change", json!({"step": "asked"}))];
+    for (nth, role) in (1..).zip(["admin", "monitor", "user"]) {
+        let secret = Secret::new([nth; 32]);
+        std::fs::write(dir.path().join(role), Key::new(admin.id().unwrap(), secret).reveal()).unwrap();
+        let secrets = json!([{"verifier": secret.verifier(), "created_ms": 0}]);
+        writes.push(put(
+            &format!("/keys/{role}"),
+            json!({"name": role, "rights": {"role": role}, "secrets": secrets}),
+        ));
+    }
+    admin.txn(Vec::new(), writes).unwrap();
+    let with = |role: &str, args: &[&str]| {
+        let mut command = cluster.command(args);
+        command.arg("--key-file").arg(dir.path().join(role));
+        command
+    };
+    wait_until("keys to be let in", || with("admin", &["set", "noout"]).output().unwrap().status.success());
+    let seen = with("monitor", &["log", "--key", "admin"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&seen.stdout).contains("changed the settings (noout)"), "{seen:?}");
+    let said = crate::common::failure(with("user", &["log"]));
+    assert!(said.contains("cannot read the log") && said.contains("does not allow"), "{said}");
 }
