@@ -22,6 +22,7 @@ FLATTEN_DEPTH = 8
 #: Names that mean the same to a shell, as an argument and below /dev/drystone.
 PLAIN_NAME = re.compile(r"\w[\w.+:-]*", re.ASCII)
 SERVICE_ENV = Path("/etc/drystone/attach.env")
+KEY_FILE = "DRYSTONE_KEY_FILE"
 SSH = ("ssh", "-oBatchMode=yes", "-oConnectTimeout=10", "-oServerAliveInterval=10")
 SSH_FAILED = 255
 
@@ -35,6 +36,7 @@ class Kind(Enum):
     PROTECTED = "protected"
     UNREACHABLE = "unreachable"
     INVALID = "invalid"
+    DENIED = "denied"
     HOST_AWAY = "host_away"
     FAILED = "failed"
 
@@ -84,13 +86,20 @@ def run(
     stdin: str | IO[bytes] = "",
     stdout: IO[bytes] | None = None,
     limit_s: float | None = COMMAND_LIMIT_S,
+    env: Mapping[str, str] | None = None,
 ) -> str:
     """Runs a program and returns what it printed."""
     command = [str(word) for word in words]
     text, file = (stdin.encode(), None) if isinstance(stdin, str) else (None, stdin)
     try:
         done = subprocess.run(
-            command, input=text, stdin=file, stdout=stdout or subprocess.PIPE, stderr=subprocess.PIPE, timeout=limit_s
+            command,
+            input=text,
+            stdin=file,
+            stdout=stdout or subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            timeout=limit_s,
+            env={**os.environ, **(env or {})},
         )
     except subprocess.TimeoutExpired as error:
         raise DrystoneError(Kind.UNREACHABLE, f"no answer in {limit_s} s: {shlex.join(command)}") from error
@@ -124,22 +133,25 @@ class Remote:
         return self.run("sudo", "-n", "/usr/local/sbin/drystone-device", *words).strip()
 
 
-def _service_cluster() -> str | None:
+def _service_setting(name: str) -> str | None:
     with suppress(FileNotFoundError, PermissionError):
-        found = re.findall(r"""^DRYSTONE_CLUSTER=["']?([^"'\s]+)""", SERVICE_ENV.read_text(), re.MULTILINE)
+        found = re.findall(rf"""^{name}=["']?([^"'\n]*[^"'\s])""", SERVICE_ENV.read_text(), re.MULTILINE)
         return found[-1] if found else None
     return None
 
 
 class Cluster:
-    """The cluster at these addresses, or else the one that this host's attach service uses."""
+    """The cluster at these addresses with the key in this file, or else what this host's attach service uses."""
 
-    def __init__(self, addresses: str | None = None) -> None:
-        addresses = addresses or os.environ.get("DRYSTONE_CLUSTER") or _service_cluster()
+    def __init__(self, addresses: str | None = None, key_file: str | None = None) -> None:
+        addresses = addresses or os.environ.get("DRYSTONE_CLUSTER") or _service_setting("DRYSTONE_CLUSTER")
+        if not (key_file or os.environ.get(KEY_FILE) or os.environ.get("DRYSTONE_KEY")):
+            key_file = _service_setting(KEY_FILE)
+        self._env = {KEY_FILE: key_file} if key_file else {}
         self._program = ["drystone", "--json", *([f"--cluster={addresses}"] if addresses else [])]
 
     def call(self, *words: object, limit_s: float | None = COMMAND_LIMIT_S) -> Any:
-        return json.loads(run(*self._program, *words, limit_s=limit_s))
+        return json.loads(run(*self._program, *words, limit_s=limit_s, env=self._env))
 
     def pool(self, name: str) -> Pool:
         for pool in self.call("pool", "ls"):

@@ -3,6 +3,7 @@ kind: Cluster
 metadata: {name: main}
 spec:
   image: IMAGE
+  closed: true
   config: {cores: 1}
 ---
 apiVersion: drystone.io/v1alpha1

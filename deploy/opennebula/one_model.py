@@ -15,7 +15,9 @@ from drystone_driver import Cluster, DrystoneError, Kind, Remote, plain, run
 
 DRIVER = "drystone"
 REMOTES = Path(__file__).resolve().parents[2]
-CLUSTER = Cluster()
+#: The front end's own key: oneadmin cannot read the attach service's.
+OWN_KEY = "/etc/one/drystone.key"
+CLUSTER = Cluster(key_file=OWN_KEY if os.path.exists(OWN_KEY) else None)
 VIRSH = ("virsh", "--connect", "qemu:///system")
 
 

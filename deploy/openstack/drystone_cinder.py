@@ -22,6 +22,7 @@ LOG = log.getLogger(__name__)
 OPTIONS = [
     cfg.StrOpt("drystone_pool", help="The pool in which volumes are created."),
     cfg.StrOpt("drystone_cluster", help="HOST:PORT of nodes, separated by commas. Default: this host's cluster."),
+    cfg.StrOpt("drystone_key_file", help="File with an administrator's key. Default: this host's key."),
     cfg.StrOpt("drystone_ssh_options", default="-l drystone-cinder", help="Options for ssh to the compute hosts."),
     cfg.BoolOpt("drystone_ssh_by_ip", default=False, help="Log in at a compute host's IP address, not at its name."),
 ]
@@ -47,6 +48,8 @@ def _translated(busy: Exception | None = None) -> Iterator[None]:
         if busy and error.kind in (Kind.IN_USE, Kind.PROTECTED):
             LOG.warning("%s", error)
             raise busy from error
+        if error.kind is Kind.DENIED:
+            raise exception.NotAuthorized(message=str(error)) from error
         if error.kind is Kind.INVALID:
             raise exception.InvalidInput(reason=str(error)) from error
         raise exception.VolumeBackendAPIException(data=str(error)) from error
@@ -76,7 +79,7 @@ class DrystoneDriver(driver.VolumeDriver):  # type: ignore[misc]  # Cinder ships
     def __init__(self, *args: object, **kwargs: object) -> None:
         super().__init__(*args, **kwargs)
         self.configuration.append_config_values(OPTIONS)
-        self._cluster = Cluster(self.configuration.drystone_cluster)
+        self._cluster = Cluster(self.configuration.drystone_cluster, self.configuration.drystone_key_file)
         self._pool: str = self.configuration.drystone_pool
 
     @staticmethod

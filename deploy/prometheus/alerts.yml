@@ -182,6 +182,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} was sent frames with an epoch that no record knows"
           description: "They were refused. The log names who claimed to be primary: a process with a state that the cluster does not have, or somebody who forges frames."
+      - alert: DrystoneCallersRefused
+        expr: sum by (why) (increase(drystone_denied_total[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Drystone keeps refusing callers: {{ $labels.why }}"
+          description: "A client lacks its key or a right, or somebody is trying to get in. The nodes' logs name the addresses."
       - alert: DrystoneBug
         expr: increase(drystone_broken_invariants_total[10m]) > 0
         labels: {severity: warning}

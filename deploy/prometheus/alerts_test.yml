@@ -204,3 +204,22 @@ tests:
       - {alertname: DrystoneImageDamaged, eval_time: 32m, exp_alerts: []}
       - {alertname: DrystoneScheduleOverdue, eval_time: 32m, exp_alerts: []}
       - {alertname: DrystoneWorkStalled, eval_time: 32m, exp_alerts: []}
+  # One mistake by a person, and a client whose key was removed and who tries one node after the other for 20 minutes.
+  - interval: 1m
+    input_series:
+      - series: 'drystone_denied_total{instance="a", why="no_right"}'
+        values: '0 0 3x38'
+      - series: 'drystone_denied_total{instance="a", why="unknown_key"}'
+        values: '0+5x10 50x29'
+      - series: 'drystone_denied_total{instance="b", why="unknown_key"}'
+        values: '0x10 5+5x9 50x19'
+    alert_rule_test:
+      - {alertname: DrystoneCallersRefused, eval_time: 5m, exp_alerts: []}
+      - alertname: DrystoneCallersRefused
+        eval_time: 18m
+        exp_alerts:
+          - exp_labels: {severity: warning, why: unknown_key}
+            exp_annotations:
+              summary: "Drystone keeps refusing callers: unknown_key"
+              description: "A client lacks its key or a right, or somebody is trying to get in. The nodes' logs name the addresses."
+      - {alertname: DrystoneCallersRefused, eval_time: 27m, exp_alerts: []}

@@ -11,6 +11,7 @@ use List::Util qw(any first min);
 use POSIX qw(WNOHANG);
 use Time::HiRes ();
 
+use PVE::Exception ();
 use PVE::Tools ();
 
 use parent qw(PVE::Storage::Plugin);
@@ -39,10 +40,17 @@ push @PVE::Storage::Plugin::SHARED_STORAGE, 'drystone'; ## no critic (ProhibitPa
 
 # Calling drystone
 
-my sub command (@words) {
+# The attach service's value, or an empty list.
+my sub service_setting ($name) {
     my $env = -e $SERVICE_ENV ? PVE::Tools::file_get_contents($SERVICE_ENV) : '';
-    return (qw(drystone --json), (map { "--cluster=$_" } $env =~ /.*^DRYSTONE_CLUSTER=["']?([^"'\s]+)/ms), @words);
+    return $env =~ /.*^$name=["']?([^"'\n]*[^"'\s])/ms;
 }
+
+my sub command (@words) {
+    return (qw(drystone --json), (map { "--cluster=$_" } service_setting('DRYSTONE_CLUSTER')), @words);
+}
+
+my sub key_variable () { return map { (DRYSTONE_KEY_FILE => $_) } service_setting('DRYSTONE_KEY_FILE') }
 
 my sub silence ($limit_s) { return { kind => 'unreachable', message => "the cluster did not answer in $limit_s s" } }
 
@@ -57,6 +65,8 @@ my sub outcome ($code, $out, @errors) {
 
 my sub attempt ($limit_s, $words, %streams) {
     my ($out, @errors) = ('');
+    my %key = key_variable();
+    local @ENV{ keys %key } = values %key;
     my $code = PVE::Tools::run_command(
         [qw(timeout --foreground --signal=KILL), $limit_s, command(@$words)],
         noerr => 1,
@@ -68,7 +78,9 @@ my sub attempt ($limit_s, $words, %streams) {
 }
 
 my sub checked ($answer, $failure = undef) {
-    return $answer // die "drystone: $failure->{message}\n";
+    return $answer if defined $answer;
+    PVE::Exception::raise_perm_exc("drystone: $failure->{message}") if $failure->{kind} eq 'denied';
+    die "drystone: $failure->{message}\n";
 }
 
 # For changes that an earlier call may have made already.
@@ -84,6 +96,8 @@ my sub query ($scfg, @words) {
 # removal has to wait for that node's clients to turn up elsewhere.
 my sub watched ($scfg, @words) {
     my ($out, $errors) = map { IO::File->new_tmpfile // die "drystone: no temporary file: $!\n" } 1 .. 2;
+    my %key = key_variable();
+    local @ENV{ keys %key } = values %key;
     my $pid = open3(my $in, '>&' . fileno $out, '>&' . fileno $errors, command(@words));
     my ($deadline, $looks, $failure) = (time + $CHANGE_LIMIT_S, 0);
     while (!waitpid $pid, WNOHANG) {

@@ -260,6 +260,20 @@ class Rig(Nodes):
                 self.call("unset", threshold)
             self.call("image", "rm", "--force", "filler")
 
+    @contextmanager
+    def refusing(self) -> Iterator[None]:
+        """Host `a` has the key file `/its own.key`. Each command is denied, with a message that names the one it was given."""
+        program, settings = Path("/usr/bin/drystone"), self.a.path("/etc/drystone/attach.env")
+        before = {file: file.read_text() for file in (program, settings)}
+        error = json.dumps({"error": {"kind": "denied", "message": "refused $DRYSTONE_KEY_FILE"}})
+        program.write_text(f"#!/bin/sh\ncat >&2 <<END\n{error}\nEND\nexit 1\n")
+        settings.write_text(f'{before[settings]}DRYSTONE_KEY_FILE="/its own.key"\n')
+        try:
+            yield
+        finally:
+            for file, text in before.items():
+                file.write_text(text)
+
     def assert_empty(self) -> None:
         """Nothing is left: no image, no device, no hidden snapshot and no data."""
         assert not self.images()

@@ -3,6 +3,8 @@ image: ""
 imagePullSecrets: []
 # Required: addresses of some storage nodes, as HOST or HOST:PORT.
 cluster: []
+# For a closed cluster: a Secret of this namespace with the keys `controller` and `worker`. The operator makes CLUSTER-keys.
+keySecret: ""
 
 # StorageClasses by name. Keys: pool, and optionally fsType, default, reclaimPolicy, mountOptions, limits.
 storageClasses:

@@ -74,6 +74,7 @@ impl From<Failure> for Status {
             Kind::NotFound => Code::NotFound,
             Kind::Exists => Code::AlreadyExists,
             Kind::InUse | Kind::Invalid | Kind::Protected | Kind::OldNode => Code::FailedPrecondition,
+            Kind::Denied => Code::PermissionDenied,
             Kind::Full => Code::ResourceExhausted,
             // Sidecars take this code to mean that the call may have had its effect.
             Kind::Other => Code::Unavailable,
@@ -83,7 +84,7 @@ impl From<Failure> for Status {
 }
 
 pub async fn serve(program: PathBuf, Args { socket, cluster, node }: Args) -> Result<(), Box<dyn Error>> {
-    let driver = Driver { drystone: Drystone { program, cluster }, node, turns: Arc::default() };
+    let driver = Driver { drystone: Drystone { program, cluster, key: None }, node, turns: Arc::default() };
     if socket.metadata().is_ok_and(|found| found.file_type().is_socket()) {
         std::fs::remove_file(&socket)?;
     }

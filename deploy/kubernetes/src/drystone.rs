@@ -26,6 +26,7 @@ pub enum Kind {
     Full,
     OldNode,
     Invalid,
+    Denied,
     /// It may have had its effect, and may succeed later.
     #[serde(other)]
     Other,
@@ -87,6 +88,24 @@ pub struct Health {
     pub nodes: Vec<Member>,
     pub voters: Vec<u64>,
     pub pools: Vec<PoolHealth>,
+    /// A program without keys does not say it.
+    #[serde(default)]
+    pub access: Access,
+}
+
+#[derive(Default, Deserialize)]
+pub struct Access {
+    pub clients: Clients,
+}
+
+/// Which clients are let in.
+#[derive(Clone, Copy, PartialEq, Default, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Clients {
+    #[default]
+    Open,
+    Both,
+    Keys,
 }
 
 #[derive(Deserialize)]
@@ -144,6 +163,8 @@ impl fmt::Display for PoolHealth {
 pub struct Drystone {
     pub program: PathBuf,
     pub cluster: String,
+    /// Without one, the program looks for a key file.
+    pub key: Option<String>,
 }
 
 impl Drystone {
@@ -164,6 +185,9 @@ impl Drystone {
             .env("DRYSTONE_CLUSTER", &self.cluster)
             .stdin(Stdio::null())
             .kill_on_drop(true);
+        if let Some(key) = &self.key {
+            command.env("DRYSTONE_KEY", key).env_remove("DRYSTONE_KEY_FILE");
+        }
         let output = tokio::time::timeout(COMMAND_LIMIT, async {
             let _place = RUNNING.acquire().await;
             command.output().await

@@ -1,10 +1,11 @@
 //! The operator. Each round reads the resources and the storage cluster again and takes the next step, so it can be killed anywhere.
 //! It polls, because most of what it waits for happens in Drystone, where Kubernetes has no events.
 
+mod keys;
 mod objects;
 mod resources;
 
-use crate::drystone::{self, Drystone, Failure, Health, Member};
+use crate::drystone::{self, Clients, Drystone, Failure, Health, Member};
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::jiff::Timestamp;
@@ -129,10 +130,19 @@ impl Operator {
             let nodes: Vec<&Node> = nodes.iter().filter(|node| node.spec.cluster == name).collect();
             let pools = pools.iter().filter(|pool| pool.spec.cluster == name).collect();
             let contacts: Vec<String> = nodes.iter().map(|node| node.spec.control().to_string()).collect();
-            let drystone = Drystone { program: self.program.clone(), cluster: contacts.join(",") };
+            let keys = keys::read(&self.secrets, cluster).await?;
+            let key = keys.get(keys::CONTROLLER).cloned();
+            let drystone = Drystone { program: self.program.clone(), cluster: contacts.join(","), key };
             let own = ListParams::default().labels(&format!("{}={name}", objects::CLUSTER_LABEL));
-            let round =
-                Round { api: self, cluster, nodes, pools, drystone, pods: self.pods.list(&own).await?.items };
+            let round = Round {
+                api: self,
+                cluster,
+                nodes,
+                pools,
+                keys,
+                drystone,
+                pods: self.pods.list(&own).await?.items,
+            };
             let outcome =
                 if noted(cluster, "id").is_null() { round.found().await } else { round.maintain().await };
             self.clusters.report(cluster, outcome.as_ref().err()).await?;
@@ -148,6 +158,7 @@ struct Round<'a> {
     nodes: Vec<&'a Node>,
     pools: Vec<&'a Pool>,
     pods: Vec<Pod>,
+    keys: keys::Keys,
     drystone: Drystone,
 }
 
@@ -236,7 +247,12 @@ impl Round<'_> {
         let needed = if can_spare { members.len().saturating_sub(1) } else { self.nodes.len() };
         apply(&self.api.budgets, objects::budget(self.cluster, needed)).await?;
         // Pods must come back even if no token can be had.
-        let renewed = if known.is_some() { self.renew_token().await } else { Ok(()) };
+        let renewed = if let Some(health) = known { self.renew_token(health).await } else { Ok(()) };
+        // Nor does this hold up an upgrade, which it may be waiting for.
+        let closed = match known {
+            Some(health) if self.cluster.spec.closed => self.close(health).await,
+            _ => Ok(()),
+        };
         for node in &self.nodes {
             conclude(&self.api.nodes, node, self.node(node, known)).await?;
         }
@@ -257,7 +273,7 @@ impl Round<'_> {
                 Ok(_) => waiting(format!("pod {} is being replaced", pod.name_any())),
             };
         }
-        if members.len() < self.nodes.len() { waiting("not every Node has joined") } else { Ok(()) }
+        if members.len() < self.nodes.len() { waiting("not every Node has joined") } else { closed }
     }
 
     /// What is missing, and which volumes that puts at risk.
@@ -277,14 +293,18 @@ impl Round<'_> {
         Ok(if parts.is_empty() { "a pod is not ready".into() } else { parts.join("; ") })
     }
 
-    async fn renew_token(&self) -> Result<(), Error> {
+    async fn renew_token(&self, health: &Health) -> Result<(), Error> {
         let secret = self.api.secrets.get_opt(&objects::token_name(self.cluster)).await?;
+        let secured = health.access.clients != Clients::Open;
+        let secret = secret.filter(|secret| {
+            secret.annotations().get(objects::SECURED).is_some_and(|was| was == "true") == secured
+        });
         let issued_s: Option<i64> =
             secret.and_then(|secret| secret.annotations().get(objects::ISSUED)?.parse().ok());
         let now_s = Timestamp::now().as_second();
         if issued_s.is_none_or(|issued_s| !(0..=TOKEN_RENEWAL_S).contains(&now_s.saturating_sub(issued_s))) {
             let issued: Value = self.drystone.ask(&["cluster", "token"]).await?;
-            apply(&self.api.secrets, objects::token(self.cluster, &issued["token"], now_s)).await?;
+            apply(&self.api.secrets, objects::token(self.cluster, &issued["token"], now_s, secured)).await?;
         }
         Ok(())
     }

@@ -145,6 +145,11 @@ def test_bad_input(rig: Rig) -> None:
         assert not rig.a.mapped()
 
 
+def test_key_refused(rig: Rig) -> None:
+    with rig.refusing(), pytest.raises(CommandError, match=r"^drystone: refused /its own\.key"):
+        rig.a.hook("prepare", domain(block(DEVICE)))
+
+
 def test_cluster_away(rig: Rig) -> None:
     with rig.hung(1):
         rig.a.hook("prepare", xml := domain(block(DEVICE)))

@@ -384,6 +384,18 @@ def test_bad_input(rig: Rig, tmp_path: Path) -> None:
     assert (set(rig.images()), rig.snapshots()) == ({"one-1", "one-1-7-0"}, set())
 
 
+def test_key_refused(rig: Rig) -> None:
+    with rig.refusing():
+        with pytest.raises(CommandError, match=r"^rm: refused /its own\.key"):
+            datastore("rm", 1, SOURCE=SOURCE)
+        sh("install", "-D", "/dev/null", own := Path("/etc/one/drystone.key"))
+        try:
+            with pytest.raises(CommandError, match=f"^rm: refused {own}"):
+                datastore("rm", 1, SOURCE=SOURCE)
+        finally:
+            own.unlink()
+
+
 def test_cluster_away(rig: Rig) -> None:
     vm = Machine(7, rig.a, CLONED).deploy()
     with rig.hung(2):

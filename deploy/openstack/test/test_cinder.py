@@ -272,6 +272,16 @@ def test_bad_input(rig: Rig, cloud: Cloud) -> None:
     assert (list(rig.images()), rig.snapshots(), rig.b.mapped()) == ([volume.name], {spec}, set())
 
 
+def test_key_refused(rig: Rig, cloud: Cloud) -> None:
+    volume = cloud.volume()
+    with rig.refusing(), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(cloud.driver.configuration, "drystone_key_file", "/cinder.key", raising=False)
+        driver = type(cloud.driver)(configuration=cloud.driver.configuration)
+        with pytest.raises(cloud.errors.NotAuthorized, match=r"^refused /cinder\.key"):
+            driver.delete_volume(volume)
+        assert driver.get_volume_stats(refresh=True)["backend_state"] == "down"
+
+
 def test_cluster_away(rig: Rig, cloud: Cloud) -> None:
     volume = cloud.volume()
     with rig.hung(3):

@@ -404,3 +404,12 @@ def test_degraded_and_full(rig: Rig, pve: Pve) -> None:
         assert free() < MIB
         pve("vdisk_free", volume)
     rig.assert_empty()
+
+
+def test_key_refused(rig: Rig, pve: Pve) -> None:
+    volume = pve.alloc("dev")
+    with rig.refusing():
+        for call in (("vdisk_list", "dev"), ("vdisk_free", volume)):
+            with pytest.raises(CommandError, match=r"Permission check failed \(drystone: refused /its own\.key\)"):
+                pve(*call)
+    assert pve.volumes("dev") == [volume]

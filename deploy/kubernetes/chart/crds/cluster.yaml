@@ -32,6 +32,10 @@ spec:
                   enum: [1, 3, 5, 7]
                   default: 3
                   x-kubernetes-validations: [{rule: self == oldSelf, message: cannot be changed}]
+                closed:
+                  description: Lets nobody in without a key, and keeps the driver's in the Secret NAME-keys. Unsetting it opens nothing.
+                  type: boolean
+                  default: false
                 config: {description: Further keys of node.toml., type: object, default: {}, x-kubernetes-preserve-unknown-fields: true}
                 resources:
                   description: Of each node's pod.

@@ -11,6 +11,21 @@ env:
     valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
 {{- end }}
 
+{{/*
+An item of `volumes`, and one of `volumeMounts`. The first takes the root and the Secret's entry. The file is where drystone looks
+by itself, so a pod goes on without a key until there is one. With a subPath it would never change.
+*/}}
+{{- define "drystone.key" -}}
+{{- with (first .).Values.keySecret -}}
+- {name: key, secret: {secretName: {{ quote . }}, optional: true, items: [{key: {{ last $ }}, path: client.key}]}}
+{{- end }}
+{{- end }}
+{{- define "drystone.keyMount" -}}
+{{- if .Values.keySecret -}}
+- {name: key, mountPath: /etc/drystone, readOnly: true}
+{{- end }}
+{{- end }}
+
 {{- define "drystone.unprivileged" -}}
 securityContext:
   allowPrivilegeEscalation: false

@@ -12,11 +12,15 @@ spec:
       serviceAccountName: drystone-controller
       priorityClassName: system-cluster-critical
       securityContext: {runAsUser: 65534, runAsGroup: 65534}
-      volumes: [{name: socket, emptyDir: {}}]
+      volumes:
+        - {name: socket, emptyDir: {}}
+        {{- include "drystone.key" (list . "controller") | nindent 8 }}
       containers:
         - name: driver
           command: [drystone-kube, csi, --socket=/csi/csi.sock]
-          volumeMounts: [{name: socket, mountPath: /csi}]
+          volumeMounts:
+            - {name: socket, mountPath: /csi}
+            {{- include "drystone.keyMount" . | nindent 12 }}
           {{- include "drystone.container" (list . "controller" "") | nindent 10 }}
           {{- include "drystone.unprivileged" . | nindent 10 }}
         {{- range $name, $args := $sidecars }}

@@ -8,6 +8,7 @@ volumes:
   - {name: dev, hostPath: {path: /dev}}
   - {name: modules, hostPath: {path: /lib/modules}}
   - {name: run, hostPath: {path: /run/drystone, type: DirectoryOrCreate}}
+  {{- include "drystone.key" (list . "worker") | nindent 2 }}
 {{- end }}
 {{- define "drystone.privileged" -}}
 {{ include "drystone.container" . }}
@@ -16,6 +17,7 @@ volumeMounts:
   - {name: dev, mountPath: /dev}
   - {name: modules, mountPath: /lib/modules, readOnly: true}
   - {name: run, mountPath: /run/drystone}
+  {{- include "drystone.keyMount" (first .) | nindent 2 }}
 {{- end }}
 {{- $kubelet := .Values.node.kubeletDir }}
 {{- $services := dict }}

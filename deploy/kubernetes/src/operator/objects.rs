@@ -1,14 +1,17 @@
-//! What the operator makes: a pod for each node, and a disruption budget and a join token for each cluster.
+//! What the operator makes: a pod for each node, and a disruption budget, a join token and keys for each cluster.
 
 use super::resources::{Cluster, GROUP, Node, VERSION, noted};
 use kube::ResourceExt;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
 pub const CLUSTER_LABEL: &str = "drystone.io/cluster";
 /// On a pod: the `inputs` that it was made from.
 pub const INPUTS: &str = "drystone.io/inputs";
 /// On the token: when it was issued, in seconds since 1970.
 pub const ISSUED: &str = "drystone.io/issued";
+/// On the token: whether the cluster had a secret then. One from before opens nothing.
+pub const SECURED: &str = "drystone.io/secured";
 const METRICS_PORT: u16 = 7780;
 /// Taints that say nothing about a storage node's health. They would stop several nodes at once, whatever the budget says.
 const TOLERATED: [&str; 5] = ["not-ready", "unreachable", "disk-pressure", "memory-pressure", "pid-pressure"];
@@ -19,6 +22,10 @@ pub fn pod_name(node: &Node) -> String {
 
 pub fn token_name(cluster: &Cluster) -> String {
     format!("{}-join", cluster.name_any())
+}
+
+pub fn keys_name(cluster: &Cluster) -> String {
+    format!("{}-keys", cluster.name_any())
 }
 
 fn metadata(cluster: &Cluster, name: String, annotations: Value) -> Value {
@@ -115,7 +122,17 @@ pub fn budget(cluster: &Cluster, needed: usize) -> Value {
     })
 }
 
-pub fn token(cluster: &Cluster, token: &Value, now_s: i64) -> Value {
-    let metadata = metadata(cluster, token_name(cluster), json!({ISSUED: now_s.to_string()}));
+pub fn token(cluster: &Cluster, token: &Value, now_s: i64, secured: bool) -> Value {
+    let metadata = metadata(
+        cluster,
+        token_name(cluster),
+        json!({ISSUED: now_s.to_string(), SECURED: secured.to_string()}),
+    );
     json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": {"token": token}})
+}
+
+/// It has no owner: a Cluster that is deleted and applied again needs the same keys.
+pub fn keys(cluster: &Cluster, keys: &BTreeMap<String, String>) -> Value {
+    let metadata = json!({"name": keys_name(cluster), "labels": {CLUSTER_LABEL: cluster.name_any()}});
+    json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": keys})
 }

@@ -30,6 +30,9 @@ pub struct ClusterSpec {
     /// An older definition of the resource has no such field.
     #[serde(default)]
     pub image_pull_secrets: Vec<Value>,
+    /// Nor this one.
+    #[serde(default)]
+    pub closed: bool,
 }
 
 #[derive(Clone, Debug, Deserialize)]

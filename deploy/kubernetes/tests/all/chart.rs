@@ -10,7 +10,12 @@ fn rendered(flags: &str, name: &str) -> Value {
         "export KUBECONFIG=/dev/null; helm template chart {REQUIRED} {flags} | kubectl annotate --local -f - -ojson seen=yes"
     ));
     let mut objects = serde_json::Deserializer::from_str(&printed).into_iter::<Value>().map(Result::unwrap);
-    objects.find(|object| object["metadata"]["name"] == name).unwrap()
+    objects.find(|object| object["metadata"]["name"] == name && !is_of_rights(object)).unwrap()
+}
+
+/// These have the names of their workloads.
+fn is_of_rights(object: &Value) -> bool {
+    object["kind"].as_str().is_some_and(|kind| kind == "ServiceAccount" || kind.contains("Role"))
 }
 
 fn pod(flags: &str, name: &str) -> Value {
@@ -71,4 +76,24 @@ fn group_snapshots_name_the_release_that_they_need() {
     };
     assert!(with("v1beta2").unwrap_err().contains("8.6 or later"));
     assert!(with("v1").unwrap().contains("VolumeGroupSnapshotClass"));
+}
+
+#[test]
+fn each_pod_gets_its_own_key_and_no_sidecar_gets_one() {
+    for (name, entry) in [("controller", "controller"), ("node", "worker"), ("attach", "worker")] {
+        let name = &format!("drystone-{name}");
+        assert!(!pod("", name).to_string().contains("/etc/drystone"));
+        let pod = pod("--set keySecret=main-keys", name);
+        assert_eq!(
+            named(&pod["volumes"], &json!("key"))["secret"],
+            json!({"secretName": "main-keys", "optional": true, "items": [{"key": entry, "path": "client.key"}]})
+        );
+        let mount = json!({"name": "key", "mountPath": "/etc/drystone", "readOnly": true});
+        for container in pod["containers"].as_array().unwrap() {
+            assert_eq!(
+                container["volumeMounts"].as_array().unwrap().contains(&mount),
+                container["image"] == "v1"
+            );
+        }
+    }
 }

@@ -105,6 +105,22 @@ fn a_full_pool_takes_no_volume_until_one_is_deleted() {
 }
 
 #[test]
+fn a_refused_key_is_never_taken_for_a_missing_volume() {
+    let files = Files::new();
+    let (program, socket) = (files.path("drystone"), files.path("csi.sock"));
+    let refusal = json!({"error": {"kind": "denied", "message": "no key"}});
+    std::fs::write(files.path("script"), format!("#!/bin/sh\necho '{refusal}' >&2; exit 1\n")).unwrap();
+    sh(&format!("install {} {program}", files.path("script")));
+    let words = format!("csi --drystone={program} --socket={socket}");
+    let _driver = files.start("driver", &mut Network::new().command(&own_program(), &words));
+    until(|| listens(&socket));
+    let status = send(&socket, Duration::MAX, message!(DeleteVolumeRequest { volume_id: "csi-v" }))
+        .unwrap()
+        .unwrap_err();
+    assert_eq!((status.code(), status.message()), (PermissionDenied, "no key"));
+}
+
+#[test]
 fn the_driver_ends_on_a_host_without_io_uring() {
     let files = Files::new();
     let words = format!(

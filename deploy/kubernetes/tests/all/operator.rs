@@ -212,6 +212,43 @@ fn deleting_resources_loses_no_data(plane: &ControlPlane) {
 }
 
 #[test]
+fn a_closed_cluster_takes_hosts_and_outlives_its_resource() {
+    let plane = &ControlPlane::new();
+    the_chart_installs(plane);
+    let mut closed = cluster("v1", json!(1));
+    closed["spec"]["closed"] = true.into();
+    let with = |entry: &str, words: &str| {
+        let file = plane.files.path(entry);
+        let key = plane.kubectl(&format!("get secret/main-keys -ojsonpath={{.data.{entry}}}"));
+        std::fs::write(&file, sh(&format!("echo {key} | base64 -d"))).unwrap();
+        output(
+            plane.net.command(&drystone_program(), &format!("--json {words}")).env("DRYSTONE_KEY_FILE", file),
+        )
+    };
+    plane.with_kubelet(|| {
+        let _operator = plane.operator();
+        (1..=2).for_each(|number| plane.add_host(number));
+        plane.apply(closed.clone()).unwrap();
+        plane.settles();
+        let keyless =
+            output(plane.net.command(&drystone_program(), "--json status").env("DRYSTONE_KEY_FILE", "none"));
+        assert!(keyless.unwrap_err().contains("denied"));
+        plane.add_host(3);
+        plane.says("dsnode/h3", "True");
+        plane.apply(resource("Pool", "ssd", json!({"cluster": "main", "pgs": 4}))).unwrap();
+        plane.says("dspool/ssd", "True");
+        with("controller", "image create v --pool=ssd --size=1MiB").unwrap();
+        assert!(with("worker", "cluster token").unwrap_err().contains("denied"));
+
+        plane.kubectl("delete dscluster/main");
+        until(|| plane.pods("metadata.name").is_empty());
+        plane.apply(closed.clone()).unwrap();
+        plane.settles();
+        with("worker", "image label v a=b").unwrap();
+    });
+}
+
+#[test]
 fn a_cluster_lives_its_life() {
     let plane = &ControlPlane::new();
     the_chart_installs(plane);

@@ -24,6 +24,16 @@ drystone_http_port: 7780
 # All further lines of the [node] table of node.toml, such as `cores = 4`.
 drystone_node_extra: ""
 
+# Whether nobody gets in without a key. An open cluster is closed while it serves; false opens none.
+drystone_closed: false
+# Whether a closed cluster encrypts data connections, too. Left empty, that stays as it is.
+drystone_encrypt: ""
+# What /metrics asks for; keep it in a vault. Left empty, it asks for nothing.
+drystone_metrics_token: ""
+# In a closed cluster each host of the group drystone_clients gets a key in /etc/drystone/client.key. Those hosts may have:
+#   drystone_key_rights   flags of `drystone key create`, such as "--pool ssd --image 'vm*'"; by default all images
+#   drystone_key_name     by default the host's name
+
 # Whether a host that is no node yet erases what is on its disks. For -e and --limit, not for the inventory.
 drystone_wipe_disks: false
 # Whether all copies and voters must be there before and after a serving node is restarted.

@@ -1,4 +1,4 @@
-# On a node, `cluster create` founds nothing: it changes what its flags name.
+# On a node, `cluster create` founds nothing: it changes what its flags name, and prints a token.
 - name: Configure
   block:
     - name: Compare the node with the inventory
@@ -19,6 +19,7 @@
       when: (drystone_plan.stdout | from_json).restart_needed
     - name: Change settings and add disks
       ansible.builtin.command: "{{ drystone_create }}"
+      no_log: true
       changed_when: true
       when: (drystone_plan.stdout | from_json).changed
   rescue:

@@ -9,10 +9,14 @@
   changed_when: false
 
 - name: Sum their answers up
+  vars:
+    drystone_answered: "{{ drystone_others.results | selectattr('stdout', 'defined') | list }}"
   ansible.builtin.set_fact:
     drystone_members: >-
-      {{ drystone_others.results | selectattr('stdout', 'defined') | map(attribute='stdout') | map('from_json')
-      | selectattr('member') | map(attribute='addresses') | list }}
+      {{ drystone_answered | map(attribute='stdout') | map('from_json') | selectattr('member') | map(attribute='addresses') | list }}
+    drystone_keepers: >-
+      {{ drystone_answered | map(attribute='item') | zip(drystone_answered | map(attribute='stdout') | map('from_json'))
+      | selectattr('1.member') | selectattr('1.secret') | sort(attribute='1.serves', reverse=true) | map('list') | list }}
     drystone_silent: "{{ drystone_others.results | rejectattr('stdout', 'defined') | map(attribute='item') | list }}"
 
 - name: Found the cluster
@@ -29,8 +33,10 @@
     - name: Create the cluster
       ansible.builtin.command: >-
         {{ drystone_create }} {{ '--voters 1' if drystone_voter_hosts else '' }}
+        {{ '--closed' if drystone_closed | bool else '--open' if drystone_state.closes else '' }}
         {% if drystone_node_id | int > 0 and not drystone_address and ansible_facts.default_ipv4.address is defined %}
         --address {{ ansible_facts.default_ipv4.address }}{% endif %}
+      no_log: true
       changed_when: true
     - name: Wait for the first node
       ansible.builtin.import_tasks: serves.yml
@@ -43,10 +49,13 @@
   vars:
     drystone_found: "{{ drystone_asked.stdout | from_json }}"
     drystone_contact: "{{ (drystone_found.nodes | selectattr('up') | first).control }}"
+    # This host has no key yet, so a node with the cluster's secret asks for it.
+    drystone_asker: "{{ drystone_keepers[0][0] if drystone_keepers else inventory_hostname }}"
+    drystone_ask: "{{ 'env DRYSTONE_KEY_FILE=' ~ drystone_keepers[0][1].secret | quote if drystone_keepers else '' }} drystone --json"
   block:
     - name: Ask the cluster who is up
-      ansible.builtin.command:
-        argv: [drystone, --json, --cluster, "{{ (drystone_members | join(',')).split(',') | unique | join(',') }}", status]
+      ansible.builtin.command: "{{ drystone_ask }} --cluster {{ (drystone_members | join(',')).split(',') | unique | join(',') | quote }} status"
+      delegate_to: "{{ drystone_asker }}"
       register: drystone_asked
       changed_when: false
     - name: Make sure that it is the inventory's
@@ -54,13 +63,17 @@
         msg: The other hosts belong to cluster {{ drystone_found.cluster }}, but drystone_cluster_id is {{ drystone_cluster_id }}
       when: drystone_cluster_id | string not in ['', drystone_found.cluster]
     - name: Get a token
-      ansible.builtin.command: drystone --json --cluster {{ drystone_contact | quote }} cluster token --uses 1 --ttl 1h
+      ansible.builtin.command: "{{ drystone_ask }} --cluster {{ drystone_contact | quote }} cluster token --uses 1 --ttl 1h"
+      delegate_to: "{{ drystone_asker }}"
+      no_log: true
       register: drystone_token
       changed_when: true
+    # Ansible would put an `environment` into the arguments of ssh and sudo.
     - name: Join
-      ansible.builtin.command: drystone cluster join {{ drystone_contact | quote }} {{ drystone_flags }}
-      environment:
-        DRYSTONE_TOKEN: "{{ (drystone_token.stdout | from_json).token }}"
+      ansible.builtin.shell:
+        cmd: DRYSTONE_TOKEN=$(cat) drystone cluster join {{ drystone_contact | quote }} {{ drystone_flags }}
+        stdin: "{{ (drystone_token.stdout | from_json).token }}"
+      no_log: true
       changed_when: true
   rescue:
     - name: Fail

@@ -16,18 +16,8 @@
 - name: Install without a package
   when: drystone_package | length == 0
   block:
-    - name: Make the group
-      ansible.builtin.group:
-        name: drystone
-        system: true
     - name: Make the user
-      ansible.builtin.user:
-        name: drystone
-        group: drystone
-        system: true
-        home: /var/lib/drystone
-        create_home: false
-        shell: /usr/sbin/nologin
+      ansible.builtin.import_tasks: user.yml
     - name: Install the program
       ansible.builtin.copy:
         src: "{{ drystone_binary }}"

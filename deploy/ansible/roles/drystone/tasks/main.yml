@@ -12,6 +12,12 @@
     - name: voters
       holds: "{{ drystone_voter_hosts | length in [0, 1, 3, 5, 7] }}"
       rule: drystone_voter must be true for 1, 3, 5 or 7 hosts, or for none
+    - name: closed
+      holds: "{{ drystone_closed | bool or not (drystone_client_hosts or drystone_encrypt | default(false, true) | bool) }}"
+      rule: drystone_encrypt and the group drystone_clients need drystone_closed=true
+    - name: keys
+      holds: "{{ (drystone_key_names | string).split() | unique | length == drystone_client_hosts | length }}"
+      rule: drystone_key_name must be one word, and differ from host to host
   loop_control:
     label: "{{ item.name }}"
 
@@ -42,3 +48,7 @@
 - name: Finish, after the last host
   ansible.builtin.include_tasks: cluster.yml
   when: inventory_hostname == ansible_play_hosts[-1] and not ansible_check_mode
+
+- name: Close the cluster and hand out keys, after the last host
+  ansible.builtin.include_tasks: access.yml
+  when: inventory_hostname == ansible_play_hosts[-1] and drystone_closed | bool

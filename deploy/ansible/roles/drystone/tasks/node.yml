@@ -1,6 +1,18 @@
 - name: Look before
   ansible.builtin.import_tasks: look.yml
 
+- name: Make sure that the program has keys
+  ansible.builtin.fail:
+    msg: The installed program has no `cluster secure`, which drystone_closed needs.
+  when: drystone_closed | bool and not drystone_state.closes and not ansible_check_mode
+
+- name: Give the node the token for its metrics
+  ansible.builtin.include_tasks: secret.yml
+  vars:
+    drystone_secret_file: metrics.token
+    drystone_secret_text: "{{ drystone_metrics_token }}"
+  when: drystone_metrics_token | string | length > 0 and (drystone_state.member or not ansible_check_mode)
+
 - name: Make the host a node
   ansible.builtin.include_tasks: "{{ 'preview.yml' if ansible_check_mode else 'enter.yml' }}"
   when: not drystone_state.member

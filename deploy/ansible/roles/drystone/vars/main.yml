@@ -1,10 +1,16 @@
 drystone_look_script: "{{ lookup('file', 'look') }}"
 drystone_state: "{{ drystone_looked.stdout | from_json }}"
+# A node's own secret is named: a client's key on that host would come first.
+drystone_program: "{{ 'env DRYSTONE_KEY_FILE=' ~ drystone_state.secret | quote ~ ' ' if drystone_state.secret else '' }}drystone"
 # Older programs, to which one may go back, do not find the cluster by themselves.
-drystone_cli: "drystone --json --cluster {{ drystone_state.addresses | quote }}"
+drystone_cli: "{{ drystone_program }} --json --cluster {{ drystone_state.addresses | quote }}"
 drystone_voter_hosts: >-
   {{ groups['drystone'] | zip(groups['drystone'] | map('extract', hostvars) | map(attribute='drystone_voter', default=false)
   | map('bool')) | selectattr(1) | map('first') | list }}
+# Nodes need no key: they have the cluster's secret.
+drystone_client_hosts: "{{ groups['drystone_clients'] | default([]) | reject('in', groups['drystone']) | list }}"
+drystone_key_names: >-
+  {% for host in drystone_client_hosts %}{{ hostvars[host].drystone_key_name | default(host) }} {% endfor %}
 drystone_flags: >-
   --json --yes --no-wait --host {{ drystone_host | quote }}
   --control-port {{ drystone_control_port }} --data-port {{ drystone_data_port }} --http-port {{ drystone_http_port }}
@@ -14,5 +20,8 @@ drystone_flags: >-
   {% if drystone_slices %} --slices {{ drystone_slices }}{% endif %}
   {% if drystone_wipe_disks | bool and not drystone_state.member %} --force{% endif %}
   --set={{ drystone_node_extra | quote }}
+  {% if drystone_metrics_token %} --set='metrics_token_file = "/etc/drystone/metrics.token"'{% endif %}
 drystone_create: >-
-  drystone cluster create {{ drystone_flags }}{% if drystone_cluster_id %} --cluster-id {{ drystone_cluster_id }}{% endif %}
+  {{ drystone_program }} cluster create {{ drystone_flags }}{% if drystone_cluster_id %} --cluster-id {{ drystone_cluster_id }}{% endif %}
+# Seconds for running clients to turn to a new key file.
+drystone_key_tries: 15
