@@ -262,7 +262,7 @@ class Rig(Nodes):
 
     @contextmanager
     def refusing(self) -> Iterator[None]:
-        """Host `a` has the key file `/its own.key`. Each command is denied, with a message that names the one it was given."""
+        """Host `a` has the key file `/its own.key`. Each command is denied, and names the file that it was given."""
         program, settings = Path("/usr/bin/drystone"), self.a.path("/etc/drystone/attach.env")
         before = {file: file.read_text() for file in (program, settings)}
         error = json.dumps({"error": {"kind": "denied", "message": "refused $DRYSTONE_KEY_FILE"}})

@@ -26,6 +26,8 @@ enum Command {
     Csi(csi::Args),
     /// Run storage nodes and pools as the Cluster, Node and Pool resources of a namespace describe
     Operator(operator::Args),
+    /// Put the keys that it lacks into a Secret: the operator runs this on a storage node's host
+    Keys(operator::keys::Args),
 }
 
 async fn run(cli: Cli) -> Result<(), Box<dyn Error>> {
@@ -35,6 +37,7 @@ async fn run(cli: Cli) -> Result<(), Box<dyn Error>> {
         match cli.command {
             Command::Csi(args) => csi::serve(cli.drystone, args).await,
             Command::Operator(args) => Ok(operator::run(cli.drystone, args).await?),
+            Command::Keys(args) => Ok(operator::keys::make(cli.drystone, args).await?),
         }
     };
     tokio::select! {

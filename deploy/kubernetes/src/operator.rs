@@ -1,7 +1,7 @@
 //! The operator. Each round reads the resources and the storage cluster again and takes the next step, so it can be killed anywhere.
 //! It polls, because most of what it waits for happens in Drystone, where Kubernetes has no events.
 
-mod keys;
+pub mod keys;
 mod objects;
 mod resources;
 
@@ -216,7 +216,11 @@ impl Round<'_> {
                 if !self.pod(founder).is_some_and(is_ready) {
                     return waiting(format!("Node {} is founding it", founder.name_any()));
                 }
-                self.api.clusters.note(self.cluster, "id", &self.drystone.health().await?.cluster).await?;
+                let health = self.drystone.health().await;
+                if let Err(failure) = &health {
+                    self.close(Err(failure)).await?;
+                }
+                self.api.clusters.note(self.cluster, "id", &health?.cluster).await?;
             }
             None => {
                 let Some(first) = self.nodes.first() else { return waiting("it has no Node") };
@@ -249,9 +253,10 @@ impl Round<'_> {
         // Pods must come back even if no token can be had.
         let renewed = if let Some(health) = known { self.renew_token(health).await } else { Ok(()) };
         // Nor does this hold up an upgrade, which it may be waiting for.
-        let closed = match known {
-            Some(health) if self.cluster.spec.closed => self.close(health).await,
-            _ => Ok(()),
+        let closed = match &health {
+            Ok(health) => self.close(Ok(health)).await,
+            Err(Error::Drystone(failure)) => self.close(Err(failure)).await,
+            Err(_) => Ok(()),
         };
         for node in &self.nodes {
             conclude(&self.api.nodes, node, self.node(node, known)).await?;
@@ -259,7 +264,13 @@ impl Round<'_> {
         for pool in &self.pools {
             conclude(&self.api.pools, pool, self.pool(pool, known)).await?;
         }
-        let health = renewed.and(health)?;
+        let health = match renewed.and(health) {
+            // What is being done about that says more.
+            Err(Error::Drystone(failure)) if failure.kind == drystone::Kind::Denied => {
+                return closed.and(Err(failure.into()));
+            }
+            health => health?,
+        };
         if !can_spare {
             return Err(Error::Degraded(self.shortfall(&health).await?));
         }

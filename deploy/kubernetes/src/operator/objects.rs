@@ -6,6 +6,10 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 pub const CLUSTER_LABEL: &str = "drystone.io/cluster";
+/// On the pod that makes a cluster's keys.
+pub const KEYS_LABEL: &str = "drystone.io/keys";
+/// The operator's own, as the chart names it.
+const ACCOUNT: &str = "drystone-operator";
 /// On a pod: the `inputs` that it was made from.
 pub const INPUTS: &str = "drystone.io/inputs";
 /// On the token: when it was issued, in seconds since 1970.
@@ -18,6 +22,10 @@ const TOLERATED: [&str; 5] = ["not-ready", "unreachable", "disk-pressure", "memo
 
 pub fn pod_name(node: &Node) -> String {
     format!("{}-{}", node.spec.cluster, node.name_any())
+}
+
+pub fn maker_name(node: &Node) -> String {
+    format!("{}.keys", pod_name(node))
 }
 
 pub fn token_name(cluster: &Cluster) -> String {
@@ -45,6 +53,11 @@ pub fn inputs(Cluster { spec: all, .. }: &Cluster, Node { spec: own, .. }: &Node
     inputs.to_string()
 }
 
+/// The runtimes' default profiles forbid io_uring.
+fn unprivileged() -> Value {
+    json!({"capabilities": {"drop": ["ALL"]}, "allowPrivilegeEscalation": false, "seccompProfile": {"type": "Unconfined"}})
+}
+
 pub fn pod(cluster: &Cluster, node: &Node, contacts: &str) -> Value {
     let (own, host) = (&node.spec, node.name_any());
     let config = format!("--config={}/node.toml", own.data_dir);
@@ -53,6 +66,7 @@ pub fn pod(cluster: &Cluster, node: &Node, contacts: &str) -> Value {
         true => vec!["cluster".into(), "create".into(), format!("--voters={}", cluster.spec.voters)],
         false => vec!["cluster".into(), "join".into(), contacts.into()],
     };
+    setup.extend((cluster.spec.closed && setup[1] == "create").then(|| "--closed".into()));
     setup.extend(["--no-start".into(), config.clone(), format!("--data-dir={}", own.data_dir)]);
     setup.extend([format!("--host={host}"), format!("--address={}", own.address)]);
     // Pods share their processors, so nothing is pinned unless asked for. JSON's plain values are TOML's, too.
@@ -76,8 +90,7 @@ pub fn pod(cluster: &Cluster, node: &Node, contacts: &str) -> Value {
         mounts.push(json!({"name": "dev", "mountPath": "/dev"}));
         json!({"privileged": true})
     } else {
-        // The runtimes' default profiles forbid io_uring.
-        json!({"capabilities": {"drop": ["ALL"]}, "allowPrivilegeEscalation": false, "seccompProfile": {"type": "Unconfined"}})
+        unprivileged()
     };
     let container = |name: &str, args: Value| {
         json!({
@@ -131,8 +144,30 @@ pub fn token(cluster: &Cluster, token: &Value, now_s: i64, secured: bool) -> Val
     json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": {"token": token}})
 }
 
-/// It has no owner: a Cluster that is deleted and applied again needs the same keys.
-pub fn keys(cluster: &Cluster, keys: &BTreeMap<String, String>) -> Value {
-    let metadata = json!({"name": keys_name(cluster), "labels": {CLUSTER_LABEL: cluster.name_any()}});
-    json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": keys})
+/// It has no owner: running pods keep their keys when the Cluster is deleted and applied again.
+pub fn keys(name: &str, keys: &BTreeMap<String, String>) -> Value {
+    json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": keys})
+}
+
+/// The pod that makes those keys with the secret of this node.
+pub fn maker(cluster: &Cluster, node: &Node, contacts: &str) -> Value {
+    let mut metadata = metadata(cluster, maker_name(node), json!({}));
+    // With the nodes' label it would count for their budget.
+    metadata["labels"] = json!({KEYS_LABEL: cluster.name_any()});
+    let dir = &node.spec.data_dir;
+    let container = json!({
+        "name": "keys", "image": cluster.spec.image, "command": ["drystone-kube"],
+        "args": ["keys", format!("--secret={}", keys_name(cluster)), format!("--cluster={contacts}")],
+        "env": [{"name": "DRYSTONE_KEY_FILE", "value": format!("{dir}/secret")}],
+        "volumeMounts": [{"name": "data", "mountPath": dir, "readOnly": true}],
+        "securityContext": unprivileged(), "terminationMessagePolicy": "FallbackToLogsOnError",
+    });
+    json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": metadata,
+        "spec": {
+            "nodeName": node.name_any(), "restartPolicy": "Never", "serviceAccountName": ACCOUNT, "enableServiceLinks": false,
+            "tolerations": [{"operator": "Exists"}], "imagePullSecrets": cluster.spec.image_pull_secrets,
+            "containers": [container], "volumes": [{"name": "data", "hostPath": {"path": dir}}],
+        },
+    })
 }

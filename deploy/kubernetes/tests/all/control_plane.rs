@@ -136,6 +136,27 @@ impl Kubelet {
         command
     }
 
+    /// For `drystone-kube`, with the account of the operator.
+    async fn run_once(&self, pod: &Pod, container: &Container) {
+        if json!(pod.status)["phase"] != "Pending" {
+            return;
+        }
+        let mut command = Command::new(own_program());
+        command.args(container.args.iter().flatten()).env_clear().env("DRYSTONE_PROGRAM", drystone_program());
+        command.envs(container.env.iter().flatten().map(|each| (&each.name, each.value.as_ref().unwrap())));
+        let ended = output(command.env("KUBECONFIG", self.dir.join("operator")));
+        let state =
+            json!({"terminated": {"exitCode": i32::from(ended.is_err()), "message": ended.as_ref().err()}});
+        let phase = if ended.is_ok() { "Succeeded" } else { "Failed" };
+        let status = json!({"status": {"phase": phase, "containerStatuses": [{"name": container.name, "state": state}]}});
+        // The operator removes it as soon as the keys are there.
+        if let Err(error) =
+            self.pods.patch_status(&pod.name_any(), &Default::default(), &Patch::Merge(status)).await
+        {
+            assert!(matches!(&error, kube::Error::Api(refusal) if refusal.code == 404), "{error}");
+        }
+    }
+
     async fn sync(&mut self, pod: &Pod) {
         let (name, spec) = (pod.name_any(), pod.spec.as_ref().unwrap());
         if spec.node_name.is_none() {
@@ -145,6 +166,9 @@ impl Kubelet {
             self.running.remove(&name).iter_mut().for_each(|process| process.end(Signal::TERM));
             self.pods.delete(&name, &DeleteParams::default().grace_period(0)).await.unwrap();
             return;
+        }
+        if spec.restart_policy.as_deref() == Some("Never") {
+            return self.run_once(pod, &spec.containers[0]).await;
         }
         self.running.retain(|_, process| process.0.try_wait().unwrap().is_none());
         let (setup, node) = (&spec.init_containers.as_ref().unwrap()[0], &spec.containers[0]);

@@ -212,7 +212,7 @@ fn deleting_resources_loses_no_data(plane: &ControlPlane) {
 }
 
 #[test]
-fn a_closed_cluster_takes_hosts_and_outlives_its_resource() {
+fn a_closed_cluster_takes_hosts_and_outlives_its_resource_and_its_keys() {
     let plane = &ControlPlane::new();
     the_chart_installs(plane);
     let mut closed = cluster("v1", json!(1));
@@ -245,6 +245,16 @@ fn a_closed_cluster_takes_hosts_and_outlives_its_resource() {
         plane.apply(closed.clone()).unwrap();
         plane.settles();
         with("worker", "image label v a=b").unwrap();
+
+        plane.kubectl("delete secret/main-keys");
+        until(|| {
+            plane
+                .run("kubectl", "get secret/main-keys -ojson")
+                .is_ok_and(|found| found.contains("\"worker\""))
+        });
+        plane.settles();
+        with("worker", "image label v a=c").unwrap();
+        until(|| plane.pods("metadata.name") == "main-h1 main-h2 main-h3");
     });
 }
 

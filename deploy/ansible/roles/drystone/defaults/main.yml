@@ -28,7 +28,7 @@ drystone_node_extra: ""
 drystone_closed: false
 # Whether a closed cluster encrypts data connections, too. Left empty, that stays as it is.
 drystone_encrypt: ""
-# What /metrics asks for; keep it in a vault. Left empty, it asks for nothing.
+# What /metrics asks for: 16 characters or more; keep it in a vault. Left empty, it asks for nothing.
 drystone_metrics_token: ""
 # In a closed cluster each host of the group drystone_clients gets a key in /etc/drystone/client.key. Those hosts may have:
 #   drystone_key_rights   flags of `drystone key create`, such as "--pool ssd --image 'vm*'"; by default all images

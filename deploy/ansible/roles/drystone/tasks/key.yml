@@ -27,7 +27,9 @@
       when: drystone_due and not ansible_check_mode
       block:
         - name: Set the rights
-          ansible.builtin.command: "{{ drystone_cli }} key set {{ drystone_name | quote }} {{ drystone_rights }}"
+          ansible.builtin.command: >-
+            {{ drystone_cli }} key set {{ drystone_name | quote }} {{ drystone_rights }}
+            {{ '' if '--role' in drystone_rights else '--role user' }}
           changed_when: true
           when: drystone_exists
         - name: Draw the key
