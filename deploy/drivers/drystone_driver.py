@@ -156,6 +156,8 @@ class Cluster:
     def pool(self, name: str) -> Pool:
         for pool in self.call("pool", "ls"):
             if pool["name"] == name:
+                if "capacity_bytes" not in pool:
+                    raise DrystoneError(Kind.DENIED, f"a user's key does not see the capacity of pool '{name}'")
                 return cast(Pool, pool)
         raise DrystoneError(Kind.NOT_FOUND, f"no pool named '{name}'")
 

@@ -16,7 +16,7 @@
       holds: "{{ drystone_closed | bool or not (drystone_client_hosts or drystone_encrypt | default(false, true) | bool) }}"
       rule: drystone_encrypt and the group drystone_clients need drystone_closed=true
     - name: keys
-      holds: "{{ (drystone_key_names | string).split() | unique | length == drystone_client_hosts | length }}"
+      holds: "{{ (drystone_key_names | default('', true) | string).split() | unique | length == drystone_client_hosts | length }}"
       rule: drystone_key_name must be one word, and differ from host to host
   loop_control:
     label: "{{ item.name }}"

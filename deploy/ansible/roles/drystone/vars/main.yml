@@ -1,6 +1,6 @@
 drystone_look_script: "{{ lookup('file', 'look') }}"
 drystone_state: "{{ drystone_looked.stdout | from_json }}"
-# A node's own secret is named: a client's key on that host would come first.
+# A node's own secret is named: a client's key on that host must not take its place.
 drystone_program: "{{ 'env DRYSTONE_KEY_FILE=' ~ drystone_state.secret | quote ~ ' ' if drystone_state.secret else '' }}drystone"
 # Older programs, to which one may go back, do not find the cluster by themselves.
 drystone_cli: "{{ drystone_program }} --json --cluster {{ drystone_state.addresses | quote }}"
