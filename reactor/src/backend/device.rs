@@ -50,6 +50,8 @@ pub struct Device {
     pub polls: bool,
     /// It is an NVMe drive.
     pub nvme: bool,
+    /// It is made by the device mapper: LUKS, LVM, multipath.
+    pub mapper: bool,
 }
 
 impl Device {
@@ -64,6 +66,7 @@ impl Device {
         if logical as usize > BLOCK_BYTES {
             return Err(DeviceError::LargeSectors(logical));
         }
+        let mapper = queue.drive().is_some_and(|name| name.starts_with("dm-"));
         Ok(Self {
             logical_block_bytes: logical,
             physical_block_bytes: queue.number("physical_block_size").unwrap_or(logical),
@@ -72,8 +75,10 @@ impl Device {
             fua: queue.number("fua") == Some(1),
             discard_max_bytes: queue.number("discard_max_bytes").unwrap_or(0),
             discard_granularity_bytes: queue.number("discard_granularity").unwrap_or(0),
-            polls: queue.number("io_poll") == Some(1),
+            // A mapping says what its drives can, also where it hands them requests of its own that nobody polls for.
+            polls: queue.number("io_poll") == Some(1) && !mapper,
             nvme: queue.drive().is_some_and(|name| name.starts_with("nvme")),
+            mapper,
         })
     }
 
@@ -173,11 +178,23 @@ mod tests {
                 discard_granularity_bytes: 65_536,
                 polls: true,
                 nvme: true,
+                mapper: false,
             }
         );
         assert!(device.writes_durably());
         assert_eq!(device.discard_bytes(), 65_536);
         assert_eq!(sysfs.read(1).unwrap(), device);
+    }
+
+    #[test]
+    fn a_mapping_is_not_polled() {
+        let sysfs = Sysfs::with(&MODERN);
+        let root = sysfs.0.path();
+        std::fs::rename(root.join("devices/pci/nvme/nvme0/nvme0n1"), root.join("devices/dm-3")).unwrap();
+        symlink("../../devices/dm-3", root.join("dev/block/259:3")).unwrap();
+        let device = sysfs.read(3).unwrap();
+        assert!(device.mapper && !device.polls && !device.nvme, "{device:?}");
+        assert_eq!(device.discard_bytes(), 65_536);
     }
 
     #[test]

@@ -380,7 +380,10 @@ fn build(
             let mut command = [0; 16];
             let (length, _) = command.split_at_mut(8);
             length.copy_from_slice(&len.to_ne_bytes());
-            opcode::UringCmd16::new(fd, DISCARD).addr(Some(*offset)).cmd(command).build()
+            let entry = opcode::UringCmd16::new(fd, DISCARD).addr(Some(*offset)).cmd(command).build();
+            // The kernel first tries without waiting, which dm-crypt refuses with EOPNOTSUPP. A worker may wait.
+            let needs_worker = file.device().is_some_and(|device| device.mapper);
+            if needs_worker { entry.flags(squeue::Flags::ASYNC) } else { entry }
         }
         DiskOp::Discard { offset, len } => opcode::Fallocate::new(fd, *len)
             .offset(*offset)
