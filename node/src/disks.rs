@@ -5,9 +5,10 @@
 
 use crate::Error;
 use crate::error::{DiskProblem, Preparation};
+use crate::mapper::{self, Block};
 use admin::system::random_u128;
 use admin::system::signatures::{Disk, EDGE_BYTES, Signature};
-use reactor::backend::DiskFile;
+use reactor::backend::{DiskFile, DiskOpenError};
 use rustix::fs::{Advice, fadvise};
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -35,6 +36,18 @@ pub fn problem(path: &Path, problem: impl Into<DiskProblem>) -> Error {
     Error::Disk { path: path.into(), problem: problem.into() }
 }
 
+/// Opens a disk and locks it.
+pub(crate) fn lock(path: &Path) -> Result<Arc<DiskFile>, Error> {
+    DiskFile::open(path).map_err(|error| match error {
+        DiskOpenError::Missing(_) if path.starts_with(mapper::DIR) => problem(path, DiskProblem::NotOpen),
+        DiskOpenError::InUse(_) => match Block::at(path).and_then(|drive| drive.holder()?.mapping()) {
+            Some(mapping) => problem(path, DiskProblem::Mapped { mapping }),
+            None => error.into(),
+        },
+        _ => error.into(),
+    })
+}
+
 fn open(path: &Path, write: bool) -> Result<File, Error> {
     open_as(path, OpenOptions::new().read(true).write(write))
 }
@@ -47,7 +60,10 @@ pub(crate) fn open_as(path: &Path, options: &OpenOptions) -> Result<File, Error>
         fadvise(&file, 0, None, Advice::Random)?;
         Ok(file)
     };
-    open().map_err(|error: std::io::Error| problem(path, error))
+    open().map_err(|error: std::io::Error| match error.kind() {
+        std::io::ErrorKind::NotFound if path.starts_with(mapper::DIR) => problem(path, DiskProblem::NotOpen),
+        _ => problem(path, error),
+    })
 }
 
 /// The two copies of the superblock as they are on the disk; short reads are filled with zeroes.
@@ -140,7 +156,7 @@ fn choose(path: &Path, bytes: u64) -> Result<DiskSuper, Error> {
 
 /// Locks a disk and reads its superblock.
 pub fn open_disk(path: &Path) -> Result<OwnDisk, Error> {
-    let file = DiskFile::open(path)?;
+    let file = lock(path)?;
     let superblock = read_super(&file)?;
     Ok(OwnDisk { file, superblock })
 }
@@ -264,7 +280,7 @@ pub fn prepare(
     slices: usize,
     existing: Existing,
 ) -> Result<Prepared, Error> {
-    let file = DiskFile::open(path)?;
+    let file = lock(path)?;
     if existing == Existing::Keep {
         match read_super(&file) {
             Ok(found) if found.cluster == cluster && found.slices.len() == slices => {

@@ -146,6 +146,15 @@ pub enum DiskProblem {
     /// Never prepared.
     #[error("the disk is blank: it was never prepared")]
     Blank,
+    /// A name in `/dev/mapper` that is not there.
+    #[error("the mapping is not open")]
+    NotOpen,
+    /// The device mapper has the drive.
+    #[error("the disk is in use by the mapping {}", .mapping.display())]
+    Mapped {
+        /// Its name in `/dev/mapper`.
+        mapping: PathBuf,
+    },
     /// Prepared already, and not as asked for.
     #[error("the disk is prepared already: Drystone disk {disk} of cluster {cluster}, {slices} slices")]
     Prepared {
@@ -243,6 +252,16 @@ impl DiskProblem {
     fn hint(&self, path: &str) -> Option<String> {
         Some(match self {
             Self::Blank => format!("prepare it: drystone disk prepare {path}"),
+            Self::NotOpen => "`lsblk` shows the open ones; docs/luks.md says how to open one of LUKS".into(),
+            Self::Mapped { mapping } => format!("if that is meant, name it: {}", shell_word(mapping)),
+            Self::Foreign { found, .. }
+                if found.iter().any(|signature| signature.what.starts_with("LUKS")) =>
+            {
+                format!(
+                    "to keep it encrypted, open it and name its mapping in /dev/mapper: see docs/luks.md. If nobody needs what is \
+                 on it: wipefs --all {path}"
+                )
+            }
             Self::Prepared { .. } => "--force prepares it again and destroys what is on it".into(),
             Self::Foreign { asked, .. } => {
                 let flags = asked.map_or(String::new(), |Preparation { cluster, slices }| {

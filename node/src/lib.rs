@@ -14,6 +14,7 @@ pub mod doctor;
 pub mod drives;
 pub mod error;
 pub mod found;
+mod mapper;
 pub mod note;
 pub mod restore;
 pub mod run;

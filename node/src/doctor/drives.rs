@@ -9,11 +9,19 @@ const CHECK: &str = "NVMe poll queues";
 /// A drive that is polled saves each operation its interrupt.
 const WHY: &str = "each completion costs an interrupt; a drive with poll queues is polled instead";
 
-/// The NVMe drives, and whether each can be polled.
+/// The NVMe drives, and whether each can be polled. Those beneath a mapping never are, and are left out.
 fn drives(host: &Host) -> Vec<(String, bool)> {
     let polls = |drive: &str| host.text(&format!("sys/block/{drive}/queue/io_poll")).as_deref() == Some("1");
-    let names = host.names("sys/block").into_iter().filter(|name| is_namespace(name));
+    let names = host
+        .names("sys/block")
+        .into_iter()
+        .filter(|name| is_namespace(name) && mapping_on(host, name).is_none());
     names.map(|name| (name.clone(), polls(&name))).collect()
+}
+
+/// The kernel's name of the mapping that has a whole drive.
+fn mapping_on(host: &Host, drive: &str) -> Option<String> {
+    host.names(&format!("sys/block/{drive}/holders")).into_iter().find(|name| name.starts_with("dm-"))
 }
 
 /// `nvme0n1`, and not `nvme0c0n1`: that is a hidden path to one.
@@ -33,7 +41,7 @@ pub(super) fn poll_queues(host: &Host) -> Finding {
     let all = drives(host);
     let without: Vec<&str> = all.iter().filter(|(_, polls)| !polls).map(|(name, _)| name.as_str()).collect();
     if all.is_empty() {
-        return Finding::ok(CHECK, "no NVMe drives here");
+        return Finding::ok(CHECK, "no NVMe drives here to poll");
     }
     if without.is_empty() {
         return Finding::ok(CHECK, format!("on all {} drive(s)", all.len()));
@@ -72,6 +80,18 @@ pub(super) fn discards(host: &Host, kernel: Option<(u32, u32)>) -> Finding {
     if !able.is_empty() && kernel.is_some_and(|version| version < DISCARDS_FROM) {
         let fix = "a kernel from 6.12 on (Debian 13 has it)";
         return Finding::note(CHECK, "this kernel cannot do it beside other work", WHY, fix);
+    }
+    let closed = able.iter().filter_map(|drive| mapping_on(host, drive)).filter(|mapping| !takes(&mapping));
+    let closed: Vec<String> =
+        closed.filter_map(|mapping| host.text(&format!("sys/block/{mapping}/dm/name"))).collect();
+    if unable.is_empty() && !closed.is_empty() {
+        let fix = "for LUKS, the option `discard` in /etc/crypttab: see docs/luks.md";
+        return Finding::note(
+            CHECK,
+            format!("not let through by the mapping {}", closed.join(", ")),
+            WHY,
+            fix,
+        );
     }
     if unable.is_empty() {
         return Finding::ok(CHECK, format!("taken by all {} SSD(s)", able.len()));
@@ -126,6 +146,8 @@ mod tests {
         assert_eq!(finding.verdict, Verdict::Note);
         assert_eq!(finding.found, "none on nvme1n1 (the driver's poll_queues is 2)");
         assert!(finding.fix.unwrap().contains("options nvme poll_queues=4"));
+        tree.put("sys/block/nvme1n1/holders/dm-0", "");
+        assert_eq!(poll_queues(&tree.host()).found, "on all 1 drive(s)");
     }
 
     #[test]
@@ -149,6 +171,12 @@ mod tests {
         assert_eq!(look((6, 12)).found, "taken by all 1 SSD(s)");
         let old = look((6, 1));
         assert!(old.verdict == Verdict::Note && old.fix.unwrap().contains("6.12"));
+        tree.put("sys/block/nvme0n1/holders/dm-0", "");
+        tree.put("sys/block/dm-0/dm/name", "drystone1");
+        tree.put("sys/block/dm-0/queue/discard_max_bytes", "0");
+        assert_eq!(look((6, 12)).found, "not let through by the mapping drystone1");
+        tree.put("sys/block/dm-0/queue/discard_max_bytes", "2199023255040");
+        assert_eq!(look((6, 12)).verdict, Verdict::Ok);
         put(ssd("sda", "0"));
         assert_eq!(look((6, 12)).found, "not taken by sda");
     }

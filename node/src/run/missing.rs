@@ -1,17 +1,18 @@
 //! Disks of the configuration that were not there when the node started: kernels find drives in their own time. The node
 //! takes each when it comes, in the way of `disk add`: under its configured path, or by its identity under any name in `/dev`.
+//! The same goes for a mapping that is opened late.
 
 use crate::error::DiskProblem;
+use crate::mapper::Block;
 use crate::{Error, disks};
 use admin::cluster::Cluster;
 use admin::context::Unattended;
 use admin::operations::disk::Add;
 use admin::system::process::beside;
 use placement::{Live, Node, key};
-use rustix::fs::{major, minor};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use wire::{DiskUuid, NodeId};
@@ -87,7 +88,7 @@ impl Drives {
             {
                 match take(&drive.0, node, control) {
                     Ok(()) => tracing::warn!(
-                        "{} is {} now: names in /dev/disk/by-id do not change",
+                        "{} is {} now: names in /dev/disk/by-id do not change, nor do those that /etc/crypttab gives",
                         disk.path,
                         drive.0.display()
                     ),
@@ -106,15 +107,10 @@ impl Drives {
 /// Block devices that are no part of another one, and no mapped image: guests decide what those hold.
 fn unclaimed_drives() -> impl Iterator<Item = (PathBuf, String)> {
     std::fs::read_dir("/dev").into_iter().flatten().flatten().take(DEV_ENTRIES_MAX).filter_map(|entry| {
-        let number = entry.metadata().ok().filter(|meta| meta.file_type().is_block_device())?.rdev();
-        let sys = PathBuf::from(format!("/sys/dev/block/{}:{}", major(number), minor(number)));
-        let text = |name| std::fs::read_to_string(sys.join(name)).unwrap_or_default();
-        let is_held =
-            std::fs::read_dir(sys.join("holders")).is_ok_and(|mut holders| holders.next().is_some());
-        let is_image = ["nbd", "ublk", "rbd", "zd"]
-            .iter()
-            .any(|kind| entry.file_name().to_string_lossy().starts_with(kind));
-        (!is_held && !is_image && text("size").trim() != "0").then(|| (entry.path(), text("diskseq")))
+        entry.file_type().ok().filter(FileTypeExt::is_block_device)?;
+        let block = Block::at(&entry.path())?;
+        let is_free = block.holder().is_none() && !block.is_on_image() && block.text("size") != "0";
+        is_free.then(|| (block.mapping().unwrap_or_else(|| entry.path()), block.text("diskseq")))
     })
 }
 
@@ -128,7 +124,7 @@ fn take(path: &Path, node: NodeId, control: SocketAddr) -> Result<(), Error> {
 fn may_pass(error: &Error) -> bool {
     matches!(
         error,
-        Error::Disk { problem: DiskProblem::Io(_), .. }
+        Error::Disk { problem: DiskProblem::Io(_) | DiskProblem::NotOpen, .. }
             | Error::Admin(admin::Error::Admin { .. })
             | Error::Admin(admin::Error::Client(_))
     )

@@ -70,8 +70,8 @@ fn check_room(dir: &Path, bytes: u64) -> Result<(), Error> {
 
 impl Disk {
     fn inspect(path: &Path, args: &Options, config: &NodeConfig, founds: bool) -> Result<Self, Error> {
-        let bytes = disks::size_of(path)
-            .map_or_else(|| DiskFile::open(path).map(|file| file.info().size_bytes), Ok)?;
+        let bytes =
+            disks::size_of(path).map_or_else(|| disks::lock(path).map(|file| file.info().size_bytes), Ok)?;
         let disk = |prepare, what| Self {
             path: path.into(),
             prepare,
@@ -91,7 +91,7 @@ impl Disk {
             Err(error) => return Err(error),
         };
         let slices = disks::slices_for(args.slices, bytes);
-        disks::plan(&*DiskFile::open(path)?, config.cluster, None, slices)?;
+        disks::plan(&*disks::lock(path)?, config.cluster, None, slices)?;
         match contents {
             None => Ok(disk(Some(slices), format!("blank, gets {slices} slice(s)"))),
             Some(contents) if args.force => {
