@@ -14,39 +14,49 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// What makes the disk, and its packages.
-const PROGRAMS: [(&str, &str); 5] = [
-    ("debootstrap", "debootstrap"),
+const PROGRAMS: [(&str, &str); 4] = [
     ("sfdisk", "fdisk"),
     ("syslinux", "syslinux"),
     ("/usr/lib/syslinux/mbr/gptmbr.bin", "syslinux-common"),
     ("mformat", "mtools"),
 ];
 /// What the system has beside Debian's base.
-const PACKAGES: &str = "systemd-sysv,udev,kmod,lvm2,libibverbs1,librdmacm1,e2fsprogs";
+const PACKAGES: &str = "systemd-sysv,udev,kmod,lvm2,libibverbs1,librdmacm1,e2fsprogs,cryptsetup";
 const MAKE_DISK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/debian/make-disk");
 /// The disk's size at first, and what it grows by in each boot.
 const DISK_BYTES: u64 = 2 << 30;
 const GROWTH_BYTES: u64 = 64 << 20;
 /// For the kernel. It clears pages before it reads into them, which makes QEMU forget code that was there.
-const OPTIONS: &str =
+pub const OPTIONS: &str =
     "console=ttyS0 loglevel=4 panic=-1 init_on_alloc=1 systemd.getty_auto=no systemd.mask=getty.target";
 /// How the lines of `debian/check` begin.
-const CHECK: &str = "check: ";
+pub const CHECK: &str = "check: ";
 
-/// Finds the root file system.
-const INIT: &str = "#!/bin/busybox sh
+/// An initial RAM disk that finds the root file system on this device.
+pub fn initrd(tools: &Tools, dir: &Path, root: &str) -> Result<PathBuf, GuestError> {
+    let init = format!(
+        "#!/bin/busybox sh
 busybox mount -t devtmpfs dev /dev
 for module in /modules/*; do busybox insmod $module; done
-busybox mount -t ext4 /dev/vda2 /sys && exec busybox switch_root /sys /sbin/init
-";
+busybox mount -t ext4 {root} /sys && exec busybox switch_root /sys /sbin/init
+"
+    );
+    make_initrd(tools, dir, &["virtio_blk", "ext4"], &init)
+}
+
+/// Requires of a console's text that the system has switched off in order.
+pub fn check_shutdown(said: &str) -> Result<(), GuestError> {
+    let trouble = ["I/O error", "EXT4-fs error", "ordering cycle", "Failed unmounting", "timed out"];
+    let trouble = said.lines().find(|line| trouble.iter().any(|sign| line.contains(sign)));
+    demand(trouble.is_none() && said.contains("Power down"), || format!("no clean shutdown: {trouble:?}"))
+}
 
 /// Both boots.
 pub fn run(tools: &Tools, cache: &Path) -> Result<bool, GuestError> {
     install(cache, &PROGRAMS)?;
-    let (base, dir, size) =
-        (bootstrap(&cache.join("debootstrap"))?, cache.join("debian"), DISK_BYTES.to_string());
+    let (base, dir, size) = (bootstrap(cache)?, cache.join("debian"), DISK_BYTES.to_string());
     let mut setting = Setting::new(tools, &dir, &size, false)?;
-    let initrd = make_initrd(tools, &dir, &["virtio_blk", "ext4"], INIT)?;
+    let initrd = initrd(tools, &dir, "/dev/vda2")?;
     program::run(
         as_root(MAKE_DISK)
             .args([&base, &tools.kernel])
@@ -73,21 +83,18 @@ pub fn run(tools: &Tools, cache: &Path) -> Result<bool, GuestError> {
         grow(&setting, &mut host, &mut machine, size_bytes)?;
         follow(&mut machine, &mut seen, &format!("the disk has {size_bytes} bytes"))?;
         wait_for("the machine to switch off", || machine.qemu.0.try_wait().ok()?)?;
-        let said = machine.said()?;
-        let trouble = ["I/O error", "EXT4-fs error", "ordering cycle", "Failed unmounting", "timed out"];
-        let trouble = said.lines().find(|line| trouble.iter().any(|sign| line.contains(sign)));
-        demand(trouble.is_none() && said.contains("Power down"), || {
-            format!("no clean shutdown: {trouble:?}")
-        })?;
+        check_shutdown(&machine.said()?)?;
     }
     output::line("debian: ok")?;
     Ok(true)
 }
 
 /// The root file system as debootstrap makes it, once.
-fn bootstrap(dir: &Path) -> Result<PathBuf, GuestError> {
+pub fn bootstrap(cache: &Path) -> Result<PathBuf, GuestError> {
+    let dir = &cache.join("debootstrap");
     let root = dir.join("root");
     if stamp(dir).as_deref() != Some(PACKAGES) {
+        install(cache, &[("debootstrap", "debootstrap")])?;
         eprintln!("guest: running debootstrap");
         std::fs::create_dir_all(dir).map_err(GuestError::io(format!("make {}", dir.display())))?;
         program::run(as_root("rm").args(["-rf", "--one-file-system"]).arg(&root))?;

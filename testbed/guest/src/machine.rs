@@ -63,7 +63,7 @@ fn machine_socket(dir: &Path) -> PathBuf {
     dir.join(format!("{IMAGE}.sock"))
 }
 
-fn start(command: &mut Command) -> Result<Running, GuestError> {
+pub fn start(command: &mut Command) -> Result<Running, GuestError> {
     let name = Path::new(command.get_program()).display().to_string();
     command.stdin(Stdio::null()).spawn().map(Running).map_err(GuestError::io(format!("start {name}")))
 }

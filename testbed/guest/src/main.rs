@@ -4,7 +4,8 @@
 //! sources), `programs` builds what the guest runs, `run` boots (`boot`, `drives`) and follows what the guest writes
 //! into the directory that both share (`manifest`, `follow`). In the guest the same program runs as `guest inside`:
 //! `inside/` has the tests, by subject. docs/guest.md explains how to add one. Two commands need no guest of that kind, but a
-//! `machine` with an image as its disk: `migrate` moves one to and fro, and `debian` boots a whole system.
+//! `machine` with an image as its disk: `migrate` moves one to and fro, and `debian` boots a whole system. So does
+//! the test `luks`.
 //!
 //! This room may know the parts of `cli` that start nodes, and the client. Start reading at `run`.
 
@@ -15,6 +16,7 @@ mod drives;
 mod error;
 mod follow;
 mod inside;
+mod luks;
 mod machine;
 mod manifest;
 mod migrate;
@@ -104,8 +106,9 @@ fn carry_out(Cli { command, programs }: Cli) -> Result<bool, GuestError> {
         Command::Debian => with_tools(programs, debian::run),
         Command::Shell => with_tools(programs, |tools, cache| run::shell(tools, cache).map(|()| true)),
         Command::Ls => {
-            for test in inside::TESTS {
-                output::line(&format!("{:<44} {}", test.name, test.about))?;
+            let inside = inside::TESTS.iter().map(|test| (test.name, test.about));
+            for (name, about) in inside.chain([(luks::NAME, luks::ABOUT)]) {
+                output::line(&format!("{name:<44} {about}"))?;
             }
             Ok(true)
         }

@@ -6,10 +6,10 @@ use crate::boot::{BootPlan, Guest, Processors};
 use crate::drives::{Bus, Cache, Drive, DrivePlan};
 use crate::error::GuestError;
 use crate::follow::Lines;
-use crate::inside;
 use crate::manifest::{ACKED, Ack, EXIT, LOG, Manifest, Phase, TestProgram};
 use crate::prepare::{Tools, install, recreate_dir};
 use crate::programs::{self, Built};
+use crate::{inside, luks};
 use admin::context::Stop;
 use admin::deadline::{Deadline, Stopwatch};
 use cli::output;
@@ -94,6 +94,8 @@ pub enum Wanted<'a> {
 /// A run.
 pub struct Run<'a> {
     tools: &'a Tools,
+    /// What is kept between runs.
+    cache: PathBuf,
     /// Everything of this run: images, the shared directory, the console's output.
     dir: PathBuf,
     drystone: PathBuf,
@@ -144,6 +146,7 @@ impl<'a> Run<'a> {
         let own = std::env::current_exe().map_err(GuestError::io("find this program"))?;
         Ok(Self {
             tools,
+            cache: cache.into(),
             dir,
             drystone,
             engine,
@@ -184,7 +187,8 @@ impl<'a> Run<'a> {
         let cuts = [Phase::FirstCut, Phase::Cut, Phase::AfterCut];
         // Power cuts are one story: its parts make no sense apart.
         let with_cuts = cuts.iter().any(|phase| !tests_of(Some(*phase), self.wanted).is_empty());
-        if tests_of(None, self.wanted).is_empty() {
+        let with_luks = !matches!(self.wanted, Wanted::Named(part) if !luks::NAME.contains(part));
+        if tests_of(None, self.wanted).is_empty() && !with_luks {
             return Err(GuestError::Demand("no test has such a name; `guest ls` lists them".into()));
         }
         if !ordinary.is_empty() {
@@ -219,7 +223,34 @@ impl<'a> Run<'a> {
         for plan in CUT_PLANS.iter().filter(|_| with_cuts) {
             self.power_cuts(plan, &[])?;
         }
-        Ok(())
+        if with_luks { self.luks() } else { Ok(()) }
+    }
+
+    /// The one test that has a system of its own.
+    fn luks(&mut self) -> Result<(), GuestError> {
+        let (name, dir, watch) = (luks::NAME, self.dir.join("luks"), Stopwatch::start());
+        match luks::run(self.tools, &self.cache, &dir, &self.drystone, || self.go_on()) {
+            Ok(()) => {
+                self.passed += 1;
+                remove_images(&dir);
+                Ok(output::line(&format!("ok {name} ({} ms)", watch.elapsed().as_millis()))?)
+            }
+            Err(error) => {
+                self.failed.push(format!("{name} (boot 'luks')"));
+                Ok(output::line(&format!("FAILED {name}: {error}"))?)
+            }
+        }
+    }
+
+    /// Fails when the run is interrupted, or has taken too long.
+    fn go_on(&self) -> Result<(), GuestError> {
+        self.stop.check()?;
+        match self.deadline.passed() {
+            true => {
+                Err(GuestError::TimedOut { what: "all tests to end".into(), seconds: RUN_LIMIT.as_secs() })
+            }
+            false => Ok(()),
+        }
     }
 
     /// Boots for tests that come to an end; each of them must have passed.
@@ -336,15 +367,10 @@ impl<'a> Run<'a> {
             if over {
                 return Ok(passed);
             }
-            self.stop.check()?;
-            let late = |what: &str, limit: Duration| {
-                Err(GuestError::TimedOut { what: what.into(), seconds: limit.as_secs() })
-            };
+            self.go_on()?;
             if !any && begun.passed() {
-                return late("the guest's first line (see its console)", BOOT_LIMIT);
-            }
-            if self.deadline.passed() {
-                return late("all tests to end", RUN_LIMIT);
+                let what = "the guest's first line (see its console)".into();
+                return Err(GuestError::TimedOut { what, seconds: BOOT_LIMIT.as_secs() });
             }
         }
     }
