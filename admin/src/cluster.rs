@@ -62,6 +62,8 @@ pub struct Contact {
     pub transport: Option<net_rdma::Choice>,
     /// The caller's key.
     pub key: KeySource,
+    /// The token of this host's node, for the pages of its cluster.
+    pub metrics_token: Option<crate::scrape::NodeToken>,
 }
 
 impl Contact {

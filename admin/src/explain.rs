@@ -445,6 +445,7 @@ impl Explanation {
         if self.findings.is_empty() {
             self.say("all PGs serve, nothing is recovered or limited, and no disk or connection stands out");
         }
+        self.findings.extend(links::lacking_token(nodes));
         if let Some(disk) = disks.iter().filter(|disk| disk.service_us > 0).max_by_key(|disk| disk.service_us)
         {
             self.say(format!(

@@ -1,14 +1,16 @@
 //! The connections of nodes: the page `/links` that each shows, and all nodes' pages together.
 
+use crate::Error;
 use crate::cluster::Cluster;
+use crate::scrape::{self, PageError, Reader};
 use crate::system::process::ask_each;
-use crate::{Error, scrape};
 use placement::{Node, key};
 use reactor::backend::{CoreStats, Link};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 use wire::{CONTROL_CORE, CoreId, NodeId};
 
 /// Connections on a node's page: some three milliseconds of its control core. A node of a hundred-node cluster has
@@ -102,6 +104,9 @@ pub struct NodeLinks {
     pub host: String,
     /// Why there is no answer.
     pub problem: Option<String>,
+    /// That is no fault of the node: it wants a token, and `problem` says how to give it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub needs_token: bool,
     /// There may be more than it shows.
     pub more: bool,
     /// What it shows.
@@ -115,10 +120,23 @@ pub fn read(cluster: &mut Cluster, only: Option<NodeId>) -> Result<Vec<NodeLinks
     if let Some(id) = only.filter(|id| nodes.iter().all(|node| node.id != *id)) {
         return Err(Error::not_found("node", id));
     }
-    let mut answers = ask_each(&nodes, NODES_AT_ONCE, |node| seen(node, fetch(node.http), &listening));
+    let id = cluster.id()?;
+    let reader = Reader::new(cluster.contact.metrics_token.as_ref(), Some(id));
+    let mut answers = ask_each(&nodes, NODES_AT_ONCE, |node| {
+        seen(node, fetch(&reader, node.http, scrape::LIMIT), &listening)
+    });
     name_callers(&mut answers);
     answers.retain(|node| only.is_none_or(|id| id == node.node));
     Ok(answers)
+}
+
+/// What is needed to see the connections of all these nodes, if that is a token.
+pub fn lacking_token(nodes: &[NodeLinks]) -> Option<String> {
+    nodes.iter().find(|node| node.needs_token)?.problem.as_deref().map(not_seen)
+}
+
+pub(crate) fn not_seen(advice: &str) -> String {
+    format!("the connections between nodes were not looked at, as {advice}")
 }
 
 /// What is wrong with the network: a sentence for each node and each host to which its large packets are lost.
@@ -174,27 +192,38 @@ pub(crate) fn listening(nodes: &[Node]) -> BTreeMap<SocketAddr, NodeId> {
         .collect()
 }
 
-fn fetch(http: Option<SocketAddr>) -> Result<Vec<LinkRow>, String> {
+pub(crate) fn fetch(
+    reader: &Reader,
+    http: Option<SocketAddr>,
+    limit: Duration,
+) -> Result<Vec<LinkRow>, PageError> {
+    let failed = |why: String| PageError::Failed(std::io::Error::other(why));
     let Some(http) = http else {
-        return Err("its record names no HTTP port: an older version registered it".to_owned());
+        return Err(failed("its record names no HTTP port: an older version registered it".to_owned()));
     };
-    let text = scrape::page(http, "/links").map_err(|error| error.to_string())?;
-    serde_json::from_str(&text).map_err(|error| format!("http://{http}/links is not valid: {error}"))
+    let text = reader.page(http, "/links", limit).map_err(|error| match error {
+        PageError::Failed(source) => {
+            failed(Error::io(format!("read http://{http}/links"), source).to_string())
+        }
+        needs_token => needs_token,
+    })?;
+    serde_json::from_str(&text).map_err(|error| failed(format!("http://{http}/links is not valid: {error}")))
 }
 
 pub(crate) fn seen(
     node: &Node,
-    answer: Result<Vec<LinkRow>, String>,
+    answer: Result<Vec<LinkRow>, PageError>,
     listening: &BTreeMap<SocketAddr, NodeId>,
 ) -> NodeLinks {
+    let needs_token = matches!(answer, Err(PageError::NeedsToken(_)));
     let (rows, problem) = match answer {
         Ok(rows) => (rows, None),
-        Err(why) => (Vec::new(), Some(why)),
+        Err(why) => (Vec::new(), Some(why.to_string())),
     };
     let more = rows.len() >= LINKS_SHOWN_MAX;
     let whose = |row: &LinkRow| listening.get(&row.peer).copied().filter(|_| row.outgoing);
     let links = rows.into_iter().map(|row| SeenLink { peer_node: whose(&row), row }).collect();
-    NodeLinks { node: node.id, host: node.host.clone(), problem, more, links }
+    NodeLinks { node: node.id, host: node.host.clone(), problem, needs_token, more, links }
 }
 
 /// How a core is called in labels: its number, or `control`.
@@ -272,7 +301,11 @@ mod tests {
     #[test]
     fn a_node_without_a_page_is_named_with_the_reason() {
         let node = node(3, vec![at(7710)]);
-        let answer = seen(&node, fetch(node.http), &listening(std::slice::from_ref(&node)));
+        let answer = seen(
+            &node,
+            fetch(&Reader::new(None, None), node.http, scrape::LIMIT),
+            &listening(std::slice::from_ref(&node)),
+        );
         assert!(answer.problem.as_ref().unwrap().contains("no HTTP port"), "{answer:?}");
     }
 

@@ -1,14 +1,21 @@
 //! The nodes' pages, and their own counters from them, for the benchmark and the tests.
 
 use crate::Error;
+use crate::system::paths::read_text;
 use serde::{Deserialize, Serialize};
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
-use wire::NodeId;
+use wire::pages::{BearerToken, NEEDS_TOKEN, NotAToken};
+use wire::{ClusterId, NodeId};
 
+/// The variable that names a file with the token for pages.
+pub const TOKEN_VARIABLE: &str = "DRYSTONE_METRICS_TOKEN_FILE";
+/// Bytes of such a file.
+const TOKEN_FILE_BYTES_MAX: u64 = 4096;
 /// Longest wait for a connection, and for each piece of a page.
-const LIMIT: Duration = Duration::from_secs(5);
+pub(crate) const LIMIT: Duration = Duration::from_secs(5);
 /// Bytes of a page: far more than any node's has, in case something else answers.
 const PAGE_BYTES_MAX: u64 = 64 << 20;
 
@@ -48,40 +55,123 @@ pub fn scrape(http: SocketAddr) -> Result<String, Error> {
     page(http, "/metrics")
 }
 
-/// Reads one of a node's pages.
+/// Reads one of a node's pages, with the token of `TOKEN_VARIABLE` if that is set.
 pub fn page(http: SocketAddr, path: &str) -> Result<String, Error> {
-    let page = connect(http, LIMIT).and_then(|stream| ask(stream, &http.to_string(), path));
+    let page = Reader::new(None, None).page(http, path, LIMIT).map_err(io::Error::other);
     page.map_err(|source| Error::io(format!("read http://{http}{path}"), source))
 }
 
-/// The text of a node's answer, whatever its status code.
-pub fn any_answer(http: SocketAddr, path: &str, limit: Duration) -> Option<String> {
-    let answer = exchange(connect(http, limit).ok()?, &http.to_string(), path).ok()?;
-    Some(answer.split_once("\r\n\r\n")?.1.to_owned())
+/// Reads a file with a token.
+pub fn read_token(path: &Path) -> Result<BearerToken, Error> {
+    let what = || format!("use the token in {}", path.display());
+    let text = read_text(path, TOKEN_FILE_BYTES_MAX).map_err(|source| Error::io(what(), source))?;
+    text.parse().map_err(|why: NotAToken| Error::refused(what(), why.to_string()))
 }
 
-fn connect(http: SocketAddr, limit: Duration) -> std::io::Result<TcpStream> {
-    let stream = TcpStream::connect_timeout(&http, limit)?;
-    stream.set_read_timeout(Some(limit)).map(|()| stream)
+/// The token that this host's node is configured with.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NodeToken {
+    /// The node's cluster: the token is shown to no other.
+    pub cluster: ClusterId,
+    /// Where it is.
+    pub file: PathBuf,
 }
 
-/// Asks for a page over a connection.
-pub fn ask(stream: impl Read + Write, host: &str, path: &str) -> std::io::Result<String> {
-    body(&exchange(stream, host, path)?).map(str::to_owned).map_err(std::io::Error::other)
+/// Why there is no page.
+#[derive(Debug, thiserror::Error)]
+pub enum PageError {
+    /// The node is well, and wants a token that we do not have. The text says what to do.
+    #[error("{0}")]
+    NeedsToken(String),
+    /// No answer, or one that is no page.
+    #[error(transparent)]
+    Failed(#[from] io::Error),
 }
 
-fn exchange(mut stream: impl Read + Write, host: &str, path: &str) -> std::io::Result<String> {
-    stream
-        .write_all(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").as_bytes())?;
+/// An answer, whatever its status code.
+#[derive(PartialEq, Eq, Debug)]
+pub struct Answer {
+    /// The status code.
+    pub code: u16,
+    /// What comes after the head.
+    pub body: String,
+}
+
+impl Answer {
+    fn parse(text: &str) -> Option<Self> {
+        let (head, body) = text.split_once("\r\n\r\n")?;
+        let code = head.strip_prefix("HTTP/")?.split_whitespace().nth(1)?.parse().ok()?;
+        Some(Self { code, body: body.to_owned() })
+    }
+
+    fn into_page(self) -> io::Result<String> {
+        match self.code {
+            200 => Ok(self.body),
+            code => Err(io::Error::other(format!("the answer has the status {code}"))),
+        }
+    }
+}
+
+/// Reads the pages of one cluster's nodes.
+#[derive(Debug)]
+pub struct Reader {
+    token: Option<BearerToken>,
+    /// What a person is told if a node is not content with that.
+    advice: String,
+}
+
+impl Reader {
+    /// With the token of `TOKEN_VARIABLE`, or else with that of this host's node if it belongs to the cluster. A file that
+    /// cannot be read matters only to nodes that want a token.
+    pub fn new(local: Option<&NodeToken>, cluster: Option<ClusterId>) -> Self {
+        let named = std::env::var_os(TOKEN_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from);
+        let file = named.or_else(|| Some(local.filter(|local| Some(local.cluster) == cluster)?.file.clone()));
+        let (token, lack) = match file.map(|file| (read_token(&file), file)) {
+            None => (None, "a token is needed".to_owned()),
+            Some((Ok(token), file)) => {
+                (Some(token), format!("the token in {} is not accepted", file.display()))
+            }
+            Some((Err(error), _)) => (None, format!("a token is needed ({error})")),
+        };
+        let advice =
+            format!("{lack}: set {TOKEN_VARIABLE} to a file with the token of node.metrics_token_file");
+        Self { token, advice }
+    }
+
+    /// Asks a node.
+    pub fn answer(&self, http: SocketAddr, path: &str, limit: Duration) -> io::Result<Answer> {
+        let stream = TcpStream::connect_timeout(&http, limit)?;
+        stream.set_read_timeout(Some(limit))?;
+        exchange(stream, &http.to_string(), path, self.token.as_ref())
+    }
+
+    /// Reads a page.
+    pub fn page(&self, http: SocketAddr, path: &str, limit: Duration) -> Result<String, PageError> {
+        match self.answer(http, path, limit)? {
+            Answer { code: NEEDS_TOKEN, .. } => Err(PageError::NeedsToken(self.advice.clone())),
+            answer => Ok(answer.into_page()?),
+        }
+    }
+}
+
+/// Asks for a page that needs no token over a connection.
+pub fn ask(stream: impl Read + Write, host: &str, path: &str) -> io::Result<String> {
+    exchange(stream, host, path, None)?.into_page()
+}
+
+fn exchange(
+    mut stream: impl Read + Write,
+    host: &str,
+    path: &str,
+    token: Option<&BearerToken>,
+) -> io::Result<Answer> {
+    let shown =
+        token.map(|token| format!("Authorization: {}\r\n", token.authorization())).unwrap_or_default();
+    let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{shown}Connection: close\r\n\r\n");
+    stream.write_all(request.as_bytes())?;
     let mut answer = String::new();
-    stream.take(PAGE_BYTES_MAX).read_to_string(&mut answer).map(|_| answer)
-}
-
-/// What comes after the head of an answer, if the answer is a page.
-fn body(answer: &str) -> Result<&str, String> {
-    let (head, body) = answer.split_once("\r\n\r\n").ok_or("the answer is no HTTP")?;
-    let status = head.lines().next().and_then(|line| line.split_once(' ')).map_or("", |(_, status)| status);
-    if status.starts_with("200") { Ok(body) } else { Err(format!("the answer is {status}")) }
+    stream.take(PAGE_BYTES_MAX).read_to_string(&mut answer)?;
+    Answer::parse(&answer).ok_or_else(|| io::Error::other("the answer is no HTTP"))
 }
 
 /// Where a node serves: what it prints when it is ready.
@@ -111,8 +201,10 @@ mod tests {
 
     #[test]
     fn only_a_good_answer_has_a_body() {
-        assert_eq!(body("HTTP/1.1 200 OK\r\nA: b\r\n\r\n[]"), Ok("[]"));
-        assert_eq!(body("HTTP/1.1 404 Not Found\r\n\r\nno"), Err("the answer is 404 Not Found".to_owned()));
-        assert!(body("").is_err() && body("SSH-2.0\r\n").is_err());
+        let page = |text| Answer::parse(text).map(|answer| answer.into_page().map_err(|why| why.to_string()));
+        assert_eq!(page("HTTP/1.1 200 OK\r\nA: b\r\n\r\n[]"), Some(Ok("[]".to_owned())));
+        let missing = page("HTTP/1.1 404 Not Found\r\n\r\nno");
+        assert_eq!(missing, Some(Err("the answer has the status 404".to_owned())));
+        assert_eq!((page(""), page("SSH-2.0 200\r\n\r\n")), (None, None));
     }
 }

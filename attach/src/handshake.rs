@@ -2,6 +2,7 @@
 //!
 //! `step` takes what has come, appends answers, and stops where somebody has to be asked: for an image (`Next::Open`,
 //! answered by `opened`), for their names (`Next::List`, answered by `listed`), or for snapshots (`Next::Find`, by `found`).
+//! Where TLS is required, nobody is asked and nothing is agreed before `Next::StartTls`.
 
 use crate::bitmaps::Lookup;
 use crate::inbox::Inbox;
@@ -31,6 +32,8 @@ pub enum Next {
     Find(Lookup),
     /// Have this image's clients reconnect if it has grown, and answer the option.
     Reconnect(String),
+    /// Send the answers as they are. All later bytes, in both directions, go through TLS.
+    StartTls,
     /// The client uses the image now.
     Transmit(Agreed),
     /// Close the connection once the answers are sent.
@@ -122,9 +125,18 @@ enum State {
     Finding { option: u32, export: String, allocation: bool },
 }
 
+/// Where a connection is with TLS.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Tls {
+    Absent,
+    Required,
+    Started,
+}
+
 /// One client's handshake.
 pub struct Handshake {
     state: State,
+    tls: Tls,
     gathered: Vec<u8>,
     no_zeroes: bool,
     structured: bool,
@@ -136,6 +148,7 @@ impl Default for Handshake {
     fn default() -> Self {
         Self {
             state: State::Flags,
+            tls: Tls::Absent,
             gathered: Vec::new(),
             no_zeroes: false,
             structured: false,
@@ -152,6 +165,11 @@ impl Handshake {
         out.extend_from_slice(&proto::OPTION_MAGIC.to_be_bytes());
         out.extend_from_slice(&((proto::FIXED_NEWSTYLE | proto::NO_ZEROES) as u16).to_be_bytes());
         Self::default()
+    }
+
+    /// The same for a client that has to start TLS first.
+    pub fn requiring_tls(out: &mut Vec<u8>) -> Self {
+        Self { tls: Tls::Required, ..Self::new(out) }
     }
 
     /// Goes on with what has come.
@@ -177,7 +195,12 @@ impl Handshake {
                     }
                     let data = std::mem::take(&mut self.gathered);
                     self.state = State::Head;
-                    self.option(option, &data, out)
+                    match self.tls {
+                        Tls::Required if option != option::ABORT => {
+                            self.before_tls(option, &data, inbox, out)
+                        }
+                        _ => self.option(option, &data, out),
+                    }
                 }
                 State::Skip { option, left } => {
                     *left -= inbox.skip(*left);
@@ -226,6 +249,25 @@ impl Handshake {
         None
     }
 
+    fn before_tls(&mut self, option: u32, data: &[u8], inbox: &Inbox, out: &mut Vec<u8>) -> Option<Next> {
+        match option {
+            // It has no room for an error.
+            option::EXPORT_NAME => return Some(Next::Refuse("it has not started TLS")),
+            option::STARTTLS if !data.is_empty() => {
+                put_answer(out, option, answer::ERR_INVALID, &[b"this option has no data"]);
+            }
+            // Anybody on the way may have added them, and they would be taken for the client's.
+            option::STARTTLS if !inbox.is_empty() => return Some(Next::Refuse("bytes ahead of TLS")),
+            option::STARTTLS => {
+                put_answer(out, option, answer::ACK, &[]);
+                self.tls = Tls::Started;
+                return Some(Next::StartTls);
+            }
+            _ => put_answer(out, option, answer::ERR_TLS_REQD, &[b"TLS with a pre-shared key is required"]),
+        }
+        None
+    }
+
     fn option(&mut self, option: u32, data: &[u8], out: &mut Vec<u8>) -> Option<Next> {
         let invalid =
             |out: &mut Vec<u8>, why: &str| put_answer(out, option, answer::ERR_INVALID, &[why.as_bytes()]);
@@ -243,6 +285,7 @@ impl Handshake {
             option::LIST | option::STRUCTURED_REPLY if !data.is_empty() => {
                 invalid(out, "this option has no data");
             }
+            option::STARTTLS if self.tls == Tls::Started => invalid(out, "TLS has been started already"),
             option::LIST => {
                 self.state = State::Listing;
                 return Some(Next::List);

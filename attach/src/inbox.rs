@@ -27,6 +27,11 @@ impl Inbox {
         self.bufs.is_empty()
     }
 
+    /// Whether the transport should read on.
+    pub(crate) fn wants_more(&self) -> bool {
+        self.bufs.is_empty() && self.kept.is_none()
+    }
+
     /// The buffer that came last, for `stop_reading`.
     pub(crate) fn newest(&self) -> Option<IoBuf> {
         self.bufs.back().cloned()

@@ -5,7 +5,8 @@
 //! on its core is the client's. `handshake` is what a client asks before it uses an image, `transmission` what it does with it;
 //! both are state machines that take bytes and give bytes. `proto` has the protocol's numbers, `limits` the bounds, `problem`
 //! why a request fails, `bitmaps` finds the snapshots that a client wants to compare with. `block_status` and `listing` put
-//! long answers together. `space_wait` keeps changes while the pool is full, also for `local`.
+//! long answers together. `space_wait` keeps changes while the pool is full, also for `local`. `tls` lies beneath
+//! connections that must prove a key.
 //!
 //! This room may know `wire`, `placement`, `client` and the traits of `reactor`; `cli` puts it on sockets. Start reading at
 //! `service`.
@@ -24,6 +25,7 @@ pub mod problem;
 pub mod proto;
 mod service;
 pub mod space_wait;
+pub mod tls;
 pub mod tokens;
 pub mod transmission;
 

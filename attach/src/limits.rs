@@ -9,7 +9,8 @@ pub const PREFERRED_BYTES: u32 = wire::BLOCK_BYTES as u32;
 /// Longest read or write, in bytes: what the client library takes, and what every NBD client may count on.
 pub const PAYLOAD_BYTES_MAX: u32 = MAX_IO_BYTES as u32;
 
-/// Connections at once: a host's virtual machines with a few disks each. Further ones are closed when they come.
+/// Connections at once: a host's virtual machines with a few disks each. A further one takes the place of one that has
+/// yet to prove its key for TLS, or else is closed.
 pub const CONNECTIONS_MAX: usize = 512;
 /// Requests of one connection in flight; a client that sends more is not read on until some are answered.
 pub const REQUESTS_MAX: usize = 256;
@@ -43,3 +44,5 @@ pub const LIST_MAX: u32 = 1000;
 pub const LISTED_IMAGES_MAX: usize = 100_000;
 /// How long a client may take to choose an image, in milliseconds.
 pub const HANDSHAKE_MS: u64 = 60_000;
+/// Shortest time between two warnings of clients that fail in TLS, in milliseconds.
+pub const TLS_WARNING_MS: u64 = 60_000;

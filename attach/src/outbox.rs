@@ -73,7 +73,7 @@ pub enum Piece<'a> {
 }
 
 /// From the arena; where that is exhausted, from the heap: an answer frees more than it takes.
-fn copy(env: &dyn Env, bytes: &[u8]) -> Option<IoBuf> {
+pub(crate) fn copy(env: &dyn Env, bytes: &[u8]) -> Option<IoBuf> {
     let Ok(mut buf) = env.alloc(bytes.len()) else { return IoBuf::copy_of(bytes).ok() };
     buf.as_mut_slice()?.copy_from_slice(bytes);
     Some(buf)

@@ -1,6 +1,7 @@
 //! The service: connections of NBD clients on one side, the client library on the other.
 
 mod exports;
+mod secured;
 
 use crate::bitmaps::Lookup;
 use crate::handshake::{Export, Handshake, Next, Refused};
@@ -9,6 +10,7 @@ use crate::limits::{CONNECTION_BYTES_MAX, CONNECTIONS_MAX, HANDSHAKE_MS, PIECE_B
 use crate::listing::Listing;
 use crate::outbox::Outbox;
 use crate::problem::Problem;
+use crate::tls::{TlsServer, Tunnel};
 use crate::tokens::{TokenStore, User, why_refused};
 use crate::transmission::{Declined, Piece, Progress, Storage, Transmission};
 use client::{
@@ -17,6 +19,7 @@ use client::{
 };
 use placement::key;
 use reactor::{CloseReason, ConnId, Env, Event, Framing, IoBuf, Mono, NetError, Service, Token};
+use secured::TLS_LISTENER;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use wire::control::{KeyValue, MetaReply};
@@ -48,7 +51,12 @@ struct Peer {
     conn: ConnId,
     /// There is a connection still.
     connected: bool,
+    from: SocketAddr,
     since: Mono,
+    /// It has to start TLS.
+    needs_tls: bool,
+    /// It has done so.
+    tunnel: Option<Tunnel>,
     inbox: Inbox,
     out: Outbox,
     phase: Phase,
@@ -75,6 +83,9 @@ pub struct Attach {
     armed: Option<Mono>,
     stopping: bool,
     tokens: Option<Box<dyn TokenStore>>,
+    tls: Option<Box<dyn TlsServer>>,
+    /// When the log has last warned of a client that failed in TLS.
+    tls_warned: Option<Mono>,
 }
 
 /// One connection's image, as its requests see it.
@@ -146,6 +157,8 @@ impl Attach {
             armed: None,
             stopping: false,
             tokens: None,
+            tls: None,
+            tls_warned: None,
         }
     }
 
@@ -206,19 +219,28 @@ impl Attach {
         self.peers.get_mut(usize::from(place))?.as_deref_mut()
     }
 
-    fn accepted(&mut self, env: &mut dyn Env, conn: ConnId, from: SocketAddr) {
-        let free = self.peers.iter().position(Option::is_none);
+    fn accepted(&mut self, env: &mut dyn Env, conn: ConnId, from: SocketAddr, needs_tls: bool) {
+        let mut free = self.peers.iter().position(Option::is_none);
+        if free.is_none() && self.peers.len() >= CONNECTIONS_MAX {
+            free = self.displace_stranger(env);
+        }
         let place = free.unwrap_or(self.peers.len());
         if self.stopping || place >= CONNECTIONS_MAX {
             tracing::warn!(%from, CONNECTIONS_MAX, stopping = self.stopping, "a client is not taken");
             return env.close(conn, false);
         }
         let mut out = Outbox::default();
-        let phase = Phase::Choosing(Handshake::new(&mut out.small));
+        let phase = Phase::Choosing(match needs_tls {
+            true => Handshake::requiring_tls(&mut out.small),
+            false => Handshake::new(&mut out.small),
+        });
         let peer = Peer {
             conn,
             connected: true,
+            from,
             since: env.now(),
+            needs_tls,
+            tunnel: None,
             inbox: Inbox::default(),
             out,
             phase,
@@ -396,7 +418,7 @@ impl Attach {
         let Peer { conn, connected, inbox, out, phase, .. } = &mut **peer;
         let (conn, connected) = (*conn, *connected);
         let mut refused = None;
-        let mut ended = false;
+        let (mut ended, mut starts_tls) = (false, false);
         match phase {
             Phase::Choosing(_) if !connected => {}
             Phase::Choosing(handshake) => match handshake.step(inbox, &mut out.small) {
@@ -420,6 +442,7 @@ impl Attach {
                 Next::List => return self.list(env, place, Ok(Listing::new())),
                 Next::Reconnect(name) => return self.reconnect(place, &name),
                 Next::Find(lookup) => return self.look_up(env, place, lookup),
+                Next::StartTls => starts_tls = true,
                 Next::End => ended = true,
                 Next::Refuse(why) => refused = Some(why),
                 Next::Bytes | Next::Transmit(_) => {}
@@ -450,7 +473,16 @@ impl Attach {
             }
             return;
         }
-        if peer.out.send(env, conn).is_err() {
+        let sent = match &mut peer.tunnel {
+            None => peer.out.send(env, conn),
+            Some(tunnel) => {
+                if !tunnel.read_on(&peer.inbox) && !ended && !matches!(peer.phase, Phase::Closing) {
+                    refused = refused.or(Some("its TLS has ended"));
+                }
+                tunnel.send(env, conn, &mut peer.out, ended)
+            }
+        };
+        if sent.is_err() {
             refused = Some("it does not take its answers");
         }
         if let Some(why) = refused {
@@ -462,6 +494,8 @@ impl Attach {
         }
         if ended || (refused.is_some() && !matches!(peer.phase, Phase::Using { .. })) {
             peer.phase = Phase::Closing;
+        } else if starts_tls {
+            self.start_tls(env, place);
         }
     }
 
@@ -527,13 +561,11 @@ impl Service for Attach {
 
     fn event(&mut self, env: &mut dyn Env, event: Event) {
         match event {
-            Event::Accepted { conn, token: LISTENER, from } => self.accepted(env, conn, from),
+            Event::Accepted { conn, token: LISTENER, from } => self.accepted(env, conn, from, false),
+            Event::Accepted { conn, token: TLS_LISTENER, from } => self.accepted(env, conn, from, true),
             Event::Bytes { conn, bytes } => {
                 let Some(place) = self.places.get(&conn).copied() else { return };
-                if let Some(peer) = self.peer(place) {
-                    peer.inbox.push(bytes);
-                    self.dirty.push_back(place);
-                }
+                self.received(env, place, bytes);
             }
             Event::Closed { conn, reason } if self.places.contains_key(&conn) => self.closed(conn, reason),
             Event::Timer { token: TICK } => {

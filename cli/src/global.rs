@@ -42,7 +42,12 @@ pub struct Global {
 impl Global {
     /// How the cluster is reached.
     pub fn contact(&self) -> Contact {
-        Contact { cluster: self.cluster.clone(), transport: self.transport, ..Contact::default() }
+        Contact {
+            cluster: self.cluster.clone(),
+            transport: self.transport,
+            metrics_token: node::config::local_token(),
+            ..Contact::default()
+        }
     }
 
     /// A client of it.

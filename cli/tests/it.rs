@@ -32,6 +32,7 @@ mod links;
 mod manual;
 mod memlock;
 mod messages;
+mod metrics_token;
 mod native;
 #[path = "common/nbd.rs"]
 mod nbd;
@@ -50,4 +51,5 @@ mod slow_peers;
 mod snapshots;
 mod streams;
 mod three_nodes;
+mod tls;
 mod voters;

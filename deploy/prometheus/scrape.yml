@@ -5,5 +5,8 @@ rule_files:
 scrape_configs:
   - job_name: drystone
     scrape_interval: 5s
+    # For nodes with `node.metrics_token_file`:
+    # authorization:
+    #   credentials_file: /etc/prometheus/drystone.token
     file_sd_configs:
       - files: [drystone-targets.json]

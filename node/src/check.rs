@@ -6,6 +6,7 @@ use crate::config::{
 use crate::error::DiskProblem;
 use crate::{Error, disks};
 use admin::health::probes::{ask_all, awaited};
+use admin::scrape::Reader;
 use net_rdma::Plan;
 use reactor::backend::{Ring, allowed_cpus};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -17,6 +18,7 @@ use std::path::PathBuf;
 pub fn all(config: &NodeConfig) -> Vec<Error> {
     let mut found: Vec<Error> = host(config).err().into_iter().collect();
     found.extend(distinct(&config.disks).err().map(Error::from));
+    found.extend(config.metrics_token().err().map(Error::from));
     let mut seen = Vec::new();
     for path in &config.disks {
         let mut check = || {
@@ -120,11 +122,16 @@ pub(crate) fn data_address(config: &NodeConfig, cores: u16) -> SocketAddr {
 /// Why the nodes at these control addresses do not answer.
 pub fn why_silent(contacts: &[SocketAddr]) -> Vec<String> {
     let local = ConfigFile::read(&config::default_path()).and_then(ConfigFile::resolve).ok();
+    let token = config::local_token();
     ask_all(contacts, |control| {
+        let is_own = |local: &&NodeConfig| {
+            local.control == *control || local.voters.iter().any(|voter| voter.address == *control)
+        };
+        let reader = Reader::new(token.as_ref(), local.as_ref().filter(is_own).map(|local| local.cluster));
         let why = match local.as_ref().filter(|local| local.control == *control) {
-            Some(local) => lacking_address(local).or_else(|| awaited(local.http)),
+            Some(local) => lacking_address(local).or_else(|| awaited(&reader, local.http)),
             None if control.port() == DEFAULT_CONTROL_PORT => {
-                awaited(SocketAddr::new(control.ip(), DEFAULT_HTTP_PORT))
+                awaited(&reader, SocketAddr::new(control.ip(), DEFAULT_HTTP_PORT))
             }
             None => None,
         };

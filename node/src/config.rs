@@ -10,12 +10,14 @@ pub mod edit;
 pub use crate::error::ConfigError;
 pub use admin::cluster::{DEFAULT_CONTROL_PORT, ip_address};
 
+use admin::scrape::{self, NodeToken};
 use admin::units::ByteSize;
 use net_rdma::{Choice, ChoiceError};
 use serde::{Deserialize, Serialize};
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use wire::pages::BearerToken;
 use wire::{ClusterId, NodeId};
 
 /// Port of the first data core when the configuration names none.
@@ -53,6 +55,12 @@ pub fn default_path() -> PathBuf {
 /// The file that a flag names, or else the default one if it exists.
 pub fn find(given: Option<&Path>) -> Option<PathBuf> {
     given.map(Path::to_path_buf).or_else(|| Some(default_path()).filter(|path| path.exists()))
+}
+
+/// Where this host's node has the token for its cluster's pages, if it has one.
+pub fn local_token() -> Option<NodeToken> {
+    let ConfigFile { cluster, node } = ConfigFile::read(&default_path()).ok()?;
+    Some(NodeToken { cluster: cluster.id?, file: node.metrics_token_file? })
 }
 
 /// Parses `IP:PORT`. Nodes take no host names: the name server may be a guest on this very cluster.
@@ -176,6 +184,12 @@ section! {
         #[example = "\"10.0.0.1:7780\""]
         #[default = "the control address's IP, port 7780"]
         http: SocketAddr,
+        /// A file with a token, such as `openssl rand -hex 32` prints. `/metrics` and `/links` then need the header
+        /// `Authorization: Bearer TOKEN`, and without it `/healthz` says only whether the node takes part
+        /// ([monitoring](monitoring.md#a-token-for-the-pages)). Give all nodes the same. It is read when the node starts.
+        #[example = "\"/etc/drystone/metrics.token\""]
+        #[default = "none: the pages are open"]
+        metrics_token_file: PathBuf,
         /// Directory of the node's own files: the metadata region (`meta`), empty on a node that is no voter. Made
         /// when missing.
         #[example = "\"/var/lib/drystone\""]
@@ -344,6 +358,8 @@ pub struct NodeConfig {
     pub file: Option<PathBuf>,
     /// Metrics listener.
     pub http: SocketAddr,
+    /// Where the token for its pages is, if they need one.
+    pub metrics_token_file: Option<PathBuf>,
     /// The node's own files.
     pub data_dir: PathBuf,
     /// Its disks.
@@ -467,6 +483,7 @@ impl ConfigFile {
             data_by_default: node.data.is_none(),
             file: None,
             http: node.http.unwrap_or_else(|| SocketAddr::new(control.ip(), DEFAULT_HTTP_PORT)),
+            metrics_token_file: node.metrics_token_file,
             data_dir: node.data_dir.ok_or_else(|| missing("node.data_dir", NodeSection::KEYS))?,
             disks: node.disks.unwrap_or_default(),
             cores: node.cores,
@@ -506,6 +523,14 @@ impl NodeConfig {
         ports
             .map(|port| SocketAddr::new(self.data.ip(), port))
             .filter(|data| !collide(*data, self.control) && !collide(*data, self.http))
+    }
+
+    /// Reads the token for the node's pages.
+    pub fn metrics_token(&self) -> Result<Option<BearerToken>, ConfigError> {
+        const KEY: &str = "node.metrics_token_file";
+        let Some(path) = &self.metrics_token_file else { return Ok(None) };
+        check_tilde(KEY, path)?;
+        scrape::read_token(path).map(Some).map_err(|error| bad(KEY, format!("is of no use: {error}")))
     }
 
     fn check(&self) -> Result<(), ConfigError> {

@@ -14,6 +14,7 @@ pub mod entry;
 pub mod frame;
 pub mod id;
 pub mod layers;
+pub mod pages;
 pub mod prelude;
 pub mod shard;
 pub mod status;

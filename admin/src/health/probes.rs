@@ -1,13 +1,15 @@
 //! What the metadata cannot tell, asked of the nodes themselves: what one waits for, and whom one cannot reach.
 
 use super::ClusterStatus;
-use crate::links::{self, LinkRow};
-use crate::scrape;
+use crate::links;
+use crate::scrape::{Answer, PageError, Reader};
 use crate::system::process::ask_each;
 use placement::Node;
 use reactor::backend::{LinkLoss, LinkState};
 use std::net::{SocketAddr, TcpStream};
+use std::sync::OnceLock;
 use std::time::Duration;
+use wire::pages::{HEALTHY, UNREGISTERED};
 
 /// Longest wait for one node.
 const LIMIT: Duration = Duration::from_secs(1);
@@ -23,10 +25,21 @@ pub fn ask_all<T: Sync>(all: &[T], ask: impl Fn(&T) -> Vec<String> + Sync) -> Ve
 }
 
 /// What the node behind this HTTP address waits for.
-pub fn awaited(http: SocketAddr) -> Option<String> {
-    let page = scrape::any_answer(http, "/healthz", LIMIT)?;
-    let line = page.strip_prefix("ok\n").or(page.strip_prefix("not registered\n"))?.lines().next()?;
-    Some(line.replace(char::is_control, " "))
+pub fn awaited(reader: &Reader, http: SocketAddr) -> Option<String> {
+    awaited_in(&reader.answer(http, "/healthz", LIMIT).ok()?)
+}
+
+fn awaited_in(answer: &Answer) -> Option<String> {
+    let state = [HEALTHY, UNREGISTERED].into_iter().find(|(code, _)| *code == answer.code)?;
+    // Another program may have the port.
+    match answer.body.strip_prefix(state.1)?.lines().next() {
+        Some(line) => Some(line.replace(char::is_control, " ")),
+        None if state == UNREGISTERED => Some(format!(
+            "not registered (a node that has a metrics token says why only if {} names it)",
+            crate::scrape::TOKEN_VARIABLE
+        )),
+        None => None,
+    }
 }
 
 fn blocked(who: &str, node: &Node, address: SocketAddr, why: &str) -> String {
@@ -54,8 +67,9 @@ pub fn unreachable(nodes: &[Node]) -> Vec<String> {
     ask_all(nodes, from_here)
 }
 
-/// Further problems of a cluster that is not well.
-pub fn of_cluster(status: &ClusterStatus, nodes: &[Node]) -> Vec<String> {
+/// Adds further problems to the status of a cluster that is not well, and a note if a token is lacking to look for them.
+pub fn add_to(status: &mut ClusterStatus, nodes: &[Node], reader: &Reader) {
+    let lack = OnceLock::new();
     let is_up = |node: &Node| status.nodes.iter().any(|known| known.id == node.id && known.up);
     let listening = links::listening(nodes);
     let too_old = match status.pools.iter().any(|pool| pool.code.is_some()) {
@@ -64,19 +78,24 @@ pub fn of_cluster(status: &ClusterStatus, nodes: &[Node]) -> Vec<String> {
         }
         false => "",
     };
-    ask_all(nodes, |node| {
+    let problems = ask_all(nodes, |node| {
         let name = format!("node {} ({})", node.id, node.host);
         if !is_up(node) {
             return node
                 .http
-                .and_then(awaited)
+                .and_then(|http| awaited(reader, http))
                 .map(|why| format!("{name} runs, and is {why}{too_old}"))
                 .into_iter()
                 .collect();
         }
-        let page = node.http.and_then(|http| scrape::any_answer(http, "/links", LIMIT));
-        let Some(rows) = page.and_then(|page| serde_json::from_str::<Vec<LinkRow>>(&page).ok()) else {
-            return from_here(node);
+        let rows = match links::fetch(reader, node.http, LIMIT) {
+            Ok(rows) => rows,
+            Err(error) => {
+                if let PageError::NeedsToken(advice) = error {
+                    lack.get_or_init(|| links::not_seen(&advice));
+                }
+                return from_here(node);
+            }
         };
         let black_holes = links::findings(&[links::seen(node, Ok(rows.clone()), &listening)]);
         if !black_holes.is_empty() {
@@ -96,5 +115,24 @@ pub fn of_cluster(status: &ClusterStatus, nodes: &[Node]) -> Vec<String> {
             })
         };
         nodes.iter().filter(|peer| is_up(peer)).filter_map(cut_off).take(FINDINGS_MAX).collect()
-    })
+    });
+    status.problems.extend(problems);
+    status.notes.extend(lack.into_inner());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The texts are written out: released nodes send them.
+    #[test]
+    fn health_pages_of_all_versions_are_understood_and_other_programs_are_not() {
+        let awaited = |code: u16, body: &str| awaited_in(&Answer { code, body: body.to_owned() });
+        assert_eq!(awaited(503, "not registered\nstarting\n").as_deref(), Some("starting"));
+        assert_eq!(awaited(200, "ok\nwaiting\x1bfor\n").as_deref(), Some("waiting for"));
+        assert!(awaited(503, "not registered\n").unwrap().contains("DRYSTONE_METRICS_TOKEN_FILE"));
+        for (code, body) in [(200, "ok\n"), (200, "<html>\n<body>\n"), (404, "ok\nwhat\n"), (503, "")] {
+            assert_eq!(awaited(code, body), None, "{code} {body}");
+        }
+    }
 }

@@ -6,6 +6,18 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+/// The text of a small file that a person has written. Errors repeat nothing of it: it may be a secret.
+pub fn read_text(path: &Path, bytes_max: u64) -> io::Result<String> {
+    let file = path.metadata()?;
+    if !file.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    if file.len() > bytes_max {
+        return Err(io::Error::other(format!("it has more than {bytes_max} bytes")));
+    }
+    String::from_utf8(std::fs::read(path)?).map_err(|_| io::Error::other("it is not text in UTF-8"))
+}
+
 /// The directory that holds a file.
 pub fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))

@@ -1,7 +1,7 @@
 //! The services of a host that uses images.
 //!
-//! `service` serves them by NBD and vhost-user. `map` makes block devices of them, of which `device` knows what the kernel shows
-//! and `record` the names and links. Nothing here prints, asks or catches signals.
+//! `service` serves them by NBD, with `tls` by choice, and by vhost-user. `map` makes block devices of them, of which `device` knows
+//! what the kernel shows and `record` the names and links. Nothing here prints, asks or catches signals.
 
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
@@ -12,5 +12,6 @@ mod own_image;
 mod process;
 pub mod record;
 pub mod service;
+mod tls;
 
 pub use error::Error;

@@ -9,10 +9,12 @@ mod tokens;
 
 pub use machines::{SERIAL_LABEL, SOCKET_PATH_MAX, socket_of};
 
+use crate::tls::{KeyFile, PskServer};
 use crate::{Error, own_image, process};
 use admin::cluster::Contact;
 use admin::context::Context;
 use admin::deadline::Deadline;
+use admin::scrape::read_token;
 use admin::system::notify::{self, Notifier};
 use attach::limits::ARENA_BYTES;
 use attach::{Attach, LISTENER};
@@ -21,12 +23,13 @@ use drystone::Hosting;
 use machines::Machines;
 use net_rdma::Plan;
 use net_tcp::TcpTransport;
-use pages::{Front, PAGES};
+use pages::{Front, METRICS, PAGES};
 use reactor::backend::{CoreError, CoreOptions, ForeignCore};
 use reactor::{Framing, Service};
 use socket::Claimed;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 use std::time::Duration;
 
 /// Where clients look for the service.
@@ -45,10 +48,14 @@ pub struct Settings {
     pub socket: PathBuf,
     /// Where it also listens on TCP.
     pub listen: Option<SocketAddr>,
+    /// The file of keys, one of which clients over TCP have to prove by TLS.
+    pub tls_psk: Option<PathBuf>,
     /// The folder for the sockets of vhost-user-blk.
     pub vhost_user: Option<PathBuf>,
     /// Where metrics are served.
     pub metrics: Option<SocketAddr>,
+    /// The file with the token that requests to that address need.
+    pub metrics_token_file: Option<PathBuf>,
     /// How images are opened.
     pub mode: OpenMode,
     /// Take the place of the service that runs at this socket.
@@ -73,6 +80,17 @@ pub fn pages_socket(socket: &Path) -> PathBuf {
     admin::system::paths::with_suffix(socket, ".http")
 }
 
+/// The keys for TLS, and the server that takes them.
+fn tls(args: &Settings) -> Result<Option<(KeyFile, PskServer)>, Error> {
+    let Some(path) = &args.tls_psk else { return Ok(None) };
+    if args.listen.is_none() {
+        return Err(Error::refused("use TLS", "it is for clients over TCP, and there is no --listen"));
+    }
+    let keys = KeyFile::follow(path)?;
+    let server = PskServer::of(&keys).map_err(|why| Error::refused("use TLS", why.to_string()))?;
+    Ok(Some((keys, server)))
+}
+
 /// Serves until the context stops it.
 pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Result<(), Error> {
     let inherited = stored::take();
@@ -80,13 +98,27 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
     process::become_io_flusher().unwrap_or_else(|why| tracing::info!("{why}"));
     let cluster = contact.addresses()?;
     let stop = context.stop()?;
+    // Before a service that runs is replaced.
+    let (keys, tls) = tls(args)?.unzip();
+    let token = args.metrics.and(args.metrics_token_file.as_deref()).map(read_token).transpose()?;
 
     let mut service = Attach::new(cluster.clone(), Options::default(), args.mode);
     service.set_program(this_program());
     service.set_host(drystone::this_host());
     let key = drystone::KeySource::default();
     key.check().map_err(|error| admin::Error::refused("use the key", error.to_string()))?;
-    service.set_key(move |cluster| key.now(cluster));
+    let exposed = args.listen.filter(|at| tls.is_none() && !at.ip().to_canonical().is_loopback());
+    // A node's secret counts only once the cluster has named itself.
+    let warning = Once::new();
+    service.set_key(move |cluster| {
+        let key = key.now(cluster);
+        if let Some(at) = exposed.filter(|_| key.is_some()) {
+            warning.call_once(|| {
+                tracing::warn!("whoever reaches {at} can use all images that this service's key opens: see --tls-psk");
+            });
+        }
+        key
+    });
     service.set_former(own_image::has_ended());
     let tokens = tokens::TokenFiles::beside(&args.socket);
     service.set_token_store(tokens.clone());
@@ -96,7 +128,7 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
         .map_err(|error| admin::Error::Client(error.to_string()))?;
     let options = CoreOptions { arena_bytes: ARENA_BYTES, registered_bytes_max: 0, ..CoreOptions::default() };
     let mut core =
-        ForeignCore::new(options, transport, Front::new(service)).map_err(|error| failed(&error))?;
+        ForeignCore::new(options, transport, Front::new(service, token)).map_err(|error| failed(&error))?;
 
     // Found by its pages, which no other program's socket has beside it.
     if let Some(former) = args.replace.then(|| socket::owner(&pages_socket(&args.socket))).flatten() {
@@ -118,12 +150,15 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
             .map_err(|error| refused("the socket of its pages".to_owned(), error))?;
     }
     if let Some(at) = args.metrics {
-        core.with(|_, env| env.listen(at, Framing::Raw, PAGES))
+        core.with(|_, env| env.listen(at, Framing::Raw, METRICS))
             .map_err(|error| refused(at.to_string(), error))?;
     }
     let mut places = vec![args.socket.display().to_string()];
     if let Some(at) = args.listen {
-        let bound = core.with(|front, env| front.attach.listen(env, at));
+        let bound = core.with(|front, env| match tls {
+            Some(server) => front.attach.listen_with_tls(env, at, server),
+            None => front.attach.listen(env, at),
+        });
         places.push(bound.map_err(|error| refused(at.to_string(), error))?.to_string());
     }
     let hosting = Hosting { transport: choice, ..Hosting::default() };
@@ -134,6 +169,9 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
 
     while !stop.asked() {
         core.poll(Some(TURN)).map_err(|error| failed(&error))?;
+        if keys.as_ref().is_some_and(KeyFile::has_changed) {
+            core.with(|front, env| front.attach.close_revoked(env));
+        }
     }
     notify::stopping();
     drop((socket, pages_socket));

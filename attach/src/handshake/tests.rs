@@ -189,6 +189,60 @@ fn what_is_too_much_is_refused_and_the_client_may_go_on() {
     assert_eq!(kinds(&talk(&stream, &[9]).0), [(option::SET_META_CONTEXT, answer::ERR_INVALID)]);
 }
 
+/// One step of a handshake, with bytes that come at once.
+fn say(handshake: &mut Handshake, bytes: &[u8]) -> (Vec<(u32, u32)>, Next) {
+    let (mut inbox, mut out) = (Inbox::default(), Vec::new());
+    inbox.push(IoBuf::copy_of(bytes).unwrap());
+    let next = handshake.step(&mut inbox, &mut out);
+    (kinds(&out), next)
+}
+
+fn requiring_tls() -> Handshake {
+    let mut handshake = Handshake::requiring_tls(&mut Vec::new());
+    assert_eq!(say(&mut handshake, &flags(3)), (vec![], Next::Bytes));
+    handshake
+}
+
+#[test]
+fn before_tls_nobody_is_asked_and_nothing_is_agreed() {
+    let mut handshake = requiring_tls();
+    let (told, next) = say(&mut handshake, &[&usual()[4..], &option(option::RECONNECT, b"i")].concat());
+    assert_eq!((told.len(), next), (7, Next::Bytes));
+    assert!(told.iter().all(|(_, kind)| *kind == answer::ERR_TLS_REQD), "{told:?}");
+    let invalid = (vec![(option::STARTTLS, answer::ERR_INVALID)], Next::Bytes);
+    assert_eq!(say(&mut handshake, &option(option::STARTTLS, b"x")), invalid);
+    let start = option(option::STARTTLS, &[]);
+    assert_eq!(say(&mut handshake, &start), (vec![(option::STARTTLS, answer::ACK)], Next::StartTls));
+    assert!(!handshake.is_structured());
+    assert_eq!(say(&mut handshake, &start), invalid);
+    assert_eq!(say(&mut handshake, &option(option::GO, &wish(IMAGE, &[]))).1, Next::Open(IMAGE.to_owned()));
+}
+
+#[test]
+fn before_tls_a_client_may_leave_but_not_take_the_old_way_in() {
+    assert_eq!(say(&mut requiring_tls(), &option(option::ABORT, &[])).1, Next::End);
+    let old = say(&mut requiring_tls(), &option(option::EXPORT_NAME, IMAGE.as_bytes()));
+    assert_eq!(old, (vec![], Next::Refuse("it has not started TLS")));
+}
+
+#[test]
+fn bytes_ahead_of_tls_end_the_connection() {
+    for ahead in [option(option::GO, &wish(IMAGE, &[])), vec![0]] {
+        let stream = [option(option::STARTTLS, &[]), ahead].concat();
+        assert_eq!(say(&mut requiring_tls(), &stream), (vec![], Next::Refuse("bytes ahead of TLS")));
+    }
+}
+
+#[test]
+fn without_keys_tls_is_declined_and_the_client_may_go_on() {
+    let stream = [flags(3), option(option::STARTTLS, &[]), option(option::GO, &wish(IMAGE, &[]))].concat();
+    let (out, next) = talk(&stream, &[usize::MAX]);
+    assert_eq!(
+        (kinds(&out)[0], next),
+        ((option::STARTTLS, answer::ERR_UNSUP), Next::Transmit(Agreed::default()))
+    );
+}
+
 proptest! {
     #[test]
     fn it_does_not_matter_how_the_stream_is_cut(cuts in prop::collection::vec(1usize..50, 1..8)) {

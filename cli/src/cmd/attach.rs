@@ -32,9 +32,12 @@ pub struct AttachArgs {
     /// The unix socket at which clients connect
     #[arg(long, value_name = "PATH", default_value = SOCKET)]
     pub socket: PathBuf,
-    /// Also listen on TCP. There is no encryption and no password: for a network of trusted hosts only
-    #[arg(long, value_name = "IP:PORT")]
+    /// Also listen on TCP. Without --tls-psk there is no encryption and no password: for a network of trusted hosts only
+    #[arg(long, env = "DRYSTONE_ATTACH_LISTEN", value_name = "IP:PORT")]
     pub listen: Option<SocketAddr>,
+    /// Clients over TCP must use TLS with a key of this file, which has lines of USER:HEXKEY. Changes count within a second
+    #[arg(long, env = "DRYSTONE_TLS_PSK", value_name = "FILE")]
+    pub tls_psk: Option<PathBuf>,
     /// Also serve virtual machines by vhost-user-blk: a socket for each image, in this folder
     #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = MACHINES, require_equals = true)]
     #[arg(conflicts_with_all = ["read_only", "shared"])]
@@ -42,6 +45,9 @@ pub struct AttachArgs {
     /// Also serve metrics for Prometheus, at http://IP:PORT/metrics
     #[arg(long, value_name = "IP:PORT")]
     pub metrics: Option<SocketAddr>,
+    /// Requests to that address need the bearer token in this file
+    #[arg(long, env = admin::scrape::TOKEN_VARIABLE, value_name = "FILE")]
+    pub metrics_token_file: Option<PathBuf>,
     /// Let nobody change images
     #[arg(long)]
     pub read_only: bool,
@@ -76,6 +82,7 @@ pub fn run(global: &Global, args: &AttachArgs) -> Result<(), Error> {
         None => {
             let AttachArgs { listen, metrics, replace, .. } = *args;
             let (socket, vhost_user) = (args.socket.clone(), args.vhost_user.clone());
+            let (tls_psk, metrics_token_file) = (args.tls_psk.clone(), args.metrics_token_file.clone());
             let mode = match (args.read_only, args.shared) {
                 (true, _) => OpenMode::ReadOnly,
                 (_, true) => OpenMode::ReadWrite,
@@ -83,7 +90,7 @@ pub fn run(global: &Global, args: &AttachArgs) -> Result<(), Error> {
             };
             service::serve(
                 &global.contact(),
-                &Settings { socket, listen, vhost_user, metrics, mode, replace },
+                &Settings { socket, listen, tls_psk, vhost_user, metrics, metrics_token_file, mode, replace },
                 global,
             )
         }

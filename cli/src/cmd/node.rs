@@ -46,6 +46,9 @@ pub struct NodeArgs {
     /// Where /metrics is served [node.http]
     #[arg(long, value_name = "IP:PORT", value_parser = socket_address)]
     pub http: Option<SocketAddr>,
+    /// A file with the token that /metrics and /links need [node.metrics_token_file]
+    #[arg(long, value_name = "FILE")]
+    pub metrics_token_file: Option<PathBuf>,
     /// Data cores [node.cores]
     #[arg(long)]
     pub cores: Option<u16>,
@@ -132,6 +135,7 @@ impl NodeArgs {
                 control: self.control,
                 data: self.data,
                 http: self.http,
+                metrics_token_file: self.metrics_token_file.clone(),
                 cores: self.cores,
                 cpus: self.cpus.clone().map(|cpus| cpus.0),
                 spin_us: self.spin_us,

@@ -67,8 +67,8 @@ fn show(global: &Global, args: &StatusArgs) -> Result<(), Error> {
         status => status?,
     };
     if status.health != Health::Ok {
-        let more = probes::of_cluster(&status, &cluster.list(placement::key::NODES)?);
-        status.problems.extend(more);
+        let reader = admin::scrape::Reader::new(cluster.contact.metrics_token.as_ref(), Some(status.cluster));
+        probes::add_to(&mut status, &cluster.list(placement::key::NODES)?, &reader);
     }
     global.either(&status, &text(&status))
 }
@@ -132,8 +132,9 @@ fn links_text(nodes: &[NodeLinks]) -> String {
         .with(">RDMA FAILURES", |(_, link)| link.row.failures)
         .with("LAST RDMA FAILURE", |(_, link)| or_dash(link.row.last_failure.as_ref()));
     let mut lines = vec![table.text()];
-    for NodeLinks { node, host, problem, more, links } in nodes {
-        lines.extend(problem.iter().map(|why| format!("node {node} ({host})  no answer: {why}")));
+    for NodeLinks { node, host, problem, needs_token, more, links } in nodes {
+        let lack = if *needs_token { "not shown" } else { "no answer" };
+        lines.extend(problem.iter().map(|why| format!("node {node} ({host})  {lack}: {why}")));
         lines.extend(more.then(|| format!("node {node} ({host})  shows {} and may have more", links.len())));
     }
     lines.join("\n")

@@ -156,6 +156,8 @@ pub struct ControlConfig {
     pub advertise: IpAddr,
     /// Where to serve `/metrics`, if anywhere.
     pub http_listen: Option<SocketAddr>,
+    /// What requests for those pages have to show, if anything.
+    pub metrics_token: Option<wire::pages::BearerToken>,
     /// What `/links` shows; made by whoever assembles the node.
     pub links: Option<LinksPage>,
     /// The nodes that found the metadata group together, 1, 3, 5 or 7 of them; later those to ask first who its voters are.

@@ -116,7 +116,7 @@ impl ControlCore {
             links: Vec::new(),
             server: Server::default(),
             secrets: Secrets::default(),
-            http: Http::default(),
+            http: Http::new(config.metrics_token.clone()),
             mirror: Mirror::default(),
             view: View::default(),
             incoming: VecDeque::new(),

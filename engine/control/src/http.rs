@@ -1,8 +1,10 @@
 //! HTTP for people and Prometheus: `GET` or `HEAD` of `/metrics`, `/links`, `/images` and `/healthz`, one request per connection.
+//! With a token, all but `/healthz` need it.
 
 use crate::config::{HTTP_CONNS_MAX, HTTP_HEADERS_MAX, HTTP_REQUEST_BYTES_MAX, HTTP_TIMEOUT_MS};
 use reactor::{ConnId, Env, IoBuf, Mono};
 use std::collections::BTreeMap;
+use wire::pages::{BearerToken, NEEDS_TOKEN};
 
 /// What a request asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,8 +31,12 @@ pub enum Parsed {
 }
 
 struct Session {
+    /// Connections are counted as they come.
+    nth: u64,
     since: Mono,
     bytes: Vec<u8>,
+    /// It has shown the token, or needs none.
+    trusted: bool,
     answered: bool,
 }
 
@@ -38,16 +44,44 @@ struct Session {
 #[derive(Default)]
 pub struct Http {
     sessions: BTreeMap<ConnId, Session>,
+    accepted: u64,
+    token: Option<BearerToken>,
 }
 
 impl Http {
-    /// A new connection.
+    /// With the token that pages need, if they need one.
+    pub fn new(token: Option<BearerToken>) -> Self {
+        Self { token, ..Self::default() }
+    }
+
+    /// A new connection. If there are too many, it replaces the oldest that has not asked yet, or has not shown the token.
     pub fn accept(&mut self, env: &mut dyn Env, conn: ConnId) {
+        self.add(env, conn, self.token.is_none());
+    }
+
+    /// The same for one that needs no token.
+    pub fn accept_trusted(&mut self, env: &mut dyn Env, conn: ConnId) {
+        self.add(env, conn, true);
+    }
+
+    fn add(&mut self, env: &mut dyn Env, conn: ConnId, trusted: bool) {
         if self.sessions.len() >= HTTP_CONNS_MAX {
-            env.close(conn, false);
-            return;
+            let idle = self.sessions.iter().filter(|(_, session)| !(session.answered && session.trusted));
+            let Some((&oldest, _)) = idle.min_by_key(|(_, session)| session.nth) else {
+                return env.close(conn, false);
+            };
+            self.sessions.remove(&oldest);
+            env.close(oldest, false);
         }
-        self.sessions.insert(conn, Session { since: env.now(), bytes: Vec::new(), answered: false });
+        self.accepted += 1;
+        let session =
+            Session { nth: self.accepted, since: env.now(), bytes: Vec::new(), trusted, answered: false };
+        self.sessions.insert(conn, session);
+    }
+
+    /// Whether a connection may be told more than that the program is well or not.
+    pub fn trusts(&self, conn: ConnId) -> bool {
+        self.sessions.get(&conn).is_some_and(|session| session.trusted)
     }
 
     /// A connection has ended. False when it is no one's here.
@@ -70,7 +104,14 @@ impl Http {
         let oversized = bytes.len() > room;
         session.bytes.extend_from_slice(bytes.get(..room.min(bytes.len())).unwrap_or(&[]));
         match parse(&session.bytes) {
-            Parsed::Get(wanted) => return Some(wanted),
+            Parsed::Get(wanted) => {
+                session.trusted |= self.token.as_ref().is_some_and(|token| shows(&session.bytes, token));
+                if session.trusted || wanted == Wanted::Health {
+                    return Some(wanted);
+                }
+                let text = "this page needs the header `Authorization: Bearer TOKEN`\n";
+                self.answer(env, conn, NEEDS_TOKEN, "text/plain; charset=utf-8", text);
+            }
             Parsed::Error(code, text) => self.answer(env, conn, code, "text/plain; charset=utf-8", text),
             Parsed::More if oversized => {
                 self.answer(env, conn, 400, "text/plain; charset=utf-8", "request too large\n");
@@ -91,13 +132,16 @@ impl Http {
         let reason = match code {
             200 => "OK",
             400 => "Bad Request",
+            NEEDS_TOKEN => "Unauthorized",
             404 => "Not Found",
             405 => "Method Not Allowed",
             500 => "Internal Server Error",
             _ => "Service Unavailable",
         };
+        let challenge =
+            if code == NEEDS_TOKEN { "WWW-Authenticate: Bearer realm=\"drystone\"\r\n" } else { "" };
         let head = format!(
-            "HTTP/1.1 {code} {reason}\r\nContent-Type: {kind}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
+            "HTTP/1.1 {code} {reason}\r\n{challenge}Content-Type: {kind}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
             body.len()
         );
         let mut text = head.into_bytes();
@@ -121,6 +165,15 @@ impl Http {
             env.close(conn, false);
         }
     }
+}
+
+/// Whether a complete request has the token.
+fn shows(bytes: &[u8], token: &BearerToken) -> bool {
+    let mut headers = [httparse::EMPTY_HEADER; HTTP_HEADERS_MAX];
+    let mut request = httparse::Request::new(&mut headers);
+    let parsed = request.parse(bytes);
+    let header = request.headers.iter().find(|header| header.name.eq_ignore_ascii_case("authorization"));
+    parsed.is_ok() && header.is_some_and(|header| token.is_in(header.value))
 }
 
 /// Parses a request, or its beginning.

@@ -7,6 +7,7 @@ use crate::core::ControlCore;
 use crate::drive::Meta;
 use crate::http::Wanted;
 use reactor::{ConnId, Env, Mono, WallMs};
+use wire::pages::{HEALTHY, UNREGISTERED};
 
 const TEXT: &str = "text/plain; charset=utf-8";
 
@@ -32,9 +33,9 @@ impl ControlCore {
             }
             Some(Wanted::Health) => {
                 let registered = self.registrar.is_registered();
-                let (code, text) = if registered { (200, "ok\n") } else { (503, "not registered\n") };
-                let awaited =
-                    self.awaited(env.now()).map(|awaited| format!("{awaited}\n")).unwrap_or_default();
+                let (code, text) = if registered { HEALTHY } else { UNREGISTERED };
+                let awaited = self.awaited(env.now()).filter(|_| self.http.trusts(conn));
+                let awaited = awaited.map(|awaited| format!("{awaited}\n")).unwrap_or_default();
                 self.http.answer(env, conn, code, TEXT, &format!("{text}{awaited}"));
             }
             None => {}

@@ -158,6 +158,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     control.last_voters.extend(memo.iter().flat_map(|memo| &memo.voters));
     // Disks that were prepared again may be meant for a new cluster: the directory does not bind them to the old one.
     control.disk_labels.extend(memo.filter(|_| disks.is_empty()));
+    control.metrics_token = config.metrics_token()?;
     control.problems = problems;
     control.problems.extend(lack.map(|what| Problem { disk: None, what }));
     control.links = Some(LinksPage::new(move || links::page(&linked)));
@@ -286,6 +287,7 @@ fn control_config(
         control_listen: config.control,
         advertise: config.control.ip(),
         http_listen: Some(config.http),
+        metrics_token: None,
         links: None,
         voters: config.voters.iter().map(|v| Voter { node: v.node, addr: v.address }).collect(),
         meta: meta.map(|meta| MetaRegion { disk: DiskIndex(0), offset: 0, len: meta.info().size_bytes }),

@@ -22,7 +22,7 @@ const PROGRAMS: [(&str, &str); 5] = [
     ("mformat", "mtools"),
 ];
 /// What the system has beside Debian's base.
-const PACKAGES: &str = "systemd-sysv,udev,kmod,lvm2,libibverbs1,librdmacm1,e2fsprogs";
+const PACKAGES: &str = "systemd-sysv,udev,kmod,lvm2,libibverbs1,librdmacm1,libssl3,e2fsprogs";
 const MAKE_DISK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/debian/make-disk");
 /// The disk's size at first, and what it grows by in each boot.
 const DISK_BYTES: u64 = 2 << 30;

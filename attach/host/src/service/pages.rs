@@ -8,9 +8,12 @@ use engine::metrics::family::{counter, family, gauge, histogram, label};
 use prometheus::TextEncoder;
 use prometheus::proto::{LabelPair, Metric, MetricFamily, MetricType};
 use reactor::{ConnId, Env, Event, Service, Token};
+use wire::pages::{BearerToken, HEALTHY};
 
-/// The token of listeners whose connections ask for pages.
+/// The listener for pages beside the service's socket. Who may connect to it may use every image, and needs no bearer token.
 pub const PAGES: Token = Token(0xa9 << 56);
+/// The listener for pages over TCP.
+pub const METRICS: Token = Token(0xa9 << 56 | 1);
 
 /// The service, and whoever asks how it is.
 pub struct Front {
@@ -20,9 +23,9 @@ pub struct Front {
 }
 
 impl Front {
-    /// Around a service.
-    pub fn new(attach: Attach) -> Self {
-        Self { attach, http: Http::default() }
+    /// Around a service, with the token that requests over TCP need.
+    pub fn new(attach: Attach, token: Option<BearerToken>) -> Self {
+        Self { attach, http: Http::new(token) }
     }
 
     /// The images in use on this host: by NBD, by vhost-user, and by ublk.
@@ -40,7 +43,7 @@ impl Front {
                 let text = serde_json::to_string(&self.usages());
                 ("application/json", text.map_err(|error| error.to_string()))
             }
-            Wanted::Health => ("text/plain; charset=utf-8", Ok("ok\n".to_owned())),
+            Wanted::Health => ("text/plain; charset=utf-8", Ok(HEALTHY.1.to_owned())),
             Wanted::Links => {
                 return self.http.answer(env, conn, 404, "text/plain", "nodes have this page\n");
             }
@@ -59,7 +62,8 @@ impl Service for Front {
 
     fn event(&mut self, env: &mut dyn Env, event: Event) {
         match event {
-            Event::Accepted { conn, token: PAGES, .. } => self.http.accept(env, conn),
+            Event::Accepted { conn, token: PAGES, .. } => self.http.accept_trusted(env, conn),
+            Event::Accepted { conn, token: METRICS, .. } => self.http.accept(env, conn),
             Event::Bytes { conn, bytes } if self.http.has(conn) => {
                 if let Some(wanted) = self.http.bytes(env, conn, bytes.as_slice()) {
                     self.answer(env, conn, wanted);

@@ -45,6 +45,12 @@ pub struct ShowArgs {
     /// The service's address, for programs on other hosts
     #[arg(long, value_name = "HOST:PORT", conflicts_with = "socket", value_parser = host_and_port)]
     pub tcp: Option<(String, u16)>,
+    /// For a service with --tls-psk: the file that has the key on the program's host. QEMU needs it to be named keys.psk
+    #[arg(long, value_name = "FILE", requires = "tcp")]
+    pub tls_psk: Option<PathBuf>,
+    /// Whose key in that file
+    #[arg(long, value_name = "USER", default_value = "qemu", requires = "tls_psk")]
+    pub tls_user: String,
     /// The folder of the service's sockets for vhost-user
     #[arg(long, value_name = "DIR", default_value = MACHINES)]
     pub vhost_user: PathBuf,
@@ -106,6 +112,12 @@ enum Server {
     Inet { host: String, port: String },
 }
 
+/// The key that a program proves by TLS.
+struct Credentials<'a> {
+    file: String,
+    user: &'a str,
+}
+
 /// Runs the command.
 pub fn run(global: &Global, args: &ShowArgs) -> Result<(), Error> {
     let image = match args.image.contains('/') {
@@ -119,15 +131,24 @@ pub fn run(global: &Global, args: &ShowArgs) -> Result<(), Error> {
         None => Server::Unix { path: absolute(&args.socket)? },
     };
     let export = &super::pinned::export(global, args)?;
+    let file = args.tls_psk.as_deref().map(absolute).transpose()?;
+    let tls = file.map(|file| Credentials { file, user: &args.tls_user });
+    let tls = tls.as_ref();
     let text = match args.program {
-        Program::Qemu => qemu(export, &server)?,
+        Program::Libvirt | Program::Fio | Program::VhostUser if tls.is_some() => {
+            return Err(Error::refused(
+                format!("show {} with TLS", args.image),
+                "only qemu and nbd can be told of a pre-shared key; for the others, run `drystone attach` on their host",
+            ));
+        }
+        Program::Qemu => qemu(export, &server, tls)?,
         Program::Libvirt => libvirt(export, &server, &args.target),
         Program::Fio => format!(
             "fio --name=read --ioengine=nbd --uri={} --rw=randread --bs=4k --iodepth=16 --time_based --runtime=10",
-            quoted(&uri(export, &server))
+            quoted(&uri(export, &server, None))
         ),
         // Not quoted: it is the one that programs read.
-        Program::Nbd => uri(export, &server),
+        Program::Nbd => uri(export, &server, tls),
         Program::VhostUser => {
             vhost_user(&args.image, &args.vhost_user, args.qemu_version.or_else(installed_qemu))?
         }
@@ -199,12 +220,18 @@ fn escaped(text: &str, also: &str) -> String {
     out
 }
 
-fn uri(image: &str, server: &Server) -> String {
+fn uri(image: &str, server: &Server, tls: Option<&Credentials>) -> String {
     let image = escaped(image, "");
+    let (start, query) = match tls {
+        Some(Credentials { file, user }) => {
+            (format!("nbds://{}@", escaped(user, "")), format!("?tls-psk-file={}", escaped(file, "/")))
+        }
+        None => ("nbd://".to_owned(), String::new()),
+    };
     match server {
         Server::Unix { path } => format!("nbd+unix:///{image}?socket={}", escaped(path, "/")),
-        Server::Inet { host, port } if host.contains(':') => format!("nbd://[{host}]:{port}/{image}"),
-        Server::Inet { host, port } => format!("nbd://{host}:{port}/{image}"),
+        Server::Inet { host, port } if host.contains(':') => format!("{start}[{host}]:{port}/{image}{query}"),
+        Server::Inet { host, port } => format!("{start}{host}:{port}/{image}{query}"),
     }
 }
 
@@ -233,10 +260,25 @@ struct Blockdev<'a> {
     discard: &'static str,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     read_only: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tls_creds: Option<&'a str>,
 }
 
-fn qemu(image: &str, server: &Server) -> Result<String, Error> {
+/// The flag that gives QEMU a key under a name.
+fn qemu_credentials(id: &str, Credentials { file, user }: &Credentials) -> Result<String, Error> {
+    let Some(dir) = file.strip_suffix("keys.psk").filter(|dir| dir.ends_with('/')) else {
+        return Err(Error::refused(format!("name {file} to QEMU"), "it reads only files named keys.psk"));
+    };
+    let object = serde_json::json!({
+        "qom-type": "tls-creds-psk", "id": id, "endpoint": "client", "dir": dir, "username": user
+    });
+    Ok(format!("-object {} ", quoted(&object.to_string())))
+}
+
+fn qemu(image: &str, server: &Server, tls: Option<&Credentials>) -> Result<String, Error> {
     let node_name = &node_name(Pin::split(image).0);
+    let id = format!("tls-{node_name}");
+    let object = tls.map(|tls| qemu_credentials(&id, tls)).transpose()?.unwrap_or_default();
     let blockdev = Blockdev {
         driver: "nbd",
         node_name,
@@ -246,9 +288,10 @@ fn qemu(image: &str, server: &Server) -> Result<String, Error> {
         open_timeout: OPEN_S,
         discard: "unmap",
         read_only: image.contains('@'),
+        tls_creds: tls.map(|_| id.as_str()),
     };
     let json = serde_json::to_string(&blockdev)?;
-    Ok(format!("-blockdev {} -device virtio-blk-pci,drive={node_name}", quoted(&json)))
+    Ok(format!("{object}-blockdev {} -device virtio-blk-pci,drive={node_name}", quoted(&json)))
 }
 
 /// QEMU splits these values at commas; a doubled one is a comma.
@@ -316,12 +359,12 @@ mod tests {
     #[test]
     fn names_survive_every_syntax() {
         assert_eq!(
-            uri("Büro & <it's> 1", &unix()),
+            uri("Büro & <it's> 1", &unix(), None),
             "nbd+unix:///B%C3%BCro%20%26%20%3Cit%27s%3E%201?socket=/run/a%20b/nbd.sock"
         );
         let text = libvirt("<it's> & \"x\"", &unix(), "vdb");
         assert!(text.contains("name='&lt;it&apos;s&gt; &amp; &quot;x&quot;'"), "{text}");
-        let flags = qemu("it's", &unix()).unwrap();
+        let flags = qemu("it's", &unix(), None).unwrap();
         assert!(flags.contains(r#""export":"it'\''s""#), "{flags}");
     }
 
@@ -329,7 +372,7 @@ mod tests {
     fn hosts_are_read_and_written_in_both_families() {
         for (given, said) in [("h1:10809", "nbd://h1:10809/i"), ("[fe80::1]:7", "nbd://[fe80::1]:7/i")] {
             let (host, port) = host_and_port(given).unwrap();
-            assert_eq!(uri("i", &Server::Inet { host, port: port.to_string() }), said);
+            assert_eq!(uri("i", &Server::Inet { host, port: port.to_string() }, None), said);
         }
         assert!(
             host_and_port("h1").is_err() && host_and_port(":1").is_err() && host_and_port("h:x").is_err()

@@ -255,6 +255,7 @@ impl Rig {
             control_listen: address(id),
             advertise: [127, 0, 0, 1].into(),
             http_listen: Some(http_address(id)),
+            metrics_token: None,
             links: Some(control::LinksPage::new(|| "[]".to_owned())),
             voters: self.voters.clone(),
             meta: Some(MetaRegion { disk: DiskIndex(0), offset: 0, len: 8 << 20 }),
