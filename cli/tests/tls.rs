@@ -10,6 +10,8 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
+use wire::ClusterId;
+use wire::access::{Key, Secret};
 
 const IMAGE_BYTES: usize = 96 << 20;
 const ANNA: &str = "anna:a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1";
@@ -250,17 +252,19 @@ fn a_service_with_unusable_keys_does_not_start_and_repeats_none() {
 }
 
 #[test]
-fn a_service_beyond_loopback_warns_once_unless_it_has_tls() {
-    let warnings = |listen: &str, has_tls: bool| {
+fn a_service_with_a_cluster_key_warns_once_beyond_loopback_unless_it_has_tls() {
+    let key = Key::new(ClusterId(7), Secret::new([7; 32])).reveal();
+    let warnings = |listen: &str, key: &str, has_tls: bool| {
         let (dir, mut command) = (temp_dir(), Command::new("unshare"));
         // A network of its own, in which nobody is reached.
         command.args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"));
         command.args(["--net", "sh", "-c", "ip link set lo up && exec \"$0\" \"$@\""]).arg(binary());
         command.env("DRYSTONE_CLUSTER", "127.0.0.1:7700").env("DRYSTONE_ATTACH_LISTEN", listen);
+        command.env("DRYSTONE_KEY", key);
         std::fs::write(dir.path().join("keys.psk"), ANNA).unwrap();
         command.envs(has_tls.then(|| ("DRYSTONE_TLS_PSK", dir.path().join("keys.psk"))));
         Listening::start(command, dir).log().matches("see --tls-psk").count()
     };
-    assert_eq!(warnings("0.0.0.0:0", false), 1);
-    assert_eq!((warnings("0.0.0.0:0", true), warnings("127.0.0.1:0", false)), (0, 0));
+    assert_eq!((warnings("0.0.0.0:0", &key, false), warnings("0.0.0.0:0", "", false)), (1, 0));
+    assert_eq!((warnings("0.0.0.0:0", &key, true), warnings("127.0.0.1:0", &key, false)), (0, 0));
 }

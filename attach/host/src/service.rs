@@ -114,7 +114,9 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
         let key = key.now(cluster);
         if let Some(at) = exposed.filter(|_| key.is_some()) {
             warning.call_once(|| {
-                tracing::warn!("whoever reaches {at} can use all images that this service's key opens: see --tls-psk");
+                tracing::warn!(
+                    "whoever reaches {at} can use all images that this service's key opens: see --tls-psk"
+                );
             });
         }
         key
