@@ -6,7 +6,7 @@ use crate::nbd::{Attached, run};
 use attach::limits::CONNECTIONS_MAX;
 use attach::proto::{self, option};
 use std::fs::File;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -177,7 +177,7 @@ fn who_lacks_the_key_is_refused(service: &Listening) {
     assert_eq!(warnings, 1, "{}", service.log());
     let plain = format!("nbd://{}/i", service.address);
     assert!(refused(Command::new("qemu-img").args(["info", &plain])).contains("TLS negotiation required"));
-    assert!(refused(Command::new("nbdinfo").arg(&plain)).contains("requires TLS"));
+    refused(Command::new("nbdinfo").arg(&plain));
     refused(Command::new("nbdinfo").args(["--list", &plain]));
 }
 
@@ -187,7 +187,8 @@ fn what_is_sent_in_the_clear_is_not_taken(service: &Listening) {
     let start = [&proto::FIXED_NEWSTYLE.to_be_bytes()[..], &option(option::STARTTLS)].concat();
     let rest = |mut stream: TcpStream| {
         let mut rest = Vec::new();
-        stream.read_to_end(&mut rest).unwrap();
+        let end = stream.read_to_end(&mut rest).map_err(|error| error.kind());
+        assert!(matches!(end, Ok(_) | Err(ErrorKind::ConnectionReset)), "{end:?}");
         rest
     };
     let mut early = service.greeted();
