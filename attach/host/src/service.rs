@@ -108,9 +108,9 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
     let key = drystone::KeySource::default();
     key.check().map_err(|error| admin::Error::refused("use the key", error.to_string()))?;
     let exposed = args.listen.filter(|at| tls.is_none() && !at.ip().to_canonical().is_loopback());
-    // A node's secret counts only once the cluster has named itself.
+    // Warns at the start, or later: a node's secret counts only once the cluster has named itself.
     let warning = Once::new();
-    service.set_key(move |cluster| {
+    let key_of = move |cluster| {
         let key = key.now(cluster);
         if let Some(at) = exposed.filter(|_| key.is_some()) {
             warning.call_once(|| {
@@ -120,7 +120,9 @@ pub fn serve(contact: &Contact, args: &Settings, context: &dyn Context) -> Resul
             });
         }
         key
-    });
+    };
+    key_of(None);
+    service.set_key(key_of);
     service.set_former(own_image::has_ended());
     let tokens = tokens::TokenFiles::beside(&args.socket);
     service.set_token_store(tokens.clone());
