@@ -255,6 +255,12 @@ impl Error {
     }
 }
 
+impl From<meta::admin::access::AccessRefusal> for Error {
+    fn from(refusal: meta::admin::access::AccessRefusal) -> Self {
+        Self::Plan(refusal.into())
+    }
+}
+
 impl From<serde_json::Error> for Error {
     fn from(error: serde_json::Error) -> Self {
         Self::Json(error.to_string())
@@ -357,6 +363,7 @@ fn listing_of(kind: &str) -> Option<&'static str> {
         "placement group" => "drystone pg ls",
         "disk" => "drystone disk ls",
         "node" => "drystone node ls",
+        meta::admin::access::CLIENT_KEY => "drystone key ls",
         "key" => "drystone meta get / --keys",
         _ => return None,
     })

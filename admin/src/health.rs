@@ -5,6 +5,7 @@ pub(crate) mod clocks;
 pub mod probes;
 
 use crate::Error;
+use crate::access::AccessStatus;
 use crate::cluster::Cluster;
 use crate::disk_status::DiskStatus;
 use crate::restored::{Awaited, awaited};
@@ -159,6 +160,8 @@ pub struct ClusterStatus {
     pub image_problems: Vec<ImageProblem>,
     /// What is worth knowing, and no fault.
     pub notes: Vec<String>,
+    /// Who is let in.
+    pub access: AccessStatus,
     /// Its nodes.
     pub nodes: Vec<NodeStatus>,
     /// The nodes that keep its metadata.
@@ -285,12 +288,15 @@ impl ClusterStatus {
                 .filter_map(|node| node.short_of_memory(current)),
         );
         notes.extend(disks.iter().filter_map(DiskStatus::note));
+        let access = AccessStatus::of(&current.keys, &current.view);
+        notes.extend(access.notes());
         Self {
             cluster,
             health,
             problems,
             image_problems,
             notes,
+            access,
             nodes,
             voters,
             disks,

@@ -48,9 +48,9 @@ impl ClusterState {
         Self::with(cluster, Vec::new())
     }
 
-    /// Reads it together with all that `problems` needs.
+    /// Reads it together with all that `problems` needs, and who is let in.
     pub fn with_problems(cluster: &mut Cluster) -> Result<Self, Error> {
-        Self::with(cluster, problems::reads())
+        Self::with(cluster, [problems::reads(), meta::admin::access::reads_access()].concat())
     }
 
     fn with(cluster: &mut Cluster, more: Vec<String>) -> Result<Self, Error> {

@@ -11,10 +11,15 @@ use crate::Error;
 
 /// 128 random bits.
 pub fn random_u128() -> Result<u128, Error> {
-    let mut bytes = [0; 16];
+    random_bytes().map(u128::from_le_bytes)
+}
+
+/// Random bytes that are fit for keys.
+pub fn random_bytes<const N: usize>() -> Result<[u8; N], Error> {
+    let mut bytes = [0; N];
     getrandom::fill(&mut bytes)
         .map_err(|error| Error::io("draw random numbers", std::io::Error::other(error.to_string())))?;
-    Ok(u128::from_le_bytes(bytes))
+    Ok(bytes)
 }
 
 /// This machine's name, as its clients give it.

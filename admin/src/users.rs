@@ -124,9 +124,12 @@ fn silence(error: Error) -> Silence {
 
 /// Whether a user is one of this process's clients.
 pub fn is_this_process(user: &ImageUser) -> bool {
-    user.program.as_ref().is_some_and(|program| {
-        program.pid == std::process::id() && program.host == crate::system::host_name()
-    })
+    user.program.as_ref().is_some_and(is_own_program)
+}
+
+/// Whether a program is this process.
+pub fn is_own_program(program: &placement::Program) -> bool {
+    program.pid == std::process::id() && program.host == crate::system::host_name()
 }
 
 /// The same as one word, for tables.

@@ -17,6 +17,14 @@ pub struct Consent {
     pub dry_run: bool,
 }
 
+/// Whether a person is at the terminal.
+pub fn is_person() -> bool {
+    std::io::stdin().is_terminal()
+        && std::io::stdout().is_terminal()
+        && std::io::stderr().is_terminal()
+        && procfs::is_in_foreground()
+}
+
 impl Consent {
     /// Shows the plan; whether it is to be carried out. Standard output is left to the command's result.
     pub fn given(self, json: bool, plan: &Plan) -> Result<bool, Error> {
@@ -35,11 +43,7 @@ impl Consent {
         }
         output::aside(&text);
         let (input, mut errors) = (std::io::stdin(), std::io::stderr());
-        let is_person = input.is_terminal()
-            && std::io::stdout().is_terminal()
-            && errors.is_terminal()
-            && procfs::is_in_foreground();
-        if self.yes || !is_person {
+        if self.yes || !is_person() {
             return Ok(true);
         }
         let mut answer = String::new();

@@ -27,6 +27,7 @@ mod full;
 mod guards;
 mod holds;
 mod joining;
+mod keys;
 mod known_failures;
 mod links;
 mod manual;

@@ -6,6 +6,7 @@
 //! Use: submit a `MetaRequest::Range` for every prefix that `reads_*` names, collect the answers in
 //! `Keys`, call the function, submit its transaction.
 
+pub mod access;
 pub mod backups;
 pub mod change;
 pub mod clones;
@@ -233,6 +234,10 @@ pub enum AdminError {
     #[error(transparent)]
     #[serde(skip)]
     Join(#[from] join::JoinError),
+    /// Keys, or who is let in, cannot be changed so.
+    #[error(transparent)]
+    #[serde(skip)]
+    Access(#[from] access::AccessRefusal),
 }
 
 impl AdminError {

@@ -2,7 +2,7 @@
 
 use crate::config::{NodeConfig, Voter};
 use crate::run::meta_file;
-use crate::{Error, disks};
+use crate::{Error, disks, own_secret};
 use consensus::region::Beginning;
 use consensus::{GROUP_KEY, Group};
 use std::fs::OpenOptions;
@@ -75,12 +75,22 @@ pub fn plan(config: &NodeConfig) -> Result<String, Error> {
             others.join(", ")
         ),
     };
+    let access = match own_secret::read(config)? {
+        Some(_) => "It has this node's secret, which the others need, too.",
+        None => "It is open until `drystone cluster secure`.",
+    };
     Ok(format!(
-        "Node {} founds a new, empty cluster {} by itself, in {}.{others}",
+        "Node {} founds a new, empty cluster {} by itself, in {}.{others} {access}",
         config.id,
         config.cluster,
         config.data_dir.display()
     ))
+}
+
+/// Founds the cluster of [`plan`]. It lets in whom the node's file of secrets does.
+pub fn by_hand(config: &NodeConfig) -> Result<(), Error> {
+    let policy = own_secret::read(config)?.map(|own| serde_json::json!(own.policy).to_string());
+    apply(config, Vec::from_iter(policy.map(|policy| (placement::access::ACCESS.to_owned(), policy))), false)
 }
 
 /// Founds a cluster that begins with these keys. A region that holds a state is refused, unless it is to be `replaced`.

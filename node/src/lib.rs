@@ -20,6 +20,7 @@ pub mod run;
 pub mod secrets;
 pub mod setup;
 
+mod own_secret;
 mod systemd;
 
 pub use error::Error;

@@ -3,12 +3,14 @@
 use crate::backup::{self, Backup};
 use crate::config::NodeConfig;
 use crate::disks::{self, peek};
-use crate::{Error, found};
+use crate::{Error, found, own_secret};
+use admin::access::new_secret;
 use admin::context::Context;
 use admin::deadline::wall_ms;
 use admin::system::paths::open_directory_of;
 use control::restored::{LeftOut, RestoredState, newest_of, restore};
 use meta::date::date;
+use placement::access::KEYS;
 use placement::restored::{RESTORED, Restored};
 use reactor::backend::DiskFile;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +18,7 @@ use std::fs::OpenOptions;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use store::DiskLabel;
+use wire::access::{Clients, NodeSecrets};
 use wire::{BLOCK_BYTES, GroupId, Revision};
 
 /// Names shown of many.
@@ -70,12 +73,14 @@ fn read_file(path: &Path) -> Result<Backup, Error> {
 /// Metadata that is ready to begin again.
 pub struct Restore {
     state: RestoredState,
+    /// In place of one that is lost.
+    new_secret: Option<NodeSecrets>,
     /// What it holds and what happens, for a person.
     pub plan: String,
 }
 
-/// From a backup's file, and from the disks.
-pub fn from_file(config: &NodeConfig, file: &Path) -> Result<Restore, Error> {
+/// From a backup's file, and from the disks. With `renew` the cluster gets a new secret.
+pub fn from_file(config: &NodeConfig, file: &Path, renew: bool) -> Result<Restore, Error> {
     let base = read_file(file)?;
     if base.cluster != config.cluster {
         let why = format!("it is of cluster {}, this is cluster {}", base.cluster, config.cluster);
@@ -83,18 +88,24 @@ pub fn from_file(config: &NodeConfig, file: &Path) -> Result<Restore, Error> {
     }
     let from = format!("{} of {}", file.display(), date(base.at_ms));
     let found = look(config)?;
-    plan(config, Some(&base), &found, from)
+    plan(config, Some(&base), &found, from, renew)
 }
 
 /// From the disks alone.
-pub fn from_disks(config: &NodeConfig) -> Result<Restore, Error> {
+pub fn from_disks(config: &NodeConfig, renew: bool) -> Result<Restore, Error> {
     let found = look(config)?;
     let made_ms = found.newest.as_ref().map_or(0, |newest| newest.at_ms);
     let from = format!("the disks of node {}, as of {}", config.id, date(made_ms));
-    plan(config, None, &found, from)
+    plan(config, None, &found, from, renew)
 }
 
-fn plan(config: &NodeConfig, file: Option<&Backup>, found: &Found, from: String) -> Result<Restore, Error> {
+fn plan(
+    config: &NodeConfig,
+    file: Option<&Backup>,
+    found: &Found,
+    from: String,
+    renew: bool,
+) -> Result<Restore, Error> {
     if !config.voters.iter().any(|voter| voter.node == config.id) {
         let voters: Vec<String> = config.voters.iter().map(|voter| voter.node.to_string()).collect();
         let why =
@@ -102,7 +113,8 @@ fn plan(config: &NodeConfig, file: Option<&Backup>, found: &Found, from: String)
         return Err(Error::refused("bring the metadata back", why));
     }
     let identity = found::new_group()?;
-    let Some(state) = restore(identity, file, found.newest.as_ref(), &found.belongs, from.clone(), wall_ms())
+    let Some(mut state) =
+        restore(identity, file, found.newest.as_ref(), &found.belongs, from.clone(), wall_ms())
     else {
         let why = match found.unread.is_empty() {
             true => "no disk of this node has a copy of it: run this on a host whose disks have one, or use \
@@ -112,16 +124,72 @@ fn plan(config: &NodeConfig, file: Option<&Backup>, found: &Found, from: String)
         };
         return Err(Error::refused("rebuild the metadata", why));
     };
-    Ok(Restore { plan: in_words(config, &state, found, &from), state })
+    let (new_secret, mut access) = keep_closed(config, &mut state, renew)?;
+    let is_newest =
+        |file: &&Backup| found.newest.as_ref().is_none_or(|disks| file.age().is_newer_than(&disks.age()));
+    access.extend(file.filter(is_newest).filter(|file| file.below(KEYS).next().is_some()).map(|_| {
+        "WARNING: the keys are the file's, as no disk here knows a later state. Those that were removed or changed since \
+         may hold again: look at `drystone key ls` before you confirm"
+            .to_owned()
+    }));
+    Ok(Restore { plan: in_words(config, &state, found, &from, &access), state, new_secret })
+}
+
+/// Has the state let in no more than this node did. Returns the secret that is to be written, and lines for the plan.
+fn keep_closed(
+    config: &NodeConfig,
+    state: &mut RestoredState,
+    renew: bool,
+) -> Result<(Option<NodeSecrets>, Vec<String>), Error> {
+    let path = own_secret::path(config).display().to_string();
+    let own = own_secret::read(config).or_else(|error| if renew { Ok(None) } else { Err(error) })?;
+    let refused = |why: String| Error::refused("bring the metadata back", why);
+    let policy = match state.tighten(own.as_ref().map(|own| own.policy)) {
+        None if renew => {
+            return Err(refused("this state is of an open cluster: leave --new-secret out".into()));
+        }
+        None => return Ok((None, vec!["the cluster is open".to_owned()])),
+        Some(_) if own.is_none() && !renew => {
+            return Err(refused(format!(
+                "the cluster has a secret, and {path} is missing. Copy that file from any other node, with its owner and \
+                 mode. If no host has it, --new-secret makes a new one, which every other host then needs"
+            )));
+        }
+        Some(policy) => policy,
+    };
+    let keys = Vec::from_iter(state.keys.iter().filter_map(|(key, _)| key.strip_prefix(KEYS)));
+    let mut lines = vec![format!("{} keys: {}", keys.len(), names(keys.iter().copied()))];
+    lines.push(match policy.clients {
+        Clients::Keys => "the cluster stays closed".to_owned(),
+        Clients::Both => "clients with and without a key are let in".to_owned(),
+    });
+    if renew {
+        lines.push(format!(
+            "WARNING: {path} gets a new secret. Clients' keys hold, and other hosts need that file"
+        ));
+        return Ok((
+            Some(NodeSecrets { policy, ..NodeSecrets::closed(config.cluster, new_secret()?) }),
+            lines,
+        ));
+    }
+    lines.extend(own.filter(|own| own.held.len() > 1 || own.admits_keyless_nodes).map(|_| {
+        "WARNING: a change of the secret was under way: when all nodes are up, run `drystone cluster secure --new-secret`"
+            .to_owned()
+    }));
+    Ok((None, lines))
 }
 
 /// Founds the group, and says what is to be done next.
 pub fn apply(
     config: &NodeConfig,
-    Restore { state, .. }: Restore,
+    Restore { state, new_secret, .. }: Restore,
     context: &dyn Context,
 ) -> Result<String, Error> {
     let aside = set_region_aside(config)?;
+    new_secret.as_ref().map(|secret| own_secret::write(config, secret)).transpose()?;
+    let secret = new_secret.map_or(String::new(), |_| {
+        format!("copy {} from this host, with its owner and mode; ", own_secret::path(config).display())
+    });
     let RestoredState { revision, keys, .. } = state;
     let aside = aside.map_or(String::new(), |path| format!(" The old region is now {}.", path.display()));
     found::write_region(config, &found::beginning(config, revision, keys), false).inspect_err(|_| {
@@ -130,7 +198,7 @@ pub fn apply(
     Ok(format!(
         "The metadata begins again on node {}.{aside} Next:\n\
              1. start this node\n\
-             2. on every other host: `drystone meta set-aside --yes`, then start its node\n\
+             2. on every other host: {secret}`drystone meta set-aside --yes`, then start its node\n\
              3. `drystone status` says what is still awaited; when all images are right: `drystone meta confirm`",
         config.id
     ))
@@ -140,7 +208,13 @@ fn names<'a>(all: impl Iterator<Item = &'a str>) -> String {
     meta::admin::first_of(&Vec::from_iter(all), NAMES_MAX)
 }
 
-fn in_words(config: &NodeConfig, state: &RestoredState, found: &Found, from: &str) -> String {
+fn in_words(
+    config: &NodeConfig,
+    state: &RestoredState,
+    found: &Found,
+    from: &str,
+    access: &[String],
+) -> String {
     let mut lines = vec![format!("From {from}:")];
     let (pools, images) = (&state.pools, &state.images);
     lines.push(format!("  {} pools: {}", pools.len(), names(pools.iter().map(|pool| pool.name.as_str()))));
@@ -164,6 +238,7 @@ fn in_words(config: &NodeConfig, state: &RestoredState, found: &Found, from: &st
     if let Some(warning) = LeftOut::warning(&state.left_out) {
         lines.push(format!("  {warning}"));
     }
+    lines.extend(access.iter().map(|line| format!("  {line}")));
     let nodes: Vec<String> = state.nodes.iter().map(|node| format!("{} ({})", node.id, node.host)).collect();
     lines.push(format!("  nodes that have to say what their disks hold: {}", nodes.join(", ")));
     for problem in &found.unread {

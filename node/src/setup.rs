@@ -1,29 +1,31 @@
-//! Makes this host a node. `draft` works out its configuration, `steps` carries that out.
+//! Makes this host a node. `draft` works out its configuration, `secret` gets the cluster's secret, `steps` carries that out.
 //!
 //! Nothing is changed until everything has been checked, and the configuration file gets its name last: a command that is cut off
 //! leaves no node, and can be repeated. On a host that is a node already, both commands apply what their flags name.
 
 mod draft;
+mod secret;
 mod steps;
 
 use crate::config::{self, ConfigFile, Voter};
 use crate::{Error, disks};
-use admin::cluster::{Cluster, addresses};
+use admin::access::new_secret;
+use admin::cluster::Cluster;
 use admin::context::{Context, Unattended};
 use admin::deadline::{Deadline, wall_ms};
 use admin::health::probes;
-use admin::operations::join::{IssueToken, TOKEN_TTL, join_line, new_token};
+use admin::operations::join::{Admit, IssueToken, TOKEN_TTL, join_line};
 use admin::state::ClusterState;
 use admin::units::Seconds;
 pub use draft::Options;
-use meta::admin::Keys;
-use meta::admin::join::{self, Applicant, Grant, Token};
+use drystone::KeySource;
+use meta::admin::join::{Applicant, Grant, Token};
 use meta::admin::votes::{self, Roster};
 use meta::clock::OFF_MAX_MS;
 use placement::{Node, key};
-use std::net::SocketAddr;
 use std::time::Duration;
 pub use steps::Setup;
+use wire::access::{Clients, NodeSecrets};
 use wire::{ClusterId, NodeId};
 
 /// How long a running node may take to answer, in milliseconds.
@@ -35,11 +37,6 @@ fn refused(why: impl Into<String>) -> Error {
     Error::refused("set this host up", why)
 }
 
-/// A client of nodes that may well be down.
-fn impatient(nodes: &[SocketAddr]) -> Result<Cluster, Error> {
-    Ok(Cluster::with_options(nodes, client::Options { admin_timeout_ms: ANSWER_MS, ..Default::default() })?)
-}
-
 fn live_nodes(current: &ClusterState) -> Vec<Node> {
     current.nodes().into_iter().filter(|node| current.is_up(node.id)).collect()
 }
@@ -47,15 +44,47 @@ fn live_nodes(current: &ClusterState) -> Vec<Node> {
 /// Shows what is about to be done, and says whether to continue.
 pub type Agree<'a> = &'a dyn Fn(&Setup<'_>) -> Result<bool, admin::Error>;
 
-/// Begins a cluster that is to have this many voters. Returns what was done, if it was agreed to.
+/// What a new cluster is to be.
+#[derive(Clone, Copy, Debug)]
+pub struct Founding {
+    /// Its identity, unless a random one.
+    pub cluster_id: Option<ClusterId>,
+    /// How many voters it is to have.
+    pub voters: u8,
+    /// Whether only clients with a key are let in, if that was said.
+    pub closed: Option<bool>,
+    /// The same otherwise.
+    pub closed_by_default: bool,
+}
+
+/// What to say to somebody who asks for a closed or an open cluster, and has another kind.
+fn disagreement(closed: bool, own: Option<NodeSecrets>) -> Option<&'static str> {
+    match (closed, own.map(|own| own.policy.clients)) {
+        (true, None) => {
+            Some("the cluster is open, and --closed does not change that: see `drystone cluster secure`")
+        }
+        (true, Some(Clients::Both)) => Some(
+            "clients without a key are let in, and --closed does not change that: see `drystone cluster secure --finish`",
+        ),
+        (false, Some(Clients::Keys)) => Some(
+            "the cluster is closed, and --open does not change that: see `drystone cluster secure --allow-keyless`",
+        ),
+        _ => None,
+    }
+}
+
+/// Begins a cluster. Returns what was done, if it was agreed to.
 pub fn create<'a>(
     host: &'a Options,
-    cluster_id: Option<ClusterId>,
-    voters: u8,
+    founding: Founding,
     agree: Agree<'_>,
 ) -> Result<Option<Setup<'a>>, Error> {
+    let Founding { cluster_id, voters, closed, closed_by_default } = founding;
     if host.file().exists() {
         let mut setup = Setup::again(host, |cluster| cluster_id.is_none_or(|id| id == cluster))?;
+        let own = closed.zip(crate::own_secret::read(setup.config()).ok());
+        setup.unheeded = own.and_then(|(closed, own)| disagreement(closed, own));
+        setup.warnings.extend(setup.unheeded.map(str::to_owned));
         if !agree(&setup)? {
             return Ok(None);
         }
@@ -69,18 +98,27 @@ pub fn create<'a>(
     let cluster = cluster_id.or(cut_off).unwrap_or(ClusterId(admin::system::random_u128()?));
     let (node, identity) = (host.id.unwrap_or(NodeId(1)), host.identity(None)?);
     let document = host.draft(cluster, node, &identity, &[Voter { node, address: identity.control }])?;
-    let mut setup = Setup::first(host, document, true)?;
+    let is_closed = closed.unwrap_or(closed_by_default);
+    let secret = is_closed.then(new_secret).transpose()?.map(|secret| NodeSecrets::closed(cluster, secret));
+    let policy = secret
+        .as_ref()
+        .map(|secret| (placement::access::ACCESS.to_owned(), serde_json::json!(secret.policy).to_string()));
+    let mut setup = Setup::first(host, document, true, secret)?;
     if !agree(&setup)? {
         return Ok(None);
     }
-    let (token, lasts_ms) = (new_token(cluster)?, TOKEN_TTL.0 * 1000);
-    let grant =
-        Grant { expires_ms: wall_ms() + lasts_ms, lasts_ms: Some(lasts_ms), uses_left: None, verifier: None };
-    let keys = vec![
+    let (token, lasts_ms) = (Token::new(cluster, is_closed, new_secret()?), TOKEN_TTL.0 * 1000);
+    let grant = Grant {
+        expires_ms: wall_ms() + lasts_ms,
+        lasts_ms: Some(lasts_ms),
+        uses_left: None,
+        verifier: token.verifier(),
+    };
+    let keys = [
         (token.key(), serde_json::json!(grant).to_string()),
         (key::VOTERS_WANTED.to_owned(), voters.to_string()),
     ];
-    setup.carry_out(Some(keys))?;
+    setup.carry_out(Some(keys.into_iter().chain(policy).collect()))?;
     setup.token = Some(token);
     Ok(Some(setup))
 }
@@ -94,17 +132,18 @@ pub fn join<'a>(
     agree: Agree<'_>,
 ) -> Result<Option<(Setup<'a>, Option<Roster>)>, Error> {
     if host.file().exists() {
-        let theirs = || Ok::<_, Error>(impatient(&addresses(contact)?)?.id()?);
-        let setup = Setup::again(host, |own| match token {
+        let theirs = || Ok::<_, Error>(secret::impatient(contact, KeySource::default())?.id()?);
+        let mut setup = Setup::again(host, |own| match token {
             Some(token) => token.is_of(own),
             None => theirs().ok().is_none_or(|theirs| theirs == own),
         })?;
+        setup.renew(secret::renewed(setup.config(), contact, token)?);
         return agree(&setup)?.then(|| setup.carry_out(None).map(|()| (setup, None))).transpose();
     }
     let token = token.ok_or_else(|| {
         refused("it needs --token: `drystone cluster token` on a host of the cluster prints one")
     })?;
-    let mut cluster = Cluster::at(&addresses(contact)?)?;
+    let (mut cluster, secret) = secret::enter(host, contact, token)?;
     let (id, current) = (founded(&mut cluster, context)?, settled(&mut cluster)?);
     let voters = voters(&mut cluster, &current)?;
     let own_disks = host
@@ -112,19 +151,17 @@ pub fn join<'a>(
         .iter()
         .filter(|path| disks::size_of(path).is_some())
         .filter_map(|path| disks::peek(path).ok());
-    let applicant = Applicant {
+    let admit = Admit(Applicant {
         identity: host.identity(voters.first().map(|voter| voter.address))?,
         token,
         number: host.id,
         disk_owners: own_disks.filter(|disk| disk.cluster == id).filter_map(|disk| disk.node).collect(),
-    };
-    let cluster_ms = cluster.clock()?.date_ms;
-    let off_ms = cluster_ms.abs_diff(wall_ms());
-    let admit = |keys: &Keys| join::admit(keys, &current.roster, &applicant, cluster_ms);
-    let setup_as = |node| Setup::first(host, host.draft(id, node, &applicant.identity, &voters)?, false);
-    let reads = join::reads_admit(token);
+    });
+    let off_ms = cluster.clock()?.date_ms.abs_diff(wall_ms());
+    let setup_as =
+        |node| Setup::first(host, host.draft(id, node, &admit.0.identity, &voters)?, false, secret.clone());
 
-    let mut setup = setup_as(admit(&cluster.keys(&reads)?)?.0)?;
+    let mut setup = setup_as(admit.foresee(&mut cluster)?)?;
     setup.warnings.extend(probes::unreachable(&live_nodes(&current)));
     setup.warnings.extend((off_ms > OFF_MAX_MS).then(|| {
         format!(
@@ -135,8 +172,11 @@ pub fn join<'a>(
     if !agree(&setup)? {
         return Ok(None);
     }
+    // The admission may use the token up: a join that is cut off after it is repeated with the secret.
+    setup.keep_secret()?;
+    let Some(admitted) = admit.run(&mut cluster, &Unattended)? else { return Ok(None) };
     // Another host may have taken the number meanwhile.
-    let setup = setup_as(cluster.change("the list of nodes", &reads, admit)?)?;
+    let setup = setup_as(admitted.reply.node)?;
     setup.carry_out(None)?;
     let now = host.waits().then(|| settled(&mut cluster).ok()).flatten();
     Ok(Some((setup, now.map(|now| now.roster))))

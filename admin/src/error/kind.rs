@@ -3,6 +3,7 @@
 use super::Error;
 use client::{AdminError as Asking, IoError};
 use meta::admin::AdminError as Planning;
+use meta::admin::access::AccessRefusal;
 use meta::admin::snapshots::LayerError;
 use serde::{Deserialize, Serialize};
 
@@ -71,6 +72,10 @@ pub(super) fn of(error: &Error) -> Kind {
             | Planning::Layers(LayerError::Shrinking(_) | LayerError::Restored) => Kind::Busy,
             Planning::Layers(LayerError::OldNode(..) | LayerError::OldSchedules(..)) => Kind::OldNode,
             Planning::Code(meta::admin::codes::CodeRefusal::OldNode(..)) => Kind::OldNode,
+            Planning::Access(AccessRefusal::InUse(_) | AccessRefusal::TooManySecrets(_)) => Kind::InUse,
+            Planning::Access(AccessRefusal::Changed(_) | AccessRefusal::Unfinished) => Kind::Busy,
+            Planning::Access(AccessRefusal::OldNodes(_)) => Kind::OldNode,
+            Planning::Access(AccessRefusal::TooManyKeys) => Kind::Full,
             Planning::Store(_) => Kind::Unreachable,
             Planning::Damaged(_) => Kind::Failed,
             _ => Kind::Invalid,

@@ -126,6 +126,9 @@ impl StreamError {
                 "repeat the command, which continues where it stopped. --via must reach drystone 0.4.0 or later"
                     .into()
             }
+            Self::Target { kind: Kind::Denied, .. } => {
+                "with --to, the target's key is given by --to-key-file; with --via it is looked for on that host".into()
+            }
             Self::Target { hint, .. } => format!("on the target: {}", hint.as_ref()?),
             _ => return None,
         })

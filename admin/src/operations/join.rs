@@ -1,17 +1,22 @@
-//! Hosts are invited to join the cluster.
+//! Hosts are invited to join the cluster, get its secret, and are admitted.
 
 use super::{Applied, Next, Operation, Outcome, Planned};
 use crate::Error;
-use crate::cluster::{Cluster, DEFAULT_CONTROL_PORT};
+use crate::access::{denial_of, new_secret};
+use crate::cluster::{Cluster, DEFAULT_CONTROL_PORT, decode};
 use crate::context::Context;
 use crate::state::ClusterState;
 use crate::units::{End, Seconds};
-use meta::admin::join::{self, Grant, Token};
+use meta::admin::AdminError;
+use meta::admin::join::{self, Applicant, Grant, JoinError, Token};
+use meta::admin::votes::Roster;
 use meta::date::date;
+use placement::access::{ACCESS, ASK_SECRETS};
 use placement::key;
 use serde::{Serialize, Serializer};
 use std::net::SocketAddr;
-use wire::ClusterId;
+use wire::NodeId;
+use wire::access::{Denial, NodeSecrets, Policy};
 
 /// How long a token lasts unless the request says it.
 pub const TOKEN_TTL: Seconds = Seconds(24 * 3600);
@@ -23,9 +28,24 @@ pub fn join_line(contact: SocketAddr, token: Token) -> String {
     format!("drystone cluster join {contact} --token {token} --disk /dev/disk/by-id/DISK")
 }
 
-/// A random token.
-pub fn new_token(cluster: ClusterId) -> Result<Token, Error> {
-    Ok(Token::new(cluster, crate::system::random_u128()? as u64))
+/// What it means to a host that joins when the cluster refuses it.
+pub fn explained(error: Error) -> Error {
+    let refusal = match denial_of(&error) {
+        Some(Denial::NoKey) => JoinError::NeedsSecret,
+        Some(Denial::UnknownKey | Denial::BadProof) => JoinError::Unknown,
+        Some(Denial::NoRight) => JoinError::UsedUp,
+        Some(Denial::OtherCluster | Denial::OpenCluster) => JoinError::OtherCluster(None),
+        _ => return error,
+    };
+    AdminError::from(refusal).into()
+}
+
+/// The cluster's secret, for a client whose key is a token.
+pub fn fetch_secrets(cluster: &mut Cluster) -> Result<NodeSecrets, Error> {
+    let (items, _) = cluster.range_part(ASK_SECRETS).map_err(explained)?;
+    // The parser's complaint could quote a secret.
+    let secrets = items.first().and_then(|item| decode(item).ok());
+    Ok(secrets.ok_or_else(|| AdminError::Damaged(ASK_SECRETS.to_owned()))?)
 }
 
 /// Makes a token.
@@ -65,14 +85,15 @@ impl Operation for IssueToken {
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, contact: SocketAddr) -> Applied<Self> {
-        let (token, now) = (new_token(cluster.id()?)?, cluster.clock()?);
+        let has_secret = cluster.value::<Policy>(ACCESS)?.is_some();
+        let (token, now) = (Token::new(cluster.id()?, has_secret, new_secret()?), cluster.clock()?);
         let (since_ms, expires_ms) = self.ttl.unwrap_or(End::After(TOKEN_TTL.0)).span(now)?;
         let lasts_ms = expires_ms.filter(|_| now.counts_down).map(|ms| ms - since_ms);
         let grant = Grant {
             expires_ms: expires_ms.unwrap_or(u64::MAX),
             lasts_ms,
             uses_left: self.uses,
-            verifier: None,
+            verifier: token.verifier(),
         };
         cluster
             .apply("the tokens", &[key::JOIN_TOKENS.to_owned()], |keys| join::issue(keys, token, grant))?;
@@ -84,5 +105,45 @@ impl Operation for IssueToken {
             text,
             notes: vec![format!("the token {end}")],
         })
+    }
+}
+
+/// Gives a host its node's number, and counts that as a use of its token.
+#[derive(Debug)]
+pub struct Admit(pub Applicant);
+
+/// The reply.
+#[derive(Serialize)]
+#[non_exhaustive]
+pub struct Admitted {
+    /// The number.
+    pub node: NodeId,
+}
+
+impl Admit {
+    /// The number that the host would get now, or why it would get none.
+    pub fn foresee(&self, cluster: &mut Cluster) -> Result<NodeId, Error> {
+        let (roster, now_ms) = circumstances(cluster)?;
+        Ok(join::admit(&cluster.keys(&join::reads_admit(self.0.token))?, &roster, &self.0, now_ms)?.0)
+    }
+}
+
+/// Who votes, and the cluster's date.
+fn circumstances(cluster: &mut Cluster) -> Result<(Roster, u64), Error> {
+    Ok((Roster::of(&cluster.voters()?.members), cluster.clock()?.date_ms))
+}
+
+impl Operation for Admit {
+    type Subject = ();
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        self.foresee(cluster).map(|_| Next::Apply(()))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
+        let ((roster, now_ms), reads) = (circumstances(cluster)?, join::reads_admit(self.0.token));
+        let node = cluster
+            .change("the list of nodes", &reads, |keys| join::admit(keys, &roster, &self.0, now_ms))?;
+        Ok(Outcome::new(Admitted { node }, format!("host {} is node {node}", self.0.identity.host)))
     }
 }

@@ -203,6 +203,11 @@ impl Operation for Remove {
         let ((how, voted), node) = (subject, self.node);
         let lost = cluster.change("the node", &reads_map(), |keys| nodes::forget_node(keys, node, &how))?;
         let vote = transfer_vote(cluster, node, voted)?;
-        done(format!("node {node} is forgotten{vote}{}", loss_of(cluster, &lost)?))
+        let mut outcome = done(format!("node {node} is forgotten{vote}{}", loss_of(cluster, &lost)?))?;
+        if cluster.value::<wire::access::Policy>(placement::access::ACCESS)?.is_some() {
+            let advice = "its host still has the cluster's secret: `drystone cluster secure --new-secret` replaces that";
+            outcome.notes.push(advice.to_owned());
+        }
+        Ok(outcome)
     }
 }

@@ -10,6 +10,8 @@ use std::os::fd::BorrowedFd;
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
+/// How the status of a node begins once it serves.
+pub const SERVING: &str = "serving";
 /// More time that a start asks for, in microseconds: longer than a drive spins up and the kernel tries to read it.
 const EXTENSION_US: u64 = 120_000_000;
 /// A shorter wait is usual, and not logged.
@@ -51,8 +53,8 @@ impl Notifier {
     /// The node serves, without these disks.
     pub fn serves(&mut self, missing: &[String]) {
         let status = match missing {
-            [] => "serving".to_owned(),
-            _ => format!("serving; waiting for disks {}", missing.join(", ").replace('\n', " ")),
+            [] => SERVING.to_owned(),
+            _ => format!("{SERVING}; waiting for disks {}", missing.join(", ").replace('\n', " ")),
         };
         if self.logged {
             tracing::warn!("the wait is over: {status}");

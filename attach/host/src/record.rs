@@ -45,6 +45,7 @@ const POOL: &str = "DRYSTONE_POOL";
 const SOCKET: &str = "DRYSTONE_SOCKET";
 const LINK: &str = "DRYSTONE_LINK";
 const CLUSTER: &str = "DRYSTONE_CLUSTER";
+const KEY_FILE: &str = "DRYSTONE_KEY_FILE";
 const DRIVER: &str = "DRYSTONE_DRIVER";
 /// Its value for images that `drystone map watch` serves.
 const UBLK: &str = "ublk";
@@ -396,9 +397,18 @@ impl Store {
 
     /// The cluster that the service on this host belongs to, as its settings have it.
     pub fn service_cluster(&self) -> Option<String> {
+        self.service_setting(CLUSTER)
+    }
+
+    /// The file with its key, likewise.
+    pub fn service_key_file(&self) -> Option<PathBuf> {
+        self.service_setting(KEY_FILE).map(PathBuf::from)
+    }
+
+    fn service_setting(&self, name: &str) -> Option<String> {
         let text = std::fs::read_to_string(self.root.join(SERVICE)).ok()?;
-        let cluster = value(&text, CLUSTER)?.trim().trim_matches(['"', '\'']);
-        (!cluster.is_empty()).then(|| cluster.to_owned())
+        let setting = value(&text, name)?.trim().trim_matches(['"', '\'']);
+        (!setting.is_empty()).then(|| setting.to_owned())
     }
 }
 

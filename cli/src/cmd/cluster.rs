@@ -1,18 +1,20 @@
-//! `drystone cluster`: makes this host a node.
+//! `drystone cluster`: makes this host a node, and closes a cluster.
 
 use super::Global;
-use crate::consent::Consent;
+use crate::consent::{Consent, is_person};
 use crate::output;
 use admin::operations::join::IssueToken;
+use admin::operations::secure::{ChangeSecret, Secure, SetPolicy};
 use admin::units::End;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand, value_parser};
 use meta::admin::join::Token;
 use meta::admin::some_of;
-use node::setup::{self, Options, Setup};
+use node::setup::{self, Founding, Options, Setup};
 use node::{Error, config};
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 use wire::{ClusterId, NodeId};
 
 /// What to do.
@@ -27,7 +29,8 @@ pub enum ClusterCommand {
   drystone cluster join 10.0.0.1 --token TOKEN --disk /dev/disk/by-id/nvme-SERIAL
   drystone cluster join 10.0.0.1 --token TOKEN          a host that only votes
 
-A host that was reinstalled and brings its old disks becomes the node that it was.")]
+A host that was reinstalled and brings its old disks becomes the node that it was.
+A node that has lost the cluster's secret, or was left out when that was changed, gets it again.")]
     Join(JoinArgs),
     /// Print the command with which a host joins, with a new token
     Token {
@@ -38,6 +41,53 @@ A host that was reinstalled and brings its old disks becomes the node that it wa
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
         uses: Option<u32>,
     },
+    /// Close an open cluster while it serves; change its secret; have data encrypted
+    #[command(after_help = "Examples:
+  drystone cluster secure                  an open cluster gets a secret; lists the clients without a key
+  drystone cluster secure --finish         only clients with a key are let in
+  drystone cluster secure --new-secret     after a host has left for good")]
+    Secure(SecureArgs),
+}
+
+/// One step of `cluster secure`.
+#[derive(Args, Debug)]
+pub struct SecureArgs {
+    /// Let only clients with a key in
+    #[arg(long, group = "step")]
+    finish: bool,
+    /// Also while clients without a key are connected: they are cut off
+    #[arg(long, requires = "finish", conflicts_with_all = ["allow_keyless", "encrypt", "new_secret"])]
+    force: bool,
+    /// Let clients without a key in again
+    #[arg(long, group = "step")]
+    allow_keyless: bool,
+    /// Encrypt data connections, too
+    #[arg(long, group = "step", value_parser = PossibleValuesParser::new(["on", "off"]).map(|text| text == "on"))]
+    encrypt: Option<bool>,
+    /// Replace the secret that the nodes share
+    #[arg(long, group = "step")]
+    new_secret: bool,
+    /// Do not wait for nodes that are down: they have to join again
+    #[arg(long, requires = "new_secret", conflicts_with_all = ["finish", "allow_keyless", "encrypt"])]
+    without_missing: bool,
+    /// Fail if the nodes need longer for a secret. The cluster continues all the same
+    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    wait: u32,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+impl SecureArgs {
+    fn request(&self) -> admin::operations::Request {
+        let wait = Duration::from_secs(self.wait.into());
+        match *self {
+            Self { finish: true, force, .. } => SetPolicy::Close { force }.into(),
+            Self { allow_keyless: true, .. } => SetPolicy::AllowKeyless.into(),
+            Self { encrypt: Some(on), .. } => SetPolicy::Encrypt(on).into(),
+            Self { new_secret: true, without_missing, .. } => ChangeSecret { without_missing, wait }.into(),
+            _ => Secure { wait }.into(),
+        }
+    }
 }
 
 /// A new cluster.
@@ -49,6 +99,12 @@ pub struct CreateArgs {
     /// The cluster's identity [default: a random one]
     #[arg(long, value_name = "HEX")]
     cluster_id: Option<ClusterId>,
+    /// Let only clients with a key in [default at a terminal]
+    #[arg(long, conflicts_with = "open")]
+    closed: bool,
+    /// Let everybody in who reaches a node [default in scripts]
+    #[arg(long)]
+    open: bool,
     #[command(flatten)]
     host: HostArgs,
 }
@@ -161,11 +217,11 @@ fn agrees(global: &Global, consent: Consent, setup: &Setup<'_>) -> Result<bool, 
 /// Runs the command.
 pub fn run(global: &Global, command: ClusterCommand) -> Result<(), Error> {
     match command {
-        ClusterCommand::Create(CreateArgs { voters, cluster_id, host }) => {
+        ClusterCommand::Create(CreateArgs { voters, cluster_id, closed, open, host }) => {
+            let closed = (closed || open).then_some(closed);
+            let founding = Founding { cluster_id, voters, closed, closed_by_default: is_person() };
             let (consent, host) = (host.consent, host.options());
-            if let Some(done) =
-                setup::create(&host, cluster_id, voters, &|setup| agrees(global, consent, setup))?
-            {
+            if let Some(done) = setup::create(&host, founding, &|setup| agrees(global, consent, setup))? {
                 global.either(&done.summary(), &done.text())?;
             }
         }
@@ -179,6 +235,9 @@ pub fn run(global: &Global, command: ClusterCommand) -> Result<(), Error> {
                 false => format!("\nmetadata voters: {}", some_of(&roster.voters)),
             });
             global.either(&done.summary(), &(done.text() + &voters.unwrap_or_default()))?;
+        }
+        ClusterCommand::Secure(args) => {
+            global.asking(args.consent).perform(&mut global.connect()?, args.request())?
         }
         ClusterCommand::Token { ttl, uses } => {
             global.perform(&mut global.connect()?, IssueToken { ttl, uses })?

@@ -90,6 +90,6 @@ pub fn run(global: &Global, args: &Here) -> Result<(), Error> {
         let why = "nothing was changed. Make sure that no other node has founded it, and repeat with --yes";
         return Err(Error::refused(format!("found a cluster with node {}", config.id), why));
     }
-    found::apply(&config, Vec::new(), false)?;
+    found::by_hand(&config)?;
     Ok(global.done(&format!("{would} Start it now."))?)
 }

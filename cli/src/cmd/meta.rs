@@ -3,11 +3,12 @@
 use super::Global;
 use super::found::{self, Here};
 use super::meta_backup::{self, BackupArgs};
-use super::meta_restore::{self, RestoreArgs};
+use super::meta_restore::{self, RebuildArgs, RestoreArgs};
 use super::voters::{self, VotersCommand};
 use crate::consent::Consent;
 use crate::output;
 use admin::Error;
+use admin::access::hide_secrets;
 use admin::cluster::Cluster;
 use admin::operations::raw::{Delete, Put};
 use admin::operations::repair::ConfirmRestore;
@@ -104,7 +105,7 @@ pub enum MetaCommand {
     #[command(after_help = "Examples:
   drystone meta rebuild --config /etc/drystone/node.toml          says what it would do
   drystone meta rebuild --config /etc/drystone/node.toml --yes")]
-    Rebuild(Box<Here>),
+    Rebuild(Box<RebuildArgs>),
     /// Have a stopped node forget its metadata, so that it joins a group that was restored on another host
     #[command(after_help = "Example:
   drystone meta set-aside --config /etc/drystone/node.toml --yes")]
@@ -176,7 +177,7 @@ pub fn run(global: &Global, command: MetaCommand) -> Result<(), node::Error> {
 }
 
 fn get(global: &Global, cluster: &mut Cluster, prefix: &str, exact: bool, keys: bool) -> Result<(), Error> {
-    let mut items = cluster.range(prefix)?;
+    let mut items = Vec::from_iter(cluster.range(prefix)?.into_iter().map(hide_secrets));
     items.retain(|item| !exact || item.key == prefix);
     if exact && items.is_empty() {
         return Err(Error::not_found("key", prefix));
@@ -193,7 +194,11 @@ fn get(global: &Global, cluster: &mut Cluster, prefix: &str, exact: bool, keys: 
 fn watch(global: &Global, cluster: &mut Cluster, prefix: &str, events: Option<u64>) -> Result<(), Error> {
     let mut left = events.unwrap_or(u64::MAX);
     cluster.watch(prefix, |revision, changes| {
-        print_event(global, revision, changes)?;
+        let shown = changes.iter().cloned().map(|change| match change {
+            Change::Put(item) => Change::Put(hide_secrets(item)),
+            deletion => deletion,
+        });
+        print_event(global, revision, &Vec::from_iter(shown))?;
         left = left.saturating_sub(1);
         Ok(left > 0)
     })

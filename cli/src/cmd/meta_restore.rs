@@ -13,14 +13,27 @@ pub struct RestoreArgs {
     /// What `drystone meta backup` wrote, or a node kept
     pub file: PathBuf,
     #[command(flatten)]
-    pub on: Here,
+    pub on: RebuildArgs,
+}
+
+/// Where the metadata begins again.
+#[derive(Args, Debug)]
+pub struct RebuildArgs {
+    #[command(flatten)]
+    here: Here,
+    /// No host has the cluster's secret any more: make a new one, which every other host then needs
+    #[arg(long)]
+    new_secret: bool,
 }
 
 /// Runs `meta restore`, or without a file `meta rebuild`.
-pub fn restore(global: &Global, file: Option<&Path>, on: &Here) -> Result<(), Error> {
+pub fn restore(global: &Global, file: Option<&Path>, args: &RebuildArgs) -> Result<(), Error> {
+    let RebuildArgs { here: on, new_secret } = args;
     let config = on.node.resolve()?;
-    let found =
-        file.map_or_else(|| restore::from_disks(&config), |file| restore::from_file(&config, file))?;
+    let found = file.map_or_else(
+        || restore::from_disks(&config, *new_secret),
+        |file| restore::from_file(&config, file, *new_secret),
+    )?;
     if !global.json {
         output::line(&found.plan)?;
     }

@@ -12,6 +12,7 @@ pub mod doctor;
 pub mod explain;
 pub mod found;
 pub mod image;
+pub mod key;
 mod log;
 mod manual;
 pub mod map;
@@ -63,9 +64,12 @@ pub struct Cli {
 /// The commands.
 #[derive(Subcommand, Debug)]
 pub enum Command {
-    /// Make this host the first of a new cluster, or have it join one
+    /// Make this host the first of a new cluster, or have it join one; close a cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    /// Create, list, change and remove the keys of clients
+    #[command(subcommand)]
+    Key(key::KeyCommand),
     /// Run a node of the cluster; list nodes, drain them, forget them
     Node(Box<node::NodeArgs>),
     /// Start a cluster on this machine, run fio through the death of a node, print what it measured
@@ -143,6 +147,18 @@ fn local_node(command: &Command) -> Option<ConfigFile> {
     ConfigFile::read(&config::find(config)?).ok()
 }
 
+/// The key of this host's attach service, for the commands that go with it. Who only looks may be unable to read it.
+fn service_key(command: &Command) -> Option<KeySource> {
+    let key = || host::record::Store::of_host().service_key_file().map(KeySource::file);
+    match command {
+        Command::Map(_) => key(),
+        Command::Attach(attach::AttachArgs { command: Some(_), .. }) => {
+            key().filter(|key| key.check().is_ok())
+        }
+        _ => None,
+    }
+}
+
 /// Ends the program as the parser does, for wrong usage that it cannot see.
 fn usage_error(command: &str, why: &str) -> admin::Error {
     let message = format!("{why}\n\nFor more information, try `drystone {command} --help`.\n");
@@ -156,7 +172,8 @@ pub fn run(cli: Cli) -> Result<(), Error> {
     // A node has its own secret, whatever the environment says.
     if !matches!(&command, Command::Node(args) if args.command.is_none()) {
         let own = || ::node::secrets::of_host(local.as_ref()?, global.cluster.as_deref());
-        let key = global.key_file.clone().map(KeySource::file).or_else(KeySource::named).or_else(own);
+        let key = global.key_file.clone().map(KeySource::file).or_else(KeySource::named);
+        let key = key.or_else(|| service_key(&command)).or_else(own);
         key.into_iter().for_each(KeySource::use_in_this_process);
     }
     global.cluster = global.cluster.or_else(|| local?.contacts());
@@ -169,6 +186,7 @@ pub fn run(cli: Cli) -> Result<(), Error> {
 fn dispatch(global: Global, command: Command) -> Result<(), Error> {
     match command {
         Command::Cluster(command) => cluster::run(&global, command)?,
+        Command::Key(command) => key::run(&global, command)?,
         Command::Node(args) => node::run(&global, *args)?,
         Command::Demo(args) => demo::run(&global, args)?,
         Command::Doctor(args) => doctor::run(&global, &args)?,

@@ -1,17 +1,18 @@
 //! Admitting hosts: tokens, node numbers, names.
 //!
-//! A token guards against mistakes, not attackers: whoever reaches a control port can read it. Its text begins with a version, so
-//! that a later kind can carry a key.
+//! The token of an open cluster guards against mistakes, not attackers: whoever reaches a control port can read it. That of a
+//! cluster with a secret is a secret itself. A host proves it to get the cluster's, and only its verifier is stored.
 
 use super::votes::Roster;
 use super::{AdminError, Keys, put, reads_map};
+use placement::access::ACCESS;
 use placement::key;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use thiserror::Error;
-use wire::access::Verifier;
+use wire::access::{Key, Secret, Verifier};
 use wire::control::{MetaRequest, Write};
 use wire::{ClusterId, NodeId};
 
@@ -19,33 +20,61 @@ use wire::{ClusterId, NodeId};
 const TOKENS_MAX: usize = 256;
 const NEW_TOKEN: &str = "`drystone cluster token` on a host of the cluster prints a new one";
 
-/// `ds1-CLUSTER-SECRET`, with the first eight digits of the cluster's identity.
+/// What admits a host. Its text has the first eight digits of the cluster's identity.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Token {
-    cluster: u32,
-    secret: u64,
+pub enum Token {
+    /// `ds1-CLUSTER-NUMBER`, of an open cluster.
+    Open {
+        /// Those digits.
+        cluster: u32,
+        /// A random number.
+        number: u64,
+    },
+    /// `ds2-CLUSTER-SECRET`, of a cluster with a secret.
+    Secret(Key),
+}
+
+fn tag_of(cluster: ClusterId) -> u32 {
+    (cluster.0 >> 96) as u32
 }
 
 impl Token {
-    /// `secret` is a random number.
-    pub fn new(cluster: ClusterId, secret: u64) -> Self {
-        Self { cluster: (cluster.0 >> 96) as u32, secret }
+    /// From a random secret, of the kind that the cluster takes.
+    pub fn new(cluster: ClusterId, has_secret: bool, secret: Secret) -> Self {
+        match has_secret {
+            true => Self::Secret(Key::new(cluster, secret)),
+            false => Self::Open { cluster: tag_of(cluster), number: secret.id().0 },
+        }
     }
 
     /// Whether it was made for this cluster.
-    pub fn is_of(self, cluster: ClusterId) -> bool {
-        self == Self::new(cluster, self.secret)
+    pub fn is_of(self, id: ClusterId) -> bool {
+        match self {
+            Self::Open { cluster, .. } => cluster == tag_of(id),
+            Self::Secret(key) => key.is_of(id),
+        }
     }
 
     /// Where its `Grant` is kept.
     pub fn key(self) -> String {
-        format!("{}{:016x}", key::JOIN_TOKENS, self.secret)
+        match self {
+            Self::Open { number, .. } => format!("{}{number:016x}", key::JOIN_TOKENS),
+            Self::Secret(key) => format!("{}{}", key::JOIN_TOKENS, key.secret().id()),
+        }
+    }
+
+    /// What its `Grant` keeps of it.
+    pub fn verifier(self) -> Option<Verifier> {
+        if let Self::Secret(key) = self { Some(key.secret().verifier()) } else { None }
     }
 }
 
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ds1-{:08x}-{:016x}", self.cluster, self.secret)
+        match self {
+            Self::Open { cluster, number } => write!(f, "ds1-{cluster:08x}-{number:016x}"),
+            Self::Secret(key) => write!(f, "ds2-{:08x}-{}", key.tag(), key.secret().reveal()),
+        }
     }
 }
 
@@ -55,10 +84,12 @@ impl std::str::FromStr for Token {
     fn from_str(text: &str) -> Result<Self, JoinError> {
         let text = text.trim().to_lowercase();
         let parse = || {
-            let (cluster, secret) = text.strip_prefix("ds1-")?.split_once('-')?;
-            Some(Self {
-                cluster: u32::from_str_radix(cluster, 16).ok()?,
-                secret: u64::from_str_radix(secret, 16).ok()?,
+            let (kind, rest) = text.split_once('-')?;
+            let (cluster, rest) = rest.split_once('-')?;
+            let cluster = u32::from_str_radix(cluster, 16).ok()?;
+            Some(match kind {
+                "ds1" => Self::Open { cluster, number: u64::from_str_radix(rest, 16).ok()? },
+                _ => Self::Secret(Key::with_tag(cluster, rest.parse().ok()?)),
             })
         };
         parse().filter(|token| token.to_string() == text).ok_or(JoinError::Malformed)
@@ -106,11 +137,19 @@ pub struct Applicant {
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum JoinError {
     /// Not a token.
-    #[error("a token has 29 characters and begins with ds1-: was all of it copied?")]
+    #[error("a token has 29 characters and begins with ds1-, or 77 and ds2-: was all of it copied?")]
     Malformed,
-    /// The cluster that was reached is this one.
-    #[error("the token is of another cluster than the one at this address ({0}): check the address")]
-    OtherCluster(ClusterId),
+    /// The cluster that was reached is this one, if it says so.
+    #[error(
+        "the token is of another cluster than the one at this address{}: check the address",
+        .0.map(|id| format!(" ({id})")).unwrap_or_default()
+    )]
+    OtherCluster(Option<ClusterId>),
+    /// The host has no token, or one of the time when the cluster was open.
+    #[error(
+        "the cluster has a secret, and this host gets it only with a token that begins with ds2-: {NEW_TOKEN}"
+    )]
+    NeedsSecret,
     /// It was never made, or has been deleted.
     #[error("the cluster does not know this token: {NEW_TOKEN}")]
     Unknown,
@@ -158,7 +197,7 @@ pub fn issue(keys: &Keys, token: Token, grant: Grant) -> Result<MetaRequest, Adm
 
 /// What `admit` needs to know.
 pub fn reads_admit(token: Token) -> Vec<String> {
-    [reads_map(), vec![key::CLUSTER.to_owned(), token.key()]].concat()
+    [reads_map(), vec![key::CLUSTER.to_owned(), ACCESS.to_owned(), token.key()]].concat()
 }
 
 /// Keeps a number from being given out. For guarded transactions.
@@ -176,9 +215,13 @@ pub fn admit(
 ) -> Result<(NodeId, MetaRequest), AdminError> {
     let view = keys.view()?;
     if let Some(cluster) = view.cluster().filter(|cluster| !new.token.is_of(cluster.id)) {
-        return Err(JoinError::OtherCluster(cluster.id).into());
+        return Err(JoinError::OtherCluster(Some(cluster.id)).into());
     }
-    let mut grant: Grant = keys.get(&new.token.key())?.ok_or(JoinError::Unknown)?;
+    if keys.items.contains_key(ACCESS) && new.token.verifier().is_none() {
+        return Err(JoinError::NeedsSecret.into());
+    }
+    let grant: Option<Grant> = keys.get(&new.token.key())?;
+    let mut grant = grant.filter(|grant| grant.verifier == new.token.verifier()).ok_or(JoinError::Unknown)?;
     if grant.lasts_ms.is_none() && now_ms >= grant.expires_ms {
         return Err(JoinError::Expired.into());
     }
@@ -234,5 +277,6 @@ pub fn admit(
         put(key::joined(node), &new.identity)?,
         spend_number(keys, node)?,
     ];
-    Ok((node, keys.guarded(vec![keys.unchanged(new.token.key()), keys.unchanged(key::node(node))], writes)))
+    let compares = [new.token.key(), key::node(node), ACCESS.to_owned()].map(|name| keys.unchanged(name));
+    Ok((node, keys.guarded(compares.to_vec(), writes)))
 }

@@ -86,6 +86,11 @@ impl Options {
         self.file().with_extension("creating")
     }
 
+    /// The `data_dir` of a new node.
+    pub(super) fn directory(&self) -> PathBuf {
+        self.data_dir.clone().unwrap_or_else(|| DEFAULT_DATA_DIR.into())
+    }
+
     pub(super) fn waits(&self) -> bool {
         !self.no_start && !self.no_wait
     }
@@ -104,7 +109,7 @@ impl Options {
         who: &Identity,
         voters: &[Voter],
     ) -> Result<Document, Error> {
-        let dir = self.data_dir.clone().unwrap_or_else(|| DEFAULT_DATA_DIR.into());
+        let dir = self.directory();
         config::check_tilde("--data-dir", &dir)?;
         let text = format!(
             "# `drystone node --print-config-reference` explains every key.\n\n[cluster]\nid = \"{cluster}\"\n\n[node]\nid = {node}\n"

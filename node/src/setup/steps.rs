@@ -7,14 +7,16 @@ use crate::disks::{self, Existing};
 use crate::doctor::{self, Verdict};
 use crate::error::DiskProblem;
 use crate::run::memo::Memo;
-use crate::{Error, check, found, systemd};
+use crate::{Error, check, found, own_secret, systemd};
 use admin::cluster::Cluster;
 use admin::deadline::Deadline;
 use admin::error::at;
 use admin::plan::Plan;
+use admin::system::notify::SERVING;
 use admin::system::paths::{absolute, directory_of};
 use admin::units::ByteSize;
 use admin::words::shell_word;
+use drystone::KeySource;
 use meta::admin::join::Token;
 use placement::{Node, key};
 use reactor::backend::DiskFile;
@@ -22,6 +24,7 @@ use rustix::fs::{Access, access, statvfs};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use wire::ClusterId;
+use wire::access::NodeSecrets;
 
 /// How long the node may take to serve.
 const SERVE_LIMIT: Duration = Duration::from_secs(120);
@@ -47,8 +50,13 @@ pub struct Setup<'a> {
     /// The file of a host that is a node already.
     before: Option<Document>,
     disks: Vec<Disk>,
+    founds: bool,
+    /// The cluster's secret, where it is to be written.
+    secret: Option<NodeSecrets>,
     changed: bool,
     restart_needed: bool,
+    /// Why a flag has no effect.
+    pub(super) unheeded: Option<&'static str>,
     pub(super) warnings: Vec<String>,
     pub(super) token: Option<Token>,
 }
@@ -115,7 +123,12 @@ impl Disk {
 
 impl<'a> Setup<'a> {
     /// For a host that is no node yet.
-    pub(super) fn first(args: &'a Options, document: Document, founds: bool) -> Result<Self, Error> {
+    pub(super) fn first(
+        args: &'a Options,
+        document: Document,
+        founds: bool,
+        secret: Option<NodeSecrets>,
+    ) -> Result<Self, Error> {
         let config = document.values()?.resolve()?;
         let dir = &config.data_dir;
         let is_own = if founds {
@@ -135,7 +148,10 @@ impl<'a> Setup<'a> {
         for address in [config.control, config.data, config.http] {
             check::port(address).map_err(|source| Error::io(format!("listen on {address}"), source))?;
         }
-        let mut setup = Self::new(args, document, None, founds)?;
+        let mut setup = Self { secret, ..Self::new(args, document, None, founds)? };
+        setup.warnings.extend(own_secret::read(&config).is_err().then(|| {
+            format!("{} is not this cluster's secret, and is removed", own_secret::path(&config).display())
+        }));
         let findings =
             doctor::examine(&doctor::host(config.cores, config.buffer_bytes, Vec::new())).into_iter();
         let urgent =
@@ -212,11 +228,36 @@ impl<'a> Setup<'a> {
             config,
             before,
             disks,
+            founds,
+            secret: None,
             changed,
             restart_needed: false,
+            unheeded: None,
             warnings: Vec::new(),
             token: None,
         })
+    }
+
+    pub(super) fn config(&self) -> &NodeConfig {
+        &self.config
+    }
+
+    /// A node gets this secret in place of what it has.
+    pub(super) fn renew(&mut self, secret: Option<NodeSecrets>) {
+        self.changed |= secret.is_some();
+        self.secret = secret;
+    }
+
+    /// Writes the secret. A new node of an open cluster must not find one that an earlier attempt has left.
+    pub(super) fn keep_secret(&self) -> Result<(), Error> {
+        let path = own_secret::path(&self.config);
+        match &self.secret {
+            Some(secret) => own_secret::write(&self.config, secret).and_then(|()| self.give_to_the_unit()),
+            None if self.before.is_none() && path.exists() => {
+                Ok(std::fs::remove_file(&path).map_err(at("remove", &path))?)
+            }
+            None => Ok(()),
+        }
     }
 
     fn name(&self) -> String {
@@ -230,6 +271,18 @@ impl<'a> Setup<'a> {
         effects.extend(
             self.config.disks.is_empty().then(|| "no --disk: it stores no data, and can vote".to_owned()),
         );
+        let secret = own_secret::path(&self.config);
+        effects.extend(match (self.founds, &self.secret) {
+            (true, Some(_)) => Some(format!(
+                "the cluster is closed: its secret is written to {}, and clients need keys",
+                secret.display()
+            )),
+            (true, None) => Some(
+                "the cluster is open: whoever reaches it may do anything, unless you give --closed".into(),
+            ),
+            (false, Some(_)) => Some(format!("the cluster's secret is written to {}", secret.display())),
+            (false, None) => None,
+        });
         effects.push(match (self.changed, self.args.no_start) {
             (false, _) if !self.args.dry_run => return None,
             (false, _) => "it is that already".to_owned(),
@@ -265,6 +318,7 @@ impl<'a> Setup<'a> {
         for (path, slices) in self.disks.iter().filter_map(|disk| Some((&disk.path, disk.prepare?))) {
             disks::prepare(path, config.cluster, None, slices, existing)?;
         }
+        self.keep_secret()?;
         if let Some(keys) = founding {
             found::apply(config, keys, true)?;
         }
@@ -291,7 +345,10 @@ impl<'a> Setup<'a> {
             return Ok(());
         };
         let disk_files = self.disks.iter().map(|disk| disk.path.clone());
-        for file in [self.args.file(), self.config.data_dir.join("meta")].into_iter().chain(disk_files) {
+        for file in [self.args.file(), self.config.data_dir.join("meta"), own_secret::path(&self.config)]
+            .into_iter()
+            .chain(disk_files)
+        {
             let dir = directory_of(&file);
             for path in [dir, &file].into_iter().filter(|_| dir.ends_with("drystone") && file.is_file()) {
                 std::os::unix::fs::lchown(path, Some(user), Some(group))
@@ -309,7 +366,7 @@ impl<'a> Setup<'a> {
             let status = systemd::property("StatusText").unwrap_or_default();
             // Nodes of version 0.1.0 have no status.
             if systemd::property("ActiveState").as_deref() == Some("active")
-                && (status.is_empty() || status.starts_with("serving"))
+                && (status.is_empty() || status.starts_with(SERVING))
             {
                 return Ok(());
             }
@@ -326,7 +383,8 @@ impl<'a> Setup<'a> {
 
     /// A client of this host's node.
     pub(super) fn own_node(&self) -> Result<Cluster, Error> {
-        super::impatient(&[self.config.control])
+        let key = KeySource::node_file(own_secret::path(&self.config));
+        Ok(super::secret::impatient(&self.config.control.to_string(), key)?)
     }
 
     /// Has the running node take the disks that no process has open.
@@ -370,6 +428,7 @@ impl<'a> Setup<'a> {
             Some(_) if self.restart_needed => {
                 "has new settings, which apply after: systemctl restart drystone".to_owned()
             }
+            Some(_) if self.secret.is_some() => "has the cluster's secret again".to_owned(),
             Some(_) if !self.changed => "is set up already".to_owned(),
             None if self.args.no_start => {
                 format!("is set up. To run it: drystone node --config {}", shell_word(&self.args.file()))
@@ -381,6 +440,13 @@ impl<'a> Setup<'a> {
         let next = |token| {
             format!("\n\nOn each further host, within {hours} hours:\n\n    {}", join_line(control, token))
         };
-        format!("{} {state}{}", self.name(), self.token.map(next).unwrap_or_default())
+        let access = match self.unheeded {
+            Some(why) => format!("\nWARNING: {why}"),
+            None if self.founds && self.secret.is_some() => {
+                "\nThe cluster is closed: root on a node is let in, and `drystone key create` makes keys for clients".into()
+            }
+            None => String::new(),
+        };
+        format!("{} {state}{access}{}", self.name(), self.token.map(next).unwrap_or_default())
     }
 }

@@ -24,8 +24,8 @@ const STATUS_LIMIT: Duration = Duration::from_secs(1);
 /// How the target is reached.
 #[derive(Clone, Debug)]
 pub enum Route {
-    /// From this host, at these control addresses.
-    To(String),
+    /// From this host, at these control addresses, with the key in this file or none.
+    To(String, Option<std::path::PathBuf>),
     /// Through a shell command, to which the receiver's command is appended.
     Via(String),
 }
@@ -33,9 +33,10 @@ pub enum Route {
 impl Route {
     fn command(&self, contact: &Contact) -> std::io::Result<Command> {
         Ok(match self {
-            Self::To(addresses) => {
+            Self::To(addresses, key_file) => {
                 let mut command = Command::new(std::env::current_exe()?);
                 command.args(["image", "receive"]).env("DRYSTONE_CLUSTER", addresses);
+                command.env("DRYSTONE_KEY_FILE", key_file.as_deref().unwrap_or("none".as_ref()));
                 command
                     .envs(contact.transport.map(|transport| ("DRYSTONE_TRANSPORT", transport.to_string())));
                 command
@@ -46,7 +47,9 @@ impl Route {
                 command
                     .arg("-c")
                     .arg(format!("{prefix} drystone image receive"))
-                    .env_remove("DRYSTONE_CLUSTER");
+                    .env_remove("DRYSTONE_CLUSTER")
+                    .env_remove("DRYSTONE_KEY_FILE")
+                    .env_remove("DRYSTONE_KEY");
                 command
             }
         })

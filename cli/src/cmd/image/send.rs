@@ -36,6 +36,9 @@ pub struct SendArgs {
     /// Control address of any node of the target, or several separated by commas
     #[arg(long, value_name = "HOST:PORT[,…]", group = "route")]
     to: Option<String>,
+    /// The file with a key of the target, if that is closed. The source's key is never tried there
+    #[arg(long, value_name = "FILE", conflicts_with = "via")]
+    to_key_file: Option<std::path::PathBuf>,
     /// A shell command that runs its arguments on a host of the target, like 'ssh backup'
     #[arg(long, value_name = "COMMAND", group = "route")]
     via: Option<String>,
@@ -59,13 +62,15 @@ pub struct SendArgs {
 }
 
 pub(super) fn run(global: &Global, cluster: &mut Cluster, args: SendArgs) -> Result<(), Error> {
-    let SendArgs { image: spec, to, via, name, pool, periods, timeout, dry_run, depth } = args;
+    let SendArgs { image: spec, to, to_key_file, via, name, pool, periods, timeout, dry_run, depth } = args;
     let keep = Keep {
         last: periods.keep.filter(|_| periods.every.is_none()).unwrap_or(0),
         periods: periods.named(),
     };
-    let (route, timeout) =
-        (via.map_or(Route::To(to.unwrap_or_default()), Route::Via), Duration::from_secs(timeout.0));
+    let (route, timeout) = (
+        via.map_or(Route::To(to.unwrap_or_default(), to_key_file), Route::Via),
+        Duration::from_secs(timeout.0),
+    );
     global.perform(cluster, SendImage { spec, route, name, pool, keep, timeout, dry_run, depth })
 }
 

@@ -2,6 +2,7 @@
 
 use crate::MetaCopy;
 use consensus::{GROUP_KEY, Group};
+use placement::access::SECRETS;
 use placement::restored::{Age, Known, RESTORED, Restored, Stamp};
 use placement::{Cluster, Image, NextId, key, layers};
 use serde::de::DeserializeOwned;
@@ -29,9 +30,9 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// From a copy of the keys; `None` before the cluster exists.
+    /// From a copy of the keys, without the cluster's secret; `None` before the cluster exists.
     pub fn of(copy: &MetaCopy, at_ms: u64) -> Option<Self> {
-        let durable = copy.items.iter().filter(|item| item.lease.is_none());
+        let durable = copy.items.iter().filter(|item| item.lease.is_none() && !item.key.starts_with(SECRETS));
         let keys: BTreeMap<String, String> =
             durable.map(|item| (item.key.clone(), item.value.clone())).collect();
         let cluster: Cluster = serde_json::from_str(keys.get(key::CLUSTER)?).ok()?;

@@ -5,9 +5,12 @@
 use super::merge::{MERGED, Merged, merge, text};
 use super::{Backup, LeftOut};
 use consensus::{GROUP_KEY, Group, VOTERS_KEY};
+use meta::admin::access::strictest;
+use placement::access::{self, ACCESS};
 use placement::restored::{HELD, Known, RESTORED, Restored, Source};
 use placement::{Image, NextId, Node, Pool, key, trouble};
 use std::collections::BTreeSet;
+use wire::access::{Clients, Policy};
 use wire::{GroupId, ImageId, PoolId, Revision};
 
 /// How far above the numbers in any backup new ones begin, so that nothing gets a number that a disk knows which no backup
@@ -18,11 +21,33 @@ const REVISIONS_GAP: u64 = 1 << 20;
 /// Former groups that a group remembers as its own: as many as it was restored times.
 const SUCCEEDS_MAX: usize = 64;
 /// Keys that no backup supplies: they follow from the disks, or belong to the group that has them.
-pub(super) const NOT_TAKEN: [&str; 8] =
-    [key::PGS, key::SCRUBS, key::NEW_DISKS, key::NEXT_ID, HELD, RESTORED, VOTERS_KEY, GROUP_KEY];
-/// Only the newest state knows which hosts and disks there are, which blocks are lost, and how long the cluster has run.
-const OF_THE_NEWEST: [&str; 7] =
-    [key::NODES, key::DISKS, key::OUT, key::JOINED, key::LAST_NODE, trouble::LOST, crate::clock::CLOCK];
+pub(super) const NOT_TAKEN: [&str; 11] = [
+    key::PGS,
+    key::SCRUBS,
+    key::NEW_DISKS,
+    key::NEXT_ID,
+    HELD,
+    RESTORED,
+    VOTERS_KEY,
+    GROUP_KEY,
+    access::SECRET_CHANGE,
+    access::SECRETS,
+    access::SECRETS_KEPT,
+];
+/// Only the newest state knows which hosts and disks there are, which blocks are lost, how long the cluster has run, and which
+/// keys and tokens were removed.
+const OF_THE_NEWEST: [&str; 10] = [
+    key::NODES,
+    key::DISKS,
+    key::OUT,
+    key::JOINED,
+    key::LAST_NODE,
+    trouble::LOST,
+    crate::clock::CLOCK,
+    access::KEYS,
+    access::KEY_USES,
+    key::JOIN_TOKENS,
+];
 
 /// The state that a new group begins with.
 #[derive(Clone, Debug)]
@@ -41,11 +66,29 @@ pub struct RestoredState {
     pub left_out: Vec<LeftOut>,
 }
 
+impl RestoredState {
+    /// Lets in no more than this policy does. Returns the one that holds; none in an open cluster.
+    pub fn tighten(&mut self, least: Option<Policy>) -> Option<Policy> {
+        let own = self.keys.iter().find(|(key, _)| key == ACCESS).map(|(_, value)| policy_in(value));
+        let policy = own.into_iter().chain(least).reduce(strictest)?;
+        self.keys.retain(|(key, _)| key != ACCESS);
+        self.keys.push((ACCESS.into(), text(&policy)));
+        self.keys.sort();
+        Some(policy)
+    }
+}
+
+/// One that cannot be read keeps the cluster closed.
+fn policy_in(value: &str) -> Policy {
+    serde_json::from_str(value).unwrap_or(Policy { clients: Clients::Keys, encrypt: false })
+}
+
 pub(super) fn is_below(prefixes: &[&str], key: &str) -> bool {
     prefixes.iter().any(|prefix| key.starts_with(prefix))
 }
 
-/// All keys but `NOT_TAKEN`: pools and images as `merge` has them, hosts from `newer`, and the rest from `settings`.
+/// All keys but `NOT_TAKEN`: pools and images as `merge` has them, hosts and clients' keys from `newer`, the strictest
+/// policy, and the rest from `settings`.
 pub(super) fn combine(newer: &Backup, older: Option<&Backup>, settings: &Backup, wanted: Known) -> Merged {
     let mut merged = merge(newer, older, wanted);
     let is_setting =
@@ -53,6 +96,9 @@ pub(super) fn combine(newer: &Backup, older: Option<&Backup>, settings: &Backup,
     let hosts = OF_THE_NEWEST.iter().flat_map(|prefix| newer.below(prefix));
     let rest = settings.keys.iter().filter(|(key, _)| is_setting(key)).chain(hosts);
     merged.keys.extend(rest.map(|(key, value)| (key.clone(), value.clone())));
+    let policies = [newer].into_iter().chain(older).filter_map(|backup| backup.keys.get(ACCESS));
+    let policy = policies.map(|value| policy_in(value)).reduce(strictest);
+    merged.keys.extend(policy.map(|policy| (ACCESS.into(), text(&policy))));
     merged
 }
 

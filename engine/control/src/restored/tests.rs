@@ -313,6 +313,25 @@ fn the_result_is_the_same_on_whichever_host_it_begins() {
 }
 
 #[test]
+fn no_older_state_opens_a_cluster_or_brings_a_key_back() {
+    let (both, closed) = (json!({"clients": "both", "encrypt": true}), json!({"clients": "keys"}));
+    let file =
+        state(5, 1).with("/access", closed).with("/keys/removed", json!(1)).with("/join-tokens/1", json!(1));
+    let mut newest = state(20, 1).with("/access", both).with("/keys/new", json!(1));
+    for key in ["/secret-change", "/secrets/next", "/secrets-kept/1"] {
+        newest = newest.with(key, json!(1));
+    }
+    let mut late = after_restore(5, Some(&file), None);
+    late.hear(&newest, 9);
+    for now in [after_restore(5, Some(&file), Some(&newest)), late] {
+        assert_eq!(now.get("/access"), Some(json!({"clients": "keys", "encrypt": true})));
+        let others = ["/keys/", "/join-tokens/", "/secret"].map(|prefix| now.below(prefix).count());
+        assert!(others == [1, 0, 0] && now.keys.contains_key("/keys/new"), "{others:?}");
+    }
+    assert!(after_restore(5, Some(&state(1, 1)), Some(&newest)).keys.contains_key("/access"));
+}
+
+#[test]
 fn a_large_difference_is_written_in_parts_and_what_was_created_meanwhile_stays() {
     let many = |revision, name: &str| {
         (1..=700).fold(state(revision, 701), |state, id| state.image(id, &format!("{name}{id}"), 1))
