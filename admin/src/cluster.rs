@@ -4,19 +4,21 @@
 //! The client lives in this thread; waiting means letting it work until the answer is there.
 
 mod clock;
+mod edit;
 
 pub mod layers;
 pub mod names;
 
 use crate::Error;
-use crate::deadline::{Deadline, wall_ms};
+use crate::deadline::Deadline;
 use client::{
     AdminDone, AdminError, ImageHandle, ImageScan, IoDone, IoError, Op, OpenMode, Options, ScanResult,
     SubmitError,
 };
 use drystone::{Client, Hosting, KeySource};
+use meta::admin::edit::Edit;
 use meta::admin::snapshots::LayerError;
-use meta::admin::{self, Keys, PoolSpec, images, import};
+use meta::admin::{self, Keys, PoolSpec};
 use placement::{Image, ImageState, Pool, Settings, key};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
@@ -90,7 +92,7 @@ impl Contact {
         hosting.transport = self.transport.unwrap_or(hosting.transport);
         let client = Client::with_key(addresses, options, hosting, self.key.clone())
             .map_err(|error| Error::Client(error.to_string()))?;
-        Ok(Cluster { contact: self.clone(), client, watching: false, committed: Revision(0) })
+        Ok(Cluster { contact: self.clone(), client, watching: false, was_answered: false, committed: Revision(0) })
     }
 }
 
@@ -101,6 +103,7 @@ pub struct Cluster {
     client: Client,
     /// A watch on everything that a status is made of, once somebody waited for a change.
     watching: bool,
+    was_answered: bool,
     committed: Revision,
 }
 
@@ -158,6 +161,11 @@ impl Cluster {
         found.ok_or(Error::not_found("key", key::CLUSTER))
     }
 
+    /// The only lease that a restricted key may keep.
+    pub(crate) fn own_lease(&self) -> u64 {
+        self.client.session().0
+    }
+
     fn turn(&mut self, wait: Duration) -> Result<(), Error> {
         self.client.poll(Some(wait)).map(|_| ()).map_err(|error| Error::Client(error.to_string()))
     }
@@ -187,6 +195,7 @@ impl Cluster {
         loop {
             match self.admin()? {
                 AdminDone::Meta { ticket: done, result } if done == ticket => {
+                    self.was_answered |= result.is_ok();
                     return result.map_err(failed);
                 }
                 _ => continue,
@@ -389,16 +398,16 @@ impl Cluster {
 
     /// Creates an image of zeroes.
     pub fn create_image(&mut self, name: &str, pool: &str, size_bytes: u64) -> Result<Image, Error> {
-        self.change("the list of images", &admin::reads_create_image(name), |keys| {
-            admin::create_image(keys, pool, name, size_bytes, wall_ms())
-        })
+        let (pool, name) = (pool.to_owned(), name.to_owned());
+        self.edit("the list of images", Edit::Create { pool, name, size_bytes, labels: Vec::new() })
     }
 
     /// Creates an image that is to be filled; nobody else can open it before `finish_import`.
     pub(crate) fn begin_import(&mut self, name: &str, pool: &str, size_bytes: u64) -> Result<Image, Error> {
-        self.change("the list of images", &admin::reads_create_image(name), |keys| {
-            import::begin_import(keys, pool, name, size_bytes, wall_ms())
-        })
+        self.edit(
+            "the list of images",
+            Edit::BeginImport { pool: pool.to_owned(), name: name.to_owned(), size_bytes },
+        )
     }
 
     /// Makes an image larger while it is being filled, and has the open one follow.
@@ -408,9 +417,7 @@ impl Cluster {
         open: &mut OpenImage,
         size_bytes: u64,
     ) -> Result<(), Error> {
-        self.change("the image", &import::reads_import(image), |keys| {
-            import::grow_import(keys, image, size_bytes)
-        })?;
+        self.edit::<Image>("the image", Edit::GrowImport { image: image.clone(), size_bytes })?;
         let deadline = Deadline::after(FOLLOW_LIMIT);
         loop {
             match self.client.info(open.handle) {
@@ -428,22 +435,13 @@ impl Cluster {
 
     /// All data is there: the image gets its size, and everybody may open it.
     pub(crate) fn finish_import(&mut self, image: &Image, size_bytes: u64) -> Result<Image, Error> {
-        self.change("the image", &import::reads_import(image), |keys| {
-            import::finish_import(keys, image, size_bytes)
-        })
+        self.edit("the image", Edit::FinishImport { image: image.clone(), size_bytes })
     }
 
     /// Forgets an image with its snapshots; primaries erase what no clone needs.
     pub(crate) fn forget_image(&mut self, image: &Image) -> Result<(), Error> {
-        let removal = self.apply("the image", &images::reads_remove(image.id), |keys| {
-            match keys.get::<Image>(&key::image(image.id))? {
-                Some(now) if image.state() == ImageState::Trashed && now.state() != ImageState::Trashed => {
-                    Err(LayerError::NotTrashed(now.name).into())
-                }
-                _ => images::remove(keys, image.id),
-            }
-        });
-        match removal {
+        let from_trash = image.state() == ImageState::Trashed;
+        match self.edit("the image", Edit::Remove { image: image.id, from_trash }) {
             // Somebody else has finished the same removal.
             Err(Error::Plan(admin::AdminError::NotFound { .. })) => Ok(()),
             result => result,
@@ -466,13 +464,17 @@ impl Cluster {
             return Err(malformed("change metadata", ""));
         };
         match self.txn(compares, writes.clone()) {
-            Err(Error::Admin { source: AdminError::OutcomeUnknown, .. }) => {}
+            Err(Error::Admin { source: AdminError::OutcomeUnknown, .. }) => self.was_made(writes),
             Ok(MetaReply::Applied { revision }) => {
                 self.committed = revision;
-                return Ok(true);
+                Ok(true)
             }
-            reply => return reply.map(|_| false),
+            reply => reply.map(|_| false),
         }
+    }
+
+    /// Whether the keys are as these writes leave them.
+    fn was_made(&mut self, writes: Vec<Write>) -> Result<bool, Error> {
         for write in writes {
             let is_made = match write {
                 Write::Put { key, value, .. } => {
@@ -506,16 +508,28 @@ impl Cluster {
         Ok(())
     }
 
-    /// Reads, plans a transaction from what was read, and commits it; again when somebody else was faster.
+    /// Reads, plans a transaction from what was read, and commits it; again when somebody else was faster. Images are changed
+    /// by `edit`.
     pub fn change<T>(
         &mut self,
         what: &str,
         reads: &[String],
         plan: impl Fn(&Keys) -> Result<(T, MetaRequest), admin::AdminError>,
     ) -> Result<T, Error> {
+        self.retry(what, |cluster| {
+            let (value, request) = plan(&cluster.keys(reads)?)?;
+            Ok(cluster.commit(request)?.then_some(value))
+        })
+    }
+
+    /// Repeats a compare-and-swap until it has a result.
+    fn retry<T>(
+        &mut self,
+        what: &str,
+        once: impl Fn(&mut Self) -> Result<Option<T>, Error>,
+    ) -> Result<T, Error> {
         for tried in 0..SWAP_TRIES {
-            let (value, request) = plan(&self.keys(reads)?)?;
-            if self.commit(request)? {
+            if let Some(value) = once(self)? {
                 return Ok(value);
             }
             let share = f64::from(crate::system::random_u128()? as u8) / 256.0;
@@ -534,7 +548,7 @@ impl Cluster {
         self.change(what, reads, |keys| plan(keys).map(|request| ((), request)))
     }
 
-    /// The revision of the last `change`.
+    /// The revision of the last `change` or `edit`.
     pub fn committed(&self) -> Revision {
         self.committed
     }

@@ -29,12 +29,33 @@ use crate::context::Context;
 use crate::data::transfer::Moved;
 use crate::family::{Period, ShownImage, ShownSnapshot};
 use crate::plan::Plan;
+use meta::admin::AdminError;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use wire::ImageId;
+use wire::access::KeyRole;
 
 macro_rules! operations {
-    ($($name:ident($request:ty) -> $reply:ty;)*) => {
+    ($($name:ident($request:ty) -> $reply:ty $(, $need:ident)?;)*) => {
+        /// Which operation it is.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        #[allow(missing_docs, reason = "each is its request")]
+        pub enum Name {
+            $($name,)*
+        }
+
+        impl Name {
+            /// All of them.
+            pub const ALL: &[Self] = &[$(Self::$name,)*];
+
+            /// The least key that may run it.
+            pub fn need(self) -> Need {
+                match self {
+                    $(Self::$name => [$(Need::$need,)? Need::Administrator][0],)*
+                }
+            }
+        }
+
         /// Any operation.
         #[derive(Debug)]
         #[allow(missing_docs, reason = "each is its type")]
@@ -66,6 +87,7 @@ macro_rules! operations {
         impl $request {
             /// As [`Request::run`], with its own reply.
             pub fn run(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<Option<Outcome<$reply>>, Error> {
+                Name::$name.need().check(cluster)?;
                 run(self, cluster, context)
             }
         })*
@@ -81,34 +103,35 @@ macro_rules! operations {
     };
 }
 
+// Each takes an administrator's key, unless it names another `Need`.
 operations! {
     CreatePool(pool::Create) -> pool::Listed;
     ChangePool(pool::Change) -> placement::Pool;
     RemovePool(pool::Remove) -> Done;
-    CreateImage(image::Create) -> ShownImage;
-    RenameImage(image::Rename) -> ShownImage;
-    LabelImage(image::Label) -> BTreeMap<String, String>;
+    CreateImage(image::Create) -> ShownImage, User;
+    RenameImage(image::Rename) -> ShownImage, User;
+    LabelImage(image::Label) -> BTreeMap<String, String>, Anyone;
     LimitImage(image::Limit) -> Done;
-    AdmitHost(image::Admit) -> Done;
-    RemoveImage(image::Remove) -> Removal;
-    ResizeImage(resize::Resize) -> resize::Resized;
-    CloneImage(clone::Create) -> ShownImage;
-    CopyImage(clone::Duplicate) -> ShownImage;
-    Flatten(clone::Flatten) -> ShownImage;
-    CancelFlatten(clone::CancelFlatten) -> ShownImage;
-    Import(import::Import) -> Moved;
-    AbortImport(import::Abort) -> Done;
-    Export(export::Export) -> export::Exported;
-    SendImage(send::SendImage) -> crate::data::stream::replicate::Report;
-    CreateSnapshots(snapshot::Create) -> Vec<ShownSnapshot>;
-    RemoveSnapshots(snapshot::Remove) -> Removal;
-    RenameSnapshot(snapshot::Rename) -> ShownSnapshot;
-    ProtectSnapshot(snapshot::Protect) -> ShownSnapshot;
-    RollBack(snapshot::RollBack) -> ShownImage;
-    Schedule(snapshot::Schedule) -> Vec<Period>;
-    MoveToTrash(trash::Move) -> ShownImage;
-    RestoreFromTrash(trash::Restore) -> ShownImage;
-    PurgeTrash(trash::Purge) -> Removal;
+    AdmitHost(image::Admit) -> Done, User;
+    RemoveImage(image::Remove) -> Removal, User;
+    ResizeImage(resize::Resize) -> resize::Resized, User;
+    CloneImage(clone::Create) -> ShownImage, User;
+    CopyImage(clone::Duplicate) -> ShownImage, User;
+    Flatten(clone::Flatten) -> ShownImage, User;
+    CancelFlatten(clone::CancelFlatten) -> ShownImage, User;
+    Import(import::Import) -> Moved, User;
+    AbortImport(import::Abort) -> Done, User;
+    Export(export::Export) -> export::Exported, Reader;
+    SendImage(send::SendImage) -> crate::data::stream::replicate::Report, Reader;
+    CreateSnapshots(snapshot::Create) -> Vec<ShownSnapshot>, User;
+    RemoveSnapshots(snapshot::Remove) -> Removal, Reader;
+    RenameSnapshot(snapshot::Rename) -> ShownSnapshot, User;
+    ProtectSnapshot(snapshot::Protect) -> ShownSnapshot, User;
+    RollBack(snapshot::RollBack) -> ShownImage, User;
+    Schedule(snapshot::Schedule) -> Vec<Period>, Anyone;
+    MoveToTrash(trash::Move) -> ShownImage, User;
+    RestoreFromTrash(trash::Restore) -> ShownImage, User;
+    PurgeTrash(trash::Purge) -> Removal, User;
     DrainNode(node::Drain) -> Done;
     UndrainNode(node::Undrain) -> Done;
     RemoveNode(node::Remove) -> Done;
@@ -125,6 +148,34 @@ operations! {
     Set(settings::Set) -> Done;
     PutKey(raw::Put) -> raw::Written;
     DeleteKeys(raw::Delete) -> raw::Written;
+}
+
+/// The least key that may run an operation. Which images it may run it on is checked when it plans. Both only spare a caller the
+/// question and the work: it is the nodes that refuse.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Need {
+    /// An administrator's.
+    Administrator,
+    /// A user's that is not read-only.
+    User,
+    /// Any user's.
+    Reader,
+    /// A monitor's too, as it may only show something.
+    Anyone,
+}
+
+impl Need {
+    fn check(self, cluster: &mut Cluster) -> Result<(), Error> {
+        let rights = cluster.rights()?;
+        let why = match (self, rights.role) {
+            (_, KeyRole::Admin) | (Self::Anyone, _) | (Self::Reader, KeyRole::User) => return Ok(()),
+            (Self::User, KeyRole::User) if !rights.read_only => return Ok(()),
+            (Self::Administrator, _) => "it takes an administrator's key",
+            (_, KeyRole::User) => "it is read-only",
+            _ => "it is a monitor's",
+        };
+        Err(AdminError::Denied(format!("do that: {why}")).into())
+    }
 }
 
 trait Replies {

@@ -7,7 +7,7 @@ use crate::units::{ByteSize, Seconds};
 use meta::admin::forecast::{FILL_BYTES_PER_SECOND, Forecast, Reports};
 use meta::admin::nodes::{OutWaits, out_waits};
 use meta::admin::votes::{self, Roster};
-use meta::admin::{Keys, reads_map, some_of};
+use meta::admin::{AdminError, Keys, reads_map, some_of};
 use meta::clock::Reading;
 use meta::pg::may_serve;
 use meta::placing::fits;
@@ -16,6 +16,7 @@ use meta::view::View;
 use placement::{Image, Node, PgRecord, PgWord, key};
 use serde::Serialize;
 use std::collections::BTreeSet;
+use wire::access::KeyRole;
 use wire::{NodeId, PgId, SliceId};
 
 /// The state of a cluster, read at one moment.
@@ -43,7 +44,7 @@ pub struct PgCounts {
 }
 
 impl ClusterState {
-    /// Reads it.
+    /// Reads it. A user's key sees too little for that, and is refused.
     pub fn read(cluster: &mut Cluster) -> Result<Self, Error> {
         Self::with(cluster, Vec::new())
     }
@@ -53,7 +54,16 @@ impl ClusterState {
         Self::with(cluster, problems::reads())
     }
 
+    /// What any key sees of that: no voters, and for a user no reports and only its own pools and images.
+    pub(crate) fn as_far_as_seen(cluster: &mut Cluster) -> Result<Self, Error> {
+        Self::of(cluster.keys(&[reads_map(), problems::reads()].concat())?, Roster::default())
+    }
+
     fn with(cluster: &mut Cluster, more: Vec<String>) -> Result<Self, Error> {
+        if cluster.rights()?.role == KeyRole::User {
+            let what = "see the state of the cluster: that takes a monitor's key";
+            return Err(AdminError::Denied(what.to_owned()).into());
+        }
         let keys = cluster.keys(&[reads_map(), more].concat())?;
         Self::of(keys, Roster::of(&cluster.voters()?.members))
     }

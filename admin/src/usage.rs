@@ -117,9 +117,10 @@ impl Used {
     }
 }
 
-/// Counts all images of these pools, with one scan of each pool.
+/// Counts all images of these pools, with one scan of each pool. A key that sees only some counts those one by one.
 pub fn count(cluster: &mut Cluster, pools: &BTreeSet<PoolId>, limit: Seconds) -> Result<Vec<Used>, Error> {
     let family = Family::read(cluster)?;
+    let rights = cluster.rights()?;
     let Some(via) = family.images.values().next() else { return Ok(Vec::new()) };
     let options = cluster.list::<ImageOptions>(layers::OPTIONS)?.into_iter();
     let former: BTreeMap<ImageId, String> =
@@ -127,11 +128,20 @@ pub fn count(cluster: &mut Cluster, pools: &BTreeSet<PoolId>, limit: Seconds) ->
     let (counter, mut all) =
         (Counter::start(cluster, via, pools, |node| node.is_at_least(0, 4), limit)?, Vec::new());
     for pool in cluster.pools()?.iter().filter(|pool| pools.contains(&pool.id)) {
-        let mut spaces = counter
-            .ask(cluster, ImageScan { pool: pool.id, image: ALL_IMAGES, question: Question::Space })?
-            .spaces();
-        for image in family.images.values().filter(|image| image.pool == pool.id) {
-            spaces.entry(image.id).or_default();
+        let mut scan =
+            |image| counter.ask(cluster, ImageScan { pool: pool.id, image, question: Question::Space });
+        let images = family.images.values().filter(|image| image.pool == pool.id).map(|image| image.id);
+        let mut spaces = BTreeMap::new();
+        if rights.sees_all_of(&pool.name) {
+            spaces = scan(ALL_IMAGES)?.spaces();
+            for image in images {
+                spaces.entry(image).or_default();
+            }
+        } else {
+            let layered = family.layers.values().filter(|of| of.pool == pool.id).map(|of| of.image);
+            for image in images.chain(layered).collect::<BTreeSet<_>>() {
+                spaces.insert(image, scan(image)?.space());
+            }
         }
         all.extend(spaces.into_iter().map(|(id, space)| {
             let image = family.images.get(&id);

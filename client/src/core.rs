@@ -165,7 +165,9 @@ impl ClientCore {
         }
     }
 
-    pub(crate) fn session(&self) -> SessionId {
+    /// Its session, whose number is also that of its lease.
+    #[doc(hidden)]
+    pub fn session(&self) -> SessionId {
         self.me.identity.session
     }
 

@@ -25,7 +25,7 @@ const COMMON_KEYS: [&str; 7] =
 /// The same of prefixes.
 const COMMON_PREFIXES: [&str; 3] = [key::NODES, key::LIVE, layers::SEEN];
 /// The prefixes after which an image's number stands.
-const OF_IMAGES: [&str; 10] = [
+const OF_IMAGES: [&str; 11] = [
     key::IMAGES,
     key::HOLDS,
     layers::LAYERS,
@@ -35,6 +35,8 @@ const OF_IMAGES: [&str; 10] = [
     layers::FLATTENING,
     trouble::STALLED,
     SENDING,
+    // How long an image stays in the trash: see `control::expiry`.
+    "/countdowns/image-options/",
     USERS,
 ];
 /// Digits of that number.

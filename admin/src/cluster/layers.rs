@@ -3,13 +3,12 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::deadline::{Deadline, wall_ms};
-use meta::admin::snapshots::{self, NewSnapshot};
-use meta::admin::{AdminError, Keys, clones, images};
+use crate::deadline::Deadline;
+use meta::admin::edit::Edit;
+use meta::admin::{AdminError, clones, images, snapshots};
 use placement::Image;
 use placement::layers::{self, ImageOptions, Layers, Parent, Snapshot, key_of};
 use std::time::Duration;
-use wire::control::MetaRequest;
 use wire::{ImageId, Layer, Revision};
 
 /// How long all nodes may take to hear of a snapshot: several leases.
@@ -22,20 +21,6 @@ pub fn split(spec: &str) -> Result<(&str, &str), Error> {
     spec.split_once('@').ok_or_else(|| {
         Error::refused(format!("use '{spec}' as a snapshot"), "write IMAGE@SNAPSHOT, like vm1@monday")
     })
-}
-
-/// One transaction of two steps. The second is planned on what the first leaves, and relies on nothing that the first does not.
-pub fn and_then(
-    keys: &Keys,
-    mut first: MetaRequest,
-    second: impl FnOnce(&Keys) -> Result<MetaRequest, AdminError>,
-) -> Result<MetaRequest, AdminError> {
-    if let (MetaRequest::Txn { writes: more, .. }, MetaRequest::Txn { writes, .. }) =
-        (second(&keys.after(&first))?, &mut first)
-    {
-        writes.extend(more);
-    }
-    Ok(first)
 }
 
 impl Cluster {
@@ -98,18 +83,12 @@ impl Cluster {
 
     /// Takes snapshots with these names at one instant. No write that begins afterwards is in them.
     pub fn take_snapshots(&mut self, group: &[(ImageId, &str)]) -> Result<Vec<Snapshot>, Error> {
-        let new =
-            |&(image, name): &(ImageId, &str)| NewSnapshot { image, name: name.to_owned(), period_s: None };
-        let group: Vec<NewSnapshot> = group.iter().map(new).collect();
-        let taken = self.change("the image", &snapshots::reads_create(&group), |keys| {
-            snapshots::create(keys, &group, wall_ms())
-        });
+        let owned = group.iter().map(|&(image, name)| (image, name.to_owned())).collect();
+        let taken = self.edit("the image", Edit::Snapshots { group: owned });
         if let Err(Error::Plan(AdminError::Exists { .. })) = taken {
             // The command that took it may have been cut off, and its caller takes this answer for success.
-            for new in &group {
-                if let Some((_, revision)) =
-                    self.get::<Layer>(&layers::snapshot_name_key(new.image, &new.name))?
-                {
+            for (image, name) in group {
+                if let Some((_, revision)) = self.get::<Layer>(&layers::snapshot_name_key(*image, name))? {
                     self.settle(revision)?;
                 }
             }
@@ -120,33 +99,20 @@ impl Cluster {
 
     /// Removes a snapshot. It stays hidden while clones need it.
     pub fn remove_snapshot(&mut self, snapshot: &Snapshot) -> Result<(), Error> {
-        let (image, layer) = (snapshot.image, snapshot.lineage.layer);
-        self.apply("the snapshot", &snapshots::reads(image, layer), |keys| {
-            snapshots::remove(keys, image, layer)
-        })
+        self.edit(
+            "the snapshot",
+            Edit::RemoveSnapshot { image: snapshot.image, layer: snapshot.lineage.layer },
+        )
     }
 
     /// Records how far a clone is flattened; 0 has the cluster begin. Whether it has no parent any more.
     pub fn flatten(&mut self, image: ImageId, done_bytes: u64) -> Result<bool, Error> {
-        self.change("the image", &clones::reads_flatten(image), |keys| {
-            clones::flatten(keys, image, done_bytes)
-        })
+        self.edit("the image", Edit::Flatten { image, done_bytes })
     }
 
     /// An image's labels and schedule.
     pub fn options(&mut self, image: ImageId) -> Result<ImageOptions, Error> {
         Ok(images::options_of(&self.keys(&[key_of(layers::OPTIONS, image)])?, image)?)
-    }
-
-    /// Changes them.
-    pub(crate) fn change_options(
-        &mut self,
-        image: ImageId,
-        how: impl Fn(&mut ImageOptions),
-    ) -> Result<ImageOptions, Error> {
-        self.change("the image", &images::reads_options(image), |keys| {
-            images::change_options(keys, image, &how)
-        })
     }
 
     /// Waits until every node acts on a revision that has changed layers.

@@ -7,7 +7,7 @@ use crate::context::Step;
 use crate::data::footprint::Scan;
 use crate::data::transfer::{self, Pace, Pipeline};
 use client::{IoError, Op, OpenMode};
-use meta::admin;
+use meta::admin::edit::Edit;
 use placement::{Image, PG_STRIPE_OBJECTS, Pool, key, pg_of};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -31,7 +31,7 @@ pub fn finish(cluster: &mut Cluster, id: ImageId, pace: Pace<'_>) -> Result<(), 
             (open.size_bytes == image.size_bytes).then(|| erase(cluster, &image, open, former, pace));
         cluster.close(open);
         match erased {
-            Some(Ok(())) => cluster.attempt(admin::finish_shrink(&image, revision)?)?,
+            Some(Ok(())) => cluster.edit::<()>("the image", Edit::FinishShrink { image: id, revision })?,
             // An ancestor has gone because the image was flattened.
             None | Some(Err(Error::Scan(IoError::NotFound))) => cluster.wait_for_change()?,
             Some(Err(error)) => {

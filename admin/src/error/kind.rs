@@ -60,6 +60,7 @@ pub(super) fn of(error: &Error) -> Kind {
         },
         Error::Plan(refusal) => match refusal {
             Planning::NotFound { .. } => Kind::NotFound,
+            Planning::Denied(_) => Kind::Denied,
             Planning::Exists { .. } => Kind::Exists,
             Planning::NotEmpty { .. }
             | Planning::Layers(LayerError::InUse(_) | LayerError::PoolOfParent { .. }) => Kind::InUse,
@@ -72,7 +73,7 @@ pub(super) fn of(error: &Error) -> Kind {
             Planning::Layers(LayerError::OldNode(..) | LayerError::OldSchedules(..)) => Kind::OldNode,
             Planning::Code(meta::admin::codes::CodeRefusal::OldNode(..)) => Kind::OldNode,
             Planning::Store(_) => Kind::Unreachable,
-            Planning::Damaged(_) => Kind::Failed,
+            Planning::Damaged(_) | Planning::Unreadable(_) => Kind::Failed,
             _ => Kind::Invalid,
         },
         _ => Kind::Failed,

@@ -3,26 +3,24 @@
 
 mod cost;
 
-use super::image::with_labels;
 use super::{Applied, Next, Operation, Planned, shown};
 use crate::cluster::Cluster;
-use crate::cluster::layers::and_then;
 use crate::cluster::names::new_image;
 use crate::context::{Context, Step};
-use crate::deadline::{Deadline, wall_ms};
+use crate::deadline::Deadline;
 use crate::family::Progress;
 use crate::state::ClusterState;
 use crate::units::ByteSize;
 use crate::{Error, users};
 use meta::admin::clones::{self, NewClone};
-use meta::admin::{AdminError, Keys, create_image, last_word, reads_create_image, snapshots};
+use meta::admin::edit::Edit;
+use meta::admin::{last_word, snapshots};
 use meta::problems::{Wait, wait_of};
 use placement::layers::Snapshot;
 use placement::trouble::{Job, Stall};
 use placement::{Image, Node, Pool, key};
 use std::time::Duration;
 use wire::ImageId;
-use wire::control::MetaRequest;
 
 /// Pause between two polls of a clone that is being flattened.
 const LOOK: Duration = Duration::from_millis(100);
@@ -54,13 +52,14 @@ impl Destination {
         Ok(new_image(&self.name, self.pool.as_deref())?.1)
     }
 
-    /// Makes the clone. `extend` adds to its transaction.
+    /// Makes the clone. That of a copy is flattened, and may take a temporary snapshot with it.
     fn create(
         &self,
         cluster: &mut Cluster,
         pool: String,
         snapshot: &Snapshot,
-        extend: impl Fn(&Keys, ImageId, MetaRequest) -> Result<MetaRequest, AdminError>,
+        flatten: bool,
+        remove_snapshot: bool,
     ) -> Result<Image, Error> {
         let size_bytes = self.size.map(|size| size.for_image().0);
         let new = NewClone {
@@ -70,11 +69,10 @@ impl Destination {
             pool,
             size_bytes,
         };
-        cluster.change("the list of images", &clones::reads_create(&new), |keys| {
-            let (image, creation) = clones::create(keys, &new, wall_ms())?;
-            extend(keys, image.id, with_labels(keys, image.id, &self.labels, creation)?)
-                .map(|request| (image, request))
-        })
+        cluster.edit(
+            "the list of images",
+            Edit::Clone { new, labels: self.labels.clone(), flatten, remove_snapshot },
+        )
     }
 }
 
@@ -97,7 +95,7 @@ impl Operation for Create {
 
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, subject: Self::Subject) -> Applied<Self> {
         let (snapshot, pool) = subject;
-        let image = self.to.create(cluster, pool, &snapshot, |_, _, creation| Ok(creation))?;
+        let image = self.to.create(cluster, pool, &snapshot, false, false)?;
         warn_of_fewer_copies(context, cluster, &image)?;
         let (spec, size) = (&self.snapshot, ByteSize(image.disk_bytes()).exact());
         shown(
@@ -132,8 +130,13 @@ impl Operation for Duplicate {
         let (source, named) = cluster.resolve(&self.source)?;
         let (pool, name) = (self.to.pool(cluster, &source)?, self.to.name()?);
         // A wrong name or pool is refused before the source gets a snapshot.
-        let (planned, _) =
-            create_image(&cluster.keys(&reads_create_image(name))?, &pool, name, source.size_bytes, 0)?;
+        let create = Edit::Create {
+            pool: pool.clone(),
+            name: name.to_owned(),
+            size_bytes: source.size_bytes,
+            labels: Vec::new(),
+        };
+        let planned: Image = cluster.foresee(create)?;
         let (target, layer) = (cluster.pool_of(&planned)?, named.as_ref().map(|named| named.lineage.layer));
         let plan = cost::plan(cluster, self.what(), &source, &target, |scan| scan.readable(&source, layer))?;
         if let Some(why) = plan.cost.and_then(cost::lacks).filter(|_| self.wait && !context.is_dry_run()) {
@@ -149,14 +152,7 @@ impl Operation for Duplicate {
             Some(snapshot) => snapshot,
             None => crate::data::stream::source::take_temporary(cluster, source.id, "copy")?,
         };
-        let created = to.create(cluster, pool, &snapshot, |keys, image, mut request| {
-            if is_temporary {
-                request = and_then(keys, request, |keys| {
-                    snapshots::remove(keys, source.id, snapshot.lineage.layer)
-                })?;
-            }
-            and_then(keys, request, |keys| Ok(clones::flatten(keys, image, 0)?.1))
-        });
+        let created = to.create(cluster, pool, &snapshot, true, is_temporary);
         if created.is_err()
             && is_temporary
             && let Err(error) = cluster.remove_snapshot(&snapshot)
@@ -192,6 +188,7 @@ impl Operation for Flatten {
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
         let image = cluster.image(&self.name)?;
+        cluster.check_right(Edit::Flatten { image: image.id, done_bytes: 0 })?;
         let is_clone = cluster.layers(image.id)?.is_some_and(|record| record.parent.is_some());
         // The cluster would begin only after that.
         if self.wait && is_clone && !cluster.range(placement::restored::RESTORED)?.is_empty() {
@@ -277,9 +274,7 @@ fn give_up(cluster: &mut Cluster, image: &Image) -> Result<String, Error> {
 fn stop_flattening(cluster: &mut Cluster, image: ImageId) -> Result<bool, Error> {
     let has_old_node = cluster.list::<Node>(key::NODES)?.iter().any(|node| !node.is_at_least(0, 4));
     let mut was_asked = false;
-    while cluster
-        .change("the image", &clones::reads_flatten(image), |keys| Ok(clones::cancel_flatten(keys, image)))?
-    {
+    while cluster.edit("the image", Edit::CancelFlatten { image })? {
         was_asked = true;
         if !has_old_node {
             break;
@@ -303,7 +298,7 @@ fn wait_until_flat(
         cluster.image_by_id(image.id)?;
         let Some(now) = now else { break };
         if why_look.passed() {
-            let wait = wait_of(&ClusterState::with_problems(cluster)?.view, image, Job::Flatten);
+            let wait = wait_of(&ClusterState::as_far_as_seen(cluster)?.view, image, Job::Flatten);
             match &wait {
                 Some(Wait::Stall(Stall::Full)) => return Err(Error::Full { image: image.name.clone() }),
                 Some(lost @ Wait::Stall(Stall::Lost { offset, .. })) => {

@@ -2,21 +2,20 @@
 
 use super::{Applied, Next, Operation, Outcome, Planned, done, removed, shown};
 use crate::cluster::Cluster;
-use crate::cluster::layers::and_then;
 use crate::context::{Bar, Context, Step};
 use crate::data::transfer::{self, Pace};
-use crate::deadline::{Deadline, wall_ms};
+use crate::deadline::Deadline;
 use crate::family::{Family, ShownSnapshot};
 use crate::plan::Plan;
 use crate::state::ClusterState;
 use crate::units::ByteSize;
 use crate::{Error, users};
 use client::OpenMode;
-use meta::admin::{self, AdminError, Keys, images};
+use meta::admin::edit::Edit;
+use meta::admin::images;
+use placement::layers::ImageOptions;
 use placement::{Hold, Image, ImageState, Limits, Successor, key};
 use std::time::Duration;
-use wire::ImageId;
-use wire::control::MetaRequest;
 
 /// How long `rm` erases by itself, so that the space of an ordinary image is free when it returns. The cluster does the rest.
 const ERASE_LIMIT: Duration = Duration::from_secs(5);
@@ -45,27 +44,11 @@ impl Operation for Create {
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
         let (name, size) = (&self.name, self.size.for_image());
-        let id = cluster.change("the list of images", &admin::reads_create_image(name), |keys| {
-            let (image, creation) = admin::create_image(keys, &self.pool, name, size.0, wall_ms())?;
-            Ok((image.id, with_labels(keys, image.id, &self.labels, creation)?))
-        })?;
+        let (pool, labels) = (self.pool.clone(), self.labels.clone());
+        let create = Edit::Create { pool, name: name.clone(), size_bytes: size.0, labels };
+        let Image { id, .. } = cluster.edit("the list of images", create)?;
         shown(cluster, id, format!("image {name} created: number {id}, {}", size.exact()))
     }
-}
-
-/// Adds labels to the transaction that creates an image.
-pub(super) fn with_labels(
-    keys: &Keys,
-    image: ImageId,
-    labels: &[(String, String)],
-    creation: MetaRequest,
-) -> Result<MetaRequest, AdminError> {
-    if labels.is_empty() {
-        return Ok(creation);
-    }
-    and_then(keys, creation, |keys| {
-        Ok(images::change_options(keys, image, |options| options.labels.extend(labels.to_vec()))?.1)
-    })
 }
 
 /// Gives an image another name.
@@ -83,7 +66,7 @@ impl Operation for Rename {
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        cluster.image(&self.name).map(Next::Apply)
+        cluster.image_to_change(&self.name).map(Next::Apply)
     }
 
     fn check(&self, cluster: &mut Cluster, image: &Self::Subject) -> Result<(), Error> {
@@ -93,9 +76,7 @@ impl Operation for Rename {
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
         let (id, new_name) = (image.id, cluster.name_in_pool_of(&image, &self.new_name)?);
-        cluster.apply("the image", &images::reads_rename(id, new_name), |keys| {
-            images::rename(keys, id, new_name)
-        })?;
+        cluster.edit::<()>("the image", Edit::Rename { image: id, name: new_name.to_owned() })?;
         shown(cluster, id, format!("image {} is now {new_name}", self.name))
     }
 }
@@ -119,12 +100,12 @@ impl Operation for Label {
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
-        let options = match self.set.is_empty() && self.remove.is_empty() {
+        let options: ImageOptions = match self.set.is_empty() && self.remove.is_empty() {
             true => cluster.options(image.id)?,
-            false => cluster.change_options(image.id, |options| {
-                options.labels.retain(|key, _| !self.remove.contains(key));
-                options.labels.extend(self.set.clone());
-            })?,
+            false => cluster.edit(
+                "the image",
+                Edit::Label { image: image.id, set: self.set.clone(), remove: self.remove.clone() },
+            )?,
         };
         let lines: Vec<String> = options.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
         Ok(Outcome::new(options.labels, lines.join("\n")))
@@ -152,16 +133,14 @@ impl Operation for Limit {
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
-        let image =
-            cluster.change("the image", &[key::image_name(&image.name), key::image(image.id)], |keys| {
-                let was = keys.get::<Image>(&key::image(image.id))?.map_or(image.limits, |now| now.limits);
-                let limits = Limits {
-                    iops: self.iops.unwrap_or(was.iops),
-                    bytes_per_second: self.bandwidth.map_or(was.bytes_per_second, |bandwidth| bandwidth.0),
-                    burst_s: self.burst.unwrap_or(was.burst_s),
-                };
-                admin::limit_image(keys, &image.name, limits)
-            })?;
+        let limit = Edit::Limit {
+            image: image.id,
+            name: image.name,
+            iops: self.iops,
+            bytes_per_second: self.bandwidth.map(|bandwidth| bandwidth.0),
+            burst_s: self.burst,
+        };
+        let image: Image = cluster.edit("the image", limit)?;
         done(format!("image {}: {}", self.name, in_words(&image.limits)))
     }
 }
@@ -198,7 +177,7 @@ impl Operation for Admit {
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        cluster.image(&self.name).map(Next::Apply)
+        cluster.image_to_change(&self.name).map(Next::Apply)
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
@@ -211,7 +190,7 @@ impl Operation for Admit {
             until_ms: now.date_ms.saturating_add(lasts_ms),
             lasts_ms: now.counts_down.then_some(lasts_ms),
         };
-        cluster.txn(Vec::new(), vec![admin::put(key::successor(image.id), &successor)?])?;
+        cluster.edit::<()>("the image", Edit::Admit { image: image.id, successor })?;
         done(match holder.map(|holder| holder.program.host) {
             Some(now) => {
                 format!("{}: host {host} has it with its first write there, and until then {now}", image.name)
@@ -235,7 +214,7 @@ impl Operation for Remove {
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
         let name = &self.name;
-        let image = cluster.image(name)?;
+        let image = cluster.image_to_change(name)?;
         let effect =
             format!("all of its {} are destroyed at once; that cannot be undone", ByteSize(image.size_bytes));
         let mut plan = Plan::new(format!("remove image {name}"), effect);
@@ -271,9 +250,9 @@ impl Operation for Remove {
     }
 }
 
-/// Removes an image; whether all of its data is erased already.
+/// Removes an image; whether all of its data is erased already. A restricted key leaves that to the cluster.
 pub(super) fn erase(cluster: &mut Cluster, image: &Image, pace: Pace<'_>) -> Result<bool, Error> {
-    if image.state() == ImageState::Damaged {
+    if image.state() == ImageState::Damaged || cluster.is_restricted()? {
         return cluster.forget_image(image).map(|()| false);
     }
     let open = cluster.open_exactly(image, OpenMode::Removal)?;

@@ -12,6 +12,7 @@ use crate::formats::{Format, HEAD_BYTES, VHD_FOOTER_BYTES};
 use crate::units::ByteSize;
 use crate::{Error, users};
 use client::OpenMode;
+use meta::admin::edit::Edit;
 use meta::admin::last_word;
 use placement::{Image, ImageState};
 use std::fs::{File, OpenOptions};
@@ -52,7 +53,9 @@ impl Operation for Import {
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
         let (pool, name) = new_image(&self.name, self.pool.as_deref())?;
         // Refuses an image of that name in another pool.
-        receive::existing(cluster, &self.name)?;
+        if let Some(image) = receive::existing(cluster, &self.name)? {
+            cluster.check_right(Edit::Nothing { image: image.id })?;
+        }
         Ok(Next::Apply(Self { name: name.to_owned(), pool: pool.map(str::to_owned), ..self.clone() }))
     }
 

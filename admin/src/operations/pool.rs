@@ -12,6 +12,7 @@ use meta::admin::{self, PoolSpec, last_word};
 use meta::space::PoolSpace;
 use placement::{FailureDomain, PlacementError, Pool};
 use serde::Serialize;
+use wire::access::KeyRole;
 use wire::shard::Code;
 
 /// A pool with what it survives.
@@ -23,13 +24,17 @@ pub struct Listed {
     pub pool: Pool,
     #[serde(flatten)]
     protection: Protection,
-    /// Its space, unless it is new.
+    /// Its space, unless it is new or the key is a user's.
     #[serde(flatten)]
     pub space: Option<PoolSpace>,
 }
 
 /// All pools.
 pub fn list(cluster: &mut Cluster) -> Result<Vec<Listed>, Error> {
+    if cluster.rights()?.role == KeyRole::User {
+        let listed = |pool| Listed { protection: Protection::of(&pool), pool, space: None };
+        return Ok(cluster.pools()?.into_iter().map(listed).collect());
+    }
     let ClusterState { view, reports, .. } = ClusterState::read(cluster)?;
     let all = view.pools().values().cloned().zip(PoolSpace::of_all(&view, &reports).into_values());
     Ok(all

@@ -7,11 +7,12 @@ use crate::data::transfer::Pace;
 use crate::plan::Plan;
 use crate::units::{ByteSize, SizeError};
 use crate::{Error, users};
-use meta::admin::{self, AdminError, Keys};
+use meta::admin::AdminError;
+use meta::admin::edit::Edit;
+
 use placement::{Hold, Image, key};
 use serde::Serialize;
 use std::str::FromStr;
-use wire::control::MetaRequest;
 
 /// A size, or a change of one.
 #[derive(Clone, Copy, Debug)]
@@ -75,26 +76,15 @@ pub struct Resized {
     pub done: String,
 }
 
-fn reads(image: &Image) -> [String; 3] {
-    [key::image_name(&image.name), key::image(image.id), key::generation(image.id)]
-}
-
 /// What is destroyed.
 fn cut(image: &Image, size: ByteSize) -> ByteSize {
     ByteSize(image.size_bytes.saturating_sub(size.in_blocks().0))
 }
 
 impl Resize {
-    fn transaction(
-        &self,
-        keys: &Keys,
-        image: &Image,
-        size: ByteSize,
-    ) -> Result<(Image, MetaRequest), AdminError> {
-        let (resized, request) = admin::resize_image(keys, &image.name, size.0, self.shrink)?;
-        // With `force` its users are meant to continue.
-        let fences = resized.size_bytes < image.size_bytes && !self.force;
-        Ok((resized, if fences { admin::generations::raise(keys, image.id, request)? } else { request }))
+    fn edit(&self, image: &Image, size: ByteSize) -> Edit {
+        let Self { shrink, force, .. } = *self;
+        Edit::Resize { image: image.id, name: image.name.clone(), size_bytes: size.0, shrink, force }
     }
 }
 
@@ -104,9 +94,9 @@ impl Operation for Resize {
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
         let image = cluster.image(&self.name)?;
         let size = self.size.of(&image)?;
-        match self.transaction(&cluster.keys(&reads(&image))?, &image, size) {
-            Ok(_) | Err(AdminError::Shrinking { .. }) => {}
-            Err(error) => return Err(error.into()),
+        match cluster.foresee::<Image>(self.edit(&image, size)) {
+            Ok(_) | Err(Error::Plan(AdminError::Shrinking { .. })) => {}
+            Err(error) => return Err(error),
         }
         let effect = match cut(&image, size) {
             ByteSize(0) if !context.is_dry_run() => return Ok(Next::Apply((image, size))),
@@ -127,8 +117,7 @@ impl Operation for Resize {
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, subject: Self::Subject) -> Applied<Self> {
         let (image, size) = subject;
         finish_shrink(context, cluster, &image)?;
-        let resized =
-            cluster.change("the image", &reads(&image), |keys| self.transaction(keys, &image, size))?;
+        let resized: Image = cluster.edit("the image", self.edit(&image, size))?;
         finish_shrink(context, cluster, &image)?;
         let disk_bytes = ByteSize(resized.disk_bytes());
         if disk_bytes.0 > image.disk_bytes() && context.has_reader() {

@@ -8,8 +8,9 @@ use crate::family::{Family, Period, ShownSnapshot};
 use crate::plan::Plan;
 use crate::units::{ByteSize, TimeOfDay};
 use crate::{Error, users};
-use meta::admin::snapshots::{self, LayerError};
-use meta::admin::{AdminError, generations, some_of};
+use meta::admin::edit::Edit;
+use meta::admin::snapshots::LayerError;
+use meta::admin::{AdminError, some_of};
 use meta::date::date;
 use placement::layers::Snapshot;
 use placement::{Hold, Image, key};
@@ -90,6 +91,10 @@ impl Operation for Remove {
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
         let (going, what) = self.which.find(cluster)?;
+        for snapshot in &going {
+            cluster
+                .check_right(Edit::RemoveSnapshot { image: snapshot.image, layer: snapshot.lineage.layer })?;
+        }
         let family = Family::read(cluster)?;
         // An import that is in progress needs them to continue, or to be undone.
         let mut images = going.iter().filter_map(|snapshot| family.images.get(&snapshot.image));
@@ -138,7 +143,9 @@ impl Operation for Rename {
     type Subject = (Image, Snapshot);
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        cluster.snapshot(&self.snapshot).map(Next::Apply)
+        let (image, snapshot) = cluster.snapshot(&self.snapshot)?;
+        cluster.check_right(Edit::Nothing { image: image.id })?;
+        Ok(Next::Apply((image, snapshot)))
     }
 
     fn check(&self, cluster: &mut Cluster, (_, snapshot): &Self::Subject) -> Result<(), Error> {
@@ -150,9 +157,8 @@ impl Operation for Rename {
         let (image, snapshot) = subject;
         let (id, layer, name) =
             (image.id, snapshot.lineage.layer, cluster.snapshot_name_in(&image, &self.new_name)?);
-        let renamed = cluster.change("the snapshot", &snapshots::reads_rename(id, layer, name), |keys| {
-            snapshots::rename(keys, id, layer, name)
-        })?;
+        let renamed =
+            cluster.edit("the snapshot", Edit::RenameSnapshot { image: id, layer, name: name.to_owned() })?;
         let shown = Family::read(cluster)?.show(&renamed);
         let kept = if snapshot.period_s.is_some() { "; its schedule will not remove it" } else { "" };
         let text = format!("snapshot {} is now {}{kept}", self.snapshot, shown.spec());
@@ -178,9 +184,7 @@ impl Operation for Protect {
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, snapshot: Snapshot) -> Applied<Self> {
         let (image, layer, protected) = (snapshot.image, snapshot.lineage.layer, self.protected);
-        cluster.apply("the snapshot", &snapshots::reads(image, layer), |keys| {
-            snapshots::protect(keys, image, layer, protected)
-        })?;
+        cluster.edit::<()>("the snapshot", Edit::Protect { image, layer, protected })?;
         let text = format!(
             "snapshot {} is {}",
             self.snapshot,
@@ -205,6 +209,7 @@ impl Operation for RollBack {
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
         let spec = &self.snapshot;
         let (image, snapshot) = cluster.snapshot(spec)?;
+        cluster.check_right(Edit::Nothing { image: image.id })?;
         let effect = format!(
             "it becomes what it was at {}; data that no snapshot has is destroyed",
             date(snapshot.created_ms)
@@ -232,9 +237,7 @@ impl Operation for RollBack {
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> Applied<Self> {
         let (Image { id, name, .. }, layer) = (subject.0, subject.1.lineage.layer);
-        cluster.apply("the image", &snapshots::reads(id, layer), |keys| {
-            generations::roll_back(keys, id, layer, self.force)
-        })?;
+        cluster.edit::<()>("the image", Edit::RollBack { image: id, layer, force: self.force })?;
         cluster.settle(cluster.committed())?;
         shown(cluster, id, format!("image {name} rolled back to {}", self.snapshot))
     }
@@ -271,13 +274,12 @@ impl Operation for Schedule {
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
-        let options = match self.periods.is_empty() && self.at.is_none() {
-            _ if self.off => cluster.change_options(image.id, |options| options.schedule.clear())?,
+        let (periods, at_s) = (Vec::from_iter(self.periods.clone()), self.at.map(|at| at.0));
+        let options = match periods.is_empty() && at_s.is_none() && !self.off {
             true => cluster.options(image.id)?,
-            false => cluster.change_options(image.id, |options| {
-                options.schedule.extend(&self.periods);
-                options.at_s = self.at.map(|at| at.0).or(options.at_s);
-            })?,
+            false => {
+                cluster.edit("the image", Edit::Schedule { image: image.id, periods, at_s, off: self.off })?
+            }
         };
         if self.at.is_some() && options.schedule.is_empty() {
             let why = "it has no schedule: add a period, like --daily 7";

@@ -7,10 +7,12 @@ use crate::family::{Family, ShownImage};
 use crate::plan::Plan;
 use crate::units::End;
 use crate::{Error, users};
-use meta::admin::{images, some_of};
+use meta::admin::edit::Edit;
+use meta::admin::some_of;
 use meta::date::date;
 use placement::layers::TRASH;
 use placement::{Image, ImageState};
+use wire::access::Right;
 
 /// Moves an image to the trash.
 #[derive(Debug)]
@@ -27,7 +29,7 @@ impl Operation for Move {
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        cluster.image(&self.name).map(Next::Apply)
+        cluster.image_to_change(&self.name).map(Next::Apply)
     }
 
     fn check(&self, cluster: &mut Cluster, image: &Self::Subject) -> Result<(), Error> {
@@ -37,9 +39,7 @@ impl Operation for Move {
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
         let (name, id, (since_ms, expires_ms)) = (&self.name, image.id, self.expires.span(cluster.clock()?)?);
-        cluster.apply("the image", &images::reads_remove(id), |keys| {
-            images::trash(keys, id, since_ms, expires_ms)
-        })?;
+        cluster.edit::<()>("the image", Edit::Trash { image: id, since_ms, expires_ms })?;
         let until = expires_ms.map(|ms| format!(" until {}", date(ms))).unwrap_or_default();
         let text = format!(
             "image {name} is in the trash{until}: `drystone trash restore {TRASH}{id}` brings it back"
@@ -67,8 +67,7 @@ impl Operation for Restore {
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, entry: ShownImage) -> Applied<Self> {
         let (id, name) = (entry.image.id, self.name.as_deref().unwrap_or(former_name(&entry)));
         let name = cluster.name_in_pool_of(&entry.image, name)?;
-        cluster
-            .apply("the image", &images::reads_rename(id, name), |keys| images::restore(keys, id, name))?;
+        cluster.edit::<()>("the image", Edit::Restore { image: id, name: name.to_owned() })?;
         shown(cluster, id, format!("image {name} restored"))
     }
 }
@@ -84,9 +83,11 @@ impl Operation for Purge {
     type Subject = (Vec<ShownImage>, usize);
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        let (rights, mut own) = (cluster.rights()?, entries(cluster)?);
+        own.retain(|entry| rights.to_image(&entry.pool_name, former_name(entry)) == Right::Write);
         // Only the leader knows when an entry has expired, and removes it then.
         let (going, kept): (Vec<_>, Vec<_>) =
-            entries(cluster)?.into_iter().partition(|entry| self.all || expires_ms(entry).is_none());
+            own.into_iter().partition(|entry| self.all || expires_ms(entry).is_none());
         let effect =
             format!("these are destroyed with their snapshots; that cannot be undone: {}", names(&going));
         Ok(Next::Ask((going, kept.len()), Plan::new("empty the trash".into(), effect)))

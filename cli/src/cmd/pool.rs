@@ -2,7 +2,7 @@
 
 use super::Global;
 use crate::consent::Consent;
-use crate::output::Table;
+use crate::output::{Table, or_dash};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::operations::pool::{self, Change, Create, Remove, interval};
@@ -205,9 +205,9 @@ fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
         .with("DOMAIN", |one| format!("{:?}", one.pool.failure_domain).to_lowercase())
         .with("LIGHT SCRUB", |one| interval(one.pool.scrub.light_secs))
         .with("DEEP SCRUB", |one| interval(one.pool.scrub.deep_secs))
-        .with(">USED", |one| ByteSize(one.space.unwrap_or_default().used_bytes))
-        .with(">CAPACITY", |one| ByteSize(one.space.unwrap_or_default().capacity_bytes))
-        .with(">PROVISIONED", |one| ByteSize(one.space.unwrap_or_default().provisioned_bytes))
+        .with(">USED", |one| or_dash(one.space.map(|space| ByteSize(space.used_bytes))))
+        .with(">CAPACITY", |one| or_dash(one.space.map(|space| ByteSize(space.capacity_bytes))))
+        .with(">PROVISIONED", |one| or_dash(one.space.map(|space| ByteSize(space.provisioned_bytes))))
         .with("STATE", |one| if one.pool.removing { "removing" } else { "ready" });
     global.either(&pools, &table.text())
 }

@@ -266,6 +266,12 @@ impl Client {
         self.core.service().is_busy()
     }
 
+    /// Its session, whose number is also that of its lease.
+    #[doc(hidden)]
+    pub fn session(&self) -> wire::SessionId {
+        self.core.service().session()
+    }
+
     /// Numbers since the start.
     pub fn counters(&self) -> Counters {
         self.core.service().counters()

@@ -13,7 +13,7 @@ use crate::data::transfer::Pace;
 use crate::error::StreamError;
 use crate::{Error, Failure as _, Kind, users};
 use client::OpenMode;
-use meta::admin::backups;
+use meta::admin::edit::Edit;
 use placement::ImageState;
 use placement::layers::{Receiving, Snapshot, Stage};
 use serde::{Deserialize, Serialize};
@@ -220,9 +220,8 @@ impl Receiver<'_> {
         going.retain(|snapshot| !snapshot.hidden && ids.contains(&identity(own, snapshot)));
         let mut gone = Vec::new();
         for snapshot in users::unread(cluster, going)? {
-            let layer = snapshot.lineage.layer;
-            let reads = backups::reads_prune(image, layer);
-            if cluster.change("the snapshot", &reads, |keys| backups::prune(keys, image, layer, source))? {
+            let prune = Edit::Prune { image, layer: snapshot.lineage.layer, source: source.clone() };
+            if cluster.edit("the snapshot", prune)? {
                 gone.push(snapshot.name);
             }
         }

@@ -17,23 +17,22 @@ use crate::context::Unattended;
 use crate::data::transfer::Pace;
 use crate::deadline::Deadline;
 use crate::error::StreamError;
-use crate::system::random_u128;
 use crate::words::dated_name;
 use crate::{Error, users};
+use client::OpenMode;
 use meta::admin::AdminError;
+use meta::admin::edit::{Edit, Purpose, sending_key};
 use placement::Image;
-use placement::layers::{Snapshot, key_of};
+use placement::layers::Snapshot;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use wire::control::{Compare, MetaReply, MetaRequest, Write};
-use wire::{ClusterId, ImageId, Revision};
+use wire::control::MetaRequest;
+use wire::{ClusterId, ImageId};
 
 /// By how much the clocks of the two clusters may differ before a snapshot's time is not trusted, in milliseconds.
 const CLOCKS_APART_MAX_MS: u64 = 15 * 60_000;
-/// Prefix of the keys that say who sends an image where. Each is bound to that command's lease.
-const SENDING: &str = "/sending/";
-/// How long that lease outlives a killed command, in milliseconds.
+/// How long the turn of a killed command outlives it, in milliseconds.
 const LEASE_MS: u64 = 3_000;
 /// How long a run waits for another one: longer than that.
 const TURN_LIMIT: Duration = Duration::from_millis(2 * LEASE_MS);
@@ -94,6 +93,10 @@ pub struct Report {
 /// Brings the target up to date.
 pub(crate) fn replicate(cluster: &mut Cluster, job: &Job, pace: Pace<'_>) -> Result<Report, Error> {
     let (image, named) = cluster.resolve(&job.spec)?;
+    if named.is_none() && cluster.is_restricted()? {
+        // What the key cannot read gets no snapshot.
+        cluster.open_exactly(&image, OpenMode::ReadOnly).map(|open| cluster.close(open))?;
+    }
     let mut remote = Remote::start(&cluster.contact, &job.route, job.timeout, pace.stop)?;
     let report = Run::begin(cluster, &mut remote, job, image, pace).and_then(|run| run.all(named));
     report.map_err(|error| remote.fail(error))
@@ -113,18 +116,17 @@ fn take_turn(contact: &Contact, image: ImageId, target: &str) -> Result<Backgrou
         }
     }
     let (contact, pause) = (contact.clone(), Duration::from_millis(LEASE_MS / 10));
-    let key = format!("{}/{:08x}", key_of(SENDING, image), wire::block_crc(target.as_bytes()));
+    let (key, target) = (sending_key(image, target), target.to_owned());
     let begin = move || {
-        let mut lease = Lease(contact.connect()?, random_u128()? as u64 | 1);
-        let value =
-            serde_json::json!(format!("process {} on {}", std::process::id(), crate::system::host_name()))
-                .to_string();
+        let cluster = contact.connect()?;
+        let number = cluster.own_lease();
+        let process = format!("process {} on {}", std::process::id(), crate::system::host_name());
+        let (mut lease, take) =
+            (Lease(cluster, number), Edit::TakeTurn { image, target, process, lease: number });
         let deadline = Deadline::after(TURN_LIMIT);
         loop {
             lease.renew()?;
-            let free = Compare::ModRevision { key: key.clone(), revision: Revision(0) };
-            let put = Write::Put { key: key.clone(), value: value.clone(), lease: Some(lease.1) };
-            if let MetaReply::Applied { .. } = lease.0.txn(vec![free], vec![put])? {
+            if lease.0.edit("the image", take.clone())? {
                 return Ok(lease);
             }
             if deadline.passed()
@@ -314,9 +316,8 @@ impl<'a> Run<'a> {
                     ..Snapshot::default()
                 });
             }
-            let mark =
-                |snapshot: &mut Snapshot| (snapshot.sent_to, snapshot.undated) = (sent_to.clone(), undated);
-            match take_marked(self.cluster, image, name.clone(), now_ms, mark) {
+            let purpose = Purpose::Send { target: self.target.clone(), undated };
+            match take_marked(self.cluster, image, name.clone(), now_ms, purpose) {
                 // A run for another target has begun in the same second.
                 Err(Error::Plan(AdminError::Exists { .. })) => taken.insert(name),
                 result => return result,

@@ -14,7 +14,7 @@ use crate::system::random_u128;
 use crate::users::{self, Asked};
 use crate::words::dated_name;
 use client::OpenMode;
-use meta::admin::snapshots::{self, NewSnapshot};
+use meta::admin::edit::{Edit, Purpose};
 use placement::layers::{self, Snapshot};
 use placement::{Access, Hold, Image, key};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -31,19 +31,16 @@ pub fn take_marked(
     cluster: &mut Cluster,
     image: ImageId,
     name: String,
-    now_ms: u64,
-    mark: impl Fn(&mut Snapshot),
+    created_ms: u64,
+    purpose: Purpose,
 ) -> Result<Snapshot, Error> {
-    let new = NewSnapshot { image, name, period_s: None };
-    let reads = snapshots::reads_create(std::slice::from_ref(&new));
-    let taken =
-        cluster.change("the image", &reads, |keys| snapshots::create_marked(keys, &new, now_ms, &mark))?;
+    let taken = cluster.edit("the image", Edit::SnapshotFor { image, name, created_ms, purpose })?;
     cluster.settle(cluster.committed()).map(|()| taken)
 }
 
 /// Takes a snapshot for this command alone. The cluster removes it if the command does not.
 pub fn take_temporary(cluster: &mut Cluster, image: ImageId, purpose: &str) -> Result<Snapshot, Error> {
-    take_marked(cluster, image, temporary_name(purpose)?, wall_ms(), |snapshot| snapshot.temporary = true)
+    take_marked(cluster, image, temporary_name(purpose)?, wall_ms(), Purpose::Temporary)
 }
 
 pub(super) fn temporary_name(purpose: &str) -> Result<String, Error> {
@@ -154,7 +151,8 @@ impl Source {
             return Ok(live);
         }
         let hold = hold_number(cluster, image.id)?;
-        let is_first = cluster.range_part(layers::LAYERS)?.0.is_empty();
+        // A cluster with keys cannot go back that far anyway.
+        let is_first = !cluster.is_restricted()? && cluster.range_part(layers::LAYERS)?.0.is_empty();
         let by_choice = is_first && Written::ask(cluster, image.id)? < Written::Perhaps;
         let why_not = if by_choice {
             "nobody writes it, and the cluster's first snapshot rules out a downgrade below 0.3.0".to_owned()

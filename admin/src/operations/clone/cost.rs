@@ -29,7 +29,7 @@ pub(super) fn plan(
         Err(Error::Scan(IoError::TimedOut | IoError::NotFound | IoError::Invalid)) => None,
         masks => masks?.map(|masks| masks.into_values().map(bytes_of).sum::<u64>()),
     };
-    let ClusterState { view, reports, .. } = &ClusterState::with_problems(cluster)?;
+    let ClusterState { view, reports, .. } = &ClusterState::as_far_as_seen(cluster)?;
     let slices = reports.0.values().flat_map(|stats| &stats.slices);
     let slices = slices.filter_map(|(slice, stat)| Some((slice.parse().ok()?, stat)));
     let fits_bytes = available_below(view.settings().backfillfull_percent, view, pool, slices);

@@ -172,7 +172,7 @@ struct Counted {
     about: ShownSnapshot,
     /// What neither the image nor another snapshot has.
     unique_bytes: Option<u64>,
-    /// The same, or 0 while clones need it.
+    /// The same, or 0 while clones need it. A key that may not see every clone cannot tell.
     frees_bytes: Option<u64>,
 }
 
@@ -187,10 +187,13 @@ pub(super) fn info(global: &Global, cluster: &mut Cluster, name: &str, args: &As
         .transpose();
     let (space, space_error) =
         counted.map_or_else(|error| (None, Some(error.to_string())), |space| (space, None));
+    let sees_all_clones = cluster.sees_all_images()?;
     let count = |snapshot: &Snapshot| {
         let about = family.as_ref()?.show(snapshot);
         let unique_bytes = space.as_ref().map(|space| space.by_snapshot.get(&about.id).copied().unwrap_or(0));
-        let frees_bytes = unique_bytes.map(|bytes| if about.clones.is_empty() { bytes } else { 0 });
+        let frees_bytes = unique_bytes.and_then(|bytes| {
+            if about.clones.is_empty() { sees_all_clones.then_some(bytes) } else { Some(0) }
+        });
         Some(Counted { about, unique_bytes, frees_bytes })
     };
     let (snapshot, snapshots) = (named.as_ref().and_then(count), all.iter().filter_map(count).collect());
