@@ -92,7 +92,13 @@ impl Contact {
         hosting.transport = self.transport.unwrap_or(hosting.transport);
         let client = Client::with_key(addresses, options, hosting, self.key.clone())
             .map_err(|error| Error::Client(error.to_string()))?;
-        Ok(Cluster { contact: self.clone(), client, watching: false, was_answered: false, committed: Revision(0) })
+        Ok(Cluster {
+            contact: self.clone(),
+            client,
+            watching: false,
+            was_answered: false,
+            committed: Revision(0),
+        })
     }
 }
 

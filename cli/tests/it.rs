@@ -42,6 +42,7 @@ mod put_back;
 mod recount;
 mod released;
 mod rescue;
+mod rights;
 mod rooms;
 mod scrub;
 mod settings;
