@@ -112,7 +112,7 @@ impl Server {
         let peer = &session.accepted;
         let (sight, own_lease) = (Sight::of(peer, scene.view), peer.session().0);
         let rights = if let Caller::Key(key) = peer.caller() { Some(&key.rights) } else { None };
-        let holds_images = rights.is_some_and(|rights| rights.role == KeyRole::User && !rights.read_only);
+        let has_lease = rights.is_some_and(|rights| rights.role == KeyRole::User);
         match (&request, sight, rights) {
             (_, Some(Sight::Node), _) => Next::Ask(request, Then::Pass),
             (MetaRequest::Range { prefix, .. }, ..) if prefix == ASK_SECRETS => {
@@ -164,7 +164,7 @@ impl Server {
                 | MetaRequest::LeaseRevoke { lease },
                 None,
                 _,
-            ) if holds_images && *lease == own_lease => Next::Ask(request, Then::Pass),
+            ) if has_lease && *lease == own_lease => Next::Ask(request, Then::Pass),
             (_, Some(_), _) | (MetaRequest::Voters, ..) => Next::Ask(request, Then::Pass),
             _ => Next::Deny,
         }
