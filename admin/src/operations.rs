@@ -165,7 +165,8 @@ pub enum Need {
 }
 
 impl Need {
-    fn check(self, cluster: &mut Cluster) -> Result<(), Error> {
+    /// Refuses a key that is less.
+    pub fn check(self, cluster: &mut Cluster) -> Result<(), Error> {
         let rights = cluster.rights()?;
         let why = match (self, rights.role) {
             (_, KeyRole::Admin) | (Self::Anyone, _) | (Self::Reader, KeyRole::User) => return Ok(()),

@@ -379,6 +379,9 @@ fn a_user_sees_only_its_part_and_sends_no_transaction() {
         own.fails(line, "denied");
         monitor.ok(line);
     }
+    for holder in [&own, &monitor] {
+        holder.fails("meta backup -", "denied");
+    }
     assert_eq!(monitor.json("image ls").as_array().unwrap().len(), 3);
     assert_eq!(monitor.connect().range("/keys/").unwrap(), []);
 }

@@ -19,7 +19,10 @@ pub struct BackupArgs {
 
 /// Runs the command.
 pub fn run(global: &Global, args: &BackupArgs) -> Result<(), Error> {
-    let (revision, items) = global.connect()?.copy_of("/")?;
+    let mut cluster = global.connect()?;
+    // Any other key sees only a part.
+    admin::operations::Need::Administrator.check(&mut cluster)?;
+    let (revision, items) = cluster.copy_of("/")?;
     let missing = || admin::Error::not_found("key", key::CLUSTER);
     let backup = Backup::of(&MetaCopy { revision, items }, wall_ms()).ok_or_else(missing)?;
     let text = backup.encode();
