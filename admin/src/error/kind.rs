@@ -61,6 +61,7 @@ pub(super) fn of(error: &Error) -> Kind {
         },
         Error::Plan(refusal) => match refusal {
             Planning::NotFound { .. } => Kind::NotFound,
+            Planning::Denied(_) => Kind::Denied,
             Planning::Exists { .. } => Kind::Exists,
             Planning::NotEmpty { .. }
             | Planning::Layers(LayerError::InUse(_) | LayerError::PoolOfParent { .. }) => Kind::InUse,
@@ -77,7 +78,7 @@ pub(super) fn of(error: &Error) -> Kind {
             Planning::Access(AccessRefusal::OldNodes(_)) => Kind::OldNode,
             Planning::Access(AccessRefusal::TooManyKeys) => Kind::Full,
             Planning::Store(_) => Kind::Unreachable,
-            Planning::Damaged(_) => Kind::Failed,
+            Planning::Damaged(_) | Planning::Unreadable(_) => Kind::Failed,
             _ => Kind::Invalid,
         },
         _ => Kind::Failed,
