@@ -195,7 +195,7 @@ nightly-seeds: conformance
 	$(BUILT)/sim --scenario ways-back --seeds 200
 nightly-coded: tools-chaos everything
 	$(BUILT)/sim --coded --for 900
-	$(BUILT)/sim --coded --scenario cluster --focus contests --for 240
+	$(BUILT)/sim --coded --scenario cluster --focus divergences --for 240
 	$(BUILT)/sim --coded --scenario cluster --focus positions --for 120
 	$(BUILT)/sim --coded --over-tolerance --for 240
 	$(BUILT)/sim --coded --scenario layers --for 300

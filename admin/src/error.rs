@@ -326,6 +326,7 @@ impl Failure for Error {
                 format!("`drystone trash restore {entry}` brings it back; as {entry} it can also be exported or cloned")
             }
             Self::Plan(meta::admin::AdminError::NotEmpty { .. }) => "`drystone image ls --all` shows them, with those in the trash".into(),
+            Self::Plan(meta::admin::AdminError::Shrinks { .. }) => "--shrink allows a smaller size".into(),
             Self::NoRoom { .. } => "see `drystone explain full`".into(),
             Self::Full { .. } => "see `drystone explain full`; the cluster continues when there is room".into(),
             Self::ImageIo { cause: Some(cause), .. } | Self::Scan(cause) => image_hint(*cause)?.into(),

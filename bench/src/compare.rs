@@ -24,7 +24,7 @@ const FIGURES: [(&str, Figure); 4] = [
 /// Measures and prints; returns the same for programs.
 pub fn run(args: &Args, rows: &[&Row], runs: usize, seconds: u32) -> Result<Map<String, Value>, Error> {
     if rows.is_empty() {
-        return Err(Error::NotFound { kind: "row to compare", name: args.only.clone().unwrap_or_default() });
+        return Err(Error::NotFound { kind: "row to compare", name: args.only.join(",") });
     }
     let start = |build| Setting::of(&build, &args.dir, Shape::usual(EACH_IMAGE_BYTES));
     let former = args.against.clone().map(Build).map(start).transpose()?;

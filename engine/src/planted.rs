@@ -82,7 +82,7 @@ pub enum Bug {
     /// Nothing is compacted after a snapshot's removal.
     RemovalFreesNothing,
     /// An image scan of a snapshot shows changes that a failover can still undo.
-    SurveyShowsUnconfirmed,
+    ScanShowsUnconfirmed,
     /// A discard makes a new object of whiteouts although a copy lies on a full slice.
     WhiteoutsIgnoreFull,
     /// An object stays when its last block is discarded.
@@ -178,7 +178,7 @@ impl Bug {
             Self::PartialReferralDropped,
             Self::DiffMissesDiscards,
             Self::RemovalFreesNothing,
-            Self::SurveyShowsUnconfirmed,
+            Self::ScanShowsUnconfirmed,
             Self::WhiteoutsIgnoreFull,
             Self::EmptyObjectsStay,
             Self::NearReadUnfenced,
@@ -249,7 +249,7 @@ impl Bug {
             Self::PartialReferralDropped => "layers-partial-referral-dropped",
             Self::DiffMissesDiscards => "layers-diff-misses-discards",
             Self::RemovalFreesNothing => "layers-removal-frees-nothing",
-            Self::SurveyShowsUnconfirmed => "layers-survey-shows-unconfirmed",
+            Self::ScanShowsUnconfirmed => "layers-scan-shows-unconfirmed",
             Self::WhiteoutsIgnoreFull => "full-whiteouts-admitted",
             Self::EmptyObjectsStay => "full-empty-objects-stay",
             Self::NearReadUnfenced => "near-read-unfenced",

@@ -96,7 +96,7 @@ pub fn add(
         return Ok(None);
     }
     let id = cluster.id()?;
-    let superblock = ready_disk(cluster, &path, args, id, node)?;
+    let superblock = ready_disk(cluster, &path, args, id, node).map_err(Error::of_new_disk)?;
     take_up(cluster, node, superblock.disk, &path)?;
     Ok(Some(format!(
         "disk {} on {} serves on node {node} and is being filled. {}",
@@ -151,7 +151,7 @@ pub fn replace(
     args.file.make(&args.disk)?;
     let existing = if args.overwrite { Existing::Overwrite } else { Existing::Keep };
     let (Prepared::Fresh(new) | Prepared::Already(new)) =
-        disks::prepare(&args.disk, id, Some(old.node), slices, existing)?;
+        disks::prepare(&args.disk, id, Some(old.node), slices, existing).map_err(Error::of_new_disk)?;
     if new.disk == old.disk.uuid {
         return Err(Error::refused("replace a disk by itself", "--overwrite prepares it again"));
     }

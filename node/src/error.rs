@@ -27,6 +27,14 @@ pub enum Error {
         /// What is wrong with it.
         problem: DiskProblem,
     },
+    /// A disk that is to be added holds something else.
+    #[error("{path}: {problem}")]
+    Occupied {
+        /// The disk.
+        path: PathBuf,
+        /// What is on it.
+        problem: DiskProblem,
+    },
     /// A file is no backup of the metadata, or not a whole one.
     #[error("cannot restore {path}: {problem}")]
     Backup {
@@ -63,6 +71,23 @@ impl Error {
         admin::Error::refused(what, why).into()
     }
 
+    /// The same error of a disk that is to be added, where `--overwrite` is the way out.
+    pub(crate) fn of_new_disk(self) -> Self {
+        use DiskProblem::{Foreign, OtherCluster, OtherGroup, Overwritten, Prepared};
+        match self {
+            Self::Disk {
+                path,
+                problem:
+                    problem @ (Foreign { .. }
+                    | Prepared { .. }
+                    | Overwritten { .. }
+                    | OtherCluster { .. }
+                    | OtherGroup { .. }),
+            } => Self::Occupied { path, problem },
+            other => other,
+        }
+    }
+
     /// See [`admin::Error::Io`].
     pub fn io(what: impl Into<String>, source: std::io::Error) -> Self {
         admin::Error::io(what, source).into()
@@ -90,6 +115,9 @@ impl Failure for Error {
                 "each node keeps copies of its own in `backups`, in its data_dir; `drystone meta rebuild` needs none".into()
             }
             Self::Disk { path, problem } => problem.hint(&shell_word(path))?,
+            Self::Occupied { .. } => {
+                "`lsblk -f` says more. If it is the right disk, --overwrite destroys what is on it".into()
+            }
             Self::Damaged { .. } => {
                 "the other copies hold the data: with the node stopped, `drystone disk check --repair` repairs \
                  what is safe to repair"

@@ -45,7 +45,7 @@ pub enum Focus {
     /// Changes that some members get late, while clients on their hosts read from them.
     Uneven,
     /// Primaries of a coded pool that die in the middle of a change, and their successors too.
-    Contests,
+    Divergences,
     /// Nodes that die while positions of a coded pool have two holders.
     Positions,
     /// Operations across the shards of one object, some of whose members hear late of changes.
@@ -148,7 +148,7 @@ impl Options {
                     (50 * MS, 50 * MS, 6 * SEC);
                 FaultWeights { clog: 20, ..FaultWeights::default() }
             }
-            Focus::Contests => {
+            Focus::Divergences => {
                 // Some objects are left alone for a while after a divergence.
                 (options.image_bytes, options.hot_ppm, options.zero_ppm) = (4096 * 160, 400_000, 50_000);
                 (options.think_ns, options.fault_for_ns) = (12 * MS, 700 * MS);

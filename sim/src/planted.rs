@@ -20,14 +20,14 @@ const CODED: [&str; 2] = ["coded-", "shard-"];
 
 /// Where those are looked for, and with which code. The others: in divergences, with any.
 const CODED_PLACES: &[(&str, Scenario, Focus, &str)] = &[
-    ("coded-stable-at-once", Scenario::Cluster, Focus::Contests, "4+2"),
-    ("coded-stable-with-enough", Scenario::Cluster, Focus::Contests, "4+2"),
-    ("coded-two-in-flight", Scenario::Cluster, Focus::Contests, "4+2"),
-    ("coded-completing-drops-base", Scenario::Cluster, Focus::Contests, "4+2"),
+    ("coded-stable-at-once", Scenario::Cluster, Focus::Divergences, "4+2"),
+    ("coded-stable-with-enough", Scenario::Cluster, Focus::Divergences, "4+2"),
+    ("coded-two-in-flight", Scenario::Cluster, Focus::Divergences, "4+2"),
+    ("coded-completing-drops-base", Scenario::Cluster, Focus::Divergences, "4+2"),
     ("coded-roll-back-unless-all-have-it", Scenario::Cluster, Focus::Past, "2+2"),
     ("coded-strays-count", Scenario::Cluster, Focus::Moves, "2+1"),
     ("coded-members-counted", Scenario::Cluster, Focus::Positions, "4+2"),
-    ("coded-shard-reads-tentative", Scenario::Cluster, Focus::Contests, "4+2"),
+    ("coded-shard-reads-tentative", Scenario::Cluster, Focus::Divergences, "4+2"),
     ("coded-trim-leaves-parity", Scenario::Layers, Focus::None, "2+1"),
     ("coded-lost-becomes-zeroes", Scenario::Beyond, Focus::None, "2+1"),
     ("coded-payload-unchecked", Scenario::Cluster, Focus::Breaks, "2+1"),
@@ -144,7 +144,7 @@ fn focus_in_layers(bug: Planted) -> Focus {
         Planted::Engine(Engine::RepeatedAfterSnapshot) => Focus::Breaks,
         Planted::Engine(Engine::CopyUpOverwrites) => Focus::Sectors,
         Planted::Engine(
-            Engine::LowerLayersNotAwaited | Engine::ReadUnsealedCopy | Engine::SurveyShowsUnconfirmed,
+            Engine::LowerLayersNotAwaited | Engine::ReadUnsealedCopy | Engine::ScanShowsUnconfirmed,
         ) => Focus::Churn,
         _ => Focus::None,
     }
@@ -161,7 +161,7 @@ fn left_out(bug: Planted) -> Option<&'static str> {
         Planted::Engine(engine::planted::Bug::EraseReturned) => Some(
             "a placement group has to come back within the milliseconds of a pass; engine's directed test sees it",
         ),
-        Planted::Engine(engine::planted::Bug::SurveyShowsUnconfirmed) => Some(
+        Planted::Engine(engine::planted::Bug::ScanShowsUnconfirmed) => Some(
             "a change would have to outlast a snapshot and its scan, and then be undone; engine's directed test sees it",
         ),
         Planted::Engine(engine::planted::Bug::CompletingDropsBase) => Some(
@@ -293,7 +293,7 @@ pub fn cases() -> Vec<Case> {
     for case in cases.iter_mut().filter(|case| CODED.iter().any(|word| case.name.contains(word))) {
         let known = CODED_PLACES.iter().find(|place| place.0 == case.name);
         let (_, scenario, focus, code) =
-            known.copied().unwrap_or(("", Scenario::Cluster, Focus::Contests, "any"));
+            known.copied().unwrap_or(("", Scenario::Cluster, Focus::Divergences, "any"));
         (case.scenario, case.focus, case.coded) = (scenario, focus, code.parse().ok());
     }
     cases
@@ -371,7 +371,7 @@ pub fn control_runs(first_seed: u64, seeds: u64) -> Vec<(u64, How)> {
     let others = others.into_iter().chain([Scenario::WaysBack]).map(|scenario| (scenario, Focus::None));
     let places = corners.into_iter().chain(others).chain(meta);
     let how = |(scenario, focus)| How { scenario: Some(scenario), focus, ..How::default() };
-    let coded = [Focus::Contests, Focus::Positions, Focus::Shards, Focus::Past, Focus::Moves, Focus::Breaks]
+    let coded = [Focus::Divergences, Focus::Positions, Focus::Shards, Focus::Past, Focus::Moves, Focus::Breaks]
         .map(|focus| How { coded: Some(Coded::Any), ..how((Scenario::Cluster, focus)) });
     places.map(how).chain(coded).flat_map(|how| (0..seeds).map(move |nth| (first_seed + nth, how))).collect()
 }

@@ -251,7 +251,7 @@ impl Primary {
                 && past_end.contains(&op.object())
         };
         let may_be_undone = may_be_undone || end > 0 && !self.ops.select(&shared.ops, hides).is_empty();
-        !self.awaits_any_of(&image) && (!may_be_undone || shared.bug(Bug::SurveyShowsUnconfirmed))
+        !self.awaits_any_of(&image) && (!may_be_undone || shared.bug(Bug::ScanShowsUnconfirmed))
     }
 
     /// Whether every copy has durably deleted what this one has of the layers that rollbacks have cut out of an image.

@@ -178,7 +178,7 @@ fn a_scan_does_not_show_a_discard_that_a_failover_undoes() {
     let cases = [
         (Planted::none(), Err(Status::NotActive)),
         #[cfg(feature = "planted")]
-        (Planted::with(crate::planted::Bug::SurveyShowsUnconfirmed), Ok(false)),
+        (Planted::with(crate::planted::Bug::ScanShowsUnconfirmed), Ok(false)),
     ];
     for (planted, early) in cases {
         let (mut c, conn) = written_with(planted);

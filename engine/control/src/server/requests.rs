@@ -45,9 +45,17 @@ enum Then {
     Filter(u32),
     /// The node's copy is as new as the store: this edit is planned.
     Plan(String),
-    /// The request has an entry of the audit trail; if that finds no room, this one is sent without. Success is told in these
-    /// words, if there are any.
-    Commit(Option<MetaRequest>, Option<MetaReply>),
+    /// Success of a transaction is told in these words, if there are any.
+    Commit(Entry, Option<MetaReply>),
+}
+
+/// Where a transaction's entry of the audit trail is.
+enum Entry {
+    None,
+    /// In the transaction. If that is too much for the store, this one is sent in its place.
+    Inside(Write, MetaRequest),
+    /// It follows by itself, if there is room.
+    After(Write),
 }
 
 /// A request that the store has.
@@ -186,13 +194,13 @@ impl Server {
         let MetaRequest::Txn { compares, writes } = &bare else { return Next::Deny };
         match audit::entry(scene.mirror, &session.actor(), writes, scene.wall.0, self.place(scene)) {
             Some(entry) => {
-                let writes = writes.iter().cloned().chain([entry]).collect();
+                let writes = writes.iter().cloned().chain([entry.clone()]).collect();
                 Next::Ask(
                     MetaRequest::Txn { compares: compares.clone(), writes },
-                    Then::Commit(Some(bare), done),
+                    Then::Commit(Entry::Inside(entry, bare), done),
                 )
             }
-            None => Next::Ask(bare, Then::Commit(None, done)),
+            None => Next::Ask(bare, Then::Commit(Entry::None, done)),
         }
     }
 
@@ -222,7 +230,7 @@ impl Server {
             audit::note(&session.actor(), "got", "the cluster's secret", scene.wall.0, self.place(scene));
         let done = one_item(ASK_SECRETS, json(secrets), scene.mirror.revision());
         let txn = |writes| MetaRequest::Txn { compares: Vec::new(), writes };
-        Next::Ask(txn(vec![entry]), Then::Commit(Some(txn(Vec::new())), Some(done)))
+        Next::Ask(txn(vec![entry.clone()]), Then::Commit(Entry::Inside(entry, txn(Vec::new())), Some(done)))
     }
 
     fn callers(&self, scene: &Scene<'_>) -> MetaReply {
@@ -337,13 +345,19 @@ impl Server {
                 }
                 Next::Answer(MetaReply::Range { revision, items, more })
             }
-            (Then::Commit(Some(bare), done), MetaReply::Failed { status }, _)
+            (Then::Commit(Entry::Inside(entry, bare), done), MetaReply::Failed { status }, _)
                 if matches!(Status::from_u8(status), Status::NoSpace | Status::Invalid) =>
             {
-                Next::Ask(bare, Then::Commit(None, done))
+                Next::Ask(bare, Then::Commit(Entry::After(entry), done))
             }
-            (Then::Commit(_, Some(MetaReply::Range { items, .. })), MetaReply::Applied { revision }, _) => {
-                Next::Answer(MetaReply::Range { revision, items, more: false })
+            (Then::Commit(entry, done), MetaReply::Applied { revision }, _) => {
+                if let Entry::After(entry) = entry {
+                    self.notes.get_mut().push(entry);
+                }
+                Next::Answer(match done {
+                    Some(MetaReply::Range { items, more, .. }) => MetaReply::Range { revision, items, more },
+                    _ => MetaReply::Applied { revision },
+                })
             }
             (_, reply, _) => Next::Answer(reply),
         };
