@@ -15,8 +15,7 @@ use serde::{Deserialize, Serialize};
 use wire::Revision;
 use wire::control::{Compare, MetaRequest};
 
-/// Key of the [`Time`] that the leader stored last.
-pub const CLOCK: &str = "/clock";
+pub use crate::key::CLOCK;
 /// Longest time between two writes of a node's first statistics key, in milliseconds: its wall clock stands there, and who
 /// compares it with others' does not know when it was written. A larger one would hide larger errors, a smaller one would
 /// only cost.

@@ -10,6 +10,7 @@ pub mod admin;
 pub mod audit;
 pub mod clock;
 pub mod date;
+mod key;
 pub mod pg;
 pub mod placing;
 pub mod planted;

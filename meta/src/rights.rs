@@ -4,9 +4,7 @@
 #[cfg(test)]
 mod tests;
 
-use crate::admin::disks::LOSSES;
-use crate::admin::edit::SENDING;
-use crate::clock::CLOCK;
+use crate::key::{CLOCK, LOSSES, SENDING};
 use crate::view::View;
 use placement::access::{self, MayOpen};
 use placement::key::{self, Key};

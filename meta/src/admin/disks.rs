@@ -11,8 +11,7 @@ use wire::{DiskUuid, Epoch, PgId, SliceId};
 /// for a node's disks.
 const PGS_COMPARED_MAX: usize = 900;
 
-/// Key of a count that rises whenever a person gives data up. Snapshots may have changed then, so no difference may build on them.
-pub const LOSSES: &str = "/losses";
+pub use crate::key::LOSSES;
 
 /// The write that raises it.
 pub fn count_loss(keys: &Keys) -> Result<Write, AdminError> {

@@ -20,8 +20,7 @@ use serde_json::Value;
 use wire::control::{MetaRequest, Write};
 use wire::{ImageId, Layer, Revision};
 
-/// Prefix of the keys that say who sends an image where. Each is bound to that command's lease.
-pub const SENDING: &str = "/sending/";
+pub use crate::key::SENDING;
 
 /// Key of who sends an image to a target.
 pub fn sending_key(image: ImageId, target: &str) -> String {

@@ -1,7 +1,6 @@
 //! The records of `placement::access`, parsed: a part of the `View`.
 
 use super::{Touched, View, parse, set};
-use crate::admin::join::Grant;
 use placement::access::{self, KeyRecord, SecretChange};
 use placement::key;
 use std::collections::BTreeMap;
@@ -9,6 +8,12 @@ use std::sync::Arc;
 use wire::access::{Caller, NamedRights, Policy, Right, Rights, SecretId, Verifier};
 use wire::control::KeyValue;
 use wire::{ImageId, NodeId, PoolId, Revision};
+
+/// What is needed here of a token's record.
+#[derive(serde::Deserialize)]
+struct Grant {
+    verifier: Option<Verifier>,
+}
 
 /// See the module.
 #[derive(Debug, Default)]

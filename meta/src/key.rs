@@ -1,0 +1,10 @@
+//! Keys of the metadata that several modules here name. `placement::key` has those that clients know, too.
+
+/// Key of the `clock::Time` that the leader stored last.
+pub const CLOCK: &str = "/clock";
+
+/// Key of a count that rises whenever a person gives data up. Snapshots may have changed then, so no difference may build on them.
+pub const LOSSES: &str = "/losses";
+
+/// Prefix of the keys that say who sends an image where. Each is bound to that command's lease.
+pub const SENDING: &str = "/sending/";
