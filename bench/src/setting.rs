@@ -203,7 +203,8 @@ impl Setting {
         let secret = shape.policy.map(|policy| fleet.close(policy.encrypt)).transpose()?;
         fleet.start_all()?;
         let key = secret.as_ref().map_or_else(KeySource::none, KeySource::file);
-        let mut cluster = Contact { cluster: Some(fleet.cluster_flag()), key, transport: None }.connect()?;
+        let mut cluster =
+            Contact { cluster: Some(fleet.cluster_flag()), key, ..Contact::default() }.connect()?;
         make_pool(&mut cluster, POOL, shape.nodes.min(NODES))?;
         let mut key_file = "none".to_owned();
         if let Some(secret) = secret {

@@ -45,7 +45,7 @@ impl Closed {
 
     fn admin(&self) -> Cluster {
         let cluster = Some(self.cluster.fleet.cluster_flag());
-        Contact { cluster, key: KeySource::file(&self.secret), transport: None }.connect().unwrap()
+        Contact { cluster, key: KeySource::file(&self.secret), ..Contact::default() }.connect().unwrap()
     }
 
     /// Makes a key; returns its file.
