@@ -11,6 +11,7 @@ use client::OpenMode;
 use drystone::KeySource;
 use meta::admin::edit::Edit;
 use meta::admin::edit::claim::{Arrival, Claimed};
+use meta::admin::join::{Applicant, Identity, Token};
 use meta::admin::{PoolSpec, put};
 use placement::access::{KeyRecord, KeySecret, key_of};
 use placement::key;
@@ -235,6 +236,25 @@ fn request(name: Name, cluster: &TestCluster, via: &str) -> Request {
         Name::AcceptPg => op::repair::AcceptPg { pg, accept_data_loss: false }.into(),
         Name::ConfirmRestore => op::repair::ConfirmRestore { without_missing: false }.into(),
         Name::Set => op::settings::Set { name: text("full"), value: op::settings::Value::Percent(96) }.into(),
+        Name::AdmitNode => {
+            let identity = Identity { host: text("new"), control: ([127, 0, 0, 1], 1).into() };
+            let token = Token::new(cluster.fleet.cluster, true, Secret::new([9; 32]));
+            op::join::Admit(Applicant { identity, token, number: None, disk_owners: Vec::new() }).into()
+        }
+        Name::CreateClientKey => {
+            op::key::Create { name: text("new"), rights: user_of("new*"), output: None }.into()
+        }
+        Name::ChangeClientKey => op::key::Change { name: text("other"), output: None }.into(),
+        Name::FinishClientKey => op::key::Finish { name: text("other"), force: true }.into(),
+        Name::SetClientKey => {
+            op::key::Set { name: text("other"), rights: user_of("*"), keeps_role: true }.into()
+        }
+        Name::RemoveClientKey => op::key::Remove { name: text("other") }.into(),
+        Name::Secure => op::secure::Secure { wait: Duration::from_secs(30) }.into(),
+        Name::SetPolicy => op::secure::SetPolicy::Encrypt(true).into(),
+        Name::ChangeSecret => {
+            op::secure::ChangeSecret { without_missing: false, wait: Duration::from_secs(30) }.into()
+        }
         Name::PutKey => op::raw::Put { key: text("/mine"), value: text("1"), if_revision: None }.into(),
         Name::DeleteKeys => op::raw::Delete { key: text("/mine"), prefix: false }.into(),
     }
@@ -243,7 +263,7 @@ fn request(name: Name, cluster: &TestCluster, via: &str) -> Request {
 /// All that operations change, and that stays as it is without them.
 fn records(cluster: &mut Cluster) -> Vec<wire::control::KeyValue> {
     let prefixes = words(
-        "/image /pool /holds/ /layers/ /snapshot /flattening/ /settings /drain/ /join /keys/ /access /mine",
+        "/image /pool /holds/ /layers/ /snapshot /flattening/ /settings /drain/ /join /keys/ /access /secret-change /mine",
     );
     prefixes.into_iter().flat_map(|prefix| cluster.range(prefix).unwrap()).collect()
 }
@@ -315,7 +335,7 @@ fn every_operation_takes_the_right_key() {
             _ => run(name, &mut own.connect()).unwrap_or_else(|error| panic!("{name:?}: {error}")),
         }
     }
-    let names: Vec<String> = admin.images().unwrap().into_iter().map(|image| image.name).collect();
+    let names: Vec<String> = boss.connect().images().unwrap().into_iter().map(|image| image.name).collect();
     assert_eq!(
         names,
         words(
