@@ -15,15 +15,13 @@ use serde::{Deserialize, Serialize};
 use wire::Revision;
 use wire::control::{Compare, MetaRequest};
 
+pub use crate::date::OFF_MAX_MS;
 pub use crate::key::CLOCK;
 /// Longest time between two writes of a node's first statistics key, in milliseconds: its wall clock stands there, and who
 /// compares it with others' does not know when it was written. A larger one would hide larger errors, a smaller one would
 /// only cost.
 pub const CLOCK_INTERVAL_MS: u64 = 60_000;
 
-/// Clocks that differ by no more than this agree, in milliseconds. What nodes have reported is up to [`CLOCK_INTERVAL_MS`] old, and
-/// older while the metadata has no leader.
-pub const OFF_MAX_MS: u64 = 5 * 60_000;
 /// Nodes whose clocks are compared: each report may be 100 KiB of text.
 const COMPARED_MAX: usize = 7;
 

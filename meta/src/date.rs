@@ -11,6 +11,10 @@ pub const MONTH_S: u64 = 2_629_746;
 /// Seconds in the mean year.
 pub const YEAR_S: u64 = 12 * MONTH_S;
 
+/// Clocks that differ by no more than this agree, in milliseconds. What nodes have reported is up to a minute old, and older
+/// while the metadata has no leader.
+pub const OFF_MAX_MS: u64 = 5 * 60_000;
+
 const DAY_MS: u64 = DAY_S * 1000;
 /// Days from 1 March of the year 0 to 1970. Years that begin in March have their leap day last.
 const EPOCH_DAYS: u64 = 719_468;

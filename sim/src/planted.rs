@@ -371,8 +371,9 @@ pub fn control_runs(first_seed: u64, seeds: u64) -> Vec<(u64, How)> {
     let others = others.into_iter().chain([Scenario::WaysBack]).map(|scenario| (scenario, Focus::None));
     let places = corners.into_iter().chain(others).chain(meta);
     let how = |(scenario, focus)| How { scenario: Some(scenario), focus, ..How::default() };
-    let coded = [Focus::Divergences, Focus::Positions, Focus::Shards, Focus::Past, Focus::Moves, Focus::Breaks]
-        .map(|focus| How { coded: Some(Coded::Any), ..how((Scenario::Cluster, focus)) });
+    let coded =
+        [Focus::Divergences, Focus::Positions, Focus::Shards, Focus::Past, Focus::Moves, Focus::Breaks]
+            .map(|focus| How { coded: Some(Coded::Any), ..how((Scenario::Cluster, focus)) });
     places.map(how).chain(coded).flat_map(|how| (0..seeds).map(move |nth| (first_seed + nth, how))).collect()
 }
 

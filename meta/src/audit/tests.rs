@@ -11,7 +11,7 @@ use placement::trouble::Job;
 use placement::{DrainScope, Limits, Retired, ScrubDepth, key};
 use serde_json::json;
 use wire::control::{KeyValue, MetaRequest};
-use wire::{ClusterId, DiskUuid, ImageId, Layer, PgId, PoolId};
+use wire::{DiskUuid, ImageId, Layer, PgId, PoolId};
 
 const VM: ImageId = ImageId(1);
 
@@ -308,7 +308,7 @@ fn the_scrubs_of_one_command_are_one_entry() {
 #[test]
 fn keys_and_tokens_leave_nothing_of_their_secrets() {
     let mut store = Store::new();
-    let token = Token::new(ClusterId(0), 0xdead_beef);
+    let token = Token::Open { cluster: 0, number: 0xdead_beef };
     let grant = Grant { expires_ms: 9, lasts_ms: None, uses_left: Some(1), verifier: None };
     store.logs("created token", |keys| join::issue(keys, token, grant));
     let identity = Identity { host: "h4".into(), control: "127.0.0.4:1".parse().unwrap() };

@@ -6,7 +6,7 @@
 use super::check::Checker;
 use super::{Edit, unreadable};
 use crate::admin::{AdminError, Keys, Source};
-use crate::clock::OFF_MAX_MS;
+use crate::date::OFF_MAX_MS;
 use crate::rights::sees;
 use crate::view::View;
 use placement::key;
