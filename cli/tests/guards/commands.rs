@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const MIB: usize = 1 << 20;
+/// Words after the program's name that are no commands: a placeholder, "on HOST" in the audit trail, and labels in the handshake.
+const NO_COMMANDS: [&str; 6] = ["X", "on", "id", "shared", "private", "session"];
 
 /// Sources that speak to people, without tests.
 fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
@@ -33,8 +35,7 @@ fn every_command_that_a_message_or_the_manual_names_is_taken_by_the_parser() {
         let text = std::fs::read_to_string(&file).unwrap();
         let shipped = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
         let joined: String = shipped.split("\\\n").map(str::trim_start).collect();
-        // A placeholder for the command itself leaves nothing to check.
-        for words in commands_in(&joined).iter().filter(|words| words[0] != "X") {
+        for words in commands_in(&joined).iter().filter(|words| !NO_COMMANDS.contains(&words[0].as_str())) {
             count += 1;
             wrong.extend(mistake_in(words).map(|mistake| format!("{}: {mistake}", file.display())));
         }

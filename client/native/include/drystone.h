@@ -76,6 +76,17 @@ int drystone_connect(const char *addresses,
                      const struct drystone_options *options,
                      struct drystone_client **client);
 
+// The same with the key in a file, which is read again when it is replaced. NULL means what `drystone_connect` takes:
+// `DRYSTONE_KEY_FILE`, `DRYSTONE_KEY` or `/etc/drystone/client.key`. A key that cannot be read gives `-ENOKEY` here, and one
+// that the cluster refuses `-EACCES` later.
+//
+// # Safety
+// As `drystone_connect`; `key_file` is NULL or NUL-terminated.
+int drystone_connect_with_key(const char *addresses,
+                              const char *key_file,
+                              const struct drystone_options *options,
+                              struct drystone_client **client);
+
 // Ends a client and sets `*client` to NULL, so that a second call does nothing. Operations in flight are
 // given up: writes may have happened or not. Afterwards no buffer is touched any more.
 //

@@ -73,11 +73,15 @@ fn refusals_that_stay_are_reported() {
         (Status::NoSpace, IoError::NoSpace),
         (Status::Invalid, IoError::Invalid),
         (Status::NotFound, IoError::NotFound),
-        (Status::WrongCluster, IoError::Refused(Status::WrongCluster)),
     ] {
         world.cluster.misdeeds = vec![Misdeed::Refuse(status)];
         assert_eq!(write(&mut world, image, 1), Err(error));
     }
+    // A node may hear of a new right a moment after the client.
+    world.cluster.misdeeds = vec![Misdeed::Refuse(Status::DENIED)];
+    assert_eq!(write(&mut world, image, 1), Ok(()));
+    world.cluster.misdeeds = vec![Misdeed::Refuse(Status::DENIED); 11];
+    assert_eq!(write(&mut world, image, 1), Err(IoError::DENIED));
     for (status, error) in [(Status::Io, IoError::Device), (Status::Corrupt, IoError::Corrupt)] {
         let tries = usize::from(FAULT_TRIES_MAX);
         world.cluster.misdeeds = vec![Misdeed::Refuse(status); tries - 1];
