@@ -140,6 +140,9 @@ pub struct AccessStatus {
     pub encrypt: bool,
     /// A change of the secret, while it lasts.
     pub secret_change: Option<Changing>,
+    /// The nodes that the last one has left out.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub left_out: Vec<NodeId>,
 }
 
 impl AccessStatus {
@@ -156,7 +159,13 @@ impl AccessStatus {
             Some(Clients::Both) => LetIn::Both,
             Some(Clients::Keys) => LetIn::Keys,
         };
-        Self { clients, encrypt: policy.is_some_and(|policy| policy.encrypt), secret_change }
+        let encrypt = policy.is_some_and(|policy| policy.encrypt);
+        Self { clients, encrypt, secret_change, left_out: view.left_out_by_secret_change() }
+    }
+
+    /// What to do about the nodes that are left out, if there are any.
+    pub(crate) fn left_out_note(&self) -> Option<String> {
+        (!self.left_out.is_empty()).then(|| left_out(&self.left_out))
     }
 
     /// What `status` says of it.
@@ -171,8 +180,19 @@ impl AccessStatus {
             LetIn::Keys => None,
         };
         let waits = |change: &Changing| format!("a change of the secret waits for {}", change.waits_for());
-        notice.map(str::to_owned).into_iter().chain(self.secret_change.as_ref().map(waits))
+        notice
+            .map(str::to_owned)
+            .into_iter()
+            .chain(self.secret_change.as_ref().map(waits))
+            .chain(self.left_out_note())
     }
+}
+
+pub(crate) fn left_out(nodes: &[NodeId]) -> String {
+    format!(
+        "node(s) {} are left out of the new secret: on each, run `drystone cluster join HOST --token TOKEN` with a new token",
+        some_of(nodes)
+    )
 }
 
 /// The clients of the nodes that are up.

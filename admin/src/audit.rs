@@ -102,7 +102,10 @@ pub fn read(cluster: &mut Cluster, filter: &Filter) -> Result<Vec<Line>, Error> 
     if items.is_empty() {
         // A user's key sees no entries. It is also the only one to which nodes refuse this question.
         cluster.range_part(ASK_CALLERS).map_err(|error| match error {
-            Error::Admin { source, .. } => Error::Admin { what: "read the log".into(), source },
+            Error::Admin { source, .. } => Error::Admin {
+                what: "read the log, which needs a monitor's or an administrator's key".into(),
+                source,
+            },
             other => other,
         })?;
     }

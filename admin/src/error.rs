@@ -293,7 +293,8 @@ impl Failure for Error {
                 "is a node running there (`drystone node`), is this its control address, and does a firewall let the port through?".into()
             }
             Self::Admin { source: client::AdminError::NoAnswer { .. }, .. } => {
-                "more than half of the voters must be running: start the missing nodes".into()
+                "more than half of the voters must be running: start the missing nodes. If they run, this node's log says why \
+                 it cannot reach them".into()
             }
             Self::Admin {
                 source: client::AdminError::Refused { status: wire::Status::NoMetadata, .. }, ..

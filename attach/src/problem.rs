@@ -86,6 +86,20 @@ impl Problem {
     }
 }
 
+/// Logs the first operation of a disk that its key does not allow: the guest sees only an I/O error.
+#[derive(Debug, Default)]
+pub struct DenialLog(bool);
+
+impl DenialLog {
+    /// Looks at an operation's result.
+    #[inline]
+    pub fn see(&mut self, result: Result<(), IoError>) {
+        if result == Err(IoError::DENIED) && !std::mem::replace(&mut self.0, true) {
+            tracing::warn!("a disk's operations fail: {}", IoError::DENIED);
+        }
+    }
+}
+
 impl From<IoError> for Problem {
     fn from(error: IoError) -> Self {
         match error {

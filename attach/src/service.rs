@@ -9,7 +9,7 @@ use crate::inbox::Inbox;
 use crate::limits::{CONNECTION_BYTES_MAX, CONNECTIONS_MAX, HANDSHAKE_MS, PIECE_BYTES};
 use crate::listing::Listing;
 use crate::outbox::Outbox;
-use crate::problem::Problem;
+use crate::problem::{DenialLog, Problem};
 use crate::tls::{TlsServer, Tunnel};
 use crate::tokens::{TokenStore, User, why_refused};
 use crate::transmission::{Declined, Piece, Progress, Storage, Transmission};
@@ -66,6 +66,7 @@ struct Peer {
     listing: Option<Listing>,
     /// Whose fencing token ends when the client closes this connection.
     user: Option<User>,
+    denials: DenialLog,
 }
 
 /// Serves the images of one cluster to NBD clients.
@@ -247,6 +248,7 @@ impl Attach {
             lookup: None,
             listing: None,
             user: None,
+            denials: DenialLog::default(),
         };
         if place == self.peers.len() {
             self.peers.push(None);
@@ -302,6 +304,7 @@ impl Attach {
         let place = (done.user >> 32) as u16;
         let piece = Piece { request: (done.user >> 16) as u16, part: done.user as u16 };
         let Some(peer) = self.peer(place) else { return };
+        peer.denials.see(done.result);
         if let Phase::Using { transmission, .. } = &mut peer.phase {
             transmission.done(piece, done.result.map_err(Problem::from), done.buf, &mut peer.out);
         }

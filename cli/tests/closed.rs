@@ -13,6 +13,7 @@ use reactor::{Env, Event, Frame, IoBuf, Service, frames};
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use wire::access::{Key, SessionClaim};
@@ -430,6 +431,60 @@ fn a_removed_key_loses_its_open_connections_and_its_operations_fail() {
 }
 
 #[test]
+fn keys_follow_a_renamed_pool_and_not_its_old_name() {
+    let mut closed = Closed::start(false);
+    let controls = closed.cluster.fleet.controls();
+    let file = closed.key("vm", &["--pool", "p", "--image", "i*", "--also-read", "p/other"]);
+    let image = closed.open(&controls, &file, "i").unwrap();
+    image.write_at(0, &[1; 4096]).unwrap();
+    closed.root(&["pool", "set", "p", "--name", "q"]);
+    assert!(closed.root(&["key", "ls"]).contains("i* in pool q; reads q/other"));
+    image.write_at(0, &[2; 16 << 20]).unwrap();
+    closed.cluster.fleet.kill(1).unwrap();
+    closed.cluster.start_node(1);
+    image.write_at(0, &[3; 16 << 20]).unwrap();
+
+    closed.root(&["pool", "create", "p", "--copies", "3", "--pgs", "8"]);
+    closed.root(&["image", "create", "i2", "--pool", "p", "--size", "1M"]);
+    assert!(closed.open(&controls, &file, "i2").is_err());
+    closed.root(&["pool", "create", "r", "--copies", "3", "--pgs", "8"]);
+    closed.key("tenant", &["--pool", "r"]);
+    let said = closed.root(&["pool", "rm", "r", "--dry-run"]);
+    assert!(said.contains("any later pool of this name: tenant"), "{said}");
+}
+
+#[test]
+fn a_key_that_loses_a_right_is_warned_of_and_its_service_says_why_writes_fail() {
+    let closed = Closed::start(false);
+    let (file, dir) = (closed.key("vm", &["--image", "i"]), crate::common::temp_dir());
+    let (socket, log) = (dir.path().join("nbd.sock"), dir.path().join("log"));
+    let mut command = closed.cluster.command(&["attach", "--socket", socket.to_str().unwrap()]);
+    command.env("DRYSTONE_KEY_FILE", file).stderr(std::fs::File::create(&log).unwrap());
+    let service = crate::nbd::Attached { child: crate::nbd::serving(&mut command), dir, socket };
+    let mut guest = std::process::Command::new("qemu-io");
+    guest.args(["-f", "raw", &format!("nbd+unix:///i?socket={}", service.socket.display())]);
+    let mut guest = guest.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    // Its prompt: the image is open.
+    guest.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+
+    let said = crate::common::said(
+        &(closed.cluster.command(&["key", "set", "vm", "--image", "i", "--read-only", "--dry-run"]))
+            .env("DRYSTONE_KEY_FILE", &closed.secret)
+            .output()
+            .unwrap(),
+    );
+    assert!(said.contains(&format!("process {} on", service.child.id())), "{said}");
+    closed.root(&["key", "set", "vm", "--image", "i", "--read-only"]);
+    let lines = || std::fs::read_to_string(&log).unwrap().matches("permission denied").count();
+    wait_until("a line of the log", || {
+        writeln!(guest.stdin.as_mut().unwrap(), "write 0 4k").unwrap();
+        lines() > 0
+    });
+    guest.kill().and_then(|()| guest.wait()).unwrap();
+    assert_eq!(lines(), 1);
+}
+
+#[test]
 fn keys_and_the_secret_change_every_second_under_verified_writes_while_nodes_are_killed() {
     let mut closed = Closed::start(true);
     let file = closed.key("fio", &["--image", "i"]);
@@ -448,11 +503,7 @@ fn keys_and_the_secret_change_every_second_under_verified_writes_while_nodes_are
             let mut change = closed.cluster.command(&["cluster", "secure", "--new-secret"]);
             let change = change.env("DRYSTONE_KEY_FILE", &closed.secret);
             let change = scope.spawn({
-                let child = change
-                    .stdout(std::process::Stdio::piped())
-                    .stderr(std::process::Stdio::piped())
-                    .spawn()
-                    .unwrap();
+                let child = change.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
                 || child.wait_with_output().unwrap()
             });
             if round % 2 == 1 {

@@ -227,18 +227,28 @@ fn a_token_brings_the_secret_and_a_node_that_was_left_out_gets_it_again() {
         first.wait_for_status("node 2 (h2) is down");
         first.refuses("cluster secure --new-secret --wait 1", "node(s) 2: start them");
         assert_says(&first.ok("status"), "a change of the secret waits for node(s) 2");
+        // A node that only hangs finds this secret in its socket when it wakes.
+        let handed_out = secrets(&first).held;
         assert_says(&first.ok("cluster secure --new-secret --without-missing"), "node(s) 2 are left out");
+        assert!(!handed_out.contains(&secrets(&first).held[0]));
+        assert_says(&first.ok("status"), "node(s) 2 are left out");
+        assert_says(&first.ok("log --last 1"), "asked for a new secret");
         second.spawn();
         second.refuses(&second.setup("join 127.0.0.1"), "`drystone cluster token`");
         assert_says(&second.ok(&second.join(&invitation, "")), "has the cluster's secret again");
         wait_until("node 2 to be back", || first.json("status")["nodes"][1]["up"] == true);
 
+        wait_until("its report", || {
+            let kept = first.json("meta get /secrets-kept/");
+            kept[0]["value"] == kept[1]["value"]
+        });
         second.kill();
         std::fs::remove_file(second.path(SECRET)).unwrap();
         second.ok(&second.join(&invitation, ""));
         assert_eq!(secrets(&second).held, secrets(&first).held);
         assert_shows_none(&first, &[&invitation, &once]);
         first.wait_for_status("node 2 (h2) is down");
+        assert!(!first.ok("status").contains("left out"));
         assert_says(&first.ok("node rm 2"), "`drystone cluster secure --new-secret`");
     });
 }
@@ -256,7 +266,10 @@ fn an_open_cluster_is_closed_while_it_serves() {
         }
         second.kill();
         first.refuses("cluster secure", "these do not answer: 2");
+        // As earlier versions made it. The secret passes through it.
+        std::fs::set_permissions(second.path("var/meta"), PermissionsExt::from_mode(0o644)).unwrap();
         second.start();
+        assert_eq!([&first, &second].map(|host| mode(host, "var/meta")), [0o600; 2]);
         wait_until("both nodes", || {
             first.command("cluster secure --dry-run").output().unwrap().status.success()
         });

@@ -124,7 +124,8 @@ pub struct SecretChange {
     /// Nodes that are down are not waited for. They have to join again.
     #[serde(default)]
     pub without_missing: bool,
-    /// Another change follows: this secret crosses the network unencrypted, as it is the first one.
+    /// Another change follows, as this secret may reach others: the first one crosses the network unencrypted, and a node that
+    /// is left out may still be connected.
     #[serde(default)]
     pub again: bool,
 }

@@ -309,9 +309,17 @@ impl Operation for Set {
         if rights == before {
             return done(format!("key {name} has these rights already")).map(Next::Nothing);
         }
-        let effects = [("until now", &before), ("from now on", &rights)]
-            .map(|(when, rights)| format!("{when}: {}", rights_in_words(rights)));
-        Ok(Next::Ask(rights, Plan::with(format!("replace the rights of key {name}"), effects.to_vec())))
+        let mut effects = [("until now", &before), ("from now on", &rights)]
+            .map(|(when, rights)| format!("{when}: {}", rights_in_words(rights)))
+            .to_vec();
+        let users = Callers::ask(cluster)?.others(|one| one.key.as_ref() == Some(name));
+        effects.extend((!users.is_empty()).then(|| {
+            format!(
+                "connected with it: {}. An image that is open with a right that the key loses fails until it is opened again",
+                some_clients(&users)
+            )
+        }));
+        Ok(Next::Ask(rights, Plan::with(format!("replace the rights of key {name}"), effects)))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, rights: Rights) -> Applied<Self> {

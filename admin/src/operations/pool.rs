@@ -10,6 +10,7 @@ use meta::admin::change::{PoolChange, change_pool, reads_change_pool};
 use meta::admin::codes::{self, Protection};
 use meta::admin::{self, PoolSpec, last_word};
 use meta::space::PoolSpace;
+use placement::access::KEYS;
 use placement::{FailureDomain, PlacementError, Pool};
 use serde::Serialize;
 use wire::access::KeyRole;
@@ -215,11 +216,16 @@ impl Operation for Remove {
     type Subject = ();
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        admin::remove_pool(&cluster.keys(&admin::reads_remove_pool())?, &self.name)?;
-        Ok(Next::Ask(
-            (),
-            Plan::new(format!("remove pool {}", self.name), "it has no images: no data is lost".into()),
-        ))
+        let keys = cluster.keys(&[admin::reads_remove_pool(), vec![KEYS.to_owned()]].concat())?;
+        admin::remove_pool(&keys, &self.name)?;
+        let mut plan =
+            Plan::new(format!("remove pool {}", self.name), "it has no images: no data is lost".into());
+        let names =
+            Vec::from_iter(admin::access::keys_of_pool(&keys, &self.name).into_iter().map(|key| key.name));
+        plan.effects.extend((!names.is_empty()).then(|| {
+            format!("WARNING: these keys hold for any later pool of this name: {}", admin::some_of(&names))
+        }));
+        Ok(Next::Ask((), plan))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {

@@ -4,7 +4,7 @@
 use super::{Applied, Next, Operation, Outcome, Planned};
 use crate::Error;
 use crate::access::{
-    AccessStatus, Callers, Changing, LetIn, check_administrator, denial_of, described, some_clients,
+    AccessStatus, Callers, Changing, LetIn, check_administrator, denial_of, described, left_out, some_clients,
 };
 use crate::cluster::Cluster;
 use crate::context::Context;
@@ -255,13 +255,6 @@ fn down(keys: &Keys) -> Result<Vec<NodeId>, Error> {
     Ok(view.nodes().keys().copied().filter(|node| !view.live().contains_key(node)).collect())
 }
 
-fn left_out(nodes: &[NodeId]) -> String {
-    format!(
-        "node(s) {} are left out: on each, run `drystone cluster join HOST --token TOKEN` with a new token",
-        some_of(nodes)
-    )
-}
-
 impl Operation for ChangeSecret {
     /// Whether there is something to write.
     type Subject = bool;
@@ -297,8 +290,7 @@ impl Operation for ChangeSecret {
             })?;
         }
         let status = await_change(cluster, context, self.wait)?;
-        let down = if self.without_missing { down(&read(cluster)?.0)? } else { Vec::new() };
-        let notes = Vec::from_iter((!down.is_empty()).then(|| left_out(&down)));
+        let notes = Vec::from_iter(status.left_out_note());
         Ok(Outcome { notes, ..outcome(status, writes, "the cluster has a new secret") })
     }
 }

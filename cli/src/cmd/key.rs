@@ -37,11 +37,15 @@ Clients find their key in /etc/drystone/client.key, or in the file that DRYSTONE
         output: Option<PathBuf>,
     },
     /// List keys, with their last use and who is connected
+    #[command(visible_alias = "list")]
     Ls,
     /// Give a key a new secret beside the old ones; with --finish, drop the old ones
-    #[command(after_help = "Examples:
+    #[command(
+        visible_alias = "rotate",
+        after_help = "Examples:
   drystone key change host7 --output /etc/drystone/client.key     running clients take it by themselves
-  drystone key change host7 --finish")]
+  drystone key change host7 --finish"
+    )]
     Change {
         /// Its name
         name: String,
@@ -73,6 +77,7 @@ Clients find their key in /etc/drystone/client.key, or in the file that DRYSTONE
         consent: Consent,
     },
     /// Remove a key. Whoever is connected with it is cut off within a second
+    #[command(visible_alias = "remove", alias = "del")]
     Rm {
         /// Its name
         name: String,

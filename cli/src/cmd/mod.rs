@@ -68,7 +68,7 @@ pub enum Command {
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
     /// Create, list, change and remove the keys of clients
-    #[command(subcommand)]
+    #[command(subcommand, alias = "auth")]
     Key(key::KeyCommand),
     /// Run a node of the cluster; list nodes, drain them, forget them
     Node(Box<node::NodeArgs>),
@@ -84,6 +84,7 @@ pub enum Command {
     /// List what runs in the background, and what was cut off
     Tasks,
     /// Show who created, removed, rolled back or changed what, and when
+    #[command(alias = "audit")]
     Log(log::LogArgs),
     /// Show what is set for the whole cluster, or set it: flags and thresholds
     Set(settings::SetArgs),

@@ -129,18 +129,23 @@ fn advance(
 }
 
 impl Secrets {
-    /// Notes whose name a change may be about.
+    /// Notes whose name a change may be about. When a pool's is, all are passed on again.
     pub(crate) fn touched(&mut self, change: &Change) {
         let Some(renamed) = &mut self.renamed else { return };
         let name = key_and_item(change).0;
+        if name.starts_with(key::POOL_NAMES) {
+            (self.renamed, self.is_stale) = (None, true);
+            return;
+        }
         let below = [key::IMAGES, layers::OPTIONS, layers::LAYERS].map(|prefix| name.strip_prefix(prefix));
         renamed.extend(below.into_iter().flatten().filter_map(|number| number.parse::<ImageId>().ok()));
     }
 
-    /// The node's word that it has kept the present step, if that is due.
+    /// The node's word that it has kept the present step, if that is due. At the last step it shows who was not left out.
     fn report(&self, node: NodeId, view: &View) -> Option<MetaRequest> {
         let ((change, revision), file) = view.access.change.zip(self.file.as_ref())?;
-        let is_awaited = change.step != SecretStep::Done && view.access.kept.get(&node) < Some(&revision);
+        let counts = change.step != SecretStep::Done || change.without_missing;
+        let is_awaited = counts && view.access.kept.get(&node) < Some(&revision);
         let has_it =
             file.revision >= revision && file.held.iter().any(|held| Some(held.id()) == change.secret);
         let write = (is_awaited && has_it && self.is_kept).then(|| put(kept_by(node), &revision).ok())??;

@@ -11,12 +11,15 @@ use std::collections::BTreeSet;
 use thiserror::Error;
 use wire::NodeId;
 use wire::access::{Clients, KeyRole, Policy, Rights, SecretId};
-use wire::control::{MetaRequest, Write};
+use wire::control::{Compare, MetaRequest, Write};
 
 /// What errors call a key: `key` alone is one of the metadata.
 pub const CLIENT_KEY: &str = "client key";
 /// Longest name of a key.
 pub const KEY_NAME_BYTES_MAX: usize = 128;
+
+/// Keys that one transaction has room for, when their pool is renamed.
+pub const RENAMED_KEYS_MAX: usize = 200;
 
 /// Why keys, or who is let in, cannot be changed as asked.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -66,6 +69,9 @@ pub enum AccessRefusal {
     /// Their version knows no keys.
     #[error("these nodes run a version without keys: {}. Upgrade and restart them first", some_of(.0))]
     OldNodes(Vec<NodeId>),
+    /// See [`RENAMED_KEYS_MAX`].
+    #[error("{0} keys name this pool, and at most {RENAMED_KEYS_MAX} can follow it to a new name")]
+    TooManyToRename(usize),
     /// The first secret is still being handed out.
     #[error(
         "not all nodes have the secret yet: `drystone cluster secure` waits for that; --force goes on all the same"
@@ -136,11 +142,46 @@ pub fn find_key(keys: &Keys, name: &str) -> Result<KeyRecord, AdminError> {
     keys.get(&key_of(name))?.ok_or_else(|| AdminError::not_found(CLIENT_KEY, name))
 }
 
+/// The keys whose records can be read.
+fn records(keys: &Keys) -> impl Iterator<Item = KeyRecord> {
+    keys.items.keys().filter(|name| name.starts_with(KEYS)).filter_map(|name| keys.get(name).ok().flatten())
+}
+
 /// The name of the key that has this secret.
 pub fn owner_of(keys: &Keys, secret: SecretId) -> Option<String> {
-    let all = keys.items.keys().filter(|name| name.starts_with(KEYS));
-    let mut all = all.filter_map(|name| keys.get::<KeyRecord>(name).ok().flatten());
-    all.find(|key| key.secrets.iter().any(|own| own.verifier.id == secret)).map(|key| key.name)
+    records(keys).find(|key| key.secrets.iter().any(|own| own.verifier.id == secret)).map(|key| key.name)
+}
+
+/// The keys whose rights name a pool.
+pub fn keys_of_pool(keys: &Keys, pool: &str) -> Vec<KeyRecord> {
+    let is_in_it = |text: &String| text.split_once('/').is_some_and(|(named, _)| named == pool);
+    let names_it = |rights: &Rights| {
+        rights.pools.iter().any(|named| named == pool) || rights.also_read.iter().any(is_in_it)
+    };
+    records(keys).filter(|key| names_it(&key.rights)).collect()
+}
+
+/// What has those keys follow their pool to a new name.
+pub(super) fn follow_pool(
+    keys: &Keys,
+    old: &str,
+    new: &str,
+) -> Result<(Vec<Compare>, Vec<Write>), AdminError> {
+    let records = keys_of_pool(keys, old);
+    if records.len() > RENAMED_KEYS_MAX {
+        return Err(AccessRefusal::TooManyToRename(records.len()).into());
+    }
+    let follow = |mut record: KeyRecord| {
+        let Rights { pools, also_read, .. } = &mut record.rights;
+        pools.iter_mut().filter(|pool| *pool == old).for_each(|pool| *pool = new.to_owned());
+        for text in also_read {
+            if let Some((_, pattern)) = text.split_once('/').filter(|(pool, _)| *pool == old) {
+                *text = format!("{new}/{pattern}");
+            }
+        }
+        Ok((keys.unchanged(key_of(&record.name)), put(key_of(&record.name), &record)?))
+    };
+    records.into_iter().map(follow).collect()
 }
 
 fn store(keys: &Keys, record: KeyRecord) -> Result<(KeyRecord, MetaRequest), AdminError> {
@@ -250,9 +291,12 @@ pub fn unfinished_change(keys: &Keys) -> Result<Option<SecretChange>, AdminError
 /// Asks for a new secret of the cluster. A change that is under way goes on instead. Reads `reads_access`.
 pub fn ask_for_secret(keys: &Keys, without_missing: bool) -> Result<MetaRequest, AdminError> {
     policy(keys)?;
-    let new = SecretChange { step: SecretStep::Asked, secret: None, without_missing, again: false };
+    let new = SecretChange { step: SecretStep::Asked, secret: None, without_missing: false, again: false };
     let mut change = unfinished_change(keys)?.unwrap_or(new);
-    change.without_missing |= without_missing;
+    // A node that only hangs may have been sent the first one.
+    if without_missing && !change.without_missing {
+        (change.without_missing, change.again) = (true, true);
+    }
     Ok(MetaRequest::Txn {
         compares: vec![keys.unchanged(SECRET_CHANGE.to_owned())],
         writes: vec![put(SECRET_CHANGE.to_owned(), &change)?],

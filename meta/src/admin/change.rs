@@ -2,6 +2,7 @@
 
 use super::codes::CodeRefusal;
 use super::{AdminError, Keys, check_copies, check_name, check_room, find_pool, put};
+use placement::access::KEYS;
 use placement::{FailureDomain, Pool, Settings, key};
 use wire::Revision;
 use wire::control::{Compare, MetaRequest, Write};
@@ -26,7 +27,7 @@ pub struct PoolChange {
 
 /// What `change_pool` needs to know.
 pub fn reads_change_pool() -> Vec<String> {
-    [key::GUARD, key::POOLS, key::NODES, key::DRAINS].map(str::to_owned).to_vec()
+    [key::GUARD, key::POOLS, key::NODES, key::DRAINS, KEYS].map(str::to_owned).to_vec()
 }
 
 /// Changes a pool. Refused when it could not be placed afterwards.
@@ -61,6 +62,9 @@ pub fn change_pool(keys: &Keys, name: &str, change: &PoolChange) -> Result<(Pool
         compares.push(Compare::ModRevision { key: key::pool_name(name), revision: Revision(0) });
         writes.push(Write::Delete { key: key::pool_name(&before.name) });
         writes.push(put(key::pool_name(name), &pool.id)?);
+        let (unchanged, followed) = super::access::follow_pool(keys, &before.name, name)?;
+        compares.extend(unchanged);
+        writes.extend(followed);
     }
     writes.push(put(key::pool(pool.id), &pool)?);
     Ok((pool, keys.guarded(compares, writes)))

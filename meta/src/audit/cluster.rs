@@ -204,7 +204,9 @@ impl<'a, S: Source> Reading<'a, S> {
     }
 
     fn secret(&mut self, name: &str) -> Option<Deed> {
-        let change = self.put::<SecretChange>(name).filter(|change| change.step == SecretStep::Asked)?;
+        let change = self
+            .put::<SecretChange>(name)
+            .filter(|change| change.step == SecretStep::Asked || change.without_missing)?;
         Some(
             Deed::new("asked_secret", "access", "")
                 .with("without_missing", change.without_missing.then_some(true)),

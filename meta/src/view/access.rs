@@ -1,7 +1,7 @@
 //! The records of `placement::access`, parsed: a part of the `View`.
 
 use super::{Touched, View, parse, set};
-use placement::access::{self, KeyRecord, SecretChange};
+use placement::access::{self, KeyRecord, SecretChange, SecretStep};
 use placement::key;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -72,8 +72,20 @@ impl View {
     pub fn awaited_by_secret_change(&self) -> Vec<NodeId> {
         let Some((change, revision)) = self.access.change else { return Vec::new() };
         let counts = |node: &NodeId| !change.without_missing || self.live.contains_key(node);
-        let lags = |node: &NodeId| self.access.kept.get(node).is_none_or(|kept| *kept < revision);
-        self.nodes.keys().copied().filter(counts).filter(lags).collect()
+        self.nodes_behind(revision).filter(counts).collect()
+    }
+
+    /// The nodes that the last change of the secret has left out, and that have not come back.
+    pub fn left_out_by_secret_change(&self) -> Vec<NodeId> {
+        let has_left_out = |change: &SecretChange| change.step == SecretStep::Done && change.without_missing;
+        let Some((_, revision)) = self.access.change.filter(|(change, _)| has_left_out(change)) else {
+            return Vec::new();
+        };
+        self.nodes_behind(revision).filter(|node| !self.live.contains_key(node)).collect()
+    }
+
+    fn nodes_behind(&self, revision: Revision) -> impl Iterator<Item = NodeId> {
+        self.nodes.keys().copied().filter(move |node| self.access.kept.get(node) < Some(&revision))
     }
 
     /// The pool, its name and the image's name that rights go by. An image in the trash keeps the name that it had, and so does

@@ -28,6 +28,7 @@ use reactor::backend::{
     allowed_cpus,
 };
 use std::fs::OpenOptions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -338,6 +339,9 @@ fn control_core(
     }
 }
 
+/// Only its owner reads the metadata region: each new secret of the cluster passes through it.
+const META_MODE: u32 = 0o600;
+
 /// The metadata region: a file in the node's directory, made with its full size when the node first
 /// starts, and locked like a disk. A node that does not vote has one, too, without contents: it may become a voter.
 pub fn meta_file(config: &NodeConfig) -> Result<Arc<DiskFile>, Error> {
@@ -346,11 +350,18 @@ pub fn meta_file(config: &NodeConfig) -> Result<Arc<DiskFile>, Error> {
     let path = dir.join("meta");
     if !path.exists() {
         // A file under this name always has its full size.
-        write_durably(&path, &[], 0o666, |file| file.set_len(config.meta_bytes))
+        write_durably(&path, &[], META_MODE, |file| file.set_len(config.meta_bytes))
             .and_then(|()| sync_names(dir))
             .map_err(at("make", &path))?;
     }
     let file = DiskFile::open(&path)?;
+    if path
+        .metadata()
+        .is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o777 & !META_MODE != 0)
+        && let Err(error) = std::fs::set_permissions(&path, PermissionsExt::from_mode(META_MODE))
+    {
+        tracing::warn!(path = %path.display(), %error, "other users can read the metadata region: chmod 600");
+    }
     if file.info().size_bytes != config.meta_bytes {
         tracing::warn!(
             path = %path.display(),

@@ -4,6 +4,7 @@ use super::queue::{Queue, Request, Wanted};
 use super::{DEPTH, IO_BYTES, UblkError};
 use crate::errno_of;
 use crate::usage::Meter;
+use attach::problem::DenialLog;
 use attach::space_wait::SpaceWait;
 use drystone::{Client, ImageHandle, IoBuf, IoError, Op, SubmitError};
 use std::collections::VecDeque;
@@ -39,6 +40,7 @@ pub fn serve(
         waiting: VecDeque::new(),
         begun: [None; DEPTH as usize],
         no_space: SpaceWait::default(),
+        denials: DenialLog::default(),
     };
     let mut meter = Meter::new();
     ready();
@@ -67,6 +69,7 @@ struct Server {
     begun: [Option<Request>; DEPTH as usize],
     /// Changes that found the pool full. The driver lets requests of root's devices wait for any time.
     no_space: SpaceWait<Request>,
+    denials: DenialLog,
 }
 
 impl Server {
@@ -76,6 +79,7 @@ impl Server {
         while let Some(done) = self.client.next_io() {
             idle = false;
             let request = self.begun.get_mut(done.user as usize).and_then(Option::take);
+            self.denials.see(done.result);
             if let Some(request) = request.filter(|_| done.result == Err(IoError::NoSpace)) {
                 self.no_space.add(request);
                 continue;

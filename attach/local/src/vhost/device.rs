@@ -7,6 +7,7 @@ use super::request::*;
 use super::ring::{Addresses, Ring, Segment};
 use crate::TURN;
 use crate::usage::Meter;
+use attach::problem::DenialLog;
 use attach::space_wait::SpaceWait;
 use drystone::{Client, ImageHandle, IoDone, IoError, MAX_IO_BYTES, SubmitError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -96,6 +97,7 @@ pub struct Device {
     waiting: VecDeque<(u16, u16)>,
     /// Changes that found the pool full, likewise: virtio has no result for that but an I/O error.
     no_space: SpaceWait<(u16, u16)>,
+    denials: DenialLog,
     /// The size that QEMU was told of since the first queue began to work.
     told_bytes: Option<u64>,
     meter: Meter,
@@ -127,6 +129,7 @@ impl Device {
             bytes: 0,
             waiting: VecDeque::new(),
             no_space: SpaceWait::default(),
+            denials: DenialLog::default(),
             told_bytes: None,
             meter: Meter::new(),
         }
@@ -297,6 +300,7 @@ impl Device {
         self.free.push(place);
         let Request { queue, head, status, into, bytes, guest } = request;
         self.bytes -= bytes;
+        self.denials.see(done.result);
         if done.result == Err(IoError::NoSpace) {
             return self.no_space.add((queue, head));
         }
