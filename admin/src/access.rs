@@ -49,6 +49,14 @@ pub(crate) fn check_administrator(cluster: &mut Cluster) -> Result<(), Error> {
     })
 }
 
+/// Whether the cluster has keys that this caller does not see.
+pub fn lacks_keys(cluster: &mut Cluster) -> Result<bool, Error> {
+    match check_administrator(cluster) {
+        Err(error) if denial_of(&error).is_some() => Ok(true),
+        checked => checked.map(|()| false),
+    }
+}
+
 /// A key of the metadata as it may be shown: without verifiers and secrets.
 pub fn hide_secrets(mut item: KeyValue) -> KeyValue {
     fn hide(value: &mut Value) {
@@ -121,7 +129,9 @@ impl Changing {
     pub fn waits_for(&self) -> String {
         match (self.down.as_slice(), self.awaited.as_slice()) {
             ([], []) => "the leader of the metadata".to_owned(),
-            ([], awaited) => format!("node(s) {}", some_of(awaited)),
+            ([], awaited) => {
+                format!("node(s) {}, which are up: if that lasts, their logs say why", some_of(awaited))
+            }
             (down, _) => format!(
                 "node(s) {}: start them, or leave them out with `drystone cluster secure --new-secret --without-missing`",
                 some_of(down)

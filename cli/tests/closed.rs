@@ -467,12 +467,7 @@ fn a_key_that_loses_a_right_is_warned_of_and_its_service_says_why_writes_fail() 
     // Its prompt: the image is open.
     guest.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
 
-    let said = crate::common::said(
-        &(closed.cluster.command(&["key", "set", "vm", "--image", "i", "--read-only", "--dry-run"]))
-            .env("DRYSTONE_KEY_FILE", &closed.secret)
-            .output()
-            .unwrap(),
-    );
+    let said = closed.root(&["key", "set", "vm", "--image", "i", "--read-only", "--dry-run"]);
     assert!(said.contains(&format!("process {} on", service.child.id())), "{said}");
     closed.root(&["key", "set", "vm", "--image", "i", "--read-only"]);
     let lines = || std::fs::read_to_string(&log).unwrap().matches("permission denied").count();

@@ -284,6 +284,8 @@ fn an_open_cluster_is_closed_while_it_serves() {
         for line in ["key create k --role admin", "cluster token", "cluster secure --encrypt on", "key ls"] {
             client.0.refuses(&Client::line("none", &format!("{line} --json")), r#""kind":"denied""#);
         }
+        assert_says(&client.0.ok(&Client::line("none", "meta backup part")), "lacks the clients' keys");
+        assert!(!first.ok("meta backup whole").contains("lacks"));
         let third = Host::new(3);
         third.refuses(&third.join(&old_token, ""), "begins with ds2-");
         first.refuses("cluster secure --finish", &keyless.name());
@@ -341,6 +343,15 @@ fn restored_metadata_keeps_the_cluster_closed_and_removed_keys_out() {
             });
         }
         host.ok("cluster secure --new-secret");
+
+        // A change was cut off, and the restored metadata does not know of it.
+        host.kill();
+        let mut amid = secrets(&host);
+        amid.held.push(wire::access::Secret::new([7; 32]));
+        std::fs::write(host.path(SECRET), serde_json::to_string(&amid).unwrap()).unwrap();
+        assert_says(&host.ok("meta restore backup --config node.toml --yes"), "begins it again");
+        host.start();
+        wait_until("a new secret", || secrets(&host).held.iter().all(|held| !amid.held.contains(held)));
 
         // Only the old file is left, and the secret, which remembers that the cluster was closed.
         host.kill();

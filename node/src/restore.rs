@@ -172,10 +172,9 @@ fn keep_closed(
             lines,
         ));
     }
-    lines.extend(own.filter(|own| own.held.len() > 1 || own.admits_keyless_nodes).map(|_| {
-        "WARNING: a change of the secret was under way: when all nodes are up, run `drystone cluster secure --new-secret`"
-            .to_owned()
-    }));
+    let note =
+        "a change of the secret was cut off: the cluster begins it again, and ends it when all nodes are up";
+    lines.extend(own.filter(|own| own.held.len() > 1 || own.admits_keyless_nodes).map(|_| note.to_owned()));
     Ok((None, lines))
 }
 

@@ -205,7 +205,8 @@ impl Operation for Remove {
         let vote = transfer_vote(cluster, node, voted)?;
         let mut outcome = done(format!("node {node} is forgotten{vote}{}", loss_of(cluster, &lost)?))?;
         if cluster.value::<wire::access::Policy>(placement::access::ACCESS)?.is_some() {
-            let advice = "its host still has the cluster's secret: `drystone cluster secure --new-secret` replaces that";
+            let advice = "its host still has the cluster's secret, and is a node again if it is started. Stop it for good; then \
+                          `drystone cluster secure --new-secret` replaces the secret";
             outcome.notes.push(advice.to_owned());
         }
         Ok(outcome)

@@ -272,7 +272,8 @@ impl Operation for ChangeSecret {
                 "clients' keys and tokens hold; copies of a node's secret do not",
             ),
         };
-        let mut effects = vec![effect.to_owned()];
+        let up = Vec::from_iter(keys.view()?.live().keys().copied());
+        let mut effects = vec![effect.to_owned(), format!("node(s) {} get it now", some_of(&up))];
         effects.extend((!down.is_empty()).then(|| match self.without_missing || leaves_out {
             true => format!("WARNING: {}", left_out(&down)),
             false => format!("WARNING: the old secret holds until node(s) {} are up again", some_of(&down)),

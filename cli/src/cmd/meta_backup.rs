@@ -1,6 +1,7 @@
 //! `drystone meta backup`: the metadata as a file.
 
 use super::Global;
+use admin::context::Context;
 use admin::deadline::wall_ms;
 use control::MetaCopy;
 use meta::date::date;
@@ -25,6 +26,9 @@ pub fn run(global: &Global, args: &BackupArgs) -> Result<(), Error> {
     let (revision, items) = cluster.copy_of("/")?;
     let missing = || admin::Error::not_found("key", key::CLUSTER);
     let backup = Backup::of(&MetaCopy { revision, items }, wall_ms()).ok_or_else(missing)?;
+    if admin::access::lacks_keys(&mut cluster)? {
+        global.note("WARNING: without a key, this backup lacks the clients' keys: run it as root on a node");
+    }
     let text = backup.encode();
     if args.file == Path::new("-") {
         let mut out = std::io::stdout().lock();

@@ -128,6 +128,15 @@ fn advance(
     })
 }
 
+/// Asks for a change if the file is amid one that the metadata does not know: that was restored meanwhile.
+fn begin_again(file: &NodeSecrets) -> Option<MetaRequest> {
+    let again = file.admits_keyless_nodes;
+    let change = SecretChange { step: SecretStep::Asked, secret: None, without_missing: false, again };
+    let write = (file.held.len() > 1 || again).then(|| put(SECRET_CHANGE.to_owned(), &change).ok())??;
+    let unknown = Compare::ModRevision { key: SECRET_CHANGE.to_owned(), revision: Revision(0) };
+    Some(MetaRequest::Txn { compares: vec![unknown], writes: vec![write] })
+}
+
 impl Secrets {
     /// Notes whose name a change may be about. When a pool's is, all are passed on again.
     pub(crate) fn touched(&mut self, change: &Change) {
@@ -143,7 +152,8 @@ impl Secrets {
 
     /// The node's word that it has kept the present step, if that is due. At the last step it shows who was not left out.
     fn report(&self, node: NodeId, view: &View) -> Option<MetaRequest> {
-        let ((change, revision), file) = view.access.change.zip(self.file.as_ref())?;
+        let file = self.file.as_ref()?;
+        let Some((change, revision)) = view.access.change else { return begin_again(file) };
         let counts = change.step != SecretStep::Done || change.without_missing;
         let is_awaited = counts && view.access.kept.get(&node) < Some(&revision);
         let has_it =
