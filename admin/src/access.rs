@@ -20,6 +20,8 @@ use wire::{NodeId, Revision};
 
 /// How long a node may take to name its clients, connecting included.
 const NODE_LIMIT: Duration = Duration::from_secs(2);
+/// How long a client may need to take a secret from its file, or to be forgotten when it has ended.
+pub(crate) const TAKING_LIMIT: Duration = Duration::from_secs(2);
 /// Nodes asked at a time.
 const THREADS_MAX: usize = 32;
 /// What stands in the place of a verifier.
@@ -238,6 +240,13 @@ impl Callers {
                 .connected
                 .extend(found.into_iter().filter(|one| seen.insert((described(one), one.secret))));
         }
+        Ok(callers)
+    }
+
+    /// The same, of those with one key.
+    pub(crate) fn with_key(cluster: &mut Cluster, name: &str) -> Result<Self, Error> {
+        let mut callers = Self::ask(cluster)?;
+        callers.connected.retain(|one| one.key.as_deref() == Some(name));
         Ok(callers)
     }
 

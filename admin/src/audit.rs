@@ -14,7 +14,7 @@ use std::str::FromStr;
 /// A point in the past.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Since {
-    /// So many seconds ago.
+    /// This number of seconds ago.
     Ago(u64),
     /// Milliseconds since 1970.
     At(u64),

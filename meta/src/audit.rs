@@ -37,7 +37,7 @@ const ACTOR_BYTES_MAX: usize = 64;
 const TEXT_BYTES: [usize; 4] = [256, 128, 64, 32];
 /// Ends a text that was cut.
 const CUT: char = '…';
-/// A command asks for scrubs one placement group at a time. Within so many milliseconds they make one entry.
+/// A command asks for scrubs one placement group at a time. Those within this time make one entry, in milliseconds.
 const SCRUBS_WITHIN_MS: u64 = 60_000;
 
 /// The revision that a node has reached, the node, and a count that it raises with each entry.
@@ -139,7 +139,7 @@ fn deeds(source: &impl Source, writes: &[Write]) -> Vec<Deed> {
     reading.finish()
 }
 
-/// As much of a text as takes so many bytes in JSON.
+/// The start of a text that fits into `bytes_max` bytes of JSON.
 fn cut(whole: &str, bytes_max: usize) -> String {
     let mut bytes = 0;
     let is_beyond = |(_, c): &(usize, char)| {

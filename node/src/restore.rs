@@ -174,7 +174,7 @@ fn keep_closed(
     }
     let note =
         "a change of the secret was cut off: the cluster begins it again, and ends it when all nodes are up";
-    lines.extend(own.filter(|own| own.held.len() > 1 || own.admits_keyless_nodes).map(|_| note.to_owned()));
+    lines.extend(own.filter(NodeSecrets::is_amid_a_change).map(|_| note.to_owned()));
     Ok((None, lines))
 }
 

@@ -3,7 +3,7 @@
 use super::{Applied, Done, Next, Operation, Outcome, Planned, done};
 use crate::Error;
 use crate::access::key_file::{Contents, KeyFile, Staged};
-use crate::access::{Callers, check_administrator, new_secret, rights_in_words, some_clients};
+use crate::access::{Callers, TAKING_LIMIT, check_administrator, new_secret, rights_in_words, some_clients};
 use crate::cluster::{Cluster, decode};
 use crate::context::Context;
 use crate::plan::Plan;
@@ -15,12 +15,8 @@ use placement::access::{
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::time::Duration;
 use wire::access::{Key, KeyRole, Rights, SecretId};
 use wire::control::MetaRequest;
-
-/// How long running clients get to notice that their key's file was replaced.
-const TAKING_LIMIT: Duration = Duration::from_secs(2);
 
 fn read(cluster: &mut Cluster) -> Result<Keys, Error> {
     check_administrator(cluster)?;
@@ -243,8 +239,8 @@ pub struct Finish {
 impl Finish {
     /// Who would be locked out.
     fn obstacle(&self, cluster: &mut Cluster, newest: SecretId) -> Result<Option<String>, Error> {
-        let mut callers = Callers::ask(cluster)?;
-        callers.connected.retain(|one| one.key.as_ref() == Some(&self.name) && one.secret != Some(newest));
+        let mut callers = Callers::with_key(cluster, &self.name)?;
+        callers.connected.retain(|one| one.secret != Some(newest));
         let (name, users) = (&self.name, some_clients(&callers.connected));
         let used = format!("an older secret of key {name} is still used by {users}");
         Ok((!callers.connected.is_empty()).then_some(used).or(callers.gap()))
@@ -340,8 +336,7 @@ impl Operation for Remove {
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
         access::remove_key(&read(cluster)?, &self.name)?;
-        let mut callers = Callers::ask(cluster)?;
-        callers.connected.retain(|one| one.key.as_ref() == Some(&self.name));
+        let callers = Callers::with_key(cluster, &self.name)?;
         let effect = match callers.connected.as_slice() {
             [] => "nobody is connected with it".to_owned(),
             users => format!("WARNING: these are cut off, and get errors: {}", some_clients(users)),

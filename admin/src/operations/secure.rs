@@ -4,7 +4,8 @@
 use super::{Applied, Next, Operation, Outcome, Planned};
 use crate::Error;
 use crate::access::{
-    AccessStatus, Callers, Changing, LetIn, check_administrator, denial_of, described, left_out, some_clients,
+    AccessStatus, Callers, Changing, LetIn, TAKING_LIMIT, check_administrator, denial_of, described,
+    left_out, some_clients,
 };
 use crate::cluster::Cluster;
 use crate::context::Context;
@@ -21,8 +22,6 @@ use wire::access::{Clients, Policy};
 
 /// A shorter wait is usual, and not told.
 const TELL_AFTER: Duration = Duration::from_secs(1);
-/// How long a client may need to take a secret from its file, or to be forgotten when it has ended.
-const TAKING_LIMIT: Duration = Duration::from_secs(2);
 
 /// The reply.
 #[derive(Serialize)]
@@ -250,11 +249,6 @@ pub struct ChangeSecret {
     pub wait: Duration,
 }
 
-fn down(keys: &Keys) -> Result<Vec<NodeId>, Error> {
-    let view = keys.view()?;
-    Ok(view.nodes().keys().copied().filter(|node| !view.live().contains_key(node)).collect())
-}
-
 impl Operation for ChangeSecret {
     /// Whether there is something to write.
     type Subject = bool;
@@ -263,7 +257,9 @@ impl Operation for ChangeSecret {
         check_administrator(cluster)?;
         let keys = read(cluster)?.0;
         access::policy(&keys)?;
-        let (running, down) = (unfinished_change(&keys)?, down(&keys)?);
+        let (running, view) = (unfinished_change(&keys)?, keys.view()?);
+        let (up, down): (Vec<NodeId>, _) =
+            view.nodes().keys().partition(|node| view.live().contains_key(node));
         let leaves_out = running.is_some_and(|change| change.without_missing);
         let (what, effect) = match running {
             Some(_) => ("finish the change of the secret that is under way", "no further secret is drawn"),
@@ -272,7 +268,6 @@ impl Operation for ChangeSecret {
                 "clients' keys and tokens hold; copies of a node's secret do not",
             ),
         };
-        let up = Vec::from_iter(keys.view()?.live().keys().copied());
         let mut effects = vec![effect.to_owned(), format!("node(s) {} get it now", some_of(&up))];
         effects.extend((!down.is_empty()).then(|| match self.without_missing || leaves_out {
             true => format!("WARNING: {}", left_out(&down)),

@@ -129,10 +129,11 @@ fn advance(
 }
 
 /// Asks for a change if the file is amid one that the metadata does not know: that was restored meanwhile.
-fn begin_again(file: &NodeSecrets) -> Option<MetaRequest> {
-    let again = file.admits_keyless_nodes;
+fn begin_again(view: &View, file: Option<&NodeSecrets>) -> Option<MetaRequest> {
+    let again =
+        file.filter(|file| view.access.change.is_none() && file.is_amid_a_change())?.admits_keyless_nodes;
     let change = SecretChange { step: SecretStep::Asked, secret: None, without_missing: false, again };
-    let write = (file.held.len() > 1 || again).then(|| put(SECRET_CHANGE.to_owned(), &change).ok())??;
+    let write = put(SECRET_CHANGE.to_owned(), &change).ok()?;
     let unknown = Compare::ModRevision { key: SECRET_CHANGE.to_owned(), revision: Revision(0) };
     Some(MetaRequest::Txn { compares: vec![unknown], writes: vec![write] })
 }
@@ -152,8 +153,7 @@ impl Secrets {
 
     /// The node's word that it has kept the present step, if that is due. At the last step it shows who was not left out.
     fn report(&self, node: NodeId, view: &View) -> Option<MetaRequest> {
-        let file = self.file.as_ref()?;
-        let Some((change, revision)) = view.access.change else { return begin_again(file) };
+        let ((change, revision), file) = view.access.change.zip(self.file.as_ref())?;
         let counts = change.step != SecretStep::Done || change.without_missing;
         let is_awaited = counts && view.access.kept.get(&node) < Some(&revision);
         let has_it =
@@ -230,7 +230,7 @@ impl ControlCore {
         }
     }
 
-    /// Asks for what is due: the node's report, the leader's step, or the record of keys' last use.
+    /// Asks for what is due: the node's report, a change that was lost, the leader's step, or the record of keys' last use.
     pub(crate) fn plan_access(&mut self, env: &mut dyn Env) {
         if self.secrets.is_stale {
             self.pass_on_access(env);
@@ -239,6 +239,7 @@ impl ControlCore {
             return;
         }
         let request = (self.secrets.report(self.config.node, &self.view))
+            .or_else(|| begin_again(&self.view, self.secrets.file.as_ref()))
             .or_else(|| {
                 self.director
                     .is_leading()

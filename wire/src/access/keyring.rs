@@ -58,6 +58,11 @@ impl NodeSecrets {
         }
     }
 
+    /// Whether it lets in more nodes than those with one secret.
+    pub fn is_amid_a_change(&self) -> bool {
+        self.held.len() > 1 || self.admits_keyless_nodes
+    }
+
     /// What the node, and root on its host, call with.
     pub fn key(&self) -> Option<Key> {
         let own = self.held.iter().find(|secret| Some(secret.id()) == self.calls_with);
