@@ -308,6 +308,11 @@ impl Failure for Error {
             | Self::Plan(meta::admin::AdminError::Importing { .. }) => {
                 "`drystone image ls` shows whether the import is still running, and what to do if not".into()
             }
+            Self::InUse { why, .. } if why.users.iter().any(crate::files::is_service) => stop_hint(&why.image)?,
+            Self::Plan(meta::admin::AdminError::Layers(meta::admin::snapshots::LayerError::InUse(image))) => stop_hint(image)?,
+            Self::Plan(meta::admin::AdminError::NotFound { kind: "pool", name, .. }) if name == "fs" => {
+                "among images, fs/NAME is a file system: `drystone fs create` makes one".into()
+            }
             Self::InUse { why, .. } if !why.may_force => {
                 "close it there first (a machine that has died is forgotten within 10 s)".into()
             }
@@ -326,7 +331,7 @@ impl Failure for Error {
             Self::InTrash { entry, .. } => {
                 format!("`drystone trash restore {entry}` brings it back; as {entry} it can also be exported or cloned")
             }
-            Self::Plan(meta::admin::AdminError::NotEmpty { .. }) => "`drystone image ls --all` shows them, with those in the trash".into(),
+            Self::Plan(meta::admin::AdminError::NotEmpty { .. }) => "`drystone image ls --all` shows them, with those in the trash, and `drystone fs ls` the file systems".into(),
             Self::Plan(meta::admin::AdminError::Shrinks { .. }) => "--shrink allows a smaller size".into(),
             Self::NoRoom { .. } => "see `drystone explain full`".into(),
             Self::Full { .. } => "see `drystone explain full`; the cluster continues when there is room".into(),
@@ -355,10 +360,20 @@ impl Failure for Error {
     }
 }
 
+/// How the services are made to close an image, if it is a file system's.
+fn stop_hint(image: &str) -> Option<String> {
+    let word = meta::admin::last_word(image.strip_prefix(placement::files::PREFIX)?);
+    Some(format!(
+        "`drystone fs stop {word}` has the services close it, and `drystone fs start {word}` ends that"
+    ))
+}
+
 /// The command that lists things of a kind.
 fn listing_of(kind: &str) -> Option<&'static str> {
     Some(match kind {
         "image" => "drystone image ls",
+        meta::admin::files::NOUN => "drystone fs ls",
+        "export" => "drystone fs exports",
         "snapshot" => "drystone snap ls",
         "trash entry" => "drystone trash ls",
         "pool" => "drystone pool ls",

@@ -269,6 +269,12 @@ pub struct ShownImage {
 }
 
 impl ShownImage {
+    /// Its length as a disk. A file system has none.
+    pub fn size(&self) -> Option<crate::units::ByteSize> {
+        let name = self.trashed.as_ref().map_or(&self.image.name, |trashed| &trashed.name);
+        (!placement::files::is_volume(name)).then_some(crate::units::ByteSize(self.disk_bytes))
+    }
+
     /// Of one image.
     pub fn one(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
         let found = Self::read(cluster, |prefix| key_of(prefix, image))?.pop();

@@ -16,6 +16,7 @@ pub mod disk_status;
 pub mod error;
 pub mod explain;
 pub mod family;
+pub mod files;
 pub mod formats;
 pub mod health;
 pub mod links;

@@ -51,7 +51,10 @@ impl ClusterState {
 
     /// Reads it together with all that `problems` needs, and who is let in.
     pub fn with_problems(cluster: &mut Cluster) -> Result<Self, Error> {
-        Self::with(cluster, [problems::reads(), meta::admin::access::reads_access()].concat())
+        Self::with(
+            cluster,
+            [problems::reads(), crate::files::reads_serving(), meta::admin::access::reads_access()].concat(),
+        )
     }
 
     /// What any key sees of that: no voters, and for a user no reports and only its own pools and images.

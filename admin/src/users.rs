@@ -193,7 +193,8 @@ pub fn check_unread(cluster: &mut Cluster, snapshots: &[Snapshot], what: &str) -
     Err(Error::InUse { what: what.to_owned(), why })
 }
 
-fn check_users(
+/// As `check_unused`, of the users that matter.
+pub(crate) fn check_users(
     cluster: &mut Cluster,
     image: &Image,
     what: &str,

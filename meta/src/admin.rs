@@ -13,6 +13,7 @@ pub mod clones;
 pub mod codes;
 pub mod disks;
 pub mod edit;
+pub mod files;
 pub mod forecast;
 pub mod generations;
 pub mod images;
@@ -26,6 +27,7 @@ pub mod votes;
 pub use keys::{Keys, Source, pgs_of_image, reads_map};
 
 use crate::placing::rule_of;
+use placement::files::is_volume;
 use placement::layers::{self, Layers};
 use placement::{
     FailureDomain, Image, ImageState, Limits, NextId, PG_COUNT_MAX, PlacementError, Pool, ScrubDepth,
@@ -53,7 +55,7 @@ type Noun = &'static str;
 /// Reads one of those that an edit can name.
 fn noun<'de, D: Deserializer<'de>>(from: D) -> Result<Noun, D::Error> {
     let text = String::deserialize(from)?;
-    Ok(["image", "pool", "snapshot", edit::claim::NOUN]
+    Ok(["image", "pool", "snapshot", files::NOUN, edit::claim::NOUN]
         .into_iter()
         .find(|noun| *noun == text)
         .unwrap_or("record"))
@@ -226,6 +228,9 @@ pub enum AdminError {
     /// A snapshot or clone stands in the way, or cannot be made.
     #[error(transparent)]
     Layers(#[from] snapshots::LayerError),
+    /// A file system does not allow it.
+    #[error(transparent)]
+    Files(#[from] files::FilesRefusal),
     /// An erasure code cannot be had, or stands in the way.
     #[error(transparent)]
     #[serde(skip)]
@@ -442,10 +447,11 @@ fn sizes(bytes: u64) -> Result<(u64, Option<u64>), AdminError> {
 
 /// What `create_image` needs to know.
 pub fn reads_create_image(name: &str) -> Vec<String> {
-    vec![key::NEXT_ID.to_owned(), key::POOLS.to_owned(), key::image_name(name)]
+    let nodes = is_volume(name).then(|| key::NODES.to_owned());
+    [key::NEXT_ID.to_owned(), key::POOLS.to_owned(), key::image_name(name)].into_iter().chain(nodes).collect()
 }
 
-/// Creates an image. `now_ms` is the wall clock, for people.
+/// Creates a disk. `now_ms` is the wall clock, for people.
 pub fn create_image(
     keys: &Keys,
     pool: &str,
@@ -453,9 +459,11 @@ pub fn create_image(
     size_bytes: u64,
     now_ms: u64,
 ) -> Result<(Image, MetaRequest), AdminError> {
+    files::check_kind(false, name)?;
     new_image(keys, pool, name, size_bytes, now_ms, false)
 }
 
+/// Of the kind that its name says.
 fn new_image(
     keys: &Keys,
     pool: &str,
@@ -464,7 +472,10 @@ fn new_image(
     now_ms: u64,
     importing: bool,
 ) -> Result<(Image, MetaRequest), AdminError> {
-    check_name(name)?;
+    files::check_image_name(name)?;
+    if is_volume(name) {
+        files::check_new(keys, name, size_bytes)?;
+    }
     let (size_bytes, exact_bytes) = sizes(size_bytes)?;
     let pool = find_pool(keys, pool)?;
     if pool.removing {
@@ -472,7 +483,7 @@ fn new_image(
     }
     let name_key = key::image_name(name);
     if keys.items.contains_key(&name_key) {
-        return Err(AdminError::Exists { kind: "image", name: name.to_owned() });
+        return Err(name_taken(name));
     }
     let next: NextId = keys.get(key::NEXT_ID)?.unwrap_or_default();
     let image = Image {
@@ -500,6 +511,12 @@ fn new_image(
         put(name_key, &image.id)?,
     ];
     Ok((image, MetaRequest::Txn { compares, writes }))
+}
+
+fn name_taken(name: &str) -> AdminError {
+    let (kind, name) =
+        name.strip_prefix(placement::files::PREFIX).map_or(("image", name), |own| (files::NOUN, own));
+    AdminError::Exists { kind, name: name.to_owned() }
 }
 
 /// What is needed to find an image by name; then its record (`key::image`) is to be read.
@@ -592,6 +609,9 @@ pub fn resize_image(
 ) -> Result<(Image, MetaRequest), AdminError> {
     let (wanted, (size_bytes, exact_bytes)) = (size_bytes, sizes(size_bytes)?);
     let image = ready(find_image(keys, name)?)?;
+    if is_volume(name) && wanted != image.size_bytes {
+        return Err(files::FilesRefusal::HasNoSize(image.name).into());
+    }
     if size_bytes < image.size_bytes && !may_shrink {
         let (name, now) = (name.to_owned(), image.size_bytes);
         return Err(AdminError::Shrinks { name, now, wanted: size_bytes });

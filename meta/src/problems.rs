@@ -1,12 +1,13 @@
 //! What is wrong with images: damage, overdue schedules, and work that stands still. `status`, `explain`, `tasks` and the metrics
 //! all show this one list. It follows from the metadata alone, so no restart makes an entry go away.
 //!
-//! A new kind is a variant of [`Kind`] and a function in `damage` or `work` that `list` calls.
+//! A new kind is a variant of [`Kind`] and a function in `damage`, `files` or `work` that `list` calls.
 
 mod damage;
-
+mod files;
 mod work;
 
+pub use files::why_unled;
 pub use work::{Jobs, Wait, jobs, wait_of};
 
 use crate::view::View;
@@ -32,6 +33,14 @@ pub enum Kind {
     ImportStalled,
     /// Its removal was cut off.
     RemovalStalled,
+    /// A file system is exported, and no service can lead it.
+    FsUnserved,
+    /// It is exported and stopped.
+    FsStopped,
+    /// It is exported, and no service can take the service address.
+    FsAddressUnheld,
+    /// It has nearly reached its quota.
+    FsNearQuota,
 }
 
 impl Kind {
@@ -44,6 +53,10 @@ impl Kind {
         Self::ShrinkStalled,
         Self::ImportStalled,
         Self::RemovalStalled,
+        Self::FsUnserved,
+        Self::FsStopped,
+        Self::FsAddressUnheld,
+        Self::FsNearQuota,
     ];
 
     /// Its name in JSON and metrics. The alerts go by it.
@@ -56,6 +69,10 @@ impl Kind {
             Self::ShrinkStalled => "shrink_stalled",
             Self::ImportStalled => "import_stalled",
             Self::RemovalStalled => "removal_stalled",
+            Self::FsUnserved => "fs_unserved",
+            Self::FsStopped => "fs_stopped",
+            Self::FsAddressUnheld => "fs_address_unheld",
+            Self::FsNearQuota => "fs_near_quota",
         }
     }
 
@@ -111,7 +128,7 @@ impl std::fmt::Display for ImageProblem {
     }
 }
 
-/// What `list` needs to know beside `admin::reads_map`.
+/// What `list` needs to know beside `admin::reads_map`. For file systems it also needs the keys of `placement::files`.
 pub fn reads() -> Vec<String> {
     [crate::clock::CLOCK, trouble::LOST, trouble::STALLED, FLATTENING, layers::OPTIONS, layers::SNAPSHOTS]
         .map(str::to_owned)
@@ -125,6 +142,7 @@ pub fn list(view: &View, now_ms: u64) -> Vec<ImageProblem> {
     all.extend(damage::lost_blocks(view));
     all.extend(work::overdue_schedules(view, now_ms));
     all.extend(work::stalled(view));
+    all.extend(files::all(view));
     all.sort_by_key(|problem| (problem.kind, problem.image_id));
     all
 }

@@ -9,7 +9,7 @@ use crate::view::View;
 use placement::access::{self, MayOpen};
 use placement::key::{self, Key};
 use placement::layers::{self, ANCESTORS_MAX};
-use placement::{Hold, Successor, USERS, restored, trouble};
+use placement::{Hold, Successor, USERS, files, restored, trouble};
 use serde_json::from_str;
 use wire::access::{KeyRole, Right, Rights};
 use wire::control::{Compare, Write};
@@ -21,7 +21,7 @@ const SECRET: [&str; 4] = [access::KEYS, access::KEY_USES, key::JOIN_TOKENS, acc
 const COMMON_KEYS: [&str; 7] =
     [key::CLUSTER, key::SETTINGS, CLOCK, LOSSES, restored::RESTORED, access::ACCESS, USERS];
 /// The same of prefixes.
-const COMMON_PREFIXES: [&str; 3] = [key::NODES, key::LIVE, layers::SEEN];
+const COMMON_PREFIXES: [&str; 5] = [key::NODES, key::LIVE, layers::SEEN, files::SERVICES, files::ADDRESS];
 /// The prefixes after which an image's number stands.
 const OF_IMAGES: [&str; 11] = [
     key::IMAGES,

@@ -1,12 +1,14 @@
 //! The cluster map, parsed. Every change is parsed once; nothing is ever read again from text.
 
 mod access;
+mod file_map;
 pub mod gone;
 mod holdings;
 mod layer_map;
 mod troubles;
 
 pub use access::AccessMap;
+pub use file_map::FileMap;
 pub use holdings::Holdings;
 pub use layer_map::{LayerChange, LayerMap};
 pub use troubles::Troubles;
@@ -125,6 +127,8 @@ pub struct View {
     pub layers: LayerMap,
     /// Keys.
     pub access: AccessMap,
+    /// Leaders of file systems, and services.
+    pub files: FileMap,
     homes: BTreeMap<SliceId, Home>,
     pgs_of_slice: BTreeMap<SliceId, BTreeSet<PgId>>,
     dropped: Vec<SliceId>,
@@ -209,7 +213,8 @@ impl View {
         } else if let Some(pg) = self.troubles.apply(name, item) {
             Touched::Lost(pg)
         } else {
-            self.access.apply(name, item).unwrap_or_else(|| self.layers.apply(name, item))
+            let touched = self.access.apply(name, item).or_else(|| self.files.apply(name, item));
+            touched.unwrap_or_else(|| self.layers.apply(name, item))
         }
     }
 
@@ -414,12 +419,12 @@ impl View {
         let removed = self.layers.all().filter(|layers| layers.pool == pool && self.is_gone(layers.image));
         self.images_in.get(&pool).copied().unwrap_or_default() + removed.count()
     }
-    /// The sum of the sizes of each pool's images.
+    /// The sum of the sizes of each pool's disks, and of the quotas of its file systems.
     pub fn provisioned(&self) -> BTreeMap<PoolId, u64> {
         let mut sums: BTreeMap<PoolId, u64> = BTreeMap::new();
-        for (pool, size_bytes, _) in self.images.values() {
-            let sum = sums.entry(*pool).or_default();
-            *sum = sum.saturating_add(*size_bytes);
+        for image in self.image_records.values() {
+            let sum = sums.entry(image.pool).or_default();
+            *sum = sum.saturating_add(self.promised_bytes(image));
         }
         sums
     }

@@ -72,6 +72,7 @@ pub(super) fn of(error: &Error) -> Kind {
             | Planning::Shrinking { .. }
             | Planning::Layers(LayerError::Shrinking(_) | LayerError::Restored) => Kind::Busy,
             Planning::Layers(LayerError::OldNode(..) | LayerError::OldSchedules(..)) => Kind::OldNode,
+            Planning::Files(meta::admin::files::FilesRefusal::OldNode(..)) => Kind::OldNode,
             Planning::Code(meta::admin::codes::CodeRefusal::OldNode(..)) => Kind::OldNode,
             Planning::Access(AccessRefusal::InUse(_) | AccessRefusal::TooManySecrets(_)) => Kind::InUse,
             Planning::Access(AccessRefusal::Changed(_) | AccessRefusal::Unfinished) => Kind::Busy,

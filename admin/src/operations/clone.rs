@@ -5,10 +5,10 @@ mod cost;
 
 use super::{Applied, Next, Operation, Planned, shown};
 use crate::cluster::Cluster;
-use crate::cluster::names::new_image;
 use crate::context::{Context, Step};
 use crate::deadline::Deadline;
 use crate::family::Progress;
+use crate::files::called;
 use crate::state::ClusterState;
 use crate::units::ByteSize;
 use crate::{Error, users};
@@ -16,6 +16,7 @@ use meta::admin::clones::{self, NewClone};
 use meta::admin::edit::Edit;
 use meta::admin::{last_word, snapshots};
 use meta::problems::{Wait, wait_of};
+use placement::files::is_volume;
 use placement::layers::Snapshot;
 use placement::trouble::{Job, Stall};
 use placement::{Image, Node, Pool, key};
@@ -44,12 +45,13 @@ pub struct Destination {
 
 impl Destination {
     fn pool(&self, cluster: &mut Cluster, source: &Image) -> Result<String, Error> {
-        let (pool, _) = new_image(&self.name, self.pool.as_deref())?;
+        let (pool, _) = cluster.new_image_like(source, &self.name, self.pool.as_deref())?;
         pool.map_or_else(|| Ok(cluster.pool_of(source)?.name), |pool| Ok(pool.to_owned()))
     }
 
-    fn name(&self) -> Result<&str, Error> {
-        Ok(new_image(&self.name, self.pool.as_deref())?.1)
+    fn name(&self, cluster: &mut Cluster, source: ImageId) -> Result<&str, Error> {
+        let source = cluster.image_by_id(source)?;
+        Ok(cluster.new_image_like(&source, &self.name, self.pool.as_deref())?.1)
     }
 
     /// Makes the clone. That of a copy is flattened, and may take a temporary snapshot with it.
@@ -65,7 +67,7 @@ impl Destination {
         let new = NewClone {
             image: snapshot.image,
             layer: snapshot.lineage.layer,
-            name: self.name()?.to_owned(),
+            name: self.name(cluster, snapshot.image)?.to_owned(),
             pool,
             size_bytes,
         };
@@ -97,11 +99,14 @@ impl Operation for Create {
         let (snapshot, pool) = subject;
         let image = self.to.create(cluster, pool, &snapshot, false, false)?;
         warn_of_fewer_copies(context, cluster, &image)?;
-        let (spec, size) = (&self.snapshot, ByteSize(image.disk_bytes()).exact());
+        let size = match is_volume(&image.name) {
+            true => String::new(),
+            false => format!(", {}", ByteSize(image.disk_bytes()).exact()),
+        };
         shown(
             cluster,
             image.id,
-            format!("image {} cloned from {spec}: number {}, {size}", image.name, image.id),
+            format!("{} cloned from {}: number {}{size}", called(&image.name), self.snapshot, image.id),
         )
     }
 }
@@ -128,13 +133,12 @@ impl Operation for Duplicate {
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
         let (source, named) = cluster.resolve(&self.source)?;
-        let (pool, name) = (self.to.pool(cluster, &source)?, self.to.name()?);
+        let (pool, name) = (self.to.pool(cluster, &source)?, self.to.name(cluster, source.id)?.to_owned());
         // A wrong name or pool is refused before the source gets a snapshot.
-        let create = Edit::Create {
-            pool: pool.clone(),
-            name: name.to_owned(),
-            size_bytes: source.size_bytes,
-            labels: Vec::new(),
+        let (size_bytes, labels) = (source.size_bytes, Vec::new());
+        let create = match is_volume(&name) {
+            true => Edit::CreateFileSystem { pool: pool.clone(), name, labels, bytes: None, files: None },
+            false => Edit::Create { pool: pool.clone(), name, size_bytes, labels },
         };
         let planned: Image = cluster.foresee(create)?;
         let (target, layer) = (cluster.pool_of(&planned)?, named.as_ref().map(|named| named.lineage.layer));
@@ -170,7 +174,7 @@ impl Operation for Duplicate {
             }
         }
         let rest = if *wait { "" } else { "; it is usable now, and its data follows: see `drystone tasks`" };
-        shown(cluster, image.id, format!("image {} copied from {spec}{rest}", image.name))
+        shown(cluster, image.id, format!("{} copied from {spec}{rest}", called(&image.name)))
     }
 }
 

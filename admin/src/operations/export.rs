@@ -66,6 +66,11 @@ impl Operation for Export {
         let (image, named) = cluster.resolve(&self.name)?;
         let base = self.since.as_deref().map(|since| base_of(cluster, &image, since)).transpose()?;
         let (base, is_stream) = (base.as_ref(), self.stream || self.since.is_some());
+        if !is_stream && cluster.is_file_system(&image)? {
+            let why =
+                "it is a file system: give --stream for a backup, or copy its files from `drystone fs mount`";
+            return Err(crate::Error::refused(format!("export {} as a raw disk", self.name), why));
+        }
         // No earlier transfer can have brought a part of this instant.
         let from = self.resume.filter(|_| named.is_some()).unwrap_or(0);
         let target =

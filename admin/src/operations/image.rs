@@ -6,6 +6,7 @@ use crate::context::{Bar, Context, Step};
 use crate::data::transfer::{self, Pace};
 use crate::deadline::Deadline;
 use crate::family::{Family, ShownSnapshot};
+use crate::files::{self, called};
 use crate::plan::Plan;
 use crate::state::ClusterState;
 use crate::units::ByteSize;
@@ -13,6 +14,7 @@ use crate::{Error, users};
 use client::OpenMode;
 use meta::admin::edit::Edit;
 use meta::admin::images;
+use placement::files::is_volume;
 use placement::layers::ImageOptions;
 use placement::{Hold, Image, ImageState, Limits, Successor, key};
 use std::time::Duration;
@@ -71,13 +73,14 @@ impl Operation for Rename {
 
     fn check(&self, cluster: &mut Cluster, image: &Self::Subject) -> Result<(), Error> {
         let what = format!("rename image {}", self.name);
-        if self.force { Ok(()) } else { users::check_unused(cluster, image, &what) }
+        // The users of a file system go by its number.
+        if self.force || is_volume(&image.name) { Ok(()) } else { users::check_unused(cluster, image, &what) }
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
         let (id, new_name) = (image.id, cluster.name_in_pool_of(&image, &self.new_name)?);
         cluster.edit::<()>("the image", Edit::Rename { image: id, name: new_name.to_owned() })?;
-        shown(cluster, id, format!("image {} is now {new_name}", self.name))
+        shown(cluster, id, format!("{} is now {}", called(&self.name), files::own_name(new_name)))
     }
 }
 
@@ -209,15 +212,25 @@ pub struct Remove {
     pub force: bool,
 }
 
+impl Remove {
+    fn what(&self) -> String {
+        format!("remove {}", called(&self.name))
+    }
+}
+
 impl Operation for Remove {
     type Subject = (Image, Vec<ShownSnapshot>);
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
         let name = &self.name;
         let image = cluster.image_to_change(name)?;
-        let effect =
-            format!("all of its {} are destroyed at once; that cannot be undone", ByteSize(image.size_bytes));
-        let mut plan = Plan::new(format!("remove image {name}"), effect);
+        let all = if cluster.is_file_system(&image)? {
+            "files".into()
+        } else {
+            ByteSize(image.size_bytes).to_string()
+        };
+        let effect = format!("all of its {all} are destroyed at once; that cannot be undone");
+        let mut plan = Plan::new(self.what(), effect);
         let keys = cluster.keys(&images::reads_remove(image.id))?;
         // What would be refused is not asked about.
         images::remove(&keys, image.id)?;
@@ -235,24 +248,27 @@ impl Operation for Remove {
         if self.force || image.state() == ImageState::Removing {
             return Ok(());
         }
-        users::check_unused(cluster, image, &format!("remove image {}", self.name))
+        files::check_removable(cluster, image, &self.what())
     }
 
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, subject: Self::Subject) -> Applied<Self> {
         let (image, hidden) = subject;
         let bar = context.bar("removing", Some(image.size_bytes));
-        let is_erased = erase(cluster, &image, Pace::new(&bar, &context.stop()?))?;
+        let stop = context.stop()?;
+        let remove = |cluster: &mut Cluster| erase(cluster, &image, Pace::new(&bar, &stop));
+        let is_erased = files::without_services(cluster, &image, (&self.what(), self.force), remove)?;
         bar.tell(Step::End);
         if !is_erased && context.has_reader() {
             context.note("its space is freed in the background: see `drystone tasks`");
         }
-        removed(format!("image {} removed", self.name), hidden)
+        removed(format!("{} removed", called(&self.name)), hidden)
     }
 }
 
-/// Removes an image; whether all of its data is erased already. A restricted key leaves that to the cluster.
+/// Removes an image; whether all of its data is erased already. A restricted key leaves that to the cluster, and so does
+/// a file system, which has too many addresses to walk through.
 pub(super) fn erase(cluster: &mut Cluster, image: &Image, pace: Pace<'_>) -> Result<bool, Error> {
-    if image.state() == ImageState::Damaged || cluster.is_restricted()? {
+    if image.state() == ImageState::Damaged || cluster.is_restricted()? || cluster.is_file_system(image)? {
         return cluster.forget_image(image).map(|()| false);
     }
     let open = cluster.open_exactly(image, OpenMode::Removal)?;

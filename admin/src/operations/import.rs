@@ -51,7 +51,10 @@ impl Operation for Import {
     type Subject = Self;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        let (pool, name) = new_image(&self.name, self.pool.as_deref())?;
+        let (pool, name) = match cluster.means_file_system(&self.name)? {
+            true => (self.pool.as_deref(), self.name.as_str()),
+            false => new_image(&self.name, self.pool.as_deref())?,
+        };
         // Refuses an image of that name in another pool.
         if let Some(image) = receive::existing(cluster, &self.name)? {
             cluster.check_right(Edit::Nothing { image: image.id })?;
@@ -115,7 +118,8 @@ fn import_stream(
     if args.again {
         remove_leftover(context, cluster, &args.name, stop)?;
     }
-    let bar = context.bar("importing", Some(reader.header.size_bytes()));
+    let bar =
+        context.bar("importing", Some(reader.header.size_bytes()).filter(|_| !reader.header.file_system));
     let pace = Pace { depth: args.depth.into(), bar: &bar, stop, patience: None };
     let target = Target { name: &args.name, pool: args.pool.as_deref(), sent: None };
     let moved = receive::receive(context, cluster, &mut reader, target, pace).map(|received| received.moved);
@@ -132,6 +136,11 @@ fn import_disk(
     opened: Opened,
     stop: Stop,
 ) -> Applied<Import> {
+    if placement::files::is_volume(&args.name) {
+        let why =
+            "that is the name of a file system: make it with `drystone fs create`, and copy files into it";
+        return Err(Error::refused(format!("import a disk as {}", args.name), why));
+    }
     if !args.raw {
         check_raw(&opened, args, pool)?;
     }

@@ -2,7 +2,6 @@
 
 use super::{Applied, Next, Operation, Outcome, Planned};
 use crate::cluster::Cluster;
-use crate::cluster::names::new_image;
 use crate::context::{Context, Step};
 use crate::data::stream::replicate::{Report, Transfer, replicate};
 use crate::data::transfer::Pace;
@@ -14,10 +13,11 @@ pub use crate::data::stream::replicate::Job as SendImage;
 impl Operation for SendImage {
     type Subject = Self;
 
-    fn plan(&self, _: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
         let mut job = self.clone();
         if let Some(name) = &self.name {
-            let (pool, name) = new_image(name, self.pool.as_deref())?;
+            let source = cluster.resolve(&self.spec)?.0;
+            let (pool, name) = cluster.new_image_like(&source, name, self.pool.as_deref())?;
             (job.pool, job.name) = (pool.map(str::to_owned), Some(name.to_owned()));
         }
         Ok(Next::Apply(job))

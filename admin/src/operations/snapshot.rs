@@ -5,6 +5,7 @@ use crate::cluster::{Cluster, layers};
 use crate::context::Context;
 use crate::error::InUse;
 use crate::family::{Family, Period, ShownSnapshot};
+use crate::files::called;
 use crate::plan::Plan;
 use crate::units::{ByteSize, TimeOfDay};
 use crate::{Error, users};
@@ -214,7 +215,7 @@ impl Operation for RollBack {
             "it becomes what it was at {}; data that no snapshot has is destroyed",
             date(snapshot.created_ms)
         );
-        let mut plan = Plan::new(format!("roll image {} back to {spec}", image.name), effect);
+        let mut plan = Plan::new(format!("roll {} back to {spec}", called(&image.name)), effect);
         let (now, then) = (ByteSize(image.disk_bytes()), ByteSize(snapshot.disk_bytes));
         plan.effects.extend((now != then).then(|| format!("its size changes from {now} to {then}")));
         plan.effects.extend(self.force.then(|| "whoever has it open gets errors from then on".to_owned()));
@@ -228,7 +229,7 @@ impl Operation for RollBack {
         match users::check_unused(
             cluster,
             image,
-            &format!("roll image {} back to {}", image.name, self.snapshot),
+            &format!("roll {} back to {}", called(&image.name), self.snapshot),
         ) {
             Err(Error::InUse { why, .. }) if only_a_silent_holder(cluster, image.id, &why)? => Ok(()),
             checked => checked,
@@ -239,7 +240,7 @@ impl Operation for RollBack {
         let (Image { id, name, .. }, layer) = (subject.0, subject.1.lineage.layer);
         cluster.edit::<()>("the image", Edit::RollBack { image: id, layer, force: self.force })?;
         cluster.settle(cluster.committed())?;
-        shown(cluster, id, format!("image {name} rolled back to {}", self.snapshot))
+        shown(cluster, id, format!("{} rolled back to {}", called(&name), self.snapshot))
     }
 }
 
@@ -286,7 +287,7 @@ impl Operation for Schedule {
             return Err(Error::refused(format!("set a time of day for image {}", image.name), why));
         }
         let schedule = Period::all(&options);
-        let text = format!("image {}: {}", image.name, Period::in_words(&schedule));
+        let text = format!("{}: {}", called(&image.name), Period::in_words(&schedule));
         Ok(Outcome::new(schedule, text))
     }
 }

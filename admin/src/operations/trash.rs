@@ -1,12 +1,13 @@
 //! The trash: removals that can be taken back.
 
 use super::{Applied, Next, Operation, Planned, removed, shown};
+use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::family::{Family, ShownImage};
+use crate::files::{self, called};
 use crate::plan::Plan;
 use crate::units::End;
-use crate::{Error, users};
 use meta::admin::edit::Edit;
 use meta::admin::some_of;
 use meta::date::date;
@@ -25,6 +26,12 @@ pub struct Move {
     pub force: bool,
 }
 
+impl Move {
+    fn what(&self) -> String {
+        format!("move {} to the trash", called(&self.name))
+    }
+}
+
 impl Operation for Move {
     type Subject = Image;
 
@@ -33,17 +40,19 @@ impl Operation for Move {
     }
 
     fn check(&self, cluster: &mut Cluster, image: &Self::Subject) -> Result<(), Error> {
-        let what = format!("move image {} to the trash", self.name);
-        if self.force { Ok(()) } else { users::check_unused(cluster, image, &what) }
+        if self.force { Ok(()) } else { files::check_removable(cluster, image, &self.what()) }
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
-        let (name, id, (since_ms, expires_ms)) = (&self.name, image.id, self.expires.span(cluster.clock()?)?);
-        cluster.edit::<()>("the image", Edit::Trash { image: id, since_ms, expires_ms })?;
+        let (name, id, (since_ms, expires_ms)) =
+            (called(&self.name), image.id, self.expires.span(cluster.clock()?)?);
+        let trash = |cluster: &mut Cluster| {
+            cluster.edit::<()>("the image", Edit::Trash { image: id, since_ms, expires_ms })
+        };
+        files::without_services(cluster, &image, (&self.what(), self.force), trash)?;
         let until = expires_ms.map(|ms| format!(" until {}", date(ms))).unwrap_or_default();
-        let text = format!(
-            "image {name} is in the trash{until}: `drystone trash restore {TRASH}{id}` brings it back"
-        );
+        let text =
+            format!("{name} is in the trash{until}: `drystone trash restore {TRASH}{id}` brings it back");
         shown(cluster, id, text)
     }
 }
@@ -68,7 +77,7 @@ impl Operation for Restore {
         let (id, name) = (entry.image.id, self.name.as_deref().unwrap_or(former_name(&entry)));
         let name = cluster.name_in_pool_of(&entry.image, name)?;
         cluster.edit::<()>("the image", Edit::Restore { image: id, name: name.to_owned() })?;
-        shown(cluster, id, format!("image {name} restored"))
+        shown(cluster, id, format!("{} restored", called(name)))
     }
 }
 

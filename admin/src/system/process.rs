@@ -74,6 +74,13 @@ pub fn last_lines(path: &Path) -> String {
     lines.get(lines.len().saturating_sub(LINES)..).unwrap_or(&[]).join("\n")
 }
 
+/// Keeps this thread, and those that it starts, from waiting for the disks or files that they serve when they ask for memory.
+pub fn become_io_flusher() -> Result<(), String> {
+    rustix::process::configure_io_flusher_behavior(true).map_err(|error| {
+        format!("without CAP_SYS_RESOURCE, mapped images and mounts can hang when memory is short: PR_SET_IO_FLUSHER: {error}")
+    })
+}
+
 /// Starts a thread.
 pub fn thread<T: Send + 'static>(
     name: &str,

@@ -17,7 +17,8 @@ use admin::units::ByteSize;
 use clap::Subcommand;
 use export::ExportArgs;
 use import::ImportArgs;
-use labels::{LabelArgs, NewLabels};
+use labels::LabelArgs;
+pub(super) use labels::NewLabels;
 
 /// More would only fill the client's own bounds.
 const DEPTH_MAX: i64 = 256;

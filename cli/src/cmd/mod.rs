@@ -11,6 +11,7 @@ pub mod disk_rescue;
 pub mod doctor;
 pub mod explain;
 pub mod found;
+mod fs;
 pub mod image;
 pub mod key;
 mod log;
@@ -105,6 +106,9 @@ pub enum Command {
     /// Move images to the trash, restore them, remove them for good
     #[command(subcommand)]
     Trash(trash::TrashCommand),
+    /// Create, export, mount and check file systems; their snapshots, quotas and locks
+    #[command(subcommand)]
+    Fs(fs::FsCommand),
     /// Serve images to QEMU, libvirt and other programs that speak NBD, or show how those are told of one
     Attach(attach::AttachArgs),
     /// Make images block devices of this host, list those
@@ -202,6 +206,7 @@ fn dispatch(global: Global, command: Command) -> Result<(), Error> {
         Command::Image(command) => image::run(&global, command)?,
         Command::Snap(command) => snap::run(&global, command)?,
         Command::Trash(command) => trash::run(&global, command)?,
+        Command::Fs(command) => fs::run(&global, command)?,
         Command::Attach(args) => attach::run(&global, &args)?,
         Command::Map(args) => map::run(&global, &args)?,
         Command::Unmap(args) => map::unmap(&global, &args)?,

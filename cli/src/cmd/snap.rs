@@ -8,8 +8,10 @@ mod tree;
 use super::Global;
 use crate::consent::Consent;
 use admin::Error;
+use admin::cluster::Cluster;
 use admin::operations::snapshot::{Create, Protect, Remove, Rename, RollBack, Which};
 use clap::Subcommand;
+pub(super) use schedule::ScheduleArgs;
 
 /// What to do with snapshots.
 #[derive(Subcommand, Debug)]
@@ -102,16 +104,43 @@ The images may be in use. A snapshot is what a power cut would have left at that
         consent: Consent,
     },
     /// Have the cluster take and remove snapshots regularly
-    Schedule(schedule::ScheduleArgs),
+    Schedule(ScheduleArgs),
+}
+
+impl SnapCommand {
+    /// The arguments that begin with the name of an image.
+    pub(super) fn specs(&mut self) -> Vec<&mut String> {
+        let has_image = |spec: &&mut String| spec.find('@').is_some_and(|at| at > 0);
+        match self {
+            Self::Create { snapshots } | Self::Rm { snapshots, .. } => snapshots.iter_mut().collect(),
+            Self::Diff(args) => args.until.iter_mut().filter(has_image).chain([&mut args.since]).collect(),
+            Self::Ls { image } => image.iter_mut().collect(),
+            Self::Rename { snapshot, new_name, .. } => {
+                [new_name].into_iter().filter(has_image).chain([snapshot]).collect()
+            }
+            Self::Purge { image, .. } | Self::Schedule(ScheduleArgs { image, .. }) => vec![image],
+            Self::Protect { snapshot } | Self::Unprotect { snapshot } | Self::Rollback { snapshot, .. } => {
+                vec![snapshot]
+            }
+        }
+    }
+}
+
+/// `snap ls`, without the disks.
+pub(super) fn list_of_file_systems(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
+    tree::run(global, cluster, None, placement::files::is_volume)
 }
 
 /// Runs the command.
 pub fn run(global: &Global, command: SnapCommand) -> Result<(), Error> {
-    let cluster = &mut global.connect()?;
+    perform(global, &mut global.connect()?, command)
+}
+
+pub(super) fn perform(global: &Global, cluster: &mut Cluster, command: SnapCommand) -> Result<(), Error> {
     match command {
         SnapCommand::Diff(args) => diff::run(global, cluster, &args),
         SnapCommand::Create { snapshots } => global.perform(cluster, Create { snapshots }),
-        SnapCommand::Ls { image } => tree::run(global, cluster, image.as_deref()),
+        SnapCommand::Ls { image } => tree::run(global, cluster, image.as_deref(), |_| true),
         SnapCommand::Rm { snapshots, force, consent } => {
             global.asking(consent).perform(cluster, Remove { which: Which::Named(snapshots), force })
         }

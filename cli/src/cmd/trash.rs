@@ -2,12 +2,12 @@
 
 use super::Global;
 use crate::consent::Consent;
-use crate::output::Table;
+use crate::output::{Table, or_dash};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::operations::image::Remove;
 use admin::operations::trash::{Move, Purge, Restore, entries, expires_ms, find, former_name};
-use admin::units::{ByteSize, End};
+use admin::units::End;
 use control::expiry;
 use meta::date::date;
 
@@ -78,7 +78,7 @@ fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
         .with("ENTRY", |entry| &entry.image.name)
         .with("WAS", former_name)
         .with("POOL", |entry| &entry.pool_name)
-        .with(">SIZE", |entry| ByteSize(entry.image.disk_bytes()))
+        .with(">SIZE", |entry| or_dash(entry.size()))
         .with(">SNAPSHOTS", |entry| entry.snapshot_count)
         .with("SINCE", |entry| entry.trashed.as_ref().map_or("?".into(), |trashed| date(trashed.since_ms)))
         .with("EXPIRES", |entry| {

@@ -6,7 +6,7 @@ use placement::access::{
     ACCESS, KEY_PATTERNS_MAX, KEY_SECRETS_MAX, KEYS, KEYS_MAX, KeyRecord, KeySecret, SECRET_CHANGE,
     SECRETS_KEPT, SecretChange, SecretStep, key_of, use_of,
 };
-use placement::key;
+use placement::{files, key};
 use std::collections::BTreeSet;
 use thiserror::Error;
 use wire::NodeId;
@@ -36,7 +36,7 @@ pub enum AccessRefusal {
     /// It could fit no image.
     #[error(
         "{0:?} is no pattern of images' names: 1 to {NAME_BYTES_MAX} bytes with * and ?, and no '/', '@' or control \
-         characters. Pools are named by --pool, and snapshots go with their image"
+         characters. Pools are named by --pool, and snapshots go with their image. Patterns of file systems begin with fs/"
     )]
     Pattern(String),
     /// Limits were given with another role.
@@ -116,11 +116,12 @@ fn check_rights(keys: &Keys, rights: &Rights) -> Result<(), AdminError> {
         return Err(AccessRefusal::TooManyPatterns.into());
     }
     let further = also_read.iter().map(|text| match text.split_once('/') {
-        Some((pool, pattern)) => (Some(pool), pattern),
-        None => (None, text.as_str()),
+        Some((pool, pattern)) if !files::is_volume(text) => (Some(pool), pattern),
+        _ => (None, text.as_str()),
     });
     for (pool, pattern) in images.iter().map(|pattern| (None, pattern.as_str())).chain(further) {
-        check_name(pattern).map_err(|_| AccessRefusal::Pattern(pattern.to_owned()))?;
+        check_name(pattern.strip_prefix(files::PREFIX).unwrap_or(pattern))
+            .map_err(|_| AccessRefusal::Pattern(pattern.to_owned()))?;
         pool.map(|pool| find_pool(keys, pool)).transpose()?;
     }
     pools.iter().try_for_each(|pool| find_pool(keys, pool).map(drop))

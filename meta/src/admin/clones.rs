@@ -1,7 +1,8 @@
 //! Making and flattening clones. A parent is always older than its clone, so there are no cycles.
 
+use super::files::{check_kind, is_file_system};
 use super::snapshots::{self, LayerError};
-use super::{AdminError, Draft, Keys, create_image, image_of, layers_of, reads_create_image, ready};
+use super::{AdminError, Draft, Keys, image_of, layers_of, new_image, reads_create_image, ready};
 use placement::layers::{self, ANCESTORS_MAX, Layers, Lineage, Parent, key_of};
 use placement::trouble::Job;
 use placement::{Image, key, restored};
@@ -43,6 +44,7 @@ pub fn reads_create(new: &NewClone) -> Vec<String> {
         layers::LAYERS.to_owned(),
         restored::RESTORED.to_owned(),
         key::image(new.image),
+        key_of(layers::OPTIONS, new.image),
         layers::snapshot_key(new.image, new.layer),
     ];
     parent.into_iter().chain(reads_create_image(&new.name)).collect()
@@ -64,7 +66,8 @@ pub fn create(keys: &Keys, new: &NewClone, now_ms: u64) -> Result<(Image, MetaRe
     if size_bytes < snapshot.disk_bytes {
         return Err(LayerError::SmallClone(snapshot.disk_bytes).into());
     }
-    let (image, creation) = create_image(keys, &new.pool, &new.name, size_bytes, now_ms)?;
+    check_kind(is_file_system(keys, &source)?, &new.name)?;
+    let (image, creation) = new_image(keys, &new.pool, &new.name, size_bytes, now_ms, false)?;
     let parent = Some(Parent {
         pool: source.pool,
         image: source.id,

@@ -10,9 +10,11 @@ pub(crate) mod tests;
 pub use serve::{Answer, Ask, Planned, Seal, answer};
 
 use super::clones::{self, NewClone};
+use super::files::{self, FsChange};
 use super::snapshots::{self, LayerError, NewSnapshot};
 use super::{AdminError, Draft, Keys, backups, generations, image_of, images, import, put};
 use claim::{Arrival, Step};
+use placement::files::VOLUME_BYTES;
 use placement::layers::{Snapshot, Stage, key_of};
 use placement::{Image, ImageState, Limits, Successor, key};
 use serde::{Deserialize, Serialize};
@@ -117,6 +119,10 @@ pub enum Edit {
     Receive { image: ImageId, name: String, owner: u64, stage: Stage, step: Step },
     /// The image of a full stream is removed by the owner of its claim.
     RemoveClaimed { image: ImageId, name: String, owner: u64 },
+    /// The `Image` of a new file system. The name is the image's.
+    CreateFileSystem { pool: String, name: String, labels: Labels, bytes: Option<u64>, files: Option<u64> },
+    /// A file system gets other `FsOptions`.
+    FileSystem { image: ImageId, change: FsChange },
 }
 
 impl Edit {
@@ -124,7 +130,9 @@ impl Edit {
     pub fn reads(&self) -> Vec<String> {
         match self {
             Self::Nothing { .. } => Vec::new(),
-            Self::Create { name, .. } | Self::BeginImport { name, .. } => super::reads_create_image(name),
+            Self::Create { name, .. }
+            | Self::BeginImport { name, .. }
+            | Self::CreateFileSystem { name, .. } => super::reads_create_image(name),
             Self::GrowImport { image, .. } | Self::FinishImport { image, .. } => import::reads_import(image),
             Self::Resize { image, name, .. } | Self::Limit { image, name, .. } => {
                 vec![key::image_name(name), key::image(*image), key::generation(*image)]
@@ -133,7 +141,9 @@ impl Edit {
             Self::Rename { image, name } | Self::Restore { image, name } => {
                 images::reads_rename(*image, name)
             }
-            Self::Label { image, .. } | Self::Schedule { image, .. } => images::reads_options(*image),
+            Self::Label { image, .. } | Self::Schedule { image, .. } | Self::FileSystem { image, .. } => {
+                images::reads_options(*image)
+            }
             Self::Trash { image, .. } | Self::Remove { image, .. } | Self::RemoveClaimed { image, .. } => {
                 images::reads_remove(*image)
             }
@@ -167,6 +177,7 @@ impl Edit {
                 with((&image, labelled(keys, image.id, labels, creation)?))
             }
             Self::BeginImport { pool, name, size_bytes } => {
+                files::check_kind(false, name)?;
                 with(import::begin_import(keys, pool, name, *size_bytes, now_ms)?)
             }
             Self::GrowImport { image, size_bytes } => with(import::grow_import(keys, image, *size_bytes)?),
@@ -273,6 +284,18 @@ impl Edit {
             Self::RemoveClaimed { image, name, owner } => {
                 plain(claim::own(keys, *image, name, *owner).and(images::remove(keys, *image))?)
             }
+            Self::CreateFileSystem { pool, name, labels, bytes, files } => {
+                files::check_kind(true, name)?;
+                let (image, creation) = super::new_image(keys, pool, name, VOLUME_BYTES, now_ms, false)?;
+                let with_options = |keys: &Keys| {
+                    images::change_options(keys, image.id, |options| {
+                        options.labels.extend(labels.iter().cloned());
+                        FsChange::Quota { bytes: *bytes, files: *files }.apply(&mut options.fs);
+                    })
+                };
+                with((&image, and_then(keys, creation, |keys| Ok(with_options(keys)?.1))?))
+            }
+            Self::FileSystem { image, change } => with(files::change(keys, *image, change)?),
         }
     }
 }

@@ -1,7 +1,8 @@
 //! An image's name, labels and schedule, the trash, and its removal with all its snapshots.
 
+use super::files::{check_kind, is_file_system};
 use super::snapshots::{LayerError, check_nodes, check_unprotected};
-use super::{AdminError, Draft, Keys, check_name, finish_remove_image, image_of, layers_of, ready};
+use super::{AdminError, Draft, Keys, finish_remove_image, image_of, layers_of, name_taken, ready};
 use crate::date::months;
 use placement::layers::{self, ImageOptions, Layers, SNAPSHOTS_MAX, Snapshot, Trashed, key_of};
 use placement::{Image, Node, key};
@@ -70,7 +71,7 @@ pub fn reads_rename(image: ImageId, name: &str) -> Vec<String> {
 
 fn renamed(keys: &Keys, image: Image, name: String) -> Result<Draft<'_>, AdminError> {
     if keys.items.contains_key(&key::image_name(&name)) {
-        return Err(AdminError::Exists { kind: "image", name });
+        return Err(name_taken(&name));
     }
     let mut draft = Draft::new(keys);
     draft.delete(key::image_name(&image.name));
@@ -81,14 +82,15 @@ fn renamed(keys: &Keys, image: Image, name: String) -> Result<Draft<'_>, AdminEr
 
 /// Gives an image another name. Whoever has it open continues.
 pub fn rename(keys: &Keys, image: ImageId, name: &str) -> Result<MetaRequest, AdminError> {
-    check_name(name)?;
-    Ok(renamed(keys, ready(image_of(keys, image)?)?, name.to_owned())?.finish())
+    let image = image_of(keys, image)?;
+    check_kind(is_file_system(keys, &image)?, name)?;
+    Ok(renamed(keys, ready(image)?, name.to_owned())?.finish())
 }
 
 /// Takes an image out of the trash, under this name.
 pub fn restore(keys: &Keys, id: ImageId, name: &str) -> Result<MetaRequest, AdminError> {
-    check_name(name)?;
     let image = image_of(keys, id)?;
+    check_kind(is_file_system(keys, &image)?, name)?;
     if image.state() != placement::ImageState::Trashed {
         return Err(LayerError::NotTrashed(image.name).into());
     }

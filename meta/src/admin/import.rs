@@ -2,7 +2,7 @@
 //! import off leaves an image that says so.
 
 use super::{AdminError, Keys, new_image, put};
-use placement::{Image, ImageState, key};
+use placement::{Image, ImageState, files, key};
 use wire::control::MetaRequest;
 
 /// Creates an image that is to be filled; reads what `create_image` does.
@@ -52,6 +52,9 @@ fn change(
         return Err(AdminError::Removing { kind, name: image.name });
     }
     how(&mut image);
+    if files::is_volume(&image.name) && image.size_bytes != files::VOLUME_BYTES {
+        return Err(super::files::FilesRefusal::BecomesFileSystem(image.name).into());
+    }
     (image.size_bytes, image.exact_bytes) = super::sizes(image.size_bytes)?;
     let compares = vec![keys.unchanged(key.clone())];
     Ok((image.clone(), MetaRequest::Txn { compares, writes: vec![put(key, &image)?] }))

@@ -7,6 +7,7 @@ use crate::admin::disks::LOSSES;
 use crate::admin::join::{Grant, Identity};
 use crate::restored::LEFT_OUT;
 use placement::access::{self, KeyRecord, SecretChange, SecretStep};
+use placement::files::{self, Network};
 use placement::restored::{HELD, RESTORED, Restored};
 use placement::{DiskRecord, Drain, NewDisk, Node, PgRecord, Pool, ScrubRecord, Settings, key};
 use serde::Serialize;
@@ -33,7 +34,7 @@ impl Deed {
 impl<'a, S: Source> Reading<'a, S> {
     pub(super) fn cluster(&mut self) {
         // What includes other changes comes before them.
-        let readers: [(&str, Reader<'a, S>); 14] = [
+        let readers: [(&str, Reader<'a, S>); 15] = [
             (key::POOLS, Self::pool),
             (key::NODES, Self::node),
             (key::JOINED, Self::join),
@@ -48,7 +49,11 @@ impl<'a, S: Source> Reading<'a, S> {
             (key::JOIN_TOKENS, Self::token),
             (access::SECRET_CHANGE, Self::secret),
             (access::ACCESS, Self::policy),
+            (files::ADDRESS, Self::service_address),
         ];
+        for name in self.below(files::SERVICES).into_iter().chain([files::ADDRESS_HOLDER]) {
+            self.claim_leased(name);
+        }
         let first = self.deeds.len();
         for (prefix, reader) in readers {
             for name in self.below(prefix).into_iter().filter(|name| prefix.ends_with('/') || *name == prefix)
@@ -161,6 +166,13 @@ impl<'a, S: Source> Reading<'a, S> {
     fn settings(&mut self, name: &str) -> Option<Deed> {
         let (old, new): (Settings, Settings) = (self.before(name).unwrap_or_default(), self.put(name)?);
         Some(Deed::new("changed", "settings", "").with_changes(&old, &new))
+    }
+
+    fn service_address(&mut self, name: &str) -> Option<Deed> {
+        match self.deletes(name) {
+            true => Some(Deed::new("removed", "service_address", "")),
+            false => Some(Deed::new("changed", "service_address", "").with("to", self.put::<Network>(name)?)),
+        }
     }
 
     fn confirmation(&mut self, name: &str) -> Option<Deed> {

@@ -3,6 +3,7 @@
 use super::Deed;
 use super::reading::Reading;
 use crate::admin::Source;
+use placement::files::{self, Export, FsOptions};
 use placement::layers::{self, ImageOptions, Layers, Snapshot, Stage, key_of};
 use placement::trouble::STALLED;
 use placement::{Hold, Image, ImageState, Successor, key};
@@ -165,7 +166,7 @@ impl<S: Source> Reading<'_, S> {
             None if image.importing => "began_import",
             None => "created",
         };
-        self.did(action, |deed| deed.with("from", from).with("size_bytes", image.disk_bytes()));
+        self.did(action, |deed| deed.with("from", from).with("size_bytes", size_of(image)));
         for key in [key::image(id), key::image_name(&image.name), key::NEXT_ID.to_owned(), record] {
             self.claim(&key);
         }
@@ -265,10 +266,31 @@ impl<S: Source> Reading<'_, S> {
             let action = if keep.is_some() { "scheduled" } else { "unscheduled" };
             self.did(action, |deed| deed.with("keep", keep).with("at_s", new.at_s));
         }
+        self.file_system(&old.fs, &new.fs);
         // A date of expiry changes only together with the image's name.
         let moves = self.deeds.iter().any(|deed| matches!(deed.action.as_str(), "trashed" | "restored"));
         if old.trashed == new.trashed || moves {
             self.claim(&name);
+        }
+    }
+
+    fn file_system(&mut self, old: &FsOptions, new: &FsOptions) {
+        if (old.quota_bytes, old.quota_files) != (new.quota_bytes, new.quota_files) {
+            self.did("set_quota", |deed| {
+                deed.with("quota_bytes", new.quota_bytes).with("files", new.quota_files)
+            });
+        }
+        for export in new.exports.iter().filter(|export| !old.exports.contains(export)) {
+            self.did("exported", |deed| {
+                deed.with("to", export.to).with_changes(&Export::to(export.to), export)
+            });
+        }
+        let ended = old.exports.iter().filter(|old| new.exports.iter().all(|new| new.to != old.to));
+        if let Some(networks) = list(ended.map(|export| export.to.to_string())) {
+            self.did("unexported", |deed| deed.with("from", networks));
+        }
+        if old.stopped != new.stopped {
+            self.did(if new.stopped { "stopped" } else { "started" }, |deed| deed);
         }
     }
 
@@ -289,7 +311,13 @@ impl<S: Source> Reading<'_, S> {
             self.claim(&successor);
         }
         self.claim(&alive);
+        self.claim_leased(&files::leader_key(id));
     }
+}
+
+/// That of a volume says nothing.
+fn size_of(image: &Image) -> Option<u64> {
+    (!files::is_volume(&image.name)).then(|| image.disk_bytes())
 }
 
 fn list(words: impl Iterator<Item = String>) -> Option<String> {

@@ -64,7 +64,14 @@ impl<'a, S: Source> Reading<'a, S> {
         self.left.remove(key).is_some()
     }
 
-    /// The same of all keys with a prefix, and of its deletion.
+    /// Claims a key that a service keeps under its lease, unless it is written without one.
+    pub fn claim_leased(&mut self, key: &str) {
+        if !matches!(self.left.get(key), Some(Write::Put { lease: None, .. })) {
+            self.claim(key);
+        }
+    }
+
+    /// Claims all keys with a prefix, and its deletion.
     pub fn claim_below(&mut self, prefix: &str) {
         self.prefixes.remove(prefix);
         for key in self.below(prefix) {

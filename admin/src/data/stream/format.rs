@@ -46,6 +46,9 @@ pub struct Header {
     pub created_ms: u64,
     /// The image before this byte is left out: an earlier transfer has brought it.
     pub from: u64,
+    /// It is a file system's, not a disk's.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub file_system: bool,
 }
 
 impl Header {

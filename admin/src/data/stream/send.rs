@@ -72,7 +72,8 @@ impl Outgoing {
             }
         };
         let (disk_bytes, from) = (cluster.disk_bytes(source.open), from - from % BLOCK_BYTES as u64);
-        let header = Header { base: base.map(point), snapshot, disk_bytes, created_ms, from };
+        let file_system = cluster.is_file_system(image)?;
+        let header = Header { base: base.map(point), snapshot, disk_bytes, created_ms, from, file_system };
         Ok(Self { header, open: source.open, changes })
     }
 

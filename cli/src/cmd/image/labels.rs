@@ -11,7 +11,7 @@ fn pair(text: &str) -> Result<(String, String), &'static str> {
 pub struct NewLabels {
     /// Give it a label; may be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
-    pub(super) label: Vec<(String, String)>,
+    pub(crate) label: Vec<(String, String)>,
 }
 
 /// Whether there is a label `KEY` or `KEY=VALUE`.

@@ -13,6 +13,7 @@ use admin::usage::{self, ImageSpace};
 use admin::users::{self, Asked, Users};
 use meta::admin::{last_word, some_of};
 use meta::date::date;
+use placement::files::is_volume;
 use placement::layers::Snapshot;
 use placement::{ImageState, ImageUser};
 use serde::Serialize;
@@ -122,6 +123,7 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> R
         images.retain(|about| about.pool_name == *name);
     }
     images.retain(|about| args.label.iter().all(|wanted| labels::has(&about.labels, wanted)));
+    let file_systems = images.extract_if(.., |about| is_volume(&about.image.name)).count();
     let trashed =
         images.extract_if(.., |about| !args.all && about.image.state() == ImageState::Trashed).count();
     let users = users::ask(cluster, None, asked(args.no_users))?;
@@ -137,7 +139,7 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> R
         .with("NAME", |line| &line.about.image.name)
         .with(">NUMBER", |line| line.about.image.id)
         .with("POOL", |line| &line.about.pool_name)
-        .with(">SIZE", |line| ByteSize(line.about.image.disk_bytes()))
+        .with(">SIZE", |line| or_dash(line.about.size()))
         .with("OPEN BY", |line| line.users_in_short())
         .with("STATE", |line| line.about.image.state())
         .with(">USED", |line| used.get(&line.about.image.id).map_or("?".into(), ByteSize::to_string))
@@ -145,6 +147,9 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> R
     output::line(&table.text())?;
     if let Some(Err(_)) = counted {
         output::aside("the space could not be counted at once: see `drystone image du`");
+    }
+    if file_systems > 0 {
+        output::aside(&format!("{file_systems} file system(s) besides: see `drystone fs ls`"));
     }
     if trashed > 0 {
         output::aside(&format!("{trashed} more in the trash: see `drystone trash ls`"));

@@ -17,7 +17,7 @@ use admin::units::TimeOfDay;
 Periods that are not named stay as they are. 0 ends a period; its snapshots stay.")]
 pub struct ScheduleArgs {
     /// The image
-    image: String,
+    pub(super) image: String,
     #[command(flatten)]
     periods: PeriodArgs,
     /// The time of day, in UTC, from which all periods count [default: 00:00]

@@ -7,11 +7,18 @@ use admin::cluster::Cluster;
 use admin::family::Family;
 use admin::units::ByteSize;
 use meta::date::date;
+use placement::files::VOLUME_BYTES;
 use placement::layers::{self, Lineage, Snapshot};
 use std::collections::BTreeSet;
 use wire::ImageId;
 
-pub(super) fn run(global: &Global, cluster: &mut Cluster, name: Option<&str>) -> Result<(), Error> {
+/// Of one image, or of all whose name is `wanted`.
+pub(super) fn run(
+    global: &Global,
+    cluster: &mut Cluster,
+    name: Option<&str>,
+    wanted: fn(&str) -> bool,
+) -> Result<(), Error> {
     let only = name.map(|name| cluster.image(name)).transpose()?.map(|image| image.id);
     let family = Family::read(cluster)?;
     if global.json {
@@ -19,10 +26,19 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, name: Option<&str>) ->
             Some(image) => cluster.snapshots(image)?,
             None => cluster.list(layers::SNAPSHOTS)?,
         };
-        return output::json(&snapshots.iter().map(|snapshot| family.show(snapshot)).collect::<Vec<_>>());
+        return output::json(
+            &snapshots
+                .iter()
+                .map(|snapshot| family.show(snapshot))
+                .filter(|shown| wanted(&shown.image))
+                .collect::<Vec<_>>(),
+        );
     }
-    let with_snapshots =
-        family.layers.values().filter(|record| record.snapshots > 0).map(|record| record.image);
+    let with_snapshots = family
+        .layers
+        .values()
+        .filter(|record| record.snapshots > 0 && wanted(&family.name(record.image)))
+        .map(|record| record.image);
     let roots = only.map_or_else(|| with_snapshots.collect(), |image| vec![image]);
     let table = Table::new(&["NAME", ">SIZE", "CREATED", "NOTES"]);
     let mut tree = Tree { cluster, family: &family, table, drawn: BTreeSet::new() };
@@ -82,6 +98,7 @@ impl Tree<'_> {
     }
 
     fn row(&mut self, name: String, bytes: u64, created_ms: u64, notes: Vec<String>) {
-        self.table.row([name, ByteSize(bytes).to_string(), date(created_ms), notes.join(", ")]);
+        let size = output::or_dash((bytes != VOLUME_BYTES).then_some(ByteSize(bytes)));
+        self.table.row([name, size, date(created_ms), notes.join(", ")]);
     }
 }

@@ -2,8 +2,9 @@
 //! the keys that its transaction writes, whatever the edit is.
 
 use super::{Edit, Purpose, SENDING};
+use crate::admin::files::check_image_name;
 use crate::admin::snapshots::{GROUP_MAX, LayerError};
-use crate::admin::{AdminError, Keys, Source, check_name};
+use crate::admin::{AdminError, Keys, Source};
 use crate::rights::{image_of_key, reads_ancestors};
 use crate::view::View;
 use placement::key;
@@ -65,7 +66,7 @@ impl<'a, S: Source> Checker<'a, S> {
     }
 
     fn needs_name(&self, pool: &str, name: &str) -> Result<(), AdminError> {
-        check_name(name)?;
+        check_image_name(name)?;
         match self.rights.to_image(pool, name) {
             Right::Write => Ok(()),
             _ if self.rights.read_only => denied(format!("make image {name:?}: it is read-only")),
@@ -123,6 +124,7 @@ impl<'a, S: Source> Checker<'a, S> {
         match edit {
             Edit::Create { pool, name, .. }
             | Edit::BeginImport { pool, name, .. }
+            | Edit::CreateFileSystem { pool, name, .. }
             | Edit::CreateClaimed { pool, name, .. } => self.needs_name(pool, name),
             Edit::Rename { image, name } | Edit::Restore { image, name } => {
                 self.needs(*image, Right::Write)?;
@@ -167,6 +169,7 @@ impl<'a, S: Source> Checker<'a, S> {
             | Edit::Limit { image, .. }
             | Edit::Label { image, .. }
             | Edit::Schedule { image, .. }
+            | Edit::FileSystem { image, .. }
             | Edit::Admit { image, .. }
             | Edit::Trash { image, .. }
             | Edit::Remove { image, .. }

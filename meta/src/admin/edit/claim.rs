@@ -5,7 +5,8 @@ use crate::admin::snapshots::{self, NewSnapshot};
 use crate::admin::{
     AdminError, Draft, Keys, backups, generations, image_of, images, import, put, resize_image,
 };
-use placement::layers::{self, CopyOf, Receiving, Snapshot, Stage};
+use placement::files::is_volume;
+use placement::layers::{self, CopyOf, ImageOptions, Receiving, Snapshot, Stage};
 use placement::{Hold, Image, ImageState, key};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -253,9 +254,13 @@ impl Steps {
     fn finish(mut self, record: Receiving) -> Result<(Claimed, MetaRequest), AdminError> {
         let image = self.image()?;
         let kept = Some(&record).filter(|record| image.importing || record.stage != Stage::Whole);
-        self.then(
-            images::change_options(&self.keys, self.id, |options| options.receiving = kept.cloned())?.1,
-        );
+        // A leader writes as soon as it has a file system. Then the next stream would not fit.
+        let stops = is_volume(&image.name) && matches!(record.stage, Stage::Filling | Stage::Changing(_));
+        let note = |options: &mut ImageOptions| {
+            options.receiving = kept.cloned();
+            options.fs.stopped |= stops;
+        };
+        self.then(images::change_options(&self.keys, self.id, note)?.1);
         Ok((
             (image, record),
             MetaRequest::Txn { compares: self.compares, writes: self.writes.into_values().collect() },

@@ -15,7 +15,7 @@ use serde_json::Value;
 use wire::access::Rights;
 use wire::control::{MetaRequest, Write};
 
-/// Longest request with labels or a group of snapshots, in bytes.
+/// Longest request with labels, exports or a group of snapshots, in bytes.
 const ASK_BYTES_MAX: usize = 96 << 10;
 /// Longest of all others. It bounds the texts that they store.
 const SHORT_BYTES_MAX: usize = 8 << 10;
@@ -80,7 +80,12 @@ fn decode(json: &str) -> Result<Ask, AdminError> {
     if let Ask::Plan(edit) | Ask::Commit(edit, _) = &ask
         && !matches!(
             edit,
-            Edit::Create { .. } | Edit::Clone { .. } | Edit::Label { .. } | Edit::Snapshots { .. }
+            Edit::Create { .. }
+                | Edit::Clone { .. }
+                | Edit::Label { .. }
+                | Edit::Snapshots { .. }
+                | Edit::CreateFileSystem { .. }
+                | Edit::FileSystem { .. }
         )
     {
         within(SHORT_BYTES_MAX)?;

@@ -1,0 +1,291 @@
+//! File systems as administration sees them: how they are, who has them open, and how they are mounted.
+
+mod mounting;
+mod services;
+
+pub use mounting::MountLines;
+pub use services::{Services, ShownService};
+
+use crate::Error;
+use crate::cluster::Cluster;
+use crate::family::{Period, ShownImage, ShownParent};
+use crate::units::ByteSize;
+use crate::users::{self, Asked};
+use meta::admin::edit::Edit;
+use meta::admin::files::{FsChange, NOUN, is_file_system};
+use meta::admin::{images, last_word, some_of};
+use meta::view::View;
+use placement::files::{self, Export, FsOptions, PREFIX, is_volume};
+use placement::layers::{self, key_of};
+use placement::{Image, ImageState, ImageUser, key};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use wire::ImageId;
+
+/// What the client of a service says of itself.
+pub const SERVICE_PROGRAM: &str = "drystone serve";
+/// How long services may take to close a file system. One that has died is forgotten sooner.
+const CLOSE_LIMIT: Duration = Duration::from_secs(30);
+
+/// `file system home` for the image `fs/home`, and `image vm1` for a disk.
+pub fn called(image_name: &str) -> String {
+    image_name
+        .strip_prefix(PREFIX)
+        .map_or_else(|| format!("image {image_name}"), |own| format!("{NOUN} {own}"))
+}
+
+/// A file system's name, from its own or from that of its image.
+pub fn own_name(name: &str) -> &str {
+    name.strip_prefix(PREFIX).unwrap_or(name)
+}
+
+/// The reverse. A snapshot's name may follow.
+pub fn image_name(name: &str) -> String {
+    files::image_name(own_name(name))
+}
+
+/// Whether a user is a service, not a mount or a command.
+pub fn is_service(user: &ImageUser) -> bool {
+    user.program.as_ref().is_some_and(|said| said.program == SERVICE_PROGRAM)
+}
+
+/// The prefixes that say who serves file systems.
+pub(crate) fn reads_serving() -> Vec<String> {
+    [key::HOLDS, files::SERVICES, files::ADDRESS].map(str::to_owned).to_vec()
+}
+
+/// A quota in words.
+pub fn quota_in_words(bytes: Option<u64>, files: Option<u64>) -> String {
+    let limits =
+        [bytes.map(|bytes| ByteSize(bytes).to_string()), files.map(|files| format!("{files} files"))];
+    limits.into_iter().flatten().reduce(|one, other| format!("{one} and {other}")).unwrap_or("none".into())
+}
+
+/// What an export allows, by the flags that say so.
+pub fn export_flags(export: &Export) -> Vec<&'static str> {
+    let flags = [
+        (if export.read_only { "read-only" } else { "read-write" }, true),
+        ("no-root-squash", export.no_root_squash),
+        ("look-up-groups", export.look_up_groups),
+        ("any-port", export.any_port),
+    ];
+    flags.into_iter().filter_map(|(flag, is_set)| is_set.then_some(flag)).collect()
+}
+
+/// How a file system is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum State {
+    /// It has a leader.
+    Served,
+    /// It has none: its clients wait.
+    Unserved,
+    /// It is to have none.
+    Stopped,
+    /// A stream is being applied to it, or was cut off.
+    Importing,
+    /// A restore could not bring it back.
+    Damaged,
+}
+
+impl std::fmt::Display for State {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&format!("{self:?}").to_lowercase())
+    }
+}
+
+/// A file system with all that the metadata says of it. Programs rely on these fields: none is ever left out.
+#[derive(Serialize)]
+#[non_exhaustive]
+pub struct ShownFs {
+    /// Without `fs/`.
+    pub name: String,
+    /// The number of its image.
+    pub id: ImageId,
+    /// Its pool.
+    pub pool_name: String,
+    /// See there.
+    pub state: State,
+    /// The host of its leader.
+    pub leader: Option<String>,
+    /// Why it gets none, and what to do.
+    pub unserved_because: Option<String>,
+    /// What its files took a few seconds ago. Only a leader knows.
+    pub used_bytes: Option<u64>,
+    /// How many there were.
+    pub files: Option<u64>,
+    /// The limit on the first.
+    pub quota_bytes: Option<u64>,
+    /// The limit on the second.
+    pub quota_files: Option<u64>,
+    /// Who may mount it by NFS.
+    pub exports: Vec<Export>,
+    /// How they do it, if it is exported and some address is known.
+    pub mount: Option<MountLines>,
+    /// Milliseconds since 1970.
+    pub created_ms: u64,
+    /// Its labels.
+    pub labels: BTreeMap<String, String>,
+    /// Its schedule.
+    pub schedule: Vec<Period>,
+    /// Hidden ones count.
+    pub snapshot_count: u32,
+    /// Of a clone.
+    pub parent: Option<ShownParent>,
+}
+
+impl ShownFs {
+    /// Of one file system.
+    pub fn one(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
+        let about = ShownImage::one(cluster, image)?;
+        let own = [key_of(layers::OPTIONS, image), files::leader_key(image)];
+        let reads = [own, [files::SERVICES, files::ADDRESS].map(str::to_owned)].concat();
+        Ok(Self::new(about, &cluster.keys(&reads)?.view()?))
+    }
+
+    /// Of all outside the trash, by name.
+    pub fn all(cluster: &mut Cluster) -> Result<Vec<Self>, Error> {
+        let mut images = ShownImage::all(cluster)?;
+        images.retain(|about| is_volume(&about.image.name));
+        images.sort_by(|one, other| one.image.name.cmp(&other.image.name));
+        let view = cluster.keys(&[reads_serving(), vec![layers::OPTIONS.to_owned()]].concat())?.view()?;
+        Ok(images.into_iter().map(|about| Self::new(about, &view)).collect())
+    }
+
+    fn new(about: ShownImage, view: &View) -> Self {
+        let ShownImage { image, pool_name, labels, schedule, snapshot_count, parent, .. } = about;
+        let FsOptions { quota_bytes, quota_files, exports, stopped, .. } =
+            view.layers.options.get(&image.id).map(|options| options.fs.clone()).unwrap_or_default();
+        let (leader, name) = (view.files.leaders.get(&image.id), own_name(&image.name));
+        let state = match image.state() {
+            ImageState::Importing => State::Importing,
+            ImageState::Damaged => State::Damaged,
+            _ if stopped => State::Stopped,
+            _ if leader.is_some() => State::Served,
+            _ => State::Unserved,
+        };
+        let why = meta::problems::why_unled(view, image.id).filter(|_| state == State::Unserved);
+        Self {
+            name: name.to_owned(),
+            id: image.id,
+            pool_name,
+            state,
+            leader: leader.map(|leader| leader.host.clone()),
+            unserved_because: why.map(|(why, advice)| format!("{why}; {advice}")),
+            used_bytes: leader.map(|leader| leader.used_bytes),
+            files: leader.map(|leader| leader.files),
+            quota_bytes,
+            quota_files,
+            mount: MountLines::new(&view.files, name).filter(|_| !exports.is_empty()),
+            exports,
+            created_ms: image.created_ms,
+            labels,
+            schedule,
+            snapshot_count,
+            parent,
+        }
+    }
+}
+
+impl Cluster {
+    /// The image of a file system, by `name` or `fs/name`.
+    pub fn file_system(&mut self, name: &str) -> Result<Image, Error> {
+        if name.contains('@') {
+            let why = "it names a snapshot: see `drystone fs snap --help`";
+            return Err(Error::refused(format!("use '{name}' as a file system"), why));
+        }
+        let id = self.value::<ImageId>(&key::image_name(&image_name(name)))?;
+        let image = id.map(|id| self.value(&key::image(id))).transpose()?.flatten();
+        image.ok_or_else(|| Error::not_found(NOUN, own_name(name)))
+    }
+
+    /// The same of one that the key may change.
+    pub fn file_system_to_change(&mut self, name: &str) -> Result<Image, Error> {
+        let image = self.file_system(name)?;
+        self.check_right(Edit::Nothing { image: image.id }).map(|()| image)
+    }
+
+    /// Whether an image is a file system's, also in the trash.
+    pub fn is_file_system(&mut self, image: &Image) -> Result<bool, Error> {
+        match image.state() {
+            ImageState::Trashed => Ok(is_file_system(&self.keys(&images::reads_options(image.id))?, image)?),
+            _ => Ok(is_volume(&image.name)),
+        }
+    }
+
+    pub(crate) fn change_file_system(
+        &mut self,
+        image: ImageId,
+        change: FsChange,
+    ) -> Result<FsOptions, Error> {
+        self.edit("the file system", Edit::FileSystem { image, change })
+    }
+}
+
+/// Refuses to use a file system as a disk. `what` is tried with it: `map`, `attach`.
+pub fn check_disk(image_name: &str, what: &str) -> Result<(), Error> {
+    let Some(own) = image_name.strip_prefix(PREFIX) else { return Ok(()) };
+    let why =
+        format!("it is a file system, not a disk: `drystone fs mount {} /mnt` mounts it", last_word(own));
+    Err(Error::refused(format!("{what} {image_name}"), why))
+}
+
+/// Waits until no service has a stopped file system open, and returns the other users.
+pub(crate) fn wait_until_closed(cluster: &mut Cluster, image: &Image) -> Result<Vec<ImageUser>, Error> {
+    cluster.wait_until(CLOSE_LIMIT, |cluster, is_late| {
+        let is_led = !cluster.range(&key::holder_alive(image.id))?.is_empty();
+        let found = users::ask(cluster, Some(image.id), Asked::Live)?;
+        let (services, others): (Vec<ImageUser>, _) = found.of(image.id).cloned().partition(is_service);
+        match (is_led || !services.is_empty(), is_late) {
+            (false, _) => Ok(Some(others)),
+            (true, false) => Ok(None),
+            (true, true) => {
+                let names = some_of(&Vec::from_iter(services.iter().map(users::in_short)));
+                Err(Error::timed_out(
+                    format!("services to close {} ({names})", called(&image.name)),
+                    CLOSE_LIMIT,
+                ))
+            }
+        }
+    })
+}
+
+/// Refuses to take an image away from its users. Services are none: `without_services` sends them away.
+pub(crate) fn check_removable(cluster: &mut Cluster, image: &Image, what: &str) -> Result<(), Error> {
+    let Some(own) = image.name.strip_prefix(PREFIX) else { return users::check_unused(cluster, image, what) };
+    let networks = Vec::from_iter(cluster.options(image.id)?.fs.exports.iter().map(|export| export.to));
+    if !networks.is_empty() {
+        let why = format!(
+            "it is exported to {}, where it may be mounted: run `drystone fs unexport --all {}` first, or give --force",
+            some_of(&networks),
+            last_word(own)
+        );
+        return Err(Error::refused(what, why));
+    }
+    users::check_users(cluster, image, what, |user| !is_service(user))
+}
+
+/// Takes an image away. A file system is stopped meanwhile, unless by `force`, and is not left so.
+pub(crate) fn without_services<T>(
+    cluster: &mut Cluster,
+    image: &Image,
+    (what, force): (&str, bool),
+    take: impl FnOnce(&mut Cluster) -> Result<T, Error>,
+) -> Result<T, Error> {
+    if force || !is_volume(&image.name) {
+        return take(cluster);
+    }
+    let was_stopped = cluster.options(image.id)?.fs.stopped;
+    if !was_stopped {
+        cluster.change_file_system(image.id, FsChange::Stopped(true))?;
+    }
+    let taken = wait_until_closed(cluster, image)
+        .and_then(|_| users::check_unused(cluster, image, what))
+        .and_then(|()| take(cluster));
+    if !was_stopped && cluster.value::<Image>(&key::image(image.id))?.is_some() {
+        cluster.change_file_system(image.id, FsChange::Stopped(false))?;
+    }
+    taken
+}

@@ -1,0 +1,278 @@
+//! File systems are made, limited, stopped and exported. All else is done to their images, as to those of disks.
+
+use super::{Applied, Next, Operation, Outcome, Planned, done};
+use crate::Error;
+use crate::cluster::Cluster;
+use crate::context::Context;
+use crate::error::Described;
+use crate::files::{self, ShownFs, called, export_flags, image_name, quota_in_words};
+use crate::plan::Plan;
+use meta::admin::edit::Edit;
+use meta::admin::files::{FsChange, is_same_network, set_address};
+use meta::admin::some_of;
+use placement::Image;
+use placement::files::{ADDRESS, Export, Network};
+use wire::ImageId;
+
+/// The file system as it is now. A person is told if its clients would wait.
+fn shown(
+    cluster: &mut Cluster,
+    image: ImageId,
+    text: impl FnOnce(&ShownFs) -> String,
+) -> Result<Outcome<ShownFs>, Error> {
+    let shown = ShownFs::one(cluster, image)?;
+    let notes =
+        Vec::from_iter(shown.unserved_because.iter().map(|why| format!("it cannot be mounted yet: {why}")));
+    Ok(Outcome { text: text(&shown), reply: shown, notes })
+}
+
+/// Makes an empty file system.
+#[derive(Debug, Default)]
+pub struct Create {
+    /// Its name.
+    pub name: String,
+    /// Its pool, unless there is only one.
+    pub pool: Option<String>,
+    /// The most that its files may take.
+    pub quota_bytes: Option<u64>,
+    /// The most files and directories.
+    pub quota_files: Option<u64>,
+    /// Its labels.
+    pub labels: Vec<(String, String)>,
+}
+
+impl Operation for Create {
+    type Subject = String;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        let pools = cluster.pools()?.into_iter().filter(|pool| !pool.removing);
+        let why = match (&self.pool, &Vec::from_iter(pools.map(|pool| pool.name))[..]) {
+            (Some(pool), _) | (None, [pool]) => return Ok(Next::Apply(pool.clone())),
+            (None, []) => "there is no pool: see `drystone pool create --help`".to_owned(),
+            (None, all) => format!("give --pool: there are {}", some_of(all)),
+        };
+        Err(Error::refused(format!("make file system {}", self.name), why))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, pool: String) -> Applied<Self> {
+        let (name, labels) = (image_name(&self.name), self.labels.clone());
+        let create =
+            Edit::CreateFileSystem { pool, name, labels, bytes: self.quota_bytes, files: self.quota_files };
+        let Image { id, .. } = cluster.edit("the list of images", create)?;
+        shown(cluster, id, |new| format!("file system {} created in pool {}", new.name, new.pool_name))
+    }
+}
+
+/// Limits a file system. `None` leaves a limit as it is, and 0 removes it.
+#[derive(Debug, Default)]
+pub struct Limit {
+    /// The file system.
+    pub name: String,
+    /// The most that its files may take.
+    pub quota_bytes: Option<u64>,
+    /// The most files and directories.
+    pub quota_files: Option<u64>,
+}
+
+impl Operation for Limit {
+    type Subject = Image;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        cluster.file_system(&self.name).map(Next::Apply)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
+        cluster.change_file_system(
+            image.id,
+            FsChange::Quota { bytes: self.quota_bytes, files: self.quota_files },
+        )?;
+        let now = ShownFs::one(cluster, image.id)?;
+        let text =
+            format!("{}: quota {}", called(&image.name), quota_in_words(now.quota_bytes, now.quota_files));
+        let is_over = [(now.used_bytes, now.quota_bytes), (now.files, now.quota_files)]
+            .iter()
+            .any(|(used, limit)| limit.is_some() && used > limit);
+        let notes =
+            Vec::from_iter(is_over.then(|| "it has more than that, and takes nothing new".to_owned()));
+        Ok(Outcome { reply: now, text, notes })
+    }
+}
+
+/// Has all services close a file system. Its clients wait until it is started.
+#[derive(Debug)]
+pub struct Stop {
+    /// The file system.
+    pub name: String,
+}
+
+impl Operation for Stop {
+    type Subject = Image;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        let image = cluster.file_system_to_change(&self.name)?;
+        let effect = "programs that use it wait until it is started again".to_owned();
+        let plan = Plan::new(format!("stop {}", called(&image.name)), effect);
+        Ok(Next::Ask(image, plan))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
+        cluster.change_file_system(image.id, FsChange::Stopped(true))?;
+        let others = files::wait_until_closed(cluster, &image)?;
+        let mut outcome = shown(cluster, image.id, |now| format!("file system {} stopped", now.name))?;
+        outcome.notes.extend(others.iter().map(|user| format!("it stays open: {}", Described(user))));
+        Ok(outcome)
+    }
+}
+
+/// Lets services open a file system again.
+#[derive(Debug)]
+pub struct Start {
+    /// The file system.
+    pub name: String,
+}
+
+impl Operation for Start {
+    type Subject = Image;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        let image = cluster.file_system_to_change(&self.name)?;
+        let options = cluster.options(image.id)?;
+        if options.fs.stopped && options.copy_of.is_some() {
+            let effect = "it is a copy, and changes from now on: `drystone image send` continues only after a rollback to \
+                          its last backup. A clone leaves it as it is";
+            let plan = Plan::new(format!("start {}", called(&image.name)), effect.to_owned());
+            return Ok(Next::Ask(image, plan));
+        }
+        Ok(Next::Apply(image))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
+        cluster.change_file_system(image.id, FsChange::Stopped(false))?;
+        shown(cluster, image.id, |now| format!("file system {} started", now.name))
+    }
+}
+
+/// Lets hosts mount a file system by NFS. Each export takes the place of one for the same network.
+#[derive(Debug)]
+pub struct AddExports {
+    /// The file system.
+    pub name: String,
+    /// Who may do what.
+    pub exports: Vec<Export>,
+}
+
+impl Operation for AddExports {
+    type Subject = Image;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        cluster.file_system(&self.name).map(Next::Apply)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
+        let options = cluster.change_file_system(image.id, FsChange::Export(self.exports.clone()))?;
+        let mut outcome = shown(cluster, image.id, |now| {
+            let each = |export: &Export| format!("{} ({})", export.to, export_flags(export).join(", "));
+            let to = some_of(&Vec::from_iter(self.exports.iter().map(each)));
+            let how = now.mount.as_ref().map_or_else(String::new, |lines| {
+                format!(". On a client:\n  {}\nor, without locks:\n  {}", lines.nfs4, lines.nfs3)
+            });
+            format!("file system {} exported to {to}{how}", now.name)
+        })?;
+        let word = meta::admin::last_word(&outcome.reply.name);
+        outcome.notes.extend(match &outcome.reply.mount {
+            None => Some(format!(
+                "`drystone serve` must run with NFS; then `drystone fs exports {word}` shows the command that mounts it"
+            )),
+            Some(lines) if !lines.moves => {
+                Some("these clients wait while that host is down: `drystone fs address` sets an address that moves".into())
+            }
+            Some(_) => None,
+        });
+        outcome
+            .notes
+            .extend(options.stopped.then(|| format!("it is stopped: see `drystone fs start {word}`")));
+        Ok(outcome)
+    }
+}
+
+/// Ends exports.
+#[derive(Debug)]
+pub struct RemoveExports {
+    /// The file system.
+    pub name: String,
+    /// Those for these networks; `None`: all.
+    pub to: Option<Vec<Network>>,
+}
+
+impl Operation for RemoveExports {
+    type Subject = (Image, Vec<Network>);
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        let image = cluster.file_system_to_change(&self.name)?;
+        let all = Vec::from_iter(cluster.options(image.id)?.fs.exports.iter().map(|export| export.to));
+        let going = self.to.clone().unwrap_or_else(|| all.clone());
+        if let Some(missing) = going.iter().find(|to| !all.iter().any(|own| is_same_network(*own, **to))) {
+            return Err(Error::not_found("export", missing));
+        }
+        let effect = "mounts there get errors, unless another export has their hosts".to_owned();
+        let plan =
+            Plan::new(format!("end the exports of {} to {}", called(&image.name), some_of(&going)), effect);
+        Ok(Next::Ask((image, going), plan))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (image, going): Self::Subject) -> Applied<Self> {
+        let left = cluster.change_file_system(image.id, FsChange::Unexport(going))?.exports;
+        let text = match Vec::from_iter(left.iter().map(|export| export.to)) {
+            left if left.is_empty() => format!("{} is not exported", called(&image.name)),
+            left => format!("{} stays exported to {}", called(&image.name), some_of(&left)),
+        };
+        Ok(Outcome::new(ShownFs::one(cluster, image.id)?, text))
+    }
+}
+
+/// Sets the address that moves between services.
+#[derive(Debug)]
+pub struct SetAddress {
+    /// With the length of its network's prefix; `None` removes it.
+    pub address: Option<Network>,
+}
+
+impl Operation for SetAddress {
+    type Subject = ();
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        let what = self
+            .address
+            .map_or("remove the service address".into(), |new| format!("set the service address to {new}"));
+        let mut effects = Vec::new();
+        if let Some(Network { address, .. }) = self.address {
+            let is_a_nodes = cluster
+                .list::<placement::Node>(placement::key::NODES)?
+                .iter()
+                .any(|node| node.control.ip() == address);
+            if is_a_nodes || address.is_unspecified() || address.is_multicast() {
+                return Err(Error::refused(
+                    what,
+                    "it has to be a free address in the services' network, which no host has",
+                ));
+            }
+            effects.push("one service adds it to its host; no other machine may have it".to_owned());
+        }
+        let old = cluster
+            .value::<Network>(ADDRESS)?
+            .filter(|old| Some(old.address) != self.address.map(|new| new.address));
+        effects.extend(old.map(|old| {
+            format!("clients that have mounted from {} wait until they are mounted again", old.address)
+        }));
+        Ok(Next::Ask((), Plan::with(what, effects)))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
+        cluster
+            .apply("the service address", &[ADDRESS.to_owned()], |keys| set_address(keys, self.address))?;
+        done(
+            self.address
+                .map_or("there is no service address".into(), |new| format!("the service address is {new}")),
+        )
+    }
+}

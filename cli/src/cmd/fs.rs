@@ -1,0 +1,302 @@
+//! `drystone fs`: file systems. Their snapshots, clones and names are those of their images.
+
+mod show;
+
+use super::Global;
+use super::image::NewLabels;
+use super::snap::{self, ScheduleArgs, SnapCommand};
+use crate::consent::Consent;
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::files::{ShownFs, image_name};
+use admin::operations::{Outcome, clone, files, image};
+use admin::units::ByteSize;
+use clap::Subcommand;
+use placement::files::{Export, Network};
+use std::str::FromStr;
+
+/// A value, or the word `none`.
+#[derive(Clone, Copy, Debug)]
+pub struct OrNone<T>(pub Option<T>);
+
+impl<T: FromStr> FromStr for OrNone<T> {
+    type Err = T::Err;
+
+    fn from_str(text: &str) -> Result<Self, T::Err> {
+        (text != "none").then(|| text.parse()).transpose().map(Self)
+    }
+}
+
+/// What to do with file systems.
+#[derive(Subcommand, Debug)]
+pub enum FsCommand {
+    /// Create a file system; it takes space only for what is written to it
+    #[command(after_help = "Examples:
+  drystone fs create home --pool ssd
+  drystone fs create scratch --pool ssd --quota 2T
+
+`drystone serve` has to run on some host. Everybody may make files in the root directory, as in /tmp.")]
+    Create {
+        /// Its name
+        name: String,
+        /// The pool it lives in [default: the only one]
+        #[arg(short, long)]
+        pool: Option<String>,
+        /// Its limits
+        #[command(flatten)]
+        limits: Limits,
+        /// Its labels
+        #[command(flatten)]
+        labels: NewLabels,
+    },
+    /// List file systems, what they take, and who leads them
+    #[command(visible_alias = "list")]
+    Ls,
+    /// Show a file system, and who has it open
+    Info {
+        /// Its name
+        name: String,
+    },
+    /// Change the quota of a file system, also while it is in use
+    #[command(group = clap::ArgGroup::new("limit").args(["quota", "max_files"]).required(true).multiple(true))]
+    Set {
+        /// Its name
+        name: String,
+        /// Its limits
+        #[command(flatten)]
+        limits: Limits,
+    },
+    /// Give a file system another name; mounts continue, and new ones need that name
+    #[command(visible_alias = "mv")]
+    Rename {
+        /// Its name
+        name: String,
+        /// Its new name
+        new_name: String,
+    },
+    /// Remove a file system with its snapshots
+    #[command(visible_alias = "remove")]
+    #[command(
+        after_help = "Refused while it is mounted or exported. `drystone trash move fs/home` can be taken back."
+    )]
+    Rm {
+        /// Its name
+        name: String,
+        /// Remove it even while it is mounted or exported: whoever uses it gets errors
+        #[arg(long)]
+        force: bool,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Have all services close a file system, as for a rollback; its clients wait
+    Stop {
+        /// Its name
+        name: String,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Serve a file system that was stopped, or that has come as a copy
+    Start {
+        /// Its name
+        name: String,
+        /// Do not ask before a copy is started
+        #[arg(short, long)]
+        yes: bool,
+    },
+    /// Let hosts mount a file system by NFS, and print the command that does it
+    Export(ExportArgs),
+    /// List who may mount file systems by NFS
+    Exports {
+        /// Only of this one, with the commands that mount it
+        name: Option<String>,
+    },
+    /// End exports of a file system
+    Unexport {
+        /// Its name
+        name: String,
+        /// The network of an export; may be repeated
+        #[arg(long, value_name = "NETWORK", value_delimiter = ',', required_unless_present = "all")]
+        to: Vec<Network>,
+        /// End all of them
+        #[arg(long, conflicts_with = "to")]
+        all: bool,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Take, list and remove snapshots of file systems; roll back to one
+    #[command(subcommand, visible_alias = "snapshot")]
+    #[command(
+        after_help = "IMAGE is the name of a file system here. Its snapshots are in the hidden directory .snapshots of its root."
+    )]
+    Snap(SnapCommand),
+    /// Have the cluster take and remove snapshots of a file system regularly
+    #[command(after_help = "Example:\n  drystone fs schedule home --hourly 24 --daily 7 --at 02:30")]
+    Schedule(ScheduleArgs),
+    /// Make a new file system from a snapshot, at once; it has no exports and no quota of its own
+    Clone {
+        /// The snapshot
+        #[arg(value_name = "NAME@SNAPSHOT")]
+        snapshot: String,
+        /// The name of the new file system
+        new_name: String,
+        /// The pool it lives in [default: that of the source]
+        #[arg(short, long)]
+        pool: Option<String>,
+        /// Its labels
+        #[command(flatten)]
+        labels: NewLabels,
+    },
+    /// Show the services and the address that moves between them, or set that
+    #[command(after_help = "Examples:
+  drystone fs address 10.0.0.100/24
+  drystone fs address none
+
+NFS clients that mount from this address continue when a service's host fails.")]
+    Address {
+        /// A free address in the services' network, with the length of its prefix
+        #[arg(value_name = "ADDRESS/BITS|none")]
+        address: Option<OrNone<Network>>,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
+    },
+}
+
+/// The limits of a whole file system.
+#[derive(clap::Args, Debug)]
+pub struct Limits {
+    /// The most that its files may take, like 500GiB; snapshots do not count
+    #[arg(long, value_name = "SIZE|none")]
+    quota: Option<OrNone<ByteSize>>,
+    /// The most files and directories
+    #[arg(long, value_name = "N|none")]
+    max_files: Option<OrNone<u64>>,
+}
+
+impl Limits {
+    /// Bytes and files; 0 for `none`.
+    fn given(&self) -> (Option<u64>, Option<u64>) {
+        (
+            self.quota.map(|size| size.0.map_or(0, |size| size.0)),
+            self.max_files.map(|most| most.0.unwrap_or(0)),
+        )
+    }
+}
+
+/// New exports.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Examples:
+  drystone fs export home --to 10.0.0.0/24
+  drystone fs export home --to 10.0.0.7 --no-root-squash
+
+NFS trusts these hosts to say who their users are. Of several exports that have a host, the narrowest counts.")]
+pub struct ExportArgs {
+    /// The file system
+    name: String,
+    /// An address or network, like 10.0.0.0/24; may be repeated. An export to the same network is replaced
+    #[arg(long, value_name = "NETWORK", value_delimiter = ',', required = true)]
+    to: Vec<Network>,
+    /// Let them change nothing
+    #[arg(long)]
+    read_only: bool,
+    /// Let their root be root here, too [default: it is user and group 65534]
+    #[arg(long)]
+    no_root_squash: bool,
+    /// Take a user's groups from the service's host: NFS carries only 16
+    #[arg(long)]
+    look_up_groups: bool,
+    /// Also admit clients that use a port above 1023, as any user of those hosts can
+    #[arg(long)]
+    any_port: bool,
+}
+
+impl ExportArgs {
+    fn into_request(self) -> files::AddExports {
+        let export = |to: &Network| {
+            let mut export = Export::to(*to);
+            (export.read_only, export.no_root_squash) = (self.read_only, self.no_root_squash);
+            (export.look_up_groups, export.any_port) = (self.look_up_groups, self.any_port);
+            export
+        };
+        files::AddExports { exports: self.to.iter().map(export).collect(), name: self.name }
+    }
+}
+
+/// `NAME[@SNAPSHOT]` of a file system that exists, as images are named.
+fn image_spec(cluster: &mut Cluster, spec: &str) -> Result<String, Error> {
+    cluster.file_system(spec.split('@').next().unwrap_or(spec)).map(|_| image_name(spec))
+}
+
+/// Prints the outcome of an operation on an image as that of a file system.
+fn report(
+    global: &Global,
+    cluster: &mut Cluster,
+    outcome: Option<Outcome<admin::family::ShownImage>>,
+) -> Result<(), Error> {
+    let Some(Outcome { reply, text, .. }) = outcome else { return Ok(()) };
+    global.either(&ShownFs::one(cluster, reply.image.id)?, &text)
+}
+
+fn snapshots(global: &Global, cluster: &mut Cluster, mut command: SnapCommand) -> Result<(), Error> {
+    if let SnapCommand::Ls { image: None } = command {
+        return snap::list_of_file_systems(global, cluster);
+    }
+    for spec in command.specs() {
+        *spec = image_spec(cluster, spec)?;
+    }
+    snap::perform(global, cluster, command)
+}
+
+/// Runs the command.
+pub fn run(global: &Global, command: FsCommand) -> Result<(), Error> {
+    let cluster = &mut global.connect()?;
+    match command {
+        FsCommand::Create { name, pool, limits, labels } => {
+            let (quota_bytes, quota_files) = limits.given();
+            global.perform(
+                cluster,
+                files::Create { name, pool, quota_bytes, quota_files, labels: labels.label },
+            )
+        }
+        FsCommand::Ls => show::list(global, cluster),
+        FsCommand::Info { name } => show::info(global, cluster, &name),
+        FsCommand::Set { name, limits } => {
+            let (quota_bytes, quota_files) = limits.given();
+            global.perform(cluster, files::Limit { name, quota_bytes, quota_files })
+        }
+        FsCommand::Rename { name, new_name } => {
+            let (name, new_name) = (cluster.file_system(&name)?.name, image_name(&new_name));
+            let outcome = image::Rename { name, new_name, force: false }.run(cluster, global)?;
+            report(global, cluster, outcome)
+        }
+        FsCommand::Rm { name, force, consent } => {
+            let name = cluster.file_system(&name)?.name;
+            global.asking(consent).perform(cluster, image::Remove { name, force })
+        }
+        FsCommand::Stop { name, consent } => global.asking(consent).perform(cluster, files::Stop { name }),
+        FsCommand::Start { name, yes } => {
+            global.asking(Consent { yes, dry_run: false }).perform(cluster, files::Start { name })
+        }
+        FsCommand::Export(args) => global.perform(cluster, args.into_request()),
+        FsCommand::Exports { name } => show::exports(global, cluster, name.as_deref()),
+        FsCommand::Unexport { name, to, all, consent } => {
+            global.asking(consent).perform(cluster, files::RemoveExports { name, to: (!all).then_some(to) })
+        }
+        FsCommand::Snap(command) => snapshots(global, cluster, command),
+        FsCommand::Schedule(args) => snapshots(global, cluster, SnapCommand::Schedule(args)),
+        FsCommand::Clone { snapshot, new_name, pool, labels } => {
+            let to =
+                clone::Destination { name: image_name(&new_name), pool, size: None, labels: labels.label };
+            let outcome =
+                clone::Create { snapshot: image_spec(cluster, &snapshot)?, to }.run(cluster, global)?;
+            report(global, cluster, outcome)
+        }
+        FsCommand::Address { address: None, .. } => show::address(global, cluster),
+        FsCommand::Address { address: Some(OrNone(address)), consent } => {
+            global.asking(consent).perform(cluster, files::SetAddress { address })
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! The records of `placement::files`, parsed: a part of the `View`.
+
+use super::{Touched, View, parse, set};
+use placement::Image;
+use placement::files::{self, FsOptions, Leader, Network, Service};
+use std::collections::BTreeMap;
+use wire::ImageId;
+use wire::control::KeyValue;
+
+/// See the module.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct FileMap {
+    /// Of the file systems that have one.
+    pub leaders: BTreeMap<ImageId, Leader>,
+    /// The services that run, by their session as keys have it.
+    pub services: BTreeMap<String, Service>,
+    /// The service address.
+    pub address: Option<Network>,
+    /// The session of the service that has it.
+    pub address_holder: Option<String>,
+}
+
+impl FileMap {
+    /// Takes over the change of a key; `None` if it is not one of these.
+    pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) -> Option<Touched> {
+        if let Some(image) = files::parse_leader_key(name) {
+            set(&mut self.leaders, image, item.and_then(parse));
+        } else if let Some(session) = name.strip_prefix(files::SERVICES) {
+            set(&mut self.services, session.to_owned(), item.and_then(parse));
+        } else if name == files::ADDRESS {
+            self.address = item.and_then(parse);
+        } else if name == files::ADDRESS_HOLDER {
+            self.address_holder = item.map(|item| item.value.trim_matches('"').to_owned());
+        } else {
+            return None;
+        }
+        Some(Touched::Other)
+    }
+}
+
+impl View {
+    /// The file systems outside the trash, with their options.
+    pub fn file_systems(&self) -> impl Iterator<Item = (&Image, FsOptions)> {
+        let volumes = self.image_records.values().filter(|image| files::is_volume(&image.name));
+        volumes.map(|image| (image, self.fs_options(image.id)))
+    }
+
+    fn fs_options(&self, image: ImageId) -> FsOptions {
+        self.layers.options.get(&image).map(|options| options.fs.clone()).unwrap_or_default()
+    }
+
+    /// What an image may come to take: a disk its size, and a file system its quota. One without a quota counts as what it takes.
+    pub(super) fn promised_bytes(&self, image: &Image) -> u64 {
+        let trashed = self.layers.options.get(&image.id).and_then(|options| options.trashed.as_ref());
+        if !files::is_volume(trashed.map_or(&image.name, |trashed| &trashed.name)) {
+            return image.size_bytes;
+        }
+        let used = self.files.leaders.get(&image.id).map_or(0, |leader| leader.used_bytes);
+        self.fs_options(image.id).quota_bytes.unwrap_or(used)
+    }
+}
