@@ -1,0 +1,199 @@
+//! A client's lease at each file system's leader: it begins with the first request there, and the gateway looks after it.
+
+use super::Compound;
+use super::state::{Lease, Ranges};
+use crate::caller::{Guest, is_once_only};
+use crate::{Host, Server, Status};
+use files_protocol::{Body, ClientId, Error, Files, Handle, Lock, LockKind, Op, Reply, Who};
+use wire::ImageId;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Work {
+    Renew,
+    Leave,
+    /// Unless the client has opened it again.
+    Close(Handle),
+    /// Ends the locks that the client has not reclaimed. It may have given them up while it had no gateway.
+    Sweep,
+}
+
+/// Something that a leader is to be told, and that no client waits for.
+#[derive(Clone, Copy, Debug)]
+pub struct Chore {
+    pub(super) client: u64,
+    pub(super) id: Option<ClientId>,
+    pub(super) image: ImageId,
+    pub(super) lease: u64,
+    pub(super) work: Work,
+}
+
+impl<H: Host> Server<H> {
+    /// Chores are to be begun in this order, and before any request that comes later.
+    pub fn next_chore(&self) -> Option<Chore> {
+        self.state.borrow_mut().chores.pop_front()
+    }
+
+    /// Waits for as long as the file system has no leader.
+    pub async fn do_chore(&self, chore: Chore) {
+        let (files, root) = (self.host.files(), Handle::root(chore.image));
+        let who = Who { client: chore.id, ..Who::default() };
+        let result = match chore.work {
+            Work::Renew => {
+                let result = files.call(&who, root, Op::Renew).await;
+                self.with_lease(chore, |lease| lease.is_renewing = false);
+                result.map(drop)
+            }
+            Work::Leave if !self.has_come_back(chore) => files.call(&who, root, Op::Leave).await.map(drop),
+            Work::Close(file) if self.is_to_close(chore, file) => {
+                files.call(&who, file, Op::Close).await.map(drop)
+            }
+            Work::Sweep => self.sweep(chore, &who).await,
+            Work::Leave | Work::Close(_) => Ok(()),
+        };
+        if result == Err(Error::Expired) || (result == Err(Error::Stale) && chore.work == Work::Renew) {
+            self.state.borrow_mut().revoke(chore.client, chore.image, chore.lease);
+        }
+    }
+
+    fn with_lease<T>(&self, chore: Chore, look: impl FnOnce(&mut Lease) -> T) -> Option<T> {
+        self.state.borrow_mut().lease(chore.client, chore.image, chore.lease).map(look)
+    }
+
+    fn has_come_back(&self, chore: Chore) -> bool {
+        self.state
+            .borrow()
+            .clients
+            .values()
+            .any(|it| it.id == chore.id && it.leases.contains_key(&chore.image))
+    }
+
+    fn is_to_close(&self, chore: Chore, file: Handle) -> bool {
+        let state = &mut *self.state.borrow_mut();
+        let serial = state.next_serial();
+        !state.grants_of(file).any(|(_, grant)| grant.client == chore.client)
+            && state
+                .lease(chore.client, chore.image, chore.lease)
+                .and_then(|it| it.closed(file))
+                .map(|it| *it = serial)
+                .is_some()
+    }
+
+    /// Several may run at once. New locks wait until one has ended, and after that none sends anything.
+    async fn sweep(&self, chore: Chore, who: &Who) -> Result<(), Error> {
+        let (files, mut after) = (self.host.files(), 0);
+        let goes_on = || self.with_lease(chore, |lease| lease.has_leftovers) == Some(true);
+        while goes_on() {
+            let listed = files.call(who, Handle::root(chore.image), Op::ListLocks { after }).await?.body;
+            let Body::Locks(locks) = listed else { return Err(Error::Io) };
+            match locks.last() {
+                Some(last) => after = last.number,
+                None => _ = self.with_lease(chore, |lease| lease.has_leftovers = false),
+            }
+            for held in locks.into_iter().filter(|held| Some(held.client) == chore.id) {
+                let file = Handle { inode: held.inode, ..Handle::root(chore.image) };
+                let mut left = Ranges(vec![(held.lock.first, held.lock.last)]);
+                for (_, grant) in self.state.borrow().grants_of(file) {
+                    if grant.client == chore.client && grant.owner == held.lock.owner {
+                        grant.ranges().iter().for_each(|range| left.remove(*range));
+                    }
+                }
+                for (first, last) in left.0.into_iter().take_while(|_| goes_on()) {
+                    let lock = Lock { kind: LockKind::None, first, last, ..held.lock.clone() };
+                    match files.call(who, file, Op::Lock { lock, reclaim: false }).await {
+                        Ok(_) | Err(Error::Stale) => {}
+                        Err(error) => return Err(error),
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A caller in a file system, whose client has a lease there. In a snapshot it needs none.
+pub(super) struct Member<'a, H> {
+    pub(super) guest: Guest<'a, H>,
+    pub(super) file: Handle,
+    pub(super) client: u64,
+    pub(super) lease: u64,
+}
+
+impl<'a, H: Host> Compound<'a, H> {
+    pub(super) async fn enter(&self, file: Handle) -> Result<Member<'a, H>, Status> {
+        let (client, mut guest) = (self.client()?, self.caller.enter(file).await?);
+        guest.may_give_up = !self.has_changed;
+        if file.snapshot.is_some() {
+            return Ok(Member { guest, file, client, lease: 0 });
+        }
+        let join = {
+            let mut state = self.state();
+            let it = state.client(client)?;
+            guest.who.client = it.id;
+            if let Some(lease) = it.leases.get(&file.image) {
+                return Ok(Member { guest, file, client, lease: lease.number });
+            }
+            Status::DELAY.when(it.losses_seen != it.losses)?;
+            Op::Join { verifier: it.verifier, label: it.label.clone() }
+        };
+        let renewed = self.caller.server.now();
+        let has_leftovers =
+            guest.call(Handle::root(file.image), join).await?.body == Body::Joined { kept: true };
+        let state = &mut *self.state();
+        let number = state.next_serial();
+        let it = state.clients.get_mut(&client).ok_or(Status::BADSESSION)?;
+        let lease = it
+            .leases
+            .entry(file.image)
+            .or_insert(Lease { number, renewed, has_leftovers, ..Lease::default() })
+            .number;
+        if lease == number && has_leftovers && it.has_reclaimed {
+            state.chores.push_back(it.chore(client, file.image, Work::Sweep));
+        }
+        Ok(Member { guest, file, client, lease })
+    }
+
+    /// Looks at what a leader has answered. If the lease has ended the client tries again, and learns then what it has lost.
+    pub(super) fn judge<T>(&self, member: &Member<H>, result: Result<T, Status>) -> Result<T, Status> {
+        if matches!(result, Err(Status::EXPIRED)) {
+            self.state().revoke(member.client, member.file.image, member.lease);
+            return Err(Status::DELAY);
+        }
+        result
+    }
+
+    /// Fails if what was granted under a lease has ended with it meanwhile.
+    pub(super) fn check_lease(&self, member: &Member<H>) -> Result<(), Status> {
+        let Member { file, client, lease, .. } = *member;
+        Status::DELAY.when(file.snapshot.is_none() && self.state().lease(client, file.image, lease).is_none())
+    }
+
+    /// The next call of this member is a change. `step` tells several in one operation apart.
+    pub(super) fn name_change(&self, member: &mut Member<H>, step: u32) {
+        member.guest.who.once = self.turn.as_ref().map(|turn| turn.once(self.caller.xid, self.index, step));
+    }
+
+    pub(super) async fn ask(&mut self, member: &mut Member<'a, H>, op: Op) -> Result<Reply, Status> {
+        member.guest.who.once = None;
+        if is_once_only(&op) {
+            self.name_change(member, matches!(op, Op::Create(_)).into());
+            self.has_changed = true;
+        }
+        let result = member.guest.call(member.file, op).await;
+        self.judge(member, result)
+    }
+
+    pub(super) async fn call(&mut self, file: Handle, op: Op) -> Result<Reply, Status> {
+        let mut member = self.enter(file).await?;
+        self.ask(&mut member, op).await
+    }
+
+    /// Returns when the leader has no lock of this client that the gateway does not know.
+    pub(super) async fn sweep(&self, member: &Member<'a, H>) -> Result<(), Status> {
+        let Member { file, client, lease, .. } = *member;
+        let chore =
+            Chore { client, id: member.guest.who.client, image: file.image, lease, work: Work::Sweep };
+        let who = Who { client: chore.id, ..Who::default() };
+        let result = Box::pin(self.caller.server.sweep(chore, &who)).await;
+        self.judge(member, result.map_err(Status::from))
+    }
+}
