@@ -4,6 +4,7 @@ use crate::common::disk_rig::*;
 use crate::common::{DISK_BYTES, TestCluster};
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 const IMAGE_BYTES: u64 = 32 << 20;
 /// One of a disk's two slices may have nothing to do: then a probe finds what has become of it.
@@ -124,8 +125,16 @@ fn a_disk_that_hangs_goes_out_and_its_node_serves_from_the_other_and_stops_in_or
     let load = Load::start(&cluster);
     load.more(300);
     under.freeze();
+    wait_for_problem(&cluster, &["slices have failed", "hangs"]);
+    // As `disk note` may: whoever reads through the page cache now keeps the device's lock, and the node must not need that.
+    let from = format!("if={}", device.device.display());
+    let mut reader = Command::new("dd")
+        .args([&from, "of=/dev/null", "skip=65536", "count=1", "status=none"])
+        .spawn()
+        .unwrap();
     let cluster = goes_out(cluster, load, &device.device, "hangs");
     under.thaw();
+    reader.wait().unwrap();
     drop(cluster);
 }
 

@@ -27,6 +27,8 @@ use wire::{ClusterId, NodeId};
 pub const READY_LIMIT: Duration = Duration::from_secs(30);
 /// How long a node may take to stop cleanly.
 pub const STOP_LIMIT: Duration = Duration::from_secs(10);
+/// How long the kernel may take to end one that was killed.
+const KILL_LIMIT: Duration = Duration::from_secs(30);
 /// Longest `ready` line.
 const READY_LINE_BYTES_MAX: usize = 64 << 10;
 
@@ -296,7 +298,7 @@ impl Fleet {
     pub fn kill(&mut self, index: usize) -> Result<(), Error> {
         let node = self.node(index)?;
         if let Some(mut child) = node.child.take() {
-            child.kill().and_then(|()| child.wait()).map_err(doing(format!("kill node {}", node.id)))?;
+            end(&mut child).map_err(doing(format!("kill node {}", node.id)))?;
         }
         Ok(())
     }
@@ -323,7 +325,7 @@ impl Fleet {
         let Some(status) =
             wait_for_end(&mut child, Deadline::after(STOP_LIMIT)).map_err(doing("wait for a node"))?
         else {
-            let _ = child.kill().and_then(|()| child.wait());
+            let _ = end(&mut child);
             return Err(Error::timed_out(format!("node {id} to stop"), STOP_LIMIT));
         };
         if status.success() {
@@ -357,7 +359,7 @@ impl Fleet {
         let status =
             wait_for_end(&mut child, Deadline::after(READY_LIMIT)).map_err(doing("wait for a node"))?;
         let Some(status) = status else {
-            let _ = child.kill().and_then(|()| child.wait());
+            let _ = end(&mut child);
             return Err(Error::timed_out("a node to fail", READY_LIMIT));
         };
         let mut said = String::new();
@@ -368,11 +370,19 @@ impl Fleet {
     }
 }
 
+/// Kills a process. One that waits for a drive that hangs does not end, and is left behind.
+fn end(child: &mut Child) -> std::io::Result<()> {
+    child.kill()?;
+    wait_for_end(child, Deadline::after(KILL_LIMIT))?
+        .map(drop)
+        .ok_or_else(|| std::io::ErrorKind::TimedOut.into())
+}
+
 impl Drop for Fleet {
     fn drop(&mut self) {
         for node in &mut self.nodes {
             if let Some(mut child) = node.child.take() {
-                let _ = child.kill().and_then(|()| child.wait());
+                let _ = end(&mut child);
             }
         }
     }

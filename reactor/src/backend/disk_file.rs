@@ -156,8 +156,11 @@ impl DiskFile {
     }
 
     /// Its size in bytes at this moment; `info` has the size at opening.
+    ///
+    /// It does not seek: on a block device that waits for every process that reads or writes through the page cache. While the
+    /// drive hangs those never end, and neither would this one.
     pub fn current_bytes(&self) -> io::Result<u64> {
-        io::Seek::seek(&mut &self.file, io::SeekFrom::End(0))
+        if self.device.is_some() { device_bytes(&self.file) } else { Ok(self.file.metadata()?.len()) }
     }
 
     /// What operations are submitted for.
@@ -224,14 +227,18 @@ fn device(file: &File, path: &Path) -> Result<Option<Device>, DiskOpenError> {
         .map_err(|error| DiskOpenError::Unsuitable { path: path.into(), error })
 }
 
-fn block_device(file: &File, device: &Device) -> io::Result<DiskInfo> {
+fn device_bytes(file: &File) -> io::Result<u64> {
     let mut bytes = 0u64;
     // SAFETY: the ioctl writes one u64 to the pointer given.
     if unsafe { libc::ioctl(file.as_raw_fd(), BLKGETSIZE64, &raw mut bytes) } != 0 {
         return Err(io::Error::last_os_error());
     }
+    Ok(bytes)
+}
+
+fn block_device(file: &File, device: &Device) -> io::Result<DiskInfo> {
     Ok(DiskInfo {
-        size_bytes: whole_blocks(bytes),
+        size_bytes: whole_blocks(device_bytes(file)?),
         write_through: !device.volatile_cache,
         discard_bytes: device.discard_bytes(),
     })
