@@ -127,7 +127,7 @@ pub fn read(cluster: &mut Cluster, filter: &Filter) -> Result<Vec<Line>, Error> 
 }
 
 /// Escapes what moves a terminal's cursor, or turns text around.
-fn harmless(text: &str) -> String {
+pub fn harmless(text: &str) -> String {
     let is_active = |c: char| {
         c.is_control()
             || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')

@@ -109,6 +109,22 @@ pub enum Error {
         /// Who has it open, or may have.
         why: InUse,
     },
+    /// A file system has no leader that answers.
+    #[error("cannot {what}, which needs a leader: {why}")]
+    NoLeader {
+        /// What was asked.
+        what: String,
+        /// Why it has none.
+        why: String,
+    },
+    /// Something has failed inside a file system.
+    #[error("cannot {what}: {why}")]
+    Inside {
+        /// What was tried.
+        what: String,
+        /// Why it failed.
+        why: String,
+    },
     /// A source ended too early, or went on.
     #[error("cannot import all of it: {got} came, {expect} were expected")]
     Length {

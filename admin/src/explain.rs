@@ -4,15 +4,17 @@ mod full;
 
 use crate::cluster::Cluster;
 use crate::disk_status::DiskStatus;
+use crate::files::{called, own_name};
 use crate::operations::image::in_words;
 use crate::state::{ClusterState, PgCounts, moves};
 use crate::units::{ByteSize, millis};
 use crate::{Error, links};
 use meta::admin::disks::slices_of;
-use meta::admin::{pgs_of_image, some_of, votes};
+use meta::admin::{last_word, pgs_of_image, some_of, votes};
 use meta::placing::fits;
-use meta::problems::{ImageProblem, Kind};
-use placement::{PgRecord, PgWord, Pool, Settings, Topology};
+use meta::problems::{ImageProblem, Kind, why_unled};
+use placement::files::is_volume;
+use placement::{Image, PgRecord, PgWord, Pool, Settings, Topology};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{NodeId, PgId, SliceId};
@@ -74,7 +76,10 @@ pub fn explain(cluster: &mut Cluster, subject: &Subject) -> Result<Explanation, 
             }
         }
         Subject::Slow => said.slow(current, &links::read(cluster, None)?),
-        Subject::Full => said.full(cluster, current),
+        Subject::Full => {
+            said.full(cluster, current);
+            said.problems(current, |problem| problem.kind == Kind::FsNearQuota);
+        }
     }
     Ok(said)
 }
@@ -334,13 +339,11 @@ impl Explanation {
         let image = current.images.iter().find(|image| image.name == name);
         let found = image.and_then(|image| Some((image, current.view.pools().get(&image.pool)?)));
         let (image, pool) = found.ok_or_else(|| Error::not_found("image", name))?;
-        let (pgs, size, state) = (
-            BTreeSet::from_iter(pgs_of_image(&current.view, image)),
-            ByteSize(image.size_bytes),
-            image.state(),
-        );
+        let (pgs, state) = (BTreeSet::from_iter(pgs_of_image(&current.view, image)), image.state());
+        let size = if is_volume(name) { String::new() } else { format!("{}, ", ByteSize(image.size_bytes)) };
         self.say(format!(
-            "image {name} ({size}, {state}) has {}, in {} PG(s) of pool {}:",
+            "{} ({size}{state}) has {}, in {} PG(s) of pool {}:",
+            called(name),
             pool.kept(),
             pgs.len(),
             pool.name
@@ -356,7 +359,29 @@ impl Explanation {
         }
         self.pgs(current, &pgs);
         self.problems(current, |problem| problem.affects(image.id, name));
+        if is_volume(name) {
+            self.leader(current, image);
+        }
         Ok(())
+    }
+
+    /// Who serves a file system, or why nobody does.
+    fn leader(&mut self, current: &ClusterState, image: &Image) {
+        let view = &current.view;
+        if view.layers.options.get(&image.id).is_some_and(|options| options.fs.stopped) {
+            self.say("it is stopped");
+            self.advise(format!("`drystone fs start {}` serves it again", last_word(own_name(&image.name))));
+        } else if let Some(leader) = view.files.leaders.get(&image.id) {
+            self.say(format!(
+                "the service on {} leads it; mounts and other services reach that at {}",
+                leader.host, leader.address
+            ));
+        } else if let Some((why, advice)) = why_unled(view, image.id) {
+            self.say(format!("it has no leader: {why}"));
+            self.advise(advice);
+        } else {
+            self.say("it has no leader at this moment: a service takes it over within seconds");
+        }
     }
 
     fn node(&mut self, current: &ClusterState, node: NodeId) {
@@ -414,6 +439,9 @@ impl Explanation {
             self.say(format!("clients wait for {} PG(s) that do not serve", stopped.len()));
             self.pgs(current, &stopped);
         }
+        self.problems(current, |problem| {
+            matches!(problem.kind, Kind::FsUnserved | Kind::FsStopped | Kind::FsAddressUnheld)
+        });
         let disks = current.disks();
         disks.iter().for_each(|disk| self.advise_on(disk));
         let forecast = current.forecast();

@@ -4,7 +4,7 @@ mod mounting;
 mod services;
 
 pub use mounting::MountLines;
-pub use services::{Services, ShownService};
+pub use services::{FilesStatus, Services, ShownService};
 
 use crate::Error;
 use crate::cluster::Cluster;

@@ -8,6 +8,7 @@ use crate::Error;
 use crate::access::AccessStatus;
 use crate::cluster::Cluster;
 use crate::disk_status::DiskStatus;
+use crate::files::FilesStatus;
 use crate::restored::{Awaited, awaited};
 use crate::state::ClusterState;
 use crate::units::{ByteSize, Seconds};
@@ -174,6 +175,8 @@ pub struct ClusterStatus {
     pub pgs: PgSummary,
     /// Its images.
     pub images: usize,
+    /// The file systems among them, and their services.
+    pub files: FilesStatus,
 }
 
 /// A node as `status` shows it.
@@ -303,6 +306,7 @@ impl ClusterStatus {
             pools,
             pgs,
             images: current.images.len(),
+            files: FilesStatus::of(&current.view),
         }
     }
 

@@ -57,6 +57,11 @@ impl ClusterState {
         )
     }
 
+    /// Reads it together with what file systems count as provisioned.
+    pub(crate) fn with_quotas(cluster: &mut Cluster) -> Result<Self, Error> {
+        Self::with(cluster, [placement::layers::OPTIONS, key::HOLDS].map(str::to_owned).to_vec())
+    }
+
     /// What any key sees of that: no voters, and for a user no reports and only its own pools and images.
     pub(crate) fn as_far_as_seen(cluster: &mut Cluster) -> Result<Self, Error> {
         Self::of(cluster.keys(&[reads_map(), problems::reads()].concat())?, Roster::default())

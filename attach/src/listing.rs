@@ -5,7 +5,7 @@
 
 use crate::handshake::Refused;
 use crate::limits::{LIST_MAX, LISTED_IMAGES_MAX};
-use placement::{Image, ImageState, key};
+use placement::{Image, ImageState, files, key};
 use wire::control::{KeyValue, MetaRequest};
 
 /// A list that is being put together.
@@ -36,7 +36,8 @@ impl Listing {
             }
         }
         let images = items.iter().filter_map(|item| serde_json::from_str::<Image>(&item.value).ok());
-        self.names.extend(images.filter(|image| image.state() == ImageState::Ready).map(|image| image.name));
+        let is_disk = |image: &Image| image.state() == ImageState::Ready && !files::is_volume(&image.name);
+        self.names.extend(images.filter(is_disk).map(|image| image.name));
         if self.names.len() > LISTED_IMAGES_MAX {
             return Err(Refused::Denied("there are too many images to list: use `drystone image ls`".into()));
         }

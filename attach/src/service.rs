@@ -425,10 +425,15 @@ impl Attach {
         match phase {
             Phase::Choosing(_) if !connected => {}
             Phase::Choosing(handshake) => match handshake.step(inbox, &mut out.small) {
-                Next::Open(name) if name.is_empty() => {
-                    let why = Refused::Unknown(
-                        "no image was named: an export has the name of its image".to_owned(),
-                    );
+                Next::Open(name) if name.is_empty() || placement::files::is_volume(&name) => {
+                    let why = match name.is_empty() {
+                        true => Refused::Unknown(
+                            "no image was named: an export has the name of its image".to_owned(),
+                        ),
+                        false => Refused::Denied(
+                            "that is a file system, not a disk: see `drystone fs mount`".to_owned(),
+                        ),
+                    };
                     if let Next::Refuse(why) = handshake.opened(Err(why), &mut out.small) {
                         refused = Some(why);
                     }

@@ -215,6 +215,21 @@ fn request(name: Name, cluster: &TestCluster, via: &str) -> Request {
         Name::MoveToTrash => op::trash::Move { name: text("vm-spare"), expires: End::Never, force }.into(),
         Name::RestoreFromTrash => op::trash::Restore { entry: text("vm-trashed"), name: None }.into(),
         Name::PurgeTrash => op::trash::Purge { all: true }.into(),
+        Name::CreateFileSystem => {
+            let (name, pool) = (text("vm-made"), Some(text("p")));
+            op::files::Create { name, pool, quota_files: Some(9), ..Default::default() }.into()
+        }
+        Name::LimitFileSystem => {
+            op::files::Limit { name: text("vm"), quota_bytes: Some(1), quota_files: None }.into()
+        }
+        Name::StopFileSystem => op::files::Stop { name: text("vm") }.into(),
+        Name::StartFileSystem => op::files::Start { name: text("vm") }.into(),
+        Name::AddExports => {
+            let exports = vec![placement::files::Export::to("10.0.0.0/8".parse().unwrap())];
+            op::files::AddExports { name: text("vm"), exports }.into()
+        }
+        Name::RemoveExports => op::files::RemoveExports { name: text("vm"), to: None }.into(),
+        Name::SetServiceAddress => op::files::SetAddress { address: "192.0.2.1/24".parse().ok() }.into(),
         Name::DrainNode => op::node::Drain { node, primaries_only: true, wait: None, downtime: None }.into(),
         Name::UndrainNode => op::node::Undrain { node }.into(),
         Name::RemoveNode => op::node::Remove { node, accept_data_loss: false }.into(),
@@ -263,7 +278,7 @@ fn request(name: Name, cluster: &TestCluster, via: &str) -> Request {
 /// All that operations change, and that stays as it is without them.
 fn records(cluster: &mut Cluster) -> Vec<wire::control::KeyValue> {
     let prefixes = words(
-        "/image /pool /holds/ /layers/ /snapshot /flattening/ /settings /drain/ /join /keys/ /access /secret-change /mine",
+        "/image /pool /holds/ /layers/ /snapshot /flattening/ /settings /drain/ /join /keys/ /access /secret-change /mine /service",
     );
     prefixes.into_iter().flat_map(|prefix| cluster.range(prefix).unwrap()).collect()
 }
@@ -275,7 +290,8 @@ fn every_operation_takes_the_right_key() {
     for name in ["vm-old", "vm-gone", "vm-large", "vm-spare", "vm-trashed"] {
         admin.create_image(name, "p", 2 * BYTES as u64).unwrap();
     }
-    Holder::root(&cluster).ok("snap create vm@gone; snap create vm@old; image clone vm@s vm-clone");
+    Holder::root(&cluster)
+        .ok("snap create vm@gone; snap create vm@old; image clone vm@s vm-clone; fs create vm --pool p");
     op::trash::Move { name: "vm-trashed".into(), expires: End::Never, force: true }
         .run(&mut admin, &Unattended)
         .unwrap();
@@ -287,8 +303,9 @@ fn every_operation_takes_the_right_key() {
         )
         .unwrap();
 
-    let own = Holder::new(&cluster, "own", user_of("vm*"));
-    let reader = Holder::new(&cluster, "reader", Rights { read_only: true, ..user_of("vm*") });
+    let rights = Rights { images: vec!["vm*".into(), "fs/vm*".into()], ..user_of("") };
+    let own = Holder::new(&cluster, "own", rights.clone());
+    let reader = Holder::new(&cluster, "reader", Rights { read_only: true, ..rights });
     let other = Holder::new(&cluster, "other", user_of("db*"));
     let monitor = Holder::new(&cluster, "monitor", Rights::of(KeyRole::Monitor));
     let boss = Holder::new(&cluster, "boss", Rights::of(KeyRole::Admin));
@@ -339,12 +356,47 @@ fn every_operation_takes_the_right_key() {
     assert_eq!(
         names,
         words(
-            "vm secret vm-renamed vm-large vm-trashed vm-clone vm-new vm-cloned vm-copied vm-imported vm-sent"
+            "vm secret vm-renamed vm-large vm-trashed vm-clone fs/vm vm-new vm-cloned vm-copied vm-imported vm-sent fs/vm-made"
         )
     );
     for name in ["vm-clone", "vm-copied", "vm-sent"] {
         assert!(own.ok(&format!("image export {name} -")) == pattern(1, BYTES), "{name}");
     }
+}
+
+#[test]
+fn patterns_name_file_systems() {
+    let cluster = closed();
+    let root = Holder::root(&cluster);
+    root.ok(
+        "fs create home --pool p; fs create other --pool p; fs snap create other@s; fs address 192.0.2.1/24",
+    );
+    let with = |name: &str, flags: &str| {
+        let holder = Holder { cluster: &cluster, file: cluster.dir.path().join(name) };
+        root.ok(&format!("key create {name} --output {} {flags}", holder.file.display()));
+        wait_until("the key to hold", || holder.connect().id().is_ok());
+        holder
+    };
+    let names = |holder: &Holder| {
+        Vec::from_iter(holder.json("fs ls").as_array().unwrap().iter().map(|fs| fs["name"].clone()))
+    };
+    let one = with("one", "--image fs/home");
+    assert_eq!(names(&one), ["home"]);
+    assert_eq!(one.json("fs export home --to 10.0.0.0/8")["mount"]["host"], "192.0.2.1");
+    one.fails("fs stop other", "not_found");
+    one.fails("fs rename home mine", "denied");
+    one.fails("fs address none", "denied");
+    one.ok("fs unexport home --all; fs rm home");
+
+    let all = with("all", "--image fs/*");
+    all.ok("fs clone other@s home");
+    assert_eq!(names(&all), ["home", "other"]);
+    all.fails("image info vm", "not_found");
+    let reader = with("reader", "--image vm --also-read fs/o*");
+    assert_eq!(names(&reader), ["other"]);
+    reader.fails("fs set other --quota 1G", "denied");
+    // A pattern of disks fits no file system by chance.
+    assert!(names(&with("disks", "--image f*")).is_empty());
 }
 
 #[test]

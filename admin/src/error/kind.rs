@@ -33,7 +33,7 @@ pub(super) fn of(error: &Error) -> Kind {
         | Error::InTrash { .. }
         | Error::Scan(IoError::ImageRemoved | IoError::NotFound) => Kind::NotFound,
         Error::InUse { .. } => Kind::InUse,
-        Error::TimedOut { .. } | Error::Scan(IoError::TimedOut) => Kind::Unreachable,
+        Error::TimedOut { .. } | Error::NoLeader { .. } | Error::Scan(IoError::TimedOut) => Kind::Unreachable,
         Error::Full { .. } | Error::NoRoom { .. } => Kind::Full,
         Error::ImageIo { cause: Some(IoError::NoSpace), .. } => Kind::Full,
         Error::ImageIo { cause: Some(IoError::DENIED), .. } | Error::Scan(IoError::DENIED) => Kind::Denied,

@@ -180,7 +180,8 @@ impl Operation for Admit {
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        cluster.image_to_change(&self.name).map(Next::Apply)
+        let image = cluster.image_to_change(&self.name)?;
+        files::check_disk(&image.name, "attach").map(|()| Next::Apply(image))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {

@@ -36,7 +36,7 @@ pub fn list(cluster: &mut Cluster) -> Result<Vec<Listed>, Error> {
         let listed = |pool| Listed { protection: Protection::of(&pool), pool, space: None };
         return Ok(cluster.pools()?.into_iter().map(listed).collect());
     }
-    let ClusterState { view, reports, .. } = ClusterState::read(cluster)?;
+    let ClusterState { view, reports, .. } = ClusterState::with_quotas(cluster)?;
     let all = view.pools().values().cloned().zip(PoolSpace::of_all(&view, &reports).into_values());
     Ok(all
         .map(|(pool, space)| Listed { protection: Protection::of(&pool), pool, space: Some(space) })

@@ -93,6 +93,9 @@ impl Operation for Resize {
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
         let image = cluster.image(&self.name)?;
+        if placement::files::is_volume(&image.name) {
+            return Err(Error::Plan(meta::admin::files::FilesRefusal::HasNoSize(image.name).into()));
+        }
         let size = self.size.of(&image)?;
         match cluster.foresee::<Image>(self.edit(&image, size)) {
             Ok(_) | Err(Error::Plan(AdminError::Shrinking { .. })) => {}

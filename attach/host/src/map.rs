@@ -54,6 +54,7 @@ pub fn map(
     let (socket, driver) = (absolute(socket)?, choose(store, driver)?);
     let mut directory = Directory::connect(contact, store)?;
     let image = &directory.cluster.without_pool(image)?;
+    admin::files::check_disk(image, "map")?;
     let mapped = directory.map(store, image, &socket, driver)?;
     if persist {
         store.keep_lasting(&mapped.record)?;

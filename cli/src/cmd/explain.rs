@@ -15,7 +15,7 @@ pub enum Subject {
     },
     /// Where an image lives, whether all of it serves, and what is wrong with it
     Image {
-        /// Its name
+        /// Its name, or fs/NAME for a file system
         name: String,
     },
     /// What a node holds, whether it can be stopped, or what happens while it is down

@@ -178,11 +178,16 @@ pub struct Limits {
 
 impl Limits {
     /// Bytes and files; 0 for `none`.
-    fn given(&self) -> (Option<u64>, Option<u64>) {
-        (
-            self.quota.map(|size| size.0.map_or(0, |size| size.0)),
-            self.max_files.map(|most| most.0.unwrap_or(0)),
-        )
+    fn given(&self) -> Result<(Option<u64>, Option<u64>), Error> {
+        Ok((limit(self.quota, |size| size.0)?, limit(self.max_files, |most| most)?))
+    }
+}
+
+/// A limit as operations take it: 0 for `none`.
+fn limit<T>(given: Option<OrNone<T>>, number: fn(T) -> u64) -> Result<Option<u64>, Error> {
+    match given.map(|given| given.0.map(number)) {
+        Some(Some(0)) => Err(Error::refused("set a limit of 0", "give at least 1, or none for no limit")),
+        limit => Ok(limit.map(|limit| limit.unwrap_or(0))),
     }
 }
 
@@ -255,7 +260,7 @@ pub fn run(global: &Global, command: FsCommand) -> Result<(), Error> {
     let cluster = &mut global.connect()?;
     match command {
         FsCommand::Create { name, pool, limits, labels } => {
-            let (quota_bytes, quota_files) = limits.given();
+            let (quota_bytes, quota_files) = limits.given()?;
             global.perform(
                 cluster,
                 files::Create { name, pool, quota_bytes, quota_files, labels: labels.label },
@@ -264,7 +269,7 @@ pub fn run(global: &Global, command: FsCommand) -> Result<(), Error> {
         FsCommand::Ls => show::list(global, cluster),
         FsCommand::Info { name } => show::info(global, cluster, &name),
         FsCommand::Set { name, limits } => {
-            let (quota_bytes, quota_files) = limits.given();
+            let (quota_bytes, quota_files) = limits.given()?;
             global.perform(cluster, files::Limit { name, quota_bytes, quota_files })
         }
         FsCommand::Rename { name, new_name } => {

@@ -113,6 +113,7 @@ fn text(status: &ClusterStatus) -> String {
     lines.extend(status.notes.iter().map(|note| format!("  note: {note}")));
     lines.push(format!("\n{}\n\n{}", nodes.text(), pools.text()));
     lines.extend(status.pgs.by_state.iter().map(|(state, count)| format!("  {count} {state}")));
+    lines.extend(status.files.line().map(|line| format!("\n{line}")));
     lines.join("\n")
 }
 

@@ -82,6 +82,7 @@ impl Rights {
     /// The patterns of `also_read` that hold in a pool.
     fn also_read_in<'a>(&'a self, pool: &'a str) -> impl Iterator<Item = &'a str> {
         self.also_read.iter().filter_map(move |text| match text.split_once('/') {
+            Some(("fs", _)) if pool != "fs" => Some(text.as_str()),
             Some((own, pattern)) => (own == pool).then_some(pattern),
             None => Some(text.as_str()),
         })
@@ -89,15 +90,17 @@ impl Rights {
 
     /// What it may do with the image of this name in this pool.
     pub fn to_image(&self, pool: &str, image: &str) -> Right {
-        let is_own = self.has_pool(pool)
-            && (self.images.is_empty() || self.images.iter().any(|pattern| fits(pattern, image)));
+        // No pattern of disks fits a file system by chance.
+        let fit = |pattern: &str| {
+            fits(pattern, image) && (pattern == "*" || pattern.starts_with("fs/") == image.starts_with("fs/"))
+        };
+        let is_own =
+            self.has_pool(pool) && (self.images.is_empty() || self.images.iter().any(|pattern| fit(pattern)));
         match self.role {
             KeyRole::Admin => Right::Write,
             KeyRole::Monitor => Right::See,
             KeyRole::User if is_own && !self.read_only => Right::Write,
-            KeyRole::User if is_own || self.also_read_in(pool).any(|pattern| fits(pattern, image)) => {
-                Right::Read
-            }
+            KeyRole::User if is_own || self.also_read_in(pool).any(fit) => Right::Read,
             KeyRole::User => Right::None,
         }
     }

@@ -11,7 +11,7 @@ use attach::tokens::{TokenStore, User};
 use drystone::{AdminDone, Change, Client, Hosting, ImageHandle, OpenMode, Options};
 use local::vhost;
 use placement::layers::{self, ImageOptions, Snapshot};
-use placement::{Image, ImageState, key};
+use placement::{Image, ImageState, files, key};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -200,7 +200,8 @@ fn follow(
             Change::Delete { key } => (key, ""),
         };
         if key.starts_with(key::IMAGES) {
-            let image = serde_json::from_str::<Image>(value).ok();
+            let image =
+                serde_json::from_str::<Image>(value).ok().filter(|image| !files::is_volume(&image.name));
             // Snapshots keep their doors while a stream is imported.
             match image.as_ref().filter(|image| image.state() == ImageState::Ready || image.importing) {
                 Some(image) => names.insert(key.clone(), image.name.clone()),

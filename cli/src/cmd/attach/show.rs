@@ -162,6 +162,9 @@ fn check(global: &Global, image: &str, program: Program) -> Result<(), Error> {
     let options = Options { admin_timeout_ms: ASK_MS, ..Options::default() };
     let mut cluster = Cluster::with_options(&addresses(cluster)?, options)?;
     match cluster.resolve(image) {
+        Ok((found, _)) if placement::files::is_volume(&found.name) => {
+            admin::files::check_disk(&found.name, "attach")
+        }
         Ok((_, Some(snapshot))) if program == Program::VhostUser && !snapshot.protected => {
             Err(Error::refused(
                 format!("serve {image} by vhost-user"),

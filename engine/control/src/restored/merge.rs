@@ -10,7 +10,7 @@ use super::{Backup, LEFT_OUT};
 pub(super) use meta::restored::text;
 use placement::layers::{self, ImageOptions, Layers, Lineage, Snapshot, Stage, key_of};
 use placement::restored::{Damage, Doubt, Known};
-use placement::{Image, ImageState, Pool, key};
+use placement::{Image, ImageState, Pool, files, key};
 
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, Layer};
@@ -47,9 +47,11 @@ pub(super) fn spare_names(number: u64) -> impl Iterator<Item = String> {
     })
 }
 
-/// Takes this name, or a spare one.
+/// Takes this name, or a spare one. A file system stays one.
 fn claim(taken: &mut BTreeSet<String>, name: &mut String, number: u64) {
-    let free = std::iter::once(name.clone()).chain(spare_names(number)).find(|name| !taken.contains(name));
+    let prefix = if files::is_volume(name) { files::PREFIX } else { "" };
+    let spares = spare_names(number).map(|spare| format!("{prefix}{spare}"));
+    let free = std::iter::once(name.clone()).chain(spares).find(|name| !taken.contains(name));
     *name = free.unwrap_or_default();
     taken.insert(name.clone());
 }
