@@ -6,7 +6,7 @@
 //! minute, is the yardstick R; what the machine's sockets cost is measured beside it (`echo`). `rows` says what
 //! is measured and what is to be reached, `setting` makes the cluster and pins everything, `report` prints and
 //! writes. `attached` and `front` measure the ways through `drystone attach`, `layers` and `storm` snapshots and clones,
-//! `aged` real size and age, `coded` erasure-coded pools, `keys` closed clusters.
+//! `aged` real size and age, `coded` erasure-coded pools, `keys` closed clusters, `files` a file system.
 //! `compare` runs another revision, or Ceph, in turn with this one.
 //!
 //! This room may know the client, and the parts of `cli` that start nodes and fio. Start reading at `run`.
@@ -16,6 +16,7 @@ mod attached;
 mod coded;
 mod compare;
 mod echo;
+mod files;
 mod front;
 mod keys;
 mod layers;
@@ -64,6 +65,9 @@ struct Args {
     /// Where the disk of the rows large-… is made
     #[arg(long, default_value = "/var/tmp")]
     large_dir: PathBuf,
+    /// Measure the rows fs-… again with this many files, up to a million of them in one directory
+    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=10_000_000))]
+    files: u64,
     /// Compare with the drystone and libdrystone_fio.so in this directory (bench/against builds them)
     #[arg(long, value_name = "DIR")]
     against: Option<PathBuf>,
@@ -137,6 +141,7 @@ fn run(args: &Args) -> Result<(), Error> {
     layers::measure(&mut report, &wanted, &args.dir, effort)?;
     coded::measure(&mut report, &wanted, args)?;
     keys::measure(&mut report, &wanted, args)?;
+    files::measure(&mut report, &wanted, args, runs, seconds)?;
     storm::count(&mut report, &wanted)?;
     report.print()?;
     report.write()

@@ -244,6 +244,7 @@ impl Report {
         output::line(crate::layers::YARDSTICKS)?;
         output::line(crate::coded::YARDSTICKS)?;
         output::line(crate::keys::YARDSTICKS)?;
+        output::line(crate::files::YARDSTICKS)?;
         output::line("parts: round trips, drive and checksums that the figure cannot do without here")?;
         Ok(())
     }

@@ -9,6 +9,7 @@ pub mod disk;
 pub mod frame;
 pub mod http;
 pub mod meta;
+pub mod nfs;
 pub mod proof;
 pub mod raft;
 pub mod rdma;
@@ -17,12 +18,13 @@ pub mod rdma;
 pub type Run = fn(&[u8]);
 
 /// Every target: its name, which is that of its corpus, and what takes an input.
-pub const TARGETS: [(&str, Run); 8] = [
+pub const TARGETS: [(&str, Run); 9] = [
     ("control", control::run),
     ("disk", disk::run),
     ("frame", frame::run),
     ("http", http::run),
     ("meta", meta::run),
+    ("nfs", nfs::run),
     ("proof", proof::run),
     ("raft", raft::run),
     ("rdma", rdma::run),

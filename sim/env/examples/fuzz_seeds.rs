@@ -531,6 +531,27 @@ fn disks() -> Result<Seeds, Box<dyn Error>> {
     Ok(seeds)
 }
 
+/// Steps as `decoders::nfs` reads them: every procedure and operation with zeroes for arguments, and the life of an open file.
+fn nfs() -> Seeds {
+    let bytes = |words: &[u32]| words.iter().flat_map(|word| word.to_be_bytes()).collect::<Vec<_>>();
+    let step = |sort: u8, words: &[u32]| [vec![sort, 0, 0, 0, 0, words.len() as u8], bytes(words)].concat();
+    let (name, current) = ([1, 0x6100_0000], [1, 0, 0, 0]);
+    let open = [&[18, 0, 3, 0, 0, 0, 0, 1, 0, 0, 0, 0][..], &name].concat();
+    let lock = [&[12, 2, 0, 0, 0, 0, 9, 1, 0][..], &current, &[0; 4]].concat();
+    let uses = [
+        [&lock[..], &[14, 2, 0], &current, &[0, 2, 0, 3, 25], &current, &[0, 0, 99]].concat(),
+        [&[38][..], &current, &[0, 0, 0], &name, &[21], &current, &[0, 1, 0, 4, 0], &current].concat(),
+        vec![9, 2, !0, 0xbe_ffff, 24, 26, 0, 0, 0, 0, 999, 999, 1, 31],
+    ];
+    let session =
+        |rest: &[u32]| [step(0x81, &[58, 0]), step(0xc4, &[&open, rest].concat()), step(0x70, &[])].concat();
+    let others = (0..96).map(|sort| step(sort, &[&name[..], &[0; 12]].concat()));
+    let operations = (3..59).map(|operation| step(0x81, &[&[operation][..], &[0; 16]].concat()));
+    let steps = others.chain(operations).chain(uses.iter().map(|rest| session(rest)));
+    let stream = [vec![0], bytes(&[1 << 31 | 40, 0, 0, 2, 100_003, 3, 0, 0, 0, 0, 0])].concat();
+    steps.map(|steps| [vec![1], steps].concat()).chain([stream]).collect()
+}
+
 #[allow(clippy::disallowed_methods, reason = "a tool writes its files")]
 fn main() -> Result<(), Box<dyn Error>> {
     let to = std::env::args().nth(1).ok_or("usage: fuzz_seeds DIRECTORY")?;
@@ -543,6 +564,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         ("meta", meta()),
         ("http", http()),
         ("proof", proof()),
+        ("nfs", nfs()),
     ] {
         let dir = Path::new(&to).join(target);
         std::fs::create_dir_all(&dir)?;

@@ -156,7 +156,7 @@ impl<'a, H: Host> Compound<'a, H> {
 
     pub(super) fn test_states(&mut self, args: &mut Reader, out: &mut Writer) -> Result<(), Status> {
         let count = args.up_to(TESTS_MAX)?;
-        Status::REP_TOO_BIG.when(out.u32(count).size() > self.caller.room)?;
+        out.u32(count);
         for _ in 0..count {
             out.u32(self.state().named(self.client()?, StateId::read(args)?).err().unwrap_or(Status::OK).0);
         }

@@ -71,6 +71,8 @@ pub mod operation {
 /// Longest tag of a request, and longest name of a client or an owner.
 const OPAQUE_BYTES_MAX: u32 = 1024;
 const HANDLE_BYTES_MAX: u32 = 128;
+/// What may be around a listing or a read that takes all the room of its reply.
+const SLACK_BYTES: usize = 4096;
 
 /// The current or the saved file of a request.
 #[derive(Clone, Copy, Default)]
@@ -161,7 +163,8 @@ impl<'a, H: Host> Compound<'a, H> {
             Err(status) => Err(status),
         };
         if let (Ok(()) | Err(Status::DENIED), Some(turn)) = (result, &self.turn) {
-            result = turn.check_reply(out.size()).and(result);
+            let is_too_big = out.size() > self.caller.room + SLACK_BYTES;
+            result = Status::REP_TOO_BIG.when(is_too_big).and(turn.check_reply(out.size())).and(result);
         }
         // Of the failures only that of a lock says more.
         if result.is_err_and(|status| status != Status::DENIED) {

@@ -115,7 +115,7 @@ impl<H: Host> Compound<'_, H> {
         let space = self.space(wanted).await?;
         Status::BAD_COOKIE.when(matches!(cookie, 1 | 2))?;
         Status::TOOSMALL.when(bytes < 16)?;
-        let end = (out.size() + bytes).min(self.caller.room + 1024);
+        let end = out.size() + bytes;
         let (entries, mut is_end) = match self.place()?.file {
             Some(directory) => {
                 // An entry whose name has 12 bytes.

@@ -1,0 +1,224 @@
+//! Requests of NFS clients, from the stream to the reply. The file system behind them agrees, refuses or never answers, as the
+//! number of the call says.
+
+use files_protocol::{
+    Answer, Attr, Body, ClientId, Entry, Error, FileSystem, Files, Handle, HeldLock, Inode, Kind, Lock,
+    LockKind, Op, Reply, Space, Time, Who,
+};
+use nfs::rpc::{self, User};
+use nfs::xdr::{Reader, Writer};
+use nfs::{Host, Peer, RECORD_BYTES_MAX, Records, Request, Server, operation};
+use placement::files::{Export, FsOptions};
+use reactor::{IoBuf, Mono};
+use std::cell::Cell;
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+use wire::{ClusterId, ImageId};
+
+const IMAGE: ImageId = ImageId(1);
+/// What a reply may take beyond the weight of its request.
+const SLACK_BYTES: usize = 9 << 10;
+
+#[derive(Default)]
+struct World {
+    now: Cell<Mono>,
+    /// One byte for each of the next calls.
+    fate: Cell<u32>,
+}
+
+fn attr(handle: Handle) -> Attr {
+    let kind = if handle.inode == Inode::ROOT { Kind::Directory } else { Kind::File };
+    let (atime, mtime, ctime) = (Time(i64::MIN), Time(-1), Time(i64::MAX));
+    Attr {
+        handle,
+        kind,
+        mode: 0o644,
+        links: 1,
+        uid: 0,
+        gid: 0,
+        size: 9,
+        used_bytes: 0,
+        device: (0, 0),
+        atime,
+        mtime,
+        ctime,
+    }
+}
+
+impl Files for &World {
+    async fn call(&self, who: &Who, at: Handle, op: Op) -> Answer {
+        let fate = self.fate.replace(self.fate.get() >> 8) as u8;
+        match fate {
+            1 => std::future::pending().await,
+            2 => return Err(Error::Expired),
+            3 => return Err(Error::Exists),
+            4 => return Err(Error::Denied),
+            5 => return Err(Error::NotHeld),
+            6 => return Err(Error::NotDirectory),
+            _ => {}
+        }
+        assert!(at.image == IMAGE, "a file system is reached that is not exported");
+        let child = attr(Handle { inode: Inode(3), generation: 7, ..at });
+        let lock = Lock { owner: Vec::new(), pid: 0, kind: LockKind::Write, first: 0, last: u64::MAX };
+        let client = who.client.unwrap_or(ClientId(0));
+        let held =
+            HeldLock { number: 1, inode: Inode(3), path: Vec::new(), client, label: String::new(), lock };
+        let body = match op {
+            Op::Access => Body::Access(fate | 1),
+            Op::ReadLink => Body::Bytes(vec![b'x'; 4095]),
+            Op::Space => {
+                Body::Space(Space { used_bytes: 1, free_bytes: u64::MAX, files: 1, free_files: u64::MAX })
+            }
+            Op::List { most, .. } => {
+                let entry = Entry { cookie: 3, name: vec![b'x'; fate.into()], attr: child };
+                Body::Entries { entries: vec![entry; most as usize], is_end: true }
+            }
+            Op::Join { .. } => Body::Joined { kept: true },
+            Op::ListLocks { after } => Body::Locks((after == 0).then_some(held).into_iter().collect()),
+            Op::Lock { .. } | Op::TestLock(_) if fate == 7 => Body::Conflict(held),
+            _ => Body::None,
+        };
+        Ok(Reply { child: Some(child), before: Some(child.stamp()), ..Reply::new(attr(at), body) })
+    }
+
+    async fn read(&self, who: &Who, at: Handle, _: u64, len: u32) -> Result<(Attr, IoBuf), Error> {
+        Ok((self.call(who, at, Op::GetAttr).await?.attr, IoBuf::heap(len as usize).unwrap()))
+    }
+
+    async fn write(&self, who: &Who, at: Handle, _: Option<u64>, _: &[u8]) -> Answer {
+        self.call(who, at, Op::GetAttr).await
+    }
+
+    fn file_systems(&self) -> Option<Rc<[FileSystem]>> {
+        let mut options = FsOptions::default();
+        options.exports.push(Export::to("10.0.0.0/8".parse().unwrap()));
+        Some(
+            [FileSystem::new(IMAGE, "a", options), FileSystem::new(ImageId(2), "b", FsOptions::default())]
+                .into(),
+        )
+    }
+
+    fn now(&self) -> Mono {
+        self.now.get()
+    }
+}
+
+impl Host for &World {
+    type Files = Self;
+
+    fn files(&self) -> &Self {
+        self
+    }
+
+    fn cluster(&self) -> Option<ClusterId> {
+        Some(ClusterId(1))
+    }
+
+    async fn groups(&self, _: u32) -> Option<Vec<u32>> {
+        None
+    }
+
+    async fn sleep(&self, _: u64) {}
+}
+
+/// What is not ready at once is dropped, as when its connection ends.
+fn at_once<T>(future: impl Future<Output = T>) -> Option<T> {
+    match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(value) => Some(value),
+        Poll::Pending => None,
+    }
+}
+
+struct Client<'a> {
+    world: &'a World,
+    server: Server<&'a World>,
+    peer: Rc<Peer>,
+}
+
+impl Client<'_> {
+    /// Returns the results in the last reply.
+    fn send(&self, mut stream: &[u8]) -> Vec<u8> {
+        let (mut records, mut results) = (Records::default(), Vec::new());
+        while let Ok(Some(record)) = records.take(&mut stream, RECORD_BYTES_MAX) {
+            let xid = Reader(&record).u32().unwrap_or(0);
+            let Some(request) = Request::parse(record) else { break };
+            let weight = request.weight();
+            self.world.fate.set(xid);
+            if let Some(reply) = at_once(self.server.answer(&self.peer, request)).map(|reply| reply.to_vec())
+            {
+                let mut words = Reader(&reply);
+                assert_eq!(
+                    [words.u32(), words.u32(), words.u32()],
+                    [1 << 31 | (reply.len() as u32 - 4), xid, 1].map(Ok)
+                );
+                assert!(reply.len() % 4 == 0 && reply.len() <= weight + SLACK_BYTES, "{} bytes", reply.len());
+                results = rpc::results(xid, &reply[4..]).map_or(Vec::new(), |results| results.0.to_vec());
+            }
+            while let Some(chore) = self.server.next_chore() {
+                at_once(self.server.do_chore(chore));
+            }
+        }
+        results
+    }
+
+    fn call(&self, xid: u32, to: [u32; 3], arguments: impl FnOnce(&mut Writer) -> &mut Writer) -> Vec<u8> {
+        let root = User { uid: 0, gid: 0, groups: Vec::new() };
+        self.send(&rpc::call(xid, to, Some(&root), |out| _ = arguments(out)))
+    }
+
+    fn compound(&self, xid: u32, count: u32, operations: impl FnOnce(&mut Writer) -> &mut Writer) -> Vec<u8> {
+        self.call(xid, [rpc::NFS, 4, 1], |out| operations(out.words(&[0, 1, count])))
+    }
+}
+
+/// Takes one input. If its first byte is 0 the rest is a stream. Else it is steps, behind a mount and a session that no fuzzer would
+/// guess: each is a byte for its sort, the number of the call, a byte for its length in words, and arguments.
+pub fn run(bytes: &[u8]) {
+    let world = &World::default();
+    let peer = Peer::new("10.0.0.1:700".parse().unwrap(), "10.0.0.2:2049".parse().unwrap());
+    let client = Client { world, server: Server::new(world, 2049, 1), peer };
+    let mut steps = match bytes.split_first() {
+        Some((1.., steps)) => steps,
+        Some((0, stream)) => return drop(client.send(stream)),
+        None => return,
+    };
+    let root = client.call(0, [rpc::MOUNT, 3, 1], |out| out.bytes(b"/a"))[4..32].to_vec();
+    let number =
+        client.compound(0, 1, |out| out.words(&[operation::EXCHANGE_ID, 0, 0, 0, 0, 0, 0]))[20..28].to_vec();
+    let limits = [0, 1 << 21, 1 << 21, 4096, 64, 4, 0];
+    let session = client.compound(0, 1, |out| {
+        out.u32(operation::CREATE_SESSION)
+            .raw(&number)
+            .words(&[1, 0])
+            .words(&limits)
+            .words(&limits)
+            .words(&[0, 0])
+    });
+    let mut sequence = 0;
+    while let Some(([sort, a, b, c, d, words], rest)) = steps.split_first_chunk() {
+        let (xid, detail) = (u32::from_le_bytes([*a, *b, *c, *d]), u32::from(sort & 31));
+        let arguments;
+        (arguments, steps) = rest.split_at(rest.len().min(usize::from(*words) * 4));
+        match sort >> 5 {
+            0 => _ = client.call(xid, [rpc::NFS, 3, detail], |out| out.raw(&root).raw(arguments)),
+            1 => _ = client.call(xid, [rpc::MOUNT, 3, detail], |out| out.raw(arguments)),
+            2 => _ = client.call(xid, [rpc::PORTMAP, 2 + detail / 10, detail % 10], |out| out.raw(arguments)),
+            3 => {
+                world.now.set(world.now.get().plus_ms(4_000 * u64::from(detail)));
+                client.server.tick();
+            }
+            // A new request, or the last one again, whose reply is kept or not.
+            how => {
+                sequence += u32::from(how & 1 == 0);
+                client.compound(xid, 2 + detail, |out| {
+                    out.u32(operation::SEQUENCE)
+                        .raw(&session[20..36])
+                        .words(&[sequence, 0, 0])
+                        .bool(how & 2 != 0);
+                    out.u32(operation::PUTFH).raw(&root).raw(arguments)
+                });
+            }
+        }
+    }
+}

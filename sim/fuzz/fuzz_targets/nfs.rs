@@ -1,0 +1,3 @@
+//! Fuzzes `decoders::nfs`.
+#![no_main]
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| decoders::nfs::run(bytes));
