@@ -332,29 +332,9 @@ fn mounted(mountinfo: &str, nodes: &Nodes) -> Vec<(Device, String)> {
         let (numbers, at) = (fields.nth(2)?, fields.nth(1)?);
         let source = after.split(' ').nth(1)?;
         // File systems that span devices have numbers of their own.
-        nodes.get(numbers).or(nodes.get(source)).map(|device| (*device, unescaped(at)))
+        nodes.get(numbers).or(nodes.get(source)).map(|device| (*device, admin::system::procfs::unescaped(at)))
     };
     mountinfo.lines().filter_map(is_there).collect()
-}
-
-/// The kernel writes blanks and backslashes in paths as three octal digits.
-fn unescaped(text: &str) -> String {
-    let mut out = Vec::new();
-    let mut rest = text.as_bytes();
-    while let Some((first, after)) = rest.split_first() {
-        let digits = after.get(..3).and_then(|digits| std::str::from_utf8(digits).ok());
-        match digits.and_then(|digits| u8::from_str_radix(digits, 8).ok()).filter(|_| *first == b'\\') {
-            Some(byte) => {
-                out.push(byte);
-                rest = after.get(3..).unwrap_or_default();
-            }
-            None => {
-                out.push(*first);
-                rest = after;
-            }
-        }
-    }
-    String::from_utf8_lossy(&out).into_owned()
 }
 
 #[cfg(test)]

@@ -3,20 +3,14 @@
 use crate::Error;
 use crate::own_image::is_over;
 use admin::deadline::Deadline;
+pub use admin::system::process::become_io_flusher;
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, configure_io_flusher_behavior, kill_process};
+use rustix::process::{Pid, Signal, kill_process};
 use std::time::Duration;
 
 /// How long a process that is replaced may take to end after each signal: what its unit allows.
 const END_LIMIT: Duration = Duration::from_secs(15);
 const LOOK: Duration = Duration::from_millis(5);
-
-/// Keeps this thread, and those that it starts, from waiting for the disks that they serve when they ask for memory.
-pub fn become_io_flusher() -> Result<(), String> {
-    configure_io_flusher_behavior(true).map_err(|error| {
-        format!("without CAP_SYS_RESOURCE, mapped images can hang when memory is short: PR_SET_IO_FLUSHER: {error}")
-    })
-}
 
 /// Ends the process whose place this one takes, and waits for that. One that hangs is killed.
 pub fn replace(pid: Pid) -> Result<(), Error> {
