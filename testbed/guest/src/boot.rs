@@ -51,6 +51,8 @@ pub struct BootPlan<'a> {
     pub processors: Processors,
     /// Drives.
     pub drives: &'a [Drive],
+    /// Networks, each with a card: in the first one 10.0.0.2 is the host's loopback address, in the second 10.0.1.2.
+    pub networks: usize,
     /// What the guest runs; nothing: a shell at this terminal.
     pub program: Option<Vec<OsString>>,
 }
@@ -133,8 +135,13 @@ fn command(plan: &BootPlan<'_>, pid_file: &Path) -> Command {
     // The machine's administration programs are found in the guest, too.
     path.push(":/usr/sbin:/sbin");
     let (count, counted) = plan.processors.options();
-    let options =
+    let mut options =
         format!("-no-reboot {counted} -pidfile {} {}", pid_file.display(), drives::options(plan.drives));
+    options.extend((0..plan.networks).map(|n| {
+        format!(
+            " -netdev user,id=net{n},net=10.0.{n}.0/24,ipv6=off -device virtio-net-pci,netdev=net{n},romfile="
+        )
+    }));
     let mut command = Command::new("python3");
     command
         .arg(bin.join("vng"))

@@ -24,6 +24,7 @@ mod prepare;
 mod program;
 mod programs;
 mod run;
+mod served;
 
 use clap::{Parser, Subcommand};
 use cli::output;

@@ -15,6 +15,8 @@ pub const LOG: &str = "log";
 pub const EXIT: &str = "exit";
 /// Acknowledged writes, see `Ack`.
 pub const ACKED: &str = "acked";
+/// What the guest wants done to a service of the host, which removes the file then.
+pub const ORDER: &str = "order";
 
 /// What a boot is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,6 +31,8 @@ pub enum Phase {
     Figures,
     /// As `Tests`, with the programs of deploy/kubernetes. They run only when a filter names them.
     Kubernetes,
+    /// As `Long`, with a network, and services of file systems on the host.
+    Nfs,
     /// A cluster is made, and writes until the power is cut.
     FirstCut,
     /// Looking for what had been acknowledged, and writing until the power is cut again.
@@ -63,6 +67,8 @@ pub struct Manifest {
     pub cuts: u32,
     /// Further flags of nodes.
     pub flags: Vec<String>,
+    /// Where the host's services speak NFS.
+    pub nfs_ports: Vec<u16>,
     /// The tests to run, in order.
     pub tests: Vec<String>,
 }

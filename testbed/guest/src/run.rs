@@ -9,7 +9,8 @@ use crate::follow::Lines;
 use crate::manifest::{ACKED, Ack, EXIT, LOG, Manifest, Phase, TestProgram};
 use crate::prepare::{Tools, install, recreate_dir};
 use crate::programs::{self, Built};
-use crate::{inside, luks};
+use crate::served::Served;
+use crate::{inside, luks, program};
 use admin::context::Stop;
 use admin::deadline::{Deadline, Stopwatch};
 use cli::output;
@@ -107,6 +108,8 @@ pub struct Run<'a> {
     wanted: Wanted<'a>,
     deadline: Deadline,
     stop: Stop,
+    /// During the boot for NFS.
+    served: Option<Served>,
     passed: usize,
     failed: Vec<String>,
 }
@@ -142,6 +145,16 @@ impl<'a> Run<'a> {
                 programs::keep(&tools.programs.as_ref().ok_or_else(missing)?.join(name), &bin)?;
             }
         }
+        if !tests_of(Some(Phase::Nfs), wanted).is_empty() {
+            install(
+                cache,
+                &[("mount.nfs", "nfs-common"), ("rsync", "rsync"), ("sqlite3", "sqlite3"), ("git", "git")],
+            )?;
+            for name in ["pjdfstest", "fsx"] {
+                let missing = || GuestError::Missing(format!("{name} (`cargo install {name}`)"));
+                programs::keep(&program::find(name).ok_or_else(missing)?, &bin)?;
+            }
+        }
         let (drystone, engine) = built.drystone(&bin)?;
         let own = std::env::current_exe().map_err(GuestError::io("find this program"))?;
         Ok(Self {
@@ -155,6 +168,7 @@ impl<'a> Run<'a> {
             wanted,
             deadline: Deadline::after(RUN_LIMIT),
             stop: cli::global::stop_on_signals().map_err(GuestError::io("catch signals"))?,
+            served: None,
             passed: 0,
             failed: Vec::new(),
         })
@@ -205,11 +219,14 @@ impl<'a> Run<'a> {
         for (name, phase, processors) in [
             ("counted", Phase::Counted, Processors::Counted),
             ("long", Phase::Long, Processors::Two),
+            ("nfs", Phase::Nfs, Processors::Two),
             ("kubernetes", Phase::Kubernetes, Processors::Two),
             ("figures", Phase::Figures, Processors::Counted),
         ] {
             let tests = tests_of(Some(phase), self.wanted);
             if !tests.is_empty() {
+                let serve = || Served::start(&self.drystone, &self.dir.join(name));
+                self.served = (phase == Phase::Nfs).then(serve).transpose()?;
                 self.orderly(&Boot {
                     name: name.into(),
                     processors,
@@ -218,6 +235,7 @@ impl<'a> Run<'a> {
                     flags: &[],
                     tests,
                 })?;
+                self.served = None;
             }
         }
         for plan in CUT_PLANS.iter().filter(|_| with_cuts) {
@@ -329,7 +347,10 @@ impl<'a> Run<'a> {
 
     fn boot(&self, boot: &Boot<'_>) -> Result<Guest, GuestError> {
         let share = self.share(boot)?;
+        let nfs_ports = self.served.as_ref().map(Served::ports).unwrap_or_default();
+        let networks = nfs_ports.len();
         Manifest {
+            nfs_ports,
             drystone: self.drystone.clone(),
             engine: self.engine.clone(),
             test_programs: self.test_programs.clone(),
@@ -342,12 +363,12 @@ impl<'a> Run<'a> {
         let program = Some(vec![self.own.clone().into(), "inside".into(), share.clone().into()]);
         eprintln!("guest: boot '{}'", boot.name);
         let (tools, drives, processors) = (self.tools, boot.drives, boot.processors);
-        Guest::boot(&BootPlan { tools, share: &share, processors, drives, program })
+        Guest::boot(&BootPlan { tools, share: &share, processors, drives, networks, program })
     }
 
     /// Prints the guest's lines as they come, until it is done or `enough`. Returns the tests that have passed.
     fn follow(
-        &self,
+        &mut self,
         guest: &mut Guest,
         share: &Path,
         enough: impl Fn() -> bool,
@@ -368,6 +389,7 @@ impl<'a> Run<'a> {
                 return Ok(passed);
             }
             self.go_on()?;
+            self.served.iter_mut().try_for_each(|served| served.obey(share))?;
             if !any && begun.passed() {
                 let what = "the guest's first line (see its console)".into();
                 return Err(GuestError::TimedOut { what, seconds: BOOT_LIMIT.as_secs() });
@@ -389,7 +411,9 @@ impl<'a> Run<'a> {
 /// The tests that are wanted, in one kind of boot or in all.
 fn tests_of(phase: Option<Phase>, wanted: Wanted<'_>) -> Vec<String> {
     let fits = |test: &&inside::Test| match wanted {
-        Wanted::All => !matches!(test.phases, [Phase::Long | Phase::Figures | Phase::Kubernetes]),
+        Wanted::All => {
+            !matches!(test.phases, [Phase::Long | Phase::Nfs | Phase::Figures | Phase::Kubernetes])
+        }
         Wanted::Named(part) => test.name.contains(part),
         Wanted::Short => SHORT.contains(&test.name),
     };
@@ -431,6 +455,7 @@ pub fn shell(tools: &Tools, cache: &Path) -> Result<(), GuestError> {
     let drives = make(&TEST_DRIVES, &dir)?;
     output::line(&format!("guest: files for both sides in {}", share.display()))?;
     let processors = Processors::Two;
-    Guest::boot(&BootPlan { tools, share: &share, processors, drives: &drives, program: None })?.wait()?;
+    Guest::boot(&BootPlan { tools, share: &share, processors, drives: &drives, networks: 0, program: None })?
+        .wait()?;
     Ok(())
 }

@@ -3,7 +3,7 @@
 //! `system` has what every test needs of the machine, `drive` finds drives, `rdma` makes an RDMA device, `cluster`
 //! is nodes on drives, `load` a client that writes while something happens to them, `pattern` blocks that say who wrote
 //! them. The tests themselves: `environment`, `disk`, `serving`, `commands`, `doctor`, `fabric`, `compare` (with `plain`),
-//! `hostile` (with `keys` and `offers`), `map`, `database` and `figures` (all three with `mapping`), `csi`, `power_cut`.
+//! `hostile` (with `keys` and `offers`), `map`, `database` and `figures` (all three with `mapping`), `csi`, `nfs`, `power_cut`.
 
 mod cluster;
 mod compare;
@@ -22,6 +22,7 @@ mod keys;
 mod load;
 mod map;
 mod mapping;
+mod nfs;
 // Built without RDMA, fewer tests talk to a node by themselves.
 #[cfg_attr(not(feature = "rdma"), allow(dead_code))]
 mod offers;
@@ -66,6 +67,7 @@ pub struct Context {
 pub const UNTIL_THE_CUT: &str = "a_cluster_writes_until_the_power_is_cut";
 
 const ORDINARY: &[Phase] = &[Phase::Tests];
+const NFS: &[Phase] = &[Phase::Nfs];
 const COUNTED: &[Phase] = &[Phase::Counted];
 
 /// All tests, in the order in which a boot runs them.
@@ -183,6 +185,54 @@ pub const TESTS: &[Test] = &[
         about: "only by name: the same with the ublk driver",
         phases: &[Phase::Long],
         run: |context| database::endures(context, mapping::UBLK),
+    },
+    Test {
+        name: "nfs_mounts_as_printed_and_without_options",
+        about: "only by name: the usual ports, both versions, root squashed, showmount",
+        phases: NFS,
+        run: nfs::stock,
+    },
+    Test {
+        name: "nfs3_passes_pjdfstest",
+        about: "only by name: NFS 3 while gateways and leaders are killed",
+        phases: NFS,
+        run: |context| nfs::run(context, "posix 3"),
+    },
+    Test {
+        name: "nfs3_passes_fsx",
+        about: "only by name: the same, on two mounts",
+        phases: NFS,
+        run: |context| nfs::run(context, "exercise 3"),
+    },
+    Test {
+        name: "nfs3_carries_git_tar_and_rsync",
+        about: "only by name: the same, and a small build",
+        phases: NFS,
+        run: |context| nfs::run(context, "programs 3"),
+    },
+    Test {
+        name: "nfs4_passes_pjdfstest",
+        about: "only by name: NFS 4.1 while gateways and leaders are killed",
+        phases: NFS,
+        run: |context| nfs::run(context, "posix 4.1"),
+    },
+    Test {
+        name: "nfs4_passes_fsx",
+        about: "only by name: the same, on two mounts",
+        phases: NFS,
+        run: |context| nfs::run(context, "exercise 4.1"),
+    },
+    Test {
+        name: "nfs4_carries_git_tar_and_rsync",
+        about: "only by name: the same, and a small build",
+        phases: NFS,
+        run: |context| nfs::run(context, "programs 4.1"),
+    },
+    Test {
+        name: "nfs4_locks_hold_between_gateways",
+        about: "only by name: SQLite through two gateways; a lock outlives its gateway",
+        phases: NFS,
+        run: |context| nfs::run(context, "locks"),
     },
     Test {
         name: "csi_mounts",

@@ -1,0 +1,80 @@
+//! A cluster and two services on the host, for the guest's NFS client: in the guest they would be too slow for whole suites.
+
+use crate::error::GuestError;
+use crate::machine::{Running, start};
+use crate::manifest::ORDER;
+use crate::program;
+use demo::fleet::{Fleet, FleetPlan, free_ports};
+use std::fs::File;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+/// Dropping it kills everything.
+pub struct Served {
+    services: Vec<(SocketAddr, Option<Running>)>,
+    fleet: Fleet,
+    drystone: PathBuf,
+    dir: PathBuf,
+}
+
+impl Served {
+    /// With the file system `home`. The guest's connections come from the loopback address, and from any port.
+    pub fn start(drystone: &Path, dir: &Path) -> Result<Self, GuestError> {
+        let mut fleet = Fleet::prepare(FleetPlan {
+            binary: drystone.into(),
+            dir: dir.into(),
+            nodes: 1,
+            disk_bytes: 2 << 30,
+            slices: 1,
+            flags: ["--cores", "1", "--cpus", "none"].map(str::to_owned).into(),
+            log: "info".into(),
+        })?;
+        fleet.start_all()?;
+        let services = free_ports(2)?.into_iter().map(|address| (address, None)).collect();
+        let mut served = Self { services, fleet, drystone: drystone.into(), dir: dir.into() };
+        for words in [
+            "pool create p --copies 1",
+            "fs create home --pool p",
+            "fs export home --to 127.0.0.1 --no-root-squash --any-port",
+        ] {
+            program::run(&mut served.command(words))?;
+        }
+        ["start 0", "start 1"].into_iter().try_for_each(|order| served.carry_out(order))?;
+        Ok(served)
+    }
+
+    /// Where the services speak NFS.
+    pub fn ports(&self) -> Vec<u16> {
+        self.services.iter().map(|(address, _)| address.port()).collect()
+    }
+
+    /// Does what the guest has asked for, if anything.
+    pub fn obey(&mut self, share: &Path) -> Result<(), GuestError> {
+        let Ok(order) = std::fs::read_to_string(share.join(ORDER)) else { return Ok(()) };
+        self.carry_out(order.trim())?;
+        std::fs::remove_file(share.join(ORDER)).map_err(GuestError::io("confirm an order"))
+    }
+
+    fn carry_out(&mut self, order: &str) -> Result<(), GuestError> {
+        let unknown = || GuestError::Missing(format!("the meaning of '{order}'"));
+        let (verb, number) = order.split_once(' ').ok_or_else(unknown)?;
+        let mut command = self.command("serve -v --portmap none --nfs");
+        let service = number.parse().ok().and_then(|index: usize| self.services.get_mut(index));
+        let (address, running) = service.ok_or_else(unknown)?;
+        *running = None;
+        if verb == "start" {
+            let log =
+                File::options().create(true).append(true).open(self.dir.join(format!("serve{number}.log")));
+            let log = log.map_err(GuestError::io("open a log"))?;
+            *running = Some(start(command.arg(address.to_string()).stdout(Stdio::null()).stderr(log))?);
+        }
+        Ok(())
+    }
+
+    fn command(&self, words: &str) -> Command {
+        let mut command = Command::new(&self.drystone);
+        command.args(words.split(' ')).env("DRYSTONE_CLUSTER", self.fleet.cluster_flag());
+        command
+    }
+}
