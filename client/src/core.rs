@@ -18,7 +18,7 @@ use reactor::{CloseReason, ConnId, Env, Event, Frame, Mono, Service, Token, fram
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use wire::access::{Key, SessionClaim};
-use wire::control::MetaRequest;
+use wire::control::{MetaReply, MetaRequest};
 use wire::{ClusterId, FrameKind, Header, HoldNumber, ImageId, Layer, SessionId, Status};
 
 /// The only timer: the client shares its core with nobody.
@@ -42,8 +42,10 @@ pub(crate) enum Asker {
     Opening(AdminTicket),
     /// An image being taken.
     Taking(AdminTicket),
-    /// The lease of whoever holds images.
-    Lease,
+    /// The lease of whoever holds images, asked for at this time.
+    Lease(Mono),
+    /// Whether a volume is still held, after a renewal that was asked for at this time.
+    Holding(ImageId, Mono),
     /// An image that is being given back.
     Returning(ImageId),
     /// The answer changes nothing.
@@ -75,6 +77,8 @@ pub struct ClientCore {
     pub(crate) admin_done: VecDeque<AdminDone>,
     pub(crate) next_admin: u64,
     armed: Option<Mono>,
+    /// It held a volume at the last tick.
+    leads: bool,
 }
 
 impl ClientCore {
@@ -96,6 +100,7 @@ impl ClientCore {
             admin_done: VecDeque::new(),
             next_admin: 1,
             armed: None,
+            leads: false,
         }
     }
 
@@ -302,7 +307,7 @@ impl ClientCore {
         self.io.pump(env, &self.map);
         self.drop_keys(env);
         self.start_successions(env);
-        let busy = self.io.is_busy() || !self.openings.is_empty();
+        let busy = self.io.is_busy() || !self.openings.is_empty() || self.leads;
         let by = env.now().plus_ms(if busy { TICK_BUSY_MS } else { TICK_IDLE_MS });
         let by = [self.io.wake_at, self.control.wake_at()].into_iter().flatten().fold(by, Mono::min);
         self.arm(env, by);
@@ -323,8 +328,9 @@ impl ClientCore {
         let late = now.since(due) > LATE_MS * 1_000_000;
         self.follow_key(env);
         self.io.tick(env, late);
-        let busy = self.io.is_busy() || !self.openings.is_empty() || !self.askers.is_empty();
-        let waiting = self.io.waits_long(now) || !self.openings.is_empty();
+        self.leads = self.io.holds_volume();
+        let busy = self.io.is_busy() || !self.openings.is_empty() || !self.askers.is_empty() || self.leads;
+        let waiting = self.io.waits_long(now) || !self.openings.is_empty() || self.io.doubts_a_hold(now);
         let news = self.control.tick(env, busy, waiting, late);
         for item in news {
             self.news(env, item);
@@ -372,8 +378,14 @@ impl ClientCore {
                 Some(Asker::Opening(opening)) => self.opening_answered(env, opening, result),
                 Some(Asker::Taking(opening)) => self.taking_answered(env, opening, result),
                 Some(Asker::Returning(image)) => self.returned(env, image),
-                Some(Asker::Lease) if result.is_ok() => self.lease_kept(env),
-                Some(Asker::Lease | Asker::Nobody) | None => {}
+                Some(Asker::Lease(asked)) if result.is_ok() => {
+                    self.lease_kept(env);
+                    self.prolong_volumes(env, asked);
+                }
+                Some(Asker::Holding(image, asked)) if matches!(result, Ok(MetaReply::Applied { .. })) => {
+                    self.io.holds_since(image, asked);
+                }
+                Some(Asker::Lease(_) | Asker::Holding(..) | Asker::Nobody) | None => {}
             },
         }
     }

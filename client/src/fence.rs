@@ -2,13 +2,20 @@
 
 use crate::error::IoError;
 use crate::hold::Held;
-use crate::io::Io;
+use crate::io::{ImageState, Io};
 use crate::map::ClusterMap;
 use crate::op::ImageHandle;
 use crate::options::OpenMode;
 use crate::part::{IoKind, OpState, Part, Piece};
 use reactor::{Env, Mono};
 use wire::{BLOCK_BYTES, HoldNumber, ImageId, PoolId};
+
+impl ImageState {
+    /// Whether this client is its holder.
+    pub(crate) fn is_held(&self) -> bool {
+        self.held.number > HoldNumber(0) && !self.fenced && !self.volume.is_some_and(|volume| volume.is_lent)
+    }
+}
 
 impl Io {
     /// Operations of an image go under this number from now on. Its pool, and how many placement groups that has.
@@ -44,9 +51,7 @@ impl Io {
 
     /// The images that this client holds.
     pub(crate) fn held(&self) -> impl Iterator<Item = (ImageId, Held)> + '_ {
-        let held = self.images.iter().map(|(_, image)| (image.id, image.held, image.fenced));
-        held.filter(|(_, held, fenced)| held.number > HoldNumber(0) && !fenced)
-            .map(|(id, held, _)| (id, held))
+        self.images.iter().filter(|(_, image)| image.is_held()).map(|(_, image)| (image.id, image.held))
     }
 
     /// Whether a part would change an image that another client has taken.
@@ -69,7 +74,7 @@ impl Io {
             other.usage.add(&image.usage);
         }
         let elsewhere = self.held().any(|(id, _)| id == image.id);
-        if image.held.number > HoldNumber(0) && !image.fenced && !elsewhere {
+        if image.is_held() && !elsewhere {
             self.given_back.push_back((image.id, image.held));
         }
     }

@@ -10,13 +10,14 @@ use crate::core::{Asker, ClientCore};
 use crate::error::{AdminError, IoError};
 use crate::op::{AdminDone, AdminTicket, ImageHandle};
 use crate::pin::Pin;
+use crate::volume::RENEW_MS;
 use placement::{Hold, Successor, key, pg_of};
 use reactor::{Env, Mono, WallMs};
 use wire::control::{Compare, KeyValue, MetaReply, MetaRequest, Write};
 use wire::{HoldNumber, ImageId, ObjectId, Revision, SessionId, Status};
 
 /// How long others take a holder for alive that says nothing. It does so three times as often.
-const LEASE_MS: u64 = 6_000;
+pub(crate) const LEASE_MS: u64 = 6_000;
 /// Placement groups whose primaries are told at once.
 const TOLD_MAX: usize = 512;
 /// Former hosts that are remembered of an image.
@@ -151,6 +152,12 @@ fn one_of_each(mut object: ObjectId, pg_count: u32) -> Vec<u64> {
 /// Says as long as its lease holds that this client lives.
 fn alive(id: ImageId, session: SessionId) -> Write {
     Write::Put { key: key::holder_alive(id), value: session.to_string(), lease: Some(session.0) }
+}
+
+/// Says that again, unless somebody has taken the image since this revision.
+pub(crate) fn still_alive(id: ImageId, revision: Revision, session: SessionId) -> MetaRequest {
+    let compares = vec![Compare::ModRevision { key: key::hold(id), revision }];
+    MetaRequest::Txn { compares, writes: vec![alive(id, session)] }
 }
 
 impl ClientCore {
@@ -351,7 +358,7 @@ impl ClientCore {
             taking.former = former;
             taking.admitted_next = admission.filter(|_| !is_admitted).map(|item| item.value.clone());
         }
-        let request = MetaRequest::LeaseKeep { lease: session.0, ttl_ms: LEASE_MS };
+        let request = MetaRequest::LeaseKeep { lease: session.0, ttl_ms: self.lease_ms() };
         self.call_for_taking(env, ticket, request);
     }
 
@@ -469,6 +476,10 @@ impl ClientCore {
                 Err(error)
             }
         };
+        if self.io.holds_volume() {
+            let now = env.now();
+            self.renew_lease(env, now);
+        }
         self.admin_done.push_back(AdminDone::Opened { ticket, result });
     }
 
@@ -485,12 +496,17 @@ impl ClientCore {
             self.tell_next(env, ticket);
         }
         if self.io.held().next().is_some() && now >= self.lease_due {
-            self.lease_due = now.plus_ms(LEASE_MS / 3);
-            let request = MetaRequest::LeaseKeep { lease: self.session().0, ttl_ms: LEASE_MS };
-            // Without an answer it is asked again, two more times before the lease is over.
-            if let Ok(call) = self.control.call(env, request, LEASE_MS / 3) {
-                self.askers.insert(call, Asker::Lease);
-            }
+            self.renew_lease(env, now);
+        }
+    }
+
+    fn renew_lease(&mut self, env: &mut dyn Env, now: Mono) {
+        let ttl_ms = self.lease_ms();
+        self.lease_due = now.plus_ms(if self.io.holds_volume() { RENEW_MS } else { ttl_ms / 3 });
+        let request = MetaRequest::LeaseKeep { lease: self.session().0, ttl_ms };
+        // Without an answer it is asked again, at least two more times before the lease is over.
+        if let Ok(call) = self.control.call(env, request, LEASE_MS / 3) {
+            self.askers.insert(call, Asker::Lease(now));
         }
     }
 
@@ -500,11 +516,7 @@ impl ClientCore {
         let lost = self.io.held().filter(|(id, _)| !self.map.holder_lives(*id));
         let lost: Vec<(ImageId, Revision)> = lost.map(|(id, held)| (id, held.since)).collect();
         for (id, revision) in lost {
-            let request = MetaRequest::Txn {
-                compares: vec![Compare::ModRevision { key: key::hold(id), revision }],
-                writes: vec![alive(id, session)],
-            };
-            self.call_unheard(env, request);
+            self.call_unheard(env, still_alive(id, revision, session));
         }
     }
 

@@ -16,6 +16,7 @@ use crate::spread::Spread;
 use crate::successor::Succession;
 use crate::throttle::Throttle;
 use crate::usage::Usage;
+use crate::volume::Volume;
 use crate::window::Window;
 use placement::pg_of;
 use reactor::{Env, IoBuf, Mono};
@@ -38,6 +39,8 @@ pub(crate) struct ImageState {
     /// which primaries refuse once the image has grown again.
     pub end: Option<(u64, wire::Revision)>,
     pub mode: OpenMode,
+    /// It is a file system's: see `volume`.
+    pub volume: Option<Volume>,
     pub throttle: Throttle,
     pub window: Window,
     /// How this client holds it.
@@ -212,6 +215,7 @@ impl Io {
                 .filter(|_| mode == OpenMode::Removal)
                 .map(|at| (image.size_bytes, at)),
             mode,
+            volume: placement::files::is_volume(&image.name).then(Volume::default),
             throttle,
             window: Window::default(),
             held: Held::default(),
@@ -277,7 +281,11 @@ impl Io {
             return Err(SubmitError::NotAllowed);
         }
         if kind != IoKind::Flush {
-            let unit = if kind == IoKind::Written { BLOCK_BYTES } else { SECTOR_BYTES } as u64;
+            let unit = match kind {
+                IoKind::Written => BLOCK_BYTES,
+                _ if image.volume.is_some() => 1,
+                _ => SECTOR_BYTES,
+            } as u64;
             if !offset.is_multiple_of(unit) || !len.is_multiple_of(unit) {
                 return Err(SubmitError::Unaligned);
             }

@@ -38,6 +38,7 @@ mod spread;
 mod successor;
 mod throttle;
 mod usage;
+mod volume;
 mod watch;
 mod window;
 

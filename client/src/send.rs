@@ -104,6 +104,9 @@ impl Io {
         if part.kind.changes() {
             header.origin = part.origin;
             header.flags |= if part.maybe_done { FLAG_RESENT } else { 0 };
+            if image.is_some_and(|image| image.may_pass_full(part.image_offset())) {
+                header.flags |= wire::frame::FLAG_FULL;
+            }
             if kind != FrameKind::Write
                 && let Some((end, revision)) = image.and_then(|image| image.end)
                 && part.image_offset() >= end

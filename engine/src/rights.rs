@@ -7,7 +7,7 @@ use crate::shared::Shared;
 use reactor::{ConnId, Env};
 use std::sync::Arc;
 use wire::access::{Caller, Denial, Keyring, Right};
-use wire::frame::FLAG_BACKGROUND;
+use wire::frame::{FLAG_BACKGROUND, FLAG_FULL};
 use wire::layers::Question;
 use wire::{FrameKind, Header, HoldNumber, ImageId, PoolId, Status};
 
@@ -51,9 +51,9 @@ fn needed(header: &Header) -> Option<Right> {
         FrameKind::List => Some(Right::Read),
         // A read with a holder's number fences all writers below it.
         FrameKind::Read if header.hold() == HoldNumber(0) => Some(Right::Read),
-        // Flattening writes past holds and the image's end.
+        // Flattening writes past holds and the image's end, and a file system's leader past `full`.
         FrameKind::Read | FrameKind::Write | FrameKind::Zero | FrameKind::Delete => {
-            (header.flags & FLAG_BACKGROUND == 0).then_some(Right::Write)
+            (header.flags & (FLAG_BACKGROUND | FLAG_FULL) == 0).then_some(Right::Write)
         }
         _ => None,
     }

@@ -507,6 +507,10 @@ impl Transport for RdmaTransport {
         }
     }
 
+    fn own_address(&self, conn: ConnId) -> Option<SocketAddr> {
+        self.beneath.own_address(conn)
+    }
+
     fn peer_process(&self, conn: ConnId) -> Option<u32> {
         self.beneath.peer_process(conn)
     }

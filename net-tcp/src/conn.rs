@@ -115,6 +115,10 @@ impl Conn {
         self.stream.0.as_raw_fd()
     }
 
+    pub(crate) fn own_address(&self) -> Option<SocketAddr> {
+        socket::local(&self.stream.0).ok()
+    }
+
     pub(crate) fn peer_process(&self) -> Option<u32> {
         socket::peer_process(&self.stream.0)
     }

@@ -208,7 +208,7 @@ pub fn peer_process(socket: &impl AsRawFd) -> Option<u32> {
 }
 
 /// The address of this end.
-fn local(fd: &OwnedFd) -> Result<SocketAddr, i32> {
+pub(crate) fn local(fd: &OwnedFd) -> Result<SocketAddr, i32> {
     let mut bound = RawAddr::empty();
     // SAFETY: storage and length are valid to write to, and the length says how much room there is.
     let got =

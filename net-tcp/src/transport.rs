@@ -517,6 +517,11 @@ impl Transport for TcpTransport {
         }
     }
 
+    fn own_address(&self, conn: ConnId) -> Option<SocketAddr> {
+        let found = self.conns.get(Self::slot_of(conn) as usize).and_then(Option::as_deref);
+        found.filter(|found| found.id == conn)?.own_address()
+    }
+
     fn peer_process(&self, conn: ConnId) -> Option<u32> {
         self.conns
             .get(Self::slot_of(conn) as usize)?

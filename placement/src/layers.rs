@@ -220,6 +220,9 @@ pub struct ImageOptions {
     /// `image send` keeps it as a copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy_of: Option<CopyOf>,
+    /// Of a file system.
+    #[serde(default, skip_serializing_if = "crate::files::FsOptions::is_none")]
+    pub fs: crate::files::FsOptions,
 }
 
 /// How `image send` left an image.

@@ -13,6 +13,7 @@
 //! - `layers`: the records of snapshots and clones; `tree`: who reads which of their blocks.
 //! - `trouble`: the records of lost blocks, and of background work that stands still.
 //! - `gaps`: when the layers that a rollback has cut out can be forgotten.
+//! - `files`: the records of file systems and their services.
 //! - `hold`: who has an image for itself.
 //! - `users`: who has an image open, as the nodes say.
 //! - `primary`: which member of each PG comes first, so that slices and cores serve alike.
@@ -20,6 +21,7 @@
 pub mod access;
 mod assign;
 mod fair;
+pub mod files;
 pub mod gaps;
 mod hold;
 pub mod layers;

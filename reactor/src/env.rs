@@ -302,6 +302,10 @@ pub trait Net {
     fn unsent(&self, _conn: ConnId) -> usize {
         0
     }
+    /// The address at which a peer has reached this host.
+    fn own_address(&self, _conn: ConnId) -> Option<SocketAddr> {
+        None
+    }
     /// The process that has connected, if this is a unix socket and the process is in sight.
     fn peer_process(&self, _conn: ConnId) -> Option<u32> {
         None

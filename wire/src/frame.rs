@@ -249,7 +249,7 @@ pub const FLAG_LAYERS: u8 = 32;
 pub const FLAG_CODES: u8 = 1;
 /// `Write`, `Zero`: the client has followed a referral. A write is made only while its block is still inherited.
 pub const FLAG_OVER_PARENT: u8 = 64;
-/// A member's answer to a change: its slice has reached the threshold `full`.
+/// A member's answer to a change: its slice has reached the threshold `full`. A client's `Write`: it may pass that threshold.
 pub const FLAG_FULL: u8 = 128;
 
 impl Header {

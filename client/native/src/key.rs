@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use thiserror::Error;
 use wire::ClusterId;
-use wire::access::{Key, KeyError};
+use wire::access::{Key, KeyError, NodeSecrets};
 
 /// Names the file of the key, or is `none`.
 const FILE_VARIABLE: &str = "DRYSTONE_KEY_FILE";
@@ -157,6 +157,19 @@ impl KeySource {
             },
             Place::None | Place::Given(Ok(_)) | Place::IfThere(..) => Ok(()),
         }
+    }
+
+    /// All secrets of the node whose file this is, if it is one of this cluster.
+    #[doc(hidden)]
+    #[allow(clippy::disallowed_methods, reason = "the library around the client, outside the seam")]
+    pub fn node_secrets(&self, cluster: ClusterId) -> Option<NodeSecrets> {
+        let paths = match &self.0 {
+            Place::File(path) => vec![path],
+            Place::IfThere(first, second) => first.iter().chain([second]).collect(),
+            Place::None | Place::Given(_) => Vec::new(),
+        };
+        let read = |path| serde_json::from_slice::<NodeSecrets>(&std::fs::read(path).ok()?).ok();
+        paths.into_iter().filter_map(read).find(|secrets| secrets.cluster == cluster)
     }
 
     /// The key as it is now, for a cluster that may not have named itself yet.

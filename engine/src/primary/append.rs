@@ -18,7 +18,7 @@ use crate::slices::SliceLife;
 use reactor::{Frame, IoBuf};
 use store::{Presence, StoreError, digest_of};
 use wire::crc::ZERO_BLOCK_CRC;
-use wire::frame::{FLAG_RECOVERY, FLAG_RESENT};
+use wire::frame::{FLAG_FULL, FLAG_RECOVERY, FLAG_RESENT};
 use wire::{FrameKind, Header, Layer, ObjectId, Status, Version};
 
 /// Copies that a change needs before it is answered, where a member that lacks the object is left out.
@@ -205,7 +205,8 @@ impl Primary {
             let status = if cx.lease_holds() { Status::Ok } else { Status::NotActive };
             return self.fail(cx, key, status);
         }
-        if self.is_full_for(cx, kind, object, op.mask) {
+        let may_pass = op.client.is_some() && op.header.flags & FLAG_FULL != 0;
+        if self.is_full_for(cx, kind, object, op.mask) && !may_pass {
             return self.fail(cx, key, Status::NoSpace);
         }
         let makes_whiteouts = object.layer() != Layer::BASE

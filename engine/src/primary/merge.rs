@@ -16,17 +16,13 @@ use crate::slab::Key;
 use reactor::IoBuf;
 use store::{ReadData, StoreError};
 use wire::crc::{ZERO_BLOCK_CRC, crc_with_piece};
-use wire::{BLOCK_BYTES, BlockCrcs, Header, Layer, SECTOR_BYTES, Status, block_crc};
+use wire::{BLOCK_BYTES, BlockCrcs, Header, Layer, Status, block_crc};
 
 /// Whether a write's payload is a piece of one block that lies within it.
 pub(crate) fn is_piece(header: &Header, len: usize) -> bool {
     let begin = header.version.counter;
     let fits = begin.checked_add(len as u64).is_some_and(|end| end <= BLOCK_BYTES as u64);
-    header.blocks == 1
-        && (1..BLOCK_BYTES).contains(&len)
-        && fits
-        && len.is_multiple_of(SECTOR_BYTES)
-        && begin.is_multiple_of(SECTOR_BYTES as u64)
+    header.blocks == 1 && (1..BLOCK_BYTES).contains(&len) && fits
 }
 
 /// Puts a piece into its block.

@@ -94,7 +94,7 @@ fn a_piece_that_does_not_fit_its_checksum_or_its_block_changes_nothing() {
     };
     c.client_env.send(conn, frame).unwrap();
     assert_eq!(c.status(9_000), Status::Corrupt);
-    for (at, len) in [(4096, 512), (3584, 1024), (100, 512), (0, 100), (u64::MAX - 511, 512)] {
+    for (at, len) in [(4096, 512), (3584, 1024), (4000, 97), (u64::MAX - 511, 512)] {
         let mut header = piece(0);
         header.version.counter = at;
         let request = c.request(conn, header, Some(vec![9; len]));

@@ -581,6 +581,10 @@ impl Net for CoreEnv {
     fn expect(&mut self, conn: ConnId, request: u64, into: IoBuf) {
         self.transport.expect(conn, request, into);
     }
+    fn own_address(&self, conn: ConnId) -> Option<SocketAddr> {
+        self.transport.own_address(conn)
+    }
+
     fn peer_process(&self, conn: ConnId) -> Option<u32> {
         self.transport.peer_process(conn)
     }

@@ -68,6 +68,10 @@ pub trait Transport {
     fn unsent(&self, _conn: ConnId) -> usize {
         0
     }
+    /// See `Net::own_address`.
+    fn own_address(&self, _conn: ConnId) -> Option<SocketAddr> {
+        None
+    }
     /// See `Net::peer_process`.
     fn peer_process(&self, _conn: ConnId) -> Option<u32> {
         None

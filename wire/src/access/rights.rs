@@ -83,6 +83,7 @@ impl Rights {
     fn also_read_in<'a>(&'a self, pool: &'a str) -> impl Iterator<Item = &'a str> {
         self.also_read.iter().filter_map(move |text| match text.split_once('/') {
             Some(("fs", _)) if pool != "fs" => Some(text.as_str()),
+            Some(("fs", _)) if pool != "fs" => Some(text.as_str()),
             Some((own, pattern)) => (own == pool).then_some(pattern),
             None => Some(text.as_str()),
         })
@@ -146,6 +147,9 @@ mod tests {
         for (pool, image) in [("hdd", "vm1"), ("ssd", "db"), ("ssd", "base1")] {
             assert_eq!(rights.to_image(pool, image), Right::None);
         }
+        let files = Rights { images: list("f* fs/home"), also_read: list("fs/b*"), ..Rights::default() };
+        let found = ["fs/home", "fs/base", "fs/other"].map(|image| files.to_image("ssd", image));
+        assert_eq!(found, [Right::Write, Right::Read, Right::None]);
         assert!(rights.sees_pool("hdd") && !rights.sees_pool("cold") && !rights.sees_all_of("ssd"));
         assert_eq!(Rights { read_only: true, ..rights }.to_image("ssd", "vm1"), Right::Read);
         assert_eq!(Rights::of(KeyRole::Monitor).to_image("ssd", "vm1"), Right::See);

@@ -1,0 +1,114 @@
+//! `files_protocol`: what can be asked of a file system, and what it answers.
+//!
+//! NFS and FUSE translate their requests into an [`Op`] on a [`Handle`], and give it to [`Files`]. A gateway carries it to the
+//! file system's leader as a [`Call`]. Messages are encoded by position: new variants go to the end of their enum, and any other
+//! change raises [`VERSION`].
+
+mod attr;
+mod error;
+mod op;
+mod reply;
+
+pub use attr::{Attr, Changes, Handle, Inode, Kind, Stamp, Time, When};
+pub use error::Error;
+pub use op::{
+    Account, ClientId, Create, Existing, Lock, LockKind, Once, Op, Removal, Renaming, Who, XattrMode,
+};
+pub use reply::{Body, Entry, HeldLock, Piece, Quota, Reply, Space};
+
+use placement::files::FsOptions;
+use reactor::{IoBuf, Mono};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::rc::Rc;
+use wire::ImageId;
+
+/// Of the messages between gateways and leaders.
+pub const VERSION: u8 = 1;
+/// Longest name in a directory, and of an extended attribute.
+pub const NAME_BYTES_MAX: usize = 255;
+/// Longest target of a symbolic link.
+pub const TARGET_BYTES_MAX: usize = 4095;
+/// Largest file.
+pub const FILE_BYTES_MAX: u64 = 1 << 60;
+/// Most names of one file.
+pub const LINKS_MAX: u32 = 65_000;
+/// Longest read or write.
+pub const IO_BYTES_MAX: usize = 1 << 20;
+/// Longest write that goes through the leader.
+pub const LEADER_WRITE_BYTES_MAX: usize = 512 << 10;
+/// Longest value of an extended attribute. All names of a file's attributes together may be as long.
+pub const XATTR_BYTES_MAX: usize = 64 << 10;
+/// Most entries in one answer.
+pub const ENTRIES_MAX: u32 = 1000;
+/// Longest name of a lock's owner, and longest label of a client.
+pub const OWNER_BYTES_MAX: usize = 1024;
+/// How long the locks and open files of a silent client last, in seconds.
+pub const LEASE_S: u64 = 90;
+/// How long the addresses of a [`Body::Map`] hold what they held, in milliseconds.
+pub const MAP_VALID_MS: u64 = 2_000;
+/// The hidden directory of snapshots, in the root.
+pub const SNAPSHOTS: &[u8] = b".snapshots";
+
+/// A request on its way to the leader.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Call {
+    /// Who asks.
+    pub who: Who,
+    /// The file or directory that it is about.
+    pub at: Handle,
+    /// What.
+    pub op: Op,
+}
+
+/// What comes back.
+pub type Answer = Result<Reply, Error>;
+
+/// A message as bytes.
+pub fn encode(message: &impl Serialize) -> Vec<u8> {
+    postcard::to_extend(message, Vec::with_capacity(256)).unwrap_or_default()
+}
+
+/// `None`: the bytes are no such message.
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    postcard::from_bytes(bytes).ok()
+}
+
+/// A file system as the cluster lists it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct FileSystem {
+    /// Its volume.
+    pub image: ImageId,
+    /// Without `fs/`.
+    pub name: String,
+    /// Its exports and quota.
+    pub options: FsOptions,
+}
+
+impl FileSystem {
+    /// One with these options.
+    pub fn new(image: ImageId, name: &str, options: FsOptions) -> Self {
+        Self { image, name: name.to_owned(), options }
+    }
+}
+
+/// The file systems of a cluster, for one thread. A call waits for as long as its file system has no leader; dropping it ends the
+/// wait. Calls reach the leader in the order in which they were first polled.
+#[allow(async_fn_in_trait, reason = "the futures never leave their thread")]
+pub trait Files {
+    /// Does an operation. For data there are the next two.
+    async fn call(&self, who: &Who, at: Handle, op: Op) -> Answer;
+
+    /// Up to `len` bytes, at most [`IO_BYTES_MAX`]; fewer only at the end of the file.
+    async fn read(&self, who: &Who, at: Handle, offset: u64, len: u32) -> Result<(Attr, IoBuf), Error>;
+
+    /// Writes all the bytes durably, at most [`IO_BYTES_MAX`]. Without an offset they are appended.
+    async fn write(&self, who: &Who, at: Handle, offset: Option<u64>, bytes: &[u8]) -> Answer;
+
+    /// All that the caller's key may see; `None` until the cluster has answered.
+    fn file_systems(&self) -> Option<Rc<[FileSystem]>>;
+
+    /// The thread's clock.
+    fn now(&self) -> Mono;
+}

@@ -1,0 +1,56 @@
+//! `files`: the leader of a file system, as a state machine on a [`volume`]. It names no clock, thread or socket.
+//!
+//! Start reading at `leader`, which takes requests in turns. `names`, `attrs`, `data`, `clients`, `locks` and `quota` do them;
+//! `extents` is the arithmetic of file data. `check` reads a snapshot.
+
+mod attrs;
+mod check;
+mod clients;
+mod data;
+mod extents;
+mod leader;
+mod locks;
+mod names;
+mod node;
+mod planted;
+mod quota;
+mod state;
+
+pub use check::{Findings, check};
+pub use leader::{Asker, Leader, Request};
+pub use planted::Bug;
+pub use state::{Limits, Now, Place};
+
+/// Format 1. All times are nanoseconds since 1970.
+const CONTENTS: volume::Contents = volume::Contents {
+    name: "file system",
+    kind: 1,
+    format: 1,
+    schema: "
+    -- `parent` and `cookie` name the entry that it got last. `extra` is a directory's next cookie, a device's numbers, or the
+    -- verifier of a regular file's creation.
+    CREATE TABLE inodes (id INTEGER PRIMARY KEY, generation INT, kind INT, mode INT, links INT, uid INT, gid INT, size INT,
+        used INT, atime INT, mtime INT, ctime INT, parent INT, cookie INT, tree INT, extra INT, target BLOB);
+    CREATE TABLE entries (dir INT, name BLOB, cookie INT NOT NULL, inode INT NOT NULL, PRIMARY KEY (dir, name)) WITHOUT ROWID;
+    CREATE UNIQUE INDEX cookies ON entries (dir, cookie, inode);
+    CREATE TABLE extents (inode INT, offset INT, len INT, room INT, address INT, PRIMARY KEY (inode, offset)) WITHOUT ROWID;
+    CREATE TABLE xattrs (inode INT NOT NULL, name BLOB NOT NULL, value BLOB NOT NULL, UNIQUE (inode, name));
+    -- Kind 0 is the file system, 1 a user, 2 a group, 3 a tree.
+    CREATE TABLE accounts (kind INT, id INT, bytes INT, files INT, bytes_max INT, files_max INT, PRIMARY KEY (kind, id)) WITHOUT ROWID;
+    CREATE TABLE clients (id INTEGER PRIMARY KEY AUTOINCREMENT, name INT UNIQUE, verifier INT, via INT, label TEXT);
+    CREATE TABLE opens (inode INT, client INT, PRIMARY KEY (inode, client)) WITHOUT ROWID;
+    CREATE INDEX opens_of_client ON opens (client);
+    -- `first` and `last` have their top bit flipped, so that they sort as signed numbers.
+    CREATE TABLE locks (id INTEGER PRIMARY KEY, inode INT, client INT, owner BLOB, pid INT, writes INT, first INT, last INT);
+    CREATE INDEX locks_of_inode ON locks (inode, first);
+    CREATE INDEX locks_of_client ON locks (client);
+    -- Files whose times may be newer in the leader's memory.
+    CREATE TABLE hot (inode INTEGER PRIMARY KEY);
+    -- Work that is done in steps: the extents of removed files, the open files of former clients, directories that change trees.
+    CREATE TABLE doomed (inode INTEGER PRIMARY KEY);
+    CREATE TABLE leaving (client INTEGER PRIMARY KEY);
+    CREATE TABLE retagging (dir INTEGER PRIMARY KEY, cookie INT, old INT, new INT);
+    INSERT INTO inodes VALUES (1, 0, 2, 1023, 2, 0, 0, 4096, 0, 0, 0, 0, 1, 0, 0, 3, NULL);
+    INSERT INTO accounts VALUES (0, 0, 0, 1, NULL, NULL), (1, 0, 0, 1, NULL, NULL), (2, 0, 0, 1, NULL, NULL);
+    ",
+};

@@ -1,0 +1,216 @@
+//! The database of a volume: opening, statements and transactions.
+
+use crate::disk::Disk;
+use crate::vfs::Vfs;
+use crate::{Contents, Device, Done, Error, Io};
+use rusqlite::config::DbConfig;
+use rusqlite::{Connection, OpenFlags, OptionalExtension, Params, Row, params};
+use wire::BLOCK_BYTES;
+
+const MAGIC: &[u8; 16] = b"drystone volume\n";
+/// The length of the log at which a checkpoint is due.
+const CHECKPOINT_BYTES: usize = 8 << 20;
+/// Pages in memory, in KiB.
+const CACHE_KIB: u32 = 256 << 10;
+/// The same of a snapshot.
+const FROZEN_CACHE_KIB: u32 = 16 << 10;
+/// More than there are statements.
+const STATEMENTS: usize = 256;
+
+/// The tables of every volume.
+const SCHEMA: &str = "
+    CREATE TABLE settings (name TEXT PRIMARY KEY, value INT NOT NULL) WITHOUT ROWID;
+    CREATE TABLE reserved (address INTEGER PRIMARY KEY, len INT NOT NULL, owner INT NOT NULL);
+    CREATE TABLE garbage (id INTEGER PRIMARY KEY, address INT NOT NULL, len INT NOT NULL);
+    CREATE TABLE replies (slot INTEGER PRIMARY KEY, number INT NOT NULL, name BLOB NOT NULL, reply INT NOT NULL);
+";
+
+/// See the module.
+pub struct Database {
+    // Dropped before the VFS.
+    connection: Connection,
+    vfs: Vfs,
+    /// The rows changed up to the last commit.
+    committed_changes: u64,
+}
+
+fn header(contents: &Contents) -> Vec<u8> {
+    let mut block = [&MAGIC[..], &contents.kind.to_le_bytes(), &contents.format.to_le_bytes()].concat();
+    block.resize(BLOCK_BYTES, 0);
+    block
+}
+
+impl Database {
+    /// Opens the database, and makes it if the image is new. A frozen one is that of a snapshot: nothing reaches the device.
+    pub fn open(device: Box<dyn Device>, contents: &Contents, is_frozen: bool) -> Result<Self, Error> {
+        let mut disk = Disk::new(device, is_frozen);
+        let (found, own) = (disk.read(0, BLOCK_BYTES).map_err(Error::Device)?, header(contents));
+        let is_new = found.iter().all(|byte| *byte == 0);
+        if !is_new && found != own {
+            let format = found.strip_prefix(own.get(..20).unwrap_or_default()).and_then(<[u8]>::first_chunk);
+            return Err(
+                format.map_or(Error::Foreign(contents.name), |it| Error::Format(u32::from_le_bytes(*it)))
+            );
+        }
+        disk.measure().map_err(Error::Device)?;
+        if !is_new && disk.database_bytes == 0 {
+            return Err(Error::Lost);
+        }
+        let vfs = Vfs::register(disk);
+        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
+            | OpenFlags::SQLITE_OPEN_CREATE
+            | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+        let connection = Connection::open_with_flags_and_vfs("volume", flags, vfs.name())?;
+        let mut database = Self { connection, vfs, committed_changes: 0 };
+        database.prepare(contents, is_new, if is_frozen { FROZEN_CACHE_KIB } else { CACHE_KIB })?;
+        if is_new {
+            database
+                .vfs
+                .disk
+                .borrow_mut()
+                .write(vec![Io::Write { address: 0, bytes: own }])
+                .map_err(Error::Device)?;
+        }
+        Ok(database)
+    }
+
+    fn prepare(&mut self, contents: &Contents, is_new: bool, cache_kib: u32) -> Result<(), Error> {
+        self.connection.set_prepared_statement_cache_capacity(STATEMENTS);
+        self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
+        // Whoever may write the image may have written the schema.
+        self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false)?;
+        self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false)?;
+        self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_VIEW, false)?;
+        // With the exclusive lock the log needs no shared memory.
+        self.batch("PRAGMA locking_mode = exclusive; PRAGMA temp_store = memory")?;
+        if self.vfs.disk.borrow().database_bytes == 0 {
+            self.batch("PRAGMA page_size = 4096; PRAGMA journal_mode = off; PRAGMA journal_mode = wal")?;
+            self.vfs.disk.borrow_mut().sync_database().map_err(Error::Device)?;
+        }
+        self.batch(&format!(
+            "PRAGMA synchronous = full; PRAGMA wal_autocheckpoint = 0; PRAGMA cell_size_check = on; PRAGMA cache_size = -{cache_kib}"
+        ))?;
+        if self.one("SELECT 1 FROM sqlite_schema LIMIT 1", [], |_| Ok(()))?.is_none() {
+            if !is_new {
+                return Err(Error::Lost);
+            }
+            self.batch(&format!("BEGIN; {SCHEMA} {} COMMIT", contents.schema))?;
+        }
+        self.committed_changes = self.connection.total_changes();
+        Ok(())
+    }
+
+    /// SQLite only knows that I/O has failed.
+    fn cause(&self, error: rusqlite::Error) -> Error {
+        self.vfs.disk.borrow().fault.map_or(Error::Database(error), Error::Device)
+    }
+
+    fn batch(&self, sql: &str) -> Result<(), Error> {
+        self.connection.execute_batch(sql).map_err(|error| self.cause(error))
+    }
+
+    /// Runs a statement, and returns how many rows it has changed.
+    pub fn run(&self, sql: &str, with: impl Params) -> Result<usize, Error> {
+        self.connection
+            .prepare_cached(sql)
+            .and_then(|mut it| it.execute(with))
+            .map_err(|error| self.cause(error))
+    }
+
+    /// The first row of a query.
+    pub fn one<T>(
+        &self,
+        sql: &str,
+        with: impl Params,
+        read: impl FnOnce(&Row<'_>) -> rusqlite::Result<T>,
+    ) -> Result<Option<T>, Error> {
+        let found =
+            self.connection.prepare_cached(sql).and_then(|mut it| it.query_row(with, read).optional());
+        found.map_err(|error| self.cause(error))
+    }
+
+    /// The first column of the first row.
+    pub fn number(&self, sql: &str, with: impl Params) -> Result<Option<u64>, Error> {
+        Ok(self.one(sql, with, |row| row.get(0))?.flatten())
+    }
+
+    /// Visits all rows of a query.
+    pub fn each(
+        &self,
+        sql: &str,
+        with: impl Params,
+        visit: impl FnMut(&Row<'_>) -> rusqlite::Result<()>,
+    ) -> Result<(), Error> {
+        let visited =
+            self.connection.prepare_cached(sql).and_then(|mut it| it.query_map(with, visit)?.collect());
+        visited.map_err(|error| self.cause(error))
+    }
+
+    /// All rows of a query.
+    pub fn all<T>(
+        &self,
+        sql: &str,
+        with: impl Params,
+        mut read: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
+    ) -> Result<Vec<T>, Error> {
+        let mut all = Vec::new();
+        self.each(sql, with, |row| read(row).map(|it| all.push(it)))?;
+        Ok(all)
+    }
+
+    /// A number that is kept by name.
+    pub fn setting(&self, name: &str) -> Result<Option<u64>, Error> {
+        self.number("SELECT value FROM settings WHERE name = ?", [name])
+    }
+
+    /// Keeps one.
+    pub fn set(&self, name: &str, value: u64) -> Result<(), Error> {
+        self.run("REPLACE INTO settings VALUES (?, ?)", params![name, value]).map(drop)
+    }
+
+    /// Begins a transaction, unless one is open.
+    pub fn begin(&self) -> Result<(), Error> {
+        if self.connection.is_autocommit() { self.run("BEGIN", []).map(drop) } else { Ok(()) }
+    }
+
+    /// Whether the open transaction has changed anything.
+    pub fn is_dirty(&self) -> bool {
+        self.connection.total_changes() != self.committed_changes
+    }
+
+    /// Makes the open transaction durable.
+    pub fn commit(&mut self) -> Result<(), Error> {
+        if !self.connection.is_autocommit() {
+            self.run("COMMIT", [])?;
+        }
+        self.committed_changes = self.connection.total_changes();
+        Ok(())
+    }
+
+    /// Whether the log has grown long enough for a checkpoint.
+    pub fn wants_checkpoint(&self) -> bool {
+        self.vfs.disk.borrow().log_end >= CHECKPOINT_BYTES
+    }
+
+    /// Copies the log's pages into the database, between transactions. The log then starts again.
+    pub fn checkpoint(&self) -> Result<(), Error> {
+        self.one("PRAGMA wal_checkpoint", [], |_| Ok(()))?;
+        self.vfs.disk.borrow_mut().log_end = 0;
+        Ok(())
+    }
+
+    /// Starts an operation on data. The tag's top bit is not the caller's.
+    pub fn submit(&self, io: Io, tag: u64) {
+        self.vfs.disk.borrow_mut().submit(io, tag);
+    }
+
+    /// The next such operation that has completed.
+    pub fn completed(&self) -> Option<Done> {
+        self.vfs.disk.borrow_mut().completed()
+    }
+
+    /// Whether some have completed while the database waited.
+    pub fn has_completed(&self) -> bool {
+        self.vfs.disk.borrow().has_completed()
+    }
+}
