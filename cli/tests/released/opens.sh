@@ -5,7 +5,9 @@ set -euo pipefail
 program=$1 from=$2 state=$3
 ip link set lo up
 dir=$(mktemp -d)
-trap 'rm -rf "$dir"' EXIT
+nodes=()
+# The nodes write into the directory until they have ended.
+trap 'kill -KILL "${nodes[@]}" 2>/dev/null || true; wait "${nodes[@]}" 2>/dev/null || true; rm -rf "$dir"' EXIT
 fail() {
     echo "$*"
     tail -n 20 "$dir"/log* 2>/dev/null
@@ -17,6 +19,7 @@ for n in 1 2 3; do
     "$program" node --cluster-id 5ca1ab1e5ca1ab1e5ca1ab1e5ca1ab1e --id $n --host host$n --data-dir "$dir/node$n" \
         --disk "$dir/disk$n" --cores 1 --cpus none --buffer-bytes 16MiB --data 127.0.0.$n:7710 --http 127.0.0.$n:7780 \
         --voter 1@127.0.0.1:7700 --voter 2@127.0.0.2:7700 --voter 3@127.0.0.3:7700 >"$dir/out$n" 2>"$dir/log$n" &
+    nodes+=($!)
 done
 deadline=$((SECONDS + 120))
 until "$program" status >/dev/null 2>&1; do
