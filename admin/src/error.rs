@@ -5,7 +5,7 @@ mod kind;
 mod stream;
 mod voters;
 
-pub use in_use::{Described, InUse, Silence, Silent};
+pub use in_use::{Described, InUse, SERVICE_PROGRAM, Silence, Silent, is_service};
 pub use kind::Kind;
 pub use stream::StreamError;
 pub use voters::VotersProblem;
@@ -324,7 +324,7 @@ impl Failure for Error {
             | Self::Plan(meta::admin::AdminError::Importing { .. }) => {
                 "`drystone image ls` shows whether the import is still running, and what to do if not".into()
             }
-            Self::InUse { why, .. } if why.users.iter().any(crate::files::is_service) => stop_hint(&why.image)?,
+            Self::InUse { why, .. } if why.users.iter().any(is_service) => stop_hint(&why.image)?,
             Self::Plan(meta::admin::AdminError::Layers(meta::admin::snapshots::LayerError::InUse(image))) => stop_hint(image)?,
             Self::Plan(meta::admin::AdminError::NotFound { kind: "pool", name, .. }) if name == "fs" => {
                 "among images, fs/NAME is a file system: `drystone fs create` makes one".into()

@@ -3,6 +3,7 @@
 mod mounting;
 mod services;
 
+pub use crate::error::{SERVICE_PROGRAM, is_service};
 pub use mounting::MountLines;
 pub use services::{FilesStatus, Services, ShownService};
 
@@ -23,8 +24,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::ImageId;
 
-/// What the client of a service says of itself.
-pub const SERVICE_PROGRAM: &str = "drystone serve";
 /// How long services may take to close a file system. One that has died is forgotten sooner.
 const CLOSE_LIMIT: Duration = Duration::from_secs(30);
 
@@ -43,11 +42,6 @@ pub fn own_name(name: &str) -> &str {
 /// The reverse. A snapshot's name may follow.
 pub fn image_name(name: &str) -> String {
     files::image_name(own_name(name))
-}
-
-/// Whether a user is a service, not a mount or a command.
-pub fn is_service(user: &ImageUser) -> bool {
-    user.program.as_ref().is_some_and(|said| said.program == SERVICE_PROGRAM)
 }
 
 /// The prefixes that say who serves file systems.

@@ -58,9 +58,9 @@ impl Cluster {
             return self.value(&key::image(id))?.ok_or_else(missing);
         }
         if self.means_file_system(name)? {
-            return Err(Error::not_found(NOUN, crate::files::own_name(name)));
+            return Err(Error::not_found(NOUN, name.strip_prefix(PREFIX).unwrap_or(name)));
         }
-        let is_own_name = |own: &str| !crate::files::own_name(own).contains('/');
+        let is_own_name = |own: &str| !own.strip_prefix(PREFIX).unwrap_or(own).contains('/');
         let (pool, own) = name.split_once('/').filter(|(_, own)| is_own_name(own)).ok_or_else(missing)?;
         let image = self
             .image(own)

@@ -52,6 +52,14 @@ impl fmt::Display for Silent {
     }
 }
 
+/// What the client of a service says of itself.
+pub const SERVICE_PROGRAM: &str = "drystone serve";
+
+/// Whether a user is a service, not a mount or a command.
+pub fn is_service(user: &ImageUser) -> bool {
+    user.program.as_ref().is_some_and(|said| said.program == SERVICE_PROGRAM)
+}
+
 /// A user in words.
 pub struct Described<'a>(pub &'a ImageUser);
 

@@ -246,6 +246,9 @@ impl Operation for SetAddress {
             .map_or("remove the service address".into(), |new| format!("set the service address to {new}"));
         let mut effects = Vec::new();
         if let Some(Network { address, .. }) = self.address {
+            if address.is_ipv6() {
+                return Err(Error::refused(what, "only an IPv4 address can move between services"));
+            }
             let is_a_nodes = cluster
                 .list::<placement::Node>(placement::key::NODES)?
                 .iter()

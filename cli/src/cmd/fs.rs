@@ -156,7 +156,7 @@ pub enum FsCommand {
 
 NFS clients that mount from this address continue when a service's host fails.")]
     Address {
-        /// A free address in the services' network, with the length of its prefix
+        /// A free IPv4 address in the services' network, with the length of its prefix
         #[arg(value_name = "ADDRESS/BITS|none")]
         address: Option<OrNone<Network>>,
         /// Whether to ask
