@@ -1,5 +1,6 @@
 //! `drystone fs`: file systems. Their snapshots, clones and names are those of their images.
 
+mod inside;
 mod show;
 
 use super::Global;
@@ -149,6 +150,13 @@ pub enum FsCommand {
         #[command(flatten)]
         labels: NewLabels,
     },
+    /// Limit users, groups and directories within a file system; list what they have
+    #[command(subcommand)]
+    Quota(inside::QuotaCommand),
+    /// List who holds locks in a file system, or break those of a client
+    Locks(inside::LocksArgs),
+    /// Check a file system's names, sizes and space, also while it is in use
+    Check(inside::CheckArgs),
     /// Show the services and the address that moves between them, or set that
     #[command(after_help = "Examples:
   drystone fs address 10.0.0.100/24
@@ -299,6 +307,9 @@ pub fn run(global: &Global, command: FsCommand) -> Result<(), Error> {
                 clone::Create { snapshot: image_spec(cluster, &snapshot)?, to }.run(cluster, global)?;
             report(global, cluster, outcome)
         }
+        FsCommand::Quota(command) => inside::quota(global, cluster, command),
+        FsCommand::Locks(args) => inside::locks(global, cluster, &args),
+        FsCommand::Check(args) => inside::check(global, cluster, args),
         FsCommand::Address { address: None, .. } => show::address(global, cluster),
         FsCommand::Address { address: Some(OrNone(address)), consent } => {
             global.asking(consent).perform(cluster, files::SetAddress { address })

@@ -69,6 +69,8 @@ fn a_file_system_is_made_limited_exported_and_removed() {
         refused(cluster, &format!("fs create {name}"), "invalid", "no valid name");
     }
     refused(cluster, "fs info i", "not_found", "drystone fs ls");
+    refused(cluster, "fs locks home", "unreachable", "no service runs");
+    assert_eq!(json(cluster, "fs check home")["problems"], json!([]));
 
     run(cluster, "fs set home --quota 3M --max-files 7; fs set home --max-files none");
     let shown = json(cluster, "fs info home");

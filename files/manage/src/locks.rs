@@ -1,0 +1,77 @@
+//! Who holds locks in a file system, and how a client loses them before its lease ends.
+
+use crate::leader::{CALL_LIMIT, Leader, text};
+use admin::Error;
+use admin::cluster::Cluster;
+use admin::context::Context;
+use admin::plan::Plan;
+use files_protocol::{Body, ClientId, HeldLock, LockKind, Op, Reply};
+use serde::Serialize;
+
+/// A lock that somebody holds.
+#[derive(Debug, Serialize)]
+#[non_exhaustive]
+pub struct ShownLock {
+    /// A path of its file; empty if that has none.
+    pub path: String,
+    /// That file's number.
+    pub inode: u64,
+    /// Whether it is exclusive.
+    pub write: bool,
+    /// Its first byte.
+    pub first: u64,
+    /// Its last byte; `None` for all that follow.
+    pub last: Option<u64>,
+    /// The mount or NFS client, as [`expel`] takes it.
+    pub client: String,
+    /// What that says of itself.
+    pub label: String,
+    /// The process there, if it is known.
+    pub pid: Option<u32>,
+}
+
+fn word(client: ClientId) -> String {
+    format!("{:016x}", client.0)
+}
+
+fn all(leader: &Leader) -> Result<Vec<HeldLock>, Error> {
+    let locks_in = |reply: Reply| if let Body::Locks(locks) = reply.body { locks } else { Vec::new() };
+    leader
+        .list(|last: Option<&HeldLock>| Op::ListLocks { after: last.map_or(0, |last| last.number) }, locks_in)
+}
+
+/// All locks in a file system.
+pub fn list(cluster: &mut Cluster, name: &str) -> Result<Vec<ShownLock>, Error> {
+    let image = cluster.file_system(name)?;
+    let show = |held: &HeldLock| ShownLock {
+        path: text(&held.path),
+        inode: held.inode.0,
+        write: held.lock.kind == LockKind::Write,
+        first: held.lock.first,
+        last: Some(held.lock.last).filter(|last| *last != u64::MAX),
+        client: word(held.client),
+        label: text(held.label.as_bytes()),
+        pid: Some(held.lock.pid).filter(|pid| *pid != 0),
+    };
+    Ok(all(&Leader::of(cluster, &image, "list the locks of")?)?.iter().map(show).collect())
+}
+
+/// Ends the lease of a client that holds locks. Returns how many it had, unless the context does not agree.
+pub fn expel(
+    cluster: &mut Cluster,
+    name: &str,
+    client: &str,
+    context: &dyn Context,
+) -> Result<Option<usize>, Error> {
+    let image = cluster.file_system_to_change(name)?;
+    let leader = Leader::of(cluster, &image, "break locks in")?;
+    let mut held = all(&leader)?;
+    held.retain(|held| word(held.client) == client);
+    let first = held.first().ok_or_else(|| Error::not_found("client with locks", client))?;
+    let what = format!("break the {} lock(s) of {}", held.len(), text(first.label.as_bytes()));
+    let effect = "others can take them. If its programs still run, they may write without their locks";
+    if !context.agrees(&Plan::new(what, effect.to_owned()))? {
+        return Ok(None);
+    }
+    leader.call(leader.root, Op::Expel(first.client), CALL_LIMIT).map(|_| Some(held.len()))
+}
