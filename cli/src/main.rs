@@ -37,7 +37,10 @@ fn start_logging(verbose: u8) {
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal())
         .with_target(false);
-    let usual = Targets::new().with_default(level).with_target(control::expiry::LOG, LevelFilter::INFO);
+    let usual = Targets::new()
+        .with_default(level)
+        .with_target(control::expiry::LOG, LevelFilter::INFO)
+        .with_target("fuser", LevelFilter::ERROR);
     let filter = wanted.unwrap_or(usual);
     tracing_subscriber::registry().with(lines).with(filter).init();
 }

@@ -90,7 +90,7 @@ fn alerts_fire_and_end_as_their_tests_say() {
 }
 
 #[test]
-fn every_metric_that_alerts_and_the_dashboard_ask_for_is_on_a_node_s_page() {
+fn every_metric_that_alerts_and_the_dashboard_ask_for_is_on_a_page() {
     let files = ["alerts.yml", "../grafana/drystone.json"];
     let text = files.map(|file| std::fs::read_to_string(rules().join(file)).unwrap()).join("\n");
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';

@@ -22,6 +22,7 @@ mod doctor;
 mod drain;
 mod faults;
 mod fencing;
+mod files;
 mod fio;
 mod full;
 mod guards;

@@ -122,7 +122,6 @@ struct Shared {
 pub struct Nfs {
     shared: Rc<Shared>,
     address: SocketAddr,
-    portmap_address: Option<SocketAddr>,
     ticker: Task,
     registration: RefCell<Option<rpcbind::Registration>>,
 }
@@ -140,10 +139,9 @@ impl Nfs {
                 format!("{error}; stop the host's own NFS server, or choose another address with --nfs");
             admin::Error::refused(format!("listen for NFS at {nfs}"), why)
         })?;
-        let (mut portmap_address, mut registration) = (None, None);
+        let mut registration = None;
         match portmap.map(|at| (at, listen(at))) {
-            None => {}
-            Some((_, Ok(at))) => portmap_address = Some(at),
+            None | Some((_, Ok(_))) => {}
             Some((at, Err(error))) => match rpcbind::register(at, address) {
                 Ok(made) => registration = Some(made),
                 Err(why) => tracing::warn!(
@@ -160,17 +158,12 @@ impl Nfs {
         let server = Server::new(host, address.port(), u128::from_le_bytes(seed));
         let shared = Rc::new(Shared { gateway: gateway.clone(), server, connections: RefCell::default() });
         let ticker = gateway.spawn(shared.clone().tick());
-        Ok(Self { shared, address, portmap_address, ticker, registration: RefCell::new(registration) })
+        Ok(Self { shared, address, ticker, registration: RefCell::new(registration) })
     }
 
     /// Where NFS and MOUNT are.
     pub fn address(&self) -> SocketAddr {
         self.address
-    }
-
-    /// Where our own portmapper is.
-    pub fn portmap_address(&self) -> Option<SocketAddr> {
-        self.portmap_address
     }
 
     /// Takes an event of the gateway. Those of others are ignored.
@@ -392,7 +385,7 @@ fn send(env: &mut dyn Env, conn: ConnId, reply: &Writer) -> Option<()> {
                 env.send_bytes(conn, IoBuf::copy_of(data.as_slice()).ok()?).ok()?
             }
             Some(data) => env.send_bytes(conn, data.clone()).ok()?,
-            None => {}
+            None | Some((_, Ok(_))) => {}
         }
     }
     Some(())

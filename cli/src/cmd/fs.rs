@@ -1,6 +1,7 @@
 //! `drystone fs`: file systems. Their snapshots, clones and names are those of their images.
 
 mod inside;
+mod mount;
 mod show;
 
 use super::Global;
@@ -127,6 +128,11 @@ pub enum FsCommand {
         #[command(flatten)]
         consent: Consent,
     },
+    /// Mount a file system on this host, by FUSE
+    Mount(mount::MountArgs),
+    /// End such a mount
+    #[command(visible_alias = "umount")]
+    Unmount(mount::UnmountArgs),
     /// Take, list and remove snapshots of file systems; roll back to one
     #[command(subcommand, visible_alias = "snapshot")]
     #[command(
@@ -265,8 +271,15 @@ fn snapshots(global: &Global, cluster: &mut Cluster, mut command: SnapCommand) -
 
 /// Runs the command.
 pub fn run(global: &Global, command: FsCommand) -> Result<(), Error> {
+    if let FsCommand::Unmount(args) = &command {
+        return mount::unmount(global, args);
+    }
+    if let FsCommand::Mount(args) = command {
+        return mount::mount(global, args);
+    }
     let cluster = &mut global.connect()?;
     match command {
+        FsCommand::Mount(_) | FsCommand::Unmount(_) => Ok(()),
         FsCommand::Create { name, pool, limits, labels } => {
             let (quota_bytes, quota_files) = limits.given()?;
             global.perform(

@@ -25,6 +25,7 @@ pub mod nodes;
 mod periods;
 pub mod pg;
 pub mod pool;
+mod serve;
 pub mod settings;
 pub mod snap;
 pub mod status;
@@ -109,6 +110,8 @@ pub enum Command {
     /// Create, export, mount and check file systems; their snapshots, quotas and locks
     #[command(subcommand)]
     Fs(fs::FsCommand),
+    /// Lead file systems, and serve them by NFS
+    Serve(serve::ServeArgs),
     /// Serve images to QEMU, libvirt and other programs that speak NBD, or show how those are told of one
     Attach(attach::AttachArgs),
     /// Make images block devices of this host, list those
@@ -207,6 +210,7 @@ fn dispatch(global: Global, command: Command) -> Result<(), Error> {
         Command::Snap(command) => snap::run(&global, command)?,
         Command::Trash(command) => trash::run(&global, command)?,
         Command::Fs(command) => fs::run(&global, command)?,
+        Command::Serve(args) => serve::run(&global, args)?,
         Command::Attach(args) => attach::run(&global, &args)?,
         Command::Map(args) => map::run(&global, &args)?,
         Command::Unmap(args) => map::unmap(&global, &args)?,

@@ -1,5 +1,7 @@
 //! The commands for file systems, as far as they need no service, and file systems among images.
 
+mod served;
+
 use crate::common::restoring::{confirm, lose_metadata, revive, wait_for_catalogues_of};
 use crate::common::{TestCluster, pattern, wait_until};
 use drystone::OpenMode;

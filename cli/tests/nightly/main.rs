@@ -9,6 +9,7 @@ mod coded;
 #[path = "../common/mod.rs"]
 mod common;
 mod demo;
+mod files;
 mod fio_versions;
 mod foreign_disks;
 mod founding;

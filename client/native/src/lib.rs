@@ -22,7 +22,7 @@ pub use client::{
 pub use client::{FencingToken as Tenure, ImageScan as Survey, ScanResult as Findings};
 pub use key::{KeySource, KeySourceError};
 pub use net_rdma::{Choice as TransportChoice, ChoiceError as TransportChoiceError};
-pub use nonblocking::{Client, Hosting, this_host};
+pub use nonblocking::{Client, Hosting, this_host, this_program};
 pub use reactor::IoBuf;
 pub use reactor::backend::CoreError;
 pub use wire::access::{Denial, Key, KeyError};

@@ -290,7 +290,8 @@ pub fn this_host() -> Host {
 }
 
 /// This process as a person knows it.
-fn this_program() -> Program {
+#[doc(hidden)]
+pub fn this_program() -> Program {
     let read = |path| std::fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default();
     Program {
         host: read("/proc/sys/kernel/hostname"),

@@ -83,7 +83,6 @@ impl Rights {
     fn also_read_in<'a>(&'a self, pool: &'a str) -> impl Iterator<Item = &'a str> {
         self.also_read.iter().filter_map(move |text| match text.split_once('/') {
             Some(("fs", _)) if pool != "fs" => Some(text.as_str()),
-            Some(("fs", _)) if pool != "fs" => Some(text.as_str()),
             Some((own, pattern)) => (own == pool).then_some(pattern),
             None => Some(text.as_str()),
         })

@@ -31,8 +31,9 @@ pub struct MountArgs {
 
 pub(super) fn mount(global: &Global, args: MountArgs) -> Result<(), Error> {
     // Here, so that the error has its kind and its hint.
-    let (cluster, spec) = (&mut global.connect()?, &args.name);
-    super::image_spec(cluster, spec).and_then(|spec| cluster.resolve(&spec))?;
+    let (mut cluster, spec) = (global.connect()?, &args.name);
+    super::image_spec(&mut cluster, spec).and_then(|spec| cluster.resolve(&spec))?;
+    drop(cluster);
     if !args.foreground {
         // Flags may stand anywhere before a `--`.
         let mut words = Vec::from_iter(std::env::args_os().skip(1));

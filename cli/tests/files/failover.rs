@@ -1,0 +1,239 @@
+//! Leaders that die, hang and stop; full and coded pools; keys; the service address.
+
+use super::rig::Rig;
+use crate::common::hosts::{isolated, run};
+use crate::common::{LIMIT, TestCluster, pattern, wait_until};
+use files_protocol::*;
+use gateway::{Gateway, Setup};
+use rustix::process::Signal;
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// A gateway whose calls block.
+struct User {
+    gateway: Gateway,
+    root: Handle,
+}
+
+impl User {
+    fn of(cluster: &TestCluster, name: &str, key: drystone::KeySource) -> Self {
+        let mut setup = Setup::new(cluster.fleet.controls(), "test");
+        setup.key = key;
+        let gateway = Gateway::start(&setup).unwrap();
+        let root = gateway.block_on(LIMIT, gateway.open(name)).unwrap().unwrap();
+        Self { gateway, root }
+    }
+
+    fn keyless(rig: &Rig, name: &str) -> Self {
+        Self::of(&rig.cluster, name, drystone::KeySource::none())
+    }
+
+    fn call(&self, at: Handle, op: Op) -> Answer {
+        self.gateway.block_on(LIMIT, self.gateway.call(&Who::default(), at, op)).unwrap()
+    }
+
+    fn write(&self, file: Handle, offset: u64, bytes: &[u8]) -> Answer {
+        self.gateway.block_on(LIMIT, self.gateway.write(&Who::default(), file, Some(offset), bytes)).unwrap()
+    }
+
+    fn put(&self, name: &str, bytes: &[u8]) -> Result<Handle, Error> {
+        let made = self.call(self.root, Op::Create(Create::new(name.as_bytes(), Kind::File, 0o644)))?;
+        let file = made.child.unwrap().handle;
+        self.write(file, 0, bytes).map(|_| file)
+    }
+
+    fn get(&self, path: &str) -> Result<Vec<u8>, Error> {
+        let step =
+            |at, name: &str| Ok(self.call(at, Op::Lookup { name: name.into() })?.child.unwrap().handle);
+        let (file, who) = (path.split('/').try_fold(self.root, step)?, Who::default());
+        let read = self.gateway.block_on(LIMIT, self.gateway.read(&who, file, 0, 1 << 20)).unwrap();
+        read.map(|(_, bytes)| bytes.as_slice().to_vec())
+    }
+
+    fn remove(&self, name: &str) -> Answer {
+        self.call(self.root, Op::Remove { name: name.into(), what: Removal::File })
+    }
+}
+
+/// Small ones go through the leader, and large ones to the primaries.
+fn contents(number: u64) -> Vec<u8> {
+    pattern(number, if number.is_multiple_of(8) { 300_001 } else { 1 + number as usize % 9000 })
+}
+
+#[test]
+fn what_was_answered_is_there_once_after_leaders_die_hang_and_stop() {
+    let mut rig = Rig::start(2);
+    let user = User::keyless(&rig, "home");
+    let log = user.put("log", b"").unwrap();
+    let (made, goes_on, running) =
+        (Rc::new(Cell::new(0u64)), Rc::new(Cell::new(true)), Rc::new(Cell::new(4)));
+    for _ in 0..running.get() {
+        let (gateway, root) = (user.gateway.clone(), user.root);
+        let (made, goes_on, running) = (made.clone(), goes_on.clone(), running.clone());
+        user.gateway.spawn(async move {
+            let who = Who::default();
+            while goes_on.get() {
+                let number = made.replace(made.get() + 1);
+                let new = Create::new(number.to_string().as_bytes(), Kind::File, 0o644);
+                let file = gateway.call(&who, root, Op::Create(new)).await.unwrap().child.unwrap().handle;
+                gateway.write(&who, file, Some(0), &contents(number)).await.unwrap();
+                gateway.write(&who, log, None, &number.to_le_bytes()).await.unwrap();
+            }
+            running.set(running.get() - 1);
+        });
+    }
+    let until = |holds: &dyn Fn() -> bool| {
+        wait_until("the writers", || user.gateway.turn(Duration::from_millis(5)).map(|()| holds()).unwrap());
+    };
+    let more = |what: &str| {
+        let (before, began) = (made.get(), admin::deadline::Stopwatch::start());
+        until(&|| made.get() >= before + 12);
+        eprintln!("{what}: {:?}", began.elapsed());
+    };
+    more("at first");
+    let leader = rig.leader("home");
+    rig.kill(leader);
+    more("after a death");
+    rig.start_service(leader);
+    rig.signal(1 - leader, Signal::STOP);
+    more("after a hang");
+    rig.signal(1 - leader, Signal::CONT);
+    more("after its end");
+    rig.stop(rig.leader("home"));
+    more("after a stop");
+    goes_on.set(false);
+    until(&|| running.get() == 0);
+
+    let other = User::keyless(&rig, "home");
+    (0..made.get())
+        .for_each(|number| assert!(other.get(&number.to_string()).unwrap() == contents(number), "{number}"));
+    let mut logged: Vec<u64> =
+        other.get("log").unwrap().as_chunks().0.iter().map(|it| u64::from_le_bytes(*it)).collect();
+    logged.sort_unstable();
+    assert_eq!(logged, (0..made.get()).collect::<Vec<_>>());
+    rig.cluster.ok(&["fs", "check", "home"]);
+}
+
+fn used_bytes(cluster: &TestCluster) -> u64 {
+    let info: serde_json::Value =
+        serde_json::from_str(&cluster.ok(&["--json", "image", "info", "fs/home"])).unwrap();
+    info["used_bytes"].as_u64().unwrap_or_else(|| panic!("{info}"))
+}
+
+#[test]
+fn files_are_removed_in_a_full_pool_with_a_snapshot_and_their_space_comes_back() {
+    let rig = Rig::start(1);
+    let (cluster, user) = (&rig.cluster, User::keyless(&rig, "home"));
+    let bytes = pattern(1, 1 << 20);
+    user.put("kept", &bytes).unwrap();
+    cluster.ok(&["cluster", "set", "--nearfull", "4", "--backfillfull", "5", "--full", "6"]);
+    let count = (0..400).take_while(|number| user.put(&number.to_string(), &bytes).is_ok()).count();
+    assert!((10..400).contains(&count), "{count}");
+    wait_until("the leader to know", || {
+        user.put("new", b"x").inspect(|_| drop(user.remove("new"))) == Err(Error::NoSpace)
+    });
+    cluster.ok(&["fs", "snap", "create", "home@full"]);
+    (0..count).for_each(|number| drop(user.remove(&number.to_string()).unwrap()));
+    assert_eq!(user.get(".snapshots/full/0").unwrap(), bytes);
+    cluster.ok(&["fs", "snap", "rm", "home@full", "--yes"]);
+    wait_until("the space", || used_bytes(cluster) < 12 << 20);
+    wait_until("room", || user.put("later", &bytes).inspect_err(|_| drop(user.remove("later"))).is_ok());
+    assert_eq!(user.get("kept").unwrap(), bytes);
+    cluster.ok(&["fs", "check", "home"]);
+}
+
+#[test]
+fn a_coded_file_system_is_cloned_and_rolled_back() {
+    let cluster = TestCluster::start(3);
+    cluster.ok(&["pool", "create", "p", "--ec", "2+1", "--pgs", "8"]);
+    cluster.wait_clean();
+    cluster.ok(&["fs", "create", "home"]);
+    let rig = Rig::on(cluster, None, 1);
+    let (user, old) = (User::keyless(&rig, "home"), contents(8));
+    let file = user.put("file", &old).unwrap();
+    rig.cluster.ok(&["fs", "snap", "create", "home@one"]);
+    user.write(file, 4090, b"changed here").unwrap();
+    rig.cluster.ok(&["fs", "clone", "home@one", "twin"]);
+    let twin = User::keyless(&rig, "twin");
+    let file = twin.call(twin.root, Op::Lookup { name: b"file".into() }).unwrap().child.unwrap().handle;
+    twin.write(file, 3, b"twin").unwrap();
+    assert!(twin.get("file").unwrap() == [&old[..3], b"twin", &old[7..]].concat());
+    assert!(user.get("file").unwrap() == [&old[..4090], b"changed here", &old[4102..]].concat());
+    assert!(User::keyless(&rig, "home@one").get("file").unwrap() == old);
+    drop(user);
+    rig.cluster.ok(&["fs", "stop", "home"]);
+    rig.cluster.ok(&["fs", "snap", "rollback", "home@one", "--yes"]);
+    rig.cluster.ok(&["fs", "start", "home"]);
+    let user = User::keyless(&rig, "home");
+    user.put("new", &contents(16)).unwrap();
+    assert!(user.get("file").unwrap() == old && user.get("new").unwrap() == contents(16));
+    ["home", "twin"].iter().for_each(|name| drop(rig.cluster.ok(&["fs", "check", name])));
+}
+
+#[test]
+fn the_leader_gives_each_key_its_rights_and_drops_a_removed_one() {
+    let mut cluster = TestCluster::prepared(1);
+    let secret = cluster.fleet.close(false).unwrap();
+    cluster.fleet.start_all().unwrap();
+    let (secret_flag, dir) = (secret.to_str().unwrap().to_owned(), cluster.dir.path().to_owned());
+    let root = |cluster: &TestCluster, line: &str| {
+        cluster.ok(&[&["--key-file", &secret_flag], &line.split(' ').collect::<Vec<_>>()[..]].concat())
+    };
+    for line in ["pool create p --copies 1 --pgs 4", "status --wait-clean 60", "fs create home"] {
+        root(&cluster, line);
+    }
+    for (name, flags) in [("writer", ""), ("reader", " --read-only")] {
+        root(
+            &cluster,
+            &format!("key create {name} --image fs/home --output {}{flags}", dir.join(name).display()),
+        );
+    }
+    let rig = Rig::on(cluster, Some(secret), 1);
+    let [writer, reader] = ["writer", "reader"]
+        .map(|name| User::of(&rig.cluster, "home", drystone::KeySource::file(dir.join(name))));
+    let file = writer.put("file", &contents(8)).unwrap();
+    assert!(reader.get("file").unwrap() == contents(8));
+    assert_eq!(reader.remove("file"), Err(Error::ReadOnly));
+    assert_eq!(reader.write(file, 0, &contents(16)), Err(Error::ReadOnly));
+
+    // A reader cannot end another's lease by using its name.
+    let who = Who { client: Some(ClientId(7)), ..Who::default() };
+    let ask = |user: &User, op| user.gateway.block_on(LIMIT, user.gateway.call(&who, user.root, op)).unwrap();
+    ask(&writer, Op::Join { verifier: 1, label: "writer".into() }).unwrap();
+    ask(&reader, Op::Join { verifier: 2, label: "reader".into() }).unwrap();
+    ask(&writer, Op::Renew).unwrap();
+
+    root(&rig.cluster, "key rm reader --yes");
+    wait_until("the reader to be out", || {
+        let asked = reader.gateway.call(&who, reader.root, Op::GetAttr);
+        !matches!(reader.gateway.block_on(Duration::from_secs(1), asked), Ok(Ok(_)))
+    });
+    writer.remove("file").unwrap();
+}
+
+#[test]
+fn the_service_address_follows_the_living_and_ends_with_the_last() {
+    isolated(|| {
+        for line in [
+            "link add a type veth peer name b",
+            "addr add 10.9.0.1/24 dev a",
+            "link set a up",
+            "link set b up",
+        ] {
+            run(&format!("ip {line}"));
+        }
+        let mut rig = Rig::start(1);
+        rig.cluster.ok(&["fs", "address", "10.9.0.50/24"]);
+        let is_there = || run("ip -o addr show dev a").contains("10.9.0.50/32");
+        let sent = || run("ip -j -s link show dev a");
+        wait_until("the address", is_there);
+        rig.kill(0);
+        wait_until("its lifetime to end", || !is_there());
+        let before = sent();
+        rig.start_service(0);
+        wait_until("the address, and its announcement", || is_there() && sent() != before);
+        rig.stop(0);
+        assert!(!is_there());
+    });
+}

@@ -1,0 +1,141 @@
+//! A cluster with a file system `home` in a pool `p`, and services.
+
+#![allow(dead_code, reason = "each test file uses its own part")]
+
+use crate::common::disk_rig::log_file;
+use crate::common::{LIMIT, TestCluster, wait_until};
+use admin::deadline::Deadline;
+use admin::system::process::wait_for_end;
+use files_protocol::Handle;
+use gateway::{Gateway, Setup};
+use placement::files::{Leader, SERVICES, image_name, leader_key};
+use rustix::process::{Pid, Signal, kill_process};
+use std::net::SocketAddr;
+use std::process::{Child, Stdio};
+
+/// A `drystone serve`. Dropping it kills it.
+pub struct Service {
+    pub nfs: SocketAddr,
+    pub portmap: SocketAddr,
+    pub metrics: SocketAddr,
+    /// Each start has a name of its own, so that the records of a dead one are not taken for its.
+    host: String,
+    child: Option<Child>,
+}
+
+impl Service {
+    fn kill(&mut self) {
+        if let Some(mut child) = self.child.take() {
+            let _ = child.kill().and_then(|()| child.wait());
+        }
+    }
+}
+
+impl Drop for Service {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+pub struct Rig {
+    pub services: Vec<Service>,
+    pub cluster: TestCluster,
+    /// The services' key, if the cluster is closed.
+    pub key_file: Option<std::path::PathBuf>,
+    starts: usize,
+}
+
+impl Rig {
+    pub fn start(services: usize) -> Self {
+        let cluster = TestCluster::start(3);
+        cluster.ok(&["pool", "create", "p", "--copies", "3", "--pgs", "8"]);
+        cluster.wait_clean();
+        cluster.ok(&["fs", "create", "home", "--pool", "p"]);
+        Self::on(cluster, None, services)
+    }
+
+    /// On a cluster that has its file systems.
+    pub fn on(cluster: TestCluster, key_file: Option<std::path::PathBuf>, services: usize) -> Self {
+        let ports = demo::fleet::free_ports(3 * services).unwrap();
+        let service = |at: &[SocketAddr]| Service {
+            nfs: at[0],
+            portmap: at[1],
+            metrics: at[2],
+            host: String::new(),
+            child: None,
+        };
+        let mut rig = Self { services: ports.chunks(3).map(service).collect(), cluster, key_file, starts: 0 };
+        (0..services).for_each(|index| rig.start_service(index));
+        if services > 0 && rig.key_file.is_none() {
+            rig.leader("home");
+        }
+        rig
+    }
+
+    pub fn start_service(&mut self, index: usize) {
+        self.starts += 1;
+        let service = &mut self.services[index];
+        service.host = format!("service{index}-{}", self.starts);
+        let mut command = self.cluster.command(&["serve", "--host", &service.host]);
+        for (flag, at) in
+            [("--nfs", service.nfs), ("--portmap", service.portmap), ("--metrics", service.metrics)]
+        {
+            command.args([flag, &at.to_string()]);
+        }
+        command.envs(self.key_file.iter().map(|file| ("DRYSTONE_KEY_FILE", file))).env("RUST_LOG", "info");
+        let log = log_file(&self.cluster.dir.path().join(&service.host));
+        service.child = Some(command.stdout(Stdio::null()).stderr(log).spawn().unwrap());
+        if self.key_file.is_none() {
+            let mut admin = self.cluster.admin();
+            let is_it = |it: &placement::files::Service| it.host == service.host;
+            wait_until("the service to run", || admin.list(SERVICES).unwrap().iter().any(is_it));
+        }
+    }
+
+    pub fn kill(&mut self, index: usize) {
+        self.services[index].kill();
+    }
+
+    pub fn signal(&self, index: usize, signal: Signal) {
+        kill_process(Pid::from_child(self.services[index].child.as_ref().unwrap()), signal).unwrap();
+    }
+
+    /// It must end in order.
+    pub fn stop(&mut self, index: usize) {
+        self.signal(index, Signal::TERM);
+        let ended =
+            wait_for_end(self.services[index].child.as_mut().unwrap(), Deadline::after(LIMIT)).unwrap();
+        assert!(ended.is_some_and(|status| status.success()), "{ended:?}");
+        self.services[index].child = None;
+    }
+
+    /// Waits until a service that runs leads a file system.
+    pub fn leader(&self, name: &str) -> usize {
+        let (mut admin, mut found) = (self.cluster.admin(), None);
+        let key = leader_key(admin.image(&image_name(name)).unwrap().id);
+        wait_until("a leader", || {
+            let leaders: Vec<Leader> = admin.list(&key).unwrap();
+            found = self
+                .services
+                .iter()
+                .position(|it| it.child.is_some() && leaders.iter().any(|leader| leader.host == it.host));
+            found.is_some()
+        });
+        found.unwrap()
+    }
+
+    /// A gateway in this thread, and the root of `home`.
+    pub fn gateway(&self) -> (Gateway, Handle) {
+        let gateway = Gateway::start(&Setup::new(self.cluster.fleet.controls(), "test")).unwrap();
+        let root = gateway.block_on(LIMIT, gateway.open("home")).unwrap().unwrap();
+        (gateway, root)
+    }
+}
+
+impl Drop for Rig {
+    fn drop(&mut self) {
+        for service in self.services.iter().filter(|_| std::thread::panicking()) {
+            eprintln!("{}", admin::system::process::last_lines(&self.cluster.dir.path().join(&service.host)));
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! The thread that is the gateway for NFS.
+
+use crate::nfs::{Counts, Nfs};
+use crate::{failed, locked};
+use admin::Error;
+use admin::context::Stop;
+use gateway::{Answers, Calls, Gateway, Mailbox, Setup};
+use reactor::Event;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, mpsc};
+use std::thread::JoinHandle;
+use std::time::Duration;
+use wire::ImageId;
+
+/// The loop's longest sleep.
+const TURN: Duration = Duration::from_millis(200);
+
+/// How leaders of this process reach it.
+#[derive(Clone)]
+pub(crate) struct Near {
+    /// A file system has a leader here, or no longer has.
+    pub leaders: Mailbox<(ImageId, Option<Calls>)>,
+    pub answers: Answers,
+    /// The gateway's session.
+    pub via: u64,
+}
+
+/// See the module.
+pub(crate) struct Exporting {
+    pub near: Near,
+    pub address: SocketAddr,
+    pub counts: Arc<Mutex<Counts>>,
+    stop: Stop,
+    thread: JoinHandle<Result<(), Error>>,
+}
+
+impl Exporting {
+    pub(crate) fn start(setup: Setup, at: SocketAddr, portmap: Option<SocketAddr>) -> Result<Self, Error> {
+        let (stop, counts, (tell, told)) = (Stop::never(), Arc::<Mutex<Counts>>::default(), mpsc::channel());
+        let (stops, shown) = (stop.clone(), counts.clone());
+        let thread = admin::system::process::thread("nfs", move || {
+            let gateway = Gateway::start(&setup).map_err(failed)?;
+            let nfs = Nfs::listen(&gateway, at, portmap)?;
+            let near = Near {
+                leaders: Mailbox::new(gateway.poster()),
+                answers: gateway.answers(),
+                via: gateway.session().0,
+            };
+            let _ = tell.send((near.clone(), nfs.address()));
+            while !stops.asked() {
+                near.leaders.take().into_iter().for_each(|(image, calls)| gateway.set_local(image, calls));
+                gateway.turn(TURN).map_err(failed)?;
+                std::iter::from_fn(|| gateway.next_event())
+                    .filter(|it| !matches!(it, Event::Mesh { .. }))
+                    .for_each(|it| nfs.event(it));
+                nfs.flush();
+                *locked(&shown) = nfs.counts();
+            }
+            nfs.stop();
+            gateway.turn(Duration::ZERO).map_err(failed)
+        })?;
+        match told.recv() {
+            Ok((near, address)) => Ok(Self { near, address, counts, stop, thread }),
+            Err(_) => Err(Self::end_of(thread).err().unwrap_or_else(|| failed("NFS has not started"))),
+        }
+    }
+
+    fn end_of(thread: JoinHandle<Result<(), Error>>) -> Result<(), Error> {
+        thread.join().unwrap_or_else(|_| Err(failed("the thread of NFS has panicked")))
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.thread.is_finished()
+    }
+
+    /// Closes all connections.
+    pub(crate) fn stop(self) -> Result<(), Error> {
+        self.stop.ask();
+        self.near.answers.put(vec![(0, Err(files_protocol::Error::Io))]);
+        Self::end_of(self.thread)
+    }
+}

@@ -1,0 +1,513 @@
+//! The thread that follows the metadata: it says that this service runs, starts and stops leaders, and takes the service address.
+//!
+//! Whatever has no holder is tried by all services, the least busy first. The metadata decides who gets it.
+
+use crate::address::Address;
+use crate::exporting::Exporting;
+use crate::front::Admission;
+use crate::leading::{LEADS_MAX, Leading, Plan};
+use crate::{Settings, failed, locked, metrics};
+use admin::Error;
+use admin::context::Context;
+use admin::system::notify::{self, Notifier};
+use client::{AdminDone, AdminTicket};
+use control::{Http, Wanted};
+use files::Limits;
+use gateway::{Setup, Station};
+use meta::admin::{Keys, forecast::Reports};
+use meta::view::View;
+use placement::files::{self as records, FsOptions, Network, Service};
+use placement::{Image, ImageState, access, key, layers};
+use reactor::{Event, Framing, Mono, Token};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::sync::Arc;
+use std::time::Duration;
+use wire::access::Keyring;
+use wire::control::{Compare, MetaReply, MetaRequest, Write};
+use wire::subscription::key_and_item;
+use wire::{ImageId, Revision};
+
+/// The lease of the service's records, and how often it is renewed, in milliseconds.
+const LEASE_MS: u64 = 2_000;
+const RENEW_MS: u64 = 300;
+/// The time between two looks, unless the metadata changes.
+const LOOK_MS: u64 = 100;
+/// How long a service waits for each one that is less busy.
+const RANK_MS: u64 = 200;
+/// The pause after a failure to lead.
+const AGAIN_MS: u64 = 2_000;
+/// How often the pools' space is read.
+const SPACE_MS: u64 = 3_000;
+/// How long a service that stops waits for another to take its address.
+const HAND_OVER_MS: u64 = 500;
+/// How often a new holder announces the address.
+const ANNOUNCEMENTS: u32 = 5;
+
+struct Supervisor {
+    station: Station,
+    setup: Setup,
+    listen: Option<SocketAddr>,
+    view: View,
+    /// The records of holds, services and the address, as text.
+    records: BTreeMap<String, String>,
+    has_heard: bool,
+    own: Service,
+    /// `None` while it may not lead.
+    keyring: Option<Arc<Keyring>>,
+    reports: Reports,
+    exporting: Option<Exporting>,
+    leading: BTreeMap<ImageId, Leading>,
+    /// When each file system without a holder is tried.
+    due: BTreeMap<ImageId, Mono>,
+    renewals: BTreeMap<AdminTicket, Mono>,
+    lease_until: Mono,
+    renew_at: Mono,
+    space_at: Mono,
+    /// The service address while this host has it, and how often it is still to be announced.
+    address: Option<(Address, u32)>,
+    claim_at: Mono,
+    is_leaving: bool,
+    http: Http,
+}
+
+pub(crate) fn run(setup: Setup, settings: &Settings, context: &dyn Context) -> Result<(), Error> {
+    let stop = context.stop()?;
+    let token = settings
+        .metrics
+        .and(settings.metrics_token_file.as_deref())
+        .map(admin::scrape::read_token)
+        .transpose()?;
+    let mut station = Station::start(&setup).map_err(failed)?;
+    if let Some(at) = settings.metrics {
+        let bound = station.with(|_, env| env.listen(at, Framing::Raw, Token(0)));
+        bound.map_err(|error| Error::refused(format!("listen at {at}"), error.to_string()))?;
+    }
+    let watched = [
+        key::IMAGES,
+        key::HOLDS,
+        key::POOLS,
+        key::PGS,
+        key::NODES,
+        key::LIVE,
+        key::SETTINGS,
+        layers::OPTIONS,
+        access::ACCESS,
+        access::KEYS,
+        records::SERVICES,
+        records::ADDRESS,
+    ];
+    station.with(|client, env| client.watch(env, watched.map(str::to_owned).to_vec()));
+    let exporting =
+        settings.nfs.map(|at| Exporting::start(setup.clone(), at, settings.portmap)).transpose()?;
+    let (host, version) =
+        (settings.host.clone().unwrap_or_else(admin::system::host_name), env!("CARGO_PKG_VERSION").into());
+    let own = Service {
+        host,
+        version,
+        nfs: None,
+        may_lead: false,
+        failures: BTreeMap::new(),
+        address_failure: None,
+    };
+    let (view, records, has_heard, keyring, leading, due, renewals) = Default::default();
+    let (lease_until, renew_at, space_at, address, claim_at, is_leaving) = Default::default();
+    let (listen, reports, http) = (settings.listen, Reports(BTreeMap::new()), Http::new(token));
+    let mut supervisor = Supervisor {
+        station,
+        setup,
+        listen,
+        view,
+        records,
+        has_heard,
+        own,
+        keyring,
+        reports,
+        exporting,
+        leading,
+        due,
+        renewals,
+        lease_until,
+        renew_at,
+        space_at,
+        address,
+        claim_at,
+        is_leaving,
+        http,
+    };
+    Notifier::default().serves(&[]);
+    let nfs =
+        supervisor.exporting.as_ref().map(|it| format!(", and NFS at {}", it.address)).unwrap_or_default();
+    let mut result = context.announce(&format!("serving file systems{nfs}"));
+    while result.is_ok() && !stop.asked() && !supervisor.exporting.as_ref().is_some_and(Exporting::has_ended)
+    {
+        result = supervisor.turn();
+    }
+    notify::stopping();
+    result.and(supervisor.leave())
+}
+
+impl Supervisor {
+    fn ask(&mut self, request: MetaRequest) -> AdminTicket {
+        self.station.with(|client, env| client.meta(env, request))
+    }
+
+    fn session(&self) -> wire::SessionId {
+        self.station.client().session()
+    }
+
+    fn turn(&mut self) -> Result<(), Error> {
+        self.station.poll(Duration::from_millis(LOOK_MS)).map_err(failed)?;
+        let now = self.station.mono();
+        while let Some(done) = self.station.next_admin() {
+            self.hear(done)?;
+        }
+        while let Some(event) = self.station.next_event() {
+            self.show(event);
+        }
+        let is_due = now >= self.renew_at;
+        if is_due {
+            self.renew(now);
+        }
+        if self.has_heard {
+            self.look_at_leaders(now)?;
+            self.look_at_address(now, is_due);
+        }
+        Ok(())
+    }
+
+    fn hear(&mut self, done: AdminDone) -> Result<(), Error> {
+        match done {
+            AdminDone::Watch { changes, .. } => {
+                for change in &changes {
+                    self.view.apply(change);
+                    let (name, item) = key_and_item(change);
+                    let is_kept = [key::HOLDS, records::SERVICES, records::ADDRESS]
+                        .iter()
+                        .any(|it| name.starts_with(it));
+                    match item.filter(|_| is_kept) {
+                        Some(item) => self.records.insert(name.to_owned(), item.value.clone()),
+                        None => self.records.remove(name),
+                    };
+                }
+                self.has_heard = true;
+                self.read_keyring();
+            }
+            AdminDone::Meta { ticket, result } => match (self.renewals.remove(&ticket), result) {
+                (Some(asked), Ok(_)) => self.lease_until = self.lease_until.max(asked.plus_ms(LEASE_MS)),
+                (Some(_), Err(error)) if !self.has_heard && error.denial().is_some() => {
+                    return Err(failed(error));
+                }
+                (None, Ok(reply @ MetaReply::Range { .. })) => {
+                    let mut keys = Keys::default();
+                    if let Ok(reports) = keys.add(reply).and_then(|()| Reports::of(&keys)) {
+                        self.reports = reports;
+                    }
+                }
+                _ => {}
+            },
+            AdminDone::Opened { .. } => {}
+        }
+        Ok(())
+    }
+
+    /// In a cluster with keys a leader needs the cluster's secret, to check who calls with it.
+    fn read_keyring(&mut self) {
+        let secrets =
+            self.station.client().cluster().and_then(|cluster| self.setup.key.node_secrets(cluster));
+        let mut keyring = Keyring::of(secrets.as_ref());
+        if secrets.is_some() {
+            keyring.accepted = self.view.access.secrets().chain(keyring.accepted).collect();
+            keyring.policy = self.view.access.policy.map_or(keyring.policy, |(policy, _)| policy);
+            keyring.is_complete = true;
+        }
+        let may_lead =
+            secrets.is_some() || self.view.access.policy.is_none() && !self.station.client().is_restricted();
+        if self.keyring.as_deref() != may_lead.then_some(&keyring) {
+            self.keyring = may_lead.then(|| Arc::new(keyring));
+        }
+        self.own.may_lead = may_lead;
+    }
+
+    /// The address of this host that routes to the cluster, in place of one that stands for all.
+    fn reachable(&self, bound: Option<IpAddr>) -> Option<IpAddr> {
+        bound.filter(|ip| !ip.is_unspecified()).or_else(|| {
+            let to = self.station.client().connected_to()?;
+            let any: IpAddr =
+                if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+            // Nothing is sent.
+            let socket = UdpSocket::bind((any, 0)).ok()?;
+            socket.connect(to).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
+        })
+    }
+
+    fn renew(&mut self, now: Mono) {
+        self.renew_at = now.plus_ms(RENEW_MS);
+        self.station.with(|_, env| self.http.on_tick(env));
+        if self.is_leaving {
+            return;
+        }
+        let (lease, name) = (self.session().0, records::service_key(self.session()));
+        let ticket = self.ask(MetaRequest::LeaseKeep { lease, ttl_ms: LEASE_MS });
+        self.renewals.insert(ticket, now);
+        if !self.has_heard {
+            return;
+        }
+        self.read_keyring();
+        let bound = self.exporting.as_ref().map(|it| it.address);
+        self.own.nfs = bound
+            .and_then(|at| Some(SocketAddr::new(self.reachable(Some(at.ip()))?, at.port())))
+            .or(self.own.nfs);
+        let value = serde_json::to_string(&self.own).unwrap_or_default();
+        if now < self.lease_until && self.records.get(&name) != Some(&value) {
+            self.ask(MetaRequest::Txn {
+                compares: Vec::new(),
+                writes: vec![Write::Put { key: name, value, lease: Some(lease) }],
+            });
+        }
+        if now >= self.space_at && !self.leading.is_empty() {
+            self.space_at = now.plus_ms(SPACE_MS);
+            self.ask(MetaRequest::Range { prefix: key::STATS.to_owned(), limit: u32::MAX });
+        }
+    }
+
+    fn with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a String, &'a String)> {
+        self.records.range(prefix.to_owned()..).take_while(move |(name, _)| name.starts_with(prefix))
+    }
+
+    fn services(&self) -> impl Iterator<Item = (&String, Service)> {
+        self.with_prefix(records::SERVICES)
+            .filter_map(|(name, text)| Some((name, serde_json::from_str(text).ok()?)))
+    }
+
+    /// How many services should try to lead a file system before this one.
+    fn rank(&self, image: ImageId) -> u64 {
+        let leaders =
+            self.with_prefix(key::HOLDS).filter(|(name, _)| records::parse_leader_key(name).is_some());
+        let hosts: Vec<String> = leaders
+            .filter_map(|(_, text)| Some(serde_json::from_str::<records::Leader>(text).ok()?.host))
+            .collect();
+        let load = |name: &str, service: &Service| {
+            let leads = hosts.iter().filter(|host| **host == service.host).count();
+            (
+                service.failures.contains_key(&image),
+                leads,
+                wire::block_crc(format!("{image}{name}").as_bytes()).swap_bytes(),
+            )
+        };
+        let own = load(&records::service_key(self.session()), &self.own);
+        self.services().filter(|(name, service)| service.may_lead && load(name, service) < own).count() as u64
+    }
+
+    fn limits(&self, image: &Image, options: &FsOptions) -> Limits {
+        let (full, pool) = (self.view.full(), self.view.pools().get(&image.pool));
+        let mut pgs = self.view.pgs_of_pool(image.pool);
+        let is_pool_full =
+            !full.is_empty() && pgs.any(|(_, pg)| pg.record.acting.iter().any(|slice| full.contains(slice)));
+        let slices = self.reports.0.values().flat_map(|stats| &stats.slices);
+        let slices = slices.filter_map(|(slice, stat)| Some((slice.parse().ok()?, stat)));
+        let pool_free_bytes = pool.and_then(|pool| meta::space::available(&self.view, pool, slices));
+        Limits { bytes: options.quota_bytes, files: options.quota_files, pool_free_bytes, is_pool_full }
+    }
+
+    /// The file systems that this service would lead.
+    fn wanted(&self) -> BTreeMap<ImageId, (Admission, Limits)> {
+        let volumes = self
+            .view
+            .image_records()
+            .values()
+            .filter(|it| records::is_volume(&it.name) && it.state() == ImageState::Ready);
+        let one = |image: &Image| {
+            let options =
+                self.view.layers().options.get(&image.id).map(|it| it.fs.clone()).unwrap_or_default();
+            let keyring = self.keyring.clone().filter(|_| !options.stopped && !self.is_leaving)?;
+            let pool = self.view.pools().get(&image.pool)?.name.clone();
+            let is_elsewhere = !self.leading.contains_key(&image.id)
+                && self.records.contains_key(&key::holder_alive(image.id));
+            let limits = if is_elsewhere { Limits::default() } else { self.limits(image, &options) };
+            Some((image.id, (Admission { keyring, pool, image: image.name.clone() }, limits)))
+        };
+        volumes.filter_map(one).collect()
+    }
+
+    fn look_at_leaders(&mut self, now: Mono) -> Result<(), Error> {
+        let wanted = self.wanted();
+        let ended = self.leading.iter().filter(|(_, it)| it.thread.is_finished()).map(|(image, _)| *image);
+        for (image, it) in
+            ended.collect::<Vec<_>>().into_iter().filter_map(|image| self.leading.remove_entry(&image))
+        {
+            let result = it.thread.join().unwrap_or_else(|_| Err("its thread has panicked".to_owned()));
+            self.due.insert(image, now.plus_ms(if result.is_ok() { LOOK_MS } else { AGAIN_MS }));
+            if let Err(why) = result
+                && self.own.failures.insert(image, why.clone()).is_none_or(|before| before != why)
+            {
+                tracing::warn!("cannot lead {}: {why}", it.admission.image);
+            }
+        }
+        for (image, it) in &mut self.leading {
+            let Some((admission, limits)) = wanted.get(image) else {
+                it.stop.ask();
+                continue;
+            };
+            let mut board = locked(&it.board);
+            (board.limits, board.is_unpublished) =
+                (*limits, !self.records.contains_key(&records::leader_key(*image)));
+            if *admission != it.admission {
+                (it.admission, board.admission) = (admission.clone(), Some(admission.clone()));
+            }
+        }
+        self.own.failures.retain(|image, _| {
+            wanted.contains_key(image) && !self.records.contains_key(&records::leader_key(*image))
+        });
+        self.due.retain(|image, _| wanted.contains_key(image));
+        for (image, (admission, limits)) in wanted {
+            if self.leading.contains_key(&image) || self.records.contains_key(&key::holder_alive(image)) {
+                self.due.retain(|other, _| *other != image || self.own.failures.contains_key(&image));
+                continue;
+            }
+            let first =
+                self.due.get(&image).copied().unwrap_or_else(|| now.plus_ms(self.rank(image) * RANK_MS));
+            self.due.insert(image, first);
+            let Some(ip) = self.reachable(self.listen.map(|at| at.ip())).filter(|_| now >= first) else {
+                continue;
+            };
+            if self.leading.len() >= LEADS_MAX {
+                self.own.failures.insert(image, format!("it leads {LEADS_MAX} file systems already"));
+                continue;
+            }
+            let (listen, near) = (
+                (self.listen.unwrap_or((ip, 0).into()), ip),
+                self.exporting.as_ref().map(|it| it.near.clone()),
+            );
+            let plan = Plan {
+                setup: self.setup.clone(),
+                image,
+                admission,
+                host: self.own.host.clone(),
+                listen,
+                near,
+            };
+            self.leading.insert(image, Leading::start(plan, limits)?);
+        }
+        Ok(())
+    }
+
+    fn look_at_address(&mut self, now: Mono, is_due: bool) {
+        let wanted =
+            self.records.get(records::ADDRESS).and_then(|text| serde_json::from_str::<Network>(text).ok());
+        let wanted = wanted.filter(|_| self.exporting.is_some());
+        let (session, holder) = (self.session(), self.records.get(records::ADDRESS_HOLDER));
+        let value = serde_json::to_string(&session).unwrap_or_default();
+        let (is_free, is_own) = (holder.is_none(), holder == Some(&value) && now < self.lease_until);
+        if self.is_leaving
+            || !is_due && is_own == self.address.is_some() && !(is_free && now >= self.claim_at)
+        {
+            return;
+        }
+        if let Some((old, _)) =
+            self.address.take_if(|(old, _)| !is_own || wanted.is_none_or(|it| it.address != old.ip))
+        {
+            old.remove();
+            tracing::info!("no longer at the service address {}", old.ip);
+        }
+        let (key, lease) = (records::ADDRESS_HOLDER.to_owned(), session.0);
+        let result = match wanted {
+            Some(wanted) if is_own => {
+                self.keep_address(wanted).inspect_err(|_| self.claim_at = now.plus_ms(5 * AGAIN_MS))
+            }
+            Some(wanted) if is_free && now >= self.claim_at && now < self.lease_until => {
+                self.claim_at = now.plus_ms(RENEW_MS);
+                Address::place(wanted).map(|_| {
+                    let compares = vec![Compare::ModRevision { key: key.clone(), revision: Revision(0) }];
+                    self.ask(MetaRequest::Txn {
+                        compares,
+                        writes: vec![Write::Put { key, value, lease: Some(lease) }],
+                    });
+                })
+            }
+            Some(_) if is_free => return,
+            _ => Ok(()),
+        };
+        if is_own && (wanted.is_none() || result.is_err()) {
+            self.release_address();
+        }
+        self.own.address_failure = result.err().map(|error| error.to_string());
+    }
+
+    fn keep_address(&mut self, wanted: Network) -> std::io::Result<()> {
+        let (address, left) =
+            self.address.map_or_else(|| Address::place(wanted).map(|it| (it, ANNOUNCEMENTS)), Ok)?;
+        address.keep()?;
+        if self.address.replace((address, left.saturating_sub(1))).is_none() {
+            tracing::info!("at the service address {}", address.ip);
+        }
+        if left > 0 { address.announce() } else { Ok(()) }
+    }
+
+    fn release_address(&mut self) {
+        let (key, lease) = (records::ADDRESS_HOLDER.to_owned(), self.session().0);
+        self.ask(MetaRequest::Txn {
+            compares: vec![Compare::Bound { key: key.clone(), lease }],
+            writes: vec![Write::Delete { key }],
+        });
+    }
+
+    fn show(&mut self, event: Event) {
+        self.station.with(|_, env| match event {
+            Event::Accepted { conn, .. } => self.http.accept(env, conn),
+            Event::Closed { conn, .. } => drop(self.http.closed(conn)),
+            Event::Bytes { conn, bytes } => match self.http.bytes(env, conn, bytes.as_slice()) {
+                Some(Wanted::Metrics) => {
+                    let name = |it: &Leading| admin::files::own_name(&it.admission.image).to_owned();
+                    let leaders: Vec<_> = self
+                        .leading
+                        .values()
+                        .filter_map(|it| Some((name(it), locked(&it.board).figures?)))
+                        .collect();
+                    let counts = self.exporting.as_ref().map(|it| locked(&it.counts));
+                    match metrics::page(&leaders, counts.as_deref()) {
+                        Ok(page) => self.http.answer(
+                            env,
+                            conn,
+                            200,
+                            "text/plain; version=0.0.4; charset=utf-8",
+                            &page,
+                        ),
+                        Err(why) => self.http.answer(env, conn, 500, "text/plain", &why.to_string()),
+                    }
+                }
+                Some(Wanted::Health) => {
+                    self.http.answer(env, conn, 200, "text/plain", wire::pages::HEALTHY.1)
+                }
+                Some(_) => self.http.answer(env, conn, 404, "text/plain", "nodes have this page\n"),
+                None => {}
+            },
+            _ => {}
+        });
+    }
+
+    /// Gives everything to the others. Clients' connections end when the address is elsewhere, so that they find it there.
+    fn leave(mut self) -> Result<(), Error> {
+        self.is_leaving = true;
+        let name = records::service_key(self.session());
+        self.ask(MetaRequest::Txn {
+            compares: Vec::new(),
+            writes: vec![Write::Delete { key: name.clone() }],
+        });
+        self.release_address();
+        self.leading.values().for_each(|it| it.stop.ask());
+        let (own, end) = (serde_json::to_string(&self.session())?, self.station.mono().plus_ms(HAND_OVER_MS));
+        while self.station.mono() < end {
+            let has_heir = self.services().any(|(_, service)| service.nfs.is_some());
+            let is_taken = self.records.get(records::ADDRESS_HOLDER).is_some_and(|holder| *holder != own);
+            if !self.records.contains_key(&name) && (self.address.is_none() || !has_heir || is_taken) {
+                break;
+            }
+            self.turn()?;
+        }
+        let result = self.exporting.take().map_or(Ok(()), Exporting::stop);
+        self.address.iter().for_each(|(address, _)| address.remove());
+        self.leading.into_values().for_each(|it| drop(it.thread.join()));
+        result
+    }
+}
