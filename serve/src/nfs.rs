@@ -385,7 +385,7 @@ fn send(env: &mut dyn Env, conn: ConnId, reply: &Writer) -> Option<()> {
                 env.send_bytes(conn, IoBuf::copy_of(data.as_slice()).ok()?).ok()?
             }
             Some(data) => env.send_bytes(conn, data.clone()).ok()?,
-            None | Some((_, Ok(_))) => {}
+            None => {}
         }
     }
     Some(())

@@ -134,7 +134,8 @@ fn config(name: &str, is_read_only: bool, allows_others: bool) -> Config {
     let mut config = Config::default();
     config.mount_options = vec![
         MountOption::FSName(name.into()),
-        MountOption::Subtype(SUBTYPE.into()),
+        // `MountOption::Subtype` reaches only fusermount, which root does not use.
+        MountOption::CUSTOM(format!("subtype={SUBTYPE}")),
         // A request does not say which further groups its caller has, so the kernel checks the permissions.
         MountOption::DefaultPermissions,
         MountOption::NoSuid,

@@ -5,7 +5,7 @@ use crate::{Calls, Station};
 use files_protocol::*;
 use reactor::session::{Backoff, Identity, Link, Refusal, Stage};
 use reactor::{Event, Mono, frames};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use wire::{FrameKind, Header};
 
@@ -96,6 +96,10 @@ impl Route {
         self.pending.values_mut().for_each(|it| it.is_sent = false);
         let waiting: Vec<u64> = self.pending.keys().copied().collect();
         (self.unsent, self.in_flight) = Default::default();
+        // Only the last of each file counts: a close before it could destroy a file without a name.
+        let mut seen = BTreeSet::new();
+        let last = self.recent.drain(..).rev().filter(|(_, call)| seen.insert((call.who.client, call.at.inode)));
+        self.recent = last.collect();
         for (at, call) in &mut self.recent {
             (*at, *last_id) = (now, *last_id + 1);
             self.pending.insert(*last_id, Pending { call: call.clone(), promise: None, is_sent: false });
