@@ -7,6 +7,7 @@ cluster: []
 keySecret: ""
 
 # StorageClasses by name. Keys: pool, and optionally fsType, default, reclaimPolicy, mountOptions, limits.
+# With the workers' networks a class makes shared file systems, like `shared: {pool: ssd, networks: [10.0.0.0/24]}`.
 storageClasses:
   drystone:
     pool: ssd

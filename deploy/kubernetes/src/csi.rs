@@ -1,4 +1,4 @@
-//! The CSI driver: `controller` over `volumes` and `snapshots`, and `node` over `host`.
+//! The CSI driver: `controller` over `volumes`, `shares` and `snapshots`, and `node` over `host`.
 //!
 //! All state is in the `names` and labels of images, and in the kernel. Every call may be cut off anywhere and repeated.
 
@@ -7,6 +7,7 @@ mod host;
 mod names;
 mod node;
 mod request;
+mod shares;
 mod snapshots;
 mod volumes;
 

@@ -16,7 +16,10 @@ reclaimPolicy: {{ $class.reclaimPolicy | default "Delete" }}
 mountOptions: {{ $class.mountOptions | default list | toJson }}
 parameters:
   pool: {{ required "each storage class needs a pool" $class.pool | quote }}
-  csi.storage.k8s.io/fstype: {{ $class.fsType | default "ext4" }}
+  {{- if $class.networks }}
+  networks: {{ join "," $class.networks | quote }}
+  {{- end }}
+  csi.storage.k8s.io/fstype: {{ $class.fsType | default (ternary "ext4" "nfs" (empty $class.networks)) }}
   {{- include "drystone.limits" $class.limits }}
 {{- end }}
 {{- range $name, $limits := .Values.attributesClasses }}

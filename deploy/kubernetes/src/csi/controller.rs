@@ -2,7 +2,7 @@
 
 use super::proto::{controller_server::Controller, *};
 use super::request::{Access, Parameters, VOLUME_BYTES_MAX, limit_flags, page, required};
-use super::{Driver, Reply, condition, names, reply};
+use super::{Driver, Reply, condition, names, reply, shares};
 use crate::drystone::{self, Health, Image, PoolHealth};
 use tonic::{Request, Status};
 
@@ -26,8 +26,15 @@ impl Controller for Driver {
         request: Request<ControllerPublishVolumeRequest>,
     ) -> Reply<ControllerPublishVolumeResponse> {
         let request = request.get_ref();
+        let (id, node) = (&request.volume_id, required("node_id", &request.node_id)?);
+        if let Some(name) = names::share(id) {
+            shares::mount_flags(request.volume_capability.as_ref())?;
+            let publish_context = [(shares::SERVER.into(), self.server(name).await?.to_string())].into();
+            self.publish(id, node, shares::WORD, false).await?;
+            return reply(ControllerPublishVolumeResponse { publish_context });
+        }
         let access = Access::of(request.volume_capability.as_ref())?;
-        self.publish(&request.volume_id, required("node_id", &request.node_id)?, &access).await?;
+        self.publish(id, node, access.word(), access.one_node).await?;
         reply(ControllerPublishVolumeResponse::default())
     }
 
@@ -49,8 +56,11 @@ impl Controller for Driver {
             return Err(Status::invalid_argument("volume_capabilities are missing"));
         }
         let pool = self.volume(&request.volume_id).await?.pool_name;
-        let checked = Access::all(&request.volume_capabilities)
-            .and(limit_flags(&request.parameters, &request.mutable_parameters));
+        let (class, attributes) = (&request.parameters, &request.mutable_parameters);
+        let checked = match names::share(&request.volume_id) {
+            Some(_) => shares::check(&request.volume_capabilities, class, attributes),
+            None => Access::all(&request.volume_capabilities).and(limit_flags(class, attributes)).map(drop),
+        };
         let message = match checked {
             Err(refusal) => refusal.message().into(),
             Ok(_) if request.parameters.get("pool").is_some_and(|wanted| *wanted != pool) => {
@@ -70,8 +80,9 @@ impl Controller for Driver {
     async fn list_volumes(&self, request: Request<ListVolumesRequest>) -> Reply<ListVolumesResponse> {
         let request = request.get_ref();
         use list_volumes_response::{Entry, VolumeStatus};
-        let (mut images, health) = (self.drystone.images().await?, self.drystone.health().await?);
-        images.retain(|image| image.name.starts_with(names::OWN) || !image.nodes().is_empty());
+        let (mut images, health) = (self.volumes().await?, self.drystone.health().await?);
+        let is_own = |id: &str| names::share(id).unwrap_or(id).starts_with(names::OWN);
+        images.retain(|image| is_own(&image.name) || !image.nodes().is_empty());
         let (images, next_token) =
             page(images, |image| &image.name, &request.starting_token, request.max_entries)?;
         let entry = |image: &Image| Entry {
@@ -187,10 +198,15 @@ impl Controller for Driver {
             request.capacity_range.ok_or_else(|| Status::invalid_argument("capacity_range is missing"))?;
         let image = self.volume(&request.volume_id).await?;
         let capacity_bytes = range.fit(image.disk_bytes)?;
+        let share = names::share(&image.name);
         if capacity_bytes > image.disk_bytes {
-            self.drystone.run(&["image", "resize", &image.name, &format!("--size={capacity_bytes}")]).await?;
+            let command = match share {
+                Some(name) => ["fs", "set", name, "--quota"],
+                None => ["image", "resize", &image.name, "--size"],
+            };
+            self.drystone.run_with(&command, &[capacity_bytes.to_string()]).await?;
         }
-        reply(ControllerExpandVolumeResponse { capacity_bytes, node_expansion_required: true })
+        reply(ControllerExpandVolumeResponse { capacity_bytes, node_expansion_required: share.is_none() })
     }
 
     async fn controller_modify_volume(
@@ -199,6 +215,9 @@ impl Controller for Driver {
     ) -> Reply<ControllerModifyVolumeResponse> {
         let request = request.get_ref();
         let image = self.volume(&request.volume_id).await?;
+        if names::share(&image.name).is_some() {
+            return Err(Status::invalid_argument("file systems have no limits but their size"));
+        }
         self.limit(&image.name, &limit_flags(&Parameters::new(), &request.mutable_parameters)?).await?;
         reply(ControllerModifyVolumeResponse {})
     }

@@ -3,6 +3,7 @@
 use super::request::FileSystem;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
+use std::net::SocketAddr;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -39,13 +40,14 @@ pub struct Mount {
     options: String,
     /// Major and minor number of the file system.
     number: String,
+    source: String,
 }
 
 impl Mount {
     pub fn all() -> io::Result<Vec<Self>> {
         let parse = |line: &str| {
             let fields: Vec<&str> = line.split(' ').collect();
-            let [_, _, number, _, target, own, .., kind, _, shared] = fields[..] else { return None };
+            let [_, _, number, _, target, own, .., kind, source, shared] = fields[..] else { return None };
             let target = target
                 .replace("\\040", " ")
                 .replace("\\011", "\t")
@@ -59,6 +61,7 @@ impl Mount {
                 frozen,
                 options: own.into(),
                 number: number.into(),
+                source: source.into(),
             })
         };
         Ok(String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo")?)
@@ -77,6 +80,11 @@ impl Mount {
     /// Whether it binds a device's node, rather than its file system.
     pub fn is_raw(&self) -> bool {
         matches!(&*self.kind, "devtmpfs" | "tmpfs")
+    }
+
+    /// Whether it is this file system of Drystone's.
+    pub fn is_share(&self, name: &str) -> bool {
+        self.kind == "nfs4" && self.source.split_once(":/").is_some_and(|(_, path)| path == name)
     }
 
     /// Whether it is this device, its read-only view, or its file system.
@@ -173,6 +181,14 @@ pub fn mount(device: &str, kind: FileSystem, flags: &[String], path: &str) -> Re
     let own = if kind == FileSystem::Xfs { "_netdev,nouuid" } else { "_netdev,errors=remount-ro" };
     run("mount", &["-t", kind.name(), "-o", &[&[own.to_owned()], flags].concat().join(","), device, path])
         .map(drop)
+}
+
+/// Given the address, the kernel needs no `mount.nfs`. With its own timeouts it would take minutes to follow that address.
+pub fn mount_share(server: SocketAddr, name: &str, flags: &[String], path: &str) -> Result<()> {
+    let (ip, port) = (server.ip(), server.port());
+    let own = format!("_netdev,vers=4.1,timeo=20,retrans=5,addr={ip},port={port}");
+    let options = [&[own], flags].concat().join(",");
+    run("mount", &["--internal-only", "-t", "nfs4", "-o", &options, &format!("{ip}:/{name}"), path]).map(drop)
 }
 
 /// Grows a mounted file system to its device's size.

@@ -8,6 +8,8 @@ pub const OWN: &str = "csi-";
 pub const GROUP: &str = "csigroup-";
 /// Prefix of the snapshot that lasts while a volume is being cloned.
 const CLONING: &str = "csicloning-";
+/// Prefix of a file system's image, and so of its identifier.
+pub const SHARE: &str = "fs/";
 /// Prefix of a node's identifier.
 pub const NODE: &str = "node:";
 /// Prefix of the image of a deleted volume, which stays for its snapshots.
@@ -33,6 +35,11 @@ pub fn is_volume(id: &str) -> bool {
         && !id.starts_with('-')
         && !id.starts_with(DELETED)
         && !id.contains(|c: char| c.is_control() || c == '@' || c == '/')
+}
+
+/// The name of the file system that an identifier means.
+pub fn share(id: &str) -> Option<&str> {
+    id.strip_prefix(SHARE).filter(|name| !name.is_empty() && is_volume(name))
 }
 
 pub fn deleted(volume: &str, image_number: u64) -> String {

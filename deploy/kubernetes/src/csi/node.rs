@@ -3,11 +3,12 @@
 use super::host::{self, Mount};
 use super::proto::{node_server::Node, *};
 use super::request::{Access, FileSystem, Sharing, absolute, required};
-use super::{Driver, Reply, names, reply};
+use super::{Driver, Reply, names, reply, shares};
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::HashMap;
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -69,6 +70,9 @@ impl Driver {
 
 impl Local {
     fn device(&self) -> Result<Option<String>> {
+        if names::share(&self.id).is_some() {
+            return Ok(None);
+        }
         let all: Vec<Mapping> = wait(self.driver.drystone.ask(&["map", "ls", "--no-users", "--", &self.id]))?;
         Ok(all.into_iter().find_map(|mapping| mapping.path))
     }
@@ -205,10 +209,31 @@ impl Local {
         host::bind(&source, path, read_only, stage.as_ref())
     }
 
+    /// Each pod gets a mount of its own; the kernel shares their connection.
+    fn publish_share(name: &str, server: SocketAddr, flags: &[String], path: &str) -> Result<()> {
+        match Mount::at(path)? {
+            Some(mount)
+                if mount.is_share(name) && mount.read_only == flags.iter().any(|flag| flag == "ro") =>
+            {
+                Ok(())
+            }
+            Some(_) => Err(Status::already_exists(format!("{path} is published in another way"))),
+            None => {
+                std::fs::create_dir_all(path)?;
+                host::mount_share(server, name, flags, path)
+            }
+        }
+    }
+
     /// Unmounts a path, unless the volume is here and the path is another's.
     fn unmount(&self, path: &str) -> Result<()> {
-        match Mount::at(path)?.zip(self.device()?) {
-            Some((mount, device)) if !mount.is_of(&device) => {
+        let (device, share) = (self.device()?, names::share(&self.id));
+        let is_other = |mount: &Mount| {
+            device.as_ref().is_some_and(|device| !mount.is_of(device))
+                || share.is_some_and(|name| !mount.is_share(name))
+        };
+        match Mount::at(path)? {
+            Some(mount) if is_other(&mount) => {
                 Err(Status::failed_precondition(format!("something else is mounted at {path}")))
             }
             _ => host::unmount(path),
@@ -250,21 +275,27 @@ impl Local {
         let answer = |usage: Vec<VolumeUsage>, problem: Option<String>| {
             Ok(NodeGetVolumeStatsResponse { usage, volume_condition: Some(super::condition(problem)) })
         };
-        if Mount::at(path)?.is_some() && self.device()?.is_none() {
-            wait(self.driver.volume(&self.id))?;
-            return answer(Vec::new(), Some("its device was taken away".into()));
-        }
-        let (device, mount) = self.mounted(path)?;
-        if mount.is_raw() {
-            return answer(
-                vec![VolumeUsage {
-                    total: host::size_bytes(&device)?,
-                    unit: Unit::Bytes.into(),
-                    ..Default::default()
-                }],
-                None,
-            );
-        }
+        let mount = if let Some(name) = names::share(&self.id) {
+            let mount = Mount::at(path)?.filter(|mount| mount.is_share(name));
+            mount.ok_or_else(|| Status::not_found(format!("volume {} is not at {path}", self.id)))?
+        } else {
+            if Mount::at(path)?.is_some() && self.device()?.is_none() {
+                wait(self.driver.volume(&self.id))?;
+                return answer(Vec::new(), Some("its device was taken away".into()));
+            }
+            let (device, mount) = self.mounted(path)?;
+            if mount.is_raw() {
+                return answer(
+                    vec![VolumeUsage {
+                        total: host::size_bytes(&device)?,
+                        unit: Unit::Bytes.into(),
+                        ..Default::default()
+                    }],
+                    None,
+                );
+            }
+            mount
+        };
         let found = match rustix::fs::stat(path).and_then(|_| rustix::fs::statvfs(path)) {
             Ok(found) => found,
             Err(error) => return answer(Vec::new(), Some(format!("its file system has failed: {error}"))),
@@ -290,6 +321,10 @@ impl Node for Driver {
     ) -> Reply<NodeStageVolumeResponse> {
         let request = request.into_inner();
         let path = absolute("staging_target_path", request.staging_target_path)?;
+        if names::share(&request.volume_id).is_some() {
+            shares::mount_flags(request.volume_capability.as_ref())?;
+            return reply(NodeStageVolumeResponse {});
+        }
         let access = Access::of(request.volume_capability.as_ref())?;
         self.in_turn(&request.volume_id, move |local| local.stage(&access, &path)).await?;
         reply(NodeStageVolumeResponse {})
@@ -314,6 +349,15 @@ impl Node for Driver {
     ) -> Reply<NodePublishVolumeResponse> {
         let request = request.into_inner();
         let (path, staged) = (absolute("target_path", request.target_path)?, request.staging_target_path);
+        if let Some(name) = names::share(&request.volume_id).map(str::to_owned) {
+            let mut flags = shares::mount_flags(request.volume_capability.as_ref())?;
+            flags.extend(request.readonly.then(|| "ro".into()));
+            let server = request.publish_context.get(shares::SERVER).and_then(|text| text.parse().ok());
+            let server = server.ok_or_else(|| Status::invalid_argument("publish_context names no server"))?;
+            self.in_turn(&request.volume_id, move |_| Local::publish_share(&name, server, &flags, &path))
+                .await?;
+            return reply(NodePublishVolumeResponse {});
+        }
         let access = Access::of(request.volume_capability.as_ref())?;
         self.in_turn(&request.volume_id, move |local| {
             local.publish(&access, &staged, &path, request.readonly)

@@ -104,7 +104,9 @@ impl Access {
             Mode::SingleNodeReaderOnly => (Sharing::ReadOnly, true),
             Mode::MultiNodeReaderOnly => (Sharing::ReadOnly, false),
             Mode::MultiNodeMultiWriter if file_system.is_none() => (Sharing::Shared, false),
-            Mode::MultiNodeMultiWriter => return refuse("ReadWriteMany needs volumeMode Block"),
+            Mode::MultiNodeMultiWriter => {
+                return refuse("ReadWriteMany needs volumeMode Block, or a class with networks");
+            }
             Mode::MultiNodeSingleWriter | Mode::Unknown => {
                 return refuse("this access mode is not supported");
             }
@@ -209,6 +211,14 @@ pub fn limit_flags(class: &Parameters, attributes: &Parameters) -> Result<Vec<St
         })
     };
     class.chain(attributes).filter(|(key, _)| !key.starts_with("csi.storage.k8s.io/")).map(flag).collect()
+}
+
+/// The flags that label a volume with its claim.
+pub fn claim_labels(class: &Parameters) -> impl Iterator<Item = String> {
+    ["name", "namespace"].into_iter().filter_map(|key| {
+        let value = class.get(&format!("csi.storage.k8s.io/pvc/{key}"))?;
+        Some(format!("--label=csi.claim.{key}={value}"))
+    })
 }
 
 /// One page and the next one's token, which names the last entry: pages hold while entries come and go.

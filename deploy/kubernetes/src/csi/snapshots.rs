@@ -79,6 +79,9 @@ impl Driver {
         let mut turns = Vec::new();
         for id in &wanted {
             turns.push(self.turns.wait(id).await);
+            if names::share(id).is_some() {
+                return Err(super::shares::no_snapshots());
+            }
             if !names::is_volume(id) {
                 return Err(Status::not_found(format!("there is no volume {id:?}")));
             }

@@ -2,8 +2,8 @@
 
 use super::proto::volume_content_source::{SnapshotSource, Type as Source, VolumeSource};
 use super::proto::{CreateVolumeRequest, Topology, Volume, VolumeContentSource};
-use super::request::{Access, FileSystem, limit_flags, required};
-use super::{Driver, names};
+use super::request::{Access, FileSystem, claim_labels, limit_flags, required};
+use super::{Driver, names, shares};
 use crate::drystone::{Image, Kind, except};
 use tonic::{Result, Status};
 
@@ -46,7 +46,10 @@ fn if_gone(id: &str, node: &str) -> String {
 
 impl Driver {
     async fn find(&self, id: &str) -> Result<Option<Image>> {
-        if !names::is_volume(required("volume_id", id)?) {
+        if let Some(name) = names::share(required("volume_id", id)?) {
+            return self.find_share(name).await;
+        }
+        if !names::is_volume(id) {
             return Ok(None);
         }
         Ok(except(
@@ -61,14 +64,17 @@ impl Driver {
 
     pub async fn create(&self, request: &CreateVolumeRequest) -> Result<Volume> {
         let id = names::derive(names::OWN, required("name", &request.name)?);
-        let limits = limit_flags(&request.parameters, &request.mutable_parameters)?;
         let pool = required("the parameter pool", request.parameters.get("pool").map_or("", String::as_str))?;
-        Access::all(&request.volume_capabilities)?;
         let requisite =
             request.accessibility_requirements.as_ref().map_or(&[][..], |wanted| &wanted.requisite);
         if !requisite.is_empty() && !requisite.iter().any(super::reaches) {
             return Err(Status::resource_exhausted("no requisite topology reaches the cluster"));
         }
+        if let Some(networks) = request.parameters.get(shares::NETWORKS) {
+            return self.create_share(request, pool, networks).await;
+        }
+        let limits = limit_flags(&request.parameters, &request.mutable_parameters)?;
+        Access::all(&request.volume_capabilities)?;
         let _turn = self.turns.wait(&id).await;
         let made = if self.find(&id).await?.is_none() { self.make(&id, pool, request).await } else { Ok(()) };
         if let Some(VolumeContentSource { r#type: Some(Source::Volume(source)) }) =
@@ -92,11 +98,17 @@ impl Driver {
         Ok(volume)
     }
 
-    async fn make(&self, id: &str, pool: &str, request: &CreateVolumeRequest) -> Result<()> {
-        let (health, range) = (self.drystone.health().await?, request.capacity_range.unwrap_or_default());
-        if health.pool(pool).map_err(|missing| Status::invalid_argument(missing.message))?.is_full() {
-            return Err(Status::resource_exhausted(format!("pool {pool} is full")));
+    pub async fn check_room(&self, pool: &str) -> Result<()> {
+        let health = self.drystone.health().await?;
+        match health.pool(pool).map_err(|missing| Status::invalid_argument(missing.message))?.is_full() {
+            true => Err(Status::resource_exhausted(format!("pool {pool} is full"))),
+            false => Ok(()),
         }
+    }
+
+    async fn make(&self, id: &str, pool: &str, request: &CreateVolumeRequest) -> Result<()> {
+        self.check_room(pool).await?;
+        let range = request.capacity_range.unwrap_or_default();
         let clone =
             |spec: String, source: &str| vec!["clone".into(), spec, format!("--label={SOURCE}={source}")];
         let (bytes, mut args) = match request.volume_content_source.as_ref().map(|source| &source.r#type) {
@@ -112,6 +124,9 @@ impl Driver {
                     .ok_or_else(|| Status::not_found(format!("there is no snapshot {snapshot_id:?}")))?;
                 (range.fit(snapshot.disk_bytes)?, clone(snapshot.spec(), snapshot_id))
             }
+            Some(Some(Source::Volume(source))) if names::share(&source.volume_id).is_some() => {
+                return Err(shares::no_snapshots());
+            }
             Some(Some(Source::Volume(VolumeSource { volume_id }))) => {
                 let (bytes, spec) =
                     (range.fit(self.volume(volume_id).await?.disk_bytes)?, names::cloning(volume_id, id));
@@ -121,10 +136,7 @@ impl Driver {
             Some(None) => return Err(Status::invalid_argument("the content source is empty")),
         };
         args.extend([id.into(), format!("--pool={pool}"), format!("--size={bytes}")]);
-        for key in ["name", "namespace"] {
-            let value = request.parameters.get(&format!("csi.storage.k8s.io/pvc/{key}"));
-            args.extend(value.map(|value| format!("--label=csi.claim.{key}={value}")));
-        }
+        args.extend(claim_labels(&request.parameters));
         except(Kind::Exists, self.drystone.run_with(&["image"], &args).await)?;
         Ok(())
     }
@@ -153,6 +165,11 @@ impl Driver {
                     if_gone(id, node)
                 )));
             }
+            if let Some(name) = names::share(id) {
+                // It is still exported.
+                except(Kind::NotFound, self.drystone.run(&["fs", "rm", name, "--force"]).await)?;
+                return Ok(());
+            }
             if let Some(source) = image.labels.get(SOURCE) {
                 self.end_cloning(source, id).await?;
             }
@@ -165,7 +182,7 @@ impl Driver {
     }
 
     /// Only keeps the books. What keeps a second writer out is the hold that the node's attach service takes.
-    pub async fn publish(&self, id: &str, node: &str, access: &Access) -> Result<()> {
+    pub async fn publish(&self, id: &str, node: &str, how: &str, one_node: bool) -> Result<()> {
         let _turn = self.turns.wait(id).await;
         let image = self.volume(id).await?;
         if !node.starts_with(names::NODE) || node.contains('=') {
@@ -173,14 +190,14 @@ impl Driver {
         }
         for (other, word) in image.publications() {
             let refusal = || format!("the volume is published on {other}, as {word}{}", if_gone(id, other));
-            match (other == node, word == access.word()) {
+            match (other == node, word == how) {
                 (true, true) => return Ok(()),
                 (true, false) => return Err(Status::already_exists(refusal())),
-                (false, true) if !access.one_node => {}
+                (false, true) if !one_node => {}
                 (false, _) => return Err(Status::failed_precondition(refusal())),
             }
         }
-        Ok(self.drystone.label(id, &format!("{PUBLISHED}{node}"), access.word()).await?)
+        Ok(self.drystone.label(id, &format!("{PUBLISHED}{node}"), how).await?)
     }
 
     /// Without a node, from all.

@@ -13,6 +13,7 @@ mod host;
 mod mounts;
 mod operator;
 mod sanity;
+mod shares;
 mod worker;
 
 mod proto {
