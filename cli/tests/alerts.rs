@@ -2,6 +2,7 @@
 
 use crate::common::clients::Clients;
 use crate::common::{TestCluster, wait_until};
+use crate::files::rig::Rig;
 use admin::deadline::Deadline;
 use rustix::process::Signal;
 use std::collections::BTreeSet;
@@ -103,10 +104,12 @@ fn every_metric_that_alerts_and_the_dashboard_ask_for_is_on_a_page() {
     assert!(wanted.remove("drystone_slice_failed") && wanted.remove("drystone_image_problem"));
     assert!(wanted.len() > 10, "{wanted:?}");
     let cluster = TestCluster::with_image(1, IMAGE_BYTES);
-    wait_until("the first report of open slices", || {
-        cluster.metrics(0).contains("drystone_pool_available_bytes")
+    cluster.ok(&["fs", "create", "home"]);
+    let (rig, mut page) = (Rig::on(cluster, None, 1), String::new());
+    wait_until("the first reports of open slices and of a leader", || {
+        page = rig.cluster.metrics(0) + &admin::scrape::scrape(rig.services[0].metrics).unwrap();
+        page.contains("drystone_pool_available_bytes") && page.contains("drystone_fs_files")
     });
-    let page = cluster.metrics(0);
     let missing: Vec<&&str> =
         wanted.iter().filter(|name| !page.contains(&format!("# TYPE {name} "))).collect();
     assert!(missing.is_empty(), "{missing:?}");

@@ -77,7 +77,7 @@ groups:
         annotations:
           summary: "{{ $value }} Drystone placement groups have blocks of which no copy is good"
           description: "Reading them fails. `drystone status` names the images and snapshots, and says what to do."
-      # Every node shows the same problems of images, so these three go on through the restart of any of them.
+      # Every node shows the same problems of images, so the alerts about them go on through the restart of any of them.
       - alert: DrystoneImageDamaged
         expr: max by (image, kind) (drystone_image_problem{health="error"})
         labels: {severity: critical}
@@ -98,6 +98,34 @@ groups:
         annotations:
           summary: "Work on Drystone image {{ $labels.image }} stands still: {{ $labels.kind }}"
           description: "`drystone status` says what it waits for."
+      - alert: DrystoneFileSystemUnserved
+        expr: max by (image) (drystone_image_problem{kind="fs_unserved"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Drystone file system {{ $labels.image }} has no leader"
+          description: "Its clients wait. `drystone status` says why no service leads it."
+      - alert: DrystoneFileSystemStopped
+        expr: max by (image) (drystone_image_problem{kind="fs_stopped"})
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Drystone file system {{ $labels.image }} is exported and stopped"
+          description: "Its clients wait until it is started. `drystone status` has the command."
+      - alert: DrystoneServiceAddressUnheld
+        expr: max(drystone_image_problem{kind="fs_address_unheld"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No host has Drystone's service address"
+          description: "NFS clients wait. `drystone fs address` says what each service has met."
+      - alert: DrystoneFileSystemNearQuota
+        expr: max by (image) (drystone_image_problem{kind="fs_near_quota"})
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Drystone file system {{ $labels.image }} is near its quota"
+          description: "It has 90 % of the bytes or files that it may have. Remove files, or raise the quota."
       - alert: DrystoneInconsistent
         expr: sum(drystone_pgs_flagged{flag="inconsistent"}) > 0
         for: 1h

@@ -223,3 +223,59 @@ tests:
               summary: "Drystone keeps refusing callers: unknown_key"
               description: "A client lacks its key or a right, or somebody is trying to get in. The nodes' logs name the addresses."
       - {alertname: DrystoneCallersRefused, eval_time: 27m, exp_alerts: []}
+  # Problems of file systems, which two nodes show; one of those goes away. The service address is one alert for all.
+  - interval: 1m
+    input_series:
+      - series: 'drystone_image_problem{instance="a", image="fs/f0", kind="fs_unserved", health="warning"}'
+        values: '1x9 stale'
+      - series: 'drystone_image_problem{instance="b", image="fs/f0", kind="fs_unserved", health="warning"}'
+        values: '1x19 stale'
+      - series: 'drystone_image_problem{instance="a", image="fs/f1", kind="fs_stopped", health="warning"}'
+        values: '1x9 stale'
+      - series: 'drystone_image_problem{instance="b", image="fs/f1", kind="fs_stopped", health="warning"}'
+        values: '1x19 stale'
+      - series: 'drystone_image_problem{instance="a", image="fs/f2", kind="fs_address_unheld", health="warning"}'
+        values: '1x9 stale'
+      - series: 'drystone_image_problem{instance="b", image="fs/other", kind="fs_address_unheld", health="warning"}'
+        values: '1x19 stale'
+      - series: 'drystone_image_problem{instance="a", image="fs/f3", kind="fs_near_quota", health="warning"}'
+        values: '1x9 stale'
+      - series: 'drystone_image_problem{instance="b", image="fs/f3", kind="fs_near_quota", health="warning"}'
+        values: '1x19 stale'
+    alert_rule_test:
+      - {alertname: DrystoneFileSystemUnserved, eval_time: 30s, exp_alerts: []}
+      - alertname: DrystoneFileSystemUnserved
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, image: fs/f0}
+            exp_annotations:
+              summary: "Drystone file system fs/f0 has no leader"
+              description: "Its clients wait. `drystone status` says why no service leads it."
+      - {alertname: DrystoneFileSystemUnserved, eval_time: 22m, exp_alerts: []}
+      - {alertname: DrystoneFileSystemStopped, eval_time: 14m, exp_alerts: []}
+      - alertname: DrystoneFileSystemStopped
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, image: fs/f1}
+            exp_annotations:
+              summary: "Drystone file system fs/f1 is exported and stopped"
+              description: "Its clients wait until it is started. `drystone status` has the command."
+      - {alertname: DrystoneFileSystemStopped, eval_time: 22m, exp_alerts: []}
+      - {alertname: DrystoneServiceAddressUnheld, eval_time: 30s, exp_alerts: []}
+      - alertname: DrystoneServiceAddressUnheld
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: "No host has Drystone's service address"
+              description: "NFS clients wait. `drystone fs address` says what each service has met."
+      - {alertname: DrystoneServiceAddressUnheld, eval_time: 22m, exp_alerts: []}
+      - {alertname: DrystoneFileSystemNearQuota, eval_time: 14m, exp_alerts: []}
+      - alertname: DrystoneFileSystemNearQuota
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, image: fs/f3}
+            exp_annotations:
+              summary: "Drystone file system fs/f3 is near its quota"
+              description: "It has 90 % of the bytes or files that it may have. Remove files, or raise the quota."
+      - {alertname: DrystoneFileSystemNearQuota, eval_time: 22m, exp_alerts: []}

@@ -10,3 +10,10 @@ scrape_configs:
     #   credentials_file: /etc/prometheus/drystone.token
     file_sd_configs:
       - files: [drystone-targets.json]
+  # The `--metrics` addresses of `drystone serve` (drystone_prometheus_serve_targets). In the job above they would count as nodes.
+  - job_name: drystone-serve
+    scrape_interval: 5s
+    # authorization:
+    #   credentials_file: /etc/prometheus/drystone.token
+    file_sd_configs:
+      - files: [drystone-serve-targets.json]

@@ -2,7 +2,8 @@
 //!
 //! `make surface` adds what is new. No line is ever taken out.
 
-use crate::common::{TestCluster, said};
+use crate::common::{TestCluster, said, wait_until};
+use crate::files::rig::Rig;
 use crate::nbd::{Attached, Raw};
 use clap::CommandFactory;
 use node::config::{ClusterSection, NodeSection};
@@ -255,6 +256,14 @@ fn json_exit_codes_metrics_and_routes_stay() {
             }
         }
     }
+    drop((user, attached));
+    cluster.ok(&["fs", "create", "home", "--pool", "p"]);
+    let (rig, mut page) = (Rig::on(cluster, None, 1), String::new());
+    wait_until("the figures of a leader", || {
+        page = admin::scrape::scrape(rig.services[0].metrics).unwrap();
+        page.contains("drystone_fs_files")
+    });
+    of_metrics("serve", &page, &mut found);
 
     let listed = listed(&["json", "exit", "metric", "route"], &found);
     let has_a_null_there = |line: &String| {

@@ -34,6 +34,15 @@ drystone_metrics_token: ""
 #   drystone_key_rights   flags of `drystone key create`, such as "--pool ssd --image 'vm*'"; by default all images
 #   drystone_key_name     by default the host's name
 
+# Whether this node also runs `drystone serve`, for file systems and NFS. Set it on two hosts or more; false stops none.
+drystone_serve: false
+# Where that service has its /metrics, on the node's address and with the node's token.
+drystone_serve_http_port: 7782
+# All further lines of its serve.env, such as DRYSTONE_SERVE_PORTMAP=none.
+drystone_serve_extra: ""
+# The address that moves between those services, such as 10.0.0.100/24, or none. Left empty, it stays as it is.
+drystone_service_address: ""
+
 # Whether a host that is no node yet erases what is on its disks. For -e and --limit, not for the inventory.
 drystone_wipe_disks: false
 # Whether all copies and voters must be there before and after a serving node is restarted.
@@ -44,3 +53,5 @@ drystone_wait_seconds: 600
 # Where to write the nodes' addresses for Prometheus' file_sd_configs, and on which host.
 drystone_prometheus_targets: ""
 drystone_prometheus_host: localhost
+# The same for the hosts with drystone_serve.
+drystone_prometheus_serve_targets: ""

@@ -21,3 +21,24 @@
   delegate_to: "{{ drystone_prometheus_host }}"
   become: "{{ drystone_prometheus_host != 'localhost' }}"
   when: drystone_prometheus_targets | length > 0
+
+- name: Write the file services' targets for Prometheus
+  ansible.builtin.template:
+    src: serve-targets.json.j2
+    dest: "{{ drystone_prometheus_serve_targets }}"
+    mode: "0644"
+  delegate_to: "{{ drystone_prometheus_host }}"
+  become: "{{ drystone_prometheus_host != 'localhost' }}"
+  when: drystone_prometheus_serve_targets | length > 0
+
+- name: Keep the service address
+  when: drystone_service_address | length > 0
+  block:
+    - name: Ask for the service address
+      ansible.builtin.command: "{{ drystone_cli }} fs address"
+      register: drystone_services
+      changed_when: false
+    - name: Set the service address
+      ansible.builtin.command: "{{ drystone_cli }} fs address --yes {{ drystone_service_address | quote }}"
+      changed_when: true
+      when: (drystone_services.stdout | from_json).address | default('none', true) != drystone_service_address

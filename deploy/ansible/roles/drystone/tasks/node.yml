@@ -54,3 +54,7 @@
   loop_control:
     loop_var: drystone_wait
   when: drystone_state.stale and drystone_state.serves
+
+- name: Serve file systems
+  ansible.builtin.include_tasks: files.yml
+  when: drystone_serve | bool and drystone_state.member
