@@ -138,7 +138,11 @@ fn a_kept_cluster_is_used_as_printed_a_dead_node_is_told_and_ctrl_c_clears_it_aw
 fn a_kept_cluster_that_is_ended_in_order_is_no_failure() {
     let dir = temp_dir();
     let kept = Kept::start(dir.path());
-    for words in ["on the 2+1 pool: 16384 operations, all verified", "rebuilt shards: 8192 blocks verified"] {
+    for words in [
+        "on the 2+1 pool: 16384 operations, all verified",
+        "rebuilt shards: 8192 blocks verified",
+        "home@monday has the old data: 32 files verified",
+    ] {
         assert!(kept.said.iter().any(|line| line.contains(words)), "{words}: {:#?}", kept.said);
     }
     assert_eq!(kept.interrupt(), (Some(0), "demo: ok".to_owned()));

@@ -7,6 +7,7 @@
 mod cloned;
 mod coded;
 mod served;
+mod shared;
 
 use crate::fio::{self, FioJob, FioResult, Target};
 use crate::fleet::{Fleet, FleetPlan};
@@ -222,6 +223,7 @@ impl<'a> Demo<'a> {
         self.verified_writes()?;
         self.serve()?;
         self.snapshot_and_clone()?;
+        self.share_files()?;
         if self.args.seconds > 0 {
             self.measure(&mut report.runs)?;
         }
@@ -260,7 +262,7 @@ impl<'a> Demo<'a> {
     fn nodes_cpu(&self) -> Duration {
         (0..self.fleet.nodes.len())
             .filter_map(|index| self.fleet.pid(index))
-            .chain(self.service.as_ref().map(|service| service.child.id()))
+            .chain(self.service.as_ref().map(|service| service.child.0.id()))
             .filter_map(|pid| procfs::cpu_time(pid).ok())
             .map(|time| time.own)
             .sum()

@@ -5,9 +5,11 @@ use admin::Error;
 use admin::deadline::{Deadline, Stopwatch};
 use admin::error::doing;
 use admin::system::process::{last_lines, wait_for_end};
+use std::ffi::OsStr;
 use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 const IMAGE: &str = "disk2";
 pub(super) const SOCKET: &str = "nbd.sock";
@@ -20,22 +22,25 @@ pub(super) struct Service {
     socket: PathBuf,
 }
 
-impl Drop for Service {
+/// A process that is killed when this is dropped.
+pub(super) struct Child(pub std::process::Child);
+
+impl Drop for Child {
     fn drop(&mut self) {
-        let _ = self.child.kill().and_then(|()| self.child.wait());
+        let _ = self.0.kill().and_then(|()| self.0.wait());
     }
 }
 
 /// What a program said, if it did what it should.
-fn said(command: &mut Command) -> Result<String, Error> {
-    let what = command.get_program().to_string_lossy().into_owned();
+pub(super) fn said(command: &mut Command) -> Result<String, Error> {
+    let what = command.get_program().to_string_lossy().replace("setpriv", "drystone");
     let output = command.stdin(Stdio::null()).output().map_err(doing(format!("start {what}")))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
     }
     let words = [output.stdout, output.stderr].concat();
     let why = String::from_utf8_lossy(&words).trim().to_owned();
-    Err(Error::refused(format!("use an image with {what}"), why))
+    Err(Error::refused(format!("use the cluster with {what}"), why))
 }
 
 impl Demo<'_> {
@@ -71,25 +76,31 @@ impl Demo<'_> {
         Ok(self.service.insert(service).socket.clone())
     }
 
-    fn start_service(&self) -> Result<Service, Error> {
-        let (socket, log) = (self.dir.path().join(SOCKET), self.dir.path().join("attach.log"));
-        let errors = std::fs::OpenOptions::new().create(true).append(true).open(&log);
-        let errors = errors.map_err(doing("make a log"))?;
+    /// This program, aimed at the cluster. Ctrl-C at the terminal is not for it.
+    pub(super) fn command(&self) -> Command {
         // setpriv (util-linux) makes the kernel end it with this process, whatever happens to that.
         let mut command = Command::new("setpriv");
-        command
-            .args(["--pdeathsig", "KILL", "--"])
-            .arg(&self.binary)
-            .args(["attach", "--socket"])
-            .arg(&socket);
+        command.args(["--pdeathsig", "KILL", "--"]).arg(&self.binary).process_group(0);
         command.env("DRYSTONE_CLUSTER", self.fleet.cluster_flag()).stdin(Stdio::null());
-        let child =
-            command.stdout(Stdio::null()).stderr(errors).spawn().map_err(doing("start drystone attach"))?;
+        command
+    }
+
+    pub(super) fn spawn(&self, args: &[impl AsRef<OsStr>], log: &Path) -> Result<Child, Error> {
+        let errors = std::fs::OpenOptions::new().create(true).append(true).open(log);
+        let errors = errors.map_err(doing("make a log"))?;
+        let child = self.command().args(args).stdout(Stdio::null()).stderr(errors).spawn();
+        child.map(Child).map_err(doing("start a service"))
+    }
+
+    fn start_service(&self) -> Result<Service, Error> {
+        let (socket, log) = (self.dir.path().join(SOCKET), self.dir.path().join("attach.log"));
+        let child = self.spawn(&["attach".as_ref(), "--socket".as_ref(), socket.as_os_str()], &log)?;
         let mut service = Service { child, socket };
         let watch = Stopwatch::start();
         while !is_served(&service.socket) {
             self.stop.check()?;
-            let ended = wait_for_end(&mut service.child, Deadline::after(REFRESH)).map_err(doing("wait"))?;
+            let ended =
+                wait_for_end(&mut service.child.0, Deadline::after(REFRESH)).map_err(doing("wait"))?;
             if ended.is_some() || watch.elapsed() > STEP_LIMIT {
                 let why = format!("it does not serve:\n{}", last_lines(&log));
                 return Err(Error::refused("start drystone attach", why));
