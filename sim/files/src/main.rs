@@ -1,0 +1,111 @@
+//! `sim-files`: the real leader of a file system and its SQLite, on a model of an image, judged by a model of a tree.
+//!
+//! Start reading at `world`, which is one seed. `image` is the device, `work` draws requests, `model` says what they should do,
+//! `group` judges the answers, and `cuts` judges copies of the image.
+
+/// Ends with a [`Verdict`] against the file system, unless something holds.
+macro_rules! ensure {
+    ($holds:expr, $($words:tt)+) => {
+        if !$holds {
+            return Err(format!($($words)+).into());
+        }
+    };
+}
+
+mod cuts;
+mod group;
+mod image;
+mod model;
+mod work;
+mod world;
+
+use clap::Parser;
+use files::Bug;
+use std::process::ExitCode;
+use world::{Counts, World};
+
+/// The error says what is wrong.
+type Verdict<T = ()> = Result<T, Box<dyn std::error::Error>>;
+
+/// Seeds within which each planted bug has to be seen.
+const HUNT_SEEDS_MAX: u64 = 200;
+
+/// Simulates a file system whose leaders die and pause.
+#[derive(Parser)]
+struct Options {
+    /// The first seed.
+    #[arg(long, default_value_t = 1)]
+    from: u64,
+    /// How many seeds.
+    #[arg(long, default_value_t = 200)]
+    seeds: u64,
+    /// Switch on each deliberate bug, and fail unless it is seen.
+    #[arg(long, conflicts_with = "seeds")]
+    planted: bool,
+    /// How many of its last steps a failed seed prints.
+    #[arg(long, default_value_t = 40)]
+    steps: usize,
+}
+
+fn run_seeds(options: &Options) -> bool {
+    let (mut counts, mut failed) = (Counts::new(), 0);
+    for seed in (options.from..=u64::MAX).take(options.seeds as usize) {
+        let mut world = World::new(seed, None);
+        if let Err(wrong) = world.run() {
+            failed += 1;
+            let earlier = world.steps.len().saturating_sub(options.steps);
+            world.steps.iter().skip(earlier).for_each(|step| println!("  {step}"));
+            println!("seed {seed} FAILED: {wrong}");
+        }
+        world.counts().into_iter().for_each(|(what, count)| *counts.entry(what).or_default() += count);
+    }
+    counts.iter().for_each(|(what, count)| println!("{count:>10} {what}"));
+    println!("{} seeds from {}: {failed} failed", options.seeds, options.from);
+    failed == 0
+}
+
+fn hunt(bug: Bug, from: u64) -> bool {
+    let mut seeds = (from..=u64::MAX).take(HUNT_SEEDS_MAX as usize);
+    let Some((seed, wrong)) = seeds.find_map(|seed| Some((seed, World::new(seed, Some(bug)).run().err()?)))
+    else {
+        println!("{bug:?}: NOT SEEN in {HUNT_SEEDS_MAX} seeds");
+        return false;
+    };
+    let is_the_cause = World::new(seed, None).run().is_ok();
+    println!(
+        "{bug:?}: seed {seed}{}: {wrong:.150}",
+        if is_the_cause { "" } else { " FAILS WITHOUT IT, TOO" }
+    );
+    is_the_cause
+}
+
+fn main() -> ExitCode {
+    let options = Options::parse();
+    let has_passed = match options.planted {
+        true => Bug::ALL.map(|bug| hunt(bug, options.from)).iter().all(|is_seen| *is_seen),
+        false => run_seeds(&options),
+    };
+    if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn some_seeds_pass_and_repeat_themselves() {
+        for seed in 1..=4 {
+            let [first, second] = [(); 2].map(|()| {
+                let mut world = World::new(seed, None);
+                world.run().unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
+                world.steps
+            });
+            assert!(first.len() > 100 && first == second, "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn an_answer_before_its_commit_is_seen() {
+        assert!(hunt(Bug::ReplyBeforeCommit, 1));
+    }
+}
