@@ -380,7 +380,7 @@ impl Failure for Error {
 fn stop_hint(image: &str) -> Option<String> {
     let word = meta::admin::last_word(image.strip_prefix(placement::files::PREFIX)?);
     Some(format!(
-        "`drystone fs stop {word}` has the services close it, and `drystone fs start {word}` ends that"
+        "end its FUSE mounts first. Then `drystone fs stop {word}` has the services close it, and `drystone fs start {word}` ends that"
     ))
 }
 

@@ -77,7 +77,7 @@ pub enum FsCommand {
         new_name: String,
     },
     /// Remove a file system with its snapshots
-    #[command(visible_alias = "remove")]
+    #[command(visible_aliases = ["remove", "destroy"])]
     #[command(
         after_help = "Refused while it is mounted or exported. `drystone trash move fs/home` can be taken back."
     )]

@@ -127,7 +127,9 @@ fn files_are_removed_in_a_full_pool_with_a_snapshot_and_their_space_comes_back()
     let (cluster, user) = (&rig.cluster, User::keyless(&rig, "home"));
     let bytes = pattern(1, 1 << 20);
     user.put("kept", &bytes).unwrap();
-    cluster.ok(&["cluster", "set", "--nearfull", "4", "--backfillfull", "5", "--full", "6"]);
+    for name in ["nearfull", "backfillfull", "full"] {
+        cluster.ok(&["set", name, "6%"]);
+    }
     let count = (0..400).take_while(|number| user.put(&number.to_string(), &bytes).is_ok()).count();
     assert!((10..400).contains(&count), "{count}");
     wait_until("the leader to know", || {
@@ -216,10 +218,10 @@ fn the_leader_gives_each_key_its_rights_and_drops_a_removed_one() {
 fn the_service_address_follows_the_living_and_ends_with_the_last() {
     isolated(|| {
         for line in [
-            "link add a type veth peer name b",
+            "link add name a type veth peer name b",
             "addr add 10.9.0.1/24 dev a",
-            "link set a up",
-            "link set b up",
+            "link set dev a up",
+            "link set dev b up",
         ] {
             run(&format!("ip {line}"));
         }

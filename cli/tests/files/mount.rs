@@ -24,7 +24,6 @@ use std::time::{Duration, UNIX_EPOCH};
 const MIB: usize = 1 << 20;
 const NOBODY: u32 = 65534;
 
-/// The mounts come second, so that they go first.
 fn two_hosts(services: usize) -> (Rig, [Mounted; 2]) {
     let rig = Rig::start(services);
     let mounts = Mounted::two(&rig.cluster);

@@ -11,7 +11,7 @@ use gateway::{Gateway, Setup};
 use placement::files::{Leader, SERVICES, image_name, leader_key};
 use rustix::process::{Pid, Signal, kill_process};
 use std::net::SocketAddr;
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 
 /// A `drystone serve`. Dropping it kills it.
 pub struct Service {
@@ -134,6 +134,12 @@ impl Rig {
 
 impl Drop for Rig {
     fn drop(&mut self) {
+        // Removing the cluster's directory would wait for ever in a mount that is left there.
+        let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+        let dirs = mounts.lines().filter_map(|line| line.split(' ').nth(1));
+        for dir in dirs.filter(|dir| std::path::Path::new(dir).starts_with(self.cluster.dir.path())) {
+            let _ = Command::new("umount").args(["--lazy", "--no-canonicalize", dir]).output();
+        }
         for service in self.services.iter().filter(|_| std::thread::panicking()) {
             eprintln!("{}", admin::system::process::last_lines(&self.cluster.dir.path().join(&service.host)));
         }

@@ -21,7 +21,7 @@ pub struct MountArgs {
     /// Let nobody change it through this mount
     #[arg(long)]
     read_only: bool,
-    /// Let all users of this host in, as far as the files' permissions do
+    /// Let all users of this host in, as far as the files' permissions do. Always so when root mounts
     #[arg(long)]
     allow_other: bool,
     /// Do not go to the background
