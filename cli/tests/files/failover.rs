@@ -118,7 +118,7 @@ fn what_was_answered_is_there_once_after_leaders_die_hang_and_stop() {
 fn used_bytes(cluster: &TestCluster) -> u64 {
     let info: serde_json::Value =
         serde_json::from_str(&cluster.ok(&["--json", "image", "info", "fs/home"])).unwrap();
-    info["used_bytes"].as_u64().unwrap_or_else(|| panic!("{info}"))
+    info["space"]["used_bytes"].as_u64().unwrap_or_else(|| panic!("{info}"))
 }
 
 #[test]

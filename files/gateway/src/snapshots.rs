@@ -65,7 +65,9 @@ fn read(
         let now = station.borrow_mut().now();
         leader.turn(now)?;
         answers.put(leader.answers(Mono(0), Mono(1)).map(|(asker, answer)| (asker.1, answer)).collect());
-        station.borrow_mut().poll(Duration::from_nanos(leader.due().since(now.mono)))?;
+        // What has come while the database waited has woken nobody.
+        let wait = if calls.is_empty() { leader.due().since(now.mono) } else { 0 };
+        station.borrow_mut().poll(Duration::from_nanos(wait))?;
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, OptionalExtension, Params, Row, params};
 use wire::BLOCK_BYTES;
 
-const MAGIC: &[u8; 16] = b"drystone volume\n";
+const MAGIC: &[u8; 16] = b"DRYSTONE VOLUME\n";
 /// The length of the log at which a checkpoint is due.
 const CHECKPOINT_BYTES: usize = 8 << 20;
 /// Pages in memory, in KiB.
