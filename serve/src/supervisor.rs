@@ -10,7 +10,7 @@ use crate::{Settings, failed, locked, metrics};
 use admin::Error;
 use admin::context::Context;
 use admin::system::notify::{self, Notifier};
-use client::{AdminDone, AdminTicket};
+use client::{AdminDone, AdminError, AdminTicket};
 use control::{Http, Wanted};
 use files::Limits;
 use gateway::{Setup, Station};
@@ -26,7 +26,7 @@ use std::time::Duration;
 use wire::access::Keyring;
 use wire::control::{Compare, MetaReply, MetaRequest, Write};
 use wire::subscription::key_and_item;
-use wire::{ImageId, Revision};
+use wire::{ImageId, Revision, Status};
 
 /// The lease of the service's records, and how often it is renewed, in milliseconds.
 const LEASE_MS: u64 = 2_000;
@@ -147,6 +147,11 @@ pub(crate) fn run(setup: Setup, settings: &Settings, context: &dyn Context) -> R
     result.and(supervisor.leave())
 }
 
+fn is_refusal(error: &AdminError) -> bool {
+    error.denial().is_some()
+        || matches!(error, AdminError::Refused { status: Status::OtherGroup | Status::WrongCluster, .. })
+}
+
 impl Supervisor {
     fn ask(&mut self, request: MetaRequest) -> AdminTicket {
         self.station.with(|client, env| client.meta(env, request))
@@ -195,8 +200,9 @@ impl Supervisor {
             }
             AdminDone::Meta { ticket, result } => match (self.renewals.remove(&ticket), result) {
                 (Some(asked), Ok(_)) => self.lease_until = self.lease_until.max(asked.plus_ms(LEASE_MS)),
-                (Some(_), Err(error)) if !self.has_heard && error.denial().is_some() => {
-                    return Err(failed(error));
+                // For good: its key is gone, or the metadata was rebuilt. Only a new start can help.
+                (Some(_), Err(source)) if is_refusal(&source) => {
+                    return Err(Error::Admin { what: "stay in the cluster".to_owned(), source });
                 }
                 (None, Ok(reply @ MetaReply::Range { .. })) => {
                     let mut keys = Keys::default();

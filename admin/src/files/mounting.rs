@@ -40,7 +40,7 @@ impl MountLines {
         let port = service.map_or(NFS_PORT, |(_, nfs)| nfs.port());
         let tcp = if host.starts_with('[') { "tcp6" } else { "tcp" };
         let [four, three] =
-            [format!(",port={port}"), format!(",port={port},mountport={port},mountproto={tcp}")]
+            [format!(",port={port}"), format!(",port={port},proto={tcp},mountport={port},mountproto={tcp}")]
                 .map(|options| if port == NFS_PORT { String::new() } else { options });
         let source = quoted(&format!("{host}:/{name}"));
         Some(Self {
@@ -78,6 +78,9 @@ mod tests {
         );
         let other = lines("[fd00::1]:99", None, "a");
         assert!(other.nfs4.ends_with("retrans=5,port=99 '[fd00::1]:/a' /mnt"), "{other:?}");
-        assert!(other.nfs3.contains("timeo=20,port=99,mountport=99,mountproto=tcp6 '"), "{other:?}");
+        assert!(
+            other.nfs3.contains("timeo=20,port=99,proto=tcp6,mountport=99,mountproto=tcp6 '"),
+            "{other:?}"
+        );
     }
 }

@@ -2,6 +2,7 @@
 
 use super::rig::Rig;
 use crate::common::hosts::{isolated, run};
+use crate::common::restoring::{lose_metadata, revive, wait_for_catalogues};
 use crate::common::{LIMIT, TestCluster, pattern, wait_until};
 use files_protocol::*;
 use gateway::{Gateway, Setup};
@@ -212,6 +213,24 @@ fn the_leader_gives_each_key_its_rights_and_drops_a_removed_one() {
         !matches!(reader.gateway.block_on(Duration::from_secs(1), asked), Ok(Ok(_)))
     });
     writer.remove("file").unwrap();
+}
+
+#[test]
+fn a_service_ends_after_a_rebuild_of_the_metadata_and_the_next_finds_the_files() {
+    let cluster = TestCluster::start(1);
+    cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "4"]);
+    cluster.wait_clean();
+    cluster.ok(&["fs", "create", "home"]);
+    let mut rig = Rig::on(cluster, None, 1);
+    User::keyless(&rig, "home").put("file", &contents(8)).unwrap();
+    wait_for_catalogues(&rig.cluster, "fs/home");
+    rig.cluster.fleet.kill(0).unwrap();
+    lose_metadata(&rig.cluster, 0);
+    revive(&rig.cluster, 0, &["rebuild"]);
+    rig.cluster.fleet.start_all().unwrap();
+    assert!(!rig.ends(0));
+    rig.start_service(0);
+    assert!(User::keyless(&rig, "home").get("file").unwrap() == contents(8));
 }
 
 #[test]

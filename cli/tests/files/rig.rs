@@ -103,10 +103,16 @@ impl Rig {
     /// It must end in order.
     pub fn stop(&mut self, index: usize) {
         self.signal(index, Signal::TERM);
+        assert!(self.ends(index));
+    }
+
+    /// Waits for its end; whether that was without an error.
+    pub fn ends(&mut self, index: usize) -> bool {
         let ended =
             wait_for_end(self.services[index].child.as_mut().unwrap(), Deadline::after(LIMIT)).unwrap();
-        assert!(ended.is_some_and(|status| status.success()), "{ended:?}");
+        let ended = ended.expect("the service to end");
         self.services[index].child = None;
+        ended.success()
     }
 
     /// Waits until a service that runs leads a file system.
