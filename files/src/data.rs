@@ -269,7 +269,14 @@ impl State {
         }
         let (before, range) =
             (file.stamp(), offset.min(file.size)..offset.saturating_add(len).min(file.size));
-        let cut = if range.is_empty() { None } else { self.release(&mut file, range)? };
+        let mut cut = None;
+        if !range.is_empty() {
+            let (old, new);
+            (old, new, cut) = self.release_step(file.id, range)?;
+            // A hole within a block leaves two extents, and each counts that block.
+            self.check_quotas(&file, extents::used(&new).saturating_sub(extents::used(&old)), 0)?;
+            self.replace_in(&mut file, &old, &new)?;
+        }
         self.written(&mut file, is_root(who));
         self.store(&file)?;
         Ok(cut.map_or_else(|| Step::Done(self.reply_after(before, &file)), |_| Step::More))

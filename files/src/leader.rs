@@ -190,7 +190,10 @@ impl Leader {
 
     /// See the module.
     pub fn turn(&mut self, now: Now) -> Stored {
-        let away = now.mono.since(self.tick_at);
+        // Before any lease is renewed, or that one would get the time twice.
+        if now.mono > self.tick_at {
+            self.state.prolong_leases(now.mono.since(self.tick_at));
+        }
         self.state.now = now;
         // Here, and not after the commit, whose answers would wait for it.
         if self.state.db.wants_checkpoint() && self.state.place.snapshot.is_none() {
@@ -205,7 +208,6 @@ impl Leader {
         self.serve_waiting()?;
         if now.mono >= self.tick_at {
             self.tick_at = now.mono.plus_ms(TICK_MS);
-            self.state.prolong_leases(away);
             self.state.expel_silent()?;
             self.state.cool_idle()?;
         }
@@ -391,6 +393,10 @@ impl State {
         match &call.op {
             Op::Create(_) | Op::Link { .. } => {
                 let child = self.find(Inode(stored & !MADE))?.ok_or(Error::Stale)?;
+                if matches!(&call.op, Op::Create(new) if new.open && new.kind == Kind::File) {
+                    // The gateway may have repeated an earlier close.
+                    self.note_open(&call.who, &child)?;
+                }
                 reply.child = Some(self.attr(&child));
                 reply.body =
                     if let Op::Create(_) = call.op { Body::Made(stored & MADE != 0) } else { Body::None };
