@@ -14,6 +14,7 @@ use volume::{Contents, Database};
 use wire::Layer;
 
 const SNAPSHOT: Option<Layer> = Some(Layer(1));
+const CONTENTS: Contents = Contents { name: "file system", kind: 1, format: 1, schema: "" };
 /// More than any seed makes.
 const FILES_MAX: usize = 1000;
 
@@ -141,6 +142,13 @@ pub fn judge(blocks: &Blocks, groups: &[Group]) -> Verdict {
     groups.iter().try_for_each(|group| view.judge(group))
 }
 
+/// The next leader would give out again what is written and not reserved.
+pub fn judge_reservations(blocks: &Blocks) -> Verdict {
+    let end = volume::Space::end(&Database::open(device(&image_of(blocks)), &CONTENTS, true)?)?;
+    ensure!(blocks.data().all(|number| number < end / BLOCK), "data is written where nothing is reserved");
+    Ok(())
+}
+
 /// The written blocks that a check calls unowned.
 pub fn leaked(blocks: &Blocks) -> Verdict<BTreeSet<u64>> {
     let unowned =
@@ -161,8 +169,7 @@ const DAMAGE: [&str; 7] = [
 /// Damages a copy, which the check has to notice. Returns whether there was something to damage.
 pub fn damage(blocks: &Blocks, rng: &mut Stream) -> Verdict<bool> {
     let image = image_of(blocks);
-    let mut db =
-        Database::open(device(&image), &Contents { name: "copy", kind: 1, format: 1, schema: "" }, false)?;
+    let mut db = Database::open(device(&image), &CONTENTS, false)?;
     let sql = DAMAGE.get(rng.below(DAMAGE.len() as u64 + 2) as usize);
     match sql {
         Some(sql) if db.run(sql, [])? == 0 => return Ok(false),

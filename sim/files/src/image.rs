@@ -75,6 +75,8 @@ pub struct Image {
     pub dies_in: Option<u64>,
     /// Deaths are also aimed at checkpoints, and at a holder's first data.
     pub has_ambushes: bool,
+    /// One was, since this was last cleared.
+    pub was_ambushed: bool,
     /// A cut is made after this many parts.
     pub cut_in: Option<u64>,
     pub cut: Option<Blocks>,
@@ -119,6 +121,7 @@ impl Image {
             is_full,
             dies_in,
             has_ambushes,
+            was_ambushed: false,
             cut_in,
             cut,
             mapped,
@@ -217,7 +220,7 @@ impl Image {
             self.count("checkpoints");
         }
         if self.has_ambushes && (begins || is_first_data) && self.rng.below(if begins { 2 } else { 6 }) == 0 {
-            self.dies_in = Some(self.rng.below(6));
+            (self.dies_in, self.was_ambushed) = (Some(self.rng.below(6)), true);
             self.cut_in = self.cut_in.or(begins.then(|| self.rng.below(6)));
         }
     }

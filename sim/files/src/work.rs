@@ -137,9 +137,7 @@ impl Work<'_> {
                 (dir, Op::Rename { name, to, to_name, how })
             }
             9 | 10 => (self.dir(), Op::Link { name: self.name(), file: any }),
-            11 => {
-                (self.one_of([dir, dir, any]), self.rng.coin().then_some(LIST).unwrap_or(Op::Lookup { name }))
-            }
+            11 => (self.one_of([dir, dir, any]), if self.rng.coin() { LIST } else { Op::Lookup { name } }),
             12 => (self.rng.pick(&self.group.gone).copied().unwrap_or(any), Op::GetAttr),
             13 => (any, set(Changes { mode: Some(self.one_of([0o700, 0o750])), ..Changes::default() })),
             14 if self.group.bytes_max.is_none() => {

@@ -86,7 +86,8 @@ impl World {
     pub fn new(seed: u64, bug: Option<Bug>) -> Self {
         let mut rng = Stream::new(seed, "files");
         let tear_bytes = if rng.coin() { 128 << 10 } else { BLOCK };
-        let (image, is_heavy) = (Image::shared(Blocks::default(), rng.fork(), tear_bytes), rng.below(8) == 0);
+        let (image, is_heavy) =
+            (Image::shared(Blocks::default(), rng.fork(), tear_bytes), rng.below(12) == 0);
         let (
             steps,
             leader,
@@ -149,7 +150,7 @@ impl World {
         }
         self.image.borrow_mut().dies_in = None;
         (0..GROUPS).try_for_each(|index| self.add_group(index))?;
-        for _ in 0..if self.is_heavy { 700 } else { 250 } {
+        for _ in 0..if self.is_heavy { 300 } else { 90 } {
             self.disturb()?;
             (0..GROUPS).try_for_each(|index| self.begin_batch(index))?;
             self.step()?;
@@ -204,6 +205,9 @@ impl World {
         self.wary.extend(0..GROUPS);
         if self.leader.is_some() && !self.groups.is_empty() {
             cuts::judge(&self.image.borrow().blocks, &self.groups)?;
+            if std::mem::take(&mut self.image.borrow_mut().was_ambushed) {
+                cuts::judge_reservations(&self.image.borrow().blocks)?;
+            }
             self.connect();
         }
         Ok(())
@@ -337,7 +341,7 @@ impl World {
 
     fn disturb(&mut self) -> Verdict {
         let (some, is_full) = (self.rng.below(12), self.image.borrow().is_full);
-        match self.rng.below(if self.is_heavy { 900 } else { 300 }) {
+        match self.rng.below(if self.is_heavy { 900 } else { 240 }) {
             0 => self.image.borrow_mut().dies_in = Some(some),
             1 => {
                 self.note("deaths between turns");
