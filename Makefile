@@ -180,7 +180,7 @@ guest: everything
 	$(BUILT)/guest shell
 
 ## make nightly [PART=guest]: what takes too long for every change, or depends on the machine; each part at most an hour.
-NIGHTLY := seeds coded planted fuzz faults year chaos failover counts guest attach upgrade install platforms kubernetes
+NIGHTLY := seeds coded planted fuzz faults year chaos failover counts guest attach files upgrade install platforms kubernetes
 .PHONY: nightly $(NIGHTLY:%=nightly-%)
 nightly:
 	$(if $(filter-out $(NIGHTLY),$(PART)),$(error there is no part '$(PART)', only: $(NIGHTLY)))
@@ -193,6 +193,7 @@ nightly-seeds: conformance
 	$(BUILT)/sim --scenario layers --for 600
 	$(BUILT)/sim --scenario full --for 300
 	$(BUILT)/sim --scenario ways-back --seeds 200
+	$(BUILT)/sim-files --from 1 --seeds 5000
 nightly-coded: tools-chaos everything
 	$(BUILT)/sim --coded --for 900
 	$(BUILT)/sim --coded --scenario cluster --focus divergences --for 240
@@ -209,7 +210,10 @@ nightly-planted: everything
 	$(BUILT)/sim --planted
 nightly-fuzz: tools-nightly
 	FUZZ_OPT_LEVEL=3 sim/fuzz/run 300
-nightly-faults: tools-nightly everything
+.PHONY: suites
+suites: tools-nightly
+	command -v pjdfstest && command -v fsx || $(CARGO) install pjdfstest fsx
+nightly-faults: tools-nightly everything suites
 	$(CARGO) test --workspace --all-features --test nightly -- $(SKIP)
 nightly-year: everything
 	$(BUILT)/sim --scenario year --seeds 200
@@ -225,6 +229,8 @@ nightly-attach: everything
 	$(BUILT)/guest run --filter postgres_endures_by_nbd
 	$(BUILT)/guest run --filter postgres_endures_by_ublk
 	$(BUILT)/guest debian
+nightly-files: everything suites
+	$(BUILT)/guest run --filter nfs
 nightly-upgrade: upgrade-test
 nightly-install: install-test
 nightly-platforms: platform-test

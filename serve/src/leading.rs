@@ -27,6 +27,8 @@ const TICK_MS: u64 = 100;
 const PUBLISH_MS: u64 = 5_000;
 /// How long it tries to give the volume back.
 const GIVE_BACK_MS: u64 = 1_000;
+/// How long it goes on without being sure of its hold. After a rebuild of the metadata nobody would tell it that the hold is gone.
+const UNSURE_MS: u64 = 2_000;
 /// The connection of the gateway in this process.
 const NEAR: u64 = u64::MAX;
 
@@ -136,14 +138,15 @@ fn answer(
     // Also while the database waits. Returns whether to go on.
     let pump = {
         let (station, front, board, stop) = (station.clone(), front.clone(), board.clone(), stop.clone());
-        let stop_at = Rc::new(std::cell::Cell::new(None));
+        let (stop_at, began) = (Rc::new(std::cell::Cell::new(None)), station.borrow_mut().mono());
         move || {
             let (mut station, admission) = (station.borrow_mut(), locked(&board).admission.take());
             front.borrow_mut().pump(&mut station, admission);
             while station.next_admin().is_some() {}
             let now = station.mono();
             stop_at.set(stop_at.get().or(stop.asked().then(|| now.plus_ms(GIVE_BACK_MS))));
-            station.client().held_until(image).is_some() && stop_at.get().is_none_or(|at| now < at)
+            let is_held = |until: Mono| now < until.max(began).plus_ms(UNSURE_MS);
+            station.client().held_until(image).is_some_and(is_held) && stop_at.get().is_none_or(|at| now < at)
         }
     };
     let (place, now) = {
@@ -220,5 +223,8 @@ fn answer(
         station.poll(Duration::from_nanos(if is_idle { leader.due().min(tick_at).since(now) } else { 0 }))?;
     }
     tracing::info!("no longer leading {}", plan.admission.image);
-    Ok(leader.commit()?)
+    if pump() {
+        leader.commit()?;
+    }
+    Ok(())
 }

@@ -146,7 +146,7 @@ impl Nfs {
                 Ok(made) => registration = Some(made),
                 Err(why) => tracing::warn!(
                     "cannot listen for the portmapper at {at} ({error}), nor register with the host's rpcbind ({why}): \
-                     NFSv3 clients need the options port={0},mountport={0}",
+                     NFSv3 clients need the options proto=tcp,port={0},mountport={0}",
                     address.port()
                 ),
             },

@@ -5,7 +5,6 @@
 #[allow(dead_code, reason = "the quick tests use the rest")]
 mod mounted;
 #[path = "../files/rig.rs"]
-#[allow(dead_code, reason = "the quick tests use the rest")]
 mod rig;
 
 use admin::deadline::Deadline;

@@ -98,7 +98,8 @@ impl Route {
         (self.unsent, self.in_flight) = Default::default();
         // Only the last of each file counts: a close before it could destroy a file without a name.
         let mut seen = BTreeSet::new();
-        let last = self.recent.drain(..).rev().filter(|(_, call)| seen.insert((call.who.client, call.at.inode)));
+        let last =
+            self.recent.drain(..).rev().filter(|(_, call)| seen.insert((call.who.client, call.at.inode)));
         self.recent = last.collect();
         for (at, call) in &mut self.recent {
             (*at, *last_id) = (now, *last_id + 1);
