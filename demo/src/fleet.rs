@@ -372,6 +372,9 @@ impl Fleet {
 
 /// Kills a process. One that waits for a drive that hangs does not end, and is left behind.
 fn end(child: &mut Child) -> std::io::Result<()> {
+    if child.try_wait()?.is_some() {
+        return Ok(());
+    }
     child.kill()?;
     wait_for_end(child, Deadline::after(KILL_LIMIT))?
         .map(drop)

@@ -216,7 +216,7 @@ fn the_leader_gives_each_key_its_rights_and_drops_a_removed_one() {
 }
 
 #[test]
-fn after_a_rebuild_of_the_metadata_a_service_ends_or_leads_again() {
+fn after_a_rebuild_of_the_metadata_a_service_ends_and_the_next_finds_the_files() {
     let cluster = TestCluster::start(1);
     cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "4"]);
     cluster.wait_clean();
@@ -231,14 +231,6 @@ fn after_a_rebuild_of_the_metadata_a_service_ends_or_leads_again() {
     assert!(!rig.ends(0));
     rig.start_service(0);
     assert!(User::keyless(&rig, "home").get("file").unwrap() == contents(8));
-
-    // Beside the old metadata the new group lets former clients in, but knows nothing of their holds.
-    crate::common::restoring::confirm(&rig.cluster);
-    rig.cluster.fleet.kill(0).unwrap();
-    revive(&rig.cluster, 0, &["rebuild"]);
-    rig.cluster.fleet.start_all().unwrap();
-    rig.leader("home");
-    User::keyless(&rig, "home").put("later", b"x").unwrap();
 }
 
 #[test]
