@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Sourced by opens.sh while the nodes run: closes the cluster while fio, which begins without a key, writes and verifies.
 # shellcheck disable=SC2154 # program, dir and fail are those of opens.sh
-pool=$("$program" --json pool ls | grep -m1 '"name"' | cut -d'"' -f4)
+pool=$("$program" --json pool ls | awk -F'"' '$2 == "name" && !seen++ { print $4 }') || fail "no pools are listed"
 "$program" image create load --pool "$pool" --size 8M >/dev/null
 # fio takes /etc/drystone/client.key once that is there. This namespace gets an /etc of its own.
 mkdir "$dir/etc" "$dir/etc/drystone"
@@ -19,7 +19,7 @@ root() { DRYSTONE_KEY_FILE="$dir/node1/secret" "$program" "$@"; }
 "$program" cluster secure >"$dir/log-secure" 2>&1 || fail "it gets no secret"
 grep fio "$dir/log-secure" >/dev/null || fail "fio is not listed as a client without a key"
 ! root cluster secure --finish >"$dir/log-secure" 2>&1 || fail "it is closed although fio has no key"
-root key create load --image load --output /etc/drystone/client.key >/dev/null 2>&1
+root key create load --image load --output /etc/drystone/client.key >"$dir/log-secure" 2>&1 || fail "no key is made"
 until root cluster secure --finish >"$dir/log-secure" 2>&1; do
     [ $SECONDS -lt "$deadline" ] || fail "it is not closed"
     sleep 0.2
