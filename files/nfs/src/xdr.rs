@@ -8,7 +8,7 @@ use reactor::IoBuf;
 pub struct Reader<'a>(pub &'a [u8]);
 
 impl<'a> Reader<'a> {
-    /// So many bytes, without a length before them.
+    /// This many bytes, without a length before them.
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N], Status> {
         let (bytes, rest) = self.0.split_first_chunk().ok_or(Status::BADXDR)?;
         self.0 = rest;
@@ -43,7 +43,7 @@ impl<'a> Reader<'a> {
         self.bool()?.then(|| read(self)).transpose()
     }
 
-    /// At most so many bytes, with their length before them.
+    /// At most this many bytes, with their length before them.
     pub fn bytes_up_to(&mut self, most: u32) -> Result<&'a [u8], Status> {
         let len = self.up_to(most)? as usize;
         let (padded, rest) = self.0.split_at_checked(len.next_multiple_of(4)).ok_or(Status::BADXDR)?;
