@@ -1,6 +1,6 @@
-//! The records of file systems, and of the services that lead and export them.
+//! The records of file systems and S3 stores, and of the services that lead and export them.
 //!
-//! A file system is one thin image, its *volume*: a database of names at the start, file data after it.
+//! Each is one thin image, its *volume*: a database of names at the start, data after it.
 //!
 //! | key | value | written by |
 //! |---|---|---|
@@ -18,7 +18,7 @@ use std::str::FromStr;
 use thiserror::Error;
 use wire::{ImageId, SessionId};
 
-/// How the name of a file system's image begins. No other image has a `/` in its name.
+/// How the name of a file system's image begins. Only volumes have a `/` in their names.
 pub const PREFIX: &str = "fs/";
 /// The size of that image. Addresses in it are never used twice.
 pub const VOLUME_BYTES: u64 = 1 << 62;
@@ -29,6 +29,65 @@ pub const SINCE_VERSION: (u32, u32) = (0, 5);
 /// Exports of one file system.
 pub const EXPORTS_MAX: usize = 64;
 
+/// The port of the first store.
+pub const STORE_PORT: u16 = 9000;
+/// How long a store keeps the data of a deleted object for downloads in flight, by default.
+pub const KEEP_DELETED_S: u64 = 15 * 60;
+
+/// What a volume holds.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Kind {
+    /// Files and directories.
+    FileSystem,
+    /// S3's buckets, objects and access keys.
+    Store,
+}
+
+impl Kind {
+    /// All of them.
+    pub const ALL: &[Self] = &[Self::FileSystem, Self::Store];
+
+    /// That of the image of this name. `None`: a disk.
+    pub fn of(image_name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|kind| image_name.starts_with(kind.prefix()))
+    }
+
+    /// Prefix, noun, command and first release.
+    const fn facts(self) -> (&'static str, &'static str, &'static str, (u32, u32)) {
+        match self {
+            Self::FileSystem => (PREFIX, "file system", "fs", SINCE_VERSION),
+            Self::Store => ("s3/", "store", "s3", (0, 6)),
+        }
+    }
+
+    /// How the name of its image begins.
+    pub const fn prefix(self) -> &'static str {
+        self.facts().0
+    }
+
+    /// What people call it.
+    pub const fn noun(self) -> &'static str {
+        self.facts().1
+    }
+
+    /// The word after `drystone` in its commands.
+    pub const fn command(self) -> &'static str {
+        self.facts().2
+    }
+
+    /// The first release whose nodes can keep one.
+    pub const fn since_version(self) -> (u32, u32) {
+        self.facts().3
+    }
+
+    /// The image of the one that has this name. A snapshot's name may follow.
+    pub fn image_name(self, name: &str) -> String {
+        format!("{}{name}", self.prefix())
+    }
+}
+
 /// Prefix of [`Service`] keys.
 pub const SERVICES: &str = "/services/";
 /// The address that moves between services, and prefix of the next key.
@@ -38,12 +97,12 @@ pub const ADDRESS_HOLDER: &str = "/service-address/holder";
 
 /// The image of a file system. A snapshot's name may follow.
 pub fn image_name(name: &str) -> String {
-    format!("{PREFIX}{name}")
+    Kind::FileSystem.image_name(name)
 }
 
-/// Whether this is the name of a file system's image.
+/// Whether this is the name of the image of a file system or a store.
 pub fn is_volume(image_name: &str) -> bool {
-    image_name.starts_with(PREFIX)
+    Kind::of(image_name).is_some()
 }
 
 /// Key of a file system's [`Leader`]. It sorts after the keys that clients read to take an image.
@@ -61,7 +120,7 @@ pub fn service_key(session: SessionId) -> String {
     format!("{SERVICES}{session}")
 }
 
-/// What administrators have set for a file system. Clones and copies begin without.
+/// What administrators have set for a file system or a store. Clones and copies begin without.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -69,7 +128,7 @@ pub struct FsOptions {
     /// The most that its files may take.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub quota_bytes: Option<u64>,
-    /// The most files and directories.
+    /// The most files and directories, or objects.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub quota_files: Option<u64>,
     /// Who may mount it by NFS.
@@ -78,6 +137,15 @@ pub struct FsOptions {
     /// No service may open it. Its clients wait.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
+    /// The port at which every service answers for a store. Without one none does.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
+    /// A store's host names. `BUCKET.NAME` means that bucket.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub domains: Vec<String>,
+    /// In place of [`KEEP_DELETED_S`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep_deleted_s: Option<u64>,
 }
 
 impl FsOptions {
@@ -226,9 +294,64 @@ pub struct Service {
     pub address_failure: Option<String>,
 }
 
+/// How a service answers S3: the field `s3` in the record of a [`Service`].
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct S3Service {
+    /// Where clients reach it. `None`: it answers no S3.
+    pub address: Option<IpAddr>,
+    /// They have to use TLS.
+    pub is_tls: bool,
+    /// The stores at whose ports it listens.
+    pub stores: Vec<ImageId>,
+    /// Why it does not listen for these.
+    pub failures: BTreeMap<ImageId, String>,
+}
+
+/// The whole record of a service.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(try_from = "serde_json::Value")]
+#[non_exhaustive]
+pub struct ServiceRecord {
+    /// What every release says.
+    #[serde(flatten)]
+    pub service: Service,
+    /// `None`: its release knows no stores, and leads none.
+    pub s3: Option<S3Service>,
+}
+
+// A flattened struct cannot read numbers that are keys.
+impl TryFrom<serde_json::Value> for ServiceRecord {
+    type Error = serde_json::Error;
+
+    fn try_from(value: serde_json::Value) -> Result<Self, serde_json::Error> {
+        Ok(Self { service: Service::deserialize(&value)?, s3: Deserialize::deserialize(&value["s3"])? })
+    }
+}
+
+impl ServiceRecord {
+    /// That of a service of this release.
+    pub fn new(service: Service, s3: S3Service) -> Self {
+        Self { service, s3: Some(s3) }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_service_is_read_whole_by_both_releases() {
+        let text = r#"{"host":"a","version":"0.5.0","failures":{"7":"why"}}"#;
+        let old: ServiceRecord = serde_json::from_str(text).unwrap();
+        assert_eq!((old.service.failures.len(), &old.s3), (1, &None));
+        let s3 = S3Service { failures: old.service.failures.clone(), ..S3Service::default() };
+        let new = ServiceRecord::new(old.service.clone(), s3);
+        let text = serde_json::to_string(&new).unwrap();
+        assert_eq!(serde_json::from_str::<Service>(&text).unwrap(), old.service);
+        assert_eq!(serde_json::from_str::<ServiceRecord>(&text).unwrap(), new);
+    }
 
     #[test]
     fn the_narrowest_export_counts() {

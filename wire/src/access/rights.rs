@@ -82,7 +82,7 @@ impl Rights {
     /// The patterns of `also_read` that hold in a pool.
     fn also_read_in<'a>(&'a self, pool: &'a str) -> impl Iterator<Item = &'a str> {
         self.also_read.iter().filter_map(move |text| match text.split_once('/') {
-            Some(("fs", _)) if pool != "fs" => Some(text.as_str()),
+            Some((kind @ ("fs" | "s3"), _)) if pool != kind => Some(text.as_str()),
             Some((own, pattern)) => (own == pool).then_some(pattern),
             None => Some(text.as_str()),
         })
@@ -90,10 +90,9 @@ impl Rights {
 
     /// What it may do with the image of this name in this pool.
     pub fn to_image(&self, pool: &str, image: &str) -> Right {
-        // No pattern of disks fits a file system by chance.
-        let fit = |pattern: &str| {
-            fits(pattern, image) && (pattern == "*" || pattern.starts_with("fs/") == image.starts_with("fs/"))
-        };
+        // No pattern of disks fits a file system or a store by chance.
+        let kind = |name: &str| ["fs/", "s3/"].into_iter().find(|prefix| name.starts_with(prefix));
+        let fit = |pattern: &str| fits(pattern, image) && (pattern == "*" || kind(pattern) == kind(image));
         let is_own =
             self.has_pool(pool) && (self.images.is_empty() || self.images.iter().any(|pattern| fit(pattern)));
         match self.role {
@@ -148,6 +147,9 @@ mod tests {
         }
         let files = Rights { images: list("f* fs/home"), also_read: list("fs/b*"), ..Rights::default() };
         let found = ["fs/home", "fs/base", "fs/other"].map(|image| files.to_image("ssd", image));
+        assert_eq!(found, [Right::Write, Right::Read, Right::None]);
+        let stores = Rights { images: list("s* s3/main"), also_read: list("s3/b*"), ..Rights::default() };
+        let found = ["s3/main", "s3/base", "s3/other"].map(|image| stores.to_image("ssd", image));
         assert_eq!(found, [Right::Write, Right::Read, Right::None]);
         assert!(rights.sees_pool("hdd") && !rights.sees_pool("cold") && !rights.sees_all_of("ssd"));
         assert_eq!(Rights { read_only: true, ..rights }.to_image("ssd", "vm1"), Right::Read);

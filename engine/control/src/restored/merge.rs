@@ -47,9 +47,9 @@ pub(super) fn spare_names(number: u64) -> impl Iterator<Item = String> {
     })
 }
 
-/// Takes this name, or a spare one. A file system stays one.
+/// Takes this name, or a spare one. A file system or a store stays one.
 fn claim(taken: &mut BTreeSet<String>, name: &mut String, number: u64) {
-    let prefix = if files::is_volume(name) { files::PREFIX } else { "" };
+    let prefix = files::Kind::of(name).map_or("", files::Kind::prefix);
     let spares = spare_names(number).map(|spare| format!("{prefix}{spare}"));
     let free = std::iter::once(name.clone()).chain(spares).find(|name| !taken.contains(name));
     *name = free.unwrap_or_default();

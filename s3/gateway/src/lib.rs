@@ -1,0 +1,1 @@
+//! `s3_gateway`: stores, for a thread that answers S3.

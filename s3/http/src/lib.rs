@@ -1,0 +1,1 @@
+//! `s3_http`: S3's requests and answers.

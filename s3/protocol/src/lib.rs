@@ -1,0 +1,1 @@
+//! `s3_protocol`: what can be asked of a store.

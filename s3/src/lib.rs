@@ -1,0 +1,1 @@
+//! `s3`: the leader of a store.
