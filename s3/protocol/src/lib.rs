@@ -1,1 +1,107 @@
-//! `s3_protocol`: what can be asked of a store.
+//! `s3_protocol`: what can be asked of a store, and what it answers.
+//!
+//! A gateway turns S3's requests into [`Op`]s, and carries each to the store's leader as a [`Call`]. The leader knows nothing of
+//! signatures and policies: it keeps rows, and checks conditions, locks and quotas in the transaction that writes.
+//!
+//! Messages are encoded by position, and so are the records that the leader stores: new variants go to the end of their enum. Any
+//! other change raises [`VERSION`], and for a stored record the store's format. Times are milliseconds since 1970.
+
+mod bucket;
+mod error;
+mod object;
+mod op;
+mod reply;
+
+pub use bucket::{AccessKey, Bucket, BucketId, DefaultRetention, Quota, Rule, Setting, Usage, Versioning};
+pub use error::Error;
+pub use object::{
+    Algorithm, Change, Checksum, Condition, Content, Details, Entry, Etag, Expiry, LockMode, Match, Object,
+    Part, Retention, Tag, Upload, UploadId, VersionId,
+};
+pub use op::{Begin, Data, Extent, Listed, Listing, Name, Op, PartsFrom, Reservation};
+pub use reply::{Begun, Deleted, Mark, Page, Reply, Stored};
+
+use serde::{Deserialize, Serialize};
+use wire::ImageId;
+
+/// Of the messages between gateways and leaders. A file system's leader does not know it.
+pub const VERSION: u8 = 129;
+/// Longest key of an object.
+pub const KEY_BYTES_MAX: usize = 1024;
+/// Largest part, and largest object that is put at once.
+pub const PART_BYTES_MAX: u64 = 5 << 30;
+/// Smallest part but the last.
+pub const PART_BYTES_MIN: u64 = 5 << 20;
+/// Highest number of a part.
+pub const PARTS_MAX: u32 = 10_000;
+/// Largest object.
+pub const OBJECT_BYTES_MAX: u64 = 5 << 40;
+/// Most entries, parts, buckets or access keys in one answer.
+pub const PAGE_MAX: u32 = 1000;
+/// Buckets of one store.
+pub const BUCKETS_MAX: usize = 10_000;
+/// Access keys of one store.
+pub const ACCESS_KEYS_MAX: u64 = 100_000;
+/// Longest name of a user or a document, and longest id or secret of an access key.
+pub const NAME_BYTES_MAX: usize = 128;
+/// Documents of one bucket.
+pub const DOCUMENTS_MAX: u64 = 16;
+/// Longest document.
+pub const DOCUMENT_BYTES_MAX: usize = 256 << 10;
+/// Lifecycle rules of one bucket.
+pub const RULES_MAX: usize = 1000;
+/// The most that the headers and tags of an object may take.
+pub const DETAILS_BYTES_MAX: usize = 32 << 10;
+/// How long the reservations of a silent gateway last.
+pub const LEASE_MS: u64 = 10 * 60 * 1000;
+/// A day.
+pub const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+/// The document that holds a bucket's policy, as JSON.
+pub const POLICY: &str = "policy";
+
+/// Makes one of this crate's records. The fields that are not named get their default.
+#[macro_export]
+macro_rules! make {
+    ($record:ty { $($field:ident $(: $value:expr)?),* $(,)? }) => {{
+        let mut made = <$record>::default();
+        $(made.$field = $crate::make!(@ $field $($value)?);)*
+        made
+    }};
+    (@ $field:ident) => { $field };
+    (@ $field:ident $value:expr) => { $value };
+}
+
+/// The name of a change. One that comes again under the same name is answered, and not made again.
+pub type Once = [u8; 16];
+
+/// A request on its way to the leader.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Call {
+    /// The store's volume.
+    pub store: ImageId,
+    /// See there.
+    pub once: Once,
+    /// What.
+    pub op: Op,
+}
+
+impl Call {
+    /// One with these fields.
+    pub fn new(store: ImageId, once: Once, op: Op) -> Self {
+        Self { store, once, op }
+    }
+}
+
+/// What comes back.
+pub type Answer = Result<Reply, Error>;
+
+/// Whether S3 allows this name for a bucket.
+pub fn is_bucket_name(name: &str) -> bool {
+    let is_label = |label: &str| {
+        let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+        !label.is_empty() && label.bytes().all(is_allowed) && !label.starts_with('-') && !label.ends_with('-')
+    };
+    let is_address = name.parse::<std::net::Ipv4Addr>().is_ok();
+    (3..=63).contains(&name.len()) && name.split('.').all(is_label) && !is_address
+}
