@@ -2,12 +2,18 @@
 
 use crate::CONTENTS;
 use crate::extents::blocks;
-use volume::{Database, Device, Range, Space};
+use volume::{Contents, Database, Device, Range, Space};
 
 /// Problems that are named of each kind.
 const NAMED_MAX: u64 = 10;
 
-/// What must not be. Each query gives the words for one case.
+const FILE_SYSTEM: Soundness = Soundness::new(
+    &CONTENTS,
+    &RULES,
+    "SELECT sum(kind != 2), sum(kind = 2), sum(used) FROM inodes",
+    "SELECT address, address + room, 0 FROM extents",
+);
+
 const RULES: [&str; 14] = [
     "SELECT 'the root is missing' WHERE NOT EXISTS (SELECT 1 FROM inodes WHERE id = 1 AND kind = 2)",
     "SELECT format('an entry of directory %d names file %d, which is missing', dir, inode) FROM entries
@@ -68,41 +74,66 @@ pub struct Findings {
 
 /// Checks the database of a snapshot. `leaked` and `generation` are the caller's to fill in.
 pub fn check(device: Box<dyn Device>) -> Result<Findings, volume::Error> {
-    let mut found = Findings::default();
-    match Database::open(device, &CONTENTS, true).and_then(|db| look(&db, &mut found)) {
-        Err(error @ (volume::Error::Device(volume::Fault::Lost) | volume::Error::Format(_))) => {
-            return Err(error);
-        }
-        Err(error) => found.problems.push(error.to_string()),
-        Ok(()) => {}
-    }
-    if !found.problems.is_empty() {
-        found.unowned.clear();
-    }
-    Ok(found)
+    FILE_SYSTEM.check(device)
 }
 
-fn look(db: &Database, found: &mut Findings) -> Result<(), volume::Error> {
+/// How one kind of volume is checked.
+#[derive(Clone, Copy, Debug)]
+pub struct Soundness {
+    contents: &'static Contents,
+    rules: &'static [&'static str],
+    counts: &'static str,
+    data: &'static str,
+}
+
+impl Soundness {
+    /// `rules` say what must not be: each query gives the words for one case. `counts` gives the first three numbers of the
+    /// findings, and `data` the start, the end and a 0 for each range of addresses that the contents own.
+    pub const fn new(
+        contents: &'static Contents,
+        rules: &'static [&'static str],
+        counts: &'static str,
+        data: &'static str,
+    ) -> Self {
+        Self { contents, rules, counts, data }
+    }
+
+    /// As [`check`].
+    pub fn check(&self, device: Box<dyn Device>) -> Result<Findings, volume::Error> {
+        let mut found = Findings::default();
+        match Database::open(device, self.contents, true).and_then(|db| look(self, &db, &mut found)) {
+            Err(error @ (volume::Error::Device(volume::Fault::Lost) | volume::Error::Format(_))) => {
+                return Err(error);
+            }
+            Err(error) => found.problems.push(error.to_string()),
+            Ok(()) => {}
+        }
+        if !found.problems.is_empty() {
+            found.unowned.clear();
+        }
+        Ok(found)
+    }
+}
+
+fn look(kind: &Soundness, db: &Database, found: &mut Findings) -> Result<(), volume::Error> {
     let words = |sql: &str| db.all(sql, [], |row| row.get::<_, String>(0));
     let damage =
         words(&format!("PRAGMA integrity_check({NAMED_MAX})"))?.into_iter().filter(|said| said != "ok");
     found.problems.extend(damage.map(|said| format!("its database is damaged: {said}")));
-    for rule in RULES {
+    for rule in kind.rules {
         found.problems.extend(words(&format!("{rule} LIMIT {NAMED_MAX}"))?);
     }
-    let sql = "SELECT sum(kind != 2), sum(kind = 2), sum(used) FROM inodes";
     (found.files, found.directories, found.used_bytes) =
-        db.one(sql, [], |row| row.try_into())?.unwrap_or_default();
+        db.one(kind.counts, [], |row| row.try_into())?.unwrap_or_default();
 
     let (mut at, end, mut shared) = (placement::files::DATA_AT, Space::end(db)?, 0);
     let mut unowned = |from: u64, to: u64| {
         found.unowned.extend(Some(blocks(from..from).end..blocks(to..to).start).filter(|it| !it.is_empty()))
     };
     // Garbage may be listed twice after a check has freed it.
-    let sql = "SELECT address, address + room, 0 FROM extents UNION ALL SELECT address, address + len, 0 FROM reserved
-        UNION ALL SELECT address, address + len, 1 FROM garbage ORDER BY 1";
+    let rest = "SELECT address, address + len, 0 FROM reserved UNION ALL SELECT address, address + len, 1 FROM garbage";
     let mut live_end = at;
-    db.each(sql, [], |row| {
+    db.each(&format!("{} UNION ALL {rest} ORDER BY 1", kind.data), [], |row| {
         let (start, stop, is_garbage): (u64, u64, bool) = row.try_into()?;
         shared += u64::from(start < if is_garbage { live_end } else { at } || stop > end);
         unowned(at, start);

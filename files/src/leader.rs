@@ -108,19 +108,9 @@ impl Leader {
         state.db.begin()?;
         state.space = volume::Space::take_over(&state.db)?;
         state.load_members()?;
-        // A clone, a copy or a rollback has no use for the clients and replies that it finds.
-        let life = [
-            ("cluster", state.place.cluster >> 1),
-            ("image", state.place.image.0),
-            ("generation", state.place.generation),
-        ];
-        for (name, value) in life {
-            if state.db.setting(name)? != Some(value) {
-                state.db.set(name, value)?;
-                state.db.run("DELETE FROM replies", [])?;
-                while let Some(client) = state.members.keys().next().copied() {
-                    state.expel(client)?;
-                }
+        if crate::begin_life(&state.db, &state.place)? {
+            while let Some(client) = state.members.keys().next().copied() {
+                state.expel(client)?;
             }
         }
         let now = state.time().0;
@@ -133,8 +123,6 @@ impl Leader {
             state.db.run(sql, [now])?;
         }
         state.db.run("DELETE FROM hot", [])?;
-        // So that this commit differs from any torn one whose remains lie after it in the log.
-        state.db.set("hold", state.place.hold.0)?;
         if !state.bug(Bug::ForgetReplies) {
             self.replies = Replies::load(&state.db)?;
         }

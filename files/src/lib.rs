@@ -16,10 +16,10 @@ mod planted;
 mod quota;
 mod state;
 
-pub use check::{Findings, check};
+pub use check::{Findings, Soundness, check};
 pub use leader::{Asker, Leader, Request};
 pub use planted::Bug;
-pub use state::{Limits, Now, Place};
+pub use state::{Limits, Now, Place, begin_life};
 
 /// Format 1. All times are nanoseconds since 1970.
 const CONTENTS: volume::Contents = volume::Contents {

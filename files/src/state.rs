@@ -31,6 +31,23 @@ pub struct Place {
     pub bug: Option<Bug>,
 }
 
+/// Notes who has a volume now. A clone, a copy or a rollback has no use for the replies that it finds, nor for whoever had
+/// anything open: returns whether this is one.
+pub fn begin_life(db: &Database, place: &Place) -> Result<bool, volume::Error> {
+    let mut is_new = false;
+    for (name, value) in
+        [("cluster", place.cluster >> 1), ("image", place.image.0), ("generation", place.generation)]
+    {
+        if db.setting(name)? != Some(value) {
+            db.set(name, value)?;
+            db.run("DELETE FROM replies", [])?;
+            is_new = true;
+        }
+    }
+    // So that this commit differs from any torn one whose remains lie after it in the log.
+    db.set("hold", place.hold.0).map(|()| is_new)
+}
+
 /// Both clocks.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Now {

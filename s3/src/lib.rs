@@ -1,1 +1,59 @@
-//! `s3`: the leader of a store.
+//! `s3`: the leader of a store, as a state machine on a [`volume`]. It names no clock, thread or socket, and sees no data.
+//!
+//! Start reading at `leader`, which takes calls in turns. `buckets`, `objects`, `uploads`, `listing` and `reserved` do them, on the
+//! tables of `rows`. `chores` is lifecycle and all other work in steps. `check` reads a snapshot.
+
+mod buckets;
+mod check;
+mod chores;
+mod leader;
+mod listing;
+mod objects;
+mod planted;
+mod reserved;
+mod rows;
+mod state;
+mod uploads;
+
+pub use check::check;
+pub use leader::{Counts, Leader};
+pub use planted::Bug;
+pub use state::{KEEP_DELETED_MS_MAX, Terms};
+
+/// Format 1. Times are milliseconds since 1970, and blobs are records of `s3_protocol`.
+const CONTENTS: volume::Contents = volume::Contents {
+    name: "store",
+    kind: 2,
+    format: 1,
+    schema: "
+    CREATE TABLE access_keys (id TEXT PRIMARY KEY, secret TEXT, user TEXT, may_create INT, created INT) WITHOUT ROWID;
+    CREATE TABLE buckets (id INTEGER PRIMARY KEY, objects INT, bytes INT, uploads INT, upload_bytes INT, record BLOB);
+    CREATE TABLE documents (bucket INT NOT NULL, name TEXT NOT NULL, text TEXT NOT NULL, UNIQUE (bucket, name));
+    CREATE TABLE rules (bucket INTEGER PRIMARY KEY, rules BLOB);
+    -- Where lifecycle goes on in a bucket, and when. `olds` counts the old versions of `key` that it has passed.
+    CREATE TABLE walks (bucket INTEGER PRIMARY KEY, due INT, key BLOB, rank INT, olds INT);
+    CREATE INDEX walks_by_time ON walks (due);
+
+    -- `objects` has the current versions that are no delete markers, so that its listing costs the same whatever was deleted.
+    -- `history` has all others. `rank` is the negative of a version's number; `since` is when it was replaced. A marker has no `facts`.
+    CREATE TABLE objects (bucket INT, key BLOB, rank INT, is_null INT, size INT, modified INT, since INT, address INT, upload INT,
+        facts BLOB, details BLOB, PRIMARY KEY (bucket, key)) WITHOUT ROWID;
+    CREATE TABLE history (bucket INT, key BLOB, rank INT, is_null INT, size INT, modified INT, since INT, address INT, upload INT,
+        facts BLOB, details BLOB, PRIMARY KEY (bucket, key, rank)) WITHOUT ROWID;
+    CREATE INDEX null_versions ON history (bucket, key) WHERE is_null;
+    -- Here `rank` is the upload's number, `since` the time of its last part, and `address` the time of the next look at its age.
+    CREATE TABLE uploads (bucket INT, key BLOB, rank INT, is_null INT, size INT, modified INT, since INT, address INT, upload INT,
+        facts BLOB, details BLOB, PRIMARY KEY (bucket, key, rank)) WITHOUT ROWID;
+    CREATE INDEX uploads_by_time ON uploads (address);
+    -- Parts get their `offset` when their upload is complete.
+    CREATE TABLE parts (upload INT, number INT, offset INT, size INT, address INT, modified INT, facts BLOB,
+        PRIMARY KEY (upload, number)) WITHOUT ROWID;
+    CREATE INDEX parts_by_offset ON parts (upload, offset) WHERE offset IS NOT NULL;
+    CREATE TABLE completed (upload INTEGER PRIMARY KEY, bucket INT, at INT, record BLOB);
+    CREATE INDEX completed_by_time ON completed (at);
+
+    -- Work that is done in steps: the parts of what was deleted, and the rows of removed buckets.
+    CREATE TABLE doomed (id INTEGER PRIMARY KEY, upload INT, at INT);
+    CREATE TABLE removed (bucket INTEGER PRIMARY KEY);
+    ",
+};

@@ -1,33 +1,23 @@
 //! The thread that is the gateway for NFS.
 
+use crate::leading::Near;
 use crate::nfs::{Counts, Nfs};
 use crate::{failed, locked};
 use admin::Error;
 use admin::context::Stop;
-use gateway::{Answers, Calls, Gateway, Mailbox, Setup};
+use gateway::{FileSystems, Gateway, Setup};
 use reactor::Event;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use wire::ImageId;
 
 /// The loop's longest sleep.
 const TURN: Duration = Duration::from_millis(200);
 
-/// How leaders of this process reach it.
-#[derive(Clone)]
-pub(crate) struct Near {
-    /// A file system has a leader here, or no longer has.
-    pub leaders: Mailbox<(ImageId, Option<Calls>)>,
-    pub answers: Answers,
-    /// The gateway's session.
-    pub via: u64,
-}
-
 /// See the module.
 pub(crate) struct Exporting {
-    pub near: Near,
+    pub near: Near<FileSystems>,
     pub address: SocketAddr,
     pub counts: Arc<Mutex<Counts>>,
     stop: Stop,
@@ -41,11 +31,7 @@ impl Exporting {
         let thread = admin::system::process::thread("nfs", move || {
             let gateway = Gateway::start(&setup).map_err(failed)?;
             let nfs = Nfs::listen(&gateway, at, portmap)?;
-            let near = Near {
-                leaders: Mailbox::new(gateway.poster()),
-                answers: gateway.answers(),
-                via: gateway.session().0,
-            };
+            let near = Near::new(gateway.poster(), gateway.answers(), gateway.session());
             let _ = tell.send((near.clone(), nfs.address()));
             while !stops.asked() {
                 near.leaders.take().into_iter().for_each(|(image, calls)| gateway.set_local(image, calls));

@@ -1,8 +1,9 @@
 //! A leader's connections: who is let in, what each may ask, and the way back for answers.
 
-use files::{Asker, Request};
-use files_protocol::{Answer, Call, ClientId, Error, Op, VERSION, decode, encode};
-use gateway::{IN_FLIGHT_MAX, Station};
+use crate::lead::{CallOf, Lead, Origin};
+use files::Asker;
+use files_protocol::{decode, encode};
+use gateway::{AnswerOf, IN_FLIGHT_MAX, Protocol, Station};
 use reactor::session::{Accepted, Gate, Heard, Identity};
 use reactor::{ConnId, Env, Event, Frame, frames};
 use std::collections::BTreeMap;
@@ -11,10 +12,10 @@ use wire::access::{Caller, Keyring, Right};
 use wire::control::Role;
 use wire::{FrameKind, Header, ImageId};
 
-/// Gateways of one file system.
+/// Gateways of one volume.
 const CONNECTIONS_MAX: usize = 4096;
-/// Marks the clients of keys that only read, so that those cannot pose as anybody else.
-const READER: u64 = 1 << 63;
+/// The bit of a call's version that tells the kinds of volumes apart.
+const KIND: u8 = 128;
 
 /// What decides who is let in.
 #[derive(Clone, PartialEq, Default)]
@@ -31,31 +32,22 @@ struct Peer {
 }
 
 /// What the leader has to hear of.
-pub(crate) enum News {
-    Request(Box<Request>),
+pub(crate) enum News<C> {
+    Call(Origin, C),
     /// A connection has ended.
     Gone(u64),
 }
 
-pub(crate) struct Front {
+pub(crate) struct Front<L: Lead> {
     image: ImageId,
     me: Identity<'static>,
     gate: Gate,
     admission: Admission,
     peers: BTreeMap<ConnId, Peer>,
-    pub news: Vec<News>,
+    pub news: Vec<News<CallOf<L>>>,
 }
 
-/// Keeps the clients of readers and of writers apart.
-pub(crate) fn mark_clients(call: &mut Call, is_reader: bool) {
-    let mark = |client: &mut ClientId| client.0 = client.0 & !READER | if is_reader { READER } else { 0 };
-    call.who.client.iter_mut().for_each(mark);
-    if let Op::Adopt { owner, .. } = &mut call.op {
-        mark(owner);
-    }
-}
-
-impl Front {
+impl<L: Lead> Front<L> {
     pub(crate) fn new(image: ImageId, station: &Station, admission: Admission) -> Self {
         let plain = Identity::new(station.client().cluster(), Role::Client, station.client().session());
         let (me, gate) = (Identity { encrypts: true, ..plain }, Gate::new(admission.keyring.clone()));
@@ -153,21 +145,31 @@ impl Front {
             Caller::Keyless | Caller::Node => Right::Write,
         };
         let (asker, via) = (Asker(conn.0, frame.header.request), peer.accepted.session().0);
-        let refusal = match decode::<(u8, Call)>(bytes) {
-            // This port has had another file system.
-            Some((VERSION, call)) if call.at.image != self.image => return self.close(env, conn, false),
-            _ if right < Right::Read => Error::Denied,
-            Some((VERSION, call)) if right < Right::Write && call.op.changes() => Error::ReadOnly,
-            Some((VERSION, mut call)) => {
-                mark_clients(&mut call, right < Right::Write);
-                return self.news.push(News::Request(Box::new(Request { asker, via, call })));
+        let call = decode::<(u8, CallOf<L>)>(bytes).filter(|(version, _)| *version == L::Protocol::VERSION);
+        let refusal = match call.map(|(_, call)| (L::needs(&call), call)) {
+            // This port has had another volume.
+            Some(((image, _), _)) if image != self.image => return self.close(env, conn, false),
+            None if bytes.first().is_some_and(|version| version & KIND != L::Protocol::VERSION & KIND) => {
+                return self.close(env, conn, false);
             }
-            _ => Error::Unsupported,
+            _ if right < Right::Read => L::Protocol::DENIED,
+            Some(((_, true), _)) if right < Right::Write => L::Protocol::READ_ONLY,
+            Some((_, call)) => {
+                return self
+                    .news
+                    .push(News::Call(Origin { asker, via, is_reader: right < Right::Write }, call));
+            }
+            None => L::Protocol::UNSUPPORTED,
         };
         self.answer(env, asker, &Err(refusal));
     }
 
-    pub(crate) fn answer(&mut self, env: &mut dyn Env, Asker(conn, id): Asker, answer: &Answer) {
+    pub(crate) fn answer(
+        &mut self,
+        env: &mut dyn Env,
+        Asker(conn, id): Asker,
+        answer: &AnswerOf<L::Protocol>,
+    ) {
         let conn = ConnId(conn);
         let Some(peer) = self.peers.get_mut(&conn) else { return };
         peer.unanswered = peer.unanswered.saturating_sub(1);

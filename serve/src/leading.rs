@@ -1,25 +1,27 @@
-//! The thread that leads one file system: it holds the volume, publishes its address, and takes turns.
+//! The thread that leads one file system or store: it holds the volume, publishes its address, and takes turns.
 
-use crate::exporting::Near;
-use crate::front::{Admission, Front, News, mark_clients};
+use crate::front::{Admission, Front, News};
+use crate::lead::{Figures, Lead, Origin};
 use crate::locked;
 use admin::context::Stop;
 use client::{AdminError, ImageHandle, OpenMode};
-use files::{Asker, Leader, Limits, Place, Request};
-use files_protocol::Space;
-use gateway::{Calls, Error, ImageDevice, Setup, Station};
+use files::{Asker, Now, Place};
+use files_protocol::Time;
+use gateway::{AnswerOf, Error, ImageDevice, Mailbox, Protocol, Setup, Station};
 use placement::{files::leader_key, key};
+use reactor::backend::Poster;
 use reactor::{Framing, Mono, NetError, Token};
+use s3::Terms;
 use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use wire::ImageId;
 use wire::control::{Compare, MetaRequest, Write};
+use wire::{ImageId, SessionId};
 
-/// File systems that one service leads.
+/// Volumes that one service leads.
 pub(crate) const LEADS_MAX: usize = 64;
 /// The loop's longest sleep, in milliseconds.
 const TICK_MS: u64 = 100;
@@ -29,29 +31,44 @@ const PUBLISH_MS: u64 = 5_000;
 const GIVE_BACK_MS: u64 = 1_000;
 /// How long it goes on without being sure of its hold. After a rebuild of the metadata nobody would tell it that the hold is gone.
 const UNSURE_MS: u64 = 2_000;
-/// The connection of the gateway in this process.
-const NEAR: u64 = u64::MAX;
+/// The connection of the first gateway in this process.
+const NEAR: u64 = u64::MAX - (1 << 16);
 
 /// What the supervisor and the thread tell each other.
 #[derive(Default)]
 pub(crate) struct Board {
     /// The thread takes it.
     pub admission: Option<Admission>,
-    pub limits: Limits,
+    pub terms: Terms,
+    /// A moment, and the cluster's date then in milliseconds. Stores go by it, and not by this host's clock.
+    pub date: Option<(Mono, u64)>,
     /// The metadata has no record of a leader.
     pub is_unpublished: bool,
     /// From the moment when it answers.
     pub figures: Option<Figures>,
 }
 
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Figures {
-    pub space: Space,
-    pub requests: u64,
-    pub commits: u64,
-    pub backlog: usize,
-    pub clients: usize,
-    pub locks: u64,
+/// How leaders reach a gateway in their own process.
+pub(crate) struct Near<P: Protocol> {
+    /// A volume has a leader here, or no longer has.
+    pub leaders: Mailbox<(ImageId, Option<Calls<P>>)>,
+    pub answers: Mailbox<(u64, AnswerOf<P>)>,
+    /// The gateway's session.
+    via: u64,
+}
+
+type Calls<P> = Mailbox<(u64, <P as Protocol>::Call)>;
+
+impl<P: Protocol> Near<P> {
+    pub(crate) fn new(poster: Poster, answers: Mailbox<(u64, AnswerOf<P>)>, session: SessionId) -> Self {
+        Self { leaders: Mailbox::new(poster), answers, via: session.0 }
+    }
+}
+
+impl<P: Protocol> Clone for Near<P> {
+    fn clone(&self) -> Self {
+        Self { leaders: self.leaders.clone(), answers: self.answers.clone(), via: self.via }
+    }
 }
 
 /// What a thread needs to begin.
@@ -62,7 +79,6 @@ pub(crate) struct Plan {
     pub host: String,
     /// The first port to try, and the address that others are told.
     pub listen: (SocketAddr, std::net::IpAddr),
-    pub near: Option<Near>,
 }
 
 /// See the module.
@@ -75,24 +91,35 @@ pub(crate) struct Leading {
 }
 
 impl Leading {
-    pub(crate) fn start(plan: Plan, limits: Limits) -> Result<Self, admin::Error> {
-        let (board, stop) = (Arc::new(Mutex::new(Board { limits, ..Board::default() })), Stop::never());
+    pub(crate) fn start<L: Lead>(
+        plan: Plan,
+        board: Board,
+        nears: Vec<Near<L::Protocol>>,
+    ) -> Result<Self, admin::Error> {
+        let (board, stop) = (Arc::new(Mutex::new(board)), Stop::never());
         let (admission, shared, stops) = (plan.admission.clone(), board.clone(), stop.clone());
-        let thread = admin::system::process::thread("leader", move || match lead(&plan, &shared, &stops) {
-            Ok(()) | Err(Error::Cancelled | Error::Open(AdminError::Held { .. })) => Ok(()),
-            Err(Error::Volume(volume::Error::Device(volume::Fault::Lost))) => Ok(()),
-            Err(error) => Err(error.to_string()),
+        let thread = admin::system::process::thread("leader", move || {
+            match lead::<L>(&plan, &nears, &shared, &stops) {
+                Ok(()) | Err(Error::Cancelled | Error::Open(AdminError::Held { .. })) => Ok(()),
+                Err(Error::Volume(volume::Error::Device(volume::Fault::Lost))) => Ok(()),
+                Err(error) => Err(error.to_string()),
+            }
         })?;
         Ok(Self { board, admission, stop, thread })
     }
 }
 
-fn lead(plan: &Plan, board: &Arc<Mutex<Board>>, stop: &Stop) -> Result<(), Error> {
+fn lead<L: Lead>(
+    plan: &Plan,
+    nears: &[Near<L::Protocol>],
+    board: &Arc<Mutex<Board>>,
+    stop: &Stop,
+) -> Result<(), Error> {
     let station = Rc::new(RefCell::new(Station::start(&plan.setup)?));
     let image = station.borrow_mut().open(&plan.admission.image, OpenMode::Exclusive, &|| !stop.asked())?;
     let is_meant = station.borrow().client().info(image).is_some_and(|info| info.id == plan.image);
-    let result = if is_meant { answer(plan, &station, image, board, stop) } else { Ok(()) };
-    plan.near.iter().for_each(|near| near.leaders.put(vec![(plan.image, None)]));
+    let result = if is_meant { answer::<L>(plan, nears, &station, image, board, stop) } else { Ok(()) };
+    nears.iter().for_each(|near| near.leaders.put(vec![(plan.image, None)]));
 
     let mut station = station.borrow_mut();
     write_record(&mut station, plan.image, None);
@@ -126,15 +153,24 @@ fn listen(station: &mut Station, first: SocketAddr) -> Result<u16, Error> {
     Ok(bound.map_err(failed)?.port())
 }
 
-fn answer(
+fn clocks(station: &mut Station, board: &Mutex<Board>) -> Now {
+    let now = station.now();
+    let wall = locked(board)
+        .date
+        .map(|(at, ms)| Time(ms.saturating_mul(1_000_000).saturating_add(now.mono.since(at)) as i64));
+    Now { wall: wall.unwrap_or(now.wall), ..now }
+}
+
+fn answer<L: Lead>(
     plan: &Plan,
+    nears: &[Near<L::Protocol>],
     station: &Rc<RefCell<Station>>,
     image: ImageHandle,
     board: &Arc<Mutex<Board>>,
     stop: &Stop,
 ) -> Result<(), Error> {
     let address = SocketAddr::new(plan.listen.1, listen(&mut station.borrow_mut(), plan.listen.0)?);
-    let front = Rc::new(RefCell::new(Front::new(plan.image, &station.borrow(), plan.admission.clone())));
+    let front = Rc::new(RefCell::new(Front::<L>::new(plan.image, &station.borrow(), plan.admission.clone())));
     // Also while the database waits. Returns whether to go on.
     let pump = {
         let (station, front, board, stop) = (station.clone(), front.clone(), board.clone(), stop.clone());
@@ -164,50 +200,50 @@ fn answer(
                 seed,
                 ..Place::default()
             },
-            station.now(),
+            clocks(&mut station, board),
         )
     };
-    let mut leader = Leader::open(ImageDevice::boxed(station, image, pump.clone()), place, now)?;
-    leader.set_limits(locked(board).limits);
+    let terms = locked(board).terms;
+    let mut leader = L::open(ImageDevice::boxed(station, image, pump.clone()), place, terms, now)?;
     tracing::info!(%address, "leading {}", plan.admission.image);
-    let calls = Calls::new(station.borrow().poster());
-    plan.near.iter().for_each(|near| near.leaders.put(vec![(plan.image, Some(calls.clone()))]));
-    let via = plan.near.as_ref().map_or(0, |near| near.via);
+    // Each with its calls, and the answers of this turn.
+    let mut nears: Vec<_> =
+        nears.iter().map(|near| (near, Mailbox::new(station.borrow().poster()), Vec::new())).collect();
+    nears.iter().for_each(|(near, calls, _)| near.leaders.put(vec![(plan.image, Some(calls.clone()))]));
 
     let (mut requests, mut tick_at, mut published) = (0, Mono(0), None::<(Mono, (u64, u64))>);
     while pump() && !stop.asked() {
         for news in std::mem::take(&mut front.borrow_mut().news) {
             match news {
-                News::Request(request) => leader.submit(*request),
+                News::Call(from, call) => leader.submit(from, call),
                 News::Gone(connection) => leader.forget(connection),
             }
         }
-        for (id, mut call) in calls.take() {
-            mark_clients(&mut call, false);
-            leader.submit(Request { asker: Asker(NEAR, id), via, call });
+        for (connection, (near, calls, _)) in (NEAR..).zip(&nears) {
+            for (id, call) in calls.take() {
+                leader.submit(Origin { asker: Asker(connection, id), via: near.via, is_reader: false }, call);
+            }
         }
-        let now = station.borrow_mut().now();
+        let now = clocks(&mut station.borrow_mut(), board);
         leader.turn(now)?;
-        let space = (now.mono >= tick_at).then(|| leader.space()).transpose()?;
+        let figures = (now.mono >= tick_at).then(|| leader.figures()).transpose()?;
 
-        let (mut station, mut front, mut near) = (station.borrow_mut(), front.borrow_mut(), Vec::new());
+        let (mut station, mut front) = (station.borrow_mut(), front.borrow_mut());
         let (now, held_until) = (station.mono(), station.client().held_until(image).unwrap_or_default());
         for (asker, answer) in leader.answers(now, held_until) {
             requests += 1;
-            match asker {
-                Asker(NEAR, id) => near.push((id, answer)),
-                _ => station.with(|_, env| front.answer(env, asker, &answer)),
+            match asker.0.checked_sub(NEAR).and_then(|index| nears.get_mut(index as usize)) {
+                Some((_, _, answers)) => answers.push((asker.1, answer)),
+                None => station.with(|_, env| front.answer(env, asker, &answer)),
             }
         }
-        plan.near.iter().for_each(|to| to.answers.put(std::mem::take(&mut near)));
-        if let Some(space) = space {
+        nears.iter_mut().for_each(|(near, _, answers)| near.answers.put(std::mem::take(answers)));
+        if let Some(figures @ Figures { used_bytes, files, .. }) = figures {
             tick_at = now.plus_ms(TICK_MS);
             station.with(|_, env| front.tick(env));
-            let (mut board, (commits, clients, locks)) = (locked(board), leader.counts());
-            leader.set_limits(board.limits);
-            board.figures =
-                Some(Figures { space, requests, commits, backlog: leader.backlog(), clients, locks });
-            let (used_bytes, files) = (space.used_bytes, space.files);
+            let mut board = locked(board);
+            leader.set_terms(board.terms);
+            board.figures = Some(Figures { requests, ..figures });
             let is_due = |(at, said): (Mono, _)| match board.is_unpublished {
                 true => at.plus_ms(5 * TICK_MS) <= now,
                 false => at.plus_ms(PUBLISH_MS) <= now && said != (used_bytes, files),
@@ -219,7 +255,9 @@ fn answer(
             }
         }
         // What has come during the commit has woken nobody.
-        let is_idle = front.news.is_empty() && calls.is_empty() && !station.has_events();
+        let is_idle = front.news.is_empty()
+            && nears.iter().all(|(_, calls, _)| calls.is_empty())
+            && !station.has_events();
         station.poll(Duration::from_nanos(if is_idle { leader.due().min(tick_at).since(now) } else { 0 }))?;
     }
     tracing::info!("no longer leading {}", plan.admission.image);

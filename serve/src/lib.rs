@@ -1,21 +1,25 @@
 //! `serve`: the service behind `drystone serve`.
 //!
-//! The calling thread follows the metadata, and decides what to lead (`supervisor`). Each file system that it leads has a thread
-//! (`leading`), to which gateways connect (`front`). One more thread is the gateway for NFS (`exporting`, `nfs`). `address` is the
-//! address that moves between services.
+//! The calling thread follows the metadata, and decides what to lead (`supervisor`). Each file system or store that it leads has
+//! a thread (`leading`, `lead`), to which gateways connect (`front`). One more thread is the gateway for NFS (`exporting`, `nfs`), and
+//! several are for S3 (`answering`). `address` is the address that moves between services.
 
 mod address;
+mod answering;
 mod exporting;
 mod front;
+mod lead;
 mod leading;
 mod metrics;
 mod nfs;
+mod readings;
 mod supervisor;
 
 use admin::Error;
 use admin::cluster::Contact;
 use admin::context::Context;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -35,6 +39,14 @@ pub struct Settings {
     pub metrics_token_file: Option<PathBuf>,
     /// What this host is called.
     pub host: Option<String>,
+    /// For S3 clients, at the port of each store.
+    pub s3: Option<IpAddr>,
+    /// The certificate for them, with its chain. Without one S3 has no TLS. It is read again when it changes.
+    pub s3_cert: Option<PathBuf>,
+    /// Its private key.
+    pub s3_key: Option<PathBuf>,
+    /// The threads that answer them. By default one for each core, and at most 8.
+    pub s3_threads: Option<usize>,
 }
 
 impl Default for Settings {
@@ -53,6 +65,10 @@ impl Default for Settings {
             metrics: None,
             metrics_token_file: None,
             host: None,
+            s3: all(0).map(|at| at.ip()),
+            s3_cert: None,
+            s3_key: None,
+            s3_threads: None,
         }
     }
 }
@@ -61,6 +77,9 @@ impl Default for Settings {
 pub fn serve(contact: &Contact, settings: &Settings, context: &dyn Context) -> Result<(), Error> {
     // A host may mount its own service.
     admin::system::process::become_io_flusher().unwrap_or_else(|why| tracing::info!("{why}"));
+    // The usual soft limit is lower than the connections that clients may have.
+    let most = getrlimit(Resource::Nofile).maximum;
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most });
     let mut setup = gateway::Setup::new(contact.addresses()?, admin::files::SERVICE_PROGRAM);
     (setup.transport, setup.key) = (contact.transport.unwrap_or(setup.transport), contact.key.clone());
     supervisor::run(setup, settings, context)

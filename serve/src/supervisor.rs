@@ -3,10 +3,13 @@
 //! Whatever has no holder is tried by all services, the least busy first. The metadata decides who gets it.
 
 use crate::address::Address;
+use crate::answering::Answering;
 use crate::exporting::Exporting;
 use crate::front::Admission;
-use crate::leading::{LEADS_MAX, Leading, Plan};
-use crate::{Settings, failed, locked, metrics};
+use crate::leading::{Board, LEADS_MAX, Leading, Plan};
+use crate::metrics::Shown;
+use crate::readings::Readings;
+use crate::{Settings, failed, locked};
 use admin::Error;
 use admin::context::Context;
 use admin::system::notify::{self, Notifier};
@@ -14,17 +17,17 @@ use client::{AdminDone, AdminError, AdminTicket};
 use control::{Http, Wanted};
 use files::Limits;
 use gateway::{Setup, Station};
-use meta::admin::{Keys, forecast::Reports};
 use meta::view::View;
-use placement::files::{self as records, FsOptions, Network, Service};
+use placement::files::{self as records, FsOptions, Kind, Network, Service, ServiceRecord};
 use placement::{Image, ImageState, access, key, layers};
 use reactor::{Event, Framing, Mono, Token};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::Duration;
 use wire::access::Keyring;
-use wire::control::{Compare, MetaReply, MetaRequest, Write};
+use wire::control::{Compare, MetaRequest, Write};
 use wire::subscription::key_and_item;
 use wire::{ImageId, Revision, Status};
 
@@ -39,6 +42,10 @@ const RANK_MS: u64 = 200;
 const AGAIN_MS: u64 = 2_000;
 /// How often the pools' space is read.
 const SPACE_MS: u64 = 3_000;
+/// How often a service that leads nothing reads the date.
+const DATE_MS: u64 = 60_000;
+/// How often the certificate's files are read.
+const RELOAD_MS: u64 = 2_000;
 /// How long a service that stops waits for another to take its address.
 const HAND_OVER_MS: u64 = 500;
 /// How often a new holder announces the address.
@@ -55,15 +62,16 @@ struct Supervisor {
     own: Service,
     /// `None` while it may not lead.
     keyring: Option<Arc<Keyring>>,
-    reports: Reports,
+    readings: Readings,
     exporting: Option<Exporting>,
+    answering: Option<Answering>,
     leading: BTreeMap<ImageId, Leading>,
-    /// When each file system without a holder is tried.
+    /// When each volume without a holder is tried.
     due: BTreeMap<ImageId, Mono>,
     renewals: BTreeMap<AdminTicket, Mono>,
     lease_until: Mono,
     renew_at: Mono,
-    space_at: Mono,
+    reload_at: Mono,
     /// The service address while this host has it, and how often it is still to be announced.
     address: Option<(Address, u32)>,
     claim_at: Mono,
@@ -98,6 +106,7 @@ pub(crate) fn run(setup: Setup, settings: &Settings, context: &dyn Context) -> R
         records::ADDRESS,
     ];
     station.with(|client, env| client.watch(env, watched.map(str::to_owned).to_vec()));
+    let answering = settings.s3.map(|ip| Answering::new(ip, settings)).transpose()?;
     let exporting =
         settings.nfs.map(|at| Exporting::start(setup.clone(), at, settings.portmap)).transpose()?;
     let (host, version) =
@@ -111,8 +120,8 @@ pub(crate) fn run(setup: Setup, settings: &Settings, context: &dyn Context) -> R
         address_failure: None,
     };
     let (view, records, has_heard, keyring, leading, due, renewals) = Default::default();
-    let (lease_until, renew_at, space_at, address, claim_at, is_leaving) = Default::default();
-    let (listen, reports, http) = (settings.listen, Reports(BTreeMap::new()), Http::new(token));
+    let (lease_until, renew_at, reload_at, address, claim_at, is_leaving) = Default::default();
+    let (listen, readings, http) = (settings.listen, Readings::new(), Http::new(token));
     let mut supervisor = Supervisor {
         station,
         setup,
@@ -122,14 +131,15 @@ pub(crate) fn run(setup: Setup, settings: &Settings, context: &dyn Context) -> R
         has_heard,
         own,
         keyring,
-        reports,
+        readings,
         exporting,
+        answering,
         leading,
         due,
         renewals,
         lease_until,
         renew_at,
-        space_at,
+        reload_at,
         address,
         claim_at,
         is_leaving,
@@ -139,7 +149,10 @@ pub(crate) fn run(setup: Setup, settings: &Settings, context: &dyn Context) -> R
     let nfs =
         supervisor.exporting.as_ref().map(|it| format!(", and NFS at {}", it.address)).unwrap_or_default();
     let mut result = context.announce(&format!("serving file systems{nfs}"));
-    while result.is_ok() && !stop.asked() && !supervisor.exporting.as_ref().is_some_and(Exporting::has_ended)
+    while result.is_ok()
+        && !stop.asked()
+        && !supervisor.exporting.as_ref().is_some_and(Exporting::has_ended)
+        && !supervisor.answering.as_ref().is_some_and(Answering::has_ended)
     {
         result = supervisor.turn();
     }
@@ -175,6 +188,8 @@ impl Supervisor {
             self.renew(now);
         }
         if self.has_heard {
+            let stores = self.stores();
+            self.answering.iter_mut().try_for_each(|it| it.follow(&stores, &self.setup))?;
             self.look_at_leaders(now)?;
             self.look_at_address(now, is_due);
         }
@@ -204,12 +219,7 @@ impl Supervisor {
                 (Some(_), Err(source)) if is_refusal(&source) => {
                     return Err(Error::Admin { what: "stay in the cluster".to_owned(), source });
                 }
-                (None, Ok(reply @ MetaReply::Range { .. })) => {
-                    let mut keys = Keys::default();
-                    if let Ok(reports) = keys.add(reply).and_then(|()| Reports::of(&keys)) {
-                        self.reports = reports;
-                    }
-                }
+                (None, Ok(reply)) => self.readings.hear(&mut self.station, ticket, reply),
                 _ => {}
             },
             AdminDone::Opened { .. } => {}
@@ -264,30 +274,60 @@ impl Supervisor {
         self.own.nfs = bound
             .and_then(|at| Some(SocketAddr::new(self.reachable(Some(at.ip()))?, at.port())))
             .or(self.own.nfs);
-        let value = serde_json::to_string(&self.own).unwrap_or_default();
+        let s3 = self.answering.as_ref().map(|it| it.record(self.reachable(Some(it.ip)))).unwrap_or_default();
+        let value = serde_json::to_string(&ServiceRecord::new(self.own.clone(), s3)).unwrap_or_default();
         if now < self.lease_until && self.records.get(&name) != Some(&value) {
             self.ask(MetaRequest::Txn {
                 compares: Vec::new(),
                 writes: vec![Write::Put { key: name, value, lease: Some(lease) }],
             });
         }
-        if now >= self.space_at && !self.leading.is_empty() {
-            self.space_at = now.plus_ms(SPACE_MS);
-            self.ask(MetaRequest::Range { prefix: key::STATS.to_owned(), limit: u32::MAX });
+        // A service has to know the date before it can take over a store.
+        if !self.leading.is_empty() || self.own.may_lead && !self.stores().is_empty() {
+            let is_urgent = !self.leading.is_empty() || self.readings.date.is_none();
+            self.readings.refresh(&mut self.station, now, if is_urgent { SPACE_MS } else { DATE_MS });
         }
+        if now >= self.reload_at
+            && let Some(tls) = self.answering.as_ref().and_then(|it| it.tls.as_ref())
+        {
+            self.reload_at = now.plus_ms(RELOAD_MS);
+            match tls.reload() {
+                Ok(true) => tracing::info!("S3 has a new certificate"),
+                Ok(false) => {}
+                Err(why) => {
+                    self.reload_at = now.plus_ms(5 * RELOAD_MS);
+                    tracing::warn!("S3 keeps its certificate: {why}");
+                }
+            }
+        }
+    }
+
+    fn volumes(&self) -> impl Iterator<Item = (&Image, Kind, FsOptions)> {
+        let ready = self.view.image_records().values().filter(|it| it.state() == ImageState::Ready);
+        ready.filter_map(|image| {
+            let (kind, options) = (Kind::of(&image.name)?, self.view.layers().options.get(&image.id));
+            Some((image, kind, options.map(|it| it.fs.clone()).unwrap_or_default()))
+        })
+    }
+
+    fn stores(&self) -> BTreeMap<ImageId, FsOptions> {
+        self.volumes()
+            .filter(|(_, kind, _)| *kind == Kind::Store)
+            .map(|(image, _, options)| (image.id, options))
+            .collect()
     }
 
     fn with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a String, &'a String)> {
         self.records.range(prefix.to_owned()..).take_while(move |(name, _)| name.starts_with(prefix))
     }
 
-    fn services(&self) -> impl Iterator<Item = (&String, Service)> {
+    fn services(&self) -> impl Iterator<Item = (&String, ServiceRecord)> {
         self.with_prefix(records::SERVICES)
             .filter_map(|(name, text)| Some((name, serde_json::from_str(text).ok()?)))
     }
 
-    /// How many services should try to lead a file system before this one.
-    fn rank(&self, image: ImageId) -> u64 {
+    /// How many services should try to lead a volume before this one.
+    fn rank(&self, image: ImageId, kind: Option<Kind>) -> u64 {
         let leaders =
             self.with_prefix(key::HOLDS).filter(|(name, _)| records::parse_leader_key(name).is_some());
         let hosts: Vec<String> = leaders
@@ -302,7 +342,10 @@ impl Supervisor {
             )
         };
         let own = load(&records::service_key(self.session()), &self.own);
-        self.services().filter(|(name, service)| service.may_lead && load(name, service) < own).count() as u64
+        let able = self
+            .services()
+            .filter(|(_, it)| it.service.may_lead && (it.s3.is_some() || kind != Some(Kind::Store)));
+        able.filter(|(name, it)| load(name, &it.service) < own).count() as u64
     }
 
     fn limits(&self, image: &Image, options: &FsOptions) -> Limits {
@@ -310,30 +353,32 @@ impl Supervisor {
         let mut pgs = self.view.pgs_of_pool(image.pool);
         let is_pool_full =
             !full.is_empty() && pgs.any(|(_, pg)| pg.record.acting.iter().any(|slice| full.contains(slice)));
-        let slices = self.reports.0.values().flat_map(|stats| &stats.slices);
+        let slices = self.readings.reports.0.values().flat_map(|stats| &stats.slices);
         let slices = slices.filter_map(|(slice, stat)| Some((slice.parse().ok()?, stat)));
         let pool_free_bytes = pool.and_then(|pool| meta::space::available(&self.view, pool, slices));
         Limits { bytes: options.quota_bytes, files: options.quota_files, pool_free_bytes, is_pool_full }
     }
 
-    /// The file systems that this service would lead.
-    fn wanted(&self) -> BTreeMap<ImageId, (Admission, Limits)> {
-        let volumes = self
-            .view
-            .image_records()
-            .values()
-            .filter(|it| records::is_volume(&it.name) && it.state() == ImageState::Ready);
-        let one = |image: &Image| {
-            let options =
-                self.view.layers().options.get(&image.id).map(|it| it.fs.clone()).unwrap_or_default();
+    /// The volumes that this service would lead.
+    fn wanted(&self) -> BTreeMap<ImageId, (Admission, Board)> {
+        let one = |(image, kind, options): (&Image, Kind, FsOptions)| {
             let keyring = self.keyring.clone().filter(|_| !options.stopped && !self.is_leaving)?;
             let pool = self.view.pools().get(&image.pool)?.name.clone();
             let is_elsewhere = !self.leading.contains_key(&image.id)
                 && self.records.contains_key(&key::holder_alive(image.id));
-            let limits = if is_elsewhere { Limits::default() } else { self.limits(image, &options) };
-            Some((image.id, (Admission { keyring, pool, image: image.name.clone() }, limits)))
+            let date = if kind == Kind::Store { Some(self.readings.date?) } else { None };
+            let terms = s3_protocol::make!(s3::Terms {
+                limits: if is_elsewhere { Limits::default() } else { self.limits(image, &options) },
+                keep_deleted_ms: options
+                    .keep_deleted_s
+                    .unwrap_or(records::KEEP_DELETED_S)
+                    .saturating_mul(1000),
+                may_expire: date.is_some_and(|it| it.is_sure),
+            });
+            let board = Board { terms, date: date.map(|it| it.at), ..Board::default() };
+            Some((image.id, (Admission { keyring, pool, image: image.name.clone() }, board)))
         };
-        volumes.filter_map(one).collect()
+        self.volumes().filter_map(one).collect()
     }
 
     fn look_at_leaders(&mut self, now: Mono) -> Result<(), Error> {
@@ -351,13 +396,13 @@ impl Supervisor {
             }
         }
         for (image, it) in &mut self.leading {
-            let Some((admission, limits)) = wanted.get(image) else {
+            let Some((admission, said)) = wanted.get(image) else {
                 it.stop.ask();
                 continue;
             };
             let mut board = locked(&it.board);
-            (board.limits, board.is_unpublished) =
-                (*limits, !self.records.contains_key(&records::leader_key(*image)));
+            (board.terms, board.date, board.is_unpublished) =
+                (said.terms, said.date, !self.records.contains_key(&records::leader_key(*image)));
             if *admission != it.admission {
                 (it.admission, board.admission) = (admission.clone(), Some(admission.clone()));
             }
@@ -366,34 +411,42 @@ impl Supervisor {
             wanted.contains_key(image) && !self.records.contains_key(&records::leader_key(*image))
         });
         self.due.retain(|image, _| wanted.contains_key(image));
-        for (image, (admission, limits)) in wanted {
+        for (image, (admission, board)) in wanted {
             if self.leading.contains_key(&image) || self.records.contains_key(&key::holder_alive(image)) {
                 self.due.retain(|other, _| *other != image || self.own.failures.contains_key(&image));
                 continue;
             }
-            let first =
-                self.due.get(&image).copied().unwrap_or_else(|| now.plus_ms(self.rank(image) * RANK_MS));
+            let first = self
+                .due
+                .get(&image)
+                .copied()
+                .unwrap_or_else(|| now.plus_ms(self.rank(image, Kind::of(&admission.image)) * RANK_MS));
             self.due.insert(image, first);
             let Some(ip) = self.reachable(self.listen.map(|at| at.ip())).filter(|_| now >= first) else {
                 continue;
             };
             if self.leading.len() >= LEADS_MAX {
-                self.own.failures.insert(image, format!("it leads {LEADS_MAX} file systems already"));
+                self.own
+                    .failures
+                    .insert(image, format!("it leads {LEADS_MAX} file systems and stores already"));
                 continue;
             }
-            let (listen, near) = (
-                (self.listen.unwrap_or((ip, 0).into()), ip),
-                self.exporting.as_ref().map(|it| it.near.clone()),
-            );
-            let plan = Plan {
-                setup: self.setup.clone(),
-                image,
-                admission,
-                host: self.own.host.clone(),
-                listen,
-                near,
+            let (listen, kind) = ((self.listen.unwrap_or((ip, 0).into()), ip), Kind::of(&admission.image));
+            let plan =
+                Plan { setup: self.setup.clone(), image, admission, host: self.own.host.clone(), listen };
+            let leading = match kind {
+                Some(Kind::Store) => Leading::start::<s3::Leader>(
+                    plan,
+                    board,
+                    self.answering.iter().flat_map(|it| it.nears.clone()).collect(),
+                ),
+                _ => Leading::start::<files::Leader>(
+                    plan,
+                    board,
+                    self.exporting.iter().map(|it| it.near.clone()).collect(),
+                ),
             };
-            self.leading.insert(image, Leading::start(plan, limits)?);
+            self.leading.insert(image, leading?);
         }
         Ok(())
     }
@@ -401,7 +454,7 @@ impl Supervisor {
     fn look_at_address(&mut self, now: Mono, is_due: bool) {
         let wanted =
             self.records.get(records::ADDRESS).and_then(|text| serde_json::from_str::<Network>(text).ok());
-        let wanted = wanted.filter(|_| self.exporting.is_some());
+        let wanted = wanted.filter(|_| self.exporting.is_some() || self.answering.is_some());
         let (session, holder) = (self.session(), self.records.get(records::ADDRESS_HOLDER));
         let value = serde_json::to_string(&session).unwrap_or_default();
         let (is_free, is_own) = (holder.is_none(), holder == Some(&value) && now < self.lease_until);
@@ -458,20 +511,36 @@ impl Supervisor {
         });
     }
 
+    fn page(&self) -> Result<String, prometheus::Error> {
+        let (counts, s3) = (self.exporting.as_ref().map(|it| locked(&it.counts)), self.answering.as_ref());
+        let name = |image| self.view.image_records().get(&image).map(|it| admin::files::own_name(&it.name));
+        let of = |kind| {
+            let own = self.leading.iter().filter(|(_, it)| Kind::of(&it.admission.image) == Some(kind));
+            own.filter_map(|(image, it)| name(*image).zip(locked(&it.board).figures)).collect()
+        };
+        let shown = Shown {
+            file_systems: of(Kind::FileSystem),
+            stores: of(Kind::Store),
+            ports: s3
+                .into_iter()
+                .flat_map(Answering::figures)
+                .filter_map(|(image, it)| Some((name(image)?, it)))
+                .collect(),
+            nfs: counts.as_deref(),
+            s3_connections: s3.map(|it| it.connections() as u64),
+            certificate_expires_s: s3.and_then(|it| it.tls.as_ref()?.expires_s()),
+        };
+        shown.page()
+    }
+
     fn show(&mut self, event: Event) {
-        self.station.with(|_, env| match event {
-            Event::Accepted { conn, .. } => self.http.accept(env, conn),
-            Event::Closed { conn, .. } => drop(self.http.closed(conn)),
-            Event::Bytes { conn, bytes } => match self.http.bytes(env, conn, bytes.as_slice()) {
-                Some(Wanted::Metrics) => {
-                    let name = |it: &Leading| admin::files::own_name(&it.admission.image).to_owned();
-                    let leaders: Vec<_> = self
-                        .leading
-                        .values()
-                        .filter_map(|it| Some((name(it), locked(&it.board).figures?)))
-                        .collect();
-                    let counts = self.exporting.as_ref().map(|it| locked(&it.counts));
-                    match metrics::page(&leaders, counts.as_deref()) {
+        let page = matches!(event, Event::Bytes { .. }).then(|| self.page());
+        self.station.with(|_, env| match (event, page) {
+            (Event::Accepted { conn, .. }, _) => self.http.accept(env, conn),
+            (Event::Closed { conn, .. }, _) => drop(self.http.closed(conn)),
+            (Event::Bytes { conn, bytes }, Some(page)) => {
+                match self.http.bytes(env, conn, bytes.as_slice()) {
+                    Some(Wanted::Metrics) => match page {
                         Ok(page) => self.http.answer(
                             env,
                             conn,
@@ -480,14 +549,14 @@ impl Supervisor {
                             &page,
                         ),
                         Err(why) => self.http.answer(env, conn, 500, "text/plain", &why.to_string()),
+                    },
+                    Some(Wanted::Health) => {
+                        self.http.answer(env, conn, 200, "text/plain", wire::pages::HEALTHY.1)
                     }
+                    Some(_) => self.http.answer(env, conn, 404, "text/plain", "nodes have this page\n"),
+                    None => {}
                 }
-                Some(Wanted::Health) => {
-                    self.http.answer(env, conn, 200, "text/plain", wire::pages::HEALTHY.1)
-                }
-                Some(_) => self.http.answer(env, conn, 404, "text/plain", "nodes have this page\n"),
-                None => {}
-            },
+            }
             _ => {}
         });
     }
@@ -504,16 +573,22 @@ impl Supervisor {
         self.leading.values().for_each(|it| it.stop.ask());
         let (own, end) = (serde_json::to_string(&self.session())?, self.station.mono().plus_ms(HAND_OVER_MS));
         while self.station.mono() < end {
-            let has_heir = self.services().any(|(_, service)| service.nfs.is_some());
+            let has_heir = self
+                .services()
+                .any(|(_, it)| it.service.nfs.is_some() || it.s3.is_some_and(|s3| s3.address.is_some()));
             let is_taken = self.records.get(records::ADDRESS_HOLDER).is_some_and(|holder| *holder != own);
             if !self.records.contains_key(&name) && (self.address.is_none() || !has_heir || is_taken) {
                 break;
             }
             self.turn()?;
         }
+        let draining = self.answering.take().map(Answering::stop).unwrap_or_default();
         let result = self.exporting.take().map_or(Ok(()), Exporting::stop);
         self.address.iter().for_each(|(address, _)| address.remove());
         self.leading.into_values().for_each(|it| drop(it.thread.join()));
-        result
+        let end_of = |thread: JoinHandle<_>| {
+            thread.join().unwrap_or_else(|_| Err(failed("a thread of S3 has panicked")))
+        };
+        draining.into_iter().map(end_of).fold(result, Result::and)
     }
 }

@@ -14,10 +14,19 @@ pub fn check(
     snapshot: &str,
     is_cancelled: impl Fn() -> bool + Clone + 'static,
 ) -> Result<Findings, Error> {
+    check_volume(setup, &placement::files::image_name(snapshot), files::check, is_cancelled)
+}
+
+/// The same for a snapshot of any volume, by the name of its image and with the check of its kind.
+pub fn check_volume(
+    setup: &Setup,
+    snapshot: &str,
+    check: fn(Box<dyn volume::Device>) -> Result<Findings, volume::Error>,
+    is_cancelled: impl Fn() -> bool + Clone + 'static,
+) -> Result<Findings, Error> {
     let (station, goes_on) = (Rc::new(RefCell::new(Station::start(setup)?)), move || !is_cancelled());
-    let image =
-        station.borrow_mut().open(&placement::files::image_name(snapshot), OpenMode::ReadOnly, &goes_on)?;
-    let found = files::check(ImageDevice::boxed(&station, image, goes_on.clone()));
+    let image = station.borrow_mut().open(snapshot, OpenMode::ReadOnly, &goes_on)?;
+    let found = check(ImageDevice::boxed(&station, image, goes_on.clone()));
     let mut found = if goes_on() { found? } else { return Err(Error::Cancelled) };
     let mut station = station.borrow_mut();
     found.generation = station.client().generation_of(image).unwrap_or_default();

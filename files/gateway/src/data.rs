@@ -3,7 +3,8 @@
 //! A read asks the leader where its bytes are. A large write goes to addresses that this gateway has reserved, and then has the
 //! leader adopt them: so a write that lands late can only leak space. Small writes and appends are the leader's.
 
-use crate::gateway::{State, Tree};
+use crate::Tree;
+use crate::gateway::State;
 use crate::tasks::{Promise, promise};
 use crate::{Error as StartError, Gateway};
 use client::{AdminDone, AdminError, ImageHandle, IoError, OpenMode};
@@ -11,6 +12,8 @@ use files_protocol::*;
 use reactor::{IoBuf, Mono};
 use std::ptr::NonNull;
 use volume::Range;
+use wire::Status;
+use wire::control::MetaRequest;
 
 /// Shortest write that goes to the primaries directly.
 const DIRECT_BYTES_MIN: usize = 256 << 10;
@@ -18,6 +21,8 @@ const DIRECT_BYTES_MIN: usize = 256 << 10;
 const IDLE_MS: u64 = 20_000;
 /// The pause before something is tried again.
 const AGAIN_MS: u64 = 20;
+/// How often it is looked whether any node still talks to the gateway.
+const CAST_OUT_LOOK_MS: u64 = 1_000;
 const BLOCK: u64 = wire::BLOCK_BYTES as u64;
 
 /// A tree's image, for data.
@@ -40,7 +45,7 @@ impl Opened {
 
 impl State {
     fn opened(&mut self, tree: Tree) -> &mut Opened {
-        let now = self.station.mono();
+        let now = self.hub.station.mono();
         let opened = self.opened.entry(tree).or_default();
         opened.used_at = now;
         opened
@@ -49,13 +54,13 @@ impl State {
     fn close_image(&mut self, tree: Tree, image: ImageHandle) {
         if self.opened.get(&tree).is_some_and(|it| it.image == Some(image) && !it.is_pinned) {
             self.opened(tree).image = None;
-            self.station.with(|client, env| client.close(env, image));
+            self.hub.station.with(|client, env| client.close(env, image));
         }
     }
 
     pub(crate) fn tidy_opened(&mut self, now: Mono) {
         for tree in self.opened.keys().copied().collect::<Vec<_>>() {
-            let is_served = self.known.find(tree.0).is_some_and(|it| !it.options.stopped);
+            let is_served = self.hub.known.find(tree.0).is_some_and(|it| !it.options.stopped);
             let Some(opened) = self.opened.get_mut(&tree).filter(|it| !it.is_busy) else { continue };
             let is_idle = opened.used_at.plus_ms(IDLE_MS) < now;
             if is_idle {
@@ -91,11 +96,25 @@ impl Gateway {
     pub async fn open(&self, name: &str) -> Result<Handle, StartError> {
         let image = self.open_image(name, OpenMode::ReadOnly).await?;
         let mut state = self.state();
-        let client = state.station.client();
+        let client = state.hub.station.client();
         let tree = (client.info(image).ok_or(AdminError::NotFound)?.id, client.snapshot_of(image));
         let opened = state.opened(tree);
         (opened.image, opened.is_pinned) = (Some(image), true);
         Ok(Handle { snapshot: tree.1, ..Handle::root(tree.0) })
+    }
+
+    /// Ends when the nodes have other metadata than those that it has known, as after a rebuild. It never comes back from that.
+    pub async fn cast_out(&self) -> AdminError {
+        loop {
+            self.sleep(CAST_OUT_LOOK_MS).await;
+            if self.state().hub.station.client().connected_to().is_none()
+                && let AdminDone::Meta { result: Err(error), .. } =
+                    self.admin(|client, env| client.meta(env, MetaRequest::Voters)).await
+                && let AdminError::Refused { status: Status::OtherGroup | Status::WrongCluster, .. } = error
+            {
+                return error;
+            }
+        }
     }
 
     /// Has a task of its own do something for a tree, unless one is at it: a caller may be dropped. Then the caller looks again.
@@ -134,20 +153,6 @@ impl Gateway {
             };
             self.prepare(tree, open).await?;
         }
-    }
-
-    /// `memory` is kept until the operation has ended, whether or not somebody waits.
-    fn io(
-        &self,
-        image: ImageHandle,
-        op: client::Op,
-        memory: &IoBuf,
-    ) -> impl Future<Output = Result<(), IoError>> + use<> {
-        let ((promise, done), mut state) = (promise(), self.state());
-        let id = state.next_id();
-        state.ios.insert(id, (promise, memory.clone()));
-        state.station.submit(image, op, id);
-        done
     }
 
     /// Where up to `len` bytes are, and how many the file has there.
@@ -193,7 +198,11 @@ impl Gateway {
                 let start = NonNull::new(buf.as_ptr().wrapping_add(from as usize)).ok_or(Error::Io)?;
                 // SAFETY: the pieces lie apart within `buf`, which `io` keeps until each has ended, and nobody reads before.
                 let part = unsafe { IoBuf::foreign(start, piece.len as usize) };
-                reads.push(self.io(image, client::Op::Read { offset: piece.address, buf: part }, &buf));
+                reads.push(self.state().hub.io(
+                    image,
+                    client::Op::Read { offset: piece.address, buf: part },
+                    &buf,
+                ));
             }
             let mut result = Ok(());
             for read in reads {
@@ -255,7 +264,7 @@ impl Gateway {
 
     /// Asks the leader something in this gateway's own name.
     async fn as_itself(&self, tree: Tree, op: Op) -> Answer {
-        let who = Who { client: Some(self.state().id), ..Who::default() };
+        let who = Who { client: Some(ClientId(self.state().hub.id)), ..Who::default() };
         self.forward(&who, Handle::root(tree.0), op).await
     }
 
@@ -272,14 +281,14 @@ impl Gateway {
         if old.end == 0 {
             // With a new verifier, so that the leader frees what this gateway has forgotten.
             let (verifier, label) =
-                (self.state().next_id(), format!("gateway on {}", drystone::this_program().host));
+                (self.state().hub.next_id(), format!("gateway on {}", drystone::this_program().host));
             self.as_itself(tree, Op::Join { verifier, label }).await?;
         }
         self.abandon(tree, old);
         match self.as_itself(tree, Op::Reserve).await.map(|reply| reply.body) {
             Ok(Body::Reserved { address, len, hold }) => {
                 let mut state = self.state();
-                state.station.with(|client, _| client.borrow_hold(image, hold));
+                state.hub.station.with(|client, _| client.borrow_hold(image, hold));
                 state.opened(tree).reserved = address..address + len;
                 Ok(())
             }
@@ -314,25 +323,25 @@ impl Gateway {
         buf: &IoBuf,
         caller: &Promise<Answer>,
     ) -> Answer {
-        let (tree, skip, owner) = ((at.image, None), offset % BLOCK, self.state().id);
+        let (tree, skip, owner) = ((at.image, None), offset % BLOCK, ClientId(self.state().hub.id));
         loop {
             let (image, range) =
                 self.allocate(tree, (skip + buf.len() as u64).next_multiple_of(BLOCK)).await?;
             let address = range.start + skip;
-            let answer =
-                match self.io(image, client::Op::Write { offset: address, buf: buf.clone() }, buf).await {
-                    _ if !caller.is_wanted() => Err(Error::Io),
-                    Ok(()) => {
-                        self.forward(who, at, Op::Adopt { offset, len: buf.len() as u32, address, owner })
-                            .await
-                    }
-                    // The file system has another leader.
-                    Err(IoError::FENCED) => {
-                        self.state().close_image(tree, image);
-                        Err(Error::NotReserved)
-                    }
-                    Err(error) => Err(error_of(error)),
-                };
+            let write =
+                self.state().hub.io(image, client::Op::Write { offset: address, buf: buf.clone() }, buf);
+            let answer = match write.await {
+                _ if !caller.is_wanted() => Err(Error::Io),
+                Ok(()) => {
+                    self.forward(who, at, Op::Adopt { offset, len: buf.len() as u32, address, owner }).await
+                }
+                // The file system has another leader.
+                Err(IoError::FENCED) => {
+                    self.state().close_image(tree, image);
+                    Err(Error::NotReserved)
+                }
+                Err(error) => Err(error_of(error)),
+            };
             if answer.is_err() {
                 self.abandon(tree, range.clone());
             }

@@ -2,23 +2,27 @@
 //!
 //! It finds each file system's leader and carries calls there, again after a takeover (`route`). It reads data, and writes large
 //! ranges, at the primaries itself (`data`). Snapshots it reads in threads of its own (`snapshots`).
-//! Start reading at `gateway`.
+//! Start reading at `gateway`. The gateway of S3 stands on the same `hub`.
 
 mod check;
 mod data;
 mod device;
 mod gateway;
+mod hub;
 mod mailbox;
+mod protocol;
 mod route;
 mod snapshots;
 mod station;
 mod tasks;
 
-pub use check::check;
+pub use check::{check, check_volume};
 pub use device::ImageDevice;
 pub use files::Findings;
 pub use gateway::Gateway;
+pub use hub::{Hub, Tree};
 pub use mailbox::{Answers, Calls, Mailbox};
+pub use protocol::{AnswerOf, FileSystems, Protocol, Subject};
 pub use route::IN_FLIGHT_MAX;
 pub use station::{Setup, Station};
 pub use tasks::Task;

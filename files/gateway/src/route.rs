@@ -1,8 +1,8 @@
-//! The way to whoever answers for one file system or snapshot, and the calls that wait for it.
+//! The way to whoever answers for one volume or snapshot, and the calls that wait for it.
 
 use crate::tasks::Promise;
-use crate::{Calls, Station};
-use files_protocol::*;
+use crate::{AnswerOf, Mailbox, Protocol, Station, Subject};
+use files_protocol::{decode, encode};
 use reactor::session::{Backoff, Identity, Link, Refusal, Stage};
 use reactor::{Event, Mono, frames};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -18,31 +18,38 @@ const DENIED_MS: u64 = 10_000;
 /// A leader that answers has made durable what it did this long ago.
 const DURABLE_MS: u64 = 1_000;
 
-struct Pending {
-    call: Call,
+struct Pending<P: Protocol> {
+    call: P::Call,
     /// None waits for a call that is only repeated.
-    promise: Option<Promise<Answer>>,
+    promise: Option<Promise<AnswerOf<P>>>,
     is_sent: bool,
 }
 
-#[derive(Default)]
-pub(crate) struct Route {
-    pending: BTreeMap<u64, Pending>,
+pub(crate) struct Route<P: Protocol> {
+    pending: BTreeMap<u64, Pending<P>>,
     unsent: VecDeque<u64>,
     in_flight: usize,
     /// A leader in this process.
-    local: Option<Calls>,
+    local: Option<Mailbox<(u64, P::Call)>>,
     pub link: Link,
     linked_to: Option<SocketAddr>,
     denied_since: Option<Mono>,
-    /// The last opens and closes. A leader answers them before they are durable, so the next one gets them again.
-    recent: VecDeque<(Mono, Call)>,
+    /// What a leader has answered lately, and may not have made durable. The next one gets it again.
+    recent: VecDeque<(Mono, Subject, P::Call)>,
     /// The next leader has heard nothing yet.
     starts_again: bool,
 }
 
-impl Route {
-    pub(crate) fn add(&mut self, id: u64, call: Call, promise: Promise<Answer>) {
+impl<P: Protocol> Default for Route<P> {
+    fn default() -> Self {
+        let (pending, unsent, in_flight, local, link, linked_to, denied_since, recent, starts_again) =
+            Default::default();
+        Self { pending, unsent, in_flight, local, link, linked_to, denied_since, recent, starts_again }
+    }
+}
+
+impl<P: Protocol> Route<P> {
+    pub(crate) fn add(&mut self, id: u64, call: P::Call, promise: Promise<AnswerOf<P>>) {
         self.pending.insert(id, Pending { call, promise: Some(promise), is_sent: false });
         self.unsent.push_back(id);
     }
@@ -55,11 +62,11 @@ impl Route {
         self.pending.contains_key(&id)
     }
 
-    pub(crate) fn set_local(&mut self, local: Option<Calls>) {
+    pub(crate) fn set_local(&mut self, local: Option<Mailbox<(u64, P::Call)>>) {
         (self.local, self.starts_again) = (local, true);
     }
 
-    pub(crate) fn fail_all(&mut self, error: Error) {
+    pub(crate) fn fail_all(&mut self, error: P::Error) {
         let promises = std::mem::take(&mut self.pending).into_values().filter_map(|it| it.promise);
         promises.for_each(|promise| promise.keep(Err(error)));
         (self.unsent, self.in_flight, self.recent) = Default::default();
@@ -71,23 +78,14 @@ impl Route {
         self.unsent.retain(|id| self.pending.contains_key(id));
     }
 
-    pub(crate) fn answered(&mut self, id: u64, answer: Answer, now: Mono) {
+    pub(crate) fn answered(&mut self, id: u64, answer: AnswerOf<P>, now: Mono) {
         let Some(Pending { call, promise, is_sent }) = self.pending.remove(&id) else { return };
         self.in_flight -= usize::from(is_sent);
         let Some(promise) = promise else { return };
-        while self.recent.front().is_some_and(|(at, _)| at.plus_ms(DURABLE_MS) < now) {
+        while self.recent.front().is_some_and(|(at, ..)| at.plus_ms(DURABLE_MS) < now) {
             self.recent.pop_front();
         }
-        let open = Op::Open { read: false, write: false };
-        let again = match (&call.op, &answer) {
-            (Op::Open { .. }, Ok(_)) => Some((call.at, open)),
-            (Op::Close, Ok(_)) => Some((call.at, Op::Close)),
-            (Op::Create(Create { open: true, .. }), Ok(reply)) => {
-                reply.child.map(|child| (child.handle, open))
-            }
-            _ => None,
-        };
-        self.recent.extend(again.map(|(at, op)| (now, Call { who: call.who, at, op })));
+        self.recent.extend(P::to_repeat(call, &answer).map(|(subject, call)| (now, subject, call)));
         promise.keep(answer);
     }
 
@@ -96,12 +94,9 @@ impl Route {
         self.pending.values_mut().for_each(|it| it.is_sent = false);
         let waiting: Vec<u64> = self.pending.keys().copied().collect();
         (self.unsent, self.in_flight) = Default::default();
-        // Only the last of each file counts: a close before it could destroy a file without a name.
         let mut seen = BTreeSet::new();
-        let last =
-            self.recent.drain(..).rev().filter(|(_, call)| seen.insert((call.who.client, call.at.inode)));
-        self.recent = last.collect();
-        for (at, call) in &mut self.recent {
+        self.recent = self.recent.drain(..).rev().filter(|(_, subject, _)| seen.insert(*subject)).collect();
+        for (at, _, call) in &mut self.recent {
             (*at, *last_id) = (now, *last_id + 1);
             self.pending.insert(*last_id, Pending { call: call.clone(), promise: None, is_sent: false });
             self.unsent.push_back(*last_id);
@@ -149,7 +144,7 @@ impl Route {
                 Some(conn) => station.with(|_, env| {
                     let frame = frames::attach(
                         Header::new(FrameKind::Control, id),
-                        &encode(&(VERSION, &pending.call)),
+                        &encode(&(P::VERSION, &pending.call)),
                     );
                     if frame.is_none_or(|frame| env.send(conn, frame).is_err()) {
                         env.close(conn, false);
@@ -185,7 +180,7 @@ impl Route {
             }
             Event::Frame { frame, .. } if self.link.ready().is_some() => match frames::bytes_of(&frame) {
                 Some(bytes) => {
-                    self.answered(frame.header.request, decode(bytes).unwrap_or(Err(Error::Unsupported)), now)
+                    self.answered(frame.header.request, decode(bytes).unwrap_or(Err(P::UNSUPPORTED)), now)
                 }
                 None => self.close(station),
             },
@@ -195,7 +190,7 @@ impl Route {
                     Some(Err(Refusal::Denied(..)))
                         if self.denied_since.get_or_insert(now).plus_ms(DENIED_MS) < now =>
                     {
-                        self.fail_all(Error::Denied);
+                        self.fail_all(P::DENIED);
                     }
                     _ => {}
                 }

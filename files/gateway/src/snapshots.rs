@@ -1,6 +1,7 @@
 //! Snapshots: the directory `.snapshots`, and the threads that read them. They need no leader, as nothing in them changes.
 
-use crate::gateway::{State, Tree};
+use crate::Tree;
+use crate::gateway::State;
 use crate::{Answers, Calls, Gateway, ImageDevice, Setup, Station};
 use client::{AdminDone, OpenMode};
 use files::{Asker, Leader, Place, Request};
@@ -74,8 +75,10 @@ fn read(
 
 impl State {
     fn start_reader(&mut self, tree: Tree, name: String) -> Result<(), Error> {
-        let idle =
-            self.readers.iter().filter(|(tree, _)| self.routes.get(tree).is_none_or(|route| route.is_idle()));
+        let idle = self
+            .readers
+            .iter()
+            .filter(|(tree, _)| self.hub.routes.get(tree).is_none_or(|route| route.is_idle()));
         if self.readers.len() >= READERS_MAX {
             let Some(oldest) = idle.min_by_key(|(_, it)| it.used_at).map(|(tree, _)| *tree) else {
                 return Ok(());
@@ -84,7 +87,7 @@ impl State {
         }
         let (calls, stop) = (Arc::<OnceLock<Calls>>::default(), Arc::<AtomicBool>::default());
         let (setup, answers, shown, stops) =
-            (self.setup.clone(), self.answers.clone(), calls.clone(), stop.clone());
+            (self.hub.setup.clone(), self.hub.answers.clone(), calls.clone(), stop.clone());
         let work = move || match read((&setup, &name, tree), (&shown, &answers), &stops) {
             Ok(())
             | Err(
@@ -96,7 +99,7 @@ impl State {
         let thread =
             std::thread::Builder::new().name("snapshot".into()).spawn(work).map_err(|_| Error::Io)?;
         self.readers
-            .insert(tree, Reader { thread, calls, is_linked: false, stop, used_at: self.station.mono() });
+            .insert(tree, Reader { thread, calls, is_linked: false, stop, used_at: self.hub.station.mono() });
         Ok(())
     }
 
@@ -105,12 +108,12 @@ impl State {
         let ended = self.readers.remove(&tree).filter(|reader| reader.thread.is_finished());
         let error =
             if ended.is_some_and(|reader| reader.calls.get().is_none()) { Error::Io } else { Error::Stale };
-        self.end_route(tree, error);
+        self.hub.end_route(tree, error);
         error
     }
 
     pub(crate) fn tidy_readers(&mut self, now: Mono) {
-        let is_idle = |tree| self.routes.get(tree).is_none_or(|route| route.is_idle());
+        let is_idle = |tree| self.hub.routes.get(tree).is_none_or(|route| route.is_idle());
         let is_over = |(tree, it): &(_, &Reader)| {
             it.thread.is_finished() || is_idle(*tree) && it.used_at.plus_ms(IDLE_MS) < now
         };
@@ -125,9 +128,9 @@ impl State {
         if reader.thread.is_finished() {
             return Err(self.end_reader(tree));
         }
-        reader.used_at = self.station.mono();
+        reader.used_at = self.hub.station.mono();
         if let Some(calls) = reader.calls.get().filter(|_| !reader.is_linked) {
-            self.routes.entry(tree).or_default().set_local(Some(calls.clone()));
+            self.hub.routes.entry(tree).or_default().set_local(Some(calls.clone()));
             reader.is_linked = true;
         }
         Ok(Some(reader.is_linked))
@@ -154,7 +157,7 @@ impl Gateway {
         while self.file_systems().is_none() {
             self.sleep(20).await;
         }
-        let name = self.state().known.find(image).ok_or(Error::Stale)?.name.clone();
+        let name = self.state().hub.known.find(image).ok_or(Error::Stale)?.name.clone();
         let Some(layer) = layer else { return Ok(name) };
         Ok(format!(
             "{name}@{}",

@@ -113,6 +113,18 @@ impl Station {
         Ok(())
     }
 
+    /// For an owner that sleeps elsewhere: it becomes readable when `step` has something to do.
+    pub fn event_fd(&mut self) -> std::io::Result<std::os::fd::OwnedFd> {
+        self.core.event_fd()?.try_clone_to_owned()
+    }
+
+    /// As `poll`, and never sleeps. Returns how long the owner may wait for the descriptor before the next step.
+    pub fn step(&mut self) -> Result<Duration, Error> {
+        self.resubmit();
+        let events = self.core.poll(None)?;
+        Ok(if events > 0 { Duration::ZERO } else { self.core.next_due().unwrap_or(Duration::MAX) })
+    }
+
     /// The client.
     pub fn client(&self) -> &ClientCore {
         &self.core.service().client

@@ -51,6 +51,7 @@ pub struct Space {
     round: Vec<(u64, Range)>,
     in_flight: usize,
     has_failed: bool,
+    garbage_bytes: u64,
 }
 
 impl Space {
@@ -60,7 +61,8 @@ impl Space {
     /// Takes over from the last leader, whose reservations become garbage.
     pub fn take_over(database: &Database) -> Result<Self, Error> {
         let next_id = database.number("SELECT max(id) FROM garbage", [])?.map_or(0, |id| id + 1);
-        let mut space = Self { next_id, ..Self::default() };
+        let garbage_bytes = database.number("SELECT sum(len) FROM garbage", [])?.unwrap_or(0);
+        let mut space = Self { next_id, garbage_bytes, ..Self::default() };
         space.revoke(database, Owner::LEADER)?;
         Ok(space)
     }
@@ -72,13 +74,33 @@ impl Space {
 
     /// Reserves new addresses. Nothing may be written there before the next commit.
     pub fn reserve(database: &Database, owner: Owner) -> Result<Range, Error> {
+        Self::reserve_bytes(database, owner, RESERVATION_BYTES)
+    }
+
+    /// The same for this many, in whole blocks.
+    pub fn reserve_bytes(database: &Database, owner: Owner, len: u64) -> Result<Range, Error> {
         let start = Self::end(database)?;
-        if start + RESERVATION_BYTES > VOLUME_BYTES {
+        if start.saturating_add(len) > VOLUME_BYTES {
             return Err(Error::Exhausted);
         }
-        database.set(NEXT, start + RESERVATION_BYTES)?;
-        database.run("INSERT INTO reserved VALUES (?, ?, ?)", [start, RESERVATION_BYTES, owner.0])?;
-        Ok(start..start + RESERVATION_BYTES)
+        database.set(NEXT, start + len)?;
+        database.run("INSERT INTO reserved VALUES (?, ?, ?)", [start, len, owner.0])?;
+        Ok(start..start + len)
+    }
+
+    /// The number of the next row of garbage.
+    pub fn mark(&self) -> u64 {
+        self.next_id
+    }
+
+    /// Whether any garbage from such a number on may have been discarded.
+    pub fn has_reached(&self, mark: u64) -> bool {
+        self.ripe_below > mark
+    }
+
+    /// The length of all garbage.
+    pub fn garbage_bytes(&self) -> u64 {
+        self.garbage_bytes
     }
 
     /// Takes whole blocks out of the leader's reservation. The flag says that this is a new one.
@@ -127,6 +149,7 @@ impl Space {
                 [self.next_id, range.start, range.end - range.start],
             )?;
             self.next_id += 1;
+            self.garbage_bytes += range.end - range.start;
         }
         Ok(())
     }
@@ -188,6 +211,7 @@ impl Space {
         let (round, has_failed) = (std::mem::take(&mut self.round), std::mem::take(&mut self.has_failed));
         for (id, range) in &round {
             let len = range.end - range.start;
+            self.garbage_bytes = self.garbage_bytes.saturating_sub(len);
             if database.run("DELETE FROM garbage WHERE id = ? AND len = ?", params![id, len])? == 0 {
                 database.run(
                     "UPDATE garbage SET address = address + ?2, len = len - ?2 WHERE id = ?1",

@@ -1,1 +1,28 @@
-//! `s3_gateway`: stores, for a thread that answers S3.
+//! `s3_gateway`: the stores of a cluster, for one thread that runs Tokio with a `LocalSet`.
+//!
+//! A [`Gateway`] drives the thread's client of images, and carries calls to the leaders. A [`Writer`] and a [`Reader`] move an
+//! object's data at the primaries, in pieces from one arena. `space` has the store's image and reservations.
+
+mod blocking;
+mod reader;
+mod space;
+mod store;
+mod thread;
+mod writer;
+
+pub use blocking::Client;
+pub use reader::{Piece, Reader};
+pub use store::Store;
+pub use thread::{Gateway, Stores};
+pub use writer::Writer;
+
+use gateway::{Error, Findings, Setup};
+
+/// Checks `NAME@SNAPSHOT` in this thread. `files` counts objects, and `directories` buckets.
+pub fn check(
+    setup: &Setup,
+    snapshot: &str,
+    is_cancelled: impl Fn() -> bool + Clone + 'static,
+) -> Result<Findings, Error> {
+    gateway::check_volume(setup, &placement::files::Kind::Store.image_name(snapshot), s3::check, is_cancelled)
+}

@@ -1,0 +1,42 @@
+//! Whether a store is sound.
+
+use files::{Findings, Soundness};
+use volume::Device;
+
+const STORE: Soundness = Soundness::new(
+    &crate::CONTENTS,
+    &[
+        "SELECT format('bucket %d counts %d objects, %d bytes, %d uploads and %d bytes of uploads too many', id, sum(objects),
+            sum(bytes), sum(uploads), sum(upload_bytes)) FROM (SELECT id, objects, bytes, uploads, upload_bytes FROM buckets
+            UNION ALL SELECT bucket, -count(*), -sum(size), 0, 0 FROM objects GROUP BY 1
+            UNION ALL SELECT bucket, -count(*), -sum(size), 0, 0 FROM history GROUP BY 1
+            UNION ALL SELECT bucket, 0, -sum(size), -count(*), -sum(size) FROM uploads GROUP BY 1) WHERE id NOT IN removed
+            GROUP BY id HAVING sum(objects) OR sum(bytes) OR sum(uploads) OR sum(upload_bytes)",
+        "SELECT format('version %016x of bucket %d is out of order among those of its key', -rank, bucket) FROM history h
+            WHERE bucket NOT IN removed AND (since IS NULL AND facts IS NOT NULL OR (since IS NULL) = (
+                EXISTS (SELECT 1 FROM objects o WHERE (o.bucket, o.key) = (h.bucket, h.key) AND o.rank < h.rank)
+                OR EXISTS (SELECT 1 FROM history n WHERE (n.bucket, n.key) = (h.bucket, h.key) AND n.rank < h.rank)))",
+        "SELECT format('a key of bucket %d has two versions null', bucket) FROM history h WHERE is_null AND (
+            EXISTS (SELECT 1 FROM objects o WHERE (o.bucket, o.key) = (h.bucket, h.key) AND o.is_null) OR EXISTS (SELECT 1
+            FROM history n INDEXED BY null_versions WHERE (n.bucket, n.key) = (h.bucket, h.key) AND n.is_null AND n.rank != h.rank))",
+        "SELECT format('upload %016x has %d owners, or %d bytes more than its parts', upload, sum(owners), sum(size)) FROM
+            (SELECT upload, 1 AS owners, size FROM objects WHERE upload UNION ALL SELECT upload, 1, size FROM history WHERE upload
+            UNION ALL SELECT upload, 1, size FROM uploads UNION ALL SELECT upload, 0, -sum(size) FROM parts GROUP BY 1)
+            GROUP BY upload HAVING iif(upload IN (SELECT upload FROM doomed), sum(owners), sum(owners) != 1 OR sum(size))",
+        "SELECT format('part %d of upload %016x is not where the parts before it end', number, upload) FROM
+            (SELECT upload, number, offset, lag(offset + size) OVER (PARTITION BY upload ORDER BY number) AS before FROM parts)
+            WHERE offset != before",
+        "SELECT 'versions or uploads have numbers that may be given out again' FROM settings WHERE name = 'next number'
+            AND value <= max(coalesce((SELECT max(-rank) FROM objects), 0), coalesce((SELECT max(-rank) FROM history), 0),
+            coalesce((SELECT max(rank) FROM uploads), 0))",
+    ],
+    "SELECT coalesce(sum(objects), 0), count(*), coalesce(sum(bytes), 0) FROM buckets",
+    "SELECT address, address + (size + 4095) / 4096 * 4096, 0 FROM (SELECT address, size FROM parts
+        UNION ALL SELECT address, size FROM objects WHERE upload IS NULL
+        UNION ALL SELECT address, size FROM history WHERE upload IS NULL) WHERE size",
+);
+
+/// Checks the database of a snapshot. `files` counts objects, and `directories` buckets.
+pub fn check(device: Box<dyn Device>) -> Result<Findings, volume::Error> {
+    STORE.check(device)
+}

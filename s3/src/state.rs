@@ -1,0 +1,111 @@
+//! What all operations work on.
+
+use crate::Bug;
+use crate::buckets::Buckets;
+use files::{Limits, Now, Place};
+use reactor::Mono;
+use s3_protocol::*;
+use std::collections::BTreeMap;
+use volume::{Database, Space};
+
+/// Rows that one step of longer work touches.
+pub(crate) const STEP_ROWS: u64 = 1000;
+/// The longest that deleted data is kept.
+pub const KEEP_DELETED_MS_MAX: u64 = DAY_MS;
+/// Numbers that are set aside at once: those of a minute.
+const NUMBERS_AHEAD: u64 = 60_000_000;
+pub(crate) const NEXT_NUMBER: &str = "next number";
+
+/// What the cluster says of a store.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct Terms {
+    /// Its quota and its pool.
+    pub limits: Limits,
+    /// How long deleted data stays for downloads in flight.
+    pub keep_deleted_ms: u64,
+    /// The date is beyond doubt, so things may expire by it.
+    pub may_expire: bool,
+    /// See there.
+    pub bug: Option<Bug>,
+}
+
+/// Why an operation has not been done.
+pub(crate) enum Fail {
+    /// Its answer. It has written nothing: each operation checks everything first.
+    Refused(Error),
+    /// The leader cannot go on.
+    Broken(volume::Error),
+}
+
+impl From<Error> for Fail {
+    fn from(error: Error) -> Self {
+        Self::Refused(error)
+    }
+}
+
+impl From<volume::Error> for Fail {
+    fn from(error: volume::Error) -> Self {
+        Self::Broken(error)
+    }
+}
+
+pub(crate) type Outcome<T = ()> = Result<T, Fail>;
+/// Of what refuses nothing.
+pub(crate) type Kept<T = ()> = Result<T, volume::Error>;
+
+/// Refuses unless something holds.
+pub(crate) fn require(holds: bool, otherwise: Error) -> Result<(), Error> {
+    if holds { Ok(()) } else { Err(otherwise) }
+}
+
+/// The answer, unless the leader cannot go on.
+pub(crate) fn answer_of<T>(outcome: Outcome<T>) -> Kept<Result<T, Error>> {
+    match outcome {
+        Ok(reply) => Ok(Ok(reply)),
+        Err(Fail::Refused(error)) => Ok(Err(error)),
+        Err(Fail::Broken(error)) => Err(error),
+    }
+}
+
+/// A caller's number as the database takes it. What is too large for it names no row.
+pub(crate) fn int(number: u64) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
+}
+
+pub(crate) struct State {
+    pub db: Database,
+    pub space: Space,
+    pub place: Place,
+    pub terms: Terms,
+    pub now: Now,
+    pub buckets: Buckets,
+    /// When each reservation ends.
+    pub leases: BTreeMap<Reservation, Mono>,
+    /// The numbers that may be given out.
+    pub numbers: std::ops::Range<u64>,
+}
+
+impl State {
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.now.wall.0.max(0) as u64 / 1_000_000
+    }
+
+    /// For a bucket, a version or an upload. They follow the date, so that none comes again after a rollback.
+    pub(crate) fn next_number(&mut self) -> Kept<u64> {
+        let number = self.numbers.start.max(self.now_ms() * 1000);
+        if number >= self.numbers.end {
+            self.numbers.end = number + NUMBERS_AHEAD;
+            self.db.set(NEXT_NUMBER, self.numbers.end)?;
+        }
+        self.numbers.start = number + 1;
+        Ok(number)
+    }
+
+    /// Downloads yield when the garbage takes more than the pool has left.
+    pub(crate) fn keep_ms(&self) -> u64 {
+        let Limits { is_pool_full, pool_free_bytes, .. } = self.terms.limits;
+        let is_tight = is_pool_full || pool_free_bytes.is_some_and(|free| free < self.space.garbage_bytes());
+        if is_tight { 0 } else { self.terms.keep_deleted_ms.min(KEEP_DELETED_MS_MAX) }
+    }
+}

@@ -1,0 +1,58 @@
+//! What a service reads of the cluster from time to time, since no watch tells it: the pools' space, and the date.
+
+use client::AdminTicket;
+use gateway::Station;
+use meta::admin::{Keys, forecast::Reports};
+use meta::clock::Reading;
+use reactor::Mono;
+use std::collections::{BTreeMap, BTreeSet};
+use wire::control::{MetaReply, MetaRequest};
+
+/// The cluster's date.
+#[derive(Clone, Copy)]
+pub(crate) struct Date {
+    /// A moment, and the milliseconds since 1970 then.
+    pub at: (Mono, u64),
+    /// This host's clock agrees.
+    pub is_sure: bool,
+}
+
+/// See the module.
+pub(crate) struct Readings {
+    pub reports: Reports,
+    pub date: Option<Date>,
+    /// The last round of requests: when it began, those without an answer yet, and the answers.
+    round: Option<(Mono, BTreeSet<AdminTicket>, Keys)>,
+}
+
+impl Readings {
+    pub(crate) fn new() -> Self {
+        Self { reports: Reports(BTreeMap::new()), date: None, round: None }
+    }
+
+    /// Reads again, if the last time is this long ago.
+    pub(crate) fn refresh(&mut self, station: &mut Station, now: Mono, age_ms: u64) {
+        if self.round.as_ref().is_none_or(|(at, ..)| at.plus_ms(age_ms) <= now) {
+            let ask = |prefix| {
+                station.with(|client, env| client.meta(env, MetaRequest::Range { prefix, limit: u32::MAX }))
+            };
+            self.round = Some((now, Reading::reads().into_iter().map(ask).collect(), Keys::default()));
+        }
+    }
+
+    /// Takes any reply of the metadata.
+    pub(crate) fn hear(&mut self, station: &mut Station, ticket: AdminTicket, reply: MetaReply) {
+        let Some((_, open, keys)) = self.round.as_mut().filter(|(_, open, _)| open.contains(&ticket)) else {
+            return;
+        };
+        if keys.add(reply).is_err() || !open.remove(&ticket) || !open.is_empty() {
+            return;
+        }
+        let (keys, now) = (std::mem::take(keys), station.now());
+        let own_ms = now.wall.0.max(0) as u64 / 1_000_000;
+        if let (Ok(reports), Ok(Reading { date_ms, .. })) = (Reports::of(&keys), Reading::of(&keys, own_ms)) {
+            (self.reports, self.date) =
+                (reports, Some(Date { at: (now.mono, date_ms), is_sure: date_ms == own_ms }));
+        }
+    }
+}
