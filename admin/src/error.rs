@@ -109,7 +109,7 @@ pub enum Error {
         /// Who has it open, or may have.
         why: InUse,
     },
-    /// A file system has no leader that answers.
+    /// A file system or a store has no leader that answers.
     #[error("cannot {what}, which needs a leader: {why}")]
     NoLeader {
         /// What was asked.
@@ -117,7 +117,7 @@ pub enum Error {
         /// Why it has none.
         why: String,
     },
-    /// Something has failed inside a file system.
+    /// Something has failed inside a file system or a store.
     #[error("cannot {what}: {why}")]
     Inside {
         /// What was tried.
@@ -329,6 +329,9 @@ impl Failure for Error {
             Self::Plan(meta::admin::AdminError::NotFound { kind: "pool", name, .. }) if name == "fs" => {
                 "among images, fs/NAME is a file system: `drystone fs create` makes one".into()
             }
+            Self::Plan(meta::admin::AdminError::NotFound { kind: "pool", name, .. }) if name == "s3" => {
+                "among images, s3/NAME is a store: `drystone s3 create` makes one".into()
+            }
             Self::InUse { why, .. } if !why.may_force => {
                 "close it there first (a machine that has died is forgotten within 10 s)".into()
             }
@@ -347,7 +350,7 @@ impl Failure for Error {
             Self::InTrash { entry, .. } => {
                 format!("`drystone trash restore {entry}` brings it back; as {entry} it can also be exported or cloned")
             }
-            Self::Plan(meta::admin::AdminError::NotEmpty { .. }) => "`drystone image ls --all` shows them, with those in the trash, and `drystone fs ls` the file systems".into(),
+            Self::Plan(meta::admin::AdminError::NotEmpty { .. }) => "`drystone image ls --all` shows them, with those in the trash, `drystone fs ls` the file systems, and `drystone s3 ls` the stores".into(),
             Self::Plan(meta::admin::AdminError::Shrinks { .. }) => "--shrink allows a smaller size".into(),
             Self::NoRoom { .. } => "see `drystone explain full`".into(),
             Self::Full { .. } => "see `drystone explain full`; the cluster continues when there is room".into(),
@@ -376,11 +379,14 @@ impl Failure for Error {
     }
 }
 
-/// How the services are made to close an image, if it is a file system's.
+/// How the services are made to close an image, if it is a volume.
 fn stop_hint(image: &str) -> Option<String> {
-    let word = meta::admin::last_word(image.strip_prefix(placement::files::PREFIX)?);
+    let (kind, own) = meta::admin::files::split(image)?;
+    let (command, word) = (kind.command(), meta::admin::last_word(own));
+    let first =
+        if kind == placement::files::Kind::FileSystem { "end its FUSE mounts first. Then " } else { "" };
     Some(format!(
-        "end its FUSE mounts first. Then `drystone fs stop {word}` has the services close it, and `drystone fs start {word}` ends that"
+        "{first}`drystone {command} stop {word}` has the services close it, and `drystone {command} start {word}` ends that"
     ))
 }
 
@@ -389,6 +395,9 @@ fn listing_of(kind: &str) -> Option<&'static str> {
     Some(match kind {
         "image" => "drystone image ls",
         meta::admin::files::NOUN => "drystone fs ls",
+        meta::admin::files::STORE_NOUN => "drystone s3 ls",
+        "bucket" => "drystone s3 bucket ls",
+        "access key" | "S3 user" => "drystone s3 key ls",
         "export" => "drystone fs exports",
         "snapshot" => "drystone snap ls",
         "trash entry" => "drystone trash ls",

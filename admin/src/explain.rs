@@ -4,7 +4,7 @@ mod full;
 
 use crate::cluster::Cluster;
 use crate::disk_status::DiskStatus;
-use crate::files::{called, own_name};
+use crate::files::{called, endpoints, start_command};
 use crate::operations::image::in_words;
 use crate::state::{ClusterState, PgCounts, moves};
 use crate::units::{ByteSize, millis};
@@ -362,15 +362,32 @@ impl Explanation {
         if is_volume(name) {
             self.leader(current, image);
         }
+        if placement::files::Kind::of(name) == Some(placement::files::Kind::Store) {
+            self.gateways(current, image);
+        }
         Ok(())
     }
 
-    /// Who serves a file system, or why nobody does.
+    /// Where a store is answered.
+    fn gateways(&mut self, current: &ClusterState, image: &Image) {
+        let Some(port) = current.view.layers.options.get(&image.id).and_then(|options| options.fs.port)
+        else {
+            self.say("it has no port, so no service answers for it");
+            let word = last_word(crate::files::own_name(&image.name));
+            return self.advise(format!("`drystone s3 set --port auto {word}` gives it one"));
+        };
+        self.say(format!(
+            "its endpoints: {}",
+            some_of(&endpoints(&current.view.files, image.id, port, None).1)
+        ));
+    }
+
+    /// Who serves a volume, or why nobody does.
     fn leader(&mut self, current: &ClusterState, image: &Image) {
         let view = &current.view;
         if view.layers.options.get(&image.id).is_some_and(|options| options.fs.stopped) {
             self.say("it is stopped");
-            self.advise(format!("`drystone fs start {}` serves it again", last_word(own_name(&image.name))));
+            self.advise(format!("{} serves it again", start_command(&image.name)));
         } else if let Some(leader) = view.files.leaders.get(&image.id) {
             self.say(format!(
                 "the service on {} leads it; mounts and other services reach that at {}",

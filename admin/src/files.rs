@@ -1,11 +1,14 @@
-//! File systems as administration sees them: how they are, who has them open, and how they are mounted.
+//! File systems and stores as administration sees them: how they are, who has them open, and how clients reach them.
 
 mod mounting;
 mod services;
+mod stores;
 
 pub use crate::error::{SERVICE_PROGRAM, is_service};
 pub use mounting::MountLines;
 pub use services::{FilesStatus, Services, ShownService};
+pub use stores::ShownStore;
+pub(crate) use stores::endpoints;
 
 use crate::Error;
 use crate::cluster::Cluster;
@@ -13,10 +16,10 @@ use crate::family::{Period, ShownImage, ShownParent};
 use crate::units::ByteSize;
 use crate::users::{self, Asked};
 use meta::admin::edit::Edit;
-use meta::admin::files::{FsChange, NOUN, is_file_system};
+use meta::admin::files::{FsChange, kind_of, split};
 use meta::admin::{images, last_word, some_of};
 use meta::view::View;
-use placement::files::{self, Export, FsOptions, PREFIX, is_volume};
+use placement::files::{self, Export, FsOptions, Kind, is_volume};
 use placement::layers::{self, key_of};
 use placement::{Image, ImageState, ImageUser, key};
 use serde::Serialize;
@@ -27,21 +30,31 @@ use wire::ImageId;
 /// How long services may take to close a file system. One that has died is forgotten sooner.
 const CLOSE_LIMIT: Duration = Duration::from_secs(30);
 
-/// `file system home` for the image `fs/home`, and `image vm1` for a disk.
+/// `file system home` for the image `fs/home`, `store main` for `s3/main`, and `image vm1` for a disk.
 pub fn called(image_name: &str) -> String {
-    image_name
-        .strip_prefix(PREFIX)
-        .map_or_else(|| format!("image {image_name}"), |own| format!("{NOUN} {own}"))
+    split(image_name)
+        .map_or_else(|| format!("image {image_name}"), |(kind, own)| format!("{} {own}", kind.noun()))
 }
 
-/// A file system's name, from its own or from that of its image.
+/// A volume's name, from its own or from that of its image.
 pub fn own_name(name: &str) -> &str {
-    name.strip_prefix(PREFIX).unwrap_or(name)
+    split(name).map_or(name, |(_, own)| own)
 }
 
 /// The reverse. A snapshot's name may follow.
+pub fn volume_name(kind: Kind, name: &str) -> String {
+    kind.image_name(name.strip_prefix(kind.prefix()).unwrap_or(name))
+}
+
+/// The same of a file system.
 pub fn image_name(name: &str) -> String {
-    files::image_name(own_name(name))
+    volume_name(Kind::FileSystem, name)
+}
+
+/// The command that has the services open a volume again.
+pub fn start_command(image_name: &str) -> String {
+    let (kind, own) = split(image_name).unwrap_or((Kind::FileSystem, image_name));
+    format!("`drystone {} start {}`", kind.command(), last_word(own))
 }
 
 /// The prefixes that say who serves file systems.
@@ -49,10 +62,15 @@ pub(crate) fn reads_serving() -> Vec<String> {
     [key::HOLDS, files::SERVICES, files::ADDRESS].map(str::to_owned).to_vec()
 }
 
-/// A quota in words.
+/// A file system's quota in words.
 pub fn quota_in_words(bytes: Option<u64>, files: Option<u64>) -> String {
+    limits_in_words(bytes, files, "files")
+}
+
+/// The same of any `things`.
+pub fn limits_in_words(bytes: Option<u64>, count: Option<u64>, things: &str) -> String {
     let limits =
-        [bytes.map(|bytes| ByteSize(bytes).to_string()), files.map(|files| format!("{files} files"))];
+        [bytes.map(|bytes| ByteSize(bytes).to_string()), count.map(|count| format!("{count} {things}"))];
     limits.into_iter().flatten().reduce(|one, other| format!("{one} and {other}")).unwrap_or("none".into())
 }
 
@@ -130,22 +148,31 @@ pub struct ShownFs {
     pub parent: Option<ShownParent>,
 }
 
+fn read_one<T>(cluster: &mut Cluster, image: ImageId, show: fn(ShownImage, &View) -> T) -> Result<T, Error> {
+    let about = ShownImage::one(cluster, image)?;
+    let own = [key::image(image), key_of(layers::OPTIONS, image), files::leader_key(image)];
+    let reads = [own, [key::POOLS, files::SERVICES, files::ADDRESS].map(str::to_owned)].concat();
+    Ok(show(about, &cluster.keys(&reads)?.view()?))
+}
+
+fn read_all<T>(cluster: &mut Cluster, kind: Kind, show: fn(ShownImage, &View) -> T) -> Result<Vec<T>, Error> {
+    let mut images = ShownImage::all(cluster)?;
+    images.retain(|about| Kind::of(&about.image.name) == Some(kind));
+    images.sort_by(|one, other| one.image.name.cmp(&other.image.name));
+    let records = [key::POOLS, key::IMAGES, layers::OPTIONS].map(str::to_owned).to_vec();
+    let view = cluster.keys(&[reads_serving(), records].concat())?.view()?;
+    Ok(images.into_iter().map(|about| show(about, &view)).collect())
+}
+
 impl ShownFs {
     /// Of one file system.
     pub fn one(cluster: &mut Cluster, image: ImageId) -> Result<Self, Error> {
-        let about = ShownImage::one(cluster, image)?;
-        let own = [key_of(layers::OPTIONS, image), files::leader_key(image)];
-        let reads = [own, [files::SERVICES, files::ADDRESS].map(str::to_owned)].concat();
-        Ok(Self::new(about, &cluster.keys(&reads)?.view()?))
+        read_one(cluster, image, Self::new)
     }
 
     /// Of all outside the trash, by name.
     pub fn all(cluster: &mut Cluster) -> Result<Vec<Self>, Error> {
-        let mut images = ShownImage::all(cluster)?;
-        images.retain(|about| is_volume(&about.image.name));
-        images.sort_by(|one, other| one.image.name.cmp(&other.image.name));
-        let view = cluster.keys(&[reads_serving(), vec![layers::OPTIONS.to_owned()]].concat())?.view()?;
-        Ok(images.into_iter().map(|about| Self::new(about, &view)).collect())
+        read_all(cluster, Kind::FileSystem, Self::new)
     }
 
     fn new(about: ShownImage, view: &View) -> Self {
@@ -184,29 +211,45 @@ impl ShownFs {
 }
 
 impl Cluster {
+    /// The image of a volume, by its own name or that of the image.
+    pub fn volume(&mut self, kind: Kind, name: &str) -> Result<Image, Error> {
+        if name.contains('@') {
+            let why = format!("it names a snapshot: see `drystone {} snap --help`", kind.command());
+            return Err(Error::refused(format!("use '{name}' as a {}", kind.noun()), why));
+        }
+        let name = volume_name(kind, name);
+        let id = self.value::<ImageId>(&key::image_name(&name))?;
+        let image = id.map(|id| self.value(&key::image(id))).transpose()?.flatten();
+        image.ok_or_else(|| Error::not_found(kind.noun(), own_name(&name)))
+    }
+
+    /// The same of one that the key may change.
+    pub fn volume_to_change(&mut self, kind: Kind, name: &str) -> Result<Image, Error> {
+        let image = self.volume(kind, name)?;
+        self.check_right(Edit::Nothing { image: image.id }).map(|()| image)
+    }
+
     /// The image of a file system, by `name` or `fs/name`.
     pub fn file_system(&mut self, name: &str) -> Result<Image, Error> {
-        if name.contains('@') {
-            let why = "it names a snapshot: see `drystone fs snap --help`";
-            return Err(Error::refused(format!("use '{name}' as a file system"), why));
-        }
-        let id = self.value::<ImageId>(&key::image_name(&image_name(name)))?;
-        let image = id.map(|id| self.value(&key::image(id))).transpose()?.flatten();
-        image.ok_or_else(|| Error::not_found(NOUN, own_name(name)))
+        self.volume(Kind::FileSystem, name)
     }
 
     /// The same of one that the key may change.
     pub fn file_system_to_change(&mut self, name: &str) -> Result<Image, Error> {
-        let image = self.file_system(name)?;
-        self.check_right(Edit::Nothing { image: image.id }).map(|()| image)
+        self.volume_to_change(Kind::FileSystem, name)
     }
 
-    /// Whether an image is a file system's, also in the trash.
-    pub fn is_file_system(&mut self, image: &Image) -> Result<bool, Error> {
+    /// What an image holds, also in the trash. `None`: it is a disk.
+    pub fn kind_of(&mut self, image: &Image) -> Result<Option<Kind>, Error> {
         match image.state() {
-            ImageState::Trashed => Ok(is_file_system(&self.keys(&images::reads_options(image.id))?, image)?),
-            _ => Ok(is_volume(&image.name)),
+            ImageState::Trashed => Ok(kind_of(&self.keys(&images::reads_options(image.id))?, image)?),
+            _ => Ok(Kind::of(&image.name)),
         }
+    }
+
+    /// Whether that is a file system.
+    pub fn is_file_system(&mut self, image: &Image) -> Result<bool, Error> {
+        Ok(self.kind_of(image)? == Some(Kind::FileSystem))
     }
 
     pub(crate) fn change_file_system(
@@ -214,19 +257,29 @@ impl Cluster {
         image: ImageId,
         change: FsChange,
     ) -> Result<FsOptions, Error> {
-        self.edit("the file system", Edit::FileSystem { image, change })
+        self.edit("its options", Edit::FileSystem { image, change })
     }
 }
 
-/// Refuses to use a file system as a disk. `what` is tried with it: `map`, `attach`.
+/// Refuses to use a volume as a disk. `what` is tried with it: `map`, `attach`.
 pub fn check_disk(image_name: &str, what: &str) -> Result<(), Error> {
-    let Some(own) = image_name.strip_prefix(PREFIX) else { return Ok(()) };
-    let why =
-        format!("it is a file system, not a disk: `drystone fs mount {} /mnt` mounts it", last_word(own));
+    let why = match split(image_name).map(|(kind, own)| (kind, last_word(own))) {
+        None => return Ok(()),
+        Some((Kind::Store, word)) => {
+            format!("it is a store, not a disk: `drystone s3 info {word}` shows its endpoint")
+        }
+        Some((_, word)) => {
+            format!("it is a file system, not a disk: `drystone fs mount {word} /mnt` mounts it")
+        }
+    };
     Err(Error::refused(format!("{what} {image_name}"), why))
 }
 
-/// Waits until no service has a stopped file system open, and returns the other users.
+/// What a plan says before a store, or its newer part, is destroyed.
+pub(crate) const OVERRIDES_LOCK: &str =
+    "WARNING: object lock does not hold against this: locked objects are destroyed, too";
+
+/// Waits until no service has a stopped volume open, and returns the other users.
 pub(crate) fn wait_until_closed(cluster: &mut Cluster, image: &Image) -> Result<Vec<ImageUser>, Error> {
     cluster.wait_until(CLOSE_LIMIT, |cluster, is_late| {
         let is_led = !cluster.range(&key::holder_alive(image.id))?.is_empty();
@@ -248,7 +301,7 @@ pub(crate) fn wait_until_closed(cluster: &mut Cluster, image: &Image) -> Result<
 
 /// Refuses to take an image away from its users. Services are none: `without_services` sends them away.
 pub(crate) fn check_removable(cluster: &mut Cluster, image: &Image, what: &str) -> Result<(), Error> {
-    let Some(own) = image.name.strip_prefix(PREFIX) else { return users::check_unused(cluster, image, what) };
+    let Some((_, own)) = split(&image.name) else { return users::check_unused(cluster, image, what) };
     let networks = Vec::from_iter(cluster.options(image.id)?.fs.exports.iter().map(|export| export.to));
     if !networks.is_empty() {
         let why = format!(
@@ -261,7 +314,7 @@ pub(crate) fn check_removable(cluster: &mut Cluster, image: &Image, what: &str) 
     users::check_users(cluster, image, what, |user| !is_service(user))
 }
 
-/// Takes an image away. A file system is stopped meanwhile, unless by `force`, and is not left so.
+/// Takes an image away. A volume is stopped meanwhile, unless by `force`, and is not left so.
 pub(crate) fn without_services<T>(
     cluster: &mut Cluster,
     image: &Image,

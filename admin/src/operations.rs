@@ -13,6 +13,7 @@ pub mod image;
 pub mod import;
 pub mod join;
 pub mod key;
+pub mod leader;
 pub mod node;
 pub mod pool;
 pub mod raw;
@@ -23,6 +24,7 @@ pub mod secure;
 pub mod send;
 pub mod settings;
 pub mod snapshot;
+pub mod stores;
 pub mod trash;
 pub mod voters;
 
@@ -31,7 +33,7 @@ use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::data::transfer::Moved;
 use crate::family::{Period, ShownImage, ShownSnapshot};
-use crate::files::ShownFs;
+use crate::files::{ShownFs, ShownStore};
 use crate::plan::Plan;
 use meta::admin::AdminError;
 use serde::Serialize;
@@ -40,22 +42,24 @@ use wire::ImageId;
 use wire::access::KeyRole;
 
 macro_rules! operations {
-    ($($name:ident($request:ty) -> $reply:ty $(, $need:ident)?;)*) => {
+    ($($name:ident($request:ty) -> $reply:ty $(, $need:ident)?;)* => $($at_leader:ident;)*) => {
         /// Which operation it is.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         #[allow(missing_docs, reason = "each is its request")]
         pub enum Name {
             $($name,)*
+            $($at_leader,)*
         }
 
         impl Name {
             /// All of them.
-            pub const ALL: &[Self] = &[$(Self::$name,)*];
+            pub const ALL: &[Self] = &[$(Self::$name,)* $(Self::$at_leader,)*];
 
             /// The least key that may run it.
             pub fn need(self) -> Need {
                 match self {
                     $(Self::$name => [$(Need::$need,)? Need::Administrator][0],)*
+                    $(Self::$at_leader => Need::User,)*
                 }
             }
         }
@@ -66,6 +70,7 @@ macro_rules! operations {
         #[non_exhaustive]
         pub enum Request {
             $($name($request),)*
+            AtLeader(leader::Any),
         }
 
         /// Its reply, which serializes to the JSON that programs rely on.
@@ -75,7 +80,7 @@ macro_rules! operations {
         #[non_exhaustive]
         pub enum Reply {
             $($name($reply),)*
-
+            AtLeader(serde_json::Value),
         }
 
         $(impl From<$request> for Request {
@@ -101,6 +106,7 @@ macro_rules! operations {
             pub fn run(&self, cluster: &mut Cluster, context: &dyn Context) -> Result<Option<Outcome<Reply>>, Error> {
                 match self {
                     $(Self::$name(request) => Ok(request.run(cluster, context)?.map(|outcome| outcome.map(Reply::$name))),)*
+                    Self::AtLeader(request) => request.run(cluster, context),
                 }
             }
         }
@@ -143,6 +149,10 @@ operations! {
     AddExports(files::AddExports) -> ShownFs, User;
     RemoveExports(files::RemoveExports) -> ShownFs, User;
     SetServiceAddress(files::SetAddress) -> Done;
+    CreateStore(stores::Create) -> ShownStore, User;
+    ChangeStore(stores::Change) -> ShownStore, User;
+    StopStore(stores::Stop) -> ShownStore, User;
+    StartStore(stores::Start) -> ShownStore, User;
     DrainNode(node::Drain) -> Done;
     UndrainNode(node::Undrain) -> Done;
     RemoveNode(node::Remove) -> Done;
@@ -168,6 +178,18 @@ operations! {
     Set(settings::Set) -> Done;
     PutKey(raw::Put) -> raw::Written;
     DeleteKeys(raw::Delete) -> raw::Written;
+    // A volume's leader carries these out, for a user's key. Their requests are in the crate `manage`: see `leader`.
+    =>
+    SetInnerQuota;
+    BreakLocks;
+    FreeSpace;
+    CreateAccessKey;
+    RemoveAccessKey;
+    CreateBucket;
+    ChangeBucket;
+    RemoveBucket;
+    Allow;
+    Disallow;
 }
 
 /// The least key that may run an operation. Which images it may run it on is checked when it plans. Both only spare a caller the
@@ -259,7 +281,8 @@ pub struct Outcome<R> {
 }
 
 impl<R> Outcome<R> {
-    fn new(reply: R, text: impl Into<String>) -> Self {
+    /// One without notes.
+    pub fn new(reply: R, text: impl Into<String>) -> Self {
         Self { reply, text: text.into(), notes: Vec::new() }
     }
 
@@ -276,7 +299,8 @@ pub struct Done {
     pub done: String,
 }
 
-fn done(done: String) -> Result<Outcome<Done>, Error> {
+/// The outcome that is only this sentence.
+pub fn done(done: String) -> Result<Outcome<Done>, Error> {
     Ok(Outcome::new(Done { done: done.clone() }, done))
 }
 

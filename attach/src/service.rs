@@ -430,6 +430,9 @@ impl Attach {
                         true => Refused::Unknown(
                             "no image was named: an export has the name of its image".to_owned(),
                         ),
+                        false if placement::files::Kind::of(&name) == Some(placement::files::Kind::Store) => {
+                            Refused::Denied("that is a store, not a disk: S3's clients use it".to_owned())
+                        }
                         false => Refused::Denied(
                             "that is a file system, not a disk: see `drystone fs mount`".to_owned(),
                         ),

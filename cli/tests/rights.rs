@@ -9,6 +9,7 @@ use admin::units::{ByteSize, End};
 use admin::{Error, Failure, Kind};
 use client::OpenMode;
 use drystone::KeySource;
+use manage::{access_keys, buckets, check, grants, locks, quota};
 use meta::admin::edit::Edit;
 use meta::admin::edit::claim::{Arrival, Claimed};
 use meta::admin::join::{Applicant, Identity, Token};
@@ -125,6 +126,7 @@ fn request(name: Name, cluster: &TestCluster, via: &str) -> Request {
     let (node, pg) = (NodeId(9), PgId { pool: PoolId(9), index: 0 });
     let to =
         |name: &str| op::clone::Destination { name: name.into(), pool: None, size: None, labels: Vec::new() };
+    let store = Some(text("vm"));
     match name {
         Name::CreatePool => op::pool::Create(PoolSpec::new("r", 1)).into(),
         Name::ChangePool => {
@@ -230,6 +232,33 @@ fn request(name: Name, cluster: &TestCluster, via: &str) -> Request {
         }
         Name::RemoveExports => op::files::RemoveExports { name: text("vm"), to: None }.into(),
         Name::SetServiceAddress => op::files::SetAddress { address: "192.0.2.1/24".parse().ok() }.into(),
+        Name::CreateStore => {
+            op::stores::Create { name: text("vm-made"), pool: Some(text("p")), ..Default::default() }.into()
+        }
+        Name::ChangeStore => {
+            let mut settings = op::stores::Settings::default();
+            settings.port = Some(meta::admin::files::Port::FirstFree);
+            op::stores::Change { name: text("vm"), settings }.into()
+        }
+        Name::StopStore => op::stores::Stop { name: text("vm") }.into(),
+        Name::StartStore => op::stores::Start { name: text("vm") }.into(),
+        Name::SetInnerQuota => {
+            quota::Set { name: text("vm"), whose: quota::Whose::User(text("7")), bytes: None, files: Some(9) }
+                .into()
+        }
+        Name::BreakLocks => locks::Break { name: text("vm"), client: text("0") }.into(),
+        Name::FreeSpace => check::Free::nothing(placement::files::Kind::Store, "vm").into(),
+        Name::CreateAccessKey => access_keys::Create { store, user: text("u"), ..Default::default() }.into(),
+        Name::RemoveAccessKey => access_keys::Remove { store, key: text("u") }.into(),
+        Name::CreateBucket => {
+            buckets::Create { store, name: text("one"), owner: text("u"), lock: false }.into()
+        }
+        Name::ChangeBucket => buckets::Change { store, name: text("one"), ..Default::default() }.into(),
+        Name::RemoveBucket => buckets::Remove { store, name: text("one"), with_objects: true }.into(),
+        Name::Allow => {
+            grants::Allow { grant: grants::Grant::new(store, "one", None), read_only: true }.into()
+        }
+        Name::Disallow => grants::Disallow(grants::Grant::new(store, "one", None)).into(),
         Name::DrainNode => op::node::Drain { node, primaries_only: true, wait: None, downtime: None }.into(),
         Name::UndrainNode => op::node::Undrain { node }.into(),
         Name::RemoveNode => op::node::Remove { node, accept_data_loss: false }.into(),
@@ -291,7 +320,7 @@ fn every_operation_takes_the_right_key() {
         admin.create_image(name, "p", 2 * BYTES as u64).unwrap();
     }
     Holder::root(&cluster)
-        .ok("snap create vm@gone; snap create vm@old; image clone vm@s vm-clone; fs create vm --pool p");
+        .ok("snap create vm@gone; snap create vm@old; image clone vm@s vm-clone; fs create vm --pool p; s3 create vm --pool p");
     op::trash::Move { name: "vm-trashed".into(), expires: End::Never, force: true }
         .run(&mut admin, &Unattended)
         .unwrap();
@@ -303,7 +332,7 @@ fn every_operation_takes_the_right_key() {
         )
         .unwrap();
 
-    let rights = Rights { images: vec!["vm*".into(), "fs/vm*".into()], ..user_of("") };
+    let rights = Rights { images: vec!["vm*".into(), "fs/vm*".into(), "s3/vm*".into()], ..user_of("") };
     let own = Holder::new(&cluster, "own", rights.clone());
     let reader = Holder::new(&cluster, "reader", Rights { read_only: true, ..rights });
     let other = Holder::new(&cluster, "other", user_of("db*"));
@@ -349,14 +378,18 @@ fn every_operation_takes_the_right_key() {
                 Err(Kind::Denied),
                 "{name:?}"
             ),
-            _ => run(name, &mut own.connect()).unwrap_or_else(|error| panic!("{name:?}: {error}")),
+            _ => match run(name, &mut own.connect()) {
+                // No service runs here: `s3::commands` has a user's key reach a leader.
+                Err(Error::NoLeader { .. }) => {}
+                result => result.unwrap_or_else(|error| panic!("{name:?}: {error}")),
+            },
         }
     }
     let names: Vec<String> = boss.connect().images().unwrap().into_iter().map(|image| image.name).collect();
     assert_eq!(
         names,
         words(
-            "vm secret vm-renamed vm-large vm-trashed vm-clone fs/vm vm-new vm-cloned vm-copied vm-imported vm-sent fs/vm-made"
+            "vm secret vm-renamed vm-large vm-trashed vm-clone fs/vm s3/vm vm-new vm-cloned vm-copied vm-imported vm-sent fs/vm-made s3/vm-made"
         )
     );
     for name in ["vm-clone", "vm-copied", "vm-sent"] {

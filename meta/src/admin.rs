@@ -55,7 +55,7 @@ type Noun = &'static str;
 /// Reads one of those that an edit can name.
 fn noun<'de, D: Deserializer<'de>>(from: D) -> Result<Noun, D::Error> {
     let text = String::deserialize(from)?;
-    Ok(["image", "pool", "snapshot", files::NOUN, edit::claim::NOUN]
+    Ok(["image", "pool", "snapshot", files::NOUN, files::STORE_NOUN, edit::claim::NOUN]
         .into_iter()
         .find(|noun| *noun == text)
         .unwrap_or("record"))
@@ -514,8 +514,7 @@ fn new_image(
 }
 
 fn name_taken(name: &str) -> AdminError {
-    let (kind, name) =
-        name.strip_prefix(placement::files::PREFIX).map_or(("image", name), |own| (files::NOUN, own));
+    let (kind, name) = files::split(name).map_or(("image", name), |(kind, own)| (kind.noun(), own));
     AdminError::Exists { kind, name: name.to_owned() }
 }
 

@@ -6,11 +6,13 @@
 
 mod cluster;
 mod images;
+mod note;
 mod reading;
 #[cfg(test)]
 mod tests;
 mod trim;
 
+pub use note::{Act, Note};
 pub use trim::{LOG_ENTRIES_MAX, entries_max, trim};
 
 use crate::admin::Source;

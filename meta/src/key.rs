@@ -8,3 +8,6 @@ pub const LOSSES: &str = "/losses";
 
 /// Prefix of the keys that say who sends an image where. Each is bound to that command's lease.
 pub const SENDING: &str = "/sending/";
+
+/// Prefix of the keys that carry an `audit::Note`. They are only ever deleted, so none exists.
+pub const NOTES: &str = "/notes/";

@@ -7,7 +7,7 @@ mod damage;
 mod files;
 mod work;
 
-pub use files::why_unled;
+pub use files::{why_unanswered, why_unled};
 pub use work::{Jobs, Wait, jobs, wait_of};
 
 use crate::view::View;
@@ -33,11 +33,11 @@ pub enum Kind {
     ImportStalled,
     /// Its removal was cut off.
     RemovalStalled,
-    /// A file system is exported, and no service can lead it.
+    /// A file system is exported, or a store has a port, and no service can lead it.
     FsUnserved,
-    /// It is exported and stopped.
+    /// It is stopped.
     FsStopped,
-    /// It is exported, and no service can take the service address.
+    /// No service can take the service address, or services do not answer at the port.
     FsAddressUnheld,
     /// It has nearly reached its quota.
     FsNearQuota,

@@ -4,7 +4,7 @@
 #[cfg(test)]
 mod tests;
 
-use crate::key::{CLOCK, LOSSES, SENDING};
+use crate::key::{CLOCK, LOSSES, NOTES, SENDING};
 use crate::view::View;
 use placement::access::{self, MayOpen};
 use placement::key::{self, Key};
@@ -23,7 +23,7 @@ const COMMON_KEYS: [&str; 7] =
 /// The same of prefixes.
 const COMMON_PREFIXES: [&str; 5] = [key::NODES, key::LIVE, layers::SEEN, files::SERVICES, files::ADDRESS];
 /// The prefixes after which an image's number stands.
-const OF_IMAGES: [&str; 11] = [
+const OF_IMAGES: [&str; 12] = [
     key::IMAGES,
     key::HOLDS,
     layers::LAYERS,
@@ -33,6 +33,7 @@ const OF_IMAGES: [&str; 11] = [
     layers::FLATTENING,
     trouble::STALLED,
     SENDING,
+    NOTES,
     // How long an image stays in the trash: see `control::expiry`.
     "/countdowns/image-options/",
     USERS,

@@ -1,10 +1,11 @@
 //! What the name of an image means. Names are unique in a cluster, so `pool/image` only adds a check of the pool. `fs/name` is a
-//! file system; where there is none, it may be a disk in a pool that is called `fs`.
+//! file system and `s3/name` a store; where there is none, it may be a disk in a pool that is called so.
 
 use crate::Error;
 use crate::cluster::{Cluster, Contact};
-use meta::admin::files::{NOUN, check_kind};
-use placement::files::{PREFIX, image_name, is_volume};
+use crate::files::own_name;
+use meta::admin::files::{check_same_kind, split};
+use placement::files::{Kind, is_volume};
 use placement::layers::{self, ImageOptions, TRASH};
 use placement::{Image, Pool, key};
 use wire::{ImageId, PoolId};
@@ -23,9 +24,13 @@ pub fn new_image<'a>(name: &'a str, flag: Option<&'a str>) -> Result<(Option<&'a
 
 /// Says so if the image that was not found is in the trash.
 pub fn look_in_trash(contact: &Contact, error: Error) -> Error {
-    let Error::NotFound { kind: kind @ ("image" | NOUN), name } = &error else { return error };
+    let Error::NotFound { kind: noun, name } = &error else { return error };
+    let kind = Kind::ALL.iter().find(|kind| kind.noun() == *noun);
+    if kind.is_none() && *noun != "image" {
+        return error;
+    }
     let name = name.split('@').next().and_then(|image| image.rsplit('/').next()).unwrap_or(name);
-    let name = &if *kind == NOUN { image_name(name) } else { name.to_owned() };
+    let name = &kind.map_or(name.to_owned(), |kind| kind.image_name(name));
     let all = contact.connect().and_then(|mut cluster| cluster.list::<ImageOptions>(layers::OPTIONS));
     let had_it =
         |options: &&ImageOptions| options.trashed.as_ref().is_some_and(|trashed| trashed.name == *name);
@@ -57,10 +62,12 @@ impl Cluster {
         if let Some((id, _)) = self.get::<ImageId>(&key::image_name(name))? {
             return self.value(&key::image(id))?.ok_or_else(missing);
         }
-        if self.means_file_system(name)? {
-            return Err(Error::not_found(NOUN, name.strip_prefix(PREFIX).unwrap_or(name)));
+        if let Some((kind, own)) = split(name)
+            && self.means_volume(name)?
+        {
+            return Err(Error::not_found(kind.noun(), own));
         }
-        let is_own_name = |own: &str| !own.strip_prefix(PREFIX).unwrap_or(own).contains('/');
+        let is_own_name = |own: &str| !own_name(own).contains('/');
         let (pool, own) = name.split_once('/').filter(|(_, own)| is_own_name(own)).ok_or_else(missing)?;
         let image = self
             .image(own)
@@ -68,11 +75,11 @@ impl Cluster {
         self.check_pool(&image, pool, name).map(|()| image)
     }
 
-    /// Whether a name can only be that of a file system, or is that of one.
-    pub(crate) fn means_file_system(&mut self, name: &str) -> Result<bool, Error> {
-        Ok(is_volume(name)
-            && (self.value::<PoolId>(&key::pool_name(PREFIX.trim_end_matches('/')))?.is_none()
-                || self.value::<ImageId>(&key::image_name(name))?.is_some()))
+    /// Whether a name can only be that of a volume, or is that of one.
+    pub(crate) fn means_volume(&mut self, name: &str) -> Result<bool, Error> {
+        let Some(kind) = Kind::of(name) else { return Ok(false) };
+        Ok(self.value::<PoolId>(&key::pool_name(kind.prefix().trim_end_matches('/')))?.is_none()
+            || self.value::<ImageId>(&key::image_name(name))?.is_some())
     }
 
     /// As [`new_image`], of one that has to be of the same kind as another.
@@ -82,12 +89,12 @@ impl Cluster {
         name: &'a str,
         flag: Option<&'a str>,
     ) -> Result<(Option<&'a str>, &'a str), Error> {
-        let of_volume = self.is_file_system(source)?;
-        let is_whole = is_volume(name) && of_volume || self.means_file_system(name)?;
+        let kind = self.kind_of(source)?;
+        let is_whole = is_volume(name) && kind.is_some() || self.means_volume(name)?;
         let (pool, name) = if is_whole { (flag, name) } else { new_image(name, flag)? };
         // What else is wrong with a name is said where the image is made.
-        if of_volume != is_volume(name) {
-            check_kind(of_volume, name)?;
+        if kind != Kind::of(name) {
+            check_same_kind(kind, name)?;
         }
         Ok((pool, name))
     }
@@ -111,7 +118,7 @@ impl Cluster {
     /// A new name for an image, which stays in its pool.
     pub fn name_in_pool_of<'a>(&mut self, image: &Image, name: &'a str) -> Result<&'a str, Error> {
         match name.split_once('/') {
-            _ if is_volume(name) && self.is_file_system(image)? => Ok(name),
+            _ if is_volume(name) && self.kind_of(image)?.is_some() => Ok(name),
             Some((pool, own)) if self.pool(pool).is_ok() => self.check_pool(image, pool, name).map(|()| own),
             _ => Ok(name),
         }

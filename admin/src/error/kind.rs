@@ -4,6 +4,7 @@ use super::Error;
 use client::{AdminError as Asking, IoError};
 use meta::admin::AdminError as Planning;
 use meta::admin::access::AccessRefusal;
+use meta::admin::files::FilesRefusal;
 use meta::admin::snapshots::LayerError;
 use serde::{Deserialize, Serialize};
 
@@ -72,7 +73,8 @@ pub(super) fn of(error: &Error) -> Kind {
             | Planning::Shrinking { .. }
             | Planning::Layers(LayerError::Shrinking(_) | LayerError::Restored) => Kind::Busy,
             Planning::Layers(LayerError::OldNode(..) | LayerError::OldSchedules(..)) => Kind::OldNode,
-            Planning::Files(meta::admin::files::FilesRefusal::OldNode(..)) => Kind::OldNode,
+            Planning::Files(FilesRefusal::OldNode(..) | FilesRefusal::KnowsNoStores(..)) => Kind::OldNode,
+            Planning::Files(FilesRefusal::PortTaken(_)) => Kind::InUse,
             Planning::Code(meta::admin::codes::CodeRefusal::OldNode(..)) => Kind::OldNode,
             Planning::Access(AccessRefusal::InUse(_) | AccessRefusal::TooManySecrets(_)) => Kind::InUse,
             Planning::Access(AccessRefusal::Changed(_) | AccessRefusal::Unfinished) => Kind::Busy,

@@ -4,9 +4,9 @@ use crate::Error;
 use crate::cluster::Cluster;
 use meta::admin::some_of;
 use meta::view::{FileMap, View};
-use placement::files::{Network, Service};
+use placement::files::{Kind, Network, Service};
 use serde::Serialize;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 /// A running `drystone serve`.
 #[derive(Clone, Debug, Serialize)]
@@ -18,7 +18,9 @@ pub struct ShownService {
     pub version: String,
     /// Where clients reach its NFS.
     pub nfs: Option<SocketAddr>,
-    /// Whether it may lead file systems.
+    /// Where they reach its S3, at the port of each store.
+    pub s3: Option<IpAddr>,
+    /// Whether it may lead file systems and stores.
     pub may_lead: bool,
     /// How many its host leads, of those that the key sees.
     pub leads: usize,
@@ -49,7 +51,8 @@ impl Services {
             let Service { host, version, nfs, may_lead, address_failure, .. } = service.clone();
             let leads = map.leaders.values().filter(|leader| leader.host == host).count();
             let has_address = map.address_holder.as_ref() == Some(session);
-            ShownService { host, version, nfs, may_lead, leads, has_address, address_failure }
+            let s3 = map.s3.get(session).and_then(|s3| s3.address);
+            ShownService { host, version, nfs, s3, may_lead, leads, has_address, address_failure }
         };
         let mut services = Vec::from_iter(map.services.iter().map(show));
         services.sort_by(|one, other| one.host.cmp(&other.host));
@@ -57,7 +60,7 @@ impl Services {
     }
 }
 
-/// What `status` says of file systems.
+/// What `status` says of file systems and stores.
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct FilesStatus {
@@ -65,6 +68,10 @@ pub struct FilesStatus {
     pub file_systems: usize,
     /// Those that have a leader.
     pub served: usize,
+    /// How many stores there are outside the trash.
+    pub stores: usize,
+    /// Those that have a leader.
+    pub stores_served: usize,
     /// Who serves them.
     #[serde(flatten)]
     pub services: Services,
@@ -72,8 +79,11 @@ pub struct FilesStatus {
 
 impl FilesStatus {
     pub(crate) fn of(view: &View) -> Self {
-        let (file_systems, served) = (view.file_systems().count(), view.files.leaders.len());
-        Self { file_systems, served, services: Services::of(&view.files) }
+        let [(file_systems, served), (stores, stores_served)] = [Kind::FileSystem, Kind::Store].map(|kind| {
+            let led = view.volumes(kind).filter(|(image, _)| view.files.leaders.contains_key(&image.id));
+            (view.volumes(kind).count(), led.count())
+        });
+        Self { file_systems, served, stores, stores_served, services: Services::of(&view.files) }
     }
 
     /// For a person; `None` in a cluster that has nothing of the kind.
@@ -86,13 +96,11 @@ impl FilesStatus {
         let holder =
             services.iter().find(|service| service.has_address).map_or("no host", |service| &service.host);
         let address = address.map(|address| format!("; {address} is on {holder}"));
-        (self.file_systems > 0 || !services.is_empty() || address.is_some()).then(|| {
-            format!(
-                "{} file system(s), {} served; {on}{}",
-                self.file_systems,
-                self.served,
-                address.unwrap_or_default()
-            )
-        })
+        let files = (self.file_systems > 0 || self.stores == 0)
+            .then(|| format!("{} file system(s), {} served; ", self.file_systems, self.served));
+        let stores = (self.stores > 0)
+            .then(|| format!("{} S3 store(s), {} served; ", self.stores, self.stores_served));
+        (self.file_systems + self.stores > 0 || !services.is_empty() || address.is_some())
+            .then(|| [files, stores, Some(on), address].into_iter().flatten().collect())
     }
 }

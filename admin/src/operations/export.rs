@@ -66,9 +66,15 @@ impl Operation for Export {
         let (image, named) = cluster.resolve(&self.name)?;
         let base = self.since.as_deref().map(|since| base_of(cluster, &image, since)).transpose()?;
         let (base, is_stream) = (base.as_ref(), self.stream || self.since.is_some());
-        if !is_stream && cluster.is_file_system(&image)? {
-            let why =
-                "it is a file system: give --stream for a backup, or copy its files from `drystone fs mount`";
+        if !is_stream && let Some(kind) = cluster.kind_of(&image)? {
+            let why = match kind {
+                placement::files::Kind::Store => {
+                    "it is a store: give --stream for a backup, or copy its objects with an S3 client"
+                }
+                _ => {
+                    "it is a file system: give --stream for a backup, or copy its files from `drystone fs mount`"
+                }
+            };
             return Err(crate::Error::refused(format!("export {} as a raw disk", self.name), why));
         }
         // No earlier transfer can have brought a part of this instant.

@@ -26,6 +26,46 @@ fn shown(
     Ok(Outcome { text: text(&shown), reply: shown, notes })
 }
 
+/// The pool of a new volume: the one that is named, or the only one.
+pub(super) fn pool_for(
+    cluster: &mut Cluster,
+    image_name: &str,
+    named: Option<&String>,
+) -> Result<String, Error> {
+    let pools = cluster.pools()?.into_iter().filter(|pool| !pool.removing);
+    let why = match (named, &Vec::from_iter(pools.map(|pool| pool.name))[..]) {
+        (Some(pool), _) | (None, [pool]) => return Ok(pool.clone()),
+        (None, []) => "there is no pool: see `drystone pool create --help`".to_owned(),
+        (None, all) => format!("give --pool: there are {}", some_of(all)),
+    };
+    Err(Error::refused(format!("make {}", called(image_name)), why))
+}
+
+/// What a person is told of a volume whose quota has been set below what it has.
+pub(super) fn over_quota(used_and_limits: [(Option<u64>, Option<u64>); 2]) -> Option<String> {
+    let is_over = used_and_limits.iter().any(|(used, limit)| limit.is_some() && used > limit);
+    is_over.then(|| "it has more than that, and takes nothing new".to_owned())
+}
+
+/// Stops a volume, and says who else keeps it open.
+pub(super) fn stop(cluster: &mut Cluster, image: &Image) -> Result<Vec<String>, Error> {
+    cluster.change_file_system(image.id, FsChange::Stopped(true))?;
+    let others = files::wait_until_closed(cluster, image)?;
+    Ok(others.iter().map(|user| format!("it stays open: {}", Described(user))).collect())
+}
+
+/// Asks before a volume is started that has come as a copy.
+pub(super) fn plan_start<R>(cluster: &mut Cluster, image: Image) -> Result<Next<Image, R>, Error> {
+    let options = cluster.options(image.id)?;
+    if options.fs.stopped && options.copy_of.is_some() {
+        let effect = "it is a copy, and changes from now on: `drystone image send` continues only after a rollback to \
+                      its last backup. A clone leaves it as it is";
+        let plan = Plan::new(format!("start {}", called(&image.name)), effect.to_owned());
+        return Ok(Next::Ask(image, plan));
+    }
+    Ok(Next::Apply(image))
+}
+
 /// Makes an empty file system.
 #[derive(Debug, Default)]
 pub struct Create {
@@ -45,13 +85,7 @@ impl Operation for Create {
     type Subject = String;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        let pools = cluster.pools()?.into_iter().filter(|pool| !pool.removing);
-        let why = match (&self.pool, &Vec::from_iter(pools.map(|pool| pool.name))[..]) {
-            (Some(pool), _) | (None, [pool]) => return Ok(Next::Apply(pool.clone())),
-            (None, []) => "there is no pool: see `drystone pool create --help`".to_owned(),
-            (None, all) => format!("give --pool: there are {}", some_of(all)),
-        };
-        Err(Error::refused(format!("make file system {}", self.name), why))
+        pool_for(cluster, &image_name(&self.name), self.pool.as_ref()).map(Next::Apply)
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, pool: String) -> Applied<Self> {
@@ -89,11 +123,8 @@ impl Operation for Limit {
         let now = ShownFs::one(cluster, image.id)?;
         let text =
             format!("{}: quota {}", called(&image.name), quota_in_words(now.quota_bytes, now.quota_files));
-        let is_over = [(now.used_bytes, now.quota_bytes), (now.files, now.quota_files)]
-            .iter()
-            .any(|(used, limit)| limit.is_some() && used > limit);
         let notes =
-            Vec::from_iter(is_over.then(|| "it has more than that, and takes nothing new".to_owned()));
+            Vec::from_iter(over_quota([(now.used_bytes, now.quota_bytes), (now.files, now.quota_files)]));
         Ok(Outcome { reply: now, text, notes })
     }
 }
@@ -116,10 +147,9 @@ impl Operation for Stop {
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
-        cluster.change_file_system(image.id, FsChange::Stopped(true))?;
-        let others = files::wait_until_closed(cluster, &image)?;
+        let others = stop(cluster, &image)?;
         let mut outcome = shown(cluster, image.id, |now| format!("file system {} stopped", now.name))?;
-        outcome.notes.extend(others.iter().map(|user| format!("it stays open: {}", Described(user))));
+        outcome.notes.extend(others);
         Ok(outcome)
     }
 }
@@ -136,14 +166,7 @@ impl Operation for Start {
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
         let image = cluster.file_system_to_change(&self.name)?;
-        let options = cluster.options(image.id)?;
-        if options.fs.stopped && options.copy_of.is_some() {
-            let effect = "it is a copy, and changes from now on: `drystone image send` continues only after a rollback to \
-                          its last backup. A clone leaves it as it is";
-            let plan = Plan::new(format!("start {}", called(&image.name)), effect.to_owned());
-            return Ok(Next::Ask(image, plan));
-        }
-        Ok(Next::Apply(image))
+        plan_start(cluster, image)
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {

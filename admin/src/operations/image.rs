@@ -14,7 +14,7 @@ use crate::{Error, users};
 use client::OpenMode;
 use meta::admin::edit::Edit;
 use meta::admin::images;
-use placement::files::is_volume;
+use placement::files::{Kind, is_volume};
 use placement::layers::ImageOptions;
 use placement::{Hold, Image, ImageState, Limits, Successor, key};
 use std::time::Duration;
@@ -73,7 +73,7 @@ impl Operation for Rename {
 
     fn check(&self, cluster: &mut Cluster, image: &Self::Subject) -> Result<(), Error> {
         let what = format!("rename image {}", self.name);
-        // The users of a file system go by its number.
+        // The users of a volume go by its number.
         if self.force || is_volume(&image.name) { Ok(()) } else { users::check_unused(cluster, image, &what) }
     }
 
@@ -225,13 +225,15 @@ impl Operation for Remove {
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
         let name = &self.name;
         let image = cluster.image_to_change(name)?;
-        let all = if cluster.is_file_system(&image)? {
-            "files".into()
-        } else {
-            ByteSize(image.size_bytes).to_string()
+        let kind = cluster.kind_of(&image)?;
+        let all = match kind {
+            Some(Kind::Store) => "buckets, objects and access keys".into(),
+            Some(_) => "files".into(),
+            None => ByteSize(image.size_bytes).to_string(),
         };
         let effect = format!("all of its {all} are destroyed at once; that cannot be undone");
         let mut plan = Plan::new(self.what(), effect);
+        plan.effects.extend((kind == Some(Kind::Store)).then(|| files::OVERRIDES_LOCK.to_owned()));
         let keys = cluster.keys(&images::reads_remove(image.id))?;
         // What would be refused is not asked about.
         images::remove(&keys, image.id)?;
@@ -267,9 +269,9 @@ impl Operation for Remove {
 }
 
 /// Removes an image; whether all of its data is erased already. A restricted key leaves that to the cluster, and so does
-/// a file system, which has too many addresses to walk through.
+/// a volume, which has too many addresses to walk through.
 pub(super) fn erase(cluster: &mut Cluster, image: &Image, pace: Pace<'_>) -> Result<bool, Error> {
-    if image.state() == ImageState::Damaged || cluster.is_restricted()? || cluster.is_file_system(image)? {
+    if image.state() == ImageState::Damaged || cluster.is_restricted()? || cluster.kind_of(image)?.is_some() {
         return cluster.forget_image(image).map(|()| false);
     }
     let open = cluster.open_exactly(image, OpenMode::Removal)?;

@@ -51,7 +51,7 @@ impl Operation for Import {
     type Subject = Self;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        let (pool, name) = match cluster.means_file_system(&self.name)? {
+        let (pool, name) = match cluster.means_volume(&self.name)? {
             true => (self.pool.as_deref(), self.name.as_str()),
             false => new_image(&self.name, self.pool.as_deref())?,
         };
@@ -136,9 +136,11 @@ fn import_disk(
     opened: Opened,
     stop: Stop,
 ) -> Applied<Import> {
-    if placement::files::is_volume(&args.name) {
-        let why =
-            "that is the name of a file system: make it with `drystone fs create`, and copy files into it";
+    if let Some(kind) = placement::files::Kind::of(&args.name) {
+        let (noun, command) = (kind.noun(), kind.command());
+        let why = format!(
+            "that is the name of a {noun}: make it with `drystone {command} create`, and copy files into it"
+        );
         return Err(Error::refused(format!("import a disk as {}", args.name), why));
     }
     if !args.raw {

@@ -90,6 +90,21 @@ fn keyless(cluster: &mut Cluster) -> Result<(Vec<Connected>, Option<String>), Er
     })
 }
 
+/// A warning if services run, and none on a node's host. Only there can one read the secret, which it needs to lead.
+fn leaders_left(cluster: &mut Cluster) -> Result<Option<String>, Error> {
+    let (nodes, services) =
+        (cluster.list::<placement::Node>(key::NODES)?, crate::files::Services::read(cluster)?.services);
+    let hosts = Vec::from_iter(services.iter().map(|service| &service.host));
+    let is_warned = !hosts.is_empty() && !nodes.iter().any(|node| hosts.contains(&&node.host));
+    Ok(is_warned.then(|| {
+        format!(
+            "WARNING: no service ({}) runs on a node's host, so none can lead file systems and stores afterwards: \
+             start `drystone serve` there first",
+            some_of(&hosts)
+        )
+    }))
+}
+
 /// Gives an open cluster a secret, and lets clients with and without a key in. In any other it only reports.
 #[derive(Debug)]
 pub struct Secure {
@@ -115,10 +130,8 @@ impl Operation for Secure {
             "only root on a node, or an administrator's key, can make keys and tokens; earlier tokens admit no host",
             "no node can go back to a version without keys",
         ];
-        Ok(Next::Ask(
-            true,
-            Plan::with("give the cluster a secret".into(), effects.map(str::to_owned).to_vec()),
-        ))
+        let effects = effects.map(str::to_owned).into_iter().chain(leaders_left(cluster)?).collect();
+        Ok(Next::Ask(true, Plan::with("give the cluster a secret".into(), effects)))
     }
 
     fn check(&self, cluster: &mut Cluster, is_open: &bool) -> Result<(), Error> {

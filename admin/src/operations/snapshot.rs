@@ -5,7 +5,7 @@ use crate::cluster::{Cluster, layers};
 use crate::context::Context;
 use crate::error::InUse;
 use crate::family::{Family, Period, ShownSnapshot};
-use crate::files::called;
+use crate::files::{OVERRIDES_LOCK, called};
 use crate::plan::Plan;
 use crate::units::{ByteSize, TimeOfDay};
 use crate::{Error, users};
@@ -218,6 +218,11 @@ impl Operation for RollBack {
         let mut plan = Plan::new(format!("roll {} back to {spec}", called(&image.name)), effect);
         let (now, then) = (ByteSize(image.disk_bytes()), ByteSize(snapshot.disk_bytes));
         plan.effects.extend((now != then).then(|| format!("its size changes from {now} to {then}")));
+        if placement::files::Kind::of(&image.name) == Some(placement::files::Kind::Store) {
+            let keys =
+                "WARNING: access keys and policies go back, too: a key that was removed since works again";
+            plan.effects.extend([OVERRIDES_LOCK, keys].map(str::to_owned));
+        }
         plan.effects.extend(self.force.then(|| "whoever has it open gets errors from then on".to_owned()));
         Ok(Next::Ask((image, snapshot), plan))
     }

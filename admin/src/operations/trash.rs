@@ -5,12 +5,13 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::family::{Family, ShownImage};
-use crate::files::{self, called};
+use crate::files::{self, OVERRIDES_LOCK, ShownStore, called};
 use crate::plan::Plan;
 use crate::units::End;
 use meta::admin::edit::Edit;
 use meta::admin::some_of;
 use meta::date::date;
+use placement::files::Kind;
 use placement::layers::TRASH;
 use placement::{Image, ImageState};
 use wire::access::Right;
@@ -36,7 +37,15 @@ impl Operation for Move {
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        cluster.image_to_change(&self.name).map(Next::Apply)
+        let image = cluster.image_to_change(&self.name)?;
+        if Kind::of(&image.name) != Some(Kind::Store) {
+            return Ok(Next::Apply(image));
+        }
+        let effects = [
+            "its clients get errors, and another store may take its port",
+            "WARNING: object lock does not hold in the trash: locked objects are destroyed when the store is",
+        ];
+        Ok(Next::Ask(image, Plan::with(self.what(), effects.map(str::to_owned).to_vec())))
     }
 
     fn check(&self, cluster: &mut Cluster, image: &Self::Subject) -> Result<(), Error> {
@@ -77,7 +86,11 @@ impl Operation for Restore {
         let (id, name) = (entry.image.id, self.name.as_deref().unwrap_or(former_name(&entry)));
         let name = cluster.name_in_pool_of(&entry.image, name)?;
         cluster.edit::<()>("the image", Edit::Restore { image: id, name: name.to_owned() })?;
-        shown(cluster, id, format!("{} restored", called(name)))
+        let mut outcome = shown(cluster, id, format!("{} restored", called(name)))?;
+        if Kind::of(name) == Some(Kind::Store) {
+            outcome.notes.extend(ShownStore::one(cluster, id)?.obstacle());
+        }
+        Ok(outcome)
     }
 }
 
@@ -99,7 +112,10 @@ impl Operation for Purge {
             own.into_iter().partition(|entry| self.all || expires_ms(entry).is_none());
         let effect =
             format!("these are destroyed with their snapshots; that cannot be undone: {}", names(&going));
-        Ok(Next::Ask((going, kept.len()), Plan::new("empty the trash".into(), effect)))
+        let mut plan = Plan::new("empty the trash".into(), effect);
+        let has_store = going.iter().any(|entry| Kind::of(former_name(entry)) == Some(Kind::Store));
+        plan.effects.extend(has_store.then(|| OVERRIDES_LOCK.to_owned()));
+        Ok(Next::Ask((going, kept.len()), plan))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> Applied<Self> {

@@ -6,15 +6,14 @@ mod show;
 
 use super::Global;
 use super::image::NewLabels;
-use super::snap::{self, ScheduleArgs, SnapCommand};
+use super::snap::{ScheduleArgs, SnapCommand};
+use super::volume::Volumes;
 use crate::consent::Consent;
 use admin::Error;
-use admin::cluster::Cluster;
-use admin::files::{ShownFs, image_name};
-use admin::operations::{Outcome, clone, files, image};
+use admin::operations::files;
 use admin::units::ByteSize;
 use clap::Subcommand;
-use placement::files::{Export, Network};
+use placement::files::{Export, Kind, Network};
 use std::str::FromStr;
 
 /// A value, or the word `none`.
@@ -168,7 +167,7 @@ pub enum FsCommand {
   drystone fs address 10.0.0.100/24
   drystone fs address none
 
-NFS clients that mount from this address continue when a service's host fails.")]
+NFS and S3 clients that use this address continue when a service's host fails.")]
     Address {
         /// A free IPv4 address in the services' network, with the length of its prefix
         #[arg(value_name = "ADDRESS/BITS|none")]
@@ -198,7 +197,7 @@ impl Limits {
 }
 
 /// A limit as operations take it: 0 for `none`.
-fn limit<T>(given: Option<OrNone<T>>, number: fn(T) -> u64) -> Result<Option<u64>, Error> {
+pub(super) fn limit<T>(given: Option<OrNone<T>>, number: fn(T) -> u64) -> Result<Option<u64>, Error> {
     match given.map(|given| given.0.map(number)) {
         Some(Some(0)) => Err(Error::refused("set a limit of 0", "give at least 1, or none for no limit")),
         limit => Ok(limit.map(|limit| limit.unwrap_or(0))),
@@ -244,31 +243,6 @@ impl ExportArgs {
     }
 }
 
-/// `NAME[@SNAPSHOT]` of a file system that exists, as images are named.
-fn image_spec(cluster: &mut Cluster, spec: &str) -> Result<String, Error> {
-    cluster.file_system(spec.split('@').next().unwrap_or(spec)).map(|_| image_name(spec))
-}
-
-/// Prints the outcome of an operation on an image as that of a file system.
-fn report(
-    global: &Global,
-    cluster: &mut Cluster,
-    outcome: Option<Outcome<admin::family::ShownImage>>,
-) -> Result<(), Error> {
-    let Some(Outcome { reply, text, .. }) = outcome else { return Ok(()) };
-    global.either(&ShownFs::one(cluster, reply.image.id)?, &text)
-}
-
-fn snapshots(global: &Global, cluster: &mut Cluster, mut command: SnapCommand) -> Result<(), Error> {
-    if let SnapCommand::Ls { image: None } = command {
-        return snap::list_of_file_systems(global, cluster);
-    }
-    for spec in command.specs() {
-        *spec = image_spec(cluster, spec)?;
-    }
-    snap::perform(global, cluster, command)
-}
-
 /// Runs the command.
 pub fn run(global: &Global, command: FsCommand) -> Result<(), Error> {
     if let FsCommand::Unmount(args) = &command {
@@ -278,6 +252,7 @@ pub fn run(global: &Global, command: FsCommand) -> Result<(), Error> {
         return mount::mount(global, args);
     }
     let cluster = &mut global.connect()?;
+    let volumes = Volumes { global, cluster, kind: Kind::FileSystem };
     match command {
         FsCommand::Mount(_) | FsCommand::Unmount(_) => Ok(()),
         FsCommand::Create { name, pool, limits, labels } => {
@@ -293,15 +268,8 @@ pub fn run(global: &Global, command: FsCommand) -> Result<(), Error> {
             let (quota_bytes, quota_files) = limits.given()?;
             global.perform(cluster, files::Limit { name, quota_bytes, quota_files })
         }
-        FsCommand::Rename { name, new_name } => {
-            let (name, new_name) = (cluster.file_system(&name)?.name, image_name(&new_name));
-            let outcome = image::Rename { name, new_name, force: false }.run(cluster, global)?;
-            report(global, cluster, outcome)
-        }
-        FsCommand::Rm { name, force, consent } => {
-            let name = cluster.file_system(&name)?.name;
-            global.asking(consent).perform(cluster, image::Remove { name, force })
-        }
+        FsCommand::Rename { name, new_name } => volumes.rename(&name, &new_name),
+        FsCommand::Rm { name, force, consent } => volumes.remove(&name, force, consent),
         FsCommand::Stop { name, consent } => global.asking(consent).perform(cluster, files::Stop { name }),
         FsCommand::Start { name, yes } => {
             global.asking(Consent { yes, dry_run: false }).perform(cluster, files::Start { name })
@@ -311,18 +279,14 @@ pub fn run(global: &Global, command: FsCommand) -> Result<(), Error> {
         FsCommand::Unexport { name, to, all, consent } => {
             global.asking(consent).perform(cluster, files::RemoveExports { name, to: (!all).then_some(to) })
         }
-        FsCommand::Snap(command) => snapshots(global, cluster, command),
-        FsCommand::Schedule(args) => snapshots(global, cluster, SnapCommand::Schedule(args)),
+        FsCommand::Snap(command) => volumes.snapshots(command),
+        FsCommand::Schedule(args) => volumes.snapshots(SnapCommand::Schedule(args)),
         FsCommand::Clone { snapshot, new_name, pool, labels } => {
-            let to =
-                clone::Destination { name: image_name(&new_name), pool, size: None, labels: labels.label };
-            let outcome =
-                clone::Create { snapshot: image_spec(cluster, &snapshot)?, to }.run(cluster, global)?;
-            report(global, cluster, outcome)
+            volumes.clone_to(&snapshot, &new_name, pool, labels.label)
         }
         FsCommand::Quota(command) => inside::quota(global, cluster, command),
         FsCommand::Locks(args) => inside::locks(global, cluster, &args),
-        FsCommand::Check(args) => inside::check(global, cluster, args),
+        FsCommand::Check(args) => inside::check(volumes, args),
         FsCommand::Address { address: None, .. } => show::address(global, cluster),
         FsCommand::Address { address: Some(OrNone(address)), consent } => {
             global.asking(consent).perform(cluster, files::SetAddress { address })

@@ -25,12 +25,14 @@ pub mod nodes;
 mod periods;
 pub mod pg;
 pub mod pool;
+mod s3;
 mod serve;
 pub mod settings;
 pub mod snap;
 pub mod status;
 pub mod tasks;
 pub mod trash;
+mod volume;
 pub mod voters;
 
 use crate::error::Error;
@@ -110,7 +112,10 @@ pub enum Command {
     /// Create, export, mount and check file systems; their snapshots, quotas and locks
     #[command(subcommand)]
     Fs(fs::FsCommand),
-    /// Lead file systems, and serve them by NFS
+    /// Create stores for S3's clients; their keys, buckets, rights and snapshots
+    #[command(subcommand)]
+    S3(s3::S3Command),
+    /// Lead file systems and stores, and serve them by NFS and S3
     Serve(serve::ServeArgs),
     /// Serve images to QEMU, libvirt and other programs that speak NBD, or show how those are told of one
     Attach(attach::AttachArgs),
@@ -210,6 +215,7 @@ fn dispatch(global: Global, command: Command) -> Result<(), Error> {
         Command::Snap(command) => snap::run(&global, command)?,
         Command::Trash(command) => trash::run(&global, command)?,
         Command::Fs(command) => fs::run(&global, command)?,
+        Command::S3(command) => s3::run(&global, command)?,
         Command::Serve(args) => serve::run(&global, args)?,
         Command::Attach(args) => attach::run(&global, &args)?,
         Command::Map(args) => map::run(&global, &args)?,

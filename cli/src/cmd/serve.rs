@@ -1,16 +1,18 @@
-//! `drystone serve`: file systems and NFS, until told to stop.
+//! `drystone serve`: file systems, NFS and S3, until told to stop.
 
 use super::Global;
 use super::fs::OrNone;
 use admin::Error;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU16;
 use std::path::PathBuf;
 
-/// Leads file systems, and serves those that are exported by NFS.
+/// Leads file systems and stores, and serves them by NFS and S3.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   drystone serve
-  drystone serve --nfs none --portmap none             only for `drystone fs mount`
+  drystone serve --nfs none --portmap none             only for S3 and `drystone fs mount`
+  drystone serve --s3-cert s3.crt --s3-key s3.key      S3 with TLS
   drystone serve --nfs 10.0.0.1:12049 --portmap none   beside another NFS server
 
 It serves until SIGTERM or Ctrl-C. Run it on two hosts or more: they take over from each other.")]
@@ -21,6 +23,18 @@ pub struct ServeArgs {
     /// Where NFSv3 clients ask for that port, or none [default: port 111 of all addresses]
     #[arg(long, env = "DRYSTONE_SERVE_PORTMAP", value_name = "IP:PORT|none")]
     portmap: Option<OrNone<SocketAddr>>,
+    /// Where S3 clients connect, at the port of each store, or none [default: all addresses]
+    #[arg(long, env = "DRYSTONE_SERVE_S3", value_name = "IP|none")]
+    s3: Option<OrNone<IpAddr>>,
+    /// Speak S3 only over TLS, with the certificate and its chain in this PEM file; it is read again when it changes
+    #[arg(long, env = "DRYSTONE_SERVE_S3_CERT", value_name = "FILE", requires = "s3_key")]
+    s3_cert: Option<PathBuf>,
+    /// The private key of that certificate, in a PEM file
+    #[arg(long, env = "DRYSTONE_SERVE_S3_KEY", value_name = "FILE", requires = "s3_cert")]
+    s3_key: Option<PathBuf>,
+    /// Threads that answer S3 [default: by the number of cores]
+    #[arg(long, env = "DRYSTONE_SERVE_S3_THREADS", value_name = "N")]
+    s3_threads: Option<NonZeroU16>,
     /// Where mounts and other services connect [default: any port of the address that routes to the cluster]
     #[arg(long, env = "DRYSTONE_SERVE_LISTEN", value_name = "IP:PORT")]
     listen: Option<SocketAddr>,
@@ -40,6 +54,9 @@ pub fn run(global: &Global, args: ServeArgs) -> Result<(), Error> {
     let mut settings = serve::Settings::default();
     settings.nfs = args.nfs.map_or(settings.nfs, |given| given.0);
     settings.portmap = args.portmap.map_or(settings.portmap, |given| given.0);
+    settings.s3 = args.s3.map_or(settings.s3, |given| given.0);
+    (settings.s3_cert, settings.s3_key) = (args.s3_cert, args.s3_key);
+    settings.s3_threads = args.s3_threads.map(|count| count.get().into());
     (settings.listen, settings.host) = (args.listen, args.host);
     (settings.metrics, settings.metrics_token_file) = (args.metrics, args.metrics_token_file);
     serve::serve(&global.contact(), &settings, global)

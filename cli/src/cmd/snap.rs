@@ -126,9 +126,13 @@ impl SnapCommand {
     }
 }
 
-/// `snap ls`, without the disks.
-pub(super) fn list_of_file_systems(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
-    tree::run(global, cluster, None, placement::files::is_volume)
+/// `snap ls`, of the volumes of one kind.
+pub(super) fn list_of_volumes(
+    global: &Global,
+    cluster: &mut Cluster,
+    kind: placement::files::Kind,
+) -> Result<(), Error> {
+    tree::run(global, cluster, None, |name| placement::files::Kind::of(name) == Some(kind))
 }
 
 /// Runs the command.

@@ -25,6 +25,9 @@ pub enum TrashCommand {
         /// Move it even while somebody has it open: whoever uses it gets errors
         #[arg(long)]
         force: bool,
+        /// Whether to ask before a store goes there
+        #[command(flatten)]
+        consent: Consent,
     },
     /// List the images in the trash
     #[command(visible_alias = "list")]
@@ -61,7 +64,9 @@ pub enum TrashCommand {
 pub fn run(global: &Global, command: TrashCommand) -> Result<(), Error> {
     let cluster = &mut global.connect()?;
     match command {
-        TrashCommand::Move { name, expires, force } => global.perform(cluster, Move { name, expires, force }),
+        TrashCommand::Move { name, expires, force, consent } => {
+            global.asking(consent).perform(cluster, Move { name, expires, force })
+        }
         TrashCommand::Ls => list(global, cluster),
         TrashCommand::Restore { entry, name } => global.perform(cluster, Restore { entry, name }),
         TrashCommand::Rm { entry, consent } => {

@@ -2,19 +2,20 @@
 
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::files::{ShownFs, State, called, own_name};
+use admin::files::{ShownFs, State, called, own_name, start_command};
 use files_protocol::{Files, Handle, Op, Reply, Who};
 use gateway::{Gateway, Setup};
-use meta::admin::{AdminError, last_word};
+use meta::admin::AdminError;
 use placement::Image;
+use placement::files::Kind;
 use std::time::Duration;
 
 /// How long a call may take: several takeovers.
 pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(30);
 
 /// How a gateway reaches the same cluster with the same key.
-pub(crate) fn setup(cluster: &Cluster) -> Result<Setup, Error> {
-    let mut setup = Setup::new(cluster.contact.addresses()?, "drystone fs");
+pub(crate) fn setup(cluster: &Cluster, kind: Kind) -> Result<Setup, Error> {
+    let mut setup = Setup::new(cluster.contact.addresses()?, format!("drystone {}", kind.command()));
     setup.transport = cluster.contact.transport.unwrap_or(setup.transport);
     setup.key = cluster.contact.key.clone();
     Ok(setup)
@@ -29,31 +30,38 @@ pub(crate) fn failed(what: &str, error: gateway::Error) -> Error {
     }
 }
 
+/// Refuses at once if a volume has no leader and is not about to get one. Returns what errors say cannot be done.
+pub(crate) fn check_led(cluster: &mut Cluster, image: &Image, verb: &str) -> Result<String, Error> {
+    let (what, now) = (format!("{verb} {}", called(&image.name)), ShownFs::one(cluster, image.id)?);
+    let why = match now.state {
+        State::Served | State::Unserved => now.unserved_because,
+        State::Stopped => Some(format!("it is stopped; {} serves it again", start_command(&image.name))),
+        state => Some(format!("it is {state}")),
+    };
+    why.map_or(Ok(what.clone()), |why| Err(Error::NoLeader { what, why }))
+}
+
+/// A leader has not answered in this time.
+pub(crate) fn silent(what: String, limit: Duration) -> Error {
+    let why = format!("none has answered for {} s; can this host reach the services?", limit.as_secs());
+    Error::NoLeader { what, why }
+}
+
 /// See the module.
-pub(crate) struct Leader {
+pub struct Leader {
     gateway: Gateway,
     /// The file system's root.
-    pub root: Handle,
+    pub(crate) root: Handle,
     /// What the calls are for, in errors.
     what: String,
 }
 
 impl Leader {
-    /// Refuses at once if the file system has no leader and is not about to get one. Errors say "cannot `verb` file system…".
-    pub fn of(cluster: &mut Cluster, image: &Image, verb: &str) -> Result<Self, Error> {
-        let (what, name) = (format!("{verb} {}", called(&image.name)), own_name(&image.name));
-        let now = ShownFs::one(cluster, image.id)?;
-        let why = match now.state {
-            State::Served | State::Unserved => now.unserved_because,
-            State::Stopped => {
-                Some(format!("it is stopped; `drystone fs start {}` serves it again", last_word(name)))
-            }
-            state => Some(format!("it is {state}")),
-        };
-        if let Some(why) = why {
-            return Err(Error::NoLeader { what, why });
-        }
-        let gateway = Gateway::start(&setup(cluster)?).map_err(|error| failed(&what, error))?;
+    /// Errors say "cannot `verb` file system…".
+    pub(crate) fn of(cluster: &mut Cluster, image: &Image, verb: &str) -> Result<Self, Error> {
+        let (what, name) = (check_led(cluster, image, verb)?, own_name(&image.name));
+        let gateway =
+            Gateway::start(&setup(cluster, Kind::FileSystem)?).map_err(|error| failed(&what, error))?;
         match gateway.block_on(CALL_LIMIT, gateway.open(name)).and_then(|opened| opened) {
             Ok(root) if root.image == image.id => Ok(Self { gateway, root, what }),
             Ok(_) => Err(Error::Changed { what: called(&image.name) }),
@@ -62,7 +70,7 @@ impl Leader {
     }
 
     /// One call, for at most this long.
-    pub fn call(&self, at: Handle, op: Op, limit: Duration) -> Result<Reply, Error> {
+    pub(crate) fn call(&self, at: Handle, op: Op, limit: Duration) -> Result<Reply, Error> {
         use files_protocol::Error as Refusal;
         let what = self.what.clone();
         match self.gateway.block_on(limit, self.gateway.call(&Who::default(), at, op)) {
@@ -74,17 +82,13 @@ impl Leader {
                 why @ (Refusal::NotFound | Refusal::NotDirectory | Refusal::NameTooLong | Refusal::Invalid),
             )) => Err(Error::refused(what, why.to_string())),
             Ok(Err(why)) => Err(Error::Inside { what, why: why.to_string() }),
-            Err(gateway::Error::TimedOut) => {
-                let why =
-                    format!("none has answered for {} s; can this host reach the services?", limit.as_secs());
-                Err(Error::NoLeader { what, why })
-            }
+            Err(gateway::Error::TimedOut) => Err(silent(what, limit)),
             Err(error) => Err(failed(&what, error)),
         }
     }
 
     /// All of a listing that comes in parts. `next` asks for those after an item, and `items` finds them in the reply.
-    pub fn list<T>(
+    pub(crate) fn list<T>(
         &self,
         next: impl Fn(Option<&T>) -> Op,
         items: impl Fn(Reply) -> Vec<T>,

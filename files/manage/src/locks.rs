@@ -4,8 +4,11 @@ use crate::leader::{CALL_LIMIT, Leader, text};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::Context;
+use admin::operations::leader::{AtLeader, Made};
+use admin::operations::{Name, Outcome};
 use admin::plan::Plan;
 use files_protocol::{Body, ClientId, HeldLock, LockKind, Op, Reply};
+use meta::audit::{Act, Note};
 use serde::Serialize;
 
 /// A lock that somebody holds.
@@ -63,15 +66,43 @@ pub fn expel(
     client: &str,
     context: &dyn Context,
 ) -> Result<Option<usize>, Error> {
-    let image = cluster.file_system_to_change(name)?;
-    let leader = Leader::of(cluster, &image, "break locks in")?;
-    let mut held = all(&leader)?;
-    held.retain(|held| word(held.client) == client);
-    let first = held.first().ok_or_else(|| Error::not_found("client with locks", client))?;
-    let what = format!("break the {} lock(s) of {}", held.len(), text(first.label.as_bytes()));
-    let effect = "others can take them. If its programs still run, they may write without their locks";
-    if !context.agrees(&Plan::new(what, effect.to_owned()))? {
-        return Ok(None);
+    let request = Break { name: name.to_owned(), client: client.to_owned() };
+    Ok(request.perform(cluster, context)?.map(|outcome| outcome.reply))
+}
+
+/// See [`expel`].
+#[derive(Debug)]
+pub struct Break {
+    /// The file system.
+    pub name: String,
+    /// As [`ShownLock`] has it.
+    pub client: String,
+}
+
+impl AtLeader for Break {
+    const NAME: Name = Name::BreakLocks;
+    /// The client's first lock, and how many it has.
+    type Subject = (Leader, HeldLock, usize);
+    type Reply = usize;
+
+    fn plan(&self, cluster: &mut Cluster) -> Result<(Self::Subject, Option<Plan>), Error> {
+        let image = cluster.file_system_to_change(&self.name)?;
+        let leader = Leader::of(cluster, &image, "break locks in")?;
+        let mut held = all(&leader)?.into_iter().filter(|held| word(held.client) == self.client);
+        let first = held.next().ok_or_else(|| Error::not_found("client with locks", &self.client))?;
+        let count = 1 + held.count();
+        let what = format!("break the {count} lock(s) of {}", text(first.label.as_bytes()));
+        let effect = "others can take them. If its programs still run, they may write without their locks";
+        Ok(((leader, first, count), Some(Plan::new(what, effect.to_owned()))))
     }
-    leader.call(leader.root, Op::Expel(first.client), CALL_LIMIT).map(|_| Some(held.len()))
+
+    fn apply(&self, _: &dyn Context, (leader, first, count): Self::Subject) -> Made<usize> {
+        leader.call(leader.root, Op::Expel(first.client), CALL_LIMIT)?;
+        let note = Note::new(Act::BrokeLocks).with("client", &first.label).with("locks", count);
+        Ok((
+            Outcome::new(count, format!("{count} lock(s) of client {} broken", self.client)),
+            leader.root.image,
+            note,
+        ))
+    }
 }

@@ -3,8 +3,15 @@
 use crate::leader::{CALL_LIMIT, Leader, text};
 use admin::Error;
 use admin::cluster::Cluster;
+use admin::context::{Context, Unattended};
+use admin::files::quota_in_words;
+use admin::operations::leader::{AtLeader, Made};
+use admin::operations::{Name, Outcome};
+use admin::plan::Plan;
 use admin::system::process::run_to_end;
+use admin::units::ByteSize;
 use files_protocol::{Account, Body, Handle, Kind, Op, Quota, Reply};
+use meta::audit::{Act, Note};
 use serde::Serialize;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
@@ -118,8 +125,10 @@ pub struct Set {
 impl Set {
     /// Returns when the account's files are counted.
     pub fn run(&self, cluster: &mut Cluster) -> Result<ShownQuota, Error> {
-        let image = cluster.file_system_to_change(&self.name)?;
-        let leader = &Leader::of(cluster, &image, "set a quota in")?;
+        self.perform(cluster, &Unattended)?.map(|outcome| outcome.reply).ok_or(Error::Interrupted)
+    }
+
+    fn set(&self, leader: &Leader) -> Result<ShownQuota, Error> {
         let (at, account, limit) = match &self.whose {
             Whose::User(user) => (leader.root, Account::User(number_of("user", "passwd", user)?), CALL_LIMIT),
             Whose::Group(group) => {
@@ -153,5 +162,26 @@ impl Set {
             bytes,
             files,
         })))
+    }
+}
+
+impl AtLeader for Set {
+    const NAME: Name = Name::SetInnerQuota;
+    type Subject = Leader;
+    type Reply = ShownQuota;
+
+    fn plan(&self, cluster: &mut Cluster) -> Result<(Leader, Option<Plan>), Error> {
+        let image = cluster.file_system_to_change(&self.name)?;
+        Ok((Leader::of(cluster, &image, "set a quota in")?, None))
+    }
+
+    fn apply(&self, _: &dyn Context, leader: Leader) -> Made<ShownQuota> {
+        let now = self.set(&leader)?;
+        let (limits, used) = (quota_in_words(now.quota_bytes, now.quota_files), ByteSize(now.used_bytes));
+        let text =
+            format!("{} {}: quota {limits}; it has {used} in {} file(s)", now.kind, now.name(), now.files);
+        let note = Note::new(Act::SetInnerQuota).with(now.kind, now.name());
+        let note = note.with("quota_bytes", now.quota_bytes).with("files", now.quota_files);
+        Ok((Outcome::new(now, text), leader.root.image, note))
     }
 }

@@ -36,7 +36,8 @@ pub enum AccessRefusal {
     /// It could fit no image.
     #[error(
         "{0:?} is no pattern of images' names: 1 to {NAME_BYTES_MAX} bytes with * and ?, and no '/', '@' or control \
-         characters. Pools are named by --pool, and snapshots go with their image. Patterns of file systems begin with fs/"
+         characters. Pools are named by --pool, and snapshots go with their image. Patterns of file systems begin with fs/, and those of \
+         stores with s3/"
     )]
     Pattern(String),
     /// Limits were given with another role.
@@ -120,7 +121,7 @@ fn check_rights(keys: &Keys, rights: &Rights) -> Result<(), AdminError> {
         _ => (None, text.as_str()),
     });
     for (pool, pattern) in images.iter().map(|pattern| (None, pattern.as_str())).chain(further) {
-        check_name(pattern.strip_prefix(files::PREFIX).unwrap_or(pattern))
+        check_name(super::files::split(pattern).map_or(pattern, |(_, own)| own))
             .map_err(|_| AccessRefusal::Pattern(pattern.to_owned()))?;
         pool.map(|pool| find_pool(keys, pool)).transpose()?;
     }

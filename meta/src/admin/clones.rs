@@ -1,6 +1,6 @@
 //! Making and flattening clones. A parent is always older than its clone, so there are no cycles.
 
-use super::files::{check_kind, is_file_system};
+use super::files::{check_same_kind, kind_of};
 use super::snapshots::{self, LayerError};
 use super::{AdminError, Draft, Keys, image_of, layers_of, new_image, reads_create_image, ready};
 use placement::layers::{self, ANCESTORS_MAX, Layers, Lineage, Parent, key_of};
@@ -66,7 +66,7 @@ pub fn create(keys: &Keys, new: &NewClone, now_ms: u64) -> Result<(Image, MetaRe
     if size_bytes < snapshot.disk_bytes {
         return Err(LayerError::SmallClone(snapshot.disk_bytes).into());
     }
-    check_kind(is_file_system(keys, &source)?, &new.name)?;
+    check_same_kind(kind_of(keys, &source)?, &new.name)?;
     let (image, creation) = new_image(keys, &new.pool, &new.name, size_bytes, now_ms, false)?;
     let parent = Some(Parent {
         pool: source.pool,

@@ -14,7 +14,7 @@ use super::files::{self, FsChange};
 use super::snapshots::{self, LayerError, NewSnapshot};
 use super::{AdminError, Draft, Keys, backups, generations, image_of, images, import, put};
 use claim::{Arrival, Step};
-use placement::files::VOLUME_BYTES;
+use placement::files::{Kind, VOLUME_BYTES};
 use placement::layers::{Snapshot, Stage, key_of};
 use placement::{Image, ImageState, Limits, Successor, key};
 use serde::{Deserialize, Serialize};
@@ -119,9 +119,9 @@ pub enum Edit {
     Receive { image: ImageId, name: String, owner: u64, stage: Stage, step: Step },
     /// The image of a full stream is removed by the owner of its claim.
     RemoveClaimed { image: ImageId, name: String, owner: u64 },
-    /// The `Image` of a new file system. The name is the image's.
+    /// The `Image` of a new file system, or of a store without a port. The name is the image's.
     CreateFileSystem { pool: String, name: String, labels: Labels, bytes: Option<u64>, files: Option<u64> },
-    /// A file system gets other `FsOptions`.
+    /// A file system or a store gets other `FsOptions`.
     FileSystem { image: ImageId, change: FsChange },
 }
 
@@ -138,6 +138,12 @@ impl Edit {
                 vec![key::image_name(name), key::image(*image), key::generation(*image)]
             }
             Self::FinishShrink { image, .. } | Self::Admit { image, .. } => vec![key::image(*image)],
+            Self::Restore { image, name } if Kind::of(name) == Some(Kind::Store) => {
+                [files::reads_ports(), images::reads_rename(*image, name)].concat()
+            }
+            Self::FileSystem { image, change: FsChange::Store { port: Some(_), .. } } => {
+                [files::reads_ports(), images::reads_options(*image)].concat()
+            }
             Self::Rename { image, name } | Self::Restore { image, name } => {
                 images::reads_rename(*image, name)
             }

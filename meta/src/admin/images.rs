@@ -1,6 +1,6 @@
 //! An image's name, labels and schedule, the trash, and its removal with all its snapshots.
 
-use super::files::{check_kind, is_file_system};
+use super::files::{Port, check_same_kind, find_port, guard_ports, kind_of};
 use super::snapshots::{LayerError, check_nodes, check_unprotected};
 use super::{AdminError, Draft, Keys, finish_remove_image, image_of, layers_of, name_taken, ready};
 use crate::date::months;
@@ -83,19 +83,28 @@ fn renamed(keys: &Keys, image: Image, name: String) -> Result<Draft<'_>, AdminEr
 /// Gives an image another name. Whoever has it open continues.
 pub fn rename(keys: &Keys, image: ImageId, name: &str) -> Result<MetaRequest, AdminError> {
     let image = image_of(keys, image)?;
-    check_kind(is_file_system(keys, &image)?, name)?;
+    check_same_kind(kind_of(keys, &image)?, name)?;
     Ok(renamed(keys, ready(image)?, name.to_owned())?.finish())
 }
 
-/// Takes an image out of the trash, under this name.
+/// Takes an image out of the trash, under this name. A store loses its port if another has taken that: it reads
+/// `files::reads_ports`, too.
 pub fn restore(keys: &Keys, id: ImageId, name: &str) -> Result<MetaRequest, AdminError> {
     let image = image_of(keys, id)?;
-    check_kind(is_file_system(keys, &image)?, name)?;
+    check_same_kind(kind_of(keys, &image)?, name)?;
     if image.state() != placement::ImageState::Trashed {
         return Err(LayerError::NotTrashed(image.name).into());
     }
     let mut draft = renamed(keys, Image { removing: false, ..image }, name.to_owned())?;
-    draft.put(key_of(layers::OPTIONS, id), &ImageOptions { trashed: None, ..options_of(keys, id)? })?;
+    let mut options = ImageOptions { trashed: None, ..options_of(keys, id)? };
+    if let Some(port) = options.fs.port.and_then(std::num::NonZeroU16::new) {
+        options.fs.port = match find_port(keys, Some(id), Port::Number(port)) {
+            Err(AdminError::Files(_)) => None,
+            found => found?,
+        };
+        guard_ports(keys, &mut draft)?;
+    }
+    draft.put(key_of(layers::OPTIONS, id), &options)?;
     Ok(draft.finish())
 }
 

@@ -1,18 +1,20 @@
 //! What a transaction does to images and their snapshots.
 
-use super::Deed;
 use super::reading::Reading;
+use super::{Deed, Note};
 use crate::admin::Source;
+use crate::key::NOTES;
 use placement::files::{self, Export, FsOptions};
 use placement::layers::{self, ImageOptions, Layers, Snapshot, Stage, key_of};
 use placement::trouble::STALLED;
 use placement::{Hold, Image, ImageState, Successor, key};
+use serde_json::Value;
 use std::collections::BTreeSet;
 use wire::{ImageId, Layer};
 
 /// The keys that begin with an image's number.
-const OF_IMAGES: [&str; 6] =
-    [key::IMAGES, key::HOLDS, layers::LAYERS, layers::SNAPSHOTS, layers::OPTIONS, layers::FLATTENING];
+const OF_IMAGES: [&str; 7] =
+    [key::IMAGES, key::HOLDS, layers::LAYERS, layers::SNAPSHOTS, layers::OPTIONS, layers::FLATTENING, NOTES];
 /// The locks of `image send`.
 const SENDING: &str = "/sending/";
 
@@ -33,6 +35,7 @@ impl<S: Source> Reading<'_, S> {
             self.snapshots(id);
             self.options(id);
             self.hold(id);
+            self.notes(id);
             if self.deeds.len() > first {
                 self.name_deeds(first, id, written.filter(|_| is_new));
             }
@@ -266,7 +269,11 @@ impl<S: Source> Reading<'_, S> {
             let action = if keep.is_some() { "scheduled" } else { "unscheduled" };
             self.did(action, |deed| deed.with("keep", keep).with("at_s", new.at_s));
         }
-        self.file_system(&old.fs, &new.fs);
+        self.volume(&old.fs, &new.fs);
+        // It guards the ports.
+        if self.put::<Value>(key::NEXT_ID) == self.before(key::NEXT_ID) {
+            self.claim(key::NEXT_ID);
+        }
         // A date of expiry changes only together with the image's name.
         let moves = self.deeds.iter().any(|deed| matches!(deed.action.as_str(), "trashed" | "restored"));
         if old.trashed == new.trashed || moves {
@@ -274,7 +281,7 @@ impl<S: Source> Reading<'_, S> {
         }
     }
 
-    fn file_system(&mut self, old: &FsOptions, new: &FsOptions) {
+    fn volume(&mut self, old: &FsOptions, new: &FsOptions) {
         if (old.quota_bytes, old.quota_files) != (new.quota_bytes, new.quota_files) {
             self.did("set_quota", |deed| {
                 deed.with("quota_bytes", new.quota_bytes).with("files", new.quota_files)
@@ -289,8 +296,32 @@ impl<S: Source> Reading<'_, S> {
         if let Some(networks) = list(ended.map(|export| export.to.to_string())) {
             self.did("unexported", |deed| deed.with("from", networks));
         }
+        if old.port != new.port {
+            self.did("set_port", |deed| deed.with("to", new.port.map_or("none".into(), Value::from)));
+        }
+        if old.domains != new.domains {
+            self.did("set_domains", |deed| {
+                deed.with("to", list(new.domains.iter().cloned()).unwrap_or("none".into()))
+            });
+        }
+        if old.keep_deleted_s != new.keep_deleted_s {
+            self.did("changed", |deed| {
+                deed.with("keep_deleted_s", new.keep_deleted_s.unwrap_or(files::KEEP_DELETED_S))
+            });
+        }
         if old.stopped != new.stopped {
             self.did(if new.stopped { "stopped" } else { "started" }, |deed| deed);
+        }
+    }
+
+    fn notes(&mut self, id: ImageId) {
+        let prefix = key_of(NOTES, id) + "/";
+        for key in self.below(&prefix) {
+            let note = key.strip_prefix(&prefix).and_then(|json| serde_json::from_str::<Note>(json).ok());
+            if let Some(note) = note.filter(|_| self.deletes(key)) {
+                self.deeds.push(note.deed());
+                self.claim(key);
+            }
         }
     }
 

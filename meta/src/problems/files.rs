@@ -1,12 +1,13 @@
-//! File systems that their clients cannot use, or soon cannot write.
+//! File systems and stores that their clients cannot use, or soon cannot write.
 //!
-//! A file system without a leader is no problem while some service may be about to take it: that is every takeover.
+//! A volume without a leader is no problem while some service may be about to take it: that is every takeover.
 
 use super::{ImageProblem, Kind};
+use crate::admin::files::split;
 use crate::admin::{first_of, last_word};
 use crate::view::View;
 use placement::Image;
-use placement::files::{FsOptions, PREFIX, Service};
+use placement::files::{FsOptions, Kind as Holds, Service};
 use wire::ImageId;
 
 /// From this share of a quota on, it is a problem.
@@ -23,13 +24,22 @@ fn failures<'a>(
     each.collect::<Option<Vec<_>>>().map(|all| first_of(&all, NAMED_MAX))
 }
 
-/// Why a file system that is not stopped has no leader and gets none, and what to do about it.
+/// Why a volume that is not stopped has no leader and gets none, and what to do about it.
 pub fn why_unled(view: &View, image: ImageId) -> Option<(String, &'static str)> {
-    let able = || view.files.services.values().filter(|service| service.may_lead);
+    let is_store = view.names_of(image).is_some_and(|(_, _, name)| Holds::of(name) == Some(Holds::Store));
+    let knowing = || {
+        view.files.services.iter().filter(|(session, _)| !is_store || view.files.s3.contains_key(*session))
+    };
+    let able = || knowing().map(|(_, service)| service).filter(|service| service.may_lead);
     if view.files.leaders.contains_key(&image) {
         None
     } else if view.files.services.is_empty() {
         Some(("no service runs".to_owned(), "start `drystone serve` on one host or more"))
+    } else if knowing().next().is_none() {
+        Some((
+            "the services are too old for stores".to_owned(),
+            "upgrade their hosts, and restart `drystone serve`",
+        ))
     } else if able().next().is_none() {
         let advice = "run `drystone serve` on a node's host, where it has the cluster's secret";
         Some(("no service may lead".to_owned(), advice))
@@ -42,52 +52,82 @@ pub fn why_unled(view: &View, image: ImageId) -> Option<(String, &'static str)> 
     }
 }
 
-fn unreachable(
-    view: &View,
-    image: &Image,
-    options: &FsOptions,
-    word: &str,
-) -> Option<(Kind, String, String)> {
-    if options.stopped {
-        let advice = format!("`drystone fs start {word}` serves it again");
-        return Some((Kind::FsStopped, "is exported and stopped: its clients wait".to_owned(), advice));
+/// Why some or all services do not answer at a store's port, and what to do about it. `word` is its name in a command.
+pub fn why_unanswered(view: &View, image: ImageId, word: &str) -> Option<(String, String)> {
+    let gateways = view.files.gateways();
+    if gateways.clone().next().is_none() {
+        return Some((
+            "no service answers S3".to_owned(),
+            "run `drystone serve` without `--s3 none`".to_owned(),
+        ));
     }
-    if let Some((why, advice)) = why_unled(view, image.id) {
-        return Some((Kind::FsUnserved, format!("is exported and has no leader: {why}"), advice.to_owned()));
-    }
-    let address = view.files.address.filter(|_| view.files.address_holder.is_none())?;
-    let with_nfs = view.files.services.values().filter(|service| service.nfs.is_some());
-    let why = failures(with_nfs, |service| service.address_failure.as_ref())?;
-    let why = if why.is_empty() { "no service speaks NFS".to_owned() } else { why };
-    let advice = "a service has to run as root in that network; `drystone fs address` changes it".to_owned();
-    Some((Kind::FsAddressUnheld, format!("is exported at {address}, which no service holds ({why})"), advice))
+    let failed =
+        gateways.filter_map(|(service, s3)| Some(format!("{}: {}", service.host, s3.failures.get(&image)?)));
+    let why = Some(first_of(&Vec::from_iter(failed), NAMED_MAX)).filter(|why| !why.is_empty())?;
+    let advice =
+        format!("free the port on that host, or choose another one: `drystone s3 set --port PORT {word}`");
+    Some((format!("a service cannot listen there ({why})"), advice))
 }
 
-fn near_quota(view: &View, image: &Image, options: &FsOptions, word: &str) -> Option<(Kind, String, String)> {
-    let leader = view.files.leaders.get(&image.id)?;
+type Found = Option<(Kind, String, String)>;
+
+fn unreachable(view: &View, image: &Image, options: &FsOptions, (holds, word): (Holds, &str)) -> Found {
+    let is_offered = match options.port {
+        Some(port) => format!("has port {port}"),
+        None if options.exports.is_empty() => return None,
+        None => "is exported".to_owned(),
+    };
+    if options.stopped {
+        let advice = format!("`drystone {} start {word}` serves it again", holds.command());
+        let is = if options.port.is_some() { "is" } else { "is exported and" };
+        return Some((Kind::FsStopped, format!("{is} stopped: its clients wait"), advice));
+    }
+    if let Some((why, advice)) = why_unled(view, image.id) {
+        let is = if options.port.is_some() { "" } else { "is exported and " };
+        return Some((Kind::FsUnserved, format!("{is}has no leader: {why}"), advice.to_owned()));
+    }
+    if let Some((why, advice)) = options.port.and_then(|_| why_unanswered(view, image.id, word)) {
+        return Some((Kind::FsAddressUnheld, format!("{is_offered}, but {why}"), advice));
+    }
+    let address = view.files.address.filter(|_| view.files.address_holder.is_none())?;
+    let offering = match options.port {
+        Some(_) => Vec::from_iter(view.files.gateways().map(|(service, _)| service)),
+        None => Vec::from_iter(view.files.services.values().filter(|service| service.nfs.is_some())),
+    };
+    let why = failures(offering.into_iter(), |service| service.address_failure.as_ref())?;
+    let why = if why.is_empty() { "no service speaks NFS".to_owned() } else { why };
+    let advice = "a service has to run as root in that network; `drystone fs address` changes it".to_owned();
+    Some((
+        Kind::FsAddressUnheld,
+        format!("{is_offered} at {address}, which no service holds ({why})"),
+        advice,
+    ))
+}
+
+fn near_quota(view: &View, image: &Image, options: &FsOptions, (holds, word): (Holds, &str)) -> Found {
+    let (leader, things) =
+        (view.files.leaders.get(&image.id)?, if holds == Holds::Store { "objects" } else { "files" });
     let limits = [
-        (leader.used_bytes, options.quota_bytes, "its quota"),
-        (leader.files, options.quota_files, "the files that it may have"),
+        (leader.used_bytes, options.quota_bytes, "its quota".to_owned()),
+        (leader.files, options.quota_files, format!("the {things} that it may have")),
     ];
     let what = limits.into_iter().find_map(|(used, limit, what)| {
         let percent = (u128::from(used) * 100).checked_div(limit?.into())?;
         (percent >= QUOTA_PERCENT).then(|| format!("has reached {percent} % of {what}"))
     })?;
-    Some((
-        Kind::FsNearQuota,
-        what,
-        format!("remove files, or raise the limit that `drystone fs info {word}` shows"),
-    ))
+    let advice =
+        format!("remove {things}, or raise the limit that `drystone {} info {word}` shows", holds.command());
+    Some((Kind::FsNearQuota, what, advice))
 }
 
 pub(super) fn all(view: &View) -> Vec<ImageProblem> {
     let mut all = Vec::new();
-    for (image, options) in view.file_systems() {
-        let name = image.name.strip_prefix(PREFIX).unwrap_or(&image.name);
-        let (word, is_exported) = (last_word(name), !options.exports.is_empty());
-        let unreachable = is_exported.then(|| unreachable(view, image, &options, &word)).flatten();
-        for (kind, what, advice) in unreachable.into_iter().chain(near_quota(view, image, &options, &word)) {
-            let sentence = format!("file system {name} {what}");
+    for (image, options) in Holds::ALL.iter().flat_map(|holds| view.volumes(*holds)) {
+        let Some((holds, name)) = split(&image.name) else { continue };
+        let word = last_word(name);
+        let found = [unreachable, near_quota].map(|find| find(view, image, &options, (holds, &word)));
+        for (kind, what, advice) in found.into_iter().flatten() {
+            let sentence = format!("{} {name} {what}", holds.noun());
             all.push(ImageProblem { sentence, ..ImageProblem::new(view, kind, image.id, "", advice) });
         }
     }

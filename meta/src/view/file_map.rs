@@ -2,7 +2,7 @@
 
 use super::{Touched, View, parse, set};
 use placement::Image;
-use placement::files::{self, FsOptions, Leader, Network, Service};
+use placement::files::{self, FsOptions, Kind, Leader, Network, S3Service, Service, ServiceRecord};
 use std::collections::BTreeMap;
 use wire::ImageId;
 use wire::control::KeyValue;
@@ -11,10 +11,12 @@ use wire::control::KeyValue;
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct FileMap {
-    /// Of the file systems that have one.
+    /// Of the file systems and stores that have one.
     pub leaders: BTreeMap<ImageId, Leader>,
     /// The services that run, by their session as keys have it.
     pub services: BTreeMap<String, Service>,
+    /// How those that know stores answer S3, likewise.
+    pub s3: BTreeMap<String, S3Service>,
     /// The service address.
     pub address: Option<Network>,
     /// The session of the service that has it.
@@ -27,7 +29,10 @@ impl FileMap {
         if let Some(image) = files::parse_leader_key(name) {
             set(&mut self.leaders, image, item.and_then(parse));
         } else if let Some(session) = name.strip_prefix(files::SERVICES) {
-            set(&mut self.services, session.to_owned(), item.and_then(parse));
+            let record: Option<ServiceRecord> = item.and_then(parse);
+            let (service, s3) = record.map(|record| (record.service, record.s3)).unzip();
+            set(&mut self.services, session.to_owned(), service);
+            set(&mut self.s3, session.to_owned(), s3.flatten());
         } else if name == files::ADDRESS {
             self.address = item.and_then(parse);
         } else if name == files::ADDRESS_HOLDER {
@@ -37,12 +42,23 @@ impl FileMap {
         }
         Some(Touched::Other)
     }
+
+    /// The services that answer S3.
+    pub fn gateways(&self) -> impl Iterator<Item = (&Service, &S3Service)> + Clone {
+        let with_s3 = self.s3.iter().filter(|(_, s3)| s3.address.is_some());
+        with_s3.filter_map(|(session, s3)| Some((self.services.get(session)?, s3)))
+    }
 }
 
 impl View {
     /// The file systems outside the trash, with their options.
     pub fn file_systems(&self) -> impl Iterator<Item = (&Image, FsOptions)> {
-        let volumes = self.image_records.values().filter(|image| files::is_volume(&image.name));
+        self.volumes(Kind::FileSystem)
+    }
+
+    /// The same of any kind.
+    pub fn volumes(&self, kind: Kind) -> impl Iterator<Item = (&Image, FsOptions)> {
+        let volumes = self.image_records.values().filter(move |image| Kind::of(&image.name) == Some(kind));
         volumes.map(|image| (image, self.fs_options(image.id)))
     }
 
@@ -50,7 +66,7 @@ impl View {
         self.layers.options.get(&image).map(|options| options.fs.clone()).unwrap_or_default()
     }
 
-    /// What an image may come to take: a disk its size, and a file system its quota. One without a quota counts as what it takes.
+    /// What an image may come to take: a disk its size, and a volume its quota. One without a quota counts as what it takes.
     pub(super) fn promised_bytes(&self, image: &Image) -> u64 {
         let trashed = self.layers.options.get(&image.id).and_then(|options| options.trashed.as_ref());
         if !files::is_volume(trashed.map_or(&image.name, |trashed| &trashed.name)) {

@@ -46,12 +46,21 @@ pub struct Header {
     pub created_ms: u64,
     /// The image before this byte is left out: an earlier transfer has brought it.
     pub from: u64,
-    /// It is a file system's, not a disk's.
+    /// It is a volume's, not a disk's.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub file_system: bool,
+    /// That volume is a store.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub store: bool,
 }
 
 impl Header {
+    /// What its image holds. `None`: it is a disk.
+    pub fn kind(&self) -> Option<placement::files::Kind> {
+        use placement::files::Kind;
+        self.file_system.then_some(if self.store { Kind::Store } else { Kind::FileSystem })
+    }
+
     /// The snapshot's size in whole blocks.
     pub fn size_bytes(&self) -> u64 {
         self.disk_bytes.next_multiple_of(BLOCK_BYTES as u64)

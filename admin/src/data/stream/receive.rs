@@ -131,8 +131,8 @@ pub fn receive(
     pace: Pace<'_>,
 ) -> Result<Received, Error> {
     let (header, name) = (&reader.header.clone(), target.name);
-    if header.file_system != placement::files::is_volume(name) {
-        meta::admin::files::check_kind(header.file_system, name)?;
+    if header.kind() != placement::files::Kind::of(name) {
+        meta::admin::files::check_same_kind(header.kind(), name)?;
     }
     let mut claim = claim(cluster, header, target)?;
     let applied = cluster.open(name, OpenMode::Import).and_then(|mut open| {

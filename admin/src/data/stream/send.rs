@@ -72,8 +72,10 @@ impl Outgoing {
             }
         };
         let (disk_bytes, from) = (cluster.disk_bytes(source.open), from - from % BLOCK_BYTES as u64);
-        let file_system = cluster.is_file_system(image)?;
-        let header = Header { base: base.map(point), snapshot, disk_bytes, created_ms, from, file_system };
+        let kind = cluster.kind_of(image)?;
+        let (file_system, store) = (kind.is_some(), kind == Some(placement::files::Kind::Store));
+        let header =
+            Header { base: base.map(point), snapshot, disk_bytes, created_ms, from, file_system, store };
         Ok(Self { header, open: source.open, changes })
     }
 

@@ -2,11 +2,11 @@
 
 use super::{OrNone, limit};
 use crate::cmd::Global;
+use crate::cmd::volume::Volumes;
 use crate::consent::Consent;
 use crate::output::{Table, or_dash};
 use admin::Error;
 use admin::cluster::Cluster;
-use admin::files::quota_in_words;
 use admin::units::ByteSize;
 use clap::{ArgGroup, Args, Subcommand};
 use manage::check::Check;
@@ -61,17 +61,7 @@ pub(super) fn quota(global: &Global, cluster: &mut Cluster, command: QuotaComman
             let whose = user.map(Whose::User).or(group.map(Whose::Group));
             let whose = whose.unwrap_or(Whose::Tree(tree.unwrap_or_default()));
             let (bytes, files) = (limit(bytes, |size| size.0)?, limit(files, |most| most)?);
-            let now = quota::Set { name, whose, bytes, files }.run(cluster)?;
-            let (limits, used) = (quota_in_words(now.quota_bytes, now.quota_files), ByteSize(now.used_bytes));
-            global.either(
-                &now,
-                &format!(
-                    "{} {}: quota {limits}; it has {used} in {} file(s)",
-                    now.kind,
-                    now.name(),
-                    now.files
-                ),
-            )
+            global.perform(cluster, quota::Set { name, whose, bytes, files })
         }
         QuotaCommand::Ls { name } => {
             let all = quota::list(cluster, &name)?;
@@ -137,25 +127,6 @@ pub struct CheckArgs {
     consent: Consent,
 }
 
-pub(super) fn check(global: &Global, cluster: &mut Cluster, args: CheckArgs) -> Result<(), Error> {
-    let request = Check { name: args.name, free: args.free };
-    let Some(found) = request.run(cluster, &global.asking(args.consent))? else { return Ok(()) };
-    let (name, used, leaked) = (&request.name, ByteSize(found.used_bytes), ByteSize(found.leaked_bytes));
-    let verdict = if found.problems.is_empty() { "no problems" } else { "PROBLEMS:" };
-    let mut lines = vec![format!(
-        "{name}: {} file(s), {} directories, {used}; {verdict}",
-        found.files, found.directories
-    )];
-    lines.extend(found.problems.iter().map(|problem| format!("  - {}", admin::audit::harmless(problem))));
-    let fate = if found.freed { "were freed" } else { "can be freed with --free" };
-    lines.extend((found.leaked_bytes > 0).then(|| format!("{leaked} that no file has {fate}")));
-    global.either(&found, &lines.join("\n"))?;
-    if found.problems.is_empty() {
-        return Ok(());
-    }
-    let why = format!(
-        "it has {} problem(s); check its snapshots, and clone the last good one",
-        found.problems.len()
-    );
-    Err(Error::Inside { what: format!("vouch for file system {name}"), why })
+pub(super) fn check(volumes: Volumes<'_>, args: CheckArgs) -> Result<(), Error> {
+    volumes.check(&Check { name: args.name, free: args.free }, args.consent)
 }

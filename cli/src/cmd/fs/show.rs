@@ -104,6 +104,7 @@ pub(super) fn address(global: &Global, cluster: &mut Cluster) -> Result<(), Erro
         .with("SERVICE", |line| &line.host)
         .with("VERSION", |line| &line.version)
         .with("NFS", |line| or_dash(line.nfs))
+        .with("S3", |line| or_dash(line.s3))
         .with("MAY LEAD", |line| yes_no(line.may_lead))
         .with(">LEADS", |line| line.leads)
         .with("ADDRESS", |line| {

@@ -13,7 +13,7 @@ use admin::usage::{self, ImageSpace};
 use admin::users::{self, Asked, Users};
 use meta::admin::{last_word, some_of};
 use meta::date::date;
-use placement::files::is_volume;
+use placement::files::Kind;
 use placement::layers::Snapshot;
 use placement::{ImageState, ImageUser};
 use serde::Serialize;
@@ -123,7 +123,9 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> R
         images.retain(|about| about.pool_name == *name);
     }
     images.retain(|about| args.label.iter().all(|wanted| labels::has(&about.labels, wanted)));
-    let file_systems = images.extract_if(.., |about| is_volume(&about.image.name)).count();
+    let of_kind =
+        |kind: &Kind| (*kind, images.extract_if(.., |it| Kind::of(&it.image.name) == Some(*kind)).count());
+    let volumes = Vec::from_iter(Kind::ALL.iter().map(of_kind).filter(|(_, count)| *count > 0));
     let trashed =
         images.extract_if(.., |about| !args.all && about.image.state() == ImageState::Trashed).count();
     let users = users::ask(cluster, None, asked(args.no_users))?;
@@ -148,8 +150,8 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> R
     if let Some(Err(_)) = counted {
         output::aside("the space could not be counted at once: see `drystone image du`");
     }
-    if file_systems > 0 {
-        output::aside(&format!("{file_systems} file system(s) besides: see `drystone fs ls`"));
+    for (kind, count) in volumes {
+        output::aside(&format!("{count} {}(s) besides: see `drystone {} ls`", kind.noun(), kind.command()));
     }
     if trashed > 0 {
         output::aside(&format!("{trashed} more in the trash: see `drystone trash ls`"));

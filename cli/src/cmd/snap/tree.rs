@@ -17,7 +17,7 @@ pub(super) fn run(
     global: &Global,
     cluster: &mut Cluster,
     name: Option<&str>,
-    wanted: fn(&str) -> bool,
+    wanted: impl Fn(&str) -> bool,
 ) -> Result<(), Error> {
     let only = name.map(|name| cluster.image(name)).transpose()?.map(|image| image.id);
     let family = Family::read(cluster)?;

@@ -254,7 +254,7 @@ impl Steps {
     fn finish(mut self, record: Receiving) -> Result<(Claimed, MetaRequest), AdminError> {
         let image = self.image()?;
         let kept = Some(&record).filter(|record| image.importing || record.stage != Stage::Whole);
-        // A leader writes as soon as it has a file system. Then the next stream would not fit.
+        // A leader writes as soon as it has a volume. Then the next stream would not fit.
         let stops = is_volume(&image.name) && matches!(record.stage, Stage::Filling | Stage::Changing(_));
         let note = |options: &mut ImageOptions| {
             options.receiving = kept.cloned();

@@ -1,0 +1,180 @@
+//! Stores are made, given ports and limits, and stopped. All else is done to their images, or by their leaders.
+
+use super::files::{over_quota, plan_start, pool_for, stop};
+use super::{Applied, Next, Operation, Outcome, Planned};
+use crate::Error;
+use crate::cluster::Cluster;
+use crate::context::Context;
+use crate::files::{ShownStore, called, volume_name};
+use crate::plan::Plan;
+use meta::admin::edit::Edit;
+use meta::admin::files::{FsChange, Port, check_domains, find_port, reads_ports};
+use placement::Image;
+use placement::files::Kind;
+use std::time::Duration;
+use wire::ImageId;
+
+/// How long a command waits to see whether the services answer for a store.
+const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+
+/// The store once the services have taken it up, or have failed to. `done` is followed by its endpoint.
+fn offered(cluster: &mut Cluster, image: ImageId, done: &str) -> Result<Outcome<ShownStore>, Error> {
+    let now = cluster.wait_until(ANSWER_LIMIT, |cluster, is_late| {
+        Ok(Some(ShownStore::one(cluster, image)?).filter(|now| is_late || !now.is_awaited))
+    })?;
+    let text = format!("store {} {done}", now.name);
+    let text = now.endpoint.as_ref().map_or(text.clone(), |endpoint| format!("{text}\nendpoint: {endpoint}"));
+    Ok(Outcome { text, notes: Vec::from_iter(now.obstacle()), reply: now })
+}
+
+/// What can be set for a store. `None` leaves a thing as it is.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Settings {
+    /// A new store takes the first free one.
+    pub port: Option<Port>,
+    /// All its host names.
+    pub domains: Option<Vec<String>>,
+    /// The most that its objects may take; 0 for no limit.
+    pub quota_bytes: Option<u64>,
+    /// The most objects; 0 for no limit.
+    pub quota_objects: Option<u64>,
+    /// How long the data of a deleted object stays for downloads; 0 for the default.
+    pub keep_deleted_s: Option<u64>,
+}
+
+impl Settings {
+    fn change(&self, port: Option<Port>) -> FsChange {
+        FsChange::Store { port, domains: self.domains.clone(), keep_deleted_s: self.keep_deleted_s }
+    }
+}
+
+/// Makes an empty store.
+#[derive(Debug, Default)]
+pub struct Create {
+    /// Its name.
+    pub name: String,
+    /// Its pool, unless there is only one.
+    pub pool: Option<String>,
+    /// See there.
+    pub settings: Settings,
+    /// Its labels.
+    pub labels: Vec<(String, String)>,
+}
+
+impl Operation for Create {
+    type Subject = (Edit, Port);
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        let Settings { port, domains, quota_bytes: bytes, quota_objects: files, .. } = self.settings.clone();
+        let (name, labels) = (volume_name(Kind::Store, &self.name), self.labels.clone());
+        let pool = pool_for(cluster, &name, self.pool.as_ref())?;
+        let (create, port) =
+            (Edit::CreateFileSystem { pool, name, labels, bytes, files }, port.unwrap_or(Port::FirstFree));
+        cluster.foresee::<Image>(create.clone())?;
+        check_domains(&domains.unwrap_or_default())?;
+        find_port(&cluster.keys(&reads_ports())?, None, port)?;
+        Ok(Next::Apply((create, port)))
+    }
+
+    fn apply(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        (create, port): Self::Subject,
+    ) -> Applied<Self> {
+        // Ctrl-C does not come between the two steps.
+        context.stop()?;
+        let image: Image = cluster.edit("the list of images", create)?;
+        if let Err(error) = cluster.change_file_system(image.id, self.settings.change(Some(port))) {
+            // Somebody was faster, or the key does not see the store that has the port.
+            return cluster.forget_image(&image).and(Err(error));
+        }
+        let pool = cluster.pool_of(&image)?.name;
+        let mut outcome = offered(cluster, image.id, &format!("created in pool {pool}"))?;
+        if outcome.notes.is_empty() {
+            let store = meta::admin::quoted(&outcome.reply.name);
+            outcome.notes.push(format!("`drystone s3 key create USER --store={store}` makes an access key"));
+        }
+        Ok(outcome)
+    }
+}
+
+/// Changes what is set for a store, also while it is in use.
+#[derive(Debug, Default)]
+pub struct Change {
+    /// The store.
+    pub name: String,
+    /// See there.
+    pub settings: Settings,
+}
+
+impl Operation for Change {
+    type Subject = Image;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        cluster.volume_to_change(Kind::Store, &self.name).map(Next::Apply)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
+        let Settings { port, quota_bytes: bytes, quota_objects: files, .. } = self.settings;
+        cluster.change_file_system(image.id, self.settings.change(port))?;
+        if bytes.or(files).is_some() {
+            cluster.change_file_system(image.id, FsChange::Quota { bytes, files })?;
+        }
+        let mut outcome = offered(cluster, image.id, "changed")?;
+        let now = &outcome.reply;
+        outcome
+            .notes
+            .extend(over_quota([(now.used_bytes, now.quota_bytes), (now.objects, now.quota_objects)]));
+        Ok(outcome)
+    }
+}
+
+/// Has all services close a store.
+#[derive(Debug)]
+pub struct Stop {
+    /// The store.
+    pub name: String,
+}
+
+impl Operation for Stop {
+    type Subject = Image;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        let image = cluster.volume_to_change(Kind::Store, &self.name)?;
+        let effect = "its clients get errors until it is started again".to_owned();
+        let plan = Plan::new(format!("stop {}", called(&image.name)), effect);
+        Ok(Next::Ask(image, plan))
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
+        let notes = stop(cluster, &image)?;
+        Ok(Outcome {
+            reply: ShownStore::one(cluster, image.id)?,
+            text: format!("{} stopped", called(&image.name)),
+            notes,
+        })
+    }
+}
+
+/// Lets services open a store again.
+#[derive(Debug)]
+pub struct Start {
+    /// The store.
+    pub name: String,
+}
+
+impl Operation for Start {
+    type Subject = Image;
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        let image = cluster.volume_to_change(Kind::Store, &self.name)?;
+        plan_start(cluster, image)
+    }
+
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, image: Image) -> Applied<Self> {
+        cluster.change_file_system(image.id, FsChange::Stopped(false))?;
+        offered(cluster, image.id, "started")
+    }
+}

@@ -1,0 +1,253 @@
+//! `drystone s3`: stores for S3's clients.
+
+mod inside;
+mod show;
+
+use super::Global;
+use super::fs::{OrNone, limit};
+use super::image::NewLabels;
+use super::snap::{ScheduleArgs, SnapCommand};
+use super::volume::Volumes;
+use crate::consent::Consent;
+use admin::Error;
+use admin::operations::stores;
+use admin::units::{ByteSize, Seconds};
+use clap::{ArgGroup, Args, Subcommand};
+use manage::check::Check;
+use meta::admin::files::Port;
+use placement::files::Kind;
+
+/// What to do with stores.
+#[derive(Subcommand, Debug)]
+pub enum S3Command {
+    /// Create a store, which holds buckets and access keys, and print its endpoint
+    #[command(after_help = "Examples:
+  drystone s3 create main
+  drystone s3 create archive --pool cold --port 9100 --quota 50T
+
+`drystone serve` has to run on some host. Nobody can use a store until `drystone s3 key create` has made a key.")]
+    Create {
+        /// Its name
+        name: String,
+        /// The pool it lives in [default: the only one]
+        #[arg(short, long)]
+        pool: Option<String>,
+        /// What is set for it
+        #[command(flatten)]
+        settings: SettingArgs,
+        /// Its labels
+        #[command(flatten)]
+        labels: NewLabels,
+    },
+    /// List stores, what they take, and their endpoints
+    #[command(visible_alias = "list")]
+    Ls,
+    /// Show a store and all its endpoints
+    Info {
+        /// Its name [default: the only one]
+        name: Option<String>,
+    },
+    /// Change the port, domains or quota of a store, also while it is in use
+    #[command(group = ArgGroup::new("setting").args(["port", "domain", "quota", "max_objects", "keep_deleted"]).required(true).multiple(true))]
+    Set {
+        /// Its name
+        name: String,
+        /// What is set for it
+        #[command(flatten)]
+        settings: SettingArgs,
+    },
+    /// Create, list and remove the keys with which S3's clients sign
+    #[command(subcommand)]
+    Key(inside::KeyCommand),
+    /// Create, list, limit and remove buckets
+    #[command(subcommand)]
+    Bucket(inside::BucketCommand),
+    /// Let another user use a bucket or a part of it, or let everybody read that
+    #[command(after_help = "Examples:
+  drystone s3 allow photos --to anna
+  drystone s3 allow photos/2031/ --to guest --read-only
+  drystone s3 allow site --public
+
+It writes statements into the bucket's policy, and leaves the others there alone. `drystone s3 bucket info` shows them.")]
+    Allow {
+        /// Who, and what
+        #[command(flatten)]
+        grant: inside::GrantArgs,
+        /// Let the user change nothing; --public is always so
+        #[arg(long)]
+        read_only: bool,
+        /// Whether to ask before something becomes public
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// End what `allow` has given
+    Disallow(inside::GrantArgs),
+    /// Give a store another name; its clients notice nothing
+    #[command(visible_alias = "mv")]
+    Rename {
+        /// Its name
+        name: String,
+        /// Its new name
+        new_name: String,
+    },
+    /// Remove a store with all its buckets, keys and snapshots; object lock does not hold against this
+    #[command(visible_aliases = ["remove", "destroy"])]
+    #[command(
+        after_help = "`drystone trash move s3/main` can be taken back. `drystone s3 bucket rm` removes one bucket."
+    )]
+    Rm {
+        /// Its name
+        name: String,
+        /// Do not wait until services and commands have closed it
+        #[arg(long)]
+        force: bool,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Have all services close a store, as for a rollback; its clients get errors
+    Stop {
+        /// Its name
+        name: String,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Serve a store that was stopped, or that has come as a copy
+    Start {
+        /// Its name
+        name: String,
+        /// Do not ask before a copy is started
+        #[arg(short, long)]
+        yes: bool,
+    },
+    /// Take, list and remove snapshots of stores; roll back to one
+    #[command(subcommand, visible_alias = "snapshot")]
+    #[command(
+        after_help = "IMAGE is the name of a store here. A snapshot has all its buckets, keys and policies."
+    )]
+    Snap(SnapCommand),
+    /// Have the cluster take and remove snapshots of a store regularly
+    #[command(after_help = "Example:\n  drystone s3 schedule main --daily 7 --at 02:30")]
+    Schedule(ScheduleArgs),
+    /// Make a new store from a snapshot, at once; it has the same keys, and no port yet
+    Clone {
+        /// The snapshot
+        #[arg(value_name = "NAME@SNAPSHOT")]
+        snapshot: String,
+        /// The name of the new store
+        new_name: String,
+        /// The pool it lives in [default: that of the source]
+        #[arg(short, long)]
+        pool: Option<String>,
+        /// Its labels
+        #[command(flatten)]
+        labels: NewLabels,
+    },
+    /// Check a store's names, sizes and space, also while it is in use
+    #[command(
+        after_help = "It reads a snapshot, so the store may be in use. The exit code is 1 if something is wrong."
+    )]
+    Check {
+        /// The store, or one of its snapshots [default: the only store]
+        #[arg(value_name = "NAME[@SNAPSHOT]")]
+        name: Option<String>,
+        /// Also free the space that no object has, as crashes can leave it
+        #[arg(long)]
+        free: bool,
+        /// Whether to ask
+        #[command(flatten)]
+        consent: Consent,
+    },
+}
+
+fn port(text: &str) -> Result<Port, &'static str> {
+    match text {
+        "auto" => Ok(Port::FirstFree),
+        "none" => Ok(Port::None),
+        number => number.parse().map(Port::Number).map_err(|_| "give a number from 1 to 65535, auto or none"),
+    }
+}
+
+/// The limits of a store or a bucket.
+#[derive(Args, Debug)]
+pub struct Limits {
+    /// The most that its objects may take, like 500GiB; old versions and uploads count, snapshots do not
+    #[arg(long, value_name = "SIZE|none")]
+    quota: Option<OrNone<ByteSize>>,
+    /// The most objects, with their old versions
+    #[arg(long, value_name = "N|none")]
+    max_objects: Option<OrNone<u64>>,
+}
+
+impl Limits {
+    /// Bytes and objects; 0 for `none`.
+    fn given(&self) -> Result<(Option<u64>, Option<u64>), Error> {
+        Ok((limit(self.quota, |size| size.0)?, limit(self.max_objects, |most| most)?))
+    }
+}
+
+/// What can be set for a store.
+#[derive(Args, Debug)]
+pub struct SettingArgs {
+    /// Where every service answers for it; auto, which a new store gets, is the first from 9000 that no store has
+    #[arg(long, value_name = "N|auto|none", value_parser = port)]
+    port: Option<Port>,
+    /// A host name of it, so that BUCKET.NAME means that bucket; may be repeated, and replaces all earlier ones
+    #[arg(long, value_name = "NAME|none", value_delimiter = ',')]
+    domain: Vec<OrNone<String>>,
+    #[command(flatten)]
+    limits: Limits,
+    /// How long the data of a deleted object stays for downloads in flight [a new store: 15m]
+    #[arg(long, value_name = "TIME")]
+    keep_deleted: Option<Seconds>,
+}
+
+impl SettingArgs {
+    fn given(self) -> Result<stores::Settings, Error> {
+        let mut given = stores::Settings::default();
+        (given.quota_bytes, given.quota_objects) = self.limits.given()?;
+        (given.port, given.keep_deleted_s) = (self.port, self.keep_deleted.map(|time| time.0));
+        given.domains =
+            (!self.domain.is_empty()).then(|| self.domain.into_iter().filter_map(|it| it.0).collect());
+        Ok(given)
+    }
+}
+
+/// Runs the command.
+pub fn run(global: &Global, command: S3Command) -> Result<(), Error> {
+    let cluster = &mut global.connect()?;
+    let volumes = Volumes { global, cluster, kind: Kind::Store };
+    match command {
+        S3Command::Create { name, pool, settings, labels } => global.perform(
+            cluster,
+            stores::Create { name, pool, settings: settings.given()?, labels: labels.label },
+        ),
+        S3Command::Ls => show::list(global, cluster),
+        S3Command::Info { name } => show::info(global, cluster, name.as_deref()),
+        S3Command::Set { name, settings } => {
+            global.perform(cluster, stores::Change { name, settings: settings.given()? })
+        }
+        S3Command::Key(command) => inside::key(global, cluster, command),
+        S3Command::Bucket(command) => inside::bucket(global, cluster, command),
+        S3Command::Allow { grant, read_only, consent } => {
+            global.asking(consent).perform(cluster, manage::grants::Allow { grant: grant.into(), read_only })
+        }
+        S3Command::Disallow(grant) => global.perform(cluster, manage::grants::Disallow(grant.into())),
+        S3Command::Rename { name, new_name } => volumes.rename(&name, &new_name),
+        S3Command::Rm { name, force, consent } => volumes.remove(&name, force, consent),
+        S3Command::Stop { name, consent } => global.asking(consent).perform(cluster, stores::Stop { name }),
+        S3Command::Start { name, yes } => {
+            global.asking(Consent { yes, dry_run: false }).perform(cluster, stores::Start { name })
+        }
+        S3Command::Snap(command) => volumes.snapshots(command),
+        S3Command::Schedule(args) => volumes.snapshots(SnapCommand::Schedule(args)),
+        S3Command::Clone { snapshot, new_name, pool, labels } => {
+            volumes.clone_to(&snapshot, &new_name, pool, labels.label)
+        }
+        S3Command::Check { name, free, consent } => {
+            let name = volumes.cluster.store_name(name.as_deref())?;
+            volumes.check(&Check { name, free }, consent)
+        }
+    }
+}
