@@ -196,6 +196,7 @@ impl Answering {
         Ok(())
     }
 
+    #[allow(clippy::disallowed_methods, reason = "these connections are Tokio's")]
     fn open(&mut self, image: ImageId, number: u16, domains: &[String]) -> std::io::Result<()> {
         let (listener, counts) = match self.ports.remove(&image) {
             Some(Port { listener, door, .. }) => (listener, door.counts.clone()),

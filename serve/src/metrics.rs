@@ -97,7 +97,7 @@ impl Shown<'_> {
             figures.requests.iter().map(move |(operation, status, count)| {
                 let labels = vec![
                     label("operation", operation),
-                    label("status", &status.to_string()),
+                    label("status", status),
                     label("store", store),
                 ];
                 metric(COUNTER, labels, *count)
