@@ -47,6 +47,7 @@ mod released;
 mod rescue;
 mod rights;
 mod rooms;
+mod s3;
 mod scrub;
 mod settings;
 mod single_node;

@@ -18,6 +18,8 @@ pub struct Service {
     pub nfs: SocketAddr,
     pub portmap: SocketAddr,
     pub metrics: SocketAddr,
+    /// Further flags of its next start.
+    pub flags: Vec<String>,
     /// Each start has a name of its own, so that the records of a dead one are not taken for its.
     host: String,
     child: Option<Child>,
@@ -56,20 +58,26 @@ impl Rig {
 
     /// On a cluster that has its file systems.
     pub fn on(cluster: TestCluster, key_file: Option<std::path::PathBuf>, services: usize) -> Self {
-        let ports = demo::fleet::free_ports(3 * services).unwrap();
-        let service = |at: &[SocketAddr]| Service {
-            nfs: at[0],
-            portmap: at[1],
-            metrics: at[2],
-            host: String::new(),
-            child: None,
-        };
-        let mut rig = Self { services: ports.chunks(3).map(service).collect(), cluster, key_file, starts: 0 };
+        let mut rig = Self::unstarted(cluster, key_file, services);
         (0..services).for_each(|index| rig.start_service(index));
         if services > 0 && rig.key_file.is_none() {
             rig.leader("home");
         }
         rig
+    }
+
+    /// The same before any service runs.
+    pub fn unstarted(cluster: TestCluster, key_file: Option<std::path::PathBuf>, services: usize) -> Self {
+        let ports = demo::fleet::free_ports(3 * services).unwrap();
+        let service = |at: &[SocketAddr]| Service {
+            nfs: at[0],
+            portmap: at[1],
+            metrics: at[2],
+            flags: Vec::new(),
+            host: String::new(),
+            child: None,
+        };
+        Self { services: ports.chunks(3).map(service).collect(), cluster, key_file, starts: 0 }
     }
 
     pub fn start_service(&mut self, index: usize) {
@@ -82,6 +90,7 @@ impl Rig {
         {
             command.args([flag, &at.to_string()]);
         }
+        command.args(&service.flags);
         command.envs(self.key_file.iter().map(|file| ("DRYSTONE_KEY_FILE", file))).env("RUST_LOG", "info");
         let log = log_file(&self.cluster.dir.path().join(&service.host));
         service.child = Some(command.stdout(Stdio::null()).stderr(log).spawn().unwrap());
@@ -117,8 +126,13 @@ impl Rig {
 
     /// Waits until a service that runs leads a file system.
     pub fn leader(&self, name: &str) -> usize {
+        self.leader_of(&image_name(name))
+    }
+
+    /// The same for any volume, by the name of its image.
+    pub fn leader_of(&self, image: &str) -> usize {
         let (mut admin, mut found) = (self.cluster.admin(), None);
-        let key = leader_key(admin.image(&image_name(name)).unwrap().id);
+        let key = leader_key(admin.image(image).unwrap().id);
         wait_until("a leader", || {
             let leaders: Vec<Leader> = admin.list(&key).unwrap();
             found = self

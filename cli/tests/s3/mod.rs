@@ -1,0 +1,4 @@
+//! S3 stores on real clusters, with real services.
+
+mod failover;
+pub mod rig;
