@@ -78,7 +78,7 @@ pub fn explain(cluster: &mut Cluster, subject: &Subject) -> Result<Explanation, 
         Subject::Slow => said.slow(current, &links::read(cluster, None)?),
         Subject::Full => {
             said.full(cluster, current);
-            said.problems(current, |problem| problem.kind == Kind::FsNearQuota);
+            said.problems(current, |problem| matches!(problem.kind, Kind::FsNearQuota | Kind::S3NearQuota));
         }
     }
     Ok(said)
@@ -458,6 +458,7 @@ impl Explanation {
         }
         self.problems(current, |problem| {
             matches!(problem.kind, Kind::FsUnserved | Kind::FsStopped | Kind::FsAddressUnheld)
+                || matches!(problem.kind, Kind::S3Unserved | Kind::S3Stopped | Kind::S3Unanswered)
         });
         let disks = current.disks();
         disks.iter().for_each(|disk| self.advise_on(disk));

@@ -8,6 +8,7 @@ mod cloned;
 mod coded;
 mod served;
 mod shared;
+mod stored;
 
 use crate::fio::{self, FioJob, FioResult, Target};
 use crate::fleet::{Fleet, FleetPlan};
@@ -224,6 +225,7 @@ impl<'a> Demo<'a> {
         self.serve()?;
         self.snapshot_and_clone()?;
         self.share_files()?;
+        self.store_objects()?;
         if self.args.seconds > 0 {
             self.measure(&mut report.runs)?;
         }

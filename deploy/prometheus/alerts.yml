@@ -126,6 +126,50 @@ groups:
         annotations:
           summary: "Drystone file system {{ $labels.image }} is near its quota"
           description: "It has 90 % of the bytes or files that it may have. Remove files, or raise the quota."
+      - alert: DrystoneStoreUnserved
+        expr: max by (image) (drystone_image_problem{kind="s3_unserved"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Drystone store {{ $labels.image }} has no leader"
+          description: "Its clients get errors. `drystone status` says why no service leads it."
+      - alert: DrystoneStoreUnanswered
+        expr: max by (image) (drystone_image_problem{kind="s3_unanswered"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Drystone store {{ $labels.image }} is not answered by all services"
+          description: "`drystone status` says which do not listen at its port, and why."
+      - alert: DrystoneStoreStopped
+        expr: max by (image) (drystone_image_problem{kind="s3_stopped"})
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Drystone store {{ $labels.image }} is stopped"
+          description: "Its clients get errors until it is started. `drystone status` has the command."
+      - alert: DrystoneStoreNearQuota
+        expr: max by (image) (drystone_image_problem{kind="s3_near_quota"})
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Drystone store {{ $labels.image }} is near its quota"
+          description: "It has 90 % of the bytes or objects that it may have. Remove objects, or raise the quota."
+      - alert: DrystoneS3Errors
+        expr: |
+          sum by (store) (rate(drystone_s3_requests_total{status=~"5..", status!="501"}[5m]))
+            / sum by (store) (rate(drystone_s3_requests_total[5m])) > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Requests to Drystone store {{ $labels.store }} fail"
+          description: "See `drystone status`, and the services' logs."
+      - alert: DrystoneS3CertificateExpires
+        expr: drystone_s3_certificate_expiry_seconds - time() < 14 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate for S3 on {{ $labels.instance }} ends within 14 days"
+          description: "Renew it. If you have, the service's log says why it cannot use the files."
       - alert: DrystoneInconsistent
         expr: sum(drystone_pgs_flagged{flag="inconsistent"}) > 0
         for: 1h

@@ -279,3 +279,77 @@ tests:
               summary: "Drystone file system fs/f3 is near its quota"
               description: "It has 90 % of the bytes or files that it may have. Remove files, or raise the quota."
       - {alertname: DrystoneFileSystemNearQuota, eval_time: 22m, exp_alerts: []}
+  # Stores. What is not implemented is no failure.
+  - interval: 1m
+    input_series:
+      - series: 'drystone_image_problem{instance="a", image="s3/main", kind="s3_unserved", health="warning"}'
+        values: '1x19 stale'
+      - series: 'drystone_image_problem{instance="a", image="s3/main", kind="s3_unanswered", health="warning"}'
+        values: '1x19 stale'
+      - series: 'drystone_image_problem{instance="a", image="s3/main", kind="s3_stopped", health="warning"}'
+        values: '1x19 stale'
+      - series: 'drystone_image_problem{instance="a", image="s3/main", kind="s3_near_quota", health="warning"}'
+        values: '1x19 stale'
+      - series: 'drystone_s3_requests_total{instance="a", store="main", operation="PutObject", status="200"}'
+        values: '0+100x60'
+      - series: 'drystone_s3_requests_total{instance="a", store="main", operation="PutObject", status="501"}'
+        values: '0+100x60'
+      - series: 'drystone_s3_requests_total{instance="a", store="main", operation="PutObject", status="503"}'
+        values: '0+50x20 1000x40'
+      - series: 'drystone_s3_certificate_expiry_seconds{instance="a"}'
+        values: '1000000x70 9000000x10'
+    alert_rule_test:
+      - {alertname: DrystoneStoreUnserved, eval_time: 30s, exp_alerts: []}
+      - alertname: DrystoneStoreUnserved
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, image: s3/main}
+            exp_annotations:
+              summary: "Drystone store s3/main has no leader"
+              description: "Its clients get errors. `drystone status` says why no service leads it."
+      - {alertname: DrystoneStoreUnserved, eval_time: 22m, exp_alerts: []}
+      - {alertname: DrystoneStoreUnanswered, eval_time: 30s, exp_alerts: []}
+      - alertname: DrystoneStoreUnanswered
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, image: s3/main}
+            exp_annotations:
+              summary: "Drystone store s3/main is not answered by all services"
+              description: "`drystone status` says which do not listen at its port, and why."
+      - {alertname: DrystoneStoreUnanswered, eval_time: 22m, exp_alerts: []}
+      - {alertname: DrystoneStoreStopped, eval_time: 14m, exp_alerts: []}
+      - alertname: DrystoneStoreStopped
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, image: s3/main}
+            exp_annotations:
+              summary: "Drystone store s3/main is stopped"
+              description: "Its clients get errors until it is started. `drystone status` has the command."
+      - {alertname: DrystoneStoreStopped, eval_time: 22m, exp_alerts: []}
+      - {alertname: DrystoneStoreNearQuota, eval_time: 14m, exp_alerts: []}
+      - alertname: DrystoneStoreNearQuota
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, image: s3/main}
+            exp_annotations:
+              summary: "Drystone store s3/main is near its quota"
+              description: "It has 90 % of the bytes or objects that it may have. Remove objects, or raise the quota."
+      - {alertname: DrystoneStoreNearQuota, eval_time: 22m, exp_alerts: []}
+      - {alertname: DrystoneS3Errors, eval_time: 9m, exp_alerts: []}
+      - alertname: DrystoneS3Errors
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, store: main}
+            exp_annotations:
+              summary: "Requests to Drystone store main fail"
+              description: "See `drystone status`, and the services' logs."
+      - {alertname: DrystoneS3Errors, eval_time: 30m, exp_alerts: []}
+      - {alertname: DrystoneS3CertificateExpires, eval_time: 50m, exp_alerts: []}
+      - alertname: DrystoneS3CertificateExpires
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations:
+              summary: "The certificate for S3 on a ends within 14 days"
+              description: "Renew it. If you have, the service's log says why it cannot use the files."
+      - {alertname: DrystoneS3CertificateExpires, eval_time: 75m, exp_alerts: []}

@@ -10,4 +10,4 @@ pub const LOSSES: &str = "/losses";
 pub const SENDING: &str = "/sending/";
 
 /// Prefix of the keys that carry an `audit::Note`. They are only ever deleted, so none exists.
-pub const NOTES: &str = "/notes/";
+pub const NOTES: &str = "/audit-notes/";

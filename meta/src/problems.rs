@@ -33,14 +33,22 @@ pub enum Kind {
     ImportStalled,
     /// Its removal was cut off.
     RemovalStalled,
-    /// A file system is exported, or a store has a port, and no service can lead it.
+    /// A file system is exported, and no service can lead it.
     FsUnserved,
-    /// It is stopped.
+    /// It is exported and stopped.
     FsStopped,
-    /// No service can take the service address, or services do not answer at the port.
+    /// It is exported, and no service can take the service address.
     FsAddressUnheld,
     /// It has nearly reached its quota.
     FsNearQuota,
+    /// A store has a port, and no service can lead it.
+    S3Unserved,
+    /// It has a port, and is stopped.
+    S3Stopped,
+    /// Some or all services do not answer at its port, or none can take the service address.
+    S3Unanswered,
+    /// It has nearly reached its quota.
+    S3NearQuota,
 }
 
 impl Kind {
@@ -57,6 +65,10 @@ impl Kind {
         Self::FsStopped,
         Self::FsAddressUnheld,
         Self::FsNearQuota,
+        Self::S3Unserved,
+        Self::S3Stopped,
+        Self::S3Unanswered,
+        Self::S3NearQuota,
     ];
 
     /// Its name in JSON and metrics. The alerts go by it.
@@ -73,6 +85,10 @@ impl Kind {
             Self::FsStopped => "fs_stopped",
             Self::FsAddressUnheld => "fs_address_unheld",
             Self::FsNearQuota => "fs_near_quota",
+            Self::S3Unserved => "s3_unserved",
+            Self::S3Stopped => "s3_stopped",
+            Self::S3Unanswered => "s3_unanswered",
+            Self::S3NearQuota => "s3_near_quota",
         }
     }
 

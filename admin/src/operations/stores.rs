@@ -8,7 +8,7 @@ use crate::context::Context;
 use crate::files::{ShownStore, called, volume_name};
 use crate::plan::Plan;
 use meta::admin::edit::Edit;
-use meta::admin::files::{FsChange, Port, check_domains, find_port, reads_ports};
+use meta::admin::files::{FsChange, Port};
 use placement::Image;
 use placement::files::Kind;
 use std::time::Duration;
@@ -63,34 +63,21 @@ pub struct Create {
 }
 
 impl Operation for Create {
-    type Subject = (Edit, Port);
+    type Subject = String;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        let Settings { port, domains, quota_bytes: bytes, quota_objects: files, .. } = self.settings.clone();
-        let (name, labels) = (volume_name(Kind::Store, &self.name), self.labels.clone());
-        let pool = pool_for(cluster, &name, self.pool.as_ref())?;
-        let (create, port) =
-            (Edit::CreateFileSystem { pool, name, labels, bytes, files }, port.unwrap_or(Port::FirstFree));
-        cluster.foresee::<Image>(create.clone())?;
-        check_domains(&domains.unwrap_or_default())?;
-        find_port(&cluster.keys(&reads_ports())?, None, port)?;
-        Ok(Next::Apply((create, port)))
+        pool_for(cluster, &volume_name(Kind::Store, &self.name), self.pool.as_ref()).map(Next::Apply)
     }
 
-    fn apply(
-        &self,
-        cluster: &mut Cluster,
-        context: &dyn Context,
-        (create, port): Self::Subject,
-    ) -> Applied<Self> {
-        // Ctrl-C does not come between the two steps.
-        context.stop()?;
-        let image: Image = cluster.edit("the list of images", create)?;
-        if let Err(error) = cluster.change_file_system(image.id, self.settings.change(Some(port))) {
-            // Somebody was faster, or the key does not see the store that has the port.
-            return cluster.forget_image(&image).and(Err(error));
-        }
-        let pool = cluster.pool_of(&image)?.name;
+    fn apply(&self, cluster: &mut Cluster, _: &dyn Context, pool: String) -> Applied<Self> {
+        let Settings { port, quota_bytes: bytes, quota_objects: files, .. } = self.settings;
+        let changes = Box::new([
+            FsChange::Quota { bytes, files },
+            self.settings.change(port.or(Some(Port::FirstFree))),
+        ]);
+        let (name, labels) = (volume_name(Kind::Store, &self.name), self.labels.clone());
+        let image: Image = cluster
+            .edit("the list of images", Edit::CreateStore { pool: pool.clone(), name, labels, changes })?;
         let mut outcome = offered(cluster, image.id, &format!("created in pool {pool}"))?;
         if outcome.notes.is_empty() {
             let store = meta::admin::quoted(&outcome.reply.name);

@@ -198,7 +198,7 @@ pub struct SettingArgs {
     domain: Vec<OrNone<String>>,
     #[command(flatten)]
     limits: Limits,
-    /// How long the data of a deleted object stays for downloads in flight [a new store: 15m]
+    /// How long the data of a deleted object stays for downloads in flight, up to a day [a new store: 15m]
     #[arg(long, value_name = "TIME")]
     keep_deleted: Option<Seconds>,
 }

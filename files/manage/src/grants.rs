@@ -21,8 +21,7 @@ const POLICY_BYTES_MAX: usize = 20 << 10;
 /// How the `Sid`s of a grant begin. Its user and prefix follow in hexadecimal, as they may have only letters and digits.
 const SIDS: [&str; 3] = ["DrystoneObjects", "DrystoneListing", "DrystoneBucket"];
 /// What a reader may do with objects. Everybody gets only the first.
-const READ: [&str; 4] =
-    ["s3:GetObject", "s3:GetObjectVersion", "s3:GetObjectTagging", "s3:GetObjectAttributes"];
+const READ: [&str; 3] = ["s3:GetObject", "s3:GetObjectVersion", "s3:GetObjectTagging"];
 /// What a writer may do, too. Old versions and locks are for the owner to change.
 const WRITE: [&str; 6] = [
     "s3:PutObject",

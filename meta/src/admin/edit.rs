@@ -119,10 +119,12 @@ pub enum Edit {
     Receive { image: ImageId, name: String, owner: u64, stage: Stage, step: Step },
     /// The image of a full stream is removed by the owner of its claim.
     RemoveClaimed { image: ImageId, name: String, owner: u64 },
-    /// The `Image` of a new file system, or of a store without a port. The name is the image's.
+    /// The `Image` of a new file system. The name is the image's.
     CreateFileSystem { pool: String, name: String, labels: Labels, bytes: Option<u64>, files: Option<u64> },
     /// A file system or a store gets other `FsOptions`.
     FileSystem { image: ImageId, change: FsChange },
+    /// The `Image` of a new store, with its quota and its port. The name is the image's.
+    CreateStore { pool: String, name: String, labels: Labels, changes: Box<[FsChange; 2]> },
 }
 
 impl Edit {
@@ -138,6 +140,9 @@ impl Edit {
                 vec![key::image_name(name), key::image(*image), key::generation(*image)]
             }
             Self::FinishShrink { image, .. } | Self::Admit { image, .. } => vec![key::image(*image)],
+            Self::CreateStore { name, .. } => {
+                [files::reads_ports(), super::reads_create_image(name)].concat()
+            }
             Self::Restore { image, name } if Kind::of(name) == Some(Kind::Store) => {
                 [files::reads_ports(), images::reads_rename(*image, name)].concat()
             }
@@ -301,6 +306,14 @@ impl Edit {
                 };
                 with((&image, and_then(keys, creation, |keys| Ok(with_options(keys)?.1))?))
             }
+            Self::CreateStore { pool, name, labels, changes } => {
+                files::check_same_kind(Some(Kind::Store), name)?;
+                let (image, creation) = super::new_image(keys, pool, name, VOLUME_BYTES, now_ms, false)?;
+                let change = |request, change| {
+                    and_then(keys, request, |keys| Ok(files::change(keys, image.id, change)?.1))
+                };
+                with((&image, changes.iter().try_fold(labelled(keys, image.id, labels, creation)?, change)?))
+            }
             Self::FileSystem { image, change } => with(files::change(keys, *image, change)?),
         }
     }
@@ -335,6 +348,11 @@ fn and_then(
     if let (MetaRequest::Txn { writes: more, .. }, MetaRequest::Txn { writes, .. }) =
         (second(&keys.after(&first))?, &mut first)
     {
+        writes.retain(|old| {
+            !more.iter().any(
+                |new| matches!((old, new), (Write::Put { key: a, .. }, Write::Put { key: b, .. }) if a == b),
+            )
+        });
         writes.extend(more);
     }
     Ok(first)

@@ -23,6 +23,8 @@ pub const NAME_BYTES_MAX: usize = 255;
 pub const DOMAINS_MAX: usize = 16;
 /// Longest of them, in bytes.
 const DOMAIN_BYTES_MAX: usize = 253;
+/// The longest that a leader keeps deleted data.
+const KEEP_DELETED_S_MAX: u64 = 24 * 60 * 60;
 
 /// The kind and the own name of a volume, from the name of its image.
 pub fn split(image_name: &str) -> Option<(Kind, &str)> {
@@ -82,6 +84,11 @@ pub enum FilesRefusal {
         "a store has at most {DOMAINS_MAX} domains, each a host name like s3.example.com, without a port or a '*'"
     )]
     Domains,
+    /// See the message.
+    #[error(
+        "a store keeps the data of deleted objects for a day at most: versioning and snapshots keep it longer"
+    )]
+    KeptTooLong,
 }
 
 /// Refuses what is no name of a disk or of a volume.
@@ -192,9 +199,9 @@ pub fn reads_ports() -> Vec<String> {
 }
 
 /// The port that a store would get. Those of stores in the trash are free.
-pub fn find_port(keys: &Keys, store: Option<ImageId>, wanted: Port) -> Result<Option<u16>, AdminError> {
+pub(super) fn find_port(keys: &Keys, store: ImageId, wanted: Port) -> Result<Option<u16>, AdminError> {
     let mut others = keys.all::<ImageOptions>(layers::OPTIONS)?;
-    others.retain(|other| Some(other.image) != store && other.trashed.is_none());
+    others.retain(|other| other.image != store && other.trashed.is_none());
     let taken = std::collections::BTreeSet::from_iter(others.iter().filter_map(|other| other.fs.port));
     Ok(match wanted {
         Port::None => None,
@@ -214,7 +221,7 @@ pub(super) fn guard_ports(keys: &Keys, draft: &mut Draft<'_>) -> Result<(), Admi
 }
 
 /// Refuses what are no host names of a store.
-pub fn check_domains(domains: &[String]) -> Result<(), AdminError> {
+fn check_domains(domains: &[String]) -> Result<(), AdminError> {
     let is_label = |label: &str| {
         !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
     };
@@ -276,10 +283,13 @@ pub fn change(keys: &Keys, id: ImageId, change: &FsChange) -> Result<(FsOptions,
         FsChange::Store { .. } if kind != Kind::Store => {
             return Err(FilesRefusal::IsOtherKind(Kind::Store, image.name).into());
         }
+        FsChange::Store { keep_deleted_s: Some(keep_s), .. } if *keep_s > KEEP_DELETED_S_MAX => {
+            return Err(FilesRefusal::KeptTooLong.into());
+        }
         FsChange::Store { port: wanted, domains, .. } => {
             check_domains(domains.as_deref().unwrap_or_default())?;
             if let Some(wanted) = wanted {
-                port = Some(find_port(keys, Some(id), *wanted)?);
+                port = Some(find_port(keys, id, *wanted)?);
                 guard_ports(keys, &mut draft)?;
             }
         }

@@ -98,7 +98,7 @@ pub fn restore(keys: &Keys, id: ImageId, name: &str) -> Result<MetaRequest, Admi
     let mut draft = renamed(keys, Image { removing: false, ..image }, name.to_owned())?;
     let mut options = ImageOptions { trashed: None, ..options_of(keys, id)? };
     if let Some(port) = options.fs.port.and_then(std::num::NonZeroU16::new) {
-        options.fs.port = match find_port(keys, Some(id), Port::Number(port)) {
+        options.fs.port = match find_port(keys, id, Port::Number(port)) {
             Err(AdminError::Files(_)) => None,
             found => found?,
         };

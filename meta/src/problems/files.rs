@@ -120,6 +120,16 @@ fn near_quota(view: &View, image: &Image, options: &FsOptions, (holds, word): (H
     Some((Kind::FsNearQuota, what, advice))
 }
 
+/// Stores have the same problems under names of their own.
+fn of_store(kind: Kind) -> Kind {
+    match kind {
+        Kind::FsStopped => Kind::S3Stopped,
+        Kind::FsAddressUnheld => Kind::S3Unanswered,
+        Kind::FsNearQuota => Kind::S3NearQuota,
+        _ => Kind::S3Unserved,
+    }
+}
+
 pub(super) fn all(view: &View) -> Vec<ImageProblem> {
     let mut all = Vec::new();
     for (image, options) in Holds::ALL.iter().flat_map(|holds| view.volumes(*holds)) {
@@ -127,6 +137,7 @@ pub(super) fn all(view: &View) -> Vec<ImageProblem> {
         let word = last_word(name);
         let found = [unreachable, near_quota].map(|find| find(view, image, &options, (holds, &word)));
         for (kind, what, advice) in found.into_iter().flatten() {
+            let kind = if holds == Holds::Store { of_store(kind) } else { kind };
             let sentence = format!("{} {name} {what}", holds.noun());
             all.push(ImageProblem { sentence, ..ImageProblem::new(view, kind, image.id, "", advice) });
         }

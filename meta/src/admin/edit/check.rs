@@ -125,6 +125,7 @@ impl<'a, S: Source> Checker<'a, S> {
             Edit::Create { pool, name, .. }
             | Edit::BeginImport { pool, name, .. }
             | Edit::CreateFileSystem { pool, name, .. }
+            | Edit::CreateStore { pool, name, .. }
             | Edit::CreateClaimed { pool, name, .. } => self.needs_name(pool, name),
             Edit::Rename { image, name } | Edit::Restore { image, name } => {
                 self.needs(*image, Right::Write)?;

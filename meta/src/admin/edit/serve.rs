@@ -85,6 +85,7 @@ fn decode(json: &str) -> Result<Ask, AdminError> {
                 | Edit::Label { .. }
                 | Edit::Snapshots { .. }
                 | Edit::CreateFileSystem { .. }
+                | Edit::CreateStore { .. }
                 | Edit::FileSystem { .. }
         )
     {

@@ -34,10 +34,15 @@ drystone_metrics_token: ""
 #   drystone_key_rights   flags of `drystone key create`, such as "--pool ssd --image 'vm*'"; by default all images
 #   drystone_key_name     by default the host's name
 
-# Whether this node also runs `drystone serve`, for file systems and NFS. Set it on two hosts or more; false stops none.
+# Whether this node also runs `drystone serve`, for file systems, NFS and S3. Set it on two hosts or more; false stops none.
 drystone_serve: false
 # Where that service has its /metrics, on the node's address and with the node's token.
 drystone_serve_http_port: 7782
+# Whether that service answers S3, at the port of each store.
+drystone_s3: true
+# For S3 over TLS: the text of the certificate with its chain, and of its key, in PEM; keep the key in a vault. New ones restart nothing.
+drystone_s3_cert: ""
+drystone_s3_key: ""
 # All further lines of its serve.env, such as DRYSTONE_SERVE_PORTMAP=none.
 drystone_serve_extra: ""
 # The address that moves between those services, such as 10.0.0.100/24, or none. Left empty, it stays as it is.

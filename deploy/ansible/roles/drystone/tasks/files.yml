@@ -7,6 +7,22 @@
     mode: "0644"
   when: drystone_package | length == 0
 
+- name: Check that a certificate for S3 comes with its key
+  ansible.builtin.assert:
+    that: (drystone_s3_cert | length > 0) == (drystone_s3_key | length > 0)
+    fail_msg: set both drystone_s3_cert and drystone_s3_key, or neither
+    quiet: true
+
+# The loop has only names: a text would be shown.
+- name: Give it the certificate for S3
+  ansible.builtin.include_tasks: secret.yml
+  vars:
+    drystone_secret_text: "{{ drystone_s3_key if drystone_secret_file == 's3.key' else drystone_s3_cert }}"
+  loop: [s3.key, s3.crt]
+  loop_control:
+    loop_var: drystone_secret_file
+  when: drystone_s3 | bool and drystone_s3_cert | length > 0
+
 - name: Write its settings
   ansible.builtin.template:
     src: serve.env.j2

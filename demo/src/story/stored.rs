@@ -1,0 +1,145 @@
+//! A scene of the demonstration: objects in a store whose leader dies. The requests are S3's own, signed here, so it needs no
+//! client to be installed.
+
+use super::served::{Child, said};
+use super::{Demo, POOL, REFRESH, STEP_LIMIT};
+use admin::Error;
+use admin::deadline::{Stopwatch, wall_ms};
+use admin::files::ShownStore;
+use ring::{digest, hmac};
+use serde::Deserialize;
+use std::fmt::Display;
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+
+const NAME: &str = "main";
+const BUCKET: &str = "/photos";
+/// Both listen at the store's port, so each has an address of its own.
+const GATEWAYS: [(&str, Ipv4Addr); 2] =
+    [("gateway1", Ipv4Addr::new(127, 0, 0, 1)), ("gateway2", Ipv4Addr::new(127, 0, 0, 2))];
+const OBJECTS: usize = 32;
+/// Each object is larger than the one before by this.
+const STEP_BYTES: usize = 30_000;
+
+fn failed(why: impl Display) -> Error {
+    Error::refused(format!("use store {NAME}"), why.to_string())
+}
+
+fn content(number: usize) -> Vec<u8> {
+    format!("photo {number}\n").bytes().cycle().take(number * STEP_BYTES).collect()
+}
+
+fn hex(bytes: impl AsRef<[u8]>) -> String {
+    bytes.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// What `s3 key create` prints.
+#[derive(Deserialize)]
+struct Key {
+    access_key: String,
+    secret_key: String,
+}
+
+impl Key {
+    /// The head of a request, with a signature of version 4.
+    fn head(&self, to: SocketAddr, method: &str, path: &str, body: &[u8]) -> String {
+        let sha = |bytes: &[u8]| hex(digest::digest(&digest::SHA256, bytes));
+        let mac = |key: Vec<u8>, text: &str| {
+            hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), text.as_bytes()).as_ref().to_vec()
+        };
+        let digits = meta::date::date(wall_ms()).replace(|c: char| !c.is_ascii_digit(), "");
+        let (day, time) = digits.split_at_checked(8).unwrap_or_default();
+        let (now, scope, hash) =
+            (format!("{day}T{time}Z"), format!("{day}/us-east-1/s3/aws4_request"), sha(body));
+        let headers = format!("host:{to}\nx-amz-content-sha256:{hash}\nx-amz-date:{now}\n");
+        let names = "host;x-amz-content-sha256;x-amz-date";
+        let request = sha(format!("{method}\n{path}\n\n{headers}\n{names}\n{hash}").as_bytes());
+        let key = scope.split('/').fold(format!("AWS4{}", self.secret_key).into_bytes(), mac);
+        let signature = hex(mac(key, &format!("AWS4-HMAC-SHA256\n{now}\n{scope}\n{request}")));
+        let proof = format!(
+            "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={names}, Signature={signature}",
+            self.access_key
+        );
+        let rest = format!("authorization:{proof}\ncontent-length:{}\nconnection:close\n", body.len());
+        format!("{method} {path} HTTP/1.1\n{headers}{rest}\n").replace('\n', "\r\n")
+    }
+
+    /// The body of an answer that says 200.
+    fn ask(&self, to: SocketAddr, method: &str, path: &str, body: &[u8]) -> Result<Vec<u8>, Error> {
+        let (mut stream, mut answer) =
+            (TcpStream::connect_timeout(&to, STEP_LIMIT).map_err(failed)?, Vec::new());
+        stream.set_read_timeout(Some(STEP_LIMIT)).map_err(failed)?;
+        stream.write_all(&[self.head(to, method, path, body).as_bytes(), body].concat()).map_err(failed)?;
+        stream.read_to_end(&mut answer).map_err(failed)?;
+        match answer.windows(4).position(|bytes| bytes == b"\r\n\r\n") {
+            Some(at) if answer.starts_with(b"HTTP/1.1 200") => Ok(answer.split_off(at + 4)),
+            _ => Err(failed(format!("{method} {path}: {}", String::from_utf8_lossy(&answer)))),
+        }
+    }
+}
+
+impl Demo<'_> {
+    pub(super) fn store_objects(&mut self) -> Result<(), Error> {
+        self.say(&format!(
+            "an S3 store {NAME} with two gateways; the one that leads will be killed while objects are put"
+        ))?;
+        let port = crate::fleet::free_ports(1)?.first().map_or(0, SocketAddr::port);
+        let s3 = |demo: &Self, line: &str| said(demo.command().arg("s3").args(line.split(' ')));
+        s3(self, &format!("create {NAME} --pool {POOL} --port {port}"))?;
+        let start = |(host, ip): (&'static str, Ipv4Addr)| {
+            let line = format!("serve --nfs none --portmap none --host {host} --s3 {ip} --s3-threads 1");
+            let log = self.dir.path().join(format!("{host}.log"));
+            Ok((host, SocketAddr::from((ip, port)), self.spawn(&Vec::from_iter(line.split(' ')), &log)?))
+        };
+        let mut gateways: Vec<(&str, SocketAddr, Child)> =
+            GATEWAYS.into_iter().map(start).collect::<Result<_, Error>>()?;
+        let (image, watch) = (self.cluster.image(&format!("s3/{NAME}"))?.id, Stopwatch::start());
+        while gateways.iter().any(|(_, at, _)| TcpStream::connect_timeout(at, REFRESH).is_err()) {
+            self.stop.check()?;
+            if watch.elapsed() > STEP_LIMIT {
+                return Err(failed(format!("the gateways do not listen at port {port}")));
+            }
+            std::thread::park_timeout(REFRESH);
+        }
+        let key: Key = serde_json::from_str(&s3(self, "key create demo --json")?)?;
+        // Requests take turns among the gateways that live, as a balancer would have it.
+        let ask = |demo: &Self,
+                   gateways: &[(&str, SocketAddr, Child)],
+                   turn: usize,
+                   method,
+                   path: &str,
+                   body: &[u8]| {
+            demo.audience.busy(Some(format!("objects in {NAME}")));
+            demo.stop.check()?;
+            let (_, at, _) = gateways.iter().cycle().nth(turn).ok_or_else(|| failed("no gateway is left"))?;
+            key.ask(*at, method, path, body)
+        };
+        ask(self, &gateways, 0, "PUT", BUCKET, &[])?;
+        let mut longest = std::time::Duration::ZERO;
+        for number in 1..=OBJECTS {
+            if number == OBJECTS / 2 {
+                let leader = ShownStore::one(&mut self.cluster, image)?
+                    .leader
+                    .ok_or_else(|| failed("it has no leader"))?;
+                gateways.retain(|(host, ..)| *host != leader);
+                self.say(&format!("      {leader} killed with SIGKILL"))?;
+            }
+            let watch = Stopwatch::start();
+            ask(self, &gateways, number, "PUT", &format!("{BUCKET}/{number}"), &content(number))?;
+            longest = longest.max(watch.elapsed());
+        }
+        self.say(&format!(
+            "      the other has taken over: no error, and the longest PUT took {} ms",
+            longest.as_millis()
+        ))?;
+        for number in 1..=OBJECTS {
+            if ask(self, &gateways, number, "GET", &format!("{BUCKET}/{number}"), &[])? != content(number) {
+                return Err(failed(format!("object {number} has other data than was put")));
+            }
+        }
+        self.say(&format!("      {OBJECTS} objects read back and verified"))?;
+        self.say(&format!("      s3 check: {}", s3(self, "check")?))?;
+        // A store with a port and without a service would be a warning in the scenes that follow.
+        s3(self, &format!("set {NAME} --port none")).map(drop)
+    }
+}
