@@ -95,14 +95,18 @@ licences:
 
 ## make bench: the one-core figures; writes target/bench/results.json. Before them the longest steps of a core that compares a
 ## million objects, and what `make counts` counts; after them the figures of block devices, from the guest.
-## make bench AGAINST=REVISION, make bench-peers: this build in turn with a former one, or with Ceph. Both take
-## [DISKS=/dev/shm] [FLAGS="--runs 9 --only 1m"]; docs/performance.md has the method.
-.PHONY: bench bench-peers bench-programs
+## make bench AGAINST=REVISION, make bench-peers: this build in turn with a former one, or with Ceph, MinIO and SeaweedFS. Both take
+## [DISKS=/dev/shm] [FLAGS="--runs 9 --only 1m"]; docs/performance.md has the method. bench-ceph and bench-s3 are the halves of bench-peers.
+.PHONY: bench bench-peers bench-ceph bench-s3 bench-programs
 bench-programs: tools-demo
 	CARGO=$(CARGO) deploy/package/optimise $(SHIPPED) -p cli -p drystone_fio
 	$(CARGO) build --release -p bench
-bench-peers: bench-programs
+bench-peers: bench-ceph bench-s3
+bench-ceph: bench-programs
 	bench/ceph $(TARGET)/release/bench $(FLAGS)
+SYSTEMS ?= drystone,minio,seaweedfs,seaweedfs-unsynced
+bench-s3: tools-s3-peers bench-programs
+	PATH="$$PATH:$(abspath $(TARGET))/s3-tools/peers/conda/bin" $(TARGET)/release/bench --s3 $(SYSTEMS) $(DISKS:%=--large-dir %) $(FLAGS)
 ifdef AGAINST
 bench: bench-programs
 	bench/against "$$AGAINST" $(TARGET)/release/bench $(FLAGS)
@@ -230,6 +234,7 @@ nightly-attach: everything
 	$(BUILT)/guest run --filter postgres_endures_by_ublk
 	$(BUILT)/guest debian
 nightly-files: everything suites
+	$(CARGO) test --workspace --all-features --test nightly -- --ignored --nocapture files::
 	$(BUILT)/guest run --filter nfs
 nightly-upgrade: upgrade-test
 nightly-install: install-test
@@ -263,7 +268,7 @@ header:
 surface: everything
 	DRYSTONE_WRITE_SURFACE=1 $(CARGO) test --workspace --all-features --test it -- --test-threads=1 released::surface
 
-TOOLS := $(addprefix tools-,demo test chaos nightly rdma lint package hosts)
+TOOLS := $(addprefix tools-,demo test chaos nightly s3-clients s3-peers rdma lint package hosts)
 .PHONY: $(TOOLS)
 $(TOOLS): tools-%:
 	@deploy/install-tools $*

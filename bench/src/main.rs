@@ -7,7 +7,7 @@
 //! is measured and what is to be reached, `setting` makes the cluster and pins everything, `report` prints and
 //! writes. `attached` and `front` measure the ways through `drystone attach`, `layers` and `storm` snapshots and clones,
 //! `aged` real size and age, `coded` erasure-coded pools, `keys` closed clusters, `files` a file system.
-//! `compare` runs another revision, or Ceph, in turn with this one.
+//! `compare` runs another revision, or Ceph, in turn with this one, and `s3` other stores.
 //!
 //! This room may know the client, and the parts of `cli` that start nodes and fio. Start reading at `run`.
 
@@ -22,6 +22,7 @@ mod keys;
 mod layers;
 mod report;
 mod rows;
+mod s3;
 mod setting;
 mod storm;
 
@@ -77,6 +78,8 @@ struct Args {
     /// Be the other end of the round trips measured (this program starts itself with it)
     #[arg(long = echo::FLAG, hide = true)]
     answer_to: Option<SocketAddr>,
+    #[command(flatten)]
+    s3: s3::Flags,
 }
 
 fn main() -> ExitCode {
@@ -98,6 +101,10 @@ fn run(args: &Args) -> Result<(), Error> {
     let wanted =
         |name: &str| args.only.is_empty() || args.only.iter().any(|part| name.contains(part.as_str()));
     demo::fio::check()?;
+    if !args.s3.systems.is_empty() {
+        let cpu = args.cpu.map(|cpu| setting::pin(Some(cpu))).transpose()?;
+        return Report::new(cpu, runs, seconds).write_as("s3.json", s3::run(args, runs, seconds)?);
+    }
     let cpu = setting::pin(args.cpu)?;
     let mut report = Report::new(cpu, runs, seconds);
 

@@ -103,15 +103,15 @@ pub struct Report {
     entries: Vec<Entry>,
     /// Microseconds of the machine's round trips, each round.
     yardsticks: Vec<(Yardstick, Vec<f64>)>,
-    cpu: usize,
+    cpu: Option<usize>,
     runs: usize,
     seconds: u32,
 }
 
 impl Report {
     /// Nothing yet.
-    pub fn new(cpu: usize, runs: usize, seconds: u32) -> Self {
-        Self { entries: Vec::new(), yardsticks: Vec::new(), cpu, runs, seconds }
+    pub fn new(cpu: impl Into<Option<usize>>, runs: usize, seconds: u32) -> Self {
+        Self { entries: Vec::new(), yardsticks: Vec::new(), cpu: cpu.into(), runs, seconds }
     }
 
     /// Adds a figure that is no fio run.

@@ -1,0 +1,260 @@
+//! A client of S3 that takes little of the processors that it shares with the servers. It signs headers and no bodies.
+
+use ring::{digest, hmac};
+use std::io::{Error, ErrorKind, Result};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+
+pub const ACCESS_KEY: &str = "benchbenchbenchbench";
+pub const SECRET: &str = "only-for-servers-that-bench-has-started";
+/// Objects repeat after so many bytes. It is a prime, so that a block in the wrong place is seen.
+const PERIOD: usize = 262_139;
+const BUFFER_BYTES: usize = 256 << 10;
+const HEAD_BYTES_MAX: usize = 16 << 10;
+const SIGNED: &str = "host;x-amz-content-sha256;x-amz-date";
+
+fn hex(bytes: &[u8]) -> String {
+    bytes
+        .iter()
+        .flat_map(|byte| [byte >> 4, byte & 15])
+        .filter_map(|it| char::from_digit(it.into(), 16))
+        .collect()
+}
+
+/// As `20310131T235959Z`.
+fn stamp(seconds: u64) -> String {
+    // Years begin in March here, so that the leap day is their last.
+    let days = seconds / 86_400 + 719_468;
+    let of_era = days % 146_097;
+    let year = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
+    let of_year = of_era - (365 * year + year / 4 - year / 100);
+    let month = (5 * of_year + 2) / 153;
+    let day = of_year - (153 * month + 2) / 5 + 1;
+    let (year, month) = (days / 146_097 * 400 + year + u64::from(month >= 10), (month + 2) % 12 + 1);
+    format!("{year}{month:02}{day:02}T{:02}{:02}{:02}Z", seconds / 3600 % 24, seconds / 60 % 60, seconds % 60)
+}
+
+/// What all objects are cut from. It cannot be compressed.
+#[derive(Clone)]
+pub struct Pattern(Rc<[u8]>);
+
+impl Pattern {
+    pub fn new() -> Self {
+        let hashed = |index: usize| digest::digest(&digest::SHA256, &index.to_le_bytes()).as_ref().to_vec();
+        Self((0..).flat_map(hashed).take(PERIOD).collect())
+    }
+
+    /// At most so many bytes of an object, from an offset.
+    fn piece(&self, object: u64, offset: usize, most: usize) -> &[u8] {
+        let from = (object as usize * 8191 + offset) % PERIOD;
+        &self.0[from..PERIOD.min(from + most)]
+    }
+
+    fn has(&self, object: u64, mut offset: usize, mut bytes: &[u8]) -> bool {
+        while !bytes.is_empty() {
+            let piece = self.piece(object, offset, bytes.len());
+            let Some(rest) = bytes.strip_prefix(piece) else { return false };
+            (bytes, offset) = (rest, offset + piece.len());
+        }
+        true
+    }
+}
+
+/// Keys sort as their numbers do, and a thousand share a folder.
+pub fn key_of(number: u64) -> String {
+    format!("{:06}/object-{number:09}", number / 1000)
+}
+
+/// The texts of all elements that begin with this tag.
+fn texts<'a>(xml: &'a str, tag: &'a str) -> impl Iterator<Item = &'a str> {
+    xml.split(tag).skip(1).filter_map(|rest| rest.split('<').next())
+}
+
+fn encoded(text: &str) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
+    text.bytes().map(|it| if is_plain(it) { char::from(it).into() } else { format!("%{it:02X}") }).collect()
+}
+
+/// Where a page of a listing begins.
+pub enum From {
+    Key(u64),
+    Token(String),
+}
+
+pub struct Connection {
+    stream: BufReader<TcpStream>,
+    host: String,
+    pattern: Pattern,
+    /// The day's scope, and its key.
+    signer: Option<(String, hmac::Key)>,
+}
+
+impl Connection {
+    pub async fn to(address: SocketAddr, pattern: Pattern) -> Result<Self> {
+        let stream = TcpStream::connect(address).await?;
+        stream.set_nodelay(true)?;
+        let stream = BufReader::with_capacity(BUFFER_BYTES, stream);
+        Ok(Self { stream, host: address.to_string(), pattern, signer: None })
+    }
+
+    /// The query has to be sorted and encoded.
+    fn head(&mut self, method: &str, path: &str, query: &str, size: usize) -> Vec<u8> {
+        let (host, now) = (&self.host, stamp(admin::deadline::wall_ms() / 1000));
+        self.signer.take_if(|(scope, _)| scope[..8] != now[..8]);
+        let (scope, key) = self.signer.get_or_insert_with(|| {
+            let scope = format!("{}/us-east-1/s3/aws4_request", &now[..8]);
+            let key = |bytes: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, bytes);
+            let next = |last, part: &str| key(hmac::sign(&last, part.as_bytes()).as_ref());
+            let derived = scope.split('/').fold(key(format!("AWS4{SECRET}").as_bytes()), next);
+            (scope, derived)
+        });
+        let canonical = format!(
+            "{method}\n{path}\n{query}\nhost:{host}\nx-amz-content-sha256:UNSIGNED-PAYLOAD\nx-amz-date:{now}\n\n\
+             {SIGNED}\nUNSIGNED-PAYLOAD"
+        );
+        let hashed = hex(digest::digest(&digest::SHA256, canonical.as_bytes()).as_ref());
+        let signature = hmac::sign(key, format!("AWS4-HMAC-SHA256\n{now}\n{scope}\n{hashed}").as_bytes());
+        let (signature, mark) = (hex(signature.as_ref()), if query.is_empty() { "" } else { "?" });
+        let head = format!(
+            "{method} {path}{mark}{query} HTTP/1.1\r\nHost: {host}\r\nContent-Length: {size}\r\n\
+             X-Amz-Content-Sha256: UNSIGNED-PAYLOAD\r\nX-Amz-Date: {now}\r\nAuthorization: AWS4-HMAC-SHA256 \
+             Credential={ACCESS_KEY}/{scope}, SignedHeaders={SIGNED}, Signature={signature}\r\n\r\n"
+        );
+        head.into_bytes()
+    }
+
+    async fn pass(&mut self, mut left: usize, sink: &mut impl FnMut(&[u8])) -> Result<()> {
+        while left > 0 {
+            let bytes = self.stream.fill_buf().await?;
+            let taken = bytes.len().min(left);
+            if taken == 0 {
+                return Err(ErrorKind::UnexpectedEof.into());
+            }
+            sink(&bytes[..taken]);
+            self.stream.consume(taken);
+            left -= taken;
+        }
+        Ok(())
+    }
+
+    /// Reads an answer. Any status but 200 is an error, and 503 is `ResourceBusy`.
+    async fn answer(&mut self, mut sink: impl FnMut(&[u8])) -> Result<()> {
+        let mut head = String::with_capacity(1024);
+        while !head.ends_with("\r\n\r\n") {
+            if self.stream.read_line(&mut head).await? == 0 || head.len() > HEAD_BYTES_MAX {
+                return Err(ErrorKind::UnexpectedEof.into());
+            }
+        }
+        head.make_ascii_lowercase();
+        let (is_good, mut complaint) = (head.starts_with("http/1.1 200"), Vec::new());
+        let mut sink = |bytes: &[u8]| if is_good { sink(bytes) } else { complaint.extend_from_slice(bytes) };
+        if let Some(length) = head.lines().find_map(|line| line.strip_prefix("content-length: ")) {
+            self.pass(length.parse().map_err(Error::other)?, &mut sink).await?;
+        } else {
+            let mut length = 1;
+            while length > 0 {
+                let mut line = String::new();
+                self.stream.read_line(&mut line).await?;
+                length = usize::from_str_radix(line.trim_end(), 16).map_err(Error::other)?;
+                self.pass(length, &mut sink).await?;
+                self.pass(2, &mut |_| {}).await?;
+            }
+        }
+        if is_good {
+            return Ok(());
+        }
+        let kind =
+            if head.starts_with("http/1.1 503") { ErrorKind::ResourceBusy } else { ErrorKind::InvalidData };
+        let status = head.lines().next().unwrap_or_default();
+        Err(Error::new(kind, format!("{status}: {}", String::from_utf8_lossy(&complaint))))
+    }
+
+    pub async fn create_bucket(&mut self, bucket: &str) -> Result<()> {
+        let head = self.head("PUT", &format!("/{bucket}"), "", 0);
+        self.stream.write_all(&head).await?;
+        self.answer(|_| {}).await
+    }
+
+    pub async fn put(&mut self, bucket: &str, object: u64, size: usize) -> Result<()> {
+        let mut first = self.head("PUT", &format!("/{bucket}/{}", key_of(object)), "", size);
+        let piece = self.pattern.piece(object, 0, size.min(4096));
+        let mut sent = piece.len();
+        first.extend_from_slice(piece);
+        self.stream.write_all(&first).await?;
+        while sent < size {
+            // All uploads advance together.
+            tokio::task::yield_now().await;
+            let piece = self.pattern.piece(object, sent, size - sent);
+            self.stream.write_all(piece).await?;
+            sent += piece.len();
+        }
+        self.answer(|_| {}).await
+    }
+
+    /// Compares every byte with what `put` sends.
+    pub async fn get(&mut self, bucket: &str, object: u64, size: usize) -> Result<()> {
+        let head = self.head("GET", &format!("/{bucket}/{}", key_of(object)), "", 0);
+        self.stream.write_all(&head).await?;
+        let (pattern, mut offset, mut is_same) = (self.pattern.clone(), 0, true);
+        let compare = |bytes: &[u8]| {
+            is_same &= pattern.has(object, offset, bytes);
+            offset += bytes.len();
+        };
+        self.answer(compare).await?;
+        match is_same && offset == size {
+            true => Ok(()),
+            false => Err(Error::other(format!("{bucket}/{} is not what was put", key_of(object)))),
+        }
+    }
+
+    /// A page, whose keys have to be the next of `expected`. Returns how many there were, and the next page.
+    pub async fn list(
+        &mut self,
+        bucket: &str,
+        from: From,
+        expected: impl Iterator<Item = u64>,
+    ) -> Result<(u64, Option<From>)> {
+        let query = match from {
+            From::Key(0) => "list-type=2&max-keys=1000".to_owned(),
+            From::Key(number) => {
+                format!("list-type=2&max-keys=1000&start-after={}", encoded(&key_of(number - 1)))
+            }
+            From::Token(token) => format!("continuation-token={}&list-type=2&max-keys=1000", encoded(&token)),
+        };
+        let (head, mut body) = (self.head("GET", &format!("/{bucket}"), &query, 0), Vec::new());
+        self.stream.write_all(&head).await?;
+        self.answer(|bytes| body.extend_from_slice(bytes)).await?;
+        let (xml, mut expected, mut count) = (String::from_utf8(body).map_err(Error::other)?, expected, 0);
+        for key in texts(&xml, "<Key>") {
+            if expected.next().is_none_or(|number| key_of(number) != key) {
+                return Err(Error::other(format!("{key} is out of place in the listing of {bucket}")));
+            }
+            count += 1;
+        }
+        let token = texts(&xml, "<NextContinuationToken>").find(|token| !token.is_empty());
+        Ok((count, token.map(|token| From::Token(token.into()))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dates_are_those_of_the_calendar() {
+        let stamps = [0, 1_709_251_199, 1_798_761_600].map(stamp);
+        assert_eq!(stamps, ["19700101T000000Z", "20240229T235959Z", "20270101T000000Z"]);
+    }
+
+    #[test]
+    fn bytes_of_another_object_or_place_are_seen() {
+        let pattern = Pattern::new();
+        let first = pattern.piece(7, 0, PERIOD);
+        let bytes = [first, pattern.piece(7, first.len(), 100)].concat();
+        assert!(pattern.has(7, 0, &bytes));
+        assert!(!pattern.has(8, 0, &bytes) && !pattern.has(7, 4096, &bytes));
+        assert!(!pattern.has(7, 0, &[first, &[0; 100]].concat()));
+    }
+}

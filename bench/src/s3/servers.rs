@@ -1,0 +1,176 @@
+//! The systems that are compared: each with one copy, on loopback, with its files in one directory.
+
+use super::client::{ACCESS_KEY, SECRET, key_of};
+use super::failed;
+use crate::setting::{Build, POOL, Setting, Shape, io};
+use admin::Error;
+use admin::system::process::run_to_end;
+use s3_gateway::Client;
+use s3_protocol::{AccessKey, Begin, Begun, Deleted, Name, Op, Stored, make};
+use std::cell::RefCell;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+
+const TMPFS: rustix::fs::FsWord = 0x0102_1994;
+const STORE: &str = "bench";
+/// Calls in flight while a store is filled with keys.
+const FILLERS: usize = 1000;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, clap::ValueEnum)]
+pub enum System {
+    Drystone,
+    Minio,
+    Seaweedfs,
+    /// As it comes: it answers before anything is on the disk
+    SeaweedfsUnsynced,
+}
+
+/// Dropping it kills it.
+pub struct Server {
+    /// The process that answers S3.
+    child: Child,
+    pub address: SocketAddr,
+    pub log: PathBuf,
+    /// Drystone's node, and a way to the leader of its store.
+    pub own: Option<(Client, Setting)>,
+    _dir: tempfile::TempDir,
+}
+
+/// A program that ends with this one, and finds no settings of the user's.
+fn alone(program: &Path, dir: &Path) -> Command {
+    let mut command = Command::new("setpriv");
+    command.args(["--pdeathsig", "KILL"]).arg(program).current_dir(dir);
+    command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path))).env("HOME", dir);
+    command
+}
+
+impl Server {
+    /// It may not answer yet. `shape` is that of Drystone's node.
+    pub fn start(system: System, base: &Path, shape: Shape) -> Result<Self, Error> {
+        let dir = tempfile::Builder::new().prefix("drystone-bench-").tempdir_in(base);
+        let dir = dir.map_err(io(&format!("make a directory in {}", base.display())))?;
+        let ports = demo::fleet::free_ports(8)?;
+        let (address, mut own) = (ports[0], None);
+        let mut command = match system {
+            System::Drystone => {
+                let (program, mut setting) =
+                    (Build::own()?.file("drystone")?, Setting::of(&Build::own()?, base, shape)?);
+                let (cluster, port) = (setting.cluster_flag(), address.port().to_string());
+                let drystone = |words: &[&str]| {
+                    let mut command = alone(&program, dir.path());
+                    command.args(["--cluster", &cluster]).args(words);
+                    command
+                };
+                run_to_end(&mut drystone(&["s3", "create", STORE, "--pool", POOL, "--port", &port]))?;
+                let image = setting.cluster.image(&placement::files::Kind::Store.image_name(STORE))?.id;
+                let controls =
+                    cluster.split(',').map(str::parse).collect::<Result<_, _>>().map_err(failed)?;
+                let client =
+                    Client::connect(&gateway::Setup::new(controls, "bench"), image).map_err(failed)?;
+                own = Some((client, setting));
+                drystone(&["serve", "--nfs", "none", "--portmap", "none", "--s3", &address.ip().to_string()])
+            }
+            // It flushes data and metadata before it answers.
+            System::Minio => {
+                let mut command = alone(Path::new("minio"), dir.path());
+                command.args(["server", "--quiet", "--address", &address.to_string(), "data"]);
+                command.envs([("MINIO_ROOT_USER", ACCESS_KEY), ("MINIO_ROOT_PASSWORD", SECRET)]);
+                command.envs(
+                    ["MINIO_UPDATE", "MINIO_BROWSER", "MINIO_CALLHOME_ENABLE"].map(|name| (name, "off")),
+                );
+                command.env("MINIO_SCANNER_SPEED", "slowest");
+                command
+            }
+            System::Seaweedfs | System::SeaweedfsUnsynced => {
+                let data = dir.path().join("data");
+                std::fs::create_dir(&data).map_err(io("make a directory"))?;
+                // No setting of its own makes it flush what comes by S3, so the file system has to.
+                let is_memory = rustix::fs::statfs(&data).map_err(failed)?.f_type == TMPFS;
+                if system == System::Seaweedfs && !is_memory {
+                    run_to_end(Command::new("chattr").arg("+S").arg(&data))?;
+                }
+                let (mut command, ip) = (alone(Path::new("weed"), dir.path()), address.ip());
+                command.args(["server", "-dir=data", "-s3", &format!("-ip={ip}"), &format!("-ip.bind={ip}")]);
+                command.args(["-master.telemetry=false", "-s3.port.iceberg=0", "-volume.max=100"]);
+                command.args(["-filer.localSocket=filer.socket", "-s3.localSocket=s3.socket"]);
+                for (part, at) in ["s3", "master", "volume", "filer"].into_iter().zip(ports.chunks(2)) {
+                    command.arg(format!("-{part}.port={}", at[0].port()));
+                    command.arg(format!("-{part}.port.grpc={}", at[1].port()));
+                }
+                command.envs([("AWS_ACCESS_KEY_ID", ACCESS_KEY), ("AWS_SECRET_ACCESS_KEY", SECRET)]);
+                command
+            }
+        };
+        let log = dir.path().join("log");
+        let open = || std::fs::File::options().create(true).append(true).open(&log).map_err(io("make a log"));
+        let child = command.stdout(open()?).stderr(open()?).spawn().map_err(io("start a server"))?;
+        let server = Self { child, address, log, own, _dir: dir };
+        if let Some((client, _)) = &server.own {
+            let (id, secret, user) = (ACCESS_KEY.into(), SECRET.into(), STORE.into());
+            let key = make!(AccessKey { id, secret, user, may_create_buckets: true });
+            client.call::<()>(Op::AddAccessKey(key)).map_err(failed)?;
+        }
+        Ok(server)
+    }
+
+    pub fn has_ended(&mut self) -> bool {
+        !matches!(self.child.try_wait(), Ok(None))
+    }
+
+    /// All its processes.
+    pub fn pids(&self) -> Vec<u32> {
+        self.own.iter().flat_map(|(_, setting)| setting.pids()).chain([self.child.id()]).collect()
+    }
+
+    /// The most memory that the process which answers S3 has had since the last call.
+    pub fn take_peak_bytes(&self) -> Result<u64, Error> {
+        let process = PathBuf::from(format!("/proc/{}", self.child.id()));
+        let status = std::fs::read_to_string(process.join("status")).map_err(io("read a server's memory"))?;
+        std::fs::write(process.join("clear_refs"), "5").map_err(io("reset a server's peak of memory"))?;
+        let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
+        Ok(kib.unwrap_or_default().parse::<u64>().map_err(failed)? << 10)
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = self.child.kill().and_then(|()| self.child.wait());
+    }
+}
+
+/// Puts empty objects without HTTP, which is faster. With `is_kept` the bucket gets versions, and the others are deleted again.
+pub fn fill(
+    client: &Client,
+    bucket: &str,
+    numbers: std::ops::Range<u64>,
+    is_kept: Option<fn(u64) -> bool>,
+) -> Result<(), Error> {
+    let begun: Begun =
+        client.call(Op::Begin(make!(Begin { bucket: Some(bucket.into()) }))).map_err(failed)?;
+    let (bucket, numbers) =
+        (begun.bucket.ok_or_else(|| failed("a bucket is gone"))?.id, RefCell::new(numbers));
+    if is_kept.is_some() {
+        let setting = s3_protocol::Setting::Versioning(true);
+        client.call::<()>(Op::SetBucket { bucket, setting }).map_err(failed)?;
+    }
+    let next = || numbers.borrow_mut().next();
+    let filled = client.block_on(async |store| {
+        let filler = async |_| {
+            while let Some(number) = next() {
+                let name = || Name::new(bucket, key_of(number));
+                let (data, details, condition) = Default::default();
+                store.call::<Stored>(Op::Put { name: name(), data, details, condition }).await?;
+                if is_kept.is_some_and(|is_kept| !is_kept(number)) {
+                    let (version, condition, bypasses_governance) = Default::default();
+                    store
+                        .call::<Deleted>(Op::Delete { name: name(), version, condition, bypasses_governance })
+                        .await?;
+                }
+            }
+            Ok::<_, s3_protocol::Error>(())
+        };
+        futures_util::future::try_join_all((0..FILLERS).map(filler)).await
+    });
+    filled.map(|_| ()).map_err(failed)
+}
