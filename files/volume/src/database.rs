@@ -77,6 +77,8 @@ impl Database {
     fn prepare(&mut self, contents: &Contents, is_new: bool, cache_kib: u32) -> Result<(), Error> {
         self.connection.set_prepared_statement_cache_capacity(STATEMENTS);
         self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
+        // Else a statement with `LIMIT ?` is compiled again each time that it runs.
+        self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
         // Whoever may write the image may have written the schema.
         self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_TRUSTED_SCHEMA, false)?;
         self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false)?;
@@ -212,5 +214,36 @@ impl Database {
     /// Whether some have completed while the database waited.
     pub fn has_completed(&self) -> bool {
         self.vfs.disk.borrow().has_completed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An image that was never written.
+    struct Blank(Vec<Done>);
+
+    impl Device for Blank {
+        fn submit(&mut self, io: Io, tag: u64) {
+            let len = if let Io::Read { len, .. } = io { len } else { 0 };
+            self.0.push(Done { tag, result: Ok(vec![0; len]) });
+        }
+
+        fn completed(&mut self, _: bool) -> Option<Done> {
+            self.0.pop()
+        }
+    }
+
+    #[test]
+    fn a_statement_is_compiled_once_whatever_its_limit() {
+        let contents = Contents { name: "test", kind: 0, format: 0, schema: "" };
+        let database = Database::open(Box::new(Blank(Vec::new())), &contents, true).unwrap();
+        let sql = "SELECT id FROM garbage ORDER BY id LIMIT ?";
+        for limit in [1000, 1000, 5] {
+            assert_eq!(database.number(sql, [limit]).unwrap(), None);
+        }
+        let statement = database.connection.prepare_cached(sql).unwrap();
+        assert_eq!(statement.get_status(rusqlite::StatementStatus::RePrepare), 0);
     }
 }
