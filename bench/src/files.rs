@@ -9,8 +9,9 @@ use admin::Error;
 use admin::deadline::{Deadline, Stopwatch};
 use admin::system::process::run_to_end;
 use admin::system::procfs;
-use nfs_client::procedure::{CREATE, LOOKUP, REMOVE};
-use nfs_client::{Call, Connection, File, Reader, v3};
+use nfs_client::procedure::{COMMIT, CREATE, LOOKUP, REMOVE};
+use nfs_client::{Call, Connection, File, Reader, rpc, v3};
+use std::io::Write;
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -23,17 +24,21 @@ const MIB: u64 = 1 << 20;
 /// Of the files that are made beforehand, so many are in the directory that is measured, and so many in each other.
 const CROWD: u64 = 1_000_000;
 const OTHERS: u64 = 1_000;
-/// Connections that make them.
-const MAKERS: usize = 48;
+/// Connections that make them, and the calls that each sends at once.
+const MAKERS: (usize, usize) = (4, 128);
 /// What a disk needs for each, with room to clean up.
 const FILE_BYTES: u64 = 600;
 /// With more, the disks are too large for memory.
 const IN_MEMORY_FILES_MAX: u64 = 2_000_000;
 /// Files of one run, so that those with data fit.
 const MADE_MAX: u64 = 30_000;
+/// A disk has room for what large writes replace, until that is discarded.
+const DISK_BYTES: u64 = 2 << 30;
+/// By then it is.
+const DISCARDED: Duration = Duration::from_millis(3_500);
 
 /// Names, and how many times their yardstick they may take. `Load::round` has the same order.
-const ROWS: [(&str, f64); 11] = [
+const ROWS: [(&str, f64); 12] = [
     ("create-1", 2.3),
     ("lookup", 0.24),
     ("list-entry", 0.02),
@@ -45,6 +50,8 @@ const ROWS: [(&str, f64); 11] = [
     ("overwrite-4k", 1.5),
     ("write-1m", 1.3),
     ("read-1m", 1.5),
+    // The gateway answers it alone: no other call can cost less.
+    ("empty-call", 0.24),
 ];
 const TAKEOVER: &str = "takeover-pause";
 const MEMORY: &str = "service-rss";
@@ -93,6 +100,17 @@ fn name_of(number: u64) -> Vec<u8> {
     format!("{:012x}", scattered(number)).into_bytes()
 }
 
+/// Sends calls without data by one system call. Returns how many they were.
+fn send_together<'a>(to: &mut Connection, calls: impl Iterator<Item = Call<'a>>) -> Result<usize, Error> {
+    let record = |call: Call| {
+        to.xid = to.xid.wrapping_add(1);
+        rpc::call(to.xid, call.to, to.user.as_ref(), |out| _ = out.raw(&call.arguments))
+    };
+    let records: Vec<_> = calls.map(record).collect();
+    to.socket().write_all(&records.concat()).map_err(failed)?;
+    Ok(records.len())
+}
+
 /// A client's last call, and its results.
 type Last<'a> = Option<(u32, Reader<'a>)>;
 
@@ -117,11 +135,10 @@ struct Load {
 impl Load {
     /// Each client makes one call after the other, until `next` has none for it. Returns everybody's CPU time in microseconds.
     fn run<'a>(&self, clients: usize, mut next: impl FnMut(Last) -> Option<Call<'a>>) -> Result<f64, Error> {
-        let pids = [self.setting.pids(), vec![self.service.0.id(), std::process::id()]].concat();
         let connections = (0..clients).map(|_| Connection::to(self.address).map(|it| (it, None)));
         let mut busy: std::collections::VecDeque<_> =
             connections.collect::<Result<_, _>>().map_err(failed)?;
-        let before = cpu_of(&pids)?;
+        let before = self.cpu_us()?;
         while let Some((mut connection, last)) = busy.pop_front() {
             let last = last.map(|procedure| connection.receive().map(|results| (procedure, results)));
             if let Some(call) = next(last.transpose().map_err(failed)?) {
@@ -129,7 +146,20 @@ impl Load {
                 busy.push_back((connection, Some(call.to[2])));
             }
         }
-        Ok(cpu_of(&pids)?.saturating_sub(before).as_secs_f64() * 1e6)
+        Ok(self.cpu_us()? - before)
+    }
+
+    fn cpu_us(&self) -> Result<f64, Error> {
+        let pids = [self.setting.pids(), vec![self.service.0.id(), std::process::id()]].concat();
+        Ok(cpu_of(&pids)?.as_secs_f64() * 1e6)
+    }
+
+    /// Waits until freed data is discarded, which no other row may pay for. Returns everybody's CPU time.
+    #[allow(clippy::disallowed_methods, reason = "freed data is kept for a fixed time")]
+    fn settle(&self) -> Result<f64, Error> {
+        let before = self.cpu_us()?;
+        std::thread::sleep(DISCARDED);
+        Ok(self.cpu_us()? - before)
     }
 
     /// The time of each call, of as many as fit into a run.
@@ -191,14 +221,21 @@ impl Load {
         };
         let ((create_8, remove_8), (small_1, _), (small_8, _)) =
             (cycle(8, &[])?, cycle(1, block)?, cycle(8, block)?);
+        self.settle()?;
         let (large, blocks) = (&self.large, self.large_mib * MIB / 4096);
         let overwrite = self.repeat(1, |index| v3::write(large, scattered(index) % blocks * 4096, block))?;
-        let write_1m = self.repeat(16, |index| v3::write(large, index % self.large_mib * MIB, &data))?;
+        let written = std::cell::Cell::new(0.0);
+        let write_1m = self.repeat(16, |index| {
+            written.set(index as f64);
+            v3::write(large, index % self.large_mib * MIB, &data)
+        })?;
+        let write_1m = write_1m + self.settle()? / (written.get() + 1.0);
+        let empty = self.repeat(1, |_| v3::on(COMMIT, large, |out| out.u64(0).u32(0)))?;
         let read_1m = self.repeat(16, |index| v3::read(large, index % self.large_mib * MIB, MIB as u32))?;
         let of_w = [create_1, lookup, list, remove_1, create_8, remove_8, small_1, small_8, overwrite]
             .map(|us| [us, w]);
         let [a, b, c, d, e, f, g, h, i] = of_w;
-        Ok([a, b, c, d, e, f, g, h, i, [write_1m, write], [read_1m, read]])
+        Ok([a, b, c, d, e, f, g, h, i, [write_1m, write], [read_1m, read], [empty, w]])
     }
 
     /// Kills the leader. Returns the seconds until a change is made at another service, which takes its place here.
@@ -227,7 +264,15 @@ impl Load {
                 number.checked_sub(crowd).map_or(&self.directory, |index| &others[(index / OTHERS) as usize]);
             v3::create(directory, &name_of(number), 0o644)
         });
-        self.run(MAKERS, |_| calls.next())?;
+        let mut makers: Vec<_> =
+            (0..MAKERS.0).map(|_| Connection::to(self.address)).collect::<Result<_, _>>().map_err(failed)?;
+        for _ in (0..files).step_by(MAKERS.0 * MAKERS.1) {
+            let send = |maker| send_together(maker, calls.by_ref().take(MAKERS.1));
+            let counts: Vec<usize> = makers.iter_mut().map(send).collect::<Result<_, _>>()?;
+            for (maker, count) in makers.iter_mut().zip(counts) {
+                (0..count).try_for_each(|_| maker.receive().map(drop)).map_err(failed)?;
+            }
+        }
         self.crowd = crowd;
         Ok(())
     }
@@ -235,8 +280,12 @@ impl Load {
     /// All rounds, the service's megabytes after them, and the pauses of takeovers.
     fn measure(&mut self, runs: usize) -> Result<(Vec<Round>, f64, Vec<f64>), Error> {
         let round = |round| {
-            progress(&format!("run {round} of {runs}: fs-…"));
-            self.round()
+            let figures = self.round()?;
+            // The first run finds the leader's cache cold, which no median shows.
+            let each =
+                ROWS.iter().zip(figures).map(|((name, _), [us, of])| format!(" {name} {us:.1}/{of:.0}"));
+            progress(&format!("run {round} of {runs}, us and R:{}", each.collect::<String>()));
+            Ok::<_, Error>(figures)
         };
         let rounds = (1..=runs).map(round).collect::<Result<_, _>>()?;
         let resident =
@@ -247,9 +296,8 @@ impl Load {
 
 fn prepare(args: &Args, seconds: u32) -> Result<Load, Error> {
     let image_bytes = if args.quick { IMAGE_BYTES / 8 } else { IMAGE_BYTES / 2 };
-    let usual = Shape::usual(image_bytes);
-    let shape =
-        Shape { disk_bytes: usual.disk_bytes.max(1 << 30) + args.files * FILE_BYTES / MIB * MIB, ..usual };
+    let disk_bytes = DISK_BYTES + args.files * FILE_BYTES / MIB * MIB;
+    let shape = Shape { disk_bytes, ..Shape::usual(image_bytes) };
     let dir = if args.files > IN_MEMORY_FILES_MAX { &args.large_dir } else { &args.dir };
     progress("filling an image, and a file in a file system");
     let mut setting = Setting::of(&Build::own()?, dir, shape)?;
@@ -297,9 +345,10 @@ pub fn measure(
         load.make_files(args.files)?;
         let (many, megabytes, pauses) = load.measure(runs)?;
         for (index, (name, _)) in ROWS.into_iter().enumerate() {
-            let pairs: Vec<_> =
-                many.iter().zip(&few).map(|(many, few)| [many[index][0], few[index][0]]).collect();
-            report.add_pairs(&format!("fs-many-{name}"), "us CPU/op", &pairs, Reach::TimesPlain(2.0));
+            // Each against its own yardstick, as making the files takes long enough for the machine's speed to change.
+            let ratio = |round: &Round| round[index][0] / round[index][1];
+            let pairs: Vec<_> = many.iter().zip(&few).map(|(many, few)| [ratio(many), ratio(few)]).collect();
+            report.add_pairs(&format!("fs-many-{name}"), "yardsticks", &pairs, Reach::TimesPlain(2.0));
         }
         let pairs: Vec<_> = pauses.into_iter().zip(few_pauses).map(Into::into).collect();
         report.add_pairs(&format!("fs-many-{TAKEOVER}"), "s", &pairs, pause_reach);
