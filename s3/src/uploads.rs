@@ -48,7 +48,8 @@ impl State {
     ) -> Outcome<UploadId> {
         let bucket = &self.buckets.get(name.bucket)?.bucket;
         check_new(bucket, name, details, checksum)?;
-        self.require_room(bucket, (0, 1), self.before(name, &Condition::default())?.freed())?;
+        // It replaces nothing yet, and a key may have any number.
+        self.require_room(bucket, (0, 1), (0, 0))?;
         let (number, modified_ms) = (self.next_number()?, self.now_ms());
         let (key, upload) = (name.key.clone(), Some(UploadId(number)));
         let entry = make!(Entry { key, upload, modified_ms, checksum: checksum.cloned() });
