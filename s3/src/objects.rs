@@ -16,7 +16,7 @@ pub(crate) struct Before {
 
 impl Before {
     /// The bytes and objects that go.
-    pub(crate) fn freed(&self) -> (u64, u64) {
+    fn freed(&self) -> (u64, u64) {
         self.replaced.as_ref().map_or((0, 0), |item| (item.entry().size, 1))
     }
 }
@@ -58,11 +58,12 @@ impl State {
         let mut freed = 0;
         if let Some(name) = begin.key.as_ref().map(|key| Name::new(held.bucket.id, key)) {
             if let Some(item) = self.find(&name, begin.version)? {
-                let is_replaced =
-                    held.bucket.versioning != Versioning::Enabled && item.entry().version == VersionId::NULL;
-                freed = if is_replaced { item.entry().size } else { 0 };
                 let expiry = self.expiry(&item);
                 begun.object.insert(item.object).expiry = expiry;
+            }
+            let has_quota = held.bucket.quota.bytes.or(self.terms.limits.bytes).is_some();
+            if has_quota && held.bucket.versioning != Versioning::Enabled {
+                freed = self.find(&name, Some(VersionId::NULL))?.map_or(0, |item| item.entry().size);
             }
             begun.upload = begin.upload.map(|upload| self.show_upload(&name, upload)).transpose()?.flatten();
         }
