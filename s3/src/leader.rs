@@ -233,8 +233,8 @@ impl State {
                     None => make!(Stored { version, modified_ms: self.now_ms() }),
                 })
             }
-            Op::Delete { .. } => {
-                let version = (stored & HAS_VERSION != 0).then_some(version);
+            Op::Delete { version: named, .. } => {
+                let version = named.or((stored & HAS_VERSION != 0).then_some(version));
                 Reply::Deleted(make!(Deleted { version, is_marker: stored & IS_MARKER != 0 }))
             }
             Op::CreateUpload { .. } => Reply::Upload(UploadId(stored)),

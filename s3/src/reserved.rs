@@ -98,7 +98,7 @@ impl State {
     }
 
     pub(crate) fn require_intact(&self, name: &Name, number: u64, mark: Mark) -> Outcome {
-        require(mark.generation == self.place.generation && name.bucket.0 < 1 << 63, Error::Freed)?;
+        require(mark.generation == self.place.generation, Error::Freed)?;
         // If it has been deleted since, its garbage came after the mark.
         let mut is_intact = mark.hold == self.place.hold && !self.space.has_reached(mark.garbage);
         for table in [Table::Objects, Table::History] {

@@ -153,8 +153,9 @@ impl State {
     pub(crate) fn first_from(&self, table: Table, name: &Name, rank: i64) -> Kept<Option<Item>> {
         let sql =
             sql!(table, "SELECT * FROM", "WHERE bucket = ? AND key = ? AND rank >= ? ORDER BY rank LIMIT 1");
-        self.db
-            .one(sql, params![name.bucket.0, name.key.as_bytes(), rank], |row| Item::read(row, table, true))
+        self.db.one(sql, params![int(name.bucket.0), name.key.as_bytes(), rank], |row| {
+            Item::read(row, table, true)
+        })
     }
 
     pub(crate) fn first(&self, table: Table, name: &Name) -> Kept<Option<Item>> {
