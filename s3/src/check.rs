@@ -24,11 +24,11 @@ const STORE: Soundness = Soundness::new(
             UNION ALL SELECT upload, 1, size FROM uploads UNION ALL SELECT upload, 0, -sum(size) FROM parts GROUP BY 1)
             GROUP BY upload HAVING iif(upload IN (SELECT upload FROM doomed), sum(owners), sum(owners) != 1 OR sum(size))",
         "SELECT format('part %d of upload %016x is not where the parts before it end', number, upload) FROM
-            (SELECT upload, number, offset, lag(offset + size) OVER (PARTITION BY upload ORDER BY number) AS before FROM parts)
+            (SELECT upload, number, offset, lag(offset + size, 1, 0) OVER (PARTITION BY upload ORDER BY number) AS before FROM parts)
             WHERE offset != before",
-        "SELECT 'versions or uploads have numbers that may be given out again' FROM settings WHERE name = 'next number'
-            AND value <= max(coalesce((SELECT max(-rank) FROM objects), 0), coalesce((SELECT max(-rank) FROM history), 0),
-            coalesce((SELECT max(rank) FROM uploads), 0))",
+        "SELECT 'versions or uploads have numbers that may be given out again'
+            WHERE coalesce((SELECT value FROM settings WHERE name = 'next number'), 1) <= max(coalesce((SELECT max(-rank) FROM objects), 0),
+            coalesce((SELECT max(-rank) FROM history), 0), coalesce((SELECT max(rank) FROM uploads), 0))",
     ],
     "SELECT coalesce(sum(objects), 0), count(*), coalesce(sum(bytes), 0) FROM buckets",
     "SELECT address, address + (size + 4095) / 4096 * 4096, 0 FROM (SELECT address, size FROM parts
