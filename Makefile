@@ -184,7 +184,7 @@ guest: everything
 	$(BUILT)/guest shell
 
 ## make nightly [PART=guest]: what takes too long for every change, or depends on the machine; each part at most an hour.
-NIGHTLY := seeds coded planted fuzz faults year chaos failover counts guest attach files upgrade install platforms kubernetes
+NIGHTLY := seeds coded planted fuzz faults year chaos failover counts guest attach files s3 upgrade install platforms kubernetes
 .PHONY: nightly $(NIGHTLY:%=nightly-%)
 nightly:
 	$(if $(filter-out $(NIGHTLY),$(PART)),$(error there is no part '$(PART)', only: $(NIGHTLY)))
@@ -198,6 +198,7 @@ nightly-seeds: conformance
 	$(BUILT)/sim --scenario full --for 300
 	$(BUILT)/sim --scenario ways-back --seeds 200
 	$(BUILT)/sim-files --from 1 --seeds 5000
+	$(BUILT)/sim-files --store --from 1 --seeds 5000
 nightly-coded: tools-chaos everything
 	$(BUILT)/sim --coded --for 900
 	$(BUILT)/sim --coded --scenario cluster --focus divergences --for 240
@@ -218,7 +219,7 @@ nightly-fuzz: tools-nightly
 suites: tools-nightly
 	command -v pjdfstest && command -v fsx || $(CARGO) install pjdfstest fsx
 nightly-faults: tools-nightly everything suites
-	$(CARGO) test --workspace --all-features --test nightly -- $(SKIP)
+	$(CARGO) test --workspace --all-features --test nightly -- $(SKIP) --skip s3_clients::
 nightly-year: everything
 	$(BUILT)/sim --scenario year --seeds 200
 	DRYSTONE_YEAR_SECONDS=3000 DRYSTONE_YEAR_SEED=$$(date +%s) $(CARGO) test --workspace --all-features --test nightly year::
@@ -236,6 +237,8 @@ nightly-attach: everything
 nightly-files: everything suites
 	$(CARGO) test --workspace --all-features --test nightly -- --ignored --nocapture files::
 	$(BUILT)/guest run --filter nfs
+nightly-s3: tools-s3-clients everything
+	$(CARGO) test --workspace --all-features --test nightly s3_clients::
 nightly-upgrade: upgrade-test
 nightly-install: install-test
 nightly-platforms: platform-test
