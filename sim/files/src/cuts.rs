@@ -18,7 +18,7 @@ const CONTENTS: Contents = Contents { name: "file system", kind: 1, format: 1, s
 /// More than any seed makes.
 const FILES_MAX: usize = 1000;
 
-fn image_of(blocks: &Blocks) -> Shared {
+pub fn image_of(blocks: &Blocks) -> Shared {
     Image::shared(blocks.clone(), Stream::new(0, "copy"), u64::MAX)
 }
 

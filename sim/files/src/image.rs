@@ -77,6 +77,8 @@ pub struct Image {
     pub has_ambushes: bool,
     /// One was, since this was last cleared.
     pub was_ambushed: bool,
+    /// The holder is past its takeover, so its writes to the database are checkpoints.
+    pub has_written_data: bool,
     /// A cut is made after this many parts.
     pub cut_in: Option<u64>,
     pub cut: Option<Blocks>,
@@ -86,13 +88,14 @@ pub struct Image {
     /// The first rule that was broken.
     pub wrong: Option<String>,
     pub counts: Counts,
+    /// Of the database.
+    pub pages_read: u64,
     rng: Stream,
     tear_bytes: u64,
     parts: Vec<Part>,
     operations: BTreeMap<u64, Operation>,
     last_operation: u64,
     completed: Vec<(u64, Done)>,
-    has_written_data: bool,
     is_in_checkpoint: bool,
     /// Of each block of data that was ever written, the mark of its file.
     marks: BTreeMap<u64, u8>,
@@ -128,6 +131,7 @@ impl Image {
             now_ms,
             wrong,
             counts,
+            pages_read: 0,
             rng,
             tear_bytes,
             parts,
@@ -157,6 +161,11 @@ impl Image {
         while self.advance() {}
         self.completed.retain(|(hold, _)| hold + 1 == self.hold);
         (self.dies_in, self.has_written_data, self.is_in_checkpoint) = (None, false, false);
+    }
+
+    /// Whether the holder has a completion to come, or to fetch.
+    pub fn is_busy(&self) -> bool {
+        !self.parts.is_empty() || self.completed.iter().any(|(hold, _)| *hold == self.hold)
     }
 
     /// Writes file data.
@@ -191,7 +200,10 @@ impl Image {
         let mut add =
             |address, len, io| self.parts.push(Part { operation, blocks: numbers(address, len), io });
         match io {
-            Io::Read { address, len } => add(address, len as u64, io),
+            Io::Read { address, len } => {
+                self.pages_read += u64::from((DATABASE_AT..DATA_AT).contains(&address)) * len as u64 / BLOCK;
+                add(address, len as u64, io);
+            }
             Io::Discard { address, len } => add(address, len, io),
             Io::Write { address: start, bytes } => {
                 let (mut address, mut rest) = (start, &bytes[..]);

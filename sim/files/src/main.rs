@@ -1,9 +1,9 @@
 //! `sim-files`: the real leader of a file system and its SQLite, on a model of an image, judged by a model of a tree.
 //!
 //! Start reading at `world`, which is one seed. `image` is the device, `work` draws requests, `model` says what they should do,
-//! `group` judges the answers, and `cuts` judges copies of the image.
+//! `group` judges the answers, and `cuts` judges copies of the image. `store` is the same for an S3 store.
 
-/// Ends with a [`Verdict`] against the file system, unless something holds.
+/// Ends with a [`Verdict`] against the leader, unless something holds.
 macro_rules! ensure {
     ($holds:expr, $($words:tt)+) => {
         if !$holds {
@@ -16,13 +16,14 @@ mod cuts;
 mod group;
 mod image;
 mod model;
+mod store;
 mod work;
 mod world;
 
 use clap::Parser;
-use files::Bug;
+use std::fmt::Debug;
 use std::process::ExitCode;
-use world::{Counts, World};
+use world::Counts;
 
 /// The error says what is wrong.
 type Verdict<T = ()> = Result<T, Box<dyn std::error::Error>>;
@@ -30,9 +31,24 @@ type Verdict<T = ()> = Result<T, Box<dyn std::error::Error>>;
 /// Seeds within which each planted bug has to be seen.
 const HUNT_SEEDS_MAX: u64 = 200;
 
-/// Simulates a file system whose leaders die and pause.
+/// One seed.
+trait Simulation {
+    type Bug: Copy + Debug + 'static;
+    const BUGS: &[Self::Bug];
+
+    fn new(seed: u64, bug: Option<Self::Bug>) -> Self;
+    fn run(&mut self) -> Verdict;
+    /// What has happened, in words.
+    fn steps(&self) -> &[String];
+    fn counts(&self) -> Counts;
+}
+
+/// Simulates a file system or an S3 store whose leaders die and pause.
 #[derive(Parser)]
 struct Options {
+    /// A store, and not a file system.
+    #[arg(long)]
+    store: bool,
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     from: u64,
@@ -47,14 +63,14 @@ struct Options {
     steps: usize,
 }
 
-fn run_seeds(options: &Options) -> bool {
+fn run_seeds<World: Simulation>(options: &Options) -> bool {
     let (mut counts, mut failed) = (Counts::new(), 0);
     for seed in (options.from..=u64::MAX).take(options.seeds as usize) {
         let mut world = World::new(seed, None);
         if let Err(wrong) = world.run() {
             failed += 1;
-            let earlier = world.steps.len().saturating_sub(options.steps);
-            world.steps.iter().skip(earlier).for_each(|step| println!("  {step}"));
+            let earlier = world.steps().len().saturating_sub(options.steps);
+            world.steps().iter().skip(earlier).for_each(|step| println!("  {step}"));
             println!("seed {seed} FAILED: {wrong}");
         }
         world.counts().into_iter().for_each(|(what, count)| *counts.entry(what).or_default() += count);
@@ -64,7 +80,7 @@ fn run_seeds(options: &Options) -> bool {
     failed == 0
 }
 
-fn hunt(bug: Bug, from: u64) -> bool {
+fn hunt<World: Simulation>(bug: World::Bug, from: u64) -> bool {
     let mut seeds = (from..=u64::MAX).take(HUNT_SEEDS_MAX as usize);
     let Some((seed, wrong)) = seeds.find_map(|seed| Some((seed, World::new(seed, Some(bug)).run().err()?)))
     else {
@@ -79,12 +95,17 @@ fn hunt(bug: Bug, from: u64) -> bool {
     is_the_cause
 }
 
+fn passes<World: Simulation>(options: &Options) -> bool {
+    match options.planted {
+        true => World::BUGS.iter().filter(|bug| !hunt::<World>(**bug, options.from)).count() == 0,
+        false => run_seeds::<World>(options),
+    }
+}
+
 fn main() -> ExitCode {
     let options = Options::parse();
-    let has_passed = match options.planted {
-        true => Bug::ALL.map(|bug| hunt(bug, options.from)).iter().all(|is_seen| *is_seen),
-        false => run_seeds(&options),
-    };
+    let has_passed =
+        if options.store { passes::<store::World>(&options) } else { passes::<world::World>(&options) };
     if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
@@ -92,20 +113,26 @@ fn main() -> ExitCode {
 mod tests {
     use super::*;
 
-    #[test]
-    fn some_seeds_pass_and_repeat_themselves() {
+    fn repeat_some_seeds<World: Simulation>() {
         for seed in 1..=4 {
             let [first, second] = [(); 2].map(|()| {
                 let mut world = World::new(seed, None);
                 world.run().unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
-                world.steps
+                world.steps().to_vec()
             });
             assert!(first.len() > 100 && first == second, "seed {seed}");
         }
     }
 
     #[test]
+    fn some_seeds_pass_and_repeat_themselves() {
+        repeat_some_seeds::<world::World>();
+        repeat_some_seeds::<store::World>();
+    }
+
+    #[test]
     fn an_answer_before_its_commit_is_seen() {
-        assert!(hunt(Bug::ReplyBeforeCommit, 1));
+        assert!(hunt::<world::World>(files::Bug::ReplyBeforeCommit, 1));
+        assert!(hunt::<store::World>(s3::Bug::ReplyBeforeCommit, 1));
     }
 }

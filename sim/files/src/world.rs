@@ -4,7 +4,7 @@ use crate::group::{Group, Owners};
 use crate::image::{BLOCK, Blocks, Image, Shared, device};
 use crate::model::{File, Tree, pattern};
 use crate::work::Work;
-use crate::{Verdict, cuts};
+use crate::{Simulation, Verdict, cuts};
 use files::{Asker, Bug, Leader, Limits, Now, Place, Request};
 use files_protocol::*;
 use reactor::Mono;
@@ -58,8 +58,7 @@ fn words(call: &Call) -> String {
 }
 
 pub struct World {
-    /// What has happened, in words.
-    pub steps: Vec<String>,
+    steps: Vec<String>,
     rng: Stream,
     bug: Option<Bug>,
     image: Shared,
@@ -82,8 +81,11 @@ pub struct World {
     is_heavy: bool,
 }
 
-impl World {
-    pub fn new(seed: u64, bug: Option<Bug>) -> Self {
+impl Simulation for World {
+    type Bug = Bug;
+    const BUGS: &[Bug] = &Bug::ALL;
+
+    fn new(seed: u64, bug: Option<Bug>) -> Self {
         let mut rng = Stream::new(seed, "files");
         let tear_bytes = if rng.coin() { 128 << 10 } else { BLOCK };
         let (image, is_heavy) =
@@ -124,26 +126,7 @@ impl World {
         }
     }
 
-    pub fn counts(&self) -> Counts {
-        self.image.borrow().counts.clone()
-    }
-
-    fn now_ms(&self) -> u64 {
-        self.now.mono.0 / 1_000_000
-    }
-
-    fn note(&mut self, what: &'static str) {
-        self.image.borrow_mut().count(what);
-        self.steps.push(format!("{:>7} ms  ({what})", self.now_ms()));
-    }
-
-    fn pass(&mut self, ms: u64) {
-        self.now =
-            Now { mono: self.now.mono.plus_ms(ms), wall: Time(self.now.wall.0 + ms as i64 * 1_000_000) };
-        self.image.borrow_mut().now_ms = self.now_ms();
-    }
-
-    pub fn run(&mut self) -> Verdict {
+    fn run(&mut self) -> Verdict {
         self.image.borrow_mut().has_ambushes = true;
         while self.leader.is_none() {
             self.take_over()?;
@@ -161,6 +144,31 @@ impl World {
             self.note("damaged copies");
         }
         self.empty()
+    }
+
+    fn steps(&self) -> &[String] {
+        &self.steps
+    }
+
+    fn counts(&self) -> Counts {
+        self.image.borrow().counts.clone()
+    }
+}
+
+impl World {
+    fn now_ms(&self) -> u64 {
+        self.now.mono.0 / 1_000_000
+    }
+
+    fn note(&mut self, what: &'static str) {
+        self.image.borrow_mut().count(what);
+        self.steps.push(format!("{:>7} ms  ({what})", self.now_ms()));
+    }
+
+    fn pass(&mut self, ms: u64) {
+        self.now =
+            Now { mono: self.now.mono.plus_ms(ms), wall: Time(self.now.wall.0 + ms as i64 * 1_000_000) };
+        self.image.borrow_mut().now_ms = self.now_ms();
     }
 
     fn ask(&mut self, who: Who, at: Handle, op: Op) -> Verdict<Reply> {

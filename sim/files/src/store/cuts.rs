@@ -1,0 +1,134 @@
+//! Compares all that a leader shows with the model: the leader at work, and one that is opened on a copy of the image.
+
+use super::model::{Model, Moment, data_of, usage};
+use crate::Verdict;
+use crate::cuts::image_of;
+use crate::image::{Blocks, device, overlap};
+use files::{Asker, Findings, Place};
+use reactor::Mono;
+use s3::Leader;
+use s3_protocol::*;
+
+/// The bucket whose quota is changed with every batch of changes, so that a cut tells which batch it is after.
+pub const TALLY: &str = "tally";
+
+pub fn tally(model: &Model) -> Option<u64> {
+    model.buckets.get(TALLY)?.bucket.quota.bytes
+}
+
+/// A call that has this number as its name.
+pub fn call(once: u64, op: Op) -> Call {
+    Call::new(Default::default(), u128::from(once).to_le_bytes(), op)
+}
+
+/// Has a leader answer a call that changes nothing.
+pub fn ask(leader: &mut Leader, op: &Op, at: &Moment) -> Verdict<Answer> {
+    leader.submit(Asker::default(), call(0, op.clone()));
+    leader.turn(at.now())?;
+    Ok(leader.answers(Mono(0), Mono(1)).last().ok_or("a call gets no answer")?.1)
+}
+
+/// A leader, and what it should hold.
+pub struct View<'a> {
+    pub leader: &'a mut Leader,
+    pub model: &'a mut Model,
+    pub at: &'a Moment,
+}
+
+pub fn all_buckets() -> Op {
+    Op::Buckets { owner: None, prefix: String::new(), after: String::new(), most: PAGE_MAX }
+}
+
+fn all_of(bucket: BucketId, what: Listed) -> Op {
+    Op::List(make!(Listing { bucket, what, most: PAGE_MAX }))
+}
+
+impl View<'_> {
+    pub fn compare(&mut self, op: Op) -> Verdict {
+        let answer = ask(self.leader, &op, self.at)?;
+        self.model.judge(&call(0, op), &answer, self.at)
+    }
+
+    /// Has the model follow lifecycle, and returns what that has done.
+    pub fn follow(&mut self) -> Verdict<Vec<&'static str>> {
+        let (mut done, at) = (Vec::new(), self.at);
+        let due =
+            self.model.buckets.values().filter(|it| at.terms.may_expire && !it.due(at.date_ms).is_empty());
+        for bucket in Vec::from_iter(due.map(|it| it.bucket.id)) {
+            let ops = [Listed::Versions(None), Listed::Uploads(None)].map(|what| all_of(bucket, what));
+            let mut page = |op| -> Verdict<Page> { Ok(ask(self.leader, op, at)??.try_into()?) };
+            let pages = [page(&ops[0])?, page(&ops[1])?];
+            done.extend(self.model.follow(bucket, pages.each_ref(), at)?);
+            for (op, page) in ops.into_iter().zip(pages) {
+                self.model.judge(&call(0, op), &Ok(Reply::Page(page)), at)?;
+            }
+        }
+        if self.model.buckets.values().any(|it| it.bucket.id.0 == 0) {
+            self.compare(all_buckets())?;
+        }
+        Ok(done)
+    }
+
+    fn compare_all(&mut self) -> Verdict {
+        let mut ops = vec![all_buckets(), Op::Usage, Op::AccessKeys { user: None, after: String::new() }];
+        for (name, held) in &self.model.buckets {
+            let whats = [Listed::Objects, Listed::Versions(None), Listed::Uploads(None)];
+            ops.extend(whats.map(|what| all_of(held.bucket.id, what)));
+            let (bucket, documents) = (Some(name.clone()), held.documents.keys().cloned().collect());
+            ops.push(Op::Begin(make!(Begin { bucket: bucket.clone(), documents })));
+            for Entry { key, version, upload, .. } in
+                held.all_versions().chain(held.uploads.values()).map(|it| it.entry.clone())
+            {
+                ops.push(Op::Begin(make!(Begin {
+                    bucket: bucket.clone(),
+                    key: Some(key),
+                    version: Some(version),
+                    upload
+                })));
+                ops.extend(upload.map(|upload| Op::Parts {
+                    upload,
+                    from: PartsFrom::After(0),
+                    most: PAGE_MAX,
+                }));
+            }
+        }
+        ops.into_iter().try_for_each(|op| self.compare(op))
+    }
+}
+
+/// What the check finds, which has to be no problem.
+pub fn check(blocks: &Blocks) -> Verdict<Findings> {
+    let found = s3::check(device(&image_of(blocks)))?;
+    ensure!(found.problems.is_empty(), "the check finds {:?}", found.problems);
+    Ok(found)
+}
+
+/// A cut has to hold all of one of these models, data included, and nothing else. Returns that one.
+pub fn judge(blocks: &Blocks, possible: &[&Model], at: &Moment) -> Verdict<Model> {
+    let (found, mut terms) = (check(blocks)?, at.terms);
+    (terms.may_expire, terms.bug) = (false, None);
+    let mut leader = Leader::open(device(&image_of(blocks)), Place::default(), terms, at.now())?;
+    let buckets: Vec<Bucket> = ask(&mut leader, &all_buckets(), at)??.try_into()?;
+    let shown = buckets.iter().find(|it| it.name == TALLY).and_then(|it| it.quota.bytes);
+    let model = possible.iter().find(|model| tally(model) == shown);
+    let mut model = Model::clone(model.ok_or("a cut lacks changes that have been answered")?);
+    model.age(at, true);
+    let mut view = View { leader: &mut leader, model: &mut model, at };
+    view.follow().and_then(|_| view.compare_all()).map_err(|wrong| format!("in a cut: {wrong}"))?;
+
+    let used = usage(model.buckets.values());
+    let counted = (used.objects, model.buckets.len() as u64, used.bytes);
+    ensure!(
+        (found.files, found.directories, found.used_bytes) == counted,
+        "the check counts {found:?}, not {counted:?}"
+    );
+    for it in model.buckets.values().flat_map(|held| held.all_versions().chain(held.uploads.values())) {
+        for &Part { address, size, etag, .. } in it.parts.iter().filter(|part| part.size > 0) {
+            let is_there = blocks.read(address, size as usize) == data_of(etag.md5, size);
+            ensure!(is_there, "a cut has lost data of {:?}", it.entry.key);
+            let is_unowned = found.unowned.iter().any(|range| overlap(range, &(address..address + size)));
+            ensure!(!is_unowned, "the check would free data of {:?}", it.entry.key);
+        }
+    }
+    Ok(model)
+}
