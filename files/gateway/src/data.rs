@@ -5,6 +5,7 @@
 
 use crate::Tree;
 use crate::gateway::State;
+use crate::hub::TOUCH_MS;
 use crate::tasks::{Promise, promise};
 use crate::{Error as StartError, Gateway};
 use client::{AdminDone, AdminError, ImageHandle, IoError, OpenMode};
@@ -12,8 +13,6 @@ use files_protocol::*;
 use reactor::{IoBuf, Mono};
 use std::ptr::NonNull;
 use volume::Range;
-use wire::Status;
-use wire::control::MetaRequest;
 
 /// Shortest write that goes to the primaries directly.
 const DIRECT_BYTES_MIN: usize = 256 << 10;
@@ -21,8 +20,6 @@ const DIRECT_BYTES_MIN: usize = 256 << 10;
 const IDLE_MS: u64 = 20_000;
 /// The pause before something is tried again.
 const AGAIN_MS: u64 = 20;
-/// How often it is looked whether any node still talks to the gateway.
-const CAST_OUT_LOOK_MS: u64 = 1_000;
 const BLOCK: u64 = wire::BLOCK_BYTES as u64;
 
 /// A tree's image, for data.
@@ -103,17 +100,13 @@ impl Gateway {
         Ok(Handle { snapshot: tree.1, ..Handle::root(tree.0) })
     }
 
-    /// Ends when the nodes have other metadata than those that it has known, as after a rebuild. It never comes back from that.
+    /// Ends when the nodes refuse it for good, as after a rebuild of the metadata.
     pub async fn cast_out(&self) -> AdminError {
         loop {
-            self.sleep(CAST_OUT_LOOK_MS).await;
-            if self.state().hub.station.client().connected_to().is_none()
-                && let AdminDone::Meta { result: Err(error), .. } =
-                    self.admin(|client, env| client.meta(env, MetaRequest::Voters)).await
-                && let AdminError::Refused { status: Status::OtherGroup | Status::WrongCluster, .. } = error
-            {
+            if let Some(error) = self.state().hub.refusal.clone() {
                 return error;
             }
+            self.sleep(TOUCH_MS).await;
         }
     }
 

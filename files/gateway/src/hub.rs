@@ -5,7 +5,7 @@ use crate::mailbox::Knock;
 use crate::route::Route;
 use crate::tasks::{Promise, promise};
 use crate::{AnswerOf, Error, Mailbox, Protocol, Setup, Station};
-use client::{AdminDone, AdminTicket, ClientCore, ImageHandle, IoError};
+use client::{AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoError};
 use files_protocol::FileSystem;
 use placement::files::{self, FsOptions, Kind, Leader};
 use placement::{key, layers};
@@ -16,12 +16,15 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 use wire::access::SessionClaim;
-use wire::control::{Change, Role};
+use wire::control::{Change, MetaRequest, Role};
 use wire::subscription::key_and_item;
-use wire::{ImageId, Layer, SessionId};
+use wire::{ImageId, Layer, SessionId, Status};
 
 /// The longest sleep while a call waits for a connection.
 const CONNECTING: Duration = Duration::from_millis(20);
+/// How often it asks the metadata something while calls wait, in milliseconds. A client that asks nothing stays with a dead node
+/// for 6 s, and so long it would not hear of the next leader.
+pub(crate) const TOUCH_MS: u64 = 1_000;
 
 /// A volume, or a snapshot of it.
 pub type Tree = (ImageId, Option<Layer>);
@@ -92,6 +95,9 @@ pub struct Hub<P: Protocol> {
     /// Drawn at random: the first half of the names of its changes.
     pub(crate) id: u64,
     last_id: u64,
+    touch_at: Mono,
+    /// The nodes have other metadata than those that it has known.
+    pub(crate) refusal: Option<AdminError>,
 }
 
 impl<P: Protocol> Hub<P> {
@@ -104,9 +110,23 @@ impl<P: Protocol> Hub<P> {
             client.watch(env, prefixes);
             (SessionClaim(env.random()), env.random())
         });
-        let (known, routes, events, ios, admin, last_id) = Default::default();
+        let (known, routes, events, ios, admin, last_id, touch_at, refusal) = Default::default();
         let (answers, setup) = (Mailbox::new(station.poster()), setup.clone());
-        Ok(Self { station, setup, known, routes, answers, events, ios, admin, claim, id, last_id })
+        Ok(Self {
+            station,
+            setup,
+            known,
+            routes,
+            answers,
+            events,
+            ios,
+            admin,
+            claim,
+            id,
+            last_id,
+            touch_at,
+            refusal,
+        })
     }
 
     pub(crate) fn next_id(&mut self) -> u64 {
@@ -173,6 +193,14 @@ impl<P: Protocol> Hub<P> {
     pub fn take_news(&mut self, now: Mono) -> bool {
         let mut has_changed = false;
         while let Some(done) = self.station.next_admin() {
+            if let AdminDone::Meta { result: Err(error), .. } = &done
+                && matches!(
+                    error,
+                    AdminError::Refused { status: Status::OtherGroup | Status::WrongCluster, .. }
+                )
+            {
+                self.refusal = Some(error.clone());
+            }
             match &done {
                 AdminDone::Watch { changes, .. } => {
                     self.known.apply(P::KIND, changes);
@@ -239,6 +267,10 @@ impl<P: Protocol> Hub<P> {
 
     /// Sends what can be sent. Returns how long the loop may sleep.
     pub fn pump(&mut self, now: Mono) -> Duration {
+        if now >= self.touch_at && self.routes.values().any(|route| !route.is_idle()) {
+            self.touch_at = now.plus_ms(TOUCH_MS);
+            self.station.with(|client, env| client.meta(env, MetaRequest::Voters));
+        }
         let mut wait = Duration::MAX;
         for ((image, snapshot), route) in &mut self.routes {
             let leader = self.known.leaders.get(image).copied().filter(|_| snapshot.is_none());
