@@ -17,12 +17,13 @@ pub fn isolated(body: impl FnOnce()) {
         .args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"))
         .args(["--net", "--pid", "--fork", "--mount-proc", "--kill-child"])
         .arg(std::env::current_exe().unwrap())
-        .args(["--exact", std::thread::current().name().unwrap()])
+        .args(["--include-ignored", "--nocapture", "--exact", std::thread::current().name().unwrap()])
         .env(INSIDE, "1")
         .output()
         .unwrap();
     let printed = String::from_utf8_lossy(&output.stdout);
     assert!(printed.contains(" 1 passed"), "{printed}{}", said(&output));
+    print!("{printed}");
 }
 
 /// Runs a program that must succeed; returns what it printed.

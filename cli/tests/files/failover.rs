@@ -1,61 +1,17 @@
-//! Leaders that die, hang and stop; full and coded pools; keys; the service address.
+//! Leaders that die, hang and stop; full and coded pools; damage; keys; the service address.
 
 use super::rig::Rig;
+use super::user::User;
 use crate::common::hosts::{isolated, run};
 use crate::common::restoring::{lose_metadata, revive, wait_for_catalogues};
 use crate::common::{LIMIT, TestCluster, pattern, wait_until};
+use drystone::OpenMode;
 use files_protocol::*;
-use gateway::{Gateway, Setup};
+use gateway::{ImageDevice, Setup, Station};
 use rustix::process::Signal;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
-
-/// A gateway whose calls block.
-struct User {
-    gateway: Gateway,
-    root: Handle,
-}
-
-impl User {
-    fn of(cluster: &TestCluster, name: &str, key: drystone::KeySource) -> Self {
-        let mut setup = Setup::new(cluster.fleet.controls(), "test");
-        setup.key = key;
-        let gateway = Gateway::start(&setup).unwrap();
-        let root = gateway.block_on(LIMIT, gateway.open(name)).unwrap().unwrap();
-        Self { gateway, root }
-    }
-
-    fn keyless(rig: &Rig, name: &str) -> Self {
-        Self::of(&rig.cluster, name, drystone::KeySource::none())
-    }
-
-    fn call(&self, at: Handle, op: Op) -> Answer {
-        self.gateway.block_on(LIMIT, self.gateway.call(&Who::default(), at, op)).unwrap()
-    }
-
-    fn write(&self, file: Handle, offset: u64, bytes: &[u8]) -> Answer {
-        self.gateway.block_on(LIMIT, self.gateway.write(&Who::default(), file, Some(offset), bytes)).unwrap()
-    }
-
-    fn put(&self, name: &str, bytes: &[u8]) -> Result<Handle, Error> {
-        let made = self.call(self.root, Op::Create(Create::new(name.as_bytes(), Kind::File, 0o644)))?;
-        let file = made.child.unwrap().handle;
-        self.write(file, 0, bytes).map(|_| file)
-    }
-
-    fn get(&self, path: &str) -> Result<Vec<u8>, Error> {
-        let step =
-            |at, name: &str| Ok(self.call(at, Op::Lookup { name: name.into() })?.child.unwrap().handle);
-        let (file, who) = (path.split('/').try_fold(self.root, step)?, Who::default());
-        let read = self.gateway.block_on(LIMIT, self.gateway.read(&who, file, 0, 1 << 20)).unwrap();
-        read.map(|(_, bytes)| bytes.as_slice().to_vec())
-    }
-
-    fn remove(&self, name: &str) -> Answer {
-        self.call(self.root, Op::Remove { name: name.into(), what: Removal::File })
-    }
-}
 
 /// Small ones go through the leader, and large ones to the primaries.
 fn contents(number: u64) -> Vec<u8> {
@@ -174,6 +130,54 @@ fn a_coded_file_system_is_cloned_and_rolled_back() {
     ["home", "twin"].iter().for_each(|name| drop(rig.cluster.ok(&["fs", "check", name])));
 }
 
+/// To a check, data whose rows are lost looks like a leak.
+#[test]
+fn a_check_frees_what_has_leaked_but_nothing_after_an_error() {
+    let cluster = TestCluster::with_image(1, 1 << 20);
+    cluster.ok(&["fs", "create", "home"]);
+    let rig = Rig::on(cluster, None, 1);
+    let (cluster, bytes) = (&rig.cluster, pattern(1, 8192));
+    let place = |name: &str| {
+        let user = User::keyless(&rig, "home");
+        let map = user.call(user.put(name, &bytes).unwrap(), Op::Map { offset: 0, len: 8192 }).unwrap();
+        let Body::Map { pieces, .. } = map.body else { panic!("{map:?}") };
+        pieces[0].address
+    };
+    let is_stored = |address| {
+        let mut read = vec![0; 8192];
+        cluster.client().open("fs/home", OpenMode::ReadOnly).unwrap().read_at(address, &mut read).unwrap();
+        read == bytes
+    };
+    let change = |statements: &[&str]| {
+        cluster.ok(&["fs", "stop", "home"]);
+        let station =
+            Rc::new(RefCell::new(Station::start(&Setup::new(cluster.fleet.controls(), "test")).unwrap()));
+        let image = station.borrow_mut().open("fs/home", OpenMode::TakeOver, &|| true).unwrap();
+        let contents = volume::Contents { name: "file system", kind: 1, format: 1, schema: "" };
+        let mut database =
+            volume::Database::open(ImageDevice::boxed(&station, image, || true), &contents, false).unwrap();
+        database.begin().unwrap();
+        statements.iter().for_each(|sql| assert!(database.run(sql, []).unwrap() > 0));
+        database.commit().unwrap();
+        drop((database, station));
+        cluster.ok(&["fs", "start", "home"]);
+        rig.leader("home");
+    };
+    let free = ["--json", "fs", "check", "home", "--free", "--yes"];
+
+    let leaked = place("leaked");
+    change(&["DELETE FROM extents", "UPDATE inodes SET used = 0", "UPDATE accounts SET bytes = 0"]);
+    assert!(cluster.ok(&free).contains("\"freed\": true"));
+    wait_until("the leak to be freed", || !is_stored(leaked));
+
+    let kept = place("kept");
+    change(&["DELETE FROM extents"]);
+    let output = cluster.command(&free).output().unwrap();
+    let found: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert!(found["problems"][0].as_str().unwrap().contains("which its extents do not have"), "{found}");
+    assert!(output.status.code() == Some(1) && found["freed"] == false && is_stored(kept), "{found}");
+}
+
 #[test]
 fn the_leader_gives_each_key_its_rights_and_drops_a_removed_one() {
     let mut cluster = TestCluster::prepared(1);
@@ -193,8 +197,9 @@ fn the_leader_gives_each_key_its_rights_and_drops_a_removed_one() {
         );
     }
     let rig = Rig::on(cluster, Some(secret), 1);
-    let [writer, reader] = ["writer", "reader"]
-        .map(|name| User::of(&rig.cluster, "home", drystone::KeySource::file(dir.join(name))));
+    let [writer, reader] = ["writer", "reader"].map(|name| {
+        User::of(rig.cluster.fleet.controls(), "home", drystone::KeySource::file(dir.join(name)))
+    });
     let file = writer.put("file", &contents(8)).unwrap();
     assert!(reader.get("file").unwrap() == contents(8));
     assert_eq!(reader.remove("file"), Err(Error::ReadOnly));
@@ -215,19 +220,32 @@ fn the_leader_gives_each_key_its_rights_and_drops_a_removed_one() {
     writer.remove("file").unwrap();
 }
 
+/// One node with a service, which has written `file`.
+pub(super) fn before_a_rebuild() -> Rig {
+    let cluster = TestCluster::with_image(1, 1 << 20);
+    cluster.ok(&["fs", "create", "home"]);
+    let rig = Rig::on(cluster, None, 1);
+    User::keyless(&rig, "home").put("file", &contents(8)).unwrap();
+    rig
+}
+
+/// The service sleeps meanwhile: a client that calls in the node's first moment is let in.
+pub(super) fn rebuild(rig: &mut Rig) {
+    rig.signal(0, Signal::STOP);
+    let cluster = &mut rig.cluster;
+    wait_for_catalogues(cluster, "fs/home");
+    cluster.fleet.kill(0).unwrap();
+    lose_metadata(cluster, 0);
+    revive(cluster, 0, &["rebuild"]);
+    cluster.fleet.start_all().unwrap();
+    cluster.wait_clean();
+    rig.signal(0, Signal::CONT);
+}
+
 #[test]
 fn after_a_rebuild_of_the_metadata_a_service_ends_and_the_next_finds_the_files() {
-    let cluster = TestCluster::start(1);
-    cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "4"]);
-    cluster.wait_clean();
-    cluster.ok(&["fs", "create", "home"]);
-    let mut rig = Rig::on(cluster, None, 1);
-    User::keyless(&rig, "home").put("file", &contents(8)).unwrap();
-    wait_for_catalogues(&rig.cluster, "fs/home");
-    rig.cluster.fleet.kill(0).unwrap();
-    lose_metadata(&rig.cluster, 0);
-    revive(&rig.cluster, 0, &["rebuild"]);
-    rig.cluster.fleet.start_all().unwrap();
+    let mut rig = before_a_rebuild();
+    rebuild(&mut rig);
     assert!(!rig.ends(0));
     rig.start_service(0);
     assert!(User::keyless(&rig, "home").get("file").unwrap() == contents(8));

@@ -6,3 +6,4 @@ mod mount;
 mod mounted;
 mod nfs;
 pub mod rig;
+pub mod user;

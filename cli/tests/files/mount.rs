@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "these tests are about files")]
 
+use super::failover::{before_a_rebuild, rebuild};
 use super::mounted::Mounted;
 use super::rig::Rig;
 use crate::common::{pattern, said, wait_until};
@@ -425,4 +426,19 @@ fn mounts_detach_say_why_they_fail_and_end_also_without_a_leader() {
     b.signal(Signal::TERM);
     assert!(rig.cluster.fails(&["fs", "mount", "home", dir]).contains("`drystone serve`"));
     assert!(b.ends() && !is_mounted(&b.path));
+}
+
+#[test]
+fn after_a_rebuild_of_the_metadata_a_mount_gives_errors_until_it_is_made_again() {
+    let mut rig = before_a_rebuild();
+    let mut mount = Mounted::new(&rig.cluster, "home", "a", &[]);
+    let bytes = fs::read(mount.at("file")).unwrap();
+    mount.signal(Signal::STOP);
+    rebuild(&mut rig);
+    mount.signal(Signal::CONT);
+    let mut waiter = Command::new("cksum").arg(mount.at("file")).spawn().unwrap();
+    assert!(!mount.ends() && !waiter.wait().unwrap().success() && !rig.ends(0));
+    assert_eq!(errno(fs::write(mount.at("new"), "")), Errno::NOTCONN);
+    rig.start_service(0);
+    assert!(fs::read(Mounted::new(&rig.cluster, "home", "a", &[]).at("file")).unwrap() == bytes);
 }

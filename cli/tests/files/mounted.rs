@@ -17,9 +17,13 @@ pub struct Mounted {
 impl Mounted {
     /// On a directory of this name among the cluster's files.
     pub fn new(cluster: &TestCluster, name: &str, dir: &str, flags: &[&str]) -> Self {
-        let path = cluster.dir.path().join(dir);
+        Self::by(cluster.command(&[]), name, cluster.dir.path().join(dir), flags)
+    }
+
+    /// `command` is `drystone`, with a cluster.
+    pub fn by(mut command: Command, name: &str, path: PathBuf, flags: &[&str]) -> Self {
         let _ = std::fs::create_dir(&path);
-        let mut command = cluster.command(&["fs", "mount", name, path.to_str().unwrap(), "--foreground"]);
+        command.args(["fs", "mount", name, path.to_str().unwrap(), "--foreground"]);
         let mut process = command.args(flags).stdout(Stdio::piped()).spawn().unwrap();
         let mut said = String::new();
         BufReader::new(process.stdout.take().unwrap()).read_line(&mut said).unwrap();

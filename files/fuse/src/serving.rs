@@ -18,7 +18,7 @@ use files_protocol::OWNER_BYTES_MAX;
 use fuser::{Config, MountOption, RequestId, Session, SessionACL};
 use gateway::{Gateway, Setup};
 use reactor::Event;
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -49,6 +49,7 @@ pub struct Settings {
 }
 
 /// Mounts a file system and announces that. Returns when it is unmounted, or the context says stop.
+/// Fails after a rebuild of the metadata.
 pub fn mount(contact: &Contact, settings: &Settings, context: &dyn Context) -> Result<(), Error> {
     let name = own_name(&settings.name);
     let refused = |why: &dyn ToString| Error::refused(format!("mount {name}"), why.to_string());
@@ -76,6 +77,9 @@ pub fn mount(contact: &Contact, settings: &Settings, context: &dyn Context) -> R
         joined => joined.map_err(|error| refused(&error))?.map_err(|error| refused(&error)),
     }?;
     gateway.spawn(client.clone().renew());
+    let cast_out = Rc::new(OnceCell::new());
+    let (own, why) = (gateway.clone(), cast_out.clone());
+    gateway.spawn(async move { drop(why.set(own.cast_out().await)) });
     let ended = Stop::never();
     let is_read_only = settings.read_only || !gateway.is_writable(root);
     let config = config(name, is_read_only, settings.allow_other);
@@ -93,8 +97,12 @@ pub fn mount(contact: &Contact, settings: &Settings, context: &dyn Context) -> R
             .and_then(|()| fall_silent())
             .and_then(|()| {
                 let _ = notify::tell("READY=1", &[]);
-                requests.serve(|| stop.asked())
+                requests.serve(|| stop.asked() || cast_out.get().is_some())
             });
+        // The dead mount stays, so that programs get errors and do not write into the directory below it.
+        if let Some(source) = cast_out.get().cloned() {
+            return Err(Error::Admin { what: format!("keep {name} mounted"), source });
+        }
         if !requests.is_unmounted {
             // An unmount may bring requests of its own.
             let unmount =
