@@ -1,14 +1,19 @@
 //! Outside suites and real programs on two FUSE mounts, while leaders are killed. They need root, and `pjdfstest` and `fsx` in the
 //! `PATH`; testbed/guest/suites has the commands.
 
+mod clients;
+mod hosts;
 #[path = "../files/mounted.rs"]
 #[allow(dead_code, reason = "the quick tests use the rest")]
 mod mounted;
+mod network;
 #[path = "../files/rig.rs"]
-mod rig;
+pub mod rig;
 
+use crate::common::{LIMIT, TestCluster};
 use admin::deadline::Deadline;
 use admin::system::process::wait_for_end;
+use files_protocol::{Create, Files, Kind, Op, Who};
 use mounted::Mounted;
 use rig::Rig;
 use std::process::Command;
@@ -68,4 +73,62 @@ fn mounts_carry_sqlite_on_two_hosts() {
 #[test]
 fn mounts_carry_postgres_from_one_host_to_the_other() {
     passes("postgres");
+}
+
+/// No leader is killed here: each takeover would count the dead host's lease anew.
+#[test]
+fn mariadb_starts_on_the_other_host_when_the_locks_of_a_dead_one_have_ended() {
+    let rig = Rig::start(1);
+    let [a, b] = Mounted::two(&rig.cluster);
+    let mut command = Command::new("bash");
+    command.args([SCRIPT, "mariadb"]).args([&a.path, &b.path]).arg(a.process.id().to_string());
+    assert!(command.status().unwrap().success());
+    rig.cluster.ok(&["fs", "check", "home"]);
+}
+
+/// `DRYSTONE_TEST_FILES` says how many.
+#[test]
+fn the_files_that_sixteen_clients_make_in_one_directory_are_restored_on_another_cluster() {
+    const CLIENTS: u64 = 16;
+    const IN_FLIGHT: u64 = 8;
+    let count = std::env::var("DRYSTONE_TEST_FILES").map_or(100_000, |it| it.parse::<u64>().unwrap());
+    let rig = &Rig::start(1);
+    let client = |first: u64| {
+        let (gateway, root) = rig.gateway();
+        let (tell, told) = std::sync::mpsc::channel();
+        for first in (first * IN_FLIGHT..).take(IN_FLIGHT as usize) {
+            let (own, tell) = (gateway.clone(), tell.clone());
+            gateway.spawn(async move {
+                for number in (first..count).step_by((CLIENTS * IN_FLIGHT) as usize) {
+                    let new = Create::new(number.to_string().as_bytes(), Kind::File, 0o644);
+                    own.call(&Who::default(), root, Op::Create(new)).await.unwrap();
+                    tell.send(()).unwrap();
+                }
+            });
+        }
+        drop(tell);
+        let mut deadline = Deadline::after(LIMIT);
+        loop {
+            match told.try_recv() {
+                Ok(()) => deadline = Deadline::after(LIMIT),
+                Err(std::sync::mpsc::TryRecvError::Empty) => {
+                    gateway.turn(Duration::from_millis(100)).unwrap()
+                }
+                Err(_) => return,
+            }
+            assert!(!deadline.passed());
+        }
+    };
+    std::thread::scope(|scope| (0..CLIENTS).for_each(|first| _ = scope.spawn(move || client(first))));
+
+    let there = TestCluster::with_image(1, 1 << 20);
+    let mut send = rig.cluster.command(&["image", "send", "fs/home", "--to", &there.fleet.cluster_flag()]);
+    let sent = wait_for_end(&mut send.spawn().unwrap(), Deadline::after(SUITE_LIMIT)).unwrap();
+    assert!(sent.unwrap().success());
+    there.ok(&["fs", "start", "home"]);
+    let restored = Rig::on(there, None, 1);
+    let checked = restored.cluster.ok(&["--json", "fs", "check", "home"]);
+    assert_eq!(serde_json::from_str::<serde_json::Value>(&checked).unwrap()["files"], count);
+    let mount = Mounted::new(&restored.cluster, "home", "mnt", &[]);
+    assert!((0..count).step_by(997).all(|number| mount.at(number.to_string()).is_file()));
 }
