@@ -172,3 +172,29 @@ impl hyper::body::Body for Body {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::xml::Node;
+
+    #[test]
+    fn slow_work_sends_blanks_and_then_one_document_with_its_result_or_its_error() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        for (outcome, root) in [(Ok(Answer::xml(Xml::new("Done"))), "Done"), (Err(Error::Io.into()), "Error")]
+        {
+            let (end, ended) = tokio::sync::oneshot::channel();
+            let text = runtime.block_on(async {
+                let Body { first, rest } =
+                    patiently("id".into(), async { ended.await.unwrap() }).await.unwrap().body;
+                let mut chunks =
+                    stream::iter(first.map(Ok)).chain(rest.unwrap()).map(|it| it.unwrap().chunk().to_vec());
+                let early = chunks.by_ref().take(3).concat().await;
+                assert!(early.ends_with(b"?>\n  ") && end.send(outcome).is_ok());
+                [early, chunks.concat().await].concat()
+            });
+            assert!(text.ends_with(b">") && text.iter().filter(|byte| **byte == b'?').count() == 2);
+            assert_eq!(Node::parse(&text).unwrap().name, root);
+        }
+    }
+}

@@ -18,7 +18,7 @@ pub(crate) const SEND_TIME: Duration = Duration::from_secs(60);
 /// How long a connection is kept that is only there to deliver an error.
 pub(crate) const LINGER_TIME: Duration = Duration::from_secs(5);
 /// The longest silence towards a client that waits for a copy.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
+pub(crate) const PATIENCE: Duration = Duration::from_millis(if cfg!(test) { 1 } else { 10_000 });
 /// Longest XML in a request: enough for 10,000 parts with their checksums.
 pub(crate) const XML_BYTES_MAX: usize = 4 << 20;
 /// Of the texts of all requests and answers of the process, beyond [`BUFFER_BYTES`] each.

@@ -237,7 +237,7 @@ impl<'a> Claim<'a> {
             }
         }
         let usual = if self.until_ms.is_some() { UNSIGNED } else { EMPTY_SHA256 };
-        let payload = request.parameter("X-Amz-Content-Sha256").or(request.header("x-amz-content-sha256"));
+        let payload = request.header("x-amz-content-sha256").or(request.parameter("X-Amz-Content-Sha256"));
         add(&[b"\n\n", signed.as_bytes(), b"\n", payload.unwrap_or(usual).as_bytes()]);
         out
     }
