@@ -2,7 +2,7 @@
 
 use crate::common::clients::Clients;
 use crate::common::{TestCluster, wait_until};
-use crate::files::rig::Rig;
+use crate::s3::rig::S3Rig;
 use admin::deadline::Deadline;
 use rustix::process::Signal;
 use std::collections::BTreeSet;
@@ -105,10 +105,13 @@ fn every_metric_that_alerts_and_the_dashboard_ask_for_is_on_a_page() {
     assert!(wanted.len() > 10, "{wanted:?}");
     let cluster = TestCluster::with_image(1, IMAGE_BYTES);
     cluster.ok(&["fs", "create", "home"]);
-    let (rig, mut page) = (Rig::on(cluster, None, 1), String::new());
-    wait_until("the first reports of open slices and of a leader", || {
+    let (rig, mut page) = (S3Rig::on(cluster, 1, true), String::new());
+    admin::scrape::page(rig.address(0), "/_health").unwrap();
+    wait_until("the first reports of open slices and of the leaders", || {
         page = rig.cluster.metrics(0) + &admin::scrape::scrape(rig.services[0].metrics).unwrap();
-        page.contains("drystone_pool_available_bytes") && page.contains("drystone_fs_files")
+        ["pool_available_bytes", "fs_files", "s3_objects", "s3_requests_total"]
+            .iter()
+            .all(|name| page.contains(name))
     });
     let missing: Vec<&&str> =
         wanted.iter().filter(|name| !page.contains(&format!("# TYPE {name} "))).collect();

@@ -142,6 +142,7 @@ fn a_kept_cluster_that_is_ended_in_order_is_no_failure() {
         "on the 2+1 pool: 16384 operations, all verified",
         "rebuilt shards: 8192 blocks verified",
         "home@monday has the old data: 32 files verified",
+        "32 objects read back and verified",
     ] {
         assert!(kept.said.iter().any(|line| line.contains(words)), "{words}: {:#?}", kept.said);
     }

@@ -6,16 +6,15 @@
 
 mod cluster;
 mod images;
-mod note;
 mod reading;
 #[cfg(test)]
 mod tests;
 mod trim;
 
-pub use note::{Act, Note};
 pub use trim::{LOG_ENTRIES_MAX, entries_max, trim};
 
 use crate::admin::Source;
+use crate::note::{CUT, TEXT_BYTES, cut};
 use crate::restored::text;
 use placement::Program;
 use reading::Reading;
@@ -35,10 +34,6 @@ pub const THE_CLUSTER: &str = "the cluster";
 
 /// Bytes kept of a key's name and of a host's; half as many of a program's.
 const ACTOR_BYTES_MAX: usize = 64;
-/// Bytes kept of each text of a deed: the first of these with which the entry fits.
-const TEXT_BYTES: [usize; 4] = [256, 128, 64, 32];
-/// Ends a text that was cut.
-const CUT: char = '…';
 /// A command asks for scrubs one placement group at a time. Those within this time make one entry, in milliseconds.
 const SCRUBS_WITHIN_MS: u64 = 60_000;
 
@@ -139,23 +134,6 @@ fn deeds(source: &impl Source, writes: &[Write]) -> Vec<Deed> {
     reading.images();
     reading.cluster();
     reading.finish()
-}
-
-/// The start of a text that fits into `bytes_max` bytes of JSON.
-fn cut(whole: &str, bytes_max: usize) -> String {
-    let mut bytes = 0;
-    let is_beyond = |(_, c): &(usize, char)| {
-        bytes += match c {
-            ..' ' => 6,
-            '"' | '\\' => 2,
-            _ => c.len_utf8(),
-        };
-        bytes > bytes_max
-    };
-    whole
-        .char_indices()
-        .find(is_beyond)
-        .map_or_else(|| whole.into(), |(at, _)| format!("{}{CUT}", &whole[..at]))
 }
 
 impl Deed {

@@ -11,6 +11,7 @@ pub mod audit;
 pub mod clock;
 pub mod date;
 mod key;
+pub mod note;
 pub mod pg;
 pub mod placing;
 pub mod planted;

@@ -3,7 +3,6 @@
 
 use crate::Error;
 use crate::cluster::{Cluster, Contact};
-use crate::files::own_name;
 use meta::admin::files::{check_same_kind, split};
 use placement::files::{Kind, is_volume};
 use placement::layers::{self, ImageOptions, TRASH};
@@ -67,7 +66,7 @@ impl Cluster {
         {
             return Err(Error::not_found(kind.noun(), own));
         }
-        let is_own_name = |own: &str| !own_name(own).contains('/');
+        let is_own_name = |own: &str| !split(own).map_or(own, |(_, own)| own).contains('/');
         let (pool, own) = name.split_once('/').filter(|(_, own)| is_own_name(own)).ok_or_else(missing)?;
         let image = self
             .image(own)

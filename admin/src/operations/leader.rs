@@ -7,7 +7,7 @@ use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::plan::Plan;
 use meta::admin::files::FsChange;
-use meta::audit::Note;
+use meta::note::Note;
 use serde::Serialize;
 use std::fmt::Debug;
 use wire::ImageId;

@@ -3,8 +3,8 @@
 //! `make surface` adds what is new. No line is ever taken out.
 
 use crate::common::{TestCluster, said, wait_until};
-use crate::files::rig::Rig;
 use crate::nbd::{Attached, Raw};
+use crate::s3::rig::S3Rig;
 use clap::CommandFactory;
 use node::config::{ClusterSection, NodeSection};
 use serde_json::Value;
@@ -200,6 +200,21 @@ const SCENE: &str = "
     disk prepare: DIR/disk --create 64M --slices 1 --cluster-id 5ca1ab1e5ca1ab1e5ca1ab1e5ca1ab1e
     disk check: DIR/disk";
 
+/// The same for a store that is served.
+const STORE_SCENE: &str = "
+    s3 set: main --quota 1G --max-objects 9 --domain s3.example
+    s3 key create: anna
+    s3 key ls:
+    s3 bucket create: one --owner owner
+    s3 bucket set: one --quota 1M --max-objects 5
+    s3 allow: one --to anna
+    s3 bucket info: one
+    s3 bucket ls:
+    s3 check:
+    s3 info:
+    s3 ls:
+    s3 create: other --port none";
+
 /// Commands that fail after it.
 const FAILURES: [&str; 8] = [
     "image info none",
@@ -258,10 +273,14 @@ fn json_exit_codes_metrics_and_routes_stay() {
     }
     drop((user, attached));
     cluster.ok(&["fs", "create", "home", "--pool", "p"]);
-    let (rig, mut page) = (Rig::on(cluster, None, 1), String::new());
+    let (rig, mut page) = (S3Rig::on(cluster, 1, true), String::new());
+    admin::scrape::page(rig.address(0), "/_health").unwrap();
+    for (command, args) in STORE_SCENE.trim().lines().map(|line| line.trim().split_once(':').unwrap()) {
+        of_json(&format!("json {command}: $"), &rig.cluster.data(&format!("{command}{args}")), &mut found);
+    }
     wait_until("the figures of a leader", || {
         page = admin::scrape::scrape(rig.services[0].metrics).unwrap();
-        page.contains("drystone_fs_files")
+        ["fs_files", "s3_objects", "s3_requests_total"].iter().all(|name| page.contains(name))
     });
     of_metrics("serve", &page, &mut found);
 

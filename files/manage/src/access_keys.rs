@@ -10,7 +10,7 @@ use admin::operations::{Done, Name, Outcome, done};
 use admin::plan::Plan;
 use admin::system::random_bytes;
 use meta::admin::{AdminError, quoted, some_of};
-use meta::audit::{Act, Note};
+use meta::note::{Act, Note};
 use s3_protocol::{AccessKey, Begin, Begun, Error as Refusal, NAME_BYTES_MAX, Op, make};
 use serde::Serialize;
 
@@ -135,7 +135,9 @@ impl NewKey {
         if let Some(url) = self.endpoint.as_deref().map(quoted) {
             let remote = "RCLONE_CONFIG_DRYSTONE";
             lines.push(format!("export AWS_ENDPOINT_URL={url}"));
-            lines.push(format!("export {remote}_TYPE=s3 {remote}_PROVIDER=Other"));
+            lines.push(format!(
+                "export {remote}_TYPE=s3 {remote}_PROVIDER=Other {remote}_LIST_URL_ENCODE=true"
+            ));
             lines.push(format!("export {remote}_ENV_AUTH=true {remote}_ENDPOINT={url}"));
         }
         lines.join("\n")

@@ -12,7 +12,7 @@ use admin::operations::{Done, Name, Outcome, done};
 use admin::plan::Plan;
 use admin::units::ByteSize;
 use meta::admin::AdminError;
-use meta::audit::{Act, Note};
+use meta::note::{Act, Note};
 use s3_protocol::{
     Bucket, Error as Refusal, Listed, Listing, Op, PAGE_MAX, Page, Quota, Setting, Versioning,
     is_bucket_name, make,

@@ -11,7 +11,7 @@ use admin::operations::leader::{AtLeader, Made};
 use admin::operations::{Done, Name, done};
 use admin::plan::Plan;
 use admin::units::ByteSize;
-use meta::audit::{Act, Note};
+use meta::note::{Act, Note};
 use placement::files::Kind;
 use serde::Serialize;
 

@@ -10,7 +10,7 @@ use admin::operations::leader::{AtLeader, Made};
 use admin::operations::{Done, Name, done};
 use admin::plan::Plan;
 use meta::admin::some_of;
-use meta::audit::{Act, Note};
+use meta::note::{Act, Note};
 use s3_protocol::{BucketId, KEY_BYTES_MAX, Op, POLICY, Setting};
 use serde::Serialize;
 use serde_json::{Map, Value, json};

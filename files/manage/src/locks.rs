@@ -8,7 +8,7 @@ use admin::operations::leader::{AtLeader, Made};
 use admin::operations::{Name, Outcome};
 use admin::plan::Plan;
 use files_protocol::{Body, ClientId, HeldLock, LockKind, Op, Reply};
-use meta::audit::{Act, Note};
+use meta::note::{Act, Note};
 use serde::Serialize;
 
 /// A lock that somebody holds.

@@ -11,7 +11,7 @@ use admin::plan::Plan;
 use admin::system::process::run_to_end;
 use admin::units::ByteSize;
 use files_protocol::{Account, Body, Handle, Kind, Op, Quota, Reply};
-use meta::audit::{Act, Note};
+use meta::note::{Act, Note};
 use serde::Serialize;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};

@@ -2,7 +2,7 @@
 
 use super::images::{change_options, options_of};
 use super::{AdminError, Draft, Keys, check_name, image_of};
-use crate::audit::Note;
+use crate::note::Note;
 use placement::files::{
     self, EXPORTS_MAX, Export, FsOptions, Kind, Network, STORE_PORT, VOLUME_BYTES, is_volume,
 };

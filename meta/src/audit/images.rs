@@ -1,9 +1,10 @@
 //! What a transaction does to images and their snapshots.
 
+use super::Deed;
 use super::reading::Reading;
-use super::{Deed, Note};
 use crate::admin::Source;
 use crate::key::NOTES;
+use crate::note::Note;
 use placement::files::{self, Export, FsOptions};
 use placement::layers::{self, ImageOptions, Layers, Snapshot, Stage, key_of};
 use placement::trouble::STALLED;
@@ -318,8 +319,8 @@ impl<S: Source> Reading<'_, S> {
         let prefix = key_of(NOTES, id) + "/";
         for key in self.below(&prefix) {
             let note = key.strip_prefix(&prefix).and_then(|json| serde_json::from_str::<Note>(json).ok());
-            if let Some(note) = note.filter(|_| self.deletes(key)) {
-                self.deeds.push(note.deed());
+            if let Some(Note(act, details)) = note.filter(|_| self.deletes(key)) {
+                self.did(crate::restored::text(&act).trim_matches('"'), |deed| Deed { details, ..deed });
                 self.claim(key);
             }
         }

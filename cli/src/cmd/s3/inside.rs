@@ -110,12 +110,18 @@ pub(super) fn key(global: &Global, cluster: &mut Cluster, command: KeyCommand) -
     }
 }
 
+/// Also as S3's clients write it.
+fn bucket_name(text: &str) -> Result<String, std::convert::Infallible> {
+    Ok(text.strip_prefix("s3://").unwrap_or(text).trim_end_matches('/').to_owned())
+}
+
 /// What to do with buckets.
 #[derive(Subcommand, Debug)]
 pub enum BucketCommand {
     /// Create a bucket for a user; S3's clients can do that, too
     Create {
         /// Its name
+        #[arg(value_parser = bucket_name)]
         name: String,
         /// The user who may do anything with it
         #[arg(long, value_name = "USER")]
@@ -132,6 +138,7 @@ pub enum BucketCommand {
     /// Show a bucket, who may use it, and its uploads that are not complete
     Info {
         /// Its name
+        #[arg(value_parser = bucket_name)]
         name: String,
         #[command(flatten)]
         at: In,
@@ -140,6 +147,7 @@ pub enum BucketCommand {
     #[command(group = ArgGroup::new("setting").args(["quota", "max_objects", "owner"]).required(true).multiple(true))]
     Set {
         /// Its name
+        #[arg(value_parser = bucket_name)]
         name: String,
         #[command(flatten)]
         limits: Limits,
@@ -153,6 +161,7 @@ pub enum BucketCommand {
     #[command(visible_alias = "remove")]
     Rm {
         /// Its name
+        #[arg(value_parser = bucket_name)]
         name: String,
         /// Destroy its objects, too; refused if it has object lock
         #[arg(long)]

@@ -95,4 +95,10 @@ fn quotas_and_locks_are_listed_and_changed_and_a_check_counts_files() {
     let checked = json(cluster, "fs check home --free");
     assert_eq!((&checked["used_bytes"], &checked["problems"]), (&json!(8192), &json!([])));
     assert!(column(&json(cluster, "fs snap ls home"), "hidden").iter().all(|hidden| hidden == true));
+    let log = run(cluster, "log");
+    let entries = [
+        "set a quota in file system home (files 5, quota 2MiB, user 1000)",
+        "broke locks in file system home",
+    ];
+    assert!(entries.iter().all(|entry| log.contains(entry)), "{log}");
 }

@@ -238,3 +238,32 @@ fn what_is_no_edit_is_refused() {
         assert!(txn.is_none() && matches!(reply, Err(AdminError::Unreadable(_))), "{reply:?}");
     }
 }
+
+#[test]
+fn of_two_stores_that_ask_for_one_port_at_once_only_one_gets_it() {
+    let port = |port| FsChange::Store { port: Some(port), domains: None, keep_deleted_s: None };
+    let mut keys = cluster();
+    let [one, other] = ["s3/a", "s3/b"].map(|name| {
+        let changes = Box::new([FsChange::Stopped(false), port(files::Port::None)]);
+        let create = Edit::CreateStore { pool: "ssd".into(), name: name.into(), labels: Vec::new(), changes };
+        let image: Image =
+            serde_json::from_value(make(&mut keys, &Rights::default(), create).unwrap()).unwrap();
+        Edit::FileSystem { image: image.id, change: port(files::Port::FirstFree) }
+    });
+    let [MetaRequest::Txn { writes, .. }, MetaRequest::Txn { compares, .. }] =
+        [one, other].map(|edit| edit.plan(&keys, NOW).unwrap().1)
+    else {
+        panic!()
+    };
+    let is_relied_on = |write: &Write| matches!(write, Write::Put { key, .. } if compares.contains(&keys.unchanged(key.clone())));
+    assert!(writes.iter().any(is_relied_on));
+}
+
+#[test]
+fn a_long_note_fits_into_a_key_and_keeps_its_short_details() {
+    let note = crate::note::Note::new(crate::note::Act::Allowed)
+        .with("prefix", "\n".repeat(1024))
+        .with("user", "anna");
+    let key = note.key(VM);
+    assert!(key.len() <= 512 && key.contains("anna") && key.contains('…'), "{key}");
+}
