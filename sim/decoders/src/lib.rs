@@ -13,12 +13,13 @@ pub mod nfs;
 pub mod proof;
 pub mod raft;
 pub mod rdma;
+pub mod s3;
 
 /// Takes one input.
 pub type Run = fn(&[u8]);
 
 /// Every target: its name, which is that of its corpus, and what takes an input.
-pub const TARGETS: [(&str, Run); 9] = [
+pub const TARGETS: [(&str, Run); 10] = [
     ("control", control::run),
     ("disk", disk::run),
     ("frame", frame::run),
@@ -28,4 +29,5 @@ pub const TARGETS: [(&str, Run); 9] = [
     ("proof", proof::run),
     ("raft", raft::run),
     ("rdma", rdma::run),
+    ("s3", s3::run),
 ];

@@ -552,6 +552,60 @@ fn nfs() -> Seeds {
     steps.map(|steps| [vec![1], steps].concat()).chain([stream]).collect()
 }
 
+/// After the byte that chooses the decoder.
+fn s3() -> Seeds {
+    let seeds = [
+        (
+            0,
+            "GET /b/k?partNumber=1&v=%2B\nhost: b.s3.test:80\nrange: bytes=1-2\nx-amz-date: 20130524T000000Z\naut\
+            horization: AWS4-HMAC-SHA256 Credential=K/20130524/r/s3/aws4_request,SignedHeaders=host;range;x-amz-\
+            date,Signature=0",
+        ),
+        (
+            0,
+            "PUT /b/k?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=K/20130524/r/s3/aws4_request&X-Amz-Date=2\
+            0130524T000000Z&X-Amz-Expires=9&X-Amz-SignedHeaders=host&X-Amz-Signature=0&x-amz-tagging=a%3Db",
+        ),
+        (
+            0,
+            "PUT /b?acl\ndate: Fri, 24 May 2013 00:00:00 +0000\nauthorization: AWS K:s\nx-amz-trailer: x-amz-chec\
+            ksum-crc32\nx-amz-content-sha256: STREAMING-UNSIGNED-PAYLOAD-TRAILER",
+        ),
+        (0, "GET /b/k?AWSAccessKeyId=K&Signature=s&Expires=9999999999\na: 2013-05-24T02:00:00.5+02:00"),
+        (1, "3\r\nabc\r\n0\r\nx-amz-checksum-crc32:AAAAAA==\r\n\r\n"),
+        (6, "1;chunk-signature=0\r\na\r\n0;chunk-signature=0\r\nx-amz-trailer-signature:0\r\n\r\n"),
+        (
+            2,
+            "--b\r\nContent-Disposition: form-data; name=key\r\n\r\nk\r\n--b\r\nContent-Disposition: form-data; n\
+            ame=\"file\"; filename=\"f\"\r\n\r\ndata\r\n--b--\r\n",
+        ),
+        (
+            3,
+            "<?xml version='1.0'?><D><Object><Key>&amp;&#x1;<![CDATA[a]]></Key><Size>1</Size></Object><Quiet>true\
+            </Quiet></D>",
+        ),
+        (3, "<C><Part><PartNumber>1</PartNumber><ETag>0</ETag><ChecksumSHA1>a</ChecksumSHA1></Part></C>"),
+        (3, "<C><CORSRule><AllowedOrigin>*</AllowedOrigin><AllowedMethod>GET</AllowedMethod></CORSRule></C>"),
+        (
+            3,
+            "<L><Rule><Status>Enabled</Status><Filter><And><Prefix/><Tag><Key>k</Key></Tag></And></Filter><Expira\
+            tion><Date>2030-01-01T00:00:00Z</Date></Expiration></Rule></L>",
+        ),
+        (
+            4,
+            "{\"Statement\":{\"Effect\":\"Allow\",\"Principal\":{\"AWS\":\"arn:aws:iam:::user/u\"},\"Action\":\"s\
+            3:Get*\",\"Resource\":\"arn:aws:s3:::b/*\",\"Condition\":{\"IpAddress\":{\"aws:SourceIp\":\"10.0.0.0\
+            /8\"},\"ForAnyValue:DateLessThanIfExists\":{\"aws:EpochTime\":9}}}}",
+        ),
+        (
+            4,
+            "{\"expiration\":\"2030-01-01T00:00:00Z\",\"conditions\":[{\"key\":\"k\"},[\"starts-with\",\"$key\",\
+            \"\"],[\"content-length-range\",0,9]]}",
+        ),
+    ];
+    seeds.iter().map(|(decoder, text)| [&[*decoder, 2], text.as_bytes()].concat()).collect()
+}
+
 #[allow(clippy::disallowed_methods, reason = "a tool writes its files")]
 fn main() -> Result<(), Box<dyn Error>> {
     let to = std::env::args().nth(1).ok_or("usage: fuzz_seeds DIRECTORY")?;
@@ -565,6 +619,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         ("http", http()),
         ("proof", proof()),
         ("nfs", nfs()),
+        ("s3", s3()),
     ] {
         let dir = Path::new(&to).join(target);
         std::fs::create_dir_all(&dir)?;
