@@ -91,6 +91,9 @@ impl Network {
         kill_process(Pid::from_child(&service), signal).unwrap();
         let ended = wait_for_end(&mut service, Deadline::after(LIMIT)).unwrap().unwrap();
         assert_eq!(ended.success(), signal == Signal::TERM);
+        // The kernel gives the ports of a killed process back a moment later.
+        let is_free = |port| node::check::port((Ipv4Addr::UNSPECIFIED, port).into()).is_ok();
+        on(index, || wait_until("free ports", || [111, SERVICE_ADDRESS.port()].into_iter().all(is_free)));
     }
 
     /// Waits until a service that runs leads.
