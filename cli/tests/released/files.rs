@@ -1,14 +1,13 @@
 //! File systems of volume format 1. Their folder has one node, which was killed together with its service and mounts, and in
 //! `trees` what those mounts showed of `home`, its snapshot and its clone.
 
-use crate::common::hosts::{assert_says, isolated, run};
-use crate::common::{LIMIT, binary, temp_dir, wait_until};
+use super::volumes::{NODE, ok, with_node};
+use crate::common::LIMIT;
+use crate::common::hosts::assert_says;
 use crate::files::user::User;
 use files_protocol::*;
-use std::process::{Command, Stdio};
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/18fdcaf");
-const NODE: &str = "127.0.0.1:7700";
 
 fn digest(bytes: &[u8]) -> u32 {
     bytes.iter().fold(0, |sum, byte| sum.wrapping_mul(31).wrapping_add((*byte).into()))
@@ -54,26 +53,8 @@ fn list(user: &User, path: &str, attr: Attr, lines: &mut Vec<String>) {
 
 #[test]
 fn killed_file_systems_of_volume_format_1_open_whole() {
-    // The metadata names its voter by the address that it had.
-    isolated(|| {
-        let dir = temp_dir();
-        let at = dir.path().display();
-        run(&format!("tar -xJSf {FOLDER}/crashed.tar.xz -C {at}"));
-        let node = format!(
-            "node --cluster-id 5ca1ab1e5ca1ab1e5ca1ab1e5ca1ab1e --id 1 --host host1 --data-dir {at}/node --disk {at}/disk --cores 1 \
-             --cpus none --buffer-bytes 16MiB --meta-bytes 16MiB --voter 1@{NODE}"
-        );
-        let command = |line: &str| {
-            let mut command = Command::new(binary());
-            command.args(line.split(' ')).env("DRYSTONE_CLUSTER", NODE).stdout(Stdio::null());
-            command
-        };
-        let ok = |line: &str| run(&format!("DRYSTONE_CLUSTER={NODE} {} {line}", binary().display()));
+    with_node(FOLDER, || {
         let compact = |line: &str| String::from_iter(ok(&format!("--json {line}")).split_whitespace());
-        let node = command(&node).spawn().unwrap();
-        wait_until("the node", || command("status --wait-clean 30").output().unwrap().status.success());
-        let service = command("serve --nfs none --portmap none").spawn().unwrap();
-
         let mut lines = Vec::new();
         for name in ["home", "home@monday", "twin"] {
             let user = User::of(vec![NODE.parse().unwrap()], name, drystone::KeySource::none());
@@ -105,8 +86,5 @@ fn killed_file_systems_of_volume_format_1_open_whole() {
         let user = User::of(vec![NODE.parse().unwrap()], "home", drystone::KeySource::none());
         user.put("new", b"new").and_then(|_| user.remove("sparse")).unwrap();
         ok("fs check home");
-        for mut process in [service, node] {
-            process.kill().and_then(|()| process.wait()).unwrap();
-        }
     });
 }
