@@ -21,6 +21,8 @@ mod old_copies;
 mod put_back;
 mod renamed_disks;
 mod restore;
+mod s3;
+mod s3_clients;
 mod sending;
 mod snapshots;
 mod stalls;

@@ -129,6 +129,8 @@ impl Call {
         let is_owner = self.user() == Some(owner);
         let is_admitted = match operation {
             PostObject => true,
+            // Whether that is told depends on the right to list.
+            GetObject | HeadObject if self.begun.object.is_none() => true,
             GetBucketPolicy | PutBucketPolicy | DeleteBucketPolicy if is_owner => true,
             PutObject
             | CopyObject
