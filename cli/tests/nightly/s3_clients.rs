@@ -120,7 +120,9 @@ fn the_libraries_of_other_languages_get_back_what_they_put() {
 #[test]
 fn nginx_passes_everything_on() {
     let (_rig, user, _nginx) = behind_nginx();
-    for scene in ["with_boto3", "with_rclone conda", "with_node sdk3.mjs", "with_cpp", "ask_health"] {
+    for scene in
+        ["with_boto3", "with_rclone conda", "with_node sdk3.mjs", "with_cpp", "ask_health", "sign_expect"]
+    {
         user.run(scene);
     }
 }

@@ -120,6 +120,7 @@ const HEADERS: &[&str] = &[
     "mp-object-size", "if-match-size", "if-match-last-modified-time",
     // These ask for nothing that could be missed.
     "user-agent", "api-version", "te", "cf-id", "request-payer", "optional-object-attributes", "bucket-object-lock-token",
+    "object-annotation-directive",
     "confirm-remove-self-bucket-access", "transition-default-minimum-object-size",
 ];
 

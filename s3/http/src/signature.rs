@@ -229,7 +229,9 @@ impl<'a> Claim<'a> {
             add(&[if index > 0 { b"&" } else { b"" }, name.as_bytes(), b"=", value.as_bytes()]);
         }
         for name in signed.split(';') {
-            add(&[b"\n", name.as_bytes(), b":"]);
+            // Go's library signs this header when it repeats a request, and proxies take it away.
+            let is_taken = name == "expect" && !request.headers.contains_key(name);
+            add(&[b"\n", name.as_bytes(), if is_taken { b":100-continue" } else { b":" }]);
             for (index, value) in request.headers.get_all(name).iter().enumerate() {
                 add(&[if index > 0 { b"," } else { b"" }]);
                 let words = value.as_bytes().split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
