@@ -1,6 +1,7 @@
 //! Leaders and nodes that die, hang and stop; data that is freed or rolled back under its readers and writers.
 
 use super::rig::*;
+use crate::common::restoring::{revive, wait_for_catalogues};
 use crate::common::{TestCluster, pattern, wait_until};
 use futures_util::future::join_all;
 use rustix::process::Signal;
@@ -117,16 +118,8 @@ fn a_download_outlasts_a_delete_and_fails_once_the_space_is_back() {
     });
 }
 
-#[test]
-fn after_a_rollback_readers_and_writers_of_before_fail_though_addresses_are_used_again() {
-    let rig = S3Rig::start(1);
-    let client = rig.client();
-    let bucket = client.block_on(async |store| bucket(&store, "all").await);
-    rig.cluster.ok(&["s3", "snap", "create", "main@empty"]);
-    let (found, mut writer) = client.block_on(async |store| {
-        put(&store, bucket, "old", &pattern(1, 5000)).await.unwrap();
-        (begin(&store, "all", "old").await.unwrap(), store.writer(5000).await.unwrap())
-    });
+/// To the snapshot `empty`. The client runs meanwhile, so that it closes the store.
+fn roll_back(rig: &S3Rig, client: &Client) {
     rig.cluster.ok(&["s3", "stop", "main"]);
     wait_until("the rollback", || {
         client.block_on(async |_| tokio::time::sleep(std::time::Duration::from_millis(100)).await);
@@ -138,6 +131,19 @@ fn after_a_rollback_readers_and_writers_of_before_fail_though_addresses_are_used
             .success()
     });
     rig.cluster.ok(&["s3", "start", "main"]);
+}
+
+#[test]
+fn after_a_rollback_readers_and_writers_of_before_fail_though_addresses_are_used_again() {
+    let rig = S3Rig::start(1);
+    let client = rig.client();
+    let bucket = client.block_on(async |store| bucket(&store, "all").await);
+    rig.cluster.ok(&["s3", "snap", "create", "main@empty"]);
+    let (found, mut writer) = client.block_on(async |store| {
+        put(&store, bucket, "old", &pattern(1, 5000)).await.unwrap();
+        (begin(&store, "all", "old").await.unwrap(), store.writer(5000).await.unwrap())
+    });
+    roll_back(&rig, &client);
     client.block_on(async |store| {
         for key in ["new", "newer"] {
             put(&store, bucket, key, &pattern(2, 5000)).await.unwrap();
@@ -148,5 +154,29 @@ fn after_a_rollback_readers_and_writers_of_before_fail_though_addresses_are_used
         writer.write(&pattern(3, 5000)).await.unwrap();
         assert_eq!(writer.commit::<Usage>(|_| Op::Usage).await, Err(Error::ReservationLost));
         assert!(get(&store, "all", "newer").await.unwrap() == pattern(2, 5000));
+    });
+}
+
+#[test]
+fn a_gateway_goes_on_after_a_restore_of_metadata_from_before_a_rollback() {
+    let mut rig = S3Rig::on(TestCluster::with_image(1, 1 << 20), 1, false);
+    let (client, backup) = (rig.client(), rig.cluster.dir.path().join("backup").display().to_string());
+    let bucket = client.block_on(async |store| bucket(&store, "all").await);
+    rig.cluster.ok(&["s3", "snap", "create", "main@empty"]);
+    rig.cluster.ok(&["meta", "backup", &backup]);
+    roll_back(&rig, &client);
+    client.block_on(async |store| put(&store, bucket, "old", &pattern(1, 5000)).await.unwrap());
+
+    rig.cluster.ok(&["image", "create", "last", "--size", "1MiB"]);
+    wait_for_catalogues(&rig.cluster, "last");
+    rig.cluster.fleet.kill(0).unwrap();
+    rig.kill(0);
+    revive(&rig.cluster, 0, &["restore", &backup]);
+    rig.cluster.fleet.start_all().unwrap();
+    rig.cluster.wait_clean();
+    rig.start_service(0);
+    client.block_on(async |store| {
+        assert!(get(&store, "all", "old").await.unwrap() == pattern(1, 5000));
+        put(&store, bucket, "new", &pattern(2, 5000)).await.unwrap();
     });
 }

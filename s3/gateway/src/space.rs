@@ -41,6 +41,12 @@ struct Opened {
     is_writable: bool,
 }
 
+impl Opened {
+    fn fits(&self, generation: u64, writes: bool) -> bool {
+        self.generation == generation && (self.is_writable || !writes)
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct Space {
     opened: Cell<Option<Opened>>,
@@ -101,38 +107,44 @@ impl Store {
         }
     }
 
-    /// Opens the image unless it is open in this generation. With `writes` it gets the leader's hold number.
-    async fn prepare(self, generation: u64, writes: bool) -> Result<Opened, Error> {
+    /// The slow way of `image`.
+    async fn prepare(self, generation: u64, writes: bool) -> Result<Option<ImageHandle>, Error> {
         let _only = self.space().opening.lock().await;
-        if let Some(old) = self.space().opened.get().filter(|it| it.generation < generation) {
-            self.close(old.image);
-        }
-        let mut opened = match self.space().opened.get() {
-            Some(opened) => opened,
-            None => self.open().await?,
-        };
-        if writes && !opened.is_writable {
-            let mark = self.renew().await?;
-            opened.is_writable = mark.generation == opened.generation;
-            if opened.is_writable && self.space().opened.get().is_some() {
-                self.0.thread.with_hub(|hub| {
-                    hub.station.with(|client, _| client.borrow_hold(opened.image, mark.hold))
-                });
-                self.space().opened.set(Some(opened));
+        loop {
+            let opened = match self.space().opened.get() {
+                Some(opened) => opened,
+                None => self.open().await?,
+            };
+            if opened.fits(generation, writes) {
+                return Ok(Some(opened.image));
+            }
+            // Only the leader says which generation counts: a restore of the metadata can bring back an earlier one.
+            let mark = match writes {
+                true => self.renew().await?,
+                false => self.call::<Begun>(Op::Begin(Begin::default())).await?.mark,
+            };
+            if mark.generation != generation {
+                return Ok(None);
+            }
+            if opened.generation != generation {
+                self.close(opened.image);
+                tokio::time::sleep(AGAIN).await;
+            } else if self.space().opened.get().is_some() {
+                let borrow = |client: &mut client::ClientCore| client.borrow_hold(opened.image, mark.hold);
+                self.0.thread.with_hub(|hub| hub.station.with(|client, _| borrow(client)));
+                self.space().opened.set(Some(Opened { is_writable: true, ..opened }));
             }
         }
-        Ok(opened)
     }
 
-    /// The image in this generation. `None`: it has been rolled back since, and its addresses mean something else.
+    /// The image in this generation, and with `writes` under the leader's hold number. `None`: it has been rolled back since, and
+    /// its addresses mean something else.
     pub(crate) async fn image(&self, generation: u64, writes: bool) -> Result<Option<ImageHandle>, Error> {
         self.space().is_used.set(true);
-        let fits = |it: &Opened| it.generation == generation && (it.is_writable || !writes);
-        let opened = match self.space().opened.get().filter(fits) {
-            Some(opened) => opened,
-            None => apart(patiently(self.clone().prepare(generation, writes))).await?,
-        };
-        Ok(fits(&opened).then_some(opened.image))
+        match self.space().opened.get().filter(|it| it.fits(generation, writes)) {
+            Some(opened) => Ok(Some(opened.image)),
+            None => apart(patiently(self.clone().prepare(generation, writes))).await,
+        }
     }
 
     /// The image, for writing to a reservation.

@@ -120,7 +120,8 @@ pub enum Op {
     List(Listing),
     /// `Stored`: a new version.
     Put { name: Name, data: Data, details: Details, condition: Condition },
-    /// `Deleted`. Without a version the bucket's versioning says what that means. What is not there counts as deleted.
+    /// `Deleted`. Without a version the bucket's versioning says what that means. What is not there counts as deleted,
+    /// unless the condition needs it.
     Delete { name: Name, version: Option<VersionId>, condition: Condition, bypasses_governance: bool },
     /// `Stored`: the version that was changed.
     Change { name: Name, version: Option<VersionId>, change: Change },
