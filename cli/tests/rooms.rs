@@ -51,22 +51,29 @@ fn reachable(graph: &Graph, from: &str) -> BTreeSet<String> {
     found
 }
 
+/// The modules of a crate that reach themselves through their imports.
+fn cyclic(room: &str) -> Graph {
+    let mut graph = Graph::new();
+    for path in entries(&root().join(room).join("src")) {
+        let module = path.file_stem().unwrap().to_str().unwrap().to_owned();
+        let others = imports(&code(&path)).into_iter().filter(|other| *other != module);
+        graph.entry(module.clone()).or_default().extend(others);
+    }
+    assert!(graph.values().any(|others| !others.is_empty()), "no import of {room} was found");
+    graph.clone().into_iter().filter(|(module, _)| reachable(&graph, module).contains(module)).collect()
+}
+
 #[test]
 fn no_import_cycle_runs_through_the_folders_of_a_crate() {
     for room in ["cli", "admin", "node", "attach/host", "demo", "meta"] {
-        let mut graph = Graph::new();
-        for path in entries(&root().join(room).join("src")) {
-            let module = path.file_stem().unwrap().to_str().unwrap().to_owned();
-            let others = imports(&code(&path)).into_iter().filter(|other| *other != module);
-            graph.entry(module.clone()).or_default().extend(others);
-        }
-        assert!(graph.values().any(|others| !others.is_empty()), "no import of {room} was found");
-        let cyclic: Graph = graph
-            .clone()
-            .into_iter()
-            .filter(|(module, _)| reachable(&graph, module).contains(module))
-            .collect();
+        let cyclic = cyclic(room);
         assert!(cyclic.is_empty(), "in {room} these import each other: {cyclic:#?}");
+    }
+    // The methods of one state machine are spread over files, which may know each other.
+    for room in ["engine", "engine/control", "client", "attach", "attach/local", "reactor", "net-rdma"] {
+        let mut cyclic = cyclic(room);
+        cyclic.retain(|module, _| root().join(room).join("src").join(module).is_dir());
+        assert!(cyclic.is_empty(), "in {room} these folders are in a cycle: {cyclic:#?}");
     }
 }
 

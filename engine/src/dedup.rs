@@ -5,14 +5,12 @@
 //! undoes a change (a push, a recovery's deletion) brings the primary's knowledge of that object with it.
 //! A member that has restarted is taught by its primary; a primary that has restarted asks its members.
 
-use crate::core::DataCore;
-use crate::payload::{attach, bytes_of};
-use crate::slab::Key;
-use reactor::{ConnId, Env, Frame};
+use crate::payload::bytes_of;
+use reactor::Frame;
 use std::collections::VecDeque;
 use store::SliceStore;
-use wire::frame::{FLAG_PART, FLAG_RECOVERY};
-use wire::{BlockCrcs, FrameKind, Header, ObjectId, OriginEntry, PoolId, Status, Version};
+use wire::frame::FLAG_RECOVERY;
+use wire::{FrameKind, Header, ObjectId, OriginEntry, PoolId, Version};
 
 /// Changes remembered per copy of a PG. A primary has at most `CLIENT_OPS_MAX` (as many) in flight when it
 /// dies, so all of them are known to the next one; a change that is sent again later than this many others
@@ -30,7 +28,7 @@ pub(crate) struct DedupLog {
     /// Every change of the copy's history is in `ring`, or was once: false after a restart, until taught.
     pub(crate) complete: bool,
     /// Taught while changes were in flight: entries beyond the own copy are of changes not yet applied.
-    ahead: bool,
+    pub(crate) ahead: bool,
 }
 
 impl std::fmt::Debug for DedupLog {
@@ -97,7 +95,12 @@ impl DedupLog {
     }
 
     /// A push of `object` as `version` will come with this knowledge.
-    fn expect(&mut self, object: ObjectId, version: Version, entries: impl Iterator<Item = OriginEntry>) {
+    pub(crate) fn expect(
+        &mut self,
+        object: ObjectId,
+        version: Version,
+        entries: impl Iterator<Item = OriginEntry>,
+    ) {
         self.stash.retain(|(_, entry)| !is_of(entry, object));
         let room = ORIGINS_PER_PG_MAX.saturating_sub(self.stash.len());
         self.stash
@@ -133,7 +136,7 @@ impl DedupLog {
     }
 
     /// All that the primary knows, in place of what was known here.
-    fn replace(&mut self, entries: impl Iterator<Item = OriginEntry>) {
+    pub(crate) fn replace(&mut self, entries: impl Iterator<Item = OriginEntry>) {
         self.ring.clear();
         self.ring.extend(entries.take(ORIGINS_PER_PG_MAX));
         self.complete = true;
@@ -171,62 +174,4 @@ impl DedupLog {
 pub(crate) fn entries_of(frame: &Frame) -> Option<Vec<OriginEntry>> {
     let entries = OriginEntry::decode_all(bytes_of(frame)?)?;
     Some(entries.take(ORIGINS_PER_PG_MAX).collect())
-}
-
-impl DataCore {
-    pub(crate) fn dedup_mut(&mut self, pg: Key, at: usize) -> Option<&mut DedupLog> {
-        Some(&mut self.local_at(pg, at)?.dedup)
-    }
-
-    /// A slice has been reopened: changes that its former store had not finished are on its disk, or were not made.
-    pub(crate) fn forget_lost_origins(&mut self, at: usize) {
-        for (_, pg) in self.pgs.iter_mut() {
-            for local in pg.locals.iter_mut().filter(|local| local.at == at) {
-                local.dedup.forget_expected();
-                local.dedup.ahead = true;
-                local.dedup.prune(pg.id.pool, self.shared.store_ref(at));
-            }
-        }
-    }
-
-    /// A member's promise, with what it knows if that was asked for.
-    pub(crate) fn answer_activated(
-        &mut self,
-        env: &mut dyn Env,
-        conn: ConnId,
-        pg: Key,
-        at: usize,
-        header: &Header,
-    ) {
-        let mut reply = header.reply(FrameKind::ActivateReply, Status::Ok);
-        // This version knows the fence for dropped members.
-        reply.block = 1;
-        let slice = self.shared.slices.get(at);
-        reply.origin = self.process.zip(slice).map_or(0, |(process, slice)| slice.reopen.process(process.0));
-        let mut bytes = Vec::new();
-        if let Some(dedup) = self.dedup_mut(pg, at) {
-            reply.blocks = u16::from(dedup.complete);
-            if header.blocks == 1 {
-                bytes = DedupLog::encode(dedup.ring.iter());
-            }
-        }
-        let silent = Header { blocks: 0, ..reply };
-        let without = Frame { header: silent, crcs: BlockCrcs::default(), payload: None };
-        self.shared.send(env, conn, attach(reply, &bytes).unwrap_or(without));
-    }
-
-    /// The primary tells this member what it knows, of one object or of all.
-    pub(crate) fn sub_origins(&mut self, env: &mut dyn Env, conn: ConnId, pg: Key, at: usize, frame: &Frame) {
-        let header = &frame.header;
-        let Some(entries) = entries_of(frame) else {
-            tracing::warn!("connection of a peer closed: damaged list of changes");
-            return self.shared.drop_inbound(env, conn, false);
-        };
-        let Some(dedup) = self.dedup_mut(pg, at) else { return };
-        if header.flags & (FLAG_RECOVERY | FLAG_PART) != 0 {
-            return dedup.expect(header.object, header.version, entries.into_iter());
-        }
-        dedup.replace(entries.into_iter());
-        self.shared.answer_status(env, conn, header, Status::Ok);
-    }
 }

@@ -22,14 +22,9 @@
 //! Where nobody else has the data clients wait, for as long as the kernel does: it ends every operation of a drive at
 //! some time, with an error if need be. What is given up may come back (`reopen`).
 
-use crate::core::DataCore;
-use crate::invariant::OrBug;
-use crate::msg::CoreMsg;
-use crate::slices::SliceLife;
-use placement::PgRecord;
-use reactor::{Env, Mono};
+use reactor::Mono;
 use std::collections::VecDeque;
-use wire::{ObjectId, SliceId};
+use wire::ObjectId;
 
 /// Why a slice whose store is stuck (`SliceStore::is_stuck`) is of no use for long.
 pub(crate) const NO_CHECKPOINTS: &str =
@@ -39,11 +34,6 @@ pub(crate) const NO_CHECKPOINTS: &str =
 pub(crate) const READ_ERRORS_MAX: usize = 50;
 /// Probes in a row that may fail, of one copy of the superblock and of the other in turn.
 pub(crate) const PROBES_MAX: u32 = 5;
-/// For how many ticks a slice must have been able to read its object pages before copies may come back: a drive that
-/// reads now and then would have them moved back and forth.
-const READABLE_TICKS: u32 = 300;
-/// How many ticks after its process was named a core knows all its PGs: the control core tells of them bit by bit.
-const KNOWN_TICKS: u32 = 5;
 /// Ticks after which the oldest read error is forgotten.
 const READ_ERROR_TICKS: u32 = 10;
 /// One operation may hang this many times longer than all of them: a drive with a deep queue may be unfair.
@@ -116,7 +106,7 @@ pub(crate) struct Watch {
     /// Ticks in which there was nothing to do.
     idle: u32,
     /// What another slice has found out about the disk that both are on.
-    condemned: Option<String>,
+    pub(crate) condemned: Option<String>,
 }
 
 impl Watch {
@@ -145,7 +135,7 @@ impl Watch {
 
     /// Whether the device is to be asked if it is there: after this many ticks with nothing to do, and on when it has
     /// `failed` to answer the last time.
-    fn wants_probe(&self, after_ticks: u32, failed: u32) -> bool {
+    pub(crate) fn wants_probe(&self, after_ticks: u32, failed: u32) -> bool {
         after_ticks > 0 && (self.idle >= after_ticks || failed > 0)
     }
 
@@ -214,182 +204,6 @@ impl Watch {
         if ended > 0 {
             let before = if self.service_ns == 0 { each } else { self.service_ns };
             self.service_ns = (before * (SERVICE_WEIGHT - 1) + each) / SERVICE_WEIGHT;
-        }
-    }
-}
-
-impl DataCore {
-    /// Looks at every slice's device; once per tick.
-    pub(crate) fn watch_disks(&mut self, env: &mut dyn Env) {
-        for at in 0..self.shared.slices.len() {
-            let (timeout, probe) = (self.shared.config.disk_timeout_s, self.shared.config.disk_probe_s);
-            let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { continue };
-            if matches!(slice.life, SliceLife::Failed(_)) {
-                self.open_again(env, at);
-                continue;
-            }
-            let Some(store) = slice.store.as_deref_mut() else { continue };
-            if !matches!(slice.life, SliceLife::Open | SliceLife::Opening) {
-                continue;
-            }
-            let (ended, busy_ns) = store.device_use(env);
-            let now = Use { oldest: store.oldest_operation(), ended, busy_ns };
-            let (failed, stuck) = (store.probes_failed(), store.is_stuck());
-            let verdict = match slice.watch.tick(now, timeout) {
-                Verdict::Fine if failed >= PROBES_MAX => Verdict::Bad(format!(
-                    "disk does not answer: the last {failed} reads of its superblock failed"
-                )),
-                verdict => verdict,
-            };
-            if slice.watch.wants_probe(probe, failed) {
-                store.probe(env);
-                slice.has_unflushed |= store.has_backlog();
-            }
-            slice.reopen.serves();
-            let wrong = match verdict {
-                Verdict::Fine => None,
-                Verdict::Stuck(why) => Some((Fault::Hang, why)),
-                Verdict::Bad(why) => Some((Fault::Disk, why)),
-            };
-            match wrong {
-                Some((fault, why)) if self.can_spare(at) => self.give_up(env, at, why, fault),
-                wrong => self.keep_slice(at, wrong),
-            }
-            self.leave_slice(env, at, stuck);
-        }
-        self.ticks_known = self.ticks_known.saturating_add(u32::from(self.process.is_some()));
-    }
-
-    /// A slice stays, whatever is `wrong` with its disk: it holds the only copy of something.
-    fn keep_slice(&mut self, at: usize, wrong: Option<(Fault, String)>) {
-        let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
-        let fault = |wrong: &Option<(Fault, String)>| wrong.as_ref().map(|(fault, _)| *fault);
-        // Said once, in the words of that moment.
-        if fault(&wrong) == fault(&slice.kept_despite) {
-            return;
-        }
-        let (id, disk) = (slice.id, slice.disk().0);
-        match &wrong {
-            Some((_, why)) => {
-                tracing::warn!(slice = %id, disk, why, "a bad slice stays: it holds the only copy of something");
-            }
-            None => tracing::info!(slice = %id, disk, "the slice's disk is well again"),
-        }
-        slice.kept_despite = wrong;
-    }
-
-    /// Does without a slice that will soon take no more changes, and will not open again. While a PG has it as a
-    /// member, the state that it is reported with has its copies made elsewhere; unless it takes changes no more: then
-    /// its PGs would wait for it.
-    fn leave_slice(&mut self, env: &mut dyn Env, at: usize, stuck: bool) {
-        let store = self.shared.slices.get(at).and_then(|slice| slice.store.as_deref());
-        let takes_changes = store.is_some_and(|store| !store.overlay_is_full());
-        if stuck && self.can_spare(at) && !(takes_changes && self.is_member(at)) {
-            return self.give_up(env, at, NO_CHECKPOINTS.to_owned(), Fault::Slice);
-        }
-        let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
-        slice.readable_ticks = if stuck { 0 } else { slice.readable_ticks.saturating_add(1) };
-        let failing = stuck || slice.failing && slice.readable_ticks < READABLE_TICKS;
-        if std::mem::replace(&mut slice.failing, failing) == failing {
-            return;
-        }
-        if failing {
-            tracing::error!(slice = %slice.id, "copies are to leave the slice: {NO_CHECKPOINTS}");
-        } else {
-            tracing::info!(slice = %slice.id, "the object page can be read again: the slice stays");
-        }
-    }
-
-    /// Whether every PG has another member that is here and holds everything. A process that has just started may not
-    /// know of its PGs yet.
-    pub(crate) fn can_spare(&self, at: usize) -> bool {
-        let Some(slice) = self.shared.slices.get(at).or_bug() else { return false };
-        let (id, opening) = (slice.id, slice.life == SliceLife::Opening);
-        let other = |record: &PgRecord| {
-            record.in_sync.iter().any(|slice| *slice != id && record.acting.contains(slice))
-        };
-        (opening || self.ticks_known >= KNOWN_TICKS)
-            && self.records().all(|record| !record.in_sync.contains(&id) || other(record))
-    }
-
-    /// Whether a PG is still served with it. The director takes out one after the other of several that fail.
-    fn is_member(&self, at: usize) -> bool {
-        let Some(slice) = self.shared.slices.get(at).or_bug().map(|slice| slice.id) else { return false };
-        self.records().any(|record| record.acting.contains(&slice))
-    }
-
-    fn records(&self) -> impl Iterator<Item = &PgRecord> {
-        self.pgs.iter().filter_map(|(_, pg)| pg.update.as_ref()).map(|update| &update.record)
-    }
-
-    /// The control core knows how fast other disks are.
-    pub(crate) fn told_slow_from(&mut self, slice: SliceId, us: u64) {
-        if let Some(slice) = self.shared.slice_at(slice).and_then(|at| self.shared.slices.get_mut(at)) {
-            slice.watch.outlier_from(us.saturating_mul(1000));
-        }
-    }
-
-    /// The control core wants a slice out.
-    pub(crate) fn told_to_give_up(&mut self, env: &mut dyn Env, slice: SliceId, why: String, fault: Fault) {
-        let Some(at) = self.shared.slice_at(slice) else { return };
-        if fault == Fault::Refused {
-            self.give_up(env, at, why, fault);
-        } else {
-            self.share_fate(env, at, why, fault);
-        }
-    }
-
-    /// Another slice of the same disk has failed. A slice that cannot be spared now goes when it can be, but for a hang: that
-    /// may be over by then, and is seen by each slice itself.
-    fn share_fate(&mut self, env: &mut dyn Env, at: usize, why: String, fault: Fault) {
-        if self.can_spare(at) {
-            self.give_up(env, at, why, fault);
-        } else if fault == Fault::Disk
-            && let Some(slice) = self.shared.slices.get_mut(at)
-        {
-            slice.watch.condemned = Some(why);
-        }
-    }
-
-    /// A stop does not wait for disks that do not end what they were given.
-    pub(crate) fn give_up_unclosed(&mut self, env: &mut dyn Env) {
-        for at in 0..self.shared.slices.len() {
-            if self.shared.slices.get(at).is_some_and(|slice| !slice.is_closed()) {
-                self.give_up(env, at, "disk hangs: the slice could not be closed".to_owned(), Fault::Slice);
-            }
-        }
-    }
-
-    /// Goes on without a slice: whoever waits for its store gets an answer now, its PGs get other members.
-    pub(crate) fn give_up(&mut self, env: &mut dyn Env, at: usize, why: String, fault: Fault) {
-        let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
-        let goes = match &slice.life {
-            SliceLife::Open | SliceLife::Opening => true,
-            // It might come back.
-            SliceLife::Failed(known) => fault == Fault::Refused && *known != why,
-            SliceLife::Closed => false,
-        };
-        if !goes {
-            return;
-        }
-        let (id, disk) = (slice.id, slice.disk());
-        tracing::error!(slice = %id, disk = disk.0, why, "slice has failed");
-        slice.life = SliceLife::Failed(why.clone());
-        slice.reopen.failed(fault);
-        if let Some(store) = slice.store.as_deref_mut() {
-            store.abandon();
-        }
-        slice.has_unflushed = true;
-        self.shared.tell(CoreMsg::SliceFailed { slice: id, why: why.clone(), fault });
-        self.shared.slice_stats();
-        self.slice_failed(env, at);
-        if matches!(fault, Fault::Disk | Fault::Hang) {
-            for other in 0..self.shared.slices.len() {
-                let same = self.shared.slices.get(other).is_some_and(|slice| slice.disk() == disk);
-                if same && other != at {
-                    self.share_fate(env, other, why.clone(), fault);
-                }
-            }
         }
     }
 }

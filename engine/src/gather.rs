@@ -3,13 +3,11 @@
 //! The runs are read side by side. The store may look one up late, when a write or compaction has moved its blocks; so a read with
 //! a late run counts only if all its objects still have their versions.
 
-use crate::core::{DataCore, ticket};
-use crate::invariant::OrBug;
 use crate::op::Stage;
 use crate::planted::Bug;
-use crate::primary::PgEvent;
 use crate::shared::Shared;
 use crate::slab::Key;
+use crate::ticket;
 use placement::tree::{difference, flattened, sources};
 use reactor::{Env, IoBuf};
 use store::{ReadData, ResolvedAt, SliceStore, StoreError, digest_of};
@@ -219,25 +217,6 @@ impl Shared {
     pub(crate) fn refer(&mut self, key: Key, referral: Option<Referral>) {
         if let Some((op, referral)) = self.ops.get_mut(key).zip(referral) {
             op.header = op.header.with_referral(referral);
-        }
-    }
-}
-
-impl DataCore {
-    /// The store has read a run.
-    pub(crate) fn run_read(
-        &mut self,
-        env: &mut dyn Env,
-        class: u8,
-        id: Key,
-        result: Result<ReadData, StoreError>,
-    ) {
-        let Some((key, gathered)) = self.shared.run_read(class, id, result) else { return };
-        let Some(op) = self.shared.ops.get(key).or_bug() else { return };
-        if op.on_copy {
-            self.end_copy_read(env, key, Some(gathered));
-        } else if let Some((primary, mut cx)) = self.enter(env, op.pg) {
-            primary.step(PgEvent::Gathered(key, gathered), &mut cx);
         }
     }
 }

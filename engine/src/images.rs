@@ -11,11 +11,10 @@
 //! *Limits:* an unacknowledged write that arrives after the image has grown again is made; each removal costs every slice a
 //! pass.
 
-use crate::core::DataCore;
 use crate::hash::Table;
 use crate::op::OpKind;
-use reactor::Env;
-use wire::{BLOCK_BYTES, Header, ImageId, OBJECT_BYTES, Revision, Status};
+use crate::shared::Shared;
+use wire::{BLOCK_BYTES, Header, ImageId, OBJECT_BYTES, ObjectId, Revision, Status};
 
 /// Where an image ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,9 +28,9 @@ pub struct ImageEnd {
 /// All images of the cluster: bounded by the metadata store.
 #[derive(Debug, Default)]
 pub(crate) struct Images {
-    ends: Table<ImageId, ImageEnd>,
+    pub(crate) ends: Table<ImageId, ImageEnd>,
     /// Numbers are never reused: a lower one that is not listed has been removed.
-    complete_below: ImageId,
+    pub(crate) complete_below: ImageId,
 }
 
 impl Images {
@@ -82,33 +81,10 @@ impl Images {
     }
 }
 
-impl DataCore {
-    /// The metadata store's word. `None`: the image is gone, and may have left orphans.
-    pub(crate) fn told_image(&mut self, env: &mut dyn Env, image: ImageId, end: Option<ImageEnd>) {
-        if let Some(end) = end {
-            self.shared.cluster_settings.images.ends.insert(image, end);
-        } else {
-            self.shared.cluster_settings.images.ends.remove(&image);
-            self.look_for_orphans(env);
-        }
-        self.review_layers(env, image, false);
-    }
-
-    /// The core has been told of all images below this number.
-    pub(crate) fn told_all_images(&mut self, env: &mut dyn Env, below: ImageId) {
-        let images = &mut self.shared.cluster_settings.images;
-        let before = std::mem::replace(&mut images.complete_below, below);
-        // Images may have come and gone unseen.
-        if (before.0.max(1)..below.0).any(|image| images.was_removed(ImageId(image))) {
-            let removed = self.shared.cluster_settings.layers.ids().filter(|image| *image >= before);
-            removed
-                .collect::<std::collections::BTreeSet<_>>()
-                .into_iter()
-                .for_each(|image| self.review_layers(env, image, false));
-            self.look_for_orphans(env);
-        } else if before == ImageId(0) && below != before {
-            // Empty objects were left alone until now.
-            self.look_for_orphans(env);
-        }
+impl Shared {
+    /// Whether an object's image is gone, and no clone needs it.
+    pub(crate) fn is_of_removed_image(&self, object: ObjectId) -> bool {
+        let settings = &self.cluster_settings;
+        settings.images.was_removed(object.image.base()) && settings.layers.of(object.image).is_none()
     }
 }

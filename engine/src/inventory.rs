@@ -4,16 +4,11 @@
 //! Only pools none of whose placement groups is active yet are asked about, so that what was counted stays true. A slice is
 //! gone over in bounded steps, beside everything else.
 
-use crate::config::SCAN_SLOTS_PER_STEP;
-use crate::core::{DataCore, Life};
-use crate::msg::CoreMsg;
-use crate::slices::SliceLife;
 use placement::pg_of;
-use reactor::Env;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use store::{ListCursor, ListEntry, SliceStore};
+use std::collections::{BTreeMap, BTreeSet};
+use store::{ListEntry, SliceStore};
 use wire::shard::{Code, WIDTH_MAX};
-use wire::{Epoch, ImageId, Layer, PgId, PoolId, SliceId};
+use wire::{Epoch, ImageId, Layer, PgId, PoolId};
 
 /// What a slice holds.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -35,7 +30,7 @@ pub struct SliceInventory {
 }
 
 impl SliceInventory {
-    fn count(&mut self, store: &SliceStore, entry: &ListEntry, pools: &BTreeMap<PoolId, u32>) {
+    pub(crate) fn count(&mut self, store: &SliceStore, entry: &ListEntry, pools: &BTreeMap<PoolId, u32>) {
         let object = entry.object;
         self.epoch = self.epoch.max(entry.version.epoch);
         let epoch = self.epochs.entry(object.image.base()).or_default();
@@ -62,63 +57,6 @@ impl SliceInventory {
                 let objects = self.data.entry((object.pool, object.image)).or_default();
                 *objects = (object.index + 1).max(*objects);
             }
-        }
-    }
-}
-
-/// A slice that is being gone over.
-struct Count {
-    slice: SliceId,
-    pools: BTreeMap<PoolId, u32>,
-    cursor: ListCursor,
-    inventory: SliceInventory,
-}
-
-/// The slices that the control core has asked about, the one in progress first.
-#[derive(Default)]
-pub(crate) struct Inventories {
-    counts: VecDeque<Count>,
-}
-
-impl DataCore {
-    /// The control core asks what a slice holds. `pools` have this many placement groups each.
-    pub(crate) fn take_inventory(&mut self, env: &mut dyn Env, slice: SliceId, pools: BTreeMap<PoolId, u32>) {
-        let pgs = pools.keys().map(|pool| (*pool, BTreeSet::new())).collect();
-        let inventory = SliceInventory { pgs, ..SliceInventory::default() };
-        // Asked again: the earlier question is void.
-        self.inventories.counts.retain(|count| count.slice != slice);
-        self.inventories.counts.push_back(Count { slice, pools, cursor: ListCursor::default(), inventory });
-        self.shared.wake_in(env, 0);
-    }
-
-    /// Goes on by a bounded step.
-    pub(crate) fn pump_inventories(&mut self, env: &mut dyn Env) {
-        if self.shared.life != Life::Running {
-            return;
-        }
-        let Some(mut count) = self.inventories.counts.pop_front() else { return };
-        let slice = self.shared.slice_at(count.slice).and_then(|at| self.shared.slices.get(at));
-        let store =
-            slice.filter(|slice| slice.life == SliceLife::Open).and_then(|slice| slice.store.as_deref());
-        // One that does not serve says nothing: the control core knows that it has failed.
-        if let Some(store) = store {
-            let mut found = std::mem::take(&mut self.shared.list_scratch);
-            found.clear();
-            let next = store.list(count.cursor, SCAN_SLOTS_PER_STEP as u32, |_| true, &mut found);
-            found.iter().for_each(|entry| count.inventory.count(store, entry, &count.pools));
-            self.shared.list_scratch = found;
-            match next {
-                Some(next) => {
-                    count.cursor = next;
-                    self.inventories.counts.push_front(count);
-                }
-                None => self
-                    .shared
-                    .tell(CoreMsg::SliceInventory { slice: count.slice, inventory: count.inventory }),
-            }
-        }
-        if !self.inventories.counts.is_empty() {
-            self.shared.wake_in(env, 0);
         }
     }
 }

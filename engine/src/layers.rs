@@ -3,16 +3,10 @@
 //! A new view counts at once. A removed one is kept until its removal is settled (`control::barrier`): until then some copy may
 //! still serve it, so its layers must be neither written nor compacted.
 
-use crate::core::DataCore;
 use crate::hash::Table;
-use crate::msg::{CoreMsg, LayerChange, Record};
-use crate::planted::Bug;
-use crate::primary::PgEvent;
-use placement::gaps::{EmptyGaps, GAPS_KEPT, IMAGES_MAX};
-use placement::layers::{Layers, Lineage, Parent, Seen};
+use placement::layers::{Layers, Lineage, Parent};
 use placement::tree::Tree;
-use reactor::{Env, Mono};
-use std::cmp::Reverse;
+use reactor::Mono;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::layers::Referral;
 use wire::{ImageId, Layer, OBJECT_BYTES, ObjectId, Revision, Status};
@@ -20,7 +14,7 @@ use wire::{ImageId, Layer, OBJECT_BYTES, ObjectId, Revision, Status};
 /// An image that has layers.
 #[derive(Debug, Default)]
 pub(crate) struct Layered {
-    record: Option<Layers>,
+    pub(crate) record: Option<Layers>,
     /// Its snapshots, and its head unless the image was removed.
     pub(crate) tree: Tree,
     /// See `Tree::frozen_top`.
@@ -32,7 +26,7 @@ pub(crate) struct Layered {
     /// When this core last heard news of it.
     pub(crate) changed: Revision,
     /// Records that cannot be read; `None` is its own.
-    damaged: BTreeSet<Option<Layer>>,
+    pub(crate) damaged: BTreeSet<Option<Layer>>,
 }
 
 impl Layered {
@@ -75,7 +69,7 @@ impl Layered {
     }
 
     /// Takes a new record. True when that may have left garbage.
-    fn replace(&mut self, record: Layers, revision: Revision) -> bool {
+    pub(crate) fn replace(&mut self, record: Layers, revision: Revision) -> bool {
         let before = self.record.take().unwrap_or_default();
         let rolled_back = before.head.gaps != record.head.gaps;
         if before.head != record.head {
@@ -90,7 +84,7 @@ impl Layered {
     }
 
     /// Takes the head out of the tree; whether it was there.
-    fn behead(&mut self) -> bool {
+    pub(crate) fn behead(&mut self) -> bool {
         self.record.as_ref().is_some_and(|record| self.tree.remove(record.head.layer))
     }
 }
@@ -98,10 +92,10 @@ impl Layered {
 /// All of them: bounded by the metadata store.
 #[derive(Debug, Default)]
 pub(crate) struct LayerTable {
-    images: Table<ImageId, Layered>,
+    pub(crate) images: Table<ImageId, Layered>,
     /// Deleted records, and the revision that has to settle first.
-    removals: BTreeMap<(ImageId, Option<Layer>), Revision>,
-    seen: Revision,
+    pub(crate) removals: BTreeMap<(ImageId, Option<Layer>), Revision>,
+    pub(crate) seen: Revision,
     /// When that was heard.
     pub(crate) seen_at: Mono,
     pub(crate) settled: Revision,
@@ -122,7 +116,7 @@ impl LayerTable {
     }
 
     /// See `Seen::unusable`.
-    fn unusable(&self) -> BTreeSet<ImageId> {
+    pub(crate) fn unusable(&self) -> BTreeSet<ImageId> {
         let is_there = |parent: Parent| {
             self.of(parent.image).is_some_and(|layered| layered.view(Some(parent.layer)).is_ok())
         };
@@ -141,145 +135,5 @@ impl LayerTable {
     /// The records of all, in no order.
     pub(crate) fn records(&self) -> impl Iterator<Item = &Layers> {
         self.images.values().filter_map(Layered::record)
-    }
-}
-
-impl DataCore {
-    pub(crate) fn told_layers(
-        &mut self,
-        env: &mut dyn Env,
-        revision: Revision,
-        changes: &[(ImageId, LayerChange)],
-    ) {
-        let table = &mut self.shared.cluster_settings.layers;
-        // The images concerned, and whether each may have garbage now.
-        let mut touched: BTreeMap<ImageId, bool> = BTreeMap::new();
-        for (image, change) in changes {
-            let layered = table.images.entry(*image).or_default();
-            // Before anything else: a snapshot may take its number.
-            let garbage = touched.entry(*image).or_insert_with(|| {
-                layered.behead();
-                false
-            });
-            let which = match change {
-                LayerChange::Head(_) => None,
-                LayerChange::Snapshot(layer, _) => Some(*layer),
-            };
-            layered.changed = revision;
-            *garbage |= layered.damaged.remove(&which);
-            table.removals.remove(&(*image, which));
-            match change.clone() {
-                LayerChange::Head(Record::Is((record, written))) => {
-                    *garbage |= layered.replace(record, written)
-                }
-                LayerChange::Snapshot(_, Record::Is(lineage)) => layered.tree.insert(lineage),
-                LayerChange::Head(Record::Damaged) | LayerChange::Snapshot(_, Record::Damaged) => {
-                    _ = layered.damaged.insert(which)
-                }
-                LayerChange::Head(Record::Gone) | LayerChange::Snapshot(_, Record::Gone) => {
-                    _ = table.removals.insert((*image, which), revision)
-                }
-            }
-        }
-        (table.seen, table.seen_at) = (revision, env.now());
-        touched.into_iter().for_each(|(image, garbage)| self.review_layers(env, image, garbage));
-        self.report_layers(env);
-    }
-
-    pub(crate) fn told_settled(&mut self, env: &mut dyn Env, settled: Revision) {
-        let table = &mut self.shared.cluster_settings.layers;
-        table.settled = settled;
-        let mut touched = BTreeSet::new();
-        table.removals.retain(|(image, which), revision| {
-            let Some(layered) = table.images.get_mut(image).filter(|_| *revision <= settled) else {
-                return *revision > settled;
-            };
-            match which {
-                Some(snapshot) => _ = layered.tree.remove(*snapshot),
-                None => {
-                    layered.behead();
-                    layered.record = None;
-                }
-            }
-            touched.insert(*image);
-            false
-        });
-        let garbage = !self.shared.bug(Bug::RemovalFreesNothing);
-        touched.into_iter().for_each(|image| self.review_layers(env, image, garbage));
-        self.step_all(env, |primary| !primary.paused.is_empty(), || PgEvent::Resume);
-    }
-
-    /// Draws the conclusions from a change of an image or of its layers.
-    pub(crate) fn review_layers(&mut self, env: &mut dyn Env, image: ImageId, garbage: bool) {
-        let settings = &mut self.shared.cluster_settings;
-        let Some(layered) = settings.layers.images.get_mut(&image) else { return };
-        let is_removed = settings.images.was_removed(image);
-        let beheaded = is_removed && layered.behead();
-        if let Some(record) = layered.record.as_ref().filter(|_| !is_removed) {
-            layered.tree.insert(record.head.clone());
-            layered.frozen_top = layered.tree.frozen_top(&record.head);
-        }
-        if is_removed && layered.record.is_none() && layered.tree.is_empty() {
-            settings.layers.images.remove(&image);
-            self.look_for_orphans(env);
-        } else if garbage || beheaded {
-            self.shared.compactor.want(image, env.now());
-        }
-    }
-
-    /// See `placement::gaps`. The images with the most gaps come first.
-    fn empty_gaps(&self, env: &dyn Env) -> Vec<EmptyGaps> {
-        let settings = &self.shared.cluster_settings;
-        if !settings.images.are_confirmed() || !self.shared.lease_holds(env) {
-            return Vec::new();
-        }
-        let has_many = |record: &&Layers| {
-            record.head.gaps.len() >= GAPS_KEPT && !settings.images.was_removed(record.image)
-        };
-        let mut records: Vec<&Layers> = settings.layers.records().filter(has_many).collect();
-        records.sort_by_key(|record| (Reverse(record.head.gaps.len()), record.image));
-        let with_unused = records.into_iter().filter_map(|record| {
-            let tree = &settings.layers.of(record.image)?.tree;
-            let unused: Vec<_> = tree.unused_gaps(&record.head).take(GAPS_KEPT).collect();
-            (!unused.is_empty()).then_some((record, unused))
-        });
-        with_unused.take(IMAGES_MAX).filter_map(|(record, unused)| self.find_empty(record, unused)).collect()
-    }
-
-    /// Those of an image's unused gaps that have no object in the whole PGs that this core leads.
-    fn find_empty(&self, record: &Layers, mut gaps: Vec<(Layer, Layer)>) -> Option<EmptyGaps> {
-        let (mut found, mut slices) = (None, BTreeSet::new());
-        for (_, pg) in self.pgs.iter().filter(|(_, pg)| pg.id.pool == record.pool) {
-            if let Some((primary, update)) = pg.primary.as_deref().zip(pg.update.as_ref())
-                && primary.speaks_for_gaps(&self.shared, update, record)
-            {
-                found.get_or_insert(EmptyGaps::new(record.image, update.pool.pg_count)).add_pg(pg.id.index);
-                slices.insert(primary.at);
-            }
-        }
-        for at in slices {
-            let store = self.shared.store_ref(at).filter(|store| store.state().is_ok())?;
-            gaps.retain(|(below, above)| !store.has_objects_between(record.image, *below, *above));
-        }
-        Some(EmptyGaps { ends: gaps.into_iter().map(|(_, above)| above).collect(), ..found? })
-    }
-
-    /// Tells the control core how far this one is; also once per tick.
-    pub(crate) fn report_layers(&mut self, env: &mut dyn Env) {
-        let revision = self.shared.cluster_settings.layers.seen;
-        if revision == Revision(0) {
-            return;
-        }
-        // Every slice: an older program would write to base layers that are frozen.
-        for store in self.shared.slices.iter_mut().filter_map(|slice| slice.open_store().ok()) {
-            store.enable_layers(env);
-        }
-        self.shared.tell(CoreMsg::Seen(Seen {
-            revision,
-            compacting: self.shared.compaction_progress(),
-            unusable: self.shared.cluster_settings.layers.unusable(),
-            empty_gaps: self.empty_gaps(env),
-            ..Seen::default()
-        }));
     }
 }

@@ -6,16 +6,15 @@
 //! serves only while its node's lease lasts, and only after all acting members have promised its epoch and
 //! have been compared with it.
 //!
-//! It may know `wire`, `placement`, `store`, `erasure` and `reactor`'s traits. Start reading at `core` (the loop) and `shared` (what
-//! all PGs use), then `admission` and `route` (the ways to a primary), `primary` (the data path, peering, recovery and
-//! scrub of one PG), `member` (the other side), `dedup` (changes sent again), `config_change` (from record to record),
-//! `rounds` (the background), which `share` keeps from getting in clients' way, `slices` and `disk_health` (what a disk
-//! does, and when it goes). Erasure-coded pools add `primary::coded`, `shards`, `stable` and `stripe`.
+//! It may know `wire`, `placement`, `store`, `erasure` and `reactor`'s traits. Imports run one way: from `core` (the loop, and
+//! all that needs a table of PGs) to `primary`, and from both to the files beside them. Start reading at `core` and `shared`
+//! (what all PGs use), then `core::admission` and `core::route` (the ways to a primary), `primary` (the data path, peering,
+//! recovery and scrub of one PG), `core::member` (the other side), `dedup` (changes sent again), `core::config_change` (from
+//! record to record), `rounds` (the background), which `share` keeps from getting in clients' way, `slices` and `disk_health`
+//! (what a disk does, and when it goes). Erasure-coded pools add `primary::coded`, `shards`, `stable` and `stripe`.
 
-mod admission;
 mod compaction;
 mod config;
-mod config_change;
 mod core;
 mod dedup;
 mod disk_health;
@@ -28,26 +27,21 @@ mod images;
 mod invariant;
 mod inventory;
 mod layers;
-mod member;
+mod local_member;
 mod memory;
 pub mod metrics;
-mod moves;
 pub mod msg;
 mod op;
-mod orphans;
 mod payload;
 mod peer;
-mod pg;
+mod pg_state;
 pub mod planted;
-mod prefetch;
 mod primary;
 mod reach;
 mod read_quota;
 mod reopen;
-mod report;
 mod rights;
 mod rounds;
-mod route;
 mod sealed;
 mod session;
 mod shards;
@@ -59,7 +53,7 @@ mod stable;
 mod stripe;
 #[cfg(test)]
 mod tests;
-mod unknown_epochs;
+mod ticket;
 
 pub use crate::core::DataCore;
 pub use config::{
@@ -68,7 +62,6 @@ pub use config::{
 pub use dedup::ORIGINS_PER_PG_MAX;
 pub use memory::MemoryBudget;
 pub use msg::CoreMsg;
+pub use pg_state::{PgFlags, PgState};
 pub use planted::Planted;
-pub use primary::damage::PgFlags;
 pub use primary::peering::{decode as decode_digests, encode as encode_digests};
-pub use report::PgState;

@@ -2,13 +2,13 @@
 //!
 //! Control only: no client data takes this way. The mesh's `Box<dyn Any + Send>` holds the `CoreMsg`
 //! itself: `into_mesh` and `from_mesh` are the two ends.
-
-use crate::config::SliceConfig;
 pub use crate::disk_health::Fault;
 pub use crate::images::ImageEnd;
 pub use crate::inventory::SliceInventory;
-pub use crate::orphans::OrphanScope;
 pub use crate::rights::ImageName;
+pub use store::generation;
+
+use crate::config::SliceConfig;
 use placement::layers::{Layers, Lineage, Seen};
 use placement::trouble::LostBlocks;
 use placement::{Disk, PgRecord, Pool, ScrubDepth, Settings};
@@ -17,7 +17,6 @@ use reactor::{MeshMsg, Mono};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-pub use store::generation;
 use wire::access::Keyring;
 use wire::{CoreId, Epoch, HoldNumber, ImageId, Layer, NodeId, PgId, PoolId, Revision, SessionId, SliceId};
 
@@ -420,4 +419,20 @@ impl CoreMsg {
     pub fn from_mesh(msg: MeshMsg) -> Result<CoreMsg, MeshMsg> {
         msg.downcast::<CoreMsg>().map(|msg| *msg)
     }
+}
+
+/// What may go of a pool on a slice.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum OrphanScope {
+    /// Nothing: it cannot be told yet.
+    Unknown,
+    /// All of it: there was such a pool, and it has been removed.
+    PoolRemoved,
+    /// What belongs to these PGs.
+    Of {
+        /// How many PGs the pool has.
+        pg_count: u32,
+        /// Those whose copies all lie elsewhere and in sync.
+        settled: BTreeSet<u32>,
+    },
 }

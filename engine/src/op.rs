@@ -5,12 +5,15 @@
 //! the object, or whatever waits before them). An object without either has no entry at all, so that a
 //! read of a quiet object touches one hash slot.
 
-use crate::primary::coded::Encoding;
+use crate::metrics::OpClass;
 use crate::slab::{Key, Slab};
+use crate::stripe::Decoded;
+use crate::stripe::Piece;
 use reactor::{ConnId, IoBuf, Mono};
 use store::Presence;
 use wire::frame::FLAG_PART;
-use wire::{BlockCrcs, Header, ObjectId, Version};
+use wire::shard::{Marks, Stripe};
+use wire::{BlockCrcs, FrameKind, Header, ObjectId, Version};
 
 /// Bit of an operation's `pending` for the primary's own store.
 pub(crate) const LOCAL: u32 = 1 << 31;
@@ -109,7 +112,7 @@ impl Op {
         self.stage == Stage::Started && self.kind != OpKind::Read
     }
 
-    /// A change of the primary's own, of the whole object that the header names.
+    /// A change of the primary's own, of the whole object that the header names. Clients' operations begin as one.
     pub(crate) fn own(kind: OpKind, pg: Key, obj: Key, header: Header, now: Mono) -> Self {
         Self {
             kind,
@@ -280,6 +283,50 @@ pub(crate) fn range_mask(block: u32, blocks: u16) -> u32 {
     }
     let ones = if blocks >= 32 { u32::MAX } else { (1u32 << blocks) - 1 };
     ones << block
+}
+
+/// How a client operation is counted; a purge is nobody's.
+pub(crate) fn class_of(kind: OpKind) -> Option<OpClass> {
+    match kind {
+        OpKind::Read => Some(OpClass::Read),
+        OpKind::Write => Some(OpClass::Write),
+        OpKind::Zero => Some(OpClass::Zero),
+        OpKind::Delete => Some(OpClass::Delete),
+        OpKind::Purge | OpKind::Decide => None,
+    }
+}
+
+impl Op {
+    /// A discard that deletes its object still counts as a discard.
+    #[inline]
+    pub(crate) fn counted_as(&self) -> OpKind {
+        if self.kind == OpKind::Delete && self.header.kind != FrameKind::Delete {
+            OpKind::Zero
+        } else {
+            self.kind
+        }
+    }
+}
+
+/// What an operation has beyond the usual when it changes a coded object.
+#[derive(Default)]
+pub(crate) struct Encoding {
+    /// Blocks that were read for its parity.
+    pub(crate) others: Option<Decoded>,
+    /// What it is made of. Before it starts, `None` stands for the newest state.
+    pub(crate) base: Option<Stripe>,
+    /// Members get whole shards, whatever they have.
+    pub(crate) is_whole: bool,
+    pub(crate) marks: Option<Marks>,
+    pub(crate) changed: u32,
+    /// What each position gets.
+    pub(crate) pieces: Vec<Piece>,
+    /// Writes that end with it (`join`).
+    pub(crate) joined: Vec<Key>,
+    /// A member had no room for it.
+    pub(crate) is_refused: bool,
+    /// It has become the undoing of what it was: members forget its origins.
+    pub(crate) is_undo: bool,
 }
 
 #[cfg(test)]

@@ -16,36 +16,12 @@
 //! member may stay out for up to a minute after its link is repaired; which of two nodes goes is the primary's view alone.
 
 use crate::config::*;
-use crate::core::{DataCore, Life};
-use crate::invariant::OrBug;
-use crate::msg::CoreMsg;
 use crate::peer::Peer;
-use crate::primary::PgEvent;
 use crate::shared::Shared;
-use crate::slab::Key;
-use reactor::session::Stage;
-use reactor::{Env, Frame, IoBuf};
-use wire::{BLOCK_BYTES, BlockCrcs, FrameKind, Header, Status, block_crc};
-
-/// Payload of a large ping: more than a jumbo frame, so that a path which drops those is found before a write needs it.
-static PADDING: [u8; 3 * BLOCK_BYTES] = [0; 3 * BLOCK_BYTES];
-/// The first ping of a connection is large, and then one in this many: once a minute, which doubles its idle traffic.
-const LARGE_PING_EVERY: u32 = 120;
 
 /// Why a primary gives its placement group away.
 pub(crate) const CUT_OFF: &str = "it is cut off from the other members";
 pub(crate) const SLICE_FAILED: &str = "its slice has failed";
-
-/// A connection's ping after this many others.
-fn ping(before: u32) -> Frame {
-    let payload = before.is_multiple_of(LARGE_PING_EVERY).then(|| IoBuf::copy_of(&PADDING).ok()).flatten();
-    let (mut header, mut crcs) = (Header::new(FrameKind::Ping, 0), BlockCrcs::default());
-    for block in payload.iter().flat_map(|bytes| bytes.as_slice().chunks(BLOCK_BYTES)) {
-        header.payload_len += block.len() as u32;
-        crcs.push(block_crc(block));
-    }
-    Frame { header, crcs, payload }
-}
 
 impl Peer {
     pub(crate) fn out_of_reach(&self) -> bool {
@@ -61,59 +37,5 @@ impl Shared {
 
     pub(crate) fn reaches(&self, peer: usize) -> bool {
         !self.peers.get(peer).is_some_and(Peer::out_of_reach)
-    }
-}
-
-impl DataCore {
-    /// Looks after the connections to peers; once per `REACH_TICK_MS`.
-    pub(crate) fn watch_peers(&mut self, env: &mut dyn Env) {
-        let mut idle = Vec::new();
-        for (at, peer) in self.shared.peers.iter_mut().enumerate() {
-            if !peer.needed {
-                continue;
-            }
-            peer.quiet_ticks = peer.quiet_ticks.saturating_add(1);
-            peer.state_ticks = peer.state_ticks.saturating_add(1);
-            match peer.link.stage() {
-                // `Closed` follows and does the rest.
-                Stage::Up(conn) if peer.out_of_reach() => {
-                    tracing::warn!(node = %peer.node, addr = %peer.addr, "connection given up: the peer is silent");
-                    env.close(conn, false);
-                }
-                Stage::Up(_) if peer.quiet_ticks.is_multiple_of(PING_TICKS) => {
-                    idle.push((at, ping(peer.pings)));
-                    peer.pings = peer.pings.wrapping_add(1);
-                }
-                Stage::Connecting(_) | Stage::Greeting(_) if peer.state_ticks >= OPENING_TICKS => {
-                    peer.link.close(env)
-                }
-                _ => {}
-            }
-        }
-        for (at, frame) in idle {
-            self.shared.send_peer(env, at, frame);
-        }
-        // Without a lease somebody else decides, and what is said now must not be believed later.
-        if self.shared.life == Life::Running
-            && self.shared.lease_holds(env)
-            && self.shared.peers.iter().any(Peer::out_of_reach)
-        {
-            self.step_all(env, |_| true, || PgEvent::PeerSilent);
-        }
-    }
-
-    /// Ends this core's time as primary of a PG for good as far as its present epoch goes, and says so: others may take
-    /// over as soon as that is heard.
-    pub(crate) fn give_away(&mut self, env: &mut dyn Env, key: Key, why: &str) {
-        let Some(pg) = self.pgs.get_mut(key).or_bug() else { return };
-        let Some((epoch, slice)) = pg.primary.as_deref().map(|primary| (primary.epoch, primary.slice)) else {
-            return;
-        };
-        pg.gave_away = epoch;
-        let id = pg.id;
-        tracing::warn!(pg = %id, %slice, why, "the primary gives its placement group away");
-        self.step(env, key, PgEvent::GiveAway);
-        self.step_down(env, key, Status::NotActive);
-        self.shared.tell(CoreMsg::GivesAway { pg: id, epoch, slice });
     }
 }

@@ -6,14 +6,13 @@
 //! connection that is alone may have nearly all, and many leave something to those that come.
 
 use crate::config::*;
-use crate::core::{DataCore, Life};
 use crate::metrics::OpClass;
 use crate::op::OpKind;
 use crate::session::Conn;
-use crate::shared::Shared;
-use reactor::{ConnId, Env, Frame, Mono};
+use crate::shared::{Life, Shared};
+use reactor::{ConnId, Env, Mono};
 use std::collections::VecDeque;
-use wire::{BLOCK_BYTES, BlockCrcs, Header, Status};
+use wire::{BLOCK_BYTES, Header, Status};
 
 /// The fraction of a core's buffers that reads may hold. Well below what keeps writes out (`CLIENT_BUFFER_PARTS`),
 /// and enough for a client with sixteen operations of 1 MiB in flight on one core with 64 MiB.
@@ -27,7 +26,7 @@ const SHARE_OF_REST: usize = 8;
 const WAITING_MAX: usize = 16_384;
 /// Interval for checking sent replies, in milliseconds. In this time no network takes what one
 /// connection may hold, so it never waits for us.
-const LOOK_MS: u64 = 1;
+pub(crate) const LOOK_MS: u64 = 1;
 
 /// A connection's reads.
 #[derive(Default)]
@@ -36,7 +35,7 @@ pub(crate) struct Reads {
     in_flight: usize,
     /// The same with that of answers that have not left: as of the last look.
     held: usize,
-    waiting: VecDeque<Header>,
+    pub(crate) waiting: VecDeque<Header>,
 }
 
 impl Reads {
@@ -58,13 +57,13 @@ pub(crate) struct ReadQuota {
     /// When all of them were looked at.
     looked: Mono,
     /// Connections with reads that wait, in turn.
-    waiting: VecDeque<ConnId>,
+    pub(crate) waiting: VecDeque<ConnId>,
     /// Reads that wait.
     count: usize,
     /// When they are tried again.
-    retry_at: Mono,
+    pub(crate) retry_at: Mono,
     /// What comes now has waited.
-    resuming: bool,
+    pub(crate) resuming: bool,
 }
 
 /// What the arena gives for a read's data.
@@ -135,7 +134,7 @@ impl Shared {
     }
 
     /// Sees what answers have left meanwhile. False when that was done just now.
-    fn check_read_quota(&mut self, env: &dyn Env) -> bool {
+    pub(crate) fn check_read_quota(&mut self, env: &dyn Env) -> bool {
         let now = env.now();
         if now < self.read_quota.looked.plus_ms(LOOK_MS) {
             return false;
@@ -150,7 +149,7 @@ impl Shared {
     }
 
     /// A connection's next read, if it may begin. All may when the core stops: they get to know it.
-    fn next_read(&mut self, env: &dyn Env, conn: ConnId) -> Option<Header> {
+    pub(crate) fn next_read(&mut self, env: &dyn Env, conn: ConnId) -> Option<Header> {
         let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn) else { return None };
         let (reads, read_quota) = (&mut inbound.reads, &mut self.read_quota);
         let bytes = memory_of(reads.waiting.front()?);
@@ -162,37 +161,5 @@ impl Shared {
         }
         read_quota.count -= 1;
         reads.waiting.pop_front()
-    }
-}
-
-impl DataCore {
-    /// Goes on with reads that wait, as far as there is room for them.
-    pub(crate) fn resume_reads(&mut self, env: &mut dyn Env) {
-        if self.shared.read_quota.waiting.is_empty() {
-            return;
-        }
-        if env.now() >= self.shared.read_quota.retry_at {
-            self.shared.read_quota.retry_at = env.now().plus_ms(LOOK_MS);
-            self.shared.check_read_quota(env);
-            self.shared.read_quota.resuming = true;
-            for _ in 0..self.shared.read_quota.waiting.len() {
-                let Some(conn) = self.shared.read_quota.waiting.pop_front() else { break };
-                while let Some(header) = self.shared.next_read(env, conn) {
-                    let frame = Frame { header, crcs: BlockCrcs::default(), payload: None };
-                    self.client_frame(env, conn, frame);
-                }
-                let Some(Conn::Inbound(inbound)) = self.shared.conns.get_mut(&conn) else { continue };
-                if inbound.reads.waiting.is_empty() {
-                    // Most connections never need its memory again.
-                    inbound.reads.waiting = VecDeque::new();
-                } else {
-                    self.shared.read_quota.waiting.push_back(conn);
-                }
-            }
-            self.shared.read_quota.resuming = false;
-        }
-        if !self.shared.read_quota.waiting.is_empty() {
-            self.shared.wake_at(env, self.shared.read_quota.retry_at);
-        }
     }
 }

@@ -13,13 +13,7 @@
 //! superblock is read holds up the start of its node; a slice that others could replace, and that was given up for anything
 //! but a hang, stays out until its process starts again.
 
-use crate::core::{DataCore, Life};
-use crate::disk_health::{Fault, Watch};
-use crate::invariant::OrBug;
-use crate::planted::Bug;
-use reactor::Env;
-use store::SliceStore;
-use wire::{Epoch, Status};
+use crate::disk_health::Fault;
 
 /// Ticks before a slice is opened again, at most: it takes twice as many with each failure.
 const AGAIN_TICKS_MAX: u32 = 256;
@@ -37,9 +31,9 @@ pub(crate) struct ReopenBackoff {
     /// Ticks for which it has served.
     served: u32,
     /// A new store is being opened in place of the former one.
-    is_opening: bool,
+    pub(crate) is_opening: bool,
     /// Stores opened before the present one.
-    lives: u64,
+    pub(crate) lives: u64,
 }
 
 impl ReopenBackoff {
@@ -64,7 +58,7 @@ impl ReopenBackoff {
     }
 
     /// One tick nearer; whether it is time.
-    fn is_due(&mut self, is_spared: bool) -> bool {
+    pub(crate) fn is_due(&mut self, is_spared: bool) -> bool {
         self.pause = self.pause.saturating_sub(1);
         let wanted = match self.fault {
             Some(Fault::Hang) => true,
@@ -82,43 +76,5 @@ impl ReopenBackoff {
     /// What peers take this slice's process for, with `process` being that of its core.
     pub(crate) fn process(&self, process: u64) -> u64 {
         process.wrapping_add(self.lives)
-    }
-}
-
-impl DataCore {
-    /// Reopens a slice that has failed, when it is time.
-    pub(crate) fn open_again(&mut self, env: &mut dyn Env, at: usize) {
-        let (is_spared, is_hasty) = (self.can_spare(at), self.shared.bug(Bug::ReopenTooSoon));
-        let runs = self.shared.life == Life::Running;
-        let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
-        let is_quiet = slice.store.as_deref().is_none_or(SliceStore::is_quiet);
-        if !slice.reopen.is_due(is_spared) || !runs || !is_quiet && !is_hasty {
-            return;
-        }
-        tracing::info!(slice = %slice.id, disk = slice.disk().0, "a slice that had failed is opened again");
-        slice.reopen.is_opening = true;
-        slice.reopen.lives += 1;
-        slice.open(env, &self.shared.config);
-        let mut waiting = Vec::new();
-        for (_, pg) in self.pgs.iter_mut() {
-            for local in pg.locals.iter_mut().filter(|local| local.at == at) {
-                waiting.extend(local.activating.take());
-                // Its primaries ask for the promise again.
-                local.activated = Epoch(0);
-            }
-        }
-        for (conn, header) in waiting {
-            self.shared.answer_status(env, conn, &header, Status::NotActive);
-        }
-    }
-
-    /// A slice that had failed is open again.
-    pub(crate) fn slice_is_back(&mut self, env: &mut dyn Env, at: usize) {
-        if let Some(slice) = self.shared.slices.get_mut(at) {
-            (slice.watch, slice.kept_despite, slice.failing) = (Watch::default(), None, false);
-        }
-        self.forget_lost_origins(at);
-        // Placement groups may have left it meanwhile.
-        self.look_for_orphans(env);
     }
 }

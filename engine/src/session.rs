@@ -4,17 +4,15 @@
 //! the older one is closed and what still waits from it is dropped *before* the newer one is welcomed:
 //! a request delayed in the network must not be carried out after its sender gave it up and sent it again.
 
-use crate::admission::class_of;
 use crate::config::*;
-use crate::core::{DataCore, Life};
 use crate::hash::Table;
 use crate::metrics::OpClass;
 use crate::msg::CoreMsg;
-use crate::op::{OpKind, Stage};
+use crate::op::{OpKind, Stage, class_of};
 use crate::planted::Bug;
 use crate::read_quota::Reads;
 use crate::rights::Scope;
-use crate::shared::Shared;
+use crate::shared::{Life, Shared};
 use crate::slab::Key;
 use reactor::session::{Accepted, Heard, Identity};
 use reactor::{CloseReason, ConnId, Env, Frame, IoBuf};
@@ -106,7 +104,7 @@ impl Shared {
         }
     }
 
-    fn hello(&mut self, env: &mut dyn Env, conn: ConnId, frame: Frame) {
+    pub(crate) fn hello(&mut self, env: &mut dyn Env, conn: ConnId, frame: Frame) {
         let me = self.identity();
         let Some(Conn::Inbound(inbound)) = self.conns.get_mut(&conn) else { return };
         let (caller, status) = match self.gate.hear(env, &mut inbound.accepted, &me, &frame) {
@@ -164,7 +162,7 @@ impl Shared {
     }
 
     /// The connection is no more: changes with a version go on, unanswered; the rest is dropped.
-    fn forget_inbound(&mut self, conn: ConnId, reason: CloseReason) {
+    pub(crate) fn forget_inbound(&mut self, conn: ConnId, reason: CloseReason) {
         let Some(Conn::Inbound(inbound)) = self.conns.remove(&conn) else { return };
         if let (false, CloseReason::Protocol(error)) = (self.gate.closed(&inbound.accepted, reason), reason) {
             tracing::warn!(%error, "connection closed: the peer does not speak our protocol");
@@ -273,57 +271,6 @@ impl Shared {
                 inbound.reads.answered(&op.header);
             }
             self.send(env, client.conn, Frame { header, crcs, payload });
-        }
-    }
-}
-
-impl DataCore {
-    pub(crate) fn frame(&mut self, env: &mut dyn Env, conn: ConnId, frame: Frame) {
-        match self.shared.conns.get(&conn) {
-            None => {} // fenced or closed: whatever still arrives is refused by silence
-            Some(Conn::Peer(peer)) => self.peer_frame(env, *peer, conn, frame),
-            Some(Conn::Inbound(inbound)) => match inbound.accepted.role() {
-                Some(Role::Client) => {
-                    if inbound.scope.as_ref().is_none_or(|scope| scope.repeats(&frame.header))
-                        || self.may_send(env, conn, &frame.header)
-                    {
-                        self.client_frame(env, conn, frame);
-                    }
-                }
-                Some(Role::Node(_)) => self.sub_frame(env, conn, frame),
-                None => self.shared.hello(env, conn, frame),
-            },
-        }
-    }
-
-    /// Whether a restricted key may send this. If not, it has its answer, or loses its connection.
-    #[cold]
-    fn may_send(&mut self, env: &mut dyn Env, conn: ConnId, header: &Header) -> bool {
-        let update = self.pg_key(header.pg).and_then(|key| self.pgs.get(key)?.update.as_ref());
-        let checked = match (header.kind, update) {
-            (FrameKind::Ping, _) => Ok(()),
-            (_, Some(update)) => self.shared.check_right(conn, header, &update.pool.name),
-            (_, None) => Err(Status::NotPrimary),
-        };
-        match (checked, FrameKind::from_u8(header.kind as u8 + 1)) {
-            (Ok(()), _) => {}
-            (Err(status), Some(_)) if (header.kind as u8).is_multiple_of(2) => {
-                self.shared.answer_status(env, conn, header, status)
-            }
-            (Err(_), _) => self.shared.drop_inbound(env, conn, false),
-        }
-        checked.is_ok()
-    }
-
-    pub(crate) fn closed(&mut self, env: &mut dyn Env, conn: ConnId, reason: CloseReason) {
-        match self.shared.conns.get(&conn) {
-            Some(Conn::Peer(peer)) => {
-                let peer = *peer;
-                self.shared.conns.remove(&conn);
-                self.peer_closed(env, peer, conn, reason);
-            }
-            Some(Conn::Inbound(_)) => self.shared.forget_inbound(conn, reason),
-            None => {}
         }
     }
 }

@@ -3,7 +3,6 @@
 //! A slice may hold *strays*: shards of another position, from a time when it was a member before. They have versions like the right
 //! ones, so they are kept out of every comparison: a member with any is listed in full, and names them with the version zero.
 
-use crate::member::Verdict;
 use crate::planted::Bug;
 use crate::shared::Shared;
 use crate::stripe::Piece;
@@ -72,6 +71,14 @@ pub(crate) fn sums(shard: Shard, ObjectData { mask, data, crcs, .. }: ObjectData
         block.map_or([0; SUM_BYTES], |(bytes, _)| weights.sum(bytes))
     };
     (0..shard.code().rows()).flat_map(sum).collect()
+}
+
+/// What is to be done with a sub-operation.
+pub(crate) enum Verdict {
+    Apply,
+    /// It has been applied already.
+    Repeated,
+    Refuse(Status),
 }
 
 impl Shared {

@@ -2,11 +2,7 @@
 //! background's rounds. None of it needs a primary, so a client can be answered without one.
 
 use crate::compaction::Compactor;
-use crate::config::{
-    CLIENT_OPS_MAX, DECISIONS_PARALLEL, DataCoreConfig, OUTBOX_MAX, PURGE_PARALLEL, RECOVERY_PARALLEL,
-    SCRUB_PARALLEL, SLICES_MAX,
-};
-use crate::core::{Life, TOKEN_TIMER};
+use crate::config::{CLIENT_OPS_MAX, DataCoreConfig, OUTBOX_MAX, PURGE_PARALLEL, SLICES_MAX};
 use crate::fullness::JustFull;
 use crate::gather::Gather;
 use crate::hash::Table;
@@ -18,10 +14,6 @@ use crate::msg::CoreMsg;
 use crate::op::{Obj, Op};
 use crate::peer::Peer;
 use crate::planted::Bug;
-use crate::primary::coded::Rows;
-use crate::primary::fetch::Fetch;
-use crate::primary::recovery::Repair;
-use crate::primary::scrub::Check;
 use crate::read_quota::ReadQuota;
 use crate::rights::ImageNames;
 use crate::rounds::Rounds;
@@ -60,11 +52,7 @@ pub(crate) struct Shared {
     pub(crate) ops: Slab<Op>,
     pub(crate) objs: Slab<Obj>,
     pub(crate) obj_index: Table<ObjectId, Key>,
-    pub(crate) repairs: Slab<Repair>,
-    pub(crate) fetches: Slab<Fetch>,
-    pub(crate) checks: Slab<Check>,
     pub(crate) gathers: Slab<Gather>,
-    pub(crate) rows: Slab<Rows>,
     pub(crate) coders: Coders,
     pub(crate) compactor: Compactor,
     pub(crate) share: Share,
@@ -101,6 +89,20 @@ impl ClusterSettings {
     }
 }
 
+/// Top byte of this core's timer tokens.
+pub(crate) const TOKEN_TIMER: u8 = 0x01;
+
+/// Where a stop stands.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Life {
+    Running,
+    /// Waiting for operations in flight, until then at the latest.
+    Draining(Mono),
+    /// Stores are closing, until then at the latest.
+    Closing(Mono),
+    Stopped,
+}
+
 impl Shared {
     pub(crate) fn new(config: DataCoreConfig) -> Self {
         let slices = config.slices.iter().take(SLICES_MAX).enumerate();
@@ -121,11 +123,7 @@ impl Shared {
             ops: Slab::with_capacity(CLIENT_OPS_MAX + PURGE_PARALLEL),
             objs: Slab::with_capacity(CLIENT_OPS_MAX),
             obj_index: Table::with_capacity_and_hasher(CLIENT_OPS_MAX * 2, Default::default()),
-            repairs: Slab::with_capacity(RECOVERY_PARALLEL),
-            fetches: Slab::with_capacity(DECISIONS_PARALLEL),
-            checks: Slab::with_capacity(SCRUB_PARALLEL),
             gathers: Slab::with_capacity(0),
-            rows: Slab::with_capacity(0),
             coders: Coders::default(),
             compactor: Compactor::new(),
             share: Share::new(),

@@ -6,14 +6,12 @@
 //! It is lost only with a connection or a primary, and then the member promises an epoch again. So the member notes what is
 //! tentative when it promises, and makes that stable with the first seal which says that all changes before have ended.
 
-use crate::core::DataCore;
 use crate::invariant::OrBug;
 use crate::msg::PgUpdate;
-use crate::payload::bytes_of;
 use crate::shared::Shared;
 use crate::stripe::buffer;
-use reactor::{ConnId, Env, Frame, Mono};
-use wire::{BlockCrcs, FrameKind, Header, ObjectId, PgId, StableEntry, Version, block_crc};
+use reactor::{Env, Frame, Mono};
+use wire::{BlockCrcs, FrameKind, Header, ObjectId, StableEntry, Version, block_crc};
 
 /// How long the news waits for another frame to travel with. Until it arrives, reads of the changed blocks go to the primary.
 const STABLE_DELAY_MS: u64 = 1;
@@ -78,23 +76,5 @@ impl Shared {
             .into_iter()
             .flat_map(|store| store.tentative());
         all.filter(|(object, _)| placement::pg_of(*object, update.pool.pg_count) == update.pg).collect()
-    }
-}
-
-impl DataCore {
-    pub(crate) fn sub_stable(&mut self, env: &mut dyn Env, conn: ConnId, frame: &Frame) {
-        let Some(entries) = bytes_of(frame).and_then(StableEntry::decode_all) else {
-            tracing::warn!("connection of a peer closed: damaged list of versions");
-            return self.shared.drop_inbound(env, conn, false);
-        };
-        for StableEntry { slice, pg, epoch, object, version } in entries {
-            let pg = self.pg_key(PgId { pool: object.pool, index: pg }).and_then(|key| self.pgs.get(key));
-            // A later primary may have decided otherwise.
-            if let Some(local) = pg.filter(|pg| pg.promised == epoch).and_then(|pg| pg.local(slice))
-                && let Ok(store) = self.shared.store(local.at)
-            {
-                store.make_stable(env, object, version);
-            }
-        }
     }
 }

@@ -2,10 +2,11 @@
 
 use erasure::Coder;
 use reactor::{Env, IoBuf};
-use wire::crc::ZERO_BLOCK_CRC;
+use store::{ObjectData, Presence, ReadData, ResolvedAt, StoreError};
+use wire::crc::{LOST_BLOCK_CRC, ZERO_BLOCK_CRC};
 use wire::layers::blocks;
-use wire::shard::{Code, Position, Shard, WIDTH_MAX};
-use wire::{BLOCK_BYTES, BlockCrcs, block_crc};
+use wire::shard::{Code, Marks, Position, Shard, Stripe, WIDTH_MAX};
+use wire::{BLOCK_BYTES, BlockCrcs, ObjectId, Version, block_crc};
 
 pub(crate) static ZEROES: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
@@ -184,5 +185,62 @@ pub(crate) struct Coders(std::collections::BTreeMap<Code, Coder>);
 impl Coders {
     pub(crate) fn of(&mut self, code: Code) -> &mut Coder {
         self.0.entry(code).or_insert_with(|| Coder::new(code))
+    }
+}
+
+/// What was found of an object.
+#[derive(Clone, Default)]
+pub(crate) struct Decoded {
+    pub(crate) object: ObjectId,
+    pub(crate) stripe: Stripe,
+    /// The blocks that were asked for.
+    pub(crate) wanted: u32,
+    /// Those of them that have data, as far as they were found, and perhaps others.
+    pub(crate) blocks: Blocks,
+    /// Some disk did not read what it was asked for: it may do so a moment later.
+    pub(crate) unread: bool,
+}
+
+impl Decoded {
+    pub(crate) fn marks(&self) -> Marks {
+        self.stripe.marks.unwrap_or_default()
+    }
+
+    /// Wanted blocks whose rows have too few good shards.
+    pub(crate) fn unfound(&self) -> u32 {
+        self.wanted & self.marks().data & !self.blocks.mask()
+    }
+
+    /// Itself, if all was found.
+    pub(crate) fn complete(self) -> Result<Self, StoreError> {
+        if self.unfound() == 0 { Ok(self) } else { Err(StoreError::Corrupt) }
+    }
+
+    fn presence(&self) -> Presence {
+        match self.stripe {
+            Stripe { version, marks: Some(_) } => Presence::Live(version),
+            Stripe { version, .. } if version == Version::default() => Presence::Absent,
+            Stripe { version, .. } => Presence::Tombstone(version),
+        }
+    }
+
+    /// The wanted blocks that are no holes, with `LOST_BLOCK_CRC` for those that are lost or unfound.
+    pub(crate) fn to_object(&self, env: &mut dyn Env) -> Result<ObjectData, StoreError> {
+        let lost = self.marks().lost | self.unfound();
+        let Piece { mask, data, crcs } =
+            self.blocks.pack(env, self.wanted & self.marks().present()).ok_or(StoreError::Busy)?;
+        let mark = |(block, crc): (usize, &u32)| if lost >> block & 1 == 1 { LOST_BLOCK_CRC } else { *crc };
+        let crcs = blocks(mask).zip(crcs.as_slice()).map(mark).collect();
+        Ok(ObjectData { presence: self.presence(), mask, data, crcs })
+    }
+
+    pub(crate) fn into_read(self, env: &mut dyn Env) -> Result<ReadData, StoreError> {
+        if self.wanted & self.marks().lost != 0 {
+            return Err(StoreError::Lost);
+        }
+        let Some(Piece { data: Some(data), crcs, .. }) = self.blocks.pack(env, self.wanted) else {
+            return Err(StoreError::Busy);
+        };
+        Ok(ReadData { data, crcs, presence: self.presence(), resolved: ResolvedAt::Start })
     }
 }

@@ -1,49 +1,9 @@
-//! What a node waits for before it takes part.
+//! Finds out what a node waits for before it takes part.
 
-use crate::config::{Phase, Voter};
+use crate::config::{Awaited, Phase, Voter};
 use crate::core::ControlCore;
 use crate::drive::Meta;
 use reactor::Mono;
-use std::fmt::{self, Display, Formatter};
-
-/// See the module.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub enum Awaited {
-    /// Its own cores: not all of them listen yet.
-    #[default]
-    Cores,
-    /// Its slices: opening one takes as long as reading what is known of its objects.
-    Slices {
-        /// Those that are open or have failed.
-        open: usize,
-        /// All.
-        all: usize,
-    },
-    /// Voters out of reach, while those in reach have no leader.
-    Voters(Vec<Voter>),
-    /// The metadata group: an election, or the answer to the registration.
-    Metadata,
-    /// Its metadata region, which cannot be written, while no other voter answers.
-    Region(reactor::DiskError),
-}
-
-impl Display for Awaited {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Cores => f.write_str("starting"),
-            Self::Slices { open, all } => write!(f, "opening slices: {open} of {all} are open"),
-            Self::Voters(voters) => {
-                let voters: Vec<String> =
-                    voters.iter().map(|voter| format!("{} at {}", voter.node, voter.addr)).collect();
-                write!(f, "waiting for voters {}", voters.join(", "))
-            }
-            Self::Metadata => f.write_str("waiting for the metadata group"),
-            Self::Region(error) => {
-                write!(f, "waiting until the metadata region in data_dir can be written: {error}")
-            }
-        }
-    }
-}
 
 impl ControlCore {
     /// Publishes what is awaited.
@@ -86,20 +46,5 @@ impl ControlCore {
             _ => Vec::new(),
         };
         if voters.is_empty() { Awaited::Metadata } else { Awaited::Voters(voters) }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use wire::NodeId;
-
-    #[test]
-    fn voters_are_named_with_their_addresses() {
-        let voter = |id: u8| Voter { node: NodeId(id.into()), addr: ([10, 0, 0, id], 7700).into() };
-        assert_eq!(
-            Awaited::Voters(vec![voter(2), voter(3)]).to_string(),
-            "waiting for voters 2 at 10.0.0.2:7700, 3 at 10.0.0.3:7700"
-        );
     }
 }

@@ -1,11 +1,12 @@
 //! How a control core is set up, its bounds, and what it tells whoever assembled the node.
 
-use crate::awaited::Awaited;
 use crate::copies::MetaCopy;
 use crate::planted::Planted;
+use crate::restored::{Backup, Catalogue};
 use placement::Disk;
 use prometheus::Registry;
 use reactor::DiskIndex;
+use std::fmt::{self, Display, Formatter};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use thiserror::Error;
@@ -244,6 +245,45 @@ pub enum ControlError {
     Meta(#[from] consensus::MetaError),
 }
 
+/// What a node waits for before it takes part.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub enum Awaited {
+    /// Its own cores: not all of them listen yet.
+    #[default]
+    Cores,
+    /// Its slices: opening one takes as long as reading what is known of its objects.
+    Slices {
+        /// Those that are open or have failed.
+        open: usize,
+        /// All.
+        all: usize,
+    },
+    /// Voters out of reach, while those in reach have no leader.
+    Voters(Vec<Voter>),
+    /// The metadata group: an election, or the answer to the registration.
+    Metadata,
+    /// Its metadata region, which cannot be written, while no other voter answers.
+    Region(reactor::DiskError),
+}
+
+impl Display for Awaited {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Cores => f.write_str("starting"),
+            Self::Slices { open, all } => write!(f, "opening slices: {open} of {all} are open"),
+            Self::Voters(voters) => {
+                let voters: Vec<String> =
+                    voters.iter().map(|voter| format!("{} at {}", voter.node, voter.addr)).collect();
+                write!(f, "waiting for voters {}", voters.join(", "))
+            }
+            Self::Metadata => f.write_str("waiting for the metadata group"),
+            Self::Region(error) => {
+                write!(f, "waiting until the metadata region in data_dir can be written: {error}")
+            }
+        }
+    }
+}
+
 /// How far a control core is.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Phase {
@@ -304,7 +344,7 @@ pub struct StatusInner {
     /// What that file says, until the control core takes it (`ControlStatus::offer_secrets`).
     pub offered_secrets: Option<NodeSecrets>,
     /// The newest such copy on its disks, until the control core takes it (`ControlStatus::offer_catalogue`).
-    pub catalogue: Option<Arc<crate::restored::Catalogue>>,
+    pub catalogue: Option<Arc<Catalogue>>,
 }
 
 impl ControlStatus {
@@ -318,7 +358,33 @@ impl ControlStatus {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).copy.take()
     }
 
+    /// Hands the control core the catalogue of one of its disks. To be called before the core hears of that disk.
+    pub fn offer_catalogue(&self, backup: Backup) {
+        let offered = Arc::new(Catalogue::new(backup));
+        self.set(|status| status.catalogue = Some(Catalogue::newer(status.catalogue.take(), offered)));
+    }
+
+    pub(crate) fn take_catalogue(&self) -> Option<Arc<Catalogue>> {
+        let mut offered = None;
+        self.set(|status| offered = status.catalogue.take());
+        offered
+    }
+
     pub(crate) fn set(&self, change: impl FnOnce(&mut StatusInner)) {
         change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn voters_are_named_with_their_addresses() {
+        let voter = |id: u8| Voter { node: NodeId(id.into()), addr: ([10, 0, 0, id], 7700).into() };
+        assert_eq!(
+            Awaited::Voters(vec![voter(2), voter(3)]).to_string(),
+            "waiting for voters 2 at 10.0.0.2:7700, 3 at 10.0.0.3:7700"
+        );
     }
 }

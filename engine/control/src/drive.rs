@@ -1,7 +1,7 @@
 //! What happens between events: the metadata store is heard and asked, and everybody who depends on it
 //! gets the turn.
 
-use crate::awaited::Awaited;
+use crate::config::Awaited;
 use crate::config::{ControlError, Phase};
 use crate::core::ControlCore;
 use crate::lease::{Ask, Do};

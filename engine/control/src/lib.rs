@@ -29,6 +29,7 @@ mod frames;
 pub mod http;
 mod lease;
 mod links;
+mod me;
 mod metrics;
 mod mirror;
 mod new_disks;
@@ -42,6 +43,7 @@ mod readers;
 pub mod reconciler;
 mod registration;
 pub mod restored;
+mod restoring;
 mod retention;
 mod scrubs;
 mod secrets;
@@ -52,10 +54,9 @@ mod stats;
 mod stop;
 mod voters;
 
-pub use awaited::Awaited;
 pub use clock::CLOCK_INTERVAL_MS;
 pub use config::{
-    ControlConfig, ControlError, ControlStatus, DRIFT_MARGIN_PERCENT, DiskLabel, LEASE_RENEW_MS,
+    Awaited, ControlConfig, ControlError, ControlStatus, DRIFT_MARGIN_PERCENT, DiskLabel, LEASE_RENEW_MS,
     LEASE_TTL_MS, LinksPage, MetaRegion, Phase, Problem, StatusInner, Voter,
 };
 pub use copies::MetaCopy;

@@ -3,7 +3,7 @@
 
 use crate::config::{RECONNECT_MAX_MS, RECONNECT_MIN_MS, Voter};
 use crate::frames::{self, Received};
-use crate::server::Me;
+use crate::me::Me;
 use reactor::session::{self, Backoff, Refusal, Stage};
 use reactor::{CloseReason, ConnId, Env, Frame, Mono};
 use wire::access::Key;

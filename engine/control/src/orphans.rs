@@ -1,4 +1,4 @@
-//! What slices may erase of PGs that have left them (`engine::orphans` does it).
+//! What slices may erase of PGs that have left them (`engine::core::orphans` does it).
 
 use crate::view::{PgEntry, View};
 use engine::msg::OrphanScope;

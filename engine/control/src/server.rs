@@ -7,18 +7,18 @@ mod key_uses;
 mod requests;
 mod sight;
 mod users;
+pub use requests::Scene;
 
 use crate::admin::codes;
 use crate::config::*;
 use crate::frames::{self, Received};
+use crate::me::Me;
 use crate::mirror::Mirror;
 use crate::view::View;
-use consensus::Group;
 use key_uses::KeyUses;
-use reactor::session::{Accepted, Gate, Heard, Identity};
+use reactor::session::{Accepted, Gate, Heard};
 use reactor::{CloseReason, ConnId, Env, Frame, IoBuf, Mono, Net};
 use requests::Call;
-pub use requests::Scene;
 use sight::{Shown, Sight};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -26,11 +26,11 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use users::Uses;
-use wire::access::{Key, Keyring};
+use wire::access::Keyring;
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest, Role, Write};
-use wire::frame::{CONTROL_PAYLOAD_BYTES_MAX, FLAG_CODES, FLAG_LAYERS};
+use wire::frame::{CONTROL_PAYLOAD_BYTES_MAX, FLAG_CODES};
 use wire::subscription::{is_covered, key_and_item};
-use wire::{ClusterId, GroupId, NodeId, Revision, SessionId, Status};
+use wire::{NodeId, Revision, Status};
 
 /// How often the keys of open connections count as used, in milliseconds.
 const KEY_USES_MS: u64 = 60_000;
@@ -56,46 +56,6 @@ pub enum Asked {
     },
     /// A node could not be reached.
     Refused(NodeId),
-}
-
-/// Who this node is, in its hellos.
-#[derive(Clone, Debug)]
-pub struct Me {
-    /// The cluster.
-    pub cluster: ClusterId,
-    /// The node.
-    pub node: NodeId,
-    /// The running session.
-    pub session: SessionId,
-    /// Its metadata group, as the metadata says: peers of other groups are refused.
-    pub group: Option<Rc<Group>>,
-    /// The same, or while it has no metadata the group that its disks belong to.
-    pub belongs: Option<GroupId>,
-    /// What it calls with.
-    pub key: Option<Key>,
-    /// It has had no metadata for a while: clients are better served by others.
-    pub waits: bool,
-    /// The cluster has snapshots or clones.
-    pub has_layers: bool,
-    /// It has an erasure-coded pool.
-    pub has_codes: bool,
-}
-
-impl Me {
-    /// What it says in hellos, and requires of peers. A node that lacks a feature in use stays out: it would serve the
-    /// base layer as if it were the image, or a shard as if it were a copy.
-    pub fn identity(&self) -> Identity<'_> {
-        let flag = |in_use, flag| if in_use { flag } else { 0 };
-        Identity {
-            group: self.belongs,
-            predecessors: self.group.as_ref().map(|group| group.succeeds.as_slice()),
-            features: FLAG_LAYERS | FLAG_CODES,
-            required: flag(self.has_layers, FLAG_LAYERS) | flag(self.has_codes, FLAG_CODES),
-            key: self.key,
-            encrypts: true,
-            ..Identity::new(Some(self.cluster), Role::Node(self.node), self.session)
-        }
-    }
 }
 
 enum Out {

@@ -5,8 +5,7 @@ use super::{
     Cell64, CoreMetrics, LATENCY_BOUNDS_US, OP_CLASSES, OpMetrics, SLICE_BUCKET_SHIFT, SLICE_BUCKETS,
     SliceLatency, SliceMetrics,
 };
-use crate::primary::damage::PG_FLAGS;
-use crate::report::PG_STATES;
+use crate::pg_state::{PG_FLAGS, PG_STATES};
 use prometheus::proto::{LabelPair, Metric, MetricFamily, MetricType};
 use std::sync::Arc;
 use wire::CoreId;

@@ -6,8 +6,9 @@ pub mod family;
 
 pub use export::families;
 
-use crate::primary::damage::PG_FLAGS;
-use crate::report::{PG_STATES, PgState};
+use crate::pg_state::PG_FLAGS;
+use crate::pg_state::PG_STATES;
+use crate::pg_state::PgState;
 use reactor::Mono;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -6,7 +6,6 @@
 
 use super::{Context, Link, Primary};
 use crate::config::*;
-use crate::core::ticket;
 use crate::holds::hear_hold;
 use crate::invariant::OrBug;
 use crate::msg::PgUpdate;
@@ -15,6 +14,7 @@ use crate::peer::request;
 use crate::planted::Bug;
 use crate::slab::Key;
 use crate::slices::SliceLife;
+use crate::ticket;
 use reactor::{Frame, IoBuf};
 use store::{Presence, StoreError, digest_of};
 use wire::crc::ZERO_BLOCK_CRC;

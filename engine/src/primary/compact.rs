@@ -3,16 +3,16 @@
 //! No view can tell any of them, and each begins when all members have the one before, so a failover at any point is harmless.
 //! Nothing is locked: a client's change in between makes the stack be planned again.
 
-use super::coded::{Decoded, Encoding};
 use super::fetch::State;
 use super::{Context, Primary};
 use crate::compaction::{PAUSE_MAX_MS, Progress};
 use crate::config::RECOVERY_COST_BYTES;
-use crate::core::ticket;
 use crate::gather::stamp_of;
-use crate::op::{Exclusive, OpKind};
+use crate::op::{Encoding, Exclusive, OpKind};
 use crate::planted::Bug;
 use crate::slab::Key;
+use crate::stripe::Decoded;
+use crate::ticket;
 use placement::tree::{Compaction, needless_whiteouts};
 use wire::frame::{FLAG_PART, FLAG_RECOVERY};
 use wire::layers::Level;

@@ -1,8 +1,8 @@
 //! What a primary may use during one step, and what it asks of the core afterwards.
 
-use super::Primary;
+use super::Work;
+use crate::local_member::LocalMember;
 use crate::msg::{CoreMsg, PgUpdate};
-use crate::pg::{LocalMember, Pg};
 use crate::planted::Bug;
 use crate::shared::Shared;
 use crate::slab::Key;
@@ -27,6 +27,7 @@ pub(crate) struct Outcome {
 pub(crate) struct Context<'a> {
     pub(super) env: &'a mut dyn Env,
     pub(super) shared: &'a mut Shared,
+    pub(super) work: &'a mut Work,
     /// The PG's latest record.
     pub(super) update: &'a PgUpdate,
     /// The primary's own copy, which outlives it.
@@ -34,21 +35,22 @@ pub(crate) struct Context<'a> {
     pub(crate) outcome: Outcome,
 }
 
-impl Pg {
-    /// Its primary, if that is here, with a context for it.
+impl<'a> Context<'a> {
     #[inline(always)]
-    pub(crate) fn enter<'a>(
-        &'a mut self,
+    pub(crate) fn new(
         env: &'a mut dyn Env,
         shared: &'a mut Shared,
-    ) -> Option<(&'a mut Primary, Context<'a>)> {
-        let primary = self.primary.as_deref_mut()?;
-        let (update, local) = (self.update.as_ref()?, self.locals.get_mut(primary.local)?);
-        Some((primary, Context { env, shared, update, local, outcome: Outcome::default() }))
+        work: &'a mut Work,
+        update: &'a PgUpdate,
+        local: &'a mut LocalMember,
+    ) -> Self {
+        Self { env, shared, work, update, local, outcome: Outcome::default() }
     }
-}
 
-impl Context<'_> {
+    pub(super) fn may_decide(&self) -> bool {
+        self.work.may_decide(&self.shared.rounds)
+    }
+
     pub(super) fn now(&self) -> Mono {
         self.env.now()
     }

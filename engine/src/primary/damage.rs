@@ -6,11 +6,11 @@
 //!
 //! *Limit:* bad copies that can be repaired are not on record. After a failover the next scrub or read finds them again.
 
-use super::priority::Urgency;
 use super::{Context, Primary};
 use crate::config::{LOST_AFTER_MS, LOST_LOOK_MS};
 use crate::msg::CoreMsg;
-use placement::PgWord;
+use crate::pg_state::PgFlags;
+use crate::rounds::Urgency;
 use placement::trouble::{COVERS_MAX, LOST_LISTED_MAX, LostBlocks, LostObject};
 use reactor::Mono;
 use std::collections::BTreeMap;
@@ -132,38 +132,17 @@ impl DamageList {
     }
 }
 
-/// What a PG's state says beside how many copies it has.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct PgFlags {
-    /// All copies that the pool asks for are there, and some are being moved to where they belong.
-    pub misplaced: bool,
-    /// Some objects have a bad or different copy that is not repaired yet.
-    pub inconsistent: bool,
-    /// Some objects have blocks of which no copy is good. Reading them fails; writing them repairs them.
-    pub unfound: bool,
-}
-
-/// The flags' names, in the order in which a state shows them.
-pub const PG_FLAGS: [PgWord; 3] = [PgWord::Misplaced, PgWord::Inconsistent, PgWord::Unfound];
-
-impl PgFlags {
-    /// Which are set, in the order of `PG_FLAGS`.
-    pub fn set(self) -> [bool; PG_FLAGS.len()] {
-        [self.misplaced, self.inconsistent, self.unfound]
-    }
-}
-
 impl Primary {
     /// The primary has met damage. The worse one counts.
     pub(super) fn note_damage(&mut self, cx: &mut Context, object: ObjectId, entry: Damage) {
-        self.damage.note(&mut cx.shared.rounds.damaged, object, entry);
+        self.damage.note(&mut cx.work.damaged, object, entry);
         self.report_later(cx);
     }
 
     /// These blocks are good nowhere.
     pub(super) fn note_lost(&mut self, cx: &mut Context, object: ObjectId, blocks: u32) {
         tracing::error!(%object, blocks = format!("{blocks:#x}"), "no copy of these blocks is good");
-        self.damage.note_lost(&mut cx.shared.rounds.damaged, cx.env.now(), object, blocks);
+        self.damage.note_lost(&mut cx.work.damaged, cx.env.now(), object, blocks);
         self.report_later(cx);
     }
 
@@ -174,9 +153,9 @@ impl Primary {
 
     /// The object was repaired: the next read or scrub of it tells whether all is well.
     pub(super) fn forget_damage(&mut self, cx: &mut Context, object: ObjectId) {
-        self.damage.forget_loss(&mut cx.shared.rounds.damaged, object);
+        self.damage.forget_loss(&mut cx.work.damaged, object);
         let was_known = self.damage.known.remove(&object).is_some();
-        cx.shared.rounds.damaged.known -= usize::from(was_known);
+        cx.work.damaged.known -= usize::from(was_known);
         if self.damage.listed.remove(&object).is_some() || was_known {
             self.report_later(cx);
         }
@@ -246,7 +225,7 @@ impl Primary {
             self.find(cx, *object).is_none() && self.lacking(*object) == 0 && !self.awaits(*object)
         };
         let next = self.damage.unchecked.iter().position(is_idle);
-        let Some(at) = next.filter(|_| cx.shared.fetches.len() < RECHECKS_MAX) else { return };
+        let Some(at) = next.filter(|_| cx.work.fetches.len() < RECHECKS_MAX) else { return };
         let object = self.damage.unchecked.swap_remove(at);
         if self.damage.is_lost(object)
             && let Some(obj) = self.make(cx, object)

@@ -67,7 +67,7 @@ impl Primary {
         self.whole_ticks = 0;
         self.phase = Phase::Activating;
         self.own = OwnList::default();
-        old.into_iter().for_each(|member| cx.shared.rounds.discarded.add(member.missing));
+        old.into_iter().for_each(|member| cx.work.discarded.add(member.missing));
         self.carry_over(cx, before, cx.update.record.epoch, &kept);
         self.advance(cx);
         self.report_later(cx);
@@ -141,9 +141,9 @@ impl Primary {
             }
         }
         self.drop_objects(cx);
-        self.rows.keys(&cx.shared.rows).into_iter().for_each(|key| self.hand_over(cx, key));
-        self.damage.clear(&mut cx.shared.rounds.damaged);
-        self.members.drain(..).for_each(|member| cx.shared.rounds.discarded.add(member.missing));
+        self.rows.keys(&cx.work.rows).into_iter().for_each(|key| self.hand_over(cx, key));
+        self.damage.clear(&mut cx.work.damaged);
+        self.members.drain(..).for_each(|member| cx.work.discarded.add(member.missing));
         cx.shared.rounds.reports_due = true;
     }
 }

@@ -1,8 +1,8 @@
 //! Everything that can happen to a primary, and where it goes.
 
-use super::priority::Urgency;
 use super::{Context, MemberState, Primary};
 use crate::gather::Gathered;
+use crate::rounds::Urgency;
 use crate::slab::Key;
 use placement::ScrubDepth;
 use reactor::Frame;

@@ -22,18 +22,18 @@
 //! object has changed meanwhile: then it gets the mark like the others. If the only good copy holds an unacknowledged write,
 //! that write wins; sent again, it may take effect a second time.
 
-use super::coded::{Encoding, Rebuild};
+use super::coded::Rebuild;
 use super::damage::Damage;
 use super::newest::Divergence;
 use super::{Context, Link, Listing, Primary};
 use crate::config::{DECISION_RETRY_MS, LOST_LOOK_MS, RECOVERY_RETRY_MS};
-use crate::core::ticket;
 use crate::invariant::OrBug;
-use crate::op::{Exclusive, Op, OpKind};
+use crate::op::{Encoding, Exclusive, Op, OpKind};
 use crate::peer::request;
 use crate::planted::Bug;
 use crate::slab::Key;
 use crate::stripe::ZEROES;
+use crate::ticket;
 use reactor::{Frame, IoBuf};
 use store::{ObjectData, Presence, StoreError};
 use wire::crc::{LOST_BLOCK_CRC, ZERO_BLOCK_CRC};
@@ -187,7 +187,7 @@ impl Primary {
         }
         let mut fetch = Fetch::whole(self.key, obj_key, object, Version::default(), Vec::new(), 0);
         (fetch.pieces, fetch.is_recheck) = (Some(Pieces::default()), is_recheck);
-        obj.exclusive = Exclusive::Fetch(self.fetches.insert(&mut cx.shared.fetches, fetch));
+        obj.exclusive = Exclusive::Fetch(self.fetches.insert(&mut cx.work.fetches, fetch));
         self.begin_repair(cx, obj_key);
         true
     }
@@ -197,7 +197,7 @@ impl Primary {
         let Some(Exclusive::Fetch(key)) = cx.shared.objs.get(obj_key).map(|obj| obj.exclusive) else {
             return;
         };
-        if cx.shared.fetches.get(key).is_none_or(|fetch| !fetch.sources.is_empty()) {
+        if cx.work.fetches.get(key).is_none_or(|fetch| !fetch.sources.is_empty()) {
             return;
         }
         self.give_back(cx, obj_key);
@@ -206,7 +206,7 @@ impl Primary {
             return self.begin_rewrite(cx, key, obj.id);
         }
         let Presence::Live(version) = obj.presence else { return self.end_fetch(cx, key, 0) };
-        let Some(fetch) = cx.shared.fetches.get_mut(key).or_bug() else { return };
+        let Some(fetch) = cx.work.fetches.get_mut(key).or_bug() else { return };
         let is_recheck = fetch.is_recheck;
         let members = || self.members.iter().filter(move |_| !is_recheck);
         let equal = members().filter(|member| !member.missing.contains_key(&obj.id));
@@ -237,7 +237,7 @@ impl Primary {
     /// Asks the next holder for the object, or for the next block of it.
     pub(super) fn ask_holder(&mut self, cx: &mut Context, key: Key) {
         loop {
-            let Some(fetch) = cx.shared.fetches.get_mut(key).or_bug() else { return };
+            let Some(fetch) = cx.work.fetches.get_mut(key).or_bug() else { return };
             let piece = fetch.pieces.as_ref().map(|pieces| 1 << pieces.block);
             let object = fetch.object;
             let source = fetch.sources.get(fetch.asked).copied();
@@ -282,7 +282,7 @@ impl Primary {
 
     /// Somebody cannot look now, which says nothing of what he has.
     fn cannot_ask(&mut self, cx: &mut Context, key: Key) {
-        if let Some(fetch) = cx.shared.fetches.get_mut(key) {
+        if let Some(fetch) = cx.work.fetches.get_mut(key) {
             fetch.away = true;
         }
         self.end_fetch(cx, key, RECOVERY_RETRY_MS);
@@ -290,7 +290,7 @@ impl Primary {
 
     /// A block was found: on to the next one.
     fn found(&mut self, cx: &mut Context, key: Key, bytes: &[u8], crcs: &[u32]) {
-        let Some(fetch) = cx.shared.fetches.get_mut(key).or_bug() else { return };
+        let Some(fetch) = cx.work.fetches.get_mut(key).or_bug() else { return };
         let Some(pieces) = fetch.pieces.as_mut().or_bug() else { return };
         pieces.keep(Some((bytes, crcs)));
         fetch.asked = 0;
@@ -303,7 +303,7 @@ impl Primary {
     /// A member's answer.
     pub(super) fn fetch_reply(&mut self, cx: &mut Context, key: Key, frame: Frame) {
         let header = frame.header;
-        let Some(fetch) = cx.shared.fetches.get_mut(key) else { return };
+        let Some(fetch) = cx.work.fetches.get_mut(key) else { return };
         let is_repair = fetch.is_repair();
         if !fetch.asks(header.slice) {
             return;
@@ -361,7 +361,7 @@ impl Primary {
         key: Key,
         result: Result<ObjectData, StoreError>,
     ) {
-        let Some(fetch) = cx.shared.fetches.get_mut(key) else { return };
+        let Some(fetch) = cx.work.fetches.get_mut(key) else { return };
         let (object, is_repair) = (fetch.object, fetch.is_repair());
         let Some(pieces) = &mut fetch.pieces else { return };
         match result {
@@ -387,7 +387,7 @@ impl Primary {
 
     /// Every block is found or lost.
     fn put_together(&mut self, cx: &mut Context, key: Key) {
-        let Some(fetch) = cx.shared.fetches.get_mut(key).or_bug() else { return };
+        let Some(fetch) = cx.work.fetches.get_mut(key).or_bug() else { return };
         let (obj, object) = (fetch.obj, fetch.object);
         let (version, is_repair) = (fetch.version, fetch.is_repair());
         let Some(pieces) = fetch.pieces.take().or_bug() else { return };
@@ -421,7 +421,7 @@ impl Primary {
         let payload = if bytes.is_empty() { Ok(None) } else { IoBuf::copy_of(&bytes).map(Some) };
         let Ok(payload) = payload else { return self.end_fetch(cx, key, RECOVERY_RETRY_MS) };
         if passes_on {
-            self.fetches.discard(&mut cx.shared.fetches, key);
+            self.fetches.discard(&mut cx.work.fetches, key);
             let presence = Presence::Live(version);
             return self.pass_on(cx, obj, ObjectData { presence, mask: blocks, data: payload, crcs });
         }
@@ -450,13 +450,13 @@ impl Primary {
 
     /// The same with any kind of change.
     pub(super) fn take_over_as(&mut self, cx: &mut Context, key: Key, push: Header, state: State) {
-        let Some(fetch) = cx.shared.fetches.get(key).or_bug() else { return };
+        let Some(fetch) = cx.work.fetches.get(key).or_bug() else { return };
         let (obj, is_repair) =
             (fetch.obj, fetch.is_repair() && !(self.is_coded() && self.awaits(fetch.object)));
         if !self.carry_out(cx, obj, push, state) {
             return self.end_fetch(cx, key, DECISION_RETRY_MS);
         }
-        self.fetches.discard(&mut cx.shared.fetches, key);
+        self.fetches.discard(&mut cx.work.fetches, key);
         let done = if is_repair { &cx.shared.metrics.repaired } else { &cx.shared.metrics.taken_over };
         done.add(1);
     }
@@ -497,7 +497,7 @@ impl Primary {
 
     /// The object does not get here now: whoever cannot go on without it hears so, and it is tried again later.
     pub(super) fn end_fetch(&mut self, cx: &mut Context, key: Key, retry_ms: u64) {
-        let Some(fetch) = self.fetches.remove(&mut cx.shared.fetches, key).or_bug() else { return };
+        let Some(fetch) = self.fetches.remove(&mut cx.work.fetches, key).or_bug() else { return };
         let retry_at = cx.now().plus_ms(retry_ms);
         let awaited = self.put_off(fetch.object, retry_at);
         if awaited && fetch.away {
@@ -515,20 +515,20 @@ impl Primary {
     /// A member is reachable again: it is asked again what it was being asked.
     pub(super) fn resend_fetches(&mut self, cx: &mut Context, index: usize) {
         let Some(slice) = self.members.get(index).or_bug().map(|member| member.slice) else { return };
-        for key in self.fetches.select(&cx.shared.fetches, |fetch| fetch.asks(slice)) {
+        for key in self.fetches.select(&cx.work.fetches, |fetch| fetch.asks(slice)) {
             self.ask_holder(cx, key);
         }
         let waits =
             |fetch: &Fetch| fetch.rebuild.as_ref().is_some_and(|rebuild| rebuild.waiting >> index & 1 == 1);
-        for key in self.fetches.select(&cx.shared.fetches, waits) {
+        for key in self.fetches.select(&cx.work.fetches, waits) {
             self.try_again(cx, key);
         }
     }
 
     /// The PG's configuration changes: what was being fetched is fetched again under the next one, if at all.
     pub(super) fn abandon_fetches(&mut self, cx: &mut Context) {
-        for key in self.fetches.keys(&cx.shared.fetches) {
-            if let Some(fetch) = self.fetches.remove(&mut cx.shared.fetches, key) {
+        for key in self.fetches.keys(&cx.work.fetches) {
+            if let Some(fetch) = self.fetches.remove(&mut cx.work.fetches, key) {
                 self.set_exclusive(cx, fetch.obj, Exclusive::Free);
             }
         }

@@ -8,11 +8,11 @@
 
 use super::layered::Route;
 use super::{Context, Primary};
-use crate::core::ticket;
 use crate::invariant::OrBug;
 use crate::op::{Exclusive, Op, OpKind, Stage};
 use crate::planted::Bug;
 use crate::slab::Key;
+use crate::ticket;
 use reactor::IoBuf;
 use store::{ReadData, StoreError};
 use wire::crc::{ZERO_BLOCK_CRC, crc_with_piece};

@@ -47,9 +47,11 @@ mod read;
 pub(crate) mod recovery;
 mod report;
 pub(crate) mod scrub;
+mod work;
 
+use crate::local_member::LocalMember;
 use crate::op::{MEMBERS_MAX, Obj, Op};
-use crate::pg::{LocalMember, Pg};
+use crate::rounds::Urgency;
 use crate::slab::{Key, Owned};
 use coded::Rows;
 pub(crate) use context::{Context, Outcome};
@@ -59,7 +61,6 @@ use fetch::Fetch;
 pub(crate) use members::{Link, Listing, MemberState, StateHash, Taught};
 use newest::Divergence;
 use own_list::OwnList;
-use priority::Urgency;
 use reactor::Mono;
 use recovery::Repair;
 use report::Reported;
@@ -68,6 +69,7 @@ use std::collections::{BTreeMap, VecDeque};
 use store::Group;
 use wire::shard::Shard;
 use wire::{Epoch, FrameKind, Header, ObjectId, PgId, SliceId};
+pub(crate) use work::Work;
 
 /// How far a primary is under its record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -94,7 +96,7 @@ pub(crate) struct Primary {
     /// Of its `Pg` in the core's table.
     key: Key,
     /// Index of its own slice into `Pg::locals`.
-    local: usize,
+    pub(crate) local: usize,
     ops: Owned<Op>,
     objs: Owned<Obj>,
     repairs: Owned<Repair>,
@@ -159,11 +161,17 @@ pub(crate) struct Primary {
 }
 
 impl Primary {
-    /// A primary on the slice `pg.locals[local]` that knows nothing of its members yet.
-    pub(crate) fn new(key: Key, pg: &Pg, local: usize, members: Vec<MemberState>) -> Option<Self> {
-        let LocalMember { at, slice, shard, .. } = *pg.locals.get(local)?;
-        let epoch = pg.update.as_ref()?.record.epoch;
-        Some(Self { id: pg.id, key, local, at, slice, shard, epoch, members, ..Self::default() })
+    /// A primary on the slice `own`, its PG's `locals[local]`, that knows nothing of its members yet.
+    pub(crate) fn new(
+        key: Key,
+        id: PgId,
+        epoch: Epoch,
+        local: usize,
+        own: &LocalMember,
+        members: Vec<MemberState>,
+    ) -> Self {
+        let LocalMember { at, slice, shard, .. } = *own;
+        Self { id, key, local, at, slice, shard, epoch, members, ..Self::default() }
     }
 
     /// Whether operations may start.

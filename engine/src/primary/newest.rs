@@ -332,10 +332,10 @@ impl Primary {
                 let holders = winner.holders.iter().copied().map(Some);
                 let sources: Vec<Option<SliceId>> = holders.chain([None]).chain(others).collect();
                 let fetch = Fetch::whole(self.key, obj_key, object, version, sources, winner.holders.len());
-                let key = self.fetches.insert(&mut cx.shared.fetches, fetch);
+                let key = self.fetches.insert(&mut cx.work.fetches, fetch);
                 self.set_exclusive(cx, obj_key, Exclusive::Fetch(key));
                 self.ask_holder(cx, key);
-                cx.shared.fetches.get(key).is_some()
+                cx.work.fetches.get(key).is_some()
             }
             // It stays as it is, and gets a new version.
             (None, Presence::Live(_)) => {
@@ -351,7 +351,7 @@ impl Primary {
 
     /// A holder has another state than when it was compared: its disk went back since.
     pub(super) fn has_lost_it(&mut self, cx: &mut Context, key: Key, slice: SliceId) {
-        let Some(object) = cx.shared.fetches.get(key).or_bug().map(|fetch| fetch.object) else { return };
+        let Some(object) = cx.work.fetches.get(key).or_bug().map(|fetch| fetch.object) else { return };
         if let Some(divergence) = self.divergences.get_mut(&object)
             && let Some(winner) = &mut divergence.winner
         {

@@ -84,7 +84,7 @@ impl Primary {
         let mut start = Vec::new();
         for (index, member) in self.members.iter_mut().enumerate() {
             if member.listing == Listing::Needed {
-                cx.shared.rounds.discarded.add(std::mem::take(&mut member.missing));
+                cx.work.discarded.add(std::mem::take(&mut member.missing));
                 (member.listing, member.lost, member.lags) = (Listing::Digests, false, false);
                 member.diff.clear();
                 start.push(index);

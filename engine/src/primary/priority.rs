@@ -17,18 +17,10 @@ use super::{Context, Phase, Primary};
 use crate::invariant::OrBug;
 use crate::op::OpKind;
 use crate::planted::Bug;
+use crate::rounds::Urgency;
 use crate::slab::Key;
 use store::Presence;
 use wire::{ObjectId, Status};
-
-/// How much a PG needs what it recovers.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Urgency {
-    /// Copies are lacking.
-    Degraded,
-    /// All are there, and some are to be elsewhere.
-    Misplaced,
-}
 
 impl Primary {
     /// How much an active primary needs its members' missing objects; `None` when none are missing.

@@ -3,14 +3,14 @@
 //! All written blocks, or only those changed since the state in which the member has it (`store::changed_since`). The
 //! member looks whether it still has that state, and refuses a part that does not fit.
 
-use super::coded::{Decoded, shard_frame};
+use super::coded::shard_frame;
 use super::recovery::Step;
 use super::{Context, Link, Primary, StateHash};
 use crate::invariant::OrBug;
 use crate::peer::request;
 use crate::planted::Bug;
 use crate::slab::Key;
-use crate::stripe::Piece;
+use crate::stripe::{Decoded, Piece};
 use reactor::{Frame, IoBuf};
 use store::{Presence, StoreError};
 use wire::frame::{FLAG_BACKGROUND, FLAG_PART, FLAG_RECOVERY};
@@ -115,7 +115,7 @@ impl Primary {
     }
 
     pub(super) fn send_push(&mut self, cx: &mut Context, key: Key, index: usize) {
-        let Some(repair) = cx.shared.repairs.get(key).or_bug() else { return };
+        let Some(repair) = cx.work.repairs.get(key).or_bug() else { return };
         let Some(member) = self.members.get(index).or_bug() else { return };
         if repair.step != Step::Sending || repair.targets >> index & 1 == 0 || member.link != Link::Up {
             return;

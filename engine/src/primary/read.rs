@@ -6,11 +6,11 @@
 //! never returned: the own copy is repaired from another member, then read again.
 
 use super::{Context, Primary};
-use crate::core::ticket;
 use crate::invariant::OrBug;
 use crate::op::{Op, Stage};
 use crate::planted::Bug;
 use crate::slab::Key;
+use crate::ticket;
 use reactor::IoBuf;
 use store::{ReadData, ResolvedAt, StoreError};
 use wire::frame::FLAG_LAYERS;

@@ -9,16 +9,15 @@
 //! member cannot become primary. *Limits:* changes of an object wait while it is recovered; with fewer copies beside the
 //! member, a write brings the object first.
 
-use super::coded::Decoded;
-use super::priority::Urgency;
 use super::push::Push;
 use super::{Context, Link, Primary, StateHash};
 use crate::config::*;
-use crate::core::ticket;
 use crate::invariant::OrBug;
 use crate::op::{Exclusive, LOCAL, Obj};
+use crate::rounds::Urgency;
 use crate::slab::Key;
-use crate::stripe::Piece;
+use crate::stripe::{Decoded, Piece};
+use crate::ticket;
 use std::ops::Bound;
 use store::{ObjectData, Presence, StoreError};
 use wire::crc::LOST_BLOCK_CRC;
@@ -65,7 +64,7 @@ impl Primary {
         // Members must not get what a newer state may take the place of. What is in flight is newer than any of them.
         let is_open = self.is_divergent(object, cx.shared.config.planted);
         if is_open && (obj.inflight.is_empty() || self.awaits(object)) {
-            return (!background || cx.shared.may_decide()) && self.decide(cx, obj_key);
+            return (!background || cx.may_decide()) && self.decide(cx, obj_key);
         }
         if targets == 0 {
             return false;
@@ -90,7 +89,7 @@ impl Primary {
             data: None,
             shards: None,
         };
-        let key = self.repairs.insert(&mut cx.shared.repairs, repair);
+        let key = self.repairs.insert(&mut cx.work.repairs, repair);
         obj.exclusive = Exclusive::Repair(key);
         cx.shared.rounds.repairs_background += usize::from(background);
         Some(key)
@@ -99,7 +98,7 @@ impl Primary {
     /// Members get an object that the own store cannot read as a whole, with marks in the place of lost blocks.
     pub(super) fn pass_on(&mut self, cx: &mut Context, obj_key: Key, found: ObjectData) {
         let Some(key) = self.hold(cx, obj_key, false) else { return };
-        if let Some(repair) = cx.shared.repairs.get_mut(key) {
+        if let Some(repair) = cx.work.repairs.get_mut(key) {
             (repair.step, repair.presence, repair.data) = (Step::Sending, found.presence, Some(found));
         }
         self.send_to_all(cx, key);
@@ -124,7 +123,7 @@ impl Primary {
     }
 
     pub(super) fn step_repair(&mut self, cx: &mut Context, key: Key) {
-        let Some(repair) = cx.shared.repairs.get(key).filter(|repair| repair.step == Step::Draining) else {
+        let Some(repair) = cx.work.repairs.get(key).filter(|repair| repair.step == Step::Draining) else {
             return;
         };
         let Some(obj) = cx.shared.objs.get(repair.obj).or_bug() else { return };
@@ -145,7 +144,7 @@ impl Primary {
                 Err(error) => return self.end_repair(cx, key, error.status()),
             }
         }
-        if let Some(repair) = cx.shared.repairs.get_mut(key) {
+        if let Some(repair) = cx.work.repairs.get_mut(key) {
             repair.step = step;
             repair.presence = presence;
             repair.push = push;
@@ -161,9 +160,8 @@ impl Primary {
         key: Key,
         result: Result<ObjectData, StoreError>,
     ) {
-        let may_decide = cx.shared.may_decide();
-        let Some(repair) = cx.shared.repairs.get_mut(key).filter(|repair| repair.step == Step::Reading)
-        else {
+        let may_decide = cx.may_decide();
+        let Some(repair) = cx.work.repairs.get_mut(key).filter(|repair| repair.step == Step::Reading) else {
             return;
         };
         match result {
@@ -185,13 +183,13 @@ impl Primary {
 
     /// The blocks of a coded object are here.
     pub(super) fn repair_decoded(&mut self, cx: &mut Context, key: Key, found: Result<Decoded, StoreError>) {
-        let Some(repair) = cx.shared.repairs.get(key).filter(|repair| repair.step == Step::Reading) else {
+        let Some(repair) = cx.work.repairs.get(key).filter(|repair| repair.step == Step::Reading) else {
             return;
         };
         let (push, targets) = (repair.push, repair.targets);
         match found.and_then(|found| self.shards_for_push(cx, &found, push, targets)) {
             Ok(shards) => {
-                if let Some(repair) = cx.shared.repairs.get_mut(key) {
+                if let Some(repair) = cx.work.repairs.get_mut(key) {
                     (repair.step, repair.shards) = (Step::Sending, Some(shards));
                 }
                 self.send_to_all(cx, key);
@@ -202,7 +200,7 @@ impl Primary {
 
     /// A member is reachable again: what repairs want of it goes out again.
     pub(super) fn resend_repairs(&mut self, cx: &mut Context, index: usize) {
-        for key in self.repairs.keys(&cx.shared.repairs) {
+        for key in self.repairs.keys(&cx.work.repairs) {
             self.send_push(cx, key, index);
         }
         self.want_recovery(cx);
@@ -210,7 +208,7 @@ impl Primary {
 
     pub(super) fn push_reply(&mut self, cx: &mut Context, key: Key, header: &Header) {
         let now = cx.now();
-        let Some(repair) = cx.shared.repairs.get_mut(key) else { return };
+        let Some(repair) = cx.work.repairs.get_mut(key) else { return };
         let (obj, object) = (repair.obj, repair.object);
         let Some(index) = self.member_index(header.slice) else { return };
         let Some(member) = self.members.get_mut(index).or_bug() else { return };
@@ -274,7 +272,7 @@ impl Primary {
 
     /// Lets the object go.
     fn release(&mut self, cx: &mut Context, key: Key) -> Option<Repair> {
-        let repair = self.repairs.remove(&mut cx.shared.repairs, key)?;
+        let repair = self.repairs.remove(&mut cx.work.repairs, key)?;
         cx.shared.rounds.repairs_background -=
             usize::from(repair.background).min(cx.shared.rounds.repairs_background);
         self.set_exclusive(cx, repair.obj, Exclusive::Free);
@@ -321,7 +319,7 @@ impl Primary {
     pub(super) fn abandon_repairs(&mut self, cx: &mut Context) {
         self.abandon_fetches(cx);
         self.abandon_rows(cx);
-        for key in self.repairs.keys(&cx.shared.repairs) {
+        for key in self.repairs.keys(&cx.work.repairs) {
             self.release(cx, key);
         }
     }

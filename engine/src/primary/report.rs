@@ -1,10 +1,9 @@
-//! What a primary tells the control core about its PG and members. `crate::report` lists the states.
+//! What a primary tells the control core about its PG and members. `crate::pg_state` lists the states.
 
-use super::damage::{PG_FLAGS, PgFlags};
 use super::{Context, Link, Phase, Primary};
 use crate::config::REPORT_INTERVAL_MS;
 use crate::msg::{CoreMsg, PgReport};
-use crate::report::PgState;
+use crate::pg_state::{PG_FLAGS, PgFlags, PgState};
 use placement::PgWord;
 use reactor::Mono;
 use wire::{BLOCK_BYTES, Epoch};

@@ -16,7 +16,6 @@ use super::coded::OWN;
 use super::damage::Damage;
 use super::{Context, Link, Listing, MemberState, Primary, StateHash};
 use crate::config::*;
-use crate::core::{Life, ticket};
 use crate::invariant::OrBug;
 use crate::msg::{CoreMsg, ScrubReport};
 use crate::op::{Exclusive, LOCAL};
@@ -24,8 +23,9 @@ use crate::payload::bytes_of;
 use crate::peer::request;
 use crate::planted::Bug;
 use crate::share::Turn;
-use crate::shared::Shared;
+use crate::shared::{Life, Shared};
 use crate::slab::Key;
+use crate::ticket;
 use placement::ScrubDepth;
 use reactor::Frame;
 use std::collections::VecDeque;
@@ -165,7 +165,7 @@ impl Primary {
             Turn::Beside => SCRUB_PARALLEL_BUSY,
             Turn::Wait(_) => return,
         };
-        if cx.shared.checks.len() >= parallel {
+        if cx.work.checks.len() >= parallel {
             return;
         }
         if cx.now() < cx.shared.rounds.scrub_at {
@@ -183,7 +183,7 @@ impl Primary {
             }
             (None, Source::Own(cursor)) => self.scrub_own_page(cx, cursor),
             (None, Source::Member(index, cursor, false)) => self.scrub_ask_page(cx, index, cursor),
-            (None, Source::End) if cx.shared.checks.len() == 0 => self.end_scrub(cx),
+            (None, Source::End) if cx.work.checks.len() == 0 => self.end_scrub(cx),
             (None, Source::Member(_, _, true) | Source::End) => return,
         }
         cx.outcome.again = true;
@@ -195,7 +195,7 @@ impl Primary {
         cx.shared.metrics.scrubs.add(1);
         let (depth, objects, errors) = (run.depth, run.objects, run.errors);
         if depth == ScrubDepth::Deep {
-            self.damage.scrubbed(&mut cx.shared.rounds.damaged, errors);
+            self.damage.scrubbed(&mut cx.work.damaged, errors);
             self.report_later(cx);
         }
         cx.tell(CoreMsg::Scrubbed(ScrubReport { pg: self.id, depth, objects, errors }));
@@ -280,7 +280,7 @@ impl Primary {
         let (seed, sums) = (if self.is_coded() { cx.env.random() } else { 0 }, Vec::new());
         let check =
             Check { pg, obj: obj_key, object, depth, from, asked, waiting, unread, own, members, seed, sums };
-        let key = self.checks.insert(&mut cx.shared.checks, check);
+        let key = self.checks.insert(&mut cx.work.checks, check);
         obj.exclusive = Exclusive::Scrub(key);
         self.step_check(cx, key);
         true
@@ -295,7 +295,7 @@ impl Primary {
 
     /// Asks for all copies once nothing is in flight.
     fn step_check(&mut self, cx: &mut Context, key: Key) {
-        let Some(check) = cx.shared.checks.get(key).or_bug() else { return };
+        let Some(check) = cx.work.checks.get(key).or_bug() else { return };
         let Some(obj) = cx.shared.objs.get(check.obj).or_bug() else { return };
         if check.asked || !obj.inflight.is_empty() {
             return;
@@ -325,7 +325,7 @@ impl Primary {
         let pause_ns = cost.saturating_mul(1_000_000_000) / cx.shared.config.scrub_bytes_per_second.max(1);
         cx.shared.rounds.scrub_at = cx.shared.rounds.scrub_at.max(cx.now()).plus_ns(pause_ns);
         let (known, _) = cx.shared.verified(self.at, self.shard, object, None, 0);
-        if let Some(check) = cx.shared.checks.get_mut(key) {
+        if let Some(check) = cx.work.checks.get_mut(key) {
             check.asked = true;
             check.waiting = waiting;
             check.own = Ok(known);
@@ -339,7 +339,7 @@ impl Primary {
     }
 
     fn send_verify(&mut self, cx: &mut Context, key: Key, index: usize) {
-        let Some(check) = cx.shared.checks.get(key).filter(|check| check.waiting >> index & 1 == 1) else {
+        let Some(check) = cx.work.checks.get(key).filter(|check| check.waiting >> index & 1 == 1) else {
             return;
         };
         let up = self.members.get(index).map(|m| m.link);
@@ -354,7 +354,7 @@ impl Primary {
 
     /// A member is reachable again: what a scrub wants of it goes out again.
     pub(super) fn resend_checks(&mut self, cx: &mut Context, index: usize) {
-        for key in self.checks.keys(&cx.shared.checks) {
+        for key in self.checks.keys(&cx.work.checks) {
             self.send_verify(cx, key, index);
         }
         if let Some(run) = self.scrubs.front_mut()
@@ -372,9 +372,9 @@ impl Primary {
         key: Key,
         result: Result<ObjectData, StoreError>,
     ) {
-        let Some(&Check { object, seed, .. }) = cx.shared.checks.get(key) else { return };
+        let Some(&Check { object, seed, .. }) = cx.work.checks.get(key) else { return };
         let result = result.map(|read| cx.shared.verified(self.at, self.shard, object, Some(read), seed));
-        let Some(check) = cx.shared.checks.get_mut(key).or_bug() else { return };
+        let Some(check) = cx.work.checks.get_mut(key).or_bug() else { return };
         check.own = match result {
             Ok((entry, sums)) => {
                 check.sums.push((OWN, sums));
@@ -391,7 +391,7 @@ impl Primary {
 
     pub(super) fn verify_reply(&mut self, cx: &mut Context, key: Key, frame: &Frame) {
         let header = &frame.header;
-        let Some(check) = cx.shared.checks.get_mut(key) else { return };
+        let Some(check) = cx.work.checks.get_mut(key) else { return };
         let Some(index) = self.member_index(header.slice) else { return };
         let bit = 1u32 << index;
         if check.waiting & bit == 0 {
@@ -426,7 +426,7 @@ impl Primary {
 
     /// Everybody has answered: what is bad or different goes to recovery.
     fn judge(&mut self, cx: &mut Context, key: Key) {
-        let Some(check) = self.checks.remove(&mut cx.shared.checks, key).or_bug() else { return };
+        let Some(check) = self.checks.remove(&mut cx.work.checks, key).or_bug() else { return };
         let (obj, object) = (check.obj, check.object);
         if check.unread {
             self.queue_again(cx, &check);
@@ -532,7 +532,7 @@ impl Primary {
 
     /// Gives a check up without a judgement: the own store has no room, or is on its way out, and the epoch with it.
     fn drop_check(&mut self, cx: &mut Context, key: Key) {
-        let Some(check) = self.checks.remove(&mut cx.shared.checks, key).or_bug() else { return };
+        let Some(check) = self.checks.remove(&mut cx.work.checks, key).or_bug() else { return };
         self.queue_again(cx, &check);
         self.set_exclusive(cx, check.obj, Exclusive::Free);
         self.progress(cx, check.obj);
@@ -543,8 +543,8 @@ impl Primary {
         if !std::mem::take(&mut self.scrubs).is_empty() {
             cx.shared.rounds.scrubbing.retain(|pg| *pg != self.key);
         }
-        for key in self.checks.keys(&cx.shared.checks) {
-            if let Some(check) = self.checks.remove(&mut cx.shared.checks, key) {
+        for key in self.checks.keys(&cx.work.checks) {
+            if let Some(check) = self.checks.remove(&mut cx.work.checks, key) {
                 self.set_exclusive(cx, check.obj, Exclusive::Free);
             }
         }

@@ -3,10 +3,10 @@
 use super::cluster::*;
 use super::data::damage;
 use crate::config::LOST_LOOK_MS;
-use crate::core::ticket;
 use crate::disk_health::READ_ERRORS_MAX;
 use crate::primary::damage::DAMAGED_OBJECTS_MAX;
 use crate::slab::Key;
+use crate::ticket;
 use crate::{CoreMsg, PgState};
 use placement::ScrubDepth;
 use reactor::{ConnId, Mono};
@@ -181,7 +181,7 @@ fn a_lost_block_does_not_keep_the_rest_from_having_copies_however_many_were_lost
     let pg = core.pg_key(PG).unwrap();
     let damage = &mut core.pgs.get_mut(pg).unwrap().primary.as_mut().unwrap().damage;
     (0..DAMAGED_OBJECTS_MAX as u64)
-        .for_each(|n| damage.note_lost(&mut core.shared.rounds.damaged, now, object(100 + n), 1));
+        .for_each(|n| damage.note_lost(&mut core.work.damaged, now, object(100 + n), 1));
     c.decide(0, &[0, 1, 2], &[0]);
     c.pass(125_000);
     c.wait("in sync", |c| {
@@ -365,7 +365,7 @@ fn a_member_that_reconnects_is_asked_for_the_block_again() {
     c.put(conn, 1, 1, 0x5b);
     assert_eq!((damage(&c, 0, 0x5a), damage(&c, 1, 0x5b)), (1, 1));
     let read = c.read(conn, 1, 0);
-    let asked = |c: &Cluster| c.nodes[&0].core.shared.fetches.iter().any(|(_, fetch)| fetch.asks(slice(1)));
+    let asked = |c: &Cluster| c.nodes[&0].core.work.fetches.iter().any(|(_, fetch)| fetch.asks(slice(1)));
     c.wait("the question", |c| asked(c));
     c.world.borrow_mut().break_between(0, 1);
     assert_eq!(c.status(read), Status::Ok);

@@ -2,11 +2,11 @@
 
 use super::world::{CoreEnv, DiskMem, Due, Shared, World};
 use crate::config::{DataCoreConfig, SliceConfig};
-use crate::core::ticket;
 use crate::metrics::CoreMetrics;
 use crate::msg::{CoreMsg, Member, PgUpdate};
 use crate::planted::Planted;
 use crate::slab::Key;
+use crate::ticket;
 use crate::{DataCore, PgState};
 use placement::{PgRecord, Pool};
 use reactor::session::{hello_frame, parse_hello};
@@ -607,7 +607,7 @@ impl Cluster {
     pub(super) fn assert_idle(&self, node: usize) {
         let core = &self.nodes[&node].core;
         assert_eq!(
-            (core.shared.ops.len(), core.subs.len(), core.shared.objs.len(), core.shared.repairs.len()),
+            (core.shared.ops.len(), core.subs.len(), core.shared.objs.len(), core.work.repairs.len()),
             (0, 0, 0, 0)
         );
         assert_eq!(core.shared.obj_index.len(), 0);

@@ -4,9 +4,9 @@ use super::bad_copies::{differing_copies, wait_for_block, write_with_origin};
 use super::cluster::*;
 use super::data::damage;
 use crate::CoreMsg;
-use crate::core::ticket;
 use crate::primary::fetch::Fetch;
 use crate::slab::Key;
+use crate::ticket;
 use reactor::ConnId;
 use wire::frame::FLAG_RESENT;
 use wire::{Epoch, Status, Version};
@@ -46,7 +46,7 @@ fn a_change_is_still_known_when_the_repair_that_would_undo_it_comes_to_nothing()
     c.decide(1, &[1, 2], &[1, 2]);
     let is_late = |fetch: &Fetch| fetch.pieces.as_ref().is_some_and(|pieces| pieces.block > 4);
     c.wait("the bad block is there", |c| {
-        c.nodes[&1].core.shared.fetches.iter().any(|(_, fetch)| is_late(fetch))
+        c.nodes[&1].core.work.fetches.iter().any(|(_, fetch)| is_late(fetch))
     });
     c.disk(1, |disk| disk.slow_ns = 100_000_000);
     let (ticket, version) = (Key::NONE.tagged(ticket::NONE), Version { epoch: Epoch(1), counter: 1 });
@@ -55,7 +55,7 @@ fn a_change_is_still_known_when_the_repair_that_would_undo_it_comes_to_nothing()
         let Node { core, env } = c.nodes.get_mut(&1).unwrap();
         let store = core.shared.slices[0].store.as_deref_mut().unwrap();
         others.find(|n| store.zero(env, ticket, object(*n), version, 0, 1).is_err());
-        core.shared.fetches.iter().next().is_none()
+        core.work.fetches.iter().next().is_none()
     });
     assert_eq!(c.nodes[&1].core.shared.metrics.repaired.get(), 0);
     c.disk(1, |disk| {

@@ -2,8 +2,8 @@
 
 use super::bad_copies::write_with_origin;
 use super::cluster::*;
-use crate::core::ticket;
 use crate::slab::Key;
+use crate::ticket;
 use crate::{CoreMsg, PgState};
 use placement::Settings;
 use reactor::{ConnId, IoBuf};

@@ -12,6 +12,7 @@ pub mod decide;
 pub mod handover;
 pub mod hold_down;
 mod placing;
+mod restored;
 
 use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, Touched, View};
@@ -461,7 +462,7 @@ impl Leading {
         };
         let record = match entry {
             Some(entry) => self.next_or_hand_over(&situation, pg, entry, now),
-            None => crate::restored::first(view.holdings(), &situation, pg),
+            None => restored::first(view.holdings(), &situation, pg),
         };
         self.lost = lost;
         if record.is_none() && self.settled {

@@ -3,7 +3,7 @@
 
 use super::{Link, Linked};
 use crate::config::{LEASE_TTL_MS, RECONNECT_MIN_MS, Voter};
-use crate::server::Me;
+use crate::me::Me;
 use reactor::session::Refusal;
 use reactor::{CloseReason, ConnId, Env, Frame, Mono};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -1,6 +1,6 @@
 //! The durable metadata as it was once: what a file or a disk's catalogue holds.
 
-use crate::MetaCopy;
+use crate::copies::MetaCopy;
 use consensus::{GROUP_KEY, Group};
 use placement::access::SECRETS;
 use placement::restored::{Age, Known, RESTORED, Restored, Stamp};

@@ -10,8 +10,7 @@
 use super::Backup;
 use super::merge::{Merged, text};
 use super::restore::{NOT_TAKEN, combine, far_above, is_below};
-use crate::ControlStatus;
-use crate::MetaCopy;
+use crate::copies::MetaCopy;
 use crate::date::date;
 use crate::view::View;
 use consensus::Group;
@@ -35,27 +34,13 @@ pub struct Catalogue {
     began_above: Option<Epoch>,
 }
 
-impl ControlStatus {
-    /// Hands the control core the catalogue of one of its disks. To be called before the core hears of that disk.
-    pub fn offer_catalogue(&self, backup: Backup) {
-        let offered = Arc::new(Catalogue::new(backup));
-        self.set(|status| status.catalogue = Some(Catalogue::newer(status.catalogue.take(), offered)));
-    }
-
-    pub(super) fn take_catalogue(&self) -> Option<Arc<Catalogue>> {
-        let mut offered = None;
-        self.set(|status| offered = status.catalogue.take());
-        offered
-    }
-}
-
 impl Catalogue {
-    pub(super) fn new(backup: Backup) -> Self {
+    pub(crate) fn new(backup: Backup) -> Self {
         let began_above = backup.restored().and_then(|restored| restored.begin_above);
         Self { age: backup.age(), began_above, backup }
     }
 
-    pub(super) fn newer(known: Option<Arc<Self>>, offered: Arc<Self>) -> Arc<Self> {
+    pub(crate) fn newer(known: Option<Arc<Self>>, offered: Arc<Self>) -> Arc<Self> {
         known.filter(|known| !offered.age.is_newer_than(&known.age)).unwrap_or(offered)
     }
 
@@ -67,13 +52,13 @@ impl Catalogue {
     }
 
     /// Whether it is of a time before this group, and of its own past.
-    pub(super) fn precedes(&self, group: &Group) -> bool {
+    pub(crate) fn precedes(&self, group: &Group) -> bool {
         let is_own = self.age.own.groups.first() == Some(&group.identity);
         !is_own && self.age.basis.groups.first().is_none_or(|basis| group.owns(*basis))
     }
 
     /// Whether it knows of changes to pools or images that the restored metadata lacks.
-    pub(super) fn knows_more(&self, source: &Source) -> bool {
+    pub(crate) fn knows_more(&self, source: &Source) -> bool {
         self.age.is_newer_than(&source.age) && self.age.own.digest != source.age.own.digest
     }
 
@@ -85,7 +70,7 @@ impl Catalogue {
     }
 
     /// The next transaction of its node while the placement groups wait. `copy` gives all keys as they are.
-    pub(super) fn plan(
+    pub(crate) fn plan(
         &self,
         view: &View,
         node: NodeId,

@@ -7,7 +7,7 @@
 use super::LeftOut;
 use super::layers::{Spare, carry_over, left_out};
 use super::{Backup, LEFT_OUT};
-pub(super) use meta::restored::text;
+pub(crate) use meta::restored::text;
 use placement::layers::{self, ImageOptions, Layers, Lineage, Snapshot, Stage, key_of};
 use placement::restored::{Damage, Doubt, Known};
 use placement::{Image, ImageState, Pool, files, key};

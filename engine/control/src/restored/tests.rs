@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use super::inventory::held;
 use super::text::tests::sample;
 use super::*;
 use crate::MetaCopy;
@@ -16,7 +15,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use wire::control::{Change, KeyValue, MetaReply, MetaRequest, Write};
-use wire::{GroupId, ImageId, Layer, OBJECT_BYTES};
+use wire::{Epoch, GroupId, ImageId, Layer, OBJECT_BYTES, PgId, SliceId};
 use wire::{NodeId, PoolId, Revision};
 
 const OBJECT: u64 = OBJECT_BYTES as u64;

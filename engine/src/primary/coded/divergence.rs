@@ -9,11 +9,10 @@
 //! went back in time or were given up, the object is *damaged*. It waits for a member that has it, or for a person's word
 //! (`PgRecord::accepted_at`); then its data shards stand as they are, and the rest is marked as lost.
 
-use super::{Decoded, Encoding, OWN, shard_frame, store_shard};
+use super::{OWN, shard_frame, store_shard};
 use crate::config::{DECISION_RETRY_MS, LOST_LOOK_MS, RECOVERY_RETRY_MS};
-use crate::core::ticket;
 use crate::invariant::OrBug;
-use crate::op::{Exclusive, LOCAL};
+use crate::op::{Encoding, Exclusive, LOCAL};
 use crate::payload::bytes_of;
 use crate::peer::request;
 use crate::planted::Bug;
@@ -21,6 +20,8 @@ use crate::primary::fetch::{Fetch, State};
 use crate::primary::{Context, Link, Primary, StateHash};
 use crate::shards::{states_from, states_of};
 use crate::slab::Key;
+use crate::stripe::Decoded;
+use crate::ticket;
 use reactor::Frame;
 use store::StoreError;
 use wire::frame::{FLAG_PART, FLAG_RECOVERY};
@@ -137,7 +138,7 @@ impl Rebuild {
 
 impl Primary {
     pub(super) fn rebuild<'a>(cx: &'a mut Context, key: Key) -> Option<&'a mut Rebuild> {
-        cx.shared.fetches.get_mut(key)?.rebuild.as_deref_mut()
+        cx.work.fetches.get_mut(key)?.rebuild.as_deref_mut()
     }
 
     /// Gives an object to a `Rebuild`.
@@ -145,7 +146,7 @@ impl Primary {
         let object = cx.shared.objs.get(obj).map(|obj| obj.id).unwrap_or_default();
         let mut fetch = Fetch::whole(self.key, obj, object, Version::default(), Vec::new(), 0);
         fetch.rebuild = Some(Box::new(rebuild));
-        let key = self.fetches.insert(&mut cx.shared.fetches, fetch);
+        let key = self.fetches.insert(&mut cx.work.fetches, fetch);
         self.set_exclusive(cx, obj, Exclusive::Fetch(key));
         key
     }
@@ -219,7 +220,7 @@ impl Primary {
     }
 
     fn choose(&mut self, cx: &mut Context, key: Key, below: Option<Version>) {
-        let Some(object) = cx.shared.fetches.get(key).or_bug().map(|fetch| fetch.object) else { return };
+        let Some(object) = cx.work.fetches.get(key).or_bug().map(|fetch| fetch.object) else { return };
         let (in_sync, is_removed) =
             (LOCAL | self.in_sync_of(u32::MAX), cx.shared.is_of_removed_image(object));
         let needed = match cx.bug(Bug::RollBackUnlessAllHaveIt) {
@@ -253,7 +254,7 @@ impl Primary {
 
     /// What could be read for a `Rebuild` is here.
     pub(super) fn rebuild_read(&mut self, cx: &mut Context, key: Key, found: Result<Decoded, StoreError>) {
-        let Some(Fetch { obj, rebuild: Some(rebuild), .. }) = cx.shared.fetches.get_mut(key) else { return };
+        let Some(Fetch { obj, rebuild: Some(rebuild), .. }) = cx.work.fetches.get_mut(key) else { return };
         match (rebuild.step, found) {
             (Step::Rewriting, Err(_)) => self.end_fetch(cx, key, RECOVERY_RETRY_MS),
             (_, Err(_)) => self.try_again(cx, key),
@@ -329,7 +330,7 @@ impl Primary {
     /// All members in sync have the winner.
     fn stamp(&mut self, cx: &mut Context, key: Key) {
         let is_hasty = cx.bug(Bug::StampBeforeCompleting);
-        let Some(Fetch { object, rebuild: Some(rebuild), .. }) = cx.shared.fetches.get(key).or_bug() else {
+        let Some(Fetch { object, rebuild: Some(rebuild), .. }) = cx.work.fetches.get(key).or_bug() else {
             return;
         };
         let (object, winner) = (*object, rebuild.winner);

@@ -16,8 +16,7 @@ mod rows;
 mod write;
 
 pub(crate) use divergence::Rebuild;
-pub(crate) use rows::{Decoded, Rows};
-pub(crate) use write::Encoding;
+pub(crate) use rows::Rows;
 
 use super::{Context, Primary};
 use crate::op::LOCAL;

@@ -5,16 +5,16 @@
 //! unless every position was asked and could read: the mark takes the place of what a returning member might have supplied.
 
 use super::divergence::{Rebuild, Step};
-use super::{Decoded, Encoding};
 use crate::config::{LOST_LOOK_MS, RECOVERY_RETRY_MS};
-use crate::core::ticket;
 use crate::invariant::OrBug;
-use crate::op::Exclusive;
+use crate::op::{Encoding, Exclusive};
 use crate::planted::Bug;
 use crate::primary::damage::Damage;
 use crate::primary::fetch::State;
 use crate::primary::{Context, Primary};
 use crate::slab::Key;
+use crate::stripe::Decoded;
+use crate::ticket;
 use erasure::SUM_BYTES;
 use wire::ObjectId;
 use wire::frame::FLAG_RECOVERY;

@@ -7,79 +7,21 @@
 //! The result is handed over at the end of the batch, never inside the call that asks for it.
 
 use super::OWN;
-use crate::core::ticket;
 use crate::invariant::OrBug;
 use crate::peer::request;
 use crate::planted::Bug;
 use crate::primary::{Context, Link, Primary};
 use crate::slab::Key;
-use crate::stripe::{Blocks, Piece};
-use reactor::{Env, Frame};
-use store::{ObjectData, Presence, ReadData, ResolvedAt, StoreError};
-use wire::crc::LOST_BLOCK_CRC;
+use crate::stripe::{Decoded, Piece};
+use crate::ticket;
+use reactor::Frame;
+use store::{ObjectData, StoreError};
 use wire::layers::blocks;
-use wire::shard::{Code, Marks, Position, Shard, Stripe};
+use wire::shard::{Code, Position, Shard};
 use wire::{FrameKind, Header, ObjectId, Status, Version};
 
 /// Masks of rows, by a member's bit.
 type RowsOf = [u16; u32::BITS as usize];
-
-/// What was found of an object.
-#[derive(Clone, Default)]
-pub(crate) struct Decoded {
-    pub(crate) object: ObjectId,
-    pub(crate) stripe: Stripe,
-    /// The blocks that were asked for.
-    pub(crate) wanted: u32,
-    /// Those of them that have data, as far as they were found, and perhaps others.
-    pub(crate) blocks: Blocks,
-    /// Some disk did not read what it was asked for: it may do so a moment later.
-    pub(crate) unread: bool,
-}
-
-impl Decoded {
-    pub(crate) fn marks(&self) -> Marks {
-        self.stripe.marks.unwrap_or_default()
-    }
-
-    /// Wanted blocks whose rows have too few good shards.
-    pub(crate) fn unfound(&self) -> u32 {
-        self.wanted & self.marks().data & !self.blocks.mask()
-    }
-
-    /// Itself, if all was found.
-    pub(crate) fn complete(self) -> Result<Self, StoreError> {
-        if self.unfound() == 0 { Ok(self) } else { Err(StoreError::Corrupt) }
-    }
-
-    fn presence(&self) -> Presence {
-        match self.stripe {
-            Stripe { version, marks: Some(_) } => Presence::Live(version),
-            Stripe { version, .. } if version == Version::default() => Presence::Absent,
-            Stripe { version, .. } => Presence::Tombstone(version),
-        }
-    }
-
-    /// The wanted blocks that are no holes, with `LOST_BLOCK_CRC` for those that are lost or unfound.
-    pub(crate) fn to_object(&self, env: &mut dyn Env) -> Result<ObjectData, StoreError> {
-        let lost = self.marks().lost | self.unfound();
-        let Piece { mask, data, crcs } =
-            self.blocks.pack(env, self.wanted & self.marks().present()).ok_or(StoreError::Busy)?;
-        let mark = |(block, crc): (usize, &u32)| if lost >> block & 1 == 1 { LOST_BLOCK_CRC } else { *crc };
-        let crcs = blocks(mask).zip(crcs.as_slice()).map(mark).collect();
-        Ok(ObjectData { presence: self.presence(), mask, data, crcs })
-    }
-
-    fn into_read(self, env: &mut dyn Env) -> Result<ReadData, StoreError> {
-        if self.wanted & self.marks().lost != 0 {
-            return Err(StoreError::Lost);
-        }
-        let Some(Piece { data: Some(data), crcs, .. }) = self.blocks.pack(env, self.wanted) else {
-            return Err(StoreError::Busy);
-        };
-        Ok(ReadData { data, crcs, presence: self.presence(), resolved: ResolvedAt::Start })
-    }
-}
 
 /// Blocks on their way from the shards.
 pub(crate) struct Rows {
@@ -169,7 +111,7 @@ impl Primary {
             away: 0,
             is_over: false,
         };
-        let key = self.rows.insert(&mut cx.shared.rows, rows);
+        let key = self.rows.insert(&mut cx.work.rows, rows);
         self.ask_rows(cx, key);
     }
 
@@ -178,7 +120,7 @@ impl Primary {
         let Some(code) = self.shard.map(Shard::code).or_bug() else { return };
         let down = self.members.iter().enumerate().filter(|(_, member)| member.link != Link::Up);
         let down = down.fold(0, |bits, (index, _)| bits | 1 << index);
-        while let Some(rows) = cx.shared.rows.get_mut(key).filter(|rows| rows.waiting == 0 && !rows.is_over) {
+        while let Some(rows) = cx.work.rows.get_mut(key).filter(|rows| rows.waiting == 0 && !rows.is_over) {
             rows.away |= down;
             let mut asks = RowsOf::default();
             for row in blocks(code.rows_of(rows.found.unfound())) {
@@ -200,7 +142,7 @@ impl Primary {
             let (object, version) = (rows.found.object, rows.found.stripe.version);
             for at in blocks(rows.waiting) {
                 if !self.ask_shard(cx, key, at, (object, version), asks[at])
-                    && let Some(rows) = cx.shared.rows.get_mut(key)
+                    && let Some(rows) = cx.work.rows.get_mut(key)
                 {
                     (rows.waiting, rows.away) = (rows.waiting & !(1 << at), rows.away | 1 << at);
                 }
@@ -218,7 +160,7 @@ impl Primary {
         let read = cx
             .store()
             .and_then(|store| store.read_shard(key.tagged(ticket::ROWS), object, shard, version, block));
-        if let (Err(StoreError::OtherVersion), Some(rows)) = (read, cx.shared.rows.get_mut(key)) {
+        if let (Err(StoreError::OtherVersion), Some(rows)) = (read, cx.work.rows.get_mut(key)) {
             (rows.waiting, rows.failed[at]) = (rows.waiting & !(1 << at), u16::MAX);
             return true;
         }
@@ -258,7 +200,7 @@ impl Primary {
 
     fn shard_read(&mut self, cx: &mut Context, key: Key, at: usize, result: Result<Piece, Status>) {
         let bit = 1 << at;
-        let rows = cx.shared.rows.get_mut(key).filter(|rows| rows.waiting & bit != 0);
+        let rows = cx.work.rows.get_mut(key).filter(|rows| rows.waiting & bit != 0);
         let (Some(rows), Some(shard)) = (rows, self.shard_of(at)) else { return };
         rows.waiting &= !bit;
         let (asked, object) = (rows.asked[at], rows.found.object);
@@ -284,13 +226,13 @@ impl Primary {
 
     /// The connection to a member was lost: its answers will not come.
     pub(crate) fn ask_others(&mut self, cx: &mut Context, index: usize) {
-        for key in self.rows.select(&cx.shared.rows, |rows| rows.waiting >> index & 1 == 1) {
+        for key in self.rows.select(&cx.work.rows, |rows| rows.waiting >> index & 1 == 1) {
             self.shard_read(cx, key, index, Err(Status::Busy));
         }
     }
 
     fn end_rows(cx: &mut Context, key: Key) {
-        if let Some(rows) = cx.shared.rows.get_mut(key).filter(|rows| !rows.is_over) {
+        if let Some(rows) = cx.work.rows.get_mut(key).filter(|rows| !rows.is_over) {
             (rows.is_over, rows.waiting) = (true, 0);
             cx.shared.rounds.decoded.push_back(key);
         }
@@ -298,8 +240,8 @@ impl Primary {
 
     /// Members are numbered differently from now on: whoever has not got its blocks asks again.
     pub(crate) fn abandon_rows(&mut self, cx: &mut Context) {
-        for key in self.rows.keys(&cx.shared.rows) {
-            cx.shared.rows.get_mut(key).into_iter().for_each(|rows| rows.away = u32::MAX);
+        for key in self.rows.keys(&cx.work.rows) {
+            cx.work.rows.get_mut(key).into_iter().for_each(|rows| rows.away = u32::MAX);
             Self::end_rows(cx, key);
         }
     }
@@ -326,7 +268,7 @@ impl Primary {
 
     /// Gives the blocks to whoever wanted them.
     pub(crate) fn hand_over(&mut self, cx: &mut Context, key: Key) {
-        let Some(rows) = self.rows.remove(&mut cx.shared.rows, key) else { return };
+        let Some(rows) = self.rows.remove(&mut cx.work.rows, key) else { return };
         let (class, key) = Key::untag(rows.ticket);
         let found = self.decode(cx, rows);
         if class == ticket::FETCH {

@@ -7,42 +7,21 @@
 //! A member without room does not leave the in-sync set, which could not spare it: the change is undone by a further version of its
 //! base, which needs no block.
 
-use super::{Decoded, shard_frame, store_shard};
-use crate::core::ticket;
+use super::{shard_frame, store_shard};
 use crate::invariant::OrBug;
-use crate::op::{Exclusive, LOCAL, Op, OpKind, Stage};
+use crate::op::{Encoding, Exclusive, LOCAL, Op, OpKind, Stage};
 use crate::planted::Bug;
 use crate::primary::layered::Route;
 use crate::primary::{Context, Primary};
 use crate::slab::Key;
-use crate::stripe::{Blocks, Piece, ZEROES};
+use crate::stripe::{Blocks, Decoded, Piece, ZEROES};
+use crate::ticket;
 use reactor::{Env, Frame};
 use store::{Presence, SliceStore, StoreError};
 use wire::crc::{LOST_BLOCK_CRC, ZERO_BLOCK_CRC};
 use wire::layers::blocks;
 use wire::shard::{Base, Code, Marks, Shard, ShardNote, Stripe};
 use wire::{BLOCK_BYTES, FrameKind, Header, Layer, ObjectId, Status, Version};
-
-/// What an operation has beyond the usual when it changes a coded object.
-#[derive(Default)]
-pub(crate) struct Encoding {
-    /// Blocks that were read for its parity.
-    pub(crate) others: Option<Decoded>,
-    /// What it is made of. Before it starts, `None` stands for the newest state.
-    pub(crate) base: Option<Stripe>,
-    /// Members get whole shards, whatever they have.
-    is_whole: bool,
-    marks: Option<Marks>,
-    changed: u32,
-    /// What each position gets.
-    pieces: Vec<Piece>,
-    /// Writes that end with it (`join`).
-    pub(crate) joined: Vec<Key>,
-    /// A member had no room for it.
-    is_refused: bool,
-    /// It has become the undoing of what it was: members forget its origins.
-    pub(crate) is_undo: bool,
-}
 
 impl Encoding {
     /// For a change of the primary's own.

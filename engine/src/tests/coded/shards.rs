@@ -2,11 +2,11 @@
 
 use super::*;
 use crate::CoreMsg;
-use crate::core::ticket;
 use crate::slab::Key;
 use crate::tests::data::damage;
 use crate::tests::layers::{register, settle, snapshot, tell_layers};
 use crate::tests::scrub::scrub;
+use crate::ticket;
 use placement::ScrubDepth;
 use reactor::IoBuf;
 use wire::shard::{Base, Position, ShardNote};

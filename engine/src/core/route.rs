@@ -1,6 +1,6 @@
 //! From the core to its primaries: whose a reply or a completion is, and what follows from a step.
 
-use crate::core::{DataCore, ticket};
+use super::DataCore;
 use crate::invariant::OrBug;
 use crate::op::{LOCAL, Stage};
 use crate::peer::request;
@@ -8,6 +8,7 @@ use crate::primary::{Context, Outcome, PgEvent, Phase, Primary};
 use crate::reach::{CUT_OFF, SLICE_FAILED};
 use crate::slab::Key;
 use crate::slices::SliceLife;
+use crate::ticket;
 use reactor::{Env, Frame};
 use store::{StoreError, StoreEvent};
 use wire::{FrameKind, ObjectId};
@@ -20,7 +21,7 @@ impl DataCore {
         env: &'a mut dyn Env,
         pg: Key,
     ) -> Option<(&'a mut Primary, Context<'a>)> {
-        self.pgs.get_mut(pg)?.enter(env, &mut self.shared)
+        self.pgs.get_mut(pg)?.enter(env, &mut self.shared, &mut self.work)
     }
 
     /// Gives an event to the primary of a PG, if that is here. True when it wants another turn.
@@ -212,10 +213,10 @@ impl DataCore {
     fn reads(&self, class: u8, key: Key) -> Option<(Key, ObjectId)> {
         match class {
             ticket::OP => self.shared.ops.get(key).map(|op| (op.pg, op.object())),
-            ticket::REPAIR_READ => self.shared.repairs.get(key).map(|repair| (repair.pg, repair.object)),
-            ticket::FETCH => self.shared.fetches.get(key).map(|fetch| (fetch.pg, fetch.object)),
-            ticket::ROWS => self.shared.rows.get(key).map(|rows| (rows.pg, rows.found.object)),
-            ticket::SCRUB => self.shared.checks.get(key).map(|check| (check.pg, check.object)),
+            ticket::REPAIR_READ => self.work.repairs.get(key).map(|repair| (repair.pg, repair.object)),
+            ticket::FETCH => self.work.fetches.get(key).map(|fetch| (fetch.pg, fetch.object)),
+            ticket::ROWS => self.work.rows.get(key).map(|rows| (rows.pg, rows.found.object)),
+            ticket::SCRUB => self.work.checks.get(key).map(|check| (check.pg, check.object)),
             ticket::COMPACT => self.shared.compactor.jobs.get(key).map(|job| (job.pg, job.object)),
             ticket::GATHER.. => self.shared.gathers.get(key).map(|gather| (gather.pg, gather.object(class))),
             ticket::SUB => self.subs.get(key).map(|sub| (sub.pg, sub.header.object)),

@@ -1,8 +1,9 @@
 //! Gives the slices' stores their turns to move blocks (`store`: order comes back), within the background's share.
 
+use super::DataCore;
 use crate::config::{MOVE_IDLE_MS, MOVE_STEPS_PER_EVENT};
-use crate::core::{DataCore, Life};
 use crate::share::Turn;
+use crate::shared::Life;
 use reactor::Env;
 
 impl DataCore {

@@ -1,46 +1,21 @@
 //! Admission of client operations: each is refused, waits in its PG's queue, or goes to the primary.
 
+use super::DataCore;
+use super::pg::Pg;
 use crate::config::{CLIENT_BUFFER_PARTS, CLIENT_OP_COST_BYTES, CLIENT_OPS_MAX, CONN_OPS_MAX};
-use crate::core::{DataCore, Life};
 use crate::invariant::OrBug;
-use crate::metrics::OpClass;
-use crate::op::{Client, Op, OpKind, Stage, range_mask};
-use crate::pg::Pg;
+use crate::op::{Client, Op, OpKind, Stage, class_of, range_mask};
 use crate::planted::Bug;
 use crate::primary::PgEvent;
 use crate::primary::merge::is_piece;
 use crate::session::Conn;
 use crate::share::Turn;
+use crate::shared::Life;
 use crate::slab::Key;
 use placement::pg_of;
 use reactor::{ConnId, Env, Frame, IoBuf};
 use wire::frame::FLAG_BACKGROUND;
-use wire::{
-    BLOCK_BYTES, BlockCrcs, Epoch, FrameKind, Header, Layer, OBJECT_BLOCKS, SliceId, Status, Version,
-};
-
-/// How a client operation is counted; a purge is nobody's.
-pub(crate) fn class_of(kind: OpKind) -> Option<OpClass> {
-    match kind {
-        OpKind::Read => Some(OpClass::Read),
-        OpKind::Write => Some(OpClass::Write),
-        OpKind::Zero => Some(OpClass::Zero),
-        OpKind::Delete => Some(OpClass::Delete),
-        OpKind::Purge | OpKind::Decide => None,
-    }
-}
-
-impl Op {
-    /// A discard that deletes its object still counts as a discard.
-    #[inline]
-    pub(crate) fn counted_as(&self) -> OpKind {
-        if self.kind == OpKind::Delete && self.header.kind != FrameKind::Delete {
-            OpKind::Zero
-        } else {
-            self.kind
-        }
-    }
-}
+use wire::{BLOCK_BYTES, BlockCrcs, Epoch, FrameKind, Header, Layer, OBJECT_BLOCKS, SliceId, Status};
 
 /// What becomes of an operation that arrives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -110,27 +85,12 @@ impl DataCore {
         }
         let mask = if kind == OpKind::Delete { u32::MAX } else { range_mask(header.block, header.blocks) };
         let key = self.shared.ops.insert(Op {
-            kind,
             stage: Stage::Queued,
-            pg,
-            obj: Key::NONE,
             client: Some(Client { conn }),
-            header,
             crcs: frame.crcs,
             payload: frame.payload,
             mask,
-            version: Version::default(),
-            before: Version::default(),
-            pending: 0,
-            seq: 0,
-            arrived: env.now(),
-            next: Key::NONE,
-            retries: 0,
-            at: 0,
-            done_before: false,
-            as_reader: false,
-            on_copy: false,
-            coded: None,
+            ..Op::own(kind, pg, Key::NONE, header, env.now())
         });
         if let Admission::OnCopy(at) = admission {
             self.start_copy_read(env, key, at);

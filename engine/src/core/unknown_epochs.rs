@@ -1,8 +1,8 @@
 //! Frames that name an epoch of which this node has no record. They are refused, or wait for a record that does not come, and do
 //! no harm; but somebody forges, or has a memory that the cluster has lost, and a person should hear of it.
 
+use super::DataCore;
 use crate::config::{SUPERSEDED_TICKS_MAX, UNKNOWN_EPOCH_QUIET_MS};
-use crate::core::DataCore;
 use reactor::Env;
 use wire::{Epoch, Header};
 

@@ -14,41 +14,26 @@
 //! Erasing goes through the log like any change, a few at a time within the background's share. *Limits:* a pass looks at
 //! every slot of the slice; what cannot go yet is looked for again after 10 to 60 s.
 
+use super::DataCore;
 use crate::config::{
     ERASE_BUSY_MS, ERASE_COST_BYTES, ERASE_PARALLEL, ORPHANS_FIRST_MS, ORPHANS_RETRY_MAX_MS,
     ORPHANS_RETRY_MS, SCAN_SLOTS_PER_STEP,
 };
-use crate::core::{DataCore, Life, ticket};
 use crate::invariant::OrBug;
-use crate::msg::CoreMsg;
+use crate::msg::{CoreMsg, OrphanScope};
 use crate::planted::Bug;
 use crate::primary::PgEvent;
 use crate::rounds::Rounds;
 use crate::share::Turn;
-use crate::shared::Shared;
+use crate::shared::Life;
 use crate::slab::Key;
 use crate::slices::SliceLife;
+use crate::ticket;
 use placement::pg_of;
 use reactor::{Env, Mono};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use store::{ListCursor, ListEntry, Presence, StoreError};
 use wire::{ObjectId, PgId, PoolId, SliceId};
-
-/// What may go of a pool on a slice.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum OrphanScope {
-    /// Nothing: it cannot be told yet.
-    Unknown,
-    /// All of it: there was such a pool, and it has been removed.
-    PoolRemoved,
-    /// What belongs to these PGs.
-    Of {
-        /// How many PGs the pool has.
-        pg_count: u32,
-        /// Those whose copies all lie elsewhere and in sync.
-        settled: BTreeSet<u32>,
-    },
-}
 
 /// Where the passes over the core's slices stand.
 pub(crate) struct OrphanSweep {
@@ -98,14 +83,6 @@ impl OrphanSweep {
 
     fn is_busy(&self, rounds: &Rounds) -> bool {
         self.erasing + rounds.deleting.len() >= ERASE_PARALLEL
-    }
-}
-
-impl Shared {
-    /// Whether an object's image is gone, and no clone needs it.
-    pub(crate) fn is_of_removed_image(&self, object: ObjectId) -> bool {
-        let settings = &self.cluster_settings;
-        settings.images.was_removed(object.image.base()) && settings.layers.of(object.image).is_none()
     }
 }
 

@@ -1,79 +1,62 @@
 //! The data core itself: its tables, and where each event goes.
 
+mod admission;
+mod compaction;
+mod config_change;
+mod dedup;
+mod disk_health;
+mod gather;
+mod images;
+mod inventory;
+mod layers;
+mod member;
+mod moves;
+mod orphans;
+mod peer;
+mod pg;
+mod prefetch;
+mod reach;
+mod read_quota;
+mod reopen;
+mod report;
+mod rounds;
+mod route;
+mod sealed;
+mod session;
+mod slices;
+mod stable;
+mod unknown_epochs;
+
 use crate::config::*;
 use crate::hash::Table;
-use crate::inventory::Inventories;
 use crate::msg::CoreMsg;
-use crate::orphans::OrphanSweep;
-use crate::pg::Pg;
-use crate::primary::{PgEvent, Primary};
-use crate::shared::Shared;
+use crate::primary::{PgEvent, Primary, Work};
+use crate::shared::{Life, Shared};
 use crate::slab::{Key, Slab};
 use crate::slices::SliceState;
+use inventory::Inventories;
+use orphans::OrphanSweep;
+use pg::Pg;
 use reactor::{Env, Event, Framing, Mono, Service, Token};
 use std::collections::VecDeque;
 use wire::{PgId, SessionId};
 
-/// Top byte of this core's timer tokens.
-pub(crate) const TOKEN_TIMER: u8 = 0x01;
 /// Top byte of the listener's token.
 const TOKEN_LISTEN: u8 = 0x02;
-/// Top byte of the first slice's disk tokens; the others follow.
-pub(crate) const TOKEN_SLICES: u8 = 0x80;
 /// Rounds of store flushes at the end of one batch; what is left then goes on in the next batch.
 const FLUSH_ROUNDS: usize = 4;
-
-/// Classes of store tickets (top byte).
-pub(crate) mod ticket {
-    /// Nobody waits.
-    pub(crate) const NONE: u8 = 0;
-    /// A client operation or purge (`Op`).
-    pub(crate) const OP: u8 = 1;
-    /// A sub-operation as a member (`SubOp`).
-    pub(crate) const SUB: u8 = 2;
-    /// A recovery reads its object.
-    pub(crate) const REPAIR_READ: u8 = 3;
-    /// A scrub reads an object.
-    pub(crate) const SCRUB: u8 = 4;
-    /// Something left behind is being erased.
-    pub(crate) const ERASE: u8 = 5;
-    /// An object is put together (`fetch::Fetch`).
-    pub(crate) const FETCH: u8 = 6;
-    /// Compaction reads an object (`compaction::Job`).
-    pub(crate) const COMPACT: u8 = 7;
-    /// The own shard is read (`coded::Rows`).
-    pub(crate) const ROWS: u8 = 8;
-    /// The other blocks of the rows that an `Op` changes.
-    pub(crate) const OTHERS: u8 = 9;
-    /// The same for the next step of a `compaction::Job`.
-    pub(crate) const COMPACT_OTHERS: u8 = 10;
-    /// The own store takes the winner of a divergence. The key is the PG's.
-    pub(crate) const COMPLETE: u8 = 11;
-    /// Plus its first block: a run of a `gather::Gather`.
-    pub(crate) const GATHER: u8 = 0x20;
-}
-
-/// Where a stop stands.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Life {
-    Running,
-    /// Waiting for operations in flight, until then at the latest.
-    Draining(Mono),
-    /// Stores are closing, until then at the latest.
-    Closing(Mono),
-    Stopped,
-}
 
 /// One data core: owns slices and the PGs whose members they are.
 pub struct DataCore {
     pub(crate) shared: Shared,
+    pub(crate) work: Work,
     /// The process, from the control core.
     pub(crate) process: Option<SessionId>,
     /// Ticks since `process` was set; the list of PGs is complete shortly after.
     pub(crate) ticks_known: u32,
     pub(crate) pgs: Slab<Pg>,
     pub(crate) pg_index: Table<PgId, Key>,
-    pub(crate) subs: Slab<crate::member::SubOp>,
+    pub(crate) subs: Slab<crate::core::member::SubOp>,
     pub(crate) orphans: OrphanSweep,
     pub(crate) inventories: Inventories,
     /// Slices with a pass over what they hold to be made (`track_groups`), in turn.
@@ -89,6 +72,7 @@ impl DataCore {
     pub fn new(config: DataCoreConfig) -> Self {
         Self {
             shared: Shared::new(config),
+            work: Work::new(),
             process: None,
             ticks_known: 0,
             pgs: Slab::with_capacity(64),

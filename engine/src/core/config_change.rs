@@ -5,12 +5,13 @@
 //!   completed against the new members; members that stay keep what is known of them.
 //! - Primary otherwise: *fresh*. Nothing is known of the members; everything is compared.
 
+use super::DataCore;
+use super::pg::Pg;
 use crate::config::PGS_MAX;
-use crate::core::DataCore;
 use crate::invariant::OrBug;
+use crate::local_member::LocalMember;
 use crate::msg::{CoreMsg, PgReport, PgUpdate};
 use crate::op::MEMBERS_MAX;
-use crate::pg::{LocalMember, Pg};
 use crate::planted::Bug;
 use crate::primary::{MemberState, PgEvent, Primary};
 use crate::slab::Key;
@@ -215,7 +216,9 @@ impl DataCore {
             return;
         }
         if let Some(pg) = self.pgs.get_mut(key) {
-            pg.primary = Primary::new(key, pg, local, members).map(Box::new);
+            pg.primary = pg.locals.get(local).zip(pg.update.as_ref()).map(|(own, latest)| {
+                Box::new(Primary::new(key, pg.id, latest.record.epoch, local, own, members))
+            });
         }
         self.step(env, key, PgEvent::FirstEpoch);
     }

@@ -1,72 +1,15 @@
 //! What the core tells the control core about its PGs and members, and the gauges.
-//!
-//! The states that people see: `starting` (a primary is named and has said nothing yet), `peering`, `active`, `incomplete`
-//! (fewer copies than the pool's minimum), `down` (the node's lease is over), `stopping` (its primary has given it away). An
-//! active one is `clean` or `degraded`, and may be `recovering`, `toofull`, `misplaced` (all copies are there, some move),
-//! `inconsistent` (a scrub's finding is not repaired yet) or `unfound` (no copy of some block is good).
 
-use crate::core::DataCore;
+use super::DataCore;
 use crate::invariant::OrBug;
 use crate::msg::CoreMsg;
 use crate::op::Stage;
-use crate::primary::damage::PG_FLAGS;
+use crate::pg_state::{PG_FLAGS, PG_STATES};
 use crate::primary::{Job, PgEvent};
 use crate::reach::SLICE_FAILED;
 use crate::slab::Key;
 use crate::slices::SliceLife;
-use placement::PgWord;
 use reactor::{Env, Mono};
-
-/// A PG's condition.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum PgState {
-    /// Every copy that the pool asks for is there, in sync and complete.
-    Clean,
-    /// Serving with fewer copies, or with some not yet known to be in sync.
-    Degraded,
-    /// Serving while copies are being made equal.
-    Recovering,
-    /// Serving with fewer copies, and making some of them equal.
-    DegradedRecovering,
-    /// As `Recovering`, and a slice is too full for it.
-    TooFull,
-    /// As `DegradedRecovering`, and a slice is too full for it.
-    DegradedTooFull,
-    /// Members are being asked and compared; not serving.
-    Peering,
-    /// Fewer copies than the pool's minimum; not serving.
-    Incomplete,
-    /// The node's lease is over; not serving.
-    Down,
-    /// Its primary has given it away, and there is no other yet.
-    Stopping,
-}
-
-/// All states and their words, in the order of the enumeration.
-pub const PG_STATES: [(PgState, &[PgWord]); 10] = [
-    (PgState::Clean, &[PgWord::Active, PgWord::Clean]),
-    (PgState::Degraded, &[PgWord::Active, PgWord::Degraded]),
-    (PgState::Recovering, &[PgWord::Active, PgWord::Recovering]),
-    (PgState::DegradedRecovering, &[PgWord::Active, PgWord::Degraded, PgWord::Recovering]),
-    (PgState::TooFull, &[PgWord::Active, PgWord::Recovering, PgWord::TooFull]),
-    (PgState::DegradedTooFull, &[PgWord::Active, PgWord::Degraded, PgWord::Recovering, PgWord::TooFull]),
-    (PgState::Peering, &[PgWord::Peering]),
-    (PgState::Incomplete, &[PgWord::Incomplete]),
-    (PgState::Down, &[PgWord::Down]),
-    (PgState::Stopping, &[PgWord::Stopping]),
-];
-
-impl PgState {
-    /// Its words in reports, `status` and metrics.
-    pub fn words(self) -> impl Iterator<Item = PgWord> {
-        PG_STATES.iter().filter(move |(state, _)| *state == self).flat_map(|(_, words)| *words).copied()
-    }
-
-    /// Those words as one name.
-    pub fn name(self) -> String {
-        PgWord::join(self.words())
-    }
-}
 
 impl DataCore {
     /// Reports what has changed; returns when the next report is due, if one is.
@@ -124,7 +67,7 @@ impl DataCore {
         let (mut states, mut flagged) = ([0u64; PG_STATES.len()], [0u64; PG_FLAGS.len()]);
         let (mut followed, mut missing) = (0, 0);
         for (_, pg) in self.pgs.iter_mut() {
-            let Some((primary, cx)) = pg.enter(env, &mut self.shared) else {
+            let Some((primary, cx)) = pg.enter(env, &mut self.shared, &mut self.work) else {
                 followed += 1;
                 continue;
             };

@@ -7,18 +7,20 @@
 //! Members promise an epoch when their own record says it, not because a frame does. A restarted process has lost what was in
 //! flight, so a record names the session that may act, and a new session needs a new epoch.
 
+use super::DataCore;
 use crate::config::*;
-use crate::core::{DataCore, Life, ticket};
 use crate::dedup::ORIGINS_PER_PG_MAX;
 use crate::invariant::OrBug;
+use crate::local_member::LocalMember;
 use crate::metrics::OpClass;
 use crate::op::range_mask;
 use crate::payload::bytes_of;
-use crate::pg::LocalMember;
 use crate::planted::Bug;
 use crate::primary::peering::{encode, is_in};
-use crate::shards;
+use crate::shards::Verdict;
+use crate::shared::Life;
 use crate::slab::Key;
+use crate::{shards, ticket};
 use placement::Settings;
 use reactor::{ConnId, Env, Frame, IoBuf, Mono};
 use store::{ListCursor, ObjectData, Presence, StoreError, digest_of};
@@ -45,14 +47,6 @@ impl SubOp {
     pub(crate) fn new(conn: ConnId, header: Header, pg: Key, at: usize, arrived: Mono) -> Self {
         Self { conn, header, pg, at, arrived, echoes: Vec::new() }
     }
-}
-
-/// What is to be done with a sub-operation.
-pub(crate) enum Verdict {
-    Apply,
-    /// It has been applied already.
-    Repeated,
-    Refuse(Status),
 }
 
 fn class_of(header: &Header) -> OpClass {

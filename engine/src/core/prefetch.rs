@@ -4,8 +4,9 @@
 //! other, each operation, PG and read would be waited for; asked for together, they come while others are on their
 //! way. Nothing is decided here, and nothing changes.
 
-use crate::core::{DataCore, TOKEN_SLICES};
+use super::DataCore;
 use crate::slab::{KEY_BITS, Key};
+use crate::slices::TOKEN_SLICES;
 use reactor::{DiskOp, Event, Frame, Token, prefetch, prefetch_all};
 use std::collections::VecDeque;
 use store::ComingWrites;

@@ -1,0 +1,49 @@
+//! Who this node is.
+
+use consensus::Group;
+use reactor::session::Identity;
+use std::rc::Rc;
+use wire::access::Key;
+use wire::control::Role;
+use wire::frame::{FLAG_CODES, FLAG_LAYERS};
+use wire::{ClusterId, GroupId, NodeId, SessionId};
+
+/// Who this node is, in its hellos.
+#[derive(Clone, Debug)]
+pub struct Me {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The node.
+    pub node: NodeId,
+    /// The running session.
+    pub session: SessionId,
+    /// Its metadata group, as the metadata says: peers of other groups are refused.
+    pub group: Option<Rc<Group>>,
+    /// The same, or while it has no metadata the group that its disks belong to.
+    pub belongs: Option<GroupId>,
+    /// What it calls with.
+    pub key: Option<Key>,
+    /// It has had no metadata for a while: clients are better served by others.
+    pub waits: bool,
+    /// The cluster has snapshots or clones.
+    pub has_layers: bool,
+    /// It has an erasure-coded pool.
+    pub has_codes: bool,
+}
+
+impl Me {
+    /// What it says in hellos, and requires of peers. A node that lacks a feature in use stays out: it would serve the
+    /// base layer as if it were the image, or a shard as if it were a copy.
+    pub fn identity(&self) -> Identity<'_> {
+        let flag = |in_use, flag| if in_use { flag } else { 0 };
+        Identity {
+            group: self.belongs,
+            predecessors: self.group.as_ref().map(|group| group.succeeds.as_slice()),
+            features: FLAG_LAYERS | FLAG_CODES,
+            required: flag(self.has_layers, FLAG_LAYERS) | flag(self.has_codes, FLAG_CODES),
+            key: self.key,
+            encrypts: true,
+            ..Identity::new(Some(self.cluster), Role::Node(self.node), self.session)
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! The core hears of layers, and says when they are empty. `crate::layers` has the rules.
+
+use super::DataCore;
+use crate::msg::{CoreMsg, LayerChange, Record};
+use crate::planted::Bug;
+use crate::primary::PgEvent;
+use placement::gaps::{EmptyGaps, GAPS_KEPT, IMAGES_MAX};
+use placement::layers::{Layers, Seen};
+use reactor::Env;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use wire::{ImageId, Layer, Revision};
+
+impl DataCore {
+    pub(crate) fn told_layers(
+        &mut self,
+        env: &mut dyn Env,
+        revision: Revision,
+        changes: &[(ImageId, LayerChange)],
+    ) {
+        let table = &mut self.shared.cluster_settings.layers;
+        // The images concerned, and whether each may have garbage now.
+        let mut touched: BTreeMap<ImageId, bool> = BTreeMap::new();
+        for (image, change) in changes {
+            let layered = table.images.entry(*image).or_default();
+            // Before anything else: a snapshot may take its number.
+            let garbage = touched.entry(*image).or_insert_with(|| {
+                layered.behead();
+                false
+            });
+            let which = match change {
+                LayerChange::Head(_) => None,
+                LayerChange::Snapshot(layer, _) => Some(*layer),
+            };
+            layered.changed = revision;
+            *garbage |= layered.damaged.remove(&which);
+            table.removals.remove(&(*image, which));
+            match change.clone() {
+                LayerChange::Head(Record::Is((record, written))) => {
+                    *garbage |= layered.replace(record, written)
+                }
+                LayerChange::Snapshot(_, Record::Is(lineage)) => layered.tree.insert(lineage),
+                LayerChange::Head(Record::Damaged) | LayerChange::Snapshot(_, Record::Damaged) => {
+                    _ = layered.damaged.insert(which)
+                }
+                LayerChange::Head(Record::Gone) | LayerChange::Snapshot(_, Record::Gone) => {
+                    _ = table.removals.insert((*image, which), revision)
+                }
+            }
+        }
+        (table.seen, table.seen_at) = (revision, env.now());
+        touched.into_iter().for_each(|(image, garbage)| self.review_layers(env, image, garbage));
+        self.report_layers(env);
+    }
+
+    pub(crate) fn told_settled(&mut self, env: &mut dyn Env, settled: Revision) {
+        let table = &mut self.shared.cluster_settings.layers;
+        table.settled = settled;
+        let mut touched = BTreeSet::new();
+        table.removals.retain(|(image, which), revision| {
+            let Some(layered) = table.images.get_mut(image).filter(|_| *revision <= settled) else {
+                return *revision > settled;
+            };
+            match which {
+                Some(snapshot) => _ = layered.tree.remove(*snapshot),
+                None => {
+                    layered.behead();
+                    layered.record = None;
+                }
+            }
+            touched.insert(*image);
+            false
+        });
+        let garbage = !self.shared.bug(Bug::RemovalFreesNothing);
+        touched.into_iter().for_each(|image| self.review_layers(env, image, garbage));
+        self.step_all(env, |primary| !primary.paused.is_empty(), || PgEvent::Resume);
+    }
+
+    /// Draws the conclusions from a change of an image or of its layers.
+    pub(crate) fn review_layers(&mut self, env: &mut dyn Env, image: ImageId, garbage: bool) {
+        let settings = &mut self.shared.cluster_settings;
+        let Some(layered) = settings.layers.images.get_mut(&image) else { return };
+        let is_removed = settings.images.was_removed(image);
+        let beheaded = is_removed && layered.behead();
+        if let Some(record) = layered.record.as_ref().filter(|_| !is_removed) {
+            layered.tree.insert(record.head.clone());
+            layered.frozen_top = layered.tree.frozen_top(&record.head);
+        }
+        if is_removed && layered.record.is_none() && layered.tree.is_empty() {
+            settings.layers.images.remove(&image);
+            self.look_for_orphans(env);
+        } else if garbage || beheaded {
+            self.shared.compactor.want(image, env.now());
+        }
+    }
+
+    /// See `placement::gaps`. The images with the most gaps come first.
+    fn empty_gaps(&self, env: &dyn Env) -> Vec<EmptyGaps> {
+        let settings = &self.shared.cluster_settings;
+        if !settings.images.are_confirmed() || !self.shared.lease_holds(env) {
+            return Vec::new();
+        }
+        let has_many = |record: &&Layers| {
+            record.head.gaps.len() >= GAPS_KEPT && !settings.images.was_removed(record.image)
+        };
+        let mut records: Vec<&Layers> = settings.layers.records().filter(has_many).collect();
+        records.sort_by_key(|record| (Reverse(record.head.gaps.len()), record.image));
+        let with_unused = records.into_iter().filter_map(|record| {
+            let tree = &settings.layers.of(record.image)?.tree;
+            let unused: Vec<_> = tree.unused_gaps(&record.head).take(GAPS_KEPT).collect();
+            (!unused.is_empty()).then_some((record, unused))
+        });
+        with_unused.take(IMAGES_MAX).filter_map(|(record, unused)| self.find_empty(record, unused)).collect()
+    }
+
+    /// Those of an image's unused gaps that have no object in the whole PGs that this core leads.
+    fn find_empty(&self, record: &Layers, mut gaps: Vec<(Layer, Layer)>) -> Option<EmptyGaps> {
+        let (mut found, mut slices) = (None, BTreeSet::new());
+        for (_, pg) in self.pgs.iter().filter(|(_, pg)| pg.id.pool == record.pool) {
+            if let Some((primary, update)) = pg.primary.as_deref().zip(pg.update.as_ref())
+                && primary.speaks_for_gaps(&self.shared, update, record)
+            {
+                found.get_or_insert(EmptyGaps::new(record.image, update.pool.pg_count)).add_pg(pg.id.index);
+                slices.insert(primary.at);
+            }
+        }
+        for at in slices {
+            let store = self.shared.store_ref(at).filter(|store| store.state().is_ok())?;
+            gaps.retain(|(below, above)| !store.has_objects_between(record.image, *below, *above));
+        }
+        Some(EmptyGaps { ends: gaps.into_iter().map(|(_, above)| above).collect(), ..found? })
+    }
+
+    /// Tells the control core how far this one is; also once per tick.
+    pub(crate) fn report_layers(&mut self, env: &mut dyn Env) {
+        let revision = self.shared.cluster_settings.layers.seen;
+        if revision == Revision(0) {
+            return;
+        }
+        // Every slice: an older program would write to base layers that are frozen.
+        for store in self.shared.slices.iter_mut().filter_map(|slice| slice.open_store().ok()) {
+            store.enable_layers(env);
+        }
+        self.shared.tell(CoreMsg::Seen(Seen {
+            revision,
+            compacting: self.shared.compaction_progress(),
+            unusable: self.shared.cluster_settings.layers.unusable(),
+            empty_gaps: self.empty_gaps(env),
+            ..Seen::default()
+        }));
+    }
+}

@@ -1,0 +1,48 @@
+//! The core opens failed slices again. `crate::reopen` has the rules.
+
+use super::DataCore;
+use crate::disk_health::Watch;
+use crate::invariant::OrBug;
+use crate::planted::Bug;
+use crate::shared::Life;
+use reactor::Env;
+use store::SliceStore;
+use wire::{Epoch, Status};
+
+impl DataCore {
+    /// Reopens a slice that has failed, when it is time.
+    pub(crate) fn open_again(&mut self, env: &mut dyn Env, at: usize) {
+        let (is_spared, is_hasty) = (self.can_spare(at), self.shared.bug(Bug::ReopenTooSoon));
+        let runs = self.shared.life == Life::Running;
+        let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };
+        let is_quiet = slice.store.as_deref().is_none_or(SliceStore::is_quiet);
+        if !slice.reopen.is_due(is_spared) || !runs || !is_quiet && !is_hasty {
+            return;
+        }
+        tracing::info!(slice = %slice.id, disk = slice.disk().0, "a slice that had failed is opened again");
+        slice.reopen.is_opening = true;
+        slice.reopen.lives += 1;
+        slice.open(env, &self.shared.config);
+        let mut waiting = Vec::new();
+        for (_, pg) in self.pgs.iter_mut() {
+            for local in pg.locals.iter_mut().filter(|local| local.at == at) {
+                waiting.extend(local.activating.take());
+                // Its primaries ask for the promise again.
+                local.activated = Epoch(0);
+            }
+        }
+        for (conn, header) in waiting {
+            self.shared.answer_status(env, conn, &header, Status::NotActive);
+        }
+    }
+
+    /// A slice that had failed is open again.
+    pub(crate) fn slice_is_back(&mut self, env: &mut dyn Env, at: usize) {
+        if let Some(slice) = self.shared.slices.get_mut(at) {
+            (slice.watch, slice.kept_despite, slice.failing) = (Watch::default(), None, false);
+        }
+        self.forget_lost_origins(at);
+        // Placement groups may have left it meanwhile.
+        self.look_for_orphans(env);
+    }
+}

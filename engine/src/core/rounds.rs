@@ -1,0 +1,162 @@
+//! The core gives out the turns of the background. `crate::rounds` has the rules.
+
+use super::DataCore;
+use super::pg::Pg;
+use crate::config::{
+    PURGE_PARALLEL, RECOVERY_PARALLEL, RECOVERY_PARALLEL_BUSY, SCAN_SLOTS_PER_STEP, SCAN_STEPS_PER_EVENT,
+};
+use crate::invariant::OrBug;
+use crate::primary::damage::DAMAGED_OBJECTS_MAX;
+use crate::primary::{Job, PgEvent};
+use crate::share::Turn;
+use crate::shared::Life;
+use crate::slab::Key;
+use reactor::Env;
+use std::collections::VecDeque;
+use wire::ObjectId;
+
+/// Turns of purging after one event.
+const LOOKS_PER_TURN: usize = 64;
+
+fn group_of(object: ObjectId, count: u32) -> u32 {
+    placement::pg_of(object, count).index
+}
+
+impl DataCore {
+    /// Begins to keep account of a PG's pool on those of its slices that are open.
+    pub(crate) fn track_groups(&mut self, env: &mut dyn Env, key: Key) {
+        let Some(pg) = self.pgs.get(key).or_bug() else { return };
+        let Some(update) = &pg.update else { return };
+        let (pool, count) = (pg.id.pool, update.pool.pg_count);
+        let whole = update.record.acting.len() >= usize::from(update.pool.copies) && update.is_in_sync();
+        for local in &pg.locals {
+            let Some(slice) = self.shared.slices.get_mut(local.at).or_bug() else { continue };
+            let open = slice.life == crate::slices::SliceLife::Open;
+            let Some(store) = slice.store.as_deref_mut().filter(|_| open) else { continue };
+            // Ahead of the first shard, which would have to wait for it.
+            if local.shard.is_some() {
+                store.enable_shards(env);
+            }
+            let started = store.track(pool, count, group_of);
+            // Before the first change of this epoch: what is away has missed none.
+            store.note_changes(pool, pg.id.index, !whole);
+            if started && !self.tracking.contains(&local.at) {
+                self.tracking.push_back(local.at);
+            }
+        }
+        if !self.tracking.is_empty() {
+            self.shared.wake_in(env, 0);
+        }
+    }
+
+    /// Works off passes over slices, scans and sweeps, a bounded number of steps; goes on in the next batch.
+    pub(crate) fn pump_scans(&mut self, env: &mut dyn Env) {
+        if let Some(at) = self.tracking.pop_front() {
+            let store = self.shared.slices.get_mut(at).and_then(|slice| slice.store.as_deref_mut());
+            if store.is_none_or(|store| store.track_step(SCAN_SLOTS_PER_STEP as u32)) {
+                self.tracked(env, at);
+            } else {
+                self.tracking.push_back(at);
+            }
+        }
+        for _ in 0..SCAN_STEPS_PER_EVENT {
+            let Some(key) = self.shared.rounds.scans.pop_front() else { break };
+            self.step(env, key, PgEvent::Turn(Job::Scan));
+        }
+        let more = self.work.discarded.free_some();
+        if more || !self.shared.rounds.scans.is_empty() || !self.tracking.is_empty() {
+            self.shared.wake_in(env, 0);
+        }
+    }
+
+    /// A slice knows what it holds of each PG: those that have waited for that go on.
+    fn tracked(&mut self, env: &mut dyn Env, at: usize) {
+        let on_slice = |pg: &Pg| pg.locals.iter().any(|local| local.at == at);
+        let keys: Vec<Key> = self.pgs.iter().filter(|(_, pg)| on_slice(pg)).map(|(key, _)| key).collect();
+        for key in keys {
+            self.answer_activate(env, key, at);
+            self.step(env, key, PgEvent::Settled);
+        }
+    }
+
+    /// Begins to resolve divergences up to the bound, whether or not somebody waits for their objects.
+    pub(crate) fn pump_divergences(&mut self, env: &mut dyn Env) {
+        if self.shared.rounds.divergent.is_empty() {
+            return;
+        }
+        let mut paused = VecDeque::new();
+        while self.work.may_decide(&self.shared.rounds)
+            && let Some(key) = self.shared.rounds.divergent.pop_front()
+        {
+            if self.step(env, key, PgEvent::Turn(Job::Divergence)) {
+                paused.push_back(key);
+            }
+        }
+        self.shared.rounds.divergent.append(&mut paused);
+    }
+
+    /// Starts background repairs up to the bound: few while clients are served, one PG after the other.
+    pub(crate) fn pump_recovery(&mut self, env: &mut dyn Env) {
+        if !self.shared.rounds.repairs_parked.is_empty() {
+            for (pg, repair) in std::mem::take(&mut self.shared.rounds.repairs_parked) {
+                self.step(env, pg, PgEvent::Turn(Job::Retry(repair)));
+            }
+        }
+        while let Some(urgency) = self.shared.rounds.recovering.due(&self.shared.cluster_settings.settings) {
+            let bound = match self.shared.background_turn(env) {
+                Turn::Alone => RECOVERY_PARALLEL,
+                Turn::Beside => RECOVERY_PARALLEL_BUSY,
+                Turn::Wait(_) => return,
+            };
+            if self.shared.rounds.repairs_background >= bound {
+                return;
+            }
+            let Some(key) = self.shared.rounds.recovering.queue(urgency).pop_front() else { return };
+            self.step(env, key, PgEvent::Turn(Job::Recovery(urgency)));
+        }
+    }
+
+    pub(crate) fn pump_purges(&mut self, env: &mut dyn Env) {
+        for _ in 0..LOOKS_PER_TURN {
+            if self.shared.rounds.purges >= PURGE_PARALLEL || self.shared.life != Life::Running {
+                return;
+            }
+            let Some(key) = self.shared.rounds.purging.pop_front() else { return };
+            self.step(env, key, PgEvent::Turn(Job::Purge));
+        }
+        self.shared.wake_in(env, 0);
+    }
+
+    /// Hands over the blocks of coded objects that have been found.
+    #[inline]
+    pub(crate) fn hand_over_rows(&mut self, env: &mut dyn Env) {
+        for _ in 0..self.shared.rounds.decoded.len() {
+            if let Some(key) = self.shared.rounds.decoded.pop_front()
+                && let Some(pg) = self.work.rows.get(key).map(|rows| rows.pg)
+            {
+                self.step(env, pg, PgEvent::RowsFound(key));
+            }
+        }
+    }
+
+    /// Goes on with the first scrub, a bounded number of steps.
+    pub(crate) fn pump_scrubs(&mut self, env: &mut dyn Env) {
+        for _ in 0..SCAN_STEPS_PER_EVENT {
+            let Some(&key) = self.shared.rounds.scrubbing.front() else { return };
+            if !self.step(env, key, PgEvent::Turn(Job::Scrub)) {
+                return;
+            }
+        }
+        self.shared.wake_in(env, 0);
+    }
+
+    /// Forgets lost objects beyond the core's bound.
+    pub(crate) fn bound_losses(&mut self, env: &dyn Env) {
+        while self.work.damaged.lost > DAMAGED_OBJECTS_MAX {
+            let primaries = self.pgs.iter_mut().filter_map(|(_, pg)| pg.primary.as_deref_mut());
+            let losses = primaries.filter_map(|primary| Some((primary.spare_loss(env.now())?, primary)));
+            let Some(((.., object), primary)) = losses.max_by_key(|(loss, _)| *loss) else { return };
+            primary.damage.forget_loss(&mut self.work.damaged, object);
+        }
+    }
+}
