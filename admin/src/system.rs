@@ -1,6 +1,7 @@
 //! What programs need of the operating system.
 
 pub mod kernel;
+pub mod netlink;
 pub mod notify;
 pub mod paths;
 pub mod process;

@@ -1,7 +1,8 @@
 //! The service address on this host. It is added with a short lifetime, so the kernel removes it when its service dies or hangs.
 
+use admin::system::netlink::{Attributes, Reader, Socket};
 use placement::files::Network;
-use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketType};
+use rustix::net::{self, AddressFamily, SocketType};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsRawFd;
@@ -11,43 +12,7 @@ const LIFETIME_S: u32 = 2;
 
 /// Sends one request to the kernel's routing, and returns the bodies of its answers.
 fn ask(kind: u16, flags: libc::c_int, body: &[u8]) -> io::Result<Vec<Vec<u8>>> {
-    let socket = net::socket_with(AddressFamily::NETLINK, SocketType::RAW, net::SocketFlags::CLOEXEC, None)?;
-    let flags = (flags | libc::NLM_F_REQUEST | libc::NLM_F_ACK) as u16;
-    let head =
-        [&(16 + body.len() as u32).to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8]]
-            .concat();
-    net::send(&socket, &[&head, body].concat(), SendFlags::empty())?;
-    let (mut all, mut buffer) = (Vec::new(), vec![0; 64 << 10]);
-    loop {
-        let (len, _) = net::recv(&socket, &mut buffer[..], RecvFlags::empty())?;
-        let mut rest = buffer.get(..len).unwrap_or_default();
-        while let [a, b, c, d, e, f, ..] = *rest {
-            let len = u32::from_ne_bytes([a, b, c, d]) as usize;
-            let body = rest.get(16..len).ok_or(io::ErrorKind::InvalidData)?;
-            match (
-                u16::from_ne_bytes([e, f]).into(),
-                body.first_chunk().map_or(0, |it| i32::from_ne_bytes(*it)),
-            ) {
-                (libc::NLMSG_DONE, _) | (libc::NLMSG_ERROR, 0) => return Ok(all),
-                (libc::NLMSG_ERROR, errno) => return Err(io::Error::from_raw_os_error(-errno)),
-                _ => all.push(body.to_vec()),
-            }
-            rest = rest.get(len.next_multiple_of(4)..).unwrap_or_default();
-        }
-    }
-}
-
-/// The value of an attribute.
-fn attribute(mut all: &[u8], wanted: u16) -> Option<&[u8]> {
-    while let [a, b, c, d, ..] = *all {
-        let len = usize::from(u16::from_ne_bytes([a, b]));
-        let value = all.get(4..len)?;
-        if u16::from_ne_bytes([c, d]) == wanted {
-            return Some(value);
-        }
-        all = all.get(len.next_multiple_of(4)..)?;
-    }
-    None
+    Socket::routing()?.exchange(kind, flags as u16, body)
 }
 
 /// An address, and the interface that it belongs on.
@@ -66,7 +31,7 @@ impl Address {
             let Some((&[_, bits, flags, _, a, b, c, d], attributes)) = own.split_first_chunk() else {
                 continue;
             };
-            let Some(own) = attribute(attributes, libc::IFA_LOCAL).and_then(<[u8]>::first_chunk::<4>) else {
+            let Some(own) = Reader(attributes).get(libc::IFA_LOCAL).and_then(<[u8]>::first_chunk::<4>) else {
                 continue;
             };
             let same_bits = (u32::from_be_bytes(*own) ^ ip.to_bits()).leading_zeros();
@@ -80,35 +45,28 @@ impl Address {
         found.ok_or_else(|| io::Error::other("this host has no address in its network"))
     }
 
-    fn message(&self, attributes: &[(u16, &[u8])]) -> Vec<u8> {
-        let mut body = [[libc::AF_INET as u8, 32, 0, 0], self.interface.to_ne_bytes()].concat();
-        for (kind, value) in
-            [(libc::IFA_LOCAL, &self.ip.octets()[..]), (libc::IFA_ADDRESS, &self.ip.octets())]
-                .iter()
-                .chain(attributes)
-        {
-            body.extend([&(4 + value.len() as u16).to_ne_bytes()[..], &kind.to_ne_bytes(), value].concat());
-        }
-        body
+    fn message(&self, more: Attributes) -> Vec<u8> {
+        let (head, ip) = ([[libc::AF_INET as u8, 32, 0, 0], self.interface.to_ne_bytes()], self.ip.octets());
+        more.bytes(libc::IFA_LOCAL, &ip).bytes(libc::IFA_ADDRESS, &ip).after(head.as_flattened())
     }
 
     /// Adds it, or renews its lifetime.
     pub(crate) fn keep(&self) -> io::Result<()> {
         let lifetimes = [LIFETIME_S, LIFETIME_S, 0, 0].map(u32::to_ne_bytes).concat();
-        let body = self.message(&[(libc::IFA_CACHEINFO, &lifetimes)]);
+        let body = self.message(Attributes::default().bytes(libc::IFA_CACHEINFO, &lifetimes));
         ask(libc::RTM_NEWADDR, libc::NLM_F_CREATE | libc::NLM_F_REPLACE, &body).map(drop)
     }
 
     pub(crate) fn remove(&self) {
         // Else its lifetime ends.
-        let _ = ask(libc::RTM_DELADDR, 0, &self.message(&[]));
+        let _ = ask(libc::RTM_DELADDR, 0, &self.message(Attributes::default()));
     }
 
     /// Tells the neighbours by ARP that it is here.
     pub(crate) fn announce(&self) -> io::Result<()> {
         let link =
             ask(libc::RTM_GETLINK, 0, &[[0; 4], self.interface.to_ne_bytes(), [0; 4], [0; 4]].concat())?;
-        let own = link.first().and_then(|link| attribute(link.get(16..)?, libc::IFLA_ADDRESS));
+        let own = link.first().and_then(|link| Reader(link.get(16..)?).get(libc::IFLA_ADDRESS));
         let Some(own) = own.filter(|own| own.len() == 6) else { return Ok(()) };
         let ip = self.ip.octets();
         let request = [&[0, 1, 8, 0, 6, 4, 0, 1], own, &ip, &[0; 6], &ip].concat();

@@ -1,7 +1,7 @@
 //! Images as block devices of this host, through the kernel's NBD client and the service of `drystone attach`, or
 //! through the kernel's ublk driver.
 //!
-//! `export` asks the service for an image, `kernel` makes a device of the connection, over `netlink`. `served` serves devices of
+//! `export` asks the service for an image, `kernel` makes a device of the connection, over netlink. `served` serves devices of
 //! the ublk driver. `device` knows what the kernel shows of devices: a device bears its image's identity, so that is never
 //! guessed. `record` has names and links, `watch` is the program that connects devices again and serves, with its `monitor`, and
 //! `unmap` gives them back. `fence` keeps a device from going on with an image that is not the one it had.
@@ -10,7 +10,6 @@ pub mod export;
 mod fence;
 mod kernel;
 mod monitor;
-mod netlink;
 mod served;
 pub mod unmap;
 pub mod watch;

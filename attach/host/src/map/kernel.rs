@@ -2,9 +2,9 @@
 //! gives devices back.
 
 use super::export::Export;
-use super::netlink::{Attributes, Family, Heard, Listener, Reader, Socket, u32_at};
 use crate::device::{self, Backend, Device};
 use crate::error::MapError;
+use admin::system::netlink::{Attributes, Family, Heard, Listener, Reader, Socket, u32_at};
 use std::io;
 use std::os::fd::AsRawFd;
 use std::process::Command;

@@ -1,10 +1,10 @@
-//! Generic netlink: messages as bytes, and a socket to the kernel. Numbers are in the machine's own order.
+//! Netlink, generic and for routing: messages as bytes, and a socket to the kernel. Numbers are in the machine's own order.
 
 use rustix::io::Errno;
 use rustix::net::netlink::{GENERIC, SocketAddrNetlink};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{
-    AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, bind, recv, send, socket_with,
+    AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, bind, recv, send, socket_with,
 };
 use std::io;
 use std::os::fd::OwnedFd;
@@ -21,8 +21,9 @@ const ANSWER_BYTES_MAX: usize = 32 << 10;
 /// How long an answer may take. The kernel has it before the question has been sent.
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
 
-/// The kind of a message that says how a request ended.
+/// The kinds of messages that say how a request ended, and how a list did.
 const OUTCOME: u16 = 2;
+const DONE: u16 = 3;
 /// Flags of a request whose end is to be told.
 const REQUEST_FLAGS: u16 = 1 | 4;
 /// Marks an attribute that consists of others.
@@ -69,6 +70,10 @@ impl Attributes {
     pub fn text(self, kind: u16, value: &str) -> Self {
         self.bytes(kind, &[value.as_bytes(), &[0]].concat())
     }
+    /// All of them, after the fixed part of a message.
+    pub fn after(&self, head: &[u8]) -> Vec<u8> {
+        [head, &self.0].concat()
+    }
     /// Adds attributes as one.
     pub fn nested(self, kind: u16, inner: &Self) -> Self {
         self.bytes(kind | NESTED, &inner.0)
@@ -113,7 +118,7 @@ enum Received<'a> {
     /// A request has ended, well or not.
     Outcome { sequence: u32, result: Result<(), Errno> },
     /// Data.
-    Data { command: u8, attributes: &'a [u8] },
+    Data(&'a [u8]),
 }
 
 /// The messages in what came at once.
@@ -122,12 +127,12 @@ fn received(mut bytes: &[u8]) -> Vec<Received<'_>> {
     while let (Some(len), Some(kind), Some(sequence)) = (u32_at(bytes, 0), u16_at(bytes, 4), u32_at(bytes, 8))
     {
         let Some(body) = bytes.get(HEAD_BYTES..len as usize) else { break };
-        if kind == OUTCOME {
+        if kind == OUTCOME || kind == DONE {
             let number = u32_at(body, 0).map_or(0, |number| number as i32);
             let result = if number == 0 { Ok(()) } else { Err(Errno::from_raw_os_error(-number)) };
             all.push(Received::Outcome { sequence, result });
-        } else if let (Some(command), Some(attributes)) = (body.first(), body.get(GENERIC_HEAD_BYTES..)) {
-            all.push(Received::Data { command: *command, attributes });
+        } else {
+            all.push(Received::Data(body));
         }
         bytes = bytes.get((len as usize).next_multiple_of(ALIGNMENT)..).unwrap_or_default();
     }
@@ -135,17 +140,23 @@ fn received(mut bytes: &[u8]) -> Vec<Received<'_>> {
 }
 
 /// A request as bytes.
-fn request(family: u16, command: u8, version: u8, sequence: u32, attributes: &Attributes) -> Vec<u8> {
-    let len = (HEAD_BYTES + GENERIC_HEAD_BYTES + attributes.0.len()) as u32;
-    let mut out = len.to_ne_bytes().to_vec();
-    out.extend_from_slice(&family.to_ne_bytes());
-    out.extend_from_slice(&REQUEST_FLAGS.to_ne_bytes());
-    out.extend_from_slice(&sequence.to_ne_bytes());
-    // The sender's own number: the kernel knows it.
-    out.extend_from_slice(&[0; 4]);
-    out.extend_from_slice(&[command, version, 0, 0]);
-    out.extend_from_slice(&attributes.0);
-    out
+fn request(kind: u16, flags: u16, sequence: u32, body: &[u8]) -> Vec<u8> {
+    let (len, flags) = ((HEAD_BYTES + body.len()) as u32, flags | REQUEST_FLAGS);
+    // The zeroes stand for the sender's own number: the kernel knows it.
+    [
+        &len.to_ne_bytes()[..],
+        &kind.to_ne_bytes(),
+        &flags.to_ne_bytes(),
+        &sequence.to_ne_bytes(),
+        &[0; 4],
+        body,
+    ]
+    .concat()
+}
+
+/// The command and the attributes in a body of generic netlink.
+fn generic(body: &[u8]) -> Option<(u8, &[u8])> {
+    Some((*body.first()?, body.get(GENERIC_HEAD_BYTES..)?))
 }
 
 /// A part of the kernel that can be talked to.
@@ -164,9 +175,14 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// A socket.
+    /// A socket for generic netlink.
     pub fn open() -> io::Result<Self> {
-        Ok(Self { socket: bound(0, ANSWER_LIMIT)?, sequence: 0 })
+        Ok(Self { socket: bound(Some(GENERIC), 0)?, sequence: 0 })
+    }
+
+    /// A socket for addresses and links.
+    pub fn routing() -> io::Result<Self> {
+        Ok(Self { socket: bound(None, 0)?, sequence: 0 })
     }
 
     /// Finds a family and the number of one of its groups. `None` where the kernel does not have it.
@@ -185,11 +201,21 @@ impl Socket {
         Ok(id.map(|id| (Family { id, version }, group_id(&answer, group))))
     }
 
-    /// Sends a request and waits for its end; returns the attributes of the answer.
+    /// Sends a command to a family and waits for its end; returns the attributes of the answer.
     pub fn ask(&mut self, family: Family, command: u8, attributes: &Attributes) -> io::Result<Vec<u8>> {
+        let bodies = self.exchange(family.id, 0, &attributes.after(&[command, family.version, 0, 0]))?;
+        Ok(bodies
+            .iter()
+            .filter_map(|body| generic(body))
+            .flat_map(|(_, attributes)| attributes)
+            .copied()
+            .collect())
+    }
+
+    /// Sends a request and waits for its end; returns the bodies of the answers.
+    pub fn exchange(&mut self, kind: u16, flags: u16, body: &[u8]) -> io::Result<Vec<Vec<u8>>> {
         self.sequence += 1;
-        let bytes = request(family.id, command, family.version, self.sequence, attributes);
-        send(&self.socket, &bytes, SendFlags::empty())?;
+        send(&self.socket, &request(kind, flags, self.sequence, body), SendFlags::empty())?;
         let (mut buffer, mut data) = (vec![0; ANSWER_BYTES_MAX], Vec::new());
         loop {
             let (len, _) = match recv(&self.socket, &mut buffer[..], RecvFlags::empty()) {
@@ -202,7 +228,7 @@ impl Socket {
                         return Ok(result.map(|()| data)?);
                     }
                     Received::Outcome { .. } => {}
-                    Received::Data { attributes, .. } => data.extend_from_slice(attributes),
+                    Received::Data(body) => data.push(body.to_vec()),
                 }
             }
         }
@@ -217,10 +243,10 @@ fn group_id(answer: &[u8], name: &str) -> Option<u32> {
     u32_at(Reader(group).get(GROUP_ID)?, 0)
 }
 
-fn bound(groups: u32, limit: Duration) -> io::Result<OwnedFd> {
-    let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(GENERIC))?;
+fn bound(protocol: Option<Protocol>, groups: u32) -> io::Result<OwnedFd> {
+    let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
     bind(&socket, &SocketAddrNetlink::new(0, groups))?;
-    set_socket_timeout(&socket, Timeout::Recv, Some(limit))?;
+    set_socket_timeout(&socket, Timeout::Recv, Some(ANSWER_LIMIT))?;
     Ok(socket)
 }
 
@@ -242,7 +268,7 @@ impl Listener {
     /// Joins a group. Without a group, or with one whose number is too high to be joined this way, it hears nothing.
     pub fn join(group: Option<u32>) -> io::Result<Self> {
         let bit = group.filter(|group| (1..=GROUPS_MAX).contains(group)).map_or(0, |group| 1 << (group - 1));
-        Ok(Self(bound(bit, ANSWER_LIMIT)?))
+        Ok(Self(bound(Some(GENERIC), bit)?))
     }
 
     /// Waits for messages, at most this long.
@@ -253,7 +279,9 @@ impl Listener {
             Ok((len, _)) => {
                 let data = received(buffer.get(..len).unwrap_or_default()).into_iter();
                 let messages = data.filter_map(|message| match message {
-                    Received::Data { command, attributes } => Some((command, attributes.to_vec())),
+                    Received::Data(body) => {
+                        generic(body).map(|(command, attributes)| (command, attributes.to_vec()))
+                    }
                     Received::Outcome { .. } => None,
                 });
                 Ok(Heard::Messages(messages.collect()))
@@ -273,7 +301,7 @@ mod tests {
     #[test]
     fn a_request_has_its_parts_where_the_kernel_looks() {
         let attributes = Attributes::default().text(2, "nbd").u32(9, 7);
-        let bytes = request(16, 3, 1, 5, &attributes);
+        let bytes = request(16, 0, 5, &attributes.after(&[3, 1, 0, 0]));
         assert_eq!(u32_at(&bytes, 0), Some(bytes.len() as u32));
         assert_eq!((u16_at(&bytes, 4), u16_at(&bytes, 6), u32_at(&bytes, 8)), (Some(16), Some(5), Some(5)));
         assert_eq!(bytes.get(16..20), Some(&[3, 1, 0, 0][..]));
@@ -298,6 +326,10 @@ mod tests {
         bytes.extend([7u32.to_ne_bytes(), [0; 4], (-22i32).to_ne_bytes()].concat());
         bytes.extend([0; 16]);
         assert_eq!(received(&bytes), [Received::Outcome { sequence: 7, result: Err(Errno::INVAL) }]);
+
+        bytes[4..6].copy_from_slice(&DONE.to_ne_bytes());
+        bytes[16..20].fill(0);
+        assert_eq!(received(&bytes), [Received::Outcome { sequence: 7, result: Ok(()) }]);
 
         let group = |name: &str, id| Attributes::default().text(GROUP_NAME, name).u32(GROUP_ID, id);
         let groups = Attributes::default().nested(1, &group("other", 3)).nested(2, &group("dead", 9));
