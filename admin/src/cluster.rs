@@ -92,8 +92,13 @@ impl Contact {
         self.key.check().map_err(|error| Error::refused("use the key", error.to_string()))?;
         let mut hosting = Hosting::default();
         hosting.transport = self.transport.unwrap_or(hosting.transport);
-        let client = Client::with_key(addresses, options, hosting, self.key.clone())
-            .map_err(|error| Error::Client(error.to_string()))?;
+        let client =
+            Client::with_key(addresses, options, hosting, self.key.clone()).map_err(|error| match error {
+                drystone::CoreError::RingSetup(_) | drystone::CoreError::RingEnter(_) => {
+                    Error::NoRing(error.to_string())
+                }
+                _ => Error::Client(error.to_string()),
+            })?;
         Ok(Cluster {
             contact: self.clone(),
             client,

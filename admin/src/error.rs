@@ -40,6 +40,9 @@ pub enum Error {
     /// The client library could not start in this process.
     #[error("cannot start the client: {0}")]
     Client(String),
+    /// The same because the kernel refuses io_uring: no command can work on this host.
+    #[error("cannot start the client: {0}")]
+    NoRing(String),
     /// A metadata request failed.
     #[error("cannot {what}: {source}")]
     Admin {
@@ -255,6 +258,7 @@ impl Error {
                 Some(kind)
             }
             Self::InTrash { .. } => Some("image"),
+            Self::NoRing(_) => Some("io_uring"),
             _ => None,
         }
     }

@@ -105,7 +105,7 @@ pub async fn serve(program: PathBuf, Args { socket, cluster, node }: Args) -> Re
 
 /// Why no command can work on this host, if so. A cluster that does not answer is no such reason.
 async fn unfit_kernel(drystone: &Drystone) -> Option<Failure> {
-    drystone.health().await.err().filter(|failure| failure.message.contains("io_uring"))
+    drystone.health().await.err().filter(|failure| failure.subject.as_deref() == Some("io_uring"))
 }
 
 #[tonic::async_trait]

@@ -36,6 +36,7 @@ pub enum Kind {
 #[error("{message}")]
 pub struct Failure {
     pub kind: Kind,
+    pub subject: Option<String>,
     pub message: String,
 }
 
@@ -134,7 +135,8 @@ impl Health {
     }
 
     pub fn pool(&self, name: &str) -> Result<&PoolHealth, Failure> {
-        let missing = || Failure { kind: Kind::NotFound, message: format!("there is no pool {name:?}") };
+        let missing =
+            || Failure { kind: Kind::NotFound, subject: None, message: format!("there is no pool {name:?}") };
         self.pools.iter().find(|pool| pool.name == name).ok_or_else(missing)
     }
 }
@@ -176,6 +178,7 @@ impl Drystone {
         }
         let other = |why: &dyn fmt::Display| Failure {
             kind: Kind::Other,
+            subject: None,
             message: format!("drystone {}: {why}", args.join(" ")),
         };
         let mut command = Command::new(&self.program);

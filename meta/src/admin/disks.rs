@@ -206,7 +206,8 @@ pub fn unlist_retired(view: &View) -> Option<MetaRequest> {
     })
 }
 
-/// Why a disk does not serve, as far as programs tell the reasons apart. Its node publishes only a sentence.
+/// Why a disk does not serve, as far as programs tell the reasons apart. Its node publishes only a sentence, as every release
+/// has done: so the words that mark it are written and read here, and must stay.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DiskFailure {
     /// The cluster has seen a later state of the disk.

@@ -126,6 +126,6 @@ fn may_pass(error: &Error) -> bool {
         error,
         Error::Disk { problem: DiskProblem::Io(_) | DiskProblem::NotOpen, .. }
             | Error::Admin(admin::Error::Admin { .. })
-            | Error::Admin(admin::Error::Client(_))
+            | Error::Admin(admin::Error::Client(_) | admin::Error::NoRing(_))
     )
 }
