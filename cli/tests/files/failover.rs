@@ -234,7 +234,7 @@ pub(super) fn rebuild(rig: &mut Rig) {
     rig.signal(0, Signal::STOP);
     let cluster = &mut rig.cluster;
     wait_for_catalogues(cluster, "fs/home");
-    cluster.fleet.kill(0).unwrap();
+    cluster.fleet.stop(0).unwrap();
     lose_metadata(cluster, 0);
     revive(cluster, 0, &["rebuild"]);
     cluster.fleet.start_all().unwrap();
