@@ -102,3 +102,58 @@ fn huge_volumes_are_staged_by_impatient_callers() {
         worker.down(id);
     }
 }
+
+#[test]
+#[ignore = "needs kernel drivers: `make kubernetes-test PARTS=guest` runs it in the guest"]
+fn pods_share_a_file_system_through_restarts_of_the_driver_and_the_service() {
+    let worker = Worker::new();
+    let (rig, how) = (&worker.rig, &access("", MultiNodeMultiWriter));
+    let serve = || rig.service("serve --portmap=none");
+    let service = serve();
+    rig.net.drystone(&format!("fs address --yes {}.100/24", rig.net.0));
+    let id = &rig.create(message!(CreateVolumeRequest {
+        volume_capabilities: [how.clone()],
+        parameters: pairs("pool=ssd networks=127.0.0.0/8"),
+        ..blank("v", 8 * MIB)
+    }));
+    until(|| rig.net.drystone("fs info csi-v")["state"] == "served");
+    let context = ok!(
+        rig,
+        ControllerPublishVolumeRequest { volume_id: id, node_id: "node:a", volume_capability: how.clone() }
+    )
+    .publish_context;
+    let (writer, reader) = (&worker.paths(id)[1], &rig.files.path("reader"));
+    let publish = |path: &str, readonly: bool| {
+        let request = worker.publishing(id, how);
+        ok!(
+            rig,
+            NodePublishVolumeRequest {
+                target_path: path,
+                readonly: readonly,
+                publish_context: context.clone(),
+                ..request
+            }
+        );
+    };
+    rig.call(worker.staging(id, how)).unwrap();
+    publish(writer, false);
+    publish(reader, true);
+    let mut file = std::fs::File::create(format!("{writer}/file")).unwrap();
+    file.lock().unwrap();
+
+    rig.restart_driver();
+    drop(service);
+    let _service = serve();
+    publish(writer, false);
+    std::io::Write::write_all(&mut file, b"kept").and_then(|()| file.sync_all()).unwrap();
+    assert_eq!(
+        sh(&format!("cat {reader}/file; ! touch {reader}/new && ! flock -ns {reader}/file true")),
+        "kept"
+    );
+    assert_eq!(worker.statistics(id).usage[0].total, 8 * MIB);
+
+    drop(file);
+    ok!(rig, NodeUnpublishVolumeRequest { volume_id: id, target_path: reader });
+    worker.down(id);
+    assert!(!sh("cat /proc/mounts").contains("csi-v"));
+}
