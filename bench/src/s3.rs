@@ -21,6 +21,7 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 const MIB: usize = 1 << 20;
+const START_LIMIT: Duration = Duration::from_secs(120);
 /// Names of scenes, bytes of an object, connections, and the most objects that one run puts.
 const SIZES: [(&str, &str, usize, usize, u64); 2] =
     [("put-4k", "get-4k", 4096, 32, 200_000), ("put-64m", "get-64m", 64 * MIB, 4, 16)];
@@ -137,17 +138,21 @@ impl Load<'_> {
         Ok(())
     }
 
-    /// Waits until the server is ready for it.
+    /// Waits until the bucket takes objects: SeaweedFS fails while it makes files for a new one. Scenes replace what this puts.
     fn create_bucket(&mut self, bucket: &str) -> Result<(), Error> {
-        let deadline = Deadline::after(Duration::from_secs(60));
-        while let Err(error) = self.run(1, 1, LIMIT, async |it, _| it.create_bucket(bucket).await.map(|()| 1))
-        {
-            if deadline.passed() || self.server.has_ended() {
-                return Err(error);
+        let (deadline, mut is_made) = (Deadline::after(START_LIMIT), false);
+        loop {
+            let outcome = match is_made {
+                false => self.run(1, 1, LIMIT, async |it, _| it.create_bucket(bucket).await.map(|()| 1)),
+                true => self.run(32, 64, LIMIT, async |it, _| it.put(bucket, 0, 4096).await.map(|()| 1)),
+            };
+            match outcome {
+                Ok(_) if is_made => return Ok(()),
+                Ok(_) => is_made = true,
+                Err(error) if deadline.passed() || self.server.has_ended() => return Err(error),
+                Err(_) => std::thread::park_timeout(Duration::from_secs(1)),
             }
-            std::thread::park_timeout(Duration::from_millis(100));
         }
-        Ok(())
     }
 
     fn objects(&mut self) -> Result<(), Error> {
@@ -162,7 +167,7 @@ impl Load<'_> {
                     async |it: &mut Connection, index| it.put(put, made + index, size).await.map(|()| 1);
                 load.run(connections, most, load.length, step).inspect(|run| made += run.operations as u64)
             };
-            // A bucket's first objects are slow where they make the server create files.
+            // Buffers and connections inside the server are made now.
             put_more(self, connections as u64)?;
             self.repeat(put, if is_wanted(self.args, put) { self.runs } else { 1 }, |load| {
                 put_more(load, most)
@@ -309,7 +314,7 @@ pub fn run(args: &Args, runs: usize, seconds: u32) -> Result<Map<String, serde_j
     let most = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most }).map_err(failed)?;
     let mut measured = BTreeMap::new();
-    for &system in &args.s3.systems {
+    let outcome = args.s3.systems.iter().try_for_each(|&system| {
         let mut load = Load {
             args,
             system,
@@ -323,8 +328,8 @@ pub fn run(args: &Args, runs: usize, seconds: u32) -> Result<Map<String, serde_j
             length: Duration::from_secs(seconds.into()),
             measured: &mut measured,
         };
-        load.all().inspect_err(|_| progress(&admin::system::process::last_lines(&load.server.log)))?;
-    }
+        load.all().inspect_err(|_| progress(&admin::system::process::last_lines(&load.server.log)))
+    });
     let medians = measured.into_iter().map(|(name, runs)| {
         let run = Run {
             operations: median(&runs, |run| run.operations),
@@ -335,7 +340,8 @@ pub fn run(args: &Args, runs: usize, seconds: u32) -> Result<Map<String, serde_j
         };
         (name, run)
     });
-    tabulate(&medians.collect())
+    // What was measured before a failure is shown all the same.
+    outcome.and(tabulate(&medians.collect()))
 }
 
 /// What is to be reached, as far as it was measured: its name, Drystone's figure, and the bounds of that.
