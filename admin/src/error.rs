@@ -390,7 +390,8 @@ fn stop_hint(image: &str) -> Option<String> {
     let first =
         if kind == placement::files::Kind::FileSystem { "end its FUSE mounts first. Then " } else { "" };
     Some(format!(
-        "{first}`drystone {command} stop {word}` has the services close it, and `drystone {command} start {word}` ends that"
+        "{first}`drystone {command} stop {word}` has the services close it, and `drystone {command} start {word}` ends that. \
+         If it is stopped already, that service hangs: end its process"
     ))
 }
 

@@ -291,7 +291,10 @@ pub(crate) fn wait_until_closed(cluster: &mut Cluster, image: &Image) -> Result<
             (true, true) => {
                 let names = some_of(&Vec::from_iter(services.iter().map(users::in_short)));
                 Err(Error::timed_out(
-                    format!("services to close {} ({names})", called(&image.name)),
+                    format!(
+                        "services to close {} ({names}; end the process of one that hangs)",
+                        called(&image.name)
+                    ),
                     CLOSE_LIMIT,
                 ))
             }

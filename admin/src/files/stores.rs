@@ -111,7 +111,10 @@ impl ShownStore {
         let is_wanted = matches!(it.state, State::Served | State::Unserved) && it.unserved_because.is_none();
         let offered = options.port.filter(|_| is_wanted);
         let why = offered.and_then(|_| why_unanswered(view, it.id, &last_word(&it.name)));
-        let has_tried = |s3: &S3Service| s3.stores.contains(&it.id) || s3.failures.contains_key(&it.id);
+        // A failure may still be that of the port before.
+        let is_of_port = |why: &String| offered.is_some_and(|port| why.contains(&format!(":{port}:")));
+        let has_tried =
+            |s3: &S3Service| s3.failures.get(&it.id).map_or(s3.stores.contains(&it.id), is_of_port);
         Self {
             is_awaited: is_wanted && it.leader.is_none()
                 || offered.is_some() && !view.files.gateways().all(|(_, s3)| has_tried(s3)),

@@ -130,7 +130,7 @@ impl Operation for Stop {
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
         let image = cluster.volume_to_change(Kind::Store, &self.name)?;
-        let effect = "its clients get errors until it is started again".to_owned();
+        let effect = "until it is started again, requests wait for up to 30 s, and then get 503".to_owned();
         let plan = Plan::new(format!("stop {}", called(&image.name)), effect);
         Ok(Next::Ask(image, plan))
     }

@@ -114,6 +114,9 @@ pub enum Command {
     Fs(fs::FsCommand),
     /// Create stores for S3's clients; their keys, buckets, rights and snapshots
     #[command(subcommand)]
+    #[command(
+        after_help = "Objects are put, listed and removed with any S3 client. `drystone s3 bucket` is for buckets."
+    )]
     S3(s3::S3Command),
     /// Lead file systems and stores, and serve them by NFS and S3
     Serve(serve::ServeArgs),

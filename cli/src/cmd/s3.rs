@@ -82,7 +82,7 @@ It writes statements into the bucket's policy, and leaves the others there alone
     },
     /// End what `allow` has given
     Disallow(inside::GrantArgs),
-    /// Give a store another name; its clients notice nothing
+    /// Give a store another name. Its endpoint stays; a gateway whose key names the old one stops answering for it
     #[command(visible_alias = "mv")]
     Rename {
         /// Its name
@@ -105,7 +105,7 @@ It writes statements into the bucket's policy, and leaves the others there alone
         #[command(flatten)]
         consent: Consent,
     },
-    /// Have all services close a store, as for a rollback; its clients get errors
+    /// Have all services close a store, as for a rollback; requests wait for up to 30 s, and then get 503
     Stop {
         /// Its name
         name: String,

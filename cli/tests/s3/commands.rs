@@ -172,6 +172,8 @@ fn a_key_reaches_what_it_owns_or_is_allowed() {
     let nobody = &format!("AWS_ENDPOINT_URL={}", rig.endpoint(0));
     let made = ["PUT /photos", "PUT /photos/web/a", "PUT /photos/own"].map(|request| status(anna, request));
     assert_eq!((made, status(guest, "PUT /mine")), ([200; 3], 403));
+    assert_eq!(status(&cluster.run("s3 key create spare --no-buckets"), "PUT /mine"), 403);
+    assert_eq!(status(&cluster.run("s3 key create spare"), "PUT /mine"), 403);
     let requests = [
         "GET /photos/web/a",
         "GET /photos?prefix=web%2F",

@@ -97,7 +97,8 @@ pub struct Create {
     pub store: Option<String>,
     /// The user, who may be new.
     pub user: String,
-    /// The key may create no buckets: it reaches those that its user owns, or is allowed to use.
+    /// The key may create no buckets: it reaches those that its user owns, or is allowed to use. So it is if none of the user's
+    /// other keys may.
     pub no_buckets: bool,
     /// In place of a random one.
     pub given: Option<Given>,
@@ -165,8 +166,10 @@ impl AtLeader for Create {
             Some(given) => (given.id.clone(), given.secret.clone()),
             None => (random_text::<20>(LETTERS[0])?, random_text::<40>(LETTERS[1])?),
         };
-        let (user, may_create_buckets) = (&self.user, !self.no_buckets);
-        let others = store.keys(Some(user))?.len();
+        let (user, own) = (&self.user, store.keys(Some(&self.user))?);
+        // A key that replaces another gives no more than that did.
+        let is_trusted = own.is_empty() || own.iter().any(|key| key.may_create_buckets);
+        let (others, may_create_buckets) = (own.len(), is_trusted && !self.no_buckets);
         let key = make!(AccessKey {
             id: id.clone(),
             secret: secret.clone(),
@@ -203,8 +206,9 @@ impl AtLeader for Create {
         let mut outcome = Outcome::new(reply, text);
         let beside =
             (others > 0).then(|| format!("user {user} has {others} more key(s): see `drystone s3 key ls`"));
-        outcome.notes.extend([how, beside, shown.obstacle()].into_iter().flatten());
-        Ok((outcome, store.id, note.with("no_buckets", self.no_buckets.then_some(true))))
+        let like = (!is_trusted).then(|| "like those, this one may create no buckets".to_owned());
+        outcome.notes.extend([how, beside, like, shown.obstacle()].into_iter().flatten());
+        Ok((outcome, store.id, note.with("no_buckets", (!may_create_buckets).then_some(true))))
     }
 }
 

@@ -43,7 +43,7 @@ A user owns the buckets that it creates, and reaches others only by `drystone s3
         user: String,
         #[command(flatten)]
         at: In,
-        /// The key may create no buckets
+        /// The key may create no buckets; so it is anyway if none of the user's other keys may
         #[arg(long)]
         no_buckets: bool,
         /// Take over a key that clients have already: its id
@@ -80,7 +80,7 @@ fn read_secret(global: &Global, file: Option<&Path>) -> Result<String, Error> {
     let piped = || std::io::read_to_string(global.input()?.take(SECRET_FILE_BYTES_MAX));
     let text = file.map_or_else(piped, |file| read_text(file, SECRET_FILE_BYTES_MAX));
     Ok(text
-        .map_err(|source| Error::io("read the secret", source))?
+        .map_err(|source| Error::io("read the secret from a plain file or from standard input", source))?
         .lines()
         .next()
         .unwrap_or_default()
