@@ -94,10 +94,14 @@ impl Demo<'_> {
         let mut gateways: Vec<(&str, SocketAddr, Child)> =
             GATEWAYS.into_iter().map(start).collect::<Result<_, Error>>()?;
         let (image, watch) = (self.cluster.image(&format!("s3/{NAME}"))?.id, Stopwatch::start());
-        while gateways.iter().any(|(_, at, _)| TcpStream::connect_timeout(at, REFRESH).is_err()) {
+        while ShownStore::one(&mut self.cluster, image)?.leader.is_none()
+            || gateways.iter().any(|(_, at, _)| TcpStream::connect_timeout(at, REFRESH).is_err())
+        {
             self.stop.check()?;
             if watch.elapsed() > STEP_LIMIT {
-                return Err(failed(format!("the gateways do not listen at port {port}")));
+                return Err(failed(format!(
+                    "it gets no leader, or the gateways do not listen at port {port}"
+                )));
             }
             std::thread::park_timeout(REFRESH);
         }
