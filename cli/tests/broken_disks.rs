@@ -38,16 +38,12 @@ fn goes_out(mut cluster: TestCluster, load: Load, disk: &Path, reason: &str) -> 
     wait_clean_elsewhere(&cluster, disk);
     load.more(200);
     load.finish(&cluster);
-    let page = cluster.metrics(1);
-    let named = |line: &str| {
-        line.starts_with("drystone_slice_failed{") && line.contains(path) && line.contains(reason)
-    };
-    assert!(page.lines().any(named), "{page}");
-    let listed = cluster.ok(&["disk", "ls"]);
-    assert!(
-        listed.lines().any(|l| l.contains(path) && l.contains("FAILED") && l.contains(reason)),
-        "{listed}"
-    );
+    let named = |line: &str| line.contains(path) && line.contains(reason);
+    // A slice that fails in its node's first seconds is tried again, and is out for good only after that.
+    crate::common::wait_until("the metrics page and `disk ls` to name the disk", || {
+        cluster.metrics(1).lines().any(|line| line.starts_with("drystone_slice_failed{") && named(line))
+            && cluster.ok(&["disk", "ls"]).lines().any(|line| line.contains("FAILED") && named(line))
+    });
     cluster.fleet.stop(1).unwrap();
     cluster
 }

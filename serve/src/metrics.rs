@@ -95,11 +95,8 @@ impl Shown<'_> {
         all.extend(by_name(&OF_PORTS, "store", &self.ports));
         let requests = self.ports.iter().flat_map(|(store, figures)| {
             figures.requests.iter().map(move |(operation, status, count)| {
-                let labels = vec![
-                    label("operation", operation),
-                    label("status", status),
-                    label("store", store),
-                ];
+                let labels =
+                    vec![label("operation", operation), label("status", status), label("store", store)];
                 metric(COUNTER, labels, *count)
             })
         });

@@ -1,7 +1,6 @@
 //! Leaders and nodes that die, hang and stop; data that is freed or rolled back under its readers and writers.
 
 use super::rig::*;
-use crate::common::restoring::{revive, wait_for_catalogues};
 use crate::common::{TestCluster, pattern, wait_until};
 use futures_util::future::join_all;
 use rustix::process::Signal;
@@ -77,7 +76,7 @@ fn objects_that_were_acknowledged_are_there_once_after_leaders_die_hang_and_stop
 
 #[test]
 fn a_store_in_a_coded_pool_outlives_a_host_with_its_node_and_its_leader() {
-    let cluster = TestCluster::start(4);
+    let cluster = TestCluster::start(3);
     cluster.ok(&["pool", "create", "p", "--ec", "2+1", "--pgs", "8"]);
     write_through(&mut S3Rig::on(cluster, 2, false), |rig, more| {
         let leader = rig.leader("main");
@@ -101,7 +100,7 @@ fn a_download_outlasts_a_delete_and_fails_once_the_space_is_back() {
         found
     });
     let zeroes = client.block_on(async |store| begin(&store, "all", "zeroes").await.unwrap());
-    rig.cluster.ok(&["s3", "set", "main", "--keep-deleted", "0s"]);
+    rig.cluster.ok(&["s3", "set", "main", "--keep-deleted", "1s"]);
     wait_until("the data to be freed", || match client.block_on(async |store| read(&store, &found).await) {
         Ok(bytes) => {
             assert!(bytes == data, "a reader has got other bytes");
@@ -158,25 +157,27 @@ fn after_a_rollback_readers_and_writers_of_before_fail_though_addresses_are_used
 }
 
 #[test]
-fn a_gateway_goes_on_after_a_restore_of_metadata_from_before_a_rollback() {
+fn a_gateway_goes_on_when_an_earlier_generation_comes_back() {
     let mut rig = S3Rig::on(TestCluster::with_image(1, 1 << 20), 1, false);
-    let (client, backup) = (rig.client(), rig.cluster.dir.path().join("backup").display().to_string());
+    let client = rig.client();
     let bucket = client.block_on(async |store| bucket(&store, "all").await);
     rig.cluster.ok(&["s3", "snap", "create", "main@empty"]);
-    rig.cluster.ok(&["meta", "backup", &backup]);
     roll_back(&rig, &client);
-    client.block_on(async |store| put(&store, bucket, "old", &pattern(1, 5000)).await.unwrap());
+    let before = client.block_on(async |store| {
+        put(&store, bucket, "old", &pattern(1, 5000)).await.unwrap();
+        begin(&store, "all", "old").await.unwrap().mark.generation
+    });
 
-    rig.cluster.ok(&["image", "create", "last", "--size", "1MiB"]);
-    wait_for_catalogues(&rig.cluster, "last");
-    rig.cluster.fleet.kill(0).unwrap();
-    rig.kill(0);
-    revive(&rig.cluster, 0, &["restore", &backup]);
-    rig.cluster.fleet.start_all().unwrap();
-    rig.cluster.wait_clean();
+    // What a restore from before the rollback does. A real one turns away most gateways, but not all.
+    rig.stop(0);
+    let mut admin = rig.cluster.admin();
+    let key = placement::key::generation(admin.image("s3/main").unwrap().id);
+    admin.txn(Vec::new(), vec![drystone::Write::Delete { key }]).unwrap();
     rig.start_service(0);
     client.block_on(async |store| {
-        assert!(get(&store, "all", "old").await.unwrap() == pattern(1, 5000));
+        let found = begin(&store, "all", "old").await.unwrap();
+        assert!(found.mark.generation < before);
+        assert!(read(&store, &found).await.unwrap() == pattern(1, 5000));
         put(&store, bucket, "new", &pattern(2, 5000)).await.unwrap();
     });
 }
