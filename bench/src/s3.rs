@@ -144,7 +144,9 @@ impl Load<'_> {
         loop {
             let outcome = match is_made {
                 false => self.run(1, 1, LIMIT, async |it, _| it.create_bucket(bucket).await.map(|()| 1)),
-                true => self.run(32, 64, LIMIT, async |it, _| it.put(bucket, 0, 4096).await.map(|()| 1)),
+                true => {
+                    self.run(32, 64, LIMIT, async |it, index| it.put(bucket, index, 4096).await.map(|()| 1))
+                }
             };
             match outcome {
                 Ok(_) if is_made => return Ok(()),

@@ -103,7 +103,7 @@ pub struct Hub<P: Protocol> {
 impl<P: Protocol> Hub<P> {
     /// Connecting begins with the station's first poll.
     pub fn start(setup: &Setup) -> Result<Self, Error> {
-        let mut station = Station::start(setup)?;
+        let mut station = Station::start_for(setup, P::SLEEPS_ELSEWHERE)?;
         let prefixes =
             vec![key::image_name(P::KIND.prefix()), layers::OPTIONS.to_owned(), key::HOLDS.to_owned()];
         let (claim, id) = station.with(|client, env| {

@@ -24,6 +24,8 @@ pub trait Protocol: 'static {
     const DENIED: Self::Error;
     /// It gives none to change it.
     const READ_ONLY: Self::Error;
+    /// Its gateways sleep in another loop than their station's.
+    const SLEEPS_ELSEWHERE: bool = false;
 
     /// If a leader answers a call before it is durable: what the next leader is told. Only the last call of each subject is.
     fn to_repeat(_call: Self::Call, _answer: &AnswerOf<Self>) -> Option<(Subject, Self::Call)> {

@@ -80,6 +80,11 @@ pub struct Station {
 impl Station {
     /// Connecting begins with the first `poll`.
     pub fn start(setup: &Setup) -> Result<Self, Error> {
+        Self::start_for(setup, false)
+    }
+
+    /// The same for an owner that may sleep elsewhere, and waits for `event_fd`.
+    pub(crate) fn start_for(setup: &Setup, sleeps_elsewhere: bool) -> Result<Self, Error> {
         let failed = |error: Box<dyn std::error::Error + Send + Sync>| CoreError::Transport(error);
         setup.key.check().map_err(|error| failed(error.into()))?;
         let mut client = ClientCore::new(setup.addresses.clone(), Options::default());
@@ -95,6 +100,8 @@ impl Station {
             arena_bytes: ARENA_BYTES,
             registered_bytes_max: 0,
             spin: Duration::ZERO,
+            // A ring that defers its work to one thread signals the descriptor milliseconds late when data arrives.
+            movable: sleeps_elsewhere,
             ..CoreOptions::default()
         };
         let core = ForeignCore::new(

@@ -40,6 +40,7 @@ impl Protocol for Stores {
     const UNSUPPORTED: Error = Error::Unsupported;
     const DENIED: Error = Error::Denied;
     const READ_ONLY: Error = Error::ReadOnly;
+    const SLEEPS_ELSEWHERE: bool = true;
 }
 
 pub(crate) struct Thread {
