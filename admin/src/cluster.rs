@@ -463,8 +463,9 @@ impl Cluster {
 
     /// The keys below these prefixes, read in their order.
     pub fn keys(&mut self, prefixes: &[String]) -> Result<Keys, Error> {
-        let mut keys = Keys::default();
-        for prefix in prefixes {
+        let (mut keys, mut seen) = (Keys::default(), std::collections::BTreeSet::new());
+        // A key may vouch for those that are read after it, so it must not be read again later.
+        for prefix in prefixes.iter().filter(|prefix| seen.insert(*prefix)) {
             let items = self.range(prefix)?;
             keys.add(MetaReply::Range { revision: Revision(0), items, more: false })?;
         }
