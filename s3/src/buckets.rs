@@ -255,6 +255,7 @@ impl State {
         new: (u64, u64),
         freed: (u64, u64),
     ) -> Result<(), Error> {
+        require(new.0 <= PART_BYTES_MAX, Error::TooLarge)?;
         // The space that a full pool keeps for the database is for deleting.
         require(new.0 > 0 || !self.terms.limits.is_pool_full, Error::NoSpace)?;
         let (bytes, objects) = self.room(bucket, freed);

@@ -74,7 +74,6 @@ impl State {
 
     /// Takes addresses out of their reservation. It is an operation's last check.
     pub(crate) fn adopt(&mut self, extent: Extent) -> Outcome {
-        require(extent.size <= PART_BYTES_MAX, Error::TooLarge)?;
         require(extent.size <= extent.span && extent.address <= VOLUME_BYTES, Error::Invalid)?;
         let is_taken = extent.span == 0
             || Space::take(&self.db, Owner(extent.reservation.0), blocks(extent.address, extent.span)?)?;
