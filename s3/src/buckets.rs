@@ -248,7 +248,7 @@ impl State {
         )
     }
 
-    /// Refuses unless so many bytes and objects fit in place of others.
+    /// Refuses unless this many bytes and objects fit in place of others.
     pub(crate) fn require_room(
         &self,
         bucket: &Bucket,

@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 
 pub const ACCESS_KEY: &str = "benchbenchbenchbench";
 pub const SECRET: &str = "only-for-servers-that-bench-has-started";
-/// Objects repeat after so many bytes. It is a prime, so that a block in the wrong place is seen.
+/// Objects repeat after this many bytes. It is a prime, so that a block in the wrong place is seen.
 const PERIOD: usize = 262_139;
 const BUFFER_BYTES: usize = 256 << 10;
 const HEAD_BYTES_MAX: usize = 16 << 10;
@@ -46,7 +46,7 @@ impl Pattern {
         Self((0..).flat_map(hashed).take(PERIOD).collect())
     }
 
-    /// At most so many bytes of an object, from an offset.
+    /// At most this many bytes of an object, from an offset.
     fn piece(&self, object: u64, offset: usize, most: usize) -> &[u8] {
         let from = (object as usize * 8191 + offset) % PERIOD;
         &self.0[from..PERIOD.min(from + most)]

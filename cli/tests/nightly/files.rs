@@ -75,7 +75,7 @@ fn mounts_carry_postgres_from_one_host_to_the_other() {
     passes("postgres");
 }
 
-/// No leader is killed here: each takeover would count the dead host's lease anew.
+/// No leader is killed here: each takeover would count the dead host's lease again.
 #[test]
 fn mariadb_starts_on_the_other_host_when_the_locks_of_a_dead_one_have_ended() {
     let rig = Rig::start(1);

@@ -65,7 +65,7 @@ pub fn escape(text: &str, kept: &str) -> String {
         .collect()
 }
 
-/// The time so many seconds from now, as `20130524T000000Z`.
+/// The time this many seconds from now, as `20130524T000000Z`.
 #[allow(clippy::disallowed_methods, reason = "signatures carry the date")]
 pub fn stamp(ahead_s: i64) -> String {
     let at = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() as i64 + ahead_s;
