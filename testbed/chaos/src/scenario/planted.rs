@@ -4,8 +4,11 @@ use super::Scenario;
 use crate::error::ChaosError;
 use crate::stage::{Form, Setting, Stage};
 
+/// The disks are small, as they and their copies all lie in memory.
 fn without_fio(_: &Form) -> Setting {
-    Setting { fio: false, ..Setting::default() }
+    let mut setting = Setting { fio: false, ..Setting::default() };
+    setting.rig.disk_bytes = 256 << 20;
+    setting
 }
 
 /// All disks forget.
