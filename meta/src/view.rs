@@ -15,6 +15,7 @@ pub use troubles::Troubles;
 
 use gone::Gone;
 use placement::key::Key;
+use placement::layout::{self, Layout};
 use placement::{
     Cluster, DiskRecord, Drain, DrainScope, Hold, Image, Live, NextId, Node, PgRecord, Pool, Scheme,
     ScrubRecord, Settings, Topology, key, restored,
@@ -86,6 +87,8 @@ pub enum Touched {
     Lost(PgId),
     /// A node is drained or out, or no longer.
     Drain(NodeId),
+    /// A location, the traits of a disk, or the spread of a pool.
+    Layout,
     /// `/settings`.
     Settings,
     /// The metadata was restored, every slice has been heard since, or a person has confirmed it.
@@ -129,6 +132,8 @@ pub struct View {
     pub access: AccessMap,
     /// Leaders of file systems, and services.
     pub files: FileMap,
+    /// Racks, classes and weights.
+    pub layout: Layout,
     homes: BTreeMap<SliceId, Home>,
     pgs_of_slice: BTreeMap<SliceId, BTreeSet<PgId>>,
     dropped: Vec<SliceId>,
@@ -189,6 +194,8 @@ impl View {
             self.out.remove(&node);
             self.out.extend(item.map(|_| node));
             Touched::Drain(node)
+        } else if name.starts_with(layout::LAYOUT) {
+            self.apply_layout(name, item)
         } else if name == key::VOTERS_WANTED {
             self.voters_wanted = item.and_then(parse);
             Touched::Other
@@ -216,6 +223,20 @@ impl View {
             let touched = self.access.apply(name, item).or_else(|| self.files.apply(name, item));
             touched.unwrap_or_else(|| self.layers.apply(name, item))
         }
+    }
+
+    fn apply_layout(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
+        fn id<T: std::str::FromStr>(name: &str, prefix: &str) -> Option<T> {
+            name.strip_prefix(prefix)?.parse().ok()
+        }
+        if let Some(node) = id(name, layout::NODES) {
+            set(&mut self.layout.nodes, node, item.and_then(parse));
+        } else if let Some(disk) = id(name, layout::DISKS) {
+            set(&mut self.layout.disks, disk, item.and_then(parse));
+        } else if let Some(pool) = id(name, layout::POOLS) {
+            set(&mut self.layout.pools, pool, item.and_then(parse));
+        }
+        Touched::Layout
     }
 
     fn apply_pg(&mut self, pg: PgId, item: Option<&KeyValue>) -> Touched {

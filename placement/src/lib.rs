@@ -6,6 +6,7 @@
 //! - `restored`: keys that stand beside the map after metadata was restored.
 //! - `scheme`: what members hold, copies or shards, and how many are enough.
 //! - `positions`: which member of a coded PG holds which shard.
+//! - `layout`: racks, classes and weights, and what pools ask of them.
 //! - `topology`: the slices and the failure domains they lie in.
 //! - `assign`: the rule: an ordered list of slices for every PG of a pool, balanced, moving little; at once or in
 //!   bounded steps.
@@ -25,6 +26,7 @@ pub mod files;
 pub mod gaps;
 mod hold;
 pub mod layers;
+pub mod layout;
 pub mod map;
 mod memory;
 mod positions;

@@ -53,6 +53,7 @@ impl Copies {
             | Touched::Image(_)
             | Touched::Node(_)
             | Touched::Drain(_)
+            | Touched::Layout
             | Touched::Settings
             | Touched::Access
             | Touched::Cluster

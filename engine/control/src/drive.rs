@@ -291,6 +291,7 @@ impl ControlCore {
             Touched::Restored
             | Touched::Layers
             | Touched::Drain(_)
+            | Touched::Layout
             | Touched::Cluster
             | Touched::Image(_)
             | Touched::Other => {}

@@ -222,6 +222,10 @@ impl Director {
                 leading.follow_topology(view);
                 leading.dirty.append(&mut view.pgs_of_node(node));
             }
+            Touched::Layout => {
+                leading.follow_topology(view);
+                leading.retarget.extend(view.pools().keys());
+            }
             Touched::Pool(pool) => {
                 leading.retarget.insert(pool);
                 leading.dirty_pools.insert(pool);

@@ -1,0 +1,119 @@
+//! What people say about the hardware, and what a pool asks of it. These records have keys of their own, so that older
+//! programs neither stumble over them nor drop them.
+//!
+//! | key | value | written by |
+//! |---|---|---|
+//! | `/layout/nodes/ID` | [`Location`] | `node set` |
+//! | `/layout/disks/UUID` | [`DiskTraits`] | the disk's node, when it first registers the disk; `disk set` |
+//! | `/layout/pools/ID` | [`Spread`] | `pool create` / `set` |
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use wire::{DiskUuid, NodeId, PoolId};
+
+/// Prefix of all these keys.
+pub const LAYOUT: &str = "/layout/";
+/// Prefix of [`Location`] keys.
+pub const NODES: &str = "/layout/nodes/";
+/// Prefix of [`DiskTraits`] keys.
+pub const DISKS: &str = "/layout/disks/";
+/// Prefix of [`Spread`] keys.
+pub const POOLS: &str = "/layout/pools/";
+/// The first release whose nodes know these keys.
+pub const RELEASE: (u32, u32) = (0, 6);
+
+/// Key of a node's location.
+pub fn node_key(node: NodeId) -> String {
+    format!("{NODES}{:010}", node.0)
+}
+
+/// Key of a disk's traits.
+pub fn disk_key(disk: DiskUuid) -> String {
+    format!("{DISKS}{disk}")
+}
+
+/// Key of a pool's spread.
+pub fn pool_key(pool: PoolId) -> String {
+    format!("{POOLS}{:010}", pool.0)
+}
+
+/// A kind of failure domain above hosts, the smallest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Level {
+    /// A rack.
+    Rack,
+    /// A room.
+    Room,
+    /// A site.
+    Site,
+}
+
+/// Where a node stands: a label for each level that it has. A label names one domain in the whole cluster.
+pub type Location = BTreeMap<Level, String>;
+
+/// A factor on a disk's size, in thousandths.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Weight(pub u32);
+
+impl Weight {
+    /// The disk counts with its size.
+    pub const FULL: Self = Self(1000);
+    /// The disk is drained.
+    pub const NONE: Self = Self(0);
+}
+
+impl Default for Weight {
+    fn default() -> Self {
+        Self::FULL
+    }
+}
+
+/// What kind of disk it is, and how much it is to hold.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DiskTraits {
+    /// `nvme`, `ssd`, `hdd` or any other word.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub class: Option<String>,
+    /// How much it counts.
+    #[serde(default)]
+    pub weight: Weight,
+    /// The SSD in front of it. Disks behind one SSD are one failure domain.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub behind: Option<DiskUuid>,
+}
+
+/// Which disks a pool takes, and how far apart. It adds to the pool's `failure_domain`, which always holds.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Spread {
+    /// The classes of its disks; empty: any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub classes: Vec<String>,
+    /// A member of this class is the primary, where a PG has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub primary_class: Option<String>,
+    /// The domains above hosts that it spreads over.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub level: Option<Level>,
+    /// Most members of a PG in one domain of `level`. Without a level: on one host, with the failure domain `disk`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub per_domain: Option<u8>,
+}
+
+/// All these records.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Layout {
+    /// By node.
+    #[serde(default)]
+    pub nodes: BTreeMap<NodeId, Location>,
+    /// By disk.
+    #[serde(default)]
+    pub disks: BTreeMap<DiskUuid, DiskTraits>,
+    /// By pool.
+    #[serde(default)]
+    pub pools: BTreeMap<PoolId, Spread>,
+}
