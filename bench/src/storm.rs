@@ -72,6 +72,7 @@ pub fn count(report: &mut Report, wanted: &dyn Fn(&str) -> bool) -> Result<(), E
                 pg_count: usual.min(*DEFAULT_PGS.end()) as u32,
                 failure_domain: FailureDomain::Host,
                 seed: 1,
+                spread: Default::default(),
             };
             let nodes: Vec<Node> = (1..=hosts).map(host).collect();
             let lists = assign(&Topology::new(&nodes), &rule, &[]).map_err(AdminError::from)?;

@@ -398,7 +398,7 @@ fn check_copies(pool: &Pool) -> Result<(), AdminError> {
 /// Refuses a pool that could not be placed.
 fn check_room(topology: &Topology, pool: &Pool) -> Result<(), AdminError> {
     codes::check_width(topology, pool)?;
-    assign(topology, &rule_of(pool), &[])?;
+    assign(topology, &rule_of(pool, &topology.spread(pool.id)), &[])?;
     Ok(())
 }
 

@@ -10,6 +10,7 @@ pub mod admin;
 pub mod audit;
 pub mod clock;
 pub mod date;
+pub mod domains;
 mod key;
 pub mod note;
 pub mod pg;

@@ -1,21 +1,41 @@
 //! A pool's placement rule, applied to the map.
 
 use crate::view::View;
+use placement::layout::Spread;
 use placement::{Assigner, PgRecord, PlacementError, Pool, Rule, Topology};
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::{PgId, SliceId};
 
 /// Places a pool on some slices, beginning with its records. The lists of a coded pool are shorter where there are too few
 /// failure domains.
 pub fn assigner_of(view: &View, pool: &Pool, room: Arc<Topology>) -> Result<Assigner, PlacementError> {
-    let Some(code) = pool.code else { return Assigner::new(room, rule_of(pool), targets_of(view, pool)) };
-    let copies = room.domains(pool.failure_domain).clamp(1, pool.copies.max(1).into()) as u8;
+    let (rule, all) = (rule_of(pool, &room.spread(pool.id)), view.topology());
+    let room = match rule.spread.classes.is_empty().then(|| classes_under(view, &all, pool)) {
+        // Until it has been given these classes, it keeps to them all the same.
+        Some(under) if !under.is_empty() => {
+            Arc::new(room.only(|spot| room.class(spot).is_none() || under.contains(&room.class(spot))))
+        }
+        _ => room,
+    };
+    let Some(code) = pool.code else { return Assigner::new(room, rule, targets_of(view, pool)) };
+    let copies = room.places(pool.failure_domain, &rule.spread).clamp(1, pool.copies.max(1).into()) as u8;
     let record = |index| view.record_or_found(pool, PgId { pool: pool.id, index });
     let records: Vec<Cow<'_, PgRecord>> = (0..pool.pg_count).map(record).collect();
     let previous = records.iter().map(|record| record.target.clone()).collect();
-    let assigner = Assigner::new(room, Rule { copies, ..rule_of(pool) }, previous)?;
-    Ok(assigner.coded(code, &view.topology(), records.iter().map(|record| &**record)))
+    let assigner = Assigner::new(room, Rule { copies, ..rule }, previous)?;
+    Ok(assigner.coded(code, &all, records.iter().map(|record| &**record)))
+}
+
+/// The classes of the disks on which the records want a pool; `None` stands for disks without one. Empty while it lacks PGs.
+pub fn classes_under<'a>(view: &View, all: &'a Topology, pool: &Pool) -> BTreeSet<Option<&'a str>> {
+    if view.pgs_of_pool(pool.id).count() < pool.pg_count as usize {
+        return BTreeSet::new();
+    }
+    let slices: BTreeSet<&SliceId> =
+        view.pgs_of_pool(pool.id).flat_map(|(_, pg)| &pg.record.target).collect();
+    slices.into_iter().filter_map(|slice| Some(all.class(all.spot(*slice)?))).collect()
 }
 
 /// Where the records want a pool's copies, by PG.
@@ -26,12 +46,14 @@ pub fn targets_of(view: &View, pool: &Pool) -> Vec<Vec<SliceId>> {
         .collect()
 }
 
-/// Whether these slices have enough failure domains for a pool.
+/// Whether these slices have enough failure domains for a pool, among those that it takes.
 pub fn fits(room: &Topology, pool: &Pool) -> Result<(), PlacementError> {
-    match (
-        Assigner::new(Arc::new(room.clone()), Rule { pg_count: 1, ..rule_of(pool) }, Vec::new()),
-        pool.code,
-    ) {
+    fits_with(room, pool, &room.spread(pool.id))
+}
+
+/// The same with a spread that is not written yet.
+pub fn fits_with(room: &Topology, pool: &Pool, spread: &Spread) -> Result<(), PlacementError> {
+    match (rule_of(pool, spread).room(room), pool.code) {
         (Err(PlacementError::NotEnoughDomains { kind, have, .. }), Some(code)) => {
             Err(PlacementError::TooFewForCode { code, kind, have })
         }
@@ -40,11 +62,12 @@ pub fn fits(room: &Topology, pool: &Pool) -> Result<(), PlacementError> {
 }
 
 /// A pool's rule, for those who want to know beforehand whether it can be placed.
-pub fn rule_of(pool: &Pool) -> Rule {
+pub fn rule_of(pool: &Pool, spread: &Spread) -> Rule {
     Rule {
         copies: pool.copies,
         pg_count: pool.pg_count,
         failure_domain: pool.failure_domain,
         seed: u64::from(pool.id.0),
+        spread: spread.clone(),
     }
 }

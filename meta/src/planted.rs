@@ -32,6 +32,10 @@ pub enum Bug {
     RollbackForgetsGaps,
     /// Members are counted, not positions: the old and the new holder of one shard pass for two.
     MembersCounted,
+    /// Disks behind one SSD pass for different failure domains.
+    SsdIgnored,
+    /// Placement looks at hosts only.
+    RacksIgnored,
     /// A change of the cluster's secret does not wait for nodes that are down.
     SecretNotAwaited,
     /// Data cores are not told that a key was removed.

@@ -15,13 +15,14 @@ pub use troubles::Troubles;
 
 use gone::Gone;
 use placement::key::Key;
-use placement::layout::{self, Layout};
+use placement::layout::{self, Layout, Weight};
 use placement::{
     Cluster, DiskRecord, Drain, DrainScope, Hold, Image, Live, NextId, Node, PgRecord, Pool, Scheme,
     ScrubRecord, Settings, Topology, key, restored,
 };
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::OnceLock;
 use wire::control::{Change, Compare, KeyValue};
 use wire::subscription::key_and_item;
 use wire::{DiskUuid, Epoch, HoldNumber, ImageId, NodeId, PgId, PoolId, Revision, SessionId, SliceId};
@@ -134,6 +135,7 @@ pub struct View {
     pub files: FileMap,
     /// Racks, classes and weights.
     pub layout: Layout,
+    layout_matters: OnceLock<bool>,
     homes: BTreeMap<SliceId, Home>,
     pgs_of_slice: BTreeMap<SliceId, BTreeSet<PgId>>,
     dropped: Vec<SliceId>,
@@ -236,6 +238,7 @@ impl View {
         } else if let Some(pool) = id(name, layout::POOLS) {
             set(&mut self.layout.pools, pool, item.and_then(parse));
         }
+        self.layout_matters.take();
         Touched::Layout
     }
 
@@ -551,10 +554,38 @@ impl View {
 
     /// What placement places on: all registered nodes, drained ones leading nothing.
     pub fn topology(&self) -> Topology {
-        Topology::new(self.nodes.values()).following(&self.drained())
+        let all = Topology::new(self.nodes.values()).following(&self.drained());
+        if self.follows_layout() { all.with(&self.layout) } else { all }
     }
 
-    /// Where new copies can go: not to nodes that are emptied or out, nor to slices that fail or are retired.
+    /// Whether all nodes know racks, classes and weights.
+    pub fn knows_layout(&self) -> bool {
+        let (major, minor) = layout::RELEASE;
+        self.nodes.values().all(|node| node.is_at_least(major, minor))
+    }
+
+    /// Whether placement follows the layout: all nodes know it, or did when the first pool got its record.
+    pub fn follows_layout(&self) -> bool {
+        !self.layout.pools.is_empty() || self.knows_layout()
+    }
+
+    /// See `Layout::matters`. Older nodes are kept out then.
+    pub fn layout_matters(&self) -> bool {
+        *self.layout_matters.get_or_init(|| self.layout.matters())
+    }
+
+    /// Whether a slice is to keep no copies: its node is emptied, or its disk has no weight. It may be taken away at any time.
+    pub fn is_emptied(&self, slice: SliceId) -> bool {
+        let Some(node) = self.home(slice).and_then(|home| self.nodes.get(&home.node)) else { return false };
+        let is_drained = |disk: &&placement::Disk| {
+            self.layout.disks.get(&disk.uuid).is_some_and(|traits| traits.weight == Weight::NONE)
+        };
+        self.drains.get(&node.id).is_some_and(|drain| drain.scope == DrainScope::Everything)
+            || node.disks.iter().filter(is_drained).flat_map(|disk| &disk.slices).any(|own| own.id == slice)
+                && self.follows_layout()
+    }
+
+    /// Where new copies can go: not to nodes that are emptied or out, nor to slices that fail, are retired or have no weight.
     pub fn room(&self) -> Topology {
         let has_failed = |node, slice| {
             self.live
@@ -562,7 +593,9 @@ impl View {
                 .is_some_and(|live| live.failed.contains(&slice) || live.failing.contains(&slice))
         };
         let nodes = self.topology().without(&self.emptied()).without(&self.out);
-        nodes.only(|spot| !has_failed(spot.node, spot.slice) && !self.gone.has(spot.slice))
+        nodes.only(|spot| {
+            spot.weight > Weight::NONE && !has_failed(spot.node, spot.slice) && !self.gone.has(spot.slice)
+        })
     }
 
     /// Whether a slice is up and not retired.

@@ -1,6 +1,6 @@
 //! Fair shares: how many PGs of a pool each slice should hold, and how far from that it may stay.
 
-use crate::map::FailureDomain;
+use crate::rule::Rule;
 use crate::topology::Topology;
 use std::collections::BTreeMap;
 
@@ -8,6 +8,9 @@ use std::collections::BTreeMap;
 /// enough that the fullest slice does not fill noticeably early, large enough that the next joining or
 /// leaving slice moves no PG but its own.
 pub const TOLERANCE_PERCENT: u64 = 4;
+
+/// The same for a whole disk, whose slices make up for each other's rounding.
+pub const DISK_TOLERANCE_PERCENT: u64 = 2;
 
 /// Fixed-point unit of shares: 1/65536 PG.
 pub(crate) const UNIT: u64 = 1 << 16;
@@ -34,6 +37,13 @@ impl Share {
         Self { fair, low: low as u32, high: high as u32 }
     }
 
+    /// The same with bounds that are rounded inwards, but not above the share: a disk that is rounded up fills early.
+    pub fn within(fair: u64, tolerance: u64) -> Self {
+        let slack = fair * tolerance / 100;
+        let low = (fair - slack).div_ceil(UNIT).min((fair + ROUNDING) / UNIT);
+        Self { fair, low: low as u32, high: ((fair + slack + ROUNDING) / UNIT) as u32 }
+    }
+
     /// The same share, but whoever should have a PG has one: below it the tolerance would leave a disk that is
     /// added, or comes back, without any for good.
     fn not_empty(self) -> Self {
@@ -54,14 +64,36 @@ impl Share {
 /// The fair share of every slice of the topology, in its order.
 ///
 /// A domain holds at most one copy of a PG. So its share is in proportion to its bytes, but at most
-/// `pg_count`; what the capped domains cannot take is shared by the others.
-pub(crate) fn shares(topology: &Topology, kind: FailureDomain, copies: u8, pg_count: u32) -> Vec<Share> {
+/// `pg_count`; what the capped domains cannot take is shared by the others. The same holds for racks, with their own cap.
+pub(crate) fn shares(topology: &Topology, rule: &Rule) -> Vec<Share> {
+    let kind = rule.failure_domain;
     let mut weights: BTreeMap<u32, u128> = BTreeMap::new();
+    let mut groups: BTreeMap<Option<u32>, BTreeMap<u32, u128>> = BTreeMap::new();
     for spot in topology.spots() {
-        *weights.entry(spot.domain(kind)).or_default() += u128::from(spot.size_bytes);
+        let (domain, bytes) = (spot.domain(kind), u128::from(spot.weighted_bytes()));
+        *weights.entry(domain).or_default() += bytes;
+        *groups.entry(spot.group(&rule.spread)).or_default().entry(domain).or_default() += bytes;
     }
-    let cap = u128::from(pg_count) * u128::from(UNIT);
-    let domain_shares = fill(&weights, cap * u128::from(copies), cap);
+    let cap = u128::from(rule.pg_count) * u128::from(UNIT);
+    let group_cap = cap * u128::from(rule.spread.most(kind).unwrap_or(rule.copies));
+    let (mut domain_shares, mut left) = (BTreeMap::new(), cap * u128::from(rule.copies));
+    loop {
+        let open = groups.values().flatten().map(|(&domain, &bytes)| (domain, bytes)).collect();
+        let mut filled = fill(&open, left, cap);
+        let before = groups.len();
+        groups.retain(|_, domains| {
+            let is_capped = domains.keys().filter_map(|domain| filled.get(domain)).sum::<u128>() > group_cap;
+            if is_capped {
+                domain_shares.append(&mut fill(domains, group_cap, cap));
+                left = left.saturating_sub(group_cap);
+            }
+            !is_capped
+        });
+        if groups.len() == before {
+            domain_shares.append(&mut filled);
+            break;
+        }
+    }
     topology
         .spots()
         .iter()
@@ -70,7 +102,7 @@ pub(crate) fn shares(topology: &Topology, kind: FailureDomain, copies: u8, pg_co
             let share = domain_shares.get(&domain).copied().unwrap_or_default();
             let weight = weights.get(&domain).copied().unwrap_or(1).max(1);
             // At most 2^64 bytes times 2^32 PGs times 2^16: 112 of 128 bits.
-            let fair = share * u128::from(spot.size_bytes) / weight;
+            let fair = share * u128::from(spot.weighted_bytes()) / weight;
             Share::new(fair as u64, TOLERANCE_PERCENT).not_empty()
         })
         .collect()

@@ -7,6 +7,7 @@
 //! | `/layout/disks/UUID` | [`DiskTraits`] | the disk's node, when it first registers the disk; `disk set` |
 //! | `/layout/pools/ID` | [`Spread`] | `pool create` / `set` |
 
+use crate::map::FailureDomain;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use wire::{DiskUuid, NodeId, PoolId};
@@ -50,7 +51,29 @@ pub enum Level {
     Site,
 }
 
+impl Level {
+    /// All of them, the smallest first.
+    pub const ALL: [Self; 3] = [Self::Rack, Self::Room, Self::Site];
+
+    /// Its name.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Rack => "rack",
+            Self::Room => "room",
+            Self::Site => "site",
+        }
+    }
+}
+
+impl std::fmt::Display for Level {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.word())
+    }
+}
+
 /// Where a node stands: a label for each level that it has. A label names one domain in the whole cluster.
+///
+/// A host without a label could stand anywhere, so it takes nothing of the pools that spread over that level.
 pub type Location = BTreeMap<Level, String>;
 
 /// A factor on a disk's size, in thousandths.
@@ -89,7 +112,7 @@ pub struct DiskTraits {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Spread {
-    /// The classes of its disks; empty: any.
+    /// The classes of its disks. A pool without any is placed on all, and then gets the classes of what it lies on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub classes: Vec<String>,
     /// A member of this class is the primary, where a PG has one.
@@ -101,6 +124,21 @@ pub struct Spread {
     /// Most members of a PG in one domain of `level`. Without a level: on one host, with the failure domain `disk`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub per_domain: Option<u8>,
+}
+
+impl Spread {
+    /// Most members of a PG in one domain of `level`, or on one host; `None` if only the failure domain counts.
+    pub fn most(&self, failure_domain: FailureDomain) -> Option<u8> {
+        match self.level {
+            Some(_) => Some(self.per_domain.unwrap_or(1).max(1)),
+            None => self.per_domain.filter(|_| failure_domain == FailureDomain::Disk).map(|most| most.max(1)),
+        }
+    }
+
+    /// Whether the pool takes disks of a class.
+    pub fn takes(&self, class: Option<&str>) -> bool {
+        self.classes.is_empty() || self.classes.iter().any(|own| Some(own.as_str()) == class)
+    }
 }
 
 /// All these records.
@@ -116,4 +154,17 @@ pub struct Layout {
     /// By pool.
     #[serde(default)]
     pub pools: BTreeMap<PoolId, Spread>,
+}
+
+impl Layout {
+    /// Whether a program that knows none of this would put data where it must not lie. What nodes write by themselves counts only
+    /// once a pool has a record, which it gets when all of them know the layout.
+    pub fn matters(&self) -> bool {
+        let asks = |spread: &Spread| {
+            let is_special =
+                |disk: &DiskTraits| disk.behind.is_some() || !spread.takes(disk.class.as_deref());
+            spread.level.is_some() || spread.per_domain.is_some() || self.disks.values().any(is_special)
+        };
+        self.disks.values().any(|disk| disk.weight != Weight::FULL) || self.pools.values().any(asks)
+    }
 }

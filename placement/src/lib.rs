@@ -8,8 +8,9 @@
 //! - `positions`: which member of a coded PG holds which shard.
 //! - `layout`: racks, classes and weights, and what pools ask of them.
 //! - `topology`: the slices and the failure domains they lie in.
+//! - `rule`: what a pool asks for, and why it cannot have it.
 //! - `assign`: the rule: an ordered list of slices for every PG of a pool, balanced, moving little; at once or in
-//!   bounded steps.
+//!   bounded steps. `balance` has its single moves.
 //! - `fair`: how many PGs each slice should hold.
 //! - `layers`: the records of snapshots and clones; `tree`: who reads which of their blocks.
 //! - `trouble`: the records of lost blocks, and of background work that stands still.
@@ -21,6 +22,7 @@
 
 pub mod access;
 mod assign;
+mod balance;
 mod fair;
 pub mod files;
 pub mod gaps;
@@ -32,6 +34,7 @@ mod memory;
 mod positions;
 mod primary;
 pub mod restored;
+mod rule;
 mod scheme;
 mod state;
 mod topology;
@@ -39,12 +42,13 @@ pub mod tree;
 pub mod trouble;
 mod users;
 
-pub use assign::{Assigner, COPIES_MAX, LOOKS_PER_STEP, PG_COUNT_MAX, PlacementError, Rule, assign};
-pub use fair::TOLERANCE_PERCENT;
+pub use assign::{Assigner, LOOKS_PER_STEP, assign};
+pub use fair::{DISK_TOLERANCE_PERCENT, TOLERANCE_PERCENT};
 pub use hold::{Hold, Successor};
 pub use map::*;
 pub use memory::{MEMORY_BYTES_MIN, Memory, memory_budget};
 pub use positions::{Aim, Positions};
+pub use rule::{COPIES_MAX, PG_COUNT_MAX, PlacementError, Rule};
 pub use scheme::Scheme;
 pub use state::{PgWord, SliceCondition};
 pub use topology::{Spot, Topology};

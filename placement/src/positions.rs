@@ -1,11 +1,12 @@
 //! Which member of a coded PG holds which shard.
 //!
 //! A slice keeps its position while the record names it. A new one takes a position that nobody in its list has: that of a
-//! slice in its own failure domain if it can, so that no domain has two during the move. Otherwise positions are dealt so that
+//! slice in its own failure domain or rack if it can, so that no domain has two during the move. Otherwise positions are dealt so that
 //! every slice gets its share of each, above all of parity, which takes more writes.
 
-use crate::assign::{Rule, mix};
+use crate::assign::mix;
 use crate::map::PgRecord;
+use crate::rule::Rule;
 use crate::topology::{Spot, Topology};
 use std::collections::BTreeMap;
 use wire::SliceId;
@@ -21,6 +22,8 @@ struct Holder {
     position: Position,
     /// `None`: its disk is off the map.
     domain: Option<u32>,
+    /// Its rack, or whatever else the pool limits.
+    group: Option<u32>,
     in_sync: bool,
 }
 
@@ -49,16 +52,20 @@ impl Dealer {
                 slice,
                 position,
                 domain: all.spot(slice).map(|spot| spot.domain(rule.failure_domain)),
+                group: rule
+                    .spread
+                    .most(rule.failure_domain)
+                    .and_then(|_| all.spot(slice)?.group(&rule.spread)),
                 in_sync: record.in_sync.contains(&slice),
             };
             record.positions.iter().map(holder).collect()
         };
         Self {
             code,
-            rule,
             holders: records.map(holders).collect(),
             dealt: vec![Vec::new(); rule.pg_count as usize],
             counts: vec![[0; WIDTH_MAX]; spots],
+            rule,
         }
     }
 
@@ -119,7 +126,10 @@ impl Dealer {
         let is_itself = |holder: &Holder, spot: &Spot| holder.slice == spot.slice;
         let is_near =
             |holder: &Holder, spot: &Spot| holder.domain == Some(spot.domain(self.rule.failure_domain));
-        for inherits in [&is_itself as &dyn Fn(&Holder, &Spot) -> bool, &is_near] {
+        let is_beside = |holder: &Holder, spot: &Spot| {
+            holder.group.is_some() && holder.group == spot.group(&self.rule.spread)
+        };
+        for inherits in [&is_itself as &dyn Fn(&Holder, &Spot) -> bool, &is_near, &is_beside] {
             left.retain(|(member, spot)| {
                 let from =
                     holders.iter().find(|holder| inherits(holder, spot) && vacant.contains(&holder.position));

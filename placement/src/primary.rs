@@ -3,13 +3,15 @@
 //!
 //! A previous first member stays first while the bounds allow it: a change of primary interrupts the PG
 //! for a moment. Slices that do not lead (their node is drained) come first only where nobody else can.
+//! Among the others, those of the pool's primary class come first.
 //! In a coded pool a data position comes first where the balance allows it: it has a part of what a write must read.
 //! The order after the first says who takes over, so it is shuffled per PG: the PGs of a
 //! lost slice get primaries all over the cluster.
 
-use crate::assign::{Rule, Step, chain, mix};
+use crate::assign::{SEARCHED_MAX, Step, chain, mix};
 use crate::fair::{Share, UNIT};
 use crate::positions::Dealer;
+use crate::rule::Rule;
 use crate::topology::{Spot, Topology};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -132,10 +134,10 @@ impl Chooser {
     }
 }
 
-/// Whether a member of a list may come first in it: it leads, or none of them does.
+/// Whether a member of a list may come first in it: no other has a better claim.
 fn may_lead(spots: &[Spot], member: usize, list: &[usize]) -> bool {
-    let leads = |m: usize| spots.get(m).is_some_and(|spot| spot.leads);
-    leads(member) || !list.iter().any(|&m| leads(m))
+    let claim = |m: usize| spots.get(m).map(|spot| (spot.leads, spot.preferred));
+    list.iter().all(|&m| claim(m) <= claim(member))
 }
 
 struct State {
@@ -143,6 +145,8 @@ struct State {
     first: Vec<Option<usize>>,
     /// The PGs that each slice leads.
     led: Vec<BTreeSet<u32>>,
+    /// The PGs that each slice may lead.
+    able: Vec<Vec<u32>>,
     shares: Vec<Share>,
     cores: BTreeMap<Core, (Share, u32)>,
     /// By PG, the members that are not handed it for now: those with parity.
@@ -155,11 +159,13 @@ impl State {
     fn new(topology: Arc<Topology>, members: &[Vec<usize>]) -> Self {
         let spots = topology.spots();
         let mut fair = vec![0u64; spots.len()];
-        for list in members {
-            let able = list.iter().filter(|&&m| may_lead(spots, m, list)).count().max(1) as u64;
+        let mut able = vec![Vec::new(); spots.len()];
+        for (pg, list) in (0..).zip(members) {
+            let count = list.iter().filter(|&&m| may_lead(spots, m, list)).count().max(1) as u64;
             for &member in list.iter().filter(|&&m| may_lead(spots, m, list)) {
-                if let Some(fair) = fair.get_mut(member) {
-                    *fair += UNIT / able;
+                if let Some((fair, able)) = fair.get_mut(member).zip(able.get_mut(member)) {
+                    *fair += UNIT / count;
+                    able.push(pg);
                 }
             }
         }
@@ -171,6 +177,7 @@ impl State {
         Self {
             first: vec![None; members.len()],
             led: vec![BTreeSet::new(); spots.len()],
+            able,
             shares: fair.into_iter().map(share).collect(),
             cores: of_cores.into_iter().map(|(core, fair)| (core, (share(fair), 0))).collect(),
             spared: Vec::new(),
@@ -198,7 +205,12 @@ impl State {
         list.sort_by_key(|&m| {
             let slice = self.spots().get(m).map(|spot| spot.slice);
             let place = before.iter().position(|s| Some(*s) == slice).unwrap_or(usize::MAX);
-            (Some(m) != chosen, place, mix(rule.seed ^ 2, pg as u64, slice.map_or(0, |s| s.0)))
+            (
+                Some(m) != chosen,
+                !self.spots().get(m).is_some_and(|spot| spot.preferred),
+                place,
+                mix(rule.seed ^ 2, pg as u64, slice.map_or(0, |s| s.0)),
+            )
         });
     }
 
@@ -244,7 +256,7 @@ impl State {
     fn steps(&self, from: usize, members: &[Vec<usize>], seen: &[bool]) -> Vec<(usize, u32)> {
         let mut steps: BTreeMap<usize, u32> = BTreeMap::new();
         for &pg in self.led.get(from).into_iter().flatten() {
-            self.looks.set(self.looks.get() + 1);
+            self.look(1);
             let list = members.get(pg as usize).map_or(&[][..], Vec::as_slice);
             for &to in list {
                 if !seen.get(to).copied().unwrap_or(true)
@@ -258,7 +270,29 @@ impl State {
         steps.into_iter().collect()
     }
 
+    /// A chain of hand-overs that ends at one of `takers`, searched from there: a large cluster has too many donors to start from.
+    fn fetch(&self, takers: &[usize], donor: impl Fn(usize) -> Option<i64>) -> Option<Vec<Step>> {
+        let leaders = |to: usize, seen: &[bool]| {
+            let mut steps: BTreeMap<usize, u32> = BTreeMap::new();
+            for &pg in self.able.get(to).into_iter().flatten().filter(|&&pg| !self.is_spared(pg, to)) {
+                self.look(1);
+                let from = self.first.get(pg as usize).copied().flatten();
+                if let Some(from) = from.filter(|&from| seen.get(from) == Some(&false)) {
+                    steps.entry(from).or_insert(pg);
+                }
+            }
+            steps.into_iter().collect()
+        };
+        let path = chain(self.spots().len(), takers, leaders, donor)?;
+        Some(path.into_iter().map(|(to, from, pg)| (from, to, pg)).collect())
+    }
+
+    fn look(&self, places: usize) {
+        self.looks.set(self.looks.get() + places as u64);
+    }
+
     fn take(&mut self, path: Option<Vec<Step>>) -> bool {
+        self.look(self.spots().len() / 8); // what the search began with
         let Some(path) = path else { return false };
         for (_, to, pg) in path {
             self.set(pg, to);
@@ -284,6 +318,9 @@ impl State {
     fn burden(&mut self, spot: usize, members: &[Vec<usize>]) -> bool {
         if self.load(spot) >= self.share(spot).low {
             return false;
+        }
+        if self.spots().len() > SEARCHED_MAX {
+            return self.take(self.fetch(&[spot], |at| self.has_spare(at).then(|| -self.excess(at))));
         }
         let mut donors: Vec<usize> =
             (0..self.spots().len()).filter(|&s| s != spot && self.load(s) > self.share(s).low).collect();
@@ -340,6 +377,11 @@ impl State {
             let (share, load) = self.core_share(self.core(s));
             self.core(s) != core && load > share.low && self.has_spare(s)
         };
+        if self.spots().len() > SEARCHED_MAX {
+            let own: Vec<usize> =
+                (0..self.spots().len()).filter(|&s| self.core(s) == core && self.has_room(s)).collect();
+            return self.take(self.fetch(&own, |at| donor(at).then(|| -self.core_excess(at))));
+        }
         let sources: Vec<usize> = (0..self.spots().len()).filter(|&s| donor(s)).collect();
         let path = chain(
             self.spots().len(),

@@ -1,8 +1,10 @@
-//! The slices of a cluster and what they share: core, disk, host.
+//! The slices of a cluster and what they share: core, disk, SSD, host, rack.
 
+use crate::layout::{Layout, Level, Spread, Weight};
 use crate::map::{FailureDomain, Node};
 use std::collections::{BTreeMap, BTreeSet};
-use wire::{DiskUuid, NodeId, SliceId};
+use std::sync::Arc;
+use wire::{DiskUuid, NodeId, PoolId, SliceId};
 
 /// A slice with everything that placement asks about it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -15,14 +17,20 @@ pub struct Spot {
     pub disk: DiskUuid,
     /// Which core of its node owns it.
     pub core: u16,
-    /// Usable bytes: its weight.
+    /// Usable bytes.
     pub size_bytes: u64,
+    /// How much they count.
+    pub weight: Weight,
     /// It may come first in a list. When it may not, others do wherever there are any.
     pub leads: bool,
     /// Number of its host, counted in order of host names.
     host: u32,
-    /// Number of its disk, counted in order of identities.
+    /// Number of its disk, counted in order of identities. Disks behind one SSD have one number.
     disk_number: u32,
+    /// Its host's label at each level, as an index into `Topology::labels`.
+    above: [Option<u32>; Level::ALL.len()],
+    /// It has the class that the pool's primaries prefer.
+    pub(crate) preferred: bool,
 }
 
 impl Spot {
@@ -34,12 +42,25 @@ impl Spot {
             FailureDomain::Disk => self.disk_number,
         }
     }
+
+    /// Its size as placement counts it.
+    pub fn weighted_bytes(&self) -> u64 {
+        let bytes = (u128::from(self.size_bytes) * u128::from(self.weight.0)).div_ceil(Weight::FULL.0.into());
+        u64::try_from(bytes).unwrap_or(u64::MAX)
+    }
+
+    /// The number of the domain that `Spread::most` speaks of; `None` if its host has no such label.
+    pub(crate) fn group(&self, spread: &Spread) -> Option<u32> {
+        spread.level.map_or(Some(self.host), |level| *self.above.get(level as usize)?)
+    }
 }
 
 /// All slices of the cluster, in order of their numbers.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Topology {
     spots: Vec<Spot>,
+    layout: Arc<Layout>,
+    labels: Arc<Vec<String>>,
 }
 
 impl Topology {
@@ -74,11 +95,74 @@ impl Topology {
             disk,
             core,
             size_bytes,
+            weight: Weight::FULL,
             leads: true,
+            above: Default::default(),
+            preferred: false,
             host: hosts.get(node.host.as_str()).copied().unwrap_or_default(),
             disk_number: disks.get(&disk).copied().unwrap_or_default(),
         });
-        Self { spots: spots.collect() }
+        Self { spots: spots.collect(), ..Self::default() }
+    }
+
+    /// The same with what people say about the hardware. A host stands in one place: where its nodes disagree, the one with the
+    /// higher number counts.
+    pub fn with(mut self, layout: &Layout) -> Self {
+        let hosts: BTreeMap<NodeId, u32> = self.spots.iter().map(|spot| (spot.node, spot.host)).collect();
+        let mut stands: BTreeMap<(u32, Level), &String> = BTreeMap::new();
+        for (host, location) in hosts.iter().filter_map(|(node, host)| Some((*host, layout.nodes.get(node)?)))
+        {
+            stands.extend(location.iter().map(|(level, label)| ((host, *level), label)));
+        }
+        let mut labels: BTreeMap<&String, u32> = stands.values().map(|label| (*label, 0)).collect();
+        number(&mut labels);
+        let mut fronts: BTreeMap<DiskUuid, u32> = BTreeMap::new();
+        for spot in &mut self.spots {
+            let traits = layout.disks.get(&spot.disk);
+            let front = traits.and_then(|traits| traits.behind).unwrap_or(spot.disk);
+            spot.disk_number = *fronts.entry(front).or_insert(spot.disk_number);
+            spot.weight = traits.map_or(Weight::FULL, |traits| traits.weight);
+            spot.above = Level::ALL.map(|level| labels.get(stands.get(&(spot.host, level))?).copied());
+        }
+        self.labels = Arc::new(labels.into_keys().cloned().collect());
+        self.layout = Arc::new(layout.clone());
+        self
+    }
+
+    /// The slices that a pool takes: those of its classes that have a weight, and a label of its level.
+    pub fn for_pool(&self, spread: &Spread) -> Self {
+        let mut room = self.only(|spot| {
+            spot.weight > Weight::NONE && spot.group(spread).is_some() && spread.takes(self.class(spot))
+        });
+        if let Some(class) = spread.primary_class.as_deref() {
+            room.spots.iter_mut().for_each(|spot| spot.preferred = self.class(spot) == Some(class));
+        }
+        room
+    }
+
+    /// What a pool asks of the layout.
+    pub fn spread(&self, pool: PoolId) -> Spread {
+        self.layout.pools.get(&pool).cloned().unwrap_or_default()
+    }
+
+    /// The class of a slice's disk.
+    pub fn class(&self, spot: &Spot) -> Option<&str> {
+        self.layout.disks.get(&spot.disk)?.class.as_deref()
+    }
+
+    /// The classes of all slices.
+    pub fn classes(&self) -> BTreeSet<&str> {
+        self.spots.iter().filter_map(|spot| self.class(spot)).collect()
+    }
+
+    /// The rack, room or site of a slice.
+    pub fn label(&self, spot: &Spot, level: Level) -> Option<&str> {
+        self.labels.get((*spot.above.get(level as usize)?)? as usize).map(String::as_str)
+    }
+
+    /// Whether the layout says anything about disks.
+    pub(crate) fn knows_disks(&self) -> bool {
+        !self.layout.disks.is_empty()
     }
 
     /// The same without these nodes: they get no copies, and the ones that they have go elsewhere.
@@ -88,7 +172,8 @@ impl Topology {
 
     /// The same with some of its slices.
     pub fn only(&self, keep: impl Fn(&Spot) -> bool) -> Self {
-        Self { spots: self.spots.iter().copied().filter(keep).collect() }
+        let spots = self.spots.iter().copied().filter(keep).collect();
+        Self { spots, layout: self.layout.clone(), labels: self.labels.clone() }
     }
 
     /// The same with these nodes leading nothing.
@@ -114,7 +199,17 @@ impl Topology {
 
     /// Number of failure domains that hold at least one slice.
     pub fn domains(&self, kind: FailureDomain) -> usize {
-        self.spots.iter().map(|spot| spot.domain(kind)).collect::<std::collections::BTreeSet<_>>().len()
+        self.spots.iter().map(|spot| spot.domain(kind)).collect::<BTreeSet<_>>().len()
+    }
+
+    /// Most members that a PG of such a pool can have here.
+    pub fn places(&self, kind: FailureDomain, spread: &Spread) -> usize {
+        let mut groups: BTreeMap<Option<u32>, BTreeSet<u32>> = BTreeMap::new();
+        for spot in self.for_pool(spread).spots() {
+            groups.entry(spot.group(spread)).or_default().insert(spot.domain(kind));
+        }
+        let most = spread.most(kind).map_or(usize::MAX, usize::from);
+        groups.values().map(|domains| domains.len().min(most)).sum()
     }
 }
 

@@ -5,6 +5,7 @@
 mod common;
 
 use common::{GIB, cluster, node};
+use placement::layout::{Layout, Level, Spread, Weight};
 use placement::{FailureDomain, Node, Rule, Topology, assign};
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -76,7 +77,13 @@ fn golden(file: &str, text: &str) {
 #[test]
 fn three_hosts_three_copies() {
     let nodes = cluster(3, 1, 2, 2);
-    let rule = Rule { copies: 3, pg_count: 24, failure_domain: FailureDomain::Host, seed: 1 };
+    let rule = Rule {
+        copies: 3,
+        pg_count: 24,
+        failure_domain: FailureDomain::Host,
+        seed: 1,
+        spread: Default::default(),
+    };
     let lists = assign(&Topology::new(&nodes), &rule, &[]).unwrap();
     golden("three-hosts.txt", &table("3 hosts, 2 slices each, 3 copies, 24 PGs", &nodes, &lists, None));
 }
@@ -84,7 +91,13 @@ fn three_hosts_three_copies() {
 #[test]
 fn five_hosts_and_then_one_leaves_and_one_joins() {
     let mut nodes = cluster(5, 1, 1, 1);
-    let rule = Rule { copies: 2, pg_count: 30, failure_domain: FailureDomain::Host, seed: 7 };
+    let rule = Rule {
+        copies: 2,
+        pg_count: 30,
+        failure_domain: FailureDomain::Host,
+        seed: 7,
+        spread: Default::default(),
+    };
     let first = assign(&Topology::new(&nodes), &rule, &[]).unwrap();
     let gone = nodes.remove(4);
     let second = assign(&Topology::new(&nodes), &rule, &first).unwrap();
@@ -109,7 +122,13 @@ fn unequal_disks_share_by_size() {
         node(3, "small", 1, 1, 1, 10 * GIB),
         node(4, "tiny", 1, 1, 1, 5 * GIB),
     ];
-    let rule = Rule { copies: 2, pg_count: 24, failure_domain: FailureDomain::Host, seed: 3 };
+    let rule = Rule {
+        copies: 2,
+        pg_count: 24,
+        failure_domain: FailureDomain::Host,
+        seed: 3,
+        spread: Default::default(),
+    };
     let lists = assign(&Topology::new(&nodes), &rule, &[]).unwrap();
     golden("unequal.txt", &table("unequal hosts, 2 copies, 24 PGs", &nodes, &lists, None));
 }
@@ -117,7 +136,52 @@ fn unequal_disks_share_by_size() {
 #[test]
 fn one_host_with_copies_on_its_disks() {
     let nodes = vec![node(1, "alone", 4, 2, 4, 10 * GIB)];
-    let rule = Rule { copies: 2, pg_count: 16, failure_domain: FailureDomain::Disk, seed: 1 };
+    let rule = Rule {
+        copies: 2,
+        pg_count: 16,
+        failure_domain: FailureDomain::Disk,
+        seed: 1,
+        spread: Default::default(),
+    };
     let lists = assign(&Topology::new(&nodes), &rule, &[]).unwrap();
     golden("one-host.txt", &table("1 host, 4 disks, 2 copies on different disks", &nodes, &lists, None));
+}
+
+#[test]
+fn three_copies_in_two_rooms_and_then_a_disk_is_drained() {
+    let (nodes, mut layout) = (cluster(5, 2, 1, 2), Layout::default());
+    for node in &nodes {
+        layout
+            .nodes
+            .insert(node.id, [(Level::Room, if node.id.0 <= 3 { "a" } else { "b" }.to_owned())].into());
+        for (disk, class) in node.disks.iter().zip(["nvme", "ssd"]) {
+            layout.disks.entry(disk.uuid).or_default().class = Some(class.to_owned());
+        }
+    }
+    let mut spread = Spread::default();
+    (spread.level, spread.per_domain, spread.primary_class) =
+        (Some(Level::Room), Some(2), Some("nvme".into()));
+    let rule = Rule { copies: 3, pg_count: 20, failure_domain: FailureDomain::Host, seed: 1, spread };
+    let first = assign(&Topology::new(&nodes).with(&layout), &rule, &[]).unwrap();
+    layout.disks.get_mut(&nodes[4].disks[1].uuid).unwrap().weight = Weight::NONE;
+    let second = assign(&Topology::new(&nodes).with(&layout), &rule, &first).unwrap();
+    let text = [
+        table(
+            "hosts 1 to 3 in one room, 4 and 5 in another; d0 leads; 3 copies, 20 PGs",
+            &nodes,
+            &first,
+            None,
+        ),
+        table("host5/d1 is drained", &nodes, &second, Some(&first)),
+    ];
+    golden("two-rooms.txt", &text.join("\n"));
+}
+
+#[test]
+fn six_shards_on_three_hosts() {
+    let (nodes, mut spread) = (cluster(3, 3, 1, 2), Spread::default());
+    spread.per_domain = Some(2);
+    let rule = Rule { copies: 6, pg_count: 12, failure_domain: FailureDomain::Disk, seed: 1, spread };
+    let lists = assign(&Topology::new(&nodes), &rule, &[]).unwrap();
+    golden("two-on-a-host.txt", &table("6 members, at most 2 on a host, 12 PGs", &nodes, &lists, None));
 }

@@ -17,7 +17,7 @@ use wire::shard::{Code, Position};
 type Lists = Vec<Vec<SliceId>>;
 
 fn rule(copies: u8, pg_count: u32) -> Rule {
-    Rule { copies, pg_count, failure_domain: FailureDomain::Host, seed: 1 }
+    Rule { copies, pg_count, failure_domain: FailureDomain::Host, seed: 1, spread: Default::default() }
 }
 
 fn loads(lists: &Lists) -> BTreeMap<SliceId, u32> {
@@ -111,7 +111,10 @@ fn shapes() -> impl Strategy<Value = Shape> {
             })
             .collect();
         let failure_domain = if disk { FailureDomain::Disk } else { FailureDomain::Host };
-        Shape { nodes, rule: Rule { copies, pg_count: pgs, failure_domain, seed } }
+        Shape {
+            nodes,
+            rule: Rule { copies, pg_count: pgs, failure_domain, seed, spread: Default::default() },
+        }
     })
 }
 
@@ -366,7 +369,7 @@ fn a_lost_slice_is_rebuilt_by_many_and_its_primaries_spread() {
 
 /// Places a pool in steps; the lists, and the most looks that one step took.
 fn in_steps(nodes: &[Node], rule: &Rule, previous: &Lists, looks: u64) -> (Lists, u64) {
-    let mut assigner = Assigner::new(Arc::new(Topology::new(nodes)), *rule, previous.clone()).unwrap();
+    let mut assigner = Assigner::new(Arc::new(Topology::new(nodes)), rule.clone(), previous.clone()).unwrap();
     let mut most = 0;
     loop {
         let before = assigner.looks();

@@ -4,8 +4,10 @@ use crate::copies::MetaCopy;
 use crate::planted::Planted;
 use crate::restored::{Backup, Catalogue};
 use placement::Disk;
+use placement::layout::DiskTraits;
 use prometheus::Registry;
 use reactor::DiskIndex;
+use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -345,6 +347,8 @@ pub struct StatusInner {
     pub offered_secrets: Option<NodeSecrets>,
     /// The newest such copy on its disks, until the control core takes it (`ControlStatus::offer_catalogue`).
     pub catalogue: Option<Arc<Catalogue>>,
+    /// What the node has found out about its disks (`ControlStatus::offer_traits`).
+    pub traits: BTreeMap<DiskUuid, DiskTraits>,
 }
 
 impl ControlStatus {
@@ -362,6 +366,15 @@ impl ControlStatus {
     pub fn offer_catalogue(&self, backup: Backup) {
         let offered = Arc::new(Catalogue::new(backup));
         self.set(|status| status.catalogue = Some(Catalogue::newer(status.catalogue.take(), offered)));
+    }
+
+    /// Tells the control core a disk's class, and the SSD in front of it. To be called before the core hears of that disk.
+    pub fn offer_traits(&self, disk: DiskUuid, traits: DiskTraits) {
+        self.set(|status| drop(status.traits.insert(disk, traits)));
+    }
+
+    pub(crate) fn traits(&self, disk: DiskUuid) -> Option<DiskTraits> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).traits.get(&disk).cloned()
     }
 
     pub(crate) fn take_catalogue(&self) -> Option<Arc<Catalogue>> {

@@ -159,6 +159,7 @@ impl ControlCore {
             waits: self.belongs.waits_long(now),
             has_layers: !self.view.layers.images.is_empty(),
             has_codes: self.view.pools().values().any(|pool| pool.code.is_some()),
+            has_layout: self.view.layout_matters(),
         }
     }
 

@@ -322,6 +322,11 @@ impl ControlCore {
         if !self.registrar.is_registered() {
             let old = self.registrar.old_slices(&self.config);
             self.registrar.old.look(&self.view, seen, old);
+            let traits = |disk: DiskUuid| {
+                let found = self.config.status.traits(disk)?;
+                Some((disk, (seen, crate::layout::traits_of(&self.view, &self.mirror, disk, &found))))
+            };
+            self.registrar.traits = self.config.disks.iter().filter_map(|disk| traits(disk.uuid)).collect();
         }
         let todo = self.registrar.on_tick(&self.config, now, seen, live, self.fresh);
         self.registrar_does(env, todo);

@@ -15,6 +15,7 @@ use crate::planted::Bug;
 use consensus::{GROUP_KEY, Group};
 use placement::{Cluster, Live, Node, key};
 use reactor::{Mono, WallMs};
+use std::collections::BTreeMap;
 use wire::control::{Compare, KeyValue, MetaReply, MetaRequest, Write};
 use wire::{DiskUuid, Revision, SessionId, SliceId};
 
@@ -99,6 +100,8 @@ pub struct Registrar {
     /// The metadata store's revision when it answered about them.
     pub(crate) heard: Revision,
     pub(crate) old: OldCopies,
+    /// The traits to write for its disks, if any are to be, and the revision that they were planned from.
+    pub(crate) traits: BTreeMap<DiskUuid, (Revision, Option<(Compare, Write)>)>,
     /// Disks whose slices the data cores were told to give up.
     pub(crate) refused: Vec<DiskUuid>,
     /// Since when another process is alive in this one's place.
@@ -129,6 +132,7 @@ impl Registrar {
             disks: Answers::new(),
             heard: Revision(0),
             old: OldCopies::default(),
+            traits: BTreeMap::new(),
             refused: Vec::new(),
             twin_since: None,
             generations: Generations::new(),
@@ -257,7 +261,8 @@ impl Registrar {
             return unknown.into_iter().map(asked).collect();
         }
         let old = self.old_slices(config);
-        if !old.is_empty() && !self.old.knows(&old, self.heard) {
+        let traits_are_stale = self.traits.values().any(|(seen, _)| *seen < self.heard);
+        if traits_are_stale || !old.is_empty() && !self.old.knows(&old, self.heard) {
             self.step = Step::Waiting(now.plus_ms(RETRY_MS));
             return Vec::new();
         }

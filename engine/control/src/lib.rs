@@ -27,6 +27,7 @@ mod feed;
 mod fence;
 mod frames;
 pub mod http;
+mod layout;
 mod lease;
 mod links;
 mod me;

@@ -5,7 +5,7 @@ use reactor::session::Identity;
 use std::rc::Rc;
 use wire::access::Key;
 use wire::control::Role;
-use wire::frame::{FLAG_CODES, FLAG_LAYERS};
+use wire::frame::{FLAG_CODES, FLAG_LAYERS, FLAG_LAYOUT};
 use wire::{ClusterId, GroupId, NodeId, SessionId};
 
 /// Who this node is, in its hellos.
@@ -29,18 +29,22 @@ pub struct Me {
     pub has_layers: bool,
     /// It has an erasure-coded pool.
     pub has_codes: bool,
+    /// Racks, classes or weights decide where data lies.
+    pub has_layout: bool,
 }
 
 impl Me {
     /// What it says in hellos, and requires of peers. A node that lacks a feature in use stays out: it would serve the
-    /// base layer as if it were the image, or a shard as if it were a copy.
+    /// base layer as if it were the image, or a shard as if it were a copy, or move data back.
     pub fn identity(&self) -> Identity<'_> {
         let flag = |in_use, flag| if in_use { flag } else { 0 };
         Identity {
             group: self.belongs,
             predecessors: self.group.as_ref().map(|group| group.succeeds.as_slice()),
-            features: FLAG_LAYERS | FLAG_CODES,
-            required: flag(self.has_layers, FLAG_LAYERS) | flag(self.has_codes, FLAG_CODES),
+            features: FLAG_LAYERS | FLAG_CODES | FLAG_LAYOUT,
+            required: flag(self.has_layers, FLAG_LAYERS)
+                | flag(self.has_codes, FLAG_CODES)
+                | flag(self.has_layout, FLAG_LAYOUT),
             key: self.key,
             encrypts: true,
             ..Identity::new(Some(self.cluster), Role::Node(self.node), self.session)

@@ -277,14 +277,19 @@ impl ControlCore {
         let (Ok(value), Some(claim)) = (serde_json::to_string(&record), claims::put(uuid, &claim)) else {
             return Ok(None);
         };
-        let compares = vec![
+        let mut compares = vec![
             Compare::Exists { key: request_key.clone() },
             Compare::Bound { key: key::live(node), lease: self.registrar.session().0 },
             Compare::ModRevision { revision: revision(&node_key), key: node_key.clone() },
             Compare::ModRevision { revision: revision(&disk_key), key: disk_key },
         ];
-        let writes =
+        let mut writes =
             vec![Write::Put { key: node_key, value, lease: None }, claim, Write::Delete { key: request_key }];
+        let found = self.config.status.traits(uuid);
+        let (compare, write) =
+            found.and_then(|found| crate::layout::traits_of(&self.view, &self.mirror, uuid, &found)).unzip();
+        compares.extend(compare);
+        writes.extend(write);
         Ok(Some(MetaRequest::Txn { compares, writes }))
     }
 

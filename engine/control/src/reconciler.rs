@@ -1,6 +1,6 @@
 //! The reconciler has the data of dead nodes re-replicated, and finishes what a command has begun: it marks dead nodes
 //! out and returning ones in, moves votes (`admin::votes`), and takes retired disks off the map. `retention` is its part
-//! for snapshots, and `expiry` that for the trash. It also trims the audit log.
+//! for snapshots, and `expiry` that for the trash, `layout` that for classes. It also trims the audit log.
 //!
 //! Every node counts by its own clock for how long the others have been down, so a change of leader loses no time. Only the leader
 //! acts.
@@ -13,8 +13,8 @@ use crate::mirror::Mirror;
 use crate::planted::{Bug, Planted};
 use crate::readers::Readers;
 use crate::view::View;
-use crate::{expiry, retention};
-use meta::audit;
+use crate::{expiry, layout, retention};
+use meta::{audit, domains};
 use reactor::{Mono, WallMs};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{MetaReply, MetaRequest};
@@ -45,6 +45,8 @@ pub struct Reconciler {
     planted: Planted,
     next: Mono,
     down_since: BTreeMap<NodeId, Mono>,
+    /// When a node's whole rack was last down. Its time runs from then: the hosts of a rack come back one by one.
+    last_dark: BTreeMap<NodeId, Mono>,
     leads_since: Option<Mono>,
     in_flight: usize,
     clock: Clock,
@@ -86,7 +88,11 @@ impl Reconciler {
             return Vec::new();
         }
         let trims = self.log_entries.into_iter().flat_map(|keep| audit::trim(mirror, keep)).map(Step::from);
-        let steps = self.timed_steps(view, mirror, now, wall).into_iter().chain(trims);
+        let steps = self
+            .timed_steps(view, mirror, now, wall)
+            .into_iter()
+            .chain(trims)
+            .chain(layout::plan(view, mirror).into_iter().map(Step::from));
         let requests;
         (requests, self.expiries) = steps.map(|step| (step.request, step.expiry)).unzip();
         self.in_flight += self.expiries.len();
@@ -126,6 +132,9 @@ impl Reconciler {
         let down = known.filter(|node| !view.live().contains_key(node));
         self.down_since =
             down.map(|node| (node, self.down_since.get(&node).copied().unwrap_or(now))).collect();
+        self.last_dark.retain(|node, _| self.down_since.contains_key(node));
+        self.last_dark
+            .extend(domains::dark(view).into_iter().flat_map(|dark| dark.nodes).map(|node| (node, now)));
         self.leads_since = leads.then(|| self.leads_since.unwrap_or(now));
         let Some(leads_since) = self.leads_since.filter(|_| !view.holdings().are_hints()) else {
             return Vec::new();
@@ -144,7 +153,12 @@ impl Reconciler {
             true => Some(MetaRequest::CancelVoters),
             false => votes::next_step(view, roster, &dead).filter(|_| !self.planted.has(Bug::VoteForgotten)),
         };
-        let mark = nodes::mark_in(view, roster).or_else(|| nodes::mark_out(view, &dead));
+        let is_alone = |node: &NodeId| {
+            let is_over = |(dark, grace_s): (&Mono, u64)| *dark < now && lasts(*dark, grace_s);
+            self.last_dark.get(node).zip(view.grace_s(*node)).is_none_or(is_over)
+        };
+        let alone = dead.iter().copied().filter(is_alone).collect();
+        let mark = nodes::mark_in(view, roster).or_else(|| nodes::mark_out(view, &alone));
         let requests: Vec<MetaRequest> =
             [vote, mark, disks::unlist_retired(view)].into_iter().flatten().collect();
         for request in &requests {

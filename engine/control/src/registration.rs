@@ -137,6 +137,9 @@ impl Registrar {
                 let known = known.as_ref();
                 let new = claims::record(config.node, self.process, own, &self.generations, known);
                 writes.push(claims::put(*disk, &new)?);
+                let (compare, write) = self.traits.get(disk).and_then(|(_, txn)| txn.clone()).unzip();
+                compares.extend(compare);
+                writes.extend(write);
             }
         }
         let (old, own) = (self.old_slices(config), self.record.iter().flat_map(|record| &record.disks));

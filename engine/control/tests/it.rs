@@ -9,4 +9,5 @@ mod core;
 mod director;
 mod disks;
 mod fence;
+mod layout;
 mod rig;

@@ -15,7 +15,7 @@ impl Keys {
     /// Where a new copy may go, now or when absent nodes are back.
     pub(super) fn topology(&self) -> Result<Topology, AdminError> {
         let view = self.view()?;
-        Ok(Topology::new(view.nodes().values()).without(&view.emptied()))
+        Ok(view.topology().without(&view.emptied()))
     }
 
     fn known(&self, node: NodeId) -> Result<Compare, AdminError> {
@@ -152,7 +152,7 @@ pub fn out_waits(view: &View) -> Option<OutWaits> {
     let room = view.room();
     let recovers = !view.out().is_empty()
         && view.pools().values().filter(|pool| !pool.removing).any(|pool| {
-            let moves = room.domains(pool.failure_domain) >= usize::from(pool.copies);
+            let moves = fits(&room, pool).is_ok();
             view.pgs_of_pool(pool.id).map(|(_, entry)| &entry.record).any(|record| {
                 let fills = record.primary.is_some()
                     && record.acting.iter().any(|slice| !record.in_sync.contains(slice));

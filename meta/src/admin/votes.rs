@@ -1,5 +1,6 @@
 //! Which nodes should vote: none that is emptied, forgotten or dead, as long as another one can.
 
+use crate::domains::{better_voter, crowding};
 use crate::view::View;
 use placement::{Node, key};
 use std::collections::BTreeSet;
@@ -51,16 +52,20 @@ pub fn is_dismissed(view: &View, node: NodeId) -> bool {
     view.emptied().contains(&node) || view.out().contains(&node) && !view.nodes().contains_key(&node)
 }
 
-/// The nodes that could take a vote, the best first: on a host where no voter stays, and without problems.
+/// The nodes that could take a vote, the best first: on a host where no voter stays, far from them, and without problems.
 pub fn candidates(view: &View, roster: &Roster) -> Vec<VoterAddress> {
     let is_up =
         |node: &NodeId| view.live().get(node).is_some_and(|live| !live.leaving && live.cannot_vote.is_none());
     let staying = roster.voters.iter().filter(|node| is_up(node) && !is_dismissed(view, **node));
-    let hosts: Vec<&str> = staying.filter_map(|node| Some(view.nodes().get(node)?.host.as_str())).collect();
+    let staying: Vec<NodeId> = staying.copied().collect();
+    let hosts: Vec<&str> =
+        staying.iter().filter_map(|node| Some(view.nodes().get(node)?.host.as_str())).collect();
     let is_free =
         |node: &&Node| is_up(&node.id) && !roster.has(node.id) && !view.drains().contains_key(&node.id);
     let mut nodes: Vec<&Node> = view.nodes().values().filter(is_free).collect();
-    nodes.sort_by_key(|node| (hosts.contains(&node.host.as_str()), !node.problems.is_empty()));
+    nodes.sort_by_key(|node| {
+        (hosts.contains(&node.host.as_str()), crowding(view, node.id, &staying), !node.problems.is_empty())
+    });
     nodes.iter().map(|node| VoterAddress { node: node.id, address: node.control.to_string() }).collect()
 }
 
@@ -84,6 +89,10 @@ pub fn next_change(
         && let Some(two) = candidates.get(..2)
     {
         return Some((two.to_vec(), Vec::new()));
+    }
+    let free: Vec<NodeId> = candidates.iter().map(|candidate| candidate.node).collect();
+    if let Some((old, new)) = better_voter(view, &voters, &free) {
+        return Some((candidates.into_iter().filter(|candidate| candidate.node == new).collect(), vec![old]));
     }
     let (dismissed, others): (Vec<NodeId>, Vec<NodeId>) =
         voters.iter().partition(|node| is_dismissed(view, **node));

@@ -114,9 +114,8 @@ impl Situation<'_> {
         let scheme = self.scheme();
         if scheme.code().is_some() && scheme.count(record, record.in_sync.iter().copied()) <= scheme.needed()
         {
-            // Somebody may take an emptied node away at any time.
-            let emptied = self.view.emptied();
-            let stays = |slice| self.view.home(slice).is_some_and(|home| !emptied.contains(&home.node));
+            // Somebody may take an emptied node or disk away at any time.
+            let stays = |slice| !self.view.is_emptied(slice);
             let supplies =
                 |slice: &&SliceId| self.up(**slice) && !self.view.gone().has(**slice) && stays(**slice);
             let lapsed: Vec<SliceId> = record

@@ -292,7 +292,7 @@ impl Director {
         if now < leading.paused_until {
             return Vec::new();
         }
-        leading.place(view);
+        leading.place(view, self.planted);
         let mut plans = Vec::new();
         while let Some(pool) = leading.dirty_pools.pop_first() {
             if let Some(request) = leading.look_at_pool(view, pool) {
@@ -430,9 +430,7 @@ impl Leading {
         let targets = self.targets.get(&pg.pool);
         let placed = targets.and_then(|(lists, _)| lists.get(pg.index as usize));
         // Targets may have been computed before a drain.
-        let is_emptied =
-            |slice: &SliceId| view.home(*slice).is_some_and(|home| self.emptied.contains(&home.node));
-        let placed = placed.filter(|target| !target.iter().any(is_emptied));
+        let placed = placed.filter(|target| !target.iter().any(|slice| view.is_emptied(*slice)));
         let entry = view.pgs().get(&pg);
         let none = Positions::new();
         let dealt = targets.and_then(|(_, dealt)| dealt.get(pg.index as usize)).unwrap_or(&none);

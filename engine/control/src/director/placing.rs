@@ -1,9 +1,10 @@
 //! Where placement wants the copies: from which slices there are to a target for every PG.
 
 use super::Leading;
+use crate::planted::{Bug, Planted};
 use crate::view::View;
 use meta::placing::{assigner_of, fits};
-use placement::{LOOKS_PER_STEP, Node, Pool, Topology};
+use placement::{LOOKS_PER_STEP, Pool, Topology};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::{NodeId, PgId, PoolId, SliceId};
@@ -53,14 +54,7 @@ impl Leading {
     }
 
     fn all_but(view: &View, failed: &BTreeSet<SliceId>) -> Arc<Topology> {
-        if failed.is_empty() {
-            return Arc::new(view.topology());
-        }
-        let mut nodes: Vec<Node> = view.nodes().values().cloned().collect();
-        for disk in nodes.iter_mut().flat_map(|node| &mut node.disks) {
-            disk.slices.retain(|slice| !failed.contains(&slice.id));
-        }
-        Arc::new(Topology::new(&nodes).following(&view.drained()))
+        Arc::new(view.topology().only(|spot| !failed.contains(&spot.slice)))
     }
 
     /// A node that registers again as it was moves nothing.
@@ -73,7 +67,7 @@ impl Leading {
     }
 
     /// Follows placement, one pool after the other, in bounded steps.
-    pub(super) fn place(&mut self, view: &View) {
+    pub(super) fn place(&mut self, view: &View, planted: Planted) {
         // What it was computed from is not so any more.
         if self.placing.as_ref().is_some_and(|(pool, _)| self.retarget.contains(pool)) {
             self.placing = None;
@@ -81,7 +75,7 @@ impl Leading {
         if self.placing.is_none()
             && let Some(pool) = self.retarget.pop_first()
         {
-            self.start_placing(view, pool);
+            self.start_placing(view, pool, planted);
         }
         let Some((id, assigner)) = &mut self.placing else { return };
         let Some(targets) = assigner.step(LOOKS_PER_STEP) else { return };
@@ -97,7 +91,7 @@ impl Leading {
         self.placing = None;
     }
 
-    fn start_placing(&mut self, view: &View, id: PoolId) {
+    fn start_placing(&mut self, view: &View, id: PoolId, planted: Planted) {
         let Some(pool) = view.pools().get(&id) else {
             self.targets.remove(&id);
             self.problems.remove(&id);
@@ -113,7 +107,8 @@ impl Leading {
         let room =
             if takes_any { Arc::new(self.topology.without(&self.emptied).without(&self.out)) } else { room };
         if takes_any || fit.is_ok() {
-            self.placing = assigner_of(view, pool, room).ok().map(|assigner| (id, assigner));
+            self.placing =
+                assigner_of(view, pool, misread(view, room, planted)).ok().map(|assigner| (id, assigner));
         }
         match fit {
             Ok(()) => drop(self.problems.remove(&id)),
@@ -129,9 +124,23 @@ impl Leading {
     /// The slices for a pool: never those of emptied nodes, which somebody may take away at any time; those of nodes that are out,
     /// and those in doubt, only where the others are too few.
     fn room_for(&self, view: &View, pool: &Pool) -> Arc<Topology> {
-        let is_enough = |room: &Topology| room.domains(pool.failure_domain) >= usize::from(pool.copies);
+        let is_enough = |room: &Topology| fits(room, pool).is_ok();
         let all = self.topology.without(&self.emptied);
         let enough = [all.without(&self.out), all].into_iter().find(is_enough);
         Arc::new(enough.unwrap_or_else(|| self.hoped_for(view).without(&self.emptied)))
     }
+}
+
+/// The same slices as a director with a planted bug sees them.
+fn misread(view: &View, room: Arc<Topology>, planted: Planted) -> Arc<Topology> {
+    if !planted.has(Bug::SsdIgnored) && !planted.has(Bug::RacksIgnored) {
+        return room;
+    }
+    let mut layout = view.layout.clone();
+    if planted.has(Bug::SsdIgnored) {
+        layout.disks.values_mut().for_each(|traits| traits.behind = None);
+    } else {
+        layout.pools.values_mut().for_each(|spread| spread.level = None);
+    }
+    Arc::new(Topology::new(view.nodes().values()).with(&layout).only(|spot| room.spot(spot.slice).is_some()))
 }

@@ -152,11 +152,17 @@ impl Catalogue {
     }
 }
 
-/// The nodes that are up have written their own records since. Of their disks a catalogue can add only that one was retired.
+/// The nodes that are up have written their own records since. Of their disks a catalogue can add only their traits, and that
+/// one was retired.
 fn keep_registered(view: &View, now: &Backup, keys: &mut BTreeMap<String, String>) {
     for node in view.live().keys() {
         let own = key::node(*node);
         keys.extend(now.keys.get(&own).map(|value| (own, value.clone())));
+        for traits in view.disks_of(*node).map(placement::layout::disk_key) {
+            if let Some(value) = now.keys.get(&traits) {
+                keys.entry(traits).or_insert_with(|| value.clone());
+            }
+        }
         for disk in view.disks_of(*node).map(key::disk) {
             let Some(mut record) = now.get::<DiskRecord>(&disk) else { continue };
             let known = keys.get(&disk).and_then(|value| serde_json::from_str::<DiskRecord>(value).ok());

@@ -34,9 +34,11 @@ pub(super) const NOT_TAKEN: [&str; 11] = [
     access::SECRETS,
     access::SECRETS_KEPT,
 ];
-/// Only the newest state knows which hosts and disks there are, which blocks are lost, how long the cluster has run, and which
+/// Only the newest state knows which hosts and disks there are and how they stand, which blocks are lost, how long the cluster has run, and which
 /// keys and tokens were removed.
-const OF_THE_NEWEST: [&str; 10] = [
+const OF_THE_NEWEST: [&str; 12] = [
+    placement::layout::NODES,
+    placement::layout::DISKS,
     key::NODES,
     key::DISKS,
     key::OUT,
@@ -96,6 +98,9 @@ pub(super) fn combine(newer: &Backup, older: Option<&Backup>, settings: &Backup,
     let hosts = OF_THE_NEWEST.iter().flat_map(|prefix| newer.below(prefix));
     let rest = settings.keys.iter().filter(|(key, _)| is_setting(key)).chain(hosts);
     merged.keys.extend(rest.map(|(key, value)| (key.clone(), value.clone())));
+    // Whichever state a pool comes from, it keeps to its classes and racks.
+    let spreads = older.into_iter().chain([newer]).flat_map(|backup| backup.below(placement::layout::POOLS));
+    merged.keys.extend(spreads.map(|(key, value)| (key.clone(), value.clone())));
     let policies = [newer].into_iter().chain(older).filter_map(|backup| backup.keys.get(ACCESS));
     let policy = policies.map(|value| policy_in(value)).reduce(strictest);
     merged.keys.extend(policy.map(|policy| (ACCESS.into(), text(&policy))));

@@ -5,7 +5,7 @@ use control::admin::change::{PoolChange, change_pool};
 use control::admin::votes::{Roster, next_change};
 use control::admin::{self, AdminError, Keys, disks, nodes};
 use control::reconciler::Reconciler;
-use placement::{DiskRecord, Drain, DrainScope, Retired, Settings, SliceMark, key};
+use placement::{DiskRecord, Drain, DrainScope, Retired, Settings, SliceMark, key, layout};
 use wire::control::{KeyValue, MetaReply, MetaRequest, Write};
 use wire::{DiskUuid, NodeId, Revision, SessionId, SliceId};
 
@@ -223,4 +223,34 @@ fn an_image_is_removed_only_with_its_record_and_its_name() {
     assert!(matches!(world.view.changed_image(), Some((_, Some(_)))));
     world.write(vec![Write::Delete { key: key::image_name("i") }]);
     assert_eq!(world.view.changed_image(), Some((image.id, None)));
+}
+
+/// Eight hosts, two in each rack.
+fn in_racks() -> World {
+    let mut world = cluster(8, 3, 2);
+    for id in 1..=8u64 {
+        let location = layout::Location::from([(layout::Level::Rack, format!("r{}", id.div_ceil(2)))]);
+        world.put(&layout::node_key(NodeId(id)), &location);
+    }
+    world
+}
+
+#[test]
+fn a_rack_that_is_down_is_not_marked_out_nor_is_its_last_host_as_soon_as_the_first_is_back() {
+    let (mut world, mut reconciler) = (in_racks(), Reconciler::default());
+    world.put(key::SETTINGS, &Settings { out_after_s: 10, ..Settings::default() });
+    [7, 8].into_iter().for_each(|id| world.expire(id));
+    assert!(world.out_after(&mut reconciler, 60).is_empty());
+    world.register(7);
+    assert!(world.out_after(&mut reconciler, 5).is_empty());
+    assert_eq!(world.out_after(&mut reconciler, 10), [8]);
+}
+
+#[test]
+fn votes_move_until_no_two_share_a_rack() {
+    let (world, none) = (in_racks(), Default::default());
+    let (add, remove) = next_change(&world.view, &voters(3), &none).unwrap();
+    assert_eq!((add[0].node, remove), (NodeId(5), vec![NodeId(2)]));
+    let apart = Roster { voters: [1, 3, 5].map(NodeId).to_vec(), ..Roster::default() };
+    assert!(next_change(&world.view, &apart, &none).is_none());
 }

@@ -1,0 +1,92 @@
+//! The records of the layout that no person writes: what nodes find out about their disks, the classes of pools that have none, and
+//! the end of records whose disk or pool is gone.
+
+use crate::mirror::Mirror;
+use crate::view::View;
+use meta::placing::classes_under;
+use placement::layout::{self, DiskTraits, Weight};
+use placement::{Pool, key};
+use serde::Serialize;
+use wire::control::{Compare, MetaRequest, Write};
+use wire::{DiskUuid, Revision};
+
+/// Records that go in one transaction: the disks of a few hosts.
+const ENDS_MAX: usize = 64;
+
+fn unchanged(mirror: &Mirror, key: &str) -> Compare {
+    let revision = mirror.get(key).map_or(Revision(0), |item| item.mod_revision);
+    Compare::ModRevision { key: key.to_owned(), revision }
+}
+
+fn put(mirror: &Mirror, key: String, value: &impl Serialize) -> Option<(Compare, Write)> {
+    let value = serde_json::to_string(value).ok()?;
+    Some((unchanged(mirror, &key), Write::Put { key, value, lease: None }))
+}
+
+/// What goes into the transaction that registers a disk, so that no pool ever sees it without its class. `found` is what its node
+/// says. What is written goes first, then what the disk had that it replaces; but that one may have been drained for it.
+pub(crate) fn traits_of(
+    view: &View,
+    mirror: &Mirror,
+    disk: DiskUuid,
+    found: &DiskTraits,
+) -> Option<(Compare, Write)> {
+    let written = view.layout.disks.get(&disk);
+    let inherited = || {
+        let is_replaced = |old: DiskUuid| {
+            view.disk(old).and_then(|(record, _)| record.retired.as_ref()?.replaced_by) == Some(disk)
+        };
+        let mut traits = view.layout.disks.iter().find(|(old, _)| is_replaced(**old))?.1.clone();
+        if traits.weight == Weight::NONE {
+            traits.weight = Weight::FULL;
+        }
+        Some(traits)
+    };
+    let mut traits = written.cloned().or_else(inherited).unwrap_or_default();
+    traits.class = traits.class.or(found.class.clone());
+    traits.behind = found.behind;
+    put(mirror, layout::disk_key(disk), &traits).filter(|_| written != Some(&traits))
+}
+
+/// The reconciler's transactions that are due.
+pub(crate) fn plan(view: &View, mirror: &Mirror) -> Vec<MetaRequest> {
+    if view.holdings().are_hints() {
+        return Vec::new();
+    }
+    let classes = view.pools().values().find_map(|pool| give_classes(view, mirror, pool));
+    classes.into_iter().chain(end_records(view, mirror)).collect()
+}
+
+/// A pool without classes gets those of what it lies on, once all of that has one.
+fn give_classes(view: &View, mirror: &Mirror, pool: &Pool) -> Option<MetaRequest> {
+    let mut spread = view.layout.pools.get(&pool.id).cloned().unwrap_or_default();
+    if !spread.classes.is_empty() || pool.removing || view.layout.disks.is_empty() || !view.follows_layout() {
+        return None;
+    }
+    let all = view.topology();
+    let under = classes_under(view, &all, pool).into_iter().map(|class| class.map(str::to_owned));
+    spread.classes = under.collect::<Option<Vec<String>>>().filter(|classes| !classes.is_empty())?;
+    tracing::info!(pool = pool.name, classes = ?spread.classes, "a pool gets the classes of the disks that it lies on");
+    let (compare, write) = put(mirror, layout::pool_key(pool.id), &spread)?;
+    let compares = vec![compare, unchanged(mirror, &key::pool(pool.id)), view.guard()];
+    Some(MetaRequest::Txn { compares, writes: vec![write] })
+}
+
+/// The record of a replaced disk waits for its successor.
+fn end_records(view: &View, mirror: &Mirror) -> Option<MetaRequest> {
+    let is_over = |disk: &&DiskUuid| {
+        let Some((record, _)) = view.disk(**disk) else { return false };
+        let Some(node) = view.nodes().get(&record.node) else { return true };
+        record.retired.as_ref().is_some_and(|retired| {
+            retired.replaced_by.is_none_or(|new| view.disk(new).is_some())
+                && !node.disks.iter().any(|own| own.uuid == **disk)
+        })
+    };
+    let disks = view.layout.disks.keys().filter(is_over);
+    let disks = disks.map(|disk| (key::disk(*disk), layout::disk_key(*disk)));
+    let pools = view.layout.pools.keys().filter(|pool| view.was_removed(**pool));
+    let pools = pools.map(|pool| (key::pool(*pool), layout::pool_key(*pool)));
+    let end = |(owner, key): (String, String)| (unchanged(mirror, &owner), Write::Delete { key });
+    let (compares, writes): (Vec<_>, Vec<_>) = disks.chain(pools).take(ENDS_MAX).map(end).unzip();
+    (!writes.is_empty()).then_some(MetaRequest::Txn { compares, writes })
+}

@@ -1,0 +1,181 @@
+//! What a pool asks of placement, and why it cannot have it.
+
+use crate::layout::Spread;
+use crate::map::FailureDomain;
+use crate::topology::Topology;
+use std::collections::BTreeSet;
+use thiserror::Error;
+use wire::shard::{Code, WIDTH_MAX};
+
+/// Most copies or shards of an object: those of the widest code.
+pub const COPIES_MAX: u8 = WIDTH_MAX as u8;
+/// Most PGs of a pool: each is a key of the metadata store, and an assignment must end within seconds.
+pub const PG_COUNT_MAX: u32 = 131_072;
+
+/// What a pool asks of placement.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Rule {
+    /// Copies of each object.
+    pub copies: u8,
+    /// Placement groups.
+    pub pg_count: u32,
+    /// What copies may not share.
+    pub failure_domain: FailureDomain,
+    /// Makes pools with the same shape differ; the pool's number.
+    pub seed: u64,
+    /// Which disks it takes, and how far apart.
+    pub spread: Spread,
+}
+
+/// Why a pool cannot be placed.
+#[derive(Clone, PartialEq, Eq, Debug, Error)]
+#[non_exhaustive]
+pub enum PlacementError {
+    /// Copies must lie on different domains and there are too few of them.
+    #[error(
+        "{needed} copies need {needed} different {kind}s with usable slices, the cluster has {have}: \
+         add {kind}s, or ask for fewer copies{hint}"
+    )]
+    NotEnoughDomains {
+        /// `host` or `disk`.
+        kind: &'static str,
+        /// Domains that exist.
+        have: usize,
+        /// Domains that are needed.
+        needed: usize,
+        /// More advice.
+        hint: &'static str,
+    },
+    /// The same for the shards of a pool that exists.
+    #[error("{code} shards need {} different {kind}s with usable slices, the cluster has {have}: add {kind}s", code.width())]
+    TooFewForCode {
+        /// The pool's code.
+        code: Code,
+        /// `host` or `disk`.
+        kind: &'static str,
+        /// Domains that exist.
+        have: usize,
+    },
+    /// No disk that may take data has any of the pool's classes.
+    #[error("no usable disk has the class {class}: {advice}")]
+    NoClass {
+        /// The pool's classes.
+        class: String,
+        /// What would work.
+        advice: String,
+    },
+    /// There are enough domains, but not with disks of the pool's classes.
+    #[error(
+        "the pool needs {needed} different {kind}s with usable disks of the class {class}, the cluster has {have}: \
+         add such disks, or give the pool a further class"
+    )]
+    TooFewInClass {
+        /// The pool's classes.
+        class: String,
+        /// `host` or `disk`.
+        kind: &'static str,
+        /// Domains that have such disks.
+        have: usize,
+        /// Domains that are needed.
+        needed: usize,
+    },
+    /// The domains of the pool's level do not take all members of a PG.
+    #[error(
+        "the pool needs {needed} places with at most {most} in one {level}, and the cluster has {places} in {have} \
+         {level}{}: {advice}", if *have == 1 { "" } else { "s" }
+    )]
+    TooFewPlaces {
+        /// `host`, `rack`, `room` or `site`.
+        level: &'static str,
+        /// Such domains that have usable disks.
+        have: usize,
+        /// Most members in one of them.
+        most: u8,
+        /// Members that they take together.
+        places: usize,
+        /// Members of a PG.
+        needed: u8,
+        /// What would work.
+        advice: String,
+    },
+    /// The number of copies makes no sense.
+    #[error("{0} copies asked for, from 1 to {COPIES_MAX} are possible")]
+    Copies(u8),
+    /// The number of PGs makes no sense.
+    #[error("{0} placement groups asked for, from 1 to {PG_COUNT_MAX} are possible")]
+    PgCount(u32),
+}
+
+impl Rule {
+    /// The slices that a pool with this rule takes, if they are enough.
+    pub fn room(&self, all: &Topology) -> Result<Topology, PlacementError> {
+        if self.copies == 0 || self.copies > COPIES_MAX {
+            return Err(PlacementError::Copies(self.copies));
+        }
+        if self.pg_count == 0 || self.pg_count > PG_COUNT_MAX {
+            return Err(PlacementError::PgCount(self.pg_count));
+        }
+        let room = all.for_pool(&self.spread);
+        if room.places(self.failure_domain, &self.spread) >= self.copies.into() {
+            Ok(room)
+        } else {
+            Err(self.why_not(&all.for_pool(&Spread::default()), &room))
+        }
+    }
+
+    fn why_not(&self, usable: &Topology, room: &Topology) -> PlacementError {
+        let (needed, class) = (usize::from(self.copies), self.spread.classes.join(" or "));
+        let kind = if self.failure_domain == FailureDomain::Host { "host" } else { "disk" };
+        let of_class = usable.only(|spot| self.spread.takes(usable.class(spot)));
+        if of_class.spots().is_empty() && !class.is_empty() {
+            let known: Vec<&str> = usable.classes().into_iter().collect();
+            let advice = match known.is_empty() {
+                true => "add such disks, or give disks that class".to_owned(),
+                false => format!("choose {}, or give disks that class", known.join(" or ")),
+            };
+            return PlacementError::NoClass { class, advice };
+        }
+        let have = usable.domains(self.failure_domain);
+        if have < needed {
+            let disks: BTreeSet<_> = usable.spots().iter().map(|spot| spot.disk).collect();
+            let hint = match self.failure_domain {
+                FailureDomain::Host if usable.domains(FailureDomain::Disk) >= needed => {
+                    ", or let copies share a host (failure domain disk)"
+                }
+                FailureDomain::Disk if disks.len() > have => ". Disks behind one SSD count as one",
+                _ => "",
+            };
+            return PlacementError::NotEnoughDomains { kind, have, needed, hint };
+        }
+        let have = of_class.domains(self.failure_domain);
+        if have < needed {
+            return PlacementError::TooFewInClass { class, kind, have, needed };
+        }
+        self.too_few_places(&of_class, room, kind)
+    }
+
+    fn too_few_places(&self, of_class: &Topology, room: &Topology, kind: &str) -> PlacementError {
+        let level = self.spread.level.map_or("host", |level| level.word());
+        let most = self.spread.most(self.failure_domain).unwrap_or(self.copies);
+        let have = room.spots().iter().map(|spot| spot.group(&self.spread)).collect::<BTreeSet<_>>().len();
+        let places = |most| {
+            room.places(self.failure_domain, &Spread { per_domain: Some(most), ..self.spread.clone() })
+        };
+        let mut ways = Vec::new();
+        let unlabelled =
+            of_class.only(|spot| spot.group(&self.spread).is_none()).domains(FailureDomain::Host);
+        if unlabelled > 0 {
+            ways.push(format!(
+                "say in which {level} each host stands ({unlabelled} without one take nothing)"
+            ));
+        }
+        ways.push(match have * usize::from(most) >= self.copies.into() {
+            true => format!("add {kind}s to the small {level}s"),
+            false => format!("add {level}s"),
+        });
+        let enough = (most..self.copies).find(|most| places(*most) >= self.copies.into());
+        ways.extend(enough.map(|most| format!("allow {most} in one {level}")));
+        let advice = ways.join(", or ");
+        PlacementError::TooFewPlaces { level, have, most, places: places(most), needed: self.copies, advice }
+    }
+}
