@@ -8,6 +8,7 @@
 
 pub mod backup;
 pub mod check;
+pub mod class;
 pub mod config;
 pub mod disks;
 pub mod doctor;

@@ -30,8 +30,16 @@ const ELSEWHERE: [&str; 8] = [
     meta::audit::LOG,
 ];
 /// What a rebuild cannot do without, images apart.
-const NEEDED: [&str; 7] =
-    [placement::access::ACCESS, key::CLUSTER, GROUP_KEY, key::NEXT_ID, key::POOLS, key::NODES, key::DISKS];
+const NEEDED: [&str; 8] = [
+    placement::access::ACCESS,
+    placement::layout::LAYOUT,
+    key::CLUSTER,
+    GROUP_KEY,
+    key::NEXT_ID,
+    key::POOLS,
+    key::NODES,
+    key::DISKS,
+];
 /// Largest text that is unpacked: far more than the metadata store can hold.
 const TEXT_BYTES_MAX: usize = 1 << 30;
 /// How hard to compress: what makes it smaller costs more than it is worth.
