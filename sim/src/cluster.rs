@@ -283,6 +283,9 @@ impl Cluster {
             addr: SocketAddr::from((node_ip(node.0 as usize - 1), CONTROL_PORT)),
         };
         let voters = node.voters.iter().map(voter).collect();
+        for disk in disks.iter().filter(|_| self.options.racks.is_some()) {
+            status.offer_traits(disk.uuid, crate::racks::traits(id));
+        }
         let control = ControlConfig {
             node: id,
             host: format!("host-{}", id.0),

@@ -25,6 +25,7 @@ pub mod moves;
 pub mod nemesis;
 pub mod options;
 pub mod planted;
+pub mod racks;
 pub mod run;
 pub mod solo;
 mod survivors;

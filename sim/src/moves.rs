@@ -84,7 +84,7 @@ impl World {
     /// Asks for the next move when it is due; one request after the other.
     pub(crate) fn move_copies(&mut self, pool: &str) {
         let every_ns = self.cluster.options.move_every_ns;
-        if every_ns == 0 || self.is_healing() {
+        if every_ns == 0 || self.is_healing() || self.cluster.options.racks.is_some() {
             return;
         }
         let now = self.cluster.universe.now;

@@ -166,6 +166,8 @@ pub struct Options {
     pub trips: bool,
     /// The cluster has keys, which change.
     pub keys: bool,
+    /// The hosts stand in racks, and disks change their classes and weights.
+    pub racks: Option<crate::racks::Racks>,
 }
 
 impl Options {
@@ -363,6 +365,7 @@ impl Options {
             ways_back: false,
             trips: false,
             keys: false,
+            racks: None,
             tight_node: None,
             code: None,
         }

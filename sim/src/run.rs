@@ -36,11 +36,13 @@ pub enum Scenario {
     Trips,
     /// A whole cluster that is closed, and whose keys and secret change.
     Keys,
+    /// A whole cluster in racks, whose disks change their classes and weights.
+    Racks,
 }
 
 impl Scenario {
     /// Every one.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Cluster,
         Self::Store,
         Self::Beyond,
@@ -53,6 +55,7 @@ impl Scenario {
         Self::Full,
         Self::Trips,
         Self::Keys,
+        Self::Racks,
     ];
 
     fn of_word(word: &str) -> Option<Self> {
@@ -169,7 +172,8 @@ fn options_of(seed: u64, scenario: Scenario, how: How) -> Options {
         Scenario::Trips => how.coded.or(Some(Coded::Any)),
         _ => how.coded,
     };
-    draw(seed, scenario, how).with_code(coded).with(how.flavour)
+    let options = draw(seed, scenario, how).with_code(coded).with(how.flavour);
+    if scenario == Scenario::Racks { options.in_racks() } else { options }
 }
 
 fn draw(seed: u64, scenario: Scenario, how: How) -> Options {
@@ -182,6 +186,10 @@ fn draw(seed: u64, scenario: Scenario, how: How) -> Options {
         Scenario::WaysBack => return Options::draw_ways_back(seed),
         Scenario::Apps => Options::draw_apps(seed),
         Scenario::Keys => Options { keys: true, ..Options::draw(seed) },
+        // Copies cannot move in a pool that is full.
+        Scenario::Racks if Options::draw(seed).with_more_trouble().may_fill_up() => {
+            return Options::draw(seed);
+        }
         Scenario::Meta => Options::draw_meta_for(seed, how.focus),
         _ => Options::draw_for(seed, how.focus),
     };
@@ -222,6 +230,7 @@ pub fn run(seed: u64, how: How) -> Outcome {
         | Scenario::Full
         | Scenario::Trips
         | Scenario::Keys
+        | Scenario::Racks
         | Scenario::Layers => {
             let options = options_of(seed, scenario, how);
             let world = if scenario == Scenario::Meta { meta::run } else { world::run };

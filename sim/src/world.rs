@@ -190,6 +190,8 @@ impl World {
             return self.count_trips();
         }
         self.give_out_keys()?;
+        let racks = self.cluster.options.racks;
+        racks.map_or(Ok(()), |racks| self.label_racks(racks))?;
         self.look_at_memory();
         self.settled_at = self.cluster.universe.now + SEC;
         for index in 0..self.cluster.clients.len() {
@@ -209,6 +211,7 @@ impl World {
         if self.cluster.options.keys {
             self.live_with_keys()?;
         }
+        racks.map_or(Ok(()), |racks| self.live_in_racks(racks, end))?;
         self.fill_pool()?;
         while self.cluster.universe.now < end {
             self.step()?;
@@ -227,6 +230,7 @@ impl World {
             self.make_room()?;
         }
         self.converge()?;
+        racks.map_or(Ok(()), |racks| self.judge_racks(racks))?;
         match self.cluster.options.layers.clone() {
             Some(mix) => self.bring_tree_to_rest(&mix)?,
             None => self.read_back(READ_BACK_LIMIT_NS)?,
