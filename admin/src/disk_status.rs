@@ -2,13 +2,15 @@
 
 use crate::units::{ByteSize, millis};
 use crate::words::shell_word;
+use meta::admin::layout::factor;
+use placement::layout::Layout;
 use placement::{Disk, Live, Node, NodeStats, SliceCondition, SliceStat};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::Path;
 use wire::{DiskUuid, NodeId};
 
-/// A disk that needs this many times as long per operation as the cluster's median disk is reported. Service
+/// A disk that needs this many times as long per operation as the median disk of its class is reported. Service
 /// times are powers of two, so that less than four times would be within their error.
 const SLOW_TIMES: u64 = 8;
 /// A disk faster than this is never reported, in microseconds: half of what a disk with moving parts may
@@ -28,6 +30,12 @@ pub struct DiskStatus {
     pub node: NodeId,
     /// The node's host.
     pub host: String,
+    /// Its class.
+    pub class: Option<String>,
+    /// The factor on its size; 0 if it is drained.
+    pub weight: f64,
+    /// The SSD in front of it.
+    pub behind: Option<DiskUuid>,
     /// Whether the node is up.
     pub up: bool,
     /// Its slices.
@@ -48,7 +56,7 @@ pub struct DiskStatus {
     pub service_us: u64,
     /// Reads that failed lately.
     pub read_errors: u64,
-    /// Set when it is much slower than the others: their median, in microseconds.
+    /// Set when it is much slower than the others of its class: their median, in microseconds.
     pub slow_beside_us: Option<u64>,
 }
 
@@ -60,6 +68,7 @@ impl DiskStatus {
             (None, _) if !self.up => "node down".to_owned(),
             (None, _) if self.failing.is_some() => "failing".to_owned(),
             (None, Some(_)) => "slow".to_owned(),
+            (None, None) if self.weight == 0.0 => "drained".to_owned(),
             (None, None) if self.unused_bytes > 0 => {
                 format!("ok, has grown: {} unused", ByteSize(self.unused_bytes))
             }
@@ -126,18 +135,22 @@ pub fn disks(
     nodes: &[Node],
     live: &BTreeMap<NodeId, Live>,
     stats: &BTreeMap<NodeId, NodeStats>,
+    layout: &Layout,
 ) -> Vec<DiskStatus> {
-    let of = |node: &Node, disk: &Disk| status(node, disk, live.get(&node.id), stats.get(&node.id));
+    let of = |node: &Node, disk: &Disk| status(node, disk, live.get(&node.id), stats.get(&node.id), layout);
     let mut disks: Vec<DiskStatus> =
         nodes.iter().flat_map(|node| node.disks.iter().map(move |disk| of(node, disk))).collect();
-    let measured: Vec<(DiskUuid, u64)> = disks
+    // An SSD in front makes another kind of disk.
+    let kind = |disk: &DiskStatus| (disk.class.clone(), disk.behind.is_some());
+    let measured: Vec<_> = disks
         .iter()
         .filter(|disk| disk.service_us > 0 && disk.reason.is_none())
-        .map(|disk| (disk.disk, disk.service_us))
+        .map(|disk| (disk.disk, kind(disk), disk.service_us))
         .collect();
     for disk in &mut disks {
-        let mut others: Vec<u64> =
-            measured.iter().filter(|(other, _)| *other != disk.disk).map(|(_, us)| *us).collect();
+        let own = kind(disk);
+        let alike = measured.iter().filter(|(other, kind, _)| *other != disk.disk && *kind == own);
+        let mut others: Vec<u64> = alike.map(|(.., us)| *us).collect();
         others.sort_unstable();
         let median = others.get(others.len() / 2).copied();
         disk.slow_beside_us = median.filter(|median| {
@@ -149,7 +162,14 @@ pub fn disks(
     disks
 }
 
-fn status(node: &Node, disk: &Disk, live: Option<&Live>, stats: Option<&NodeStats>) -> DiskStatus {
+fn status(
+    node: &Node,
+    disk: &Disk,
+    live: Option<&Live>,
+    stats: Option<&NodeStats>,
+    layout: &Layout,
+) -> DiskStatus {
+    let traits = layout.disks.get(&disk.uuid).cloned().unwrap_or_default();
     let stat = |slice: wire::SliceId| stats.and_then(|stats| stats.slices.get(&slice.to_string()));
     let known: Vec<&SliceStat> = disk.slices.iter().filter_map(|slice| stat(slice.id)).collect();
     let failed: Vec<wire::SliceId> = disk
@@ -174,6 +194,9 @@ fn status(node: &Node, disk: &Disk, live: Option<&Live>, stats: Option<&NodeStat
         path: disk.path.clone(),
         node: node.id,
         host: node.host.clone(),
+        class: traits.class,
+        weight: factor(traits.weight),
+        behind: traits.behind,
         up: live.is_some(),
         slices: disk.slices.len(),
         slices_failed: failed.len(),
@@ -232,7 +255,11 @@ mod tests {
 
     fn slow(service_us: &[u64]) -> Vec<u64> {
         let (nodes, live, stats) = cluster(service_us);
-        disks(&nodes, &live, &stats).iter().filter(|d| d.slow_beside_us.is_some()).map(|d| d.node.0).collect()
+        disks(&nodes, &live, &stats, &Layout::default())
+            .iter()
+            .filter(|d| d.slow_beside_us.is_some())
+            .map(|d| d.node.0)
+            .collect()
     }
 
     #[test]
@@ -245,10 +272,19 @@ mod tests {
     }
 
     #[test]
+    fn a_disk_is_slow_only_beside_its_class() {
+        let (nodes, live, stats) = cluster(&[128, 128, 128, 128, 16_384, 16_384, 262_144]);
+        let mut layout = Layout::default();
+        (5..=7).for_each(|id| layout.disks.entry(DiskUuid(id)).or_default().class = Some("hdd".into()));
+        let all = disks(&nodes, &live, &stats, &layout);
+        assert_eq!(Vec::from_iter(all.iter().filter_map(|disk| disk.slow_beside_us)), [16_384]);
+    }
+
+    #[test]
     fn a_failed_disk_is_named_with_its_reason() {
         let (nodes, mut live, mut stats) = cluster(&[128, 128]);
         live.get_mut(&NodeId(2)).unwrap().failed = vec![SliceId(21)];
-        let all = disks(&nodes, &live, &stats);
+        let all = disks(&nodes, &live, &stats, &Layout::default());
         assert_eq!(
             all[1].problem().unwrap(),
             format!(
@@ -258,11 +294,11 @@ mod tests {
         );
         stats.get_mut(&NodeId(2)).unwrap().slices.get_mut("21").unwrap().state =
             "failed: device is gone".into();
-        let all = disks(&nodes, &live, &stats);
+        let all = disks(&nodes, &live, &stats, &Layout::default());
         assert_eq!(all[1].state(), "FAILED: device is gone");
         assert_eq!((all[0].state().as_str(), all[0].problem()), ("ok", None));
         stats.get_mut(&NodeId(1)).unwrap().slices.get_mut("10").unwrap().state = "failing: a page".into();
-        let all = disks(&nodes, &live, &stats);
+        let all = disks(&nodes, &live, &stats, &Layout::default());
         assert_eq!(all[0].state(), "failing");
         assert!(all[0].problem().unwrap().contains("is failing: a page. Copies are being made elsewhere"));
     }

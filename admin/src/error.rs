@@ -410,6 +410,7 @@ fn listing_of(kind: &str) -> Option<&'static str> {
         "placement group" => "drystone pg ls",
         "disk" => "drystone disk ls",
         "node" => "drystone node ls",
+        "rack" | "room" | "site" => "drystone node tree",
         meta::admin::access::CLIENT_KEY => "drystone key ls",
         "key" => "drystone meta get / --keys",
         _ => return None,

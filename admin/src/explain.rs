@@ -8,9 +8,10 @@ use crate::files::{called, endpoints, start_command};
 use crate::operations::image::in_words;
 use crate::state::{ClusterState, PgCounts, moves};
 use crate::units::{ByteSize, millis};
-use crate::{Error, links};
+use crate::{Error, layout, links};
 use meta::admin::disks::slices_of;
 use meta::admin::{last_word, pgs_of_image, some_of, votes};
+use meta::pg_count::Shortage;
 use meta::placing::fits;
 use meta::problems::{ImageProblem, Kind, why_unled};
 use placement::files::is_volume;
@@ -34,6 +35,8 @@ pub enum Subject {
     Image(String),
     /// What a node holds, by its number or its host's name.
     Node(String),
+    /// What a pool survives, or each of them.
+    Pool(Option<String>),
     /// What may keep clients waiting.
     Slow,
     /// What takes the space.
@@ -75,6 +78,7 @@ pub fn explain(cluster: &mut Cluster, subject: &Subject) -> Result<Explanation, 
                 return Err(Error::not_found("node", name.clone()));
             }
         }
+        Subject::Pool(name) => said.pools(current, name.as_deref())?,
         Subject::Slow => said.slow(current, &links::read(cluster, None)?),
         Subject::Full => {
             said.full(cluster, current);
@@ -219,7 +223,7 @@ impl Explanation {
             ),
             (
                 fits(room, pool).is_err(),
-                "the pool has too few hosts or disks for its copies",
+                "the pool has too few failure domains for its copies",
                 if is_coded {
                     "add or undrain a node"
                 } else {
@@ -366,6 +370,37 @@ impl Explanation {
             self.gateways(current, image);
         }
         Ok(())
+    }
+
+    fn pools(&mut self, current: &ClusterState, name: Option<&str>) -> Result<(), Error> {
+        let (all, room) = (current.view.topology(), current.view.room());
+        for pool in current.view.pools().values().filter(|pool| name.is_none_or(|name| pool.name == name)) {
+            let spread = layout::spread_words(pool, &all.spread(pool.id));
+            self.say(format!(
+                "pool {} keeps {}, and serves with {}; {spread}. Now:",
+                pool.name,
+                pool.kept(),
+                pool.min_copies
+            ));
+            layout::survival(current, &all, pool).iter().for_each(|line| self.say(format!("  {line}")));
+            self.findings
+                .extend(fits(&room, pool).err().map(|why| format!("  it cannot get all its copies: {why}")));
+            self.shortage(current, &room, pool);
+        }
+        if self.findings.is_empty() {
+            name.map_or(Ok(()), |name| Err(Error::not_found("pool", name)))?;
+            self.say("there is no pool");
+        }
+        self.findings.extend(meta::domains::dark(&current.view).iter().map(layout::dark_words));
+        Ok(())
+    }
+
+    fn shortage(&mut self, current: &ClusterState, room: &Topology, pool: &Pool) {
+        if let Some(shortage) = Shortage::of(&current.view, room, pool) {
+            let (finding, advice) = layout::shortage_words(pool, &shortage);
+            self.say(finding);
+            self.advise(advice);
+        }
     }
 
     /// Where a store is answered.

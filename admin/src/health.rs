@@ -9,10 +9,12 @@ use crate::access::AccessStatus;
 use crate::cluster::Cluster;
 use crate::disk_status::DiskStatus;
 use crate::files::FilesStatus;
+use crate::layout;
 use crate::restored::{Awaited, awaited};
 use crate::state::ClusterState;
 use crate::units::{ByteSize, Seconds};
 use meta::admin::{quoted, some_of, votes};
+use meta::pg_count::Shortage;
 use meta::placing::fits;
 use meta::problems::ImageProblem;
 use meta::space::PoolSpace;
@@ -291,6 +293,8 @@ impl ClusterStatus {
                 .filter_map(|node| node.short_of_memory(current)),
         );
         notes.extend(disks.iter().filter_map(DiskStatus::note));
+        notes.extend(layout::unused(current).into_iter().chain(layout::uneven(&disks)));
+        notes.extend(shortages(current, &pools, false));
         let access = AccessStatus::of(&current.keys, &current.view);
         notes.extend(access.notes());
         Self {
@@ -352,6 +356,18 @@ impl ClusterStatus {
             if states.is_empty() { "none".to_string() } else { states.join(", ") }
         )
     }
+}
+
+/// The pools at rest that have too few PGs: by far, or only a little.
+fn shortages(current: &ClusterState, pools: &[PoolStatus], severe: bool) -> Vec<String> {
+    let room = current.view.room();
+    let at_rest = pools.iter().filter(|pool| pool.clean == pool.pgs);
+    let words = |pool: &Pool| {
+        let shortage = Shortage::of(&current.view, &room, pool).filter(|found| found.is_severe == severe)?;
+        let (finding, advice) = layout::shortage_words(pool, &shortage);
+        Some(format!("{finding}: {advice}"))
+    };
+    at_rest.filter_map(|pool| words(current.view.pools().get(&pool.id)?)).collect()
 }
 
 fn notes(current: &ClusterState, pools: &[PoolStatus]) -> Vec<String> {
@@ -445,7 +461,10 @@ fn judge(
             format!("{} is to vote, and has not received the metadata yet", current.node_name(*node)),
         );
     }
-    for node in nodes.iter().filter(|node| !node.up) {
+    let dark = meta::domains::dark(&current.view);
+    dark.iter().for_each(|dark| found(Health::Warning, layout::dark_words(dark)));
+    for node in nodes.iter().filter(|node| !node.up && !dark.iter().any(|dark| dark.nodes.contains(&node.id)))
+    {
         found(Health::Warning, format!("{} is down; {}", current.node_name(node.id), current.fate(node.id)));
     }
     for node in nodes.iter().filter(|node| node.exceeds_its_memory()) {
@@ -476,6 +495,10 @@ fn judge(
     }
     for problem in disks.iter().filter_map(DiskStatus::problem) {
         found(Health::Warning, problem);
+    }
+    for disk in disks.iter().filter(|disk| disk.weight == 0.0) {
+        let ways = format!("`drystone disk retire {0}` or `drystone disk undrain {0}` ends that", disk.disk);
+        found(Health::Warning, format!("{} is drained: {ways}", disk.name()));
     }
     for problem in gone_back(current).into_iter().chain(crate::salvage::awaited(current)) {
         found(Health::Warning, problem);
@@ -551,6 +574,7 @@ fn judge(
             current.shared_host().into_iter().for_each(|shared| found(Health::Warning, shared));
         }
     }
+    shortages(current, pools, true).into_iter().for_each(|problem| found(Health::Warning, problem));
     for problem in last {
         found(if problem.kind.is_damage() { Health::Error } else { Health::Warning }, problem.to_string());
     }

@@ -13,6 +13,7 @@ pub mod image;
 pub mod import;
 pub mod join;
 pub mod key;
+pub mod layout;
 pub mod leader;
 pub mod node;
 pub mod pool;
@@ -116,7 +117,7 @@ macro_rules! operations {
 // Each takes an administrator's key, unless it names another `Need`.
 operations! {
     CreatePool(pool::Create) -> pool::Listed;
-    ChangePool(pool::Change) -> placement::Pool;
+    ChangePool(pool::Change) -> pool::Listed;
     RemovePool(pool::Remove) -> Done;
     CreateImage(image::Create) -> ShownImage, User;
     RenameImage(image::Rename) -> ShownImage, User;
@@ -156,6 +157,10 @@ operations! {
     DrainNode(node::Drain) -> Done;
     UndrainNode(node::Undrain) -> Done;
     RemoveNode(node::Remove) -> Done;
+    SetNodes(layout::SetNodes) -> layout::Changed;
+    SetDisks(layout::SetDisks) -> layout::Changed;
+    DrainDomain(layout::DrainDomain) -> layout::Changed;
+    UndrainDomain(layout::UndrainDomain) -> layout::Changed;
     ChangeVoters(voters::Change) -> Done;
     CancelVoters(voters::Cancel) -> Done;
     IssueToken(join::IssueToken) -> join::Invitation;

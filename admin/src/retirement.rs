@@ -6,6 +6,7 @@ use crate::state::ClusterState;
 use crate::{Error, salvage};
 use meta::admin::disks::{DiskFailure, is_retired};
 use meta::admin::some_of;
+use placement::layout::Weight;
 use placement::{Disk, Slice};
 use std::time::Duration;
 use wire::{DiskUuid, NodeId, PgId};
@@ -20,7 +21,7 @@ pub struct Found {
     pub disk: Disk,
     /// Its node.
     pub node: NodeId,
-    /// Nothing is wrong with it.
+    /// Nothing is wrong with it, and it has not been drained.
     pub good: bool,
     /// Its node refuses it as an older copy of itself.
     pub(crate) is_put_back: bool,
@@ -60,7 +61,10 @@ pub fn find(current: &ClusterState, name: &str, node: Option<NodeId>) -> Result<
     let is_put_back = reason.is_some_and(|why| DiskFailure::parse(why) == DiskFailure::OldCopy);
     let slices = record.slices.iter().map(|mark| Slice { id: mark.slice, core: 0, size_bytes: 0 }).collect();
     let disk = Disk { uuid, path: status.map(|status| status.path).unwrap_or_default(), slices };
-    Ok(Found { disk, node: record.node, good: serves && !is_retired(&current.view, uuid), is_put_back })
+    let is_drained = current.view.layout.disks.get(&uuid).is_some_and(|own| own.weight == Weight::NONE)
+        && disk.slices.iter().all(|slice| current.view.pgs_of_slice(slice.id).next().is_none());
+    let good = serves && !is_drained && !is_retired(&current.view, uuid);
+    Ok(Found { disk, node: record.node, good, is_put_back })
 }
 
 /// Lines of a plan that loses these placement groups. `after` is the cluster as the plan leaves it.

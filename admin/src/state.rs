@@ -101,7 +101,7 @@ impl ClusterState {
 
     /// All disks on the map.
     pub fn disks(&self) -> Vec<DiskStatus> {
-        disk_status::disks(&self.nodes(), self.view.live(), &self.reports.0)
+        disk_status::disks(&self.nodes(), self.view.live(), &self.reports.0, &self.view.layout)
     }
 
     /// All records of placement groups.
@@ -237,6 +237,12 @@ impl ClusterState {
             return format!(
                 "pool {} has no other place for its {copies}: start it, or add a host",
                 pool.name
+            );
+        }
+        if let Some(dark) = meta::domains::dark(view).into_iter().find(|dark| dark.nodes.contains(&node)) {
+            return format!(
+                "its data is not re-replicated while all of {} {} is down",
+                dark.level, dark.label
             );
         }
         match (view.grace_s(node), out_waits(view)) {

@@ -5,7 +5,7 @@ use crate::cluster::{Cluster, decode};
 use crate::family::{Progress, name_of};
 use crate::state::{ClusterState, PgCounts, moves};
 use crate::units::ByteSize;
-use meta::admin::disks::is_retired;
+use meta::admin::disks::{is_retired, slices_of};
 use meta::admin::{last_word, some_of};
 use meta::problems::wait_of;
 use placement::layers::{self, Seen};
@@ -97,6 +97,14 @@ pub fn list(cluster: &mut Cluster) -> Result<Vec<Task>, Error> {
         if node.slices().any(|slice| current.reports.slice(node.id, slice).is_some_and(|stat| stat.erasing)) {
             add("erase", current.node_name(node.id), "objects of removed images are being erased".into());
         }
+    }
+    for disk in current.disks().iter().filter(|disk| disk.weight == 0.0) {
+        let state = match slices_of(view, disk.disk).flat_map(|slice| view.pgs_of_slice(slice)).count() {
+            0 => "done".to_owned(),
+            copies => format!("{copies} copies to go"),
+        };
+        let subject = format!("{} of node {}", disk.path, disk.node);
+        add("drain", subject, format!("{state}; `drystone disk undrain {}` ends it", disk.disk));
     }
     let forecast = current.forecast();
     if forecast.copies > 0 {

@@ -6,7 +6,7 @@
 use crate::report::Report;
 use crate::rows::Reach;
 use admin::Error;
-use control::admin::{AdminError, DEFAULT_PGS, PGS_PER_SLICE};
+use control::admin::AdminError;
 use placement::{Disk, FailureDomain, Node, PG_STRIPE_OBJECTS, Rule, Slice, Topology, assign, pg_of};
 use std::collections::BTreeMap;
 use wire::{DiskUuid, ImageId, NodeId, ObjectId, PoolId, SliceId};
@@ -66,10 +66,10 @@ pub fn count(report: &mut Report, wanted: &dyn Fn(&str) -> bool) -> Result<(), E
     {
         let name = format!("layers-storm-{hosts}-hosts-{load}");
         if wanted(&name) {
-            let usual = (hosts * DISKS * SLICES * PGS_PER_SLICE / u64::from(COPIES)).next_power_of_two();
+            let pgs = (hosts * DISKS * SLICES * 16 / u64::from(COPIES)).next_power_of_two();
             let rule = Rule {
                 copies: COPIES,
-                pg_count: usual.min(*DEFAULT_PGS.end()) as u32,
+                pg_count: pgs.min(1024) as u32,
                 failure_domain: FailureDomain::Host,
                 seed: 1,
                 spread: Default::default(),

@@ -30,6 +30,7 @@ mod holds;
 mod joining;
 mod keys;
 mod known_failures;
+mod layout;
 mod links;
 mod manual;
 mod memlock;

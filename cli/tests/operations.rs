@@ -15,7 +15,7 @@ fn refusal(cluster: &TestCluster, request: impl Into<Request>) -> Error {
 /// One node, with the image `i` in a pool of one copy.
 fn with_image() -> TestCluster {
     let cluster = TestCluster::start(1);
-    pool::Create(PoolSpec::new("p", 1)).run(&mut cluster.admin(), &Unattended).unwrap();
+    pool::Create(PoolSpec::new("p", 1), Default::default()).run(&mut cluster.admin(), &Unattended).unwrap();
     cluster.wait_clean();
     cluster.admin().create_image("i", "p", 1 << 20).unwrap();
     cluster
@@ -26,7 +26,7 @@ fn limits_hold_in_the_transaction() {
     let cluster = with_image();
     let change = PoolChange { copies: Some(8), ..PoolChange::default() };
     for error in [
-        refusal(&cluster, pool::Create(PoolSpec::new("q", 8))),
+        refusal(&cluster, pool::Create(PoolSpec::new("q", 8), Default::default())),
         refusal(&cluster, pool::Change { pool: "p".into(), change, code: None }),
     ] {
         assert!(matches!(error, Error::Plan(AdminError::TooManyCopies(8))), "{error}");

@@ -126,9 +126,9 @@ fn request(name: Name, cluster: &TestCluster, via: &str) -> Request {
     let (node, pg) = (NodeId(9), PgId { pool: PoolId(9), index: 0 });
     let to =
         |name: &str| op::clone::Destination { name: name.into(), pool: None, size: None, labels: Vec::new() };
-    let store = Some(text("vm"));
+    let (store, level) = (Some(text("vm")), placement::layout::Level::Rack);
     match name {
-        Name::CreatePool => op::pool::Create(PoolSpec::new("r", 1)).into(),
+        Name::CreatePool => op::pool::Create(PoolSpec::new("r", 1), Default::default()).into(),
         Name::ChangePool => {
             op::pool::Change { pool: text("p"), change: Default::default(), code: None }.into()
         }
@@ -261,6 +261,15 @@ fn request(name: Name, cluster: &TestCluster, via: &str) -> Request {
         Name::Disallow => grants::Disallow(grants::Grant::new(store, "one", None)).into(),
         Name::DrainNode => op::node::Drain { node, primaries_only: true, wait: None, downtime: None }.into(),
         Name::UndrainNode => op::node::Undrain { node }.into(),
+        Name::SetNodes => op::layout::SetNodes { nodes: vec![text("9")], labels: Default::default() }.into(),
+        Name::SetDisks => {
+            let change = meta::admin::layout::DiskChange::Drain;
+            op::layout::SetDisks { disks: vec![text("none")], node: None, change, wait: None }.into()
+        }
+        Name::DrainDomain => {
+            op::layout::DrainDomain { level, label: text("none"), wait: None, downtime: None }.into()
+        }
+        Name::UndrainDomain => op::layout::UndrainDomain { level, label: text("none") }.into(),
         Name::RemoveNode => op::node::Remove { node, accept_data_loss: false }.into(),
         Name::ChangeVoters => op::voters::Change { add: vec![node], remove: Vec::new(), wait_s: 1 }.into(),
         Name::CancelVoters => op::voters::Cancel.into(),

@@ -225,17 +225,22 @@ groups:
         annotations:
           summary: "Disk {{ $labels.path }} on {{ $labels.instance }} has failed: {{ $labels.reason }}"
           description: "Its data is being re-replicated on other disks. `drystone disk replace` on that host puts another disk in its place."
+      # Nodes before 0.6.0 name no classes.
+      - record: slice:drystone:operation_seconds
+        expr: |
+          rate(drystone_slice_device_busy_seconds_total[10m]) / rate(drystone_slice_device_operations_total[10m])
+            * on (instance, slice) group_left (class, paired) drystone_slice_class
+          or on (instance, slice)
+          rate(drystone_slice_device_busy_seconds_total[10m]) / rate(drystone_slice_device_operations_total[10m])
       - alert: DrystoneDiskSlow
         expr: |
-          (rate(drystone_slice_device_busy_seconds_total[10m]) / rate(drystone_slice_device_operations_total[10m])) > 0.016
-          and
-          (rate(drystone_slice_device_busy_seconds_total[10m]) / rate(drystone_slice_device_operations_total[10m]))
-            > 8 * scalar(quantile(0.5, rate(drystone_slice_device_busy_seconds_total[10m]) / rate(drystone_slice_device_operations_total[10m])))
+          (slice:drystone:operation_seconds > 0.016)
+            > on (class, paired) group_left 8 * quantile by (class, paired) (0.5, slice:drystone:operation_seconds > 0)
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "The disk of slice {{ $labels.slice }} on {{ $labels.instance }} needs {{ $value | humanizeDuration }} per operation"
-          description: "Others are eight times as fast; every write waits for the slowest copy. `drystone disk ls` names the disk. From sixteen times on it goes out by itself."
+          description: "Others of its class are eight times as fast; every write waits for the slowest copy. `drystone disk ls` names the disk. From sixteen times on it goes out by itself."
       - alert: DrystoneDiskErrors
         expr: increase(drystone_slice_failures_total[10m]) > 0 or increase(drystone_slice_corrupt_reads_total[10m]) > 0
         labels: {severity: warning}
@@ -274,6 +279,20 @@ groups:
         annotations:
           summary: "A Drystone pool cannot be placed on the present nodes"
           description: "Too few hosts (or disks) with free space for its number of copies or shards."
+      - alert: DrystoneDomainDown
+        expr: min by (level) (drystone_domains_down) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A whole {{ $labels.level }} of Drystone nodes is down"
+          description: "Its data is not re-replicated meanwhile. `drystone status` names it."
+      - alert: DrystoneTooFewPgs
+        expr: max by (pool) (drystone_pool_lacking_pgs) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "Drystone pool {{ $labels.pool }} has too few placement groups for its disks"
+          description: "That limits its capacity or balance. `drystone status` has the command that splits them."
       - alert: DrystoneLoopStalls
         expr: rate(drystone_loop_stalls_total[5m]) > 1
         for: 5m

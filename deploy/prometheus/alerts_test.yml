@@ -353,3 +353,29 @@ tests:
               summary: "The certificate for S3 on a ends within 14 days"
               description: "Renew it. If you have, the service's log says why it cannot use the files."
       - {alertname: DrystoneS3CertificateExpires, eval_time: 75m, exp_alerts: []}
+  # Hard disks among more fast ones are not slow. A fast one that is as slow as they are is.
+  - interval: 1m
+    input_series:
+      - {series: 'drystone_slice_device_busy_seconds_total{instance="a", slice="1"}', values: '0+0.06x30'}
+      - {series: 'drystone_slice_device_operations_total{instance="a", slice="1"}', values: '0+600x30'}
+      - {series: 'drystone_slice_class{instance="a", slice="1", class="ssd", paired="false"}', values: '1x30'}
+      - {series: 'drystone_slice_device_busy_seconds_total{instance="a", slice="2"}', values: '0+0.06x30'}
+      - {series: 'drystone_slice_device_operations_total{instance="a", slice="2"}', values: '0+600x30'}
+      - {series: 'drystone_slice_class{instance="a", slice="2", class="ssd", paired="false"}', values: '1x30'}
+      - {series: 'drystone_slice_device_busy_seconds_total{instance="a", slice="3"}', values: '0+0.06x30'}
+      - {series: 'drystone_slice_device_operations_total{instance="a", slice="3"}', values: '0+600x30'}
+      - {series: 'drystone_slice_class{instance="a", slice="3", class="ssd", paired="false"}', values: '1x30'}
+      - {series: 'drystone_slice_device_busy_seconds_total{instance="a", slice="4"}', values: '0+30x30'}
+      - {series: 'drystone_slice_device_operations_total{instance="a", slice="4"}', values: '0+600x30'}
+      - {series: 'drystone_slice_class{instance="a", slice="4", class="ssd", paired="false"}', values: '1x30'}
+      - {series: 'drystone_slice_device_busy_seconds_total{instance="a", slice="5"}', values: '0+30x30'}
+      - {series: 'drystone_slice_device_operations_total{instance="a", slice="5"}', values: '0+600x30'}
+      - {series: 'drystone_slice_class{instance="a", slice="5", class="hdd", paired="false"}', values: '1x30'}
+    alert_rule_test:
+      - alertname: DrystoneDiskSlow
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, slice: "4", class: ssd, paired: "false"}
+            exp_annotations:
+              summary: "The disk of slice 4 on a needs 50ms per operation"
+              description: "Others of its class are eight times as fast; every write waits for the slowest copy. `drystone disk ls` names the disk. From sixteen times on it goes out by itself."

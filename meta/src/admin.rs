@@ -20,20 +20,22 @@ pub mod images;
 pub mod import;
 pub mod join;
 mod keys;
+pub mod layout;
 pub mod nodes;
 pub mod snapshots;
+pub mod spread;
 pub mod votes;
 
 pub use keys::{Keys, Source, pgs_of_image, reads_map};
 
-use crate::placing::rule_of;
 use placement::files::is_volume;
 use placement::layers::{self, Layers};
 use placement::{
-    FailureDomain, Image, ImageState, Limits, NextId, PG_COUNT_MAX, PlacementError, Pool, ScrubDepth,
-    ScrubPlan, ScrubRecord, Topology, assign, key,
+    FailureDomain, Image, ImageState, Limits, NextId, PlacementError, Pool, ScrubDepth, ScrubPlan,
+    ScrubRecord, key,
 };
 use serde::{Deserialize, Deserializer, Serialize};
+use spread::SpreadChange;
 use thiserror::Error;
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{BLOCK_BYTES, ImageId, NodeId, PgId, PoolId, Revision, SECTOR_BYTES, Status};
@@ -44,10 +46,6 @@ pub const NAME_BYTES_MAX: usize = 480;
 pub const IMAGE_BYTES_MAX: u64 = 1 << 62;
 /// Most copies of an object: beyond this, more copies add cost and no safety.
 pub const COPIES_MAX: u8 = 7;
-/// PGs per slice and copy that a new pool gets when nothing is said: enough for an even spread.
-pub const PGS_PER_SLICE: u64 = 16;
-/// PGs of a new pool when nothing is said, at least and at most.
-pub const DEFAULT_PGS: std::ops::RangeInclusive<u64> = 16..=1024;
 
 /// What sort of thing an error is about.
 type Noun = &'static str;
@@ -243,6 +241,10 @@ pub enum AdminError {
     #[error(transparent)]
     #[serde(skip)]
     Access(#[from] access::AccessRefusal),
+    /// Racks, classes or weights cannot be so.
+    #[error(transparent)]
+    #[serde(skip)]
+    Layout(#[from] layout::LayoutRefusal),
 }
 
 impl AdminError {
@@ -341,47 +343,61 @@ impl PoolSpec {
 
 /// What `create_pool` needs to know.
 pub fn reads_create_pool() -> Vec<String> {
-    [key::GUARD, key::NEXT_ID, key::POOLS, key::NODES, key::DRAINS].map(str::to_owned).to_vec()
+    [key::GUARD, key::NEXT_ID, key::POOLS, key::NODES, key::DRAINS, placement::layout::LAYOUT]
+        .map(str::to_owned)
+        .to_vec()
 }
 
 /// Creates a pool. Refused when it could not be placed on the registered nodes.
 pub fn create_pool(keys: &Keys, spec: &PoolSpec) -> Result<(Pool, MetaRequest), AdminError> {
+    create_pool_on(keys, spec, &SpreadChange::default())
+}
+
+/// The same with classes, or with another failure domain than `spec` can name.
+pub fn create_pool_on(
+    keys: &Keys,
+    spec: &PoolSpec,
+    asked: &SpreadChange,
+) -> Result<(Pool, MetaRequest), AdminError> {
     check_name(&spec.name)?;
     let pools: Vec<Pool> = keys.all(key::POOLS)?;
     if pools.iter().any(|pool| pool.name == spec.name) {
         return Err(AdminError::Exists { kind: "pool", name: spec.name.clone() });
     }
-    let topology = keys.topology()?;
-    let (copies, usual) = match spec.code {
-        Some(code) => (code.width(), Pool::usual_minimum(code)),
-        None => (spec.copies, Pool::majority(spec.copies)),
-    };
-    let min_copies = spec.min_copies.unwrap_or(usual);
-    let by_slices = topology.spots().len() as u64 * PGS_PER_SLICE / u64::from(copies.max(1));
-    let usual = by_slices.next_power_of_two().clamp(*DEFAULT_PGS.start(), *DEFAULT_PGS.end());
+    let (view, room) = (keys.view()?, keys.topology()?);
     let next: NextId = keys.get(key::NEXT_ID)?.unwrap_or_default();
-    let pool = Pool {
+    let mut pool = Pool {
         id: next.pool,
         name: spec.name.clone(),
-        copies,
-        min_copies,
+        copies: spec.code.map_or(spec.copies, |code| code.width()),
+        min_copies: 1,
         code: spec.code,
-        pg_count: spec.pg_count.unwrap_or_else(|| u32::try_from(usual).unwrap_or(PG_COUNT_MAX)),
+        pg_count: spec.pg_count.unwrap_or(1),
         failure_domain: spec.failure_domain,
         removing: false,
         scrub: spec.scrub,
     };
+    let mut spread = asked.apply(&view, &mut pool, &Default::default())?;
+    if asked.classes.is_none() && layout::check_nodes(&view).is_ok() {
+        spread = spread::unmixed(&room, &pool, spread)?;
+    }
+    let (slices, others) =
+        (room.for_pool(&spread).spots().len(), pools.iter().map(|pool| u64::from(pool.pg_count)));
+    pool.pg_count =
+        spec.pg_count.unwrap_or_else(|| crate::pg_count::usual(slices, pool.copies, others.sum()));
+    pool.min_copies = spec.min_copies.unwrap_or_else(|| spread::usual_minimum(&pool, &spread));
     check_copies(&pool)?;
     codes::check_nodes(keys, &pool)?;
-    check_room(&topology, &pool)?;
+    spread::check_room(&room, &pool, &spread)?;
     let name_key = key::pool_name(&pool.name);
     let compares = vec![
         keys.unchanged(key::NEXT_ID.to_owned()),
         Compare::ModRevision { key: name_key.clone(), revision: Revision(0) },
     ];
     let next = NextId { pool: PoolId(next.pool.0.saturating_add(1)), ..next };
-    let writes =
+    let mut writes =
         vec![put(key::NEXT_ID.to_owned(), &next)?, put(key::pool(pool.id), &pool)?, put(name_key, &pool.id)?];
+    writes.extend(spread::store(keys, &view, &pool, &spread)?.map(|(_, write)| write));
     Ok((pool, keys.guarded(compares, writes)))
 }
 
@@ -393,13 +409,6 @@ fn check_copies(pool: &Pool) -> Result<(), AdminError> {
         Some(code) => Err(codes::CodeRefusal::Minimum { code, asked: min_copies }.into()),
         None => Err(AdminError::MinCopies { copies, min_copies }),
     }
-}
-
-/// Refuses a pool that could not be placed.
-fn check_room(topology: &Topology, pool: &Pool) -> Result<(), AdminError> {
-    codes::check_width(topology, pool)?;
-    assign(topology, &rule_of(pool, &topology.spread(pool.id)), &[])?;
-    Ok(())
 }
 
 /// What `remove_pool` needs to know.

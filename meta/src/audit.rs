@@ -6,6 +6,7 @@
 
 mod cluster;
 mod images;
+mod layout;
 mod reading;
 #[cfg(test)]
 mod tests;

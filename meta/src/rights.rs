@@ -69,6 +69,8 @@ pub fn sees(view: &View, rights: &Rights, key: &str) -> bool {
         view.right(rights, image) >= Right::See
     } else if let Some(Key::Pool(pool) | Key::Pg(wire::PgId { pool, .. })) = Key::of(key) {
         pool_name(pool).is_some_and(|name| rights.sees_pool(name))
+    } else if let Some(pool) = key.strip_prefix(placement::layout::POOLS) {
+        pool.parse().ok().and_then(pool_name).is_some_and(|name| rights.sees_pool(name))
     } else if let Some(name) = key.strip_prefix(key::POOL_NAMES) {
         rights.sees_pool(name)
     } else if let Some(pg) = trouble::parse_lost_key(key) {

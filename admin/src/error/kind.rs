@@ -5,6 +5,7 @@ use client::{AdminError as Asking, IoError};
 use meta::admin::AdminError as Planning;
 use meta::admin::access::AccessRefusal;
 use meta::admin::files::FilesRefusal;
+use meta::admin::layout::LayoutRefusal;
 use meta::admin::snapshots::LayerError;
 use serde::{Deserialize, Serialize};
 
@@ -80,6 +81,8 @@ pub(super) fn of(error: &Error) -> Kind {
             Planning::Access(AccessRefusal::Changed(_) | AccessRefusal::Unfinished) => Kind::Busy,
             Planning::Access(AccessRefusal::OldNodes(_)) => Kind::OldNode,
             Planning::Access(AccessRefusal::TooManyKeys) => Kind::Full,
+            Planning::Layout(LayoutRefusal::OldNode(..)) => Kind::OldNode,
+            Planning::Layout(LayoutRefusal::TooFull { .. }) => Kind::Full,
             Planning::Store(_) => Kind::Unreachable,
             Planning::Damaged(_) | Planning::Unreadable(_) => Kind::Failed,
             _ => Kind::Invalid,

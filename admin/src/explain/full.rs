@@ -48,7 +48,18 @@ impl Explanation {
             ));
         }
         let is_short = slices.first().is_some_and(|(percent, ..)| *percent >= nearfull_percent.into());
+        for (mean, most, disk) in crate::layout::fullness(&current.disks()) {
+            let class =
+                disk.class.as_ref().map_or("without a class".into(), |class| format!("of the class {class}"));
+            self.say(format!(
+                "the disks {class} are {mean}% full; the fullest is {} of {}, {most}%",
+                disk.path, disk.host
+            ));
+        }
+        self.findings.extend(crate::layout::unused(current));
+        let room = current.view.room();
         for pool in current.view.pools().values() {
+            self.shortage(current, &room, pool);
             match usage::count(cluster, &[pool.id].into(), COUNT_LIMIT) {
                 Ok(all) => self.pool(pool, all, is_short),
                 Err(error) => {

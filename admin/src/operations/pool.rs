@@ -4,13 +4,16 @@ use super::{Applied, Next, Operation, Outcome, Planned, done};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
+use crate::layout::spread_words;
 use crate::plan::Plan;
 use crate::state::ClusterState;
 use meta::admin::change::{PoolChange, change_pool, reads_change_pool};
 use meta::admin::codes::{self, Protection};
+use meta::admin::spread::{Domain, SpreadChange};
 use meta::admin::{self, PoolSpec, last_word};
 use meta::space::PoolSpace;
 use placement::access::KEYS;
+use placement::layout::{self, Spread};
 use placement::{FailureDomain, PlacementError, Pool};
 use serde::Serialize;
 use wire::access::KeyRole;
@@ -25,37 +28,71 @@ pub struct Listed {
     pub pool: Pool,
     #[serde(flatten)]
     protection: Protection,
+    /// The classes of its disks.
+    pub classes: Vec<String>,
+    /// The class that its primaries prefer.
+    pub primary_class: Option<String>,
+    /// Its failure domain, which its record names only up to hosts.
+    pub domain: Domain,
+    /// Most members of a PG in one of them.
+    pub per_domain: u8,
     /// Its space, unless it is new or the key is a user's.
     #[serde(flatten)]
     pub space: Option<PoolSpace>,
 }
 
+impl Listed {
+    fn of(pool: Pool, spread: Spread, space: Option<PoolSpace>) -> Self {
+        let ((domain, per_domain), protection) = (Domain::of(&pool, &spread), Protection::of(&pool));
+        let Spread { classes, primary_class, .. } = spread;
+        Self { pool, protection, classes, primary_class, domain, per_domain, space }
+    }
+}
+
+fn spread_of(cluster: &mut Cluster, pool: &Pool) -> Result<Spread, Error> {
+    Ok(cluster.value(&layout::pool_key(pool.id))?.unwrap_or_default())
+}
+
 /// All pools.
 pub fn list(cluster: &mut Cluster) -> Result<Vec<Listed>, Error> {
     if cluster.rights()?.role == KeyRole::User {
-        let listed = |pool| Listed { protection: Protection::of(&pool), pool, space: None };
-        return Ok(cluster.pools()?.into_iter().map(listed).collect());
+        let pools = cluster.pools()?.into_iter();
+        return pools
+            .map(|pool| spread_of(cluster, &pool).map(|spread| Listed::of(pool, spread, None)))
+            .collect();
     }
     let ClusterState { view, reports, .. } = ClusterState::with_quotas(cluster)?;
     let all = view.pools().values().cloned().zip(PoolSpace::of_all(&view, &reports).into_values());
-    Ok(all
-        .map(|(pool, space)| Listed { protection: Protection::of(&pool), pool, space: Some(space) })
-        .collect())
+    let listed = |(pool, space): (Pool, _)| {
+        let spread = view.layout.pools.get(&pool.id).cloned().unwrap_or_default();
+        Listed::of(pool, spread, Some(space))
+    };
+    Ok(all.map(listed).collect())
 }
 
 /// Makes a pool.
 #[derive(Debug)]
-pub struct Create(pub PoolSpec);
+pub struct Create(pub PoolSpec, pub SpreadChange);
 
 impl Operation for Create {
     type Subject = ();
 
-    fn plan(&self, _: &mut Cluster, _: &dyn Context) -> Planned<Self> {
-        Ok(Next::Apply(()))
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
+        if !context.is_dry_run() {
+            return Ok(Next::Apply(()));
+        }
+        let keys = cluster.keys(&admin::reads_create_pool())?;
+        let (pool, request) = admin::create_pool_on(&keys, &self.0, &self.1)?;
+        let spread = keys.after(&request).get(&layout::pool_key(pool.id))?.unwrap_or_default();
+        let what =
+            format!("create pool {} with {} in {} placement groups", pool.name, pool.kept(), pool.pg_count);
+        Ok(Next::Ask((), Plan::with(what, vec![spread_words(&pool, &spread), tolerance(&pool, &spread)])))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, (): ()) -> Applied<Self> {
-        let pool = cluster.create_pool(&self.0);
+        let pool = cluster.change("the list of pools", &admin::reads_create_pool(), |keys| {
+            admin::create_pool_on(keys, &self.0, &self.1)
+        });
         let current = ClusterState::read(cluster).unwrap_or_default();
         if let (
             Err(Error::Plan(
@@ -72,7 +109,15 @@ impl Operation for Create {
         let pool = pool?;
         let Pool { name, id, pg_count, .. } = &pool;
         let text = format!("pool {name} created: number {id}, {}, {pg_count} placement groups", pool.kept());
-        let mut notes = vec![tolerance(&pool)];
+        let spread = spread_of(cluster, &pool)?;
+        let mut notes = vec![tolerance(&pool, &spread)];
+        let all = current.view.topology();
+        if self.1.classes.is_none() && !all.classes().into_iter().all(|class| spread.takes(Some(class))) {
+            let classes = spread.classes.join(",");
+            notes.push(format!(
+                "It takes only disks of the class {classes}, so as not to mix hard disks with others."
+            ));
+        }
         let voters = current.roster.voters.len();
         if pool.code.is_some()
             && pool.failure_domain == FailureDomain::Host
@@ -92,14 +137,36 @@ impl Operation for Create {
                 current.node_name(*only)
             ));
         }
-        Ok(Outcome { reply: Listed { protection: Protection::of(&pool), pool, space: None }, text, notes })
+        Ok(Outcome { reply: Listed::of(pool, spread, None), text, notes })
     }
 }
 
 /// What may fail while writes continue, and how to change that.
-fn tolerance(pool: &Pool) -> String {
-    let (kind, name) = (format!("{:?}", pool.failure_domain).to_lowercase(), last_word(&pool.name));
+fn tolerance(pool: &Pool, spread: &Spread) -> String {
+    let (domain, most) = Domain::of(pool, spread);
+    let (kind, name) = (domain.word(), last_word(&pool.name));
     let Pool { copies, min_copies, .. } = *pool;
+    if most > 1 {
+        let Protection { failures_served, failures_survived, .. } = Protection::of(pool);
+        let (served, survived, left) = (failures_served / most, failures_survived / most, copies - most);
+        let more = match (served, survived) {
+            (_, 0) => format!(" WARNING: data is lost with a single {kind}."),
+            (0, _) => format!(
+                " To continue without one, with less protection of new writes: drystone pool set --min-copies {left} {name}"
+            ),
+            _ if usize::from(min_copies) == pool.scheme().needed() => {
+                format!(
+                    " While {served} {kind}(s) are down, writes are unprotected: one more failure loses them."
+                )
+            }
+            _ => String::new(),
+        };
+        return format!(
+            "A {kind} has up to {most} of the {}, and the minimum is {min_copies}: {served} {kind}(s) may fail with I/O going on, and \
+             {survived} without loss of data.{more}",
+            pool.kept()
+        );
+    }
     if let Some(code) = pool.code {
         let Protection { usable_ratio, failures_served, failures_survived } = Protection::of(pool);
         let more = if min_copies == code.data() {
@@ -162,7 +229,12 @@ impl Operation for Change {
             pool.name,
             pool.min_copies
         );
-        let (mut plan, _) = Plan::of(what, &current, &request)?;
+        let (mut plan, after) = Plan::of(what, &current, &request)?;
+        let spreads = change.spread != SpreadChange::default();
+        if spreads {
+            let spread = after.view.layout.pools.get(&pool.id).cloned().unwrap_or_default();
+            plan.effects.extend([spread_words(&pool, &spread), tolerance(&pool, &spread).replace('\n', " ")]);
+        }
         let before = current.view.pools().get(&pool.id).map_or(0, |before| before.copies);
         if pool.copies < before {
             plan.effects
@@ -178,8 +250,7 @@ impl Operation for Change {
                     .into(),
             );
         }
-        let matters =
-            change.copies.is_some() || change.min_copies.is_some() || change.failure_domain.is_some();
+        let matters = change.copies.is_some() || change.min_copies.is_some() || spreads;
         Ok(if matters || context.is_dry_run() { Next::Ask((), plan) } else { Next::Apply(()) })
     }
 
@@ -187,13 +258,15 @@ impl Operation for Change {
         let pool = cluster
             .change("the pool", &reads_change_pool(), |keys| change_pool(keys, &self.pool, &self.change))?;
         let [light, deep] = [pool.scrub.light_secs, pool.scrub.deep_secs].map(interval);
+        let spread = spread_of(cluster, &pool)?;
         let text = format!(
-            "pool {}: {}, at least {}; scrubs {light} light, {deep} deep",
+            "pool {}: {}, at least {}; scrubs {light} light, {deep} deep; {}",
             pool.name,
             pool.kept(),
-            pool.min_copies
+            pool.min_copies,
+            spread_words(&pool, &spread)
         );
-        Ok(Outcome::new(pool, text))
+        Ok(Outcome::new(Listed::of(pool, spread, None), text))
     }
 }
 

@@ -94,6 +94,9 @@ The cluster's identity comes from --cluster-id, else from --config, else from /e
   drystone disk accept 5d0c… --dry-run              which disks have copies, and what would be lost
   drystone disk accept 5d0c…                        by its identity, which `disk ls` shows with the reason")]
     Accept(AcceptArgs),
+    /// Classes and weights
+    #[command(flatten)]
+    Layout(super::layout::DiskLayout),
     /// Write on a disk what its node says: for nodes, not for people
     #[command(hide = true)]
     Note(NoteArgs),
@@ -173,6 +176,7 @@ pub fn run(global: &Global, command: DiskCommand) -> Result<(), Error> {
         DiskCommand::Accept(AcceptArgs { disk, node, consent }) => {
             Ok(global.asking(consent).perform(&mut global.connect()?, AcceptDisk { disk, node })?)
         }
+        DiskCommand::Layout(command) => Ok(super::layout::run(global, command)?),
         DiskCommand::Note(args) => disk_note::run(&args),
     }
 }

@@ -101,6 +101,8 @@ pub fn list(global: &Global) -> Result<(), Error> {
         .with("HOST", |disk| &disk.host)
         .with("DISK", |disk| disk.disk)
         .with("PATH", |disk| &disk.path)
+        .with("CLASS", |disk| or_dash(disk.class.as_ref()))
+        .with(">WEIGHT", |disk| disk.weight)
         .with(">SLICES", |disk| format!("{}/{}", disk.slices - disk.slices_failed, disk.slices))
         .with(">USED", |disk| ByteSize(disk.used_bytes))
         .with(">SIZE", |disk| ByteSize(disk.size_bytes))

@@ -23,6 +23,11 @@ pub enum Subject {
         /// Its number, or its host's name
         node: String,
     },
+    /// How many disks, hosts and racks each pool survives
+    Pool {
+        /// Only this one
+        name: Option<String>,
+    },
     /// What may keep clients waiting: disks, connections, recovery, limits
     Slow,
     /// Which slices are fullest, and what takes the space
@@ -35,6 +40,7 @@ pub fn run(global: &Global, subject: Subject) -> Result<(), Error> {
         Subject::Pg { pg } => explain::Subject::Pg(pg.map(|pg| pg.0)),
         Subject::Image { name } => explain::Subject::Image(name),
         Subject::Node { node } => explain::Subject::Node(node),
+        Subject::Pool { name } => explain::Subject::Pool(name),
         Subject::Slow => explain::Subject::Slow,
         Subject::Full => explain::Subject::Full,
     };

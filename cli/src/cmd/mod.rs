@@ -14,6 +14,7 @@ pub mod found;
 mod fs;
 pub mod image;
 pub mod key;
+pub mod layout;
 mod log;
 mod manual;
 pub mod map;
@@ -74,7 +75,7 @@ pub enum Command {
     /// Create, list, change and remove the keys of clients
     #[command(subcommand, alias = "auth")]
     Key(key::KeyCommand),
-    /// Run a node of the cluster; list nodes, drain them, forget them
+    /// Run a node of the cluster; list nodes, label them, drain them, forget them
     Node(Box<node::NodeArgs>),
     /// Start a cluster on this machine, run fio through the death of a node, print what it measured
     Demo(demo::DemoArgs),

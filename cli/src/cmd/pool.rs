@@ -9,8 +9,10 @@ use admin::operations::pool::{self, Change, Create, Remove, interval};
 use admin::units::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
 use meta::admin::change::PoolChange;
+use meta::admin::spread::{self, SpreadChange};
 use meta::admin::{COPIES_MAX, PoolSpec, codes};
-use placement::{FailureDomain, ScrubPlan};
+use placement::ScrubPlan;
+use placement::layout::Level;
 use wire::shard::Code;
 
 /// Highest minimum: all shards of the widest code.
@@ -26,7 +28,8 @@ pub enum PoolCommand {
     /// Create a pool
     #[command(after_help = "Examples:
   drystone pool create ssd --copies 3 --pgs 64
-  drystone pool create cold --ec 4+2
+  drystone pool create cold --ec 4+2 --class hdd --per-domain 2
+  drystone pool create safe --failure-domain rack
   drystone pool create scratch --copies 2 --failure-domain disk")]
     Create(CreateArgs),
     /// Change a pool in use: copies, minimum, scrubs, name
@@ -68,18 +71,30 @@ pub struct CreateArgs {
     /// if K is 1]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=MINIMUM_MAX))]
     pub min_copies: Option<u8>,
-    /// Placement groups [default: by the number of slices]
+    /// Placement groups [default: enough for ten times the disks]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=PGS_MAX))]
     pub pgs: Option<u32>,
     /// What two copies or shards may not share
     #[arg(long, value_enum, default_value_t = Domain::Host)]
     pub failure_domain: Domain,
+    /// Most copies or shards of an object in one failure domain [default: 1]
+    #[arg(long, value_name = "M")]
+    pub per_domain: Option<u8>,
+    /// The classes of its disks, or `any` for all that there are now [default: all, but not hard disks together with others]
+    #[arg(long, value_name = "WORD[,WORD]", value_delimiter = ',')]
+    pub class: Option<Vec<String>>,
+    /// Primaries are on disks of this class where they can be; `any` for no preference
+    #[arg(long, value_name = "WORD")]
+    pub primary_class: Option<String>,
     /// Hours between two light scrubs of a placement group (versions and presence of all copies); 0: none
     #[arg(long, value_name = "HOURS", default_value_t = 24, value_parser = clap::value_parser!(u64).range(0..=HOURS_MAX))]
     pub light_scrub: u64,
     /// Hours between two deep scrubs (every block of every copy is read and compared); 0: none
     #[arg(long, value_name = "HOURS", default_value_t = 168, value_parser = clap::value_parser!(u64).range(0..=HOURS_MAX))]
     pub deep_scrub: u64,
+    /// Nothing is asked
+    #[command(flatten)]
+    pub consent: Consent,
 }
 
 /// What is to be different.
@@ -101,6 +116,15 @@ pub struct Changes {
     /// What two copies may not share
     #[arg(long, value_enum)]
     pub failure_domain: Option<Domain>,
+    /// Most copies or shards of an object in one failure domain [default: 1]
+    #[arg(long, value_name = "M")]
+    pub per_domain: Option<u8>,
+    /// The classes of its disks, or `any` for all that there are now
+    #[arg(long, value_name = "WORD[,WORD]", value_delimiter = ',')]
+    pub class: Option<Vec<String>>,
+    /// Primaries are on disks of this class where they can be; `any` for no preference
+    #[arg(long, value_name = "WORD")]
+    pub primary_class: Option<String>,
     /// Hours between two light scrubs of a placement group; 0: none
     #[arg(long, value_name = "HOURS", value_parser = clap::value_parser!(u64).range(0..=HOURS_MAX))]
     pub light_scrub: Option<u64>,
@@ -122,20 +146,29 @@ pub struct SetArgs {
     pub consent: Consent,
 }
 
-/// `placement::FailureDomain` on the command line.
+/// `spread::Domain` on the command line.
 #[derive(ValueEnum, Clone, Copy, Debug)]
 pub enum Domain {
     /// A host
     Host,
     /// A disk: survives a disk's death, not a host's
     Disk,
+    /// A rack: see `drystone node set`
+    Rack,
+    /// A room
+    Room,
+    /// A site
+    Site,
 }
 
-impl From<Domain> for FailureDomain {
+impl From<Domain> for spread::Domain {
     fn from(domain: Domain) -> Self {
         match domain {
             Domain::Host => Self::Host,
             Domain::Disk => Self::Disk,
+            Domain::Rack => Self::Above(Level::Rack),
+            Domain::Room => Self::Above(Level::Room),
+            Domain::Site => Self::Above(Level::Site),
         }
     }
 }
@@ -165,28 +198,37 @@ fn create(global: &Global, cluster: &mut Cluster, args: &CreateArgs) -> Result<(
         ));
     }
     let typed = args.ec.as_ref().map(|first| [std::slice::from_ref(first), &args.rest].concat().join(" "));
-    global.perform(
+    let mut spread = SpreadChange::default();
+    (spread.domain, spread.per_domain) = (Some(args.failure_domain.into()), args.per_domain);
+    (spread.classes, spread.primary_class) = (args.class.clone(), args.primary_class.clone());
+    global.asking(args.consent).perform(
         cluster,
-        Create(PoolSpec {
-            name: args.name.clone(),
-            copies: args.copies,
-            min_copies: args.min_copies,
-            code: typed.as_deref().map(code).transpose()?,
-            pg_count: args.pgs,
-            failure_domain: args.failure_domain.into(),
-            scrub: ScrubPlan { light_secs: args.light_scrub * 3600, deep_secs: args.deep_scrub * 3600 },
-        }),
+        Create(
+            PoolSpec {
+                name: args.name.clone(),
+                copies: args.copies,
+                min_copies: args.min_copies,
+                code: typed.as_deref().map(code).transpose()?,
+                pg_count: args.pgs,
+                failure_domain: Default::default(),
+                scrub: ScrubPlan { light_secs: args.light_scrub * 3600, deep_secs: args.deep_scrub * 3600 },
+            },
+            spread,
+        ),
     )
 }
 
 fn set(global: &Global, cluster: &mut Cluster, args: &SetArgs) -> Result<(), Error> {
     let changes = &args.changes;
     let secs = |hours: u64| hours * 3600;
+    let mut spread = SpreadChange::default();
+    (spread.domain, spread.per_domain) = (changes.failure_domain.map(Into::into), changes.per_domain);
+    (spread.classes, spread.primary_class) = (changes.class.clone(), changes.primary_class.clone());
     let change = PoolChange {
         name: changes.name.clone(),
         copies: changes.copies,
         min_copies: changes.min_copies,
-        failure_domain: changes.failure_domain.map(FailureDomain::from),
+        spread,
         light_scrub_secs: changes.light_scrub.map(secs),
         deep_scrub_secs: changes.deep_scrub.map(secs),
     };
@@ -202,7 +244,14 @@ fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
         .with(">COPIES", |one| one.pool.code.map_or(one.pool.copies.to_string(), |code| code.to_string()))
         .with(">MIN", |one| one.pool.min_copies)
         .with(">PGS", |one| one.pool.pg_count)
-        .with("DOMAIN", |one| format!("{:?}", one.pool.failure_domain).to_lowercase())
+        .with("DOMAIN", |one| match one.per_domain {
+            1 => one.domain.word().to_owned(),
+            most => format!("{most} per {}", one.domain.word()),
+        })
+        .with("CLASS", |one| {
+            let classes = or_dash((!one.classes.is_empty()).then(|| one.classes.join(",")));
+            one.primary_class.iter().fold(classes, |classes, class| format!("{classes} (primaries: {class})"))
+        })
         .with("LIGHT SCRUB", |one| interval(one.pool.scrub.light_secs))
         .with("DEEP SCRUB", |one| interval(one.pool.scrub.deep_secs))
         .with(">USED", |one| or_dash(one.space.map(|space| ByteSize(space.used_bytes))))

@@ -28,6 +28,7 @@ mod fence;
 mod frames;
 pub mod http;
 mod layout;
+mod layout_metrics;
 mod lease;
 mod links;
 mod me;

@@ -52,6 +52,7 @@ pub struct ControlMetrics {
     pub(crate) flags: IntGaugeVec,
     pub(crate) thresholds: GaugeVec,
     pub(crate) failed_slices: IntGaugeVec,
+    pub(crate) layout: crate::layout_metrics::LayoutMetrics,
     pub(crate) space: crate::space_metrics::SpaceMetrics,
     pub(crate) problems: crate::problem_metrics::ProblemMetrics,
     registry: Registry,
@@ -146,6 +147,7 @@ impl ControlMetrics {
                     Opts::new("drystone_slice_failed", "Slices of this node that do not serve; always 1.");
                 registered(registry, IntGaugeVec::new(opts, &["slice", "disk", "path", "reason"])?)?
             },
+            layout: crate::layout_metrics::LayoutMetrics::new(registry)?,
             space: crate::space_metrics::SpaceMetrics::new(registry)?,
             problems: crate::problem_metrics::ProblemMetrics::new(registry)?,
             registry: registry.clone(),

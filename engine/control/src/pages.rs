@@ -91,6 +91,7 @@ impl ControlCore {
         }
         metrics.full_slices.set(int(self.view.full().len() as u64));
         metrics.settings(self.view.settings());
+        metrics.layout.set(&self.view, &self.stats);
         metrics.space.set(&self.view, &self.stats, &self.mirror);
         let time = Reading::of(&Keys::of(&self.mirror, &[CLOCK.to_owned()]), wall.0);
         metrics.problems.set(&crate::problems::list(&self.view, time.map_or(0, |time| time.date_ms)));

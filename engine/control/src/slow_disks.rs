@@ -1,10 +1,10 @@
-//! Whether a disk of this node is much slower than the cluster's others: a write is as slow as the slowest of its
+//! Whether a disk of this node is much slower than the others of its class: a write is as slow as the slowest of its
 //! copies, so that one such disk slows down everybody.
 //!
 //! Every node reads what the others say of their disks (`/stats/N`), and tells its data cores from which time per
 //! operation on theirs are outliers. They measure, and give a slice up that is one for long, where other copies are
-//! there. Only the slowest disk of the whole cluster gets such a bound: two that went at the same moment could have
-//! held all copies of something.
+//! there. Only one disk of the whole cluster gets such a bound, the slowest beside its class: two that went at the
+//! same moment could have held all copies of something.
 
 use crate::mirror::Mirror;
 use crate::view::View;
@@ -60,10 +60,10 @@ impl SlowDisks {
         }
         self.next_look = now.plus_ms(LOOK_MS);
         self.read(mirror, view);
-        let disks = self.disks(view);
+        let outlier = outlier(&self.disks(view), |disk| kind_of(view, disk));
         let mut news = Vec::new();
         for disk in own {
-            let bound_us = bound_us(&disks, disk.uuid);
+            let bound_us = outlier.filter(|(slowest, _)| *slowest == disk.uuid).map_or(0, |(_, us)| us);
             for slice in &disk.slices {
                 if self.told.insert(slice.id, bound_us).unwrap_or(0) != bound_us {
                     news.push((CoreId(slice.core), CoreMsg::SlowFrom { slice: slice.id, us: bound_us }));
@@ -107,6 +107,26 @@ impl SlowDisks {
     }
 }
 
+/// What makes disks comparable: their class, and whether an SSD is in front.
+pub(crate) fn kind_of(view: &View, disk: DiskUuid) -> (Option<&str>, bool) {
+    view.layout
+        .disks
+        .get(&disk)
+        .map_or((None, false), |traits| (traits.class.as_deref(), traits.behind.is_some()))
+}
+
+/// The disk that is nearest to its bound or furthest past it, and that bound.
+fn outlier<K: Ord>(sorted: &[(u64, DiskUuid)], kind: impl Fn(DiskUuid) -> K) -> Option<(DiskUuid, u64)> {
+    let mut kinds: BTreeMap<K, Vec<(u64, DiskUuid)>> = BTreeMap::new();
+    sorted.iter().for_each(|disk| kinds.entry(kind(disk.1)).or_default().push(*disk));
+    let slowest = kinds.values().filter_map(|disks| {
+        let (us, disk) = *disks.last()?;
+        let bound_us = bound_us(disks, disk);
+        Some((us.saturating_mul(OUT_US_MIN).checked_div(bound_us)?, disk, bound_us))
+    });
+    slowest.max().map(|(_, disk, bound_us)| (disk, bound_us))
+}
+
 /// The time per operation from which a disk is an outlier, in microseconds; 0: it is none, however slow.
 fn bound_us(sorted: &[(u64, DiskUuid)], disk: DiskUuid) -> u64 {
     match sorted {
@@ -121,6 +141,16 @@ fn bound_us(sorted: &[(u64, DiskUuid)], disk: DiskUuid) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn hard_disks_are_no_outliers_beside_fast_ones_and_hide_none() {
+        let sorted = |fast: u64| {
+            let times = [128, 128, 128, 128, 128, fast, 65_536, 65_536, 65_536, 65_536];
+            Vec::from_iter(times.into_iter().zip((0..).map(DiskUuid)))
+        };
+        assert_eq!(outlier(&sorted(128), |disk| disk.0 > 5), Some((DiskUuid(9), 16 * 65_536)));
+        assert_eq!(outlier(&sorted(32_768), |disk| disk.0 > 5), Some((DiskUuid(5), OUT_US_MIN)));
+    }
 
     #[test]
     fn only_the_slowest_disk_gets_a_bound_and_only_beside_others() {

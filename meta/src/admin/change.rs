@@ -1,9 +1,10 @@
 //! Transactions that change what exists: pools, and the settings of the whole cluster.
 
 use super::codes::CodeRefusal;
-use super::{AdminError, Keys, check_copies, check_name, check_room, find_pool, put};
+use super::spread::{self, Domain, SpreadChange};
+use super::{AdminError, Keys, check_copies, check_name, find_pool, layout, put, reads_map};
 use placement::access::KEYS;
-use placement::{FailureDomain, Pool, Settings, key};
+use placement::{Pool, Settings, key};
 use wire::Revision;
 use wire::control::{Compare, MetaRequest, Write};
 
@@ -17,8 +18,8 @@ pub struct PoolChange {
     pub copies: Option<u8>,
     /// Below this many live copies nothing is served. A majority when only the number of copies changes.
     pub min_copies: Option<u8>,
-    /// What copies may not share.
-    pub failure_domain: Option<FailureDomain>,
+    /// Its classes and its failure domain.
+    pub spread: SpreadChange,
     /// Seconds between light scrubs; 0: none.
     pub light_scrub_secs: Option<u64>,
     /// Seconds between deep scrubs; 0: none.
@@ -27,7 +28,7 @@ pub struct PoolChange {
 
 /// What `change_pool` needs to know.
 pub fn reads_change_pool() -> Vec<String> {
-    [key::GUARD, key::POOLS, key::NODES, key::DRAINS, KEYS].map(str::to_owned).to_vec()
+    [reads_map(), vec![KEYS.to_owned()]].concat()
 }
 
 /// Changes a pool. Refused when it could not be placed afterwards.
@@ -41,17 +42,28 @@ pub fn change_pool(keys: &Keys, name: &str, change: &PoolChange) -> Result<(Pool
     }
     let mut pool = before.clone();
     pool.copies = change.copies.unwrap_or(pool.copies);
-    let usual = if pool.copies == before.copies { before.min_copies } else { Pool::majority(pool.copies) };
-    pool.min_copies = change.min_copies.unwrap_or(usual);
-    pool.failure_domain = change.failure_domain.unwrap_or(pool.failure_domain);
+    let view = keys.view()?;
+    let had = view.layout.pools.get(&pool.id).cloned().unwrap_or_default();
+    let spread = change.spread.apply(&view, &mut pool, &had)?;
+    // A minimum that somebody has chosen stays as long as the number of copies does.
+    let follows_domain = Domain::of(&pool, &spread) != Domain::of(&before, &had)
+        && before.min_copies == spread::usual_minimum(&before, &had);
+    if pool.copies != before.copies || follows_domain {
+        pool.min_copies = spread::usual_minimum(&pool, &spread);
+    }
+    pool.min_copies = change.min_copies.unwrap_or(pool.min_copies);
     pool.scrub.light_secs = change.light_scrub_secs.unwrap_or(pool.scrub.light_secs);
     pool.scrub.deep_secs = change.deep_scrub_secs.unwrap_or(pool.scrub.deep_secs);
     check_copies(&pool)?;
-    if (pool.copies, pool.failure_domain) != (before.copies, before.failure_domain) {
-        check_room(&keys.topology()?, &pool)?;
+    if (pool.copies, pool.failure_domain) != (before.copies, before.failure_domain) || spread != had {
+        spread::check_room(&keys.topology()?, &pool, &spread)?;
     }
     let mut compares = vec![keys.unchanged(key::pool(pool.id))];
     let mut writes = Vec::new();
+    if let Some((unchanged, write)) = spread::store(keys, &view, &pool, &spread)? {
+        compares.push(unchanged);
+        writes.push(write);
+    }
     if let Some(name) = change.name.as_ref().filter(|name| **name != before.name) {
         check_name(name)?;
         let taken: Vec<Pool> = keys.all(key::POOLS)?;
@@ -67,7 +79,11 @@ pub fn change_pool(keys: &Keys, name: &str, change: &PoolChange) -> Result<(Pool
         writes.extend(followed);
     }
     writes.push(put(key::pool(pool.id), &pool)?);
-    Ok((pool, keys.guarded(compares, writes)))
+    let request = keys.guarded(compares, writes);
+    if spread != had {
+        layout::check_space(keys, &view, &keys.after(&request).view()?)?;
+    }
+    Ok((pool, request))
 }
 
 /// What `change_settings` needs to know.

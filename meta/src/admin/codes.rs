@@ -165,6 +165,10 @@ pub(super) fn check_width(topology: &Topology, pool: &Pool) -> Result<(), CodeRe
     };
     if topology.domains(FailureDomain::Disk) >= code.width().into() {
         advice += ". With `--failure-domain disk` it fits, but shards then share hosts, and losing one host may lose data";
+        let most = usize::from(code.width()).div_ceil(have.max(1));
+        if most <= code.parity().into() {
+            advice += &format!(". With `--per-domain {most}` a host has {most} shards, and may be lost");
+        }
     }
     Err(CodeRefusal::TooWide { code, kind, have, advice })
 }

@@ -7,6 +7,7 @@
 use super::AdminError;
 use crate::planted::{Bug, Planted};
 use crate::view::View;
+use placement::layout;
 use placement::{DiskRecord, Drain, Image, Node, PG_STRIPE_OBJECTS, PgRecord, Pool, Settings, key, pg_of};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +29,7 @@ pub fn reads_map() -> Vec<String> {
         OUT,
         DISKS,
         POOLS,
+        layout::LAYOUT,
         IMAGES,
         placement::layers::LAYERS,
         placement::layers::SEEN,
@@ -103,6 +105,9 @@ impl Keys {
         self.all::<Pool>(key::POOLS)?;
         self.all::<PgRecord>(key::PGS)?;
         self.get::<Settings>(key::SETTINGS)?;
+        self.all::<layout::Location>(layout::NODES)?;
+        self.all::<layout::DiskTraits>(layout::DISKS)?;
+        self.all::<layout::Spread>(layout::POOLS)?;
         let mut view = View::default();
         for item in self.items.values() {
             view.apply(&Change::Put(item.clone()));

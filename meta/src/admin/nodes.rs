@@ -121,6 +121,9 @@ pub fn forget_node(keys: &Keys, node: NodeId, how: &Retired) -> Result<(Vec<PgId
     let (lost, mut writes) = disks::retire(keys, &view, retired, how, &mut risk)?;
     risk.compares.extend([keys.unchanged(key::node(node)), is_down(node)]);
     writes.extend([key::node(node), key::drain(node), key::joined(node)].map(|key| Write::Delete { key }));
+    writes.extend(
+        view.layout.nodes.get(&node).map(|_| Write::Delete { key: placement::layout::node_key(node) }),
+    );
     writes.push(super::join::spend_number(keys, node)?);
     writes.extend([Write::DeletePrefix { prefix: key::new_disks_of(node) }, put(key::out(node), &true)?]);
     Ok((lost, keys.guarded(risk.compares, writes)))

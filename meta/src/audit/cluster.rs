@@ -8,6 +8,7 @@ use crate::admin::join::{Grant, Identity};
 use crate::restored::LEFT_OUT;
 use placement::access::{self, KeyRecord, SecretChange, SecretStep};
 use placement::files::{self, Network};
+use placement::layout;
 use placement::restored::{HELD, RESTORED, Restored};
 use placement::{DiskRecord, Drain, NewDisk, Node, PgRecord, Pool, ScrubRecord, Settings, key};
 use serde::Serialize;
@@ -34,12 +35,15 @@ impl Deed {
 impl<'a, S: Source> Reading<'a, S> {
     pub(super) fn cluster(&mut self) {
         // What includes other changes comes before them.
-        let readers: [(&str, Reader<'a, S>); 15] = [
+        let readers: [(&str, Reader<'a, S>); 18] = [
             (key::POOLS, Self::pool),
             (key::NODES, Self::node),
             (key::JOINED, Self::join),
             (key::DRAINS, Self::drain),
             (key::DISKS, Self::disk),
+            (layout::NODES, Self::location),
+            (layout::DISKS, Self::traits),
+            (layout::POOLS, Self::spread),
             (key::NEW_DISKS, Self::new_disk),
             (key::PGS, Self::pg),
             (key::SCRUBS, Self::scrub),
@@ -79,7 +83,8 @@ impl<'a, S: Source> Reading<'a, S> {
             self.claim(&key::pool_name(&new.name));
             let deed = Deed::new("created", "pool", &new.name).with("pg_count", new.pg_count);
             let copies = new.code.is_none().then_some(new.copies);
-            return Some(deed.with("copies", copies).with("code", new.code.map(|code| code.to_string())));
+            let deed = deed.with("copies", copies).with("code", new.code.map(|code| code.to_string()));
+            return Some(self.with_spread(deed, &new));
         };
         let other_name = (old.name != new.name).then_some(&new.name);
         if other_name.is_some() {
@@ -94,11 +99,12 @@ impl<'a, S: Source> Reading<'a, S> {
         let rest = Pool { name: old.name.clone(), removing: old.removing, scrub: old.scrub, ..new.clone() };
         let changed = |old: u64, new: u64| (old != new).then_some(new);
         let deed = Deed::new(action, "pool", &old.name).with("to", other_name).with_changes(&old, &rest);
+        let deed = self.with_spread(deed, &new);
         let deed = deed.with("light_scrub_s", changed(old.scrub.light_secs, new.scrub.light_secs));
         Some(deed.with("deep_scrub_s", changed(old.scrub.deep_secs, new.scrub.deep_secs)))
     }
 
-    fn of_node(&self, action: &str, node: NodeId) -> Deed {
+    pub(super) fn of_node(&self, action: &str, node: NodeId) -> Deed {
         let host = self.before::<Node>(&key::node(node)).map(|node| node.host);
         Deed::new(action, "node", node).with("host", host)
     }
@@ -108,6 +114,7 @@ impl<'a, S: Source> Reading<'a, S> {
         for key in [key::drain(node), key::joined(node), key::out(node), key::LAST_NODE.to_owned()] {
             self.claim(&key);
         }
+        self.claim(&layout::node_key(node));
         self.claim_below(&key::new_disks_of(node));
         Some(self.of_node("removed", node))
     }
