@@ -167,6 +167,8 @@ fn words(deed: &Deed) -> String {
         "unscheduled" => format!("ended the schedule of {what}"),
         "admitted" => format!("admitted a migration of {what}"),
         "joined" => format!("joined as {what}"),
+        "asked_split" => format!("asked for a split of {what}"),
+        "cancelled_split" => format!("called off the split of {what}"),
         "asked_scrub" => format!("asked for scrubs in {what}"),
         "asked_secret" => "asked for a new secret of the cluster".into(),
         "gave_up_missing" => format!("gave up what is missing from {what}"),

@@ -287,6 +287,11 @@ impl Explanation {
             let nodes = record.slices().into_iter().filter_map(|slice| Some(current.view.home(slice)?.node));
             down.extend(nodes.filter(|node| !current.is_up(*node)));
         }
+        for pool in current.view.pools().values().filter(|pool| which.iter().any(|pg| pg.pool == pool.id)) {
+            if let Some((text, _)) = meta::split::describe(&current.view, pool) {
+                self.say(format!("pool {} {text}", pool.name));
+            }
+        }
         let unplaced: Vec<PgId> =
             which.iter().copied().filter(|pg| !current.view.pgs().contains_key(pg)).collect();
         if !unplaced.is_empty() {

@@ -546,6 +546,9 @@ fn judge(
             continue;
         };
         let PoolStatus { name, missing, .. } = pool;
+        if let Some((text, _)) = meta::split::describe(&current.view, record) {
+            found(Health::Warning, format!("pool {name} {text}"));
+        }
         match (
             pool.pgs.saturating_sub(pool.active + pool.changing),
             pool.degraded,

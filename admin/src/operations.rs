@@ -25,6 +25,7 @@ pub mod secure;
 pub mod send;
 pub mod settings;
 pub mod snapshot;
+pub mod split;
 pub mod stores;
 pub mod trash;
 pub mod voters;
@@ -118,6 +119,7 @@ macro_rules! operations {
 operations! {
     CreatePool(pool::Create) -> pool::Listed;
     ChangePool(pool::Change) -> pool::Listed;
+    SplitPool(split::Split) -> split::Grown;
     RemovePool(pool::Remove) -> Done;
     CreateImage(image::Create) -> ShownImage, User;
     RenameImage(image::Rename) -> ShownImage, User;

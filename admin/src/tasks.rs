@@ -123,6 +123,11 @@ pub fn list(cluster: &mut Cluster) -> Result<Vec<Task>, Error> {
             format!("{} voters become {wanted} again when there are nodes for that", roster.voters.len()),
         );
     }
+    for pool in view.pools().values() {
+        if let Some((text, _)) = meta::split::describe(view, pool) {
+            add("split", format!("pool {}", pool.name), format!("it {text}"));
+        }
+    }
     for pool in view.pools().values().filter(|pool| pool.removing) {
         add(
             "remove",

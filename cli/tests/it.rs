@@ -25,6 +25,7 @@ mod fencing;
 mod files;
 mod fio;
 mod full;
+mod growing;
 mod guards;
 mod holds;
 mod joining;

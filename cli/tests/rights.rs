@@ -132,6 +132,7 @@ fn request(name: Name, cluster: &TestCluster, via: &str) -> Request {
         Name::ChangePool => {
             op::pool::Change { pool: text("p"), change: Default::default(), code: None }.into()
         }
+        Name::SplitPool => op::split::Split::new("p", 1).into(),
         Name::RemovePool => op::pool::Remove { name: text("q") }.into(),
         Name::CreateImage => op::image::Create {
             name: text("vm-new"),

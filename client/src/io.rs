@@ -543,8 +543,11 @@ impl Io {
 
     /// Compares open images with the map: sizes change, images vanish.
     pub(crate) fn images_changed(&mut self, env: &mut dyn Env, map: &ClusterMap) {
-        let (mut eased, mut cut_off) = (Vec::new(), Vec::new());
+        let (mut eased, mut cut_off, mut is_split) = (Vec::new(), Vec::new(), false);
         for (index, image) in self.images.iter_mut() {
+            if let Some(pool) = map.pool(image.pool) {
+                is_split |= std::mem::replace(&mut image.pg_count, pool.pg_count) != pool.pg_count;
+            }
             match map.image(image.id) {
                 Some(now) => {
                     if image.throttle.set(now.limits) {
@@ -566,8 +569,12 @@ impl Io {
                 }
                 None => image.removed |= image.mode != OpenMode::Removal || map.pool(image.pool).is_none(),
             }
-            if let Some(pool) = map.pool(image.pool) {
-                image.pg_count = pool.pg_count;
+        }
+        if is_split {
+            // The others find their PG with each try (`steer`).
+            for (_, part) in self.parts.iter_mut().filter(|(_, part)| part.parent_read.is_none()) {
+                part.pg =
+                    map.pool(part.object.pool).map_or(part.pg, |pool| pg_of(part.object, pool.pg_count));
             }
         }
         if !eased.is_empty() {

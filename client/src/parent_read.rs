@@ -134,6 +134,7 @@ impl Io {
             return Some(NIL);
         };
         if part.kind == IoKind::Scan {
+            self.scans.get_mut(&crate::op::Ticket(self.ops.key(part.op)))?.pg_count = pool.pg_count;
             return None;
         }
         part.pg = pg_of(object, pool.pg_count);

@@ -14,7 +14,7 @@ use wire::layers::{Question, SpaceKey};
 use wire::{BLOCK_BYTES, Epoch, Header, ImageId, Layer, ObjectId, PgId, PoolId, Status};
 
 /// Placement groups that one scan asks at once.
-const LANES: u32 = 16;
+const LANES: usize = 16;
 /// Objects in the result of one: 4 TiB of an image, and about a GiB of memory.
 const OBJECTS_MAX: usize = 1 << 25;
 
@@ -99,23 +99,42 @@ pub(crate) struct Scanning {
     pub(crate) result: ScanResult,
     /// The PGs that are being asked, by index.
     lanes: BTreeMap<u32, Lane>,
-    next_pg: u32,
+    /// Those that are left, each with the count under which nobody has answered for it. The next one is last.
+    left: Vec<(u32, u32)>,
+    /// The pool's count in the map that the next question goes by.
+    pub(crate) pg_count: u32,
 }
 
 #[derive(Default)]
 struct Lane {
     /// The cursor is a place on the primary of this epoch.
     epoch: Epoch,
+    /// The count under which the PG was to be asked, and that of this epoch. If it was split in between, its children are asked, too.
+    counts: (u32, u32),
     cursor: u32,
     result: ScanResult,
 }
 
+impl Lane {
+    fn under(count: u32) -> Self {
+        Self { counts: (count, count), ..Self::default() }
+    }
+}
+
 impl Scanning {
+    /// Begins a lane for the next PG that is left.
+    fn next_pg(&mut self) -> Option<u32> {
+        let (pg, count) = self.left.pop()?;
+        self.lanes.insert(pg, Lane::under(count));
+        Some(pg)
+    }
+
     /// A part's next question.
     pub(crate) fn ask(&mut self, header: Header) -> Header {
-        let lane = self.lanes.entry(header.pg.index).or_default();
+        // Before the first answer the whole pool is left: one PG under the count 1.
+        let lane = self.lanes.entry(header.pg.index).or_insert_with(|| Lane::under(1));
         if lane.epoch != header.epoch {
-            *lane = Lane { epoch: header.epoch, ..Lane::default() };
+            *lane = Lane { epoch: header.epoch, counts: (lane.counts.0, self.pg_count), ..Lane::default() };
         }
         Header { block: lane.cursor, ..header.with_question(self.question) }
     }
@@ -144,7 +163,13 @@ impl Io {
         let (ticket, ImageScan { pool, image, question }) = (Ticket(self.ops.key(op)), scan);
         self.scans.insert(
             ticket,
-            Scanning { question, result: ScanResult::default(), lanes: BTreeMap::new(), next_pg: 1 },
+            Scanning {
+                question,
+                result: ScanResult::default(),
+                lanes: BTreeMap::new(),
+                left: Vec::new(),
+                pg_count: 1,
+            },
         );
         self.add_lane(op, ObjectId { pool, image, index: 0 }, 0);
         Ok(ticket)
@@ -166,7 +191,9 @@ impl Io {
         let part = self.parts.get_mut(index).filter(|_| frame.header.status == Status::Ok)?;
         let pairs = frames::bytes_of(frame).and_then(wire::entry::decode_pairs);
         let Some(pairs) = pairs else { return Some(Verdict::Fault(IoError::Corrupt)) };
-        let Some(pool) = map.pool(part.pg.pool) else { return Some(Verdict::Again) };
+        if map.pool(part.pg.pool).is_none() {
+            return Some(Verdict::Again);
+        }
         let scan = self.scans.get_mut(&Ticket(self.ops.key(part.op)))?;
         let lane = scan.lanes.get_mut(&part.pg.index)?;
         lane.result.add(scan.question, pairs);
@@ -177,16 +204,17 @@ impl Io {
             lane.cursor = frame.header.block;
             return Some(Verdict::Next);
         }
-        scan.result.add(scan.question, scan.lanes.remove(&part.pg.index)?.result.0);
-        let (first, op, object) = (scan.next_pg, part.op, part.object);
-        if first >= pool.pg_count {
-            return Some(Verdict::Done);
-        }
-        part.pg.index = first;
+        let Lane { counts: (meant, answered), result, .. } = scan.lanes.remove(&part.pg.index)?;
+        scan.result.add(scan.question, result.0);
+        let children = (part.pg.index..answered).step_by(meant.max(1) as usize).skip(1);
+        scan.left.extend(children.map(|child| (child, answered)).rev());
+        let (op, object) = (part.op, part.object);
+        let Some(next) = scan.next_pg() else { return Some(Verdict::Done) };
+        part.pg.index = next;
         // With the first PG the pool is known, and the other lanes begin.
-        let lanes = if first == 1 { LANES.min(self.parts.room() as u32 + 1) } else { 1 };
-        scan.next_pg = pool.pg_count.min(first + lanes);
-        (first + 1..scan.next_pg).for_each(|pg| self.add_lane(op, object, pg));
+        let more = if meant == 1 { self.parts.room().min(LANES.saturating_sub(scan.lanes.len())) } else { 0 };
+        let more: Vec<u32> = std::iter::from_fn(|| scan.next_pg()).take(more).collect();
+        more.into_iter().for_each(|pg| self.add_lane(op, object, pg));
         Some(Verdict::Next)
     }
 }

@@ -532,6 +532,16 @@ impl MetaNode {
         matches!(&self.phase, Phase::Running(running) if running.machine.is_ready())
     }
 
+    /// Bytes of new keys and their values that this voter's region still takes; `None` unless it runs.
+    pub fn room_bytes(&self) -> Option<u64> {
+        let Phase::Running(running) = &self.phase else { return None };
+        let most = running.journal.geometry.key_bytes_max();
+        Some(
+            (most - most / crate::bounds::NEW_KEYS_LEAVE_PART)
+                .saturating_sub(running.machine.kv().durable_bytes()),
+        )
+    }
+
     /// Whether this voter leads and serves requests.
     pub fn is_serving(&self) -> bool {
         matches!(&self.phase, Phase::Running(running) if running.is_serving())

@@ -89,6 +89,12 @@ impl DedupLog {
         self.ring.iter().find(is_it).filter(|_| origin != 0).map(|entry| entry.image.layer())
     }
 
+    /// The log of a PG that takes these objects in a split.
+    pub(crate) fn part(&self, takes: impl Fn(wire::ImageId, u64) -> bool) -> Self {
+        let ring = self.ring.iter().filter(|entry| takes(entry.image, entry.index)).copied().collect();
+        Self { ring, stash: Vec::new(), ..*self }
+    }
+
     /// What is known of one object.
     pub(crate) fn of(&self, object: ObjectId) -> impl Iterator<Item = &OriginEntry> {
         self.ring.iter().filter(move |entry| is_of(entry, object))

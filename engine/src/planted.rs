@@ -5,6 +5,12 @@
 pub enum Bug {
     /// Members and primaries do not look at the epoch of what they are asked to do.
     SkipEpochCheck,
+    /// After a split, a parent goes on under the old count.
+    ParentKeepsCount,
+    /// The children of a split know nothing of the changes that their parents have made.
+    DedupStaysWithParent,
+    /// A pass for orphans goes by the count from before a split.
+    OrphansByOldCount,
     /// A write is acknowledged when the first copy has it.
     AckBeforeAllMembers,
     /// A primary serves without looking at its lease.
@@ -140,6 +146,9 @@ impl Bug {
     pub fn all() -> &'static [Bug] {
         &[
             Self::SkipEpochCheck,
+            Self::ParentKeepsCount,
+            Self::DedupStaysWithParent,
+            Self::OrphansByOldCount,
             Self::AckBeforeAllMembers,
             Self::ReadFromStalePrimary,
             Self::ReadOverlappingInflight,
@@ -211,6 +220,9 @@ impl Bug {
     pub fn name(self) -> &'static str {
         match self {
             Self::SkipEpochCheck => "engine-skip-epoch-check",
+            Self::ParentKeepsCount => "split-parent-keeps-count",
+            Self::DedupStaysWithParent => "split-dedup-stays-with-parent",
+            Self::OrphansByOldCount => "split-orphans-by-old-count",
             Self::AckBeforeAllMembers => "engine-ack-before-all-members",
             Self::ReadFromStalePrimary => "engine-read-from-stale-primary",
             Self::ReadOverlappingInflight => "engine-read-overlapping-inflight",

@@ -233,6 +233,10 @@ pub enum AdminError {
     #[error(transparent)]
     #[serde(skip)]
     Code(#[from] codes::CodeRefusal),
+    /// A pool cannot have that number of placement groups.
+    #[error(transparent)]
+    #[serde(skip)]
+    Split(#[from] crate::split::SplitRefusal),
     /// A host is not admitted.
     #[error(transparent)]
     #[serde(skip)]
@@ -416,7 +420,7 @@ pub fn reads_remove_pool() -> Vec<String> {
     [key::NEXT_ID, key::POOLS, key::IMAGES, layers::LAYERS].map(str::to_owned).to_vec()
 }
 
-fn find_pool(keys: &Keys, name: &str) -> Result<Pool, AdminError> {
+pub(crate) fn find_pool(keys: &Keys, name: &str) -> Result<Pool, AdminError> {
     let pools: Vec<Pool> = keys.all(key::POOLS)?;
     let known = pools.iter().map(|pool| format!("{:?}", pool.name)).take(10).collect();
     let found = pools.into_iter().find(|pool| pool.name == name);

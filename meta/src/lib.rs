@@ -22,5 +22,6 @@ pub mod restored;
 pub mod rights;
 pub mod salvage;
 pub mod space;
+pub mod split;
 pub mod survival;
 pub mod view;

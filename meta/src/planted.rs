@@ -22,6 +22,12 @@ pub enum Bug {
     LeaderClockTrusted,
     /// A jump of the date counts as time that has passed.
     ClockJumpCounts,
+    /// The children of a split are placed like the PGs of a new pool.
+    ChildPlacedAfresh,
+    /// They get the members that their parents had while those still served.
+    ChildrenCopiedEarly,
+    /// They move before the disks' catalogues have the new count.
+    MovesBeforeCatalogues,
     /// A voter that is gone keeps its vote.
     VoteForgotten,
     /// Restored metadata stays as one host knew it, although the catalogues of other hosts are newer.

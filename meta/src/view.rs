@@ -61,7 +61,7 @@ pub enum Drawback {
 pub enum Touched {
     /// `/cluster`.
     Cluster,
-    /// A pool was created, changed or removed.
+    /// A pool was created, changed or removed, or its split has come further.
     Pool(PoolId),
     /// An image of this pool was created, changed or removed.
     Image(PoolId),
@@ -136,6 +136,8 @@ pub struct View {
     /// Racks, classes and weights.
     pub layout: Layout,
     layout_matters: OnceLock<bool>,
+    /// Pools that get more PGs.
+    pub splits: crate::split::Splits,
     homes: BTreeMap<SliceId, Home>,
     pgs_of_slice: BTreeMap<SliceId, BTreeSet<PgId>>,
     dropped: Vec<SliceId>,
@@ -168,6 +170,7 @@ impl View {
             Some(Key::Node(node)) => self.apply_node(node, item),
             Some(Key::Pool(pool)) => {
                 set(&mut self.pools, pool, item.and_then(parse));
+                self.splits.pool_written(pool, item);
                 Touched::Pool(pool)
             }
             Some(Key::Image(image)) => self.apply_image(image, item),
@@ -198,6 +201,8 @@ impl View {
             Touched::Drain(node)
         } else if name.starts_with(layout::LAYOUT) {
             self.apply_layout(name, item)
+        } else if name.starts_with(placement::split::SPLITS) {
+            self.splits.apply(name, item)
         } else if name == key::VOTERS_WANTED {
             self.voters_wanted = item.and_then(parse);
             Touched::Other

@@ -46,7 +46,8 @@ impl EmptyGaps {
         let mut joined: BTreeMap<ImageId, Self> = BTreeMap::new();
         for report in reports {
             let sum = joined.entry(report.image).or_insert_with(|| Self { pgs: 0, ..report.clone() });
-            sum.ends.retain(|end| report.ends.contains(end));
+            // Reports from before and after a split do not add up.
+            sum.ends.retain(|end| report.ends.contains(end) && report.pg_count == sum.pg_count);
             sum.pgs = sum.pgs.wrapping_add(report.pgs);
         }
         joined.into_values().collect()

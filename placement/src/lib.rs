@@ -16,6 +16,7 @@
 //! - `trouble`: the records of lost blocks, and of background work that stands still.
 //! - `gaps`: when the layers that a rollback has cut out can be forgotten.
 //! - `files`: the records of file systems and their services.
+//! - `split`: the records of a pool that gets more PGs.
 //! - `hold`: who has an image for itself.
 //! - `users`: who has an image open, as the nodes say.
 //! - `primary`: which member of each PG comes first, so that slices and cores serve alike.
@@ -36,6 +37,7 @@ mod primary;
 pub mod restored;
 mod rule;
 mod scheme;
+pub mod split;
 mod state;
 mod topology;
 pub mod tree;

@@ -94,6 +94,7 @@ impl Board {
                         ));
                     }
                     self.violations.extend(self.serves_with_too_few(&item));
+                    self.violations.extend(self.is_unlike_its_parent(&item));
                     self.keys.insert(item.key.clone(), item);
                 }
                 Change::Delete { key } => {
@@ -199,6 +200,9 @@ impl Board {
     /// Why not every PG is active, clean and where placement wants it; `None` when all are.
     pub fn unclean(&self, pgs_wanted: usize) -> Option<String> {
         let pgs = self.pgs();
+        if let Some(split) = self.split() {
+            return Some(format!("{split:?} is not over"));
+        }
         if pgs.len() < pgs_wanted {
             return Some(format!("{} of {pgs_wanted} PG records exist", pgs.len()));
         }

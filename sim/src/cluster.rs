@@ -126,6 +126,8 @@ pub struct Cluster {
     pub lookout: Rc<RefCell<Lookout>>,
     /// From now on, clients that are started give up on operations after this long.
     pub patience_ms: Option<u64>,
+    /// No copy of the metadata reaches a disk.
+    pub(crate) catalogues_lag: bool,
     pub(crate) planted: Option<Planted>,
     pub(crate) files: Rc<Files>,
     rng: Stream,
@@ -198,6 +200,7 @@ impl Cluster {
             primaries,
             lookout,
             patience_ms: None,
+            catalogues_lag: false,
             planted,
             rng,
             counted: Vec::new(),
@@ -494,8 +497,12 @@ impl Cluster {
         }
         for index in 0..self.nodes.len() {
             let Some(node) = self.nodes.get_mut(index) else { return };
-            if node.state == NodeState::Running {
-                node.catalogue = node.status.take_copy().or(node.catalogue.take());
+            if node.state == NodeState::Running
+                && !self.catalogues_lag
+                && let Some(copy) = node.status.take_copy()
+            {
+                node.status.kept_copy(copy.revision);
+                node.catalogue = Some(copy);
             }
             if node.state != NodeState::Running || !matches!(node.status.get().phase, Phase::Failed(_)) {
                 continue;

@@ -28,6 +28,7 @@ pub mod planted;
 pub mod racks;
 pub mod run;
 pub mod solo;
+mod splits;
 mod survivors;
 mod trips;
 mod ways_back;

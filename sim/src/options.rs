@@ -168,6 +168,8 @@ pub struct Options {
     pub keys: bool,
     /// The hosts stand in racks, and disks change their classes and weights.
     pub racks: Option<crate::racks::Racks>,
+    /// The pool's PGs are split.
+    pub splits: bool,
 }
 
 impl Options {
@@ -366,6 +368,7 @@ impl Options {
             trips: false,
             keys: false,
             racks: None,
+            splits: false,
             tight_node: None,
             code: None,
         }

@@ -20,6 +20,7 @@ const CODED: [&str; 2] = ["coded-", "shard-"];
 
 /// Where those are looked for, and with which code. The others: in divergences, with any.
 const CODED_PLACES: &[(&str, Scenario, Focus, &str)] = &[
+    ("split-coded-moves-before-catalogues", Scenario::Splits, Focus::Past, "2+1"),
     ("coded-stable-at-once", Scenario::Cluster, Focus::Divergences, "4+2"),
     ("coded-stable-with-enough", Scenario::Cluster, Focus::Divergences, "4+2"),
     ("coded-two-in-flight", Scenario::Cluster, Focus::Divergences, "4+2"),
@@ -108,7 +109,8 @@ fn focus_of(bug: Planted) -> Focus {
             Engine::ReadFromStalePrimary => Focus::Isolation,
             Engine::ScrubRepairsNothing => Focus::Decay,
             Engine::ScrubWithoutHold => Focus::Breaks,
-            Engine::EraseReturned => Focus::Moves,
+            Engine::EraseReturned | Engine::OrphansByOldCount | Engine::ParentKeepsCount => Focus::Moves,
+            Engine::DedupStaysWithParent => Focus::Breaks,
             Engine::NearReadUnfenced | Engine::NearReadWithoutLease => Focus::Dropped,
             Engine::NearReadUnconfirmed => Focus::Uneven,
             Engine::NearReadUnsealed => Focus::Past,
@@ -122,6 +124,7 @@ fn focus_of(bug: Planted) -> Focus {
             _ => Focus::Churn,
         },
         Planted::Control(Control::LeaderClockTrusted | Control::ClockJumpCounts) => Focus::None,
+        Planted::Control(Control::ChildPlacedAfresh | Control::ChildrenCopiedEarly) => Focus::Moves,
         Planted::Control(Control::PickStalePrimary) => Focus::Churn,
         Planted::Control(Control::KeepSessionAfterLostLease) => Focus::Pauses,
         Planted::Control(Control::LeaseWithoutMargin) => Focus::Late,
@@ -231,6 +234,7 @@ pub fn cases() -> Vec<Case> {
         bug,
         scenario: match bug {
             _ if name.starts_with(LAYERS) => Scenario::Layers,
+            _ if name.starts_with("split-") => Scenario::Splits,
             _ if name.starts_with("full-") => Scenario::Full,
             Planted::Consensus(_) => Scenario::Meta,
             Planted::Control(Control::LeaderClockTrusted | Control::ClockJumpCounts) => Scenario::Clocks,
@@ -267,6 +271,9 @@ pub fn cases() -> Vec<Case> {
         (Control::ParentCollected, "layers-parent-collected"),
         (Control::RollbackForgetsGaps, "layers-rollback-forgets-gaps"),
         (Control::MembersCounted, "coded-members-counted"),
+        (Control::ChildPlacedAfresh, "split-child-placed-afresh"),
+        (Control::ChildrenCopiedEarly, "split-children-copied-early"),
+        (Control::MovesBeforeCatalogues, "split-coded-moves-before-catalogues"),
     ] {
         cases.push(cluster(name, Planted::Control(bug)));
     }
@@ -372,7 +379,10 @@ pub fn control_runs(first_seed: u64, seeds: u64) -> Vec<(u64, How)> {
     let others =
         [Scenario::Store, Scenario::Beyond, Scenario::Apps, Scenario::Meta, Scenario::Year, Scenario::Layers];
     let meta = [Focus::Votes, Focus::Voters].map(|focus| (Scenario::Meta, focus));
-    let others = others.into_iter().chain([Scenario::WaysBack]).map(|scenario| (scenario, Focus::None));
+    let others = others
+        .into_iter()
+        .chain([Scenario::WaysBack, Scenario::Splits])
+        .map(|scenario| (scenario, Focus::None));
     let places = corners.into_iter().chain(others).chain(meta);
     let how = |(scenario, focus)| How { scenario: Some(scenario), focus, ..How::default() };
     let coded =

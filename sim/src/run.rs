@@ -38,6 +38,8 @@ pub enum Scenario {
     Keys,
     /// A whole cluster in racks, whose disks change their classes and weights.
     Racks,
+    /// A whole cluster whose pool is split.
+    Splits,
 }
 
 impl Scenario {
@@ -56,6 +58,7 @@ impl Scenario {
         Self::Trips,
         Self::Keys,
         Self::Racks,
+        Self::Splits,
     ];
 
     fn of_word(word: &str) -> Option<Self> {
@@ -184,6 +187,7 @@ fn draw(seed: u64, scenario: Scenario, how: How) -> Options {
         Scenario::Clocks => return Options::draw_clocks(seed),
         Scenario::Full => return Options::draw(seed).with_full_pool(),
         Scenario::WaysBack => return Options::draw_ways_back(seed),
+        Scenario::Splits => return Options::draw_splits(seed, how.focus),
         Scenario::Apps => Options::draw_apps(seed),
         Scenario::Keys => Options { keys: true, ..Options::draw(seed) },
         // Copies cannot move in a pool that is full.
@@ -231,6 +235,7 @@ pub fn run(seed: u64, how: How) -> Outcome {
         | Scenario::Trips
         | Scenario::Keys
         | Scenario::Racks
+        | Scenario::Splits
         | Scenario::Layers => {
             let options = options_of(seed, scenario, how);
             let world = if scenario == Scenario::Meta { meta::run } else { world::run };

@@ -81,6 +81,7 @@ pub(crate) struct World {
     /// The request that makes an image grow, while it is in progress.
     growing: Option<u64>,
     pub(crate) moves: Moves,
+    pub(crate) splitter: crate::splits::Splitter,
     /// What goes beyond what redundancy survives, if anything does.
     pub(crate) beyond: Option<Beyond>,
     /// Reads that failed when everything was read at the end.
@@ -111,6 +112,7 @@ pub fn run(options: Options, planted: Option<Planted>, trace: Option<(u64, u64)>
         striking: false,
         growing: None,
         moves,
+        splitter: crate::splits::Splitter::new(options.seed),
         beyond,
         unread: 0,
         settled_at: u64::MAX,
@@ -292,6 +294,7 @@ impl World {
                 self.grow_images();
                 self.move_copies(POOL);
                 self.set_flags();
+                self.split_pool();
                 self.gather();
                 if self.violations.len() >= ENOUGH {
                     return Err(Over);

@@ -7,6 +7,7 @@ use meta::admin::access::AccessRefusal;
 use meta::admin::files::FilesRefusal;
 use meta::admin::layout::LayoutRefusal;
 use meta::admin::snapshots::LayerError;
+use meta::split::SplitRefusal;
 use serde::{Deserialize, Serialize};
 
 /// What a program can act on. docs/errors.md says what each means.
@@ -83,6 +84,8 @@ pub(super) fn of(error: &Error) -> Kind {
             Planning::Access(AccessRefusal::TooManyKeys) => Kind::Full,
             Planning::Layout(LayoutRefusal::OldNode(..)) => Kind::OldNode,
             Planning::Layout(LayoutRefusal::TooFull { .. }) => Kind::Full,
+            Planning::Split(SplitRefusal::OldNode(..)) => Kind::OldNode,
+            Planning::Split(SplitRefusal::Busy { .. } | SplitRefusal::Restored) => Kind::Busy,
             Planning::Store(_) => Kind::Unreachable,
             Planning::Damaged(_) | Planning::Unreadable(_) => Kind::Failed,
             _ => Kind::Invalid,

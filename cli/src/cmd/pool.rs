@@ -36,6 +36,7 @@ pub enum PoolCommand {
     #[command(after_help = "Examples:
   drystone pool set ssd --deep-scrub 24
   drystone pool set scratch --copies 3
+  drystone pool set ssd --pgs 1024 --dry-run
 
 Copies are added and removed in the background while the pool is in use; `drystone status` shows how far it is.")]
     Set(SetArgs),
@@ -107,6 +108,9 @@ pub struct Changes {
     /// Copies of each object
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=i64::from(COPIES_MAX)))]
     pub copies: Option<u8>,
+    /// More placement groups, a whole multiple of the present number; that number itself calls a split off
+    #[arg(long)]
+    pub pgs: Option<u32>,
     /// Only to say why it cannot be changed
     #[arg(long, value_name = "N+K", hide = true)]
     pub ec: Option<String>,
@@ -141,6 +145,9 @@ pub struct SetArgs {
     /// What is to be different
     #[command(flatten)]
     pub changes: Changes,
+    /// With --pgs: return at once, and leave the split to the cluster
+    #[arg(long, requires = "pgs")]
+    pub no_wait: bool,
     /// Whether to ask
     #[command(flatten)]
     pub consent: Consent,
@@ -233,6 +240,17 @@ fn set(global: &Global, cluster: &mut Cluster, args: &SetArgs) -> Result<(), Err
         deep_scrub_secs: changes.deep_scrub.map(secs),
     };
     let code = changes.ec.as_deref().map(code).transpose()?;
+    if let Some(pgs) = changes.pgs {
+        if change != PoolChange::default() || code.is_some() {
+            return Err(Error::refused(
+                format!("change pool {}", args.pool),
+                "give --pgs by itself, and the rest in another command",
+            ));
+        }
+        let mut split = admin::operations::split::Split::new(&args.pool, pgs);
+        split.wait = !args.no_wait;
+        return global.asking(args.consent).perform(cluster, split);
+    }
     global.asking(args.consent).perform(cluster, Change { pool: args.pool.clone(), change, code })
 }
 

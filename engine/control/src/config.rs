@@ -341,6 +341,8 @@ pub struct StatusInner {
     pub wanted_disks: Vec<(u64, String)>,
     /// The metadata, to be kept outside: whoever assembled the node takes it (`ControlStatus::take_copy`).
     pub copy: Option<Arc<MetaCopy>>,
+    /// The revision of the last copy that the node's disks have got (`ControlStatus::kept_copy`).
+    pub kept: Revision,
     /// What the node's file of secrets is to say, until whoever assembled it has written that (`ControlStatus::kept_secrets`).
     pub secrets: Option<NodeSecrets>,
     /// What that file says, until the control core takes it (`ControlStatus::offer_secrets`).
@@ -360,6 +362,11 @@ impl ControlStatus {
     /// The newest copy of the metadata, once.
     pub fn take_copy(&self) -> Option<Arc<MetaCopy>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).copy.take()
+    }
+
+    /// The copy of this revision is on all disks of the node that take it.
+    pub fn kept_copy(&self, revision: Revision) {
+        self.set(|status| status.kept = revision);
     }
 
     /// Hands the control core the catalogue of one of its disks. To be called before the core hears of that disk.

@@ -69,6 +69,7 @@ pub struct ControlCore {
     pub(crate) reconciler: Reconciler,
     pub(crate) feed: Feed,
     pub(crate) barrier: Barrier,
+    pub(crate) reporter: crate::splits::Reporter,
     pub(crate) pg_requests: PgRequests,
     pub(crate) stats: Stats,
     pub(crate) scrubs: Scrubs,
@@ -102,6 +103,7 @@ impl ControlCore {
         Self {
             feed: Feed::new(config.node, config.data_cores),
             barrier: Barrier::new(config.data_cores),
+            reporter: Default::default(),
             director: Director::new(config.planted),
             reconciler: Reconciler::new(config.planted, config.meta),
             registrar: Registrar::new(session),
@@ -157,6 +159,7 @@ impl ControlCore {
             belongs: self.belongs_to(),
             key: self.server.gate.keyring.own,
             waits: self.belongs.waits_long(now),
+            has_splits: self.view.splits.all().next().is_some(),
             has_layers: !self.view.layers.images.is_empty(),
             has_codes: self.view.pools().values().any(|pool| pool.code.is_some()),
             has_layout: self.view.layout_matters(),

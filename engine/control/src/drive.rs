@@ -54,6 +54,8 @@ pub enum Asker {
     Stats(SessionId),
     /// What this node has seen of layers.
     Barrier,
+    /// What it says to a split.
+    SplitReport,
     /// What a scrub found.
     Scrubs,
     /// Generations of the node's slices.
@@ -222,6 +224,9 @@ impl ControlCore {
         incoming.at = to;
         let part = changes.get(from..to).unwrap_or(&[]);
         self.mirror.apply(part);
+        if from == 0 && to < changes.len() {
+            self.take_counts_first(env, &changes);
+        }
         for change in part {
             let touched = self.view.apply(change);
             self.secrets.touched(change);
@@ -244,6 +249,21 @@ impl ControlCore {
         }
         // A change without contents costs a step, too: the loop must end.
         budget.saturating_sub((to - from).max(1))
+    }
+
+    /// A node that catches up parses many revisions as one, in several steps. No core may hear of a record from after a split with
+    /// the count from before it.
+    fn take_counts_first(&mut self, env: &mut dyn Env, changes: &[Change]) {
+        for change in changes {
+            if let Change::Put(item) = change
+                && item.key.starts_with(placement::key::POOLS)
+                && let Some(new) = crate::view::parse::<placement::Pool>(item)
+                && self.view.pools().get(&new.id).is_some_and(|old| old.pg_count != new.pg_count)
+            {
+                let touched = self.view.apply(change);
+                self.touched(env, touched);
+            }
+        }
     }
 
     fn touched(&mut self, env: &mut dyn Env, touched: Touched) {
@@ -273,6 +293,10 @@ impl ControlCore {
             }
             Touched::Pool(pool) => {
                 self.scrubs.touched(); // its schedule may be another
+                if self.view.splits.of(pool).is_some() {
+                    self.reporter.look_now();
+                    self.pg_requests.retry();
+                }
                 self.feed.touch(self.view.pgs_of_pool(pool).map(|(pg, _)| *pg));
                 if !self.view.pools().contains_key(&pool) {
                     self.stats.forget_pool(pool);
@@ -371,6 +395,7 @@ impl ControlCore {
             if let Some(request) = self.barrier.plan(&self.view, node, session, now) {
                 self.ask(env, Asker::Barrier, request);
             }
+            self.plan_split_reports(env);
             if let Some(request) = self.stats.plan(node, session, now, env.wall()) {
                 self.ask(env, Asker::Stats(session), request);
             }
@@ -454,6 +479,7 @@ impl ControlCore {
             Asker::Reconciler => self.reconciler.on_reply(),
             Asker::Retention(step) => self.reconciler.on_retention_reply(step, &reply),
             Asker::Barrier => self.barrier.in_flight = false,
+            Asker::SplitReport => self.reporter.in_flight = self.reporter.in_flight.saturating_sub(1),
             Asker::Marks => self.marks.on_reply(),
             Asker::NewDisk(disk) => self.new_disks.on_reply(disk, &reply, now),
             Asker::Inventory => self.inventories.on_reply(now),

@@ -52,6 +52,7 @@ mod secrets;
 mod server;
 mod slow_disks;
 mod space_metrics;
+mod splits;
 mod stats;
 mod stop;
 mod voters;
@@ -64,7 +65,7 @@ pub use config::{
 pub use copies::MetaCopy;
 pub use core::ControlCore;
 pub use http::{Http, Wanted};
-pub use meta::{admin, clock, date, planted, problems, space, view};
+pub use meta::{admin, clock, date, planted, problems, space, split, view};
 pub use metrics::ControlMetrics;
 pub use new_disks::{NEW_DISKS_MAX, NewDiskError};
 pub use planted::Planted;

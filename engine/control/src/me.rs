@@ -5,7 +5,7 @@ use reactor::session::Identity;
 use std::rc::Rc;
 use wire::access::Key;
 use wire::control::Role;
-use wire::frame::{FLAG_CODES, FLAG_LAYERS, FLAG_LAYOUT};
+use wire::frame::{FLAG_CODES, FLAG_LAYERS, FLAG_LAYOUT, FLAG_SPLITS};
 use wire::{ClusterId, GroupId, NodeId, SessionId};
 
 /// Who this node is, in its hellos.
@@ -25,6 +25,8 @@ pub struct Me {
     pub key: Option<Key>,
     /// It has had no metadata for a while: clients are better served by others.
     pub waits: bool,
+    /// A pool is being split.
+    pub has_splits: bool,
     /// The cluster has snapshots or clones.
     pub has_layers: bool,
     /// It has an erasure-coded pool.
@@ -41,10 +43,11 @@ impl Me {
         Identity {
             group: self.belongs,
             predecessors: self.group.as_ref().map(|group| group.succeeds.as_slice()),
-            features: FLAG_LAYERS | FLAG_CODES | FLAG_LAYOUT,
+            features: FLAG_LAYERS | FLAG_CODES | FLAG_LAYOUT | FLAG_SPLITS,
             required: flag(self.has_layers, FLAG_LAYERS)
                 | flag(self.has_codes, FLAG_CODES)
-                | flag(self.has_layout, FLAG_LAYOUT),
+                | flag(self.has_layout, FLAG_LAYOUT)
+                | flag(self.has_splits, FLAG_SPLITS),
             key: self.key,
             encrypts: true,
             ..Identity::new(Some(self.cluster), Role::Node(self.node), self.session)

@@ -343,6 +343,9 @@ impl Server {
 
     fn snapshot(&mut self, mirror: &Mirror, view: &View, conn: ConnId) {
         let Some(session) = self.sessions.get_mut(&conn) else { return };
+        if view.splits.all().any(|(pool, ..)| view.splits.is_pausing(pool) && session.cannot_follow(pool)) {
+            return;
+        }
         // One pass in key order, so that overlapping prefixes give each key once.
         let prefixes = session.prefixes.clone();
         let mut items: BTreeMap<&str, Rc<KeyValue>> = BTreeMap::new();

@@ -14,7 +14,7 @@ use crate::shared::Life;
 use crate::slab::Key;
 use placement::pg_of;
 use reactor::{ConnId, Env, Frame, IoBuf};
-use wire::frame::FLAG_BACKGROUND;
+use wire::frame::{FLAG_BACKGROUND, FLAG_SPLITS};
 use wire::{BLOCK_BYTES, BlockCrcs, Epoch, FrameKind, Header, Layer, OBJECT_BLOCKS, SliceId, Status};
 
 /// What becomes of an operation that arrives.
@@ -159,9 +159,17 @@ impl DataCore {
         };
         let pool = pg.update.as_ref().map(|update| &update.pool);
         if pool.is_none_or(|pool| pg_of(frame.header.object, pool.pg_count) != pg.id) {
-            return Err(if pool.is_none() { Status::NotPrimary } else { Status::Invalid });
+            return Err(if pool.is_none() { Status::NotPrimary } else { self.misfit(conn, admission) });
         }
         Ok((key, admission))
+    }
+
+    /// The answer to a request whose object is not of its PG: the pool was split. A client of an earlier release that has the new
+    /// map would ask the same PG for ever.
+    #[cold]
+    fn misfit(&self, conn: ConnId, admission: Admission) -> Status {
+        let follows = matches!(self.shared.conns.get(&conn), Some(Conn::Inbound(own)) if own.accepted.knows(FLAG_SPLITS));
+        if follows || admission != Admission::Start { Status::StaleEpoch } else { Status::Invalid }
     }
 
     /// Whether an operation sent under `epoch` may start now.

@@ -35,8 +35,9 @@ impl DataCore {
         Some(key)
     }
 
-    pub(crate) fn pg_update(&mut self, env: &mut dyn Env, update: PgUpdate) {
+    pub(crate) fn pg_update(&mut self, env: &mut dyn Env, mut update: PgUpdate) {
         let Some(key) = self.pg_entry(update.pg) else { return };
+        self.follow_count(env, &mut update);
         let mine: Vec<(usize, SliceId)> = update
             .members
             .iter()
@@ -54,6 +55,9 @@ impl DataCore {
         }
         for local in &mut pg.locals {
             local.shard = update.pool.scheme().shard(&update.record, local.slice);
+            if let Some(inherited) = self.splits.heirs.remove(&(pg.id, local.slice)) {
+                local.dedup = inherited;
+            }
         }
         let epoch = update.record.epoch;
         if epoch > pg.promised {
@@ -116,6 +120,7 @@ impl DataCore {
         }
         // What slices keep for pools that have no PG here any more.
         let pools: BTreeSet<PoolId> = self.pgs.iter().map(|(_, pg)| pg.id.pool).collect();
+        self.splits.retain(&pools);
         for store in self.shared.slices.iter_mut().filter_map(|slice| slice.store.as_deref_mut()) {
             store.track_only(|pool| pools.contains(&pool));
         }

@@ -15,6 +15,10 @@ impl DataCore {
 
     /// A slice has been reopened: changes that its former store had not finished are on its disk, or were not made.
     pub(crate) fn forget_lost_origins(&mut self, at: usize) {
+        let slice = self.shared.slices.get(at).map(|slice| slice.id);
+        for (_, log) in self.splits.heirs.iter_mut().filter(|((_, own), _)| Some(*own) == slice) {
+            log.ahead = true;
+        }
         for (_, pg) in self.pgs.iter_mut() {
             for local in pg.locals.iter_mut().filter(|local| local.at == at) {
                 local.dedup.forget_expected();

@@ -24,6 +24,7 @@ mod route;
 mod sealed;
 mod session;
 mod slices;
+mod split;
 mod stable;
 mod unknown_epochs;
 
@@ -58,6 +59,7 @@ pub struct DataCore {
     pub(crate) pg_index: Table<PgId, Key>,
     pub(crate) subs: Slab<crate::core::member::SubOp>,
     pub(crate) orphans: OrphanSweep,
+    pub(crate) splits: split::Splits,
     pub(crate) inventories: Inventories,
     /// Slices with a pass over what they hold to be made (`track_groups`), in turn.
     pub(crate) tracking: VecDeque<usize>,
@@ -79,6 +81,7 @@ impl DataCore {
             pg_index: Table::default(),
             subs: Slab::with_capacity(1024),
             orphans: OrphanSweep::new(),
+            splits: split::Splits::default(),
             inventories: Inventories::default(),
             tracking: VecDeque::new(),
             housekeeping_at: Mono(0),
@@ -282,6 +285,9 @@ impl Service for DataCore {
         }
         if !self.shared.rounds.untold.is_empty() {
             self.shared.pump_stable(env);
+        }
+        if !self.splits.draining.is_empty() {
+            self.recount_drained(env);
         }
         // Whatever the last round left in the stores must not wait for the next packet.
         if self.shared.slices.iter().any(|slice| slice.has_unflushed)

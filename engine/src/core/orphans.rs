@@ -81,6 +81,15 @@ impl OrphanSweep {
         Self { due: None, retry_ms: ORPHANS_RETRY_MS, pass: None, erasing: 0 }
     }
 
+    /// A pool has this many PGs: what was heard under another count says nothing of them.
+    pub(crate) fn recount(&mut self, pool: PoolId, count: u32) {
+        let is_old =
+            |scope: &OrphanScope| matches!(scope, OrphanScope::Of { pg_count, .. } if *pg_count != count);
+        if let Some(pass) = &mut self.pass {
+            pass.heard.retain(|own, scope| *own != pool || !is_old(scope));
+        }
+    }
+
     fn is_busy(&self, rounds: &Rounds) -> bool {
         self.erasing + rounds.deleting.len() >= ERASE_PARALLEL
     }
@@ -248,7 +257,9 @@ impl DataCore {
             OrphanScope::Unknown => return Verdict::Later,
             OrphanScope::PoolRemoved => return Verdict::Erase,
             OrphanScope::Of { pg_count, settled } => {
-                let pg = pg_of(object, *pg_count);
+                let former =
+                    self.splits.former.get(&object.pool).filter(|_| self.shared.bug(Bug::OrphansByOldCount));
+                let pg = pg_of(object, *former.unwrap_or(pg_count));
                 (pg, settled.contains(&pg.index))
             }
         };

@@ -33,6 +33,9 @@ impl DataCore {
             let Some(slice) = self.shared.slices.get_mut(local.at).or_bug() else { continue };
             let open = slice.life == crate::slices::SliceLife::Open;
             let Some(store) = slice.store.as_deref_mut().filter(|_| open) else { continue };
+            if self.splits.draining.contains(&(pool, local.at)) {
+                continue;
+            }
             // Ahead of the first shard, which would have to wait for it.
             if local.shard.is_some() {
                 store.enable_shards(env);

@@ -28,5 +28,6 @@ mod returning;
 mod scrub;
 mod slices;
 mod slow_readers;
+mod splits;
 mod stalls;
 mod world;

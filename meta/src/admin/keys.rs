@@ -36,6 +36,7 @@ pub fn reads_map() -> Vec<String> {
         placement::restored::RESTORED,
         placement::restored::HELD,
         placement::trouble::LOST,
+        placement::split::SPLITS,
         super::disks::LOSSES,
         LIVE,
         STATS,

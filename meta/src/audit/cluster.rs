@@ -58,6 +58,7 @@ impl<'a, S: Source> Reading<'a, S> {
         for name in self.below(files::SERVICES).into_iter().chain([files::ADDRESS_HOLDER]) {
             self.claim_leased(name);
         }
+        self.split();
         let first = self.deeds.len();
         for (prefix, reader) in readers {
             for name in self.below(prefix).into_iter().filter(|name| prefix.ends_with('/') || *name == prefix)
@@ -102,6 +103,18 @@ impl<'a, S: Source> Reading<'a, S> {
         let deed = self.with_spread(deed, &new);
         let deed = deed.with("light_scrub_s", changed(old.scrub.light_secs, new.scrub.light_secs));
         Some(deed.with("deep_scrub_s", changed(old.scrub.deep_secs, new.scrub.deep_secs)))
+    }
+
+    fn split(&mut self) {
+        for pool in self.pools_named_below(placement::split::SPLITS) {
+            let own = placement::split::split_key(pool.id);
+            if let Some(split) = self.put::<placement::split::Split>(&own) {
+                self.deeds.push(Deed::new("asked_split", "pool", &pool.name).with("pg_count", split.to));
+                self.claim(&own);
+            } else if self.claim_prefix(&own) {
+                self.deeds.push(Deed::new("cancelled_split", "pool", &pool.name));
+            }
+        }
     }
 
     pub(super) fn of_node(&self, action: &str, node: NodeId) -> Deed {

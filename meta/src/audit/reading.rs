@@ -71,6 +71,17 @@ impl<'a, S: Source> Reading<'a, S> {
         }
     }
 
+    /// The pools whose numbers follow this prefix in a key that is written, or in a prefix that is deleted.
+    pub fn pools_named_below(&self, prefix: &str) -> Vec<Pool> {
+        let names = self.below(prefix).into_iter().chain(self.prefixes.iter().copied());
+        names.filter_map(|name| self.before(&key::pool(name.strip_prefix(prefix)?.parse().ok()?))).collect()
+    }
+
+    /// Claims the deletion of a prefix; whether there is one.
+    pub fn claim_prefix(&mut self, prefix: &str) -> bool {
+        self.prefixes.remove(prefix)
+    }
+
     /// Claims all keys with a prefix, and its deletion.
     pub fn claim_below(&mut self, prefix: &str) {
         self.prefixes.remove(prefix);

@@ -26,6 +26,7 @@ pub fn kept_in(data_dir: &Path) -> PathBuf {
 
 /// A packed backup for the node's disks.
 struct Packed {
+    revision: wire::Revision,
     bytes: Vec<u8>,
     /// Each with its slices.
     disks: Vec<(DiskUuid, PathBuf, Vec<SliceId>)>,
@@ -46,6 +47,8 @@ pub struct Keeper {
     packed: Option<Arc<Packed>>,
     /// Backups packed so far.
     count: u64,
+    /// The last of them that all disks in use have got.
+    kept: u64,
     disks: BTreeMap<DiskUuid, Disk>,
 }
 
@@ -53,7 +56,7 @@ impl Keeper {
     /// For a node with this directory.
     pub fn new(node: NodeId, data_dir: &Path) -> Self {
         let dir = kept_in(data_dir);
-        Self { node, dir, packing: None, packed: None, count: 0, disks: BTreeMap::new() }
+        Self { node, dir, packing: None, packed: None, count: 0, kept: 0, disks: BTreeMap::new() }
     }
 
     /// Takes what the control core has handed out, and continues with what is to be written.
@@ -70,14 +73,17 @@ impl Keeper {
         }
         let Some(packed) = &self.packed else { return };
         let is_due = |uuid| self.disks.get(uuid).is_none_or(|disk| disk.given != self.count);
-        if !packed.disks.iter().any(|(uuid, ..)| is_due(uuid)) {
+        if self.kept == self.count && !packed.disks.iter().any(|(uuid, ..)| is_due(uuid)) {
             return;
         }
+        let mut is_kept = true;
         let failed: Vec<SliceId> = status.get().failed_slices.iter().map(|(slice, _)| *slice).collect();
         for (uuid, path, slices) in &packed.disks {
             let disk = self.disks.entry(*uuid).or_default();
             let busy = disk.writing.as_ref().is_some_and(|thread| !thread.is_finished());
-            if busy || disk.given == self.count || slices.iter().any(|slice| failed.contains(slice)) {
+            let has_failed = slices.iter().any(|slice| failed.contains(slice));
+            is_kept &= has_failed || !busy && disk.given == self.count;
+            if busy || disk.given == self.count || has_failed {
                 continue;
             }
             disk.given = self.count;
@@ -87,6 +93,10 @@ impl Keeper {
                     tracing::warn!(%error, "a disk has no new copy of the metadata");
                 }
             });
+        }
+        if is_kept {
+            self.kept = self.count;
+            status.kept_copy(packed.revision);
         }
     }
 }
@@ -103,7 +113,7 @@ fn keep(node: NodeId, dir: &Path, copy: &MetaCopy) -> Option<Packed> {
     let own: Node = serde_json::from_str(backup.keys.get(&key::node(node))?).ok()?;
     let slices = |disk: &OwnDisk| disk.slices.iter().map(|slice| slice.id).collect();
     let disks = own.disks.iter().map(|disk| (disk.uuid, PathBuf::from(&disk.path), slices(disk))).collect();
-    Some(Packed { bytes: super::pack(&backup), disks })
+    Some(Packed { revision: backup.revision, bytes: super::pack(&backup), disks })
 }
 
 /// The files kept, the oldest first: their names say when each was made.

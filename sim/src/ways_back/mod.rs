@@ -367,14 +367,20 @@ impl Run<'_> {
         let host = self.rng.below(voters as u64) as usize;
         self.rest()?;
         self.wait_for_catalogues()?;
-        if self.rng.chance(750_000) {
-            let away = if self.rng.chance(800_000) { host } else { self.rng.below(nodes as u64) as usize };
-            self.take_away(away)?;
+        if self.world.cluster.options.splits {
+            self.split()?;
         }
-        self.work(Command::ALL)?;
-        self.wait_for_catalogues()?;
-        if self.rng.chance(300_000) {
-            self.clone_at_the_last_moment()?;
+        if !std::mem::take(&mut self.world.cluster.catalogues_lag) {
+            if self.rng.chance(750_000) {
+                let away =
+                    if self.rng.chance(800_000) { host } else { self.rng.below(nodes as u64) as usize };
+                self.take_away(away)?;
+            }
+            self.work(Command::ALL)?;
+            self.wait_for_catalogues()?;
+            if self.rng.chance(300_000) {
+                self.clone_at_the_last_moment()?;
+            }
         }
         for node in 0..nodes {
             self.world.cluster.power_off(node);
@@ -402,6 +408,17 @@ impl Run<'_> {
             self.file = self.metadata();
         }
         Ok(())
+    }
+
+    /// The pool is split. In half of the cases the disks do not hear of it, although children would have had time to move.
+    fn split(&mut self) -> Result<(), Over> {
+        let count = |run: &Self| run.view().pools().values().map(|pool| pool.pg_count).sum::<u32>();
+        let (to, lags) = (count(self) * if count(self) < 8 { 8 } else { 2 }, self.rng.coin());
+        self.note(if lags { "split that no disk hears of" } else { "split" }, to);
+        self.world.cluster.catalogues_lag = lags;
+        self.world.change("split", |keys| Ok(control::split::ask(keys, crate::world::POOL, to)?.1))?;
+        self.tend(|run| Ok((count(run) != to).then(|| "the pool has its old count".to_owned())))?;
+        if lags { self.world.pass(12 * SEC) } else { self.rest() }
     }
 
     /// Waits until the disks of all nodes that run know the present images: the last seconds are lost by design.

@@ -347,12 +347,16 @@ impl Situation<'_> {
 
 /// The second half, written by the node that gives the primary away, once its core has said that it
 /// serves no longer. Members are the director's business: nobody joins here, and nobody is reinstated. Where nobody can
-/// take over from a slice that has failed, the record ends the process's authority, and the director continues alone.
+/// take over from a slice that has failed, the record ends the process's authority, and the director continues alone. So it
+/// does in the pause of a split.
 pub fn finish_hand_over(view: &View, entry: &PgEntry, pool: &Pool, own: SessionId) -> Option<PgRecord> {
     let record = &entry.record;
     let former = record.acting.first()?;
     if record.primary.is_some() || record.primary_session != Some(own) {
         return None;
+    }
+    if view.splits.is_pausing(pool.id) {
+        return Some(meta::split::stopped(record));
     }
     let others = record.target.iter().chain(&record.in_sync).chain(&record.merging).chain(&record.lapsed);
     let held = others.filter(|slice| !record.acting.contains(slice)).copied().collect();

@@ -13,6 +13,7 @@ pub mod handover;
 pub mod hold_down;
 mod placing;
 mod restored;
+mod split;
 
 use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, Touched, View};
@@ -80,6 +81,7 @@ pub struct Director {
 enum Batch {
     Pgs(Vec<PgId>),
     Removal(PoolId),
+    Split,
 }
 
 struct Leading {
@@ -111,6 +113,7 @@ struct Leading {
     problems: BTreeMap<PoolId, PlacementError>,
     hold_downs: HoldDowns,
     hand_overs: HandOvers,
+    splits: split::Timing,
     in_flight: BTreeMap<u64, Batch>,
     busy: BTreeSet<PgId>,
     unreachable: BTreeSet<NodeId>,
@@ -171,6 +174,7 @@ impl Director {
             problems: BTreeMap::new(),
             hold_downs: HoldDowns::default(),
             hand_overs: HandOvers::new(now),
+            splits: split::Timing::default(),
             in_flight: BTreeMap::new(),
             busy: BTreeSet::new(),
             unreachable: BTreeSet::new(),
@@ -294,6 +298,11 @@ impl Director {
         }
         leading.place(view, self.planted);
         let mut plans = Vec::new();
+        for request in leading.advance_splits(view, now, self.planted) {
+            self.next_batch += 1;
+            leading.in_flight.insert(self.next_batch, Batch::Split);
+            plans.push(Plan { batch: self.next_batch, request });
+        }
         while let Some(pool) = leading.dirty_pools.pop_first() {
             if let Some(request) = leading.look_at_pool(view, pool) {
                 self.next_batch += 1;
@@ -309,6 +318,14 @@ impl Director {
                 looked_at += 1;
                 if leading.busy.contains(&pg) {
                     continue; // looked at again when the answer is there
+                }
+                match leading.split_pg(view, pg, &mut bundle, self.planted) {
+                    split::Handled::No => {}
+                    split::Handled::Yes => continue,
+                    split::Handled::NoRoom => {
+                        leading.dirty.insert(pg);
+                        break;
+                    }
                 }
                 if let Some((record, revision)) = leading.look_at(view, pg, now, self.planted) {
                     bundle.add(pg, &record, revision);
@@ -348,6 +365,7 @@ impl Director {
             _ => leading.paused_until = now.plus_ms(RETRY_MS),
         }
         match sent {
+            Batch::Split => {}
             Batch::Removal(pool) => {
                 leading.dirty_pools.insert(pool);
             }

@@ -2,14 +2,16 @@
 //! open images for as long as they have them open.
 
 use super::{Server, Session};
+use crate::admin::NAME_BYTES_MAX;
 use crate::mirror::Mirror;
 use placement::layers::parse_snapshot_key;
+use placement::split::{NAMED_MAX, OldClient};
 use placement::{Access, Handle, ImageUser, Introduction, Program, USERS, key, user_key};
 use reactor::WallMs;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::control::{KeyValue, MetaReply, Role};
-use wire::{ImageId, Layer, NodeId, Revision, SessionId};
+use wire::{ImageId, Layer, NodeId, PoolId, Revision, SessionId};
 
 /// Bytes that a client may say of itself: the numbers of as many images as it can open, and some names.
 const INTRODUCTION_BYTES_MAX: usize = 32 << 10;
@@ -105,7 +107,27 @@ impl Uses {
     }
 }
 
+impl Session {
+    /// Whether it is a client that follows the PGs of this pool, and would not follow their split.
+    pub(super) fn cannot_follow(&self, pool: PoolId) -> bool {
+        self.accepted.role() == Some(Role::Client)
+            && !self.accepted.knows(wire::frame::FLAG_SPLITS)
+            && self.subscribed
+            && wire::subscription::is_covered(&key::pgs_of(pool), &self.prefixes)
+    }
+}
+
 impl Server {
+    /// The clients that a split of this pool has to wait for.
+    pub(crate) fn old_clients(&self, mirror: &Mirror, pool: PoolId) -> impl Iterator<Item = OldClient> {
+        let old = self.sessions.values().filter(move |session| session.cannot_follow(pool));
+        old.map(move |Session { uses, .. }| OldClient {
+            address: uses.from,
+            program: uses.program.clone().filter(|own| own.host.len() + own.program.len() <= NAME_BYTES_MAX),
+            images: uses.images(mirror).map(|(image, _)| image).take(NAMED_MAX).collect(),
+        })
+    }
+
     fn clients(&self) -> impl Iterator<Item = &Uses> {
         let is_client =
             |session: &&Session| session.accepted.role() == Some(Role::Client) && !session.closing;

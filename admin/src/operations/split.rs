@@ -1,0 +1,167 @@
+//! A pool gets more placement groups. The cluster does the work; the command only asks, and watches.
+
+use super::{Applied, Next, Operation, Outcome, Planned};
+use crate::Error;
+use crate::cluster::Cluster;
+use crate::context::{Context, Step};
+use crate::plan::Plan;
+use crate::state::{ClusterState, moves};
+use crate::units::{ByteSize, Seconds};
+use meta::admin::reads_map;
+use meta::split::{self, Asked};
+use placement::{PgWord, Pool};
+use serde::Serialize;
+use std::time::Duration;
+use wire::control::MetaRequest;
+
+/// For the forecast of the pause: PG records that are written in a second, and objects that a core counts in a second. Both rough.
+const PER_SECOND: (u64, u64) = (4_000, 2_000_000);
+/// Longer than anybody watches.
+const WATCH_LIMIT: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// Splits a pool's placement groups. Asking for the number that the pool has calls a split off.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Split {
+    /// The pool's name.
+    pub pool: String,
+    /// How many it is to have.
+    pub pgs: u32,
+    /// Reply when the split is over. Copies move after that.
+    pub wait: bool,
+}
+
+impl Split {
+    /// One that waits.
+    pub fn new(pool: &str, pgs: u32) -> Self {
+        Self { pool: pool.to_owned(), pgs, wait: true }
+    }
+}
+
+/// A pool after the request.
+#[derive(Serialize)]
+#[non_exhaustive]
+pub struct Grown {
+    /// Its record.
+    #[serde(flatten)]
+    pub pool: Pool,
+    /// The number of placement groups that it is still to get.
+    pub splitting_to: Option<u32>,
+    /// Whether a split was begun or called off.
+    pub changed: bool,
+}
+
+fn forecast(
+    current: &ClusterState,
+    pool: &Pool,
+    asked: placement::split::Split,
+    request: &MetaRequest,
+) -> Result<Plan, Error> {
+    let after = ClusterState::of(split::foreseen(&current.keys, pool, asked)?, current.roster.clone())?;
+    let what = format!("split the {} placement groups of pool {} into {}", asked.from, pool.name, asked.to);
+    let nothing = MetaRequest::Txn { compares: Vec::new(), writes: Vec::new() };
+    let (mut plan, _) = Plan::of(what, &after, &nothing)?;
+    let slices = current.reports.0.values().flat_map(|stats| stats.slices.values());
+    let objects = slices.map(|stat| stat.objects).max().unwrap_or(0);
+    let seconds = 1 + 2 * u64::from(asked.from + asked.to) / PER_SECOND.0 + objects / PER_SECOND.1;
+    plan.effects
+        .insert(0, format!("clients of the pool pause for about {}, and get no error", Seconds(seconds)));
+    if let Some((now, then)) =
+        split::capacity(&current.keys, pool.id)?.zip(split::capacity(&after.keys, pool.id)?)
+    {
+        let (now, then) = (ByteSize(now), ByteSize(then));
+        plan.effects.push(format!(
+            "when the copies have moved, its capacity is about {then}; without the split {now}"
+        ));
+    }
+    let wait = split::wait_of(&current.keys.after(request).view()?, pool).filter(|wait| !wait.is_brief());
+    plan.effects.extend(wait.map(|wait| format!("WARNING: the split first waits for {wait}")));
+    plan.effects.push("the number of placement groups cannot be lowered again".to_owned());
+    Ok(plan)
+}
+
+impl Operation for Split {
+    type Subject = ();
+
+    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        let current = ClusterState::read(cluster)?;
+        let ((pool, asked), request) = split::ask(&current.keys, &self.pool, self.pgs)?;
+        Ok(match asked {
+            Asked::Begins(asked) => Next::Ask((), forecast(&current, &pool, asked, &request)?),
+            Asked::CallsOff(asked) => {
+                let what =
+                    format!("call off the split of pool {} into {} placement groups", pool.name, asked.to);
+                Next::Ask((), Plan::new(what, format!("it keeps its {}, and nothing moves", asked.from)))
+            }
+            Asked::Continues => Next::Apply(()),
+            Asked::Nothing => {
+                let text = format!("pool {} has {} placement groups already", pool.name, pool.pg_count);
+                Next::Nothing(Outcome::new(Grown { pool, splitting_to: None, changed: false }, text))
+            }
+        })
+    }
+
+    fn apply(&self, cluster: &mut Cluster, context: &dyn Context, (): ()) -> Applied<Self> {
+        let (pool, asked) =
+            cluster.change("the pool", &reads_map(), |keys| split::ask(keys, &self.pool, self.pgs))?;
+        let (name, pgs) = (pool.name.clone(), self.pgs);
+        let changed = matches!(asked, Asked::Begins(_) | Asked::CallsOff(_));
+        if matches!(asked, Asked::CallsOff(_) | Asked::Nothing) {
+            let text = format!("pool {name} keeps its {pgs} placement groups");
+            return Ok(Outcome::new(Grown { pool, splitting_to: None, changed }, text));
+        }
+        if !self.wait {
+            let text = format!(
+                "pool {name} is being split into {pgs} placement groups; `drystone tasks` shows how far it is"
+            );
+            return Ok(Outcome::new(Grown { pool, splitting_to: Some(pgs), changed }, text));
+        }
+        let (pool, current) = self.watch(cluster, context, &pool)?;
+        let text = format!("pool {name} has {pgs} placement groups");
+        let mut outcome = Outcome::new(Grown { pool, splitting_to: None, changed }, text);
+        let forecast = current.forecast();
+        outcome.notes.extend(
+            (forecast.copies > 0)
+                .then(|| format!("{}; `drystone status` shows how far it is", moves(&forecast))),
+        );
+        Ok(outcome)
+    }
+}
+
+impl Split {
+    /// Waits until the split is over, and says what holds it up.
+    fn watch(
+        &self,
+        cluster: &mut Cluster,
+        context: &dyn Context,
+        pool: &Pool,
+    ) -> Result<(Pool, ClusterState), Error> {
+        let (bar, mut said) = (context.pg_bar("splitting", self.pgs.into()), String::new());
+        let over = cluster.wait_until(WATCH_LIMIT, |cluster, _| {
+            let current = ClusterState::read(cluster)?;
+            let now = current.view.pools().get(&pool.id).filter(|now| !now.removing);
+            let is_meant = |now: &&Pool| {
+                now.pg_count.is_multiple_of(self.pgs)
+                    || current.view.splits.of(now.id).is_some_and(|split| split.to == self.pgs)
+            };
+            let Some(now) = now.filter(is_meant).cloned() else {
+                let what = format!("finish the split of pool {}", pool.name);
+                return Err(Error::refused(what, "it was called off, or the pool was removed"));
+            };
+            let Some((text, needs_help)) = split::describe(&current.view, &now) else {
+                return Ok(Some((now, current)));
+            };
+            if needs_help && text != said {
+                context.note(&format!("pool {} {text}. The cluster goes on without this command", now.name));
+                said = text;
+            }
+            let serves = current
+                .records()
+                .filter(|(pg, record)| pg.pool == now.id && current.is(*pg, record, PgWord::Active));
+            bar.tell(Step::Position(if now.pg_count == self.pgs { serves.count() as u64 } else { 0 }));
+            Ok(None)
+        });
+        bar.tell(Step::End);
+        over
+    }
+}

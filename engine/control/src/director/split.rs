@@ -1,0 +1,154 @@
+//! The steps of a split (`placement::split`). Its record says how far it is, so any leader continues it.
+//!
+//! 1. *Waiting*, until no PG lacks a copy and no node has a client that could not follow.
+//! 2. *Pausing*: every primary stops, by consent or with its lease. The transaction that begins this rewrites `/guard`, so
+//!    nobody who has not seen it can name a primary. A pause that takes too long is given up, and tried again later.
+//! 3. One transaction changes the count. From here on there is no way back.
+//! 4. *Dividing*: one transaction for each parent writes its children as copies of its record, and rewrites that record. So
+//!    whatever has happened to the parent holds for them, and whoever has planned without them fails. Then all get primaries.
+//!    A core hears the count with the first of these records (`engine::core::split`), and a new PG serves only when every live
+//!    node has seen its record (`fence`).
+//! 5. Nothing moves until the disks' catalogues have the count: restored with the old one, a PG would lie on too many slices.
+
+use super::bundle::Bundle;
+use super::decide::begin_hand_over;
+use super::{Leading, PGS_PER_TXN};
+use crate::admin::put;
+use crate::planted::{Bug, Planted};
+use crate::view::View;
+use meta::split::{Wait, inheritance, stopped, wait_of};
+use placement::split::{Split, Stage, split_key};
+use placement::{PgRecord, Pool, key};
+use reactor::Mono;
+use std::collections::BTreeMap;
+use wire::control::{Compare, MetaRequest, Write};
+use wire::{PgId, PoolId, Revision};
+
+/// How long primaries may take to stop, in milliseconds, and one more for each PG: some leases.
+const PAUSE_MS: u64 = 3_000;
+/// Time until a pause that was given up is tried again, in milliseconds; twice as long after each further one.
+const RETRY_MS: std::ops::RangeInclusive<u64> = 5_000..=600_000;
+/// Time between two looks at a split, in milliseconds: while it waits, and afterwards.
+const LOOK_MS: (u64, u64) = (200, 10);
+
+/// What a director remembers of splits.
+#[derive(Default)]
+pub(super) struct Timing {
+    /// The revision of each record, since when it is known, and when it is looked at next.
+    seen: BTreeMap<PoolId, (Revision, Mono, Mono)>,
+    /// For a planted bug: parents as they were when the split was asked for.
+    early: BTreeMap<PgId, PgRecord>,
+}
+
+/// What a split has made of a PG that is looked at.
+pub(super) enum Handled {
+    /// Nothing: it is treated as ever.
+    No,
+    /// All that is due is in the bundle.
+    Yes,
+    /// It needs a bundle of its own.
+    NoRoom,
+}
+
+impl Leading {
+    /// The transactions that take splits to their next stage.
+    pub(super) fn advance_splits(&mut self, view: &View, now: Mono, planted: Planted) -> Vec<MetaRequest> {
+        self.splits.seen.retain(|pool, _| view.splits.of(*pool).is_some());
+        let mut requests = Vec::new();
+        for (id, split, revision) in view.splits.all() {
+            if split.stage == Stage::Dividing && !planted.has(Bug::ChildPlacedAfresh) {
+                self.targets.remove(&id);
+            }
+            let seen = self.splits.seen.entry(id).or_insert((revision, now, now));
+            if seen.0 != revision {
+                *seen = (revision, now, now);
+            }
+            if now < seen.2 || !self.settled || self.starting_until.is_some() {
+                continue;
+            }
+            seen.2 = now.plus_ms(if split.stage == Stage::Waiting { LOOK_MS.0 } else { LOOK_MS.1 });
+            let passed_ms = now.since(seen.1) / 1_000_000;
+            if planted.has(Bug::ChildrenCopiedEarly) {
+                for (pg, entry) in view.pgs_of_pool(id).filter(|_| split.stage == Stage::Waiting) {
+                    self.splits.early.entry(*pg).or_insert_with(|| entry.record.clone());
+                }
+            }
+            let Some(writes) = next_stage(view, id, split, passed_ms, planted) else { continue };
+            seen.2 = now.plus_ms(LOOK_MS.0);
+            let own = Compare::ModRevision { key: split_key(id), revision };
+            let compares = vec![own, view.splits.pool_unchanged(id), view.guard()];
+            requests.push(MetaRequest::Txn { compares, writes });
+        }
+        requests
+    }
+
+    /// Stops a PG for the pause, or gives it its children.
+    pub(super) fn split_pg(
+        &mut self,
+        view: &View,
+        pg: PgId,
+        bundle: &mut Bundle,
+        planted: Planted,
+    ) -> Handled {
+        let Some(split) = view.splits.of(pg.pool).filter(|split| split.stage != Stage::Waiting) else {
+            return Handled::No;
+        };
+        let Some(entry) = view.pgs().get(&pg) else { return Handled::No };
+        if split.stage == Stage::Pausing {
+            self.hand_overs.forget(pg);
+            if entry.record.primary.is_some() {
+                bundle.add(pg, &begin_hand_over(&entry.record), entry.revision);
+            }
+            return Handled::Yes;
+        }
+        let is_divided = split.children(pg).next().is_none_or(|child| view.pgs().contains_key(&child));
+        let is_removed = view.pools().get(&pg.pool).is_none_or(|pool| pool.removing);
+        if pg.index >= split.from || is_divided || is_removed || planted.has(Bug::ChildPlacedAfresh) {
+            return Handled::No;
+        }
+        if !bundle.pgs.is_empty() && bundle.pgs.len() + (split.to / split.from) as usize > PGS_PER_TXN {
+            return Handled::NoRoom;
+        }
+        let record = stopped(&entry.record);
+        let early =
+            self.splits.early.remove(&pg).map(|early| PgRecord { epoch: record.epoch, ..stopped(&early) });
+        bundle.add(pg, &record, entry.revision);
+        split
+            .children(pg)
+            .for_each(|child| bundle.add(child, early.as_ref().unwrap_or(&record), Revision(0)));
+        bundle.writes.extend(inheritance(view, split, pg));
+        Handled::Yes
+    }
+}
+
+/// The writes that are due, when a split has been in its stage for this long.
+fn next_stage(view: &View, id: PoolId, split: Split, passed_ms: u64, planted: Planted) -> Option<Vec<Write>> {
+    let over = || Some(vec![Write::DeletePrefix { prefix: split_key(id) }]);
+    let count = if split.stage == Stage::Dividing { split.to } else { split.from };
+    let is_meant = |pool: &&Pool| !pool.removing && pool.pg_count == count && !view.holdings().are_hints();
+    let Some(pool) = view.pools().get(&id).filter(is_meant) else { return over() };
+    let enter = |stage, attempts| {
+        tracing::info!(pool = pool.name, from = split.from, to = split.to, ?stage, "split");
+        let own = put(split_key(id), &Split { stage, attempts, ..split }).ok()?;
+        Some(vec![own, put(key::GUARD.to_owned(), &true).ok()?])
+    };
+    let retry_ms = match split.attempts {
+        0 => 0,
+        attempts => (RETRY_MS.start() << (attempts - 1).min(16)).min(*RETRY_MS.end()),
+    };
+    match (split.stage, wait_of(view, pool)) {
+        (Stage::Waiting, None) if passed_ms >= retry_ms => enter(Stage::Pausing, split.attempts),
+        (Stage::Pausing, None) => {
+            let mut writes = enter(Stage::Dividing, split.attempts)?;
+            writes.push(put(key::pool(id), &Pool { pg_count: split.to, ..pool.clone() }).ok()?);
+            Some(writes)
+        }
+        (Stage::Pausing, Some(wait)) if !wait.is_brief() || passed_ms > PAUSE_MS + u64::from(split.from) => {
+            tracing::warn!(pool = pool.name, "the pause of a split is given up: it waits for {wait}");
+            enter(Stage::Waiting, split.attempts.saturating_add(1))
+        }
+        (Stage::Dividing, None) => over(),
+        (Stage::Dividing, Some(Wait::Catalogues(_))) if planted.has(Bug::MovesBeforeCatalogues) => over(),
+        _ => None,
+    }
+}
