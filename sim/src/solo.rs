@@ -688,7 +688,7 @@ pub fn run(seed: u64, planted: Option<store::Bug>, trace: Option<(u64, u64)>) ->
         disk_bytes: options.disk.size_bytes,
         slices: vec![SliceId(7)],
     };
-    let mut geometry = SliceGeometry { slice: SliceId(7), offset: 0, len: 0 };
+    let mut geometry = SliceGeometry { slice: SliceId(7), offset: 0, len: 0, front: None };
     if let (Ok(writes), Ok(layout)) = (plan.writes(), plan.layout()) {
         for (offset, bytes) in writes {
             universe.disks[DISK].preload(offset, &bytes);

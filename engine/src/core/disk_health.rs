@@ -9,6 +9,9 @@ use placement::PgRecord;
 use reactor::Env;
 use wire::SliceId;
 
+/// How the reason begins where a pair's SSD has failed.
+const OF_SSD: &str = "the SSD in front of it: ";
+
 /// For how many ticks a slice must have been able to read its object pages before copies may come back: a drive that
 /// reads now and then would have them moved back and forth.
 const READABLE_TICKS: u32 = 300;
@@ -170,6 +173,9 @@ impl DataCore {
             return;
         }
         let (id, disk) = (slice.id, slice.disk());
+        let of_ssd = matches!(fault, Fault::Disk | Fault::Hang)
+            && slice.store.as_deref().is_some_and(|store| store.blames_ssd(fault == Fault::Hang));
+        let why = if of_ssd && !why.starts_with(OF_SSD) { format!("{OF_SSD}{why}") } else { why };
         tracing::error!(slice = %id, disk = disk.0, why, "slice has failed");
         slice.life = SliceLife::Failed(why.clone());
         slice.reopen.failed(fault);

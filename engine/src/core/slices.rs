@@ -24,6 +24,8 @@ impl DataCore {
         let at = usize::from(at);
         // No later operation can succeed, whatever this one was.
         if let Err(error @ (DiskError::Gone | DiskError::Truncated)) = result {
+            let store = self.shared.slices.get_mut(at).and_then(|slice| slice.store.as_deref_mut());
+            store.into_iter().for_each(|store| store.blame(token));
             self.give_up(env, at, error.to_string(), Fault::Disk);
         }
         let Some(slice) = self.shared.slices.get_mut(at).or_bug() else { return };

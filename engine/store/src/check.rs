@@ -5,9 +5,11 @@
 
 use thiserror::Error;
 use wire::shard::{Marks, Shard};
-use wire::{BLOCK_BYTES, ClusterId, OBJECT_BLOCKS, ObjectId, SliceId, Version};
+use wire::{BLOCK_BYTES, ClusterId, DiskUuid, OBJECT_BLOCKS, ObjectId, SliceId, Version};
 
+use crate::joined;
 use crate::page::BlockRef;
+use crate::ssd::PairError;
 use crate::superblock::{DiskSuper, SliceEntry, SliceSuper, SuperError};
 use crate::walk::walk;
 
@@ -15,6 +17,11 @@ use crate::walk::walk;
 pub trait ReadAt {
     /// Fills `buf` from byte `offset`.
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()>;
+
+    /// Whether it reads the SSD in front, too, as `Joined` does.
+    fn has_ssd(&self) -> bool {
+        false
+    }
 }
 
 /// What to check.
@@ -59,6 +66,21 @@ pub enum Finding {
         /// What is wrong.
         error: SuperError,
     },
+    /// The disk has an SSD in front, which is not here.
+    #[error("its SSD {0} is missing, and the index of all that it holds with it")]
+    NoSsd(DiskUuid),
+    /// Neither copy of the SSD's table is usable.
+    #[error("the SSD's table: {0}")]
+    NoTable(SuperError),
+    /// One copy of the SSD's table is bad or older than the other.
+    #[error("the SSD's table, copy {copy}: damaged, or older than the other")]
+    TableCopy {
+        /// 0 or 1.
+        copy: usize,
+    },
+    /// The two devices do not go together.
+    #[error(transparent)]
+    Pair(PairError),
     /// Neither copy of a slice's superblock is usable.
     #[error("slice {slice}: superblock: {error}")]
     NoSlice {
@@ -186,9 +208,7 @@ impl Finding {
     pub fn severity(&self) -> Severity {
         match self {
             Self::LogEnd { .. } => Severity::Note,
-            Self::SliceCopy { error: None, .. } | Self::DiskCopy { .. } | Self::SliceCopy { .. } => {
-                Severity::Repairable
-            }
+            Self::TableCopy { .. } | Self::DiskCopy { .. } | Self::SliceCopy { .. } => Severity::Repairable,
             _ => Severity::Damage,
         }
     }
@@ -197,7 +217,7 @@ impl Finding {
 /// A write that repairs something.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Repair {
-    /// Byte on the disk.
+    /// Byte on the disk; of a pair, as `Joined::locate` takes it.
     pub offset: u64,
     /// What to write there.
     pub bytes: Vec<u8>,
@@ -312,8 +332,14 @@ pub fn check_with(
             report.repairs.push(Repair { offset, bytes: disk.encode(), what });
         }
     }
-    for entry in &disk.slices {
-        check_slice(device, entry, options, &mut report, visit);
+    let has_slices = disk.fast.as_ref().is_none_or(|fast| joined::check_table(device, fast, &mut report));
+    for (at, entry) in disk.slices.iter().enumerate().filter(|_| has_slices) {
+        let whole = |(_, front)| SliceEntry {
+            offset: joined::slice_offset(at),
+            len: entry.len.saturating_add(front),
+            ..*entry
+        };
+        check_slice(device, &disk.front_of(at).map_or(*entry, whole), options, &mut report, visit);
     }
     report.disk = Some(disk);
     report

@@ -520,6 +520,7 @@ impl SliceStore {
             root_crc: root.crc,
             pages,
             generation,
+            write_backs: self.write_backs(),
             ..self.superblock
         });
         self.checkpoint.phase = Phase::SuperFirst;

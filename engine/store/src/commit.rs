@@ -24,7 +24,9 @@
 //! | 40 | 8 | highest commit known to be durable when this one was submitted |
 //! | 48 | 2 | records |
 //! | 50 | 2 | bytes of records |
-//! | 52 | 76 | zero |
+//! | 52 | 4 | zero |
+//! | 56 | 8 | of a pair: write-backs that the hard disk had counted; else zero |
+//! | 64 | 64 | zero |
 //! | 128 | | records, back to back |
 //!
 //! Record:
@@ -77,6 +79,8 @@ pub struct CommitHeader {
     pub next: u64,
     /// Highest commit known durable when it was submitted.
     pub durable: u64,
+    /// Write-backs that the hard disk of a pair had counted by then.
+    pub write_backs: u64,
     /// Records.
     pub records: u16,
     /// Bytes of records.
@@ -110,6 +114,7 @@ pub(crate) fn seal_blank(block: &mut [u8], header: &CommitHeader) {
     put_u64(block, 40, header.durable);
     put_u16(block, 48, header.records);
     put_u16(block, 50, header.used);
+    put_u64(block, 56, header.write_backs);
     let crc = block_crc(part(block, 8, BLOCK_BYTES - 8));
     put_u32(block, 4, crc);
 }
@@ -128,6 +133,7 @@ pub fn decode(block: &[u8]) -> Option<CommitHeader> {
         incarnation: get_u64(block, 24),
         next: get_u64(block, 32),
         durable: get_u64(block, 40),
+        write_backs: get_u64(block, 56),
         records: get_u16(block, 48),
         used: get_u16(block, 50),
     };

@@ -75,7 +75,9 @@ impl SliceStore {
         }
         let Some(buf) = Self::buffer(env, BLOCK_BYTES) else { return };
         let copy = u64::from(self.counters.probes_failed) % SUPER_COPIES;
-        let op = DiskOp::Read { offset: self.byte_of(copy), buf };
+        let has_failed = self.counters.probes_failed > 0;
+        let first = self.pair.as_mut().map_or(0, |pair| pair.probed_block(has_failed));
+        let op = DiskOp::Read { offset: self.byte_of(first + copy), buf };
         self.submit(env, OpKind::Probe, op);
     }
 
@@ -112,5 +114,6 @@ impl SliceStore {
         self.fail(StoreError::Abandoned);
         self.fail_reads(StoreError::Abandoned);
         self.ops.backlog.clear();
+        self.pair.iter_mut().for_each(|pair| pair.backlog.clear());
     }
 }

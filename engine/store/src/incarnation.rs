@@ -42,7 +42,7 @@ impl SliceStore {
         if self.options.cluster.is_some_and(|c| c != found.cluster) {
             return Err(OpenError::WrongCluster { found: found.cluster });
         }
-        if found.blocks != self.blocks {
+        if found.blocks != self.blocks || found.front != self.pair_front().unwrap_or(0) {
             return Err(OpenError::Geometry);
         }
         self.superblock = found;
@@ -64,6 +64,7 @@ impl SliceStore {
             number: self.superblock.number + 1,
             incarnation: self.superblock.incarnation + 1,
             cut: o.last,
+            write_backs: self.write_backs(),
             generation: generation::opened(self.superblock.generation, has_changed, env.random()),
             ..self.superblock
         };

@@ -360,6 +360,7 @@ impl SliceStore {
             incarnation: self.superblock.incarnation,
             next: commit.next,
             durable: self.log.durable,
+            write_backs: self.write_backs(),
             records: commit.records,
             used: commit.used as u16,
         };

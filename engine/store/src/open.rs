@@ -111,6 +111,10 @@ impl SliceStore {
             last_change: 0,
             superblocks: 0,
         }));
+        if self.pair.is_some() { self.read_count(env) } else { self.read_supers(env) }
+    }
+
+    pub(crate) fn read_supers(&mut self, env: &mut dyn Env) {
         self.open_read(env, SUPER, 0, 0, 2);
     }
 
@@ -244,6 +248,7 @@ impl SliceStore {
 
     /// The log is known; now what lies under it.
     pub(crate) fn begin_tree(&mut self, env: &mut dyn Env, o: &mut Opening) -> Result<(), OpenError> {
+        self.check_pair(o)?;
         let pages = self.superblock.pages.max(self.table.len());
         self.table.grow(pages);
         self.index.grow(pages * SLOTS_PER_PAGE as u32);

@@ -41,6 +41,10 @@ pub enum Bug {
     FreeWhenStableInMemory,
     /// Blocks that only the fate of a tentative state frees count as soon free.
     TentativeIsSoonFree,
+    /// A pair opens although one of its devices has gone back to an older copy.
+    PairTrustsDevices,
+    /// What lies on the hard disk of a pair is logged before the hard disk has counted it.
+    CountComesLate,
 }
 
 impl Bug {
@@ -95,6 +99,8 @@ impl Bug {
             Self::OpeningFreesTentative => "coded-opening-frees-tentative",
             Self::FreeWhenStableInMemory => "coded-free-when-stable-in-memory",
             Self::TentativeIsSoonFree => "coded-tentative-is-soon-free",
+            Self::PairTrustsDevices => "pair-trusts-devices",
+            Self::CountComesLate => "pair-count-comes-late",
         }
     }
 }

@@ -34,7 +34,7 @@ impl SliceStore {
     pub(crate) fn read_window(&mut self, env: &mut dyn Env, o: &mut Opening) {
         o.window_start = o.at;
         let most = if o.one_by_one.contains(&o.at) { 1 } else { WINDOW_BLOCKS };
-        let n = most.min(self.blocks - o.at);
+        let n = most.min(self.blocks_from(o.at));
         self.open_read(env, LOG, 0, o.at, n);
     }
 
@@ -72,6 +72,7 @@ impl SliceStore {
             };
             records += usize::from(header.records);
             o.durable = o.durable.max(header.durable);
+            self.pair.iter_mut().for_each(|pair| pair.note_logged(header.write_backs));
             // The window's memory would be held by a slice of it: keep a copy while the commit waits.
             let kept = IoBuf::copy_of(block.as_slice()).map_err(|_| OpenError::Disk(DiskError::Io(0)))?;
             o.pending.push_back(Pending { header, addr: o.at, block: kept });

@@ -17,6 +17,7 @@ use crate::memory::PageCheck;
 use crate::moves::Moves;
 use crate::open::Opening;
 use crate::overlay::Overlay;
+use crate::pair::Pair;
 use crate::planted::Bug;
 use crate::read::Reads;
 use crate::stacks::Stacks;
@@ -53,6 +54,8 @@ pub(crate) enum OpKind {
     Super,
     /// A read of a superblock copy by which the device shows that it is there.
     Probe,
+    /// A copy of the count of write-backs (`pair`).
+    Count,
     /// Free space that the drive is told of.
     Discard,
     /// Something of the opening; what it is, is the opening's business.
@@ -110,7 +113,8 @@ pub struct SliceStore {
     pub(crate) disk: DiskIndex,
     pub(crate) geometry: SliceGeometry,
     pub(crate) options: StoreOptions,
-    tokens: TokenRange,
+    pub(crate) tokens: TokenRange,
+    pub(crate) pair: Option<Box<Pair>>,
     pub(crate) life: Life,
     pub(crate) superblock: SliceSuper,
     pub(crate) blocks: u64,
@@ -154,14 +158,16 @@ impl SliceStore {
         options: StoreOptions,
         tokens: TokenRange,
     ) -> Self {
-        let blocks = geometry.len / BLOCK_BYTES as u64;
-        let fits = crate::superblock::usable(geometry.offset, geometry.len) && tokens.count >= TOKENS_MIN;
+        let len = geometry.len.saturating_add(geometry.front.map_or(0, |front| front.len));
+        let blocks = len / BLOCK_BYTES as u64;
+        let fits = crate::superblock::usable(geometry.offset, len) && tokens.count >= TOKENS_MIN;
         let blocks = if fits { blocks } else { 64 };
         let mut store = Self {
             disk,
             geometry,
             options,
             tokens,
+            pair: geometry.front.map(Pair::new),
             life: Life::Opening,
             superblock: SliceSuper::empty(geometry.slice, blocks),
             blocks,
@@ -232,6 +238,24 @@ impl SliceStore {
         if self.abandoned {
             return;
         }
+        if self.pair.is_some() {
+            self.pair_completed(env, token, kind, result, op);
+        } else {
+            self.completed(env, kind, result, op);
+        }
+        self.drain_backlog(env);
+        self.resume_parked(env);
+        self.step_checkpoint(env);
+    }
+
+    #[inline(always)]
+    pub(crate) fn completed(
+        &mut self,
+        env: &mut dyn Env,
+        kind: OpKind,
+        result: Result<(), DiskError>,
+        op: DiskOp,
+    ) {
         match (kind, op) {
             (OpKind::Commit { number, first }, DiskOp::Write { bufs, .. }) => {
                 self.commit_written(number, first, bufs, result);
@@ -264,9 +288,6 @@ impl SliceStore {
             (OpKind::Open { a, b }, op) => self.opening_event(env, a, b, result, op),
             _ => {}
         }
-        self.drain_backlog(env);
-        self.resume_parked(env);
-        self.step_checkpoint(env);
     }
 
     /// Closes the group commit of what was submitted since the last call, and sends it out. Call once after
@@ -291,7 +312,7 @@ impl SliceStore {
     /// Whether device operations wait for room in the core's disk queue. The queue belongs to all stores of
     /// the core, so that another store's completion may be what makes room: `flush` must be called then.
     pub fn has_backlog(&self) -> bool {
-        !self.ops.backlog.is_empty()
+        !self.ops.backlog.is_empty() || self.pair.as_ref().is_some_and(|pair| !pair.backlog.is_empty())
     }
 
     /// Ends the store: what is queued becomes durable, then everything is checkpointed unless that would take seconds, then
@@ -464,7 +485,7 @@ impl SliceStore {
         }
     }
 
-    /// Byte on the disk of a block of the slice.
+    /// Byte on the disk of a block of the slice; of a pair, as if its front lay there, too.
     pub(crate) fn byte_of(&self, block: u64) -> u64 {
         self.geometry.offset + block * BLOCK_BYTES as u64
     }
@@ -486,8 +507,10 @@ impl SliceStore {
             }
             _ => {}
         }
-        if self.ops.backlog.is_empty() {
-            if let Some((kind, op)) = self.try_submit(env, kind, op) {
+        if self.pair.is_some() {
+            self.submit_to_pair(env, kind, op);
+        } else if self.ops.backlog.is_empty() {
+            if let Some((kind, op)) = self.try_submit(env, self.disk, kind, op) {
                 self.ops.backlog.push_back((kind, op));
             }
         } else {
@@ -495,7 +518,13 @@ impl SliceStore {
         }
     }
 
-    fn try_submit(&mut self, env: &mut dyn Env, kind: OpKind, op: DiskOp) -> Option<(OpKind, DiskOp)> {
+    pub(crate) fn try_submit(
+        &mut self,
+        env: &mut dyn Env,
+        disk: DiskIndex,
+        kind: OpKind,
+        op: DiskOp,
+    ) -> Option<(OpKind, DiskOp)> {
         let id = match self.ops.free.pop() {
             Some(id) => id,
             None if (self.ops.kinds.len() as u32) < self.ops.limit => {
@@ -504,7 +533,7 @@ impl SliceStore {
             }
             None => return Some((kind, op)),
         };
-        match env.submit(self.disk, op, Token(self.tokens.first + u64::from(id))) {
+        match env.submit(disk, op, Token(self.tokens.first + u64::from(id))) {
             Ok(()) => {
                 self.op_started(id, kind, env.now());
                 if let Some(to) = self.ops.kinds.get_mut(id as usize) {
@@ -537,8 +566,11 @@ impl SliceStore {
     }
 
     fn drain_backlog(&mut self, env: &mut dyn Env) {
+        if self.pair.is_some() {
+            return self.drain_pair(env);
+        }
         while let Some((kind, op)) = self.ops.backlog.pop_front() {
-            if let Some(back) = self.try_submit(env, kind, op) {
+            if let Some(back) = self.try_submit(env, self.disk, kind, op) {
                 self.ops.backlog.push_front(back);
                 return;
             }

@@ -25,6 +25,9 @@
 //! | 3184 | 8 | revision of the metadata at which the next fields were true |
 //! | 3192 | 8 | voters of that group, at most 7 |
 //! | 3200 | 32 each | per voter: node (8), IPv6 address (16; IPv4 mapped), port (2), zero (6) |
+//! | 3424 | 16 | with `FEATURE_PAIR`: the SSD in front of it (`ssd`) |
+//! | 3440 | 16 | its share of that: first byte, bytes |
+//! | 3456 | 2 | bytes of the path at which the SSD was seen last, at most 510; then that path |
 //!
 //! Slice superblock, 4096 bytes, blocks 0 and 1 of the slice:
 //!
@@ -47,10 +50,14 @@
 //! | 128 | 4 | its checksum |
 //! | 132 | 4 | object pages |
 //! | 136 | 8 | generation: see `generation` |
-//! | 144 | | zero |
+//! | 144 | 8 | with `FEATURE_PAIR`: blocks of the front, which lie on the SSD |
+//! | 152 | 8 | write-backs that the hard disk had counted |
+//! | 160 | | zero |
 
 use crate::bytes::*;
-use crate::types::{SLICE_BYTES_MIN, SliceGeometry};
+use crate::ssd::{self, Fast, SHARES_MAX};
+use crate::types::{Front, SLICE_BYTES_MIN, SliceGeometry};
+use reactor::DiskIndex;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use thiserror::Error;
 use wire::{BLOCK_BYTES, ClusterId, DiskUuid, GroupId, NodeId, Revision, SliceId, block_crc};
@@ -67,10 +74,12 @@ pub const FEATURE_LAYERS: u64 = 1;
 pub const FEATURE_WHITEOUTS: u64 = 2;
 /// Of a slice: it may hold shards of coded objects, and tentative records. It gets that with its first shard.
 pub const FEATURE_SHARDS: u64 = 4;
+/// Of a disk and its slices: their first blocks lie on an SSD. They have that from the beginning or never.
+pub const FEATURE_PAIR: u64 = 8;
 /// What a slice gets with the cluster's first snapshot.
 pub const FEATURES_OF_LAYERS: u64 = FEATURE_LAYERS | FEATURE_WHITEOUTS;
 /// Feature bits this code knows and that a reader must know.
-pub const FEATURES_REQUIRED: u64 = FEATURES_OF_LAYERS | FEATURE_SHARDS;
+pub const FEATURES_REQUIRED: u64 = FEATURES_OF_LAYERS | FEATURE_SHARDS | FEATURE_PAIR;
 /// Where the second copy of the disk superblock lies: past what a stray partition table overwrites.
 pub const DISK_SUPER_B_BYTES: u64 = 512 << 10;
 /// Where the first slice begins: 1 MiB, a multiple of every erase block and stripe in use.
@@ -90,7 +99,7 @@ const ENTRY: usize = 24;
 const GROUP: usize = TABLE + SLICES_MAX * ENTRY;
 const VOTERS: usize = GROUP + 32;
 const VOTER: usize = 32;
-const _: () = assert!(VOTERS + VOTERS_MAX * VOTER <= BLOCK_BYTES);
+const _: () = assert!(VOTERS + VOTERS_MAX * VOTER <= ssd::FAST);
 
 /// Why a superblock is not usable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
@@ -133,9 +142,9 @@ pub struct SliceEntry {
 }
 
 impl SliceEntry {
-    /// What `SliceStore::open` wants.
+    /// What `SliceStore::open` wants, for a disk without an SSD in front.
     pub fn geometry(&self) -> SliceGeometry {
-        SliceGeometry { slice: self.slice, offset: self.offset, len: self.len }
+        SliceGeometry { slice: self.slice, offset: self.offset, len: self.len, front: None }
     }
 }
 
@@ -202,9 +211,11 @@ pub struct DiskSuper {
     pub slices: Vec<SliceEntry>,
     /// Whose it is; `None` until its node has been part of a metadata group.
     pub belongs: Option<DiskLabel>,
+    /// The SSD in front of it.
+    pub fast: Option<Fast>,
 }
 
-fn check_common(bytes: &[u8], magic: u64) -> Result<(), SuperError> {
+pub(crate) fn check_common(bytes: &[u8], magic: u64) -> Result<(), SuperError> {
     if bytes.len() < BLOCK_BYTES {
         return Err(SuperError::Truncated);
     }
@@ -226,7 +237,7 @@ fn check_common(bytes: &[u8], magic: u64) -> Result<(), SuperError> {
     Ok(())
 }
 
-fn seal_common(block: &mut [u8], magic: u64) {
+pub(crate) fn seal_common(block: &mut [u8], magic: u64) {
     put_u64(block, 0, magic);
     put_u32(block, 12, FORMAT_VERSION);
     let crc = block_crc(part(block, 12, BLOCK_BYTES - 12));
@@ -251,6 +262,10 @@ impl DiskSuper {
         if let Some(belongs) = &self.belongs {
             belongs.encode_into(&mut block);
         }
+        if let Some(fast) = &self.fast {
+            put_u64(&mut block, 24, FEATURE_PAIR);
+            fast.encode_into(&mut block);
+        }
         seal_common(&mut block, DISK_MAGIC);
         block
     }
@@ -260,9 +275,10 @@ impl DiskSuper {
         check_common(bytes, DISK_MAGIC)?;
         let count = get_u32(bytes, 80) as usize;
         let node = get_u64(bytes, 64);
+        let (disk, is_pair) = (DiskUuid(get_u128(bytes, 48)), get_u64(bytes, 24) & FEATURE_PAIR != 0);
         let found = Self {
             cluster: ClusterId(get_u128(bytes, 32)),
-            disk: DiskUuid(get_u128(bytes, 48)),
+            disk,
             node: (node != 0).then_some(NodeId(node)),
             disk_bytes: get_u64(bytes, 72),
             slices: (0..count.min(SLICES_MAX))
@@ -276,6 +292,7 @@ impl DiskSuper {
                 })
                 .collect(),
             belongs: DiskLabel::decode(bytes)?,
+            fast: is_pair.then(|| Fast::decode(bytes, disk, count)).transpose()?,
         };
         if count > SLICES_MAX || !count.is_power_of_two() {
             return Err(SuperError::Invalid);
@@ -317,6 +334,19 @@ impl DiskSuper {
                 _ => first,
             }),
         }
+    }
+
+    /// Where the front of the slice with this place in the table lies on the SSD: first byte and bytes.
+    pub fn front_of(&self, at: usize) -> Option<(u64, u64)> {
+        let share = self.fast.as_ref()?.share;
+        let len = share.len.checked_div(self.slices.len() as u64)?;
+        Some((share.offset + at as u64 * len, len))
+    }
+
+    /// What `SliceStore::open` wants for one of its slices. `ssd` is the SSD in front of it, if it has one.
+    pub fn geometry(&self, entry: &SliceEntry, ssd: DiskIndex) -> SliceGeometry {
+        let front = self.slices.iter().position(|own| own == entry).and_then(|at| self.front_of(at));
+        SliceGeometry { front: front.map(|(offset, len)| Front { ssd, offset, len }), ..entry.geometry() }
     }
 
     /// Where the copies lie.
@@ -367,6 +397,10 @@ pub struct SliceSuper {
     pub generation: u64,
     /// Feature bits that a reader must know.
     pub features: u64,
+    /// Blocks that lie on the SSD in front; 0 without one.
+    pub front: u64,
+    /// Write-backs that the hard disk behind it had counted.
+    pub write_backs: u64,
 }
 
 impl SliceSuper {
@@ -391,6 +425,8 @@ impl SliceSuper {
         put_u32(block, 128, self.root_crc);
         put_u32(block, 132, self.pages);
         put_u64(block, 136, self.generation);
+        put_u64(block, 144, self.front);
+        put_u64(block, 152, self.write_backs);
         put_u64(block, 24, self.features);
         seal_common(block, SLICE_MAGIC);
     }
@@ -413,6 +449,8 @@ impl SliceSuper {
             pages: get_u32(block, 132),
             generation: get_u64(block, 136),
             features: get_u64(block, 24),
+            front: get_u64(block, 144),
+            write_backs: get_u64(block, 152),
         };
         let inside = |at: u64| at >= 2 && at < found.blocks;
         if found.blocks > SLICE_BLOCKS_MAX
@@ -421,6 +459,8 @@ impl SliceSuper {
             || (found.root == 0) != (found.pages == 0)
             || u64::from(found.pages) > crate::page::PAGES_MAX
             || found.checkpoint == u64::MAX
+            || (found.front == 0) != (found.features & FEATURE_PAIR == 0)
+            || found.front >= found.blocks
         {
             return Err(SuperError::Invalid);
         }
@@ -470,6 +510,23 @@ pub enum PrepareError {
         /// Bytes needed.
         need: u64,
     },
+    /// The share that was asked for is too small for that many slices.
+    #[error("a share of the SSD needs at least {} MiB for that many slices", need >> 20)]
+    SmallShare {
+        /// Bytes needed.
+        need: u64,
+    },
+    /// The SSD has no stretch of that length left.
+    #[error("the share needs {} MiB of the SSD, which has {} MiB left in one piece", need >> 20, have >> 20)]
+    SsdFull {
+        /// Bytes needed.
+        need: u64,
+        /// Its longest free stretch.
+        have: u64,
+    },
+    /// The SSD's table is full.
+    #[error("the SSD has {SHARES_MAX} shares, and that is the most")]
+    Shares,
 }
 
 impl DiskPlan {
@@ -508,7 +565,17 @@ impl DiskPlan {
             disk_bytes: self.disk_bytes,
             slices,
             belongs: None,
+            fast: None,
         })
+    }
+
+    /// What a new slice begins with: both copies of its superblock, and zeroes where the first commit will be.
+    pub(crate) fn first_blocks(&self, empty: SliceSuper) -> Vec<u8> {
+        let mut block = vec![0; BLOCK_BYTES];
+        SliceSuper { cluster: self.cluster, disk: self.disk, number: 1, ..empty }.encode_into(&mut block);
+        let mut bytes = block.repeat(2);
+        bytes.resize(3 * BLOCK_BYTES, 0);
+        bytes
     }
 
     /// The writes that prepare the disk, to be made in this order: the disk's own superblock comes last, so
@@ -517,15 +584,8 @@ impl DiskPlan {
         let disk = self.layout()?;
         let mut writes = Vec::new();
         for entry in &disk.slices {
-            let mut block = vec![0; BLOCK_BYTES];
             let empty = SliceSuper::empty(entry.slice, entry.len / BLOCK_BYTES as u64);
-            let fresh = SliceSuper { cluster: self.cluster, disk: self.disk, number: 1, ..empty };
-            fresh.encode_into(&mut block);
-            // Both copies, and zeroes where the first commit will be.
-            let mut bytes = block.clone();
-            bytes.extend_from_slice(&block);
-            bytes.resize(3 * BLOCK_BYTES, 0);
-            writes.push((entry.offset, bytes));
+            writes.push((entry.offset, self.first_blocks(empty)));
         }
         let block = disk.encode();
         writes.push((DISK_SUPER_B_BYTES, block.clone()));

@@ -1,9 +1,10 @@
 //! What callers of the store see: options, errors, events, statistics.
 
-use reactor::{DiskError, IoBuf};
+use reactor::{DiskError, DiskIndex, IoBuf};
 use thiserror::Error;
 use wire::{BlockCrcs, ClusterId, ObjectId, SliceId, Status, Version};
 
+use crate::ssd::PairError;
 use crate::superblock::SuperError;
 
 /// Where a slice lies on its disk, from the disk's superblock.
@@ -14,6 +15,19 @@ pub struct SliceGeometry {
     /// First byte on the disk, a multiple of 4096.
     pub offset: u64,
     /// Bytes, a multiple of 4096.
+    pub len: u64,
+    /// The blocks that come before these, if an SSD has them.
+    pub front: Option<Front>,
+}
+
+/// Where the first blocks of a slice lie on the SSD in front of its disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Front {
+    /// The SSD.
+    pub ssd: DiskIndex,
+    /// First byte on it.
+    pub offset: u64,
+    /// Bytes.
     pub len: u64,
 }
 
@@ -175,6 +189,9 @@ pub enum OpenError {
         /// As found.
         found: ClusterId,
     },
+    /// Its two devices do not go together.
+    #[error(transparent)]
+    Pair(#[from] PairError),
     /// A node of the page map, or a page, fails its checks.
     #[error("damaged metadata block at {block}")]
     Damaged {

@@ -16,6 +16,7 @@ use crate::page::{
     BlockRef, NODE_ENTRIES, SLOTS_PER_PAGE, Slot, SlotState, WHITEOUT, check_node, check_page, node_entry,
     tree_shape,
 };
+use crate::ssd::{COUNT_BLOCKS, Count};
 use crate::superblock::SliceSuper;
 
 /// Walks the slice that begins at byte `offset`, and shows every state of every object to `visit`.
@@ -191,6 +192,7 @@ impl Walk<'_> {
         };
         let mut next = found.log;
         let total = commits.len();
+        let write_backs = commits.iter().map(|it| it.0.write_backs).fold(found.write_backs, u64::max);
         for (i, (header, at, records)) in commits.into_iter().enumerate() {
             if header.number > durable && !whole(self, &records) {
                 let (slice, number) = (self.slice(), header.number);
@@ -206,6 +208,18 @@ impl Walk<'_> {
         }
         // The place of the next commit is held by the chain.
         self.use_block(next);
+        if found.front > 0 {
+            self.back(write_backs, found.checkpoint + self.report.commits);
+        }
+    }
+
+    /// Whether the hard disk of a pair has come as far as its SSD.
+    fn back(&mut self, write_backs: u64, last: u64) {
+        let (slice, front) = (self.slice(), self.found.front);
+        (front..front + COUNT_BLOCKS).for_each(|block| self.use_block(block));
+        let copies = [front, front + 1].map(|block| Count::decode(&self.read(block, 1), slice));
+        let fits = Count::choose(copies).and_then(|count| count.goes_with(write_backs, last));
+        self.findings.extend(fits.err().map(Finding::Pair));
     }
 
     fn replay(&mut self, record: &Record, at: u64) {

@@ -47,6 +47,7 @@ fn slice_super() -> Vec<u8> {
         root_crc: 5,
         pages: 12,
         generation: 3 << 32,
+        ..SliceSuper::default()
     }
     .encode_into(&mut block);
     block
@@ -80,6 +81,7 @@ fn commit_block() -> Vec<u8> {
         incarnation: 4,
         next: 900,
         durable: 60,
+        write_backs: 0,
         records: 3,
         used: used as u16,
     };
@@ -117,10 +119,10 @@ fn superblock_errors_are_told_apart() {
     newer[8..12].copy_from_slice(&crc.to_le_bytes());
     assert_eq!(decode(&newer), SuperError::BadVersion(2));
     let mut feature = good.clone();
-    feature[24] = 8;
+    feature[24] = 16;
     let crc = block_crc(&feature[12..]);
     feature[8..12].copy_from_slice(&crc.to_le_bytes());
-    assert_eq!(decode(&feature), SuperError::BadFeatures(8));
+    assert_eq!(decode(&feature), SuperError::BadFeatures(16));
     assert_eq!(DiskSuper::decode(&good, size, Some(ClusterId(1))), Err(SuperError::WrongCluster(CLUSTER)));
     assert_eq!(DiskSuper::decode(&good, size / 2, None), Err(SuperError::Truncated));
     // A blank copy beside a good one is survived, in either order.

@@ -15,6 +15,7 @@ mod groups;
 mod large;
 mod memory;
 mod order;
+mod pair;
 mod planted;
 mod shards;
 mod unreadable;
