@@ -406,6 +406,7 @@ fn draw_disk(rng: &mut Stream) -> DiskProfile {
         flush_ns: rng.weighted((1, 50 * US), &[(2, 500 * US), (1, 5 * MS)]),
         block_ns: 800,
         queue_depth: rng.weighted((3, 1024), &[(1, 64)]),
+        spindle: None,
     }
 }
 

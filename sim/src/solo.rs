@@ -99,6 +99,7 @@ impl SoloOptions {
                 block_ns: 500,
                 queue_depth: rng.weighted((2, 1024), &[(1, 16)]),
                 atomic_bytes,
+                spindle: None,
             },
             sched: SchedOptions { batch_max: rng.weighted((2, 64), &[(1, 2)]), ..SchedOptions::default() },
             objects: rng.weighted((2, 10), &[(2, 60), (1, 400)]),

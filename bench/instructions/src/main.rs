@@ -124,6 +124,7 @@ fn prepare(
         block_ns: 500,
         queue_depth: 1024,
         atomic_bytes: 4096,
+        spindle: None,
     };
     let disk = universe.add_disk(info, profile);
     for (offset, mut bytes) in plan.writes()? {

@@ -481,6 +481,7 @@ fn disks() -> Result<Seeds, Box<dyn Error>> {
         block_ns: 500,
         queue_depth: 64,
         atomic_bytes: 4096,
+        spindle: None,
     };
     let disk = universe.add_disk(info, profile);
     let plan = DiskPlan {

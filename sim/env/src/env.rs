@@ -66,8 +66,12 @@ impl Disk for SimEnv<'_> {
         }
         let Some(target) = self.universe.disks.get_mut(id) else { return Err((Full, op)) };
         match target.submit(from, op, depart) {
-            Ok((number, took)) => {
+            Ok((number, Some(took))) => {
                 self.universe.at(depart + took, Action::Disk(id, number));
+                Ok(())
+            }
+            Ok((_, None)) => {
+                self.universe.follow_head(id);
                 Ok(())
             }
             Err(op) => Err((Full, op)),

@@ -32,6 +32,8 @@ pub(crate) enum Action {
     /// A timer of the core is due: the earliest that waits, see `Core::timers`.
     Timer(CoreIdx),
     Disk(DiskId, u64),
+    /// Something begins or ends on a hard disk.
+    Head(DiskId),
     Mesh {
         from: CoreIdx,
         to: CoreIdx,
@@ -305,17 +307,30 @@ impl Universe {
             Action::Start(core) => self.start_core(core),
             Action::Wake(core) => self.run_core(core),
             Action::Timer(core) => self.timer_due(core),
-            Action::Disk(disk, op) => {
-                if let Some((from, op, result)) = self.disks.get_mut(disk).and_then(|disk| disk.complete(op))
-                {
-                    let event = Event::DiskDone { disk: from.index, token: from.token, result, op };
-                    self.deliver(from.core, event);
+            Action::Disk(disk, op) => self.complete(disk, op),
+            Action::Head(disk) => {
+                let now = self.now;
+                while let Some(op) = self.disks.get_mut(disk).and_then(|disk| disk.ended(now)) {
+                    self.complete(disk, op);
                 }
+                self.follow_head(disk);
             }
             Action::Mesh { from, to } => self.mesh_arrives(from, to),
             Action::Net(action) => self.net_action(action),
         }
         Step::Went
+    }
+
+    fn complete(&mut self, disk: DiskId, op: u64) {
+        if let Some((from, op, result)) = self.disks.get_mut(disk).and_then(|disk| disk.complete(op)) {
+            self.deliver(from.core, Event::DiskDone { disk: from.index, token: from.token, result, op });
+        }
+    }
+
+    pub(crate) fn follow_head(&mut self, disk: DiskId) {
+        if let Some(at) = self.disks.get_mut(disk).and_then(SimDisk::alarm) {
+            self.at(at, Action::Head(disk));
+        }
     }
 
     /// Whether the core's process lives.

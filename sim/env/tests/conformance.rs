@@ -57,6 +57,7 @@ impl World for Simulated {
                         block_ns: US,
                         queue_depth: 256,
                         atomic_bytes: 4096,
+                        spindle: None,
                     };
                     self.universe.add_disk(info, profile)
                 })

@@ -9,10 +9,12 @@
 //! sample likewise; so operations in flight together happen in any order, as the contract says.
 
 mod fault;
+mod spindle;
 #[cfg(test)]
 mod tests;
 
 pub use fault::{Contents, Damage, Mark, WriteFault};
+pub use spindle::{Head, HeadCounters, Spindle};
 
 use crate::clock::Nanos;
 use crate::rng::Stream;
@@ -70,6 +72,21 @@ pub struct DiskProfile {
     pub queue_depth: usize,
     /// Writes of this many bytes, aligned to it, are never torn: 512 or 4096.
     pub atomic_bytes: u32,
+    /// It is a hard disk: its head decides how long operations take, and the latencies above do not count.
+    pub spindle: Option<Spindle>,
+}
+
+impl DiskProfile {
+    /// A hard disk.
+    pub const HDD: Self = Self {
+        read_ns: 0,
+        write_ns: 0,
+        flush_ns: 0,
+        block_ns: 0,
+        queue_depth: 1024,
+        atomic_bytes: 4096,
+        spindle: Some(Spindle::HDD),
+    };
 }
 
 /// Who submitted an operation and wants its completion.
@@ -146,6 +163,9 @@ pub struct SimDisk {
     pub hangs_until: Nanos,
     /// The drive has been pulled out: nothing reaches it.
     pub gone: bool,
+    head: Option<Head>,
+    /// The time that `alarm` named last.
+    alarm: Option<Nanos>,
     visible: IntMap<Cell>,
     durable: IntMap<Cell>,
     pending: Vec<Pending>,
@@ -175,6 +195,8 @@ impl SimDisk {
             slow: (0, 1),
             hangs_until: 0,
             gone: false,
+            head: profile.spindle.map(|spindle| Head::new(spindle, info.size_bytes)),
+            alarm: None,
             visible: IntMap::default(),
             durable: IntMap::default(),
             pending: Vec::new(),
@@ -195,8 +217,14 @@ impl SimDisk {
         self.info
     }
 
-    /// Accepts an operation: its number, and how long it will take. On refusal it comes back.
-    pub fn submit(&mut self, from: Submitter, op: DiskOp, now: Nanos) -> Result<(u64, Nanos), DiskOp> {
+    /// Accepts an operation: its number, and how long it will take. A hard disk does not know that yet: see `alarm`.
+    /// On refusal the operation comes back.
+    pub fn submit(
+        &mut self,
+        from: Submitter,
+        op: DiskOp,
+        now: Nanos,
+    ) -> Result<(u64, Option<Nanos>), DiskOp> {
         let queued = self.queued.entry(from.core).or_insert(0);
         if *queued >= self.profile.queue_depth {
             return Err(op);
@@ -216,12 +244,33 @@ impl SimDisk {
         took += self.hangs_until.saturating_sub(now);
         let id = self.next_op;
         self.next_op += 1;
+        if let Some(head) = &mut self.head {
+            head.submit(id, &op, self.info.write_through, now.max(self.hangs_until));
+        }
         let mut flight = InFlight { from, op, early: None, mark: self.completions, applied: Vec::new() };
         if !matches!(flight.op, DiskOp::Flush) && self.rng.coin() {
             flight.early = Some(self.perform(&mut flight));
         }
         self.in_flight.insert(id, flight);
-        Ok((id, took))
+        Ok((id, self.head.is_none().then_some(took)))
+    }
+
+    /// A new time at which a hard disk wants `ended` to be called. Ask after `submit` and after `ended`.
+    pub fn alarm(&mut self) -> Option<Nanos> {
+        let next = self.head.as_ref()?.next_at().filter(|next| self.alarm.is_none_or(|set| *next < set))?;
+        self.alarm = Some(next);
+        self.alarm
+    }
+
+    /// An operation of a hard disk that is to be completed now. Call it until it names none.
+    pub fn ended(&mut self, now: Nanos) -> Option<u64> {
+        self.alarm.take_if(|set| *set <= now);
+        self.head.as_mut()?.ended(now, if now < self.slow.0 { self.slow.1 } else { 1 })
+    }
+
+    /// What a hard disk's head has done so far; zeroes for other disks.
+    pub fn head(&self) -> HeadCounters {
+        self.head.as_ref().map(|head| head.counters).unwrap_or_default()
     }
 
     /// Ends an operation: who wanted it, the operation, and its result. `None` when it was cut off.
@@ -393,6 +442,7 @@ impl SimDisk {
     /// The power went: of everything not durable, any part may be gone, torn or reordered.
     pub fn power_cut(&mut self) {
         self.queued.clear();
+        self.head.iter_mut().for_each(Head::stop);
         let mut cut: Vec<(u64, Cell, Keep)> = Vec::new();
         // Drawn per cut, so that the extremes (a cache that lost all, one that lost nothing) are common.
         let mode = self.rng.below(4);

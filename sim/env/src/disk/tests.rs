@@ -7,8 +7,15 @@ const FROM: Submitter = Submitter { core: 0, index: DiskIndex(0), token: Token(0
 
 fn disk(seed: u64, atomic_bytes: u32, write_through: bool) -> SimDisk {
     let info = DiskInfo { size_bytes: 1 << 30, write_through, discard_bytes: 0 };
-    let profile =
-        DiskProfile { read_ns: 10, write_ns: 10, flush_ns: 10, block_ns: 1, queue_depth: 64, atomic_bytes };
+    let profile = DiskProfile {
+        read_ns: 10,
+        write_ns: 10,
+        flush_ns: 10,
+        block_ns: 1,
+        queue_depth: 64,
+        atomic_bytes,
+        spindle: None,
+    };
     SimDisk::new(info, profile, Stream::new(seed, "disk"))
 }
 
