@@ -343,6 +343,7 @@ impl Cluster {
                     dirty_objects_max: self.options.dirty_objects_max,
                     history_changes: self.options.history_changes,
                     discard: true,
+                    hard_disk: false,
                     planted: self.planted.and_then(Planted::store),
                     eager_reuse: self.options.eager_reuse,
                 },

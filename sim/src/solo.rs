@@ -702,6 +702,7 @@ pub fn run(seed: u64, planted: Option<store::Bug>, trace: Option<(u64, u64)>) ->
         dirty_objects_max: options.dirty_objects_max,
         history_changes: store::HISTORY_CHANGES,
         discard: true,
+        hard_disk: false,
         planted,
         eager_reuse: options.eager_reuse,
     };

@@ -5,6 +5,9 @@
 //!
 //! One more bit for each word says whether a *long* run begins there: one that holds an object. So those are found at once, however
 //! few they are, and a search for a short run can leave them alone.
+//!
+//! On a hard disk the map has a front and a back (`front`). `take` prefers the front. The back gives out long runs while it has any, so
+//! that holes stay free for the blocks that have left them.
 
 use std::ops::Range;
 
@@ -26,6 +29,9 @@ const SUPER_BLOCKS: u64 = GROUP_BLOCKS * 1024;
 /// Words and free runs that a search passes before it takes the best run it has met: bounds a step on fragmented space to
 /// a few microseconds.
 const SCAN_STEPS_MAX: u32 = 1024;
+/// The run that the back looks for when its last one is used up, 16 MiB, and how many long runs it looks at.
+const BACK_RUN_BLOCKS: u64 = 4096;
+const BACK_RUNS_MAX: u32 = 256;
 
 pub(crate) struct Bitmap {
     /// 1 = used. Fresh memory is zero, so free space costs no resident memory.
@@ -44,6 +50,12 @@ pub(crate) struct Bitmap {
     pub(crate) keep_clear: Range<u64>,
     /// What the drive knows of free space.
     trimmed: Trimmed,
+    /// Where the back begins, a multiple of 64; 0 without a front. Then the front's part of `free` and of `long_words`.
+    front: u64,
+    front_free: u64,
+    front_long_words: u64,
+    /// Where the back goes on.
+    back_cursor: u64,
 }
 
 impl Bitmap {
@@ -62,6 +74,10 @@ impl Bitmap {
             short_cursor: taken,
             keep_clear: 0..0,
             trimmed: Trimmed::default(),
+            front: 0,
+            front_free: 0,
+            front_long_words: 0,
+            back_cursor: 0,
         };
         if let Some(last) = map.groups.last_mut() {
             *last = ((blocks - 1) % GROUP_BLOCKS + 1) as u16;
@@ -142,7 +158,14 @@ impl Bitmap {
             {
                 *bits ^= 1 << (word % 64);
                 self.long_words = if was { self.long_words - 1 } else { self.long_words + 1 };
+                if word * 64 < self.front {
+                    self.front_long_words =
+                        self.front_long_words.wrapping_add_signed(if was { -1 } else { 1 });
+                }
             }
+        }
+        if at < self.front {
+            self.front_free = self.front_free.wrapping_add_signed(change);
         }
         self.free = self.free.wrapping_add_signed(change);
         if let Some(group) = self.groups.get_mut((at / GROUP_BLOCKS) as usize) {
@@ -178,7 +201,108 @@ impl Bitmap {
 
     /// Takes up to `want` blocks: of the next long run, else of the best one that a search meets. `None` only when nothing is free.
     pub(crate) fn take(&mut self, want: u64) -> Option<Run> {
+        if self.front != 0 {
+            return self.take_front(want).or_else(|| self.take_back(want));
+        }
         self.take_long(want).or_else(|| self.take_best(want, false))
+    }
+
+    /// Makes the blocks below `end` the front.
+    pub(crate) fn set_front(&mut self, end: u64) {
+        let words = 0..end / 64;
+        (self.front, self.back_cursor) = (words.end * 64, words.end * 64);
+        self.front_free = words.clone().map(|word| u64::from(self.free_from(word * 64).count_ones())).sum();
+        self.front_long_words = words.filter(|word| self.begins_long(*word)).count() as u64;
+    }
+
+    #[inline]
+    pub(crate) fn front(&self) -> u64 {
+        self.front
+    }
+
+    pub(crate) fn front_free(&self) -> u64 {
+        self.front_free
+    }
+
+    pub(crate) fn back_free(&self) -> u64 {
+        self.free - self.front_free
+    }
+
+    fn take_front(&mut self, want: u64) -> Option<Run> {
+        let (from, end) = (self.cursor.min(self.front), self.front);
+        let long =
+            (self.front_long_words > 0).then(|| self.long_in(from..end).or_else(|| self.long_in(0..end)));
+        let run = match long.flatten() {
+            Some(start) => Run { start, len: self.free_run(start, want.min(end - start)) },
+            None if self.front_free == 0 => return None,
+            None => self.best_in([from..end, 0..from], want),
+        };
+        self.cursor = run.start + run.len;
+        self.claim(run)
+    }
+
+    /// Takes up to `want` blocks of the back: after the last ones, else of a long run. Holes come last.
+    pub(crate) fn take_back(&mut self, want: u64) -> Option<Run> {
+        if self.back_free() == 0 {
+            return None;
+        }
+        let from = self.back_cursor;
+        let run = if self.free_run(from, want) == want || self.aim_back(BACK_RUN_BLOCKS) > 0 {
+            Run { start: self.back_cursor, len: self.free_run(self.back_cursor, want) }
+        } else {
+            self.best_in([from..self.blocks, self.front..from], want)
+        };
+        self.back_cursor = (run.start + run.len).max(self.front);
+        self.claim(run)
+    }
+
+    /// Lets the back go on at the next run of `want` blocks, else at the longest long run that it meets. Returns how many it has.
+    pub(crate) fn aim_back(&mut self, want: u64) -> u64 {
+        let (mut at, mut best, mut has_wrapped) = (self.back_cursor, Run::default(), false);
+        for _ in 0..if self.long_words > self.front_long_words { BACK_RUNS_MAX } else { 0 } {
+            let Some(start) = self.long_in(at..self.blocks) else {
+                if std::mem::replace(&mut has_wrapped, true) {
+                    break;
+                }
+                at = self.front;
+                continue;
+            };
+            let len = self.free_run(start, want.max(LONG_BLOCKS));
+            if len > best.len {
+                (best, self.back_cursor) = (Run { start, len }, start);
+            }
+            if len >= want {
+                break;
+            }
+            at = start + len;
+        }
+        best.len
+    }
+
+    /// The first block of a range at which a long run begins.
+    fn long_in(&self, range: Range<u64>) -> Option<u64> {
+        let mut at = range.start;
+        while at < range.end {
+            let (word, starts) = (at / 64, self.long_starts(at / 64) >> (at % 64));
+            if starts != 0 {
+                return Some(at + u64::from(starts.trailing_zeros())).filter(|start| *start < range.end);
+            }
+            let ahead = self.long.get((word / 64) as usize)? >> (word % 64) >> 1;
+            at = 64
+                * if ahead == 0 {
+                    (word / 64 + 1) * 64
+                } else {
+                    word + 1 + u64::from(ahead.trailing_zeros())
+                };
+        }
+        None
+    }
+
+    /// The first run of `want` blocks in these ranges, else the longest met within the search's bound.
+    fn best_in(&self, [first, second]: [Range<u64>; 2], want: u64) -> Run {
+        let mut search = Search { want, sparing: false, best: Run::default(), budget: SCAN_STEPS_MAX };
+        self.scan(first, &mut search).or_else(|| self.scan(second, &mut search));
+        search.best
     }
 
     /// The same, but it leaves long runs and `keep_clear` alone if it meets anything else.

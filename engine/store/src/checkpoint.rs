@@ -235,7 +235,8 @@ impl SliceStore {
         let waits = self.may_grow(1, self.active.page_count()) && self.active.rests < WAITING_RESTS_MAX;
         let due = self.has_grown(1) && !waits
             || self.active.removal_rests >= REMOVAL_RESTS_MAX
-            || self.active.has_bad_page;
+            || self.active.has_bad_page
+            || self.log_fills_front();
         let debt = log + u64::from(self.active.page_count()) + self.active.unsettled;
         let recycle = self.is_short_of_space() && debt >= self.reserve() / 8;
         let asked = self.log.want_space && log + self.active.unsettled > 0;

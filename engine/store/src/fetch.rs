@@ -3,11 +3,12 @@
 //! A read has a *part* for each run of neighbouring blocks. Parts are sorted by address, and those that lie close together are
 //! one device read, whichever reads they belong to. The device puts each where its read wants it, so nothing is copied.
 
-use reactor::{DiskError, DiskOp, Env, IoBuf, Token};
+use reactor::{DiskError, DiskOp, Env, IOV_MAX, IoBuf, Token};
 use wire::{BLOCK_BYTES, OBJECT_BLOCKS};
 
 use crate::page::BlockRef;
 use crate::store::{OpKind, SliceStore};
+use crate::write_back::NEAR_BLOCKS;
 
 /// Blocks that are read and thrown away to save a device read: each costs about a fifth of one. Commit blocks between the data
 /// of small writes are such gaps.
@@ -71,11 +72,16 @@ impl Fetches {
     }
 }
 
-/// How many of these parts, sorted, go with the first one. A whole object is worth a device read of its own.
-fn joinable(parts: &[Part]) -> usize {
+/// How many of these parts, sorted, go with the first one. A whole object is worth a device read of its own, but not on a hard
+/// disk, which has the blocks from `slow` on.
+fn joinable(parts: &[Part], slow: u64) -> usize {
     let start = parts.first().map_or(0, |part| part.addr);
     let joins = |(a, b): &(&Part, &Part)| {
-        b.addr.checked_sub(a.end()).is_some_and(|gap| gap <= GAP_BLOCKS_MAX)
+        let gap = b.addr.wrapping_sub(a.end());
+        if start >= slow {
+            return gap <= NEAR_BLOCKS && b.end() - start <= IOV_MAX as u64;
+        }
+        gap <= GAP_BLOCKS_MAX
             && b.end() - start <= JOINED_BLOCKS_MAX
             && usize::from(a.n.max(b.n)) < OBJECT_BLOCKS
     };
@@ -92,7 +98,12 @@ impl SliceStore {
         let mut parts = std::mem::take(&mut self.fetches.parts);
         parts.sort_unstable_by_key(|part| part.addr);
         let mut rest = parts.as_slice();
-        while let Some((these, behind)) = rest.split_at_checked(joinable(rest)) {
+        let slow = match self.space.front() {
+            0 => u64::MAX,
+            front if self.front.is_fast => front,
+            _ => 0,
+        };
+        while let Some((these, behind)) = rest.split_at_checked(joinable(rest, slow)) {
             self.submit_together(env, these);
             rest = behind;
         }
@@ -109,7 +120,8 @@ impl SliceStore {
         }
         let Fetches { joined, free, gap, .. } = &mut self.fetches;
         if gap.is_none() && parts.len() > 1 {
-            *gap = IoBuf::heap(GAP_BLOCKS_MAX as usize * BLOCK_BYTES).ok();
+            let blocks = if self.space.front() == 0 { GAP_BLOCKS_MAX } else { NEAR_BLOCKS };
+            *gap = IoBuf::heap(blocks as usize * BLOCK_BYTES).ok();
         }
         let id = free.pop().unwrap_or_else(|| {
             joined.push(Joined::default());

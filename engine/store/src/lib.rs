@@ -7,7 +7,7 @@
 //!
 //! It may know `wire` and `reactor`'s traits. Start reading at `types` (what callers see), then `write`
 //! and `log` (commits), `tentative` (shards), `overlay` (what the log says that pages do not yet say), `checkpoint`, `open`; `memory` is what a read finds
-//! its blocks by, `placing` and `moves` keep them in order, and `groups` is what copies are compared by. The bytes on disk are owned by `superblock`, `page` and `commit`; `docs/disk-format.md`
+//! its blocks by, `placing` and `moves` keep them in order, on a hard disk with `front` and `write_back`, and `groups` is what copies are compared by. The bytes on disk are owned by `superblock`, `page` and `commit`; `docs/disk-format.md`
 //! tells the same to people.
 
 mod alloc;
@@ -19,6 +19,7 @@ pub mod commit;
 mod device;
 mod discard;
 mod fetch;
+mod front;
 pub mod generation;
 mod groups;
 mod incarnation;
@@ -56,6 +57,7 @@ mod undecided;
 mod unread;
 mod walk;
 mod write;
+mod write_back;
 
 pub use catalog::{CATALOG_BYTES_MAX, CATALOG_GAP_BYTES, CATALOG_OFFSETS, Catalog};
 pub use check::{CheckOptions, CheckReport, Finding, ReadAt, Repair, Severity, SliceReport};

@@ -232,7 +232,8 @@ impl SliceStore {
             return Ok(());
         }
         let (scarce, mut left, mut place) = (self.long_runs_are_scarce(), total, Run::default());
-        if !scarce && self.log.head.len < total {
+        let back = self.is_on_hard_disk() && self.goes_to_back(slot, block, total);
+        if !scarce && !back && self.log.head.len < total {
             self.new_extent(total);
         }
         for buf in data {
@@ -240,7 +241,8 @@ impl SliceStore {
             while at < buf.len() {
                 if place.len == 0 {
                     let apart = scarce.then(|| self.take_apart(slot, block + (total - left) as usize, left));
-                    place = apart.flatten().map_or_else(|| self.take_head(left), Ok)?;
+                    let apart = if back { self.space.take_back(left) } else { apart.flatten() };
+                    place = apart.map_or_else(|| self.take_head(left), Ok)?;
                 }
                 let n = place.len.min(((buf.len() - at) / BLOCK_BYTES) as u64);
                 self.add_piece(place.start, n, buf.slice(at, n as usize * BLOCK_BYTES));
@@ -291,6 +293,7 @@ impl SliceStore {
         self.active.removal_rests += u32::from(self.active.has_removals);
         self.active.rests = self.active.rests.saturating_add(1);
         self.moves.rest();
+        self.write_back.is_stuck = false;
         self.undecided.hurry();
         self.name_last_commit();
     }
@@ -310,7 +313,8 @@ impl SliceStore {
         } else {
             (1 + commit.data_blocks as u64).min(EXTENT_LEFT_MAX)
         };
-        if self.log.head.len < least && !self.new_extent(least) && self.log.head.len == 0 {
+        let follows = self.is_on_hard_disk() && self.follow_large_writes();
+        if !follows && self.log.head.len < least && !self.new_extent(least) && self.log.head.len == 0 {
             self.log.building = Some(commit);
             self.fail(StoreError::NoSpace);
             return;
@@ -335,7 +339,11 @@ impl SliceStore {
         self.log.want_rest = false;
         while self.log.in_flight.len() < COMMITS_IN_FLIGHT_MAX {
             if self.log.sealed.is_empty() {
-                if self.log.in_flight.len() >= COMMITS_SMALL_MAX && !self.building_is_worth_it() {
+                let out = self.log.in_flight.len();
+                // A second commit would wait a whole turn of a hard disk: it fills meanwhile.
+                if out >= COMMITS_SMALL_MAX && !self.building_is_worth_it()
+                    || out > 0 && self.logs_to_hard_disk()
+                {
                     return;
                 }
                 self.seal_commit();
@@ -410,6 +418,10 @@ impl SliceStore {
             self.log.durable = commit.number;
             self.counters.commits += 1;
             self.counters.mutations += u64::from(commit.records - commit.riders);
+            if self.is_on_hard_disk() {
+                self.front.durable.append(&mut commit.tickets);
+                self.write_back.is_stuck = false;
+            }
             for ticket in commit.tickets.drain(..) {
                 self.events.push_back(StoreEvent::Done { ticket, result: Ok(()) });
             }

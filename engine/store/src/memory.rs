@@ -60,7 +60,8 @@ impl SliceStore {
             + self.space.bytes()
             + self.table.bytes()
             + self.maps.places_bytes()
-            + self.moves.bytes()
+            + self.moves.scattered.bytes()
+            + self.write_back.bytes()
     }
 
     pub(crate) fn overlay_bytes(&self) -> usize {
@@ -141,6 +142,9 @@ impl SliceStore {
         let shard = self.index.find(object).and_then(|slot| self.index.tags.shard(slot));
         if mask >> shard.map_or(0, Shard::first) & 1 == 1 {
             self.check_pages(env);
+            if self.is_on_hard_disk() {
+                self.note_scrubbed(object);
+            }
         }
         self.read_blocks(ticket, object, mask)
     }

@@ -9,6 +9,8 @@
 //! There are two reasons to move. What is *read in order and found scattered* is written again in order. And when long runs are
 //! wanted and too few are left, a stretch of the slice is *cleared*: its stray blocks go into holes elsewhere.
 //!
+//! On a hard disk there are two others, and moves are made in batches (`write_back`).
+//!
 //! The owner says when (`move_next`). What is to do is in memory only, and is found again by the next reads.
 
 use reactor::{DiskError, DiskOp, Env, IoBuf};
@@ -22,6 +24,7 @@ use crate::placing::{LARGE_BLOCKS, home_of};
 use crate::planted::Bug;
 use crate::store::{Life, OpKind, SliceStore};
 use crate::types::{MOVES_MAX, StoreError};
+use crate::write_back::BATCH_OBJECTS;
 
 /// Objects that may be read in order at once, in small reads, and be noticed.
 const SCANS: usize = 16;
@@ -37,7 +40,7 @@ const CLEAR_FREE_SHARE: u64 = 20;
 const CLEAR_PAUSE_RESTS: u32 = 3_600;
 /// What a device operation costs beside its bytes, and a look at a slot, in bytes that take as long to read.
 const PIECE_COST_BYTES: u64 = 12 << 10;
-const LOOK_COST_BYTES: u64 = 256;
+pub(crate) const LOOK_COST_BYTES: u64 = 256;
 
 /// An object that is being read in order.
 #[derive(Clone, Copy, Default)]
@@ -50,24 +53,68 @@ struct Scan {
     pieces: u32,
 }
 
-struct Move {
-    object: ObjectId,
+/// Slots, which are taken out in turn.
+#[derive(Default)]
+pub(crate) struct SlotSet {
+    words: Vec<u64>,
+    len: u64,
+    /// The word to look at next.
+    word: usize,
+}
+
+impl SlotSet {
+    #[inline]
+    pub(crate) fn len(&self) -> u64 {
+        self.len
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.words.capacity() * size_of::<u64>()
+    }
+
+    pub(crate) fn insert(&mut self, slot: u32) {
+        let (at, bit) = (slot as usize / 64, 1 << (slot % 64));
+        self.words.resize(self.words.len().max(at + 1), 0);
+        if let Some(word) = self.words.get_mut(at) {
+            self.len += u64::from(*word & bit == 0);
+            *word |= bit;
+        }
+    }
+
+    pub(crate) fn take(&mut self) -> Option<u32> {
+        self.len = self.len.checked_sub(1)?;
+        let mut round = (self.word..self.words.len()).chain(0..self.word);
+        self.word = round.find(|at| self.words.get(*at).is_some_and(|word| *word != 0))?;
+        let word = self.words.get_mut(self.word)?;
+        let slot = self.word as u32 * 64 + word.trailing_zeros();
+        *word &= *word - 1;
+        Some(slot)
+    }
+
+    /// Goes on with the next word, so that slots which come back at once do not keep the others waiting.
+    pub(crate) fn pass(&mut self) {
+        self.word = (self.word + 1).min(self.words.len());
+    }
+}
+
+pub(crate) struct Move {
+    pub(crate) object: ObjectId,
     /// Its blocks are to lie side by side; else they go into holes.
-    in_order: bool,
+    pub(crate) in_order: bool,
     /// Where they were and where they go, by block of the object.
-    from: [BlockRef; OBJECT_BLOCKS],
+    pub(crate) from: [BlockRef; OBJECT_BLOCKS],
     to: [u64; OBJECT_BLOCKS],
+    /// What was read, while it waits for the rest of its batch.
+    pub(crate) data: Option<IoBuf>,
     writes: u8,
-    failed: bool,
+    pub(crate) failed: bool,
 }
 
 #[derive(Default)]
 pub(crate) struct Moves {
     scans: [Scan; SCANS],
-    /// Bit per slot whose object is to be written in order; how many are set; the word to look at next.
-    scattered: Vec<u64>,
-    waiting: u64,
-    word: usize,
+    /// Objects that are to be written in order.
+    pub(crate) scattered: SlotSet,
     /// Empty before the first one.
     in_flight: Vec<Option<Move>>,
     running: usize,
@@ -97,16 +144,8 @@ fn is_scattered(blocks: u32, pieces: u32) -> bool {
 }
 
 impl Moves {
-    pub(crate) fn bytes(&self) -> usize {
-        self.scattered.capacity() * size_of::<u64>()
-    }
-
     pub(crate) fn taken(&self) -> u64 {
         self.taken
-    }
-
-    pub(crate) fn waiting(&self) -> u64 {
-        self.waiting
     }
 
     pub(crate) fn rest(&mut self) {
@@ -136,31 +175,25 @@ impl Moves {
             self.ordered_blocks += u64::from(blocks);
             self.ordered_pieces += u64::from(pieces);
             if is_scattered(blocks, pieces) {
-                self.mark(slot);
+                self.scattered.insert(slot);
             }
         }
     }
 
-    fn mark(&mut self, slot: u32) {
-        let (at, bit) = (slot as usize / 64, 1 << (slot % 64));
-        self.scattered.resize(self.scattered.len().max(at + 1), 0);
-        if let Some(word) = self.scattered.get_mut(at) {
-            self.waiting += u64::from(*word & bit == 0);
-            *word |= bit;
+    /// Those in flight, with their numbers.
+    pub(crate) fn all(&self) -> impl Iterator<Item = (usize, &Move)> {
+        self.in_flight.iter().enumerate().filter_map(|(id, this)| Some((id, this.as_ref()?)))
+    }
+
+    /// A block of a move goes to `addr`, which has been taken for it.
+    pub(crate) fn take_place(&mut self, id: usize, block: usize, addr: u64) {
+        if let Some(to) = self.get(id).and_then(|this| this.to.get_mut(block)) {
+            *to = addr;
+            self.taken += 1;
         }
     }
 
-    fn take_marked(&mut self) -> Option<u32> {
-        let mut round = (self.word..self.scattered.len()).chain(0..self.word);
-        self.word = round.find(|at| self.scattered.get(*at).is_some_and(|word| *word != 0))?;
-        let word = self.scattered.get_mut(self.word)?;
-        let slot = self.word as u32 * 64 + word.trailing_zeros();
-        *word &= *word - 1;
-        self.waiting -= 1;
-        Some(slot)
-    }
-
-    fn get(&mut self, id: usize) -> Option<&mut Move> {
+    pub(crate) fn get(&mut self, id: usize) -> Option<&mut Move> {
         self.in_flight.get_mut(id)?.as_mut()
     }
 }
@@ -170,10 +203,12 @@ impl SliceStore {
     #[inline]
     pub fn wants_moves(&self) -> bool {
         let moves = &self.moves;
-        (moves.waiting > 0 || moves.wants_long_run || moves.clearing.is_some()) && self.life == Life::Running
+        let writes_back = self.write_back.waiting() > 0 && !self.write_back.is_stuck;
+        (moves.scattered.len() > 0 || moves.wants_long_run || moves.clearing.is_some() || writes_back)
+            && self.life == Life::Running
     }
 
-    /// Moves that have begun and not ended; `MOVES_MAX` at most.
+    /// Moves that have begun and not ended; `MOVES_MAX` at most, or one batch.
     #[inline]
     pub fn moves_in_flight(&self) -> usize {
         self.moves.running
@@ -182,6 +217,9 @@ impl SliceStore {
     /// Takes the next step: begins a move, or looks for one. Returns what that costs, in bytes that take as long to read; `None`
     /// when nothing can be done before something else has happened. `flush` has to follow.
     pub fn move_next(&mut self) -> Option<u64> {
+        if self.is_on_hard_disk() {
+            return self.wants_moves().then(|| self.begin_batch())?;
+        }
         if !self.wants_moves() || self.moves.running == MOVES_MAX || self.is_short_of_space() {
             return None;
         }
@@ -196,14 +234,18 @@ impl SliceStore {
             return Some(LOOK_COST_BYTES);
         }
         self.moves.cleared = 0;
-        let slot = (self.moves.waiting > 0).then(|| self.moves.take_marked()).flatten();
+        let slot = self.moves.scattered.take();
         Some(slot.and_then(|slot| self.put_in_order(slot)).unwrap_or(LOOK_COST_BYTES))
+    }
+
+    /// The blocks of an object that take space here.
+    pub(crate) fn stored_mask(&self, slot: u32, object: ObjectId) -> u32 {
+        if self.index.is_coded(slot) { self.own_mask(slot) } else { self.data_mask(object) }
     }
 
     fn put_in_order(&mut self, slot: u32) -> Option<u64> {
         let object = self.index.object(slot).filter(|_| !self.index.tags.is_tentative(slot))?;
-        let mask = self.data_mask(object);
-        let mask = if self.index.is_coded(slot) { self.own_mask(slot) } else { mask };
+        let mask = self.stored_mask(slot, object);
         // Without its map in memory, the read that has found it scattered is believed.
         let pieces = self.blocks_of(slot).map_or(mask.count_ones(), |blocks| pieces_of(&blocks));
         is_scattered(mask.count_ones(), pieces).then(|| self.begin_move(object, mask, true, pieces + 1))?
@@ -216,7 +258,7 @@ impl SliceStore {
         }
         if free < self.blocks / CLEAR_FREE_SHARE || moves.pause > 0 {
             // Nothing can be put in order now.
-            (moves.scattered, moves.waiting, moves.word) = (Vec::new(), 0, 0);
+            moves.scattered = SlotSet::default();
             return;
         }
         let stretch = moves.next_stretch..(moves.next_stretch + free / CLEAR_SHARE).min(self.blocks);
@@ -248,13 +290,20 @@ impl SliceStore {
             .filter(|m| *m != 0)
     }
 
-    fn begin_move(&mut self, object: ObjectId, mask: u32, in_order: bool, pieces: u32) -> Option<u64> {
-        self.moves.in_flight.resize_with(MOVES_MAX, || None);
+    pub(crate) fn begin_move(
+        &mut self,
+        object: ObjectId,
+        mask: u32,
+        in_order: bool,
+        pieces: u32,
+    ) -> Option<u64> {
+        let most = if self.is_on_hard_disk() { BATCH_OBJECTS } else { MOVES_MAX };
+        self.moves.in_flight.resize_with(most, || None);
         let id = self.moves.in_flight.iter().position(Option::is_none)?;
         self.read_to_move(id as u64, object, mask).ok()?;
         let (from, to) = Default::default();
         *self.moves.in_flight.get_mut(id)? =
-            Some(Move { object, in_order, from, to, writes: 0, failed: false });
+            Some(Move { object, in_order, from, to, data: None, writes: 0, failed: false });
         self.moves.running += 1;
         Some(u64::from(pieces) * PIECE_COST_BYTES + 2 * u64::from(mask.count_ones()) * BLOCK_BYTES as u64)
     }
@@ -271,11 +320,22 @@ impl SliceStore {
         let usable =
             self.life == Life::Running && !self.is_short_of_space() && found.iter().all(|b| b.addr != 0);
         let (trusts, too_early) = (self.bug(Bug::MoveTrustsBytes), self.bug(Bug::MoveLoggedTooEarly));
+        let is_batch = self.is_on_hard_disk();
         let (Some(this), Some(data)) = (self.moves.get(id), data.filter(|_| usable)) else {
+            // A batch gives it up later, and remembers what is left in the front.
+            if let Some(this) = self.moves.get(id).filter(|_| is_batch) {
+                this.failed = true;
+                return;
+            }
             return self.end_move(id);
         };
-        for (block, at) in blocks(mask).zip(found) {
-            this.from.get_mut(block).into_iter().for_each(|from| *from = *at);
+        for ((block, at), bytes) in blocks(mask).zip(found).zip(data.as_slice().chunks(BLOCK_BYTES)) {
+            let crc = if trusts { block_crc(bytes) } else { at.crc };
+            this.from.get_mut(block).into_iter().for_each(|from| *from = BlockRef { crc, ..*at });
+        }
+        if is_batch {
+            this.data = Some(data);
+            return;
         }
         let (in_order, mut places, mut done) = (this.in_order, blocks(mask), 0);
         while done < found.len() {
@@ -292,16 +352,6 @@ impl SliceStore {
             let op = DiskOp::Write { offset: self.byte_of(run.start), bufs, durable: !too_early };
             self.submit(env, OpKind::Move { id: id as u8 }, op);
             done += run.len as usize;
-        }
-        if trusts {
-            let crcs = data.as_slice().chunks(BLOCK_BYTES).map(block_crc);
-            for (block, crc) in blocks(mask).zip(crcs) {
-                self.moves
-                    .get(id)
-                    .and_then(|this| this.from.get_mut(block))
-                    .into_iter()
-                    .for_each(|b| b.crc = crc);
-            }
         }
         if done == 0 {
             self.end_move(id);
@@ -323,7 +373,7 @@ impl SliceStore {
     }
 
     /// Logs the new places of the blocks that have not changed meanwhile.
-    fn log_move(&mut self, env: &mut dyn Env, id: usize) -> Option<()> {
+    pub(crate) fn log_move(&mut self, env: &mut dyn Env, id: usize) -> Option<()> {
         let (blindly, trusts) = (self.bug(Bug::MoveIgnoresChanges), self.bug(Bug::MoveTrustsBytes));
         let (object, failed) = self.moves.get(id).map(|this| (this.object, this.failed))?;
         let slot = self.index.find(object).filter(|_| !failed)?;

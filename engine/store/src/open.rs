@@ -417,6 +417,7 @@ impl SliceStore {
                 }
             }
             let (mask, whiteouts) = self.use_blocks(&blocks)?;
+            self.find_in_front(slot, &blocks);
             let shard = record.map_or(Ok(None), |record| record.shard()).map_err(|_| damaged.clone())?;
             if self.index.is_coded(slot)
                 || shard.is_some() && !is_logged

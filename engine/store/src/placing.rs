@@ -48,7 +48,7 @@ impl SliceStore {
 
     #[inline]
     pub(crate) fn long_runs_are_scarce(&self) -> bool {
-        self.space.long_blocks() < self.long_reserve()
+        self.space.long_blocks() < self.long_reserve() && !self.is_on_hard_disk()
     }
 
     fn is_crowded(&self) -> bool {
@@ -58,6 +58,9 @@ impl SliceStore {
     /// Takes a run for the log's head. On a crowded slice it is for commit blocks, which a checkpoint frees together.
     pub(crate) fn take_extent(&mut self, least: u64) -> Option<Run> {
         let want = EXTENT_BLOCKS.min(self.space.free_blocks() / 32).max(least);
+        if self.is_on_hard_disk() {
+            return self.space.take(want.min(self.front_share()).max(least));
+        }
         if self.long_runs_are_scarce() && !self.is_crowded() {
             return self.space.take_short(want);
         }

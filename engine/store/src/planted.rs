@@ -33,6 +33,10 @@ pub enum Bug {
     MoveIgnoresChanges,
     /// A move does not check what it has read, and computes new checksums.
     MoveTrustsBytes,
+    /// Write-back takes a hole for free before anything durable names the commit that made it.
+    HoleFilledTooEarly,
+    /// Data takes all of the front, and leaves none for the records of write-back.
+    FrontKeepsNoReserve,
     /// A checkpoint does not log the tentative records again.
     CheckpointForgetsTentative,
     /// Opening takes the blocks of tentative states for free.
@@ -58,7 +62,7 @@ impl Bug {
         ]
     }
 
-    /// All others.
+    /// Those that every slice shows.
     pub fn all() -> &'static [Bug] {
         &[
             Self::ApplyRecordTwice,
@@ -95,6 +99,8 @@ impl Bug {
             Self::MoveLoggedTooEarly => "store-move-logged-too-early",
             Self::MoveIgnoresChanges => "store-move-ignores-changes",
             Self::MoveTrustsBytes => "store-move-trusts-bytes",
+            Self::HoleFilledTooEarly => "store-hole-filled-too-early",
+            Self::FrontKeepsNoReserve => "store-front-keeps-no-reserve",
             Self::CheckpointForgetsTentative => "coded-checkpoint-forgets-tentative",
             Self::OpeningFreesTentative => "coded-opening-frees-tentative",
             Self::FreeWhenStableInMemory => "coded-free-when-stable-in-memory",

@@ -9,6 +9,7 @@ use crate::alloc::Bitmap;
 use crate::checkpoint::Checkpoint;
 use crate::discard::Discards;
 use crate::fetch::Fetches;
+use crate::front::FrontState;
 use crate::groups::Groups;
 use crate::index::Index;
 use crate::log::Log;
@@ -25,6 +26,7 @@ use crate::superblock::SliceSuper;
 use crate::table::PageTable;
 use crate::types::*;
 use crate::undecided::Undecided;
+use crate::write_back::WriteBack;
 
 /// Buffers a fresh vector has room for: a usual batch, so that vectors stop growing early.
 const VEC_BUFS: usize = 64;
@@ -46,6 +48,8 @@ pub(crate) enum OpKind {
     PageCheck,
     /// Blocks of a move, at their new place.
     Move { id: u8 },
+    /// The same for a batch of moves, or its flush (`write_back`).
+    Batch,
     /// A write of a checkpoint's pages or nodes, or the read that stands in for it when a batch has none.
     Checkpoint,
     /// The flush before a superblock.
@@ -132,6 +136,8 @@ pub struct SliceStore {
     pub(crate) reads: Reads,
     pub(crate) fetches: Fetches,
     pub(crate) moves: Moves,
+    pub(crate) front: FrontState,
+    pub(crate) write_back: WriteBack,
     pub(crate) checkpoint: Checkpoint,
     pub(crate) discards: Discards,
     pub(crate) opening: Option<Box<Opening>>,
@@ -185,6 +191,8 @@ impl SliceStore {
             reads: Reads::new(),
             fetches: Fetches::default(),
             moves: Moves::default(),
+            front: FrontState::default(),
+            write_back: WriteBack::default(),
             checkpoint: Checkpoint::new(),
             discards: Discards::default(),
             opening: None,
@@ -204,6 +212,7 @@ impl SliceStore {
             counters: Counters::default(),
         };
         if fits {
+            store.lay_front();
             store.start_opening(env);
         } else {
             store.life = Life::Failed(StoreError::Invalid);
@@ -259,6 +268,9 @@ impl SliceStore {
         match (kind, op) {
             (OpKind::Commit { number, first }, DiskOp::Write { bufs, .. }) => {
                 self.commit_written(number, first, bufs, result);
+                if self.is_on_hard_disk() {
+                    self.give_answers(env.now());
+                }
             }
             (OpKind::Read { read }, DiskOp::Read { buf, .. }) => {
                 self.reads.data(read).map(|data| data.insert(buf));
@@ -272,6 +284,12 @@ impl SliceStore {
             (OpKind::Move { id }, DiskOp::Write { bufs, .. }) => {
                 self.recycle(bufs);
                 self.move_written(env, id.into(), result);
+            }
+            (OpKind::Batch, op) => {
+                if let DiskOp::Write { bufs, .. } = op {
+                    self.recycle(bufs);
+                }
+                self.batch_written(env, result);
             }
             (OpKind::Checkpoint, DiskOp::Write { bufs, .. }) => {
                 self.recycle(bufs);
@@ -295,6 +313,9 @@ impl SliceStore {
     pub fn flush(&mut self, env: &mut dyn Env) {
         self.drain_backlog(env);
         self.start_fresh(env);
+        if self.is_on_hard_disk() {
+            self.step_write_back(env);
+        }
         if matches!(self.life, Life::Running | Life::Closing) {
             // No event may come that would end it, and the last checkpoint waits for that.
             if self.life == Life::Closing {
@@ -434,7 +455,8 @@ impl SliceStore {
             all_maps_bytes: self.maps.wanted() as u64,
             ordered_blocks: self.moves.ordered_blocks,
             ordered_pieces: self.moves.ordered_pieces,
-            scattered_objects: self.moves.waiting(),
+            scattered_objects: self.moves.scattered.len(),
+            front_objects: self.write_back.waiting(),
             moved_bytes: self.moves.moved_blocks * block,
             log_blocks: (self.active.log_blocks.len()
                 + self.frozen.log_blocks.len()
@@ -602,6 +624,7 @@ impl SliceStore {
         tracing::error!(slice = self.geometry.slice.0, error = %why, "store failed");
         let closing = self.life == Life::Closing;
         self.life = Life::Failed(why);
+        self.give_answers(Mono(0));
         self.fail_commits(why);
         if closing {
             self.events.push_back(StoreEvent::Closed(Err(why)));

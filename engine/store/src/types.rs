@@ -58,7 +58,7 @@ pub const COMMITS_SEALED_MAX: usize = 64;
 /// times what the primaries of a cluster have in flight for one slice.
 pub const TENTATIVE_MAX: usize = 32_768;
 
-/// Moves of blocks in flight in one store: a megabyte.
+/// Moves of blocks in flight in one store: a megabyte. On a hard disk it is one batch, of 4 MiB at most.
 pub const MOVES_MAX: usize = 8;
 
 /// Smallest slice: below 16 MiB the reserve would leave nothing to use.
@@ -78,6 +78,8 @@ pub struct StoreOptions {
     pub history_changes: usize,
     /// Tells the drive what is free, if it wants to know.
     pub discard: bool,
+    /// The slice lies on a hard disk: small writes are gathered at its start, and written back in order. An SSD in front implies it.
+    pub hard_disk: bool,
     /// A deliberate bug.
     #[cfg(feature = "planted")]
     pub planted: Option<crate::planted::Bug>,
@@ -95,6 +97,7 @@ impl Default for StoreOptions {
             dirty_objects_max: 65_536,
             history_changes: crate::groups::HISTORY_CHANGES,
             discard: true,
+            hard_disk: false,
             #[cfg(feature = "planted")]
             planted: None,
             #[cfg(feature = "planted")]
@@ -408,6 +411,8 @@ pub struct StoreStats {
     pub ordered_pieces: u64,
     /// Objects that wait to be written again in order.
     pub scattered_objects: u64,
+    /// Objects on a hard disk that wait to be written back.
+    pub front_objects: u64,
     /// Bytes of data that were moved within the slice.
     pub moved_bytes: u64,
     /// Log blocks a replay would read.

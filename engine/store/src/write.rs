@@ -308,6 +308,9 @@ impl SliceStore {
     pub(crate) fn change_block(&mut self, target: Target, block: usize, to: BlockRef) {
         let Target { head, slot, had } = target;
         let commit = self.log.next_number - 1;
+        if to.addr < self.space.front() && to.addr > WHITEOUT {
+            self.note_in_front(slot);
+        }
         let before = match self.active.replace(head, block, to) {
             Some(before) => before.addr,
             None => {

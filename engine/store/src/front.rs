@@ -1,0 +1,153 @@
+//! A slice on a hard disk has a *front* for log, pages and small writes, and a *back* for everything that stays.
+//!
+//! The front is the start of the disk, or a share of an SSD. Data leaves it by write-back (`write_back`). The fuller it is, the more
+//! of that an answer waits for, so that writers slow down to the disk's rate and never meet a wall.
+//!
+//! The front is a preference, and no rule of the format: its space counts like any other, and what does not fit goes to the back.
+//! Data does so first, which leaves a reserve for the log and the pages.
+
+use std::collections::VecDeque;
+
+use reactor::Mono;
+
+use crate::planted::Bug;
+use crate::store::{Life, SliceStore};
+use crate::types::StoreEvent;
+use crate::write::range_mask;
+
+/// The front of a hard disk without an SSD: 2 %, at least 2 MiB, in whole words of the map of free space.
+const FRONT_SHARE: u64 = 50;
+const FRONT_BLOCKS_MIN: u64 = 512;
+/// Of the front's room, this part is kept from data, this much log makes a checkpoint due, and the log's head takes no more.
+const ROOM_SHARE: u64 = 8;
+/// A write of this many blocks is worth a seek: a whole shard of 4+2.
+const STRAIGHT_BLOCKS: u64 = 8;
+/// What a block that is written back pays. A block that enters the front costs nothing while that is half empty, and twice this
+/// when only the reserve is left.
+const BLOCK_PAYS: u64 = 16;
+/// No answer is held for longer.
+const HELD_NS_MAX: u64 = 400_000_000;
+
+/// The answer to a mutation that is durable.
+struct Answer {
+    ticket: u64,
+    /// It is given when this much has been paid.
+    due: u64,
+    since: Mono,
+}
+
+#[derive(Default)]
+pub(crate) struct FrontState {
+    /// It is on an SSD, and all writes go there first.
+    pub(crate) is_fast: bool,
+    /// Whether the commit being built has data in the front, and data that went straight to the back.
+    has_small: bool,
+    has_large: bool,
+    /// What all writes have cost, and what write-back has paid.
+    owed: u64,
+    paid: u64,
+    /// Tickets of commits that have just become durable, and those that wait. Their owner bounds them: it waits, too.
+    pub(crate) durable: Vec<u64>,
+    held: VecDeque<Answer>,
+}
+
+impl SliceStore {
+    /// Blocks below this one lie on an SSD.
+    fn front_of_pair(&self) -> Option<u64> {
+        None
+    }
+
+    /// Gives the slice its front, if it is to have one.
+    pub(crate) fn lay_front(&mut self) {
+        let fast = self.front_of_pair();
+        let own = (self.blocks / FRONT_SHARE).max(FRONT_BLOCKS_MIN).next_multiple_of(64);
+        self.front.is_fast = fast.is_some();
+        if let Some(end) = fast.or(self.options.hard_disk.then_some(own)).filter(|end| *end < self.blocks) {
+            self.space.set_front(end);
+        }
+    }
+
+    /// Whether the slice's data lies on a hard disk, with or without an SSD in front.
+    #[inline]
+    pub fn is_on_hard_disk(&self) -> bool {
+        self.space.front() != 0
+    }
+
+    /// Whether commits wait for a disk's head.
+    #[inline]
+    pub(crate) fn logs_to_hard_disk(&self) -> bool {
+        self.is_on_hard_disk() && !self.front.is_fast
+    }
+
+    /// Blocks of the front that pages leave to log and data.
+    fn front_room(&self) -> u64 {
+        let front = self.space.front();
+        front.saturating_sub(self.table.len().into()).max(front / ROOM_SHARE)
+    }
+
+    fn front_free(&self) -> u64 {
+        let head = self.log.head;
+        self.space.front_free() + if head.start < self.space.front() { head.len } else { 0 }
+    }
+
+    /// See `ROOM_SHARE`.
+    pub(crate) fn front_share(&self) -> u64 {
+        self.front_room() / ROOM_SHARE
+    }
+
+    /// Whether the front is more than half full, and has data to write back. The store then does that by itself.
+    pub fn moves_are_urgent(&self) -> bool {
+        self.write_back.waiting() > 0 && self.front_free() < self.front_room() / 2
+    }
+
+    /// Whether the log has taken its part of the front.
+    #[inline]
+    pub(crate) fn log_fills_front(&self) -> bool {
+        self.is_on_hard_disk() && self.active.log_blocks.len() as u64 >= self.front_share().max(64)
+    }
+
+    /// Whether `len` blocks of an object, from `block` on, go straight to the back. If not, they are charged for.
+    pub(crate) fn goes_to_back(&mut self, slot: u32, block: usize, len: u64) -> bool {
+        let (had, range) = (self.own_mask(slot), range_mask(block as u32, len as u32).unwrap_or(u32::MAX));
+        // An overwrite of a part has a hole to return to.
+        let is_whole = had & range == 0 || had & !range == 0;
+        if !self.front.is_fast && len >= STRAIGHT_BLOCKS && is_whole && self.space.back_free() >= len {
+            self.front.has_large = true;
+            return true;
+        }
+        let (free, half, reserve) = (self.front_free(), self.front_room() / 2, self.front_share());
+        let price = 2 * BLOCK_PAYS * half.saturating_sub(free.max(reserve)) / (half - reserve).max(1);
+        self.front.owed += len * price;
+        self.front.has_small = true;
+        free < reserve + len && self.space.back_free() >= len && !self.bug(Bug::FrontKeepsNoReserve)
+    }
+
+    /// A commit is closed. After one of large writes alone the next is expected to be the same, and to lie before its data.
+    pub(crate) fn follow_large_writes(&mut self) -> bool {
+        let FrontState { has_small, has_large, .. } = &mut self.front;
+        let is_large = std::mem::take(has_large) & !std::mem::take(has_small);
+        let Some(next) = is_large.then(|| self.space.take_back(1)).flatten() else { return false };
+        self.space.release_run(std::mem::replace(&mut self.log.head, next));
+        true
+    }
+
+    /// Write-back has begun with this many blocks. What was paid and not used does not pile up.
+    pub(crate) fn pay(&mut self, blocks: u64) {
+        self.front.paid = self.front.paid.min(self.front.owed) + blocks * BLOCK_PAYS;
+    }
+
+    /// Gives the answers that are due. They wait only while write-back is at work, whose completions bring the store back.
+    pub(crate) fn give_answers(&mut self, now: Mono) {
+        let waits = self.life == Life::Running && self.moves_in_flight() > 0 && self.moves_are_urgent();
+        let FrontState { owed, paid, durable, held, .. } = &mut self.front;
+        held.extend(durable.drain(..).map(|ticket| Answer { ticket, due: *owed, since: now }));
+        while let Some(&Answer { ticket, due, since }) = held.front() {
+            if waits && due > *paid && now.since(since) < HELD_NS_MAX {
+                return;
+            }
+            *paid = due.max(*paid);
+            held.pop_front();
+            self.events.push_back(StoreEvent::Done { ticket, result: Ok(()) });
+        }
+    }
+}
