@@ -18,4 +18,6 @@ mod order;
 mod pair;
 mod planted;
 mod shards;
+mod spindle;
 mod unreadable;
+mod write_back;

@@ -15,6 +15,21 @@ use wire::*;
 pub const B: usize = BLOCK_BYTES;
 type Block = Rc<[u8]>;
 
+/// Where the SSD of a pair lies among the test's bytes, and its size.
+const SSD_AT: u64 = 1 << 50;
+const SSD_BYTES: u64 = 20 << 20;
+/// What an operation of an SSD takes, where time passes.
+const SSD_NS: u64 = 100_000;
+
+/// What the slice lies on.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Medium {
+    Flash,
+    HardDisk,
+    /// A hard disk behind the smallest share of an SSD.
+    Pair,
+}
+
 /// How the device keeps what it was given.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskKind {
@@ -26,11 +41,12 @@ pub struct DiskKind {
     pub discard: u32,
     /// Completions come in any order, else in order of submission.
     pub reorder: bool,
+    pub medium: Medium,
 }
 
 impl Default for DiskKind {
     fn default() -> Self {
-        Self { atomic: 4096, write_through: true, discard: 4096, reorder: true }
+        Self { atomic: 4096, write_through: true, discard: 4096, reorder: true, medium: Medium::Flash }
     }
 }
 
@@ -38,6 +54,20 @@ struct InFlight {
     op: DiskOp,
     token: Token,
     volatile_at_submit: usize,
+    /// Where its device begins.
+    base: u64,
+    /// When it ends, unless the head decides that.
+    ends: Option<u64>,
+}
+
+fn offset_of(op: &mut DiskOp) -> Option<&mut u64> {
+    match op {
+        DiskOp::Read { offset, .. }
+        | DiskOp::ReadParts { offset, .. }
+        | DiskOp::Write { offset, .. }
+        | DiskOp::Discard { offset, .. } => Some(offset),
+        DiskOp::Flush => None,
+    }
 }
 
 /// The environment: one sparse disk, seeded randomness.
@@ -67,6 +97,12 @@ pub struct TestEnv {
     pub bytes_written: u64,
     pub discards: u64,
     pub discarded: u64,
+    /// Writes to the first device that begin with a commit block.
+    pub commits_on_disk: u64,
+    /// With it, time passes.
+    pub head: Option<simenv::disk::Head>,
+    pub time: u64,
+    pair: Option<DiskSuper>,
 }
 
 impl TestEnv {
@@ -92,11 +128,36 @@ impl TestEnv {
             bytes_written: 0,
             discards: 0,
             discarded: 0,
+            commits_on_disk: 0,
+            head: None,
+            time: 1,
+            pair: None,
         }
     }
 
     pub fn below(&mut self, n: u64) -> u64 {
         self.random() % n.max(1)
+    }
+
+    /// Where the slice's first block lies.
+    pub fn first_byte(&self) -> u64 {
+        self.pair.as_ref().map_or(1 << 20, |disk| SSD_AT + disk.fast.as_ref().unwrap().share.offset)
+    }
+
+    /// The operation that ends next.
+    fn next_to_end(&mut self) -> usize {
+        let Some(head) = &mut self.head else {
+            return if self.kind.reorder { self.below(self.in_flight.len() as u64) as usize } else { 0 };
+        };
+        loop {
+            let token = head.ended(self.time, 1).map(Token);
+            let has_ended =
+                |op: &InFlight| token.map_or(op.ends == Some(self.time), |token| token == op.token);
+            if let Some(at) = self.in_flight.iter().position(has_ended) {
+                return at;
+            }
+            self.time = self.in_flight.iter().filter_map(|op| op.ends).chain(head.next_at()).min().unwrap();
+        }
     }
 
     pub fn in_flight(&self) -> usize {
@@ -158,8 +219,16 @@ impl TestEnv {
         if self.in_flight.is_empty() {
             return None;
         }
-        let at = if self.kind.reorder { self.below(self.in_flight.len() as u64) as usize } else { 0 };
-        let InFlight { mut op, token, volatile_at_submit } = self.in_flight.remove(at);
+        let at = self.next_to_end();
+        let ending = self.in_flight.remove(at);
+        let base = ending.base;
+        let (token, result, mut op) = self.carry_out(ending)?;
+        offset_of(&mut op).into_iter().for_each(|offset| *offset -= base);
+        Some((token, result, op))
+    }
+
+    fn carry_out(&mut self, ending: InFlight) -> Option<(Token, Result<(), DiskError>, DiskOp)> {
+        let InFlight { mut op, token, volatile_at_submit, base, .. } = ending;
         let mut result = Ok(());
         if let (DiskOp::Write { .. }, Some((left, error))) = (&op, &mut self.writes_left) {
             if *left == 0 {
@@ -202,9 +271,10 @@ impl TestEnv {
                 }
             }
             DiskOp::Flush => {
-                for (block, bytes) in self.volatile.drain(..volatile_at_submit.min(self.volatile.len())) {
-                    self.stable.insert(block, bytes);
-                }
+                let before = ..volatile_at_submit.min(self.volatile.len());
+                self.stable.extend(
+                    self.volatile.extract_if(before, |(block, _)| (*block * B as u64) & SSD_AT == base),
+                );
                 let left: Vec<u64> = self.volatile.iter().map(|v| v.0).collect();
                 self.cached.retain(|block, _| left.contains(block));
             }
@@ -270,7 +340,7 @@ impl TestEnv {
 
 impl Clock for TestEnv {
     fn now(&self) -> Mono {
-        Mono(1)
+        Mono(self.time)
     }
     fn wall(&self) -> WallMs {
         WallMs(1)
@@ -298,14 +368,16 @@ impl Disk for TestEnv {
             discard_bytes: self.kind.discard,
         })
     }
-    fn submit(&mut self, _: DiskIndex, op: DiskOp, token: Token) -> Result<(), (Full, DiskOp)> {
+    fn submit(&mut self, disk: DiskIndex, mut op: DiskOp, token: Token) -> Result<(), (Full, DiskOp)> {
+        let is_ssd = self.pair.is_some() && disk == DiskIndex(1);
+        let (base, size) = if is_ssd { (SSD_AT, SSD_BYTES) } else { (0, self.size) };
         if self.in_flight.len() >= self.queue_max {
             return Err((Full, op));
         }
         match &op {
             DiskOp::Read { offset, buf } => {
                 assert!(offset.is_multiple_of(B as u64) && buf.len().is_multiple_of(B));
-                assert!(offset + buf.len() as u64 <= self.size);
+                assert!(offset + buf.len() as u64 <= size);
                 self.reads += 1;
             }
             DiskOp::ReadParts { bufs, .. } => {
@@ -316,13 +388,14 @@ impl Disk for TestEnv {
                 assert!(bufs.len() <= IOV_MAX && !bufs.is_empty());
                 let len: usize = bufs.iter().map(IoBuf::len).sum();
                 assert!(offset.is_multiple_of(B as u64) && len.is_multiple_of(B));
-                assert!(offset + len as u64 <= self.size);
+                assert!(offset + len as u64 <= size);
+                self.commits_on_disk += u64::from(!is_ssd && bufs[0].as_slice().starts_with(b"DRYC"));
                 self.writes += 1;
                 self.bytes_written += len as u64;
             }
             DiskOp::Discard { offset, len } => {
                 let piece = u64::from(self.kind.discard);
-                assert!(*len > 0 && (offset | len).is_multiple_of(B as u64) && offset + len <= self.size);
+                assert!(*len > 0 && (offset | len).is_multiple_of(B as u64) && offset + len <= size);
                 // A planted bug names single blocks.
                 assert!(*len == B as u64 || offset.is_multiple_of(piece) && len.is_multiple_of(piece));
                 self.discards += 1;
@@ -330,7 +403,13 @@ impl Disk for TestEnv {
             _ => {}
         }
         let volatile_at_submit = self.volatile.len();
-        self.in_flight.push(InFlight { op, token, volatile_at_submit });
+        let mut ends = Some(self.time + SSD_NS);
+        if let Some(head) = self.head.as_mut().filter(|_| !is_ssd && self.kind.medium != Medium::Flash) {
+            head.submit(token.0, &op, self.kind.write_through, self.time);
+            ends = None;
+        }
+        offset_of(&mut op).into_iter().for_each(|offset| *offset += base);
+        self.in_flight.push(InFlight { op, token, volatile_at_submit, base, ends });
         Ok(())
     }
 }
@@ -385,6 +464,14 @@ pub fn prepare(env: &mut TestEnv) -> SliceGeometry {
         disk_bytes: env.size,
         slices: vec![SliceId(4711)],
     };
+    if env.kind.medium == Medium::Pair {
+        let pair =
+            plan.pair(&mut SsdSuper::new(CLUSTER, DiskUuid(10), SSD_BYTES), SLICE_BYTES_MIN, "").unwrap();
+        pair.ssd.iter().for_each(|(offset, bytes)| env.write_bytes(SSD_AT + offset, bytes));
+        pair.disk.iter().for_each(|(offset, bytes)| env.write_bytes(*offset, bytes));
+        let superblock = env.pair.insert(pair.superblock);
+        return superblock.geometry(&superblock.slices[0], DiskIndex(1));
+    }
     for (offset, bytes) in plan.writes().unwrap() {
         env.write_bytes(offset, &bytes);
     }
@@ -418,11 +505,22 @@ pub fn move_all(env: &mut TestEnv, store: &mut SliceStore) -> u64 {
     (store.stats().moved_bytes - before) / B as u64
 }
 
+/// The same on a hard disk, where objects wait for their holes.
+pub fn write_back_all(env: &mut TestEnv, store: &mut SliceStore) -> u64 {
+    let round = |_| {
+        store.rest();
+        settle(env, store);
+        move_all(env, store)
+    };
+    (0..3).map(round).sum()
+}
+
 pub fn try_open(
     env: &mut TestEnv,
     geometry: SliceGeometry,
     options: StoreOptions,
 ) -> Result<(SliceStore, OpenReport), OpenError> {
+    let options = StoreOptions { hard_disk: env.kind.medium == Medium::HardDisk, ..options };
     let mut store = SliceStore::open(env, DiskIndex(0), geometry, options, TOKENS);
     for event in settle(env, &mut store) {
         if let StoreEvent::Opened(result) = event {
@@ -536,11 +634,26 @@ impl ReadAt for TestEnv {
 /// The feature bits that a power cut would leave in the slice's two superblocks.
 pub fn features(env: &TestEnv) -> [u64; 2] {
     [0, 1].map(|copy| {
-        u64::from_le_bytes(env.stable[&((1 << 20) / B as u64 + copy)][24..32].try_into().unwrap())
+        u64::from_le_bytes(env.stable[&(env.first_byte() / B as u64 + copy)][24..32].try_into().unwrap())
+            & !superblock::FEATURE_PAIR
     })
 }
 
 pub fn check_disk(env: &TestEnv) -> CheckReport {
     let options = CheckOptions { cluster: Some(CLUSTER), verify_data: true };
-    store::check::check(env, env.size, options)
+    match env.pair.clone() {
+        Some(disk) => {
+            store::check::check(&Joined::new(Device(env, 0), Device(env, SSD_AT), disk), env.size, options)
+        }
+        None => store::check::check(env, env.size, options),
+    }
+}
+
+/// One device of a pair, and where it begins.
+struct Device<'a>(&'a TestEnv, u64);
+
+impl ReadAt for Device<'_> {
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()> {
+        self.0.read_at(self.1 + offset, buf)
+    }
 }
