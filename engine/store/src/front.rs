@@ -52,14 +52,9 @@ pub(crate) struct FrontState {
 }
 
 impl SliceStore {
-    /// Blocks below this one lie on an SSD.
-    fn front_of_pair(&self) -> Option<u64> {
-        None
-    }
-
     /// Gives the slice its front, if it is to have one.
     pub(crate) fn lay_front(&mut self) {
-        let fast = self.front_of_pair();
+        let fast = self.pair_front();
         let own = (self.blocks / FRONT_SHARE).max(FRONT_BLOCKS_MIN).next_multiple_of(64);
         self.front.is_fast = fast.is_some();
         if let Some(end) = fast.or(self.options.hard_disk.then_some(own)).filter(|end| *end < self.blocks) {
