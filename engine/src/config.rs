@@ -124,6 +124,15 @@ pub const CLIENT_OP_COST_BYTES: u64 = 32 << 10;
 pub const BACKGROUND_CREDIT_MAX_BYTES: i64 = 32 << 10;
 /// A core that has answered no client for this long is idle, in milliseconds: longer than a slow disk's write.
 pub const CLIENT_IDLE_MS: u64 = 20;
+/// Objects in one piece of background work on a hard disk: 1 MiB, which passes the head in half the time of a seek.
+pub const PIECE_OBJECTS: usize = 8;
+/// A hard disk that has served no client for this long is idle, in milliseconds: longer than a client waits behind a piece.
+pub const SPINDLE_IDLE_MS: u64 = 200;
+/// Longest pause between two pieces on a hard disk, in milliseconds: the floor, however long a piece has seemed to take.
+pub const SPINDLE_PAUSE_MAX_MS: u64 = 1_000;
+/// Time in which the background may make up for turns that it could not use, in milliseconds: a piece waits for the
+/// clients' operations, and for other disks.
+pub const SPINDLE_CATCH_UP_MS: u64 = 250;
 /// What recovering an object costs beside its bytes, in bytes.
 pub const RECOVERY_COST_BYTES: u64 = 32 << 10;
 /// Pause before an object that could not be recovered is tried again, in milliseconds.

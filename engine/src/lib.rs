@@ -65,3 +65,4 @@ pub use msg::CoreMsg;
 pub use pg_state::{PgFlags, PgState};
 pub use planted::Planted;
 pub use primary::peering::{decode as decode_digests, encode as encode_digests};
+pub use share::Spindle;

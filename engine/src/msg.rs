@@ -223,6 +223,13 @@ pub enum CoreMsg {
         /// Microseconds; 0: no time is too long beside the others.
         us: u64,
     },
+    /// Whether a slice lies on a hard disk.
+    Spindle {
+        /// Which.
+        slice: SliceId,
+        /// The account of the disk's time, if it is one.
+        spindle: Option<Arc<crate::Spindle>>,
+    },
     /// A disk has come while the node runs: open these slices of it. `SliceOpened` follows for each.
     OpenSlices {
         /// The slices that this core is to own.

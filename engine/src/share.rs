@@ -5,9 +5,17 @@
 //! work, however fast the machine is, and its pieces lie between client operations, a few apart.
 //!
 //! Pieces are small, since a piece is what an operation may have to wait for: a scrub reads 32 KiB of an object at once.
+//!
+//! On a hard disk the head is scarce and the core is not, so the same part is counted in the disk's time (`Spindle`). The time
+//! between two completions belongs to the second one. Pieces are large there, and one follows the other. A member lets other
+//! primaries' pieces wait for its own disk's turn. Nothing is assumed or remembered of a disk's speed.
+//!
+//! *Limit:* a member cannot tell for whom a coded pool's primary reads its shard, so those reads are nobody's.
 
-use crate::config::{BACKGROUND_CREDIT_MAX_BYTES, BACKGROUND_SHARE, CLIENT_IDLE_MS, CLIENT_OP_COST_BYTES};
+use crate::config::*;
 use reactor::Mono;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// What the background may do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -69,9 +77,127 @@ impl Share {
     }
 }
 
+/// The account of one hard disk, shared by its slices on whatever cores they are. No core waits for another.
+#[derive(Debug, Default)]
+pub struct Spindle {
+    /// When clients count as gone.
+    idle_at: AtomicU64,
+    /// When the background has its next turn beside them.
+    due_at: AtomicU64,
+    /// When the last operation ended, and how many have.
+    ended_at: AtomicU64,
+    ended: AtomicU64,
+}
+
+impl Spindle {
+    pub(crate) fn turn(&self, now: Mono) -> Turn {
+        let (idle_at, due_at) = (Mono(self.idle_at.load(Relaxed)), Mono(self.due_at.load(Relaxed)));
+        if now >= idle_at {
+            Turn::Alone
+        } else if now >= due_at {
+            Turn::Beside
+        } else {
+            Turn::Wait(due_at.min(idle_at))
+        }
+    }
+
+    /// Operations that the disk has ended, for any of its slices.
+    pub(crate) fn operations(&self) -> u64 {
+        self.ended.load(Relaxed)
+    }
+
+    /// The background has had this much of the disk's time.
+    fn spend(&self, now: Mono, ns: u64) {
+        if self.turn(now) == Turn::Alone {
+            return self.due_at.store(now.0, Relaxed);
+        }
+        let (part, whole) = BACKGROUND_SHARE;
+        let earliest = now.0.saturating_sub(SPINDLE_CATCH_UP_MS * 1_000_000);
+        let due_at = self.due_at.load(Relaxed).max(earliest).saturating_add(ns.saturating_mul(whole) / part);
+        self.due_at.store(due_at.min(now.plus_ms(SPINDLE_PAUSE_MAX_MS).0), Relaxed);
+    }
+}
+
+/// Whom a hard disk has worked for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum User {
+    Client,
+    Background,
+    Unknown,
+}
+
+/// What a slice keeps of its hard disk.
+pub(crate) struct Head {
+    pub(crate) spindle: Arc<Spindle>,
+    /// Objects that the background may still begin in this batch.
+    pub(crate) piece_left: usize,
+    /// Moves in flight at the last completion.
+    pub(crate) moves: usize,
+    /// The store's busy time then.
+    busy_ns: u64,
+    /// Time of operations that have ended, and of which the store has said nothing yet.
+    unbilled_ns: u64,
+}
+
+impl Head {
+    pub(crate) fn new(spindle: Arc<Spindle>, busy_ns: u64) -> Self {
+        Self { spindle, piece_left: 0, moves: 0, busy_ns, unbilled_ns: 0 }
+    }
+
+    /// An operation has ended, and the slice has had one in flight for `busy_ns` in all.
+    pub(crate) fn ended(&mut self, now: Mono, busy_ns: u64) {
+        self.spindle.ended.fetch_add(1, Relaxed);
+        let since_last = now.0.saturating_sub(self.spindle.ended_at.swap(now.0, Relaxed));
+        self.unbilled_ns +=
+            busy_ns.saturating_sub(std::mem::replace(&mut self.busy_ns, busy_ns)).min(since_last);
+    }
+
+    /// What has ended since the last call was for this user. Returns the time that the background has had.
+    pub(crate) fn bill(&mut self, now: Mono, user: User) -> u64 {
+        let ns = std::mem::take(&mut self.unbilled_ns);
+        match user {
+            User::Client => self.spindle.idle_at.store(now.plus_ms(SPINDLE_IDLE_MS).0, Relaxed),
+            User::Background => self.spindle.spend(now, ns),
+            User::Unknown => {}
+        }
+        if user == User::Background { ns } else { 0 }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const MS: u64 = 1_000_000;
+
+    /// Two slices of one disk: one serves a client without a pause, the other takes every turn for a piece that seems to take
+    /// this long. Returns the pieces of a hundred seconds.
+    fn pieces_beside_a_client(piece_ns: u64) -> u64 {
+        let spindle = Arc::<Spindle>::default();
+        let mut heads = [0, 1].map(|_| Head::new(spindle.clone(), 0));
+        let (mut now, mut pieces) = (Mono(0), 0);
+        while now.0 < 100_000 * MS {
+            now = now.plus_ms(10);
+            heads[0].ended(now, now.0);
+            heads[0].bill(now, User::Client);
+            if spindle.turn(now) == Turn::Beside {
+                now = now.plus_ms(10);
+                heads[1].ended(now, now.0);
+                assert_eq!(heads[1].unbilled_ns, 10 * MS, "waiting for the other slice does not count");
+                heads[1].unbilled_ns = piece_ns;
+                heads[1].bill(now, User::Background);
+                pieces += 1;
+            }
+        }
+        assert_eq!(spindle.turn(now.plus_ms(SPINDLE_IDLE_MS)), Turn::Alone);
+        pieces
+    }
+
+    #[test]
+    fn the_background_gets_a_fifth_of_a_hard_disks_time_and_never_less_than_a_piece_a_second() {
+        assert!((1_990..=2_010).contains(&pieces_beside_a_client(10 * MS)));
+        assert!((95..=100).contains(&pieces_beside_a_client(3_600_000 * MS)));
+    }
 
     #[test]
     fn the_background_gets_its_share_of_a_busy_core_and_all_of_an_idle_one() {

@@ -56,6 +56,8 @@ pub(crate) struct Shared {
     pub(crate) coders: Coders,
     pub(crate) compactor: Compactor,
     pub(crate) share: Share,
+    /// Some slice lies on a hard disk.
+    pub(crate) has_spindles: bool,
     pub(crate) rounds: Rounds,
     pub(crate) outbox: VecDeque<CoreMsg>,
     /// When the earliest timer in force fires; `None` when there is none.
@@ -127,6 +129,7 @@ impl Shared {
             coders: Coders::default(),
             compactor: Compactor::new(),
             share: Share::new(),
+            has_spindles: false,
             rounds: Rounds::default(),
             outbox: VecDeque::new(),
             armed: None,
@@ -164,6 +167,20 @@ impl Shared {
             self.wake_at(env, until);
         }
         turn
+    }
+
+    /// Objects that the background may still begin on a slice in this batch, if it lies on a hard disk.
+    pub(crate) fn piece_left(&self, at: usize) -> Option<usize> {
+        self.slices.get(at)?.head.as_ref().map(|head| head.piece_left)
+    }
+
+    /// The background begins work on an object of a slice, which costs a core this many bytes. A hard disk's time is counted
+    /// when it has been spent.
+    pub(crate) fn spend(&mut self, at: usize, now: Mono, bytes: u64) {
+        match self.slices.get_mut(at).and_then(|slice| slice.head.as_mut()) {
+            Some(head) => head.piece_left = head.piece_left.saturating_sub(1),
+            None => self.share.spend(now, bytes),
+        }
     }
 
     /// Tells the control core. Order is kept; what does not fit waits for the next batch.

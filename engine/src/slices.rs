@@ -6,6 +6,7 @@ use crate::invariant::OrBug;
 use crate::metrics::SliceMetrics;
 use crate::msg::CoreMsg;
 use crate::reopen::ReopenBackoff;
+use crate::share::Head;
 use crate::shared::{Life, Shared};
 use crate::slab::KEY_BITS;
 use placement::{Memory, SliceCondition, SliceStat};
@@ -38,6 +39,10 @@ pub(crate) struct SliceState {
     pub(crate) life: SliceLife,
     /// Sub-operations that wait for room in the store, in order; later ones queue behind.
     pub(crate) parked: VecDeque<(ConnId, Frame)>,
+    /// Its hard disk, if it lies on one.
+    pub(crate) head: Option<Head>,
+    /// Other primaries' background work that waits for that disk's turn; `SUB_OPS_MAX` at most.
+    pub(crate) deferred: VecDeque<(ConnId, Frame)>,
     /// Something was submitted since the last flush.
     pub(crate) has_unflushed: bool,
     /// The last flush has left operations waiting for room in the core's disk queue.
@@ -70,6 +75,8 @@ impl SliceState {
             store: None,
             life: SliceLife::Opening,
             parked: VecDeque::new(),
+            head: None,
+            deferred: VecDeque::new(),
             has_unflushed: false,
             has_backlog: false,
             failing: false,
@@ -273,6 +280,7 @@ impl Shared {
     pub(crate) fn forget_parked(&mut self, conn: ConnId) {
         for slice in &mut self.slices {
             slice.parked.retain(|(from, _)| *from != conn);
+            slice.deferred.retain(|(from, _)| *from != conn);
         }
     }
 }

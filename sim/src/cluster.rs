@@ -22,7 +22,7 @@ use engine::{CoreMsg, DataCore, DataCoreConfig, SCRUB_BYTES_PER_SECOND, SliceCon
 use placement::{Disk, Slice};
 use reactor::{DiskIndex, DiskInfo, Service};
 use simenv::clock::{NodeClock, SEC};
-use simenv::disk::SimDisk;
+use simenv::disk::{DiskProfile, SimDisk};
 use simenv::rng::Stream;
 use simenv::universe::{CoreSpec, DiskId, HostId, Universe};
 use std::cell::{Cell, RefCell};
@@ -643,7 +643,8 @@ fn prepare(universe: &mut Universe, options: &Options, rng: &mut Stream, index: 
     let slice_bytes =
         options.slice_bytes * if options.tight_node.is_some_and(|at| at != index) { 4 } else { 1 };
     for disk in 0..options.disks {
-        let id = universe.add_disk(info((1 << 20) + slice_bytes * options.slices as u64), options.disk);
+        let profile = DiskProfile { spindle: options.spindle, ..options.disk };
+        let id = universe.add_disk(info((1 << 20) + slice_bytes * options.slices as u64), profile);
         let number = (index * options.disks + disk) as u64;
         let node = NodeId(index as u64 + 1);
         layouts.extend(format_disk(universe, id, node, number, options.slices as u64));

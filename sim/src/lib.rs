@@ -28,6 +28,7 @@ pub mod planted;
 pub mod racks;
 pub mod run;
 pub mod solo;
+mod spindles;
 mod splits;
 mod survivors;
 mod trips;

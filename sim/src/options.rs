@@ -73,6 +73,8 @@ pub struct Options {
     pub discard_bytes: u32,
     /// How fast disks are.
     pub disk: DiskProfile,
+    /// The data disks are hard disks.
+    pub spindle: Option<simenv::disk::Spindle>,
     /// Bytes of each core's arena.
     pub arena_bytes: usize,
     /// Only this node has slices of that size; those of the others are larger.
@@ -320,6 +322,7 @@ impl Options {
             write_through: rng.chance(400_000),
             discard_bytes: draw_discards(seed),
             disk: draw_disk(rng),
+            spindle: None,
             arena_bytes: rng.weighted((3, 16 << 20), &[(1, 8 << 20)]),
             // Beside the one damaged copy, one may be on a node that is away: a third is needed.
             copies: if faults.damage > 0 { 3 } else { rng.weighted((8, 3), &[(2, 2)]) },

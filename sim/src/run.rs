@@ -40,6 +40,8 @@ pub enum Scenario {
     Racks,
     /// A whole cluster whose pool is split.
     Splits,
+    /// A whole cluster on modelled hard disks.
+    Spindles,
 }
 
 impl Scenario {
@@ -59,6 +61,7 @@ impl Scenario {
         Self::Keys,
         Self::Racks,
         Self::Splits,
+        Self::Spindles,
     ];
 
     fn of_word(word: &str) -> Option<Self> {
@@ -198,7 +201,11 @@ fn draw(seed: u64, scenario: Scenario, how: How) -> Options {
         _ => Options::draw_for(seed, how.focus),
     };
     let options = if how.plain || how.focus != Focus::None { options } else { options.with_more_trouble() };
-    if scenario == Scenario::Layers { options.with_layers() } else { options }
+    match scenario {
+        Scenario::Layers => options.with_layers(),
+        Scenario::Spindles => options.with_spindles(),
+        _ => options,
+    }
 }
 
 /// Everything that a seed decides, for a report.
@@ -236,6 +243,7 @@ pub fn run(seed: u64, how: How) -> Outcome {
         | Scenario::Keys
         | Scenario::Racks
         | Scenario::Splits
+        | Scenario::Spindles
         | Scenario::Layers => {
             let options = options_of(seed, scenario, how);
             let world = if scenario == Scenario::Meta { meta::run } else { world::run };

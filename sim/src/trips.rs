@@ -129,22 +129,25 @@ impl Observer for Tracker {
 
 /// What the harness and its client share. Block `n` is always written with the value `n + 1`.
 #[derive(Default)]
-struct Jobs {
+pub(crate) struct Jobs {
     /// Blocks, and whether they are to be written.
-    waiting: VecDeque<(Range<u64>, bool)>,
-    in_flight: usize,
-    wrong: Vec<String>,
+    pub(crate) waiting: VecDeque<(Range<u64>, bool)>,
+    /// How many at once, if not `DEPTH`.
+    pub(crate) depth: Option<usize>,
+    pub(crate) in_flight: usize,
+    pub(crate) wrong: Vec<String>,
 }
 
-struct Worker {
-    core: ClientCore,
-    jobs: Rc<RefCell<Jobs>>,
-    handle: Option<ImageHandle>,
+pub(crate) struct Worker {
+    pub(crate) core: ClientCore,
+    pub(crate) jobs: Rc<RefCell<Jobs>>,
+    pub(crate) handle: Option<ImageHandle>,
 }
 
 impl Worker {
     fn start_next(&mut self, env: &mut dyn Env, jobs: &mut Jobs) -> Option<()> {
-        let (blocks, writes) = jobs.waiting.front().filter(|_| jobs.in_flight < DEPTH)?;
+        let (blocks, writes) =
+            jobs.waiting.front().filter(|_| jobs.in_flight < jobs.depth.unwrap_or(DEPTH))?;
         let (first, offset) = (blocks.start, blocks.start * BLOCK_BYTES as u64);
         let mut buf = poisoned(env, (blocks.end - first) as usize * BLOCK_BYTES)?;
         if *writes {

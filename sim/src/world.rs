@@ -98,29 +98,7 @@ pub(crate) struct World {
 
 /// Runs the scenario.
 pub fn run(options: Options, planted: Option<Planted>, trace: Option<(u64, u64)>) -> Seen {
-    let options = Rc::new(options);
-    let mut cluster = Cluster::new(options.clone(), planted);
-    cluster.universe.trace.verbose = trace;
-    let nemesis = Nemesis::new(options.seed, options.nodes, trace.is_some());
-    let moves = Moves::new(options.seed);
-    let beyond = options.beyond.clone().map(|plan| Beyond::new(options.seed, plan, options.nodes));
-    let mut world = World {
-        cluster,
-        nemesis,
-        violations: Vec::new(),
-        next_request: 1,
-        striking: false,
-        growing: None,
-        moves,
-        splitter: crate::splits::Splitter::new(options.seed),
-        beyond,
-        unread: 0,
-        settled_at: u64::MAX,
-        undecided: 0,
-        survivors: Survivors::default(),
-        scrubbed: false,
-    };
-    world.cluster.universe.call_at(TICK_NS, TICK);
+    let mut world = World::new(options, planted, trace);
     if world.all().is_err() && world.violations.is_empty() {
         world.violations.push("the run ended early for no known reason".to_owned());
     }
@@ -131,6 +109,34 @@ pub fn run(options: Options, planted: Option<Planted>, trace: Option<(u64, u64)>
 pub(crate) struct Over;
 
 impl World {
+    /// Every process has been started, and no time has passed.
+    pub(crate) fn new(options: Options, planted: Option<Planted>, trace: Option<(u64, u64)>) -> Self {
+        let options = Rc::new(options);
+        let mut cluster = Cluster::new(options.clone(), planted);
+        cluster.universe.trace.verbose = trace;
+        let nemesis = Nemesis::new(options.seed, options.nodes, trace.is_some());
+        let moves = Moves::new(options.seed);
+        let beyond = options.beyond.clone().map(|plan| Beyond::new(options.seed, plan, options.nodes));
+        let mut world = Self {
+            cluster,
+            nemesis,
+            violations: Vec::new(),
+            next_request: 1,
+            striking: false,
+            growing: None,
+            splitter: crate::splits::Splitter::new(options.seed),
+            moves,
+            beyond,
+            unread: 0,
+            settled_at: u64::MAX,
+            undecided: 0,
+            survivors: Survivors::default(),
+            scrubbed: false,
+        };
+        world.cluster.universe.call_at(TICK_NS, TICK);
+        world
+    }
+
     fn seen(self) -> Seen {
         let history = self.cluster.desk.history.borrow();
         let net = self.cluster.universe.net.counters;
@@ -431,13 +437,16 @@ impl World {
         }
     }
 
-    fn set_up(&mut self) -> Result<(), Over> {
+    pub(crate) fn set_up(&mut self) -> Result<(), Over> {
         let nodes = self.cluster.options.year.unwrap_or(self.cluster.nodes.len());
         self.until(START_LIMIT_NS, "all nodes live", |cluster| {
             let live = cluster.board.borrow().live().len();
             (live < nodes).then(|| format!("{live} of {nodes} are"))
         })?;
         let options = self.cluster.options.clone();
+        if options.spindle.is_some() {
+            self.set_class("hdd")?;
+        }
         let spec = PoolSpec {
             name: POOL.to_owned(),
             copies: options.copies,

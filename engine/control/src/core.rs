@@ -24,6 +24,7 @@ use crate::scrubs::Scrubs;
 use crate::secrets::Secrets;
 use crate::server::{Asked, Server};
 use crate::slow_disks::SlowDisks;
+use crate::spindles::Spindles;
 use crate::stats::Stats;
 use crate::stop::Stop;
 use crate::view::View;
@@ -74,6 +75,7 @@ pub struct ControlCore {
     pub(crate) stats: Stats,
     pub(crate) scrubs: Scrubs,
     pub(crate) slow_disks: SlowDisks,
+    pub(crate) spindles: Spindles,
     pub(crate) registrar: Registrar,
     pub(crate) marks: Marks,
     pub(crate) new_disks: NewDisks,
@@ -127,6 +129,7 @@ impl ControlCore {
             stats: Stats::default(),
             scrubs: Scrubs::default(),
             slow_disks: SlowDisks::default(),
+            spindles: Spindles::default(),
             authority: Mono(0),
             fresh: SessionId(0),
             tickets: BTreeMap::new(),
@@ -446,6 +449,7 @@ impl ControlCore {
             | CoreMsg::TakeInventory { .. }
             | CoreMsg::OpenSlices { .. }
             | CoreMsg::SlowFrom { .. }
+            | CoreMsg::Spindle { .. }
             | CoreMsg::Forget { .. }
             | CoreMsg::GiveUp { .. } => {
                 tracing::error!(%from, "a data core sent a message of the control core");

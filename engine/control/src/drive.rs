@@ -403,6 +403,9 @@ impl ControlCore {
                 self.plan_inventory(env);
                 self.plan_scrubs(env);
                 let own = &self.config.disks;
+                for (core, msg) in self.spindles.look(&self.view, own) {
+                    self.feed.order(core, msg);
+                }
                 for (core, msg) in self.slow_disks.look(&self.mirror, &self.view, own, now) {
                     self.feed.order(core, msg);
                 }

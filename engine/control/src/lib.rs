@@ -52,6 +52,7 @@ mod secrets;
 mod server;
 mod slow_disks;
 mod space_metrics;
+mod spindles;
 mod splits;
 mod stats;
 mod stop;

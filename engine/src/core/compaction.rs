@@ -32,7 +32,13 @@ impl DataCore {
         let Some(mut pass) = self.shared.compactor.pass.take().or_else(|| self.next_pass(env)) else {
             return;
         };
-        let parallel = match self.shared.background_turn(env) {
+        let turn = match self.shared.piece_left(pass.at) {
+            // `open_pieces` brings the loop back.
+            Some(0) => Turn::Wait(env.now()),
+            Some(_) => Turn::Beside,
+            None => self.shared.background_turn(env),
+        };
+        let parallel = match turn {
             Turn::Alone => PARALLEL.0,
             Turn::Beside => PARALLEL.1,
             Turn::Wait(_) => 0,
@@ -89,7 +95,7 @@ impl DataCore {
             return;
         };
         let object = ObjectId { index, ..pass.next }.in_layer(Layer::BASE);
-        self.shared.share.spend(env.now(), ERASE_COST_BYTES / 8);
+        self.shared.spend(pass.at, env.now(), ERASE_COST_BYTES / 8);
         let leads = |pg: &Key| self.primary(*pg).is_some_and(|primary| primary.at == pass.at);
         let Some(pg) = self.pg_key(pg_of(object, pass.pg_count)).filter(leads) else {
             pass.next.index = (index | (placement::PG_STRIPE_OBJECTS - 1)).saturating_add(1);

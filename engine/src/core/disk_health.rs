@@ -33,6 +33,8 @@ impl DataCore {
                 continue;
             }
             let (ended, busy_ns) = store.device_use(env);
+            // A slice may wait long for a head that works for the others.
+            let ended = slice.head.as_ref().map_or(ended, |head| head.spindle.operations());
             let now = Use { oldest: store.oldest_operation(), ended, busy_ns };
             let (failed, stuck) = (store.probes_failed(), store.is_stuck());
             let verdict = match slice.watch.tick(now, timeout) {

@@ -37,7 +37,7 @@ pub(crate) struct SubOp {
     pub(crate) header: Header,
     pub(crate) pg: Key,
     /// Index of the slice.
-    at: usize,
+    pub(crate) at: usize,
     arrived: Mono,
     /// Repetitions of the same change, confirmed with it.
     echoes: Vec<(ConnId, Header)>,
@@ -124,6 +124,16 @@ impl DataCore {
         if frame.header.kind == FrameKind::Activate {
             return self.activate(env, conn, at, frame.header);
         }
+        if !self.shared.has_spindles {
+            self.sub_in_turn(env, conn, at, frame);
+        } else if let Some(frame) = self.defer(env, conn, at, frame) {
+            self.sub_in_turn(env, conn, at, frame);
+        }
+    }
+
+    /// Carries out a sub-operation, unless earlier ones wait for room in the store.
+    #[inline]
+    pub(super) fn sub_in_turn(&mut self, env: &mut dyn Env, conn: ConnId, at: usize, frame: Frame) {
         if let Some(slice) = self.shared.slices.get_mut(at)
             && !slice.parked.is_empty()
         {

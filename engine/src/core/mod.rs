@@ -24,6 +24,7 @@ mod route;
 mod sealed;
 mod session;
 mod slices;
+mod spindles;
 mod split;
 mod stable;
 mod unknown_epochs;
@@ -180,6 +181,7 @@ impl DataCore {
             CoreMsg::TakeInventory { slice, pools } => self.take_inventory(env, slice, pools),
             CoreMsg::OpenSlices { slices } => self.shared.take_slices(env, slices),
             CoreMsg::SlowFrom { slice, us } => self.told_slow_from(slice, us),
+            CoreMsg::Spindle { slice, spindle } => self.told_spindle(env, slice, spindle),
             CoreMsg::GiveUp { slice, why, fault } => self.told_to_give_up(env, slice, why, fault),
             CoreMsg::Forget { slice } => self.shared.metrics.forget(slice),
             CoreMsg::Stop => self.stop(env),
@@ -266,6 +268,9 @@ impl Service for DataCore {
 
     fn flush(&mut self, env: &mut dyn Env) {
         self.resume_reads(env);
+        if self.shared.has_spindles {
+            self.open_pieces(env);
+        }
         self.pump_scans(env);
         self.pump_divergences(env);
         self.pump_recovery(env);

@@ -1,16 +1,38 @@
 //! Gives the slices' stores their turns to move blocks (`store`: order comes back), within the background's share.
 
 use super::DataCore;
-use crate::config::{MOVE_IDLE_MS, MOVE_STEPS_PER_EVENT};
+use crate::config::{MOVE_IDLE_MS, MOVE_STEPS_PER_EVENT, PIECE_OBJECTS};
 use crate::share::Turn;
 use crate::shared::Life;
+use crate::slices::SliceLife;
 use reactor::Env;
 
 impl DataCore {
+    /// Moves get the pieces that nothing else has begun.
+    fn move_on_spindles(&mut self, env: &mut dyn Env) {
+        let mut looks_on = false;
+        for slice in &mut self.shared.slices {
+            let head = slice.head.as_mut().filter(|head| head.piece_left == PIECE_OBJECTS);
+            let store = slice.store.as_deref_mut().filter(|store| store.wants_moves());
+            let (Some(head), Some(store), SliceLife::Open) = (head, store, &slice.life) else { continue };
+            let steps = (0..PIECE_OBJECTS).map_while(|_| store.move_next()).count();
+            head.moves = store.moves_in_flight();
+            slice.has_unflushed |= steps > 0;
+            looks_on |= steps == PIECE_OBJECTS && head.moves == 0;
+        }
+        if looks_on {
+            self.shared.wake_in(env, 0);
+        }
+    }
+
     /// After everything else that the background does, and one slice after the other.
     pub(crate) fn pump_moves(&mut self, env: &mut dyn Env) {
+        if self.shared.has_spindles && self.shared.life == Life::Running {
+            self.move_on_spindles(env);
+        }
         let shared = &mut self.shared;
-        let stores = || shared.slices.iter().filter_map(|slice| slice.store.as_deref());
+        let flash = || shared.slices.iter().filter(|slice| slice.head.is_none());
+        let stores = || flash().filter_map(|slice| slice.store.as_deref());
         if !stores().any(|store| store.wants_moves()) || shared.life != Life::Running {
             return;
         }
@@ -30,7 +52,7 @@ impl DataCore {
                 return shared.wake_in(env, 0);
             }
             shared.rounds.moving = (shared.rounds.moving + 1) % shared.slices.len();
-            let slice = shared.slices.get_mut(shared.rounds.moving);
+            let slice = shared.slices.get_mut(shared.rounds.moving).filter(|slice| slice.head.is_none());
             let wanting =
                 slice.filter(|slice| slice.store.as_deref().is_some_and(|store| store.wants_moves()));
             idle += 1;

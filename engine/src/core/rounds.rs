@@ -3,7 +3,8 @@
 use super::DataCore;
 use super::pg::Pg;
 use crate::config::{
-    PURGE_PARALLEL, RECOVERY_PARALLEL, RECOVERY_PARALLEL_BUSY, SCAN_SLOTS_PER_STEP, SCAN_STEPS_PER_EVENT,
+    PIECE_OBJECTS, PURGE_PARALLEL, RECOVERY_PARALLEL, RECOVERY_PARALLEL_BUSY, SCAN_SLOTS_PER_STEP,
+    SCAN_STEPS_PER_EVENT,
 };
 use crate::invariant::OrBug;
 use crate::primary::damage::DAMAGED_OBJECTS_MAX;
@@ -105,18 +106,33 @@ impl DataCore {
                 self.step(env, pg, PgEvent::Turn(Job::Retry(repair)));
             }
         }
+        // A disk that has to wait holds up no other one.
+        let mut waiting = Vec::new();
         while let Some(urgency) = self.shared.rounds.recovering.due(&self.shared.cluster_settings.settings) {
-            let bound = match self.shared.background_turn(env) {
-                Turn::Alone => RECOVERY_PARALLEL,
-                Turn::Beside => RECOVERY_PARALLEL_BUSY,
-                Turn::Wait(_) => return,
-            };
-            if self.shared.rounds.repairs_background >= bound {
-                return;
+            let Some(key) = self.shared.rounds.recovering.queue(urgency).pop_front() else { break };
+            if self.may_recover(env, key) {
+                self.step(env, key, PgEvent::Turn(Job::Recovery(urgency)));
+            } else if self.shared.has_spindles {
+                waiting.push((urgency, key));
+            } else {
+                return self.shared.rounds.recovering.queue(urgency).push_front(key);
             }
-            let Some(key) = self.shared.rounds.recovering.queue(urgency).pop_front() else { return };
-            self.step(env, key, PgEvent::Turn(Job::Recovery(urgency)));
         }
+        for (urgency, key) in waiting.into_iter().rev() {
+            self.shared.rounds.recovering.queue(urgency).push_front(key);
+        }
+    }
+
+    fn may_recover(&mut self, env: &mut dyn Env, pg: Key) -> bool {
+        if let Some(left) = self.slice_of(pg).and_then(|at| self.shared.piece_left(at)) {
+            return left > 0;
+        }
+        let bound = match self.shared.background_turn(env) {
+            Turn::Alone => RECOVERY_PARALLEL,
+            Turn::Beside => RECOVERY_PARALLEL_BUSY,
+            Turn::Wait(_) => return false,
+        };
+        self.repairs_on_flash() < bound
     }
 
     pub(crate) fn pump_purges(&mut self, env: &mut dyn Env) {
@@ -144,7 +160,8 @@ impl DataCore {
 
     /// Goes on with the first scrub, a bounded number of steps.
     pub(crate) fn pump_scrubs(&mut self, env: &mut dyn Env) {
-        for _ in 0..SCAN_STEPS_PER_EVENT {
+        // A piece begins whole, so that the disk gets its reads together.
+        for _ in 0..SCAN_STEPS_PER_EVENT + if self.shared.has_spindles { PIECE_OBJECTS } else { 0 } {
             let Some(&key) = self.shared.rounds.scrubbing.front() else { return };
             if !self.step(env, key, PgEvent::Turn(Job::Scrub)) {
                 return;

@@ -32,6 +32,9 @@ impl DataCore {
         let Some(store) = slice.store.as_deref_mut() else { return };
         store.on_event(env, token, result, op);
         slice.has_unflushed = true;
+        if slice.head.is_some() {
+            self.head_moved(env, at);
+        }
         self.drain_store(env, at);
     }
 
@@ -71,6 +74,9 @@ impl DataCore {
             self.shared.slices.get_mut(at).and_then(|s| s.store.as_deref_mut()).and_then(SliceStore::poll)
         {
             any = true;
+            if self.shared.has_spindles {
+                self.bill(env, at, &event);
+            }
             self.store_event(env, at, event);
         }
         self.check_store(env, at);

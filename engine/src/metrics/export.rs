@@ -188,6 +188,9 @@ const SLICE_TIMES: &[(&str, &str, SliceNumber)] = &[
     ("slice_device_wait_seconds_total", "Time that device operations took, each from begin to end.", |m| {
         m.device_wait_ns.get()
     }),
+    ("slice_background_seconds_total", "Time of a hard disk that background work has had.", |m| {
+        m.background_ns.get()
+    }),
     ("slice_device_busy_seconds_total", "Time in which a device operation was in flight.", |m| {
         m.device_busy_ns.get()
     }),
@@ -202,6 +205,7 @@ const SLICE_GAUGES: &[(&str, &str, SliceNumber)] = &[
     ("slice_memory_needed_bytes", "Memory with which all its block maps fit.", |m| {
         m.memory_needed_bytes.get()
     }),
+    ("slice_hard_disk", "1 if the slice's disk is shared as a hard disk.", |m| m.hard_disk.get()),
     ("slice_memory_budget_bytes", "The slice's share of node.memory.", |m| m.memory_budget_bytes.get()),
     ("slice_scattered_objects", "Objects that wait to be written again in order.", |m| {
         m.scattered_objects.get()

@@ -205,6 +205,10 @@ pub struct SliceMetrics {
     pub device_wait_ns: Cell64,
     /// Time in which there was at least one.
     pub device_busy_ns: Cell64,
+    /// 1 if it lies on a hard disk.
+    pub hard_disk: Cell64,
+    /// Time of that disk that the background has had.
+    pub background_ns: Cell64,
     /// From a client's read's arrival until its data was there.
     pub read_latency: SliceLatency,
     /// From a change's arrival, of a client or of a primary, until the slice had it durably.

@@ -174,7 +174,8 @@ impl Primary {
                     false => cx.store().ok()?.read_object(key.tagged(ticket::COMPACT), source).ok()?,
                 }
                 cx.shared.compactor.jobs.get_mut(key)?.object = source;
-                cx.shared.share.spend(
+                cx.shared.spend(
+                    self.at,
                     cx.env.now(),
                     RECOVERY_COST_BYTES + 2 * u64::from(data.count_ones()) * BLOCK_BYTES as u64,
                 );
@@ -195,7 +196,7 @@ impl Primary {
         let obj = self.make(cx, object)?;
         let started = self.carry_out(cx, obj, Header { flags, ..Header::new(kind, 0) }, state);
         self.drop_idle(cx, obj);
-        cx.shared.share.spend(cx.env.now(), RECOVERY_COST_BYTES);
+        cx.shared.spend(self.at, cx.env.now(), RECOVERY_COST_BYTES);
         started.then_some(())
     }
 }

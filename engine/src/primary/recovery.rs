@@ -330,7 +330,7 @@ impl Primary {
         let written = cx.store_ref().map_or(0, |store| store.written_mask(object));
         let blocks = (written & self.plan_push(cx, object, targets).blocks()).count_ones();
         let bytes = 2 * u64::from(blocks) * wire::BLOCK_BYTES as u64;
-        cx.shared.share.spend(cx.env.now(), RECOVERY_COST_BYTES + bytes);
+        cx.shared.spend(self.at, cx.env.now(), RECOVERY_COST_BYTES + bytes);
     }
 
     /// The next object to recover on some reachable member of a PG, going round.
@@ -363,13 +363,20 @@ impl Primary {
         if self.in_recovery.take_if(|queue| *queue == urgency).is_none() {
             return;
         }
-        let Some(object) = self.next_missing(cx) else { return };
-        let Some(obj) = self.make(cx, object) else { return };
-        if self.start_repair(cx, obj, true) {
-            self.charge_repair(cx, object);
-            self.want_recovery(cx);
+        // A hard disk gets a whole piece of neighbours.
+        for _ in 0..cx.shared.piece_left(self.at).unwrap_or(1) {
+            let Some(object) = self.next_missing(cx) else { return };
+            let Some(obj) = self.make(cx, object) else { return };
+            let started = self.start_repair(cx, obj, true);
+            if started {
+                self.charge_repair(cx, object);
+                self.want_recovery(cx);
+            }
+            self.drop_idle(cx, obj);
+            if !started {
+                return;
+            }
         }
-        self.drop_idle(cx, obj);
     }
 
     /// Joins the rounds again: members may have paused, or their links come back.

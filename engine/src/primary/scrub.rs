@@ -53,6 +53,8 @@ enum Source {
 /// The scrub of one PG.
 pub(super) struct Run {
     depth: ScrubDepth,
+    /// Objects are read whole: a seek costs more than their bytes.
+    whole: bool,
     source: Source,
     /// Found and not yet checked, and the first block of the piece that is next: at most what one page of a
     /// listing holds.
@@ -136,7 +138,7 @@ fn is_comparable(member: &MemberState, object: ObjectId) -> bool {
 impl Primary {
     /// Blocks of the piece that begins with block `from`. A shard is one piece.
     fn piece(&self, from: u32) -> u32 {
-        match (self.is_coded(), from) {
+        match (self.is_coded() || self.scrubs.front().is_some_and(|run| run.whole), from) {
             (true, 0) => u32::MAX,
             (true, _) => 0,
             (false, _) => (u32::MAX >> (32 - SCRUB_PIECE_BLOCKS)).checked_shl(from).unwrap_or(0),
@@ -148,7 +150,8 @@ impl Primary {
         let known = self.scrubs.iter().any(|run| run.depth == depth);
         if !known && cx.shared.rounds.scrubbing.len() < SCRUBS_QUEUED_MAX {
             let (source, queue) = (Source::Own(0), VecDeque::new());
-            self.scrubs.push_back(Run { depth, source, queue, objects: 0, errors: 0, bad: None });
+            let whole = cx.shared.piece_left(self.at).is_some();
+            self.scrubs.push_back(Run { depth, whole, source, queue, objects: 0, errors: 0, bad: None });
             cx.shared.rounds.scrubbing.push_back(self.key);
         }
     }
@@ -160,15 +163,21 @@ impl Primary {
         if cx.shared.life != Life::Running || !self.serves() || !all_here || !cx.lease_holds() {
             return;
         }
-        let parallel = match cx.shared.background_turn(cx.env) {
-            Turn::Alone => SCRUB_PARALLEL,
-            Turn::Beside => SCRUB_PARALLEL_BUSY,
-            Turn::Wait(_) => return,
+        let piece_left = cx.shared.piece_left(self.at);
+        let parallel = match piece_left {
+            Some(0) => return,
+            Some(_) => PIECE_OBJECTS,
+            None => match cx.shared.background_turn(cx.env) {
+                Turn::Alone => SCRUB_PARALLEL,
+                Turn::Beside => SCRUB_PARALLEL_BUSY,
+                Turn::Wait(_) => return,
+            },
         };
         if cx.work.checks.len() >= parallel {
             return;
         }
-        if cx.now() < cx.shared.rounds.scrub_at {
+        // The rate pauses between pieces, not within one.
+        if cx.now() < cx.shared.rounds.scrub_at && piece_left.is_none_or(|left| left == PIECE_OBJECTS) {
             return cx.wake_at(cx.shared.rounds.scrub_at);
         }
         let Some(run) = self.scrubs.front_mut() else { return };
@@ -321,7 +330,7 @@ impl Primary {
             let read = self.shard.map_or(written & blocks, |shard| shard.code().rows_of(written));
             cost += u64::from(read.count_ones()) * BLOCK_BYTES as u64;
         }
-        cx.shared.share.spend(cx.env.now(), cost);
+        cx.shared.spend(self.at, cx.env.now(), cost);
         let pause_ns = cost.saturating_mul(1_000_000_000) / cx.shared.config.scrub_bytes_per_second.max(1);
         cx.shared.rounds.scrub_at = cx.shared.rounds.scrub_at.max(cx.now()).plus_ns(pause_ns);
         let (known, _) = cx.shared.verified(self.at, self.shard, object, None, 0);
@@ -335,6 +344,10 @@ impl Primary {
         }
         if waiting == 0 {
             self.judge(cx, key);
+            // No answer will bring the loop back for the next piece.
+            if cx.shared.piece_left(self.at).is_some() {
+                cx.wake_in(0);
+            }
         }
     }
 

@@ -1,0 +1,40 @@
+//! Which of this node's disks are hard disks: those of the class `hdd`, whatever the kernel has suggested.
+//!
+//! The data cores hear of it whenever the class changes. All slices of a disk get the same account of its time.
+
+use crate::view::View;
+use engine::{CoreMsg, Spindle};
+use placement::Disk;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use wire::{CoreId, DiskUuid};
+
+/// The class of hard disks.
+const CLASS: &str = "hdd";
+
+/// The disks that the data cores take for hard disks.
+#[derive(Default)]
+pub(crate) struct Spindles(BTreeSet<DiskUuid>);
+
+impl Spindles {
+    /// What the data cores have to hear.
+    pub(crate) fn look(&mut self, view: &View, own: &[Disk]) -> Vec<(CoreId, CoreMsg)> {
+        self.0.retain(|known| own.iter().any(|disk| disk.uuid == *known));
+        let mut news = Vec::new();
+        for disk in own {
+            let is_hard = view
+                .layout
+                .disks
+                .get(&disk.uuid)
+                .is_some_and(|traits| traits.class.as_deref() == Some(CLASS));
+            if if is_hard { self.0.insert(disk.uuid) } else { self.0.remove(&disk.uuid) } {
+                tracing::info!(disk = %disk.uuid, path = disk.path, is_hard, "the disk's class has changed how it is shared");
+                let spindle = is_hard.then(Arc::<Spindle>::default);
+                news.extend(disk.slices.iter().map(|slice| {
+                    (CoreId(slice.core), CoreMsg::Spindle { slice: slice.id, spindle: spindle.clone() })
+                }));
+            }
+        }
+        news
+    }
+}

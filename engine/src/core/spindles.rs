@@ -1,0 +1,161 @@
+//! The core shares out the time of its hard disks. `crate::share` has the rules.
+
+use super::DataCore;
+use crate::config::{PIECE_OBJECTS, SUB_OPS_MAX};
+use crate::share::{Spindle, Turn, User};
+use crate::slab::Key;
+use crate::ticket;
+use reactor::{ConnId, Env, Frame};
+use std::sync::Arc;
+use store::StoreEvent;
+use wire::frame::{FLAG_BACKGROUND, FLAG_RECOVERY};
+use wire::{FrameKind, Header, SliceId};
+
+/// Whether a member may let this wait for its disk's turn: a deep scrub's read, or an object that no client waits for.
+fn may_wait(header: &Header) -> bool {
+    match header.kind {
+        FrameKind::SubVerify => header.blocks != 0,
+        FrameKind::SubPush | FrameKind::SubShard => {
+            header.flags & (FLAG_BACKGROUND | FLAG_RECOVERY) == FLAG_BACKGROUND | FLAG_RECOVERY
+        }
+        _ => false,
+    }
+}
+
+impl DataCore {
+    /// The control core says whether a slice lies on a hard disk.
+    pub(crate) fn told_spindle(&mut self, env: &mut dyn Env, slice: SliceId, spindle: Option<Arc<Spindle>>) {
+        let Some(at) = self.shared.slice_at(slice) else { return };
+        self.release_deferred(env, at, usize::MAX);
+        if let Some(slice) = self.shared.slices.get_mut(at) {
+            slice.metrics.hard_disk.set(spindle.is_some().into());
+            let busy_ns = slice.store.as_deref().map_or(0, |store| store.device_use(env).1);
+            slice.head = spindle.map(|spindle| crate::share::Head::new(spindle, busy_ns));
+        }
+        self.shared.has_spindles = self.shared.slices.iter().any(|slice| slice.head.is_some());
+    }
+
+    /// Lets the background begin a piece on each hard disk whose turn it is. What other primaries have asked for goes first.
+    pub(crate) fn open_pieces(&mut self, env: &mut dyn Env) {
+        for at in 0..self.shared.slices.len() {
+            let Some(slice) = self.shared.slices.get(at) else { continue };
+            let Some(turn) = slice.head.as_ref().map(|head| head.spindle.turn(env.now())) else { continue };
+            let left = if let Turn::Wait(until) = turn {
+                self.shared.wake_at(env, until);
+                0
+            } else {
+                if !slice.deferred.is_empty() {
+                    self.release_deferred(env, at, PIECE_OBJECTS.saturating_sub(self.working_for_others(at)));
+                }
+                if self.has_piece(at) { 0 } else { PIECE_OBJECTS }
+            };
+            if let Some(head) = self.shared.slices.get_mut(at).and_then(|slice| slice.head.as_mut()) {
+                head.piece_left = left;
+            }
+        }
+    }
+
+    /// Whether the last piece that this core began on a slice goes on.
+    fn has_piece(&self, at: usize) -> bool {
+        self.repairs_on(|other| other == at) > 0
+            || self.work.checks.iter().any(|(_, check)| self.slice_of(check.pg) == Some(at))
+            || self.shared.store_ref(at).is_some_and(|store| store.moves_in_flight() > 0)
+    }
+
+    /// Where the primary of a PG has its own copy.
+    pub(crate) fn slice_of(&self, pg: Key) -> Option<usize> {
+        self.primary(pg).map(|primary| primary.at)
+    }
+
+    fn repairs_on(&self, slices: impl Fn(usize) -> bool) -> usize {
+        let background = self.work.repairs.iter().filter(|(_, repair)| repair.background);
+        background.filter(|(_, repair)| self.slice_of(repair.pg).is_some_and(&slices)).count()
+    }
+
+    /// Repairs in the background that count against the core's bound: those of hard disks have their own.
+    pub(crate) fn repairs_on_flash(&self) -> usize {
+        match self.shared.has_spindles {
+            true => self.repairs_on(|at| self.shared.piece_left(at).is_none()),
+            false => self.shared.rounds.repairs_background,
+        }
+    }
+
+    fn working_for_others(&self, at: usize) -> usize {
+        self.subs.iter().filter(|(_, sub)| sub.at == at && may_wait(&sub.header)).count()
+    }
+
+    /// As a member: keeps a primary's background work until the end of a batch in which it is the disk's turn. Any other
+    /// frame comes back, and what was kept of its object goes ahead of it.
+    pub(crate) fn defer(
+        &mut self,
+        env: &mut dyn Env,
+        conn: ConnId,
+        at: usize,
+        frame: Frame,
+    ) -> Option<Frame> {
+        let Some(slice) = self.shared.slices.get_mut(at).filter(|slice| slice.head.is_some()) else {
+            return Some(frame);
+        };
+        if may_wait(&frame.header) && slice.deferred.len() < SUB_OPS_MAX {
+            slice.deferred.push_back((conn, frame));
+            return None;
+        }
+        if let Some(last) =
+            slice.deferred.iter().rposition(|(_, kept)| kept.header.object == frame.header.object)
+        {
+            self.release_deferred(env, at, last + 1);
+        }
+        Some(frame)
+    }
+
+    fn release_deferred(&mut self, env: &mut dyn Env, at: usize, most: usize) {
+        for _ in 0..most {
+            let next = self.shared.slices.get_mut(at).and_then(|slice| slice.deferred.pop_front());
+            let Some((conn, frame)) = next else { return };
+            self.sub_in_turn(env, conn, at, frame);
+        }
+        // Those may have ended at once, and then no event brings the loop back.
+        if most > 0 {
+            self.shared.wake_in(env, 0);
+        }
+    }
+
+    /// A hard disk has ended an operation. Until the store says whose it was, its time is nobody's, unless it was a move's.
+    pub(crate) fn head_moved(&mut self, env: &dyn Env, at: usize) {
+        let Some(slice) = self.shared.slices.get_mut(at) else { return };
+        let (Some(head), Some(store)) = (&mut slice.head, slice.store.as_deref()) else { return };
+        head.ended(env.now(), store.device_use(env).1);
+        if std::mem::replace(&mut head.moves, store.moves_in_flight()) > head.moves {
+            slice.metrics.background_ns.add(head.bill(env.now(), User::Background));
+        }
+    }
+
+    /// The store of a hard disk has done something for somebody.
+    pub(crate) fn bill(&mut self, env: &dyn Env, at: usize, event: &StoreEvent) {
+        let (StoreEvent::Done { ticket, .. }
+        | StoreEvent::Read { ticket, .. }
+        | StoreEvent::Object { ticket, .. }) = event
+        else {
+            return;
+        };
+        let user = match Key::untag(*ticket) {
+            (ticket::OP, key) => match self.shared.ops.get(key) {
+                Some(op) if op.client.is_some() && op.header.flags & FLAG_BACKGROUND == 0 => User::Client,
+                _ => User::Background,
+            },
+            (ticket::SUB, key) => match self.subs.get(key).map(|sub| &sub.header) {
+                Some(header) if header.flags & FLAG_RECOVERY != 0 => User::Background,
+                Some(Header { kind: FrameKind::SubVerify | FrameKind::SubPurge, .. }) => User::Background,
+                Some(Header { kind: FrameKind::SubRead, .. }) | None => User::Unknown,
+                Some(_) => User::Client,
+            },
+            (ticket::GATHER.., _) => User::Client,
+            (ticket::REPAIR_READ | ticket::SCRUB | ticket::COMPACT | ticket::ERASE, _) => User::Background,
+            _ => User::Unknown,
+        };
+        let Some(slice) = self.shared.slices.get_mut(at) else { return };
+        if let Some(head) = &mut slice.head {
+            slice.metrics.background_ns.add(head.bill(env.now(), user));
+        }
+    }
+}
