@@ -27,6 +27,7 @@ mod fio;
 mod full;
 mod growing;
 mod guards;
+mod hard_disks;
 mod holds;
 mod joining;
 mod keys;
