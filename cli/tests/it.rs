@@ -43,6 +43,7 @@ mod native;
 mod nbd;
 mod near;
 mod operations;
+mod pairs;
 #[path = "common/put_back.rs"]
 mod put_back;
 mod recount;

@@ -4,6 +4,7 @@ use crate::config::{
     self, ConfigError, ConfigFile, DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT, DEFAULT_HTTP_PORT, NodeConfig,
 };
 use crate::error::DiskProblem;
+use crate::pairs::{self, Search};
 use crate::{Error, disks};
 use admin::health::probes::{ask_all, awaited};
 use admin::scrape::Reader;
@@ -25,6 +26,9 @@ pub fn all(config: &NodeConfig) -> Vec<Error> {
             config::check_tilde("node.disks", path)?;
             let disk = disks::peek(path)?;
             disks::check_owner(path, &disk, config.cluster, config.id)?;
+            if let Some(fast) = &disk.fast {
+                pairs::find(path, fast, &[], Search::Everywhere)?;
+            }
             let is_copy =
                 |(uuid, other): &&(_, PathBuf)| *uuid == disk.disk && !config::is_same_path(other, path);
             if let Some((_, other)) = seen.iter().find(is_copy) {

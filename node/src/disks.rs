@@ -6,8 +6,10 @@
 use crate::Error;
 use crate::error::{DiskProblem, Preparation};
 use crate::mapper::{self, Block};
+use crate::pairs::{self, Search};
 use admin::system::random_u128;
 use admin::system::signatures::{Disk, EDGE_BYTES, Signature};
+use reactor::DiskIndex;
 use reactor::backend::{DiskFile, DiskOpenError};
 use rustix::fs::{Advice, fadvise};
 use std::fs::{File, OpenOptions};
@@ -29,6 +31,23 @@ pub struct OwnDisk {
     pub file: Arc<DiskFile>,
     /// Its superblock.
     pub superblock: DiskSuper,
+    /// The SSD in front of it, once a node has it.
+    pub ssd: Option<Arc<DiskFile>>,
+}
+
+/// What the cores of a node with these disks do I/O through: the disks, then the SSD of each that has one. So each has room of
+/// its own at an SSD that it shares.
+pub(crate) fn files(disks: &[OwnDisk]) -> Vec<Arc<DiskFile>> {
+    disks
+        .iter()
+        .map(|disk| disk.file.clone())
+        .chain(disks.iter().filter_map(|disk| disk.ssd.clone()))
+        .collect()
+}
+
+/// Where among those the SSD of a disk is.
+pub(crate) fn ssd_index(disks: &[OwnDisk], at: usize) -> DiskIndex {
+    DiskIndex((disks.len() + disks.iter().take(at).filter(|disk| disk.ssd.is_some()).count()) as u16)
 }
 
 /// The error of a disk.
@@ -131,6 +150,9 @@ fn choose(path: &Path, bytes: u64) -> Result<DiskSuper, Error> {
     }
     // Disks of others may begin with zeroes, too.
     if let Err(SuperError::Blank | SuperError::NotOurs) = found {
+        if let Ok(Some(table)) = pairs::table(path) {
+            return Err(problem(path, DiskProblem::IsSsd(table.into())));
+        }
         let others = signatures(path, |disk| disk.foreign())?;
         return Err(problem(
             path,
@@ -158,7 +180,7 @@ fn choose(path: &Path, bytes: u64) -> Result<DiskSuper, Error> {
 pub fn open_disk(path: &Path) -> Result<OwnDisk, Error> {
     let file = lock(path)?;
     let superblock = read_super(&file)?;
-    Ok(OwnDisk { file, superblock })
+    Ok(OwnDisk { file, superblock, ssd: None })
 }
 
 /// Reads the superblock of a disk that a node may be using: without the lock, and writing nothing.
@@ -174,7 +196,14 @@ pub fn open_for_node(path: &Path, cluster: ClusterId, node: NodeId) -> Result<Ow
     let mut disk = open_disk(path)?;
     let found = &mut disk.superblock;
     check_owner(path, found, cluster, node)?;
-    if found.node.replace(node).is_none() {
+    let mut has_moved = false;
+    if let Some(fast) = &mut found.fast {
+        let ssd = pairs::find(path, fast, &[], Search::Everywhere)?;
+        disk.ssd = Some(pairs::lock(&ssd)?);
+        has_moved = ssd != Path::new(&fast.path);
+        fast.path = ssd.to_string_lossy().into_owned();
+    }
+    if found.node.replace(node).is_none() || has_moved {
         write_super(path, found)?;
     }
     Ok(disk)
@@ -199,9 +228,15 @@ pub fn size_of(path: &Path) -> Option<u64> {
     file.and_then(|file| rustix::fs::seek(file, rustix::fs::SeekFrom::End(0))).ok()
 }
 
-/// How many slices a disk gets: those asked for, or `DEFAULT_SLICES` if it is large enough.
-pub fn slices_for(asked: Option<u32>, disk_bytes: u64) -> usize {
-    let fit = 1 << (disk_bytes / DEFAULT_SLICE_BYTES_MIN).clamp(1, DEFAULT_SLICES as u64).ilog2();
+/// Whether a disk has one head, which several slices would fight for. One that gets an SSD in front is taken for such.
+pub fn is_hard_disk(path: &Path, has_ssd: bool) -> bool {
+    has_ssd || crate::class::suggest(path) == "hdd"
+}
+
+/// How many slices a disk gets: those asked for, one for a hard disk, or `DEFAULT_SLICES` if it is large enough.
+pub fn slices_for(asked: Option<u32>, disk_bytes: u64, is_hard_disk: bool) -> usize {
+    let most = if is_hard_disk { 1 } else { DEFAULT_SLICES as u64 };
+    let fit = 1 << (disk_bytes / DEFAULT_SLICE_BYTES_MIN).clamp(1, most).ilog2();
     asked.map_or(fit, |asked| asked as usize)
 }
 
@@ -211,11 +246,14 @@ pub fn in_use(path: &Path) -> Result<Option<String>, Error> {
     if let Some(belongs) = superblock.belongs {
         return Ok(Some(format!("belongs to metadata group {}", belongs.group)));
     }
-    let file = open(path, false)?;
-    for entry in &superblock.slices {
+    let ssd = superblock.fast.as_ref().map(|fast| pairs::find(path, fast, &[], Search::Everywhere));
+    let Ok(ssd) = ssd.transpose() else { return Ok(Some("lacks its SSD".into())) };
+    let file = open(ssd.as_deref().unwrap_or(path), false)?;
+    for (index, entry) in superblock.slices.iter().enumerate() {
+        let first = superblock.front_of(index).map_or(entry.offset, |(first, _)| first);
         let read = |block: u64| {
             let mut bytes = vec![0; BLOCK_BYTES];
-            let at = entry.offset + block * BLOCK_BYTES as u64;
+            let at = first + block * BLOCK_BYTES as u64;
             file.read_exact_at(&mut bytes, at).map(|()| bytes).map_err(|error| problem(path, error))
         };
         let known = SliceSuper::choose(&read(0)?, &read(1)?);
@@ -308,14 +346,7 @@ pub fn prepare(
     // that a run cut short is repeated.
     Disk::new(&handle).and_then(|disk| disk.erase()).map_err(io)?;
     let writes = plan.writes().map_err(|error| problem(path, DiskProblem::Layout(error.to_string())))?;
-    let last_two = writes.len().saturating_sub(2);
-    for (index, (at, bytes)) in writes.iter().enumerate() {
-        if index >= last_two {
-            handle.sync_all().map_err(io)?;
-        }
-        handle.write_all_at(bytes, *at).map_err(io)?;
-    }
-    handle.sync_all().map_err(io)?;
+    pairs::write(&handle, &writes).map_err(io)?;
     Ok(Prepared::Fresh(superblock))
 }
 

@@ -6,6 +6,7 @@ use crate::Error;
 use crate::config::{self, ConfigFile, edit, is_same_path};
 use crate::disks::{self, Existing, Prepared};
 use crate::error::DiskProblem;
+use crate::pairs::{self, FastOptions, Pairing};
 use crate::run::take_space;
 use admin::cluster::Cluster;
 use admin::context::{Context, Unattended};
@@ -62,6 +63,8 @@ pub struct NewDisk {
     pub slices: Option<u32>,
     /// The file, if it is one and not there yet.
     pub file: NewFile,
+    /// The SSD that it gets in front, if it is not prepared yet.
+    pub fast: Option<FastOptions>,
     /// Destroy whatever is on it.
     pub overwrite: bool,
     /// The node's configuration file, unless it is this host's.
@@ -70,7 +73,27 @@ pub struct NewDisk {
 
 impl NewDisk {
     fn slices(&self) -> usize {
-        disks::slices_for(self.slices, self.file.bytes(&self.disk))
+        disks::slices_for(self.slices, self.file.bytes(&self.disk), self.is_hard_disk())
+    }
+
+    fn is_hard_disk(&self) -> bool {
+        disks::is_hard_disk(&self.disk, self.fast.is_some())
+    }
+
+    fn existing(&self) -> Existing {
+        if self.overwrite { Existing::Overwrite } else { Existing::Keep }
+    }
+
+    /// What the plan says of its SSD. A pair is refused while some node does not know of pairs.
+    fn ssd_effect(&self, current: &ClusterState) -> Result<Option<String>, Error> {
+        let is_pair = || !self.overwrite && disks::peek(&self.disk).is_ok_and(|found| found.fast.is_some());
+        if self.fast.is_some() || is_pair() {
+            pairs::check_nodes(current)?;
+        }
+        Ok(self
+            .fast
+            .as_ref()
+            .map(|fast| pairs::effect(fast, current.view.cluster().map(|it| it.id), self.overwrite)))
     }
 }
 
@@ -92,6 +115,7 @@ pub fn add(
     let (mut plan, _) =
         Plan::of(what(), &current, &pretend(&current, node, &path, &args.file, args.slices())?)?;
     plan.effects.extend(args.overwrite.then(|| "whatever is on the disk is destroyed".to_owned()));
+    plan.effects.extend(args.ssd_effect(&current)?);
     if !context.agrees(&plan)? {
         return Ok(None);
     }
@@ -125,13 +149,18 @@ pub fn replace(
 ) -> Result<Option<String>, Error> {
     let current = ClusterState::read(cluster)?;
     let old = retirement::find(&current, &going.disk, going.node)?;
-    let slices = args.slices.map_or(old.disk.slices.len(), |slices| slices as usize);
+    let usual = if args.is_hard_disk() { 1 } else { old.disk.slices.len() };
+    let slices = args.slices.map_or(usual, |slices| slices as usize);
     let with_new = pretend(&current, old.node, &args.disk, &args.file, slices)?;
     let mut plan =
         going.plan_on(&ClusterState::of(current.keys.after(&with_new), current.roster.clone())?, &old)?;
     plan.what = format!("replace {} by {}", old.name(), args.disk.display());
     plan.effects
         .extend(args.overwrite.then(|| format!("whatever is on {} is destroyed", args.disk.display())));
+    let behind = current.view.layout.disks.get(&old.disk.uuid).and_then(|traits| traits.behind);
+    let note =
+        behind.map(|ssd| format!("the old disk lies behind SSD {ssd}; without --fast a blank one gets none"));
+    plan.effects.extend(args.ssd_effect(&current)?.or(note));
     let id = cluster.id()?;
     let new_path = absolute(&args.disk)?;
     if let Some(config) = &args.config {
@@ -149,19 +178,31 @@ pub fn replace(
         return Ok(None);
     }
     args.file.make(&args.disk)?;
-    let existing = if args.overwrite { Existing::Overwrite } else { Existing::Keep };
-    let (Prepared::Fresh(new) | Prepared::Already(new)) =
-        disks::prepare(&args.disk, id, Some(old.node), slices, existing).map_err(Error::of_new_disk)?;
-    if new.disk == old.disk.uuid {
+    // A pair may need the old disk's share, so it is only checked until that disk is retired.
+    let prepare = || match &args.fast {
+        Some(fast) => {
+            let mut pairing = Pairing::new(&args.disk, fast, (id, Some(old.node)), slices, args.existing())?;
+            pairing.reuse([pairs::retired(&current, &fast.ssd), vec![old.disk.uuid]].concat());
+            pairing.check(&mut None).map(|_| (pairing.disk(), Some((pairing, fast))))
+        }
+        None => disks::prepare(&args.disk, id, Some(old.node), slices, args.existing())
+            .map(|(Prepared::Fresh(new) | Prepared::Already(new))| (new.disk, None)),
+    };
+    let (disk, pairing) = prepare().map_err(Error::of_new_disk)?;
+    if disk == old.disk.uuid {
         return Err(Error::refused("replace a disk by itself", "--overwrite prepares it again"));
     }
-    let retired = exactly(going, &old, Some(new.disk)).run(cluster, &Unattended)?;
+    let retired = exactly(going, &old, Some(disk)).run(cluster, &Unattended)?;
+    if let Some((mut pairing, fast)) = pairing {
+        pairing.reuse(pairs::wait_for_retired(cluster, &fast.ssd)?);
+        pairing.prepare()?;
+    }
     let lost = retired.map(|outcome| outcome.reply.lost).unwrap_or_default();
     let (node, path) = (old.node, args.disk.display());
     let up = is_up(cluster, node)?;
-    let taken = if up { take_up(cluster, node, new.disk, &new_path) } else { Ok(()) };
+    let taken = if up { take_up(cluster, node, disk, &new_path) } else { Ok(()) };
     let edit = record(args.config.as_deref(), id, node, own_path(&old, &current), Some(&new_path));
-    let (name, disk, loss) = (old.name(), new.disk, loss_of(cluster, &lost)?);
+    let (name, loss) = (old.name(), loss_of(cluster, &lost)?);
     if let Err(error) = taken {
         let why =
             format!("{error}. {edit} It is taken with the next start of node {node}, or by `disk add`{loss}");
@@ -242,11 +283,15 @@ fn ready_disk(
 ) -> Result<DiskSuper, Error> {
     let problem = |problem| Error::Disk { path: path.into(), problem };
     args.file.make(path)?;
-    let existing = if args.overwrite { Existing::Overwrite } else { Existing::Keep };
+    let existing = args.existing();
+    let is_known = |found: &DiskSuper| args.fast.is_none() || found.belongs.is_some() && found.fast.is_some();
     if existing == Existing::Keep
-        && let Ok(found) = disks::peek(path)
+        && let Some(found) = disks::peek(path).ok().filter(is_known)
     {
         disks::check_owner(path, &found, id, node)?;
+        if let Some((asked, own)) = args.fast.as_ref().zip(found.fast.as_ref()) {
+            pairs::check_named(path, own, &asked.ssd)?;
+        }
         let group: Option<(Group, Revision)> = cluster.get(GROUP_KEY)?;
         if let (Some((group, _)), Some(belongs)) = (group, &found.belongs)
             && !group.owns(belongs.group)
@@ -272,8 +317,14 @@ fn ready_disk(
             _ => Ok(found),
         };
     }
-    let (Prepared::Fresh(made) | Prepared::Already(made)) =
-        disks::prepare(path, id, Some(node), args.slices(), existing)?;
+    let (Prepared::Fresh(made) | Prepared::Already(made)) = match &args.fast {
+        Some(fast) => {
+            let mut pairing = Pairing::new(path, fast, (id, Some(node)), args.slices(), existing)?;
+            pairing.reuse(pairs::wait_for_retired(cluster, &fast.ssd)?);
+            pairing.prepare()?
+        }
+        None => disks::prepare(path, id, Some(node), args.slices(), existing)?,
+    };
     Ok(made)
 }
 

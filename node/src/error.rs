@@ -258,6 +258,39 @@ pub enum DiskProblem {
     /// Written by another version of Drystone.
     #[error("the disk has format version {0}, which this version cannot read")]
     Version(u32),
+    /// The SSD in front of it is not there.
+    #[error("the SSD in front of it is missing: SSD {ssd}, last seen at {} ({instead})", .last.display())]
+    NoSsd {
+        /// Its identity.
+        ssd: wire::DiskUuid,
+        /// Where it was.
+        last: PathBuf,
+        /// What is there now.
+        instead: String,
+    },
+    /// It does not go with that SSD.
+    #[error("the disk does not go with {}: {why}", .ssd.display())]
+    Pair {
+        /// The SSD.
+        ssd: PathBuf,
+        /// Why not.
+        why: store::PairError,
+    },
+    /// It was named as its own SSD.
+    #[error("a disk cannot be the SSD in front of itself")]
+    OwnSsd,
+    /// It is an SSD with shares.
+    #[error("it is SSD {} of cluster {}, in front of {} disk(s)", .0.ssd, .0.cluster, .0.shares.len())]
+    IsSsd(Box<store::SsdSuper>),
+    /// What is to be an SSD holds something else.
+    #[error("it cannot be the SSD in front: {0}")]
+    SsdOccupied(String),
+    /// The SSD has no room for another share.
+    #[error("{0}")]
+    SsdFull(store::PrepareError),
+    /// Both copies of an SSD's table are unusable.
+    #[error("the SSD's table of shares is unusable: {0}")]
+    Table(store::SuperError),
     /// It cannot be divided as asked.
     #[error("{0}")]
     Layout(String),
@@ -319,7 +352,22 @@ impl DiskProblem {
             Self::Superblock { .. } => format!("see what is left of it: drystone disk check {path}"),
             Self::Truncated { .. } => "is the partition table, or the file, what it was?".into(),
             Self::Version(_) => "use the version of Drystone that wrote it".into(),
-            Self::Layout(_) | Self::Io(_) => return None,
+            Self::NoSsd { .. } => "put the SSD back: it is found under any name. If it is lost, so is what the disk \
+                holds: see docs/ssd-and-hdd.md"
+                .into(),
+            Self::Pair { .. } => format!(
+                "`drystone disk info {path}` names its SSD. If nobody needs what is on the disk, prepare it again, with \
+                 --force or --overwrite"
+            ),
+            Self::OwnSsd => "name another device with --fast, or leave that out".into(),
+            Self::IsSsd(_) => format!("name it with --fast; `drystone disk info {path}` lists its disks"),
+            Self::SsdOccupied(_) => {
+                "`lsblk -f` says more. If it is the right device, --force or --overwrite destroys what is on both".into()
+            }
+            Self::SsdFull(_) => {
+                format!("give a smaller --fast-size or another SSD; `drystone disk info {path}` lists its shares")
+            }
+            Self::Table(_) | Self::Layout(_) | Self::Io(_) => return None,
         })
     }
 }

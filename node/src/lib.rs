@@ -17,6 +17,7 @@ pub mod error;
 pub mod found;
 mod mapper;
 pub mod note;
+pub mod pairs;
 pub mod restore;
 pub mod run;
 pub mod secrets;

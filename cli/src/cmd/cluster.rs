@@ -1,6 +1,7 @@
 //! `drystone cluster`: makes this host a node, and closes a cluster.
 
 use super::Global;
+use super::disk_fast::FastArgs;
 use crate::consent::{Consent, is_person};
 use crate::output;
 use admin::operations::join::IssueToken;
@@ -137,9 +138,11 @@ pub struct HostArgs {
     /// Its node's number [default: the next free one]
     #[arg(long, value_name = "NUMBER")]
     id: Option<NodeId>,
-    /// Slices of each new disk [default: 8, fewer below 2GiB]
+    /// Slices of each new disk [default: 8, fewer below 2GiB; 1 for a hard disk]
     #[arg(long, value_parser = value_parser!(u32).range(1..=1024))]
     slices: Option<u32>,
+    #[command(flatten)]
+    fast: FastArgs,
     /// Port for metadata [default: 7700]
     #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1..))]
     control_port: Option<u16>,
@@ -192,6 +195,7 @@ impl HostArgs {
             host,
             id,
             slices,
+            fast: self.fast.options(),
             control_port,
             data_port,
             http_port,

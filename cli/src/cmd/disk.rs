@@ -2,6 +2,7 @@
 
 use super::Global;
 use super::disk_change::{self, AcceptArgs, AddArgs, ReplaceArgs, RetireArgs};
+use super::disk_fast::{FastArgs, SsdView};
 use super::disk_note::{self, NoteArgs};
 use super::disk_rescue::{self, RescueArgs};
 use crate::cmd::disk_check;
@@ -16,6 +17,8 @@ use node::Error;
 use node::config::{self, ConfigFile};
 use node::disks::{self, Existing, Prepared};
 use node::drives::{NewDisk, NewFile};
+use node::error::DiskProblem;
+use node::pairs::{self, Pairing, Search};
 use reactor::backend::{Device, DiskFile};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
@@ -34,6 +37,7 @@ pub enum DiskCommand {
   drystone disk prepare /dev/disk/by-id/nvme-SERIAL --slices 8
   drystone disk prepare /srv/disk1 --create 100G --cluster-id 9f1c0a3e5b7d42689f1c0a3e5b7d4268
   drystone disk prepare /srv/disk1 --create 100G --allocate
+  drystone disk prepare /dev/sdb /dev/sdc --fast /dev/nvme0n1
   drystone disk prepare /dev/sdb --force              destroys what is on it
 
 The cluster's identity comes from --cluster-id, else from --config, else from /etc/drystone/node.toml.")]
@@ -108,7 +112,7 @@ pub struct PrepareArgs {
     /// Block devices or files
     #[arg(required = true)]
     pub disks: Vec<PathBuf>,
-    /// Slices per disk: a power of two, at least the cores that the host may ever give the disk [default: 8, fewer below 2GiB]
+    /// Slices per disk: a power of two, at least the cores that the host may ever give the disk [default: 8, fewer below 2GiB; 1 for a hard disk]
     #[arg(long)]
     pub slices: Option<u32>,
     /// The cluster's identity
@@ -120,7 +124,10 @@ pub struct PrepareArgs {
     /// The file, if it is one and not there yet
     #[command(flatten)]
     pub file: FileArgs,
-    /// Destroy whatever is on the disk
+    /// The SSD in front of it
+    #[command(flatten)]
+    pub fast: FastArgs,
+    /// Destroy whatever is on the disk, and on an SSD that is new to the cluster
     #[arg(long)]
     pub force: bool,
 }
@@ -148,6 +155,9 @@ impl From<FileArgs> for NewFile {
 pub struct CheckArgs {
     /// A block device or file
     pub disk: PathBuf,
+    /// The SSD in front of it, where that is not found
+    #[arg(long, value_name = "SSD")]
+    pub fast: Option<PathBuf>,
     /// Read all data too and verify its checksums
     #[arg(long)]
     pub data: bool,
@@ -161,16 +171,23 @@ pub fn run(global: &Global, command: DiskCommand) -> Result<(), Error> {
     match command {
         DiskCommand::Prepare(args) => prepare(global, &args),
         DiskCommand::Info { disks } => info(global, &disks),
-        DiskCommand::Check(args) => disk_check::run(global, &args.disk, args.data, args.repair),
+        DiskCommand::Check(args) => disk_check::run(global, &args),
         DiskCommand::Rescue(args) => disk_rescue::run(global, &args),
         DiskCommand::Ls => disk_change::list(global),
         DiskCommand::Add(args) => disk_change::add(global, args),
         DiskCommand::Retire(args) => disk_change::retire(global, args, None),
-        DiskCommand::Replace(ReplaceArgs { old, new, slices, file, overwrite, config }) => {
+        DiskCommand::Replace(ReplaceArgs { old, new, slices, file, fast, overwrite, config }) => {
             disk_change::retire(
                 global,
                 old,
-                Some(NewDisk { disk: new, slices, file: file.into(), overwrite, config }),
+                Some(NewDisk {
+                    disk: new,
+                    slices,
+                    file: file.into(),
+                    fast: fast.options(),
+                    overwrite,
+                    config,
+                }),
             )
         }
         DiskCommand::Accept(AcceptArgs { disk, node, consent }) => {
@@ -192,6 +209,8 @@ struct DiskView<'a> {
     unused_bytes: u64,
     slices: Vec<SliceView>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    fast: Option<FastView>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     changed: Option<bool>,
     /// What the kernel says of a block device.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -199,6 +218,16 @@ struct DiskView<'a> {
     /// What others have left beside the slices.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     leftovers: Vec<Signature>,
+}
+
+/// The SSD in front of a disk.
+#[derive(Serialize)]
+struct FastView {
+    ssd: DiskUuid,
+    /// Where it is, if it was found.
+    path: Option<PathBuf>,
+    offset: u64,
+    size_bytes: u64,
 }
 
 #[derive(Serialize)]
@@ -267,6 +296,12 @@ impl<'a> DiskView<'a> {
             slices: slices
                 .map(|entry| SliceView { slice: entry.slice, offset: entry.offset, size_bytes: entry.len })
                 .collect(),
+            fast: superblock.fast.as_ref().map(|fast| FastView {
+                ssd: fast.ssd,
+                path: pairs::find(path, fast, &[], Search::Everywhere).ok(),
+                offset: fast.share.offset,
+                size_bytes: fast.share.len,
+            }),
             changed,
             device: None,
             leftovers: Vec::new(),
@@ -285,6 +320,11 @@ impl<'a> DiskView<'a> {
             (unused_bytes > 0)
                 .then(|| format!("  note     it {}", disk_status::grown(unused_bytes, path, node))),
         );
+        lines.extend(self.fast.iter().map(|FastView { ssd, path, size_bytes, .. }| {
+            let place =
+                path.as_ref().map_or("which is missing".into(), |path| format!("at {}", path.display()));
+            format!("  fast     {} of SSD {ssd}, {place}", ByteSize(*size_bytes))
+        }));
         lines.extend(self.device.iter().map(|device| format!("  device   {}", device.sentence())));
         if !self.leftovers.is_empty() {
             let (left, word) = (listed(&self.leftovers), shell_word(path));
@@ -324,7 +364,7 @@ fn cluster_of(args: &PrepareArgs) -> Result<ClusterId, Error> {
 fn prepare(global: &Global, args: &PrepareArgs) -> Result<(), Error> {
     let cluster = cluster_of(args)?;
     let existing = if args.force { Existing::Overwrite } else { Existing::Keep };
-    let mut done = Vec::new();
+    let (mut done, fast) = (Vec::new(), args.fast.clone().options());
     for path in &args.disks {
         NewFile::from(args.file).make(path)?;
         // Without the flag a prepared disk is right with the slices that it has.
@@ -335,15 +375,23 @@ fn prepare(global: &Global, args: &PrepareArgs) -> Result<(), Error> {
                 .and_then(|_| disks::peek(path).ok())
                 .map(|found| found.slices.len() as u32)
         };
-        let slices = disks::slices_for(args.slices.or_else(has), bytes.unwrap_or(0));
-        let (superblock, fresh) = match disks::prepare(path, cluster, None, slices, existing)? {
+        let is_hard_disk = disks::is_hard_disk(path, fast.is_some());
+        let slices = disks::slices_for(args.slices.or_else(has), bytes.unwrap_or(0), is_hard_disk);
+        let prepared = match &fast {
+            Some(fast) => Pairing::new(path, fast, (cluster, None), slices, existing)?.prepare()?,
+            None => disks::prepare(path, cluster, None, slices, existing)?,
+        };
+        let (superblock, fresh) = match prepared {
             Prepared::Fresh(superblock) => (superblock, true),
             Prepared::Already(superblock) => (superblock, false),
         };
         if !global.json {
             let what = if fresh { "prepared" } else { "was prepared already, nothing changed" };
             let (count, disk) = (superblock.slices.len(), superblock.disk);
-            output::line(&format!("{}: {what}: disk {disk}, {count} slices", path.display()))?;
+            let behind = superblock.fast.as_ref().map_or(String::new(), |fast| {
+                format!(", behind {} of {}", ByteSize(fast.share.len), fast.path)
+            });
+            output::line(&format!("{}: {what}: disk {disk}, {count} slices{behind}", path.display()))?;
         }
         done.push(DiskView::of(path, &superblock, Some(fresh)));
     }
@@ -354,12 +402,29 @@ fn prepare(global: &Global, args: &PrepareArgs) -> Result<(), Error> {
 }
 
 fn info(global: &Global, paths: &[PathBuf]) -> Result<(), Error> {
+    #[derive(Serialize)]
+    #[serde(untagged)]
+    enum View<'a> {
+        Disk(Box<DiskView<'a>>),
+        Ssd(SsdView<'a>),
+    }
     let mut found = Vec::new();
     for path in paths {
         let device = DiskFile::device_at(path)?.map(DeviceView::from);
-        let superblock = disks::peek(path)?;
-        let leftovers = disks::leftovers(path, &superblock)?;
-        found.push(DiskView { device, leftovers, ..DiskView::of(path, &superblock, None) });
+        found.push(match disks::peek(path) {
+            Err(Error::Disk { problem: DiskProblem::IsSsd(table), .. }) => {
+                View::Ssd(SsdView::of(path, &table))
+            }
+            superblock => {
+                let superblock = superblock?;
+                let leftovers = disks::leftovers(path, &superblock)?;
+                View::Disk(DiskView { device, leftovers, ..DiskView::of(path, &superblock, None) }.into())
+            }
+        });
     }
-    Ok(global.either(&found, &found.iter().map(DiskView::text).collect::<Vec<_>>().join("\n"))?)
+    let text = |view: &View<'_>| match view {
+        View::Disk(disk) => disk.text(),
+        View::Ssd(ssd) => ssd.text(),
+    };
+    Ok(global.either(&found, &found.iter().map(text).collect::<Vec<_>>().join("\n"))?)
 }

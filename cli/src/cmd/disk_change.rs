@@ -2,6 +2,7 @@
 
 use super::Global;
 use super::disk::FileArgs;
+use super::disk_fast::FastArgs;
 use crate::consent::Consent;
 use crate::output::{Table, or_dash};
 
@@ -22,12 +23,15 @@ pub struct AddArgs {
     /// The node that is to take it; the one of the configuration when not given
     #[arg(long, value_name = "ID")]
     pub node: Option<NodeId>,
-    /// Slices of a disk that is not prepared yet [default: 8, fewer below 2GiB]
+    /// Slices of a disk that is not prepared yet [default: 8, fewer below 2GiB; 1 for a hard disk]
     #[arg(long)]
     pub slices: Option<u32>,
     /// The file, if it is one and not there yet
     #[command(flatten)]
     pub file: FileArgs,
+    /// The SSD in front of it
+    #[command(flatten)]
+    pub fast: FastArgs,
     /// Destroy whatever is on the disk
     #[arg(long)]
     pub overwrite: bool,
@@ -79,12 +83,15 @@ pub struct ReplaceArgs {
     pub old: RetireArgs,
     /// The disk that takes its place: a block device or file on this host
     pub new: PathBuf,
-    /// Slices of the new disk; as many as the old one has when not given
+    /// Slices of the new disk; when not given, as many as the old one has, and 1 for a hard disk
     #[arg(long)]
     pub slices: Option<u32>,
     /// The file, if it is one and not there yet
     #[command(flatten)]
     pub file: FileArgs,
+    /// The SSD in front of it
+    #[command(flatten)]
+    pub fast: FastArgs,
     /// Destroy whatever is on the new disk
     #[arg(long)]
     pub overwrite: bool,
@@ -117,8 +124,8 @@ fn finish(global: &Global, done: Option<String>) -> Result<(), Error> {
 
 /// `disk add`.
 pub fn add(global: &Global, args: AddArgs) -> Result<(), Error> {
-    let AddArgs { disk, node, slices, file, overwrite, config, consent } = args;
-    let new = NewDisk { disk, slices, file: file.into(), overwrite, config };
+    let AddArgs { disk, node, slices, file, fast, overwrite, config, consent } = args;
+    let new = NewDisk { disk, slices, file: file.into(), fast: fast.options(), overwrite, config };
     finish(global, drives::add(&mut global.connect()?, &global.asking(consent), node, &new)?)
 }
 

@@ -1,16 +1,19 @@
 //! `drystone disk check`: runs the store's offline check on a disk and tells a person what it found.
 
 use crate::cmd::Global;
+use crate::cmd::disk::CheckArgs;
 use crate::output::{self, Table, or_dash};
 use admin::system::signatures::{Disk, Signature};
 use admin::units::ByteSize;
 use node::Error;
 use node::error::DiskProblem;
+use node::pairs::{self, Search};
 use reactor::backend::DiskFile;
 use serde_json::json;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use store::Joined;
 use store::check::{CheckOptions, CheckReport, Finding, Severity, check};
 use wire::BLOCK_BYTES;
 
@@ -24,13 +27,25 @@ impl store::ReadAt for Device {
 }
 
 /// Checks a disk; damage that is not repaired is an error.
-pub fn run(global: &Global, path: &Path, data: bool, repair: bool) -> Result<(), Error> {
+pub fn run(global: &Global, args: &CheckArgs) -> Result<(), Error> {
+    let (path, data, repair) = (args.disk.as_path(), args.data, args.repair);
     let problem = |error| Error::Disk { path: path.into(), problem: DiskProblem::Io(error) };
     // Held to the end: a node must not start on the disk meanwhile.
     let lock = DiskFile::open(path)?;
-    let device = Device(OpenOptions::new().read(true).write(repair).open(path).map_err(problem)?);
+    let open = |path: &Path| OpenOptions::new().read(true).write(repair).open(path).map_err(problem);
+    let (file, disk) = (open(path)?, Device(open(path)?));
+    // Only who has a disk uses its share, so the SSD is not locked.
+    let device = match node::disks::peek(path) {
+        Err(error @ Error::Disk { problem: DiskProblem::IsSsd(_), .. }) => return Err(error),
+        Ok(ref superblock @ store::DiskSuper { fast: Some(ref fast), .. }) => {
+            args.fast.iter().try_for_each(|ssd| pairs::check_named(path, fast, ssd))?;
+            let ssd = pairs::find(path, fast, args.fast.as_slice(), Search::Everywhere)?;
+            Joined::new(disk, Device(open(&ssd)?), superblock.clone())
+        }
+        _ => Joined::alone(disk),
+    };
     let report = check(&device, lock.info().size_bytes, CheckOptions { cluster: None, verify_data: data });
-    let signatures = Disk::new(&device.0).map_err(problem)?;
+    let signatures = Disk::new(&file).map_err(problem)?;
     let leftovers =
         report.disk.as_ref().map_or(Ok(Vec::new()), |disk| node::disks::beside(&signatures, disk));
     let leftovers = leftovers.map_err(problem)?;
@@ -38,10 +53,11 @@ pub fn run(global: &Global, path: &Path, data: bool, repair: bool) -> Result<(),
     if repair {
         signatures.forget(&leftovers).map_err(problem)?;
         for write in &report.repairs {
-            device.0.write_all_at(&write.bytes, write.offset).map_err(problem)?;
+            let Some((Device(file), offset)) = device.locate(write.offset) else { continue };
+            file.write_all_at(&write.bytes, offset).and_then(|()| file.sync_all()).map_err(problem)?;
             repaired += 1;
         }
-        device.0.sync_all().map_err(problem)?;
+        file.sync_all().map_err(problem)?;
     }
     if global.json {
         print_json(path, &report, repaired, &leftovers)?

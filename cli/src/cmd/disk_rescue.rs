@@ -8,6 +8,7 @@ use control::restored::newest_of;
 use node::Error;
 use node::backup::{Backup, read_disk};
 use node::disks::problem;
+use node::pairs::{self, Search};
 use placement::layers::{self, Layers, Snapshot};
 use placement::{Image, Pool, key};
 use reactor::backend::DiskOpenError;
@@ -18,6 +19,7 @@ use std::io::{ErrorKind, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use store::Joined;
 
 /// A disk that is locked for two seconds is in use.
 const LOCK_TRIES: u32 = 100;
@@ -26,7 +28,7 @@ const LOCK_PAUSE: Duration = Duration::from_millis(20);
 /// A rescue.
 #[derive(Args, Debug)]
 pub struct RescueArgs {
-    /// Block devices or files: all that are left of the cluster
+    /// Block devices or files: all that are left of the cluster, with the SSDs in front of them
     #[arg(required = true)]
     pub disks: Vec<PathBuf>,
     /// The image or snapshot to bring back; its number where the disks know no names
@@ -38,15 +40,11 @@ pub struct RescueArgs {
 }
 
 /// A disk that is open for reading only, and that no node can open meanwhile.
-struct Locked {
-    name: String,
-    file: File,
-    bytes: u64,
-}
+struct Locked(File);
 
 impl store::ReadAt for Locked {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()> {
-        self.file.read_exact_at(buf, offset)
+        self.0.read_exact_at(buf, offset)
     }
 }
 
@@ -63,7 +61,7 @@ fn lock(file: &File) -> std::io::Result<()> {
 }
 
 impl Locked {
-    fn open(path: &Path) -> Result<Self, Error> {
+    fn open(path: &Path) -> Result<(Self, u64), Error> {
         let failed = |error: std::io::Error| match error.kind() {
             ErrorKind::NotFound => DiskOpenError::Missing(path.into()).into(),
             ErrorKind::WouldBlock | ErrorKind::ResourceBusy => DiskOpenError::InUse(path.into()).into(),
@@ -78,8 +76,23 @@ impl Locked {
             OpenOptions::new().read(true).custom_flags(flags.bits() as i32).open(path).map_err(failed)?;
         lock(&file).map_err(failed)?;
         let bytes = file.seek(SeekFrom::End(0)).map_err(failed)?;
-        Ok(Self { name: path.display().to_string(), file, bytes })
+        Ok((Self(file), bytes))
     }
+}
+
+/// A disk's name, contents and size. Its SSD needs no lock: only who has the disk uses its share. Without it the disk counts as
+/// damaged.
+fn open(path: &Path, ssds: &[PathBuf]) -> Result<(String, Joined<Locked>, u64), Error> {
+    let (disk, bytes) = Locked::open(path)?;
+    let pair = node::disks::peek(path).ok().and_then(|superblock| {
+        let ssd = pairs::find(path, superblock.fast.as_ref()?, ssds, Search::Everywhere).ok()?;
+        Some((OpenOptions::new().read(true).open(ssd).ok()?, superblock))
+    });
+    let device = match pair {
+        Some((ssd, superblock)) => Joined::new(disk, Locked(ssd), superblock),
+        None => Joined::alone(disk),
+    };
+    Ok((path.display().to_string(), device, bytes))
 }
 
 fn records_of(backup: Backup) -> Records {
@@ -96,9 +109,11 @@ fn records_of(backup: Backup) -> Records {
 
 /// Lists or exports; anything that is lost of an export is an error.
 pub fn run(global: &Global, args: &RescueArgs) -> Result<(), Error> {
-    let locked = args.disks.iter().map(|path| Locked::open(path)).collect::<Result<Vec<_>, _>>()?;
+    let (ssds, paths): (Vec<_>, Vec<_>) =
+        args.disks.iter().cloned().partition(|path| matches!(pairs::table(path), Ok(Some(_))));
+    let locked = paths.iter().map(|path| open(path, &ssds)).collect::<Result<Vec<_>, _>>()?;
     let disks: Vec<Disk<'_>> =
-        locked.iter().map(|it| Disk { name: &it.name, device: it, bytes: it.bytes }).collect();
+        locked.iter().map(|(name, device, bytes)| Disk { name, device, bytes: *bytes }).collect();
     let backups = args.disks.iter().filter_map(|path| read_disk(path).ok().flatten());
     let records = newest_of(backups).map(records_of).unwrap_or_default();
     let Some((image, to)) = args.image.as_ref().zip(args.to.as_ref()) else {

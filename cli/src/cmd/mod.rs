@@ -6,6 +6,7 @@ pub mod demo;
 pub mod disk;
 pub mod disk_change;
 mod disk_check;
+mod disk_fast;
 pub mod disk_note;
 pub mod disk_rescue;
 pub mod doctor;

@@ -87,7 +87,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
         Poll::Auto => Polling::Auto,
         Poll::Never => Polling::Never,
     };
-    let rings = match disks.iter().any(|disk| disk.file.is_polled(polling)) {
+    let rings = match disks::files(&disks).iter().any(|file| file.is_polled(polling)) {
         true => 2,
         false => 1,
     };
@@ -109,7 +109,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     let mut plans = Vec::new();
     let mut loops = Vec::new();
     let mut data = Vec::new();
-    let files: Vec<Arc<DiskFile>> = disks.iter().map(|disk| disk.file.clone()).collect();
+    let files = disks::files(&disks);
     let late = LatePlan {
         disks: LateDisks::behind(files.len()),
         cluster: config.cluster,
@@ -203,6 +203,7 @@ fn open_disks(config: &NodeConfig, is_member: bool) -> Result<Found, Error> {
                 problems.push(Problem { disk: Some(path.display().to_string()), what: error.to_string() });
                 // A name in /dev may have gone to another drive.
                 if matches!(error, Error::DiskOpen(DiskOpenError::Missing(_)))
+                    || matches!(error, Error::Disk { problem: DiskProblem::NoSsd { .. }, .. })
                     || super::missing::is_drive_name(path)
                 {
                     missing.push(path.clone());

@@ -5,7 +5,7 @@ use crate::disks::OwnDisk;
 use admin::disk_status::unused_bytes;
 use admin::system::process::beside;
 use engine::CoreMsg;
-use reactor::backend::Poster;
+use reactor::backend::{DiskFile, Poster};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,10 +17,11 @@ const LOOK_PAUSE: Duration = Duration::from_secs(1);
 pub fn watch(own: &OwnDisk, control: Poster) {
     let (disk, prepared_bytes) = (own.superblock.disk, own.superblock.disk_bytes);
     let (path, file) = (own.file.path().display().to_string(), Arc::downgrade(&own.file));
-    let mut told = 0;
+    let (ssd, mut told) = (own.ssd.as_ref().map(Arc::downgrade).unwrap_or_default(), 0);
     let look = move || {
         while let Some(file) = file.upgrade() {
-            let is_deleted = file.device().is_none() && file.is_deleted();
+            let is_gone = |file: &DiskFile| file.device().is_none() && file.is_deleted();
+            let is_deleted = is_gone(&file) || ssd.upgrade().is_some_and(|ssd| is_gone(&ssd));
             if is_deleted && control.post(CoreMsg::DiskDeleted { disk }.into_mesh()).is_ok() {
                 return tracing::error!(
                     path,

@@ -41,6 +41,7 @@ impl LatePlan {
             Error::refused(format!("take {}", path.display()), error.to_string())
         };
         let index = self.disks.add(disk.file.clone()).map_err(refused)?;
+        let ssd = disk.ssd.clone().map_or(Ok(index), |ssd| self.disks.add(ssd)).map_err(refused)?;
         super::disk_watch::watch(&disk, control);
         crate::backup::offer(path, &self.status);
         crate::class::offer(&disk, &self.status);
@@ -54,7 +55,7 @@ impl LatePlan {
             slices
                 .entry(CoreId(core))
                 .or_default()
-                .push(SliceConfig { disk: index, geometry: entry.geometry() });
+                .push(SliceConfig { disk: index, geometry: disk.superblock.geometry(entry, ssd) });
             published.push(Slice { id: entry.slice, core, size_bytes: entry.len });
         }
         let disk = Disk { uuid: disk.superblock.disk, path: path.display().to_string(), slices: published };

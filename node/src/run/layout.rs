@@ -1,6 +1,6 @@
 //! Which core owns which slice, and on which CPU it runs.
 
-use crate::disks::OwnDisk;
+use crate::disks::{self, OwnDisk};
 use engine::SliceConfig;
 use reactor::DiskIndex;
 use reactor::backend::Cpu;
@@ -20,7 +20,8 @@ pub fn deal(disks: &[OwnDisk], cores: u16) -> Vec<Vec<SliceConfig>> {
     let mut next = 0;
     for (index, disk) in disks.iter().enumerate() {
         for entry in &disk.superblock.slices {
-            let slice = SliceConfig { disk: DiskIndex(index as u16), geometry: entry.geometry() };
+            let geometry = disk.superblock.geometry(entry, disks::ssd_index(disks, index));
+            let slice = SliceConfig { disk: DiskIndex(index as u16), geometry };
             if let Some(hand) = hands.get_mut(next % count) {
                 hand.push(slice);
             }

@@ -4,6 +4,7 @@
 
 use crate::error::DiskProblem;
 use crate::mapper::Block;
+use crate::pairs::{self, Search};
 use crate::{Error, disks};
 use admin::cluster::Cluster;
 use admin::context::Unattended;
@@ -21,6 +22,8 @@ use wire::{DiskUuid, NodeId};
 const LOOK_PAUSE: Duration = Duration::from_secs(1);
 /// Pause between two searches through all drives.
 const SCAN_PAUSE: Duration = Duration::from_secs(3);
+/// Looks for an SSD where it was, before all drives are searched again.
+const NEAR_LOOKS: u32 = 30;
 /// Entries of `/dev` that are looked at.
 const DEV_ENTRIES_MAX: usize = 16_384;
 
@@ -39,7 +42,8 @@ pub fn look_for(disks: impl IntoIterator<Item = PathBuf>, node: NodeId, control:
     }
     for path in disks {
         let look = move || {
-            while let Err(error) = take(&path, node, control) {
+            let mut searches = (0..NEAR_LOOKS).map(|_| Search::Near).chain([Search::Everywhere]).cycle();
+            while let Err(error) = take(&path, node, control, searches.next().unwrap_or(Search::Near)) {
                 if !may_pass(&error) {
                     tracing::error!(%error, "a disk that was missing at the start is there, but does not serve");
                     return;
@@ -86,7 +90,7 @@ impl Drives {
             if let (Some((drive, uuid)), None) = (found.next(), found.next())
                 && before.contains_key(drive)
             {
-                match take(&drive.0, node, control) {
+                match take(&drive.0, node, control, Search::Everywhere) {
                     Ok(()) => tracing::warn!(
                         "{} is {} now: names in /dev/disk/by-id do not change, nor do those that /etc/crypttab gives",
                         disk.path,
@@ -105,7 +109,7 @@ impl Drives {
 }
 
 /// Block devices that are no part of another one, and no mapped image: guests decide what those hold.
-fn unclaimed_drives() -> impl Iterator<Item = (PathBuf, String)> {
+pub fn unclaimed_drives() -> impl Iterator<Item = (PathBuf, String)> {
     std::fs::read_dir("/dev").into_iter().flatten().flatten().take(DEV_ENTRIES_MAX).filter_map(|entry| {
         entry.file_type().ok().filter(FileTypeExt::is_block_device)?;
         let block = Block::at(&entry.path())?;
@@ -114,8 +118,9 @@ fn unclaimed_drives() -> impl Iterator<Item = (PathBuf, String)> {
     })
 }
 
-fn take(path: &Path, node: NodeId, control: SocketAddr) -> Result<(), Error> {
-    let disk = disks::peek(path)?.disk;
+fn take(path: &Path, node: NodeId, control: SocketAddr, search: Search) -> Result<(), Error> {
+    let store::DiskSuper { disk, fast, .. } = disks::peek(path)?;
+    fast.map(|fast| pairs::find(path, &fast, &[], search)).transpose()?;
     tracing::info!(path = %path.display(), %disk, "a disk that was missing at the start is there");
     Ok(Add { node, disk, path: path.to_owned() }.run(&mut Cluster::at(&[control])?, &Unattended).map(drop)?)
 }
@@ -124,7 +129,7 @@ fn take(path: &Path, node: NodeId, control: SocketAddr) -> Result<(), Error> {
 fn may_pass(error: &Error) -> bool {
     matches!(
         error,
-        Error::Disk { problem: DiskProblem::Io(_) | DiskProblem::NotOpen, .. }
+        Error::Disk { problem: DiskProblem::Io(_) | DiskProblem::NotOpen | DiskProblem::NoSsd { .. }, .. }
             | Error::Admin(admin::Error::Admin { .. })
             | Error::Admin(admin::Error::Client(_) | admin::Error::NoRing(_))
     )

@@ -29,6 +29,8 @@ pub struct Options {
     pub id: Option<NodeId>,
     /// Slices of each new disk.
     pub slices: Option<u32>,
+    /// The SSD in front of each new disk.
+    pub fast: Option<crate::pairs::FastOptions>,
     /// Port for metadata.
     pub control_port: Option<u16>,
     /// First port for data.
@@ -89,6 +91,13 @@ impl Options {
     /// The `data_dir` of a new node.
     pub(super) fn directory(&self) -> PathBuf {
         self.data_dir.clone().unwrap_or_else(|| DEFAULT_DATA_DIR.into())
+    }
+
+    /// Whether one of the disks has an SSD in front, or gets one.
+    pub(super) fn has_pairs(&self) -> bool {
+        let is_pair = |path: &PathBuf| crate::disks::peek(path).is_ok_and(|disk| disk.fast.is_some());
+        self.fast.is_some()
+            || self.disks.iter().filter(|path| crate::disks::size_of(path).is_some()).any(is_pair)
     }
 
     pub(super) fn waits(&self) -> bool {

@@ -6,12 +6,14 @@ use crate::config::{self, NodeConfig};
 use crate::disks::{self, Existing};
 use crate::doctor::{self, Verdict};
 use crate::error::DiskProblem;
+use crate::pairs::{self, Pairing};
 use crate::run::memo::Memo;
 use crate::{Error, check, found, own_secret, systemd};
 use admin::cluster::Cluster;
 use admin::deadline::Deadline;
 use admin::error::at;
 use admin::plan::Plan;
+use admin::state::ClusterState;
 use admin::system::notify::SERVING;
 use admin::system::paths::{absolute, directory_of};
 use admin::units::ByteSize;
@@ -98,7 +100,7 @@ impl Disk {
             }
             Err(error) => return Err(error),
         };
-        let slices = disks::slices_for(args.slices, bytes);
+        let slices = disks::slices_for(args.slices, bytes, disks::is_hard_disk(path, args.fast.is_some()));
         disks::plan(&*disks::lock(path)?, config.cluster, None, slices)?;
         match contents {
             None => Ok(disk(Some(slices), format!("blank, gets {slices} slice(s)"))),
@@ -119,6 +121,36 @@ impl Disk {
             }
         }
     }
+}
+
+fn existing(args: &Options) -> Existing {
+    if args.force { Existing::Overwrite } else { Existing::Keep }
+}
+
+/// Whether the SSD has a share for each new disk. Returns warnings about disks that stay without it.
+fn check_ssd(disks: &mut [Disk], args: &Options, config: &NodeConfig) -> Result<Vec<String>, Error> {
+    let Some(fast) = &args.fast else { return Ok(Vec::new()) };
+    if config.disks.iter().any(|disk| config::is_same_path(disk, &fast.ssd)) {
+        return Err(disks::problem(&fast.ssd, DiskProblem::OwnSsd));
+    }
+    let (mut table, mut warnings) = (None, Vec::new());
+    for Disk { path, prepare, sentence } in disks {
+        if let Some(slices) = *prepare {
+            let share = Pairing::new(path, fast, (config.cluster, None), slices, existing(args))?
+                .check(&mut table)?;
+            *sentence += &format!(
+                "; with a share of {share}, {}",
+                pairs::effect(fast, Some(config.cluster), args.force)
+            );
+        } else if disks::peek(path)?.fast.is_none_or(|own| pairs::check_named(path, &own, &fast.ssd).is_err())
+        {
+            let (path, ssd) = (path.display(), fast.ssd.display());
+            warnings.push(format!(
+                "{path} is kept as it is, and does not lie behind {ssd}: see `drystone disk replace`"
+            ));
+        }
+    }
+    Ok(warnings)
 }
 
 impl<'a> Setup<'a> {
@@ -190,6 +222,14 @@ impl<'a> Setup<'a> {
                     .into(),
             );
         }
+        // Its node may be stopped: then nobody can be asked.
+        if args.fast.is_some()
+            && setup.disks.iter().any(|disk| disk.prepare.is_some())
+            && check::port(setup.config.control).is_err()
+            && let Ok(current) = setup.own_node().and_then(|mut node| Ok(ClusterState::read(&mut node)?))
+        {
+            pairs::check_nodes(&current)?;
+        }
         setup.restart_needed = setup.config != NodeConfig { disks: setup.config.disks.clone(), ..old };
         Ok(setup)
     }
@@ -218,7 +258,8 @@ impl<'a> Setup<'a> {
         };
         let disks =
             config.disks.iter().filter(is_named).map(|path| Disk::inspect(path, args, &config, founds));
-        let disks: Vec<Disk> = disks.collect::<Result<_, _>>()?;
+        let mut disks: Vec<Disk> = disks.collect::<Result<_, _>>()?;
+        let warnings = check_ssd(&mut disks, args, &config)?;
         let changed = before.as_ref().is_none_or(|before| before.text() != document.text())
             || disks.iter().any(|disk| disk.prepare.is_some())
             || !args.no_start && !systemd::runs();
@@ -233,7 +274,7 @@ impl<'a> Setup<'a> {
             changed,
             restart_needed: false,
             unheeded: None,
-            warnings: Vec::new(),
+            warnings,
             token: None,
         })
     }
@@ -314,9 +355,14 @@ impl<'a> Setup<'a> {
         if founding.is_some() {
             document.write(&self.args.pending_file())?;
         }
-        let existing = if self.args.force { Existing::Overwrite } else { Existing::Keep };
+        let existing = existing(self.args);
         for (path, slices) in self.disks.iter().filter_map(|disk| Some((&disk.path, disk.prepare?))) {
-            disks::prepare(path, config.cluster, None, slices, existing)?;
+            match &self.args.fast {
+                Some(fast) => {
+                    Pairing::new(path, fast, (config.cluster, None), slices, existing)?.prepare()?
+                }
+                None => disks::prepare(path, config.cluster, None, slices, existing)?,
+            };
         }
         self.keep_secret()?;
         if let Some(keys) = founding {
@@ -344,7 +390,8 @@ impl<'a> Setup<'a> {
         let Some((user, group)) = systemd::owner().filter(|_| rustix::process::geteuid().is_root()) else {
             return Ok(());
         };
-        let disk_files = self.disks.iter().map(|disk| disk.path.clone());
+        let ssd = self.args.fast.iter().map(|fast| fast.ssd.clone());
+        let disk_files = self.disks.iter().map(|disk| disk.path.clone()).chain(ssd);
         for file in [self.args.file(), self.config.data_dir.join("meta"), own_secret::path(&self.config)]
             .into_iter()
             .chain(disk_files)

@@ -1,0 +1,204 @@
+//! Hard disks with an SSD in front, with files for both.
+
+use crate::common::clients::Clients;
+use crate::common::hosts::{Host, assert_says, isolated};
+use crate::common::{pattern, wait_until};
+use serde_json::Value;
+use std::os::unix::fs::FileExt;
+
+const IMAGE_BYTES: u64 = 24 << 20;
+/// An SSD of this many MiB has room for two shares and no more.
+const SSD_MIB: u64 = 34;
+const FAST: &str = "--fast ssd --fast-size 16M";
+
+fn host(number: u8) -> Host {
+    let host = Host::new(number);
+    ["a", "b", "c", "d"].iter().for_each(|disk| host.blank(disk, 96));
+    host.blank("ssd", SSD_MIB);
+    host
+}
+
+/// The disks that have shares, by first byte.
+fn shares(host: &Host, ssd: &str) -> Vec<Value> {
+    host.json(&format!("disk info {ssd}"))[0]["shares"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|it| it["disk"].clone())
+        .collect()
+}
+
+fn identity(host: &Host, disk: &str) -> Value {
+    host.json(&format!("disk info {disk}"))[0]["disk"].clone()
+}
+
+fn wait_clean(host: &Host) {
+    wait_until("all copies", || {
+        let pgs = &host.json("status")["pgs"];
+        pgs["clean"] == 8 && pgs["total"] == 8
+    });
+}
+
+/// Image `i` in a pool of this many copies.
+fn fill(host: &Host, copies: u8) -> Vec<u8> {
+    host.ok(&format!("pool create p --copies {copies} --min-copies 1 --pgs 8"));
+    wait_clean(host);
+    let bytes = pattern(5, IMAGE_BYTES as usize);
+    std::fs::write(host.path("source"), &bytes).unwrap();
+    host.ok("image import source i --pool p");
+    bytes
+}
+
+fn assert_holds(host: &Host, bytes: &[u8]) {
+    let _ = std::fs::remove_file(host.path("out"));
+    host.ok("image export i out");
+    assert!(std::fs::read(host.path("out")).unwrap() == bytes, "the image does not read as written");
+}
+
+/// Two hosts with a copy each; the second has two disks behind its SSD.
+fn two_hosts() -> (Host, Host, Vec<u8>) {
+    let (mut first, mut second) = (host(1), host(2));
+    let token = first.create(&format!("--voters 1 --disk a {FAST}"));
+    first.start();
+    second.ok(&second.join(&token, &format!("--disk a {FAST}")));
+    second.start();
+    second.ok(&format!("disk add b {FAST} --yes"));
+    let bytes = fill(&first, 2);
+    (first, second, bytes)
+}
+
+#[test]
+fn what_cannot_be_a_pair_is_refused_and_nothing_is_written() {
+    let host = host(1);
+    let prepare = |words: &str| format!("disk prepare --cluster-id {:032x} {words}", 7);
+    host.blank("other", SSD_MIB);
+    host.blank("foreign", SSD_MIB);
+    let foreign = std::fs::OpenOptions::new().write(true).open(host.path("foreign")).unwrap();
+    foreign.write_all_at(b"\x53\xef", 1080).unwrap();
+    host.refuses(&prepare("a --fast a"), "cannot be the SSD in front of itself");
+    host.refuses(&prepare("a --fast nowhere"), "nowhere does not exist");
+    host.refuses(&prepare("a --fast foreign"), "ext4 at byte 1080");
+    host.refuses(&prepare("a --fast ssd --fast-size 1M"), "at least 16 MiB");
+    host.refuses(&prepare("a --fast ssd --fast-size 1T"), "33 MiB left");
+    host.refuses(&prepare("a --fast-size 16M"), "--fast");
+    ["a", "ssd"].iter().for_each(|disk| host.refuses(&format!("disk info {disk}"), "blank"));
+
+    assert_says(&host.ok(&prepare(&format!("a b {FAST}"))), "1 slices, behind 16");
+    assert_says(&host.ok(&prepare(&format!("a {FAST}"))), "nothing changed");
+    assert_eq!(shares(&host, "ssd"), ["a", "b"].map(|disk| identity(&host, disk)));
+    host.refuses(&prepare(&format!("c {FAST}")), "1 MiB left");
+    host.refuses(&prepare("ssd"), "in front of 2 disk(s)");
+    host.ok(&prepare("c --fast other"));
+    host.refuses(&prepare("a --fast other"), "it belongs behind SSD");
+    host.refuses("disk check a --fast other", "it belongs behind SSD");
+    host.refuses(&prepare("d --fast c"), "it is Drystone disk");
+
+    // A disk that is prepared again gives its share back, and leaves the other one alone.
+    host.ok(&prepare(&format!("a {FAST} --force")));
+    assert_eq!(shares(&host, "ssd"), ["a", "b"].map(|disk| identity(&host, disk)));
+    let ssd = std::fs::OpenOptions::new().write(true).open(host.path("ssd")).unwrap();
+    ssd.write_all_at(b"x", 200).unwrap();
+    assert_says(&host.ok("disk check b --repair"), "repaired: the SSD's table, copy 0");
+    assert_says(&host.ok("disk check b"), "nothing wrong");
+    std::fs::rename(host.path("other"), host.path("ssd")).unwrap();
+    host.refuses("disk check b", "the SSD in front of it is missing");
+    assert_says(&host.ok("disk check c"), "nothing wrong");
+}
+
+#[test]
+fn pairs_lose_nothing_to_kills_and_an_older_hard_disk_does_not_serve() {
+    isolated(|| {
+        let mut host = host(1);
+        host.create(&format!("--voters 1 --disk a {FAST}"));
+        host.start();
+        std::fs::copy(host.path("a"), host.path("older")).unwrap();
+        let mut bytes = fill(&host, 1);
+        let clients = Clients::start(&["127.0.0.1:7700".parse().unwrap()], 4, IMAGE_BYTES);
+        for (from, to) in [("ssd", "renamed"), ("renamed", "ssd")] {
+            clients.more(400);
+            host.kill();
+            std::fs::rename(host.path(from), host.path(to)).unwrap();
+            host.start();
+        }
+        clients.more(100);
+        for (block, seed) in clients.finish() {
+            bytes[block as usize * 4096..][..4096].copy_from_slice(&pattern(seed, 4096));
+        }
+        assert_holds(&host, &bytes);
+        wait_until("the catalogue", || {
+            let catalogue = node::backup::read_disk(&host.path("a")).unwrap();
+            catalogue.is_some_and(|it| it.keys.values().any(|value| value.contains("\"i\"")))
+        });
+        host.kill();
+        host.ok("disk check a --data --repair");
+        host.ok("disk rescue a ssd --image i --to rescued");
+        assert!(std::fs::read(host.path("rescued")).unwrap() == bytes, "the rescued image differs");
+
+        std::fs::rename(host.path("a"), host.path("newest")).unwrap();
+        std::fs::rename(host.path("older"), host.path("a")).unwrap();
+        host.spawn();
+        host.wait_for_log("the hard disk is an older copy");
+        host.kill();
+        std::fs::rename(host.path("newest"), host.path("a")).unwrap();
+        std::fs::remove_file(host.path("var/meta")).unwrap();
+        let _ = std::fs::remove_dir_all(host.path("var/backups"));
+        host.ok("meta rebuild --config node.toml --yes");
+        host.start();
+        wait_clean(&host);
+        assert_holds(&host, &bytes);
+    });
+}
+
+#[test]
+fn one_hard_disk_behind_a_shared_ssd_is_replaced_alone() {
+    isolated(|| {
+        let (mut first, second, bytes) = two_hosts();
+        let disks = first.json("disk ls");
+        let behind = |node: u64| disks.as_array().unwrap().iter().filter(move |disk| disk["node"] == node);
+        let ssd = second.json("disk info ssd")[0]["ssd"].clone();
+        assert_eq!(behind(2).map(|disk| &disk["behind"]).collect::<Vec<_>>(), [&ssd, &ssd]);
+        second.refuses(&format!("disk add c {FAST} --yes"), "1 MiB left");
+        let old = identity(&second, "a");
+        second.ok(&format!("disk replace {} c {FAST} --force --yes", old.as_str().unwrap()));
+        assert_eq!(shares(&second, "ssd"), ["c", "b"].map(|disk| identity(&second, disk)));
+        second.refuses("disk check a", "another process");
+        wait_until("the old disk to be forgotten", || !first.ok("disk ls").contains(old.as_str().unwrap()));
+        wait_clean(&first);
+        assert_holds(&first, &bytes);
+        first.kill();
+        let mut second = second;
+        second.kill();
+        second.refuses("disk check a", "no share for it");
+        second.ok("disk rescue b c --image i --to rescued");
+        assert!(std::fs::read(second.path("rescued")).unwrap() == bytes, "the second host lacks something");
+    });
+}
+
+#[test]
+fn a_lost_ssd_takes_its_disks_out_and_does_not_block_its_successor() {
+    isolated(|| {
+        let (first, mut second, bytes) = two_hosts();
+        let old = ["a", "b"].map(|disk| identity(&second, disk));
+        second.kill();
+        std::fs::create_dir(second.path("drawer")).unwrap();
+        std::fs::rename(second.path("ssd"), second.path("drawer/ssd")).unwrap();
+        second.start();
+        first.wait_for_status("the SSD in front of it is missing");
+        // It comes late, and both disks serve again.
+        std::fs::rename(second.path("drawer/ssd"), second.path("ssd")).unwrap();
+        wait_until("both disks", || !first.ok("status").contains("SSD"));
+        wait_clean(&first);
+
+        second.kill();
+        second.blank("ssd", SSD_MIB);
+        second.start();
+        first.wait_for_status("the SSD in front of it is missing");
+        assert_holds(&first, &bytes);
+        for (old, disk) in old.iter().zip(["a", "b"]) {
+            second.ok(&format!("disk replace {} {disk} {FAST} --overwrite --yes", old.as_str().unwrap()));
+        }
+        assert_eq!(shares(&second, "ssd"), ["a", "b"].map(|disk| identity(&second, disk)));
+        wait_clean(&first);
+        assert_holds(&first, &bytes);
+    });
+}
