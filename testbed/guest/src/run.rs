@@ -33,7 +33,8 @@ const NODE_FILES: u64 = 512 << 20;
 
 /// Drives of the ordinary tests: without partitions, with them, one with sectors of 4 KiB to be pulled out, one with
 /// zones, and one for the loop's own disks: two of the conformance suite's sizes, and one to measure on.
-const TEST_DRIVES: [DrivePlan; 5] = [
+/// The last one is an SSD in front of others, to be pulled out, too.
+const TEST_DRIVES: [DrivePlan; 6] = [
     DrivePlan { bytes: NODE_DISK, partitions: &[], ..PLAIN },
     DrivePlan {
         serial: "parts",
@@ -44,6 +45,7 @@ const TEST_DRIVES: [DrivePlan; 5] = [
     DrivePlan { serial: "large", sector_bytes: 4096, atomic_4k: true, ..PLAIN },
     DrivePlan { serial: "loop", partitions: &[4 << 20, 8 << 20, 64 << 20], ..PLAIN },
     DrivePlan { serial: "zoned", zoned: true, bytes: NODE_DISK, partitions: &[], ..PLAIN },
+    DrivePlan { serial: "fast", partitions: &[128 << 20], ..PLAIN },
 ];
 
 const PLAIN: DrivePlan = DrivePlan {
@@ -78,8 +80,8 @@ const SHORT: [&str; 2] = ["disks_pass_the_conformance_suite", "net_rdma_passes_t
 const LOOP: &str = "loop";
 
 /// Drives of the power-cut tests: one for each node, so that no node's flush covers another's write; one for the
-/// nodes' files; and one that is written beside all flushes.
-const CUT_SERIALS: [&str; 5] = ["cut1", "cut2", "cut3", "files", "lossy"];
+/// nodes' files; one in front of the third node's; and one that is written beside all flushes.
+const CUT_SERIALS: [&str; 6] = ["cut1", "cut2", "cut3", "fast", "files", "lossy"];
 
 /// Which tests run.
 #[derive(Clone, Copy, Debug)]

@@ -285,6 +285,18 @@ pub fn prepare(drystone: &Path, disk: &Path) -> Result<String, GuestError> {
     program::run(command.args(["--cluster-id", &CLUSTER.to_string()]))
 }
 
+/// The same behind an SSD, with the smallest share.
+pub fn prepare_pair(drystone: &Path, disk: &Path, ssd: &Path) -> Result<String, GuestError> {
+    let mut command = Command::new(drystone);
+    command.args(["disk", "prepare", utf8(disk)?, "--slices", &SLICES.to_string(), "--fast", utf8(ssd)?]);
+    program::run(command.args([
+        "--fast-size",
+        &format!("{}M", 16 * SLICES),
+        "--cluster-id",
+        &CLUSTER.to_string(),
+    ]))
+}
+
 /// `drystone disk check`: an error carries what it found.
 pub fn check(drystone: &Path, disk: &Path, data: bool) -> Result<String, GuestError> {
     let mut command = Command::new(drystone);

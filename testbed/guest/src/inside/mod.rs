@@ -265,6 +265,12 @@ pub const TESTS: &[Test] = &[
         run: serving::a_drive_is_pulled_and_its_node_lives_on,
     },
     Test {
+        name: "an_ssd_is_pulled_and_takes_its_disks_out",
+        about: "hot removal of the SSD in front of two disks: it is named, and clients go on",
+        phases: ORDINARY,
+        run: serving::an_ssd_is_pulled_and_takes_its_disks_out,
+    },
+    Test {
         name: "disks_pass_the_conformance_suite",
         about: "NVMe partitions, interrupting and polled",
         phases: ORDINARY,

@@ -1,7 +1,7 @@
 //! Tests of power cuts: a writer that reports every acknowledged write, and what must be there after the cut.
 
 use super::Context;
-use super::cluster::{IMAGE, Nodes, check};
+use super::cluster::{IMAGE, Nodes, POOL, check, prepare_pair};
 use super::drive::Drive;
 use super::pattern::{self, BLOCK, Found, Rng};
 use super::system::Mount;
@@ -22,6 +22,9 @@ use std::path::{Path, PathBuf};
 const BLOCKS: u64 = 4096;
 /// Writes in flight at once.
 const DEPTH: usize = 8;
+/// Writes between two looks at what a node has written back, and what it counts that by.
+const ROUND_WRITES: u32 = 200;
+const MOVED: &str = "drystone_slice_moved_bytes";
 /// Blocks that are read at once when all are compared.
 const READ_BLOCKS: u64 = 64;
 /// Wrong blocks that an error names.
@@ -185,10 +188,22 @@ pub fn a_cluster_writes_until_the_power_is_cut(context: &Context) -> Result<(), 
     let files = files?;
     if first {
         write_to_the_lossy_drive()?;
+        let [disk, ssd] = ["cut3", "fast"].map(|serial| Drive::with_serial(serial)?.partition(1));
+        prepare_pair(&context.manifest.drystone, &disk?, &ssd?)?;
     }
     let nodes = nodes_on(context, files.path(), &disks()?)?;
     if first {
-        nodes.make_image(BLOCKS * BLOCK as u64)?;
+        nodes.command(&["pool", "create", POOL, "--copies", "3", "--pgs", "8", "--class", "any"])?;
+        nodes.wait_clean()?;
+        nodes.command(&[
+            "image",
+            "create",
+            IMAGE,
+            "--pool",
+            POOL,
+            "--size",
+            &(BLOCKS * BLOCK as u64).to_string(),
+        ])?;
     } else {
         nodes.wait_clean()?;
     }
@@ -196,9 +211,24 @@ pub fn a_cluster_writes_until_the_power_is_cut(context: &Context) -> Result<(), 
     let mut report =
         OpenOptions::new().append(true).open(&path).map_err(GuestError::io("open the host's list"))?;
     let mut writer = Writer::open(&nodes.controls(), BLOCKS, u64::from(context.manifest.cuts) + 1)?;
+    // The host cuts the power soon after it hears of writes, and the third node is to be writing back by then.
+    let (mut early, limit) = (Vec::new(), Deadline::after(super::system::LIMIT));
+    while nodes.counter(2, MOVED)? == 0.0 {
+        demand(!limit.passed(), || "nothing is written back".into())?;
+        let mut left = 0..ROUND_WRITES;
+        let note = |ack: Ack| {
+            early.extend(ack.encode());
+            Ok(())
+        };
+        writer.write_while(|| left.next().is_some(), note)?;
+    }
     writer.write_while(
         || true,
-        |ack| report.write_all(&ack.encode()).map_err(GuestError::io("report a write")),
+        |ack| {
+            report
+                .write_all(&[std::mem::take(&mut early), ack.encode().to_vec()].concat())
+                .map_err(GuestError::io("report a write"))
+        },
     )?;
     Err(GuestError::Demand("the power was not cut".into()))
 }

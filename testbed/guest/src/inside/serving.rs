@@ -1,7 +1,7 @@
 //! Tests of a cluster whose disks are NVMe drives: partitions and a whole namespace.
 
 use super::Context;
-use super::cluster::{IMAGE, Nodes, POOL};
+use super::cluster::{IMAGE, Nodes, POOL, prepare_pair};
 use super::drive::Drive;
 use super::load::Load;
 use super::pattern;
@@ -21,6 +21,9 @@ const FIO_BYTES: &str = "4MiB";
 const BLOCKS: u64 = 16 * PG_STRIPE_OBJECTS * wire::OBJECT_BYTES as u64 / pattern::BLOCK as u64;
 /// Placement groups there.
 const PULLED_PGS: &str = "32";
+
+/// The file that takes the copies of disks whose SSD is pulled.
+const SPARE_BYTES: u64 = 256 << 20;
 
 /// Where nodes keep their own files in a boot.
 fn files(at: &Path) -> Result<Mount, GuestError> {
@@ -94,6 +97,54 @@ pub fn a_drive_is_pulled_and_its_node_lives_on(context: &Context) -> Result<(), 
     load.more()?;
     load.verify()?;
     nodes.end(&[lost])
+}
+
+/// The third node has two disks behind one SSD, and one without; the SSD is pulled while a client writes.
+pub fn an_ssd_is_pulled_and_takes_its_disks_out(context: &Context) -> Result<(), GuestError> {
+    let files = files(Path::new("/run/pair"))?;
+    let (parts, ssd) = (Drive::with_serial("parts")?, Drive::with_serial("fast")?);
+    let behind = vec![parts.partition(3)?, Drive::with_serial("blank")?.path()];
+    let spare = Path::new("/dev/shm/spare").to_owned();
+    let disks = [
+        vec![parts.partition(1)?],
+        vec![parts.partition(2)?],
+        [vec![spare.clone()], behind.clone()].concat(),
+    ];
+    for disk in disks.iter().flatten().filter(|disk| **disk != spare) {
+        wipe(disk)?;
+    }
+    for disk in &behind {
+        prepare_pair(&context.manifest.drystone, disk, &ssd.partition(1)?)?;
+    }
+    let nodes = Nodes::start_with(context, files.path(), &disks, SPARE_BYTES, &[])?;
+    nodes.command(&["pool", "create", POOL, "--copies", "3", "--pgs", PULLED_PGS, "--class", "any"])?;
+    nodes.wait_clean()?;
+    nodes.command(&[
+        "image",
+        "create",
+        IMAGE,
+        "--pool",
+        POOL,
+        "--size",
+        &(BLOCKS * pattern::BLOCK as u64).to_string(),
+    ])?;
+    let mut load = Load::open(&nodes, BLOCKS)?;
+    load.more()?;
+    load.through(|| ssd.pull())?;
+    for disk in &behind {
+        let path = utf8(disk)?;
+        let names = |text: String| text.contains(path) && text.contains("the SSD in front of it");
+        nodes.wait_for("the SSD to be named", |status| {
+            status.problems.iter().map(ToString::to_string).any(names)
+        })?;
+    }
+    let status =
+        nodes.wait_for("every copy to be made elsewhere", |status| status.pgs.clean == status.pgs.total)?;
+    demand(status.nodes_up() == 3, || format!("{} of 3 nodes are up", status.nodes_up()))?;
+    load.more()?;
+    load.verify()?;
+    nodes.end(&behind)?;
+    std::fs::remove_file(&spare).map_err(GuestError::io("remove the spare disk"))
 }
 
 /// Forgets what an earlier test has left on a disk.
