@@ -74,6 +74,13 @@ pub struct Pool {
     pub code: Option<Code>,
     pub min_copies: u8,
     pub failure_domain: String,
+    pub pg_count: u32,
+    /// The failure domain, also where it is above hosts. An older program says none of these.
+    pub domain: Option<String>,
+    pub per_domain: Option<u8>,
+    #[serde(default)]
+    pub classes: std::collections::BTreeSet<String>,
+    pub primary_class: Option<String>,
 }
 
 #[derive(Deserialize)]

@@ -2,11 +2,12 @@
 //! It polls, because most of what it waits for happens in Drystone, where Kubernetes has no events.
 
 pub mod keys;
+mod layout;
 mod objects;
 mod resources;
 
 use crate::drystone::{self, Clients, Drystone, Failure, Health, Member};
-use k8s_openapi::api::core::v1::{Pod, Secret};
+use k8s_openapi::api::core::v1::{Node as Host, Pod, Secret};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ListParams, Patch, PatchParams};
@@ -66,6 +67,7 @@ struct Operator {
     clusters: Kind<ClusterSpec>,
     nodes: Kind<NodeSpec>,
     pools: Kind<PoolSpec>,
+    hosts: Api<Host>,
     pods: Api<Pod>,
     secrets: Api<Secret>,
     budgets: Api<PodDisruptionBudget>,
@@ -78,6 +80,7 @@ pub async fn run(program: PathBuf, args: Args) -> kube::Result<()> {
         clusters: Kind::new(&client, "Cluster"),
         nodes: Kind::new(&client, "Node"),
         pools: Kind::new(&client, "Pool"),
+        hosts: Api::all(client.clone()),
         pods: Api::default_namespaced(client.clone()),
         secrets: Api::default_namespaced(client.clone()),
         budgets: Api::default_namespaced(client),
@@ -357,11 +360,9 @@ impl Round<'_> {
                 return self.stop(node).await;
             }
             self.keep_running(node).await?;
-            return if member.is_some_and(|member| member.up) {
-                Ok(())
-            } else {
-                waiting("it does not serve")
-            };
+            let Some(member) = member.filter(|member| member.up) else { return waiting("it does not serve") };
+            let host = self.api.hosts.get_opt(&node.name_any()).await?.unwrap_or_default();
+            return Ok(layout::apply(&self.drystone, node, member.id, host.labels()).await?);
         }
         let Some(member) = member else { return self.stop(node).await };
         let id = member.id.to_string();
@@ -394,10 +395,13 @@ impl Round<'_> {
             Some(code) => format!("--ec={}+{}", code.data, code.parity),
             None => format!("--copies={}", pool.copies),
         };
-        let verb = match pools.iter().find(|found| found.name == name) {
+        let found = pools.iter().find(|found| found.name == name);
+        let spread = layout::pool_flags(spec, found);
+        flags.extend(spread.iter().cloned());
+        let verb = match found {
             None if is_deleted(pool) => return Ok(()),
             Some(_) if is_deleted(pool) => return Ok(self.drystone.run(&["pool", "rm", &name]).await?),
-            // The number of placement groups is chosen once, by the disks that are there.
+            // The number of placement groups is chosen by the disks that are there.
             None if spec.pgs.is_none() && self.nodes.iter().any(|node| member(health, node).is_none()) => {
                 return waiting("not every Node has joined");
             }
@@ -406,9 +410,16 @@ impl Round<'_> {
                 "create"
             }
             Some(now)
-                if (&kind_of(now), &now.failure_domain) != (&kind, &spec.failure_domain)
+                if (&kind_of(now), now.domain.as_ref().unwrap_or(&now.failure_domain))
+                    != (&kind, &spec.failure_domain)
+                    || !spread.is_empty()
                     || min_copies.is_some_and(|wanted| wanted != now.min_copies) =>
             {
+                "set"
+            }
+            Some(now) if spec.pgs > Some(now.pg_count) => {
+                flags =
+                    spec.pgs.iter().map(|pgs| format!("--pgs={pgs}")).chain(["--no-wait".into()]).collect();
                 "set"
             }
             Some(_) => {

@@ -37,6 +37,26 @@ spec:
                   default: []
                   x-kubernetes-list-type: set
                   items: {type: string, pattern: ^/.}
+                fast:
+                  description: Further disks, by the SSD that is to be in front of them.
+                  type: array
+                  x-kubernetes-list-type: map
+                  x-kubernetes-list-map-keys: [ssd]
+                  items:
+                    type: object
+                    required: [ssd, disks]
+                    properties:
+                      ssd: {type: string, pattern: ^/.}
+                      disks: {type: array, minItems: 1, x-kubernetes-list-type: set, items: {type: string, pattern: ^/.}}
+                      size: {description: The share of each disk such as 100G. Without it the usual one., type: string}
+                diskSettings:
+                  description: Classes and weights by path. That of a claim is /disks/CLAIM.
+                  type: object
+                  additionalProperties:
+                    type: object
+                    properties:
+                      class: {type: string, minLength: 1}
+                      weight: {type: number, minimum: 0, exclusiveMinimum: true}
                 claims:
                   description: PersistentVolumeClaims of blank local disks with volumeMode Block.
                   type: array

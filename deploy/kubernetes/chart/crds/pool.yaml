@@ -31,5 +31,13 @@ spec:
                 copies: {type: integer, minimum: 1, maximum: 255, default: 3}
                 code: {description: An erasure code such as 4+2. Then copies does not count., type: string, maxLength: 3, pattern: "^[2-8][+][1-4]$", x-kubernetes-validations: [*fixed]}
                 minCopies: {description: Without it a majority of copies or the usual minimum of shards., type: integer, minimum: 1}
-                failureDomain: {type: string, enum: [host, disk], default: host}
-                pgs: {description: Without it chosen by the disks., type: integer, minimum: 1, maximum: 65536, x-kubernetes-validations: [*fixed]}
+                failureDomain: {type: string, enum: [host, disk, rack, room, site], default: host}
+                perDomain: {description: Most copies or shards in one failure domain., type: integer, minimum: 1, maximum: 255}
+                classes: {description: Of the disks that it takes., type: array, x-kubernetes-list-type: set, items: {type: string, minLength: 1}}
+                primaryClass: {description: Primaries are on disks of this class where they can be., type: string, minLength: 1}
+                pgs:
+                  description: Without it chosen by the disks. A whole multiple of the present number splits them.
+                  type: integer
+                  minimum: 1
+                  maximum: 131072
+                  x-kubernetes-validations: [{rule: self >= oldSelf, message: cannot be made smaller}]

@@ -29,4 +29,12 @@ rules:
   - {apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [create, patch]}
 ---
 {{ include "drystone.binding" (list . "Role" "drystone-operator") }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: drystone-operator}
+rules:
+  - {apiGroups: [""], resources: [nodes], verbs: [get]}
+---
+{{ include "drystone.binding" (list . "ClusterRole" "drystone-operator") }}
 {{- end }}

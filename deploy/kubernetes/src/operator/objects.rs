@@ -50,6 +50,10 @@ pub fn inputs(Cluster { spec: all, .. }: &Cluster, Node { spec: own, .. }: &Node
         json!([all.image, all.config, all.resources, all.tolerations, own.config, own.disks, own.claims]);
     // Only where there are any: the pods of an older operator have the same inputs.
     inputs.as_array_mut().into_iter().for_each(|inputs| inputs.extend(all.image_pull_secrets.clone()));
+    inputs
+        .as_array_mut()
+        .into_iter()
+        .for_each(|inputs| inputs.extend(own.fast.iter().map(|fast| json!(fast))));
     inputs.to_string()
 }
 
@@ -85,7 +89,13 @@ pub fn pod(cluster: &Cluster, node: &Node, contacts: &str) -> Value {
         devices.push(json!({"name": name, "devicePath": path}));
         setup.push(format!("--disk={path}"));
     }
-    let security = if own.disks.iter().any(|disk| !std::path::Path::new(disk).starts_with(&own.data_dir)) {
+    let behind = own.fast.iter().flat_map(|fast| fast.disks.iter().chain([&fast.ssd]));
+    let security = if own
+        .disks
+        .iter()
+        .chain(behind)
+        .any(|disk| !std::path::Path::new(disk).starts_with(&own.data_dir))
+    {
         volumes.push(json!({"name": "dev", "hostPath": {"path": "/dev"}}));
         mounts.push(json!({"name": "dev", "mountPath": "/dev"}));
         json!({"privileged": true})
@@ -107,6 +117,15 @@ pub fn pod(cluster: &Cluster, node: &Node, contacts: &str) -> Value {
     serve["ports"] = json!([{"name": "metrics", "containerPort": METRICS_PORT}]);
     serve["readinessProbe"] =
         json!({"tcpSocket": {"host": own.address, "port": METRICS_PORT}, "periodSeconds": 2});
+    // The host is a node by then, so these found nothing. They only prepare disks and name them in its configuration.
+    let pairs = own.fast.iter().enumerate().map(|(number, fast)| {
+        let mut args = ["cluster", "join", contacts, "--no-start", &config].map(String::from).to_vec();
+        args.push(format!("--fast={}", fast.ssd));
+        args.extend(fast.size.iter().map(|size| format!("--fast-size={size}")));
+        args.extend(fast.disks.iter().map(|disk| format!("--disk={disk}")));
+        container(&format!("fast{number}"), json!(args))
+    });
+    let setup: Vec<Value> = [setup].into_iter().chain(pairs).collect();
     // Through the scheduler, so that an evicted pod stays away from its cordoned host.
     let place = json!({"nodeSelectorTerms": [{"matchFields": [{"key": "metadata.name", "operator": "In", "values": [host]}]}]});
     let always =
@@ -120,7 +139,7 @@ pub fn pod(cluster: &Cluster, node: &Node, contacts: &str) -> Value {
             "priorityClassName": "system-node-critical", "tolerations": tolerations,
             "imagePullSecrets": cluster.spec.image_pull_secrets,
             "affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": place}},
-            "initContainers": [setup], "containers": [serve], "volumes": volumes,
+            "initContainers": setup, "containers": [serve], "volumes": volumes,
         },
     })
 }

@@ -6,7 +6,7 @@ use kube::{Api, Client, ResourceExt};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::net::{IpAddr, SocketAddr};
 
@@ -44,6 +44,25 @@ pub struct NodeSpec {
     pub disks: Vec<String>,
     pub claims: Vec<String>,
     pub config: BTreeMap<String, Value>,
+    /// An older definition of the resource has neither of these.
+    #[serde(default)]
+    pub fast: Vec<Fast>,
+    #[serde(default)]
+    pub disk_settings: BTreeMap<String, DiskSettings>,
+}
+
+/// An SSD and the disks behind it.
+#[derive(Clone, Debug, Deserialize, serde::Serialize)]
+pub struct Fast {
+    pub ssd: String,
+    pub disks: Vec<String>,
+    pub size: Option<String>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct DiskSettings {
+    pub class: Option<String>,
+    pub weight: Option<f64>,
 }
 
 impl NodeSpec {
@@ -60,6 +79,10 @@ pub struct PoolSpec {
     pub code: Option<String>,
     pub min_copies: Option<u8>,
     pub failure_domain: String,
+    pub per_domain: Option<u8>,
+    #[serde(default)]
+    pub classes: BTreeSet<String>,
+    pub primary_class: Option<String>,
     pub pgs: Option<u32>,
 }
 

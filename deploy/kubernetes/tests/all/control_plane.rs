@@ -157,6 +157,16 @@ impl Kubelet {
         }
     }
 
+    /// Runs containers one after the other, up to one that fails.
+    async fn first_failure<'a>(&self, containers: &'a [Container]) -> Option<(&'a Container, String)> {
+        for container in containers {
+            if let Err(said) = output(&mut self.command(container).await) {
+                return Some((container, said));
+            }
+        }
+        None
+    }
+
     async fn sync(&mut self, pod: &Pod) {
         let (name, spec) = (pod.name_any(), pod.spec.as_ref().unwrap());
         if spec.node_name.is_none() {
@@ -171,7 +181,7 @@ impl Kubelet {
             return self.run_once(pod, &spec.containers[0]).await;
         }
         self.running.retain(|_, process| process.0.try_wait().unwrap().is_none());
-        let (setup, node) = (&spec.init_containers.as_ref().unwrap()[0], &spec.containers[0]);
+        let (setups, node) = (spec.init_containers.as_ref().unwrap(), &spec.containers[0]);
         let status = if self.running.contains_key(&name) {
             let probe = json!(node.readiness_probe)["tcpSocket"].take();
             let ready = std::net::TcpStream::connect(format!(
@@ -180,7 +190,7 @@ impl Kubelet {
                 probe["port"]
             ));
             json!({"phase": "Running", "conditions": [{"type": "Ready", "status": ready.map_or("False", |_| "True")}]})
-        } else if let Err(said) = output(&mut self.command(setup).await) {
+        } else if let Some((setup, said)) = self.first_failure(setups).await {
             json!({"initContainerStatuses": [{"name": setup.name, "lastState": {"terminated": {"exitCode": 1, "message": said}}}]})
         } else {
             let process = Process::logged(&mut self.command(node).await, &self.dir, &name);

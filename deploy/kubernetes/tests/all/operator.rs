@@ -177,7 +177,16 @@ fn disks_and_pools_change(plane: &ControlPlane) {
     let disks = [plane.files.path("h4/disk"), plane.files.disk("h4/second", 128 * MIB)];
     plane.patch("dsnode/h4", json!({"disks": disks})).unwrap();
     until(|| plane.net.drystone("status")["disks"].to_string().contains("second"));
-    assert!(plane.patch("dspool/ssd", json!({"pgs": 8})).unwrap_err().contains("cannot be changed"));
+    assert!(plane.patch("dspool/ssd", json!({"pgs": 1})).unwrap_err().contains("cannot be made smaller"));
+    let (hdd, ssd) = (plane.files.disk("h4/hdd", 128 * MIB), plane.files.disk("h4/ssd", 32 * MIB));
+    let settings = json!({&hdd: {"class": "null", "weight": 0.5}});
+    plane
+        .patch("dsnode/h4", json!({"fast": [{"ssd": ssd, "disks": [hdd]}], "diskSettings": settings}))
+        .unwrap();
+    let is_set = |disk: &serde_json::Value| {
+        disk["class"] == "null" && disk["weight"] == 0.5 && disk["behind"].is_string()
+    };
+    until(|| plane.net.drystone("disk ls").as_array().unwrap().iter().any(is_set));
     plane.patch("dspool/ssd", json!({"copies": 2})).unwrap();
     until(|| plane.net.drystone("pool ls")[0]["copies"] == 2);
     // No such host exists, so the pod is only validated.

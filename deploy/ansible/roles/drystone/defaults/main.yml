@@ -1,5 +1,17 @@
 # Disks to use; blank ones are prepared. Taking one off the list does not take it from its node.
 drystone_disks: []
+# Further disks, by the SSD that is to be in front of them: {/dev/nvme0n1: [/dev/sdb, /dev/sdc]}. And the share of each, if not the usual.
+drystone_fast: {}
+drystone_fast_size: ""
+# Classes and weights of this host's disks: {/dev/sdb: {class: hdd, weight: 0.5}}.
+drystone_disk_settings: {}
+# Where this host stands. Left empty, that stays as it is. A label that looks like a number, or like null, needs quotes.
+drystone_rack: ""
+drystone_room: ""
+drystone_site: ""
+# Pools, the same for all hosts: name, and any of copies, ec, min_copies, class, primary_class, failure_domain, per_domain and pgs.
+# `ec` counts only for a new pool. A `pgs` above the pool's number splits it. Taking a pool off the list does not remove it.
+drystone_pools: []
 # The package on the controlling machine (`make package`). Without one, drystone_binary and the unit are copied.
 drystone_package: ""
 drystone_binary: ../../target/release/drystone

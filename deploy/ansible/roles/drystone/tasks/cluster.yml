@@ -12,6 +12,18 @@
   ansible.builtin.include_tasks: voters.yml
   when: drystone_voter_hosts | length > 0
 
+- name: Set labels, classes and weights
+  ansible.builtin.include_tasks: layout.yml
+  loop: "{{ ansible_play_hosts }}"
+  loop_control:
+    loop_var: drystone_placed
+
+- name: Keep the inventory's pools
+  ansible.builtin.include_tasks: pool.yml
+  loop: "{{ drystone_pools }}"
+  loop_control:
+    loop_var: drystone_pool
+
 # From the cluster's own list, so that a node that was forgotten stops alerting.
 - name: Write the targets for Prometheus
   ansible.builtin.template:

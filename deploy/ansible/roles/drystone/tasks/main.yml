@@ -6,6 +6,22 @@
     - name: disks
       holds: "{{ drystone_disks is sequence and drystone_disks is not string and drystone_disks is not mapping }}"
       rule: drystone_disks must be a list. On a host's line of an INI file write drystone_disks="['/dev/a', '/dev/b']"
+    - name: fast
+      holds: "{{ drystone_fast is mapping and drystone_fast.values() | select('string') | list | length == 0 }}"
+      rule: drystone_fast must map each SSD to a list of disks
+    - name: labels
+      holds: "{{ drystone_rack is string and drystone_room is string and drystone_site is string }}"
+      rule: drystone_rack, drystone_room and drystone_site must be text. Quote them; on a host's line of an INI file write drystone_rack="'04'"
+    - name: words
+      holds: >-
+        {{ (drystone_pools + drystone_disk_settings.values() | list) | map('dict2items') | flatten
+        | selectattr('key', 'in', ['name', 'class', 'primary_class', 'ec']) | rejectattr('value', 'string') | list | length == 0 }}
+      rule: names and classes in drystone_pools and drystone_disk_settings must be text. Quote them
+    - name: pools
+      holds: >-
+        {{ drystone_pools | map('list') | flatten | difference(['name', 'copies', 'ec', 'min_copies', 'class', 'primary_class',
+        'failure_domain', 'per_domain', 'pgs']) | length == 0 and drystone_pools | rejectattr('name', 'defined') | list | length == 0 }}
+      rule: each of drystone_pools needs a name, and may have copies, ec, min_copies, class, primary_class, failure_domain, per_domain and pgs
     - name: cluster
       holds: "{{ drystone_cluster_id | string is match('^([0-9a-f]{32})?$') }}"
       rule: drystone_cluster_id must be 32 hexadecimal digits, or left out

@@ -21,6 +21,13 @@
   ansible.builtin.include_tasks: configure.yml
   when: drystone_state.member and drystone_state.configures
 
+- name: Give the node its disks behind SSDs
+  ansible.builtin.include_tasks: fast.yml
+  loop: "{{ drystone_fast | dict2items }}"
+  loop_control:
+    loop_var: drystone_ssd
+  when: drystone_state.member or not ansible_check_mode
+
 - name: Say that an older program changes no configuration
   ansible.builtin.debug:
     msg: The installed program has no `cluster` command, so node.toml and the disks are not compared with the inventory.

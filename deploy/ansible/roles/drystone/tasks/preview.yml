@@ -2,7 +2,7 @@
 - name: Look at the disks
   ansible.builtin.command:
     argv: [wipefs, --no-act, --noheadings, --output, TYPE, "{{ item }}"]
-  loop: "{{ drystone_disks }}"
+  loop: "{{ drystone_disks + drystone_fast | list + drystone_fast.values() | flatten }}"
   register: drystone_signatures
   changed_when: false
   check_mode: false
