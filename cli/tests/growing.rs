@@ -20,7 +20,7 @@ fn a_pool_grows_from_three_hosts_to_nine_under_load() {
     let mut cluster = TestCluster::prepared(9);
     let voters = cluster.fleet.controls()[..3].to_vec();
     (0..3).for_each(|index| cluster.fleet.spawn(index).unwrap());
-    (0..3).for_each(|index| cluster.fleet.wait_ready(index).unwrap());
+    (0..3).for_each(|index| _ = cluster.fleet.wait_ready(index).unwrap());
     run(&cluster, "pool create p --copies 3 --pgs 2");
     cluster.wait_clean();
     run(&cluster, &format!("image create i --pool p --size {IMAGE_BYTES}"));

@@ -94,7 +94,8 @@ impl SliceState {
     pub(crate) fn open(&mut self, env: &mut dyn Env, core: &DataCoreConfig) {
         let share = core.memory.as_ref().map(|memory| memory.share_out(self, &StoreStats::default()));
         let memory_bytes = share.unwrap_or(core.store.memory_bytes);
-        let options = StoreOptions { cluster: Some(core.cluster), memory_bytes, ..core.store };
+        let hard_disk = core.store.hard_disk || self.head.is_some();
+        let options = StoreOptions { cluster: Some(core.cluster), memory_bytes, hard_disk, ..core.store };
         let store = SliceStore::open(env, self.config.disk, self.config.geometry, options, self.tokens);
         self.store = Some(Box::new(store));
         self.has_unflushed = true;

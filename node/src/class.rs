@@ -18,7 +18,8 @@ const DEPTH_MAX: u8 = 8;
 /// Tells the control core what a disk is, before that hears of it.
 pub(crate) fn offer(disk: &OwnDisk, status: &ControlStatus) {
     let mut traits = DiskTraits::default();
-    traits.class = Some(suggest(disk.file.path()).to_owned());
+    traits.behind = disk.superblock.fast.as_ref().map(|fast| fast.ssd);
+    traits.class = Some(if traits.behind.is_some() { "hdd" } else { suggest(disk.file.path()) }.to_owned());
     status.offer_traits(disk.superblock.disk, traits);
 }
 

@@ -46,7 +46,7 @@ pub enum Scenario {
 
 impl Scenario {
     /// Every one.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 15] = [
         Self::Cluster,
         Self::Store,
         Self::Beyond,

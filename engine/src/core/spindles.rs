@@ -29,6 +29,9 @@ impl DataCore {
         self.release_deferred(env, at, usize::MAX);
         if let Some(slice) = self.shared.slices.get_mut(at) {
             slice.metrics.hard_disk.set(spindle.is_some().into());
+            if let Some(store) = slice.store.as_deref_mut().filter(|_| spindle.is_some()) {
+                store.take_for_hard_disk();
+            }
             let busy_ns = slice.store.as_deref().map_or(0, |store| store.device_use(env).1);
             slice.head = spindle.map(|spindle| crate::share::Head::new(spindle, busy_ns));
         }

@@ -55,10 +55,25 @@ impl SliceStore {
     /// Gives the slice its front, if it is to have one.
     pub(crate) fn lay_front(&mut self) {
         let fast = self.pair_front();
-        let own = (self.blocks / FRONT_SHARE).max(FRONT_BLOCKS_MIN).next_multiple_of(64);
         self.front.is_fast = fast.is_some();
-        if let Some(end) = fast.or(self.options.hard_disk.then_some(own)).filter(|end| *end < self.blocks) {
-            self.space.set_front(end);
+        let is_wanted = (self.front.is_fast || self.options.hard_disk) && !self.is_on_hard_disk();
+        // Moves end as they have begun, one by one or as a batch.
+        if is_wanted && self.front_end() < self.blocks && self.moves_in_flight() == 0 {
+            self.space.set_front(self.front_end());
+        }
+    }
+
+    /// Where the front ends, or would on a hard disk.
+    pub(crate) fn front_end(&self) -> u64 {
+        let own = (self.blocks / FRONT_SHARE).max(FRONT_BLOCKS_MIN).next_multiple_of(64);
+        self.pair_front().unwrap_or(own)
+    }
+
+    /// The slice turns out to lie on a hard disk. It gets its front now or at the next `rest`, and keeps it until it is closed.
+    pub fn take_for_hard_disk(&mut self) {
+        self.options.hard_disk = true;
+        if !matches!(self.life, Life::Failed(_)) {
+            self.lay_front();
         }
     }
 

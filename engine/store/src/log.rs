@@ -294,6 +294,7 @@ impl SliceStore {
         self.active.rests = self.active.rests.saturating_add(1);
         self.moves.rest();
         self.write_back.is_stuck = false;
+        self.lay_front();
         self.undecided.hurry();
         self.name_last_commit();
     }

@@ -456,7 +456,7 @@ impl SliceStore {
             ordered_blocks: self.moves.ordered_blocks,
             ordered_pieces: self.moves.ordered_pieces,
             scattered_objects: self.moves.scattered.len(),
-            front_objects: self.write_back.waiting(),
+            front_objects: if self.is_on_hard_disk() { self.write_back.waiting() } else { 0 },
             moved_bytes: self.moves.moved_blocks * block,
             log_blocks: (self.active.log_blocks.len()
                 + self.frozen.log_blocks.len()

@@ -85,10 +85,11 @@ impl SliceStore {
         }
     }
 
-    /// Marks an object if any of these blocks of it lies in the front.
+    /// Marks an object if any of these blocks of it lies in the front. Opening asks this of any disk, as its class is told later.
     #[inline]
     pub(crate) fn find_in_front(&mut self, slot: u32, found: &[BlockRef; OBJECT_BLOCKS]) {
-        if self.is_on_hard_disk() && mask_of(found, |addr| addr < self.space.front()) != 0 {
+        let end = self.front_end();
+        if mask_of(found, |addr| addr < end) != 0 {
             self.write_back.marked.insert(slot);
         }
     }
@@ -150,7 +151,9 @@ impl SliceStore {
         let (mut cost, mut runs, mut count, mut is_unsettled) = (0, 0, 0, false);
         let too_early = self.bug(Bug::HoleFilledTooEarly);
         if too_early {
-            self.log.released.drain(..).for_each(|(_, block)| drop(self.space.release(block)));
+            for (_, block) in self.log.released.drain(..) {
+                self.space.release(block);
+            }
         }
         let mut later = Vec::new();
         for _ in 0..BATCH_LOOKS {

@@ -159,7 +159,10 @@ impl Rig {
                 let (store, bufs) = (self.store.as_mut().unwrap(), std::slice::from_ref(&buf));
                 match store.write(&mut self.env, value, object(1, index), version(value), 0, bufs, &crcs) {
                     Err(StoreError::Busy) if tries < 1000 => drop(self.run(8)),
-                    other => break other.unwrap(),
+                    other => {
+                        other.unwrap();
+                        break;
+                    }
                 }
             }
             self.given.insert(index, value);

@@ -2,7 +2,6 @@
 use crate::common::model::{self, Shape};
 use crate::common::*;
 use store::*;
-use wire::*;
 
 const MEDIA: [Medium; 2] = [Medium::HardDisk, Medium::Pair];
 
