@@ -184,7 +184,7 @@ guest: everything
 	$(BUILT)/guest shell
 
 ## make nightly [PART=guest]: what takes too long for every change, or depends on the machine; each part at most an hour.
-NIGHTLY := seeds coded planted fuzz faults year chaos failover counts guest attach files s3 upgrade install platforms kubernetes
+NIGHTLY := seeds coded layouts planted fuzz faults year chaos failover counts guest attach files s3 upgrade install platforms kubernetes
 .PHONY: nightly $(NIGHTLY:%=nightly-%)
 nightly:
 	$(if $(filter-out $(NIGHTLY),$(PART)),$(error there is no part '$(PART)', only: $(NIGHTLY)))
@@ -211,6 +211,10 @@ nightly-coded: tools-chaos everything
 	$(BUILT)/sim --coded --scenario clocks --seeds 100
 	$(BUILT)/chaos run --short --ec 2+1
 	$(BUILT)/chaos run --short --ec 4+2
+nightly-layouts: everything
+	for scenario in racks splits spindles; do \
+		$(BUILT)/sim --scenario $$scenario --for 700 && $(BUILT)/sim --coded --scenario $$scenario --for 400 || exit; \
+	done
 nightly-planted: everything
 	$(BUILT)/sim --planted
 nightly-fuzz: tools-nightly
