@@ -1,6 +1,6 @@
 //! Racks, rooms and sites: which are down as a whole, and how voters spread over them.
 //!
-//! A domain that is down is a power cut or a switch far more often than a loss, and to make all their copies anew would fill and slow down the rest.
+//! A domain that is down is a power cut or a switch far more often than a loss, and to re-replicate all its data would fill and slow down the rest.
 //! So their nodes are not marked out.
 
 use crate::view::View;

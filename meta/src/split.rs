@@ -207,7 +207,7 @@ pub enum Wait {
     Reports(Vec<NodeId>),
     /// The primaries of these PGs may still serve.
     Primaries(Vec<PgId>),
-    /// So many children have no record yet.
+    /// This many children have no record yet.
     Children(u32),
     /// The disks of these nodes have the old count.
     Catalogues(Vec<NodeId>),

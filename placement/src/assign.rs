@@ -23,7 +23,7 @@ use std::sync::Arc;
 use wire::SliceId;
 use wire::shard::Code;
 
-/// Up to so many slices, all are looked at for each place. Beyond that a sample is, and searches stay near their start.
+/// Up to this many slices, all are looked at for each place. Beyond that a sample is, and searches stay near their start.
 pub(crate) const SEARCHED_MAX: usize = 512;
 
 /// An ordered list of slices for every PG of a pool: the first is the preferred primary.

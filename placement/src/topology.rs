@@ -205,11 +205,12 @@ impl Topology {
     /// Most members that a PG of such a pool can have here.
     pub fn places(&self, kind: FailureDomain, spread: &Spread) -> usize {
         let mut groups: BTreeMap<Option<u32>, BTreeSet<u32>> = BTreeMap::new();
-        for spot in self.for_pool(spread).spots() {
+        let room = self.for_pool(spread);
+        for spot in room.spots() {
             groups.entry(spot.group(spread)).or_default().insert(spot.domain(kind));
         }
         let most = spread.most(kind).map_or(usize::MAX, usize::from);
-        groups.values().map(|domains| domains.len().min(most)).sum()
+        groups.values().map(|domains| domains.len().min(most)).sum::<usize>().min(room.domains(kind))
     }
 }
 

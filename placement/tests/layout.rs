@@ -122,7 +122,7 @@ fn what_does_not_fit_is_refused_with_what_would() {
     assert!(why(&layout, &by_disk).ends_with("Disks behind one SSD count as one"));
 }
 
-/// By how many percent the fullest disk is above the mean, where each pool holds so many bytes.
+/// By how many percent the fullest disk is above the mean, where each pool holds this many bytes.
 fn fullest(all: &Topology, pools: &[Lists], contents: [f64; 5]) -> f64 {
     let mut disks: BTreeMap<DiskUuid, (f64, f64)> = BTreeMap::new();
     for spot in all.spots().iter().filter(|spot| spot.weight > Weight::NONE) {

@@ -289,6 +289,9 @@ impl Cluster {
         for disk in disks.iter().filter(|_| self.options.racks.is_some()) {
             status.offer_traits(disk.uuid, crate::racks::traits(id));
         }
+        for disk in disks.iter().filter(|_| self.options.spindle.is_some()) {
+            status.offer_traits(disk.uuid, crate::spindles::traits());
+        }
         let control = ControlConfig {
             node: id,
             host: format!("host-{}", id.0),

@@ -1,10 +1,8 @@
 //! Clusters on modelled hard disks: under all faults, and without any for the figures of `docs/hard-disks.md`.
 
 use crate::options::Options;
-use crate::world::{Over, World};
-use placement::layout::disk_key;
+use placement::layout::DiskTraits;
 use simenv::disk::Spindle;
-use wire::control::{MetaRequest, Write};
 
 /// The least time between two operations of a client, for each that it keeps in flight: a hard disk makes some hundred a second.
 const THINK_NS: u64 = 10 * simenv::clock::MS;
@@ -18,36 +16,45 @@ impl Options {
     }
 }
 
-impl World {
-    /// Gives all data disks a class.
-    pub(crate) fn set_class(&mut self, class: &str) -> Result<(), Over> {
-        let disks = self.cluster.nodes.iter().flat_map(|node| &node.layouts);
-        let value = format!(r#"{{"class":"{class}"}}"#);
-        let writes: Vec<Write> = disks
-            .map(|disk| Write::Put { key: disk_key(disk.disk), value: value.clone(), lease: None })
-            .collect();
-        self.change("class", |_| Ok(MetaRequest::Txn { compares: Vec::new(), writes: writes.clone() }))
-    }
+/// What a node finds out about such a disk.
+pub(crate) fn traits() -> DiskTraits {
+    let mut traits = DiskTraits::default();
+    traits.class = Some("hdd".to_owned());
+    traits
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::trips::{Jobs, Worker};
-    use crate::world::POOL;
+    use crate::world::{Over, POOL, World};
     use client::ClientCore;
     use control::admin::change::change_settings;
     use placement::ScrubDepth;
+    use placement::layout::disk_key;
     use simenv::clock::{MS, SEC};
     use simenv::rng::Stream;
     use std::cell::RefCell;
     use std::rc::Rc;
+    use wire::control::{MetaRequest, Write};
 
     const OBJECT: u64 = wire::OBJECT_BLOCKS as u64;
     const OBJECTS: u64 = 512;
     const IMAGE_BYTES: u64 = OBJECTS * wire::OBJECT_BYTES as u64;
     /// In which a rate is measured.
     const WINDOW_NS: u64 = 2 * SEC;
+
+    impl World {
+        /// Gives all data disks a class.
+        fn set_class(&mut self, class: &str) -> Result<(), Over> {
+            let disks = self.cluster.nodes.iter().flat_map(|node| &node.layouts);
+            let value = format!(r#"{{"class":"{class}"}}"#);
+            let writes: Vec<Write> = disks
+                .map(|disk| Write::Put { key: disk_key(disk.disk), value: value.clone(), lease: None })
+                .collect();
+            self.change("class", |_| Ok(MetaRequest::Txn { compares: Vec::new(), writes: writes.clone() }))
+        }
+    }
 
     /// Three hosts with one hard disk each, one PG, and an image that one client has written in order.
     struct Bench {

@@ -444,9 +444,6 @@ impl World {
             (live < nodes).then(|| format!("{live} of {nodes} are"))
         })?;
         let options = self.cluster.options.clone();
-        if options.spindle.is_some() {
-            self.set_class("hdd")?;
-        }
         let spec = PoolSpec {
             name: POOL.to_owned(),
             copies: options.copies,

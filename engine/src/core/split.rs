@@ -2,7 +2,7 @@
 //!
 //! - Every epoch that the core knows of the pool is over: nothing is served, obeyed or read from a seal under it.
 //! - Each dedup log is divided. Each part waits for the next record of its PG.
-//! - Stores count their digests anew, once the changes from before are durable. Parents and children wait for that count, so
+//! - Stores count their digests again, once the changes from before are durable. Parents and children wait for that count, so
 //!   no child vouches for what its parent still has in flight.
 //! - Passes for orphans and for compaction drop what they knew of the old count.
 
@@ -100,7 +100,7 @@ impl DataCore {
         self.pgs.iter().filter(|(_, pg)| pg.id.pool == pool).map(|(key, _)| key).collect()
     }
 
-    /// Has the slices counted anew that have finished all changes from before a split.
+    /// Has the slices counted again that have finished all changes from before a split.
     #[cold]
     pub(crate) fn recount_drained(&mut self, env: &mut dyn Env) {
         let mut drained = BTreeSet::new();

@@ -203,7 +203,8 @@ impl SliceStore {
     #[inline]
     pub fn wants_moves(&self) -> bool {
         let moves = &self.moves;
-        let writes_back = self.write_back.waiting() > 0 && !self.write_back.is_stuck;
+        let writes_back =
+            self.is_on_hard_disk() && self.write_back.waiting() > 0 && !self.write_back.is_stuck;
         (moves.scattered.len() > 0 || moves.wants_long_run || moves.clearing.is_some() || writes_back)
             && self.life == Life::Running
     }

@@ -314,7 +314,7 @@ impl Count {
         }
     }
 
-    /// Whether the back goes with a front that `knows` of so many write-backs, and whose log ends at commit `last`.
+    /// Whether the back goes with a front that `knows` of this many write-backs, and whose log ends at commit `last`.
     pub fn goes_with(&self, knows: u64, last: u64) -> Result<(), PairError> {
         if self.write_backs < knows {
             return Err(PairError::OlderDisk { found: self.write_backs, known: knows });

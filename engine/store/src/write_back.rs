@@ -36,7 +36,7 @@ pub(crate) const NEAR_BLOCKS: u64 = 16;
 enum Phase {
     #[default]
     Reading,
-    /// So many device writes are out.
+    /// This many device writes are out.
     Writing(u32),
     Flushing,
     Logging,

@@ -93,7 +93,7 @@ impl Timed {
         self.run(true, 32, &Self::whole(&[image]))
     }
 
-    /// Overwrites so many blocks at random; returns how many for each second.
+    /// Overwrites this many blocks at random; returns how many for each second.
     fn overwrite(&mut self, blocks: u64) -> f64 {
         let all = Self::whole(&self.images);
         let place = |_| (all[self.env.below(all.len() as u64) as usize].0, self.env.below(32) as u32, 1);
@@ -162,7 +162,7 @@ fn small_writes_behind_an_ssd_are_as_fast_as_on_it_and_never_stall() {
         (slice.overwrite(1500), slice)
     });
     slice.longest = 0;
-    let rates: Vec<_> = (0..8).map(|_| slice.overwrite(1500).round()).collect();
+    let rates: Vec<_> = (0..8).map(|_| slice.overwrite(3000).round()).collect();
     println!(
         "4 KiB writes a second: {alone:.0} on the SSD, {paired:.0} behind it, then {rates:?}; the longest took {} ms",
         slice.longest / 1_000_000

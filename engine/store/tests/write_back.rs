@@ -119,8 +119,12 @@ fn shards_keep_both_states_over_power_cuts() {
 
 /// Cuts the power after each device operation of a write-back, during which a block is overwritten and another trimmed.
 fn cut_at_every_point(medium: Medium, options: StoreOptions) -> Result<(), String> {
+    (0..12).try_for_each(|seed| cut_at_every_point_once(seed, medium, options))
+}
+
+fn cut_at_every_point_once(seed: u64, medium: Medium, options: StoreOptions) -> Result<(), String> {
     for steps in 0.. {
-        let (mut env, geometry, mut store) = slice(24 + steps, medium, options);
+        let (mut env, geometry, mut store) = slice(24 + seed + steps, medium, options);
         let o = object(1, 1);
         write_now(&mut env, &mut store, o, 1, 0, &[1; 32]).unwrap();
         write_back_all(&mut env, &mut store);

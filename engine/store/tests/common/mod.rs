@@ -17,7 +17,7 @@ type Block = Rc<[u8]>;
 
 /// Where the SSD of a pair lies among the test's bytes, and its size.
 const SSD_AT: u64 = 1 << 50;
-const SSD_BYTES: u64 = 20 << 20;
+const SSD_BYTES: u64 = 80 << 20;
 /// What an operation of an SSD takes, where time passes.
 const SSD_NS: u64 = 100_000;
 
@@ -465,8 +465,8 @@ pub fn prepare(env: &mut TestEnv) -> SliceGeometry {
         slices: vec![SliceId(4711)],
     };
     if env.kind.medium == Medium::Pair {
-        let pair =
-            plan.pair(&mut SsdSuper::new(CLUSTER, DiskUuid(10), SSD_BYTES), SLICE_BYTES_MIN, "").unwrap();
+        let share = (env.size >> 23 << 20).clamp(SLICE_BYTES_MIN, 64 << 20);
+        let pair = plan.pair(&mut SsdSuper::new(CLUSTER, DiskUuid(10), SSD_BYTES), share, "").unwrap();
         pair.ssd.iter().for_each(|(offset, bytes)| env.write_bytes(SSD_AT + offset, bytes));
         pair.disk.iter().for_each(|(offset, bytes)| env.write_bytes(*offset, bytes));
         let superblock = env.pair.insert(pair.superblock);

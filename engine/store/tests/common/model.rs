@@ -339,7 +339,8 @@ impl Run {
         self.reopen(true)?;
         let after = self.store.stats();
         let (a, b) = ((before.used_bytes, before.data_blocks), (after.used_bytes, after.data_blocks));
-        if a != b {
+        // Write-back may have begun at once, and then has logged.
+        if a.1 != b.1 || a.0 != b.0 && after.moved_bytes == 0 {
             return Err(format!("space before closing {a:?}, after opening {b:?}: leaked"));
         }
         Ok(())

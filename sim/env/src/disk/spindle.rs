@@ -44,7 +44,7 @@ impl Spindle {
         queue: 32,
     };
 
-    /// The time in which so many bytes pass the head.
+    /// The time in which this many bytes pass the head.
     pub fn passing(&self, bytes: u64) -> Nanos {
         (u128::from(bytes) * u128::from(SEC) / u128::from(self.bytes_per_second)) as Nanos
     }
