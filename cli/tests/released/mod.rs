@@ -1,11 +1,12 @@
 //! What released builds stored opens, whole, in this one. Each folder beside this file is named after a build and holds
 //! the disks and metadata of its three nodes twice (`clean`: stopped, `crashed`: killed while an image was overwritten)
-//! and the checksum of every image. `opens.sh` starts the nodes with that build's flags. `files` and `stores` have folders of their own.
+//! and the checksum of every image. `opens.sh` starts the nodes with that build's flags. `files`, `stores` and `pairs` have folders of their own.
 //!
 //! Programs that were written against a released build go on working, too: `surface` lists what they may rely on, and a
 //! build's folder has such programs. Nothing in those folders is ever edited.
 
 mod files;
+mod pairs;
 #[path = "27a3a16/program.rs"]
 #[rustfmt::skip]
 mod program_of_27a3a16;
