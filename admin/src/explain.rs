@@ -396,7 +396,12 @@ impl Explanation {
             name.map_or(Ok(()), |name| Err(Error::not_found("pool", name)))?;
             self.say("there is no pool");
         }
-        self.findings.extend(meta::domains::dark(&current.view).iter().map(layout::dark_words));
+        let dark = meta::domains::dark(&current.view);
+        dark.iter().for_each(|dark| self.advise(layout::dark_words(dark)));
+        let is_dark = |node: &NodeId| dark.iter().any(|dark| dark.nodes.contains(node));
+        for node in current.view.nodes().keys().filter(|node| !current.is_up(**node) && !is_dark(node)) {
+            self.advise(format!("start node {node}, which is down"));
+        }
         Ok(())
     }
 

@@ -39,7 +39,8 @@ impl Found {
 pub fn find(current: &ClusterState, name: &str, node: Option<NodeId>) -> Result<Found, Error> {
     let uuid: Option<DiskUuid> = name.to_lowercase().parse().ok();
     let wanted = |disk: &DiskStatus| {
-        (Some(disk.disk) == uuid || disk.path == name) && node.is_none_or(|node| node == disk.node)
+        let has_path = disk.path == name || format!("{}:{}", disk.host, disk.path) == name;
+        (Some(disk.disk) == uuid || has_path) && node.is_none_or(|node| node == disk.node)
     };
     let mut listed = current.disks().into_iter().filter(wanted);
     let (status, None) = (listed.next(), listed.next()) else {

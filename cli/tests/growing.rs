@@ -17,7 +17,7 @@ fn number(cluster: &TestCluster, field: &str) -> u64 {
 
 #[test]
 fn a_pool_grows_from_three_hosts_to_nine_under_load() {
-    let mut cluster = TestCluster::prepared(9);
+    let mut cluster = TestCluster::with_three_voters(9);
     let voters = cluster.fleet.controls()[..3].to_vec();
     (0..3).for_each(|index| cluster.fleet.spawn(index).unwrap());
     (0..3).for_each(|index| _ = cluster.fleet.wait_ready(index).unwrap());
@@ -56,6 +56,7 @@ fn a_pool_grows_from_three_hosts_to_nine_under_load() {
 }
 
 /// A connection that greets as clients before 0.6.0 do, and follows the PGs of all pools.
+#[allow(clippy::disallowed_methods, reason = "a stranger knows nothing of the seam")]
 fn old_client(cluster: &TestCluster) -> std::net::TcpStream {
     use wire::control::{ControlMsg, Hello, Role};
     let mut stream = std::net::TcpStream::connect(cluster.fleet.controls()[0]).unwrap();
@@ -115,7 +116,8 @@ fn a_split_waits_for_older_clients_can_be_called_off_and_outlives_its_command() 
 
 #[test]
 fn a_file_from_before_a_split_restores_the_new_count() {
-    let mut cluster = TestCluster::start(4);
+    let mut cluster = TestCluster::with_three_voters(4);
+    cluster.fleet.start_all().unwrap();
     run(&cluster, "pool create p --ec 2+1 --pgs 1");
     cluster.wait_clean();
     let mut contents = Contents::new();

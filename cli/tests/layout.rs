@@ -2,7 +2,6 @@
 
 use crate::common::hosts::assert_says;
 use crate::common::{TestCluster, pattern, wait_until};
-use demo::fleet::free_ports;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
@@ -51,9 +50,7 @@ fn disks_under(cluster: &TestCluster, pool: &str) -> BTreeSet<String> {
 
 #[test]
 fn racks_are_labelled_spread_over_maintained_and_named_when_they_die() {
-    let mut cluster = TestCluster::prepared(3);
-    let disk = cluster.fleet.next_dir().join("disk");
-    cluster.fleet.add(free_ports(1).unwrap()[0], disk, false).unwrap();
+    let mut cluster = TestCluster::with_three_voters(4);
     cluster.fleet.start_all().unwrap();
     run(&cluster, "node set 1 --rack null --room east");
     run(&cluster, "node set host2 --rack 04e278988710 --room east");
@@ -119,6 +116,7 @@ fn racks_are_labelled_spread_over_maintained_and_named_when_they_die() {
     wait_until("the rack to be named", || {
         cluster.ok(&["status"]).contains("room west is down, with nodes 3, 4")
     });
+    assert_says(&cluster.ok(&words("explain pool")), "What to do:");
     wait_until("its metric", || cluster.metrics(0).contains("drystone_domains_down{level=\"room\"} 1"));
     assert!(cluster.export("i") == data);
 }

@@ -159,6 +159,9 @@ fn one_hard_disk_behind_a_shared_ssd_is_replaced_alone() {
         assert_eq!(behind(2).map(|disk| &disk["behind"]).collect::<Vec<_>>(), [&ssd, &ssd]);
         second.refuses(&format!("disk add c {FAST} --yes"), "1 MiB left");
         let old = identity(&second, "a");
+        let plan = second
+            .ok(&format!("disk replace {} c {FAST} --overwrite --force --dry-run", old.as_str().unwrap()));
+        assert!(!plan.contains("no data moves") && !plan.contains("on that is destroyed"), "{plan}");
         second.ok(&format!("disk replace {} c {FAST} --force --yes", old.as_str().unwrap()));
         assert_eq!(shares(&second, "ssd"), ["c", "b"].map(|disk| identity(&second, disk)));
         second.refuses("disk check a", "another process");

@@ -131,8 +131,8 @@ pub(crate) struct Head {
     pub(crate) spindle: Arc<Spindle>,
     /// Objects that the background may still begin in this batch.
     pub(crate) piece_left: usize,
-    /// Moves in flight at the last completion.
-    pub(crate) moves: usize,
+    /// `SliceStore::own_work` at the last completion.
+    pub(crate) own_work: usize,
     /// The store's busy time then.
     busy_ns: u64,
     /// Time of operations that have ended, and of which the store has said nothing yet.
@@ -141,7 +141,7 @@ pub(crate) struct Head {
 
 impl Head {
     pub(crate) fn new(spindle: Arc<Spindle>, busy_ns: u64) -> Self {
-        Self { spindle, piece_left: 0, moves: 0, busy_ns, unbilled_ns: 0 }
+        Self { spindle, piece_left: 0, own_work: 0, busy_ns, unbilled_ns: 0 }
     }
 
     /// An operation has ended, and the slice has had one in flight for `busy_ns` in all.

@@ -55,7 +55,12 @@ pub fn fits(room: &Topology, pool: &Pool) -> Result<(), PlacementError> {
 pub fn fits_with(room: &Topology, pool: &Pool, spread: &Spread) -> Result<(), PlacementError> {
     match (rule_of(pool, spread).room(room), pool.code) {
         (Err(PlacementError::NotEnoughDomains { kind, have, .. }), Some(code)) => {
-            Err(PlacementError::TooFewForCode { code, kind, have })
+            Err(PlacementError::TooFewForCode {
+                code,
+                kind,
+                have,
+                hint: room.hint_of_ssds(pool.failure_domain),
+            })
         }
         (placed, _) => placed.map(drop),
     }

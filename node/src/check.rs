@@ -3,8 +3,8 @@
 use crate::config::{
     self, ConfigError, ConfigFile, DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT, DEFAULT_HTTP_PORT, NodeConfig,
 };
+use crate::disks::pairs::{self, Search};
 use crate::error::DiskProblem;
-use crate::pairs::{self, Search};
 use crate::{Error, disks};
 use admin::health::probes::{ask_all, awaited};
 use admin::scrape::Reader;

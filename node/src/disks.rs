@@ -3,12 +3,15 @@
 //! Every function here holds the lock that a running node holds (`DiskFile`), so a disk in use is never
 //! touched. Superblocks are read and written through a second, ordinary file handle.
 
+pub(crate) mod class;
+pub mod pairs;
+
 use crate::Error;
 use crate::error::{DiskProblem, Preparation};
 use crate::mapper::{self, Block};
-use crate::pairs::{self, Search};
 use admin::system::random_u128;
 use admin::system::signatures::{Disk, EDGE_BYTES, Signature};
+use pairs::Search;
 use reactor::DiskIndex;
 use reactor::backend::{DiskFile, DiskOpenError};
 use rustix::fs::{Advice, fadvise};
@@ -230,7 +233,7 @@ pub fn size_of(path: &Path) -> Option<u64> {
 
 /// Whether a disk has one head, which several slices would fight for. One that gets an SSD in front is taken for such.
 pub fn is_hard_disk(path: &Path, has_ssd: bool) -> bool {
-    has_ssd || crate::class::suggest(path) == "hdd"
+    has_ssd || crate::disks::class::suggest(path) == "hdd"
 }
 
 /// How many slices a disk gets: those asked for, one for a hard disk, or `DEFAULT_SLICES` if it is large enough.

@@ -4,9 +4,9 @@
 
 use crate::Error;
 use crate::config::{self, ConfigFile, edit, is_same_path};
+use crate::disks::pairs::{self, FastOptions, Pairing};
 use crate::disks::{self, Existing, Prepared};
 use crate::error::DiskProblem;
-use crate::pairs::{self, FastOptions, Pairing};
 use crate::run::take_space;
 use admin::cluster::Cluster;
 use admin::context::{Context, Unattended};
@@ -18,7 +18,8 @@ use admin::state::ClusterState;
 use admin::system::paths::absolute;
 use admin::units::ByteSize;
 use consensus::{GROUP_KEY, Group};
-use placement::{Disk, Live, Node, Slice, key};
+use meta::admin::put;
+use placement::{Disk, Live, Node, Slice, key, layout};
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 use store::DiskSuper;
@@ -85,15 +86,12 @@ impl NewDisk {
     }
 
     /// What the plan says of its SSD. A pair is refused while some node does not know of pairs.
-    fn ssd_effect(&self, current: &ClusterState) -> Result<Option<String>, Error> {
+    fn ssd_effect(&self, current: &ClusterState, cluster: wire::ClusterId) -> Result<Option<String>, Error> {
         let is_pair = || !self.overwrite && disks::peek(&self.disk).is_ok_and(|found| found.fast.is_some());
         if self.fast.is_some() || is_pair() {
             pairs::check_nodes(current)?;
         }
-        Ok(self
-            .fast
-            .as_ref()
-            .map(|fast| pairs::effect(fast, current.view.cluster().map(|it| it.id), self.overwrite)))
+        Ok(self.fast.as_ref().map(|fast| pairs::effect(fast, Some(cluster), self.overwrite)))
     }
 }
 
@@ -112,10 +110,9 @@ pub fn add(
         return Err(Error::refused(what(), why));
     }
     let current = ClusterState::read(cluster)?;
-    let (mut plan, _) =
-        Plan::of(what(), &current, &pretend(&current, node, &path, &args.file, args.slices())?)?;
+    let (mut plan, _) = Plan::of(what(), &current, &pretend(&current, node, args, args.slices(), None)?)?;
     plan.effects.extend(args.overwrite.then(|| "whatever is on the disk is destroyed".to_owned()));
-    plan.effects.extend(args.ssd_effect(&current)?);
+    plan.effects.extend(args.ssd_effect(&current, cluster.id()?)?);
     if !context.agrees(&plan)? {
         return Ok(None);
     }
@@ -151,7 +148,7 @@ pub fn replace(
     let old = retirement::find(&current, &going.disk, going.node)?;
     let usual = if args.is_hard_disk() { 1 } else { old.disk.slices.len() };
     let slices = args.slices.map_or(usual, |slices| slices as usize);
-    let with_new = pretend(&current, old.node, &args.disk, &args.file, slices)?;
+    let with_new = pretend(&current, old.node, args, slices, Some(old.disk.uuid))?;
     let mut plan =
         going.plan_on(&ClusterState::of(current.keys.after(&with_new), current.roster.clone())?, &old)?;
     plan.what = format!("replace {} by {}", old.name(), args.disk.display());
@@ -160,7 +157,7 @@ pub fn replace(
     let behind = current.view.layout.disks.get(&old.disk.uuid).and_then(|traits| traits.behind);
     let note =
         behind.map(|ssd| format!("the old disk lies behind SSD {ssd}; without --fast a blank one gets none"));
-    plan.effects.extend(args.ssd_effect(&current)?.or(note));
+    plan.effects.extend(args.ssd_effect(&current, cluster.id()?)?.or(note));
     let id = cluster.id()?;
     let new_path = absolute(&args.disk)?;
     if let Some(config) = &args.config {
@@ -246,19 +243,26 @@ fn own_path<'a>(old: &'a Found, current: &ClusterState) -> Option<&'a Path> {
 fn pretend(
     current: &ClusterState,
     node: NodeId,
-    path: &Path,
-    file: &NewFile,
+    args: &NewDisk,
     slices: usize,
+    replaces: Option<DiskUuid>,
 ) -> Result<MetaRequest, Error> {
     const SLICES_MAX: usize = 256;
     let record = current.view.nodes().get(&node).cloned();
     let mut record = record.ok_or_else(|| Error::Admin(admin::Error::not_found("node", node)))?;
-    let (bytes, slices) = (file.bytes(path), slices.min(SLICES_MAX) as u64);
+    let (bytes, slices) = (args.file.bytes(&args.disk), slices.min(SLICES_MAX) as u64);
     let slices = (0..slices)
         .map(|at| Slice { id: SliceId(u64::MAX - at), core: 0, size_bytes: bytes / slices })
         .collect();
     record.disks.push(Disk { uuid: DiskUuid(0), path: String::new(), slices });
-    Ok(MetaRequest::Txn { compares: Vec::new(), writes: vec![meta::admin::put(key::node(node), &record)?] })
+    let ssd = args.fast.as_ref().map(|fast| pairs::table(&fast.ssd)).transpose();
+    // An SSD that cannot be read is refused later, unless it may be overwritten.
+    let ssd = ssd.unwrap_or(Some(None)).map(|table| table.map_or(DiskUuid(0), |table| table.ssd));
+    let found = disks::class::traits(&args.disk, ssd);
+    let old = replaces.and_then(|old| current.view.layout.disks.get(&old));
+    let traits = old.map_or(found.clone(), |old| old.passed_on(&found));
+    let writes = vec![put(key::node(node), &record)?, put(layout::disk_key(DiskUuid(0)), &traits)?];
+    Ok(MetaRequest::Txn { compares: Vec::new(), writes })
 }
 
 fn node_of(args: &NewDisk) -> Result<NodeId, Error> {

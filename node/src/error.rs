@@ -73,7 +73,7 @@ impl Error {
 
     /// The same error of a disk that is to be added, where `--overwrite` is the way out.
     pub(crate) fn of_new_disk(self) -> Self {
-        use DiskProblem::{Foreign, OtherCluster, OtherGroup, Overwritten, Prepared};
+        use DiskProblem::{Foreign, OtherCluster, OtherGroup, Overwritten, Prepared, SsdOccupied};
         match self {
             Self::Disk {
                 path,
@@ -81,6 +81,7 @@ impl Error {
                     problem @ (Foreign { .. }
                     | Prepared { .. }
                     | Overwritten { .. }
+                    | SsdOccupied(_)
                     | OtherCluster { .. }
                     | OtherGroup { .. }),
             } => Self::Occupied { path, problem },
@@ -352,20 +353,24 @@ impl DiskProblem {
             Self::Superblock { .. } => format!("see what is left of it: drystone disk check {path}"),
             Self::Truncated { .. } => "is the partition table, or the file, what it was?".into(),
             Self::Version(_) => "use the version of Drystone that wrote it".into(),
-            Self::NoSsd { .. } => "put the SSD back: it is found under any name. If it is lost, so is what the disk \
+            Self::NoSsd { .. } => {
+                "put the SSD back: it is found under any name. If it is lost, so is what the disk \
                 holds: see docs/ssd-and-hdd.md"
-                .into(),
+                    .into()
+            }
             Self::Pair { .. } => format!(
-                "`drystone disk info {path}` names its SSD. If nobody needs what is on the disk, prepare it again, with \
-                 --force or --overwrite"
+                "`drystone disk info {path}` names its SSD. If nobody needs what is on the disk, prepare it again: drystone \
+                 disk prepare --force {path}"
             ),
             Self::OwnSsd => "name another device with --fast, or leave that out".into(),
             Self::IsSsd(_) => format!("name it with --fast; `drystone disk info {path}` lists its disks"),
             Self::SsdOccupied(_) => {
-                "`lsblk -f` says more. If it is the right device, --force or --overwrite destroys what is on both".into()
+                "`lsblk -f` says more. If it is the right device, --force destroys what is on both".into()
             }
             Self::SsdFull(_) => {
-                format!("give a smaller --fast-size or another SSD; `drystone disk info {path}` lists its shares")
+                format!(
+                    "give a smaller --fast-size or another SSD; `drystone disk info {path}` lists its shares"
+                )
             }
             Self::Table(_) | Self::Layout(_) | Self::Io(_) => return None,
         })

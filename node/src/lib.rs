@@ -8,7 +8,6 @@
 
 pub mod backup;
 pub mod check;
-pub mod class;
 pub mod config;
 pub mod disks;
 pub mod doctor;
@@ -17,7 +16,6 @@ pub mod error;
 pub mod found;
 mod mapper;
 pub mod note;
-pub mod pairs;
 pub mod restore;
 pub mod run;
 pub mod secrets;

@@ -55,6 +55,24 @@ impl Block {
     }
 }
 
+/// Entries of `/dev` that are looked at.
+const DEV_ENTRIES_MAX: usize = 16_384;
+
+/// Whether a path is one that the kernel or udev gives to drives.
+pub(crate) fn is_drive_name(path: &Path) -> bool {
+    path.starts_with("/dev") && !path.starts_with("/dev/shm")
+}
+
+/// Block devices that are no part of another one, and no mapped image: guests decide what those hold.
+pub(crate) fn unclaimed_drives() -> impl Iterator<Item = (PathBuf, String)> {
+    std::fs::read_dir("/dev").into_iter().flatten().flatten().take(DEV_ENTRIES_MAX).filter_map(|entry| {
+        entry.file_type().ok().filter(FileTypeExt::is_block_device)?;
+        let block = Block::at(&entry.path())?;
+        let is_free = block.holder().is_none() && !block.is_on_image() && block.text("size") != "0";
+        is_free.then(|| (block.mapping().unwrap_or_else(|| entry.path()), block.text("diskseq")))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

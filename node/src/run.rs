@@ -33,7 +33,6 @@ pub(crate) use assemble::{locked_besides_buffers, meta_file};
 use control::{Phase, StatusInner};
 use engine::CoreMsg;
 use late::Opener;
-pub(crate) use missing::{is_drive_name, unclaimed_drives};
 use reactor::backend::{LaunchError, Running};
 pub use region::take_space;
 use rustix::process::Signal;

@@ -146,7 +146,7 @@ pub fn join<'a>(
     let (mut cluster, secret) = secret::enter(host, contact, token)?;
     let (id, current) = (founded(&mut cluster, context)?, settled(&mut cluster)?);
     if host.has_pairs() {
-        crate::pairs::check_nodes(&current)?;
+        crate::disks::pairs::check_nodes(&current)?;
     }
     let voters = voters(&mut cluster, &current)?;
     let own_disks = host

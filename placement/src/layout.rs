@@ -108,6 +108,19 @@ pub struct DiskTraits {
     pub behind: Option<DiskUuid>,
 }
 
+impl DiskTraits {
+    /// Those of a disk that replaces this one, and of which its node has `found` these. This one may have been drained for it. A
+    /// disk behind an SSD does not pass for flash.
+    pub fn passed_on(&self, found: &Self) -> Self {
+        let is_slower = found.behind.is_some() && matches!(self.class.as_deref(), Some("ssd" | "nvme"));
+        Self {
+            class: self.class.clone().filter(|_| !is_slower).or(found.class.clone()),
+            weight: if self.weight == Weight::NONE { Weight::FULL } else { self.weight },
+            behind: found.behind,
+        }
+    }
+}
+
 /// Which disks a pool takes, and how far apart. It adds to the pool's `failure_domain`, which always holds.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -47,7 +47,7 @@ pub enum PlacementError {
         hint: &'static str,
     },
     /// The same for the shards of a pool that exists.
-    #[error("{code} shards need {} different {kind}s with usable slices, the cluster has {have}: add {kind}s", code.width())]
+    #[error("{code} shards need {} different {kind}s with usable slices, the cluster has {have}: add {kind}s{hint}", code.width())]
     TooFewForCode {
         /// The pool's code.
         code: Code,
@@ -55,6 +55,8 @@ pub enum PlacementError {
         kind: &'static str,
         /// Domains that exist.
         have: usize,
+        /// More advice.
+        hint: &'static str,
     },
     /// No disk that may take data has any of the pool's classes.
     #[error("no usable disk has the class {class}: {advice}")]
@@ -137,13 +139,11 @@ impl Rule {
         }
         let have = usable.domains(self.failure_domain);
         if have < needed {
-            let disks: BTreeSet<_> = usable.spots().iter().map(|spot| spot.disk).collect();
             let hint = match self.failure_domain {
                 FailureDomain::Host if usable.domains(FailureDomain::Disk) >= needed => {
                     ", or let copies share a host (failure domain disk)"
                 }
-                FailureDomain::Disk if disks.len() > have => ". Disks behind one SSD count as one",
-                _ => "",
+                kind => usable.hint_of_ssds(kind),
             };
             return PlacementError::NotEnoughDomains { kind, have, needed, hint };
         }

@@ -202,6 +202,13 @@ impl Topology {
         self.spots.iter().map(|spot| spot.domain(kind)).collect::<BTreeSet<_>>().len()
     }
 
+    /// What a message adds where it counts fewer disks than a person would.
+    pub fn hint_of_ssds(&self, kind: FailureDomain) -> &'static str {
+        let disks: BTreeSet<_> = self.spots.iter().map(|spot| spot.disk).collect();
+        let are_joined = kind == FailureDomain::Disk && disks.len() > self.domains(kind);
+        if are_joined { ". Disks behind one SSD count as one" } else { "" }
+    }
+
     /// Most members that a PG of such a pool can have here.
     pub fn places(&self, kind: FailureDomain, spread: &Spread) -> usize {
         let mut groups: BTreeMap<Option<u32>, BTreeSet<u32>> = BTreeMap::new();

@@ -4,7 +4,7 @@
 mod common;
 
 use common::{GIB, cluster, node};
-use placement::layout::{Layout, Level, Spread, Weight};
+use placement::layout::{DiskTraits, Layout, Level, Spread, Weight};
 use placement::{Assigner, FailureDomain, LOOKS_PER_STEP, Node, Rule, Topology, assign};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -120,6 +120,19 @@ fn what_does_not_fit_is_refused_with_what_would() {
     layout.disks.values_mut().for_each(|traits| traits.behind = Some(DiskUuid(1)));
     let by_disk = Rule { failure_domain: FailureDomain::Disk, ..rule(2, 8, None) };
     assert!(why(&layout, &by_disk).ends_with("Disks behind one SSD count as one"));
+}
+
+#[test]
+fn a_replacement_keeps_class_and_weight_but_neither_a_drain_nor_flash_for_a_pair() {
+    let traits = |class: &str, weight, behind| {
+        let mut traits = DiskTraits::default();
+        (traits.class, traits.weight, traits.behind) = (Some(class.into()), Weight(weight), behind);
+        traits
+    };
+    let (plain, ssd) = (traits("hdd", 1000, None), Some(DiskUuid(9)));
+    assert_eq!(traits("ssd", 500, None).passed_on(&plain), traits("ssd", 500, None));
+    assert_eq!(traits("ssd", 0, None).passed_on(&traits("hdd", 1000, ssd)), traits("hdd", 1000, ssd));
+    assert_eq!(traits("cold", 500, ssd).passed_on(&plain), traits("cold", 500, None));
 }
 
 /// By how many percent the fullest disk is above the mean, where each pool holds this many bytes.

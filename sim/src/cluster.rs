@@ -10,6 +10,7 @@ use crate::keys::Files;
 use crate::layers::client::TreeClient;
 use crate::meta::client::MetaClient;
 use crate::options::Options;
+use crate::pairs::Ssd;
 use crate::run::Planted;
 use crate::workload::{Desk, Mode, Tolerance, WorkClient};
 use control::restored::Backup;
@@ -77,6 +78,7 @@ pub struct Node {
     pub disks: Vec<DiskId>,
     /// What is on them.
     pub layouts: Vec<DiskSuper>,
+    pub(crate) ssd: Option<Ssd>,
     meta_disk: DiskId,
     /// The voters that its configuration names.
     pub(crate) voters: Vec<NodeId>,
@@ -263,7 +265,7 @@ impl Cluster {
         secrets.iter().for_each(|secrets| status.offer_secrets(secrets.clone()));
         (node.status, node.ended_at) = (status.clone(), None);
         let first = node.starts == 1;
-        let (id, host, meta_disk, data_disks) = (node.id, node.host, node.meta_disk, node.disks.clone());
+        let (id, host, meta_disk, data_disks) = (node.id, node.host, node.meta_disk, node.devices());
         let cores = self.options.cores;
         // Slices are dealt to cores in turn; a core sees all disks, as in production.
         let mut per_core: Vec<Vec<SliceConfig>> = vec![Vec::new(); usize::from(cores)];
@@ -275,7 +277,8 @@ impl Cluster {
                 let core = next % usize::from(cores);
                 next += 1;
                 if let Some(list) = per_core.get_mut(core) {
-                    list.push(SliceConfig { disk: DiskIndex(disk_index as u16), geometry: entry.geometry() });
+                    let geometry = layout.geometry(entry, DiskIndex(node.disks.len() as u16));
+                    list.push(SliceConfig { disk: DiskIndex(disk_index as u16), geometry });
                 }
                 slices.push(Slice { id: entry.slice, core: core as u16, size_bytes: entry.len });
             }
@@ -452,7 +455,14 @@ impl Cluster {
         if let Some(disk) = self.universe.disks.get_mut(id) {
             disk.exchange_for_empty();
         }
-        if let Some(new) = format_disk(&mut self.universe, id, node.id, number, self.options.slices as u64) {
+        node.ssd.iter_mut().for_each(|ssd| ssd.forget(layout.disk));
+        if let Some(new) = format_disk(
+            &mut self.universe,
+            (id, node.ssd.as_mut()),
+            node.id,
+            number,
+            self.options.slices as u64,
+        ) {
             *layout = new;
         }
     }
@@ -614,7 +624,7 @@ fn draw_clock(options: &Options, rng: &mut Stream) -> NodeClock {
 /// Prepares an empty disk as the disk of a node with this number; no two disks have the same.
 fn format_disk(
     universe: &mut Universe,
-    id: DiskId,
+    (id, ssd): (DiskId, Option<&mut Ssd>),
     node: NodeId,
     number: u64,
     slices: u64,
@@ -627,6 +637,9 @@ fn format_disk(
         disk_bytes: disk.info().size_bytes,
         slices: (0..slices).map(|nth| SliceId(100 * (number + 1) + nth)).collect(),
     };
+    if let Some(ssd) = ssd {
+        return ssd.pair(universe, id, &plan);
+    }
     for (offset, bytes) in plan.writes().ok()? {
         disk.preload(offset, &bytes);
     }
@@ -641,6 +654,8 @@ fn prepare(universe: &mut Universe, options: &Options, rng: &mut Stream, index: 
         write_through: options.write_through,
         discard_bytes: options.discard_bytes,
     };
+    let mut ssd =
+        options.pairs.then(|| Ssd::new(universe.add_disk(info(Ssd::bytes(options)), options.disk), options));
     let mut disks = Vec::new();
     let mut layouts = Vec::new();
     let slice_bytes =
@@ -650,7 +665,7 @@ fn prepare(universe: &mut Universe, options: &Options, rng: &mut Stream, index: 
         let id = universe.add_disk(info((1 << 20) + slice_bytes * options.slices as u64), profile);
         let number = (index * options.disks + disk) as u64;
         let node = NodeId(index as u64 + 1);
-        layouts.extend(format_disk(universe, id, node, number, options.slices as u64));
+        layouts.extend(format_disk(universe, (id, ssd.as_mut()), node, number, options.slices as u64));
         disks.push(id);
     }
     let meta_disk = universe.add_disk(info(META_BYTES), options.disk);
@@ -660,6 +675,7 @@ fn prepare(universe: &mut Universe, options: &Options, rng: &mut Stream, index: 
         state: NodeState::Absent,
         disks,
         layouts,
+        ssd,
         meta_disk,
         voters: (1..=options.voters.min(options.nodes) as u64).map(NodeId).collect(),
         last_voters: Vec::new(),

@@ -67,11 +67,11 @@ impl Nemesis {
     pub(crate) fn plan_past(&mut self, cluster: &mut Cluster) -> Option<&'static str> {
         let node = self.pick_node(cluster)?;
         let other = self.pick_node(cluster).filter(|other| *other != node);
-        let disks = cluster.nodes[node].disks.iter();
-        let copies = || disks.map(|id| (*id, cluster.universe.disks[*id].contents())).collect();
+        let disks = cluster.nodes[node].devices().into_iter();
+        let copies = || disks.map(|id| (id, cluster.universe.disks[id].contents())).collect();
         let all = self.rng.coin();
         let (name, what) = match (self.rng.below(8), other) {
-            (0, Some(other)) => ("swapped disks", What::Swapped(other)),
+            (0, Some(other)) if !cluster.options.pairs => ("swapped disks", What::Swapped(other)),
             (1, _) if cluster.options.copies > 2 => ("emptied disk", What::Empty),
             _ if all => ("old disks after a blackout", What::Copies(copies())),
             _ => ("old disks", What::Copies(copies())),
@@ -121,7 +121,7 @@ impl Nemesis {
     /// A data disk of a node goes wrong.
     pub(crate) fn break_disk(&mut self, cluster: &mut Cluster, until: u64) -> Option<&'static str> {
         let node = self.pick_node(cluster)?;
-        let disks = cluster.nodes[node].disks.clone();
+        let disks = cluster.nodes[node].devices();
         let id = *self.rng.pick(&disks)?;
         let now = cluster.universe.now;
         let errors = *self.rng.pick(&ERRORS_PPM)?;
@@ -156,7 +156,7 @@ impl Nemesis {
 
     /// The disks work again, and somebody starts the process that may have given one up.
     pub(crate) fn repair_disks(&mut self, cluster: &mut Cluster, node: usize) {
-        for id in cluster.nodes[node].disks.clone() {
+        for id in cluster.nodes[node].devices() {
             cluster.universe.disks[id].repair();
         }
         if self.gave_up.remove(&node) {

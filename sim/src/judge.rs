@@ -2,7 +2,7 @@
 
 use crate::check::history::show;
 use crate::check::linear::{Verdict, judge};
-use crate::check::{replicas, space};
+use crate::check::replicas;
 use crate::cluster::{Cluster, NodeState};
 use crate::world::{ENOUGH, META_LIMIT_NS, Over, RANGE_LIMIT, World};
 use placement::PgRecord;
@@ -66,10 +66,7 @@ impl World {
             .slices()
             .into_iter()
             .filter(|(_, entry)| swept || members.contains(&entry.slice))
-            .filter_map(|(disk, entry)| {
-                let disk = self.cluster.universe.disks.get(disk)?;
-                Some((entry.slice, replicas::contents_of(disk, entry.geometry(), self.scrubbed)))
-            })
+            .map(|(disk, entry)| (entry.slice, self.cluster.contents(disk, &entry, self.scrubbed)))
             .collect();
         simenv::trace::set_log_time(self.cluster.universe.now);
         let pools = self.cluster.board.borrow().pools();
@@ -89,8 +86,8 @@ impl World {
         for (at, node) in
             self.cluster.nodes.iter().enumerate().filter(|(_, node)| node.state != NodeState::Absent)
         {
-            for disk in node.disks.iter().filter_map(|disk| self.cluster.universe.disks.get(*disk)) {
-                let slices = match space::look(disk) {
+            for disk in &node.disks {
+                let slices = match self.cluster.look_at_space(*disk) {
                     Ok(slices) => slices,
                     Err(why) => {
                         wrong.push(format!("node {}: {why}", node.id));

@@ -24,6 +24,7 @@ pub mod meta;
 pub mod moves;
 pub mod nemesis;
 pub mod options;
+mod pairs;
 pub mod planted;
 pub mod racks;
 pub mod run;

@@ -200,7 +200,7 @@ impl Nemesis {
         if !self.made_unreadable {
             return;
         }
-        for disk in cluster.nodes[self.victim].disks.clone() {
+        for disk in cluster.nodes[self.victim].devices() {
             cluster.universe.disks[disk].lift_unreadable();
         }
         if cluster.nodes[self.victim].state == NodeState::Running {
@@ -456,7 +456,7 @@ impl Nemesis {
     }
 
     fn damage(&mut self, cluster: &mut Cluster) -> Option<&'static str> {
-        let disks = cluster.nodes[self.victim].disks.clone();
+        let disks = cluster.nodes[self.victim].devices();
         let disk = *self.rng.pick(&disks)?;
         let blocks = cluster.universe.disks[disk].resting_blocks(cluster.options.data_mark(), REST_BLOCKS);
         let block = *self.rng.pick(&blocks)?;
@@ -468,7 +468,7 @@ impl Nemesis {
     }
 
     fn write_fault(&mut self, cluster: &mut Cluster) -> Option<&'static str> {
-        let disks = cluster.nodes[self.victim].disks.clone();
+        let disks = cluster.nodes[self.victim].devices();
         let disk = *self.rng.pick(&disks)?;
         let blocks = cluster.universe.disks[disk].resting_blocks(cluster.options.data_mark(), REST_BLOCKS);
         let fault = match self.rng.pick(&blocks) {

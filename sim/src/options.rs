@@ -75,6 +75,8 @@ pub struct Options {
     pub disk: DiskProfile,
     /// The data disks are hard disks.
     pub spindle: Option<simenv::disk::Spindle>,
+    /// Each node has an SSD in front of them.
+    pub pairs: bool,
     /// Bytes of each core's arena.
     pub arena_bytes: usize,
     /// Only this node has slices of that size; those of the others are larger.
@@ -323,6 +325,7 @@ impl Options {
             discard_bytes: draw_discards(seed),
             disk: draw_disk(rng),
             spindle: None,
+            pairs: false,
             arena_bytes: rng.weighted((3, 16 << 20), &[(1, 8 << 20)]),
             // Beside the one damaged copy, one may be on a node that is away: a third is needed.
             copies: if faults.damage > 0 { 3 } else { rng.weighted((8, 3), &[(2, 2)]) },

@@ -203,7 +203,7 @@ fn draw(seed: u64, scenario: Scenario, how: How) -> Options {
     let options = if how.plain || how.focus != Focus::None { options } else { options.with_more_trouble() };
     match scenario {
         Scenario::Layers => options.with_layers(),
-        Scenario::Spindles => options.with_spindles(),
+        Scenario::Spindles => options.with_spindles().with_pairs(),
         _ => options,
     }
 }

@@ -14,6 +14,12 @@ impl Options {
         self.think_ns = self.think_ns.max(self.depth as u64 * THINK_NS);
         self
     }
+
+    /// The same with SSDs in front, in every other seed. Seeds that are to fill their disks keep their sizes.
+    pub(crate) fn with_pairs(mut self) -> Self {
+        self.pairs = self.seed.is_multiple_of(2) && !self.may_fill_up();
+        self
+    }
 }
 
 /// What a node finds out about such a disk.
@@ -67,7 +73,7 @@ mod tests {
     #[derive(Debug)]
     struct Window {
         reads_per_second: u64,
-        /// Of each disk's time, in percent: all but the clients' reads.
+        /// Of each disk's time, in percent, as its node has counted it.
         background: Vec<u64>,
     }
 
@@ -122,8 +128,10 @@ mod tests {
         fn window(&mut self, ns: u64) -> Window {
             let look = |bench: &Self| {
                 let cluster = &bench.world.cluster;
-                let heads = cluster.nodes.iter().map(|node| cluster.universe.disks[node.disks[0]].head());
-                let others: Vec<u64> = heads.map(|head| head.busy_ns - head.single_reads_ns).collect();
+                let counted = |(at, node): (usize, &crate::cluster::Node)| {
+                    cluster.gauge(at, node.layouts[0].slices[0].slice, |slice| slice.background_ns.get())
+                };
+                let others: Vec<u64> = cluster.nodes.iter().enumerate().map(counted).collect();
                 (cluster.universe.now, bench.jobs.borrow().waiting.len() as u64, others)
             };
             let before = look(self);

@@ -121,15 +121,7 @@ pub struct SetDisks {
 
 impl SetDisks {
     fn find(&self, current: &ClusterState) -> Result<BTreeSet<DiskUuid>, Error> {
-        let listed = current.disks();
-        let one = |name: &String| match listed
-            .iter()
-            .find(|disk| format!("{}:{}", disk.host, disk.path) == *name)
-        {
-            Some(disk) => Ok(disk.disk),
-            None => find(current, name, self.node).map(|found| found.disk.uuid),
-        };
-        self.disks.iter().map(one).collect()
+        self.disks.iter().map(|name| Ok(find(current, name, self.node)?.disk.uuid)).collect()
     }
 
     fn words(&self) -> String {

@@ -3,7 +3,7 @@
 use crate::output::Table;
 use admin::units::ByteSize;
 use clap::Args;
-use node::pairs::FastOptions;
+use node::disks::pairs::FastOptions;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use store::{Share, SsdSuper};

@@ -50,6 +50,16 @@ impl TestCluster {
         Self::prepared_with(nodes, &[])
     }
 
+    /// The same, of which only the first three vote.
+    pub fn with_three_voters(nodes: usize) -> Self {
+        let mut cluster = Self::prepared(3);
+        for control in demo::fleet::free_ports(nodes - 3).unwrap() {
+            let disk = cluster.fleet.next_dir().join("disk");
+            cluster.fleet.add(control, disk, false).unwrap();
+        }
+        cluster
+    }
+
     /// The same, of nodes with further flags.
     pub fn prepared_with(nodes: u64, flags: &[&str]) -> Self {
         Self::prepared_as(binary(), nodes, flags)

@@ -4,7 +4,7 @@
 use crate::mirror::Mirror;
 use crate::view::View;
 use meta::placing::classes_under;
-use placement::layout::{self, DiskTraits, Weight};
+use placement::layout::{self, DiskTraits};
 use placement::{Pool, key};
 use serde::Serialize;
 use wire::control::{Compare, MetaRequest, Write};
@@ -24,7 +24,7 @@ fn put(mirror: &Mirror, key: String, value: &impl Serialize) -> Option<(Compare,
 }
 
 /// What goes into the transaction that registers a disk, so that no pool ever sees it without its class. `found` is what its node
-/// says. What is written goes first, then what the disk had that it replaces; but that one may have been drained for it.
+/// says. What is written goes first, then what the disk had that it replaces.
 pub(crate) fn traits_of(
     view: &View,
     mirror: &Mirror,
@@ -36,11 +36,7 @@ pub(crate) fn traits_of(
         let is_replaced = |old: DiskUuid| {
             view.disk(old).and_then(|(record, _)| record.retired.as_ref()?.replaced_by) == Some(disk)
         };
-        let mut traits = view.layout.disks.iter().find(|(old, _)| is_replaced(**old))?.1.clone();
-        if traits.weight == Weight::NONE {
-            traits.weight = Weight::FULL;
-        }
-        Some(traits)
+        Some(view.layout.disks.iter().find(|(old, _)| is_replaced(**old))?.1.passed_on(found))
     };
     let mut traits = written.cloned().or_else(inherited).unwrap_or_default();
     traits.class = traits.class.or(found.class.clone());

@@ -123,12 +123,12 @@ impl DataCore {
         }
     }
 
-    /// A hard disk has ended an operation. Until the store says whose it was, its time is nobody's, unless it was a move's.
+    /// A hard disk has ended an operation. Until the store says whose it was, its time is nobody's, unless it was the store's own.
     pub(crate) fn head_moved(&mut self, env: &dyn Env, at: usize) {
         let Some(slice) = self.shared.slices.get_mut(at) else { return };
         let (Some(head), Some(store)) = (&mut slice.head, slice.store.as_deref()) else { return };
         head.ended(env.now(), store.device_use(env).1);
-        if std::mem::replace(&mut head.moves, store.moves_in_flight()) > head.moves {
+        if std::mem::replace(&mut head.own_work, store.own_work()) > head.own_work {
             slice.metrics.background_ns.add(head.bill(env.now(), User::Background));
         }
     }

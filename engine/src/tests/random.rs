@@ -373,10 +373,10 @@ fn planted_bugs_are_noticed() {
     std::panic::set_hook(Box::new(|_| {}));
     let mut missed = Vec::new();
     // A member's read has to wait for a page while a change overtakes it, a checkpoint has to meet a bad page: the
-    // simulator meets these, and those of layers and of full pools. Coded pools have their own cases.
+    // simulator meets these, and those of layers, full pools and splits. Coded pools have their own cases.
     let elsewhere = [Bug::ScrubWithoutHold, Bug::StoppedStoreUnnoticed];
     let has_scenario =
-        |bug: &Bug| ["layers-", "full-", "coded-"].iter().any(|kind| bug.name().starts_with(kind));
+        |bug: &Bug| ["layers-", "full-", "coded-", "split-"].iter().any(|kind| bug.name().starts_with(kind));
     for bug in Bug::all().iter().filter(|bug| !elsewhere.contains(bug) && !has_scenario(bug)) {
         let planted = Planted::with(*bug);
         let late = std::panic::catch_unwind(|| super::failover::late_sub_write(planted)).is_err()

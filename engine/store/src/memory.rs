@@ -163,6 +163,11 @@ impl SliceStore {
         }
     }
 
+    /// Moves in flight, and the read that checks a page: work of which no event tells.
+    pub fn own_work(&self) -> usize {
+        self.moves_in_flight() + usize::from(self.page_check.reading.is_some())
+    }
+
     /// A bad page is written again by a checkpoint, from its map. Without that the checkpoint finds it unreadable (`unread`).
     pub(crate) fn page_checked(&mut self, buf: &IoBuf, result: Result<(), DiskError>) {
         let page = self.page_check.page;

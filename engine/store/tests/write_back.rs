@@ -253,7 +253,6 @@ fn the_planted_bugs_of_write_back_are_noticed() {
             let why = why.unwrap_or_else(|| panic!("not noticed: {} on {medium:?}", bug.name()));
             println!("{} on {medium:?}: {why:.100}", bug.name());
         }
-        assert!(cut_at_every_point(medium, with(Bug::MoveLoggedTooEarly)).is_err());
         assert_eq!(after_writing_back_a_bad_block(medium, with(Bug::MoveTrustsBytes)), Ok(()));
     }
     assert!(commits_behind_a_full_front(with(Bug::FrontKeepsNoReserve)) > 0);

@@ -170,6 +170,7 @@ pub(super) fn check_width(topology: &Topology, pool: &Pool) -> Result<(), CodeRe
             advice += &format!(". With `--per-domain {most}` a host has {most} shards, and may be lost");
         }
     }
+    advice += topology.hint_of_ssds(pool.failure_domain);
     Err(CodeRefusal::TooWide { code, kind, have, advice })
 }
 

@@ -156,7 +156,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
     registry.register(Box::new(collector)).map_err(|error| failed(error.to_string()))?;
 
     let mut control = control_config(config, &disks, &hands, meta.as_deref(), registry, status.clone());
-    disks.iter().for_each(|disk| crate::class::offer(disk, &status));
+    disks.iter().for_each(|disk| crate::disks::class::offer(disk, &status));
     control.last_voters.extend(memo.iter().flat_map(|memo| &memo.voters));
     // Disks that were prepared again may be meant for a new cluster: the directory does not bind them to the old one.
     control.disk_labels.extend(memo.filter(|_| disks.is_empty()));
@@ -204,7 +204,7 @@ fn open_disks(config: &NodeConfig, is_member: bool) -> Result<Found, Error> {
                 // A name in /dev may have gone to another drive.
                 if matches!(error, Error::DiskOpen(DiskOpenError::Missing(_)))
                     || matches!(error, Error::Disk { problem: DiskProblem::NoSsd { .. }, .. })
-                    || super::missing::is_drive_name(path)
+                    || crate::mapper::is_drive_name(path)
                 {
                     missing.push(path.clone());
                 }

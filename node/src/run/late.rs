@@ -44,7 +44,7 @@ impl LatePlan {
         let ssd = disk.ssd.clone().map_or(Ok(index), |ssd| self.disks.add(ssd)).map_err(refused)?;
         super::disk_watch::watch(&disk, control);
         crate::backup::offer(path, &self.status);
-        crate::class::offer(&disk, &self.status);
+        crate::disks::class::offer(&disk, &self.status);
         let entries = &disk.superblock.slices;
         let first = self.dealt.fetch_add(entries.len(), Ordering::Relaxed);
         let mut slices: BTreeMap<CoreId, Vec<SliceConfig>> = BTreeMap::new();

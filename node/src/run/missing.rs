@@ -2,9 +2,9 @@
 //! takes each when it comes, in the way of `disk add`: under its configured path, or by its identity under any name in `/dev`.
 //! The same goes for a mapping that is opened late.
 
+use crate::disks::pairs::{self, Search};
 use crate::error::DiskProblem;
-use crate::mapper::Block;
-use crate::pairs::{self, Search};
+use crate::mapper::{is_drive_name, unclaimed_drives};
 use crate::{Error, disks};
 use admin::cluster::Cluster;
 use admin::context::Unattended;
@@ -13,7 +13,6 @@ use admin::system::process::beside;
 use placement::{Live, Node, key};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use wire::{DiskUuid, NodeId};
@@ -24,8 +23,6 @@ const LOOK_PAUSE: Duration = Duration::from_secs(1);
 const SCAN_PAUSE: Duration = Duration::from_secs(3);
 /// Looks for an SSD where it was, before all drives are searched again.
 const NEAR_LOOKS: u32 = 30;
-/// Entries of `/dev` that are looked at.
-const DEV_ENTRIES_MAX: usize = 16_384;
 
 /// Looks for each disk until it is there, in a thread of its own, because a drive may hang. `control` is the node's own
 /// address.
@@ -53,11 +50,6 @@ pub fn look_for(disks: impl IntoIterator<Item = PathBuf>, node: NodeId, control:
         };
         beside("find-disk", look);
     }
-}
-
-/// Whether a path is one that the kernel or udev gives to drives.
-pub fn is_drive_name(path: &Path) -> bool {
-    path.starts_with("/dev") && !path.starts_with("/dev/shm")
 }
 
 /// The host's block devices by path and `diskseq`, with the Drystone disk on each. Each is read once, so that drives may sleep.
@@ -106,16 +98,6 @@ impl Drives {
         }
         Ok(disks.len())
     }
-}
-
-/// Block devices that are no part of another one, and no mapped image: guests decide what those hold.
-pub fn unclaimed_drives() -> impl Iterator<Item = (PathBuf, String)> {
-    std::fs::read_dir("/dev").into_iter().flatten().flatten().take(DEV_ENTRIES_MAX).filter_map(|entry| {
-        entry.file_type().ok().filter(FileTypeExt::is_block_device)?;
-        let block = Block::at(&entry.path())?;
-        let is_free = block.holder().is_none() && !block.is_on_image() && block.text("size") != "0";
-        is_free.then(|| (block.mapping().unwrap_or_else(|| entry.path()), block.text("diskseq")))
-    })
 }
 
 fn take(path: &Path, node: NodeId, control: SocketAddr, search: Search) -> Result<(), Error> {

@@ -30,7 +30,7 @@ pub struct Options {
     /// Slices of each new disk.
     pub slices: Option<u32>,
     /// The SSD in front of each new disk.
-    pub fast: Option<crate::pairs::FastOptions>,
+    pub fast: Option<crate::disks::pairs::FastOptions>,
     /// Port for metadata.
     pub control_port: Option<u16>,
     /// First port for data.

@@ -3,10 +3,10 @@
 use super::{Options, TOKEN_TTL, join_line, refused};
 use crate::config::edit::{self, Document};
 use crate::config::{self, NodeConfig};
+use crate::disks::pairs::{self, Pairing};
 use crate::disks::{self, Existing};
 use crate::doctor::{self, Verdict};
 use crate::error::DiskProblem;
-use crate::pairs::{self, Pairing};
 use crate::run::memo::Memo;
 use crate::{Error, check, found, own_secret, systemd};
 use admin::cluster::Cluster;

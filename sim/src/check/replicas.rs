@@ -182,16 +182,23 @@ impl Service for Reader {
 }
 
 /// Opens a copy of a slice and reads everything in it: of the disk as it is, or of what it would be without the
-/// damage done to it.
-pub fn contents_of(disk: &SimDisk, geometry: SliceGeometry, as_it_is: bool) -> Contents {
+/// damage done to it. A second device is the SSD in front.
+pub fn contents_of(devices: &[&SimDisk], geometry: SliceGeometry, as_it_is: bool) -> Contents {
     let mut universe = Universe::new(1);
     universe.add_host(Ipv4Addr::LOCALHOST, NodeClock::default());
-    let rng = Stream::new(1, "snapshot");
-    universe.disks.push(if as_it_is { disk.twin(rng) } else { disk.snapshot(rng) });
+    for disk in devices {
+        let rng = Stream::new(1, "snapshot");
+        universe.disks.push(if as_it_is { disk.twin(rng) } else { disk.snapshot(rng) });
+    }
     let contents = Rc::new(RefCell::new(Contents::default()));
     let service =
         Reader { geometry, store: None, contents: contents.clone(), queue: Vec::new(), reading: None };
-    let spec = CoreSpec { id: CoreId(0), arena_bytes: 16 << 20, disks: vec![0], service: Box::new(service) };
+    let spec = CoreSpec {
+        id: CoreId(0),
+        arena_bytes: 16 << 20,
+        disks: (0..devices.len()).collect(),
+        service: Box::new(service),
+    };
     if universe.spawn(0, spec).is_ok() {
         while !contents.borrow().done && universe.now < PATIENCE_NS && universe.step() != Step::Empty {}
     }

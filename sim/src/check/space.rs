@@ -5,7 +5,7 @@
 //! (`store::check`) works out the same from the bytes on the disk, with code of its own.
 
 use simenv::disk::SimDisk;
-use store::{CheckOptions, ReadAt, Severity, SliceReport, StoreStats};
+use store::{CheckOptions, DiskSuper, Joined, ReadAt, Severity, SliceReport, StoreStats};
 use wire::BLOCK_BYTES;
 
 /// A disk to which nobody writes now, without the damage that was done to it.
@@ -23,8 +23,20 @@ impl ReadAt for Still<'_> {
 /// What is on a disk, slice by slice. The error names what no crash may leave behind: a torn superblock copy or an
 /// unfinished end of the log are none of it.
 pub fn look(disk: &SimDisk) -> Result<Vec<SliceReport>, String> {
+    look_behind(disk, None)
+}
+
+/// The same of a disk that may have an SSD in front, with its superblock.
+pub fn look_behind(
+    disk: &SimDisk,
+    front: Option<(&SimDisk, &DiskSuper)>,
+) -> Result<Vec<SliceReport>, String> {
     let options = CheckOptions { cluster: None, verify_data: true };
-    let report = store::check::check(&Still(disk), disk.info().size_bytes, options);
+    let devices = match front {
+        Some((ssd, superblock)) => Joined::new(Still(disk), Still(ssd), superblock.clone()),
+        None => Joined::alone(Still(disk)),
+    };
+    let report = store::check::check(&devices, disk.info().size_bytes, options);
     match report.findings.iter().find(|finding| finding.severity() >= Severity::Damage) {
         Some(finding) => Err(format!("space: the offline check finds: {finding}")),
         None => Ok(report.slices),

@@ -4,7 +4,6 @@ use super::judge::Writes;
 use super::model::{Model, Volume};
 use super::{BLOCK, Mix, OBJECT};
 use crate::check::history::{History, Place, Value};
-use crate::check::replicas::contents_of;
 use crate::world::World;
 use client::Space;
 use placement::pg_of;
@@ -27,9 +26,7 @@ impl World {
             if led.is_empty() {
                 continue;
             }
-            for (object, copy) in
-                contents_of(&self.cluster.universe.disks[disk], entry.geometry(), false).objects
-            {
+            for (object, copy) in self.cluster.contents(disk, &entry, false).objects {
                 if pools
                     .iter()
                     .any(|pool| pool.id == object.pool && led.contains(&pg_of(object, pool.pg_count)))

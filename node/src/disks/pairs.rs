@@ -94,8 +94,8 @@ pub fn find(path: &Path, fast: &Fast, named: &[PathBuf], search: Search) -> Resu
     let beside = dir.zip(last.file_name()).map(|(dir, name)| dir.join(name));
     let siblings = dir.into_iter().filter_map(|dir| dir.read_dir().ok()).flatten().flatten();
     let siblings = siblings.take(SIBLINGS_MAX).map(|entry| entry.path()).filter(|path| path.is_file());
-    let has_drives = search == Search::Everywhere && (dir.is_none() || crate::run::is_drive_name(last));
-    let drives = has_drives.then_some(()).into_iter().flat_map(|()| crate::run::unclaimed_drives());
+    let has_drives = search == Search::Everywhere && (dir.is_none() || crate::mapper::is_drive_name(last));
+    let drives = has_drives.then_some(()).into_iter().flat_map(|()| crate::mapper::unclaimed_drives());
     let places = named.iter().cloned().chain(beside).chain([last.into()]).chain(siblings);
     let mut refusal = None;
     for place in places.chain(drives.map(|(path, _)| path)) {

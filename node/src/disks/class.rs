@@ -17,10 +17,16 @@ const DEPTH_MAX: u8 = 8;
 
 /// Tells the control core what a disk is, before that hears of it.
 pub(crate) fn offer(disk: &OwnDisk, status: &ControlStatus) {
+    let behind = disk.superblock.fast.as_ref().map(|fast| fast.ssd);
+    status.offer_traits(disk.superblock.disk, traits(disk.file.path(), behind));
+}
+
+/// What a node finds out about a disk.
+pub(crate) fn traits(path: &Path, behind: Option<wire::DiskUuid>) -> DiskTraits {
     let mut traits = DiskTraits::default();
-    traits.behind = disk.superblock.fast.as_ref().map(|fast| fast.ssd);
-    traits.class = Some(if traits.behind.is_some() { "hdd" } else { suggest(disk.file.path()) }.to_owned());
-    status.offer_traits(disk.superblock.disk, traits);
+    traits.class = Some(if behind.is_some() { "hdd" } else { suggest(path) }.to_owned());
+    traits.behind = behind;
+    traits
 }
 
 /// `nvme`, `ssd` or `hdd`.
