@@ -178,6 +178,22 @@ fn one_hard_disk_behind_a_shared_ssd_is_replaced_alone() {
 }
 
 #[test]
+fn a_hard_disk_that_was_missing_at_the_start_passes_its_share_on() {
+    isolated(|| {
+        let (first, mut second, bytes) = two_hosts();
+        let old = identity(&second, "a");
+        second.kill();
+        std::fs::remove_file(second.path("a")).unwrap();
+        second.start();
+        first.wait_for_status("is not there");
+        second.ok(&format!("disk replace {} c {FAST} --yes", old.as_str().unwrap()));
+        assert_eq!(shares(&second, "ssd"), ["c", "b"].map(|disk| identity(&second, disk)));
+        wait_clean(&first);
+        assert_holds(&first, &bytes);
+    });
+}
+
+#[test]
 fn a_lost_ssd_takes_its_disks_out_and_does_not_block_its_successor() {
     isolated(|| {
         let (first, mut second, bytes) = two_hosts();

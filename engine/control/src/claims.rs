@@ -46,7 +46,7 @@ pub type Generations = BTreeMap<SliceId, u64>;
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum Refusal {
     /// An administrator has taken it out for good.
-    #[error("disk {disk} has been retired: prepare it again to reuse it (`disk prepare --force`)")]
+    #[error("disk {disk} {}: prepare it again to reuse it (`disk prepare --force`)", DiskFailure::RETIRED)]
     Retired {
         /// The disk.
         disk: DiskUuid,
@@ -85,7 +85,7 @@ pub enum Refusal {
         known: u64,
     },
     /// It was there, and the node was started without it.
-    #[error("disk {disk} ({path}) is not there, or not in node.disks: it was when the node last ran")]
+    #[error("disk {disk} ({path}) {}: it was when the node last ran", DiskFailure::MISSING)]
     Missing {
         /// The disk.
         disk: DiskUuid,

@@ -16,9 +16,9 @@ impl DataCore {
             let store = slice.store.as_deref_mut().filter(|store| store.wants_moves());
             let (Some(head), Some(store), SliceLife::Open) = (head, store, &slice.life) else { continue };
             let steps = (0..PIECE_OBJECTS).map_while(|_| store.move_next()).count();
-            head.moves = store.moves_in_flight();
+            head.own_work = store.own_work();
             slice.has_unflushed |= steps > 0;
-            looks_on |= steps == PIECE_OBJECTS && head.moves == 0;
+            looks_on |= steps == PIECE_OBJECTS && store.moves_in_flight() == 0;
         }
         if looks_on {
             self.shared.wake_in(env, 0);

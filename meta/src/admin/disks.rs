@@ -212,12 +212,20 @@ pub fn unlist_retired(view: &View) -> Option<MetaRequest> {
 pub enum DiskFailure {
     /// The cluster has seen a later state of the disk.
     OldCopy,
+    /// It has been retired, and its node has let go of it.
+    Retired,
+    /// Its node has started without it.
+    Missing,
     /// Any other reason.
     Other,
 }
 
 impl DiskFailure {
     const OLD_COPY: &str = "is an older copy of itself";
+    /// The words for `Retired`.
+    pub const RETIRED: &str = "has been retired";
+    /// The words for `Missing`.
+    pub const MISSING: &str = "is not there, or not in node.disks";
 
     /// How the sentence for `OldCopy` begins.
     pub fn old_copy_text(disk: DiskUuid) -> String {
@@ -226,6 +234,11 @@ impl DiskFailure {
 
     /// Reads a published reason.
     pub fn parse(reason: &str) -> Self {
-        if reason.contains(Self::OLD_COPY) { Self::OldCopy } else { Self::Other }
+        let known =
+            [(Self::OLD_COPY, Self::OldCopy), (Self::RETIRED, Self::Retired), (Self::MISSING, Self::Missing)];
+        known
+            .into_iter()
+            .find(|(words, _)| reason.contains(words))
+            .map_or(Self::Other, |(_, failure)| failure)
     }
 }

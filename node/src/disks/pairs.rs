@@ -13,6 +13,7 @@ use admin::system::paths::{absolute, directory_of};
 use admin::system::random_u128;
 use admin::system::signatures::Disk;
 use admin::units::ByteSize;
+use meta::admin::disks::DiskFailure;
 use placement::{NodeStats, key, layout};
 use reactor::backend::{DiskFile, DiskOpenError};
 use rustix::fs::{FlockOperation, fcntl_lock};
@@ -183,7 +184,9 @@ pub(crate) fn wait_for_retired(cluster: &mut Cluster, ssd: &Path) -> Result<Vec<
             let has_let_go = |stats: NodeStats| {
                 let mut slices =
                     record.slices.iter().filter_map(|mark| stats.slices.get(&mark.slice.to_string()));
-                slices.all(|slice| slice.state.contains("has been retired"))
+                slices.all(|slice| {
+                    matches!(DiskFailure::parse(&slice.state), DiskFailure::Retired | DiskFailure::Missing)
+                })
             };
             if !stats.map_or_else(|| DiskFile::open(ssd).is_ok(), has_let_go) {
                 holder = Some(record.node);

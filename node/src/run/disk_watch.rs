@@ -21,10 +21,14 @@ pub fn watch(own: &OwnDisk, control: Poster) {
     let look = move || {
         while let Some(file) = file.upgrade() {
             let is_gone = |file: &DiskFile| file.device().is_none() && file.is_deleted();
-            let is_deleted = is_gone(&file) || ssd.upgrade().is_some_and(|ssd| is_gone(&ssd));
-            if is_deleted && control.post(CoreMsg::DiskDeleted { disk }.into_mesh()).is_ok() {
+            let deleted =
+                [Some(file.clone()), ssd.upgrade()].into_iter().flatten().find(|file| is_gone(file));
+            if let Some(deleted) = deleted
+                && control.post(CoreMsg::DiskDeleted { disk }.into_mesh()).is_ok()
+            {
                 return tracing::error!(
                     path,
+                    file = %deleted.path().display(),
                     "a disk's file was deleted: what it holds is lost when this process ends"
                 );
             }
