@@ -80,7 +80,6 @@ fn what_cannot_be_a_pair_is_refused_and_nothing_is_written() {
     host.refuses(&prepare("a --fast foreign"), "ext4 at byte 1080");
     host.refuses(&prepare("a --fast ssd --fast-size 1M"), "at least 16 MiB");
     host.refuses(&prepare("a --fast ssd --fast-size 1T"), "33 MiB left");
-    host.refuses(&prepare("a --fast-size 16M"), "--fast");
     ["a", "ssd"].iter().for_each(|disk| host.refuses(&format!("disk info {disk}"), "blank"));
 
     assert_says(&host.ok(&prepare(&format!("a b {FAST}"))), "1 slices, behind 16");

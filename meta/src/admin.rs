@@ -22,7 +22,9 @@ pub mod join;
 mod keys;
 pub mod layout;
 pub mod nodes;
+pub mod pg_count;
 pub mod snapshots;
+pub mod split;
 pub mod spread;
 pub mod votes;
 
@@ -236,7 +238,7 @@ pub enum AdminError {
     /// A pool cannot have that number of placement groups.
     #[error(transparent)]
     #[serde(skip)]
-    Split(#[from] crate::split::SplitRefusal),
+    Split(#[from] split::SplitRefusal),
     /// A host is not admitted.
     #[error(transparent)]
     #[serde(skip)]
@@ -387,8 +389,7 @@ pub fn create_pool_on(
     }
     let (slices, others) =
         (room.for_pool(&spread).spots().len(), pools.iter().map(|pool| u64::from(pool.pg_count)));
-    pool.pg_count =
-        spec.pg_count.unwrap_or_else(|| crate::pg_count::usual(slices, pool.copies, others.sum()));
+    pool.pg_count = spec.pg_count.unwrap_or_else(|| pg_count::usual(slices, pool.copies, others.sum()));
     pool.min_copies = spec.min_copies.unwrap_or_else(|| spread::usual_minimum(&pool, &spread));
     check_copies(&pool)?;
     codes::check_nodes(keys, &pool)?;

@@ -14,7 +14,6 @@ pub mod domains;
 mod key;
 pub mod note;
 pub mod pg;
-pub mod pg_count;
 pub mod placing;
 pub mod planted;
 pub mod problems;
@@ -22,6 +21,7 @@ pub mod restored;
 pub mod rights;
 pub mod salvage;
 pub mod space;
-pub mod split;
 pub mod survival;
 pub mod view;
+
+pub use admin::{pg_count, split};

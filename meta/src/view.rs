@@ -5,12 +5,14 @@ mod file_map;
 pub mod gone;
 mod holdings;
 mod layer_map;
+mod splits;
 mod troubles;
 
 pub use access::AccessMap;
 pub use file_map::FileMap;
 pub use holdings::Holdings;
 pub use layer_map::{LayerChange, LayerMap};
+pub use splits::Splits;
 pub use troubles::Troubles;
 
 use gone::Gone;
@@ -137,7 +139,7 @@ pub struct View {
     pub layout: Layout,
     layout_matters: OnceLock<bool>,
     /// Pools that get more PGs.
-    pub splits: crate::split::Splits,
+    pub splits: Splits,
     homes: BTreeMap<SliceId, Home>,
     pgs_of_slice: BTreeMap<SliceId, BTreeSet<PgId>>,
     dropped: Vec<SliceId>,

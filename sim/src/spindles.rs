@@ -188,7 +188,7 @@ mod tests {
             let alone = self.window(3 * WINDOW_NS).reads_per_second;
             begin(self);
             self.run(|world| world.pass(300 * MS));
-            let beside = self.window(WINDOW_NS);
+            let beside = self.window(2 * WINDOW_NS);
             let (kept, share) = (beside.reads_per_second * 100 / alone, beside.background[self.primary()]);
             println!(
                 "modelled: depth {depth}, {alone} reads/s alone; beside {what} {kept} %, background {share} %: {beside:?}"

@@ -2,82 +2,18 @@
 //! `control::director::split` takes the steps.
 
 use crate::admin::{AdminError, Keys, last_word, put, some_of};
-use crate::view::{Touched, View, parse};
-use placement::split::{self, FACTOR_MAX, OldClient, RELEASE, Report, SPLITS, Split, Stage, split_key};
+use crate::view::View;
+use placement::split::{FACTOR_MAX, OldClient, RELEASE, Report, SPLITS, Split, Stage, split_key};
 use placement::trouble::{LostBlocks, LostObject, lost_key};
 use placement::{Node, PG_COUNT_MAX, PgRecord, Pool, key, pg_of};
 use std::collections::BTreeMap;
 use std::fmt;
 use thiserror::Error;
-use wire::control::{Compare, KeyValue, MetaRequest, Write};
+use wire::control::{MetaRequest, Write};
 use wire::{Epoch, NodeId, ObjectId, PgId, PoolId, Revision, SliceId};
 
 /// Most PGs on one data core right after a split, when all children still lie with their parents: half of what a core takes.
 const PGS_PER_CORE_MAX: usize = 32_768;
-
-/// The records of `placement::split`, parsed: a part of the `View`.
-#[derive(Debug, Default)]
-pub struct Splits {
-    all: BTreeMap<PoolId, (Split, Revision)>,
-    reports: BTreeMap<(PoolId, NodeId), Report>,
-    pool_revisions: BTreeMap<PoolId, Revision>,
-}
-
-impl Splits {
-    pub(crate) fn apply(&mut self, name: &str, item: Option<&KeyValue>) -> Touched {
-        match split::parse_key(name) {
-            Some((pool, None)) => {
-                let is_sound = |split: &Split| factor(split.from, split.to).is_some();
-                let split = item.and_then(|item| Some((parse(item).filter(is_sound)?, item.mod_revision)));
-                self.all.remove(&pool);
-                self.all.extend(split.map(|split| (pool, split)));
-                return Touched::Pool(pool);
-            }
-            Some((pool, Some(node))) => {
-                self.reports.remove(&(pool, node));
-                self.reports.extend(item.and_then(parse).map(|report| ((pool, node), report)));
-            }
-            None => {}
-        }
-        Touched::Other
-    }
-
-    pub(crate) fn pool_written(&mut self, pool: PoolId, item: Option<&KeyValue>) {
-        self.pool_revisions.remove(&pool);
-        self.pool_revisions.extend(item.map(|item| (pool, item.mod_revision)));
-    }
-
-    /// All that are not over, each with the revision of its record.
-    pub fn all(&self) -> impl Iterator<Item = (PoolId, Split, Revision)> + '_ {
-        self.all.iter().map(|(pool, (split, revision))| (*pool, *split, *revision))
-    }
-
-    /// That of a pool.
-    pub fn of(&self, pool: PoolId) -> Option<Split> {
-        self.all.get(&pool).map(|(split, _)| *split)
-    }
-
-    /// Whether no primary of this pool is to serve.
-    pub fn is_pausing(&self, pool: PoolId) -> bool {
-        self.of(pool).is_some_and(|split| split.stage == Stage::Pausing)
-    }
-
-    /// What a node has said last.
-    pub fn report(&self, pool: PoolId, node: NodeId) -> Option<&Report> {
-        self.reports.get(&(pool, node))
-    }
-
-    /// Holds until somebody writes the pool's record.
-    pub fn pool_unchanged(&self, pool: PoolId) -> Compare {
-        let revision = self.pool_revisions.get(&pool).copied().unwrap_or_default();
-        Compare::ModRevision { key: key::pool(pool), revision }
-    }
-}
-
-/// How many PGs each becomes, if one split can do that.
-fn factor(from: u32, to: u32) -> Option<u32> {
-    to.checked_div(from).filter(|factor| factor * from == to && (2..=FACTOR_MAX).contains(factor))
-}
 
 /// Why a pool cannot have this number of placement groups.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
