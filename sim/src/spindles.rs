@@ -183,12 +183,12 @@ mod tests {
         }
 
         /// Measures clients alone, then beside what `begin` begins.
-        fn compare(&mut self, what: &str, depth: usize, begin: impl FnOnce(&mut Self)) {
+        fn compare(&mut self, what: &str, depth: usize, for_ns: u64, begin: impl FnOnce(&mut Self)) {
             self.read_at_random(depth);
             let alone = self.window(3 * WINDOW_NS).reads_per_second;
             begin(self);
             self.run(|world| world.pass(300 * MS));
-            let beside = self.window(2 * WINDOW_NS);
+            let beside = self.window(for_ns);
             let (kept, share) = (beside.reads_per_second * 100 / alone, beside.background[self.primary()]);
             println!(
                 "modelled: depth {depth}, {alone} reads/s alone; beside {what} {kept} %, background {share} %: {beside:?}"
@@ -206,7 +206,7 @@ mod tests {
         let mut bench = Bench::new();
         bench.in_order(true);
         for depth in [1, 16] {
-            bench.compare("scrub", depth, Bench::scrub);
+            bench.compare("scrub", depth, 2 * WINDOW_NS, Bench::scrub);
             bench.stop_reading();
             bench.run(|world| {
                 world.until(10 * SEC, "the scrub's end", |cluster| cluster.board.borrow().unscrubbed())
@@ -223,7 +223,7 @@ mod tests {
         bench.in_order(true);
         bench.world.cluster.bring_back(member);
         bench.run(|world| world.pass(3 * SEC));
-        bench.compare("recovery", 4, |bench| bench.forbid_recovery(false));
+        bench.compare("recovery", 4, WINDOW_NS, |bench| bench.forbid_recovery(false));
         bench.stop_reading();
         bench.run(|world| world.pass(300 * MS));
         let alone = bench.window(200 * MS);
