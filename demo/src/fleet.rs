@@ -13,8 +13,11 @@ use admin::system::paths::write_durably;
 use admin::system::process::{last_lines, run_to_end, wait_for_end, wait_readable};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, kill_process};
+use std::collections::VecDeque;
 use std::io::Read;
 use std::net::SocketAddr;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
@@ -85,8 +88,21 @@ pub struct Fleet {
 /// default), so that none of these takes a port between its choice and the node's start, or while a node is down.
 const NODE_PORTS: std::ops::Range<u16> = 16_000..32_000;
 
-/// Ports that nothing uses now; none is given twice by this process. Where they begin is drawn, so that processes
-/// that run side by side do not meet.
+/// Ports that a process keeps others from choosing: the last ones that it has chosen.
+const CLAIMS_MAX: usize = 128;
+
+/// Keeps other processes from choosing a port while its node does not listen. The claim is a name that ends with this process.
+fn claim(port: u16) -> bool {
+    static CLAIMS: Mutex<VecDeque<UnixDatagram>> = Mutex::new(VecDeque::new());
+    let name = std::os::unix::net::SocketAddr::from_abstract_name(format!("drystone-port-{port}"));
+    let Ok(socket) = name.and_then(|name| UnixDatagram::bind_addr(&name)) else { return false };
+    let mut claims = CLAIMS.lock().unwrap_or_else(PoisonError::into_inner);
+    claims.truncate(CLAIMS_MAX - 1);
+    claims.push_front(socket);
+    true
+}
+
+/// Ports that nothing uses now, and that no process beside this one has chosen. None is given twice.
 #[allow(clippy::disallowed_methods, reason = "reserves ports for child processes, outside the seam")]
 pub fn free_ports(count: usize) -> Result<Vec<SocketAddr>, Error> {
     static NEXT: Mutex<Option<u16>> = Mutex::new(None);
@@ -103,7 +119,7 @@ pub fn free_ports(count: usize) -> Result<Vec<SocketAddr>, Error> {
         }
         let addr = SocketAddr::from(([127, 0, 0, 1], NODE_PORTS.start + at));
         at = (at + 1) % width;
-        if std::net::TcpListener::bind(addr).is_ok() {
+        if claim(addr.port()) && std::net::TcpListener::bind(addr).is_ok() {
             free.push(addr);
         }
     }
@@ -432,4 +448,14 @@ pub fn fleet_counters(fleet: &Fleet) -> Result<Counters, Error> {
         sum.add(&scrape(addresses.http)?);
     }
     Ok(sum)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_port_that_was_chosen_cannot_be_claimed_again_before_its_node_listens() {
+        let chosen = super::free_ports(3).unwrap_or_default();
+        assert_eq!(chosen.len(), 3);
+        assert!(chosen.iter().all(|addr| !super::claim(addr.port())));
+    }
 }
