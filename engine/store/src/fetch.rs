@@ -119,9 +119,10 @@ impl SliceStore {
             return self.submit(env, OpKind::Read { read: first.read }, DiskOp::Read { offset, buf });
         }
         let Fetches { joined, free, gap, .. } = &mut self.fetches;
-        if gap.is_none() && parts.len() > 1 {
-            let blocks = if self.space.front() == 0 { GAP_BLOCKS_MAX } else { NEAR_BLOCKS };
-            *gap = IoBuf::heap(blocks as usize * BLOCK_BYTES).ok();
+        // A slice may get its front after it has read.
+        let bytes = if self.space.front() == 0 { GAP_BLOCKS_MAX } else { NEAR_BLOCKS } as usize * BLOCK_BYTES;
+        if parts.len() > 1 && gap.as_ref().is_none_or(|gap| gap.len() < bytes) {
+            *gap = IoBuf::heap(bytes).ok();
         }
         let id = free.pop().unwrap_or_else(|| {
             joined.push(Joined::default());
