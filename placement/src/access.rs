@@ -12,6 +12,7 @@
 //! Keys below `/ask/` are in no store: the node that is asked answers them.
 
 use crate::Program;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use wire::NodeId;
@@ -88,7 +89,7 @@ pub struct KeySecret {
 }
 
 /// When a key was last used, to within [`KEY_USE_EVERY_MS`].
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct KeyUse {
     /// Milliseconds since 1970.
     pub at_ms: u64,
@@ -98,7 +99,7 @@ pub struct KeyUse {
 
 /// How far a change of the cluster's secret is. The leader takes the next step when all nodes have kept this one, so any two
 /// nodes are at most one step apart, and accept each other.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum SecretStep {
     /// The leader is to draw a secret.
@@ -131,7 +132,7 @@ pub struct SecretChange {
 }
 
 /// A client that is connected to a node.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Connected {
     /// From where.
     pub address: SocketAddr,

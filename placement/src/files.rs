@@ -10,6 +10,7 @@
 //! | `/service-address/holder` | the session of the service that has it | that service, under its lease |
 
 use crate::key;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -35,7 +36,7 @@ pub const STORE_PORT: u16 = 9000;
 pub const KEEP_DELETED_S: u64 = 15 * 60;
 
 /// What a volume holds.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Kind {
@@ -161,7 +162,7 @@ impl FsOptions {
 }
 
 /// What some hosts may do with a file system by NFS.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Export {
     /// Their addresses.
@@ -188,7 +189,7 @@ impl Export {
 }
 
 /// An address with the length of a prefix, as `10.0.0.0/24`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String", into = "String")]
 #[non_exhaustive]
 pub struct Network {
@@ -259,7 +260,7 @@ impl From<Network> for String {
 }
 
 /// The service that answers for a file system.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Leader {
     /// Its host.
     pub host: String,
@@ -274,7 +275,7 @@ pub struct Leader {
 }
 
 /// A running `drystone serve`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Service {
     /// Its host.
     pub host: String,
@@ -295,7 +296,7 @@ pub struct Service {
 }
 
 /// How a service answers S3: the field `s3` in the record of a [`Service`].
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct S3Service {
@@ -310,7 +311,7 @@ pub struct S3Service {
 }
 
 /// The whole record of a service.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "serde_json::Value")]
 #[non_exhaustive]
 pub struct ServiceRecord {

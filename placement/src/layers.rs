@@ -9,6 +9,7 @@
 //! | `/flattening/IMAGE` | bytes done, while a clone is being flattened |
 //! | `/seen/NODE` | [`Seen`], bound to the node's lease |
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use wire::layers::SpaceKey;
@@ -111,7 +112,7 @@ impl Lineage {
 }
 
 /// The snapshot that a clone was made from.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Parent {
     /// Its pool.
     pub pool: PoolId,
@@ -240,7 +241,7 @@ pub struct CopyOf {
 }
 
 /// How far the import of a stream has come.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Receiving {
     /// The random number of the command that may go on with it.
     pub owner: u64,
@@ -256,7 +257,7 @@ pub struct Receiving {
 }
 
 /// Where the received part of a stream is. The snapshots named here have no name key, so nobody can open them.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Stage {
     /// Nowhere: the image is whole.
@@ -271,7 +272,7 @@ pub enum Stage {
 }
 
 /// An image in the trash. Times are milliseconds since 1970.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Trashed {
     /// Its former name.
     pub name: String,

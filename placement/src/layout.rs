@@ -8,6 +8,7 @@
 //! | `/layout/pools/ID` | [`Spread`] | `pool create` / `set` |
 
 use crate::map::FailureDomain;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use wire::{DiskUuid, NodeId, PoolId};
@@ -39,7 +40,7 @@ pub fn pool_key(pool: PoolId) -> String {
 }
 
 /// A kind of failure domain above hosts, the smallest first.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Level {
@@ -77,7 +78,7 @@ impl std::fmt::Display for Level {
 pub type Location = BTreeMap<Level, String>;
 
 /// A factor on a disk's size, in thousandths.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Weight(pub u32);
 
 impl Weight {
@@ -122,7 +123,7 @@ impl DiskTraits {
 }
 
 /// Which disks a pool takes, and how far apart. It adds to the pool's `failure_domain`, which always holds.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Spread {
     /// The classes of its disks. A pool without any is placed on all, and then gets the classes of what it lies on.

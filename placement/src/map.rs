@@ -31,6 +31,7 @@
 //! Numbers in keys are written with fixed width (`key::*`), so that key order is number order.
 
 use crate::SliceCondition;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -274,7 +275,7 @@ impl Default for NextId {
 }
 
 /// What two copies of an object may not share.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum FailureDomain {
     /// A host (a node).
@@ -285,7 +286,7 @@ pub enum FailureDomain {
 }
 
 /// A pool.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Pool {
     /// Its number.
     pub id: PoolId,
@@ -324,7 +325,7 @@ impl Pool {
 }
 
 /// How often each PG of a pool is scrubbed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ScrubPlan {
     /// Seconds between two light scrubs (versions and presence); 0: none.
     pub light_secs: u64,
@@ -340,7 +341,7 @@ impl Default for ScrubPlan {
 }
 
 /// When a PG was scrubbed and what that showed.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ScrubRecord {
     /// End of the last scrub of any depth, milliseconds since 1970; 0: never.
     #[serde(default)]
@@ -360,7 +361,7 @@ pub struct ScrubRecord {
 }
 
 /// How thoroughly a scrub looks.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ScrubDepth {
     /// Versions and presence.
@@ -370,7 +371,7 @@ pub enum ScrubDepth {
 }
 
 /// An image (virtual disk).
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Image {
     /// Its number.
     pub id: ImageId,
@@ -404,7 +405,7 @@ pub struct Image {
 }
 
 /// How much each client may do with an image. 0 is no limit.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Limits {
     /// Operations per second.
     #[serde(default)]
@@ -425,7 +426,7 @@ impl Limits {
 }
 
 /// What may be done with an image.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ImageState {
     /// It can be opened.
@@ -473,7 +474,7 @@ impl std::fmt::Display for ImageState {
 }
 
 /// A slice of a disk.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Slice {
     /// Its number.
     pub id: SliceId,
@@ -484,7 +485,7 @@ pub struct Slice {
 }
 
 /// A disk of a node.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Disk {
     /// Its identity.
     pub uuid: DiskUuid,
@@ -548,7 +549,7 @@ pub struct Retired {
 }
 
 /// A node as it registered at its last start.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Node {
     /// Its number.
     pub id: NodeId,
@@ -615,7 +616,7 @@ pub struct Live {
 }
 
 /// What a drained node gives away.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum DrainScope {
     /// Its primaries; it keeps its copies (maintenance).
@@ -625,7 +626,7 @@ pub enum DrainScope {
 }
 
 /// A node that is to give away what it has.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Drain {
     /// What.
     pub scope: DrainScope,
@@ -638,7 +639,7 @@ pub struct Drain {
 }
 
 /// What an administrator has decided for the whole cluster. A missing key means the defaults.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Settings {
     /// No recovery in the background where copies are lacking. A write still recovers its object first.
@@ -692,7 +693,7 @@ impl Settings {
 }
 
 /// A PG's place in the cluster. The record is the configuration: whoever acts, acts under its epoch.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct PgRecord {
     /// Rises with every change of `acting` or `primary`.
     pub epoch: Epoch,
@@ -787,7 +788,7 @@ pub struct NodeStats {
 }
 
 /// A PG as its primary sees it.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct PgStat {
     /// `active`, `peering`, `incomplete`…, with flags after `+`: `active+clean`, `active+degraded`.
     pub state: String,

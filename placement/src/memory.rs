@@ -1,5 +1,6 @@
 //! Memory for what a node knows about its data: how much it gets, what it needs, and how its slices share it.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The smallest budget.
@@ -18,7 +19,7 @@ pub fn memory_budget(asked: Option<u64>, available: u64, buffers: u64) -> u64 {
 }
 
 /// The memory of a slice, or of all slices of a node.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Memory {

@@ -6,6 +6,7 @@
 //! | `/restored` | [`Restored`] | `meta restore` / `rebuild`; a node whose disks know a newer state; the leader's node; gone with `meta confirm` |
 //! | `/held/SLICE` | [`Held`] | the slice's node, when it is up; gone with `/restored` |
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -129,7 +130,7 @@ impl Age {
 }
 
 /// Why a restore could not bring an image back. It cannot be opened, and stays listed until a person removes it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Damage {
     /// It was removed after the backup was made.

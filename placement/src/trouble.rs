@@ -6,6 +6,7 @@
 //! | `/stalled/IMAGE/JOB` | [`Stall`], while that [`Job`] cannot go on | the node that leads the metadata |
 
 use crate::layers::{Lineage, key_of};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use wire::{ImageId, Layer, PgId, PoolId};
 
@@ -108,7 +109,7 @@ impl Job {
 }
 
 /// Why a job cannot go on. The leader keeps trying.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "cause", rename_all = "snake_case")]
 pub enum Stall {
     /// A slice that it has to write to has reached `backfillfull`.

@@ -1,6 +1,7 @@
 //! Who has images open. These keys are in no store: each node answers a range below `USERS` by itself, for the
 //! clients that are connected to it. Whoever wants to know of all clients asks all nodes.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use wire::{ImageId, Layer, NodeId, SessionId};
@@ -20,7 +21,7 @@ pub fn user_key(image: ImageId, session: SessionId) -> String {
 }
 
 /// A program, as it describes itself.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Program {
     /// The machine on which it runs.
     pub host: String,
@@ -49,7 +50,7 @@ pub struct Introduction {
 pub struct Handle(pub ImageId, pub Option<Layer>, pub bool);
 
 /// The most that a client can do with an image.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Access {
     /// It has only snapshots open.
@@ -61,7 +62,7 @@ pub enum Access {
 }
 
 /// A client that has an image open.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ImageUser {
     /// The image.
     pub image: ImageId,

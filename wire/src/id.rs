@@ -1,5 +1,6 @@
 //! Identifiers and units. Each is a newtype, so that a PG number can never pass for a pool number.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -16,7 +17,7 @@ macro_rules! id {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
-        #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+        #[derive(JsonSchema, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
         #[serde(transparent)]
         pub struct $name(pub $inner);
 
@@ -115,8 +116,8 @@ macro_rules! uuid {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-        #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-        pub struct $name(pub u128);
+        #[derive(JsonSchema, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+        pub struct $name(#[schemars(with = "String")] pub u128);
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -174,6 +175,7 @@ uuid!(
     Default,
     Serialize,
     Deserialize,
+    JsonSchema,
     rkyv::Archive,
     rkyv::Serialize,
     rkyv::Deserialize,

@@ -6,6 +6,7 @@
 //! A mask is of the object's blocks, of rows, or of a shard's own blocks; each function says which.
 
 use crate::{BlockCrcs, Epoch, OBJECT_BLOCKS, Version};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -31,14 +32,14 @@ pub enum CodeError {
 }
 
 /// N data shards and K parity shards.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "Unchecked")]
 pub struct Code {
     data: u8,
     parity: u8,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 struct Unchecked {
     data: u8,
     parity: u8,
@@ -59,7 +60,9 @@ impl fmt::Display for Code {
 }
 
 /// Which shard of each object a member holds: the data shards first.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(transparent)]
 pub struct Position(pub u8);
 

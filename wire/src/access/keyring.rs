@@ -2,13 +2,14 @@
 
 use super::{Key, KeyRole, Rights, Secret, SecretId, Verifier};
 use crate::{ClusterId, Revision};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use thiserror::Error;
 
 /// Which clients a cluster with a secret lets in.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Clients {
     /// Those with a key, and those without.
@@ -19,7 +20,7 @@ pub enum Clients {
 }
 
 /// What an administrator has chosen.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Policy {
     /// Who is let in.
     pub clients: Clients,

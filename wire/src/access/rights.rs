@@ -1,9 +1,10 @@
 //! What a client's key allows.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// What a key is for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum KeyRole {
@@ -32,7 +33,7 @@ pub enum Right {
 
 /// What a key allows. All but the role is about users. A field that this version does not know might restrict the key, so
 /// such a record opens nothing.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Rights {
     /// The role.

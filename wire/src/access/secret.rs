@@ -4,6 +4,7 @@ use super::NodeSecrets;
 use crate::{ClusterId, SessionId};
 use curve25519_dalek::MontgomeryPoint;
 use ring::hmac;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
@@ -108,7 +109,7 @@ impl fmt::Debug for Secret {
 }
 
 /// The public name of a secret, as 16 hexadecimal digits.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(into = "String", try_from = "String")]
 pub struct SecretId(pub u64);
 
