@@ -27,6 +27,7 @@ mod images;
 mod invariant;
 mod inventory;
 mod layers;
+pub mod load;
 mod local_member;
 mod memory;
 pub mod metrics;

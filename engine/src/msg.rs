@@ -9,6 +9,7 @@ pub use crate::rights::ImageName;
 pub use store::generation;
 
 use crate::config::SliceConfig;
+use crate::load::CoreLoad;
 use placement::layers::{Layers, Lineage, Seen};
 use placement::trouble::LostBlocks;
 use placement::{Disk, PgRecord, Pool, ScrubDepth, Settings};
@@ -251,6 +252,8 @@ pub enum CoreMsg {
         /// The pools whose placement groups wait for that, and how many groups each has.
         pools: BTreeMap<PoolId, u32>,
     },
+    /// Somebody asks for the rates: hand over what was counted. Answered with `Load`.
+    TakeLoad,
     /// Finish what is in flight, close the slices, answer `Stopped`.
     Stop,
 
@@ -391,6 +394,8 @@ pub enum CoreMsg {
     Seen(Seen),
     /// The answer to `Records`.
     RecordsSeen(Revision),
+    /// The answer to `TakeLoad`.
+    Load(Box<CoreLoad>),
     /// Everything is closed.
     Stopped,
 

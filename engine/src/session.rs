@@ -247,7 +247,8 @@ impl Shared {
         };
         header.payload_len = payload.as_ref().map_or(0, IoBuf::len) as u32;
         let bytes = u64::from(op.header.blocks) * wire::BLOCK_BYTES as u64;
-        if op.header.flags & wire::frame::FLAG_BACKGROUND == 0 {
+        let is_clients = op.header.flags & wire::frame::FLAG_BACKGROUND == 0;
+        if is_clients {
             self.share.earn(now, bytes);
         } else {
             self.share.spend(now, header.payload_len.into());
@@ -255,6 +256,10 @@ impl Shared {
         let status = if status == Status::Inherited { Status::Ok } else { status };
         if let Some(class) = class_of(op.counted_as()) {
             self.metrics.op(class).done(status, bytes, op.arrived, now);
+            if let Some(meter) = self.meter.as_mut().filter(|_| is_clients && status == Status::Ok) {
+                let referred = if header.status == Status::Inherited { header.referral().blocks } else { 0 };
+                meter.count(header.object.image, class, bytes, now.since(op.arrived), referred);
+            }
             if class == OpClass::Read
                 && status == Status::Ok
                 && let Some(slice) = self.slices.get(op.at)

@@ -9,6 +9,7 @@ use crate::hash::Table;
 use crate::holds::Holds;
 use crate::images::Images;
 use crate::layers::LayerTable;
+use crate::load::Meter;
 use crate::metrics::CoreMetrics;
 use crate::msg::CoreMsg;
 use crate::op::{Obj, Op};
@@ -35,6 +36,8 @@ use wire::{CONTROL_CORE, Header, ObjectId, SessionId, SliceId, Status};
 pub(crate) struct Shared {
     pub(crate) config: DataCoreConfig,
     pub(crate) metrics: Arc<CoreMetrics>,
+    /// From the first time that somebody asks for the rates.
+    pub(crate) meter: Option<Box<Meter>>,
     /// This core's own session towards peers, drawn at start.
     pub(crate) session: SessionId,
     pub(crate) lease_until: Mono,
@@ -110,6 +113,7 @@ impl Shared {
         let slices = config.slices.iter().take(SLICES_MAX).enumerate();
         Self {
             metrics: config.metrics.clone(),
+            meter: None,
             session: SessionId(0),
             lease_until: Mono(0),
             life: Life::Running,

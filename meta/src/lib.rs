@@ -17,6 +17,7 @@ pub mod pg;
 pub mod placing;
 pub mod planted;
 pub mod problems;
+pub mod rates;
 pub mod restored;
 pub mod rights;
 pub mod salvage;

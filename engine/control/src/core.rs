@@ -428,6 +428,7 @@ impl ControlCore {
             CoreMsg::SliceInventory { slice, inventory } => self.inventories.counted(slice, inventory),
             CoreMsg::Seen(seen) => self.barrier.heard(from, seen),
             CoreMsg::RecordsSeen(revision) => self.feed.fence.heard(from, revision),
+            CoreMsg::Load(load) => self.serve(env, |server, scene| server.load_taken(scene, from, &load)),
             CoreMsg::Stopped => self.core_stopped(env, from),
             CoreMsg::Stop => self.begin_stop(env),
             CoreMsg::Pg(_)
@@ -447,6 +448,7 @@ impl ControlCore {
             | CoreMsg::Scrub { .. }
             | CoreMsg::OrphanScope { .. }
             | CoreMsg::TakeInventory { .. }
+            | CoreMsg::TakeLoad
             | CoreMsg::OpenSlices { .. }
             | CoreMsg::SlowFrom { .. }
             | CoreMsg::Spindle { .. }

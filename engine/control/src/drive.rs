@@ -90,7 +90,11 @@ impl ControlCore {
     pub(crate) fn serve(&mut self, env: &mut dyn Env, turn: impl FnOnce(&mut Server, &Scene<'_>)) {
         let (node, secrets, now, wall) =
             (self.config.node, self.secrets.file.as_ref(), env.now(), env.wall());
-        turn(&mut self.server, &Scene { node, mirror: &self.mirror, view: &self.view, secrets, now, wall });
+        let (data_cores, mirror, view) = (self.config.data_cores, &self.mirror, &self.view);
+        turn(&mut self.server, &Scene { node, data_cores, mirror, view, secrets, now, wall });
+        for core in self.server.take_load_orders() {
+            self.feed.order(core, engine::CoreMsg::TakeLoad);
+        }
         for (call, request) in self.server.take_asked() {
             self.ask(env, Asker::Client(call), request);
         }

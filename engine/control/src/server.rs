@@ -4,6 +4,7 @@
 //! is bounded; a peer that does not keep up is disconnected and gets a fresh snapshot when it is back.
 
 mod key_uses;
+mod rates;
 mod requests;
 mod sight;
 mod users;
@@ -16,6 +17,7 @@ use crate::me::Me;
 use crate::mirror::Mirror;
 use crate::view::View;
 use key_uses::KeyUses;
+use rates::Readers;
 use reactor::session::{Accepted, Gate, Heard};
 use reactor::{CloseReason, ConnId, Env, Frame, IoBuf, Mono, Net};
 use requests::Call;
@@ -110,6 +112,7 @@ pub struct Server {
     pub(crate) gate: Gate,
     pub(crate) key_uses: KeyUses,
     key_uses_at: Mono,
+    readers: Readers,
     /// Requests that the store has, by number. These and the next two count in `requests`.
     calls: BTreeMap<u64, Call>,
     /// Those that it is to be given.
@@ -171,6 +174,7 @@ impl Server {
         if let Some(session) = self.sessions.remove(&conn) {
             self.gate.closed(&session.accepted, reason);
         }
+        self.readers.closed(conn);
         self.pending.remove(&conn);
     }
 

@@ -31,6 +31,7 @@ mod unknown_epochs;
 
 use crate::config::*;
 use crate::hash::Table;
+use crate::load::Meter;
 use crate::msg::CoreMsg;
 use crate::primary::{PgEvent, Primary, Work};
 use crate::shared::{Life, Shared};
@@ -184,6 +185,10 @@ impl DataCore {
             CoreMsg::Spindle { slice, spindle } => self.told_spindle(env, slice, spindle),
             CoreMsg::GiveUp { slice, why, fault } => self.told_to_give_up(env, slice, why, fault),
             CoreMsg::Forget { slice } => self.shared.metrics.forget(slice),
+            CoreMsg::TakeLoad => {
+                let load = self.shared.meter.get_or_insert_with(|| Box::new(Meter::new())).take();
+                self.shared.tell(CoreMsg::Load(Box::new(load)));
+            }
             CoreMsg::Stop => self.stop(env),
             other => tracing::warn!(?other, "a data core got a message meant for the control core"),
         }

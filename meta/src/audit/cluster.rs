@@ -5,6 +5,7 @@ use super::reading::Reading;
 use crate::admin::Source;
 use crate::admin::disks::LOSSES;
 use crate::admin::join::{Grant, Identity};
+use crate::rates::CAPACITY_HISTORY;
 use crate::restored::LEFT_OUT;
 use placement::access::{self, KeyRecord, SecretChange, SecretStep};
 use placement::files::{self, Network};
@@ -57,6 +58,10 @@ impl<'a, S: Source> Reading<'a, S> {
         ];
         for name in self.below(files::SERVICES).into_iter().chain([files::ADDRESS_HOLDER]) {
             self.claim_leased(name);
+        }
+        // A service writes it every hour.
+        if !self.deletes(CAPACITY_HISTORY) {
+            self.claim(CAPACITY_HISTORY);
         }
         self.split();
         let first = self.deeds.len();

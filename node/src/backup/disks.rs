@@ -19,7 +19,7 @@ use store::{CATALOG_BYTES_MAX, CATALOG_GAP_BYTES, CATALOG_OFFSETS, Catalog};
 use wire::{DiskUuid, ImageId};
 
 /// What needs no room on disks.
-const ELSEWHERE: [&str; 8] = [
+const ELSEWHERE: [&str; 9] = [
     key::PGS,
     key::SCRUBS,
     key::NEW_DISKS,
@@ -28,6 +28,7 @@ const ELSEWHERE: [&str; 8] = [
     layers::SNAPSHOT_NAMES,
     restored::HELD,
     meta::audit::LOG,
+    meta::rates::CAPACITY_HISTORY,
 ];
 /// What a rebuild cannot do without, images apart.
 const NEEDED: [&str; 8] = [

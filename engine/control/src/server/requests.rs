@@ -11,6 +11,7 @@ use crate::mirror::Mirror;
 use crate::view::{View, parse};
 use meta::admin::join::Grant;
 use meta::admin::{AdminError, edit};
+use meta::rates::ASK_RATES;
 use meta::{audit, rights};
 use placement::access::{ASK_CALLERS, ASK_EDIT, ASK_IMAGE, ASK_SECRETS, Connected};
 use placement::{USERS, key};
@@ -30,6 +31,7 @@ const RANGE_WAIT_MS: u64 = 2_000;
 /// The node, as requests need it.
 pub struct Scene<'a> {
     pub node: NodeId,
+    pub data_cores: u16,
     pub mirror: &'a Mirror,
     pub view: &'a View,
     pub secrets: Option<&'a NodeSecrets>,
@@ -72,12 +74,12 @@ enum Next {
     Deny,
 }
 
-fn one_item(key: &str, value: String, revision: Revision) -> MetaReply {
+pub(super) fn one_item(key: &str, value: String, revision: Revision) -> MetaReply {
     let item = KeyValue { key: key.to_owned(), value, mod_revision: revision, lease: None };
     MetaReply::Range { revision, items: vec![item], more: false }
 }
 
-fn json(value: &impl serde::Serialize) -> String {
+pub(super) fn json(value: &impl serde::Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default()
 }
 
@@ -106,6 +108,10 @@ impl Server {
                 let is_seen = |key: &str| sees(&session.accepted, scene.view, key);
                 Next::Answer(self.users(scene.node, scene.mirror, prefix, *limit, is_seen))
             }
+            MetaRequest::Range { prefix, .. } if prefix == ASK_RATES => match session.accepted.caller() {
+                Caller::Token => Next::Deny,
+                _ => return self.readers.ask(scene, conn, ticket),
+            },
             _ if session.requests >= CONN_REQUESTS_MAX || self.requests >= CLIENT_REQUESTS_MAX => {
                 Next::Answer(MetaReply::failed(Status::Busy))
             }

@@ -1,0 +1,157 @@
+//! Who asks for this node's load (`meta::rates`), and what has gathered for each since its last answer.
+//!
+//! A question has all data cores hand over their counts, which go to every reader. It is answered when each core has done so.
+
+use super::Server;
+use super::requests::{Scene, json, one_item};
+use super::sight::sees;
+use engine::load::{CoreLoad, Counts, Load};
+use meta::rates::{self, ASK_RATES, IMAGES_REPORTED_MAX, ImageReport, Report};
+use placement::key;
+use reactor::{ConnId, Mono};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use wire::control::ControlMsg;
+use wire::{CoreId, ImageId};
+
+/// Readers at a time. One more replaces the one that asked longest ago, which then starts anew.
+const READERS_MAX: usize = 64;
+/// Images that are kept for a reader between its questions, by operations and again by bytes.
+const IMAGES_KEPT_MAX: usize = 4 * IMAGES_REPORTED_MAX;
+/// After this long a core is asked again, in milliseconds: it may have dropped its answer.
+const ASK_AGAIN_MS: u64 = 5_000;
+
+#[derive(Default)]
+struct Reader {
+    asked_at: Mono,
+    answered_at: Option<Mono>,
+    /// The ticket of its open question, and the cores that have not answered since.
+    question: Option<(u64, BTreeSet<CoreId>)>,
+    total: Load,
+    images: BTreeMap<ImageId, Load>,
+}
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Readers {
+    all: BTreeMap<ConnId, Reader>,
+    /// The cores that owe an answer, and since when.
+    asked: BTreeMap<CoreId, Mono>,
+    /// Those that are still to be told so.
+    to_ask: Vec<CoreId>,
+}
+
+impl Readers {
+    /// Takes a question. It replaces an open one of that connection.
+    pub(super) fn ask(&mut self, scene: &Scene<'_>, conn: ConnId, ticket: u64) {
+        if self.all.len() >= READERS_MAX && !self.all.contains_key(&conn) {
+            let oldest = self.all.iter().min_by_key(|(_, reader)| reader.asked_at).map(|(conn, _)| *conn);
+            self.all.retain(|conn, _| Some(*conn) != oldest);
+        }
+        let cores = (0..scene.data_cores).map(CoreId);
+        let reader = self.all.entry(conn).or_default();
+        (reader.asked_at, reader.question) = (scene.now, Some((ticket, cores.clone().collect())));
+        for core in cores {
+            if self.asked.get(&core).is_none_or(|since| scene.now >= since.plus_ms(ASK_AGAIN_MS)) {
+                self.asked.insert(core, scene.now);
+                self.to_ask.push(core);
+            }
+        }
+    }
+
+    pub(super) fn closed(&mut self, conn: ConnId) {
+        self.all.remove(&conn);
+    }
+}
+
+/// Keeps this many of the images with the most operations, and as many with the most bytes.
+fn keep_busiest(images: &mut BTreeMap<ImageId, Load>, count: usize) {
+    if images.len() <= count {
+        return;
+    }
+    let mut kept = BTreeSet::new();
+    for measure in [Load::operations, Load::bytes] {
+        let mut order = Vec::from_iter(images.iter().map(|(image, load)| (Reverse(measure(load)), *image)));
+        order.select_nth_unstable(count);
+        kept.extend(order.into_iter().take(count).map(|(_, image)| image));
+    }
+    images.retain(|image, _| kept.contains(image));
+}
+
+fn reported(load: &Load) -> [rates::Counts; 2] {
+    [&load.reads, &load.writes].map(|Counts { bytes, total_ns, classes, .. }| {
+        let used = classes.iter().rposition(|count| *count != 0).map_or(0, |last| last + 1);
+        (*bytes, *total_ns, classes.iter().take(used).copied().collect())
+    })
+}
+
+impl Reader {
+    fn report(&mut self, scene: &Scene<'_>, is_whole: bool) -> Report {
+        let (total, mut images) = (std::mem::take(&mut self.total), std::mem::take(&mut self.images));
+        let empty = Report { node: scene.node, is_whole, ..Report::default() };
+        let Some(before) = self.answered_at.replace(scene.now) else { return empty };
+        keep_busiest(&mut images, IMAGES_REPORTED_MAX);
+        let named = |(id, load): (&ImageId, &Load)| {
+            let (_, pool, name) = scene.view.names_of(*id)?;
+            Some(ImageReport { id: *id, name: name.to_owned(), pool: pool.to_owned(), load: reported(load) })
+        };
+        let images = images.iter().filter_map(named).collect();
+        Report { span_ns: Some(scene.now.since(before)), load: reported(&total), images, ..empty }
+    }
+}
+
+impl Server {
+    /// The cores that are to be sent `CoreMsg::TakeLoad`.
+    pub(crate) fn take_load_orders(&mut self) -> Vec<CoreId> {
+        std::mem::take(&mut self.readers.to_ask)
+    }
+
+    /// A core has handed its counts over.
+    pub(crate) fn load_taken(&mut self, scene: &Scene<'_>, core: CoreId, taken: &CoreLoad) {
+        self.readers.asked.remove(&core);
+        let mut answers = Vec::new();
+        for (conn, reader) in &mut self.readers.all {
+            let Some(peer) = self.sessions.get(conn).map(|session| &session.accepted) else { continue };
+            let is_whole = sees(peer, scene.view, key::STATS);
+            if is_whole {
+                reader.total.add(&taken.total);
+            }
+            for (image, load) in &taken.images {
+                if !is_whole {
+                    if !sees(peer, scene.view, &key::image(*image)) {
+                        continue;
+                    }
+                    reader.total.add(load);
+                }
+                reader.images.entry(*image).or_default().add(load);
+            }
+            keep_busiest(&mut reader.images, IMAGES_KEPT_MAX);
+            let is_last = |(_, cores): &mut (u64, BTreeSet<CoreId>)| cores.remove(&core) && cores.is_empty();
+            if let Some((ticket, _)) = reader.question.take_if(is_last) {
+                answers.push((*conn, ticket, json(&reader.report(scene, is_whole))));
+            }
+        }
+        for (conn, ticket, report) in answers {
+            let reply = one_item(ASK_RATES, report, scene.mirror.revision());
+            self.send_msg(conn, &ControlMsg::MetaReply { ticket, reply });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_busiest_by_operations_and_by_bytes_are_kept() {
+        let load = |operations: u64, bytes: u64| {
+            let mut load = Load::default();
+            (load.reads.classes[3], load.writes.bytes) = (operations, bytes);
+            load
+        };
+        let mut images = BTreeMap::from_iter((0..10).map(|n| (ImageId(n), load(n, 100 - n))));
+        keep_busiest(&mut images, 2);
+        assert_eq!(Vec::from_iter(images.keys().map(|image| image.0)), [0, 1, 8, 9]);
+        assert_eq!(reported(&load(7, 9)), [(0, 0, vec![0, 0, 0, 7]), (9, 0, vec![])]);
+    }
+}
