@@ -23,6 +23,7 @@ pub mod layout;
 pub mod links;
 pub mod operations;
 pub mod plan;
+pub mod rates;
 pub mod restored;
 pub mod retirement;
 pub mod salvage;

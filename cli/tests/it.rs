@@ -60,4 +60,5 @@ mod snapshots;
 mod streams;
 mod three_nodes;
 mod tls;
+mod top;
 mod voters;

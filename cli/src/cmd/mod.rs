@@ -33,6 +33,7 @@ pub mod settings;
 pub mod snap;
 pub mod status;
 pub mod tasks;
+mod top;
 pub mod trash;
 mod volume;
 pub mod voters;
@@ -84,6 +85,8 @@ pub enum Command {
     Doctor(doctor::DoctorArgs),
     /// Show the cluster's health, or its connections
     Status(status::StatusArgs),
+    /// Show operations, bandwidth and latency of the cluster, and its busiest images, again and again
+    Top(top::TopArgs),
     /// Say in plain words why something is not clean, where an image lives, what is slow or full, and what to do
     #[command(subcommand)]
     Explain(explain::Subject),
@@ -209,6 +212,7 @@ fn dispatch(global: Global, command: Command) -> Result<(), Error> {
         Command::Demo(args) => demo::run(&global, args)?,
         Command::Doctor(args) => doctor::run(&global, &args)?,
         Command::Status(args) => status::run(&global, &args)?,
+        Command::Top(args) => top::run(&global, &args)?,
         Command::Explain(subject) => explain::run(&global, subject)?,
         Command::Tasks => tasks::run(&global)?,
         Command::Log(args) => log::run(&global, args)?,
