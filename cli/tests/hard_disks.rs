@@ -27,7 +27,13 @@ fn a_file_is_a_hard_disk_only_while_its_class_says_so() {
     let cluster = TestCluster::start(1);
     let at_first = values(&cluster, "slice_hard_disk");
     assert!(!at_first.is_empty() && at_first.iter().all(|is| *is == 0.0), "{at_first:?}");
+    assert!(values(&cluster, "slice_front_size_bytes").iter().all(|bytes| *bytes == 0.0));
     declare(&cluster, "hdd");
+    wait_until("the fronts to be reported", || {
+        let [size, used] =
+            ["size", "used"].map(|part| values(&cluster, &format!("slice_front_{part}_bytes")));
+        !size.is_empty() && size.iter().zip(used).all(|(size, used)| *size > 8e6 && used < size / 2.0)
+    });
     cluster.ok(&["pool", "create", "p", "--copies", "1", "--pgs", "4"]);
     cluster.wait_clean();
     let data = pattern(3, 4 << 20);

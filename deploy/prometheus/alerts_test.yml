@@ -379,3 +379,36 @@ tests:
             exp_annotations:
               summary: "The disk of slice 4 on a needs 50ms per operation"
               description: "Others of its class are eight times as fast; every write waits for the slowest copy. `drystone disk ls` names the disk. From sixteen times on it goes out by itself."
+  # A rack is down only when all nodes that answer say so: one that is cut off sees the others as down.
+  - interval: 1m
+    input_series:
+      - {series: 'drystone_domains_down{instance="a", level="rack"}', values: '0x4 1x9 0x5'}
+      - {series: 'drystone_domains_down{instance="b", level="rack"}', values: '0x4 1x9 0x5'}
+      - {series: 'drystone_domains_down{instance="a", level="room"}', values: '1x20'}
+      - {series: 'drystone_domains_down{instance="b", level="room"}', values: '0x20'}
+    alert_rule_test:
+      - {alertname: DrystoneDomainDown, eval_time: 5m30s, exp_alerts: []}
+      - alertname: DrystoneDomainDown
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: critical, level: rack}
+            exp_annotations:
+              summary: "A whole rack of Drystone nodes is down"
+              description: "Its data is not re-replicated meanwhile. `drystone status` names it."
+      - {alertname: DrystoneDomainDown, eval_time: 16m, exp_alerts: []}
+  # One node that has judged the pool is enough. A split ends it.
+  - interval: 5m
+    input_series:
+      - {series: 'drystone_pool_lacking_pgs{instance="a", pool="few"}', values: '112x16 0x4'}
+      - {series: 'drystone_pool_lacking_pgs{instance="b", pool="few"}', values: '0x21'}
+      - {series: 'drystone_pool_lacking_pgs{instance="a", pool="enough"}', values: '0x21'}
+    alert_rule_test:
+      - {alertname: DrystoneTooFewPgs, eval_time: 55m, exp_alerts: []}
+      - alertname: DrystoneTooFewPgs
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, pool: few}
+            exp_annotations:
+              summary: "Drystone pool few has too few placement groups for its disks"
+              description: "That limits its capacity or balance. `drystone status` has the command that splits them."
+      - {alertname: DrystoneTooFewPgs, eval_time: 90m, exp_alerts: []}

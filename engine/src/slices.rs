@@ -256,6 +256,9 @@ impl Shared {
             metrics.ordered_bytes.set(memory.ordered_blocks * wire::BLOCK_BYTES as u64);
             metrics.ordered_pieces.set(memory.ordered_pieces);
             metrics.scattered_objects.set(memory.scattered_objects);
+            metrics.front_bytes.set(memory.front_bytes);
+            metrics.front_used_bytes.set(memory.front_used_bytes);
+            metrics.front_objects.set(memory.front_objects);
             metrics.moved_bytes.set(memory.moved_bytes);
             metrics.device_read_bytes.set(memory.read_bytes);
             metrics.device_written_bytes.set(memory.written_bytes);

@@ -206,6 +206,9 @@ const SLICE_GAUGES: &[(&str, &str, SliceNumber)] = &[
         m.memory_needed_bytes.get()
     }),
     ("slice_hard_disk", "1 if the slice's disk is shared as a hard disk.", |m| m.hard_disk.get()),
+    ("slice_front_size_bytes", "Bytes that a hard disk's front has for new writes.", |m| m.front_bytes.get()),
+    ("slice_front_used_bytes", "Bytes of the front in use.", |m| m.front_used_bytes.get()),
+    ("slice_front_objects", "Objects that wait to be written back.", |m| m.front_objects.get()),
     ("slice_memory_budget_bytes", "The slice's share of node.memory.", |m| m.memory_budget_bytes.get()),
     ("slice_scattered_objects", "Objects that wait to be written again in order.", |m| {
         m.scattered_objects.get()

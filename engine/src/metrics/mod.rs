@@ -183,6 +183,12 @@ pub struct SliceMetrics {
     pub ordered_pieces: Cell64,
     /// Objects that wait to be written again in order.
     pub scattered_objects: Cell64,
+    /// Bytes that a hard disk's front has for log and data.
+    pub front_bytes: Cell64,
+    /// Those of them that are in use.
+    pub front_used_bytes: Cell64,
+    /// Objects that wait to be written back from there.
+    pub front_objects: Cell64,
     /// Bytes of data moved within the slice.
     pub moved_bytes: Cell64,
     /// Bytes asked from the device.

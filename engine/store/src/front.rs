@@ -90,12 +90,12 @@ impl SliceStore {
     }
 
     /// Blocks of the front that pages leave to log and data.
-    fn front_room(&self) -> u64 {
+    pub(crate) fn front_room(&self) -> u64 {
         let front = self.space.front();
         front.saturating_sub(self.table.len().into()).max(front / ROOM_SHARE)
     }
 
-    fn front_free(&self) -> u64 {
+    pub(crate) fn front_free(&self) -> u64 {
         let head = self.log.head;
         self.space.front_free() + if head.start < self.space.front() { head.len } else { 0 }
     }

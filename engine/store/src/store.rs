@@ -457,6 +457,8 @@ impl SliceStore {
             ordered_pieces: self.moves.ordered_pieces,
             scattered_objects: self.moves.scattered.len(),
             front_objects: if self.is_on_hard_disk() { self.write_back.waiting() } else { 0 },
+            front_bytes: self.front_room() * block,
+            front_used_bytes: self.front_room().saturating_sub(self.front_free()) * block,
             moved_bytes: self.moves.moved_blocks * block,
             log_blocks: (self.active.log_blocks.len()
                 + self.frozen.log_blocks.len()

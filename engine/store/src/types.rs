@@ -413,6 +413,10 @@ pub struct StoreStats {
     pub scattered_objects: u64,
     /// Objects on a hard disk that wait to be written back.
     pub front_objects: u64,
+    /// Bytes that pages leave of a hard disk's front; 0 on flash.
+    pub front_bytes: u64,
+    /// Those of them that log and data take. Answers wait for write-back from half on.
+    pub front_used_bytes: u64,
     /// Bytes of data that were moved within the slice.
     pub moved_bytes: u64,
     /// Log blocks a replay would read.

@@ -44,6 +44,8 @@ fn overwritten_blocks_return_to_their_holes_also_after_a_cut_and_without_maps() 
                 write_now(&mut env, &mut store, object(1, o), value, block as u32, &[value]).unwrap();
             }
             assert!(pieces(&env) > fresh + 50);
+            let filled = store.stats();
+            assert!((50 * B as u64..filled.front_bytes).contains(&filled.front_used_bytes), "{filled:?}");
             if cuts {
                 env.power_cut();
                 store = try_open(&mut env, geometry, options).unwrap().0;
