@@ -121,13 +121,9 @@ fn a_download_outlasts_a_delete_and_fails_once_the_space_is_back() {
 fn roll_back(rig: &S3Rig, client: &Client) {
     rig.cluster.ok(&["s3", "stop", "main"]);
     wait_until("the rollback", || {
-        client.block_on(async |_| tokio::time::sleep(std::time::Duration::from_millis(100)).await);
-        rig.cluster
-            .command(&["s3", "snap", "rollback", "main@empty", "--yes"])
-            .output()
-            .unwrap()
-            .status
-            .success()
+        let mut command = rig.cluster.command(&["s3", "snap", "rollback", "main@empty", "--yes"]);
+        let run = move || command.output().unwrap().status.success();
+        client.block_on(async |_| tokio::task::spawn_blocking(run).await.unwrap())
     });
     rig.cluster.ok(&["s3", "start", "main"]);
 }

@@ -1,88 +1,19 @@
 //! A slice on an SSD and a hard disk: power cuts of both, and one of them going back to an older copy.
 
 use crate::common::*;
-use reactor::*;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use store::ssd::{Count, SHARES_MAX, share_bytes};
 use store::*;
 use wire::*;
 
 const MIB: u64 = 1 << 20;
 const DISK_BYTES: u64 = 97 * MIB;
-const SSD_BYTES: u64 = 64 * MIB;
-const SSD: usize = 1;
+/// A device: where it lies among the test's bytes, and its size.
+type Device = (u64, u64);
+const DISK: Device = (0, DISK_BYTES);
+const SSD: Device = (SSD_AT, SSD_BYTES);
 /// More than the front holds.
 const OBJECTS: u64 = 200;
-
-/// The hard disk and the SSD, both with a volatile cache.
-struct Two([TestEnv; 2]);
-
-impl Clock for Two {
-    fn now(&self) -> Mono {
-        Mono(1)
-    }
-    fn wall(&self) -> WallMs {
-        WallMs(1)
-    }
-}
-impl Rng for Two {
-    fn random(&mut self) -> u64 {
-        self.0[0].random()
-    }
-}
-impl Timers for Two {
-    fn set_timer(&mut self, _: Mono, _: Token) {
-        unreachable!()
-    }
-}
-impl Disk for Two {
-    fn disk_info(&self, disk: DiskIndex) -> Option<DiskInfo> {
-        self.0[usize::from(disk.0)].disk_info(disk)
-    }
-    fn submit(&mut self, disk: DiskIndex, op: DiskOp, token: Token) -> Result<(), (Full, DiskOp)> {
-        self.0[usize::from(disk.0)].submit(disk, op, token)
-    }
-}
-impl Net for Two {
-    fn listen(&mut self, _: SocketAddr, _: Framing, _: Token) -> Result<SocketAddr, NetError> {
-        unreachable!()
-    }
-    fn connect(&mut self, _: SocketAddr, _: Framing) -> ConnId {
-        unreachable!()
-    }
-    fn send(&mut self, _: ConnId, _: Frame) -> Result<(), Full> {
-        unreachable!()
-    }
-    fn send_bytes(&mut self, _: ConnId, _: IoBuf) -> Result<(), Full> {
-        unreachable!()
-    }
-    fn close(&mut self, _: ConnId, _: bool) {
-        unreachable!()
-    }
-}
-impl Mesh for Two {
-    fn core(&self) -> CoreId {
-        CoreId(0)
-    }
-    fn post(&mut self, _: CoreId, msg: MeshMsg) -> Result<(), (Full, MeshMsg)> {
-        Err((Full, msg))
-    }
-}
-impl Buffers for Two {
-    fn arena(&self) -> &Arena {
-        &self.0[0].arena
-    }
-}
-
-/// A device as somebody else reads it.
-struct Seen<'a>(&'a TestEnv);
-
-impl ReadAt for Seen<'_> {
-    fn read_at(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()> {
-        self.0.read_at(offset, buf)
-    }
-}
 
 fn plan(disk: u64) -> DiskPlan {
     let slices = vec![SliceId(disk)];
@@ -90,8 +21,8 @@ fn plan(disk: u64) -> DiskPlan {
 }
 
 struct Rig {
-    env: Two,
-    superblock: DiskSuper,
+    env: TestEnv,
+    geometry: SliceGeometry,
     store: Option<SliceStore>,
     /// The last value that each object was given, and the last one that was acknowledged.
     given: BTreeMap<u64, u64>,
@@ -101,32 +32,25 @@ struct Rig {
 }
 
 impl Rig {
-    /// The second disk of its SSD, open.
+    /// Open, on devices that both have a volatile cache.
     fn new(seed: u64, planted: Option<Bug>) -> Self {
-        let kind = DiskKind { write_through: false, ..DiskKind::default() };
-        let mut env = Two([DISK_BYTES, SSD_BYTES].map(|bytes| TestEnv::new(bytes, kind, seed + bytes)));
-        env.0[0].queue_max = 4;
-        let mut table = SsdSuper::new(CLUSTER, DiskUuid(77), SSD_BYTES);
-        plan(1).pair(&mut table, 17 * MIB, "").unwrap();
-        let PairWrites { superblock, ssd, disk } = plan(2).pair(&mut table, 16 * MIB, "/dev/ssd").unwrap();
-        for (device, writes) in env.0.iter_mut().zip([disk, ssd]) {
-            writes.iter().for_each(|(at, bytes)| device.write_bytes(*at, bytes));
-        }
+        let kind = DiskKind { write_through: false, medium: Medium::Pair, ..DiskKind::default() };
+        let mut env = TestEnv::new(DISK_BYTES, kind, seed);
+        env.queue_max = 4;
+        let geometry = prepare(&mut env);
         let (given, acked) = Default::default();
-        let mut rig = Self { env, superblock, store: None, given, acked, counter: 0, planted };
+        let mut rig = Self { env, geometry, store: None, given, acked, counter: 0, planted };
         rig.open().unwrap();
         rig
     }
 
     fn open(&mut self) -> Result<(), OpenError> {
-        let geometry = self.superblock.geometry(&self.superblock.slices[0], DiskIndex(SSD as u16));
         #[cfg(feature = "planted")]
         let options = StoreOptions { planted: self.planted, ..StoreOptions::default() };
         #[cfg(not(feature = "planted"))]
         let options = self.planted.map_or(StoreOptions::default(), |_| unreachable!());
-        self.store = Some(SliceStore::open(&mut self.env, DiskIndex(0), geometry, options, TOKENS));
-        let opened = |event| if let StoreEvent::Opened(result) = event { Some(result) } else { None };
-        self.run(u64::MAX).into_iter().find_map(opened).unwrap().map(drop)
+        self.store = Some(try_open(&mut self.env, self.geometry, options)?.0);
+        Ok(())
     }
 
     /// Lets the devices end this many operations, in any order.
@@ -134,9 +58,7 @@ impl Rig {
         let (store, mut events) = (self.store.as_mut().unwrap(), Vec::new());
         for _ in 0..steps {
             store.flush(&mut self.env);
-            let first = self.env.0[0].below(2) as usize;
-            let done = self.env.0[first].complete().or_else(|| self.env.0[1 - first].complete());
-            let Some((token, result, op)) = done else { break };
+            let Some((token, result, op)) = self.env.complete() else { break };
             store.on_event(&mut self.env, token, result, op);
         }
         events.extend(std::iter::from_fn(|| store.poll()));
@@ -154,7 +76,7 @@ impl Rig {
         for _ in 0..count {
             self.counter += 1;
             let (value, index) = (self.counter, self.counter % OBJECTS);
-            let (buf, crcs) = data(&mut self.env.0[0], &[value; 32]);
+            let (buf, crcs) = data(&mut self.env, &[value; 32]);
             for tries in 0.. {
                 let (store, bufs) = (self.store.as_mut().unwrap(), std::slice::from_ref(&buf));
                 match store.write(&mut self.env, value, object(1, index), version(value), 0, bufs, &crcs) {
@@ -166,14 +88,14 @@ impl Rig {
                 }
             }
             self.given.insert(index, value);
-            let steps = self.env.0[0].below(6);
+            let steps = self.env.below(6);
             self.run(steps);
         }
     }
 
     fn cut(&mut self) {
         self.store = None;
-        self.env.0.iter_mut().for_each(TestEnv::power_cut);
+        self.env.power_cut();
     }
 
     fn close(&mut self) {
@@ -199,20 +121,19 @@ impl Rig {
     }
 
     fn check(&self) -> Vec<Finding> {
-        let joined = Joined::new(Seen(&self.env.0[0]), Seen(&self.env.0[SSD]), self.superblock.clone());
-        let mut report = check::check(&joined, DISK_BYTES, CheckOptions { cluster: None, verify_data: true });
+        let mut report = check_disk(&self.env);
         report.findings.retain(|finding| finding.severity() == Severity::Damage);
         report.findings
     }
 
-    fn copy(&self, device: usize) -> Vec<u8> {
-        let mut bytes = vec![0; self.env.0[device].size as usize];
-        self.env.0[device].read_bytes(0, &mut bytes);
+    fn copy(&self, (first, len): Device) -> Vec<u8> {
+        let mut bytes = vec![0; len as usize];
+        self.env.read_bytes(first, &mut bytes);
         bytes
     }
 
     /// Writes, copies a device, writes more, stops, and puts the copy back. Returns the device as it was before that.
-    fn go_back(&mut self, device: usize, orderly: bool) -> Vec<u8> {
+    fn go_back(&mut self, device: Device, orderly: bool) -> Vec<u8> {
         self.write(OBJECTS);
         self.run(u64::MAX);
         let copy = self.copy(device);
@@ -223,7 +144,7 @@ impl Rig {
             self.cut()
         }
         let newest = self.copy(device);
-        self.env.0[device].write_bytes(0, &copy);
+        self.env.write_bytes(device.0, &copy);
         newest
     }
 }
@@ -233,14 +154,15 @@ fn a_pair_keeps_what_it_has_acknowledged_through_power_cuts() {
     for seed in 0..3 {
         let mut rig = Rig::new(seed, None);
         for _ in 0..4 {
-            let count = 60 + rig.env.0[0].below(120);
+            let count = 60 + rig.env.below(120);
             rig.write(count);
             rig.cut();
             assert_eq!(rig.check(), [], "seed {seed}");
             rig.open().unwrap();
             assert_eq!(rig.wrong(), 0, "seed {seed}");
         }
-        assert!(rig.env.0[0].bytes_written > 8 * MIB, "the hard disk holds what the SSD has no room for");
+        let written = rig.copy(DISK).chunks(B).filter(|block| **block != [0; B]).count();
+        assert!((written * B) as u64 > 8 * MIB, "the hard disk holds what the SSD has no room for");
         assert!(
             rig.copy(SSD)[MIB as usize..18 * MIB as usize].chunks(B).all(|block| *block == [0; B]),
             "another's share"
@@ -250,16 +172,16 @@ fn a_pair_keeps_what_it_has_acknowledged_through_power_cuts() {
 
 #[test]
 fn one_device_that_has_gone_back_is_refused_until_the_right_one_is_there() {
-    for (device, orderly) in [(0, true), (0, false), (SSD, true), (SSD, false)] {
+    for (device, orderly) in [(DISK, true), (DISK, false), (SSD, true), (SSD, false)] {
         let mut rig = Rig::new(1, None);
         let newest = rig.go_back(device, orderly);
-        let Err(OpenError::Pair(why)) = rig.open() else { panic!("device {device} serves") };
+        let Err(OpenError::Pair(why)) = rig.open() else { panic!("device {device:?} serves") };
         assert!(
-            matches!((device, why), (0, PairError::OlderDisk { .. }) | (SSD, PairError::OlderSsd { .. })),
+            matches!((device, why), (DISK, PairError::OlderDisk { .. }) | (SSD, PairError::OlderSsd { .. })),
             "{why}"
         );
         assert_eq!(rig.check().first(), Some(&Finding::Pair(why)));
-        rig.env.0[device].write_bytes(0, &newest);
+        rig.env.write_bytes(device.0, &newest);
         rig.open().unwrap();
         assert_eq!(rig.wrong(), 0);
     }
@@ -269,40 +191,42 @@ fn one_device_that_has_gone_back_is_refused_until_the_right_one_is_there() {
 #[test]
 fn without_the_counts_an_older_device_would_serve() {
     for (device, bug) in
-        [(0, Bug::PairTrustsDevices), (SSD, Bug::PairTrustsDevices), (0, Bug::CountComesLate)]
+        [(DISK, Bug::PairTrustsDevices), (SSD, Bug::PairTrustsDevices), (DISK, Bug::CountComesLate)]
     {
         let mut rig = Rig::new(1, Some(bug));
         rig.go_back(device, false);
         rig.open().unwrap();
-        assert!(rig.wrong() > 0, "{bug:?} with device {device}");
+        assert!(rig.wrong() > 0, "{bug:?} with device {device:?}");
     }
 }
 
 #[test]
 fn one_bad_copy_of_the_count_is_survived_and_the_back_of_another_disk_is_not() {
     let mut rig = Rig::new(2, None);
-    let first = rig.superblock.slices[0].offset;
+    let first = rig.geometry.offset;
     for copy in [0, 1, 1, 0] {
         rig.write(70);
         rig.close();
-        rig.env.0[0].damage(first + copy * B as u64 + 41);
+        rig.env.damage(first + copy * B as u64 + 41);
         rig.open().unwrap();
     }
     assert_eq!(rig.wrong(), 0);
     rig.close();
     let mut block = vec![0; B];
     Count { write_backs: 1 << 40, commit: 0 }.encode_into(SliceId(1), &mut block);
-    rig.env.0[0].write_bytes(first, &block.repeat(2));
+    rig.env.write_bytes(first, &block.repeat(2));
     assert_eq!(rig.open(), Err(OpenError::Pair(PairError::NoCount)));
-    let alone = check::check(&rig.env.0[0], DISK_BYTES, CheckOptions::default());
-    assert_eq!(alone.findings, [Finding::NoSsd(DiskUuid(77))]);
+    let alone = check::check(&rig.env, DISK_BYTES, CheckOptions::default());
+    assert_eq!(alone.findings, [Finding::NoSsd(DiskUuid(10))]);
     assert!(
-        try_open(&mut rig.env.0[0], rig.superblock.slices[0].geometry(), StoreOptions::default()).is_err()
+        try_open(&mut rig.env, SliceGeometry { front: None, ..rig.geometry }, StoreOptions::default())
+            .is_err()
     );
 }
 
 #[test]
 fn shares_are_given_out_again_one_by_one() {
+    const SSD_BYTES: u64 = 64 * MIB;
     let mut table = SsdSuper::new(CLUSTER, DiskUuid(77), SSD_BYTES);
     let give =
         |table: &mut SsdSuper, disk, bytes| plan(disk).pair(table, bytes, "/dev/ssd").map(|it| it.superblock);

@@ -16,8 +16,8 @@ pub const B: usize = BLOCK_BYTES;
 type Block = Rc<[u8]>;
 
 /// Where the SSD of a pair lies among the test's bytes, and its size.
-const SSD_AT: u64 = 1 << 50;
-const SSD_BYTES: u64 = 80 << 20;
+pub const SSD_AT: u64 = 1 << 50;
+pub const SSD_BYTES: u64 = 82 << 20;
 /// What an operation of an SSD takes, where time passes.
 const SSD_NS: u64 = 100_000;
 
@@ -89,6 +89,7 @@ pub struct TestEnv {
     pub fail_discards: bool,
     /// Writes that still succeed, and how all later ones fail.
     pub writes_left: Option<(u64, DiskError)>,
+    /// Of each device.
     pub queue_max: usize,
     /// Forget blocks of data, keep those of the format: for sizes that memory does not hold.
     pub drop_data: bool,
@@ -371,7 +372,8 @@ impl Disk for TestEnv {
     fn submit(&mut self, disk: DiskIndex, mut op: DiskOp, token: Token) -> Result<(), (Full, DiskOp)> {
         let is_ssd = self.pair.is_some() && disk == DiskIndex(1);
         let (base, size) = if is_ssd { (SSD_AT, SSD_BYTES) } else { (0, self.size) };
-        if self.in_flight.len() >= self.queue_max {
+        let of_device = || self.in_flight.iter().filter(|other| other.base == base).count();
+        if self.in_flight.len() >= self.queue_max && of_device() >= self.queue_max {
             return Err((Full, op));
         }
         match &op {
@@ -466,7 +468,10 @@ pub fn prepare(env: &mut TestEnv) -> SliceGeometry {
     };
     if env.kind.medium == Medium::Pair {
         let share = (env.size >> 23 << 20).clamp(SLICE_BYTES_MIN, 64 << 20);
-        let pair = plan.pair(&mut SsdSuper::new(CLUSTER, DiskUuid(10), SSD_BYTES), share, "").unwrap();
+        // It is the second disk of its SSD.
+        let mut table = SsdSuper::new(CLUSTER, DiskUuid(10), SSD_BYTES);
+        table.shares.push(Share { disk: DiskUuid(8), offset: 1 << 20, len: 17 << 20 });
+        let pair = plan.pair(&mut table, share, "").unwrap();
         pair.ssd.iter().for_each(|(offset, bytes)| env.write_bytes(SSD_AT + offset, bytes));
         pair.disk.iter().for_each(|(offset, bytes)| env.write_bytes(*offset, bytes));
         let superblock = env.pair.insert(pair.superblock);

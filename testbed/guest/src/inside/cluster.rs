@@ -44,6 +44,8 @@ pub struct Nodes {
     drystone: PathBuf,
     /// The flag of `pool create` that says what kind of pool it makes.
     pub kind: [&'static str; 2],
+    /// Whether that pool lies on hard disks and others at once.
+    pub mixes_classes: bool,
 }
 
 impl Nodes {
@@ -91,7 +93,7 @@ impl Nodes {
                 node.more_disks = more.to_vec();
             }
         }
-        let mut nodes = Self { fleet, drystone, kind: ["--copies", COPIES] };
+        let mut nodes = Self { fleet, drystone, kind: ["--copies", COPIES], mixes_classes: false };
         // All at once: each needs the others to be ready.
         (0..disks.len()).try_for_each(|index| nodes.start(index))?;
         (0..disks.len()).try_for_each(|index| nodes.wait_ready(index))?;
@@ -115,7 +117,9 @@ impl Nodes {
     }
 
     fn make_pool_of(&self, pgs: &str) -> Result<(), GuestError> {
-        self.command(&["pool", "create", POOL, self.kind[0], self.kind[1], "--pgs", pgs])?;
+        let mut words = vec!["pool", "create", POOL, self.kind[0], self.kind[1], "--pgs", pgs];
+        words.extend(self.mixes_classes.then_some("--class=any"));
+        self.command(&words)?;
         self.wait_clean().map(|_| ())
     }
 

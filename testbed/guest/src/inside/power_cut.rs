@@ -1,7 +1,7 @@
 //! Tests of power cuts: a writer that reports every acknowledged write, and what must be there after the cut.
 
 use super::Context;
-use super::cluster::{IMAGE, Nodes, POOL, check, prepare_pair};
+use super::cluster::{IMAGE, Nodes, check, prepare_pair};
 use super::drive::Drive;
 use super::pattern::{self, BLOCK, Found, Rng};
 use super::system::Mount;
@@ -191,19 +191,10 @@ pub fn a_cluster_writes_until_the_power_is_cut(context: &Context) -> Result<(), 
         let [disk, ssd] = ["cut3", "fast"].map(|serial| Drive::with_serial(serial)?.partition(1));
         prepare_pair(&context.manifest.drystone, &disk?, &ssd?)?;
     }
-    let nodes = nodes_on(context, files.path(), &disks()?)?;
+    let mut nodes = nodes_on(context, files.path(), &disks()?)?;
     if first {
-        nodes.command(&["pool", "create", POOL, "--copies", "3", "--pgs", "8", "--class", "any"])?;
-        nodes.wait_clean()?;
-        nodes.command(&[
-            "image",
-            "create",
-            IMAGE,
-            "--pool",
-            POOL,
-            "--size",
-            &(BLOCKS * BLOCK as u64).to_string(),
-        ])?;
+        nodes.mixes_classes = true;
+        nodes.make_image(BLOCKS * BLOCK as u64)?;
     } else {
         nodes.wait_clean()?;
     }

@@ -116,18 +116,9 @@ pub fn an_ssd_is_pulled_and_takes_its_disks_out(context: &Context) -> Result<(),
     for disk in &behind {
         prepare_pair(&context.manifest.drystone, disk, &ssd.partition(1)?)?;
     }
-    let nodes = Nodes::start_with(context, files.path(), &disks, SPARE_BYTES, &[])?;
-    nodes.command(&["pool", "create", POOL, "--copies", "3", "--pgs", PULLED_PGS, "--class", "any"])?;
-    nodes.wait_clean()?;
-    nodes.command(&[
-        "image",
-        "create",
-        IMAGE,
-        "--pool",
-        POOL,
-        "--size",
-        &(BLOCKS * pattern::BLOCK as u64).to_string(),
-    ])?;
+    let mut nodes = Nodes::start_with(context, files.path(), &disks, SPARE_BYTES, &[])?;
+    nodes.mixes_classes = true;
+    nodes.make_image_of(BLOCKS * pattern::BLOCK as u64, PULLED_PGS)?;
     let mut load = Load::open(&nodes, BLOCKS)?;
     load.more()?;
     load.through(|| ssd.pull())?;
