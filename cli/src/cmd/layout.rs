@@ -11,7 +11,7 @@ use admin::units::ByteSize;
 use clap::{Args, Subcommand};
 use meta::admin::AdminError;
 use meta::admin::layout::{DiskChange, parse_weight};
-use placement::layout::Level;
+use placement::layout::{Level, Location};
 use wire::NodeId;
 
 /// How long `--wait` waits when nothing is said: a week, more than any disk takes.
@@ -19,18 +19,33 @@ pub const WAIT_SECS: &str = "604800";
 
 /// Where hosts stand.
 #[derive(Args, Debug)]
-#[group(required = true, multiple = true)]
-pub struct Labels {
-    /// Their rack; an empty label removes it
+pub struct Place {
+    /// The rack, like r2
     #[arg(long, value_name = "LABEL")]
     rack: Option<String>,
-    /// Their room
+    /// The room
     #[arg(long, value_name = "LABEL")]
     room: Option<String>,
-    /// Their site
+    /// The site
     #[arg(long, value_name = "LABEL")]
     site: Option<String>,
-    /// Remove their rack
+}
+
+impl Place {
+    /// Those that were given.
+    pub fn labels(&self) -> Location {
+        let each = Level::ALL.into_iter().zip([&self.rack, &self.room, &self.site]);
+        each.filter_map(|(level, label)| Some((level, label.clone()?))).collect()
+    }
+}
+
+/// Labels to give and to remove.
+#[derive(Args, Debug)]
+#[group(required = true, multiple = true, args = ["rack", "room", "site", "no_rack", "no_room", "no_site"])]
+pub struct Labels {
+    #[command(flatten)]
+    place: Place,
+    /// Remove their rack, as an empty label does
     #[arg(long, conflicts_with = "rack")]
     no_rack: bool,
     /// Remove their room
@@ -44,36 +59,27 @@ pub struct Labels {
 impl Labels {
     /// The request that gives them to these nodes.
     pub fn of(self, nodes: Vec<String>) -> SetNodes {
-        let asked = [(self.rack, self.no_rack), (self.room, self.no_room), (self.site, self.no_site)];
-        let each = Level::ALL.into_iter().zip(asked);
-        let labels =
-            each.filter_map(|(level, (label, none))| Some((level, label.or(none.then(String::new))?)));
-        SetNodes { nodes, labels: labels.collect() }
+        let each = Level::ALL.into_iter().zip([self.no_rack, self.no_room, self.no_site]);
+        let mut labels = self.place.labels();
+        labels.extend(each.filter(|(_, is_removed)| *is_removed).map(|(level, _)| (level, String::new())));
+        SetNodes { nodes, labels }
     }
 }
 
 /// A node, or all of a rack, a room or a site.
 #[derive(Args, Debug)]
-#[group(required = true, multiple = false)]
+#[group(required = true, multiple = false, args = ["node", "rack", "room", "site"])]
 pub struct Which {
-    /// Its number
+    /// Its number. Or name a whole rack, room or site, for maintenance: those nodes keep their copies
     pub node: Option<NodeId>,
-    /// All nodes of this rack, for maintenance: they keep their copies
-    #[arg(long, value_name = "LABEL")]
-    rack: Option<String>,
-    /// The same of a room
-    #[arg(long, value_name = "LABEL")]
-    room: Option<String>,
-    /// The same of a site
-    #[arg(long, value_name = "LABEL")]
-    site: Option<String>,
+    #[command(flatten)]
+    place: Place,
 }
 
 impl Which {
     /// The domain, if it is one.
     pub fn domain(&self) -> Option<(Level, String)> {
-        let mut each = Level::ALL.into_iter().zip([&self.rack, &self.room, &self.site]);
-        each.find_map(|(level, label)| Some((level, label.clone()?)))
+        self.place.labels().pop_first()
     }
 }
 

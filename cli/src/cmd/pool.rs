@@ -15,6 +15,8 @@ use placement::ScrubPlan;
 use placement::layout::Level;
 use wire::shard::Code;
 
+/// Copies of a new pool.
+const USUAL_COPIES: u8 = 3;
 /// Highest minimum: all shards of the widest code.
 const MINIMUM_MAX: i64 = placement::COPIES_MAX as i64;
 /// Longest time between two scrubs: ten years.
@@ -54,45 +56,68 @@ Copies are added and removed in the background while the pool is in use; `drysto
     },
 }
 
+/// What a pool is made with, and what can be changed later.
+#[derive(Args, Debug)]
+pub struct Settings {
+    /// Copies of each object [a new pool: 3]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=i64::from(COPIES_MAX)))]
+    copies: Option<u8>,
+    /// Live copies or shards below which a placement group stops serving [a new pool, or with --copies: more than half of the
+    /// copies; N+1 shards, or N if K is 1]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=MINIMUM_MAX))]
+    min_copies: Option<u8>,
+    /// What two copies or shards may not share [a new pool: host]
+    #[arg(long, value_enum)]
+    failure_domain: Option<Domain>,
+    /// Most copies or shards of an object in one failure domain [default: 1]
+    #[arg(long, value_name = "M")]
+    per_domain: Option<u8>,
+    /// The classes of its disks, or `any` for all that there are now [a new pool: all, but not hard disks together with others]
+    #[arg(long, value_name = "WORD[,WORD]", value_delimiter = ',')]
+    class: Option<Vec<String>>,
+    /// Primaries are on disks of this class where they can be; `any` for no preference
+    #[arg(long, value_name = "WORD")]
+    primary_class: Option<String>,
+    /// Hours between two light scrubs of a placement group (versions and presence of all copies); 0: none [a new pool: 24]
+    #[arg(long, value_name = "HOURS", value_parser = clap::value_parser!(u64).range(0..=HOURS_MAX))]
+    light_scrub: Option<u64>,
+    /// Hours between two deep scrubs (every block of every copy is read and compared); 0: none [a new pool: 168]
+    #[arg(long, value_name = "HOURS", value_parser = clap::value_parser!(u64).range(0..=HOURS_MAX))]
+    deep_scrub: Option<u64>,
+}
+
+impl Settings {
+    fn change(&self, name: Option<String>) -> PoolChange {
+        let mut spread = SpreadChange::default();
+        (spread.domain, spread.per_domain) = (self.failure_domain.map(Into::into), self.per_domain);
+        (spread.classes, spread.primary_class) = (self.class.clone(), self.primary_class.clone());
+        PoolChange {
+            name,
+            copies: self.copies,
+            min_copies: self.min_copies,
+            spread,
+            light_scrub_secs: self.light_scrub.map(|hours| hours * 3600),
+            deep_scrub_secs: self.deep_scrub.map(|hours| hours * 3600),
+        }
+    }
+}
+
 /// A new pool.
 #[derive(Args, Debug)]
 pub struct CreateArgs {
     /// Its name
     pub name: String,
-    /// Copies of each object
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=i64::from(COPIES_MAX)))]
-    pub copies: u8,
     /// An erasure code in place of copies: N data shards (2 to 8) and K parity shards (1 to 4), of which any K may be lost
     #[arg(long, value_name = "N+K", conflicts_with = "copies")]
     pub ec: Option<String>,
     /// The rest of a code that was typed with spaces
     #[arg(hide = true)]
     pub rest: Vec<String>,
-    /// Live copies or shards below which a placement group stops serving [default: more than half of the copies; N+1 shards, or N
-    /// if K is 1]
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=MINIMUM_MAX))]
-    pub min_copies: Option<u8>,
     /// Placement groups [default: enough for ten times the disks]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=PGS_MAX))]
     pub pgs: Option<u32>,
-    /// What two copies or shards may not share
-    #[arg(long, value_enum, default_value_t = Domain::Host)]
-    pub failure_domain: Domain,
-    /// Most copies or shards of an object in one failure domain [default: 1]
-    #[arg(long, value_name = "M")]
-    pub per_domain: Option<u8>,
-    /// The classes of its disks, or `any` for all that there are now [default: all, but not hard disks together with others]
-    #[arg(long, value_name = "WORD[,WORD]", value_delimiter = ',')]
-    pub class: Option<Vec<String>>,
-    /// Primaries are on disks of this class where they can be; `any` for no preference
-    #[arg(long, value_name = "WORD")]
-    pub primary_class: Option<String>,
-    /// Hours between two light scrubs of a placement group (versions and presence of all copies); 0: none
-    #[arg(long, value_name = "HOURS", default_value_t = 24, value_parser = clap::value_parser!(u64).range(0..=HOURS_MAX))]
-    pub light_scrub: u64,
-    /// Hours between two deep scrubs (every block of every copy is read and compared); 0: none
-    #[arg(long, value_name = "HOURS", default_value_t = 168, value_parser = clap::value_parser!(u64).range(0..=HOURS_MAX))]
-    pub deep_scrub: u64,
+    #[command(flatten)]
+    settings: Settings,
     /// Nothing is asked
     #[command(flatten)]
     pub consent: Consent,
@@ -100,41 +125,21 @@ pub struct CreateArgs {
 
 /// What is to be different.
 #[derive(Args, Debug)]
-#[group(required = true, multiple = true)]
+#[group(required = true, multiple = true, args = [
+    "name", "pgs", "ec", "copies", "min_copies", "failure_domain", "per_domain", "class", "primary_class", "light_scrub", "deep_scrub",
+])]
 pub struct Changes {
     /// Another name
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// Copies of each object
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=i64::from(COPIES_MAX)))]
-    pub copies: Option<u8>,
     /// More placement groups, a whole multiple of the present number; that number itself calls a split off
     #[arg(long)]
     pub pgs: Option<u32>,
     /// Only to say why it cannot be changed
     #[arg(long, value_name = "N+K", hide = true)]
     pub ec: Option<String>,
-    /// Live copies or shards below which a placement group stops serving [default with --copies: more than half of them]
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=MINIMUM_MAX))]
-    pub min_copies: Option<u8>,
-    /// What two copies may not share
-    #[arg(long, value_enum)]
-    pub failure_domain: Option<Domain>,
-    /// Most copies or shards of an object in one failure domain [default: 1]
-    #[arg(long, value_name = "M")]
-    pub per_domain: Option<u8>,
-    /// The classes of its disks, or `any` for all that there are now
-    #[arg(long, value_name = "WORD[,WORD]", value_delimiter = ',')]
-    pub class: Option<Vec<String>>,
-    /// Primaries are on disks of this class where they can be; `any` for no preference
-    #[arg(long, value_name = "WORD")]
-    pub primary_class: Option<String>,
-    /// Hours between two light scrubs of a placement group; 0: none
-    #[arg(long, value_name = "HOURS", value_parser = clap::value_parser!(u64).range(0..=HOURS_MAX))]
-    pub light_scrub: Option<u64>,
-    /// Hours between two deep scrubs; 0: none
-    #[arg(long, value_name = "HOURS", value_parser = clap::value_parser!(u64).range(0..=HOURS_MAX))]
-    pub deep_scrub: Option<u64>,
+    #[command(flatten)]
+    settings: Settings,
 }
 
 /// A pool to be changed.
@@ -205,40 +210,30 @@ fn create(global: &Global, cluster: &mut Cluster, args: &CreateArgs) -> Result<(
         ));
     }
     let typed = args.ec.as_ref().map(|first| [std::slice::from_ref(first), &args.rest].concat().join(" "));
-    let mut spread = SpreadChange::default();
-    (spread.domain, spread.per_domain) = (Some(args.failure_domain.into()), args.per_domain);
-    (spread.classes, spread.primary_class) = (args.class.clone(), args.primary_class.clone());
+    let (asked, usual) = (args.settings.change(None), ScrubPlan::default());
     global.asking(args.consent).perform(
         cluster,
         Create(
             PoolSpec {
                 name: args.name.clone(),
-                copies: args.copies,
-                min_copies: args.min_copies,
+                copies: asked.copies.unwrap_or(USUAL_COPIES),
+                min_copies: asked.min_copies,
                 code: typed.as_deref().map(code).transpose()?,
                 pg_count: args.pgs,
                 failure_domain: Default::default(),
-                scrub: ScrubPlan { light_secs: args.light_scrub * 3600, deep_secs: args.deep_scrub * 3600 },
+                scrub: ScrubPlan {
+                    light_secs: asked.light_scrub_secs.unwrap_or(usual.light_secs),
+                    deep_secs: asked.deep_scrub_secs.unwrap_or(usual.deep_secs),
+                },
             },
-            spread,
+            asked.spread,
         ),
     )
 }
 
 fn set(global: &Global, cluster: &mut Cluster, args: &SetArgs) -> Result<(), Error> {
     let changes = &args.changes;
-    let secs = |hours: u64| hours * 3600;
-    let mut spread = SpreadChange::default();
-    (spread.domain, spread.per_domain) = (changes.failure_domain.map(Into::into), changes.per_domain);
-    (spread.classes, spread.primary_class) = (changes.class.clone(), changes.primary_class.clone());
-    let change = PoolChange {
-        name: changes.name.clone(),
-        copies: changes.copies,
-        min_copies: changes.min_copies,
-        spread,
-        light_scrub_secs: changes.light_scrub.map(secs),
-        deep_scrub_secs: changes.deep_scrub.map(secs),
-    };
+    let change = changes.settings.change(changes.name.clone());
     let code = changes.ec.as_deref().map(code).transpose()?;
     if let Some(pgs) = changes.pgs {
         if change != PoolChange::default() || code.is_some() {
