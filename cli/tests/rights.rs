@@ -293,7 +293,14 @@ fn request(name: Name, cluster: &TestCluster, via: &str) -> Request {
         Name::AdmitNode => {
             let identity = Identity { host: text("new"), control: ([127, 0, 0, 1], 1).into() };
             let token = Token::new(cluster.fleet.cluster, true, Secret::new([9; 32]));
-            op::join::Admit(Applicant { identity, token, number: None, disk_owners: Vec::new() }).into()
+            op::join::Admit(Applicant {
+                identity,
+                token,
+                number: None,
+                disk_owners: Vec::new(),
+                labels: Default::default(),
+            })
+            .into()
         }
         Name::CreateClientKey => {
             op::key::Create { name: text("new"), rights: user_of("new*"), output: None }.into()

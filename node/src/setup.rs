@@ -22,6 +22,7 @@ use drystone::KeySource;
 use meta::admin::join::{Applicant, Grant, Token};
 use meta::admin::votes::{self, Roster};
 use meta::clock::OFF_MAX_MS;
+use placement::layout::{self, Location};
 use placement::{Node, key};
 use std::time::Duration;
 pub use steps::Setup;
@@ -83,8 +84,9 @@ pub fn create<'a>(
     if host.file().exists() {
         let mut setup = Setup::again(host, |cluster| cluster_id.is_none_or(|id| id == cluster))?;
         let own = closed.zip(crate::own_secret::read(setup.config()).ok());
-        setup.unheeded = own.and_then(|(closed, own)| disagreement(closed, own));
-        setup.warnings.extend(setup.unheeded.map(str::to_owned));
+        let unheeded = own.and_then(|(closed, own)| disagreement(closed, own));
+        setup.warnings.extend(unheeded.map(str::to_owned));
+        setup.unheeded = unheeded.or(setup.unheeded);
         if !agree(&setup)? {
             return Ok(None);
         }
@@ -118,7 +120,11 @@ pub fn create<'a>(
         (token.key(), serde_json::json!(grant).to_string()),
         (key::VOTERS_WANTED.to_owned(), voters.to_string()),
     ];
-    setup.carry_out(Some(keys.into_iter().chain(policy).collect()))?;
+    let location =
+        Location::from_iter(host.labels.clone().into_iter().filter(|(_, label)| !label.is_empty()));
+    let location =
+        (!location.is_empty()).then(|| (layout::node_key(node), serde_json::json!(location).to_string()));
+    setup.carry_out(Some(keys.into_iter().chain(policy).chain(location).collect()))?;
     setup.token = Some(token);
     Ok(Some(setup))
 }
@@ -159,6 +165,7 @@ pub fn join<'a>(
         token,
         number: host.id,
         disk_owners: own_disks.filter(|disk| disk.cluster == id).filter_map(|disk| disk.node).collect(),
+        labels: host.labels.clone(),
     });
     let off_ms = cluster.clock()?.date_ms.abs_diff(wall_ms());
     let setup_as =

@@ -2,6 +2,7 @@
 
 use super::Global;
 use super::disk_fast::FastArgs;
+use super::layout::Place;
 use crate::consent::{Consent, is_person};
 use crate::output;
 use admin::operations::join::IssueToken;
@@ -28,6 +29,7 @@ pub enum ClusterCommand {
     /// Make this host a node of a cluster
     #[command(after_help = "Examples:
   drystone cluster join 10.0.0.1 --token TOKEN --disk /dev/disk/by-id/nvme-SERIAL
+  drystone cluster join 10.0.0.1 --token TOKEN --disk /dev/sdb --rack r2 --room east
   drystone cluster join 10.0.0.1 --token TOKEN          a host that only votes
 
 A host that was reinstalled and brings its old disks becomes the node that it was.
@@ -135,6 +137,8 @@ pub struct HostArgs {
     /// Its name as a failure domain [default: its host name]
     #[arg(long, value_name = "NAME", value_parser = host_name)]
     host: Option<String>,
+    #[command(flatten)]
+    place: Place,
     /// Its node's number [default: the next free one]
     #[arg(long, value_name = "NUMBER")]
     id: Option<NodeId>,
@@ -193,6 +197,7 @@ impl HostArgs {
             disks,
             address,
             host,
+            labels: self.place.labels(),
             id,
             slices,
             fast: self.fast.options(),

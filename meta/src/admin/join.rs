@@ -7,6 +7,7 @@ use super::votes::Roster;
 use super::{AdminError, Keys, put, reads_map};
 use placement::access::ACCESS;
 use placement::key;
+use placement::layout::{LAYOUT, Location};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -131,6 +132,8 @@ pub struct Applicant {
     pub number: Option<NodeId>,
     /// The nodes of this cluster whose disks it brings.
     pub disk_owners: Vec<NodeId>,
+    /// Where it stands, as `layout::set_nodes` takes that.
+    pub labels: Location,
 }
 
 /// Why a host is not admitted.
@@ -272,11 +275,21 @@ pub fn admit(
     if let Some(left) = grant.uses_left.as_mut().filter(|_| !repeats(&node)) {
         *left = left.checked_sub(1).ok_or(JoinError::UsedUp)?;
     }
-    let writes = vec![
+    let mut writes = vec![
         put(new.token.key(), &grant)?,
         put(key::joined(node), &new.identity)?,
         spend_number(keys, node)?,
     ];
+    if !new.labels.is_empty() {
+        // In the same transaction, so that no pool ever sees the host without them. The guard covers what they were checked against.
+        let admitted = keys.after(&MetaRequest::Txn { compares: Vec::new(), writes: writes.clone() });
+        if let Some(MetaRequest::Txn { writes: labels, .. }) =
+            super::layout::set_nodes(&admitted, &[node.to_string()], &new.labels)?
+        {
+            let is_label = |write: &Write| matches!(write, Write::Put { key, .. } | Write::Delete { key } if key.starts_with(LAYOUT));
+            writes.extend(labels.into_iter().filter(is_label));
+        }
+    }
     let compares = [new.token.key(), key::node(node), ACCESS.to_owned()].map(|name| keys.unchanged(name));
     Ok((node, keys.guarded(compares.to_vec(), writes)))
 }

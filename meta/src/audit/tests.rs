@@ -312,7 +312,8 @@ fn keys_and_tokens_leave_nothing_of_their_secrets() {
     let grant = Grant { expires_ms: 9, lasts_ms: None, uses_left: Some(1), verifier: None };
     store.logs("created token", |keys| join::issue(keys, token, grant));
     let identity = Identity { host: "h4".into(), control: "127.0.0.4:1".parse().unwrap() };
-    let new = Applicant { identity, token, number: None, disk_owners: Vec::new() };
+    let new =
+        Applicant { identity, token, number: None, disk_owners: Vec::new(), labels: Default::default() };
     store.logs("joined node 4 address=127.0.0.4:1 host=h4", |keys| {
         Ok(join::admit(keys, &Roster::default(), &new, 0)?.1)
     });

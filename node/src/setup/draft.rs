@@ -25,6 +25,8 @@ pub struct Options {
     pub address: Option<IpAddr>,
     /// Its name as a failure domain.
     pub host: Option<String>,
+    /// Its rack, room and site; an empty label removes that of its level.
+    pub labels: placement::layout::Location,
     /// Its node's number.
     pub id: Option<NodeId>,
     /// Slices of each new disk.

@@ -10,8 +10,10 @@ use crate::error::DiskProblem;
 use crate::run::memo::Memo;
 use crate::{Error, check, found, own_secret, systemd};
 use admin::cluster::Cluster;
+use admin::context::Unattended;
 use admin::deadline::Deadline;
 use admin::error::at;
+use admin::operations::layout::SetNodes;
 use admin::plan::Plan;
 use admin::state::ClusterState;
 use admin::system::notify::SERVING;
@@ -20,6 +22,7 @@ use admin::units::ByteSize;
 use admin::words::shell_word;
 use drystone::KeySource;
 use meta::admin::join::Token;
+use meta::admin::layout;
 use placement::{Node, key};
 use reactor::backend::DiskFile;
 use rustix::fs::{Access, access, statvfs};
@@ -57,6 +60,8 @@ pub struct Setup<'a> {
     secret: Option<NodeSecrets>,
     changed: bool,
     restart_needed: bool,
+    /// What follows when a node that runs gets other labels.
+    relabelling: Option<Plan>,
     /// Why a flag has no effect.
     pub(super) unheeded: Option<&'static str>,
     pub(super) warnings: Vec<String>,
@@ -231,7 +236,34 @@ impl<'a> Setup<'a> {
             pairs::check_nodes(&current)?;
         }
         setup.restart_needed = setup.config != NodeConfig { disks: setup.config.disks.clone(), ..old };
+        if !args.labels.is_empty() {
+            setup.compare_labels()?;
+        }
         Ok(setup)
+    }
+
+    fn labels(&self) -> SetNodes {
+        SetNodes { nodes: vec![self.config.id.to_string()], labels: self.args.labels.clone() }
+    }
+
+    /// Of a host that is a node already.
+    fn compare_labels(&mut self) -> Result<(), Error> {
+        let runs = check::port(self.config.control).is_err();
+        let current = runs.then(|| ClusterState::read(&mut self.own_node().ok()?).ok()).flatten();
+        let Some(current) = current else {
+            let why = "its node does not answer, so its labels stay as they are: see `drystone node set`";
+            self.warnings.push(why.to_owned());
+            self.unheeded = Some(why);
+            return Ok(());
+        };
+        let SetNodes { nodes, labels } = self.labels();
+        if let Some(request) =
+            layout::set_nodes(&current.keys, &nodes, &labels).map_err(admin::Error::from)?
+        {
+            self.relabelling = Some(Plan::of(String::new(), &current, &request)?.0);
+            self.changed = true;
+        }
+        Ok(())
     }
 
     fn new(
@@ -242,6 +274,9 @@ impl<'a> Setup<'a> {
     ) -> Result<Self, Error> {
         let config = document.values()?.resolve()?;
         check::host(&config)?;
+        for label in args.labels.values().filter(|label| !label.is_empty()) {
+            layout::check_word("label", label).map_err(|why| refused(why.to_string()))?;
+        }
         let file = absolute(&args.file())?.display().to_string();
         if !args.no_start
             && !args.dry_run
@@ -273,6 +308,7 @@ impl<'a> Setup<'a> {
             secret: None,
             changed,
             restart_needed: false,
+            relabelling: None,
             unheeded: None,
             warnings,
             token: None,
@@ -312,6 +348,13 @@ impl<'a> Setup<'a> {
         effects.extend(
             self.config.disks.is_empty().then(|| "no --disk: it stores no data, and can vote".to_owned()),
         );
+        if self.before.is_none() || self.relabelling.is_some() {
+            effects.extend(self.args.labels.iter().map(|(level, label)| match label.is_empty() {
+                true => format!("it stands in no {level}"),
+                false => format!("it stands in {level} {label}"),
+            }));
+        }
+        effects.extend(self.relabelling.iter().flat_map(|plan| plan.effects.clone()));
         let secret = own_secret::path(&self.config);
         effects.extend(match (self.founds, &self.secret) {
             (true, Some(_)) => Some(format!(
@@ -375,6 +418,9 @@ impl<'a> Setup<'a> {
         self.give_to_the_unit()?;
         drop(lock);
 
+        if self.relabelling.is_some() {
+            self.labels().run(&mut self.own_node()?, &Unattended)?;
+        }
         let ran = self.before.is_some() && check::port(config.control).is_err();
         if !self.args.no_start {
             systemd::start()?;
