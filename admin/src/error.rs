@@ -312,6 +312,9 @@ impl Failure for Error {
             Self::Admin { source: client::AdminError::Unreachable { .. }, .. } => {
                 "is a node running there (`drystone node`), is this its control address, and does a firewall let the port through?".into()
             }
+            Self::Admin { source: client::AdminError::NoAnswer { last: wire::Status::NoSpace }, .. } => {
+                "the metadata is full: remove pools, images or snapshots that are not needed, or see docs/growing.md".into()
+            }
             Self::Admin { source: client::AdminError::NoAnswer { .. }, .. } => {
                 "more than half of the voters must be running: start the missing nodes. If they run, this node's log says why \
                  it cannot reach them".into()

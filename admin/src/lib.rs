@@ -22,6 +22,7 @@ pub mod health;
 pub mod layout;
 pub mod links;
 pub mod operations;
+mod pg_room;
 pub mod plan;
 pub mod rates;
 pub mod restored;

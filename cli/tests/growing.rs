@@ -139,3 +139,23 @@ fn a_file_from_before_a_split_restores_the_new_count() {
     assert_eq!(cluster.wait_clean().pgs.total, 16);
     compare(&cluster, &contents);
 }
+
+#[test]
+fn more_pgs_than_the_metadata_holds_are_refused_before_anything_changes() {
+    let mut cluster = TestCluster::prepared(1);
+    let (control, disk) = (demo::fleet::free_ports(1).unwrap()[0], cluster.fleet.next_dir().join("disk"));
+    cluster.fleet.add(control, disk, false).unwrap();
+    cluster.fleet.start_all().unwrap();
+    run(&cluster, "pool create p --copies 1 --pgs 256");
+    // The second node does not vote, and has to ask.
+    for contact in cluster.fleet.controls() {
+        let refused =
+            |line: &str| cluster.fails(&Vec::from_iter(format!("--cluster {contact} {line}").split(' ')));
+        for line in ["pool create q --copies 1 --pgs 131072", "pool set p --pgs 16384 --yes --no-wait"] {
+            let said = refused(line);
+            assert!(said.contains("of the metadata, which has") && said.contains("Give --pgs 6"), "{said}");
+        }
+    }
+    assert_eq!((cluster.names("pool ls"), number(&cluster, "pg_count")), (vec!["p".to_owned()], 256));
+    assert!(!run(&cluster, "tasks").contains("split"));
+}

@@ -78,11 +78,16 @@ impl Operation for Create {
     type Subject = ();
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
+        let keys = cluster.keys(&admin::reads_create_pool())?;
+        let planned = admin::create_pool_on(&keys, &self.0, &self.1);
+        if let Ok((pool, request)) = &planned {
+            crate::pg_room::check_metadata(cluster, pool, 0, pool.pg_count)?;
+            crate::pg_room::check_cores(&keys.after(request), pool)?;
+        }
         if !context.is_dry_run() {
             return Ok(Next::Apply(()));
         }
-        let keys = cluster.keys(&admin::reads_create_pool())?;
-        let (pool, request) = admin::create_pool_on(&keys, &self.0, &self.1)?;
+        let (pool, request) = planned?;
         let spread = keys.after(&request).get(&layout::pool_key(pool.id))?.unwrap_or_default();
         let what =
             format!("create pool {} with {} in {} placement groups", pool.name, pool.kept(), pool.pg_count);

@@ -87,7 +87,10 @@ impl Operation for Split {
         let current = ClusterState::read(cluster)?;
         let ((pool, asked), request) = split::ask(&current.keys, &self.pool, self.pgs)?;
         Ok(match asked {
-            Asked::Begins(asked) => Next::Ask((), forecast(&current, &pool, asked, &request)?),
+            Asked::Begins(asked) => {
+                crate::pg_room::check_metadata(cluster, &pool, asked.from, asked.to)?;
+                Next::Ask((), forecast(&current, &pool, asked, &request)?)
+            }
             Asked::CallsOff(asked) => {
                 let what =
                     format!("call off the split of pool {} into {} placement groups", pool.name, asked.to);

@@ -91,7 +91,8 @@ impl ControlCore {
         let (node, secrets, now, wall) =
             (self.config.node, self.secrets.file.as_ref(), env.now(), env.wall());
         let (data_cores, mirror, view) = (self.config.data_cores, &self.mirror, &self.view);
-        turn(&mut self.server, &Scene { node, data_cores, mirror, view, secrets, now, wall });
+        let free_bytes = self.free_bytes();
+        turn(&mut self.server, &Scene { node, data_cores, mirror, view, secrets, free_bytes, now, wall });
         for core in self.server.take_load_orders() {
             self.feed.order(core, engine::CoreMsg::TakeLoad);
         }

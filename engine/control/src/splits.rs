@@ -17,8 +17,6 @@ use wire::control::{Compare, MetaRequest};
 const LOOK_MS: (u64, u64) = (200, 10);
 /// How long the last older client still counts after it has gone, in milliseconds: it may be on its way to another node.
 const LINGER_MS: u64 = 3_000;
-/// Bytes of metadata for a PG and its scrubs, and for each member: more than they take.
-const RECORD_BYTES: (u64, u64) = (400, 100);
 
 /// See the module.
 #[derive(Default)]
@@ -82,9 +80,14 @@ impl ControlCore {
 
     /// Whether the children's records would not fit: their parents could not serve again.
     fn lacks_room(&self, pool: PoolId, split: Split) -> bool {
-        let crate::drive::Meta::Voter(voter) = &self.meta else { return false };
-        let copies = self.view.pools().get(&pool).map_or(0, |pool| u64::from(pool.copies));
-        let needed = u64::from(split.to - split.from) * (RECORD_BYTES.0 + copies * RECORD_BYTES.1);
-        voter.room_bytes().is_some_and(|room| room < needed)
+        let copies = self.view.pools().get(&pool).map_or(0, |pool| pool.copies);
+        let needed = u64::from(split.to - split.from) * meta::pg_count::record_bytes(copies);
+        self.free_bytes().is_some_and(|free| free < needed)
+    }
+
+    /// What this node's region has left for new keys, if it votes.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        let crate::drive::Meta::Voter(voter) = &self.meta else { return None };
+        voter.room_bytes()
     }
 }

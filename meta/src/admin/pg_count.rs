@@ -6,7 +6,7 @@ use crate::admin::spread::Domain;
 use crate::view::View;
 use placement::{PG_COUNT_MAX, Pool, Spot, Topology};
 use std::collections::BTreeMap;
-use wire::SliceId;
+use wire::{Revision, SliceId};
 
 /// Members of PGs that a new pool has on each slice, at least: with ten times the disks, six are left.
 const ROOMY_PER_SLICE: u64 = 64;
@@ -26,6 +26,32 @@ const NOTABLE_PERCENT: u64 = 15;
 const MANY_SLICES: usize = 16;
 /// The most that one split multiplies the number by.
 const FACTOR_MAX: u64 = 64;
+
+/// A voter answers a range of this key with `room_bytes`.
+pub const ASK_ROOM: &str = "/ask/room";
+/// Most PGs of a pool on one data core: half of what a core takes.
+pub const PGS_PER_CORE_MAX: usize = 32_768;
+/// Bytes of metadata for a PG and its scrubs, and for each member: more than they take.
+const RECORD_BYTES: (u64, u64) = (400, 100);
+/// The part of that which is written with a PG's first scrub.
+const SCRUB_BYTES: u64 = 200;
+
+/// Bytes of metadata to allow for each PG of a pool.
+pub fn record_bytes(copies: u8) -> u64 {
+    RECORD_BYTES.0 + u64::from(copies) * RECORD_BYTES.1
+}
+
+/// What is left of a region's `free_bytes` when all PGs that were asked for have their records, and have been scrubbed.
+pub fn room_bytes(view: &View, free_bytes: u64) -> u64 {
+    let owed = view.pools().values().filter(|pool| !pool.removing).map(|pool| {
+        let count = view.splits.of(pool.id).map_or(pool.pg_count, |split| split.to);
+        let scrubbed = view.pgs_of_pool(pool.id).map(|(pg, _)| view.scrub(*pg).1 != Revision(0));
+        let (placed, scrubbed) = scrubbed.fold((0, 0), |sums, is| (sums.0 + 1, sums.1 + u64::from(is)));
+        u64::from(count).saturating_sub(placed) * record_bytes(pool.copies)
+            + (placed - scrubbed) * SCRUB_BYTES
+    });
+    free_bytes.saturating_sub(owed.sum())
+}
 
 fn for_each_slice(members: u64, slices: usize, copies: u8) -> u64 {
     (slices as u64 * members / u64::from(copies.max(1))).next_power_of_two()
@@ -114,7 +140,7 @@ mod tests {
     use placement::key;
     use serde_json::{Value, json};
     use wire::control::{Change, KeyValue};
-    use wire::{DiskUuid, NodeId, PgId, PoolId, Revision};
+    use wire::{DiskUuid, NodeId, PgId, PoolId};
 
     fn put(view: &mut View, key: String, value: Value) {
         view.apply(&Change::Put(KeyValue {

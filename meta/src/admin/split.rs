@@ -2,6 +2,7 @@
 //! `control::director::split` takes the steps.
 
 use crate::admin::{AdminError, Keys, last_word, put, some_of};
+use crate::pg_count::PGS_PER_CORE_MAX;
 use crate::view::View;
 use placement::split::{FACTOR_MAX, OldClient, RELEASE, Report, SPLITS, Split, Stage, split_key};
 use placement::trouble::{LostBlocks, LostObject, lost_key};
@@ -11,9 +12,6 @@ use std::fmt;
 use thiserror::Error;
 use wire::control::{MetaRequest, Write};
 use wire::{Epoch, NodeId, ObjectId, PgId, PoolId, Revision, SliceId};
-
-/// Most PGs on one data core right after a split, when all children still lie with their parents: half of what a core takes.
-const PGS_PER_CORE_MAX: usize = 32_768;
 
 /// Why a pool cannot have this number of placement groups.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]

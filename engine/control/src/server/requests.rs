@@ -12,7 +12,7 @@ use crate::view::{View, parse};
 use meta::admin::join::Grant;
 use meta::admin::{AdminError, edit};
 use meta::rates::ASK_RATES;
-use meta::{audit, rights};
+use meta::{audit, pg_count, rights};
 use placement::access::{ASK_CALLERS, ASK_EDIT, ASK_IMAGE, ASK_SECRETS, Connected};
 use placement::{USERS, key};
 use reactor::{ConnId, Mono, WallMs};
@@ -35,6 +35,8 @@ pub struct Scene<'a> {
     pub mirror: &'a Mirror,
     pub view: &'a View,
     pub secrets: Option<&'a NodeSecrets>,
+    /// What its region has left for new keys, if it votes.
+    pub free_bytes: Option<u64>,
     pub now: Mono,
     pub wall: WallMs,
 }
@@ -137,6 +139,10 @@ impl Server {
                 Some(rights) if rights.role == KeyRole::User => Next::Deny,
                 _ => Next::Answer(self.callers(scene)),
             },
+            (MetaRequest::Range { prefix, .. }, Some(_), _) if prefix == pg_count::ASK_ROOM => {
+                let room = scene.free_bytes.map(|free| pg_count::room_bytes(scene.view, free));
+                Next::Answer(one_item(prefix, json(&room), scene.mirror.revision()))
+            }
             (MetaRequest::Range { prefix, .. }, _, Some(rights)) if prefix.starts_with(ASK_IMAGE) => {
                 let Some(Ok(image)) = prefix.strip_prefix(ASK_IMAGE).map(str::parse) else {
                     return Next::Deny;
