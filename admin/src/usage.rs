@@ -11,6 +11,7 @@ use crate::family::Family;
 use crate::units::Seconds;
 use client::{ImageScan, IoError, OpenMode, ScanResult};
 use meta::admin::some_of;
+use placement::files::VOLUME_BYTES;
 use placement::layers::{self, ALL_IMAGES, ImageOptions};
 use placement::{Image, ImageState, Node, PgRecord, key};
 use serde::Serialize;
@@ -91,7 +92,7 @@ pub struct Used {
     pub was: Option<String>,
     /// If it was removed: the images that keep it.
     pub kept_by: Vec<String>,
-    /// Its size; 0 if it was removed.
+    /// Its size; of a file system or store its quota, else what it uses; 0 if it was removed.
     pub provisioned_bytes: u64,
     /// The next four together.
     pub used_bytes: u64,
@@ -117,14 +118,19 @@ impl Used {
     }
 }
 
+/// What an image of this size counts as. That of a file system or store is only a range of addresses.
+fn provisioned(disk_bytes: u64, options: Option<&ImageOptions>, used_bytes: u64) -> u64 {
+    let quota = options.and_then(|options| options.fs.quota_bytes);
+    if disk_bytes == VOLUME_BYTES { quota.unwrap_or(used_bytes) } else { disk_bytes }
+}
+
 /// Counts all images of these pools, with one scan of each pool. A key that sees only some counts those one by one.
 pub fn count(cluster: &mut Cluster, pools: &BTreeSet<PoolId>, limit: Seconds) -> Result<Vec<Used>, Error> {
     let family = Family::read(cluster)?;
     let rights = cluster.rights()?;
     let Some(via) = family.images.values().next() else { return Ok(Vec::new()) };
     let options = cluster.list::<ImageOptions>(layers::OPTIONS)?.into_iter();
-    let former: BTreeMap<ImageId, String> =
-        options.filter_map(|options| Some((options.image, options.trashed?.name))).collect();
+    let options: BTreeMap<ImageId, ImageOptions> = options.map(|options| (options.image, options)).collect();
     let (counter, mut all) =
         (Counter::start(cluster, via, pools, |node| node.is_at_least(0, 4), limit)?, Vec::new());
     for pool in cluster.pools()?.iter().filter(|pool| pools.contains(&pool.id)) {
@@ -155,9 +161,10 @@ pub fn count(cluster: &mut Cluster, pools: &BTreeSet<PoolId>, limit: Seconds) ->
                     Some(ImageState::Trashed) => Standing::Trashed,
                     Some(_) => Standing::Live,
                 },
-                was: former.get(&id).cloned(),
+                was: options.get(&id).and_then(|options| Some(options.trashed.as_ref()?.name.clone())),
                 kept_by: family.names(&heirs),
-                provisioned_bytes: image.map_or(0, Image::disk_bytes),
+                provisioned_bytes: image
+                    .map_or(0, |image| provisioned(image.disk_bytes(), options.get(&id), space.used_bytes())),
                 used_bytes: space.used_bytes(),
                 head_bytes: space.head_bytes,
                 snapshot_bytes: space.snapshot_bytes.values().sum(),

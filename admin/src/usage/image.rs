@@ -4,9 +4,9 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::data::footprint::{Masks, overlay};
 use crate::units::{ByteSize, Seconds};
-use crate::usage::Counter;
+use crate::usage::{Counter, provisioned};
 use client::ImageScan;
-use placement::layers::Snapshot;
+use placement::layers::{self, ImageOptions, Snapshot};
 use placement::{Image, Node};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -43,10 +43,11 @@ impl ImageSpace {
     ) -> Result<Self, Error> {
         let ancestors = cluster.ancestors(image.id)?;
         let pools = ancestors.iter().map(|parent| parent.pool).chain([image.pool]).collect();
+        let options = cluster.value::<ImageOptions>(&layers::key_of(layers::OPTIONS, image.id))?;
         let counter = Counter::start(cluster, image, &pools, Node::knows_layers, limit)?;
         let mut ask = |pool, image, question| counter.ask(cluster, ImageScan { pool, image, question });
         let space = ask(image.pool, image.id, Question::Space)?.space();
-        let provisioned_bytes = snapshot.map_or(image.disk_bytes(), |snapshot| snapshot.disk_bytes);
+        let disk_bytes = snapshot.map_or(image.disk_bytes(), |snapshot| snapshot.disk_bytes);
         let mut inherited = Masks::new();
         for parent in ancestors.iter().rev() {
             let question = Question::Blocks { snapshot: Some(parent.layer), since: None };
@@ -63,14 +64,13 @@ impl ImageSpace {
             blocks(mask).map(move |block| index * OBJECT_BYTES as u64 + (block * BLOCK_BYTES) as u64)
         });
         Ok(Self {
-            provisioned_bytes,
+            provisioned_bytes: provisioned(disk_bytes, options.as_ref(), space.used_bytes()),
             used_bytes: space.used_bytes(),
             head_bytes: space.head_bytes,
             snapshot_bytes: space.snapshot_bytes.values().sum(),
             shared_bytes: space.shared_bytes,
             freeing_bytes: space.garbage_bytes,
-            inherited_bytes: (offsets.filter(|offset| *offset < provisioned_bytes).count() * BLOCK_BYTES)
-                as u64,
+            inherited_bytes: (offsets.filter(|offset| *offset < disk_bytes).count() * BLOCK_BYTES) as u64,
             by_snapshot: space.snapshot_bytes,
         })
     }

@@ -242,3 +242,18 @@ fn a_rebuild_brings_file_systems_back_with_their_options() {
     assert_eq!(json(&cluster, "fs ls"), before);
     assert!(has(&cluster, "fs/home@s", 1, DATA_AT));
 }
+
+#[test]
+fn du_shows_a_file_system_with_its_quota_or_what_it_uses() {
+    let cluster = with_home();
+    write(&cluster, "fs/home", 1, DATA_AT);
+    let size = || {
+        assert!(!run(&cluster, "image du").contains("PiB"));
+        let all = json(&cluster, "image du");
+        all.as_array().unwrap().iter().find(|one| one["name"] == "fs/home").unwrap()["provisioned_bytes"]
+            .clone()
+    };
+    assert_eq!(size(), 8192);
+    run(&cluster, "fs set home --quota 3M");
+    assert_eq!(size(), 3 << 20);
+}
