@@ -18,6 +18,10 @@ pub fn wait_for_end(
     child: &mut Child,
     deadline: Deadline,
 ) -> std::io::Result<Option<std::process::ExitStatus>> {
+    // One that was reaped has no pidfd, and its number may be another process's by now.
+    if let Some(status) = child.try_wait()? {
+        return Ok(Some(status));
+    }
     let pid = Pid::from_raw(child.id() as i32).ok_or(std::io::ErrorKind::NotFound)?;
     let fd = rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty())?;
     loop {
@@ -117,4 +121,18 @@ pub fn ask_each<T: Sync, A: Send>(all: &[T], at_once: usize, ask: impl Fn(&T) ->
     });
     answers.sort_by_key(|(at, _)| *at);
     answers.into_iter().map(|(_, answer)| answer).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+    use super::*;
+
+    #[test]
+    fn a_child_that_was_reaped_has_ended() {
+        let mut child = Command::new("true").spawn().unwrap();
+        let status = child.wait().unwrap();
+        assert_eq!(wait_for_end(&mut child, Deadline::after(Duration::ZERO)).unwrap(), Some(status));
+    }
 }
