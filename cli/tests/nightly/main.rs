@@ -17,6 +17,7 @@ mod images;
 #[path = "../common/nbd.rs"]
 mod nbd;
 mod old_copies;
+mod old_layouts;
 #[path = "../common/put_back.rs"]
 mod put_back;
 mod renamed_disks;
