@@ -2,6 +2,7 @@
 
 use crate::units::{ByteSize, millis};
 use crate::words::shell_word;
+use meta::admin::disks::DiskFailure;
 use meta::admin::layout::factor;
 use placement::layout::Layout;
 use placement::{Disk, Live, Node, NodeStats, SliceCondition, SliceStat};
@@ -60,7 +61,31 @@ pub struct DiskStatus {
     pub slow_beside_us: Option<u64>,
 }
 
+/// How nodes begin the reason when it is the SSD that has failed. Every release since 0.6.0 does.
+const OF_SSD: &str = "the SSD in front of it";
+
 impl DiskStatus {
+    /// The SSD in front of it, if that is what is wrong.
+    pub fn blamed_ssd(&self) -> Option<DiskUuid> {
+        self.behind.filter(|_| self.reason.iter().chain(&self.failing).any(|why| why.contains(OF_SSD)))
+    }
+
+    /// What to do on its host when it has failed. `flags` go with the command.
+    pub fn remedy(&self, flags: &str) -> String {
+        let Self { disk, path, host, .. } = self;
+        match self.blamed_ssd() {
+            Some(ssd) => format!(
+                "check SSD {ssd} on {host}. If it is lost, put in a blank one, restart the node, and there: `drystone disk replace {disk} {} \
+                 --fast SSD --overwrite{flags}`",
+                shell_word(path.as_ref())
+            ),
+            None => {
+                let fast = if self.behind.is_some() { " --fast SSD" } else { "" };
+                format!("check {path} on {host}; `drystone disk replace {disk} NEW{fast}{flags}` replaces it")
+            }
+        }
+    }
+
     /// In one word, or with the reason.
     pub fn state(&self) -> String {
         match (&self.reason, self.slow_beside_us) {
@@ -183,7 +208,12 @@ fn status(
         .collect();
     let reason = failed.first().map(|_| {
         let why = failed.iter().find_map(|slice| stat(*slice)?.state().failure());
-        why.unwrap_or("the node has not said why yet").to_owned()
+        // A node that starts without a disk's SSD does not have the disk either, and has the cause among its problems.
+        let cause =
+            node.problems.iter().filter_map(|problem| problem.strip_prefix(&disk.path)?.strip_prefix(": "));
+        let mut cause = cause
+            .filter(|_| traits.behind.is_some() && why.map(DiskFailure::parse) == Some(DiskFailure::Missing));
+        cause.next().or(why).unwrap_or("the node has not said why yet").to_owned()
     });
     let failing = known.iter().find_map(|stat| match stat.state() {
         SliceCondition::Failing(why) => Some(why.to_owned()),
@@ -278,6 +308,18 @@ mod tests {
         (5..=7).for_each(|id| layout.disks.entry(DiskUuid(id)).or_default().class = Some("hdd".into()));
         let all = disks(&nodes, &live, &stats, &layout);
         assert_eq!(Vec::from_iter(all.iter().filter_map(|disk| disk.slow_beside_us)), [16_384]);
+    }
+
+    #[test]
+    fn a_disk_is_full_only_beside_its_class() {
+        let (nodes, live, stats) = cluster(&[128; 6]);
+        let mut all = disks(&nodes, &live, &stats, &Layout::default());
+        let kinds = [("ssd", 80), ("ssd", 82), ("ssd", 84), ("hdd", 10), ("hdd", 10), ("hdd", 55)];
+        for (disk, (class, used_bytes)) in all.iter_mut().zip(kinds) {
+            (disk.class, disk.used_bytes, disk.size_bytes) = (Some(class.into()), used_bytes, 100);
+        }
+        let notes = Vec::from_iter(crate::layout::uneven(&all));
+        assert!(matches!(&notes[..], [one] if one.contains("is 55% full, and its class 25%")), "{notes:?}");
     }
 
     #[test]

@@ -138,12 +138,19 @@ impl Explanation {
         };
         let disk = view.disks_of(node).find(|disk| slices_of(view, *disk).any(|own| own == slice));
         let flag = self.flag_for(disk.into_iter().flat_map(|disk| slices_of(view, disk)).chain([slice]));
+        let is_pair = |disk: &_| view.layout.disks.get(disk).is_some_and(|traits| traits.behind.is_some());
+        let pair = disk.filter(|disk| is_pair(disk) && current.is_up(node));
+        let pair = pair.and_then(|disk| current.disks().into_iter().find(|status| status.disk == disk));
         let disk = disk.map(|disk| disk.to_string()).unwrap_or_default();
         if view.gone().has(slice) {
             if is_last {
                 self.advise(format!("if no other copy comes back: `drystone disk retire {disk}{flag}`"));
             }
             format!("a disk of {} was retired", current.node_name(node))
+        } else if let Some(pair) = pair {
+            self.advise(pair.remedy(flag));
+            let what = pair.blamed_ssd().map_or("a disk".to_owned(), |ssd| format!("SSD {ssd}"));
+            format!("{what} of {} does not serve", current.node_name(node))
         } else if current.is_up(node) {
             self.advise(format!(
                 "put disk {disk} of node {node} back, or there: `drystone disk replace {disk} NEW{flag}`"
@@ -484,10 +491,7 @@ impl Explanation {
     fn advise_on(&mut self, disk: &DiskStatus) {
         if let Some(problem) = disk.problem() {
             self.say(problem);
-            self.advise(format!(
-                "check {} on {}; `drystone disk replace {} NEW` replaces it",
-                disk.path, disk.host, disk.disk
-            ));
+            self.advise(disk.remedy(""));
         }
     }
 

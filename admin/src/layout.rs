@@ -1,5 +1,7 @@
 //! What is said of racks, classes and numbers of PGs: by `status`, by `explain` and in plans.
 
+use crate::Error;
+use crate::cluster::Cluster;
 use crate::disk_status::DiskStatus;
 use crate::state::ClusterState;
 use meta::admin::layout::HARD_DISKS;
@@ -8,10 +10,10 @@ use meta::admin::{quoted, some_of};
 use meta::domains::Dark;
 use meta::pg_count::Shortage;
 use meta::survival::Survival;
-use placement::layout::{Level, Spread};
-use placement::{Pool, Topology};
+use placement::layout::{self, Layout, Level, Spread};
+use placement::{Pool, Topology, key};
 use std::collections::{BTreeMap, BTreeSet};
-use wire::NodeId;
+use wire::{DiskUuid, NodeId};
 
 /// A disk that is this much fuller than its class is worth a note, in points of percent.
 const UNEVEN_POINTS: u64 = 20;
@@ -65,16 +67,82 @@ pub(crate) fn shortage_words(pool: &Pool, shortage: &Shortage) -> (String, Strin
     )
 }
 
+/// What becomes of a disk that has begun to serve.
+pub fn filling(cluster: &mut Cluster, disk: DiskUuid) -> Result<String, Error> {
+    let reads = [key::POOLS, key::NODES, layout::LAYOUT].map(str::to_owned);
+    let view = cluster.keys(&reads)?.view()?;
+    let class = view.layout.disks.get(&disk).and_then(|traits| traits.class.as_deref());
+    let takes = |pool: &Pool| view.layout.pools.get(&pool.id).is_none_or(|spread| spread.takes(class));
+    let mut pools = view.pools().values().filter(|pool| !pool.removing).peekable();
+    Ok(match class {
+        _ if pools.peek().is_none() => "stays empty until there is a pool".to_owned(),
+        Some(class) if !pools.any(takes) => format!("stays empty, as {}", no_pool_uses(class)),
+        _ => "is being filled".to_owned(),
+    })
+}
+
+fn no_pool_uses(class: &str) -> String {
+    format!(
+        "no pool uses the disks of the class {class}: `drystone pool create NAME --class {class}` makes one"
+    )
+}
+
+/// What it means for disks that they get or lose the class `hdd`.
+pub(crate) fn driven(before: &Layout, after: &Layout) -> Vec<String> {
+    let is_hard = |layout: &Layout, disk| {
+        layout.disks.get(disk).and_then(|traits| traits.class.as_deref()) == Some(HARD_DISKS)
+    };
+    let count =
+        |from, to| after.disks.keys().filter(|disk| !is_hard(from, *disk) && is_hard(to, *disk)).count();
+    let changes = [
+        (
+            count(before, after),
+            "as hard disks: small writes are gathered and written back, and scrub and recovery share by the disk's time",
+        ),
+        (
+            count(after, before),
+            "as flash: scrub and recovery no longer spare a disk's head, and would slow down the clients of a real hard disk",
+        ),
+    ];
+    let changes = changes.into_iter().filter(|(count, _)| *count > 0);
+    changes.map(|(count, how)| format!("from now on {count} disk(s) are driven {how}")).collect()
+}
+
+/// Racks and rooms of which only some nodes have the label of a larger domain. That is no refusal: hosts are labelled one by one.
+fn partly_labelled(layout: &Layout) -> Vec<String> {
+    let mut found = Vec::new();
+    for (inner, outer) in [(Level::Rack, Level::Room), (Level::Rack, Level::Site), (Level::Room, Level::Site)]
+    {
+        let mut domains: BTreeMap<&String, (Option<&String>, Vec<String>)> = BTreeMap::new();
+        for (node, location) in &layout.nodes {
+            let Some((within, bare)) = location.get(&inner).map(|label| domains.entry(label).or_default())
+            else {
+                continue;
+            };
+            *within = within.or(location.get(&outer));
+            bare.extend((!location.contains_key(&outer)).then(|| node.to_string()));
+        }
+        for (label, (within, bare)) in domains {
+            found.extend(within.filter(|_| !bare.is_empty()).map(|within| {
+                format!(
+                    "only a part of {inner} {label} stands in {outer} {within}, so maintenance and pools leave the rest out of that \
+                     {outer}: `drystone node set {} --{outer} {within}` ends that",
+                    bare.join(" ")
+                )
+            }));
+        }
+    }
+    found
+}
+
 /// Disks and hosts that pools pass over.
 pub fn unused(current: &ClusterState) -> Vec<String> {
-    let (all, mut found) = (current.view.topology(), Vec::new());
+    let (all, mut found) = (current.view.topology(), partly_labelled(&current.view.layout));
     let pools = || current.view.pools().values().filter(|pool| !pool.removing);
     let spreads: Vec<Spread> = pools().map(|pool| all.spread(pool.id)).collect();
     for class in all.classes() {
         if !spreads.is_empty() && !spreads.iter().any(|spread| spread.takes(Some(class))) {
-            found.push(format!(
-                "no pool uses the disks of the class {class}: `drystone pool create NAME --class {class}` makes one"
-            ));
+            found.push(no_pool_uses(class));
         }
     }
     for level in Level::ALL {

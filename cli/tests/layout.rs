@@ -1,6 +1,6 @@
 //! Racks, classes, weights and numbers of PGs, as an administrator types and sees them.
 
-use crate::common::hosts::assert_says;
+use crate::common::hosts::{Host, assert_says, isolated};
 use crate::common::{TestCluster, pattern, wait_until};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -213,4 +213,59 @@ fn too_few_pgs_are_a_warning_that_changes_nothing_and_older_nodes_are_named() {
     for line in ["node set 1 --rack r", &weight, "pool create q --copies 1 --class ssd"] {
         assert_says(&cluster.fails(&words(&format!("{line} --json"))), "\"kind\":\"old_node\"");
     }
+}
+
+#[test]
+fn the_plan_says_when_a_class_changes_how_disks_are_driven() {
+    let cluster = TestCluster::start(1);
+    wait_until("the disk's class", || column(&cluster, "disk ls", "class") == ["ssd"]);
+    let set = format!("disk set {} --class", column(&cluster, "disk ls", "disk")[0].as_str().unwrap());
+    let plan = |class: &str| run(&cluster, &format!("{set} {class} --dry-run"))["effects"].to_string();
+    assert_says(&plan("hdd"), "1 disk(s) are driven as hard disks");
+    assert!(!plan("nvme").contains("driven"));
+    run(&cluster, &format!("{set} hdd"));
+    assert_says(&plan("archive"), "1 disk(s) are driven as flash");
+}
+
+#[test]
+fn half_a_rack_gets_no_other_room_and_is_named_while_it_has_none() {
+    let cluster = TestCluster::start(3);
+    run(&cluster, "node set 1 2 3 --rack r");
+    let note = "only a part of rack r stands in room east";
+    assert_says(&cluster.ok(&words("node set 1 --room east --dry-run")), note);
+    run(&cluster, "node set 1 --room east");
+    refuses(&cluster, &[("node set 2 --room west", "rack r would stand in two rooms")]);
+    let status = cluster.ok(&["status"]);
+    assert!(status.contains(note) && status.contains("`drystone node set 2 3 --room east`"), "{status}");
+    run(&cluster, "node set 2 3 --room east");
+    assert!(!cluster.ok(&["status"]).contains(note));
+    refuses(&cluster, &[("node set 2 --room west", "rack r would stand in two rooms")]);
+}
+
+#[test]
+fn hosts_get_their_labels_when_they_are_set_up() {
+    isolated(|| {
+        let (mut first, second) = (Host::new(1), Host::new(2));
+        first.refuses(&first.setup("create --disk a --rack a/b"), "no valid label");
+        let token = first.create("--voters 1 --disk a --rack r1 --room east");
+        first.start();
+        let location = |at: usize| first.json("node ls")[at]["location"].clone();
+        assert_eq!(location(0), json!({"rack": "r1", "room": "east"}));
+
+        second.refuses(&second.join(&token, "--disk a --rack r1 --room west"), "would stand in two rooms");
+        assert!(!second.path("node.toml").exists());
+        let join = |flags: &str| second.join(&token, &format!("--disk a {flags}"));
+        assert_says(&second.ok(&join("--rack 04 --dry-run")), "it stands in rack 04");
+        second.ok(&join("--rack 04"));
+        // They are there before its node has ever run.
+        assert_says(&first.ok("meta get /layout/nodes/0000000002"), "04");
+        assert_says(&second.ok(&join("--rack r2")), "its labels stay as they are");
+        let (line, mut second) = (join("--rack r2 --site s"), second);
+        second.start();
+        assert_eq!(location(1), json!({"rack": "04"}));
+        for changed in [true, false] {
+            assert_eq!(second.json(&line)["changed"], changed);
+        }
+        assert_eq!(location(1), json!({"rack": "r2", "site": "s"}));
+    });
 }

@@ -212,6 +212,14 @@ fn a_lost_ssd_takes_its_disks_out_and_does_not_block_its_successor() {
         second.start();
         first.wait_for_status("the SSD in front of it is missing");
         assert_holds(&first, &bytes);
+        wait_until("both disks to name their SSD", || {
+            first.ok("disk ls").matches("FAILED: the SSD in front of it is missing").count() == 2
+        });
+        let hint = format!("{} --fast SSD --overwrite", second.path("a").display());
+        for subject in ["node 2", "slow"] {
+            let said = first.ok(&format!("explain {subject}"));
+            assert!(said.contains(&hint) && !said.contains("is not there"), "{said}");
+        }
         for (old, disk) in old.iter().zip(["a", "b"]) {
             second.ok(&format!("disk replace {} {disk} {FAST} --overwrite --yes", old.as_str().unwrap()));
         }
@@ -219,4 +227,47 @@ fn a_lost_ssd_takes_its_disks_out_and_does_not_block_its_successor() {
         wait_clean(&first);
         assert_holds(&first, &bytes);
     });
+}
+
+#[test]
+fn an_ssd_whose_table_is_wiped_is_noticed_while_its_node_runs() {
+    isolated(|| {
+        let mut host = host(1);
+        host.create(&format!("--voters 1 --disk a {FAST}"));
+        host.start();
+        let bytes = fill(&host, 1);
+        let ssd = std::fs::OpenOptions::new().write(true).open(host.path("ssd")).unwrap();
+        ssd.write_all_at(&vec![0; 1 << 20], 0).unwrap();
+        host.wait_for_status("is failing: the SSD in front of it has lost its table of shares");
+        assert_holds(&host, &bytes);
+    });
+}
+
+#[test]
+fn adding_a_disk_says_whether_it_is_filled_and_a_dry_run_looks_at_its_ssd() {
+    isolated(|| {
+        let mut host = host(1);
+        host.create("--voters 1 --disk a");
+        host.start();
+        host.ok("pool create p --copies 1 --pgs 8");
+        wait_until("the pool's class", || host.json("pool ls")[0]["classes"][0] == "ssd");
+        assert_says(&host.ok("disk add b --yes"), "is being filled");
+        let said = host.ok(&format!("disk add c {FAST} --yes"));
+        assert_says(&said, "stays empty, as no pool uses the disks of the class hdd");
+        assert!(!said.contains("is being filled"), "{said}");
+        let old = identity(&host, "c");
+        for line in ["disk add d", &format!("disk replace {} d --force", old.as_str().unwrap())] {
+            host.refuses(&format!("{line} --fast nowhere --dry-run"), "nowhere does not exist");
+            host.refuses(&format!("{line} --fast d --dry-run"), "in front of itself");
+        }
+    });
+}
+
+#[test]
+fn a_dry_run_refuses_an_ssd_that_is_not_there() {
+    let cluster = crate::common::TestCluster::start(1);
+    let [disk, ssd] = ["new", "nowhere"].map(|name| cluster.dir.path().join(name).display().to_string());
+    let said =
+        cluster.fails(&["disk", "add", &disk, "--create", "1G", "--node", "1", "--fast", &ssd, "--dry-run"]);
+    assert_says(&said, "nowhere does not exist");
 }

@@ -400,10 +400,12 @@ pub enum CoreMsg {
     Stopped,
 
     // Whoever assembled the node to the control core.
-    /// The file of a disk has been deleted: it serves until the process ends, and is lost then.
-    DiskDeleted {
+    /// A disk could not be opened again, as when its file has been deleted: it serves until the process ends, and is lost then.
+    DiskDoomed {
         /// The disk.
         disk: wire::DiskUuid,
+        /// For people.
+        why: &'static str,
     },
     /// A disk is larger than when it was prepared.
     DiskGrown {

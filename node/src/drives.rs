@@ -11,6 +11,7 @@ use crate::run::take_space;
 use admin::cluster::Cluster;
 use admin::context::{Context, Unattended};
 use admin::disk_status::DiskStatus;
+use admin::layout::filling;
 use admin::operations::disk::{Add, Retire};
 use admin::plan::Plan;
 use admin::retirement::{self, Found, loss_of};
@@ -85,10 +86,17 @@ impl NewDisk {
         if self.overwrite { Existing::Overwrite } else { Existing::Keep }
     }
 
+    /// The SSD behind which it was prepared, unless it is prepared again.
+    fn own_ssd(&self) -> Option<DiskUuid> {
+        (!self.overwrite).then(|| Some(disks::peek(&self.disk).ok()?.fast?.ssd))?
+    }
+
     /// What the plan says of its SSD. A pair is refused while some node does not know of pairs.
     fn ssd_effect(&self, current: &ClusterState, cluster: wire::ClusterId) -> Result<Option<String>, Error> {
-        let is_pair = || !self.overwrite && disks::peek(&self.disk).is_ok_and(|found| found.fast.is_some());
-        if self.fast.is_some() || is_pair() {
+        if self.fast.as_ref().is_some_and(|fast| is_same_path(&self.disk, &fast.ssd)) {
+            return Err(disks::problem(&self.disk, DiskProblem::OwnSsd));
+        }
+        if self.fast.is_some() || self.own_ssd().is_some() {
             pairs::check_nodes(current)?;
         }
         Ok(self.fast.as_ref().map(|fast| pairs::effect(fast, Some(cluster), self.overwrite)))
@@ -110,7 +118,9 @@ pub fn add(
         return Err(Error::refused(what(), why));
     }
     let current = ClusterState::read(cluster)?;
-    let (mut plan, _) = Plan::of(what(), &current, &pretend(&current, node, args, args.slices(), None)?)?;
+    let (mut plan, after) = Plan::of(what(), &current, &pretend(&current, node, args, args.slices(), None)?)?;
+    let known = admin::layout::unused(&current);
+    plan.effects.extend(admin::layout::unused(&after).into_iter().filter(|note| !known.contains(note)));
     plan.effects.extend(args.overwrite.then(|| "whatever is on the disk is destroyed".to_owned()));
     plan.effects.extend(args.ssd_effect(&current, cluster.id()?)?);
     if !context.agrees(&plan)? {
@@ -120,9 +130,10 @@ pub fn add(
     let superblock = ready_disk(cluster, &path, args, id, node).map_err(Error::of_new_disk)?;
     take_up(cluster, node, superblock.disk, &path)?;
     Ok(Some(format!(
-        "disk {} on {} serves on node {node} and is being filled. {}",
+        "disk {} on {} serves on node {node} and {}. {}",
         superblock.disk,
         path.display(),
+        filling(cluster, superblock.disk)?,
         record(args.config.as_deref(), id, node, None, Some(&path))
     )))
 }
@@ -209,8 +220,8 @@ pub fn replace(
         ));
     }
     let when = match up {
-        true => "and is being filled",
-        false => "when its node starts",
+        true => format!("and {}", filling(cluster, disk)?),
+        false => "when its node starts".to_owned(),
     };
     Ok(Some(format!("{name} is retired, disk {disk} on {path} takes its place {when}. {edit}{loss}")))
 }
@@ -255,9 +266,12 @@ fn pretend(
         .map(|at| Slice { id: SliceId(u64::MAX - at), core: 0, size_bytes: bytes / slices })
         .collect();
     record.disks.push(Disk { uuid: DiskUuid(0), path: String::new(), slices });
-    let ssd = args.fast.as_ref().map(|fast| pairs::table(&fast.ssd)).transpose();
-    // An SSD that cannot be read is refused later, unless it may be overwritten.
-    let ssd = ssd.unwrap_or(Some(None)).map(|table| table.map_or(DiskUuid(0), |table| table.ssd));
+    let ssd = match &args.fast {
+        Some(fast) => {
+            Some(pairs::usable_table(&fast.ssd, args.existing())?.map_or(DiskUuid(0), |table| table.ssd))
+        }
+        None => args.own_ssd(),
+    };
     let found = disks::class::traits(&args.disk, ssd);
     let old = replaces.and_then(|old| current.view.layout.disks.get(&old));
     let traits = old.map_or(found.clone(), |old| old.passed_on(&found));

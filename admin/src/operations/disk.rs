@@ -62,7 +62,10 @@ impl Operation for Add {
         })?;
         let has = |record: Node| record.disks.iter().any(|one| one.uuid == disk);
         match cluster.value(&key::node(node))?.is_some_and(has) {
-            true => done(format!("disk {disk} on {path} serves on node {node} and is being filled")),
+            true => done(format!(
+                "disk {disk} on {path} serves on node {node} and {}",
+                crate::layout::filling(cluster, disk)?
+            )),
             false => Err(Error::refused(what, "the request was withdrawn: repeat it")),
         }
     }

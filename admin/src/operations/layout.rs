@@ -149,6 +149,7 @@ impl Operation for SetDisks {
         let more = |after: &ClusterState| {
             let (old, new, mut effects) =
                 (&current.view.layout, &after.view.layout, crate::layout::unused(after));
+            effects.extend(crate::layout::driven(old, new));
             for (disk, traits) in new.disks.iter().filter(|(_, traits)| traits.weight != Weight::NONE) {
                 if old.disks.get(disk).is_some_and(|before| before.weight == Weight::NONE) {
                     effects.push(format!(

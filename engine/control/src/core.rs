@@ -355,9 +355,9 @@ impl ControlCore {
                 self.fail(ControlError::Listen { at: addr, why: error });
             }
             CoreMsg::DiskOpened { ticket, result } => self.disk_opened(ticket, result),
-            CoreMsg::DiskDeleted { disk } => {
+            CoreMsg::DiskDoomed { disk, why } => {
                 let own = self.config.disks.iter().filter(|own| own.uuid == disk);
-                own.flat_map(|own| &own.slices).for_each(|slice| self.stats.file_deleted(slice.id));
+                own.flat_map(|own| &own.slices).for_each(|slice| self.stats.doom(slice.id, why));
                 self.registrar.set_failing(self.stats.failing());
             }
             CoreMsg::DiskGrown { disk, unused_bytes } => self.registrar.set_grown(disk, unused_bytes),

@@ -17,8 +17,8 @@ use wire::{NodeId, PgId, PoolId, SessionId, SliceId};
 pub struct Stats {
     pgs: BTreeMap<PgId, PgStat>,
     slices: BTreeMap<SliceId, SliceStat>,
-    /// Slices in files that have been deleted.
-    deleted: BTreeSet<SliceId>,
+    /// Slices that are lost when the process ends, and why.
+    doomed: BTreeMap<SliceId, &'static str>,
     dirty: BTreeSet<u32>,
     written: BTreeSet<u32>,
     in_flight: Option<u32>,
@@ -69,8 +69,8 @@ impl Stats {
     }
 
     /// A slice will be gone when the process ends: it is failing, whatever its core says.
-    pub fn file_deleted(&mut self, slice: SliceId) {
-        self.deleted.insert(slice);
+    pub fn doom(&mut self, slice: SliceId, why: &'static str) {
+        self.doomed.insert(slice, why);
         if let Some(stat) = self.slices.get(&slice) {
             self.slice(slice, stat.clone());
         }
@@ -78,8 +78,8 @@ impl Stats {
 
     /// A slice's counters.
     pub fn slice(&mut self, slice: SliceId, mut stat: SliceStat) {
-        if stat.is_open() && self.deleted.contains(&slice) {
-            stat.state = SliceCondition::Failing("its file was deleted").to_string();
+        if let Some(why) = self.doomed.get(&slice).filter(|_| stat.is_open()) {
+            stat.state = SliceCondition::Failing(why).to_string();
         }
         if self.slices.get(&slice) != Some(&stat) {
             self.slices.insert(slice, stat);

@@ -79,6 +79,42 @@ pub fn table(path: &Path) -> Result<Option<SsdSuper>, Error> {
     }
 }
 
+/// The same of an SSD that is to get a share. A damaged table counts as none where it may be overwritten.
+pub(crate) fn usable_table(ssd: &Path, existing: Existing) -> Result<Option<SsdSuper>, Error> {
+    match table(ssd) {
+        Err(Error::Disk { problem: DiskProblem::Table(_) | DiskProblem::Truncated { .. }, .. })
+            if existing == Existing::Overwrite =>
+        {
+            Ok(None)
+        }
+        found => found,
+    }
+}
+
+/// An SSD that a node has open. Its table is read through the page cache, so a look costs the drive nothing.
+pub(crate) struct Watched {
+    file: File,
+    ssd: DiskUuid,
+    bytes: u64,
+}
+
+impl Watched {
+    pub(crate) fn open(locked: &DiskFile, ssd: DiskUuid) -> Option<Self> {
+        let file = open_as(locked.path(), OpenOptions::new().read(true)).ok()?;
+        Some(Self { file, ssd, bytes: locked.info().size_bytes })
+    }
+
+    /// Whether neither copy of its table is left. One that cannot be read is the stores' business.
+    pub(crate) fn is_wiped(&self) -> bool {
+        let is_lost = |copy: &Vec<u8>| match SsdSuper::decode(copy, self.bytes) {
+            Ok(table) => table.ssd != self.ssd,
+            // It could not be read, or the SSD has grown and has a share in its new part.
+            Err(error) => error != SuperError::Truncated,
+        };
+        copies_of(&self.file).is_ok_and(|copies| copies.iter().all(is_lost))
+    }
+}
+
 /// How far an SSD is looked for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Search {
@@ -224,13 +260,7 @@ impl<'a> Pairing<'a> {
         slices: usize,
         existing: Existing,
     ) -> Result<Self, Error> {
-        let table =
-            match table(&fast.ssd) {
-                Err(Error::Disk {
-                    problem: DiskProblem::Table(_) | DiskProblem::Truncated { .. }, ..
-                }) if existing == Existing::Overwrite => None,
-                found => found?,
-            };
+        let table = usable_table(&fast.ssd, existing)?;
         if crate::config::is_same_path(path, &fast.ssd) {
             return Err(problem(path, DiskProblem::OwnSsd));
         }

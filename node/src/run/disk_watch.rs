@@ -1,7 +1,9 @@
 //! What happens to a disk behind the node's back, for the control core. A file that somebody deletes keeps working and is lost
-//! with the process, so its copies have to be made elsewhere before that. A disk that is made larger has space that nobody uses.
+//! with the process, so its copies have to be made elsewhere before that. The same holds behind an SSD whose table is wiped. A disk
+//! that is made larger has space that nobody uses.
 
 use crate::disks::OwnDisk;
+use crate::disks::pairs::Watched;
 use admin::disk_status::unused_bytes;
 use admin::system::process::beside;
 use engine::CoreMsg;
@@ -18,19 +20,24 @@ pub fn watch(own: &OwnDisk, control: Poster) {
     let (disk, prepared_bytes) = (own.superblock.disk, own.superblock.disk_bytes);
     let (path, file) = (own.file.path().display().to_string(), Arc::downgrade(&own.file));
     let (ssd, mut told) = (own.ssd.as_ref().map(Arc::downgrade).unwrap_or_default(), 0);
+    let of_ssd = own.ssd.as_ref().zip(own.superblock.fast.as_ref());
+    let table = of_ssd.and_then(|(ssd, fast)| Watched::open(ssd, fast.ssd));
     let look = move || {
+        let mut was_wiped = false;
         while let Some(file) = file.upgrade() {
             let is_gone = |file: &DiskFile| file.device().is_none() && file.is_deleted();
-            let deleted =
-                [Some(file.clone()), ssd.upgrade()].into_iter().flatten().find(|file| is_gone(file));
-            if let Some(deleted) = deleted
-                && control.post(CoreMsg::DiskDeleted { disk }.into_mesh()).is_ok()
+            // One look may have met a command that writes the table.
+            let is_wiped = table.as_ref().is_some_and(Watched::is_wiped);
+            let causes = [
+                (is_gone(&file), "its file was deleted"),
+                (ssd.upgrade().is_some_and(|ssd| is_gone(&ssd)), "the SSD in front of it was deleted"),
+                (is_wiped && was_wiped, "the SSD in front of it has lost its table of shares"),
+            ];
+            was_wiped = is_wiped;
+            if let Some((_, why)) = causes.into_iter().find(|(holds, _)| *holds)
+                && control.post(CoreMsg::DiskDoomed { disk, why }.into_mesh()).is_ok()
             {
-                return tracing::error!(
-                    path,
-                    file = %deleted.path().display(),
-                    "a disk's file was deleted: what it holds is lost when this process ends"
-                );
+                return tracing::error!(path, "what a disk holds is lost when this process ends: {why}");
             }
             let unused_bytes = file.current_bytes().map_or(told, |bytes| unused_bytes(prepared_bytes, bytes));
             if unused_bytes != told
