@@ -10,6 +10,7 @@ use meta::admin::{Keys, some_of};
 use meta::view::View;
 use placement::access::{ASK_CALLERS, ASK_SECRETS, Connected, KEYS, SECRETS, SecretStep};
 use placement::{Node, key};
+use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -103,7 +104,7 @@ pub fn rights_in_words(rights: &Rights) -> String {
 }
 
 /// Which clients are let in.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum LetIn {
     /// Everybody: the cluster has no secret.
@@ -115,7 +116,7 @@ pub enum LetIn {
 }
 
 /// A change of the cluster's secret that is under way.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Changing {
     /// How far it is.
@@ -143,7 +144,7 @@ impl Changing {
 }
 
 /// Who is let in.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct AccessStatus {
     /// Which clients.

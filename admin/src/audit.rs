@@ -7,6 +7,7 @@ use crate::units::{ByteSize, End, Seconds, TimeOfDay};
 use meta::audit::{Deed, Entry, LOG, stands_for};
 use meta::date::date;
 use placement::access::ASK_CALLERS;
+use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 use std::str::FromStr;
@@ -73,7 +74,8 @@ fn is_about(deed: &Deed, name: &str) -> bool {
 }
 
 /// An entry with its sentence.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "LogEntry")]
 #[non_exhaustive]
 pub struct Line {
     /// As it is stored.

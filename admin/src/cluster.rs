@@ -7,9 +7,13 @@ mod clock;
 mod edit;
 
 pub mod layers;
+mod mirror;
 pub mod names;
 
+pub use mirror::Mirror;
+
 use crate::Error;
+use crate::context::Stop;
 use crate::deadline::Deadline;
 use client::{
     AdminDone, AdminError, ImageHandle, ImageScan, IoDone, IoError, Op, OpenMode, Options, ScanResult,
@@ -105,6 +109,9 @@ impl Contact {
             watching: false,
             was_answered: false,
             committed: Revision(0),
+            feeds: None,
+            source: None,
+            cut: Stop::never(),
         })
     }
 }
@@ -118,6 +125,11 @@ pub struct Cluster {
     watching: bool,
     was_answered: bool,
     committed: Revision,
+    /// The copy that it keeps up to date, with the ticket of that watch.
+    feeds: Option<(client::AdminTicket, Mirror)>,
+    /// The copy that it reads in place of the nodes, and the rights that this was made with.
+    source: Option<(Mirror, wire::access::Rights)>,
+    cut: Stop,
 }
 
 /// Resolves `HOST[:PORT][,…]`.
@@ -179,13 +191,19 @@ impl Cluster {
         self.client.session().0
     }
 
+    /// From the moment that this is asked for, every wait fails.
+    pub fn cut_off_by(&mut self, cut: Stop) {
+        self.cut = cut;
+    }
+
     fn turn(&mut self, wait: Duration) -> Result<(), Error> {
+        self.cut.check()?;
         self.client.poll(Some(wait)).map(|_| ()).map_err(|error| Error::Client(error.to_string()))
     }
 
     fn admin(&mut self) -> Result<AdminDone, Error> {
         loop {
-            if let Some(done) = self.client.next_admin() {
+            if let Some(done) = self.next_admin() {
                 return Ok(done);
             }
             self.turn(TURN)?;
@@ -230,6 +248,9 @@ impl Cluster {
         // No key is that long. Whoever wants such a name is told what is wrong with it.
         if prefix.len() > consensus::bounds::KEY_BYTES_MAX {
             return Ok((Revision(0), Vec::new(), false));
+        }
+        if let Some((mirror, _)) = self.source.as_ref().filter(|_| Mirror::holds(prefix)) {
+            return Ok((Revision(0), mirror.below(prefix, if limit == 1 { 1 } else { usize::MAX }), false));
         }
         let what = format!("read metadata below {prefix}");
         match self.meta(&what, MetaRequest::Range { prefix: prefix.to_owned(), limit })? {
@@ -318,7 +339,7 @@ impl Cluster {
     /// Sleeps until the state of nodes or placement groups changes, or a moment has passed: the next read
     /// may show something new.
     pub fn wait_for_change(&mut self) -> Result<(), Error> {
-        if !self.watching {
+        if !self.watching && self.source.is_none() {
             self.watching = true;
             self.client.watch(&[key::LIVE, key::STATS, key::PGS]);
         }

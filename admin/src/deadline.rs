@@ -4,6 +4,9 @@
 
 use std::time::{Duration, Instant};
 
+/// A later time might not fit the clock.
+const LONGEST: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+
 /// A point in time.
 #[derive(Clone, Copy, Debug)]
 pub struct Deadline(Instant);
@@ -11,7 +14,7 @@ pub struct Deadline(Instant);
 impl Deadline {
     /// This long from now.
     pub fn after(limit: Duration) -> Self {
-        Self(Instant::now() + limit)
+        Self(Instant::now() + limit.min(LONGEST))
     }
 
     /// Whether it is over.

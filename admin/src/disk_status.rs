@@ -6,6 +6,7 @@ use meta::admin::disks::DiskFailure;
 use meta::admin::layout::factor;
 use placement::layout::Layout;
 use placement::{Disk, Live, Node, NodeStats, SliceCondition, SliceStat};
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,7 +22,7 @@ const SLOW_US_MIN: u64 = 16_384;
 const GROWN_PERCENT_MIN: u64 = 1;
 
 /// A disk.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct DiskStatus {
     /// Its identity.
     pub disk: DiskUuid,

@@ -10,6 +10,8 @@ pub use kind::Kind;
 pub use stream::StreamError;
 pub use voters::VotersProblem;
 
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
 use thiserror::Error;
 
@@ -20,6 +22,37 @@ pub trait Failure: std::error::Error {
 
     /// What a person can do about it.
     fn hint(&self) -> Option<String>;
+}
+
+/// A failure as programs get it.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct ShownError {
+    /// What a program can act on.
+    pub kind: Kind,
+    /// What sort of thing is missing, or exists already.
+    pub subject: Option<String>,
+    /// What failed, and why.
+    pub message: String,
+    /// What a person can do about it.
+    pub hint: Option<String>,
+}
+
+impl ShownError {
+    /// One without a subject and a hint.
+    pub fn new(kind: Kind, message: String) -> Self {
+        Self { kind, subject: None, message, hint: None }
+    }
+
+    /// Of the error of any room.
+    pub fn of(error: &dyn Failure, subject: Option<&str>) -> Self {
+        Self {
+            kind: error.kind(),
+            subject: subject.map(str::to_owned),
+            message: error.to_string(),
+            hint: error.hint(),
+        }
+    }
 }
 
 /// Why administration failed.

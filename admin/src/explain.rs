@@ -16,6 +16,7 @@ use meta::placing::fits;
 use meta::problems::{ImageProblem, Kind, why_unled};
 use placement::files::is_volume;
 use placement::{Image, PgRecord, PgWord, Pool, Settings, Topology};
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::{NodeId, PgId, SliceId};
@@ -44,7 +45,7 @@ pub enum Subject {
 }
 
 /// Sentences for a person.
-#[derive(Default, Serialize)]
+#[derive(Default, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Explanation {
     /// What is the case.

@@ -5,6 +5,7 @@ use crate::cluster::Cluster;
 use meta::admin::{Keys, clones, images, some_of};
 use placement::layers::{self, Layers, Snapshot, Trashed, key_of};
 use placement::{Image, Pool, key};
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use wire::{ImageId, Layer};
@@ -19,7 +20,7 @@ pub struct Family {
 }
 
 /// A snapshot.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 pub struct ShownSnapshot {
     /// Its image's name, or the last one that it had.
     pub image: String,
@@ -164,7 +165,7 @@ pub fn name_of(id: ImageId, image: Option<&Image>, layers: Option<&Layers>) -> S
 }
 
 /// The snapshot that a clone was made from.
-#[derive(Clone, Serialize)]
+#[derive(Clone, Serialize, JsonSchema)]
 pub struct ShownParent {
     /// Its image's name, or the last one that it had.
     pub image: String,
@@ -183,7 +184,7 @@ impl std::fmt::Display for ShownParent {
 }
 
 /// A line of a schedule.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 pub struct Period {
     period_s: u64,
     keep: u32,
@@ -217,7 +218,7 @@ impl Period {
 }
 
 /// How far background work on an image is.
-#[derive(Clone, Copy, Serialize)]
+#[derive(Clone, Copy, Serialize, JsonSchema)]
 pub struct Progress {
     /// The byte that it has reached.
     pub done_bytes: u64,
@@ -242,7 +243,7 @@ impl std::fmt::Display for Progress {
 }
 
 /// An image with all that the metadata says of it.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 pub struct ShownImage {
     /// Its record.
     #[serde(flatten)]

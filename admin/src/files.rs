@@ -22,6 +22,7 @@ use meta::view::View;
 use placement::files::{self, Export, FsOptions, Kind, is_volume};
 use placement::layers::{self, key_of};
 use placement::{Image, ImageState, ImageUser, key};
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -86,7 +87,8 @@ pub fn export_flags(export: &Export) -> Vec<&'static str> {
 }
 
 /// How a file system is.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
+#[schemars(rename = "VolumeState")]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum State {
@@ -109,7 +111,7 @@ impl std::fmt::Display for State {
 }
 
 /// A file system with all that the metadata says of it. Programs rely on these fields: none is ever left out.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct ShownFs {
     /// Without `fs/`.

@@ -7,6 +7,7 @@ pub mod probes;
 use crate::Error;
 use crate::access::AccessStatus;
 use crate::cluster::Cluster;
+use crate::deadline::Deadline;
 use crate::disk_status::DiskStatus;
 use crate::files::FilesStatus;
 use crate::layout;
@@ -19,6 +20,7 @@ use meta::placing::fits;
 use meta::problems::ImageProblem;
 use meta::space::PoolSpace;
 use placement::{DiskRecord, DrainScope, Memory, Node, PgRecord, PgWord, Pool, Settings};
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -30,8 +32,15 @@ const PROBLEMS_MAX: usize = 20;
 /// Damaged images that come first. The others, and all other problems of images, must not hide those of nodes and pools.
 const DAMAGED_FIRST_MAX: usize = 5;
 
+/// How long a placement group is watched before it is said not to serve: a change of primary, and two reports.
+pub const SERVE_PATIENCE: Duration = Duration::from_secs(3);
+
+/// The placement groups that were seen to serve within that time.
+#[derive(Default)]
+pub struct Lately(BTreeMap<PgId, Deadline>);
+
 /// Whether somebody has to act.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Health {
     /// Everything is served with all copies.
@@ -43,7 +52,7 @@ pub enum Health {
 }
 
 /// A node.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct NodeStatus {
     /// Its number.
     pub id: NodeId,
@@ -97,7 +106,7 @@ impl NodeStatus {
 }
 
 /// A pool.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Default, Serialize, JsonSchema)]
 pub struct PoolStatus {
     /// Its number.
     pub id: PoolId,
@@ -134,7 +143,7 @@ pub struct PoolStatus {
 }
 
 /// Placement groups of all pools.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Default, Serialize, JsonSchema)]
 pub struct PgSummary {
     /// As many as the pools have.
     pub total: u32,
@@ -151,7 +160,7 @@ pub struct PgSummary {
 }
 
 /// Everything `status` knows.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct ClusterStatus {
     /// The cluster.
     pub cluster: ClusterId,
@@ -232,6 +241,15 @@ impl ClusterStatus {
             Ok((is_late || current.view.pools().values().all(has_served)).then_some(current))
         })?;
         Ok(Self::of(id, &current, awaited(cluster)?.as_ref(), &served))
+    }
+
+    /// Reads it for somebody who looks again and again, without waiting: a placement group that `lately` has seen to serve
+    /// counts as between two epochs.
+    pub fn again(cluster: &mut Cluster, lately: &mut Lately) -> Result<Self, Error> {
+        let (id, current) = (cluster.id()?, ClusterState::with_problems(cluster)?);
+        lately.0.retain(|_, until| !until.passed());
+        lately.0.extend(active(&current).into_iter().map(|pg| (pg, Deadline::after(SERVE_PATIENCE))));
+        Ok(Self::of(id, &current, awaited(cluster)?.as_ref(), &lately.0.keys().copied().collect()))
     }
 
     fn of(

@@ -21,6 +21,7 @@ pub mod formats;
 pub mod health;
 pub mod layout;
 pub mod links;
+pub mod listings;
 pub mod operations;
 mod pg_room;
 pub mod plan;

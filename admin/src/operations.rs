@@ -9,6 +9,7 @@ pub mod clone;
 pub mod disk;
 pub mod export;
 pub mod files;
+mod foresight;
 pub mod image;
 pub mod import;
 pub mod join;
@@ -38,6 +39,7 @@ use crate::family::{Period, ShownImage, ShownSnapshot};
 use crate::files::{ShownFs, ShownStore};
 use crate::plan::Plan;
 use meta::admin::AdminError;
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use wire::ImageId;
@@ -89,6 +91,11 @@ macro_rules! operations {
             fn from(request: $request) -> Self {
                 Self::$name(request)
             }
+        }
+
+        impl InList for $request {
+            const NAME: Name = Name::$name;
+            type Reply = $reply;
         }
 
         impl Replies for $request {
@@ -228,6 +235,19 @@ impl Need {
     }
 }
 
+/// The request of an operation of the list.
+pub trait InList: Into<Request> {
+    /// Its place there.
+    const NAME: Name;
+    /// What it replies.
+    type Reply: JsonSchema;
+}
+
+/// Refuses a request unless something holds of it.
+pub fn require(holds: bool, what: &str, why: &str) -> Result<(), Error> {
+    if holds { Ok(()) } else { Err(Error::refused(what, why)) }
+}
+
 trait Replies {
     type Reply;
 }
@@ -299,7 +319,7 @@ impl<R> Outcome<R> {
 }
 
 /// The reply that is only a sentence.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Done {
     /// The sentence.
@@ -312,7 +332,7 @@ pub fn done(done: String) -> Result<Outcome<Done>, Error> {
 }
 
 /// The reply to a removal.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Removal {
     /// What was removed.

@@ -3,11 +3,12 @@
 use crate::Error;
 use crate::state::{ClusterState, moves};
 use meta::admin::forecast::Forecast;
+use schemars::JsonSchema;
 use serde::Serialize;
 use wire::control::MetaRequest;
 
 /// See the module.
-#[derive(Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Plan {
     /// In a few words.
@@ -22,7 +23,7 @@ pub struct Plan {
 }
 
 /// What is copied, in bytes of images: copies are not counted.
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Copy, Debug, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Cost {
     /// `None` if they could not be counted.

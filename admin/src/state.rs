@@ -14,6 +14,7 @@ use meta::placing::fits;
 use meta::problems::{self, ImageProblem};
 use meta::view::View;
 use placement::{Image, Node, PgRecord, PgWord, key};
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use wire::access::KeyRole;
@@ -35,7 +36,7 @@ pub struct ClusterState {
 }
 
 /// A node's placement groups, counted from the records.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, JsonSchema)]
 pub struct PgCounts {
     /// Placement groups it is primary of, or is about to hand over.
     pub primaries: usize,

@@ -11,11 +11,13 @@ use meta::problems::wait_of;
 use placement::layers::{self, Seen};
 use placement::trouble::Job;
 use placement::{DrainScope, Image, ImageState, NewDisk, ScrubRecord, key};
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
 /// Work in the background.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "ClusterTask")]
 #[non_exhaustive]
 pub struct Task {
     /// What is done.

@@ -5,12 +5,13 @@ use crate::state::ClusterState;
 use meta::admin::disks::slices_of;
 use placement::Node;
 use placement::layout::Level;
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use wire::{DiskUuid, NodeId};
 
 /// A part of the tree, with the sums of all that is in it.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Default, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Branch {
     /// `site`, `room`, `rack`, `host` or `disk`.

@@ -3,6 +3,7 @@
 //! All suffixes are binary (1G = 1GB = 1Gi = 1GiB = 2^30): that is what disks of virtual machines are sized in.
 
 mod time;
+pub mod typed;
 
 pub use time::{End, Lifetime, Seconds, TimeOfDay, millis, rounded};
 

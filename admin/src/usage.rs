@@ -14,6 +14,7 @@ use meta::admin::some_of;
 use placement::files::VOLUME_BYTES;
 use placement::layers::{self, ALL_IMAGES, ImageOptions};
 use placement::{Image, ImageState, Node, PgRecord, key};
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -66,7 +67,7 @@ impl Counter {
 }
 
 /// Why an image takes space.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Standing {
     /// It exists.
@@ -78,7 +79,7 @@ pub enum Standing {
 }
 
 /// What an image and its snapshots store. Copies are not counted.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct Used {
     /// Its number.
     pub id: ImageId,

@@ -44,8 +44,7 @@ impl Error {
         };
         output::failure(error);
         if json {
-            let (kind, message, hint) = (error.kind(), error.to_string(), error.hint());
-            let line = serde_json::json!({ "error": { "kind": kind, "subject": subject, "message": message, "hint": hint } });
+            let line = serde_json::json!({ "error": admin::error::ShownError::of(error, subject) });
             output::aside(&line.to_string());
         }
     }

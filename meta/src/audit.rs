@@ -19,6 +19,7 @@ use crate::note::{CUT, TEXT_BYTES, cut};
 use crate::restored::text;
 use placement::Program;
 use reading::Reading;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -53,7 +54,7 @@ pub struct Actor {
 }
 
 /// One thing that was done. docs/audit.md lists the words; they are text, so that entries of later versions can be read.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Deed {
     /// Like `created` or `rolled_back`.
     pub action: String,
@@ -70,7 +71,7 @@ pub struct Deed {
 }
 
 /// The record of one transaction.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Entry {
     /// By the clock of the node that received it, milliseconds since 1970.
     pub at_ms: u64,

@@ -13,6 +13,7 @@ pub use work::{Jobs, Wait, jobs, wait_of};
 use crate::view::View;
 use placement::layers::{self, FLATTENING};
 use placement::trouble;
+use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 use wire::ImageId;
 
@@ -105,9 +106,10 @@ impl Serialize for Kind {
 }
 
 /// One entry of the list.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, JsonSchema)]
 pub struct ImageProblem {
     /// Its kind.
+    #[schemars(with = "String")]
     pub kind: Kind,
     /// The image.
     pub image_id: ImageId,

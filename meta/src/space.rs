@@ -6,12 +6,13 @@
 use crate::admin::forecast::Reports;
 use crate::view::View;
 use placement::{Pool, SliceStat};
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use wire::{OBJECT_BLOCKS, PgId, PoolId, SliceId};
 
 /// In bytes of images: copies and parity are not counted.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, JsonSchema)]
 pub struct PoolSpace {
     /// What fits in all: the next two together.
     pub capacity_bytes: u64,

@@ -2,7 +2,7 @@
 //!
 //! The calling thread follows the metadata, and decides what to lead (`supervisor`). Each file system or store that it leads has
 //! a thread (`leading`, `lead`), to which gateways connect (`front`). One more thread is the gateway for NFS (`exporting`, `nfs`), and
-//! several are for S3 (`answering`). `address` is the address that moves between services.
+//! several are for S3 (`answering`). One answers the API (the crate `api`). `address` is the address that moves between services.
 
 mod address;
 mod answering;
@@ -47,6 +47,8 @@ pub struct Settings {
     pub s3_key: Option<PathBuf>,
     /// The threads that answer them. By default one for each core, and at most 8.
     pub s3_threads: Option<usize>,
+    /// For the API and its page.
+    pub api: Option<api::Settings>,
 }
 
 impl Default for Settings {
@@ -69,6 +71,7 @@ impl Default for Settings {
             s3_cert: None,
             s3_key: None,
             s3_threads: None,
+            api: None,
         }
     }
 }
@@ -82,7 +85,7 @@ pub fn serve(contact: &Contact, settings: &Settings, context: &dyn Context) -> R
     let _ = setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most });
     let mut setup = gateway::Setup::new(contact.addresses()?, admin::files::SERVICE_PROGRAM);
     (setup.transport, setup.key) = (contact.transport.unwrap_or(setup.transport), contact.key.clone());
-    supervisor::run(setup, settings, context)
+    supervisor::run(setup, contact, settings, context)
 }
 
 fn failed(error: impl ToString) -> Error {

@@ -11,6 +11,7 @@ use crate::metrics::Shown;
 use crate::readings::Readings;
 use crate::{Settings, failed, locked};
 use admin::Error;
+use admin::cluster::Contact;
 use admin::context::Context;
 use admin::system::notify::{self, Notifier};
 use client::{AdminDone, AdminError, AdminTicket};
@@ -65,6 +66,7 @@ struct Supervisor {
     readings: Readings,
     exporting: Option<Exporting>,
     answering: Option<Answering>,
+    api: Option<api::Server>,
     leading: BTreeMap<ImageId, Leading>,
     /// When each volume without a holder is tried.
     due: BTreeMap<ImageId, Mono>,
@@ -79,7 +81,12 @@ struct Supervisor {
     http: Http,
 }
 
-pub(crate) fn run(setup: Setup, settings: &Settings, context: &dyn Context) -> Result<(), Error> {
+pub(crate) fn run(
+    setup: Setup,
+    contact: &Contact,
+    settings: &Settings,
+    context: &dyn Context,
+) -> Result<(), Error> {
     let stop = context.stop()?;
     let token = settings
         .metrics
@@ -107,6 +114,7 @@ pub(crate) fn run(setup: Setup, settings: &Settings, context: &dyn Context) -> R
     ];
     station.with(|client, env| client.watch(env, watched.map(str::to_owned).to_vec()));
     let answering = settings.s3.map(|ip| Answering::new(ip, settings)).transpose()?;
+    let api = settings.api.as_ref().map(|api| api::Server::start(contact, api)).transpose()?.flatten();
     let exporting =
         settings.nfs.map(|at| Exporting::start(setup.clone(), at, settings.portmap)).transpose()?;
     let (host, version) =
@@ -134,6 +142,7 @@ pub(crate) fn run(setup: Setup, settings: &Settings, context: &dyn Context) -> R
         readings,
         exporting,
         answering,
+        api,
         leading,
         due,
         renewals,
@@ -148,11 +157,14 @@ pub(crate) fn run(setup: Setup, settings: &Settings, context: &dyn Context) -> R
     Notifier::default().serves(&[]);
     let nfs =
         supervisor.exporting.as_ref().map(|it| format!(", and NFS at {}", it.address)).unwrap_or_default();
-    let mut result = context.announce(&format!("serving file systems{nfs}"));
+    let api =
+        supervisor.api.as_ref().map(|it| format!("\nthe API is at {}; `drystone console` logs in", it.url()));
+    let mut result = context.announce(&format!("serving file systems{nfs}{}", api.unwrap_or_default()));
     while result.is_ok()
         && !stop.asked()
         && !supervisor.exporting.as_ref().is_some_and(Exporting::has_ended)
         && !supervisor.answering.as_ref().is_some_and(Answering::has_ended)
+        && !supervisor.api.as_ref().is_some_and(api::Server::has_ended)
     {
         result = supervisor.turn();
     }
@@ -287,16 +299,18 @@ impl Supervisor {
             let is_urgent = !self.leading.is_empty() || self.readings.date.is_none();
             self.readings.refresh(&mut self.station, now, if is_urgent { SPACE_MS } else { DATE_MS });
         }
-        if now >= self.reload_at
-            && let Some(tls) = self.answering.as_ref().and_then(|it| it.tls.as_ref())
-        {
+        if now >= self.reload_at {
             self.reload_at = now.plus_ms(RELOAD_MS);
-            match tls.reload() {
-                Ok(true) => tracing::info!("S3 has a new certificate"),
-                Ok(false) => {}
-                Err(why) => {
-                    self.reload_at = now.plus_ms(5 * RELOAD_MS);
-                    tracing::warn!("S3 keeps its certificate: {why}");
+            let s3 = self.answering.as_ref().and_then(|it| Some(("S3", it.tls.as_ref()?)));
+            let api = self.api.as_ref().and_then(|it| Some(("the API", it.tls()?)));
+            for (whose, tls) in s3.into_iter().chain(api) {
+                match tls.reload() {
+                    Ok(true) => tracing::info!("{whose} has a new certificate"),
+                    Ok(false) => {}
+                    Err(why) => {
+                        self.reload_at = now.plus_ms(5 * RELOAD_MS);
+                        tracing::warn!("{whose} keeps its certificate: {why}");
+                    }
                 }
             }
         }
@@ -564,6 +578,7 @@ impl Supervisor {
     /// Gives everything to the others. Clients' connections end when the address is elsewhere, so that they find it there.
     fn leave(mut self) -> Result<(), Error> {
         self.is_leaving = true;
+        let api = self.api.take().map(api::Server::stop);
         let name = records::service_key(self.session());
         self.ask(MetaRequest::Txn {
             compares: Vec::new(),
@@ -587,8 +602,8 @@ impl Supervisor {
         self.address.iter().for_each(|(address, _)| address.remove());
         self.leading.into_values().for_each(|it| drop(it.thread.join()));
         let end_of = |thread: JoinHandle<_>| {
-            thread.join().unwrap_or_else(|_| Err(failed("a thread of S3 has panicked")))
+            thread.join().unwrap_or_else(|_| Err(failed("a thread of S3 or the API has panicked")))
         };
-        draining.into_iter().map(end_of).fold(result, Result::and)
+        draining.into_iter().chain(api).map(end_of).fold(result, Result::and)
     }
 }

@@ -30,6 +30,9 @@ fn is_lost(error: &Error) -> bool {
 impl Cluster {
     /// Whether the caller's key is a user's or a monitor's.
     pub fn is_restricted(&mut self) -> Result<bool, Error> {
+        if let Some((_, rights)) = &self.source {
+            return Ok(rights.role != KeyRole::Admin);
+        }
         if !self.was_answered {
             self.item(key::CLUSTER)?;
         }
@@ -38,6 +41,9 @@ impl Cluster {
 
     /// What the caller may do. In an open cluster that is everything.
     pub fn rights(&mut self) -> Result<Rights, Error> {
+        if let Some((_, rights)) = &self.source {
+            return Ok(rights.clone());
+        }
         if self.is_restricted()? { self.question(&Ask::Rights) } else { Ok(Rights::of(KeyRole::Admin)) }
     }
 

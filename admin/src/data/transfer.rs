@@ -11,6 +11,7 @@ use placement::Image;
 use reactor::IoBuf;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
+use schemars::JsonSchema;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -222,7 +223,7 @@ pub enum Source {
 }
 
 /// What was moved.
-#[derive(Clone, Copy, Default, Debug, serde::Serialize)]
+#[derive(Clone, Copy, Default, Debug, serde::Serialize, JsonSchema)]
 pub struct Moved {
     /// Bytes read from the source.
     pub total_bytes: u64,

@@ -3,12 +3,13 @@
 use crate::deadline::wall_ms;
 use crate::units::rounded;
 use placement::ImageUser;
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::fmt;
 use wire::NodeId;
 
 /// Why a node did not say who has images open there.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Silence {
     /// Its lease has ended, and nothing listens there: its clients have found another node.
@@ -24,7 +25,7 @@ pub enum Silence {
 }
 
 /// A node that did not say it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
 pub struct Silent {
     /// The node.
     pub node: NodeId,

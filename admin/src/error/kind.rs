@@ -8,10 +8,12 @@ use meta::admin::files::FilesRefusal;
 use meta::admin::layout::LayoutRefusal;
 use meta::admin::snapshots::LayerError;
 use meta::split::SplitRefusal;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// What a program can act on. docs/errors.md says what each means.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "ErrorKind")]
 #[serde(rename_all = "snake_case")]
 #[allow(missing_docs, reason = "the manual has the table")]
 #[non_exhaustive]
@@ -46,6 +48,7 @@ pub(super) fn of(error: &Error) -> Kind {
         Error::Refused { .. }
         | Error::Length { .. }
         | Error::NotRaw { .. }
+        | Error::NotJson { .. }
         | Error::NoCluster
         | Error::Address { .. } => Kind::Invalid,
         Error::Admin { source, .. } => match source {

@@ -2,6 +2,7 @@
 
 use meta::admin::quoted;
 use meta::view::FileMap;
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::net::IpAddr;
 
@@ -9,7 +10,7 @@ use std::net::IpAddr;
 const NFS_PORT: u16 = 2049;
 
 /// Lines for a shell on a client, and what programs need to make their own.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct MountLines {
     /// The service address, or that of one service. An IPv6 address has its brackets.

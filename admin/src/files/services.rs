@@ -5,11 +5,12 @@ use crate::cluster::Cluster;
 use meta::admin::some_of;
 use meta::view::{FileMap, View};
 use placement::files::{Kind, Network, Service};
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::net::{IpAddr, SocketAddr};
 
 /// A running `drystone serve`.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct ShownService {
     /// Its host.
@@ -31,7 +32,7 @@ pub struct ShownService {
 }
 
 /// See the module.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Services {
     /// The service address.
@@ -61,7 +62,7 @@ impl Services {
 }
 
 /// What `status` says of file systems and stores.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct FilesStatus {
     /// How many there are outside the trash.

@@ -9,13 +9,14 @@ use meta::problems::why_unanswered;
 use meta::view::{FileMap, View};
 use placement::Image;
 use placement::files::{KEEP_DELETED_S, Kind, S3Service};
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use wire::ImageId;
 
 /// A store with all that the metadata says of it. Programs rely on these fields: none is ever left out.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct ShownStore {
     /// Without `s3/`.

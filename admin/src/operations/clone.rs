@@ -20,6 +20,8 @@ use placement::files::is_volume;
 use placement::layers::Snapshot;
 use placement::trouble::{Job, Stall};
 use placement::{Image, Node, Pool, key};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use std::time::Duration;
 use wire::ImageId;
 
@@ -44,12 +46,12 @@ pub struct Destination {
 }
 
 impl Destination {
-    fn pool(&self, cluster: &mut Cluster, source: &Image) -> Result<String, Error> {
+    pub(super) fn pool(&self, cluster: &mut Cluster, source: &Image) -> Result<String, Error> {
         let (pool, _) = cluster.new_image_like(source, &self.name, self.pool.as_deref())?;
         pool.map_or_else(|| Ok(cluster.pool_of(source)?.name), |pool| Ok(pool.to_owned()))
     }
 
-    fn name(&self, cluster: &mut Cluster, source: ImageId) -> Result<&str, Error> {
+    pub(super) fn name(&self, cluster: &mut Cluster, source: ImageId) -> Result<&str, Error> {
         let source = cluster.image_by_id(source)?;
         Ok(cluster.new_image_like(&source, &self.name, self.pool.as_deref())?.1)
     }
@@ -179,11 +181,13 @@ impl Operation for Duplicate {
 }
 
 /// Has the cluster make a clone independent of its parent.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Flatten {
     /// The clone.
     pub name: String,
     /// Reply only when that is done.
+    #[serde(default)]
     pub wait: bool,
 }
 
@@ -220,7 +224,8 @@ impl Operation for Flatten {
 }
 
 /// Stops flattening a clone, or copying to it.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct CancelFlatten {
     /// The clone.
     pub name: String,

@@ -11,7 +11,8 @@ use crate::state::ClusterState;
 use meta::admin::disks::{retire_disk, unlist_retired};
 use meta::admin::{put, reads_map};
 use placement::{NewDisk, Node, key};
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::time::Duration;
 use wire::control::{MetaRequest, Write};
@@ -24,7 +25,8 @@ const TAKE_LIMIT: Duration = Duration::from_secs(60);
 const LEAVE_LIMIT: Duration = Duration::from_secs(60);
 
 /// Has a running node take a prepared disk, and replies when it has.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Add {
     /// The node.
     pub node: NodeId,
@@ -72,22 +74,26 @@ impl Operation for Add {
 }
 
 /// Takes a disk out of the cluster for good, and replies when it is off the map.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Retire {
     /// Its identity, or its path on its node.
     pub disk: String,
     /// Its node, when a path alone says too little.
     pub node: Option<NodeId>,
     /// Also if nothing is wrong with it.
+    #[serde(default)]
     pub force: bool,
     /// Also if it has the only copy of something.
+    #[serde(default)]
     pub accept_data_loss: bool,
     /// The disk that takes its place.
+    #[serde(skip)]
     pub replaced_by: Option<DiskUuid>,
 }
 
 /// The reply.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Retired {
     /// The disk.

@@ -9,12 +9,13 @@ use crate::data::stream::send::{Estimate, Outgoing, base_of};
 use crate::data::stream::source::Source;
 use crate::data::transfer::{self, Moved, Pace, Sink, write_failed};
 use crate::units::ByteSize;
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::path::PathBuf;
 use target::{Beside, Target};
 
 /// Copies an image or a snapshot out of the cluster.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Export {
     /// `image` or `image@snapshot`.
     pub name: String,
@@ -33,7 +34,7 @@ pub struct Export {
 }
 
 /// The reply.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[serde(untagged)]
 #[non_exhaustive]
 pub enum Exported {

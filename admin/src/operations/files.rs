@@ -12,6 +12,8 @@ use meta::admin::files::{FsChange, is_same_network, set_address};
 use meta::admin::some_of;
 use placement::Image;
 use placement::files::{ADDRESS, Export, Network};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use wire::ImageId;
 
 /// The file system as it is now. A person is told if its clients would wait.
@@ -130,7 +132,8 @@ impl Operation for Limit {
 }
 
 /// Has all services close a file system. Its clients wait until it is started.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Stop {
     /// The file system.
     pub name: String,
@@ -155,7 +158,8 @@ impl Operation for Stop {
 }
 
 /// Lets services open a file system again.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Start {
     /// The file system.
     pub name: String,

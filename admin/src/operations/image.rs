@@ -1,6 +1,6 @@
 //! Images are made, named, labelled, limited and removed.
 
-use super::{Applied, Next, Operation, Outcome, Planned, done, removed, shown};
+use super::{Applied, Next, Operation, Outcome, Planned, done, removed, require, shown};
 use crate::cluster::Cluster;
 use crate::context::{Bar, Context, Step};
 use crate::data::transfer::{self, Pace};
@@ -9,7 +9,7 @@ use crate::family::{Family, ShownSnapshot};
 use crate::files::{self, called};
 use crate::plan::Plan;
 use crate::state::ClusterState;
-use crate::units::ByteSize;
+use crate::units::{ByteSize, typed};
 use crate::{Error, users};
 use client::OpenMode;
 use meta::admin::edit::Edit;
@@ -17,6 +17,9 @@ use meta::admin::images;
 use placement::files::{Kind, is_volume};
 use placement::layers::ImageOptions;
 use placement::{Hold, Image, ImageState, Limits, Successor, key};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How long `rm` erases by itself, so that the space of an ordinary image is free when it returns. The cluster does the rest.
@@ -24,8 +27,18 @@ const ERASE_LIMIT: Duration = Duration::from_secs(5);
 /// What it erases between two checks of the clock.
 const ERASE_STEP_BYTES: u64 = 1 << 30;
 
+/// The longest burst, in seconds.
+pub const BURST_MAX_S: u32 = 3600;
+/// How long a migration may take to begin, in minutes: by default, and at most.
+pub const ADMIT_MINUTES: (u64, u64) = (60, 7 * 24 * 60);
+
+fn usual_minutes() -> u64 {
+    ADMIT_MINUTES.0
+}
+
 /// Makes an image of zeroes.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Create {
     /// Its name.
     pub name: String,
@@ -34,6 +47,8 @@ pub struct Create {
     /// Its size, which may be rounded up.
     pub size: ByteSize,
     /// Its labels.
+    #[serde(default, deserialize_with = "typed::pairs", skip_serializing_if = "Vec::is_empty")]
+    #[schemars(with = "BTreeMap<String, String>")]
     pub labels: Vec<(String, String)>,
 }
 
@@ -54,13 +69,15 @@ impl Operation for Create {
 }
 
 /// Gives an image another name.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Rename {
     /// Its name.
     pub name: String,
     /// Its new name.
     pub new_name: String,
     /// Also while it is open.
+    #[serde(default)]
     pub force: bool,
 }
 
@@ -85,13 +102,17 @@ impl Operation for Rename {
 }
 
 /// Sets and removes labels, and replies with all of them.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Label {
     /// The image.
     pub name: String,
     /// Keys and values to set.
+    #[serde(default, deserialize_with = "typed::pairs", skip_serializing_if = "Vec::is_empty")]
+    #[schemars(with = "BTreeMap<String, String>")]
     pub set: Vec<(String, String)>,
     /// Keys to remove.
+    #[serde(default)]
     pub remove: Vec<String>,
 }
 
@@ -116,7 +137,8 @@ impl Operation for Label {
 }
 
 /// Limits what each client may do with an image. `None` leaves a limit as it is, and 0 removes it.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Limit {
     /// The image.
     pub name: String,
@@ -132,6 +154,14 @@ impl Operation for Limit {
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        let (what, is_given) =
+            ("limit an image", self.iops.is_some() || self.bandwidth.is_some() || self.burst.is_some());
+        require(is_given, what, "give iops, bandwidth or burst")?;
+        require(
+            self.burst.is_none_or(|burst| (1..=BURST_MAX_S).contains(&burst)),
+            what,
+            "a burst lasts from a second to an hour",
+        )?;
         cluster.image(&self.name).map(Next::Apply)
     }
 
@@ -166,13 +196,15 @@ pub fn in_words(limits: &Limits) -> String {
 }
 
 /// Lets a host attach an image beside its holder, for a live migration. It has the image with its first write.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Admit {
     /// The image.
     pub name: String,
     /// The destination's host name.
     pub host: String,
     /// How long the migration may take to begin writing there.
+    #[serde(default = "usual_minutes")]
     pub minutes: u64,
 }
 
@@ -180,6 +212,11 @@ impl Operation for Admit {
     type Subject = Image;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        require(
+            (1..=ADMIT_MINUTES.1).contains(&self.minutes),
+            "admit a host",
+            "give from a minute to a week",
+        )?;
         let image = cluster.image_to_change(&self.name)?;
         files::check_disk(&image.name, "attach").map(|()| Next::Apply(image))
     }
@@ -205,11 +242,13 @@ impl Operation for Admit {
 }
 
 /// Removes an image with its snapshots. The record goes first, so that primaries refuse late writes; then the data is erased.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Remove {
     /// Its name.
     pub name: String,
     /// Also while it is open.
+    #[serde(default)]
     pub force: bool,
 }
 

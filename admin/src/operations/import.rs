@@ -15,6 +15,8 @@ use client::OpenMode;
 use meta::admin::edit::Edit;
 use meta::admin::last_word;
 use placement::{Image, ImageState};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use std::fs::{File, OpenOptions};
 use std::io::{Cursor, Read, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, FileTypeExt};
@@ -75,7 +77,8 @@ impl Operation for Import {
 }
 
 /// Gives up a stream that was cut off: the image is as it was before.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Abort {
     /// The image.
     pub name: String,

@@ -1,19 +1,20 @@
 //! Hosts are invited to join the cluster, get its secret, and are admitted.
 
-use super::{Applied, Next, Operation, Outcome, Planned};
+use super::{Applied, Next, Operation, Outcome, Planned, require};
 use crate::Error;
 use crate::access::{denial_of, new_secret};
 use crate::cluster::{Cluster, DEFAULT_CONTROL_PORT, decode};
 use crate::context::Context;
 use crate::state::ClusterState;
-use crate::units::{End, Seconds};
+use crate::units::{End, Seconds, typed};
 use meta::admin::AdminError;
 use meta::admin::join::{self, Applicant, Grant, JoinError, Token};
 use meta::admin::votes::Roster;
 use meta::date::date;
 use placement::access::{ACCESS, ASK_SECRETS};
 use placement::key;
-use serde::{Serialize, Serializer};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize, Serializer};
 use std::net::SocketAddr;
 use wire::NodeId;
 use wire::access::{Denial, NodeSecrets, Policy};
@@ -49,16 +50,19 @@ pub fn fetch_secrets(cluster: &mut Cluster) -> Result<NodeSecrets, Error> {
 }
 
 /// Makes a token.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct IssueToken {
-    /// When it expires, unless after [`TOKEN_TTL`].
+    /// When it expires, unless after a day.
+    #[serde(default, deserialize_with = "typed::end_of_permission")]
+    #[schemars(with = "Option<typed::Typed>")]
     pub ttl: Option<End>,
     /// How many hosts it admits, unless any number.
     pub uses: Option<u32>,
 }
 
 /// The reply.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Invitation {
     /// When the token expires.
@@ -67,6 +71,7 @@ pub struct Invitation {
     pub join: String,
     /// The token.
     #[serde(serialize_with = "as_text")]
+    #[schemars(with = "String")]
     pub token: Token,
 }
 
@@ -79,6 +84,7 @@ impl Operation for IssueToken {
     type Subject = SocketAddr;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        require(self.uses != Some(0), "make a token for no host", "give at least one use")?;
         let current = ClusterState::read(cluster)?;
         let live = current.view.nodes().values().find(|node| current.is_up(node.id));
         Ok(Next::Apply(live.ok_or_else(|| Error::refused("set this host up", "no node is up"))?.control))
@@ -113,7 +119,7 @@ impl Operation for IssueToken {
 pub struct Admit(pub Applicant);
 
 /// The reply.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Admitted {
     /// The number.

@@ -12,7 +12,8 @@ use meta::admin::{AdminError, Keys};
 use placement::access::{
     ACCESS, Connected, KEY_SECRETS_MAX, KEY_USES, KEYS, KeyRecord, KeySecret, KeyUse, use_of,
 };
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use wire::access::{Key, KeyRole, Rights, SecretId};
@@ -24,7 +25,7 @@ fn read(cluster: &mut Cluster) -> Result<Keys, Error> {
 }
 
 /// A secret of a key, by its public name.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct ListedSecret {
     /// That name.
@@ -34,7 +35,8 @@ pub struct ListedSecret {
 }
 
 /// A key, without what opens anything.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "ListedKey")]
 #[non_exhaustive]
 pub struct Listed {
     /// Its name.
@@ -78,7 +80,8 @@ pub fn list(cluster: &mut Cluster, context: &dyn Context) -> Result<Vec<Listed>,
 }
 
 /// The reply with a new secret.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "MadeKey")]
 #[non_exhaustive]
 pub struct Made {
     /// The key's name.
@@ -228,11 +231,13 @@ impl Operation for Change {
 }
 
 /// Drops all secrets of a key but the newest.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Finish {
     /// Its name.
     pub name: String,
     /// Also while clients use older ones.
+    #[serde(default)]
     pub force: bool,
 }
 
@@ -325,7 +330,8 @@ impl Operation for Set {
 }
 
 /// Removes a key. Nodes close its connections.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Remove {
     /// Its name.
     pub name: String,

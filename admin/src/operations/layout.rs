@@ -1,6 +1,6 @@
 //! Hosts get labels, disks get classes and weights, and a whole rack goes into maintenance.
 
-use super::{Applied, Next, Operation, Outcome, Planned, Replies};
+use super::{Applied, Next, Operation, Outcome, Planned, Replies, require};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
@@ -13,14 +13,15 @@ use meta::admin::disks::slices_of;
 use meta::admin::layout::{self, DiskChange, factor, nodes_in};
 use meta::admin::{AdminError, Keys, reads_map, some_of};
 use placement::layout::{Level, Location, Weight};
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use wire::control::MetaRequest;
 use wire::{DiskUuid, NodeId};
 
 /// The reply of all of them.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Changed {
     /// What is so now.
@@ -90,6 +91,11 @@ impl Operation for SetNodes {
     type Subject = ();
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
+        require(
+            !self.nodes.is_empty() && !self.labels.is_empty(),
+            "label nodes",
+            "name a node, and a rack, room or site",
+        )?;
         let current = ClusterState::read(cluster)?;
         let request = layout::set_nodes(&current.keys, &self.nodes, &self.labels)?;
         ask::<Self>(
@@ -143,6 +149,12 @@ impl Operation for SetDisks {
     type Subject = BTreeSet<DiskUuid>;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
+        require(!self.disks.is_empty(), "change no disk", "name one")?;
+        require(
+            self.change != DiskChange::Set { class: None, weight: None },
+            "change a disk",
+            "give a class or a weight",
+        )?;
         let current = ClusterState::read(cluster)?;
         let disks = self.find(&current)?;
         let request = layout::set_disks(&current.keys, &disks, &self.change)?;
@@ -195,7 +207,8 @@ impl Operation for SetDisks {
 }
 
 /// Puts a rack, a room or a site into maintenance: its nodes give their primaries away, and keep their copies.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct DrainDomain {
     /// Its kind.
     pub level: Level,
@@ -265,7 +278,8 @@ impl Operation for DrainDomain {
 }
 
 /// Ends that.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct UndrainDomain {
     /// Its kind.
     pub level: Level,

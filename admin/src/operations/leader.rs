@@ -1,13 +1,14 @@
 //! The operations that a volume's leader carries out. They are in the list and run as all others do, but their requests lie in
 //! the crate `manage`: what reaches a leader is more than nodes should link.
 
-use super::{Applied, Name, Next, Operation, Outcome, Planned, Replies, Reply, Request, run};
+use super::{Applied, InList, Name, Next, Operation, Outcome, Planned, Replies, Reply, Request, run};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::plan::Plan;
 use meta::admin::files::FsChange;
 use meta::note::Note;
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::fmt::Debug;
 use wire::ImageId;
@@ -22,10 +23,15 @@ pub trait AtLeader: Debug + Sized + Send + Sync + 'static {
     /// What the plan has found.
     type Subject;
     /// It serializes to the JSON that programs rely on.
-    type Reply: Serialize;
+    type Reply: Serialize + JsonSchema;
 
     /// Changes nothing. If there is a plan, the context has to agree to it.
     fn plan(&self, cluster: &mut Cluster) -> Result<(Self::Subject, Option<Plan>), Error>;
+
+    /// The plan for a dry run, where `plan` has none.
+    fn foresee(&self, _: &Self::Subject) -> Result<Option<Plan>, Error> {
+        Ok(None)
+    }
 
     /// Asks the leader.
     fn apply(&self, context: &dyn Context, subject: Self::Subject) -> Made<Self::Reply>;
@@ -41,6 +47,11 @@ pub trait AtLeader: Debug + Sized + Send + Sync + 'static {
     }
 }
 
+impl<O: AtLeader> InList for O {
+    const NAME: Name = <O as AtLeader>::NAME;
+    type Reply = <O as AtLeader>::Reply;
+}
+
 struct Listed<'a, O>(&'a O);
 
 impl<O: AtLeader> Replies for Listed<'_, O> {
@@ -50,9 +61,13 @@ impl<O: AtLeader> Replies for Listed<'_, O> {
 impl<O: AtLeader> Operation for Listed<'_, O> {
     type Subject = O::Subject;
 
-    fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+    fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
         Ok(match self.0.plan(cluster)? {
             (subject, Some(plan)) => Next::Ask(subject, plan),
+            (subject, None) if context.is_dry_run() => match self.0.foresee(&subject)? {
+                Some(plan) => Next::Ask(subject, plan),
+                None => Next::Apply(subject),
+            },
             (subject, None) => Next::Apply(subject),
         })
     }

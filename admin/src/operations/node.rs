@@ -12,16 +12,20 @@ use crate::state::{ClusterState, PgCounts};
 use crate::units::Seconds;
 use meta::admin::{AdminError, Keys, nodes, reads_map};
 use placement::{DrainScope, Retired};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use std::time::Duration;
 use wire::control::MetaRequest;
 use wire::{NodeId, SliceId};
 
 /// Has a node give away its primaries and copies.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Drain {
     /// The node.
     pub node: NodeId,
     /// It keeps its copies.
+    #[serde(default)]
     pub primaries_only: bool,
     /// Reply when it has given everything away, or fail after this many seconds.
     pub wait: Option<u64>,
@@ -152,7 +156,8 @@ fn wait_until_drained(
 }
 
 /// Ends a drain.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Undrain {
     /// The node.
     pub node: NodeId,
@@ -177,11 +182,13 @@ impl Operation for Undrain {
 }
 
 /// Forgets a node that is down for good.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Remove {
     /// The node.
     pub node: NodeId,
     /// Also if it has the only copy of something.
+    #[serde(default)]
     pub accept_data_loss: bool,
 }
 

@@ -15,12 +15,17 @@ use meta::space::PoolSpace;
 use placement::access::KEYS;
 use placement::layout::{self, Spread};
 use placement::{FailureDomain, PlacementError, Pool};
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use wire::access::KeyRole;
 use wire::shard::Code;
 
+/// Longest time between two scrubs, in hours: ten years.
+pub const SCRUB_HOURS_MAX: u64 = 10 * 365 * 24;
+
 /// A pool with what it survives.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "ListedPool")]
 #[non_exhaustive]
 pub struct Listed {
     /// Its record.
@@ -33,6 +38,7 @@ pub struct Listed {
     /// The class that its primaries prefer.
     pub primary_class: Option<String>,
     /// Its failure domain, which its record names only up to hosts.
+    #[schemars(with = "String")]
     pub domain: Domain,
     /// Most members of a PG in one of them.
     pub per_domain: u8,
@@ -284,7 +290,8 @@ pub fn interval(secs: u64) -> String {
 }
 
 /// Begins the removal of a pool without images; the director finishes it.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Remove {
     /// Its name.
     pub name: String,

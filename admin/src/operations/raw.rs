@@ -6,12 +6,13 @@ use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::plan::Plan;
 use meta::admin::some_of;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use wire::Revision;
 use wire::control::{Compare, MetaReply, Write};
 
 /// The reply.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Written {
     /// Of the change.
@@ -28,7 +29,8 @@ fn write(cluster: &mut Cluster, compares: Vec<Compare>, write: Write) -> Result<
 }
 
 /// Sets a key.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Put {
     /// The key.
     pub key: String,
@@ -56,11 +58,13 @@ impl Operation for Put {
 }
 
 /// Removes keys.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Delete {
     /// The key.
     pub key: String,
     /// Also all that begin with it.
+    #[serde(default)]
     pub prefix: bool,
 }
 

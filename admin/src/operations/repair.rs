@@ -11,11 +11,14 @@ use crate::{Error, salvage};
 use meta::admin::disks::{self, accept_disk, accept_pg, reads_accept_pg, slices_of};
 use meta::admin::{reads_map, some_of};
 use meta::restored::{NotYet, confirm};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use wire::control::{Compare, MetaReply, MetaRequest, Write};
 use wire::{NodeId, PgId};
 
 /// Lets an older copy of a disk serve, merged with the other copies.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct AcceptDisk {
     /// Its identity, or its path on its node.
     pub disk: String,
@@ -109,9 +112,11 @@ impl Operation for AcceptPg {
 }
 
 /// Ends the caution after the metadata was restored.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct ConfirmRestore {
     /// Go on without the disks that have not said what they hold, or came too late.
+    #[serde(default)]
     pub without_missing: bool,
 }
 

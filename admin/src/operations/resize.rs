@@ -1,6 +1,6 @@
 //! An image's size changes. When it shrinks, the record changes first, so that primaries refuse late writes.
 
-use super::{Applied, Next, Operation, Outcome, Planned};
+use super::{Applied, Next, Operation, Outcome, Planned, require};
 use crate::cluster::Cluster;
 use crate::context::{Context, Step};
 use crate::data::transfer::Pace;
@@ -9,9 +9,10 @@ use crate::units::{ByteSize, SizeError};
 use crate::{Error, users};
 use meta::admin::AdminError;
 use meta::admin::edit::Edit;
+use schemars::JsonSchema;
 
 use placement::{Hold, Image, key};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::str::FromStr;
 
 /// A size, or a change of one.
@@ -37,6 +38,8 @@ impl FromStr for NewSize {
     }
 }
 
+crate::units::typed::from_text!(NewSize);
+
 impl NewSize {
     fn of(self, image: &Image) -> Result<ByteSize, Error> {
         let now = ByteSize(image.disk_bytes());
@@ -54,20 +57,23 @@ impl NewSize {
 }
 
 /// Gives an image another size.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Resize {
     /// The image.
     pub name: String,
     /// Its new size.
     pub size: NewSize,
     /// That may be smaller.
+    #[serde(default)]
     pub shrink: bool,
     /// Also while it is open.
+    #[serde(default)]
     pub force: bool,
 }
 
 /// The reply.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Resized {
     /// The new size.
@@ -92,6 +98,7 @@ impl Operation for Resize {
     type Subject = (Image, ByteSize);
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> Planned<Self> {
+        require(self.shrink || !self.force, "resize an image by force", "that goes with shrink")?;
         let image = cluster.image(&self.name)?;
         if placement::files::is_volume(&image.name) {
             return Err(Error::Plan(meta::admin::files::FilesRefusal::HasNoSize(image.name).into()));

@@ -7,6 +7,7 @@ use crate::context::{Context, Step};
 use crate::state::ClusterState;
 use meta::admin::{reads_want_scrub, some_of, want_scrub};
 use placement::{PgRecord, ScrubDepth, ScrubRecord, key};
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,7 +32,7 @@ pub enum Which {
 }
 
 impl Which {
-    fn find(&self, cluster: &mut Cluster) -> Result<Vec<PgId>, Error> {
+    pub(super) fn find(&self, cluster: &mut Cluster) -> Result<Vec<PgId>, Error> {
         match self {
             Self::Named(pgs) => Ok(pgs.clone()),
             Self::AllOf(pool) => {
@@ -52,7 +53,7 @@ pub struct Scrub {
 }
 
 /// What a scrub has found.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Scrubbed {
     /// Where.

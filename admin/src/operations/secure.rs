@@ -15,6 +15,7 @@ use meta::admin::access::{self, AccessRefusal, reads_access, reads_policy, unfin
 use meta::admin::{Keys, some_of};
 use placement::access::Connected;
 use placement::key;
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::time::Duration;
 use wire::NodeId;
@@ -24,7 +25,7 @@ use wire::access::{Clients, Policy};
 const TELL_AFTER: Duration = Duration::from_secs(1);
 
 /// The reply.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Secured {
     /// Who is let in now.

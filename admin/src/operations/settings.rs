@@ -51,6 +51,22 @@ pub fn default_of(name: &str) -> Result<Value, Error> {
     found.map(|(_, value)| value).ok_or_else(|| Error::not_found("setting", name))
 }
 
+fn percent(text: &str) -> Result<u8, String> {
+    let bad = || format!("'{text}' is no threshold: write 85% or 0.85");
+    let value = match text.strip_suffix('%') {
+        Some(percent) => percent.trim().parse::<u8>().map_err(|_| bad())?,
+        None => {
+            let part: f64 = text.parse().map_err(|_| bad())?;
+            let percent = (part * 100.0).round();
+            if !(0.0..=1.0).contains(&part) || (percent / 100.0 - part).abs() > 1e-9 {
+                return Err(bad());
+            }
+            percent as u8
+        }
+    };
+    if value <= 100 { Ok(value) } else { Err(bad()) }
+}
+
 /// Gives one setting a value.
 #[derive(Debug)]
 pub struct Set {
@@ -61,8 +77,22 @@ pub struct Set {
 }
 
 impl Set {
+    /// From a value as people type it. The inner error says why that cannot be read.
+    pub fn typed(name: &str, text: Option<&str>) -> Result<Result<Self, String>, Error> {
+        let refused = |why: &str| Err(Error::refused(format!("set {name}"), why));
+        let value = match (default_of(name)?, text) {
+            (Value::Percent(_), Some(text)) => percent(text).map(Value::Percent),
+            (Value::Percent(_), None) => return refused("a threshold needs a value, like 85%"),
+            (Value::Time(_), Some(text)) => text.parse().map(Value::Time),
+            (Value::Time(_), None) => return refused("it needs a time, like 10m"),
+            (_, Some(_)) => return refused("a flag has no value; `drystone unset` clears it"),
+            (_, None) => Ok(Value::Flag(true)),
+        };
+        Ok(value.map(|value| Self { name: name.to_owned(), value }))
+    }
+
     /// `None` unless there is such a setting with this kind of value.
-    fn store(&self, settings: &mut Settings) -> Option<()> {
+    pub(super) fn store(&self, settings: &mut Settings) -> Option<()> {
         match (self.name.as_str(), self.value) {
             ("norecover", Value::Flag(on)) => settings.norecover = on,
             ("norebalance", Value::Flag(on)) => settings.norebalance = on,
@@ -98,6 +128,17 @@ impl Operation for Set {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn thresholds_are_percentages_or_parts_of_one() {
+        assert_eq!(
+            (percent("85%"), percent("0.85"), percent("1"), percent("0.07")),
+            (Ok(85), Ok(85), Ok(100), Ok(7))
+        );
+        for bad in ["85", "101%", "-1%", "1.01", "0.855", "NaN", "inf", "", "%", "8 5%"] {
+            assert!(percent(bad).is_err(), "{bad:?} is taken");
+        }
+    }
 
     #[test]
     fn every_setting_has_its_own_place() {

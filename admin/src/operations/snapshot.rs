@@ -1,6 +1,6 @@
 //! Snapshots are taken, named, protected, scheduled and removed, and images are rolled back to them.
 
-use super::{Applied, Next, Operation, Outcome, Planned, removed, shown};
+use super::{Applied, Next, Operation, Outcome, Planned, removed, require, shown};
 use crate::cluster::{Cluster, layers};
 use crate::context::Context;
 use crate::error::InUse;
@@ -15,11 +15,14 @@ use meta::admin::{AdminError, some_of};
 use meta::date::date;
 use placement::layers::Snapshot;
 use placement::{Hold, Image, key};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use wire::ImageId;
 
 /// Takes snapshots at one instant.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Create {
     /// Each as `image@snapshot`.
     pub snapshots: Vec<String>,
@@ -29,6 +32,7 @@ impl Operation for Create {
     type Subject = ();
 
     fn plan(&self, _: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        require(!self.snapshots.is_empty(), "take no snapshot", "name one as IMAGE@SNAPSHOT")?;
         Ok(Next::Apply(()))
     }
 
@@ -63,6 +67,7 @@ impl Which {
     fn find(&self, cluster: &mut Cluster) -> Result<(Vec<Snapshot>, String), Error> {
         match self {
             Self::Named(specs) => {
+                require(!specs.is_empty(), "remove no snapshot", "name one as IMAGE@SNAPSHOT")?;
                 let specs = Vec::from_iter(BTreeSet::from_iter(specs));
                 let found =
                     specs.iter().map(|spec| Ok(cluster.snapshot(spec)?.1)).collect::<Result<_, Error>>()?;
@@ -130,13 +135,15 @@ impl Operation for Remove {
 }
 
 /// Gives a snapshot another name.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Rename {
     /// `image@snapshot`.
     pub snapshot: String,
     /// `name` or `image@name`.
     pub new_name: String,
     /// Also while somebody reads it.
+    #[serde(default)]
     pub force: bool,
 }
 
@@ -196,11 +203,13 @@ impl Operation for Protect {
 }
 
 /// Gives an image the contents and size of one of its snapshots.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct RollBack {
     /// `image@snapshot`.
     pub snapshot: String,
     /// Also while it is open: its users are fenced.
+    #[serde(default)]
     pub force: bool,
 }
 

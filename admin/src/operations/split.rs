@@ -10,6 +10,7 @@ use crate::units::{ByteSize, Seconds};
 use meta::admin::reads_map;
 use meta::split::{self, Asked};
 use placement::{PgWord, Pool};
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::time::Duration;
 use wire::control::MetaRequest;
@@ -39,7 +40,7 @@ impl Split {
 }
 
 /// A pool after the request.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Grown {
     /// Its record.

@@ -11,6 +11,8 @@ use meta::admin::edit::Edit;
 use meta::admin::files::{FsChange, Port};
 use placement::Image;
 use placement::files::Kind;
+use schemars::JsonSchema;
+use serde::Deserialize;
 use std::time::Duration;
 use wire::ImageId;
 
@@ -44,7 +46,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    fn change(&self, port: Option<Port>) -> FsChange {
+    pub(super) fn change(&self, port: Option<Port>) -> FsChange {
         FsChange::Store { port, domains: self.domains.clone(), keep_deleted_s: self.keep_deleted_s }
     }
 }
@@ -119,7 +121,8 @@ impl Operation for Change {
 }
 
 /// Has all services close a store.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Stop {
     /// The store.
     pub name: String,
@@ -146,7 +149,8 @@ impl Operation for Stop {
 }
 
 /// Lets services open a store again.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Start {
     /// The store.
     pub name: String,

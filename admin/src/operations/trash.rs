@@ -7,23 +7,29 @@ use crate::context::Context;
 use crate::family::{Family, ShownImage};
 use crate::files::{self, OVERRIDES_LOCK, ShownStore, called};
 use crate::plan::Plan;
-use crate::units::End;
+use crate::units::{End, typed};
 use meta::admin::edit::Edit;
 use meta::admin::some_of;
 use meta::date::date;
 use placement::files::Kind;
 use placement::layers::TRASH;
 use placement::{Image, ImageState};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use wire::access::Right;
 
 /// Moves an image to the trash.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Move {
     /// The image.
     pub name: String,
     /// When the cluster removes it.
+    #[serde(default, deserialize_with = "typed::end_of_data")]
+    #[schemars(with = "typed::Typed")]
     pub expires: End,
     /// Also while it is open.
+    #[serde(default)]
     pub force: bool,
 }
 
@@ -67,7 +73,8 @@ impl Operation for Move {
 }
 
 /// Takes an image out of the trash.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Restore {
     /// Its former name, or `trash/number`.
     pub entry: String,
@@ -95,9 +102,11 @@ impl Operation for Restore {
 }
 
 /// Removes the images in the trash for good.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Purge {
     /// Also those whose expiry is still to come.
+    #[serde(default)]
     pub all: bool,
 }
 

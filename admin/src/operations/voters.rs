@@ -1,6 +1,6 @@
 //! The nodes that keep the metadata change.
 
-use super::{Applied, Next, Operation, Planned, done};
+use super::{Applied, Next, Operation, Planned, done, require};
 use crate::Error;
 use crate::cluster::{Cluster, Members};
 use crate::context::Context;
@@ -61,6 +61,7 @@ impl Operation for Change {
     type Subject = (Members, MetaRequest, bool);
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
+        require(self.add.len() + self.remove.len() > 0, "change the voters", "name a node")?;
         let (what, add, remove) = (self.what(), &self.add, &self.remove);
         let now = cluster.voters()?;
         if now.settled && self.is_done(&now) {

@@ -117,9 +117,10 @@ fn is_day(digits: &str) -> bool {
 }
 
 /// When something ends.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum End {
     /// It does not.
+    #[default]
     Never,
     /// After this many seconds.
     After(u64),

@@ -8,13 +8,14 @@ use crate::usage::{Counter, provisioned};
 use client::ImageScan;
 use placement::layers::{self, ImageOptions, Snapshot};
 use placement::{Image, Node};
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use wire::layers::{Question, blocks};
 use wire::{BLOCK_BYTES, Layer, OBJECT_BYTES};
 
 /// Copies are not counted.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 pub struct ImageSpace {
     provisioned_bytes: u64,
     /// What the image and its snapshots store: the next four together.

@@ -69,7 +69,17 @@ impl Server {
                 let client =
                     Client::connect(&gateway::Setup::new(controls, "bench"), image).map_err(failed)?;
                 own = Some((client, setting));
-                drystone(&["serve", "--nfs", "none", "--portmap", "none", "--s3", &address.ip().to_string()])
+                drystone(&[
+                    "serve",
+                    "--nfs",
+                    "none",
+                    "--portmap",
+                    "none",
+                    "--api",
+                    "none",
+                    "--s3",
+                    &address.ip().to_string(),
+                ])
             }
             // It flushes data and metadata before it answers.
             System::Minio => {

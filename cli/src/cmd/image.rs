@@ -152,7 +152,7 @@ A read or write counts as one operation, however long it is.")]
         #[arg(long, value_name = "SIZE")]
         bandwidth: Option<ByteSize>,
         /// Seconds' worth of both limits that may be used at once after a pause
-        #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..=3600))]
+        #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..=i64::from(image::BURST_MAX_S)))]
         burst: Option<u32>,
     },
     /// Remove an image with its snapshots; those that clones need stay hidden

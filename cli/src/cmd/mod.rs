@@ -2,6 +2,7 @@
 
 pub mod attach;
 pub mod cluster;
+mod console;
 pub mod demo;
 pub mod disk;
 pub mod disk_change;
@@ -123,8 +124,10 @@ pub enum Command {
         after_help = "Objects are put, listed and removed with any S3 client. `drystone s3 bucket` is for buckets."
     )]
     S3(s3::S3Command),
-    /// Lead file systems and stores, and serve them by NFS and S3
-    Serve(serve::ServeArgs),
+    /// Lead file systems and stores, and serve them by NFS and S3; answer the HTTP API
+    Serve(Box<serve::ServeArgs>),
+    /// Print a link that logs in to the page of `drystone serve`, once
+    Console(console::ConsoleArgs),
     /// Serve images to QEMU, libvirt and other programs that speak NBD, or show how those are told of one
     Attach(attach::AttachArgs),
     /// Make images block devices of this host, list those
@@ -225,7 +228,8 @@ fn dispatch(global: Global, command: Command) -> Result<(), Error> {
         Command::Trash(command) => trash::run(&global, command)?,
         Command::Fs(command) => fs::run(&global, command)?,
         Command::S3(command) => s3::run(&global, command)?,
-        Command::Serve(args) => serve::run(&global, args)?,
+        Command::Serve(args) => serve::run(&global, *args)?,
+        Command::Console(args) => console::run(&global, &args)?,
         Command::Attach(args) => attach::run(&global, &args)?,
         Command::Map(args) => map::run(&global, &args)?,
         Command::Unmap(args) => map::unmap(&global, &args)?,

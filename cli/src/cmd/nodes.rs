@@ -7,12 +7,11 @@ use crate::output::{Table, or_dash};
 use admin::Error;
 use admin::operations::layout::{DrainDomain, UndrainDomain};
 use admin::operations::node;
-use admin::state::{ClusterState, PgCounts};
+use admin::state::ClusterState;
 use admin::units::{ByteSize, Seconds};
 use clap::{Args, Subcommand};
-use placement::layout::{Level, Location};
-use placement::{Drain, DrainScope, Node};
-use serde::Serialize;
+use placement::DrainScope;
+use placement::layout::Level;
 use wire::NodeId;
 
 /// What to do with nodes.
@@ -90,22 +89,6 @@ pub struct DrainArgs {
     pub consent: Consent,
 }
 
-/// A node, for people and programs.
-#[derive(Serialize)]
-struct NodeLine {
-    #[serde(flatten)]
-    node: Node,
-    location: Location,
-    up: bool,
-    out: bool,
-    voter: bool,
-    drain: Option<Drain>,
-    #[serde(flatten)]
-    holds: PgCounts,
-    size_bytes: u64,
-    used_bytes: u64,
-}
-
 /// Runs the command.
 pub fn run(global: &Global, command: NodeCommand) -> Result<(), Error> {
     let cluster = &mut global.connect()?;
@@ -136,21 +119,7 @@ pub fn run(global: &Global, command: NodeCommand) -> Result<(), Error> {
 }
 
 fn list(global: &Global, current: &ClusterState) -> Result<(), Error> {
-    let line = |node: &Node| {
-        let status = admin::health::node_status(current, node);
-        NodeLine {
-            node: node.clone(),
-            location: current.view.layout.nodes.get(&node.id).cloned().unwrap_or_default(),
-            up: status.up,
-            out: status.out,
-            voter: current.roster.voters.contains(&node.id),
-            drain: current.view.drains().get(&node.id).cloned(),
-            holds: current.pg_counts(node.id),
-            size_bytes: status.size_bytes,
-            used_bytes: status.used_bytes,
-        }
-    };
-    let lines: Vec<NodeLine> = current.view.nodes().values().map(line).collect();
+    let lines = admin::listings::nodes(current);
     let mut table = Table::of(&lines).with("NODE", |line| line.node.id).with("HOST", |line| &line.node.host);
     for level in Level::ALL.iter().filter(|level| lines.iter().any(|line| line.location.contains_key(level)))
     {

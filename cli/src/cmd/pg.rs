@@ -5,17 +5,16 @@ use crate::consent::Consent;
 use crate::output::Table;
 use admin::Error;
 use admin::cluster::Cluster;
+use admin::listings::{self, PgLine};
 use admin::operations::repair::AcceptPg;
 use admin::operations::scrub::{self, Repair, Scrub};
-use admin::state::ClusterState;
 use clap::{Args, Subcommand};
 
-use placement::{PgRecord, PgStat, ScrubRecord, key};
-use serde::Serialize;
+use placement::PgRecord;
 
 use std::str::FromStr;
 
-use wire::{PgId, PoolId};
+use wire::PgId;
 
 /// What to do with placement groups.
 #[derive(Subcommand, Debug)]
@@ -89,22 +88,8 @@ impl FromStr for PgArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let parse = || {
-            let (pool, index) = text.split_once('.')?;
-            Some(PgId { pool: PoolId(pool.parse().ok()?), index: index.parse().ok()? })
-        };
-        parse().map(Self).ok_or_else(|| format!("'{text}' is no placement group: write POOL.INDEX, like 1.7"))
+        listings::parse_pg(text).map(Self)
     }
-}
-
-/// A placement group, for people and programs.
-#[derive(Serialize)]
-struct PgLine {
-    pg: PgId,
-    #[serde(flatten)]
-    record: PgRecord,
-    stat: Option<PgStat>,
-    scrub: ScrubRecord,
 }
 
 /// Runs the command.
@@ -132,19 +117,7 @@ pub fn run(global: &Global, command: PgCommand) -> Result<(), Error> {
 }
 
 fn list(global: &Global, cluster: &mut Cluster, pool: Option<&str>) -> Result<(), Error> {
-    let pool = pool.map(|name| cluster.pool(name)).transpose()?.map(|pool| pool.id);
-    let current = ClusterState::read(cluster)?;
-    let mut scrubs = cluster.by_pg(key::SCRUBS, key::parse_scrub)?;
-    let lines: Vec<PgLine> = current
-        .records()
-        .filter(|(pg, _)| pool.is_none_or(|pool| pg.pool == pool))
-        .map(|(pg, record)| PgLine {
-            pg,
-            record: record.clone(),
-            stat: current.reports.latest(pg).cloned(),
-            scrub: scrubs.remove(&pg).unwrap_or_default(),
-        })
-        .collect();
+    let (lines, current) = listings::pgs(cluster, pool)?;
     let acting = |record: &PgRecord| {
         let name = |slice: &wire::SliceId| {
             let position = record.positions.get(slice).map(|position| format!("{}=", position.0));

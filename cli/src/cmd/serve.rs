@@ -1,4 +1,4 @@
-//! `drystone serve`: file systems, NFS and S3, until told to stop.
+//! `drystone serve`: file systems, NFS, S3 and the API, until told to stop.
 
 use super::Global;
 use super::fs::OrNone;
@@ -35,6 +35,21 @@ pub struct ServeArgs {
     /// Threads that answer S3 [default: by the number of cores]
     #[arg(long, env = "DRYSTONE_SERVE_S3_THREADS", value_name = "N")]
     s3_threads: Option<NonZeroU16>,
+    /// Where the HTTP API and its page are answered, or none [default: 127.0.0.1:7790, if that is free]
+    #[arg(long, env = "DRYSTONE_SERVE_API", value_name = "IP:PORT|none")]
+    api: Option<OrNone<SocketAddr>>,
+    /// Speak it only over TLS, with the certificate and its chain in this PEM file; it is read again when it changes
+    #[arg(long, env = "DRYSTONE_SERVE_API_CERT", value_name = "FILE", requires = "api_key")]
+    api_cert: Option<PathBuf>,
+    /// The private key of that certificate, in a PEM file
+    #[arg(long, env = "DRYSTONE_SERVE_API_KEY", value_name = "FILE", requires = "api_cert")]
+    api_key: Option<PathBuf>,
+    /// Answer it beyond loopback without TLS: keys cross the network in the clear
+    #[arg(long, env = "DRYSTONE_SERVE_API_WITHOUT_TLS", conflicts_with = "api_cert")]
+    api_without_tls: bool,
+    /// A name by which its clients reach this host; may be repeated
+    #[arg(long, env = "DRYSTONE_SERVE_API_HOST", value_name = "NAME", value_delimiter = ',')]
+    api_host: Vec<String>,
     /// Where mounts and other services connect [default: any port of the address that routes to the cluster]
     #[arg(long, env = "DRYSTONE_SERVE_LISTEN", value_name = "IP:PORT")]
     listen: Option<SocketAddr>,
@@ -59,5 +74,10 @@ pub fn run(global: &Global, args: ServeArgs) -> Result<(), Error> {
     settings.s3_threads = args.s3_threads.map(|count| count.get().into());
     (settings.listen, settings.host) = (args.listen, args.host);
     (settings.metrics, settings.metrics_token_file) = (args.metrics, args.metrics_token_file);
+    let mut api = api::Settings::default();
+    (api.certificate, api.without_tls, api.hosts) =
+        (args.api_cert.zip(args.api_key), args.api_without_tls, args.api_host);
+    api.listen = args.api.and_then(|given| given.0);
+    settings.api = args.api.is_none_or(|given| given.0.is_some()).then_some(api);
     serve::serve(&global.contact(), &settings, global)
 }

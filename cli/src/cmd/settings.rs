@@ -4,7 +4,7 @@ use super::Global;
 use crate::output::Table;
 use admin::Error;
 
-use admin::operations::settings::{Set, Value, default_of, values};
+use admin::operations::settings::{Set, default_of, values};
 use clap::{Args, ValueEnum};
 
 /// A setting on the command line.
@@ -62,22 +62,6 @@ pub struct UnsetArgs {
     pub name: Name,
 }
 
-fn percent(text: &str) -> Result<u8, String> {
-    let bad = || format!("'{text}' is no threshold: write 85% or 0.85");
-    let value = match text.strip_suffix('%') {
-        Some(percent) => percent.trim().parse::<u8>().map_err(|_| bad())?,
-        None => {
-            let part: f64 = text.parse().map_err(|_| bad())?;
-            let percent = (part * 100.0).round();
-            if !(0.0..=1.0).contains(&part) || (percent / 100.0 - part).abs() > 1e-9 {
-                return Err(bad());
-            }
-            percent as u8
-        }
-    };
-    if value <= 100 { Ok(value) } else { Err(bad()) }
-}
-
 /// Runs `set`.
 pub fn set(global: &Global, args: &SetArgs) -> Result<(), Error> {
     let Some(name) = args.name else {
@@ -86,17 +70,8 @@ pub fn set(global: &Global, args: &SetArgs) -> Result<(), Error> {
         let table = Table::of(&all).with("SETTING", |(name, _)| name).with("VALUE", |(_, value)| value);
         return global.either(&settings, &table.text());
     };
-    let name = name.text();
-    let refused = |why: &str| Err(Error::refused(format!("set {name}"), why));
-    let value = match (default_of(&name)?, args.value.as_deref()) {
-        (Value::Percent(_), Some(text)) => Value::Percent(usable(percent(text))),
-        (Value::Percent(_), None) => return refused("a threshold needs a value, like 85%"),
-        (Value::Time(_), Some(text)) => Value::Time(usable(text.parse())),
-        (Value::Time(_), None) => return refused("it needs a time, like 10m"),
-        (_, Some(_)) => return refused("a flag has no value; `drystone unset` clears it"),
-        (_, None) => Value::Flag(true),
-    };
-    global.perform(&mut global.connect()?, Set { name, value })
+    let request = usable(Set::typed(&name.text(), args.value.as_deref())?);
+    global.perform(&mut global.connect()?, request)
 }
 
 /// A value that cannot be read is wrong usage, as with any other argument.
@@ -108,20 +83,4 @@ fn usable<T>(parsed: Result<T, String>) -> T {
 pub fn unset(global: &Global, args: &UnsetArgs) -> Result<(), Error> {
     let name = args.name.text();
     global.perform(&mut global.connect()?, Set { value: default_of(&name)?, name })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn thresholds_are_percentages_or_parts_of_one() {
-        assert_eq!(
-            (percent("85%"), percent("0.85"), percent("1"), percent("0.07")),
-            (Ok(85), Ok(85), Ok(100), Ok(7))
-        );
-        for bad in ["85", "101%", "-1%", "1.01", "0.855", "NaN", "inf", "", "%", "8 5%"] {
-            assert!(percent(bad).is_err(), "{bad:?} is taken");
-        }
-    }
 }

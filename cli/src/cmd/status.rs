@@ -4,15 +4,12 @@ use super::Global;
 use crate::output::{self, Table, or_dash};
 use admin::Error;
 use admin::cluster::addresses;
-use admin::health::{ClusterStatus, Health, probes};
+use admin::health::{ClusterStatus, Health, SERVE_PATIENCE, probes};
 use admin::links::{self, NodeLinks};
 use admin::units::ByteSize;
 use clap::Args;
 use std::time::Duration;
 use wire::NodeId;
-
-/// How long a placement group is watched before it is said not to serve: a change of primary, and two reports.
-const SERVE_PATIENCE: Duration = Duration::from_secs(3);
 
 /// How to show the status.
 #[derive(Args, Debug)]

@@ -9,9 +9,8 @@ use admin::family::ShownImage;
 use admin::files::{ShownFs, ShownStore, volume_name};
 use admin::operations::{Outcome, clone, image};
 use admin::units::ByteSize;
-use manage::check::Check;
+use manage::check::{Check, CheckedStore};
 use placement::files::Kind;
-use serde_json::json;
 
 /// A command about volumes of one kind.
 pub(super) struct Volumes<'a> {
@@ -90,10 +89,7 @@ impl Volumes<'_> {
         let fate = if found.freed { "were freed" } else { "can be freed with --free" };
         lines.extend((found.leaked_bytes > 0).then(|| format!("{leaked} that no {thing} has {fate}")));
         if self.kind == Kind::Store {
-            let shown = json!({
-                "objects": found.files, "buckets": found.directories, "used_bytes": found.used_bytes,
-                "problems": found.problems, "leaked_bytes": found.leaked_bytes, "freed": found.freed,
-            });
+            let shown = CheckedStore::from(&found);
             self.global.either(&shown, &lines.join("\n"))?;
         } else {
             self.global.either(&found, &lines.join("\n"))?;

@@ -7,10 +7,7 @@ use admin::Error;
 use admin::cluster::Cluster;
 use admin::operations::voters::{Cancel, Change, WAIT_SECS, list};
 use clap::Subcommand;
-use placement::{Node, key};
-use serde::Serialize;
 use wire::NodeId;
-use wire::control::{VoterInfo, VoterRole};
 
 /// What to do with the voters.
 #[derive(Subcommand, Debug)]
@@ -66,36 +63,6 @@ pub struct How {
     consent: Consent,
 }
 
-/// A member, for people and programs.
-#[derive(Serialize)]
-struct Line {
-    node: NodeId,
-    role: &'static str,
-    address: Option<String>,
-    behind: u64,
-    heard: bool,
-}
-
-impl Line {
-    fn of(member: &VoterInfo, nodes: &[Node]) -> Self {
-        let registered =
-            nodes.iter().find(|node| node.id == member.node).map(|node| node.control.to_string());
-        let told = Some(member.address.clone()).filter(|address| !address.is_empty());
-        Self {
-            node: member.node,
-            role: match member.role {
-                VoterRole::Leader => "leader",
-                VoterRole::Voter => "voter",
-                VoterRole::Learner => "learner",
-                VoterRole::Leaving => "leaving",
-            },
-            address: registered.or(told),
-            behind: member.behind,
-            heard: member.heard,
-        }
-    }
-}
-
 /// Runs the command.
 pub fn run(global: &Global, command: VotersCommand) -> Result<(), Error> {
     let mut cluster = global.connect()?;
@@ -110,17 +77,14 @@ pub fn run(global: &Global, command: VotersCommand) -> Result<(), Error> {
 }
 
 fn ls(global: &Global, cluster: &mut Cluster) -> Result<(), Error> {
-    let now = cluster.voters()?;
-    let nodes: Vec<Node> = cluster.list(key::NODES)?;
-    let lines: Vec<Line> = now.members.iter().map(|member| Line::of(member, &nodes)).collect();
-    let table = Table::of(&lines)
+    let shown = admin::listings::voters(cluster)?;
+    let table = Table::of(&shown.members)
         .with("NODE", |line| line.node)
         .with("ROLE", |line| line.role)
         .with("ADDRESS", |line| line.address.as_deref().unwrap_or("?"))
         .with("BEHIND", |line| line.behind)
         .with("HEARD", |line| yes_no(line.heard));
-    let change = (!now.target.is_empty()).then_some(&now.target);
+    let change = shown.changing_to.as_ref();
     let note = change.map(|target| format!("\na change is in progress: nodes {} are to vote", list(target)));
-    let shown = serde_json::json!({ "members": lines, "changing_to": change, "settled": now.settled });
     global.either(&shown, &(table.text() + &note.unwrap_or_default()))
 }

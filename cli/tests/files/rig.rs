@@ -84,7 +84,7 @@ impl Rig {
         self.starts += 1;
         let service = &mut self.services[index];
         service.host = format!("service{index}-{}", self.starts);
-        let mut command = self.cluster.command(&["serve", "--host", &service.host]);
+        let mut command = self.cluster.command(&["serve", "--host", &service.host, "--api", "none"]);
         for (flag, at) in
             [("--nfs", service.nfs), ("--portmap", service.portmap), ("--metrics", service.metrics)]
         {

@@ -12,7 +12,8 @@ use admin::system::random_bytes;
 use meta::admin::{AdminError, quoted, some_of};
 use meta::note::{Act, Note};
 use s3_protocol::{AccessKey, Begin, Begun, Error as Refusal, NAME_BYTES_MAX, Op, make};
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 /// Longest name of a user, as in AWS.
 const USER_BYTES_MAX: usize = 64;
@@ -25,7 +26,8 @@ const LETTERS: [&[u8]; 2] =
     [b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567", b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789"];
 
 /// An access key without its secret.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "ShownAccessKey")]
 #[non_exhaustive]
 pub struct ShownKey {
     /// Its id.
@@ -105,7 +107,8 @@ pub struct Create {
 }
 
 /// All that a client needs.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "NewAccessKey")]
 #[non_exhaustive]
 pub struct NewKey {
     /// The store.
@@ -161,6 +164,12 @@ impl AtLeader for Create {
         Ok(((store, shown), None))
     }
 
+    fn foresee(&self, (store, _): &Self::Subject) -> Result<Option<Plan>, Error> {
+        let (user, own) = (&self.user, store.keys(Some(&self.user))?);
+        let what = format!("give user {user} an access key in store {}", store.name);
+        Ok(Some(Plan::new(what, format!("the user has {} key(s) then", own.len() + 1))))
+    }
+
     fn apply(&self, _: &dyn Context, (store, shown): Self::Subject) -> Made<NewKey> {
         let (id, secret) = match &self.given {
             Some(given) => (given.id.clone(), given.secret.clone()),
@@ -213,7 +222,8 @@ impl AtLeader for Create {
 }
 
 /// Ends an access key: no request that begins afterwards is accepted with it.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Remove {
     /// The store, unless there is only one.
     pub store: Option<String>,

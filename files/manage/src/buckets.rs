@@ -17,13 +17,14 @@ use s3_protocol::{
     Bucket, Error as Refusal, Listed, Listing, Op, PAGE_MAX, Page, Quota, Setting, Versioning,
     is_bucket_name, make,
 };
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 /// Uploads that are shown of one bucket.
 const UPLOADS_SHOWN_MAX: u32 = 100;
 
 /// A bucket.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct ShownBucket {
     /// Its name.
@@ -91,7 +92,7 @@ pub fn list(cluster: &mut Cluster, store: Option<&str>) -> Result<Vec<ShownBucke
 }
 
 /// A multipart upload that is not complete.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct ShownUpload {
     /// The object's key, safe for a terminal.
@@ -105,7 +106,7 @@ pub struct ShownUpload {
 }
 
 /// A bucket with who may use it, and what is on its way into it.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct BucketInfo {
     /// See there.
@@ -140,7 +141,8 @@ pub fn info(cluster: &mut Cluster, store: Option<&str>, name: &str) -> Result<Bu
 }
 
 /// Makes an empty bucket for a user.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Create {
     /// The store, unless there is only one.
     pub store: Option<String>,
@@ -149,6 +151,7 @@ pub struct Create {
     /// A user who has an access key.
     pub owner: String,
     /// With object lock, and so with versioning, for good.
+    #[serde(default)]
     pub lock: bool,
 }
 
@@ -165,6 +168,18 @@ impl AtLeader for Create {
         }
         let store = Store::to_change(cluster, self.store.as_deref(), "make a bucket in")?;
         store.check_user(&self.owner).map(|()| (store, None))
+    }
+
+    fn foresee(&self, store: &Store) -> Result<Option<Plan>, Error> {
+        match store.bucket(&self.name) {
+            Ok(_) => return Err(AdminError::Exists { kind: "bucket", name: self.name.clone() }.into()),
+            Err(Error::NotFound { .. }) => {}
+            Err(error) => return Err(error),
+        }
+        let what = format!("create bucket {} in store {}", self.name, store.name);
+        let mut plan = Plan::new(what, format!("user {} may do anything with it", self.owner));
+        plan.effects.extend(self.lock.then(|| "it has object lock and versioning, for good".to_owned()));
+        Ok(Some(plan))
     }
 
     fn apply(&self, _: &dyn Context, store: Store) -> Made<ShownBucket> {
@@ -212,6 +227,18 @@ impl AtLeader for Change {
         Ok(((store, bucket), None))
     }
 
+    fn foresee(&self, (_, bucket): &Self::Subject) -> Result<Option<Plan>, Error> {
+        let limit = |new: Option<u64>, old: Option<u64>| new.or(old).filter(|limit| *limit > 0);
+        let (bytes, objects) =
+            (limit(self.quota_bytes, bucket.quota.bytes), limit(self.quota_objects, bucket.quota.objects));
+        let (owner, quota) =
+            (self.owner.as_ref().unwrap_or(&bucket.owner), limits_in_words(bytes, objects, "objects"));
+        Ok(Some(Plan::new(
+            format!("change bucket {}", bucket.name),
+            format!("from now on: owner {owner}, quota {quota}"),
+        )))
+    }
+
     fn apply(&self, _: &dyn Context, (store, bucket): Self::Subject) -> Made<ShownBucket> {
         let limit = |new: Option<u64>, old: Option<u64>| new.or(old).filter(|limit| *limit > 0);
         let (bytes, objects) =
@@ -229,13 +256,15 @@ impl AtLeader for Change {
 }
 
 /// Removes a bucket. Its uploads go with it.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Remove {
     /// The store, unless there is only one.
     pub store: Option<String>,
     /// The bucket.
     pub name: String,
     /// Also if it is not empty, unless it has object lock.
+    #[serde(default)]
     pub with_objects: bool,
 }
 

@@ -13,7 +13,8 @@ use admin::plan::Plan;
 use admin::units::ByteSize;
 use meta::note::{Act, Note};
 use placement::files::Kind;
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 /// Ranges that one call frees.
 const FREED_AT_ONCE_MAX: usize = 1000;
@@ -21,16 +22,18 @@ const FREED_AT_ONCE_MAX: usize = 1000;
 const VERB: &str = "free space in";
 
 /// Checks a volume as it is now, or a snapshot of it.
-#[derive(Debug)]
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Check {
     /// `name` or `name@snapshot`.
     pub name: String,
     /// Also free the space that nothing has. That needs a leader, and is not done after any problem.
+    #[serde(default)]
     pub free: bool,
 }
 
 /// What a check has found.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Checked {
     /// Files that are no directories, or a store's objects.
@@ -45,6 +48,28 @@ pub struct Checked {
     pub leaked_bytes: u64,
     /// Whether they are free now.
     pub freed: bool,
+}
+
+/// The same in the words for a store.
+#[derive(Debug, Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct CheckedStore {
+    objects: u64,
+    buckets: u64,
+    used_bytes: u64,
+    /// What is wrong, a sentence each.
+    problems: Vec<String>,
+    /// Bytes that are stored and belong to nothing. That is no damage.
+    leaked_bytes: u64,
+    /// Whether they are free now.
+    freed: bool,
+}
+
+impl From<&Checked> for CheckedStore {
+    fn from(found: &Checked) -> Self {
+        let Checked { files: objects, directories: buckets, used_bytes, leaked_bytes, freed, .. } = *found;
+        Self { objects, buckets, used_bytes, problems: found.problems.clone(), leaked_bytes, freed }
+    }
 }
 
 impl Check {

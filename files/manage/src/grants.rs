@@ -12,6 +12,7 @@ use admin::plan::Plan;
 use meta::admin::some_of;
 use meta::note::{Act, Note};
 use s3_protocol::{BucketId, KEY_BYTES_MAX, Op, POLICY, Setting};
+use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 use wire::ImageId;
@@ -47,7 +48,7 @@ pub struct Grant {
 }
 
 /// A grant that a policy has.
-#[derive(Debug, PartialEq, Eq, Serialize)]
+#[derive(Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct ShownGrant {
     /// `None`: everybody.
@@ -233,6 +234,10 @@ impl AtLeader for Allow {
         Ok((Edited { store, bucket: bucket.id, was, text }, plan))
     }
 
+    fn foresee(&self, _: &Edited) -> Result<Option<Plan>, Error> {
+        Ok(Some(Plan::new(format!("allow access to bucket {}", self.grant.bucket), self.shown().to_string())))
+    }
+
     fn apply(&self, _: &dyn Context, edited: Edited) -> Made<Done> {
         let note = self.grant.note(Act::Allowed).with("read_only", self.shown().read_only.then_some(true));
         Ok((done(format!("bucket {}: {}", self.grant.bucket, self.shown()))?, edited.put()?, note))
@@ -260,6 +265,11 @@ impl AtLeader for Disallow {
         }
         let text = self.0.edited(was.as_deref(), Vec::new())?;
         Ok((Edited { store, bucket: bucket.id, was, text }, None))
+    }
+
+    fn foresee(&self, edited: &Edited) -> Result<Option<Plan>, Error> {
+        let left = format!("these grants stay: {}", some_of(&in_policy(edited.text.as_deref())?.0));
+        Ok(Some(Plan::new(format!("end an access to bucket {}", self.0.bucket), left)))
     }
 
     fn apply(&self, _: &dyn Context, edited: Edited) -> Made<Done> {

@@ -9,10 +9,11 @@ use admin::operations::{Name, Outcome};
 use admin::plan::Plan;
 use files_protocol::{Body, ClientId, HeldLock, LockKind, Op, Reply};
 use meta::note::{Act, Note};
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 /// A lock that somebody holds.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct ShownLock {
     /// A path of its file; empty if that has none.
@@ -70,12 +71,13 @@ pub fn expel(
     Ok(request.perform(cluster, context)?.map(|outcome| outcome.reply))
 }
 
-/// See [`expel`].
-#[derive(Debug)]
+/// Ends the lease of a client that holds locks.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Break {
     /// The file system.
     pub name: String,
-    /// As [`ShownLock`] has it.
+    /// As the list of locks names it.
     pub client: String,
 }
 

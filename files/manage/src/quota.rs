@@ -12,6 +12,7 @@ use admin::system::process::run_to_end;
 use admin::units::ByteSize;
 use files_protocol::{Account, Body, Handle, Kind, Op, Quota, Reply};
 use meta::note::{Act, Note};
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
@@ -34,7 +35,7 @@ pub enum Whose {
 }
 
 /// What an account has, and may have.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct ShownQuota {
     /// `user`, `group` or `tree`.
@@ -173,6 +174,16 @@ impl AtLeader for Set {
     fn plan(&self, cluster: &mut Cluster) -> Result<(Leader, Option<Plan>), Error> {
         let image = cluster.file_system_to_change(&self.name)?;
         Ok((Leader::of(cluster, &image, "set a quota in")?, None))
+    }
+
+    fn foresee(&self, leader: &Leader) -> Result<Option<Plan>, Error> {
+        let whose = match &self.whose {
+            Whose::User(user) => format!("user {}", number_of("user", "passwd", user)?),
+            Whose::Group(group) => format!("group {}", number_of("group", "group", group)?),
+            Whose::Tree(path) => directory(leader, path).map(|_| format!("tree {}", path.display()))?,
+        };
+        let what = format!("set the quota of {whose} in file system {}", self.name);
+        Ok(Some(Plan::new(what, "writes beyond it fail; no file is removed".to_owned())))
     }
 
     fn apply(&self, _: &dyn Context, leader: Leader) -> Made<ShownQuota> {

@@ -4,6 +4,7 @@ use super::Source;
 use super::{AdminError, Keys, find_pool};
 use crate::view::parse as value_of;
 use placement::{FailureDomain, Node, Pool, Topology, key};
+use schemars::JsonSchema;
 use serde::Serialize;
 use thiserror::Error;
 use wire::control::{MetaRequest, Write};
@@ -95,7 +96,7 @@ pub fn parse(text: &str) -> Result<Code, CodeRefusal> {
 }
 
 /// What a pool costs, and what it survives. Failures are of its failure domains.
-#[derive(Clone, Copy, PartialEq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, JsonSchema)]
 pub struct Protection {
     /// The share of the disks that holds data, where objects are written in full.
     pub usable_ratio: f64,

@@ -4,6 +4,7 @@ use super::{AdminError, Keys};
 use crate::placing::{assigner_of, fits};
 use crate::view::View;
 use placement::{NodeStats, PgRecord, PgStat, SliceStat, key};
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,7 +57,7 @@ impl Reports {
 }
 
 /// What is to be done until all copies are where placement wants them, moves that are in progress included.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, JsonSchema)]
 pub struct Forecast {
     /// Copies or shards of PGs that are to be made.
     pub copies: usize,

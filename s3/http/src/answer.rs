@@ -113,7 +113,7 @@ pub(crate) async fn patiently(
 }
 
 /// Some bytes of a body.
-pub(crate) enum Chunk {
+pub enum Chunk {
     Text(Bytes),
     Data(Piece),
 }
@@ -143,7 +143,7 @@ impl Buf for Chunk {
 
 /// An error in it cuts the connection.
 #[derive(Default)]
-pub(crate) struct Body {
+pub struct Body {
     pub first: Option<Chunk>,
     pub rest: Option<LocalBoxStream<'static, Result<Chunk, Error>>>,
 }

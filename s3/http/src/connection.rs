@@ -1,14 +1,12 @@
-//! One connection, from its handshake to its end.
+//! One connection, from its handshake to its end. Nothing here knows S3: the API of `drystone serve` runs on it, too.
 
 use crate::bounds::{BUFFER_BYTES, LINGER_TIME, RECEIVE_TIME, SEND_TIME};
-use crate::endpoint::Endpoint;
-use crate::failure::{Code, Failure};
+use crate::tls::Tls;
 use futures_util::future::{Either, select};
 use hyper::body::{Body, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use s3_protocol::Error;
 use std::cell::Cell;
 use std::convert::Infallible;
 use std::io::{self, IoSlice};
@@ -24,11 +22,40 @@ const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 /// The first byte of a TLS handshake.
 const HANDSHAKE: u8 = 0x16;
 
+/// Why the requests of a connection are to be refused. It ends after the first.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Unwelcome {
+    /// It is one too many.
+    Surplus,
+    /// The port speaks TLS, and the client does not.
+    NotTls,
+}
+
+/// What answers the requests of connections.
+pub trait Site {
+    /// That of its answers.
+    type Body: Body<Error: std::error::Error + Send + Sync> + 'static;
+
+    /// Its certificate, if it speaks TLS.
+    fn tls(&self) -> Option<&Tls>;
+
+    /// Answers one request.
+    fn respond(
+        self: Rc<Self>,
+        request: hyper::Request<Incoming>,
+        link: Rc<Link>,
+    ) -> impl Future<Output = hyper::Response<Self::Body>>;
+}
+
 /// What a connection's requests and its socket share.
-pub(crate) struct Link {
+pub struct Link {
+    /// The client's address.
     pub peer: IpAddr,
-    /// Why nothing but the health path is answered.
-    pub refusal: Option<Failure>,
+    /// The one that it has connected to.
+    pub local: IpAddr,
+    /// See there.
+    pub refusal: Option<Unwelcome>,
     /// The client may still be sending.
     pub has_unread: Cell<bool>,
     /// To be sent before the next answer.
@@ -37,26 +64,29 @@ pub(crate) struct Link {
     is_stalled: Cell<bool>,
 }
 
-/// Answers until the connection ends. When `closing` resolves it finishes the request in flight and closes. With `is_surplus` it
-/// answers 503 SlowDown and closes.
+/// Answers until the connection ends. When `closing` resolves it finishes the request in flight and closes.
 pub async fn serve_connection(
     stream: TcpStream,
-    endpoint: Rc<Endpoint>,
+    site: Rc<impl Site>,
     is_surplus: bool,
     closing: impl Future<Output = ()>,
 ) {
-    let (Ok(peer), Ok(())) = (stream.peer_addr(), stream.set_nodelay(true)) else { return };
+    let (Ok(peer), Ok(local), Ok(())) = (stream.peer_addr(), stream.local_addr(), stream.set_nodelay(true))
+    else {
+        return;
+    };
     let link = |refusal| Link {
         peer: peer.ip().to_canonical(),
+        local: local.ip().to_canonical(),
         refusal,
         has_unread: Cell::new(false),
         owed: Cell::new(&[]),
         is_stalled: Cell::new(false),
     };
-    let refusal = is_surplus.then(|| Error::SlowDown.into());
+    let refusal = is_surplus.then_some(Unwelcome::Surplus);
     let mut closing = pin!(closing);
-    let Some(tls) = endpoint.tls.clone() else {
-        return converse(stream, endpoint, link(refusal), closing).await;
+    let Some(tls) = site.tls().cloned() else {
+        return converse(stream, site, link(refusal), closing).await;
     };
     let handshake = pin!(timeout(if is_surplus { LINGER_TIME } else { RECEIVE_TIME }, async {
         let mut first = [0];
@@ -69,15 +99,12 @@ pub async fn serve_connection(
     }));
     let Either::Left((Ok(Ok(stream)), _)) = select(handshake, &mut closing).await else { return };
     match stream {
-        Ok(secure) => converse(secure, endpoint, link(refusal), closing).await,
-        Err(plain) => {
-            let refusal = Code::InvalidRequest.says("this port speaks TLS: use https://");
-            converse(plain, endpoint, link(Some(refusal)), closing).await;
-        }
+        Ok(secure) => converse(secure, site, link(refusal), closing).await,
+        Err(plain) => converse(plain, site, link(Some(Unwelcome::NotTls)), closing).await,
     }
 }
 
-async fn converse<S>(stream: S, endpoint: Rc<Endpoint>, link: Link, closing: impl Future<Output = ()> + Unpin)
+async fn converse<S>(stream: S, site: Rc<impl Site>, link: Link, closing: impl Future<Output = ()> + Unpin)
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -91,8 +118,8 @@ where
         if is_owed && !link.is_stalled.get() {
             link.owed.set(CONTINUE);
         }
-        let (endpoint, link) = (endpoint.clone(), link.clone());
-        async move { Ok::<_, Infallible>(endpoint.respond(request, link).await) }
+        let (site, link) = (site.clone(), link.clone());
+        async move { Ok::<_, Infallible>(site.respond(request, link).await) }
     });
     let ended = {
         let mut builder = http1::Builder::new();

@@ -3,7 +3,7 @@
 use crate::answer::{Answer, Body};
 use crate::bounds::{Held, Memo};
 use crate::call::{Call, PUBLIC_BLOCK};
-use crate::connection::Link;
+use crate::connection::{Link, Site, Unwelcome};
 use crate::failure::{Code, Result};
 use crate::payload::Inflow;
 use crate::policy::Policy;
@@ -66,11 +66,7 @@ impl Endpoint {
         Ok(begun)
     }
 
-    pub(crate) async fn respond(
-        self: Rc<Self>,
-        request: hyper::Request<Incoming>,
-        link: Rc<Link>,
-    ) -> Response<Body> {
+    async fn answer(self: Rc<Self>, request: hyper::Request<Incoming>, link: Rc<Link>) -> Response<Body> {
         self.last_request.set(self.last_request.get().wrapping_add(1));
         let id = format!("{:016X}", self.last_request.get());
         let (head, body) = request.into_parts();
@@ -117,6 +113,22 @@ impl Endpoint {
     }
 }
 
+impl Site for Endpoint {
+    type Body = Body;
+
+    fn tls(&self) -> Option<&Tls> {
+        self.tls.as_ref()
+    }
+
+    fn respond(
+        self: Rc<Self>,
+        request: hyper::Request<Incoming>,
+        link: Rc<Link>,
+    ) -> impl Future<Output = Response<Body>> {
+        self.answer(request, link)
+    }
+}
+
 async fn handle(call: &mut Call, name: &mut &'static str) -> Result<Answer> {
     call.request.locate(&call.endpoint.domains)?;
     let request = &call.request;
@@ -124,8 +136,12 @@ async fn handle(call: &mut Call, name: &mut &'static str) -> Result<Answer> {
         *name = "Health";
         return Box::pin(call.endpoint.health()).await;
     }
-    if let Some(refusal) = &call.link.refusal {
-        return Err(refusal.clone());
+    match call.link.refusal {
+        Some(Unwelcome::Surplus) => return Err(Error::SlowDown.into()),
+        Some(Unwelcome::NotTls) => {
+            return Err(Code::InvalidRequest.says("this port speaks TLS: use https://"));
+        }
+        None => {}
     }
     if request.method == Method::OPTIONS {
         *name = "Preflight";

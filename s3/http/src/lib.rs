@@ -39,7 +39,7 @@ mod tls;
 mod write;
 mod xml;
 
-pub use connection::serve_connection;
+pub use connection::{Link, Site, Unwelcome, serve_connection};
 pub use counts::{Counts, Figures};
 pub use endpoint::Endpoint;
 pub use tls::{Tls, TlsError};

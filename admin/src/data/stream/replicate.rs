@@ -24,6 +24,7 @@ use meta::admin::AdminError;
 use meta::admin::edit::{Edit, Purpose, sending_key};
 use placement::Image;
 use placement::layers::Snapshot;
+use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -59,7 +60,7 @@ pub struct Job {
 }
 
 /// One stream of a run.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct Transfer {
     /// The snapshot.
     pub snapshot: String,
@@ -72,7 +73,8 @@ pub struct Transfer {
 }
 
 /// What a run has done.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Default, Serialize, JsonSchema)]
+#[schemars(rename = "Sent")]
 pub struct Report {
     /// The image.
     pub image: String,

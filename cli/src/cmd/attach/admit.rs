@@ -2,7 +2,7 @@
 
 use crate::cmd::Global;
 use admin::Error;
-use admin::operations::image::Admit;
+use admin::operations::image::{ADMIT_MINUTES, Admit};
 use clap::Args;
 
 /// Which image, and where it goes.
@@ -21,7 +21,7 @@ pub struct AdmitArgs {
     #[arg(long)]
     pub host: Option<String>,
     /// How long the migration may take to begin writing there
-    #[arg(long, value_name = "MINUTES", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=10_080))]
+    #[arg(long, value_name = "MINUTES", default_value_t = ADMIT_MINUTES.0, value_parser = clap::value_parser!(u64).range(1..=ADMIT_MINUTES.1))]
     pub minutes: u64,
 }
 

@@ -8,9 +8,7 @@ use admin::error::Described;
 use admin::family::Period;
 use admin::files::{Services, ShownFs, export_flags, quota_in_words};
 use admin::units::ByteSize;
-use admin::users::{self, Asked};
 use meta::admin::some_of;
-use placement::ImageUser;
 use placement::files::Export;
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -37,17 +35,9 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> 
     Ok(())
 }
 
-#[derive(Serialize)]
-struct Info<'a> {
-    #[serde(flatten)]
-    about: &'a ShownFs,
-    /// Services, mounts and commands that have it open.
-    users: Vec<&'a ImageUser>,
-}
-
 pub(super) fn info(global: &Global, cluster: &mut Cluster, name: &str) -> Result<(), Error> {
-    let id = cluster.file_system(name)?.id;
-    let (about, users) = (&ShownFs::one(cluster, id)?, users::ask(cluster, Some(id), Asked::Live)?);
+    let info = admin::listings::file_system(cluster, name)?;
+    let (about, id) = (&info.about, info.about.id);
     let why = about.unserved_because.as_ref().map_or_else(String::new, |why| format!(": {why}"));
     let mut lines = vec![
         format!("name      {}", about.name),
@@ -70,8 +60,8 @@ pub(super) fn info(global: &Global, cluster: &mut Cluster, name: &str) -> Result
         about.exports.iter().map(|it| format!("export    {} ({})", it.to, export_flags(it).join(", "))),
     );
     lines.extend(about.mount.iter().map(|mount| format!("mount     {}", mount.nfs4)));
-    lines.extend(users.of(id).map(|user| format!("open      {}", Described(user))));
-    global.either(&Info { about, users: users.of(id).collect() }, &lines.join("\n"))
+    lines.extend(info.users.iter().map(|user| format!("open      {}", Described(user))));
+    global.either(&info, &lines.join("\n"))
 }
 
 #[derive(Serialize)]

@@ -1,7 +1,5 @@
 //! `drystone image label`, and labels that an image has from its first moment.
 
-use std::collections::BTreeMap;
-
 fn pair(text: &str) -> Result<(String, String), &'static str> {
     text.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned())).ok_or("write KEY=VALUE")
 }
@@ -12,11 +10,6 @@ pub struct NewLabels {
     /// Give it a label; may be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     pub(crate) label: Vec<(String, String)>,
-}
-
-/// Whether there is a label `KEY` or `KEY=VALUE`.
-pub(super) fn has(labels: &BTreeMap<String, String>, wanted: &str) -> bool {
-    pair(wanted).map_or_else(|_| labels.contains_key(wanted), |(key, value)| labels.get(&key) == Some(&value))
 }
 
 /// A change of labels.

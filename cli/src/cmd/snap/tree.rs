@@ -8,7 +8,7 @@ use admin::family::Family;
 use admin::units::ByteSize;
 use meta::date::date;
 use placement::files::VOLUME_BYTES;
-use placement::layers::{self, Lineage, Snapshot};
+use placement::layers::{Lineage, Snapshot};
 use std::collections::BTreeSet;
 use wire::ImageId;
 
@@ -19,21 +19,13 @@ pub(super) fn run(
     name: Option<&str>,
     wanted: impl Fn(&str) -> bool,
 ) -> Result<(), Error> {
+    if global.json {
+        let mut all = admin::listings::images::snapshots(cluster, name)?;
+        all.retain(|shown| wanted(&shown.image));
+        return output::json(&all);
+    }
     let only = name.map(|name| cluster.image(name)).transpose()?.map(|image| image.id);
     let family = Family::read(cluster)?;
-    if global.json {
-        let snapshots = match only {
-            Some(image) => cluster.snapshots(image)?,
-            None => cluster.list(layers::SNAPSHOTS)?,
-        };
-        return output::json(
-            &snapshots
-                .iter()
-                .map(|snapshot| family.show(snapshot))
-                .filter(|shown| wanted(&shown.image))
-                .collect::<Vec<_>>(),
-        );
-    }
     let with_snapshots = family
         .layers
         .values()

@@ -1,0 +1,30 @@
+//! `api`: the HTTP API of `drystone serve`, and its page.
+//!
+//! One thread answers HTTP (`server`, `site`) and never waits for the cluster. Whatever calls the cluster runs on a thread of its
+//! own, with the caller's key: a `viewer` checks a key and follows the metadata for it, `answers` reads, and `tasks` changes.
+//! Start reading at `reads` and `changes`, the two lists of routes; `openapi` describes them.
+
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
+mod answer;
+mod answers;
+mod changes;
+mod command;
+pub mod console;
+mod fields;
+mod guard;
+mod openapi;
+mod page;
+mod paging;
+mod reads;
+mod route;
+mod routes;
+mod server;
+mod service;
+mod sessions;
+mod site;
+mod streams;
+mod tasks;
+mod viewer;
+
+pub use server::{Server, Settings};

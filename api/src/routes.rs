@@ -1,0 +1,112 @@
+//! All routes, and what those about the service itself take and answer.
+
+use crate::paging::Order;
+use crate::route::{Action, NoFields, Own, Route};
+use crate::tasks::ShownTask;
+use crate::viewer::Who;
+use crate::{changes, reads};
+use admin::operations::Done;
+use admin::plan::Plan;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// What stands before every route.
+pub(crate) const PREFIX: &str = "/api/v1/";
+/// The longest wait for an operation's end, in seconds.
+pub(crate) const WAIT_MAX_S: u64 = 60;
+/// The order of a key's tasks.
+pub(crate) const TASK_ORDER: Order =
+    Order { sorts: &["-started_ms", "operation"], searches: &["operation", "state"] };
+
+/// How an operation is run.
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct Manner {
+    /// Change nothing, and answer the plan.
+    #[serde(default)]
+    pub dry_run: bool,
+    /// Seconds after which the answer is a task: 5 by default. With 0 it always is.
+    #[schemars(range(max = WAIT_MAX_S))]
+    pub wait: Option<u64>,
+}
+
+/// What an operation would do.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct DryRun {
+    #[serde(flatten)]
+    pub plan: Plan,
+    /// What else a person should know.
+    pub notes: Vec<String>,
+    /// The command that does the same, quoted for a shell.
+    pub command: String,
+}
+
+/// Begins a session, with the token of a link or with a key.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Login {
+    /// What follows `#login=` in the link of `drystone console`.
+    pub token: Option<String>,
+    /// A key of the cluster.
+    pub key: Option<String>,
+}
+
+/// A new session.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct Session {
+    /// To be sent as `Authorization: Bearer SESSION`.
+    pub session: String,
+    #[serde(flatten)]
+    pub who: Who,
+}
+
+pub(crate) fn all() -> Vec<Route> {
+    let own = vec![
+        Route::instant("session", "Who calls, and whether it may change anything.", |_, who, NoFields {}| {
+            Ok(who.clone())
+        }),
+        Route::new::<Login, Session>("session/login", "", Action::Own(Own::Login)),
+        Route::new::<NoFields, Done>(
+            "session/logout",
+            "Ends the session that calls.",
+            Action::Own(Own::Logout),
+        ),
+        Route::new::<NoFields, ShownTask>(
+            "tasks/own",
+            "The tasks of this key at this service.",
+            Action::Own(Own::Tasks),
+        ),
+        Route::new::<NoFields, ShownTask>("tasks/own/{id}", "One of them.", Action::Own(Own::Task)),
+        Route::new::<NoFields, ShownTask>(
+            "tasks/own/{id}/cancel",
+            "Does what Ctrl-C does to the command.",
+            Action::Own(Own::Cancel),
+        ),
+    ];
+    [own, reads::routes(), changes::routes()].into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use admin::operations::Name;
+
+    #[test]
+    fn every_operation_has_a_route_and_the_manual_has_every_route() {
+        let (routes, manual) = (all(), include_str!("../../docs/api.md"));
+        let has = |name: &Name| {
+            routes.iter().any(|route| matches!(&route.action, Action::Change(it) if it.name == *name))
+        };
+        assert_eq!(Vec::from_iter(Name::ALL.iter().filter(|name| !has(name))), [&Name::ALL[0]; 0]);
+        for route in &routes {
+            assert_eq!(routes.iter().filter(|other| other.path == route.path).count(), 1, "{}", route.path);
+            assert!(route.summary.ends_with('.'), "{} has no summary", route.path);
+            let is_listed = match (&route.action, route.path.split_once('/')) {
+                (Action::Change(_), Some((group, verb))) => manual.lines().any(|line| {
+                    line.starts_with(&format!("| `{group}` |")) && line.contains(&format!("`{verb}`"))
+                }),
+                _ => manual.contains(&format!("{}`", route.path.replace("{id}", "ID"))),
+            };
+            assert!(is_listed, "docs/api.md lacks {}", route.path);
+        }
+    }
+}
