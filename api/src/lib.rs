@@ -16,6 +16,7 @@ mod guard;
 mod openapi;
 mod page;
 mod paging;
+mod rates;
 mod reads;
 mod route;
 mod routes;

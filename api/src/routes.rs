@@ -82,7 +82,7 @@ pub(crate) fn all() -> Vec<Route> {
             Action::Own(Own::Cancel),
         ),
     ];
-    [own, reads::routes(), changes::routes()].into_iter().flatten().collect()
+    [own, reads::routes(), crate::rates::routes(), changes::routes()].into_iter().flatten().collect()
 }
 
 #[cfg(test)]

@@ -106,11 +106,12 @@ impl Server {
         let (url, (keeps_open, open)) = (url_of(at, settings), watch::channel(()));
         let (contact, hosts, own_tls, own_url) =
             (contact.clone(), settings.hosts.clone(), tls.clone(), url.clone());
+        let sampler = admin::rates::Sampler::start(contact.clone())?;
         let thread = admin::system::process::thread("api", move || {
             let run = || {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
                 LocalSet::new().block_on(&runtime, async {
-                    let api = Rc::new(Api::new(Service::new(&contact), own_tls, hosts));
+                    let api = Rc::new(Api::new(Service::new(&contact, sampler), own_tls, hosts));
                     serve(api, listener, consoles.ok().zip(Some(own_url)), open).await
                 })
             };

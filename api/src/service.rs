@@ -9,6 +9,7 @@ use admin::cluster::names::look_in_trash;
 use admin::cluster::{Cluster, Contact};
 use admin::context::Context;
 use admin::health::Lately;
+use admin::rates::Sampler;
 use admin::{Error, Kind};
 use drystone::KeySource;
 use std::cell::{Cell, RefCell};
@@ -71,6 +72,7 @@ pub(crate) struct Caller {
 pub(crate) struct Service {
     pub sessions: RefCell<Sessions>,
     pub tasks: RefCell<Tasks>,
+    pub sampler: Sampler,
     /// Without a key.
     contact: Contact,
     /// Nodes that were up lately: those that the service was started with may be gone.
@@ -136,11 +138,12 @@ fn perform<T>(contact: &Contact, context: &Requested, work: Work<T>) -> Result<T
 
 impl Service {
     /// `own` is how the service itself reaches the cluster. No request gets its key or its token.
-    pub fn new(own: &Contact) -> Self {
+    pub fn new(own: &Contact, sampler: Sampler) -> Self {
         let (sessions, tasks, contacts, in_use, accepted, changes_by_key) = Default::default();
         Self {
             sessions,
             tasks,
+            sampler,
             contact: Contact { key: KeySource::none(), metrics_token: None, ..own.clone() },
             contacts,
             in_use,

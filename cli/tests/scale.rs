@@ -37,12 +37,14 @@ const PGS: usize = 4096;
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 const PAGES: u32 = 10;
 /// What a page with its overview open asks for, and every how many seconds.
-const POLLS: [(&str, u64); 5] = [
-    ("status", 2),
+const POLLS: [(&str, u64); 7] = [
+    ("status", 1),
+    ("session", 2),
     ("rates/history", 2),
-    ("rates/images?limit=5", 2),
-    ("tasks", 5),
-    ("capacity/history", 60),
+    ("rates/images?limit=8", 2),
+    ("tasks?limit=5", 2),
+    ("settings", 30),
+    ("capacity/history", 30),
 ];
 /// How long each state's CPU time is measured.
 const PHASE: Duration = Duration::from_secs(20);

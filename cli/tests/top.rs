@@ -1,6 +1,7 @@
 //! The cluster's rates, its busiest images, and the history of its used space.
 
 use crate::common::{TestCluster, pattern, said, wait_until};
+use admin::cluster::{Cluster, Contact, OpenImage};
 use admin::rates::capacity::{self, CapacityHistory};
 use admin::rates::{Absence, Meter, Order, Rates, Sample};
 use drystone::OpenMode;
@@ -8,7 +9,9 @@ use meta::clock::{CLOCK, Time};
 use meta::rates::CAPACITY_HISTORY;
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Stdio};
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
@@ -98,35 +101,54 @@ fn every_operation_counts_once_and_nodes_that_are_left_out_are_named() {
     assert_eq!(total(&sample), expected);
 }
 
-#[test]
-fn what_a_clone_inherits_counts_once_and_a_users_key_sees_only_its_own_images() {
+fn run_with(cluster: &TestCluster, key: &Path, line: &str) -> String {
+    let output = cluster.command(&words(line)).env("DRYSTONE_KEY_FILE", key).output().unwrap();
+    assert!(output.status.success(), "{line}: {}", said(&output));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// One node with the image `hidden` and its clone `vm`, and the files of three keys. `own` has only the clone.
+struct Closed {
+    cluster: TestCluster,
+    secret: PathBuf,
+    own: PathBuf,
+    monitor: PathBuf,
+    admin: Cluster,
+}
+
+fn closed() -> Closed {
     let mut cluster = TestCluster::prepared(1);
     let secret = cluster.fleet.close(false).unwrap();
     cluster.fleet.start_all().unwrap();
-    let run = |key: &std::path::Path, line: &str| {
-        let output = cluster.command(&words(line)).env("DRYSTONE_KEY_FILE", key).output().unwrap();
-        assert!(output.status.success(), "{line}: {}", said(&output));
-        String::from_utf8(output.stdout).unwrap()
-    };
-    let (own, monitor, file) = ["own", "monitor", "import"].map(|name| cluster.dir.path().join(name)).into();
+    let [own, monitor, file] = ["own", "monitor", "import"].map(|name| cluster.dir.path().join(name));
     std::fs::write(&file, pattern(1, 1 << 20)).unwrap();
-    run(&secret, "pool create p --copies 1 --pgs 4");
-    run(&secret, "status --wait-clean 60");
-    run(&secret, &format!("image import {} hidden --pool p", file.display()));
-    run(&secret, "snap create hidden@s");
-    run(&secret, "image clone hidden@s vm");
-    run(&secret, &format!("key create own --pool p --image vm --output {}", own.display()));
-    run(&secret, &format!("key create monitor --role monitor --output {}", monitor.display()));
+    for line in [
+        "pool create p --copies 1 --pgs 4",
+        "status --wait-clean 60",
+        &format!("image import {} hidden --pool p", file.display()),
+        "snap create hidden@s",
+        "image clone hidden@s vm",
+        &format!("key create own --pool p --image vm --output {}", own.display()),
+        &format!("key create monitor --role monitor --output {}", monitor.display()),
+    ] {
+        run_with(&cluster, &secret, line);
+    }
+    let (nodes, key) = (Some(cluster.fleet.cluster_flag()), drystone::KeySource::file(&secret));
+    let admin = Contact { cluster: nodes, key, ..Contact::default() }.connect().unwrap();
+    Closed { cluster, secret, own, monitor, admin }
+}
 
-    let key = drystone::KeySource::file(&secret);
-    let contact =
-        admin::cluster::Contact { cluster: Some(cluster.fleet.cluster_flag()), key, ..Default::default() };
-    let (mut admin, mut meter) = (contact.connect().unwrap(), Meter::default());
-    let read = |admin: &mut admin::cluster::Cluster, image| {
-        let op = client::Op::Read { offset: 0, buf: drystone::IoBuf::heap(8192).unwrap() };
-        admin.submit(image, op, 0).unwrap();
-        admin.next_io().unwrap().result.unwrap();
-    };
+fn read(admin: &mut Cluster, image: OpenImage) {
+    admin
+        .submit(image, client::Op::Read { offset: 0, buf: drystone::IoBuf::heap(8192).unwrap() }, 0)
+        .unwrap();
+    admin.next_io().unwrap().result.unwrap();
+}
+
+#[test]
+fn what_a_clone_inherits_counts_once_and_a_users_key_sees_only_its_own_images() {
+    let Closed { cluster, own, monitor, mut admin, .. } = closed();
+    let (run, mut meter) = (|key: &Path, line: &str| run_with(&cluster, key, line), Meter::default());
     let vm = admin.open("vm", OpenMode::ReadOnly).unwrap();
     wait_until("the node answers", || meter.sample(&mut admin).unwrap().missing.is_empty());
     (0..7).for_each(|_| read(&mut admin, vm));
@@ -134,17 +156,11 @@ fn what_a_clone_inherits_counts_once_and_a_users_key_sees_only_its_own_images() 
     assert_eq!(total(&sample), [7, 7 * 8192, 0, 0]);
     assert_eq!(Vec::from_iter(sample.images.iter().map(|one| counts(&one.rates, sample.seconds)[0])), [7, 7]);
 
-    let is_done = AtomicBool::new(false);
     let seen = std::thread::scope(|scope| {
-        let asker = scope.spawn(|| {
-            let lines = ["--json top --rounds 1", "top --rounds 1"];
-            let seen = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-                [run(&own, lines[0]), run(&monitor, lines[0]), run(&own, lines[1])]
-            }));
-            is_done.store(true, Relaxed);
-            seen.unwrap()
-        });
-        while !is_done.load(Relaxed) {
+        let (json, text) = ("--json top --rounds 1", "top --rounds 1");
+        let (own, monitor) = (&own, &monitor);
+        let asker = scope.spawn(move || [run(own, json), run(monitor, json), run(own, text)]);
+        while !asker.is_finished() {
             read(&mut admin, vm);
         }
         asker.join().unwrap()
@@ -199,4 +215,88 @@ fn used_space_is_recorded_once_an_hour_outside_the_audit_trail() {
     assert_eq!(CapacityHistory::read(&mut admin).unwrap().cluster.points.len(), 1);
     capacity::record(&mut admin).unwrap();
     assert!(admin.value::<Value>(CAPACITY_HISTORY).unwrap().unwrap().is_object());
+}
+
+/// A service, and the address of its API.
+struct Service(Child, String);
+
+impl Service {
+    fn start(cluster: &TestCluster, key: &Path) -> Self {
+        let mut command =
+            cluster.command(&words("serve --nfs none --portmap none --listen 127.0.0.1:0 --api 127.0.0.1:0"));
+        let mut child = command.env("DRYSTONE_KEY_FILE", key).stdout(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(child.stdout.as_mut().unwrap()).lines().map(Result::unwrap);
+        let at =
+            lines.find_map(|line| Some(line.split_once("http://")?.1.split(['/', ';']).next()?.to_owned()));
+        Self(child, at.unwrap())
+    }
+
+    /// The status and the body.
+    #[allow(clippy::disallowed_methods, reason = "HTTP")]
+    fn get(&self, key: &Path, route: &str) -> (u16, Value) {
+        let (mut stream, mut answer) = (std::net::TcpStream::connect(&self.1).unwrap(), String::new());
+        let key = std::fs::read_to_string(key).unwrap();
+        let head = format!("Host: localhost\r\nAuthorization: Bearer {}\r\nConnection: close", key.trim());
+        write!(stream, "GET /api/v1/{route} HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
+        stream.read_to_string(&mut answer).unwrap();
+        (
+            answer[9..12].parse().unwrap(),
+            serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap(),
+        )
+    }
+}
+
+impl Drop for Service {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn a_service_shows_each_key_its_part_of_the_rates_and_a_gap_for_a_lost_cluster() {
+    let Closed { mut cluster, secret, own, monitor, mut admin } = closed();
+    let (service, of_user) = (Service::start(&cluster, &secret), Service::start(&cluster, &own));
+    let vm = admin.open("vm", OpenMode::ReadOnly).unwrap();
+    let mut names = |key: &Path, query: &str, count: usize| {
+        let mut names = Vec::new();
+        wait_until("a sample with load", || {
+            read(&mut admin, vm);
+            let (_, answer) = service.get(key, &format!("rates/images{query}"));
+            names =
+                answer["items"].as_array().into_iter().flatten().map(|one| one["image"].clone()).collect();
+            names.len() >= count
+        });
+        names.sort_by_key(Value::to_string);
+        names
+    };
+    assert_eq!(names(&monitor, "?sort=bytes", 2), ["hidden", "vm"]);
+    assert_eq!(names(&monitor, "?image=hidden", 1), ["hidden"]);
+    assert_eq!(names(&monitor, "?limit=1", 1).len(), 1);
+    assert_eq!(names(&own, "", 1), ["vm"]);
+    for route in ["rates", "rates/history", "capacity/history"] {
+        assert_eq!([&own, &monitor].map(|key| service.get(key, route).0), [403, 200], "{route}");
+    }
+    for query in ["limit=0", "sort=name", "limit=x"] {
+        assert_eq!(service.get(&monitor, &format!("rates/images?{query}")).0, 400, "{query}");
+    }
+    wait_until("a service with a user's key says so", || {
+        of_user.get(&monitor, "rates").1["error"]["message"]
+            .as_str()
+            .is_some_and(|why| why.contains("a user's key"))
+    });
+    wait_until("the used space is recorded", || admin.value::<Value>(CAPACITY_HISTORY).unwrap().is_some());
+
+    let (_, first) = service.get(&monitor, "rates/history");
+    let points = |answer: &Value| answer["points"].as_array().unwrap().clone();
+    assert!(points(&first).iter().any(|point| point["reads"]["operations"].as_f64() > Some(0.0)), "{first}");
+    cluster.fleet.kill(0).unwrap();
+    wait_until("the cluster is lost", || service.get(&monitor, "rates").0 == 503);
+    cluster.start_node(0);
+    let since = format!("rates/history?since={}", first["next"].as_str().unwrap());
+    wait_until("a gap, and rates after it", || {
+        let (status, later) = service.get(&monitor, &since);
+        let has_rates = || Vec::from_iter(points(&later).iter().map(|point| point["reads"].is_object()));
+        status == 200 && later["reset"] == false && has_rates().windows(2).any(|two| two == [false, true])
+    });
 }
