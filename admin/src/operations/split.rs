@@ -12,11 +12,15 @@ use meta::split::{self, Asked};
 use placement::{PgWord, Pool};
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::time::Duration;
+use wire::NodeId;
 use wire::control::MetaRequest;
 
-/// For the forecast of the pause: PG records that are written in a second, and objects that a core counts in a second. Both rough.
-const PER_SECOND: (u64, u64) = (4_000, 2_000_000);
+/// For the forecast of the pause, as docs/growing.md has measured them: PGs, old and new together, that a second of it is enough for.
+const PGS_PER_SECOND: u64 = 2_000;
+/// And objects that a core counts in a second.
+const OBJECTS_PER_SECOND: u64 = 10_000_000;
 /// Longer than anybody watches.
 const WATCH_LIMIT: Duration = Duration::from_secs(365 * 24 * 3600);
 
@@ -52,6 +56,22 @@ pub struct Grown {
     pub changed: bool,
 }
 
+/// A core counts the objects of all its slices, one slice after the other.
+fn objects_on_cores(current: &ClusterState) -> BTreeMap<(NodeId, u16), u64> {
+    let mut sums = BTreeMap::new();
+    for node in current.view.nodes().values() {
+        for slice in node.disks.iter().flat_map(|disk| &disk.slices) {
+            *sums.entry((node.id, slice.core)).or_default() +=
+                current.reports.slice(node.id, slice.id).map_or(0, |stat| stat.objects);
+        }
+    }
+    sums
+}
+
+fn pause_seconds(asked: placement::split::Split, objects: u64) -> u64 {
+    1 + u64::from(asked.from + asked.to) / PGS_PER_SECOND + objects / OBJECTS_PER_SECOND
+}
+
 fn forecast(
     current: &ClusterState,
     pool: &Pool,
@@ -62,9 +82,7 @@ fn forecast(
     let what = format!("split the {} placement groups of pool {} into {}", asked.from, pool.name, asked.to);
     let nothing = MetaRequest::Txn { compares: Vec::new(), writes: Vec::new() };
     let (mut plan, _) = Plan::of(what, &after, &nothing)?;
-    let slices = current.reports.0.values().flat_map(|stats| stats.slices.values());
-    let objects = slices.map(|stat| stat.objects).max().unwrap_or(0);
-    let seconds = 1 + 2 * u64::from(asked.from + asked.to) / PER_SECOND.0 + objects / PER_SECOND.1;
+    let seconds = pause_seconds(asked, objects_on_cores(current).into_values().max().unwrap_or(0));
     plan.effects
         .insert(0, format!("clients of the pool pause for about {}, and get no error", Seconds(seconds)));
     if let Some((now, then)) =
