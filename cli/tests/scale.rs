@@ -1,7 +1,8 @@
 //! What the API costs with 10,000 images and 100 nodes, as figures: `cargo test -p cli --test scale -- --nocapture`.
 //!
 //! Three nodes are real. The others are records in the metadata, with leases, disks, placement groups and reports that change.
-//! Their addresses are those of the real nodes, which answer in their place.
+//! Their addresses are those of the real nodes, which answer in their place. They hold no data, so `usage` is asked only of the
+//! real pool, and `explain full` not at all.
 //!
 //! | variable | |
 //! |---|---|
@@ -154,8 +155,11 @@ impl Drop for Service {
     }
 }
 
-fn get(api: SocketAddr, route: &str) -> Result<String, admin::Error> {
-    admin::scrape::page(api, &format!("/api/v1/{route}"))
+#[allow(clippy::disallowed_methods, reason = "HTTP")]
+fn get(api: SocketAddr, route: &str) -> std::io::Result<String> {
+    let stream = std::net::TcpStream::connect(api)?;
+    stream.set_read_timeout(Some(common::LIMIT))?;
+    admin::scrape::ask(stream, "localhost", &format!("/api/v1/{route}"))
 }
 
 /// Every route that needs no file system, store or task, and what the page makes of the largest listing.
@@ -166,7 +170,8 @@ fn routes(api: SocketAddr) -> Vec<String> {
     let asked =
         reads.filter_map(|(path, _)| match path.trim_start_matches("/api/v1").trim_start_matches('/') {
             route @ ("image" | "image/family") => Some(format!("{route}?name=i")),
-            "explain" => Some("explain?subject=full".to_owned()),
+            "explain" => Some("explain?subject=pg".to_owned()),
+            "usage" => Some("usage?pool=p".to_owned()),
             "file-system" | "quotas" | "locks" | "buckets" | "bucket" | "access-keys" => None,
             route => (!route.contains('{')).then(|| route.to_owned()),
         });
@@ -256,10 +261,15 @@ fn ten_thousand_images_and_a_hundred_nodes() {
     phase("no service", None);
     let service = serve();
     phase("no page", Some(&service));
+    let mut failed = Vec::new();
     for route in routes(api) {
-        let watch = Stopwatch::start();
-        let bytes = get(api, &route).unwrap_or_else(|error| panic!("{route}: {error}")).len();
-        println!("{route:<28} {:5} ms {bytes:8} bytes", watch.elapsed().as_millis());
+        let used = || cpu_time(service.0.id()).unwrap().own;
+        let (watch, before) = (Stopwatch::start(), used());
+        let bytes = get(api, &route)
+            .map_err(|error| failed.push(format!("{route}: {error}")))
+            .map_or(0, |text| text.len());
+        let (ms, cpu_ms) = (watch.elapsed().as_millis(), (used() - before).as_millis());
+        println!("{route:<28} {ms:5} ms, {cpu_ms:5} of them the service's CPU {bytes:8} bytes");
     }
     std::thread::scope(|scope| {
         let end = Deadline::after(PHASE + Duration::from_secs(2));
@@ -269,4 +279,5 @@ fn ten_thousand_images_and_a_hundred_nodes() {
         }
         phase("ten pages", Some(&service));
     });
+    assert!(failed.is_empty(), "{failed:#?}");
 }

@@ -20,8 +20,8 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(1);
 const TURN: Duration = Duration::from_millis(10);
 /// The nodes' records are read again after this long, and whenever one comes or goes.
 const NODES_AGE_MAX: Duration = Duration::from_secs(30);
-/// Memory for one node's answers.
-const ARENA_BYTES: usize = 4 << 20;
+/// Memory for one node's answers: less than a huge page, which the first answer would take whole.
+const ARENA_BYTES: usize = 512 << 10;
 
 /// See the module.
 pub struct Meter {
