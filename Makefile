@@ -86,6 +86,22 @@ platform-test: $(if $(PROGRAMS),,everything)
 	@deploy/install-tools platforms
 	deploy/drivers/check $(if $(GUEST),guest,test) $(if $(FILTER),-k '$(FILTER)')
 
+## make lint-page [FIX=1]: format, linter and types of the page and of its tests. The API's types come from api/openapi.json.
+## make page-test [FILTER=name] [QUICK=1] [PROGRAMS=DIR]: the page in Chromium, on a real cluster. QUICK leaves out what is nightly.
+## make picture [PROGRAMS=DIR]: writes docs/console.png. make page-shots: every view, to target/page-shots.
+.PHONY: lint-page page-test picture page-shots
+PAGE_TOOLS := $(abspath $(TARGET))/page-tools
+PAGE_PYTHON = PROGRAMS=$(abspath $(or $(PROGRAMS),$(BUILT))) $(PAGE_TOOLS)/browser/bin/python -B
+lint-page: tools-lint-page
+	api/page/lint $(PAGE_TOOLS) $(if $(FIX),--fix)
+page-test picture page-shots: tools-page $(if $(PROGRAMS),,everything)
+page-test:
+	$(PAGE_PYTHON) -m pytest api/tests/browser $(if $(QUICK),-m 'not nightly') $(if $(FILTER),-k '$(FILTER)')
+picture:
+	$(PAGE_PYTHON) api/tests/browser/pictures.py readme docs/console.png
+page-shots:
+	$(PAGE_PYTHON) api/tests/browser/pictures.py all $(TARGET)/page-shots
+
 ## make licences: licences, bans and sources of dependencies. `deny.checked` has the sums of what was checked last.
 .PHONY: licences
 licences:
@@ -184,7 +200,7 @@ guest: everything
 	$(BUILT)/guest shell
 
 ## make nightly [PART=guest]: what takes too long for every change, or depends on the machine; each part at most an hour.
-NIGHTLY := seeds coded layouts planted fuzz faults year chaos failover counts guest attach files s3 upgrade install platforms kubernetes
+NIGHTLY := seeds coded layouts planted fuzz faults year chaos failover counts guest attach files s3 page upgrade install platforms kubernetes
 .PHONY: nightly $(NIGHTLY:%=nightly-%)
 nightly:
 	$(if $(filter-out $(NIGHTLY),$(PART)),$(error there is no part '$(PART)', only: $(NIGHTLY)))
@@ -223,7 +239,7 @@ nightly-fuzz: tools-nightly
 suites: tools-nightly
 	command -v pjdfstest && command -v fsx || $(CARGO) install pjdfstest fsx
 nightly-faults: tools-nightly everything suites
-	$(CARGO) test --workspace --all-features --test nightly -- $(SKIP) --skip s3_clients::
+	$(CARGO) test --workspace --all-features --test nightly -- $(SKIP) --skip s3_clients:: --skip api::
 nightly-year: everything
 	$(BUILT)/sim --scenario year --seeds 200
 	DRYSTONE_YEAR_SECONDS=3000 DRYSTONE_YEAR_SEED=$$(date +%s) $(CARGO) test --workspace --all-features --test nightly year::
@@ -243,6 +259,8 @@ nightly-files: everything suites
 	$(BUILT)/guest run --filter nfs
 nightly-s3: tools-s3-clients everything
 	$(CARGO) test --workspace --all-features --test nightly s3_clients::
+nightly-page: tools-nightly-page page-test everything
+	PATH="$$PATH:$(PAGE_TOOLS)/schemathesis/bin" $(CARGO) test --workspace --all-features --test nightly api::
 nightly-upgrade: upgrade-test
 nightly-install: install-test
 nightly-platforms: platform-test
@@ -275,7 +293,7 @@ header:
 surface: everything
 	DRYSTONE_WRITE_SURFACE=1 $(CARGO) test --workspace --all-features --test it -- --test-threads=1 released::surface
 
-TOOLS := $(addprefix tools-,demo test chaos nightly s3-clients s3-peers rdma lint package hosts)
+TOOLS := $(addprefix tools-,demo test chaos nightly s3-clients s3-peers rdma page nightly-page lint-page lint package hosts)
 .PHONY: $(TOOLS)
 $(TOOLS): tools-%:
 	@deploy/install-tools $*

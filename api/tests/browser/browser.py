@@ -1,0 +1,73 @@
+"""Debian's Chromium, and what a person does in it."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from urllib.parse import urlencode
+
+from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
+
+from rig import PATIENCE_S
+
+expect.set_options(timeout=PATIENCE_S * 1000)
+
+WIDE, PHONE = (1360, 860), (380, 760)
+LISTS = ("overview", "hardware", "tasks", "images", "pools", "file-systems", "buckets", "trash", "keys", "log")
+
+
+@contextmanager
+def chromium() -> Iterator[Browser]:
+    path = os.environ.get("CHROMIUM") or shutil.which("chromium")
+    assert path, "no chromium on PATH, and CHROMIUM is not set"
+    with sync_playwright() as playwright:
+        yield playwright.chromium.launch(executable_path=path, args=["--disable-gpu", "--disable-quic"])
+
+
+def new_page(browser: Browser) -> Page:
+    """A tab of a browser that knows nothing yet."""
+    context = browser.new_context(viewport={"width": WIDE[0], "height": WIDE[1]})
+    context.set_default_timeout(PATIENCE_S * 1000)
+    return context.new_page()
+
+
+def resize(page: Page, size: tuple[int, int]) -> None:
+    page.set_viewport_size({"width": size[0], "height": size[1]})
+
+
+def log_in(page: Page, link: str) -> None:
+    page.goto(link)
+    expect(page.get_by_role("navigation")).to_be_visible()
+
+
+def visit(page: Page, view: str, **params: object) -> None:
+    """Returns when the view has its data."""
+    show = """async (hash) => {
+        location.hash = hash;
+        const frame = () => new Promise(requestAnimationFrame);
+        await frame();
+        do await frame(); while (document.querySelector("main [aria-busy]"));
+    }"""
+    page.evaluate(show, f"#/{view}?{urlencode(params)}")
+
+
+def button(within: Page | Locator, name: str) -> Locator:
+    return within.get_by_role("button", name=name, exact=True)
+
+
+def open_dialog(page: Page, label: str, **fields: str) -> Locator:
+    """Presses a button, and fills in the fields of its dialog."""
+    button(page, label).click()
+    dialog = page.get_by_role("dialog")
+    for field, value in fields.items():
+        control = dialog.locator(f"[name={field}]")
+        match control.evaluate("(control) => control.type"):
+            case "checkbox":
+                control.check()
+            case "select-one":
+                control.select_option(value)
+            case _:
+                control.fill(value)
+    return dialog

@@ -1,0 +1,78 @@
+"""Who is let in, and what each key sees and may do."""
+
+import pytest
+from playwright.sync_api import expect
+
+from browser import button, log_in, open_dialog, visit
+from rig import Cluster
+
+pytestmark = pytest.mark.refused
+
+
+def test_a_link_logs_in_once(tab, cluster):
+    link = cluster.link()
+    log_in(tab, link)
+    assert "login" not in tab.url
+    tab.reload()
+    button(tab, "Log out").click()
+    expect(tab.get_by_role("alert")).to_contain_text("You are logged out")
+    tab.goto(link)
+    expect(tab.get_by_role("alert")).to_contain_text("link")
+    expect(tab.get_by_role("navigation")).to_have_count(0)
+
+
+def test_a_revoked_key_leads_to_the_login_and_leaves_nothing_on_the_screen(tab, cluster):
+    key = cluster.key("leaving", "--role=admin").read_text().strip()
+    tab.goto(f"{cluster.origin}/#/images")
+    tab.get_by_label("Or give a key").fill(key)
+    tab.keyboard.press("Enter")
+    dialog = open_dialog(tab, "Create image")
+    assert key not in tab.evaluate("JSON.stringify([localStorage, sessionStorage])")
+    cluster.call("key rm leaving")
+    expect(tab.get_by_role("alert")).to_contain_text("Your session has ended")
+    expect(dialog).to_be_hidden()
+    expect(tab.locator("body")).not_to_contain_text("busy")
+
+
+def test_a_monitor_sees_the_cluster_and_why_it_can_change_nothing(tab, cluster):
+    log_in(tab, cluster.link(cluster.key("watcher", "--role=monitor")))
+    expect(tab.locator(".locked")).to_contain_text("monitor")
+    expect(tab.get_by_role("region", name="Health")).to_contain_text("3 hosts up")
+    expect(tab.get_by_role("link", name="Keys")).to_have_count(0)
+    visit(tab, "image", name="busy")
+    dialog = open_dialog(tab, "Take snapshot", name="never")
+    expect(dialog).to_contain_text("monitor")
+    expect(button(dialog, "Take snapshot")).to_be_disabled()
+    tab.keyboard.press("Enter")
+    # The page is not what keeps it from changing things.
+    send = """async () => {
+        const { call } = await import("/assets/api.js");
+        return call("snap/create", { body: { snapshots: ["busy@never"] } }).catch((error) => error.kind);
+    }"""
+    assert tab.evaluate(send) == "denied"
+    assert cluster.call("snap ls busy") == []
+
+
+@pytest.mark.nightly
+def test_a_user_sees_only_its_images_and_is_told_what_it_lacks(tab, cluster):
+    cluster.call("image create own1 --pool ssd --size 1M")
+    log_in(tab, cluster.link(cluster.key("tenant", "--image=own*")))
+    expect(tab.get_by_role("table").get_by_role("link")).to_have_text(["own1"])
+    expect(tab.get_by_role("link", name="Hardware")).to_have_count(0)
+    visit(tab, "pools")
+    expect(open_dialog(tab, "Create pool", name="mine")).to_contain_text("administrator")
+    expect(tab.locator(".loss")).to_be_empty()
+
+
+@pytest.mark.nightly
+def test_a_cluster_without_keys_shows_plans_and_changes_nothing(tab, tmp_path):
+    with Cluster(tmp_path, hosts=1) as cluster:
+        cluster.found("--open")
+        log_in(tab, cluster.origin)
+        expect(tab.locator(".locked")).to_contain_text("drystone cluster secure")
+        visit(tab, "pools")
+        dialog = open_dialog(tab, "Create pool", name="p", scheme="1")
+        expect(dialog.locator(".command")).to_contain_text("drystone pool create p")
+        expect(button(dialog, "Create pool")).to_be_disabled()
+        button(dialog, "Create pool").click(force=True)
+        assert cluster.call("pool ls") == []

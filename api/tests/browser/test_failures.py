@@ -1,0 +1,83 @@
+"""The page tells of a dead node, a lost cluster and a lost service, and of their return."""
+
+import signal
+import time
+
+import pytest
+from playwright.sync_api import expect
+
+from browser import visit
+
+pytestmark = pytest.mark.refused
+
+
+def seconds_until_a_kill_is_seen(page, cluster):
+    health = page.get_by_role("region", name="Health")
+    expect(health).to_contain_text("All is well")
+    began = time.monotonic()
+    cluster.kill("host3")
+    try:
+        page.wait_for_selector("text=node 3 (host3) is down")
+        seconds = time.monotonic() - began
+        expect(health).to_contain_text("2 of 3 hosts up")
+        expect(health).to_contain_text("start node 3")
+        visit(page, "hardware")
+        expect(page.get_by_role("link", name="host3: down")).to_be_visible()
+    finally:
+        cluster.start(3)
+    expect(page.get_by_role("link", name="host3: up")).to_be_visible()
+    cluster.settle()
+    visit(page, "overview")
+    print(f"a killed node was on the page after {seconds:.1f} s")
+    return seconds
+
+
+def test_a_killed_node_is_shown_with_what_to_do(page, cluster):
+    seconds_until_a_kill_is_seen(page, cluster)
+
+
+@pytest.mark.nightly
+def test_a_killed_node_is_seen_within_5_s(page, cluster):
+    assert any(seconds_until_a_kill_is_seen(page, cluster) < 5 for _ in range(3))
+
+
+def is_told(page, words):
+    expect(page.get_by_role("alert")).to_contain_text(words)
+    health = page.get_by_role("region", name="Health")
+    expect(health).to_contain_text("The health is not known")
+    expect(health).to_contain_text("As of")
+    expect(health.locator(".figures")).to_have_css("filter", "grayscale(1)")
+    expect(page.locator(".pulse")).to_contain_text("Unknown")
+
+
+def is_well(page):
+    expect(page.get_by_role("heading", name="All is well")).to_be_visible()
+    expect(page.locator(".loss")).to_be_empty()
+
+
+def test_a_lost_cluster_is_told_and_old_figures_are_grey(page, cluster):
+    is_well(page)
+    cluster.kill("host1", "host2", "host3")
+    try:
+        is_told(page, "The service has lost the cluster")
+    finally:
+        for host in cluster.hosts:
+            cluster.start(host)
+    is_well(page)
+
+
+@pytest.mark.nightly
+def test_a_service_that_hangs_or_dies_is_told(page, cluster):
+    is_well(page)
+    cluster.processes["serve"].send_signal(signal.SIGSTOP)
+    try:
+        is_told(page, "The service does not answer")
+    finally:
+        cluster.processes["serve"].send_signal(signal.SIGCONT)
+    is_well(page)
+    cluster.kill("serve")
+    try:
+        is_told(page, "The service does not answer")
+    finally:
+        cluster.serve()
+    expect(page.get_by_role("alert")).to_contain_text("Your session has ended")
