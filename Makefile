@@ -73,7 +73,7 @@ lint-scripts: tools-lint
 lint: lint-scripts
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy $(EVERYTHING) -- -D warnings
-	$(CARGO) clippy --workspace --all-features --test nightly -- -D warnings
+	$(CARGO) clippy --workspace --all-features --test nightly --test scale -- -D warnings
 	$(CARGO) clippy --workspace --exclude sim --all-targets -- -D warnings
 
 ## make lint-platforms: ruff, mypy, perlcritic and shellcheck on the drivers for Proxmox VE, OpenNebula, OpenStack and libvirt.
@@ -261,21 +261,25 @@ nightly-s3: tools-s3-clients everything
 	$(CARGO) test --workspace --all-features --test nightly s3_clients::
 nightly-page: tools-nightly-page page-test everything
 	PATH="$$PATH:$(PAGE_TOOLS)/schemathesis/bin" $(CARGO) test --workspace --all-features --test nightly api::
+	$(CARGO) test --release -p cli --test scale -- --nocapture
 nightly-upgrade: upgrade-test
 nightly-install: install-test
 nightly-platforms: platform-test
 nightly-kubernetes: kubernetes-test
 
-## make upgrade-test [OLD_PROGRAMS=DIR]: nodes and clients of 0.2.0 beside this build. Without DIR they are built from the history.
+## make upgrade-test [OLD_PROGRAMS=DIR] [OLD_PROGRAMS_0_5=DIR]: nodes and clients of 0.2.0 and 0.5.0 beside this build. Without DIR
+## they are built from the history.
 .PHONY: upgrade-test
 COMMIT_OF_0.2.0 := 875a3d2
-OLD := $(TARGET)/0.2.0
-upgrade-test: everything
-ifndef OLD_PROGRAMS
-	mkdir -p $(OLD) && git archive $(COMMIT_OF_0.2.0) | tar -x -C $(OLD)
-	CARGO_PROFILE_DEV_DEBUG=false $(CARGO) build --locked -p cli -p drystone_fio --manifest-path $(OLD)/Cargo.toml --target-dir $(OLD)/target
-endif
-	OLD_PROGRAMS=$(abspath $(or $(OLD_PROGRAMS),$(OLD)/target/debug)) $(CARGO) test --workspace --all-features --test nightly -- --ignored
+COMMIT_OF_0.5.0 := 664dfa4
+$(TARGET)/%/target/debug/drystone:
+	mkdir -p $(TARGET)/$* && git archive $(COMMIT_OF_$*) | tar -x -C $(TARGET)/$*
+	CARGO_PROFILE_DEV_DEBUG=false $(CARGO) build --locked -p cli -p drystone_fio --manifest-path $(TARGET)/$*/Cargo.toml --target-dir $(TARGET)/$*/target
+OLD_0_2 := $(or $(OLD_PROGRAMS),$(TARGET)/0.2.0/target/debug)
+OLD_0_5 := $(or $(OLD_PROGRAMS_0_5),$(TARGET)/0.5.0/target/debug)
+upgrade-test: everything $(OLD_0_2)/drystone $(OLD_0_5)/drystone
+	OLD_PROGRAMS=$(abspath $(OLD_0_2)) OLD_PROGRAMS_0_5=$(abspath $(OLD_0_5)) \
+		$(CARGO) test --workspace --all-features --test nightly -- --ignored snapshots:: old_layouts::
 
 ## make kubernetes-test [PARTS="lint csi host operator guest"] [PROGRAMS=DIR]: the CSI driver, the chart and the operator.
 .PHONY: kubernetes-test
