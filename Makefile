@@ -296,6 +296,7 @@ header:
 .PHONY: surface
 surface: everything
 	DRYSTONE_WRITE_SURFACE=1 $(CARGO) test --workspace --all-features --test it -- --test-threads=1 released::surface
+	DRYSTONE_BLESS=1 DRYSTONE_WRITE_SURFACE=1 $(CARGO) test --workspace --all-features --lib -- openapi::
 
 TOOLS := $(addprefix tools-,demo test chaos nightly s3-clients s3-peers rdma page nightly-page lint-page lint package hosts)
 .PHONY: $(TOOLS)

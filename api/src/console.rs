@@ -105,7 +105,8 @@ pub fn link(cluster: &mut Cluster, api: Option<SocketAddr>) -> Result<Link, Erro
     match serde_json::from_slice::<Result<Link, ShownError>>(&answer) {
         Ok(Ok(link)) => Ok(link),
         Ok(Err(error)) if error.kind == admin::Kind::Denied => {
-            Err(meta::admin::AdminError::Denied(format!("log in: {}", error.message)).into())
+            let why = format!("log in at {api}, which may serve another cluster: {}", error.message);
+            Err(meta::admin::AdminError::Denied(why).into())
         }
         Ok(Err(error)) => Err(refused(error.message)),
         Err(_) => Err(refused("it has not answered".into())),

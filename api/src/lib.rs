@@ -28,4 +28,5 @@ mod streams;
 mod tasks;
 mod viewer;
 
+pub use routes::command_of;
 pub use server::{Server, Settings};

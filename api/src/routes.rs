@@ -85,6 +85,14 @@ pub(crate) fn all() -> Vec<Route> {
     [own, reads::routes(), crate::rates::routes(), changes::routes()].into_iter().flatten().collect()
 }
 
+/// The command line that does what a request to this route does, if that is an operation's.
+pub fn command_of(path: &str, fields: &serde_json::Map<String, serde_json::Value>) -> Option<String> {
+    match all().into_iter().find(|route| route.path == path)?.action {
+        Action::Change(change) => Some(crate::command::line(change.pattern, fields)),
+        _ => None,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -146,6 +146,10 @@ fn a_kept_cluster_that_is_ended_in_order_is_no_failure() {
     ] {
         assert!(kept.said.iter().any(|line| line.contains(words)), "{words}: {:#?}", kept.said);
     }
+    let link = kept.said.iter().find_map(|line| line.strip_prefix("The page: http://")).unwrap();
+    let (address, token) = link.split_once("/#login=").unwrap();
+    let page = crate::api::rig::Client { address: address.parse().unwrap(), key: String::new() };
+    assert_eq!(page.post("session/login", serde_json::json!({"token": token})).ok()["may_change"], true);
     assert_eq!(kept.interrupt(), (Some(0), "demo: ok".to_owned()));
     nothing_is_left(dir.path());
 }

@@ -4,6 +4,7 @@
 
 mod aged;
 mod alerts;
+mod api;
 mod attach;
 mod audit;
 mod backup_tools;

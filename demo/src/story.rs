@@ -6,6 +6,7 @@
 
 mod cloned;
 mod coded;
+mod page;
 mod served;
 mod shared;
 mod stored;
@@ -380,7 +381,7 @@ impl<'a> Demo<'a> {
     }
 
     /// What a person may do with the cluster: commands to copy as they are.
-    fn instructions(&self) -> String {
+    fn instructions(&self, page: &str) -> String {
         let cluster = self.fleet.cluster_flag();
         let engine = match &self.target {
             Target::Image { engine, .. } => {
@@ -412,15 +413,16 @@ impl<'a> Demo<'a> {
                 );
             }
         }
-        text + "\nCtrl-C stops it and removes everything."
+        format!("{text}\n{page}\n\nCtrl-C stops it and removes everything.")
     }
 
     fn keep(&mut self, report: &mut Report) -> Result<(), Error> {
+        let (_service, page) = self.start_page()?;
         self.audience.idle();
         report.cluster = Some(self.fleet.cluster_flag());
         report.nodes = self.fleet.nodes.iter().filter_map(|node| node.addresses.clone()).collect();
         self.audience.kept(report)?;
-        self.audience.line(&self.instructions())?;
+        self.audience.line(&self.instructions(&page))?;
         let mut first = Ok(());
         while !self.stop.asked() {
             // A node that dies by itself is worth an error, not a cluster that silently limps.

@@ -1,5 +1,6 @@
 //! Why the metadata voters could not be changed.
 
+use super::Kind;
 use thiserror::Error;
 
 /// See the module.
@@ -60,6 +61,16 @@ fn learner_text(learner: &Option<(wire::NodeId, u64, bool)>) -> String {
 }
 
 impl VotersProblem {
+    pub(super) fn kind(&self) -> Kind {
+        match self {
+            Self::InProgress | Self::TooLate => Kind::Busy,
+            Self::UnknownNode(_) => Kind::NotFound,
+            Self::TakesLong { .. } => Kind::Unreachable,
+            Self::Cancelled | Self::Other(_) => Kind::Failed,
+            _ => Kind::Invalid,
+        }
+    }
+
     pub(super) fn hint(&self) -> Option<&'static str> {
         Some(match self {
             Self::NodeDrained(_) => "choose another node, or `drystone node undrain` it first",

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   drystone demo
-  drystone demo --keep          leaves the cluster running and says how to use it; Ctrl-C ends it
+  drystone demo --keep          leaves the cluster running, with a link to its page; Ctrl-C ends it
   drystone demo --json          what it measured as JSON; what happens meanwhile is told on standard error
 
 Needs fio and about 8 GiB in the directory for temporary files.")]

@@ -20,7 +20,7 @@ const USUAL_COPIES: u8 = 3;
 /// Highest minimum: all shards of the widest code.
 const MINIMUM_MAX: i64 = placement::COPIES_MAX as i64;
 /// Longest time between two scrubs: ten years.
-const HOURS_MAX: u64 = 10 * 365 * 24;
+const HOURS_MAX: u64 = pool::SCRUB_HOURS_MAX;
 /// Most placement groups of a pool: their records are read by every node.
 const PGS_MAX: i64 = placement::PG_COUNT_MAX as i64;
 

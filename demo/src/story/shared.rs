@@ -42,7 +42,7 @@ impl Demo<'_> {
         ))?;
         said(self.command().args(["fs", "create", NAME, "--pool", POOL]))?;
         let start = |host| {
-            let args = ["serve", "--nfs", "none", "--portmap", "none", "--host", host];
+            let args = ["serve", "--nfs", "none", "--portmap", "none", "--api", "none", "--host", host];
             Ok((host, self.spawn(&args, &self.dir.path().join(format!("{host}.log")))?))
         };
         let mut services: Vec<(&str, Child)> =

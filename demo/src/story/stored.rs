@@ -87,7 +87,8 @@ impl Demo<'_> {
         let s3 = |demo: &Self, line: &str| said(demo.command().arg("s3").args(line.split(' ')));
         s3(self, &format!("create {NAME} --pool {POOL} --port {port}"))?;
         let start = |(host, ip): (&'static str, Ipv4Addr)| {
-            let line = format!("serve --nfs none --portmap none --host {host} --s3 {ip} --s3-threads 1");
+            let line =
+                format!("serve --nfs none --portmap none --api none --host {host} --s3 {ip} --s3-threads 1");
             let log = self.dir.path().join(format!("{host}.log"));
             Ok((host, SocketAddr::from((ip, port)), self.spawn(&Vec::from_iter(line.split(' ')), &log)?))
         };

@@ -55,6 +55,12 @@ drystone_s3: true
 # For S3 over TLS: the text of the certificate with its chain, and of its key, in PEM; keep the key in a vault. New ones restart nothing.
 drystone_s3_cert: ""
 drystone_s3_key: ""
+# Where that service answers the HTTP API and its page, as IP:PORT or none. Left empty, that is 127.0.0.1:7790.
+drystone_api: ""
+# Beyond loopback it needs TLS: the text of a certificate and of its key, as for S3, and the names by which clients call the host.
+drystone_api_cert: ""
+drystone_api_key: ""
+drystone_api_hosts: []
 # All further lines of its serve.env, such as DRYSTONE_SERVE_PORTMAP=none.
 drystone_serve_extra: ""
 # The address that moves between those services, such as 10.0.0.100/24, or none. Left empty, it stays as it is.

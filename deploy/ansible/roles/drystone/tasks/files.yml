@@ -23,6 +23,21 @@
     loop_var: drystone_secret_file
   when: drystone_s3 | bool and drystone_s3_cert | length > 0
 
+- name: Check that a certificate for the API comes with its key
+  ansible.builtin.assert:
+    that: (drystone_api_cert | length > 0) == (drystone_api_key | length > 0)
+    fail_msg: set both drystone_api_cert and drystone_api_key, or neither
+    quiet: true
+
+- name: Give it the certificate for the API
+  ansible.builtin.include_tasks: secret.yml
+  vars:
+    drystone_secret_text: "{{ drystone_api_key if drystone_secret_file == 'api.key' else drystone_api_cert }}"
+  loop: [api.key, api.crt]
+  loop_control:
+    loop_var: drystone_secret_file
+  when: drystone_api_cert | length > 0
+
 - name: Write its settings
   ansible.builtin.template:
     src: serve.env.j2

@@ -1,0 +1,74 @@
+//! Long work, and requests that are repeated.
+
+use super::rig::ApiRig;
+use crate::common::wait_until;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
+
+#[test]
+fn a_request_with_the_same_key_takes_effect_once() {
+    let rig = ApiRig::closed(1);
+    let (api, other) = (rig.admin(), rig.with_key("other"));
+    api.post("image/create", json!({"name": "a", "pool": "p", "size": "1M"})).ok();
+    let grow = |who: &super::rig::Client, by: &str| {
+        who.send(
+            "POST",
+            "image/resize?wait=60",
+            &["Idempotency-Key: 1"],
+            json!({"name": "a", "size": by}).to_string().as_bytes(),
+        )
+    };
+    std::thread::scope(|scope| {
+        let all = [(); 8].map(|()| scope.spawn(|| grow(&api, "+1M").ok()));
+        all.into_iter().for_each(|one| assert_eq!(one.join().unwrap()["disk_bytes"], 2 << 20));
+    });
+    assert_eq!(grow(&api, "+1M").ok()["disk_bytes"], 2 << 20);
+    grow(&api, "+2M").refuses(400, "invalid", "given to another request");
+    assert_eq!(grow(&other, "+1M").ok()["disk_bytes"], 3 << 20, "each key has its own");
+}
+
+#[test]
+fn long_work_is_a_task_that_can_be_watched_and_cancelled() {
+    let mut rig = ApiRig::closed(3);
+    let (api, other) = (rig.admin(), rig.with_key("other --role admin"));
+    let task = api.post("image/create?wait=0", json!({"name": "a", "pool": "p", "size": "1M"}));
+    assert!(task.status == 202 && task.head.contains("location: /api/v1/tasks/own/"));
+    let end = api.end_of(&task.json());
+    assert!(
+        end["state"] == "done"
+            && end["result"]["name"] == "a"
+            && end["text"].as_str().unwrap().contains("created"),
+        "{end}"
+    );
+    let again = api.post("image/create?wait=0", json!({"name": "a", "pool": "p", "size": "1M"}));
+    assert_eq!(api.end_of(&again.json())["error"]["kind"], "exists");
+
+    let scrub = || api.send("POST", "pg/repair?wait=0", &["Idempotency-Key: s"], br#"{"pool": "p"}"#);
+    let (task, mut seen) = (scrub().json(), json!(null));
+    assert_eq!(scrub().json()["id"], task["id"]);
+    wait_until("progress", || {
+        seen = api.get(&format!("tasks/own/{}", task["id"].as_str().unwrap())).ok();
+        seen["progress"]["total"] == 4 || seen["state"] == "done"
+    });
+    assert_eq!(api.end_of(&task)["state"], "done");
+
+    // The disk has data that nothing copies, so this never ends by itself.
+    api.send("POST", "image/import?name=b&pool=p", &[], &crate::common::pattern(1, 4 << 20)).ok();
+    rig.ok("set norebalance");
+    rig.ok("set norecover");
+    let body = json!({"disks": [api.listed("disks", "disk")[0]], "wait": u64::MAX}).to_string();
+    let drain = |name: &str| {
+        api.send("POST", "disk/drain?wait=1", &[&format!("Idempotency-Key: {name}")], body.as_bytes())
+    };
+    let (first, second) = (drain("d"), drain("d"));
+    assert_eq!((first.status, second.status, &first.json()["id"]), (202, 202, &second.json()["id"]));
+    let route = format!("tasks/own/{}/cancel", first.json()["id"].as_str().unwrap());
+    other.post(&route, json!({})).refuses(404, "not_found", "task");
+    assert_eq!(api.post(&route, json!({})).ok()["operation"], "disk/drain");
+    assert_eq!(api.end_of(&first.json())["state"], "cancelled");
+    assert!(api.listed("tasks", "kind").contains(&"drain".to_owned()), "the cluster goes on");
+
+    assert_eq!(drain("e").status, 202);
+    kill_process(Pid::from_child(&rig.service.child), Signal::TERM).unwrap();
+    assert!(rig.service.child.wait().unwrap().success());
+}
