@@ -136,6 +136,10 @@ impl From<ShownError> for Refusal {
 impl From<Error> for Refusal {
     fn from(error: Error) -> Self {
         let refusal = Self::from(ShownError::of(&error, error.subject()));
+        // Neither says that the service or the cluster is at fault.
+        if matches!(error, Error::NoLeader { .. } | Error::Interrupted) {
+            return refusal.status(StatusCode::CONFLICT);
+        }
         match admin::access::denial_of(&error) {
             None | Some(Denial::NoRight | Denial::NoRightToParent) => refusal,
             Some(_) => refusal.status(StatusCode::UNAUTHORIZED),

@@ -272,7 +272,7 @@ impl Api {
             _ => (fields::of_body(&body.whole().await?)?, None),
         };
         query.end()?;
-        let work = (change.prepare)(&fields)?;
+        let (work, name) = ((change.prepare)(&fields)?, (route.path, repeat(head, route.path, &fields)?));
         if dry_run {
             let (Ended::Planned(plan), notes) = self.service.dry_run(&caller, work).await? else {
                 return Err(Refusal::broken());
@@ -283,7 +283,6 @@ impl Api {
             Ended::Did(did) => Ok(did),
             Ended::Planned(_) => Err(Error::Interrupted),
         });
-        let name = (route.path, repeat(head, route.path, &fields)?);
         if change.flow != Flow::Nowhere && (name.1.is_some() || wait.is_some()) {
             return Err(Refusal::invalid(
                 "a request with data lasts as long as its work: leave out wait and Idempotency-Key",

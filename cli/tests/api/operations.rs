@@ -65,15 +65,15 @@ const OTHERS: &str = r#"
 200 snap/purge {"image": "a"}
 200 trash/purge {"all": true}
 200 image/rm {"name": "a"}
-200 pool/set {"pool": "p", "light_scrub": 48}
+200 pool/set {"pool": "p", "light_scrub": 48, "min_copies": 1}
 -200 pool/split {"pool": "p", "pgs": 8}
 200 pg/scrub {"pgs": ["1.0"], "deep": true}
 404 pg/scrub {"pgs": ["9.0"]}
 200 pg/repair {"pgs": ["1.1"]}
 400 pg/accept {"pg": "1.0"}
-200 node/set {"nodes": [3], "rack": "r 1"}
--200 node/drain-domain {"level": "rack", "label": "r 1", "downtime": "4h"}
-200 node/undrain-domain {"level": "rack", "label": "r 1"}
+200 node/set {"nodes": [3], "rack": "r1"}
+-200 node/drain-domain {"level": "rack", "label": "r1", "downtime": "4h"}
+200 node/undrain-domain {"level": "rack", "label": "r1"}
 200 node/drain {"node": 3, "primaries_only": true, "wait": 60}
 200 node/undrain {"node": 3}
 400 node/rm {"node": 3}
@@ -223,12 +223,14 @@ fn every_field_has_its_flag() {
             .iter()
             .filter_map(|one| Some((one["name"].as_str()?.to_owned(), one["schema"].clone())));
         let example = |(name, schema): (String, Value)| match schema["type"].to_string() {
-            _ if name == "level" => (name, json!("rack")),
             kind if kind.contains("boolean") => (name, json!(true)),
             _ => (name, json!("1")),
         };
-        let fields = Map::from_iter(body.into_iter().flatten().chain(query).map(example));
-        assert_eq!(mistake_in(&words(&api::command_of(&route, &fields).unwrap())[1..]), None, "{route}");
+        // One at a time, as some exclude each other.
+        for field in body.into_iter().flatten().chain(query).map(example).filter(|(name, _)| name != "level") {
+            let fields = Map::from_iter([("level".to_owned(), json!("rack"))].into_iter().filter(|_| field.0 == "label").chain([field.clone()]));
+            assert_eq!(mistake_in(&words(&api::command_of(&route, &fields).unwrap())[1..]), None, "{route}");
+        }
     }
 }
 

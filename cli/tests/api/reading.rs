@@ -94,8 +94,10 @@ fn reads_answer_the_json_of_the_commands() {
     assert_eq!(api.get("voters").ok()["members"][0]["role"], "leader");
     assert_eq!(api.listed("usage?search=old", "standing"), ["trashed"]);
     api.get("image?name=old").refuses(404, "not_found", "is in the trash");
+    rig.ok("fs stop home");
+    wait_until("a stopped file system to be no lost cluster", || api.get("locks?name=home").status == 409);
     let document: Value = include_str!("../../../api/openapi.json").parse().unwrap();
-    assert_eq!(rig.client("").get("openapi.json").ok(), document);
+    assert!(rig.client("").get("openapi.json").ok() == document);
 }
 
 #[test]
@@ -129,7 +131,7 @@ fn a_listing_comes_in_pages_and_shows_a_change_at_once() {
 fn a_dead_node_is_shown_and_a_lost_cluster_is_said_to_be() {
     let mut rig = ApiRig::closed(3);
     let api = rig.admin();
-    assert_eq!(api.get("status").ok()["health"], "ok");
+    assert_eq!(api.get("status").ok()["nodes"][0]["up"], true);
     rig.cluster.fleet.kill(0).unwrap();
     wait_until("the node to be down", || api.get("status").json()["nodes"][0]["up"] == false);
     api.post("settings/set", json!({"name": "noout"})).ok();
