@@ -42,6 +42,8 @@ pub enum Subject {
     Slow,
     /// What takes the space.
     Full,
+    /// The same for a caller that asks again and again: images are counted only when space is short, and briefly.
+    FullAtOnce,
 }
 
 /// Sentences for a person.
@@ -81,8 +83,8 @@ pub fn explain(cluster: &mut Cluster, subject: &Subject) -> Result<Explanation, 
         }
         Subject::Pool(name) => said.pools(current, name.as_deref())?,
         Subject::Slow => said.slow(current, &links::read(cluster, None)?),
-        Subject::Full => {
-            said.full(cluster, current);
+        Subject::Full | Subject::FullAtOnce => {
+            said.full(cluster, current, matches!(subject, Subject::FullAtOnce));
             said.problems(current, |problem| matches!(problem.kind, Kind::FsNearQuota | Kind::S3NearQuota));
         }
     }

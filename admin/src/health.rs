@@ -275,7 +275,7 @@ impl ClusterStatus {
             for (pg, record) in current.records().filter(|(pg, _)| pg.pool == pool.id) {
                 let has = |word| current.is(pg, record, word);
                 let (objects, missing) =
-                    current.reports.pg(pg, record).map_or((0, 0), |stat| (stat.objects, stat.missing));
+                    current.report(pg, record).map_or((0, 0), |stat| (stat.objects, stat.missing));
                 status.active += u32::from(has(PgWord::Active));
                 status.changing += u32::from(!has(PgWord::Active) && served.contains(&pg));
                 status.clean += u32::from(current.is_clean(pg, record));

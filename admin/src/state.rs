@@ -13,10 +13,11 @@ use meta::pg::may_serve;
 use meta::placing::fits;
 use meta::problems::{self, ImageProblem};
 use meta::view::View;
-use placement::{Image, Node, PgRecord, PgWord, key};
+use placement::{Image, Node, PgRecord, PgStat, PgWord, key};
 use schemars::JsonSchema;
 use serde::Serialize;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::OnceLock;
 use wire::access::KeyRole;
 use wire::{NodeId, PgId, SliceId};
 
@@ -33,6 +34,8 @@ pub struct ClusterState {
     pub images: Vec<Image>,
     /// Who keeps the metadata.
     pub roster: Roster,
+    /// The node with the latest report of each placement group, so that not all nodes are searched each time.
+    reporters: OnceLock<BTreeMap<String, (u64, NodeId)>>,
 }
 
 /// A node's placement groups, counted from the records.
@@ -92,6 +95,7 @@ impl ClusterState {
             images: keys.all(key::IMAGES)?,
             roster,
             keys,
+            reporters: OnceLock::new(),
         })
     }
 
@@ -133,9 +137,26 @@ impl ClusterState {
         PgCounts { primaries, copies: self.view.pgs_of_node(node).len() }
     }
 
+    /// What the primary of this very record reports.
+    pub fn report(&self, pg: PgId, record: &PgRecord) -> Option<&PgStat> {
+        let reporters = self.reporters.get_or_init(|| {
+            let mut all: BTreeMap<String, (u64, NodeId)> = BTreeMap::new();
+            for (node, stats) in &self.reports.0 {
+                for (name, stat) in &stats.pgs {
+                    let own = (stat.epoch.0, *node);
+                    all.entry(name.clone()).and_modify(|known| *known = own.max(*known)).or_insert(own);
+                }
+            }
+            all
+        });
+        let name = pg.to_string();
+        let stat = self.reports.0.get(&reporters.get(&name)?.1)?.pgs.get(&name)?;
+        (stat.epoch == record.epoch && record.primary.is_some()).then_some(stat)
+    }
+
     /// A placement group's state: `active+clean` and so on.
     pub fn state(&self, pg: PgId, record: &PgRecord) -> &str {
-        match (self.reports.pg(pg, record), record.primary) {
+        match (self.report(pg, record), record.primary) {
             (Some(stat), _) => &stat.state,
             (None, Some(_)) => PgWord::Starting.name(),
             (None, None) => PgWord::Inactive.name(),

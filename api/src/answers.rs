@@ -15,6 +15,8 @@ use tokio::time::Instant;
 pub(crate) const LASTS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
 /// How long it is shared although others change the cluster.
 const LASTS_ANYWAY: Duration = Duration::from_millis(500);
+/// An answer that was slow to make is shared for this many times as long as that took, up to that many times the usual.
+const THRIFT: u32 = 5;
 /// Answers that are kept for one key.
 const KEPT_MAX: usize = 32;
 
@@ -30,6 +32,7 @@ struct Kept {
     events: u64,
     began: Instant,
     ended: Instant,
+    lasts: Duration,
 }
 
 /// Those of one key, by route and parameters.
@@ -49,15 +52,22 @@ impl Answers {
         let mut slot = slot.lock().await;
         let events = sight.mirror.events();
         let is_fresh = |kept: &&Kept| {
-            let lasts = if kept.events == events && kept.found.is_ok() { lasts } else { LASTS_ANYWAY };
+            let lasts = if kept.events == events && kept.found.is_ok() { kept.lasts } else { LASTS_ANYWAY };
             kept.began >= changed && kept.who == sight.who && kept.ended.elapsed() < lasts
         };
         if let Some(kept) = slot.as_ref().filter(is_fresh) {
             return kept.found.clone();
         }
         let (began, found) = (Instant::now(), read.await.map(Rc::new));
-        *slot =
-            Some(Kept { found: found.clone(), who: sight.who.clone(), events, began, ended: Instant::now() });
+        let lasts = (began.elapsed() * THRIFT).clamp(lasts, lasts * THRIFT);
+        *slot = Some(Kept {
+            found: found.clone(),
+            who: sight.who.clone(),
+            events,
+            began,
+            ended: Instant::now(),
+            lasts,
+        });
         found
     }
 
@@ -76,7 +86,8 @@ impl Answers {
 
     /// Forgets those that nobody would be given any more.
     pub fn sweep(&self) {
-        let is_fresh = |kept: &Option<Kept>| kept.as_ref().is_some_and(|kept| kept.ended.elapsed() < LASTS.1);
+        let is_fresh =
+            |kept: &Option<Kept>| kept.as_ref().is_some_and(|kept| kept.ended.elapsed() < kept.lasts);
         self.0.borrow_mut().retain(|_, slot| slot.try_lock().map_or(true, |kept| is_fresh(&kept)));
     }
 }

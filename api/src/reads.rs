@@ -111,7 +111,7 @@ impl Explain {
             (Topic::Image, Some(name)) => Subject::Image(name),
             (Topic::Node, Some(name)) => Subject::Node(name),
             (Topic::Slow, None) => Subject::Slow,
-            (Topic::Full, None) => Subject::Full,
+            (Topic::Full, None) => Subject::FullAtOnce,
             (_, None) => return Err(refused("give its name".into())),
             (_, Some(_)) => return Err(refused("that subject takes no name".into())),
         })

@@ -11,6 +11,8 @@ use placement::{Pool, Settings};
 
 /// How long the nodes may take to count a pool.
 const COUNT_LIMIT: Seconds = Seconds(30);
+/// The same for a caller in a hurry.
+const BRIEF_LIMIT: Seconds = Seconds(2);
 /// Snapshots, trash or removed parents are worth advice from this share of a pool's data on, in percent.
 const NOTABLE_PERCENT: u64 = 10;
 
@@ -25,7 +27,7 @@ fn times(pool: &Pool) -> String {
 }
 
 impl Explanation {
-    pub(super) fn full(&mut self, cluster: &mut Cluster, current: &ClusterState) {
+    pub(super) fn full(&mut self, cluster: &mut Cluster, current: &ClusterState, at_once: bool) {
         let Settings { nearfull_percent, backfillfull_percent, full_percent, .. } = *current.view.settings();
         self.say(format!(
             "the fullest slice decides: status warns at {nearfull_percent}%, background work stops at {backfillfull_percent}%, writes \
@@ -60,9 +62,14 @@ impl Explanation {
         let room = current.view.room();
         for pool in current.view.pools().values() {
             self.shortage(current, &room, pool);
-            match usage::count(cluster, &[pool.id].into(), COUNT_LIMIT) {
-                Ok(all) => self.pool(pool, all, is_short),
-                Err(error) => {
+            let limit = if at_once { BRIEF_LIMIT } else { COUNT_LIMIT };
+            match (is_short || !at_once).then(|| usage::count(cluster, &[pool.id].into(), limit)).transpose()
+            {
+                Ok(Some(all)) => self.pool(pool, all, is_short),
+                uncounted => {
+                    let error = uncounted
+                        .err()
+                        .map_or("`drystone image du` counts its images".into(), |error| error.to_string());
                     let objects = current
                         .view
                         .pgs_of_pool(pool.id)

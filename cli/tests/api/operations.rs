@@ -227,8 +227,14 @@ fn every_field_has_its_flag() {
             _ => (name, json!("1")),
         };
         // One at a time, as some exclude each other.
-        for field in body.into_iter().flatten().chain(query).map(example).filter(|(name, _)| name != "level") {
-            let fields = Map::from_iter([("level".to_owned(), json!("rack"))].into_iter().filter(|_| field.0 == "label").chain([field.clone()]));
+        for field in body.into_iter().flatten().chain(query).map(example).filter(|(name, _)| name != "level")
+        {
+            let fields = Map::from_iter(
+                [("level".to_owned(), json!("rack"))]
+                    .into_iter()
+                    .filter(|_| field.0 == "label")
+                    .chain([field.clone()]),
+            );
             assert_eq!(mistake_in(&words(&api::command_of(&route, &fields).unwrap())[1..]), None, "{route}");
         }
     }
