@@ -13,7 +13,6 @@ pub mod names;
 pub use mirror::Mirror;
 
 use crate::Error;
-use crate::context::Stop;
 use crate::deadline::Deadline;
 use client::{
     AdminDone, AdminError, ImageHandle, ImageScan, IoDone, IoError, Op, OpenMode, Options, ScanResult,
@@ -27,6 +26,8 @@ use placement::{Image, ImageState, Pool, Settings, key};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use wire::control::{Change, Compare, KeyValue, MetaReply, MetaRequest, VoterInfo, Write};
 use wire::{ClusterId, ImageId, NodeId, PgId, PoolId, Revision};
@@ -111,7 +112,7 @@ impl Contact {
             committed: Revision(0),
             feeds: None,
             source: None,
-            cut: Stop::never(),
+            cut: Arc::default(),
         })
     }
 }
@@ -129,7 +130,7 @@ pub struct Cluster {
     feeds: Option<(client::AdminTicket, Mirror)>,
     /// The copy that it reads in place of the nodes, and the rights that this was made with.
     source: Option<(Mirror, wire::access::Rights)>,
-    cut: Stop,
+    cut: Arc<AtomicBool>,
 }
 
 /// Resolves `HOST[:PORT][,…]`.
@@ -191,13 +192,15 @@ impl Cluster {
         self.client.session().0
     }
 
-    /// From the moment that this is asked for, every wait fails.
-    pub fn cut_off_by(&mut self, cut: Stop) {
+    /// From the moment that this flag is set, every wait fails.
+    pub fn cut_off_by(&mut self, cut: Arc<AtomicBool>) {
         self.cut = cut;
     }
 
     fn turn(&mut self, wait: Duration) -> Result<(), Error> {
-        self.cut.check()?;
+        if self.cut.load(Ordering::Relaxed) {
+            return Err(Error::Interrupted);
+        }
         self.client.poll(Some(wait)).map(|_| ()).map_err(|error| Error::Client(error.to_string()))
     }
 

@@ -79,7 +79,7 @@ impl Running {
 
     /// Lets `cancel` end this client's waits.
     pub fn cuts(&self, cluster: &mut Cluster) {
-        cluster.cut_off_by(Stop::by(self.is_cut.clone()));
+        cluster.cut_off_by(self.is_cut.clone());
     }
 }
 

@@ -65,7 +65,7 @@ fn cyclic(room: &str) -> Graph {
 
 #[test]
 fn no_import_cycle_runs_through_the_folders_of_a_crate() {
-    for room in ["cli", "admin", "node", "attach/host", "demo", "meta"] {
+    for room in ["cli", "api", "admin", "node", "attach/host", "demo", "meta"] {
         let cyclic = cyclic(room);
         assert!(cyclic.is_empty(), "in {room} these import each other: {cyclic:#?}");
     }

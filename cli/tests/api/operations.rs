@@ -74,7 +74,7 @@ const OTHERS: &str = r#"
 200 node/set {"nodes": [3], "rack": "r1"}
 -200 node/drain-domain {"level": "rack", "label": "r1", "downtime": "4h"}
 200 node/undrain-domain {"level": "rack", "label": "r1"}
-200 node/drain {"node": 3, "primaries_only": true, "wait": 60}
+200 node/drain {"node": 3, "primaries_only": true, "wait": 18446744073709551615}
 200 node/undrain {"node": 3}
 400 node/rm {"node": 3}
 -200 disk/set {"disks": ["DISK"], "weight": 0.5}

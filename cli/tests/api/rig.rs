@@ -60,6 +60,9 @@ impl ApiRig {
         let mut command = serve(&cluster, "--api 127.0.0.1:0 --api-host store.example");
         command.env("DRYSTONE_KEY_FILE", &secret);
         let rig = Self { service: Service::start(command), cluster, secret };
+        wait_until("the disks' classes", || {
+            rig.json("disk ls").as_array().unwrap().iter().all(|disk| disk["class"].is_string())
+        });
         rig.ok(&format!("pool create p --pgs 4 --copies {}", rig.cluster.fleet.nodes.len().min(2)));
         rig.ok("status --wait-clean 60");
         rig

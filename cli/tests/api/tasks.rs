@@ -52,23 +52,29 @@ fn long_work_is_a_task_that_can_be_watched_and_cancelled() {
     });
     assert_eq!(api.end_of(&task)["state"], "done");
 
-    // The disk has data that nothing copies, so this never ends by itself.
-    api.send("POST", "image/import?name=b&pool=p", &[], &crate::common::pattern(1, 4 << 20)).ok();
-    rig.ok("set norebalance");
-    rig.ok("set norecover");
-    let body = json!({"disks": [api.listed("disks", "disk")[0]], "wait": u64::MAX}).to_string();
-    let drain = |name: &str| {
-        api.send("POST", "disk/drain?wait=1", &[&format!("Idempotency-Key: {name}")], body.as_bytes())
+    // This waits for the node that is down.
+    rig.cluster.fleet.kill(2).unwrap();
+    wait_until("the node to be down", || api.get("status").json()["nodes"][2]["up"] == false);
+    let change = |name: &str| {
+        api.send(
+            "POST",
+            "cluster/new-secret?wait=1",
+            &[&format!("Idempotency-Key: {name}")],
+            br#"{"wait": 3600}"#,
+        )
     };
-    let (first, second) = (drain("d"), drain("d"));
+    let (first, second) = (change("d"), change("d"));
     assert_eq!((first.status, second.status, &first.json()["id"]), (202, 202, &second.json()["id"]));
-    let route = format!("tasks/own/{}/cancel", first.json()["id"].as_str().unwrap());
-    other.post(&route, json!({})).refuses(404, "not_found", "task");
-    assert_eq!(api.post(&route, json!({})).ok()["operation"], "disk/drain");
+    let route = format!("tasks/own/{}", first.json()["id"].as_str().unwrap());
+    wait_until("it to say why", || {
+        api.get(&route).ok()["notes"].to_string().contains("waiting for node(s) 3")
+    });
+    other.post(&format!("{route}/cancel"), json!({})).refuses(404, "not_found", "task");
+    api.post(&format!("{route}/cancel"), json!({})).ok();
     assert_eq!(api.end_of(&first.json())["state"], "cancelled");
-    assert!(api.listed("tasks", "kind").contains(&"drain".to_owned()), "the cluster goes on");
+    assert_eq!(api.get("status").ok()["access"]["secret_change"]["down"], json!([3]), "the cluster goes on");
 
-    assert_eq!(drain("e").status, 202);
+    assert_eq!(change("e").status, 202);
     kill_process(Pid::from_child(&rig.service.child), Signal::TERM).unwrap();
     assert!(rig.service.child.wait().unwrap().success());
 }

@@ -33,12 +33,10 @@ impl Demo<'_> {
         loop {
             self.stop.check()?;
             if let Ok(link) = said(self.command().args(["console", "--api", &at, "--key-file", &key])) {
-                let again = format!("--api {at} --key-file {}", shell_word(&secret));
+                let again = format!("`drystone console --api {at} --key-file {}`", shell_word(&secret));
                 return Ok((
                     service,
-                    format!(
-                        "The page: {link}\nThat link logs in once; `drystone console {again}` prints another."
-                    ),
+                    format!("The page: {link}\nThat link logs in once; {again} prints another."),
                 ));
             }
             if wait_for_end(&mut service.0, Deadline::after(REFRESH)).map_err(doing("wait"))?.is_some()
