@@ -226,7 +226,7 @@ impl Service {
         read: impl FnOnce(&mut Reading<'_>) -> Result<Found, Error> + Send + 'static,
     ) -> Result<Rc<Found>, Refusal> {
         let own = &caller.own;
-        let anew = async {
+        let reading = async {
             let turns = [turn(&own.reads, "reads of this key").await?, turn(&self.reads, "reads").await?];
             let (contact, awaited) = (self.contact_of(caller), Awaited::default());
             let (sight, lately, running) = (caller.sight.clone(), own.lately.clone(), awaited.0.clone());
@@ -239,7 +239,7 @@ impl Service {
             };
             beside(turns, work).await
         };
-        in_time(own.answers.get(question, lasts, (&caller.sight, self.changed.get()), anew)).await
+        in_time(own.answers.get(question, lasts, (&caller.sight, self.changed.get()), reading)).await
     }
 
     async fn turns_to_change(&self, caller: &Caller) -> Result<[OwnedSemaphorePermit; 2], Refusal> {

@@ -150,7 +150,7 @@ fn take(api: &Client, (status, route, body): (i32, &str, Value)) -> Option<(Stri
     let (before, planned) = (changes(), api.post(&format!("{route}?dry_run=true"), body.clone()));
     let plan = planned.json();
     assert_eq!(i32::from(planned.status), status.abs(), "{route} {body}: {plan}");
-    // A change that does nothing has the next read begin anew.
+    // A change that does nothing keeps the next read from getting a shared answer.
     api.post("meta/confirm", json!({})).ok();
     assert_eq!(changes(), before, "the dry run of {route} has changed something");
     if let Some(command) = plan["command"].as_str() {

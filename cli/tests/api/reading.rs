@@ -5,7 +5,7 @@ use crate::common::wait_until;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-/// Without the figures that nodes report anew every second.
+/// Without the figures that nodes report every second.
 fn steady(value: &Value) -> Value {
     let moves = |name: &str| {
         [

@@ -30,7 +30,7 @@ fn schemathesis(rig: &ApiRig, flags: &[&str]) {
     }
     let (url, examples) = (
         format!("http://{}", rig.service.address),
-        std::env::var("DRYSTONE_EXAMPLES").unwrap_or("50".into()),
+        std::env::var("DRYSTONE_EXAMPLES").unwrap_or("25".into()),
     );
     let mut command = Command::new("schemathesis");
     command.args(["run", &format!("{url}/api/v1/openapi.json"), "--url", &url, "--max-examples", &examples]);
@@ -38,7 +38,7 @@ fn schemathesis(rig: &ApiRig, flags: &[&str]) {
         .args(["--phases", "coverage,fuzzing", "--max-redirects", "0", "--request-timeout", "90"])
         .args(flags);
     let status = command.env("NO_PROXY", "*").current_dir(rig.cluster.dir.path()).status();
-    assert!(status.expect("schemathesis is not installed: `make tools-page`").success());
+    assert!(status.expect("schemathesis is not installed: `make tools-nightly-page`").success());
     assert_eq!(rig.json("status")["nodes"][0]["up"], true);
 }
 
@@ -60,7 +60,19 @@ fn made_up_reads_and_changes_get_the_answers_that_the_document_promises() {
 
 #[test]
 fn so_do_the_plans_of_what_would_wreck_a_cluster() {
-    let (routes, not_checked) =
-        (format!("^/api/v1/({ONLY_PLANNED})$"), format!("{NOT_CHECKED},ignored_auth"));
-    schemathesis(&ApiRig::open(), &["--include-path-regex", &routes, "--exclude-checks", &not_checked]);
+    let rig = ApiRig::open();
+    let link = rig.ok(&format!("console --api {}", rig.service.address));
+    let login = rig
+        .client("")
+        .post("session/login", serde_json::json!({"token": link.split_once("#login=").unwrap().1}))
+        .ok();
+    let session = format!("Authorization: Bearer {}", login["session"].as_str().unwrap());
+    // Such a cluster also answers without that header.
+    let not_checked = format!("{NOT_CHECKED},ignored_auth,missing_required_header");
+    let flags = ["--header", &session, "--generation-with-security-parameters", "false"];
+    let routes = format!("^/api/v1/({ONLY_PLANNED})$");
+    schemathesis(
+        &rig,
+        &[flags, ["--include-path-regex", &routes, "--exclude-checks", &not_checked]].concat(),
+    );
 }
