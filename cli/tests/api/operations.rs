@@ -33,8 +33,6 @@ const EVERYDAY: &str = r#"
 409 image/rename {"name": "b", "new_name": "a"}
 200 snap/rollback {"snapshot": "a@one"}
 200 snap/rename {"snapshot": "a@one", "new_name": "two"}
-200 snap/schedule {"image": "b", "every": "1y", "keep": 2, "at": "02:30"}
-200 snap/schedule {"image": "b", "off": true}
 200 trash/move {"name": "b", "expires": "7d"}
 404 image/resize {"name": "b", "size": "9M"}
 200 trash/restore {"entry": "b", "name": "c"}
@@ -57,6 +55,8 @@ const OTHERS: &str = r#"
 200 image/cancel-flatten {"name": "b"}
 200 image/flatten {"name": "b"}
 200 image/copy {"source": "a@s", "name": "c", "no_wait": true}
+200 snap/schedule {"image": "b", "every": "1y", "keep": 2, "at": "02:30"}
+200 snap/schedule {"image": "b", "off": true}
 200 image/admit {"name": "a", "host": "h9"}
 400 image/abort-import {"name": "a"}
 -200 image/export {"name": "a"}
