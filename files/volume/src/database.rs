@@ -10,8 +10,8 @@ use wire::BLOCK_BYTES;
 const MAGIC: &[u8; 16] = b"DRYSTONE VOLUME\n";
 /// The length of the log at which a checkpoint is due.
 const CHECKPOINT_BYTES: usize = 8 << 20;
-/// Pages in memory, in KiB.
-const CACHE_KIB: u32 = 256 << 10;
+/// SQLite's cache of pages, in KiB. Below it is that of `chunks`.
+const CACHE_KIB: u32 = 128 << 10;
 /// The same of a snapshot.
 const FROZEN_CACHE_KIB: u32 = 16 << 10;
 /// More than there are statements.
@@ -220,25 +220,79 @@ impl Database {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::cell::RefCell;
+    use std::collections::BTreeMap;
+    use std::rc::Rc;
 
-    /// An image that was never written.
-    struct Blank(Vec<Done>);
+    /// Its blocks, its completions, and the reads so far.
+    #[derive(Clone, Default)]
+    struct Image(Rc<RefCell<(BTreeMap<u64, Vec<u8>>, Vec<Done>, u64)>>);
 
-    impl Device for Blank {
+    impl Device for Image {
         fn submit(&mut self, io: Io, tag: u64) {
-            let len = if let Io::Read { len, .. } = io { len } else { 0 };
-            self.0.push(Done { tag, result: Ok(vec![0; len]) });
+            let (blocks, done, reads) = &mut *self.0.borrow_mut();
+            let from = |address: u64| (address..).step_by(BLOCK_BYTES);
+            let mut read = Vec::new();
+            match io {
+                Io::Read { address, len } => {
+                    *reads += 1;
+                    for at in from(address).take(len / BLOCK_BYTES) {
+                        read.extend_from_slice(blocks.get(&at).map_or(&[0; BLOCK_BYTES], Vec::as_slice));
+                    }
+                }
+                Io::Write { address, bytes } => {
+                    blocks.extend(from(address).zip(bytes.chunks(BLOCK_BYTES).map(<[u8]>::to_vec)));
+                }
+                Io::Discard { .. } => {}
+            }
+            done.push(Done { tag, result: Ok(read) });
         }
 
         fn completed(&mut self, _: bool) -> Option<Done> {
-            self.0.pop()
+            self.0.borrow_mut().1.pop()
         }
+    }
+
+    const CONTENTS: Contents = Contents { name: "test", kind: 0, format: 0, schema: "" };
+
+    #[test]
+    fn a_cold_database_is_read_by_chunks_which_follow_its_changes() {
+        const ROWS: u64 = 4096;
+        let (image, row) = (Image::default(), |index: u64| index * 2_654_435_761 % ROWS);
+        let fill = |database: &mut Database, reply: u64| {
+            database.begin().unwrap();
+            for slot in 0..ROWS {
+                database.run("REPLACE INTO replies VALUES (?, 0, zeroblob(1000), ?)", [slot, reply]).unwrap();
+            }
+            database.commit().and_then(|()| database.checkpoint()).unwrap();
+        };
+        let reads_to_find = |database: &Database, reply: u64| {
+            database.batch("PRAGMA shrink_memory").unwrap();
+            let before = image.0.borrow().2;
+            for index in 0..ROWS {
+                let found = database.number("SELECT reply FROM replies WHERE slot = ?", [row(index)]);
+                assert_eq!(found.unwrap(), Some(reply));
+            }
+            image.0.borrow().2 - before
+        };
+        let open = || Database::open(Box::new(image.clone()), &CONTENTS, false).unwrap();
+        let mut database = open();
+        fill(&mut database, 1);
+        // A commit after the checkpoint, so that the log has none of these pages.
+        database.set("later", 0).unwrap();
+        drop(database);
+
+        let mut database = open();
+        let reads = reads_to_find(&database, 1);
+        assert!((32..=70).contains(&reads), "{reads} reads for a thousand pages");
+        fill(&mut database, 2);
+        database.set("later", 1).unwrap();
+        assert_eq!(reads_to_find(&database, 2), 0);
     }
 
     #[test]
     fn a_statement_is_compiled_once_whatever_its_limit() {
-        let contents = Contents { name: "test", kind: 0, format: 0, schema: "" };
-        let database = Database::open(Box::new(Blank(Vec::new())), &contents, true).unwrap();
+        let database = Database::open(Box::new(Image::default()), &CONTENTS, true).unwrap();
         let sql = "SELECT id FROM garbage ORDER BY id LIMIT ?";
         for limit in [1000, 1000, 5] {
             assert_eq!(database.number(sql, [limit]).unwrap(), None);

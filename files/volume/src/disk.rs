@@ -2,9 +2,10 @@
 //!
 //! No length is stored. The database has its own in its first page, and the log ends at the first frame with a wrong checksum.
 
+use crate::chunks::{CHUNK_PAGES, Chunks};
 use crate::{Device, Done, Fault, Io};
 use std::collections::{BTreeMap, VecDeque};
-use wire::BLOCK_BYTES;
+use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
 const LOG_AT: u64 = 1 << 20;
 const DATABASE_AT: u64 = 1 << 30;
@@ -12,8 +13,8 @@ const DATABASE_AT: u64 = 1 << 30;
 pub(crate) const LOG_BYTES_MAX: usize = 256 << 20;
 /// How much of the log is fetched at once.
 const LOG_READ_BYTES: usize = 2 << 20;
-/// Pages that are fetched at once when they are read in order.
-const PAGES_AHEAD: usize = 32;
+/// The cache of chunks, and that of a snapshot.
+const CHUNKS_BYTES: (usize, usize) = (256 << 20, 4 << 20);
 /// Longest write.
 const WRITE_BYTES_MAX: usize = 1 << 20;
 /// Marks the tags of this module's own operations.
@@ -34,14 +35,17 @@ pub(crate) struct Disk {
     pub log_end: usize,
     pub database_bytes: u64,
     unsynced: BTreeMap<u64, Vec<u8>>,
-    /// The pages that were fetched last, and the number of the first.
-    fetched: (u64, Vec<u8>),
+    chunks: Chunks,
+}
+
+fn address_of(page: u64) -> u64 {
+    DATABASE_AT + page * BLOCK_BYTES as u64
 }
 
 impl Disk {
     pub(crate) fn new(device: Box<dyn Device>, is_frozen: bool) -> Self {
-        let (others, fault, log, log_unsynced, log_end, database_bytes, unsynced, fetched) =
-            Default::default();
+        let (others, fault, log, log_unsynced, log_end, database_bytes, unsynced) = Default::default();
+        let chunks = Chunks::new(if is_frozen { CHUNKS_BYTES.1 } else { CHUNKS_BYTES.0 });
         Self {
             device,
             others,
@@ -52,7 +56,7 @@ impl Disk {
             log_end,
             database_bytes,
             unsynced,
-            fetched,
+            chunks,
         }
     }
 
@@ -133,17 +137,23 @@ impl Disk {
     /// Reads within one page.
     pub(crate) fn read_database(&mut self, at: u64, into: &mut [u8]) -> Result<(), Fault> {
         let (page, within) = (at / BLOCK_BYTES as u64, at as usize % BLOCK_BYTES);
-        let (first, count) = (self.fetched.0, (self.fetched.1.len() / BLOCK_BYTES) as u64);
-        if !self.unsynced.contains_key(&page) && !(first..first + count).contains(&page) {
-            let pages = if page == first + count { PAGES_AHEAD } else { 1 };
-            self.fetched = (page, self.read(DATABASE_AT + page * BLOCK_BYTES as u64, pages * BLOCK_BYTES)?);
-        }
-        let bytes = match self.unsynced.get(&page) {
-            Some(bytes) => bytes.get(within..),
-            None => self.fetched.1.get((page - self.fetched.0) as usize * BLOCK_BYTES + within..),
+        let mut copy = |bytes: &[u8]| {
+            bytes
+                .get(within..within + into.len())
+                .map(|bytes| into.copy_from_slice(bytes))
+                .ok_or(Fault::Failed)
         };
-        into.copy_from_slice(bytes.and_then(|bytes| bytes.get(..into.len())).ok_or(Fault::Failed)?);
-        Ok(())
+        if let Some(bytes) = self.unsynced.get(&page) {
+            return copy(bytes);
+        }
+        if self.chunks.page(page).is_none() {
+            if !self.chunks.missed(page) {
+                return copy(&self.read(address_of(page), BLOCK_BYTES)?);
+            }
+            let chunk = self.read(address_of(page - page % CHUNK_PAGES), OBJECT_BYTES)?;
+            self.chunks.keep(page, chunk);
+        }
+        copy(self.chunks.page(page).ok_or(Fault::Failed)?)
     }
 
     /// Writes one whole page.
@@ -160,10 +170,12 @@ impl Disk {
         if self.is_frozen {
             return Ok(());
         }
-        self.fetched = Default::default();
         let mut all = Vec::new();
         for (number, page) in std::mem::take(&mut self.unsynced) {
-            let at = DATABASE_AT + number * BLOCK_BYTES as u64;
+            if let Some(kept) = self.chunks.page(number) {
+                kept.copy_from_slice(&page);
+            }
+            let at = address_of(number);
             match all.last_mut() {
                 Some(Io::Write { address, bytes })
                     if *address + bytes.len() as u64 == at && bytes.len() < WRITE_BYTES_MAX =>

@@ -9,6 +9,7 @@
 //!
 //! It names no clock, thread or socket: all I/O goes to a [`Device`]. After any [`Error`] a volume is dropped and opened again.
 
+mod chunks;
 mod database;
 mod device;
 mod disk;
