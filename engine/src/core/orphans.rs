@@ -161,7 +161,12 @@ impl DataCore {
             let ms = self.orphans.retry_ms;
             self.orphans.retry_ms = (ms * 2).min(ORPHANS_RETRY_MAX_MS);
             self.next_pass_in(env, ms);
-        } else if self.orphans.due.is_none() {
+        }
+        self.note_end_of_orphans();
+    }
+
+    fn note_end_of_orphans(&self) {
+        if let OrphanSweep { due: None, pass: None, erasing: 0, .. } = self.orphans {
             self.shared.metrics.strays_pending.set(0);
         }
     }
@@ -315,6 +320,7 @@ impl DataCore {
         if result.is_ok() {
             self.shared.metrics.erased.add(1);
         }
+        self.note_end_of_orphans();
     }
 
     /// The control core's answer.
