@@ -33,6 +33,8 @@ impl World {
                 return Ok(());
             }
             why = "keys differ".to_owned();
+            // A round of scrubs over many PGs rewrites records for longer than all these reads take.
+            self.pass(100 * simenv::clock::MS)?;
         }
         self.violations.push(format!("metadata: the watch and a read of all keys never agreed: {why}"));
         Err(Over)

@@ -10,7 +10,7 @@
 //! (`PgRecord::accepted_at`); then its data shards stand as they are, and the rest is marked as lost.
 
 use super::{OWN, shard_frame, store_shard};
-use crate::config::{DECISION_RETRY_MS, LOST_LOOK_MS, RECOVERY_RETRY_MS};
+use crate::config::{DECISION_RETRY_MS, LOST_LOOK_MS};
 use crate::invariant::OrBug;
 use crate::op::{Encoding, Exclusive, LOCAL};
 use crate::payload::bytes_of;
@@ -76,7 +76,6 @@ pub(crate) struct Rebuild {
     /// Of a damaged object, what was found so far, and the blocks that older shards have been asked for.
     pub(super) salvaged: (Decoded, u32),
     pub(super) is_needed: bool,
-    pub(super) has_bad_shard: bool,
 }
 
 impl Rebuild {
@@ -256,7 +255,6 @@ impl Primary {
     pub(super) fn rebuild_read(&mut self, cx: &mut Context, key: Key, found: Result<Decoded, StoreError>) {
         let Some(Fetch { obj, rebuild: Some(rebuild), .. }) = cx.work.fetches.get_mut(key) else { return };
         match (rebuild.step, found) {
-            (Step::Rewriting, Err(_)) => self.end_fetch(cx, key, RECOVERY_RETRY_MS),
             (_, Err(_)) => self.try_again(cx, key),
             (Step::Rewriting, Ok(found)) => {
                 let obj = *obj;

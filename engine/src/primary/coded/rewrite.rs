@@ -50,9 +50,9 @@ impl Primary {
         let Some(rebuild) = Self::rebuild(cx, key).filter(|rebuild| rebuild.step == Step::Draining) else {
             return;
         };
-        let wrong = self.rewrites.remove(&object);
-        (rebuild.step, rebuild.has_bad_shard) = (Step::Rewriting, wrong.is_some());
-        let wrong = blocks(wrong.unwrap_or(0))
+        rebuild.step = Step::Rewriting;
+        // It stays on the list until its end: a change of members, or one that is away, may cut this off.
+        let wrong = blocks(self.rewrites.get(&object).copied().unwrap_or(0))
             .fold(0, |bits, position| bits | self.holders_of(Position(position as u8)));
         let found =
             Decoded { object, stripe: Self::stripe_of(cx, object), wanted: u32::MAX, ..Decoded::default() };
@@ -61,10 +61,11 @@ impl Primary {
 
     /// All that can be read of the object is here.
     pub(super) fn end_rewrite(&mut self, cx: &mut Context, key: Key, obj: Key, found: Decoded) {
-        let Some(&mut Rebuild { is_needed, has_bad_shard, .. }) = Self::rebuild(cx, key).or_bug() else {
+        let Some(&mut Rebuild { is_needed, .. }) = Self::rebuild(cx, key).or_bug() else {
             return;
         };
         let (object, unfound) = (found.object, found.unfound());
+        let has_bad_shard = self.rewrites.remove(&object).is_some();
         let lost = unfound | found.marks().lost;
         if lost != 0 {
             self.note_lost(cx, object, lost);
