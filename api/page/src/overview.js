@@ -37,8 +37,7 @@ function explanations({ pgs, nodes, disks, pools }) {
 function health(now, isOld) {
   /** @type {Tone} */
   const tone = isOld ? "idle" : now.health;
-  // The status counts file systems, stores and the trash, too.
-  const images = live("images", { limit: 1, no_users: true }, 30_000).data?.total;
+
   const said = now.health === "ok" ? [] : explanations(now);
   const advice = [...said.flatMap((each) => each.advice), ...now.image_problems.slice(0, 5).map((each) => each.advice)];
   const tile = (/** @type {string} */ view, /** @type {string} */ label, /** @type {number} */ good, all = good) =>
@@ -74,7 +73,7 @@ function health(now, isOld) {
         tile("hardware", "hosts up", now.nodes.filter(({ up }) => up).length, now.nodes.length),
         tile("hardware", "disks well", now.disks.filter((disk) => diskState(disk).tone === "ok").length, now.disks.length),
         tile("tasks", "PGs clean", now.pgs.clean, now.pgs.total),
-        images !== undefined && tile("images", "images", images),
+        tile("pools", now.pools.length === 1 ? "pool" : "pools", now.pools.length),
       ),
     ),
     now.problems.length > 0 &&
@@ -82,8 +81,13 @@ function health(now, isOld) {
         "div.diagnosis",
         {},
         section("What is wrong", now.problems),
-        section("What to do", [...new Set(advice)]),
-        section("Why", [...new Set(said.flatMap((each) => each.findings))]),
+        said.length + advice.length > 0 &&
+          h(
+            "div.stack",
+            {},
+            section("What to do", [...new Set(advice)]),
+            section("Why", [...new Set(said.flatMap((each) => each.findings))]),
+          ),
       ),
     now.notes.length > 0 && h("details.notes", {}, h("summary", {}, counted(now.notes.length, "note")), sentences(now.notes)),
   ];

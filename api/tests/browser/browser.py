@@ -45,10 +45,11 @@ def log_in(page: Page, link: str) -> None:
 def visit(page: Page, view: str, **params: object) -> None:
     """Returns when the view has its data."""
     show = """async (hash) => {
-        location.hash = hash;
-        const frame = () => new Promise(requestAnimationFrame);
-        await frame();
-        do await frame(); while (document.querySelector("main [aria-busy]"));
+        if (location.hash !== hash) {
+            location.hash = hash;
+            await new Promise((resolve) => addEventListener("hashchange", resolve, { once: true }));
+        }
+        do await new Promise(requestAnimationFrame); while (document.querySelector("main [aria-busy]"));
     }"""
     page.evaluate(show, f"#/{view}?{urlencode(params)}")
 

@@ -42,7 +42,7 @@ LOADS = {
     "web-1": (50, "--bs=16k"),
     "mail": (30, "--bs=4k"),
     "web-2": (20, "--bs=16k"),
-    "ci-runner": (90, "--bs=32k --thinktime=25s --thinktime_iotime=15s"),
+    "ci-runner": (90, "--bs=32k --thinktime=25s --thinktime_iotime=15s --rate_ignore_thinktime=1"),
 }
 
 
@@ -109,7 +109,7 @@ def every_view(page: Page, cluster: Cluster, folder: Path) -> None:
 def main(what: str, to: str) -> None:
     with (
         tempfile.TemporaryDirectory() as folder,
-        Cluster(Path(folder), 4, 2, 512 << 20) as cluster,
+        Cluster(Path(folder), 4, 2, 768 << 20) as cluster,
         chromium() as browser,
     ):
         cluster.found()
@@ -123,7 +123,7 @@ def main(what: str, to: str) -> None:
         visit(page, "overview", span=PLOT_S * 1000)
         expect(page.get_by_role("heading", name="All is well")).to_be_visible()
         assert folder not in page.inner_text("body")
-        assert len(page.screenshot(path=to)) < README_BYTES_MAX
+        assert len(page.screenshot(path=to, full_page=True)) < README_BYTES_MAX
         return None
 
 
