@@ -24,6 +24,8 @@ export class Failure extends Error {
     super(hint && !message.includes(hint) ? `${message}; ${hint}` : message);
     this.kind = kind;
     this.status = status;
+    /** Of the service or the cluster. A stopped store is `unreachable` too, with another status. */
+    this.isLoss = kind === "offline" || status === 503;
   }
 
   /** @param {unknown} error */

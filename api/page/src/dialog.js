@@ -176,9 +176,8 @@ export function ask({ title, verb, fields, request, destroys, about, afterwards,
     const task = await carryOut(request(chosen), once, tell).catch(Failure.of);
     refresh();
     if (task instanceof Failure) {
-      const isUnsure = task.kind === "offline" || task.status === 429;
-      if (task.kind === "offline")
-        task.message = "No answer came, so the change may have been made. Trying again does not make it twice.";
+      const isUnsure = task.isLoss || task.status === 429;
+      if (task.isLoss) task.message = "No answer came, so the change may have been made. Trying again does not make it twice.";
       state = isUnsure ? { plan, once, error: task } : { error: task };
       return form.isConnected ? draw() : toast(notice("error", `${title}: `, prose(task.message)));
     }

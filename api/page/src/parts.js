@@ -117,7 +117,7 @@ export function usage(used, size) {
  * @template T @param {Live<T>} source @param {(data: T) => Child} show
  */
 export function loaded({ data, error, age, old }, show) {
-  const isLost = error?.kind === "offline" || error?.kind === "unreachable";
+  const isLost = error?.isLoss;
   if (error && (data === undefined || error.kind === "not_found")) {
     return h("div.empty", {}, h("p", {}, isLost ? "No figures yet." : prose(error.message)));
   }
