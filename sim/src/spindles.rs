@@ -6,12 +6,17 @@ use simenv::disk::Spindle;
 
 /// The least time between two operations of a client, for each that it keeps in flight: a hard disk makes some hundred a second.
 const THINK_NS: u64 = 10 * simenv::clock::MS;
+/// The shortest timeout of a client. A scattered object takes a hard disk 0.2 s, so with less a few readers never get one.
+const TIMEOUT_MS: u64 = 3_000;
 
 impl Options {
     /// The same with hard disks for data. The metadata stays on flash, as it lies on the root disk.
     pub(crate) fn with_spindles(mut self) -> Self {
         self.spindle = Some(Spindle::HDD);
         self.think_ns = self.think_ns.max(self.depth as u64 * THINK_NS);
+        if self.io_timeout_ms > 0 {
+            self.io_timeout_ms = self.io_timeout_ms.max(TIMEOUT_MS);
+        }
         self
     }
 
