@@ -83,6 +83,8 @@ pub struct Line {
     pub entry: Entry,
     /// What was done, in words.
     pub text: String,
+    /// The metadata's revision that stored it. This gives the order, whatever the clocks have said.
+    pub revision: wire::Revision,
 }
 
 impl Line {
@@ -113,7 +115,7 @@ pub fn read(cluster: &mut Cluster, filter: &Filter) -> Result<Vec<Line>, Error> 
     }
     // A node of an earlier release lets clients write here. That must not hide the other entries.
     let entries = items.iter().map(|item| {
-        serde_json::from_str(&item.value).unwrap_or_else(|_| {
+        let entry = serde_json::from_str(&item.value).unwrap_or_else(|_| {
             let deed = Deed {
                 action: "unreadable".into(),
                 kind: "entry".into(),
@@ -121,11 +123,12 @@ pub fn read(cluster: &mut Cluster, filter: &Filter) -> Result<Vec<Line>, Error> 
                 ..Deed::default()
             };
             Entry { key: "?".into(), deed, ..Entry::default() }
-        })
+        });
+        (entry, item.mod_revision)
     });
-    let mut found: Vec<Entry> = entries.filter(|entry| filter.takes(entry, now_ms)).collect();
+    let mut found: Vec<_> = entries.filter(|(entry, _)| filter.takes(entry, now_ms)).collect();
     found.drain(..filter.last.map_or(0, |last| found.len().saturating_sub(last)));
-    Ok(found.into_iter().map(|entry| Line { text: sentence(&entry), entry }).collect())
+    Ok(found.into_iter().map(|(entry, revision)| Line { text: sentence(&entry), entry, revision }).collect())
 }
 
 /// Escapes what moves a terminal's cursor, or turns text around.

@@ -102,6 +102,10 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
         described["security"] = json!([{}, { "key": [] }]);
     }
     described["responses"]["200"] = json!({ "description": if flow.is_some() { "The result, or the plan of a dry run." } else { "The answer." }, "content": content });
+    if flow.is_some() {
+        let note = json!({ "description": "A warning or a note; there may be several.", "schema": { "type": "string" } });
+        described["responses"]["200"]["headers"] = json!({ "Drystone-Note": note });
+    }
     described["parameters"] = asked.into();
     json!({ (if route.is_post() { "post" } else { "get" }): described })
 }

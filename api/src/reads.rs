@@ -160,7 +160,7 @@ fn of_the_cluster() -> Vec<Route> {
         Route::list(
             "log",
             "Who did what, and when.",
-            (&["-at_ms", "key"], &["text", "key", "host"]),
+            (&["-revision", "at_ms", "key"], &["text", "key", "host"]),
             |cluster, Log { name, key, since }| {
                 let since = since
                     .map(|text| text.parse())

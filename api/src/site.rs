@@ -16,7 +16,7 @@ use admin::operations::{Name, done};
 use admin::{Error, Kind};
 use bytes::Bytes;
 use hyper::body::Incoming;
-use hyper::header::{self, HeaderValue};
+use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, StatusCode};
 use s3_http::{Link, Site, Tls, Unwelcome};
@@ -31,6 +31,11 @@ use wire::access::Key;
 const WAIT_S: u64 = 5;
 /// The longest `Idempotency-Key`.
 const REPEAT_NAME_BYTES_MAX: usize = 255;
+
+/// The header for what the command prints on standard error.
+const NOTE: &str = "drystone-note";
+/// Of each such header. Proxies refuse long ones.
+const NOTE_CHARS_MAX: usize = 1000;
 
 /// What answers the API's connections.
 pub(crate) struct Api {
@@ -92,6 +97,24 @@ fn credential(head: &Parts) -> Result<Option<&str>, Refusal> {
     let parts = value.to_str().ok().and_then(|text| text.split_once(' '));
     let text = parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|(_, text)| text.trim());
     text.map(Some).ok_or_else(|| Refusal::unknown("the header Authorization has to be `Bearer KEY`"))
+}
+
+fn as_header(note: &str) -> Option<HeaderValue> {
+    let plain = |c: char| {
+        if c == ' ' || c.is_ascii_graphic() { c.to_string() } else { c.escape_default().to_string() }
+    };
+    note.chars().take(NOTE_CHARS_MAX).map(plain).collect::<String>().parse().ok()
+}
+
+/// A form or JSON would become the disk, with all that wraps the data.
+fn check_bare(head: &Parts) -> Result<(), Refusal> {
+    let kind = head.headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
+    let kind = kind.unwrap_or_default().to_ascii_lowercase();
+    match ["multipart/", "application/json"].iter().any(|wrapped| kind.starts_with(wrapped)) {
+        true => Err(Refusal::invalid("the body has to be the data itself, not a form or JSON")
+            .hint("send it as application/octet-stream, and put the fields into the query")),
+        false => Ok(()),
+    }
 }
 
 fn parse_key(text: &str) -> Result<Key, Refusal> {
@@ -268,7 +291,7 @@ impl Api {
             return Err(Refusal::invalid(format!("wait is at most {WAIT_MAX_S} seconds")));
         }
         let (fields, data) = match change.flow {
-            Flow::In => (query.take(&route.fields)?, Some(body)),
+            Flow::In => (check_bare(head).and_then(|()| query.take(&route.fields))?, Some(body)),
             _ => (fields::of_body(&body.whole().await?)?, None),
         };
         query.end()?;
@@ -316,6 +339,13 @@ impl Api {
     async fn result(&self, caller: &Caller, task: &Task) -> Result<Answer, Refusal> {
         let end = task.ended().await;
         self.service.tasks.borrow_mut().delivered(caller.owner, task);
-        json(&(*end).as_ref().map_err(Refusal::clone)?.result)
+        let mut answer = json(&(*end).as_ref().map_err(Refusal::clone)?.result)?;
+        answer.headers_mut().extend(
+            task.running
+                .notes()
+                .iter()
+                .filter_map(|note| Some((HeaderName::from_static(NOTE), as_header(note)?))),
+        );
+        Ok(answer)
     }
 }

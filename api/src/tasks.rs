@@ -241,7 +241,9 @@ impl Task {
             None => (State::Running, None, None),
             Some(Ok(did)) => (State::Done, Some(did), None),
             Some(Err(why)) if self.running.is_cancelled.load(SeqCst) => {
-                (State::Cancelled, None, Some(why.error.clone()))
+                let hint = "what was done so far stays, and what the cluster has taken on goes on: see `drystone tasks`";
+                let why = if why.error.hint.is_some() { why.clone() } else { why.clone().hint(hint) };
+                (State::Cancelled, None, Some(why.error))
             }
             Some(Err(why)) => (State::Failed, None, Some(why.error.clone())),
         };

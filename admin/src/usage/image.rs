@@ -43,6 +43,11 @@ impl ImageSpace {
         limit: Seconds,
     ) -> Result<Self, Error> {
         let ancestors = cluster.ancestors(image.id)?;
+        for parent in &ancestors {
+            if cluster.snapshot_at(parent.image, parent.layer)?.is_none() && !cluster.sees_all_images()? {
+                return Err(super::unknown("this key may not read the clone's ancestors".into()));
+            }
+        }
         let pools = ancestors.iter().map(|parent| parent.pool).chain([image.pool]).collect();
         let options = cluster.value::<ImageOptions>(&layers::key_of(layers::OPTIONS, image.id))?;
         let counter = Counter::start(cluster, image, &pools, Node::knows_layers, limit)?;

@@ -53,7 +53,7 @@ function unusual({ state, flattening }) {
 /** @param {Image["parent"]} parent */
 function parentLink(parent) {
   if (!parent) return null;
-  return parent.hidden ? muted(`${parent.image}@${parent.name} (removed)`) : [imageLink(parent.image), muted(`@${parent.name}`)];
+  return parent.hidden ? muted(`${parent.image}@${parent.name} (hidden)`) : [imageLink(parent.image), muted(`@${parent.name}`)];
 }
 
 /** @param {NonNullable<Image["users"]>[number]} user */

@@ -88,10 +88,10 @@ export const log = () => [
   listing("log", {
     nouns: "entries",
     hint: null,
-    order: "-at_ms",
+    order: "-revision",
     key: (entry) => `${entry.at_ms} ${entry.text}`,
     columns: [
-      { title: "When", sort: "at_ms", look: "time", cell: (entry) => moment(entry.at_ms) },
+      { title: "When", sort: "revision", look: "time", cell: (entry) => moment(entry.at_ms) },
       { title: "What", look: "name", cell: (entry) => entry.text },
       { title: "Key", sort: "key", cell: (entry) => entry.key },
       {

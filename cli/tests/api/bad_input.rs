@@ -142,3 +142,14 @@ fn the_default_port_is_taken_if_it_is_free() {
         assert!(said(&third.wait_with_output().unwrap()).contains("no API: cannot listen at 127.0.0.1:7790"));
     });
 }
+
+#[test]
+fn a_form_does_not_become_a_disk() {
+    let rig = ApiRig::closed(1);
+    let api = rig.admin();
+    for kind in ["multipart/form-data; boundary=x", "Application/JSON"] {
+        api.send("POST", "image/import?name=a&pool=p", &[&format!("Content-Type: {kind}")], &[7; 512])
+            .refuses(400, "invalid", "the data itself");
+    }
+    assert!(api.listed("images?all=true", "name").is_empty());
+}

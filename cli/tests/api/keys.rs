@@ -130,3 +130,17 @@ fn unknown_keys_do_not_keep_a_known_one_waiting() {
     );
     assert_eq!(Vec::from_iter(statuses), [401, 429]);
 }
+
+#[test]
+fn a_clone_whose_parent_the_key_may_not_read_says_so() {
+    let rig = ApiRig::closed(1);
+    for line in ["image create secret --pool p --size 1M", "snap create secret@s", "image clone secret@s own"]
+    {
+        rig.ok(line);
+    }
+    let shown = rig.with_key("user --image own").get("image?name=own").ok();
+    assert!(shown.to_string().contains("may not read the clone's ancestors"), "{shown}");
+    let log = rig.admin().get("log").ok();
+    let revision = |index: usize| log["items"][index]["revision"].as_u64().unwrap();
+    assert!(revision(0) > revision(1), "{log}");
+}

@@ -28,6 +28,17 @@ fn a_request_with_the_same_key_takes_effect_once() {
 }
 
 #[test]
+fn an_answer_has_the_warnings_of_the_command() {
+    let rig = ApiRig::closed(2);
+    let answer = rig.admin().post("node/drain", json!({"node": 2}));
+    assert!(
+        answer.status == 200 && answer.head.contains("drystone-note: warning: cannot drain"),
+        "{}",
+        answer.head
+    );
+}
+
+#[test]
 fn long_work_is_a_task_that_can_be_watched_and_cancelled() {
     let mut rig = ApiRig::closed(3);
     let (api, other) = (rig.admin(), rig.with_key("other --role admin"));
@@ -71,7 +82,8 @@ fn long_work_is_a_task_that_can_be_watched_and_cancelled() {
     });
     other.post(&format!("{route}/cancel"), json!({})).refuses(404, "not_found", "task");
     api.post(&format!("{route}/cancel"), json!({})).ok();
-    assert_eq!(api.end_of(&first.json())["state"], "cancelled");
+    let end = api.end_of(&first.json());
+    assert!(end["state"] == "cancelled" && end["error"]["hint"].to_string().contains("goes on"), "{end}");
     assert_eq!(api.get("status").ok()["access"]["secret_change"]["down"], json!([3]), "the cluster goes on");
 
     assert_eq!(change("e").status, 202);

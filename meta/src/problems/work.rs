@@ -1,7 +1,7 @@
 //! Work on images that does not get done: schedules, and the jobs of the leader.
 
 use super::{ImageProblem, Kind};
-use crate::admin::{last_word, pgs_of_image, some_of};
+use crate::admin::{last_word, pgs_of_image, quoted, some_of};
 use crate::date::date;
 use crate::view::View;
 use placement::layers::{ANCESTORS_MAX, SNAPSHOTS_MAX};
@@ -140,7 +140,9 @@ pub(super) fn stalled(view: &View) -> Vec<ImageProblem> {
             }
             Job::Shrink => (Kind::ShrinkStalled, "waits for its shrink to finish", String::new()),
             Job::Import if is_receiving(view, image.id) => {
-                (Kind::ImportStalled, "has an unfinished import", ", or cancel it with --abort".to_owned())
+                let abort =
+                    format!(", or cancel it: `drystone image import --abort {}`", quoted(&image.name));
+                (Kind::ImportStalled, "has an unfinished import", abort)
             }
             Job::Import => (Kind::ImportStalled, "has an unfinished import", " with --again".to_owned()),
         };

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use wire::control::ControlMsg;
 use wire::{CoreId, ImageId};
 
-/// Readers at a time. One more replaces the one that asked longest ago, which then starts anew.
+/// Readers at a time. One more replaces the one that asked longest ago, which then starts again.
 const READERS_MAX: usize = 64;
 /// Images that are kept for a reader between its questions, by operations and again by bytes.
 const IMAGES_KEPT_MAX: usize = 4 * IMAGES_REPORTED_MAX;
