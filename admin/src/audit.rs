@@ -3,6 +3,7 @@
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::deadline::wall_ms;
+use crate::retirement::LATER_DISK;
 use crate::units::{ByteSize, End, Seconds, TimeOfDay};
 use meta::audit::{Deed, Entry, LOG, stands_for};
 use meta::date::date;
@@ -198,6 +199,9 @@ fn words(deed: &Deed) -> String {
     let mut others = Vec::new();
     for (name, value) in details {
         match detail(name, value) {
+            _ if name == "replaced_by" && *value == LATER_DISK.to_string() => {
+                others.push("to be replaced".into())
+            }
             said if name.starts_with("from") || name == "to" || name == "to_bytes" => {
                 text += &format!(" {said}")
             }

@@ -11,6 +11,9 @@ use placement::{Disk, Slice};
 use std::time::Duration;
 use wire::{DiskUuid, NodeId, PgId};
 
+/// Stands for a successor that is still to come. The cluster keeps a disk's class and weight until its successor is there.
+pub(crate) const LATER_DISK: DiskUuid = DiskUuid(0);
+
 /// How long those that have lost everything may take to continue with something else, before the command ends without: a
 /// new leader settles within seconds, and where no disk is left to continue with, nothing comes of waiting.
 const GO_ON_LIMIT: Duration = Duration::from_secs(10);

@@ -64,7 +64,8 @@ impl Query {
                     all.as_array_mut().into_iter().for_each(|all| all.push(text.as_str().into()));
                     continue;
                 }
-                "true" | "false" if may_be("boolean") => Value::Bool(text == "true"),
+                "true" | "True" if may_be("boolean") => Value::Bool(true),
+                "false" | "False" if may_be("boolean") => Value::Bool(false),
                 digits if may_be("integer") => {
                     digits.parse::<u64>().map_or_else(|_| digits.into(), Value::from)
                 }

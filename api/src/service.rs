@@ -273,7 +273,13 @@ impl Service {
         pipe: Option<File>,
         work: Work<Did>,
     ) -> Result<Rc<Task>, Refusal> {
-        let repeated = || self.tasks.borrow().repeated(caller.owner, repeat);
+        let rights = &caller.sight.who.rights;
+        let repeated = || match self.tasks.borrow().repeated(caller.owner, repeat)? {
+            Some(task) if !task.is_shown_to(rights) => {
+                Err(Refusal::new(Kind::Denied, "this request was made before, when the key had other rights"))
+            }
+            task => Ok(task),
+        };
         if let Some(task) = repeated()? {
             return Ok(task);
         }
@@ -281,7 +287,7 @@ impl Service {
         if let Some(task) = repeated()? {
             return Ok(task);
         }
-        let (task, contact) = (Task::new(operation, repeat)?, self.contact_of(caller));
+        let (task, contact) = (Task::new(operation, rights.clone(), repeat)?, self.contact_of(caller));
         self.tasks.borrow_mut().add(caller.owner, task.clone());
         let context = Requested { running: task.running.clone(), is_dry_run: false, pipe };
         let (end, service, own) =

@@ -241,13 +241,14 @@ impl Api {
             credential(head)?.into_iter().for_each(|token| self.service.sessions.borrow_mut().end(token));
             return json(&done("logged out".to_owned())?.reply);
         }
-        let owner = self.caller(head, false).await?.owner;
+        let caller = self.caller(head, false).await?;
         let tasks = self.service.tasks.borrow();
+        let mut visible = tasks.of(caller.owner).filter(|task| task.is_shown_to(&caller.sight.who.rights));
         if own == Own::Tasks {
-            let rows = Rows::new(TASK_ORDER, tasks.of(owner).map(|task| task.shown()).collect())?;
+            let rows = Rows::new(TASK_ORDER, visible.map(|task| task.shown()).collect())?;
             return rows.page(&fields::parse(&paging)?).map(json_text);
         }
-        let task = tasks.of(owner).find(|task| task.id == id);
+        let task = visible.find(|task| task.id == id);
         let task = task.ok_or_else(|| {
             Refusal::from(Error::not_found("task", id)).hint("a service forgets its tasks when it restarts")
         })?;
@@ -291,7 +292,10 @@ impl Api {
             return Err(Refusal::invalid(format!("wait is at most {WAIT_MAX_S} seconds")));
         }
         let (fields, data) = match change.flow {
-            Flow::In => (check_bare(head).and_then(|()| query.take(&route.fields))?, Some(body)),
+            Flow::In => {
+                check_bare(head)?;
+                (query.take(&route.fields)?, Some(body))
+            }
             _ => (fields::of_body(&body.whole().await?)?, None),
         };
         query.end()?;

@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use wire::access::{KeyRole, Rights};
 
 /// How long a task is kept after its end.
 const KEPT: Duration = Duration::from_secs(3600);
@@ -164,6 +165,8 @@ pub(crate) struct Task {
     pub id: String,
     pub running: Arc<Running>,
     operation: &'static str,
+    /// Those of its key when it began.
+    rights: Rights,
     started_ms: u64,
     repeat: Option<Repeat>,
     end: watch::Sender<Option<End>>,
@@ -202,7 +205,7 @@ pub(crate) struct ShownTask {
 }
 
 impl Task {
-    pub fn new(operation: &'static str, repeat: Option<Repeat>) -> Result<Rc<Self>, Error> {
+    pub fn new(operation: &'static str, rights: Rights, repeat: Option<Repeat>) -> Result<Rc<Self>, Error> {
         let (id, started_ms) =
             (format!("{:016x}", admin::system::random_u128()? as u64), admin::deadline::wall_ms());
         let (running, ended_at) = Default::default();
@@ -210,11 +213,17 @@ impl Task {
             id,
             running,
             operation,
+            rights,
             started_ms,
             repeat,
             end: watch::Sender::new(None),
             ended_at,
         }))
+    }
+
+    /// Its result may hold secrets, which a key that has other rights by now is not to see.
+    pub fn is_shown_to(&self, rights: &Rights) -> bool {
+        self.rights == *rights || rights.role == KeyRole::Admin
     }
 
     pub fn finish(&self, end: Result<Did, Refusal>) {

@@ -69,7 +69,14 @@ fn an_open_image_is_not_removed_and_a_dry_run_removes_nothing() {
 fn the_last_copy_is_not_retired() {
     let cluster = with_image();
     let disk = cluster.wait_clean().disks[0].disk.to_string();
-    let retire = disk::Retire { disk, node: None, force: true, accept_data_loss: false, replaced_by: None };
+    let retire = disk::Retire {
+        disk,
+        node: None,
+        force: true,
+        accept_data_loss: false,
+        for_replacement: false,
+        replaced_by: None,
+    };
     let error = refusal(&cluster, retire);
     assert!(matches!(error, Error::Plan(AdminError::LastCopy { .. })), "{error}");
 }

@@ -281,6 +281,7 @@ fn request(name: Name, cluster: &TestCluster, via: &str) -> Request {
             node: None,
             force,
             accept_data_loss: false,
+            for_replacement: false,
             replaced_by: None,
         }
         .into(),

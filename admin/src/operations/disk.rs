@@ -6,7 +6,7 @@ use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::deadline::{Deadline, wall_ms};
 use crate::plan::Plan;
-use crate::retirement::{Found, find, planned_loss};
+use crate::retirement::{Found, LATER_DISK, find, planned_loss};
 use crate::state::ClusterState;
 use meta::admin::disks::{retire_disk, unlist_retired};
 use meta::admin::{put, reads_map};
@@ -87,6 +87,9 @@ pub struct Retire {
     /// Also if it has the only copy of something.
     #[serde(default)]
     pub accept_data_loss: bool,
+    /// Keep its class and weight for the disk that `disk replace` brings later.
+    #[serde(default)]
+    pub for_replacement: bool,
     /// The disk that takes its place.
     #[serde(skip)]
     pub replaced_by: Option<DiskUuid>,
@@ -106,7 +109,7 @@ impl Retire {
     fn record(&self) -> placement::Retired {
         placement::Retired {
             at_ms: wall_ms(),
-            replaced_by: self.replaced_by,
+            replaced_by: self.replaced_by.or(self.for_replacement.then_some(LATER_DISK)),
             loss_accepted: self.accept_data_loss,
         }
     }

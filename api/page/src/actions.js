@@ -195,11 +195,12 @@ export const replaceDisk = (disk) =>
     fields: {
       force: { label: "Retire it although it serves", hint: "Gives up one good copy of all that it holds.", check: true },
     },
-    request: ({ force }) => operation("disk/retire", { disk: disk.disk, force: Boolean(force) }),
+    request: ({ force }) => operation("disk/retire", { disk: disk.disk, force: Boolean(force), for_replacement: true }),
     destroys: () => diskName(disk),
     afterwards: [
       h("p", {}, prose("Put the new disk in. Then run this, with its path in place of `NEW`, on "), h("b", {}, disk.host), ":"),
-      command(`drystone disk replace ${disk.disk} NEW`),
+      command(`drystone disk replace ${disk.disk} NEW${disk.behind ? " --fast SSD" : ""}`),
+      Boolean(disk.behind) && h("p", {}, prose("`SSD` is the path of the SSD that was in front of it.")),
       h("p.muted", {}, "If that is another path, take ", h("code", {}, disk.path), prose(" out of `node.disks` there.")),
     ],
   });

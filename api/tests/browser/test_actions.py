@@ -129,6 +129,8 @@ def test_a_disk_is_drained_and_replaced(page, cluster):
     act(page, "Drain ssd2", "disk drain")
     assert disks() == {"ssd1": 1, "ssd2": 0}
     act(page, "Undrain ssd2", "disk undrain")
+    old = next(disk for disk in cluster.call("disk ls") if disk["node"] == 3 and disk["path"].endswith("ssd2"))
+    cluster.call(f"disk set {old['disk']} --weight 0.5")
     cluster.settle()
     expect(open_dialog(page, "Replace ssd2")).to_contain_text("it serves")
     page.keyboard.press("Escape")
@@ -139,4 +141,5 @@ def test_a_disk_is_drained_and_replaced(page, cluster):
     cluster.text(*shlex.split(line.replace("NEW", str(cluster.blank(3, "ssd2"))))[1:], host=3)
     button(page, "Close").click()
     expect(button(page, "Drain ssd2")).to_be_visible()
+    assert disks() == {"ssd1": 1, "ssd2": 0.5}
     cluster.settle()

@@ -80,7 +80,14 @@ The cluster's identity comes from --cluster-id, else from --config, else from /e
     #[command(after_help = "Examples:
   drystone disk retire 5d0c…                        a disk that has failed, by its identity
   drystone disk retire /dev/sdb --node 3            the same by its path")]
-    Retire(RetireArgs),
+    Retire {
+        /// The disk that goes
+        #[command(flatten)]
+        old: RetireArgs,
+        /// Keep its class and weight for the disk that `disk replace` brings later
+        #[arg(long)]
+        for_replacement: bool,
+    },
     /// Retire a disk and prepare another one in its place; to be run on the disk's host
     ///
     /// The node takes the new disk while it runs, and the disk is filled from the other copies. A node that is not
@@ -175,7 +182,9 @@ pub fn run(global: &Global, command: DiskCommand) -> Result<(), Error> {
         DiskCommand::Rescue(args) => disk_rescue::run(global, &args),
         DiskCommand::Ls => disk_change::list(global),
         DiskCommand::Add(args) => disk_change::add(global, args),
-        DiskCommand::Retire(args) => disk_change::retire(global, args, None),
+        DiskCommand::Retire { old, for_replacement } => {
+            disk_change::retire(global, old, None, for_replacement)
+        }
         DiskCommand::Replace(ReplaceArgs { old, new, slices, file, fast, overwrite, config }) => {
             disk_change::retire(
                 global,
@@ -188,6 +197,7 @@ pub fn run(global: &Global, command: DiskCommand) -> Result<(), Error> {
                     overwrite,
                     config,
                 }),
+                true,
             )
         }
         DiskCommand::Accept(AcceptArgs { disk, node, consent }) => {

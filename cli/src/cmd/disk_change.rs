@@ -130,10 +130,17 @@ pub fn add(global: &Global, args: AddArgs) -> Result<(), Error> {
 }
 
 /// `disk retire`, and with a new disk `disk replace`.
-pub fn retire(global: &Global, args: RetireArgs, new: Option<NewDisk>) -> Result<(), Error> {
+pub fn retire(
+    global: &Global,
+    args: RetireArgs,
+    new: Option<NewDisk>,
+    for_replacement: bool,
+) -> Result<(), Error> {
     let RetireArgs { disk, node, force, accept_data_loss, consent } = args;
-    let (old, context) =
-        (Retire { disk, node, force, accept_data_loss, replaced_by: None }, global.asking(consent));
+    let (old, context) = (
+        Retire { disk, node, force, accept_data_loss, for_replacement, replaced_by: None },
+        global.asking(consent),
+    );
     let done = match new {
         Some(new) => drives::replace(&mut global.connect()?, &context, &old, &new)?,
         None => drives::retire(&mut global.connect()?, &context, &old)?,

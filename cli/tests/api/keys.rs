@@ -144,3 +144,16 @@ fn a_clone_whose_parent_the_key_may_not_read_says_so() {
     let revision = |index: usize| log["items"][index]["revision"].as_u64().unwrap();
     assert!(revision(0) > revision(1), "{log}");
 }
+
+#[test]
+fn a_key_that_loses_its_rights_loses_the_secrets_that_it_has_drawn() {
+    let rig = ApiRig::closed(1);
+    let api = rig.admin();
+    let create = || api.send("POST", "key/create?wait=60", &["Idempotency-Key: k"], br#"{"name": "new"}"#);
+    assert!(create().ok()["key"].is_string());
+    assert_eq!(api.listed("tasks/own", "operation"), ["key/create"]);
+    rig.ok("key set anna --role monitor");
+    wait_until("the new role", || api.get("session").json()["role"] == "monitor");
+    assert!(api.listed("tasks/own", "operation").is_empty());
+    create().refuses(403, "denied", "other rights");
+}
