@@ -21,6 +21,8 @@ const ERRORS_PPM: [u32; 2] = [2_000, 300_000];
 
 /// Longest time by which disks go back.
 const BACK_MAX_NS: u64 = 3 * SEC;
+/// From the start of their node until its placement groups have been compared.
+const COMPARE_NS: u64 = 2 * SEC;
 
 /// Disks that are not what they were when their node starts again.
 #[derive(Clone)]
@@ -98,6 +100,7 @@ impl Nemesis {
         }
         match what {
             What::Copies(copies) => {
+                self.uncompared_until = until + COMPARE_NS;
                 for (id, copy) in copies {
                     cluster.universe.disks[id].put_back(&copy);
                 }

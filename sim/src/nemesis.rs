@@ -38,6 +38,8 @@ pub struct Nemesis {
     made_unreadable: bool,
     /// Nodes whose processes may have given a disk up.
     pub(crate) gave_up: BTreeSet<usize>,
+    /// Until when disks that went back may not have been compared with the other copies.
+    pub(crate) uncompared_until: u64,
     /// Nodes of which a disk has hung: they take it back by themselves.
     pub(crate) hung: BTreeSet<usize>,
     verbose: bool,
@@ -86,6 +88,7 @@ impl Nemesis {
             victim,
             made_unreadable: false,
             gave_up: BTreeSet::new(),
+            uncompared_until: 0,
             hung: BTreeSet::new(),
             verbose,
             counts: Default::default(),

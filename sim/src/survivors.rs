@@ -39,7 +39,10 @@ impl World {
     /// See the module.
     pub(crate) fn go_on_without_some(&mut self) -> Result<(), Over> {
         let away = self.pick_away();
-        if away.is_empty() {
+        // The one copy that is left may be the one that went back, and nobody could tell it so.
+        let is_beyond =
+            self.cluster.options.min_copies == 1 && self.cluster.universe.now < self.nemesis.uncompared_until;
+        if away.is_empty() || is_beyond {
             return Ok(());
         }
         self.survivors.away = away.len();
