@@ -434,7 +434,7 @@ impl Cluster {
     pub fn power_off(&mut self, index: usize) {
         let Some(node) = self.nodes.get_mut(index) else { return };
         node.state = NodeState::Off;
-        let mut disks = node.disks.clone();
+        let mut disks = node.devices();
         disks.push(node.meta_disk);
         self.universe.power_off(node.host, &disks);
     }
