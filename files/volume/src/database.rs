@@ -225,8 +225,10 @@ mod tests {
     use std::rc::Rc;
 
     /// Its blocks, its completions, and the reads so far.
+    type Stored = (BTreeMap<u64, Vec<u8>>, Vec<Done>, u64);
+
     #[derive(Clone, Default)]
-    struct Image(Rc<RefCell<(BTreeMap<u64, Vec<u8>>, Vec<Done>, u64)>>);
+    struct Image(Rc<RefCell<Stored>>);
 
     impl Device for Image {
         fn submit(&mut self, io: Io, tag: u64) {
