@@ -126,7 +126,10 @@ fn pairs_lose_nothing_to_kills_and_an_older_hard_disk_does_not_serve() {
         assert_holds(&host, &bytes);
         wait_until("the catalogue", || {
             let catalogue = node::backup::read_disk(&host.path("a")).unwrap();
-            catalogue.is_some_and(|it| it.keys.values().any(|value| value.contains("\"i\"")))
+            let is_whole = |image: placement::Image| image.state() == placement::ImageState::Ready;
+            catalogue.is_some_and(|it| {
+                it.keys.values().any(|value| serde_json::from_str(value).is_ok_and(is_whole))
+            })
         });
         host.kill();
         host.ok("disk check a --data --repair");

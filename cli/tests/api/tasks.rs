@@ -29,8 +29,8 @@ fn a_request_with_the_same_key_takes_effect_once() {
 
 #[test]
 fn an_answer_has_the_warnings_of_the_command() {
-    let rig = ApiRig::closed(2);
-    let answer = rig.admin().post("node/drain", json!({"node": 2}));
+    let rig = ApiRig::closed(1);
+    let answer = rig.admin().post("node/drain", json!({"node": 1}));
     assert!(
         answer.status == 200 && answer.head.contains("drystone-note: warning: cannot drain"),
         "{}",
