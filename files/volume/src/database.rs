@@ -60,7 +60,8 @@ impl Database {
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
             | OpenFlags::SQLITE_OPEN_CREATE
             | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let connection = Connection::open_with_flags_and_vfs("volume", flags, vfs.name())?;
+        let connection = Connection::open_with_flags_and_vfs("volume", flags, vfs.name())
+            .map_err(|error| vfs.cause(error))?;
         let mut database = Self { connection, vfs, committed_changes: 0 };
         database.prepare(contents, is_new, if is_frozen { FROZEN_CACHE_KIB } else { CACHE_KIB })?;
         if is_new {
@@ -102,13 +103,8 @@ impl Database {
         Ok(())
     }
 
-    /// SQLite only knows that I/O has failed.
-    fn cause(&self, error: rusqlite::Error) -> Error {
-        self.vfs.disk.borrow().fault.map_or(Error::Database(error), Error::Device)
-    }
-
     fn batch(&self, sql: &str) -> Result<(), Error> {
-        self.connection.execute_batch(sql).map_err(|error| self.cause(error))
+        self.connection.execute_batch(sql).map_err(|error| self.vfs.cause(error))
     }
 
     /// Runs a statement, and returns how many rows it has changed.
@@ -116,7 +112,7 @@ impl Database {
         self.connection
             .prepare_cached(sql)
             .and_then(|mut it| it.execute(with))
-            .map_err(|error| self.cause(error))
+            .map_err(|error| self.vfs.cause(error))
     }
 
     /// The first row of a query.
@@ -128,7 +124,7 @@ impl Database {
     ) -> Result<Option<T>, Error> {
         let found =
             self.connection.prepare_cached(sql).and_then(|mut it| it.query_row(with, read).optional());
-        found.map_err(|error| self.cause(error))
+        found.map_err(|error| self.vfs.cause(error))
     }
 
     /// The first column of the first row.
@@ -145,7 +141,7 @@ impl Database {
     ) -> Result<(), Error> {
         let visited =
             self.connection.prepare_cached(sql).and_then(|mut it| it.query_map(with, visit)?.collect());
-        visited.map_err(|error| self.cause(error))
+        visited.map_err(|error| self.vfs.cause(error))
     }
 
     /// All rows of a query.

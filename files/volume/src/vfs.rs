@@ -1,7 +1,7 @@
 //! The C functions through which SQLite reaches a [`Disk`]. Each database has a VFS of its own, and one connection on one thread.
 
-use crate::Fault;
 use crate::disk::{Disk, LOG_BYTES_MAX};
+use crate::{Error, Fault};
 use rusqlite::ffi::{self, sqlite3_file, sqlite3_io_methods, sqlite3_vfs};
 use std::cell::RefCell;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
@@ -44,6 +44,11 @@ impl Vfs {
         // SAFETY: the structure, its name and its disk live until `drop` has unregistered it.
         unsafe { ffi::sqlite3_vfs_register(raw.as_ptr(), 0) };
         Self { raw, name, disk }
+    }
+
+    /// SQLite only knows that I/O has failed.
+    pub(crate) fn cause(&self, error: rusqlite::Error) -> Error {
+        self.disk.borrow().fault.map_or(Error::Database(error), Error::Device)
     }
 
     pub(crate) fn name(&self) -> &CStr {
