@@ -201,6 +201,18 @@ fn poll_as_a_page(api: SocketAddr, end: Deadline) {
     }
 }
 
+/// The CPU seconds so far of a node's data cores, which serve the clients.
+fn data_seconds(pid: &u32) -> f64 {
+    let threads =
+        std::fs::read_dir(format!("/proc/{pid}/task")).unwrap().map(|thread| thread.unwrap().path());
+    let seconds = |thread: std::path::PathBuf| {
+        let read = |name| std::fs::read_to_string(thread.join(name)).ok();
+        read("comm").filter(|name| name.starts_with("data"))?;
+        Some(read("schedstat")?.split(' ').next()?.parse::<f64>().ok()? / 1e9)
+    };
+    threads.filter_map(seconds).sum()
+}
+
 #[test]
 fn ten_thousand_images_and_a_hundred_nodes() {
     let program = variable("PROGRAM").unwrap_or_else(common::binary);
@@ -249,13 +261,15 @@ fn ten_thousand_images_and_a_hundred_nodes() {
         let used =
             |pids: &[u32]| pids.iter().map(|pid| cpu_time(*pid).unwrap().own.as_secs_f64()).sum::<f64>();
         let service = Vec::from_iter(service.map(|service| service.0.id()));
-        let (watch, before) = (Stopwatch::start(), [used(&nodes), used(&service)]);
+        let data = || nodes.iter().map(data_seconds).sum::<f64>();
+        let (watch, before) = (Stopwatch::start(), [used(&nodes), used(&service), data()]);
         live(&mut admin, &led, REPORT_EVERY, PHASE);
         let ms = |now: f64, before: f64| (now - before) * 1000.0 / watch.elapsed().as_secs_f64();
-        let (nodes, own) = (ms(used(&nodes), before[0]), ms(used(&service), before[1]));
+        let (nodes, own, data) =
+            (ms(used(&nodes), before[0]), ms(used(&service), before[1]), ms(data(), before[2]));
         let memory: u64 = service.iter().map(|pid| resident_bytes(*pid).unwrap() >> 20).sum();
         println!(
-            "{what:<12} CPU ms/s: the three nodes {nodes:5.1}, the service {own:5.1}; its memory {memory} MiB"
+            "{what:<12} CPU ms/s: the three nodes {nodes:5.1}, their data cores {data:5.1}, the service {own:5.1}; its memory {memory} MiB"
         );
     };
     phase("no service", None);
