@@ -28,8 +28,8 @@ use world::Counts;
 /// The error says what is wrong.
 type Verdict<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
-/// Seeds within which each planted bug has to be seen.
-const HUNT_SEEDS_MAX: u64 = 200;
+/// Seeds within which each planted bug has to be seen. About one in a hundred meets the rarest.
+const HUNT_SEEDS_MAX: u64 = 1000;
 
 /// One seed.
 trait Simulation {
