@@ -112,7 +112,7 @@ impl Op {
         self.stage == Stage::Started && self.kind != OpKind::Read
     }
 
-    /// A change of the primary's own, of the whole object that the header names. Clients' operations begin as one.
+    /// A change of the primary's own, of the whole object that the header names.
     pub(crate) fn own(kind: OpKind, pg: Key, obj: Key, header: Header, now: Mono) -> Self {
         Self {
             kind,

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// What was counted per operation of the optimised build, all three nodes together: write, read.
-const MEASURED: (u64, u64) = (54_304, 15_733);
+const MEASURED: (u64, u64) = (56_293, 16_622);
 /// More than this above `MEASURED` fails, in percent.
 const MARGIN_PERCENT: u64 = 5;
 

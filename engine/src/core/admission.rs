@@ -15,7 +15,9 @@ use crate::slab::Key;
 use placement::pg_of;
 use reactor::{ConnId, Env, Frame, IoBuf};
 use wire::frame::{FLAG_BACKGROUND, FLAG_SPLITS};
-use wire::{BLOCK_BYTES, BlockCrcs, Epoch, FrameKind, Header, Layer, OBJECT_BLOCKS, SliceId, Status};
+use wire::{
+    BLOCK_BYTES, BlockCrcs, Epoch, FrameKind, Header, Layer, OBJECT_BLOCKS, SliceId, Status, Version,
+};
 
 /// What becomes of an operation that arrives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -84,13 +86,29 @@ impl DataCore {
             return;
         }
         let mask = if kind == OpKind::Delete { u32::MAX } else { range_mask(header.block, header.blocks) };
+        // Not `..Op::own(…)`: that costs every operation 58 instructions.
         let key = self.shared.ops.insert(Op {
+            kind,
             stage: Stage::Queued,
+            pg,
+            obj: Key::NONE,
             client: Some(Client { conn }),
+            header,
             crcs: frame.crcs,
             payload: frame.payload,
             mask,
-            ..Op::own(kind, pg, Key::NONE, header, env.now())
+            version: Version::default(),
+            before: Version::default(),
+            pending: 0,
+            seq: 0,
+            arrived: env.now(),
+            next: Key::NONE,
+            retries: 0,
+            at: 0,
+            done_before: false,
+            as_reader: false,
+            on_copy: false,
+            coded: None,
         });
         if let Admission::OnCopy(at) = admission {
             self.start_copy_read(env, key, at);
