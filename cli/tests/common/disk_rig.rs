@@ -39,13 +39,7 @@ pub struct Loop {
 impl Loop {
     /// Over a new sparse file.
     pub fn new(file: &Path, bytes: u64) -> Self {
-        std::fs::OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .open(file)
-            .and_then(|file| file.set_len(bytes))
-            .unwrap();
+        super::sparse_file(file, bytes);
         let device = tool("losetup", &["--find", "--show", file.to_str().unwrap()]).into();
         Self { device, file: file.into() }
     }

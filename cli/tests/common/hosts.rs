@@ -81,8 +81,7 @@ impl Host {
     }
 
     pub fn blank(&self, name: &str, mebibytes: u64) {
-        let file = std::fs::OpenOptions::new().create(true).write(true).truncate(true).open(self.path(name));
-        file.unwrap().set_len(mebibytes << 20).unwrap();
+        super::sparse_file(&self.path(name), mebibytes << 20);
     }
 
     pub fn text(&self, name: &str) -> String {

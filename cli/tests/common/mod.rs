@@ -226,3 +226,9 @@ pub fn pattern(seed: u64, bytes: usize) -> Vec<u8> {
     out.truncate(bytes);
     out
 }
+
+/// Makes a file of zeroes, in place of any that is there.
+pub fn sparse_file(path: &Path, bytes: u64) {
+    let file = std::fs::OpenOptions::new().create(true).write(true).truncate(true).open(path);
+    file.unwrap().set_len(bytes).unwrap();
+}

@@ -1,7 +1,7 @@
 //! Nodes and clients of 0.5.0, the last release without classes, racks, weights, splits and pairs.
 
 use crate::common::hosts::assert_says;
-use crate::common::{TestCluster, binary, pattern, said, temp_dir, wait_until};
+use crate::common::{TestCluster, binary, pattern, said, sparse_file, temp_dir, wait_until};
 use crate::nbd::{Attached, Raw, serving};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -85,7 +85,7 @@ fn install(program: &Path, at: &Path) {
 }
 
 fn blank(dir: &Path, name: &str) -> String {
-    std::fs::File::create(dir.join(name)).unwrap().set_len(96 << 20).unwrap();
+    sparse_file(&dir.join(name), 96 << 20);
     dir.join(name).display().to_string()
 }
 
