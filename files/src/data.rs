@@ -30,6 +30,8 @@ pub(crate) struct Writing {
     /// The file when it began, and by how much its data may grow.
     pub file: Node,
     pub growth: u64,
+    /// All its bytes were there when it began, so its end changes no extent.
+    pub is_within: bool,
     pub is_privileged: bool,
     pub pieces_left: usize,
     pub fault: Option<Fault>,
@@ -127,8 +129,9 @@ impl State {
         let old = self.extents(file.id, &range, u64::MAX)?;
         let gaps = extents::gaps(&old, &range);
         let new_blocks = gaps.iter().map(|gap| blocks(gap.clone())).map(|it| it.end - it.start).sum::<u64>();
-        let growth =
-            (extents::used(&extents::covered(&old, &range)) + new_blocks).saturating_sub(extents::used(&old));
+        let covered = extents::covered(&old, &range);
+        let growth = (extents::used(&covered) + new_blocks).saturating_sub(extents::used(&old));
+        let is_within = gaps.is_empty() && covered == old;
         self.check_room(&file, growth, 0)?;
 
         let mut all = old.clone();
@@ -164,6 +167,7 @@ impl State {
             range,
             file,
             growth,
+            is_within,
             is_privileged,
             pieces_left,
             fault: None,
@@ -178,7 +182,7 @@ impl State {
         // A part of a failed overwrite may have happened, so its times change, too.
         self.written(&mut file, write.is_privileged);
         let mut is_overwrite = write.fault.is_none() && file.mode == mode;
-        if write.fault.is_none() {
+        if write.fault.is_none() && !write.is_within {
             let old = self.extents(file.id, &write.range, u64::MAX)?;
             let new = extents::covered(&old, &write.range);
             is_overwrite &= new == old;

@@ -64,7 +64,7 @@ impl Leader {
     pub fn open(device: Box<dyn Device>, place: Place, now: Now) -> Stored<Self> {
         let db = Database::open(device, &CONTENTS, place.snapshot.is_some())?;
         let next_inode = db.setting(NEXT_INODE)?.unwrap_or(Inode::SNAPSHOTS.0 + 1);
-        let (space, limits, last_time, members, writes, hot) = Default::default();
+        let (space, limits, last_time, last_found, members, writes, hot) = Default::default();
         let (must_commit, has_reserved, has_chores) = (false, false, place.snapshot.is_none());
         let state = State {
             db,
@@ -74,6 +74,7 @@ impl Leader {
             now,
             last_time,
             next_inode,
+            last_found,
             members,
             writes,
             hot,
@@ -345,13 +346,15 @@ impl Leader {
                 return Ok((Step::Done(state.reply_again(call, stored)?), false));
             }
         }
-        if !call.op.changes() || matches!(call.op, Op::Open { .. } | Op::Lock { .. }) {
+        // These are refused before they change anything.
+        if !call.op.changes() || matches!(call.op, Op::Open { .. } | Op::Lock { .. } | Op::Write { .. }) {
             return Ok((state.perform(call, *via)?, true));
         }
         state.db.run("SAVEPOINT change", [])?;
         let outcome = state.perform(call, *via);
         if matches!(outcome, Err(Fail::Refused(_))) {
             state.db.run("ROLLBACK TO change", [])?;
+            state.last_found.set(None);
         }
         if !matches!(outcome, Err(Fail::Broken(_))) {
             state.db.run("RELEASE change", [])?;

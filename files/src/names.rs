@@ -213,7 +213,7 @@ impl State {
         if file.links > 0 || self.db.number("SELECT 1 FROM opens WHERE inode = ? LIMIT 1", id)?.is_some() {
             return Ok(false);
         }
-        self.db.run("DELETE FROM inodes WHERE id = ?", id)?;
+        self.delete(file.id)?;
         self.db.run("DELETE FROM xattrs WHERE inode = ?", id)?;
         self.drop_locks_of(file.id)?;
         if file.tree == file.id.0 {

@@ -138,8 +138,22 @@ impl Node {
 
 impl State {
     pub(crate) fn find(&self, inode: Inode) -> Stored<Option<Node>> {
-        let id = inode.0.min(i64::MAX as u64);
-        self.db.one(concat!("SELECT ", columns!(), " FROM inodes i WHERE id = ?"), [id], Node::read)
+        if !self.is_last_found(inode) {
+            let sql = concat!("SELECT ", columns!(), " FROM inodes i WHERE id = ?");
+            self.last_found.set(self.db.one(sql, [inode.0.min(i64::MAX as u64)], Node::read)?);
+        }
+        Ok(self.last_found.get())
+    }
+
+    fn is_last_found(&self, inode: Inode) -> bool {
+        self.last_found.get().is_some_and(|last| last.id == inode)
+    }
+
+    pub(crate) fn delete(&self, inode: Inode) -> Stored {
+        if self.is_last_found(inode) {
+            self.last_found.set(None);
+        }
+        self.db.run("DELETE FROM inodes WHERE id = ?", [inode.0]).map(drop)
     }
 
     /// The file of a handle.
@@ -160,6 +174,9 @@ impl State {
             id.0, generation, kind, mode, links, uid, gid, size, used, atime, mtime, ctime, parent, cookie,
             tree, extra
         ];
+        if self.is_last_found(id) {
+            self.last_found.set(Some(*node));
+        }
         self.db.run(sql, values).map(drop)
     }
 

@@ -3,8 +3,10 @@
 use crate::Bug;
 use crate::clients::Member;
 use crate::data::Writing;
+use crate::node::Node;
 use files_protocol::{ClientId, Error, Inode, Reply, Time};
 use reactor::Mono;
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use volume::{Database, Io, Space};
 use wire::{HoldNumber, ImageId, Layer};
@@ -126,6 +128,8 @@ pub(crate) struct State {
     /// The last time that was given to a file.
     pub last_time: Time,
     pub next_inode: u64,
+    /// The row of `inodes` that was found last, as it is stored now. Most requests begin at the same file as the one before.
+    pub last_found: Cell<Option<Node>>,
     pub members: BTreeMap<ClientId, Member>,
     /// Writes in flight, in the order of their start.
     pub writes: BTreeMap<u64, Writing>,

@@ -217,7 +217,7 @@ struct HeapBlock {
 
 impl Drop for HeapBlock {
     fn drop(&mut self) {
-        // SAFETY: allocated with this layout in `IoBuf::heap`, and this is the last handle.
+        // SAFETY: allocated with this layout in `IoBuf::heap` or by a vector, and this is the last handle.
         unsafe { dealloc(self.base.as_ptr(), self.layout) }
     }
 }
@@ -246,6 +246,17 @@ impl IoBuf {
             into.copy_from_slice(bytes);
         }
         Ok(buf)
+    }
+
+    /// Takes a vector's memory over, without a copy. It is not block-aligned, so it is for networks and not for disks.
+    pub fn from_vec(mut bytes: Vec<u8>) -> Result<Self, NoBuffers> {
+        if bytes.is_empty() {
+            return Self::heap(0);
+        }
+        let layout = Layout::array::<u8>(bytes.capacity()).map_err(|_| NoBuffers)?;
+        let (base, len) = (NonNull::new(bytes.as_mut_ptr()).ok_or(NoBuffers)?, bytes.len());
+        std::mem::forget(bytes);
+        Ok(Self { ptr: base, len, owner: Owner::Heap(Rc::new(HeapBlock { base, layout })) })
     }
 
     /// Wraps memory of somebody else, so that user buffers travel without a copy.
@@ -317,6 +328,12 @@ impl IoBuf {
         part.ptr = unsafe { self.ptr.add(from) };
         part.len = len;
         part
+    }
+
+    /// A handle to these bytes, if they are a part of this handle's.
+    pub fn slice_of(&self, part: &[u8]) -> Option<Self> {
+        let from = part.as_ptr().addr().checked_sub(self.ptr.addr().get())?;
+        (from + part.len() <= self.len).then(|| self.slice(from, part.len()))
     }
 
     /// Shortens the handle; the memory stays.
@@ -400,6 +417,21 @@ mod tests {
         assert_eq!(arena.usage().0, 8192);
         drop(part);
         assert_eq!(arena.usage().0, 0);
+    }
+
+    #[test]
+    fn a_vector_is_taken_over_and_its_parts_are_found() {
+        let mut bytes = Vec::with_capacity(100);
+        bytes.extend(b"abcdef");
+        let start = bytes.as_mut_ptr();
+        let whole = IoBuf::from_vec(bytes).unwrap();
+        assert_eq!(whole.as_ptr(), start);
+        let part = whole.slice_of(&whole.as_slice()[2..5]).unwrap();
+        assert!(part.slice_of(&whole.as_slice()[1..3]).is_none());
+        assert!(part.slice_of(&whole.as_slice()[4..]).is_none());
+        drop(whole);
+        assert_eq!(part.as_slice(), b"cde");
+        assert!(IoBuf::from_vec(Vec::new()).unwrap().is_empty());
     }
 
     #[test]

@@ -226,8 +226,9 @@ impl Gateway {
         who: &Who,
         at: Handle,
         offset: Option<u64>,
-        bytes: &[u8],
+        buf: IoBuf,
     ) -> Answer {
+        let bytes = buf.as_slice();
         if at.snapshot.is_some() || at.inode == Inode::SNAPSHOTS {
             return Err(Error::ReadOnly);
         }
@@ -235,8 +236,7 @@ impl Gateway {
             return Err(Error::Invalid);
         }
         if let Some(offset) = offset.filter(|_| bytes.len() >= DIRECT_BYTES_MIN) {
-            let (buf, (promise, answer)) = (IoBuf::copy_of(bytes).map_err(|_| Error::Io)?, promise());
-            let (gateway, who) = (self.clone(), who.clone());
+            let (gateway, who, (promise, answer)) = (self.clone(), who.clone(), promise());
             // A task of its own gives the addresses back if the caller is dropped.
             self.spawn(async move {
                 let answer = gateway.write_directly(&who, at, offset, &buf, &promise).await;

@@ -38,7 +38,7 @@ impl Device for ImageDevice {
                 (IoBuf::heap(len).map(|buf| Op::Read { offset: address, buf }), tag | READ)
             }
             Io::Write { address, bytes } => {
-                (IoBuf::copy_of(&bytes).map(|buf| Op::Write { offset: address, buf }), tag)
+                (IoBuf::from_vec(bytes).map(|buf| Op::Write { offset: address, buf }), tag)
             }
             Io::Discard { address, len } => (Ok(Op::Discard { offset: address, len }), tag),
         };

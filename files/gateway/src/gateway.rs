@@ -211,7 +211,12 @@ impl Files for Gateway {
     }
 
     async fn write(&self, who: &Who, at: Handle, offset: Option<u64>, bytes: &[u8]) -> Answer {
-        self.write_either_way(who, at, offset, bytes).await
+        let buf = IoBuf::from_vec(bytes.to_vec()).map_err(|_| protocol::Error::Io)?;
+        self.write_from(who, at, offset, buf).await
+    }
+
+    async fn write_from(&self, who: &Who, at: Handle, offset: Option<u64>, buf: IoBuf) -> Answer {
+        self.write_either_way(who, at, offset, buf).await
     }
 
     fn file_systems(&self) -> Option<Rc<[FileSystem]>> {

@@ -16,6 +16,8 @@ const FIRST_FREE_PORT: u16 = 1024;
 pub(crate) struct Caller<'a, H> {
     pub(crate) server: &'a Server<H>,
     pub(crate) peer: &'a Rc<Peer>,
+    /// The request as it came.
+    pub(crate) record: &'a IoBuf,
     pub(crate) user: User,
     pub(crate) xid: u32,
     /// About the most that the reply may take.
@@ -25,6 +27,7 @@ pub(crate) struct Caller<'a, H> {
 /// A caller whom an export has let into a file system.
 pub(crate) struct Guest<'a, H> {
     server: &'a Server<H>,
+    record: &'a IoBuf,
     pub(crate) who: Who,
     pub(crate) is_read_only: bool,
     /// The request can be made again from its start, so it may end with `Status::DELAY`.
@@ -94,7 +97,7 @@ impl<'a, H: Host> Caller<'a, H> {
         let groups = known.as_ref().unwrap_or(&self.user.groups).iter().copied().map(squash).collect();
         let who = Who { uid, gid, groups, ..Who::default() };
         let is_read_only = export.read_only || file.snapshot.is_some();
-        Ok(Guest { server: self.server, who, is_read_only, may_give_up: true })
+        Ok(Guest { server: self.server, record: self.record, who, is_read_only, may_give_up: true })
     }
 }
 
@@ -135,7 +138,7 @@ impl<H: Host> Guest<'_, H> {
         Ok((attr, data, is_end))
     }
 
-    /// With how many of the bytes were written.
+    /// Writes bytes of the request. Returns how many, too.
     pub(crate) async fn write(
         &self,
         file: Handle,
@@ -144,7 +147,8 @@ impl<H: Host> Guest<'_, H> {
     ) -> Result<(Reply, u32), Status> {
         Status::ROFS.when(self.is_read_only)?;
         let bytes = bytes.get(..IO_BYTES_MAX).unwrap_or(bytes);
-        let write = self.server.host.files().write(&self.who, file, Some(offset), bytes);
+        let buf = self.record.slice_of(bytes).ok_or(Status::SERVERFAULT)?;
+        let write = self.server.host.files().write_from(&self.who, file, Some(offset), buf);
         let reply = self.wait(file, true, pin!(write)).await?;
         self.server.count(|counts| counts.written_bytes += bytes.len() as u64);
         Ok((reply, bytes.len() as u32))

@@ -23,7 +23,7 @@ pub use v4::{Chore, operation};
 
 use caller::Caller;
 use files_protocol::{Files, IO_BYTES_MAX};
-use reactor::Mono;
+use reactor::{IoBuf, Mono};
 use rpc::{Head, MOUNT, NFS, PORTMAP, Refusal};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -78,7 +78,7 @@ impl Peer {
 /// A call that has come.
 #[derive(Debug)]
 pub struct Request {
-    record: Vec<u8>,
+    record: IoBuf,
     head: Head,
     arguments_at: usize,
     room: usize,
@@ -96,7 +96,7 @@ impl Request {
             _ => Ok(0),
         };
         let room = SMALL_REPLY_BYTES + (wanted.unwrap_or(0) as usize).min(IO_BYTES_MAX);
-        Some(Self { record, head, arguments_at, room })
+        Some(Self { record: IoBuf::from_vec(record).ok()?, head, arguments_at, room })
     }
 
     /// The memory that it and its reply may take.
@@ -190,8 +190,9 @@ impl<H: Host> Server<H> {
 
     async fn dispatch(&self, peer: &Rc<Peer>, request: &Request, out: &mut Writer) -> Result<(), Refusal> {
         let Request { record, head, arguments_at, room } = request;
-        let caller = Caller { server: self, peer, user: head.user.clone()?, xid: head.xid, room: *room };
-        let args = &mut Reader(record.get(*arguments_at..).unwrap_or_default());
+        let caller =
+            Caller { server: self, peer, record, user: head.user.clone()?, xid: head.xid, room: *room };
+        let args = &mut Reader(record.as_slice().get(*arguments_at..).unwrap_or_default());
         match (head.program, head.version, head.procedure) {
             (PORTMAP, ..) => portmap::answer(head, peer, self.port, args, out),
             _ if peer.own.port() != self.port => Err(Refusal::Program),

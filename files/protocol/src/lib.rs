@@ -97,7 +97,7 @@ impl FileSystem {
 /// wait. Calls reach the leader in the order in which they were first polled.
 #[allow(async_fn_in_trait, reason = "the futures never leave their thread")]
 pub trait Files {
-    /// Does an operation. For data there are the next two.
+    /// Does an operation. For data there are the next three.
     async fn call(&self, who: &Who, at: Handle, op: Op) -> Answer;
 
     /// Up to `len` bytes, at most [`IO_BYTES_MAX`]; fewer only at the end of the file.
@@ -105,6 +105,11 @@ pub trait Files {
 
     /// Writes all the bytes durably, at most [`IO_BYTES_MAX`]. Without an offset they are appended.
     async fn write(&self, who: &Who, at: Handle, offset: Option<u64>, bytes: &[u8]) -> Answer;
+
+    /// The same from a buffer that it may keep, which spares large writes a copy.
+    async fn write_from(&self, who: &Who, at: Handle, offset: Option<u64>, buf: IoBuf) -> Answer {
+        self.write(who, at, offset, buf.as_slice()).await
+    }
 
     /// All that the caller's key may see; `None` until the cluster has answered.
     fn file_systems(&self) -> Option<Rc<[FileSystem]>>;
