@@ -115,7 +115,7 @@ pub enum LetIn {
     Keys,
 }
 
-/// A change of the cluster's secret that is under way.
+/// A change of the cluster's secret that is in progress.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[non_exhaustive]
 pub struct Changing {

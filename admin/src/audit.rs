@@ -39,7 +39,7 @@ impl FromStr for Since {
 /// Which entries are wanted: those that fit all of it.
 #[derive(Clone, Debug, Default)]
 pub struct Filter {
-    /// The last so many of them.
+    /// How many of the latest.
     pub last: Option<usize>,
     /// From then on.
     pub since: Option<Since>,

@@ -21,7 +21,7 @@ pub const YARDSTICKS: &str = "R of fs-…: W, a 4 KiB write to an image at depth
 
 const NAME: &str = "bench";
 const MIB: u64 = 1 << 20;
-/// Of the files that are made beforehand, so many are in the directory that is measured, and so many in each other.
+/// Of the files that are made beforehand, this many are in the directory that is measured, and this many in each other.
 const CROWD: u64 = 1_000_000;
 const OTHERS: u64 = 1_000;
 /// Connections that make them, and the calls that each sends at once.

@@ -203,7 +203,7 @@ impl Load<'_> {
         Ok(())
     }
 
-    /// Pages anywhere in a bucket that lists so many keys, whose numbers are `spread` apart.
+    /// Pages anywhere in a bucket that lists this many keys, whose numbers are `spread` apart.
     fn pages(&mut self, scene: &'static str, bucket: &str, keys: u64, spread: u64) -> Result<(), Error> {
         let asked = Cell::new(0);
         let step = async |it: &mut Connection, _| {
@@ -216,7 +216,7 @@ impl Load<'_> {
         self.repeat(scene, self.runs, |load| load.run(1, u64::MAX, load.length, step))
     }
 
-    /// Puts empty objects from a number on, until the bucket has so many or a peer's time is over. Returns how many it has.
+    /// Puts empty objects from a number on, until the bucket has this many or a peer's time is over. Returns how many it has.
     fn grow(&self, from: u64, to: u64) -> Result<u64, Error> {
         progress(&format!("{:?}: filling a bucket up to {to} keys", self.system));
         if let Some((client, _)) = &self.server.own {

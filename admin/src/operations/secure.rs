@@ -48,7 +48,7 @@ fn outcome(access: AccessStatus, changed: bool, text: impl Into<String>) -> Outc
     Outcome::new(Secured { access, changed, keyless: None }, text)
 }
 
-/// Waits until no change of the secret is under way.
+/// Waits until no change of the secret is in progress.
 fn await_change(
     cluster: &mut Cluster,
     context: &dyn Context,
@@ -254,7 +254,7 @@ impl Operation for SetPolicy {
     }
 }
 
-/// Replaces the cluster's secret, or waits for the change that is under way.
+/// Replaces the cluster's secret, or waits for the change that is in progress.
 #[derive(Debug)]
 pub struct ChangeSecret {
     /// Nodes that are down are not waited for.
@@ -276,7 +276,7 @@ impl Operation for ChangeSecret {
             view.nodes().keys().partition(|node| view.live().contains_key(node));
         let leaves_out = running.is_some_and(|change| change.without_missing);
         let (what, effect) = match running {
-            Some(_) => ("finish the change of the secret that is under way", "no further secret is drawn"),
+            Some(_) => ("finish the change of the secret that is in progress", "no further secret is drawn"),
             None => (
                 "change the cluster's secret",
                 "clients' keys and tokens hold; copies of a node's secret do not",

@@ -39,7 +39,7 @@ import { filter, listing, table } from "./table.js";
 /** @typedef {Item<"images">} Image */
 /** @typedef {Answer<"image/family">} Family */
 
-/** Of snapshots and of clones, so many are shown until the reader asks for all. */
+/** Of snapshots and of clones, this many are shown until the reader asks for all. */
 const BRANCHES_MAX = 12;
 
 const poolNames = () => live("pools", { limit: 1000, sort: "id" }, 10_000).data?.items.map(({ name }) => name);

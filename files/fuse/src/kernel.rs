@@ -22,7 +22,7 @@ use std::path::Path;
 use std::pin::{Pin, pin};
 use std::time::{Duration, SystemTime};
 
-/// Reads ahead, asynchronous writes and releases that may be under way.
+/// Reads ahead, asynchronous writes and releases that may be in flight.
 const BACKGROUND_MAX: u16 = 64;
 /// Pause while the gateway's queue is full.
 const FULL_PAUSE: Duration = Duration::from_millis(1);

@@ -157,7 +157,7 @@ fn config(name: &str, is_read_only: bool, allows_others: bool) -> Config {
     config
 }
 
-/// The requests that are under way: one for each thread that waits, and those that the kernel makes in the background.
+/// The requests that are in flight: one for each thread that waits, and those that the kernel makes in the background.
 struct Requests {
     client: Rc<Client>,
     signals: Rc<RefCell<BTreeMap<RequestId, Rc<Signal>>>>,

@@ -143,7 +143,7 @@ impl<H: Host> Caller<'_, H> {
         args: &mut Reader<'_>,
         out: &mut Writer,
     ) -> Result<(), Refusal> {
-        // A failure says of so many attributes that they are left out.
+        // A failure says of this many attributes that they are left out.
         let left_out = match procedure {
             GETATTR => 0,
             LOOKUP..=READ | READDIR..=PATHCONF => 1,

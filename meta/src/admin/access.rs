@@ -284,13 +284,13 @@ pub fn change_policy(keys: &Keys, change: impl Fn(&mut Policy)) -> Result<MetaRe
     Ok(MetaRequest::Txn { compares: vec![keys.unchanged(ACCESS.to_owned())], writes: writes.collect() })
 }
 
-/// The change of the cluster's secret that is under way.
+/// The change of the cluster's secret that is in progress.
 pub fn unfinished_change(keys: &Keys) -> Result<Option<SecretChange>, AdminError> {
     let change: Option<SecretChange> = keys.get(SECRET_CHANGE)?;
     Ok(change.filter(|change| change.step != SecretStep::Done))
 }
 
-/// Asks for a new secret of the cluster. A change that is under way goes on instead. Reads `reads_access`.
+/// Asks for a new secret of the cluster. A change that is in progress goes on instead. Reads `reads_access`.
 pub fn ask_for_secret(keys: &Keys, without_missing: bool) -> Result<MetaRequest, AdminError> {
     policy(keys)?;
     let new = SecretChange { step: SecretStep::Asked, secret: None, without_missing: false, again: false };

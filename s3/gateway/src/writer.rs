@@ -46,7 +46,7 @@ impl Store {
 }
 
 impl Writer {
-    /// Waits until at most so many pieces are in flight.
+    /// Waits until at most this many pieces are in flight.
     async fn settle(&mut self, most: usize) -> Result<(), Error> {
         while self.in_flight.len() > most
             && let Some(oldest) = self.in_flight.front_mut()

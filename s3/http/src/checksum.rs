@@ -197,7 +197,7 @@ impl Digests {
     }
 }
 
-/// As clients see the checksum of data in so many parts.
+/// As clients see the checksum of data in this many parts.
 pub(crate) fn text(checksum: &Checksum, parts: u32) -> String {
     let text = BASE64_STANDARD.encode(&checksum.value);
     if checksum.is_composite && parts > 0 { format!("{text}-{parts}") } else { text }

@@ -14,7 +14,7 @@ enum State {
     Size,
     Data(u64),
     AfterData,
-    /// So many lines have come after the last chunk.
+    /// This many lines have come after the last chunk.
     Trailers(usize),
 }
 

@@ -150,7 +150,7 @@ pub struct Rule {
 }
 
 impl Rule {
-    /// The time at which so many days have passed.
+    /// The time at which this many days have passed.
     pub fn days_after(since_ms: u64, days: u32) -> u64 {
         (since_ms + u64::from(days) * DAY_MS).next_multiple_of(DAY_MS)
     }

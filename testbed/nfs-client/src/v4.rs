@@ -84,7 +84,7 @@ impl Session {
         alone(&mut self.connection, |out| out.u32(DESTROY_CLIENTID).u64(self.client)).map(drop)
     }
 
-    /// The next request: so many operations on a file, or on the top if that is empty.
+    /// The next request: this many operations on a file, or on the top if that is empty.
     pub fn request(&mut self, file: &[u8], count: u32, operations: &[u8]) -> Call<'static> {
         self.sequence += 1;
         compound(2 + count, |out| {

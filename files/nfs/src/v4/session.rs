@@ -13,7 +13,7 @@ const CLIENTS_MAX: usize = 4096;
 /// Containers with one address are each a client.
 const HOST_CLIENTS_MAX: usize = 512;
 const CLIENT_SESSIONS_MAX: usize = 8;
-/// Beyond so many sessions a client gets only one, and that has few slots.
+/// Beyond this many sessions a client gets only one, and that has few slots.
 const FULL_SESSIONS_MAX: usize = 512;
 const SLOTS_MAX: u32 = 64;
 const FEW_SLOTS: u32 = 8;

@@ -62,7 +62,7 @@ struct Job {
     /// It is sent again and again, until its answer arrives.
     call: Option<Call>,
     task: Task,
-    /// It goes on in one of so many steps.
+    /// It goes on in one of this many steps.
     pace: u64,
 }
 

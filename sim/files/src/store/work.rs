@@ -54,7 +54,7 @@ impl<'a> Work<'a> {
         self.rng.pick(of).copied().unwrap_or_default().into()
     }
 
-    /// Something, once in so many times.
+    /// Something, once in this many times.
     fn rarely<T>(&mut self, times: u64, make: impl FnOnce(&mut Self) -> T) -> Option<T> {
         (self.rng.below(times) == 0).then(|| make(self))
     }
