@@ -5,7 +5,7 @@
 use crate::options::Options;
 use crate::world::{Over, POOL, World};
 use control::admin::{self, AdminError, Keys, images};
-use control::clock::{CLOCK, OFF_MAX_MS, Reading};
+use control::clock::{CLOCK, OFF_MAX_MS, Reading, Time};
 use control::date::{DAY_S, HOUR_S, later};
 use placement::layers::{self, ImageOptions, Snapshot};
 use placement::{Image, ImageState, key};
@@ -266,7 +266,10 @@ impl<'a> Clocks<'a> {
     /// is due at this date.
     fn expect_progress(&mut self, when: &str, date_ms: u64) -> Result<(), Over> {
         let newest = |this: &Self| this.newest.map_or(0, |(layer, _)| layer.0);
-        let (end, before) = (self.now() + DUE_LIMIT_NS, newest(self));
+        // The cluster takes the date of a leader whose clock is only a little behind, and counts on from there.
+        let stored = self.world.keys().get::<Time>(CLOCK).ok().flatten();
+        let behind_ms = stored.map_or(0, |time| self.true_ms().saturating_sub(time.date_ms).min(OFF_MAX_MS));
+        let (end, before) = (self.now() + DUE_LIMIT_NS + behind_ms * MS, newest(self));
         loop {
             self.look()?;
             let (taken, kept, due) = (newest(self) - before, self.snapshots.len(), self.due(date_ms));

@@ -11,6 +11,7 @@ use sim::run::{How, Job, Outcome, Scenario, catch_panic_places, describe, parse_
 use sim::world::Faults;
 use std::collections::{BTreeMap, VecDeque};
 use std::io::Write;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -173,18 +174,39 @@ fn workers(args: &Args) -> usize {
     args.jobs.unwrap_or(cores).max(1)
 }
 
-/// How long a seed may take. One takes seconds: this one goes round and round without virtual time passing.
+/// How much CPU time a seed may take. One takes seconds: this one goes round and round without virtual time passing.
 const SEED_LIMIT: Duration = Duration::from_secs(120);
 
 /// Seeds that are drawn for a run that ends by the clock: more than a day's.
 const SEEDS_IN_TIME_MAX: u64 = 1_000_000;
 
+/// The CPU time of one thread from a moment on, for another thread to read. A busy machine does not make it longer.
+struct CpuWatch {
+    stat: PathBuf,
+    before: Duration,
+}
+
+impl CpuWatch {
+    fn of_this_thread() -> Self {
+        let stat = std::fs::canonicalize("/proc/thread-self/stat").unwrap_or_default();
+        let whole = Self { stat, before: Duration::ZERO };
+        Self { before: whole.elapsed(), ..whole }
+    }
+
+    fn elapsed(&self) -> Duration {
+        let text = std::fs::read_to_string(&self.stat).unwrap_or_default();
+        // The twelfth field after the name is the user time, in hundredths of a second.
+        let ticks = text.rsplit(") ").next().and_then(|rest| rest.split(' ').nth(11)?.parse::<u64>().ok());
+        Duration::from_millis(10 * ticks.unwrap_or(0)).saturating_sub(self.before)
+    }
+}
+
 /// Which seeds run, and since when.
 #[derive(Default)]
-struct Running(Mutex<BTreeMap<u64, (How, Instant)>>);
+struct Running(Mutex<BTreeMap<u64, (How, CpuWatch)>>);
 
 impl Running {
-    fn seeds(&self) -> MutexGuard<'_, BTreeMap<u64, (How, Instant)>> {
+    fn seeds(&self) -> MutexGuard<'_, BTreeMap<u64, (How, CpuWatch)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -236,7 +258,7 @@ fn run_seeds(args: &Args, jobs: Vec<Job>) -> ExitCode {
     let mut survived = Faults::new();
     let work = |Job { seed, scenario, flavour, plain, coded, focus }: Job| {
         let how = How { scenario, trace, focus, flavour, plain, coded, ..How::default() };
-        running.seeds().insert(seed, (how, Instant::now()));
+        running.seeds().insert(seed, (how, CpuWatch::of_this_thread()));
         let mut outcome = run(seed, how);
         if twice {
             let again = run(seed, how);
@@ -357,4 +379,23 @@ fn run_planted(args: &Args) -> ExitCode {
         began.elapsed().as_secs_f64()
     );
     if missed.is_empty() && red == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_seed_is_timed_by_the_work_of_its_own_thread() {
+        let (waiting, work, began) = (CpuWatch::of_this_thread(), Duration::from_millis(100), Instant::now());
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                let working = CpuWatch::of_this_thread();
+                while working.elapsed() < work {
+                    assert!(began.elapsed() < SEED_LIMIT, "the watch stands still");
+                }
+            });
+        });
+        assert!(waiting.elapsed() < work);
+    }
 }

@@ -26,7 +26,7 @@ const OUT_AFTER_S: u64 = 2;
 /// How often a command is planned again after a conflict.
 const TRIES: usize = 3;
 /// In which the cluster must have re-replicated everything.
-const MADE_UP_LIMIT_NS: u64 = 120 * SEC;
+const RECOVERY_LIMIT_NS: u64 = 120 * SEC;
 /// For a request's answer, or its failure.
 const ANSWER_LIMIT_NS: u64 = 30 * SEC;
 /// Between two looks at the map.
@@ -101,7 +101,7 @@ impl World {
         self.nemesis.strike(&mut self.cluster);
         self.pass(SEC)?;
         self.nemesis.heal(&mut self.cluster);
-        let end = self.cluster.universe.now + MADE_UP_LIMIT_NS;
+        let end = self.cluster.universe.now + RECOVERY_LIMIT_NS;
         loop {
             self.pass(2 * SEC)?;
             self.settle()?;
@@ -300,7 +300,7 @@ impl Year<'_> {
         self.world.cluster.start_node(self.installed);
         self.installed += 1;
         self.note("host added", id);
-        self.world.until(MADE_UP_LIMIT_NS, "a new node", |cluster| {
+        self.world.until(RECOVERY_LIMIT_NS, "a new node", |cluster| {
             (!cluster.board.borrow().live().contains(&id)).then(|| format!("node {id} is not up"))
         })
     }
@@ -330,7 +330,7 @@ impl Year<'_> {
 
     /// Gives the pool the room that it needs, and waits until the cluster has done the rest by itself.
     fn make_whole(&mut self) -> Result<(), Over> {
-        let end = self.world.cluster.universe.now + MADE_UP_LIMIT_NS;
+        let end = self.world.cluster.universe.now + RECOVERY_LIMIT_NS;
         let mut calm = 0;
         // A second without a finding: the watch may lag behind.
         while calm < SEC {
@@ -348,6 +348,14 @@ impl Year<'_> {
                     self.install(&roster)?;
                 }
                 self.give(undrain.or(fewer).into_iter().collect())?;
+            }
+            // With half of the hosts gone the cluster waits for a person.
+            let is_missed = |node: &NodeId| {
+                !hosts.contains(node) && !view.out().contains(node) && !view.emptied().contains(node)
+            };
+            let missed = Vec::from_iter(view.nodes().keys().copied().filter(is_missed));
+            if missed.len() >= hosts.len() {
+                self.give(missed.into_iter().take(1).map(Command::Forget).collect())?;
             }
             match self.lack(&view, &roster, &hosts) {
                 Some(why) if self.world.cluster.universe.now > end => {
