@@ -104,7 +104,8 @@ impl Io {
         if part.kind.changes() {
             header.origin = part.origin;
             header.flags |= if part.maybe_done { FLAG_RESENT } else { 0 };
-            if image.is_some_and(|image| image.may_pass_full(part.image_offset())) {
+            let discards_own = kind == FrameKind::Zero && part.parent_read.is_none();
+            if image.is_some_and(|image| image.may_pass_full(part.image_offset(), discards_own)) {
                 header.flags |= wire::frame::FLAG_FULL;
             }
             if kind != FrameKind::Write

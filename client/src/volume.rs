@@ -26,8 +26,10 @@ pub(crate) struct Volume {
 }
 
 impl ImageState {
-    pub(crate) fn may_pass_full(&self, offset: u64) -> bool {
-        self.volume.is_some() && self.is_held() && offset < placement::files::DATA_AT
+    /// A discard of the volume's own data passes too, or every later snapshot would keep what was removed. No address is
+    /// discarded twice, so the records that this takes are bounded by what is stored.
+    pub(crate) fn may_pass_full(&self, offset: u64, discards_own: bool) -> bool {
+        self.volume.is_some() && self.is_held() && (offset < placement::files::DATA_AT || discards_own)
     }
 }
 

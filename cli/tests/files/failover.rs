@@ -95,8 +95,16 @@ fn files_are_removed_in_a_full_pool_with_a_snapshot_and_their_space_comes_back()
     cluster.ok(&["fs", "snap", "create", "home@full"]);
     (0..count).for_each(|number| drop(user.remove(&number.to_string()).unwrap()));
     assert_eq!(user.get(".snapshots/full/0").unwrap(), bytes);
-    cluster.ok(&["fs", "snap", "rm", "home@full", "--yes"]);
-    wait_until("the space", || used_bytes(cluster) < 12 << 20);
+    // As backups do it: there is always a snapshot, and each takes the place of the one before.
+    let (mut last, mut night) = ("home@full".to_owned(), 0);
+    wait_until("the space", || {
+        night += 1;
+        let before = std::mem::replace(&mut last, format!("home@night{night}"));
+        cluster.ok(&["fs", "snap", "create", &last]);
+        cluster.ok(&["fs", "snap", "rm", &before, "--yes"]);
+        wait_until("compaction", || !cluster.ok(&["tasks"]).contains("compact"));
+        used_bytes(cluster) < 12 << 20
+    });
     wait_until("room", || user.put("later", &bytes).inspect_err(|_| drop(user.remove("later"))).is_ok());
     assert_eq!(user.get("kept").unwrap(), bytes);
     cluster.ok(&["fs", "check", "home"]);

@@ -201,7 +201,7 @@ impl Space {
         Ok(())
     }
 
-    /// Takes the completion of a discard. After a failure, as in a full pool with snapshots, its round goes to the end of the queue.
+    /// Takes the completion of a discard. After a failure, as of a clone in a full pool, its round goes to the end of the queue.
     pub fn discarded(&mut self, database: &Database, done: &Done) -> Result<(), Error> {
         self.has_failed |= done.result.is_err();
         self.in_flight = self.in_flight.saturating_sub(1);
