@@ -12,6 +12,7 @@ use admin::cluster::Cluster;
 use admin::context::{Context, Unattended};
 use admin::disk_status::DiskStatus;
 use admin::layout::filling;
+use admin::operations::Name;
 use admin::operations::disk::{Add, Retire};
 use admin::plan::Plan;
 use admin::retirement::{self, Found, loss_of};
@@ -110,6 +111,8 @@ pub fn add(
     node: Option<NodeId>,
     args: &NewDisk,
 ) -> Result<Option<String>, Error> {
+    // The operation would refuse the key only after the disk has been written.
+    Name::AddDisk.need().check(cluster)?;
     let path = absolute(&args.disk)?;
     let what = || format!("add {}", path.display());
     let node = node.map_or_else(|| node_of(args), Ok)?;
@@ -155,6 +158,7 @@ pub fn replace(
     going: &Retire,
     args: &NewDisk,
 ) -> Result<Option<String>, Error> {
+    Name::RetireDisk.need().check(cluster)?;
     let current = ClusterState::read(cluster)?;
     let old = retirement::find(&current, &going.disk, going.node)?;
     let usual = if args.is_hard_disk() { 1 } else { old.disk.slices.len() };
