@@ -2,7 +2,6 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::deadline::wall_ms;
 use crate::retirement::LATER_DISK;
 use crate::units::{ByteSize, End, Seconds, TimeOfDay};
 use meta::audit::{Deed, Entry, LOG, stands_for};
@@ -103,7 +102,7 @@ impl Line {
 
 /// The entries that fit, the oldest first.
 pub fn read(cluster: &mut Cluster, filter: &Filter) -> Result<Vec<Line>, Error> {
-    let (items, now_ms) = (cluster.range(LOG)?, wall_ms());
+    let items = cluster.range(LOG)?;
     if items.is_empty() {
         // A user's key sees no entries. It is also the only one to which nodes refuse this question.
         cluster.range_part(ASK_CALLERS).map_err(|error| match error {
@@ -114,6 +113,7 @@ pub fn read(cluster: &mut Cluster, filter: &Filter) -> Result<Vec<Line>, Error> 
             other => other,
         })?;
     }
+    let now_ms = if matches!(filter.since, Some(Since::Ago(_))) { cluster.clock()?.date_ms } else { 0 };
     // A node of an earlier release lets clients write here. That must not hide the other entries.
     let entries = items.iter().map(|item| {
         let entry = serde_json::from_str(&item.value).unwrap_or_else(|_| {

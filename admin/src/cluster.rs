@@ -7,9 +7,11 @@ mod clock;
 mod edit;
 
 pub mod layers;
+mod meanings;
 mod mirror;
 pub mod names;
 
+pub use meanings::Meanings;
 pub use mirror::Mirror;
 
 use crate::Error;
@@ -113,6 +115,7 @@ impl Contact {
             feeds: None,
             source: None,
             cut: Arc::default(),
+            tracking: None,
         })
     }
 }
@@ -131,6 +134,7 @@ pub struct Cluster {
     /// The copy that it reads in place of the nodes, and the rights that this was made with.
     source: Option<(Mirror, wire::access::Rights)>,
     cut: Arc<AtomicBool>,
+    tracking: Option<meanings::Tracking>,
 }
 
 /// Resolves `HOST[:PORT][,…]`.

@@ -91,6 +91,14 @@ pub fn explain(cluster: &mut Cluster, subject: &Subject) -> Result<Explanation, 
     Ok(said)
 }
 
+/// The advice for a pool with too few failure domains.
+fn more_room(pool: &Pool) -> &'static str {
+    match pool.code {
+        Some(_) => "add or undrain a node or a disk",
+        None => "add or undrain a node or a disk, or lower `drystone pool set POOL --copies`",
+    }
+}
+
 impl Explanation {
     fn say(&mut self, finding: impl Into<String>) {
         self.findings.push(finding.into());
@@ -234,11 +242,13 @@ impl Explanation {
             (
                 fits(room, pool).is_err(),
                 "the pool has too few failure domains for its copies",
-                if is_coded {
-                    "add or undrain a node"
-                } else {
-                    "add or undrain a node, or lower `drystone pool set POOL --copies`"
-                },
+                more_room(pool),
+            ),
+            (
+                view.holdings().unconfirmed().is_some()
+                    && record.acting.iter().any(|slice| !record.target.contains(slice)),
+                "no copy leaves its disk until the restored metadata is confirmed",
+                "check the images, and then `drystone meta confirm`",
             ),
             (fills && lacks && norecover, "recovery is paused", "`drystone unset norecover`"),
             (fills && !lacks && norebalance, "rebalancing is paused", "`drystone unset norebalance`"),
@@ -398,8 +408,10 @@ impl Explanation {
                 pool.min_copies
             ));
             layout::survival(current, &all, pool).iter().for_each(|line| self.say(format!("  {line}")));
-            self.findings
-                .extend(fits(&room, pool).err().map(|why| format!("  it cannot get all its copies: {why}")));
+            if let Err(why) = fits(&room, pool) {
+                self.say(format!("  it cannot get all its copies: {why}"));
+                self.advise(more_room(pool).replace("POOL", &meta::admin::quoted(&pool.name)));
+            }
             self.shortage(current, &room, pool);
         }
         if self.findings.is_empty() {

@@ -312,6 +312,7 @@ impl ClusterStatus {
         );
         notes.extend(disks.iter().filter_map(DiskStatus::note));
         notes.extend(layout::unused(current).into_iter().chain(layout::uneven(&disks)));
+        notes.extend(crate::retirement::awaiting_replacement(current));
         notes.extend(shortages(current, &pools, false));
         let access = AccessStatus::of(&current.keys, &current.view);
         notes.extend(access.notes());
@@ -515,8 +516,16 @@ fn judge(
         found(Health::Warning, problem);
     }
     for disk in disks.iter().filter(|disk| disk.weight == 0.0) {
-        let ways = format!("`drystone disk retire {0}` or `drystone disk undrain {0}` ends that", disk.disk);
-        found(Health::Warning, format!("{} is drained: {ways}", disk.name()));
+        let state = match current.copies_on(disk.disk) {
+            0 => format!(
+                "drained: `drystone disk retire {0}` or `drystone disk undrain {0}` ends that",
+                disk.disk
+            ),
+            left => format!(
+                "being drained, with {left} copies to go: `drystone explain pg` says what they wait for"
+            ),
+        };
+        found(Health::Warning, format!("{} is {state}", disk.name()));
     }
     for problem in gone_back(current).into_iter().chain(crate::salvage::awaited(current)) {
         found(Health::Warning, problem);

@@ -43,6 +43,11 @@ impl Plan {
         Self { what, effects, forecast: None, cost: None }
     }
 
+    /// The effects that are marked as warnings.
+    pub fn warnings(&self) -> impl Iterator<Item = &str> {
+        self.effects.iter().map(String::as_str).filter(|effect| effect.starts_with("WARNING: "))
+    }
+
     /// That of a transaction, and the cluster as it leaves it.
     pub fn of(
         what: String,

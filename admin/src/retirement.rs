@@ -13,6 +13,8 @@ use wire::{DiskUuid, NodeId, PgId};
 
 /// Stands for a successor that is still to come. The cluster keeps a disk's class and weight until its successor is there.
 pub(crate) const LATER_DISK: DiskUuid = DiskUuid(0);
+/// How long `status` reminds of such a successor. None may ever come.
+const REMINDER_MS: u64 = 30 * meta::date::DAY_S * 1000;
 
 /// How long those that have lost everything may take to continue with something else, before the command ends without: a
 /// new leader settles within seconds, and where no disk is left to continue with, nothing comes of waiting.
@@ -69,6 +71,22 @@ pub fn find(current: &ClusterState, name: &str, node: Option<NodeId>) -> Result<
         && disk.slices.iter().all(|slice| current.view.pgs_of_slice(slice.id).next().is_none());
     let good = serves && !is_drained && !is_retired(&current.view, uuid);
     Ok(Found { disk, node: record.node, good, is_put_back })
+}
+
+/// Notes on the disks that were retired for a replacement, while that has not come.
+pub(crate) fn awaiting_replacement(current: &ClusterState) -> impl Iterator<Item = String> {
+    current.view.layout.disks.iter().filter_map(|(disk, traits)| {
+        let (record, _) = current.view.disk(*disk)?;
+        let retired = record.retired.as_ref().filter(|retired| retired.replaced_by == Some(LATER_DISK))?;
+        if current.date_ms().saturating_sub(retired.at_ms) > REMINDER_MS {
+            return None;
+        }
+        let host = &current.view.nodes().get(&record.node)?.host;
+        let fast = if traits.behind.is_some() { " --fast SSD" } else { "" };
+        Some(format!(
+            "a retired disk of {host} waits for its replacement: run `drystone disk replace {disk} NEW{fast}` there"
+        ))
+    })
 }
 
 /// Lines of a plan that loses these placement groups. `after` is the cluster as the plan leaves it.

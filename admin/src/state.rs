@@ -82,9 +82,12 @@ impl ClusterState {
 
     /// What is wrong with images. Needs `with_problems`.
     pub fn problems(&self) -> Vec<ImageProblem> {
-        // Without the cluster's time no schedule is overdue.
-        let time = Reading::of(&self.keys, crate::deadline::wall_ms());
-        problems::list(&self.view, time.map_or(0, |time| time.date_ms))
+        problems::list(&self.view, self.date_ms())
+    }
+
+    /// The cluster's date. It is 0 if it cannot be read, so that nothing is overdue.
+    pub(crate) fn date_ms(&self) -> u64 {
+        Reading::of(&self.keys, crate::deadline::wall_ms()).map_or(0, |time| time.date_ms)
     }
 
     /// From keys that were read.
@@ -231,6 +234,13 @@ impl ClusterState {
             Some(format!("a former disk of {}", self.node_name(disk.node)))
         };
         listed.or_else(former).unwrap_or_else(|| format!("slice {slice}"))
+    }
+
+    /// How many copies of placement groups a disk has or is to get.
+    pub(crate) fn copies_on(&self, disk: wire::DiskUuid) -> usize {
+        meta::admin::disks::slices_of(&self.view, disk)
+            .flat_map(|slice| self.view.pgs_of_slice(slice))
+            .count()
     }
 
     /// What becomes of the copies of a node that is down.

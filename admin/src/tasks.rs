@@ -5,7 +5,7 @@ use crate::cluster::{Cluster, decode};
 use crate::family::{Progress, name_of};
 use crate::state::{ClusterState, PgCounts, moves};
 use crate::units::ByteSize;
-use meta::admin::disks::{is_retired, slices_of};
+use meta::admin::disks::is_retired;
 use meta::admin::{last_word, some_of};
 use meta::problems::wait_of;
 use placement::layers::{self, Seen};
@@ -101,7 +101,7 @@ pub fn list(cluster: &mut Cluster) -> Result<Vec<Task>, Error> {
         }
     }
     for disk in current.disks().iter().filter(|disk| disk.weight == 0.0) {
-        let state = match slices_of(view, disk.disk).flat_map(|slice| view.pgs_of_slice(slice)).count() {
+        let state = match current.copies_on(disk.disk) {
             0 => "done".to_owned(),
             copies => format!("{copies} copies to go"),
         };

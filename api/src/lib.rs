@@ -20,6 +20,7 @@ mod rates;
 mod reads;
 mod route;
 mod routes;
+mod seal;
 mod server;
 mod service;
 mod sessions;

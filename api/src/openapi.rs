@@ -91,7 +91,7 @@ fn operation(route: &Route, generator: &mut SchemaGenerator) -> Value {
             Flow::Out => content["application/octet-stream"] = of_data(),
             Flow::Nowhere => {
                 asked.extend(
-                    ["wait", "Idempotency-Key"]
+                    ["wait", "seal", "Idempotency-Key"]
                         .map(|name| json!({ "$ref": format!("#/components/parameters/{name}") })),
                 );
                 described["responses"]["202"] = json!({ "$ref": "#/components/responses/Task" });

@@ -27,6 +27,8 @@ pub(crate) struct Manner {
     /// Seconds after which the answer is a task: 5 by default. With 0 it always is.
     #[schemars(range(max = WAIT_MAX_S))]
     pub wait: Option<u64>,
+    /// That of a dry run. The change then fails as `busy` if a name has come to mean another image or snapshot, or an image has another size.
+    pub seal: Option<String>,
 }
 
 /// What an operation would do.
@@ -38,6 +40,8 @@ pub(crate) struct DryRun {
     pub notes: Vec<String>,
     /// The command that does the same, quoted for a shell.
     pub command: String,
+    /// Send it with the change, so that only what this plan shows is changed.
+    pub seal: String,
 }
 
 /// Begins a session, with the token of a link or with a key.

@@ -133,6 +133,8 @@ async fn in_time<T>(work: impl Future<Output = Result<T, Refusal>>) -> Result<T,
 fn perform<T>(contact: &Contact, context: &Requested, work: Work<T>) -> Result<T, Error> {
     let mut cluster = contact.connect()?;
     context.running.cuts(&mut cluster);
+    cluster.id()?;
+    context.running.begin();
     work(&mut cluster, context).map_err(|error| look_in_trash(contact, error))
 }
 

@@ -31,6 +31,10 @@ impl Digest {
         )
     }
 
+    pub fn text(&self) -> String {
+        BASE64_URL_SAFE_NO_PAD.encode(self.0)
+    }
+
     pub fn of_key(key: Option<Key>) -> Self {
         Self::of(&key.map(|key| key.reveal()).unwrap_or_default())
     }

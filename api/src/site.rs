@@ -11,14 +11,14 @@ use crate::sessions::{Digest, Purpose, SESSION_PREFIX};
 use crate::streams::{self, Inflow};
 use crate::tasks::{Did, Repeat, Task};
 use crate::viewer::NO_KEYS;
-use crate::{command, guard, openapi, page};
+use crate::{command, guard, openapi, page, seal};
 use admin::operations::{Name, done};
 use admin::{Error, Kind};
 use bytes::Bytes;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
-use hyper::{Method, Request, StatusCode};
+use hyper::{Method, Request, StatusCode, Version};
 use s3_http::{Link, Site, Tls, Unwelcome};
 use serde_json::Value;
 use std::cell::OnceCell;
@@ -284,7 +284,7 @@ impl Api {
         body: Inflow,
     ) -> Result<Answer, Refusal> {
         let caller = self.caller(head, false).await?;
-        let Manner { dry_run, wait } = fields::parse(&query.take(&self.manner)?)?;
+        let Manner { dry_run, wait, seal } = fields::parse(&query.take(&self.manner)?)?;
         if caller.key.is_none() && (!dry_run || change.name == Name::SendImage) {
             return Err(Refusal::new(Kind::Denied, "without keys this service changes nothing").hint(NO_KEYS));
         }
@@ -301,25 +301,41 @@ impl Api {
         query.end()?;
         let (work, name) = ((change.prepare)(&fields)?, (route.path, repeat(head, route.path, &fields)?));
         if dry_run {
-            let (Ended::Planned(plan), notes) = self.service.dry_run(&caller, work).await? else {
+            let ((Ended::Planned(plan), seal), notes) =
+                self.service.dry_run(&caller, seal::giving(work)).await?
+            else {
                 return Err(Refusal::broken());
             };
-            return json(&DryRun { plan, notes, command: command::line(change.pattern, &fields) });
+            return json(&DryRun { plan, notes, seal, command: command::line(change.pattern, &fields) });
         }
+        if change.flow != Flow::Nowhere && (name.1.is_some() || wait.is_some() || seal.is_some()) {
+            return Err(Refusal::invalid(
+                "a request with data lasts as long as its work: leave out wait, seal and Idempotency-Key",
+            ));
+        }
+        let work = match seal {
+            Some(seal) => seal::checking(seal, (change.prepare)(&fields)?, work),
+            None => work,
+        };
         let work: Work<Did> = Box::new(|cluster, context| match work(cluster, context)? {
             Ended::Did(did) => Ok(did),
             Ended::Planned(_) => Err(Error::Interrupted),
         });
-        if change.flow != Flow::Nowhere && (name.1.is_some() || wait.is_some()) {
-            return Err(Refusal::invalid(
-                "a request with data lasts as long as its work: leave out wait and Idempotency-Key",
-            ));
-        }
         if change.flow == Flow::Out {
+            if head.version < Version::HTTP_11 {
+                return Err(Refusal::invalid(
+                    "an export needs HTTP/1.1: with 1.0 one that is cut off would look whole",
+                )
+                .hint("a proxy may speak 1.0; nginx needs `proxy_http_version 1.1`"));
+            }
             let (pipe, end) = streams::pipe_out()?;
             return streams::outflow(pipe, self.service.start(&caller, name, Some(end), work).await?).await;
         }
         if let Some(data) = data {
+            if data.is_empty() {
+                return Err(Refusal::invalid("the request has no data")
+                    .hint("send the disk or the stream as its body"));
+            }
             let (pipe, end) = streams::pipe_in()?;
             let task = self.service.start(&caller, name, Some(end), work).await?;
             data.feed(pipe, task.clone()).await?;

@@ -44,6 +44,10 @@ impl Inflow {
         Self { body, link }
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
     async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
         let frame = timeout(RECEIVE_TIME, poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)))
             .await

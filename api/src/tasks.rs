@@ -2,10 +2,11 @@
 
 use crate::answer::Refusal;
 use crate::sessions::Digest;
-use admin::Error;
 use admin::cluster::Cluster;
 use admin::context::{Bar, Context, Step, Stop};
 use admin::error::ShownError;
+use admin::plan::Plan;
+use admin::{Error, Kind};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
@@ -55,6 +56,7 @@ pub(crate) struct Running {
     is_cut: Arc<AtomicBool>,
     /// The work looks at `is_cancelled` by itself, and cleans up.
     is_orderly: AtomicBool,
+    has_begun: AtomicBool,
 }
 
 impl Running {
@@ -64,8 +66,13 @@ impl Running {
 
     fn note(&self, text: &str) {
         let notes = &mut self.said().notes;
-        notes.drain(..notes.len().saturating_sub(NOTES_MAX - 1));
-        notes.push(text.to_owned());
+        notes.extend(text.lines().map(str::to_owned));
+        notes.drain(..notes.len().saturating_sub(NOTES_MAX));
+    }
+
+    /// The cluster has answered: from now on the work may change it.
+    pub fn begin(&self) {
+        self.has_begun.store(true, SeqCst);
     }
 
     pub fn notes(&self) -> Vec<String> {
@@ -111,6 +118,11 @@ impl Requested {
 }
 
 impl Context for Requested {
+    fn agrees(&self, plan: &Plan) -> Result<bool, Error> {
+        plan.warnings().for_each(|warning| self.note(warning));
+        Ok(!self.is_dry_run)
+    }
+
     fn is_dry_run(&self) -> bool {
         self.is_dry_run
     }
@@ -226,6 +238,14 @@ impl Task {
         self.rights == *rights || rights.role == KeyRole::Admin
     }
 
+    /// It has failed as `busy`, or has not reached the cluster at all.
+    fn may_run_again(&self) -> bool {
+        match self.end.borrow().as_deref().and_then(|end| Some(end.as_ref().err()?.error.kind)) {
+            Some(Kind::Unreachable) => !self.running.has_begun.load(SeqCst),
+            kind => kind == Some(Kind::Busy),
+        }
+    }
+
     pub fn finish(&self, end: Result<Did, Refusal>) {
         self.ended_at.set(Some(Instant::now()));
         self.end.send_replace(Some(Rc::new(end)));
@@ -282,7 +302,7 @@ impl Tasks {
         self.0.get(&owner).into_iter().flatten()
     }
 
-    /// The task that a request repeats. One that has failed as `busy` has asked to be tried again.
+    /// The task that a request repeats, unless that is to be tried again.
     pub fn repeated(&self, owner: Digest, repeat: Option<Repeat>) -> Result<Option<Rc<Task>>, Refusal> {
         let Some(repeat) = repeat else { return Ok(None) };
         let first =
@@ -291,8 +311,7 @@ impl Tasks {
             return Err(Refusal::invalid("this Idempotency-Key was given to another request")
                 .hint("draw a new one for each change"));
         }
-        let is_busy = |task: &Task| matches!(task.end.borrow().as_deref(), Some(Err(why)) if why.error.kind == admin::Kind::Busy);
-        Ok(first.filter(|task| !is_busy(task)).cloned())
+        Ok(first.filter(|task| !task.may_run_again()).cloned())
     }
 
     /// At a bound it takes the place of the oldest that has ended, of the key that has most.

@@ -1,6 +1,7 @@
 //! Racks, classes, weights and numbers of PGs, as an administrator types and sees them.
 
 use crate::common::hosts::{Host, assert_says, isolated};
+use crate::common::restoring::{confirm, lose_metadata, revive, wait_for_catalogues};
 use crate::common::{TestCluster, pattern, wait_until};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -268,4 +269,44 @@ fn hosts_get_their_labels_when_they_are_set_up() {
         }
         assert_eq!(location(1), json!({"rack": "r2", "site": "s"}));
     });
+}
+
+#[test]
+fn a_drain_says_that_it_waits_for_restored_metadata_to_be_confirmed() {
+    let mut cluster = TestCluster::start(3);
+    run(&cluster, "pool create p --copies 2 --pgs 8");
+    settle(&cluster);
+    cluster.import("i", &pattern(3, 16 << 20));
+    wait_for_catalogues(&cluster, "i");
+    cluster.fleet.stop_all().unwrap();
+    (0..3).for_each(|index| lose_metadata(&cluster, index));
+    revive(&cluster, 0, &["rebuild"]);
+    cluster.fleet.start_all().unwrap();
+    wait_until("all to serve", || cluster.ok(&["status"]).contains("8 active+clean"));
+
+    let disk = disks_under(&cluster, "p").pop_first().unwrap();
+    run(&cluster, &format!("disk drain {disk}"));
+    wait_until("the cause", || cluster.ok(&words("explain pg")).contains("no copy leaves its disk until"));
+    assert_says(&cluster.ok(&["status"]), "is being drained");
+    confirm(&cluster);
+    wait_until("the drain", || cluster.ok(&["status"]).contains("is drained: "));
+
+    let other = disks_under(&cluster, "p").pop_first().unwrap();
+    run(&cluster, &format!("disk retire {other} --force"));
+    assert_says(&cluster.ok(&words("explain pool")), "undrain a node or a disk");
+}
+
+#[test]
+fn a_key_that_may_not_add_a_disk_does_not_write_it() {
+    let mut cluster = TestCluster::prepared(1);
+    let secret = cluster.fleet.close(false).unwrap();
+    cluster.fleet.start_all().unwrap();
+    let [key, new] = ["key", "new"].map(|name| cluster.dir.path().join(name).display().to_string());
+    run(&cluster, &format!("--key-file {} key create m --role monitor --output {key}", secret.display()));
+    let old = column(&cluster, &format!("--key-file {key} disk ls"), "disk").remove(0);
+    for verb in ["add".to_owned(), format!("replace --force {}", old.as_str().unwrap())] {
+        let line = format!("--key-file {key} disk {verb} {new} --node 1 --create 96M");
+        assert_says(&cluster.fails(&words(&line)), "administrator's key");
+        assert!(!std::path::Path::new(&new).exists(), "{line}");
+    }
 }

@@ -1,6 +1,7 @@
 //! Snapshots and clones as the commands see them: `image@snap`, the transactions of `meta::admin`, and the wait that
 //! completes them.
 
+use super::meanings::Meaning;
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::deadline::Deadline;
@@ -36,8 +37,10 @@ impl Cluster {
     pub fn snapshot(&mut self, spec: &str) -> Result<(Image, Snapshot), Error> {
         let (image, name) = split(spec)?;
         let image = self.image(image)?;
-        let snapshot = self.snapshot_named(image.id, name)?;
-        Ok((image, snapshot.ok_or_else(|| Error::not_found("snapshot", spec))?))
+        let snapshot =
+            self.snapshot_named(image.id, name)?.ok_or_else(|| Error::not_found("snapshot", spec))?;
+        self.note_meaning(spec, Meaning::Snapshot(snapshot.lineage.layer))?;
+        Ok((image, snapshot))
     }
 
     /// The name in `name`, `@name` or `image@name`, where the image is known already.

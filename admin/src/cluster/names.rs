@@ -1,6 +1,7 @@
 //! What the name of an image means. Names are unique in a cluster, so `pool/image` only adds a check of the pool. `fs/name` is a
 //! file system and `s3/name` a store; where there is none, it may be a disk in a pool that is called so.
 
+use super::meanings::Meaning;
 use crate::Error;
 use crate::cluster::{Cluster, Contact};
 use meta::admin::files::{check_same_kind, split};
@@ -59,7 +60,9 @@ impl Cluster {
         }
         let missing = || Error::not_found("image", name);
         if let Some((id, _)) = self.get::<ImageId>(&key::image_name(name))? {
-            return self.value(&key::image(id))?.ok_or_else(missing);
+            let image: Image = self.value(&key::image(id))?.ok_or_else(missing)?;
+            self.note_meaning(name, Meaning::Image { id, disk_bytes: image.disk_bytes() })?;
+            return Ok(image);
         }
         if let Some((kind, own)) = split(name)
             && self.means_volume(name)?

@@ -42,6 +42,7 @@ impl Explanation {
             .map(|(slice, stat)| (stat.used_bytes.saturating_mul(100) / stat.size_bytes.max(1), slice, stat))
             .collect();
         slices.sort_by_key(|(percent, ..)| std::cmp::Reverse(*percent));
+        let is_erasing = slices.iter().any(|(.., stat)| stat.erasing);
         for (percent, slice, stat) in slices.iter().take(NAMED_MAX) {
             self.say(format!(
                 "  {}: {percent}% of {}",
@@ -49,7 +50,7 @@ impl Explanation {
                 ByteSize(stat.size_bytes)
             ));
         }
-        let is_short = slices.first().is_some_and(|(percent, ..)| *percent >= nearfull_percent.into());
+        slices.retain(|(percent, ..)| *percent >= nearfull_percent.into());
         for (mean, most, disk) in crate::layout::fullness(&current.disks()) {
             let class =
                 disk.class.as_ref().map_or("without a class".into(), |class| format!("of the class {class}"));
@@ -62,6 +63,9 @@ impl Explanation {
         let room = current.view.room();
         for pool in current.view.pools().values() {
             self.shortage(current, &room, pool);
+            let is_short = slices
+                .iter()
+                .any(|(_, slice, _)| current.view.pgs_of_slice(*slice).any(|pg| pg.pool == pool.id));
             let limit = if at_once { BRIEF_LIMIT } else { COUNT_LIMIT };
             match (is_short || !at_once).then(|| usage::count(cluster, &[pool.id].into(), limit)).transpose()
             {
@@ -79,12 +83,19 @@ impl Explanation {
                 }
             }
         }
-        if slices.iter().any(|(.., stat)| stat.erasing) {
+        if is_erasing {
             self.say("removed images are still being erased");
         }
-        if is_short {
+        if !slices.is_empty() {
             self.advise("add disks (`drystone disk add`), or remove images: `drystone image du` lists what each takes");
             self.advise("run fstrim in the guests; it frees what no snapshot or parent has");
+            for disk in current.disks().iter().filter(|disk| disk.weight == 0.0) {
+                self.advise(format!(
+                    "`drystone disk undrain {}`: the space of {} is not used",
+                    disk.disk,
+                    disk.name()
+                ));
+            }
             for node in current.view.emptied().union(current.view.out()) {
                 self.advise(format!(
                     "put {} back into service: its space is not used",

@@ -246,6 +246,9 @@ impl Operation for Change {
             let spread = after.view.layout.pools.get(&pool.id).cloned().unwrap_or_default();
             plan.effects.extend([spread_words(&pool, &spread), tolerance(&pool, &spread).replace('\n', " ")]);
         }
+        for (depth, secs) in [("light", change.light_scrub_secs), ("deep", change.deep_scrub_secs)] {
+            plan.effects.extend(secs.map(|secs| format!("{depth} scrubs: {}", interval(secs))));
+        }
         let before = current.view.pools().get(&pool.id).map_or(0, |before| before.copies);
         if pool.copies < before {
             plan.effects

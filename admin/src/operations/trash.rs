@@ -101,7 +101,7 @@ impl Operation for Restore {
     }
 }
 
-/// Removes the images in the trash for good.
+/// Removes the images in the trash for good: those without an expiry, or all.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Purge {

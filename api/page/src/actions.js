@@ -131,6 +131,16 @@ export const moveToTrash = (name) =>
     done: () => go("trash"),
   });
 
+/** For an unfinished import, which the trash does not take. @param {string} name */
+export const removeImage = (name) =>
+  ask({
+    title: `Remove ${name}`,
+    verb: "Remove",
+    request: () => operation("image/rm", { name }),
+    destroys: () => name,
+    done: () => go("images"),
+  });
+
 /** @param {string} entry @param {string} name */
 export const restore = (entry, name) =>
   ask({ title: `Restore ${name}`, verb: "Restore", request: () => operation("trash/restore", { entry }) });

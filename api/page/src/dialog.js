@@ -71,10 +71,10 @@ function input([name, { label, value = "", hint, options, check }]) {
   return h("div.field", {}, words, control, small);
 }
 
-/** Runs a change to its end. @param {Request} request @param {string} once @param {(task: Task) => void} tell */
-async function carryOut({ path, body }, once, tell) {
+/** Runs a change to its end. @param {Request} request @param {string} once @param {string} seal @param {(task: Task) => void} tell */
+async function carryOut({ path, body }, once, seal, tell) {
   /** @type {Task} */
-  let task = await call(path, { body, once, query: { wait: 0 } });
+  let task = await call(path, { body, once, query: { wait: 0, seal } });
   while (task.state === "running") {
     tell(task);
     await new Promise((resolve) => setTimeout(resolve, TASK_POLL_MS));
@@ -173,7 +173,7 @@ export function ask({ title, verb, fields, request, destroys, about, afterwards,
     };
     find("#dialog [type=submit]")?.focus();
     tell(true);
-    const task = await carryOut(request(chosen), once, tell).catch(Failure.of);
+    const task = await carryOut(request(chosen), once, plan.seal, tell).catch(Failure.of);
     refresh();
     if (task instanceof Failure) {
       const isUnsure = task.isLoss || task.status === 429;

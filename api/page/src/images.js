@@ -7,6 +7,7 @@ import {
   createImage,
   moveToTrash,
   removeForGood,
+  removeImage,
   removeSnapshot,
   resize,
   restore,
@@ -237,7 +238,7 @@ export function image() {
       null,
       action("Take snapshot", () => takeSnapshot(name)),
       !isVolume && action("Resize", () => resize(name, found.disk_bytes)),
-      action("Move to trash", () => moveToTrash(name)),
+      found.state === "importing" ? action("Remove", () => removeImage(name)) : action("Move to trash", () => moveToTrash(name)),
     ),
     h(
       "div.columns",

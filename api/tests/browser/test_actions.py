@@ -1,12 +1,13 @@
 """Each action shows its plan and its command first, and then does what they say."""
 
+import os
 import shlex
 
 import pytest
 from playwright.sync_api import expect
 
 from browser import button, open_dialog, visit
-from rig import until
+from rig import program, until
 
 MIB = 1 << 20
 
@@ -69,6 +70,32 @@ def test_destroying_asks_for_the_name(page, cluster):
     act(page, "Move to trash", "trash move gone", destroys="gone", expires="7d")
     act(page, "Remove gone", "trash rm", destroys="gone")
     assert all(each["trashed"]["name"] != "gone" for each in cluster.call("trash ls"))
+
+
+def test_a_plan_that_has_gone_stale_is_not_carried_out(page, cluster):
+    cluster.call("image create stale -p ssd -s 3M")
+    visit(page, "image", name="stale")
+    dialog = open_dialog(page, "Resize", size="4M", shrink="on")
+    agree = planned(dialog, "image resize")
+    dialog.get_by_label("To go on, type").fill("stale")
+    cluster.call("image resize stale --size 5M")
+    agree.click()
+    expect(dialog).to_contain_text("changed by somebody else")
+    assert cluster.call("image info stale")["disk_bytes"] == 5 * MIB
+
+
+@pytest.mark.nightly
+def test_an_import_that_was_cut_off_is_removed(page, cluster):
+    os.mkfifo(cluster.folder / "pipe")
+    cluster.spawn("import", program(), "image", "import", cluster.folder / "pipe", "half", "--pool=ssd")
+    with (cluster.folder / "pipe").open("wb") as pipe:
+        pipe.write(b"x" * 8 * MIB)
+        until(lambda: "half" in names(cluster, "image ls"))
+        cluster.kill("import")
+    until(lambda: not cluster.call("image info --no-space half")["users"])
+    visit(page, "image", name="half")
+    act(page, "Remove", "image rm half", destroys="half")
+    assert "half" not in names(cluster, "image ls")
 
 
 def test_a_pool_is_created(page, cluster):

@@ -87,6 +87,7 @@ pub enum Command {
     /// Show the cluster's health, or its connections
     Status(status::StatusArgs),
     /// Show operations, bandwidth and latency of the cluster, and its busiest images, again and again
+    #[command(alias = "iostat")]
     Top(top::TopArgs),
     /// Say in plain words why something is not clean, where an image lives, what is slow or full, and what to do
     #[command(subcommand)]
@@ -127,6 +128,7 @@ pub enum Command {
     /// Lead file systems and stores, and serve them by NFS and S3; answer the HTTP API
     Serve(Box<serve::ServeArgs>),
     /// Print a link that logs in to the page of `drystone serve`, once
+    #[command(alias = "dashboard")]
     Console(console::ConsoleArgs),
     /// Serve images to QEMU, libvirt and other programs that speak NBD, or show how those are told of one
     Attach(attach::AttachArgs),

@@ -114,7 +114,7 @@ pub struct CreateArgs {
     #[arg(hide = true)]
     pub rest: Vec<String>,
     /// Placement groups [default: enough for ten times the disks]
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=PGS_MAX))]
+    #[arg(long, alias = "pg-num", value_parser = clap::value_parser!(u32).range(1..=PGS_MAX))]
     pub pgs: Option<u32>,
     #[command(flatten)]
     settings: Settings,
@@ -133,7 +133,7 @@ pub struct Changes {
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
     /// More placement groups, a whole multiple of the present number; that number itself calls a split off
-    #[arg(long)]
+    #[arg(long, alias = "pg-num")]
     pub pgs: Option<u32>,
     /// Only to say why it cannot be changed
     #[arg(long, value_name = "N+K", hide = true)]

@@ -20,7 +20,7 @@ pub struct Rounds {
     #[arg(long, value_name = "SECONDS", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub interval: u64,
     /// Stop after this many polls
-    #[arg(long, value_name = "N")]
+    #[arg(short = 'n', long, value_name = "N")]
     pub rounds: Option<u64>,
 }
 

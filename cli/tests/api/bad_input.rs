@@ -153,3 +153,15 @@ fn a_form_does_not_become_a_disk() {
     }
     assert!(api.listed("images?all=true", "name").is_empty());
 }
+
+#[test]
+fn an_export_needs_a_protocol_that_shows_its_end_and_an_import_needs_data() {
+    let rig = ApiRig::closed(1);
+    let api = rig.admin();
+    api.send("POST", "image/import?name=a&pool=p", &[], &[]).refuses(400, "invalid", "no data");
+    rig.ok("image create a -p p -s 1M");
+    let mut curl = std::process::Command::new("curl");
+    curl.args(["-s", "--noproxy", "*", "--http1.0", "--oauth2-bearer", &api.key, "-d", r#"{"name": "a"}"#]);
+    let said = curl.arg(format!("http://{}/api/v1/image/export", api.address)).output().unwrap().stdout;
+    assert!(String::from_utf8_lossy(&said).contains("needs HTTP/1.1"), "{} bytes", said.len());
+}

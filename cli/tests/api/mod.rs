@@ -3,6 +3,7 @@
 mod bad_input;
 mod keys;
 mod operations;
+mod plans;
 mod reading;
 pub mod rig;
 mod tasks;

@@ -1,9 +1,10 @@
 //! Long work, and requests that are repeated.
 
-use super::rig::ApiRig;
+use super::rig::{Answer, ApiRig};
 use crate::common::wait_until;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
+use std::io::{Read, Write};
 
 #[test]
 fn a_request_with_the_same_key_takes_effect_once() {
@@ -89,4 +90,23 @@ fn long_work_is_a_task_that_can_be_watched_and_cancelled() {
     assert_eq!(change("e").status, 202);
     kill_process(Pid::from_child(&rig.service.child), Signal::TERM).unwrap();
     assert!(rig.service.child.wait().unwrap().success());
+}
+
+#[test]
+fn a_request_that_never_reached_the_cluster_is_tried_again() {
+    let mut rig = ApiRig::closed(1);
+    let (api, body) = (rig.admin(), br#"{"name": "a", "pool": "p", "size": "1M"}"#);
+    // Its key is checked while the node lives, and its body comes afterwards.
+    let headers = ["Idempotency-Key: 1", "Expect: 100-continue", &format!("Content-Length: {}", body.len())];
+    let (mut first, mut go_on) = (api.begin("POST", "image/create?wait=60", &headers), [0; 25]);
+    first.read_exact(&mut go_on).unwrap();
+    assert_eq!(&go_on, b"HTTP/1.1 100 Continue\r\n\r\n");
+    rig.cluster.fleet.kill(0).unwrap();
+    first.write_all(body).unwrap();
+    assert_eq!(Answer::read(first).status, 503);
+
+    rig.cluster.fleet.start_all().unwrap();
+    wait_until("it to be done", || {
+        api.send("POST", "image/create?wait=60", &headers[..1], body).status == 200
+    });
 }

@@ -281,3 +281,11 @@ fn times_mean_what_they_say_or_are_refused() {
     let name = clocks.wait_for_snapshots("i", 1)[0]["name"].to_string();
     assert!(name.starts_with("\"monthly-") && name.ends_with("01-023000\""), "{name}");
 }
+
+#[test]
+fn the_last_hour_of_the_audit_trail_is_that_of_the_cluster() {
+    let clocks = Clocks::start(1);
+    clocks.create("a");
+    clocks.set(CALLER, 30);
+    assert_eq!(clocks.list("log a --since 1h").len(), 1);
+}
