@@ -102,7 +102,7 @@ fn files_are_removed_in_a_full_pool_with_a_snapshot_and_their_space_comes_back()
         let before = std::mem::replace(&mut last, format!("home@night{night}"));
         cluster.ok(&["fs", "snap", "create", &last]);
         cluster.ok(&["fs", "snap", "rm", &before, "--yes"]);
-        wait_until("compaction", || !cluster.ok(&["tasks"]).contains("compact"));
+        cluster.admin().pause(Duration::from_secs(2)).unwrap();
         used_bytes(cluster) < 12 << 20
     });
     wait_until("room", || user.put("later", &bytes).inspect_err(|_| drop(user.remove("later"))).is_ok());
