@@ -166,7 +166,7 @@ export function ask({ title, verb, fields, request, destroys, about, afterwards,
     if (state.running) return;
     if (!state.plan) return form.reportValidity() && replan();
     if (!isReady()) return find("#confirm")?.focus();
-    const [chosen, { plan, once = "" }] = [values(), state];
+    const [chosen, plan, once = ""] = [values(), state.plan, state.once];
     const tell = (/** @type {Task | true} */ running) => {
       state = { plan, once, running };
       draw();

@@ -118,7 +118,7 @@ def test_neither_a_second_click_nor_a_lost_answer_makes_a_change_twice(page, clu
     agree.evaluate("(button) => { button.click(); button.click(); }")
     expect(agree).to_be_hidden()
     agree = planned(open_dialog(page, "Resize", size="+2M"), "image resize")
-    page.route("**/image/resize?wait=0", lose_the_answer, times=1)
+    page.route("**/image/resize?wait=0&*", lose_the_answer, times=1)
     agree.click()
     expect(page.get_by_role("dialog")).to_contain_text("may have been made")
     until(lambda: cluster.call("image info once")["disk_bytes"] == 4 * MIB)
