@@ -66,7 +66,7 @@ struct Service(Child);
 impl Service {
     fn start(setting: &mut Setting, host: &str) -> Result<(Self, SocketAddr), Error> {
         let mut command =
-            drystone(setting, &format!("serve --nfs 127.0.0.1:0 --portmap none --host {host}"))?;
+            drystone(setting, &format!("serve --nfs 127.0.0.1:0 --portmap none --api none --host {host}"))?;
         let service = Self(command.stdout(Stdio::null()).spawn().map_err(io("start the service"))?);
         let address = retry(|| {
             let records = setting.cluster.range(placement::files::SERVICES).map_err(std::io::Error::other)?;

@@ -59,7 +59,7 @@ impl Served {
     fn carry_out(&mut self, order: &str) -> Result<(), GuestError> {
         let unknown = || GuestError::Missing(format!("the meaning of '{order}'"));
         let (verb, number) = order.split_once(' ').ok_or_else(unknown)?;
-        let mut command = self.command("serve -v --portmap none --nfs");
+        let mut command = self.command("serve -v --portmap none --api none --nfs");
         let service = number.parse().ok().and_then(|index: usize| self.services.get_mut(index));
         let (address, running) = service.ok_or_else(unknown)?;
         *running = None;
