@@ -322,27 +322,10 @@ pub fn prepare(
     existing: Existing,
 ) -> Result<Prepared, Error> {
     let file = lock(path)?;
-    if existing == Existing::Keep {
-        match read_super(&file) {
-            Ok(found) if found.cluster == cluster && found.slices.len() == slices => {
-                return Ok(Prepared::Already(found));
-            }
-            Ok(found) if found.cluster != cluster => {
-                return Err(problem(path, DiskProblem::OtherCluster { found: found.cluster, ours: cluster }));
-            }
-            Ok(found) => {
-                let (disk, slices) = (found.disk, found.slices.len());
-                return Err(problem(path, DiskProblem::Prepared { disk, cluster, slices }));
-            }
-            Err(Error::Disk { problem: DiskProblem::Blank, .. }) => {}
-            Err(Error::Disk { problem: DiskProblem::Foreign { found, .. }, .. }) => {
-                let asked = Some(Preparation { cluster, slices });
-                return Err(problem(path, DiskProblem::Foreign { found, asked }));
-            }
-            Err(error) => return Err(error),
-        }
+    if let Some(found) = prepared_already(&file, cluster, slices, existing)? {
+        return Ok(Prepared::Already(found));
     }
-    let (plan, superblock) = plan(&file, cluster, node, slices)?;
+    let (plan, superblock) = plan(path, file.info().size_bytes, cluster, node, slices)?;
     let handle = open(path, true)?;
     let io = |error| problem(path, DiskProblem::Io(error));
     // Others know their disks by what would be left here. And while slices are laid out the disk must read as blank, so
@@ -353,9 +336,35 @@ pub fn prepare(
     Ok(Prepared::Fresh(superblock))
 }
 
-/// Lays a disk out, without writing to it.
-pub(crate) fn plan(
+/// The superblock of a disk that is prepared as asked; `None` if it is to be prepared now. Anything else on it is refused.
+pub(crate) fn prepared_already(
     file: &DiskFile,
+    cluster: ClusterId,
+    slices: usize,
+    existing: Existing,
+) -> Result<Option<DiskSuper>, Error> {
+    if existing == Existing::Overwrite {
+        return Ok(None);
+    }
+    let why = match read_super(file) {
+        Ok(found) if found.cluster != cluster => {
+            DiskProblem::OtherCluster { found: found.cluster, ours: cluster }
+        }
+        Ok(found) if found.slices.len() == slices => return Ok(Some(found)),
+        Ok(found) => DiskProblem::Prepared { disk: found.disk, cluster, slices: found.slices.len() },
+        Err(Error::Disk { problem: DiskProblem::Blank, .. }) => return Ok(None),
+        Err(Error::Disk { problem: DiskProblem::Foreign { found, .. }, .. }) => {
+            DiskProblem::Foreign { found, asked: Some(Preparation { cluster, slices }) }
+        }
+        Err(error) => return Err(error),
+    };
+    Err(problem(file.path(), why))
+}
+
+/// Lays out a disk of this size, without writing to it.
+pub(crate) fn plan(
+    path: &Path,
+    disk_bytes: u64,
     cluster: ClusterId,
     node: Option<NodeId>,
     slices: usize,
@@ -364,11 +373,10 @@ pub(crate) fn plan(
         cluster,
         disk: DiskUuid(random_u128()?),
         node,
-        disk_bytes: file.info().size_bytes,
+        disk_bytes,
         slices: (0..slices).map(|_| random_slice()).collect::<Result<_, _>>()?,
     };
-    let superblock =
-        plan.layout().map_err(|error| problem(file.path(), DiskProblem::Layout(error.to_string())))?;
+    let superblock = plan.layout().map_err(|error| problem(path, DiskProblem::Layout(error.to_string())))?;
     Ok((plan, superblock))
 }
 

@@ -11,17 +11,19 @@ use crate::run::take_space;
 use admin::cluster::Cluster;
 use admin::context::{Context, Unattended};
 use admin::disk_status::DiskStatus;
+use admin::error::at;
 use admin::layout::filling;
-use admin::operations::Name;
 use admin::operations::disk::{Add, Retire};
+use admin::operations::{Name, require};
 use admin::plan::Plan;
 use admin::retirement::{self, Found, loss_of};
 use admin::state::ClusterState;
-use admin::system::paths::absolute;
+use admin::system::paths::{absolute, directory_of};
 use admin::units::ByteSize;
 use consensus::{GROUP_KEY, Group};
 use meta::admin::put;
 use placement::{Disk, Live, Node, Slice, key, layout};
+use rustix::fs::{Access, access};
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 use store::DiskSuper;
@@ -43,9 +45,14 @@ impl NewFile {
         disks::size_of(path).or(self.create.map(|size| size.0)).unwrap_or(0)
     }
 
-    /// Makes the file if that was asked and it is not there.
+    /// The size of the file, if that was asked for and is not there.
+    fn missing(&self, path: &Path) -> Option<u64> {
+        self.create.filter(|_| !path.exists()).map(|size| size.0)
+    }
+
+    /// Makes that file.
     pub fn make(&self, path: &Path) -> Result<(), Error> {
-        let Some(ByteSize(bytes)) = self.create.filter(|_| !path.exists()) else { return Ok(()) };
+        let Some(bytes) = self.missing(path) else { return Ok(()) };
         let file = OpenOptions::new().write(true).create_new(true).open(path);
         let made = file.and_then(|file| {
             let sized = file.set_len(bytes);
@@ -53,7 +60,7 @@ impl NewFile {
             // A file without its space would be taken for a finished one next time.
             filled.inspect_err(|_| drop(std::fs::remove_file(path)))
         });
-        made.map_err(|source| Error::io(format!("create {}", path.display()), source))
+        Ok(made.map_err(at("create", path))?)
     }
 }
 
@@ -92,6 +99,37 @@ impl NewDisk {
         (!self.overwrite).then(|| Some(disks::peek(&self.disk).ok()?.fast?.ssd))?
     }
 
+    /// Refuses what preparing it at `path` would refuse, and writes nothing. The shares of the disks `freed` count as free.
+    /// Returns the identity that it has, or one like that which it gets.
+    fn foresee(
+        &self,
+        path: &Path,
+        (cluster, node): (ClusterId, NodeId),
+        slices: usize,
+        freed: impl FnOnce(&Path) -> Vec<DiskUuid>,
+    ) -> Result<DiskUuid, Error> {
+        let (owner, existing, missing) = ((cluster, Some(node)), self.existing(), self.file.missing(path));
+        if missing.is_some() {
+            access(directory_of(path), Access::WRITE_OK).map_err(|error| at("create", path)(error.into()))?;
+        }
+        let planned =
+            |bytes| disks::plan(path, bytes, cluster, Some(node), slices).map(|(plan, _)| plan.disk);
+        let (mut pairing, fast) = match (&self.fast, missing) {
+            (Some(fast), Some(bytes)) => {
+                (Pairing::of_blank(path, bytes, fast, owner, slices, existing)?, fast)
+            }
+            (Some(fast), None) => (Pairing::new(path, fast, owner, slices, existing)?, fast),
+            (None, Some(bytes)) => return planned(bytes),
+            (None, None) => {
+                let file = disks::lock(path)?;
+                let found = disks::prepared_already(&file, cluster, slices, existing)?;
+                return found.map_or_else(|| planned(file.info().size_bytes), |found| Ok(found.disk));
+            }
+        };
+        pairing.reuse(freed(&fast.ssd));
+        pairing.check(&mut None).map(|_| pairing.disk())
+    }
+
     /// What the plan says of its SSD. A pair is refused while some node does not know of pairs.
     fn ssd_effect(&self, current: &ClusterState, cluster: wire::ClusterId) -> Result<Option<String>, Error> {
         if self.fast.as_ref().is_some_and(|fast| is_same_path(&self.disk, &fast.ssd)) {
@@ -125,11 +163,17 @@ pub fn add(
     let known = admin::layout::unused(&current);
     plan.effects.extend(admin::layout::unused(&after).into_iter().filter(|note| !known.contains(note)));
     plan.effects.extend(args.overwrite.then(|| "whatever is on the disk is destroyed".to_owned()));
-    plan.effects.extend(args.ssd_effect(&current, cluster.id()?)?);
+    let id = cluster.id()?;
+    plan.effects.extend(args.ssd_effect(&current, id)?);
+    if context.is_dry_run()
+        && known_disk(cluster, &path, args, id, node).map_err(Error::of_new_disk)?.is_none()
+    {
+        let freed = |ssd: &Path| pairs::retired(&current, ssd);
+        args.foresee(&path, (id, node), args.slices(), freed).map_err(Error::of_new_disk)?;
+    }
     if !context.agrees(&plan)? {
         return Ok(None);
     }
-    let id = cluster.id()?;
     let superblock = ready_disk(cluster, &path, args, id, node).map_err(Error::of_new_disk)?;
     take_up(cluster, node, superblock.disk, &path)?;
     Ok(Some(format!(
@@ -172,8 +216,8 @@ pub fn replace(
     let behind = current.view.layout.disks.get(&old.disk.uuid).and_then(|traits| traits.behind);
     let note =
         behind.map(|ssd| format!("the old disk lies behind SSD {ssd}; without --fast a blank one gets none"));
-    plan.effects.extend(args.ssd_effect(&current, cluster.id()?)?.or(note));
     let id = cluster.id()?;
+    plan.effects.extend(args.ssd_effect(&current, id)?.or(note));
     let new_path = absolute(&args.disk)?;
     if let Some(config) = &args.config {
         // Found out before anything is changed.
@@ -186,6 +230,12 @@ pub fn replace(
             return Err(Error::refused("change the configuration", why));
         }
     }
+    let freed = |ssd: &Path| [pairs::retired(&current, ssd), vec![old.disk.uuid]].concat();
+    let check_is_other =
+        |disk| require(disk != old.disk.uuid, "replace a disk by itself", "--overwrite prepares it again");
+    if context.is_dry_run() {
+        check_is_other(args.foresee(&args.disk, (id, old.node), slices, freed).map_err(Error::of_new_disk)?)?;
+    }
     if !context.agrees(&plan)? {
         return Ok(None);
     }
@@ -194,16 +244,14 @@ pub fn replace(
     let prepare = || match &args.fast {
         Some(fast) => {
             let mut pairing = Pairing::new(&args.disk, fast, (id, Some(old.node)), slices, args.existing())?;
-            pairing.reuse([pairs::retired(&current, &fast.ssd), vec![old.disk.uuid]].concat());
+            pairing.reuse(freed(&fast.ssd));
             pairing.check(&mut None).map(|_| (pairing.disk(), Some((pairing, fast))))
         }
         None => disks::prepare(&args.disk, id, Some(old.node), slices, args.existing())
             .map(|(Prepared::Fresh(new) | Prepared::Already(new))| (new.disk, None)),
     };
     let (disk, pairing) = prepare().map_err(Error::of_new_disk)?;
-    if disk == old.disk.uuid {
-        return Err(Error::refused("replace a disk by itself", "--overwrite prepares it again"));
-    }
+    check_is_other(disk)?;
     let retired = exactly(going, &old, Some(disk)).run(cluster, &Unattended)?;
     if let Some((mut pairing, fast)) = pairing {
         pairing.reuse(pairs::wait_for_retired(cluster, &fast.ssd)?);
@@ -295,6 +343,50 @@ fn is_up(cluster: &mut Cluster, node: NodeId) -> Result<bool, Error> {
     Ok(cluster.get::<Live>(&key::live(node))?.is_some())
 }
 
+/// The superblock of a disk that is added as it is; `None` if it has to be prepared first.
+fn known_disk(
+    cluster: &mut Cluster,
+    path: &Path,
+    args: &NewDisk,
+    id: ClusterId,
+    node: NodeId,
+) -> Result<Option<DiskSuper>, Error> {
+    let is_known = |found: &DiskSuper| args.fast.is_none() || found.belongs.is_some() && found.fast.is_some();
+    let kept = (!args.overwrite).then(|| disks::peek(path).ok()).flatten();
+    let Some(found) = kept.filter(is_known) else { return Ok(None) };
+    disks::check_owner(path, &found, id, node)?;
+    if let Some((asked, own)) = args.fast.as_ref().zip(found.fast.as_ref()) {
+        pairs::check_named(path, own, &asked.ssd)?;
+    }
+    let group: Option<(Group, Revision)> = cluster.get(GROUP_KEY)?;
+    if let (Some((group, _)), Some(belongs)) = (group, &found.belongs)
+        && !group.owns(belongs.group)
+    {
+        return Err(disks::problem(
+            path,
+            DiskProblem::OtherGroup { found: belongs.group, ours: group.identity },
+        ));
+    }
+    let nodes: Vec<Node> = cluster.list(key::NODES)?;
+    let mut all = nodes.iter().flat_map(|node| node.disks.iter().map(move |disk| (node.id, disk)));
+    let live = cluster.value::<Live>(&key::live(node))?.map(|live| live.failed).unwrap_or_default();
+    // One that the node was started without may come back: the node sees whether it is the same.
+    let missing = |owner: NodeId, disk: &Disk| {
+        owner == node && disk.slices.iter().all(|slice| live.contains(&slice.id))
+    };
+    match all.find(|(_, disk)| disk.uuid == found.disk) {
+        Some((owner, same)) if !missing(owner, same) => {
+            let why = format!(
+                "node {owner} has disk {} already ({}): this is the same disk again, or a copy of it; \
+                 --overwrite makes a new one of a copy",
+                found.disk, same.path
+            );
+            Err(Error::refused(format!("add {}", path.display()), why))
+        }
+        _ => Ok(Some(found)),
+    }
+}
+
 /// The disk's superblock, made if it is blank. What is sure to be refused is refused here, before anything is written.
 fn ready_disk(
     cluster: &mut Cluster,
@@ -303,42 +395,11 @@ fn ready_disk(
     id: ClusterId,
     node: NodeId,
 ) -> Result<DiskSuper, Error> {
-    let problem = |problem| Error::Disk { path: path.into(), problem };
     args.file.make(path)?;
-    let existing = args.existing();
-    let is_known = |found: &DiskSuper| args.fast.is_none() || found.belongs.is_some() && found.fast.is_some();
-    if existing == Existing::Keep
-        && let Some(found) = disks::peek(path).ok().filter(is_known)
-    {
-        disks::check_owner(path, &found, id, node)?;
-        if let Some((asked, own)) = args.fast.as_ref().zip(found.fast.as_ref()) {
-            pairs::check_named(path, own, &asked.ssd)?;
-        }
-        let group: Option<(Group, Revision)> = cluster.get(GROUP_KEY)?;
-        if let (Some((group, _)), Some(belongs)) = (group, &found.belongs)
-            && !group.owns(belongs.group)
-        {
-            return Err(problem(DiskProblem::OtherGroup { found: belongs.group, ours: group.identity }));
-        }
-        let nodes: Vec<Node> = cluster.list(key::NODES)?;
-        let all = nodes.iter().flat_map(|node| node.disks.iter().map(move |disk| (node.id, disk)));
-        let live = cluster.value::<Live>(&key::live(node))?.map(|live| live.failed).unwrap_or_default();
-        // One that the node was started without may come back: the node sees whether it is the same.
-        let missing = |owner: NodeId, disk: &Disk| {
-            owner == node && disk.slices.iter().all(|slice| live.contains(&slice.id))
-        };
-        return match all.into_iter().find(|(_, disk)| disk.uuid == found.disk) {
-            Some((owner, same)) if !missing(owner, same) => {
-                let why = format!(
-                    "node {owner} has disk {} already ({}): this is the same disk again, or a copy of it; \
-                     --overwrite makes a new one of a copy",
-                    found.disk, same.path
-                );
-                Err(Error::refused(format!("add {}", path.display()), why))
-            }
-            _ => Ok(found),
-        };
+    if let Some(found) = known_disk(cluster, path, args, id, node)? {
+        return Ok(found);
     }
+    let existing = args.existing();
     let (Prepared::Fresh(made) | Prepared::Already(made)) = match &args.fast {
         Some(fast) => {
             let mut pairing = Pairing::new(path, fast, (id, Some(node)), args.slices(), existing)?;

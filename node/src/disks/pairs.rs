@@ -248,7 +248,8 @@ pub struct Pairing<'a> {
     freed: Vec<DiskUuid>,
     /// It is prepared like that already.
     already: Option<DiskSuper>,
-    _lock: Arc<DiskFile>,
+    /// A file that is still to be made has none.
+    _lock: Option<Arc<DiskFile>>,
 }
 
 impl<'a> Pairing<'a> {
@@ -265,9 +266,9 @@ impl<'a> Pairing<'a> {
             return Err(problem(path, DiskProblem::OwnSsd));
         }
         let lock = disks::lock(path)?;
-        let (plan, _) = disks::plan(&lock, cluster, node, slices)?;
+        let blank = Self::of_blank(path, lock.info().size_bytes, fast, (cluster, node), slices, existing)?;
         let found = disks::read_super(&lock);
-        let mut this = Self { path, fast, existing, plan, freed: Vec::new(), already: None, _lock: lock };
+        let mut this = Self { _lock: Some(lock), ..blank };
         let (found, is_kept) = match found {
             Ok(found) => (found, existing == Existing::Keep),
             Err(Error::Disk { problem: DiskProblem::Blank, .. }) => return Ok(this),
@@ -297,6 +298,19 @@ impl<'a> Pairing<'a> {
             _ => {}
         }
         Ok(this)
+    }
+
+    /// The same of a blank disk of this size, which need not exist yet. It can only be checked.
+    pub(crate) fn of_blank(
+        path: &'a Path,
+        bytes: u64,
+        fast: &'a FastOptions,
+        (cluster, node): (ClusterId, Option<NodeId>),
+        slices: usize,
+        existing: Existing,
+    ) -> Result<Self, Error> {
+        let (plan, _) = disks::plan(path, bytes, cluster, node, slices)?;
+        Ok(Self { path, fast, existing, plan, freed: Vec::new(), already: None, _lock: None })
     }
 
     /// The identity that it has, or gets.

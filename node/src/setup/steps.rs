@@ -106,7 +106,7 @@ impl Disk {
             Err(error) => return Err(error),
         };
         let slices = disks::slices_for(args.slices, bytes, disks::is_hard_disk(path, args.fast.is_some()));
-        disks::plan(&*disks::lock(path)?, config.cluster, None, slices)?;
+        disks::plan(path, disks::lock(path)?.info().size_bytes, config.cluster, None, slices)?;
         match contents {
             None => Ok(disk(Some(slices), format!("blank, gets {slices} slice(s)"))),
             Some(contents) if args.force => {
