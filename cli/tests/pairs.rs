@@ -2,7 +2,7 @@
 
 use crate::common::clients::Clients;
 use crate::common::hosts::{Host, assert_says, isolated};
-use crate::common::{pattern, wait_until};
+use crate::common::{failure, pattern, wait_until};
 use serde_json::Value;
 use std::os::unix::fs::FileExt;
 
@@ -273,4 +273,66 @@ fn a_dry_run_refuses_an_ssd_that_is_not_there() {
     let said =
         cluster.fails(&["disk", "add", &disk, "--create", "1G", "--node", "1", "--fast", &ssd, "--dry-run"]);
     assert_says(&said, "nowhere does not exist");
+}
+
+#[test]
+fn a_dry_run_refuses_the_disks_and_ssds_that_the_real_run_refuses() {
+    isolated(|| {
+        let mut host = host(1);
+        host.create("--voters 1 --disk a");
+        host.start();
+        host.ok(&format!("disk add b {FAST} --yes"));
+        host.blank("foreign", 96);
+        let foreign = std::fs::OpenOptions::new().write(true).open(host.path("foreign")).unwrap();
+        foreign.write_all_at(b"\x53\xef", 1080).unwrap();
+        let error = |line: &str| {
+            let said = failure(host.command(line));
+            said[said.find("error: ").unwrap()..].to_owned()
+        };
+        let replace = format!("disk replace --force {}", identity(&host, "b").as_str().unwrap());
+        for command in ["disk add", &replace] {
+            for (flags, why) in [
+                ("c --fast a --overwrite", "another process"),
+                ("c --fast foreign", "ext4 at byte 1080"),
+                ("c --fast ssd --fast-size 40M", "MiB left"),
+                ("new --create 96M --fast ssd --fast-size 40M", "MiB left"),
+                ("foreign", "ext4 at byte 1080"),
+                ("nowhere", "does not exist"),
+                ("nowhere/new --create 96M", "cannot create"),
+            ] {
+                let foreseen = error(&format!("{command} {flags} --dry-run"));
+                assert_says(&foreseen, why);
+                assert!(!host.path("new").exists());
+                assert_eq!(foreseen, error(&format!("{command} {flags} --yes")));
+                let _ = std::fs::remove_file(host.path("new"));
+            }
+            for flags in ["c", "new --create 96M"] {
+                host.ok(&format!("{command} {flags} --dry-run"));
+                host.ok(&format!("{command} {flags} {FAST} --dry-run"));
+            }
+        }
+        host.refuses("disk add a --dry-run", "the same disk again");
+        host.refuses("disk info c", "blank");
+        assert!(!host.path("new").exists());
+        assert_eq!(shares(&host, "ssd"), [identity(&host, "b")]);
+    });
+}
+
+/// Drives may have other names after a boot, and a node's record has the old ones until its slices are open.
+#[test]
+fn the_metadata_is_copied_to_a_disk_whose_recorded_name_is_now_that_of_its_ssd() {
+    isolated(|| {
+        let mut host = host(1);
+        host.create(&format!("--voters 1 --disk a {FAST}"));
+        host.start();
+        let mut record = host.json("meta get /nodes/")[0].take();
+        record["value"]["disks"][0]["path"] = host.path("ssd").to_str().unwrap().into();
+        host.ok(&format!("meta put {} {}", record["key"].as_str().unwrap(), record["value"]));
+        host.ok("pool create p --copies 1 --pgs 8");
+        wait_until("the pool on the disk", || {
+            assert!(!host.text("log").contains("no new copy"));
+            let copy = node::backup::read_disk(&host.path("a")).unwrap();
+            copy.is_some_and(|copy| copy.keys.keys().any(|key| key.starts_with(placement::key::POOLS)))
+        });
+    });
 }

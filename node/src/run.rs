@@ -88,11 +88,12 @@ pub fn run(
     let running = reactor::backend::launch(plans).map_err(|error| failed(error.to_string()))?;
     let poster = running.poster(CONTROL_CORE).ok_or_else(|| failed("it has no control core".into()))?;
     for disk in disks {
+        late.opened.note(&disk);
         disk_watch::watch(&disk, poster.clone());
     }
+    let mut keeper = Keeper::new(config.id, &config.data_dir, late.opened.clone());
     let mut opener = Opener::new(late, poster.clone());
     let mut stamper = Stamper::new(config);
-    let mut keeper = Keeper::new(config.id, &config.data_dir);
     let mut workers = jobs::Workers::default();
     let mut notifier = Notifier::default();
     let ended = watch_cores(running).map_err(|error| failed(format!("cannot watch its cores: {error}")))?;

@@ -3,16 +3,17 @@
 
 use super::Backup;
 use crate::Error;
+use crate::disks::OwnDisk;
 use crate::note::{self, Note};
 use admin::deadline::wall_ms;
 use admin::error::at;
 use admin::system::paths::write_durably;
 use admin::system::process::beside;
 use control::{ControlStatus, MetaCopy};
-use placement::{Disk as OwnDisk, Node, key};
+use placement::{Node, key};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use wire::{DiskUuid, NodeId, SliceId};
 
@@ -24,12 +25,29 @@ pub fn kept_in(data_dir: &Path) -> PathBuf {
     data_dir.join("backups")
 }
 
+/// Where this process has opened its disks. The metadata cannot tell: until the node has opened its slices and registered, that has the
+/// names of the boot before.
+#[derive(Clone, Default)]
+pub struct OpenedAt(Arc<Mutex<BTreeMap<DiskUuid, PathBuf>>>);
+
+impl OpenedAt {
+    /// A disk has been opened.
+    pub fn note(&self, disk: &OwnDisk) {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.insert(disk.superblock.disk, disk.file.path().into());
+    }
+
+    fn of(&self, disk: DiskUuid) -> Option<PathBuf> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&disk).cloned()
+    }
+}
+
 /// A packed backup for the node's disks.
 struct Packed {
     revision: wire::Revision,
     bytes: Vec<u8>,
     /// Each with its slices.
-    disks: Vec<(DiskUuid, PathBuf, Vec<SliceId>)>,
+    disks: Vec<(DiskUuid, Vec<SliceId>)>,
 }
 
 #[derive(Default)]
@@ -43,6 +61,7 @@ struct Disk {
 pub struct Keeper {
     node: NodeId,
     dir: PathBuf,
+    opened: OpenedAt,
     packing: Option<JoinHandle<Option<Packed>>>,
     packed: Option<Arc<Packed>>,
     /// Backups packed so far.
@@ -54,9 +73,9 @@ pub struct Keeper {
 
 impl Keeper {
     /// For a node with this directory.
-    pub fn new(node: NodeId, data_dir: &Path) -> Self {
+    pub fn new(node: NodeId, data_dir: &Path, opened: OpenedAt) -> Self {
         let dir = kept_in(data_dir);
-        Self { node, dir, packing: None, packed: None, count: 0, kept: 0, disks: BTreeMap::new() }
+        Self { node, dir, opened, packing: None, packed: None, count: 0, kept: 0, disks: BTreeMap::new() }
     }
 
     /// Takes what the control core has handed out, and continues with what is to be written.
@@ -78,7 +97,8 @@ impl Keeper {
         }
         let mut is_kept = true;
         let failed: Vec<SliceId> = status.get().failed_slices.iter().map(|(slice, _)| *slice).collect();
-        for (uuid, path, slices) in &packed.disks {
+        for (uuid, slices) in &packed.disks {
+            let Some(path) = self.opened.of(*uuid) else { continue };
             let disk = self.disks.entry(*uuid).or_default();
             let busy = disk.writing.as_ref().is_some_and(|thread| !thread.is_finished());
             let has_failed = slices.iter().any(|slice| failed.contains(slice));
@@ -87,7 +107,7 @@ impl Keeper {
                 continue;
             }
             disk.given = self.count;
-            let (uuid, path, packed) = (*uuid, path.clone(), packed.clone());
+            let (uuid, packed) = (*uuid, packed.clone());
             disk.writing = beside("keep-on-disk", move || {
                 if let Err(error) = note::write(&path, Note::Backup(uuid, &packed.bytes)) {
                     tracing::warn!(%error, "a disk has no new copy of the metadata");
@@ -111,8 +131,8 @@ fn keep(node: NodeId, dir: &Path, copy: &MetaCopy) -> Option<Packed> {
         Err(error) => tracing::error!(%error, "no copy of the metadata could be kept"),
     }
     let own: Node = serde_json::from_str(backup.keys.get(&key::node(node))?).ok()?;
-    let slices = |disk: &OwnDisk| disk.slices.iter().map(|slice| slice.id).collect();
-    let disks = own.disks.iter().map(|disk| (disk.uuid, PathBuf::from(&disk.path), slices(disk))).collect();
+    let slices = |disk: &placement::Disk| disk.slices.iter().map(|slice| slice.id).collect();
+    let disks = own.disks.iter().map(|disk| (disk.uuid, slices(disk))).collect();
     Some(Packed { revision: backup.revision, bytes: super::pack(&backup), disks })
 }
 

@@ -13,4 +13,4 @@ mod rotation;
 
 pub use control::restored::{Backup, BackupError};
 pub use disks::{offer, pack, read as read_disk, unpack, write as write_disk};
-pub use keeper::{Keeper, kept_in, write_private};
+pub use keeper::{Keeper, OpenedAt, kept_in, write_private};

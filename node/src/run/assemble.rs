@@ -117,6 +117,7 @@ pub fn assemble(config: &NodeConfig) -> Result<Assembled, Error> {
         cores: hands.len() as u16,
         dealt: Arc::new(AtomicUsize::new(slices)),
         status: status.clone(),
+        opened: Default::default(),
     };
     for (index, (hand, cpu)) in hands.iter().zip(cpus).enumerate() {
         let core = CoreId(index as u16);

@@ -31,6 +31,8 @@ pub struct LatePlan {
     pub dealt: Arc<AtomicUsize>,
     /// Gets each disk's copy of the metadata.
     pub status: Arc<control::ControlStatus>,
+    /// Is told where each disk is.
+    pub opened: crate::backup::OpenedAt,
 }
 
 impl LatePlan {
@@ -43,6 +45,7 @@ impl LatePlan {
         let index = self.disks.add(disk.file.clone()).map_err(refused)?;
         let ssd = disk.ssd.clone().map_or(Ok(index), |ssd| self.disks.add(ssd)).map_err(refused)?;
         super::disk_watch::watch(&disk, control);
+        self.opened.note(&disk);
         crate::backup::offer(path, &self.status);
         crate::disks::class::offer(&disk, &self.status);
         let entries = &disk.superblock.slices;
