@@ -108,3 +108,35 @@ fn a_length_in_sectors_is_kept_and_nothing_behind_it_is_lost() {
         "536870912000 bytes",
     );
 }
+
+#[test]
+fn explain_full_advises_only_on_pools_that_are_short() {
+    isolated(|| {
+        let mut host = Host::new(1);
+        host.blank("a", 128);
+        host.blank("b", 1024);
+        host.create("--voters 1 --disk a --disk b");
+        host.start();
+        for (disk, name, bytes) in [("a", "short", 40 * MIB), ("b", "roomy", 4 * MIB)] {
+            host.ok(&format!("disk set {} --class {name}", host.path(disk).display()));
+            host.ok(&format!("pool create {name} --copies 1 --pgs 8 --class {name}"));
+            std::fs::write(host.path("source"), pattern(1, bytes as usize)).unwrap();
+            host.ok(&format!("image import source in-{name} --pool {name}"));
+            host.ok(&format!("snap create in-{name}@s"));
+        }
+        host.ok("image import source old --pool roomy");
+        host.ok("trash move old --force");
+        let advice = || {
+            let said = host.json("explain full");
+            let findings = said["findings"].to_string();
+            let is_whole = findings.matches("snapshots hold").count() == 2;
+            (is_whole && findings.contains("the trash holds")).then(|| said["advice"].to_string())
+        };
+        wait_until("both pools to be counted", || advice().is_some());
+        assert!(!advice().unwrap().contains("remove"), "no pool is short yet");
+        host.ok("set nearfull 25%");
+        wait_until("advice", || advice().is_some_and(|it| it.contains("`drystone image info in-short`")));
+        let advice = advice().unwrap();
+        assert!(!advice.contains("in-roomy") && !advice.contains("trash"), "{advice}");
+    });
+}
