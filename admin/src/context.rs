@@ -42,6 +42,11 @@ pub trait Context {
         Bar::hidden()
     }
 
+    /// Work begins on all of an image that is this long. Of a file system or a store no total is known.
+    fn image_bar(&self, verb: &'static str, image_bytes: u64) -> Bar {
+        self.bar(verb, crate::units::disk_size(image_bytes).map(|size| size.0))
+    }
+
     /// Work on this many placement groups begins. Its steps count those.
     fn pg_bar(&self, _verb: &'static str, _pgs: u64) -> Bar {
         Bar::hidden()

@@ -2,6 +2,7 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
+use crate::units::{ByteSize, disk_size};
 use meta::admin::{Keys, clones, images, some_of};
 use placement::layers::{self, Layers, Snapshot, Trashed, key_of};
 use placement::{Image, Pool, key};
@@ -233,12 +234,20 @@ impl Progress {
         let done = keys.get(&key_of(layers::FLATTENING, image))?;
         Ok(done.zip(parent).map(|(done_bytes, parent)| Self { done_bytes, total_bytes: parent.size_bytes }))
     }
+
+    /// Itself, unless it is of a file system or a store: their addresses do not say how much is left.
+    pub fn of_disk(self) -> Option<Self> {
+        disk_size(self.total_bytes).map(|_| self)
+    }
 }
 
 impl std::fmt::Display for Progress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if self.of_disk().is_none() {
+            return f.write_str("in progress");
+        }
         let percent = u128::from(self.done_bytes) * 100 / u128::from(self.total_bytes.max(1));
-        write!(f, "{}% of {}", percent.min(99), crate::units::ByteSize(self.total_bytes))
+        write!(f, "{}% of {}", percent.min(99), ByteSize(self.total_bytes))
     }
 }
 
@@ -271,9 +280,9 @@ pub struct ShownImage {
 
 impl ShownImage {
     /// Its length as a disk. A file system has none.
-    pub fn size(&self) -> Option<crate::units::ByteSize> {
+    pub fn size(&self) -> Option<ByteSize> {
         let name = self.trashed.as_ref().map_or(&self.image.name, |trashed| &trashed.name);
-        (!placement::files::is_volume(name)).then_some(crate::units::ByteSize(self.disk_bytes))
+        (!placement::files::is_volume(name)).then_some(ByteSize(self.disk_bytes))
     }
 
     /// Of one image.

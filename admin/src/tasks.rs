@@ -43,7 +43,7 @@ fn of_layers(cluster: &mut Cluster, current: &ClusterState) -> Result<Vec<Task>,
             kind,
             subject: format!("image {name}"),
             state: format!("{progress}: {what}"),
-            progress: Some(progress),
+            progress: progress.of_disk(),
         });
     };
     for image in &current.images {

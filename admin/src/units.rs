@@ -16,6 +16,11 @@ use thiserror::Error;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct ByteSize(pub u64);
 
+/// The size of an image that is this long. A file system or a store has none: its image has more addresses than it could ever use.
+pub fn disk_size(image_bytes: u64) -> Option<ByteSize> {
+    (image_bytes != placement::files::VOLUME_BYTES).then_some(ByteSize(image_bytes))
+}
+
 /// Why a text is not a size.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum SizeError {

@@ -11,7 +11,6 @@ use crate::family::Family;
 use crate::units::Seconds;
 use client::{ImageScan, IoError, OpenMode, ScanResult};
 use meta::admin::some_of;
-use placement::files::VOLUME_BYTES;
 use placement::layers::{self, ALL_IMAGES, ImageOptions};
 use placement::{Image, ImageState, Node, PgRecord, key};
 use schemars::JsonSchema;
@@ -122,7 +121,7 @@ impl Used {
 /// What an image of this size counts as. That of a file system or store is only a range of addresses.
 fn provisioned(disk_bytes: u64, options: Option<&ImageOptions>, used_bytes: u64) -> u64 {
     let quota = options.and_then(|options| options.fs.quota_bytes);
-    if disk_bytes == VOLUME_BYTES { quota.unwrap_or(used_bytes) } else { disk_bytes }
+    crate::units::disk_size(disk_bytes).map_or(quota.unwrap_or(used_bytes), |size| size.0)
 }
 
 /// Counts all images of these pools, with one scan of each pool. A key that sees only some counts those one by one.

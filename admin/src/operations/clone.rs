@@ -300,7 +300,7 @@ fn wait_until_flat(
     image: &Image,
     verb: &'static str,
 ) -> Result<(), Error> {
-    let bar = context.bar(verb, Some(image.size_bytes));
+    let bar = context.image_bar(verb, image.size_bytes);
     let (mut said, mut why_look) = (None, Deadline::after(WHY_LOOK));
     loop {
         let now = Progress::of_flattening(&cluster.keys(&clones::reads_flatten(image.id))?, image.id)?;
@@ -326,8 +326,10 @@ fn wait_until_flat(
             }
             (said, why_look) = (wait, Deadline::after(WHY_LOOK));
         }
-        bar.tell(Step::Length(now.total_bytes));
-        bar.tell(Step::Position(now.done_bytes));
+        if let Some(now) = now.of_disk() {
+            bar.tell(Step::Length(now.total_bytes));
+            bar.tell(Step::Position(now.done_bytes));
+        }
         cluster.pause(LOOK)?;
     }
     bar.tell(Step::End);

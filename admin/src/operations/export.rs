@@ -96,7 +96,7 @@ impl Operation for Export {
             return Ok(estimate(&self.name, &source.close(context, cluster, found)?.0, is_stream));
         };
         let check_room = |bytes| device.as_ref().map_or(Ok(()), |device| device.check_room(bytes));
-        let bar = context.bar("exporting", Some(source.open.size_bytes));
+        let bar = context.image_bar("exporting", source.open.size_bytes);
         let pace = Pace { depth: self.depth.into(), bar: &bar, stop: &stop, patience: None };
         let moved = if is_stream {
             Outgoing::find(cluster, &source, base, from, &stop).and_then(|stream| {

@@ -295,7 +295,7 @@ impl Operation for Remove {
 
     fn apply(&self, cluster: &mut Cluster, context: &dyn Context, subject: Self::Subject) -> Applied<Self> {
         let (image, hidden) = subject;
-        let bar = context.bar("removing", Some(image.size_bytes));
+        let bar = context.image_bar("removing", image.size_bytes);
         let stop = context.stop()?;
         let remove = |cluster: &mut Cluster| erase(cluster, &image, Pace::new(&bar, &stop));
         let is_erased = files::without_services(cluster, &image, (&self.what(), self.force), remove)?;

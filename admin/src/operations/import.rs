@@ -121,8 +121,7 @@ fn import_stream(
     if args.again {
         remove_leftover(context, cluster, &args.name, stop)?;
     }
-    let bar =
-        context.bar("importing", Some(reader.header.size_bytes()).filter(|_| !reader.header.file_system));
+    let bar = context.image_bar("importing", reader.header.size_bytes());
     let pace = Pace { depth: args.depth.into(), bar: &bar, stop, patience: None };
     let target = Target { name: &args.name, pool: args.pool.as_deref(), sent: None };
     let moved = receive::receive(context, cluster, &mut reader, target, pace).map(|received| received.moved);
@@ -253,7 +252,7 @@ fn remove_leftover(
     if image.state() == ImageState::Importing {
         users::check_importable(cluster, &image)?;
     }
-    let bar = context.bar("removing what was left", Some(image.size_bytes));
+    let bar = context.image_bar("removing what was left", image.size_bytes);
     // By a client of its own: deletions that are left in flight must not be taken for the import's operations.
     erase(&mut cluster.contact.connect()?, &image, Pace::new(&bar, stop))?;
     bar.tell(Step::End);

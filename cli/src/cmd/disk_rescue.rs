@@ -2,7 +2,7 @@
 
 use super::Global;
 use crate::output::{self, Table};
-use admin::units::ByteSize;
+use admin::units::{ByteSize, disk_size};
 use clap::Args;
 use control::restored::newest_of;
 use node::Error;
@@ -168,7 +168,7 @@ fn list(global: &Global, disks: &[Disk<'_>], records: &Records) -> Result<(), Er
         .with("IMAGE", |image| &image.name)
         .with(">NUMBER", |image| image.id)
         .with("POOL", |image| &image.pool)
-        .with(">SIZE", |image| ByteSize(image.size_bytes))
+        .with(">SIZE", |image| output::or_dash(disk_size(image.size_bytes)))
         .with("STATE", |image| match image.lost_bytes {
             0 => "whole".into(),
             lost => format!("lacks {}", ByteSize(lost)),

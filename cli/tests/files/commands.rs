@@ -257,3 +257,34 @@ fn du_shows_a_file_system_with_its_quota_or_what_it_uses() {
     run(&cluster, "fs set home --quota 3M");
     assert_eq!(size(), 3 << 20);
 }
+
+#[test]
+fn the_addresses_of_a_volume_are_nowhere_shown_as_its_size() {
+    let mut cluster = TestCluster::start(3);
+    run(&cluster, "pool create p --copies 3 --min-copies 3 --pgs 1");
+    cluster.wait_clean();
+    let stream = cluster.dir.path().join("stream").display().to_string();
+    let mut lines = Vec::new();
+    for kind in ["fs", "s3"] {
+        run(&cluster, &format!("{kind} create a; {kind} snap create a@s; {kind} clone a@s b"));
+        run(&cluster, &format!("image export {kind}/a@s {stream}-{kind} --stream"));
+        lines.extend(["a", "a@s", "b"].map(|name| format!("image info {kind}/{name} --no-space --no-users")));
+        lines.push(format!("image verify {stream}-{kind}"));
+    }
+    wait_for_catalogues_of(&cluster, 0..1);
+    // Now nothing can be counted or copied, so the work stays in progress.
+    cluster.fleet.stop(2).unwrap();
+    let mut said = vec![run(&cluster, "image flatten fs/b --dry-run")];
+    run(&cluster, "image flatten fs/b; image flatten s3/b");
+    let tasks = json(&cluster, "tasks");
+    let flattening = tasks.as_array().unwrap().iter().filter(|task| task["kind"] == "flatten");
+    let progress = Vec::from_iter(flattening.map(|task| task["progress"].clone()));
+    said.extend(lines.iter().map(String::as_str).chain(["tasks", "snap ls"]).map(|line| run(&cluster, line)));
+    cluster.fleet.stop_all().unwrap();
+    let listed = run(&cluster, &format!("disk rescue {}", cluster.fleet.nodes[0].disk.display()));
+    assert!(listed.contains("s3/b"), "{listed}");
+    said.push(listed);
+    said.retain(|text| text.contains("PiB"));
+    assert!(said.is_empty(), "{}", said.join("\n\n"));
+    assert_eq!(progress, [Value::Null, Value::Null]);
+}

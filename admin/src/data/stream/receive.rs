@@ -338,8 +338,10 @@ impl Applying<'_> {
             };
             self.pipeline.submit(op, offset, &mut |_, _| Ok(None))?;
             self.reached = offset + len;
-            self.pipeline.pace.bar.tell(Step::Position(self.reached));
             moved.total_bytes += len;
+            // A volume's data lies terabytes after its database.
+            let shown = if reader.header.file_system { moved.total_bytes } else { self.reached };
+            self.pipeline.pace.bar.tell(Step::Position(shown));
             moved.data_bytes += data.len() as u64;
         }
         self.checkpoint()?;

@@ -6,7 +6,7 @@ use crate::context::Stop;
 use crate::data::footprint::{Masks, Scan, bytes_of};
 use crate::plan::{Cost, Plan};
 use crate::state::ClusterState;
-use crate::units::ByteSize;
+use crate::units::{ByteSize, disk_size};
 use client::{IoError, OpenMode};
 use meta::space::available_below;
 use placement::{Image, Pool};
@@ -34,10 +34,11 @@ pub(super) fn plan(
     let slices = slices.filter_map(|(slice, stat)| Some((slice.parse().ok()?, stat)));
     let fits_bytes = available_below(view.settings().backfillfull_percent, view, pool, slices);
 
-    let copied = copy_bytes.map_or_else(
-        || format!("up to {} are copied: the nodes could not count them now", ByteSize(source.size_bytes)),
-        |bytes| format!("about {} are copied", ByteSize(bytes)),
-    );
+    let copied = match (copy_bytes, disk_size(source.size_bytes)) {
+        (Some(bytes), _) => format!("about {} are copied", ByteSize(bytes)),
+        (None, Some(size)) => format!("up to {size} are copied: the nodes could not count them now"),
+        (None, None) => "the nodes could not count now how much is copied".to_owned(),
+    };
     let (cost, name, mut effects) = (Cost { copy_bytes, fits_bytes }, &pool.name, vec![copied]);
     effects
         .extend(fits_bytes.map(|bytes| format!("pool {name} takes {} below backfillfull", ByteSize(bytes))));

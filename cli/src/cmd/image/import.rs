@@ -87,7 +87,9 @@ pub(super) fn verify(global: &Global, path: &Path) -> Result<(), Error> {
         header.base.as_ref().map_or("builds on  nothing: it is a full stream".into(), |base| {
             format!("builds on  {:?}", base.name)
         }),
-        format!("image      {}", ByteSize(header.disk_bytes)),
+        header.kind().map_or(format!("image      {}", ByteSize(header.disk_bytes)), |kind| {
+            format!("image      a {}", kind.noun())
+        }),
         format!("holds      {} of data, {} of zeroes", ByteSize(*data_bytes), ByteSize(*zero_bytes)),
     ];
     lines.extend((header.from > 0).then(|| format!("resumes    at byte {} of the image", header.from)));

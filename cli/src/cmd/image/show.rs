@@ -8,7 +8,7 @@ use admin::error::{Described, Silence, Silent};
 use admin::family::{Period, ShownImage};
 use admin::listings::images::{self, CountedSnapshot, Found, ImageInfo, ListedImage, Wanted};
 use admin::operations::image::in_words;
-use admin::units::{ByteSize, Seconds};
+use admin::units::{ByteSize, Seconds, disk_size};
 use admin::usage::{self, ImageSpace};
 use admin::users;
 use meta::admin::{last_word, some_of};
@@ -143,11 +143,12 @@ fn text(info: &ImageInfo, name: &str) -> String {
         format!("name     {name}"),
         format!("number   {}", image.id),
         format!("pool     {pool_name} (number {})", image.pool),
-        format!("size     {} ({bytes} bytes)", ByteSize(bytes)),
-        format!("objects  {} at most", bytes.div_ceil(wire::OBJECT_BYTES as u64)),
-        format!("state    {}", image.state()),
-        format!("created  {}", date(created_ms)),
     ];
+    if let Some(size) = disk_size(bytes) {
+        lines.push(format!("size     {size} ({bytes} bytes)"));
+        lines.push(format!("objects  {} at most", bytes.div_ceil(wire::OBJECT_BYTES as u64)));
+    }
+    lines.extend([format!("state    {}", image.state()), format!("created  {}", date(created_ms))]);
     lines.extend(trashed.iter().map(|trashed| format!("was      {}", trashed.name)));
     lines.extend(parent.iter().map(|parent| format!("parent   {parent}")));
     lines.extend(flattening.map(|progress| format!("flatten  {progress}")));

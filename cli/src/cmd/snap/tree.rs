@@ -5,9 +5,8 @@ use crate::output::{self, Table};
 use admin::Error;
 use admin::cluster::Cluster;
 use admin::family::Family;
-use admin::units::ByteSize;
+use admin::units::disk_size;
 use meta::date::date;
-use placement::files::VOLUME_BYTES;
 use placement::layers::{Lineage, Snapshot};
 use std::collections::BTreeSet;
 use wire::ImageId;
@@ -90,7 +89,7 @@ impl Tree<'_> {
     }
 
     fn row(&mut self, name: String, bytes: u64, created_ms: u64, notes: Vec<String>) {
-        let size = output::or_dash((bytes != VOLUME_BYTES).then_some(ByteSize(bytes)));
+        let size = output::or_dash(disk_size(bytes));
         self.table.row([name, size, date(created_ms), notes.join(", ")]);
     }
 }
