@@ -60,21 +60,49 @@ pub struct DiskStatus {
     pub read_errors: u64,
     /// Set when it is much slower than the others of its class: their median, in microseconds.
     pub slow_beside_us: Option<u64>,
+    /// The SSD in front of it, if that is what is wrong.
+    #[serde(skip)]
+    pub blamed_ssd: Option<DiskUuid>,
 }
 
-/// How nodes begin the reason when it is the SSD that has failed. Every release since 0.6.0 does.
-const OF_SSD: &str = "the SSD in front of it";
+/// What has happened to the SSD in front of a disk. Its node publishes only a sentence, as every release since 0.6.0 does: so the
+/// words that mark it are written and read here, and must stay.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SsdFailure {
+    /// The node has started without it.
+    Missing,
+    /// It is a file that has no name any more.
+    Deleted,
+    /// Neither copy of its table is left.
+    Wiped,
+    /// Anything else, such as the errors of reads and writes that a data core reports.
+    Other,
+}
 
-impl DiskStatus {
-    /// The SSD in front of it, if that is what is wrong.
-    pub fn blamed_ssd(&self) -> Option<DiskUuid> {
-        self.behind.filter(|_| self.reason.iter().chain(&self.failing).any(|why| why.contains(OF_SSD)))
+impl SsdFailure {
+    /// How the sentence begins.
+    pub const fn words(self) -> &'static str {
+        match self {
+            Self::Missing => "the SSD in front of it is missing",
+            Self::Deleted => "the SSD in front of it was deleted",
+            Self::Wiped => "the SSD in front of it has lost its table of shares",
+            Self::Other => "the SSD in front of it",
+        }
     }
 
+    /// Reads a published reason; `None` if it is the disk itself that has failed.
+    fn parse(reason: &str) -> Option<Self> {
+        [Self::Missing, Self::Deleted, Self::Wiped, Self::Other]
+            .into_iter()
+            .find(|it| reason.contains(it.words()))
+    }
+}
+
+impl DiskStatus {
     /// What to do on its host when it has failed. `flags` go with the command.
     pub fn remedy(&self, flags: &str) -> String {
         let Self { disk, path, host, .. } = self;
-        match self.blamed_ssd() {
+        match self.blamed_ssd {
             Some(ssd) => format!(
                 "check SSD {ssd} on {host}. If it is lost, put in a blank one, restart the node, and there: `drystone disk replace {disk} {} \
                  --fast SSD --overwrite{flags}`",
@@ -220,7 +248,9 @@ fn status(
         SliceCondition::Failing(why) => Some(why.to_owned()),
         _ => None,
     });
+    let of_ssd = reason.iter().chain(&failing).find_map(|why| SsdFailure::parse(why));
     DiskStatus {
+        blamed_ssd: of_ssd.and(traits.behind),
         disk: disk.uuid,
         path: disk.path.clone(),
         node: node.id,
@@ -321,6 +351,23 @@ mod tests {
         }
         let notes = Vec::from_iter(crate::layout::uneven(&all));
         assert!(matches!(&notes[..], [one] if one.contains("is 55% full, and its class 25%")), "{notes:?}");
+    }
+
+    #[test]
+    fn the_ssd_is_blamed_for_what_released_nodes_say_of_it() {
+        let (nodes, live, mut stats) = cluster(&[128]);
+        let (mut layout, ssd) = (Layout::default(), Some(DiskUuid(9)));
+        layout.disks.entry(DiskUuid(1)).or_default().behind = ssd;
+        for (state, blamed) in [
+            ("failed: the SSD in front of it: device is gone", ssd),
+            ("failed: the SSD in front of it is missing: SSD 9, last seen at /dev/ssd", ssd),
+            ("failing: the SSD in front of it was deleted", ssd),
+            ("failing: the SSD in front of it has lost its table of shares", ssd),
+            ("failed: device is gone", None),
+        ] {
+            stats.get_mut(&NodeId(1)).unwrap().slices.get_mut("10").unwrap().state = state.into();
+            assert_eq!(disks(&nodes, &live, &stats, &layout)[0].blamed_ssd, blamed, "{state}");
+        }
     }
 
     #[test]

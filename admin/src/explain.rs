@@ -160,7 +160,7 @@ impl Explanation {
             format!("a disk of {} was retired", current.node_name(node))
         } else if let Some(pair) = pair {
             self.advise(pair.remedy(flag));
-            let what = pair.blamed_ssd().map_or("a disk".to_owned(), |ssd| format!("SSD {ssd}"));
+            let what = pair.blamed_ssd.map_or("a disk".to_owned(), |ssd| format!("SSD {ssd}"));
             format!("{what} of {} does not serve", current.node_name(node))
         } else if current.is_up(node) {
             self.advise(format!(

@@ -277,9 +277,9 @@ pub fn check_disk(image_name: &str, what: &str) -> Result<(), Error> {
     Err(Error::refused(format!("{what} {image_name}"), why))
 }
 
-/// What a plan says before a store, or its newer part, is destroyed.
+/// What a plan warns of before a store, or its newer part, is destroyed.
 pub(crate) const OVERRIDES_LOCK: &str =
-    "WARNING: object lock does not hold against this: locked objects are destroyed, too";
+    "object lock does not hold against this: locked objects are destroyed, too";
 
 /// Waits until no service has a stopped volume open, and returns the other users.
 pub(crate) fn wait_until_closed(cluster: &mut Cluster, image: &Image) -> Result<Vec<ImageUser>, Error> {

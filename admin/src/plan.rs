@@ -5,6 +5,7 @@ use crate::state::{ClusterState, moves};
 use meta::admin::forecast::Forecast;
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::fmt::Display;
 use wire::control::MetaRequest;
 
 /// See the module.
@@ -15,6 +16,9 @@ pub struct Plan {
     pub what: String,
     /// What follows from it, a sentence each.
     pub effects: Vec<String>,
+    /// Those of the effects that are warnings.
+    #[serde(skip)]
+    pub warnings: Vec<String>,
     /// The same in numbers, where placement is concerned.
     pub forecast: Option<Forecast>,
     /// The same, where an image's data is copied.
@@ -32,20 +36,62 @@ pub struct Cost {
     pub fits_bytes: Option<u64>,
 }
 
+/// A sentence of a plan.
+#[derive(Clone, Debug)]
+pub enum Effect {
+    /// It only informs.
+    Plain(String),
+    /// It must reach a person also where the plan is not shown. See [`warning`].
+    Warning(String),
+}
+
+/// The warning that says this.
+pub fn warning(of: impl Display) -> Effect {
+    Effect::Warning(format!("WARNING: {of}"))
+}
+
+impl<T: Into<String>> From<T> for Effect {
+    fn from(text: T) -> Self {
+        Self::Plain(text.into())
+    }
+}
+
+impl Display for Effect {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (Self::Plain(text) | Self::Warning(text)) = self;
+        f.write_str(text)
+    }
+}
+
 impl Plan {
     /// One that moves no copies.
     pub fn new(what: String, effect: String) -> Self {
-        Self::with(what, vec![effect])
+        Self::with(what, [effect])
     }
 
     /// The same with several effects.
-    pub fn with(what: String, effects: Vec<String>) -> Self {
-        Self { what, effects, forecast: None, cost: None }
+    pub fn with(what: String, effects: impl IntoIterator<Item = impl Into<Effect>>) -> Self {
+        let mut plan = Self { what, effects: Vec::new(), warnings: Vec::new(), forecast: None, cost: None };
+        plan.extend(effects);
+        plan
     }
 
-    /// The effects that are marked as warnings.
-    pub fn warnings(&self) -> impl Iterator<Item = &str> {
-        self.effects.iter().map(String::as_str).filter(|effect| effect.starts_with("WARNING: "))
+    /// Adds effects, of which any may be a warning.
+    pub fn extend(&mut self, effects: impl IntoIterator<Item = impl Into<Effect>>) {
+        for effect in effects {
+            match effect.into() {
+                Effect::Plain(text) => self.effects.push(text),
+                Effect::Warning(text) => {
+                    self.warnings.push(text.clone());
+                    self.effects.push(text);
+                }
+            }
+        }
+    }
+
+    /// Adds a warning.
+    pub fn warn(&mut self, of: impl Display) {
+        self.extend([warning(of)]);
     }
 
     /// That of a transaction, and the cluster as it leaves it.
@@ -56,34 +102,46 @@ impl Plan {
     ) -> Result<(Self, ClusterState), Error> {
         let after = ClusterState::of(now.keys.after(request), now.roster.clone())?;
         let forecast = after.forecast();
-        let minimum = match forecast.below_minimum {
-            0 => "no PG falls below its minimum of copies".to_owned(),
-            count => format!(
-                "WARNING: {count} PG(s) have fewer complete copies than their minimum until new ones are made"
-            ),
-        };
-        let mut effects = vec![moves(&forecast), minimum];
-        effects.extend(
-            forecast
-                .unplaced
-                .iter()
-                .map(|(pool, why)| format!("WARNING: pool {pool} cannot get all its copies: {why}")),
-        );
-        effects.extend(forecast.too_full.map(|(node, percent)| {
-            format!("WARNING: a slice of node {node} would be {percent}% full: copying stops at backfillfull")
-        }));
-        if forecast.waiting > 0 {
-            effects.push(format!(
-                "WARNING: {} copies of PGs cannot be made now: their place or their source is down",
-                forecast.waiting
+        let mut plan = Self::new(what, moves(&forecast));
+        match forecast.below_minimum {
+            0 => plan.extend(["no PG falls below its minimum of copies"]),
+            count => plan.warn(format!(
+                "{count} PG(s) have fewer complete copies than their minimum until new ones are made"
+            )),
+        }
+        for (pool, why) in &forecast.unplaced {
+            plan.warn(format!("pool {pool} cannot get all its copies: {why}"));
+        }
+        if let Some((node, percent)) = forecast.too_full {
+            plan.warn(format!(
+                "a slice of node {node} would be {percent}% full: copying stops at backfillfull"
+            ));
+        }
+        if let waiting @ 1.. = forecast.waiting {
+            plan.warn(format!(
+                "{waiting} copies of PGs cannot be made now: their place or their source is down"
             ));
         }
         let settings = after.view.settings();
         if forecast.copies > 0 && (settings.norecover || settings.norebalance) {
-            effects.push(
-                "WARNING: norecover or norebalance is set: copying may wait until it is unset".to_owned(),
-            );
+            plan.warn("norecover or norebalance is set: copying may wait until it is unset");
         }
-        Ok((Self { what, effects, forecast: Some(forecast), cost: None }, after))
+        Ok((Self { forecast: Some(forecast), ..plan }, after))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_warning_is_known_by_its_kind_and_keeps_its_place() {
+        let mut plan = Plan::new("what".into(), "WARNING: is the name of an image".into());
+        plan.warn("data is lost");
+        plan.extend(["last"]);
+        assert_eq!(plan.warnings, ["WARNING: data is lost"]);
+        let effects = ["WARNING: is the name of an image", "WARNING: data is lost", "last"];
+        let shown = serde_json::json!({ "what": "what", "effects": effects, "forecast": null });
+        assert_eq!(serde_json::to_value(plan).unwrap(), shown);
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::cluster::Cluster;
 use crate::disk_status::DiskStatus;
+use crate::plan::Effect;
 use crate::state::ClusterState;
 use crate::{Error, salvage};
 use meta::admin::disks::{DiskFailure, is_retired};
@@ -90,8 +91,12 @@ pub(crate) fn awaiting_replacement(current: &ClusterState) -> impl Iterator<Item
 }
 
 /// Lines of a plan that loses these placement groups. `after` is the cluster as the plan leaves it.
-pub fn planned_loss(after: &ClusterState, lost: &[PgId]) -> Result<Vec<String>, Error> {
-    Ok(loss(after, lost)?.into_iter().chain(salvage::plan(after, lost, &Default::default())).collect())
+pub fn planned_loss(after: &ClusterState, lost: &[PgId]) -> Result<Vec<Effect>, Error> {
+    Ok(loss(after, lost)?
+        .into_iter()
+        .map(Effect::Plain)
+        .chain(salvage::plan(after, lost, &Default::default()))
+        .collect())
 }
 
 /// What the loss of these placement groups means, if there are any.

@@ -1,6 +1,7 @@
 //! What people are told of placement groups that have no complete copy left (`meta::salvage`).
 
 use crate::disk_status::DiskStatus;
+use crate::plan::{Effect, warning};
 use crate::state::ClusterState;
 use meta::admin::disks::slices_of;
 use meta::salvage::salvage;
@@ -36,21 +37,21 @@ fn waits(disk: &DiskStatus, count: usize) -> String {
 }
 
 /// Lines of a plan: what these placement groups continue with. `put_back` are the slices of an older copy that is accepted.
-pub fn plan(current: &ClusterState, pgs: &[PgId], put_back: &BTreeSet<SliceId>) -> Vec<String> {
+pub fn plan(current: &ClusterState, pgs: &[PgId], put_back: &BTreeSet<SliceId>) -> Vec<Effect> {
     let old =
         pgs.iter().filter_map(|pg| Some((current.view.scheme(pg.pool), &current.view.pgs().get(pg)?.record)));
     let new: Vec<PgRecord> =
         old.filter_map(|(scheme, record)| salvage(&current.view, scheme, record, put_back, true)).collect();
     let line = |(disk, count, is_up): (DiskStatus, usize, bool)| match is_up {
-        true => format!(
+        true => Effect::Plain(format!(
             "what {} has of {count} PG(s) is compared: the newest state of each object wins",
             disk.name()
-        ),
-        false => format!("WARNING: {}", waits(&disk, count)),
+        )),
+        false => warning(waits(&disk, count)),
     };
-    let mut lines: Vec<String> = sources(current, &new, put_back).into_iter().map(line).collect();
+    let mut lines: Vec<Effect> = sources(current, &new, put_back).into_iter().map(line).collect();
     if lines.is_empty() && !pgs.is_empty() {
-        lines.push("no other disk has anything of them".to_owned());
+        lines.push("no other disk has anything of them".into());
     }
     lines
 }

@@ -328,7 +328,7 @@ impl ClusterState {
         }
     }
 
-    /// Why a node must not be stopped now, if so.
+    /// Warnings that say why a node must not be stopped now, if so.
     pub fn needed_for(&self, node: NodeId) -> Vec<String> {
         let stops = |(pg, record): &(PgId, &PgRecord)| {
             let stays = |slice: &SliceId| self.view.serves(*slice) && !self.is_on(*slice, node);

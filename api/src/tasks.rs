@@ -119,7 +119,7 @@ impl Requested {
 
 impl Context for Requested {
     fn agrees(&self, plan: &Plan) -> Result<bool, Error> {
-        plan.warnings().for_each(|warning| self.note(warning));
+        plan.warnings.iter().for_each(|warning| self.note(warning));
         Ok(!self.is_dry_run)
     }
 

@@ -1,5 +1,6 @@
 //! What can go wrong with a node's configuration, disks and files.
 
+use admin::disk_status::SsdFailure;
 use admin::system::signatures::{Signature, listed};
 use admin::words::shell_word;
 use admin::{Failure, Kind};
@@ -260,7 +261,7 @@ pub enum DiskProblem {
     #[error("the disk has format version {0}, which this version cannot read")]
     Version(u32),
     /// The SSD in front of it is not there.
-    #[error("the SSD in front of it is missing: SSD {ssd}, last seen at {} ({instead})", .last.display())]
+    #[error("{}: SSD {ssd}, last seen at {} ({instead})", SsdFailure::Missing.words(), .last.display())]
     NoSsd {
         /// Its identity.
         ssd: wire::DiskUuid,
@@ -316,9 +317,7 @@ impl DiskProblem {
             Self::Blank => format!("prepare it: drystone disk prepare {path}"),
             Self::NotOpen => "`lsblk` shows the open ones; docs/luks.md says how to open one of LUKS".into(),
             Self::Mapped { mapping } => format!("if that is meant, name it: {}", shell_word(mapping)),
-            Self::Foreign { found, .. }
-                if found.iter().any(|signature| signature.what.starts_with("LUKS")) =>
-            {
+            Self::Foreign { found, .. } if found.iter().any(Signature::is_luks) => {
                 format!(
                     "to keep it encrypted, open it and name its mapping in /dev/mapper: see docs/luks.md. If nobody needs what is \
                  on it: wipefs --all {path}"

@@ -125,12 +125,10 @@ impl Retire {
         }
         let (lost, request) = retire_disk(&current.keys, old.disk.uuid, &self.record())?;
         let (mut plan, after) = Plan::of(what, current, &request)?;
-        plan.effects.extend(planned_loss(&after, &lost)?);
+        plan.extend(planned_loss(&after, &lost)?);
         if old.is_put_back && !lost.is_empty() {
             let accept = format!("drystone disk accept {} --dry-run", old.disk.uuid);
-            plan.effects.push(format!(
-                "WARNING: this older copy may still have more than the others: see `{accept}`"
-            ));
+            plan.warn(format!("this older copy may still have more than the others: see `{accept}`"));
         }
         Ok(plan)
     }

@@ -137,8 +137,8 @@ fn unasked(request: &Request, cluster: &mut Cluster) -> Result<Plan, Error> {
         Request::SendImage(request) => {
             let report = send::SendImage { dry_run: true, ..request.clone() }
                 .run(cluster, &crate::context::Unattended)?;
-            let effects = report.iter().flat_map(|outcome| outcome.text.lines()).map(str::to_owned);
-            Ok(Plan::with(format!("send {}", request.spec), effects.collect()))
+            let effects = report.iter().flat_map(|outcome| outcome.text.lines());
+            Ok(Plan::with(format!("send {}", request.spec), effects))
         }
         Request::CreateSnapshots(snapshot::Create { snapshots }) => {
             let mut group = Vec::new();
@@ -276,7 +276,7 @@ fn of_volumes(request: &Request, cluster: &mut Cluster) -> Result<Plan, Error> {
             let each = exports.iter().map(|export| {
                 format!("hosts in {} may mount it: {}", export.to, export_flags(export).join(", "))
             });
-            Ok(Plan::with(format!("export file system {name}"), each.collect()))
+            Ok(Plan::with(format!("export file system {name}"), each))
         }
         Request::StartFileSystem(files::Start { name }) => {
             said(format!("start file system {name}"), "a service leads it")

@@ -7,7 +7,7 @@ use crate::data::transfer::{self, Pace};
 use crate::deadline::Deadline;
 use crate::family::{Family, ShownSnapshot};
 use crate::files::{self, called};
-use crate::plan::Plan;
+use crate::plan::{Plan, warning};
 use crate::state::ClusterState;
 use crate::units::{ByteSize, typed};
 use crate::{Error, users};
@@ -272,7 +272,7 @@ impl Operation for Remove {
         };
         let effect = format!("all of its {all} are destroyed at once; that cannot be undone");
         let mut plan = Plan::new(self.what(), effect);
-        plan.effects.extend((kind == Some(Kind::Store)).then(|| files::OVERRIDES_LOCK.to_owned()));
+        plan.extend((kind == Some(Kind::Store)).then(|| warning(files::OVERRIDES_LOCK)));
         let keys = cluster.keys(&images::reads_remove(image.id))?;
         // What would be refused is not asked about.
         images::remove(&keys, image.id)?;

@@ -6,7 +6,7 @@ use crate::access::key_file::{Contents, KeyFile, Staged};
 use crate::access::{Callers, TAKING_LIMIT, check_administrator, new_secret, rights_in_words, some_clients};
 use crate::cluster::{Cluster, decode};
 use crate::context::Context;
-use crate::plan::Plan;
+use crate::plan::{Plan, warning};
 use meta::admin::access::{self, AccessRefusal, find_key, reads_keys};
 use meta::admin::{AdminError, Keys};
 use placement::access::{
@@ -260,15 +260,15 @@ impl Operation for Finish {
         let [older @ .., _, newest] = secrets.as_slice() else {
             return done(format!("key {name} has only one secret")).map(Next::Nothing);
         };
-        let mut effects = vec![format!(
-            "only the secret that was made at {} holds: whoever has an older one is refused",
-            meta::date::date(newest.created_ms)
-        )];
-        if self.force {
-            effects.extend(self.obstacle(cluster, newest.verifier.id)?.map(|why| format!("WARNING: {why}")));
-        }
         let what = format!("drop {} older secret(s) of key {name}", older.len() + 1);
-        Ok(Next::Ask(newest.verifier.id, Plan::with(what, effects)))
+        let made = meta::date::date(newest.created_ms);
+        let effect =
+            format!("only the secret that was made at {made} holds: whoever has an older one is refused");
+        let mut plan = Plan::new(what, effect);
+        if self.force {
+            plan.extend(self.obstacle(cluster, newest.verifier.id)?.map(warning));
+        }
+        Ok(Next::Ask(newest.verifier.id, plan))
     }
 
     fn check(&self, cluster: &mut Cluster, newest: &SecretId) -> Result<(), Error> {
@@ -344,10 +344,10 @@ impl Operation for Remove {
         access::remove_key(&read(cluster)?, &self.name)?;
         let callers = Callers::with_key(cluster, &self.name)?;
         let effect = match callers.connected.as_slice() {
-            [] => "nobody is connected with it".to_owned(),
-            users => format!("WARNING: these are cut off, and get errors: {}", some_clients(users)),
+            [] => "nobody is connected with it".into(),
+            users => warning(format!("these are cut off, and get errors: {}", some_clients(users))),
         };
-        let effects = std::iter::once(effect).chain(callers.gap()).collect();
+        let effects = std::iter::once(effect).chain(callers.gap().map(Into::into));
         Ok(Next::Ask((), Plan::with(format!("remove key {}", self.name), effects)))
     }
 

@@ -6,7 +6,7 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::deadline::wall_ms;
-use crate::plan::Plan;
+use crate::plan::{Effect, Plan};
 use crate::retirement::{loss_of, planned_loss};
 use crate::state::{ClusterState, PgCounts};
 use crate::units::Seconds;
@@ -77,7 +77,7 @@ impl Drain {
                     .grace_s(node)
                     .map(|grace| format!("it may be down for {} before it is marked out", Seconds(grace))),
             );
-            plan.effects.extend(after.needed_for(node));
+            plan.extend(after.needed_for(node).into_iter().map(Effect::Warning));
         }
         Ok(Next::Ask((drain, transaction, voted), plan))
     }
@@ -201,7 +201,7 @@ impl Operation for Remove {
         let how = Retired { at_ms: wall_ms(), replaced_by: None, loss_accepted: accept_data_loss };
         let (lost, request) = nodes::forget_node(&current.keys, node, &how)?;
         let (mut plan, after) = Plan::of(format!("forget {}", current.node_name(node)), &current, &request)?;
-        plan.effects.extend(planned_loss(&after, &lost)?);
+        plan.extend(planned_loss(&after, &lost)?);
         plan.effects.extend(after.roster.has(node).then(|| after.vote_fate(node)));
         Ok(Next::Ask((how, current.roster.has(node)), plan))
     }

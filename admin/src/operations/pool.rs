@@ -5,7 +5,7 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::layout::spread_words;
-use crate::plan::Plan;
+use crate::plan::{Plan, warning};
 use crate::state::ClusterState;
 use meta::admin::change::{PoolChange, change_pool, reads_change_pool};
 use meta::admin::codes::{self, Protection};
@@ -255,14 +255,10 @@ impl Operation for Change {
                 .push(format!("{} of {before} copies of everything are erased", before - pool.copies));
         }
         if pool.min_copies == 1 {
-            plan.effects
-                .push("WARNING: a write may be acknowledged by a single disk, and lost with it".into());
+            plan.warn("a write may be acknowledged by a single disk, and lost with it");
         }
         if pool.code.is_some_and(|code| code.data() == pool.min_copies) {
-            plan.effects.push(
-                "WARNING: a write may be acknowledged without a shard to spare, and lost with one disk"
-                    .into(),
-            );
+            plan.warn("a write may be acknowledged without a shard to spare, and lost with one disk");
         }
         let matters = change.copies.is_some() || change.min_copies.is_some() || spreads;
         Ok(if matters || context.is_dry_run() { Next::Ask((), plan) } else { Next::Apply(()) })
@@ -310,8 +306,8 @@ impl Operation for Remove {
             Plan::new(format!("remove pool {}", self.name), "it has no images: no data is lost".into());
         let names =
             Vec::from_iter(admin::access::keys_of_pool(&keys, &self.name).into_iter().map(|key| key.name));
-        plan.effects.extend((!names.is_empty()).then(|| {
-            format!("WARNING: these keys hold for any later pool of this name: {}", admin::some_of(&names))
+        plan.extend((!names.is_empty()).then(|| {
+            warning(format!("these keys hold for any later pool of this name: {}", admin::some_of(&names)))
         }));
         Ok(Next::Ask((), plan))
     }

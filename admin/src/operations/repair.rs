@@ -3,7 +3,7 @@
 use super::{Applied, Next, Operation, Planned, done};
 use crate::cluster::Cluster;
 use crate::context::Context;
-use crate::plan::Plan;
+use crate::plan::{Effect, Plan, warning};
 use crate::restored::awaited;
 use crate::retirement::{Found, find};
 use crate::state::ClusterState;
@@ -37,7 +37,7 @@ impl Operation for AcceptDisk {
             return Err(Error::refused(what, "it serves: nothing has to be accepted"));
         }
         let (alone, _) = accept_disk(&current.keys, disk)?;
-        let mut effects = vec![match alone.is_empty() {
+        let effect = match alone.is_empty() {
             true => "every PG has a complete copy on another disk, and this one is recovered from those"
                 .to_owned(),
             false => format!(
@@ -46,9 +46,10 @@ impl Operation for AcceptDisk {
                 some_of(&alone),
                 some_of(&current.keys.images_in(&current.view, &alone)?)
             ),
-        }];
-        effects.extend(salvage::plan(&current, &alone, &slices_of(&current.view, disk).collect()));
-        Ok(Next::Ask(found, Plan::with(what, effects)))
+        };
+        let mut plan = Plan::new(what, effect);
+        plan.extend(salvage::plan(&current, &alone, &slices_of(&current.view, disk).collect()));
+        Ok(Next::Ask(found, plan))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, found: Found) -> Applied<Self> {
@@ -82,25 +83,26 @@ impl Operation for AcceptPg {
                 "all its objects can be decoded or are marked as lost, so nothing has to be accepted. Blocks that are lost already only need to be written again",
             ));
         };
-        let mut effects = vec![format!(
+        let effect = format!(
             "LOST: the blocks that too few shards are left of. Others of the same objects may go back to older contents. Images with \
          parts there: {}",
             some_of(&current.keys.images_in(&current.view, &[pg])?)
-        )];
+        );
+        let mut plan = Plan::new(what, effect);
         let absent = current.absent_suppliers(record);
         if !absent.is_empty() {
-            effects.push(format!(
-                "WARNING: {} may still have what is missing, and cannot supply it afterwards",
+            plan.warn(format!(
+                "{} may still have what is missing, and cannot supply it afterwards",
                 some_of(&absent)
             ));
         }
         if !self.accept_data_loss && !context.is_dry_run() {
             return Err(Error::refused(
-                what,
-                format!("{}. --accept-data-loss gives that up", effects.join(". ")),
+                plan.what,
+                format!("{}. --accept-data-loss gives that up", plan.effects.join(". ")),
             ));
         }
-        Ok(Next::Ask(pg, Plan::with(what, effects)))
+        Ok(Next::Ask(pg, plan))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, pg: PgId) -> Applied<Self> {
@@ -121,7 +123,7 @@ pub struct ConfirmRestore {
 }
 
 impl Operation for ConfirmRestore {
-    type Subject = (Vec<Compare>, Vec<Write>, &'static str);
+    type Subject = (Vec<Compare>, Vec<Write>, String);
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> Planned<Self> {
         let nothing = || {
@@ -136,35 +138,36 @@ impl Operation for ConfirmRestore {
         if self.without_missing {
             writes.push(disks::count_loss(&cluster.keys(&[disks::LOSSES.to_owned()])?)?);
         }
-        let then = match now.obstacle {
-            Some(NotYet::Unheard(_)) => {
-                "the placement groups begin without what is missing; when all images are right, confirm once more"
-            }
-            _ => "confirmed: what no record claims may be erased from now on",
+        let (prefix, then) = match now.obstacle {
+            Some(NotYet::Unheard(_)) => (
+                "",
+                "the placement groups begin without what is missing; when all images are right, confirm once more",
+            ),
+            _ => ("confirmed: ", "what no record claims may be erased from now on"),
         };
-        let mut plan = Plan::new(what.into(), then.trim_start_matches("confirmed: ").to_owned());
+        let mut plan = Plan::new(what.into(), then.to_owned());
         plan.effects.push(format!("the metadata was restored from {}", now.from));
-        plan.effects.extend(match &now.obstacle {
-        Some(NotYet::Unheard(nodes)) => {
-            Some(format!("if nodes {nodes} ran longer than all others, what was changed and written in that time is missing"))
-        }
-        Some(NotYet::NoPool(pools)) => Some(format!("WARNING: all images of pool(s) number {pools} are erased")),
-        Some(NotYet::Late(nodes)) => Some(format!("WARNING: what only nodes {nodes} know or hold is destroyed")),
-        _ => None,
-    });
-        plan.effects.extend(now.warnings);
+        plan.extend(match &now.obstacle {
+            Some(NotYet::Unheard(nodes)) => Some(Effect::Plain(format!(
+                "if nodes {nodes} ran longer than all others, what was changed and written in that time is missing"
+            ))),
+            Some(NotYet::NoPool(pools)) => Some(warning(format!("all images of pool(s) number {pools} are erased"))),
+            Some(NotYet::Late(nodes)) => Some(warning(format!("what only nodes {nodes} know or hold is destroyed"))),
+            _ => None,
+        });
+        plan.extend(now.warnings.into_iter().map(Effect::Warning));
         let damaged = now.view.image_records().values().filter(|image| image.damaged.is_some());
         let damaged: Vec<&str> = damaged.map(|image| image.name.as_str()).collect();
         if !damaged.is_empty() {
             plan.effects.push(format!("image(s) {} stay damaged until they are removed", some_of(&damaged)));
         }
-        Ok(Next::Ask((compares, writes, then), plan))
+        Ok(Next::Ask((compares, writes, [prefix, then].concat()), plan))
     }
 
     fn apply(&self, cluster: &mut Cluster, _: &dyn Context, subject: Self::Subject) -> Applied<Self> {
         let (compares, writes, then) = subject;
         match cluster.txn(compares, writes)? {
-            MetaReply::Applied { .. } => done(then.into()),
+            MetaReply::Applied { .. } => done(then),
             _ => Err(Error::Changed { what: "the restored metadata".into() }),
         }
     }

@@ -10,7 +10,7 @@ use crate::access::{
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::deadline::Deadline;
-use crate::plan::Plan;
+use crate::plan::{Effect, Plan, warning};
 use meta::admin::access::{self, AccessRefusal, reads_access, reads_policy, unfinished_change};
 use meta::admin::{Keys, some_of};
 use placement::access::Connected;
@@ -92,17 +92,17 @@ fn keyless(cluster: &mut Cluster) -> Result<(Vec<Connected>, Option<String>), Er
 }
 
 /// A warning if services run, and none on a node's host. Only there can one read the secret, which it needs to lead.
-fn leaders_left(cluster: &mut Cluster) -> Result<Option<String>, Error> {
+fn leaders_left(cluster: &mut Cluster) -> Result<Option<Effect>, Error> {
     let (nodes, services) =
         (cluster.list::<placement::Node>(key::NODES)?, crate::files::Services::read(cluster)?.services);
     let hosts = Vec::from_iter(services.iter().map(|service| &service.host));
     let is_warned = !hosts.is_empty() && !nodes.iter().any(|node| hosts.contains(&&node.host));
     Ok(is_warned.then(|| {
-        format!(
-            "WARNING: no service ({}) runs on a node's host, so none can lead file systems and stores afterwards: \
+        warning(format!(
+            "no service ({}) runs on a node's host, so none can lead file systems and stores afterwards: \
              start `drystone serve` there first",
             some_of(&hosts)
-        )
+        ))
     }))
 }
 
@@ -131,7 +131,7 @@ impl Operation for Secure {
             "only root on a node, or an administrator's key, can make keys and tokens; earlier tokens admit no host",
             "no node can go back to a version without keys",
         ];
-        let effects = effects.map(str::to_owned).into_iter().chain(leaders_left(cluster)?).collect();
+        let effects = effects.map(Effect::from).into_iter().chain(leaders_left(cluster)?);
         Ok(Next::Ask(true, Plan::with("give the cluster a secret".into(), effects)))
     }
 
@@ -229,11 +229,9 @@ impl Operation for SetPolicy {
         if after == before {
             return Ok(Next::Nothing(outcome(status, false, self.result())));
         }
-        let mut effects = vec![self.result().to_owned()];
+        let mut effects = vec![Effect::from(self.result())];
         match self {
-            Self::Close { force: true } => {
-                effects.extend(obstacle(cluster)?.map(|why| format!("WARNING: {why}")))
-            }
+            Self::Close { force: true } => effects.extend(obstacle(cluster)?.map(warning)),
             Self::Close { .. } if unfinished_change(&keys)?.is_some_and(|change| change.again) => {
                 return Err(AccessRefusal::Unfinished.into());
             }
@@ -282,10 +280,10 @@ impl Operation for ChangeSecret {
                 "clients' keys and tokens hold; copies of a node's secret do not",
             ),
         };
-        let mut effects = vec![effect.to_owned(), format!("node(s) {} get it now", some_of(&up))];
+        let mut effects = vec![Effect::from(effect), format!("node(s) {} get it now", some_of(&up)).into()];
         effects.extend((!down.is_empty()).then(|| match self.without_missing || leaves_out {
-            true => format!("WARNING: {}", left_out(&down)),
-            false => format!("WARNING: the old secret holds until node(s) {} are up again", some_of(&down)),
+            true => warning(left_out(&down)),
+            false => warning(format!("the old secret holds until node(s) {} are up again", some_of(&down))),
         }));
         Ok(Next::Ask(
             running.is_none() || self.without_missing && !leaves_out,

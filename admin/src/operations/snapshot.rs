@@ -228,9 +228,8 @@ impl Operation for RollBack {
         let (now, then) = (ByteSize(image.disk_bytes()), ByteSize(snapshot.disk_bytes));
         plan.effects.extend((now != then).then(|| format!("its size changes from {now} to {then}")));
         if placement::files::Kind::of(&image.name) == Some(placement::files::Kind::Store) {
-            let keys =
-                "WARNING: access keys and policies go back, too: a key that was removed since works again";
-            plan.effects.extend([OVERRIDES_LOCK, keys].map(str::to_owned));
+            plan.warn(OVERRIDES_LOCK);
+            plan.warn("access keys and policies go back, too: a key that was removed since works again");
         }
         plan.effects.extend(self.force.then(|| "whoever has it open gets errors from then on".to_owned()));
         Ok(Next::Ask((image, snapshot), plan))

@@ -4,7 +4,7 @@ use super::{Applied, Next, Operation, Outcome, Planned};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::context::{Context, Step};
-use crate::plan::Plan;
+use crate::plan::{Plan, warning};
 use crate::state::{ClusterState, moves};
 use crate::units::{ByteSize, Seconds};
 use meta::admin::reads_map;
@@ -94,7 +94,7 @@ fn forecast(
         ));
     }
     let wait = split::wait_of(&current.keys.after(request).view()?, pool).filter(|wait| !wait.is_brief());
-    plan.effects.extend(wait.map(|wait| format!("WARNING: the split first waits for {wait}")));
+    plan.extend(wait.map(|wait| warning(format!("the split first waits for {wait}"))));
     plan.effects.push("the number of placement groups cannot be lowered again".to_owned());
     Ok(plan)
 }

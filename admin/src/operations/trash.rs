@@ -6,7 +6,7 @@ use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::family::{Family, ShownImage};
 use crate::files::{self, OVERRIDES_LOCK, ShownStore, called};
-use crate::plan::Plan;
+use crate::plan::{Plan, warning};
 use crate::units::{End, typed};
 use meta::admin::edit::Edit;
 use meta::admin::some_of;
@@ -48,10 +48,10 @@ impl Operation for Move {
             return Ok(Next::Apply(image));
         }
         let effects = [
-            "its clients get errors, and another store may take its port",
-            "WARNING: object lock does not hold in the trash: locked objects are destroyed when the store is",
+            "its clients get errors, and another store may take its port".into(),
+            warning("object lock does not hold in the trash: locked objects are destroyed when the store is"),
         ];
-        Ok(Next::Ask(image, Plan::with(self.what(), effects.map(str::to_owned).to_vec())))
+        Ok(Next::Ask(image, Plan::with(self.what(), effects)))
     }
 
     fn check(&self, cluster: &mut Cluster, image: &Self::Subject) -> Result<(), Error> {
@@ -123,7 +123,7 @@ impl Operation for Purge {
             format!("these are destroyed with their snapshots; that cannot be undone: {}", names(&going));
         let mut plan = Plan::new("empty the trash".into(), effect);
         let has_store = going.iter().any(|entry| Kind::of(former_name(entry)) == Some(Kind::Store));
-        plan.effects.extend(has_store.then(|| OVERRIDES_LOCK.to_owned()));
+        plan.extend(has_store.then(|| warning(OVERRIDES_LOCK)));
         Ok(Next::Ask((going, kept.len()), plan))
     }
 

@@ -27,6 +27,7 @@ enum Place {
 
 const GPT: &str = "GPT partition table";
 const DOS: &str = "DOS partition table";
+const LUKS: &str = "LUKS encryption";
 const MD: &str = "Linux software RAID member";
 const ZFS: &str = "ZFS member";
 const BTRFS: &str = "btrfs";
@@ -39,8 +40,8 @@ const KNOWN: &[(&str, Place, &[u8])] = &[
     (GPT, Start(4 * KIB), b"EFI PART"),
     (GPT, End { align: 512, back: 512 }, b"EFI PART"),
     (GPT, End { align: 4 * KIB, back: 4 * KIB }, b"EFI PART"),
-    ("LUKS encryption", Start(0), b"LUKS\xba\xbe"),
-    ("LUKS encryption", Start(16 * KIB), b"SKUL\xba\xbe"),
+    (LUKS, Start(0), b"LUKS\xba\xbe"),
+    (LUKS, Start(16 * KIB), b"SKUL\xba\xbe"),
     ("BitLocker encryption", Start(3), b"-FVE-FS-"),
     ("LVM physical volume", Start(24), LVM_TYPE),
     ("LVM physical volume", Start(512 + 24), LVM_TYPE),
@@ -119,6 +120,11 @@ pub struct Signature {
 }
 
 impl Signature {
+    /// Whether the disk is encrypted by LUKS.
+    pub fn is_luks(&self) -> bool {
+        self.what == LUKS
+    }
+
     /// Whether it says how the disk is divided, and nothing of what it holds.
     pub fn is_partition_table(&self) -> bool {
         self.what == GPT || self.what == DOS

@@ -132,7 +132,7 @@ pub(super) fn governor(host: &Host) -> Finding {
 
 /// Whether a program sets the wall clock.
 pub(super) fn time_service(host: &Host) -> Finding {
-    const CHECK: &str = "time service";
+    const CHECK: &str = super::TIME_SERVICE;
     const SERVICES: [&str; 6] = ["chronyd", "ntpd", "ntp-daemon", "openntpd", "phc2sys", "systemd-timesyn"];
     let mut running =
         host.names("proc").into_iter().filter_map(|process| host.text(&format!("proc/{process}/comm")));

@@ -26,6 +26,9 @@ use std::path::{Path, PathBuf};
 /// Entries of one directory that are looked at: more than any host has devices, fewer than would take a second.
 const ENTRIES_MAX: usize = 4096;
 
+/// The check whose notes matter when a host is set up, too.
+pub(crate) const TIME_SERVICE: &str = "time service";
+
 /// How bad it is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]

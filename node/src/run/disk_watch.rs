@@ -4,7 +4,7 @@
 
 use crate::disks::OwnDisk;
 use crate::disks::pairs::Watched;
-use admin::disk_status::unused_bytes;
+use admin::disk_status::{SsdFailure, unused_bytes};
 use admin::system::process::beside;
 use engine::CoreMsg;
 use reactor::backend::{DiskFile, Poster};
@@ -30,8 +30,8 @@ pub fn watch(own: &OwnDisk, control: Poster) {
             let is_wiped = table.as_ref().is_some_and(Watched::is_wiped);
             let causes = [
                 (is_gone(&file), "its file was deleted"),
-                (ssd.upgrade().is_some_and(|ssd| is_gone(&ssd)), "the SSD in front of it was deleted"),
-                (is_wiped && was_wiped, "the SSD in front of it has lost its table of shares"),
+                (ssd.upgrade().is_some_and(|ssd| is_gone(&ssd)), SsdFailure::Deleted.words()),
+                (is_wiped && was_wiped, SsdFailure::Wiped.words()),
             ];
             was_wiped = is_wiped;
             if let Some((_, why)) = causes.into_iter().find(|(holds, _)| *holds)

@@ -191,8 +191,8 @@ impl<'a> Setup<'a> {
         }));
         let findings =
             doctor::examine(&doctor::host(config.cores, config.buffer_bytes, Vec::new())).into_iter();
-        let urgent =
-            findings.filter(|finding| finding.verdict == Verdict::Problem || finding.check == "time service");
+        let urgent = findings
+            .filter(|finding| finding.verdict == Verdict::Problem || finding.check == doctor::TIME_SERVICE);
         setup.warnings.extend(
             urgent.filter_map(|finding| {
                 Some(format!("{} ({}): {}", finding.found, finding.why?, finding.fix?))
@@ -344,7 +344,9 @@ impl<'a> Setup<'a> {
 
     /// What is about to be done; `None` if nothing changes and this is no dry run.
     pub fn plan(&self) -> Option<Plan> {
-        let mut effects: Vec<String> = self.disks.iter().map(|disk| disk.sentence.clone()).collect();
+        let sentences = self.disks.iter().map(|disk| disk.sentence.clone());
+        let mut plan = Plan::with(format!("make this host {}", self.name()), sentences);
+        let effects = &mut plan.effects;
         effects.extend(
             self.config.disks.is_empty().then(|| "no --disk: it stores no data, and can vote".to_owned()),
         );
@@ -376,8 +378,9 @@ impl<'a> Setup<'a> {
                 self.args.file().display()
             ),
         });
-        effects.extend(self.warnings.iter().map(|warning| format!("WARNING: {warning}")));
-        Some(Plan::with(format!("make this host {}", self.name()), effects))
+        plan.warnings.extend(self.relabelling.iter().flat_map(|plan| plan.warnings.clone()));
+        self.warnings.iter().for_each(|warning| plan.warn(warning));
+        Some(plan)
     }
 
     /// `founding` has the first keys of a new cluster.

@@ -48,11 +48,11 @@ pub(super) fn plan(
     {
         effects.push(format!("{others} other clone(s) are being flattened into the same room"));
     }
+    let mut plan = Plan { cost: Some(cost), ..Plan::with(what, effects) };
     if lacks(cost).is_some() {
-        effects
-            .push("WARNING: it does not fit: copying stops at backfillfull until there is room".to_owned());
+        plan.warn("it does not fit: copying stops at backfillfull until there is room");
     }
-    Ok(Plan { cost: Some(cost), ..Plan::with(what, effects) })
+    Ok(plan)
 }
 
 /// Why it does not fit, if so.
